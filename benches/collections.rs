@@ -1,8 +1,8 @@
-//! What commands on collections cost beside Valkey, and what memory small hashes take.
+//! Compares Corelane with Valkey: instructions per collection command, and memory per small hash.
 //!
-//! `cargo bench --bench collections` runs both parts, and `... -- instructions` or `... -- memory` one.
-//! `CORELANE_BINARY` names another build to measure. Nothing is judged. The first part needs valgrind,
-//! whose counts do not depend on what else the machine does; they leave the kernel out.
+//! `cargo bench --bench collections` runs both parts. Add `-- instructions` or `-- memory` to run
+//! one. Set `CORELANE_BINARY` to measure another build. There are no pass/fail thresholds. The
+//! first part needs valgrind, whose counts are independent of machine load and exclude the kernel.
 
 #![forbid(unsafe_code)]
 
@@ -16,11 +16,11 @@ use support::node::{binary, spawn_without};
 use support::peer::{Kind, Peer, free_address};
 use support::{Client, Node, Options, eventually, tools};
 
-/// Longer than any part of these measurements.
+/// Timeout for any step of the benchmark.
 const SOON: Duration = Duration::from_secs(600);
-/// Requests counted of each kind, after as many that fill caches.
+/// Measured requests per command, after a warmup of the same size.
 const REQUESTS: usize = 20_000;
-/// Keys and members by which requests differ.
+/// Number of distinct keys and members (`redis-benchmark -r`).
 const NAMES: &str = "10000";
 
 const SCRIPT: &str = "local n = tonumber(redis.call('GET', KEYS[1]) or '0')\n\
@@ -29,7 +29,7 @@ const SCRIPT: &str = "local n = tonumber(redis.call('GET', KEYS[1]) or '0')\n\
                       redis.call('SET', KEYS[1], n)\n\
                       return n";
 
-/// What is counted. SHA is the name of the script.
+/// The measured commands. `SHA` is replaced with the script's hash.
 const REQUESTED: [(&str, &str); 14] = [
     ("HSET, one of ten fields", "HSET hash:__rand_int__ field5 another"),
     ("HGET, one of ten fields", "HGET hash:__rand_int__ field5"),
@@ -50,7 +50,7 @@ const REQUESTED: [(&str, &str); 14] = [
 fn main() {
     support::node::set_default_binary(env!("CARGO_BIN_EXE_corelane"));
     let args: Vec<String> = std::env::args().skip(1).collect();
-    // `cargo test --benches` only wants to know that it builds.
+    // `cargo test --benches` only checks that this builds.
     if !args.iter().any(|arg| arg == "--bench") {
         return;
     }
@@ -63,7 +63,7 @@ fn main() {
     }
 }
 
-/// A server whose instructions are counted; ended on drop.
+/// A server running under callgrind, killed on drop.
 struct Counted {
     child: Child,
     addr: SocketAddr,
@@ -71,7 +71,8 @@ struct Counted {
 }
 
 impl Counted {
-    /// Starts a program with these arguments, of which PORT and FOLDER stand for its own.
+    /// Starts `program`, replacing `PORT` and `FOLDER` in `arguments` with its port and data
+    /// directory.
     fn start(program: &std::path::Path, arguments: &str) -> Self {
         let (addr, folder) = (free_address(), Folder::new());
         let (port, data) = (addr.port().to_string(), folder.path("").display().to_string());
@@ -85,7 +86,7 @@ impl Counted {
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::null());
-        // By it, rustix finds the kernel's page of functions, which is not there under valgrind.
+        // rustix uses `prctl` to find the vDSO, which is not mapped under valgrind.
         const PRCTL: &[i64] = &[if cfg!(target_arch = "x86_64") { 157 } else { 167 }];
         let child = spawn_without(command, PRCTL).expect("valgrind runs");
         eventually("the server listens", SOON, || Client::try_connect(addr).is_ok());
@@ -104,7 +105,7 @@ impl Counted {
         tools::must(&mut load, SOON);
     }
 
-    /// Instructions that one such request takes.
+    /// Returns the instructions per `request`.
     fn count(&self, request: &str) -> usize {
         self.load(request);
         self.control("--zero");
@@ -126,7 +127,7 @@ impl Counted {
         count / REQUESTS
     }
 
-    /// Makes what requests look for, and returns the name of the script.
+    /// Creates the keys that the requests use, and returns the script's hash.
     fn fill(&self) -> String {
         let mut client = Client::connect(self.addr);
         for n in 0..10_000 {
@@ -148,7 +149,7 @@ impl Drop for Counted {
     }
 }
 
-/// Instructions of each kind of request, with 16 in a pipeline.
+/// Prints the instructions per request for each command, with a pipeline of 16.
 fn instructions() {
     let own = "serve --resp 127.0.0.1:PORT --http off --cluster off --admin off --shards 1 \
                --driver epoll --durability none --data-dir FOLDER";
@@ -163,7 +164,7 @@ fn instructions() {
     }
 }
 
-/// Used and resident bytes of a server.
+/// Returns a server's used and resident memory in bytes.
 fn used(client: &mut Client) -> [f64; 2] {
     let info = client.call("INFO").text();
     let field = |name: &str| {
@@ -173,7 +174,7 @@ fn used(client: &mut Client) -> [f64; 2] {
     [field("used_memory:"), field("used_memory_rss:")]
 }
 
-/// Bytes that each of a million hashes takes.
+/// Prints the memory per hash for one million hashes.
 fn memory() {
     const KEYS: usize = 1_000_000;
     let number = |key: usize, field: usize| (key * 7_919 + field * 104_729) % 100_000;

@@ -1,8 +1,9 @@
-//! What three nodes in networks of their own do together: changes, a lost leader, jobs, and nothing.
+//! Control plane benchmarks on three nodes in separate network namespaces: configuration changes,
+//! leader failover, jobs and idle cost.
 //!
-//! `cargo bench --bench control_plane` runs all parts, and `... -- change failover` runs these.
-//! `... -- registered --jobs 1000000` has so many jobs. `CORELANE_BINARY` names another build to measure. Nothing
-//! is judged.
+//! `cargo bench --bench control_plane` runs all parts. Add part names to select some, as in `--
+//! change failover`. `-- registered --jobs 1000000` sets the number of jobs. Set `CORELANE_BINARY`
+//! to measure another build. There are no pass/fail thresholds.
 
 #![forbid(unsafe_code)]
 
@@ -34,7 +35,7 @@ use support::{Node, Options, eventually, quantile};
 
 const NODES: usize = 3;
 const SOON: Duration = Duration::from_secs(60);
-/// Starts this program as a member of a log.
+/// Flag that runs this program as a member of a Raft log.
 const LOG_MEMBER: &str = "--log-member";
 
 const PARTS: [(&str, fn()); 10] = [
@@ -56,7 +57,7 @@ fn main() {
     if args.first().is_some_and(|arg| arg == LOG_MEMBER) {
         return log_member(&args[1..]);
     }
-    // `cargo test --benches` only wants to know that it builds.
+    // `cargo test --benches` only checks that this builds.
     if !args.iter().any(|arg| arg == "--bench") {
         return;
     }
@@ -67,13 +68,13 @@ fn main() {
     PARTS.iter().filter(|(name, _)| is_chosen(name)).for_each(|(_, part)| part());
 }
 
-/// Median, 99th percentile and the longest.
+/// Formats the median, p99 and maximum of `times`.
 fn shown(times: &mut [Duration]) -> String {
     let [median, p99, longest] = [0.5, 0.99, 1.0].map(|part| quantile(times, part));
     format!("{median:.1?}, p99 {p99:.1?}, longest {longest:.1?} of {}", times.len())
 }
 
-/// Three nodes that vote.
+/// A cluster of three voting nodes.
 struct Cluster {
     nodes: Vec<Node>,
     folder: Folder,
@@ -114,7 +115,7 @@ impl Cluster {
         self.machines.on(n, || api.get("/api/v1/status")).unwrap_or_default()
     }
 
-    /// Waits until all vote and serve the newest revision.
+    /// Waits until all nodes are voters and serve the latest revision.
     fn settle(&self) {
         eventually("all vote and serve the newest revision", SOON, || {
             let status = self.status(0);
@@ -133,7 +134,7 @@ impl Cluster {
         (0..NODES).find(|n| leader.starts_with(&format!("{}:", address(*n))))
     }
 
-    /// Bytes of memory that each node has, by a line of its status.
+    /// Returns each node's memory in bytes, from the field `line` of `/proc/PID/status`.
     fn memory(&self, line: &str) -> Vec<usize> {
         let of = |node: &Node| {
             let status = std::fs::read_to_string(format!("/proc/{}/status", node.pid()));
@@ -145,13 +146,14 @@ impl Cluster {
         self.nodes.iter().map(of).collect()
     }
 
-    /// Processor time of each node so far.
+    /// Returns each node's CPU time so far.
     fn cpu(&self) -> Vec<Duration> {
         self.nodes.iter().map(Node::cpu_time).collect()
     }
 }
 
-/// A route among many; with a name it redirects there, so that it can be seen without a server.
+/// Returns the manifest of route `n`. With `to`, the route redirects to that host, so that a change
+/// is observable without a backend.
 fn route(n: usize, to: Option<&str>) -> String {
     let rule = match to {
         None => "backendRefs: [{name: one, port: 80}]".into(),
@@ -165,7 +167,7 @@ fn route(n: usize, to: Option<&str>) -> String {
     )
 }
 
-/// One change among 10,000 routes until three nodes act on it and 47 watchers have it.
+/// Measures how long a change to one of 10,000 routes takes to reach three nodes and 47 watchers.
 fn change() {
     const ROUTES: usize = 10_000;
     const WATCHERS: usize = 47;
@@ -197,7 +199,7 @@ fn change() {
             });
         }
         for count in 0..CHANGES {
-            // What the last one has left to do is not this one's.
+            // Let the previous change's background work finish.
             std::thread::sleep(Duration::from_millis(300));
             let (at, n) = (count % NODES, count * 97 % ROUTES);
             let to = format!("to{count}.test");
@@ -236,7 +238,7 @@ fn change() {
     }
 }
 
-/// Asks until a route leads there.
+/// Polls `node` until route `n` redirects to `to`.
 fn acts(node: SocketAddr, n: usize, to: &str) {
     let mut client = HttpClient::connect(node);
     loop {
@@ -249,7 +251,7 @@ fn acts(node: SocketAddr, n: usize, to: &str) {
     }
 }
 
-/// The leader is killed, until the next change that another node has acknowledged.
+/// Measures the time from killing the leader until another node acknowledges a change.
 fn failover() {
     let mut cluster = Cluster::new(&[]);
     let mut times = Vec::new();
@@ -273,7 +275,7 @@ fn failover() {
     println!("leader killed, until the next acknowledged change: {}", shown(&mut times));
 }
 
-/// What nodes cost that have nothing to do.
+/// Measures the CPU usage of idle nodes.
 fn idle() {
     const DURATION: Duration = Duration::from_secs(30);
     let cluster = Cluster::new(&[]);
@@ -287,7 +289,8 @@ fn idle() {
     println!("idle nodes, of a core each: {}", shares.join(", "));
 }
 
-/// Entries of 256 bytes from [`WRITERS`], each on three disks; and the same for etcd, if it is in PATH.
+/// Measures commits of 256-byte entries from [`WRITERS`] writers to three disks. Also measures etcd
+/// if it is in `PATH`.
 fn commits() {
     let (machines, folder) = (Machines::new(NODES), Folder::new());
     let identities = identities(NODES as u64).expect("keys");
@@ -300,7 +303,7 @@ fn commits() {
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         machines.on(n, || command.spawn().expect("a member"))
     });
-    // The first one begins once the others are there.
+    // The first member only starts writing once the others are up.
     let mut members: Vec<_> = members.collect();
     members.reverse();
     let mut own = 0.0;
@@ -335,8 +338,8 @@ const WRITERS: usize = 64;
 const BYTES: usize = 256;
 const COMMITS: Duration = Duration::from_secs(20);
 
-/// A member of the log of [`commits`]: its folder, its identity, its address, and those of all for the
-/// first one. It ends with its input.
+/// Runs a log member for [`commits`] until stdin closes. `args` holds its directory, identity and
+/// address and, for the first member, the addresses of all members.
 fn log_member(args: &[String]) {
     let [folder, identity, listen, all @ ..] = args else { panic!("expected three words") };
     let listen = listen.parse().expect("an address");
@@ -356,7 +359,7 @@ fn log_member(args: &[String]) {
     let _ = std::io::stdin().read_line(&mut String::new());
 }
 
-/// Jobs on workers that start nothing.
+/// Flags for workers that accept runs without executing them.
 const IDLE_WORKERS: [&str; 2] = ["--worker", "--worker-dry-run"];
 
 fn job(name: &str, spec: &str) -> String {
@@ -367,15 +370,15 @@ fn job(name: &str, spec: &str) -> String {
 }
 
 impl Cluster {
-    /// Runs that were started so far, by who schedules.
+    /// Returns the number of runs that the scheduler has started so far.
     fn started(&self) -> f64 {
         let of = |n| self.machines.on(n, || self.nodes[n].metric("corelane_job_started_total"));
         (0..NODES).map(of).fold(0.0, f64::max)
     }
 }
 
-/// Runs a second that are committed, taken by a worker and reported: of 10,000 that are due each second for
-/// a minute, and of more than can be done.
+/// Measures runs per second that are committed, assigned and reported: first with 10,000 due per
+/// second for a minute, then under overload.
 fn launches() {
     let cluster = Cluster::new(&IDLE_WORKERS);
     let api = cluster.api(0);
@@ -394,16 +397,17 @@ fn launches() {
     }
 }
 
-/// The number after `--jobs`.
+/// Returns the value of `--jobs`.
 fn jobs_wanted() -> Option<usize> {
     let number = std::env::args().skip_while(|arg| arg != "--jobs").nth(1)?;
     Some(number.replace('_', "").parse().expect("a number after --jobs"))
 }
 
-/// What registered jobs cost, and how long the next scheduler takes: 100,000, or as many as `--jobs` says.
+/// Measures the memory per registered job and the scheduler failover time. Uses 100,000 jobs unless
+/// `--jobs` is set.
 fn registered() {
     const BATCH: usize = 50_000;
-    /// A log becomes short when it has not grown for a while.
+    /// The log is compacted after it has stopped growing for a while.
     const SETTLED: Duration = Duration::from_secs(60);
     const LONG: Duration = Duration::from_secs(1_200);
     let wanted = jobs_wanted().unwrap_or(100_000);
@@ -444,7 +448,7 @@ fn registered() {
     println!("... until the lost node serves again: {:.1?}", began.elapsed());
 }
 
-/// 100,000 runs of ten priorities that are due at one instant.
+/// Measures 100,000 runs of ten priorities that are all due at the same instant.
 fn backlog() {
     const PRIORITIES: usize = 10;
     const ITEMS: usize = 10_000;
@@ -470,7 +474,7 @@ fn backlog() {
         let tokens = runs.iter().filter_map(|run| run["fencingToken"].as_u64());
         (tokens.clone().min(), tokens.max())
     };
-    // Tokens are given in the order of the launches.
+    // Fencing tokens are issued in launch order.
     let tokens: Vec<_> = (0..PRIORITIES).map(tokens).collect();
     let in_order = tokens.windows(2).filter(|pair| pair[0].0 > pair[1].1).count();
     println!(

@@ -29,7 +29,7 @@ struct Sizes {
 fn main() {
     support::node::set_default_binary(env!("CARGO_BIN_EXE_corelane"));
     let args: Vec<String> = std::env::args().collect();
-    // `cargo test --benches` only wants to know that it builds.
+    // `cargo test --benches` only checks that this builds.
     if !args.iter().any(|arg| arg == "--bench") {
         return;
     }

@@ -1,7 +1,7 @@
-//! Cluster-wide rate limits on nodes of this machine: accuracy, and the cost of hot and cold keys.
+//! Benchmarks cluster-wide rate limits on local nodes: accuracy, and the cost of hot and cold keys.
 //!
-//! `cargo bench --bench limits` runs all parts, and `... -- hot cold` runs these.
-//! `CORELANE_BINARY` names another build to measure. Nothing is judged.
+//! `cargo bench --bench limits` runs all parts. Add part names to select some, as in `-- hot cold`.
+//! Set `CORELANE_BINARY` to measure another build. There are no pass/fail thresholds.
 
 #![forbid(unsafe_code)]
 
@@ -86,7 +86,7 @@ fn accuracy() {
     }
 }
 
-/// Processor time of three nodes for each proxied request that one of them admits.
+/// Measures the CPU time of three nodes per proxied request that one of them admits.
 fn hot_key() {
     let (folder, backend) = (Folder::new(), Upstream::start());
     let nodes = start_cluster(3, &folder);

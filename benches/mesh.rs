@@ -1,7 +1,8 @@
-//! What two sidecars add to a request, and what thousands of sidecars cost three nodes.
+//! Mesh benchmarks: the overhead of two sidecars per request, and the cost of thousands of sidecars
+//! for three nodes.
 //!
-//! `cargo bench --bench mesh`, or `-- proxy` or `-- members` for one part. `CORELANE_MEMBERS` sets the
-//! number of members.
+//! Run `cargo bench --bench mesh`. Add `-- proxy` or `-- members` to run one part.
+//! `CORELANE_MEMBERS` sets the number of members.
 
 #[path = "mesh/envoy.rs"]
 mod envoy;
@@ -55,7 +56,7 @@ fn cpu_time(pids: &[u32]) -> Duration {
     Duration::from_nanos(tasks.flatten().filter_map(nanos).sum())
 }
 
-/// The resident memory that a process shares with no other one, in MB.
+/// Returns the private resident memory of a process, in MB.
 fn private_memory(pid: u32) -> f64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("its status");
     let kb = |line: &str| line.split_whitespace().nth(1)?.parse::<f64>().ok();
@@ -64,7 +65,7 @@ fn private_memory(pid: u32) -> f64 {
     own.filter_map(kb).sum::<f64>() * 1.024 / 1_000.0
 }
 
-/// One way to the backend, and what was measured on it.
+/// A network path to the backend and its measurements.
 struct Path {
     name: &'static str,
     address: SocketAddr,
@@ -83,7 +84,8 @@ impl Path {
         Self { name, address, pids, times: Vec::new(), cpu: Duration::ZERO }
     }
 
-    /// Sends requests on a schedule. One that is late because of its predecessor counts from when it was due.
+    /// Sends requests at a fixed rate. If a request is delayed by its predecessor, its latency
+    /// counts from when it was due.
     fn measure(&mut self) {
         let mut client = HttpClient::connect(self.address);
         client.get("/bytes/100");
@@ -204,7 +206,7 @@ fn roles(node: &Node) -> Vec<String> {
     all.map(|node| node["role"].as_str().unwrap_or_default().to_owned()).collect()
 }
 
-/// The position of the leader in that list.
+/// Returns the leader's index in [`roles`].
 fn leader(node: &Node) -> Option<usize> {
     roles(node).iter().position(|role| role == "leader")
 }

@@ -1,8 +1,8 @@
-//! What others notice while one client asks for much, reads nothing or waits for a shard that
-//! stands still: their round trips before and meanwhile, on each driver.
+//! Noisy-neighbor benchmarks: the latency of other clients before and during a disturbance, on each
+//! driver. Disturbances include large requests, clients that never read and a stalled shard.
 //!
-//! `cargo bench --bench neighbours` prints a line for each case; `CORELANE_BINARY` names another
-//! build to measure. Nothing is judged: on a machine with other work, both columns say little.
+//! `cargo bench --bench neighbours` prints one line per case. Set `CORELANE_BINARY` to measure
+//! another build. There are no pass/fail thresholds, and the results mean little on a busy machine.
 
 #![forbid(unsafe_code)]
 
@@ -20,12 +20,12 @@ use support::resp::{self, Value};
 use support::stall::Stall;
 use support::{Client, DRIVERS, Node, Options, http_load, quantile, tools};
 
-/// How long others are asked, before and meanwhile.
+/// Length of each measurement, before and during the disturbance.
 const DURATION: Duration = Duration::from_secs(2);
 
 fn main() {
     support::node::set_default_binary(env!("CARGO_BIN_EXE_corelane"));
-    // `cargo test --benches` only wants to know that it builds.
+    // `cargo test --benches` only checks that this builds.
     if !std::env::args().any(|arg| arg == "--bench") {
         return;
     }
@@ -43,7 +43,8 @@ fn main() {
     }
 }
 
-/// Measures others, lets something begin, and measures again; what began ends with its value.
+/// Measures `others` before and during the disturbance that `begin` starts. Dropping the result of
+/// `begin` ends the disturbance.
 fn compare<T>(
     driver: &str,
     what: &str,
@@ -61,7 +62,7 @@ fn compare<T>(
     println!("{driver:6} {what:44} {:>12} {:>12} us", shown(before), shown(meanwhile));
 }
 
-/// Round trips of a client that asks about a thousand times a second.
+/// Returns the round-trip times of PINGs sent about 1,000 times per second.
 fn pings(client: &mut Client) -> Vec<Duration> {
     let (start, mut times) = (Instant::now(), Vec::new());
     while start.elapsed() < DURATION {
@@ -71,7 +72,7 @@ fn pings(client: &mut Client) -> Vec<Duration> {
     times
 }
 
-/// Sends requests from a thread of their own, and reads no reply.
+/// Sends `requests` from a separate thread and never reads the replies.
 fn send_and_never_read(node: &Node, requests: Vec<u8>) -> Client {
     let client = node.client();
     let mut writer = client.stream.try_clone().expect("a second handle");
@@ -136,7 +137,7 @@ fn a_huge_value_goes(driver: &str) {
     );
 }
 
-/// A client that the first of two shards serves, while the second stands still and is flooded.
+/// Measures a client of shard 0 while shard 1 is stalled and flooded.
 fn a_shard_stands_still(driver: &str) {
     let node = Node::start_with(Options::driver(driver).arg("--shards").arg("2"));
     let partition = Partition::new(2).expect("two shards");
@@ -154,7 +155,7 @@ fn a_shard_stands_still(driver: &str) {
     );
 }
 
-/// Round trips of twenty clients of the proxy.
+/// Returns the round-trip times of 20 proxy clients.
 fn gets(addr: SocketAddr) -> Vec<Duration> {
     http_load::times(addr, 20, "/bytes/1000", DURATION)
 }
@@ -186,7 +187,7 @@ fn slow_sides_of_the_proxy(driver: &str) {
     }
 }
 
-/// Takes 50 kB every fifty milliseconds, for as long as others are measured.
+/// Reads 50 kB every 50 ms for the length of a measurement.
 fn read_slowly(web: &HttpClient) {
     let mut stream = web.stream.try_clone().expect("a second handle");
     std::thread::spawn(move || {
@@ -197,7 +198,7 @@ fn read_slowly(web: &HttpClient) {
     });
 }
 
-/// The same requests without an access log, and with one into a pipe whose reader has stopped.
+/// Compares a proxy without an access log to one that logs to a pipe that is never read.
 fn a_log_that_nobody_reads(driver: &str) {
     let (upstream, folder) = (Upstream::start(), Folder::new());
     let pipe = folder.path("pipe");

@@ -1,7 +1,9 @@
-//! The replicated cache on three nodes of this machine: failover, handover, CPU, latency, resync and sharding.
+//! Benchmarks the replicated cache on three local nodes: failover, handover, CPU, latency, resync
+//! and sharding.
 //!
-//! `cargo bench --bench replication` runs all parts, and `... -- failover cpu` runs these.
-//! `CORELANE_BINARY` names another build to measure. Nothing is judged.
+//! `cargo bench --bench replication` runs all parts. Add part names to select some, as in `--
+//! failover cpu`. Set `CORELANE_BINARY` to measure another build. There are no pass/fail
+//! thresholds.
 
 #![forbid(unsafe_code)]
 
@@ -67,7 +69,7 @@ impl Cluster {
         self.primary(replicas + 1);
     }
 
-    /// The primary, once so many copies are in sync.
+    /// Waits until `copies` copies are in sync, and returns the primary's index.
     fn primary(&self, copies: u64) -> usize {
         let gauge = |node, name| counter(node, &format!("corelane_replication_{name}"), &[]);
         eventually("the replicas are in sync", SOON, || {
@@ -127,7 +129,7 @@ fn interruptions(name: &str, signal: Signal, rounds: usize) {
     );
 }
 
-/// Microseconds of a server's processor time for one pipelined SET.
+/// Returns a server's CPU time per pipelined SET, in microseconds.
 fn cpu_per_set(server: SocketAddr) -> f64 {
     const REQUESTS: usize = 1_500_000;
     let seconds = || -> f64 {
@@ -143,7 +145,7 @@ fn cpu_per_set(server: SocketAddr) -> f64 {
     1e6 * (seconds() - before) / REQUESTS as f64
 }
 
-/// The primary's processor time with one replica and no storage, against Valkey in the same set-up.
+/// Compares the primary's CPU time with Valkey's, with one replica and no persistence.
 fn cpu() {
     let folder = Folder::new();
     let flags = ["--dir", &folder.0.display().to_string(), "--repl-diskless-sync-delay", "0"]

@@ -1,7 +1,7 @@
-//! What durability costs, and what a snapshot and a restart take with four million keys.
+//! Benchmarks the cost of durability, and snapshots and restarts with four million keys.
 //!
-//! `cargo bench --bench storage` runs all parts, and `... -- snapshot restart` runs these.
-//! `CORELANE_BINARY` names another build to measure. Nothing is judged.
+//! `cargo bench --bench storage` runs all parts. Add part names to select some, as in `-- snapshot
+//! restart`. Set `CORELANE_BINARY` to measure another build. There are no pass/fail thresholds.
 
 #![forbid(unsafe_code)]
 
@@ -16,10 +16,10 @@ use support::peer::{Kind, Peer};
 use support::{Client, Node, Options, eventually, tools};
 
 const KEYS: usize = 4_000_000;
-/// Keys that one request fills.
+/// Keys per MSET when filling a node.
 const FILL: usize = 1_000;
 const ROUNDS: usize = 5;
-/// Longer than any part of these measurements.
+/// Timeout for any step of the benchmark.
 const SOON: Duration = Duration::from_secs(120);
 
 const PARTS: [(&str, fn()); 4] =
@@ -28,7 +28,7 @@ const PARTS: [(&str, fn()); 4] =
 fn main() {
     support::node::set_default_binary(env!("CARGO_BIN_EXE_corelane"));
     let args: Vec<String> = std::env::args().skip(1).collect();
-    // `cargo test --benches` only wants to know that it builds.
+    // `cargo test --benches` only checks that this builds.
     if !args.iter().any(|arg| arg == "--bench") {
         return;
     }
@@ -42,7 +42,7 @@ fn node(folder: &Folder, durability: &str) -> Node {
     Node::start_with(flags.iter().fold(Options::default(), |options, flag| options.arg(*flag)))
 }
 
-/// Requests a second that redis-benchmark gets from a server.
+/// Returns the SET rate that redis-benchmark measures for `server`.
 fn sets_a_second(server: SocketAddr, clients: usize, pipeline: usize, requests: usize) -> f64 {
     let mut load = Command::new("redis-benchmark");
     load.args(["-h", &server.ip().to_string(), "-p", &server.port().to_string()]);
@@ -54,14 +54,14 @@ fn sets_a_second(server: SocketAddr, clients: usize, pipeline: usize, requests: 
     rate.parse().expect("a number")
 }
 
-/// Median and range of ratios.
+/// Formats the median and range of `ratios`.
 fn shown(mut ratios: Vec<f64>) -> String {
     ratios.sort_by(f64::total_cmp);
     let (least, most) = (ratios[0], ratios[ratios.len() - 1]);
     format!("{:.2} ({least:.2} to {most:.2})", ratios[ratios.len() / 2])
 }
 
-/// SETs a second when each is on the disk before its reply, against Valkey.
+/// Compares the SET rate with Valkey's when each write is synced before its reply.
 fn always() {
     let folder = Folder::new();
     let theirs = folder.path("valkey").display().to_string();
@@ -77,7 +77,7 @@ fn always() {
     println!("always: {} times the peer's rate", shown((0..ROUNDS).map(round).collect()));
 }
 
-/// Processor time of a SET with a journal that is synced every second, against none.
+/// Compares the CPU time per SET under `everysec` durability with that under `none`.
 fn everysec() {
     let folders = [Folder::new(), Folder::new()];
     let nodes = [node(&folders[0], "everysec"), node(&folders[1], "none")];
@@ -110,7 +110,7 @@ fn stored(node: &Node) {
     eventually("the snapshot is stored", SOON, || node.info("rdb_bgsave_in_progress") == "0");
 }
 
-/// Writes one key after the other.
+/// Overwrites keys one at a time until `ended` is set.
 fn write_until(mut client: Client, ended: &AtomicBool) {
     for n in 0.. {
         if ended.load(Ordering::Relaxed) {
@@ -121,7 +121,7 @@ fn write_until(mut client: Client, ended: &AtomicBool) {
     }
 }
 
-/// What a snapshot takes of a shard's time and of memory, while clients write.
+/// Measures a snapshot's pauses and extra memory while clients write.
 fn snapshot() {
     let folder = Folder::new();
     let mut before = node(&folder, "everysec");
@@ -129,7 +129,7 @@ fn snapshot() {
     stored(&before);
     before.signal(Signal::TERM);
     before.wait(SOON);
-    // A node that has taken none yet, so that its buffers count.
+    // Restart first, so that allocating the snapshot buffers counts as extra memory.
     let (node, ended) = (node(&folder, "everysec"), AtomicBool::new(false));
     loaded(&node);
     std::thread::scope(|scope| {
@@ -160,8 +160,8 @@ fn snapshot() {
     });
 }
 
-/// A virtual machine's clock of processor time goes on while the host has taken the processor away.
-/// The longest such gap in milliseconds, and how many are over one.
+/// Measures jumps in the thread's CPU clock, which in a VM keeps running while the host deschedules
+/// the vCPU. Returns the longest jump in milliseconds and the number of jumps over 1 ms.
 fn gaps_of_the_clock(lasts: Duration) -> (f64, usize) {
     let now = || {
         let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
@@ -178,20 +178,20 @@ fn gaps_of_the_clock(lasts: Duration) -> (f64, usize) {
     (longest.as_secs_f64() * 1e3, long)
 }
 
-/// Waits until a node that was just started has all its keys.
+/// Waits until a restarted node has loaded all keys.
 fn loaded(node: &Node) {
     let mut client = node.client();
     eventually("all keys are there", SOON, || client.call("PING").text() == "PONG");
     assert_eq!(client.call("DBSIZE").int(), KEYS as i64);
 }
 
-/// How long a node that was killed takes until it serves its keys again.
+/// Measures how long a killed node takes to serve its keys again.
 fn restart() {
     let folder = Folder::new();
     let first = node(&folder, "everysec");
     fill(&first);
     stored(&first);
-    // The last second counts, too.
+    // Wait until the last second of writes is synced.
     std::thread::sleep(Duration::from_secs(2));
     drop(first);
     for source in ["a snapshot and the journal after it", "a snapshot"] {

@@ -1,7 +1,7 @@
-//! When requests are due: all of it decided before the first one is sent.
+//! The arrival schedule: the due time of every request, fixed before the run.
 //!
-//! The plan is a function of its options and its seed; the times are worked out as the run
-//! goes on, in the same order by everybody who asks, so that a day's run takes no memory.
+//! The schedule is a deterministic function of its options and seed. Times are generated lazily, so
+//! a long run needs no memory for them.
 
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
@@ -22,7 +22,7 @@ pub(crate) enum Spread {
     Poisson,
 }
 
-/// A rate and how long it is kept.
+/// A request rate and its duration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Step {
     /// Requests a second.
@@ -30,7 +30,7 @@ pub(crate) struct Step {
     pub(crate) lasts: Nanos,
 }
 
-/// The whole plan.
+/// The arrival schedule of an open-loop run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Arrivals {
     pub(crate) spread: Spread,
@@ -39,7 +39,7 @@ pub(crate) struct Arrivals {
 }
 
 impl Arrivals {
-    /// How long the plan lasts.
+    /// Total duration of all steps.
     pub(crate) fn span(&self) -> Nanos {
         Nanos(self.steps.iter().map(|step| step.lasts.0).sum())
     }
@@ -62,11 +62,11 @@ pub(crate) struct Times<'a> {
     plan: &'a Arrivals,
     rng: fastrand::Rng,
     step: usize,
-    /// When the step began, in nanoseconds.
+    /// Start time of the current step, in nanoseconds.
     from: f64,
-    /// The next time.
+    /// The next send time.
     at: f64,
-    /// Times that the step has had.
+    /// Number of send times generated in the current step.
     n: f64,
 }
 
@@ -77,7 +77,7 @@ impl Iterator for Times<'_> {
         loop {
             let step = self.plan.steps.get(self.step)?;
             let (gap, end) = (1e9 / f64::from(step.rate), self.from + step.lasts.0 as f64);
-            // Whole nanoseconds, or rounding could put one more before the end.
+            // Compare whole nanoseconds, or rounding could add one request before the end.
             if self.at.floor() < end {
                 let due = Nanos(self.at as u64);
                 self.n += 1.0;
@@ -101,13 +101,13 @@ impl Iterator for Times<'_> {
     }
 }
 
-/// A gap with a mean of 1.
+/// Samples an exponential distribution with a mean of 1.
 fn exponential(rng: &mut fastrand::Rng) -> f64 {
     // 1 - f64() lies in (0, 1], whose logarithm is finite.
     -(1.0 - rng.f64()).ln()
 }
 
-/// Reads `1k:5s,2k:5s`.
+/// Parses `--steps`, such as `1k:5s,2k:5s`.
 pub(crate) fn steps(text: &str) -> Result<Vec<Step>, String> {
     let wrong = |part: &str, why: String| format!("--steps '{part}': {why}");
     text.split(',')
@@ -155,7 +155,7 @@ mod tests {
             };
             for (from, to, expected) in [(0, 4, 4_000.0), (4, 6, 18_000.0), (6, 10, 400.0)] {
                 let seen = within(from, to);
-                // Four deviations of a Poisson count; none of even times.
+                // Allow four standard deviations for Poisson arrivals, and none for uniform ones.
                 let room = if spread == Spread::Uniform { 0.0 } else { 4.0 * f64::sqrt(expected) };
                 assert!((seen - expected).abs() <= room, "{spread:?} {from}: {seen}");
             }

@@ -1,7 +1,6 @@
-//! A client that sends something heavy now and then, while the load goes on.
+//! A client that periodically sends an expensive command during the load.
 //!
-//! Windows in which the server is left alone take turns with such in which it is not; the
-//! load's latencies in both are compared.
+//! Idle and disturbed windows alternate, and the load's latencies in the two are compared.
 
 use std::time::{Duration, Instant};
 
@@ -15,24 +14,24 @@ use crate::interrupt::Interrupt;
 use crate::plan::{Pace, Plan, Work};
 use crate::record::Window;
 
-/// How long the server is left alone after preparations.
+/// Pause between the preparation and the idle window.
 const SETTLE: Duration = Duration::from_millis(500);
-/// How long after its answer a command counts as a disturbance: what the server put off, such
-/// as giving memory back, belongs to it. Longer windows would drown a stall in quiet.
+/// Time after the reply that still counts as disturbed, to include deferred work such as freeing
+/// memory. A longer window would dilute the stall.
 const TAIL: Duration = Duration::from_millis(100);
 
-/// How often the client looks whether the user wants an end.
+/// Interval at which an interrupt is polled.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// Of a thread that gives way to all others.
+/// The lowest scheduling priority, as a nice value.
 const LOWEST_PRIORITY: i32 = 19;
-/// How long one answer may take.
+/// Timeout of one reply.
 const REPLY_TIMEOUT: Nanos = Nanos(120_000_000_000);
-/// The longest that a disturbed run may last, and the most requests it may take, since each is
-/// kept: how long preparations take is not known beforehand.
+/// Maximum duration of a disturbed run. Its length is not known in advance, and every request is
+/// stored, so [`MAX_REQUESTS`] also limits it.
 const MAX_DURATION: Nanos = Nanos(1_800_000_000_000);
 const MAX_REQUESTS: u64 = 20_000_000;
 
-/// The flags.
+/// Flags of the disturbing client.
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Disturbance (Redis)")]
 pub(crate) struct DisturbOptions {
@@ -49,39 +48,40 @@ pub(crate) struct DisturbOptions {
     disturb_prepare: Option<String>,
 }
 
-/// What the disturbing client makes ready before each time.
+/// Data that the disturbing client creates before each command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Prepare {
-    /// That many keys with values of such lengths, by default those of the load.
+    /// This many keys with these value sizes, by default those of the load.
     Keys(u64, Option<Sizes>),
-    /// One value.
+    /// One key with a value of this many bytes.
     Value(String, u64),
 }
 
-/// A disturbance, validated.
+/// A validated disturbance.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Disturb {
     command: Vec<String>,
     times: u32,
     prepare: Option<Prepare>,
-    /// How long the server is left alone each time.
+    /// Duration of each idle window.
     window: Nanos,
 }
 
-/// When the server was left alone, and when it was busy with the disturbance.
+/// The idle and disturbed windows of a run.
 #[derive(Debug, Default)]
 pub(crate) struct Windows {
     pub(crate) idle: Vec<Window>,
     pub(crate) disturbed: Vec<Window>,
-    /// How long each disturbing command took to be answered.
+    /// Latency of each disturbing command.
     pub(crate) answers: Vec<Nanos>,
 }
 
 impl DisturbOptions {
-    /// The disturbance, if one is asked for: the plan then lasts as long as that may take.
+    /// Validates the flags. If a disturbance is requested, extends the plan to the maximum
+    /// duration.
     ///
     /// # Errors
-    /// One line that names the flag and what was expected.
+    /// Returns a one-line message naming the invalid flag.
     pub(crate) fn validate(&self, plan: &mut Plan) -> Result<Option<Disturb>, String> {
         let Some(command) = &self.disturb else { return Ok(None) };
         let command: Vec<String> = command.split_whitespace().map(str::to_owned).collect();
@@ -125,10 +125,10 @@ fn prepare(text: &str) -> Result<Prepare, String> {
 }
 
 impl Disturb {
-    /// Takes turns of leaving the server alone for a window and disturbing it for one.
+    /// Alternates idle windows and disturbing commands.
     ///
     /// # Errors
-    /// One line, when the server does not answer as it should.
+    /// Returns a one-line message if a command fails.
     pub(crate) fn run(
         &self,
         plan: &Plan,
@@ -144,7 +144,7 @@ impl Disturb {
         let args: Vec<&[u8]> = self.command.iter().map(|arg| arg.as_bytes()).collect();
         let mut windows = Windows::default();
         let since_start = || clock::monotonic().since(start);
-        // False when the user wants an end.
+        // Returns `false` if interrupted.
         let pause = |span: Duration| {
             let until = Instant::now() + span;
             while !interrupt.is_set() && Instant::now() < until {
@@ -172,7 +172,8 @@ impl Disturb {
             if !is_whole {
                 break;
             }
-            // On a thread of its own: without privileges, nobody can raise a priority that was lowered.
+            // Use a temporary thread, because a lowered priority cannot be raised without
+            // privileges.
             let send = || {
                 give_way_to_load(plan);
                 let from = since_start();
@@ -198,8 +199,8 @@ fn prepare_beside_server(plan: &Plan) {
     }
 }
 
-/// Keeps this thread, which sends the command, off the server's cores: it shares the load's and
-/// gives way, or its own work would pass for the server's.
+/// Moves this thread to the load's core at the lowest priority, so that its work is not mistaken
+/// for the server's.
 fn give_way_to_load(plan: &Plan) {
     let aside = core_affinity::set_for_current(plan.cores[0])
         && rustix::process::setpriority_process(None, LOWEST_PRIORITY).is_ok();

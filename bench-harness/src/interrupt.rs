@@ -1,5 +1,5 @@
-//! Ctrl-C and SIGTERM: a run ends early and reports what it has; the second time the process
-//! ends at once.
+//! Handles Ctrl-C and SIGTERM. The first signal ends the run early with a report, and a second one
+//! exits at once.
 
 use std::io;
 use std::sync::Arc;
@@ -10,28 +10,28 @@ use signal_hook::consts::{SIGINT, SIGPIPE, SIGTERM};
 use signal_hook::flag;
 use signal_hook::iterator::Signals;
 
-/// Signals so soon after the first one are the same wish: `timeout` sends two.
+/// Signals within this time of the first count as one, because `timeout` sends two.
 const SAME_WISH: Duration = Duration::from_secs(1);
 
-/// Has the process end when nobody reads its output any more, as with `| head`. Rust would have the
-/// next line panic.
+/// Restores the default action of SIGPIPE, so that `| head` ends the process instead of causing a
+/// panic.
 ///
 /// # Errors
-/// When the system does not allow it.
+/// Fails if the signal handler cannot be installed.
 pub(crate) fn end_with_reader() -> io::Result<()> {
     flag::register_conditional_default(SIGPIPE, Arc::new(AtomicBool::new(true)))?;
     Ok(())
 }
 
-/// Whether the user wants an end.
+/// A flag that is set when the user interrupts the run.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Interrupt(Arc<AtomicBool>);
 
 impl Interrupt {
-    /// Takes the signals over.
+    /// Installs the handlers of SIGINT and SIGTERM.
     ///
     /// # Errors
-    /// When the system does not allow it.
+    /// Fails if the handlers or their thread cannot be created.
     pub(crate) fn catch() -> io::Result<Self> {
         let interrupt = Self::default();
         let (mut signals, wanted) = (Signals::new([SIGINT, SIGTERM])?, interrupt.0.clone());

@@ -1,21 +1,21 @@
-//! What the machine is, and whether it let us work: read from `/proc`.
+//! Describes the machine and measures CPU contention, from `/proc`.
 
 use std::fs;
 
 use serde_json::{Value, json};
 use shards::time::Nanos;
 
-/// Processor time that others had while we wanted it.
+/// CPU time lost to other processes and to the hypervisor.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LostTime {
-    /// How long this thread could have run and did not: others had its core.
+    /// Time that this thread spent runnable but waiting for a core.
     pub(crate) waited: Nanos,
-    /// How long the host kept the machine's cores for others, over all of them.
+    /// Steal time, summed over all cores.
     pub(crate) stolen: Nanos,
 }
 
 impl LostTime {
-    /// Since the thread and the machine began; 0 where the kernel does not say.
+    /// Reads the cumulative counters. Unavailable ones are 0.
     pub(crate) fn so_far() -> Self {
         let schedule = fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
         let waited = schedule.split_whitespace().nth(1).and_then(|ns| ns.parse().ok());
@@ -34,7 +34,7 @@ impl LostTime {
     }
 }
 
-/// What a reader of figures wants to know of the machine that they come from.
+/// Describes the machine's hardware, kernel and load, for a report.
 pub(crate) fn describe() -> Value {
     let read = |path| fs::read_to_string(path).unwrap_or_default();
     let of = |text: &str, name: &str| {
@@ -66,7 +66,7 @@ pub(crate) fn describe() -> Value {
     })
 }
 
-/// The same in a few words: processor, cores and kernel.
+/// A one-line description of the machine: processor, cores and kernel.
 pub(crate) fn name() -> String {
     let machine = describe();
     let text = |name: &str| machine[name].as_str().unwrap_or_default().to_owned();

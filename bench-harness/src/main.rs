@@ -1,10 +1,9 @@
-//! `corelane-bench`: what a server's users wait for, measured from outside.
+//! `corelane-bench`: a load generator that measures the latency that a server's users see.
 //!
-//! Open loop: every send time is fixed before the run and latency counts from it, so that
-//! a server that stalls is charged for all who would have come meanwhile (what Gil Tene
-//! calls coordinated omission does not happen). A run judges itself: when the client was the
-//! bottleneck, the plan was not achieved or the machine was disturbed, it says so and exits
-//! with status 2.
+//! In the open loop, send times are fixed before the run and latency counts from them. A stalled
+//! server is therefore charged for all requests due meanwhile, which avoids coordinated omission
+//! (Gil Tene). Each run validates itself, and exits with status 2 if the client was the bottleneck,
+//! the plan was not achieved or the machine was disturbed.
 
 mod accuracy;
 mod arrivals;

@@ -1,7 +1,7 @@
-//! The load as it is typed: on the command line, in a scenario file, or both.
+//! Load options from the command line, a scenario file, or both.
 //!
-//! Numbers stay text until `plan` reads them, so that `20k` and `30s` mean the same in both
-//! places. What is typed on the command line wins over the file.
+//! Numbers stay text until `plan` parses them, so that `20k` and `30s` mean the same in both
+//! places. The command line overrides the file.
 
 use std::path::{Path, PathBuf};
 
@@ -181,17 +181,18 @@ pub(crate) struct LoadOptions {
     pub(crate) dialect: Dialect,
 }
 
-/// Whose conventions a run follows.
+/// The set of defaults and conventions that a run follows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Dialect {
-    /// Those of the subcommands.
+    /// The conventions of the subcommands.
     #[default]
     Native,
-    /// Those of wrk2: its report, all requested threads, and timeouts that close no connection.
+    /// The conventions of wrk2: its report format, all requested threads, and timeouts that close
+    /// no connection.
     Wrk,
 }
 
-/// One of a scenario's `requests`. What it leaves out is as for all.
+/// One entry of a scenario's `requests`. Omitted fields default to the load's options.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct RequestOptions {
@@ -201,7 +202,7 @@ pub(crate) struct RequestOptions {
     pub(crate) method: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) path: Option<String>,
-    /// Besides those for all.
+    /// Headers in addition to those of all requests.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) header: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -242,10 +243,10 @@ impl LoadOptions {
 }
 
 impl Scenario {
-    /// The file's options, and over them those of the command line.
+    /// Reads the scenario file, if any, and overrides it with the command line.
     ///
     /// # Errors
-    /// What is wrong with the file, and where.
+    /// Returns a message with the location of the error in the file.
     pub(crate) fn load(&self) -> Result<LoadOptions, String> {
         match &self.file {
             Some(path) => over(read(path)?, &self.typed),
@@ -260,7 +261,7 @@ fn over(file: LoadOptions, typed: &LoadOptions) -> Result<LoadOptions, String> {
         other => Err(format!("options that cannot be merged: {other:?}")),
     };
     let (mut all, typed) = (fields(&file)?, fields(typed)?);
-    // What says the same in another way goes, too.
+    // An option also overrides the file's alternatives to it.
     for (one, others) in [
         ("url", &["target"][..]),
         ("target", &["url"]),
@@ -291,7 +292,7 @@ fn read(path: &Path) -> Result<LoadOptions, String> {
     serde_saphyr::from_str(&text).map_err(|error| format!("{}: {error}", path.display()))
 }
 
-/// Text as editors save it: UTF-8 or UTF-16, with a mark or without.
+/// Decodes a text file: UTF-8 with or without a byte order mark, or UTF-16 with one.
 pub(crate) fn decode(bytes: &[u8]) -> Option<String> {
     let wide = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         let units: Vec<u16> = bytes.chunks_exact(2).map(|two| unit([two[0], two[1]])).collect();
@@ -305,7 +306,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Option<String> {
     }
 }
 
-/// `-r`: clap alone would suggest to pass it as the URL.
+/// A hidden `-r` flag that suggests `-R`. Otherwise clap would suggest passing it as the URL.
 fn mistaken_rate() -> Arg {
     let suggestion = UnknownArgumentValueParser::suggest_arg("-R");
     Arg::new("mistaken-rate")
@@ -335,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn a_small_letter_for_the_rate() {
+    fn lower_case_r_suggests_the_rate_flag() {
         let command = LoadOptions::augment_args(clap::Command::new("a"));
         let error = command.try_get_matches_from(["a", "-r", "9"]).unwrap_err().to_string();
         assert!(error.contains("'-r'") && error.contains("'-R'"), "{error}");
@@ -357,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn files_come_as_people_save_them() {
+    fn decodes_utf8_and_utf16_files() {
         let wide = |mark: [u8; 2], bytes: fn(u16) -> [u8; 2]| {
             [&mark[..], &"a: ü".encode_utf16().flat_map(bytes).collect::<Vec<u8>>()].concat()
         };

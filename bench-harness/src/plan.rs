@@ -1,5 +1,4 @@
-//! What to run: the options, checked and fixed. Everything that can be known before the run
-//! is known after this.
+//! Validates the load options and turns them into a [`Plan`].
 
 mod work;
 
@@ -16,25 +15,25 @@ use crate::target::{self, Scheme, Target};
 use crate::tls::{ClientTls, Trust};
 use crate::units;
 
-/// Most requests a second that may be asked for.
+/// Maximum request rate, per second.
 const MAX_RATE: u64 = 20_000_000;
-/// Most connections: a client has so many ports to one address.
+/// Maximum number of connections, limited by the client ports available for one address.
 const MAX_CONNECTIONS: u64 = 60_000;
 
-/// A load, validated.
+/// A validated load specification.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
     pub(crate) target: Target,
-    /// How TLS is spoken, if it is.
+    /// TLS client configuration, if the target uses TLS.
     pub(crate) tls: Option<ClientTls>,
-    /// As it was typed, without credentials.
+    /// The URL as given, without credentials.
     pub(crate) url: String,
     pub(crate) pace: Pace,
     pub(crate) warmup: Nanos,
-    /// How long to measure after that.
+    /// Length of the measurement, which follows the warmup.
     pub(crate) duration: Nanos,
     pub(crate) connections: usize,
-    /// Most requests under way on one connection; none is any number.
+    /// Maximum in-flight requests per connection. `None` means unlimited.
     pub(crate) depth: Option<usize>,
     pub(crate) timeout: Nanos,
     pub(crate) work: Work,
@@ -52,13 +51,13 @@ pub(crate) struct Plan {
 /// What decides when a request is sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Pace {
-    /// The plan.
+    /// Open loop: requests follow the arrival schedule.
     Open(Arrivals),
-    /// The reply to the one before; so many at a time.
+    /// Closed loop: the next `batch` requests are sent when the previous batch completes.
     Closed { batch: usize },
 }
 
-/// What is asked.
+/// The requests to send.
 #[derive(Clone, Debug)]
 pub(crate) enum Work {
     Http(http::Workload),
@@ -66,21 +65,21 @@ pub(crate) enum Work {
     Script(Script),
     Redis {
         work: redis::Workload,
-        /// Keys to set before the run; 0 for none.
+        /// Number of keys to set before the run.
         fill: u64,
     },
 }
 
 impl Plan {
-    /// The time that is measured, from the start of the run.
+    /// Returns the measurement window, relative to the start of the run.
     pub(crate) fn measured(&self) -> Window {
         Window { from: self.warmup, to: self.warmup.after(self.duration) }
     }
 
-    /// Checks the options.
+    /// Validates `options`.
     ///
     /// # Errors
-    /// One line that names the option and what was expected.
+    /// Returns a one-line message that names the invalid option and what was expected.
     pub(crate) fn new(options: &LoadOptions) -> Result<Self, String> {
         let typed = options.target.as_deref().unwrap_or("127.0.0.1:6379");
         let url = options.url.clone().unwrap_or_else(|| format!("redis://{typed}"));
@@ -100,7 +99,7 @@ impl Plan {
         let connections = count("--connections", &options.connections, 50, 1..=MAX_CONNECTIONS)?;
         let threads = count("--threads", &options.threads, 1, 1..=1024)?.min(connections);
         let depth = match (&options.pipeline, &pace, target.scheme) {
-            // A batch is asked for at once, whatever the depth.
+            // A batch is sent all at once, regardless of depth.
             (_, Pace::Closed { .. }, _) | (None, _, Scheme::Redis) => None,
             (depth, _, _) => Some(count("--pipeline", depth, 1, 1..=100_000)? as usize),
         };
@@ -161,7 +160,7 @@ fn count(
     Ok(number)
 }
 
-/// The pace, and how long is measured.
+/// Returns the pace and the length of the measurement.
 fn pace(options: &LoadOptions, warmup: Nanos, seed: u64) -> Result<(Pace, Nanos), String> {
     let spread = options.arrivals.unwrap_or(Spread::Uniform);
     let (mut steps, duration) = match &options.steps {
@@ -183,12 +182,12 @@ fn pace(options: &LoadOptions, warmup: Nanos, seed: u64) -> Result<(Pace, Nanos)
         let batch = count("--pipeline", &options.pipeline, 1, 1..=100_000)? as usize;
         return Ok((Pace::Closed { batch }, duration));
     }
-    // Warming up is at the rate that is measured first.
+    // The warmup runs at the rate of the first step.
     steps[0].lasts = steps[0].lasts.after(warmup);
     Ok((Pace::Open(Arrivals { spread, steps, seed }), duration))
 }
 
-/// A core for each thread: those named, or the last ones that the process may use.
+/// Picks a core for each thread: from `typed`, or else the last cores in the affinity mask.
 fn cores(typed: Option<&str>, threads: usize, may_share: bool) -> Result<Vec<CoreId>, String> {
     let allowed = core_affinity::get_core_ids().unwrap_or_default();
     let numbers: Vec<usize> = allowed.iter().map(|core| core.id).collect();
@@ -204,7 +203,7 @@ fn cores(typed: Option<&str>, threads: usize, may_share: bool) -> Result<Vec<Cor
         None => allowed[allowed.len().saturating_sub(threads)..].to_vec(),
     };
     if cores.is_empty() {
-        return Err("the system does not say which cores may be used".into());
+        return Err("cannot read the CPU affinity mask".into());
     }
     if may_share {
         return Ok(cores.into_iter().cycle().take(threads).collect());
@@ -246,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn without_options_it_is_as_it_always_was() {
+    fn default_options() {
         let plan = Plan::new(&LoadOptions::default()).unwrap();
         assert_eq!(plan.target.address.to_string(), "127.0.0.1:6379");
         assert_eq!((plan.connections, plan.depth, plan.cores.len()), (50, None, 1));
@@ -266,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn http_takes_one_request_at_a_time_unless_told_otherwise() {
+    fn http_pipeline_depth_defaults_to_one() {
         for (pipeline, depth) in [("", Some(1)), (", pipeline: 4", Some(4))] {
             let plan = Plan::new(&options(&format!("{{url: 'http://127.0.0.1'{pipeline}}}")));
             assert_eq!(plan.unwrap().depth, depth);
@@ -274,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn errors_name_the_invalid_option() {
         for (yaml, named) in [
             ("rate: 0", "--rate 0: expected 1 to"),
             ("rate: x", "--rate"),

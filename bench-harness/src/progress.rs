@@ -1,7 +1,7 @@
-//! The line that shows how a run is going, while it goes.
+//! The progress line shown during a run.
 //!
-//! The threads of load only store numbers; the thread that waits for them writes the line, to a
-//! terminal and nowhere else.
+//! Load threads only store counters. The thread that waits for them prints the line, and only to a
+//! terminal.
 
 use std::io::{IsTerminal, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,10 +11,10 @@ use shards::time::Nanos;
 
 use crate::record::Record;
 
-/// How often the line is written.
+/// Refresh interval of the progress line.
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// What a thread of load lets others see. On a cache line of its own.
+/// Counters that a load thread publishes. Aligned to a cache line to avoid false sharing.
 #[derive(Debug, Default)]
 #[repr(align(64))]
 pub(crate) struct LiveCounts {
@@ -34,7 +34,7 @@ impl LiveCounts {
     }
 }
 
-/// See the module's text.
+/// Prints the progress line to stderr, and clears it on drop.
 pub(crate) struct Progress {
     whole: Duration,
     start: Instant,
@@ -44,7 +44,8 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    /// Of a run of that length; none where nobody would see it.
+    /// Creates the progress line for a run of length `span`. Returns `None` if `quiet` is set or
+    /// stderr is not a terminal.
     pub(crate) fn new(span: Nanos, quiet: bool) -> Option<Self> {
         let now = Instant::now();
         (!quiet && std::io::stderr().is_terminal()).then_some(Self {
@@ -56,7 +57,7 @@ impl Progress {
         })
     }
 
-    /// Writes the line if it is time to.
+    /// Redraws the line if [`INTERVAL`] has elapsed.
     pub(crate) fn show(&mut self, threads: &[LiveCounts]) {
         let since = self.written.elapsed();
         if since < INTERVAL {
@@ -77,7 +78,7 @@ impl Progress {
         );
         self.sent = sent;
         self.shown = true;
-        // A terminal that takes nothing is no reason to end a run.
+        // A failed terminal write must not abort the run.
         let _ = write!(std::io::stderr(), "\r\x1b[K{line}");
     }
 }

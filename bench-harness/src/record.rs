@@ -1,6 +1,6 @@
-//! What was seen of the requests: histograms over time, and counts.
+//! Records the results of a run: latency histograms over time, and counters.
 //!
-//! A request belongs to the moment when it was due. Recording allocates nothing.
+//! A request's latency is attributed to the time it was due. Recording does not allocate.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,29 +10,30 @@ use shards::time::Nanos;
 
 use crate::clients::Verdict;
 
-/// Longest time told apart: an hour.
+/// Highest latency that the histograms track: one hour.
 const MAX_LATENCY_NS: u64 = 3_600_000_000_000;
-/// Most parts that a run's time is cut into.
+/// Maximum number of time slices in a run.
 const MAX_SLICES: u64 = 200;
-/// Lengths of such a part, in milliseconds.
+/// Candidate slice lengths, in milliseconds.
 const SLICES_MS: [u64; 13] = [
     100, 200, 500, 1_000, 2_000, 5_000, 10_000, 20_000, 60_000, 120_000, 300_000, 600_000, 900_000,
 ];
-/// A server that is so far behind at the end of the plan could not keep it.
+/// A reply this long after the end of the measurement means that the server could not sustain the
+/// rate.
 const BEHIND: Nanos = Nanos(1_000_000_000);
-/// Kinds of wrong replies that are told apart; a server may put anything into an error.
+/// Maximum number of distinct error kinds. Error replies may contain arbitrary text.
 const MAX_KINDS: usize = 30;
 
-/// One request, where windows of time are known only afterwards.
+/// Timing of one request, kept when the measurement windows are only known after the run.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sample {
-    /// When it was due, from the start of the run.
+    /// Due time, relative to the start of the run.
     pub(crate) due: Nanos,
-    /// From when it was due until its reply was there.
+    /// Time from `due` until the reply arrived.
     pub(crate) latency: Nanos,
 }
 
-/// A span of the run, from the start, end excluded.
+/// A half-open time range, relative to the start of the run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Window {
     pub(crate) from: Nanos,
@@ -45,28 +46,28 @@ impl Window {
     }
 }
 
-/// What is counted, over the whole run unless it says otherwise.
+/// Request counters. They cover the whole run unless noted otherwise.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Counts {
     /// Requests handed to the kernel.
     pub(crate) sent: u64,
-    /// Replies that came within the measured time.
+    /// Replies received within the measurement window.
     pub(crate) answered: u64,
-    /// Replies that came more than [`BEHIND`] after its end.
+    /// Replies received more than [`BEHIND`] after the end of the window.
     pub(crate) behind: u64,
-    /// Bytes that came within it.
+    /// Bytes received within the window.
     pub(crate) received: u64,
     /// Requests that had to wait for a free connection.
     pub(crate) queued: u64,
-    /// Of those, keys that were not there.
+    /// Replies within the window that reported a missing key.
     pub(crate) missing: u64,
-    /// Of those, wrong ones by kind.
+    /// Wrong replies within the window, by kind.
     pub(crate) wrong: BTreeMap<String, u64>,
-    /// Wrong replies that came later.
+    /// Wrong replies after the window.
     pub(crate) wrong_later: u64,
-    /// Requests whose reply never came.
+    /// Requests that never got a reply.
     pub(crate) unanswered: u64,
-    /// Requests of the plan that no connection could take.
+    /// Scheduled requests that no connection could send.
     pub(crate) unsent: u64,
     /// Lost connections that were reopened.
     pub(crate) reopened: u64,
@@ -79,7 +80,7 @@ pub(crate) struct Counts {
     pub(crate) sockets: SocketErrors,
 }
 
-/// As wrk counts them.
+/// Socket errors, in wrk's categories.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SocketErrors {
     pub(crate) connect: u64,
@@ -102,12 +103,12 @@ impl Counts {
         *self.wrong.entry(if full { "others".into() } else { kind }).or_default() += 1;
     }
 
-    /// Wrong replies of all kinds.
+    /// Returns the number of wrong replies of all kinds.
     pub(crate) fn all_wrong(&self) -> u64 {
         self.wrong.values().sum()
     }
 
-    /// HTTP responses with a wrong status.
+    /// Returns the number of HTTP responses with an unexpected status.
     pub(crate) fn wrong_statuses(&self) -> u64 {
         self.wrong.iter().filter(|(kind, _)| kind.starts_with("status ")).map(|(_, n)| n).sum()
     }
@@ -143,16 +144,16 @@ impl Counts {
     }
 }
 
-/// Everything a thread of a run has seen, or all of them together.
+/// The results of one load thread, or of several merged.
 #[derive(Debug)]
 pub(crate) struct Record {
-    /// The part of the run that is measured.
+    /// The measurement window.
     pub(crate) measured: Window,
-    /// How long a slice lasts.
+    /// Length of a time slice.
     pub(crate) slice: Nanos,
     /// Latencies in nanoseconds, one histogram for each slice of the measured time.
     pub(crate) slices: Vec<Histogram<u64>>,
-    /// How much later than due requests were handed to the kernel that found a free connection.
+    /// Delay from due time to send, for requests that found a free connection.
     pub(crate) lateness: Histogram<u64>,
     /// Latencies from the actual send time, as a closed-loop tool would report them.
     pub(crate) uncorrected: Histogram<u64>,
@@ -160,18 +161,18 @@ pub(crate) struct Record {
     replies: Vec<Vec<u64>>,
     /// When the script stopped the thread; of several threads the latest, if all were stopped.
     pub(crate) stopped_at: Option<Nanos>,
-    /// All requests, where asked for.
+    /// Per-request samples, if requested.
     pub(crate) samples: Option<Vec<Sample>>,
     pub(crate) counts: Counts,
 }
 
-/// A histogram of times in nanoseconds with three significant digits.
+/// Creates a histogram for nanosecond values with three significant digits.
 pub(crate) fn histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(1, MAX_LATENCY_NS, 3).expect("the bounds are in order")
 }
 
 impl Record {
-    /// `keep`: whether each request is kept.
+    /// Creates an empty record. If `keep` is set, it keeps a [`Sample`] for every request.
     pub(crate) fn new(measured: Window, keep: bool) -> Self {
         let span = measured.to.since(measured.from);
         let fits = |ms: &&u64| span.0.div_ceil(**ms * Nanos::MILLISECOND.0) <= MAX_SLICES;
@@ -190,7 +191,7 @@ impl Record {
         }
     }
 
-    /// A reply has come at that time.
+    /// Counts a reply that arrived at time `at`.
     pub(crate) fn note_reply(&mut self, at: Nanos, verdict: Verdict) {
         self.counts.behind += u64::from(at > self.measured.to.after(BEHIND));
         let is_measured = self.measured.holds(at);
@@ -206,8 +207,8 @@ impl Record {
         }
     }
 
-    /// A request that was due then has its reply, or will never have it: then this is the least
-    /// that it has waited.
+    /// Records the latency of a request that was due at `due`. For a request without a reply,
+    /// `latency` is a lower bound.
     pub(crate) fn note_latency(&mut self, due: Nanos, latency: Nanos) {
         if self.measured.holds(due) {
             let slice = (due.since(self.measured.from).0 / self.slice.0) as usize;
@@ -218,7 +219,7 @@ impl Record {
         }
     }
 
-    /// A request that was due then was handed to the kernel that much later.
+    /// Records the send delay of a request that was due at `due`.
     pub(crate) fn note_lateness(&mut self, due: Nanos, lateness: Nanos) {
         if self.measured.holds(due) {
             self.lateness.saturating_record(lateness.0.max(1));
@@ -245,14 +246,15 @@ impl Record {
         rates
     }
 
-    /// Latencies of the whole measured time.
+    /// Returns the latencies of the whole measurement window.
     pub(crate) fn latency(&self) -> Histogram<u64> {
         let mut all = histogram();
         self.slices.iter().for_each(|slice| add(&mut all, slice));
         all
     }
 
-    /// Latencies of the requests due within any of the windows; needs the samples.
+    /// Returns the latencies of the requests due within any of `windows`. Empty unless samples were
+    /// kept.
     pub(crate) fn within(&self, windows: &[Window]) -> Histogram<u64> {
         let mut found = histogram();
         for sample in self.samples.iter().flatten() {
@@ -263,7 +265,7 @@ impl Record {
         found
     }
 
-    /// Takes in what another thread of the same run has seen.
+    /// Merges the record of another thread of the same run.
     pub(crate) fn absorb(&mut self, other: Self) {
         assert_eq!(self.measured, other.measured, "threads of one run");
         self.slices.iter_mut().zip(&other.slices).for_each(|(ours, theirs)| add(ours, theirs));
@@ -291,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn windows_choose_by_when_a_request_was_due() {
+    fn windows_select_by_due_time() {
         let mut record = Record::new(window(10, 20), true);
         for (due, latency) in [(9, 1), (10, 500), (19, 70_000_000), (20, 1)] {
             record.note_latency(Nanos(due), Nanos(latency));
@@ -304,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn slices_cover_the_measured_time_and_stay_few() {
+    fn slices_cover_window_and_are_bounded() {
         for (seconds, slice_ms, slices) in
             [(1, 100, 10), (30, 200, 150), (3_600, 20_000, 180), (86_400, 600_000, 144)]
         {
@@ -317,9 +319,9 @@ mod tests {
         }
     }
 
-    /// So that there are never more wrong replies than replies.
+    /// This ensures that wrong replies never outnumber replies.
     #[test]
-    fn replies_count_by_when_they_came() {
+    fn replies_count_by_arrival_time() {
         let mut record = Record::new(window(10, 20), false);
         for at in [9, 10, 19, 20, 21] {
             record.note_reply(Nanos(at), Verdict::Wrong("status 404".into()));
@@ -330,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn threads_add_up() {
+    fn merges_thread_records() {
         let one = |latency| {
             let mut record = Record::new(window(0, 1_000), true);
             record.note_latency(Nanos(5), Nanos(latency));
@@ -346,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn kinds_of_wrong_replies_stay_few() {
+    fn error_kinds_are_bounded() {
         let mut counts = Counts::default();
         (0..1_000).for_each(|n| counts.note_wrong(format!("error {n}")));
         assert_eq!((counts.wrong.len(), counts.all_wrong()), (MAX_KINDS + 1, 1_000));

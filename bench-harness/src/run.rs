@@ -1,4 +1,4 @@
-//! Runs a load: its threads, who waits for them, and what they have seen together.
+//! Runs a load: starts the load threads, waits for them and merges their results.
 
 mod thread;
 
@@ -23,25 +23,25 @@ use crate::record::Window;
 use crate::script::{ScriptThread, Session};
 use thread::LoadThread;
 
-/// Descriptors besides the load's connections.
+/// File descriptors reserved in addition to the load's connections.
 const OWN_DESCRIPTORS: u64 = 64;
-/// From when everything is connected to the start of the plan.
+/// Delay between the last thread connecting and the start of the schedule.
 const START_DELAY: Nanos = Nanos(20_000_000);
-/// How often the waiting thread looks whether the user wants an end.
+/// How often the waiting thread checks for an interrupt.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What a run has led to.
+/// The result of a run.
 #[derive(Debug)]
 pub(crate) struct Outcome {
     pub(crate) record: Record,
-    /// Processor time of the load's threads, from the start of the plan on.
+    /// CPU time of the load threads since the start of the schedule.
     pub(crate) cpu: Nanos,
-    /// How long they ran, all together.
+    /// Wall time, summed over the load threads.
     pub(crate) wall: Nanos,
     pub(crate) lost: LostTime,
-    /// When the plan began.
+    /// Start time of the schedule.
     pub(crate) began: SystemTime,
-    /// How much of the measured time there was: less than planned when it was interrupted.
+    /// Actual length of the measurement, which is shorter than planned if the run ended early.
     pub(crate) measured: Nanos,
     pub(crate) interrupted: bool,
     pub(crate) windows: Option<Windows>,
@@ -51,7 +51,7 @@ pub(crate) struct Outcome {
     pub(crate) script: Option<Session>,
 }
 
-/// What one thread of load has seen.
+/// The result of one load thread.
 struct ThreadResult {
     record: Record,
     cpu: Nanos,
@@ -59,10 +59,10 @@ struct ThreadResult {
     waited: Nanos,
 }
 
-/// What all threads of a run share.
+/// State shared by all threads of a run.
 struct Shared<'a> {
     plan: &'a Plan,
-    /// Whether each request is kept.
+    /// Whether to keep a sample for every request.
     keep: bool,
     stop: AtomicBool,
     live: Vec<LiveCounts>,
@@ -71,10 +71,10 @@ struct Shared<'a> {
     cluster: Option<Topology>,
 }
 
-/// Fills the server where that was asked for.
+/// Preloads the keys if `--fill` is set.
 ///
 /// # Errors
-/// One line, when it does not take the keys.
+/// Returns a one-line message if the keys cannot be set.
 pub(crate) fn prepare(plan: &Plan) -> Result<(), String> {
     match &plan.work {
         Work::Redis { fill: 0, .. } | Work::Http(_) | Work::Http2(_) | Work::Script(_) => Ok(()),
@@ -87,10 +87,10 @@ pub(crate) fn prepare(plan: &Plan) -> Result<(), String> {
     .map_err(|error| format!("--fill: {}: {error}", plan.url))
 }
 
-/// Runs the load to its end.
+/// Runs the load to completion.
 ///
 /// # Errors
-/// One line, when there is nothing to report.
+/// Returns a one-line message if the run fails without a result.
 pub(crate) fn run(
     plan: &Plan,
     disturb: Option<&Disturb>,
@@ -151,12 +151,14 @@ fn run_threads(
             match finished.recv() {
                 Ok(Message::Connected) => {}
                 Ok(Message::Done(Err(why))) => return Err(why),
-                Ok(Message::Done(Ok(_))) | Err(_) => return Err("a thread of load is gone".into()),
+                Ok(Message::Done(Ok(_))) | Err(_) => {
+                    return Err("a load thread exited unexpectedly".into());
+                }
             }
         }
         let (start, began) = (clock::monotonic().after(START_DELAY), SystemTime::now());
         for thread in &starts {
-            // One that is gone has said why, which the wait below finds.
+            // A thread that has exited has already sent its error, which `wait` receives.
             let _ = thread.send(start);
         }
         let disturbing = disturb.map(|disturb| {
@@ -166,7 +168,7 @@ fn run_threads(
                 windows
             })
         });
-        // How long disturbances take is not known beforehand.
+        // No progress line with `--disturb`, because the run's length is not known in advance.
         let mut outcome = wait(shared, &finished, interrupt, start, quiet || disturb.is_some())?;
         outcome.began = began;
         if let Some(disturbing) = disturbing {
@@ -175,7 +177,7 @@ fn run_threads(
                 return Err(format!("the disturbances took more than {s} s; use a lower --rate"));
             }
             let windows = disturbing.join().map_err(|_| "the disturbing client has panicked")??;
-            // The plan lasts as long as this may take, and the run only as long as it took.
+            // The plan's duration is only an upper bound here. Report the actual length.
             let all = windows.idle.iter().chain(&windows.disturbed);
             if let Some(last) = all.map(|window| window.to).max() {
                 outcome.measured = last.since(plan.warmup);
@@ -186,13 +188,13 @@ fn run_threads(
     })
 }
 
-/// What a thread of load says to who waits for it.
+/// A message from a load thread to the waiting thread.
 enum Message {
     Connected,
     Done(Result<Box<ThreadResult>, String>),
 }
 
-/// Waits for the threads; what they have seen, together.
+/// Waits for the load threads and merges their results.
 fn wait(
     shared: &Shared<'_>,
     finished: &Receiver<Message>,
@@ -226,7 +228,7 @@ fn wait(
             progress.show(&shared.live);
         }
     }
-    let mut outcome = all.ok_or("no thread of load has run")?;
+    let mut outcome = all.ok_or("no load thread ran")?;
     outcome.lost.stolen = LostTime::so_far().since(before).stolen;
     if let Some(at) = outcome.record.stopped_at.filter(|at| *at < measured.to) {
         outcome.measured = at.since(measured.from);
@@ -240,7 +242,7 @@ fn wait(
 
 #[cfg(test)]
 impl Outcome {
-    /// A second of a hundred requests that nothing disturbed.
+    /// Returns a valid one-second outcome with 100 requests.
     pub(crate) fn without_fault() -> Self {
         let second = Nanos::SECOND;
         let mut record = Record::new(Window { from: Nanos(0), to: second }, false);
@@ -265,7 +267,7 @@ impl Outcome {
 }
 
 impl Outcome {
-    /// Latencies of the measured time, or of the windows in which the server was left alone.
+    /// Returns the latencies of the measurement window, or of the idle windows with `--disturb`.
     pub(crate) fn latency(&self) -> Histogram<u64> {
         match &self.windows {
             Some(windows) => self.record.within(&windows.idle),

@@ -1,4 +1,4 @@
-//! Whom to ask: a URL, taken apart.
+//! Parses and resolves the target URL.
 
 use std::io;
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
@@ -14,7 +14,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 #[error("no address accepts connections: {}", .0.join("; "))]
 pub(crate) struct Unreachable(Vec<String>);
 
-/// Protocols that can be spoken.
+/// Supported protocols.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Scheme {
     /// HTTP/1.1.
@@ -23,29 +23,29 @@ pub(crate) enum Scheme {
     Redis,
 }
 
-/// A server, looked up.
+/// A target server with resolved addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Target {
     pub(crate) scheme: Scheme,
-    /// Whether it is spoken within TLS.
+    /// Whether to use TLS.
     pub(crate) is_secured: bool,
     /// The address that gets the load.
     pub(crate) address: SocketAddr,
     /// All addresses of the host, in the resolver's order.
     pub(crate) addresses: Vec<SocketAddr>,
-    /// Host and port as the URL has them, for the Host field.
+    /// Host and port as written in the URL, for the `Host` header.
     pub(crate) authority: String,
-    /// Path and query; for Redis the number of the database, if any.
+    /// Path and query. For Redis, the optional database number.
     pub(crate) path: String,
     /// User and password, if any; either may be empty.
     pub(crate) login: Option<(String, String)>,
 }
 
 impl Target {
-    /// Reads a URL and looks its host up.
+    /// Parses `url` and resolves its host.
     ///
     /// # Errors
-    /// One line that says what was expected.
+    /// Returns a one-line message that says what was expected.
     pub(crate) fn parse(url: &str) -> Result<Self, String> {
         // An unescaped password may reach up to the last `@`, so errors show only what follows it.
         let wrong = |why: &str| match url.rsplit_once('@') {
@@ -139,7 +139,7 @@ pub(crate) fn redact(url: &str) -> String {
     format!("{scheme}://{}", &rest[authority.rfind('@').map_or(0, |at| at + 1)..])
 }
 
-/// Undoes percent-encoding; what is none stays as it is.
+/// Decodes percent-encoding. Invalid sequences are left unchanged.
 fn unescape(text: &str) -> String {
     let (mut bytes, mut rest) = (Vec::new(), text.as_bytes());
     while let Some((&byte, after)) = rest.split_first() {
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn the_host_is_without_its_port() {
+    fn host_excludes_port() {
         for (url, host) in [
             ("https://localhost", "localhost"),
             ("https://localhost:8443/", "localhost"),
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_target_is_said() {
+    fn rejects_invalid_urls() {
         for (url, why) in [
             ("127.0.0.1:80", "expected a URL"),
             ("ftp://127.0.0.1", "expected http://"),

@@ -1,4 +1,4 @@
-//! How the load speaks TLS: whom it trusts, and the name that it expects of the server.
+//! Client-side TLS configuration for the load generator.
 
 use std::fmt::Debug;
 use std::io;
@@ -17,16 +17,16 @@ use rustls::{
 
 use crate::target::{Scheme, Target};
 
-/// Whose certificates are taken.
+/// Which server certificates to accept.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Trust {
-    /// Those that the system trusts, and those of a file.
+    /// Certificates that chain to the system's roots or to those in an optional PEM file.
     Known(Option<PathBuf>),
-    /// All of them.
+    /// Any certificate.
     All,
 }
 
-/// See the module's text. Clones resume each other's sessions.
+/// A rustls client configuration and the expected server name. Clones share a session cache.
 #[derive(Clone, Debug)]
 pub(crate) struct ClientTls {
     config: Arc<ClientConfig>,
@@ -34,10 +34,10 @@ pub(crate) struct ClientTls {
 }
 
 impl ClientTls {
-    /// For a server whose URL says that it speaks TLS.
+    /// Creates the TLS configuration for `target`.
     ///
     /// # Errors
-    /// One line that names the option that is wrong.
+    /// Returns a one-line message if the configuration or the CA file is invalid.
     pub(crate) fn new(target: &Target, trust: &Trust, is_http2: bool) -> Result<Self, String> {
         let wrong = |error: &dyn std::fmt::Display| format!("TLS cannot be set up: {error}");
         let provider = Arc::new(aws_lc_rs::default_provider());
@@ -60,7 +60,7 @@ impl ClientTls {
         Ok(Self { config: Arc::new(config), name })
     }
 
-    /// For a connection of the load.
+    /// Returns the TLS settings for a load connection to `peer`.
     pub(crate) fn security(&self, peer: SocketAddr) -> Security {
         Security::Client {
             config: self.config.clone(),
@@ -70,7 +70,7 @@ impl ClientTls {
         }
     }
 
-    /// For a connection that blocks.
+    /// Wraps a blocking connection in TLS.
     pub(crate) fn wrap(
         &self,
         stream: TcpStream,
@@ -80,11 +80,11 @@ impl ClientTls {
     }
 }
 
-/// Adds what to do about a certificate that is not trusted.
+/// Appends a hint about `--cacert` and `--insecure` to certificate errors.
 pub(crate) fn explain(error: io::Error) -> io::Error {
     match error.to_string() {
         text if text.contains("certificate") => io::Error::other(format!(
-            "{text}; --cacert FILE names who may vouch for it, and --insecure takes any"
+            "{text}; --cacert FILE adds a trusted CA, and --insecure skips verification"
         )),
         _ => error,
     }
@@ -92,7 +92,7 @@ pub(crate) fn explain(error: io::Error) -> io::Error {
 
 fn known(file: Option<&PathBuf>) -> Result<Arc<dyn ServerCertVerifier>, String> {
     let mut roots = RootCertStore::empty();
-    // What cannot be read there vouches for nobody, which the handshake will tell.
+    // Skip unreadable system certificates. If one was needed, the handshake fails.
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     let Some(file) = file else { return server_verifier(Arc::new(roots), None) };
     let wrong = |why: String| format!("--cacert {}: {why}", file.display());
@@ -101,7 +101,7 @@ fn known(file: Option<&PathBuf>) -> Result<Arc<dyn ServerCertVerifier>, String> 
     server_verifier(Arc::new(roots), Some(&pem))
 }
 
-/// Takes every certificate, but has the server prove that it is its own.
+/// Accepts any certificate, but still verifies the handshake signature.
 #[derive(Debug)]
 struct AnyCertificate(Arc<CryptoProvider>);
 

@@ -1,13 +1,13 @@
-//! Amounts as people type them: `30s`, `20k`, `[WEIGHT=]WHAT`.
+//! Parses and formats human-readable quantities, such as `30s`, `20k` and `[WEIGHT=]WHAT`.
 
 use std::time::Duration;
 
 use shards::time::Nanos;
 
-/// Longest time that an option takes.
+/// Maximum duration that an option accepts.
 const MAX_SECONDS: u64 = 86_400;
 
-/// A time: `30s`, `1.5m`, `200ms`, `50us`, `1h`; without a unit, seconds.
+/// Parses a duration such as `30s`, `1.5m`, `200ms`, `50us` or `1h`. The default unit is seconds.
 pub(crate) fn time(flag: &str, text: &str) -> Result<Nanos, String> {
     let text = text.trim();
     let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
@@ -29,7 +29,7 @@ pub(crate) fn time(flag: &str, text: &str) -> Result<Nanos, String> {
         })
 }
 
-/// A count: `64`, `20k`, `1.5M`.
+/// Parses a count such as `64`, `20k` or `1.5M`.
 pub(crate) fn count(text: &str) -> Result<u64, String> {
     let wrong = || format!("'{text}': expected a whole number, such as 64, 20k or 1M");
     if let Ok(plain) = text.parse() {
@@ -41,17 +41,17 @@ pub(crate) fn count(text: &str) -> Result<u64, String> {
         _ => return Err(wrong()),
     };
     let number = digits.parse::<f64>().map_err(|_| wrong())? * scale;
-    // Above 2^53 a float does not tell whole numbers apart.
+    // An `f64` cannot represent every integer above 2^53.
     let whole = (0.0..9e15).contains(&number) && number.fract() == 0.0;
     whole.then_some(number as u64).ok_or_else(wrong)
 }
 
-/// A count that fits the smaller type.
+/// Parses a count that must fit in a `u32`.
 pub(crate) fn small_count(text: &str) -> Result<u32, String> {
     count(text)?.try_into().map_err(|_| format!("'{text}': expected at most {}", u32::MAX))
 }
 
-/// Splits `9=GET {key}` into the weight and the rest; without a number in front it is 1.
+/// Splits `9=GET {key}` into the weight and the rest. The default weight is 1.
 pub(crate) fn weighted(text: &str) -> (u32, &str) {
     match text.split_once('=') {
         Some((weight, rest)) if !weight.is_empty() => match weight.parse() {
@@ -62,7 +62,7 @@ pub(crate) fn weighted(text: &str) -> (u32, &str) {
     }
 }
 
-/// Nanoseconds as wrk prints times: two decimals and the unit that suits.
+/// Formats nanoseconds as wrk does, with two decimals and a suitable unit.
 pub(crate) fn show_ns(ns: f64) -> String {
     match ns {
         ns if ns < 1e6 => format!("{:.2}us", ns / 1e3),
@@ -72,7 +72,7 @@ pub(crate) fn show_ns(ns: f64) -> String {
     }
 }
 
-/// Bytes as wrk prints them.
+/// Formats a byte count as wrk does.
 pub(crate) fn show_bytes(bytes: f64) -> String {
     match bytes {
         n if n < 1024.0 => format!("{n:.0}B"),
@@ -116,14 +116,14 @@ mod tests {
     }
 
     #[test]
-    fn weights_stand_before_an_equals_sign() {
+    fn parses_weight_prefix() {
         assert_eq!(weighted("9=/a?b=c"), (9, "/a?b=c"));
         assert_eq!(weighted("/a?b=c"), (1, "/a?b=c"));
         assert_eq!(weighted("=x"), (1, "=x"));
     }
 
     #[test]
-    fn amounts_for_people() {
+    fn formats_times_and_sizes() {
         assert_eq!(show_ns(123_400.0), "123.40us");
         assert_eq!(show_ns(6_670_000.0), "6.67ms");
         assert_eq!(show_bytes(693_431.0), "677.18KB");

@@ -1,4 +1,4 @@
-//! Whether a run's figures may be believed, and if not, why.
+//! Decides whether the results of a run are valid, and explains why not.
 
 use std::fmt;
 
@@ -8,13 +8,12 @@ use crate::plan::Pace;
 use crate::run::Outcome;
 use crate::units::show_ns;
 
-/// A run whose harness was later than this for one request in a hundred has measured
-/// itself. On an idle core lateness is below 10 us.
+/// Limit for the p99 send delay. Above it, a run measures the load generator instead of the server.
+/// On an idle core the delay is below 10 us.
 const LATE_P99: Nanos = Nanos(200_000);
-/// A client that was busy for more than this share of the time may have been the slower side.
+/// A client that was busy for more than this fraction of the time may have been the bottleneck.
 const BUSY: f64 = 0.97;
-/// The share of requests, or of time, that may go wrong before figures up to the 99th
-/// percentile are touched.
+/// One request or time unit in this many may go wrong without affecting results up to p99.
 const ONE_IN: u64 = 100;
 /// Lateness up to this fraction of the latency at the same percentile is negligible.
 const NEGLIGIBLE_FRACTION: f64 = 0.05;
@@ -23,35 +22,35 @@ const IDLE_FRACTION: f64 = 0.25;
 /// A script that ran for more than this fraction of the time has limited the rate.
 const SCRIPT_BOUND_FRACTION: f64 = 0.5;
 
-/// Whether the figures hold.
+/// The validity of a run's results.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// They do.
+    /// The results are valid.
     Valid,
-    /// They do not; the reasons have been shown.
+    /// The results are invalid. The reasons have been printed.
     Invalid,
     /// The run has missed a threshold, whether or not it is valid.
     ThresholdMissed,
 }
 
-/// A reason not to believe figures.
+/// A reason why a run's results are invalid.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Objection {
     pub(crate) fault: Fault,
-    /// The reason in words.
+    /// Human-readable explanation.
     pub(crate) text: String,
 }
 
-/// Whose doing it was.
+/// What made a run invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
     /// The user ended the run early.
     Interrupted,
-    /// The server's, or a plan that asks too much of it.
+    /// The server failed or could not sustain the planned rate.
     Server,
-    /// This program was too slow.
+    /// The load generator was too slow.
     Client,
-    /// Other programs, or other machines on the same host.
+    /// Interference from other processes, or from other VMs on the same host.
     Machine,
 }
 
@@ -61,7 +60,7 @@ impl fmt::Display for Objection {
     }
 }
 
-/// Reasons as they are found.
+/// Collects objections.
 #[derive(Default)]
 struct Why(Vec<Objection>);
 
@@ -71,7 +70,7 @@ impl Why {
     }
 }
 
-/// Why the figures may not be believed; empty when they may.
+/// Returns the reasons why a run is invalid. Empty for a valid run.
 pub(crate) fn objections(pace: &Pace, outcome: &Outcome) -> Vec<Objection> {
     judge(pace, outcome, failed_requests(outcome))
 }
@@ -144,7 +143,7 @@ fn judge(pace: &Pace, outcome: &Outcome, errors: Vec<Objection>) -> Vec<Objectio
 /// The objections about requests that got a wrong reply or none.
 fn failed_requests(outcome: &Outcome) -> Vec<Objection> {
     let (counts, mut why) = (&outcome.record.counts, Why::default());
-    // First: an error may take no time, or be why the server is slow.
+    // Report errors first: they may be unrealistically fast, or be the cause of a slow server.
     match (counts.all_wrong(), counts.wrong_later) {
         (0, 0) => {}
         (0, later) => why.push(
@@ -202,7 +201,7 @@ fn plan_not_achieved(outcome: &Outcome, why: &mut Why) {
     }
 }
 
-/// Whether others had the load's cores for long enough to matter.
+/// Whether other processes used the load threads' cores for long enough to matter.
 fn core_was_shared(outcome: &Outcome) -> bool {
     outcome.lost.waited.0 > outcome.wall.0 / ONE_IN
 }
@@ -240,7 +239,7 @@ fn advice(remedy: &str, outcome: &Outcome) -> String {
     format!("{remedy}{}", if outcome.has_spare_cores { ", or use more --threads" } else { "" })
 }
 
-/// Requests that left late, and whose doing that was.
+/// Adds an objection if requests were sent late, attributing it to the machine or the client.
 fn sent_late(outcome: &Outcome, why: &mut Why) {
     if !lateness_matters(outcome) {
         return;
@@ -286,7 +285,7 @@ mod tests {
         Pace::Open(Arrivals { spread: Spread::Uniform, steps: Vec::new(), seed: 1 })
     }
 
-    /// A second without a fault, and then what `change` does to it.
+    /// Applies `change` to a valid outcome and asserts that the only objection contains `said`.
     #[track_caller]
     fn check(pace: Pace, change: impl Fn(&mut Outcome), said: &str) {
         let mut outcome = Outcome::without_fault();
@@ -315,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn lateness_is_blamed_on_who_caused_it() {
+    fn lateness_is_attributed_to_its_cause() {
         check(open(), late, "the client was the bottleneck");
         let shared = |of: &mut Outcome| {
             late(of);
@@ -357,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_loop_must_leave_the_client_time() {
+    fn closed_loop_is_invalid_if_client_is_saturated() {
         let busy = |of: &mut Outcome| of.cpu = SECOND;
         check(Pace::Closed { batch: 1 }, busy, "the client was the bottleneck");
         let shared = |of: &mut Outcome| of.lost.waited = Nanos(SECOND.0 / 10);

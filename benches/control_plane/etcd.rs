@@ -1,6 +1,6 @@
-//! etcd as a measure for our own log: three members, and writers that speak gRPC.
+//! etcd as a baseline for the Raft log: three members, and writers that use gRPC.
 //!
-//! The client does what it must for one kind of request, so that it costs next to nothing.
+//! The client supports only one request type, which keeps its own cost negligible.
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -14,12 +14,12 @@ use support::http_client::HttpClient;
 use support::http_node::Folder;
 use support::machines::{Machines, address};
 
-/// How long it may take until one leads.
+/// Timeout for electing a leader.
 const SOON: Duration = Duration::from_secs(60);
 const CLIENTS: u16 = 2379;
 const PEERS: u16 = 2380;
 
-/// Members that end with the value.
+/// An etcd cluster whose members are killed on drop.
 pub(crate) struct Etcd {
     members: Vec<Child>,
 }
@@ -33,7 +33,7 @@ impl Drop for Etcd {
     }
 }
 
-/// Its version, if it is installed.
+/// Returns etcd's version, if it is installed.
 pub(crate) fn version() -> Option<String> {
     let output = Command::new("etcd").arg("--version").stderr(Stdio::null()).output().ok()?;
     let text = String::from_utf8(output.stdout).ok()?;
@@ -45,7 +45,7 @@ fn client_address(n: usize) -> SocketAddr {
 }
 
 impl Etcd {
-    /// One member on each machine.
+    /// Starts one member on each machine.
     pub(crate) fn start(machines: &Machines, folder: &Folder, count: usize) -> Self {
         let url = |n: usize, port: u16| format!("http://{}:{port}", address(n));
         let all: Vec<_> = (0..count).map(|n| format!("m{n}={}", url(n, PEERS))).collect();
@@ -62,7 +62,7 @@ impl Etcd {
         Self { members: (0..count).map(member).collect() }
     }
 
-    /// Who leads, once somebody does.
+    /// Waits for a leader and returns its index.
     pub(crate) fn leader(&self, machines: &Machines) -> usize {
         let mut leader = None;
         eventually("etcd has a leader", SOON, || {
@@ -82,7 +82,8 @@ fn leads(n: usize) -> bool {
     own.is_string() && *own == status["leader"]
 }
 
-/// Has writers put values of so many bytes, each one after the other; how long each took.
+/// Runs `writers` clients that each put values of `bytes` bytes sequentially. Returns the latency
+/// of each put.
 pub(crate) fn write(
     machines: &Machines,
     leader: usize,
@@ -115,13 +116,13 @@ pub(crate) fn write(
 /// A connection with one request at a time.
 struct Grpc {
     stream: TcpStream,
-    /// The number of the next request's stream.
+    /// Stream ID of the next request.
     next: u32,
-    /// Bytes of answers that the server does not know to be read.
+    /// Received DATA bytes not yet returned in a WINDOW_UPDATE.
     read: u32,
 }
 
-/// Frames of HTTP/2 (RFC 9113 section 6), and flags.
+/// HTTP/2 frame types and flags (RFC 9113 section 6).
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const SETTINGS: u8 = 4;
@@ -140,14 +141,15 @@ fn frame(kind: u8, flags: u8, stream: u32, body: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// A field whose name is in the static table at `name`, or is given (RFC 7541 section 6.2.2).
+/// Encodes a literal header field whose `name` is a static table index or a string (RFC 7541
+/// section 6.2.2).
 fn header(name: Result<u8, &str>, value: &str) -> Vec<u8> {
     let text = |text: &str| [&[text.len() as u8][..], text.as_bytes()].concat();
     let name = name.map_or_else(|name| [vec![0], text(name)].concat(), |index| vec![index]);
     [name, text(value)].concat()
 }
 
-/// A field of bytes in a message of Protocol Buffers.
+/// Encodes a length-delimited Protocol Buffers field.
 fn field(number: u8, value: &[u8]) -> Vec<u8> {
     let mut field = vec![number << 3 | 2];
     let mut length = value.len();
@@ -192,7 +194,7 @@ impl Grpc {
         self.answer(stream)
     }
 
-    /// Waits for the end of a stream. A request that failed has no message.
+    /// Reads until `stream` ends. A response without a message is an error.
     fn answer(&mut self, stream: u32) -> io::Result<()> {
         let mut has_message = false;
         loop {

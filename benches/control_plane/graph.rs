@@ -1,4 +1,5 @@
-//! A graph of 10,000 steps, or of as many as `--jobs` says: the delay from a step's end to its dependent's start.
+//! Measures the delay from a step's end to its dependent's start, in a graph of 10,000 steps (or
+//! `--jobs`).
 //!
 //! Each step is an HTTP request to this program, so the delay includes both workers and the commit.
 
@@ -12,7 +13,7 @@ use support::machines::address;
 
 use super::{Cluster, SOON, jobs_wanted, shown};
 
-/// Chains that run side by side. They begin at the first step, and meet in the last.
+/// Number of parallel chains. They fork at the first step and join at the last.
 const CHAINS: usize = 10;
 
 pub(super) fn measure() {

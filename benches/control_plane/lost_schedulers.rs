@@ -1,4 +1,4 @@
-//! Whoever schedules is killed again and again, while 10,000 runs are due each second.
+//! Kills the scheduler repeatedly while 10,000 runs are due per second.
 
 use std::collections::BTreeMap;
 use std::thread::sleep;
@@ -10,13 +10,13 @@ use super::{Cluster, IDLE_WORKERS, NODES, SOON, job, shown};
 use support::eventually;
 
 const JOBS: usize = 10_000;
-/// So many of them keep all their runs, which are looked at in the end.
+/// Number of jobs that keep their full run history for the final check.
 const CHECKED: usize = 200;
 const KILLS: usize = 20;
-/// How long a new scheduler works until it is killed, too.
+/// How long each scheduler runs before it is killed.
 const AT_WORK: Duration = Duration::from_secs(4);
 
-/// How long it takes until another node starts a run, and whether a run was lost or came twice.
+/// Measures the time until another node starts a run, and counts lost and duplicated runs.
 pub(super) fn measure() {
     let mut cluster = Cluster::new(&IDLE_WORKERS);
     let spec = "  schedule: '@every 1s'\n  missedRuns: all\n";
@@ -58,13 +58,13 @@ pub(super) fn measure() {
     );
 }
 
-/// What became of the runs of a job that is due each second.
+/// Run counts of a job that is due every second.
 #[derive(Default)]
 struct Runs {
     runs: usize,
     lost: usize,
     twice: usize,
-    /// Their worker was killed: `atLeastOnce`.
+    /// Runs that were retried under `atLeastOnce` because their worker was killed.
     started_again: usize,
 }
 

@@ -1,4 +1,4 @@
-//! Two Envoys with one worker each and mutual TLS between them, to compare two sidecars with.
+//! The baseline for two sidecars: two single-worker Envoys with mutual TLS between them.
 
 use std::net::SocketAddr;
 use std::process::{Child, Command, Stdio};
@@ -18,7 +18,7 @@ pub(crate) struct Pair {
 }
 
 impl Pair {
-    /// The node issues their certificate.
+    /// Starts both Envoys with a certificate issued by `node`.
     pub(crate) fn start(node: &Node, folder: &Folder, backend: SocketAddr) -> Self {
         let out = folder.0.display().to_string();
         must(

@@ -17,14 +17,14 @@ use super::{Cluster, SOON};
 
 const KEYS: usize = 1_000_000;
 const CLIENTS: u32 = 10;
-/// Between two requests of all clients: 20,000 a second.
+/// Interval between requests across all clients, for 20,000 per second.
 const INTERVAL: Duration = Duration::from_micros(50);
 
 fn owners(node: SocketAddr) -> HashMap<u16, SocketAddr> {
     slot_owners(&Client::connect(node).call("CLUSTER SLOTS"))
 }
 
-/// Returns when the slots are balanced.
+/// Sets the number of primaries and waits until the slots are balanced.
 fn set_primaries(cluster: &Cluster, primaries: usize) {
     let head = "apiVersion: corelane.dev/v1\nkind: Keyspace\nmetadata: {name: default}";
     let spec =
@@ -128,7 +128,7 @@ pub(super) fn rebalance() {
     }
 }
 
-/// Microseconds of a node's processor time for one pipelined GET on its first cluster port.
+/// Returns a node's CPU time per pipelined GET on its first cluster port, in microseconds.
 fn cpu_per_get(node: &Node, key: &str) -> f64 {
     const REQUESTS: usize = 4_000_000;
     let benchmark = |requests: usize, command: &[&str]| {
@@ -152,7 +152,7 @@ fn cpu_per_get(node: &Node, key: &str) -> f64 {
     1e6 * (node.cpu_time() - before).as_secs_f64() / REQUESTS as f64
 }
 
-/// A primary of a sharded cache against a node that is alone.
+/// Compares the CPU cost of a sharded primary with that of a standalone node.
 pub(super) fn cluster_cpu() {
     let (cluster, alone) = (Cluster::start("none"), Node::start_with(Options::default()));
     set_primaries(&cluster, 2);

@@ -1,4 +1,5 @@
-//! What one changed route among many costs a node: processor time of each step, the median and the longest.
+//! Measures a node's CPU time for each step of changing one route among many, as median and
+//! maximum.
 //!
 //! `cargo run --release -p controlplane --example change_cost [-- ROUTES]` (10,000 by default).
 
@@ -15,11 +16,11 @@ use rustix::time::{ClockId, clock_gettime};
 
 const CHANGES: usize = 101;
 
-/// Times of a step.
+/// Measured durations of one step.
 #[derive(Default)]
 struct Step(Vec<Duration>);
 
-/// The time that this process had a core, which other processes do not change.
+/// Returns the CPU time of this process, which is independent of machine load.
 fn cpu_time() -> Duration {
     let time = clock_gettime(ClockId::ProcessCPUTime);
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
@@ -60,7 +61,7 @@ fn main() {
         "apiVersion: v1\nkind: Service\nmetadata: {name: one}\nspec: {ports: [{port: 80}]}\n"
             .to_owned();
     text.extend((0..routes).map(|n| route(n, "backendRefs: [{name: one, port: 80}]")));
-    // The node that is asked, and another one.
+    // One compiler for the node that receives the change, and one for another node.
     let compilers = [Compiler::default(), Compiler::default()];
     let mut state = ConfigState::default();
     state.write(change(&compilers[0], &state, text)).expect("the first");
@@ -73,7 +74,7 @@ fn main() {
         let to =
             format!("filters: [{{type: RequestRedirect, requestRedirect: {{hostname: {to}}}}}]");
         let change = checked.time(|| change(&compilers[0], &state, route(n * 97 % routes, &to)));
-        // As it comes to each node.
+        // Each node receives the change as JSON.
         let sent = serde_json::to_vec(&change).expect("JSON");
         let before = state.clone();
         written.time(|| {

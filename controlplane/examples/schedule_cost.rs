@@ -1,5 +1,5 @@
-//! What a million jobs cost the node that schedules: bytes each, and the processor's time to read them, to find
-//! out when each is due, and to start them all.
+//! Measures the scheduler's cost for a million jobs: memory per job, and CPU time to validate,
+//! register and start them all.
 //!
 //! `cargo run --release -p controlplane --example schedule_cost [JOBS]`
 
@@ -14,19 +14,19 @@ use controlplane::resources::Key;
 use jiff::{SignedDuration, Timestamp};
 use rustix::time::{ClockId, clock_gettime};
 
-/// Jobs that are applied together.
+/// Number of jobs per applied change.
 const BATCH: usize = 10_000;
 
-/// What was measured.
+/// The measured costs.
 #[derive(Debug)]
 pub(crate) struct Cost {
-    /// Of resident memory for each job, with its document.
+    /// Resident bytes per job, including its document.
     pub(crate) bytes: usize,
-    /// To check the documents.
+    /// CPU time to validate the documents.
     pub(crate) read: Duration,
-    /// To find out when each is due first.
+    /// CPU time to compute each job's first due time.
     pub(crate) register: Duration,
-    /// To start each job once, and to find out when it is due next.
+    /// CPU time to start each job once and compute its next due time.
     pub(crate) start: Duration,
 }
 
@@ -36,13 +36,13 @@ fn resident_bytes() -> usize {
     line.trim().trim_end_matches(" kB").parse::<usize>().expect("a number") * 1_024
 }
 
-/// The time that this process had a core, which other processes do not change.
+/// Returns the CPU time of this process, which is independent of machine load.
 fn cpu_time() -> Duration {
     let time = clock_gettime(ClockId::ProcessCPUTime);
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 
-/// A job that is due once a day, as it is stored.
+/// Returns the stored document of a daily job.
 fn job(n: usize) -> DocumentChange {
     let name = format!("report-{n}");
     let zone = ["Europe/Berlin", "America/New_York", "Asia/Tokyo", "UTC"][n % 4];
@@ -53,7 +53,7 @@ fn job(n: usize) -> DocumentChange {
     DocumentChange::to(key, text.into())
 }
 
-/// Applies jobs that are due once a day each, in four time zones, and plays a day.
+/// Applies `jobs` daily jobs in four time zones and simulates one day.
 pub(crate) fn measure(jobs: usize) -> Cost {
     let since: Timestamp = "2027-01-01T00:00:00Z".parse().expect("an instant");
     let (before, clock) = (resident_bytes(), cpu_time());

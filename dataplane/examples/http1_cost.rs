@@ -1,10 +1,10 @@
-//! What a head costs: `cargo run --release -p dataplane --example http1_cost`.
+//! Measures HTTP/1 head parsing: `cargo run --release -p dataplane --example http1_cost`.
 //!
-//! Ours checks more and finds out more (framing, host, connection) than httparse, which splits
-//! lines. Rounds are interleaved, and the least of each is told.
+//! Our parser validates and extracts more (framing, host, connection) than httparse, which only
+//! splits lines. Rounds are interleaved, and the minimum for each parser is reported.
 //!
-//! Nanoseconds on a virtual core of 2026 (release profile; httparse by words, without its
-//! run-time choice of SIMD):
+//! Nanoseconds on a virtual core of 2026 (release profile; httparse scans a word at a time, without
+//! runtime SIMD detection):
 //!
 //! | | bytes | ours | httparse 1.10.1 |
 //! | --- | --- | --- | --- |
@@ -44,7 +44,7 @@ const ANSWER: &[u8] =
     b"HTTP/1.1 200 OK\r\nServer: backend\r\nDate: Mon, 05 Jan 2026 10:00:00 GMT\r\n\
     Content-Type: text/plain\r\nContent-Length: 128\r\n\r\n";
 
-/// Least nanoseconds a call of each, of rounds that take turns.
+/// Returns the minimum nanoseconds per call for each closure in `what`, over interleaved rounds.
 fn least<const N: usize>(rounds: u32, calls: u32, mut what: [&mut dyn FnMut(); N]) -> [f64; N] {
     let mut best = [f64::INFINITY; N];
     for _ in 0..rounds {
@@ -149,7 +149,7 @@ fn chunks(rounds: u32, calls: u32, limits: &HeadLimits) {
     println!("chunk of 128 bytes:         {:6.1} ns", cost / 17.0);
 }
 
-/// Prints all of it.
+/// Runs all measurements and prints the results.
 fn run(rounds: u32, calls: u32) {
     let limits = HeadLimits::default();
     let mut fields = Fields::new(&limits);
@@ -164,9 +164,9 @@ fn main() {
 
 #[cfg(test)]
 mod tests {
-    /// So that it does not rot.
+    /// Keeps the example working.
     #[test]
-    fn it_runs() {
+    fn smoke_test() {
         super::run(1, 1);
     }
 }

@@ -1,5 +1,5 @@
-//! What a new configuration costs a shard: how long its turn is held up by 10,000 routes to as
-//! many endpoints that have just been published, against a turn without news.
+//! Measures how long a shard takes to adopt a new configuration with 10,000 routes and endpoints,
+//! compared with an idle event loop iteration.
 //!
 //! `cargo run --release -p dataplane --example publish_cost [-- ROUTES]`
 //!
@@ -8,15 +8,15 @@
 //!
 //! | | median | longest |
 //! | --- | --- | --- |
-//! | a turn without news | 0.1 | 0.3 to 0.4 |
-//! | the turn that takes a generation over | 3.0 to 3.1 | 6 to 19 |
-//! | on the control side: compiling it | 28,200 to 30,000 | 51,000 to 53,000 |
+//! | idle iteration | 0.1 | 0.3 to 0.4 |
+//! | iteration that adopts a generation | 3.0 to 3.1 | 6 to 19 |
+//! | control plane: compiling | 28,200 to 30,000 | 51,000 to 53,000 |
 //! | numbering endpoints | 4,230 to 4,330 | 7,700 to 9,400 |
-//! | publishing, and freeing the one before | 92 to 96 | 810 to 860 |
+//! | publishing, and freeing the previous generation | 92 to 96 | 810 to 860 |
 //!
-//! Without connections to servers: each endpoint that has some is looked for in the new
-//! configuration besides, by its number, and those to endpoints that have gone are closed in the
-//! turns that follow, 16 in each.
+//! This excludes upstream connections. A shard also looks up each connected endpoint in the new
+//! configuration by its number, and closes connections to removed endpoints in later iterations,
+//! 16 at a time.
 
 #![forbid(unsafe_code)]
 
@@ -36,10 +36,10 @@ use shards::memory_budget::MemoryBudget;
 use shards::settings::Settings;
 use shards::time::Nanos;
 
-/// Generations that are published one after the other.
+/// Number of generations to publish.
 const GENERATIONS: usize = 200;
 
-/// Routes with a host and an endpoint each.
+/// Compiles `routes` routes, each with its own host and endpoint.
 fn compile(routes: usize, generation: usize) -> CompiledConfig {
     let endpoint = |n: usize| {
         let third = (n.is_multiple_of(2) as usize * generation) as u8;
@@ -67,7 +67,7 @@ fn compile(routes: usize, generation: usize) -> CompiledConfig {
     draft.compile().expect("a configuration")
 }
 
-/// Runs something and adds how many microseconds it took.
+/// Runs `f` and appends its duration in microseconds to `times`.
 fn timed<T>(times: &mut Vec<f64>, f: impl FnOnce() -> T) -> T {
     let start = Instant::now();
     let result = f();
@@ -81,7 +81,7 @@ fn tell(what: &str, mut times: Vec<f64>) {
     println!("{what:<40} {median:>9.1} {longest:>9.1}");
 }
 
-/// A shard with nothing but a proxy.
+/// Returns the setup of a shard that runs only the proxy.
 fn setup(served: Publisher<ActiveConfig>) -> Setup {
     let control: Arc<ShardHandle> = Arc::default();
     let proxy = proxy::Setup {
@@ -128,7 +128,7 @@ fn main() -> io::Result<()> {
     let waker = driver.waker();
     let mut shard = EventLoop::new(driver, setup(served.clone()))?;
     let mut turn = |times: &mut Vec<f64>| {
-        waker.wake(); // as whoever publishes does
+        waker.wake(); // as the publisher would
         timed(times, || shard.prepare_wait().and_then(|_| shard.poll())).map(drop)
     };
     turn(&mut Vec::new())?;
@@ -144,8 +144,8 @@ fn main() -> io::Result<()> {
         turn(&mut quiet)?;
     }
     println!("{routes} routes, microseconds{:>27} {:>9}", "median", "longest");
-    tell("a turn without news", quiet);
-    tell("the turn that takes a generation over", news);
+    tell("idle iteration", quiet);
+    tell("iteration that adopts a generation", news);
     tell("compiling", compiling);
     tell("numbering endpoints", numbering);
     tell("publishing", publishing);

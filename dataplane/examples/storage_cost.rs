@@ -1,7 +1,7 @@
-//! What storage costs, without a network: group commits a second, and how long a restart takes.
+//! Measures storage without a network: group commits per second, and restart time.
 //!
-//! `cargo run --release -p dataplane --example storage_cost -- DIR [MILLIONS [SHARDS]]`: DIR is on the
-//! disk that is to be measured; 4 million keys and 2 shards by default.
+//! `cargo run --release -p dataplane --example storage_cost -- DIR [MILLIONS [SHARDS]]`. DIR must
+//! be on the disk to measure. The defaults are 4 million keys and 2 shards.
 
 #![forbid(unsafe_code)]
 
@@ -29,7 +29,7 @@ use shards::time::{Nanos, Now};
 
 const NOW: Now = Now { mono: Nanos(1_000_000_000), wall_us: 1_700_000_000_000_000 };
 const VALUE: [u8; 64] = [b'v'; 64];
-/// How long commits are counted.
+/// Length of each commit measurement.
 const MEASURED: Duration = Duration::from_secs(2);
 
 fn name(n: u64) -> [u8; 16] {
@@ -45,7 +45,8 @@ fn record(recorder: &mut Recorder, n: u64) {
     recorder.record(&Record::Set { db, slot, key, value, expires: None, modified: false });
 }
 
-/// Writes `each` keys a turn and waits until they are on the disk, for a while; counts turns.
+/// Repeatedly writes `each` keys and waits until they are durable. Returns the number of commits in
+/// [`MEASURED`].
 fn commits(port: &mut JournalPort, shard: u16, each: u64) -> u64 {
     let (mut recorder, start, mut turns) = (Recorder::new(ShardId(shard)), Instant::now(), 0);
     while start.elapsed() < MEASURED {
@@ -114,7 +115,7 @@ fn load<T: Send>(
     (found, finished, start.elapsed().as_secs_f64().max(took))
 }
 
-/// Writes a snapshot of a store; says how long the longest step of the shard took.
+/// Writes a snapshot of `store` and prints the duration of the shard's steps.
 fn snapshot(bulk: &Bulk<RealDisk>, directory: &DataDirectory, store: &Store, at: Position) {
     let (folder, node) = (directory.path().join(SNAPSHOTS), directory.identity().node);
     let mut file = SnapshotWriter::new(bulk, &folder, 1, node, 7, NOW.unix_ms()).expect("a file");

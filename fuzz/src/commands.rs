@@ -1,4 +1,4 @@
-//! The command layer: any requests, in any order, get one well-formed reply each.
+//! Fuzzes the command layer: every request, in any order, gets exactly one well-formed reply.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use shards::time::{Nanos, Now};
 
 use crate::resp_parser::requests;
 
-/// A node with nobody else on it.
+/// A mock node without other clients.
 pub(crate) struct Alone {
     info: NodeInfo,
     settings: Settings,
@@ -70,9 +70,8 @@ pub(crate) fn alone() -> Alone {
     Alone { info, settings: Settings::default() }
 }
 
-/// See the module's text. Two clients take turns; the first byte says how fast time goes, and
-/// by its highest bit whether they are clients of a cluster of which this shard is the second
-/// node of two.
+/// Runs the requests in `data` on two alternating clients. The first byte sets how fast time
+/// advances. Its high bit enables cluster mode, with this shard as the second of two nodes.
 pub fn commands(data: &[u8]) {
     let Some((&pace, input)) = data.split_first() else { return };
     let limits = dataplane::resp::ParserLimits {
@@ -113,7 +112,7 @@ pub(crate) fn execute(
 ) {
     let name = args.get(0).expect("a request that is not empty");
     let spec = lookup(name);
-    // As the data plane does: the first key's entry is looked for beforehand.
+    // Prefetch the first key's entry, as the data plane does.
     let first = spec.map_or(0, |spec| usize::from(spec.keys.first as u8));
     let args = match args.get(first).filter(|_| first > 0) {
         Some(key) => {
@@ -141,7 +140,7 @@ pub(crate) fn execute(
     }
 }
 
-/// What comes after the first value; panics where it is none.
+/// Returns the bytes after the first RESP value. Panics if that value is malformed.
 fn skip(bytes: &[u8]) -> &[u8] {
     let end = bytes.windows(2).position(|pair| pair == b"\r\n").expect("a line that ends");
     let (line, rest) = (&bytes[..end], &bytes[end + 2..]);

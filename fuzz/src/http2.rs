@@ -6,8 +6,8 @@ use dataplane::http::write::Scheme;
 use dataplane::http::{self, Fields, HeadLimits, Scan};
 use shards::time::Nanos;
 
-/// Any frames mean the same however they are cut, on both ends of a connection. A request's text
-/// is exactly one head, or the HTTP/1 parser rejects it.
+/// Checks that frames parse the same however the input is split, as client and as server. Also
+/// checks that a request's text is exactly one head or is rejected by the HTTP/1 parser.
 pub fn http2_frames(data: &[u8]) {
     for role in [Role::Server, Role::Client] {
         let whole = transcript(role, data, data.len().max(1));
@@ -16,7 +16,7 @@ pub fn http2_frames(data: &[u8]) {
     }
 }
 
-/// All events and body bytes, and all output.
+/// Feeds `data` in chunks of `piece` bytes. Returns a log of events and body bytes, and the output.
 fn transcript(role: Role, data: &[u8], piece: usize) -> (Vec<u8>, Vec<u8>) {
     let (mut log, mut out, mut head) = (Vec::new(), Vec::new(), HeadText::default());
     let mut connection = Connection::new(role, 4_096, &mut out);
@@ -68,7 +68,8 @@ fn assert_is_one_head(text: &[u8]) {
     }
 }
 
-/// Any block decodes, repeatedly with one table, or is an error. Its fields survive our encoder.
+/// Decodes a block repeatedly with one dynamic table, and checks that its fields round-trip through
+/// the encoder.
 pub fn hpack(data: &[u8]) {
     let decode = |decoder: &mut Decoder, block: &[u8]| {
         let mut fields = Vec::new();

@@ -1,7 +1,7 @@
-//! What must hold for any bytes, one function per target.
+//! Properties that must hold for any input, with one function per fuzz target.
 //!
-//! Owns the properties and no engine: libFuzzer drives them from `fuzz_targets/`, plain
-//! `cargo test` replays the corpus and mutations of it.
+//! This crate has no fuzzing engine. libFuzzer calls the functions from `fuzz_targets/`, and `cargo
+//! test` replays the corpus and mutations of it.
 
 #![forbid(unsafe_code)]
 

@@ -1,11 +1,10 @@
-//! Documents of operators: whatever they are, there is a configuration, which can be served, or
-//! there are errors.
+//! Fuzzes the manifest loader.
 
 use controlplane::load_text;
 use dataplane::proxy::EndpointRegistry;
 use shards::settings::{Settings, parameter};
 
-/// See the module's text.
+/// Checks that any input yields either a configuration that can be served, or well-formed errors.
 pub fn manifests(data: &[u8]) {
     let text = String::from_utf8_lossy(data);
     // YAML 1.2.2 section 5.4: a carriage return breaks a line, too.

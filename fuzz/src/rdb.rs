@@ -1,10 +1,10 @@
-//! RDB files of other servers, whose checksum a file may leave out.
+//! Fuzzes the reader for RDB files from other servers, in which the checksum is optional.
 
 use std::io::Cursor;
 
 use shards::rdb::{Entry, Reader, Value, Writer};
 
-/// Reads a file as far as it goes; what was read is written and read again.
+/// Reads entries up to the first error, and checks that they round-trip through the writer.
 pub fn rdb_files(data: &[u8]) {
     let Ok(mut reader) = Reader::new(data) else { return };
     let entries: Vec<Entry> = std::iter::from_fn(|| reader.next_entry().ok().flatten()).collect();
@@ -20,7 +20,7 @@ pub fn rdb_files(data: &[u8]) {
             assert_eq!(read.memory(), written.memory());
             continue;
         }
-        // A score may be no number, which equals nothing.
+        // Compare the debug output, because a score may be NaN.
         assert_eq!(format!("{read:?}"), format!("{entry:?}"));
     }
     assert!(again.next_entry().expect("the checksum").is_none());

@@ -1,4 +1,4 @@
-//! The request parser: however the bytes are cut, the same requests come out.
+//! Fuzzes the RESP request parser.
 
 use dataplane::resp::{Parser, ParserLimits, Step};
 use shards::command::Span;
@@ -9,7 +9,8 @@ const LIMITS: ParserLimits =
 /// Arguments of one request.
 pub type Request = Vec<Vec<u8>>;
 
-/// The requests in `input` that are whole, and the complaint at which it stopped.
+/// Parses `input` as it arrives up to each offset in `ends`. Returns the complete requests and the
+/// error that stopped the parser, if any.
 pub fn requests(
     input: &[u8],
     ends: &[usize],
@@ -43,7 +44,8 @@ fn arguments(bytes: &[u8], spans: &[Span]) -> Request {
     spans.iter().map(|s| bytes[s.start as usize..][..s.len as usize].to_vec()).collect()
 }
 
-/// See the module's text. The first byte says how the others are cut.
+/// Checks that the same requests are parsed however the input is split. The first byte sets the
+/// chunk size.
 pub fn resp_parser(data: &[u8]) {
     let Some((&stride, input)) = data.split_first() else { return };
     for limits in [LIMITS, ParserLimits::UNAUTHENTICATED] {

@@ -1,8 +1,9 @@
-//! Schedules as people paste them: there are runs in order, or an error with its place.
+//! Fuzzes the schedule parser.
 
 use controlplane::schedule::{Expression, Job, clock_warnings, zone};
 
-/// Clocks that are set by an hour, half an hour, at midnight, by a day, and never.
+/// Time zones with no transitions, and with shifts of an hour, of half an hour, at midnight and of
+/// a whole day.
 const ZONES: [&str; 6] = [
     "UTC",
     "Europe/Berlin",
@@ -12,7 +13,8 @@ const ZONES: [&str; 6] = [
     "America/Scoresbysund",
 ];
 
-/// See the module's text. The first byte says where, the next four when.
+/// Checks that any expression yields either increasing run times or an error with a valid position.
+/// The first byte selects the time zone, and the next four the start time.
 pub fn schedules(data: &[u8]) {
     let Some((head, text)) = data.split_at_checked(5) else { return };
     let zone = zone(ZONES[usize::from(head[0]) % ZONES.len()]).expect("a zone");

@@ -1,5 +1,4 @@
-//! Stored records: whatever the bytes are, they are loaded or refused, and what was loaded is
-//! written down and loaded again as it was.
+//! Fuzzes the decoding and loading of journal and snapshot records.
 
 use std::sync::Arc;
 
@@ -16,7 +15,7 @@ fn store() -> Store {
     Store::new(StoreConfig { databases: 16, seed: 1, stats: Arc::new(ShardStats::default()) })
 }
 
-/// All entries as records.
+/// Encodes all entries of `store` as records.
 fn written(store: &Store) -> Vec<u8> {
     let mut recorder = Recorder::new(ShardId(0));
     store.export(ScanCursor(0), ScanCursor::END, &mut |entry| recorder.record_entry(&entry));
@@ -27,7 +26,7 @@ fn written(store: &Store) -> Vec<u8> {
     bytes.split_off(8)
 }
 
-/// Records in an order of their own: that of the index depends on what was there before.
+/// Splits and sorts `records`, because the index order depends on the insertion history.
 fn sorted(mut records: &[u8]) -> Vec<Vec<u8>> {
     let mut all = Vec::new();
     while let Ok(Some(record)) = Record::next(&mut records) {
@@ -39,7 +38,7 @@ fn sorted(mut records: &[u8]) -> Vec<Vec<u8>> {
     all
 }
 
-/// See the module's text.
+/// Checks that any input is either loaded or rejected, and that loaded entries round-trip.
 pub fn stored_records(data: &[u8]) {
     let mut rest = data;
     while let Ok(Some(record)) = Record::next(&mut rest) {
@@ -54,7 +53,7 @@ pub fn stored_records(data: &[u8]) {
     let whole = replay.frame(&head, data, &mut |_, records| replayed += 8 + records.len());
     assert!(whole.is_ok() && replayed <= data.len(), "no more comes out than went in");
 
-    // One that claims a long gap would only cost time.
+    // Skip writes at large offsets, which would only slow down the fuzzer.
     let mut rest = data;
     while let Ok(Some(record)) = Record::next(&mut rest) {
         if matches!(record, Record::Written { offset, .. } if offset > 1 << 20) {
@@ -64,7 +63,7 @@ pub fn stored_records(data: &[u8]) {
     let slots = Partition::SINGLE.slots(ShardId(0));
     assert_eq!(*slots.end(), SlotId::LAST);
     let (loader, mut first, mut second) = (Loader::new(slots), store(), store());
-    // What comes before the first bad record stays.
+    // Records before the first invalid one stay loaded.
     let _ = loader.batch(&mut first, Position(1), data, NOW);
     let bytes = written(&first);
     loader.chunk(&mut second, &bytes, NOW).expect("what a store writes is loaded");

@@ -1,4 +1,4 @@
-//! The corpus, and seeded mutations of it, through every target without a fuzzing engine.
+//! Runs the corpus and seeded mutations of it through every target, without a fuzzing engine.
 
 use std::fs;
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::path::Path;
 /// Mutations tried for each file of the corpus.
 const MUTATIONS: usize = 300;
 
-/// Bytes that mean something to one of the parsers.
+/// Bytes that are syntax for at least one parser.
 const TELLING: &[u8] = b"*$\r\n-0129 \"':{}[],&!|#/@LWH?";
 
 fn corpus(target: &str) -> Vec<Vec<u8>> {
@@ -20,7 +20,7 @@ fn corpus(target: &str) -> Vec<Vec<u8>> {
     paths.iter().map(|path| fs::read(path).expect("read")).collect()
 }
 
-/// SplitMix64, so that a failure comes again.
+/// SplitMix64, which makes failures reproducible.
 fn next(state: &mut u64) -> usize {
     *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let z = (*state ^ (*state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

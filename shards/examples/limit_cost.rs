@@ -1,5 +1,5 @@
-//! What a decision of a rate limit costs, in this process and without a network: by handle and
-//! by name, with more and more buckets, in an order that no cache can guess.
+//! Measures a rate limit decision in-process, by handle and by name, for increasing numbers of
+//! buckets in random order.
 //!
 //! `cargo run --release -p shards --example limit_cost [-- ROUNDS]` (9 by default).
 
@@ -16,8 +16,8 @@ use shards::time::Nanos;
 
 const HITS: usize = 2_000_000;
 
-/// A name as routes make it. Made anew each time, since it comes with its request; in words, so
-/// that it can be read at once.
+/// Returns a bucket name like those of routes. It is rebuilt on each call, as for a real request,
+/// and written in whole words so that reading it back does not stall.
 fn text(n: usize) -> [u8; 24] {
     let mut text = *b"per-client:10.0.00000000";
     text[16..]
@@ -25,14 +25,14 @@ fn text(n: usize) -> [u8; 24] {
     text
 }
 
-/// Four bits in each byte, of a number below 2^32.
+/// Spreads the eight nibbles of `n`, which must be below 2^32, over eight bytes.
 fn spread(n: u64) -> u64 {
     let n = n & 0xFFFF | (n >> 16 & 0xFFFF) << 32;
     let n = (n | n << 8) & 0x00FF_00FF_00FF_00FF;
     (n | n << 4) & 0x0F0F_0F0F_0F0F_0F0F
 }
 
-/// Numbers below `count`, each as likely as any other.
+/// Returns uniformly distributed numbers below `count`.
 fn order(count: usize) -> Vec<u32> {
     let mut state = 0x2545_F491_4F6C_DD1D_u64;
     let mut next = || {
@@ -44,7 +44,7 @@ fn order(count: usize) -> Vec<u32> {
     (0..HITS).map(|_| (next() % count as u64) as u32).collect()
 }
 
-/// Nanoseconds a hit, and how many were admitted; `now` goes on by 100 ns each.
+/// Returns the nanoseconds per hit and the number admitted. Advances `now` by 100 ns per hit.
 fn measure(
     mut hit: impl FnMut(usize, Nanos) -> Verdict,
     order: &[u32],

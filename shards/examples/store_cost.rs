@@ -1,5 +1,4 @@
-//! What the store costs, in this process and without a network: memory a key, and how long
-//! single writes take while it grows.
+//! Measures the store in-process: memory per key, and write latency while it grows.
 //!
 //! `cargo run --release -p shards --example store_cost [-- MILLIONS]` (8 by default).
 
@@ -49,7 +48,8 @@ fn bytes_a_key(expiry: impl Fn(u64) -> Expiry) -> f64 {
     (resident() - before) as f64 / KEYS as f64
 }
 
-/// Nanoseconds of each write of a new key from `from` to `to` keys.
+/// Returns the sorted insert latencies in nanoseconds while the store grows from `from` to `to`
+/// keys.
 fn growth(from: u64, to: u64) -> Vec<u64> {
     let mut store = store();
     (0..from).for_each(|n| put(&mut store, n, Expiry::Never));

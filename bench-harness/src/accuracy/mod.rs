@@ -1,4 +1,4 @@
-//! How exact the harness is on this machine: measured against what is known.
+//! Checks the load generator's accuracy on this machine against servers of known delay.
 
 mod server;
 
@@ -18,13 +18,13 @@ use crate::run::{self, Outcome};
 use crate::verdict::{Objection, objections};
 use server::{Stall, serve};
 
-/// One thing that was measured, and what is known of it.
+/// One measurement and its expected value.
 pub(crate) struct Check {
     pub(crate) what: String,
-    /// In microseconds.
+    /// The measured value, in microseconds.
     pub(crate) measured: f64,
     pub(crate) known: f64,
-    /// How far apart they may be.
+    /// Tolerated difference between `measured` and `known`.
     pub(crate) within: f64,
 }
 
@@ -34,7 +34,7 @@ impl Check {
     }
 }
 
-/// All checks, and what disturbed them.
+/// All checks, and the warnings of their runs.
 #[derive(Default)]
 pub(crate) struct Report {
     pub(crate) checks: Vec<Check>,
@@ -44,7 +44,7 @@ pub(crate) struct Report {
 /// Runs the checks: the server on the first core, the load on the last.
 ///
 /// # Errors
-/// One line, when there is nothing to report.
+/// Returns a one-line message if a check cannot run.
 pub(crate) fn check(interrupt: &Interrupt) -> Result<Report, String> {
     let cores = core_affinity::get_core_ids().unwrap_or_default();
     let [first, .., last] = cores[..] else {
@@ -63,7 +63,7 @@ pub(crate) fn check(interrupt: &Interrupt) -> Result<Report, String> {
             });
         }
     }
-    // In turns, since the machine's own pauses come and go.
+    // Interleave the runs, because the machine's own pauses vary over time.
     let (mut floor, mut late) = (histogram(), histogram());
     for _ in 0..5 {
         for (delay, sum) in [(Nanos(0), &mut floor), (Nanos(100_000), &mut late)] {
@@ -96,7 +96,7 @@ fn us(histogram: &Histogram<u64>, quantile: f64) -> f64 {
     histogram.value_at_quantile(quantile) as f64 / 1e3
 }
 
-/// How late a thread notices the time that does nothing but look: the machine's own part.
+/// Measures the lateness of a thread that only spins on the clock: the machine's own jitter.
 fn spinning_lateness(core: CoreId, rate: u32) -> Histogram<u64> {
     let spin = move || {
         core_affinity::set_for_current(core);
@@ -115,7 +115,7 @@ fn spinning_lateness(core: CoreId, rate: u32) -> Histogram<u64> {
 }
 
 impl Report {
-    /// One open loop against a server of known delay.
+    /// Runs one open-loop load against a server of known delay.
     fn run(
         &mut self,
         core: CoreId,
@@ -139,7 +139,7 @@ impl Report {
         let outcome = std::thread::scope(|scope| {
             scope.spawn(|| {
                 core_affinity::set_for_current(core);
-                // A client that has gone ends it, too.
+                // A disconnecting client also stops the server.
                 let _ = serve(&listener, delay, stall, &stop);
             });
             let outcome = run::run(&plan, None, interrupt, true);

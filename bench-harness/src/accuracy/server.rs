@@ -1,7 +1,7 @@
-//! A server of known delay: answers each PING a given time after it came, to the microsecond.
+//! A server that replies to each PING after a fixed delay, accurate to the microsecond.
 //!
-//! It spins while an answer is due, so it wants a core of its own. It is as busy with every delay: a
-//! hypervisor takes more time from a machine whose cores are all busy.
+//! It spins while a reply is due, so it needs its own core. It uses the same CPU time for every
+//! delay, because a hypervisor steals more time from a machine whose cores are all busy.
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Read, Write};
@@ -14,12 +14,12 @@ use shards::time::Nanos;
 
 const PING: &[u8] = b"*1\r\n$4\r\nPING\r\n";
 const PONG: &[u8] = b"+PONG\r\n";
-/// For so long after a request it does not sleep.
+/// Time after a request during which the server does not sleep.
 const BUSY: Nanos = Nanos(100_000);
-/// How often it looks whether it is to stop.
+/// Interval at which the stop flag is polled.
 const CHECK_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 50_000_000 };
 
-/// A time in which the server does nothing, from the first request on.
+/// A pause of the server, timed from the first request.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Stall {
     pub(super) after: Nanos,
@@ -29,7 +29,7 @@ pub(super) struct Stall {
 /// Serves until `stop`.
 ///
 /// # Errors
-/// When a client breaks off.
+/// Fails if a client's connection fails.
 pub(super) fn serve(
     listener: &TcpListener,
     delay: Nanos,
@@ -37,7 +37,7 @@ pub(super) fn serve(
     stop: &AtomicBool,
 ) -> io::Result<()> {
     listener.set_nonblocking(true)?;
-    // Each client with the bytes of a request that has not come whole.
+    // Each client, with the number of bytes received of an incomplete request.
     let mut clients: Vec<(TcpStream, usize)> = Vec::new();
     let mut due: VecDeque<(Nanos, usize, usize)> = VecDeque::new();
     let (mut buffer, mut first, mut last) = (vec![0; 64 << 10], None, Nanos(0));
@@ -83,7 +83,7 @@ pub(super) fn serve(
     Ok(())
 }
 
-/// Sleeps until somebody comes or sends something, or for [`CHECK_INTERVAL`].
+/// Sleeps until a connection or request arrives, or for [`CHECK_INTERVAL`].
 fn await_request(listener: &TcpListener, clients: &[(TcpStream, usize)]) -> io::Result<()> {
     let mut sockets: Vec<_> =
         clients.iter().map(|(client, _)| PollFd::new(client, PollFlags::IN)).collect();

@@ -1,7 +1,7 @@
-//! What is asked, and whether the answers are right: one module a protocol.
+//! Protocol clients, which generate requests and check replies.
 //!
-//! Sans-IO: bytes go out by [`Client::ask`] and come in by [`Client::read`]. Knows no socket,
-//! no clock and no plan.
+//! They are sans-IO: [`Client::ask`] produces bytes and [`Client::read`] consumes them. Sockets,
+//! clocks and the schedule belong to the engine.
 
 pub(crate) mod http;
 pub(crate) mod redis;
@@ -10,9 +10,9 @@ use std::net::SocketAddr;
 
 use crate::script::ScriptError;
 
-/// A protocol from the client's side.
+/// The client side of a protocol.
 pub(crate) trait Client {
-    /// What the check of a reply needs to know of its request.
+    /// Per-request state needed to check its reply.
     type Asked: Copy;
     /// The state of one connection, such as how far it has read a reply.
     type Reader: Default;
@@ -20,8 +20,8 @@ pub(crate) trait Client {
     /// Whether replies can overtake each other, so that each request is independent.
     const IS_MULTIPLEXED: bool = false;
 
-    /// Appends what a fresh connection says first. Its replies come before all others, and
-    /// none of them may be wrong.
+    /// Appends the handshake of a new connection. Its replies precede all others, and any error in
+    /// them is fatal.
     fn write_handshake(&self, out: &mut Vec<u8>) -> Vec<Self::Asked>;
 
     /// Appends the next request to `out` and to `asked`. A script may append several, or none.
@@ -32,8 +32,9 @@ pub(crate) trait Client {
         asked: &mut Vec<Self::Asked>,
     ) -> Result<(), ScriptError>;
 
-    /// Takes bytes, at most to the end of a reply; says how many, and once the reply is whole, what
-    /// it was. `oldest` is the oldest request in flight, and `out` takes the protocol's own frames.
+    /// Consumes bytes up to the end of one reply. Returns the number consumed, and the result once
+    /// the reply is complete. `oldest` is the oldest request in flight, and `out` receives protocol
+    /// control frames.
     fn read(
         &mut self,
         reader: &mut Self::Reader,
@@ -42,7 +43,7 @@ pub(crate) trait Client {
         out: &mut Vec<u8>,
     ) -> Result<(usize, Option<Answer>), ProtocolError>;
 
-    /// The peer has ended the connection: the reply that ends with it, if there is one.
+    /// Completes a reply that is delimited by the peer's close, if there is one.
     fn end(&self, _reader: &mut Self::Reader) -> Option<Answer> {
         None
     }
@@ -111,22 +112,22 @@ pub(crate) trait Router<A, R> {
     fn redirect(&mut self, reader: &mut R, request: A) -> Option<A>;
 }
 
-/// A whole reply.
+/// The result of a complete reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Answer {
     pub(crate) verdict: Verdict,
-    /// Whether the server will take no more on this connection.
+    /// Whether the server accepts no more requests on this connection.
     pub(crate) closes: bool,
 }
 
-/// Whether it was the right one.
+/// The result of checking a reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// It was.
+    /// The reply is as expected.
     Right,
-    /// The server does not have what was asked for, which may be as it should.
+    /// A cache miss, which may be legitimate.
     Missing,
-    /// It was not; in a few words, by which such replies are counted.
+    /// An error or unexpected reply, with a short reason by which such replies are grouped.
     Wrong(String),
 }
 
@@ -136,7 +137,7 @@ impl From<Verdict> for Answer {
     }
 }
 
-/// The server does not speak the protocol: what was expected.
+/// A protocol violation by the server.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct ProtocolError(pub(crate) &'static str);
 
@@ -145,21 +146,23 @@ impl ProtocolError {
     const UNSOLICITED: Self = Self("the server sent what nobody asked for");
 }
 
-/// Chooses by weight.
+/// A weighted random choice.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Weighted<T> {
-    /// Each with the sum of the weights up to it.
+    /// Each choice with its cumulative weight.
     choices: Vec<(u32, T)>,
 }
 
 impl<T> Weighted<T> {
-    /// Nothing to choose.
+    /// A single choice.
     pub(crate) fn only(choice: T) -> Self {
         Self { choices: vec![(1, choice)] }
     }
 
+    /// Builds a choice from pairs of weight and value.
+    ///
     /// # Errors
-    /// When there is nothing to choose, or the weights are 0 or do not add up to 32 bits.
+    /// Fails if there are no choices, a weight is 0, or the sum exceeds 32 bits.
     pub(crate) fn new(choices: impl IntoIterator<Item = (u32, T)>) -> Result<Self, String> {
         let mut sum = 0u32;
         let choices: Option<Vec<_>> = choices

@@ -1,14 +1,14 @@
-//! `corelane-bench accuracy`: whether this machine can measure what it is to measure.
+//! `corelane-bench accuracy`: checks whether this machine can measure latency accurately.
 
 use crate::accuracy::check;
 use crate::interrupt::Interrupt;
 use crate::units::show_ns;
 use crate::verdict::Verdict;
 
-/// Checks and reports.
+/// Runs the accuracy checks and prints their results.
 ///
 /// # Errors
-/// One line, when there is nothing to report.
+/// Returns a one-line message if a check cannot run.
 pub(crate) fn run() -> Result<Verdict, String> {
     let interrupt = Interrupt::catch().map_err(|error| format!("signals: {error}"))?;
     let report = check(&interrupt)?;

@@ -1,4 +1,4 @@
-//! `corelane-bench compare`: which server is cheaper, and by how much.
+//! `corelane-bench compare`: compares the CPU cost and latency of servers.
 
 use std::path::PathBuf;
 
@@ -9,10 +9,10 @@ use crate::interrupt::Interrupt;
 use crate::options::{LoadOptions, Scenario};
 use crate::verdict::Verdict;
 
-/// Runs that are repeated at most, unless told otherwise.
+/// Default maximum number of repeated runs.
 pub(super) const REPEATS: u32 = 20;
 
-/// Runs of each server, unless told otherwise.
+/// Default number of runs per server.
 pub(super) const ROUNDS: u32 = 10;
 
 /// Flags of `corelane-bench compare`.
@@ -64,7 +64,7 @@ fn check_cores(flag: &str, chosen: &[usize], allowed: &[usize]) -> Result<(), St
     }
 }
 
-/// Runs are short, since there are many; the load is closed unless it says otherwise.
+/// Applies the defaults of a comparison: short runs, and a closed loop unless a rate is given.
 fn shorten(options: &mut LoadOptions) {
     let open = options.rate.is_some() || options.steps.is_some();
     options.closed |= !open;
@@ -75,10 +75,10 @@ fn shorten(options: &mut LoadOptions) {
 }
 
 impl CompareOptions {
-    /// Compares and reports.
+    /// Runs the comparison and prints its tables.
     ///
     /// # Errors
-    /// One line, when a server does not start or answers wrongly.
+    /// Returns a message if a server fails to start or sends wrong replies.
     pub(crate) fn run(self) -> Result<Verdict, String> {
         let mut load = self.scenario.load()?;
         if !load.url.as_ref().is_some_and(|url| url.contains("{port}")) {
@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cores_are_those_of_the_machine() {
+    fn unavailable_cores_are_rejected() {
         assert_eq!(check_cores("--a", &[1, 0], &[0, 1]), Ok(()));
         let said = check_cores("--a", &[0, 9], &[0, 1]).unwrap_err();
         assert_eq!(said, "--a 9: expected cores out of [0, 1]");

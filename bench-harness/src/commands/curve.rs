@@ -1,7 +1,7 @@
-//! `corelane-bench curve`: the highest rate that holds a given 99th percentile.
+//! `corelane-bench curve`: finds the highest rate that meets a p99 latency limit.
 //!
-//! Each rate is an open loop of its own. Rates double until one does not hold, and then the
-//! gap between the last that did and the first that did not is halved.
+//! Each rate is a separate open-loop run. The rate doubles until it fails, then a binary search
+//! narrows the result.
 
 use clap::Args;
 use serde_json::Value;
@@ -15,9 +15,9 @@ use crate::run::{self, Outcome};
 use crate::units::{self, show_ns};
 use crate::verdict::{self, Fault, Objection, Verdict};
 
-/// How often a rate is tried while the machine is disturbed.
+/// Attempts per rate while the machine is disturbed.
 const ATTEMPTS: u32 = 3;
-/// Highest rate that is tried.
+/// Upper bound of the search.
 const MAX_RATE: u32 = 10_000_000;
 
 /// Flags of `corelane-bench curve`.
@@ -35,18 +35,18 @@ pub(crate) struct CurveOptions {
     outputs: Outputs,
 }
 
-/// What trying a rate has led to.
+/// Outcome of trying one rate.
 #[derive(Debug, PartialEq, Eq)]
 enum Tried {
     Holds,
     Fails,
-    /// It did not hold, since this program was too slow for it.
+    /// The load generator was too slow for the rate.
     TooFast(String),
-    /// Nobody knows: other programs disturbed every attempt, or the user ended it.
+    /// No result: every attempt was disturbed, or the user interrupted.
     Unknown(String),
 }
 
-/// Where the search is: the highest rate that held, and the lowest that did not.
+/// Bounds of the search: the highest rate that passed, and the lowest that failed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Search {
     held: Option<u32>,
@@ -54,7 +54,7 @@ struct Search {
 }
 
 impl Search {
-    /// The next rate, or none when the answer is near enough.
+    /// The next rate to try, or `None` once the bounds are within `within` percent.
     fn next(self, first: u32, within: u32) -> Option<u32> {
         match (self.held, self.failed) {
             (None, None) => Some(first),
@@ -74,10 +74,10 @@ impl Search {
 }
 
 impl CurveOptions {
-    /// Searches and reports.
+    /// Runs the search and prints its result.
     ///
     /// # Errors
-    /// One line, when there is nothing to report.
+    /// Returns a one-line message if the options are invalid or a run fails.
     pub(crate) fn run(self) -> Result<Verdict, String> {
         let limit = units::time("--p99", &self.p99)?;
         if limit.0 == 0 {
@@ -104,7 +104,7 @@ impl CurveOptions {
         self.say(&format!("{:>12} {:>10} {:>10} {:>10}", "requests/s", "50%", "99%", "99.9%"));
         run::prepare(&plan)?;
         let (mut search, mut runs) = (Search::default(), Vec::new());
-        // Why the rate that bounds the answer did not hold, if that was not the server's doing.
+        // Set if the upper bound failed for a reason other than the server.
         let mut doubt = None;
         while let Some(rate) = search.next(step.rate, self.within) {
             set_rate(&mut plan, rate);
@@ -132,12 +132,12 @@ impl CurveOptions {
         Ok(Verdict::Invalid)
     }
 
-    /// Prints a line where it does not get into a document.
+    /// Prints a line to stdout, or to stderr if stdout carries JSON.
     fn say(&self, line: &str) {
         if self.outputs.json_to_stdout() { eprintln!("{line}") } else { println!("{line}") }
     }
 
-    /// Tries one rate, and again when the machine was disturbed.
+    /// Tries one rate, repeating the run while it is disturbed.
     fn attempt(
         &self,
         plan: &Plan,
@@ -171,7 +171,7 @@ impl CurveOptions {
     }
 }
 
-/// What one attempt says of a rate.
+/// Classifies one attempt by its warnings and whether it met the limit.
 fn judge(objections: &[Objection], within: bool) -> Tried {
     let by = |fault| objections.iter().find(|why| why.fault == fault).map(Objection::to_string);
     if let Some(why) = by(Fault::Interrupted).or_else(|| by(Fault::Machine)) {
@@ -203,7 +203,7 @@ fn row(plan: &Plan, outcome: &Outcome, remark: &str) -> String {
 mod tests {
     use super::*;
 
-    /// Rates that are tried for a server that holds up to `most`.
+    /// Checks the rates tried against a server with a known maximum rate.
     #[track_caller]
     fn check(most: u32, first: u32, tried: &[u32], held: Option<u32>) {
         let (mut search, mut rates) = (Search::default(), Vec::new());

@@ -1,4 +1,4 @@
-//! `corelane-bench floor`: null servers, to know the kernel's part of a figure.
+//! `corelane-bench floor`: null servers, which show the kernel's share of a request's cost.
 
 use std::convert::Infallible;
 use std::net::{SocketAddr, TcpListener};
@@ -53,7 +53,7 @@ impl FloorOptions {
     /// Serves until the process is ended.
     ///
     /// # Errors
-    /// Why it cannot serve.
+    /// Returns a message if the port cannot be bound or serving fails.
     pub(crate) fn run(self) -> Result<Infallible, String> {
         let (listen, kind) = match self.kind {
             FloorKind::Resp { listen, value_bytes } => (listen, Kind::Resp { value_bytes }),

@@ -1,4 +1,4 @@
-//! The subcommands: each takes its flags to a verdict.
+//! The subcommands of `corelane-bench`.
 
 pub(crate) mod accuracy;
 pub(crate) mod compare;

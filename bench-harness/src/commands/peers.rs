@@ -66,7 +66,7 @@ impl PeersOptions {
     /// Compares Corelane with everything that is installed.
     ///
     /// # Errors
-    /// One line, when Corelane is not there or the page cannot be written.
+    /// Returns a one-line message if Corelane is not found or the page cannot be written.
     pub(crate) fn run(self) -> Result<Verdict, String> {
         let installed = Installed::new(self.programs.clone())?;
         for program in missing(&installed)? {
@@ -84,7 +84,7 @@ impl PeersOptions {
             let results = comparison.run(&interrupt, &mut |note| eprintln!("# {note}"));
             let results = match results {
                 Ok(results) => results,
-                // The others may go well, and each takes minutes.
+                // Continue with the other comparisons, which take minutes each.
                 Err(why) => {
                     println!("INVALID: {why}");
                     verdict = Verdict::Invalid;
@@ -127,7 +127,7 @@ impl PeersOptions {
         self.write((COMMANDS, COMMANDS_TITLE), &table.map_err(|error| error.to_string())?, &[])
     }
 
-    /// Puts a table into the page at once, so that nothing that happens later can lose it.
+    /// Writes a table to the page at once, so that a later failure cannot lose it.
     fn write(
         &self,
         (name, title): (&str, &str),

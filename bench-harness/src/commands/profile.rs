@@ -9,7 +9,7 @@ use crate::profile::{Folded, Graphs, record, widest};
 use crate::units;
 use crate::verdict::Verdict;
 
-/// Functions that are listed.
+/// Number of functions in the printed table.
 const LISTED: usize = 15;
 
 /// Flags of `corelane-bench profile`.
@@ -38,7 +38,7 @@ pub(crate) struct ProfileOptions {
     into: PathBuf,
 }
 
-/// Names become files beside each other.
+/// Validates a graph name, which becomes part of file names.
 fn name(text: &str) -> Result<String, String> {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
     let fine = !text.is_empty() && text.chars().all(plain);
@@ -46,10 +46,10 @@ fn name(text: &str) -> Result<String, String> {
 }
 
 impl ProfileOptions {
-    /// Records, draws, and lists what is widest.
+    /// Records a profile, draws its graphs, and lists the most expensive functions.
     ///
     /// # Errors
-    /// One line, when nothing can be recorded or written.
+    /// Returns a one-line message if recording or writing fails.
     pub(crate) fn run(self) -> Result<Verdict, String> {
         let seconds = units::time("--duration", &self.duration)?.0 as f64 / 1e9;
         std::fs::create_dir_all(&self.into)
@@ -65,7 +65,7 @@ impl ProfileOptions {
                     .spawn()
                     .map_err(|error| format!("{program}: {error}"))?;
                 let kinds = record(child.id(), seconds, &self.thread);
-                // It may have ended by itself.
+                // The command may have exited already.
                 let _ = child.kill();
                 child.wait().map_err(|error| format!("{program}: {error}"))?;
                 kinds?
@@ -82,7 +82,7 @@ impl ProfileOptions {
     }
 }
 
-/// As Markdown, to be taken into a page about the graph.
+/// Prints the most expensive functions as a Markdown table.
 fn list(kind: &str, folded: &Folded) {
     println!("\n| {kind}, with what it calls | share |\n| --- | --- |");
     for (function, share) in widest(folded, LISTED) {

@@ -1,4 +1,4 @@
-//! `corelane-bench report`: results that were written as JSON, on one page.
+//! `corelane-bench report`: combines JSON results into one HTML page.
 
 use std::path::PathBuf;
 
@@ -23,7 +23,7 @@ impl ReportOptions {
     /// Reads the results and writes the page.
     ///
     /// # Errors
-    /// Which file is no result, or cannot be written.
+    /// Returns a message naming the file that is invalid or cannot be written.
     pub(crate) fn run(self) -> Result<Verdict, String> {
         let mut runs = Vec::new();
         for result in &self.results {
@@ -35,7 +35,7 @@ impl ReportOptions {
     }
 }
 
-/// The runs of a file: `run` writes one, `curve` several.
+/// Reads the runs in a result file: one from `run`, or several from `curve`.
 fn read(result: &str) -> Result<Vec<Value>, String> {
     let (name, path) = match result.split_once('=') {
         Some((name, path)) if !std::path::Path::new(result).exists() => (Some(name), path),

@@ -25,10 +25,10 @@ pub(crate) struct RunOptions {
 }
 
 impl RunOptions {
-    /// Runs and reports.
+    /// Runs the load and prints its report.
     ///
     /// # Errors
-    /// One line, when there is nothing to report.
+    /// Returns a one-line message if the options are invalid or the run fails.
     pub(crate) fn run(self) -> Result<Verdict, String> {
         let load = self.scenario.load()?;
         self.run_load(&load)

@@ -1,8 +1,7 @@
-//! How far apart two cores are: the round trip of a cache line between them.
+//! Measures the distance between two cores as the round trip time of a cache line.
 //!
-//! A host may move a virtual machine's cores while it runs. Then all that crosses cores,
-//! loopback included, becomes a third dearer or cheaper, and figures from before and after do
-//! not compare.
+//! A hypervisor may move a virtual machine's cores. That changes the cost of all cross-core work,
+//! including loopback, by up to a third, so results from before and after are not comparable.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
@@ -10,12 +9,12 @@ use std::time::{Duration, Instant};
 use core_affinity::CoreId;
 use shards::time::Nanos;
 
-/// Round trips timed together, and how often.
+/// Round trips per timed batch.
 const TRIPS: u32 = 100;
 const BATCHES: usize = 200;
-/// Where a core is shared with others, it may take long.
+/// Time limit of the measurement, which is slow on a shared core.
 const MAX_TIME: Duration = Duration::from_millis(500);
-/// What the follower reads when it is over.
+/// Value that tells the responding thread to stop.
 const END: u32 = u32::MAX;
 
 /// The median round trip between the cores.
@@ -64,7 +63,7 @@ mod tests {
     #[test]
     fn two_cores_have_a_distance() {
         let cores = core_affinity::get_core_ids().unwrap();
-        // A single core takes turns with itself, which takes longer.
+        // On a single core the threads alternate, which takes longer.
         assert!(round_trip([cores[0], cores[cores.len() - 1]]) > Nanos(0));
     }
 }

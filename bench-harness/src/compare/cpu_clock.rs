@@ -1,18 +1,18 @@
-//! The processor time of another process, to the nanosecond: `/proc` rounds it to 10 ms, and
-//! forgets in its exact figures the threads that have ended.
+//! Reads another process's CPU time to the nanosecond.
 //!
-//! Unsafe because no library has a safe call for it.
+//! `/proc` either rounds it to 10 ms or omits threads that have exited. Unsafe because no library
+//! wraps the system call.
 #![allow(unsafe_code)]
 
 use shards::time::Nanos;
 
-/// Time of all threads that a process has had; none if it is gone.
+/// CPU time of all past and present threads of a process, or `None` if it has exited.
 pub(super) fn of_process(pid: u32) -> Option<Nanos> {
     let mut clock: libc::clockid_t = 0;
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: the kernel writes the clock's number to a place that lives during the call.
+    // SAFETY: `clock` is valid for writes during the call.
     let found = unsafe { libc::clock_getcpuclockid(pid.try_into().ok()?, &raw mut clock) };
-    // SAFETY: the same of the time; a clock that is gone by now is an error.
+    // SAFETY: `time` is valid for writes, and a stale clock ID only returns an error.
     let read = found == 0 && unsafe { libc::clock_gettime(clock, &raw mut time) } == 0;
     read.then(|| Nanos(time.tv_sec as u64 * Nanos::SECOND.0 + time.tv_nsec as u64))
 }

@@ -1,8 +1,8 @@
-//! Compares servers that it starts itself: the same load on each in turn, in pairs.
+//! Starts several servers and compares them under the same load, in paired runs.
 //!
-//! A machine's figures drift by more than most servers differ, so only runs next to each other are
-//! compared. Each round starts every server once, and the first one twice, in an order that
-//! changes from round to round. Where the first server differs from itself, the comparison decides nothing.
+//! A machine drifts by more than most servers differ, so only adjacent runs are compared. Each
+//! round starts every server once, and the baseline twice, in a changing order. If the baseline
+//! differs from itself, the comparison is inconclusive.
 
 mod core_distance;
 mod cpu_clock;
@@ -26,47 +26,47 @@ pub(crate) use sweep::sweep;
 pub(crate) use system_calls::check_counting;
 pub(crate) use table::{CONFIDENCE, CPU, FIGURES, Figure, P50, P99, markdown, show};
 
-/// A server to start: what it is called, and a template of its command.
+/// A program to start: its name and its command template.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Program {
     pub(crate) name: String,
     pub(crate) command: String,
 }
 
-/// What to compare, and how.
+/// The servers, load and settings of a comparison.
 #[derive(Clone, Debug)]
 pub(crate) struct Comparison {
-    /// The first one is what the others are measured by.
+    /// The servers to compare. The first is the baseline.
     pub(crate) servers: Vec<Program>,
-    /// Run throughout, beside the servers: what a proxy passes requests on to.
+    /// Processes that run throughout, such as a proxy's backend.
     pub(crate) helpers: Vec<Program>,
-    /// With `{port}` in its URL.
+    /// The load, with `{port}` in its URL.
     pub(crate) load: LoadOptions,
     pub(crate) rounds: u32,
     pub(crate) server_cores: Vec<usize>,
     pub(crate) helper_cores: Vec<usize>,
     /// Whether to count system calls, in a run of their own.
     pub(crate) calls: bool,
-    /// Most runs that are made once more because others disturbed them.
+    /// Maximum number of runs repeated after disturbances.
     pub(crate) repeats: u32,
 }
 
-/// One server under load once.
+/// Measurements of one run of one server.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Sample {
-    /// Processor time of the server, in microseconds a request.
+    /// Server CPU time per request, in microseconds.
     pub(crate) cpu_us: f64,
     pub(crate) client_us: f64,
     pub(crate) rate: f64,
     pub(crate) p50_us: f64,
     pub(crate) p99_us: f64,
-    /// System calls a request, where they were counted.
+    /// System calls per request, if they were counted.
     calls: Option<f64>,
-    /// What disturbed it, if anything did.
+    /// Description of the disturbance, if the run was disturbed.
     disturbed: Option<String>,
 }
 
-/// What is known of one server in the end.
+/// All samples of one server.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ServerResults {
     pub(crate) name: String,
@@ -74,35 +74,35 @@ pub(crate) struct ServerResults {
     pub(crate) calls: Option<f64>,
 }
 
-/// The whole result.
+/// The results of a comparison.
 #[derive(Clone, Debug)]
 pub(crate) struct Results {
-    /// In the order given; the last one is the first server again.
+    /// One entry per server in the given order, then the baseline's control runs.
     pub(crate) found: Vec<ServerResults>,
     /// Round trips of a cache line between server and load.
     pub(crate) core_distances: Vec<Nanos>,
-    /// Samples that were kept although something disturbed them, and what.
+    /// The disturbances of samples that were kept anyway.
     pub(crate) disturbed: Vec<String>,
     pub(crate) interrupted: bool,
 }
 
 impl ServerResults {
-    /// One figure of every sample.
+    /// Extracts one metric from every sample.
     pub(crate) fn all(&self, figure: fn(&Sample) -> f64) -> Vec<f64> {
         self.samples.iter().map(figure).collect()
     }
 
-    /// Its median.
+    /// The median of one metric over all samples.
     pub(crate) fn median(&self, figure: fn(&Sample) -> f64) -> f64 {
         median(&mut self.all(figure))
     }
 }
 
 impl Comparison {
-    /// Runs all rounds. `note` is told what happens.
+    /// Runs all rounds, passing progress messages to `note`.
     ///
     /// # Errors
-    /// When a server does not start, or does not answer as it should.
+    /// Fails if a server does not start or sends wrong replies.
     pub(crate) fn run(
         &self,
         interrupt: &Interrupt,
@@ -140,7 +140,7 @@ impl Comparison {
         if self.calls && !interrupt.is_set() {
             for (server, found) in self.servers.iter().zip(&mut results.found) {
                 session.note(&format!("{}: counting its system calls", server.name));
-                // All else has been measured by now and stays.
+                // A failure here must not discard the other measurements.
                 match session.load(server, true) {
                     Ok(sample) => found.calls = sample.calls,
                     Err(why) => session.note(&format!("they were not counted: {why}")),

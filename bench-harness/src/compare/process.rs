@@ -1,4 +1,4 @@
-//! Servers that are started to be measured, and what they cost: read from `/proc`.
+//! Starts and stops server processes, and reads their CPU time.
 
 use std::fs::{self, File};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -14,21 +14,21 @@ use super::cpu_clock::of_process;
 
 /// How long a server may take to listen.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long it may take to end before it is killed.
+/// Time between SIGTERM and SIGKILL.
 const END_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// A process that ends with this value.
+/// A child process that is terminated on drop, with its descendants.
 #[derive(Debug)]
 pub(crate) struct ServerProcess {
     child: Child,
 }
 
-/// Ports for servers: below those that the kernel gives to clients, which come and go.
+/// Ports for servers, below the kernel's ephemeral range.
 const PORTS: std::ops::Range<u16> = 20_000..32_000;
 const PORT_TRIES: u32 = 100;
 
-/// A free port of 127.0.0.1, as far as anybody can know.
+/// Picks a port on 127.0.0.1 that is free at the moment.
 pub(crate) fn free_port() -> Result<u16, String> {
     let free = |port: &u16| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok();
     (0..PORT_TRIES)
@@ -38,11 +38,10 @@ pub(crate) fn free_port() -> Result<u16, String> {
 }
 
 impl ServerProcess {
-    /// Starts a shell command on some cores and waits until it listens. What it prints goes to
-    /// `log`.
+    /// Starts a shell command on `cores` and waits until it listens. Its output goes to `log`.
     ///
     /// # Errors
-    /// With the end of the log, when it does not come to that.
+    /// Fails, quoting the end of the log, if the process exits or does not listen in time.
     pub(crate) fn start(
         name: &str,
         command: &str,
@@ -79,14 +78,14 @@ impl ServerProcess {
 
 impl Drop for ServerProcess {
     fn drop(&mut self) {
-        // What it has started may outlive it.
+        // List the descendants first, because they may outlive the child.
         let mut left = process_tree(self.pid());
-        // Errors mean that it has ended already.
+        // An error means that the process has already exited.
         let _ = kill_process(Pid::from_child(&self.child), Signal::TERM);
         let since = Instant::now();
         while !left.is_empty() && since.elapsed() < END_TIMEOUT {
             std::thread::sleep(POLL_INTERVAL);
-            let _ = self.child.try_wait(); // or its number would stay
+            let _ = self.child.try_wait(); // reap it, or its PID would remain
             left.retain(|pid| Path::new(&format!("/proc/{pid}")).exists());
         }
         for pid in left.into_iter().filter_map(|pid| Pid::from_raw(pid as i32)) {
@@ -96,7 +95,7 @@ impl Drop for ServerProcess {
     }
 }
 
-/// Children take over where their parent's thread may run.
+/// Spawns a command from a pinned thread, so that it inherits the CPU affinity.
 fn spawn_on(cores: &[usize], command: &str, log: &File) -> std::io::Result<Child> {
     let mut set = CpuSet::new();
     cores.iter().for_each(|core| set.set(*core));
@@ -115,7 +114,7 @@ fn spawn_on(cores: &[usize], command: &str, log: &File) -> std::io::Result<Child
     })
 }
 
-/// A process and all that it has started, as far as they live.
+/// The IDs of a process and its living descendants.
 fn process_tree(pid: u32) -> Vec<u32> {
     let mut found = vec![pid];
     let mut at = 0;
@@ -134,13 +133,12 @@ fn tasks(pid: u32) -> Vec<std::path::PathBuf> {
     tasks.into_iter().flatten().flatten().map(|task| task.path()).collect()
 }
 
-/// Processor time of a process and all that it has started and that lives, with threads that
-/// have ended.
+/// CPU time of a process and its living descendants, including exited threads.
 pub(crate) fn cpu_time(pid: u32) -> Nanos {
     Nanos(process_tree(pid).into_iter().filter_map(of_process).map(|time| time.0).sum())
 }
 
-/// How long a core has not been idle since the machine started.
+/// Total non-idle time of a core since boot.
 pub(crate) fn busy_time(core: usize) -> Nanos {
     let stat = fs::read_to_string("/proc/stat").unwrap_or_default();
     let name = format!("cpu{core} ");

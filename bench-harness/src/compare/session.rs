@@ -1,5 +1,4 @@
-//! The runs of a comparison: one fresh server under load at a time, and again where others
-//! disturbed it.
+//! Executes the runs of a comparison, each on a fresh server, and repeats disturbed ones.
 
 use std::time::Instant;
 
@@ -15,18 +14,18 @@ use crate::plan::{Pace, Plan};
 use crate::run::{self, Outcome};
 use crate::verdict::{self, Fault};
 
-/// Share of the time that others may have a server's cores.
+/// Maximum share of the server's cores that other processes may use during a run.
 const FOREIGN: f64 = 0.05;
-/// The largest change of the distance between cores within a round.
+/// Maximum factor by which the core distance may change within a round.
 const MOVED: f64 = 1.5;
 
-/// See the module's text.
+/// A comparison in progress.
 pub(super) struct Session<'a> {
     comparison: &'a Comparison,
     setup: Setup,
     interrupt: &'a Interrupt,
     say: &'a mut dyn FnMut(&str),
-    /// Runs that may still be made once more.
+    /// Remaining budget of repeated runs.
     repeats: u32,
 }
 
@@ -44,14 +43,14 @@ impl<'a> Session<'a> {
         (self.say)(what);
     }
 
-    /// Takes so many runs from what may be repeated, if there are that many.
+    /// Takes `runs` from the repeat budget, if enough remain.
     fn may_repeat(&mut self, runs: u32) -> bool {
         let left = self.repeats.checked_sub(runs);
         self.repeats = left.unwrap_or(self.repeats);
         left.is_some()
     }
 
-    /// Runs every server once; again if the machine's cores have moved meanwhile.
+    /// Runs every server once, and repeats the round if the core distance has changed.
     pub(super) fn round(&mut self, order: &[usize]) -> Result<(Vec<Sample>, Vec<Nanos>), String> {
         loop {
             let (mut samples, mut trips) = (Vec::new(), Vec::new());
@@ -81,7 +80,7 @@ impl<'a> Session<'a> {
         Some(core_distance::round_trip([CoreId { id: server.id }, CoreId { id: load.id }]))
     }
 
-    /// One fresh server under load; again if others had its cores.
+    /// Measures one fresh server, repeating the run if it was disturbed.
     fn sample(&mut self, server: &Program) -> Result<Sample, String> {
         loop {
             let sample = self.load(server, false)?;
@@ -94,7 +93,7 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Starts a server, fills it, loads it, and ends it.
+    /// Starts a server, fills it, runs the load, and stops it.
     pub(super) fn load(&self, server: &Program, count_calls: bool) -> Result<Sample, String> {
         let (running, port) = self.setup.start(server, &self.comparison.server_cores)?;
         let mut options = self.comparison.load.clone();
@@ -109,7 +108,7 @@ impl<'a> Session<'a> {
         let outcome = run::run(&plan, None, self.interrupt, true)?;
         let wall = begun.elapsed().as_secs_f64();
         let cpu = cpu_time(running.pid()).since(cpu);
-        // What of this ran on the server's cores is ours, too.
+        // Helpers and load that share the server's cores are not foreign work.
         let shared =
             |cores: &[usize]| cores.iter().any(|core| self.comparison.server_cores.contains(core));
         let load_cores: Vec<usize> = plan.cores.iter().map(|core| core.id).collect();
@@ -136,13 +135,13 @@ impl<'a> Session<'a> {
     }
 }
 
-/// What has disturbed a run, if anything has.
+/// Describes the disturbance of a run, if there was one.
 ///
 /// # Errors
-/// When the server itself has: its figures mean nothing then.
+/// Fails if the server itself misbehaved, which makes its results meaningless.
 fn disturbance(pace: &Pace, outcome: &Outcome, foreign: f64) -> Result<Option<String>, String> {
     if outcome.interrupted {
-        return Ok(None); // by the user, who gets no figures of this round
+        return Ok(None); // the interrupted round is discarded
     }
     let objections = verdict::objections(pace, outcome);
     // In a closed loop a busy client costs the server no time.
@@ -155,7 +154,7 @@ fn disturbance(pace: &Pace, outcome: &Outcome, foreign: f64) -> Result<Option<St
     };
     let server = objections.iter().find(|why| why.fault == Fault::Server);
     match server {
-        // Who is kept from working is late, but answers no less correctly.
+        // A disturbance can explain late replies, but not wrong ones.
         Some(why) if disturbed.is_none() || outcome.record.counts.all_wrong() > 0 => {
             Err(why.to_string())
         }
@@ -167,7 +166,7 @@ fn disturbance(pace: &Pace, outcome: &Outcome, foreign: f64) -> Result<Option<St
 mod tests {
     use super::*;
 
-    /// A run, and what happened in it.
+    /// Checks the disturbance reported for a run modified by `change`.
     fn check(change: impl Fn(&mut Outcome), foreign: f64, expected: Result<Option<&str>, &str>) {
         let mut outcome = Outcome::without_fault();
         change(&mut outcome);

@@ -1,4 +1,4 @@
-//! What a comparison needs around its servers: a directory, helpers, and commands filled in.
+//! The environment of a comparison: a temporary directory, helper processes and command templates.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,10 +9,10 @@ use shards::time::Nanos;
 use super::Program;
 use super::process::{ServerProcess, cpu_time, free_port};
 
-/// Tells the directories of one process apart.
+/// Counter that makes this process's directory names unique.
 static NEXT: AtomicU32 = AtomicU32::new(0);
 
-/// See the module's text. Helpers end with it, and its directory goes.
+/// A temporary directory and the helper processes, both cleaned up on drop.
 pub(super) struct Setup {
     directory: PathBuf,
     /// Names and ports of the helpers.
@@ -53,8 +53,8 @@ impl Setup {
         Nanos(self.helpers.iter().map(|helper| cpu_time(helper.pid()).0).sum())
     }
 
-    /// Replaces `{port}`, `{dir}`, `{bench}` (this program), `{HELPER}` (its port), and
-    /// `{file:PATH}`: a copy of the file in which the same is replaced.
+    /// Expands `{port}`, `{dir}`, `{bench}` (this program), `{HELPER}` (its port), and
+    /// `{file:PATH}` (a copy of the file, expanded likewise).
     fn fill_in(&self, template: &str, port: u16) -> Result<String, String> {
         let mut text = template.to_owned();
         while let Some((before, rest)) = text.split_once("{file:") {
@@ -87,7 +87,7 @@ impl Setup {
 impl Drop for Setup {
     fn drop(&mut self) {
         self.helpers.clear();
-        // What is left of it is in the system's directory for such things.
+        // Any leftovers are in the system's temporary directory.
         let _ = fs::remove_dir_all(&self.directory);
     }
 }

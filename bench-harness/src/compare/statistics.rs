@@ -32,7 +32,7 @@ impl Ratio {
         Some(Self { median, low, high })
     }
 
-    /// Whether there may be no difference at all.
+    /// Whether the interval includes 1, so that the difference is not significant.
     pub(crate) fn spans_one(self) -> bool {
         self.low <= 1.0 && 1.0 <= self.high
     }
@@ -87,7 +87,7 @@ pub(super) fn round_order(count: usize, round: usize) -> Vec<usize> {
     order
 }
 
-/// Sorts, and says what is in the middle; 0 for nothing.
+/// Sorts `values` and returns their median, or 0 if there are none.
 pub(crate) fn median(values: &mut [f64]) -> f64 {
     values.sort_unstable_by(f64::total_cmp);
     match values.len() {

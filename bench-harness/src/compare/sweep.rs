@@ -147,7 +147,7 @@ pub(crate) fn sweep(
     Ok(markdown(&rows))
 }
 
-/// One row of the table.
+/// Measures one workload on both servers, and returns its table row.
 fn compare(
     servers: &mut [Server; 2],
     pipeline: &Pipeline,

@@ -1,6 +1,6 @@
-//! System calls of a process, counted by `perf stat`.
+//! Counts a process's system calls with `perf stat`.
 //!
-//! Counting makes each call dearer, so that it is done in a run whose times nobody uses.
+//! Counting slows down every call, so it needs a separate run whose timings are discarded.
 
 use std::io::Read;
 use std::process::{Child, Command, Stdio};
@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 
-/// How long perf may take to attach itself.
+/// Time allowed for perf to attach.
 const ATTACH: Duration = Duration::from_millis(300);
 const EVENT: &str = "raw_syscalls:sys_enter";
 
-/// Whether they can be counted here: before runs that take minutes.
+/// Checks that perf can count system calls here, before minutes are spent on runs.
 ///
 /// # Errors
-/// Why not.
+/// Returns the reason why it cannot.
 pub(crate) fn check_counting() -> Result<(), String> {
     let output = Command::new("perf")
         .args(["stat", "-x", ",", "-e", EVENT, "--", "true"])
@@ -30,16 +30,16 @@ pub(crate) fn check_counting() -> Result<(), String> {
     })
 }
 
-/// The count in what perf has said.
+/// Extracts the count from perf's output.
 fn count(said: &str) -> Option<u64> {
     said.lines().find(|line| line.contains(EVENT))?.split(',').next()?.parse().ok()
 }
 
-/// Counting, until [`Self::finish`].
+/// A running `perf stat`, stopped by [`Self::finish`].
 pub(super) struct SystemCalls(Child);
 
 impl SystemCalls {
-    /// Begins to count what all threads of a process call.
+    /// Starts counting the system calls of all threads of a process.
     pub(super) fn count(pid: u32) -> Result<Self, String> {
         let child = Command::new("perf")
             .args(["stat", "-x", ",", "-e", EVENT, "-p", &pid.to_string()])
@@ -52,10 +52,10 @@ impl SystemCalls {
         Ok(Self(child))
     }
 
-    /// Ends, and says how many there were.
+    /// Stops counting and returns the total.
     pub(super) fn finish(mut self) -> Result<u64, String> {
         let failed = |why: &str| format!("perf: {why}");
-        // An error means that it has ended already, which its output explains.
+        // An error means that perf has already exited, which its output explains.
         let _ = kill_process(Pid::from_child(&self.0), Signal::INT);
         let mut said = String::new();
         if let Some(mut output) = self.0.stderr.take() {

@@ -1,18 +1,18 @@
-//! A comparison as a table: for the screen, and as Markdown for the docs.
+//! Formats a comparison as tables, for the terminal and as Markdown.
 
 use super::{Ratio, Results, Sample, ServerResults, median};
 
-/// Of the intervals of ratios.
+/// Confidence level of the ratio intervals.
 pub(crate) const CONFIDENCE: f64 = 0.95;
-/// Of that by which a server is compared with itself: three are looked at, and a false alarm
-/// would cost a comparison.
+/// Confidence level for comparing the baseline with itself. It is stricter because three metrics
+/// are tested, and a false alarm wastes a whole comparison.
 const CONTROL_CONFIDENCE: f64 = 0.99;
 
-/// What is compared.
+/// A metric by which servers are compared.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Figure {
     pub(crate) name: &'static str,
-    /// In microseconds.
+    /// Extracts the metric from a sample, in microseconds.
     pub(crate) of: fn(&Sample) -> f64,
 }
 
@@ -21,7 +21,7 @@ pub(crate) const P50: Figure = Figure { name: "p50", of: |sample| sample.p50_us 
 pub(crate) const P99: Figure = Figure { name: "p99", of: |sample| sample.p99_us };
 pub(crate) const FIGURES: [Figure; 3] = [CPU, P50, P99];
 
-/// Ratios to the first server, figure by figure.
+/// One server's ratios to the baseline, for each metric.
 struct Ratios {
     name: String,
     of: Vec<Option<Ratio>>,
@@ -32,7 +32,7 @@ impl Results {
         self.found.last().filter(|_| self.found.len() > 1)
     }
 
-    /// The servers, without the first one's second part.
+    /// The servers' results, without the baseline's control runs.
     fn servers(&self) -> &[ServerResults] {
         &self.found[..self.found.len().saturating_sub(1)]
     }
@@ -44,7 +44,7 @@ impl Results {
         Ratios { name: other.name.clone(), of: of.collect() }
     }
 
-    /// Figures in which the first server differs from itself.
+    /// Names of the metrics in which the baseline differs from itself.
     fn inconclusive(&self, figures: &[Figure]) -> Vec<&'static str> {
         let Some(control) = self.control() else { return Vec::new() };
         let differs = |figure: &&Figure| {
@@ -58,7 +58,7 @@ impl Results {
         self.found.iter().any(|found| found.samples.is_empty())
     }
 
-    /// Why these figures may not be believed, or not all of them; empty when they may.
+    /// Reasons to distrust the results for these metrics. Empty if they are valid.
     pub(crate) fn doubts(&self, figures: &[Figure]) -> Vec<String> {
         let mut doubts = Vec::new();
         if self.is_empty() {
@@ -82,7 +82,7 @@ impl Results {
         doubts
     }
 
-    /// The figures of each server, a row each.
+    /// The table of medians, with one row per server.
     fn rows(&self) -> Vec<Vec<String>> {
         let mut rows = vec![
             [
@@ -111,7 +111,7 @@ impl Results {
         rows
     }
 
-    /// The ratios, a row each; the last one is the first server to itself.
+    /// The table of ratios. Its last row compares the baseline with itself.
     fn ratio_rows(&self) -> Vec<Vec<String>> {
         let Some(first) = self.found.first() else { return Vec::new() };
         let mut head = vec![format!("times {}", first.name)];
@@ -126,7 +126,7 @@ impl Results {
         rows
     }
 
-    /// Both tables for the screen.
+    /// Both tables as aligned text.
     pub(crate) fn text(&self) -> String {
         if self.is_empty() {
             return String::new();
@@ -150,7 +150,7 @@ impl Results {
     }
 }
 
-/// A ratio with its interval.
+/// Formats a ratio with its confidence interval.
 pub(crate) fn show(ratio: &Option<Ratio>) -> String {
     ratio.map_or("-".into(), |ratio| {
         format!("{:.2} ({:.2} to {:.2})", ratio.median, ratio.low, ratio.high)
@@ -172,7 +172,7 @@ fn aligned(rows: &[Vec<String>]) -> String {
     out
 }
 
-/// A table in Markdown; its first row is the head.
+/// Formats a Markdown table whose first row is the header.
 pub(crate) fn markdown(rows: &[Vec<String>]) -> String {
     let line = |cells: &[String]| format!("| {} |\n", cells.join(" | "));
     let mut out = String::new();

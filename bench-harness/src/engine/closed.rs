@@ -1,7 +1,6 @@
-//! The closed loop: a connection asks again as soon as it has its replies.
+//! The closed loop: each connection sends its next requests as soon as it has its replies.
 //!
-//! It finds out how much a server can do. Its latencies leave out the requests that would have
-//! arrived while the server was slow.
+//! This finds a server's maximum throughput. Its latencies suffer from coordinated omission.
 
 use dataplane::driver::{Driver, Wait, clock};
 use shards::time::Nanos;
@@ -11,7 +10,7 @@ use crate::clients::Client;
 use crate::record::Record;
 
 impl<D: Driver, C: Client> Engine<'_, D, C> {
-    /// Keeps each connection busy from `start` on for `span`, with `batch` requests at a time.
+    /// Keeps `batch` requests in flight on each connection, from `start` for the duration `span`.
     pub(crate) fn run_closed(
         mut self,
         batch: usize,
@@ -34,8 +33,8 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
                     self.send_routed(batch, clock::monotonic());
                 }
             } else if !over && now >= start {
-                // A batch goes when the one before is answered whole, as redis-benchmark does.
-                // Streams are independent, so each one is replaced as soon as it ends.
+                // Like redis-benchmark, send a batch only when the previous one is complete. HTTP/2
+                // streams are independent, so each is replaced as soon as it ends.
                 while let Some(index) = self.next_ready() {
                     if C::IS_MULTIPLEXED || self.links[index].waiting.is_empty() {
                         idle.push(index);

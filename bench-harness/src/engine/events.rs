@@ -8,7 +8,7 @@ use super::{Engine, ThreadLoad};
 use crate::clients::{Client, Verdict};
 use crate::record::Record;
 
-/// How long a server is left alone that refused a connection or closed it unused.
+/// Delay before reconnecting after a connection was refused or closed unused.
 const RETRY_AFTER: Nanos = Nanos(100_000_000);
 /// A script's `response()` that takes longer is recorded as lateness.
 const SLOW_CALLBACK: Nanos = Nanos(50_000);
@@ -58,7 +58,7 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
         Ok(())
     }
 
-    /// A connection is there.
+    /// Starts using a newly established connection.
     pub(super) fn opened(&mut self, index: usize, now: Nanos) {
         let link = &mut self.links[index];
         (link.state, link.last_reply) = (LinkState::Open, now);
@@ -113,7 +113,7 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
         Ok(())
     }
 
-    /// The server has closed: a reply may end with that.
+    /// Handles the server's close, which may complete a response.
     fn ended(&mut self, index: usize, now: Nanos) -> Result<(), String> {
         let link = &mut self.links[index];
         if !link.waiting.is_empty()
@@ -163,7 +163,8 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
         }
     }
 
-    /// Gives up what has waited too long, and tries again where a server had refused.
+    /// Abandons timed-out requests and connection attempts, and retries connections whose backoff
+    /// has ended.
     pub(super) fn close_overdue(&mut self, now: Nanos) {
         self.expire_parked(now.since(self.share.timeout), now);
         for index in 0..self.links.len() {

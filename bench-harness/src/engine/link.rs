@@ -1,4 +1,4 @@
-//! One connection and what is under way on it.
+//! One connection and its requests in flight.
 //!
 //! ```text
 //! Open --lost--> Connecting --> Open
@@ -17,12 +17,12 @@ use shards::time::Nanos;
 use crate::clients::Client;
 use crate::record::Record;
 
-/// See the module's text.
+/// The connection state of a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LinkState {
     Connecting,
     Open,
-    /// The server refused it or closed it unused; tried again from then on.
+    /// The server refused the connection or closed it unused. Retry at this time.
     Backoff(Nanos),
 }
 
@@ -30,7 +30,7 @@ pub(super) enum LinkState {
 pub(super) struct Waiting<A> {
     pub(super) asked: A,
     pub(super) due: Nanos,
-    /// When the request was first written, which is the start of its uncorrected latency.
+    /// The time of the first write, from which the uncorrected latency counts.
     pub(super) sent: Nanos,
     pub(super) role: Role,
 }
@@ -76,18 +76,18 @@ pub(super) struct Link<C: Client> {
     pub(super) key: ConnKey,
     pub(super) address: SocketAddr,
     pub(super) state: LinkState,
-    /// Whether it is in the ready queue.
+    /// Whether the link is in the ready queue.
     pub(super) is_queued: bool,
-    /// Written and not handed to the kernel.
+    /// Encoded bytes not yet passed to the kernel.
     pub(super) queued: Vec<u8>,
     pub(super) sending: bool,
     pub(super) waiting: VecDeque<Waiting<C::Asked>>,
     pub(super) reader: C::Reader,
     /// Whether this connection has had a reply.
     pub(super) served: bool,
-    /// When it had the last one.
+    /// Time of the last reply.
     pub(super) last_reply: Nanos,
-    /// When connecting began.
+    /// Start time of the connection attempt.
     pub(super) connecting_since: Nanos,
 }
 
@@ -108,13 +108,13 @@ impl<C: Client> Link<C> {
         }
     }
 
-    /// Whether it can take one more request.
+    /// Whether the link can take another request.
     pub(super) fn takes(&self, depth: Option<usize>) -> bool {
         let limit = C::capacity(&self.reader).min(depth.unwrap_or(usize::MAX));
         self.state == LinkState::Open && self.waiting.len() < limit
     }
 
-    /// Forgets what belonged to the connection that is gone.
+    /// Discards the state of a closed connection.
     pub(super) fn reset(&mut self) {
         self.queued.clear();
         self.sending = false;

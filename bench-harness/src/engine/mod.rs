@@ -1,8 +1,8 @@
-//! One thread of load: connections, what is under way on them, and what becomes of it.
+//! One load thread: its connections, requests in flight and results.
 //!
-//! Uses the data plane's own driver. `open` and `closed` decide when a request is sent; this sends
-//! it, reads the reply and reopens lost connections. Every request is recorded: with its latency,
-//! or with the time that it had waited when it was given up.
+//! It runs on the data plane's I/O driver. `open` and `closed` decide when to send; this module
+//! sends, reads replies and reopens lost connections. Every request is recorded, with its latency
+//! or with the time it had waited when it was abandoned.
 
 mod closed;
 mod drain;
@@ -28,22 +28,22 @@ use crate::tls::{self, ClientTls};
 use link::{Link, LinkState, Role, Waiting};
 use routing::Unrouted;
 
-/// How long a first connection may take.
+/// Timeout of the initial connections.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often connections are looked at for what is overdue.
+/// Interval between checks for timeouts.
 const CHECK_INTERVAL: Nanos = Nanos(50_000_000);
 
-/// What a thread has to do.
+/// One thread's share of the load.
 #[derive(Clone, Debug)]
 pub(crate) struct ThreadLoad {
     /// The server, or the nodes of a cluster. The connections are divided among them.
     pub(crate) nodes: Vec<SocketAddr>,
-    /// How TLS is spoken there, if it is.
+    /// TLS settings, if the server uses TLS.
     pub(crate) tls: Option<ClientTls>,
     pub(crate) connections: usize,
-    /// Most requests under way on one connection; none is any number.
+    /// Maximum requests in flight per connection, or `None` for no limit.
     pub(crate) depth: Option<usize>,
-    /// How long a reply is waited for.
+    /// Timeout of a reply.
     pub(crate) timeout: Nanos,
     /// Whether a timeout closes the connection. Otherwise it is only counted.
     pub(crate) closes_on_timeout: bool,
@@ -67,17 +67,17 @@ impl ThreadLoad {
     }
 }
 
-/// See the module's text.
+/// The event loop of one load thread.
 pub(crate) struct Engine<'a, D, C: Client> {
     driver: D,
     client: C,
     share: ThreadLoad,
     links: Vec<Link<C>>,
-    /// Links by their connection's index.
+    /// Maps the driver's connection index to an index into `links`.
     by_key: Vec<u32>,
-    /// Links that can take a request, in turn. Some may have been lost since.
+    /// Round-robin queue of links that can take a request. Entries may be stale.
     ready: VecDeque<u32>,
-    /// Since when there has been one.
+    /// The time since which `ready` has been non-empty.
     ready_since: Nanos,
     unrouted: Unrouted<C::Asked>,
     /// Requests that a draining connection has handed back. They count as outstanding.
@@ -94,7 +94,7 @@ pub(crate) struct Engine<'a, D, C: Client> {
 }
 
 impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
-    /// Connects, and says what a fresh connection says first.
+    /// Opens all connections and sends their handshakes.
     pub(crate) fn connect(
         mut driver: D,
         client: C,
@@ -140,7 +140,7 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
         Ok(engine)
     }
 
-    /// Connects all, and returns once their handshakes are over.
+    /// Opens all TLS connections, and returns once their handshakes are complete.
     fn connect_secured(&mut self) -> io::Result<()> {
         for index in 0..self.share.connections {
             let address = self.share.node(index);
@@ -165,7 +165,7 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
         Ok(())
     }
 
-    /// Begins to connect.
+    /// Starts a non-blocking connect.
     fn dial(&mut self, address: SocketAddr) -> io::Result<ConnKey> {
         let key = self.driver.connect(address)?;
         if let Some(tls) = &self.share.tls {
@@ -178,7 +178,7 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
         self.stop.load(Ordering::Relaxed) || self.client.is_stopped()
     }
 
-    /// When that was, counted from the start of the run.
+    /// Converts a clock time to an offset from the start of the run.
     fn since_start(&self, at: Nanos) -> Nanos {
         at.since(self.start)
     }
@@ -244,7 +244,7 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
         Ok(count)
     }
 
-    /// Hands what is written to the kernel.
+    /// Passes a link's queued bytes to the kernel.
     fn flush(&mut self, index: usize) {
         let link = &mut self.links[index];
         while !link.sending && link.state == LinkState::Open {
@@ -260,7 +260,7 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
         }
     }
 
-    /// Enters the kernel, and handles what has happened.
+    /// Polls the driver once and handles its events.
     fn turn(&mut self, wait: Wait, events: &mut Vec<Event>) -> Result<(), String> {
         self.driver.turn(wait, events).map_err(|error| format!("the driver failed: {error}"))?;
         let now = clock::monotonic();
@@ -279,7 +279,7 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
         Ok(())
     }
 
-    /// Ends the run: what is still under way has waited at least until now.
+    /// Ends the run. Requests still in flight are recorded with their wait so far.
     fn finish(mut self) -> Record {
         let now = clock::monotonic();
         self.expire_parked(now, now);

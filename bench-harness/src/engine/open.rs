@@ -1,4 +1,4 @@
-//! The open loop: sends each request when the plan says so, whatever became of the others.
+//! The open loop: sends each request at its scheduled time, regardless of earlier replies.
 
 use dataplane::driver::{Driver, Wait, clock};
 use shards::time::Nanos;
@@ -7,20 +7,21 @@ use super::Engine;
 use crate::clients::Client;
 use crate::record::Record;
 
-/// How long before a request is due the loop stops sleeping: a kernel sleep overshoots by
-/// 14 to 70 us.
+/// Time before a due request at which the loop starts spinning, because a kernel sleep overshoots
+/// by 14 to 70 us.
 const AWAKE_BEFORE: Nanos = Nanos(100_000);
-/// For so long after a request the loop does not sleep, since waking would be counted as the
-/// server's time. It takes about 16 us, little beside what has lasted longer.
+/// Time after a send during which the loop spins. A wakeup takes about 16 us and would count as
+/// server latency, which matters only for fast replies.
 const AWAKE_AFTER: Nanos = Nanos(2_000_000);
-/// How long after the end of the plan requests are still sent that found no free connection.
+/// Time after the end of the schedule during which requests that found no free connection are still
+/// sent.
 const GRACE: Nanos = Nanos(1_000_000_000);
-/// Most requests that are sent before replies are looked at.
+/// Maximum requests sent before polling for replies.
 const BURST: usize = 64;
 
 impl<D: Driver, C: Client> Engine<'_, D, C> {
-    /// Sends at those times, which count from `start` and end by `span`. Returns when all have
-    /// their replies, or cannot have them in time any more.
+    /// Sends requests at `times`, which are offsets from `start` below `span`. Returns when all
+    /// have replies or have timed out.
     pub(crate) fn run_open(
         mut self,
         times: impl Iterator<Item = Nanos>,
@@ -56,7 +57,8 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
             };
             self.turn(wait, &mut events)?;
         }
-        // What was due and not sent has waited until now. What was due after an early end is not missing.
+        // Record due but unsent requests with their wait so far. Those due after an early stop are
+        // not missing.
         let now = self.since_start(clock::monotonic());
         let due_until =
             if self.client.is_stopped() { Nanos(0) } else { self.since_start(due_until) };
@@ -67,7 +69,7 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
         Ok(self.finish())
     }
 
-    /// Sends what is due, as far as connections can take it.
+    /// Sends the due requests, as far as connections can take them.
     fn send_due(
         &mut self,
         times: &mut std::iter::Peekable<impl Iterator<Item = Nanos>>,
@@ -100,7 +102,7 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
         Ok(())
     }
 
-    /// Sleeps until shortly before a point in time, and polls from then on.
+    /// Chooses how to wait for `due`: sleep until shortly before it, then poll.
     fn until(&self, due: Nanos, now: Nanos) -> Wait {
         if self.share.may_spin && self.outstanding > 0 && now < self.last_sent.after(AWAKE_AFTER) {
             return Wait::Poll;

@@ -1,38 +1,38 @@
-//! Counting requests in a stream without reading them, and constant replies.
+//! Counts requests in a byte stream without parsing them, and supplies constant replies.
 
-/// Most replies sent by one call, which is the deepest pipeline.
+/// Maximum replies per send, which limits the pipeline depth.
 const MAX_REPLIES: usize = 4096;
-/// Long replies are fewer.
+/// Maximum size of the reply buffer, which lowers that depth for large replies.
 const MAX_REPLY_BYTES: usize = 16 << 20;
-/// Longest first request.
+/// Maximum size of the first request.
 const MAX_REQUEST_BYTES: usize = 1 << 20;
 
-/// A connection's place in the stream of requests, and the replies to them.
+/// Counts one connection's requests and supplies their replies.
 pub(super) struct Counter {
     how: How,
     reply_len: usize,
-    /// Copies of the reply, so that those to any batch are one slice.
+    /// Repeated copies of the reply, so that any batch of replies is one slice.
     replies: Vec<u8>,
 }
 
 enum How {
-    /// Commands before the first one is whole.
+    /// RESP, before the first command is complete.
     First { seen: Vec<u8>, value_bytes: usize },
-    /// Commands that are all as long as the first: `into` bytes of one have come.
+    /// RESP commands of `len` bytes each, with `into` bytes of the current one received.
     Fixed { len: usize, into: usize },
-    /// Every empty line ends one: the last four bytes that have come.
+    /// HTTP, where each empty line ends a request. Holds the last four bytes received.
     HeadEnd(u32),
 }
 
 impl Counter {
-    /// Of commands. All of a connection must be alike, since only the first one is read.
+    /// Counts RESP commands. Only the first is parsed, so all must have the same name and length.
     pub(super) fn resp(value_bytes: usize) -> Self {
         let how = How::First { seen: Vec::new(), value_bytes };
         Self { how, reply_len: 0, replies: Vec::new() }
     }
 
-    /// Of request heads. The body tells its own offsets, so that a client notices when a proxy
-    /// reorders parts of it.
+    /// Counts HTTP request heads. The response body encodes its own offsets, so that a client
+    /// notices if a proxy reorders it.
     pub(super) fn http(body_bytes: usize) -> Self {
         let mut body: String = (0..body_bytes).step_by(8).map(|at| format!("{at:08x}")).collect();
         body.truncate(body_bytes);
@@ -67,7 +67,7 @@ impl Counter {
             }
             How::Fixed { len, into } => {
                 let total = *into + bytes.len();
-                // Two looks a receive notice commands of several lengths soon.
+                // Two spot checks per receive soon detect commands of different lengths.
                 let first = if *into == 0 { 0 } else { *len - *into };
                 *into = total % *len;
                 let last = bytes.len().saturating_sub(*into);
@@ -91,7 +91,7 @@ impl Counter {
     }
 }
 
-/// Length and name of the command at the front, once it is whole.
+/// Parses the length and name of the first command, once it is complete.
 fn first_command(bytes: &[u8]) -> Result<Option<(usize, Vec<u8>)>, &'static str> {
     const NO_COMMAND: &str = "expected commands as clients send them, in arrays";
     if bytes.len() > MAX_REQUEST_BYTES {
@@ -130,7 +130,7 @@ mod tests {
 
     const GET: &[u8] = b"*2\r\n$3\r\nGET\r\n$2\r\nab\r\n";
 
-    /// Replies to a stream that comes in pieces.
+    /// Collects the replies to a stream that arrives in reads of `piece` bytes.
     fn answer(mut counter: Counter, stream: &[u8], piece: usize) -> Vec<u8> {
         stream.chunks(piece).flat_map(|part| counter.replies(part).unwrap().to_vec()).collect()
     }
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_counted_is_said() {
+    fn uncountable_streams_are_errors() {
         let mut counter = Counter::resp(3);
         counter.replies(GET).unwrap();
         assert!(counter.replies(b"*1\r\n$4\r\nPING\r\n*1\r\n$4\r\nPING\r\n").is_err());

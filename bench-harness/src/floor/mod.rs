@@ -1,11 +1,10 @@
-//! Null servers: the socket work of a real server and nothing else.
+//! Null servers, which do the socket operations of a real server and nothing else.
 //!
-//! One thread, one `epoll_wait` a turn, one receive and one send for each connection that has
-//! something. Whatever processor time they take a request is the kernel's price, so it bounds
-//! from below what a server with the same pattern can reach. The same on io_uring was measured
-//! to be within 2 % of it.
+//! One thread makes one `epoll_wait` per turn, and one receive and one send per ready connection.
+//! Its CPU time per request is the kernel's cost, a lower bound for any server with the same I/O
+//! pattern. An io_uring version measured within 2 % of it.
 //!
-//! They trust their client to read its replies: a full socket buffer blocks all.
+//! Sends block, so a client that does not read its replies stalls all others.
 
 mod count;
 
@@ -21,18 +20,18 @@ use count::Counter;
 const EVENTS: usize = 256;
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// What a null server pretends to be.
+/// The kind of server that a null server imitates.
 #[derive(Clone, Debug)]
 pub(crate) enum Kind {
-    /// Counts commands; GET is answered with a value of so many bytes.
+    /// A Redis server that replies to GET with a value of `value_bytes` bytes.
     Resp { value_bytes: usize },
-    /// Counts request heads and answers with a body of so many bytes.
+    /// An HTTP server that responds with a body of `body_bytes` bytes.
     Http { body_bytes: usize },
-    /// Passes bytes on to a connection of its own for each client, and back.
+    /// A TCP relay with one backend connection per client.
     Relay { to: SocketAddr },
 }
 
-/// What a descriptor stands for.
+/// An accepted or backend connection.
 struct Conn {
     stream: TcpStream,
     role: Role,
@@ -41,14 +40,14 @@ struct Conn {
 enum Role {
     /// A client of a server.
     Client(Counter),
-    /// One side of a relay: the descriptor of the other.
+    /// One side of a relay, with the descriptor of the other side.
     Side(usize),
 }
 
 /// Serves for ever.
 ///
 /// # Errors
-/// When the kernel refuses a descriptor, or a relay cannot connect.
+/// Fails if accepting fails, or a relay cannot connect to its backend.
 pub(crate) fn serve(listener: &TcpListener, kind: &Kind) -> io::Result<Infallible> {
     let set = epoll::create(CreateFlags::CLOEXEC)?;
     let watch = |stream: &TcpStream| {
@@ -97,7 +96,7 @@ pub(crate) fn serve(listener: &TcpListener, kind: &Kind) -> io::Result<Infallibl
     }
 }
 
-/// Does what has to be done for bytes that have come, or for an end.
+/// Handles a readable connection: replies, forwards or closes.
 fn received(conns: &mut [Option<Conn>], fd: usize, buffer: &mut [u8]) {
     let Some(conn) = conns.get_mut(fd).and_then(Option::as_mut) else { return };
     let n = conn.stream.read(buffer).unwrap_or(0);
@@ -121,7 +120,7 @@ fn received(conns: &mut [Option<Conn>], fd: usize, buffer: &mut [u8]) {
         }
     };
     if n == 0 || !served {
-        conns[fd] = None; // closing takes it out of the set
+        conns[fd] = None; // closing removes it from the epoll set
         if let Some(other) = other {
             conns[other] = None;
         }

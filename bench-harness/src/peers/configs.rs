@@ -16,7 +16,7 @@ const ENVOY_HTTP2: &str = r#"    typed_extension_protocol_options:
         explicit_http_config: {http2_protocol_options: {}}
 "#;
 
-/// Names and contents.
+/// The names and contents of all files.
 pub(super) fn files() -> [(&'static str, String); 14] {
     let haproxy_bulk =
         HAPROXY.replace("defaults\n", "    tune.bufsize 65536\ndefaults\n    option splice-auto\n");

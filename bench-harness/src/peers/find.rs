@@ -1,20 +1,21 @@
-//! Which of the peers are installed, and where.
+//! Locates the installed peer servers.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// Programs by name, and a directory with their configurations, which goes with this value.
+/// Program paths, plus a temporary directory of their configuration files that is removed on drop.
 pub(crate) struct Installed {
     named: Vec<(String, PathBuf)>,
     configs: PathBuf,
 }
 
 impl Installed {
-    /// Looks for programs where `named` says, beside this one, and in PATH.
+    /// Writes the configuration files. Programs are looked up in `named`, then next to this
+    /// executable, then in `PATH`.
     ///
     /// # Errors
-    /// When the configurations cannot be written.
+    /// Fails if the configuration files cannot be written.
     pub(crate) fn new(named: Vec<(String, PathBuf)>) -> Result<Self, String> {
         let configs = std::env::temp_dir().join(format!("corelane-peers-{}", std::process::id()));
         let failed = |error: std::io::Error| format!("{}: {error}", configs.display());
@@ -35,16 +36,16 @@ impl Installed {
         }
         let beside = std::env::current_exe().ok().and_then(|exe| Some(exe.parent()?.to_owned()));
         let path = std::env::var_os("PATH").unwrap_or_default();
-        // Debian keeps servers where users do not look.
+        // Debian installs servers in `sbin` directories, which are often not in `PATH`.
         let usual = ["/usr/sbin", "/usr/local/sbin"].map(PathBuf::from);
         let places = beside.into_iter().chain(std::env::split_paths(&path)).chain(usual);
         places.map(|place| place.join(program)).find(|path| path.is_file())
     }
 }
 
-/// What a program says of its version, such as `7.0.15`.
+/// Runs `program` to get its version, such as `7.0.15`.
 pub(super) fn version(program: &Path) -> Option<String> {
-    // nginx and HAProxy know the short flag only.
+    // nginx and HAProxy only support the short flag.
     ["--version", "-v"].iter().find_map(|flag| {
         let output = Command::new(program).arg(flag).stdin(Stdio::null()).output().ok()?;
         let said = [output.stdout, output.stderr].concat();
@@ -52,7 +53,7 @@ pub(super) fn version(program: &Path) -> Option<String> {
     })
 }
 
-/// The first number with a dot in it.
+/// Returns the first dotted number in `text`.
 fn version_in(text: &str) -> Option<String> {
     let numbers = text.split(|c: char| !c.is_ascii_digit() && c != '.');
     numbers.map(|text| text.trim_matches('.')).find(|text| text.contains('.')).map(str::to_owned)
@@ -60,7 +61,7 @@ fn version_in(text: &str) -> Option<String> {
 
 impl Drop for Installed {
     fn drop(&mut self) {
-        // What is left of it is in the system's directory for such things.
+        // Best effort: the directory is under the system's temporary directory.
         let _ = fs::remove_dir_all(&self.configs);
     }
 }
@@ -70,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn programs_are_found_by_name_or_as_told() {
+    fn finds_programs_by_name_or_explicit_path() {
         let named = vec![("valkey-server".to_owned(), PathBuf::from("/opt/valkey"))];
         let installed = Installed::new(named).unwrap();
         assert_eq!(installed.path("valkey-server"), Some("/opt/valkey".into()));

@@ -1,7 +1,6 @@
-//! Corelane beside the servers that it wants to replace: who they are, how they are started, and
-//! under which loads they are compared.
+//! Benchmarks that compare Corelane with other servers: the servers, their commands and the loads.
 //!
-//! Each is set up as its own documentation would for one core, without logs.
+//! Each server is configured for one core as its documentation recommends, with logging off.
 
 mod configs;
 mod find;
@@ -19,30 +18,30 @@ pub(crate) use page::{COMMANDS_TITLE, put};
 use servers::{CORELANE, PEERS, Peer};
 pub(crate) use table::table;
 
-/// One comparison.
+/// A benchmark that compares Corelane with its peers under one load.
 pub(crate) struct Benchmark {
-    /// How the command line calls it.
+    /// Name on the command line.
     pub(crate) name: &'static str,
     pub(crate) title: &'static str,
     role: Role,
-    /// The load, as `run` would be told in a scenario file.
+    /// The load, in scenario file syntax.
     load: &'static str,
 }
 
-/// What servers are compared as.
+/// The role in which servers are compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Role {
     Cache,
-    /// HTTP/1.1 in front of a null server. The other proxies are in front of nginx.
+    /// HTTP/1.1 proxy in front of a null server. The other proxy roles use nginx as the backend.
     Proxy,
-    /// HTTP/1.1, set up for long bodies.
+    /// HTTP/1.1 proxy tuned for large bodies.
     BulkProxy,
     TcpProxy,
     /// HTTP/2 to the backend.
     Http2Proxy,
 }
 
-/// The body of a POST in an HTTP/1.1 load.
+/// Size of a POST body in an HTTP/1.1 load.
 const UPLOAD_BYTES: usize = 256 << 10;
 
 const fn proxy(
@@ -54,12 +53,13 @@ const fn proxy(
     Benchmark { name, title, role, load }
 }
 
-/// Of all caches: keys of 16 bytes with values of 64, and 100,000 of them if the load does not say.
+/// Defines a cache benchmark. Keys are 16 bytes, values are 64 bytes, and there are 100,000 keys by
+/// default.
 const fn cache(name: &'static str, title: &'static str, load: &'static str) -> Benchmark {
     Benchmark { name, title, role: Role::Cache, load }
 }
 
-/// All comparisons, in the order of the page.
+/// All benchmarks, in the order of `docs/benchmarks.md`.
 pub(crate) const BENCHMARKS: [Benchmark; 16] = [
     cache("get", "GET, 50 connections", "{closed: true, mix: get, connections: 50}"),
     cache("set", "SET, 50 connections", "{closed: true, mix: set, connections: 50}"),
@@ -144,15 +144,15 @@ pub(crate) const BENCHMARKS: [Benchmark; 16] = [
     ),
 ];
 
-/// Whether a program is one of those that are compared.
+/// Whether `program` is one of the compared servers.
 pub(crate) fn is_peer(program: &str) -> bool {
     PEERS.iter().any(|peer| peer.program == program)
 }
 
-/// Programs to compare with that are not installed.
+/// Returns the peer programs that are not installed.
 ///
 /// # Errors
-/// When Corelane itself is not there.
+/// Fails if Corelane itself is not found.
 pub(crate) fn missing(installed: &Installed) -> Result<Vec<&'static str>, String> {
     let mut missing: Vec<_> = PEERS.iter().map(|peer| peer.program).collect();
     missing.retain(|program| installed.path(program).is_none());
@@ -167,7 +167,7 @@ pub(crate) fn missing(installed: &Installed) -> Result<Vec<&'static str>, String
 }
 
 impl Benchmark {
-    /// Corelane, the peers that are installed, and the null server.
+    /// Returns the commands for Corelane, the installed peers and the null server.
     pub(crate) fn servers(&self, installed: &Installed) -> Vec<Program> {
         let mut servers: Vec<Program> = Vec::new();
         for (peer, path) in self.peers(installed) {
@@ -188,7 +188,7 @@ impl Benchmark {
         servers
     }
 
-    /// The same servers as a page calls them, with their versions.
+    /// Returns display names with versions, in the order of [`Self::servers`].
     pub(crate) fn labels(&self, installed: &Installed) -> Vec<String> {
         let label = |(peer, path): (&Peer, PathBuf)| match find::version(&path) {
             Some(version) => format!("{} {version}", peer.label),
@@ -202,12 +202,13 @@ impl Benchmark {
         peers.filter_map(|peer| Some((peer, installed.path(peer.program)?)))
     }
 
-    /// What its table shows: a closed loop's latencies are nobody's.
+    /// Returns the metrics for the table. Closed loops omit latency, which is not meaningful for
+    /// them.
     pub(crate) fn figures(&self) -> &'static [Figure] {
         if self.load.contains("closed: true") { &[CPU] } else { &[P50, P99, CPU] }
     }
 
-    /// What proxies pass requests on to.
+    /// Returns the backends that the proxies forward to.
     pub(crate) fn helpers(&self, installed: &Installed) -> Vec<Program> {
         let nginx = |name: &str, config: &str| {
             let program = quote(&installed.path("nginx").unwrap_or_else(|| "nginx".into()));
@@ -229,10 +230,10 @@ impl Benchmark {
         }
     }
 
-    /// The load of one run.
+    /// Returns the load options for one run.
     ///
     /// # Errors
-    /// Never, since a test reads all of them.
+    /// Fails if the built-in load does not parse, which a test rules out.
     pub(crate) fn load(&self) -> Result<LoadOptions, String> {
         let mut load: LoadOptions =
             serde_saphyr::from_str(self.load).map_err(|error| format!("{}: {error}", self.name))?;
@@ -250,7 +251,7 @@ impl Benchmark {
     }
 }
 
-/// A path as a word of the shell.
+/// Quotes `path` for the shell.
 fn quote(path: &Path) -> String {
     format!("'{}'", path.display().to_string().replace('\'', r"'\''"))
 }
@@ -261,7 +262,7 @@ mod tests {
     use crate::plan::Plan;
 
     #[test]
-    fn every_load_is_one() {
+    fn all_loads_are_valid() {
         for benchmark in &BENCHMARKS {
             let mut load = benchmark.load().unwrap();
             load.url = load.url.map(|url| url.replace("{port}", "1"));
@@ -269,7 +270,7 @@ mod tests {
         }
     }
     #[test]
-    fn corelane_is_what_the_others_are_measured_by() {
+    fn corelane_is_the_baseline() {
         let program = |name: &str| (name.to_owned(), PathBuf::from("/opt/it's here"));
         let installed = Installed::new(PEERS.map(|peer| program(peer.program)).into()).unwrap();
         assert_eq!(missing(&installed), Ok(vec![]));

@@ -1,15 +1,16 @@
-//! The part of `docs/benchmarks.md` that has the comparisons.
+//! Updates the generated part of `docs/benchmarks.md`.
 //!
-//! Each comparison has a section of its own, which its title names: what was not measured again stays.
+//! Each benchmark has its own section, identified by its title. Sections that were not measured
+//! again are kept.
 
 use super::BENCHMARKS;
 
-/// What stands around the part of a page that is written here.
+/// Markers around the generated part of the page.
 const BEGIN: &str = "<!-- written by corelane-bench peers -->\n";
 const END: &str = "<!-- end of what corelane-bench peers writes -->\n";
-/// The title of the comparison of all command families, which is the last section.
+/// Title of the last section, which compares all command families.
 pub(crate) const COMMANDS_TITLE: &str = "Commands, pipelined on one connection";
-/// What stands before the title of a section.
+/// Prefix of a section title.
 const SECTION: &str = "\n### ";
 
 const HEAD: &str = "## Corelane beside other servers
@@ -31,7 +32,7 @@ a null server, or nginx for long bodies and HTTP/2. For long bodies HAProxy has 
 A *null server* does the same socket operations as the others and nothing else.
 ";
 
-/// A page in which a comparison's section is replaced, or added where there was none.
+/// Returns `page` with the section named `title` replaced or added.
 pub(crate) fn put(page: &str, title: &str, section: &str) -> String {
     let (before, old, after) = around(page);
     let old: Vec<&str> = old.split(SECTION).skip(1).collect();
@@ -45,7 +46,7 @@ pub(crate) fn put(page: &str, title: &str, section: &str) -> String {
     format!("{before}{part}{END}{after}")
 }
 
-/// What is before the part, the part, and what is after it.
+/// Splits `page` into the text before the generated part, the part itself, and the text after it.
 fn around(page: &str) -> (String, &str, &str) {
     let found = page.split_once(END).and_then(|(rest, after)| {
         let (before, part) = rest.rsplit_once(BEGIN)?;
@@ -64,7 +65,7 @@ mod tests {
     const TITLES: [&str; 2] = [BENCHMARKS[0].title, BENCHMARKS[1].title];
 
     #[test]
-    fn only_what_was_measured_is_replaced() {
+    fn replaces_only_the_measured_section() {
         let page = put("# Title\n\nText.\n", TITLES[1], "two\n") + "\n## More\n### GET\n";
         assert!(page.starts_with("# Title\n\nText.\n\n<!--"), "{page}");
         let both = put(&page, TITLES[0], "one\n\nremark\n");
@@ -75,9 +76,9 @@ mod tests {
         assert_eq!(put(&both, TITLES[1], "three"), both.replace("two", "three"));
     }
 
-    /// Or the next measurement would change more than its figures.
+    /// Otherwise the next measurement would change more than the numbers.
     #[test]
-    fn the_page_of_the_docs_is_as_it_would_be_written() {
+    fn docs_page_matches_generated_layout() {
         let page = include_str!("../../../docs/benchmarks.md");
         let (_, part, _) = around(page);
         for section in part.split(SECTION).skip(1) {

@@ -2,9 +2,9 @@
 
 use super::Role;
 
-/// A server, and its command behind the path of its program.
+/// A compared server and its command-line arguments.
 pub(super) struct Peer {
-    /// What people call it.
+    /// Display name.
     pub(super) label: &'static str,
     pub(super) program: &'static str,
     /// The roles in which it is compared, each with the text that replaces `{role}` in `arguments`.
@@ -14,7 +14,7 @@ pub(super) struct Peer {
 
 pub(super) const CORELANE: &str = "corelane";
 
-/// Corelane comes first: a comparison measures the others by the first one.
+/// The compared servers. Corelane must be first, because the first server is the baseline.
 pub(super) const PEERS: [Peer; 6] = [
     Peer {
         label: "Corelane",
@@ -76,7 +76,7 @@ const HTTP_PROXY: &str =
 const REDIS: &str = "--port {port} --save '' --appendonly no";
 
 impl Peer {
-    /// Its arguments, if it is compared in this role.
+    /// Returns the arguments for `role`, or `None` if the server is not compared in that role.
     pub(super) fn arguments(&self, role: Role) -> Option<String> {
         let (_, text) = self.roles.iter().find(|(own, _)| *own == role)?;
         Some(self.arguments.replace("{role}", text))

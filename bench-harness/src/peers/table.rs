@@ -1,9 +1,9 @@
-//! The table of one comparison: Corelane beside each other server.
+//! Formats the result table of one peer benchmark.
 
 use crate::compare::{CONFIDENCE, CPU, Figure, Ratio, Results, markdown, show};
 
-/// The table in Markdown. The first server is Corelane; `labels` are the names of all, with their
-/// versions.
+/// Formats the table as Markdown. The first server is Corelane. `labels` holds each server's name
+/// and version.
 pub(crate) fn table(results: &Results, labels: &[String], figures: &[Figure]) -> String {
     let [corelane, others @ .., again] = &results.found[..] else { return String::new() };
     let mut head = vec!["server".to_owned()];
@@ -11,7 +11,7 @@ pub(crate) fn table(results: &Results, labels: &[String], figures: &[Figure]) ->
     head.extend(["system calls".into(), "requests/s".into()]);
     let mut rows = vec![head];
     for (n, label) in labels.iter().enumerate() {
-        // Corelane's own row shows how much of a ratio is chance.
+        // Corelane's row compares it with a second instance of itself, to show the noise.
         let (server, compared) = match n.checked_sub(1) {
             None => (corelane, again),
             Some(n) => (&others[n], &others[n]),
@@ -34,7 +34,7 @@ impl Figure {
     }
 }
 
-/// Three significant digits, and no more than three decimals.
+/// Formats `value` with three significant digits and at most three decimals.
 fn digits(value: f64) -> String {
     let decimals = match value {
         value if value < 1.0 => 3,
@@ -45,7 +45,7 @@ fn digits(value: f64) -> String {
     format!("{value:.decimals$}")
 }
 
-/// A rate to three significant digits, its thousands apart: 81,300.
+/// Formats a rate with three significant digits and thousands separators, such as `81,300`.
 fn thousands(value: f64) -> String {
     let unit = 10f64.powi((value.max(1.0).log10().floor() as i32 - 2).max(0));
     let plain = format!("{:.0}", (value / unit).round() * unit);
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn ratios_are_corelanes_to_each_server() {
+    fn ratios_divide_corelane_by_each_server() {
         let results = Results {
             found: vec![found(4.0), found(8.0), found(4.0)],
             core_distances: Vec::new(),

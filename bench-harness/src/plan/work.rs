@@ -1,4 +1,4 @@
-//! What is asked, from the options: requests of one protocol, with their weights.
+//! Builds the weighted requests of one protocol from the options.
 
 use super::{Work, count};
 use crate::clients::http::h2;
@@ -78,7 +78,7 @@ fn reject_script_args(options: &LoadOptions) -> Result<(), String> {
     }
 }
 
-/// A request: what `one` says, and for the rest what is said for all.
+/// Builds a request from `one`, falling back to `options` for unset fields.
 fn request(
     options: &LoadOptions,
     target: &Target,

@@ -1,4 +1,4 @@
-//! Folded stacks as text, as a picture, and as a list of what is widest.
+//! Converts folded stacks to text, flame graphs and lists of the hottest functions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,24 +6,25 @@ use inferno::flamegraph::{self, Options};
 
 use super::Folded;
 
-/// Share of the time in percent from which on a function has a box. Narrower ones have no readable
-/// text, and would make the file several times as large.
+/// Minimum share of time, in percent, for a frame to be drawn. Narrower frames have no readable
+/// label and would make the file several times larger.
 const MIN_WIDTH: f64 = 0.8;
 
-/// A function that has more than this of the time of one around it says nothing new.
+/// A function that accounts for more than this fraction of an enclosing function's time is
+/// redundant in a listing.
 const HARDLY_LESS: f64 = 0.9;
 
-/// A line a stack, as tools for flame graphs read them.
+/// Returns one line per stack, in the folded format that flame graph tools read.
 pub(super) fn lines(folded: &Folded) -> Vec<String> {
     folded.iter().map(|(stack, us)| format!("{stack} {us}")).collect()
 }
 
-/// The same as a file.
+/// Returns the contents of a folded stack file.
 pub(super) fn text(folded: &Folded) -> String {
     lines(folded).iter().map(|line| format!("{line}\n")).collect()
 }
 
-/// Reads such a file; lines that are none are passed over.
+/// Parses a folded stack file, skipping malformed lines.
 pub(super) fn parse(text: &str) -> Folded {
     let line = |line: &str| {
         let (stack, us) = line.rsplit_once(' ')?;
@@ -32,8 +33,8 @@ pub(super) fn parse(text: &str) -> Folded {
     text.lines().filter_map(line).collect()
 }
 
-/// Lines with both times. Recordings differ in length: the earlier one is brought to the
-/// length of the later.
+/// Returns differential lines with both times. `before` is scaled to the total time of `after`,
+/// because recordings differ in length.
 pub(super) fn difference(before: &Folded, after: &Folded) -> Vec<String> {
     let sum = |folded: &Folded| folded.values().sum::<u64>().max(1) as f64;
     let scale = sum(after) / sum(before);
@@ -46,7 +47,7 @@ pub(super) fn difference(before: &Folded, after: &Folded) -> Vec<String> {
     stacks.into_iter().map(line).collect()
 }
 
-/// The picture.
+/// Renders a flame graph as SVG.
 pub(super) fn draw(title: &str, subtitle: &str, lines: &[String]) -> Result<Vec<u8>, String> {
     let mut options = Options::default();
     options.title = title.to_owned();
@@ -60,8 +61,8 @@ pub(super) fn draw(title: &str, subtitle: &str, lines: &[String]) -> Result<Vec<
     Ok(svg)
 }
 
-/// Functions by their share of all time, with what they call: the widest boxes of the graph,
-/// without those that lie upon another one and are hardly narrower.
+/// Returns the functions with the largest inclusive share of time. Omits a function if it mostly
+/// overlaps a listed one of about the same width.
 pub(crate) fn widest(folded: &Folded, most: usize) -> Vec<(String, f64)> {
     let whole = folded.values().sum::<u64>().max(1) as f64;
     let stacks: Vec<(BTreeSet<&str>, u64)> =
@@ -109,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn the_widest_boxes() {
+    fn widest_omits_redundant_frames() {
         assert_eq!(text(&parse(AFTER)), AFTER);
         let found = widest(&parse(AFTER), 2);
         assert_eq!(found, [("a".to_owned(), 1.0), ("d".to_owned(), 0.75)]);

@@ -1,7 +1,7 @@
-//! Flame graphs of a process: where its time goes, on the processor and waiting.
+//! On-CPU and off-CPU flame graphs of a process.
 //!
-//! `perf` records both at once; the folded stacks are kept beside the graphs, so that a later
-//! profile can show the difference.
+//! `perf` records both at once. The folded stacks are saved next to the graphs, so that a later
+//! profile can be compared with them.
 
 mod graph;
 mod stacks;
@@ -14,23 +14,23 @@ use std::process::{Command, Stdio};
 pub(crate) use graph::widest;
 pub(crate) use stacks::Folded;
 
-/// Samples a second; not a divisor of what happens at round intervals.
+/// Sampling frequency in Hz. A prime avoids sampling in lockstep with periodic work.
 const FREQUENCY: u32 = 997;
 
-/// Where the graphs of a profile go.
+/// Output location for a profile's graphs.
 #[derive(Clone, Debug)]
 pub(crate) struct Graphs {
     pub(crate) directory: PathBuf,
     pub(crate) name: String,
-    /// An earlier profile to show the difference to.
+    /// Name of an earlier profile to compare with.
     pub(crate) against: Option<String>,
 }
 
-/// Records a process for so many seconds, at most until it ends. Only threads whose names begin
-/// with `thread` count.
+/// Profiles process `pid` for `seconds` or until it exits. Includes only threads whose names start
+/// with `thread`.
 ///
 /// # Errors
-/// What perf said.
+/// Fails if `perf` fails, or if the process does not exist or produced no samples.
 pub(crate) fn record(
     pid: u32,
     seconds: f64,
@@ -59,7 +59,7 @@ pub(crate) fn record(
             }
         })
         .and_then(|()| fold(&data));
-    // It may not have come to a file.
+    // The file may not have been created.
     let _ = fs::remove_file(&data);
     let stacks = folded?;
     let ours = |folded: Folded| -> Folded {
@@ -92,10 +92,10 @@ fn fold(data: &Path) -> Result<stacks::Stacks, String> {
 }
 
 impl Graphs {
-    /// Finds out before a recording whether there is an earlier one to compare it with.
+    /// Checks that the earlier profile exists. Call this before recording.
     ///
     /// # Errors
-    /// Which file is missing.
+    /// Returns a message that names the missing file.
     pub(crate) fn check(&self) -> Result<(), String> {
         let Some(earlier) = &self.against else { return Ok(()) };
         let file = self.directory.join(format!("{earlier}.on-cpu.folded"));
@@ -103,11 +103,11 @@ impl Graphs {
         file.is_file().then_some(()).ok_or_else(missing)
     }
 
-    /// Writes the stacks and the graph of one kind of time, and its difference to the earlier
-    /// profile. Says which files there are now.
+    /// Writes the folded stacks, the flame graph and any differential graph for `kind` (on-CPU or
+    /// off-CPU). Returns the paths written.
     ///
     /// # Errors
-    /// When a file cannot be read or written.
+    /// Fails if a file cannot be read or written.
     pub(crate) fn write(&self, kind: &str, folded: &Folded) -> Result<Vec<PathBuf>, String> {
         let path = |name: &str, end: &str| self.directory.join(format!("{name}.{kind}.{end}"));
         let failed = |path: &Path, error: std::io::Error| format!("{}: {error}", path.display());
@@ -137,7 +137,7 @@ impl Graphs {
             let lines = graph::difference(&before, folded);
             if !lines.is_empty() {
                 let both = format!("{}-against-{name}", self.name);
-                draw(&both, "red has become more, blue less", lines)?;
+                draw(&both, "red increased, blue decreased", lines)?;
             }
         }
         Ok(written)
@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_earlier_recording_must_be_there() {
+    fn baseline_profile_must_exist() {
         let directory =
             std::env::temp_dir().join(format!("corelane-graphs-{}", std::process::id()));
         fs::create_dir_all(&directory).unwrap();

@@ -1,30 +1,30 @@
-//! What `perf script` prints, folded: how much time was spent in which stack.
+//! Folds `perf script` output into time per stack.
 //!
-//! On the processor each sample counts what lies between two. Off it, the stack in which a
-//! thread gave its core up counts until the thread runs again.
+//! On-CPU, each sample counts for one sampling period. Off-CPU, the time until a thread runs again
+//! is attributed to the stack at which it was switched out.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::{self, BufRead};
 
-/// Microseconds by stack: thread and frames from the outermost in, joined by `;`.
+/// Microseconds per stack. A key is the thread name and the frames, outermost first, joined by `;`.
 pub(crate) type Folded = BTreeMap<String, u64>;
 
-/// Both kinds of time.
+/// On-CPU and off-CPU stacks.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Stacks {
     pub(crate) on: Folded,
     pub(crate) off: Folded,
 }
 
-/// What is being read.
+/// Parser state.
 #[derive(Default)]
 struct Reader {
     stacks: Stacks,
     /// The event whose frames come next.
     event: Option<Event>,
-    /// Frames of it, the innermost first.
+    /// Frames of the current event, innermost first.
     frames: Vec<String>,
-    /// Threads that have left their core: since when, and where.
+    /// Switched-out threads by ID, with the time and stack of the switch.
     away: HashMap<u32, (u64, String)>,
 }
 
@@ -36,16 +36,16 @@ struct Event {
 }
 
 enum Kind {
-    /// A sample, and the microseconds that it stands for.
+    /// A CPU sample and its period in microseconds.
     Sample(u64),
-    /// The thread leaves its core; whether it would have gone on.
+    /// The thread is switched out. `runnable` is set if it was preempted.
     Leaves { runnable: bool },
 }
 
-/// Reads the output of `perf script --show-switch-events`.
+/// Parses the output of `perf script --show-switch-events`.
 ///
 /// # Errors
-/// When it cannot be read.
+/// Returns any I/O error from reading `script`.
 pub(crate) fn fold(script: impl BufRead) -> io::Result<Stacks> {
     let mut reader = Reader::default();
     for line in script.lines() {
@@ -98,7 +98,7 @@ impl Reader {
     }
 }
 
-/// `THREAD TID [CPU] SECONDS.MICROSECONDS: REST`; names of threads may have blanks.
+/// Parses `THREAD TID [CPU] SECONDS.MICROSECONDS: REST`. Thread names may contain spaces.
 fn head(line: &str) -> Option<(&str, u32, u64, &str)> {
     let colon = line.match_indices(": ").find_map(|(at, _)| {
         let time = line[..at].rsplit(' ').next()?;
@@ -117,8 +117,9 @@ fn head(line: &str) -> Option<(&str, u32, u64, &str)> {
     Some((thread.trim(), tid.parse().ok()?, at_us, line[at + 2..].trim_start()))
 }
 
-/// `ADDRESS FUNCTION+0xOFFSET (OBJECT)`: the function, or the object where it has no name. None
-/// where neither is known: the end of a stack without frame pointers.
+/// Parses `ADDRESS FUNCTION+0xOFFSET (OBJECT)` and returns the function name, or the object name if
+/// there is no symbol. Returns `None` if both are unknown, as at the end of a stack without frame
+/// pointers.
 fn frame(line: &str) -> Option<String> {
     let (_, rest) = line.trim().split_once(' ')?;
     let (function, object) = rest.rsplit_once(" (").unwrap_or((rest, ""));
@@ -133,8 +134,8 @@ fn frame(line: &str) -> Option<String> {
     Some(tidy(function))
 }
 
-/// A function by its path alone: without the hash that Rust puts behind names, and without the type
-/// and trait of its `impl`, which would fill its box. No `;`, since that parts a folded stack.
+/// Shortens a symbol to its path by removing the Rust hash suffix and the `impl` type and trait.
+/// Also replaces `;`, which separates frames in a folded stack.
 fn tidy(function: &str) -> String {
     let mut name = match function.rsplit_once("::h") {
         Some((name, hash)) if hash.len() == 16 && hash.bytes().all(|b| b.is_ascii_hexdigit()) => {
@@ -157,7 +158,7 @@ fn tidy(function: &str) -> String {
     name.replace(';', ":")
 }
 
-/// Where the brackets end that a text begins with.
+/// Returns the offset just past the `>` that matches the `<` at the start of `text`.
 fn end_of_brackets(text: &str) -> Option<usize> {
     let mut depth = 0;
     for (at, byte) in text.bytes().enumerate() {
@@ -198,7 +199,7 @@ shard 0 77   10.050400: PERF_RECORD_SWITCH IN
 ";
 
     #[test]
-    fn time_on_and_off_the_processor() {
+    fn folds_on_cpu_and_off_cpu_time() {
         let stacks = fold(SCRIPT.as_bytes()).unwrap();
         let folded = |pairs: &[(&str, u64)]| {
             pairs.iter().map(|(stack, us)| ((*stack).to_owned(), *us)).collect::<Folded>()
@@ -212,14 +213,14 @@ shard 0 77   10.050400: PERF_RECORD_SWITCH IN
     }
 
     #[test]
-    fn what_is_no_event_is_passed_over() {
+    fn skips_non_event_lines() {
         assert_eq!(
             fold(&b"# comment\n\n\tframe without event\nx: y\n"[..]).unwrap(),
             Stacks::default()
         );
     }
     #[test]
-    fn functions_are_called_by_their_path() {
+    fn shortens_symbols_to_paths() {
         for (function, name) in [
             ("tcp_sendmsg", "tcp_sendmsg"),
             ("a::b::<impl a::Server<D>>::run", "a::b::run"),

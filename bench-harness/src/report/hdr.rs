@@ -1,4 +1,4 @@
-//! The formats of HdrHistogram's own tools.
+//! Output in HdrHistogram's file formats.
 
 use std::fmt::Write;
 use std::time::Duration;
@@ -9,12 +9,12 @@ use hdrhistogram::serialization::interval_log::IntervalLogWriterBuilder;
 
 use crate::run::Outcome;
 
-/// Nanoseconds of a unit of the table and of the log's largest values.
+/// Nanoseconds per millisecond, the unit of the percentile table and of the log's maximum values.
 const MILLISECOND: f64 = 1e6;
-/// Lines of the table for each time that the distance to 100 % halves.
+/// Table rows per halving of the distance to 100%.
 const TICKS: u32 = 5;
 
-/// The log of a run: a line for each of its parts, histograms in nanoseconds.
+/// Serializes a run as an interval log, with one nanosecond histogram per time slice.
 pub(super) fn log(outcome: &Outcome) -> Result<Vec<u8>, String> {
     let failed = |error: String| format!("--hlog: {error}");
     let (mut out, mut serializer) = (Vec::new(), V2DeflateSerializer::new());
@@ -39,7 +39,7 @@ fn warmup(outcome: &Outcome) -> Duration {
     Duration::from_nanos(outcome.record.measured.from.0)
 }
 
-/// The table of percentiles that HdrHistogram's plotter reads, in milliseconds.
+/// Formats the percentile table that HdrHistogram's plotter reads, in milliseconds.
 pub(super) fn percentiles(histogram: &Histogram<u64>) -> String {
     let rows = table(histogram, |value, quantile, count| {
         let row = format!("{value:12.3} {quantile:.12} {count:10}");
@@ -70,7 +70,7 @@ pub(super) fn table(histogram: &Histogram<u64>, row: fn(f64, f64, u64) -> String
         scaled(histogram.max() as f64),
         histogram.len(),
         histogram.buckets(),
-        2048, // of three significant digits
+        2048, // for three significant digits
     );
     out
 }

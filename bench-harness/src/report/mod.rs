@@ -1,7 +1,7 @@
-//! What a run says, to people and to programs.
+//! Human-readable and machine-readable reports of a run.
 //!
-//! [`summary`] makes the one document that the JSON file, the page and `compare` read;
-//! the text and HdrHistogram's files are written from the histograms themselves.
+//! [`summary`] builds the document used by the JSON file, the HTML page and `compare`. The text
+//! report and the HdrHistogram files are written directly from the histograms.
 
 mod hdr;
 mod page;
@@ -22,7 +22,7 @@ use crate::verdict::Objection;
 pub(crate) use page::page;
 pub(crate) use summary::{model, rate, summary};
 
-/// Quantiles that are given by name.
+/// The reported quantiles and their names.
 pub(crate) const QUANTILES: [(&str, f64); 6] =
     [("p50", 0.5), ("p90", 0.9), ("p99", 0.99), ("p99.9", 0.999), ("p99.99", 0.9999), ("max", 1.0)];
 
@@ -63,10 +63,11 @@ pub(crate) struct Outputs {
 }
 
 impl Outputs {
-    /// Finds out before a run what would lose its result after it. `several`: of several runs.
+    /// Checks the output paths before a run, so that its result is not lost. `several` is set if
+    /// there will be more than one run.
     ///
     /// # Errors
-    /// Which file cannot be written.
+    /// Returns a message that names the file that cannot be written.
     pub(crate) fn check(&self, several: bool) -> Result<(), String> {
         let histograms = [("--hlog", &self.hlog), ("--hgrm", &self.hgrm)];
         if several && let Some((flag, _)) = histograms.iter().find(|(_, path)| path.is_some()) {
@@ -80,7 +81,7 @@ impl Outputs {
         )
     }
 
-    /// Whether standard output belongs to the document.
+    /// Whether the JSON document goes to stdout.
     pub(crate) fn json_to_stdout(&self) -> bool {
         self.json.as_ref().is_some_and(|path| path.as_os_str() == "-")
     }
@@ -92,10 +93,10 @@ impl Outputs {
         }
     }
 
-    /// Shows a run with the thresholds that it has missed, and writes what was asked for.
+    /// Prints a run's report and failed thresholds, and writes the requested files.
     ///
     /// # Errors
-    /// When a file cannot be written.
+    /// Fails if a file cannot be written.
     pub(crate) fn show(
         &self,
         plan: &Plan,
@@ -124,10 +125,10 @@ impl Outputs {
         self.write_documents(&[document], false)
     }
 
-    /// Writes the documents of one or several runs: as they are, and as a page.
+    /// Writes the result documents of one or more runs as JSON and as an HTML page.
     ///
     /// # Errors
-    /// When a file cannot be written.
+    /// Fails if a file cannot be written.
     pub(crate) fn write_documents(&self, runs: &[Value], list: bool) -> Result<(), String> {
         let document = match runs {
             [only] if !list => only.clone(),
@@ -144,7 +145,7 @@ impl Outputs {
 
 fn can_be_written(flag: &str, path: &Path) -> Result<(), String> {
     let failed = |why: &str| Err(format!("{flag} {}: {why}", path.display()));
-    // The file itself is left alone: the run may lead to nothing.
+    // Do not create or truncate the file yet: the run may produce no result.
     let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     match directory {
         Some(directory) if !directory.is_dir() => failed("there is no such directory"),
@@ -167,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_that_cannot_be_written_are_found_before_a_run() {
+    fn unwritable_files_are_rejected_before_a_run() {
         let outputs = |json: &str| Outputs {
             latency: false,
             uncorrected: false,

@@ -1,7 +1,7 @@
-//! The page: results as one HTML file that needs nothing else.
+//! Renders results as a self-contained HTML page.
 //!
-//! Its script draws from the documents that it carries; the same file shows one run or several
-//! over each other.
+//! The page's script draws the charts from the embedded documents, overlaying them if there are
+//! several runs.
 
 use serde_json::Value;
 
@@ -9,11 +9,11 @@ const PAGE: &str = include_str!("page.html");
 const STYLE: &str = include_str!("page.css");
 const SCRIPT: &str = include_str!("page.js");
 
-/// The page of one or several runs.
+/// Returns the HTML page for one or more runs.
 pub(crate) fn page(runs: &[Value]) -> String {
-    // Within a script element only `<` could end it or begin a comment.
+    // Inside a script element, only `<` can start a closing tag or a comment.
     let runs = Value::from(runs.to_vec()).to_string().replace('<', "\\u003c");
-    // The data goes last: what it contains is no placeholder.
+    // Substitute the data last, so that placeholders inside it are not expanded.
     PAGE.replace("/*STYLE*/", STYLE).replace("/*SCRIPT*/", SCRIPT).replace("/*RUNS*/", &runs)
 }
 
@@ -23,7 +23,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn data_stays_data() {
+    fn embedded_data_is_escaped() {
         let page = page(&[json!({"url": "</script><script>alert(1)</script>"})]);
         assert!(!page.contains("alert(1)</script>"));
         assert!(page.contains("\\u003c/script>"));

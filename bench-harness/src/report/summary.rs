@@ -1,4 +1,4 @@
-//! A run as a document.
+//! The result of a run as a JSON document.
 
 use std::time::UNIX_EPOCH;
 
@@ -13,10 +13,10 @@ use crate::plan::{Pace, Plan};
 use crate::run::Outcome;
 use crate::verdict::Objection;
 
-/// Points of the curve of percentiles for each time that the distance to 100 % halves.
+/// Points on the percentile curve per halving of the distance to 100%.
 const TICKS: u32 = 5;
 
-/// See docs/corelane-bench.md for the fields.
+/// Builds the result document. See `docs/corelane-bench.md` for the fields.
 pub(crate) fn summary(plan: &Plan, outcome: &Outcome, objections: &[Objection]) -> Value {
     let (latency, counts) = (outcome.latency(), &outcome.record.counts);
     let seconds = outcome.measured.0 as f64 / 1e9;
@@ -70,7 +70,7 @@ pub(crate) fn summary(plan: &Plan, outcome: &Outcome, objections: &[Objection]) 
     document
 }
 
-/// What decided when requests were sent, in words.
+/// Describes the load model in words.
 pub(crate) fn model(pace: &Pace) -> String {
     match pace {
         Pace::Closed { batch: 1 } => "closed loop".into(),
@@ -85,12 +85,13 @@ pub(crate) fn model(pace: &Pace) -> String {
     }
 }
 
-/// Requests a second that were planned for the measured time; of several steps the mean.
+/// Returns the planned request rate, averaged over the measurement window. `None` for a closed
+/// loop.
 pub(crate) fn rate(plan: &Plan) -> Option<f64> {
     let Pace::Open(arrivals) = &plan.pace else { return None };
     let requests = |step: &Step| f64::from(step.rate) * step.lasts.0 as f64;
     let all: f64 = arrivals.steps.iter().map(requests).sum();
-    // The first step contains the time before.
+    // The first step includes the warmup.
     let before = f64::from(arrivals.steps.first()?.rate) * plan.warmup.0 as f64;
     Some((all - before) / plan.duration.0.max(1) as f64)
 }
@@ -115,7 +116,7 @@ fn us(histogram: &Histogram<u64>, quantile: f64) -> f64 {
     histogram.value_at_quantile(quantile) as f64 / 1e3
 }
 
-/// Pairs of a percentile and the latency in microseconds.
+/// Returns `[percentile, latency in microseconds]` pairs.
 fn curve(histogram: &Histogram<u64>) -> Value {
     let points = histogram.iter_quantiles(TICKS);
     points
@@ -123,7 +124,7 @@ fn curve(histogram: &Histogram<u64>) -> Value {
         .collect()
 }
 
-/// For each part of the run its begin in seconds, its requests, and quantiles.
+/// Returns the start time, request count and quantiles of each time slice.
 fn over_time(outcome: &Outcome) -> Value {
     let length = outcome.record.slice;
     let begin = |n: usize| Nanos(length.0 * n as u64);
@@ -147,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_rate_is_that_of_the_measured_time() {
+    fn rate_excludes_warmup() {
         for (options, expected) in [
             ("{rate: 500, warmup: 3s}", Some(500.0)),
             ("{steps: '100:1s,500:1s', warmup: 1s}", Some(300.0)),

@@ -1,4 +1,4 @@
-//! The report for people, in wrk2's words where it says the same.
+//! The human-readable report. It uses wrk2's wording for values that wrk2 also reports.
 
 use std::fmt::Write;
 
@@ -13,7 +13,7 @@ use crate::verdict::Objection;
 /// The quantiles that wrk2 lists.
 pub(super) const LISTED: [f64; 8] = [0.5, 0.75, 0.9, 0.99, 0.999, 0.9999, 0.99999, 1.0];
 
-/// The whole report.
+/// Formats the full report.
 pub(super) fn text(
     plan: &Plan,
     outcome: &Outcome,
@@ -54,7 +54,7 @@ pub(super) fn text(
     out
 }
 
-/// Appends `VALID`, or a line for each objection.
+/// Appends `VALID`, or an `INVALID` line for each objection.
 pub(super) fn verdict(out: &mut String, objections: &[Objection]) {
     if objections.is_empty() {
         *out += "VALID\n";
@@ -85,7 +85,7 @@ fn statistics(out: &mut String, outcome: &Outcome, latency: &Histogram<u64>) {
     lateness(out, outcome);
 }
 
-/// Appends how late the client sent its requests.
+/// Appends the client's send delay.
 pub(super) fn lateness(out: &mut String, outcome: &Outcome) {
     let late = &outcome.record.lateness;
     if !late.is_empty() {

@@ -60,7 +60,7 @@ pub(super) fn text(
     out
 }
 
-/// The `Req/Sec` row: responses a second of one thread.
+/// Formats the `Req/Sec` row: responses per second per thread.
 pub(super) fn rate_row(outcome: &Outcome) -> String {
     let metric = |count| scaled(count, 1000.0, &["", "k", "M", "G"], 2);
     statistics_row("Req/Sec", &outcome.record.thread_rates(outcome.measured), metric)
@@ -98,7 +98,7 @@ fn column(value: &str, width: usize) -> String {
     format!("{number:>digits$}{unit:<2}", digits = width - 2)
 }
 
-/// Changes to the next unit at 85 % of it, as wrk2 does.
+/// Scales `value`, switching to the next unit at 85% of `step`, as wrk2 does.
 fn scaled(mut value: f64, step: f64, units: &[&str], decimals: usize) -> String {
     let mut unit = 0;
     while unit + 1 < units.len() && value >= step * 0.85 {

@@ -1,4 +1,4 @@
-//! One thread of load: on its core, with a driver, a protocol and, where the URL says so, TLS.
+//! A load thread.
 
 use std::io;
 use std::sync::Arc;
@@ -19,18 +19,19 @@ use crate::machine::LostTime;
 use crate::options::Dialect;
 use crate::plan::{Pace, Work};
 
-/// See the module's text.
+/// Runs one share of the load on its own core, with an I/O driver, a protocol client and optionally
+/// TLS.
 pub(super) struct LoadThread<'a> {
     pub(super) shared: &'a Shared<'a>,
-    /// Which of the run's threads it is.
+    /// Index of this thread in the run.
     pub(super) number: usize,
-    /// When the plan begins; sent once all threads are connected.
+    /// Receives the start time once all threads are connected.
     pub(super) start: Receiver<Nanos>,
     pub(super) messages: Sender<Message>,
 }
 
 impl LoadThread<'_> {
-    /// Runs its part of the plan, and sends what it has seen.
+    /// Runs this thread's share of the plan and sends the result.
     pub(super) fn run(self) {
         let core = self.shared.plan.cores[self.number];
         if !self.shared.plan.shares_cores && !core_affinity::set_for_current(core) {
@@ -39,7 +40,7 @@ impl LoadThread<'_> {
         let result = match self.shared.plan.driver.kind {
             DriverKind::Uring => self.with_driver(Uring::new),
             DriverKind::Epoll => self.with_driver(Epoll::new),
-            DriverKind::Sim => Err("a simulated network carries no load".into()),
+            DriverKind::Sim => Err("the simulated driver cannot generate load".into()),
         };
         // The receiver is gone when another thread has failed.
         let _ = self.messages.send(Message::Done(result));
@@ -51,7 +52,7 @@ impl LoadThread<'_> {
     ) -> Result<Box<ThreadResult>, String> {
         let driver =
             driver().map_err(|error| format!("the driver could not be set up: {error}"))?;
-        // Threads choose differently, and the same in each run.
+        // Each thread gets its own seed, which is the same in every run.
         let seed = self.shared.plan.seed ^ 0x6b65_7973 ^ (self.number as u64) << 32;
         match &self.shared.plan.work {
             Work::Http(work) => self.with_client(driver, Http::new(work.clone(), seed)),
@@ -81,7 +82,7 @@ impl LoadThread<'_> {
         }
     }
 
-    /// Connects, waits for the start, and follows the plan to its end.
+    /// Connects, waits for the start time and runs the plan to completion.
     fn load<D: Driver, C: Client>(
         &self,
         driver: D,
@@ -109,7 +110,7 @@ impl LoadThread<'_> {
         };
         let engine = Engine::connect(driver, client, load, &shared.stop, &shared.live[number])
             .map_err(|error| format!("{}: {error}", plan.url))?;
-        let gone = "another thread of load has failed";
+        let gone = "another load thread failed";
         self.messages.send(Message::Connected).map_err(|_| gone)?;
         let start = self.start.recv().map_err(|_| gone)?;
         let (cpu, lost, from) = (clock::thread_cpu_time(), LostTime::so_far(), clock::monotonic());

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::support::{run, serve, unless_paused};
 
-/// A node that answers each command, given with the one before it, by `reply`.
+/// Starts a mock node that answers with `reply(command, previous command name, own address)`.
 fn node(
     reply: impl Fn(&[String], &str, SocketAddr) -> String + Clone + Send + 'static,
 ) -> SocketAddr {

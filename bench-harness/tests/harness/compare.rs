@@ -1,11 +1,11 @@
-//! `corelane-bench compare` and `floor`: what a server costs, whatever else the machine does.
+//! Tests of `corelane-bench compare` and `floor`.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 
 use super::support::{bench, run};
 
-/// Answers as the null server does, after half a millisecond of work.
+/// A server that responds like the null server, after 0.5 ms of CPU work per request.
 const BUSY: &str = "python3 -c 'import socketserver, sys, time
 class Talk(socketserver.BaseRequestHandler):
     def handle(self):
@@ -18,7 +18,7 @@ class Server(socketserver.ThreadingTCPServer):
 Server((\"127.0.0.1\", {port}), Talk).serve_forever()'";
 
 #[test]
-fn a_server_that_works_more_costs_more() {
+fn busy_server_uses_more_cpu_than_floor() {
     let output = bench()
         .args(["compare", "--rounds", "2", "--repeats", "0", "--no-calls", "--server"])
         .arg("floor={bench} floor http --port {port} --body-bytes 0")
@@ -29,7 +29,7 @@ fn a_server_that_works_more_costs_more() {
         .unwrap();
     let (text, said) =
         (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    // On a busy machine the runs are disturbed; processor time is what it is.
+    // A busy machine may invalidate the runs, but it does not change their CPU time.
     assert!(matches!(output.status.code(), Some(0 | 2)), "{said}");
     let row = |name: &str| {
         let line = text.lines().find(|line| line.starts_with(name));
@@ -43,7 +43,7 @@ fn a_server_that_works_more_costs_more() {
 }
 
 #[test]
-fn a_server_that_does_not_start_is_shown_with_what_it_said() {
+fn startup_failure_shows_server_output() {
     let output = bench()
         .args(["compare", "--no-calls", "--server", "broken=sh -c \"echo out of luck; exit 3\""])
         .arg("redis://127.0.0.1:{port}")
@@ -55,7 +55,7 @@ fn a_server_that_does_not_start_is_shown_with_what_it_said() {
 }
 
 #[test]
-fn peers_says_at_once_that_corelane_is_missing() {
+fn peers_fails_fast_without_corelane() {
     let directory = std::path::Path::new(env!("CARGO_TARGET_TMPDIR")).join("alone");
     std::fs::create_dir_all(&directory).unwrap();
     let program = directory.join(format!("corelane-bench-{}", std::process::id()));

@@ -1,11 +1,11 @@
-//! `corelane-bench curve`: its results as documents.
+//! Tests of the output of `corelane-bench curve`.
 
 use super::support::{bench, web};
 
 #[test]
-fn standard_output_is_the_document_alone() {
+fn stdout_contains_only_json() {
     let server = web(|_| "HTTP/1.1 500 Internal Server Error\r\nContent-Length: 0\r\n\r\n".into());
-    // No rate holds, so that the lowest one ends the search.
+    // Every rate fails, so the search ends at the lowest one.
     let args = ["curve", "--json", "-", "-R", "1", "-c", "1", "-d", "2s", "--warmup", "0"];
     let output = bench().args(args).arg(format!("http://{server}/")).output().unwrap();
     let said = String::from_utf8_lossy(&output.stderr);
@@ -15,7 +15,7 @@ fn standard_output_is_the_document_alone() {
 }
 
 #[test]
-fn histograms_of_several_runs_are_refused_at_once() {
+fn rejects_hlog_before_running() {
     let output = bench().args(["curve", "http://127.0.0.1:1/", "--hlog", "a"]).output().unwrap();
     let said = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{said}");

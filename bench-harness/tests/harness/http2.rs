@@ -112,7 +112,7 @@ fn grpc_calls_are_judged_by_their_status() {
 }
 
 #[test]
-fn a_server_without_http2_is_named() {
+fn reports_server_without_http2() {
     let server = web(|_| "HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\n\r\n".into());
     let url = format!("http://{server}/");
     let output = bench().args(["run", "--http2", "-c1", "-d10m", &url]).output().unwrap();

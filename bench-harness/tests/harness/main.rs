@@ -1,6 +1,6 @@
-//! `corelane-bench` as its users run it: against servers with known faults, and real ones.
+//! End-to-end tests of `corelane-bench`, against real servers and mock servers with known faults.
 //!
-//! Judged by what the servers did, never by how fast this machine is.
+//! Assertions depend on the servers' behavior, never on the speed of the machine.
 
 #![forbid(unsafe_code)]
 #![allow(clippy::unwrap_used)]

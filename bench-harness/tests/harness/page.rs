@@ -1,4 +1,4 @@
-//! The page of `corelane-bench report`, as Chromium makes it.
+//! Tests of the HTML page of `corelane-bench report`, rendered by Chromium.
 
 use std::process::Command;
 
@@ -22,7 +22,7 @@ fn result(url: &str, rate: f64, us: f64) -> Value {
     })
 }
 
-/// The elements of the page for these results.
+/// Renders the page for `results` and returns its DOM.
 fn page(results: &Value) -> String {
     let name = format!("corelane-page-{}-{}", std::process::id(), fastrand::u32(..));
     let directory = std::env::temp_dir().join(name);
@@ -39,13 +39,13 @@ fn page(results: &Value) -> String {
         .expect("chromium (apt-get install chromium)");
     std::fs::remove_dir_all(&directory).unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
-    // What the page carries as data is in it whatever it draws.
+    // Drop the embedded data, which would match regardless of what is rendered.
     text.split_once("<script").unwrap().0.to_owned()
 }
 
 #[test]
 #[ignore = "needs Chromium: ./test external"]
-fn runs_are_called_by_what_differs() {
+fn runs_are_labeled_by_their_differences() {
     let url = "http://127.0.0.1/";
     let runs = [1_000.0, 2_000.0, 2_000.0].map(|rate| result(url, rate, 10_000.0));
     let page = page(&json!(runs));
@@ -55,7 +55,7 @@ fn runs_are_called_by_what_differs() {
         "</svg>2,000/s (2)</td>",
         "<li>2,000/s (2): too slow</li>",
         r#"<td data-name="p99">20 ms</td>"#,
-        // Marks of an axis from 10 to 30 ms.
+        // Axis ticks for latencies from 10 to 30 ms.
         ">10 ms</text>",
         ">20 ms</text>",
         ">50 ms</text>",

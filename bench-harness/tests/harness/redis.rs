@@ -9,7 +9,7 @@ use hdrhistogram::Histogram;
 use hdrhistogram::serialization::Deserializer;
 use hdrhistogram::serialization::interval_log::{IntervalLogIterator, LogEntry};
 
-/// A server with a password, ended with the test.
+/// A password-protected Redis server, killed on drop.
 struct Redis {
     child: Child,
     port: u16,
@@ -17,7 +17,7 @@ struct Redis {
 
 impl Redis {
     fn start() -> Self {
-        // Not one of those that the kernel gives to clients, which come and go.
+        // Stay outside the ephemeral port range, where clients could take the port.
         let free = |port: &u16| TcpStream::connect(("127.0.0.1", *port)).is_err();
         let port = (0..100).map(|_| fastrand::u16(10_000..12_000)).find(free).unwrap();
         let child = Command::new("redis-server")
@@ -33,7 +33,7 @@ impl Redis {
         Self { child, port }
     }
 
-    /// Database 3.
+    /// Returns the URL of database 3.
     fn url(&self) -> String {
         format!("redis://:p%40ss@127.0.0.1:{}/3", self.port)
     }
@@ -58,7 +58,7 @@ impl Drop for Redis {
 
 #[test]
 #[ignore = "needs Redis: ./test external"]
-fn every_value_is_the_one_that_was_set() {
+fn verify_checks_values() {
     let redis = Redis::start();
     let directory =
         std::env::temp_dir().join(format!("corelane-bench-test-{}", std::process::id()));
@@ -79,7 +79,7 @@ fn every_value_is_the_one_that_was_set() {
     let counters: usize =
         redis.cli(&["EVAL", "return #redis.call('KEYS', 'num:*')", "0"]).parse().unwrap();
     assert!(counters > 50, "{counters} counters of about 400 requests");
-    // A value under another name is noticed.
+    // `--verify` detects a value that belongs to another key.
     redis.cli(&["FLUSHDB"]);
     redis.cli(&["SET", "key:000000000000", "000000000007vvvv"]);
     let one = ["--keys", "1", "--rate", "100", "--duration", "2", "--warmup", "0", "--verify"];
@@ -93,7 +93,7 @@ fn every_value_is_the_one_that_was_set() {
 
 #[test]
 #[ignore = "needs Redis: ./test external"]
-fn a_wrong_password_is_said() {
+fn reports_wrong_password() {
     let redis = Redis::start();
     let url = format!("redis://:no@127.0.0.1:{}", redis.port);
     let output = bench().args(["run", &url, "-d", "1"]).output().unwrap();
@@ -104,7 +104,7 @@ fn a_wrong_password_is_said() {
 
 #[test]
 #[ignore = "needs Redis: ./test external"]
-fn histograms_are_read_by_others() {
+fn hdrhistogram_files_are_readable() {
     let redis = Redis::start();
     let directory = std::env::temp_dir().join(format!("corelane-bench-hdr-{}", std::process::id()));
     std::fs::create_dir_all(&directory).unwrap();

@@ -15,7 +15,7 @@ fn free() -> Arc<RwLock<()>> {
 }
 
 #[test]
-fn a_server_that_stalls_is_charged_for_all_who_would_have_come() {
+fn stalls_are_not_hidden_by_coordinated_omission() {
     let gate = free();
     let server = pong(b"+PONG\r\n", Duration::ZERO, gate.clone()).to_string();
     stall(gate, 500 * MS, 100 * MS);
@@ -24,8 +24,8 @@ fn a_server_that_stalls_is_charged_for_all_who_would_have_come() {
         let (_, document) = run(&[&args[..], &["--driver", driver, "--target", &server]].concat());
         assert_eq!(document["latency"]["requests"], 3_000, "{driver}");
         assert_eq!(document["driver"], driver);
-        // A fifth of all requests fall into a stall and wait 50 ms of it on average: a tenth of
-        // all wait more than that. A closed loop would have sent eight of the hundred.
+        // A fifth of the requests fall into a stall and wait 50 ms on average, so a tenth wait
+        // longer than that. A closed loop would send only 8 of the 100 requests due in each stall.
         let (p90, max) = (us(&document, "latency", "p90"), us(&document, "latency", "max"));
         assert!(p90 >= 40_000.0, "{driver}: p90 {p90} us");
         assert!(max >= 90_000.0, "{driver}: the first waits 100 ms: {max} us");
@@ -33,12 +33,12 @@ fn a_server_that_stalls_is_charged_for_all_who_would_have_come() {
 }
 
 #[test]
-fn a_delay_is_measured_as_what_it_is() {
+fn measures_fixed_server_delay() {
     let url = format!("redis://{}", pong(b"+PONG\r\n", 50 * MS, free()));
     // More connections than requests in 50 ms, so that none waits for another.
     let (_, document) = run(&[&url, "--mix", "ping", "-R", "100", "-d", "1s", "-c", "50"]);
     assert_eq!(document["latency"]["requests"], 100);
-    // Threads sleep at least as long as they are told, and on a busy machine a little longer.
+    // A sleep lasts at least as long as requested, and longer on a busy machine.
     let p50 = us(&document, "latency", "p50");
     assert!((50_000.0..1_000_000.0).contains(&p50), "{p50}");
     let slices = document["over_time"].as_array().unwrap();
@@ -55,7 +55,7 @@ fn errors_and_missing_answers_make_a_run_invalid() {
     assert_eq!(document["valid"], false);
     assert!(String::from_utf8_lossy(&output.stderr).contains("replies were errors"));
     assert_eq!(document["latency"]["requests"], 200, "not those of the warm-up");
-    // Late replies count by when they came; the warm-up has 250 more.
+    // Replies count by arrival time, so some of the 250 warmup replies may be included.
     let answered = answered(&document);
     assert!((1..400).contains(&answered), "{document}");
     assert_eq!(document["wrong"]["error OOM"], answered, "{document}");
@@ -65,7 +65,7 @@ fn errors_and_missing_answers_make_a_run_invalid() {
     assert_eq!(output.status.code(), Some(2));
     let objections = document["objections"].to_string();
     assert!(objections.contains("10 requests were never answered"), "{objections}");
-    // They count with what they have waited.
+    // Unanswered requests are recorded with the time they waited.
     assert_eq!(document["latency"]["requests"], 10);
     assert!(us(&document, "latency", "p50") >= 800_000.0, "{document}");
 }
@@ -93,7 +93,7 @@ fn web_requests_have_paths_by_weight_headers_and_statuses() {
     let server = web(|head| {
         assert!(head.contains("\r\nX-Test: yes\r\n"), "{head}");
         let status = if head.starts_with("GET /good ") { "200 OK" } else { "404 Not Found" };
-        // Every connection has a last request.
+        // The server closes the connection after `/last`.
         let last = if head.starts_with("GET /last ") { "Connection: close\r\n" } else { "" };
         format!("HTTP/1.1 {status}\r\n{last}Content-Length: 3\r\n\r\nabc")
     });
@@ -137,7 +137,7 @@ fn the_report_reads_like_wrk2s() {
 }
 
 #[test]
-fn an_interrupted_run_reports_what_it_has() {
+fn interrupted_run_reports_partial_results() {
     const REQUESTS: u32 = 400;
     let (sender, received) = mpsc::channel();
     let server = web(move |_| {
@@ -202,7 +202,7 @@ fn requests_count_although_the_harness_is_paused_past_the_end() {
 }
 
 #[test]
-fn who_reads_no_further_ends_it_without_a_panic() {
+fn closed_stdout_exits_without_panic() {
     let (reader, mut writer) = std::io::pipe().unwrap();
     drop(reader);
     // The child of another test can hold the read end until it execs.
@@ -221,7 +221,7 @@ fn who_reads_no_further_ends_it_without_a_panic() {
 }
 
 #[test]
-fn what_cannot_be_measured_is_said_in_one_line() {
+fn fatal_errors_are_one_line() {
     let text = serve(|mut stream| {
         let _ = stream.read(&mut [0; 4096]);
         let _ = stream.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n");
@@ -251,7 +251,7 @@ fn what_cannot_be_measured_is_said_in_one_line() {
 #[test]
 fn a_disturbance_shows_in_the_windows_it_belongs_to() {
     let server = pong(b"+PONG\r\n", Duration::ZERO, free()).to_string();
-    // Its own server never stalls: both windows are alike, and full.
+    // This server never stalls, so both windows should be complete and similar.
     let args = ["--mix", "ping", "--rate", "500", "--duration", "0.3"];
     // The last window stays empty if the load thread is descheduled when the run stops.
     let disturb = ["--disturb", "PING", "--disturb-times", "6", "--target", &server];
@@ -262,7 +262,7 @@ fn a_disturbance_shows_in_the_windows_it_belongs_to() {
         assert!(requests >= about * 4 / 5, "{window}: {requests} of at least {about}");
     }
     assert!(document["p99_ratio"].as_f64().unwrap() > 0.0);
-    // Not the half an hour that disturbances may take.
+    // The run reports its actual length, not the 30-minute limit for disturbances.
     assert!(document["seconds"].as_f64().unwrap() < 1_700.0, "{document}");
     assert_eq!(document["answers_ms"].as_array().unwrap().len(), 6);
 }

@@ -1,4 +1,4 @@
-//! Servers with known faults, and the harness as its users run it.
+//! Mock servers with known faults, and helpers that run `corelane-bench`.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-/// Hands each connection to `talk`, on a thread of its own, for as long as the test runs.
+/// Starts a server that calls `talk` on a new thread for each connection.
 pub(crate) fn serve(talk: impl Fn(TcpStream) + Clone + Send + 'static) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
@@ -25,7 +25,8 @@ pub(crate) fn serve(talk: impl Fn(TcpStream) + Clone + Send + 'static) -> Socket
 
 const PING: usize = b"*1\r\n$4\r\nPING\r\n".len();
 
-/// Answers each PING with `reply`, `delay` after it came, but not while the gate is held.
+/// Starts a server that answers each PING with `reply` after `delay`. It stalls while `gate` is
+/// write-locked.
 pub(crate) fn pong(reply: &'static [u8], delay: Duration, gate: Arc<RwLock<()>>) -> SocketAddr {
     serve(move |mut stream| {
         let (mut buffer, mut left) = (vec![0; 64 << 10], 0);
@@ -43,7 +44,7 @@ pub(crate) fn pong(reply: &'static [u8], delay: Duration, gate: Arc<RwLock<()>>)
     })
 }
 
-/// Holds the gate for `pause`, once every `period`, from now on.
+/// Spawns a thread that write-locks `gate` for `pause` once every `period`.
 pub(crate) fn stall(gate: Arc<RwLock<()>>, period: Duration, pause: Duration) {
     std::thread::spawn(move || {
         let start = Instant::now();
@@ -55,7 +56,7 @@ pub(crate) fn stall(gate: Arc<RwLock<()>>, period: Duration, pause: Duration) {
     });
 }
 
-/// Answers HTTP requests by what `answer` makes of their head.
+/// Starts an HTTP server that responds with `answer(request head)`.
 pub(crate) fn web(answer: impl Fn(&str) -> String + Clone + Send + 'static) -> SocketAddr {
     serve(move |mut stream| {
         let (mut seen, mut buffer) = (Vec::new(), vec![0; 4096]);
@@ -78,7 +79,7 @@ pub(crate) fn bench() -> Command {
     Command::new(env!("CARGO_BIN_EXE_corelane-bench"))
 }
 
-/// Runs `corelane-bench run` with these arguments; its output, and the result as a document.
+/// Runs `corelane-bench run` with `args`. Returns its output and the parsed JSON result.
 pub(crate) fn run(args: &[&str]) -> (Output, Value) {
     let output = bench().args(["run", "--json", "-"]).args(args).output().unwrap();
     let document = serde_json::from_slice(&output.stdout).unwrap_or_else(|error| {
@@ -101,12 +102,12 @@ pub(crate) fn unless_paused(check: impl Fn()) {
     }
 }
 
-/// A quantile in microseconds.
+/// Returns a quantile from the result document, in microseconds.
 pub(crate) fn us(document: &Value, of: &str, quantile: &str) -> f64 {
     document[of][format!("{quantile}_us")].as_f64().unwrap()
 }
 
-/// Replies within the measured time. One that is late counts for none.
+/// Returns the number of replies received within the measurement window.
 pub(crate) fn answered(document: &Value) -> u64 {
     let value = |name: &str| document[name].as_f64().unwrap();
     (value("requests_per_second") * value("seconds")).round() as u64

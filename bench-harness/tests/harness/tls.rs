@@ -1,4 +1,4 @@
-//! Servers that speak TLS, with certificates that are trusted or not.
+//! Tests against TLS servers with trusted and untrusted certificates.
 
 use std::io::{Read, Write};
 use std::net::SocketAddr;
@@ -11,7 +11,8 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::support::{run, serve};
 
-/// A server for localhost that answers each read with `reply`, and its authority's certificate.
+/// Starts a TLS server for localhost that answers each read with `reply`. Returns its address and
+/// the CA certificate.
 fn secured(reply: &'static [u8]) -> (SocketAddr, String) {
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -47,9 +48,9 @@ fn serve_with(
     })
 }
 
-/// As `openssl req -x509` makes it: an authority and a server in one.
+/// Like a certificate from `openssl req -x509`, this one is both the CA and the server certificate.
 #[test]
-fn a_certificate_that_signs_itself() {
+fn self_signed_certificate() {
     let mut params = CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let key = KeyPair::generate().unwrap();
@@ -65,7 +66,7 @@ fn a_certificate_that_signs_itself() {
 }
 
 #[test]
-fn http_within_tls() {
+fn http_over_tls() {
     let (address, authority) = secured(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok");
     let url = format!("https://localhost:{}/", address.port());
     let file = std::env::temp_dir().join(format!("authority-{}.pem", std::process::id()));
@@ -82,7 +83,7 @@ fn http_within_tls() {
 }
 
 #[test]
-fn redis_within_tls() {
+fn redis_over_tls() {
     let (address, _) = secured(b"+PONG\r\n");
     let url = format!("rediss://localhost:{}", address.port());
     let load = [&url, "--mix", "ping", "-R", "50", "-d", "0.5s", "--warmup", "0", "-P", "1"];

@@ -1,10 +1,10 @@
-//! Where content in chunks ends (RFC 9112 section 7.1).
+//! Incremental parser of the chunked transfer coding (RFC 9112 section 7.1).
 
 use super::super::ProtocolError;
 
 const NO_CHUNK: ProtocolError = ProtocolError("an HTTP response whose chunks have no proper size");
 
-/// Place within the chunks.
+/// Parser state within a chunked body.
 #[derive(Debug)]
 pub(super) struct Chunks {
     state: State,
@@ -14,14 +14,14 @@ pub(super) struct Chunks {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// Within the size.
+    /// In the chunk size.
     Size,
-    /// Behind it, up to the line's end.
+    /// After the size, up to the end of the line.
     Extension,
     Data,
-    /// The line end after the data.
+    /// In the CRLF after the chunk data.
     DataEnd,
-    /// A line after the last chunk, of which so many bytes have come, without CR.
+    /// In a trailer line, with the number of bytes received so far, excluding CR.
     Trailer(u32),
 }
 
@@ -32,7 +32,8 @@ impl Default for Chunks {
 }
 
 impl Chunks {
-    /// Takes bytes, at most to the end; says how many, and whether it has come.
+    /// Consumes bytes up to the end of the body. Returns the number consumed, and whether the body
+    /// has ended.
     pub(super) fn take(
         &mut self,
         bytes: &[u8],
@@ -59,7 +60,7 @@ impl Chunks {
         Ok((used, false))
     }
 
-    /// Takes a byte that is no data; whether it was the last one.
+    /// Consumes one framing byte. Returns whether it ends the body.
     fn step(&mut self, byte: u8) -> Result<bool, ProtocolError> {
         self.state = match (self.state, byte) {
             (State::Size, b'0'..=b'9' | b'a'..=b'f' | b'A'..=b'F') if self.digits < 15 => {

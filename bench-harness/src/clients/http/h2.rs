@@ -20,7 +20,7 @@ pub(crate) struct Workload {
     expected: Expected,
 }
 
-/// What makes a response correct.
+/// The condition for a correct response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Expected {
     /// This HTTP status, or any from 200 to 399.

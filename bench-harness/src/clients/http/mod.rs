@@ -1,4 +1,4 @@
-//! A client of an HTTP/1.1 server: requests by weight, written once and sent as they are.
+//! The HTTP/1.1 client. Requests are encoded once and chosen by weight.
 
 mod chunks;
 pub(crate) mod h2;
@@ -13,7 +13,7 @@ use reply::{Head, Reader};
 
 pub(crate) use scripted::Scripted;
 
-/// One kind of request, as typed.
+/// One kind of request, as the user specified it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Request {
     pub(crate) method: String,
@@ -24,11 +24,11 @@ pub(crate) struct Request {
     pub(crate) body: Vec<u8>,
 }
 
-/// What to ask for, validated.
+/// The validated requests of an HTTP/1.1 load.
 #[derive(Clone, Debug)]
 pub(crate) struct Workload {
     requests: Weighted<Encoded>,
-    /// The status that is right, if not every one below 400.
+    /// The expected status, or `None` for any from 200 to 399.
     status: Option<u16>,
     /// Whether each body must be that of the first response to the same request.
     verify: bool,
@@ -38,12 +38,12 @@ pub(crate) struct Workload {
 struct Encoded {
     number: usize,
     bytes: Vec<u8>,
-    /// Whether responses have no body whatever they say.
+    /// Whether responses have no body regardless of their headers (HEAD).
     bodiless: bool,
 }
 
 impl Workload {
-    /// Checks and encodes requests to a server that is called `authority`.
+    /// Validates and encodes requests. `authority` is the default `Host` header.
     pub(crate) fn new(
         authority: &str,
         requests: &[(u32, Request)],
@@ -59,7 +59,7 @@ impl Workload {
     }
 }
 
-/// RFC 9112 section 3. Fields of our own give way to those that were typed.
+/// Encodes a request (RFC 9112 section 3). The user's headers override the default ones.
 fn encode(authority: &str, request: &Request) -> Result<Vec<u8>, String> {
     let token = |text: &str| !text.is_empty() && text.bytes().all(is_token);
     if !token(&request.method) {
@@ -95,20 +95,20 @@ fn encode(authority: &str, request: &Request) -> Result<Vec<u8>, String> {
     Ok([head.as_bytes(), &request.body].concat())
 }
 
-/// RFC 9110 section 5.6.2.
+/// Whether `byte` is a token character (RFC 9110 section 5.6.2).
 fn is_token(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte)
 }
 
-/// See the module's text.
+/// The HTTP/1.1 client of one load thread.
 pub(crate) struct Http {
     work: Workload,
     rng: fastrand::Rng,
-    /// Of each request the fingerprint of the first body.
+    /// For each request, the hash of its first response body.
     bodies: Vec<Cell<Option<u64>>>,
 }
 
-/// What a response is checked by.
+/// A request in flight: the data needed to check its response.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Asked {
     number: usize,
@@ -206,7 +206,7 @@ fn status_verdict(expected: Option<u16>, status: u16) -> Verdict {
     }
 }
 
-/// FNV-1a, which does not depend on the pieces that content comes in.
+/// Extends an FNV-1a hash, which does not depend on how the body is split into reads.
 fn digest(state: u64, bytes: &[u8]) -> u64 {
     bytes.iter().fold(state ^ 0xcbf2_9ce4_8422_2325, |state, byte| {
         (state ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)

@@ -1,16 +1,16 @@
-//! Where an HTTP/1.1 response ends, and what it says: read as it comes, in any pieces.
+//! Incremental parser of HTTP/1.1 responses.
 //!
-//! Keeps no body. A head that is the same as the one before is not parsed again.
+//! Bodies are not stored. A head identical to the previous one is not parsed again.
 
 use super::super::ProtocolError;
 use super::chunks::Chunks;
 
-/// Longest head.
+/// Maximum size of a response head.
 const MAX_HEAD_BYTES: usize = 64 << 10;
-/// Most fields of a head.
+/// Maximum number of headers in a response.
 pub(super) const MAX_FIELDS: usize = 128;
 
-/// What a head says that matters here.
+/// The parts of a response head that the load generator needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Head {
     pub(super) status: u16,
@@ -36,20 +36,21 @@ enum State {
     UntilClose,
 }
 
-/// How far a connection has read a response.
+/// Response parser state of one connection.
 #[derive(Debug, Default)]
 pub(crate) struct Reader {
     state: State,
     head: Option<Head>,
-    /// A head whose end has not come.
+    /// Bytes of an incomplete head.
     partial: Vec<u8>,
-    /// The head before, and what it said.
+    /// The previous head's bytes, whether its request was HEAD, and its parsed form.
     last: Option<(Vec<u8>, bool, Head)>,
 }
 
 impl Reader {
-    /// Takes bytes, at most to the end of the response; says how many, and the head once the
-    /// response is whole. `bodiless`: the request was a HEAD. `content` sees the body.
+    /// Consumes bytes up to the end of one response. Returns the number consumed, and the head once
+    /// the response is complete. `bodiless` is set for HEAD requests, and `content` receives the
+    /// body.
     pub(super) fn take(
         &mut self,
         bytes: &[u8],
@@ -65,7 +66,7 @@ impl Reader {
                         return Ok((bytes.len(), None));
                     };
                     used += n;
-                    // Interim responses precede the one that is meant (RFC 9110 section 15.2).
+                    // Skip interim responses (RFC 9110 section 15.2).
                     if matches!(head.status, 100 | 102..=199) {
                         continue;
                     }
@@ -101,7 +102,7 @@ impl Reader {
         Ok((used, None))
     }
 
-    /// The server has closed: the response that ends with that, if it is one.
+    /// Completes a response whose body is delimited by the server's close.
     pub(super) fn end(&mut self) -> Option<Head> {
         matches!(self.state, State::UntilClose).then(|| self.finish()).flatten()
     }
@@ -116,7 +117,7 @@ impl Reader {
         self.head.take()
     }
 
-    /// A whole head at the front of what has come, and how much of `bytes` belongs to it.
+    /// Parses a complete head, and returns it with the number of `bytes` consumed.
     fn take_head(
         &mut self,
         bytes: &[u8],
@@ -150,7 +151,7 @@ impl Reader {
     }
 }
 
-/// Parses a head; none while its end has not come.
+/// Parses a head. Returns `None` while it is incomplete.
 fn parse(bytes: &[u8], bodiless: bool) -> Result<Option<(usize, Head)>, ProtocolError> {
     const NOT_HTTP: ProtocolError = ProtocolError("no answer to an HTTP/1.1 request");
     let mut fields = [httparse::EMPTY_HEADER; MAX_FIELDS];
@@ -186,7 +187,7 @@ fn parse(bytes: &[u8], bodiless: bool) -> Result<Option<(usize, Head)>, Protocol
         (_, _, Some(length)) => Framing::Length(length),
         _ => Framing::UntilClose,
     };
-    // After 101 the connection speaks something else.
+    // After 101 the connection switches to another protocol.
     closes |= framing == Framing::UntilClose || status == 101;
     Ok(Some((n, Head { status, closes, framing })))
 }

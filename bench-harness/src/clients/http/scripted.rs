@@ -9,7 +9,7 @@ use super::status_verdict;
 use crate::clients::{Answer, Client, ProtocolError};
 use crate::script::{Interpreter, ScriptError, ScriptThread};
 
-/// Longest body that is kept for `response()`.
+/// Maximum size of a body that is buffered for `response()`.
 const MAX_BODY_BYTES: usize = 256 << 20;
 
 /// The client of one load thread.

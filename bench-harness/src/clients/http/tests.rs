@@ -1,4 +1,4 @@
-//! Responses of every framing, in pieces of every size.
+//! Tests responses of every framing, split at every read size.
 
 use super::*;
 
@@ -28,8 +28,8 @@ fn read(client: &mut Http, bytes: &[u8], piece: usize) -> Result<String, Protoco
     Ok(found)
 }
 
-/// `expected` has an `r` for each right response, a `w` for each wrong one, and a `!` behind
-/// those that end the connection.
+/// In `expected`, `r` is a correct response, `w` a wrong one, and `!` follows a response that
+/// closes the connection.
 #[track_caller]
 fn check(method: &str, bytes: &str, expected: &str) {
     for piece in 1..=bytes.len() {
@@ -39,7 +39,7 @@ fn check(method: &str, bytes: &str, expected: &str) {
 }
 
 #[test]
-fn each_framing_ends_where_it_ends() {
+fn finds_the_end_of_each_framing() {
     let ok = "HTTP/1.1 200 OK\r\n";
     check("GET", &format!("{ok}Content-Length: 3\r\n\r\nabc{ok}content-length:0\r\n\r\n"), "rr");
     check(
@@ -61,7 +61,7 @@ fn each_framing_ends_where_it_ends() {
 }
 
 #[test]
-fn what_is_no_response_is_said() {
+fn malformed_responses_are_errors() {
     for bytes in [
         "-ERR unknown command\r\n\r\n",
         "HTTP/1.1 200 OK\r\nContent-Length: x\r\n\r\n",
@@ -73,14 +73,14 @@ fn what_is_no_response_is_said() {
 }
 
 #[test]
-fn a_status_can_be_asked_for() {
+fn expected_status_is_checked() {
     let missing = b"HTTP/1.1 404 No\r\nContent-Length: 0\r\n\r\n";
     assert_eq!(read(&mut client("GET", Some(404), false), missing, 99).unwrap(), "r");
     assert_eq!(read(&mut client("GET", Some(200), false), missing, 99).unwrap(), "w");
 }
 
 #[test]
-fn bodies_are_compared_where_that_is_asked_for() {
+fn verify_compares_bodies() {
     let response = |body| format!("HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\n{body}");
     let bytes = ["abc", "abc", "abd", "abc"].map(response).concat();
     for piece in 1..bytes.len() {
@@ -90,7 +90,7 @@ fn bodies_are_compared_where_that_is_asked_for() {
 }
 
 #[test]
-fn requests_have_what_every_request_needs() {
+fn requests_get_default_headers_and_are_validated() {
     let encoded = |request: &Request| String::from_utf8(encode("h:1", request).unwrap()).unwrap();
     let get = Request { method: "GET".into(), path: "/a?b".into(), ..Request::default() };
     let agent = concat!("User-Agent: corelane-bench/", env!("CARGO_PKG_VERSION"), "\r\n");

@@ -1,4 +1,4 @@
-//! A blocking client on a connection of its own: fills keys, and sends single commands.
+//! A blocking Redis client on its own connection, for filling keys and sending single commands.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -12,14 +12,14 @@ use crate::plan::Plan;
 
 /// Requests sent before their replies are read.
 const PIPELINE: u64 = 512;
-/// How long one answer may take.
+/// Timeout of one reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(120);
-/// How often a server is asked whether it has loaded its keys.
+/// Retry interval while the server replies with `LOADING`.
 const LOADING_POLL: Duration = Duration::from_millis(20);
-/// Bytes of long values that are written at once.
+/// Maximum bytes per write of large values.
 const CHUNK: usize = 1 << 20;
 
-/// A connection, plain or within TLS.
+/// A connection, plain or TLS.
 trait Stream: Read + Write + Send {}
 impl<S: Read + Write + Send> Stream for S {}
 
@@ -35,7 +35,7 @@ fn is_loading(error: &io::Error) -> bool {
     error.to_string().ends_with(" LOADING")
 }
 
-/// See the module's text.
+/// A blocking Redis connection.
 pub(crate) struct BlockingClient {
     stream: Box<dyn Stream>,
     scanner: Scanner,
@@ -72,7 +72,7 @@ impl BlockingClient {
         Self { stream, scanner: Scanner::default(), buffer: vec![0; 1 << 16] }
     }
 
-    /// Sends encoded requests, and reads and drops so many replies.
+    /// Sends encoded requests, then reads and discards `replies` replies.
     pub(crate) fn pipeline(&mut self, requests: &[u8], replies: u64) -> io::Result<()> {
         self.stream.write_all(requests)?;
         self.replies(replies)
@@ -91,7 +91,7 @@ impl BlockingClient {
         Ok(client)
     }
 
-    /// Sets a key as soon as the server has loaded those that it had stored.
+    /// Sets a key, retrying while the server is still loading its data.
     fn await_loaded(&mut self, key: u64, value: &[u8]) -> io::Result<()> {
         let until = Instant::now() + REPLY_TIMEOUT;
         loop {
@@ -104,7 +104,7 @@ impl BlockingClient {
         }
     }
 
-    /// Sets keys, those the load asks for, to values of such lengths.
+    /// Sets the first `keys` keys of the load to values of the given sizes.
     pub(crate) fn fill(&mut self, keys: u64, sizes: &Sizes, seed: u64) -> io::Result<()> {
         self.set_keys(0..keys, sizes, seed)
     }
@@ -134,7 +134,7 @@ impl BlockingClient {
         Ok(())
     }
 
-    /// Sets one long value.
+    /// Sets one key to a value of `bytes` bytes.
     pub(crate) fn set_long(&mut self, name: &str, bytes: u64) -> io::Result<()> {
         let head = format!("*3\r\n$3\r\nSET\r\n${}\r\n{name}\r\n${bytes}\r\n", name.len());
         self.stream.write_all(head.as_bytes())?;
@@ -149,7 +149,7 @@ impl BlockingClient {
         self.replies(1)
     }
 
-    /// One command and its reply, which is read and dropped.
+    /// Sends one command and discards its reply.
     pub(crate) fn command(&mut self, args: &[&[u8]]) -> io::Result<()> {
         let mut out = Vec::new();
         request(&mut out, args);
@@ -177,7 +177,7 @@ impl BlockingClient {
         let mut left = count;
         while left > 0 {
             let n = match self.stream.read(&mut self.buffer) {
-                // A socket with a time limit is not resumed by the kernel.
+                // The kernel does not restart a read on a socket with a timeout.
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 other => other?,
             };

@@ -1,4 +1,4 @@
-//! Commands as they are typed, encoded but for the key's number and the value.
+//! Command templates: pre-encoded RESP with placeholders for the key number and the value.
 
 use shards::ids::SlotId;
 use shards::slot::slot_of;
@@ -6,10 +6,10 @@ use shards::slot::slot_of;
 use super::Sizes;
 use super::resp;
 
-/// Digits of a key's number. A key has four more bytes in front.
+/// Digits of a key's number, which follow a four-byte prefix.
 pub(super) const DIGITS: usize = 12;
 
-/// One kind of request, encoded but for what changes.
+/// A pre-encoded command with placeholders.
 #[derive(Clone, Debug)]
 pub(crate) struct Command {
     pub(super) pieces: Vec<Piece>,
@@ -33,20 +33,21 @@ pub(super) enum Piece {
     Value,
 }
 
-/// The replies that are right.
+/// The replies that count as correct.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Expects {
-    /// A value, or that there is none.
+    /// A bulk string or null.
     Value,
     /// This simple string.
     Simple(&'static str),
     Integer,
-    /// All but an error.
+    /// Any reply except an error.
     Any,
 }
 
 impl Command {
-    /// Reads `SET {key} {value}`, as it would be typed at redis-cli's prompt, without quotes.
+    /// Parses a template such as `SET {key} {value}`. Words are separated by whitespace, without
+    /// quoting.
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
         let words: Vec<&str> = text.split_ascii_whitespace().collect();
         let Some(name) = words.first() else { return Err("expected a command".into()) };
@@ -83,7 +84,7 @@ impl Command {
     }
 }
 
-/// Pieces under way, neighbouring bytes as one.
+/// Builder of a template that merges adjacent literal bytes.
 #[derive(Default)]
 struct Pieces {
     done: Vec<Piece>,
@@ -94,7 +95,7 @@ impl Pieces {
     fn word(&mut self, word: &str) -> Result<(), String> {
         let prefix = match word {
             "{key}" => b"key:",
-            "{counter}" => b"num:", // names of their own, so that values stay numbers
+            "{counter}" => b"num:", // separate keys, so that their values stay numeric
             "{value}" => {
                 self.put(Piece::Value);
                 return Ok(());
@@ -131,7 +132,7 @@ impl Pieces {
     }
 }
 
-/// The name of a key, as `{key}` gives it.
+/// The key name that `{key}` expands to for `number`.
 pub(super) fn key_name(number: u64) -> [u8; 4 + DIGITS] {
     let mut name = *b"key:000000000000";
     name[4..].copy_from_slice(&digits(number));
@@ -147,7 +148,7 @@ pub(super) fn digits(mut number: u64) -> [u8; DIGITS] {
     digits
 }
 
-/// Makes values: the number of their key, as far as it fits, and then filling.
+/// Generates values that start with their key's number, followed by filler.
 #[derive(Clone, Debug)]
 pub(super) struct Values(Vec<u8>);
 

@@ -1,23 +1,23 @@
-//! Which key is asked for next, and how long its value is.
+//! Distributions of keys and value sizes.
 
 use std::fmt;
 
 use super::super::Weighted;
 use crate::units;
 
-/// How often each key is asked for.
+/// The distribution of requests over keys.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Popularity {
-    /// All the same.
+    /// All keys are equally likely.
     Uniform,
-    /// The n-th as often as n to the power of minus this.
+    /// The n-th key has a probability proportional to `n^-exponent`.
     Zipf(f64),
-    /// A share of the keys, the first ones, gets a share of the requests.
+    /// The fraction `keys` of all keys receives the fraction `requests` of all requests.
     Hot { keys: f64, requests: f64 },
 }
 
 impl Popularity {
-    /// Reads `uniform`, `zipf[:EXPONENT]` or `hot:KEYS%:REQUESTS%`.
+    /// Parses `uniform`, `zipf[:EXPONENT]` or `hot:KEYS%:REQUESTS%`.
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
         let percent = |text: &str| {
             let number = text.strip_suffix('%').unwrap_or(text).parse::<f64>().ok();
@@ -26,7 +26,7 @@ impl Popularity {
         let parts: Vec<&str> = text.split(':').collect();
         let read = match parts[..] {
             ["uniform"] => Some(Self::Uniform),
-            ["zipf"] => Some(Self::Zipf(0.99)), // what YCSB takes
+            ["zipf"] => Some(Self::Zipf(0.99)), // the default of YCSB
             ["zipf", exponent] => {
                 let exponent = exponent.parse().ok().filter(|e| *e > 0.0 && *e <= 10.0);
                 exponent.map(Self::Zipf)
@@ -98,8 +98,8 @@ impl Keys {
     }
 }
 
-/// Zipf's law by rejection-inversion (Hörmann and Derflinger, 1996): a few operations a pick,
-/// whatever the number of keys.
+/// Zipf sampling by rejection-inversion (Hörmann and Derflinger, 1996), in constant time for any
+/// number of keys.
 #[derive(Clone, Debug)]
 struct Zipf {
     count: u64,
@@ -107,7 +107,7 @@ struct Zipf {
     /// The integral at both ends.
     first: f64,
     last: f64,
-    /// Below this distance a pick needs no further look.
+    /// Distance below which a sample is accepted without the full test.
     squeeze: f64,
 }
 
@@ -149,20 +149,20 @@ impl Zipf {
     }
 }
 
-/// Lengths of values: one, a range, or a mix of them.
+/// The distribution of value sizes: a fixed size, a range, or a weighted mix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Sizes(Weighted<(usize, usize)>);
 
-/// Longest value: what Redis takes.
+/// Maximum value size, as in Redis.
 const MAX_VALUE_BYTES: u64 = 512 << 20;
 
 impl Sizes {
-    /// One length for all.
+    /// A fixed size for all values.
     pub(crate) fn of(bytes: usize) -> Self {
         Self(Weighted::only((bytes, bytes)))
     }
 
-    /// Reads `64`, `16-1024` or `9=64,1=4k`.
+    /// Parses `64`, `16-1024` or `9=64,1=4k`.
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
         let wrong = |why: &str| format!("--value-bytes '{text}': {why}");
         let one = |part: &str| {
@@ -183,7 +183,7 @@ impl Sizes {
         if from == to { from } else { rng.usize(from..=to) }
     }
 
-    /// The length that all values have, if they have one.
+    /// The size of all values, if it is fixed.
     pub(crate) fn only(&self) -> Option<usize> {
         let (from, _) = *self.0.iter().next()?;
         self.0.iter().all(|range| *range == (from, from)).then_some(from)
@@ -213,7 +213,7 @@ mod tests {
             let sum: f64 = (1..=keys).map(|n| (n as f64).powf(-exponent)).sum();
             for rank in [1usize, 2, 3, 10, 100] {
                 let expected = picks as f64 * (rank as f64).powf(-exponent) / sum;
-                // Five deviations of a count.
+                // Allow five standard deviations.
                 let room = 5.0 * expected.sqrt();
                 let seen = seen[rank - 1];
                 assert!((seen - expected).abs() < room, "{exponent} {rank}: {seen}, {expected}");

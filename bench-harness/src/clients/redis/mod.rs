@@ -1,6 +1,6 @@
-//! A client of a Redis server: commands by weight, with random keys and values.
+//! The Redis client: weighted commands with random keys and values.
 //!
-//! Requests are encoded once; a run fills in the number of the key, and the value.
+//! Commands are encoded once, and each request fills in the key number and the value.
 
 mod blocking;
 mod cluster;
@@ -21,7 +21,7 @@ use command::{DIGITS, Expects, Piece, Values, digits, key_name};
 use super::{Answer, Client, ProtocolError, Verdict, Weighted};
 use crate::script::ScriptError;
 
-/// What to ask for, validated.
+/// The validated commands and data of a Redis load.
 #[derive(Clone, Debug)]
 pub(crate) struct Workload {
     pub(crate) commands: Weighted<Command>,
@@ -37,14 +37,14 @@ pub(crate) struct Workload {
     pub(crate) is_cluster: bool,
 }
 
-/// See the module's text.
+/// The Redis client of one load thread.
 pub(crate) struct Redis {
     work: Workload,
     values: Values,
     rng: fastrand::Rng,
 }
 
-/// What a reply is checked by.
+/// A request in flight: the data needed to check its reply.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Asked {
     expects: Expects,

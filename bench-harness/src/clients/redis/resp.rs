@@ -1,7 +1,7 @@
-//! RESP from the client's side: requests to bytes, and where each reply ends.
+//! The client side of RESP: encodes requests and finds the end of each reply.
 //!
-//! The scanner looks at lengths and line ends only; of a reply it keeps the kind, the length
-//! and the first bytes. It understands RESP2 and RESP3 types and aggregates of any depth.
+//! The scanner examines only lengths and line ends, and keeps each reply's type, length and first
+//! bytes. It handles RESP2 and RESP3, with aggregates of any depth.
 
 /// Appends one request, as every client sends it: an array of bulk strings.
 pub(crate) fn request(out: &mut Vec<u8>, args: &[&[u8]]) {
@@ -32,17 +32,17 @@ pub(crate) fn head(out: &mut Vec<u8>, kind: u8, n: usize) {
     out.extend_from_slice(b"\r\n");
 }
 
-/// Longest line that is a reply's head: an error text may be long, a length may not.
+/// Maximum length of a reply line, such as an error message.
 const MAX_LINE_BYTES: usize = 64 << 10;
-/// Bytes that are kept of a reply: an error's first word, a value's own name.
+/// Bytes kept of each reply: enough for an error code or a value's key number.
 const START_BYTES: usize = 24;
 
-/// One whole reply that has gone by.
+/// Summary of one complete reply.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Reply {
-    /// The byte that it began with.
+    /// The RESP type byte.
     pub(crate) kind: u8,
-    /// Of a bulk string or an aggregate; none is the null.
+    /// Length of a bulk string or aggregate. `None` for null.
     pub(crate) len: Option<u64>,
     start: [u8; START_BYTES],
     start_len: u8,
@@ -54,7 +54,7 @@ impl Reply {
         &self.start[..self.start_len.into()]
     }
 
-    /// The first word of an error's text; none when it is no error.
+    /// The error code (first word), if the reply is an error.
     pub(crate) fn error(&self) -> Option<String> {
         let word = || self.start().split(|byte| *byte == b' ').next().unwrap_or_default();
         matches!(self.kind, b'-' | b'!').then(|| String::from_utf8_lossy(word()).into_owned())
@@ -68,18 +68,18 @@ impl Reply {
     }
 }
 
-/// What is not RESP.
+/// Error for input that is not valid RESP.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct NotResp;
 
-/// Finds the ends of replies in received bytes, whatever their pieces.
+/// Incremental scanner that finds the ends of replies, however the bytes are split.
 #[derive(Debug, Default)]
 pub(crate) struct Scanner {
-    /// A line whose end has not come.
+    /// Bytes of an incomplete line.
     line: Vec<u8>,
-    /// Bytes of a bulk, with its line end, still to go by.
+    /// Bytes left of the current bulk string, including its CRLF.
     skip: u64,
-    /// Elements of aggregates still to come, of the whole reply.
+    /// Aggregate elements still expected in the current reply, at all depths.
     elements: u64,
     in_reply: bool,
     reply: Reply,
@@ -93,7 +93,8 @@ impl Scanner {
         std::mem::take(&mut self.error)
     }
 
-    /// Takes bytes, at most to the end of a reply; says how many, and the reply if it is whole.
+    /// Consumes bytes up to the end of one reply. Returns the number consumed, and the reply if it
+    /// is complete.
     pub(crate) fn take(&mut self, bytes: &[u8]) -> Result<(usize, Option<Reply>), NotResp> {
         let mut used = 0;
         while used < bytes.len() {
@@ -119,10 +120,10 @@ impl Scanner {
         Ok((used, None))
     }
 
-    /// Bytes of a bulk go by.
+    /// Consumes bytes of a bulk string. Returns whether the reply has ended.
     fn pass(&mut self, bytes: &[u8]) -> bool {
         if self.elements == 0 {
-            // Without the line end, which is no part of the value.
+            // Exclude the trailing CRLF.
             let left = usize::try_from(self.skip.saturating_sub(2)).unwrap_or(usize::MAX);
             self.reply.keep(&bytes[..bytes.len().min(left)]);
         }
@@ -197,14 +198,14 @@ impl Scanner {
         }
     }
 
-    /// An element that is no aggregate with content has ended; whether the reply has, too.
+    /// Counts a completed leaf element. Returns whether the reply has ended.
     fn element(&mut self) -> bool {
         self.elements = self.elements.saturating_sub(1);
         self.elements == 0
     }
 }
 
-/// A length; none for the null of RESP2.
+/// Parses a length. Returns `None` for the RESP2 null.
 fn length(digits: &[u8]) -> Result<Option<u64>, NotResp> {
     if digits == b"-1" {
         return Ok(None);
@@ -241,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn each_kind_of_reply_ends_where_it_ends() {
+    fn finds_the_end_of_each_reply_type() {
         check(b"+OK\r\n:1\r\n$3\r\nabc\r\n$-1\r\n*-1\r\n_\r\n", "+:$$*_");
         check(b"-ERR no\r\n+OK\r\n", "-+");
         check(b"*2\r\n$1\r\na\r\n*2\r\n:1\r\n-ERR inside\r\n+next\r\n", "*+");
@@ -252,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn what_checks_need_is_kept() {
+    fn keeps_length_prefix_and_error_code() {
         let long = b"$30\r\nabcdefghijklmnopqrstuvwxyz0123\r\n$2\r\nab\r\n$0\r\n\r\n$-1\r\n";
         let found = scan(&[long]).unwrap();
         assert_eq!(found[0].start(), b"abcdefghijklmnopqrstuvwx");
@@ -264,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_reply_is_said() {
+    fn malformed_replies_are_errors() {
         for bytes in [&b"HTTP/1.1 200 OK\r\n"[..], b"$x\r\n", b"\r\n", b"+OK\n", b"*-2\r\n"] {
             assert_eq!(scan(&[bytes]), Err(NotResp), "{}", bytes.escape_ascii());
         }

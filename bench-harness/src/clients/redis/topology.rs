@@ -9,7 +9,7 @@ use shards::ids::SlotId;
 const UNASSIGNED: usize = usize::MAX;
 const SLOT_COUNT: usize = SlotId::LAST.get() as usize + 1;
 
-/// Why the reply to `CLUSTER NODES` cannot be used.
+/// Error from parsing the reply to `CLUSTER NODES`.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum TopologyError {
     #[error("unexpected line from CLUSTER NODES: {0}")]
