@@ -1,4 +1,4 @@
-//! Idle HTTP connections, each of which has had an answer.
+//! Memory cost of idle HTTP connections that have each completed one request.
 
 use std::time::Duration;
 
@@ -10,16 +10,17 @@ use support::{connect_one_of_many, eventually, tell};
 use crate::AT_A_TIME;
 
 const WANTED: usize = 20_000;
-/// Open files that a node keeps for itself; of the others it gives fifteen of sixteen to clients.
+/// File descriptors that a node reserves for itself. Clients may use 15/16 of the rest.
 const OWN: usize = 64;
-/// Clients that the test has besides, with some to spare.
+/// Headroom for the test's other connections.
 const OTHERS: usize = 50;
-/// Most that an idle connection may cost, in bytes of the node's resident memory.
+/// Maximum resident memory per idle connection, in bytes.
 const BYTES_EACH: u64 = 1024;
 
-/// Connections that a node takes, up to those wanted. The test's own process has the same limit
-/// and needs no more files than the node: one a client, and two for each of the node's connections
-/// to the server behind, which are no more than speak at a time.
+/// Returns how many connections to open: `WANTED`, or fewer if the file descriptor limit requires.
+///
+/// The test process has the same limit as the node. It needs one descriptor per client and two per
+/// backend connection, of which there are at most `AT_A_TIME`.
 fn allowed() -> usize {
     let files = allow_files(3 * WANTED as u64) as usize;
     let clients = (files - OWN) / 16 * 15 - OTHERS;

@@ -1,8 +1,8 @@
-//! Twenty thousand idle connections, or as many as the limit of open files allows: what each costs,
-//! and that the node goes on.
+//! Opens 20,000 idle connections, or as many as the file descriptor limit allows, and checks their
+//! memory cost and that the node keeps serving.
 //!
-//! A program of its own, since a test here takes all open files that a process may have.
-//! `./test quick --in idle_connections --nocapture` shows the bytes of each.
+//! This is a separate binary because each test uses up the file descriptors of the process. `./test
+//! quick --in idle_connections --nocapture` prints the bytes per connection.
 
 #![forbid(unsafe_code)]
 
@@ -14,11 +14,11 @@ mod resp;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Clients that speak at the same time. Each request in a burst touches one of the shard's shared
-/// buffers, and how many arrive together is chance. A small burst keeps that out of the result.
+/// Number of clients that send at the same time. Each request in a burst touches one of the shard's
+/// shared buffers, so a small burst keeps that noise out of the measurement.
 const AT_A_TIME: usize = 25;
 
-/// One test at a time has the files.
+/// Serializes the tests, because each needs all file descriptors.
 fn alone() -> MutexGuard<'static, ()> {
     static ALONE: Mutex<()> = Mutex::new(());
     ALONE.lock().unwrap_or_else(PoisonError::into_inner)

@@ -8,12 +8,12 @@ use support::{Client, Node, connect_one_of_many, eventually, tell};
 use crate::AT_A_TIME;
 
 const WANTED: usize = 20_000;
-/// Open files that are no connection, in the node and in this test.
+/// File descriptors reserved for other purposes, both in the node and in this test.
 const OTHERS: usize = 100;
-/// Most that an idle connection may cost, in bytes of the node's resident memory.
+/// Maximum resident memory per idle connection, in bytes.
 const BYTES_EACH: u64 = 1024;
 
-/// As many connections as the machine's limit of open files lets one process hold.
+/// Raises the file descriptor limit and returns how many connections fit under it.
 fn allowed() -> usize {
     let limit = getrlimit(Resource::Nofile);
     let hard = limit.maximum.unwrap_or(u64::MAX);
@@ -38,7 +38,7 @@ fn idle_connections_are_cheap(driver: &str) {
             let stream = connect_one_of_many(clients.len(), node.resp);
             clients.push(Client::over(stream).expect("a client"));
         }
-        // Each has spoken once, as real ones have.
+        // Every connection sends one command, as real clients do.
         let from = clients.len().saturating_sub(AT_A_TIME);
         for client in &mut clients[from..] {
             client.send(b"PING\r\n");

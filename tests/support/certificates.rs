@@ -1,4 +1,4 @@
-//! Certificates for tests, made by openssl: an authority, and what it vouches for.
+//! A certificate authority and certificates for tests, generated with `openssl`.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -7,19 +7,19 @@ use std::time::Duration;
 use super::http_node::Folder;
 use super::tools;
 
-/// An authority of one test's own.
+/// A certificate authority private to one test.
 pub struct Authority {
     pub folder: Folder,
 }
 
-/// The files of a certificate.
+/// Paths of a certificate and its private key.
 pub struct Certificate {
     pub certificate: PathBuf,
     pub key: PathBuf,
 }
 
 impl Certificate {
-    /// Flags of a node that offers it.
+    /// Returns the flags that make a node present this certificate.
     pub fn flags(&self) -> [String; 4] {
         let path = |path: &PathBuf| path.display().to_string();
         ["--tls-cert".into(), path(&self.certificate), "--tls-key".into(), path(&self.key)]
@@ -38,7 +38,7 @@ impl Authority {
         new
     }
 
-    /// The file with its own certificate.
+    /// Returns the path of the CA certificate.
     pub fn file(&self) -> PathBuf {
         self.folder.path("ca.crt")
     }
@@ -69,7 +69,7 @@ impl Authority {
         Certificate { certificate: self.folder.path(&certificate), key: self.folder.path(&key) }
     }
 
-    /// A certificate for a name and 127.0.0.1.
+    /// Issues a certificate for the DNS name `name` and 127.0.0.1.
     pub fn issue(&self, file: &str, name: &str) -> Certificate {
         let names = format!("subjectAltName=DNS:{name},IP:127.0.0.1");
         let more =
@@ -77,19 +77,19 @@ impl Authority {
         self.make(file, &format!("CN={name}"), &names, &more)
     }
 
-    /// One that has a URI for a name, as programs of a mesh do.
+    /// Issues a certificate with a URI SAN, like that of a mesh workload.
     pub fn issue_uri(&self, file: &str, uri: &str) -> Certificate {
         let more =
             ["-addext", "basicConstraints=critical,CA:FALSE", "-CA", "ca.crt", "-CAkey", "ca.key"];
         self.make(file, "CN=program", &format!("subjectAltName=URI:{uri}"), &more)
     }
 
-    /// One for localhost that vouches for itself, as `openssl req -x509` makes it.
+    /// Creates a self-signed certificate for localhost, as `openssl req -x509` does.
     pub fn issue_alone(&self, file: &str) -> Certificate {
         self.make(file, "CN=localhost", "subjectAltName=DNS:localhost", &[])
     }
 
-    /// One for localhost that was valid in January 2020.
+    /// Issues a certificate for localhost that was valid only in January 2020.
     pub fn issue_expired(&self, file: &str) -> Certificate {
         self.issue_between(file, "localhost", "20200101000000Z", "20200201000000Z")
     }
@@ -105,7 +105,8 @@ impl Authority {
         Certificate { certificate: self.folder.path(&certificate), key: self.folder.path(&key) }
     }
 
-    /// One for localhost with the subject `CN=name`, valid between two times such as `20200101000000Z`.
+    /// Issues a certificate for localhost with the subject `CN=name`, valid between two times such
+    /// as `20200101000000Z`.
     pub fn issue_between(&self, file: &str, name: &str, from: &str, to: &str) -> Certificate {
         let (certificate, key) = (format!("{file}.crt"), format!("{file}.key"));
         let subject = &format!("/CN={name}");

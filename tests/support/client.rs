@@ -1,4 +1,4 @@
-//! A blocking RESP client with a time limit on everything.
+//! A blocking RESP client with a timeout on every operation.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -8,17 +8,17 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::resp::{self, Value};
 
-/// How long a test waits for bytes.
+/// Timeout for connecting, reading and writing.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Bytes that are read at a time.
+/// Size of the read buffer in bytes.
 const READ: usize = 16 << 10;
 
-/// One connection.
+/// A RESP connection.
 pub struct Client {
     pub stream: TcpStream,
     received: Vec<u8>,
-    /// How many of those bytes have been read.
+    /// Number of bytes of `received` that have been parsed.
     read: usize,
 }
 
@@ -52,7 +52,7 @@ impl Client {
         self.reply()
     }
 
-    /// Gives the test's own memory back.
+    /// Frees the receive buffer, to save memory in tests with many clients.
     pub fn forget_buffer(&mut self) {
         assert!(self.unread().is_empty(), "nothing is unread");
         (self.received, self.read) = (Vec::new(), 0);
@@ -63,7 +63,7 @@ impl Client {
         self.stream.write_all(bytes).expect("send to the server");
     }
 
-    /// Whether the kernel at the other end has all that was sent.
+    /// Returns whether the peer's kernel has acknowledged all sent bytes.
     pub fn is_received(&self) -> bool {
         let port = |addr: io::Result<SocketAddr>| {
             format!(":{:04X}", addr.expect("an address of the connection").port())
@@ -82,12 +82,12 @@ impl Client {
         self.try_reply().expect("read a reply").expect("a reply before the server closes")
     }
 
-    /// The next reply; `None` when the server has closed.
+    /// Reads the next reply. Returns `None` if the server has closed the connection.
     pub fn try_reply(&mut self) -> io::Result<Option<Value>> {
         let mut tried = 0;
         loop {
             let known = self.unread().len();
-            // A long reply comes in many parts, and is not looked through after each of them.
+            // Avoid parsing a long reply again after every read.
             if known >= 2 * tried || !self.more_is_there() {
                 if let Some(value) = self.whole() {
                     return Ok(Some(value));
@@ -108,7 +108,7 @@ impl Client {
         }
     }
 
-    /// The first reply that has come, if all of it has.
+    /// Parses the next buffered reply, if it is complete.
     fn whole(&mut self) -> Option<Value> {
         let (value, len) = resp::parse(self.unread())?;
         self.read += len;
@@ -119,7 +119,7 @@ impl Client {
         &self.received[self.read..]
     }
 
-    /// Whether a read would not wait.
+    /// Returns whether the socket is readable without blocking.
     fn more_is_there(&self) -> bool {
         let mut this = [PollFd::new(&self.stream, PollFlags::IN)];
         poll(&mut this, Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
@@ -130,7 +130,7 @@ impl Client {
         (0..count).map(|_| self.reply()).collect()
     }
 
-    /// Everything until the server closes; panics if it does not within the time limit.
+    /// Reads until the server closes the connection. Panics on timeout.
     #[track_caller]
     pub fn until_closed(&mut self) -> Vec<u8> {
         let mut all = std::mem::take(&mut self.received).split_off(std::mem::take(&mut self.read));
@@ -153,7 +153,7 @@ impl Client {
         }
     }
 
-    /// That nothing comes for `pause`.
+    /// Asserts that no bytes arrive during `pause`.
     #[track_caller]
     pub fn expect_silence(&mut self, pause: Duration) {
         assert!(self.unread().is_empty(), "unread: {:?}", String::from_utf8_lossy(self.unread()));
@@ -167,7 +167,7 @@ impl Client {
         }
     }
 
-    /// One command's round trip.
+    /// Measures the round-trip time of one request.
     #[track_caller]
     pub fn timed(&mut self, request: &[u8]) -> Duration {
         let start = Instant::now();

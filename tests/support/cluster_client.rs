@@ -9,19 +9,19 @@ use base::slot::slot_of;
 
 use crate::{Client, Value, resp};
 
-/// More redirections for one command are a loop.
+/// More redirections than this for one command count as a loop.
 const MAX_REDIRECTIONS: usize = 16;
 
 /// Why a command has no reply.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Failure {
-    /// It has certainly not run.
+    /// The command has certainly not run.
     NotSent,
-    /// The connection broke, so it may have run.
+    /// The connection broke, so the command may have run.
     Unknown,
 }
 
-/// The primaries in a reply to CLUSTER SLOTS, for each slot.
+/// Parses a CLUSTER SLOTS reply into the address of each slot's primary.
 pub fn slot_owners(reply: &Value) -> HashMap<u16, SocketAddr> {
     let owners = reply.items().iter().flat_map(|range| {
         let [first, last, primary, ..] = range.items() else { panic!("a range: {range:?}") };
@@ -105,14 +105,15 @@ impl ClusterClient {
         self.seeds.rotate_left(1);
     }
 
-    /// Sends a command whose first argument is its key, until it has a reply. It must be safe to repeat.
+    /// Sends a command whose first argument is its key, and retries until there is a reply. The
+    /// command must be idempotent.
     #[track_caller]
     pub fn call(&mut self, words: &str) -> Value {
         let words: Vec<&str> = words.split(' ').collect();
         self.call_with_key(words[1], &words)
     }
 
-    /// The same for any command with this key.
+    /// Like [`Self::call`], but routes the command by `key`.
     #[track_caller]
     pub fn call_with_key(&mut self, key: &str, words: &[&str]) -> Value {
         let mut reply = None;

@@ -1,16 +1,18 @@
-//! Random commands on hashes, lists, sets and sorted sets, and their replies made comparable.
+//! Templates of random commands on hashes, lists, sets and sorted sets, and normalization of their
+//! replies.
 
 use super::resp::{self, Value};
 
-/// Fields, members and elements: few, so that they meet.
+/// Fields, members and elements. The set is small so that commands hit the same ones.
 pub const MEMBERS: &[&str] = &["a", "b", "c", "d", "1", "2", "30", "", "a longer member"];
 
-/// Scores, some of which are none.
+/// Sorted-set scores, including invalid ones.
 pub const SCORES: &[&str] =
     &["0", "1", "1", "2", "2.5", "-3", "inf", "-inf", "1e20", "0.1", "1e-7", "nan", "x", "10"];
 
-/// Commands to be filled in: `m` is a member, `s` a score, `c` a count, `end` an end of a list.
-/// ZRANGEBYLEX and its like are missing, since their result is undefined where scores differ.
+/// Command templates: `m` is a member, `s` a score, `c` a count, `end` an end of a list.
+/// ZRANGEBYLEX and related commands are omitted, since their result is undefined when scores
+/// differ.
 pub const SHAPES: &[&str] = &[
     "HSET k m v",
     "HSET k m v m v m v",
@@ -130,11 +132,11 @@ pub const SHAPES: &[&str] = &[
 const ANY_ORDER: [&str; 9] =
     ["hgetall", "hkeys", "hvals", "hscan", "smembers", "sscan", "sinter", "sunion", "sdiff"];
 
-/// Commands that pick at random: how many they return is compared.
+/// Commands with random results. Only the number of results is compared.
 const RANDOM: [&str; 3] = ["hrandfield", "srandmember", "zrandmember"];
 
-/// Whether Redis 7.0 knows a command as it is here: it has no fields that expire, and writes
-/// scores with more digits.
+/// Returns whether a command can be compared with Redis 7.0, which has no hash field expiry and
+/// prints scores with more digits.
 pub fn redis_has(words: &[String]) -> bool {
     let name = words[0].to_lowercase();
     let fields_expire = name.starts_with('h')
@@ -143,7 +145,8 @@ pub fn redis_has(words: &[String]) -> bool {
     !fields_expire && !name.starts_with('z')
 }
 
-/// The reply as text, if it is one to a command on collections that may differ.
+/// Normalizes the reply to a collection command with unordered or random results. Returns `None`
+/// for other replies.
 pub fn comparable(name: &str, value: &Value) -> Option<String> {
     match value {
         Value::Error(_) => None,
@@ -154,7 +157,7 @@ pub fn comparable(name: &str, value: &Value) -> Option<String> {
     }
 }
 
-/// The command that shows all of a key's value, by its type.
+/// Returns the command that reads the whole value of a key of type `kind`.
 pub fn shows(kind: &str) -> Option<&'static [&'static str]> {
     Some(match kind {
         "string" => &["GET"],

@@ -1,4 +1,4 @@
-//! Commands of the binary against a node that runs.
+//! Runs CLI commands against a running node.
 
 use std::io::Write;
 use std::net::SocketAddr;
@@ -8,10 +8,10 @@ use std::time::Duration;
 use super::eventually;
 use super::node::binary;
 
-/// How long a cluster may take to have a leader again.
+/// Maximum time for a cluster to elect a leader.
 const ELECTIONS: Duration = Duration::from_secs(20);
 
-/// What a command has written, and whether it has succeeded.
+/// Output and exit status of a CLI command.
 #[derive(Debug)]
 pub struct Said {
     pub good: bool,
@@ -19,7 +19,7 @@ pub struct Said {
     pub err: String,
 }
 
-/// Runs `corelane ARGS --server ADMIN`, with this on its standard input.
+/// Runs `corelane ARGS --server ADMIN` with `input` on stdin.
 #[track_caller]
 pub fn run_with(admin: SocketAddr, args: &[&str], input: &str) -> Said {
     let mut command = Command::new(binary());
@@ -27,7 +27,7 @@ pub fn run_with(admin: SocketAddr, args: &[&str], input: &str) -> Said {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().expect("run a command");
     let mut stdin = child.stdin.take().expect("its input");
-    // One that refuses its flags reads nothing.
+    // A command that rejects its flags exits without reading stdin.
     let _ = stdin.write_all(input.as_bytes());
     drop(stdin);
     let output = child.wait_with_output().expect("its end");
@@ -35,7 +35,7 @@ pub fn run_with(admin: SocketAddr, args: &[&str], input: &str) -> Said {
     Said { good: output.status.success(), out: text(output.stdout), err: text(output.stderr) }
 }
 
-/// The same to a good end; what it has written.
+/// Runs a CLI command that must succeed without warnings, and returns its stdout.
 #[track_caller]
 pub fn must(admin: SocketAddr, args: &[&str]) -> String {
     let said = run_with(admin, args, "");
@@ -43,7 +43,7 @@ pub fn must(admin: SocketAddr, args: &[&str]) -> String {
     said.out
 }
 
-/// The same to a bad end; its complaint.
+/// Runs a CLI command that must fail, and returns its stderr.
 #[track_caller]
 pub fn refused(admin: SocketAddr, args: &[&str]) -> String {
     let said = run_with(admin, args, "");
@@ -51,7 +51,7 @@ pub fn refused(admin: SocketAddr, args: &[&str]) -> String {
     said.err
 }
 
-/// Applies a text; what the command has written.
+/// Runs `corelane apply` on the documents in `text` and returns its stdout.
 #[track_caller]
 pub fn apply(admin: SocketAddr, text: &str) -> String {
     let said = run_with(admin, &["apply", "-f", "-"], text);
@@ -59,14 +59,14 @@ pub fn apply(admin: SocketAddr, text: &str) -> String {
     said.out
 }
 
-/// Like [`must`] for a command that may be repeated, in a cluster. On a busy machine an election can
-/// make it fail or warn at any time.
+/// Like [`must`], but retries, so the command must be idempotent. On a busy machine, a leader
+/// election can make any command fail or warn.
 #[track_caller]
 pub fn must_soon(admin: SocketAddr, args: &[&str]) -> String {
     repeat_until(admin, args, "", |said| said.good && said.err.is_empty())
 }
 
-/// Like [`apply`], through elections. A repeated change makes no second revision.
+/// Like [`apply`], but retries during elections. Reapplying a change creates no second revision.
 #[track_caller]
 pub fn apply_soon(admin: SocketAddr, text: &str) {
     repeat_until(admin, &["apply", "-f", "-"], text, |said| said.good);

@@ -1,4 +1,4 @@
-//! The API of an admin port, without a process for each request.
+//! An in-process client of the admin API, which avoids starting the CLI for each request.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -7,27 +7,27 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-/// How long an answer may take: a request for changes waits half a minute for one.
+/// Response timeout. It exceeds the 30 s for which a long poll waits for changes.
 const PATIENCE: Duration = Duration::from_secs(40);
 
-/// See the module's text.
+/// Client of one node's admin API.
 #[derive(Clone, Debug)]
 pub struct ControlApi {
     admin: SocketAddr,
     token: String,
 }
 
-/// Why there is no answer.
+/// Error of an admin API request.
 #[derive(Debug)]
 pub enum ApiError {
-    /// The node is not there, or has gone meanwhile.
+    /// The node is unreachable, or the connection broke.
     Gone,
-    /// It has refused, in these words.
+    /// The node rejected the request with this status and body.
     Refused(u16, String),
 }
 
 impl ControlApi {
-    /// The node with that data directory.
+    /// Creates a client that uses the admin token from the data directory `data`.
     pub fn new(admin: SocketAddr, data: &Path) -> Self {
         let token = std::fs::read_to_string(data.join("admin.token")).expect("the node's token");
         Self { admin, token: token.trim().to_owned() }
@@ -41,7 +41,7 @@ impl ControlApi {
         self.ask("POST", path, &body.to_string())
     }
 
-    /// Applies documents; the revision.
+    /// Applies the documents in `text` and returns the resulting revision.
     pub fn apply(&self, text: &str) -> Result<u64, ApiError> {
         let files = json!({"files": [{"name": "test", "text": text}]});
         let written = self.post("/api/v1/apply", &files)?;

@@ -1,4 +1,4 @@
-//! Plays a conversation file against a server: checks the replies, or takes them down.
+//! Plays a conversation file against a server, and checks or records the replies.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -8,10 +8,10 @@ use super::format::{self, Exchange, File, Section, Step};
 use super::resp::{self, Value};
 use super::{Client, eventually};
 
-/// Attempts at a section in which only replies that depend on the clock differ.
+/// Maximum attempts for a section whose only mismatches are clock-dependent replies.
 const MAX_ATTEMPTS: usize = 3;
 
-/// Plays a file in both protocols; one line for every reply that is another than written.
+/// Plays a file in RESP2 and RESP3, and returns a description of each mismatching reply.
 pub fn check(file: &File, addr: SocketAddr) -> Vec<String> {
     let mut wrong = Vec::new();
     let sections = file.sections.iter();
@@ -62,7 +62,7 @@ fn reads_clock(exchange: &Exchange) -> bool {
     commands.iter().any(|command| exchange.words.starts_with(command))
 }
 
-/// Writes the server's replies into the file; what was written by hand stays.
+/// Records the server's replies in `file`. Hand-written patterns are preserved.
 pub fn record(file: &mut File, addr: SocketAddr) {
     for section in &mut file.sections {
         let mut heard: BTreeMap<usize, [Option<String>; 2]> = BTreeMap::new();

@@ -1,20 +1,20 @@
-//! A DNS server within the test: a few names, each of which may change at any time.
+//! An in-process DNS server whose records a test can change at any time.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::{Arc, Mutex};
 
-/// What a name has.
+/// A DNS record, or an injected failure.
 #[derive(Clone, Debug)]
 pub enum Record {
     Address(IpAddr),
-    /// A port, and the name of a host.
+    /// An SRV record: port and target host.
     Service(u16, String),
-    /// The server cannot say.
+    /// The server responds with SERVFAIL.
     Failure,
 }
 
-/// A running server; it ends with the process.
+/// A DNS server that runs until the test process exits.
 pub struct DnsServer {
     pub addr: SocketAddr,
     records: Arc<Mutex<HashMap<String, Vec<Record>>>>,
@@ -36,12 +36,12 @@ impl DnsServer {
         Self { addr, records }
     }
 
-    /// Says what a name has from now on, for a second each time.
+    /// Replaces the records of `name`. They are served with a TTL of one second.
     pub fn set(&self, name: &str, records: &[Record]) {
         self.records.lock().expect("records").insert(name.into(), records.to_vec());
     }
 
-    /// The same for addresses.
+    /// Replaces the records of `name` with A or AAAA records for `addresses`.
     pub fn point(&self, name: &str, addresses: &[&str]) {
         let address = |text: &&str| Record::Address(text.parse().expect("an address"));
         self.set(name, &addresses.iter().map(address).collect::<Vec<_>>());

@@ -1,43 +1,42 @@
-//! The files under tests/conversations: what they say, read and written.
+//! Parser and writer for the files under tests/conversations.
 //!
-//! Owns the text format and knows no server. A comment or blank line stays where it is when
-//! a file is recorded anew.
+//! Comments and blank lines are preserved when a file is recorded again.
 //!
 //! ```text
-//! # recorded from: valkey-server 9.1.2       first line: who gave the replies
+//! # recorded from: valkey-server 9.1.2       first line: the server that gave the replies
 //! == title                                   a section: fresh connections, empty databases
 //! == title [resp2]                           a section for one protocol only
-//! > SET "a b" 1                              a request, quoted as redis-cli does
+//! > SET "a b" 1                              a request, quoted as in redis-cli
 //! < +OK                                      its reply
-//! b> GET k                                   the same on a connection named b
+//! b> GET k                                   a request on the connection named b
 //! < "v"
-//! 3< "v"                                     RESP3's reply where it is another
+//! 3< "v"                                     the RESP3 reply, if it differs
 //! > CLIENT ID
-//! <? :*                                      a reply written by hand, * for anything
-//! >~ KEYS *                                  elements come in any order
+//! <? :*                                      a hand-written pattern; * matches anything
+//! >~ KEYS *                                  elements may come in any order
 //! >! CLIENT REPLY OFF                        a request that gets no reply, or not yet
-//! b>+                                        one more reply, for which nothing is sent
-//! wait 20                                    milliseconds
+//! b>+                                        read one more reply without sending
+//! wait 20                                    sleep, in milliseconds
 //! ```
 
 use std::fmt::Write as _;
 
-/// What one request must be answered with.
+/// The expected reply to one request.
 #[derive(Clone, Debug, Default)]
 pub struct Expected {
     pub resp2: Option<String>,
-    /// Where it differs from RESP2's.
+    /// The RESP3 reply, if it differs from the RESP2 reply.
     pub resp3: Option<String>,
-    /// Written by hand: a pattern that is kept when the rest is recorded.
+    /// Whether the reply is a hand-written pattern, which recording preserves.
     pub pattern: bool,
 }
 
 #[derive(Clone, Debug)]
 pub struct Exchange {
     pub connection: String,
-    /// None where only a reply is awaited.
+    /// Empty if the step only waits for a reply.
     pub args: Vec<Vec<u8>>,
-    /// As it stands in the file.
+    /// The request as written in the file.
     pub words: String,
     pub any_order: bool,
     pub silent: bool,
@@ -55,12 +54,12 @@ pub enum Step {
 #[derive(Clone, Debug)]
 pub struct Section {
     pub title: String,
-    /// 2 or 3 for one protocol only.
+    /// Restricts the section to one protocol version, 2 or 3.
     pub only: Option<u8>,
     pub steps: Vec<Step>,
 }
 
-/// A whole file.
+/// A parsed conversation file.
 #[derive(Clone, Debug)]
 pub struct File {
     pub recorded_from: Option<String>,
@@ -135,7 +134,7 @@ fn exchange(name: &str, rest: &str, line: usize) -> Exchange {
     Exchange { connection: name.to_owned(), args, words, any_order, silent, expected, line }
 }
 
-/// Splits as redis-cli does: `"..."` knows \n \r \t \xHH, `'...'` knows none.
+/// Splits a line like redis-cli: `"..."` supports escape sequences, `'...'` does not.
 pub fn split(words: &str) -> Option<Vec<Vec<u8>>> {
     let (mut args, mut bytes) = (Vec::new(), words.bytes().peekable());
     loop {
@@ -170,7 +169,7 @@ pub fn split(words: &str) -> Option<Vec<Vec<u8>>> {
     }
 }
 
-/// The file's text; `parse` of it gives the same file.
+/// Serializes a conversation file. The inverse of [`parse`].
 pub fn write(file: &File) -> String {
     let mut out = String::new();
     if let Some(from) = &file.recorded_from {
@@ -210,7 +209,7 @@ fn write_exchange(out: &mut String, exchange: &Exchange) {
     }
 }
 
-/// Whether `text` is `pattern`, in which `*` stands for anything. Linear in each star's reach.
+/// Returns whether `text` matches `pattern`, in which `*` matches anything. Does not backtrack.
 pub fn matches(pattern: &str, text: &str) -> bool {
     let mut parts = pattern.split('*');
     let first = parts.next().expect("split gives at least one part");

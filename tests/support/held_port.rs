@@ -1,4 +1,4 @@
-//! A port that stays a test's own while nobody listens there: one that is free is soon another test's.
+//! Reserves a port while nothing listens on it, so that a concurrent test cannot take it.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::os::fd::OwnedFd;
@@ -6,13 +6,12 @@ use std::os::fd::OwnedFd;
 use rustix::net::sockopt::set_socket_reuseport;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, getsockname, listen, socket_with};
 
-/// Calls that may wait to be taken.
 const BACKLOG: i32 = 128;
 
-/// See the module's text.
+/// A reserved loopback port.
 pub struct HeldPort {
     pub addr: SocketAddr,
-    /// Bound, and never listens.
+    /// Holds the reservation: bound, but never listening.
     _socket: OwnedFd,
 }
 
@@ -23,7 +22,7 @@ impl HeldPort {
         Self { addr, _socket: socket }
     }
 
-    /// Listens there. Before and after that, calls are refused.
+    /// Listens on the port. Connections are refused while no such listener exists.
     pub fn listen(&self) -> TcpListener {
         let socket = bound(self.addr);
         listen(&socket, BACKLOG).expect("listen");
@@ -31,7 +30,7 @@ impl HeldPort {
     }
 }
 
-/// A socket at an address that others of the same user may share.
+/// Returns a socket bound to `to` with `SO_REUSEPORT`.
 fn bound(to: SocketAddr) -> OwnedFd {
     let (family, kind) = (AddressFamily::INET, SocketType::STREAM);
     let socket = socket_with(family, kind, SocketFlags::CLOEXEC, None).expect("a socket");

@@ -23,7 +23,7 @@ pub fn get(addr: SocketAddr, path: &str) -> (u16, String, String) {
     (status, head.to_owned(), body.to_owned())
 }
 
-/// A header's value.
+/// Returns the value of the header `name` in a message head.
 pub fn header<'a>(head: &'a str, name: &str) -> Option<&'a str> {
     head.lines().skip(1).find_map(|line| {
         let (key, value) = line.split_once(':')?;

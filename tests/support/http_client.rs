@@ -1,6 +1,6 @@
-//! A blocking HTTP/1.1 client with a time limit on everything, and contents known by their name.
+//! A blocking HTTP/1.1 client with timeouts, and deterministic bodies generated from a name.
 //!
-//! Owns the reading of answers, strictly: what is not an answer is an error in words.
+//! Responses are parsed strictly: anything malformed is a descriptive error.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read, Write};
@@ -8,15 +8,15 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// How long a test waits for bytes.
+/// Timeout for connecting, reading and writing.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Bytes of a content that are kept, and how many contents. The tests are not optimised, and load asks for the
-/// same few thousands of times.
+/// Limits of the cache of generated bodies: bytes per body, and number of bodies. Tests are built
+/// without optimization, and load tests request the same few bodies thousands of times.
 const KEPT_BYTES: usize = 1 << 20;
 const KEPT_NAMES: usize = 200;
 
-/// The beginning of a name's content, of so many bytes at least.
+/// Returns a cached prefix of at least `len` bytes of the body for `name`.
 fn beginning(name: &str, len: usize) -> Arc<[u8]> {
     static KNOWN: Mutex<BTreeMap<String, Arc<[u8]>>> = Mutex::new(BTreeMap::new());
     let known = || KNOWN.lock().expect("nobody has failed");
@@ -34,7 +34,8 @@ fn beginning(name: &str, len: usize) -> Arc<[u8]> {
     bytes
 }
 
-/// The bytes from `at` on of the content that belongs to a name: anybody can check any part.
+/// Fills `out` with the body for `name`, starting at offset `at`. Any range can be verified on its
+/// own.
 pub fn fill(name: &str, at: u64, out: &mut [u8]) {
     let (from, to) = (at as usize, at as usize + out.len());
     if to <= KEPT_BYTES {
@@ -51,7 +52,7 @@ fn make(name: &str, at: u64, out: &mut [u8]) {
     let mut n = 0;
     while n < out.len() {
         let place = at + n as u64;
-        // splitmix64 of the eight bytes' number.
+        // splitmix64 of the index of the 8-byte word.
         let mut word = seed.wrapping_add((place / 8).wrapping_mul(0x9e37_79b9_7f4a_7c15));
         word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         word = (word ^ (word >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -63,22 +64,22 @@ fn make(name: &str, at: u64, out: &mut [u8]) {
     }
 }
 
-/// The first `len` bytes of a name's content.
+/// Returns the first `len` bytes of the body for `name`.
 pub fn content(name: &str, len: usize) -> Vec<u8> {
     let mut all = vec![0; len];
     fill(name, 0, &mut all);
     all
 }
 
-/// One answer, whole.
+/// A complete HTTP response.
 #[derive(Clone, Debug, Default)]
 pub struct Answer {
     pub status: u16,
-    /// Status line and fields.
+    /// Status line and headers.
     pub head: String,
     pub body: Vec<u8>,
     pub trailers: String,
-    /// Interim answers before it.
+    /// Status codes of the preceding 1xx responses.
     pub interim: Vec<u16>,
 }
 
@@ -91,13 +92,13 @@ impl Answer {
         String::from_utf8_lossy(&self.body).into_owned()
     }
 
-    /// Whether the connection ends with it.
+    /// Returns whether the response has `Connection: close`.
     pub fn closes(&self) -> bool {
         self.field("connection").is_some_and(|v| v.eq_ignore_ascii_case("close"))
     }
 }
 
-/// One connection of a client.
+/// An HTTP/1.1 client connection.
 pub struct HttpClient {
     pub stream: TcpStream,
     unread: Vec<u8>,
@@ -117,7 +118,7 @@ impl HttpClient {
         Ok(Self::over(TcpStream::connect_timeout(&addr, TIMEOUT)?))
     }
 
-    /// Over a connection that there is.
+    /// Wraps an established connection.
     #[track_caller]
     pub fn over(stream: TcpStream) -> Self {
         stream.set_nodelay(true).expect("TCP_NODELAY");
@@ -145,7 +146,7 @@ impl HttpClient {
         self.try_answer(false)
     }
 
-    /// The next answer that is not interim.
+    /// Reads the next final response, skipping 1xx responses.
     #[track_caller]
     pub fn answer(&mut self) -> Answer {
         self.try_answer(false).unwrap_or_else(|error| panic!("no answer: {error}"))
@@ -179,7 +180,7 @@ impl HttpClient {
         Ok(answer)
     }
 
-    /// A head alone.
+    /// Reads only the status line and headers of a response.
     pub fn head(&mut self) -> io::Result<Answer> {
         let end = loop {
             if let Some(at) = self.unread.windows(4).position(|four| four == b"\r\n\r\n") {
@@ -230,7 +231,7 @@ impl HttpClient {
         }
     }
 
-    /// So many bytes.
+    /// Reads exactly `len` bytes.
     pub fn take(&mut self, len: usize) -> io::Result<Vec<u8>> {
         let known = len.min(self.unread.len());
         let mut all = vec![0; len];
@@ -240,7 +241,7 @@ impl HttpClient {
         Ok(all)
     }
 
-    /// Reads on; `false` at the end.
+    /// Reads more bytes into the buffer. Returns `false` at EOF.
     fn more(&mut self) -> io::Result<bool> {
         let mut part = [0; 16 << 10];
         match self.stream.read(&mut part) {
@@ -257,20 +258,20 @@ impl HttpClient {
         if self.more()? { Ok(()) } else { Err(ErrorKind::UnexpectedEof.into()) }
     }
 
-    /// Gives the test's own memory back.
+    /// Frees the receive buffer, to save memory in tests with many clients.
     pub fn forget_buffer(&mut self) {
         assert!(self.unread.is_empty(), "nothing is unread");
         self.unread = Vec::new();
     }
 
-    /// Its end is a reset.
+    /// Makes dropping the client send a TCP reset.
     pub fn reset_on_drop(&self) {
         let linger = Some(Duration::ZERO);
         rustix::net::sockopt::set_socket_linger(&self.stream, linger).expect("SO_LINGER");
     }
 
-    /// What comes until the end, in order or by a reset; panics if there is none in
-    /// [`BUSY`](super::BUSY) times `limit`.
+    /// Reads until EOF or a reset. Panics if a read takes longer than [`BUSY`](super::BUSY) times
+    /// `limit`.
     #[track_caller]
     pub fn until_closed(&mut self, limit: Duration) -> Vec<u8> {
         self.stream.set_read_timeout(Some(limit * super::BUSY)).expect("a limit");
@@ -287,7 +288,7 @@ impl HttpClient {
     }
 }
 
-/// A first difference in words, if there is one.
+/// Describes the first difference between two byte strings, if any.
 pub fn difference(expected: &[u8], got: &[u8]) -> Option<String> {
     if expected == got {
         return None;
@@ -302,13 +303,13 @@ pub fn difference(expected: &[u8], got: &[u8]) -> Option<String> {
     }
 }
 
-/// Takes the first bytes out. All at once: the tests are not optimised.
+/// Removes and returns the first `len` bytes. Copies in bulk, since tests are not optimized.
 pub fn first(unread: &mut Vec<u8>, len: usize) -> Vec<u8> {
     let rest = unread.split_off(len);
     std::mem::replace(unread, rest)
 }
 
-/// Takes the first line out, without its end, if it is whole.
+/// Removes the first line, if it is complete, and returns it without the CRLF.
 pub fn line_of(unread: &mut Vec<u8>) -> Option<String> {
     let at = unread.windows(2).position(|two| two == b"\r\n")?;
     let line = first(unread, at + 2);

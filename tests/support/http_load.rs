@@ -1,4 +1,4 @@
-//! Many clients at once, each checking all that it gets.
+//! An HTTP load generator whose concurrent clients verify every response.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -9,26 +9,26 @@ use std::time::{Duration, Instant};
 use super::eventually;
 use super::http_client::{HttpClient, content, difference};
 
-/// Failures that are kept in words.
+/// Maximum number of failure messages retained per client.
 const TOLD: usize = 5;
 
-/// Clients that ask for paths in turn, over connections of their own, until they are stopped.
+/// Clients that cycle through a list of paths, each on its own connection, until stopped.
 pub struct Load {
     stop: Arc<AtomicBool>,
     good: Arc<AtomicU64>,
     clients: Vec<JoinHandle<Done>>,
 }
 
-/// What clients have got.
+/// Results of a load run.
 #[derive(Debug, Default)]
 pub struct Done {
     pub good: u64,
     pub failed: u64,
-    /// The first failures.
+    /// Messages of the first failures.
     pub told: Vec<String>,
-    /// The name, status and content's length of each answer.
+    /// Request ID, status and body length of each response.
     pub seen: Vec<(String, u16, u64)>,
-    /// How often each server has answered, where they say so (`X-Server`).
+    /// Response count per backend, by the `X-Server` header.
     pub servers: std::collections::BTreeMap<String, u64>,
 }
 
@@ -50,7 +50,7 @@ impl Done {
         }
     }
 
-    /// Something was asked, and all of it went well.
+    /// Asserts that no request failed and at least `at_least` succeeded.
     #[track_caller]
     pub fn expect_no_failures(&self, at_least: u64) {
         let Self { good, failed, told, .. } = self;
@@ -59,7 +59,7 @@ impl Done {
     }
 }
 
-/// What is wrong with the answer to a GET of one of the site's paths.
+/// Requests `path` and verifies the response. Returns whether the connection can be reused.
 pub fn asked(web: &mut HttpClient, path: &str, done: &mut Done) -> Result<bool, String> {
     let answer = web.try_get(path).map_err(|error| format!("GET {path}: {error}"))?;
     let id = answer.field("x-request-id").unwrap_or_default().to_owned();
@@ -78,7 +78,7 @@ pub fn asked(web: &mut HttpClient, path: &str, done: &mut Done) -> Result<bool, 
 }
 
 impl Load {
-    /// Starts so many clients; each waits `pause` between two requests.
+    /// Starts `clients` threads, each of which sleeps for `pause` between requests.
     pub fn start(addr: SocketAddr, clients: usize, paths: &[&str], pause: Duration) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let good = Arc::new(AtomicU64::new(0));
@@ -91,12 +91,12 @@ impl Load {
         Self { stop, good, clients }
     }
 
-    /// Good answers so far.
+    /// Returns the number of successful requests so far.
     pub fn good(&self) -> u64 {
         self.good.load(Ordering::Relaxed)
     }
 
-    /// Waits for so many more good answers.
+    /// Waits until `more` further requests have succeeded.
     #[track_caller]
     pub fn wait_for(&self, more: u64) {
         let goal = self.good() + more;
@@ -149,7 +149,7 @@ fn client(
     done
 }
 
-/// The answers' times to `clients` that ask gently for a while.
+/// Measures the response times of `clients` that request `path` at a low rate for `time`.
 #[track_caller]
 pub fn times(addr: SocketAddr, clients: usize, path: &str, time: Duration) -> Vec<Duration> {
     let end = Instant::now() + time;

@@ -1,4 +1,4 @@
-//! A node as a proxy: how it is started, and what can be seen of it from outside.
+//! Helpers that start a node as an HTTP proxy and observe it from outside.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -10,28 +10,28 @@ use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
 use super::http_server::Upstream;
 use super::{Node, Options, comes_about, eventually, http, node};
 
-/// A node in front of these servers, with as many shards as the whole run has.
+/// Starts a proxy for `upstreams` with the test run's default shard count.
 #[track_caller]
 pub fn proxy(driver: &str, upstreams: &[SocketAddr]) -> Node {
     Node::start_with(flags(Options::driver(driver), upstreams))
 }
 
-/// The same with so many shards.
+/// Starts a proxy for `upstreams` with `shards` shards.
 #[track_caller]
 pub fn proxy_on(driver: &str, shards: u16, upstreams: &[SocketAddr]) -> Node {
     let options = Options::driver(driver).arg("--shards").arg(shards.to_string());
     Node::start_with(flags(options, upstreams))
 }
 
-/// `--proxy` for each server.
+/// Adds a `--proxy` flag for each backend.
 pub fn flags(options: Options, upstreams: &[SocketAddr]) -> Options {
     let flag =
         |options: Options, addr: &SocketAddr| options.arg("--proxy").arg(format!("http://{addr}"));
     upstreams.iter().fold(options, flag)
 }
 
-/// Documents of a route `test` to these servers, under the name `test` with these matches, and
-/// whatever else is given.
+/// Returns the manifests of an HTTPRoute and a Service, both named `test`, that lead to
+/// `upstreams`. `rule` extends the route's rule, and `more` holds additional documents.
 pub fn manifests(upstreams: &[SocketAddr], rule: &str, more: &str) -> String {
     let mut text = format!(
         "apiVersion: gateway.networking.k8s.io/v1\nkind: HTTPRoute\nmetadata: {{name: test}}\n\
@@ -50,7 +50,7 @@ pub fn manifests(upstreams: &[SocketAddr], rule: &str, more: &str) -> String {
     if more.is_empty() { text } else { format!("{text}---\n{more}") }
 }
 
-/// A folder of one test's own; it goes with the value.
+/// A temporary directory that is removed on drop.
 pub struct Folder(pub PathBuf);
 
 impl Folder {
@@ -62,7 +62,7 @@ impl Folder {
         self.0.join(name)
     }
 
-    /// Writes a file whole, as careful operators do: never half of it is seen.
+    /// Writes a file atomically, by renaming a temporary file.
     pub fn write(&self, name: &str, text: &str) -> PathBuf {
         let (file, draft) = (self.path(name), self.path("draft"));
         fs::write(&draft, text).expect("write");
@@ -77,12 +77,12 @@ impl Drop for Folder {
     }
 }
 
-/// A node that reads this file.
+/// Adds `--config FILE` to the options.
 pub fn configured(options: Options, file: &Path) -> Options {
     options.arg("--config").arg(file.display().to_string())
 }
 
-/// Sum of a metric's series that have all of these labels, `name="value"`; 0 without any.
+/// Sums the series of a metric that have all `labels` (`name="value"`). Returns 0 if none match.
 pub fn counter(node: &Node, name: &str, labels: &[&str]) -> u64 {
     let (status, _, body) = http::get(node.admin, "/metrics");
     assert_eq!(status, 200);
@@ -93,13 +93,13 @@ pub fn counter(node: &Node, name: &str, labels: &[&str]) -> u64 {
     body.lines().filter(of).map(|line| number(line).expect("a value") as u64).sum()
 }
 
-/// How often the proxy answered itself, or broke off, for a cause.
+/// Returns how many requests the proxy failed or aborted for `cause`.
 pub fn errors(node: &Node, cause: &str) -> u64 {
     counter(node, "corelane_http_errors_total", &[&format!("cause=\"{cause}\"")])
 }
 
-/// Sends SIGHUP and waits until it has been heeded, and until that has been said; whether the
-/// configuration was taken.
+/// Sends SIGHUP and waits until the reload is counted and logged. Returns whether the new
+/// configuration was accepted.
 #[track_caller]
 pub fn reload(node: &Node) -> bool {
     let count = |outcome: &str| {
@@ -132,7 +132,7 @@ fn files_now(node: &Node) -> usize {
     fs::read_dir(format!("/proc/{}/fd", node.pid())).expect("the node's files").count()
 }
 
-/// Open files of the node, once their number stays the same for a while.
+/// Returns the node's number of open file descriptors, once it has stabilized.
 pub fn open_files(node: &Node) -> usize {
     let (mut last, mut same) = (0, 0);
     eventually("the number of open files settles", Duration::from_secs(10), || {
@@ -144,7 +144,7 @@ pub fn open_files(node: &Node) -> usize {
     last
 }
 
-/// The node has no more files open than before.
+/// Asserts that the node's number of open file descriptors returns to at most `before`.
 #[track_caller]
 pub fn expect_files_back(node: &Node, before: usize) {
     let mut now = 0;
@@ -166,7 +166,7 @@ pub fn expect_files_back(node: &Node, before: usize) {
     );
 }
 
-/// A node in front of the test's server, and what it had open before anybody came.
+/// Starts a backend and a proxy for it. Also returns the proxy's initial file descriptor count.
 pub fn stage(driver: &str) -> (Upstream, Node, usize) {
     let upstream = Upstream::start();
     let node = proxy(driver, &[upstream.addr]);
@@ -174,7 +174,7 @@ pub fn stage(driver: &str) -> (Upstream, Node, usize) {
     (upstream, node, files)
 }
 
-/// The server behind closes all; then the node has no more open than at first.
+/// Checks and stops the backend, then asserts that the node has leaked no file descriptors.
 #[track_caller]
 pub fn clear_stage(upstream: Upstream, node: &Node, files: usize) {
     upstream.expect_no_complaints();
@@ -182,8 +182,8 @@ pub fn clear_stage(upstream: Upstream, node: &Node, files: usize) {
     expect_files_back(node, files);
 }
 
-/// Lets this process, and the nodes that it starts, open as many files as the machine allows, up
-/// to `wanted`; how many that is.
+/// Raises the file descriptor limit of this process and its children to `wanted`, or to the hard
+/// limit if that is lower. Returns the resulting value.
 pub fn allow_files(wanted: u64) -> u64 {
     let limit = getrlimit(Resource::Nofile);
     let allowed = wanted.min(limit.maximum.unwrap_or(u64::MAX));

@@ -1,6 +1,6 @@
-//! Servers of others that stand behind the node: nginx, HAProxy, Node's and Python's own.
+//! Third-party HTTP servers and clients: nginx, HAProxy, Envoy, Node.js, Python and Chromium.
 //!
-//! Owns their processes and configurations; each is started by the test and ended on drop.
+//! Each runs in a child process that is killed on drop.
 
 use std::io::{BufRead, BufReader};
 use std::net::{SocketAddr, TcpStream};
@@ -16,10 +16,10 @@ use super::http_node::Folder;
 use super::peer::free_address;
 use super::{eventually, root, tools};
 
-/// How long a server may take to listen.
+/// Maximum time for a server to start listening.
 const START: Duration = Duration::from_secs(60);
 
-/// A server in a process of its own; ended on drop.
+/// A child process that is killed on drop.
 pub struct Process {
     child: Child,
     pub addr: SocketAddr,
@@ -28,18 +28,18 @@ pub struct Process {
 }
 
 impl Process {
-    /// Ends it at once, with all that it has started, as a crash would (SIGKILL).
+    /// Kills the whole process group with SIGKILL, to simulate a crash.
     pub fn kill(&mut self) {
         let _ = kill_process_group(Pid::from_child(&self.child), Signal::KILL);
         let _ = self.child.wait();
     }
 
-    /// What it has written so far.
+    /// Returns the lines written to stdout so far.
     pub fn lines(&self) -> Vec<String> {
         self.lines.lock().expect("lines").clone()
     }
 
-    /// The rest of a line that begins so; waits for it.
+    /// Waits for an output line with the prefix `begin` and returns the rest of the line.
     #[track_caller]
     pub fn line(&self, begin: &str, limit: Duration) -> String {
         let mut found = None;
@@ -75,7 +75,7 @@ fn spawn(command: &mut Command, folder: Option<Folder>) -> Process {
     Process { child, addr, lines, _folder: folder }
 }
 
-/// One that says itself where it listens.
+/// Starts a server that prints the port on which it listens.
 fn telling(command: &mut Command) -> Process {
     let mut process = spawn(command, None);
     let port = process.line("listening ", START);
@@ -83,9 +83,9 @@ fn telling(command: &mut Command) -> Process {
     process
 }
 
-/// One that is told where to listen, by a configuration made for the address.
+/// Starts a server on a free port, using the command that `configure` builds for that address.
 fn told(name: &str, configure: impl Fn(SocketAddr, &Folder) -> Command) -> Process {
-    // Another process may take the port meanwhile: then the next one.
+    // Retry with a new port if another process takes this one first.
     for _ in 0..5 {
         let addr = free_address();
         let folder = Folder::new();
@@ -108,8 +108,8 @@ fn script(name: &str) -> String {
     folder.join(name).display().to_string()
 }
 
-/// Node's server under a name, on this port or a free one; it closes connections that are idle
-/// for so long.
+/// Starts the Node.js server `name` on `port` (0 for a free one), with the idle timeout
+/// `keep_alive`.
 pub fn node(name: &str, port: u16, keep_alive: Duration) -> Process {
     let mut command = Command::new("node");
     command.env("NODE_PATH", tools::node_modules()).arg(script("server.js"));
@@ -117,25 +117,25 @@ pub fn node(name: &str, port: u16, keep_alive: Duration) -> Process {
     telling(&mut command)
 }
 
-/// Chromium without a window, on this page, until it is dropped.
+/// Opens `url` in headless Chromium, which runs until the result is dropped.
 pub fn chromium(url: &str) -> Process {
     let profile = Folder::new();
     let mut command = Command::new("chromium");
     command.args(["--headless", "--no-sandbox", "--disable-gpu", "--disable-quic"]);
     command.args(["--no-first-run", "--disable-background-networking", "--disable-sync"]);
     command.args(["--disable-component-update", "--disable-dev-shm-usage"]);
-    command.arg("--remote-debugging-port=0"); // it stays
+    command.arg("--remote-debugging-port=0"); // keeps the browser running
     command.arg(format!("--user-data-dir={}", profile.path("profile").display()));
     command.arg(url).stderr(Stdio::null());
     spawn(&mut command, Some(profile))
 }
 
-/// Python's server of this version of HTTP.
+/// Starts the Python server for the given HTTP version.
 pub fn python(version: &str) -> Process {
     telling(Command::new(tools::python()).arg(script("server.py")).arg(version))
 }
 
-/// Python's module http.server over a folder.
+/// Serves the directory `files` with Python's `http.server`.
 pub fn python_files(files: &Path) -> Process {
     told("http.server", |addr, _| {
         let mut command = Command::new(tools::python());
@@ -145,8 +145,9 @@ pub fn python_files(files: &Path) -> Process {
     })
 }
 
-/// nginx: files under /files and, packed, under /gzip; /sub in chunks; /drop closes without an
-/// answer; everything else goes to the server behind it. It closes often.
+/// Starts nginx with short-lived keep-alive connections. It serves `files` under /files (plain),
+/// /gzip (compressed) and /sub (chunked), closes without a response on /drop, and proxies all other
+/// paths to `behind`.
 pub fn nginx(files: &Path, behind: SocketAddr) -> Process {
     told("nginx", |addr, folder| {
         let here = folder.0.display();
@@ -174,7 +175,7 @@ pub fn nginx(files: &Path, behind: SocketAddr) -> Process {
     })
 }
 
-/// HAProxy in front of a server; it closes connections that are idle for 40 ms.
+/// Starts HAProxy in front of the backend `behind`, with the idle timeout `keep_alive`.
 pub fn haproxy(behind: SocketAddr, keep_alive: Duration) -> Process {
     told("haproxy", |addr, folder| {
         let config = format!(

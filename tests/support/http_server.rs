@@ -1,16 +1,22 @@
-//! An HTTP/1.1 server within the test, to stand behind the node: a thread a connection.
+//! An in-process HTTP/1.1 backend with one thread per connection.
 //!
-//! Owns what it answers by path (`site`), and counts what it sees. Reads strictly: what is no
-//! request is kept as a complaint, which a test asks for.
+//! The server counts connections and requests, and records malformed requests for the test to
+//! check. The default handler, [`site`], responds by path:
 //!
 //! ```text
-//! /bytes/N     N bytes with their length        /slow/MS/N   the same, MS milliseconds later
-//! /chunked/N   in chunks of all sizes           /trickle/N   in chunks, a byte every 5 ms
-//! /close/N     that end with the connection     /stall/N     N of twice as many, then silence
-//! /echo        the request's content            /early       before the content has come
-//! /trailers    chunks, and a field after them   /upgrade     101, and every byte comes back
-//! /status/S    an empty answer of that status   /hold        never answered
-//! /paused/N    not read from until [`resume`] is called with that number, and never answered
+//! /bytes/N     N bytes with Content-Length
+//! /slow/MS/N   N bytes after MS milliseconds
+//! /chunked/N   N bytes in chunks of varying size
+//! /trickle/N   N bytes in chunks, one byte every 5 ms
+//! /close/N     N bytes, delimited by closing the connection
+//! /stall/N     announces 2N bytes, sends N, then stalls
+//! /echo        echoes the request body
+//! /early       responds before reading the request body
+//! /trailers    a chunked body with a trailer
+//! /upgrade     responds with 101, then echoes every byte
+//! /status/S    an empty response with status S
+//! /hold        never responds
+//! /paused/N    does not read until `resume(N)` is called, and never responds
 //! ```
 
 use std::collections::{BTreeSet, HashMap};
@@ -22,14 +28,14 @@ use std::time::Duration;
 
 use super::http_client::{self, content, line_of};
 
-/// A running server; ended on drop.
+/// A running backend that stops on drop.
 pub struct Upstream {
     pub addr: SocketAddr,
     seen: Arc<Seen>,
     acceptor: Option<std::thread::JoinHandle<()>>,
 }
 
-/// What a server has seen.
+/// Counters and connections shared by the threads of a backend.
 #[derive(Default)]
 pub struct Seen {
     pub accepted: AtomicU64,
@@ -40,7 +46,7 @@ pub struct Seen {
     stopping: AtomicBool,
 }
 
-/// A request's head.
+/// The request line and headers of a request.
 pub struct Asked {
     pub method: String,
     pub target: String,
@@ -53,14 +59,14 @@ impl Asked {
     }
 }
 
-/// What answers; says whether the connection goes on.
+/// A request handler. Returns whether to keep the connection open.
 pub type Answerer = fn(&mut Line, &Asked) -> io::Result<bool>;
 
-/// The server's end of a connection.
+/// The backend's side of a connection.
 pub struct Line {
     pub stream: TcpStream,
     unread: Vec<u8>,
-    /// Content of the request at hand that has not been read: a length, or chunks.
+    /// Framing of the unread part of the current request body.
     left: Left,
 }
 
@@ -80,16 +86,18 @@ impl Upstream {
         Self::on(listener, answerer)
     }
 
-    /// One whose kernel takes next to nothing for it while it does not read.
+    /// Starts a backend with a tiny receive buffer, so that backpressure begins as soon as it stops
+    /// reading.
     pub fn with_small_buffers() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("bind the server behind");
         rustix::net::sockopt::set_socket_recv_buffer_size(&listener, 4 << 10).expect("SO_RCVBUF");
         Self::on(listener, site)
     }
 
-    /// One that accepts from an existing listener.
+    /// Starts a backend on an existing listener.
     pub fn on(listener: TcpListener, answerer: Answerer) -> Self {
-        // Room for bursts of connections: a dropped SYN comes again a second later.
+        // Use a large backlog for connection bursts: a dropped SYN is only retransmitted after a
+        // second.
         rustix::net::listen(&listener, 4_096).expect("a longer queue");
         let addr = listener.local_addr().expect("its address");
         let seen = Arc::new(Seen::default());
@@ -106,12 +114,12 @@ impl Upstream {
         self.seen.accepted.load(Ordering::SeqCst)
     }
 
-    /// Connections that are open now.
+    /// Returns the number of open connections.
     pub fn open(&self) -> u64 {
         self.seen.open.load(Ordering::SeqCst)
     }
 
-    /// Nothing but requests has come.
+    /// Asserts that the backend has received no malformed request.
     #[track_caller]
     pub fn expect_no_complaints(&self) {
         let complaints = self.seen.complaints.lock().expect("complaints");
@@ -177,7 +185,7 @@ fn wrong(what: impl Into<String>) -> io::Error {
 }
 
 impl Line {
-    /// The next request's head; nothing at an end between two requests.
+    /// Reads the next request head. Returns `None` at EOF between requests.
     fn request(&mut self) -> io::Result<Option<Asked>> {
         let end = loop {
             if let Some(at) = self.unread.windows(4).position(|four| four == b"\r\n\r\n") {
@@ -205,7 +213,7 @@ impl Line {
         Ok(Some(asked))
     }
 
-    /// The next piece of the request's content; nothing at its end.
+    /// Reads the next part of the request body. Returns `None` at the end of the body.
     pub fn piece(&mut self) -> io::Result<Option<Vec<u8>>> {
         match self.left {
             Left::Length(0) => Ok(None),
@@ -262,12 +270,12 @@ impl Line {
         self.stream.write_all(bytes.as_ref())
     }
 
-    /// A head of status 200 with these fields, each with its line end.
+    /// Writes a 200 status line and the headers in `fields`, each of which must end with CRLF.
     pub fn head(&mut self, fields: &str) -> io::Result<()> {
         self.write(format!("HTTP/1.1 200 OK\r\n{fields}\r\n"))
     }
 
-    /// The first `len` bytes of a name's content.
+    /// Writes the first `len` bytes of the generated body for `name`.
     fn content(&mut self, name: &str, len: usize) -> io::Result<()> {
         let mut part = vec![0; len.min(64 << 10)];
         let mut at = 0;
@@ -291,7 +299,7 @@ impl Line {
         self.write(body).map(|()| true)
     }
 
-    /// In chunks of one byte to many.
+    /// Writes a chunked response with varying chunk sizes.
     fn chunks(&mut self, body: &[u8], trailers: &str) -> io::Result<bool> {
         self.head("Transfer-Encoding: chunked\r\n")?;
         let (mut rest, mut size) = (body, 1);
@@ -306,7 +314,7 @@ impl Line {
         self.write(format!("0\r\n{trailers}\r\n")).map(|()| true)
     }
 
-    /// Waits for the client's end; whatever comes before it is thrown away.
+    /// Discards input until the client closes the connection.
     pub fn until_closed(&mut self) -> io::Result<bool> {
         while self.more()? {
             self.unread.clear();
@@ -318,12 +326,12 @@ impl Line {
 /// The numbers that [`resume`] was called with.
 static RESUMED: Mutex<BTreeSet<usize>> = Mutex::new(BTreeSet::new());
 
-/// Has requests to `/paused/N` read on.
+/// Makes the handlers of `/paused/{number}` resume reading.
 pub fn resume(number: usize) {
     RESUMED.lock().expect("nobody has failed").insert(number);
 }
 
-/// See the module's text.
+/// The default request handler. The module documentation lists its paths.
 pub fn site(line: &mut Line, asked: &Asked) -> io::Result<bool> {
     let path = asked.target.split('?').next().unwrap_or_default();
     let words: Vec<&str> = path.trim_start_matches('/').split('/').collect();
@@ -367,7 +375,7 @@ pub fn site(line: &mut Line, asked: &Asked) -> io::Result<bool> {
         "hold" => line.until_closed(),
         "paused" => {
             let resumed = || RESUMED.lock().expect("nobody has failed").contains(&len);
-            // A test that has failed never calls it.
+            // Bound the wait, because a failed test never calls `resume`.
             for _ in 0..6_000 {
                 if resumed() {
                     break;

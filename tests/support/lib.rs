@@ -1,8 +1,8 @@
-//! What the black-box tests share: a node on free ports, real servers to compare with, a
-//! small RESP client, the conversation format.
+//! Shared support for the black-box tests: nodes on free ports, reference servers, small clients
+//! and the conversation format.
 //!
-//! Owns processes and sockets of the tests; never looks inside the node. Everything waits
-//! with a limit, and every process is ended by its own handle.
+//! These helpers observe a node only from outside. Every wait has a timeout, and every process is
+//! stopped through its own handle.
 
 #![allow(missing_docs, clippy::new_without_default)] // test helpers
 #![forbid(unsafe_code)]
@@ -56,7 +56,7 @@ use rustix::net::{AddressFamily, SocketType};
 /// The drivers that every black-box test runs on.
 pub const DRIVERS: [&str; 2] = ["uring", "epoll"];
 
-/// Makes `mod NAME { uring, epoll }`: one test per driver out of one function.
+/// Generates `mod NAME { uring, epoll }`, with one test per driver, for each given function.
 #[macro_export]
 macro_rules! on_each_driver {
     ($($name:ident),* $(,)?) => {$(
@@ -73,8 +73,9 @@ macro_rules! on_each_driver {
     )*};
 }
 
-/// A test for each driver that runs `$body` in a network of its own ([`tools::alone`]), where it
-/// may take ports that are fixed: `$name` starts it, `in_a_network_of_its_own` is what it starts.
+/// Generates per-driver tests that run `$body` in a private network namespace ([`tools::alone`]),
+/// where fixed ports are free. The function `$name` launches the ignored tests in
+/// `in_a_network_of_its_own`.
 #[macro_export]
 macro_rules! alone_on_each_driver {
     ($name:ident, $body:ident) => {
@@ -97,17 +98,17 @@ macro_rules! alone_on_each_driver {
     };
 }
 
-/// A test gives a time limit as for an idle machine, so that a hanging test ends. On a busy one it waits
-/// this many times as long.
+/// Factor applied to test timeouts. Tests state timeouts for an idle machine, and this allows for a
+/// busy one.
 pub const BUSY: u32 = 6;
 
-/// Asks again and again until `done` says yes, [`BUSY`] times `limit` at most.
+/// Polls `done` until it returns `true`. Panics after [`BUSY`] times `limit`.
 #[track_caller]
 pub fn eventually(what: &str, limit: Duration, done: impl FnMut() -> bool) {
     assert!(comes_about(limit, done), "not within {:?}: {what}", limit * BUSY);
 }
 
-/// Asks again and again until `done` says yes; `false` if it has not after [`BUSY`] times `limit`.
+/// Polls `done` until it returns `true`. Returns `false` after [`BUSY`] times `limit`.
 pub fn comes_about(limit: Duration, mut done: impl FnMut() -> bool) -> bool {
     let end = Instant::now() + limit * BUSY;
     while !done() {
@@ -119,15 +120,15 @@ pub fn comes_about(limit: Duration, mut done: impl FnMut() -> bool) -> bool {
     true
 }
 
-/// The project's folder. Cargo starts a test in the folder of its package. The path is not compiled in,
-/// because another checkout may use the same target directory.
+/// Returns the workspace root, found from the working directory. The path is not compiled in,
+/// because another checkout may share the target directory.
 pub fn root() -> PathBuf {
     let start = std::env::current_dir().expect("a working directory");
     let root = start.ancestors().find(|folder| folder.join("Cargo.lock").exists());
     root.expect("tests run inside the workspace").to_owned()
 }
 
-/// A connection from another address of the machine's own network.
+/// Connects to `to` from the local source address `address`.
 pub fn connect_from(address: Ipv4Addr, to: SocketAddr) -> TcpStream {
     let socket =
         rustix::net::socket(AddressFamily::INET, SocketType::STREAM, None).expect("socket");
@@ -136,19 +137,19 @@ pub fn connect_from(address: Ipv4Addr, to: SocketAddr) -> TcpStream {
     TcpStream::from(socket)
 }
 
-/// The `n`-th of very many connections. They come from several addresses, since the kernel looks
-/// longer and longer for a free port of a single one.
+/// Opens the `n`-th of very many connections. The source address varies, because the kernel's
+/// search for a free port slows down as one address fills up.
 pub fn connect_one_of_many(n: usize, to: SocketAddr) -> TcpStream {
     connect_from(Ipv4Addr::new(127, 0, 1, 1 + (n / 2_000) as u8), to)
 }
 
-/// A figure that belongs to a test's result: it is shown when the test has passed, too.
+/// Prints a measurement to stderr, even if the test passes.
 pub fn tell(line: &str) {
-    // Not println!, which is shown for tests that fail.
+    // The test harness captures `println!` and shows it only on failure.
     let _ = writeln!(std::io::stderr(), "{line}");
 }
 
-/// The value at `quantile` (0.99 and the like) of measured times.
+/// Returns the given quantile, such as 0.99, of the measured times.
 pub fn quantile(times: &mut [Duration], quantile: f64) -> Duration {
     assert!(!times.is_empty(), "nothing was measured");
     times.sort_unstable();
@@ -160,7 +161,7 @@ pub fn quantile(times: &mut [Duration], quantile: f64) -> Duration {
 pub fn run_benchmarks(binary: &str, parts: &[(&str, fn())]) {
     node::set_default_binary(binary);
     let args: Vec<String> = std::env::args().skip(1).collect();
-    // `cargo test --benches` only wants to know that it builds.
+    // `cargo test --benches` only checks that the benchmark builds.
     if !args.iter().any(|arg| arg == "--bench") {
         return;
     }

@@ -1,4 +1,4 @@
-//! Several machines on one: networks of their own that a bridge connects, and that can be cut off.
+//! Simulated machines: network namespaces joined by a bridge, whose links can be cut.
 
 use std::fs::File;
 use std::os::fd::AsFd;
@@ -9,14 +9,14 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use super::{eventually, tools};
 
-/// See the module's text. They go with the value.
+/// A set of bridged network namespaces that are removed on drop.
 pub struct Machines {
-    /// Has the bridge.
+    /// Holds the namespace that contains the bridge.
     hub: Child,
     machines: Vec<Child>,
 }
 
-/// A process that does nothing but have a network.
+/// Spawns an idle process that holds a new network namespace.
 fn network() -> Child {
     let mut command = Command::new("unshare");
     command.args(["--net", "sleep", "infinity"]).stdin(Stdio::null());
@@ -32,7 +32,7 @@ fn path(of: &Child) -> String {
     format!("/proc/{}/ns/net", of.id())
 }
 
-/// Runs `ip` with these words in a network.
+/// Runs `ip` with the arguments `words` in a network namespace.
 #[track_caller]
 fn ip(network: &Child, words: &str) {
     let mut command = Command::new("nsenter");
@@ -40,7 +40,7 @@ fn ip(network: &Child, words: &str) {
     tools::must(&mut command, Duration::from_secs(10));
 }
 
-/// The address of the `n`-th, from 0.
+/// Returns the IP address of machine `n`, counted from 0.
 pub fn address(n: usize) -> String {
     format!("10.77.0.{}", n + 1)
 }
@@ -64,18 +64,18 @@ impl Machines {
         Self { hub, machines }
     }
 
-    /// Nothing gets to that machine or from it any more.
+    /// Disconnects machine `n` in both directions.
     pub fn cut(&self, n: usize) {
         ip(&self.hub, &format!("link set port{n} down"));
     }
 
-    /// It is connected again.
+    /// Reconnects machine `n` after [`Self::cut`].
     pub fn heal(&self, n: usize) {
         ip(&self.hub, &format!("link set port{n} up"));
     }
 
-    /// Nobody hears that machine any more, which hears the others: what it sends goes to a network card
-    /// that is not there.
+    /// Creates a one-way partition: machine `n` still receives, but its packets go to a nonexistent
+    /// MAC address.
     pub fn mute(&self, n: usize) {
         for other in (0..self.machines.len()).filter(|other| *other != n) {
             let (address, nowhere) = (address(other), "02:00:00:00:00:01");
@@ -85,24 +85,24 @@ impl Machines {
         }
     }
 
-    /// It is heard again.
+    /// Ends the one-way partition of [`Self::mute`].
     pub fn unmute(&self, n: usize) {
         for other in (0..self.machines.len()).filter(|other| *other != n) {
             ip(&self.machines[n], &format!("neighbour delete {} dev card", address(other)));
         }
     }
 
-    /// Has the current thread be on that machine, with all that it starts.
+    /// Moves the current thread, and any threads and processes it starts later, to machine `n`.
     pub fn enter(&self, n: usize) {
         self.network(n).enter();
     }
 
-    /// The network of that machine, for a thread that is to be there.
+    /// Returns a handle with which another thread can enter machine `n`.
     pub fn network(&self, n: usize) -> Network {
         Network(File::open(path(&self.machines[n])).expect("the machine's network"))
     }
 
-    /// Does something there.
+    /// Runs `work` in a thread on machine `n`.
     pub fn on<T: Send>(&self, n: usize, work: impl FnOnce() -> T + Send) -> T {
         std::thread::scope(|scope| {
             let there = scope.spawn(|| {
@@ -114,11 +114,12 @@ impl Machines {
     }
 }
 
-/// See [`Machines::network`].
+/// A handle to the network namespace of a simulated machine.
 pub struct Network(File);
 
 impl Network {
-    /// Has the current thread be there, with all that it starts.
+    /// Moves the current thread, and any threads and processes it starts later, into this
+    /// namespace.
     pub fn enter(&self) {
         move_into_link_name_space(self.0.as_fd(), Some(LinkNameSpaceType::Network))
             .expect("enter the machine's network");

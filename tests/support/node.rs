@@ -1,4 +1,4 @@
-//! A node under test: started from the built binary on free ports, ended on drop.
+//! A node under test, started from the built binary on free ports and killed on drop.
 
 use std::fs;
 use std::io::{self, Write};
@@ -14,37 +14,38 @@ use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
 use super::{Client, eventually, http, resp};
 
-/// How long a node may take to be ready, and to end.
+/// Maximum time for a node to become ready or exit during startup.
 const START: Duration = Duration::from_secs(15);
 
-/// How to start a node.
+/// Options for starting a node.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
-    /// `--driver`; none for the node's own choice.
+    /// Value of `--driver`. With `None`, the node chooses.
     pub driver: Option<String>,
-    /// Further flags.
+    /// Additional command-line arguments.
     pub args: Vec<String>,
     /// Shell `ulimit` options, such as `-n 64`; several are separated by `;`.
     pub ulimit: Option<String>,
-    /// Runs it on these cores, as for taskset, and leaves the number of shards to it.
+    /// CPU list for `taskset`. If set, the node chooses its own shard count.
     pub cores: Option<String>,
-    /// Starts it under a filter that answers EPERM to io_uring's system calls.
+    /// Installs a seccomp filter that fails the io_uring system calls with EPERM.
     pub forbid_uring: bool,
-    /// Runs it as this user and group.
+    /// User and group ID to run as.
     pub user: Option<u32>,
-    /// Password, given by file.
+    /// Password to pass with `--requirepass-file`.
     pub password: Option<String>,
-    /// Variables of its environment.
+    /// Additional environment variables.
     pub env: Vec<(String, String)>,
-    /// Runs it in this folder, with the default durability and data directory.
+    /// Working directory. If set, the node uses the default durability and data directory.
     pub folder: Option<PathBuf>,
-    /// Leaves the cluster's ports as they are by default.
+    /// Uses the default Redis Cluster ports instead of free ones.
     pub default_cluster: bool,
-    /// Leaves the default HTTP listener as it is.
+    /// Uses the default HTTP address instead of a free port.
     pub default_http: bool,
-    /// Its standard output goes there; by default to a file that [`Node::output`] reads.
+    /// File for stdout. The default is the file that [`Node::output`] reads.
     pub stdout: Option<PathBuf>,
-    /// Starts this file, in a process group that is killed on drop. Upgrades stay in that group.
+    /// Executable to start instead of the binary. It runs in a process group that is killed on
+    /// drop, including processes from upgrades.
     pub program: Option<PathBuf>,
 }
 
@@ -64,12 +65,12 @@ pub struct Node {
     child: Child,
     dir: PathBuf,
     pub resp: SocketAddr,
-    /// Where each shard is a node of a cluster.
+    /// Redis Cluster address of each shard.
     pub cluster: Vec<SocketAddr>,
     pub admin: SocketAddr,
-    /// Where HTTP clients connect: the default listener, then those of Gateways.
+    /// HTTP addresses: the default listener, then the Gateway listeners.
     pub http: Vec<SocketAddr>,
-    /// As the node itself said at start.
+    /// The driver that the node reported at startup.
     pub driver: String,
     password: Option<String>,
     _group: Option<ProcessGroup>,
@@ -98,12 +99,12 @@ pub fn set_default_binary(path: &str) {
     BINARY.get_or_init(|| path.into());
 }
 
-/// Shards of each node; a whole run of tests is with one number of them.
+/// Returns the shard count for all nodes of this test run: `CORELANE_SHARDS`, or 1.
 pub fn shards() -> String {
     std::env::var("CORELANE_SHARDS").unwrap_or_else(|_| "1".into())
 }
 
-/// A folder of one test's own.
+/// Creates a unique temporary directory.
 pub fn fresh_dir() -> PathBuf {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let n = NEXT.fetch_add(1, Ordering::Relaxed);
@@ -113,7 +114,7 @@ pub fn fresh_dir() -> PathBuf {
 }
 
 impl Node {
-    /// Starts a node with the driver and waits until it is ready; asserts that it runs on it.
+    /// Starts a node, waits until it is ready, and asserts that it uses `driver`.
     #[track_caller]
     pub fn start(driver: &str) -> Self {
         Self::start_with(Options::driver(driver))
@@ -155,7 +156,8 @@ impl Node {
         info
     }
 
-    /// Starts a node; what it wrote, and how it ended, when it does not get ready.
+    /// Starts a node. If it exits before becoming ready, returns its output and exit status as the
+    /// error.
     pub fn try_start(options: Options) -> Result<Self, String> {
         let dir = fresh_dir();
         let mut child = spawn(&options, &dir).map_err(|error| error.to_string())?;
@@ -203,7 +205,7 @@ impl Node {
         client
     }
 
-    /// A new connection to a shard as a node of a cluster.
+    /// Connects to the Redis Cluster port of a shard.
     #[track_caller]
     pub fn cluster_client(&self, shard: usize) -> Client {
         let mut client = Client::connect(self.cluster[shard]);
@@ -237,12 +239,12 @@ impl Node {
         status.expect("it ended")
     }
 
-    /// Everything that it wrote so far, standard output and error.
+    /// Returns the node's stdout and stderr so far.
     pub fn output(&self) -> String {
         output_in(&self.dir)
     }
 
-    /// What it wrote to standard error after its first `at` bytes there.
+    /// Returns the node's stderr from byte offset `at`.
     pub fn errors_after(&self, at: usize) -> String {
         let bytes = fs::read(self.dir.join("stderr")).unwrap_or_default();
         String::from_utf8_lossy(bytes.get(at..).unwrap_or_default()).into_owned()
@@ -265,7 +267,7 @@ impl Node {
         kb << 10
     }
 
-    /// Processor time of all its threads so far.
+    /// Returns the CPU time used so far by all threads of the node.
     pub fn cpu_time(&self) -> Duration {
         let stat = fs::read_to_string(format!("/proc/{}/stat", self.pid())).expect("it runs");
         let fields: Vec<&str> = stat.rsplit(") ").next().expect("fields").split(' ').collect();
@@ -313,7 +315,7 @@ fn output_in(dir: &Path) -> String {
     format!("{}{}", String::from_utf8_lossy(&out), String::from_utf8_lossy(&err))
 }
 
-/// RESP address, driver and admin address out of what a node prints at start.
+/// Parses the RESP address, driver and admin address from a node's startup output.
 fn listening(output: &str) -> Option<(SocketAddr, String, SocketAddr)> {
     let line = output.lines().find_map(|l| l.split_once("resp listening on ").map(|(_, r)| r))?;
     let (resp, rest) = line.split_once(' ')?;
@@ -323,7 +325,8 @@ fn listening(output: &str) -> Option<(SocketAddr, String, SocketAddr)> {
     Some((resp.parse().ok()?, driver.to_owned(), admin.trim().parse().ok()?))
 }
 
-/// The addresses in `cluster listening on 127.0.0.1:7000-7002,7005, ...`; none without the line.
+/// Parses the addresses in `cluster listening on 127.0.0.1:7000-7002,7005, ...`. Returns none if
+/// the line is missing.
 fn cluster_ports(output: &str) -> Vec<SocketAddr> {
     let lines = output.lines();
     let Some(text) = lines.filter_map(|l| l.strip_prefix("cluster listening on ")).next() else {
@@ -347,8 +350,8 @@ fn http_ports(output: &str) -> Vec<SocketAddr> {
 pub fn public_copy(dir: &Path) -> io::Result<PathBuf> {
     fs::set_permissions(dir, fs::Permissions::from_mode(0o755))?;
     let copy = dir.join("corelane");
-    // By a process of its own: one that another test forks meanwhile would have the file open for
-    // writing until it runs its program, and nobody could run this one ("Text file busy").
+    // Copy in a child process. If this process had the file open for writing, a concurrent fork
+    // would inherit it until exec, and running the copy would fail with "Text file busy".
     let copied = Command::new("cp").arg(binary()).arg(&copy).status()?;
     assert!(copied.success(), "cp {}", copy.display());
     fs::set_permissions(&copy, fs::Permissions::from_mode(0o755))?;
@@ -388,7 +391,8 @@ fn spawn(options: &Options, dir: &Path) -> io::Result<Child> {
     if let Some(folder) = &options.folder {
         command.current_dir(folder);
     } else if !stores {
-        // Some name a port, and another test may have had it before.
+        // Disable persistence: some tests use a fixed port, whose data another test may have left
+        // behind.
         command.args(["--durability", "none"]);
     }
     if options.cores.is_none() && !options.args.iter().any(|arg| arg == "--shards") {
@@ -410,19 +414,19 @@ fn spawn(options: &Options, dir: &Path) -> io::Result<Child> {
     if let Some(user) = options.user {
         command.uid(user).gid(user);
     }
-    const IO_URING: [i64; 3] = [425, 426, 427]; // setup, enter, register: alike on all Linux
+    const IO_URING: [i64; 3] = [425, 426, 427]; // setup, enter, register: the same on all architectures
     if options.forbid_uring { spawn_without(command, &IO_URING) } else { command.spawn() }
 }
 
-/// Starts a program that gets EPERM for these system calls. A filter belongs to a thread and is
-/// inherited by what it starts: so a thread of its own.
+/// Spawns a program for which the system calls `calls` fail with EPERM. Uses a separate thread,
+/// because a seccomp filter applies to the calling thread and its children.
 pub fn spawn_without(mut command: Command, calls: &'static [i64]) -> io::Result<Child> {
     use seccompiler::{BpfProgram, SeccompAction, SeccompFilter, apply_filter};
     std::thread::spawn(move || {
         let filter = SeccompFilter::new(
             calls.iter().map(|call| (*call, vec![])).collect(),
             SeccompAction::Allow,
-            SeccompAction::Errno(1), // EPERM, as container profiles answer
+            SeccompAction::Errno(1), // EPERM, like container seccomp profiles
             std::env::consts::ARCH.try_into().expect("a known processor"),
         );
         let program: BpfProgram = filter.expect("a filter").try_into().expect("a program");

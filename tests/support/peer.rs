@@ -1,4 +1,4 @@
-//! Real servers to record from and compare with.
+//! Redis and Valkey servers, used as references to record from and compare with.
 
 use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
 
 use super::{Client, eventually, tools};
 
-/// Whose server.
+/// Implementation of a reference server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// Debian's redis-server.
@@ -19,11 +19,11 @@ pub enum Kind {
     Valkey,
 }
 
-/// A running server; ended on drop.
+/// A running reference server that is killed on drop.
 pub struct Peer {
     child: Child,
     pub addr: SocketAddr,
-    /// Name and version, as it says itself.
+    /// Name and version, as reported by INFO.
     pub version: String,
 }
 
@@ -32,9 +32,9 @@ impl Peer {
         Self::start_with(kind, &[])
     }
 
-    /// The same with further flags.
+    /// Starts a reference server with additional flags.
     pub fn start_with(kind: Kind, flags: &[&str]) -> Self {
-        // Another process may take the port meanwhile: then the next one.
+        // Retry with a new port if another process takes this one first.
         for _ in 0..5 {
             if let Some(peer) = Self::try_start(kind, flags) {
                 return peer;
@@ -81,7 +81,7 @@ impl Drop for Peer {
     }
 }
 
-/// Name and version of a real server.
+/// Returns the name and version of a Redis or Valkey server.
 pub fn version_of(client: &mut Client) -> String {
     let info = client.call("INFO server").text();
     let field = |name: &str| {
@@ -93,8 +93,8 @@ pub fn version_of(client: &mut Client) -> String {
     }
 }
 
-/// An address that nobody has, with another port each time. It is below those that the system gives to
-/// connections and listeners, so that none of them takes it in the meantime.
+/// Returns an unused loopback address with a new port on each call. The port is below the ephemeral
+/// range, so the kernel does not assign it to another socket meanwhile.
 pub fn free_address() -> SocketAddr {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let first = 12_000 + (std::process::id() % 600) as u16 * 30;

@@ -1,5 +1,4 @@
-//! A real cluster to record from and compare with: Valkey nodes that share the slots as the
-//! shards of our node do.
+//! A reference Valkey cluster whose nodes divide the slots like the shards of a Corelane node.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -13,10 +12,10 @@ use super::node::fresh_dir;
 use super::peer::free_address;
 use super::{Client, eventually, tools};
 
-/// How long nodes may take to know each other.
+/// Maximum time for the nodes to discover each other.
 const GOSSIP: Duration = Duration::from_secs(30);
 
-/// Nodes in the order of their slots; ended on drop.
+/// Valkey cluster nodes in slot order, killed on drop.
 pub struct PeerCluster {
     nodes: Vec<PeerNode>,
 }
@@ -28,7 +27,7 @@ struct PeerNode {
 }
 
 impl PeerCluster {
-    /// Starts so many nodes and waits until all serve.
+    /// Starts a cluster of `nodes` nodes and waits until all are serving.
     pub fn start(nodes: u16) -> Self {
         let partition = Partition::new(nodes).expect("a number of shards");
         let cluster = Self { nodes: (0..nodes).map(|_| PeerNode::start()).collect() };
@@ -37,7 +36,7 @@ impl PeerCluster {
             let (first, last) = (slots.start().get(), slots.end().get());
             node.ok(&format!("CLUSTER ADDSLOTSRANGE {first} {last}"));
             if nodes > 1 {
-                node.ok(&format!("CLUSTER SET-CONFIG-EPOCH {}", shard.0 + 1)); // each has its own
+                node.ok(&format!("CLUSTER SET-CONFIG-EPOCH {}", shard.0 + 1)); // unique per node
             }
         }
         let (first, others) = cluster.nodes.split_first().expect("one at least");
@@ -56,7 +55,7 @@ impl PeerCluster {
         cluster
     }
 
-    /// Where the nodes listen.
+    /// Returns the client address of each node.
     pub fn addresses(&self) -> Vec<SocketAddr> {
         self.nodes.iter().map(|node| node.addr).collect()
     }
@@ -64,7 +63,7 @@ impl PeerCluster {
 
 impl PeerNode {
     fn start() -> Self {
-        // Another process may take a port meanwhile: then the next one.
+        // Retry with new ports if another process takes one first.
         (0..5).find_map(|_| Self::try_start()).expect("one of five tries finds free ports")
     }
 

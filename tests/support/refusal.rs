@@ -1,4 +1,4 @@
-//! Starts that must come to nothing: each is told in one line.
+//! Helpers for tests in which the node must refuse to start with a one-line error.
 
 use std::process::Command;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::node::binary;
 use super::tools;
 
-/// Runs the binary to its end, which must be a failure told in one line; returns the line.
+/// Runs a command that must fail with exactly one error line, and returns that line.
 #[track_caller]
 pub fn refused(command: &mut Command) -> String {
     let output = tools::run(command, Duration::from_secs(10));
@@ -20,7 +20,7 @@ pub fn refused(command: &mut Command) -> String {
     lines[0].to_owned()
 }
 
-/// `corelane serve` on free ports, but for those that are given.
+/// Builds a `corelane serve` command that uses free ports for all listeners not set in `args`.
 pub fn serve(driver: &str, args: &[&str]) -> Command {
     let mut command = Command::new(binary());
     command.arg("serve").args(["--driver", driver]);

@@ -1,9 +1,8 @@
-//! RESP2 and RESP3 values: reading and writing them, and one line of text for each.
+//! Parsing, encoding and one-line rendering of RESP2 and RESP3 values.
 //!
-//! Owns the test's own idea of the protocol, so that the node is never checked with its own
-//! code. Reads only what is whole.
+//! This is an independent implementation, so that the node is never checked against its own code.
 
-/// One reply.
+/// A RESP2 or RESP3 value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Value {
     Simple(Vec<u8>),
@@ -60,7 +59,7 @@ impl Value {
     }
 }
 
-/// The first value of `bytes` and its length; `None` while it is not whole.
+/// Parses the first value in `bytes` and returns it with its length, or `None` if it is incomplete.
 pub fn parse(bytes: &[u8]) -> Option<(Value, usize)> {
     let mut at = 0;
     let value = value(bytes, &mut at)?;
@@ -118,7 +117,7 @@ fn value(bytes: &[u8], at: &mut usize) -> Option<Value> {
     })
 }
 
-/// A request as clients send it.
+/// Encodes a command as an array of bulk strings.
 pub fn request<A: AsRef<[u8]>>(args: &[A]) -> Vec<u8> {
     let mut out = format!("*{}\r\n", args.len()).into_bytes();
     for arg in args {
@@ -130,7 +129,7 @@ pub fn request<A: AsRef<[u8]>>(args: &[A]) -> Vec<u8> {
     out
 }
 
-/// One line that shows every difference in type and content.
+/// Renders a value as one line that distinguishes all types and contents.
 pub fn render(value: &Value) -> String {
     let many = |open: &str, items: &[Value]| {
         format!("{open}{}]", items.iter().map(render).collect::<Vec<_>>().join(" "))
@@ -172,7 +171,7 @@ fn quote(bytes: &[u8]) -> String {
     out + "\""
 }
 
-/// The line of a value whose lists come in any order, if they do.
+/// Renders a value, after sorting its arrays, sets and maps if `any_order` is set.
 pub fn shown(value: Value, any_order: bool) -> String {
     if any_order { render(&sorted(value)) } else { render(&value) }
 }

@@ -1,12 +1,12 @@
-//! Random scripts of commands, the same for the same seed, and their replies made comparable.
+//! Seeded random command sequences, and normalization of their replies for comparison.
 //!
-//! Owns the choice of words: mostly sensible ones, borders and nonsense among them.
+//! Most arguments are valid, but boundary values and invalid ones are mixed in.
 
 use super::resp::{self, Value};
 use super::rng::Rng;
 
-/// `CORELANE_SEED`, or the same in every run: what is new is looked for by hand, so that the suite
-/// tells what a change has broken.
+/// Returns `CORELANE_SEED`, or a fixed default so that a failure points to a change in the code.
+/// Other seeds are explored manually.
 pub fn seed() -> u64 {
     std::env::var("CORELANE_SEED").map_or(20_261_223, |text| text.parse().expect("a number"))
 }
@@ -58,19 +58,19 @@ const NUMBERS: [&str; 16] = [
 const FAR: [&str; 6] = ["100000", "200000", "9999999", "0", "-1", "abc"];
 const INSTANTS: [&str; 6] = ["4102444800", "4102444800000", "1", "0", "-5", "abc"];
 
-/// Writes commands; see the module's text.
+/// A seeded generator of random commands.
 pub struct Writer {
     pub rng: Rng,
     keys: Vec<String>,
 }
 
 impl Writer {
-    /// Over the usual keys.
+    /// Creates a generator that uses the default keys.
     pub fn new(seed: u64) -> Self {
         Self::over(seed, KEYS.map(str::to_owned).to_vec())
     }
 
-    /// Over these keys.
+    /// Creates a generator that uses `keys`.
     pub fn over(seed: u64, keys: Vec<String>) -> Self {
         Self { rng: Rng::new(seed), keys }
     }
@@ -88,12 +88,12 @@ impl Writer {
         (*self.rng.pick(&NUMBERS)).into()
     }
 
-    /// Goes on over other keys.
+    /// Replaces the keys used by later commands.
     pub fn turn_to(&mut self, keys: &[String]) {
         self.keys = keys.to_vec();
     }
 
-    /// One command; now and then with an argument too many or too few.
+    /// Generates a command, occasionally with an extra or missing argument.
     pub fn command(&mut self) -> Vec<String> {
         let mut words = match self.rng.below(16) {
             0..=3 => self.string_command(),
@@ -117,7 +117,7 @@ impl Writer {
         words
     }
 
-    /// Fills a shape: `k` a key, `v` a value, `i` a number and so on.
+    /// Fills in a command template: `k` is a key, `v` a value, `i` a number, and so on.
     pub fn words(&mut self, shape: &str) -> Vec<String> {
         shape
             .split(' ')
@@ -268,7 +268,8 @@ impl Writer {
     }
 }
 
-/// What is compared: times are rounded, since the servers are asked one after the other.
+/// Normalizes a reply for comparison. Times are rounded, since the servers are queried one after
+/// the other.
 pub fn comparable(words: &[String], value: &Value) -> String {
     let name = words[0].to_lowercase();
     if let Some(text) = super::collections::comparable(&name, value) {

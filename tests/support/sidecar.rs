@@ -1,4 +1,4 @@
-//! A sidecar under test: started on free ports, ended on drop.
+//! A sidecar under test, started on free ports and killed on drop.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -12,7 +12,7 @@ use super::http_node::Folder;
 use super::node::binary;
 use super::{Node, eventually, http};
 
-/// The time limit of each wait, before [`super::BUSY`].
+/// Timeout of each wait, before scaling by [`super::BUSY`].
 pub const LIMIT: Duration = Duration::from_secs(15);
 
 /// A running sidecar.
@@ -21,7 +21,7 @@ pub struct Sidecar {
     folder: Folder,
 }
 
-/// A token for a service, from any node.
+/// Creates a join token for `service` through `node`.
 #[track_caller]
 pub fn service_token(node: &Node, service: &str) -> String {
     let mut token = String::new();
@@ -51,12 +51,12 @@ impl Sidecar {
         Self::spawn(&service_token(node, service), flags).ready()
     }
 
-    /// Starts one without waiting.
+    /// Starts a sidecar without waiting for it to be ready.
     pub fn spawn(token: &str, flags: &str) -> Self {
         Self::spawn_by(Command::new(binary()), token, flags)
     }
 
-    /// The same with a command that ends in the binary.
+    /// Like [`Self::spawn`], but uses `command`, whose last word must be the binary.
     pub fn spawn_by(mut command: Command, token: &str, flags: &str) -> Self {
         let folder = Folder::new();
         let output = fs::File::create(folder.path("output")).expect("a file");
@@ -126,7 +126,7 @@ impl Sidecar {
         kill_process(Pid::from_child(&self.child), signal).expect("signal the sidecar");
     }
 
-    /// Waits until it has ended.
+    /// Waits for the sidecar to exit.
     #[track_caller]
     pub fn wait(&mut self) -> ExitStatus {
         let mut status = None;

@@ -1,4 +1,4 @@
-//! A disk that can be filled without harm to anybody else.
+//! A small private file system for disk-full tests.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use super::tools;
 
-/// A file system in memory of its own. It goes with the value.
+/// A size-limited tmpfs that is unmounted on drop.
 pub struct SmallDisk(PathBuf);
 
 impl SmallDisk {
-    /// One of so many MiB at that path.
+    /// Mounts a tmpfs of `megabytes` MiB at `path`.
     pub fn new(path: &Path, megabytes: u32) -> Self {
         fs::create_dir_all(path).expect("a folder for the disk");
         let mut command = Command::new("mount");
@@ -25,7 +25,7 @@ impl SmallDisk {
         self.0.join("ballast")
     }
 
-    /// Leaves no byte.
+    /// Fills all free space with a ballast file.
     pub fn fill(&self) {
         let mut file = File::create(self.ballast()).expect("a file");
         let mut size = 1 << 20;
@@ -36,7 +36,7 @@ impl SmallDisk {
         }
     }
 
-    /// Gives the room back.
+    /// Frees the space taken by [`Self::fill`].
     pub fn free(&self) {
         fs::remove_file(self.ballast()).expect("remove");
     }
@@ -44,7 +44,7 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // Lazily: who still writes there is about to end.
+        // Unmount lazily, because a process that is about to exit may still have files open.
         let _ = Command::new("umount").arg("--lazy").arg(&self.0).status();
     }
 }

@@ -1,4 +1,4 @@
-//! A shard that does not run for a while, as under a debugger.
+//! Suspends a shard thread, as a debugger would.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -6,11 +6,11 @@ use std::process::{Child, Command, Stdio};
 
 use super::{Node, root, tools};
 
-/// Holds a shard's thread still until dropped.
+/// Keeps a shard thread suspended until dropped.
 pub struct Stall(Child);
 
 impl Stall {
-    /// Waits until it stands still.
+    /// Suspends the thread named `shard` and waits until it has stopped.
     #[track_caller]
     pub fn of(node: &Node, shard: &str) -> Self {
         let tasks = fs::read_dir(format!("/proc/{}/task", node.pid())).expect("threads");

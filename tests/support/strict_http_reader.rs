@@ -1,11 +1,11 @@
-//! A reader of HTTP/1.1 that forgives nothing.
+//! A strict HTTP/1.1 parser.
 //!
-//! Shares no code with what is tested, so that the two cannot agree on a fault: the node's
-//! messages must be of the narrowest form that RFC 9112 has, with one way to read them.
+//! It shares no code with the proxy, so that the two cannot share a bug. It accepts only the
+//! narrowest, unambiguous form of RFC 9112 messages.
 
 #![allow(dead_code, unreachable_pub)] // each test uses its own part
 
-/// A whole message.
+/// A complete HTTP message.
 #[derive(Clone, Debug, Default)]
 pub struct Message {
     /// The start line.
@@ -13,47 +13,48 @@ pub struct Message {
     pub fields: Vec<(String, String)>,
     pub content: Vec<u8>,
     pub trailers: Vec<(String, String)>,
-    /// Bytes of all of it.
+    /// Length of the encoded message in bytes.
     pub len: usize,
 }
 
-/// What bytes begin with.
+/// Result of parsing the start of a buffer.
 #[derive(Clone, Debug)]
 pub enum Found {
     Message(Message),
-    /// More has to come; the start line, if that is there.
+    /// The message is incomplete. Holds the start line if that is complete.
     More(Option<String>),
     Bad(String),
 }
 
 impl Message {
-    /// The values of a field.
+    /// Returns all values of the header `name`.
     pub fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
         let same = move |(key, _): &&(String, String)| key.eq_ignore_ascii_case(name);
         self.fields.iter().filter(same).map(|(_, value)| value.as_str())
     }
 
-    /// The words of the start line.
+    /// Returns the `n`-th word of the start line.
     pub fn word(&self, n: usize) -> &str {
         self.line.split(' ').nth(n).unwrap_or_default()
     }
 }
 
-/// Whose messages are read.
+/// The sender of a message, which determines the checks that apply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum From {
-    /// The node's: a request has what it adds, and nothing that concerns one connection.
+    /// The node. Its requests must have the forwarding headers and no hop-by-hop headers.
     Node,
-    /// Another proxy's.
+    /// A third-party proxy.
     Other,
 }
 
-/// Reads a request, or an answer to one; an answer to HEAD has no content.
+/// Parses a request or response sent by the node. `to_head` marks a response to HEAD, which has no
+/// body.
 pub fn read(bytes: &[u8], request: bool, to_head: bool) -> Found {
     read_from(From::Node, bytes, request, to_head)
 }
 
-/// The same from whoever it may be.
+/// Like [`read`], for a message from any sender.
 pub fn read_from(from: From, bytes: &[u8], request: bool, to_head: bool) -> Found {
     match try_read(from, bytes, request, to_head) {
         Ok(message) => Found::Message(message),
@@ -65,14 +66,14 @@ pub fn read_from(from: From, bytes: &[u8], request: bool, to_head: bool) -> Foun
     }
 }
 
-/// `Err(None)`: more has to come.
+/// A parse result, in which `Err(None)` means that the input is incomplete.
 type Result<T> = std::result::Result<T, Option<String>>;
 
 fn bad<T>(why: impl Into<String>) -> Result<T> {
     Err(Some(why.into()))
 }
 
-/// The line at the beginning, without its CRLF; neither CR nor LF may stand alone.
+/// Returns the first line without its CRLF. Rejects NUL and a bare CR or LF.
 fn line(bytes: &[u8]) -> Result<(&[u8], usize)> {
     let Some(end) = bytes.iter().position(|byte| matches!(byte, b'\r' | b'\n' | 0)) else {
         return Err(None);
@@ -93,7 +94,7 @@ fn is_token(text: &[u8]) -> bool {
     !text.is_empty() && text.iter().all(fits)
 }
 
-/// Field lines and the empty line after them.
+/// Parses header lines and the empty line that ends them.
 fn fields(bytes: &[u8], at: &mut usize) -> Result<Vec<(String, String)>> {
     let mut all = Vec::new();
     loop {
@@ -165,7 +166,8 @@ fn status_line(text: &str) -> Result<()> {
     if good { Ok(()) } else { bad(format!("no status line: {text:?}")) }
 }
 
-/// What every request to a server has once, and the first is Host.
+/// Checks that Host comes first, that each forwarding header appears once, and that no hop-by-hop
+/// header remains.
 fn request_fields(message: &Message) -> Result<()> {
     for name in ["Host", "Via", "X-Forwarded-For", "X-Forwarded-Proto", "Forwarded", "X-Request-Id"]
     {
@@ -184,7 +186,7 @@ fn request_fields(message: &Message) -> Result<()> {
     }
 }
 
-/// The content, in one framing only.
+/// Parses the body, and rejects ambiguous framing.
 fn content(
     message: &mut Message,
     bytes: &[u8],
@@ -245,7 +247,8 @@ mod tests {
     const ADDED: &str = "Via: 1.1 a\r\nX-Forwarded-For: 1.2.3.4\r\nX-Forwarded-Proto: http\r\n\
                          Forwarded: for=1.2.3.4\r\nX-Request-Id: x\r\n";
 
-    /// `m` a message, `+` more has to come, else why not.
+    /// Summarizes a parse as `m BODY`, `more` or the error. `+` in `text` expands to the forwarding
+    /// headers.
     fn found(text: &str, request: bool) -> String {
         match read(text.replace('+', ADDED).as_bytes(), request, false) {
             Found::Message(message) => format!("m {}", lossy(&message.content)),
@@ -263,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_are_of_one_form() {
+    fn accepts_only_canonical_requests() {
         check(
             true,
             &[
@@ -291,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn contents_are_of_one_form() {
+    fn accepts_only_canonical_body_framing() {
         let chunked = |rest: &str| {
             let head = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n";
             found(&format!("{head}{rest}"), false)

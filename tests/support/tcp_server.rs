@@ -1,11 +1,11 @@
-//! A server that a test writes itself: what it does with each connection is a function.
+//! A TCP server that calls a test's function for each connection.
 
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 
-/// See the module's text; it ends with the value.
+/// A thread-per-connection TCP server that stops accepting on drop.
 pub struct Server {
     pub at: SocketAddr,
     ends: Arc<AtomicBool>,
@@ -13,7 +13,7 @@ pub struct Server {
 }
 
 impl Server {
-    /// One that does this with each connection.
+    /// Starts a server that calls `handle` for each connection.
     pub fn start(handle: impl Fn(TcpStream) + Send + Sync + 'static) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("listen");
         let at = listener.local_addr().expect("an address");
@@ -35,7 +35,7 @@ impl Server {
 impl Drop for Server {
     fn drop(&mut self) {
         self.ends.store(true, Ordering::Relaxed);
-        drop(TcpStream::connect(self.at)); // so that it looks
+        drop(TcpStream::connect(self.at)); // wakes the acceptor
         let _ = self.serving.take().map(JoinHandle::join);
     }
 }

@@ -1,4 +1,5 @@
-//! Where the programs of others are: installed by `./test`, never looked for in silence.
+//! Locates and runs the third-party programs that `./test` installs. A missing program fails the
+//! test.
 
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
@@ -6,13 +7,13 @@ use std::time::{Duration, Instant};
 
 use super::BUSY;
 
-/// Folder of everything that `./test` fetches.
+/// Returns the directory into which `./test` downloads tools.
 pub fn cache() -> PathBuf {
     let home = std::env::var_os("HOME").expect("HOME is set");
     PathBuf::from(home).join(".cache/corelane")
 }
 
-/// Python with redis-py in it.
+/// Returns the Python interpreter that has redis-py installed.
 pub fn python() -> PathBuf {
     installed(cache().join("venv/bin/python"))
 }
@@ -27,12 +28,12 @@ pub fn kubernetes(program: &str) -> PathBuf {
     installed(cache().join("kubernetes/bin").join(program))
 }
 
-/// Valkey's server: Debian 12 has none.
+/// Returns the path of `valkey-server`, which Debian 12 does not package.
 pub fn valkey_server() -> PathBuf {
     installed(cache().join("valkey/bin/valkey-server"))
 }
 
-/// Folder that holds `node_modules` of the JavaScript clients.
+/// Returns the `node_modules` directory of the JavaScript clients.
 pub fn node_modules() -> PathBuf {
     installed(cache().join("clients/node_modules"))
 }
@@ -42,7 +43,7 @@ fn installed(path: PathBuf) -> PathBuf {
     path
 }
 
-/// Runs a program to its end, [`BUSY`] times `limit` at most, and returns what it wrote.
+/// Runs a program to completion and returns its output. Panics after [`BUSY`] times `limit`.
 #[track_caller]
 pub fn run(command: &mut Command, limit: Duration) -> Output {
     let (shown, limit) = (format!("{command:?}"), limit * BUSY);
@@ -92,14 +93,14 @@ fn drain(from: &mut impl std::io::Read) -> Vec<u8> {
     all
 }
 
-/// An address that is nobody else's (RFC 5737).
+/// An address reserved for documentation (RFC 5737), assigned to the host by [`alone`].
 pub const OWN_ADDRESS: &str = "192.0.2.7";
 
-/// Runs the ignored test `in_a_network_of_its_own::DRIVER` of a module of this program in a network
-/// of its own, where all ports are free and [`OWN_ADDRESS`] is the machine's.
+/// Runs the ignored test `in_a_network_of_its_own::DRIVER` of `module` in a new network namespace,
+/// where all ports are free and [`OWN_ADDRESS`] is a local address.
 #[track_caller]
 pub fn alone(module: &str, driver: &str) {
-    // Names of tests begin behind the program's own name.
+    // Test names omit the crate name.
     let inner = module.split_once("::").map_or(String::new(), |(_, path)| format!("{path}::"));
     let test = format!("{inner}in_a_network_of_its_own::{driver}");
     const LOOPBACK_UP: &str = "import fcntl, socket, struct, sys\n\

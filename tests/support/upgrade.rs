@@ -24,7 +24,7 @@ impl Installation {
         self.0.path("corelane")
     }
 
-    /// Has a node start from this installation.
+    /// Makes `options` start the node from this installation.
     pub fn options(&self, options: Options) -> Options {
         Options { program: Some(self.program()), ..options }
     }

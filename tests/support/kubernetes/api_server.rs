@@ -25,7 +25,8 @@ pub struct ApiServer {
 }
 
 impl ApiServer {
-    /// Starts it on the current machine, which must be the first one.
+    /// Starts etcd and the API server on the current simulated machine, which must be the first
+    /// one.
     pub fn start() -> Self {
         let folder = Folder::new();
         let etcd = Process::start(Command::new(tools::kubernetes("etcd")).arg("--unsafe-no-fsync"));
@@ -58,15 +59,15 @@ impl ApiServer {
         );
         let mut server = Command::new(tools::kubernetes("kube-apiserver"));
         server.args(flags.split_whitespace());
-        // A start takes much CPU time, and the server exits if it is too slow. So only one starts at a
-        // time, and it is started again.
+        // Startup is CPU-heavy, and the server exits if it is too slow. So start only one at a
+        // time, and restart it if it exits.
         static STARTING: Mutex<()> = Mutex::new(());
         let _turn = STARTING.lock().unwrap_or_else(PoisonError::into_inner);
         eventually("the API server is ready", 2 * LIMIT, || {
             std::thread::sleep(Duration::from_millis(100));
             self.server.take_if(Process::has_ended);
             self.server.get_or_insert_with(|| Process::start(&server));
-            // It writes its certificate before it listens.
+            // The server writes its certificate before it listens.
             if self.proxy.is_none() && std::net::TcpStream::connect((&*host, 6443)).is_ok() {
                 self.proxy =
                     Some(Process::start(self.client("kubectl").args(["proxy", "--port=8001"])));
@@ -133,7 +134,7 @@ impl ApiServer {
             };
             self.apply_text("CustomResourceDefinition", &name, &definition);
             self.wait_for("CustomResourceDefinition", &name, "Established=True");
-            // Helm looks the kinds up there.
+            // Helm looks up kinds through API discovery.
             eventually("discovery has the kind", LIMIT, || {
                 self.send("GET", "/apis/gateway.networking.k8s.io/v1", "")
                     .1

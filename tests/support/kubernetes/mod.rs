@@ -1,6 +1,6 @@
 //! A real kube-apiserver with etcd, and containers that run as plain processes.
 //!
-//! All of it uses fixed ports, so it must run on the first of some [`super::machines::Machines`].
+//! These use fixed ports, so they must run on the first machine of a [`super::machines::Machines`].
 
 mod api_server;
 mod objects;
@@ -14,7 +14,7 @@ pub use objects::endpoint_slice;
 pub use process::{Container, Process};
 pub use stateful_set::StatefulSet;
 
-/// The time limit of each wait, before [`super::BUSY`].
+/// Timeout of each wait, before scaling by [`super::BUSY`].
 pub const LIMIT: Duration = Duration::from_secs(20);
 /// The namespace of the chart's releases.
 pub const SYSTEM: &str = "corelane-system";

@@ -69,7 +69,8 @@ impl ApiServer {
         exchange("GET", "/readyz", "").is_ok_and(|(status, _)| status == 200)
     }
 
-    /// The status and body of a request. It is repeated while the API server is overloaded.
+    /// Sends a request and returns the response status and body. Retries while the API server is
+    /// overloaded.
     #[track_caller]
     pub fn send(&self, method: &str, path: &str, body: &str) -> (u16, String) {
         let mut last = Ok((0, String::new()));
@@ -95,7 +96,7 @@ impl ApiServer {
 
     #[track_caller]
     pub fn delete(&self, kind: &str, name: &str) {
-        // A repeated request finds the object gone.
+        // A retried request may find the object already deleted.
         let (status, response) = self.send("DELETE", &path(kind, name), "");
         assert!(status < 300 || status == 404, "{response}");
     }
@@ -126,7 +127,7 @@ impl ApiServer {
         );
     }
 
-    /// A token of a service account. `spec` is that of a TokenRequest.
+    /// Requests a token for a service account. `spec` is the spec of the TokenRequest.
     #[track_caller]
     pub fn token(&self, account: &str, spec: &Value) -> String {
         let path = format!("{}/token", path("ServiceAccount", account));
@@ -134,9 +135,9 @@ impl ApiServer {
         request["status"]["token"].as_str().expect("a token").into()
     }
 
-    /// Waits until the status of the object's current generation has all these facts, separated by spaces:
-    /// `[PART.]CONDITION=STATUS[:REASON]`, `PART.routes=N`, `PART.kinds=A,B`, `address=A` or `parts=N`.
-    /// A part is the name of a listener or parent.
+    /// Waits until the status of the object's current generation meets all space-separated
+    /// expectations: `[PART.]CONDITION=STATUS[:REASON]`, `PART.routes=N`, `PART.kinds=A,B`,
+    /// `address=A` or `parts=N`. `PART` is the name of a listener or parent.
     #[track_caller]
     pub fn wait_for(&self, kind: &str, name: &str, expected: &str) {
         let mut object = Value::Null;

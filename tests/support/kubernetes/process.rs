@@ -1,4 +1,4 @@
-//! Child processes that end with their value, and containers of pod templates as such processes.
+//! Child processes that are killed on drop, and containers of pod templates run as such processes.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -22,7 +22,8 @@ pub struct Process {
 }
 
 impl Process {
-    /// Starts a command in an empty folder. It has no variables but `PATH` and those of `command`.
+    /// Starts a command in an empty directory, with only `PATH`, `HOME` and the variables set on
+    /// `command`.
     pub fn start(command: &Command) -> Self {
         let folder = Folder::new();
         let output = File::create(folder.path("output")).expect("a file");
@@ -134,8 +135,8 @@ impl Container {
         }
     }
 
-    /// Runs it in the current thread's network, with its user and capabilities. `program` is from
-    /// [`public_binary`].
+    /// Runs the container in the current thread's network namespace, with its user and
+    /// capabilities. `program` comes from [`public_binary`].
     pub(super) fn run(&self, program: &Path) -> Process {
         for (name, value) in &self.sysctls {
             assert!(name.starts_with("net."), "{name} is not confined to the network namespace");

@@ -31,7 +31,7 @@ fn items(value: &Value) -> &[Value] {
 }
 
 impl StatefulSet {
-    /// Takes all objects of a release.
+    /// Prepares the volumes of the StatefulSet among the rendered `objects` of a release.
     pub fn new(objects: Vec<Value>) -> Self {
         let set = Self { objects, folder: Folder::new() };
         set.folder.write("corelane", "");
@@ -113,7 +113,8 @@ impl StatefulSet {
         fs::remove_dir_all(self.folder.path(&self.pod_name(ordinal))).expect("remove the volume");
     }
 
-    /// Starts a pod in the network of a machine. Mount paths in its arguments are replaced by folders.
+    /// Starts a pod in the network namespace of `machine`. Mount paths in its arguments are
+    /// replaced by local directories.
     pub fn start(&self, ordinal: usize, machines: &Machines, machine: usize) -> Process {
         let (name, container) = (self.pod_name(ordinal), self.container());
         let user = self.pod_spec()["securityContext"]["runAsUser"].as_u64().expect("a user");

@@ -1,45 +1,43 @@
-//! The files under tests/proxy_conversations: what they say, read.
+//! Parser for the files under tests/proxy_conversations.
 //!
-//! Owns the text format and knows no server. The tests play both sides of the proxy: clients,
-//! and the servers behind.
+//! A conversation scripts both sides of the proxy: clients and backends.
 //!
 //! ```text
-//! -- NAME                    manifests that cases name with `yaml:`; $ip.a and $port.a are where
-//!                            server a listens, and each server has a Service of its name
-//! == title                   a case: fresh connections, servers and configuration
-//! rfc: 9112 section 9.3      or `spec:`, what the case shows
-//! servers: a b               servers, one small letter each; a where it is left out
-//! service: ab = a b          a Service of several; `round-robin` may follow
-//! rule: timeouts: {..}       further fields of the route, which takes everything to the first
-//!                            service or, without one, to the first server
-//! limit: {name: x, ..}       a limit of that route
-//! yaml: NAME                 the route is in these manifests instead
-//! only: sim                  not on sockets (it takes long); or `sockets`, `whole` (not cut into
-//!                            pieces), `one shard`
+//! -- NAME                    manifests that cases reference with `yaml:`; $ip.a and $port.a are
+//!                            the address of backend a, and each backend has a Service of its name
+//! == title                   a case, with fresh connections, backends and configuration
+//! rfc: 9112 section 9.3      or `spec:`; the requirement that the case checks
+//! servers: a b               backends, one lowercase letter each; the default is a
+//! service: ab = a b          a Service with several backends; `round-robin` may follow
+//! rule: timeouts: {..}       extra fields of the route, which sends everything to the first
+//!                            service or, without one, to the first backend
+//! limit: {name: x, ..}       a rate limit on that route
+//! yaml: NAME                 take the route from these manifests instead
+//! only: sim                  simulator only (too slow on sockets); also `sockets`, `whole` (never
+//!                            fragmented) and `one shard`
 //!
-//! c> GET / HTTP/1.1          client c (connecting first) sends a line; lines without a gap
-//! c>                         between them go together
-//! a1< @get /                 the first connection to server a must bring these bytes
+//! c> GET / HTTP/1.1          client c connects if necessary and sends a line; consecutive lines
+//! c>                         are sent together
+//! a1< @get /                 the first connection to backend a must receive these bytes
 //! a1> @ok hello
 //! c< @ok hello
 //! c: closes                  or half-closes, resets, connects; a1: accepts
-//! c: sees end                or close (end or reset), reset, nothing
-//! c: stalls                  reads nothing until `c: reads`; LONG is more than buffers hold
-//! a1: is held back           what it sends is not taken any more
-//! a: stops                   calls of server a are refused; or listens, is silent
-//! pass 75s                   time; also ms
-//! error truncated +1         causes that no answer of ours in the case names
+//! c: sees end                or close (EOF or reset), reset, nothing
+//! c: stalls                  stops reading until `c: reads`; LONG bytes exceed all buffers
+//! a1: is held back           the proxy applies backpressure to this connection
+//! a: stops                   backend a refuses connections; or listens, is silent
+//! pass 75s                   advances time; also ms
+//! error truncated +1         expects an error that no `@problem` response in the case names
 //! metric http_dialled_connections +2
 //! ```
 //!
-//! At the end of a case nothing may be left: no byte, connection or error that the case does not
-//! speak of.
+//! A case fails if it leaves any unexpected byte, connection or error behind.
 
 use std::collections::BTreeMap;
 
 use super::text::{self, Piece};
 
-/// What a connection does or is to see.
+/// An action or expectation on a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     Connects,
@@ -56,7 +54,7 @@ pub enum Action {
     HeldBack,
 }
 
-/// What becomes of calls of a server.
+/// How a backend treats connection attempts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Calls {
     Taken,
@@ -75,7 +73,7 @@ pub enum Step {
     Metric { name: String, by: u64 },
 }
 
-/// A Service of several servers.
+/// A Service with several backends.
 #[derive(Clone, Debug)]
 pub struct Service {
     pub name: String,
@@ -87,7 +85,7 @@ pub struct Service {
 pub struct Case {
     pub title: String,
     pub line: usize,
-    /// Which rule it shows.
+    /// The RFC section or specification that the case checks.
     pub source: String,
     pub servers: Vec<char>,
     pub services: Vec<Service>,
@@ -96,11 +94,11 @@ pub struct Case {
     pub yaml: Option<String>,
     pub only: Vec<String>,
     pub steps: Vec<(usize, Step)>,
-    /// How often answers of our own name each cause.
+    /// Expected number of proxy-generated error responses, by cause.
     pub causes: BTreeMap<String, u64>,
 }
 
-/// A whole file.
+/// A parsed proxy conversation file.
 #[derive(Debug, Default)]
 pub struct File {
     pub blocks: BTreeMap<String, String>,
@@ -124,25 +122,26 @@ impl Case {
         }
     }
 
-    /// Whether it is played there.
+    /// Returns whether the case runs on the transport `place` (`sim` or `sockets`) with `shards`
+    /// shards.
     pub fn is_for(&self, place: &str, shards: u16) -> bool {
         let other = if place == "sim" { "sockets" } else { "sim" };
         let has = |what: &str| self.only.iter().any(|only| only == what);
         !has(other) && (shards == 1 || !has("one shard"))
     }
 
-    /// Whether its bytes may come in any pieces.
+    /// Returns whether the case's messages may be fragmented arbitrarily.
     pub fn may_be_cut(&self) -> bool {
         !self.only.iter().any(|only| only == "whole")
     }
 
-    /// Whether a connection is one to a server, and to which.
+    /// Returns the backend to which the connection `who` leads, or `None` for a client connection.
     pub fn server_of(&self, who: &str) -> Option<char> {
         who.chars().next().filter(|letter| self.servers.contains(letter))
     }
 }
 
-/// Where the parser is.
+/// The part of the file that the parser is in.
 enum Place {
     Start,
     Block(String),
@@ -150,8 +149,8 @@ enum Place {
     Steps,
 }
 
-/// Reads a file, with `LONG` bytes where they are to fill all buffers; what is wrong with it is a
-/// panic that names the line.
+/// Parses a file, replacing `LONG` with `long`, a byte count that fills all buffers. Panics with
+/// the line number on a syntax error.
 pub fn parse(text: &str, long: usize) -> File {
     let text = text.replace("LONG", &long.to_string());
     let mut file = File::default();
@@ -186,7 +185,7 @@ pub fn parse(text: &str, long: usize) -> File {
     file
 }
 
-/// One line of a case's head; `false` when it is a step.
+/// Parses a header line of a case. Returns `false` if the line is a step.
 fn head(case: &mut Case, line: &str) -> bool {
     let Some((key, value)) = line.split_once(": ") else { return false };
     let letters = |text: &str| text.split(' ').filter_map(|w| w.chars().next()).collect();
@@ -212,7 +211,7 @@ fn head(case: &mut Case, line: &str) -> bool {
     true
 }
 
-/// One step; whether a line that follows at once may belong to it.
+/// Parses a step. Returns whether the next line may continue it.
 fn step(case: &mut Case, line: &str, number: usize, joined: bool) -> bool {
     let end = line.find(|letter: char| !letter.is_ascii_alphanumeric()).unwrap_or(line.len());
     let (who, rest) = line.split_at(end);
@@ -245,7 +244,7 @@ fn step(case: &mut Case, line: &str, number: usize, joined: bool) -> bool {
     false
 }
 
-/// A step that is neither bytes sent nor bytes expected.
+/// Parses a step that neither sends nor expects bytes.
 fn other(case: &Case, who: &str, rest: &str) -> Option<Step> {
     if let Some(what) = rest.strip_prefix(": ") {
         let server = Some(who).filter(|who| who.len() == 1).and_then(|who| case.server_of(who));
@@ -306,7 +305,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_case_is_read() {
+    fn parses_a_case() {
         let file = parse(
             "# x\n-- r\nkind: A\n\n== t\nrfc: 1 section 2\nservers: a b\nservice: s = a b round-robin\n\
              only: sim\n\nc> @get /\n\nc> a\\\nc> b\na1< x\na1: sees end\na: stops\npass 2s\n\

@@ -1,4 +1,4 @@
-//! What a case's head says, as the documents of an operator.
+//! Builds the manifests that a case's header lines describe.
 
 use std::fmt::Write as _;
 use std::net::SocketAddr;
@@ -33,7 +33,7 @@ pub fn manifests(file: &File, case: &Case, addresses: &[(char, SocketAddr)]) -> 
     all
 }
 
-/// A route that takes everything, and its limits.
+/// Returns the manifests of a catch-all route and its rate limits.
 fn route(case: &Case) -> String {
     let service = case.services.first().map_or(case.servers[0].to_string(), |s| s.name.clone());
     let mut out = format!(

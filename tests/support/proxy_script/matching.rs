@@ -1,26 +1,26 @@
-//! Whether bytes meet a pattern, as far as they have come.
+//! Incremental matching of received bytes against a pattern.
 
 use std::collections::BTreeMap;
 
 use super::text::Piece;
 
-/// What came of comparing.
+/// Result of matching bytes against a pattern.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Found {
-    /// So many bytes meet it.
+    /// The pattern matches this many bytes.
     All(usize),
-    /// They do so far, and more has to come.
+    /// The bytes match so far, but more are needed.
     More,
-    /// They do not, from here on; what was expected there.
+    /// A mismatch: its offset, and a description of the expected bytes.
     No(usize, String),
 }
 
-/// Ids by their names.
+/// Request IDs bound to the names used in patterns.
 #[derive(Clone, Debug, Default)]
 pub struct Names(BTreeMap<String, Vec<u8>>);
 
 impl Names {
-    /// Whether `id` may be what is called so: the same as before, and no other's.
+    /// Binds `name` to `id`. Returns `false` if either is already bound differently.
     fn bind(&mut self, name: &str, id: &[u8]) -> bool {
         match self.0.get(name) {
             Some(known) => known == id,
@@ -32,7 +32,7 @@ impl Names {
         }
     }
 
-    /// Ids that only the pattern before knew are forgotten.
+    /// Removes the IDs bound by the previous `@problem` pattern.
     fn forget_ours(&mut self) {
         self.0.retain(|name, _| !name.starts_with("our answer"));
     }
@@ -76,7 +76,7 @@ pub fn compare(pattern: &[Piece], bytes: &[u8], names: &mut Names) -> Found {
 }
 
 fn literal(wanted: &[u8], bytes: &[u8]) -> Found {
-    // Megabytes are compared as a whole, since tests are not optimised.
+    // Compare in bulk first: inputs can be megabytes, and tests are not optimized.
     if bytes.starts_with(wanted) {
         Found::All(wanted.len())
     } else if wanted.starts_with(bytes) {
@@ -87,7 +87,7 @@ fn literal(wanted: &[u8], bytes: &[u8]) -> Found {
     }
 }
 
-/// `Sun, 06 Nov 1994 08:49:37 GMT`
+/// Matches a date such as `Sun, 06 Nov 1994 08:49:37 GMT`.
 fn date(bytes: &[u8]) -> Found {
     const FORM: &[u8] = b"Aaa, 00 Aaa 0000 00:00:00 GMT";
     let fits = |(form, byte): &(&u8, &u8)| match form {
@@ -107,7 +107,7 @@ fn date(bytes: &[u8]) -> Found {
 fn id(name: Option<&str>, bytes: &[u8], names: &mut Names) -> Found {
     let hex = |byte: &&u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
     let digits = bytes.iter().take(32).take_while(hex).count();
-    // Our answers name a request as its client did.
+    // The proxy's error responses echo a request ID chosen by the client.
     let ours = name.is_some_and(|name| name.starts_with("our answer"));
     let len = match digits {
         32 => 32,
@@ -126,7 +126,7 @@ fn id(name: Option<&str>, bytes: &[u8], names: &mut Names) -> Found {
     }
 }
 
-/// `content` in any chunks, each with the shortest size in small digits.
+/// Matches `content` in any chunking. Chunk sizes must be lowercase hex without leading zeros.
 fn chunks(content: &[u8], bytes: &[u8]) -> Found {
     let (mut at, mut done) = (0, 0);
     while done < content.len() {
@@ -165,7 +165,7 @@ fn until(bytes: &[u8], ends: impl Fn(u8) -> bool, what: &str) -> Found {
     }
 }
 
-/// Bytes as a person reads them; a line's end ends the line.
+/// Escapes and truncates bytes for a failure message, breaking the line after each LF.
 pub fn shown(bytes: &[u8]) -> String {
     const MOST: usize = 1_500;
     let text: String = bytes
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn patterns_take_what_they_say_and_nothing_else() {
+    fn patterns_match_only_their_own_syntax() {
         check("a", b"a\r\nb", &Found::All(3));
         check("a", b"a\r", &Found::More);
         check("ab\\", b"ac", &Found::No(1, "b".into()));
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn one_name_is_one_id() {
+    fn id_names_bind_one_to_one() {
         let mut names = Names::default();
         let (a, b) = ([b'a'; 32], [b'b'; 32]);
         let mut is = |name, id| matches!(compare(&expected(name), id, &mut names), Found::All(32));
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn our_answers_have_the_length_that_they_say() {
+    fn problem_pattern_checks_content_length_and_request_id() {
         let answer = |length: usize, id: &str| {
             format!(
                 "HTTP/1.1 404 Not Found\r\nDate: Sun, 06 Nov 1994 08:49:37 GMT\r\n\

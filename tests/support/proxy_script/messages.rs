@@ -1,18 +1,18 @@
-//! Valid messages from a seed: requests, and what a server answers.
+//! Generates valid HTTP requests and responses from a seed.
 
-#![allow(unreachable_pub)] // it is a test's own
+#![allow(unreachable_pub)] // test helpers
 
 use crate::rng::Rng;
 
-/// What a test sends and what a server answers.
+/// A generated request and the backend's response to it.
 pub struct Exchange {
     pub number: usize,
     pub request: Vec<u8>,
     pub head: bool,
-    /// Whether the target is written in another form by us, which is what it is routed by.
+    /// Whether the proxy normalizes the request target, and routes by the normalized form.
     pub odd_target: bool,
     pub answer: Vec<u8>,
-    /// Whether the server closes after it.
+    /// Whether the backend closes the connection after the response.
     pub last: bool,
 }
 
@@ -23,7 +23,8 @@ fn word(rng: &mut Rng, least: usize, most: usize, letters: &[u8]) -> String {
 const PLAIN: &[u8] = b"abcdefghijklmnopqrstuvwxyz0123456789-_~";
 const VALUE: &[u8] = b"abcXYZ019 ,;=\"()<>@:/[]?{}!#$%&'*+-.^_`|~";
 
-/// Some fields more; of what may come once only nginx refuses a second one, or keeps the last.
+/// Appends random headers. Singleton headers are not repeated, because nginx rejects duplicates or
+/// keeps only the last.
 fn add_fields(all: &mut String, rng: &mut Rng, names: &[&str]) {
     for _ in 0..rng.below(8) {
         let name = *rng.pick(names);
@@ -46,7 +47,7 @@ fn content(rng: &mut Rng) -> Vec<u8> {
     (0..rng.below(len + 1)).map(|_| rng.draw() as u8).collect()
 }
 
-/// A content in chunks of any size, with extensions and trailers now and then.
+/// Encodes a body in random chunks, sometimes with extensions and trailers.
 fn chunked(content: &[u8], rng: &mut Rng) -> Vec<u8> {
     let (mut out, mut rest) = (Vec::new(), content);
     while !rest.is_empty() {
@@ -100,7 +101,7 @@ const ANSWER_FIELDS: &[&str] = &[
     "Allow",
 ];
 
-/// An exchange of any kind that is valid.
+/// Generates a random valid request and response.
 pub fn exchange(number: usize, rng: &mut Rng) -> Exchange {
     let method =
         *rng.pick(&["GET", "GET", "POST", "PUT", "DELETE", "HEAD", "OPTIONS", "PATCH", "FOO"]);
@@ -141,7 +142,7 @@ pub fn exchange(number: usize, rng: &mut Rng) -> Exchange {
     Exchange { number, request, head: method == "HEAD", odd_target, answer, last }
 }
 
-/// An answer, and whether its end is that of the connection.
+/// Generates a response, and whether closing the connection delimits its body.
 fn answer(method: &str, rng: &mut Rng) -> (Vec<u8>, bool) {
     let statuses = [
         "200 OK",

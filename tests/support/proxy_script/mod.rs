@@ -1,8 +1,7 @@
-//! Conversations through the proxy: one text format, and one player of it.
+//! Scripted conversations through the proxy: a text format and its player.
 //!
-//! Owns what a conversation is and what holds in each; the bytes go over whatever
-//! [`play::Transport`] is given: sockets of a running node, or the simulated network. The format is
-//! told in `format`.
+//! The player runs over any [`play::Transport`]: the sockets of a running node, or the simulated
+//! network. The module `format` describes the syntax.
 
 pub mod format;
 pub mod manifests;

@@ -1,6 +1,4 @@
-//! Plays a case: does what it says and holds what comes back against it.
-//!
-//! Owns what a step means and what must hold at the end; knows neither sockets nor simulators.
+//! Plays a conversation case over any transport, and checks each step and the final state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,13 +6,13 @@ use super::format::{Action, Calls, Case, Step};
 use super::matching::{Found, Names, compare, shown};
 use super::text::Piece;
 
-/// Bytes that are not compared again whenever some more have come.
+/// Patterns longer than this many bytes are compared once, instead of after every read.
 const MANY: usize = 100_000;
 
-/// Number of a connection, of either side.
+/// Index of a client or backend connection.
 pub type Conn = usize;
 
-/// Whether more may come on a connection.
+/// State of the receiving side of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
     Open,
@@ -22,39 +20,40 @@ pub enum State {
     Reset,
 }
 
-/// Both sides of a proxy, as tests have them.
+/// The client and backend connections around the proxy under test.
 pub trait Transport {
     fn connect(&mut self) -> Conn;
-    /// The next connection that the proxy has made to a server, if there is one.
+    /// Accepts the proxy's next connection to the backend `server`, if there is one.
     fn accept(&mut self, server: char) -> Option<Conn>;
     fn calls(&mut self, server: char, calls: Calls);
-    /// Sends; what the proxy does not take now goes on as time passes.
+    /// Sends bytes. Any that the proxy does not accept immediately are queued.
     fn send(&mut self, conn: Conn, bytes: &[u8]);
-    /// Bytes that the proxy has not taken.
+    /// Returns the number of queued bytes that the proxy has not accepted.
     fn unsent(&mut self, conn: Conn) -> usize;
-    /// Half-closes, closes or resets, or stalls or reads.
+    /// Half-closes, closes or resets a connection, or stops or resumes reading from it.
     fn act(&mut self, conn: Conn, action: Action);
-    /// What has come and was not expected yet.
+    /// Returns the received bytes that no step has consumed yet, and the connection state.
     fn inbox(&mut self, conn: Conn) -> (&mut Vec<u8>, State);
-    /// Begins to wait for something.
+    /// Starts the timeout for [`Self::wait`].
     fn begin_to_wait(&mut self);
-    /// Lets something happen; `false` when it has been waited for long enough.
+    /// Makes progress on I/O. Returns `false` once the timeout has expired.
     fn wait(&mut self) -> bool;
-    /// Lets everything happen that is under way.
+    /// Lets all pending I/O complete.
     fn settle(&mut self);
     fn pass(&mut self, ms: u64);
-    /// A metric, as NAME or NAME{LABEL=VALUE}, of all shards together.
+    /// Returns a metric, given as `NAME` or `NAME{LABEL=VALUE}`, summed over all shards.
     fn metric(&mut self, name: &str) -> u64;
-    /// How often each cause came up.
+    /// Returns the proxy's error counts by cause.
     fn errors(&mut self) -> BTreeMap<String, u64>;
 }
 
-/// In which pieces bytes are sent.
+/// How messages are fragmented when sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Delivery {
     Whole,
     ByteByByte,
-    /// The n-th message is cut there, and what was sent is let arrive.
+    /// Splits one message at byte offset `at`, and lets the first part arrive before sending the
+    /// rest.
     Cut {
         message: usize,
         at: usize,
@@ -68,13 +67,13 @@ struct Player<'a, W> {
     sent: usize,
     names: Names,
     conns: BTreeMap<String, Conn>,
-    /// Connections whose end the case has spoken of.
+    /// Connections that the case has closed or expects to be closed.
     over: BTreeSet<Conn>,
-    /// Errors that answers and steps have told of so far.
+    /// Expected error counts by cause, from `@problem` responses and `error` steps.
     errors: BTreeMap<String, u64>,
 }
 
-/// Plays a case; what was wrong, with its line.
+/// Plays a case. The error describes the failure and its line.
 pub fn play<W: Transport>(
     case: &Case,
     transport: &mut W,
@@ -128,7 +127,8 @@ impl<W: Transport> Player<'_, W> {
         Ok(())
     }
 
-    /// A connection by its name; a client's is made, a server's is waited for.
+    /// Looks up a connection by name. A new name connects a client, or waits for the proxy to
+    /// connect to a backend.
     fn conn(&mut self, who: &str) -> Result<Conn, String> {
         if let Some(conn) = self.conns.get(who) {
             return Ok(*conn);
@@ -187,7 +187,7 @@ impl<W: Transport> Player<'_, W> {
         self.transport.begin_to_wait();
         loop {
             let (inbox, state) = self.transport.inbox(conn);
-            // Long ones are compared once, when they may be whole.
+            // Compare a long pattern only once enough bytes have arrived.
             if state == State::Open && inbox.len() < long && self.transport.wait() {
                 continue;
             }
@@ -255,7 +255,7 @@ impl<W: Transport> Player<'_, W> {
         }
     }
 
-    /// Nothing more is taken, and something is left.
+    /// Checks for backpressure: the proxy stops accepting bytes while some are still queued.
     fn held_back(&mut self, who: &str, conn: Conn) -> Result<(), String> {
         let (mut before, mut quiet) = (usize::MAX, 0);
         while quiet < 3 {
@@ -280,7 +280,7 @@ impl<W: Transport> Player<'_, W> {
         }
     }
 
-    /// Nothing is left that the case has not spoken of.
+    /// Checks that no unexpected bytes, connections or errors remain.
     fn end(&mut self, errors_before: &BTreeMap<String, u64>) -> Result<(), String> {
         self.transport.settle();
         for (who, conn) in &self.conns {
@@ -327,14 +327,14 @@ impl<W: Transport> Player<'_, W> {
         }
     }
 
-    /// All connections are closed.
+    /// Closes all connections.
     fn leave(&mut self) {
         for conn in std::mem::take(&mut self.conns).into_values() {
             self.transport.act(conn, Action::Closes);
         }
     }
 
-    /// What all connections have got, for who looks for the fault.
+    /// Describes the state and unconsumed input of every connection, for failure messages.
     fn all(&mut self) -> String {
         let mut told = String::new();
         for (who, conn) in &self.conns {

@@ -1,4 +1,4 @@
-//! A server that reads strictly, answers as it is told, and remembers what it has seen.
+//! A backend that parses requests strictly, responds through a callback, and records its input.
 
 #![allow(dead_code, unreachable_pub)] // each test uses its own part
 
@@ -11,20 +11,20 @@ use std::time::Duration;
 
 use crate::strict_http_reader::{Found, From, Message, read_from};
 
-/// What a server has seen.
+/// An input recorded by the backend.
 #[derive(Clone, Debug)]
 pub enum Seen {
-    /// A request, over which connection.
+    /// A complete request and the index of its connection.
     Request(usize, Message),
-    /// One that broke off after its start line.
+    /// The start line of a truncated request.
     Cut(String),
     Bad(String),
 }
 
-/// Answers a request; the flag says whether it is the connection's last.
+/// A request handler. Returns the response and whether to close the connection after it.
 pub type Answer = dyn Fn(&Message) -> (Vec<u8>, bool) + Send + Sync;
 
-/// A server on a thread for each connection.
+/// A recording backend with one thread per connection.
 pub struct Server {
     pub at: SocketAddr,
     pub seen: Arc<Mutex<Vec<Seen>>>,
@@ -60,12 +60,12 @@ impl Server {
         Self { at, seen, open, stop, thread: Some(thread) }
     }
 
-    /// Connections whose end has not been seen.
+    /// Returns the number of open connections.
     pub fn open(&self) -> u64 {
         self.open.load(Ordering::Acquire)
     }
 
-    /// What was seen since the last call.
+    /// Returns the inputs recorded since the last call.
     pub fn take(&self) -> Vec<Seen> {
         std::mem::take(&mut self.seen.lock().expect("nobody has failed"))
     }
@@ -74,7 +74,7 @@ impl Server {
 impl Drop for Server {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Release);
-        drop(TcpStream::connect(self.at)); // wakes it
+        drop(TcpStream::connect(self.at)); // wakes the acceptor
         let _ = self.thread.take().map(JoinHandle::join);
     }
 }

@@ -1,7 +1,6 @@
-//! Conversations over sockets: a running node between clients and servers that are both ours.
+//! The socket transport for conversations: a running node between the test's clients and backends.
 //!
-//! Owns the sockets of a case. Nothing blocks: what cannot be sent or has not come is looked for
-//! again, with an end to it.
+//! All sockets are non-blocking and are polled with a timeout.
 
 #![allow(dead_code, unreachable_pub)] // each test uses its own part
 
@@ -25,12 +24,12 @@ use crate::proxy_script::play::{Conn, State, Transport};
 use crate::proxy_script::{Case, Delivery, File, play};
 use crate::{Node, Options, http, node};
 
-/// How long anything may take.
+/// Timeout of each wait.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// How long it is listened whether nothing comes.
+/// Time to wait when checking that nothing arrives.
 const SILENCE: Duration = Duration::from_millis(12);
 
-/// More than the kernel keeps for the node's two sockets and ours.
+/// Returns a byte count that exceeds the kernel buffers of the node's two sockets and the test's.
 pub fn long() -> usize {
     let most = |name: &str| {
         let text = fs::read_to_string(format!("/proc/sys/net/ipv4/{name}")).expect("a setting");
@@ -39,7 +38,7 @@ pub fn long() -> usize {
     most("tcp_rmem") + most("tcp_wmem") + 8 * BUFFER
 }
 
-/// Of our own sockets.
+/// Send and receive buffer size of the test's sockets.
 const BUFFER: usize = 256 << 10;
 
 struct Peer {
@@ -50,7 +49,7 @@ struct Peer {
     stalled: bool,
 }
 
-/// A node, and the sockets of the case at hand.
+/// A node and the sockets of the current case.
 pub struct Sockets {
     pub node: Node,
     file: PathBuf,
@@ -61,7 +60,7 @@ pub struct Sockets {
 }
 
 impl Sockets {
-    /// A node on that driver, with so many shards.
+    /// Starts a node with the given driver and shard count.
     pub fn start(driver: &str, shards: u16) -> Self {
         let file = node::fresh_dir().join("manifests.yaml");
         fs::write(&file, "").expect("write");
@@ -76,7 +75,7 @@ impl Sockets {
         Self { node, file, generations: 0, servers: Vec::new(), peers: Vec::new(), until }
     }
 
-    /// Plays a case with servers of its own.
+    /// Plays a case against fresh backends.
     pub fn play(&mut self, file: &File, case: &Case, delivery: Delivery) -> Result<(), String> {
         self.peers.clear();
         let listen = |name: &char| {
@@ -90,7 +89,7 @@ impl Sockets {
         play(case, self, delivery)
     }
 
-    /// Gives the node another configuration.
+    /// Reloads the node with the manifests in `text`.
     pub fn configure(&mut self, text: &str) {
         fs::write(&self.file, text).expect("write the manifests");
         let before = self.node.errors_after(0).len();
@@ -110,7 +109,7 @@ impl Sockets {
         assert!(published, "refused: {answer}\n{text}");
     }
 
-    /// Waits until a socket can do something, and lets it.
+    /// Polls the sockets for up to `limit`, then reads and writes as much as possible.
     fn turn(&mut self, limit: Duration) {
         let mut all = Vec::new();
         for peer in &self.peers {
@@ -131,7 +130,7 @@ impl Sockets {
     }
 }
 
-/// A listener that does not block.
+/// Opens a non-blocking listener on a reserved port.
 fn listener(at: &HeldPort) -> TcpListener {
     let listener = at.listen();
     listener.set_nonblocking(true).expect("no blocking");
@@ -142,7 +141,7 @@ impl Peer {
     fn new(stream: TcpStream) -> Self {
         stream.set_nodelay(true).expect("no delay");
         stream.set_nonblocking(true).expect("no blocking");
-        // Little of what is in flight is with us, so that what the proxy takes can be told.
+        // Keep the test's buffers small, so that backpressure from the proxy is observable.
         set_socket_send_buffer_size(&stream, BUFFER).expect("a send buffer");
         set_socket_recv_buffer_size(&stream, BUFFER).expect("a receive buffer");
         let (inbox, outbox) = (Vec::new(), VecDeque::new());
@@ -155,7 +154,7 @@ impl Peer {
             match stream.write(self.outbox.as_slices().0) {
                 Ok(n) => drop(self.outbox.drain(..n)),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => break,
-                Err(_) => self.outbox.clear(), // reading tells why
+                Err(_) => self.outbox.clear(), // the next read reports the error
             }
         }
         let mut buffer = [0; 64 << 10];
@@ -210,7 +209,7 @@ impl Transport for Sockets {
         let Some(stream) = &peer.stream else { return };
         // Dropping a stream sends nothing while a child that another thread is starting holds a copy.
         match action {
-            // The proxy may have gone first.
+            // The proxy may have closed the connection already.
             Action::HalfCloses => drop(stream.shutdown(std::net::Shutdown::Write)),
             Action::Resets => {
                 set_socket_linger(stream, Some(Duration::ZERO)).expect("linger");
@@ -278,7 +277,7 @@ impl Transport for Sockets {
     }
 }
 
-/// How often each cause came up in a node's proxies.
+/// Returns a node's proxy error counts by cause.
 pub fn errors(node: &Node) -> BTreeMap<String, u64> {
     let page = http::get(node.admin, "/metrics").2;
     let mut all = BTreeMap::new();
