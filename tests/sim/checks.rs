@@ -1,45 +1,46 @@
-//! What all clients together must not see: the histories of keys, and who was closed by whom.
+//! Invariants across all clients: linearizable key histories, and a reason for every closed
+//! connection.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::linearizability::{self, Kind, Op, Seen, Verdict};
 
-/// States that one key's search may look at.
+/// Maximum number of states that the linearizability search visits per key.
 const BUDGET: usize = 200_000;
 
-/// See the module's text.
+/// State shared by all clients of a run, used to check invariants across them.
 #[derive(Default)]
 pub struct Checks {
     /// Operations by key.
     histories: BTreeMap<Vec<u8>, Vec<Op>>,
-    /// Numbers of connections, and the clients that have them.
+    /// Maps each `CLIENT ID` to the simulated client that has it.
     pub ids: BTreeMap<i64, usize>,
-    /// Those that were told to be closed.
+    /// Client IDs that were targets of `CLIENT KILL`.
     pub killed: BTreeSet<i64>,
     pub draining: bool,
-    /// Whether clients may be refused.
+    /// Whether the node may reject connections because of `maxclients`.
     pub crowded: bool,
-    /// Whether the system may refuse memory amid a transaction, which then is done in part.
+    /// Whether allocations may fail during a transaction, which then applies only in part.
     pub memory_is_refused: bool,
-    /// The highest that the wall clock has been, in microseconds.
+    /// Highest wall clock value so far, in microseconds.
     pub wall_max: u64,
-    /// Where the wall clock was set back to, and what it showed before.
+    /// Wall clock values at each clock change and each mark, in microseconds.
     lows: Vec<u64>,
-    /// Whether keys that expire may be evicted.
+    /// Whether keys with a TTL may be evicted.
     pub evicting: bool,
-    /// Whether a client is to be killed.
+    /// Whether a `CLIENT KILL` is due.
     pub kills: bool,
-    /// Pairs of data and ready that were begun.
+    /// Number of data/ready key pairs allocated so far.
     pub pairs: usize,
-    /// Elements that somebody has got out of a queue.
+    /// Elements that have been popped from a queue.
     pub taken: BTreeSet<Vec<u8>>,
-    /// Numbers that were written under WATCH, by counter.
+    /// The `(counter, value)` pairs written under WATCH.
     counted: BTreeSet<(usize, i64)>,
     pub undecided: usize,
     pub operations: usize,
 }
 
-/// Where an operation is noted.
+/// Identifies an operation in a key's history.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Noted {
     pub key: Vec<u8>,
@@ -51,7 +52,7 @@ impl Checks {
         Self { evicting, memory_is_refused, ..Self::default() }
     }
 
-    /// An operation is asked for.
+    /// Records the invocation of an operation.
     pub fn called(&mut self, key: &[u8], connection: usize, kind: Kind, at: u64) -> Noted {
         let history = self.histories.entry(key.to_vec()).or_default();
         history.push(Op { connection, kind, called: at, done: None });
@@ -59,15 +60,15 @@ impl Checks {
         Noted { key: key.to_vec(), index: history.len() - 1 }
     }
 
-    /// It was answered.
+    /// Records the reply to an operation.
     pub fn done(&mut self, noted: &Noted, at: u64, seen: Seen) {
         if let Some(history) = self.histories.get_mut(&noted.key) {
             history[noted.index].done = Some((at, seen));
         }
     }
 
-    /// It was refused: it did nothing, so that it might as well have been a look at the key
-    /// that nobody heard of.
+    /// Records that an operation was rejected. It had no effect, so it is treated as a read with an
+    /// unknown result.
     pub fn refused(&mut self, noted: &Noted) {
         if let Some(history) = self.histories.get_mut(&noted.key) {
             history[noted.index].kind = Kind::Get;
@@ -85,30 +86,30 @@ impl Checks {
         self.ids.remove(&id);
     }
 
-    /// The wall clock has been set to this.
+    /// Records that the wall clock was set to `wall_us`.
     pub fn set_clock(&mut self, wall_us: u64) {
         self.lows.push(wall_us);
         self.wall_max = self.wall_max.max(wall_us);
     }
 
-    /// A mark from which the lowest wall clock can be told later.
+    /// Returns a mark to pass to [`Self::lowest_since`].
     pub fn start_of_low(&mut self, wall_us: u64) -> u64 {
         self.lows.push(wall_us);
         self.lows.len() as u64 - 1
     }
 
-    /// The lowest that the wall clock has been since a mark.
+    /// Returns the lowest wall clock value since `mark`.
     pub fn lowest_since(&self, mark: u64) -> u64 {
         self.lows[mark as usize..].iter().copied().min().unwrap_or(u64::MAX)
     }
 
-    /// A pair of keys that nobody has written to.
+    /// Allocates the number of an unused pair of keys.
     pub fn new_pair(&mut self) -> usize {
         self.pairs += 1;
         self.pairs - 1
     }
 
-    /// A number was written under WATCH.
+    /// Records a value written under WATCH. Writing the same value twice is a lost update.
     pub fn counted(&mut self, counter: usize, number: i64) -> Result<(), String> {
         if self.counted.insert((counter, number)) {
             Ok(())
@@ -117,7 +118,7 @@ impl Checks {
         }
     }
 
-    /// Whether every key's history could have been.
+    /// Checks that every key's history is linearizable.
     pub fn histories_hold(&mut self) -> Result<(), String> {
         for (key, ops) in std::mem::take(&mut self.histories) {
             match linearizability::check(ops.clone(), BUDGET) {

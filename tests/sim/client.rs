@@ -1,6 +1,6 @@
-//! A simulated client: a connection, what it has asked, and whether the answers come in order.
+//! A simulated RESP client that tracks its requests and checks the order of replies.
 //!
-//! Owns the bytes in both directions. What is asked, and what an answer means, is its role's.
+//! The client moves the bytes. Its [`Role`] chooses the requests and validates the replies.
 
 use std::collections::VecDeque;
 
@@ -10,13 +10,13 @@ use super::checks::Checks;
 use super::resp::{self, Value};
 use super::trace::{Trace, shown};
 
-/// One request of a role; the role knows it by its tag.
+/// A request of a role, identified by its tag.
 pub struct Request {
     pub args: Vec<Vec<u8>>,
     pub tag: u32,
     /// Whether no reply will come (CLIENT REPLY).
     pub silent: bool,
-    /// Whether the server closes once it has answered (QUIT).
+    /// Whether the server closes the connection after the reply (QUIT).
     pub last: bool,
 }
 
@@ -44,84 +44,84 @@ impl Request {
     }
 }
 
-/// What a role sees of the run.
+/// The state of the run that a role can access.
 pub struct RoleContext<'a> {
     pub rng: &'a mut Rng,
     pub checks: &'a mut Checks,
-    /// Which client, and which connection of the run.
+    /// Index of the client. `connection` identifies its current connection within the run.
     pub client: usize,
     pub connection: usize,
-    /// Counts the steps of the run: the order of calls and replies.
+    /// Logical time in steps, which orders calls and replies.
     pub at: u64,
     /// The wall clock in microseconds.
     pub wall_us: u64,
 }
 
-/// What a client does with its connection.
+/// The workload of a simulated client.
 pub trait Role {
     fn name(&self) -> &'static str;
 
-    /// What to ask next; nothing while it waits for answers.
+    /// Returns the next requests, or none while the role waits for replies.
     fn next(&mut self, cx: &mut RoleContext<'_>) -> Vec<Request>;
 
-    /// An answer has come.
+    /// Validates the reply to the request `tag`.
     fn answered(&mut self, cx: &mut RoleContext<'_>, tag: u32, value: &Value)
     -> Result<(), String>;
 
-    /// The connection has gone before the answer.
+    /// Called when the connection closed before the reply to `tag`.
     fn lost(&mut self, cx: &mut RoleContext<'_>, tag: u32);
 
-    /// The connection has gone, and with it what the server knew of it.
+    /// Called when the connection has closed, and its session state is lost.
     fn departed(&mut self) {}
 
-    /// Whether an answer may come only when a time is up.
+    /// Whether requests may block until a timeout.
     fn is_patient(&self) -> bool {
         false
     }
 }
 
-/// Tags of the client's own requests.
+/// Tags of the requests that the client sends independently of its role.
 const ECHO: u32 = u32::MAX;
 const HELLO: u32 = u32::MAX - 1;
 const ID: u32 = u32::MAX - 2;
 
 struct Awaited {
     tag: u32,
-    /// Where its last byte lies in all that was queued on this connection.
+    /// End offset of the request in the connection's output.
     end: usize,
-    /// What an ECHO has to say.
+    /// Expected reply if the request is an ECHO.
     echo: u64,
     last: bool,
-    /// Whether it may wait for a key, and end unanswered with the client's own end.
+    /// Whether this is a blocking command, which gets no reply if the client half-closes.
     waits: bool,
 }
 
-/// See the module's text.
+/// A simulated RESP client.
 pub struct Client {
     pub number: usize,
     pub role: Box<dyn Role>,
     pub link: Option<usize>,
     pub resp3: bool,
-    /// What was queued on this connection, and how much of it is written.
+    /// All bytes queued on this connection. The first `written` have been sent.
     out: Vec<u8>,
     written: usize,
     inbox: Vec<u8>,
     awaited: VecDeque<Awaited>,
     echoes: u64,
     id: Option<i64>,
-    /// Whether it has said that it will send no more.
+    /// Whether the client has half-closed its connection.
     pub finished: bool,
-    /// Whether the server has told why it closes.
+    /// Whether the server has given a reason for closing the connection.
     told_why: bool,
-    /// Whether QUIT was answered, after which nothing comes.
+    /// Whether QUIT has been answered, so that no more replies may follow.
     ended_by_quit: bool,
-    /// Requests that it asks at a time.
+    /// Pipeline depth.
     pub depth: usize,
-    /// How eagerly it reads, of a hundred.
+    /// Probability, in percent, of reading when data is available.
     appetite: usize,
 }
 
-/// What a client's step did, for the trace.
+/// Result of a client's step. The error describes a violated invariant.
 pub type Done = Result<(), String>;
 
 impl Client {
@@ -145,12 +145,12 @@ impl Client {
         }
     }
 
-    /// Whether it waits for an answer.
+    /// Returns whether a reply is outstanding.
     pub fn waits(&self) -> bool {
         !self.awaited.is_empty()
     }
 
-    /// Whether it could do anything now.
+    /// Returns whether the client has a possible action. `asks` allows new requests.
     pub fn can_act(&self, net: &Net, asks: bool) -> bool {
         let Some(link) = self.link else { return asks };
         net.is_readable(link) || self.can_write(net) || asks && self.may_ask()
@@ -165,7 +165,7 @@ impl Client {
         !self.finished && self.awaited.len() < self.depth
     }
 
-    /// Connects; nothing happens when nobody listens.
+    /// Connects to the node. The client stays disconnected if the node is not listening.
     pub fn connect(&mut self, net: &mut Net) {
         self.link = net.connect();
         self.out.clear();
@@ -191,7 +191,7 @@ impl Client {
         }
     }
 
-    /// Does one thing of those that it can.
+    /// Performs one randomly chosen possible action.
     pub fn act(
         &mut self,
         net: &mut Net,
@@ -201,7 +201,7 @@ impl Client {
     ) -> Done {
         let Some(link) = self.link else {
             if cx.checks.crowded && !cx.rng.chance(2) {
-                return Ok(()); // who was refused waits before he tries again
+                return Ok(()); // back off after a rejected connection
             }
             self.connect(net);
             trace.tell(format_args!("client {} connects: {:?}", self.number, self.link));
@@ -269,13 +269,13 @@ impl Client {
         }
     }
 
-    /// One reply, which is the answer to the oldest request.
+    /// Handles a reply to the oldest outstanding request.
     fn take(&mut self, cx: &mut RoleContext<'_>, value: &Value) -> Done {
         if self.ended_by_quit {
             return Err(format!("a reply behind QUIT's: {}", resp::render(value)));
         }
         if is_refusal(value) && self.id.is_none() {
-            self.told_why = true; // whatever it wanted
+            self.told_why = true; // applies to any pending request
             return Ok(());
         }
         let Some(awaited) = self.awaited.pop_front() else {
@@ -307,10 +307,11 @@ impl Client {
         }
     }
 
-    /// The server has closed: it must have had a reason, and have answered what it read.
+    /// Handles a close by the server, which must have a reason and must have answered every
+    /// complete request.
     fn gone(&mut self, net: &mut Net, cx: &mut RoleContext<'_>, end: Read, whole: bool) -> Done {
         let killed = self.id.is_some_and(|id| cx.checks.killed.contains(&id));
-        // Who is refused may lose the reason, as he has sent what nobody reads.
+        // A rejected client may miss the error, because its unread requests cause a reset.
         let refused = cx.checks.crowded && self.id.is_none();
         let excused = killed || refused || self.told_why || cx.checks.draining;
         if !excused {
@@ -331,7 +332,7 @@ impl Client {
         Ok(())
     }
 
-    /// Lets go of the connection; what was not answered is lost.
+    /// Closes the connection and reports outstanding requests as lost.
     fn leave(&mut self, net: &mut Net, cx: &mut RoleContext<'_>) {
         if let Some(link) = self.link.take() {
             cx.connection = link;
@@ -348,21 +349,21 @@ impl Client {
         }
     }
 
-    /// Queues all that its role wants to ask, however much it is.
+    /// Queues the role's next requests, ignoring the pipeline depth.
     pub fn ask_all(&mut self, cx: &mut RoleContext<'_>) {
         for request in self.role.next(cx) {
             self.queue(&request, 0);
         }
     }
 
-    /// Writes all that is queued, as far as there is room.
+    /// Writes as many queued bytes as the network accepts.
     pub fn write_all(&mut self, net: &mut Net) {
         if let Some(link) = self.link {
             self.written += net.write(link, &self.out[self.written..]);
         }
     }
 
-    /// Breaks the connection.
+    /// Resets the connection.
     pub fn reset(&mut self, net: &mut Net, cx: &mut RoleContext<'_>) {
         if let Some(link) = self.link {
             let lose = cx.rng.chance(50);
@@ -371,7 +372,7 @@ impl Client {
         }
     }
 
-    /// Says that it will send no more, maybe amid a request.
+    /// Half-closes the connection, possibly in the middle of a request.
     pub fn finish(&mut self, net: &mut Net) {
         if let Some(link) = self.link {
             net.finish(link);
@@ -380,12 +381,12 @@ impl Client {
     }
 }
 
-/// What a client is told that there is no room for.
+/// Returns whether a reply is the `maxclients` rejection.
 fn is_refusal(value: &Value) -> bool {
     matches!(value, Value::Error(text) if text == b"ERR max number of clients reached")
 }
 
-/// Errors after which the server closes.
+/// Returns whether the server closes the connection after this error.
 fn is_last_word(text: &[u8]) -> bool {
     text.starts_with(b"OOM the system has no memory left")
 }

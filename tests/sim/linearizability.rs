@@ -1,16 +1,15 @@
-//! Whether a history of operations on one key could have happened one after the other, each
-//! at a moment between its call and its reply (linearizability).
+//! Linearizability checker for the history of operations on one key.
 //!
-//! The search of Wing and Gong (1993) with the memory of Lowe (2017): a set of operations
-//! placed and the state they lead to are looked at once. Operations of one connection keep
-//! their order. One whose outcome is unknown may be placed at any time after its call, or
-//! never; one that was refused is not in the history.
+//! Uses the search of Wing and Gong (1993) with the memoization of Lowe (2017): each pair of placed
+//! operations and resulting state is visited once. Operations of one connection keep their order.
+//! An operation with an unknown outcome may take effect at any time after its call, or never.
+//! Rejected operations are not part of the history.
 
 use std::collections::HashSet;
 
 use super::trace::shown;
 
-/// What is done to a key. A value that is none is a key that is not there.
+/// An operation on a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Kind {
     Get,
@@ -24,7 +23,7 @@ pub enum Kind {
     Len,
 }
 
-/// What its client was told.
+/// The reply that a client observed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Seen {
     Nil,
@@ -34,28 +33,28 @@ pub enum Seen {
     Error,
 }
 
-/// One operation.
+/// An operation in a history, with its call and reply times.
 #[derive(Clone, Debug)]
 pub struct Op {
     pub connection: usize,
     pub kind: Kind,
     pub called: u64,
-    /// When the reply came and what it was; none when nobody knows.
+    /// Time and value of the reply, or `None` if the outcome is unknown.
     pub done: Option<(u64, Seen)>,
 }
 
-/// What the search has come to.
+/// Result of the linearizability search.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     Linearizable,
     Impossible,
-    /// It would take too long to say.
+    /// The search exceeded its budget.
     Undecided,
 }
 
 type State = Option<Vec<u8>>;
 
-/// What an operation does to a key, and answers.
+/// Applies an operation to a key's state. Returns the new state and the reply.
 fn apply(state: &State, kind: &Kind) -> (State, Seen) {
     let bytes = |state: &State| state.clone().map_or(Seen::Nil, Seen::Bytes);
     match kind {
@@ -86,15 +85,15 @@ fn apply(state: &State, kind: &Kind) -> (State, Seen) {
     }
 }
 
-/// Looks for an order of the operations of one key that starts with no value.
+/// Searches for a linearization of the operations on a key that is initially absent.
 pub fn check(mut ops: Vec<Op>, budget: usize) -> Verdict {
-    // Who only looked and does not know what it saw says nothing.
+    // Reads with an unknown result constrain nothing.
     ops.retain(|op| op.done.is_some() || !matches!(op.kind, Kind::Get | Kind::Len));
     ops.sort_by_key(|op| op.called);
     Search { ops: &ops, seen: HashSet::new(), budget }.run()
 }
 
-/// The history up to the first reply that no order explains, the last operations in words.
+/// Formats the last operations up to the first reply that makes the history non-linearizable.
 pub fn explain(ops: &[Op], budget: usize) -> String {
     let mut replies: Vec<u64> = ops.iter().filter_map(|op| Some(op.done.as_ref()?.0)).collect();
     replies.sort_unstable();
@@ -135,7 +134,7 @@ struct Search<'a> {
     budget: usize,
 }
 
-/// Where the search stands: what is placed, what it led to, and which choice is next.
+/// A search state: the placed operations, the resulting value and the remaining choices.
 struct Node {
     placed: Vec<u64>,
     state: State,
@@ -173,8 +172,8 @@ impl Search<'_> {
         Verdict::Impossible
     }
 
-    /// Operations that may come next: called before the first reply of those not placed, and
-    /// first of their connection.
+    /// Builds a search node. Its choices are the unplaced operations that were called before the
+    /// earliest unplaced reply and are first on their connection.
     fn node(&self, placed: Vec<u64>, state: State) -> Node {
         // Operations are placed nearly in the order of their calls, so the first words are full.
         let full = placed.iter().take_while(|word| **word == u64::MAX).count();
@@ -183,7 +182,7 @@ impl Search<'_> {
         let mut choices: Vec<usize> = Vec::new();
         let mut connections: Vec<usize> = Vec::new();
         for (n, op) in rest.filter(|(n, _)| !is_placed(&placed, *n)) {
-            // All that follow were called later still, and answered after that.
+            // Operations are sorted by call time, so no later one can qualify.
             if op.called > first_reply {
                 break;
             }
@@ -197,7 +196,7 @@ impl Search<'_> {
                 }
             }
         }
-        // Unknown ones are tried last, since most did what their clients did not hear of.
+        // Try operations with an unknown outcome last.
         choices.sort_by_key(|n| (self.ops[*n].done.is_some(), std::cmp::Reverse(*n)));
         Node { placed, state, choices, is_complete: first_reply == u64::MAX }
     }
@@ -211,7 +210,7 @@ fn is_placed(placed: &[u64], n: usize) -> bool {
 mod tests {
     use super::*;
 
-    /// `connection called replied kind seen`, `-` for an unknown reply.
+    /// Parses `connection called replied kind seen`, where `replied` is `-` for an unknown outcome.
     fn op(text: &str) -> Op {
         let words: Vec<&str> = text.split(' ').collect();
         let value = |at: usize| words[at].as_bytes().to_vec();
@@ -238,41 +237,41 @@ mod tests {
     }
 
     #[test]
-    fn what_may_be() {
+    fn accepts_linearizable_histories() {
         expect(&[], Verdict::Linearizable);
         expect(&["1 0 9 set=a ok", "2 1 2 get nil", "2 3 4 get a"], Verdict::Linearizable);
         expect(&["1 0 9 set=a ok", "2 1 8 set=b ok", "3 9 10 get a"], Verdict::Linearizable);
         expect(&["1 0 1 incr :1", "2 2 3 incr :2", "3 0 5 incr :3"], Verdict::Linearizable);
-        // Nobody knows whether a was set: both may be seen.
+        // The SET has an unknown outcome, so it may or may not be observed.
         expect(&["1 0 - set=a ok", "2 5 6 get nil", "2 7 8 get a"], Verdict::Linearizable);
         expect(&["1 0 - set=a ok", "2 5 6 get nil"], Verdict::Linearizable);
-        // One connection asks for much at once; it is done in that order.
+        // Pipelined operations of one connection take effect in order.
         expect(&["1 0 5 set=a ok", "1 1 6 set=b ok", "2 7 8 get b"], Verdict::Linearizable);
     }
 
     #[test]
-    fn what_may_not_be() {
-        // A write that was answered is not seen.
+    fn rejects_non_linearizable_histories() {
+        // An acknowledged write is not visible.
         expect(&["1 0 1 set=a ok", "2 2 3 get nil"], Verdict::Impossible);
-        // It is seen, and then no more.
+        // A write is observed and then disappears.
         expect(&["1 0 9 set=a ok", "2 1 2 get a", "2 3 4 get nil"], Verdict::Impossible);
-        // Two get the same number.
+        // Two INCRs return the same value.
         expect(&["1 0 5 incr :1", "2 1 6 incr :1"], Verdict::Impossible);
-        // Seen before it was asked for.
+        // A value is read before its write was called.
         expect(&["1 0 1 get a", "2 2 3 set=a ok"], Verdict::Impossible);
-        // An unknown write cannot come and go.
+        // A write with an unknown outcome cannot take effect twice.
         expect(
             &["1 0 - set=a ok", "2 5 6 get a", "2 7 8 get nil", "2 9 10 get a"],
             Verdict::Impossible,
         );
-        // One connection's writes swapped.
+        // Two writes of one connection are reordered.
         expect(&["1 0 5 set=a ok", "1 1 6 set=b ok", "2 7 8 get a"], Verdict::Impossible);
-        // Deleted, and there again without a write.
+        // A deleted value reappears without a write.
         expect(&["1 0 1 set=a ok", "2 2 3 del :1", "3 4 5 get a"], Verdict::Impossible);
     }
 
     #[test]
-    fn a_long_history_with_a_flaw_at_its_end() {
+    fn finds_a_violation_at_the_end_of_a_long_history() {
         let mut ops: Vec<Op> = Vec::new();
         for n in 0..400u64 {
             let (at, connection) = (n / 4 * 10, (n % 4) as usize);
@@ -292,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn a_search_that_grows_too_long_is_given_up() {
+    fn exceeding_the_budget_is_undecided() {
         let mut ops: Vec<Op> = (0..40)
             .map(|n| Op { connection: n, kind: Kind::Append(vec![n as u8]), called: 0, done: None })
             .collect();

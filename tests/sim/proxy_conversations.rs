@@ -1,8 +1,7 @@
-//! The conversations through the proxy, played in process on one and two shards.
+//! Plays the proxy conversations in process, on one and two shards.
 //!
-//! The same files as the black-box tests play, by the same player; only the transport is simulated.
-//! Here time costs nothing, so that long time-outs are waited for and every message is cut at
-//! every place.
+//! The files and the player are those of the black-box tests, and only the transport is simulated.
+//! Virtual time makes it cheap to wait for long timeouts and to split each message at every offset.
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -23,13 +22,13 @@ use super::seeds::wanted;
 use super::trace::Trace;
 use super::world::World;
 
-/// How long anything may take, as on sockets.
+/// Timeout of each wait, in virtual time.
 const PATIENCE: Nanos = Nanos(5 * Nanos::SECOND.0);
-/// The same in cases for the simulator only: they say themselves how time passes.
+/// Timeout of each wait in simulator-only cases, which advance time explicitly.
 const NONE: Nanos = Nanos(10 * Nanos::MILLISECOND.0);
-/// More than a connection's credit and the network's windows.
+/// A byte count that exceeds a connection's credit plus the network's windows.
 const LONG: usize = 2_000_000;
-/// Cases with more bytes than these are not cut at each.
+/// Maximum total size of a case that is split at every offset.
 const CUT: usize = 2_000;
 
 struct Talker {
@@ -38,7 +37,7 @@ struct Talker {
     outbox: VecDeque<u8>,
     state: State,
     stalled: bool,
-    /// Closed by us: what still comes is answered by a reset.
+    /// Whether the test has closed the connection. Further data triggers a reset.
     gone: bool,
 }
 
@@ -46,7 +45,7 @@ struct Server {
     name: char,
     at: SocketAddr,
     calls: Calls,
-    /// Connections that no step has spoken of yet.
+    /// Accepted connections that no step has used yet.
     made: VecDeque<usize>,
 }
 
@@ -55,12 +54,12 @@ struct Wired<'a> {
     servers: Vec<Server>,
     talkers: Vec<Talker>,
     patience: Nanos,
-    /// What is left of it with what is awaited.
+    /// Time remaining for the current wait.
     left: Nanos,
 }
 
 impl Wired<'_> {
-    /// Lets everything happen that can without time passing; whether anything did.
+    /// Runs until idle without advancing time. Returns whether anything happened.
     fn turn(&mut self) -> bool {
         let before = self.world.trace.steps;
         let mut any = false;
@@ -110,7 +109,7 @@ impl Wired<'_> {
 }
 
 impl Talker {
-    /// Whether a byte has moved, or an end.
+    /// Writes and reads as much as possible. Returns whether any data or close was transferred.
     fn turn(&mut self, world: &World<'_>) -> bool {
         let mut net = world.node.net.borrow_mut();
         let mut moved = false;
@@ -228,7 +227,7 @@ impl Transport for Wired<'_> {
         self.turn();
     }
 
-    /// Step by step, as clocks go, so that timers fire in their order.
+    /// Advances time one deadline at a time, so that timers fire in order.
     fn pass(&mut self, ms: u64) {
         self.turn();
         let end = self.world.node.net.borrow().now().mono.after(Nanos(ms * Nanos::MILLISECOND.0));
@@ -258,23 +257,23 @@ impl Transport for Wired<'_> {
     }
 }
 
-/// How a case is played.
+/// The parameters of one run of a case.
 #[derive(Clone, Copy, Debug)]
 struct Way {
     shards: u16,
     seed: u64,
     delivery: Delivery,
-    /// What is on a wire arrives in pieces of any size.
+    /// Whether the network delivers bytes in random fragments.
     crumbled: bool,
 }
 
-/// The servers of a case, and where they are.
+/// Returns the name and address of each backend of a case.
 fn places(case: &Case) -> impl Iterator<Item = (char, SocketAddr)> {
     let place = |(name, n): (&char, u8)| (*name, SocketAddr::from(([127, 0, 1, n], 9_000)));
     case.servers.iter().zip(1u8..).map(place)
 }
 
-/// What the node is told to serve in a case.
+/// Compiles the proxy configuration of a case.
 fn configuration(file: &File, case: &Case) -> CompiledConfig {
     let text = manifests(file, case, &places(case).collect::<Vec<_>>());
     let loaded = controlplane::load_text("case", &text, 1).unwrap_or_else(|faults| {
@@ -301,7 +300,7 @@ fn hold(config: CompiledConfig, case: &Case, way: Way) -> Result<(), String> {
     held.map_err(|why| format!("{} shards, seed {}, {why}", way.shards, way.seed))
 }
 
-/// All cases for the simulator, by their files.
+/// Parses all conversation files, and returns them with their names.
 fn files() -> Vec<(String, File)> {
     let folder = support::root().join("tests/proxy_conversations");
     let listed = std::fs::read_dir(folder).unwrap();
@@ -314,19 +313,20 @@ fn files() -> Vec<(String, File)> {
     paths.iter().map(read).collect()
 }
 
-/// Plays every case in the ways that are wanted of it; `CORELANE_TALK` are words of titles.
+/// Plays every case in each of its `ways`, and returns the number of runs. `CORELANE_TALK` filters
+/// cases by title.
 fn all_hold(ways: impl Fn(&Case) -> Vec<Way>) -> usize {
     let words = std::env::var("CORELANE_TALK").unwrap_or_default();
     let (mut wrong, mut played) = (Vec::new(), 0);
     for (name, file) in files() {
         for case in file.cases.iter().filter(|case| case.title.contains(&words)) {
-            // Read once: many cases are played in hundreds of ways.
+            // Compile once, because many cases run hundreds of times.
             let config = LazyCell::new(|| configuration(&file, case));
             for way in ways(case).into_iter().filter(|way| case.is_for("sim", way.shards)) {
                 played += 1;
                 if let Err(why) = hold(config.clone(), case, way) {
                     wrong.push(format!("{name}, {why}"));
-                    break; // the other ways say the same
+                    break; // one failure per case is enough
                 }
             }
         }
@@ -345,7 +345,7 @@ fn proxy_conversations_hold_in_process() {
 }
 
 #[test]
-fn they_hold_byte_by_byte() {
+fn conversations_hold_byte_by_byte() {
     all_hold(|case| {
         let all = ways(2, Delivery::ByteByByte, false).to_vec();
         if case.may_be_cut() { all } else { Vec::new() }
@@ -353,16 +353,16 @@ fn they_hold_byte_by_byte() {
 }
 
 #[test]
-fn they_hold_in_crumbs() {
+fn conversations_hold_with_random_fragmentation() {
     all_hold(|case| {
         let all = wanted(0..8).flat_map(|seed| ways(seed, Delivery::Whole, true));
         if case.may_be_cut() { all.collect() } else { Vec::new() }
     });
 }
 
-/// The shards take turns, which is seldom what matters here.
+/// The shard count alternates between splits, since it rarely matters here.
 #[test]
-fn they_hold_wherever_a_message_is_cut() {
+fn conversations_hold_when_split_at_every_offset() {
     let played = all_hold(|case| {
         let messages = case.steps.iter().filter_map(|(_, step)| match step {
             Step::Send { bytes, .. } => Some(bytes.len()),

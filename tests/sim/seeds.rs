@@ -1,14 +1,14 @@
-//! Which seeds are run, and what is said of one that fails.
+//! Selects the seeds to run and reports a failing one.
 
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use super::trace::Trace;
 
-/// What a seed's run comes to.
+/// A function that runs one seed.
 type Attempt<R> = fn(u64, &mut Trace) -> Result<R, String>;
 
-/// `SIM_SEEDS`: one number, or `from..to`; else the usual ones.
+/// Returns the seeds in `SIM_SEEDS` (a number or `from..to`), or `usual` if it is unset.
 pub fn wanted(usual: Range<u64>) -> Range<u64> {
     let Ok(text) = std::env::var("SIM_SEEDS") else { return usual };
     let number = |text: &str| text.trim().parse::<u64>().expect("SIM_SEEDS=from..to or a number");
@@ -18,7 +18,8 @@ pub fn wanted(usual: Range<u64>) -> Range<u64> {
     }
 }
 
-/// Runs a seed; when it fails, runs it again in words and says how `test` repeats it.
+/// Runs a seed. On failure, reruns it with a text trace and panics with the command that reproduces
+/// `test`.
 pub fn check<R>(seed: u64, test: &str, run: Attempt<R>) -> R {
     let first = match attempt(seed, &mut Trace::new(false), run) {
         Ok(run) => return run,

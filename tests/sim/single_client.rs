@@ -1,5 +1,5 @@
-//! One client that is alone cannot tell how many shards answer: the same script, in pipelines
-//! and with the clock told, gets from several shards what it gets from one.
+//! Checks that sharding is invisible to a single client: under a controlled clock, a pipelined
+//! script gets the same replies from several shards as from one.
 
 use std::ops::Range;
 
@@ -11,16 +11,16 @@ use super::seeds::wanted;
 use super::trace::Trace;
 use super::world::World;
 
-/// Scripts that are tried unless others are wanted, each with two, three and four shards.
+/// Default seeds. Each script runs with two, three and four shards.
 const SCRIPTS: Range<u64> = 0..60;
-/// When a script begins: connecting takes as long as it takes.
+/// Fixed start time of each script, because connecting takes a variable time.
 const START: Nanos = Nanos(10_000_000_000);
-/// Keys of each database.
+/// Number of keys per database.
 const KEYS: usize = 12;
-/// Pipelines of a script.
+/// Number of pipelines per script.
 const PIPELINES: usize = 40;
 
-/// What is asked in silence, and beside it.
+/// Command templates for pipelines that use CLIENT REPLY.
 const QUIET: &[&str] = &[
     "SET k v",
     "SET k v",
@@ -36,7 +36,8 @@ const QUIET: &[&str] = &[
     "SETRANGE k i v",
 ];
 
-/// `k` a key, `v` a value, `i` a number, `t` a span of time, `d` a database, `V` a long value.
+/// Command templates: `k` is a key, `v` a value, `i` a number, `t` a duration, `d` a database, `V`
+/// a large value.
 const SHAPES: &[&str] = &[
     "GET k",
     "GET k",
@@ -140,9 +141,10 @@ fn pick(shapes: &[&str], rng: &mut Rng) -> String {
     fill(shape, rng)
 }
 
-/// A pipeline of writes of which some want no answer; its last request does.
+/// Generates a pipeline in which CLIENT REPLY suppresses some replies. The last request always gets
+/// one.
 fn quiet(rng: &mut Rng) -> Vec<String> {
-    // What silences must not be queued.
+    // CLIENT REPLY must not be queued in a transaction.
     let mut requests = vec!["DISCARD".to_owned()];
     for _ in 0..rng.between(1, 4) {
         let switch = *rng.pick(&["SKIP", "SKIP", "OFF", "ON"]);
@@ -156,7 +158,7 @@ fn quiet(rng: &mut Rng) -> Vec<String> {
     requests
 }
 
-/// Pipelines, and the milliseconds that pass before each.
+/// Generates pipelines, each with the delay before it in milliseconds.
 fn script(seed: u64) -> Vec<(u64, Vec<String>)> {
     let mut rng = Rng::new(seed);
     let mut pipelines = Vec::new();
@@ -170,7 +172,7 @@ fn script(seed: u64) -> Vec<(u64, Vec<String>)> {
         for _ in 0..rng.between(1, 12) {
             let shape = *rng.pick(SHAPES);
             if shape == "DBSIZE" {
-                // It counts expired keys, too, until something meets them.
+                // DBSIZE counts expired keys until they are accessed.
                 requests.push((0..KEYS).fold("TOUCH".into(), |words, n| format!("{words} k{n}")));
             }
             requests.push(fill(shape, &mut rng));
@@ -180,11 +182,11 @@ fn script(seed: u64) -> Vec<(u64, Vec<String>)> {
     pipelines
 }
 
-/// What the script is answered; lists whose order nobody promises are sorted.
+/// Plays a script and returns its replies. Lists with an unspecified order are sorted.
 fn play(script: &[(u64, Vec<String>)], shards: u16, seed: u64) -> Vec<String> {
     let mut trace = Trace::new(false);
     let mut world = World::quiet(shards, seed, &mut trace);
-    // Clients are dealt to the shards in turn, so that this one is served by any of them.
+    // Clients are assigned to shards round-robin, so earlier clients vary the shard of this one.
     let others = seed as usize % 4;
     (0..others).for_each(|n| assert_eq!(say(&mut world, n, &["PING"]), ["+PONG"]));
     assert_eq!(say(&mut world, others, &["PING"]), ["+PONG"]);
@@ -204,7 +206,7 @@ fn play(script: &[(u64, Vec<String>)], shards: u16, seed: u64) -> Vec<String> {
     answers
 }
 
-/// Those requests that are answered.
+/// Returns the requests that get a reply.
 fn loud<'a>(requests: &[&'a str]) -> Vec<&'a str> {
     let both = requests.iter().zip(silent(requests));
     both.filter(|(_, silent)| !silent).map(|(words, _)| *words).collect()
@@ -216,7 +218,7 @@ fn sort(list: &str) -> String {
     words.join(" ")
 }
 
-/// The requests before one, with what several shards answered.
+/// Formats the requests and replies leading up to index `last`, for a failure message.
 fn told(script: &[(u64, Vec<String>)], answers: &[String], last: usize) -> String {
     let waits = script.iter().flat_map(|(wait, all)| {
         let all: Vec<&str> = all.iter().map(String::as_str).collect();

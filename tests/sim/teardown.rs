@@ -1,4 +1,4 @@
-//! How a run ends: everybody goes, nothing may be left; then the node is drained.
+//! The final phases of a RESP run: a leak check after all clients leave, and a drain.
 
 use dataplane::shard::Outstanding;
 use shards::time::Nanos;
@@ -8,12 +8,12 @@ use super::resp::Value;
 use super::roles::Script;
 use super::world::World;
 
-/// Bytes that a shard without keys may hold: what an empty index takes.
+/// Maximum memory of a shard without keys: the size of an empty index.
 const EMPTY_BYTES: usize = 64 << 10;
-/// Longer than any client may take to close, and any drain.
+/// A wait that exceeds the close and drain timeouts.
 const PATIENCE: Nanos = Nanos(31_000_000_000);
 
-/// All clients go, and nothing of them is left.
+/// Disconnects all clients, and checks that the node releases all their resources.
 pub fn leave_nothing(world: &mut World<'_>) -> Result<(), String> {
     world.trace.tell(format_args!("-- everybody goes"));
     half_close_all(world)?;
@@ -32,7 +32,7 @@ pub fn leave_nothing(world: &mut World<'_>) -> Result<(), String> {
     }
 }
 
-/// Half-closes all connections, waits for the other half, and for the shards to come to rest.
+/// Half-closes all connections, then waits until the node has closed them and the shards are idle.
 fn half_close_all(world: &mut World<'_>) -> Result<(), String> {
     for client in &mut world.clients {
         client.finish(&mut world.node.net.borrow_mut());
@@ -52,13 +52,13 @@ fn half_close_all(world: &mut World<'_>) -> Result<(), String> {
     }
 }
 
-/// Asks from a connection of its own.
+/// Sends commands on a new connection and returns their replies.
 fn ask(world: &mut World<'_>, commands: &[&str]) -> Result<Vec<Value>, String> {
     let requests = commands.iter().enumerate().map(|(n, words)| Request::of(n as u32, words));
     converse(world, requests.collect())
 }
 
-/// Sends requests from a connection of its own and waits for all answers.
+/// Sends requests on a new connection and waits for all replies.
 pub fn converse(world: &mut World<'_>, requests: Vec<Request>) -> Result<Vec<Value>, String> {
     let script = Script::new(requests);
     let answers = script.answers.clone();
@@ -73,7 +73,7 @@ pub fn converse(world: &mut World<'_>, requests: Vec<Request>) -> Result<Vec<Val
     Ok(answers)
 }
 
-/// A client queues all that it wants to ask.
+/// Makes client `n` queue all its next requests.
 pub fn ask_all(world: &mut World<'_>, n: usize) {
     let World { clients, node, checks, rng, trace, .. } = world;
     let (at, wall_us) = (trace.steps, node.net.borrow().now().wall_us);
@@ -81,8 +81,8 @@ pub fn ask_all(world: &mut World<'_>, n: usize) {
     clients[n].ask_all(&mut RoleContext { rng, checks, client: n, connection, at, wall_us });
 }
 
-/// The node is told to end while clients have asked for something: what has arrived is
-/// answered, and all shards end.
+/// Drains the node with requests in flight, and checks that all received requests are answered and
+/// all shards stop.
 pub fn drain(world: &mut World<'_>) -> Result<(), String> {
     world.trace.tell(format_args!("-- drains"));
     let first = world.clients.len();
@@ -102,9 +102,10 @@ pub fn drain(world: &mut World<'_>) -> Result<(), String> {
         client.connect(&mut world.node.net.borrow_mut());
         world.clients.push(client);
     }
-    // They are known to the node, and then everything they want lies at its door.
+    // Let the node accept the clients first. Their requests are then delivered before the drain
+    // starts.
     world.run(|world| !world.clients.iter().any(Client::waits), false)?;
-    // It takes many turns to read.
+    // Make reading the requests take many turns.
     {
         let rules = &mut world.node.net.borrow_mut().rates;
         (rules.cut_reads, rules.buffers) = (95, 1);

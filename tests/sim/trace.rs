@@ -1,14 +1,14 @@
-//! What happened in a run: a hash over all of it, and the last lines in words when asked for.
+//! The trace of a run: a hash of all events and, optionally, the last events as text.
 //!
-//! A run is repeated from its seed, so that nothing is written down until one has failed.
+//! Runs are reproducible from their seed, so text is only recorded when a failed run is repeated.
 
 use std::collections::VecDeque;
 use std::fmt;
 
-/// Lines kept of a run that is told in words.
+/// Maximum number of text lines retained.
 const KEPT: usize = 500;
 
-/// See the module's text.
+/// The event hash, step count and optional text log of a run.
 pub struct Trace {
     hash: u64,
     pub steps: u64,
@@ -30,14 +30,14 @@ impl Trace {
         }
     }
 
-    /// Adds bytes that a client has read.
+    /// Adds received bytes to the hash.
     pub fn mix_bytes(&mut self, bytes: &[u8]) {
         for byte in bytes {
             self.hash = (self.hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3);
         }
     }
 
-    /// Tells a line, if lines are wanted.
+    /// Appends a line to the text log, if that is enabled.
     pub fn tell(&mut self, line: fmt::Arguments<'_>) {
         if let Some(lines) = &mut self.lines {
             if lines.len() == KEPT {
@@ -51,14 +51,14 @@ impl Trace {
         self.hash
     }
 
-    /// The last lines.
+    /// Returns the retained text log.
     pub fn last_lines(&self) -> String {
         let lines = self.lines.iter().flatten().cloned();
         lines.collect::<Vec<_>>().join("\n")
     }
 }
 
-/// A request or reply, shortened.
+/// Escapes and truncates a request or reply for the trace.
 pub fn shown(bytes: &[u8]) -> String {
     let short = &bytes[..bytes.len().min(60)];
     let text: String =

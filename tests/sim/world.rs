@@ -1,8 +1,7 @@
-//! One run: from its seed comes who does what next, and what goes wrong.
+//! The scheduler of a RESP simulation. The seed determines each step and each fault.
 //!
-//! Owns the scheduler. A shard that sleeps is woken by a bell, an event or its deadline and by
-//! nothing else, so that one which sleeps over work is found: when nothing can move and a
-//! client still waits, the run has failed.
+//! A sleeping shard is woken only by a notification, an I/O event or its deadline. This exposes
+//! lost wake-ups: the run fails if nothing can proceed while a client still waits.
 
 use std::collections::BTreeMap;
 
@@ -18,12 +17,12 @@ use super::plan::{Fault, Plan};
 use super::roles;
 use super::trace::Trace;
 
-/// Steps that one phase may take.
+/// Maximum number of steps per phase.
 const MOST_STEPS: u64 = 400_000;
-/// How often the requests are doubled for a fault that has not happened yet.
+/// Maximum number of times a run is extended because a planned fault has not happened yet.
 const EXTENSIONS: usize = 8;
 
-/// See the module's text.
+/// The state and scheduler of one RESP run.
 pub struct World<'a> {
     pub plan: Plan,
     pub node: Node,
@@ -33,20 +32,21 @@ pub struct World<'a> {
     pub trace: &'a mut Trace,
     /// How often each fault has happened.
     pub happened: BTreeMap<Fault, u64>,
-    /// Faults that are made by the scheduler, by the step in which they are due.
+    /// Faults that the scheduler injects, keyed by the step at which they are due.
     pub due: BTreeMap<u64, Vec<Fault>>,
-    /// Wires on which nothing moves before a step, and shards that do not run.
+    /// Delayed link directions, with the step at which each resumes. `stalled` does the same for
+    /// shards.
     pub held: BTreeMap<(usize, bool), u64>,
     pub stalled: BTreeMap<usize, u64>,
     pub healed: bool,
-    /// Whether time passes only when it is told to.
+    /// Whether time advances only explicitly.
     pub frozen: bool,
     asked: usize,
-    /// Requests for memory that were to be refused.
+    /// Number of allocations that were set up to fail.
     pub refusals: u64,
 }
 
-/// What is done next.
+/// A possible next step of the simulation.
 enum Choice {
     Shard(usize),
     Wire(usize, Direction),
@@ -60,14 +60,14 @@ impl<'a> World<'a> {
         Self::with(plan, rng, None, trace)
     }
 
-    /// A world of so many shards without faults, in which nobody asks anything by himself.
+    /// Creates a world with `shards` shards, no faults and no automatic clients.
     pub fn quiet(shards: u16, seed: u64, trace: &'a mut Trace) -> Self {
         let mut rng = Rng::new(seed);
         let plan = Plan::quiet(shards, &mut rng);
         Self::with(plan, rng, None, trace)
     }
 
-    /// The same with a proxy.
+    /// Like [`Self::quiet`], with a proxy that serves `served`.
     pub fn proxied(
         shards: u16,
         seed: u64,
@@ -123,16 +123,16 @@ impl<'a> World<'a> {
         world
     }
 
-    /// Runs all clients under the planned faults until they have asked enough and each fault
-    /// has happened.
+    /// Runs all clients under the planned faults until they have sent enough requests and every
+    /// fault has happened.
     pub fn trouble(&mut self) -> Result<(), String> {
         self.plan_faults(0);
         let mut requests = self.plan.requests;
         for _ in 0..EXTENSIONS {
-            // What cannot happen is not waited for for ever.
+            // Bound the wait for faults that cannot happen.
             let most = 4 * requests;
             while self.asked < requests || !self.due.is_empty() && self.asked < most {
-                // By bursts: between them nobody asks, and everybody must get his answers.
+                // Send in bursts. After each one, every client must get all its replies.
                 let burst = self.asked + self.rng.between(10, 300);
                 self.run(|world| world.asked >= burst, true)?;
                 self.run(|world| !world.clients.iter().any(Client::waits), false)?;
@@ -155,7 +155,7 @@ impl<'a> World<'a> {
         Err(format!("planned, and never happened: {:?}", missing.collect::<Vec<_>>()))
     }
 
-    /// Everything is well from now on, and whoever waits must get an answer.
+    /// Stops all faults, and runs until every outstanding request has its reply.
     pub fn heal(&mut self) -> Result<(), String> {
         self.healed = true;
         self.held.clear();
@@ -172,7 +172,7 @@ impl<'a> World<'a> {
         self.run(|world| !world.clients.iter().any(Client::waits), false)
     }
 
-    /// Takes steps until `done`; with `asks`, clients go on asking.
+    /// Takes steps until `done` returns `true`. `asks` lets clients send new requests.
     pub fn run(&mut self, done: impl Fn(&Self) -> bool, asks: bool) -> Result<(), String> {
         let end = self.trace.steps + MOST_STEPS;
         while !done(self) {
@@ -198,14 +198,14 @@ impl<'a> World<'a> {
         Ok(())
     }
 
-    /// Lets everything happen that can without time passing.
+    /// Runs until no step is possible, without skipping ahead to a deadline.
     pub fn settle(&mut self) {
         while let Some(choice) = self.choose(false) {
             self.take(choice, false).expect("nobody waits for anything");
         }
     }
 
-    /// Something that can be done now, of all that can.
+    /// Picks a random step among those that are possible now.
     fn choose(&mut self, asks: bool) -> Option<Choice> {
         let now = self.trace.steps;
         let mut choices: Vec<Choice> = Vec::new();
@@ -277,7 +277,7 @@ impl<'a> World<'a> {
         outcome.map_err(|why| format!("client {n} ({}): {why}", self.clients[n].role.name()))
     }
 
-    /// Nothing can move: what was held back moves on.
+    /// Releases delayed links and stalled shards. Returns whether there were any.
     fn let_go(&mut self) -> bool {
         let any = !self.held.is_empty() || !self.stalled.is_empty();
         self.held.clear();
@@ -285,7 +285,7 @@ impl<'a> World<'a> {
         any
     }
 
-    /// Time passes until a shard wakes by itself.
+    /// Advances time to the next shard deadline. Returns `false` if there is none.
     fn skip_to_deadline(&mut self) -> bool {
         let Some(at) = self.node.next_deadline() else { return false };
         let mut net = self.node.net.borrow_mut();

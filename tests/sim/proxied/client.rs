@@ -1,8 +1,7 @@
-//! A simulated client of the proxy: it sends pipelines of requests, good and bad ones, and reads
-//! what comes back, or does worse.
+//! A simulated proxy client. It pipelines valid and invalid requests, reads the responses, and
+//! sometimes misbehaves.
 //!
-//! Owns its connection and the order of its requests. What an answer may be is judged by
-//! `request_log`.
+//! The module `request_log` decides which responses are acceptable.
 
 mod requests;
 mod responses;
@@ -20,7 +19,7 @@ use super::reader::Reader;
 use super::request_log::{DOWN, Outcome, RequestLog, content};
 use super::server::tunnelled;
 
-/// The places of a request in all that a connection sends.
+/// Offsets of request `n` in the connection's output: its start, the end of its head, and its end.
 #[derive(Clone, Copy, Debug)]
 struct Place {
     n: usize,
@@ -29,33 +28,33 @@ struct Place {
     end: usize,
 }
 
-/// See the module's text.
+/// A simulated HTTP/1.1 client of the proxy.
 pub struct Client {
     pub number: usize,
     pub link: Option<usize>,
     out: Vec<u8>,
     written: usize,
     places: Vec<Place>,
-    /// Requests without an answer.
+    /// Numbers of the requests that await a response.
     pub waiting: VecDeque<usize>,
     reader: Reader,
     depth: usize,
     appetite: usize,
-    /// Up to where it writes before it has heard a 100.
+    /// Output offset at which writing pauses until `100 Continue` arrives.
     hold: Option<usize>,
     pub reads_not: bool,
     pub writes_not: bool,
     finished: Option<Nanos>,
-    /// When it last took something, and the longest that it has taken nothing.
+    /// Time of the last read. `gap` is the longest interval between reads.
     took: Nanos,
     gap: Nanos,
-    /// Whether nothing behind what it has sent will be looked at, and whether it was told so.
+    /// Whether no further request may be sent. `told` is whether the proxy has announced the close.
     last: bool,
     told: bool,
-    /// Whether an answer came before its request was whole.
+    /// Whether a response arrived before its request was complete.
     early: bool,
     tunnel: Option<usize>,
-    /// The request at hand, and since when all of it is at the node.
+    /// The current request, and the time since which the node has had all of it.
     at_node: Option<(usize, Nanos)>,
     pub asks: bool,
 }
@@ -88,17 +87,17 @@ impl Client {
         }
     }
 
-    /// Whether it waits for an answer, or for a tunnel's end.
+    /// Returns whether the client waits for a response or for the end of a tunnel.
     pub fn waits(&self) -> bool {
         self.link.is_some() && (!self.waiting.is_empty() || self.tunnel.is_some())
     }
 
-    /// The request that it waits for.
+    /// Returns the number of the request that the client waits for.
     pub fn at_hand(&self) -> Option<usize> {
         self.waiting.front().copied().or(self.tunnel)
     }
 
-    /// Whether it is by its own will that nothing goes on.
+    /// Returns whether the client is deliberately stalling.
     pub fn dallies(&self) -> bool {
         self.link.is_some()
             && (self.reads_not
@@ -106,7 +105,7 @@ impl Client {
                 || self.hold.is_some_and(|at| at < self.out.len()))
     }
 
-    /// By when the request at hand must have ended, by a time-out of its own if by nothing else.
+    /// Returns the time by which the route's timeout must have ended the current request.
     pub fn due(&self, log: &RequestLog) -> Option<Nanos> {
         let entry = &log.entries[*self.waiting.front()?];
         let (_, since) = self.at_node?;
@@ -115,13 +114,14 @@ impl Client {
         timed.then(|| since.after(Nanos(ms * Nanos::MILLISECOND.0)))
     }
 
-    /// Whether it has ended amid the request at hand: what comes of that takes a second.
+    /// Returns whether the client half-closed in the middle of the current request. The proxy takes
+    /// a second to react to that.
     pub fn has_broken_off(&self, log: &RequestLog) -> bool {
         let unsent = |n: &usize| log.entries[*n].all_at.is_none();
         self.finished.is_some() && self.waiting.front().is_some_and(unsent)
     }
 
-    /// Nothing is on any wire.
+    /// Records that the node has the whole current request. Called when no bytes are in flight.
     pub fn rest(&mut self, log: &RequestLog, now: Nanos) {
         let first = self.waiting.front().filter(|n| log.entries[**n].all_at.is_some()).copied();
         if self.at_node.map(|(n, _)| n) != first {
@@ -129,12 +129,13 @@ impl Client {
         }
     }
 
-    /// Whether it waits for an answer, not for the end of a tunnel.
+    /// Returns whether the client is reading and waits for a response, as opposed to the end of a
+    /// tunnel.
     pub fn waits_for_answer(&self) -> bool {
         self.link.is_some() && !self.reads_not && !self.waiting.is_empty()
     }
 
-    /// It does so no longer.
+    /// Stops stalling.
     pub fn go_on(&mut self) {
         (self.reads_not, self.writes_not, self.hold) = (false, false, None);
     }
@@ -145,7 +146,7 @@ impl Client {
         reads || self.can_write(net, link) || asks && self.may_ask() || self.may_end()
     }
 
-    /// Whether it has nothing more to say in a tunnel.
+    /// Returns whether the client has sent all its tunnel data and can half-close.
     fn may_end(&self) -> bool {
         self.tunnel.is_some() && self.finished.is_none() && self.written == self.out.len()
     }
@@ -191,7 +192,7 @@ impl Client {
         };
     }
 
-    /// Does one thing of those that it can; whether it has asked.
+    /// Performs one randomly chosen possible action. Returns whether that was a new request.
     pub fn act(
         &mut self,
         net: &mut Net,
@@ -320,12 +321,12 @@ impl Client {
         self.ended(net, log, state)
     }
 
-    /// Whether so many seconds have passed since it last took or ended something.
+    /// Returns whether the client has ever gone `seconds` without reading on this connection.
     fn waited(&self, now: Nanos, seconds: u64) -> bool {
         self.gap.max(now.since(self.took)) >= Nanos(seconds * Nanos::SECOND.0)
     }
 
-    /// Lets go of the connection.
+    /// Closes the connection and records outstanding requests as lost.
     pub fn leave(&mut self, net: &mut Net, log: &mut RequestLog) {
         let Some(link) = self.link.take() else { return };
         net.finish(link);
@@ -336,7 +337,7 @@ impl Client {
         self.tunnel = None;
     }
 
-    /// Says that no more comes.
+    /// Half-closes the connection.
     pub fn finish(&mut self, net: &mut Net) {
         if let Some(link) = self.link
             && self.finished.is_none()

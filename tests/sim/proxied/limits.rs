@@ -1,15 +1,15 @@
-//! Whether rate limits have held: never more than burst and rate in any interval of the virtual
-//! clock, and nobody refused while there was room.
+//! Checks rate limits: no interval of virtual time admits more than burst plus refill, and no
+//! request is rejected while tokens are available.
 //!
-//! Nobody outside sees when a bucket was asked, only that it was between the last byte of the
-//! request's head and the first thing that came of it. What is claimed holds for every such time.
+//! The exact time of a decision is not observable. It lies between the last byte of the request
+//! head and the request's first effect, and the checks allow for any time in that span.
 
 use shards::time::Nanos;
 
 use super::plan::{KEYED, KEYS, LIMITS, Limit, TWICE};
 use super::request_log::{Entry, Outcome, RequestLog};
 
-/// When a request may have been decided.
+/// The interval in which the rate-limit decision for a request was made, in nanoseconds.
 #[derive(Clone, Copy)]
 struct Span {
     from: u64,
@@ -23,7 +23,7 @@ fn decided(entry: &Entry, end: Nanos) -> Option<Span> {
     Some(Span { from: from.0, to: to.0 })
 }
 
-/// All limits, over the whole run; how many requests were admitted and refused.
+/// Checks all limits over the whole run. Returns the numbers of admitted and rejected requests.
 pub fn hold(log: &RequestLog, end: Nanos) -> Result<(usize, usize), String> {
     let mut sum = (0, 0);
     for key in 0..KEYS {
@@ -42,7 +42,7 @@ pub fn hold(log: &RequestLog, end: Nanos) -> Result<(usize, usize), String> {
     Ok((sum.0 + admitted, sum.1 + refused))
 }
 
-/// Of those that have come to a server no interval has too many.
+/// Checks that no interval has more requests reaching a backend than `limit` allows.
 fn admits(entries: &[&Entry], limit: &Limit, end: Nanos) -> Result<(), String> {
     let passed = entries.iter().filter(|entry| !entry.attempts.is_empty());
     let spans: Vec<Span> = passed.filter_map(|entry| decided(entry, end)).collect();
@@ -62,7 +62,7 @@ fn admits(entries: &[&Entry], limit: &Limit, end: Nanos) -> Result<(), String> {
     Ok(())
 }
 
-/// Who is refused has found a bucket that others may have emptied.
+/// Checks that, for each rejected request, other requests could have emptied a bucket.
 fn refuses(
     log: &RequestLog,
     entries: &[&Entry],
@@ -76,7 +76,8 @@ fn refuses(
         let Some(at) = decided(entry, end) else { continue };
         let could = limits.iter().any(|limit| {
             let others = entries.iter().filter(|other| !std::ptr::eq(**other, *entry));
-            // Who is refused takes nothing, but of an earlier limit, or of an earlier generation.
+            // A rejected request takes no token, except from an earlier limit or configuration
+            // generation.
             let takes = others.filter(|other| {
                 let changed = || decided(other, end).is_some_and(|span| changes(log, span) > 0);
                 limits.len() > 1 || !is_refused(other) || changed()
@@ -91,14 +92,15 @@ fn refuses(
     Ok((admitted, refused))
 }
 
-/// How often a request may have been asked for once more since another configuration came.
+/// Returns how many extra times a request may have been charged because the configuration changed.
 fn changes(log: &RequestLog, at: Span) -> u64 {
     let between = log.generations.iter().filter(|g| g.from.0 <= at.to);
     between.filter(|g| g.from.0 > 0 && g.until.is_none_or(|until| until.0 >= at.from)).count()
         as u64
 }
 
-/// Each take is thought to have been as late as it can.
+/// Returns whether the bucket could have been empty, assuming that each token was taken as late as
+/// possible.
 fn could_be_empty<'a>(
     log: &RequestLog,
     takes: impl Iterator<Item = &'a &'a Entry>,
@@ -107,7 +109,7 @@ fn could_be_empty<'a>(
     at: Span,
     end: Nanos,
 ) -> bool {
-    // In nanoseconds times tokens, so that nothing is rounded.
+    // The unit is nanoseconds times tokens, to avoid rounding.
     let period = u128::from(limit.period_ms * 1_000_000);
     let (price, capacity) = (period, period * u128::from(limit.burst));
     let mut events: Vec<(u64, u64)> = takes

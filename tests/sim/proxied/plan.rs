@@ -1,12 +1,12 @@
-//! What a seed decides before the run: the node, its routes and servers, what may go wrong.
+//! The parameters that a seed selects for a proxy run: node, routes, backends and faults.
 
 use std::fmt::Write as _;
 use std::net::SocketAddr;
 
 use dataplane::driver::sim::{FaultRates, Rng};
 
-/// What clients, servers and the network do beside the plain; each is part of some runs, and all
-/// seeds together must have come across every one.
+/// A fault or special behavior of clients, backends or the network. Each run enables a subset, and
+/// all seeds together must cover every one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Event {
     Pipeline,
@@ -42,7 +42,7 @@ pub enum Event {
     Time,
 }
 
-/// All of them.
+/// Every [`Event`].
 pub const EVENTS: [Event; 31] = [
     Event::Pipeline,
     Event::BadHead,
@@ -77,23 +77,23 @@ pub const EVENTS: [Event; 31] = [
     Event::Time,
 ];
 
-/// Endpoints, and the services that have some of them.
+/// Number of backends. Each of the `SERVICES` services uses a subset.
 pub const SERVERS: usize = 4;
 pub const SERVICES: usize = 3;
 
-/// Routes by their first segment. The last is none.
+/// First path segment of each route. The last one matches no route.
 pub const ROUTES: [&str; 5] = ["a", "b", "c", "d", "none"];
 pub const TIMED: usize = 1;
 pub const KEYED: usize = 2;
 pub const TWICE: usize = 3;
 pub const NOWHERE: usize = 4;
-/// Time-outs of the timed route, in milliseconds; some configurations do without the second.
+/// Request timeout of the `TIMED` route. Only some configurations also set `BACKEND_MS`.
 pub const REQUEST_MS: u64 = 400;
 pub const BACKEND_MS: u64 = 150;
-/// Values of the header that the keyed route is limited by.
+/// Number of distinct values of the header that keys the `KEYED` route's limit.
 pub const KEYS: usize = 5;
 
-/// A limit as it is configured.
+/// The configuration of a rate limit.
 #[derive(Clone, Copy, Debug)]
 pub struct Limit {
     pub name: &'static str,
@@ -102,19 +102,19 @@ pub struct Limit {
     pub burst: u64,
 }
 
-/// The keyed route's, and the two of another.
+/// The limit of the `KEYED` route, followed by the two limits of the `TWICE` route.
 pub const LIMITS: [Limit; 3] = [
     Limit { name: "keyed", tokens: 3, period_ms: 20, burst: 4 },
     Limit { name: "first", tokens: 7, period_ms: 30, burst: 9 },
     Limit { name: "second", tokens: 2, period_ms: 11, burst: 3 },
 ];
 
-/// Which service has which servers, and which route leads where: none, if it is not there.
+/// A routing configuration: the backends of each service, and the service of each existing route.
 #[derive(Clone, Debug)]
 pub struct Map {
     pub members: [Vec<usize>; SERVICES],
     pub routes: [Option<usize>; NOWHERE],
-    /// Whether the timed route has a time-out for a single server.
+    /// Whether the `TIMED` route has a `backendRequest` timeout.
     pub limits_servers: bool,
 }
 
@@ -124,12 +124,12 @@ impl Map {
         Self { members, routes: [Some(0), Some(1), Some(2), Some(0)], limits_servers: true }
     }
 
-    /// The one that a run begins with.
+    /// Draws the initial configuration of a run.
     pub fn drawn(rng: &mut Rng) -> Self {
         Self { limits_servers: rng.chance(40), ..Self::first() }
     }
 
-    /// Another one. The limited routes stay, and so do their limits.
+    /// Draws a changed configuration. The rate-limited routes and their limits are retained.
     pub fn changed(rng: &mut Rng) -> Self {
         let mut map = Self::drawn(rng);
         for members in &mut map.members {
@@ -149,7 +149,7 @@ impl Map {
         map
     }
 
-    /// As an operator would have written it.
+    /// Renders the configuration as YAML manifests.
     pub fn manifests(&self) -> String {
         let mut out = String::new();
         for (route, to) in self.routes.iter().enumerate() {
@@ -213,21 +213,21 @@ fn policy(out: &mut String, route: &str, limits: &[Limit], more: &str) {
     out.push_str(if route == ROUTES[KEYED] { "---\n" } else { "" });
 }
 
-/// Where a server listens.
+/// Returns the address of a backend.
 pub fn address(server: usize) -> SocketAddr {
     SocketAddr::from(([127, 0, 1, server as u8 + 1], 9_000))
 }
 
-/// See the module's text.
+/// The parameters of one proxy run.
 pub struct Plan {
     pub shards: u16,
     pub parcels: usize,
     pub clients: usize,
     pub rules: FaultRates,
     pub events: Vec<Event>,
-    /// How likely those who dally are to go on before time passes.
+    /// Probability, in percent, that a stalling peer resumes before time advances.
     pub urges: usize,
-    /// Requests of all clients before the node is healed.
+    /// Total number of requests before the faults stop.
     pub requests: usize,
 }
 
@@ -237,7 +237,7 @@ impl Plan {
         let share = *rng.pick(&[15, 40, 70]);
         let mut events: Vec<Event> = EVENTS.into_iter().filter(|_| rng.chance(share)).collect();
         if rng.chance(10) {
-            events.clear(); // all must be well without any, too
+            events.clear(); // also cover runs without faults
         }
         let has = |event| events.contains(&event);
         let rules = FaultRates {

@@ -28,7 +28,7 @@ struct Scenario {
     seed: u64,
     balance: &'static str,
     endpoints: Vec<Endpoint>,
-    /// The first burst that meets the faults. All endpoints are healthy before it.
+    /// Index of the first burst that is exposed to the faults. All endpoints are healthy before it.
     first_faulty_burst: usize,
     bursts: Vec<usize>,
 }
@@ -76,7 +76,7 @@ impl Scenario {
         yaml
     }
 
-    /// The status lines of all responses that are not 200.
+    /// Plays the scenario and returns the last line of each response that is not 200.
     fn failures(&self, policy: &str) -> Vec<String> {
         let mut scene = Scene::configured(&self.documents(policy), 1 << 16, self.seed);
         let healthy = vec![Endpoint::Healthy; self.endpoints.len()];

@@ -1,15 +1,14 @@
-//! A reader of HTTP/1.1 that goes along with what arrives: as much as there is of a message can be
-//! looked at, whether its rest comes or not.
+//! An incremental HTTP/1.1 parser that exposes partial messages.
 //!
-//! Owns what has been received of one connection. Shares no code with what is tested. A message
-//! that is whole is read once more by `proxy_script::strict`, which forgives nothing.
+//! It shares no code with the proxy. Each complete message is checked again by
+//! `support::strict_http_reader`.
 
 use dataplane::driver::sim::{Net, Read};
 
 use super::super::strict::{self, Found};
 use super::super::trace::Trace;
 
-/// How a content ends.
+/// How the end of a body is delimited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Framing {
     Length(usize),
@@ -17,14 +16,14 @@ pub enum Framing {
     UntilClose,
 }
 
-/// Whose messages are read.
+/// The kind of message to parse.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Request,
     Answer { to_head: bool },
 }
 
-/// A message, maybe not all of it.
+/// A possibly incomplete HTTP message.
 #[derive(Clone, Debug)]
 pub struct Message {
     /// The start line's words.
@@ -33,15 +32,15 @@ pub struct Message {
     pub framing: Framing,
     pub content: Vec<u8>,
     pub whole: bool,
-    /// Bytes left of the chunk at hand.
+    /// Bytes remaining in the current chunk.
     chunk: Option<usize>,
 }
 
-/// See the module's text.
+/// The receive buffer and parser state of one connection.
 #[derive(Default)]
 pub struct Reader {
     inbox: Vec<u8>,
-    /// Bytes of the message at hand that have been gone through.
+    /// Number of parsed bytes of the current message.
     at: usize,
     pub message: Option<Message>,
 }
@@ -56,20 +55,19 @@ impl Message {
         self.line.get(1).and_then(|status| status.parse().ok()).unwrap_or(0)
     }
 
-    /// Whether its sender wants to close after it.
+    /// Returns whether the message has `Connection: close`.
     pub fn closes(&self) -> bool {
         self.field("Connection").is_some_and(|value| value.contains("close"))
     }
 }
 
 impl Reader {
-    /// Room for what is read from the network.
+    /// Returns the receive buffer.
     pub fn inbox(&mut self) -> &mut Vec<u8> {
         &mut self.inbox
     }
 
-    /// Reads up to so many bytes from the network: what has become of the connection, and what
-    /// came.
+    /// Reads up to `most` bytes from the network. Returns the connection state and the new bytes.
     pub fn read(
         &mut self,
         net: &mut Net,
@@ -84,12 +82,12 @@ impl Reader {
         (state, came)
     }
 
-    /// Whether nothing is there, of no message.
+    /// Returns whether the receive buffer is empty.
     pub fn is_empty(&self) -> bool {
         self.inbox.is_empty()
     }
 
-    /// Goes on through what is there; `true` when the message at hand is whole.
+    /// Parses buffered bytes. Returns `true` once the current message is complete.
     pub fn advance(&mut self, kind: Kind) -> Result<bool, String> {
         if self.message.is_none() {
             let Some(end) = self.inbox.windows(4).position(|four| four == b"\r\n\r\n") else {
@@ -105,13 +103,13 @@ impl Reader {
         Ok(message.whole)
     }
 
-    /// The message at hand, which is whole, and no longer at hand.
+    /// Removes the complete current message and cross-checks it with the strict parser.
     pub fn take(&mut self, kind: Kind) -> Result<Message, String> {
         let message = self.message.take().ok_or("no message is at hand")?;
         let bytes: Vec<u8> = self.inbox.drain(..self.at).collect();
         self.at = 0;
         if message.framing == Framing::UntilClose {
-            return Ok(message); // the strict one knows none
+            return Ok(message); // the strict parser rejects this framing
         }
         let request = kind == Kind::Request;
         let to_head = kind == Kind::Answer { to_head: true } && message.content.is_empty();
@@ -126,7 +124,7 @@ impl Reader {
         }
     }
 
-    /// The connection has ended in order: what ends with it is whole.
+    /// Handles a clean EOF, which completes a close-delimited message.
     pub fn end(&mut self) {
         if let Some(message) = &mut self.message {
             message.whole |= message.framing == Framing::UntilClose;
@@ -155,7 +153,8 @@ fn head(text: &str, kind: Kind) -> Result<Message, String> {
     let bare = match kind {
         Kind::Request => length.is_none(),
         Kind::Answer { to_head } => {
-            // Who is answered before his head was read is not known to have asked for a head.
+            // If the proxy responds before parsing the request, it cannot know that the method was
+            // HEAD.
             let knows = message.field("X-Answer").or(message.field("X-Request-Id")).is_some();
             let to_head = to_head && knows && status != 408;
             to_head || status < 200 || matches!(status, 204 | 304)
@@ -213,7 +212,7 @@ fn chunks(message: &mut Message, inbox: &[u8], at: &mut usize) -> Result<(), Str
             (*at, message.chunk) = (*at + end + 2, Some(size));
             continue;
         }
-        // Trailers, and an empty line behind them.
+        // Skip the trailers and the final empty line.
         let rest = &rest[end..];
         let Some(last) = rest.windows(4).position(|four| four == b"\r\n\r\n") else {
             return Ok(());

@@ -10,7 +10,7 @@ use super::super::node::{HTTP, Node};
 use super::plan::Map;
 use super::world::serve;
 
-/// Bytes that a connection of the simulated network takes before they are read.
+/// Bytes that a simulated connection buffers before the peer must read.
 pub(super) const WINDOW: usize = 1 << 10;
 
 pub(super) struct Scene(pub(super) Node);
@@ -20,7 +20,7 @@ impl Scene {
         Self::serving(serve(&mut EndpointRegistry::new(1), &Map::first(), 1), WINDOW, 1)
     }
 
-    /// A node that serves these documents.
+    /// Creates a node that serves the manifests in `yaml`.
     pub(super) fn configured(yaml: &str, window: usize, seed: u64) -> Self {
         let loaded = controlplane::load_text("scene", yaml, 1).unwrap_or_else(|errors| {
             panic!("{:?}\n{yaml}", errors.iter().map(ToString::to_string).collect::<Vec<_>>())
@@ -41,7 +41,7 @@ impl Scene {
         Self(Node::new(1, 1, Settings::default(), rates, seed, Some(publication(served))))
     }
 
-    /// Lets everything happen that can without time passing.
+    /// Runs the node and the network until both are idle, without advancing time.
     pub(super) fn settle(&mut self) {
         loop {
             let moving: Vec<_> = self.0.net.borrow().moving().collect();
@@ -60,7 +60,7 @@ impl Scene {
         self.0.net.borrow().now().mono
     }
 
-    /// Lets so many seconds pass, with all that happens in them.
+    /// Advances time by `seconds`, handling all events on the way.
     pub(super) fn pass(&mut self, seconds: u64) {
         let end = self.now().after(Nanos(seconds * Nanos::SECOND.0));
         loop {
@@ -74,7 +74,7 @@ impl Scene {
         }
     }
 
-    /// A client connects.
+    /// Opens a client connection.
     pub(super) fn connect(&mut self) -> usize {
         let link = self.0.net.borrow_mut().connect_to(HTTP).expect("there is a listener");
         self.settle();
@@ -90,7 +90,7 @@ impl Scene {
         }
     }
 
-    /// Reads all that there is.
+    /// Reads all available bytes.
     pub(super) fn read(&mut self, link: usize) -> (Vec<u8>, Read) {
         let mut all = Vec::new();
         loop {

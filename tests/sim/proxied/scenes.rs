@@ -1,4 +1,4 @@
-//! Small scenes in which something once went wrong, on one shard and step by step.
+//! Step-by-step regression tests of the proxy on one shard.
 
 use dataplane::driver::sim::Read;
 use shards::time::Nanos;
@@ -6,7 +6,7 @@ use shards::time::Nanos;
 use super::scene::{Scene, WINDOW};
 
 impl Scene {
-    /// A connection of a client that has been switched to another protocol, and its server's.
+    /// Opens an upgraded connection. Returns the client link and the backend link.
     fn tunnel(&mut self) -> (usize, usize) {
         let client = self.connect();
         let head = "GET /a HTTP/1.1\r\nHost: x.test\r\nConnection: Upgrade\r\nUpgrade: x\r\n\r\n";
@@ -24,7 +24,7 @@ impl Scene {
     }
 }
 
-/// When a shard with an idle client wakes by itself after a turn that took so long.
+/// Returns the next wake-up time of a shard with an idle client, after a turn that lasted `took`.
 fn wakes_after_turn(took: Nanos) -> Nanos {
     let mut scene = Scene::new();
     scene.connect();
@@ -41,14 +41,14 @@ fn wakes_after_turn(took: Nanos) -> Nanos {
 }
 
 #[test]
-fn a_long_turn_delays_no_time_out() {
+fn a_long_turn_does_not_delay_timeouts() {
     let long = Nanos(300 * Nanos::MILLISECOND.0);
     assert_eq!(wakes_after_turn(long), wakes_after_turn(Nanos(0)));
 }
 
-/// A head that its client has broken off gets no answer, least of all that it came too slowly.
+/// A request head that the client truncates gets no response, and in particular no 408.
 #[test]
-fn a_head_that_is_broken_off_behind_answers_gets_none() {
+fn a_truncated_pipelined_head_gets_no_response() {
     let mut scene = Scene::new();
     let client = scene.connect();
     scene.write(client, &b"GET /none HTTP/1.1\r\nHost: x.test\r\n\r\n".repeat(5));
@@ -67,7 +67,7 @@ fn a_head_that_is_broken_off_behind_answers_gets_none() {
     assert_eq!((answers.matches("HTTP/1.1 ").count(), state), (5, Read::Ended), "{answers}");
 }
 
-/// In a tunnel a half-closed client is no sign that it has gone: it has as long as any other.
+/// In a tunnel, a half-close does not mean that the client is gone, so the usual timeouts apply.
 #[test]
 fn a_half_closed_tunnel_may_be_read_slowly() {
     let mut scene = Scene::new();
@@ -83,9 +83,9 @@ fn a_half_closed_tunnel_may_be_read_slowly() {
     assert_eq!((first.len() + rest.len(), state), (bytes.len(), Read::Open));
 }
 
-/// A tunnel's silence begins when the last byte has been taken.
+/// A tunnel's idle timeout starts when the last byte has been read.
 #[test]
-fn a_tunnel_is_not_silent_while_it_is_read() {
+fn a_tunnel_is_not_idle_while_it_is_read() {
     let mut scene = Scene::new();
     let (client, server) = scene.tunnel();
     scene.write(server, &[b'x'; 10 * WINDOW]);
@@ -97,9 +97,10 @@ fn a_tunnel_is_not_silent_while_it_is_read() {
     assert_eq!(scene.read(client), (b"more".to_vec(), Read::Open));
 }
 
-/// Who reads nothing for too long is cut off, and must not take what he has for all.
+/// A client that stops reading gets a reset, so that it cannot mistake truncated data for complete
+/// data.
 #[test]
-fn a_tunnel_that_is_cut_off_is_reset() {
+fn a_timed_out_tunnel_is_reset() {
     let mut scene = Scene::new();
     let (client, server) = scene.tunnel();
     scene.write(server, &[b'x'; 10 * WINDOW]);

@@ -1,5 +1,4 @@
-//! How a run ends: all is well, everybody is answered, everybody goes, nothing is left; and then
-//! the node is drained amid requests.
+//! The final phases of a proxy run: recovery from faults, a leak check, and a drain under load.
 
 use std::collections::BTreeMap;
 
@@ -10,19 +9,19 @@ use super::client::Client;
 use super::request_log::Outcome;
 use super::world::World;
 
-/// Longer than any idle connection is kept.
+/// A wait that exceeds every idle timeout.
 const PATIENCE: Nanos = Nanos(80 * Nanos::SECOND.0);
-/// After everything is well, no exchange may have to wait for a time-out.
+/// Maximum response time after recovery, when no request may depend on a timeout.
 const AT_ONCE: Nanos = Nanos(Nanos::SECOND.0);
-/// What a drain may take.
+/// Maximum duration of a drain.
 const DRAIN: Nanos = Nanos(31 * Nanos::SECOND.0);
 
-/// All faults end; who waits gets an answer, and everybody is served as if nothing had been.
+/// Stops all faults, and checks that pending requests finish and new ones are served promptly.
 pub fn recover(world: &mut World<'_>) -> Result<(), String> {
     world.heal()?;
     world.run(|world| !world.waits())?;
     world.settle()?;
-    // Endpoints that have failed get requests again.
+    // Failed endpoints receive requests again.
     let now = world.now();
     world.log.healed = Some(now);
     world.trace.tell(format_args!("-- a round in which all is well"));
@@ -39,7 +38,7 @@ pub fn recover(world: &mut World<'_>) -> Result<(), String> {
     Ok(())
 }
 
-/// All clients go, and nothing of them is left.
+/// Disconnects all clients, and checks that the node releases all their resources.
 pub fn leave_nothing(world: &mut World<'_>) -> Result<(), String> {
     world.trace.tell(format_args!("-- everybody goes"));
     for client in &mut world.clients {
@@ -72,7 +71,7 @@ fn is_empty(world: &World<'_>) -> bool {
         && node.net.borrow().served() == 0
 }
 
-/// What the node has counted is what clients have seen, but for what never reached them.
+/// Checks that the node's counters match what clients saw, allowing for lost responses.
 fn counts_agree(world: &World<'_>) -> Result<(), String> {
     let (log, node) = (&world.log, &world.node);
     let unseen = log.entries.iter().filter(|entry| {
@@ -121,8 +120,8 @@ const PAIRS: [(&str, &str); 6] = [
     ("class", "5xx"),
 ];
 
-/// The node is told to end while clients have asked for something: all shards end in time, and
-/// nothing is open.
+/// Drains the node with requests in flight, and checks that all shards stop in time and close their
+/// connections.
 pub fn drain(world: &mut World<'_>) -> Result<(), String> {
     world.trace.tell(format_args!("-- drains"));
     for client in &mut world.clients {
@@ -142,7 +141,7 @@ pub fn drain(world: &mut World<'_>) -> Result<(), String> {
     }
     world.settle()?;
     let left = world.clients.iter().filter(|client| client.link.is_some()).count();
-    // Connections that nobody uses end with the process.
+    // Idle backend connections are closed only when the process exits.
     let idle = world.node.proxy_count("http_idle_upstreams", None) as usize;
     let open = world.node.net.borrow().served();
     if left > 0 || open > idle || world.clients.iter().any(Client::waits) {

@@ -1,5 +1,5 @@
-//! Scripts and transactions on keys with short expiry times: no key expires or is evicted between two of
-//! their commands, and a script that takes several turns is not seen in part.
+//! Scripts and transactions on keys with short TTLs. No key may expire or be evicted between two of
+//! their commands, and partial effects of a long script must not be visible.
 
 use std::collections::BTreeMap;
 
@@ -7,11 +7,11 @@ use super::super::client::{Request, Role, RoleContext};
 use super::super::resp::{self, Value};
 use super::is_refused;
 
-/// Takes several turns of its shard.
+/// A Lua loop that lasts several turns of its shard.
 const SPIN: &str = "for i=1,2e5 do end";
 const ELEMENTS: i64 = 20;
 
-/// What the reply to a request must be.
+/// The expected reply to a request.
 #[derive(Clone, Copy, Debug)]
 enum Expected {
     Anything,
@@ -20,7 +20,7 @@ enum Expected {
     EndsWith(i64),
     /// An array whose last two elements are equal.
     Twins,
-    /// No value.
+    /// A null reply.
     Absent,
 }
 
@@ -51,7 +51,8 @@ impl Atomic {
         requests
     }
 
-    /// Runs `body` on `key`, which it calls `$`. An undeclared key makes the script lock all shards.
+    /// Builds an EVAL of `body`, in which `$` is replaced by `key`. An undeclared key makes the
+    /// script lock all shards.
     fn script(
         &mut self,
         cx: &mut RoleContext<'_>,
@@ -117,7 +118,7 @@ impl Role for Atomic {
         let expected = self.expected.remove(&tag).ok_or_else(|| format!("tag {tag}"))?;
         let holds = match (expected, value) {
             (Expected::Anything, _) | (Expected::Absent, Value::Null | Value::NullBulk) => true,
-            // A refusal is whole: it is never one of the replies of EXEC.
+            // A rejection applies to the whole transaction, never to one reply within EXEC.
             (_, Value::Error(_)) => is_refused(value),
             (Expected::Number(number), _) => *value == Value::Int(number),
             (Expected::EndsWith(number), Value::Array(items)) => {

@@ -1,5 +1,5 @@
-//! Accounts over all shards whose sum never changes, twins that are always alike, a token that
-//! is always in one place: what EXEC, MSET, RENAME and MSETNX promise as a whole.
+//! Checks the atomicity of EXEC, MSET, RENAME and MSETNX across shards: account balances keep their
+//! sum, twin keys stay equal, and a token exists under exactly one key.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ enum Asked {
     Pair,
 }
 
-/// See the module's text.
+/// A role that transfers between accounts and checks multi-key invariants.
 pub struct Bank {
     client: usize,
     tag: u32,
@@ -28,7 +28,7 @@ pub struct Bank {
     asked: BTreeMap<u32, Asked>,
 }
 
-/// What the keys are before anybody asks.
+/// Returns the requests that initialize the keys.
 pub fn preface() -> Vec<Request> {
     let mut words = "MSET".to_owned();
     (0..ACCOUNTS).for_each(|n| words += &format!(" b:{n} {EACH}"));

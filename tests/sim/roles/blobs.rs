@@ -1,5 +1,5 @@
-//! Long values, lent between shards, moved and copied while they are read: every one that is
-//! read is whole, and one that somebody wrote.
+//! Large values that are shared between shards, renamed and copied during reads. No read may return
+//! a torn value.
 
 use std::collections::BTreeMap;
 
@@ -9,10 +9,11 @@ use super::seen;
 use crate::linearizability::Seen;
 
 const KEYS: usize = 4;
-/// Around what is kept in an entry, collected apart, and mapped by itself.
+/// Value sizes around the thresholds for inline storage, separate collection and a dedicated
+/// mapping.
 const LENGTHS: [usize; 7] = [200, 3_000, 17_000, 32_768, 40_000, 100_000, 1_100_000];
 
-/// See the module's text.
+/// A role that writes large values and checks that reads return them intact.
 pub struct Blobs {
     client: usize,
     writes: usize,
@@ -20,7 +21,7 @@ pub struct Blobs {
     reads: BTreeMap<u32, ()>,
 }
 
-/// A value that shows by itself whether it is whole: its length and a byte, then that byte.
+/// Builds a self-checking value: `LEN:BYTE:`, padded with that byte to `len`.
 fn value(len: usize, byte: u8) -> Vec<u8> {
     let mut value = format!("{len}:{}:", byte as char).into_bytes();
     value.resize(len, byte);

@@ -1,17 +1,17 @@
-//! Keys that expire, each of one client: none is seen after its time, and none goes before it,
-//! however the wall clock moves.
+//! Per-client keys with a TTL, which must expire neither early nor late, however the wall clock
+//! moves.
 
 use super::super::client::{Request, Role, RoleContext};
 use super::super::resp::{self, Value};
 use super::{is_refused, seen};
 use crate::linearizability::Seen;
 
-/// The key as it was last set.
+/// The last successful SET of the key.
 #[derive(Clone, Copy)]
 struct Set {
-    /// When it expires, in microseconds, at the earliest.
+    /// Earliest possible expiry time, in microseconds.
     earliest: u64,
-    /// And at the latest, known once the reply is there.
+    /// Latest possible expiry time, known once the reply has arrived.
     latest: Option<u64>,
     number: u64,
 }
@@ -22,14 +22,14 @@ enum Asked {
     Get,
 }
 
-/// See the module's text.
+/// A role that sets keys with a TTL and checks when they expire.
 pub struct Expiry {
     client: usize,
     keys: u64,
     number: u64,
     asked: Option<Asked>,
     set: Option<Set>,
-    /// Lowest wall clock since the last request.
+    /// Mark for finding the lowest wall clock value since the last request.
     lowest: u64,
 }
 
@@ -75,7 +75,7 @@ impl Role for Expiry {
                 self.set = Some(Set { earliest, latest, number });
             }
             (Some(Asked::Get), Seen::Nil) => {
-                // The clock was never so far that it could have gone.
+                // Fail if the clock has never reached the earliest expiry time.
                 if let Some(set) = self.set.take()
                     && highest < set.earliest
                     && !cx.checks.evicting
@@ -97,7 +97,7 @@ impl Role for Expiry {
         Ok(())
     }
 
-    /// Whether it was set is not known: another key from now on.
+    /// Switches to a new key, because the state of the current one is unknown.
     fn lost(&mut self, _: &mut RoleContext<'_>, _: u32) {
         (self.asked, self.set) = (None, None);
         self.keys += 1;

@@ -1,4 +1,4 @@
-//! What clients do, each with something that must never be seen.
+//! Client workloads, each of which checks its own invariant.
 
 mod atomic;
 mod bank;
@@ -21,19 +21,19 @@ pub use bank::{Bank, preface};
 pub use queues::Queues;
 pub use script::Script;
 
-/// Which turn is whose.
+/// Number of role indices that [`choose`] accepts.
 pub const KINDS: usize = 9;
 pub const REGISTERS: usize = 0;
 pub const BLOBS: usize = 5;
 pub const NOISE: usize = 7;
 
-/// The role of a turn.
+/// Creates the role with index `n`. `refusing` is whether the node may reject writes.
 pub fn choose(n: usize, client: usize, refusing: bool, rng: &mut Rng) -> Box<dyn Role> {
     match n {
         REGISTERS | 4 => Box::new(registers::Registers::new(client)),
         1 => Box::new(bank::Bank::new(client)),
         2 => Box::new(optimistic_lock::OptimisticLock::new(client)),
-        // Its rule holds only while no write is refused.
+        // The write-order invariant holds only if no write is rejected.
         3 if !refusing => Box::new(write_order::WriteOrder::new(client)),
         3 if rng.chance(50) => Box::new(registers::Registers::new(client)),
         BLOBS => Box::new(blobs::Blobs::new(client)),
@@ -43,7 +43,7 @@ pub fn choose(n: usize, client: usize, refusing: bool, rng: &mut Rng) -> Box<dyn
     }
 }
 
-/// A reply without the difference between the protocols.
+/// Normalizes a RESP2 or RESP3 reply.
 fn seen(value: &Value) -> Seen {
     match value {
         Value::NullBulk | Value::NullArray | Value::Null => Seen::Nil,
@@ -54,7 +54,7 @@ fn seen(value: &Value) -> Seen {
     }
 }
 
-/// Whether a write was refused for want of memory.
+/// Returns whether a write was rejected for lack of memory.
 fn is_refused(value: &Value) -> bool {
     match value {
         Value::Error(text) => {

@@ -1,5 +1,5 @@
-//! Counters that are read under WATCH and written by EXEC: no two that succeed write the same
-//! number, whatever is asked around it.
+//! Counters that are read under WATCH and written by EXEC. No two successful transactions may write
+//! the same value.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +24,7 @@ enum Phase {
     Writing,
 }
 
-/// See the module's text.
+/// A role that increments counters with WATCH and EXEC.
 pub struct OptimisticLock {
     tag: u32,
     asked: BTreeMap<u32, Asked>,
@@ -45,7 +45,7 @@ impl OptimisticLock {
         Request::of(self.tag, words)
     }
 
-    /// What is watched at first, if anything, and given up at once.
+    /// Watches and reads a counter, sometimes after watching and releasing other keys.
     fn start(&mut self, cx: &mut RoleContext<'_>) -> Vec<Request> {
         self.counter = cx.rng.below(COUNTERS);
         let mut requests = Vec::new();
@@ -109,7 +109,7 @@ impl Role for OptimisticLock {
                 let wrote = self.read.take().unwrap_or(0) + 1;
                 self.phase = Phase::Idle;
                 match (value, seen) {
-                    (_, Seen::Nil) => {} // somebody was faster
+                    (_, Seen::Nil) => {} // another client changed a watched key
                     (value, _) if is_refused(value) => {}
                     (Value::Array(items), _) if items == &[Value::ok()] => {
                         cx.checks.counted(self.counter, wrote)?;

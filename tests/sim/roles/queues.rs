@@ -1,5 +1,4 @@
-//! Queues over all shards, and clients who wait at several of them: nothing that was put in is taken
-//! twice.
+//! Lists on all shards, with clients that block on several at once. No element may be popped twice.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +14,7 @@ enum Asked {
     Element,
 }
 
-/// See the module's text.
+/// A role that pushes to lists and pops with blocking commands.
 pub struct Queues {
     client: usize,
     tag: u32,
@@ -54,7 +53,7 @@ impl Queues {
             1 => format!("BLMOVE q:{first} q:{} LEFT RIGHT {seconds}", (first + 1) % QUEUES),
             _ => format!("BLPOP {keys} {seconds}"),
         };
-        // What is moved stays in a queue.
+        // BLMOVE leaves its element in a queue, so it does not count as a pop.
         let asked = if words.starts_with("BLMOVE") { Asked::Anything } else { Asked::Element };
         self.ask(&words, asked)
     }

@@ -1,12 +1,12 @@
-//! Everything else, on keys of its own: long commands, all databases, modes of replies, errors,
-//! other clients' ends. Its replies come in order; what they say is checked elsewhere.
+//! Miscellaneous commands on private keys: long-running commands, other databases, reply modes,
+//! errors and CLIENT KILL. Only the order and type of replies are checked.
 
 use std::collections::BTreeMap;
 
 use super::super::client::{Request, Role, RoleContext};
 use super::super::resp::{self, Value};
 
-/// What a reply has to look like.
+/// The expected type of a reply.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Shape {
     Any,
@@ -14,11 +14,11 @@ enum Shape {
     Int,
     List,
     Error,
-    /// SCAN's: where to go on.
+    /// A SCAN reply, which holds the next cursor.
     Scan,
 }
 
-/// See the module's text.
+/// A role that sends miscellaneous commands as background noise.
 pub struct RandomCommands {
     client: usize,
     tag: u32,
@@ -42,7 +42,7 @@ impl RandomCommands {
         format!("x:{}:{}", self.client, cx.rng.below(40))
     }
 
-    /// Some replies are not wanted.
+    /// Builds requests whose replies are suppressed with CLIENT REPLY.
     fn quietly(&mut self, cx: &mut RoleContext<'_>) -> Vec<Request> {
         let (one, two) = (self.key(cx), self.key(cx));
         if cx.rng.chance(50) {
@@ -61,7 +61,7 @@ impl RandomCommands {
         ]
     }
 
-    /// In a database that is emptied now and then.
+    /// Builds requests for another database, which is flushed occasionally.
     fn elsewhere(&mut self, cx: &mut RoleContext<'_>) -> Vec<Request> {
         let (one, two) = (self.key(cx), self.key(cx));
         let amid = match cx.rng.below(7) {
@@ -84,7 +84,7 @@ impl RandomCommands {
         ]
     }
 
-    /// The same in a transaction, all shards held.
+    /// Builds a transaction on another database that locks all shards.
     fn all_at_once(&mut self, one: &str, two: &str) -> Vec<Request> {
         let words = [
             "MULTI".into(),
@@ -103,7 +103,7 @@ impl RandomCommands {
         requests
     }
 
-    /// The end, by the client's own wish, with something behind it that is not done.
+    /// Builds a RESET, or a QUIT followed by a command that must not run.
     fn part(&mut self, cx: &mut RoleContext<'_>) -> Vec<Request> {
         let key = self.key(cx);
         if cx.rng.chance(70) {
@@ -162,7 +162,7 @@ impl Role for RandomCommands {
 
     fn next(&mut self, cx: &mut RoleContext<'_>) -> Vec<Request> {
         if cx.checks.kills {
-            return self.kill(cx); // one is due
+            return self.kill(cx); // a kill is due
         }
         match cx.rng.below(14) {
             0 => self.quietly(cx),
@@ -189,7 +189,7 @@ impl Role for RandomCommands {
         if fits { Ok(()) } else { Err(format!("what is {}?", resp::render(value))) }
     }
 
-    /// The silent ones before it are settled with it.
+    /// Forgets the request and restarts the SCAN.
     fn lost(&mut self, _: &mut RoleContext<'_>, tag: u32) {
         self.asked.remove(&tag);
         self.cursor = "0".into();

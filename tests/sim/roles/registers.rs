@@ -1,5 +1,5 @@
-//! Single keys that many clients read and write, alone, several at once, and in transactions:
-//! every key's history must be linearizable.
+//! Keys that many clients read and write with single commands, multi-key commands and transactions.
+//! Every key's history must be linearizable.
 
 use std::collections::BTreeMap;
 
@@ -9,12 +9,12 @@ use super::super::linearizability::Kind;
 use super::super::resp::{self, Value};
 use super::{is_refused, seen};
 
-/// Few, so that clients meet.
+/// Number of keys. It is small so that clients contend.
 const KEYS: usize = 6;
 
-/// What became of one request.
+/// Maps the reply to a request onto recorded operations.
 enum Asked {
-    /// One operation; the reply is its own.
+    /// A single operation with its own reply.
     One(Noted),
     /// MSET: one reply for all.
     Together(Vec<Noted>),
@@ -24,7 +24,7 @@ enum Asked {
     Step(&'static [u8]),
 }
 
-/// See the module's text.
+/// A role that records its reads and writes for the linearizability check.
 pub struct Registers {
     client: usize,
     writes: u64,
@@ -46,7 +46,7 @@ impl Registers {
         value
     }
 
-    /// A key and something to do with it.
+    /// Draws a key, an operation on it, and the command's arguments.
     fn choose(&mut self, cx: &mut RoleContext<'_>) -> (Vec<u8>, Kind, Vec<Vec<u8>>) {
         let counts = cx.rng.chance(20);
         let n = cx.rng.below(KEYS);
@@ -150,7 +150,7 @@ impl Role for Registers {
                 value if is_refused(value) => {}
                 other => return Err(format!("in a transaction: {}", resp::render(other))),
             },
-            // Where the system refuses memory, some keys may be written and some not.
+            // If allocations can fail, a rejected MSET may have written some of its keys.
             Asked::Together(_) if is_refused(value) && in_part => {}
             Asked::Together(noted) => noted.iter().for_each(|noted| settle(noted, value)),
             Asked::Each(noted) => match value {

@@ -1,4 +1,4 @@
-//! Asks what it was given, once, and keeps the answers.
+//! A role that sends a fixed list of requests once and records the replies.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -6,7 +6,7 @@ use std::rc::Rc;
 use super::super::client::{Request, Role, RoleContext};
 use super::super::resp::Value;
 
-/// See the module's text.
+/// A fixed list of requests and the replies received so far.
 pub struct Script {
     requests: Vec<Request>,
     pub answers: Rc<RefCell<Vec<Value>>>,
@@ -17,7 +17,7 @@ impl Script {
         Self { requests, answers: Rc::default() }
     }
 
-    /// Requests that it will ask.
+    /// Returns the number of unsent requests.
     pub fn len(&self) -> usize {
         self.requests.len()
     }

@@ -1,5 +1,5 @@
-//! Who writes data and then says that it is ready, at two shards and without waiting between:
-//! whoever sees that it is ready sees the data.
+//! Checks write order across shards. A client pipelines writes of data keys and then a ready key.
+//! Any client that sees the ready value must also see the data.
 
 use std::collections::BTreeMap;
 
@@ -11,24 +11,24 @@ use crate::linearizability::Seen;
 #[derive(Clone, Copy)]
 enum Asked {
     Write,
-    /// Whether it is ready, of this pair.
+    /// A read of the ready key of this pair.
     Ready(usize),
-    /// The data, which are at least so new.
+    /// A read of a data key, which must have at least this value.
     Data(i64),
-    /// Both of one moment.
+    /// An atomic read of the ready key and all data keys.
     All,
 }
 
-/// Keys that the data of a pair are in, so that some are at home elsewhere than `ready`.
+/// Data keys per pair. With several, some live on a different shard than the ready key.
 const PARTS: usize = 3;
 
-/// See the module's text.
+/// A role that writes and reads data/ready pairs.
 pub struct WriteOrder {
     tag: u32,
     asked: BTreeMap<u32, Asked>,
     pair: Option<usize>,
     written: i64,
-    /// A pair that was ready, and what its data are to be at least.
+    /// The pair whose ready key was just read, and the minimum value of its data keys.
     found: Option<(usize, i64)>,
 }
 
@@ -111,7 +111,7 @@ impl Role for WriteOrder {
         Ok(())
     }
 
-    /// What was on its way may come to pass later, so that another pair is used from now on.
+    /// Switches to a new pair, because lost writes may still take effect later.
     fn lost(&mut self, _: &mut RoleContext<'_>, tag: u32) {
         self.asked.remove(&tag);
         (self.pair, self.found) = (None, None);

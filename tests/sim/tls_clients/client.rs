@@ -1,4 +1,4 @@
-//! A simulated client with TLS: it sends requests whose answers it knows, and checks them.
+//! A simulated TLS client that sends requests with known responses and verifies them.
 
 use std::collections::VecDeque;
 use std::io::{self, Read as _, Write as _};
@@ -10,53 +10,53 @@ use rustls::{ClientConfig, ClientConnection};
 use super::super::node::{HTTPS, RESP_TLS};
 use super::super::trace::Trace;
 
-/// How a client breaks off.
+/// How a client aborts its connection.
 #[derive(Clone, Copy, Debug)]
 enum BreakOff {
     /// The connection is reset.
     Reset,
-    /// It ends without TLS being told, as after an attack that cuts messages short.
+    /// The TCP connection closes without `close_notify`, as in a truncation attack.
     Truncate,
-    /// Bytes come that are no record.
+    /// The client sends bytes that are not a valid TLS record.
     Garbage,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     Talking,
-    /// It has said that this was all.
+    /// The client has sent `close_notify`.
     Ending,
-    /// It has broken off, and reads on until the end.
+    /// The client has aborted, and reads until EOF.
     Broken,
     Gone,
 }
 
-/// What it speaks within TLS.
+/// The application protocol inside TLS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Protocol {
     Resp,
     Http,
 }
 
-/// See the module's text.
+/// A simulated RESP or HTTP client over TLS.
 pub struct Client {
     number: usize,
     link: usize,
     tls: ClientConnection,
     protocol: Protocol,
     state: State,
-    /// Requests that TLS has not taken yet.
+    /// Request bytes not yet written to the TLS session.
     unsent: VecDeque<u8>,
-    /// What is awaited: a whole reply, or the content of an answer.
+    /// Expected responses: a whole RESP reply, or an HTTP body.
     awaited: VecDeque<Vec<u8>>,
     inbox: Vec<u8>,
     break_off: Option<(usize, BreakOff)>,
     has_finished: bool,
-    /// Answers that were right.
+    /// Number of correct responses.
     pub answers: usize,
 }
 
-/// The simulated connection as a stream to write to.
+/// Adapts a simulated connection to [`io::Write`].
 struct Wire<'a>(&'a mut Net, usize);
 
 impl io::Write for Wire<'_> {
@@ -69,13 +69,13 @@ impl io::Write for Wire<'_> {
     }
 }
 
-/// The content of the answer to `/LENGTH`.
+/// Returns the response body for the path `/LENGTH`.
 pub fn content(length: usize) -> Vec<u8> {
     (0..length).map(|n| ((n * n) >> 3) as u8 ^ length as u8).collect()
 }
 
 impl Client {
-    /// One that connects now.
+    /// Connects a client and queues its random requests.
     pub fn new(number: usize, config: &Arc<ClientConfig>, net: &mut Net, rng: &mut Rng) -> Self {
         let protocol = *rng.pick(&[Protocol::Resp, Protocol::Http]);
         let listener = if protocol == Protocol::Resp { RESP_TLS } else { HTTPS };
@@ -127,7 +127,7 @@ impl Client {
         self.break_off.is_some_and(|(acts, _)| acts == 0)
     }
 
-    /// Whether there is anything for it to do.
+    /// Returns whether the client has a possible action.
     pub fn can_act(&self, net: &Net) -> bool {
         match self.state {
             State::Gone => false,
@@ -146,7 +146,7 @@ impl Client {
         is_answered || self.state == State::Ending && !self.has_finished
     }
 
-    /// Does one thing of those that it can.
+    /// Performs one randomly chosen possible action.
     pub fn act(&mut self, net: &mut Net, rng: &mut Rng, trace: &mut Trace) -> Result<(), String> {
         if let Some((acts, way)) = &mut self.break_off
             && *acts > 0
@@ -209,7 +209,7 @@ impl Client {
             while !arrived.is_empty() {
                 self.tls.read_tls(&mut arrived).map_err(|error| format!("read: {error}"))?;
                 let state = self.tls.process_new_packets().map_err(|error| error.to_string())?;
-                // What there is; an end that TLS was not told of is noticed below.
+                // Read the available plaintext. An unclean close is detected below.
                 let _ = self.tls.reader().read_to_end(&mut self.inbox);
                 if state.peer_has_closed() {
                     break;
@@ -230,7 +230,7 @@ impl Client {
         Ok(())
     }
 
-    /// Checks the next answer, if it is whole.
+    /// Verifies the next response. Returns `false` if it is not complete yet.
     fn take_answer(&mut self) -> Result<bool, String> {
         let Some(expected) = self.awaited.front() else {
             return if self.inbox.is_empty() { Ok(false) } else { Err("nobody asked".into()) };

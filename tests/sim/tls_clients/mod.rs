@@ -1,10 +1,12 @@
-//! Clients that speak TLS, in seeded runs: to the Redis server and through the proxy.
+//! Seeded runs with TLS clients of the RESP server and the proxy.
 //!
-//! The network cuts reads and sends wherever it likes, and some clients break off amid a handshake
-//! or a record. All others get exactly their answers, and nothing is left of anybody.
-//! `SIM_SEEDS=7 cargo test --workspace --profile checked --test sim tls_seeds -- --nocapture`
-//! repeats a seed: the certificate's signatures have one length, so that the steps are the same
-//! although the keys of sessions are not.
+//! The network fragments reads and sends at random, and some clients abort during a handshake or a
+//! record. All others must get exact responses, and no connection may leak.
+//!
+//! To repeat a seed, run
+//! `SIM_SEEDS=7 cargo test --workspace --profile checked --test sim tls_seeds -- --nocapture`.
+//! The certificate's signatures have a fixed length, so the steps repeat although session keys
+//! differ.
 
 mod client;
 mod world;
@@ -15,18 +17,18 @@ use super::seeds::{self, wanted};
 use super::trace::Trace;
 use world::World;
 
-/// Seeds that every test run tries.
+/// Default seeds.
 const SEEDS: Range<u64> = 0..80;
 
-/// A run that held.
+/// Statistics of a successful run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Run {
     steps: u64,
     hash: u64,
     answers: usize,
-    /// Clients that have broken off.
+    /// Number of clients that aborted.
     broken: usize,
-    /// Handshakes with a new session and with an earlier one, and those that came to nothing.
+    /// Number of full handshakes. `resumed` and `failed` count the other outcomes.
     full: u64,
     resumed: u64,
     failed: u64,

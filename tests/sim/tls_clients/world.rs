@@ -1,4 +1,4 @@
-//! One run: a node with certificates, its clients, and the server behind its proxy.
+//! One TLS simulation: a node with certificates, its clients, and the proxy's backend.
 
 use std::sync::Arc;
 
@@ -17,16 +17,16 @@ use super::super::node::Node;
 use super::super::trace::Trace;
 use super::client::{Client, content};
 
-/// Steps that one phase may take.
+/// Maximum number of steps per phase.
 const MOST_STEPS: u64 = 400_000;
-/// Longer than any connection is kept that nobody uses.
+/// A wait that exceeds every idle timeout.
 const PATIENCE: Nanos = Nanos(200 * Nanos::SECOND.0);
 
-/// A certificate for localhost until 2126; nobody trusts it but these tests.
+/// A test-only certificate for localhost, valid until 2126.
 const CERTIFICATE: &[u8] = include_bytes!("localhost.crt");
 const KEY: &[u8] = include_bytes!("localhost.key");
 
-/// The server's end of a connection from the proxy.
+/// The backend's end of a connection from the proxy.
 struct Upstream {
     link: usize,
     inbox: Vec<u8>,
@@ -34,7 +34,7 @@ struct Upstream {
     is_gone: bool,
 }
 
-/// See the module's text.
+/// The state and scheduler of one TLS run.
 pub struct World<'a> {
     pub node: Node,
     pub clients: Vec<Client>,
@@ -42,7 +42,7 @@ pub struct World<'a> {
     upstreams: Vec<Upstream>,
     rng: Rng,
     config: Arc<ClientConfig>,
-    /// Clients that are still to come.
+    /// Number of clients that have not connected yet.
     absent: usize,
 }
 
@@ -54,7 +54,7 @@ enum Choice {
     NewClient,
 }
 
-/// Everything goes to one server.
+/// A route that sends all requests to one backend.
 const MANIFESTS: &str = "\
 apiVersion: gateway.networking.k8s.io/v1
 kind: HTTPRoute
@@ -74,7 +74,7 @@ endpoints: [{addresses: [127.0.1.1]}]
 ports: [{port: 9000}]
 ";
 
-/// What both sides are told about each other; some clients know no newer version than 1.2.
+/// Builds the server and client TLS configurations. `is_old` restricts the client to TLS 1.2.
 fn configs(is_old: bool) -> (TlsConfigs, Arc<ClientConfig>) {
     let identity = Identity::from_pem(CERTIFICATE, KEY).unwrap();
     let tickets = Tickets::new().unwrap();
@@ -125,12 +125,12 @@ impl<'a> World<'a> {
         Self { node, clients, trace, upstreams, rng, config, absent }
     }
 
-    /// All clients come, and go once they have their answers.
+    /// Runs until all clients have connected, received their responses and left.
     pub fn talk(&mut self) -> Result<(), String> {
         self.run(|world| world.absent == 0 && world.clients.iter().all(Client::is_gone))
     }
 
-    /// The server behind the proxy goes, too: nobody has a connection then.
+    /// Closes the backend connections, and checks that no connection remains.
     pub fn leave_nothing(&mut self) -> Result<(), String> {
         let end = self.node.net.borrow().now().mono.after(PATIENCE);
         for upstream in &self.upstreams {
@@ -173,7 +173,7 @@ impl<'a> World<'a> {
         }
     }
 
-    /// Nothing can move until a shard wakes by itself.
+    /// Advances time to the next shard deadline.
     fn pass_time(&mut self) -> Result<(), String> {
         let Some(at) = self.node.next_deadline() else {
             return Err(format!("nothing can happen any more\n{:#?}", self.node.outstanding()));
@@ -242,7 +242,7 @@ impl Upstream {
         !self.is_gone && (net.is_readable(self.link) || writes)
     }
 
-    /// Answers what is asked, as far as there is room.
+    /// Reads requests and writes as much of their responses as the network accepts.
     fn act(&mut self, net: &mut Net) {
         let end = net.read(self.link, usize::MAX, &mut self.inbox);
         while let Some(head) = self.inbox.windows(4).position(|part| part == b"\r\n\r\n") {

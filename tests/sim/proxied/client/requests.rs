@@ -1,4 +1,4 @@
-//! What a client asks: one request more, or something that is none.
+//! Generates the valid and malformed requests of a simulated client.
 
 use super::super::answer::{Dice, chunked, length};
 use super::super::plan::{Event, KEYS, ROUTES};
@@ -6,7 +6,7 @@ use super::super::request_log::{RequestInfo, RequestLog};
 use super::{Client, Place};
 use crate::trace::Trace;
 
-/// No requests, each for a reason of RFC 9112 (sections 2.2, 3.2, 5.1, 5.2, 6.1, 6.3, 7.1).
+/// Malformed requests, each violating RFC 9112 (sections 2.2, 3.2, 5.1, 5.2, 6.1, 6.3, 7.1).
 const BAD: [&str; 10] = [
     "GET $ HTTP/1.1\r\nHost: a\r\nHost: b\r\n\r\n",
     "GET $ HTTP/1.1\r\n\r\n",
@@ -21,7 +21,7 @@ const BAD: [&str; 10] = [
 ];
 
 impl Client {
-    /// One request more.
+    /// Queues a random request.
     pub(super) fn ask(&mut self, log: &mut RequestLog, dice: &mut Dice<'_>, trace: &mut Trace) {
         let route = dice.rng.below(ROUTES.len());
         let method =
@@ -63,7 +63,8 @@ impl Client {
         trace.tell(format_args!("client {} asks {n}: {asked:?}", self.number));
         self.places.push(Place { n, begin, head, end: self.out.len() });
         self.waiting.push_back(n);
-        // What follows these is pipelined for nothing, now and then.
+        // Sometimes pipeline another request after one that closes the connection. The proxy must
+        // ignore it.
         let last = asked.bad || asked.closes || asked.old;
         self.last |= asked.upgrade || asked.expects || last;
         if last && !asked.upgrade && dice.falls(Event::Pipeline, 40) {
@@ -76,7 +77,7 @@ impl Client {
         }
     }
 
-    /// Writes a request; where its head ends.
+    /// Appends a request to the output and returns the offset at which its head ends.
     fn write_down(
         &mut self,
         log: &RequestLog,

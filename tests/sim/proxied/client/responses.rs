@@ -1,4 +1,4 @@
-//! What comes back to a client: answers in their order, or the end of its connection.
+//! Validates the responses that a simulated client receives, and the way its connection ends.
 
 use dataplane::driver::sim::{Net, Read};
 use shards::time::Nanos;
@@ -9,11 +9,11 @@ use super::super::server::tunnelled;
 use super::Client;
 
 impl Client {
-    /// The next answer, if it is whole.
+    /// Handles the next response. Returns `false` if it is not complete yet.
     pub(super) fn hear(&mut self, log: &mut RequestLog, now: Nanos) -> Result<bool, String> {
         let Some(n) = self.waiting.front().copied() else {
             if log.drains {
-                self.reader.inbox().clear(); // told at the door, unasked
+                self.reader.inbox().clear(); // a draining node may respond before any request
             }
             return if self.reader.is_empty() {
                 Ok(false)
@@ -52,7 +52,7 @@ impl Client {
         Ok(true)
     }
 
-    /// A whole answer.
+    /// Handles a complete final response.
     fn answered(
         &mut self,
         log: &mut RequestLog,
@@ -69,7 +69,7 @@ impl Client {
             log.ended(n, Outcome::Own(message.status()), now);
         }
         let entry = &log.entries[n];
-        // A content that nobody has waited for need not be read.
+        // The proxy need not read the request body after an early response.
         let whole = entry.attempts.last().is_some_and(|last| last.asked_whole);
         self.early |= entry.request.len > 0 && !whole;
         let unread = entry.all_at.is_none() || entry.request.len > 0;
@@ -120,7 +120,7 @@ impl Client {
         log.own_answer(n, &cause, now)
     }
 
-    /// The connection has ended, in order or not.
+    /// Handles the end of the connection, by EOF or reset.
     pub(super) fn ended(
         &mut self,
         net: &mut Net,
@@ -158,13 +158,13 @@ impl Client {
         Ok(())
     }
 
-    /// A content that ends with its connection.
+    /// Handles a response whose body is delimited by EOF.
     fn hear_end(&mut self, log: &mut RequestLog, now: Nanos) -> Result<bool, String> {
         let whole = self.reader.message.as_ref().is_some_and(|m| m.whole);
         if whole { self.hear(log, now) } else { Ok(false) }
     }
 
-    /// Whether an answer may have been broken off.
+    /// Checks that the response to request `n` was truncated for a valid reason.
     fn may_be_cut(&self, log: &RequestLog, n: usize, now: Nanos, own: bool) -> Result<(), String> {
         let entry = &log.entries[n];
         let last = entry.attempts.last();
@@ -172,7 +172,7 @@ impl Client {
             !last.sound || last.end == End::Reset || last.end == End::Closed && !last.said_all
         });
         let timed = log.may_have_timed_out(n, now);
-        // A part that was not sent is cut off with the rest of its connection.
+        // An unfinished request body may cause the whole connection to be aborted.
         let unsent = entry.all_at.is_none() || entry.request.len > 0;
         if server && !own || timed || self.waited(now, 5) || unsent || self.finished.is_some() {
             return Ok(());
@@ -180,16 +180,17 @@ impl Client {
         Err(format!("the answer to {n} broke off: {:?}", last.map(brief)))
     }
 
-    /// Whether nothing at all may have been answered.
+    /// Returns whether request `n` may validly end without any response.
     fn may_be_lost(&self, log: &RequestLog, n: usize, now: Nanos, state: Read) -> bool {
         let entry = &log.entries[n];
         let asked = &entry.request;
         let unsent = entry.head_at.is_none() || asked.len > 0 && entry.all_at.is_none();
         let ended = self.finished.is_some_and(|at| now.since(at) >= Nanos::SECOND);
-        // What ends with its connection is told to be cut by a reset, which takes it along.
+        // The proxy signals a truncated close-delimited response with a reset, which may discard
+        // the whole response.
         let torn =
             state == Read::Reset && (asked.old || asked.bad || asked.closes || asked.len > 0);
-        // What had come of an answer goes with it when its time is over.
+        // A timeout also discards a partial response.
         let timed = log.may_have_timed_out(n, now);
         self.told
             || timed

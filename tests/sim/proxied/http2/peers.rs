@@ -86,7 +86,8 @@ impl AsyncWrite for Pipe {
     }
 }
 
-/// What a server of the `h2` crate sends after `input`, if it answers no request.
+/// Returns the bytes that an `h2` server sends after receiving `input`, without responding to any
+/// request.
 pub(super) fn h2_server_output(input: Vec<u8>) -> Vec<u8> {
     let (mut ours, theirs) = tokio::io::duplex(1 << 20);
     let mut output = Vec::new();
@@ -159,7 +160,7 @@ impl Http1 {
         self.0.read_buf(&mut self.1).await.ok().filter(|len| *len > 0).map(drop)
     }
 
-    /// The value of `x-echo`, the body, and the trailer section.
+    /// Reads a message and returns its `x-echo` value, body and trailer section.
     pub(super) async fn read(&mut self, sender: Sender) -> Option<[Vec<u8>; 3]> {
         let limits = HeadLimits::default();
         let (mut fields, mut scan) = (Fields::new(&limits), Scan::default());

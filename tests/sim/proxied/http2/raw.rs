@@ -1,4 +1,4 @@
-//! A peer that sends any frames, and describes the frames that it gets.
+//! A raw HTTP/2 peer that sends arbitrary frames and describes the frames it receives.
 
 use dataplane::driver::sim::Read;
 use dataplane::http::h2::frame::{self, FrameHeader, HEADER_LEN, flag};
@@ -16,7 +16,7 @@ pub(super) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8>
     out
 }
 
-/// `fields` are `name=value` pairs between spaces. `~` stands for a space.
+/// Builds a HEADERS frame from space-separated `name=value` pairs. `~` encodes a space in a value.
 pub(super) fn headers(stream: u32, fields: &str, end: bool) -> Vec<u8> {
     let mut out = Vec::new();
     frame::write_headers(&mut out, StreamId(stream), end, |out| {
@@ -68,7 +68,8 @@ impl RawPeer {
         scene.write(self.link, &frames.concat());
     }
 
-    /// The frames that have arrived, as [`describe`] has them, and `EOF` if the node has closed.
+    /// Returns the received frames in the format of [`describe`], followed by `EOF` if the node has
+    /// closed.
     pub(super) fn receive(&self, scene: &mut Scene) -> Vec<String> {
         let (bytes, state) = scene.read(self.link);
         describe(&bytes).into_iter().chain((state != Read::Open).then(|| "EOF".into())).collect()

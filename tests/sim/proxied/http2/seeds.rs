@@ -1,7 +1,7 @@
-//! Seeded runs in all combinations of HTTP/1.1 and HTTP/2, with the `h2` crate as the other side.
+//! Seeded runs in all combinations of HTTP/1.1 and HTTP/2, with the `h2` crate as the peer.
 //!
-//! Windows, sizes and the cuts of the network are random. Some streams are cancelled and some are
-//! never read. Every other request must come back unchanged, before any timeout could help.
+//! Windows, sizes and network fragmentation are random. Some streams are cancelled and some are
+//! never read. All other requests must be echoed unchanged, without the help of any timeout.
 
 use std::cell::Cell;
 use std::rc::Rc;

@@ -1,4 +1,4 @@
-//! How a server's connection ends, or goes over to another protocol.
+//! Closing and upgrading of simulated backend connections.
 
 use dataplane::driver::sim::{Net, Read};
 
@@ -8,7 +8,7 @@ use super::super::request_log::{DOWN, End, RequestLog, content};
 use super::{Conn, tunnelled};
 
 impl Conn {
-    /// The proxy has ended the connection.
+    /// Handles a close by the proxy.
     pub(super) fn proxy_left(&mut self, net: &mut Net, log: &mut RequestLog, state: Read) {
         let tunnel = self.tunnel.is_some() && state == Read::Ended;
         if tunnel && (self.unwritten() || !self.finished) {
@@ -37,7 +37,7 @@ impl Conn {
         (self.answer, self.written) = (Some(answer), 0);
     }
 
-    /// Ends the connection, or breaks it.
+    /// Closes or resets the connection.
     pub(super) fn end(
         &mut self,
         net: &mut Net,
@@ -64,14 +64,14 @@ impl Conn {
         self.gone = true;
     }
 
-    /// What servers do with connections that nobody uses.
+    /// Ends an idle connection by closing it, resetting it, or sending junk first.
     pub(super) fn do_idly(&mut self, net: &mut Net, log: &mut RequestLog, dice: &mut Dice<'_>) {
         log.note(Event::IdleEnd);
         *log.broken.entry(self.server).or_default() += 1;
         match dice.rng.below(3) {
             0 => net.finish(self.link),
             1 => {
-                // It may take the last answer along.
+                // A reset may discard the last response.
                 if let Some((n, a)) = self.before {
                     log.entries[n].attempts[a].end = End::Reset;
                 }

@@ -1,5 +1,5 @@
-//! What happens when nothing can move: those that stall go on, or time passes; and who waits must
-//! have somebody to wait for.
+//! Liveness checks for an idle simulation. Every waiting client must be blocked by a stalling peer,
+//! which then resumes or times out.
 
 use shards::time::Nanos;
 
@@ -8,11 +8,11 @@ use super::super::request_log::brief;
 use super::super::server::{Calls, Conn};
 use super::World;
 
-/// The longest time-out of an exchange, and some: 60 s for who takes nothing of his answer, which
-/// count from the first look at him, and that is as long after the answer.
+/// The longest timeout of an exchange, plus a margin. A client that stops reading has 60 s, counted
+/// from a first check that comes up to 60 s after the response.
 const LONGEST: Nanos = Nanos(125 * Nanos::SECOND.0);
 
-/// Who can be told to go on.
+/// A stalling peer that can be resumed.
 enum Staller {
     Client(usize),
     Conn(usize, usize),
@@ -20,7 +20,8 @@ enum Staller {
 }
 
 impl World<'_> {
-    /// Nothing can move: what was held back moves on, somebody who dallies does, or time passes.
+    /// Unblocks an idle simulation: releases delayed traffic, resumes a stalling peer, or advances
+    /// time.
     pub(super) fn when_nothing_moves(&mut self) -> Result<(), String> {
         if !self.held.is_empty() || !self.stalled.is_empty() {
             self.held.clear();
@@ -50,7 +51,7 @@ impl World<'_> {
         Ok(())
     }
 
-    /// Who waits is told in time that others dally.
+    /// Checks that no waiting client has outlasted its timeout.
     fn nothing_is_overdue(&mut self) -> Result<(), String> {
         let now = self.now();
         self.clients.iter_mut().for_each(|client| client.rest(&self.log, now));
@@ -68,12 +69,12 @@ impl World<'_> {
         Ok(())
     }
 
-    /// Whether somebody dallies for whom a client waits.
+    /// Returns whether a stalling peer explains why `client` is waiting.
     fn is_excused(&self, client: &Client) -> bool {
         let Some(n) = client.at_hand() else { return client.dallies() };
         let servers = self.log.servers_of(n, self.now());
         let net = self.node.net.borrow();
-        // What a server has not read may be that request.
+        // Bytes that a backend has not read may contain this request.
         let stalls = |conn: &Conn| {
             let unread = net.is_readable(conn.link) && servers.contains(&conn.server);
             conn.stalled && (unread || conn.request() == Some(n))
