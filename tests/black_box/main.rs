@@ -1,8 +1,7 @@
-//! Black-box tests: the built binary, driven from outside by real clients, one file for each
-//! capability.
+//! Black-box tests that drive the built binary with real clients, one file per feature.
 //!
-//! They are one program, so that what they share is compiled once. A test that needs a process of
-//! its own is a file beside this folder.
+//! They form one test program, so that shared code is compiled once. Tests that need their own
+//! process are separate programs next to this directory.
 
 #![forbid(unsafe_code)]
 

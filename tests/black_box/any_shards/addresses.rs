@@ -1,4 +1,4 @@
-//! CONFIG SET bind: Redis clients connect where it says, from the reply on.
+//! CONFIG SET bind changes the RESP listeners before it replies.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -23,7 +23,7 @@ fn addresses_come_and_go(driver: &str) {
         });
         assert_eq!(other.call("PING").text(), "PONG", "who has connected stays");
     }
-    // The first one can go, too.
+    // The original address can be removed, too.
     assert_eq!(client.command(&["CONFIG", "SET", "bind", "127.0.0.2"]), Value::ok());
     assert_eq!(Client::connect(second).call("PING").text(), "PONG");
     eventually("nobody listens there", Duration::from_secs(10), || {
@@ -31,7 +31,7 @@ fn addresses_come_and_go(driver: &str) {
     });
 }
 
-/// Nothing changes then.
+/// A rejected CONFIG SET changes no setting.
 fn wrong_addresses_are_refused(driver: &str) {
     let node = Node::start(driver);
     let mut client = node.client();
@@ -46,7 +46,7 @@ fn wrong_addresses_are_refused(driver: &str) {
         let reply = client.command(&["CONFIG", "SET", "maxclients", "99", "bind", bind]);
         assert!(reply.text().contains(why), "{bind:?}: {reply:?}");
     }
-    // The node does without this one.
+    // An optional address that cannot be bound is skipped.
     let optional = "127.0.0.1 -127.0.0.2";
     assert_eq!(client.command(&["CONFIG", "SET", "bind", optional]), Value::ok());
     let mut shown = |name| client.call(&format!("CONFIG GET {name}")).items()[1].text();
@@ -67,7 +67,7 @@ fn ipv6_has_the_same_port(driver: &str) {
     assert_eq!(Client::connect(there).call("PING").text(), "PONG");
 }
 
-/// Requests of one pipeline, whose settings the first shard sees only afterwards.
+/// Pipelined changes work even though the first shard sees the new settings only afterwards.
 fn changes_follow_each_other_at_once(driver: &str) {
     let node = Node::start(driver);
     let mut client = node.client();
@@ -94,7 +94,7 @@ fn changes_follow_each_other_at_once(driver: &str) {
     assert!(Client::try_connect(third).is_err(), "what was refused has left nothing open");
 }
 
-/// One that could not be had is asked for again.
+/// An optional address that failed to bind is bound again when it becomes required.
 fn an_optional_address_can_become_a_required_one(driver: &str) {
     let node = Node::start(driver);
     let mut client = node.client();
@@ -102,7 +102,7 @@ fn an_optional_address_can_become_a_required_one(driver: &str) {
     let taken = std::net::TcpListener::bind(second).expect("a free port");
     assert_eq!(client.command(&["CONFIG", "SET", "bind", "127.0.0.1 -127.0.0.2"]), Value::ok());
     drop(taken);
-    // Programs that other tests start meanwhile have it, too, until they run.
+    // Children that other tests fork hold a copy of the listener until their exec.
     eventually("nobody listens there", Duration::from_secs(5), || {
         Client::try_connect(second).is_err()
     });

@@ -1,12 +1,12 @@
-//! Bad input: a clear error to that peer, the connection closed where its bytes make no more
-//! sense, nothing reserved for what was only claimed, and no effect on the others.
+//! Bad input gets a clear error, protocol errors close the connection, declared lengths reserve no
+//! memory, and other clients are unaffected.
 
 use std::time::Duration;
 
 use support::resp;
 use support::{Client, Node, Options, eventually};
 
-/// Sends bytes; what comes back until the node closes.
+/// Sends `bytes` and returns everything received until the node closes the connection.
 fn until_closed(node: &Node, bytes: &[u8]) -> String {
     let mut client = Client::connect(node.resp);
     client.send(bytes);
@@ -33,11 +33,11 @@ fn senseless_bytes_are_named_and_the_connection_closed(driver: &str) {
         (b"GET 'a\r\n", "-ERR Protocol error: unbalanced quotes in request\r\n"),
         (b"*1\r\n$4\r\nPINGxx", "-ERR Protocol error: invalid CRLF in request\r\n"),
     ];
-    // The same behind an argument that is collected apart.
+    // A missing CRLF after a large argument, which is buffered separately.
     let long = [&b"*2\r\n$4\r\nECHO\r\n$100000\r\n"[..], &[b'x'; 100_000], b"\rx"].concat();
     let long = (&long[..], "-ERR Protocol error: invalid CRLF in request\r\n");
     for (bytes, expected) in cases.iter().chain([&long]) {
-        // Texts with a raw line break in them arrive with a space there.
+        // A raw line break in an error message is replaced by a space.
         let got = until_closed(&node, bytes);
         let expected = expected.replace("'\r'", "' '");
         let got_shown = got.replace("'\r'", "' '");
@@ -46,7 +46,7 @@ fn senseless_bytes_are_named_and_the_connection_closed(driver: &str) {
     }
 }
 
-/// What was asked before the senseless bytes is still answered.
+/// Requests that precede a protocol error still get their replies.
 fn what_came_before_is_answered(driver: &str) {
     let node = Node::start(driver);
     let mut bytes = resp::request(&["SET", "k", "v"]);
@@ -58,7 +58,7 @@ fn what_came_before_is_answered(driver: &str) {
     assert_eq!(node.client().call("GET k").text(), "v");
 }
 
-/// `*-1` and `*0` are no requests and get no reply, as in Redis.
+/// `*-1` and `*0` are ignored without a reply, as in Redis.
 fn empty_requests_get_no_reply(driver: &str) {
     let node = Node::start(driver);
     let mut client = node.client();
@@ -82,7 +82,8 @@ fn lines_that_never_end_are_cut(driver: &str) {
     assert!(got.starts_with("-ERR Protocol error: "), "{got}");
 }
 
-/// 200 connections claim 512 MB each, and a million arguments each: the node's memory stays.
+/// Hundreds of connections declare 512 MB arguments or a million arguments, and memory does not
+/// grow.
 fn claims_reserve_nothing(driver: &str) {
     let node = Node::start(driver);
     let mut warm: Vec<_> = (0..400).map(|_| node.client()).collect();
@@ -104,7 +105,7 @@ fn claims_reserve_nothing(driver: &str) {
     assert!(grown < 16 << 20, "{} claims cost {grown} bytes", warm.len());
 }
 
-/// A browser that is made to talk to this port must not get a command through.
+/// An HTTP request that a browser is tricked into sending must not execute a command.
 fn cross_protocol_attacks_are_closed(driver: &str) {
     let node = Node::start(driver);
     for head in ["POST / HTTP/1.1", "post / HTTP/1.1", "Host: example.org", "host: example.org"] {
@@ -161,7 +162,7 @@ fn without_a_password_little_is_taken(driver: &str) {
     assert!(!hello.call("SET k v").is_error());
 }
 
-/// In one pipeline: what comes after AUTH has the rights, and the sizes, of who has authenticated.
+/// Commands pipelined after AUTH get the permissions and size limits of an authenticated client.
 fn authentication_within_a_pipeline(driver: &str) {
     let node = with_password(driver);
     let mut client = Client::connect(node.resp);
@@ -177,7 +178,7 @@ fn authentication_within_a_pipeline(driver: &str) {
     assert_eq!(client.reply().int(), 100_000);
 }
 
-/// Seeded noise: whatever it does to its own connection, the others go on.
+/// Seeded random bytes on some connections do not affect other clients.
 fn noise_harms_nobody_else(driver: &str) {
     let node = Node::start(driver);
     let mut witness = node.client();

@@ -1,12 +1,12 @@
-//! Real clients: redis-cli, redis-benchmark, redis-py, ioredis, node-redis; and what is built on them:
-//! Celery, Django, Socket.IO, BullMQ, RQ.
+//! Tests with real clients (redis-cli, redis-benchmark, redis-py, ioredis, node-redis) and
+//! frameworks built on them (Celery, Django, Socket.IO, BullMQ, RQ).
 
 use std::process::Command;
 use std::time::Duration;
 
 use support::{Node, root, tools};
 
-/// How long one client's script may take.
+/// Timeout for one client script.
 const LIMIT: Duration = Duration::from_secs(60);
 
 fn script(name: &str) -> String {
@@ -86,12 +86,12 @@ fn run_python(driver: &str, name: &str) {
     assert!(text.lines().any(|line| line == "ok"), "{text}");
 }
 
-/// A worker and an application that gives it tasks.
+/// A Celery worker runs tasks that an application submits.
 fn celery(driver: &str) {
     run_python(driver, "celery_client.py");
 }
 
-/// A web framework's cache and sessions, and the locks that its projects use.
+/// Django's cache and sessions, and commonly used locks.
 fn django(driver: &str) {
     run_python(driver, "django_cache.py");
 }
@@ -113,7 +113,7 @@ fn node_redis(driver: &str) {
     }
 }
 
-/// Two servers for websockets whose users hear each other, by either of the adapters.
+/// Two Socket.IO servers relay messages between their users, with each of the Redis adapters.
 fn socket_io(driver: &str) {
     for adapter in ["classic", "sharded"] {
         run_node(&Node::start(driver), "socket_io.js", &[adapter]);

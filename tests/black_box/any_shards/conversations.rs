@@ -1,9 +1,10 @@
-//! Conversations: the same requests get the same replies as from a real server.
+//! Conversation tests: the node must give the same replies as a reference server.
 //!
-//! The replies in `conversations/*.resp` and, from a node of a cluster,
-//! `conversations_cluster/*.resp` come from the server named in each file's first line. Those in
-//! `conversations_extensions/*.resp` are of commands that it lacks; each file says whose they are.
-//! `CORELANE_RECORD=1 ./test quick any_shards::conversations` records them anew.
+//! The replies in `conversations/*.resp` and `conversations_cluster/*.resp` were recorded from the
+//! server named in each file's first line. `conversations_extensions/*.resp` covers commands that
+//! this server lacks, and each file names the source of its replies.
+//!
+//! `CORELANE_RECORD=1 ./test quick any_shards::conversations` records the replies again.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -15,12 +16,12 @@ use support::peer::{Kind, Peer, version_of};
 use support::peer_cluster::PeerCluster;
 use support::{Client, Node, Options, root};
 
-/// With one server that has all keys.
+/// Conversations with a standalone server.
 const STANDALONE: &str = "tests/conversations";
-/// With a node of a cluster that has all slots.
+/// Conversations with a cluster node that owns all slots.
 const CLUSTER: &str = "tests/conversations_cluster";
 
-/// With commands that the real servers at hand lack.
+/// Conversations with commands that the reference servers lack.
 const OWN: &str = "tests/conversations_extensions";
 
 fn files(folder: &str) -> Vec<PathBuf> {
@@ -52,13 +53,13 @@ fn same_replies_as_a_real_server(driver: &str) {
     all_hold(STANDALONE, node.resp);
 }
 
-/// In the words of the sources that the files name.
+/// Extension commands reply as specified by the sources that the files name.
 fn same_replies_as_is_written(driver: &str) {
     let node = Node::start(driver);
     all_hold(OWN, node.resp);
 }
 
-/// On a node of one shard, which has all slots.
+/// Uses a single shard, so that one cluster node owns all slots.
 fn same_replies_as_a_real_cluster(driver: &str) {
     let options = Options::driver(driver).arg("--shards").arg("1");
     let node = Node::start_with(options);
@@ -71,16 +72,16 @@ on_each_driver!(
     same_replies_as_is_written,
 );
 
-/// The files themselves are checked against the server they were recorded from, so that a
-/// reply changed by hand does not pass for its own.
+/// Checks the files against the reference server, so that a hand-edited reply cannot pass as
+/// recorded.
 #[test]
-fn the_files_are_what_the_real_server_says() {
+fn recorded_replies_match_valkey() {
     let peer = Peer::start(Kind::Valkey);
     record_and_check(STANDALONE, peer.addr);
 }
 
 #[test]
-fn the_files_are_what_the_real_cluster_says() {
+fn recorded_replies_match_a_valkey_cluster() {
     let peers = PeerCluster::start(1);
     record_and_check(CLUSTER, peers.addresses()[0]);
 }
@@ -98,7 +99,7 @@ fn record_and_check(folder: &str, addr: SocketAddr) {
 }
 
 #[test]
-fn every_file_says_where_it_comes_from_and_reads_back() {
+fn every_file_names_its_source_and_round_trips() {
     for path in all_files() {
         let text = fs::read_to_string(&path).expect("read a conversation");
         let file = format::parse(&text);
@@ -107,11 +108,12 @@ fn every_file_says_where_it_comes_from_and_reads_back() {
     }
 }
 
-/// Commands about files, which nodes in conversations have none of: `durability` and `transfer` test them.
+/// Persistence commands. Conversations run without persistence, so `durability` and `transfer` test
+/// these.
 const ABOUT_FILES: [&str; 7] =
     ["bgrewriteaof", "bgsave", "cl.export", "lastsave", "replconf", "save", "sync"];
 
-/// A command is listed only when a conversation shows that it answers as others do.
+/// Every command in COMMAND LIST must appear in a conversation.
 #[test]
 fn every_command_has_a_conversation() {
     let read = |path: &PathBuf| fs::read_to_string(path).expect("read");

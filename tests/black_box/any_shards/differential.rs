@@ -1,7 +1,8 @@
-//! Random scripts get the same replies as from real servers: Debian's redis-server and Valkey.
+//! Differential test: random scripts must get the same replies as from Debian's redis-server and
+//! Valkey.
 //!
-//! `CORELANE_SEED=N` tries other scripts than those of each run. Differences that are meant are in
-//! `differences.txt`, each with its reason.
+//! `CORELANE_SEED=N` selects other scripts. Intended differences are listed in `differences.txt`,
+//! each with its reason.
 
 use std::net::SocketAddr;
 
@@ -13,16 +14,16 @@ use support::{Client, Node, format};
 
 const SCRIPTS: usize = 60;
 const COMMANDS: usize = 150;
-/// After so many differences a run ends: the others are likely the same.
+/// A run stops after this many differences, since further ones are likely duplicates.
 const MOST_SHOWN: usize = 8;
 
-/// A difference that is meant.
+/// An intended difference, from `differences.txt`.
 struct Allowed {
     server: Kind,
     command: String,
     theirs: String,
     ours: String,
-    /// Whether both hold the same data afterwards, so that the script can go on.
+    /// Whether both servers hold the same data afterwards, so that the script can continue.
     goes_on: bool,
 }
 
@@ -78,7 +79,7 @@ fn fresh(addr: SocketAddr, protocol: u64) -> Client {
     client
 }
 
-/// One server's side of a script: its connection, and what MULTI has gathered.
+/// The connection to one of the compared servers, and the commands queued since MULTI.
 struct Side {
     client: Client,
     queued: Vec<Vec<String>>,
@@ -114,7 +115,8 @@ impl Side {
         all
     }
 
-    /// What it says, each reply with its command: those of a transaction one by one.
+    /// Sends a command and returns normalized `(command, reply)` pairs: one, or one per queued
+    /// command for EXEC.
     fn say(&mut self, words: &[String]) -> Vec<(Vec<String>, String)> {
         self.client.send(&resp::request(words));
         let reply = match self.client.try_reply() {
@@ -147,12 +149,13 @@ impl Side {
     }
 }
 
-/// A command with an argument too many does nothing.
+/// Returns whether a reply is an arity error, which means that the command had no effect.
 fn reply_to_arity(reply: &Value) -> bool {
     matches!(reply, Value::Error(text) if text.starts_with(b"ERR wrong number"))
 }
 
-/// Plays one script on both, made of `shapes` if there are any; the script up to the first difference, if there is one.
+/// Plays one script on both servers, using the templates `shapes` if there are any. Returns a
+/// report of the first difference.
 fn difference(
     node: &Node,
     peer: &Peer,
@@ -209,8 +212,8 @@ fn told(said: &[String], ours: &str, seed: u64, protocol: u64) -> String {
     format!("{tail}\n  ours: {ours}\n  seed {seed}, RESP{protocol}")
 }
 
-/// Whether a difference may be one of clocks: expiries that are compared with each other, or that
-/// lie on both sides of a rounding boundary.
+/// Returns whether timing may explain a difference: expiry times that are compared with each other,
+/// or that straddle a rounding boundary.
 fn is_a_race(told: &str) -> bool {
     let ours = told.lines().rev().find(|line| line.starts_with("  ours: "));
     ours.map(str::to_uppercase).is_some_and(|line| {
@@ -225,8 +228,8 @@ fn compare(driver: &str, kind: Kind, shapes: &[&str]) {
     let (mut found, mut compared) = (Vec::new(), 0);
     for seed in (first..).take(SCRIPTS) {
         let mut differs = difference(&node, &peer, (kind, shapes), seed, &mut compared);
-        // The same expiry again is later with GT if a millisecond has passed, which is neither's
-        // fault: what differs each time is.
+        // With GT, repeating a relative expiry succeeds only if a millisecond has passed. Retry,
+        // and report only differences that persist.
         for _ in 0..3 {
             if differs.as_deref().is_some_and(is_a_race) {
                 differs = difference(&node, &peer, (kind, shapes), seed, &mut compared);
@@ -244,7 +247,7 @@ fn compare(driver: &str, kind: Kind, shapes: &[&str]) {
         found.len(),
         found.join("\n\n")
     );
-    // A rule that ends scripts must not end most of them.
+    // Intended differences that end a script must not cut most scripts short.
     let least = SCRIPTS * COMMANDS * if kind == Kind::Redis { 1 } else { 6 } / 10;
     assert!(compared >= least, "only {compared} commands were compared, {least} at least expected");
 }
@@ -264,9 +267,9 @@ fn more_types_and_features_are_the_same_as_valkey() {
 
 on_each_driver!(same_as_redis, same_as_valkey);
 
-/// That the comparison can fail: Redis 7.0 and Valkey 9 do differ, and it is seen.
+/// Checks that the comparison can fail, and that a seed reproduces its script.
 #[test]
-fn a_difference_is_seen() {
+fn the_comparison_detects_differences() {
     let words = ["MULTI".to_owned()];
     let (ours, theirs) = (Value::ok(), Value::Error(b"ERR x".to_vec()));
     assert_ne!(comparable(&words, &ours), comparable(&words, &theirs));

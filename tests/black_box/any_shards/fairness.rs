@@ -1,5 +1,5 @@
-//! What one client does keeps no other from being served: slow readers, huge values, long commands.
-//! How fast the others are served meanwhile is measured by `benches/neighbours.rs`.
+//! Slow readers, huge values and long commands must not starve other clients.
+//! `benches/neighbours.rs` measures the latency of those clients.
 
 use std::io::Write;
 use std::time::Duration;
@@ -7,8 +7,8 @@ use std::time::Duration;
 use support::resp::{self, Value};
 use support::{Client, Node, eventually};
 
-/// Asks again and again and never reads: small values, large ones, large ones that are
-/// overwritten meanwhile so that only the unsent replies hold them.
+/// A client that never reads uses bounded memory. Covers small values, large values, and
+/// overwritten large values that only unsent replies keep alive.
 fn who_never_reads_costs_little(driver: &str) {
     let large = "v".repeat(1 << 20);
     let small = resp::request(&["GET", "small"]).repeat(60_000);
@@ -31,7 +31,7 @@ fn who_never_reads_costs_little(driver: &str) {
         let slow = node.client();
         let mut writer = slow.stream.try_clone().expect("a second handle");
         writer.set_write_timeout(Some(Duration::from_secs(3))).expect("a limit");
-        // It ends with an error when the node stops taking requests, or cuts it.
+        // The write fails when the node stops reading or disconnects the client.
         let writing = std::thread::spawn(move || drop(writer.write_all(&requests)));
         let mut most = before;
         while !writing.is_finished() {
@@ -50,7 +50,7 @@ fn who_never_reads_costs_little(driver: &str) {
     }
 }
 
-/// A reader that is slow but goes on reading gets everything.
+/// A slow client that keeps reading receives all its replies.
 fn a_slow_but_steady_reader_is_served(driver: &str) {
     let node = Node::start(driver);
     let mut client = node.client();
@@ -63,7 +63,7 @@ fn a_slow_but_steady_reader_is_served(driver: &str) {
     }
 }
 
-/// 512 MB in, out, deleted: byte for byte, and the others are served meanwhile.
+/// A 512 MB value is written, read back intact and deleted while other clients are served.
 fn the_largest_value(driver: &str) {
     const SIZE: usize = 512 << 20;
     let node = Node::start(driver);
@@ -110,7 +110,7 @@ fn read_huge(client: &mut Client, size: usize) {
     assert_eq!(&end, b"\r\n");
 }
 
-/// Requests of another client that are answered before the reply to a long command has begun.
+/// Sends a long command and counts the PINGs that `other` completes before its reply starts.
 fn answered_before(long: &mut Client, words: &str, other: &mut Client) -> u32 {
     long.stream.set_nonblocking(true).expect("never to wait");
     long.send(&resp::request(&words.split(' ').collect::<Vec<_>>()));
@@ -123,9 +123,9 @@ fn answered_before(long: &mut Client, words: &str, other: &mut Client) -> u32 {
     answered
 }
 
-/// KEYS over 300,000 keys goes in steps, and others are answered between them. Whole, it would let
-/// through what comes in the turn before and in the one after, and no more. FLUSHALL is over at
-/// once, and gives its memory back in steps.
+/// KEYS over 300,000 keys yields to other clients. Without yielding, only requests in the turns
+/// just before and after it would be answered. FLUSHALL returns at once and frees memory
+/// incrementally.
 fn long_commands_yield(driver: &str) {
     const KEYS: usize = 300_000;
     const BETWEEN: u32 = 5;
@@ -140,7 +140,7 @@ fn long_commands_yield(driver: &str) {
         assert_eq!(client.command(&args), Value::ok());
     }
     assert_eq!(client.call("DBSIZE").int(), KEYS as i64);
-    // A busy machine may let the other one ask too late.
+    // Retry, because on a busy machine the other client may send too late.
     eventually("others are answered while KEYS goes on", Duration::from_secs(20), || {
         let answered = answered_before(&mut client, "KEYS *", &mut other);
         assert_eq!(client.reply().items().len(), KEYS);
@@ -152,7 +152,7 @@ fn long_commands_yield(driver: &str) {
     eventually("the memory comes back", Duration::from_secs(10), || used() < empty + (1 << 20));
 }
 
-/// Every key that was there all the time is found by SCAN while others come and go.
+/// SCAN returns every key that exists throughout the scan, while other keys are added and deleted.
 fn scan_finds_what_stays(driver: &str) {
     let node = Node::start(driver);
     let (mut client, mut other) = (node.client(), node.client());

@@ -1,6 +1,7 @@
-//! A pipeline gives the same replies however its bytes are cut and whenever its sender ends:
-//! random scripts with long arguments, transactions, long commands and silenced replies,
-//! each once request by request, then cut at random and ended at once.
+//! A pipeline gets the same replies regardless of fragmentation and half-close.
+//!
+//! Random scripts use large arguments, transactions, long commands and suppressed replies. Each
+//! runs once request by request, and once in random fragments followed by a half-close.
 
 use std::net::Shutdown;
 use std::time::Duration;
@@ -9,11 +10,11 @@ use support::Node;
 use support::resp::{self, Value};
 use support::rng::Rng;
 
-/// Scripts a driver is tried with.
+/// Number of scripts per driver.
 const SCRIPTS: u64 = 400;
-/// Enough keys for KEYS to go in steps.
+/// Enough keys to make KEYS yield.
 const KEYS: usize = 700;
-/// Long enough to be collected apart from the rest.
+/// Size of an argument that is large enough to be buffered separately.
 const LONG: usize = 40_000;
 
 /// A request and how many replies it gets.
@@ -23,7 +24,7 @@ fn request(args: &[&str]) -> Request {
     (resp::request(args), 1)
 }
 
-/// What a script begins with: the same state each time.
+/// Returns the requests that reset the keyspace at the start of a script.
 fn preface() -> Vec<Request> {
     let mut fill = vec!["MSET".to_string()];
     for n in 0..KEYS {
@@ -32,7 +33,7 @@ fn preface() -> Vec<Request> {
     vec![request(&["FLUSHALL"]), (resp::request(&fill), 1)]
 }
 
-/// Many small arguments: longer than what a client may have unread while it waits.
+/// Builds an MSET of many small arguments that exceeds the input limit of a waiting client.
 fn wide(rng: &mut Rng) -> Request {
     let mut args = vec!["MSET".to_string()];
     for n in 0..2_000 + rng.below(2_000) {
@@ -82,7 +83,7 @@ fn choose(rng: &mut Rng, script: &mut Vec<Request>) {
     }
 }
 
-/// Request by request.
+/// Plays a script, waiting for the replies to each request before sending the next.
 fn one_by_one(node: &Node, script: &[Request]) -> Vec<Value> {
     let mut client = node.client();
     let mut replies = Vec::new();
@@ -93,7 +94,7 @@ fn one_by_one(node: &Node, script: &[Request]) -> Vec<Value> {
     replies
 }
 
-/// Cut at random, ended at once.
+/// Sends a script in random fragments, half-closes, and returns all reply bytes.
 fn cut(node: &Node, script: &[Request], rng: &mut Rng) -> Vec<u8> {
     let all = script.iter().map(|(bytes, _)| &bytes[..]).collect::<Vec<_>>().concat();
     let mut reader = node.client();

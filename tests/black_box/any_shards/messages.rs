@@ -1,5 +1,5 @@
-//! Clients that wait for something: an element of a queue, or a message. What they are answered is in
-//! `tests/conversations`; here is what becomes of those who are sent away, or do not read.
+//! Blocked clients and subscribers that are unblocked, disconnect or stop reading.
+//! `tests/conversations` covers their normal replies.
 
 use std::net::Shutdown;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use support::{Client, Node, eventually};
 
 const SOON: Duration = Duration::from_secs(20);
 
-/// Keys that are at home on different shards.
+/// Keys that belong to different shards.
 const KEYS: &str = "jobs urgent later";
 
 fn waiting_clients(client: &mut Client, expected: &str) {
@@ -17,7 +17,7 @@ fn waiting_clients(client: &mut Client, expected: &str) {
     eventually(&line, SOON, || client.call("INFO clients").text().contains(&line));
 }
 
-/// By CLIENT UNBLOCK, wherever they wait.
+/// CLIENT UNBLOCK releases a client that is blocked on one shard or on several.
 fn who_waits_can_be_sent_away(driver: &str) {
     let node = Node::start(driver);
     let mut client = node.client();
@@ -40,7 +40,7 @@ fn who_waits_can_be_sent_away(driver: &str) {
     }
 }
 
-/// Nothing is taken for a client that has gone, or that will send no more.
+/// No element is popped for a blocked client that has closed or half-closed its connection.
 fn who_has_gone_takes_nothing(driver: &str) {
     let node = Node::start(driver);
     let mut client = node.client();
@@ -59,7 +59,7 @@ fn who_has_gone_takes_nothing(driver: &str) {
     }
 }
 
-/// Who subscribes and never reads is cut, and costs no more than it may.
+/// A subscriber that never reads is disconnected at the output buffer limit.
 fn a_subscriber_that_never_reads_is_cut(driver: &str) {
     let node = Node::start(driver);
     let mut client = node.client();
@@ -70,7 +70,7 @@ fn a_subscriber_that_never_reads_is_cut(driver: &str) {
     reader.call("SUBSCRIBE news");
     let message = "m".repeat(100_000);
     let mut heard = 2;
-    // The kernel takes some megabytes of it, too.
+    // Kernel buffers absorb several megabytes first.
     for n in 0..1_000 {
         heard = client.command(&["PUBLISH", "news", &message]).int();
         assert_eq!(reader.reply().items()[2].text().len(), message.len(), "message {n}");

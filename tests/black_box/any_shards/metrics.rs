@@ -1,4 +1,4 @@
-//! What is seen from outside: health, readiness, metrics that move.
+//! The health, readiness and metrics endpoints of the admin port.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ fn health_and_readiness(driver: &str) {
     assert_eq!(http::get(node.admin, "/nonsense").0, 404);
 }
 
-/// One line of the text format: name, labels, value.
+/// Parses a Prometheus sample line into name, labels and value.
 fn sample(line: &str) -> (String, BTreeMap<String, String>, f64) {
     let (series, value) = line.rsplit_once(' ').expect("a value");
     let value = match value {
@@ -30,7 +30,7 @@ fn sample(line: &str) -> (String, BTreeMap<String, String>, f64) {
     (name.to_owned(), labels.collect(), value)
 }
 
-/// The text format's own rules: <https://prometheus.io/docs/instrumenting/exposition_formats/>.
+/// `/metrics` follows <https://prometheus.io/docs/instrumenting/exposition_formats/>.
 fn the_page_is_prometheus_text(driver: &str) {
     let node = Node::start(driver);
     node.client().call("SET k v");
@@ -108,7 +108,7 @@ fn metric_names(node: &Node) -> BTreeSet<String> {
     lines.map(|line| sample(line).0).collect()
 }
 
-/// Refusals are counted by reason.
+/// Rejected commands and connections are counted by reason.
 fn refusals_are_counted(driver: &str) {
     let password = Some("secret".to_owned());
     let node = Node::start_with(Options { password, ..Options::driver(driver) });
@@ -138,7 +138,7 @@ fn refusals_are_counted(driver: &str) {
     }
 }
 
-/// A page is answered while the shard is busy, and many at a time do not disturb it.
+/// `/metrics` responds while the shard is busy, and concurrent scrapes do not disturb clients.
 fn the_page_costs_clients_nothing(driver: &str) {
     let node = Node::start(driver);
     let mut client = node.client();

@@ -1,4 +1,4 @@
-//! Shapes of random commands for the types and features that Redis 7.0 answers differently.
+//! Templates of random commands for the types and features in which Redis 7.0 differs.
 //!
 //! `support::scripts::Writer::words` fills them in.
 

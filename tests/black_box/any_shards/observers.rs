@@ -85,7 +85,7 @@ fn quit_breaks_a_redirect_while_the_socket_stays_open() {
     let mut reader = tracking(&node, &format!("REDIRECT {id}"));
     reader.call("GET a");
     assert_eq!(target.call("QUIT"), Value::ok());
-    // The reader's shard may hear of the QUIT later than the target gets its reply.
+    // The reader's shard may learn of the QUIT after the target has received its reply.
     eventually("a broken redirect", Duration::from_secs(10), || {
         resp::render(&reader.call("CLIENT TRACKINGINFO")).contains("broken_redirect")
     });

@@ -1,4 +1,4 @@
-//! Pipelines: replies come in order, whole, however the bytes are cut.
+//! Pipelined replies are complete and in order, however the requests are fragmented.
 
 use std::io::{Read, Write};
 use std::time::Duration;
@@ -38,7 +38,7 @@ fn cut_at_every_byte(driver: &str) {
     for cut in 0..=bytes.len() {
         let mut client = node.client();
         client.send(&bytes[..cut]);
-        std::thread::sleep(Duration::from_millis(2)); // so that it arrives by itself
+        std::thread::sleep(Duration::from_millis(2)); // deliver the first part separately
         client.send(&bytes[cut..]);
         assert_eq!(client.replies(expected.len()), expected, "cut at byte {cut}");
     }
@@ -71,8 +71,8 @@ fn ten_thousand_at_once(driver: &str) {
     assert_eq!(client.call("DBSIZE").int(), 10_000);
 }
 
-/// The client sends without reading until both sides' buffers are full, and reads only then:
-/// nothing may be lost, and nothing may block for ever.
+/// The client reads only after both sides' buffers are full. No reply may be lost, and neither side
+/// may deadlock.
 fn a_client_that_reads_late_gets_everything(driver: &str) {
     const COUNT: usize = 20_000;
     let node = Node::start(driver);
@@ -118,7 +118,8 @@ fn half_closed_clients_get_their_replies(driver: &str) {
     assert_eq!(rest, b"");
 }
 
-/// One that waits for a key then gets no reply: libraries close so, and report a lost connection.
+/// A half-closed client's blocking command gets no reply. Libraries close this way and report a
+/// lost connection.
 fn half_closed_clients_wait_for_no_key(driver: &str) {
     let node = Node::start(driver);
     for wait in ["BLPOP none 0", "BLPOP none other third 0", "BLMOVE none other LEFT LEFT 0"] {
@@ -131,7 +132,7 @@ fn half_closed_clients_wait_for_no_key(driver: &str) {
         assert_eq!(String::from_utf8_lossy(&rest), "", "{wait}");
     }
     assert_eq!(node.client().call("EXISTS none"), Value::Int(0));
-    // What came before is answered, also where the peer has ended before the wait begins.
+    // Earlier commands get their replies, even if the client half-closed before blocking.
     for _ in 0..50 {
         let mut client = node.client();
         client.send(b"SET a 1\r\nGET a\r\nSET b 1\r\nBLPOP none 0\r\nGET a\r\n");

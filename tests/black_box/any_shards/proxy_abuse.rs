@@ -1,5 +1,5 @@
-//! Clients that send too much, too slowly or nothing: each has its answer in its time, is
-//! counted, and leaves nothing behind.
+//! Proxy clients that send too much, too slowly or nothing. Each gets the right response, is
+//! counted, and leaks no resources.
 
 use std::io::{Read, Write};
 use std::net::Shutdown;
@@ -10,7 +10,8 @@ use support::http_client::{HttpClient, content, difference};
 use support::http_load::asked;
 use support::http_node::{clear_stage, counter, errors, stage};
 
-/// What is refused before it is read: bytes, status (0: any of several).
+/// Returns oversized or malformed requests as `(description, bytes, status)`. Status 0 accepts
+/// several errors.
 fn heads_and_chunks() -> Vec<(&'static str, Vec<u8>, u16)> {
     let head = |fields: String| format!("GET / HTTP/1.1\r\nHost: a\r\n{fields}\r\n").into_bytes();
     let chunked = |chunks: String| {
@@ -62,7 +63,7 @@ fn too_much_is_refused(driver: &str) {
             refused() == before + 1
         });
     }
-    // What is just small enough passes: 32 KiB in 100 fields, Host among them.
+    // A head just under the limits is accepted: almost 32 KiB in 100 headers, including Host.
     let all = |pad: usize| {
         let fields: String = (0..99).map(|n| format!("X-{n}: {}\r\n", "v".repeat(pad))).collect();
         format!("GET /bytes/3 HTTP/1.1\r\nHost: a\r\n{fields}\r\n")
@@ -75,9 +76,9 @@ fn too_much_is_refused(driver: &str) {
     clear_stage(upstream, &node, files);
 }
 
-/// A head that comes a byte now and then is answered with 408 ten seconds after its first one,
-/// whatever time the connection had been idle before; so is a content that stays below 500
-/// bytes a second; a slow but steady one passes. All at once.
+/// A trickled head gets 408 ten seconds after its first byte, regardless of earlier idle time. So
+/// does a body below 500 bytes per second, while a slow but steady body succeeds. All cases run
+/// concurrently.
 fn who_is_slow_is_told(driver: &str) {
     let (upstream, node, files) = stage(driver);
     let mut head = HttpClient::connect(node.http[0]);
@@ -87,7 +88,7 @@ fn who_is_slow_is_told(driver: &str) {
     let addr = node.http[0];
     let late = std::thread::spawn(move || {
         let mut web = HttpClient::connect(addr);
-        std::thread::sleep(Duration::from_secs(2)); // idle time is not the head's
+        std::thread::sleep(Duration::from_secs(2)); // idle time does not count towards the head timeout
         let start = Instant::now();
         web.send("GET / HT");
         (web.answer().status, start.elapsed().as_secs_f64())
@@ -102,7 +103,7 @@ fn who_is_slow_is_told(driver: &str) {
         b"GET / HTTP/1.1\r\nX: aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa";
     let mut sent = 0;
     while sent < 24 {
-        // Those who have been answered do not listen any more.
+        // Ignore errors: the proxy closes connections that have timed out.
         let _ = head.stream.write_all(&slow[sent..=sent]);
         let _ = body.stream.write_all(&[b'x'; 200]);
         steady.send(&content[sent * 1_000..(sent + 1) * 1_000]);
@@ -126,8 +127,8 @@ fn who_is_slow_is_told(driver: &str) {
     clear_stage(upstream, &node, files);
 }
 
-/// Ten thousand requests in one go, read only later: all are answered in their order, and the
-/// node keeps no more than it said it would meanwhile.
+/// Ten thousand pipelined requests whose responses are read late. Memory stays bounded, and all
+/// responses arrive in order.
 fn a_pipeline_without_a_reader(driver: &str) {
     const COUNT: usize = 10_000;
     let (upstream, node, files) = stage(driver);
@@ -162,7 +163,7 @@ fn a_pipeline_without_a_reader(driver: &str) {
     clear_stage(upstream, &node, files);
 }
 
-/// Clients that go away in each state: the server's connection is closed within two seconds.
+/// Whenever a client disconnects during an exchange, the proxy closes the backend connection.
 fn gone_clients_let_their_servers_go(driver: &str) {
     let (upstream, node, files) = stage(driver);
     let large = "/bytes/100000000";
@@ -223,8 +224,8 @@ fn gone_clients_let_their_servers_go(driver: &str) {
     clear_stage(upstream, &node, files);
 }
 
-/// A half-closed client still has the answer to what it has asked (RFC 9112 section 9.6), when
-/// the server gives it soon.
+/// A half-closed client still gets its responses (RFC 9112 section 9.6) if the backend responds
+/// promptly.
 fn half_closed_clients_are_answered(driver: &str) {
     let (upstream, node, files) = stage(driver);
     eventually("the backend responds within a second", Duration::from_secs(10), || {
@@ -238,7 +239,7 @@ fn half_closed_clients_are_answered(driver: &str) {
         for (path, len) in [("/bytes/500", 500), ("/slow/20/70000", 70_000)] {
             let answer = match web.try_answer(false) {
                 Ok(answer) => answer,
-                // The proxy gives a half-closed client up after a second without progress.
+                // The proxy drops a half-closed client after one second without progress.
                 Err(_) if start.elapsed() >= Duration::from_secs(1) => return false,
                 Err(error) => panic!("{path}: {error}"),
             };
@@ -250,7 +251,7 @@ fn half_closed_clients_are_answered(driver: &str) {
     clear_stage(upstream, &node, files);
 }
 
-/// Clients that come and go without a word, or with half of one.
+/// Clients that disconnect before or during a request head are not counted as errors.
 fn come_and_gone(driver: &str) {
     let (upstream, node, files) = stage(driver);
     for round in 0..300 {
@@ -269,9 +270,9 @@ fn come_and_gone(driver: &str) {
     eventually("all are gone", Duration::from_secs(5), || {
         counter(&node, "corelane_http_connections", &["side=\"client\""]) == 0
     });
-    // Nobody has been refused anything.
+    // No request has been rejected.
     assert_eq!(counter(&node, "corelane_http_errors_total", &["status=\"4"]), 0);
-    // RFC 9112 section 2.2: one empty line before a request is let pass, more are not.
+    // RFC 9112 section 2.2: one empty line before a request is ignored, but more are rejected.
     for (before, status) in [("\r\n", 200), ("\r\n\r\n", 400)] {
         let mut web = HttpClient::connect(node.http[0]);
         web.send(format!("{before}GET /bytes/3 HTTP/1.1\r\nHost: a\r\n\r\n"));

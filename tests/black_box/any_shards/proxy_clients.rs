@@ -1,4 +1,4 @@
-//! Clients of HTTP as they are: curl, wrk, httpx, Node's fetch, `ws`, Chromium.
+//! The proxy with real HTTP clients: curl, wrk, httpx, Node's fetch, `ws` and Chromium.
 
 use std::fs;
 use std::process::Command;
@@ -9,7 +9,7 @@ use support::http_node::{Folder, counter, errors, expect_files_back, open_files,
 use support::http_server::Upstream;
 use support::{Node, eventually, http_peers, root, tools};
 
-/// How long one client may take.
+/// Timeout for one client program.
 const LIMIT: Duration = Duration::from_secs(60);
 
 fn script(name: &str) -> String {
@@ -17,7 +17,7 @@ fn script(name: &str) -> String {
     folder.join(name).to_str().expect("a path in UTF-8").to_owned()
 }
 
-/// A node in front of the test's own server, and what curl needs to speak to it.
+/// A proxy with its backend, a scratch directory, and the proxy's initial file descriptor count.
 struct Stage {
     upstream: Upstream,
     node: Node,
@@ -37,7 +37,7 @@ impl Stage {
         format!("http://{}{path}", self.node.http[0])
     }
 
-    /// What curl writes, and what it says of the conversation.
+    /// Runs curl and returns its stdout and its verbose log.
     #[track_caller]
     fn curl(&self, args: &[&str], path: &str) -> (Vec<u8>, String) {
         let mut command = Command::new("curl");
@@ -48,7 +48,7 @@ impl Stage {
         (output.stdout, said)
     }
 
-    /// Nothing went wrong behind the clients' backs, and nothing is left.
+    /// Asserts that no proxy errors occurred and no file descriptors leaked.
     #[track_caller]
     fn end(self) {
         self.upstream.expect_no_complaints();
@@ -76,7 +76,7 @@ fn curl_gets_and_sends(driver: &str) {
     let file = stage.folder.path("big");
     fs::write(&file, &big).expect("write");
     let from = format!("@{}", file.display());
-    // curl would wait half a minute before it sent without having been told to.
+    // Without the 100 Continue, curl would wait 30 s before sending the body.
     let expecting =
         ["-H", "Expect: 100-continue", "--expect100-timeout", "30", "--data-binary", &from];
     let (got, said) = stage.curl(&expecting, "/echo");
@@ -101,7 +101,7 @@ fn curl_keeps_its_connection(driver: &str) {
     command.args(["-sS", "--http1.0", "-H", "Connection: keep-alive", "-w", format]);
     command.args(["-o", "/dev/null", "-o", "/dev/null", &one, &one]);
     assert_eq!(tools::must(&mut command, LIMIT), "1 200\n0 200\n");
-    // Trailers come for who says that he takes them (RFC 9110 section 6.5.1).
+    // Trailers are forwarded to clients that send `TE: trailers` (RFC 9110 section 6.5.1).
     let taking = ["--raw", "-i", "-H", "TE: trailers", "-H", "Connection: TE"];
     let (got, _) = stage.curl(&taking, "/trailers/10");
     assert!(got.ends_with(b"\r\n0\r\nX-Sum: 42\r\n\r\n"), "{}", String::from_utf8_lossy(&got));
@@ -115,7 +115,7 @@ fn curl_upgrades(driver: &str) {
     let upgrading = ["-i", "-N", "-H", "Connection: Upgrade", "-H", "Upgrade: echo"];
     let args = ["--max-time", "5"].iter().chain(&upgrading);
     let mut command = Command::new("curl");
-    // It goes on until its time is up: status 28, or until the server has closed.
+    // curl runs until the server closes or `--max-time` expires (exit code 28).
     command.arg("-sS").args(args).arg(stage.url("/upgrade"));
     let output = tools::run(&mut command, LIMIT);
     let said = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -125,7 +125,7 @@ fn curl_upgrades(driver: &str) {
     stage.end();
 }
 
-/// What wrk counted: requests, and lines that speak of failures.
+/// Runs wrk, asserts that it reports no errors, and returns its request count.
 #[track_caller]
 fn wrk(args: &[&str], url: &str) -> u64 {
     let mut command = Command::new("wrk");

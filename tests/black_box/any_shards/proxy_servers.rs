@@ -1,5 +1,5 @@
-//! Servers of others behind the node: nginx, HAProxy, Python's and Node's. They close when they
-//! like to, pack, cut into chunks and answer early, and no client may notice.
+//! The proxy with real backends: nginx, HAProxy, Python and Node.js. They close idle connections,
+//! compress, use chunked encoding and respond early, and no client may see an error.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -12,11 +12,11 @@ use support::http_peers::{self, Process};
 use support::http_server::Upstream;
 use support::{Node, eventually};
 
-/// Long enough for every way of being sent: from a head's packet to many of them.
+/// Body sizes from empty to many packets.
 const LENGTHS: [usize; 6] = [0, 1, 900, 20_000, 70_001, 400_000];
 
-/// Clients that ask for these paths without a break, and then so that servers' time-outs for
-/// idle connections run out about when the next request comes.
+/// Loads the proxy, first without pauses and then with pauses of `idle`, so that requests race with
+/// the backend's idle timeout.
 #[track_caller]
 fn hammer(node: &Node, paths: &[&str], idle: Duration) {
     let load = Load::start(node.http[0], 6, paths, Duration::ZERO);
@@ -27,7 +27,7 @@ fn hammer(node: &Node, paths: &[&str], idle: Duration) {
     load.stop().expect_no_failures(300);
 }
 
-/// What POST /echo answers.
+/// Posts bodies of varying size and framing to `/echo`, and checks the responses.
 #[track_caller]
 fn echoes(addr: SocketAddr, rounds: usize) {
     let mut web = HttpClient::connect(addr);
@@ -53,7 +53,7 @@ fn echoes(addr: SocketAddr, rounds: usize) {
     }
 }
 
-/// Files whose contents are those of their path under /files.
+/// Creates files with the generated bodies for their paths under `/files`.
 fn files() -> Folder {
     let folder = Folder::new();
     for len in LENGTHS {
@@ -80,7 +80,8 @@ fn nginx(driver: &str) {
         }
     }
     behind.expect_no_complaints();
-    // It closes without an answer: the second try does not help, and the client is told why.
+    // nginx closes without a response, also on the retry, so the client gets a 502 that names the
+    // cause.
     let answer = HttpClient::connect(node.http[0]).get("/drop");
     assert_eq!(answer.status, 502, "{}", answer.head);
     assert!(answer.text().contains("upstream_closed"), "{}", answer.text());
@@ -88,7 +89,7 @@ fn nginx(driver: &str) {
     assert_eq!(counter(&node, "corelane_http_errors_total", &["status=\"5"]), 1);
 }
 
-/// What comes through the node is what comes without it.
+/// Asserts that a compressed or filtered response is the same with and without the proxy.
 #[track_caller]
 fn packed_alike(node: &Node, server: &Process, path: &str) {
     let request = format!("GET {path} HTTP/1.1\r\nHost: a\r\nAccept-Encoding: gzip\r\n\r\n");
@@ -111,7 +112,7 @@ fn haproxy(driver: &str) {
     let node = proxy(driver, &[server.addr]);
     let paths = ["/bytes/10", "/bytes/100000", "/chunked/50000", "/trailers/2000", "/close/3000"];
     hammer(&node, &paths, Duration::from_millis(40));
-    // What may not be sent twice is not to meet a connection that is just being closed for its age.
+    // POST is not retried, so use a backend whose idle timeout cannot race with it.
     let patient = http_peers::haproxy(behind.addr, Duration::from_secs(10));
     echoes(proxy(driver, &[patient.addr]).http[0], 60);
     behind.expect_no_complaints();
@@ -145,7 +146,7 @@ fn node_js(driver: &str) {
     let node = proxy(driver, &[server.addr]);
     let paths = ["/bytes/0", "/bytes/70000", "/chunked/40000", "/trailers/3000", "/slow/20/100"];
     hammer(&node, &paths, Duration::from_millis(30));
-    // As with HAProxy.
+    // POST is not retried, so use a backend whose idle timeout cannot race with it.
     let patient = http_peers::node("one", 0, Duration::from_secs(10));
     echoes(proxy(driver, &[patient.addr]).http[0], 40);
     let mut web = HttpClient::connect(node.http[0]);
@@ -155,8 +156,8 @@ fn node_js(driver: &str) {
     assert_eq!(counter(&node, "corelane_http_errors_total", &[]), 0);
 }
 
-/// A server that answers before the content has come: the answer counts, and a client that
-/// reads only when it has sent everything has it, too (RFC 9112 section 9.6).
+/// An early response reaches the client, even one that reads only after sending its whole body (RFC
+/// 9112 section 9.6).
 fn early_answers(driver: &str) {
     let server = http_peers::node("early", 0, Duration::from_secs(5));
     let behind = Upstream::start();
@@ -178,8 +179,8 @@ fn early_answers(driver: &str) {
     }
 }
 
-/// A shard that has no idle connection to a server borrows another shard's before it dials, and
-/// dials only when that one takes too long, which is counted.
+/// A shard without an idle backend connection borrows one from another shard. It dials only if the
+/// loan is late, which is counted.
 fn idle_connections_are_borrowed(driver: &str) {
     // After one late loan each shard has a connection, and borrows no more. So each attempt needs a
     // new node.

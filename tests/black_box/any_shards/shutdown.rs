@@ -1,4 +1,5 @@
-//! Ending: SIGTERM and SHUTDOWN finish what is in flight and exit with 0; a second signal ends at once.
+//! SIGTERM and SHUTDOWN finish requests in flight and exit with 0. A second signal exits
+//! immediately.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,7 +9,7 @@ use rustix::process::Signal;
 use support::resp::{self, Value};
 use support::{Client, Node, Options, eventually};
 
-/// Room for a busy machine; the promise itself is 30 s at most.
+/// Timeout for a prompt exit, well below the 30 s drain timeout.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 fn idle_clients_do_not_hold_it_up(driver: &str) {
@@ -27,7 +28,8 @@ fn idle_clients_do_not_hold_it_up(driver: &str) {
     }
 }
 
-/// The end of the connection is the reply. Clients that CLIENT PAUSE keeps waiting do not hold it up.
+/// SHUTDOWN closes the connection without a reply. Clients blocked by CLIENT PAUSE do not delay the
+/// exit.
 fn a_client_can_end_it(driver: &str) {
     for words in ["SHUTDOWN", "SHUTDOWN NOSAVE NOW FORCE"] {
         let mut node = Node::start(driver);
@@ -42,7 +44,8 @@ fn a_client_can_end_it(driver: &str) {
     }
 }
 
-/// A client that has asked so many times for a value of so many bytes, and has read nothing yet.
+/// Returns a client that has sent `requests` GETs for a value of `bytes` bytes and has read nothing
+/// yet.
 fn slow_reader(node: &Node, bytes: usize, requests: usize) -> Client {
     let value = "v".repeat(bytes);
     assert_eq!(node.client().command(&["SET", "big", &value]), Value::ok());
@@ -50,11 +53,11 @@ fn slow_reader(node: &Node, bytes: usize, requests: usize) -> Client {
     reader.send(&resp::request(&["GET", "big"]).repeat(requests));
     // A draining node would reject a connection that it has not accepted yet.
     assert_eq!(reader.stream.peek(&mut [0]).expect("the first reply begins"), 1);
-    std::thread::sleep(Duration::from_millis(100)); // its replies now wait for it
+    std::thread::sleep(Duration::from_millis(100)); // let the replies queue up
     reader
 }
 
-/// What the node has taken in is answered whole before it ends.
+/// Pending replies are sent completely before the node exits.
 fn what_is_in_flight_is_finished(driver: &str) {
     const COUNT: usize = 64;
     const BYTES: usize = 1 << 20;
@@ -70,10 +73,10 @@ fn what_is_in_flight_is_finished(driver: &str) {
     assert_eq!(node.wait(TIMEOUT).code(), Some(0));
 }
 
-/// What the kernel had received before the signal is answered, however many turns it takes to
-/// read, and although nothing is being sent meanwhile.
+/// Requests that the kernel received before the signal are executed, even if reading them takes
+/// many turns without any output.
 fn what_has_been_received_is_answered(driver: &str) {
-    // Some 200 ms of work in 90 KB. No shard has to ask the others for it.
+    // About 200 ms of work in 90 KB of requests, none of which involves another shard.
     const REQUEST: &[u8] = b"CONFIG GET *\r\n";
     const COUNT: usize = 6_500;
     let mut node = Node::start(driver);
@@ -89,13 +92,13 @@ fn what_has_been_received_is_answered(driver: &str) {
     assert_eq!(node.wait(TIMEOUT).code(), Some(0));
 }
 
-/// A client that never reads holds the node up for the time of grace; a second signal does not
-/// wait for it.
+/// A client that never reads delays the exit until the drain timeout, but a second signal exits at
+/// once.
 fn a_second_signal_ends_it_at_once(driver: &str) {
     let mut node = Node::start(driver);
     let stuck = slow_reader(&node, 8 << 20, 16); // and never reads
     node.signal(Signal::TERM);
-    // Two signals that nobody has taken yet are one.
+    // Wait for the first signal to be handled, because pending signals are merged.
     eventually("it drains", TIMEOUT, || node.output().contains("draining"));
     std::thread::sleep(Duration::from_millis(300));
     assert!(node.try_wait().is_none(), "it waits for the client");
@@ -104,10 +107,10 @@ fn a_second_signal_ends_it_at_once(driver: &str) {
     drop(stuck);
 }
 
-/// The time of grace ends: 30 s, and then the node ends by itself.
+/// The node exits after the default drain timeout of 30 s.
 fn it_waits_thirty_seconds_at_most(driver: &str) {
     let mut node = Node::start(driver);
-    // It never reads; what waits for it stays below the limit at which it would be closed.
+    // This client never reads, but its pending replies stay below the output buffer limit.
     let stuck = slow_reader(&node, 8 << 20, 3);
     let start = Instant::now();
     node.signal(Signal::TERM);
@@ -118,7 +121,7 @@ fn it_waits_thirty_seconds_at_most(driver: &str) {
     drop(stuck);
 }
 
-/// The same with a time of its own, as for `docker stop`.
+/// `--drain-timeout` shortens the drain, as needed for `docker stop`.
 fn it_waits_as_long_as_it_is_told(driver: &str) {
     let options = Options::driver(driver).arg("--drain-timeout").arg("1");
     let mut node = Node::start_with(options);
@@ -129,7 +132,7 @@ fn it_waits_as_long_as_it_is_told(driver: &str) {
     drop(stuck);
 }
 
-/// No new clients while it drains.
+/// A draining node rejects new clients.
 fn new_clients_are_refused_while_it_drains(driver: &str) {
     let mut node = Node::start(driver);
     let mut reader = slow_reader(&node, 8 << 20, 8);
@@ -146,8 +149,8 @@ fn new_clients_are_refused_while_it_drains(driver: &str) {
     assert_eq!(node.wait(TIMEOUT).code(), Some(0));
 }
 
-/// Amid load: every reply that arrives is whole and right, every write that was acknowledged
-/// was acknowledged once and in order, and the node ends in time.
+/// During a shutdown under load, all replies are complete, in order and not duplicated, and the
+/// node exits in time.
 fn amid_load(driver: &str) {
     let mut node = Node::start(driver);
     let replies = [const { AtomicU64::new(0) }; 8];
@@ -166,13 +169,13 @@ fn amid_load(driver: &str) {
     assert_eq!(status.code(), Some(0));
 }
 
-/// Whether the client's time limit has passed.
+/// Returns whether an error is the client's own timeout.
 fn is_late(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut)
 }
 
-/// Pipelines of 16 INCRs until the node closes; counts the replies, each one more than the last.
-/// A connection that outlives the node ends by the client's time limit, with a panic.
+/// Sends pipelines of 16 INCRs until the node closes, and checks that the replies are consecutive.
+/// Panics if the connection times out instead.
 fn load(client: &mut Client, worker: usize, replies: &AtomicU64) {
     use std::io::Write;
     let request = resp::request(&["INCR", &format!("counter:{worker}")]).repeat(16);

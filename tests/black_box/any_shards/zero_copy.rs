@@ -1,4 +1,5 @@
-//! Bulk data by splice, `SEND_ZC` and direct receives: it arrives intact, and is counted by its path.
+//! Bulk data sent by splice or `SEND_ZC`, or received directly, arrives intact and is counted under
+//! its I/O path.
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -96,7 +97,7 @@ fn http_bodies_splice(driver: &str) {
         (format!("Content-Length: {BYTES}\r\n\r\n"), ""),
         (format!("Transfer-Encoding: chunked\r\n\r\n{BYTES:x}\r\n"), "\r\n0\r\n\r\n"),
     ] {
-        // The request behind the body must not be spliced to the backend with it.
+        // The request that follows the body must not be spliced to the backend with it.
         let head = format!("PUT /echo HTTP/1.1\r\nHost: a\r\n{framing}");
         let requests = [head.as_bytes(), &body, end.as_bytes(), next.as_bytes()].concat();
         until_spliced(&node, BYTES * 3 / 2, || {

@@ -1,4 +1,4 @@
-//! Clients that go on sending while their commands cannot run.
+//! Clients that keep sending while their commands cannot run.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ fn a_pipeline_is_received_while_its_replies_wait(driver: &str) {
     let mut client = node.client();
     let limit = ["CONFIG", "SET", "client-output-buffer-limit", "normal 0 1mb 0"];
     assert_eq!(client.command(&limit), Value::ok());
-    // Every hundredth argument is long enough to be collected outside of the input buffer.
+    // Every hundredth argument is large enough to be buffered separately.
     let text =
         |n: usize| format!("{n:08}").repeat(if n.is_multiple_of(100) { 12_000 } else { 700 });
     client.send(&(0..REQUESTS).flat_map(|n| request(&["ECHO", &text(n)])).collect::<Vec<u8>>());

@@ -1,12 +1,12 @@
-//! Real clients of clusters: redis-py's RedisCluster, ioredis' Cluster, redis-cli -c and
-//! redis-benchmark --cluster, with one to three shards.
+//! Real cluster clients against one to three shards: redis-py's RedisCluster, ioredis' Cluster,
+//! `redis-cli -c` and `redis-benchmark --cluster`.
 
 use std::process::Command;
 use std::time::Duration;
 
 use support::{Node, Options, root, tools};
 
-/// How long one client's script may take.
+/// Timeout for one client script.
 const LIMIT: Duration = Duration::from_secs(60);
 
 fn start(driver: &str, shards: u16) -> Node {
@@ -47,7 +47,8 @@ fn ioredis(driver: &str) {
     }
 }
 
-/// The clients' scripts ask wrong nodes on purpose.
+/// Asserts that redirections happened only with several shards. The scripts contact wrong nodes on
+/// purpose.
 #[track_caller]
 fn redirected_if_it_must(node: &Node, shards: u16) {
     let moved = node.metric("corelane_redirected_total");
@@ -82,7 +83,7 @@ fn redis_cli(driver: &str) {
 
 fn redis_benchmark(driver: &str) {
     for shards in [2, 3] {
-        // It takes one node for no cluster, whoever's it is.
+        // redis-benchmark rejects any cluster with only one node.
         let node = start(driver, shards);
         for pipeline in ["1", "32"] {
             let mut command = Command::new("redis-benchmark");

@@ -1,7 +1,7 @@
-//! Random scripts get the same replies from our shards as from a real cluster with the same
-//! slots: redirections, refusals, transactions and what is held in the end.
+//! Differential test of the cluster ports against a Valkey cluster with the same slots. Compares
+//! redirections, errors, transactions and the final keyspace.
 //!
-//! `CORELANE_SEED=N` tries other scripts than those of each run.
+//! `CORELANE_SEED=N` selects other scripts.
 
 use std::net::SocketAddr;
 
@@ -16,7 +16,8 @@ const SHARDS: u16 = 3;
 const SCRIPTS: u64 = 60;
 const COMMANDS: usize = 120;
 
-/// Keys for a client of one node: two of its slots with several keys each, and some of others.
+/// Returns keys for a client of `node`: several in each of two local slots, and some in a foreign
+/// slot.
 fn keys_for(node: usize) -> Vec<String> {
     let partition = Partition::new(SHARDS).expect("shards");
     let is_home = |tag: &String| usize::from(partition.home(slot_of(tag.as_bytes())).0) == node;
@@ -31,7 +32,7 @@ fn keys_for(node: usize) -> Vec<String> {
     keys
 }
 
-/// The next commands: one, or a transaction over one slot, over two, or over any.
+/// Generates a single command, or a transaction on one slot, two slots or any slots.
 fn commands(writer: &mut Writer, keys: &[String]) -> Vec<Vec<String>> {
     if !writer.rng.chance(12) {
         return vec![command(writer, keys)];
@@ -59,7 +60,7 @@ fn commands(writer: &mut Writer, keys: &[String]) -> Vec<Vec<String>> {
     script
 }
 
-/// One command, now and then one that only clusters know.
+/// Generates one command, occasionally a cluster-only one.
 fn command(writer: &mut Writer, keys: &[String]) -> Vec<String> {
     if !writer.rng.chance(12) {
         return writer.command();
@@ -80,7 +81,7 @@ fn command(writer: &mut Writer, keys: &[String]) -> Vec<String> {
     words.into_iter().map(str::to_owned).collect()
 }
 
-/// A reply as both must give it: keys in any order, and nodes by their number.
+/// Normalizes a reply: sorts key lists, and replaces node addresses by node numbers.
 fn shown(words: &[String], reply: Option<Value>, nodes: &[SocketAddr]) -> String {
     let Some(reply) = reply else { return "closed".into() };
     let text = match reply {
@@ -88,7 +89,7 @@ fn shown(words: &[String], reply: Option<Value>, nodes: &[SocketAddr]) -> String
             items.sort_by_key(resp::render);
             resp::render(&Value::Array(items))
         }
-        // Relative expiries within EXEC are rounded as its commands' are.
+        // Round the TTLs within an EXEC reply, as for single commands.
         Value::Array(items) => {
             let name = |item: &Value| match item {
                 Value::Int(n) if *n > 50_000 => format!(":{} or so", (*n as f64 / 1e6).round()),
@@ -139,7 +140,7 @@ fn keyspace(nodes: &[SocketAddr]) -> Vec<(usize, String, String)> {
     all
 }
 
-/// Plays one script on both; what was said up to the first difference, if there is one.
+/// Plays one script on both clusters. Returns a report of the first difference.
 fn difference(
     ours: &[SocketAddr],
     theirs: &[SocketAddr],
@@ -170,7 +171,7 @@ fn difference(
     (our != their).then(|| format!("seed {seed}: ours holds\n  {our:?}\n  and not\n  {their:?}"))
 }
 
-/// What the scripts led to: they must be worth comparing.
+/// Counts of reply kinds, used to check that the scripts cover the interesting cases.
 #[derive(Default)]
 struct Counts {
     moved: usize,
@@ -205,7 +206,7 @@ fn same_as_a_real_cluster(driver: &str) {
     let mut found: Vec<String> = Vec::new();
     for seed in (first..).take(SCRIPTS as usize) {
         let mut differs = difference(&node.cluster, &peers.addresses(), seed, &mut counts);
-        // The same expiry again is later with GT if a millisecond has passed.
+        // With GT, repeating a relative expiry succeeds only if a millisecond has passed, so retry.
         for _ in 0..3 {
             if differs.as_ref().is_some_and(|told| told.contains("EXPIRE")) {
                 differs = difference(&node.cluster, &peers.addresses(), seed, &mut counts);

@@ -1,5 +1,5 @@
-//! What clients of a shard as a node of a cluster see of commands over several shards, and do
-//! to them: each at one moment, as on one server.
+//! Commands on a shard's cluster port are isolated from cross-shard transactions, as on a single
+//! server.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -17,7 +17,7 @@ fn start(driver: &str) -> Node {
     Node::start_with(Options::driver(driver).arg("--shards").arg(SHARDS.to_string()))
 }
 
-/// A hash tag whose keys are at home on a shard; the `n`-th of them.
+/// Returns the `n`-th hash tag that maps to `shard`.
 fn tag(shard: u16, n: usize) -> String {
     let partition = Partition::new(SHARDS).expect("shards");
     let home = |slot: SlotId| partition.home(slot).0 == shard;
@@ -25,8 +25,8 @@ fn tag(shard: u16, n: usize) -> String {
     tags.by_ref().filter(|tag| home(slot_of(tag.as_bytes()))).nth(n).expect("endless")
 }
 
-/// A transaction over all shards that changes one shard's keys in two stages, since a RENAMENX
-/// from shard to shard stands between them.
+/// Builds a cross-shard transaction that runs `before` and `after` in separate stages, with a
+/// cross-shard RENAMENX between them.
 fn in_stages(before: &[&[&str]], after: &[&[&str]], round: u64) -> Vec<u8> {
     let (here, there) = (format!("{{{}}}moving", tag(1, 0)), format!("{{{}}}moving", tag(2, 0)));
     let (from, to) = if round.is_multiple_of(2) { (here, there) } else { (there, here) };
@@ -40,14 +40,14 @@ fn in_stages(before: &[&[&str]], after: &[&[&str]], round: u64) -> Vec<u8> {
     script
 }
 
-/// Plays a script of so many requests; the reply of its EXEC.
+/// Sends a script of `requests` commands and returns the last reply.
 fn play(client: &mut Client, script: &[u8], requests: usize) -> Value {
     client.send(script);
     let replies = client.replies(requests);
     replies.into_iter().next_back().expect("one at least")
 }
 
-/// Runs all at once for a while; each says how often it came round.
+/// Runs all closures concurrently in loops for a while, and asserts that each made progress.
 fn together(work: Vec<Box<dyn FnMut(u64) + Send + '_>>) {
     let stop = AtomicBool::new(false);
     let rounds: Vec<AtomicU64> = work.iter().map(|_| AtomicU64::new(0)).collect();
@@ -62,7 +62,7 @@ fn together(work: Vec<Box<dyn FnMut(u64) + Send + '_>>) {
         };
         let work = work.into_iter().enumerate();
         let workers: Vec<_> = work.map(|(n, work)| scope.spawn(move || run(n, work))).collect();
-        // Where the machine gives no more, it takes longer.
+        // Run longer if a busy machine has completed too few rounds.
         let begun = Instant::now();
         let few = || rounds.iter().any(|rounds| rounds.load(Ordering::Relaxed) <= 20);
         while begun.elapsed() < LASTS
@@ -77,8 +77,8 @@ fn together(work: Vec<Box<dyn FnMut(u64) + Send + '_>>) {
     });
 }
 
-/// Takes from one account and gives to another of the same slot, with stages between: nobody
-/// sees the sum wanting, neither by MGET nor within a transaction.
+/// A multi-stage transaction transfers between two accounts in one slot. Neither MGET nor another
+/// transaction sees a wrong sum.
 fn sums_are_whole(driver: &str) {
     let node = start(driver);
     let (a, b) = (format!("{{{}}}a", tag(0, 0)), format!("{{{}}}b", tag(0, 0)));
@@ -106,7 +106,7 @@ fn sums_are_whole(driver: &str) {
     ]);
 }
 
-/// DBSIZE and FLUSHALL of a shard find all of a transaction or nothing.
+/// DBSIZE and FLUSHALL on a cluster port see either all of a transaction or none of it.
 fn whole_shards_wait_their_turn(driver: &str) {
     let node = start(driver);
     let (a, b) = (format!("{{{}}}a", tag(0, 0)), format!("{{{}}}b", tag(0, 1)));
@@ -133,7 +133,7 @@ fn whole_shards_wait_their_turn(driver: &str) {
     ]);
 }
 
-/// Counters kept by WATCH on the cluster's port lose nothing to transactions of several shards.
+/// Counters updated with WATCH on a cluster port lose no update to cross-shard transactions.
 fn watched_counters_lose_nothing(driver: &str) {
     let node = start(driver);
     let key = format!("{{{}}}counter", tag(0, 0));
@@ -153,7 +153,7 @@ fn watched_counters_lose_nothing(driver: &str) {
             let script = in_stages(&[&["INCR", &key]], &[&["INCR", &key]], round);
             play(&mut wide, &script, 7);
             counts[2].fetch_add(2, Ordering::Relaxed);
-            // Who writes without looking would never let the others through.
+            // Without a pause, these unconditional writes would starve the WATCH clients.
             std::thread::sleep(Duration::from_millis(3));
         }),
     ]);
@@ -162,7 +162,7 @@ fn watched_counters_lose_nothing(driver: &str) {
     assert_eq!(end, expected.to_string());
 }
 
-/// Reads a counter and writes it one higher, until nobody interferes.
+/// Increments a counter with WATCH, and retries until the transaction succeeds.
 fn increment(client: &mut Client, key: &str) {
     let end = Instant::now() + Duration::from_secs(20);
     loop {
@@ -182,7 +182,7 @@ fn increment(client: &mut Client, key: &str) {
     }
 }
 
-/// Replies come in the order of the requests, whichever of them had to wait for a hold.
+/// Replies keep their order, even if some commands had to wait for a lock.
 fn replies_keep_their_order(driver: &str) {
     let node = start(driver);
     let key = format!("{{{}}}k", tag(0, 0));
@@ -193,7 +193,7 @@ fn replies_keep_their_order(driver: &str) {
         script.extend(resp::request(&["SET", &key, "v"]));
     }
     script.extend(resp::request(&["UNWATCH"]));
-    // Clients of either port; of the standalone one's, some are on the shard of the key.
+    // Use both kinds of ports. Some of the standalone clients land on the key's shard.
     let clients = (0..3).map(|_| node.client()).chain([node.cluster_client(0)]);
     let mut work: Vec<Box<dyn FnMut(u64) + Send + '_>> = vec![Box::new(|round| {
         let script = in_stages(&[&["GET", &key]], &[&["SET", &key, "v"]], round);
@@ -211,7 +211,7 @@ fn replies_keep_their_order(driver: &str) {
     together(work);
 }
 
-/// OK, an integer or a value.
+/// Classifies a reply as status (`O`), integer (`I`) or bulk value (`V`).
 fn kind(reply: &Value) -> char {
     match reply {
         Value::Simple(_) => 'O',
@@ -221,8 +221,8 @@ fn kind(reply: &Value) -> char {
     }
 }
 
-/// Amid transactions of several shards, cluster clients' commands mean what they mean else:
-/// database 0 alone, refusals, their own shard.
+/// Cluster-port semantics hold during cross-shard transactions: only database 0, the usual errors,
+/// and only the shard's own keys.
 fn its_own_rules_hold_amid_others(driver: &str) {
     let node = start(driver);
     let key = format!("{{{}}}k", tag(0, 0));

@@ -1,7 +1,7 @@
-//! Crashes at random moments under load, each restart with another number of shards. What was
-//! acknowledged with `always` is there, and no operation is half there.
+//! Crashes a node at random moments under load, and restarts it with a different shard count. With
+//! `always`, every acknowledged write survives. No operation is ever applied in part.
 //!
-//! By hand, more of them, and power cuts on a file system of their own:
+//! To run more crashes, including power cuts on a private file system:
 //! `CORELANE_CRASHES=200 ./test quick crashes:: --include-ignored --nocapture`
 
 use std::collections::VecDeque;
@@ -19,24 +19,24 @@ use support::resp::request;
 use support::rng::Rng;
 use support::{Client, Value};
 
-/// Crashes of one run in `./test`.
+/// Default number of crashes per test.
 const CRASHES: usize = 4;
 const CLIENTS: usize = 4;
-/// Rounds of all clients before a crash, at most.
+/// Maximum number of rounds, summed over all clients, before a crash.
 const MOST_ROUNDS: usize = 250;
-/// What `everysec` may lose.
+/// Maximum age of the writes that `everysec` may lose.
 const SECOND: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Each client counts and moves things from home to home. These slots are on the first and on the
-/// last shard, however many there are.
+/// Hash tags that map to the first and the last shard for any shard count. Each client moves values
+/// between them.
 const HOMES: [&str; 2] = ["{hello}", "{foo}"];
 
 fn key(home: i64, client: usize, what: &str) -> String {
     format!("{}:{client}:{what}", HOMES[(home % 2) as usize])
 }
 
-/// What a client does to get from the number before to `n`: as one transaction, or one by one.
+/// Returns the commands of round `n`. Even-numbered clients wrap them in a transaction.
 fn round(client: usize, n: i64) -> Vec<Vec<String>> {
     let (from, to) = (n + 1, n);
     let (one, two) = (key(0, client, "number"), key(1, client, "number"));
@@ -57,26 +57,26 @@ fn round(client: usize, n: i64) -> Vec<Vec<String>> {
     }
 }
 
-/// How far a client has come.
+/// The progress of one client.
 #[derive(Default)]
 struct Progress {
-    /// The number that it was told is stored, and the one that it has asked for.
+    /// The last acknowledged round. `asked` is the last round started.
     told: i64,
     asked: i64,
-    /// Where it began.
+    /// The round at which the client started.
     began: i64,
-    /// What it was told in the last seconds.
+    /// Recently acknowledged rounds and their times.
     lately: VecDeque<(Instant, i64)>,
 }
 
 impl Progress {
-    /// What it had been told this long before.
+    /// Returns the last round acknowledged at or before `then`.
     fn told_before(&self, then: Instant) -> i64 {
         self.lately.iter().rev().find(|(at, _)| *at <= then).map_or(self.began, |(_, n)| *n)
     }
 }
 
-/// Counts on from a number until the node has gone.
+/// Plays the rounds after `from` until the node dies.
 fn play(node: SocketAddr, client: usize, from: i64, rounds: &AtomicU64) -> Progress {
     let mut progress = Progress { told: from, asked: from, began: from, ..Progress::default() };
     let Ok(mut connection) = Client::try_connect(node) else { return progress };
@@ -98,7 +98,7 @@ fn play(node: SocketAddr, client: usize, from: i64, rounds: &AtomicU64) -> Progr
     }
 }
 
-/// What a restart has left of a client's things; brings them to where the next round expects them.
+/// Checks a client's keys after a restart, completes an interrupted round, and returns its number.
 fn look(node: &mut Client, client: usize) -> i64 {
     let numbers = [0, 1].map(|home| node.command(&["GET", &key(home, client, "number")]));
     assert_eq!(numbers[0], numbers[1], "half an MSET of client {client}");
@@ -124,13 +124,14 @@ fn look(node: &mut Client, client: usize) -> i64 {
     number
 }
 
-/// What ends a node.
+/// The way in which a node is crashed.
 enum Crash<'a> {
     Kill,
     PowerCut(&'a mut Disk),
 }
 
-/// Crashes a node again and again. `times`: whether it is quiet enough here to judge by the clock.
+/// Crashes a node repeatedly. `times` enables the time-based check of `everysec`, which needs an
+/// idle machine.
 fn crash(driver: &str, durability: &str, how: &mut Crash<'_>, crashes: usize, times: bool) {
     let folder = match how {
         Crash::Kill => fresh_dir(),
@@ -144,7 +145,7 @@ fn crash(driver: &str, durability: &str, how: &mut Crash<'_>, crashes: usize, ti
         let mut node = start(driver, &data, durability, [2, 1, 3, 2, 4][number % 5]);
         let mut client = node.client();
         if before.is_empty() {
-            // With `everysec`, the first crash could take the initial keys, too.
+            // With `everysec`, the first crash could lose the initial keys, too.
             assert_eq!(client.call("CONFIG SET appendfsync always"), Value::ok());
             set_up(&mut client);
             assert_eq!(client.command(&["CONFIG", "SET", "appendfsync", durability]), Value::ok());
@@ -212,7 +213,7 @@ fn wait_for(rounds: &AtomicU64, goal: u64) {
     }
 }
 
-/// By hand there can be more of them, on a machine that does nothing else.
+/// Returns `CORELANE_CRASHES`, the number of crashes for a manual run on an idle machine.
 fn asked() -> Option<usize> {
     std::env::var("CORELANE_CRASHES").ok().map(|count| count.parse().expect("a number"))
 }

@@ -1,5 +1,5 @@
-//! What a crash takes back: nothing that was acknowledged with `always`, and with the default
-//! nothing that is older than a second, whatever the number of shards is afterwards.
+//! Durability across crashes and shard count changes. `always` loses no acknowledged write, and the
+//! default loses none older than a second.
 
 use std::fs::{self, File};
 use std::io::Read;
@@ -15,7 +15,7 @@ use support::small_disk::SmallDisk;
 use support::stall::Stall;
 use support::{Client, Node, Options, Value, eventually, resp, tools};
 
-/// Room for a busy machine.
+/// A generous timeout for busy machines.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) fn start(driver: &str, data: &str, durability: &str, shards: usize) -> Node {
@@ -54,7 +54,7 @@ fn nothing_acknowledged_is_lost(driver: &str) {
     }
 }
 
-/// Scripts of operators turn it on where they need it.
+/// `CONFIG SET appendfsync` takes effect at run time, as operators' scripts expect.
 fn appendfsync_changes_while_the_node_runs(driver: &str) {
     let data = fresh_dir().join("data").display().to_string();
     let mut next = 0;
@@ -80,7 +80,7 @@ fn appendfsync_changes_while_the_node_runs(driver: &str) {
     }
 }
 
-/// A script that a crash ends in the middle has never been.
+/// A script that is interrupted by a crash leaves no writes behind.
 fn half_a_script_is_not_kept(driver: &str) {
     let data = fresh_dir().join("data").display().to_string();
     for (shards, script) in [
@@ -98,7 +98,7 @@ fn half_a_script_is_not_kept(driver: &str) {
         eventually("a script that has written", Duration::from_secs(10), || {
             match other.call("SCRIPT KILL") {
                 Value::Error(why) => why.starts_with(b"UNKILLABLE"),
-                // It had not written yet, and has ended.
+                // The script was killed before its first write, so start it again.
                 _ => {
                     client.send(&resp::request(&["EVAL", script, "1", "k1"]));
                     false
@@ -160,7 +160,7 @@ fn a_directory_belongs_to_one_node(driver: &str) {
     assert!(said.contains(&format!("({})", first.resp)), "it says whose it is: {said}");
 }
 
-/// A file system of the test's own, whose disk can be stopped.
+/// A private ext4 file system on a loop device, which can be frozen or lose power.
 pub(crate) struct Disk {
     pub(crate) at: PathBuf,
     image: PathBuf,
@@ -181,18 +181,18 @@ impl Disk {
         must(Command::new("mount").args(["-o", "loop"]).args([&self.image, &self.at]));
     }
 
-    /// As in a power cut: what was not synced is gone, and nothing is written any more.
+    /// Simulates a power cut: unsynced data is lost, and further writes fail.
     pub(crate) fn cut_power(&self) {
-        // EXT4_IOC_SHUTDOWN; 2: the file system's own journal is not written out either.
+        // EXT4_IOC_SHUTDOWN with flag 2 (NOLOGFLUSH), which does not flush ext4's journal either.
         let script = "import fcntl, os, struct, sys; folder = os.open(sys.argv[1], os.O_RDONLY); \
                       fcntl.ioctl(folder, 0x8004587d, struct.pack('I', 2))";
         must(Command::new("python3").args(["-c", script]).arg(&self.at));
     }
 
-    /// The power is back. Nobody may use the disk.
+    /// Remounts the file system after a power cut. No process may be using it.
     pub(crate) fn mount_again(&mut self) {
         must(Command::new("umount").arg(&self.at));
-        // A copy, since another namespace may still have the old one mounted, stopped as it is.
+        // Mount a copy, since another mount namespace may still have the old image mounted.
         let copy =
             self.image.with_extension(if self.image.extension().is_some() { "" } else { "b" });
         must(Command::new("cp").arg("--sparse=always").args([&self.image, &copy]));
@@ -200,7 +200,7 @@ impl Disk {
         self.mount();
     }
 
-    /// Writes wait from now on.
+    /// Freezes the file system, so that writes block.
     fn stop(&self) -> StoppedDisk {
         let script = "fsfreeze --freeze \"$1\" && echo; read _; fsfreeze --unfreeze \"$1\"";
         let mut shell = Command::new("sh");
@@ -212,7 +212,7 @@ impl Disk {
     }
 }
 
-/// Goes on when this is dropped, or when the test ends in whatever way: a node that waits for its
+/// Unfreezes the file system on drop, or when the test process dies. A node that is blocked on its
 /// disk cannot even be killed.
 struct StoppedDisk(Child);
 
@@ -236,7 +236,7 @@ fn must(command: &mut Command) {
     tools::must(command, TIMEOUT);
 }
 
-/// While the disk does not keep up, who writes waits and who reads is served; memory has a bound.
+/// While the disk is stalled, writers wait, readers are served, and memory stays bounded.
 fn a_slow_disk_slows_writers_down(driver: &str) {
     const VALUES: usize = 2_000;
     let disk = Disk::new(&fresh_dir());
@@ -244,7 +244,7 @@ fn a_slow_disk_slows_writers_down(driver: &str) {
     let mut reader = node.client();
     assert_eq!(reader.call("SET before x"), Value::ok());
     let stopped = disk.stop();
-    // 200 MB over the same ten keys, so that only what waits for the disk takes memory.
+    // Write 200 MB to the same ten keys, so that only unwritten journal data takes memory.
     let mut writer = node.client();
     let writes = std::thread::spawn(move || {
         let value = "v".repeat(100_000);
@@ -264,7 +264,7 @@ fn a_slow_disk_slows_writers_down(driver: &str) {
     assert!(node.metric("corelane_journal_waits_total") >= 1.0);
 }
 
-/// Redis' commands for snapshots, for the scripts that use them.
+/// SAVE, BGSAVE, BGREWRITEAOF and LASTSAVE behave as scripts written for Redis expect.
 fn snapshots_are_taken_when_asked_for(driver: &str) {
     let data = fresh_dir().join("data").display().to_string();
     let node = start(driver, &data, "everysec", 2);
@@ -293,7 +293,7 @@ fn snapshots_are_taken_when_asked_for(driver: &str) {
     assert_eq!(node.client().call("GET key4").text(), "4");
 }
 
-/// Collections of several megabytes are written down in steps, and change between them.
+/// Collections of several megabytes are saved incrementally while they change.
 fn large_collections_change_while_they_are_saved(driver: &str) {
     const ITEMS: usize = 20_000;
     const AT_ONCE: usize = 500;
@@ -366,7 +366,7 @@ fn config_says_what_holds(driver: &str) {
     }
 }
 
-/// Who waits for a disk that has failed is let go, and all others are served.
+/// When the disk fails, clients that wait for it are disconnected, and all others are still served.
 fn a_disk_fails(driver: &str) {
     let disk = Disk::new(&fresh_dir());
     let mut node = start(driver, &disk.at.join("data").display().to_string(), "always", 2);
@@ -384,7 +384,7 @@ fn a_disk_fails(driver: &str) {
     assert_eq!(node.wait(TIMEOUT).code(), Some(0));
 }
 
-/// A shard that hears of it last makes nobody wait once the others serve.
+/// A shard that learns of a disk failure late still serves its clients afterwards.
 fn a_shard_stands_still_while_a_disk_fails(driver: &str) {
     let disk = Disk::new(&fresh_dir());
     let node = start(driver, &disk.at.join("data").display().to_string(), "always", 2);
@@ -399,7 +399,7 @@ fn a_shard_stands_still_while_a_disk_fails(driver: &str) {
     assert_eq!(late.reply().text(), "PONG");
 }
 
-/// The same while a disk is full: all is well again once there is room.
+/// A full disk rejects writes until space is available again.
 fn a_disk_is_full(driver: &str) {
     let folder = fresh_dir();
     let disk = SmallDisk::new(&folder, 200);
@@ -422,7 +422,8 @@ fn a_disk_is_full(driver: &str) {
     eventually("writes are taken", TIMEOUT, || node.client().call("SET small y") == Value::ok());
 }
 
-/// The journal may still write them.
+/// Deleted values stop counting towards `maxmemory`, even though the journal may still be writing
+/// them.
 fn deleted_values_make_room(driver: &str) {
     let data = fresh_dir().join("data").display().to_string();
     let args = ["--data-dir", &data, "--maxmemory", "20mb"].map(String::from).to_vec();
@@ -439,7 +440,7 @@ fn deleted_values_make_room(driver: &str) {
     });
 }
 
-/// Scripts wait for the port of a new node, and then send commands.
+/// A client that connects as soon as the port opens is served, as startup scripts expect.
 fn clients_that_come_early_are_served(driver: &str) {
     let data = fresh_dir().join("data").display().to_string();
     for shards in ["1", "2", "1"] {

@@ -1,6 +1,5 @@
-//! The limit of memory holds in the end, whatever comes in and whoever holds it: also where
-//! values are much larger than what goes for them, and when the limit is lowered. And whose word
-//! on it counts: the flag's, CONFIG SET's, the Keyspace's.
+//! Eviction enforces `maxmemory`, also when new values are much larger than the evicted ones and
+//! when the limit is lowered. Also covers the precedence of the flag, CONFIG SET and the Keyspace.
 
 use std::time::Duration;
 
@@ -57,7 +56,7 @@ fn on_several(driver: &str) {
     what_is_too_much_goes(driver, 3);
 }
 
-/// `maxmemory` and `maxmemory-policy`.
+/// Returns the values of `maxmemory` and `maxmemory-policy`.
 fn rules(node: &Node) -> [String; 2] {
     ["maxmemory", "maxmemory-policy"].map(|name| {
         node.client().command(&["CONFIG", "GET", name]).items().last().expect("a value").text()
@@ -71,7 +70,7 @@ fn keyspace(maxmemory: &str, eviction: &str) -> String {
     )
 }
 
-/// SIGHUP changes what has changed in the documents, and nothing else; flags win always.
+/// SIGHUP applies only the fields that changed in the documents, and flags always take precedence.
 fn what_sighup_changes(driver: &str) {
     let folder = Folder::new();
     let file = folder.write("config.yaml", &keyspace("1gb", "noeviction"));

@@ -1,5 +1,5 @@
-//! Several shards answer as one server: what spans them is atomic and isolated, nothing is lost
-//! when one is busy, and the node says how many it runs and where.
+//! Several shards behave like one server: cross-shard commands are atomic and isolated, and
+//! settings and clients are node-wide.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ use support::{Client, Node, Options, eventually};
 
 const ACCOUNTS: usize = 16;
 const TOTAL: i64 = 1_600;
-/// Rounds of each who takes part.
+/// Minimum number of rounds per client.
 const ROUNDS: u64 = 500;
 
 fn start(driver: &str, shards: u16) -> Node {
@@ -21,7 +21,7 @@ fn account(n: usize) -> String {
     format!("account:{n}")
 }
 
-/// Moves money between accounts of any shards until `stop`; counts how often.
+/// Transfers between random accounts until `stop`, and counts the rounds in `done`.
 fn transfer(client: &mut Client, seed: u64, stop: &AtomicBool, done: &AtomicU64) {
     let mut rng = Rng::new(seed);
     while !stop.load(Ordering::Relaxed) {
@@ -42,7 +42,7 @@ fn sum(values: &[Value]) -> i64 {
     values.iter().map(|value| value.text().parse::<i64>().expect("an amount")).sum()
 }
 
-/// What a reader sees at one moment adds up, by MGET and within a transaction.
+/// Checks that the balances add up, with both MGET and a transaction.
 fn audit(client: &mut Client, stop: &AtomicBool, done: &AtomicU64) {
     let mut names = vec!["MGET".to_string()];
     names.extend((0..ACCOUNTS).map(account));
@@ -58,7 +58,7 @@ fn audit(client: &mut Client, stop: &AtomicBool, done: &AtomicU64) {
     }
 }
 
-/// Two names of which one moves; both at once are set alike.
+/// Checks that MSET of two keys and RENAME between two keys are atomic.
 fn twins(client: &mut Client, other: &mut Client, stop: &AtomicBool, done: &AtomicU64) {
     while !stop.load(Ordering::Relaxed) {
         let round = done.load(Ordering::Relaxed);
@@ -96,7 +96,7 @@ fn what_spans_shards_is_atomic(driver: &str) {
             }
             let enough = || done.iter().all(|done| done.load(Ordering::Relaxed) >= ROUNDS);
             let end = Instant::now() + Duration::from_secs(60);
-            // One that has ended has found something, and panics below.
+            // A worker that has exited early has failed, and the join below reports that.
             while !enough() && Instant::now() < end && !workers.iter().any(|w| w.is_finished()) {
                 std::thread::sleep(Duration::from_millis(10));
             }
@@ -108,7 +108,7 @@ fn what_spans_shards_is_atomic(driver: &str) {
     }
 }
 
-/// Counters kept by WATCH over two shards lose no update.
+/// Counters on two shards that are updated with WATCH lose no update.
 fn watched_counters_lose_nothing(driver: &str) {
     const EACH: usize = 100;
     let node = start(driver, 2);
@@ -123,7 +123,8 @@ fn watched_counters_lose_nothing(driver: &str) {
     assert_eq!(client.call("MGET counter:1 counter:2").items(), [expect.clone(), expect]);
 }
 
-/// Reads two counters of different shards and writes both one higher, until nobody interferes.
+/// Increments two counters on different shards with WATCH, and retries until the transaction
+/// succeeds.
 fn increment_both(client: &mut Client) {
     let end = Instant::now() + Duration::from_secs(20);
     loop {
@@ -142,14 +143,14 @@ fn increment_both(client: &mut Client) {
     }
 }
 
-/// A key that transactions over shards hold at any time, since more of them are always in line,
-/// is read and written by single commands before too many others have their turn.
+/// Single commands are not starved on a key that cross-shard transactions keep locked continuously.
 fn single_commands_have_their_turn(driver: &str) {
     const HOLDERS: usize = 6;
     const PIPELINED: usize = 32;
-    /// Pipelines of a holder, after which a command that waited for all of them gets its reply.
+    /// Maximum pipelines per lock holder, so that even a starved command eventually gets its reply.
     const EACH: usize = 1_000;
-    /// Transactions that may go before two commands in a row. Mostly each holder has one.
+    /// Maximum number of transactions that may run during two consecutive commands. One per holder
+    /// is typical.
     const MOST: i64 = 10 * HOLDERS as i64;
     let node = start(driver, 2);
     let mut script = Vec::new();
@@ -174,10 +175,10 @@ fn single_commands_have_their_turn(driver: &str) {
                 }
             });
         }
-        // On both shards, so that one of them is not at home with the key.
+        // Connect to both shards, so that some clients are remote from the key.
         let mut others: Vec<Client> = (0..4).map(|_| node.client()).collect();
-        // The key counts the transactions. All three commands arrive at once, so that no time of this
-        // client's own lies between the first and the last.
+        // The key counts transactions. Pipeline all three commands, so that client-side delays are
+        // not measured.
         let script = [["GET", "hot"], ["INCR", "single"], ["GET", "hot"]];
         let script: Vec<u8> = script.iter().flat_map(|words| resp::request(words)).collect();
         let count = |value: &Value| match value {
@@ -203,7 +204,7 @@ fn single_commands_have_their_turn(driver: &str) {
     assert!(held > HOLDERS * PIPELINED, "only {held} transactions");
 }
 
-/// A client of one shard is seen, and closed, by one of another.
+/// CLIENT LIST, INFO and CLIENT KILL cover the clients of all shards.
 fn clients_of_other_shards_are_known(driver: &str) {
     let node = start(driver, 2);
     let mut clients: Vec<Client> = (0..6).map(|_| node.client()).collect();
@@ -220,7 +221,7 @@ fn clients_of_other_shards_are_known(driver: &str) {
     }
 }
 
-/// Settings reach all shards at once, and the limit of memory is the node's.
+/// Settings apply to all shards at once, and `maxmemory` limits the whole node.
 fn settings_and_memory_are_the_nodes(driver: &str) {
     let node = start(driver, 2);
     let (mut one, mut two) = (node.client(), node.client());
@@ -235,17 +236,17 @@ fn settings_and_memory_are_the_nodes(driver: &str) {
     let info = two.call("INFO memory").text();
     let used = info.lines().find_map(|line| line.strip_prefix("used_memory:")).expect("a line");
     let used: u64 = used.parse().expect("bytes");
-    // What is under way when the limit is reached may pass it by a little.
+    // Writes in flight may exceed the limit slightly.
     assert!((4 << 20..9 << 20).contains(&used), "{used} bytes under a limit of 8 MB");
 }
 
-/// `timeout` closes silent clients although nothing else wakes their shards.
+/// `timeout` closes idle clients even if nothing else wakes their shards.
 fn silent_clients_are_closed(driver: &str) {
     for shards in [1, 2] {
         let node = start(driver, shards);
         let mut clients: Vec<Client> = (0..6).map(|_| node.client()).collect();
         node.client().call("CONFIG SET timeout 2");
-        // Not yet silent for long enough when the shards look for the first time.
+        // Reset the idle time, so that the first check does not close these clients yet.
         clients.iter_mut().for_each(|client| drop(client.call("PING")));
         for client in &mut clients {
             assert_eq!(client.until_closed(), b"");
@@ -253,7 +254,7 @@ fn silent_clients_are_closed(driver: &str) {
     }
 }
 
-/// Long values travel to a key's home and back unharmed.
+/// Large values pass between shards intact.
 fn long_values_cross(driver: &str) {
     let node = start(driver, 3);
     let mut client = node.client();
@@ -271,7 +272,7 @@ fn long_values_cross(driver: &str) {
     }
 }
 
-/// Writes of one pipeline to keys of several homes go together, and are answered in order.
+/// Pipelined writes to keys of several shards are batched, and their replies keep their order.
 fn pipelined_writes_go_together(driver: &str) {
     for shards in [2, 3] {
         let node = start(driver, shards);
@@ -290,7 +291,7 @@ fn pipelined_writes_go_together(driver: &str) {
     }
 }
 
-/// More replies than one parcel takes: some come by themselves, all in their order.
+/// Replies that exceed one cross-shard batch are sent separately, and keep their order.
 fn many_bytes_of_replies_cross(driver: &str) {
     const KEYS: usize = 64;
     for shards in [2, 3] {

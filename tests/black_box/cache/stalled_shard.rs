@@ -1,5 +1,5 @@
-//! A shard that does not run for a while (a debugger, a busy neighbour) and a client that floods
-//! it: others wait for what is at home there, and for nothing else; nothing is lost.
+//! A stalled shard delays only requests for its own keys, even when a client floods it, and no
+//! request is lost.
 
 use std::io::Write;
 use std::sync::Arc;
@@ -13,10 +13,10 @@ use support::stall::Stall;
 use support::{Client, Node, Options, eventually};
 
 const SHARDS: u16 = 2;
-/// Longer than any request of a shard that runs.
+/// A duration that exceeds any request to a running shard.
 const A_WHILE: Duration = Duration::from_millis(500);
 
-/// A key at home on a shard.
+/// Returns the `n`-th key that belongs to `shard`.
 pub(crate) fn key_of(shard: u16, n: usize) -> String {
     let partition = Partition::new(SHARDS).expect("shards");
     let mut keys = (0..).map(|n| format!("key{n}"));
@@ -28,8 +28,8 @@ fn start(driver: &str) -> Node {
     Node::start_with(Options::driver(driver).arg("--shards").arg(SHARDS.to_string()))
 }
 
-/// Connections of the standalone port that the first shard serves: those that are answered
-/// while the second stands still.
+/// Stalls the second shard, and returns the standalone connections that the first shard still
+/// serves.
 fn served_by_the_first(node: &Node) -> (Stall, Vec<Client>) {
     let mut clients: Vec<Client> = (0..6).map(|_| node.client()).collect();
     for client in &mut clients {
@@ -57,14 +57,14 @@ fn only_what_is_at_home_there_waits(driver: &str) {
     let (stall, mut clients) = served_by_the_first(&node);
     let mut waiting = clients.remove(0);
     let mut others = clients;
-    // One waits for the other shard, in the order of its requests.
+    // This client waits for the stalled shard, and its replies keep their order.
     waiting.send(&resp::request(&["SET", &mine, "1"]));
     waiting.send(&resp::request(&["GET", &theirs]));
     waiting.send(&resp::request(&["MGET", &mine, &theirs]));
     waiting.send(&resp::request(&["INCR", &mine]));
     assert_eq!(waiting.reply(), Value::ok());
     waiting.expect_silence(A_WHILE);
-    // The others do not, whichever port they came by.
+    // Other clients do not wait, on either port.
     let mut in_cluster = node.cluster_client(0);
     for client in others.iter_mut().chain([&mut in_cluster]) {
         let own = key_of(0, 1);
@@ -79,8 +79,8 @@ fn only_what_is_at_home_there_waits(driver: &str) {
     assert_eq!(waiting.reply().int(), 2);
 }
 
-/// More requests than a stalled shard may be owed: their client is not read any further, which
-/// costs no memory and nobody else, and all are answered in the end.
+/// The node stops reading from a client that floods a stalled shard. Memory stays bounded, others
+/// are served, and all requests are answered eventually.
 fn a_flood_waits_outside(driver: &str) {
     const REQUESTS: usize = 1_000_000;
     let node = start(driver);
@@ -107,7 +107,8 @@ fn a_flood_waits_outside(driver: &str) {
         now > 0 && same == 5
     });
     let grown = node.resident_bytes().saturating_sub(before);
-    // Without a bound it would be all 29 MB. Up to 7 MB were seen, and it is not known what they are.
+    // Unbounded buffering would take 29 MB. Growth of up to 7 MB has been observed, with unknown
+    // cause.
     assert!(grown < 10 << 20, "{grown} bytes more for a flood of {} bytes", REQUESTS * 29);
     assert!(!sending.is_finished(), "the flood has to wait");
     drop(stall);

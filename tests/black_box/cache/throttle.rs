@@ -1,5 +1,5 @@
-//! Rate limits by CL.THROTTLE: exact over any number of shards, each bucket at one home, and no
-//! more of them than there is room for.
+//! CL.THROTTLE is exact for any shard count, each bucket lives on one shard, and the number of
+//! buckets is bounded.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -7,30 +7,30 @@ use std::time::{Duration, Instant};
 use support::resp::{self, Value};
 use support::{Client, Node, Options, eventually};
 
-/// Clients that hit one bucket, more than shards.
+/// Number of clients that share one bucket. It exceeds the shard count.
 const CLIENTS: usize = 8;
-/// Hits that each has under way.
+/// Pipeline depth of each client.
 const DEPTH: usize = 16;
 
 const BURST: u64 = 300;
 const RATE: u64 = 700;
-/// Hits that are admitted in all: the burst, and a second and a half of the rate.
+/// Total requests to admit: the burst plus 1.5 s of refill.
 const ADMITTED: u64 = 1_350;
-/// Many times as long as that takes.
+/// A generous timeout for admitting `ADMITTED` requests.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 fn start(driver: &str, shards: u16) -> Node {
     Node::start_with(Options::driver(driver).arg("--shards").arg(shards.to_string()))
 }
 
-/// What one client has been told.
+/// The numbers of requests that one client sent and had admitted.
 #[derive(Default)]
 struct Told {
     hits: u64,
     admitted: u64,
 }
 
-/// Hits a bucket with a full pipeline until all clients together have been admitted often enough.
+/// Sends pipelined requests for a bucket until all clients together have reached `ADMITTED`.
 fn hammer(mut client: Client, bucket: &str, all: &AtomicU64) -> Told {
     let (max_burst, rate) = ((BURST - 1).to_string(), RATE.to_string());
     let one = resp::request(&["CL.THROTTLE", bucket, &max_burst, &rate, "1"]);
@@ -59,7 +59,7 @@ fn hammer(mut client: Client, bucket: &str, all: &AtomicU64) -> Told {
     told
 }
 
-/// Of the shards together.
+/// Returns a metric summed over all shards.
 fn metric(node: &Node, name: &str) -> u64 {
     node.metric(name) as u64
 }
@@ -72,8 +72,7 @@ fn expect_buckets(node: &Node, count: u64) {
     });
 }
 
-/// Clients of all shards take from one bucket as fast as they can: no more is admitted than the
-/// burst and what the time refills, which does come back.
+/// Clients on all shards drain one bucket. It refills, and admits no more than burst plus refill.
 fn one_bucket_is_one_bucket(driver: &str) {
     (1..=3).for_each(|shards| hammered(driver, shards));
 }
@@ -87,7 +86,7 @@ fn hammered(driver: &str, shards: u16) {
             clients.into_iter().map(|client| scope.spawn(|| hammer(client, "hot", &all))).collect();
         hammers.into_iter().map(|hammer| hammer.join().expect("a hammer")).collect()
     });
-    // The node's clock went on by at most this from the first decision to the last.
+    // An upper bound on the time between the node's first and last decision.
     let most = begin.elapsed();
     let hits: u64 = told.iter().map(|told| told.hits).sum();
     let admitted: u64 = told.iter().map(|told| told.admitted).sum();
@@ -99,7 +98,7 @@ fn hammered(driver: &str, shards: u16) {
     expect_buckets(&node, 1);
 }
 
-/// In the cluster each bucket has the node of its slot, and others say where that is.
+/// On the cluster ports, only the owner of a bucket's slot serves it, and other shards reply MOVED.
 fn a_cluster_client_goes_to_the_buckets_home(driver: &str) {
     let node = start(driver, 3);
     let mut admitted = 0;
@@ -116,7 +115,7 @@ fn a_cluster_client_goes_to_the_buckets_home(driver: &str) {
         }
         let here = replies.iter().filter(|reply| matches!(reply, Value::Array(_))).count();
         assert_eq!(here, 1, "one home: {replies:?}");
-        // The other port reaches the same bucket.
+        // The standalone port reaches the same bucket.
         assert_eq!(node.client().call(&call).items()[0].int(), 1);
     }
     assert_eq!(admitted, 30);
@@ -129,7 +128,7 @@ fn a_cluster_client_goes_to_the_buckets_home(driver: &str) {
     assert_eq!(client.call("EXEC").items().len(), 1);
 }
 
-/// A transaction takes from buckets of several shards at one moment.
+/// A transaction takes tokens from buckets on several shards atomically.
 fn a_transaction_over_shards_takes_all_at_once(driver: &str) {
     let node = start(driver, 3);
     let mut client = node.client();
@@ -147,8 +146,8 @@ fn a_transaction_over_shards_takes_all_at_once(driver: &str) {
     expect_buckets(&node, 12);
 }
 
-/// Who comes when all places owe something is told so, and nobody else notices; what has been
-/// paid back makes room.
+/// A full bucket table rejects new buckets and retains the existing ones. Buckets that have
+/// refilled are reclaimed.
 fn a_full_table_says_so_and_keeps_what_owes(driver: &str) {
     let options = Options::driver(driver).arg("--shards").arg("2");
     let node = Node::start_with(options.arg("--limit-buckets").arg("200"));
@@ -174,7 +173,7 @@ fn a_full_table_says_so_and_keeps_what_owes(driver: &str) {
         assert_eq!(again.items()[0].int(), 1, "slow:{n} is remembered");
     }
     assert_eq!(client.call("SET k v"), Value::ok(), "keys have nothing to do with it");
-    // Many that owe something for a moment each go through little room.
+    // Many short-lived buckets fit in a small table.
     let node = Node::start_with(Options::driver(driver).arg("--limit-buckets").arg("200"));
     let mut client = node.client();
     let mut full = 0;

@@ -1,4 +1,4 @@
-//! Keys on their way in and out: from real servers and their files, and back to them.
+//! Import from Redis and Valkey servers and their RDB files, and export back to them.
 
 use std::path::Path;
 use std::process::{Command, Output};
@@ -11,7 +11,7 @@ use support::{Client, Node, Options, Value, tools};
 
 const SOON: Duration = Duration::from_secs(60);
 
-/// Far away: 2100.
+/// An expiry time in the year 2100, in Unix milliseconds.
 const LATER: &str = "4102444800000";
 
 pub(super) fn corelane(args: &[&str]) -> Output {
@@ -28,7 +28,7 @@ pub(super) fn must(args: &[&str]) -> String {
     said
 }
 
-/// What comes out of `from` up to `to`, as words of a command.
+/// Builds a command from `words` followed by the arguments that `item` returns for each number.
 fn many(
     words: &[&str],
     numbers: std::ops::Range<i64>,
@@ -37,7 +37,7 @@ fn many(
     words.iter().map(ToString::to_string).chain(numbers.flat_map(item)).collect()
 }
 
-/// Each type of value in each form in which servers write it.
+/// Writes every value type in each of its RDB encodings.
 pub(super) fn fill(client: &mut Client, fields_expire: bool) {
     let text = |n: i64| vec![format!("item {n}")];
     let pair = |n: i64| vec![format!("field {n}"), format!("value {n}")];
@@ -74,7 +74,7 @@ pub(super) fn fill(client: &mut Client, fields_expire: bool) {
     client.call("SELECT 0");
 }
 
-/// All that a server holds, a line each, in an order of its own.
+/// Describes all keys of a server, one sorted line per key.
 fn content(client: &mut Client) -> Vec<String> {
     let mut all = Vec::new();
     for db in ["0", "3"] {
@@ -101,7 +101,7 @@ fn content(client: &mut Client) -> Vec<String> {
             if kind != "list" && kind != "zset" {
                 lines.sort_unstable();
             }
-            // Some milliseconds go by between looking and writing.
+            // Compare TTLs coarsely, since the servers are read at different times.
             let expires = match ask(client, &[b"PTTL", key]).int() {
                 -1 => "never".into(),
                 left => format!("in {} days", left / 86_400_000),
@@ -136,7 +136,7 @@ fn there_and_back(kind: Kind, shards: &str) {
     let peer = Peer::start_with(kind, &["--dir", &folder.display().to_string()]);
     let mut theirs = Client::connect(peer.addr);
     fill(&mut theirs, valkey);
-    std::thread::sleep(Duration::from_millis(2)); // one has expired
+    std::thread::sleep(Duration::from_millis(2)); // let the key `gone` expire
     assert_eq!(theirs.call("SAVE"), Value::ok());
 
     let node = || Node::start_with(Options::default().arg("--shards").arg(shards));
@@ -166,12 +166,12 @@ pub(super) fn remove(folder: &Path) {
 }
 
 #[test]
-fn redis_there_and_back() {
+fn keys_round_trip_through_redis() {
     there_and_back(Kind::Redis, "1");
 }
 
 #[test]
-fn valkey_there_and_back() {
+fn keys_round_trip_through_valkey() {
     there_and_back(Kind::Valkey, "2");
 }
 
@@ -199,9 +199,9 @@ fn streams_are_imported_with_their_groups() {
     remove(&folder);
 }
 
-/// `export - | import -`, as with other programs; nothing but the keys is in the pipe.
+/// An export can be piped into an import, and writes nothing but the RDB data to stdout.
 #[test]
-fn keys_through_a_pipe() {
+fn export_pipes_into_import() {
     let [one, two] = [(); 2].map(|()| Node::start_with(Options::default()));
     fill(&mut one.client(), true);
     let script = "\"$0\" export - --from $1 | \"$0\" import - --to $2; test ! -e ./-";

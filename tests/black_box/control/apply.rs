@@ -1,4 +1,4 @@
-//! A configuration that commands change: `apply` and its relatives on one node.
+//! `corelane apply` and the other configuration commands on a single node.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -18,9 +18,9 @@ fn options(folder: &Folder) -> Options {
     Options::default().arg("--data-dir").arg(folder.path("data").display().to_string())
 }
 
-/// Two configurations in turn under load: no request fails. Then back by revision, and a restart.
+/// Alternates two configurations under load without a failed request, then rolls back and restarts.
 #[test]
-fn applied_without_a_failed_request_and_there_after_a_restart() {
+fn apply_fails_no_request_and_survives_a_restart() {
     let one = http_peers::node("one", 0, Duration::from_secs(5));
     let two = http_peers::node("two", 0, Duration::from_secs(5));
     let texts = [&one, &two].map(|server| manifests(&[server.addr], "", ""));
@@ -67,7 +67,7 @@ fn documents_are_shown_compared_and_deleted() {
     assert!(apply(node.admin, &text).lines().all(|line| line.ends_with(" unchanged")));
     let table = must(node.admin, &["get", "httproutes"]);
     assert_eq!(table.lines().count(), 2, "{table}");
-    // What `get` prints is what `apply` takes, with what was seen.
+    // `apply` accepts the output of `get`, and rejects it once the document has changed again.
     let route = must(node.admin, &["get", "httproute", "test", "-o", "yaml"]);
     let changed = route.replace("name: all", "name: every");
     assert_ne!(route, changed);
@@ -80,7 +80,7 @@ fn documents_are_shown_compared_and_deleted() {
     apply(node.admin, &changed);
     let late = run_with(node.admin, &["apply", "-f", "-"], &changed.replace("every", "none"));
     assert!(!late.good && late.err.contains("has changed since, in revision 2"), "{late:?}");
-    // In use, and by whom.
+    // Deleting a referenced Service fails and names the route that uses it.
     let used = refused(node.admin, &["delete", "service", "test"]);
     assert!(used.contains("HTTPRoute test: "), "{used}");
     assert_eq!(used.matches("HTTPRoute test").count(), 1, "{used}");
@@ -93,9 +93,9 @@ fn documents_are_shown_compared_and_deleted() {
     assert_eq!(all["items"].as_array().map(Vec::len), Some(0), "{all}");
 }
 
-/// Scripts learn whether there are differences, and nobody learns a secret.
+/// `diff` masks Secret values, and `--exit-code` reports whether anything differs.
 #[test]
-fn differences_of_secrets_and_their_exit_status() {
+fn diff_masks_secrets_and_sets_the_exit_status() {
     let folder = Folder::new();
     let node = Node::start_with(options(&folder));
     let secret = |key: &str| {
@@ -123,7 +123,7 @@ fn differences_of_secrets_and_their_exit_status() {
     assert_eq!((diff(&[]).0, diff(&["--exit-code"]).0), (Some(1), Some(2)), "no secret");
 }
 
-/// As `validate` says it, and with nothing changed.
+/// `apply` reports errors like `validate` does, and changes nothing.
 #[test]
 fn errors_have_line_and_column() {
     let folder = Folder::new();
@@ -153,7 +153,7 @@ fn writers_need_the_token() {
 }
 
 #[test]
-fn a_node_with_files_says_how_to_move() {
+fn apply_on_a_statically_configured_node_explains_the_migration() {
     let folder = Folder::new();
     let node = Node::start_with(options(&folder).arg("--proxy").arg("http://127.0.0.1:9"));
     let said = run_with(node.admin, &["apply", "-f", "-"], "");
@@ -164,9 +164,9 @@ fn a_node_with_files_says_how_to_move() {
     assert!(!said.good && said.err.contains("--data-dir"), "{said:?}");
 }
 
-/// Flags replace what was applied before them: the log says so, and nothing is lost.
+/// Flags override an applied configuration. The node logs this, and retains that configuration.
 #[test]
-fn flags_that_hide_an_applied_configuration_say_so() {
+fn flags_that_override_an_applied_configuration_are_logged() {
     let server = http_peers::node("applied", 0, Duration::from_secs(5));
     let folder = Folder::new();
     let mut node = Node::start_with(options(&folder));
@@ -188,9 +188,9 @@ fn flags_that_hide_an_applied_configuration_say_so() {
     assert_eq!(answer.field("x-server"), Some("applied"));
 }
 
-/// What to do without a route is for the operator to read, not for his visitors.
+/// The hint about a missing route goes to the log, not to HTTP clients.
 #[test]
-fn visitors_are_told_no_flags() {
+fn error_responses_do_not_mention_flags() {
     let node = Node::start_with(Options::default());
     let answer = HttpClient::connect(node.http[0]).get("/");
     let told = answer.text();
@@ -201,9 +201,9 @@ fn visitors_are_told_no_flags() {
     });
 }
 
-/// Documents of files can be read as those of commands.
+/// `get` also shows documents that come from `--config` files.
 #[test]
-fn documents_of_a_file() {
+fn get_shows_documents_from_config_files() {
     let folder = Folder::new();
     let text =
         "apiVersion: v1\nkind: Service\nmetadata: {name: web}\nspec: {ports: [{port: 80}]}\n";

@@ -1,5 +1,4 @@
-//! The command line about configurations: validate, explain, schema, and the documents that
-//! flags stand for. No node is started.
+//! The offline configuration commands: `validate`, `explain`, `schema` and `--print`.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -21,7 +20,7 @@ fn text(bytes: Vec<u8>) -> String {
     String::from_utf8(bytes).expect("text")
 }
 
-/// Runs it to a good end; returns what it said.
+/// Runs a command that must succeed without warnings, and returns its stdout.
 #[track_caller]
 fn good(args: &[&str]) -> String {
     let output = corelane(args);
@@ -30,7 +29,7 @@ fn good(args: &[&str]) -> String {
     said
 }
 
-/// Runs it to a bad end; returns its complaint.
+/// Runs a command that must exit with `status`, and returns its stderr.
 #[track_caller]
 fn bad(args: &[&str], status: i32) -> String {
     let output = corelane(args);
@@ -46,7 +45,7 @@ fn manifests(folder: &str) -> PathBuf {
 }
 
 #[test]
-fn a_right_configuration_is_one_line() {
+fn a_valid_configuration_prints_one_line() {
     let file = manifests("good/shop.yaml").display().to_string();
     let said = good(&["validate", "-f", &file]);
     assert!(said.starts_with("valid: 1 file, 10 documents: 3 rules"), "{said}");
@@ -54,7 +53,7 @@ fn a_right_configuration_is_one_line() {
 }
 
 #[test]
-fn files_are_named_as_other_tools_have_it() {
+fn validate_accepts_paths_flags_and_stdin() {
     let file = manifests("good/shop.yaml").display().to_string();
     let said = good(&["validate", "-f", &file]);
     for args in [&["validate", &file][..], &["validate", "--config", &file]] {
@@ -67,7 +66,7 @@ fn files_are_named_as_other_tools_have_it() {
     }
 }
 
-/// What has no effect is told, and is no error.
+/// Files that have no effect produce warnings, not errors.
 #[test]
 fn a_file_without_documents_and_a_name_in_capitals_are_warnings() {
     let folder = fresh_dir();
@@ -78,7 +77,8 @@ fn a_file_without_documents_and_a_name_in_capitals_are_warnings() {
         "warning: {named}/b.YAML: not read: the ending of its name must have lowercase \
          letters\nwarning: {named}/a.yaml: it contains no document\n"
     );
-    // A running node may refuse files without any document. One that has none takes them.
+    // Having no documents at all is only a warning, although a running node may refuse to reload
+    // them.
     let output = corelane(&["validate", &named]);
     assert!(output.status.success(), "{output:?}");
     let complaint = text(output.stderr);
@@ -92,9 +92,10 @@ fn a_file_without_documents_and_a_name_in_capitals_are_warnings() {
     fs::remove_dir_all(folder).expect("remove");
 }
 
-/// What `--print` gave is a file like others, and its names stay.
+/// The saved output of `--print` can be combined with further `--proxy` flags without name
+/// conflicts.
 #[test]
-fn saved_flags_go_with_further_ones() {
+fn printed_flags_combine_with_more_flags() {
     let folder = fresh_dir();
     let file = folder.join("saved.yaml");
     let flags = ["--proxy", "a.com=http://127.0.0.1:9", "--proxy", ":81=tcp://127.0.0.1:9"];
@@ -109,9 +110,9 @@ fn saved_flags_go_with_further_ones() {
     fs::remove_dir_all(folder).expect("remove");
 }
 
-/// A log has other lines, too.
+/// Only the first 100 errors are printed, so that they do not flood a log.
 #[test]
-fn of_many_errors_the_first_are_told() {
+fn only_the_first_errors_are_printed() {
     let folder = fresh_dir();
     let file = folder.join("many.yaml");
     fs::write(&file, "---\nkind: x\n".repeat(1_234)).expect("write");
@@ -124,7 +125,7 @@ fn of_many_errors_the_first_are_told() {
 }
 
 #[test]
-fn a_directory_is_its_files_by_name() {
+fn a_directory_is_read_in_file_name_order() {
     let folder = fresh_dir();
     let service =
         "apiVersion: v1\nkind: Service\nmetadata: {name: a}\nspec: {ports: [{port: 80}]}\n";
@@ -144,7 +145,7 @@ fn a_directory_is_its_files_by_name() {
 }
 
 #[test]
-fn what_cannot_be_read_is_told_with_the_rest() {
+fn unreadable_files_are_reported_with_other_errors() {
     let folder = fresh_dir();
     fs::write(folder.join("a.yaml"), b"a: \xff").expect("write");
     let named = folder.display().to_string();
@@ -161,7 +162,7 @@ fn what_cannot_be_read_is_told_with_the_rest() {
     fs::remove_dir_all(folder).expect("remove");
 }
 
-/// Whoever copies the page has a configuration.
+/// The examples of the configuration reference are valid when copied together.
 #[test]
 fn the_examples_of_the_documentation_are_one_configuration() {
     let page = root().join("docs/reference/configuration.md");
@@ -171,7 +172,7 @@ fn the_examples_of_the_documentation_are_one_configuration() {
     assert!(blocks.len() >= 6, "one for each kind");
     let folder = fresh_dir();
     let file = folder.join("all.yaml");
-    // Certificates are shortened there: everybody has others.
+    // The page abbreviates certificates, so substitute real ones.
     let authority = Authority::new();
     let own = authority.issue("own", "shop.example.com");
     let pem = |path: &Path| {
@@ -190,9 +191,9 @@ fn the_examples_of_the_documentation_are_one_configuration() {
     fs::remove_dir_all(folder).expect("remove");
 }
 
-/// A link that leads nowhere would take its documents from a node without a word.
+/// Skipping a dangling link would silently remove its documents from a node.
 #[test]
-fn what_is_named_as_a_manifest_and_is_no_file_is_told() {
+fn manifest_paths_that_are_not_regular_files_are_errors() {
     let folder = fresh_dir();
     let path = |name: &str| folder.join(name);
     let service =
@@ -221,7 +222,7 @@ fn what_is_named_as_a_manifest_and_is_no_file_is_told() {
 }
 
 #[test]
-fn explain_says_what_a_field_is() {
+fn explain_describes_fields() {
     let page = good(&["explain", "HTTPRoute"]);
     assert!(page.contains("EXAMPLE:") && page.contains("spec <object>, required"), "{page}");
     let page = good(&["explain", "httproute.spec.rules.matches.path.type"]);
@@ -230,7 +231,7 @@ fn explain_says_what_a_field_is() {
     }
     let complaint = bad(&["explain", "HTTPRoute.spec.rulse"], 1);
     assert_eq!(complaint, "corelane: HTTPRoute.spec has no field 'rulse'; did you mean rules?\n");
-    // Of the fields of Gateway API those that are supported: not useDefaultGateways.
+    // Only supported Gateway API fields are listed, so `useDefaultGateways` is absent.
     let complaint = bad(&["explain", "HTTPRoute.spec.filters"], 1);
     let there = "there is parentRefs, hostnames, rules";
     assert_eq!(complaint, format!("corelane: HTTPRoute.spec has no field 'filters'; {there}\n"));
@@ -254,7 +255,7 @@ fn the_schema_is_json() {
 }
 
 #[test]
-fn flags_are_documents() {
+fn print_turns_flags_into_valid_documents() {
     let flags = [
         "serve",
         "--print",
@@ -277,7 +278,7 @@ fn flags_are_documents() {
     fs::remove_dir_all(folder).expect("remove");
 }
 
-/// A flag that is not listened to would be worse than an error: one of them is the password's.
+/// Silently ignoring a flag would be worse than an error, since it might be the password flag.
 #[test]
 fn flags_before_a_subcommand_are_a_usage_error() {
     for flags in [
@@ -303,7 +304,7 @@ fn flags_before_a_subcommand_are_a_usage_error() {
 }
 
 #[test]
-fn help_says_what_it_is_and_what_goes_together() {
+fn help_describes_the_product_and_its_usage() {
     let help = good(&["--help"]);
     let first = help.split("\n\n").next().expect("words");
     for part in ["HTTP and TCP proxy", "cache", "rate limiter", "job scheduler"] {
@@ -322,7 +323,7 @@ fn print_without_anything_to_print_is_a_usage_error() {
 }
 
 #[test]
-fn addresses_are_told_by_example() {
+fn invalid_address_errors_give_an_example() {
     for (flag, given, expected) in [
         ("--resp", "localhost:6379", "as in 127.0.0.1:6379"),
         ("--resp", "6379", "as in 127.0.0.1:6379"),
@@ -336,7 +337,7 @@ fn addresses_are_told_by_example() {
 }
 
 #[test]
-fn wrong_flags_are_told() {
+fn invalid_flags_are_reported() {
     let complaint = bad(&["serve", "--proxy", "ftp://127.0.0.1"], 2);
     assert!(complaint.contains("ftp://127.0.0.1"), "{complaint}");
     let complaint = bad(&["serve", "--print", "--proxy", "Example.com=http://127.0.0.1"], 1);

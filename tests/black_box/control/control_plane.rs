@@ -1,4 +1,4 @@
-//! Several nodes with one configuration: joining, a leader that is killed, a majority that is gone.
+//! A cluster that shares one configuration: joining, losing the leader, and losing the majority.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -14,14 +14,14 @@ use support::{Node, Options, eventually, http_peers, tell};
 
 pub(crate) const SOON: Duration = Duration::from_secs(20);
 
-/// A node with a data directory of its own in the folder; `more` are further flags.
+/// Starts a node with the data directory `folder/name` and the additional flags `more`.
 pub(crate) fn start(folder: &Folder, name: &str, more: &[&str]) -> Node {
     let options = Options::default().arg("--data-dir").arg(folder.path(name).display().to_string());
     let options = options.arg("--peer").arg("127.0.0.1:0");
     Node::start_with(more.iter().fold(options, |options, flag| options.arg(*flag)))
 }
 
-/// What `--join` takes.
+/// Creates a join token and returns the value for `--join`.
 pub(crate) fn token(node: &Node) -> String {
     let line = must(node.admin, &["cluster", "token"]);
     let join = line.trim_end().strip_prefix("corelane serve --join ");
@@ -32,7 +32,7 @@ pub(crate) fn status(node: &Node) -> Value {
     serde_json::from_str(&must(node.admin, &["status", "-o", "json"])).expect("JSON")
 }
 
-/// The numbers of nodes in these roles.
+/// Returns the numbers of the nodes that have one of `roles`.
 pub(crate) fn in_role(status: &Value, roles: &[&str]) -> Vec<String> {
     let nodes = status["nodes"].as_array().expect("nodes").iter();
     let wanted = nodes.filter(|node| roles.contains(&node["role"].as_str().expect("a role")));
@@ -102,15 +102,15 @@ fn three_nodes_lose_their_leader_and_then_their_majority() {
     for node in [&first, &second, &third] {
         assert_eq!(server(node.http[0]).as_deref(), Some("one"));
     }
-    // A change on any node is everywhere.
+    // A change applied on any node reaches all nodes.
     apply_soon(third.admin, &texts[1]);
-    // Another node may not know of the revision yet.
+    // Wait on the node that applied it, since others may not know the revision yet.
     settled(&third, 3);
     for node in [&first, &second, &third] {
         assert_eq!(server(node.http[0]).as_deref(), Some("two"));
     }
 
-    // The leader is killed, and the others go on; it comes back without the line.
+    // Kill the leader. The others elect a new one, and it rejoins without `--join`.
     let load = Load::start(third.http[0], 2, &["/bytes/100"], Duration::from_millis(1));
     make_leader(&second, "1");
     let mut first = first;
@@ -124,7 +124,8 @@ fn three_nodes_lose_their_leader_and_then_their_majority() {
     settled(&first, 3);
     assert_eq!(server(first.http[0]).as_deref(), Some("one"));
 
-    // Without a majority: requests go on, reading says that it may be old, writing says who is gone.
+    // Without a majority, proxying continues, reads warn about stale data, and writes name the
+    // missing nodes.
     for mut node in [first, second] {
         node.signal(Signal::KILL);
         node.wait(SOON);
@@ -142,7 +143,7 @@ fn three_nodes_lose_their_leader_and_then_their_majority() {
 }
 
 #[test]
-fn members_come_and_go() {
+fn a_member_is_promoted_when_a_voter_is_removed() {
     let folder = Folder::new();
     let first = start(&folder, "a", &[]);
     assert!(refused(first.admin, &["cluster", "promote", "2"]).contains("this node is alone"));
@@ -154,15 +155,15 @@ fn members_come_and_go() {
     make_leader(&first, "1");
     assert!(refused(first.admin, &["cluster", "remove", "1"]).contains("cluster transfer"));
     assert!(must(first.admin, &["cluster", "remove", "2"]).contains("node 2 is removed"));
-    // The fourth votes in its place.
+    // The fourth node replaces the removed voter.
     settled(&first, 3);
     assert_eq!(in_role(&self::status(&first), &["leader", "voter"]), ["1", "3", "4"]);
     drop(others);
 }
 
-/// The others miss a member that a flag gives a configuration of its own.
+/// A member that is started with `--proxy` stays out of its cluster, and logs why.
 #[test]
-fn a_member_says_that_flags_keep_it_away() {
+fn a_member_logs_that_flags_exclude_it_from_the_cluster() {
     let folder = Folder::new();
     let node = start(&folder, "a", &[]);
     token(&node);
@@ -173,7 +174,7 @@ fn a_member_says_that_flags_keep_it_away() {
 }
 
 #[test]
-fn who_may_not_join_is_told_why() {
+fn a_rejected_join_reports_the_reason() {
     let folder = Folder::new();
     let first = start(&folder, "a", &[]);
     let join = token(&first);
@@ -190,7 +191,7 @@ fn who_may_not_join_is_told_why() {
     assert!(refusal("x@y").contains("TOKEN@HOST:PORT"));
 }
 
-/// Each in a document of its own; one change among them is on all nodes.
+/// Applies 10,000 route documents, then checks that a change to one of them reaches all nodes.
 #[test]
 fn ten_thousand_routes() {
     let one = http_peers::node("one", 0, Duration::from_secs(5));

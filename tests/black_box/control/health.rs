@@ -20,7 +20,7 @@ fn start(folder: &Folder, name: &str, peer: &str, flags: &[&str]) -> Node {
     )
 }
 
-/// Nodes that know each other by host name, and join with a token from a file.
+/// Starts nodes that address each other by host name and join with a token file.
 fn cluster<const N: usize>(folder: &Folder, names: [&str; N]) -> [Node; N] {
     let token = folder.path("token").display().to_string();
     let nodes = names.map(|name| {
@@ -111,7 +111,7 @@ fn a_member_restarts_on_a_full_disk() {
 }
 
 #[test]
-fn a_member_without_quorum_says_so_and_reads_its_own_copy() {
+fn a_member_without_quorum_warns_and_reads_its_local_copy() {
     let folder = Folder::new();
     let [mut first, second] = cluster(&folder, ["a", "b"]);
     eventually("both are listed by name", SOON, || {
@@ -146,7 +146,7 @@ fn a_copy_of_a_node_is_refused_and_named() {
     let folder = Folder::new();
     let [first, second] = cluster(&folder, ["a", "b"]);
     apply_soon(first.admin, &job("any", "command: {argv: ['true']}"));
-    // The file follows the log, so the copy will know its cluster.
+    // This file is written after the log, so the copy will include its cluster membership.
     eventually("the member has stored it", SOON, || folder.path("b/configuration").exists());
     second.signal(Signal::STOP);
     tools::must(Command::new("cp").arg("-a").arg(folder.path("b")).arg(folder.path("copy")), SOON);

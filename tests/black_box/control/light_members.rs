@@ -1,4 +1,4 @@
-//! Tokens with a role, as the command line creates and revokes them.
+//! Creating and revoking role tokens with the CLI.
 
 use super::control_plane::start;
 use support::commands::{must, refused};

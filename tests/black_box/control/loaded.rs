@@ -1,4 +1,4 @@
-//! `/config` and `/routes`: what a node has loaded, for people and for programs.
+//! The admin pages `/config` and `/routes`, as text and as JSON.
 
 use std::fs;
 use std::time::Duration;
@@ -54,9 +54,9 @@ fn json(node: &Node, path: &str) -> Value {
     serde_json::from_str(&body).unwrap_or_else(|why| panic!("{why}: {body}"))
 }
 
-/// Both pages show what is served, in both forms, and change with it.
+/// Both pages show the active configuration in both formats, and follow a reload.
 #[test]
-fn what_is_in_force() {
+fn pages_show_the_active_configuration() {
     let folder = Folder::new();
     let file = folder.0.join("shop.yaml");
     fs::write(&file, DOCUMENTS).expect("write the documents");
@@ -90,14 +90,14 @@ fn what_is_in_force() {
     let hosts: Vec<_> = (0..3).map(|n| routes["routes"][n]["host"].clone()).collect();
     assert_eq!(hosts, ["shop.example.com", "shop.example.com", "*"], "as requests are compared");
 
-    // Nobody answers there.
+    // Nothing listens on this backend's port, so these requests get it ejected.
     for _ in 0..10 {
         http::get(node.http[0], "/");
     }
     let table = page(&node, "/routes");
     assert!(table.lines().any(|line| line.ends_with("127.0.0.1:2 ejected")), "{table}");
 
-    // What people get of /config is a configuration.
+    // The text form of /config is itself a valid configuration.
     let saved = folder.0.join("saved.yaml");
     fs::write(&saved, page(&node, "/config")).expect("save it");
     let mut validate = std::process::Command::new(support::node::binary());
@@ -114,7 +114,7 @@ fn what_is_in_force() {
 }
 
 #[test]
-fn forms() {
+fn format_is_chosen_by_query_or_accept_header() {
     let node = Node::start("epoll");
     assert!(page(&node, "/routes").contains("--proxy"), "says how to add a route");
     assert_eq!(json(&node, "/routes")["routes"], json!([]));

@@ -1,5 +1,5 @@
-//! What the operator's page describes: all nodes lost, the majority lost, the authority replaced, one
-//! restart after the other; and parts of a configuration that a node cannot serve.
+//! The documented recovery procedures: loss of all nodes or of the majority, CA rotation and
+//! rolling restarts. Also covers configurations that a node can serve only in part.
 
 use std::fs;
 use std::net::{SocketAddr, TcpListener};
@@ -19,7 +19,7 @@ use support::http_node::{Folder, configured, manifests};
 use support::peer::free_address;
 use support::{Node, Options, eventually, http_peers};
 
-/// A user and group as which a service may run: Debian's `nobody`.
+/// User and group ID of an unprivileged service: Debian's `nobody`.
 const SERVICE: u32 = 65_534;
 
 fn kill(mut node: Node) {
@@ -28,7 +28,7 @@ fn kill(mut node: Node) {
 }
 
 #[test]
-fn all_nodes_are_lost() {
+fn a_backup_restores_a_cluster_that_lost_all_nodes() {
     let one = http_peers::node("one", 0, Duration::from_secs(5));
     let folder = Folder::new();
     let first = start(&folder, "a", &[]);
@@ -62,7 +62,7 @@ fn all_nodes_are_lost() {
     assert_eq!(server(second.http[0]).as_deref(), Some("one"));
     assert_eq!(must_soon(second.admin, &["history"]).lines().count(), 3, "with its history");
 
-    // Into a configuration that has gone on it comes as a new revision.
+    // Restoring over a newer configuration creates a new revision.
     must(second.admin, &["delete", "secret", "s"]);
     let said = must(second.admin, &["cluster", "restore", &backup]);
     assert_eq!(said, "Secret s created\nrevision 4\n");
@@ -71,7 +71,7 @@ fn all_nodes_are_lost() {
 const JOB: &str = "apiVersion: corelane.dev/v1\nkind: ScheduledJob\nmetadata: {name: note}\nspec:\n  \
     schedule: '@yearly'\n  command: {argv: [sh, -c, 'echo token $CORELANE_FENCING_TOKEN']}\n";
 
-/// Starts the next run of [`JOB`]; the token that it has got.
+/// Starts run `number` of [`JOB`] and returns its fencing token.
 fn token_of_run(node: &Node, number: &str) -> u64 {
     eventually("it starts", SOON, || {
         let said = run_with(node.admin, &["job", "run", "note"], "");
@@ -84,7 +84,7 @@ fn token_of_run(node: &Node, number: &str) -> u64 {
 }
 
 #[test]
-fn the_majority_is_lost() {
+fn a_survivor_recovers_from_a_lost_majority() {
     let one = http_peers::node("one", 0, Duration::from_secs(5));
     let folder = Folder::new();
     let first = start(&folder, "a", &["--worker"]);
@@ -113,7 +113,8 @@ fn the_majority_is_lost() {
     let (good, said) = leave("c", &["--keep-configuration"]);
     assert!(!good && said.contains("use"), "it runs: {said}");
     kill(third);
-    // As the directory of a service, which runs as another user than who calls this.
+    // Simulate a service's directory, which belongs to another user than the one running the
+    // command.
     chown(data("c"), Some(SERVICE), Some(SERVICE)).expect("give it away");
     let (good, said) = leave("c", &["--keep-configuration"]);
     assert!(good && said.contains("begins with revision 2"), "{said}");
@@ -141,7 +142,7 @@ fn the_majority_is_lost() {
     assert!(!leave("d", &[]).0 && !leave("nothing", &[]).0);
 }
 
-/// A node that was in no cluster is the only one that has its configuration.
+/// `cluster leave` on a standalone node preserves the only copy of its configuration.
 #[test]
 fn leaving_no_cluster_loses_nothing() {
     let folder = Folder::new();
@@ -169,7 +170,7 @@ fn service(name: &str) -> String {
     )
 }
 
-/// A node with its old directory and another address. The port stays.
+/// Restarts a node with its old data directory and peer port, but the new address `ip`.
 fn move_to(folder: &Folder, name: &str, ip: &str, old: &str) -> Node {
     let (_, port) = old.rsplit_once(':').expect("a port");
     let options = Options::default().arg("--data-dir").arg(folder.path(name).display().to_string());
@@ -183,7 +184,7 @@ fn address_of(node: &Node, number: usize) -> String {
 #[test]
 fn nodes_come_back_with_other_addresses() {
     let folder = Folder::new();
-    // The first one has the only vote.
+    // The first node is the only voter.
     let first = start(&folder, "a", &[]);
     let second = start(&folder, "b", &["--join", &token(&first)]);
     let old = address_of(&first, 1);
@@ -195,7 +196,7 @@ fn nodes_come_back_with_other_addresses() {
         run_with(second.admin, &["apply", "-f", "-"], &service("a")).good
     });
 
-    // Of three voters, one after the other moves, the leader too, while changes go on.
+    // Move each of three voters in turn, including the leader, while changes continue.
     let third = start(&folder, "c", &["--join", &token(&first)]);
     settled(&first, 3);
     let mut nodes = [first, second, third];
@@ -216,7 +217,7 @@ fn nodes_come_back_with_other_addresses() {
         apply_soon(nodes[n].admin, &service(&format!("from-{name}")));
     }
 
-    // Two at a time: none of them knows where the other is now.
+    // Move two at once, so that neither knows the other's new address.
     let old = [1, 2].map(|number| address_of(&nodes[2], number));
     let [first, second, third] = nodes;
     kill(first);
@@ -261,7 +262,7 @@ fn a_member_of_another_cluster_does_not_join() {
     let (join, other) = (token(&old), token(&new));
     let member = start(&folder, "c", &["--join", &join]);
     kill(member);
-    // The line stays in the flags of a service.
+    // A service keeps `--join` in its flags across restarts.
     let member = start(&folder, "c", &["--join", &join]);
     assert!(!member.output().contains("--join"), "{}", member.output());
     kill(member);
@@ -272,12 +273,13 @@ fn a_member_of_another_cluster_does_not_join() {
     assert!(why.contains("belongs to another cluster"), "{why}");
     assert!(why.contains(&format!("corelane cluster leave {data}")), "{why}");
     kill(new);
-    // The token may be an old one of its own cluster: it serves.
+    // If the token's cluster is unreachable, it might be an old token of the node's own, so the
+    // node starts.
     let member = start(&folder, "c", &["--join", &other]);
     assert!(member.output().contains("--join has no effect"), "{}", member.output());
 }
 
-/// What was refused for want of a majority does not happen when the others are back.
+/// A change that was rejected for lack of a quorum is not applied when the quorum returns.
 #[test]
 fn a_refused_change_is_not_made_later() {
     let service = |name: &str| {
@@ -297,7 +299,7 @@ fn a_refused_change_is_not_made_later() {
     assert!(!said.good && said.err.contains("no quorum"), "{}{}", said.out, said.err);
     let _others = ["b", "c"].map(|name| start(&folder, name, &[]));
     settled(&first, 3);
-    // A change behind it would bring it along.
+    // If the rejected change were in the log, committing a later one would commit it too.
     apply_soon(first.admin, &service("next"));
     let services = must_soon(first.admin, &["get", "service"]);
     assert!(services.contains("accepted") && services.contains("next"), "{services}");
@@ -305,14 +307,14 @@ fn a_refused_change_is_not_made_later() {
 }
 
 #[test]
-fn the_authority_is_replaced() {
+fn the_cluster_ca_is_rotated() {
     let folder = Folder::new();
     let first = start(&folder, "a", &[]);
     let old = token(&first);
     let others = join_three(&folder, &first, &old);
     let said = |nodes: &[&Node], text: &str| nodes.iter().any(|node| node.output().contains(text));
     let all = [&first, &others[0], &others[1], &others[2]];
-    // A node that is off holds it up, and is waited for.
+    // The rotation waits for a stopped node.
     others[2].signal(Signal::STOP);
     eventually("the rotation begins", SOON, || {
         let said = run_with(others[0].admin, &["cluster", "rotate"], "");
@@ -344,9 +346,9 @@ fn the_authority_is_replaced() {
     settled(&first, 5);
 }
 
-/// As for an upgrade: the others go on, and changes are possible all the time.
+/// During a rolling restart, the other nodes keep serving and accepting changes.
 #[test]
-fn one_restart_after_the_other() {
+fn a_rolling_restart_fails_no_request_or_change() {
     let one = http_peers::node("one", 0, Duration::from_secs(5));
     let two = http_peers::node("two", 0, Duration::from_secs(5));
     let texts = [&one, &two].map(|server| manifests(&[server.addr], "", ""));
@@ -376,9 +378,10 @@ fn one_restart_after_the_other() {
     }
 }
 
-/// Nobody is left whose log would bring it.
+/// A node stores a change before shutting down, even if no other node remains to replicate it
+/// again.
 #[test]
-fn a_change_just_before_the_end_is_kept() {
+fn a_change_just_before_shutdown_is_stored() {
     let one = http_peers::node("one", 0, Duration::from_secs(5));
     let folder = Folder::new();
     let first = start(&folder, "a", &[]);
@@ -397,7 +400,7 @@ fn a_change_just_before_the_end_is_kept() {
 }
 
 #[test]
-fn a_port_of_another_program() {
+fn a_listener_whose_port_is_in_use_opens_once_it_is_free() {
     let one = http_peers::node("one", 0, Duration::from_secs(5));
     let at = free_address();
     let other = bind_again(at);
@@ -421,7 +424,7 @@ fn a_port_of_another_program() {
     eventually("it listens as soon as it can", SOON, || server(at).as_deref() == Some("one"));
     eventually("the fault is cleared", SOON, || !must(node.admin, &["status"]).contains(&fault));
 
-    // A node starts with it, too.
+    // A port in use does not prevent a start either.
     kill(node);
     let other = bind_again(at);
     let node = start(&folder, "a", &[]);
@@ -441,7 +444,7 @@ fn bind_again(at: SocketAddr) -> TcpListener {
 }
 
 #[test]
-fn an_expired_certificate_stops_no_start() {
+fn an_expired_certificate_does_not_prevent_startup() {
     let one = http_peers::node("one", 0, Duration::from_secs(5));
     let (authority, folder) = (Authority::new(), Folder::new());
     let (plain, secure) = (free_address(), free_address());

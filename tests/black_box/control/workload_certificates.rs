@@ -1,4 +1,4 @@
-//! Certificates for programs from the authority of a cluster, looked at with OpenSSL.
+//! Workload certificates issued by the cluster CA, verified with OpenSSL.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -19,7 +19,7 @@ fn openssl(folder: &Path, words: &str) -> String {
 }
 
 #[test]
-fn a_program_gets_a_name() {
+fn a_workload_certificate_is_issued_with_its_names() {
     let folder = Folder::new();
     let first = start(&folder, "a", &[]);
     let out = folder.path("shop");
@@ -30,7 +30,7 @@ fn a_program_gets_a_name() {
     assert!(refused(first.admin, &issue(name)).contains("`corelane cluster token`"));
     let join = token(&first);
     let others = join_three(&folder, &first, &join);
-    // The fourth has no vote, and so not the authority's key.
+    // The fourth node is not a voter, so it does not have the CA key.
     for node in [&first, &others[2]] {
         let said = must_soon(node.admin, &issue(name));
         assert!(
@@ -56,7 +56,7 @@ fn a_program_gets_a_name() {
     });
 }
 
-/// A command that goes on until it is ended.
+/// A long-running command that is killed on drop.
 struct Program(Child);
 
 impl Drop for Program {
@@ -66,12 +66,12 @@ impl Drop for Program {
     }
 }
 
-/// While the authority is replaced, a program first trusts both, and the cluster waits for that.
+/// During a CA rotation, a renewing workload first trusts both CAs, and the cluster waits for that.
 #[test]
-fn a_program_follows_the_authority() {
+fn a_renewed_certificate_follows_a_ca_rotation() {
     let folder = Folder::new();
     let node = start(&folder, "a", &[]);
-    token(&node); // it is a cluster from here on
+    token(&node); // creating a token bootstraps the cluster
     let out = folder.path("shop");
     let mut command = Command::new(binary());
     command.args([

@@ -1,5 +1,5 @@
-//! Jobs of several nodes: the one that schedules is killed, workers are lost and drained, and what one
-//! node knew alone goes over to all.
+//! Jobs in a cluster: loss of the scheduler, lost and drained workers, and carrying a single node's
+//! job state into a new cluster.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -22,7 +22,7 @@ pub(super) fn start(folder: &Folder, name: &str, more: &[&str]) -> Node {
     Node::start_with(more.iter().fold(options, |options, flag| options.arg(*flag)))
 }
 
-/// Three nodes that run commands and vote on jobs; the first one had these documents alone.
+/// Joins two worker nodes to `first`, and waits until all three run jobs and vote.
 pub(super) fn cluster(folder: &Folder, first: Node) -> [Node; 3] {
     let line = must(first.admin, &["cluster", "token"]);
     let join = line.trim_end().strip_prefix("corelane serve --join ").expect("a line to paste");
@@ -46,17 +46,17 @@ pub(super) fn cluster(folder: &Folder, first: Node) -> [Node; 3] {
 
 fn json(node: &Node, args: &[&str]) -> Vec<Value> {
     let said = run_with(node.admin, &[&["job"], args, &["-o", "json"]].concat(), "");
-    // Nobody may schedule just now.
+    // There may be no scheduler at the moment.
     serde_json::from_str(&said.out).unwrap_or_default()
 }
 
-/// The numbers of nodes that run jobs.
+/// Returns the numbers of the workers that are ready.
 pub(super) fn workers(node: &Node) -> Vec<u64> {
     let workers = json(node, &["workers"]).into_iter().filter(|worker| worker["state"] == "Ready");
     workers.filter_map(|worker| worker["node"].as_u64()).collect()
 }
 
-/// Runs of a job as `STATE`, the oldest first.
+/// Returns the states of a job's runs, oldest first.
 pub(super) fn states(node: &Node, job: &str) -> Vec<String> {
     let runs = json(node, &["runs", job]).into_iter().rev();
     runs.map(|run| run["state"].as_str().expect("a state").to_owned()).collect()
@@ -74,12 +74,12 @@ fn start_first_run(node: &Node, job: &str) {
     });
 }
 
-/// The node of the latest run of a job.
+/// Returns the node of a job's latest run.
 pub(super) fn place(node: &Node, job: &str) -> u64 {
     known("the node of a run", || json(node, &["runs", job]).first()?["node"].as_u64())
 }
 
-/// Waits for an answer that is missing during an election.
+/// Polls `ask` until it returns a value, which may be unavailable during an election.
 #[track_caller]
 fn known<T>(what: &str, ask: impl Fn() -> Option<T>) -> T {
     let mut answer = None;
@@ -90,7 +90,7 @@ fn known<T>(what: &str, ask: impl Fn() -> Option<T>) -> T {
     answer.expect(what)
 }
 
-/// Which of them schedules: its metrics know of jobs.
+/// Returns the index of the scheduler, which is the only node whose metrics count jobs.
 pub(super) fn scheduler(nodes: &[Node]) -> usize {
     known("a scheduler", || nodes.iter().position(|node| node.metric("corelane_jobs") > 0.0))
 }
@@ -102,21 +102,21 @@ pub(super) fn command(name: &str, more: &str, script: &str) -> String {
     )
 }
 
-/// Lines of a file that all nodes write to.
+/// Returns the lines of a file that the jobs of all nodes write to.
 pub(super) fn lines(folder: &Folder, file: &str) -> Vec<String> {
     let text = fs::read_to_string(folder.path(file)).unwrap_or_default();
     text.lines().map(str::to_owned).collect()
 }
 
-/// Ends programs that killed nodes have left behind: there is no next start to do it. They have written
-/// their numbers to `processes`.
+/// On drop, kills the processes listed in the file `processes`. Killed nodes leave them behind, and
+/// no restart cleans them up.
 struct Cleanup<'a>(&'a Folder);
 
 impl Drop for Cleanup<'_> {
     fn drop(&mut self) {
         for line in lines(self.0, "processes") {
             let process = line.parse().ok().and_then(Pid::from_raw);
-            // Most are gone.
+            // Most of these processes have already exited.
             let _ = process.map(|process| kill_process(process, Signal::KILL));
         }
     }
@@ -144,7 +144,7 @@ fn a_read_does_not_wait_for_a_frozen_scheduler() {
 }
 
 #[test]
-fn no_due_run_is_lost_with_who_schedules() {
+fn no_due_run_is_lost_when_the_scheduler_is_killed() {
     let folder = Folder::new();
     let first = start(&folder, "a", &["--worker"]);
     let out = folder.path("ticks").display().to_string();
@@ -185,15 +185,15 @@ fn no_due_run_is_lost_with_who_schedules() {
             "none is left out: {pair:?}"
         );
     }
-    // At least once: what ran on a killed node may have run again, with a higher token.
+    // At-least-once delivery: a run on a killed node may repeat, with a higher token.
     let twice = seen.values().filter(|tokens| tokens.len() > 1).count();
     assert!(twice <= 4, "{seen:?}");
     assert!(seen.values().all(|tokens| tokens.is_sorted()), "{seen:?}");
 }
 
-/// A node that was alone has runs, and one is under way. It goes on, and all nodes know of both.
+/// When a single node forms a cluster, its active run continues, and all nodes see its run history.
 #[test]
-fn what_one_node_knew_goes_over_to_all() {
+fn a_single_nodes_runs_carry_over_to_its_cluster() {
     let folder = Folder::new();
     let first = start(&folder, "a", &["--worker"]);
     let path = |name: &str| folder.path(name).display().to_string();
@@ -237,7 +237,7 @@ fn delivery_holds_when_a_worker_is_lost_or_drained() {
             "echo $$ >> {processes}; echo words; echo $CORELANE_FENCING_TOKEN >> {file}; exec sleep 1000"
         )
     };
-    // They begin on the third node.
+    // Pin both jobs to the third node at first.
     let on = "schedule: \"@yearly\"\n  nodeSelector: {name: c}";
     let once = format!("{on}\n  delivery: atMostOnce");
     apply(
@@ -254,7 +254,7 @@ fn delivery_holds_when_a_worker_is_lost_or_drained() {
     eventually("any node has the output", SOON, || {
         must_soon(second.admin, &["job", "logs", "often"]) == "words\n"
     });
-    // Anybody may have it from here on.
+    // Remove the node selector, so that any node may run the jobs.
     let on = "schedule: \"@yearly\"";
     let once = format!("{on}\n  delivery: atMostOnce");
     apply_soon(
@@ -282,7 +282,7 @@ fn delivery_holds_when_a_worker_is_lost_or_drained() {
     eventually("it ends", SOON, || states(&first, "often") == ["Cancelled"]);
 }
 
-/// It cannot report to anybody any more, and its runs go on elsewhere.
+/// A removed node can no longer report results, so it stops its runs and they restart elsewhere.
 #[test]
 fn a_removed_node_ends_its_runs() {
     let folder = Folder::new();

@@ -26,7 +26,7 @@ pub(super) fn logs(node: &Node, job: &str) -> String {
     run_with(node.admin, &["job", "logs", job], "").out
 }
 
-/// A script that writes a line, and ends once the file `go` exists.
+/// Returns a script that prints a line and exits once the file `go` exists.
 fn until_go(folder: &Folder) -> String {
     let (starts, go) = (folder.path("starts"), folder.path("go"));
     let (starts, go) = (starts.display(), go.display());
@@ -119,7 +119,7 @@ fn a_run_survives_the_scheduler_and_moves_when_its_worker_dies() {
 }
 
 #[test]
-fn a_cordoned_worker_finishes_its_run_and_gets_no_part_of_every_node() {
+fn a_cordoned_worker_finishes_its_run_and_skips_every_node_jobs() {
     let folder = Folder::new();
     let node = start(&folder, "a", &[]);
     let token = worker_token(&node, &[]);

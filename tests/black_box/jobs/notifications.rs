@@ -88,7 +88,7 @@ fn a_notification_and_the_end_of_the_output_outlive_their_nodes() {
     });
 }
 
-/// The index of the node that schedules. Only its metrics count jobs, so there has to be one.
+/// Returns the index of the scheduler, after adding a job so that its metrics identify it.
 fn scheduler_with_jobs(nodes: &[support::Node]) -> usize {
     apply_soon(nodes[0].admin, &command("idle", "", "true"));
     scheduler(nodes)

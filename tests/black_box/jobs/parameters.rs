@@ -1,4 +1,4 @@
-//! Parameters, pools and the pages of the API on one node.
+//! Job parameters, pools and API pagination on a single node.
 
 use serde_json::Value;
 use support::commands::{apply, must, refused, run_with};
@@ -30,7 +30,7 @@ fn parameters_and_values_reach_commands_as_text() {
 }
 
 #[test]
-fn the_api_pages_and_repeats_no_submission() {
+fn the_api_paginates_and_deduplicates_submissions() {
     let folder = Folder::new();
     let mut node = start(&folder, "a", &["--worker"]);
     let pool =

@@ -1,5 +1,5 @@
-//! `corelane job next`, and that docs/schedules.md tells what it does. No node is started.
-//! `CORELANE_UPDATE=1` writes the page's outputs anew.
+//! Tests `corelane job next` and checks the examples in docs/schedules.md, without a node.
+//! `CORELANE_UPDATE=1` regenerates the outputs on that page.
 
 use std::process::{Command, Output};
 use std::time::Duration;
@@ -16,7 +16,7 @@ fn text(bytes: Vec<u8>) -> String {
     String::from_utf8(bytes).expect("text")
 }
 
-/// The runs of `corelane job next -o json`, and the warnings.
+/// Returns the run times and warnings that `corelane job next -o json` prints.
 #[track_caller]
 fn next(args: &[&str]) -> (Vec<String>, String) {
     let output = corelane(&[&["job", "next", "-o", "json"], args].concat());
@@ -27,7 +27,7 @@ fn next(args: &[&str]) -> (Vec<String>, String) {
     (runs.map(|run| run.as_str().expect("a text").to_owned()).collect(), warnings)
 }
 
-/// The words of a command as a shell takes them: only single quotes are used.
+/// Splits a command line like a shell, supporting only single quotes.
 fn words(command: &str) -> Vec<&str> {
     let mut words = Vec::new();
     for (n, part) in command.split('\'').enumerate() {
@@ -36,7 +36,7 @@ fn words(command: &str) -> Vec<&str> {
     words
 }
 
-/// What the page should be: outputs below their commands, runs in the rows of expressions.
+/// Regenerates the page: the output below each command, and the run times in each table row.
 fn written_anew(page: &str) -> String {
     let (mut anew, mut in_console) = (String::new(), false);
     for line in page.lines() {
@@ -54,7 +54,7 @@ fn written_anew(page: &str) -> String {
     anew
 }
 
-/// The row of an expression, with its next two runs.
+/// Regenerates the table row of a cron expression with its next two runs.
 fn row(line: &str) -> Option<String> {
     let cells: Vec<&str> = line.strip_prefix("| `")?.split(" | ").collect();
     let [expression, _, about] = cells[..] else { return None };
@@ -69,7 +69,7 @@ fn row(line: &str) -> Option<String> {
 }
 
 #[test]
-fn the_page_tells_what_it_does() {
+fn documented_examples_match_the_output() {
     let path = root().join("docs/schedules.md");
     let page = std::fs::read_to_string(&path).expect("the page");
     let anew = written_anew(&page);
@@ -92,7 +92,7 @@ fn json_is_an_array_of_instants_after_from() {
 }
 
 #[test]
-fn a_schedule_without_runs_says_so() {
+fn a_schedule_without_runs_gives_a_warning() {
     let (runs, warnings) = next(&["--cron", "0 0 30 2 *"]);
     assert!(runs.is_empty() && warnings.contains("never runs"), "{warnings}");
     let (runs, warnings) = next(&["--cron", "@at 2020-01-01T00:00:00Z"]);
@@ -109,7 +109,7 @@ fn without_from_runs_are_after_now() {
 }
 
 #[test]
-fn errors_point_at_what_is_wrong() {
+fn errors_point_at_the_invalid_input() {
     for (args, expect) in [
         (
             &["--cron", "0 0 1 13 *"][..],

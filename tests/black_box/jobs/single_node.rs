@@ -1,4 +1,4 @@
-//! Scheduled jobs as users have them: documents, a node, and `corelane job`.
+//! Scheduled jobs on a single node, driven through documents and `corelane job`.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read};
@@ -20,7 +20,7 @@ use support::{Node, Options, eventually, root, tools};
 
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// A folder with documents, data and what jobs write, which outlives its nodes.
+/// A directory with documents, node data and job output that persists across node restarts.
 struct Site(PathBuf);
 
 impl Drop for Site {
@@ -36,7 +36,7 @@ impl Site {
         site
     }
 
-    /// `DIR` is the folder.
+    /// Writes the job documents, replacing `DIR` with the site's directory.
     fn write(&self, documents: &str) {
         let text = documents.replace("DIR", &self.0.display().to_string());
         fs::write(self.0.join("jobs.yaml"), text).expect("write");
@@ -73,7 +73,7 @@ fn job(node: &Node, args: &[&str]) -> String {
     said(node, args).unwrap_or_else(|why| panic!("{args:?}: {why}"))
 }
 
-/// Runs as `JOB STATE`, the oldest first.
+/// Returns all runs as `JOB STATE`, oldest first.
 #[track_caller]
 fn runs(node: &Node) -> Vec<String> {
     let runs: Value = serde_json::from_str(&job(node, &["runs", "-o", "json"])).expect("JSON");
@@ -89,7 +89,7 @@ fn command(name: &str, more: &str, script: &str) -> String {
     )
 }
 
-/// The page's own example, each second instead of each minute.
+/// Runs the example of docs/jobs.md, every second instead of every minute.
 #[test]
 fn the_example_runs() {
     let page = root().join("docs/jobs.md");
@@ -116,7 +116,7 @@ fn the_example_runs() {
 }
 
 #[test]
-fn people_start_watch_and_end_runs() {
+fn the_cli_starts_follows_and_cancels_runs() {
     let daily = "  schedule: \"@yearly\"";
     let site = Site::new(
         &[
@@ -148,7 +148,7 @@ fn people_start_watch_and_end_runs() {
     assert!(said(&node, &["run", "hello"]).is_err_and(|why| why.contains("admin.token")));
 }
 
-/// Runs `corelane job` to its end: exit status, standard output and standard error.
+/// Runs `corelane job` and returns its exit status, stdout and stderr.
 fn ended(node: &Node, args: &[&str]) -> (Option<i32>, String, String) {
     ended_at(node.admin, args)
 }
@@ -161,7 +161,7 @@ fn ended_at(admin: SocketAddr, args: &[&str]) -> (Option<i32>, String, String) {
     (output.status.code(), text(&output.stdout), text(&output.stderr))
 }
 
-/// A script learns the result by the exit status, also if the history keeps no run.
+/// `job run --wait` reports the result in its exit status, even if the history retains no runs.
 #[test]
 fn a_script_waits_for_the_result() {
     let none =
@@ -203,14 +203,14 @@ fn a_script_waits_for_the_result() {
     eventually("the others are forgotten", LIMIT, || runs(&node) == ["repeated Succeeded"]);
 }
 
-/// A script can tell a run that has failed from one whose result nobody knows.
+/// The exit status distinguishes a failed run from an unknown result.
 #[test]
-fn a_script_learns_that_there_is_no_result() {
+fn an_unknown_result_has_its_own_exit_status() {
     let site = Site::new(&command("bad", "  schedule: \"@yearly\"", "printf half; exit 3"));
     let node = site.start(&["--worker"]);
     let (admin, server) = (node.admin, node.admin.to_string());
     assert_eq!(ended(&node, &["run", "--wait", "none"]).0, Some(125));
-    // With both streams at one place, as on a terminal.
+    // Merge stdout and stderr, as a terminal does.
     let mut shell = Command::new("bash");
     let script = "\"$0\" job run --wait bad --server \"$1\" 2>&1";
     let output = tools::run(shell.args(["-c", script]).arg(binary()).arg(server), LIMIT);
@@ -221,9 +221,9 @@ fn a_script_learns_that_there_is_no_result() {
     assert_eq!(ended_at(admin, &["run", "--wait", "bad"]).0, Some(125));
 }
 
-/// Whoever passes output on learns on standard error that some of it is missing.
+/// Truncated output is reported on stderr.
 #[test]
-fn a_long_output_is_whole_or_said_not_to_be() {
+fn long_output_is_complete_or_reported_as_truncated() {
     let write = |bytes: &str| format!("yes | head -c {bytes}");
     let yearly = "  schedule: \"@yearly\"";
     let (whole, cut) = (write("160000"), write("300000"));
@@ -243,9 +243,9 @@ fn a_long_output_is_whole_or_said_not_to_be() {
     }
 }
 
-/// The result of a run that a restart of the node interrupts is that of its next attempt.
+/// If a node restart interrupts a run, `--wait` reports the result of the next attempt.
 #[test]
-fn who_waits_for_a_run_outlives_the_node() {
+fn waiting_for_a_run_survives_a_node_restart() {
     let script = "echo try $CORELANE_ATTEMPT; test $CORELANE_ATTEMPT = 2 || sleep 1000";
     let site = Site::new(&command("a", "  schedule: \"@yearly\"", script));
     let admin = free_address().to_string();
@@ -263,9 +263,9 @@ fn who_waits_for_a_run_outlives_the_node() {
     assert_eq!((first.as_str(), rest.as_str()), ("try 1\n", "try 2\n"));
 }
 
-/// Where people give the name of a job instead of the number of a run.
+/// A job name can replace a run number if the job has exactly one active run.
 #[test]
-fn a_job_stands_for_its_only_active_run() {
+fn a_job_name_selects_its_only_active_run() {
     let site = Site::new(&command("long", "  schedule: \"@yearly\"", "sleep 1000"));
     let node = site.start(&["--worker"]);
     let refused = |args: &[&str]| said(&node, args).expect_err("no run is meant");
@@ -289,7 +289,7 @@ fn a_job_stands_for_its_only_active_run() {
     assert!(number.contains("`corelane job run --again "), "{number}");
 }
 
-/// A folder with manifests, crontabs, and standard input.
+/// Imports a directory of manifests, a directory of crontabs, and stdin.
 #[test]
 fn several_files_are_imported_together() {
     let folder = Folder::new();
@@ -313,7 +313,7 @@ fn several_files_are_imported_together() {
     assert!(missing.contains("nowhere: ") && missing.contains("\nnobody: "), "{missing}");
 }
 
-/// What it says that fails without a node.
+/// Runs a `corelane job` command that must fail without a node, and returns its stderr.
 fn said_by(args: &[&str]) -> String {
     let output = tools::run(Command::new(binary()).arg("job").args(args), LIMIT);
     assert_eq!(output.status.code(), Some(1));
@@ -321,7 +321,7 @@ fn said_by(args: &[&str]) -> String {
 }
 
 #[test]
-fn logs_say_why_there_are_none() {
+fn logs_explains_missing_output() {
     let more = "  schedule: \"@yearly\"\n  concurrencyPolicy: Forbid";
     let site = Site::new(&command("a", more, "sleep 1000"));
     let node = site.start(&["--worker"]);
@@ -339,7 +339,7 @@ fn logs_say_why_there_are_none() {
     let none = said_of_attempt(&node, "9");
     assert_eq!(none, Err("corelane: run 1 has no attempt 9; attempts so far: 1\n".into()));
     assert_eq!(said_of_attempt(&node, "1"), Ok(String::new()));
-    // The later one first, or it would begin.
+    // Cancel the waiting run first, or it would start.
     for run in ["2", "1"] {
         job(&node, &["cancel", run]);
     }
@@ -351,7 +351,7 @@ fn said_of_attempt(node: &Node, attempt: &str) -> Result<String, String> {
 }
 
 #[test]
-fn a_suspended_job_is_not_said_to_go_on() {
+fn resume_reports_that_a_suspended_job_stays_suspended() {
     let yearly = "  schedule: \"@yearly\"";
     let suspended = format!("{yearly}\n  suspend: true");
     let site =
@@ -367,14 +367,14 @@ fn a_suspended_job_is_not_said_to_go_on() {
     }
 }
 
-/// What the site's processes are marked with.
+/// Returns the ID that marks the processes of this site's jobs.
 fn identity(site: &Site) -> String {
     let log = fs::read(site.0.join("data/jobs/log")).expect("the log");
     let first = log.split(|byte| *byte == b'\n').next().expect("a line");
     String::from_utf8_lossy(first).rsplit(' ').next().expect("a word").to_owned()
 }
 
-/// Processes that jobs of this site have started.
+/// Counts the running processes that this site's jobs have started.
 fn processes_of(site: &Site) -> usize {
     let mark = format!("CORELANE_PROCESS_TREE={}-", identity(site));
     let is_ours = |process: &fs::DirEntry| {
@@ -408,7 +408,7 @@ fn delivery_holds_through_kill() {
     assert!(tokens[0] < tokens[1], "a later try has a higher token: {tokens:?}");
     assert_eq!(site.lines("once"), 1);
     drop(node);
-    // What a killed node leaves behind is for the next one, and this test has none.
+    // Only a later node cleans up after a killed one, so start one more and stop it cleanly.
     let mut last = site.start(&["--worker"]);
     eventually("it ends at once when it is asked again", LIMIT, || {
         last.try_wait().is_some() || {
@@ -420,7 +420,7 @@ fn delivery_holds_through_kill() {
 }
 
 #[test]
-fn commands_have_to_be_asked_for_and_runs_need_a_folder() {
+fn commands_need_the_worker_flag_and_jobs_need_a_data_dir() {
     let site = Site::new(&command("a", "  schedule: \"@every 1s\"", "echo x >> DIR/x"));
     let node = site.start(&[]);
     let table = job(&node, &["ls"]);
@@ -438,7 +438,7 @@ fn commands_have_to_be_asked_for_and_runs_need_a_folder() {
 }
 
 #[test]
-fn a_command_that_takes_too_long_is_ended_and_tried_again() {
+fn a_command_that_times_out_is_killed_and_retried() {
     let more = "  schedule: \"@yearly\"\n  timeout: 5s\n  retries: {limit: 1, backoff: 10ms}";
     let script = "echo try $CORELANE_ATTEMPT; test $CORELANE_ATTEMPT = 2 || sleep 1000";
     let site = Site::new(&command("slow", more, script));
@@ -450,7 +450,7 @@ fn a_command_that_takes_too_long_is_ended_and_tried_again() {
     assert_eq!(processes_of(&site), 0);
 }
 
-/// `logs -f` of a job that has not run yet says when it does, and has the output then.
+/// `logs -f` of a job without runs prints when the next one is due, and then follows it.
 #[test]
 fn following_waits_for_the_first_run() {
     let site = Site::new(&command("a", "  schedule: \"@yearly\"", "echo at last"));
@@ -475,9 +475,9 @@ fn following_waits_for_the_first_run() {
     assert!(job(&node, &["ls", "default/a"]).contains("@yearly"));
 }
 
-/// `logs -f JOB` ends with the run that it has shown, also if the history does not keep that one.
+/// `logs -f JOB` exits when the followed run ends, even if the history does not retain that run.
 #[test]
-fn following_does_not_go_on_with_another_run() {
+fn following_stops_at_the_end_of_the_run() {
     let more = "  schedule: \"@yearly\"\n  successfulJobsHistoryLimit: 0";
     let script = "echo begun; until test -e DIR/go; do sleep 0.02; done";
     let site = Site::new(&command("a", more, script));
@@ -493,9 +493,9 @@ fn following_does_not_go_on_with_another_run() {
     eventually("it ends", LIMIT, || follow.try_wait().expect("its state").is_some());
 }
 
-/// `logs -f` goes on until the run ends, and not only its first attempt.
+/// `logs -f` follows a run through all its attempts.
 #[test]
-fn following_goes_on_with_the_next_attempt() {
+fn following_continues_with_the_next_attempt() {
     let more = "  schedule: \"@yearly\"\n  retries: {limit: 1, backoff: 1ms}";
     let script = "echo try $CORELANE_ATTEMPT; test $CORELANE_ATTEMPT = 2 && exit; \
         until test -e DIR/go; do sleep 0.02; done; exit 1";
@@ -527,9 +527,9 @@ fn a_job_with_items_has_the_results_of_all() {
     assert!(said.good && said.err.contains("run 2 is that of y"), "{said:?}");
 }
 
-/// A shell ends at the first signal; what it has started may take its time.
+/// Child processes get time to clean up, even though their parent shell exits on the first signal.
 #[test]
-fn a_cancelled_command_may_put_things_in_order() {
+fn a_cancelled_command_can_clean_up() {
     let script =
         "trap \"sleep 0.5; echo tidy; exit\" TERM; echo begun; while :; do sleep 0.02; done";
     let site = Site::new(&command("a", "  schedule: \"@yearly\"", "sh DIR/inner; true"));
@@ -544,9 +544,9 @@ fn a_cancelled_command_may_put_things_in_order() {
     assert_eq!(processes_of(&site), 0);
 }
 
-/// A request with TLS trusts whom the proxy trusts, and nobody else.
+/// HTTPS jobs trust exactly the CAs that the proxy trusts.
 #[test]
-fn requests_with_tls() {
+fn https_jobs_verify_certificates() {
     let (authority, stranger) = (Authority::new(), Authority::new());
     let upstream = Upstream::start();
     let front = |authority: &Authority| {
@@ -581,7 +581,8 @@ fn requests_with_tls() {
     assert_eq!(upstream.requests(), 1);
 }
 
-/// Past the own routes, where the system knows the name. Most machines know their own.
+/// `direct: true` bypasses the node's routes. The test needs a second name for 127.0.0.1 in
+/// /etc/hosts.
 #[test]
 fn a_name_is_called_directly() {
     let hosts = fs::read_to_string("/etc/hosts").unwrap_or_default();
@@ -601,7 +602,7 @@ fn a_name_is_called_directly() {
     assert_eq!(upstream.requests(), 1);
 }
 
-/// Control groups of this site's jobs, of either version.
+/// Counts the cgroups (v1 or v2) of this site's jobs.
 fn control_groups(site: &Site) -> usize {
     fn count(folder: &Path, mark: &str) -> usize {
         let inner = fs::read_dir(folder).into_iter().flatten().flatten();
@@ -617,7 +618,7 @@ fn control_groups(site: &Site) -> usize {
 }
 
 #[test]
-fn what_a_killed_node_leaves_in_control_groups_is_removed() {
+fn cgroups_of_a_killed_node_are_removed_on_restart() {
     let spec = command("a", "  schedule: \"@yearly\"", "echo begun; sleep 1000");
     let spec =
         spec.replace("sleep 1000\']", "sleep 1000\'], limits: {memory: 30Mi, processes: 50}");
@@ -637,10 +638,10 @@ fn what_a_killed_node_leaves_in_control_groups_is_removed() {
     eventually("they are gone", LIMIT, || control_groups(&site) == 0 && processes_of(&site) == 0);
 }
 
-/// As another user, and with limits where the system has control groups.
+/// A command runs as the configured user, and with resource limits if cgroups are available.
 #[test]
 fn a_command_has_its_user_and_its_limits() {
-    // A shell keeps what a program says to it in memory.
+    // The shell buffers the substituted output in memory, which exceeds the limit.
     let spec = r#"
 apiVersion: corelane.dev/v1
 kind: ScheduledJob
@@ -663,9 +664,9 @@ spec:
     assert!(is_limited || said.contains("[corelane: without limits: "), "{said}{table}");
 }
 
-/// A node that may not become that user says so, before the first run and after it.
+/// A node that cannot switch to a job's user reports this on apply and in the run's result.
 #[test]
-fn a_command_of_root_needs_a_node_of_root() {
+fn running_a_command_as_root_needs_a_root_node() {
     const SERVICE: u32 = 65_534;
     let folder = Folder::new();
     let data = folder.path("data");

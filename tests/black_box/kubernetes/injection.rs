@@ -29,7 +29,7 @@ impl<'a> Program<'a> {
     }
 }
 
-/// A backend ends by connecting to itself, which works only on its own machine.
+/// A backend stops by connecting to itself, which works only on its own machine.
 impl Drop for Program<'_> {
     fn drop(&mut self) {
         let backend = self.1.take();
@@ -59,7 +59,7 @@ fn injected_sidecars_call_each_other_as_their_service_accounts() {
         let api = ApiServer::start();
         api.install_gateway_api(&["HTTPRoute"]);
         api.install_chart("corelane", &["mesh.enabled=true", "gateway.enabled=false"]);
-        // In place of kube-proxy, for the API server's calls to the webhook.
+        // Stand in for kube-proxy, so that the API server can reach the webhook.
         let webhook = cluster_address(&api, &format!("{SYSTEM}/corelane-mesh"), 443).ip();
         shell(&format!(
             "ip address add {webhook} dev lo
@@ -96,7 +96,7 @@ fn injected_sidecars_call_each_other_as_their_service_accounts() {
         allow(&api, "other");
         from_client(cart, "403");
 
-        // A new replica has the same CA, and the sidecars serve meanwhile.
+        // The sidecars keep serving without a control plane, and its replacement has the same CA.
         drop(control_plane);
         from_client(cart, "403");
         let _control_plane = api.run(&container).started();
@@ -123,7 +123,7 @@ fn create_pods(api: &ApiServer) -> [Value; 2] {
         )
     };
     let is_injected = |pod: &Value| !pod["spec"]["initContainers"].is_null();
-    // The API server learns of the webhook and of the label by watches.
+    // Retry, because the API server learns of the webhook and the label asynchronously.
     let mut attempts = 0..;
     eventually("the webhook is called", LIMIT, || {
         is_injected(&create(

@@ -51,7 +51,7 @@ fn on_machine(machine: usize, port: u16) -> SocketAddr {
     SocketAddr::new(machines::address(machine).parse().expect("an address"), port)
 }
 
-/// A GET of `HOST/PATH` on a new connection. Each header is `NAME:VALUE`.
+/// Sends a GET for `HOST/PATH` on a new connection. Each header is `NAME:VALUE`.
 fn get(address: SocketAddr, url: &str, headers: &[&str]) -> io::Result<Answer> {
     let (host, path) = url.split_once('/').expect("HOST/PATH");
     let headers: String = headers.iter().map(|header| format!("{header}\r\n")).collect();

@@ -32,7 +32,7 @@ fn install() -> Vec<Value> {
     list["items"].as_array().expect("a list").clone()
 }
 
-/// The release, whose pod `n` runs on machine `first_machine + n`.
+/// A Helm release whose pod `n` runs on machine `first_machine + n`.
 struct Release {
     set: StatefulSet,
     machines: Machines,
@@ -77,7 +77,7 @@ impl Release {
         nodes.iter().map(|node| node["name"].as_str().expect("a number").to_owned()).collect()
     }
 
-    /// Repeats a command until it has a reply that is no error.
+    /// Retries a command until it gets a non-error reply.
     #[track_caller]
     fn call(&self, pod: usize, command: &[&str]) -> String {
         let password = self.set.file("secret/password");

@@ -21,7 +21,8 @@ fn access(rule: &str) -> String {
     )
 }
 
-/// Whether east's `api` serves a certificate with this SPIFFE ID that `issuer` has signed.
+/// Returns whether east's `api` accepts a client certificate that `issuer` has signed for the
+/// SPIFFE ID `id`.
 fn accepts(api: &Sidecar, folder: &Folder, issuer: &Node, id: &str) -> bool {
     let files = folder.path("issued");
     must(

@@ -1,4 +1,5 @@
-//! Unchanged programs on machines of their own, with transparent interception and a packet capture.
+//! Unmodified programs on separate simulated machines, with transparent interception and a packet
+//! capture.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -10,7 +11,7 @@ use support::node::{binary, public_copy};
 use support::sidecar::{LIMIT, Sidecar, service_token};
 use support::{Node, Options, eventually, root, tools};
 
-/// The machines: the caller, and the three services. The node is on the caller's.
+/// Machine indices: the caller, which also runs the node, and the three services.
 const WEB: usize = 0;
 const API: usize = 1;
 const RPC: usize = 2;
@@ -88,7 +89,7 @@ fn text(path: &Path) -> &str {
 }
 
 #[test]
-fn three_programs_are_called_by_name_and_nothing_is_plain() {
+fn three_programs_are_called_by_name_without_plaintext() {
     let folder = Folder::new();
     let binary = public_copy(&folder.0).expect("a copy");
     folder.write("resolv.conf", "nameserver 10.77.0.200\n");

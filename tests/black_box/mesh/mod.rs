@@ -22,7 +22,8 @@ fn cluster(folder: &Folder, name: &str, flags: &[&str]) -> Node {
     start(folder, name, &[&["--trust-domain", &format!("{name}.test")], flags].concat())
 }
 
-/// Answers `/head` with the request's head, and other paths as the test site does.
+/// Starts a backend that echoes the request head on `/head`, and uses the default handler
+/// otherwise.
 fn program() -> Upstream {
     fn answer(line: &mut Line, asked: &Asked) -> io::Result<bool> {
         if !asked.target.starts_with("/head") {

@@ -1,5 +1,4 @@
-//! Which data directory a node uses, what it says when it cannot, and what `corelane salvage` gives back
-//! of a damaged one.
+//! Selection of the data directory, errors when it is unusable, and `corelane salvage`.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -27,9 +26,9 @@ fn setting(node: &Node, name: &str) -> String {
     node.client().call(&format!("CONFIG GET {name}")).items()[1].text()
 }
 
-/// A Keyspace that turns storage off is a document like any other: another one takes its place.
+/// A Keyspace with `durability: none` is still stored, and can be replaced later.
 #[test]
-fn durability_none_can_be_left_again() {
+fn durability_none_can_be_reverted() {
     let (folder, resp) = (fresh_dir(), free_address().to_string());
     let start = || Node::start_with(in_folder(&folder, &["--resp", &resp]));
     let keyspace = |durability: &str| {
@@ -50,7 +49,7 @@ fn durability_none_can_be_left_again() {
     fs::remove_dir_all(folder).expect("clean up");
 }
 
-/// The default directory follows the port. Whoever changes the port learns where the keys are.
+/// The default directory depends on the port. After a port change, the log points to the old keys.
 #[test]
 fn keys_of_another_port_are_named() {
     let folder = fresh_dir();
@@ -72,7 +71,7 @@ fn keys_of_another_port_are_named() {
     fs::remove_dir_all(folder).expect("clean up");
 }
 
-/// Where no keys are stored, a directory that cannot be used is no reason not to start.
+/// A node that stores no keys starts even if its directory is unusable.
 #[test]
 fn a_node_without_keys_needs_no_directory() {
     let (folder, resp) = (fresh_dir(), free_address());
@@ -85,7 +84,7 @@ fn a_node_without_keys_needs_no_directory() {
         "apiVersion: corelane.dev/v1\nkind: Keyspace\nmetadata: {name: default}\n\
          spec: {durability: none}\n",
     );
-    // The same port of another address has the same directory.
+    // The same port on another address maps to the same directory.
     let second = start(&format!("127.0.0.2:{}", resp.port()));
     let said = second.output();
     assert!(
@@ -97,9 +96,10 @@ fn a_node_without_keys_needs_no_directory() {
     fs::remove_dir_all(folder).expect("clean up");
 }
 
-/// Only the default is given up where nothing can be stored.
+/// Without a usable directory, the default durability falls back to none, but an explicit one is an
+/// error.
 #[test]
-fn a_promised_durability_is_kept_or_refused() {
+fn an_explicit_durability_needs_a_usable_directory() {
     let resp = free_address().to_string();
     let start = |args: &[&str]| {
         let args = [&["--resp", &resp[..]][..], args].concat();
@@ -119,7 +119,7 @@ fn a_promised_durability_is_kept_or_refused() {
     assert!(said.contains("--data-dir DIR"), "{said}");
 }
 
-/// Gives a directory and all that is in it to a user.
+/// Changes the owner of a directory recursively.
 fn give(path: &Path, user: u32) {
     chown(path, Some(user), Some(user)).expect("change its owner");
     for entry in fs::read_dir(path).into_iter().flatten() {
@@ -127,9 +127,9 @@ fn give(path: &Path, user: u32) {
     }
 }
 
-/// After a first start as root, nobody starts empty beside the keys: the error has the command that helps.
+/// A node that cannot read keys stored by root fails with a `chown` hint instead of starting empty.
 #[test]
-fn the_keys_of_another_user() {
+fn keys_owned_by_another_user_prevent_startup() {
     let (folder, resp) = (fresh_dir(), free_address());
     let address = resp.to_string();
     let flags = ["--resp", &address];
@@ -156,7 +156,7 @@ fn the_keys_of_another_user() {
     refused(&data);
     open(&data, 0o755).expect("let others in");
     refused(&data);
-    // Some files of its own are not enough.
+    // A single unreadable entry is enough to fail the start.
     for entry in fs::read_dir(&data).expect("its files") {
         let entry = entry.expect("a file").path();
         give(&all, NOBODY);
@@ -175,7 +175,7 @@ fn the_keys_of_another_user() {
     fs::remove_dir_all(folder).expect("clean up");
 }
 
-/// Fills a node before and after a snapshot, and ends it.
+/// Writes keys before and after a snapshot, kills the node, and returns the expected contents.
 fn filled(data: &str) -> Vec<Value> {
     let always = Options::default().arg("--durability").arg("always");
     let node = Node::start_with(always.arg("--data-dir").arg(data));
@@ -216,9 +216,9 @@ fn salvage_with(mut command: Command, from: &str, to: &str) -> String {
 /// Damages the files of a data directory.
 type Damage<'a> = &'a dyn Fn(&Path);
 
-/// Whatever has happened to the files that say whose the keys are, the keys are there.
+/// `salvage` recovers the keys even if the identity file or the file headers are damaged.
 #[test]
-fn keys_come_back_without_the_headers_of_their_files() {
+fn salvage_recovers_keys_despite_damaged_headers() {
     let overwrite = |file: &PathBuf| {
         let file = fs::OpenOptions::new().write(true).open(file).expect("open it");
         file.write_all_at(&[0xaa; 100], 0).expect("overwrite its beginning");
@@ -257,9 +257,9 @@ fn keys_come_back_without_the_headers_of_their_files() {
     }
 }
 
-/// Once the keys are saved, whatever else fails is a warning.
+/// Once `salvage` has saved the keys, other failures are only warnings.
 #[test]
-fn keys_are_saved_whatever_becomes_of_the_rest() {
+fn salvage_saves_keys_even_if_other_files_fail() {
     let folder = fresh_dir();
     let [data, saved] = ["data", "saved"].map(|name| folder.join(name));
     let [from, to] = [&data, &saved].map(|path| path.display().to_string());
@@ -269,7 +269,7 @@ fn keys_are_saved_whatever_becomes_of_the_rest() {
         fs::write(data.join(file), "x").expect("a file");
         fs::set_permissions(data.join(file), fs::Permissions::from_mode(mode)).expect("set");
     }
-    // All but that file is open to a user who may not give files to others.
+    // Run as a user who cannot `chown`, and who can read everything except the secret file.
     open_to_all(&folder);
     let programs = fresh_dir();
     let mut command = Command::new(public_copy(&programs).expect("copy the binary"));
@@ -289,7 +289,7 @@ fn keys_are_saved_whatever_becomes_of_the_rest() {
     }
 }
 
-/// Lets all users change a folder and what is in it, but for files named `secret`.
+/// Makes a directory tree writable for all users, except for files named `secret`.
 fn open_to_all(path: &Path) {
     if path.ends_with("secret") {
         return;

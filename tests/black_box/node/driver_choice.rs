@@ -1,11 +1,11 @@
-//! Which driver runs: chosen by the node, forced by a flag, staged by forbidding io_uring.
+//! Driver selection: automatic, forced by a flag, and with io_uring unavailable.
 
 use support::{Node, Options};
 
 /// An unprivileged user and group: Debian's `nobody`.
 const NOBODY: u32 = 65_534;
 
-/// That the node runs on epoll, says so and why in one line, and works.
+/// Asserts that the node falls back to epoll, logs the reason in one line, and works.
 #[track_caller]
 fn falls_back(options: Options, because: &[&str]) {
     let node = Node::start_with(options);
@@ -27,7 +27,7 @@ fn explains_epoll(node: &Node, because: &[&str]) {
 }
 
 #[test]
-fn io_uring_is_chosen_where_it_can_be_had() {
+fn io_uring_is_chosen_when_available() {
     let node = Node::start_with(Options::default());
     assert_eq!(node.driver, "uring");
 }
@@ -37,8 +37,8 @@ fn io_uring_forbidden() {
     falls_back(Options { forbid_uring: true, ..Options::default() }, &["forbid", "seccomp"]);
 }
 
-/// Root may lock what it wants, so the limit counts for another user only. Linux 6.14 gives no ring then, and
-/// Linux 7.3 does: either way the node works.
+/// The memlock limit applies only to non-root users. With a limit of 0, Linux 6.14 refuses a ring
+/// and Linux 7.3 does not. The node must work either way.
 #[test]
 fn no_locked_memory() {
     let options =
@@ -66,9 +66,9 @@ fn io_uring_forbidden_and_no_locked_memory() {
     );
 }
 
-/// Asked for by name and not to be had: an error, not another driver.
+/// An explicitly requested driver that is unavailable is an error, with no fallback.
 #[test]
-fn io_uring_by_name_is_not_replaced() {
+fn explicit_io_uring_does_not_fall_back() {
     let options = Options { forbid_uring: true, ..Options::driver("uring") };
     let Err(said) = Node::try_start(options) else { panic!("it must not start") };
     assert!(said.contains("io_uring"), "{said}");

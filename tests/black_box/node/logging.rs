@@ -1,4 +1,4 @@
-//! The log: which lines it has, and their form.
+//! Log formats and levels.
 
 use std::fs;
 use std::process::Stdio;
@@ -10,9 +10,9 @@ use support::node::fresh_dir;
 use support::refusal::serve;
 use support::{Node, Options, eventually, tools};
 
-/// One object a line from the first to the last, whatever it is about.
+/// With `--log-format json`, every output line is a JSON object.
 #[test]
-fn json_objects() {
+fn every_line_is_a_json_object() {
     let dir = fresh_dir();
     let config = dir.join("config.yaml");
     fs::write(
@@ -44,7 +44,7 @@ fn json_objects() {
     assert!(levels.contains(&"INFO".into()) && levels.contains(&"ERROR".into()), "{lines}");
 }
 
-/// The level of a line, which must have all fields that each line has.
+/// Returns the level of a JSON log line, and checks that it has all mandatory fields.
 #[track_caller]
 fn level_of(line: &str) -> String {
     let fields: Value = serde_json::from_str(line).unwrap_or_else(|why| panic!("{why}: {line}"));
@@ -54,9 +54,9 @@ fn level_of(line: &str) -> String {
     fields["level"].as_str().expect("text").to_owned()
 }
 
-/// A node that cannot start says so in the same form.
+/// Startup errors are logged as JSON, too.
 #[test]
-fn a_failure_is_an_object_too() {
+fn a_startup_failure_is_logged_as_json() {
     let flags = ["--log-format", "json", "--config", "/nowhere.yaml"];
     let ended = tools::run(&mut serve("epoll", &flags), Duration::from_secs(10));
     assert_eq!(ended.status.code(), Some(1));
@@ -67,12 +67,12 @@ fn a_failure_is_an_object_too() {
 }
 
 #[test]
-fn only_lines_of_the_level_and_above() {
+fn the_log_level_filters_lines() {
     let lines = |level: &[&str]| {
         let options = level.iter().fold(Options::driver("epoll"), |o, flag| o.arg(*flag));
         let mut node = Node::start_with(options);
         node.signal(Signal::TERM);
-        node.wait(Duration::from_secs(10)); // which lets the last lines out
+        node.wait(Duration::from_secs(10)); // the exit flushes the log
         node.output().contains("draining")
     };
     assert!(lines(&[]), "by default");

@@ -1,7 +1,6 @@
-//! The manual: its commands work as they are written, its documents are valid, its links lead
-//! somewhere.
+//! Checks the manual: its commands work as written, its documents are valid, and its links resolve.
 //!
-//! Commands run in a network of their own, where the default ports are free.
+//! Commands run in a private network namespace, where the default ports are free.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -19,15 +18,15 @@ fn page(name: &str) -> String {
     fs::read_to_string(root().join(name)).unwrap_or_else(|error| panic!("{name}: {error}"))
 }
 
-/// The blocks of a page in that language.
+/// Returns the fenced code blocks of a page that are in `language`.
 fn blocks(page: &str, language: &str) -> Vec<String> {
     let fence = format!("```{language}\n");
     let blocks = page.split(&fence).skip(1);
     blocks.map(|rest| rest.split("```").next().unwrap_or_default().to_owned()).collect()
 }
 
-/// Waits for a node. Who types takes as long as a node needs, and a script does not.
-/// A node serves keys before it prints `ready`, so its output goes through a file to keep the order.
+/// Shell code that replaces `& sleep 1` with a wait until the node is ready. A node serves keys
+/// before it prints `ready`, so its output goes through a file to keep the order.
 const NODE: &str = "> node.out & \
     until grep -qsx ready node.out && [ \"$(redis-cli exists x)\" = 0 ]; do sleep 0.1; done; \
     cat node.out; rm node.out";
@@ -36,9 +35,10 @@ const NODE: &str = "> node.out & \
 const SUBSCRIBER: &str =
     "> subscriber.out & until grep -qsx 1 subscriber.out; do sleep 0.1; done; cat subscriber.out";
 
-/// The examples themselves wait for the backends that they start: those may take longer than a node.
+/// Replaces an example's fixed sleeps with waits, and delays its backend to check that the example
+/// waits for it.
 fn patient(example: &str) -> String {
-    // The slowest backend that an example has to get along with.
+    // Simulate the slowest backend that an example must tolerate.
     let server = "python3 -m http.server";
     let example = example.replace(server, &format!("sleep 2 && exec {server}"));
     let example = example.replace("news & sleep 1\n", &format!("news {SUBSCRIBER}\n"));
@@ -46,15 +46,14 @@ fn patient(example: &str) -> String {
     example.replace("& sleep 1", NODE)
 }
 
-/// Runs a script as somebody pastes it, in a folder with `corelane` in its path and in
-/// `target/release`.
+/// Runs a script as if pasted into a shell, with `corelane` in `PATH` and in `target/release`.
 #[track_caller]
 fn paste(script: &str) -> Output {
     let folder = Folder::new();
     let release = folder.0.join("target/release");
     fs::create_dir_all(&release).expect("make a folder");
     symlink(binary(), release.join("corelane")).expect("link the program");
-    // What is left running ends with the first process of its process namespace.
+    // Leftover processes die with the first process of the PID namespace.
     let script = format!(
         "ip link set lo up; cd {}; PATH=$PWD/target/release:$PATH\n{script}\nexit 0\n",
         folder.0.display()
@@ -75,7 +74,7 @@ fn check(output: &Output, expect: &[&str]) {
 }
 
 #[test]
-fn the_readme_line_by_line() {
+fn the_readme_commands_work() {
     let readme = page("README.md");
     let mut commands = blocks(&readme, "sh");
     let start = commands.remove(0);
@@ -88,15 +87,15 @@ fn the_readme_line_by_line() {
     );
 }
 
-/// Says how many of the processes that an example has started are still there.
+/// Shell code that prints how many of an example's background processes are still running.
 const LEFT: &str = "for n in $(seq 300); do [ -z \"$(jobs -pr)\" ] && break; sleep 0.1; done
 echo left: $(jobs -pr | wc -l)
 ";
 
-/// All commands of a page, one after the other as they stand there, up to the last one, which ends what they
-/// have started.
+/// Runs all commands of each page in order, and checks that the last one stops everything they
+/// started.
 #[test]
-fn commands_do_what_their_pages_say() {
+fn documented_commands_work() {
     for (name, expect) in [
         ("docs/collections.md", &["ada\n10\n", "urgent\nreport"][..]),
         ("docs/control-plane.md", &["hello from the backend"]),
@@ -127,7 +126,8 @@ fn commands_do_what_their_pages_say() {
             }
             script += &patient(&block);
         }
-        // Where later examples need the node, the page says how to end it.
+        // Some pages leave the node running for later examples, and explain in prose how to stop
+        // it.
         if text.contains("`kill $(jobs -p)` ends it") {
             script += "kill $(jobs -p)\n";
         }
@@ -145,7 +145,7 @@ fn two_services_in_a_mesh() {
     check(&paste(&script), &["Directory listing", "127.0.0.1:15006  ready  80/http", "left: 0\n"]);
 }
 
-/// The page makes all that its Gateways need.
+/// The commands on the TLS page create everything that its Gateway examples need.
 #[test]
 fn certificates_of_gateways_and_a_redirect() {
     let page = page("docs/tls.md");
@@ -179,7 +179,7 @@ fn the_cache_from_a_shell_python_and_javascript() {
 #[test]
 fn two_sites_with_a_limit_for_each_client() {
     let example = blocks(&page("docs/rate-limits.md"), "sh").remove(0);
-    // So that no token comes back meanwhile.
+    // Use a long period, so that no token is refilled during the test.
     let example = patient(&example).replace("period: 1s", "period: 1h");
     let more =
         "for n in 1 2 3 4 5; do curl -s -H 'Host: api.example.com' http://127.0.0.1:8080/; done\n";
@@ -190,7 +190,7 @@ fn two_sites_with_a_limit_for_each_client() {
     );
 }
 
-/// Pages whose documents make a configuration together.
+/// The YAML examples of each group of pages form a valid configuration.
 #[test]
 fn documents_are_valid() {
     for pages in
@@ -205,7 +205,7 @@ fn documents_are_valid() {
     validate(&page("packaging/corelane.yaml"));
 }
 
-/// A document, also where the page shows the rules of an HTTPRoute alone.
+/// Wraps an example that shows only `rules:` in a complete HTTPRoute.
 fn whole(example: String) -> String {
     if !example.starts_with("rules:") {
         return example;
@@ -227,7 +227,7 @@ fn validate(documents: &str) {
     assert!(said.status.success(), "{}\n{documents}", String::from_utf8_lossy(&said.stderr));
 }
 
-/// The name that a heading has in links, as GitHub makes it.
+/// Returns the anchor that GitHub generates for a heading.
 fn anchor(heading: &str) -> String {
     let kept = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
     kept.chars().filter(|c| c.is_alphanumeric() || matches!(c, '-' | '_')).collect()
@@ -247,7 +247,7 @@ fn pages() -> Vec<PathBuf> {
 }
 
 #[test]
-fn links_lead_somewhere() {
+fn links_resolve() {
     let mut broken = BTreeSet::new();
     for page in pages() {
         let text = fs::read_to_string(&page).expect("a page");

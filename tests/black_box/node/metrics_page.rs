@@ -1,5 +1,5 @@
-//! docs/reference/metrics.md is what the admin port has. `CORELANE_UPDATE=1 ./test quick
-//! metrics_page` writes it anew.
+//! Checks docs/reference/metrics.md against the admin port. `CORELANE_UPDATE=1 ./test quick
+//! metrics_page` regenerates the page.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use support::{Node, Options, http, root};
 
 #[test]
 fn the_page_is_up_to_date() {
-    // Some metrics are there for several shards only.
+    // Some metrics exist only with several shards.
     let node = Node::start_with(Options::driver("epoll").arg("--shards").arg("2"));
     let page = page_of(&http::get(node.admin, "/metrics").2);
     let path = root().join("docs/reference/metrics.md");
@@ -22,7 +22,7 @@ fn the_page_is_up_to_date() {
 }
 
 #[test]
-fn the_dashboard_asks_for_metrics_that_exist() {
+fn the_dashboard_queries_only_existing_metrics() {
     let root = root();
     let read =
         |path: &str| std::fs::read_to_string(root.join(path)).expect("a file of the project");
@@ -34,12 +34,12 @@ fn the_dashboard_asks_for_metrics_that_exist() {
         .collect();
     assert!(names.len() > 10, "{names:?}");
     for name in names {
-        let name = name.trim_end_matches("_bucket"); // of a histogram
+        let name = name.trim_end_matches("_bucket"); // histogram suffix
         assert!(page.contains(&format!("| `{name}` |")), "{name} is no metric");
     }
 }
 
-/// Labels of families that have no sample as long as nothing has happened.
+/// Labels of the metric families that have no samples on a fresh node.
 const LATE_LABELS: &[(&str, &str)] = &[
     ("corelane_job_last_success_timestamp_seconds", "`job_name`"),
     ("corelane_job_failures_total", "`job_name`"),
@@ -55,7 +55,7 @@ const LATE_LABELS: &[(&str, &str)] = &[
     ("corelane_service_request_seconds", "`service`, `le`"),
 ];
 
-/// The page, from what a node answers on which nothing has happened.
+/// Generates the reference page from the `/metrics` output of a fresh node.
 fn page_of(sample: &str) -> String {
     let mut page = String::from(
         "# Metrics\n\n`http://127.0.0.1:9901/metrics` has these metrics in the Prometheus text format. The \
@@ -87,7 +87,8 @@ fn page_of(sample: &str) -> String {
     page
 }
 
-/// As in `reason`: `idle`, `peer`. The version is another each time.
+/// Formats labels with their values. The values of `version` and `driver` vary, so they are
+/// omitted.
 fn shown_labels(labels: &[(String, BTreeSet<String>)]) -> String {
     let shown = labels.iter().filter(|(label, _)| label != "shard").map(|(label, values)| {
         let values: Vec<String> = values.iter().map(|value| format!("`{value}`")).collect();
@@ -99,7 +100,8 @@ fn shown_labels(labels: &[(String, BTreeSet<String>)]) -> String {
     shown.collect::<Vec<_>>().join("; ")
 }
 
-/// Pairs of a sample `name{label="value",...} 1`; no value has a quote or a comma.
+/// Parses the labels of a sample `name{label="value",...} 1`. Values must not contain quotes or
+/// commas.
 fn labels_of(sample: &str) -> impl Iterator<Item = (&str, &str)> {
     let inner = sample.split_once('{').and_then(|(_, rest)| rest.split_once('}'));
     let pairs = inner.map_or("", |(inner, _)| inner).split(',');

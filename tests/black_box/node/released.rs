@@ -1,5 +1,5 @@
-//! What released versions have stored opens in this one: keys, documents, runs of jobs, and who a
-//! node is in its cluster.
+//! Data stored by released versions opens in this one: keys, documents, job runs and cluster
+//! membership.
 //!
 //! `tests/released/COMMIT` has data directories as the binary of that commit left them when it was
 //! killed or stopped. Its clock was set back by 400 days, so the certificates of the nodes have
@@ -32,11 +32,11 @@ use support::{Client, Node, Options, eventually, root, tools};
 
 const SOON: Duration = Duration::from_secs(20);
 
-/// Releases whose files are kept, by their commits.
+/// Commits of the releases whose data directories are archived.
 const RELEASES: [&str; 1] = ["65b804b"];
 
-/// What a node is asked to store. Some of it is in its snapshot, and some changes after that. What expires
-/// after five minutes has gone when the files are read.
+/// The commands that produced the archived keys: some before the snapshot, some after it. Keys with
+/// a five-minute TTL have expired by the time the files are read.
 const WRITES: &[&str] = &[
     "MSET string one overwritten old removed x number 41",
     "SET expiring x PXAT 4102444800000",
@@ -92,7 +92,7 @@ const WRITES: &[&str] = &[
     "RPUSH last x",
 ];
 
-/// What it answers in every later release; lists in the order of their texts where it is free.
+/// Commands and the replies that every later release must give for the archived keys.
 const ANSWERS: &[(&str, &str)] = &[
     ("MGET string overwritten persisted number", r#"["one!" "new" "x" "42"]"#),
     ("EXISTS removed expired numbers", ":0"),
@@ -147,7 +147,7 @@ fn expect_keys(node: &Node) {
     }
 }
 
-/// A route that needs no server, and other documents.
+/// The archived documents, including a route that needs no backend.
 const DOCUMENTS: &str = "\
 apiVersion: gateway.networking.k8s.io/v1
 kind: HTTPRoute
@@ -177,7 +177,7 @@ metadata: {name: default}
 spec: {maxmemory: 123mb}
 ";
 
-/// Jobs that are started by hand, but for `missed`.
+/// Returns the archived jobs. All except `missed` are started manually.
 fn jobs() -> String {
     let job = |name: &str, more: &str, script: &str| {
         format!(
@@ -186,7 +186,7 @@ fn jobs() -> String {
         )
     };
     let by_hand = "schedule: \"@yearly\"\n  missedRuns: skip";
-    // The first attempt is under way when the node is killed.
+    // The first attempt is still running when the node is killed.
     let long = "echo attempt $CORELANE_ATTEMPT; [ $CORELANE_ATTEMPT = 2 ] || sleep 60";
     [
         job("good", by_hand, "echo hello"),
@@ -211,7 +211,8 @@ fn run_jobs(node: &Node) {
     }
 }
 
-/// The state of a run; empty where there is none such, or nobody schedules yet.
+/// Returns the state of a run, or an empty string if the run is unknown or there is no scheduler
+/// yet.
 fn run_state(node: &Node, run: u64) -> String {
     let said = run_with(node.admin, &["job", "runs", "-o", "json"], "");
     let runs: Vec<Value> = serde_json::from_str(&said.out).unwrap_or_default();
@@ -225,7 +226,7 @@ fn expect_documents(node: &Node) {
     assert_eq!(answer.status, 302);
     assert!(answer.field("location").expect("a place").ends_with("/new"), "{answer:?}");
     assert_eq!(node.info("maxmemory"), (123 << 20).to_string());
-    // Without a majority it adds that this may be old.
+    // Ignore stderr: without a majority, these commands warn about stale data.
     let read = |args: &[&str]| run_with(node.admin, args, "").out;
     let secret = read(&["get", "secret", "secret", "-o", "yaml"]);
     assert!(secret.contains("key: '***'") || secret.contains("key: \"***\""), "{secret}");
@@ -238,7 +239,7 @@ fn expect_jobs(node: &Node) {
     for (run, state) in [(1, "Succeeded"), (2, "Failed"), (3, "Unknown"), (4, "Succeeded")] {
         eventually(&format!("run {run}: {state}"), SOON, || run_state(node, run) == state);
     }
-    // What was due meanwhile.
+    // A run that was missed while the node was down.
     eventually("a late run", SOON, || run_state(node, 5) == "Succeeded");
     let jobs = must(node.admin, &["job", "ls", "-o", "json"]);
     let jobs: Vec<Value> = serde_json::from_str(&jobs).expect("JSON");
@@ -247,7 +248,7 @@ fn expect_jobs(node: &Node) {
     assert_eq!(must(node.admin, &["job", "run", "good"]), "run 6\n");
 }
 
-/// Where the files of a release are.
+/// Returns the directory with the archives of a release.
 pub(super) fn folder_of(release: &str) -> PathBuf {
     root().join("tests/released").join(release)
 }
@@ -273,7 +274,7 @@ pub(super) fn end(mut node: Node, signal: Signal) {
 }
 
 #[test]
-fn a_node_alone() {
+fn a_standalone_data_directory_opens() {
     for release in RELEASES {
         for (number, shards) in ["1", "3"].into_iter().enumerate() {
             let folder = unpack(release, "alone.tar.gz");
@@ -281,7 +282,7 @@ fn a_node_alone() {
             expect_keys(&node);
             expect_documents(&node);
             expect_jobs(&node);
-            // It goes on with these files, and they are found again.
+            // The node keeps writing to these files, and can open them again.
             apply(node.admin, "apiVersion: v1\nkind: Secret\nmetadata: {name: new}\n");
             node.client().call("SELECT 15");
             assert!(node.client().call("BGSAVE").text().contains("start"));
@@ -294,9 +295,9 @@ fn a_node_alone() {
     }
 }
 
-/// Changes of several shards, a clean end, and no documents.
+/// Opens data that three shards wrote before a clean shutdown, without any documents.
 #[test]
-fn several_shards() {
+fn data_of_several_shards_opens() {
     for release in RELEASES {
         for shards in ["1", "2", "3"] {
             let folder = unpack(release, "shards.tar.gz");
@@ -306,7 +307,7 @@ fn several_shards() {
     }
 }
 
-/// Members of clusters listen where they did, so they run in a network of their own.
+/// Cluster members reuse their stored peer ports, so this runs in a private network namespace.
 #[test]
 fn clusters() {
     tools::alone(module_path!(), "clusters");
@@ -323,7 +324,7 @@ mod in_a_network_of_its_own {
     }
 }
 
-/// Its log begins with a snapshot, and its certificate has expired.
+/// Opens a one-node cluster whose log starts with a snapshot and whose certificate has expired.
 fn a_cluster_of_one(release: &str) {
     let folder = unpack(release, "one.tar.gz");
     let node = start(&folder, "data", &[]);
@@ -334,7 +335,7 @@ fn a_cluster_of_one(release: &str) {
     });
     let secret = "apiVersion: v1\nkind: Secret\nmetadata: {name: new}\n";
     eventually("it decides", SOON, || run_with(node.admin, &["apply", "-f", "-"], secret).good);
-    // Without a default route it adds a note to the errors.
+    // Ignore stderr, which has a note if there is no default route.
     let line = run_with(node.admin, &["cluster", "token"], "").out;
     let join = line.trim_end().strip_prefix("corelane serve --join ").expect("a line to paste");
     let second = start(&folder, "second", &["--join", join, "--peer", "127.0.0.1:0"]);
@@ -343,7 +344,8 @@ fn a_cluster_of_one(release: &str) {
     });
 }
 
-/// All certificates have expired. Each node serves alone, and together they agree again.
+/// Opens a three-node cluster with expired certificates. Each node serves alone, and together they
+/// regain a quorum.
 fn a_cluster_of_three(release: &str) {
     let folder = unpack(release, "three.tar.gz");
     let third = start(&folder, "c", &[]);
@@ -362,10 +364,11 @@ fn a_cluster_of_three(release: &str) {
     }
 }
 
-/// An archive, the data directories in it, and what writes them.
+/// An archive's file name, its data directories, and the function that writes them.
 type Archive = (&'static str, &'static [&'static str], fn(&Folder));
 
-/// Writes the files of a release, with its binary: see the module's text.
+/// Writes the archives of a release, using that release's binary. The module documentation has the
+/// steps.
 #[test]
 #[ignore = "by hand, once for each release"]
 fn write_files() {
@@ -379,7 +382,7 @@ fn write_files() {
     ];
     for (file, names, write) in archives {
         let (file, folder) = (folder_of(&release).join(file), Folder::new());
-        // What has been written never changes.
+        // Existing archives must never change.
         if !file.exists() {
             write(&folder);
             let mut tar = Command::new("tar");
@@ -404,7 +407,7 @@ fn write_shards(folder: &Folder) {
     end(node, Signal::TERM);
 }
 
-/// With more entries than a log keeps, so that it begins with a snapshot.
+/// Writes enough entries to compact the log, so that it starts with a snapshot.
 fn write_cluster_of_one(folder: &Folder) {
     let node = start(folder, "data", &["--peer", "127.0.0.1:21010"]);
     apply(node.admin, DOCUMENTS);

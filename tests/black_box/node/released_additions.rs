@@ -1,7 +1,7 @@
 //! Records and files that were added to format version 1 open in this release: streams, the rename
 //! of a large value, and quotas.
 //!
-//! `./test quick released_additions::write_files --ignored` has written the archive, once.
+//! The archive was written once, by `./test quick released_additions::write_files --ignored`.
 
 use std::process::Command;
 use std::time::Duration;
@@ -18,7 +18,7 @@ const RELEASE: &str = "4139c94b";
 const ARCHIVE: &str = "additions.tar.gz";
 const LARGE_BYTES: usize = 1 << 20;
 
-/// The longest period there is, 11 years. The usage in the archive counts until 2038.
+/// A quota with the maximum period, 11 years, so that the archived usage counts until 2038.
 const QUOTA: &str = "apiVersion: corelane.dev/v1\nkind: RateLimitPolicy\nmetadata: {name: quota}\n\
     spec:\n  limits: [{name: quota, algorithm: slidingLog, rate: 10, period: 99999h}]\n";
 

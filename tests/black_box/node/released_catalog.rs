@@ -1,6 +1,6 @@
 //! The records of users, libraries, Bloom filters and Count-Min sketches open in this release.
 //!
-//! `./test quick released_catalog::write_files --ignored` has written the archive, once.
+//! The archive was written once, by `./test quick released_catalog::write_files --ignored`.
 
 use std::process::Command;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Starting: what a node says, and that whatever keeps it from running is one clear line.
+//! The startup output of a node, and its one-line errors when it cannot start.
 
 use std::fs;
 use std::net::{SocketAddr, TcpListener};
@@ -40,7 +40,8 @@ fn first_core() -> String {
     allowed.chars().take_while(char::is_ascii_digit).collect()
 }
 
-/// On one or two cores there is one shard, which floats; fewer than the machine has are explained.
+/// With one allowed core, the node runs one unpinned shard, and explains why if the machine has
+/// more.
 fn one_shard_on_one_core(driver: &str) {
     let first = first_core();
     let cores = Some(first.clone());
@@ -69,8 +70,7 @@ fn with_default_cluster(driver: &str) -> Node {
     Node::start_with(Options { default_cluster: true, ..options })
 }
 
-/// Without a word about them, the cluster's ports are opened all or not at all, and the node
-/// says which.
+/// The default cluster ports are opened either all or not at all, and the node reports which.
 fn default_ports(driver: &str) {
     let [first, second] = [7000, 7001].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
     let node = with_default_cluster(driver);
@@ -80,7 +80,7 @@ fn default_ports(driver: &str) {
     assert_eq!(node.cluster_client(1).call("PING").text(), "PONG");
     drop(node);
 
-    // A ring gives its port back a little after its process has ended.
+    // io_uring releases a port shortly after its process has exited.
     let mut taken = None;
     eventually("the port is free again", Duration::from_secs(5), || {
         taken = TcpListener::bind(second).ok();
@@ -106,11 +106,11 @@ fn no_cluster_on_request(driver: &str) {
     assert_eq!(node.info("cluster_enabled"), "0");
 }
 
-/// A node of flags of one's own; it ends with this.
+/// A node started from a custom command line, and killed on drop.
 struct Bare(Child, PathBuf);
 
 impl Bare {
-    /// Starts it and waits until it is ready; returns what it has said.
+    /// Starts the node, waits until it is ready, and returns its output.
     fn start(command: &mut Command) -> (Self, String) {
         let dir = fresh_dir();
         let file = dir.join("output");
@@ -142,7 +142,7 @@ fn no_http_and_no_admin_on_request(driver: &str) {
     assert!(!said.contains("http") && !said.contains("admin"), "{said}");
     drop(node);
 
-    // Gateways have their ports all the same, and routes without one have nowhere to be.
+    // With `--http off`, Gateways still listen, but routes without a Gateway are an error.
     let dir = fresh_dir();
     let (gateway, file) = (dir.join("gateway.yaml"), |path: &PathBuf| path.display().to_string());
     let free = free_address();
@@ -165,7 +165,7 @@ fn no_http_and_no_admin_on_request(driver: &str) {
     fs::remove_dir_all(dir).expect("clean up");
 }
 
-/// A proxy alone has no port for Redis clients, and still keeps its configuration.
+/// A node with `--resp off` proxies HTTP and still locks its data directory.
 fn no_redis_on_request(driver: &str) {
     let (backend, dir) = (Upstream::start(), fresh_dir());
     let data = dir.join("data").display().to_string();
@@ -182,7 +182,7 @@ fn no_redis_on_request(driver: &str) {
     fs::remove_dir_all(dir).expect("clean up");
 }
 
-/// Ports that were asked for by name and cannot be had: no node.
+/// Startup fails if explicitly requested cluster ports are unavailable.
 fn cluster_ports_by_name(driver: &str) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("bind");
     let addr = listener.local_addr().expect("an address");
@@ -198,7 +198,7 @@ fn an_address_of_another_machine(driver: &str) {
     assert!(line.contains("192.0.2.1"), "{line}");
 }
 
-/// Beyond loopback without a password: refused, and the line says what to do.
+/// Listening beyond loopback without a password is refused with a hint.
 fn open_to_the_world_without_a_password(driver: &str) {
     let line = refused(&mut serve(driver, &["--resp", "0.0.0.0:0"]));
     assert!(line.contains("--requirepass-file"), "{line}");
@@ -255,8 +255,8 @@ fn files_that_are_not_there(driver: &str) {
     fs::remove_dir_all(dir).expect("clean up");
 }
 
-/// A password file as editors leave it; and clients over IPv4 of a listener for IPv6, who are known
-/// by the address that they know themselves by.
+/// Password files may contain a BOM, CRLF or trailing spaces. IPv4 clients of an IPv6 listener
+/// appear with their plain IPv4 address.
 fn passwords_with_marks_and_clients_by_address(driver: &str) {
     let dir = fresh_dir();
     let file = dir.join("password");
@@ -278,7 +278,7 @@ fn passwords_with_marks_and_clients_by_address(driver: &str) {
     fs::remove_dir_all(dir).expect("clean up");
 }
 
-/// Paths of the wrong kind, or where nothing can be written.
+/// Paths of the wrong file type, or that cannot be written, are reported with their flag.
 fn paths_that_lead_nowhere(driver: &str) {
     let dir = fresh_dir();
     let path = |name: &str| dir.join(name).display().to_string();
@@ -305,7 +305,7 @@ fn paths_that_lead_nowhere(driver: &str) {
     fs::remove_dir_all(dir).expect("clean up");
 }
 
-/// systemd and others wait for a word on this socket before they start what needs the node.
+/// The node sends `READY=1` to `NOTIFY_SOCKET`, for systemd and similar service managers.
 fn the_service_manager_is_told(driver: &str) {
     let dir = fresh_dir();
     let path = dir.join("notify");
@@ -319,7 +319,7 @@ fn the_service_manager_is_told(driver: &str) {
     fs::remove_dir_all(dir).expect("clean up");
 }
 
-/// SIGHUP while a node starts is heeded once it has; it ends nothing.
+/// A SIGHUP during startup does not kill the node, and triggers a reload afterwards.
 fn sighup_amid_the_start(driver: &str) {
     let dir = fresh_dir();
     let config = dir.join("config.yaml");
@@ -330,7 +330,8 @@ fn sighup_amid_the_start(driver: &str) {
         let log = dir.join(format!("log-{round}"));
         command.stderr(fs::File::create(&log).expect("a file")).stdout(Stdio::null());
         let mut child = command.spawn().expect("start");
-        // The log's thread starts once SIGHUP is caught, and before the files are read.
+        // The logging thread starts after the SIGHUP handler is installed and before the files are
+        // read.
         let threads = format!("/proc/{}/task", child.id());
         eventually("SIGHUP is caught", Duration::from_secs(5), || {
             fs::read_dir(&threads).is_ok_and(|threads| threads.count() > 1)
@@ -348,7 +349,7 @@ fn sighup_amid_the_start(driver: &str) {
     fs::remove_dir_all(dir).expect("clean up");
 }
 
-/// SIGHUP opens the access log anew: where that fails, the log says which file it was.
+/// If SIGHUP cannot reopen the access log, the error names the file.
 fn an_access_log_that_cannot_be_opened_anew(driver: &str) {
     let dir = fresh_dir();
     let (folder, file) = (dir.join("folder"), dir.join("folder/log").display().to_string());
@@ -364,7 +365,7 @@ fn an_access_log_that_cannot_be_opened_anew(driver: &str) {
     fs::remove_dir_all(dir).expect("clean up");
 }
 
-/// So few open files that the node cannot even listen.
+/// A file descriptor limit too low even for the listeners gives a clear error.
 fn far_too_few_open_files(driver: &str) {
     let mut shell = Command::new("bash");
     shell.args(["-c", "ulimit -n 8 && exec \"$0\" \"$@\""]).arg(binary());
@@ -373,10 +374,11 @@ fn far_too_few_open_files(driver: &str) {
     assert!(line.contains("ulimit -n") || line.contains("open files"), "{line}");
 }
 
-/// Few open files: it runs, says how many clients it can hold, and refuses the others in words.
+/// With a low file descriptor limit, the node warns, serves some clients and rejects the rest with
+/// an error.
 fn few_open_files(driver: &str) {
     few_files(Options::driver(driver), 100);
-    // Each shard needs some itself. There may be eight a core.
+    // Each shard needs descriptors of its own. At most eight shards per core are allowed.
     let cores = std::thread::available_parallelism().expect("a number of cores");
     let shards = (8 * cores.get()).min(16);
     few_files(Options::driver(driver).arg("--shards").arg(shards.to_string()), 50);
@@ -426,7 +428,7 @@ fn flags_that_make_no_sense(driver: &str) {
     assert!(String::from_utf8_lossy(&output.stderr).contains("epoll"), "it names the drivers");
 }
 
-/// Any two shards hold memory for each other: very many of them would take all of it.
+/// The shard count is limited per core, because every pair of shards reserves memory.
 fn more_shards_than_cores_have_room_for(driver: &str) {
     let core = first_core();
     let line = refused(&mut serve(driver, &["--cpus", &core, "--shards", "9"]));
@@ -435,7 +437,7 @@ fn more_shards_than_cores_have_room_for(driver: &str) {
     assert!(line.contains("--shards 1025: expected 1 to "), "{line}");
 }
 
-/// A crash leaves nothing behind that keeps the next node from the same port.
+/// A new node can bind the port of a node that has just crashed.
 fn the_same_port_again_after_a_kill(driver: &str) {
     let node = Node::start(driver);
     let addr = node.resp.to_string();
@@ -455,7 +457,7 @@ fn help_and_version() {
     }
 }
 
-/// Who has set a password gets commands that give it.
+/// The command suggested at startup works when a password is set.
 fn commands_with_a_password(driver: &str) {
     let password = Some("a secret".to_owned());
     let node = Node::start_with(Options { password, ..Options::driver(driver) });
@@ -465,7 +467,7 @@ fn commands_with_a_password(driver: &str) {
     assert_eq!(String::from_utf8_lossy(&said.stdout).trim(), "OK", "{command}: {said:?}");
 }
 
-/// A file with a Service alone is right, and serves nobody.
+/// A configuration without routes is valid, and the startup output mentions that it has none.
 fn files_without_routes(driver: &str) {
     let dir = fresh_dir();
     let config = dir.join("config.yaml");

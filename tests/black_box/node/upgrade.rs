@@ -24,7 +24,7 @@ const KEEP_ALIVE_GRACE: Duration = Duration::from_secs(2);
 
 on_each_driver!(clients_and_journal_survive, keys_survive_without_a_journal);
 
-/// A client that repeats a step until it is stopped. The step says whether it has made progress.
+/// A client that repeats a step until stopped. The step returns whether it made progress.
 struct Load {
     stop: Arc<AtomicBool>,
     done: Arc<AtomicU64>,
@@ -223,7 +223,7 @@ fn a_binary_that_fails_does_no_harm() {
     expect_keys(&node, writer.finish());
 }
 
-/// The Debian package restarts the service at this exit status.
+/// Exits with status 3, on which the Debian package restarts the service instead.
 #[test]
 fn a_process_without_upgrades_is_left_alone() {
     let mut command = Command::new(node::binary());

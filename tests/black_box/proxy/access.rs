@@ -1,4 +1,4 @@
-//! AccessPolicy, and clients' certificates at ports of Gateways.
+//! AccessPolicy, and client certificates on Gateway listeners.
 
 use std::process::{Command, Output};
 use std::time::Duration;
@@ -16,7 +16,8 @@ fn policy(name: &str, spec: &str) -> String {
     )
 }
 
-/// By address, method and path; what fits no rule is refused, or only counted.
+/// Rules match by address, method and path. Unmatched requests are denied, or only counted in a dry
+/// run.
 fn requests_are_refused(driver: &str) {
     let (server, folder) = (Upstream::start(), Folder::new());
     let rules = "rules: [{paths: [/bytes], addresses: [192.0.2.0/24]}, {action: Deny, paths: [/bytes]}, \
@@ -64,7 +65,7 @@ fn curl(authority: &Authority, certificate: Option<&Certificate>, url: &str) -> 
     tools::run(command.args(["--write-out", "%{http_code}", url]), Duration::from_secs(20))
 }
 
-/// A Gateway asks clients for certificates, and a policy looks at the names in them.
+/// A Gateway requires client certificates, and policies match the identities in them.
 fn clients_have_names(driver: &str) {
     const LIMIT: &str = "---\napiVersion: corelane.dev/v1\nkind: RateLimitPolicy\nmetadata: {name: a}\n\
         spec: {targetRefs: [{name: test}], limits: [{name: a, rate: 1, period: 1h, key: [client.identity]}]}\n";

@@ -1,5 +1,5 @@
-//! The access log: each request once, as the client saw it; and a log that cannot be written
-//! stalls nobody.
+//! The access log records each request once, as the client saw it. An unwritable log never stalls
+//! requests.
 
 use std::collections::{HashMap, HashSet};
 use std::fs;
@@ -24,7 +24,7 @@ fn logging(driver: &str, log: &Path, upstream: SocketAddr) -> Node {
     Node::start_with(flags(options.arg("--shards").arg("2"), &[upstream]))
 }
 
-/// The lines of a log; each must be an object by itself.
+/// Parses a log, asserting that every line is complete JSON.
 #[track_caller]
 fn lines(log: &Path) -> Vec<Value> {
     let text = fs::read_to_string(log).expect("the log");
@@ -34,7 +34,7 @@ fn lines(log: &Path) -> Vec<Value> {
     text.lines().map(line).collect()
 }
 
-/// Waits until so many lines are there.
+/// Waits until the log has `count` lines, and returns them.
 #[track_caller]
 fn wait_for(log: &Path, count: usize) -> Vec<Value> {
     let there = || fs::read(log).map_or(0, |text| text.iter().filter(|b| **b == b'\n').count());
@@ -42,7 +42,7 @@ fn wait_for(log: &Path, count: usize) -> Vec<Value> {
     lines(log)
 }
 
-/// What a client saw of a request.
+/// The client's view of a request, to compare with its log line.
 #[derive(Debug, PartialEq)]
 struct Saw {
     status: u64,
@@ -51,7 +51,7 @@ struct Saw {
     cause: &'static str,
 }
 
-/// A request of each kind, by a name of its own.
+/// Sends the `n`-th request of a mix, and returns its unique ID and the client's view of it.
 fn ask(web: &mut HttpClient, n: usize) -> (String, Saw) {
     let id = format!("request-{:p}-{n}", &raw const *web);
     let (method, path, body) = match n % 6 {
@@ -78,7 +78,7 @@ fn ask(web: &mut HttpClient, n: usize) -> (String, Saw) {
     (id, saw)
 }
 
-/// Every request of a load is there once, valid, and says what its client saw.
+/// Under load, each request is logged exactly once, with the values that its client saw.
 fn every_request_once(driver: &str) {
     let (upstream, folder) = (Upstream::start(), Folder::new());
     let log = folder.path("access.log");
@@ -95,14 +95,14 @@ fn every_request_once(driver: &str) {
         })
         .collect();
     let mut saw = HashMap::new();
-    let mut alive = Vec::new(); // their addresses are part of the names
+    let mut alive = Vec::new(); // keeps the addresses in the request IDs unique
     for client in clients {
         let (all, web) = client.join().expect("a client");
         saw.extend(all);
         alive.push(web);
     }
     assert_eq!(saw.len(), 2_000);
-    // At once: what has not left the shards yet is written before the end.
+    // Stop immediately: lines still buffered in the shards must be flushed on exit.
     node.signal(Signal::TERM);
     assert_eq!(node.wait(Duration::from_secs(10)).code(), Some(0));
     let lines = lines(&log);
@@ -127,7 +127,7 @@ fn every_request_once(driver: &str) {
     }
 }
 
-/// The proxy's own answers, what is no request, and what is broken off are there, too.
+/// Proxy-generated errors, malformed requests, aborted requests and tunnels are logged, too.
 fn what_goes_wrong_is_there(driver: &str) {
     let (upstream, folder) = (Upstream::start(), Folder::new());
     let log = folder.path("access.log");
@@ -176,7 +176,7 @@ fn expect_unique_ids(lines: &[Value]) {
     assert_eq!(ids.len(), lines.len(), "ids are unique: {lines:#?}");
 }
 
-/// The file is moved away and SIGHUP opens a new one, under load: no line is lost between them.
+/// Rotating the log under load, by renaming it and sending SIGHUP, loses no line.
 fn a_moved_log_goes_on(driver: &str) {
     let (upstream, folder) = (Upstream::start(), Folder::new());
     let log = folder.path("access.log");
@@ -191,7 +191,7 @@ fn a_moved_log_goes_on(driver: &str) {
     }
     let done = load.stop();
     done.expect_no_failures(1_000);
-    // A writer that has no turn for long loses lines, which are counted; opening the file loses none.
+    // A starved writer thread may drop lines, which are counted. Reopening the file must drop none.
     let logs = || old.iter().chain([&log]);
     let ends = |log: &PathBuf| {
         let bytes = fs::read(log).expect("a log");
@@ -207,7 +207,7 @@ fn a_moved_log_goes_on(driver: &str) {
     expect_unique_ids(&all);
 }
 
-/// A small file system of the test's own.
+/// A small tmpfs that is unmounted on drop.
 struct Disk(PathBuf);
 
 impl Disk {
@@ -228,7 +228,7 @@ impl Drop for Disk {
     }
 }
 
-/// Lines that did not get into the file, as the node counts them.
+/// Returns the node's count of lines that were dropped or could not be written.
 fn lost(node: &Node) -> u64 {
     let fate = |fate: &str| {
         counter(node, "corelane_access_log_lines_total", &[&format!("fate=\"{fate}\"")])
@@ -236,8 +236,8 @@ fn lost(node: &Node) -> u64 {
     fate("lost") + fate("failed")
 }
 
-/// A full disk loses lines, which are counted, and no requests; when there is room again,
-/// lines go on, each of them whole.
+/// A full disk drops and counts log lines but fails no request. Logging resumes with complete lines
+/// when there is space.
 fn a_full_disk_stalls_nobody(driver: &str) {
     let (upstream, folder) = (Upstream::start(), Folder::new());
     let disk = Disk::of_kilobytes(&folder, 96);
@@ -272,28 +272,28 @@ fn named_pipe(folder: &Folder) -> PathBuf {
     pipe
 }
 
-/// A reader that takes what there is and never waits.
+/// Opens a pipe for non-blocking reads.
 fn reader_of(pipe: &Path) -> fs::File {
     let flags = rustix::fs::OFlags::NONBLOCK.bits() as i32;
     fs::OpenOptions::new().read(true).custom_flags(flags).open(pipe).expect("a reader")
 }
 
-/// Asks until a line of it has come to the reader.
+/// Sends requests until a complete log line arrives at `reader`.
 #[track_caller]
 fn expect_a_line(web: &mut HttpClient, reader: &mut fs::File) {
     let mut text = Vec::new();
     eventually("a line", Duration::from_secs(10), || {
         assert_eq!(web.get("/bytes/10").status, 200);
         std::thread::sleep(Duration::from_millis(50));
-        let _ = reader.read_to_end(&mut text); // it says that more may come
+        let _ = reader.read_to_end(&mut text); // fails with WouldBlock while the pipe is open
         text.contains(&b'\n')
     });
     let line = text.split(|byte| *byte == b'\n').next().expect("a line");
     serde_json::from_slice::<Value>(line).expect("the first line is whole");
 }
 
-/// A pipe without a reader is told, at the start and at SIGHUP, and nothing waits for one; whoever
-/// reads it later gets the lines from then on.
+/// A pipe without a reader is reported at startup and on SIGHUP, without blocking. A later reader
+/// gets the new lines.
 fn a_pipe_without_a_reader(driver: &str) {
     let (upstream, folder) = (Upstream::start(), Folder::new());
     let pipe = named_pipe(&folder);
@@ -324,8 +324,7 @@ fn a_pipe_without_a_reader(driver: &str) {
     assert_eq!(node.wait(Duration::from_secs(10)).code(), Some(0));
 }
 
-/// A log that nobody takes lines from (a pipe whose reader has stopped) stalls no request, and
-/// the node still ends when it is told to.
+/// A pipe whose reader has stopped stalls neither requests nor shutdown.
 fn a_stuck_log_stalls_nobody(driver: &str) {
     let (upstream, folder) = (Upstream::start(), Folder::new());
     let pipe = named_pipe(&folder);
@@ -340,7 +339,7 @@ fn a_stuck_log_stalls_nobody(driver: &str) {
     drop(reader);
 }
 
-/// `--access-log -`: standard output has the lines of requests and nothing else, and its reader may stop.
+/// With `--access-log -`, stdout carries only log lines, and a stalled reader does no harm.
 fn standard_output_has_the_log_alone(driver: &str) {
     let (upstream, folder) = (Upstream::start(), Folder::new());
     let start = |stdout: &Path| {
@@ -370,9 +369,10 @@ fn standard_output_has_the_log_alone(driver: &str) {
     drop(reader);
 }
 
-/// Names of requests do not begin anew with the stored keys, so that each is found once in the log.
+/// Request IDs do not repeat after a restart with the same data directory, so they stay unique in
+/// the log.
 #[test]
-fn names_of_requests_differ_after_a_restart() {
+fn request_ids_differ_after_a_restart() {
     let folder = Folder::new();
     let first_name = || {
         let data = folder.path("data").display().to_string();

@@ -13,7 +13,8 @@ use support::{Node, Options, eventually, tools};
 
 use super::tls::{LIMIT, port, secret, subject};
 
-/// A certificate that is valid between these seconds from now.
+/// Issues a certificate that is valid from `from` to `to` seconds after now. Also returns its
+/// expiry.
 fn issue(authority: &Authority, name: &str, from: i64, to: i64) -> (Certificate, Timestamp) {
     let [from, to] =
         [from, to].map(|seconds| Timestamp::now() + SignedDuration::from_secs(seconds));
@@ -48,7 +49,7 @@ fn a_session_ends_when_the_client_certificate_expires() {
         s_client(&authority, port(&node, "https"), &format!("-{version} {args} {version}.session"))
     };
     let versions = ["tls1_2", "tls1_3"];
-    // On a busy machine the certificate can expire too early; the next one lasts longer.
+    // On a busy machine the certificate can expire too early, so retry with longer lifetimes.
     let expiry = [3, 12, 48].into_iter().find_map(|lifetime| {
         let (_, expiry) = issue(&authority, "brief", -60, lifetime);
         let resumed = versions.map(|version| {

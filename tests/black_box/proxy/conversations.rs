@@ -1,8 +1,9 @@
-//! Conversations through the proxy: both sides of it are ours, and every byte is expected.
+//! Scripted conversations through the proxy, in which the test plays both sides and checks every
+//! byte.
 //!
-//! `proxy_conversations/*.http`, played against the binary on each driver with one and two
-//! shards, each message whole, and byte by byte with one. The simulator plays the same files
-//! (tests/sim). `CORELANE_TALK=WORDS` plays the cases whose titles have these words.
+//! Plays `proxy_conversations/*.http` against the binary on each driver: whole messages with one
+//! and two shards, and byte by byte with one. The simulator (tests/sim) plays the same files.
+//! `CORELANE_TALK=WORDS` selects the cases whose titles contain these words.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -33,13 +34,13 @@ fn hold(name: &str, driver: &str) {
             if !case.is_for("sockets", shards) {
                 continue;
             }
-            // The simulator cuts on two shards, too.
+            // The simulator covers fragmentation with two shards.
             let cut = case.may_be_cut() && shards == 1;
             let bytes = cut.then_some(Delivery::ByteByByte);
             for delivery in [Some(Delivery::Whole), bytes].into_iter().flatten() {
                 played += 1;
                 if !case.limits.is_empty() {
-                    sockets = Sockets::start(driver, shards); // whose buckets are full
+                    sockets = Sockets::start(driver, shards); // a new node has full buckets
                 }
                 if let Err(why) = sockets.play(&file, case, delivery) {
                     wrong.push(format!("{name}.http, {driver}, {shards} shards, {why}"));
@@ -52,7 +53,7 @@ fn hold(name: &str, driver: &str) {
     assert!(played > 0, "none was played");
 }
 
-/// One test for each file and driver.
+/// Generates one test per file and driver.
 macro_rules! files {
     ($($name:ident),* $(,)?) => {
         const FILES: &[&str] = &[$(stringify!($name)),*];
@@ -95,7 +96,7 @@ files!(
 );
 
 #[test]
-fn every_file_is_played_and_every_case_has_a_title_of_its_own() {
+fn every_file_is_played_and_titles_are_unique() {
     let entries = fs::read_dir(folder()).expect("the folder");
     let names = entries.map(|entry| entry.expect("an entry").path());
     let names: BTreeSet<String> =

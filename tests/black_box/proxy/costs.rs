@@ -1,4 +1,5 @@
-//! What clients cost that send and do not go on: memory within the limits, and back afterwards.
+//! Memory and file descriptor use with stalled and slow peers: it is bounded, and released
+//! afterwards.
 
 use std::io::Write;
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -12,13 +13,13 @@ use support::http_node::{
 use support::http_server::{Upstream, resume};
 use support::{Node, Options, eventually};
 
-/// A node and what is behind it, and files for many clients.
+/// Raises the file descriptor limit for many clients, then starts a backend and a proxy.
 fn staged(driver: &str) -> (Upstream, Node, usize) {
     allow_files(20_000);
     stage(driver)
 }
 
-/// A thousand clients begin a large upload and stall, again and again.
+/// In each of three rounds, a thousand clients start a large upload and stall.
 fn stalled_uploads_cost_little(driver: &str) {
     const CLIENTS: usize = 1_000;
     let (upstream, node, files) = staged(driver);
@@ -46,11 +47,11 @@ fn stalled_uploads_cost_little(driver: &str) {
     clear_stage(upstream, &node, files);
 }
 
-/// Buffers of up to 16 MiB are no burst and may stay, with what the allocator has between them.
+/// Memory that may remain after a burst: up to 16 MiB of buffers plus allocator fragmentation.
 const NO_BURST: u64 = 20 << 20;
 
-/// What a burst has needed is given back: looked for every six seconds at the longest, by a
-/// thread that lets all others go first.
+/// Waits until the node's memory is at most `most`. A low-priority thread releases burst memory at
+/// least every six seconds.
 #[track_caller]
 fn memory_comes_back(node: &Node, most: u64) {
     let end = Instant::now() + Duration::from_secs(60);
@@ -68,12 +69,12 @@ fn all_but(node: &Node, stay: u64, limit: Duration) {
     });
 }
 
-/// The driver's buffers, which are resident from the first burst on, and what the allocator has
-/// between them: up to 13.7 MB were seen.
+/// Allowance for the driver's buffers, which stay resident after the first burst, and for
+/// fragmentation. Up to 13.7 MB has been observed.
 const DRIVERS: u64 = 16 << 20;
 
-/// What a server does not take is held up to the credit of each client, and no longer than the
-/// client is there: twenty kilobytes of each that stayed would show after the third time.
+/// Data that a backend does not read is buffered only up to each client's credit, and freed when
+/// the client leaves. Three rounds would reveal a leak of 20 KB per client.
 fn a_server_that_does_not_read_costs_the_credit(driver: &str) {
     let upstream = Upstream::with_small_buffers();
     let node = proxy(driver, &[upstream.addr]);
@@ -92,8 +93,8 @@ fn a_server_that_does_not_read_costs_the_credit(driver: &str) {
             node.anonymous_bytes().saturating_sub(before)
         );
     }
-    // The credit, which may take twice its size: pieces that half fill a buffer keep it whole. Then
-    // two receives, and what waits behind it unread, which is stopped one receive late.
+    // Per client: twice the credit, since half-filled buffers are retained whole, plus two
+    // receives, plus the unread input, which is paused one receive late.
     let most = CLIENTS * ((2 * 256 + 2 * 16 + 40 + 16) << 10) + DRIVERS;
     held.sort_unstable();
     assert!(
@@ -104,11 +105,11 @@ fn a_server_that_does_not_read_costs_the_credit(driver: &str) {
     clear_stage(upstream, &node, files);
 }
 
-/// Clients that send what a paused server does not read.
+/// Number of clients that upload to the paused backend.
 const CLIENTS: u64 = 200;
 
-/// Clients that send what the server does not take, until each is stopped, and then go. Their
-/// ends are resets: after an end in order, an answer might be wanted. Says what the node held.
+/// Uploads to a paused backend until every client is backpressured, and returns the memory that the
+/// node held. The clients then reset, since after a clean close they might still want a response.
 fn held_while_paused(node: &Node, warm: &mut HttpClient, before: u64, round: usize) -> u64 {
     let pauses = || counter(node, "corelane_http_pauses_total", &["side=\"client\""]);
     let paused = pauses();
@@ -134,10 +135,9 @@ fn held_while_paused(node: &Node, warm: &mut HttpClient, before: u64, round: usi
     assert_eq!(warm.get("/bytes/7").status, 200, "others are served");
     drop(clients);
     resume(number);
-    // Linux limits how often it asks back about a reset that does not fit (RFC 5961 section 5,
-    // tcp_invalid_ratelimit), and among packets that a full buffer dropped some resets do not
-    // fit and are lost. The floor of a content's speed ends those clients, when the server has
-    // taken what there was.
+    // Some resets are lost: after a full buffer has dropped packets they are out of sequence, and
+    // Linux rate-limits challenge ACKs (RFC 5961 section 5, tcp_invalid_ratelimit). The minimum
+    // body rate closes those connections once the backend has read the buffered data.
     let mut lost = 0;
     eventually("clients whose end has come are gone", Duration::from_secs(10), || {
         lost = established(node.http[0]) - 1;
@@ -153,7 +153,7 @@ fn held_while_paused(node: &Node, warm: &mut HttpClient, before: u64, round: usi
     held
 }
 
-/// Connections that the kernel takes for whole on a node's port.
+/// Counts the connections to a node's port that the kernel lists as ESTABLISHED.
 fn established(node: SocketAddr) -> u64 {
     let local = format!(":{:04X}", node.port());
     let table = std::fs::read_to_string("/proc/net/tcp").expect("the kernel's table");
@@ -165,7 +165,7 @@ fn established(node: SocketAddr) -> u64 {
     table.lines().filter(whole).count() as u64
 }
 
-/// Waits until the kernel's buffers are full, and what comes is what slow sides ask for.
+/// Waits until the kernel buffers are full and data flows only at the pace of the slow peers.
 #[track_caller]
 fn settled(node: &Node) {
     let received = || counter(node, "corelane_http_received_bytes_total", &["side=\"upstream\""]);
@@ -177,8 +177,8 @@ fn settled(node: &Node) {
     });
 }
 
-/// Long answers that nobody takes, or that are taken at a megabyte a second, and answers that
-/// come a byte at a time: they cost little, and the others are served.
+/// Large responses that are read slowly or never, and responses that trickle in, use little memory
+/// and do not block other clients.
 fn slow_sides_cost_little(driver: &str) {
     let (upstream, node, files) = staged(driver);
     let mut other = HttpClient::connect(node.http[0]);
@@ -202,14 +202,14 @@ fn slow_sides_cost_little(driver: &str) {
         let held = node.anonymous_bytes();
         assert!(held < 128 << 20, "{what}: {held} bytes");
         for web in slow {
-            web.stream.shutdown(Shutdown::Both).expect("close"); // its reader ends, too
+            web.stream.shutdown(Shutdown::Both).expect("close"); // also stops the reader thread
         }
     }
     drop(other);
     clear_stage(upstream, &node, files);
 }
 
-/// Reads so many bytes every fifty milliseconds until the connection is closed.
+/// Reads up to `bytes` bytes every 50 ms until the connection closes.
 fn read_slowly(web: &HttpClient, bytes: usize) {
     let mut stream = web.stream.try_clone().expect("a second handle");
     std::thread::spawn(move || {
@@ -220,7 +220,7 @@ fn read_slowly(web: &HttpClient, bytes: usize) {
     });
 }
 
-/// A slow but steady reader has everything.
+/// A late reader receives a large response intact, while the node buffers little of it.
 fn a_slow_reader_has_all(driver: &str) {
     let (upstream, node, files) = staged(driver);
     for kind in ["bytes", "chunked"] {
@@ -237,7 +237,7 @@ fn a_slow_reader_has_all(driver: &str) {
     clear_stage(upstream, &node, files);
 }
 
-/// Rounds of everything that ends well and badly: what the first has taken is enough for all.
+/// Repeated rounds of successful and failed requests need no more memory than the first round.
 fn nothing_is_leaked(driver: &str) {
     let (upstream, node, files) = staged(driver);
     let paths = ["/bytes/100", "/chunked/70000", "/close/500", "/trailers/900", "/bytes/300000"];
@@ -266,7 +266,7 @@ fn nothing_is_leaked(driver: &str) {
     clear_stage(upstream, &node, files);
 }
 
-/// A node that may open 128 files, and what is behind it.
+/// Starts a backend and a proxy that is limited to 128 file descriptors.
 fn with_few_files(driver: &str) -> (Upstream, Node, usize) {
     let upstream = Upstream::start();
     let options = Options { ulimit: Some("-n 128".into()), ..Options::driver(driver) };
@@ -275,15 +275,15 @@ fn with_few_files(driver: &str) -> (Upstream, Node, usize) {
     (upstream, node, files)
 }
 
-/// Fewer open files than clients: those beyond the limit are told so, the others are served,
-/// and all is well again when some have gone.
+/// Clients beyond the file descriptor limit get a 503, the others are served, and the node recovers
+/// when clients leave.
 fn few_open_files(driver: &str) {
     let (upstream, node, files) = with_few_files(driver);
     let mut clients: Vec<HttpClient> =
         (0..100).map(|_| HttpClient::connect(node.http[0])).collect();
     let (mut served, mut refused, mut told) = (0, 0, None);
     for web in &mut clients {
-        // Who is refused may be so before it has sent anything: a reset then takes the answer.
+        // The rejection may precede the request, in which case a reset discards the response.
         match web.try_get("/slow/1/100") {
             Ok(answer) if answer.status == 200 => served += 1,
             Ok(answer) if answer.status == 503 => {
@@ -307,8 +307,8 @@ fn few_open_files(driver: &str) {
     clear_stage(upstream, &node, files);
 }
 
-/// When no descriptor is left, whoever took it, nothing ends: connections to servers that nobody
-/// uses make room, and the admin port goes on when it can.
+/// The node survives running out of file descriptors: it closes idle backend connections, and the
+/// admin port recovers.
 fn no_file_is_left(driver: &str) {
     let (upstream, node, files) = with_few_files(driver);
     let askers: Vec<TcpStream> =
@@ -319,7 +319,7 @@ fn no_file_is_left(driver: &str) {
     drop(askers);
     assert_eq!(support::http::get(node.admin, "/healthz").0, 200, "the admin port goes on");
     expect_files_back(&node, files);
-    // As many at a time as there is room for with a server's connection each, which then are idle.
+    // Use up the descriptors with pairs of client and backend connections, which then become idle.
     let pairs = (126 - files) / 2;
     let mut clients: Vec<_> = (0..pairs).map(|_| HttpClient::connect(node.http[0])).collect();
     for web in &mut clients {

@@ -1,4 +1,4 @@
-//! What an operator sees of a backend that fails: in the log, in `/routes`, and in the metrics.
+//! How a failing backend appears in the log, in `/routes` and in the metrics.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ fn routes(node: &Node) -> String {
     http::get(node.admin, "/routes").2
 }
 
-/// From the first failure on, and until the first success.
+/// Failures are reported from the first failed request until the next success.
 #[test]
 fn a_backend_that_is_down_and_comes_back() {
     let backend = free_address();
@@ -34,7 +34,7 @@ fn a_backend_that_is_down_and_comes_back() {
     assert_eq!(node.output().matches(&told).count(), 1, "{}", node.output());
 }
 
-/// Each of the three tries goes to an endpoint that has not failed the request yet.
+/// Each of the three connection attempts goes to an endpoint that has not failed this request yet.
 #[test]
 fn the_only_working_endpoint_is_found() {
     let server = Upstream::start();
@@ -45,7 +45,7 @@ fn the_only_working_endpoint_is_found() {
     }
 }
 
-/// A backend's own error is told by its status.
+/// `/routes` shows a backend's error response by its status.
 #[test]
 fn a_backend_that_answers_503() {
     let server = Upstream::start();
@@ -59,7 +59,7 @@ fn a_backend_that_answers_503() {
     );
 }
 
-/// Who gets no requests since its health checks fail is told from who has failed requests.
+/// `/routes` distinguishes failed health checks from failed requests.
 #[test]
 fn a_backend_whose_health_checks_fail() {
     let server = Upstream::start();
@@ -83,7 +83,7 @@ fn a_backend_whose_health_checks_fail() {
     eventually("it is well again", Duration::from_secs(10), || routes(&node).ends_with(&ready));
 }
 
-/// Each route and service has its own rate, errors and durations, from the first request on.
+/// Each route and service has its own request, error and duration metrics, which survive a reload.
 #[test]
 fn requests_by_route_and_service() {
     let server = Upstream::start();
@@ -111,9 +111,10 @@ fn requests_by_route_and_service() {
     assert_eq!(of("route_requests_total", &[route]), 4, "they outlive a change");
 }
 
-/// What is refused takes no time, and must not hide how long backends take.
+/// Rejected requests are excluded from the duration metric, so that they do not mask backend
+/// latency.
 #[test]
-fn refusals_have_no_duration() {
+fn rejected_requests_are_excluded_from_durations() {
     let server = Upstream::start();
     let route = format!("/bytes=http://{}", server.addr);
     let node = Node::start_with(Options::driver("epoll").arg("--proxy").arg(route));

@@ -1,5 +1,4 @@
-//! What goes wrong around the node while requests come: configurations that change or are
-//! wrong, servers that are killed and come back, the node's own end.
+//! Faults under load: reloads, invalid configurations, backends that die and return, and shutdown.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -19,15 +18,15 @@ use support::{Node, Options, comes_about, eventually, tools};
 
 const NO_PAUSE: Duration = Duration::ZERO;
 
-/// Starts a node that reads a file.
+/// Starts a node with `text` as its configuration file.
 fn of_file(driver: &str, shards: u16, folder: &Folder, text: &str) -> Node {
     let file = folder.write("config.yaml", text);
     let options = Options::driver(driver).arg("--shards").arg(shards.to_string());
     Node::start_with(configured(options, &file))
 }
 
-/// Two configurations in turn, a hundred times under load: no request fails, none is answered
-/// by a server that its configuration does not name, and the last one rules.
+/// Alternates two configurations a hundred times under load. No request fails, and the last
+/// configuration takes effect.
 fn a_hundred_reloads(driver: &str) {
     let one = http_peers::node("one", 0, Duration::from_secs(5));
     let two = http_peers::node("two", 0, Duration::from_secs(5));
@@ -58,7 +57,7 @@ fn a_hundred_reloads(driver: &str) {
     expect_files_back(&node, files);
 }
 
-/// A wrong file changes nothing, and says where it is wrong and what was expected.
+/// An invalid file changes nothing, and the error gives its position and the expected value.
 fn a_wrong_configuration_is_refused_whole(driver: &str) {
     let upstream = Upstream::start();
     let folder = Folder::new();
@@ -90,7 +89,7 @@ fn a_wrong_configuration_is_refused_whole(driver: &str) {
             assert!(!found.is_empty(), "a column: {said}");
         }
     }
-    // A pipe that nobody writes into is an empty file, and nothing waits for it.
+    // A pipe without a writer reads as an empty file, and does not block the reload.
     let path = folder.path("config.yaml");
     std::fs::remove_file(&path).expect("take it away");
     tools::must(Command::new("mkfifo").arg(&path), Duration::from_secs(5));
@@ -102,7 +101,8 @@ fn a_wrong_configuration_is_refused_whole(driver: &str) {
     assert_eq!(counter(&node, "corelane_config_generation", &[]), 2);
 }
 
-/// One of two servers dies under load and comes back: nobody notices, and it serves again.
+/// One of two backends dies under load and returns. Only responses in progress may fail, and it
+/// gets traffic again.
 fn a_server_is_killed(driver: &str) {
     for shards in [1, 2] {
         let mut one = http_peers::node("one", 0, Duration::from_secs(5));
@@ -123,7 +123,7 @@ fn a_server_is_killed(driver: &str) {
         one = http_peers::node("again", one.addr.port(), Duration::from_secs(5));
         load.wait_for(300);
         let done = load.stop();
-        // What had begun to be answered cannot be asked again: it may be broken off.
+        // A response that has already started cannot be retried, so it may be truncated.
         let broken = errors(&node, "truncated");
         assert!(done.failed <= broken, "{:?} beside {broken} broken off", done.told);
         assert!(done.servers["two"] > 100, "{:?}", done.servers);
@@ -134,7 +134,7 @@ fn a_server_is_killed(driver: &str) {
     }
 }
 
-/// It gets requests again when the time of its ejection is over.
+/// Waits until the backend `name` gets requests again after its ejection.
 #[track_caller]
 fn serves_again(node: &Node, name: &str) {
     let mut done = Done::default();
@@ -144,8 +144,8 @@ fn serves_again(node: &Node, name: &str) {
     });
 }
 
-/// All servers are down: 502 with its cause, again and again; when one is back, so is
-/// the service.
+/// While all backends are down, requests get 502 or 503 with a cause. Service resumes as soon as
+/// one returns.
 fn all_servers_are_down(driver: &str) {
     let upstream = Upstream::start();
     let addr = upstream.addr;
@@ -168,13 +168,13 @@ fn all_servers_are_down(driver: &str) {
     drop(upstream);
 }
 
-/// A server that no route knows any more has no connection left, whether it was idle when the
-/// other configuration came or busy.
+/// A reload closes the connections to removed backends: idle ones at once, and busy ones after
+/// their response.
 fn gone_servers_are_let_go(driver: &str) {
     let (old, new) = (Upstream::start(), Upstream::start());
     let folder = Folder::new();
     let node = of_file(driver, 2, &folder, &manifests(&[old.addr], "", ""));
-    // A hundred at once, so that as many connections are idle after them.
+    // A hundred concurrent requests leave as many idle backend connections.
     let mut clients: Vec<HttpClient> =
         (0..100).map(|_| HttpClient::connect(node.http[0])).collect();
     for web in &mut clients {
@@ -195,11 +195,12 @@ fn gone_servers_are_let_go(driver: &str) {
     assert_eq!(old.requests(), served);
 }
 
-/// Clients that are slow, or ask for what cannot be, are no reason to send a server nothing.
+/// Slow or misbehaving clients cannot cause a backend to be ejected.
 fn clients_cannot_eject(driver: &str) {
     let server = Upstream::with("127.0.0.1:0".parse().expect("an address"), |line, asked| {
         match asked.target.as_str() {
-            // It gives up on who is slow, or switches before all has come.
+            // The backend gives up on a slow client, or switches protocols before the body is
+            // complete.
             "/gives-up" => {
                 std::thread::sleep(Duration::from_millis(2_600));
                 Ok(false)
@@ -249,7 +250,7 @@ fn clients_cannot_eject(driver: &str) {
     }
 }
 
-/// A server that fails five times in a row gets nothing for ten seconds, and then is tried.
+/// A backend that fails five times in a row is ejected for ten seconds, and then tried again.
 fn a_failing_server_is_left_alone(driver: &str) {
     let bad = Upstream::with("127.0.0.1:0".parse().expect("an address"), |line, asked| {
         if asked.target == "/well" {
@@ -278,7 +279,7 @@ fn a_failing_server_is_left_alone(driver: &str) {
     });
     let took = start.elapsed();
     assert!(took >= Duration::from_millis(9_500), "after {took:?}");
-    // On probation: one failure is enough.
+    // On probation, a single failure ejects the backend again.
     eventually("it is ejected again", Duration::from_secs(5), || {
         ask();
         counter(&node, "corelane_http_ejections_total", &[]) == 2
@@ -286,7 +287,7 @@ fn a_failing_server_is_left_alone(driver: &str) {
     assert!(bad.requests() <= before + 2, "{} more failures", bad.requests() - before);
 }
 
-/// Answers `/held/PATH` once that file exists.
+/// A handler that responds to `/held/PATH` once the file `PATH` exists.
 fn holding(line: &mut Line, asked: &Asked) -> std::io::Result<bool> {
     let Some(file) = asked.target.strip_prefix("/held") else { return site(line, asked) };
     comes_about(Duration::from_secs(30), || Path::new(file).exists());
@@ -294,8 +295,8 @@ fn holding(line: &mut Line, asked: &Asked) -> std::io::Result<bool> {
     site(line, &Asked { method: asked.method.clone(), target, head: asked.head.clone() })
 }
 
-/// SIGTERM amid requests: those that were accepted end well, later connections are refused,
-/// and the node ends with status 0.
+/// On SIGTERM under load, accepted requests complete, new connections are refused, and the exit
+/// status is 0.
 fn an_end_amid_load(driver: &str) {
     for shards in [1, 2] {
         let upstream = Upstream::with(SocketAddr::from(([127, 0, 0, 1], 0)), holding);
@@ -329,7 +330,7 @@ fn an_end_amid_load(driver: &str) {
     }
 }
 
-/// SIGTERM amid an upload and a tunnel: both go on to their own ends; idle clients are let go.
+/// On SIGTERM, an upload and a tunnel run to completion while idle clients are closed.
 fn an_end_amid_uploads(driver: &str) {
     let upstream = Upstream::start();
     let mut node = proxy_on(driver, 2, &[upstream.addr]);
@@ -354,7 +355,7 @@ fn an_end_amid_uploads(driver: &str) {
         node.output().contains("SIGHUP: the node is ending")
     });
     for part in body[100_000..].chunks(50_000) {
-        std::thread::sleep(Duration::from_millis(100)); // a client takes its time
+        std::thread::sleep(Duration::from_millis(100)); // a slow upload
         upload.send(part);
     }
     let answer = upload.answer();
@@ -365,17 +366,16 @@ fn an_end_amid_uploads(driver: &str) {
     assert_eq!(node.wait(Duration::from_secs(10)).code(), Some(0));
 }
 
-/// The node had gone, or closed an idle connection before it took the request: nothing of it
-/// had been accepted. (A client sees the end before a byte of an answer.)
+/// Returns whether a load error means that the node never accepted the request: it had exited or
+/// had closed the idle connection.
 fn is_refusal(why: &str) -> bool {
     let gone = ["Connection refused", "unexpected end of file", "reset by peer", "Broken pipe"];
-    // Or it came when the listener was about to close, and has been told so.
+    // A request that arrives while the listener is closing gets a 503.
     let told = ["HTTP/1.1 503 ", "Connection: close", "Retry-After: "];
     gone.iter().any(|part| why.contains(part)) || told.iter().all(|part| why.contains(part))
 }
 
-/// Interim answers are passed on up to a hundred; a server that sends more of them is answered
-/// for.
+/// Up to a hundred 1xx responses are forwarded. More than that result in a 502.
 fn a_flood_of_interim_answers(driver: &str) {
     let server = Upstream::with("127.0.0.1:0".parse().expect("an address"), |line, asked| {
         let count = asked.target[1..].parse().expect("a number");
@@ -396,7 +396,7 @@ fn a_flood_of_interim_answers(driver: &str) {
     assert_eq!(errors(&node, "bad_response"), 1);
 }
 
-/// A node whose servers are known to nobody yet.
+/// A route without endpoints responds with 503 until a reload adds one.
 fn a_route_without_endpoints(driver: &str) {
     let folder = Folder::new();
     let node = of_file(driver, 1, &folder, &manifests(&[], "", ""));

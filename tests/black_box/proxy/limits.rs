@@ -1,5 +1,5 @@
-//! Rate limits of routes: exact for the node whatever shard a client is on, the same bucket by
-//! every face, bounded in number and never forgotten.
+//! Route rate limits are exact across shards, share their buckets between HTTP and RESP, and never
+//! evict a bucket in use.
 
 use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
@@ -11,7 +11,7 @@ use support::http_node::{Folder, configured, counter, errors, manifests};
 use support::http_server::Upstream;
 use support::{Node, Options, Value, connect_from, eventually};
 
-/// A node of so many shards whose only route has these limits.
+/// Starts a node with `shards` shards whose only route has `limits`.
 fn limited(driver: &str, shards: u16, upstream: &Upstream, limits: &str) -> (Node, Folder) {
     let policy = format!(
         "apiVersion: corelane.dev/v1\nkind: RateLimitPolicy\nmetadata: {{name: all}}\nspec:\n  \
@@ -23,18 +23,18 @@ fn limited(driver: &str, shards: u16, upstream: &Upstream, limits: &str) -> (Nod
     (Node::start_with(configured(options, &file)), folder)
 }
 
-/// When a request that was admitted was sent, and when its answer was there, in nanoseconds.
+/// Send time and response time of an admitted request, in nanoseconds.
 type Admitted = (u64, u64);
 
 const BURST: u64 = 300;
-/// A second: clients ask for more even on a busy machine.
+/// Tokens per second. The rate is low so that clients exceed it even on a busy machine.
 const RATE: u64 = 10;
-/// Requests that are admitted in all: the burst, and two seconds of the rate.
+/// Total requests to admit: the burst plus two seconds of refill.
 const ADMITTED: u64 = 320;
-/// Many times as long as that takes.
+/// A generous timeout for admitting `ADMITTED` requests.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// What all clients together have come to.
+/// Request counts summed over all clients.
 #[derive(Debug, Default)]
 struct Progress {
     admitted: AtomicU64,
@@ -42,14 +42,16 @@ struct Progress {
 }
 
 impl Progress {
-    /// Admitted often enough, and refused: on a busy machine it may take a while to ask for too much.
+    /// Returns whether enough requests were admitted and at least one was rejected, which can take
+    /// a while on a busy machine.
     fn is_enough(&self) -> bool {
         self.admitted.load(Ordering::Relaxed) >= ADMITTED
             && self.refused.load(Ordering::Relaxed) > 0
     }
 }
 
-/// Asks as fast as it can until that is enough; when it was admitted, and how often it was not.
+/// Sends requests until [`Progress::is_enough`]. Returns the times of the admitted ones and the
+/// number rejected.
 fn hammer(addr: SocketAddr, begin: Instant, all: &Progress) -> (Vec<Admitted>, u64) {
     let mut web = HttpClient::connect(addr);
     let (mut admitted, mut refused) = (Vec::new(), 0);
@@ -74,7 +76,7 @@ fn hammer(addr: SocketAddr, begin: Instant, all: &Progress) -> (Vec<Admitted>, u
     (admitted, refused)
 }
 
-/// What a refusal says (RFC 6585 section 4, draft-ietf-httpapi-ratelimit-headers).
+/// Checks the headers and body of a 429 (RFC 6585 section 4, draft-ietf-httpapi-ratelimit-headers).
 #[track_caller]
 fn refusal(answer: &Answer) {
     let head = &answer.head;
@@ -84,8 +86,8 @@ fn refusal(answer: &Answer) {
     assert!(answer.text().contains("urn:corelane:limited"), "{}", answer.text());
 }
 
-/// Clients of all shards take from one bucket: in every interval of the trace no more is
-/// admitted than the burst and what that time refills, which does come back.
+/// Clients on all shards drain one bucket. It refills, and no interval admits more than burst plus
+/// refill.
 fn one_bucket_for_the_node(driver: &str) {
     let upstream = Upstream::start();
     (1..=3).for_each(|shards| hammered(driver, shards, &upstream));
@@ -98,7 +100,7 @@ fn hammered(driver: &str, shards: u16, upstream: &Upstream) {
     let (mut admitted, mut refused) = (Vec::new(), 0);
     std::thread::scope(|scope| {
         let clients: Vec<_> = (0..8).map(|_| scope.spawn(|| hammer(addr, begin, &all))).collect();
-        // A bucket that is full again is forgotten, so it is looked for while clients take from it.
+        // A refilled bucket is reclaimed, so sample the gauge while the clients are running.
         let mut buckets = 0;
         while !clients.iter().all(|client| client.is_finished()) {
             buckets = buckets.max(counter(&node, "corelane_limit_buckets", &[]));
@@ -118,7 +120,8 @@ fn hammered(driver: &str, shards: u16, upstream: &Upstream) {
     assert_eq!(errors(&node, "limited"), refused);
 }
 
-/// What was sent and answered within an interval was admitted within it.
+/// Checks the limit for every interval, counting the requests that were sent and answered within
+/// it.
 #[track_caller]
 fn every_interval_holds(admitted: &mut [Admitted]) {
     admitted.sort_unstable_by_key(|(_, came)| *came);
@@ -132,7 +135,7 @@ fn every_interval_holds(admitted: &mut [Admitted]) {
     }
 }
 
-/// HTTP and RESP take from one bucket, which is called by its limit's name and the value.
+/// HTTP and RESP share a bucket, whose name consists of the limit's name and the key value.
 fn every_face_takes_from_one_bucket(driver: &str) {
     let upstream = Upstream::start();
     for shards in [1, 3] {
@@ -154,7 +157,7 @@ fn every_face_takes_from_one_bucket(driver: &str) {
                 let (status, told) = ask();
                 assert_eq!(status, 200, "{name}: {told}");
                 assert!(told.starts_with(&format!("\"slow\";r={left};")), "{name}: {told}");
-                // Its own numbers are not heeded: the policy's are.
+                // The policy's parameters override those in the command.
                 let reply = resp.command(&["CL.THROTTLE", name, "99", "1000", "1"]);
                 let numbers: Vec<i64> = reply.items().iter().map(Value::int).collect();
                 assert_eq!(numbers[..3], [0, 10, left - 1], "{name}");
@@ -166,8 +169,7 @@ fn every_face_takes_from_one_bucket(driver: &str) {
     }
 }
 
-/// Addresses have buckets of their own, or share one by network; paths and routes likewise; all
-/// limits of a route hold.
+/// Buckets are keyed by address, network prefix, path or route, and all limits of a route apply.
 fn keys_divide(driver: &str) {
     let upstream = Upstream::start();
     let limits = "  - {name: one, rate: 1, period: 1h, burst: 4, key: [client.address, path]}\n  \
@@ -199,15 +201,15 @@ fn keys_divide(driver: &str) {
         assert_eq!(ask("127.0.99.1", "/bytes/1"), 429, "the route has had its twenty");
         let by: Vec<&str> = refused_by.iter().map(|(_, by)| *by).collect();
         assert_eq!(by, ["one", "net", "route"]);
-        // A scrape has the old gauge of a shard that does not respond in time.
+        // A scrape reports a stale gauge for a shard that does not respond in time.
         eventually("each key has a bucket", Duration::from_secs(10), || {
             counter(&node, "corelane_limit_buckets", &[]) == 1 + 16 + 19
         });
     }
 }
 
-/// A million keys that owe something: the one after that is told so, memory is bounded, and not
-/// one of them is forgotten. Then as many again, once they owe nothing.
+/// With a million active buckets, memory is bounded, new keys are rejected and no bucket is
+/// evicted. Refilled buckets are reclaimed.
 fn a_million_keys(driver: &str) {
     const ROOM: usize = 1 << 20;
     let upstream = Upstream::start();
@@ -228,14 +230,15 @@ fn a_million_keys(driver: &str) {
         web.answer().status
     };
     for n in 0..2_000 {
-        let key = n * (ROOM / 2_000) / 2; // the first half, all of which have found room
+        let key = n * (ROOM / 2_000) / 2; // from the first half, which all got buckets
         assert_eq!(asked(key), 429, "key {key} is remembered");
     }
     for key in [ROOM * 8, ROOM * 8 + 1] {
         assert_eq!(asked(key), 503, "there is no room for another one");
     }
     assert_eq!(errors(&node, "no_bucket"), 2);
-    // What owes for a millisecond goes through the little room that a sweep leaves.
+    // Buckets that refill within a millisecond are reclaimed fast enough to exceed the table's
+    // capacity.
     let (node, _folder) = limited(driver, 2, &upstream, limits);
     let (taken, full) = throttle_all(&node, "soon", 0, 3 * ROOM / 2);
     assert_eq!((taken, full), (3 * ROOM / 2, 0), "more than there is room for, in turn");
@@ -243,14 +246,15 @@ fn a_million_keys(driver: &str) {
     assert!(held <= 200 << 20, "{held} bytes after that many keys");
 }
 
-/// Takes one token of each key by RESP, many at a time; how many were taken, and how many had
-/// no room.
+/// Takes one token for each key with pipelined CL.THROTTLE. Returns the numbers of successes and of
+/// table-full errors.
 fn throttle_all(node: &Node, limit: &str, from: usize, count: usize) -> (usize, usize) {
     const BATCH: usize = 4_096;
     let mut client = node.client();
     let mut replies = BufReader::new(client.stream.try_clone().expect("a second handle"));
     let (mut taken, mut full) = (0, 0);
-    // Most replies are the same. To take millions apart would keep the tests, which are not optimised, busy for long.
+    // Most replies are identical, so compare with the last one. Parsing millions is slow without
+    // optimization.
     let mut last = String::new();
     for start in (from..from + count).step_by(BATCH) {
         let keys = start..(start + BATCH).min(from + count);

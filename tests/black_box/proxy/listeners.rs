@@ -1,5 +1,5 @@
-//! Where HTTP requests come in: the default listener, those of Gateways, one port that is both;
-//! and addresses that would send a request back to where it came in.
+//! HTTP listeners: the default one, those of Gateways, port conflicts, and backends that loop back
+//! to the node.
 
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -18,7 +18,8 @@ fn free_port() -> u16 {
     free_address().port()
 }
 
-/// A Gateway on that port; `default` takes the routes that name none.
+/// Returns a Gateway that listens on `port`. One named `default` gets the routes without
+/// `parentRefs`.
 fn gateway(name: &str, port: u16) -> String {
     format!(
         "apiVersion: gateway.networking.k8s.io/v1\nkind: Gateway\nmetadata: {{name: {name}}}\n\
@@ -30,7 +31,7 @@ fn status(node: &Node, n: usize) -> u16 {
     HttpClient::connect(node.http[n]).get("/bytes/10").status
 }
 
-/// One socket serves the Gateway, and whatever else is configured later.
+/// A Gateway on the `--http` port shares that socket, which stays open across reloads.
 fn a_gateway_on_the_port_of_the_flag(driver: &str) {
     let (upstream, folder) = (Upstream::start(), Folder::new());
     let port = free_port();
@@ -53,7 +54,7 @@ fn a_gateway_on_the_port_of_the_flag(driver: &str) {
     }
 }
 
-/// A Gateway elsewhere: the default listener is there, and has no routes.
+/// With a Gateway on another port, the default listener stays open but has no routes.
 fn a_gateway_on_another_port(driver: &str) {
     let (upstream, folder) = (Upstream::start(), Folder::new());
     let text = manifests(&[upstream.addr], "", &gateway("default", free_port()));
@@ -63,7 +64,7 @@ fn a_gateway_on_another_port(driver: &str) {
     assert_eq!((status(&node, 0), status(&node, 1)), (404, 200));
 }
 
-/// Two flags, or a flag and a Gateway, for one port: the line names both.
+/// If two flags, or a flag and a Gateway, use the same port, the error names both.
 fn one_port_for_two(driver: &str) {
     let folder = Folder::new();
     let [port, other] = [free_port(), free_port()];
@@ -86,7 +87,7 @@ fn one_port_for_two(driver: &str) {
         }
         assert!(!line.contains("stop the program"), "which is this one: {line}");
     }
-    // What another program has is told as that.
+    // A port held by another program gets a different message.
     let taken = TcpListener::bind(&at).expect("bind");
     let args = ["--http", &elsewhere, "--config", &file, "--shards", "2"];
     let line = refused(&mut serve(driver, &args));
@@ -96,7 +97,7 @@ fn one_port_for_two(driver: &str) {
     drop(taken);
 }
 
-/// An address of the node itself as a backend would send requests round and round.
+/// A backend address that belongs to the node itself is rejected, since requests would loop.
 fn its_own_listener_as_a_backend(driver: &str) {
     let port = free_port();
     let at = format!("127.0.0.1:{port}");
@@ -112,14 +113,15 @@ fn its_own_listener_as_a_backend(driver: &str) {
     let nowhere = format!("http://0.0.0.0:{port}");
     refused(&mut serve(driver, &["--http", &at, "--proxy", &nowhere]));
 
-    // Another address with that port is another server.
+    // The same port on another address is a valid backend.
     let upstream = Upstream::with(([127, 0, 0, 9], port).into(), support::http_server::site);
     let options = Options::driver(driver).arg("--http").arg(&at);
     let node = Node::start_with(flags(options, &[upstream.addr]));
     assert_eq!(status(&node, 0), 200);
 }
 
-/// In a file it has line and column, also when the port is a Gateway's and at SIGHUP.
+/// A looping backend in a file is reported with its position, also for a Gateway's port and on
+/// SIGHUP.
 fn its_own_listener_in_a_file(driver: &str) {
     let (upstream, folder) = (Upstream::start(), Folder::new());
     let [port, web] = [free_port(), free_port()];
@@ -153,7 +155,7 @@ fn its_own_listener_in_a_file(driver: &str) {
     assert!(said.contains(&format!("{}:{line}:", file.display())), "{said}");
 }
 
-/// Gateways on those ports, and routes to a server.
+/// Returns manifests with a Gateway on each of `ports`, and a route from them to `upstream`.
 fn on_ports(upstream: SocketAddr, ports: &[u16]) -> String {
     let gateway = |port: &u16| gateway(&format!("port-{port}"), *port);
     let parents = ports.iter().map(|port| format!("{{name: port-{port}}}")).collect::<Vec<_>>();
@@ -178,8 +180,8 @@ pub(super) fn await_closed(port: u16) {
     eventually("the port is closed", Duration::from_secs(10), || is_refused(at));
 }
 
-/// SIGHUP opens a new Gateway's port and closes one that has gone; a port that cannot be had
-/// refuses the whole, and clients of the others notice nothing.
+/// SIGHUP opens and closes Gateway ports. An unavailable port fails the whole reload, and clients
+/// on other ports are unaffected.
 fn gateways_come_and_go(driver: &str) {
     let (upstream, folder) = (Upstream::start(), Folder::new());
     let [a, b] = [free_port(), free_port()];
@@ -194,7 +196,7 @@ fn gateways_come_and_go(driver: &str) {
         (outcome, node.output()[said..].to_owned())
     };
     assert_eq!((answered(at_a), is_refused(at_b)), (200, true));
-    // But for connections, to servers too: the counter may be a moment ahead.
+    // Count descriptors other than client and backend connections. The gauge may briefly be ahead.
     let own_files = || open_files(&node) as u64 - counter(&node, "corelane_http_connections", &[]);
     let mut files = own_files();
     eventually("what is open settles", Duration::from_secs(10), || {
@@ -252,9 +254,9 @@ fn gateways_come_and_go(driver: &str) {
     eventually("sockets are closed", Duration::from_secs(10), || own_files() == files);
 }
 
-/// The first lines suggest a request to a port that is open, and none that another program answers.
+/// The startup output does not suggest a request to a port that another program holds.
 #[test]
-fn no_command_for_a_port_of_others() {
+fn startup_suggests_no_request_to_a_port_in_use() {
     let (upstream, folder) = (Upstream::start(), Folder::new());
     let at = free_address();
     let data = folder.path("data").display().to_string();
@@ -273,7 +275,7 @@ fn no_command_for_a_port_of_others() {
     assert!(!node.output().contains(&command), "{}", node.output());
 }
 
-/// Runs something at the end of its scope, after a panic, too.
+/// Calls a function on drop, including during a panic.
 struct OnDrop<F: Fn()>(F);
 
 impl<F: Fn()> Drop for OnDrop<F> {
@@ -284,8 +286,8 @@ impl<F: Fn()> Drop for OnDrop<F> {
 
 alone_on_each_driver!(default_ports, on_default_ports);
 
-/// Without `--http`: a Gateway on 8080 has that port, the default listener is not missed where
-/// another program has it, and all addresses of the machine are its own.
+/// Without `--http`, a Gateway can take port 8080, and the node starts even if another program has
+/// it. Also checks loop detection for a non-loopback local address.
 fn on_default_ports(driver: &str) {
     let (upstream, folder) = (Upstream::start(), Folder::new());
     let options = || Options { default_http: true, ..Options::driver(driver) };

@@ -1,4 +1,4 @@
-//! Servers behind that are known by their names in DNS.
+//! Backends that are resolved through DNS.
 
 use std::net::{Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -17,7 +17,7 @@ fn proxy(driver: &str, dns: &DnsServer, url: &str) -> Node {
     Node::start_with(options.arg("--proxy").arg(url))
 }
 
-/// Two servers on one port of two addresses.
+/// Starts two backends on the same port of different addresses.
 fn pair() -> (Upstream, Upstream) {
     let first = Upstream::start();
     let other = SocketAddr::from(([127, 0, 0, 2], first.addr.port()));
@@ -28,7 +28,7 @@ fn status(node: &Node) -> u16 {
     HttpClient::connect(node.http[0]).get("/bytes/5").status
 }
 
-/// Requests follow a name to another server, and stay there while DNS cannot say where it is.
+/// Requests follow a DNS change, and keep the last addresses while lookups fail.
 fn a_name_that_moves(driver: &str) {
     let (dns, (first, second)) = (DnsServer::start(), pair());
     dns.point("shop.test", &["127.0.0.1"]);
@@ -49,7 +49,7 @@ fn a_name_that_moves(driver: &str) {
     });
 }
 
-/// A name that is not known yet stops neither the node nor its other routes.
+/// An unresolvable name affects neither startup nor other routes.
 fn a_name_that_is_not_known_yet(driver: &str) {
     let (dns, server) = (DnsServer::start(), Upstream::start());
     let options = Options::driver(driver).arg("--dns").arg(dns.addr.to_string());
@@ -69,7 +69,7 @@ fn a_name_that_is_not_known_yet(driver: &str) {
     assert_eq!(counter(&node, "corelane_unresolved_names", &[]), 0);
 }
 
-/// SRV records have ports as well; a connection of a TCP route finds its server in the same way.
+/// SRV records provide the port. TCP routes resolve names, too.
 fn services_and_tcp_routes(driver: &str) {
     let (dns, server) = (DnsServer::start(), Upstream::start());
     dns.point("a.test", &["127.0.0.1"]);
@@ -84,7 +84,7 @@ fn services_and_tcp_routes(driver: &str) {
     assert_eq!(Client::connect(at).call("PING").text(), "PONG");
 }
 
-/// A server that listens on ::1 alone is found by `localhost`, too.
+/// `localhost` also reaches a backend that listens only on ::1.
 fn localhost_has_two_addresses(driver: &str) {
     // Another test may listen on 127.0.0.1 with a port that the kernel picks for ::1.
     let server = Upstream::with((Ipv6Addr::LOCALHOST, free_address().port()).into(), site);
@@ -107,7 +107,7 @@ fn documents(name: &str, port: u16) -> String {
     )
 }
 
-/// A new configuration has its names looked up before it counts.
+/// A reload resolves the new names before it activates the configuration.
 fn names_in_documents(driver: &str) {
     let (dns, (first, second), folder) = (DnsServer::start(), pair(), Folder::new());
     dns.point("one.test", &["127.0.0.1"]);

@@ -1,7 +1,8 @@
-//! Valid messages through the node and through nginx: both sides get the same of either.
+//! Differential test against nginx: valid messages must reach the client and the backend in the
+//! same form through both proxies.
 //!
-//! Messages come from a seed; `CORELANE_SEED=N` tries others. What differs and is meant to is in
-//! `DIFFERENCES`, each with its reason.
+//! Messages are generated from a seed, and `CORELANE_SEED=N` selects others. `DIFFERENCES` lists
+//! the intended differences with their reasons.
 
 use std::fs;
 use std::io::{ErrorKind, Read, Write};
@@ -20,7 +21,7 @@ use support::strict_http_reader::{Found, From, Message, read_from};
 use support::{BUSY, Node, Options, eventually, node};
 
 const LIMIT: Duration = Duration::from_secs(10);
-/// Exchanges of a run.
+/// Number of exchanges per run.
 const EXCHANGES: usize = 1_500;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,7 +30,7 @@ enum Side {
     Answer,
 }
 
-/// Fields that are not compared, on which side, and why.
+/// Headers that are excluded from the comparison: side, name and reason.
 const DIFFERENCES: &[(Side, &str, &str)] = &[
     (Side::Request, "via", "a gateway MUST add it (RFC 9110 section 7.6.3); nginx does not"),
     (Side::Request, "x-forwarded-for", "we say who the client is; nginx when it is told to"),
@@ -65,7 +66,7 @@ const DIFFERENCES: &[(Side, &str, &str)] = &[
     (Side::Answer, "keep-alive", "hop-by-hop"),
 ];
 
-/// Answers by the number in the path.
+/// Starts a backend that sends the response of the exchange whose number is in the path.
 fn server(from: From, exchanges: &Arc<Vec<Exchange>>) -> Server {
     let exchanges = Arc::clone(exchanges);
     Server::start(
@@ -78,7 +79,7 @@ fn server(from: From, exchanges: &Arc<Vec<Exchange>>) -> Server {
     )
 }
 
-/// An nginx of the test's own.
+/// An nginx process that is killed on drop.
 struct Nginx {
     child: Child,
     dir: PathBuf,
@@ -128,7 +129,7 @@ impl Drop for Nginx {
     }
 }
 
-/// A client of one of the two.
+/// A client of the node or of nginx.
 struct Asker {
     from: From,
     to: SocketAddr,
@@ -136,7 +137,7 @@ struct Asker {
 }
 
 impl Asker {
-    /// Sends a request in pieces and reads its answer.
+    /// Sends a request in fragments of the given sizes and reads its response.
     fn ask(&mut self, exchange: &Exchange, pieces: &[usize]) -> Result<Message, String> {
         if self.stream.is_none() {
             let stream = TcpStream::connect_timeout(&self.to, LIMIT * BUSY).expect("connect");
@@ -183,12 +184,12 @@ impl Asker {
     }
 }
 
-/// Fields that are compared: names in small letters, in their order.
+/// Returns the headers to compare, with lowercase names, sorted by name.
 fn compared(side: Side, message: &Message) -> Vec<(String, String)> {
     let fields = message.fields.iter().map(|(name, value)| (name.to_lowercase(), value.clone()));
     let named = |name: &str| DIFFERENCES.iter().any(|(on, what, _)| *on == side && *what == name);
     let mut all: Vec<_> = fields.filter(|(name, _)| !named(name)).collect();
-    // Framing fields and Host have no place of their own.
+    // The order of headers with different names is not significant.
     all.sort_by(|(a, _), (b, _)| a.cmp(b));
     all
 }
@@ -202,7 +203,7 @@ fn same(what: &str, ours: &Message, theirs: &Message, side: Side) -> Result<(), 
     if a == b { Ok(()) } else { Err(format!("{what}:\n  ours   {a:?}\n  nginx  {b:?}")) }
 }
 
-/// The one request that a server has seen.
+/// Returns the single request that a backend has received.
 fn seen(server: &Server) -> Result<Message, String> {
     match server.take().as_slice() {
         [Seen::Request(_, message)] => Ok(message.clone()),
@@ -224,7 +225,7 @@ fn compare(
     }
     same("what the client gets", &ours, &theirs, Side::Answer)?;
     let [ours, theirs] = [seen(servers[0])?, seen(servers[1])?];
-    // Ours is in the form that it was routed by.
+    // The node forwards the normalized target, so unusual targets may differ.
     if ours.line != theirs.line && !exchange.odd_target {
         return Err(format!("{:?} instead of {:?}", ours.line, theirs.line));
     }

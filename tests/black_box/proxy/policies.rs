@@ -1,4 +1,4 @@
-//! Policies and routes where they meet TLS, trusted proxies, TCP routes and monitoring.
+//! Interactions of policies and routes with TLS, trusted proxies, TCP routes and monitoring.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};

@@ -1,5 +1,4 @@
-//! How a service's endpoints are chosen, and what happens when it fails: TrafficPolicy and the annotation
-//! corelane.dev/balance.
+//! Load balancing and circuit breaking: TrafficPolicy and the annotation `corelane.dev/balance`.
 
 use std::io::Read;
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -20,7 +19,7 @@ fn policy(spec: &str) -> String {
     )
 }
 
-/// A node whose one service is balanced in that way.
+/// Starts a node whose only service uses the balancer `balance`.
 fn node(driver: &str, servers: &[SocketAddr], balance: &str, policy: &str) -> (Node, Folder) {
     let text = manifests(servers, "", policy);
     let plain = "kind: Service\nmetadata: {name: test}";
@@ -36,7 +35,7 @@ fn requests(servers: &[Upstream]) -> Vec<u64> {
     servers.iter().map(Upstream::requests).collect()
 }
 
-/// Each user has a server, which is the same after one of the others has gone.
+/// Consistent hashing keeps each user on one backend, even after another backend goes down.
 fn a_key_belongs_to_a_server(driver: &str) {
     let mut servers: Vec<Upstream> = (0..4).map(|_| Upstream::start()).collect();
     let addresses: Vec<SocketAddr> = servers.iter().map(|server| server.addr).collect();
@@ -80,7 +79,7 @@ fn who_answers_sooner_gets_more(driver: &str) {
     assert!(requests(&servers)[1] > 0, "it was tried");
 }
 
-/// A service that fails is left alone, and gets all again once a request succeeds.
+/// A failing service opens its circuit breaker, which closes again after a successful probe.
 fn a_service_that_fails_is_left_alone(driver: &str) {
     let server = Upstream::start();
     let breaker = policy("circuitBreaker: {errorPercent: 50, minRequests: 4, openFor: 4s}");
@@ -101,8 +100,8 @@ fn a_service_that_fails_is_left_alone(driver: &str) {
     (0..20).for_each(|_| assert_eq!(client.get("/bytes/1").status, 200));
 }
 
-/// More requests than a service may have at a time get their answers one after the other, whichever
-/// shard they are at; none waits longer than it may.
+/// Requests beyond `maxParallelRequests` queue across shards, up to the queue limit and
+/// `pendingTimeout`.
 fn requests_wait_for_a_busy_service(driver: &str) {
     let any = "127.0.0.1:0".parse().expect("an address");
     let server = Upstream::with(any, slow);

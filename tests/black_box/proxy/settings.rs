@@ -1,4 +1,4 @@
-//! Time-outs and sizes that an operator sets for the whole node.
+//! Node-wide timeouts and size limits from ProxySettings.
 
 use std::time::{Duration, Instant};
 
@@ -21,7 +21,7 @@ fn post(client: &mut HttpClient, head: &str, body: &str) -> u16 {
 }
 
 #[test]
-fn sizes() {
+fn size_limits_are_enforced() {
     let (server, folder) = (Upstream::start(), Folder::new());
     let write =
         |spec: &str| folder.write("a.yaml", &manifests(&[server.addr], "", &settings(spec)));
@@ -32,7 +32,7 @@ fn sizes() {
     assert_eq!(ask("Content-Length: 11", "0123456789a"), 413);
     assert_eq!(ask("Transfer-Encoding: chunked", "a\r\n0123456789\r\n0\r\n\r\n"), 200);
     assert_eq!(ask("Transfer-Encoding: chunked", "b\r\n0123456789a\r\n0\r\n\r\n"), 413);
-    // In two parts: nothing that follows is taken for a request.
+    // A partial oversized chunk closes the connection, so its rest cannot be parsed as a request.
     let mut client = HttpClient::connect(node.http[0]);
     let head = "POST /echo HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n";
     client.send(format!("{head}20\r\n0123456789a"));
@@ -50,10 +50,10 @@ fn sizes() {
     assert_eq!(ask("Content-Length: 11", "0123456789a"), 200);
 }
 
-/// Most clients read only when they have sent all: the answer is still there then, also if that takes
-/// long.
+/// Most clients read only after sending the whole body. The 413 must still be readable after a slow
+/// upload.
 #[test]
-fn an_upload_that_is_refused_and_goes_on() {
+fn a_rejected_upload_still_gets_its_response() {
     let (server, folder) = (Upstream::start(), Folder::new());
     let file = folder.write("a.yaml", &manifests(&[server.addr], "", &settings("maxBodySize: 10")));
     let node = Node::start_with(configured(Options::driver("epoll"), &file));
@@ -68,7 +68,7 @@ fn an_upload_that_is_refused_and_goes_on() {
 }
 
 #[test]
-fn times() {
+fn timeouts_are_enforced() {
     let (server, folder) = (Upstream::start(), Folder::new());
     let spec = "keepAliveTimeout: 2s, responseTimeout: 2s, headTimeout: 2s, bodyTimeout: 2s";
     let file = folder.write("a.yaml", &manifests(&[server.addr], "", &settings(spec)));

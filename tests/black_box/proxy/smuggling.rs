@@ -1,8 +1,7 @@
-//! Smuggling: no bytes of a client or of a server are one message for the node and two for others.
+//! Request and response smuggling: the node must never frame bytes differently from its peers.
 //!
-//! `proxy_smuggling/requests.txt` and `answers.txt`, against the binary, each whole and byte by
-//! byte. What the node sends is read by a strict reader of our own, so that the number of messages
-//! and the bytes of each are told by somebody else.
+//! Plays `proxy_smuggling/requests.txt`, whole and byte by byte, and `answers.txt` against the
+//! binary. An independent strict parser reads everything that the node sends.
 
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, Read, Write};
@@ -47,7 +46,7 @@ fn requests() -> Vec<Case> {
     cases(include_str!("../../proxy_smuggling/requests.txt"), &short)
 }
 
-/// A request as it is told: method, target and content.
+/// Summarizes a request as method, target and body.
 fn told(message: &Message) -> String {
     let content = match message.content.as_slice() {
         [] => "-".to_owned(),
@@ -66,7 +65,7 @@ fn node(driver: &str, server: SocketAddr) -> Node {
     Node::start_with(options.arg("--shards").arg("1"))
 }
 
-/// A client that reads strictly.
+/// A client that parses responses strictly.
 struct Asker {
     stream: TcpStream,
     bytes: Vec<u8>,
@@ -81,7 +80,7 @@ impl Asker {
         Self { stream, bytes: Vec::new(), ended: false }
     }
 
-    /// Sends; the node may have closed before the last byte.
+    /// Sends bytes, ignoring errors because the node may close early.
     fn send(&mut self, bytes: &[u8], one_by_one: bool) {
         let size = if one_by_one { 1 } else { bytes.len().max(1) };
         for piece in bytes.chunks(size) {
@@ -91,7 +90,7 @@ impl Asker {
         }
     }
 
-    /// Receives once; whether more may come.
+    /// Reads once. Returns `false` if the connection has ended.
     fn receive(&mut self) -> bool {
         let mut buffer = [0; 16 << 10];
         match self.stream.read(&mut buffer) {
@@ -103,7 +102,7 @@ impl Asker {
         !self.ended
     }
 
-    /// The next answer that is not an interim one; none when the connection ends before.
+    /// Reads the next final response. Returns `None` if the connection ends first.
     fn answer(&mut self) -> Result<Option<Message>, String> {
         let end = Instant::now() + LIMIT * BUSY;
         loop {
@@ -126,9 +125,9 @@ impl Asker {
         }
     }
 
-    /// Nothing but the end may come.
+    /// Checks that the connection ends without further bytes.
     fn end(&mut self) -> Result<(), String> {
-        // Sooner than the node gives up on who still sends.
+        // This is shorter than the time for which the node lingers on a client that keeps sending.
         let end = Instant::now() + LIMIT * 5;
         while self.receive() && self.bytes.is_empty() && Instant::now() < end {}
         match (self.ended, self.bytes.is_empty()) {
@@ -138,7 +137,7 @@ impl Asker {
     }
 }
 
-/// What of an answer the client is to get.
+/// Summarizes a response: the body of a 200, otherwise the status and cause.
 fn shown(message: &Message) -> String {
     let content: String = message.content.iter().map(|byte| char::from(*byte)).collect();
     match message.word(1) {
@@ -204,13 +203,13 @@ fn play_request(case: &Case, node: &Node, server: &Server, one_by_one: bool) -> 
     counted(node, &before, &answers, open)
 }
 
-/// The server behind has seen these requests and no others, each in the narrowest form.
+/// Checks that the backend received exactly the `wanted` requests, each in canonical form.
 fn judge(seen: &[Seen], wanted: &[String], cut: Option<&str>) -> Result<(), String> {
     let mut requests = Vec::new();
     for one in seen {
         match one {
             Seen::Request(_, message) => requests.push(told(message)),
-            // How much has left before it was refused, nobody promises.
+            // It is unspecified how much of a request is forwarded before it is rejected.
             Seen::Cut(line) if Some(line.as_str()) == cut => {}
             Seen::Cut(line) => return Err(format!("a request broke off: {line}")),
             Seen::Bad(why) => return Err(format!("the server got what is no request: {why}")),
@@ -223,7 +222,7 @@ fn judge(seen: &[Seen], wanted: &[String], cut: Option<&str>) -> Result<(), Stri
     }
 }
 
-/// Refusals are counted by their reason, and nothing else is.
+/// Checks that the error counters have grown by exactly the expected rejections.
 fn counted(
     node: &Node,
     before: &BTreeMap<String, u64>,
@@ -270,7 +269,8 @@ fn no_request_is_smuggled(driver: &str) {
     assert!(cases.len() > 150, "{} cases", cases.len());
 }
 
-/// The server's answer to `/first` is a case's; to others it says what was asked.
+/// Plays a case as the backend's response to `/first`, and checks that the next response is
+/// unaffected.
 fn play_answer(case: &Case, node: &Node, server: &Server) -> Result<(), String> {
     drop(server.take());
     let (wanted, second) = case.wanted.rsplit_once(' ').expect("WANTED same or other");
@@ -339,7 +339,7 @@ fn no_answer_is_smuggled(driver: &str) {
 on_each_driver!(no_request_is_smuggled, no_answer_is_smuggled);
 
 #[test]
-fn the_judge_lets_nothing_pass_that_was_not_wanted() {
+fn the_backend_check_rejects_unexpected_requests() {
     let evil = Message { line: "GET /evil HTTP/1.1".into(), ..Message::default() };
     let cut = || Seen::Cut("POST / HTTP/1.1".into());
     let wanted = ["GET /evil -".to_owned()];

@@ -1,4 +1,4 @@
-//! Clients that speak TLS, and what they are offered.
+//! TLS towards clients and backends: certificates, sessions and verification.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -17,7 +17,7 @@ use support::{Node, Options, eventually, tools};
 
 pub(crate) const LIMIT: Duration = Duration::from_secs(60);
 
-/// A node with this certificate, and free ports for TLS.
+/// Starts a proxy with `certificate` and TLS listeners on free ports.
 fn node(driver: &str, certificate: &Certificate, upstream: &Upstream) -> Node {
     Node::start_with(flags(options(driver, certificate), &[upstream.addr]))
 }
@@ -28,7 +28,7 @@ fn options(driver: &str, certificate: &Certificate) -> Options {
     args.fold(Options::driver(driver), Options::arg)
 }
 
-/// Where the node listens, as its first lines say.
+/// Returns the port of the listener `what` from the node's startup output.
 pub(crate) fn port(node: &Node, what: &str) -> u16 {
     let output = node.output();
     let line = output.lines().find_map(|line| line.split_once(&format!("{what} listening on ")));
@@ -42,7 +42,7 @@ fn curl(authority: &Authority, args: &[&str]) -> Output {
     tools::run(&mut command, LIMIT)
 }
 
-/// Whose certificate a client gets that asks for this name.
+/// Returns the subject of the certificate that is served for the SNI `name`.
 pub(crate) fn subject(port: u16, name: &str) -> String {
     let mut command = Command::new("openssl");
     command.args(["s_client", "-connect", &format!("127.0.0.1:{port}"), "-servername", name]);
@@ -52,7 +52,7 @@ pub(crate) fn subject(port: u16, name: &str) -> String {
     line.unwrap_or_default().replace(' ', "")
 }
 
-/// A server that answers with the scheme that the client has used, as it was told.
+/// A handler that responds with the value of `X-Forwarded-Proto`.
 fn scheme(line: &mut Line, asked: &Asked) -> std::io::Result<bool> {
     let scheme = asked.field("x-forwarded-proto").unwrap_or("none").to_owned();
     line.head(&format!("Content-Length: {}\r\n", scheme.len()))?;
@@ -85,7 +85,7 @@ fn http_clients(driver: &str) {
     assert_eq!(curl(&authority, &[&url]).stdout, b"http");
 }
 
-/// Without the port for plain HTTP, routes are served over TLS alone.
+/// With `--http off`, routes are served only over TLS.
 fn https_alone(driver: &str) {
     let (authority, upstream) = (Authority::new(), Upstream::start());
     let options = options(driver, &authority.issue("node", "localhost")).arg("--http").arg("off");
@@ -100,7 +100,7 @@ fn https_alone(driver: &str) {
     assert_eq!(curl(&authority, &[&url]).stdout.len(), 5);
 }
 
-/// Long values, pipelines, and many connections at both shards.
+/// A redis-py script with large values, pipelines and concurrent connections to both shards.
 const REDIS: &str = "
 import redis, sys, threading
 def client(n):
@@ -130,7 +130,7 @@ fn redis_clients(driver: &str) {
     assert_eq!(node.client().call("GETRANGE long3 0 2").text(), "DDD", "it is the same cache");
 }
 
-/// Clients of a cluster are sent from one port with TLS to the other.
+/// A redis-py cluster script that uses the TLS ports of both shards.
 const CLUSTER: &str = "
 import redis, sys
 r = redis.RedisCluster(host='localhost', port=int(sys.argv[1]), ssl=True, ssl_ca_certs=sys.argv[2])
@@ -154,7 +154,7 @@ fn cluster_clients(driver: &str) {
     assert_eq!(node.client().call("GET key:39").text(), "39", "it is the same cache");
 }
 
-/// An earlier session goes on, at whichever shard, and after the certificate has changed.
+/// A TLS session can be resumed on any shard.
 fn sessions(driver: &str) {
     let (authority, upstream) = (Authority::new(), Upstream::start());
     let node = node(driver, &authority.issue("node", "localhost"), &upstream);
@@ -166,7 +166,7 @@ fn sessions(driver: &str) {
         assert_eq!(client.ask("PING"), "+PONG");
         client
     };
-    // Several at a time, so that both shards have some.
+    // Keep the connections open, so that they are spread over both shards.
     let first = connect("-sess_out");
     let others: Vec<_> = (0..3).map(|_| connect("-sess_in")).collect();
     drop((first, others));
@@ -177,7 +177,7 @@ pub(crate) fn path(path: &Path) -> String {
     path.display().to_string()
 }
 
-/// openssl as a client that asks line by line.
+/// An `openssl s_client` process used as a line-based client.
 struct Client {
     child: Child,
     answers: BufReader<std::process::ChildStdout>,
@@ -209,7 +209,7 @@ impl Drop for Client {
     }
 }
 
-/// New clients get the changed certificate, and those that are there notice nothing.
+/// New clients get a replaced certificate, and existing connections are unaffected.
 fn a_changed_certificate(driver: &str) {
     let (authority, upstream) = (Authority::new(), Upstream::start());
     let in_use = authority.issue("node", "before.test");
@@ -253,7 +253,7 @@ fn files_that_do_not_do(driver: &str) {
     }
 }
 
-/// Each is counted by its reason, and told in the log; others notice nothing.
+/// Failed handshakes are counted by reason and logged, and do not affect other clients.
 fn handshakes_that_fail(driver: &str) {
     let (authority, upstream) = (Authority::new(), Upstream::start());
     let node = node(driver, &authority.issue("node", "localhost"), &upstream);
@@ -301,7 +301,7 @@ fn clients_need_a_certificate(driver: &str) {
     );
 }
 
-/// A document with a certificate.
+/// Returns a TLS Secret document with the given certificate and key.
 pub(crate) fn secret(name: &str, files: &Certificate) -> String {
     format!(
         "---\napiVersion: v1\nkind: Secret\nmetadata: {{name: {name}}}\ntype: kubernetes.io/tls\n\
@@ -311,13 +311,13 @@ pub(crate) fn secret(name: &str, files: &Certificate) -> String {
     )
 }
 
-/// A file as a part of a document.
+/// Returns a file's contents, indented for a YAML block scalar.
 pub(crate) fn indented(path: &Path) -> String {
     let text = fs::read_to_string(path).expect("read");
     text.lines().map(|line| format!("    {line}\n")).collect()
 }
 
-/// A port with a listener for each name; the names decide who gets which certificate.
+/// Several HTTPS listeners share a port, and SNI selects the certificate.
 fn gateways(driver: &str) {
     let (authority, upstream) = (Authority::new(), Upstream::start());
     let free = free_address().port();
@@ -360,7 +360,7 @@ fn gateways(driver: &str) {
     assert_eq!(subject(free, "a.test"), "CN=renewed.test");
 }
 
-/// A server behind that speaks TLS, by Python: a file of 10,000 bytes, and a connection that stays.
+/// A Python HTTPS backend that serves 10,000 bytes with keep-alive.
 const SERVER: &str = "
 import http.server, ssl, sys
 class Handler(http.server.BaseHTTPRequestHandler):
@@ -379,8 +379,8 @@ print(server.server_port, flush=True)
 server.serve_forever()
 ";
 
-/// One that tells what it was told in the clear, and then within TLS. It insists on its own protocol
-/// where a client names any.
+/// A Python backend that reads a plaintext line, then starts TLS and echoes that line with the
+/// first TLS data. It supports only its own ALPN protocol.
 const TELLING_SERVER: &str = "
 import socket, ssl, sys
 context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -398,7 +398,7 @@ while True:
         secure.recv(1)
 ";
 
-/// One that needs to know who its clients are, and tells each the URI in its certificate.
+/// A Python HTTPS backend that requires a client certificate and responds with its URI SAN.
 const MUTUAL_SERVER: &str = "
 import http.server, ssl, sys
 class Handler(http.server.BaseHTTPRequestHandler):
@@ -448,7 +448,8 @@ impl Drop for SecureServer {
     }
 }
 
-/// Who is not whom the node has been told to trust gets no request; the log says why.
+/// A backend with an untrusted, expired or mismatched certificate gets no request, and the log
+/// gives the reason.
 fn servers_behind(driver: &str) {
     let (authority, stranger) = (Authority::new(), Authority::new());
     let good = authority.issue("good", "localhost");
@@ -475,7 +476,7 @@ fn servers_behind(driver: &str) {
         let (answers, dialled, output, _) = ask(&good, host);
         assert_eq!((answers, dialled), ([(200, 10_000); 2], 1), "one connection: {output}");
     }
-    // Both authorities have one name, so that the foreign one is looked for among the trusted.
+    // Both CAs have the same name, so the foreign certificate fails on its signature.
     for (files, why) in
         [(&other_name, "not valid for name"), (&expired, "expired"), (&foreign, "BadSignature")]
     {
@@ -488,7 +489,7 @@ fn servers_behind(driver: &str) {
     }
 }
 
-/// A server's own certificate may be the file that says whom to trust.
+/// A backend's self-signed certificate can be used as `--upstream-ca`.
 fn a_server_that_vouches_for_itself(driver: &str) {
     let authority = Authority::new();
     let files = authority.issue_alone("alone");
@@ -502,7 +503,7 @@ fn a_server_that_vouches_for_itself(driver: &str) {
     assert_eq!((status(&files.certificate), status(&authority.file())), (200, 502));
 }
 
-/// The same by documents: a policy names the certificate's name and who vouches for it.
+/// A BackendTLSPolicy sets the expected hostname and the CA.
 fn a_policy_for_a_service(driver: &str) {
     let authority = Authority::new();
     let server = SecureServer::start(&authority.issue("shop", "shop.internal"));
@@ -527,8 +528,8 @@ fn a_policy_for_a_service(driver: &str) {
     assert_eq!(client.get("/").status, 502, "the connection that is there serves no more");
 }
 
-/// Node and server show each other certificates with SPIFFE IDs. The node's own changes with its files,
-/// and a server with another name gets no request.
+/// Mutual TLS with SPIFFE IDs. The node reloads its certificate when the files change, and rejects
+/// a backend with another ID.
 fn mutual_tls(driver: &str) {
     let authority = Authority::new();
     let issue = |name: &str| authority.issue_uri(name, &format!("spiffe://test/{name}"));
@@ -564,9 +565,9 @@ fn mutual_tls(driver: &str) {
     eventually("the log says why", LIMIT, || node.output().contains("not for spiffe://test/other"));
 }
 
-/// Clients of a TCP route speak TLS to a server themselves, while HTTP requests go there over TLS.
-/// With a policy, what they send in the clear goes to its service over TLS, also where that is to
-/// know who they are; and nowhere, when the server is not the one that was meant.
+/// A TCP route passes TLS through, while HTTP routes to the same backend originate TLS. With a
+/// BackendTLSPolicy the TCP route originates TLS too, after any PROXY header, and resets clients if
+/// verification fails.
 fn tcp_routes(driver: &str) {
     let authority = Authority::new();
     let files = authority.issue("shop", "shop.internal");

@@ -1,4 +1,4 @@
-//! TCP routes whose clients speak TLS to the node, and certificates that change while it runs.
+//! TLS termination on TCP routes, and certificates that change at run time.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -19,8 +19,8 @@ use support::peer::free_address;
 use support::tcp_server::Server;
 use support::{Node, Options, eventually, tools};
 
-/// A client that hears its server first, and ends its own side before the answer comes. It prints the protocol
-/// that was agreed on, and what it has heard.
+/// A Python client that reads a greeting, sends data and half-closes. It prints the ALPN protocol
+/// and the received data.
 const CLIENT: &str = "
 import socket, ssl, sys
 port, authority, name, own = int(sys.argv[1]), sys.argv[2], sys.argv[3], sys.argv[4:]
@@ -59,7 +59,7 @@ fn client(port: u16, authority: &Authority, name: &str, own: Option<&Certificate
     tools::run(&mut command, LIMIT)
 }
 
-/// A server that says its name first, and in the end all that it has heard.
+/// Starts a backend that sends `name`, reads until EOF, and then echoes everything.
 fn telling(name: &'static str, connections: &Arc<AtomicUsize>) -> Server {
     let connections = connections.clone();
     Server::start(move |mut stream| {
@@ -70,7 +70,8 @@ fn telling(name: &'static str, connections: &Arc<AtomicUsize>) -> Server {
     })
 }
 
-/// The documents of a Service with this server, and of its route from a listener of the Gateway `data`.
+/// Returns a Service for `server`, and a TCPRoute to it from the listener `name` of the Gateway
+/// `data`.
 fn routed(name: &str, server: SocketAddr) -> String {
     format!(
         "---\napiVersion: gateway.networking.k8s.io/v1\nkind: TCPRoute\nmetadata: {{name: {name}}}\nspec:\n  \
@@ -85,8 +86,8 @@ fn routed(name: &str, server: SocketAddr) -> String {
     )
 }
 
-/// The server name selects certificate and server. Who has no certificate where one is needed, or speaks no
-/// TLS, comes to none. Each side may end for itself.
+/// SNI selects the certificate and the backend, and half-closes are forwarded. Clients without TLS
+/// or without a required certificate reach no backend.
 fn connections_within_tls(driver: &str) {
     let (authority, connections) = (Authority::new(), Arc::default());
     let (a, b) = (telling("I am a", &connections), telling("I am b", &connections));
@@ -159,10 +160,10 @@ fn connections_within_tls(driver: &str) {
 
 on_each_driver!(connections_within_tls);
 
-/// A changed Secret counts without a signal, and nothing else in its file does. What is no certificate
-/// changes nothing.
+/// A changed Secret is reloaded without a signal, but other changes in its file are not. An invalid
+/// certificate is ignored.
 #[test]
-fn a_changed_secret() {
+fn a_changed_secret_is_reloaded_without_a_signal() {
     let (authority, first, second) = (Authority::new(), Upstream::start(), Upstream::start());
     let (at, secure) = (free_address().port(), free_address().port());
     let gateway = format!(
@@ -201,7 +202,7 @@ fn a_changed_secret() {
     assert_eq!(subject(secure, "x"), "CN=second.test");
 }
 
-/// Each of several certificates is for its names, and changes with its own files.
+/// Each of several certificates is selected by its names, and is reloaded independently.
 #[test]
 fn several_certificates_by_flags() {
     let authority = Authority::new();

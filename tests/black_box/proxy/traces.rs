@@ -1,4 +1,4 @@
-//! Traces: a traceparent for servers, and spans for a collector of the test's own.
+//! Tracing: `traceparent` propagation to backends, and span export to a test collector.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener};
@@ -14,7 +14,7 @@ use support::{Node, Options};
 
 const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
 
-/// Answers with the traceparent and the tracestate that have come.
+/// A handler that responds with the request's `traceparent` and `tracestate`.
 fn told(line: &mut Line, asked: &Asked) -> std::io::Result<bool> {
     let field = |name| asked.field(name).unwrap_or("none").to_owned();
     let text = format!("{} {}", field("traceparent"), field("tracestate"));
@@ -22,7 +22,7 @@ fn told(line: &mut Line, asked: &Asked) -> std::io::Result<bool> {
     line.write(text).map(|()| true)
 }
 
-/// Takes spans until the test ends.
+/// Starts an OTLP collector that forwards the received spans to a channel.
 fn collector() -> (SocketAddr, Receiver<Value>) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("listen");
     let (address, (to, spans)) = (listener.local_addr().expect("an address"), mpsc::channel());
@@ -96,7 +96,7 @@ fn spans_follow_requests(driver: &str) {
     assert_eq!(counter(&node, "corelane_trace_spans_total", &["fate=\"passed_on\""]), 2);
 }
 
-/// Without a collector nothing is made, and what a client sends goes on as it is.
+/// Without a collector, no trace is started, and a client's `traceparent` is forwarded unchanged.
 fn others_are_left_alone(driver: &str) {
     let server = Upstream::with("127.0.0.1:0".parse().expect("an address"), told);
     let node = Node::start_with(flags(Options::driver(driver), &[server.addr]));

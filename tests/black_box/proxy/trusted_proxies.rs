@@ -1,4 +1,4 @@
-//! A node behind other proxies: who the client is for limits, logs and servers.
+//! Client addresses behind trusted proxies, as seen by rate limits, logs and backends.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -12,7 +12,7 @@ use support::{BUSY, Node, Options, eventually};
 
 const SOON: Duration = Duration::from_secs(10);
 
-/// Answers with what the server has been told of the client.
+/// A handler that echoes the `X-Forwarded-For` and `Forwarded` headers.
 fn told(line: &mut Line, asked: &Asked) -> std::io::Result<bool> {
     let text = asked.field("x-forwarded-for").unwrap_or("nothing").to_owned();
     let forwarded = asked.field("forwarded").unwrap_or("nothing");
@@ -29,7 +29,7 @@ fn ask(client: &mut HttpClient, fields: &str) -> String {
     client.answer().text()
 }
 
-/// The limit counts the client that a trusted proxy names, and the log has its address.
+/// Rate limits and the access log use the client address that a trusted proxy reports.
 fn clients_of_a_trusted_proxy(driver: &str) {
     let (server, folder) = (server(), Folder::new());
     let policy = "apiVersion: corelane.dev/v1\nkind: RateLimitPolicy\nmetadata: {name: a}\nspec:\n  \
@@ -57,7 +57,7 @@ fn clients_of_a_trusted_proxy(driver: &str) {
     let fields = "X-Forwarded-For: 192.0.2.7\r\n";
     let mut client = HttpClient::connect(trusting.http[0]);
     assert_eq!(ask(&mut client, fields), "192.0.2.7, 127.0.0.1");
-    // Whichever of the two fields a server reads, it learns who the client is.
+    // Both headers carry the client address, whichever one the trusted proxy sent.
     client.send(format!("GET / HTTP/1.1\r\nHost: a\r\n{fields}\r\n"));
     let forwarded = client.answer().field("forwarded").map(str::to_owned);
     assert_eq!(forwarded.as_deref(), Some("for=192.0.2.7, for=127.0.0.1;proto=http;host=a"));
@@ -67,7 +67,8 @@ fn clients_of_a_trusted_proxy(driver: &str) {
     assert_eq!(ask(&mut client, fields), "127.0.0.1", "others are not believed");
 }
 
-/// Both versions of the PROXY protocol; who sends no header is closed, and others notice nothing.
+/// Both PROXY protocol versions are accepted, and a connection without the header is closed and
+/// counted.
 fn headers_of_the_proxy_protocol(driver: &str) {
     let server = server();
     let options = Options::driver(driver).arg("--trusted-proxy").arg("127.0.0.1");
@@ -94,7 +95,7 @@ fn headers_of_the_proxy_protocol(driver: &str) {
     });
 }
 
-/// A server of a TCP route learns who the client is.
+/// The backend of a TCP route receives the client address in a PROXY header.
 fn servers_are_told_who_the_client_is(driver: &str) {
     let server = TcpListener::bind("127.0.0.1:0").expect("listen");
     let (to, at, folder) =

@@ -7,7 +7,7 @@ use support::{root, tools};
 
 use super::{Cluster, isolated};
 
-/// Runs a client that gets `PORT:PID` of each node, and kills the primary itself.
+/// Runs a client script that receives `PORT:PID` of each node and kills the primary itself.
 fn run(mut command: Command, script: &str) {
     isolated(|| {
         let cluster = Cluster::start(|_, options| options);
@@ -22,12 +22,12 @@ fn run(mut command: Command, script: &str) {
 }
 
 #[test]
-fn redis_py_sentinel_and_celery_go_on_after_a_failover() {
+fn redis_py_sentinel_and_celery_survive_a_failover() {
     run(Command::new(tools::python()), "failover.py");
 }
 
 #[test]
-fn ioredis_sentinel_goes_on_after_a_failover() {
+fn ioredis_sentinel_survives_a_failover() {
     let mut node = Command::new("node");
     node.env("NODE_PATH", tools::node_modules());
     run(node, "ioredis_sentinel.js");

@@ -115,10 +115,10 @@ fn a_primary_with_a_full_disk_hands_over() {
         cluster.replicate("");
         let history = history_of(&cluster);
         disk.fill();
-        // The journal's current segments have room for a while.
+        // The journal's current segments still have free space, so keep writing.
         let write = format!("SETRANGE ballast 0 {}", "x".repeat(1 << 20));
         eventually("node 1 notices its full disk, and the others go on without it", SOON, || {
-            // A pause of the node can be a passing problem, too.
+            // A short pause of the node may also be reported as a problem.
             if gauge(cluster.node(0), "problems") == 0 {
                 try_call(cluster.node(1).resp, &write);
                 return false;

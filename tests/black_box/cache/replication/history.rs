@@ -1,4 +1,4 @@
-//! Clients that append to one list through faults, and the check of what they were told.
+//! Clients that append to one list during faults, and a check of their acknowledged writes.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -13,7 +13,7 @@ use support::{Client, Node, Value, eventually, resp};
 
 use super::{SOON, call};
 
-/// After this time a client takes a command's outcome as unknown, and reconnects.
+/// Timeout after which a client treats a command's outcome as unknown and reconnects.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
@@ -21,7 +21,7 @@ struct Shared {
     is_stopped: AtomicBool,
     /// Each acknowledged element with the length that RPUSH returned for it.
     acknowledged: Mutex<Vec<(String, usize)>>,
-    /// Replies that did not include a write which had been acknowledged before they were asked for.
+    /// Replies that missed a write which was acknowledged before their request was sent.
     stale: Mutex<Vec<String>>,
 }
 
@@ -64,14 +64,15 @@ impl History {
         eventually("writes are acknowledged", SOON, || self.shared.longest() >= before + 10);
     }
 
-    /// Ends the clients, and keeps what they were told.
+    /// Stops the clients and retains their records.
     pub(super) fn without_clients(mut self) -> Self {
         self.shared.is_stopped.store(true, Ordering::Relaxed);
         self.clients.drain(..).for_each(|client| client.join().expect("a client"));
         self
     }
 
-    /// Each RPUSH returned its element's place, so the final list is the one order of all commands.
+    /// Checks the final list against all acknowledgements. Each RPUSH reply gives its element's
+    /// position.
     pub(super) fn check(self, node: &Node) {
         let shared = self.without_clients().shared.clone();
         let list: Vec<String> =
@@ -98,7 +99,7 @@ impl Drop for History {
     }
 }
 
-/// Writes and reads in turn until the connection fails.
+/// Alternates writes and reads until the connection fails.
 fn run_connection(
     shared: &Shared,
     address: SocketAddr,

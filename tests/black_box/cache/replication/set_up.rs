@@ -1,4 +1,5 @@
-//! Turning replication on: what is refused, nodes that bring keys, passwords, and strangers.
+//! Enabling replication: invalid topologies, nodes that already hold keys, passwords, and
+//! unauthenticated peers.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -111,7 +112,7 @@ fn a_node_that_brings_keys_saves_them_first() {
 }
 
 #[test]
-fn neither_another_password_nor_a_stranger_reaches_the_keys() {
+fn a_different_password_or_an_unauthenticated_peer_gets_no_keys() {
     isolated(|| {
         let cluster = Cluster::start(|n, options| Options {
             password: (n == 2).then(|| "secret".into()),

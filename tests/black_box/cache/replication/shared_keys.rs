@@ -9,7 +9,7 @@ use support::{Node, Value, eventually};
 
 use super::{Cluster, SOON, call, gauge, isolated};
 
-/// Writes of all types, with values and collections that take several steps of a walk.
+/// Writes keys of all types, including some that are too large to serialize in one step.
 fn write_everything(node: &Node, tag: &str) {
     let mut client = node.client();
     let long = "v".repeat(300 << 10);
@@ -33,7 +33,7 @@ fn write_everything(node: &Node, tag: &str) {
     let others = "LPOP @list 7, EXPIRE @a1 100000, RENAME @b1 @renamed, HSET @fields a 1 b 2, HPEXPIRE @fields 1 FIELDS 1 a, \
                   SELECT 3, SET @swapped 1, SWAPDB 3 4, SET @flushed 1, SELECT 5, SET @flushed 1, FLUSHDB";
     commands.extend(others.split(", ").map(|words| words.replace('@', tag)));
-    // DBSIZE locks all slots, and some of these keys visit another shard.
+    // DBSIZE locks all slots, and some of these keys are transferred to another shard.
     commands.extend(["MULTI".into(), "DBSIZE".into()]);
     commands.extend((0..8).map(|n| format!("LMOVE {tag}list {tag}moved{n} LEFT LEFT")));
     commands.extend((0..8).map(|n| format!("SUNIONSTORE {tag}union{n} {tag}set")));
@@ -75,7 +75,7 @@ fn dump(node: &Node) -> BTreeMap<String, (i64, Vec<String>)> {
     all
 }
 
-/// Both kinds of resync, between different shard counts, and to a node without a journal.
+/// Covers full and partial resync, different shard counts, and a node without a journal.
 #[test]
 fn all_members_end_up_with_the_same_keys() {
     isolated(|| {

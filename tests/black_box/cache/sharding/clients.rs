@@ -7,7 +7,7 @@ use support::{root, tools};
 
 use super::{Cluster, SOON, isolated};
 
-/// A script that uses all its libraries once for each line of input, and answers `ok`.
+/// A client script that exercises all its libraries once per input line, and prints `ok`.
 struct Application {
     child: Child,
     output: BufReader<ChildStdout>,
@@ -62,7 +62,7 @@ fn libraries_follow_moves_and_a_failover() {
             primary = cluster.primaries().next().map(|node| cluster.index_of(node.resp));
             primary.is_some()
         });
-        // The replica takes over, and serves when the old primary has become its replica.
+        // The replica takes over, and serves once the old primary has rejoined as its replica.
         cluster.kill(primary.expect("a primary"));
         cluster.restart(primary.expect("a primary"));
         applications.iter_mut().for_each(Application::check);

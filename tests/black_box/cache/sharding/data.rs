@@ -1,16 +1,18 @@
-//! Keys of every type, with expiry times and consumer groups, and their exact content.
+//! Sample keys of every type, with expiry times and consumer groups, and a check of their exact
+//! contents.
 
 use base::slot::slot_of;
 use support::Value;
 use support::cluster_client::ClusterClient;
 use support::resp::render;
 
-/// The stripes with a copy of the samples. Of each of two primaries, one goes to a third primary and one stays.
+/// Slot stripes that hold the samples. When a third primary is added, one stripe of each original
+/// primary moves and one stays.
 const STRIPES: [u16; 4] = [10, 120, 140, 250];
-/// Far away: 2100.
+/// An expiry time in the year 2100, in Unix milliseconds.
 const LATER: &str = "4102444800000";
 
-/// Commands that make the samples. `@` stands for the hash tag.
+/// Commands that create the samples. `@` is replaced by the hash tag.
 const SAMPLES: [&str; 19] = [
     "SET @string value PXAT LATER",
     "SETBIT @bitmap 70000 1",
@@ -77,7 +79,7 @@ pub(super) fn fill(client: &mut ClusterClient) {
     }
 }
 
-/// All that the samples hold, a line for each key.
+/// Describes the contents of all samples, one line per key.
 pub(super) fn content(client: &mut ClusterClient) -> Vec<String> {
     let keys = tags().flat_map(|tag| KEYS.map(|name| format!("{tag}{name}")));
     keys.map(|key| describe(client, &key)).collect()
@@ -100,7 +102,7 @@ fn describe(client: &mut ClusterClient, key: &str) -> String {
         "zset" => render(&ask("ZRANGE @ 0 -1 WITHSCORES")),
         "hash" => render(&ask("HPEXPIRETIME @ FIELDS 2 a b")) + &sorted(ask("HGETALL @"), 2),
         "stream" => {
-            // Without the idle times.
+            // Omit the idle times, which vary.
             let pending = ask("XPENDING @ readers - + 100");
             let pending: Vec<_> = pending
                 .items()

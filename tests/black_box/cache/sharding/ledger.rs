@@ -1,6 +1,6 @@
-//! A load whose every write can be accounted for afterwards.
+//! A workload whose writes can all be verified afterwards.
 //!
-//! Each write appends a new number to a list, a string or a stream that only its client uses.
+//! Each write appends a new number to a list, string or stream that only one client uses.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -38,7 +38,8 @@ pub(super) struct Load {
     clients: Vec<JoinHandle<Vec<Account>>>,
 }
 
-/// The kinds of accounts. Transactions and scripts also count their writes in a second key.
+/// Appends `number` to an account, in the way that `kind` selects. Transactions and scripts also
+/// count their writes.
 fn write(
     client: &mut ClusterClient,
     kind: usize,
@@ -66,7 +67,7 @@ fn write(
     }
 }
 
-/// The numbers in an account, and its count of them if it has one.
+/// Returns the numbers in an account, and its stored write count if it has one.
 fn read(client: &mut ClusterClient, kind: usize, tag: &str) -> (Vec<u64>, Option<u64>) {
     let number = |text: &str| text.parse::<u64>().expect("a number");
     if client.call(&format!("EXISTS {tag}log")).int() == 0 {
@@ -135,7 +136,7 @@ impl Load {
         eventually("writes are acknowledged", SOON, || count() >= goal);
     }
 
-    /// Waits until no write is under way any more.
+    /// Stops the clients and waits until no write is in flight.
     pub(super) fn stop(&self) {
         self.shared.is_stopped.store(true, Ordering::Relaxed);
         eventually("the clients have stopped", SOON, || {

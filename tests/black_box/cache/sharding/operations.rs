@@ -1,4 +1,4 @@
-//! What operators do with a sharded cache: limit its memory, remove nodes, back it up and restore it.
+//! Operating a sharded cache: memory limits, node removal, backup and restore.
 
 use support::cluster_client::ClusterClient;
 use support::commands::run_with;
@@ -98,7 +98,7 @@ fn an_export_during_rebalancing_restores_into_another_cluster() {
         let new = Cluster::start(3, 6391);
         let file = new.folder.path("backup.rdb").display().to_string();
         lost.apply(&unreplicated(3));
-        // A cluster port lists each shard as a node, and still each key must come once.
+        // A cluster port lists each shard as a node, but each key must still be exported once.
         for from in [lost.node(2).resp, lost.node(0).cluster[1]] {
             let said = transfer::must(&["export", &file, "--from", &from.to_string()]);
             assert!(said.starts_with(&format!("{} keys exported", samples.len())), "{said}");

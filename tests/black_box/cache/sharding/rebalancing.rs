@@ -25,7 +25,8 @@ fn six_nodes_go_from_two_primaries_to_three_and_back_and_lose_a_primary() {
             said.out.contains("add replica set 3")
                 && said.out.matches("slots from replica set").count() == 2
         });
-        // An export holds one source up, so the rebalancing is still under way when that is killed.
+        // An export blocks one source, so the rebalancing is still in progress when that node is
+        // killed.
         let (mut export, mut victim) = (None, 0);
         eventually("an export runs", SOON, || {
             let Some(primary) = cluster.primaries().next() else { return false };
@@ -64,7 +65,7 @@ fn six_nodes_go_from_two_primaries_to_three_and_back_and_lose_a_primary() {
     });
 }
 
-/// A key that goes to the third primary when there are three instead of two.
+/// Returns a key that moves to the third primary when the cluster grows from two to three.
 fn moving_key(prefix: &str) -> String {
     let keys = (0..).map(|n| format!("{prefix}{n}"));
     keys.into_iter().find(|key| slot_of(key.as_bytes()).get() % 256 == 255).expect("a key")

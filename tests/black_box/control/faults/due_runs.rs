@@ -1,5 +1,5 @@
-//! A job that is due every five seconds while the faults happen: no run is left out, and none comes twice
-//! unless its worker was lost.
+//! A job that is due every five seconds during the faults. No run may be skipped, and none may
+//! repeat unless its worker was lost.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -13,16 +13,16 @@ const JOB: &str = "tick";
 const INTERVAL: SignedDuration = SignedDuration::from_secs(5);
 const HOUR: SignedDuration = SignedDuration::from_hours(1);
 
-/// When each run was due, with the fencing tokens of its attempts.
+/// The fencing tokens of each run's attempts, by scheduled time.
 type Runs = BTreeMap<Timestamp, Vec<u64>>;
 
 impl Cluster {
-    /// Adds the job.
+    /// Adds the default job, `JOB`.
     pub(super) fn schedule_job(&self) {
         self.schedule(JOB, "");
     }
 
-    /// Adds a job with these further fields, and waits for its first run.
+    /// Adds a job with the additional spec `fields`, and waits for its first run.
     pub(super) fn schedule(&self, job: &str, fields: &str) {
         let file = self.folder.path(job).display().to_string();
         let text = format!(
@@ -49,7 +49,7 @@ impl Cluster {
         runs
     }
 
-    /// The machine of the node that schedules.
+    /// Returns the machine of the current scheduler.
     fn scheduler(&self) -> usize {
         let schedules = |n: &usize| self.on(*n, |node| node.metric("corelane_jobs")) > 0.0;
         let mut scheduler = None;
@@ -60,7 +60,8 @@ impl Cluster {
         scheduler.expect("one schedules")
     }
 
-    /// Sets the clock of the node that schedules back by an hour, and that of its successor forward.
+    /// Sets the scheduler's clock back by an hour, then its successor's forward, and checks each
+    /// handover.
     pub(super) fn set_clock_of_scheduler(&self) {
         for step in ["-3600\n", "+3600\n"] {
             let skewed = self.scheduler();
@@ -74,7 +75,7 @@ impl Cluster {
         }
     }
 
-    /// What was due until now has run.
+    /// Checks that all runs that were due so far have happened.
     pub(super) fn check_runs(&self, faults: usize) {
         self.check_runs_of(JOB, faults);
         self.check_light_runs(faults);

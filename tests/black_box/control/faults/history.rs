@@ -1,4 +1,4 @@
-//! What clients have written and seen while faults happen, and whether that fits together.
+//! Records the writes and watch events of clients during the faults, and checks their consistency.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 use support::control_api::{ApiError, ControlApi};
 use support::eventually;
 
-/// Between two writes of a client. Who is cut off for a while is to find what it has missed in the last
-/// 100 revisions.
+/// Pause between a client's writes. It keeps the revisions that a partitioned watcher misses within
+/// the 100 retained ones.
 const PAUSE: Duration = Duration::from_millis(600);
-/// How long acknowledged writes may take to come.
+/// Timeout for further writes to be acknowledged.
 const SOON: Duration = Duration::from_secs(30);
 
-/// A write that was acknowledged, and when.
+/// An acknowledged write, with its start and end times.
 #[derive(Debug)]
 pub(super) struct Written {
     from: Instant,
@@ -23,18 +23,18 @@ pub(super) struct Written {
     value: String,
 }
 
-/// Revisions that somebody has seen, each with the value that it has written, if any.
+/// The revisions that a watcher has seen, each with the value that it wrote, if any.
 pub(super) type Seen = BTreeMap<u64, Option<String>>;
 
-/// What happens while the faults do.
+/// State shared by the writers, the watchers and the fault injector.
 #[derive(Default)]
 pub(super) struct History {
-    /// Nobody writes any more.
+    /// Tells the writers to stop.
     pub(super) is_written: AtomicBool,
-    /// Watchers end when they have seen this revision.
+    /// The watchers stop once they have seen this revision.
     pub(super) last_revision: OnceLock<u64>,
     written: Mutex<Vec<Written>>,
-    /// The nodes by their machines; none while one is not there.
+    /// API client of each machine's node, or `None` while that node is down.
     nodes: Mutex<Vec<Option<ControlApi>>>,
 }
 
@@ -55,14 +55,14 @@ impl History {
         self.written.lock().expect("no panic").len()
     }
 
-    /// Goes on once so many more writes were acknowledged.
+    /// Waits until `more` further writes have been acknowledged.
     #[track_caller]
     pub(super) fn more_writes(&self, more: usize) {
         let goal = self.count() + more;
         eventually("writes are acknowledged", SOON, || self.count() >= goal);
     }
 
-    /// Writes one document after the other at a node, each with a value that nobody else writes.
+    /// Applies documents with unique values through node `n` until the writers are stopped.
     pub(super) fn write(&self, n: usize) {
         for count in 0.. {
             if self.is_written.load(Ordering::Relaxed) {
@@ -79,7 +79,7 @@ impl History {
         }
     }
 
-    /// Follows the changes at a node until all are there.
+    /// Watches the changes on node `n` up to the last revision.
     pub(super) fn watch(&self, n: usize) -> Seen {
         let (mut seen, mut after) = (Seen::new(), 0);
         while self.last_revision.get().is_none_or(|last| after < *last) {
@@ -104,14 +104,14 @@ impl History {
         seen
     }
 
-    /// What was acknowledged is there under its revision, and who began after another one had ended has
-    /// a later one: the writes are linearizable.
+    /// Checks that the writes are linearizable: each appears under its revision, and revisions
+    /// respect real-time order.
     pub(super) fn check(&self, seen: &Seen) {
         let written = self.written.lock().expect("no panic");
         for write in written.iter() {
             assert_eq!(seen.get(&write.revision), Some(&Some(write.value.clone())), "{write:?}");
         }
-        // The latest revision of those that had ended when a write began.
+        // Track the highest revision among the writes that ended before each write started.
         let mut ended: Vec<_> = written.iter().collect();
         ended.sort_by_key(|write| write.to);
         let mut begun: Vec<_> = written.iter().collect();
@@ -126,7 +126,7 @@ impl History {
     }
 }
 
-/// A document with a value.
+/// Returns a Service document that carries `value` in a label.
 pub(super) fn service(name: &str, value: &str) -> String {
     format!(
         "apiVersion: v1\nkind: Service\nmetadata: {{name: {name}, labels: {{value: '{value}'}}}}\n\

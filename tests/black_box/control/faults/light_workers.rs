@@ -1,4 +1,4 @@
-//! Two light workers on a machine of their own run jobs while the faults happen.
+//! Two light workers on a separate machine run jobs during the faults.
 
 use rustix::process::Signal;
 use support::eventually;

@@ -1,8 +1,8 @@
-//! Five machines that are killed, paused, cut off, muted, set to another time, left without disk space,
-//! added and removed while all of them are written to: what was acknowledged is there, in one order, who
-//! watches misses nothing, and jobs run when they are due.
+//! Fault injection on a five-node cluster under continuous writes: kills, pauses, partitions, clock
+//! skew, a full disk and membership changes.
 //!
-//! Each fault waits until it has been seen to happen, so that a run without it fails.
+//! Acknowledged writes must survive in one order, watchers must miss nothing, and jobs must run
+//! when due. Each fault is confirmed to have taken effect, so a run without it fails.
 
 mod due_runs;
 mod history;
@@ -26,18 +26,19 @@ use support::small_disk::SmallDisk;
 use support::{Node, Options, eventually, tell};
 
 const SOON: Duration = Duration::from_secs(60);
-/// Nodes that vote at first, each on a machine of its own.
+/// Number of initial voters, each on its own machine.
 const NODES: usize = 5;
-/// One that comes later.
+/// The machine of the node that joins later.
 const LATER: usize = NODES;
 /// The machine of the light workers.
 const LIGHT: usize = NODES + 1;
 /// The node with a small disk.
 const SMALL: usize = NODES - 1;
-/// The library that gives a program another wall clock; the clock that never jumps stays.
+/// Path of libfaketime, which skews a program's wall clock. Tests leave the monotonic clock
+/// unchanged.
 pub(crate) const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
 
-/// All that is there. Nodes end before their disks and networks go.
+/// The cluster under test. The field order drops the nodes before their disks and networks.
 struct Cluster {
     light_workers: Vec<LightWorker>,
     nodes: Vec<Option<Node>>,
@@ -46,7 +47,7 @@ struct Cluster {
     machines: Machines,
 }
 
-/// What can happen.
+/// A fault to inject.
 #[derive(Clone, Copy, Debug)]
 enum Fault {
     KillLeader,
@@ -96,7 +97,7 @@ impl Cluster {
         self.folder.path(&format!("node{n}"))
     }
 
-    /// Where the clock of a node is written down, as in `+0`.
+    /// Returns the file that holds node `n`'s clock offset, such as `+0`.
     fn clock(&self, n: usize) -> PathBuf {
         self.folder.path(&format!("clock{n}"))
     }
@@ -133,7 +134,7 @@ impl Cluster {
         self.nodes[n].as_ref().expect("it runs")
     }
 
-    /// Does something on the machine of a node.
+    /// Runs `work` on the machine of node `n`.
     fn on<T: Send>(&self, n: usize, work: impl FnOnce(&Node) -> T + Send) -> T {
         let node = self.node(n);
         self.machines.on(n, || work(node))
@@ -143,7 +144,7 @@ impl Cluster {
         ControlApi::new(self.node(n).admin, &self.data(n))
     }
 
-    /// What a node says of all.
+    /// Returns the cluster status as node `n` reports it.
     fn status(&self, n: usize) -> Option<Value> {
         let api = self.api(n);
         self.machines.on(n, || api.get("/api/v1/status").ok())
@@ -161,7 +162,7 @@ impl Cluster {
         nodes.iter().filter(|node| node["role"] == role).count()
     }
 
-    /// What others say of a node.
+    /// Returns node `n`'s entry in the up-to-date status of another node.
     fn described(&self, n: usize) -> Option<Value> {
         let running = (0..NODES).filter(|other| *other != n && self.nodes[*other].is_some());
         running.filter_map(|other| self.status(other)).find_map(|status| {
@@ -173,7 +174,7 @@ impl Cluster {
         })
     }
 
-    /// The machine of the node that leads.
+    /// Returns the machine of the current leader.
     fn leader(&self) -> usize {
         let mut leader = None;
         eventually("one leads", SOON, || {
@@ -186,13 +187,13 @@ impl Cluster {
         leader.expect("one leads")
     }
 
-    /// The machine of another node; not the one with the small disk, which is in trouble at times.
+    /// Returns the machine of a follower, excluding the one with the small disk.
     fn follower(&self) -> usize {
         let leader = self.leader();
         (0..SMALL).rev().find(|n| *n != leader).expect("there are more")
     }
 
-    /// Ends a node without a warning, and starts it again.
+    /// Kills node `n`, waits for further writes, and restarts it.
     fn kill(&mut self, n: usize, history: &History) {
         history.set_node(n, None);
         let mut node = self.nodes[n].take().expect("it runs");
@@ -238,14 +239,14 @@ impl Cluster {
         tell(&format!("{fault:?} took {:.1?}", began.elapsed()));
     }
 
-    /// Waits until a node knows that it may not know the newest.
+    /// Waits until node `n` reports that its status may be stale.
     fn is_alone(&self, n: usize) {
         eventually("who is cut off says so", SOON, || {
             self.status(n).is_some_and(|status| status["stale"].is_string())
         });
     }
 
-    /// Waits until the others miss a node.
+    /// Waits until the other nodes report node `n` as silent.
     fn is_silent(&self, n: usize) {
         eventually("it is missed", SOON, || {
             self.described(n).is_some_and(|node| node["silent"].is_string())
@@ -260,7 +261,7 @@ impl Cluster {
         self.node(paused).signal(Signal::CONT);
     }
 
-    /// Puts the clock of the leader back, and that of another node forward.
+    /// Sets the leader's clock back and a follower's clock forward.
     fn set_clocks(&self, history: &History) {
         let (leader, other) = (self.leader(), self.follower());
         for (n, step) in [(leader, "-2400\n"), (other, "+2400\n")] {
@@ -279,7 +280,7 @@ impl Cluster {
         eventually("the clocks agree", SOON, || offset(other).is_none());
     }
 
-    /// What cannot be stored is told, and the node goes on with what it has in its log.
+    /// Fills a node's disk. The node must log the storage error, and writes must continue.
     fn fill_disk(&self, history: &History) {
         let told = |cluster: &Self| {
             cluster.node(SMALL).output().matches("cannot be stored: No space left").count()
@@ -291,14 +292,14 @@ impl Cluster {
         self.disk.free();
     }
 
-    /// A node comes, and goes again.
+    /// Adds a node and removes it again.
     fn change_members(&mut self, history: &History) {
         let join = self.token();
         if self.data(LATER).exists() {
             std::fs::remove_dir_all(self.data(LATER)).expect("remove");
         }
         self.start(LATER, Some(&join));
-        // No node describes the members during an election, so this description is kept.
+        // Save this entry, because no node describes the members during an election.
         let mut member = Value::Null;
         eventually("it serves what all do", SOON, || {
             member = self.described(LATER).unwrap_or_default();
@@ -311,7 +312,7 @@ impl Cluster {
         self.nodes[LATER] = None;
     }
 
-    /// Waits until all serve the newest revision; which one that is.
+    /// Waits until all nodes serve the newest revision, and returns it.
     fn converge(&self) -> u64 {
         let (began, mut newest) = (Instant::now(), 0);
         eventually("all serve the same", SOON, || {
@@ -325,7 +326,7 @@ impl Cluster {
     }
 }
 
-/// Has these faults happen one after the other while clients write and watch at all nodes.
+/// Injects `faults` in order while clients write and watch on all nodes.
 fn play(faults: impl IntoIterator<Item = Fault>) {
     let mut cluster = Cluster::new();
     cluster.schedule_job();
@@ -352,7 +353,7 @@ fn play(faults: impl IntoIterator<Item = Fault>) {
         writers.into_iter().for_each(|writer| writer.join().expect("a writer"));
         let newest = cluster.converge();
         cluster.check_runs(faults);
-        // Watchers wait for a change: this one ends them.
+        // One more change wakes the long-polling watchers so that they stop.
         history.last_revision.set(newest).expect("set once");
         let api = cluster.api(0);
         cluster.machines.on(0, || api.apply(&service("last", "last"))).expect("written");
@@ -366,13 +367,12 @@ fn play(faults: impl IntoIterator<Item = Fault>) {
     });
 }
 
-/// Each fault once.
 #[test]
 fn each_fault_once() {
     play(FAULTS);
 }
 
-/// In any order, for `CORELANE_MINUTES`, ten without; `CORELANE_SEED` chooses another order.
+/// Injects random faults for `CORELANE_MINUTES` (default 10). `CORELANE_SEED` selects their order.
 #[test]
 #[ignore = "takes ten minutes"]
 fn many_faults() {
