@@ -1,11 +1,11 @@
-//! `corelane job import`: what comes out of crontabs and CronJobs is accepted, and means the same.
+//! `corelane job import` turns crontabs and CronJobs into valid jobs with the same meaning.
 
 use controlplane::jobs::{ImportOptions, ImportSource, Imported, import, import_all};
 use controlplane::load_text;
 use controlplane::schedule::{Action, JobSpec};
 use std::sync::Arc;
 
-/// The jobs as a node reads them.
+/// Loads the imported YAML as a node would, and returns its jobs.
 #[track_caller]
 fn read(imported: &Imported) -> Vec<Arc<JobSpec>> {
     let text = imported.yaml();
@@ -138,9 +138,9 @@ CRON_TZ=Europe/Berlin
     assert_eq!(imported.jobs[0]["spec"]["jitter"], "45m");
 }
 
-/// As people save them: files of /etc/cron.d elsewhere, and with the line ends of another system.
+/// Imports files with CRLF line ends, tabs, and the user column of /etc/cron.d.
 #[test]
-fn files_as_people_save_them() {
+fn crlf_files_and_user_columns_are_imported() {
     let text = "\u{feff}PATH=/bin\r\n# sa\r\n5-55/10 *\t* * * root command -v sa1 > /dev/null && sa1 1 1\r\n\
         @daily www-data\t[ -x /bin/x ] && /bin/x\r\n";
     let options = ImportOptions { has_users: false, time_zone: Some("Etc/UTC".into()) };
@@ -199,7 +199,8 @@ spec:
     assert_eq!((job.retries.limit, job.timeout.map(|it| it.as_secs())), (6, Some(3_700)));
 }
 
-/// Kubernetes counts the time of a job over all attempts, and that of a pod for each.
+/// Kubernetes applies a Job's deadline to all attempts together, and a pod's deadline to each
+/// attempt.
 #[test]
 fn a_time_limit_of_all_attempts_is_noted() {
     for (job, pod, seconds, is_noted) in [
@@ -221,9 +222,9 @@ fn a_time_limit_of_all_attempts_is_noted() {
     }
 }
 
-/// Many crontabs start all commands by the same programs.
+/// Job names skip wrappers such as `flock` and `nice`, which many crontabs use for every command.
 #[test]
-fn jobs_have_the_names_of_what_they_do() {
+fn jobs_are_named_after_the_wrapped_program() {
     for (command, name) in [
         ("flock -n /run/a.lock /opt/backup.sh >> /var/log/a 2>&1", "backup"),
         ("/usr/bin/flock -w 5 /run/a.lock -c 'sync-all --now'", "sync-all"),
@@ -267,7 +268,7 @@ spec: {schedule: '@daily', jobTemplate: {spec: {completions: 3, parallelism: 1, 
 ";
 
 #[test]
-fn what_a_cron_job_loses_is_told() {
+fn omitted_cron_job_fields_are_noted() {
     let imported = import(CRON_JOB, &ImportOptions::default());
     assert_eq!(imported.notes[0], "a: left out: completions");
 }
@@ -313,7 +314,7 @@ fn a_time_zone_within_the_schedule() {
     assert_eq!(jobs[0].schedule.as_deref(), Some("0 6 * * *"));
 }
 
-/// Beside documents that are no CronJobs, or no YAML.
+/// Documents of other kinds are skipped with a note, and invalid YAML is an error.
 #[test]
 fn a_file_with_other_documents() {
     let text = format!(

@@ -1,5 +1,5 @@
-//! Documents and what comes of them: the wrong ones with all their errors, the right ones with
-//! the configuration that they compile to. `CORELANE_UPDATE=1` writes the expectations anew.
+//! Golden tests of manifests: the errors of invalid ones, and the compiled configuration of valid
+//! ones. `CORELANE_UPDATE=1` regenerates the expected files.
 
 #![forbid(unsafe_code)]
 
@@ -21,7 +21,7 @@ fn manifests(folder: &str) -> Vec<PathBuf> {
     paths
 }
 
-/// Compares with the file beside it.
+/// Compares `seen` with the `.expected` file next to `path`, and adds a mismatch to `wrong`.
 fn check(path: &Path, seen: &str, wrong: &mut Vec<String>) {
     let beside = path.with_added_extension("expected");
     if std::env::var_os("CORELANE_UPDATE").is_some() {
@@ -38,7 +38,7 @@ fn read(path: &Path) -> (String, String) {
     (name, fs::read_to_string(path).expect("a file"))
 }
 
-/// The whole configuration, as far as it can be seen from outside.
+/// Renders a loaded configuration as text, through its public accessors.
 fn shown(loaded: &Loaded) -> String {
     let config = &loaded.config;
     let mut text = format!("{}\n{:?}\n", loaded.summary, loaded.keyspace);
@@ -75,7 +75,7 @@ fn shown(loaded: &Loaded) -> String {
 }
 
 #[test]
-fn wrong_documents_get_all_their_errors() {
+fn invalid_documents_report_all_their_errors() {
     let mut wrong = Vec::new();
     let paths = manifests("bad");
     assert!(paths.len() >= 13, "they are there");
@@ -90,7 +90,7 @@ fn wrong_documents_get_all_their_errors() {
 }
 
 #[test]
-fn right_documents_compile() {
+fn valid_documents_compile() {
     let mut wrong = Vec::new();
     for path in manifests("good") {
         let (name, text) = read(&path);
@@ -103,9 +103,9 @@ fn right_documents_compile() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-/// Suggestions for all of them would take the square of their number.
+/// Computing suggestions for every dangling reference would take quadratic time.
 #[test]
-fn of_many_dangling_references_the_first_get_suggestions() {
+fn only_the_first_dangling_references_get_suggestions() {
     let mut text = "apiVersion: v1\nkind: Service\nmetadata: {name: shop}\n\
         spec: {ports: [{port: 80}]}\n"
         .to_owned();
@@ -123,9 +123,9 @@ fn of_many_dangling_references_the_first_get_suggestions() {
     assert_eq!(faults.iter().filter(suggesting).count(), 10);
 }
 
-/// However a right file is cut off, there is an outcome, and an error has a place in the file.
+/// Truncating a valid file at any offset never panics, and every error points into the file.
 #[test]
-fn a_file_that_is_cut_off_has_an_outcome() {
+fn a_truncated_file_loads_or_has_located_errors() {
     for path in manifests("good") {
         let (name, text) = read(&path);
         let lines = u32::try_from(text.lines().count()).expect("few") + 1;
@@ -137,7 +137,7 @@ fn a_file_that_is_cut_off_has_an_outcome() {
     }
 }
 
-/// The only error of a document.
+/// Loads a document that must have exactly one error, and returns it.
 #[track_caller]
 fn only_error(text: &str) -> String {
     let faults = load_text("a.yaml", text, 1).expect_err("wrong");
@@ -145,9 +145,9 @@ fn only_error(text: &str) -> String {
     faults[0].to_string()
 }
 
-/// Beyond 2^32 - 1 in all there is no share to draw.
+/// The weights of a rule must sum to at most 2^32 - 1, the range of the random draw.
 #[test]
-fn weights_that_add_up_to_too_much_have_their_place() {
+fn overflowing_weights_are_reported_with_their_position() {
     let mut text =
         "apiVersion: v1\nkind: Service\nmetadata: {name: a}\nspec: {ports: [{port: 80}]}\n\
         ---\napiVersion: gateway.networking.k8s.io/v1\nkind: HTTPRoute\nmetadata: {name: a}\n\
@@ -166,9 +166,9 @@ fn weights_that_add_up_to_too_much_have_their_place() {
     assert_eq!(only_error(&text), expected);
 }
 
-/// A name that is too long for a bucket would refuse every request.
+/// A limit whose bucket names are always too long would reject every request.
 #[test]
-fn a_limit_whose_buckets_can_have_no_name_is_an_error() {
+fn a_limit_with_too_many_keys_is_an_error() {
     let policy = |keys: usize| {
         let keys: Vec<String> = (0..keys).map(|n| format!("header:x{n}")).collect();
         format!(
@@ -184,7 +184,7 @@ fn a_limit_whose_buckets_can_have_no_name_is_an_error() {
     assert_eq!(only_error(&policy(room + 1)), expected);
 }
 
-/// Each match is laid out for each hostname: a small file could take all memory.
+/// Each match is stored once per hostname, so without a limit a small file could exhaust memory.
 #[test]
 fn more_matches_than_the_tables_take_are_an_error() {
     let names: Vec<String> = (0..1_001).map(|n| format!("h{n}.com")).collect();

@@ -1,5 +1,5 @@
-//! What is kept from one configuration to the next changes nothing about the next: after random
-//! changes it is the same, byte for byte, as if it had been compiled from its beginning.
+//! Incremental compilation after random changes gives the same result, byte for byte, as compiling
+//! from scratch.
 
 #![forbid(unsafe_code)]
 
@@ -14,7 +14,7 @@ use controlplane::{Compiler, Loaded, Sources, load};
 use fastrand::Rng;
 use routing::config::RuleId;
 
-/// What can be told of a configuration beside its tables.
+/// Renders the parts of a loaded configuration other than its routing tables.
 fn shown(loaded: &Loaded) -> String {
     let Loaded { example, keyspace, jobs, summary, warnings, certificates, backend_tls, .. } =
         loaded;
@@ -42,8 +42,8 @@ fn policy(kind: &str, name: &str, spec: &str) -> String {
     )
 }
 
-/// A document of one of a few names, so that changes meet others. Some are wrong, or refer to what is
-/// not there.
+/// Generates a random document. Names come from a small set so that changes collide, and some
+/// documents are invalid or have dangling references.
 fn document(rng: &mut Rng) -> String {
     let (n, m, port) = (rng.usize(..5), rng.usize(..5), 80 + rng.usize(..2));
     let target =
@@ -87,18 +87,19 @@ fn document(rng: &mut Rng) -> String {
     }
 }
 
-/// Changes as they come to the other nodes of a cluster.
+/// Round-trips a change through JSON, as replication to other nodes does.
 fn sent(change: &Change) -> Change {
     let text = serde_json::to_string(change).expect("JSON");
     serde_json::from_str(&text).expect("a change")
 }
 
 #[test]
-fn stored_documents() {
+fn stored_documents_recompile_like_a_full_compile() {
     let (mut written, mut refused) = (0, 0);
     for seed in 0..40 {
         let rng = &mut Rng::with_seed(seed);
-        // A node where changes are written, and another one.
+        // One compiler is on the node that writes the changes, and the other on a node that
+        // receives them.
         let (here, there) = (Compiler::default(), Compiler::default());
         let mut states = [ConfigState::default(), ConfigState::default()];
         for step in 0..60 {
@@ -148,7 +149,7 @@ impl Drop for Folder {
 }
 
 #[test]
-fn files() {
+fn files_recompile_like_a_full_compile() {
     let folder = std::env::temp_dir().join(format!("corelane-recompile-{}", std::process::id()));
     let folder = Folder(folder);
     std::fs::create_dir_all(&folder.0).expect("a folder");
@@ -193,9 +194,9 @@ fn files() {
     assert!(right > 100 && wrong > 100, "{right} were right, and {wrong} wrong");
 }
 
-/// All kinds count, however they have come.
+/// A stored AccessPolicy takes effect with both a warm and a fresh compiler.
 #[test]
-fn who_may_ask_counts_for_stored_documents() {
+fn stored_access_policies_take_effect() {
     let route = "apiVersion: gateway.networking.k8s.io/v1\nkind: HTTPRoute\nmetadata: {name: r}\nspec: {}\n";
     let text = format!("{route}---\n{}", policy("AccessPolicy", "a", "defaultAction: Deny"));
     let compiler = Compiler::default();

@@ -1,13 +1,13 @@
-//! What schedules cost in memory. Alone in its process, whose pages it counts.
-//! The example `schedule_cost` measures a million.
+//! Memory cost of schedules. This is a separate test program because it measures the whole process.
+//! The example `schedule_cost` measures a million schedules.
 
 #![forbid(unsafe_code)]
 
 #[path = "../examples/schedule_cost.rs"]
-#[allow(dead_code)] // its main function, and times
+#[allow(dead_code)] // the example's `main` and timings are unused here
 mod schedule_cost;
 
-/// Bytes for each job, with its document.
+/// Maximum memory per job, including its document.
 const MOST_BYTES: usize = 400;
 
 #[test]

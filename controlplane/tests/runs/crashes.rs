@@ -1,8 +1,7 @@
-//! Promises of the scheduler under kill -9 at any moment, lost and late workers, clocks that jump, and
-//! failing runs.
+//! Simulates the scheduler under crashes, lost and late workers, clock jumps and failing runs.
 //!
-//! A world with what was committed, a clock and workers with processes. What was committed is the truth;
-//! processes are what really happened. `CORELANE_SEED=N` repeats one run.
+//! The delivery guarantees are checked by comparing the committed log with the processes that
+//! really ran. `CORELANE_SEED=N` repeats one run.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -22,38 +21,38 @@ use super::{at, job, offer, schedule};
 const START: &str = "2027-01-01T00:00:00Z";
 const WORKERS: u64 = 3;
 
-/// A process, or a request that is under way.
+/// A running attempt, with its planned end time and outcome.
 struct Process {
     launch: Launch,
     ends: Timestamp,
     ending: Ending,
 }
 
-/// A node that runs processes. Schedulers come and go, and it stays.
+/// A simulated worker, which outlives scheduler restarts.
 #[derive(Default)]
 struct Worker {
     session: u64,
     processes: BTreeMap<FencingToken, Process>,
-    /// Ends that no scheduler has committed yet.
+    /// Results that no scheduler has committed yet.
     ended: Vec<(FencingToken, Ending)>,
-    /// Cut off: it goes on, and nobody hears of it.
+    /// Whether the worker is partitioned: its processes keep running, but it cannot report.
     is_away: bool,
 }
 
 struct World {
     rng: Rng,
     now: Timestamp,
-    /// The latest time that the clock has shown.
+    /// Highest value that the clock has had.
     latest: Timestamp,
     jobs: Vec<Arc<JobSpec>>,
     disk: Vec<Change>,
-    /// What all changes on the disk come to.
+    /// The state that results from applying all of `disk`.
     stored: State,
     scheduler: Scheduler,
     workers: BTreeMap<WorkerId, Worker>,
-    /// Tries of each run that were really begun, and whether one of them ended by itself.
+    /// For each run, the number of attempts that really started, and whether one ran to its end.
     begun: HashMap<RunId, (u32, bool)>,
-    /// Whether workers are cut off at times: what they run may run twice at a time then.
+    /// Whether workers get partitioned, in which case attempts may overlap.
     cuts: bool,
     calm: bool,
 }
@@ -84,7 +83,7 @@ impl World {
         world
     }
 
-    /// Time passes, processes end, and the scheduler does what it has to.
+    /// Advances time, ends due processes, injects faults and runs the scheduler.
     fn turn(&mut self) {
         let seconds = match self.rng.u8(..) {
             _ if self.calm => 3,
@@ -117,7 +116,7 @@ impl World {
         }
     }
 
-    /// One starts anew, is cut off, or comes back.
+    /// Randomly restarts, partitions or reconnects each worker.
     fn trouble_workers(&mut self) {
         for id in (1..=WORKERS).map(WorkerId) {
             let event = if self.calm { 255 } else { self.rng.u8(..) };
@@ -153,7 +152,7 @@ impl World {
         }
         for effect in effects {
             if self.dies() {
-                return self.restart(); // between the intent and the launch, or amid several
+                return self.restart(); // after the commit, but before or between launches
             }
             match effect {
                 Effect::Launch(worker, launch) => self.begin(worker, launch),
@@ -193,7 +192,7 @@ impl World {
         assert!(before.is_none(), "a token is used once");
     }
 
-    /// The scheduler was killed, and another one goes on with what was committed.
+    /// Replaces a crashed scheduler with one that starts from the committed state.
     fn restart(&mut self) {
         let state = self.stored.clone();
         if self.rng.bool() {
@@ -220,7 +219,7 @@ impl World {
         self.scheduler.join(id, &hello, self.now);
     }
 
-    /// Nothing goes wrong any more, until nothing is left to do.
+    /// Stops injecting faults and runs until the remaining work is done.
     fn settle(&mut self) {
         self.calm = true;
         self.now = self.latest;
@@ -254,7 +253,7 @@ fn jobs(rng: &mut Rng) -> Vec<Arc<JobSpec>> {
     jobs
 }
 
-/// What there is to know of a run, from the disk.
+/// A run as recorded in the committed log.
 struct Seen {
     job: JobName,
     scheduled: Timestamp,
@@ -262,7 +261,7 @@ struct Seen {
     ending: Option<Ending>,
 }
 
-/// Knows which runs were due, and compares.
+/// Checks the delivery guarantees, and compares the created runs with the schedule.
 fn check(world: &World) {
     let mut runs: BTreeMap<RunId, Seen> = BTreeMap::new();
     let mut known_since = HashMap::new();
@@ -318,7 +317,7 @@ fn check(world: &World) {
 }
 
 #[test]
-fn promises_hold_through_crashes() {
+fn delivery_guarantees_hold_through_crashes() {
     let one = std::env::var("CORELANE_SEED").ok().and_then(|seed| seed.parse().ok());
     for seed in one.map_or(0..60, |seed: u64| seed..seed + 1) {
         println!("CORELANE_SEED={seed}"); // shown when it fails

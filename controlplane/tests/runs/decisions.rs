@@ -1,4 +1,4 @@
-//! What the scheduler makes of documents, reports and requests, as a script of steps.
+//! Scripted tests of the scheduler's decisions on documents, reports and requests.
 
 use std::sync::Arc;
 
@@ -31,13 +31,14 @@ impl Script {
         script
     }
 
-    /// A worker with so many places for programs has started anew.
+    /// Joins worker 0 in a new session with `places` command slots.
     fn join(&mut self, session: u64, places: u32) {
         let hello = WorkerHello { session, offer: offer(places), ..WorkerHello::default() };
         self.scheduler.join(WorkerId(0), &hello, self.now);
     }
 
-    /// Seconds pass; what is to be done then, in words.
+    /// Advances time and asserts the resulting effects: `JOB#RUN:TOKEN` for a launch, `stop:TOKEN`
+    /// for a stop.
     #[track_caller]
     pub(super) fn after(&mut self, seconds: i64, expect: &str) {
         self.now += SignedDuration::from_secs(seconds);
@@ -62,7 +63,7 @@ impl Script {
         self.scheduler.report(FencingToken(token), ending, "as told".into(), self.now);
     }
 
-    /// Runs and how they are, the oldest first.
+    /// Asserts all runs and their states as `JOB#RUN:STATE`, oldest first.
     #[track_caller]
     pub(super) fn runs(&self, expect: &str) {
         let runs = self.scheduler.run_list(None).into_iter().rev();
@@ -86,7 +87,7 @@ pub(super) fn minutely(name: &str) -> JobSpec {
 }
 
 #[test]
-fn failures_are_tried_again_with_growing_waits() {
+fn failures_are_retried_with_growing_backoff() {
     let mut spec = minutely("a");
     spec.schedule = Some("@at 2027-01-01T00:01:00Z".into());
     spec.retries.limit = 2;
@@ -103,7 +104,7 @@ fn failures_are_tried_again_with_growing_waits() {
     let run = &script.scheduler.run_list(None)[0];
     assert_eq!(run.started.as_deref(), Some("2027-01-01T00:01:00Z"));
     assert_eq!(run.latest_started, Some(script.now.to_string()));
-    script.report(1, Ending::Succeeded); // of an earlier try, and too late
+    script.report(1, Ending::Succeeded); // a late report of an earlier attempt
     script.runs("a#1:Running");
     script.report(3, Ending::Failed);
     script.after(600, "");
@@ -193,7 +194,7 @@ fn commands_wait_for_a_worker_and_pauses_end() {
     assert_eq!(unknown.unwrap_err().to_string(), "there is no job 'aa'; did you mean a?");
 }
 
-/// Each pause and each end of one has the scheduler look at the job again.
+/// Each pause and resume re-evaluates the job, which must not create duplicate runs.
 #[test]
 fn a_job_that_was_paused_without_a_worker_runs_once() {
     let mut script = Script::new(vec![minutely("a")]);
@@ -208,7 +209,7 @@ fn a_job_that_was_paused_without_a_worker_runs_once() {
 }
 
 #[test]
-fn a_range_is_run_later_without_what_was_run() {
+fn a_backfill_skips_instants_that_already_ran() {
     let mut script = Script::new(vec![job("a", "0 * * * *")]);
     script.after(3_600, "a#1:1");
     script.after(600, "");
@@ -222,9 +223,10 @@ fn a_range_is_run_later_without_what_was_run() {
     assert!(script.scheduler.backfill("a", (range.1, range.0), script.now).is_err(), "reversed");
 }
 
-/// Its interval goes on before the job was there, and each instant runs once, whatever the ranges are.
+/// An `@every` interval extends back before the job's creation, and overlapping backfills run each
+/// instant once.
 #[test]
-fn a_range_of_an_interval_is_run_later() {
+fn an_interval_schedule_can_be_backfilled() {
     let mut script = Script::new(vec![job("a", "@every 90m")]);
     script.after(10, "");
     let backfill = |script: &mut Script, from, to| {
@@ -239,7 +241,7 @@ fn a_range_of_an_interval_is_run_later() {
 }
 
 #[test]
-fn the_last_day_of_a_range_is_in_it() {
+fn a_backfill_includes_its_last_day() {
     let mut spec = job("a", "30 2 * * *");
     spec.zone = TimeZone::get("Europe/Berlin").expect("a zone");
     let mut script = Script::new(vec![spec]);
@@ -253,7 +255,7 @@ fn the_last_day_of_a_range_is_in_it() {
 }
 
 #[test]
-fn a_range_of_a_job_with_items_has_a_run_for_each() {
+fn a_backfill_creates_a_run_for_each_item() {
     let mut spec = job("a", "0 * * * *");
     spec.items = ["x", "y", "z"].map(str::to_owned).into();
     let mut script = Script::new(vec![spec]);
@@ -269,9 +271,9 @@ fn a_range_of_a_job_with_items_has_a_run_for_each() {
     );
 }
 
-/// Jitter is meant, and times are told in whole seconds.
+/// Reported lateness excludes jitter, and messages show times in whole seconds.
 #[test]
-fn what_is_told_of_late_runs() {
+fn late_runs_are_reported() {
     let mut spec = minutely("a");
     spec.policy.delay = SignedDuration::from_secs(20);
     let mut script = Script::new(vec![spec]);
@@ -291,7 +293,7 @@ fn what_is_told_of_late_runs() {
 }
 
 #[test]
-fn a_range_is_run_once_though_its_runs_are_forgotten() {
+fn a_backfill_repeats_no_success_that_left_the_history() {
     let mut spec = job("a", "0 0 * * *");
     spec.history = HistoryLimits { succeeded: 1, failed: 0 };
     let mut script = Script::new(vec![spec]);
@@ -312,7 +314,7 @@ fn a_range_is_run_once_though_its_runs_are_forgotten() {
     script.report(6, Ending::Succeeded);
     script.after(0, "");
     script.runs("a#6:Succeeded");
-    // A log that was made shorter says the same.
+    // A compacted log gives the same state.
     let mut short = State::default();
     for change in script.state.snapshot() {
         let text = serde_json::to_string(&change).expect("JSON");
@@ -328,7 +330,7 @@ fn a_range_is_run_once_though_its_runs_are_forgotten() {
     assert_eq!(backfill(&mut script), [] as [u64; 0]);
 }
 
-/// load <- clean <- report, and alarm when one of them fails.
+/// Returns the chain load, clean, report, plus an alarm that runs if clean or report fails.
 fn graph() -> Vec<JobSpec> {
     let step = |name: &str, on: &[&str], rule| {
         let depends_on = on.iter().map(|on| (*on).into()).collect();
@@ -362,7 +364,7 @@ fn a_graph_runs_in_its_order() {
 }
 
 #[test]
-fn a_graph_goes_on_from_a_failed_step() {
+fn a_graph_resumes_from_a_failed_step() {
     let mut script = Script::new(graph());
     script.after(3_600, "load#1:1");
     script.report(1, Ending::Succeeded);
@@ -387,7 +389,7 @@ fn a_graph_goes_on_from_a_failed_step() {
     assert_eq!(again.unwrap_err().to_string(), why);
 }
 
-/// one <- two <- three, whatever becomes of two, <- four.
+/// Uses the chain one, two, three, four, in which three runs whatever the outcome of two is.
 #[test]
 fn steps_after_a_failed_one_run_again_too() {
     let step = |name: &str, on: &str, rule| {
@@ -410,7 +412,8 @@ fn steps_after_a_failed_one_run_again_too() {
     end(&mut script, "three#3:3", 3, Ending::Failed);
     script.after(0, "");
     script.runs("one#1:Succeeded two#2:Failed three#3:Failed four#4:UpstreamFailed");
-    // By the number of the first run as well as by that of the failed one.
+    // A rerun can be requested by the number of the graph's first run, as well as of the failed
+    // one.
     assert_eq!(script.scheduler.run_again(RunId(1), script.now), Ok(RunId(2)));
     end(&mut script, "two#2:4", 4, Ending::Failed);
     end(&mut script, "three#5:5", 5, Ending::Succeeded);

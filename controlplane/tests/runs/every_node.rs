@@ -14,7 +14,7 @@ fn two_workers(fields: &str) -> Harness {
     harness
 }
 
-/// The part of [`WORKER`].
+/// Returns the part of the run that was assigned to [`WORKER`].
 fn first_part(harness: &Harness) -> &Run {
     harness.scheduler.state().run(RunId(1)).expect("the run")
 }

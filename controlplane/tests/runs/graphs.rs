@@ -1,11 +1,11 @@
-//! Graphs of jobs: cycles are refused, and a run of all ends with an outcome for each.
+//! Job graphs: cycles are rejected, and a graph run ends with an outcome for every job.
 
 use std::collections::HashMap;
 
 use controlplane::schedule::{Dag, DagError, DagRun, Node, NodeId, Outcome, TriggerRule};
 use fastrand::Rng;
 
-/// Jobs as `name: dependency dependency`, one a line or after a semicolon.
+/// Builds a graph from semicolon-separated `name: dependency dependency` entries.
 fn dag(jobs: &str) -> Result<Dag, DagError> {
     let jobs: Vec<(&str, Vec<&str>)> = jobs
         .split(';')
@@ -28,7 +28,7 @@ fn refused(jobs: &str, expect: &str) {
 fn a_cycle_is_refused_with_its_path() {
     refused("a: a", "jobs depend on each other in a loop: a -> a");
     refused("a: b; b: a", "jobs depend on each other in a loop: a -> b -> a");
-    // Neither what leads into the circle nor what waits for it is part of it.
+    // The reported path excludes jobs upstream and downstream of the cycle.
     refused(
         "start:; a: start c; b: a; c: b; end: c; after: end",
         "jobs depend on each other in a loop: a -> c -> b -> a",
@@ -36,7 +36,7 @@ fn a_cycle_is_refused_with_its_path() {
 }
 
 #[test]
-fn names_that_are_wrong() {
+fn duplicate_and_unknown_names_are_rejected() {
     refused("a:; b: a; a:", "there are two jobs named a");
     refused(
         "extract:; load: extrct",
@@ -58,7 +58,8 @@ fn a_failure_ends_what_depends_on_it() {
     assert!(run.is_done());
 }
 
-/// A chain as long as this would end a recursion, and a search that begins anew for each job.
+/// A chain this long would overflow the stack with recursion, and be too slow with a quadratic
+/// search.
 #[test]
 fn a_chain_of_a_hundred_thousand_jobs() {
     let names: Vec<String> = (0..100_000).map(|n| format!("job-{n}")).collect();
@@ -77,7 +78,7 @@ fn a_chain_of_a_hundred_thousand_jobs() {
     assert_eq!(path.len(), 100_001);
 }
 
-/// Random graphs, with edges to earlier jobs alone or to any.
+/// Random graphs, some acyclic by construction and some with arbitrary edges.
 #[test]
 fn a_graph_is_refused_or_runs_to_its_end() {
     let mut rng = Rng::with_seed(7);

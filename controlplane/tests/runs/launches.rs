@@ -1,4 +1,4 @@
-//! One job: overlap, missed runs, deadlines, delays, and a clock that jumps.
+//! Launch decisions for a single job: overlap, missed runs, deadlines, delays and clock jumps.
 
 use controlplane::schedule::{
     ConcurrencyPolicy, Decision, Dropped, LaunchPolicy, Launches, MissedRuns, Schedule, jitter,
@@ -11,7 +11,7 @@ use super::{at, schedule};
 
 const START: &str = "2027-01-01T00:00:00Z";
 
-/// Everything that is decided at an instant, but for the last decision, which is to wait.
+/// Returns all start and drop decisions at `now`, and the final decision to wait.
 fn decide(
     launches: &mut Launches,
     schedule: &Schedule,
@@ -41,8 +41,8 @@ fn word(decision: Decision) -> String {
     }
 }
 
-/// A job that is due every ten minutes from midnight on. Steps are times, at which it is asked, and
-/// `end`, when a run ends.
+/// Checks the decisions for a job that is due every ten minutes. Each step is a time with the
+/// expected decisions, or `end` to finish a run.
 #[track_caller]
 fn check(policy: LaunchPolicy, steps: &[(&str, &str)]) {
     let schedule = schedule("*/10 * * * *", at(START));
@@ -84,7 +84,7 @@ fn runs_that_overlap() {
             ("00:30:00", "00:30, until 00:40"),
         ],
     );
-    // As CronJob has it: what waited starts when the other has ended.
+    // As with a Kubernetes CronJob, the waiting run starts when the active one ends.
     check(
         policy(Forbid, Latest),
         &[
@@ -162,7 +162,8 @@ fn a_delay_moves_each_run() {
     assert_eq!(jitter("job", SignedDuration::ZERO), SignedDuration::ZERO);
 }
 
-/// An outage of forty years, of a job for each second: found without a look at each run.
+/// After a forty-year outage of a job that runs every second, the latest run is found without
+/// iterating.
 #[test]
 fn the_latest_of_a_billion_missed_runs() {
     let schedule = schedule("* * * * * *", at(START));
@@ -176,9 +177,9 @@ fn the_latest_of_a_billion_missed_runs() {
     assert_eq!(decisions.last(), Some(&Decision::Start { scheduled, replace: false }));
 }
 
-/// What each policy promises, whatever the clock does and whenever runs end.
+/// Each policy keeps its guarantees under random clock jumps and run durations.
 #[test]
-fn promises_hold_under_random_clocks() {
+fn policies_hold_under_random_clocks() {
     let (mut rng, start) = (Rng::with_seed(11), at(START));
     let mut started = 0;
     for _ in 0..2_000 {

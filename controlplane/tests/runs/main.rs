@@ -31,7 +31,7 @@ fn at(instant: &str) -> Timestamp {
     instant.parse().unwrap_or_else(|error| panic!("{instant}: {error}"))
 }
 
-/// A schedule in UTC.
+/// Parses a schedule in UTC.
 #[track_caller]
 fn schedule(expression: &str, since: Timestamp) -> Schedule {
     let zone = zone("UTC").expect("a zone");
@@ -39,7 +39,7 @@ fn schedule(expression: &str, since: Timestamp) -> Schedule {
     read.unwrap_or_else(|error| panic!("{expression}: {error}")).schedule
 }
 
-/// A job with that schedule that runs a program, and remembers its runs.
+/// Returns a command job with the given schedule and a very large history limit.
 fn job(name: &str, schedule: &str) -> JobSpec {
     let (argv, limits) = (vec!["true".into()], Limits::default());
     JobSpec {
@@ -64,7 +64,8 @@ fn job(name: &str, schedule: &str) -> JobSpec {
     }
 }
 
-/// A worker with two processors and so many places for programs, and for requests.
+/// Returns the offer of a worker with two CPUs, 4 GiB, `places` command slots and four request
+/// slots.
 fn offer(places: u32) -> Offer {
     let (cpu, memory) = (2_000, 4 << 30);
     Offer { commands: places, requests: 4, cpu, memory, ..Offer::default() }

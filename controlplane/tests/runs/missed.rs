@@ -1,4 +1,4 @@
-//! Runs that could not start at their time do not pile up: `missedRuns` decides about them.
+//! Runs that could not start on time do not pile up: `missedRuns` decides which ones start.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use jiff::SignedDuration;
 use super::decisions::{Script, minutely};
 use super::{at, offer};
 
-/// A job that no worker can take, and one that each can.
+/// Returns a job that only a worker with the label `disk=ssd` can run.
 fn picky(name: &str, missed: MissedRuns) -> JobSpec {
     let mut spec = minutely(name);
     spec.placement.labels = vec![("disk".into(), "ssd".into())];
@@ -28,7 +28,7 @@ fn scheduled(script: &Script, run: u64) -> String {
 }
 
 #[test]
-fn one_run_waits_for_a_worker_and_stands_for_all() {
+fn missed_runs_latest_keeps_one_waiting_run() {
     for policy in [ConcurrencyPolicy::Allow, ConcurrencyPolicy::Forbid, ConcurrencyPolicy::Replace]
     {
         let mut spec = picky("a", MissedRuns::Latest);
@@ -50,7 +50,7 @@ fn one_run_waits_for_a_worker_and_stands_for_all() {
 }
 
 #[test]
-fn all_start_in_their_order_where_all_are_wanted() {
+fn missed_runs_all_starts_every_run_in_order() {
     let mut script = Script::new(vec![picky("a", MissedRuns::All)]);
     (0..3).for_each(|_| script.after(3_600, ""));
     assert_eq!(script.scheduler.state().runs().count(), 100, "the others are created later");
@@ -105,9 +105,9 @@ fn a_run_that_waited_too_long_never_starts() {
     script.after(2_400, "b#2:1");
 }
 
-/// What is due later waits until those before it have started.
+/// With `missedRuns: all`, later runs wait until the earlier ones have started.
 #[test]
-fn a_deadline_keeps_the_order_where_all_are_wanted() {
+fn a_deadline_keeps_the_order_of_missed_runs_all() {
     let mut spec = picky("a", MissedRuns::All);
     spec.policy.deadline = Some(SignedDuration::from_mins(100));
     let mut script = Script::new(vec![spec]);
@@ -121,9 +121,9 @@ fn a_deadline_keeps_the_order_where_all_are_wanted() {
     script.after(0, "a#13:4");
 }
 
-/// A run that starts in the place of another one waits in its own no more.
+/// A run that took over a superseded run's queue position still waits for its retry backoff.
 #[test]
-fn retries_wait_where_there_are_few_places() {
+fn retries_back_off_when_slots_are_scarce() {
     let mut spec = picky("a", MissedRuns::Latest);
     spec.retries.limit = 2;
     let mut script = Script::new(vec![spec]);
@@ -139,7 +139,7 @@ fn retries_wait_where_there_are_few_places() {
 }
 
 #[test]
-fn retries_of_steps_wait_where_there_are_few_places() {
+fn retries_of_steps_back_off_when_slots_are_scarce() {
     let mut follower = picky("step", MissedRuns::Latest);
     (follower.schedule, follower.depends_on) = (None, vec!["load".into()]);
     follower.retries.limit = 2;
@@ -155,9 +155,10 @@ fn retries_of_steps_wait_where_there_are_few_places() {
     script.after(2, "step#8:6");
 }
 
-/// Where there is more to do than can be done, each job has its turn.
+/// Under overload, a step inherits the queue position of the run it supersedes, so that no job
+/// starves.
 #[test]
-fn steps_keep_the_place_of_those_for_which_they_stand() {
+fn steps_keep_the_queue_position_of_superseded_runs() {
     let follower = |name| {
         let mut spec = picky(name, MissedRuns::Latest);
         (spec.schedule, spec.depends_on) = (None, vec!["load".into()]);
@@ -172,7 +173,8 @@ fn steps_keep_the_place_of_those_for_which_they_stand() {
     script.after(0, "two#18:8");
 }
 
-/// The last look at what is due may be a second old.
+/// The backoff counts from the report, not from the scheduler's last check, which may be a second
+/// old.
 #[test]
 fn a_short_backoff_is_not_cut() {
     let mut spec = minutely("a");
@@ -188,7 +190,7 @@ fn a_short_backoff_is_not_cut() {
 }
 
 #[test]
-fn a_run_that_was_asked_for_once_more_is_not_missed() {
+fn a_requested_rerun_is_not_dropped_as_missed() {
     let mut script = Script::new(vec![picky("a", MissedRuns::Latest)]);
     script.after(60, "");
     assert_eq!(script.scheduler.cancel(RunId(1), script.now), Ok(()));
@@ -200,7 +202,7 @@ fn a_run_that_was_asked_for_once_more_is_not_missed() {
     add_worker(&mut script, 9);
     script.after(0, "a#1:1 a#3:2");
 
-    // Nor are the others of its instant.
+    // The other items of the same instant are not dropped either.
     let mut spec = picky("b", MissedRuns::Latest);
     spec.items = ["x", "y"].map(str::to_owned).into();
     let mut script = Script::new(vec![spec]);
@@ -213,7 +215,7 @@ fn a_run_that_was_asked_for_once_more_is_not_missed() {
     script.after(0, "b#3:3 b#4:4");
 }
 
-/// The items of one instant belong together.
+/// The items of one instant are either all dropped or all run.
 #[test]
 fn items_are_missed_together_or_not_at_all() {
     let mut spec = picky("a", MissedRuns::Latest);
@@ -234,7 +236,7 @@ fn step(missed: MissedRuns) -> JobSpec {
     spec
 }
 
-/// The first job runs each minute, and its runs succeed.
+/// Runs the job `load` successfully once a minute, `count` times.
 fn minutes(script: &mut Script, count: u64) {
     for _ in 0..count {
         let token = script.scheduler.state().next_token().0;
@@ -256,7 +258,7 @@ fn a_paused_job_that_follows_others_runs_once_later() {
     assert_eq!(waiting(&script), ["Waiting", "Skipped", "Skipped"]);
     let why = "run 6 stands for it (missedRuns)";
     assert_eq!(script.scheduler.run_list(Some("step"))[1].detail, why);
-    // What somebody asks for is not missed.
+    // Steps of a manually requested run are never dropped as missed.
     assert_eq!(script.scheduler.run("load", script.now), Ok(RunId(7)));
     script.after(0, "load#7:4");
     script.report(4, Ending::Succeeded);
@@ -279,9 +281,10 @@ fn a_paused_job_that_follows_others_runs_once_later() {
     script.after(0, "step#4:3");
 }
 
-/// Its run is created last, and is for an instant before the latest one.
+/// A step of a repeated older graph is created last, but must not supersede the step of a later
+/// instant.
 #[test]
-fn an_older_graph_leaves_the_latest_run_there() {
+fn an_older_graph_does_not_supersede_the_latest_run() {
     let mut script = Script::new(vec![minutely("load"), step(MissedRuns::Latest)]);
     assert_eq!(script.scheduler.pause("step", true), Ok(()));
     script.after(60, "load#1:1");
@@ -295,7 +298,8 @@ fn an_older_graph_leaves_the_latest_run_there() {
     script.runs("load#1:Succeeded load#3:Succeeded step#4:Waiting step#5:Waiting");
 }
 
-/// Neither its deadline nor `missedRuns` counts the time behind an earlier run of the same job.
+/// Time spent waiting for an earlier run of the same job counts for neither the deadline nor
+/// `missedRuns`.
 #[test]
 fn a_step_that_waits_for_its_last_run_is_not_late() {
     let mut follower = step(MissedRuns::Latest);
@@ -307,7 +311,7 @@ fn a_step_that_waits_for_its_last_run_is_not_late() {
     script.after(0, "step#2:2");
     minutes(&mut script, 3);
     script.after(60, "load#9:6");
-    // Both end at once: the next run of the step is created before the one that waits has its turn.
+    // Both end at once, so the step's next run is created before the waiting one starts.
     script.report(6, Ending::Succeeded);
     script.report(2, Ending::Succeeded);
     script.after(0, "step#4:7");
@@ -315,9 +319,9 @@ fn a_step_that_waits_for_its_last_run_is_not_late() {
     script.after(0, "step#6:8");
 }
 
-/// Left-out runs do not push out what others have written.
+/// Skipped runs do not evict successful runs from the history.
 #[test]
-fn skipped_runs_leave_the_history_of_others_there() {
+fn skipped_runs_do_not_evict_other_history() {
     let mut follower = step(MissedRuns::Latest);
     (follower.history.succeeded, follower.history.failed) = (2, 1);
     let mut script = Script::new(vec![minutely("load"), follower]);
@@ -333,7 +337,7 @@ fn skipped_runs_leave_the_history_of_others_there() {
 }
 
 #[test]
-fn a_clock_that_was_set_back_is_named() {
+fn a_clock_that_was_set_back_is_reported() {
     let mut script = Script::new(vec![minutely("a")]);
     script.after(7_200, "a#1:1");
     script.report(1, Ending::Succeeded);

@@ -1,4 +1,4 @@
-//! Where runs go, what happens when a worker is lost or drained, and jobs with several runs.
+//! Placement of runs, lost and drained workers, and jobs with several runs per instant.
 
 use controlplane::jobs::{
     AttemptResult, Effect, Ending, FencingToken, Offer, RunId, Scheduler, State, WorkerHello,
@@ -14,7 +14,7 @@ fn worker(script: &mut Script, id: u64, offer: Offer) {
     script.scheduler.join(WorkerId(id), &hello, script.now);
 }
 
-/// A job that runs when it is asked to, and takes so much.
+/// Returns a job for manual runs with the given CPU and memory limits, where 0 means none.
 pub(super) fn job(name: &str, cpu: u32, memory: u64) -> JobSpec {
     let mut spec = JobSpec { schedule: Some("@yearly".into()), ..minutely(name) };
     if let Action::Command(command) = &mut spec.action {
@@ -24,7 +24,7 @@ pub(super) fn job(name: &str, cpu: u32, memory: u64) -> JobSpec {
     spec
 }
 
-/// A scheduler with these workers, from 1 on, and no other.
+/// Returns a scheduler whose only workers, numbered from 1, have these offers.
 pub(super) fn script(jobs: Vec<JobSpec>, offers: &[Offer]) -> Script {
     let mut script = Script::new(jobs);
     script.scheduler.lose(WorkerId(0), "", script.now);
@@ -32,7 +32,7 @@ pub(super) fn script(jobs: Vec<JobSpec>, offers: &[Offer]) -> Script {
     script
 }
 
-/// Starts runs of these jobs; where each goes, and `-` for one that waits.
+/// Starts a run of each job. Returns the worker of each run, or `-` if it waits.
 pub(super) fn placed(script: &mut Script, jobs: &[&str]) -> String {
     let run = |job: &&str| script.scheduler.run(job, script.now).expect("it may run");
     let runs: Vec<RunId> = jobs.iter().map(run).collect();
@@ -113,7 +113,7 @@ fn only_the_worker_of_an_attempt_reports_it() {
 }
 
 #[test]
-fn what_is_too_large_for_all_gets_one_alone() {
+fn a_run_too_large_for_any_worker_gets_one_exclusively() {
     let mut script = script(vec![job("a", 100, 0), job("huge", 64_000, 0)], &[offer(9)]);
     assert_eq!(placed(&mut script, &["huge", "a"]), "1 -");
     let why = script.reason(0);
@@ -121,7 +121,7 @@ fn what_is_too_large_for_all_gets_one_alone() {
 }
 
 #[test]
-fn labels_are_asked_for() {
+fn a_node_selector_requires_matching_labels() {
     let mut picky = job("a", 0, 0);
     picky.placement.labels = vec![("disk".into(), "ssd".into())];
     let mut script = script(vec![picky], &[offer(9), offer(9)]);
@@ -134,7 +134,7 @@ fn labels_are_asked_for() {
 }
 
 #[test]
-fn higher_priorities_come_first_and_large_ones_block_nobody() {
+fn higher_priorities_come_first_and_large_runs_do_not_block_others() {
     let mut urgent = job("urgent", 0, 0);
     urgent.placement.priority = 5;
     let mut script = script(vec![job("a", 0, 0), urgent], &[offer(1)]);
@@ -175,7 +175,7 @@ fn delivery_decides_when_a_worker_is_lost_or_drained() {
     script.scheduler.lose(WorkerId(2), "gone", script.now);
     script.after(0, "");
     script.runs("often#1:Waiting once#2:Unknown");
-    // Drained for good, until somebody says otherwise.
+    // A drain persists when the worker rejoins, until it is lifted explicitly.
     worker(&mut script, 1, offer(9));
     script.after(0, "");
     assert!(script.reason(0).contains("node 1 takes nothing more"), "{}", script.reason(0));
@@ -183,9 +183,10 @@ fn delivery_decides_when_a_worker_is_lost_or_drained() {
     script.after(0, "often#1:4");
 }
 
-/// What was committed and never reached its worker was no try; what runs goes on.
+/// After a scheduler failover, running attempts continue, and a launch that never reached its
+/// worker is repeated.
 #[test]
-fn another_scheduler_goes_on() {
+fn a_new_scheduler_reconciles_attempts_with_its_workers() {
     let mut once = job("once", 0, 0);
     once.delivery = Delivery::AtMostOnce;
     let jobs = vec![once];
@@ -194,7 +195,7 @@ fn another_scheduler_goes_on() {
     let jobs: Vec<_> = jobs.into_iter().map(Into::into).collect();
     script.scheduler = Scheduler::new(script.state.clone(), jobs, 0, script.now);
     assert_eq!(script.scheduler.expected().count(), 2);
-    // The first one has the first run alone, and the second one has started anew.
+    // Worker 1 has received only the first run, and worker 2 has restarted.
     let tries = [FencingToken(1)].into();
     let hello =
         WorkerHello { session: 1, offer: offer(9), attempts: tries, ..WorkerHello::default() };
@@ -207,7 +208,8 @@ fn another_scheduler_goes_on() {
     script.runs("once#1:Succeeded once#2:Unknown once#3:Running");
 }
 
-/// A job with items has a run for each, which do not wait for each other; who follows counts all.
+/// Each item gets its own run. The runs of one instant are concurrent, and dependent jobs consider
+/// all of them.
 #[test]
 fn a_run_for_each_item() {
     let mut each = job("each", 0, 0);
@@ -237,7 +239,7 @@ fn a_run_for_each_item() {
         "each#1:Succeeded each#2:Failed each#3:Running each#4:Waiting each#5:Waiting each#6:Waiting \
          any#7:Running all#8:UpstreamFailed",
     );
-    // The next three begin once all of the first have ended.
+    // The next three start once the first three have all ended.
     script.report(3, Ending::Succeeded);
     script.after(0, "each#4:5 each#5:6 each#6:7");
     assert_eq!(script.scheduler.run_again(RunId(8), script.now), Ok(RunId(2)));
@@ -248,7 +250,7 @@ fn a_run_for_each_item() {
 }
 
 #[test]
-fn documents_are_of_a_revision() {
+fn the_state_records_the_documents_revision() {
     let mut scheduler = Scheduler::new(State::default(), Vec::new(), 3, at("2027-01-01T00:00:00Z"));
     let (changes, _) = scheduler.take();
     let mut state = State::default();

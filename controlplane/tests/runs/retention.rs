@@ -1,4 +1,4 @@
-//! `keepRunsFor`, and the stored form of the records that came with it.
+//! Run retention with `keepRunsFor`, and the stored format of the related records.
 
 use controlplane::jobs::Ending::Succeeded;
 use controlplane::jobs::{Change, RunId, State};
@@ -6,7 +6,7 @@ use controlplane::jobs::{Change, RunId, State};
 use super::harness::{Harness, document, job};
 
 #[test]
-fn runs_stay_for_their_time_beyond_the_limits() {
+fn keep_runs_for_overrides_the_history_limits() {
     let defaults = |time: &str| document("JobDefaults", "default", &format!("keepRunsFor: {time}"));
     let jobs = job("a", "successfulJobsHistoryLimit: 1")
         + &job("b", "successfulJobsHistoryLimit: 0, keepRunsFor: 30m");
@@ -49,7 +49,7 @@ fn removing_the_retention_frees_runs_at_once() {
     }
 }
 
-/// The file must never change: later releases have to read what this one has stored.
+/// `records.jsonl` must never change, because later releases have to read these records.
 #[test]
 fn stored_records_keep_their_form() {
     let mut state = State::default();

@@ -2,9 +2,9 @@
 
 use controlplane::schedule::{Outcome, TriggerRule, Upstream, Verdict};
 
-/// What Airflow's scheduler does, by its `trigger_rule_dep.py` of 2026: it runs (R), waits (.), is
-/// skipped (s) or has failed upstream (F). The last column says which outcomes there are among the
-/// jobs that it depends on; how many of each does not matter.
+/// Verdicts of Airflow's scheduler (`trigger_rule_dep.py`, 2026), one column per entry of `RULES`:
+/// run (R), wait (.), skip (s) or upstream failed (F). The last column lists the outcomes present
+/// among the dependencies, whose counts do not matter.
 const AIRFLOW: &str = "
 . . . . . . . . . . . R  unfinished
 R s R R s s R R R R R R  success
@@ -39,7 +39,7 @@ F s R s s R R R F F s R  success failed upstream_failed skipped
 F s . s s R R R F F s R  unfinished success failed upstream_failed skipped
 ";
 
-/// Columns of the table.
+/// The trigger rule of each column of `AIRFLOW`.
 const RULES: [&str; 12] = [
     "all_success",
     "all_failed",
@@ -72,7 +72,8 @@ fn letter(verdict: Verdict) -> &'static str {
     }
 }
 
-/// Outcomes of four jobs, of which the fifth kind is none yet; and their names.
+/// Decodes `number` in base 5 into the outcomes of four jobs, where 4 means unfinished. Also
+/// returns their names.
 fn combination(mut number: usize) -> (Upstream, Vec<&'static str>) {
     let (mut upstream, mut names) = (Upstream::waiting(4), Vec::new());
     for _ in 0..4 {
@@ -113,9 +114,9 @@ fn each_rule_with_all_outcomes_of_four_jobs() {
     assert_eq!(checked, 625 * TriggerRule::all().count());
 }
 
-/// Once a job runs, no later outcome says that it should not have.
+/// Once a rule decides to run a job, no later outcome reverses that decision.
 #[test]
-fn what_runs_is_not_taken_back() {
+fn a_decision_to_run_is_final() {
     for number in 0..5_usize.pow(4) {
         let (upstream, names) = combination(number);
         for rule in TriggerRule::all().filter(|rule| rule.decide(upstream) == Verdict::Run) {
@@ -136,7 +137,7 @@ fn without_dependencies_a_job_runs() {
 }
 
 #[test]
-fn a_rule_that_there_is_not() {
+fn an_unknown_rule_gets_a_suggestion() {
     let error = "all_sucess".parse::<TriggerRule>().expect_err("a typing error");
     assert!(error.ends_with("not 'all_sucess'; did you mean all_success?"), "{error}");
 }

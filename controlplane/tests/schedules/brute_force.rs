@@ -1,4 +1,4 @@
-//! Runs against a scan of every minute, and of every day.
+//! Compares computed run times with a brute-force scan of every minute and every day.
 
 use controlplane::schedule::{zone, zone_names};
 use fastrand::Rng;
@@ -8,7 +8,8 @@ use jiff::{SignedDuration, Timestamp, ToSpan};
 use super::sample::Sample;
 use super::{at, parse, seed};
 
-/// Clocks that do something unusual: half hours, midnights, changes in Ramadan, two hours, days.
+/// Time zones with unusual transitions: half an hour, at midnight, during Ramadan, two hours, or a
+/// whole day.
 pub(crate) const TELLING: [&str; 14] = [
     "Europe/Berlin",
     "Europe/Dublin",
@@ -28,7 +29,7 @@ pub(crate) const TELLING: [&str; 14] = [
 
 const THREE_HOURS: i32 = 3 * 3_600;
 
-/// A zone and an instant, half of them shortly before the zone's clock is set.
+/// Draws a time zone and an instant. Half of the instants are near one of the zone's transitions.
 pub(crate) fn place(rng: &mut Rng, names: &[String]) -> (String, Timestamp) {
     let name = match rng.bool() {
         true => TELLING[rng.usize(..TELLING.len())].to_owned(),
@@ -41,7 +42,8 @@ pub(crate) fn place(rng: &mut Rng, names: &[String]) -> (String, Timestamp) {
     (name, change.map_or(from, |change| change.timestamp() - hours))
 }
 
-/// When a local minute is due, by the rule as the documentation tells it.
+/// Returns the instants at which a local minute is due, following the documented daylight-saving
+/// rules.
 fn instants(zone: &TimeZone, local: jiff::civil::DateTime, follows_clock: bool) -> Vec<Timestamp> {
     let ambiguous = zone.to_ambiguous_timestamp(local);
     let with = |offset: Offset| offset.to_timestamp(local).expect("in time");
@@ -63,16 +65,16 @@ fn instants(zone: &TimeZone, local: jiff::civil::DateTime, follows_clock: bool) 
 }
 
 #[test]
-fn none_is_left_out_and_none_added() {
+fn runs_match_a_scan_of_every_minute() {
     let (mut rng, names) = (Rng::with_seed(seed()), zone_names());
     let (mut runs, mut skipped) = (0, 0);
     for _ in 0..600 {
         let mut sample = Sample::random(&mut rng);
         if sample.with_seconds {
-            continue; // minutes are scanned
+            continue; // the scan only covers whole minutes
         }
         if rng.bool() {
-            // Most dates would have nothing within the days that are scanned.
+            // Most date restrictions would match nothing within the scanned days.
             for field in 3..6 {
                 sample.fields[field] = vec![super::sample::Item::Star];
             }
@@ -98,9 +100,9 @@ fn none_is_left_out_and_none_added() {
     assert!(runs > 2_000 && skipped < 400, "it is about something: {runs} {skipped}");
 }
 
-/// Days far apart, such as each fifth Friday in February.
+/// Covers schedules whose days are far apart, such as the fifth Friday of February.
 #[test]
-fn no_day_of_thirty_years_is_left_out() {
+fn runs_match_a_scan_of_thirty_years() {
     let (mut rng, utc) = (Rng::with_seed(seed()), TimeZone::UTC);
     let (from, mut days) = (at("1999-12-31T12:00:00Z"), 0);
     for _ in 0..60 {

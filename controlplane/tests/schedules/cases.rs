@@ -1,11 +1,11 @@
-//! A table of schedules and their next runs, as somebody reads them off a calendar.
+//! Schedules and their next runs, worked out by hand from a calendar.
 
 use controlplane::schedule::zone;
 use jiff::Timestamp;
 
 use super::{at, parse};
 
-/// Next runs after an instant, in the time of the zone. Times of one day follow their date.
+/// Asserts the next runs after `from`, given as comma-separated local times with offsets.
 #[track_caller]
 fn check(expression: &str, zone_name: &str, from: &str, expect: &str) {
     let (from, time_zone) = (at(from), zone(zone_name).expect("a zone"));
@@ -117,7 +117,7 @@ fn a_time_that_the_clock_skips_comes_right_after_the_gap() {
             "2027-03-13T12:00:00Z",
             "2027-03-14 03:00-04, 2027-03-15 02:30-04",
         ),
-        // Once if several are skipped, or another is due then.
+        // Runs once if several times fall into the gap, or if another run is due at its end.
         (
             "0,30 2 * * *",
             "Europe/Berlin",
@@ -130,10 +130,10 @@ fn a_time_that_the_clock_skips_comes_right_after_the_gap() {
             "2027-03-27T12:00:00Z",
             "2027-03-28 03:00+02, 2027-03-29 02:00+02",
         ),
-        // From within and from the end of the gap.
+        // Starting just before the gap, and at its end.
         ("30 2 * * *", "Europe/Berlin", "2027-03-28T00:59:59Z", "2027-03-28 03:00+02"),
         ("30 2 * * *", "Europe/Berlin", "2027-03-28T01:00:00Z", "2027-03-29 02:30+02"),
-        // The south; half an hour; midnight.
+        // The southern hemisphere, a half-hour shift, and a shift at midnight.
         ("30 2 * * *", "Australia/Sydney", "2027-10-02T12:00:00Z", "2027-10-03 03:00+11"),
         (
             "15 2 * * *",
@@ -156,7 +156,7 @@ fn a_time_that_the_clock_skips_comes_right_after_the_gap() {
         ),
         // A gap over midnight moves the run to the next day.
         ("30 23 * * SAT", "America/Scoresbysund", "2027-03-27T12:00:00Z", "2027-03-28 00:00-01"),
-        // With a star the clock decides.
+        // With `*` in the minute or hour, the schedule follows the wall clock and skips the gap.
         ("*/30 2 * * *", "Europe/Berlin", "2027-03-27T12:00:00Z", "2027-03-29 02:00+02"),
         (
             "*/30 * * * *",
@@ -190,7 +190,7 @@ fn a_time_that_the_clock_repeats_comes_once() {
             "2027-11-06T12:00:00Z",
             "2027-11-07 01:30-04, 2027-11-08 01:30-05",
         ),
-        // From within the second time.
+        // Starting within the repeated hour.
         ("30 2 * * *", "Europe/Berlin", "2027-10-31T01:00:00Z", "2027-11-01 02:30+01"),
         ("0 3 * * *", "Europe/Berlin", "2027-10-31T01:00:00Z", "2027-10-31 03:00+01"),
         (
@@ -205,7 +205,7 @@ fn a_time_that_the_clock_repeats_comes_once() {
             "2027-11-06T12:00:00Z",
             "2027-11-07 00:00-04, 2027-11-08 00:00-05",
         ),
-        // With a star the clock decides.
+        // With `*` in the minute or hour, the schedule follows the wall clock and runs twice.
         (
             "*/30 2 * * *",
             "Europe/Berlin",
@@ -223,7 +223,7 @@ fn a_time_that_the_clock_repeats_comes_once() {
     }
 }
 
-/// Samoa left out 30 December 2011, and Kwajalein 21 August 1993.
+/// Samoa skipped 30 December 2011, and Kwajalein 21 August 1993.
 #[test]
 fn a_clock_that_is_moved_by_hours_is_followed() {
     check(
@@ -241,7 +241,7 @@ fn a_clock_that_is_moved_by_hours_is_followed() {
 }
 
 #[test]
-fn an_instant_without_an_offset_is_the_zones() {
+fn an_instant_without_an_offset_uses_the_jobs_zone() {
     check("@at 2027-07-01T00:00", "Europe/Berlin", NEW_YEAR, "2027-07-01 00:00+02");
     check("@at 2027-07-01 00:00:00+00:00", "Europe/Berlin", NEW_YEAR, "2027-07-01 02:00+02");
 }
@@ -261,7 +261,7 @@ fn runs_are_after_the_instant_and_not_at_it() {
 }
 
 #[test]
-fn time_has_an_end() {
+fn no_run_follows_the_maximum_timestamp() {
     let end = Timestamp::MAX;
     for (expression, zone_name) in
         [("* * * * *", "UTC"), ("0 0 29 2 *", "Europe/Berlin"), ("@every 1d", "UTC")]
@@ -271,9 +271,9 @@ fn time_has_an_end() {
     }
 }
 
-/// The same name gets the same times in each version: these may never change.
+/// `H` must map a job name to the same times in every release, so these values may never change.
 #[test]
-fn the_jobs_name_decides_what_h_is() {
+fn h_is_derived_from_the_job_name() {
     let first = |name: &str, expression: &str| {
         let zone = zone("UTC").unwrap();
         let job = controlplane::schedule::Job { name, zone: &zone, since: at(NEW_YEAR) };

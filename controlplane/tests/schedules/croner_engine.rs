@@ -1,4 +1,4 @@
-//! The engine `croner`, with the same time zones as ours.
+//! Compares schedules with the `croner` crate, using the same time zone data.
 
 use std::cmp::Ordering;
 
@@ -10,7 +10,7 @@ use jiff::{SignedDuration, Timestamp};
 
 use super::differences::{Answer, compare};
 
-/// An instant on the clock of a zone.
+/// An instant with its time zone.
 #[derive(Clone)]
 struct Moment(Timestamp, TimeZone);
 
@@ -76,7 +76,7 @@ fn answer(expression: &str, zone: &TimeZone, from: Timestamp, count: usize) -> A
 }
 
 #[test]
-fn croner_agrees_but_for_what_is_listed() {
+fn croner_agrees_except_for_listed_differences() {
     compare("croner", 2_000, |cases| {
         let answers =
             cases.iter().map(|case| answer(&case.text, &case.zone, case.from, case.count));

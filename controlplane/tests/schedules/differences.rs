@@ -1,4 +1,4 @@
-//! Where other engines answer differently, and why ours is as it is.
+//! The intended differences from other cron engines, and the comparison that checks them.
 
 use std::collections::BTreeSet;
 
@@ -11,13 +11,13 @@ use super::brute_force::place;
 use super::sample::{Item, Sample};
 use super::{parse, seed};
 
-/// The error of an engine that searches for too long. That is no answer to compare.
+/// The error for an engine's search that timed out. Such cases are not compared.
 pub(crate) const ENDLESS: &str = "endless";
 
-/// Runs, or why there are none.
+/// An engine's run times, or its error message.
 pub(crate) type Answer = Result<Vec<Timestamp>, String>;
 
-/// What all engines are asked.
+/// A random input for all engines, together with Corelane's result.
 pub(crate) struct Case {
     pub(crate) sample: Sample,
     pub(crate) text: String,
@@ -31,9 +31,9 @@ pub(crate) struct Case {
 
 struct Difference {
     engine: &'static str,
-    /// What the engine does.
+    /// The other engine's behavior.
     does: &'static str,
-    /// Why ours does not.
+    /// The reason why Corelane differs.
     why: &'static str,
     applies: fn(&Case) -> bool,
 }
@@ -141,7 +141,7 @@ impl Case {
         self.items().any(|(_, item)| wanted(&item))
     }
 
-    /// Whether the clock changes where the runs are, or has just changed.
+    /// Returns whether a time zone transition lies within three hours of the compared period.
     fn clock_is_set(&self) -> bool {
         let (before, after) = (self.from - 3.hours(), self.ours.last().unwrap_or(&self.from));
         self.zone.following(before).next().is_some_and(|at| at.timestamp() <= *after + 3.hours())
@@ -154,7 +154,8 @@ impl Case {
     }
 }
 
-/// Asks an engine the same as ours. What differs must be listed, and what is listed must differ.
+/// Compares an engine with Corelane on random cases. Every difference must be listed, and every
+/// listed one must occur.
 pub(crate) fn compare(engine: &str, count: usize, ask: impl FnOnce(&[Case]) -> Vec<Answer>) {
     let (mut rng, names) = (Rng::with_seed(seed()), zone_names());
     let cases: Vec<_> = (0..count).map(|_| Case::new(&mut rng, &names)).collect();
@@ -171,7 +172,7 @@ pub(crate) fn compare(engine: &str, count: usize, ask: impl FnOnce(&[Case]) -> V
             endless += 1;
             continue;
         }
-        // Some refuse what never runs.
+        // Some engines reject schedules that never run.
         let never = theirs.is_err() && case.schedule == Schedule::Never;
         if never || theirs.as_ref() == Ok(&case.ours) {
             same += 1;

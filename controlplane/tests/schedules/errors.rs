@@ -1,10 +1,10 @@
-//! What is said of expressions that cannot be read, or that are often not what was meant.
+//! Errors for invalid cron expressions, and warnings for likely mistakes.
 
 use controlplane::schedule::{Expression, Job, clock_warnings, zone};
 
 use super::at;
 
-/// The error with its columns, or the warnings.
+/// Returns an expression's error with its column and width, or else its warnings.
 fn said(expression: &str, zone_name: &str) -> String {
     let (zone, since) = (zone(zone_name).expect("a zone"), at("2027-01-01T00:00:00Z"));
     match Expression::parse(expression, Job { name: "job", zone: &zone, since }) {
@@ -69,9 +69,9 @@ fn errors_name_the_place_and_what_was_expected() {
     }
 }
 
-/// As they come from a web page, a chat or a file.
+/// Expressions pasted from web pages, chats or files may have stray quotes and Unicode look-alikes.
 #[test]
-fn what_was_meant_is_read() {
+fn pasted_expressions_are_normalized() {
     let daily = super::parse("0 5 1-3 * *", "UTC", at("2027-01-01T00:00:00Z"));
     for pasted in [
         "0 5 1-3 * *\n",
@@ -91,7 +91,7 @@ fn what_was_meant_is_read() {
 }
 
 #[test]
-fn warnings_of_what_is_often_not_meant() {
+fn likely_mistakes_get_warnings() {
     check("0 5 * * *", "");
     check("*/5 * * * *", "");
     check("* 9-17 * * MON-FRI", "");
@@ -135,7 +135,7 @@ fn warnings_of_daylight_saving() {
 }
 
 #[test]
-fn the_nearest_zone() {
+fn an_unknown_zone_gets_a_suggestion() {
     for (name, meant) in [
         ("Europe/Berln", "Europe/Berlin"),
         ("Berlin", "Europe/Berlin"),

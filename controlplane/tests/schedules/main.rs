@@ -1,4 +1,4 @@
-//! When jobs are due: cases by hand, a brute-force scan, and two engines of others.
+//! Tests of run times: hand-written cases, a brute-force scan, and two third-party cron engines.
 
 #![forbid(unsafe_code)]
 

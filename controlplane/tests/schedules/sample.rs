@@ -1,4 +1,4 @@
-//! Random expressions, and a second opinion on what they mean that is slow and plain.
+//! Random cron expressions, and a slow but simple reference implementation of their meaning.
 
 use fastrand::Rng;
 use jiff::civil::{Date, DateTime};
@@ -17,7 +17,7 @@ pub(crate) enum Item {
     /// The workday nearest to a day.
     Workday(i8),
     LastWorkday,
-    /// A weekday, and which one of the month.
+    /// A weekday and its ordinal within the month, as in `FRI#2`.
     Nth(i8, i8),
     LastOf(i8),
 }
@@ -29,7 +29,7 @@ pub(crate) struct Sample {
     pub(crate) with_seconds: bool,
 }
 
-/// First and last value, and how many there are: Sunday is 0 and 7.
+/// First value, last value and number of distinct values of each field. Sunday is both 0 and 7.
 const SPANS: [(i8, i8, i8); 6] =
     [(0, 59, 60), (0, 59, 60), (0, 23, 24), (1, 31, 31), (1, 12, 12), (0, 7, 7)];
 
@@ -60,7 +60,8 @@ impl Sample {
         matches!(self.fields[field][0], Item::Star | Item::StarStep(_))
     }
 
-    /// Minute or hour begins with one.
+    /// Returns whether the minute or hour field starts with `*`, so that the schedule follows the
+    /// wall clock.
     pub(crate) fn follows_clock(&self) -> bool {
         self.is_star(1) || self.is_star(2)
     }
@@ -97,7 +98,7 @@ impl Item {
         let (least, most, around) = SPANS[field];
         let (a, mut b) = (rng.i8(least..=most), rng.i8(least..=most));
         if b < a && rng.u8(..6) > 0 {
-            b = rng.i8(a..=most); // few ranges pass the end
+            b = rng.i8(a..=most); // keep wrapping ranges rare
         }
         let step = rng.i8(1..=around);
         match (rng.u8(..12), field) {
@@ -136,7 +137,7 @@ impl Item {
         }
     }
 
-    /// Counts from the first value to the last, as one would with a finger.
+    /// Returns whether the item contains `value`, by stepping through its range.
     fn has(self, field: usize, value: i8) -> bool {
         let (least, most, around) = SPANS[field];
         let (from, to, step) = match self {
@@ -194,7 +195,7 @@ impl Item {
     }
 }
 
-/// The nearest day of the month that is no Saturday or Sunday.
+/// Returns the weekday (Monday to Friday) of the same month that is nearest to `day`.
 fn nearest_workday(month: Date, day: i8) -> i8 {
     let is_workday = |day: &i8| {
         let date = Date::new(month.year(), month.month(), *day);

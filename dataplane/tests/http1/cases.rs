@@ -1,4 +1,4 @@
-//! Every rule by a case with a name; and every reason for a refusal has one.
+//! Runs the named corpus cases, and checks that every parse error has a case.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -11,7 +11,7 @@ use crate::read::{Kind, Outcome, read};
 
 const REQUESTS: [&str; 5] = ["lines.txt", "fields.txt", "framing.txt", "target.txt", "chunked.txt"];
 
-/// All cases, with what kind of message each is.
+/// Returns all cases with their message kinds.
 pub(crate) fn all() -> &'static [(Kind, Case)] {
     static ALL: OnceLock<Vec<(Kind, Case)>> = OnceLock::new();
     ALL.get_or_init(load)
@@ -26,7 +26,7 @@ fn load() -> Vec<(Kind, Case)> {
     cases
 }
 
-/// What is wrong with the outcome of a case, if anything.
+/// Describes how an outcome differs from the case's expectation, if it does.
 fn complaint(case: &Case, outcome: &Outcome) -> Option<String> {
     let got = match outcome {
         Outcome::Read(_) => "ok".to_owned(),
@@ -86,7 +86,7 @@ fn every_reason_has_a_case_and_names_are_unique() {
 }
 
 #[test]
-fn reasons_are_told_apart() {
+fn parse_errors_have_unique_names_and_cite_an_rfc() {
     let names: BTreeSet<_> = ParseError::ALL.iter().map(|refusal| refusal.name()).collect();
     assert_eq!(names.len(), ParseError::ALL.len());
     for (nth, refusal) in ParseError::ALL.iter().enumerate() {

@@ -1,22 +1,22 @@
-//! The files of cases: their format is told in `cases/README.md`.
+//! Parser for the case files. `cases/README.md` describes their format.
 
 use std::fs;
 use std::path::Path;
 
-/// One message, and what must become of it.
+/// A message and its expected parse result.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Case {
-    /// Its name, unique in all files.
+    /// Name of the case, unique across all files.
     pub(crate) name: String,
-    /// Which rule it is about.
+    /// The RFC rule that the case checks.
     pub(crate) rfc: String,
-    /// `ok`, `more`, or a status and a reason.
+    /// Expected result: `ok`, `more`, or a status and an error name.
     pub(crate) want: String,
-    /// What must be understood.
+    /// Expected parsed values, by key.
     pub(crate) sees: Vec<(String, Vec<u8>)>,
-    /// For responses: the request's method, and perhaps `upgrade`.
+    /// For responses: the request's method, optionally followed by `upgrade`.
     pub(crate) to: String,
-    /// The message.
+    /// The raw message.
     pub(crate) bytes: Vec<u8>,
 }
 

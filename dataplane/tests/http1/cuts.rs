@@ -1,11 +1,11 @@
-//! However the bytes are cut, the same comes out.
+//! The parse result does not depend on how the input is fragmented.
 
 use proptest::prelude::*;
 
 use crate::cases;
 use crate::read::{read, read_whole};
 
-/// A change of one place of a message.
+/// Mutates a message at one position by inserting, deleting or replacing bytes.
 fn change(bytes: &mut Vec<u8>, at: usize, with: u8) {
     const PIECES: &[&[u8]] = &[
         b"\r\n",

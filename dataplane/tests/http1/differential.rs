@@ -1,4 +1,4 @@
-//! What we accept, another parser accepts, with the same fields.
+//! Every head that the codec accepts is also accepted by `httparse`, with the same headers.
 
 use dataplane::http::{Fields, HeadLimits, Scan, request, response};
 use proptest::prelude::*;
@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use crate::cases;
 use crate::read::Kind;
 
-/// Length and fields, of a head that we accept.
+/// The length and headers of an accepted head.
 type Understood = (usize, Vec<(Vec<u8>, Vec<u8>)>);
 
 fn ours(kind: Kind, bytes: &[u8]) -> Option<Understood> {
@@ -49,7 +49,7 @@ fn theirs(kind: Kind, bytes: &[u8]) -> Result<Understood, String> {
     }
 }
 
-/// Whether the bytes are accepted; fails where the other parser says something else.
+/// Returns whether the codec accepts `bytes`. If it does, asserts that `httparse` agrees.
 pub(crate) fn agree(kind: Kind, bytes: &[u8]) -> bool {
     let Some(ours) = ours(kind, bytes) else { return false };
     let theirs = theirs(kind, bytes);
@@ -66,7 +66,7 @@ fn accepted_cases_are_understood_the_same() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(20_000))]
 
-    /// One byte of a good head set to any value, or lines put together at random.
+    /// Compares the parsers on valid heads with one byte replaced.
     #[test]
     fn one_byte_off(which in any::<prop::sample::Index>(), at in any::<usize>(), byte in any::<u8>()) {
         let heads: [&[u8]; 3] = [

@@ -1,4 +1,4 @@
-//! The HTTP/1.1 codec against cases with names, a second parser, and random cuts.
+//! Tests of the HTTP/1.1 codec: named cases, a second parser, and random fragmentation.
 
 #![forbid(unsafe_code)]
 

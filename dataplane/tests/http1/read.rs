@@ -1,25 +1,25 @@
-//! A message read through the codec, delivered in any pieces.
+//! Reads a message through the codec, delivered in arbitrary fragments.
 
 use dataplane::http::{
     Body, BodyEvent, Fields, Framing, HeadLimits, Method, ParseError, RequestHead, RequestInfo,
     ResponseHead, Scan, Sender, Span, Version, path, request, response,
 };
 
-/// What was understood, by name.
+/// The parsed properties of a message, by name.
 pub(crate) type Seen = Vec<(&'static str, Vec<u8>)>;
 
-/// What became of a message.
+/// The result of parsing a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    /// Whole.
+    /// The message is complete.
     Read(Seen),
-    /// It has not ended.
+    /// The message is incomplete.
     More,
-    /// Refused.
+    /// The message is invalid.
     Refused(ParseError),
 }
 
-/// Which kind of message it is.
+/// Whether a message is a request or a response.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Kind {
     Request,
@@ -27,7 +27,7 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    /// Of a case of `responses.txt`.
+    /// Parses the `to:` line of a case in `responses.txt`.
     pub(crate) fn to(text: &str) -> Self {
         let method = match text.split(' ').next() {
             Some("GET") => Method::Get,
@@ -39,7 +39,7 @@ impl Kind {
     }
 }
 
-/// Reads `bytes`, of which the first `ends[0]` are there at first, then `ends[1]` and so on.
+/// Parses `bytes` incrementally: first up to `ends[0]`, then up to `ends[1]`, and so on.
 pub(crate) fn read(kind: Kind, bytes: &[u8], ends: &[usize]) -> Outcome {
     match try_read(kind, bytes, ends) {
         Ok(Some(seen)) => Outcome::Read(seen),
@@ -48,7 +48,7 @@ pub(crate) fn read(kind: Kind, bytes: &[u8], ends: &[usize]) -> Outcome {
     }
 }
 
-/// The same, all at once.
+/// Parses `bytes` in one piece.
 pub(crate) fn read_whole(kind: Kind, bytes: &[u8]) -> Outcome {
     read(kind, bytes, &[bytes.len()])
 }

@@ -1,4 +1,4 @@
-//! What is written is read again: the same fields, exactly one framing.
+//! Forwarded messages parse again, with the same headers and exactly one framing.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -13,7 +13,7 @@ use crate::cases;
 use crate::differential::agree;
 use crate::read::Kind;
 
-/// Fields that the writers make themselves, or that depend on trust.
+/// Headers that the writers generate, or that depend on whether the client is trusted.
 const MADE: [KnownHeader; 13] = [
     KnownHeader::Host,
     KnownHeader::ContentLength,
@@ -43,7 +43,7 @@ fn kept(bytes: &[u8], fields: &Fields) -> Vec<(Vec<u8>, Vec<u8>)> {
         .collect()
 }
 
-/// Each end of a line, with the white space around it, is a space.
+/// Replaces each line fold and its surrounding whitespace with one space.
 fn unfolded(value: &[u8]) -> Vec<u8> {
     value.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii).collect::<Vec<_>>().join(&b' ')
 }
@@ -53,7 +53,8 @@ fn framings(fields: &Fields) -> usize {
         + fields.all(KnownHeader::TransferEncoding).count()
 }
 
-/// Reads a request, writes it, reads that; whether it was accepted at first.
+/// Parses a request, forwards it, and checks the result by parsing it again. Returns whether the
+/// original was accepted.
 fn request_again(bytes: &[u8], trusted: bool) -> bool {
     let limits = HeadLimits::default();
     let mut fields = Fields::new(&limits);
@@ -109,7 +110,7 @@ fn request_again(bytes: &[u8], trusted: bool) -> bool {
     true
 }
 
-/// The same for a response to a client of either version.
+/// Like [`request_again`], for a response to a client of the given HTTP version.
 fn response_again(bytes: &[u8], to: RequestInfo, version: Version) -> bool {
     let limits = HeadLimits::default();
     let mut fields = Fields::new(&limits);
@@ -232,7 +233,7 @@ proptest! {
         response_again(bytes.as_bytes(), RequestInfo { method, upgrade: true }, client);
     }
 
-    /// Chunks of any sizes are one body again.
+    /// Chunks of any sizes decode to the original body.
     #[test]
     fn chunks(pieces in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..300), 0..6)) {
         let mut bytes = b"POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n".to_vec();

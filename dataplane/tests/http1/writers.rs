@@ -1,4 +1,4 @@
-//! What is written, to the byte.
+//! Byte-exact tests of the HTTP/1.1 writers.
 
 use std::sync::LazyLock;
 
@@ -22,11 +22,11 @@ static PLAIN: LazyLock<RequestRewrite<'static>> = LazyLock::new(|| RequestRewrit
     extra: b"",
 });
 
-/// What every forwarded request of that client to `a` ends with.
+/// The headers that end every request forwarded with `PLAIN` to the host `a`.
 const TAIL: &str = "X-Forwarded-For: 192.0.2.7\nX-Forwarded-Proto: http\nX-Forwarded-Host: a\n\
                     Forwarded: for=192.0.2.7;proto=http;host=a\nX-Request-Id: 0af7\n\n";
 
-/// Lines end with LF here, for the eye; CRLF is what is read and written.
+/// Converts LF to CRLF. The tests are written with LF for readability.
 fn crlf(text: &str) -> Vec<u8> {
     text.replace('\n', "\r\n").into_bytes()
 }
@@ -77,7 +77,7 @@ fn a_body_keeps_its_framing() {
 }
 
 #[test]
-fn hop_by_hop_fields_end_here() {
+fn hop_by_hop_headers_are_removed() {
     check(
         "GET / HTTP/1.1\nHost: a\nConnection: close, X-Mine\nConnection: keep-alive\nX-Mine: 1\n\
          x-mine: 2\nX-Other: 3\nKeep-Alive: timeout=5\nProxy-Connection: keep-alive\n\
@@ -88,7 +88,7 @@ fn hop_by_hop_fields_end_here() {
 }
 
 #[test]
-fn connection_cannot_take_away_what_all_need() {
+fn connection_cannot_remove_end_to_end_headers() {
     check(
         "GET / HTTP/1.1\nHost: a\nConnection: Host, Authorization, Cache-Control, Content-Length\n\
          Authorization: x\nCache-Control: no-store\nContent-Length: 1\n\n",
@@ -101,7 +101,7 @@ fn connection_cannot_take_away_what_all_need() {
 }
 
 #[test]
-fn only_a_trusted_client_tells_of_others() {
+fn forwarding_headers_are_kept_only_from_trusted_clients() {
     let told = "GET / HTTP/1.0\nHost: a\nX-Forwarded-For: 10.0.0.1\nX-Forwarded-Proto: https\n\
                 X-Forwarded-For: 10.0.0.2\nX-Forwarded-Host: b\nX-Forwarded-Port: 1\n\
                 Forwarded: for=10.0.0.1\nX-Real-IP: 10.0.0.1\nX-Request-Id: theirs\n\
@@ -122,7 +122,7 @@ fn only_a_trusted_client_tells_of_others() {
 }
 
 #[test]
-fn addresses_of_ipv6_are_quoted_where_they_must() {
+fn ipv6_addresses_are_quoted_in_forwarded() {
     check(
         "GET / HTTP/1.1\nHost: [::1]:80\n\n",
         RequestRewrite {
@@ -145,7 +145,7 @@ fn addresses_of_ipv6_are_quoted_where_they_must() {
 }
 
 #[test]
-fn upgrade_and_trailers_are_asked_for_anew() {
+fn upgrade_and_te_are_regenerated() {
     let received = "GET / HTTP/1.1\nHost: a\nConnection: upgrade, te\nUpgrade: websocket\n\
                     TE: trailers, gzip\n\n";
     check(
@@ -166,7 +166,7 @@ fn upgrade_and_trailers_are_asked_for_anew() {
 }
 
 #[test]
-fn options_of_a_server_and_max_forwards() {
+fn server_wide_options_and_max_forwards() {
     check(
         "OPTIONS http://a HTTP/1.1\nHost: a\nMax-Forwards: 3\n\n",
         *PLAIN,
@@ -230,7 +230,7 @@ const STAYS: ResponseRewrite<'_> =
 const OLD: ResponseRewrite<'_> = ResponseRewrite { version: Version::Http10, ..STAYS };
 
 #[test]
-fn a_response_goes_back() {
+fn a_response_is_forwarded_with_the_clients_keep_alive() {
     let received = "HTTP/1.1 200 Fine\nServer: x\ncontent-length: 3\nConnection: close\n\n";
     check_back(
         received,
@@ -280,7 +280,7 @@ fn a_body_without_length_is_framed_for_the_client() {
 }
 
 #[test]
-fn a_length_without_body_is_told_to_head_and_not_in_204() {
+fn content_length_is_kept_for_head_and_dropped_for_204() {
     check_back(
         "HTTP/1.1 200 OK\nContent-Length: 30\n\n",
         Method::Head,
@@ -298,7 +298,7 @@ fn a_length_without_body_is_told_to_head_and_not_in_204() {
 }
 
 #[test]
-fn interim_answers_and_switches() {
+fn interim_and_upgrade_responses() {
     check_back(
         "HTTP/1.1 103 Early Hints\nLink: </a>\n\n",
         Method::Get,

@@ -1,6 +1,6 @@
-//! The steady path of the cache: GET, SET of a known size, INCR, EXPIRE, CL.THROTTLE, or a miss, with
-//! and without a pipeline, on either driver; on several shards single requests, and reads in a
-//! pipeline.
+//! The cache's steady path on both drivers: GET, same-size SET, INCR, EXPIRE, CL.THROTTLE and
+//! misses, with and without pipelining. With several shards, it covers single requests and
+//! pipelined reads.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -19,7 +19,7 @@ use shards::time::Nanos;
 
 use super::counting::{alone, count_allocations, count_futexes, during, facts};
 
-/// One shard of a server.
+/// The handles of a running shard thread.
 struct Running {
     control: Arc<ShardHandle>,
     waker: Waker,
@@ -33,14 +33,14 @@ struct Server {
 }
 
 impl Server {
-    /// A server of so many shards, as one that has all keys or as a node of a cluster.
+    /// Starts a server with `shards` shards, in standalone or cluster mode.
     fn start(driver: DriverKind, face: ServerMode, shards: u16) -> Self {
         let listener = listen_on("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = listener.local_addr().unwrap();
         let node: Arc<[Arc<ShardHandle>]> = (0..shards).map(|_| Arc::default()).collect();
         let mut listeners = vec![(OwnedFd::from(listener), Service::Resp(face))];
         let budget = Arc::new(shards::memory_budget::MemoryBudget::new(shards));
-        // A call takes as long as the machine lets it; the log of slow ones needs memory.
+        // Disable the slow log, which would allocate whenever a busy machine delays a command.
         let settings = publication(Settings { slowlog_slower_than: -1, ..Settings::default() });
         let mut ends = MeshEndpoint::between(shards, BATCHES_PER_LINK).into_iter();
         let mut server = Self { address, shards: Vec::new(), mesh: Vec::new() };
@@ -97,10 +97,10 @@ fn request(out: &mut Vec<u8>, words: &str) {
     }
 }
 
-/// How many requests [`steps`] has.
+/// Number of requests that [`steps`] returns.
 const STEPS: usize = 11;
 
-/// Makes the buckets of [`steps`], and takes the one token of those that it finds empty.
+/// Creates the buckets that [`steps`] uses, and empties those that must reject.
 fn prime(client: &mut TcpStream) {
     let replies = "*5\r\n:0\r\n:1\r\n:0\r\n:-1\r\n:5000000000\r\n\
                    *5\r\n:0\r\n:1000000000\r\n:999999999\r\n:-1\r\n:0\r\n";
@@ -114,7 +114,7 @@ fn prime(client: &mut TcpStream) {
     }
 }
 
-/// Requests of every steady kind, and how long the reply of each is.
+/// Returns one request of each steady-path kind, with the length of its reply.
 fn steps(n: usize) -> [(String, usize); STEPS] {
     let key = n % 100;
     [
@@ -127,7 +127,8 @@ fn steps(n: usize) -> [(String, usize); STEPS] {
         (format!("SET cnt:{key:03} 1000"), "+OK\r\n".len()),
         (format!("INCR cnt:{key:03}"), ":1001\r\n".len()),
         ("PING".into(), "+PONG\r\n".len()),
-        // Refused for 158 years, as `prime` has taken it; and one that never owes for long.
+        // The first bucket rejects for 158 years, since `prime` took its token. The second always
+        // admits.
         (
             format!("CL.THROTTLE out:{key:03} 0 1 5000000000"),
             "*5\r\n:1\r\n:1\r\n:0\r\n:5000000000\r\n:5000000000\r\n".len(),
@@ -139,7 +140,7 @@ fn steps(n: usize) -> [(String, usize); STEPS] {
     ]
 }
 
-/// The same in one piece, and how long their replies are together.
+/// Returns the encoded requests of [`steps`] and the total length of their replies.
 fn round(n: usize) -> (Vec<u8>, usize) {
     let (mut out, mut reply) = (Vec::new(), 0);
     for (words, expect) in steps(n) {
@@ -158,7 +159,7 @@ fn exchange(client: &mut TcpStream, requests: &[u8], reply: usize, buffer: &mut 
     assert_eq!(errors, 0, "no errors");
 }
 
-/// Every client sends its rounds; `depth` of them at once.
+/// Makes each client send `rounds` pipelines of `depth` rounds each.
 fn load(clients: &mut [TcpStream], rounds: usize, depth: usize) {
     let mut buffer = Vec::new();
     for n in 0..rounds {
@@ -187,14 +188,14 @@ fn nothing_is_allocated(driver: DriverKind, face: ServerMode) {
     let server = Server::start(driver, face, 1);
     let mut clients = connect(&server, 20);
     prime(&mut clients[0]);
-    // The last is longer than a receive buffer, so that requests straddle two.
+    // The deepest pipeline exceeds a receive buffer, so that requests straddle two buffers.
     for depth in [1, 32, 128] {
         load(&mut clients, 40, depth);
         let spent = during(|| load(&mut clients, 60, depth));
         let requests = 60 * 20 * STEPS * depth;
         assert_eq!(spent, (0, 0), "in {requests} requests, {face:?}, pipeline {depth}");
     }
-    // The counter counts: new keys need places now and then, and so do new buckets.
+    // Check that the counter works: new keys and buckets must allocate sometimes.
     let mut requests = Vec::new();
     for n in 0..20_000 {
         request(&mut requests, &format!("SET fresh:{n} value"));
@@ -205,9 +206,8 @@ fn nothing_is_allocated(driver: DriverKind, face: ServerMode) {
     assert!(spent.0 > 0, "the counter counts");
 }
 
-/// Repeats some work until it has taken nothing several times in a row, which has to come.
-/// Where a shard of the busy machine did not run and others had no parcel left for it, what
-/// waited was copied: such a time says nothing.
+/// Repeats `work` until five consecutive runs neither allocate nor wait on a futex. Runs in which a
+/// shard ran out of cross-shard batches are ignored, since a descheduled peer forces copies.
 fn until_steady(server: &Server, mut work: impl FnMut()) {
     let waits = || -> u64 { server.mesh.iter().map(|stats| stats.waits.get()).sum() };
     let mut windows = Vec::new();
@@ -225,7 +225,7 @@ fn until_steady(server: &Server, mut work: impl FnMut()) {
     panic!("the machine is too busy: {windows:?}");
 }
 
-/// Over several shards: whatever one client asks at a time, and reads in a pipeline.
+/// Checks the steady path across several shards: single requests, and pipelined reads.
 fn nor_is_it_across(driver: DriverKind, shards: u16) {
     let server = Server::start(driver, ServerMode::Standalone, shards);
     let mut clients = connect(&server, 20);
@@ -242,7 +242,7 @@ fn nor_is_it_across(driver: DriverKind, shards: u16) {
             }
         }
     };
-    // One from each shard.
+    // Warm up every key, then measure with a client on each shard.
     one_by_one(&mut clients[..1], 100);
     until_steady(&server, || one_by_one(&mut clients[..3], 20));
 
@@ -255,14 +255,14 @@ fn nor_is_it_across(driver: DriverKind, shards: u16) {
                 (0..depth).for_each(|deep| {
                     request(&mut out, &format!("GET key:{:03}", (n + deep) % 100))
                 });
-                // All at once, so that both ways are in use.
+                // Send on all clients first, so that both directions between shards are in use.
                 clients.iter_mut().for_each(|client| client.write_all(&out).unwrap());
                 for client in clients.iter_mut() {
                     exchange(client, &[], depth * ("$64\r\n\r\n".len() + 64), &mut buffer);
                 }
             }
         };
-        // The last of the parcels is filled seldom, so that warming up takes a while.
+        // The last batch is rarely used, so warming up takes a while.
         until_steady(&server, || reads(&mut clients, 50));
     }
     let sent: u64 = server.mesh.iter().map(|stats| stats.requests.get()).sum();

@@ -1,7 +1,7 @@
-//! Counts what a shard's threads ask of the allocator and of futexes.
+//! Counts the allocations and futex waits of shard threads.
 //!
-//! Unsafe because a global allocator is, which only counts and passes on, and so is a signal
-//! handler, which counts and changes what the call returns.
+//! Unsafe code is needed for the global allocator, which counts and forwards each call, and for the
+//! signal handler, which counts a futex call and sets its result.
 #![allow(unsafe_code)]
 
 use std::alloc::{GlobalAlloc, Layout, System};
@@ -16,10 +16,10 @@ use seccompiler::{
 };
 use shards::command::NodeInfo;
 
-/// Held by the test whose shards are counted.
+/// Held by the running test, because all tests share the counters.
 static TURN: Mutex<()> = Mutex::new(());
 
-/// Waits until no other test counts.
+/// Waits until no other test uses the counters.
 pub(super) fn alone() -> MutexGuard<'static, ()> {
     TURN.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -37,7 +37,7 @@ static ALLOCATOR: Counting = Counting;
 
 impl Counting {
     fn note() {
-        // A thread that is ending has no such cell any more, and is not counted.
+        // An exiting thread has lost its thread-locals, and is not counted.
         if COUNTED.try_with(Cell::get).unwrap_or(false) {
             ALLOCATIONS.fetch_add(1, Ordering::Relaxed);
         }
@@ -81,7 +81,7 @@ pub(super) fn facts() -> NodeInfo {
 
 static FUTEXES: AtomicU64 = AtomicU64::new(0);
 
-/// Answers a futex call with EAGAIN, upon which its caller tries again.
+/// SIGSYS handler that counts a futex wait and fails it with EAGAIN, so that the caller retries.
 extern "C" fn note_futex(_: libc::c_int, _: *mut libc::siginfo_t, context: *mut libc::c_void) {
     FUTEXES.fetch_add(1, Ordering::Relaxed);
     let context = context.cast::<libc::ucontext_t>();
@@ -96,7 +96,7 @@ extern "C" fn note_futex(_: libc::c_int, _: *mut libc::siginfo_t, context: *mut 
     }
 }
 
-/// Counts this thread's futex calls that wait from now on.
+/// Starts counting the futex waits of the current thread.
 pub(super) fn count_futexes() {
     // SAFETY: an all-zero action is a valid one; the handler only touches an atomic and the
     // context it is given.
@@ -106,8 +106,8 @@ pub(super) fn count_futexes() {
         action.sa_flags = libc::SA_SIGINFO;
         assert_eq!(libc::sigaction(libc::SIGSYS, &raw const action, std::ptr::null_mut()), 0);
     }
-    // Only calls that wait: a wake that did not come about would leave another thread asleep,
-    // as one that has waited for the allocator beside us.
+    // Trap only waits. Suppressing a wake would leave another thread asleep, such as one that waits
+    // for the allocator's lock.
     let waits = |operation: i32| {
         let is_it = SeccompCmpOp::MaskedEq(0x7f); // without its flags
         let operation = SeccompCondition::new(1, SeccompCmpArgLen::Dword, is_it, operation as u64);
@@ -122,7 +122,7 @@ pub(super) fn count_futexes() {
     seccompiler::apply_filter(&program).unwrap();
 }
 
-/// Counts this thread's allocations from now on, or no more.
+/// Enables or disables counting of the current thread's allocations.
 pub(super) fn count_allocations(on: bool) {
     COUNTED.set(on);
 }
@@ -132,7 +132,7 @@ fn counts() -> (u64, u64) {
     (ALLOCATIONS.load(Ordering::Relaxed), FUTEXES.load(Ordering::Relaxed))
 }
 
-/// Those of some work.
+/// Returns the allocations and futex waits of all shards during `work`.
 pub(super) fn during(work: impl FnOnce()) -> (u64, u64) {
     let before = counts();
     work();

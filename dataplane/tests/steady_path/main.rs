@@ -1,8 +1,7 @@
-//! On the steady path a shard asks neither the allocator nor a futex for anything.
+//! On the steady path, a shard neither allocates nor waits on a futex.
 //!
-//! A whole shard runs on a thread whose allocations and futex calls are counted. Requests warm it
-//! up; from then on there may be neither. One test runs at a time, since all shards share the
-//! counters.
+//! Each shard runs on a thread whose allocations and futex waits are counted. After a warm-up, both
+//! counts must stay at zero. Tests run one at a time, since they share the counters.
 #![allow(clippy::unwrap_used)]
 
 mod cache;

@@ -1,5 +1,5 @@
-//! The steady path of the proxy, with a server behind it, routes, a limit and the access log: GET and
-//! POST, with a length and in chunks, short and long, with and without a pipeline.
+//! The proxy's steady path with routes, a rate limit and the access log: GET and POST, fixed-length
+//! and chunked, short and long, with and without pipelining.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -21,19 +21,18 @@ use super::counting::{alone, count_allocations, count_futexes, during, facts};
 
 const ANSWER: &str = "HTTP/1.1 200 OK\r\nDate: Sun, 06 Nov 1994 08:49:37 GMT\r\n\
                       Content-Length: 5\r\n\r\nhello";
-/// Bytes of a long content.
+/// Size of a long response body.
 const LONG: usize = 300_000;
 const CHUNKED: &str = "HTTP/1.1 200 OK\r\nDate: Sun, 06 Nov 1994 08:49:37 GMT\r\n\
                        Transfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n0\r\n\r\n";
 
-/// An answer with a long content, which ends as the others do.
+/// Returns a response with a long body that ends in `hello`, like the others.
 fn long() -> Vec<u8> {
     let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {LONG}\r\n\r\n");
     [head.as_bytes(), &vec![b'.'; LONG - 5], b"hello"].concat()
 }
 
-/// A server that answers each request by what its path says; requests have no content, or it
-/// ends with `!`.
+/// Runs a backend that responds by path. A request body, if there is one, must end with `!`.
 fn serve(listener: &TcpListener) {
     let long: Arc<[u8]> = long().into();
     for stream in listener.incoming() {
@@ -170,7 +169,7 @@ impl Drop for Server {
     }
 }
 
-/// Requests of every kind, one after the other.
+/// One request of each steady-path kind.
 const REQUESTS: [&str; 5] = [
     "GET /plain?x=1 HTTP/1.1\r\nHost: shop.example\r\nUser-Agent: test\r\nAccept: */*\r\n\r\n",
     "GET /chunked HTTP/1.1\r\nHost: shop.example\r\n\r\n",
@@ -180,7 +179,7 @@ const REQUESTS: [&str; 5] = [
      3\r\nab!\r\n0\r\n\r\n",
 ];
 
-/// Reads so many answers, each of which has `hello` as its content.
+/// Reads `count` responses, each with the body `hello`.
 fn answers(client: &mut TcpStream, count: usize, buffer: &mut Vec<u8>) {
     let end = |seen: &[u8]| seen.ends_with(b"hello") || seen.ends_with(b"hello\r\n0\r\n\r\n");
     buffer.clear();
@@ -213,7 +212,7 @@ pub(super) fn load(clients: &mut [TcpStream], rounds: usize, depth: usize) {
     }
 }
 
-/// Long answers, each read as it comes.
+/// Requests long responses and reads them as they arrive.
 fn load_long(clients: &mut [TcpStream], rounds: usize) {
     let mut piece = vec![0; 64 << 10];
     for _ in 0..rounds {
@@ -241,7 +240,7 @@ fn nothing_is_allocated(driver: DriverKind) {
     };
     let mut clients: Vec<TcpStream> = (0..10).map(connect).collect();
     for depth in [1, 8] {
-        // Until every buffer has been as long as it gets, which has to come.
+        // Repeat until all buffers have reached their final size.
         let mut windows = Vec::new();
         while !windows.ends_with(&[(0, 0); 3]) {
             windows.push(during(|| load(&mut clients, 20, depth)));
@@ -253,7 +252,7 @@ fn nothing_is_allocated(driver: DriverKind) {
         windows.push(during(|| load_long(&mut clients, 10)));
         assert!(windows.len() < 30, "long answers, it never ends: {windows:?}");
     }
-    // The counter counts: new clients need memory.
+    // Check that the counter works: new clients must allocate.
     let spent = during(|| {
         let mut fresh: Vec<TcpStream> = (0..10).map(connect).collect();
         load(&mut fresh, 1, 1);

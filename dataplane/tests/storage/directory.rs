@@ -1,4 +1,4 @@
-//! Whose a data directory is.
+//! Identity, locking and version checks of a data directory.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -33,7 +33,7 @@ fn a_directory_keeps_its_identity_and_belongs_to_one_node() {
 }
 
 #[test]
-fn a_directory_with_other_things_is_left_alone() {
+fn a_directory_with_foreign_files_is_refused() {
     let path = folder("foreign");
     std::fs::create_dir_all(&path).unwrap();
     std::fs::write(path.join("letter.txt"), "dear").unwrap();

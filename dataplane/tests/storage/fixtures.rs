@@ -1,8 +1,9 @@
-//! Files that earlier releases wrote: every later one has to open them.
+//! Files written by earlier releases, which every later release must open.
 //!
-//! `files-1` was written by version 1 of the formats, with each kind of record and each type of
-//! value, and never changes. A release with a newer version adds a folder of its own: `CORELANE_RECORD=1 cargo test -p dataplane --test storage
-//! stored_files` writes the one of today's version, if there is none.
+//! `files-1` was written by format version 1, has every record kind and value type, and never
+//! changes. A release with a new format version adds its own directory:
+//! `CORELANE_RECORD=1 cargo test -p dataplane --test storage stored_files`
+//! writes it if it is missing.
 
 use std::path::{Path, PathBuf};
 
@@ -23,7 +24,7 @@ use shards::time::UnixMs;
 
 use super::{Content, NOW, content, folder, setup};
 
-/// Far away: 2100.
+/// An expiry time in the year 2100.
 const LATER: UnixMs = UnixMs(4_102_444_800_000);
 
 fn fixture(version: u16) -> PathBuf {
@@ -48,8 +49,8 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// What `files-1` holds, with each kind of record in its journal. Of a collection the items, as the
-/// record of a whole one has them.
+/// Returns the expected contents of `files-1`. Collections appear as the encoded items of their
+/// records.
 fn expected() -> Content {
     let entries: [(u8, &str, &[u8], Option<u64>); 13] = [
         (0, "in the snapshot", b"one", None),
@@ -75,18 +76,18 @@ fn expected() -> Content {
     entries.into_iter().map(entry).collect()
 }
 
-/// Short strings among the items of a collection.
+/// Encodes short strings as collection items.
 fn items(strings: &[&str]) -> Vec<u8> {
     let item = |string: &&str| [&[string.len() as u8], string.as_bytes()].concat();
     strings.iter().flat_map(item).collect()
 }
 
-/// A member and its score.
+/// Encodes a sorted-set member with its score.
 fn scored(score: f64, member: &str) -> Vec<u8> {
     [&score.to_le_bytes()[..], &items(&[member])].concat()
 }
 
-/// A rank and what belongs to it.
+/// Encodes a 64-bit number, such as a list index, followed by `rest`.
 fn ranked(rank: u64, rest: &[u8]) -> Vec<u8> {
     [&rank.to_le_bytes()[..], rest].concat()
 }
@@ -116,9 +117,9 @@ fn stored_files_open() {
     }
 }
 
-/// Snapshots depend on it, and SCAN cursors.
+/// The hash function must not change, because snapshots and SCAN cursors depend on it.
 #[test]
-fn the_hash_function_is_the_one_that_files_name() {
+fn the_stored_hash_function_is_stable() {
     let hasher = shards::store::Hasher::new(42);
     let hashes = [&b""[..], b"a", b"user:1000", b"a key that is longer than sixteen bytes"];
     let hashes = hashes.map(|key| hasher.hash(key).short());
@@ -147,13 +148,13 @@ fn write_fixture(path: &Path) {
     }
     journal.close(now).expect("the disk");
     snapshot(&bulk, &directory, &batches[..2]);
-    // Cuts the segment to what it holds.
+    // Loading truncates the segment to its used length.
     load();
     std::fs::remove_file(path.join("lock")).expect("the lock");
     assert!(path.join(JOURNAL).exists(), "the journal");
 }
 
-/// What comes to the journal, with each kind of record.
+/// Returns the journal batches of the fixture, which cover every record kind.
 fn batches() -> [Vec<Record<'static>>; 11] {
     let all = SlotId::new(0).expect("a slot")..=SlotId::new(SLOTS - 1).expect("a slot");
     let (slot, key) = place("gone");
@@ -235,7 +236,7 @@ fn expiry(name: &'static str, expires: Option<UnixMs>) -> Record<'static> {
     Record::Expiry { db: DbId(0), slot, key, expires }
 }
 
-/// A collection. Its items stay in memory, which are few.
+/// Builds the record of a whole collection. Leaks the few items to get a static lifetime.
 fn whole(
     name: &'static str,
     kind: Kind,
@@ -246,13 +247,13 @@ fn whole(
     Record::Collection { db: DbId(0), slot, key, kind, items: items.leak(), expires }
 }
 
-/// A change of one.
+/// Builds the record of a partial change to a collection.
 fn part(name: &'static str, part: Part, items: Vec<u8>) -> Record<'static> {
     let (slot, key) = place(name);
     Record::Part { db: DbId(0), slot, key, part, items: items.leak() }
 }
 
-/// A snapshot of what the first batches came to.
+/// Writes a snapshot of the state after `batches`.
 fn snapshot(bulk: &Bulk<RealDisk>, directory: &DataDirectory, batches: &[Vec<Record<'_>>]) {
     let seed = directory.identity().seed;
     let stats = std::sync::Arc::new(ShardStats::default());

@@ -1,4 +1,4 @@
-//! The node's files: what a power cut, a full or a failing disk and damage leave of them.
+//! Storage tests: power cuts, full and failing disks, and damaged files.
 
 mod directory;
 mod fixtures;
@@ -16,7 +16,7 @@ use shards::time::{Nanos, Now};
 
 use dataplane::storage::rebuild::StoreSetup;
 
-/// The time of all tests.
+/// The fixed current time of all tests.
 const NOW: Now = Now { mono: Nanos(1_000_000_000), wall_us: 1_700_000_000_000_000 };
 const DB: DbId = DbId(0);
 
@@ -24,15 +24,15 @@ fn setup(shards: u16) -> StoreSetup {
     StoreSetup { partition: Partition::new(shards).expect("shards"), databases: 16, now: NOW }
 }
 
-/// An empty place for a directory of this test.
+/// Returns an unused temporary path for a test's directory.
 fn folder(name: &str) -> PathBuf {
     let path = std::env::temp_dir().join(format!("corelane-{}-{name}", std::process::id()));
-    // Of an earlier run with the same process id.
+    // Remove leftovers of an earlier run with the same process ID.
     let _ = std::fs::remove_dir_all(&path);
     path
 }
 
-/// Value and expiry by database and key. Of a collection the items, as its records have them.
+/// Value and expiry by database and key. Collections appear as the encoded items of their records.
 type Content = BTreeMap<(u8, Vec<u8>), (Vec<u8>, Option<u64>)>;
 
 fn content(store: &Store) -> Content {
@@ -53,7 +53,7 @@ fn content(store: &Store) -> Content {
     content
 }
 
-/// What the records of one key say that it holds.
+/// Concatenates the values or items in the records of one key.
 fn values(mut records: &[u8]) -> Vec<u8> {
     let mut all = Vec::new();
     while let Some(record) = Record::next(&mut records).expect("our own record") {

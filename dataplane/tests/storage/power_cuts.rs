@@ -1,5 +1,5 @@
-//! The journal and snapshots on a disk that fails, under seeds. After each power cut a restart
-//! finds all that was said to be on the disk, and of the rest a beginning, whole batch by batch.
+//! Seeded tests of the journal and snapshots on a failing disk. After each power cut, recovery must
+//! find every durable batch, plus a prefix of whole later batches.
 //!
 //! `STORAGE_SEEDS=0..5000 cargo test -p dataplane --test storage seeds -- --nocapture`
 
@@ -31,10 +31,10 @@ fn root() -> PathBuf {
     PathBuf::from("/data")
 }
 
-/// What keys have, by name; cheap to keep for every batch.
+/// Values by key. They are shared, so that a copy per batch is cheap.
 type Model = BTreeMap<Vec<u8>, Arc<[u8]>>;
 
-/// A node of one shard on a disk of its own, and what its store was after each batch.
+/// A one-shard node on a simulated disk, with the expected contents after each batch.
 struct World {
     disk: SimDisk,
     random: u64,
@@ -48,7 +48,7 @@ struct World {
     seen: Seen,
 }
 
-/// What has happened in a run: one in which a fault never struck has shown nothing.
+/// Counts of the events in a run, used to check that every fault really occurred.
 #[derive(Default, Debug)]
 struct Seen {
     torn: u32,
@@ -123,7 +123,7 @@ impl World {
         self.history.push(model);
         let mut batches = self.recorder.take(Box::default());
         let unsynced = self.journal.unsynced_bytes() + batches.bytes() as u64;
-        // As the log thread does: a segment is made when it is wanted.
+        // Like the log thread, prepare a segment whenever the journal needs one.
         let appended = loop {
             self.prepare();
             match self.journal.append(&batches, 0, NOW.unix_ms()) {
@@ -149,7 +149,7 @@ impl World {
         made.map(|spare| self.journal.segments().supply(spare)).is_ok()
     }
 
-    /// Takes a snapshot while it goes on writing.
+    /// Takes a snapshot while writes continue.
     fn snapshot(&mut self) -> Result<(), LogError> {
         let folder = root().join(SNAPSHOTS);
         let (number, salt) = (self.next_snapshot, self.draw(u64::MAX));
@@ -166,7 +166,7 @@ impl World {
             let added = file.add(&mut chunk, &mut returned);
             returned.drain(..).for_each(|id| self.recorder.take_back(id));
             if added.is_err() {
-                return Ok(()); // the snapshot before this one still counts
+                return Ok(()); // the previous snapshot remains valid
             }
             if self.draw(4) == 0 {
                 self.write()?;
@@ -195,7 +195,7 @@ impl World {
         }
     }
 
-    /// Cuts the power, starts again, and looks at what there is.
+    /// Cuts the power, recovers, and checks the recovered contents.
     fn power_cut(&mut self) {
         let safe = self.journal.durable();
         self.disk.power_cut();
@@ -277,7 +277,7 @@ fn seeds() {
     assert!(happened.iter().all(|times| *times > 0), "all of it has happened: {all:?}");
 }
 
-/// A world with a journal of some frames, closed properly.
+/// Returns a world whose journal has several frames and was closed cleanly.
 fn closed() -> World {
     let mut world = World::new(1);
     for _ in 0..30 {
@@ -289,7 +289,7 @@ fn closed() -> World {
     world
 }
 
-/// The first segment that holds something, or the last one.
+/// Returns the path of the first or last journal segment in use.
 fn segment(disk: &SimDisk, last: bool) -> PathBuf {
     let folder = Path::new("/data/journal");
     let mut names = disk.list(folder).expect("segments");
@@ -298,7 +298,7 @@ fn segment(disk: &SimDisk, last: bool) -> PathBuf {
 }
 
 #[test]
-fn damage_is_refused_with_its_place() {
+fn damage_is_reported_with_its_offset() {
     let world = closed();
     world.disk.damage(&segment(&world.disk, false), 4096 + 100);
     let error = restart(&world.disk).expect_err("damage").to_string();
@@ -306,11 +306,12 @@ fn damage_is_refused_with_its_place() {
 }
 
 #[test]
-fn the_last_frame_of_a_closed_journal_is_missed() {
+fn damage_to_the_last_frame_of_a_closed_journal_is_detected() {
     let world = closed();
     let (found, _) = restart(&world.disk).expect("sound");
     assert_eq!(found.end.position, world.journal.next());
-    // The frame before the closing one: without that one it would look torn.
+    // Damage the frame before the closing frame. Without the closing frame, this would look like a
+    // torn write.
     let last = segment(&world.disk, true);
     let file = world.disk.open(&last).expect("the segment");
     let end = dataplane::storage::disk::DiskFile::size(&file).expect("its length");
@@ -318,9 +319,9 @@ fn the_last_frame_of_a_closed_journal_is_missed() {
     assert!(matches!(restart(&world.disk), Err(RecoverError::Damaged { .. })));
 }
 
-/// A disk that says it has stored a frame and has not: the frames after it know better.
+/// If the disk loses a frame that it reported as synced, the later frames reveal the damage.
 #[test]
-fn a_lying_disk_is_found_out() {
+fn a_lost_synced_frame_is_detected() {
     for seed in 0..10 {
         let mut world = World::new(seed);
         world.disk.set_faults(Faults { lying_sync: Some(3), ..Faults::default() });

@@ -1,4 +1,4 @@
-//! The log thread with several shards, and saving what a damaged directory still gives.
+//! The log thread with several shards, disk failures, and salvage of a damaged directory.
 
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -43,7 +43,7 @@ fn load<D: Disk + Sync>(
     (recovered, stores.into_iter().flatten().collect())
 }
 
-/// Writes `count` keys from one shard, and waits for each to be on the disk if asked to.
+/// Writes `count` keys from one shard. With `wait`, waits until each is durable.
 fn write(mut port: JournalPort, shard: u16, count: u64, wait: bool) {
     let mut recorder = Recorder::new(ShardId(shard));
     let start = Instant::now();
@@ -72,7 +72,7 @@ fn write(mut port: JournalPort, shard: u16, count: u64, wait: bool) {
 fn run(directory: &DataDirectory, recovered: &Recovered, always: bool, count: u64) -> Position {
     let journal =
         open_journal(RealDisk, directory.path(), directory.identity(), recovered, 9, NOW.unix_ms());
-    // The threads are made after the ports, so each wake looks for its own.
+    // The threads start after the ports exist, so each waker looks up its thread lazily.
     let threads: Vec<_> =
         (0..3).map(|_| Arc::new(OnceLock::<std::thread::Thread>::new())).collect();
     let wakes = threads.iter().cloned().map(|thread| {
@@ -101,7 +101,7 @@ fn run(directory: &DataDirectory, recovered: &Recovered, always: bool, count: u6
 }
 
 #[test]
-fn what_all_shards_write_is_there_after_restarts() {
+fn writes_of_all_shards_survive_restarts() {
     let path = folder("threads");
     let directory = open(&path);
     let (identity, plain) = (directory.identity(), Bulk::plain(RealDisk));
@@ -114,7 +114,7 @@ fn what_all_shards_write_is_there_after_restarts() {
     assert_eq!((found.end.position, keys.len(), found.torn), (Position(601), 600, false));
     run(&directory, &found, false, 20_000);
 
-    // The executor reads the same, where there can be one.
+    // Loading through the io_uring executor gives the same result as plain reads.
     let (ring, thread) = Ring::start().expect("io_uring, as the other tests need");
     let through = Bulk::through(RealDisk, ring);
     let (_, by_ring) = load(&through, &path, identity, 3);
@@ -127,7 +127,7 @@ fn what_all_shards_write_is_there_after_restarts() {
 }
 
 #[test]
-fn a_damaged_directory_gives_what_it_still_has() {
+fn salvage_recovers_the_intact_keys() {
     let (path, new) = (folder("damaged"), folder("saved"));
     let directory = open(&path);
     let plain = Bulk::plain(RealDisk);
@@ -148,12 +148,12 @@ fn a_damaged_directory_gives_what_it_still_has() {
     std::fs::remove_dir_all(&new).expect("remove it");
 }
 
-/// A journal of one shard on a simulated disk.
+/// Starts a one-shard journal on a simulated disk.
 fn simulated(disk: &SimDisk) -> (JournalPort, JournalHandle<SimDisk>, std::thread::JoinHandle<()>) {
     simulated_with(disk, Box::new(|| ()))
 }
 
-/// The same, with what wakes the shard.
+/// Like [`simulated`], with a custom waker for the shard.
 fn simulated_with(
     disk: &SimDisk,
     wake: Wake,
@@ -199,7 +199,7 @@ fn a_failed_sync_ends_the_journal_for_good() {
     let mut recorder = Recorder::new(ShardId(0));
     put(&mut port, &mut recorder, 10);
     wait_for("the first write", || port.written() == Position(1));
-    // The next segment is made meanwhile, and its syncs do not count.
+    // Wait for the spare segment, so that its syncs do not consume the injected fault.
     wait_for("the spare segment", || {
         disk.list(Path::new("/data/journal")).is_ok_and(|l| l.len() == 2) && disk.is_synced()
     });
@@ -234,15 +234,15 @@ fn a_full_disk_takes_writes_again_when_there_is_room() {
     thread.join().expect("the log thread");
 }
 
-/// The next segment is late: the log thread sleeps until it is there, and does not end without the last
-/// writes.
+/// If the next segment is late, the log thread sleeps until it exists, and does not exit before the
+/// last writes.
 #[test]
 fn the_next_segment_is_waited_for() {
     const FRAME_BYTES: u64 = 25 * BLOCK_BYTES as u64;
     let (disk, place) = (SimDisk::new(3), Arc::new(OnceLock::new()));
     let own = place.clone();
     let wake = move || {
-        // The log thread wakes shards, and nobody else knows which one it is.
+        // The waker runs on the log thread, which is the only way to find that thread in /proc.
         own.get_or_init(|| std::fs::read_link("/proc/thread-self").expect("its place"));
     };
     let (mut port, handle, thread) = simulated_with(&disk, Box::new(wake));
