@@ -134,7 +134,13 @@ impl LockTable {
     /// Whether an operation has locked the slot.
     #[inline]
     pub fn is_locked(&self, slot: SlotId) -> bool {
-        self.locked.has(slot) || self.barrier.is_some_and(|barrier| barrier.granted)
+        self.locked.has(slot) || self.is_all_locked()
+    }
+
+    /// Whether a request for all slots is granted.
+    #[inline]
+    pub fn is_all_locked(&self) -> bool {
+        self.barrier.is_some_and(|barrier| barrier.granted)
     }
 
     /// Whether `op` has asked for `slot` and holds its lock.
@@ -175,6 +181,10 @@ impl LockTable {
     /// Requests a lock ahead of all waiters, for a command that is already using the slots. Returns
     /// `false` if it is granted only by the next release.
     pub fn seize(&mut self, op: OpId, set: LockRequest) -> bool {
+        if self.is_all_locked() {
+            self.after_barrier.push_front((op, set));
+            return false;
+        }
         let LockRequest::Slots(slots) = set else {
             debug_assert!(self.is_idle(), "seizing all slots needs an idle table");
             return self.admit(op, set);

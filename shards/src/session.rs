@@ -232,3 +232,135 @@ impl Session {
         self.topics.is_some()
     }
 }
+
+/// The state of a client without a transaction, watches or subscriptions. Unlike a [`Session`], it can
+/// be sent to another shard.
+#[derive(Debug)]
+pub struct PortableSession {
+    id: ClientId,
+    db: DbId,
+    protocol: Protocol,
+    labels: Option<Box<Labels>>,
+    authenticated: bool,
+    user: Option<Arc<[u8]>>,
+    replies: ReplyMode,
+    no_evict: bool,
+    no_touch: bool,
+    readonly: bool,
+    follows_redirects: bool,
+    peer: Option<SocketAddr>,
+    local: Option<SocketAddr>,
+    created: Now,
+    last_seen: Now,
+    last_command: Option<&'static CommandSpec>,
+    commands: u64,
+}
+
+impl Session {
+    /// Whether [`PortableSession`] can hold the whole state of this session.
+    pub fn is_portable(&self) -> bool {
+        self.mode == ServerMode::Standalone
+            && self.transaction.is_none()
+            && self.watched.is_empty()
+            && self.underway.is_none()
+            && !self.is_listening()
+            && !self.is_relayed
+            && !self.is_remote
+    }
+}
+
+impl From<Session> for PortableSession {
+    fn from(session: Session) -> Self {
+        debug_assert!(session.is_portable(), "the session would lose state");
+        // Every field is named, so that a new one cannot be forgotten.
+        let Session {
+            id,
+            db,
+            protocol,
+            labels,
+            authenticated,
+            user,
+            replies,
+            no_evict,
+            no_touch,
+            readonly,
+            follows_redirects,
+            peer,
+            local,
+            created,
+            last_seen,
+            last_command,
+            commands,
+            mode: _,
+            is_monitor: _,
+            transaction: _,
+            watched: _,
+            is_relayed: _,
+            is_remote: _,
+            topics: _,
+            connection: _,
+            stands_for: _,
+            underway: _,
+        } = session;
+        Self {
+            id,
+            db,
+            protocol,
+            labels,
+            authenticated,
+            user,
+            replies,
+            no_evict,
+            no_touch,
+            readonly,
+            follows_redirects,
+            peer,
+            local,
+            created,
+            last_seen,
+            last_command,
+            commands,
+        }
+    }
+}
+
+impl From<PortableSession> for Session {
+    fn from(session: PortableSession) -> Self {
+        let PortableSession {
+            id,
+            db,
+            protocol,
+            labels,
+            authenticated,
+            user,
+            replies,
+            no_evict,
+            no_touch,
+            readonly,
+            follows_redirects,
+            peer,
+            local,
+            created,
+            last_seen,
+            last_command,
+            commands,
+        } = session;
+        Self {
+            db,
+            protocol,
+            labels,
+            user,
+            replies,
+            no_evict,
+            no_touch,
+            readonly,
+            follows_redirects,
+            peer,
+            local,
+            last_seen,
+            last_command,
+            commands,
+            ..Self::new(id, authenticated, created)
+        }
+    }
+}

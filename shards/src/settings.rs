@@ -138,6 +138,10 @@ pub struct Settings {
     pub databases: u8,
     /// Buckets of rate limits of the node; fixed while the node runs.
     pub limit_buckets: u32,
+    /// Maximum number of shards that own keys; 0 means all. Fixed while the node runs.
+    pub key_shards: u16,
+    /// Number of shards that serve Redis connections if some own no keys; 0 follows the load.
+    pub connection_shards: u16,
     /// When changes are synced to disk; fixed while the node runs.
     pub durability: Durability,
     /// `save`, which changes nothing.
@@ -186,6 +190,8 @@ impl Default for Settings {
             unused: std::array::from_fn(|n| UNUSED[n].default),
             databases: 16,
             limit_buckets: limit::DEFAULT_BUCKETS,
+            key_shards: 0,
+            connection_shards: 0,
             durability: Durability::None,
             save: String::new(),
             availability_zone: Vec::new(),

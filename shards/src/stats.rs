@@ -146,6 +146,10 @@ shard_stats! {
     gauge limit_buckets: "Rate limit buckets in memory.";
     gauge limit_memory_bytes: "Memory of the rate limit buckets and their index.";
     gauge keys: "Keys in memory.";
+    gauge key_shards: "1 if the shard owns keys, otherwise 0.";
+    gauge connection_shards: "1 if the shard gets Redis connections, otherwise 0.";
+    counter moved_connections: "Redis connections that the shard has passed to another shard.";
+    counter all_slots_locked_ns: "Nanoseconds for which a script or command had locked all slots of the shard.";
     gauge expiring_keys: "Keys in memory with an expiry time.";
     gauge memory_used_bytes: "Memory of keys, values and their index, including long values that are being received or sent.";
     gauge memory_waiting_bytes: "Memory of removed keys and values that is not yet returned to the system.";

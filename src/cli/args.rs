@@ -452,6 +452,14 @@ pub(crate) struct ServeOptions {
     /// otherwise one for each core. Maximum: eight for each core.
     #[arg(long, help_heading = CPU, value_name = "N")]
     pub(crate) shards: Option<u16>,
+    /// Maximum number of shards that own keys. With 1, scripts and commands with several keys never
+    /// cross cores. Default: all shards.
+    #[arg(long, help_heading = CPU, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
+    pub(crate) key_shards: Option<u16>,
+    /// Number of shards that serve Redis connections, at least the key shards. Default: as few as the
+    /// load needs.
+    #[arg(long, help_heading = CPU, value_name = "N", requires = "key_shards", value_parser = clap::value_parser!(u16).range(1..))]
+    pub(crate) connection_shards: Option<u16>,
     /// Cores for the shards, such as 0,2-3. Each shard stays on its core. By default the kernel places
     /// the shards, unless all allowed cores are isolated.
     #[arg(long, help_heading = CPU, value_name = "LIST", value_parser = parse_cpus)]

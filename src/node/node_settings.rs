@@ -56,6 +56,8 @@ pub(crate) fn apply_keyspace(
 pub(crate) fn settings(options: &ServeOptions, keyspace: &Keyspace) -> Result<Settings, String> {
     let mut settings = Settings { limit_buckets: options.limit_buckets, ..Settings::default() };
     settings.durability = Durability::Everysec;
+    settings.key_shards = options.key_shards.unwrap_or(0);
+    settings.connection_shards = options.connection_shards.unwrap_or(0);
     apply_keyspace(keyspace, &mut settings).map_err(|why| format!("Keyspace default: {why}"))?;
     if let Some(flag) = options.maxmemory {
         settings.maxmemory = flag;

@@ -58,6 +58,7 @@ pub(crate) struct NodeStorage {
     pub(crate) shards: Vec<ShardStorage>,
     /// For each shard, where the keys of the previous process come from; empty without any.
     pub(crate) imports: Vec<LoadPort>,
+    key_shards: u16,
     /// Reports whether the journal accepts writes.
     pub(crate) journal: Arc<JournalView>,
     /// Keeps the lock of a directory without keys.
@@ -139,6 +140,7 @@ impl NodeStorage {
         shards: usize,
     ) -> Result<Self, String> {
         let partition = Partition::new(shards as u16).ok_or("too many shards")?;
+        let partition = partition.with_key_shards(options.key_shards.unwrap_or(0));
         let Wanted { durability, is_explicit, has_configuration } = wanted;
         let stores_keys = durability != Durability::None;
         let has_directory = stores_keys || has_configuration;
@@ -176,6 +178,7 @@ impl NodeStorage {
             keys: None,
             shards: Vec::new(),
             imports: Vec::new(),
+            key_shards: partition.key_shards(),
             journal: Arc::new(JournalView::new(stores_keys && directory.is_some())),
             without_keys: None,
         };
@@ -194,7 +197,8 @@ impl NodeStorage {
     pub(crate) fn prepare_import(&mut self, shards: usize) -> Option<Homes> {
         // Shards poll while they import, so they need no wake-ups.
         let wakes = (0..shards).map(|_| Box::new(|| ()) as Wake).collect();
-        let (homes, ports) = Homes::new(Partition::new(shards as u16)?, wakes);
+        let (homes, ports) =
+            Homes::new(Partition::new(shards as u16)?.with_key_shards(self.key_shards), wakes);
         self.imports = ports;
         Some(homes)
     }

@@ -86,8 +86,15 @@ impl Service {
         let links = Links::new()?;
         let _ = ports.shared.thread.set(links.waker()); // only this thread sets it
         let disk = Disk::start(setup.data_dir.clone(), journal, ports.shared.clone())?;
-        let stores =
-            Stores::new(ports.shared, ports.rings, wakers, ports.starts_as_replica, lease_clock());
+        let key_shards = setup.settings.subscribe().get().key_shards;
+        let stores = Stores::new(
+            ports.shared,
+            ports.rings,
+            wakers,
+            key_shards,
+            ports.starts_as_replica,
+            lease_clock(),
+        );
 
         Ok(Self {
             node: Resources {

@@ -134,6 +134,7 @@ impl Stores {
         shared: Arc<Shared>,
         rings: Vec<ShardRings>,
         wakers: Vec<Waker>,
+        key_shards: u16,
         is_held: bool,
         now: Nanos,
     ) -> Self {
@@ -146,7 +147,9 @@ impl Stores {
             last_seen: (0, now),
         };
         let channels: Vec<ShardChannel> = rings.into_iter().zip(wakers).map(channel).collect();
-        let partition = Partition::new(channels.len() as u16).unwrap_or(Partition::SINGLE);
+        let partition = Partition::new(channels.len() as u16)
+            .unwrap_or(Partition::SINGLE)
+            .with_key_shards(key_shards);
         let (mode, route) =
             if is_held { (Mode::Replica, Route::Wait) } else { (Mode::Standalone, Route::Local) };
         let directive =
@@ -282,8 +285,7 @@ impl Stores {
         let mut before = records;
         while let Some(record) = Record::next(&mut records)? {
             let (slots, bytes) = (record.slots(), &before[..before.len() - records.len()]);
-            for shard in self.partition.home(*slots.start()).0..=self.partition.home(*slots.end()).0
-            {
+            for shard in self.partition.receivers(&slots) {
                 self.channels[usize::from(shard)].to_apply.records().push_encoded(bytes);
             }
             before = records;

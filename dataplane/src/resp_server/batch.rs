@@ -6,7 +6,8 @@
 #![forbid(unsafe_code)]
 
 use shards::command::{Args, CommandSpec, Span, lookup};
-use shards::ids::DbId;
+use shards::ids::{DbId, ShardId};
+use shards::partition::Partition;
 use shards::slow_log::SlowCommand;
 use shards::store::{Blob, EntryHint, KeyHash};
 
@@ -56,6 +57,14 @@ pub(super) struct BatchEntry {
     /// Argument index of the first key, or 0 without keys.
     pub(super) key: u8,
     pub(super) db: DbId,
+}
+
+impl BatchEntry {
+    /// The home of the request's first key, if it has one.
+    #[inline]
+    pub(super) fn home(&self, partition: Partition) -> ShardId {
+        self.spec.map_or(partition, |spec| spec.partition(partition)).home(self.at.slot)
+    }
 }
 
 const _: () = assert!(size_of::<BatchEntry>() <= 64, "one cache line");

@@ -16,6 +16,7 @@ use shards::timer_wheel::TimerId;
 use super::export::Export;
 use super::in_flight::{InFlight, QueuedRequest};
 use super::input_buffer::Input;
+use super::migration::Mobility;
 use super::output::OutputStall;
 use crate::conn::{Keyed, SendState};
 use crate::driver::ConnKey;
@@ -36,6 +37,8 @@ pub(super) enum Gate {
     MultiShard,
     /// Waits for a blocked command or a long script.
     Blocked(Place),
+    /// The connection is about to move to another shard, which will parse its input.
+    Moving,
     /// No further request is parsed.
     Closed,
 }
@@ -84,6 +87,7 @@ pub(super) struct Conn {
     pub(super) input: Input,
     pub(super) reply: Reply,
     pub(super) gate: Gate,
+    pub(super) mobility: Mobility,
     /// Keeps replies in request order while some are pending on other shards.
     pub(super) order: ReplyQueue,
     /// Invalidations that wait for the reply of a running operation.
@@ -134,6 +138,7 @@ impl Conn {
             input: Input::default(),
             reply: Reply::default(),
             gate: Gate::Open,
+            mobility: Mobility::Fixed,
             order: ReplyQueue::default(),
             held_pushes: None,
             in_flight: InFlight::default(),

@@ -4,7 +4,6 @@
 
 use shards::command::{CommandSpec, ConnStats, Flow, Group, STEP_ENTRIES, Shard, dispatch};
 use shards::effects::Slow;
-use shards::store::KeyHash;
 
 use super::RespServer;
 use super::batch::{Batch, BatchEntry, CHUNK, Fault};
@@ -22,8 +21,8 @@ fn chunk_of(queue: &mut [BatchEntry], n: usize) -> &mut [BatchEntry] {
 
 /// Whether a key belongs to this shard, and so is worth prefetching.
 #[inline]
-fn is_here(shard: &Shard, at: KeyHash) -> bool {
-    shard.partition.home(at.slot) == shard.id
+fn is_here(shard: &Shard, entry: &BatchEntry) -> bool {
+    entry.home(shard.partition) == shard.id
 }
 
 /// Steps of incremental operations per turn: about 200 us.
@@ -108,7 +107,7 @@ impl RespServer {
 
     fn prefetch_index<D: Driver>(&self, cx: &Context<'_, D>, chunk: &[BatchEntry]) {
         let alone = self.cross.is_none();
-        for entry in chunk.iter().filter(|q| q.key != 0 && (alone || is_here(cx.shard, q.at))) {
+        for entry in chunk.iter().filter(|q| q.key != 0 && (alone || is_here(cx.shard, q))) {
             if self.is_limit(entry) {
                 cx.shard.limiter.prefetch_entry(entry.at);
             } else {
@@ -119,7 +118,7 @@ impl RespServer {
 
     fn prefetch_entries<D: Driver>(&self, cx: &Context<'_, D>, chunk: &mut [BatchEntry]) {
         let alone = self.cross.is_none();
-        for entry in chunk.iter_mut().filter(|q| q.key != 0 && (alone || is_here(cx.shard, q.at))) {
+        for entry in chunk.iter_mut().filter(|q| q.key != 0 && (alone || is_here(cx.shard, q))) {
             if self.is_limit(entry) {
                 cx.shard.limiter.prefetch_bucket(entry.at);
             } else {

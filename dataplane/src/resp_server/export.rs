@@ -94,7 +94,7 @@ impl RespServer {
         let is_cluster_sync =
             conn.session.mode == ServerMode::Cluster && framing == ExportFraming::Stream;
         let only_shard = is_cluster_sync.then_some(me);
-        let shards = (0..partition.shards()).map(ShardId);
+        let shards = (0..partition.key_shards()).map(ShardId);
         let shards = shards.filter(|shard| only_shard.is_none_or(|only| only == *shard)).collect();
         let eof_mark = (0..5).map(|_| format!("{:08x}", self.random() as u32)).collect();
         conn.export = Some(Box::new(Export {

@@ -9,6 +9,7 @@ use super::RespServer;
 use super::blocked::WaitEnd;
 use super::conn::{Conn, Gate, Reason};
 use super::export::end_dumps;
+use super::migration::Mobility;
 use super::pubsub::number_of;
 use crate::driver::{ConnKey, Driver, Socket};
 use crate::shard::message::AcceptedConn;
@@ -65,7 +66,8 @@ impl RespServer {
             session.labels_mut().unix_socket = Some(socket.as_str().into());
         }
         session.connection = number_of(key);
-        self.conns.put(Box::new(Conn::new(key, session)));
+        let mobility = if listener.tls.is_none() { Mobility::Free } else { Mobility::Fixed };
+        self.conns.put(Box::new(Conn { mobility, ..Conn::new(key, session) }));
         self.clients += 1;
     }
 

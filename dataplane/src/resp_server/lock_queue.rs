@@ -38,6 +38,8 @@ pub(super) struct WaitingCommand {
     pub(super) spec: &'static CommandSpec,
     pub(super) args: OwnedArgs,
     pub(super) slots: Vec<SlotId>,
+    /// Whether the command is a script that may use any key, so that it waits for all slots.
+    pub(super) needs_all_slots: bool,
     pub(super) db: DbId,
     pub(super) protocol: Protocol,
     pub(super) no_touch: bool,
@@ -55,7 +57,17 @@ impl WaitingCommand {
         let mut slots = Vec::new();
         each_slot(session, spec, args, &mut |slot| slots.push(slot));
         let Session { db, protocol, no_touch, mode, .. } = *session;
-        Self { reply_to, spec, args: args.to_owned(), slots, db, protocol, no_touch, mode }
+        Self {
+            reply_to,
+            spec,
+            args: args.to_owned(),
+            slots,
+            needs_all_slots: false,
+            db,
+            protocol,
+            no_touch,
+            mode,
+        }
     }
 }
 
@@ -98,9 +110,13 @@ impl LockQueue {
     /// Requests the slots of the client's first queued command as `op`.
     pub(super) fn ask(&mut self, home: &mut Participant, op: OpId, client: RemoteConn) {
         let Some(first) = self.lines.get(&client).and_then(VecDeque::front) else { return };
-        let slots = SlotSet::new(first.slots.clone());
-        let slots = slots.expect("the first queued command has keys");
-        let granted = home.lock(op, slots);
+        let granted = if first.needs_all_slots {
+            home.lock_all(op)
+        } else {
+            let slots = SlotSet::new(first.slots.clone());
+            let slots = slots.expect("the first queued command has keys");
+            home.lock(op, slots)
+        };
         debug_assert!(!granted, "one of the slots is locked");
         self.asked.insert(op, client);
     }
@@ -120,7 +136,9 @@ impl LockQueue {
     ) -> Option<(RemoteConn, WaitingCommand, Vec<Granted>)> {
         let mut lines = self.lines.iter();
         let first = |line: &VecDeque<WaitingCommand>| {
-            line.front().is_some_and(|first| first.slots.iter().any(|slot| wants(*slot)))
+            line.front().is_some_and(|first| {
+                first.needs_all_slots || first.slots.iter().any(|slot| wants(*slot))
+            })
         };
         let client = lines.find(|(_, line)| first(line)).map(|(client, _)| *client)?;
         let op = self.asked.iter().find(|(_, asked)| **asked == client).map(|(op, _)| *op)?;
@@ -140,6 +158,7 @@ impl LockQueue {
         home: &Participant,
         client: RemoteConn,
         own: &[SlotId],
+        holder: Option<OpId>,
         pins: &PinnedSlots,
     ) -> Option<WaitingCommand> {
         let line = self.lines.get_mut(&client)?;
@@ -147,7 +166,12 @@ impl LockQueue {
         // client.
         let is_usable = |slot: SlotId| !pins.contains(slot) && !home.is_reserved(slot);
         let free = |slot: &SlotId| own.contains(slot) && is_usable(*slot) || !home.is_locked(*slot);
-        line.front().filter(|waiting| waiting.slots.iter().all(free))?;
+        let has_all_slots =
+            || home.is_idle() || holder.is_some_and(|op| home.holds_all(op)) && pins.is_empty();
+        line.front().filter(|waiting| match waiting.needs_all_slots {
+            true => has_all_slots(),
+            false => waiting.slots.iter().all(free),
+        })?;
         let waiting = line.pop_front()?;
         self.count -= 1;
         if line.is_empty() {

@@ -26,6 +26,8 @@ mod input_buffer;
 mod large_value;
 mod lifecycle;
 mod lock_queue;
+mod lock_timer;
+mod migration;
 mod multi_shard;
 mod node_view;
 mod notices;
@@ -66,7 +68,7 @@ use shards::time::{Nanos, Now};
 use shards::timer_wheel::TimerWheel;
 
 use crate::conn::{Pool, SendList, Table};
-use crate::driver::ConnKey;
+use crate::driver::{ConnKey, Socket};
 use crate::publish::Publisher;
 use crate::shard::NewAddresses;
 use crate::telemetry::{LoopStats, StageTimes};
@@ -76,6 +78,9 @@ pub(crate) use blocked::WaitEnd;
 use conn::Conn;
 use eviction::EvictionProgress;
 use in_flight::CrossShard;
+use lock_timer::LockTimer;
+use migration::Migrations;
+pub(crate) use migration::MovedClient;
 use node_view::Node;
 pub(crate) use reservations::WaiterCounts;
 use scripts::RunningScript;
@@ -151,6 +156,8 @@ pub(crate) struct RespServer {
     observers_version: u64,
     /// Cross-shard state. A single-shard node has it only while needed, as for a long script.
     cross: Option<CrossShard>,
+    migrations: Migrations,
+    lock_timer: LockTimer,
     descriptors: u64,
     rng: u64,
     stages: StageTimes,
@@ -201,6 +208,8 @@ pub enum Message {
     Slow(Slow),
     /// A MONITOR line or a client-tracking event.
     Notice(Notice),
+    /// A connection that the receiver serves from now on.
+    Client(Socket, Box<MovedClient>),
 }
 
 impl RespServer {
@@ -238,6 +247,8 @@ impl RespServer {
             slots: slots::SlotChange::default(),
             observers_version: 0,
             cross: setup.shard.map(|me| CrossShard::new(me, now)),
+            migrations: Migrations::default(),
+            lock_timer: LockTimer::default(),
             descriptors: setup.descriptors,
             rng: setup.seed | 1,
             stages: StageTimes::default(),

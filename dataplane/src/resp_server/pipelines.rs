@@ -36,7 +36,7 @@ pub(super) enum Lookahead {
 /// Whether the first entry is a remote write that a later request for another shard would wait for.
 fn starts_pipeline(shard: &Shard, conn: &Conn, entries: &[BatchEntry]) -> bool {
     let [entry, behind @ ..] = entries else { return false };
-    let home = shard.partition.home(entry.at.slot);
+    let home = entry.home(shard.partition);
     let together = |next: &&BatchEntry| next.origin == entry.origin && next.key != 0;
     entry.key != 0
         && home != shard.id
@@ -44,7 +44,7 @@ fn starts_pipeline(shard: &Shard, conn: &Conn, entries: &[BatchEntry]) -> bool {
         && conn.in_flight.is_empty()
         && !conn.is_blocked()
         && !fault::is_active("no_pipelines")
-        && behind.iter().take_while(together).any(|next| home != shard.partition.home(next.at.slot))
+        && behind.iter().take_while(together).any(|next| home != next.home(shard.partition))
 }
 
 /// The home shard of a request, if it has exactly one and may be part of a pipeline operation.

@@ -22,6 +22,9 @@ impl RespServer {
         loan: RecvBuffer,
     ) -> io::Result<()> {
         self.stats.receives.add(1);
+        if !cx.shard.partition.is_spread() {
+            self.check_placement(cx, key);
+        }
         if loan.is_notification() {
             return self.read_large_value(cx, key);
         }

@@ -6,7 +6,9 @@
 
 #![forbid(unsafe_code)]
 
-use shards::command::{Args, ConnStats, Flow, dispatch, each_slot};
+use shards::command::{
+    Args, ConnStats, Flow, dispatch, each_slot, learn_script, needs_whole_shard,
+};
 use shards::effects::Unsubscribed;
 use shards::fault;
 use shards::ids::{ClientId, ShardId, SlotId};
@@ -109,12 +111,18 @@ impl RespServer {
             let (mut waits, mut slots) = (lock_queue.has(client), Vec::new());
             each_slot(remote_session, head.spec, &args, &mut |slot| slots.push(slot));
             waits |= slots.iter().any(|slot| home.is_locked(*slot));
-            if waits && slots.iter().any(|slot| is_busy_with(busy, *slot)) {
+            learn_script(cx.shard, head.spec, &args); // its text decides which slots it needs
+            let needs_all_slots = needs_whole_shard(cx.shard, remote_session, head.spec, &args);
+            waits |= needs_all_slots;
+            if needs_all_slots && !busy.is_empty()
+                || waits && slots.iter().any(|slot| is_busy_with(busy, *slot))
+            {
                 reply.error(busy_error(busy).as_bytes());
                 return batch.ends.push(ReplyEnd { end: reply.bytes.len(), late: false });
             }
             if waits {
                 let waiting = WaitingCommand::new(reply_to, remote_session, head.spec, &args);
+                let waiting = WaitingCommand { needs_all_slots, ..waiting };
                 batch.ends.push(ReplyEnd { end: reply.bytes.len(), late: true });
                 return cross.wait(client, waiting);
             }
@@ -218,6 +226,7 @@ impl RespServer {
         match message {
             Message::Publish(_) => {}
             Message::Notice(notice) => self.handle_notice(cx, notice),
+            Message::Client(socket, client) => self.adopt_moved(cx, socket, *client),
             Message::Learn(script) => cx.shard.scripts.add(script, false),
             Message::Slow(slow) => cx.shard.log_slow(slow),
             Message::Busy { op, slots, is_function } => {
@@ -271,7 +280,7 @@ impl RespServer {
     ) {
         while let Some(cross) = &mut self.cross
             && let Some(waiting) =
-                cross.lock_queue.next(&cross.home, client, own, &cx.shard.store.pins)
+                cross.lock_queue.next(&cross.home, client, own, holder, &cx.shard.store.pins)
         {
             if let Some(reply) = self.run_one_waiting(cx, client, &waiting) {
                 self.answer_blocked(cx, client, waiting.reply_to, reply);

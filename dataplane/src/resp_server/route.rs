@@ -6,6 +6,8 @@
 
 #![forbid(unsafe_code)]
 
+use std::sync::Arc;
+
 use shards::command::{
     self, Admission, Args, CommandSpec, CommandTarget, ConnStats, Flags, Flow, Group,
     OperationTimer, RequestPolicy, Shard, command_target, dispatch, each_slot, home_of_one_key,
@@ -25,13 +27,14 @@ use super::blocked_across::WaitAcross;
 use super::conn::{Conn, Gate, Place};
 use super::in_flight::{CrossShard, QueuedRequest, StartedOperation, busy_error, reply_to};
 use super::lock_queue::{RemoteConn, WaitingCommand};
+use super::migration::Migrations;
 use super::node_view::{NodeView, traffic};
 use super::pause::waits_for_pause;
 use super::pipelines::{Lookahead, look_ahead};
 use crate::driver::{ConnKey, Driver};
 use crate::shard::links::Mesh;
 use crate::shard::message::CommandInfo;
-use crate::shard::{Context, RequestParts};
+use crate::shard::{Context, RequestParts, ShardHandle};
 
 /// The outcome of routing a request.
 pub(super) enum Routed {
@@ -73,6 +76,8 @@ struct RequestContext<'a, D> {
     /// `None` on a single-shard node.
     mesh: Option<&'a mut Mesh>,
     cross: &'a mut CrossShard,
+    migrations: &'a mut Migrations,
+    handles: &'a [Arc<ShardHandle>],
     node: NodeView<'a, D>,
     conn: &'a mut Conn,
     now: Now,
@@ -118,7 +123,7 @@ impl RespServer {
         own: ConnStats,
     ) -> Routed {
         let random = self.random();
-        let RequestParts { driver, shard, mesh, now } = cx;
+        let RequestParts { driver, shard, mesh, node: handles, now } = cx;
         let Some(cross) = &mut self.cross else { return Routed::Queued };
         conn.postponed =
             self.pause.is_some() && waits_for_pause(shard, &conn.session, request, now);
@@ -126,7 +131,9 @@ impl RespServer {
             return Routed::Queued;
         }
         let node = self.node.view(&self.conns, driver, own);
-        RequestContext { shard, mesh, cross, node, conn, now, random }.carry_out(request)
+        let migrations = &mut self.migrations;
+        RequestContext { shard, mesh, cross, migrations, handles, node, conn, now, random }
+            .carry_out(request)
     }
 
     /// Updates a connection's gate after a request was routed.
@@ -342,7 +349,9 @@ impl<D: Driver> RequestContext<'_, D> {
         if whole && !self.cross.busy.is_empty() {
             return self.refuse_busy();
         }
-        if whole || matches!(spec.name, "exec" | "watch") {
+        let has_caller = spec.request_policy == RequestPolicy::Script
+            && command::caller_of(self.shard, &self.conn.session).is_some();
+        if whole || has_caller || matches!(spec.name, "exec" | "watch") {
             // An operation's reply is appended directly, so all earlier requests must be complete.
             let first = !overtakes && self.conn.in_flight.is_empty();
             return if first { self.begin(spec, &request.args) } else { Routed::Queued };
@@ -472,12 +481,19 @@ impl<D: Driver> RequestContext<'_, D> {
             self.cross.waits.insert(self.conn.key, wait);
         }
         let conn = self.conn.key;
+        if runs_scripts || watches {
+            self.conn.mobility.bind_to_key_shard();
+        }
+        let step = match self.shard.partition.is_spread() {
+            true => Some(step),
+            false => self.migrations.admit_operation(&self.handles[0].placement, &operation, step),
+        };
         let begun = StartedOperation { operation, client, conn, silent, specs, watch, timer };
         if runs_scripts {
             self.cross.scripts.push((number, self.now.mono));
         }
         self.cross.operations.insert(number, Box::new(begun));
-        self.cross.steps.push_back((number, step));
+        self.cross.steps.extend(step.map(|step| (number, step)));
         Routed::Operation
     }
 }

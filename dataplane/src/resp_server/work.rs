@@ -46,7 +46,7 @@ impl<D: Driver> Protocol<D> for RespServer {
             }
             Event::Reset(key, _) | Event::SendFailed(key, _) => self.close(cx, key, Reason::Failed),
             Event::Sent(key, payload) => self.sent(cx, key, payload),
-            // This server neither dials nor detaches connections.
+            // The server opens no connections, and the event loop handles detached ones.
             Event::Connected(_) | Event::Detached(..) => {}
             Event::Accepted(..) | Event::AcceptFailed(_) | Event::Woken => {}
         }
@@ -81,6 +81,7 @@ impl<D: Driver> Protocol<D> for RespServer {
         self.step_long(cx);
         self.step_scripts(cx);
         self.step_exports(cx);
+        self.start_held_operations(cx);
         self.advance_cross_shard(cx);
         self.stage_ends = [parsed, self.stage_end(cx, parsed)];
         self.evict(cx);
@@ -94,7 +95,10 @@ impl<D: Driver> Protocol<D> for RespServer {
         self.send_broadcasts(cx);
         debug_assert!(!cx.shard.effects.concern_clients(), "effects apply after each command");
         self.flush(cx);
+        self.move_connections(cx);
         self.post_messages(cx);
+        let is_locked = self.cross.as_ref().is_some_and(|cross| cross.home.is_all_locked());
+        self.lock_timer.sample(is_locked, cx.now.mono, &cx.shard.stats.all_slots_locked_ns);
         write_log(cx);
         Ok(())
     }
@@ -107,6 +111,7 @@ impl<D: Driver> Protocol<D> for RespServer {
             || self.blocked.has_ended()
             || !self.scripts.is_empty()
             || self.can_export()
+            || self.migrations.has_held_operations()
             || self.cross.as_ref().is_some_and(CrossShard::is_busy);
         let wait = match self.wheel.next_deadline() {
             _ if busy => Wait::Poll,

@@ -21,7 +21,7 @@ use super::dispatch::{Arrival, Dispatcher};
 use super::message::{AcceptedConn, Message};
 use super::protocols::{ConfiguredListeners, Protocols};
 use super::proxy_headers::{AwaitedHeaders, Outcome};
-use super::{Context, Owner, Service};
+use super::{Context, Owner, Service, shard_of_client};
 use crate::driver::{Driver, ListenerId, Socket};
 use crate::net;
 
@@ -337,12 +337,16 @@ impl Acceptor {
         conn: AcceptedConn,
     ) {
         let owner = conn.listener.service.owner();
+        let follows_load = owner == Owner::Resp && !cx.shard.partition.is_spread();
         let open = |shard: &usize| {
             Protocols::clients_of(owner, &cx.node[*shard], self.assigned[*shard][owner as usize])
         };
-        let fewest = (0..self.assigned.len()).min_by_key(open).unwrap_or(0);
-        self.assigned[fewest][owner as usize] += 1;
-        let shard = ShardId(fewest as u16);
+        let shard = if follows_load {
+            shard_of_client(conn.client, cx.node[0].placement.connection_shards())
+        } else {
+            ShardId((0..self.assigned.len()).min_by_key(open).unwrap_or(0) as u16)
+        };
+        self.assigned[usize::from(shard.0)][owner as usize] += 1;
         match &mut cx.mesh {
             Some(mesh) if shard != cx.shard.id => mesh.post(shard, Message::Connection(conn)),
             _ => protocols.adopt(cx, conn),

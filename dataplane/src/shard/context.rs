@@ -12,6 +12,7 @@ use shards::store::NextTick;
 use shards::time::Now;
 
 use super::commit::Commit;
+use super::departures::Departures;
 use super::links::Mesh;
 use super::{Listener, Owner, ShardHandle};
 use crate::driver::{ConnKey, Driver, Security, Socket, make_room};
@@ -36,6 +37,7 @@ pub struct Context<'a, D> {
     /// When this turn began.
     pub now: Now,
     pub(super) owners: &'a mut Owners,
+    pub(super) departures: &'a mut Departures,
     pub(super) settings: &'a mut Subscriber<Settings>,
     pub(super) commit: &'a mut Commit,
     pub(super) peers: &'a Option<super::peers::Peers>,
@@ -87,8 +89,8 @@ impl<D: Driver> Context<'_, D> {
     /// Splits the context for executing a request that borrows from a receive buffer.
     #[inline]
     pub(crate) fn for_request(&mut self) -> RequestParts<'_, D> {
-        let Self { driver, shard, mesh, now, .. } = self;
-        RequestParts { driver, shard, mesh: mesh.as_deref_mut(), now: *now }
+        let Self { driver, shard, mesh, node, now, .. } = self;
+        RequestParts { driver, shard, node, mesh: mesh.as_deref_mut(), now: *now }
     }
 
     /// Applies newly published settings, and wakes the other shards, since some settings start
@@ -147,6 +149,7 @@ impl<D: Driver> Context<'_, D> {
 pub(crate) struct RequestParts<'a, D> {
     pub(crate) driver: &'a D,
     pub(crate) shard: &'a mut Shard,
+    pub(crate) node: &'a [Arc<ShardHandle>],
     pub(crate) mesh: Option<&'a mut Mesh>,
     pub(crate) now: Now,
 }

@@ -16,6 +16,7 @@ mod accept;
 mod addresses;
 mod commit;
 mod context;
+mod departures;
 mod dispatch;
 mod handle;
 pub mod links;
@@ -24,12 +25,14 @@ pub mod message;
 mod outstanding;
 mod park;
 mod peers;
+mod placement;
 mod protocol;
 mod protocols;
 mod proxy_headers;
 mod resting;
 mod roles;
 mod runner;
+mod scaler;
 mod shutdown;
 mod slots;
 mod spin;
@@ -54,6 +57,7 @@ use context::Owners;
 pub(crate) use context::RequestParts;
 pub use handle::{RunState, ShardHandle};
 pub use outstanding::Outstanding;
+pub(crate) use placement::{SharedPlacement, TransitGuard, shard_of_client};
 pub(crate) use protocol::{Protocol, RemoteReply};
 pub use protocols::{Owner, ProtocolSetup, ProtocolStats, Service};
 pub use runner::ShardRunner;
@@ -65,7 +69,9 @@ use crate::telemetry::LoopStats;
 use crate::tls::TlsConfigs;
 use accept::Acceptor;
 use commit::Commit;
+use departures::Departures;
 use links::{Mesh, MeshEndpoint};
+use placement::LoadMonitor;
 use protocols::{Protocols, SharedSetup};
 use spin::Spin;
 
@@ -101,10 +107,13 @@ pub struct EventLoop<D> {
     shard: Shard,
     mesh: Option<Mesh>,
     owners: Owners,
+    departures: Departures,
     settings: Subscriber<Settings>,
     node: Arc<[Arc<ShardHandle>]>,
     protocols: Protocols,
     acceptor: Acceptor,
+    /// `None` if every shard owns keys.
+    load_monitor: Option<Box<LoadMonitor>>,
     commit: Commit,
     peers: Option<peers::Peers>,
     /// Certificates for clients, where the node has some.
@@ -141,10 +150,14 @@ impl<D: Driver> EventLoop<D> {
         let mesh = setup.mesh.map(|endpoint| Mesh::new(endpoint, blobs.clone()));
         if let Some(mesh) = &mesh {
             let partition = Partition::new(setup.node.len() as u16);
-            shard = shard.in_node(mesh.me(), partition.ok_or(io::ErrorKind::InvalidInput)?);
+            let partition = partition
+                .ok_or(io::ErrorKind::InvalidInput)?
+                .with_key_shards(shard.settings.key_shards);
+            shard = shard.in_node(mesh.me(), partition);
             shard = shard.within(setup.budget);
             mesh.wake_by(driver.waker());
         }
+        let load_monitor = LoadMonitor::start(&shard, &setup.node, now.mono);
         let mut acceptor = Acceptor::new(setup.node.len());
         for (listener, service) in setup.listeners {
             acceptor.add(driver.listen(Arc::new(listener))?, Listener::plain(service));
@@ -168,10 +181,12 @@ impl<D: Driver> EventLoop<D> {
             shard,
             mesh,
             owners: Owners::default(),
+            departures: Departures::default(),
             settings,
             node: setup.node,
             protocols,
             acceptor,
+            load_monitor,
             commit: Commit::default(),
             peers: None,
             tls: None,

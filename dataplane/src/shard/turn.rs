@@ -26,6 +26,7 @@ impl<D: Driver> EventLoop<D> {
             mesh,
             node,
             owners,
+            departures,
             settings,
             commit,
             peers,
@@ -37,7 +38,19 @@ impl<D: Driver> EventLoop<D> {
         } = self;
         let (mesh, now) = (mesh.as_mut(), *now);
         (
-            Context { driver, shard, mesh, node, now, owners, settings, commit, peers, tls },
+            Context {
+                driver,
+                shard,
+                mesh,
+                node,
+                now,
+                owners,
+                departures,
+                settings,
+                commit,
+                peers,
+                tls,
+            },
             protocols,
             acceptor,
         )
@@ -70,6 +83,7 @@ impl<D: Driver> EventLoop<D> {
         }
         for event in events.drain(..) {
             match event {
+                event if cx.departures.concern(&event) => cx.continue_departure(event),
                 Event::Received(conn, buffer) => protocols.received(&mut cx, conn, buffer)?,
                 Event::Accepted(listener, socket) => acceptor.arrived(listener, socket),
                 Event::AcceptFailed(error) => acceptor.failed(&mut cx, protocols, &error),
@@ -113,6 +127,9 @@ impl<D: Driver> EventLoop<D> {
         self.idle_since = end;
         if let (Some((first, before)), Some(step)) = (snapshot, step) {
             self.note_snapshot_turn(first, step, self.driver.cpu_time().since(before));
+        }
+        if let Some(monitor) = &mut self.load_monitor {
+            monitor.end_turn(&self.shard, &self.node, &self.driver, end);
         }
         self.report();
         Ok(self.next_wait(tick))

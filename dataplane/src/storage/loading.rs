@@ -183,9 +183,8 @@ impl Homes {
         // The first chunk has the catalog, which every shard needs.
         let end = if head.from.0 == 0 { shards::store::ScanCursor::END } else { head.to };
         let last = shards::store::ScanCursor(end.0 - 1);
-        let home =
-            |at: shards::store::ScanCursor| self.partition.home(at.slot().unwrap_or(SlotId::LAST));
-        let homes = home(head.from).0..=home(last).0;
+        let slot = |at: shards::store::ScanCursor| at.slot().unwrap_or(SlotId::LAST);
+        let homes = self.partition.receivers(&(slot(head.from)..=slot(last)));
         let mut rest = records;
         while !rest.is_empty() {
             let (portion, after) = split_records(rest, PORTION_BYTES);
@@ -227,8 +226,7 @@ impl Homes {
         while let Some(record) = Record::next(&mut records)? {
             let slots = record.slots();
             let bytes = &before[..before.len() - records.len()];
-            let homes = self.partition.home(*slots.start()).0..=self.partition.home(*slots.end()).0;
-            for shard in homes {
+            for shard in self.partition.receivers(&slots) {
                 self.batches[usize::from(shard)].records().push_encoded(bytes);
             }
             before = records;

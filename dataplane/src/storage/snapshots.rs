@@ -51,6 +51,8 @@ struct Part {
     returned: Vec<ExportId>,
     /// Whether this is the shard's last chunk.
     last: bool,
+    /// Whether the shard owns no slots, so that there is no chunk to write.
+    is_blank: bool,
 }
 
 /// Produces one shard's snapshot chunks. Owned by the shard's thread.
@@ -124,11 +126,14 @@ impl SnapshotPort {
             return SnapshotStep::Waiting;
         }
         let mut part = self.spare.take().or_else(|| self.back.pop()).unwrap_or_default();
+        part.is_blank = walk.is_done();
         let mut recorder = store.recorder.take();
         let mut taken = Ok(());
         if let Some(recorder) = &mut recorder {
             part.returned.drain(..).for_each(|id| recorder.take_back(id));
-            taken = walk.step(store, recorder, end, &mut part.chunk);
+            if !part.is_blank {
+                taken = walk.step(store, recorder, end, &mut part.chunk);
+            }
         }
         store.recorder = recorder;
         if let Err(slot) = taken {
@@ -308,8 +313,10 @@ impl<D: Disk> SnapshotThread<D> {
                     some = true;
                     open = part.chunk.goes_on.then_some(number);
                     let written = match &mut file {
-                        Some(file) => file.add(&mut part.chunk, &mut part.returned),
-                        None => {
+                        Some(file) if !part.is_blank => {
+                            file.add(&mut part.chunk, &mut part.returned)
+                        }
+                        _ => {
                             part.chunk.records.clear(&mut part.returned);
                             Ok(())
                         }

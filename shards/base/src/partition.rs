@@ -1,11 +1,11 @@
-//! Assignment of slots to the shards of a node.
+//! Maps slots to the shards of a node.
 //!
-//! Shards own contiguous slot ranges whose sizes differ by at most one. The shard count therefore
-//! determines the mapping, and finding a slot's shard takes a multiplication and a shift. The
-//! partition is fixed while a node runs.
+//! The first shards, by default all, are *key shards*. They own contiguous ranges of slots whose
+//! sizes differ by at most one, so the home of a slot is a multiplication and a shift. The partition
+//! never changes while a node runs.
 //!
 //! ```text
-//! 3 shards:  0 ------- 5461 | 5462 ------- 10922 | 10923 ------- 16383
+//! 3 key shards:  0 ------- 5461 | 5462 ------- 10922 | 10923 ------- 16383
 //! ```
 
 #![forbid(unsafe_code)]
@@ -14,46 +14,93 @@ use std::ops::RangeInclusive;
 
 use crate::ids::{SLOTS, ShardId, SlotId};
 
-/// Maximum shards per node, which leaves 16 slots for each.
+/// Maximum number of shards of a node. Each still gets 16 slots.
 pub const MAX_SHARDS: u16 = 1024;
 
-/// Maps slots to the shards of a node, in equal contiguous ranges.
+/// The assignment of slots to the shards of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Partition {
     shards: u16,
+    key_shards: u16,
 }
 
 impl Partition {
-    /// One shard that owns everything.
-    pub const SINGLE: Self = Self { shards: 1 };
+    /// The partition of a node with one shard.
+    pub const SINGLE: Self = Self { shards: 1, key_shards: 1 };
 
-    /// The partition among 1 to [`MAX_SHARDS`] shards.
+    /// The partition among 1 to [`MAX_SHARDS`] shards, all of which own keys.
     pub const fn new(shards: u16) -> Option<Self> {
-        if shards == 0 || shards > MAX_SHARDS { None } else { Some(Self { shards }) }
+        match shards {
+            1..=MAX_SHARDS => Some(Self { shards, key_shards: shards }),
+            _ => None,
+        }
     }
 
-    /// Number of shards.
+    /// Gives all slots to at most `count` shards. 0 means all shards.
+    pub const fn with_key_shards(self, count: u16) -> Self {
+        let key_shards = if count == 0 || count > self.shards { self.shards } else { count };
+        Self { key_shards, ..self }
+    }
+
+    /// The partition in which every shard owns slots. Token buckets always use it.
+    #[inline]
+    pub const fn spread(self) -> Self {
+        Self { key_shards: self.shards, ..self }
+    }
+
+    /// The number of shards, including those without keys.
     pub const fn shards(self) -> u16 {
         self.shards
     }
 
-    /// Whether one shard owns everything.
+    /// The number of shards that own keys.
+    pub const fn key_shards(self) -> u16 {
+        self.key_shards
+    }
+
+    /// Whether the node has only one shard.
     pub const fn is_single(self) -> bool {
         self.shards == 1
+    }
+
+    /// Whether every shard owns keys.
+    pub const fn is_spread(self) -> bool {
+        self.key_shards == self.shards
+    }
+
+    /// Whether `shard` owns all keys of the node.
+    #[inline]
+    pub const fn owns_all_keys(self, shard: ShardId) -> bool {
+        self.key_shards == 1 && shard.0 == 0
     }
 
     /// The shard that owns a slot.
     #[inline]
     pub const fn home(self, slot: SlotId) -> ShardId {
-        // Below `shards`, since the slot is below 2^14.
-        ShardId(((slot.get() as u32 * self.shards as u32) >> SLOT_BITS) as u16)
+        // Below `key_shards`, since the slot is below 2^14.
+        ShardId(((slot.get() as u32 * self.key_shards as u32) >> SLOT_BITS) as u16)
     }
 
-    /// The slot range of a shard. Panics if the shard does not exist.
+    /// The slots of `shard`; an empty range unless it is a key shard.
+    ///
+    /// # Panics
+    /// If the node has no such shard.
     pub fn slots(self, shard: ShardId) -> RangeInclusive<SlotId> {
         assert!(shard.0 < self.shards, "shard {} of {}", shard.0, self.shards);
-        let first = |shard: u16| (u32::from(shard) << SLOT_BITS).div_ceil(self.shards.into());
+        if shard.0 >= self.key_shards {
+            return SlotId::LAST..=SlotId::FIRST;
+        }
+        let first = |shard: u16| (u32::from(shard) << SLOT_BITS).div_ceil(self.key_shards.into());
         slot(first(shard.0))..=slot(first(shard.0 + 1) - 1)
+    }
+
+    /// The numbers of the shards that must load stored records for `slots`. Records for all slots
+    /// also go to shards without keys, because these may define users and libraries.
+    pub fn receivers(self, slots: &RangeInclusive<SlotId>) -> RangeInclusive<u16> {
+        if *slots == (SlotId::FIRST..=SlotId::LAST) {
+            return 0..=self.shards - 1;
+        }
+        self.home(*slots.start()).0..=self.home(*slots.end()).0
     }
 }
 
@@ -114,5 +161,19 @@ mod tests {
     #[should_panic(expected = "shard 2 of 2")]
     fn slots_of_an_unknown_shard_panic() {
         Partition::new(2).unwrap().slots(ShardId(2));
+    }
+
+    #[test]
+    fn only_key_shards_own_slots() {
+        let partition = Partition::new(8).unwrap().with_key_shards(3);
+        for shard in (0..3).map(ShardId) {
+            assert_eq!(partition.slots(shard), Partition::new(3).unwrap().slots(shard));
+        }
+        assert!(partition.slots(ShardId(3)).is_empty());
+        assert_eq!(partition.home(SlotId::LAST), ShardId(2));
+        assert_eq!(partition.spread().home(SlotId::LAST), ShardId(7));
+        assert_eq!(partition.receivers(&(SlotId::LAST..=SlotId::LAST)), 2..=2);
+        assert_eq!(partition.receivers(&(SlotId::FIRST..=SlotId::LAST)), 0..=7);
+        assert_eq!([0, 9].map(|n| partition.with_key_shards(n).key_shards()), [8, 8]);
     }
 }

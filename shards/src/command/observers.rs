@@ -86,7 +86,10 @@ impl Shard {
     /// Reports FLUSHDB or FLUSHALL. From a cluster port they only run on this shard.
     pub(super) fn invalidate_all(&mut self, session: &Session) {
         self.tracking.flushed(&mut self.effects.notices);
-        if session.mode == ServerMode::Cluster && !self.observers.tracking_shards.is_empty() {
+        // Shards without keys never run the command.
+        let misses_shards =
+            session.mode == ServerMode::Cluster || self.id.0 == 0 && !self.partition.is_spread();
+        if misses_shards && !self.observers.tracking_shards.is_empty() {
             self.effects.notices.push(Notice::Flushed);
         }
     }

@@ -12,8 +12,8 @@ use crate::slot::slot_of;
 
 use super::connection::pubsub::may_run_subscribed;
 use super::redirect::redirect_for;
-use super::{Args, CommandSpec, Flags, Shard, access, lookup, reach_of, script_of};
-use crate::script::Reach;
+use super::{Args, CommandSpec, Flags, Group, Shard, access, lookup, reach_of, script_of};
+use crate::script::{Reach, Scripts};
 use crate::session::{ServerMode, Session};
 
 /// How a command's work is spread when it concerns more than one shard.
@@ -114,6 +114,11 @@ impl ResponsePolicy {
     pub(crate) const fn needs_locks(self) -> bool {
         matches!(self, Self::Count | Self::Done | Self::RandomKey | Self::Catalog)
     }
+
+    /// Whether the command only concerns keys or channels, so that shards without any are left out.
+    pub const fn is_for_key_shards(self) -> bool {
+        matches!(self, Self::Count | Self::Done | Self::RandomKey | Self::Arrays)
+    }
 }
 
 /// Where a command runs.
@@ -155,7 +160,7 @@ pub fn home_of_one_key(
         && session.is_plain()
         && !shard.has_hooks
         && session.mode == ServerMode::Standalone;
-    first.filter(|_| usual).map(|slot| shard.partition.home(slot))
+    first.filter(|_| usual).map(|slot| spec.partition(shard.partition).home(slot))
 }
 
 /// Where a client's command runs. `first` is the slot of its first key, if known.
@@ -179,6 +184,7 @@ pub fn command_target(
         }
         if spec.request_policy == RequestPolicy::Script
             && session.transaction.is_none()
+            && !shard.partition.owns_all_keys(shard.id)
             && redirect_for(shard, session, spec, args).is_none()
             && access::caller_of(shard, session).is_some()
         {
@@ -203,7 +209,7 @@ pub fn command_target(
         RequestPolicy::Connection | RequestPolicy::Exec => CommandTarget::Local,
         RequestPolicy::Home => {
             let slot = first.unwrap_or_else(|| slot_of(args.at(spec.keys.first as usize)));
-            CommandTarget::Shard(partition.home(slot))
+            CommandTarget::Shard(spec.partition(partition).home(slot))
         }
         RequestPolicy::Script => target_of_script(shard, spec, args),
         RequestPolicy::Channel => CommandTarget::Shard(partition.home(slot_of(args.at(1)))),
@@ -229,6 +235,12 @@ fn target_of_script(shard: &Shard, spec: &'static CommandSpec, args: &Args<'_>) 
     }
     let has_keys = spec.keys.of(args).next().is_some();
     match home_of_keys(shard.partition, spec, args) {
+        _ if spec.has_separate_buckets(args, shard.partition, &shard.scripts) => {
+            CommandTarget::MultiShard
+        }
+        _ if script.reach != Reach::Keys && shard.partition.key_shards() == 1 => {
+            CommandTarget::Shard(ShardId(0))
+        }
         _ if script.reach != Reach::Keys => CommandTarget::MultiShard,
         Some(home) => CommandTarget::Shard(home),
         None if has_keys => CommandTarget::MultiShard,
@@ -240,6 +252,28 @@ fn target_of_script(shard: &Shard, spec: &'static CommandSpec, args: &Args<'_>) 
 fn may_touch_more(shard: &Shard, spec: &CommandSpec, args: &Args<'_>) -> bool {
     spec.request_policy == RequestPolicy::Script
         && reach_of(&shard.scripts, spec, args) != Reach::Keys
+}
+
+impl CommandSpec {
+    /// The partition that places the command's keys. The "key" of a rate limit names a token bucket,
+    /// and those are spread over all shards.
+    #[inline]
+    pub fn partition(&self, of_keys: Partition) -> Partition {
+        if self.group == Group::Limits { of_keys.spread() } else { of_keys }
+    }
+
+    /// Whether a call may use token buckets whose homes differ from those of keys with the same names.
+    pub(crate) fn has_separate_buckets(
+        &self,
+        args: &Args<'_>,
+        partition: Partition,
+        scripts: &Scripts,
+    ) -> bool {
+        !partition.is_spread()
+            && (self.group == Group::Limits
+                || self.request_policy == RequestPolicy::Script
+                    && script_of(scripts, self, args).is_some_and(|script| script.may_throttle()))
+    }
 }
 
 /// [`command_target`] for a client of a cluster port. Commands on keys are never forwarded; only
@@ -254,6 +288,7 @@ fn target_in_cluster(
         return CommandTarget::Local;
     }
     let needs_other_shards = |spec: &CommandSpec, args: &Args<'_>| match spec.request_policy {
+        _ if spec.has_separate_buckets(args, shard.partition, &shard.scripts) => true,
         RequestPolicy::AllShards(_) => !spec.request_policy.is_of_keyspace(),
         RequestPolicy::Channel | RequestPolicy::Subscribe | RequestPolicy::FirstShard => true,
         RequestPolicy::Script => reach_of(&shard.scripts, spec, args) == Reach::KeysAndChannels,
@@ -265,6 +300,9 @@ fn target_in_cluster(
             CommandTarget::Shard(shard.partition.home(slot_of(args.at(1))))
         }
         (None, RequestPolicy::FirstShard) => CommandTarget::Shard(ShardId(0)),
+        (None, _) if spec.group == Group::Limits && !shard.partition.is_spread() => {
+            CommandTarget::Shard(shard.partition.spread().home(slot_of(args.at(1))))
+        }
         (Some(transaction), RequestPolicy::Exec) if transaction.refused => CommandTarget::Local,
         (Some(transaction), RequestPolicy::Exec) => {
             let mut queue = transaction.queue.iter();
@@ -310,6 +348,10 @@ pub(crate) fn home_of_keys(
     spec: &CommandSpec,
     args: &Args<'_>,
 ) -> Option<ShardId> {
+    let partition = spec.partition(partition);
+    if partition.key_shards() == 1 {
+        return spec.keys.of(args).next().map(|_| ShardId(0));
+    }
     let mut homes = spec.keys.of(args).map(|n| partition.home(slot_of(args.at(n))));
     let first = homes.next()?;
     homes.all(|home| home == first).then_some(first)
@@ -331,7 +373,9 @@ fn target_of_exec(shard: &Shard, session: &Session) -> CommandTarget {
         | RequestPolicy::EachChannel => false,
         RequestPolicy::Channel => here(slot_of(args.at(1))),
         RequestPolicy::FirstShard => shard.id == ShardId(0),
-        _ if shard.partition.shards() > 1 && may_touch_more(shard, spec, args) => false,
+        _ if spec.has_separate_buckets(args, shard.partition, &shard.scripts) => false,
+        _ if shard.partition.owns_all_keys(shard.id) => true,
+        _ if may_touch_more(shard, spec, args) => false,
         _ => spec.keys.of(args).all(|n| here(slot_of(args.at(n)))),
     };
     let all = session.watched.iter().all(|(_, key)| here(slot_of(key)))

@@ -287,9 +287,9 @@ fn answer(
     {
         args = args.with_key(number, key.at, key.hint);
     }
-    let is_local =
-        |slot| shard.partition.home(slot) == shard.id && shard.script_may_use(session, slot);
-    if (shard.partition.shards() > 1 || shard.routing.is_some())
+    let partition = spec.partition(shard.partition);
+    let is_local = |slot| partition.home(slot) == shard.id && shard.script_may_use(session, slot);
+    if (!partition.owns_all_keys(shard.id) || shard.routing.is_some())
         && !spec.keys.of(&args).all(|n| is_local(slot_of(args.at(n))))
     {
         let why = match shard.is_cluster_for(session) {

@@ -239,6 +239,7 @@ impl MultiShardOp {
         let spec = resolve(spec, args);
         let splitter = splitter(start, session, session.topics.as_deref());
         let mut slots = Vec::new();
+        let has_buckets = splitter.has_separate_buckets(spec, args);
         let mut every = false;
         let item = if spec.request_policy == RequestPolicy::Watch {
             let parts = splitter.by_home(spec, args);
@@ -250,9 +251,8 @@ impl MultiShardOp {
         };
         let locks = match spec.request_policy {
             RequestPolicy::AllShards(gather) if !gather.needs_locks() => Vec::new(),
-            _ if spec.changes_catalog() => {
-                locks(OpStart { only_shard: None, ..start }, true, slots)
-            }
+            _ if spec.changes_catalog() => lock_every_shard(start),
+            _ if has_buckets => locks_with_buckets(start, every, slots),
             _ => locks(start, every, slots),
         };
         let mut operation = Self::new(start, session, Kind::Single, locks, vec![item]);
@@ -279,6 +279,7 @@ impl MultiShardOp {
         let mut splitter = splitter(start, session, topics.as_ref());
         let (mut items, mut slots, mut every) = (Vec::new(), Vec::new(), false);
         let (mut protocol, mut protocols) = (session.protocol, Vec::new());
+        let mut has_buckets = false;
         for (n, (spec, args)) in queue.iter().enumerate() {
             protocols.push(protocol);
             if let Some(error) = denied.get(&n) {
@@ -287,6 +288,7 @@ impl MultiShardOp {
             }
             let args = args.as_args();
             every |= !splitter.slots(spec, &args, &mut slots);
+            has_buckets |= splitter.has_separate_buckets(spec, &args);
             items.push(splitter.split(spec, &args));
             if let Some(db) = select_of(spec, &args, start.databases) {
                 splitter.db = db;
@@ -300,9 +302,13 @@ impl MultiShardOp {
         slots.extend(homes);
         watching.sort_unstable();
         watching.dedup();
-        let only_shard =
-            start.only_shard.filter(|_| !queue.iter().any(|(spec, _)| spec.changes_catalog()));
-        let locks = locks(OpStart { only_shard, ..start }, every, slots);
+        let locks = if queue.iter().any(|(spec, _)| spec.changes_catalog()) {
+            lock_every_shard(start)
+        } else if has_buckets {
+            locks_with_buckets(start, every, slots)
+        } else {
+            locks(start, every, slots)
+        };
         let mut operation = Self::new(start, session, Kind::Exec, locks, items);
         operation.watched = watching;
         operation.refused = refused;
@@ -318,7 +324,11 @@ impl MultiShardOp {
         mut pipeline: Pipeline,
     ) -> (Self, Step) {
         let spec = pipeline.first().expect("the pipeline is not empty");
-        let locks = locks(start, false, pipeline.take_slots());
+        let locks = if pipeline.has_buckets() && !start.partition.is_spread() {
+            locks_with_buckets(start, false, pipeline.take_slots())
+        } else {
+            locks(start, false, pipeline.take_slots())
+        };
         let item = OpCommand::Pipeline(spec, session.db, Box::new(pipeline));
         let mut operation = Self::new(start, session, Kind::Single, locks, vec![item]);
         let step = operation.next();
@@ -705,7 +715,7 @@ fn locks(start: OpStart<'_>, every: bool, mut slots: Vec<SlotId>) -> Vec<(ShardI
         return vec![(shard, LockRequest::All)];
     }
     if every {
-        return (0..partition.shards()).map(|n| (ShardId(n), LockRequest::All)).collect();
+        return (0..partition.key_shards()).map(|n| (ShardId(n), LockRequest::All)).collect();
     }
     slots.sort_unstable();
     slots.dedup();
@@ -713,4 +723,28 @@ fn locks(start: OpStart<'_>, every: bool, mut slots: Vec<SlotId>) -> Vec<(ShardI
         .chunk_by(|a, b| partition.home(*a) == partition.home(*b))
         .map(|chunk| (partition.home(chunk[0]), LockRequest::Slots(SlotSet::of_ascending(chunk))))
         .collect()
+}
+
+/// Locks all slots on every shard, including the shards without keys.
+fn lock_every_shard(start: OpStart<'_>) -> Vec<(ShardId, LockRequest)> {
+    (0..start.partition.shards()).map(|n| (ShardId(n), LockRequest::All)).collect()
+}
+
+/// Like [`locks`], but locks each slot both at the home of its keys and at that of its token buckets.
+fn locks_with_buckets(
+    start: OpStart<'_>,
+    every: bool,
+    slots: Vec<SlotId>,
+) -> Vec<(ShardId, LockRequest)> {
+    if every {
+        return lock_every_shard(start);
+    }
+    let mut by_shard = std::collections::BTreeMap::<ShardId, Vec<SlotId>>::new();
+    for slot in slots {
+        for partition in [start.partition, start.partition.spread()] {
+            by_shard.entry(partition.home(slot)).or_default().push(slot);
+        }
+    }
+    let request = |(shard, slots)| Some((shard, LockRequest::Slots(SlotSet::new(slots)?)));
+    by_shard.into_iter().filter_map(request).collect()
 }

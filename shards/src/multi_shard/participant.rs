@@ -60,6 +60,11 @@ impl Participant {
         self.reservations.contains(slot)
     }
 
+    /// Whether `op` holds all slots of the shard.
+    pub fn holds_all(&self, op: OpId) -> bool {
+        self.locks.is_all_locked() && self.locks.is_granted_to(op, SlotId::FIRST)
+    }
+
     /// Reserves slots for a blocked client, until [`Participant::end_reservation`].
     pub fn reserve(&mut self, slots: SlotSet) -> ReservationId {
         self.reservations.add(slots)
@@ -100,6 +105,16 @@ impl Participant {
     /// immediately. This cannot deadlock, since the command holds no other lock.
     pub fn lock(&mut self, op: OpId, slots: SlotSet) -> bool {
         self.request(op, LockRequest::Slots(slots), true)
+    }
+
+    /// Like [`Participant::lock`], for a script that may use any key of the shard.
+    pub fn lock_all(&mut self, op: OpId) -> bool {
+        self.request(op, LockRequest::All, true)
+    }
+
+    /// Whether one operation or command holds all slots of the shard.
+    pub fn is_all_locked(&self) -> bool {
+        self.locks.is_all_locked()
     }
 
     /// Locks the slots of a running script that has yielded, ahead of all waiters. Returns `false`

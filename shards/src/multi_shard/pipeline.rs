@@ -6,7 +6,7 @@
 
 #![forbid(unsafe_code)]
 
-use crate::command::{Args, CommandSpec, Flags, NodeApi, Shard, dispatch, resolve};
+use crate::command::{Args, CommandSpec, Flags, Group, NodeApi, Shard, dispatch, resolve};
 use crate::ids::{DbId, ShardId, SlotId};
 use crate::partition::Partition;
 use crate::reply::{Protocol, Reply};
@@ -32,6 +32,7 @@ pub struct Pipeline {
     slots: Vec<SlotId>,
     first: Option<&'static CommandSpec>,
     writes: bool,
+    has_buckets: bool,
     /// Expected number of requests per shard.
     for_each_home: usize,
     /// The replies in request order, once all shards have answered.
@@ -45,7 +46,7 @@ impl Pipeline {
     pub fn reserve(&mut self, requests: usize, partition: Partition) {
         self.order.reserve(requests);
         self.slots.reserve(requests);
-        self.for_each_home = 1 + requests * 3 / 2 / usize::from(partition.shards());
+        self.for_each_home = 1 + requests * 3 / 2 / usize::from(partition.key_shards());
     }
 
     /// Clears the pipeline and keeps its buffers.
@@ -54,7 +55,7 @@ impl Pipeline {
         self.spare.extend(lists.filter_map(RequestList::emptied));
         self.order.clear();
         self.slots.clear();
-        (self.first, self.writes, self.merged) = (None, false, None);
+        (self.first, self.writes, self.has_buckets, self.merged) = (None, false, false, None);
     }
 
     /// Adds a request whose keys all belong to `home`. `first` is the hash of its first key, if
@@ -83,6 +84,12 @@ impl Pipeline {
         self.order.push((part as u16, silent));
         self.first.get_or_insert(spec);
         self.writes |= spec.flags.has(Flags::WRITE);
+        self.has_buckets |= spec.group == Group::Limits;
+    }
+
+    /// Whether any request is for a token bucket.
+    pub(super) fn has_buckets(&self) -> bool {
+        self.has_buckets
     }
 
     /// Number of requests.

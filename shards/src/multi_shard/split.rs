@@ -6,7 +6,7 @@
 #![forbid(unsafe_code)]
 
 use crate::command::{
-    Args, COMMANDS, CommandSpec, Flags, NO_REDIRECT_TARGET, OwnedArgs, RequestPolicy,
+    Args, COMMANDS, CommandSpec, Flags, Group, NO_REDIRECT_TARGET, OwnedArgs, RequestPolicy,
     ResponsePolicy, home_of_keys, is_subscribe, reach_of, refused_script, resolve, script_of,
     topic_of, unknown_script,
 };
@@ -100,7 +100,8 @@ impl<'a> Splitter<'a> {
             },
         };
         let keys = spec.keys.of(args).count();
-        let has_home = keys == 0 || home_of_keys(self.partition, spec, args).is_some();
+        let has_home = (keys == 0 || home_of_keys(self.partition, spec, args).is_some())
+            && !self.has_separate_buckets(spec, args);
         if script.reach == Reach::Keys && has_home && context.caller.is_none() {
             return None;
         }
@@ -118,6 +119,14 @@ impl<'a> Splitter<'a> {
 
     fn home(&self, key: &[u8]) -> ShardId {
         self.partition.home(slot_of(key))
+    }
+
+    /// Whether a command may use token buckets that are placed differently from keys.
+    pub(super) fn has_separate_buckets(&self, spec: &CommandSpec, args: &Args<'_>) -> bool {
+        match &self.scripts {
+            Some((context, _)) => spec.has_separate_buckets(args, self.partition, context.scripts),
+            None => spec.group == Group::Limits && !self.partition.is_spread(),
+        }
     }
 
     /// Splits one command. Invalid arguments are left for the command's handler to reject.
@@ -217,7 +226,12 @@ impl<'a> Splitter<'a> {
         args: &Args<'_>,
     ) -> OpCommand {
         let mut parts = Parts::new();
-        for shard in (0..self.partition.shards()).map(ShardId) {
+        let shards = if response.is_for_key_shards() {
+            self.partition.key_shards()
+        } else {
+            self.partition.shards()
+        };
+        for shard in (0..shards).map(ShardId) {
             parts.push(self.part(shard, Work::Command(spec, args.to_owned())));
             if response == ResponsePolicy::RandomKey {
                 // The shard's key count weights its random key.

@@ -143,6 +143,7 @@ fn function_of(source: &Arc<Script>, registration: Registration) -> Result<Funct
         },
         reach: Reach::Anything,
         library: Some(source.clone()),
+        names_throttle: false,
     };
     let flags = FLAGS.into_iter().filter(|flag| is_given(flag)).collect();
     Ok(Function { script: Arc::new(script), description, flags })
@@ -156,8 +157,15 @@ impl Scripts {
         self.uses += 1;
         let sha = sha1::digest(&self.uses.to_le_bytes());
         let (flags, reach) = (ScriptFlags::default(), Reach::Anything);
-        let source =
-            Arc::new(Script { sha, text: code.into(), shebang, flags, reach, library: None });
+        let source = Arc::new(Script {
+            sha,
+            text: code.into(),
+            shebang,
+            flags,
+            reach,
+            library: None,
+            names_throttle: super::text::names_throttle(code),
+        });
         let mut engine = self.pool.take()?;
         let registrations = engine.load_library(&source);
         self.pool.put(engine);

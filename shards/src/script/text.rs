@@ -40,6 +40,14 @@ pub struct Script {
     pub reach: Reach,
     /// For a function: the code of its library. `text` is then the function's name.
     pub library: Option<Arc<Script>>,
+    /// Whether `text` contains the name of CL.THROTTLE.
+    pub(super) names_throttle: bool,
+}
+
+/// Whether Lua code contains the name of CL.THROTTLE, in any case.
+pub(super) fn names_throttle(code: &[u8]) -> bool {
+    const NAME: &[u8] = b"cl.throttle";
+    code.windows(NAME.len()).any(|word| word.eq_ignore_ascii_case(NAME))
 }
 
 impl Script {
@@ -56,7 +64,13 @@ impl Script {
             reach: Reach::of(&text[shebang..]),
             text: text.into(),
             library: None,
+            names_throttle: names_throttle(text),
         })
+    }
+
+    /// Whether the script, or the library of a function, may call CL.THROTTLE.
+    pub(crate) fn may_throttle(&self) -> bool {
+        self.library.as_deref().unwrap_or(self).names_throttle
     }
 
     /// The Lua code after the shebang. The newline is kept, so that line numbers stay correct.

@@ -328,6 +328,16 @@ pub const PARAMETERS: &[Parameter] = &[
         "Length of a request in bytes from which on COMMANDLOG shows it. -1 is never."
     ),
     slowlog_len!("commandlog-slow-execution-max-len", "Valkey's other name of `slowlog-max-len`."),
+    settable(
+        "connection-shards",
+        |s| s.connection_shards.to_string().into(),
+        |s, value| {
+            s.connection_shards =
+                whole(value, 0, "argument must be between 0 and 65535 inclusive")?;
+            Ok(())
+        },
+        "Number of shards that serve Redis connections, if `key-shards` leaves some without keys. 0 follows the load.",
+    ),
     fixed("daemonize", |_| "no".into(), "Always `no`."),
     fixed("databases", |s| s.databases.to_string().into(), "Number of databases."),
     unused!("dynamic-hz"),
@@ -363,6 +373,11 @@ pub const PARAMETERS: &[Parameter] = &[
     ),
     unused!("hz"),
     fixed("io-threads", |_| "1".into(), "Always 1. `--shards` sets the number of shards."),
+    fixed(
+        "key-shards",
+        |s| s.key_shards.to_string().into(),
+        "Maximum number of shards that own keys. 0 means all.",
+    ),
     settable(
         "latency-monitor-threshold",
         |s| s.latency_threshold.to_string().into(),

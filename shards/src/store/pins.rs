@@ -31,6 +31,11 @@ impl PinnedSlots {
         self.time_of(slot).is_some()
     }
 
+    /// Whether no slot is pinned.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Whether an operation has pinned the whole shard.
     pub(crate) fn contains_all(&self) -> bool {
         self.0.values().any(|(slots, _)| *slots == LockRequest::All)

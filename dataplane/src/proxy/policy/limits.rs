@@ -89,7 +89,7 @@ pub(crate) struct Buckets<'a> {
 impl<'a> Buckets<'a> {
     /// Borrows the buckets of `shard`.
     pub(crate) fn of(shard: &'a mut Shard) -> Self {
-        let (hasher, partition, me) = (*shard.hasher(), shard.partition, shard.id);
+        let (hasher, partition, me) = (*shard.hasher(), shard.partition.spread(), shard.id);
         Self { limiter: &mut shard.limiter, hasher, partition, me }
     }
 }

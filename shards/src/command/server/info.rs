@@ -94,6 +94,20 @@ fn server(c: &Context<'_>, out: &mut String) {
     line(out, "corelane_version", &info.version);
     line(out, "corelane_driver", info.driver);
     line(out, "corelane_shards", info.shards);
+    line(out, "corelane_key_shards", c.shard.partition.key_shards());
+    let all = || c.node.shard_stats().iter();
+    line(
+        out,
+        "corelane_connection_shards",
+        all().map(|it| it.connection_shards.get()).sum::<u64>(),
+    );
+    line(
+        out,
+        "corelane_moved_connections",
+        all().map(|it| it.moved_connections.get()).sum::<u64>(),
+    );
+    let locked_ns = all().map(|it| it.all_slots_locked_ns.get()).max().unwrap_or(0);
+    line(out, "corelane_all_slots_locked_usec", locked_ns / 1_000);
     line(out, "server_mode", if in_cluster(c) { "cluster" } else { "standalone" });
     line(out, "redis_mode", if in_cluster(c) { "cluster" } else { "standalone" });
     line(out, "os", &info.os);

@@ -35,7 +35,7 @@ fn check_pattern(c: &Context<'_>, option: &str, pattern: &[u8]) -> Result<(), Co
     let has_tag =
         tag.and_then(|tag| tag.iter().position(|byte| *byte == b'}')).is_some_and(|len| len > 0);
     if (has_tag && slot_of(prefix) == c.key(1).at.slot)
-        || (!is_cluster && c.shard.partition.is_single())
+        || (!is_cluster && c.shard.partition.owns_all_keys(c.shard.id))
     {
         return Ok(());
     }

@@ -1,0 +1,249 @@
+//! Moves Redis connections to the shards that the node's placement assigns them.
+//!
+//! A connection moves when a request arrives while nothing else is in progress, so idle connections
+//! cost nothing. The request travels with the socket, and the new shard parses it.
+//!
+//! ```text
+//! request arrives -> Gate::Moving -> end of turn: detach -> Detached -> Message::Client -> adopted
+//! ```
+//!
+//! A connection in transit is in no shard's table. Commands that search all clients, such as
+//! CLIENT KILL, therefore prevent new moves and start only when the current ones have ended.
+
+#![forbid(unsafe_code)]
+
+use std::sync::Arc;
+
+use shards::command::{CommandSpec, RequestPolicy, Shard};
+use shards::ids::ShardId;
+use shards::multi_shard::{MultiShardOp, Step};
+use shards::session::{PortableSession, Session};
+
+use super::RespServer;
+use super::conn::{Conn, Gate, Reason};
+use super::pubsub::number_of;
+use crate::driver::{ConnKey, Driver, Socket};
+use crate::shard::{Context, Owner, SharedPlacement, TransitGuard, shard_of_client};
+
+/// Connections that may begin to move in one turn. Each costs a few system calls.
+const MOVES_PER_TURN: usize = 8;
+
+/// The shards to which a connection may move.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Mobility {
+    /// None, because the driver holds its TLS session.
+    Fixed,
+    /// Any shard that serves connections.
+    Free,
+    /// Only a key shard, because its transactions or scripts need several round trips from elsewhere.
+    KeyShard,
+}
+
+impl Mobility {
+    pub(super) fn bind_to_key_shard(&mut self) {
+        if *self == Self::Free {
+            *self = Self::KeyShard;
+        }
+    }
+}
+
+/// The state of a connection in transit between two shards.
+#[derive(Debug)]
+pub struct MovedClient {
+    session: PortableSession,
+    mobility: Mobility,
+    /// Received bytes that no shard has parsed.
+    unread: Vec<u8>,
+    received: u64,
+    sent: u64,
+    _guard: TransitGuard,
+}
+
+impl MovedClient {
+    /// Keeps bytes that the previous shard has received after the move began.
+    pub(crate) fn receive(&mut self, bytes: &[u8]) {
+        self.unread.extend_from_slice(bytes);
+        self.received += bytes.len() as u64;
+    }
+}
+
+/// An operation that searches the clients of all shards.
+struct ClientSearch {
+    operation: u64,
+    /// The operation's first step, until no connection is in transit.
+    held_step: Option<Step>,
+    _guard: TransitGuard,
+}
+
+/// The connections that are leaving this shard, and the operations that wait for moves to end.
+#[derive(Default)]
+pub(super) struct Migrations {
+    /// Connections with [`Gate::Moving`].
+    marked: Vec<ConnKey>,
+    searches: Vec<ClientSearch>,
+}
+
+impl Migrations {
+    /// Whether an operation waits for connections in transit.
+    pub(super) fn has_held_operations(&self) -> bool {
+        self.searches.iter().any(|search| search.held_step.is_some())
+    }
+
+    /// Returns the first step of a new operation, unless it has to wait for connections in transit.
+    pub(super) fn admit_operation(
+        &mut self,
+        placement: &Arc<SharedPlacement>,
+        operation: &MultiShardOp,
+        step: Step,
+    ) -> Option<Step> {
+        if !operation.commands().any(searches_clients) {
+            return Some(step);
+        }
+        let guard = placement.prevent_moves();
+        let (step, held_step) = match placement.has_moves() {
+            true => (None, Some(step)),
+            false => (Some(step), None),
+        };
+        self.searches.push(ClientSearch {
+            operation: operation.id().number,
+            held_step,
+            _guard: guard,
+        });
+        step
+    }
+}
+
+/// The shard that should serve `conn`, if that is not this one.
+#[inline]
+fn destination<D>(cx: &Context<'_, D>, conn: &Conn) -> Option<ShardId> {
+    let shards = match conn.mobility {
+        Mobility::Fixed => return None,
+        Mobility::Free => cx.node[0].placement.connection_shards(),
+        Mobility::KeyShard => cx.shard.partition.key_shards(),
+    };
+    Some(shard_of_client(conn.session.id, shards)).filter(|to| *to != cx.shard.id)
+}
+
+fn searches_clients(spec: &CommandSpec) -> bool {
+    match spec.request_policy {
+        RequestPolicy::AllShards(response) => !response.is_for_key_shards(),
+        _ => spec.name == "client|tracking",
+    }
+}
+
+/// Whether the shard holds no state of `conn` besides its session and unparsed input.
+fn is_self_contained(shard: &Shard, conn: &Conn) -> bool {
+    let is_receiving = !conn.paused
+        && !conn.ended
+        && conn.input.path.is_default()
+        && conn.input.backlog.is_empty();
+    let is_answered =
+        conn.pending_output() == 0 && conn.order.is_empty() && conn.in_flight.is_empty();
+    let is_scheduled = conn.waiting || conn.needs_queue() || conn.timer.is_some();
+    let is_tracked = shard.tracking.get(conn.session.connection).is_some()
+        || shard.tracking.redirect_targets.contains_key(&conn.session.id);
+    is_receiving
+        && is_answered
+        && !is_scheduled
+        && !is_tracked
+        && conn.closing.is_none()
+        && conn.export.is_none()
+        && conn.session.is_portable()
+}
+
+impl RespServer {
+    /// Marks a connection that is about to receive bytes, if it belongs to another shard.
+    #[inline]
+    pub(super) fn check_placement<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+        if self.conns.peek(key).is_some_and(|conn| destination(cx, conn).is_some())
+            && self.migrations.marked.len() < MOVES_PER_TURN
+        {
+            self.mark_for_move(cx, key);
+        }
+    }
+
+    #[cold]
+    fn mark_for_move<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+        let may_move =
+            |shard: &Shard, conn: &Conn| conn.is_idle() && is_self_contained(shard, conn);
+        if !self.conns.peek(key).is_some_and(|conn| may_move(cx.shard, conn)) {
+            return;
+        }
+        self.run_batch(cx); // the batch may hold earlier requests of this connection
+        if let Some(conn) = self.conns.get(key).filter(|conn| may_move(cx.shard, conn)) {
+            conn.gate = Gate::Moving;
+            self.migrations.marked.push(key);
+        }
+    }
+
+    /// Detaches the marked connections at the end of a turn.
+    #[inline]
+    pub(super) fn move_connections<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        let Some(cross) = &self.cross else { return };
+        self.migrations.searches.retain(|search| cross.operations.contains_key(&search.operation));
+        while let Some(key) = self.migrations.marked.pop() {
+            self.detach(cx, key);
+        }
+    }
+
+    #[cold]
+    fn detach<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+        let Some(mut conn) = self.conns.take_if(key, |conn| matches!(conn.gate, Gate::Moving))
+        else {
+            return;
+        };
+        let destination = destination(cx, &conn).filter(|_| is_self_contained(cx.shard, &conn));
+        let Some((destination, guard)) =
+            destination.and_then(|to| Some((to, cx.node[0].placement.begin_move()?)))
+        else {
+            self.reopen(&mut conn);
+            return self.conns.put(conn);
+        };
+        conn.send.account(0, &mut self.pending_output);
+        let Conn { session, mobility, input, received, sent, .. } = *conn;
+        let (session, unread) = (session.into(), input.unread);
+        let client = MovedClient { session, mobility, unread, received, sent, _guard: guard };
+        self.clients -= 1;
+        cx.send_client(key, destination, client);
+    }
+
+    /// Serves a connection that another shard has passed on.
+    pub(super) fn adopt_moved<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        socket: Socket,
+        client: MovedClient,
+    ) {
+        let key = match cx.open(socket, Owner::Resp) {
+            Ok(key) => key,
+            Err(error) => {
+                self.stats.departed_connections.add(1);
+                cx.node[0].clients(Owner::Resp).leave();
+                return tracing::warn!(%error, "closed a Redis connection that could not move");
+            }
+        };
+        cx.refresh_settings(); // the client may just have changed them on its previous shard
+        let MovedClient { session, mobility, unread, received, sent, .. } = client;
+        let mut session = Session::from(session);
+        session.connection = number_of(key);
+        let mut conn = Box::new(Conn { mobility, received, sent, ..Conn::new(key, session) });
+        conn.input.unread = unread;
+        self.parse_later(&mut conn);
+        self.conns.put(conn);
+        self.clients += 1;
+        if !cx.route().is_here() {
+            self.close(cx, key, Reason::Failover);
+        }
+    }
+
+    /// Starts the operations that have waited for connections in transit.
+    #[inline]
+    pub(super) fn start_held_operations<D>(&mut self, cx: &Context<'_, D>) {
+        let (migrations, Some(cross)) = (&mut self.migrations, &mut self.cross) else { return };
+        if migrations.has_held_operations() && !cx.node[0].placement.has_moves() {
+            let take =
+                |search: &mut ClientSearch| Some((search.operation, search.held_step.take()?));
+            cross.steps.extend(migrations.searches.iter_mut().filter_map(take));
+        }
+    }
+}
