@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use controlplane::api::ShardPlacement;
 use controlplane::jobs::JobService;
 use controlplane::mesh::{INBOUND, LATENCY_BOUNDS_MS, Traffic, TrafficByCallee, TrafficWindow};
 use controlplane::stats::{NodeStats, RequestStats, ShardLoad, SlowCommand, StatsSource};
@@ -77,6 +78,19 @@ impl StatsSource for NodeStatsSource {
             }
         }
         stats
+    }
+
+    fn shard_placement(&self) -> Option<ShardPlacement> {
+        let each =
+            |read: fn(&ShardHandle) -> u64| self.shards.iter().map(move |(shard, _)| read(shard));
+        let locked_ns = each(|shard| shard.shard_stats.all_slots_locked_ns.get()).max()?;
+        (self.shards.len() > 1).then(|| ShardPlacement {
+            shards: self.shards.len() as u64,
+            key_shards: each(|shard| shard.shard_stats.key_shards.get()).sum(),
+            connection_shards: each(|shard| shard.shard_stats.connection_shards.get()).sum(),
+            all_slots_locked_ms: locked_ns / 1_000_000,
+            busy_ms: each(|shard| shard.loop_stats.busy_ns.get()).sum::<u64>() / 1_000_000,
+        })
     }
 
     fn slow_commands(&self) -> Vec<SlowCommand> {

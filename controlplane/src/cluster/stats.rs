@@ -23,6 +23,8 @@ pub(super) const EDGES: u8 = 52;
 pub trait StatsSource: Send + Sync {
     /// The node's counters.
     fn stats(&self) -> NodeStats;
+    /// The placement of keys and Redis connections; `None` on a node with one shard. Never blocks.
+    fn shard_placement(&self) -> Option<crate::api::ShardPlacement>;
     /// The latest entries of SLOWLOG.
     fn slow_commands(&self) -> Vec<SlowCommand>;
     /// The rates of requests that the node's routes send to services.

@@ -118,6 +118,7 @@ impl ControlPlane {
             revision: self.known().revision(),
             stale,
             scheduler: self.scheduler_status(),
+            placement: self.peer.data_plane.as_ref().and_then(|it| it.stats().shard_placement()),
             nodes,
         }
     }

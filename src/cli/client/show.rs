@@ -2,7 +2,9 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use controlplane::api::{Action, History, Item, NodeStatus, Outcome, Status, Written};
+use controlplane::api::{
+    Action, History, Item, NodeStatus, Outcome, ShardPlacement, Status, Written,
+};
 use controlplane::placement::{CacheMove, CacheRole, CacheShare, CacheStatus};
 use controlplane::table::table;
 use serde::Serialize;
@@ -142,7 +144,23 @@ pub(super) fn status(status: &Status) -> String {
             state(node, status.revision),
         ]
     }));
-    text + &table(&rows) + &cache(&status.nodes)
+    text + &table(&rows)
+        + &cache(&status.nodes)
+        + &status.placement.map(placement).unwrap_or_default()
+}
+
+/// The last lines of `status`, for a node with several shards.
+fn placement(placement: ShardPlacement) -> String {
+    let ShardPlacement { shards, key_shards, connection_shards, all_slots_locked_ms, busy_ms } =
+        placement;
+    let mut text = format!(
+        "\nshards of this node: {shards}, keys on {key_shards}, Redis connections on {connection_shards}, all keys locked for {:.1} s\n",
+        all_slots_locked_ms as f64 / 1e3
+    );
+    if key_shards > 1 && all_slots_locked_ms >= (busy_ms / 10).max(1_000) {
+        text += "scripts or commands often lock all keys; they run faster with --key-shards 1\n";
+    }
+    text
 }
 
 /// The second table of `status`, if the cache is replicated.
