@@ -15,7 +15,7 @@ use super::trace::Trace;
 use super::world::World;
 
 /// Lets a client ask, on a connection by its number, without waiting for the answers.
-fn ask(world: &mut World<'_>, client: usize, requests: &[&str]) -> Rc<RefCell<Vec<Value>>> {
+pub fn ask(world: &mut World<'_>, client: usize, requests: &[&str]) -> Rc<RefCell<Vec<Value>>> {
     let mut asked = Vec::new();
     for (words, silent) in requests.iter().zip(silent(requests)) {
         let request = Request::of(asked.len() as u32, words);

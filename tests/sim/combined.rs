@@ -9,7 +9,7 @@ use shards::command::STARTUP_BYTES;
 use shards::store::EvictionPolicy;
 
 use super::client::{Client, Role};
-use super::plan::{DATABASE_BYTES, Fault, Plan};
+use super::plan::{Fault, Plan};
 use super::roles::{self, Atomic, Bank, Queues};
 use super::trace::Trace;
 use super::world::World;
@@ -35,17 +35,25 @@ const POLICIES: [EvictionPolicy; 6] = [
 #[test]
 fn combined_seeds() {
     for seed in seeds::wanted(SEEDS) {
-        seeds::check(seed, "combined::combined_seeds", run);
+        seeds::check(seed, "combined::combined_seeds", |seed, trace| run(seed, 0, trace));
     }
 }
 
-fn run(seed: u64, trace: &mut Trace) -> Result<(), String> {
+#[test]
+fn combined_seeds_with_fewer_key_shards() {
+    for seed in seeds::wanted(SEEDS) {
+        let name = "combined::combined_seeds_with_fewer_key_shards";
+        seeds::check(seed, name, |seed, trace| run(seed, if seed % 4 == 0 { 2 } else { 1 }, trace));
+    }
+}
+
+fn run(seed: u64, key_shards: u16, trace: &mut Trace) -> Result<(), String> {
     let mut rng = Rng::new(seed);
     let shards = *rng.pick(&[1, 2, 3, 3, 4]);
     let mut plan = Plan::quiet(shards, &mut rng);
     let policy = rng.below(POLICIES.len());
-    let limit =
-        usize::from(shards) * (STARTUP_BYTES + DATABASE_BYTES) + rng.between(50_000, 200_000);
+    plan.settings.key_shards = key_shards;
+    let limit = plan.empty_bytes() + rng.between(50_000, 200_000);
     (plan.settings.policy, plan.settings.maxmemory) = (POLICIES[policy], limit as u64);
     plan.faults = vec![Fault::Stall, Fault::Delay, Fault::Reset];
     let mut world = World::with(plan, rng, None, trace);

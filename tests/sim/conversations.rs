@@ -5,10 +5,11 @@
 
 use std::collections::BTreeMap;
 
-use dataplane::driver::sim::Read;
+use dataplane::driver::sim::{Read, Rng};
 use shards::time::Nanos;
 
 use super::format::{self, Exchange, Section, Step};
+use super::plan::Plan;
 use super::resp::{self, Value};
 use super::trace::Trace;
 use super::world::World;
@@ -109,6 +110,10 @@ fn play(world: &mut World<'_>, section: &Section, protocol: u8, wrong: &mut Vec<
             }
             talk
         });
+        if world.plan.settings.key_shards > 0 {
+            world.change_connection_shards();
+            world.settle();
+        }
         if !exchange.args.is_empty() {
             talk.send(world, &exchange.args);
         }
@@ -148,18 +153,21 @@ fn conversations_hold_in_process() {
     for path in &files {
         let file = format::parse(&std::fs::read_to_string(path).unwrap());
         let name = path.file_name().unwrap().to_string_lossy();
-        for shards in 1..=3 {
+        for (shards, key_shards) in [(1, 0), (2, 0), (3, 0), (3, 1)] {
             let mut trace = Trace::new(false);
-            let mut world = World::quiet(shards, shards.into(), &mut trace);
+            let mut rng = Rng::new(shards.into());
+            let mut plan = Plan::quiet(shards, &mut rng);
+            plan.settings.key_shards = key_shards;
+            let mut world = World::with(plan, rng, None, &mut trace);
             let sections = file.sections.iter();
             for section in sections.filter(|one| !NEED_A_REAL_CLOCK.contains(&&*one.title)) {
                 for protocol in [2, 3] {
                     if section.only.is_none_or(|only| only == protocol) {
                         let mut here = Vec::new();
                         played += play(&mut world, section, protocol, &mut here);
-                        wrong.extend(
-                            here.iter().map(|text| format!("{name}, {shards} shards, {text}")),
-                        );
+                        wrong.extend(here.iter().map(|text| {
+                            format!("{name}, {shards} shards, key-shards {key_shards}, {text}")
+                        }));
                     }
                 }
             }

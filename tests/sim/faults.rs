@@ -54,6 +54,10 @@ impl World<'_> {
 
     /// Lets happen what is due.
     pub fn inject(&mut self) {
+        if self.plan.settings.key_shards > 0 && !self.healed && self.trace.steps.is_multiple_of(150)
+        {
+            self.change_connection_shards();
+        }
         while let Some(entry) = self.due.first_entry() {
             if *entry.key() > self.trace.steps {
                 return;
@@ -113,6 +117,13 @@ impl World<'_> {
             _ => {}
         }
         true
+    }
+
+    /// Spreads the connections over a random number of shards, so that they move.
+    pub fn change_connection_shards(&mut self) {
+        let shards = self.rng.between(1, self.node.len()) as u16;
+        self.trace.tell(format_args!("-- connections on {shards} shards"));
+        self.node.set_connection_shards(shards);
     }
 
     fn let_client_go(&mut self, fault: Fault) -> bool {

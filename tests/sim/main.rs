@@ -12,6 +12,7 @@ mod client;
 mod combined;
 mod conversations;
 mod faults;
+mod key_shards;
 mod linearizability;
 mod node;
 mod plan;

@@ -59,6 +59,7 @@ struct Shard {
 pub struct Node {
     pub net: Rc<RefCell<Net>>,
     shards: Vec<Shard>,
+    settings: Publisher<Settings>,
 }
 
 fn facts(shards: u16) -> NodeInfo {
@@ -141,7 +142,20 @@ impl Node {
             Shard { server, state: State::Working, control: control.clone(), waker, mesh: stats }
         };
         let shards = node.iter().enumerate().map(shard).collect();
-        Self { net, shards }
+        Self { net, shards, settings: published }
+    }
+
+    /// Changes `connection-shards`, unless earlier settings have not reached all shards yet.
+    pub fn set_connection_shards(&self, connection_shards: u16) {
+        let change = |old: &Settings| Ok::<_, ()>(Settings { connection_shards, ..old.clone() });
+        if self.settings.update(change).is_ok() {
+            self.shards[0].waker.wake();
+        }
+    }
+
+    /// Connections that have moved between shards.
+    pub fn moved_connections(&self) -> u64 {
+        self.shards.iter().map(|shard| shard.control.shard_stats.moved_connections.get()).sum()
     }
 
     /// Gives it certificates for the clients that speak TLS.

@@ -3,6 +3,7 @@
 use super::roles;
 use dataplane::driver::sim::{FaultRates, Rng};
 use shards::command::STARTUP_BYTES;
+use shards::partition::Partition;
 use shards::settings::{OutputLimit, Settings};
 use shards::store::EvictionPolicy;
 
@@ -61,7 +62,7 @@ pub const FAULTS: [Fault; 15] = [
 ];
 
 /// What a shard needs for a database with one key.
-pub const DATABASE_BYTES: usize = 263_000;
+const DATABASE_BYTES: usize = 263_000;
 
 /// See the module's text.
 pub struct Plan {
@@ -165,6 +166,14 @@ impl Plan {
     /// Whether a client has to ask for much at a time.
     pub fn asks_much(&self, client: usize) -> bool {
         client == 0 && self.has(Fault::LateRead) || self.has(Fault::FullRings)
+    }
+
+    /// The memory that the node uses when each key shard has one key.
+    pub fn empty_bytes(&self) -> usize {
+        let partition =
+            Partition::new(self.shards).unwrap().with_key_shards(self.settings.key_shards);
+        usize::from(self.shards) * STARTUP_BYTES
+            + usize::from(partition.key_shards()) * DATABASE_BYTES
     }
 
     pub fn has(&self, fault: Fault) -> bool {

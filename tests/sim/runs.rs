@@ -19,6 +19,7 @@ pub struct Run {
     pub operations: usize,
     pub undecided: usize,
     pub doorbells: u64,
+    pub moved_connections: u64,
     /// Pipelined requests that went together, how often and how many.
     pub request_runs: (u64, u64),
     pub shards: u16,
@@ -31,7 +32,11 @@ pub fn check(seed: u64) -> Run {
 }
 
 fn run(seed: u64, trace: &mut Trace) -> Result<Run, String> {
-    let mut world = World::new(seed, trace);
+    play(World::new(seed, trace))
+}
+
+/// Runs the clients and faults of a world's plan, and checks all invariants.
+pub fn play(mut world: World<'_>) -> Result<Run, String> {
     let said = teardown::converse(&mut world, roles::preface())?;
     if said != [Value::ok(), Value::ok()] {
         return Err(format!("the preface: {said:?}, {:?} bytes", world.node.memory_used()));
@@ -50,6 +55,7 @@ fn run(seed: u64, trace: &mut Trace) -> Result<Run, String> {
         operations: world.checks.operations,
         undecided: world.checks.undecided,
         doorbells: world.node.doorbells(),
+        moved_connections: world.node.moved_connections(),
         request_runs: world.node.request_runs(),
         shards: world.plan.shards,
         happened: world.happened,

@@ -8,6 +8,7 @@ pub(crate) mod cluster_isolation;
 pub(crate) mod crashes;
 pub(crate) mod durability;
 pub(crate) mod follow;
+mod key_shards;
 mod memory_limit;
 pub(crate) mod replication;
 pub(crate) mod sharding;

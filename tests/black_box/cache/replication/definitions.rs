@@ -35,8 +35,17 @@ fn check(node: &Node, name: &str) {
 
 #[test]
 fn definitions_survive_a_failover() {
+    fail_over(|options| options);
+}
+
+#[test]
+fn definitions_reach_shards_without_keys() {
+    fail_over(|options| options.arg("--key-shards=1").arg("--connection-shards=3"));
+}
+
+fn fail_over(adjust: fn(Options) -> Options) {
     isolated(|| {
-        let mut cluster = Cluster::start(|_, options| options);
+        let mut cluster = Cluster::start(|_, options| adjust(options));
         write(cluster.node(0), "resynced");
         cluster.replicate("");
         write(cluster.node(1), "streamed");

@@ -1,0 +1,113 @@
+//! Nodes on which only some shards own keys, while connections keep moving between the shards.
+
+use std::ops::Range;
+
+use dataplane::driver::sim::Rng;
+
+use super::cases::{ask, say};
+use super::plan::{Fault, Plan};
+use super::resp::Value;
+use super::trace::Trace;
+use super::world::World;
+use super::{runs, seeds};
+
+const SEEDS: Range<u64> = 0..100;
+
+#[test]
+fn key_shard_seeds() {
+    let (mut runs, mut moves) = (0, 0);
+    for seed in seeds::wanted(SEEDS) {
+        moves += seeds::check(seed, "key_shards::key_shard_seeds", run).moved_connections;
+        runs += 1;
+    }
+    assert!(moves > runs, "{moves} connections moved in {runs} runs");
+}
+
+fn run(seed: u64, trace: &mut Trace) -> Result<runs::Run, String> {
+    let mut rng = Rng::new(seed);
+    let mut plan = Plan::of(&mut rng);
+    let spare_bytes = plan.settings.maxmemory.checked_sub(plan.empty_bytes() as u64);
+    (plan.shards, plan.settings.key_shards) = *rng.pick(&[(2, 1), (3, 1), (4, 1), (3, 2), (4, 3)]);
+    plan.settings.maxmemory = spare_bytes.map_or(0, |bytes| bytes + plan.empty_bytes() as u64);
+    // These still occur, but some placements may avoid them, so the run must not wait for them.
+    plan.faults.retain(|fault| !matches!(fault, Fault::FullRings | Fault::Starved));
+    runs::play(World::with(plan, rng, None, trace))
+}
+
+/// A node with three shards, the first of which owns all keys.
+fn one_key_shard(seed: u64, trace: &mut Trace) -> World<'_> {
+    let mut rng = Rng::new(seed);
+    let mut plan = Plan::quiet(3, &mut rng);
+    plan.settings.key_shards = 1;
+    World::with(plan, rng, None, trace)
+}
+
+/// A script that builds its key's name, and takes several turns between its read and its write.
+const SLOW_INCREMENT: &str = "EVAL local\tk='co'..'unt';local\tn=redis.call('GET',k)or(0);\
+    for\ti=1,600\tdo\tredis.call('EXISTS',k)end;redis.call('SET',k,n+1);return(n+1) 0";
+
+#[test]
+fn forwarded_scripts_are_atomic() {
+    for seed in 0..10 {
+        let mut trace = Trace::new(false);
+        let mut world = one_key_shard(seed, &mut trace);
+        let requests = [SLOW_INCREMENT, "INCR count", SLOW_INCREMENT, SLOW_INCREMENT];
+        let mut counts = Vec::new();
+        for _ in 0..4 {
+            world.change_connection_shards();
+            let replies: Vec<_> = (0..5).map(|client| ask(&mut world, client, &requests)).collect();
+            let is_done =
+                |_: &World<'_>| replies.iter().all(|it| it.borrow().len() == requests.len());
+            world.run(is_done, false).unwrap();
+            for replies in replies {
+                let own: Vec<i64> = replies.borrow().iter().map(Value::int).collect();
+                assert!(own.is_sorted(), "seed {seed}: {own:?}");
+                counts.extend(own);
+            }
+        }
+        counts.sort_unstable();
+        assert_eq!(counts, (1..=80).collect::<Vec<_>>(), "seed {seed}");
+    }
+}
+
+#[test]
+fn client_list_finds_connections_in_transit() {
+    const CLIENTS: usize = 6;
+    let mut trace = Trace::new(false);
+    let mut world = one_key_shard(1, &mut trace);
+    (0..CLIENTS).for_each(|client| drop(say(&mut world, client, &["PING"])));
+    for round in 0..200 {
+        world.change_connection_shards();
+        let pongs: Vec<_> = (1..CLIENTS).map(|client| ask(&mut world, client, &["PING"])).collect();
+        let list = say(&mut world, 0, &["CLIENT LIST"]).concat();
+        assert_eq!(list.matches(" laddr=").count(), CLIENTS, "round {round}: {list}");
+        world.run(|_| pongs.iter().all(|pong| pong.borrow().len() == 1), false).unwrap();
+    }
+    assert!(world.node.moved_connections() > 100);
+}
+
+#[test]
+fn clients_of_the_only_key_shard_wake_no_other_shard() {
+    let mut trace = Trace::new(false);
+    let mut world = one_key_shard(1, &mut trace);
+    world.healed = true; // keeps the placement as it is
+    say(&mut world, 0, &[SLOW_INCREMENT]); // the other shards learn the script
+    let before = world.node.doorbells();
+    let requests = [
+        "MSET a 1 b 2",
+        "MGET a b",
+        SLOW_INCREMENT,
+        "MULTI",
+        SLOW_INCREMENT,
+        "EXEC",
+        "PUBLISH news 1",
+        "DBSIZE",
+        "KEYS *",
+        "SCAN 0",
+        "FLUSHALL",
+    ];
+    let replies: Vec<_> = (0..4).map(|client| ask(&mut world, client, &requests)).collect();
+    world.run(|_| replies.iter().all(|it| it.borrow().len() == requests.len()), false).unwrap();
+    assert!(replies.iter().all(|it| !it.borrow().iter().any(Value::is_error)));
+    assert_eq!(world.node.doorbells(), before);
+}
