@@ -228,6 +228,7 @@ impl RespServer {
         session.connection = number_of(key);
         let mut conn = Box::new(Conn { mobility, received, sent, ..Conn::new(key, session) });
         conn.input.unread = unread;
+        conn.reply.protocol = conn.session.protocol;
         self.parse_later(&mut conn);
         self.conns.put(conn);
         self.clients += 1;

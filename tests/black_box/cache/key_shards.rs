@@ -6,7 +6,7 @@ use rustix::process::Signal;
 use support::commands::must;
 use support::http_node::{Folder, counter};
 use support::upgrade::Installation;
-use support::{Client, Node, Options, eventually, on_each_driver, resp};
+use support::{Client, Node, Options, Value, eventually, on_each_driver, resp};
 
 const SOON: Duration = Duration::from_secs(20);
 const LIBRARY: &str = "#!lua name=lib\nredis.register_function('one', function() return 1 end)";
@@ -47,6 +47,7 @@ fn connections_move_with_their_state(driver: &str) {
         spread_connections(&node, shards);
         eventually("the connections have moved", SOON, || {
             for (n, client) in clients.iter_mut().enumerate() {
+                assert_eq!(client.call("GET missing"), Value::Null, "a reply in RESP3");
                 count += 1;
                 assert_eq!(client.call("INCR count").int(), count);
                 let info = client.call("CLIENT INFO").text();
