@@ -15,6 +15,9 @@ use crate::http;
 /// An upper bound of the bytes around a chunk.
 const CHUNK_FRAMING_BYTES: usize = 24;
 
+/// The queued bytes of an [`Output`], and the retained buffers between them.
+pub(crate) type UnsentOutput = (Vec<u8>, Vec<(usize, RetainedBuffer)>);
+
 /// A connection's queued output, and the state of its in-flight send.
 #[derive(Debug, Default)]
 pub(crate) struct Output {
@@ -114,7 +117,7 @@ impl Output {
     }
 
     /// Adopts the unsent output of another connection.
-    pub(crate) fn put_back(&mut self, unsent: (Vec<u8>, Vec<(usize, RetainedBuffer)>)) {
+    pub(crate) fn put_back(&mut self, unsent: UnsentOutput) {
         debug_assert_eq!(self.encoded(), 0, "it is the first to be sent");
         (self.bytes, self.kept) = unsent;
         self.kept_bytes = self.kept.iter().map(|(_, kept)| kept.size()).sum();
@@ -150,7 +153,7 @@ impl Output {
     }
 
     /// Removes and returns the queued output.
-    pub(crate) fn take(&mut self) -> (Vec<u8>, Vec<(usize, RetainedBuffer)>) {
+    pub(crate) fn take(&mut self) -> UnsentOutput {
         self.kept_bytes = 0;
         (std::mem::take(&mut self.bytes), std::mem::take(&mut self.kept))
     }

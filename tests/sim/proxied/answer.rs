@@ -71,6 +71,18 @@ pub fn chunked(content: &[u8], rng: &mut Rng) -> Vec<u8> {
     out
 }
 
+/// The surplus after a long response. It is valid, so only the proxy can keep it from a client.
+const FORGED: &[u8] = b"HTTP/1.1 200 OK\r\nX-Answer: forged\r\nContent-Length: 0\r\n\r\n";
+/// The simulated kernel cuts even short reads, which makes their surplus look like a late arrival.
+const FORGED_FROM_BYTES: usize = 8 << 10;
+
+impl Answer {
+    /// Whether a forged response follows. Its start must arrive together with the end of this one.
+    pub fn has_forgery(&self) -> bool {
+        self.excess && self.len >= FORGED_FROM_BYTES
+    }
+}
+
 const GARBAGE: [&str; 5] = [
     "SSH-2.0-dropbear\r\n\r\n",
     "HTTP/1.1 2x0 OK\r\n\r\n",
@@ -197,8 +209,11 @@ fn stops(dice: &mut Dice<'_>, answer: &mut Answer) {
         answer.stop = Some((at, Action::Close));
     } else if dice.falls(Event::Stalls, 8) && !ends_with_it {
         answer.stop = Some((at, Action::Stall));
-    } else if dice.falls(Event::Excess, 5) && !ends_with_it && !answer.closes {
+    } else if dice.falls(Event::Excess, if len >= FORGED_FROM_BYTES { 60 } else { 5 })
+        && !ends_with_it
+        && !answer.closes
+    {
         (answer.excess, answer.len) = (true, len);
-        answer.bytes.extend(b"and more");
+        answer.bytes.extend(if len >= FORGED_FROM_BYTES { FORGED } else { b"and more" });
     }
 }

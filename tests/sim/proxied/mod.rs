@@ -41,6 +41,7 @@ struct Run {
     replays: u64,
     truncated: u64,
     doorbells: u64,
+    splices: u64,
     happened: BTreeMap<Event, u64>,
     causes: BTreeMap<String, u64>,
 }
@@ -54,7 +55,7 @@ fn run(seed: u64, trace: &mut Trace) -> Result<Run, String> {
     let (admitted, refused) = limits::hold(&world.log, end)?;
     teardown::leave_nothing(&mut world)?;
     teardown::drain(&mut world)?;
-    let log = &world.log;
+    let (log, splices) = (&world.log, world.node.net.borrow().counts.splices);
     Ok(Run {
         hash: world.trace.hash(),
         steps: world.trace.steps,
@@ -65,6 +66,7 @@ fn run(seed: u64, trace: &mut Trace) -> Result<Run, String> {
         replays: log.replays,
         truncated: log.truncated,
         doorbells: world.node.doorbells(),
+        splices,
         happened: log.happened.clone(),
         causes: log.causes.clone(),
     })
@@ -100,6 +102,7 @@ fn proxy_seeds() {
         sum.replays += run.replays;
         sum.truncated += run.truncated;
         sum.doorbells += run.doorbells;
+        sum.splices += run.splices;
         sum.shards |= 1 << run.shards;
         run.happened.iter().for_each(|(e, n)| *sum.happened.entry(*e).or_default() += n);
         run.causes.iter().for_each(|(c, n)| *sum.causes.entry(c.clone()).or_default() += n);
@@ -127,6 +130,7 @@ fn proxy_seeds() {
         for cause in CAUSES {
             assert!(sum.causes.contains_key(cause), "all seeds failed: nobody was told {cause}");
         }
+        assert!(sum.splices > 0, "all seeds failed: nothing was spliced");
         let all = sum.refused > 0 && sum.replays > 0 && sum.truncated > 0 && sum.doorbells > 0;
         assert!(all && sum.shards == 0b1110, "all seeds failed: nothing of a kind happened");
     }

@@ -4,7 +4,7 @@
 
 mod teardown;
 
-use dataplane::driver::sim::{Net, Read};
+use dataplane::driver::sim::{Direction, Net, Read};
 use shards::time::Nanos;
 
 use super::super::trace::Trace;
@@ -119,7 +119,9 @@ impl Conn {
         if self.gone || self.stalled {
             return false;
         }
-        net.is_readable(self.link) || self.idle_deed || self.unwritten() && net.room(self.link) > 0
+        let min_room = 1 + usize::from(self.answer.as_ref().is_some_and(Answer::has_forgery));
+        let can_write = self.unwritten() && net.room(self.link) >= min_room;
+        net.is_readable(self.link) || self.idle_deed || can_write
     }
 
     /// Bytes up to which it writes before something happens.
@@ -290,9 +292,16 @@ impl Conn {
         let Some(answer) = &self.answer else { return };
         if self.written < limit {
             let left = limit - self.written;
-            let most = if dice.rng.chance(60) { left } else { dice.rng.between(1, left) };
-            let n = net.write(self.link, &answer.bytes[self.written..self.written + most]);
+            let wanted = if dice.rng.chance(60) { left } else { dice.rng.between(1, left) };
+            let mut end = self.written + wanted.min(net.room(self.link));
+            if answer.has_forgery() && end == answer.len {
+                end -= 1;
+            }
+            let n = net.write(self.link, &answer.bytes[self.written..end]);
             self.written += n;
+            if answer.has_forgery() && self.written > answer.len {
+                net.deliver(self.link, Direction::Up, usize::MAX);
+            }
             trace.mix(&[n as u64]);
             trace.tell(format_args!(
                 "server {} link {} writes {n} of {left} for {:?}{}",
@@ -335,7 +344,7 @@ impl Conn {
             }
             return;
         }
-        self.last |= answer.closes || !answer.sound && !self.spoiled;
+        self.last |= answer.closes || answer.has_forgery() || !answer.sound && !self.spoiled;
         self.spoiled |= answer.excess;
         if !self.asked_whole {
             return; // the rest of the request is read

@@ -79,6 +79,7 @@ impl<'a> World<'a> {
             rng.draw(),
             Some(served.clone()),
         );
+        node.net.borrow_mut().can_splice = !seed.is_multiple_of(3);
         let log = RequestLog {
             generations: vec![Generation { map, from: Nanos(0), until: None }],
             ..RequestLog::default()

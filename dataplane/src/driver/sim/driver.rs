@@ -20,8 +20,8 @@ use super::link::{CloseState, Server, move_front};
 use super::net::{Conn, Net, Receive};
 use super::socket::SimSocket;
 use crate::driver::{
-    ConnKey, Driver, DriverKind, Event, ListenerId, Payload, RECEIVE_BUFFER_BYTES, RecvBuffer,
-    RetainedBuffer, SEND_CHUNK_BYTES, Socket, Wait, Waker,
+    ConnKey, Driver, DriverKind, Event, ListenerId, Payload, RECEIVE_BUFFER_BYTES, ReceiveMode,
+    RecvBuffer, RetainedBuffer, SEND_CHUNK_BYTES, Socket, Wait, Waker,
 };
 
 /// One shard's driver on a simulated [`Net`].
@@ -58,6 +58,13 @@ impl SimDriver {
             conn.receive = Receive::Off;
             if !net.rng.chance(rules.late_reads) {
                 return;
+            }
+        }
+        let is_stepwise = conn.direct.mode != ReceiveMode::Buffers;
+        if !net.links[number].up.arrived.is_empty() {
+            conn.direct.is_declined = conn.direct.notifies() && !stopping;
+            if conn.direct.is_declined {
+                return events.push(Event::Received(key, RecvBuffer::NOTIFICATION));
             }
         }
         loop {
@@ -100,7 +107,7 @@ impl SimDriver {
             ));
             self.buffers_in_use += 1;
             // The ring may bring several in one turn, epoll brings one.
-            if rules.sends_at_once || stopping || net.rng.chance(50) {
+            if rules.sends_at_once || stopping || is_stepwise || net.rng.chance(50) {
                 return;
             }
         }
@@ -182,7 +189,7 @@ impl Driver for SimDriver {
         };
         let mut net = self.net.borrow_mut();
         let link = socket.number() as usize;
-        let conn = Conn { link, receive: Receive::On, sending: None };
+        let conn = Conn { link, receive: Receive::On, sending: None, direct: Default::default() };
         let key = net.hosts[self.me].conns.put(conn);
         let link = &mut net.links[link];
         link.server = Server::Open(self.me, key);
@@ -205,7 +212,7 @@ impl Driver for SimDriver {
         if let Some(conn) = self.net.borrow_mut().slot_mut(self.me, key)
             && conn.receive == Receive::On
         {
-            conn.receive = Receive::Stopping;
+            (conn.receive, conn.direct.is_declined) = (Receive::Stopping, false);
         }
     }
 
@@ -213,6 +220,52 @@ impl Driver for SimDriver {
         if let Some(conn) = self.net.borrow_mut().slot_mut(self.me, key) {
             conn.receive = Receive::On;
         }
+    }
+
+    fn is_plain_socket(&self, _: ConnKey) -> bool {
+        self.net.borrow().can_splice
+    }
+
+    fn has_free_pipe(&self) -> bool {
+        self.net.borrow().can_splice
+    }
+
+    fn set_receive_mode(&mut self, key: ConnKey, mode: ReceiveMode) {
+        let mut net = self.net.borrow_mut();
+        if net.can_splice
+            && let Some(conn) = net.slot_mut(self.me, key)
+        {
+            conn.direct.mode = mode;
+        }
+    }
+
+    fn splice(&mut self, from: ConnKey, _: ConnKey, max: usize) -> Option<RetainedBuffer> {
+        let net = &mut *self.net.borrow_mut();
+        let conn = net.hosts[self.me].conns.get_mut(from)?;
+        let (arrived, mut bytes) = (&mut net.links[conn.link].up.arrived, Vec::new());
+        let len = arrived.len().min(max).min(SEND_CHUNK_BYTES);
+        if len == 0 || net.rng.chance(5) {
+            return None; // as when no pipe is free
+        }
+        move_front(arrived, len, &mut bytes);
+        conn.direct.is_declined = false;
+        net.counts.splices += 1;
+        Some(RetainedBuffer::of_heap(Rc::new(bytes.into()), len))
+    }
+
+    fn unacknowledged(&self, key: ConnKey) -> usize {
+        let net = self.net.borrow();
+        let link = net.slot(self.me, key).map(|conn| conn.link);
+        let queue = link.filter(|it| net.vanished.contains_key(it)).map(|it| &net.links[it].down);
+        queue.map_or(0, |queue| queue.wire.len() + queue.arrived.len())
+    }
+
+    fn unresponsive_for(&self, key: ConnKey) -> Nanos {
+        let net = self.net.borrow();
+        let since = net.slot(self.me, key).and_then(|conn| net.vanished.get(&conn.link));
+        since
+            .filter(|_| self.unacknowledged(key) > 0)
+            .map_or(Nanos(0), |it| net.now().mono.since(*it))
     }
 
     fn send(&mut self, key: ConnKey, payload: Payload) -> Option<Payload> {

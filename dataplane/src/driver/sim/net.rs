@@ -5,7 +5,7 @@
 #![forbid(unsafe_code)]
 
 use std::cell::RefCell;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -18,6 +18,7 @@ use super::Rng;
 use super::link::{CloseState, Direction, Link, Read, Server, move_front};
 use super::socket::SimSocket;
 use crate::driver::conn_slots::ConnSlots;
+use crate::driver::direct::DirectState;
 use crate::driver::{ConnKey, Event, ListenerId, Payload};
 
 /// The limits and fault probabilities of a simulated network.
@@ -48,6 +49,8 @@ pub struct Counts {
     pub late_reads: u64,
     /// Receives put off for want of buffers.
     pub starved: u64,
+    /// Pieces that were spliced.
+    pub splices: u64,
 }
 
 /// A simulated network with its clocks.
@@ -60,6 +63,10 @@ pub struct Net {
     pub rates: FaultRates,
     /// The faults that have occurred.
     pub counts: Counts,
+    /// Whether the drivers offer [`crate::driver::Driver::splice`].
+    pub can_splice: bool,
+    /// Links whose peer acknowledges nothing, and since when.
+    pub(super) vanished: BTreeMap<usize, Nanos>,
     pub(super) rng: Rng,
     /// Pending outgoing connects: the link and its destination.
     connects: VecDeque<(usize, SocketAddr)>,
@@ -92,6 +99,7 @@ pub(super) struct Conn {
     pub(super) link: usize,
     pub(super) receive: Receive,
     pub(super) sending: Option<Payload>,
+    pub(super) direct: DirectState,
 }
 
 impl Net {
@@ -104,6 +112,8 @@ impl Net {
             hosts: (0..drivers).map(|_| SimHost::default()).collect(),
             rates,
             counts: Counts::default(),
+            can_splice: false,
+            vanished: BTreeMap::new(),
             rng: Rng::new(seed),
             connects: VecDeque::new(),
         }))
@@ -217,6 +227,11 @@ impl Net {
     /// read.
     pub fn reset(&mut self, link: usize, lose_arrived: bool) {
         self.links[link].reset_by_client(lose_arrived);
+    }
+
+    /// Makes the peer vanish: from now on, its unread bytes count as unacknowledged.
+    pub fn vanish(&mut self, link: usize) {
+        self.vanished.insert(link, self.mono);
     }
 
     /// The links and directions that have data on the wire.

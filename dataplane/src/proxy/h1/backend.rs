@@ -54,8 +54,10 @@ pub(in crate::proxy) struct BackendConn {
 /// The progress of the current response.
 #[derive(Debug, Default)]
 pub(super) struct ResponseState {
-    /// Whether any byte of the response has arrived.
-    pub(super) has_begun: bool,
+    /// Whether the connection has left the pool and has not sent any byte of the request yet.
+    pub(super) is_unrequested: bool,
+    /// Bytes of the response that have arrived, including its head.
+    pub(super) received_bytes: usize,
     /// Received bytes that could not be parsed yet.
     pub(super) input: Vec<u8>,
     pub(super) scan: Scan,
@@ -89,6 +91,10 @@ impl BackendConn {
             has_ended: false,
             shutdown_pending: false,
         })
+    }
+
+    pub(in crate::proxy) fn is_connecting(&self) -> bool {
+        matches!(self.state, State::Connecting(_))
     }
 
     /// Appends the head that `write` produces, and starts `replay` with a copy of it.
@@ -160,6 +166,7 @@ impl HttpProxy {
         let backend = self.h1.backends.get(self.backends.pool.take(target.slot)?)?;
         debug_assert_eq!(backend.state, State::Idle, "the pool has only idle connections");
         (backend.state, backend.target, backend.is_reused) = (State::Busy(id), *target, true);
+        backend.response.is_unrequested = true;
         self.stats.reused.add(1);
         self.stats.idle_upstreams.set(self.backends.pool.idle() as u64);
         Some(backend.key)
@@ -204,9 +211,10 @@ impl HttpProxy {
     ) {
         let Some(backend) = self.h1.backends.get(key) else { return };
         backend.out.send.unlist();
-        if matches!(backend.state, State::Connecting(_)) || backend.has_send_failed {
+        if backend.is_connecting() || backend.has_send_failed {
             return;
         }
+        backend.response.is_unrequested = false;
         let sent = backend.out.flush(cx.driver, key, self.now.mono);
         backend.out.account(&mut self.io.pending);
         if let Some(payload) = sent {

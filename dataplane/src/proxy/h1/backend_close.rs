@@ -11,6 +11,7 @@ use crate::proxy::HttpProxy;
 use crate::proxy::backend::connect::RetryReason;
 use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::{ExchangeId, Upstream};
+use crate::proxy::output::UnsentOutput;
 use crate::shard::Context;
 
 /// Idle connections to removed endpoints that are closed in one turn. Each takes about 10 us.
@@ -57,7 +58,29 @@ impl HttpProxy {
             return;
         };
         self.detach_upstream(cx, id);
-        if let Some(Upstream::Http1(next)) = self.fail_over(cx, id, error)
+        let upstream = self.fail_over(cx, id, error);
+        self.requeue_output(upstream, unsent);
+    }
+
+    /// Moves an unsent request to a new connection, because its pooled one has unsolicited bytes.
+    #[cold]
+    pub(super) fn replace_h1_backend<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+        id: ExchangeId,
+    ) {
+        let Some(backend) = self.h1.backends.get(key) else { return };
+        let (target, unsent) = (backend.target, backend.out.take());
+        self.detach_upstream(cx, id);
+        match self.connect(cx, id, target, false) {
+            Ok(upstream) => self.requeue_output(Some(upstream), unsent),
+            Err(error) => self.abort_exchange(cx, id, error),
+        }
+    }
+
+    fn requeue_output(&mut self, upstream: Option<Upstream>, unsent: UnsentOutput) {
+        if let Some(Upstream::Http1(next)) = upstream
             && let Some(backend) = self.h1.backends.get(next)
         {
             backend.out.put_back(unsent);
@@ -66,7 +89,7 @@ impl HttpProxy {
     }
 
     /// The connection has ended, by EOF (`UpstreamClosed`) or by a reset.
-    pub(super) fn h1_backend_ended<D: Driver>(
+    pub(in crate::proxy) fn h1_backend_ended<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
         key: ConnKey,
@@ -90,7 +113,8 @@ impl HttpProxy {
             }
             Some(_) => self.response_invalid(cx, id, ProxyError::Truncated),
             None => {
-                let (has_begun, was_reused) = (backend.response.has_begun, backend.is_reused);
+                let (has_begun, was_reused) =
+                    (backend.response.received_bytes > 0, backend.is_reused);
                 let reported =
                     if backend.has_send_failed { ProxyError::UpstreamReset } else { error };
                 // A backend may close a connection that it takes for idle, or whose client is slow.

@@ -3,7 +3,7 @@
 use shards::time::Nanos;
 
 use super::backend::State;
-use crate::driver::{ConnKey, Driver, RecvBuffer};
+use crate::driver::{ConnKey, Driver, RECEIVE_BUFFER_BYTES, RecvBuffer};
 use crate::http::{Body, BodyEvent, KnownHeader, Sender};
 use crate::proxy::HttpProxy;
 use crate::proxy::error::ProxyError;
@@ -14,6 +14,9 @@ use crate::shard::Context;
 
 /// A body of this length is received in large pieces, one at a time.
 const BULK_FROM_BYTES: u64 = 128 << 10;
+/// A response of this length may end exactly where a receive buffer or a splice ends, which leaves
+/// surplus bytes in the socket. Half a buffer leaves room for the overhead of TLS.
+const SURPLUS_CHECK_FROM_BYTES: usize = RECEIVE_BUFFER_BYTES / 2;
 
 /// The result of parsing the available bytes of a response.
 enum Progress {
@@ -34,8 +37,12 @@ impl HttpProxy {
         self.stats.upstream_bytes.add(loan.len() as u64);
         let response = &mut backend.response;
         match backend.state {
+            State::Busy(id) if response.is_unrequested => {
+                self.stats.unsolicited.add(1);
+                self.replace_h1_backend(cx, key, id);
+            }
             State::Busy(id) | State::Connecting(id) => {
-                response.has_begun = true;
+                response.received_bytes += loan.len();
                 backend.path.note_buffer(cx.driver, key);
                 let input = if response.input.is_empty() {
                     Input::new(cx.driver, loan, response.body.is_some())
@@ -178,8 +185,8 @@ impl HttpProxy {
         Ok(Some(head.status))
     }
 
-    /// Finishes a complete response. `has_surplus` means that unsolicited bytes follow it, so the
-    /// connection cannot be reused.
+    /// Finishes a complete response. A connection with surplus bytes is closed, or the next request
+    /// would get them as its response. `has_surplus` covers those that have already been received.
     pub(super) fn response_complete<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -198,6 +205,9 @@ impl HttpProxy {
                 cx.driver.set_bulk_receive(key, false);
             }
         }
+        let has_surplus = has_surplus
+            || backend.response.received_bytes >= SURPLUS_CHECK_FROM_BYTES
+                && cx.driver.recv_pending(key) > 0;
         if has_surplus {
             self.stats.unsolicited.add(1);
         }

@@ -104,6 +104,7 @@ impl HttpProxy {
         client.output(&mut self.io);
         client.out.push_retained(&mut self.io.buffers, piece, is_chunked);
         self.stats.upstream_bytes.add(len as u64);
+        backend.response.received_bytes += len;
         exchange.response.body_bytes += len as u64;
         exchange.deadlines.last_progress = self.now.mono;
         let Some(body) = body else {
