@@ -54,6 +54,19 @@ pub(super) fn origin(window: &[u8], at: usize) -> (Target, usize) {
     (Target { form: Form::Origin, path: Span::new(at, path), query, plain }, end)
 }
 
+/// Parses an origin-form target of any bytes except controls, whitespace and `#`.
+pub(super) fn lenient_origin(window: &[u8], span: Span) -> Option<Target> {
+    let (text, start) = (span.of(window), span.start as usize);
+    let is_allowed = |byte: &u8| *byte >= 0x80 || bytes::class(*byte) & QUERY != 0;
+    let mark = text.iter().position(|byte| *byte == b'?');
+    (text.starts_with(b"/") && text.iter().all(is_allowed)).then(|| Target {
+        form: Form::Origin,
+        path: Span::new(start, start + mark.unwrap_or(text.len())),
+        query: mark.map(|mark| Span::new(start + mark + 1, start + text.len())),
+        plain: false,
+    })
+}
+
 /// A whole target in any form. CONNECT takes authority form only, and OPTIONS alone takes `*`.
 pub(super) fn any(
     window: &[u8],

@@ -3,6 +3,7 @@
 //! No byte that delimits anything in HTTP/1.1 passes these checks. The framing of the text comes
 //! from the stream: without Content-Length and END_STREAM, a message is marked as chunked.
 
+use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
 
 use super::hpack::{Decoder, HpackError};
@@ -79,8 +80,12 @@ impl HeadText {
 
 impl Translator<'_> {
     fn field(&mut self, name: &[u8], value: &[u8]) -> Option<()> {
-        require(is_field_value(value))?;
+        require(bytes::value_end(value, 0) == value.len())?;
+        // RFC 9113 section 8.2.1 forbids whitespace around a value, but gRPC libraries and nginx
+        // send it. It means nothing in HTTP/1.1 either.
+        let (value, untrimmed_len) = (bytes::trim(value), value.len());
         if let [b':', name @ ..] = name {
+            require(value.len() == untrimmed_len)?;
             return self.pseudo_header(name, value);
         }
         require(is_lower_case_token(name))?;
@@ -164,7 +169,7 @@ impl Translator<'_> {
         require(!target.iter().any(|byte| bytes::is_ows(*byte)))?;
         append(self.text, [method, b" ", target, b" HTTP/1.1\r\n"]);
         if let Some(authority) = authority {
-            append(self.text, [b"host: ", authority, b"\r\n"]);
+            append(self.text, [b"host: ", first_address(authority), b"\r\n"]);
         }
         Some(())
     }
@@ -218,10 +223,17 @@ fn is_scheme(text: &[u8]) -> bool {
         && text.iter().all(|byte| byte.is_ascii_alphanumeric() || b"+-.".contains(byte))
 }
 
-/// A value has no control bytes, and no white space at either end.
+/// The first address of a list such as `10.0.0.1:80,10.0.0.2:80`, which gRPC clients send for the
+/// targets `ipv4:` and `ipv6:`. Any other authority is returned unchanged.
 #[inline]
-fn is_field_value(value: &[u8]) -> bool {
-    bytes::value_end(value, 0) == value.len() && bytes::trim(value).len() == value.len()
+fn first_address(authority: &[u8]) -> &[u8] {
+    let Some(comma) = authority.iter().position(|byte| *byte == b',') else { return authority };
+    let is_address = |text: &[u8]| {
+        str::from_utf8(text)
+            .is_ok_and(|text| text.parse::<SocketAddr>().is_ok() || text.parse::<IpAddr>().is_ok())
+    };
+    let is_list = authority.split(|byte| *byte == b',').all(is_address);
+    if is_list { &authority[..comma] } else { authority }
 }
 
 fn decimal(digits: &[u8]) -> Option<u64> {
