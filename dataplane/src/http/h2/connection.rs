@@ -86,6 +86,8 @@ pub(super) struct Windows {
     pub(super) received: i64,
     /// The sum by which the receive windows of open streams have grown.
     pub(super) growth: u32,
+    /// When the latest DATA frame arrived.
+    pub(super) last_data_at: Nanos,
 }
 
 /// One HTTP/2 connection. Methods append frames to `out`, and ignore streams that are closed.
@@ -134,7 +136,12 @@ impl<T: Copy> Connection<T> {
                 table_size: TableSize::Default,
                 goaway: None,
             },
-            windows: Windows { send: DEFAULT_WINDOW.into(), received: 0, growth: 0 },
+            windows: Windows {
+                send: DEFAULT_WINDOW.into(),
+                received: 0,
+                growth: 0,
+                last_data_at: Nanos(0),
+            },
             budget: FloodBudget::default(),
             shutdown: Shutdown::None,
             streams: VecDeque::new(),

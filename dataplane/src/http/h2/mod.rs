@@ -22,6 +22,7 @@ mod receive_headers;
 mod send;
 mod stream;
 mod to_text;
+mod window;
 
 pub use connection::{Connection, Event, MAX_STREAMS, Role};
 pub use error::{ConnectionError, ErrorCode};

@@ -2,7 +2,6 @@
 
 use shards::time::Nanos;
 
-use super::connection::CONNECTION_WINDOW;
 use super::frame::{self, FrameHeader, HEADER_LEN, MAX_PAYLOAD, flag};
 use super::receive_headers::HeaderReader;
 use super::stream::RecvState;
@@ -97,6 +96,7 @@ impl<T: Copy> Connection<T> {
                 State::Payload(FrameHeader { len: 0, .. }) | State::Data { remaining: 0, .. }
             );
             if rest.is_empty() && !needs_no_input {
+                self.refill_connection(io.out);
                 return Ok(None);
             }
             let event = self.step(&mut rest, *at, &mut io)?;
@@ -200,10 +200,7 @@ impl<T: Copy> Connection<T> {
         self.reader.state =
             State::Data { stream, remaining: len, padding: padding.unwrap_or(0), end };
         self.windows.received += header.len as i64;
-        if self.windows.received >= i64::from(CONNECTION_WINDOW / 2) {
-            let increment = std::mem::take(&mut self.windows.received) as u32;
-            frame::write_window_update(io.out, StreamId::CONNECTION, increment);
-        }
+        self.windows.last_data_at = io.now;
         let index = self.position(stream);
         if len == 0 && !(end && index.is_some()) {
             self.charge_control(1, io.now)?;
@@ -238,6 +235,8 @@ impl<T: Copy> Connection<T> {
     ) -> Option<Event<T>> {
         let index = self.position(id)?;
         let context = self.streams[index].context;
+        let unconsumed = &mut self.streams[index].recv.unconsumed;
+        *unconsumed = unconsumed.saturating_add(range.len() as u32);
         if end {
             self.close_recv(index);
         }

@@ -1,4 +1,4 @@
-//! Sends messages within the peer's flow-control windows, and refills our own windows.
+//! Sends messages within the peer's flow-control windows.
 //!
 //! Data goes straight to the output if it can. Otherwise it waits in its stream's queue, and
 //! [`Connection::pump`] serves the queues in turn. A stream without a window blocks no other.
@@ -11,10 +11,6 @@ use crate::http::write::Scheme;
 
 /// DATA is queued per stream once the output reaches this length, to bound head-of-line blocking.
 const MAX_OUTPUT_BYTES: usize = 256 << 10;
-/// The size to which a stream's receive window can grow.
-const MAX_STREAM_WINDOW: u32 = 1 << 20;
-/// The sum by which the receive windows of one connection's streams can grow.
-const MAX_WINDOW_GROWTH: u32 = 8 << 20;
 
 impl<T: Copy> Connection<T> {
     /// Whether the request head in `text` is within the peer's SETTINGS_MAX_HEADER_LIST_SIZE.
@@ -94,6 +90,7 @@ impl<T: Copy> Connection<T> {
         frame::write_reset(out, id, code);
         self.recent_resets.add(id);
         self.remove(index);
+        self.refill_connection(out);
         true
     }
 
@@ -102,32 +99,14 @@ impl<T: Copy> Connection<T> {
     /// `code`.
     #[inline]
     pub fn detach(&mut self, out: &mut Vec<u8>, id: StreamId, code: ErrorCode) {
-        let Some(index) = self.position(id) else { return };
+        let Some(index) = self.position(id) else { return self.refill_connection(out) };
         self.streams[index].context = None;
+        self.refill_connection(out);
         match self.streams[index].send.state {
             SendState::Open => _ = self.reset(out, id, code),
             SendState::Ending => {}
             SendState::Closed => self.close_send(out, index),
         }
-    }
-
-    /// Lets the peer send more on a stream whose data has been consumed.
-    #[inline]
-    pub fn grant_credit(&mut self, out: &mut Vec<u8>, id: StreamId) {
-        let Some(index) = self.position(id) else { return };
-        let recv = &mut self.streams[index].recv;
-        if recv.state == RecvState::Closed || recv.window > recv.target / 2 {
-            return;
-        }
-        // A small window would limit a transfer to 64 KiB per round trip.
-        let growth = recv
-            .target
-            .min(MAX_STREAM_WINDOW - recv.target)
-            .min(MAX_WINDOW_GROWTH - self.windows.growth);
-        self.windows.growth += growth;
-        recv.target += growth;
-        frame::write_window_update(out, id, recv.target - recv.window);
-        recv.window = recv.target;
     }
 
     /// Bytes in the queue of one stream.

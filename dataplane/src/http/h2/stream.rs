@@ -2,6 +2,8 @@
 
 use std::collections::VecDeque;
 
+use shards::time::Nanos;
+
 /// The initial window of streams and connections.
 pub(super) const DEFAULT_WINDOW: u32 = 65_535;
 pub(super) const MAX_WINDOW: i64 = (1 << 31) - 1;
@@ -44,6 +46,10 @@ pub(super) struct RecvHalf {
     pub(super) window: u32,
     /// The size to which the window is refilled. It grows while the data is consumed.
     pub(super) target: u32,
+    /// When the window was last refilled.
+    pub(super) refilled_at: Nanos,
+    /// Bytes delivered since the user last reported the stream's data as consumed.
+    pub(super) unconsumed: u32,
     /// Bytes that Content-Length still announces.
     pub(super) remaining: Option<u64>,
     /// Whether the response is complete, and the rest of the request is thrown away.
@@ -68,7 +74,7 @@ pub(super) struct SendHalf {
     /// Trailers, as text, that follow the queued data.
     pub(super) trailers: Vec<u8>,
     /// When a periodic check first found the queue unmoved, or the request discarded.
-    pub(super) stalled_since: Option<shards::time::Nanos>,
+    pub(super) stalled_since: Option<Nanos>,
 }
 
 impl<T> Stream<T> {
@@ -82,6 +88,8 @@ impl<T> Stream<T> {
             state,
             window: DEFAULT_WINDOW,
             target: DEFAULT_WINDOW,
+            refilled_at: Nanos(0),
+            unconsumed: 0,
             remaining: None,
             is_discarded: false,
         };

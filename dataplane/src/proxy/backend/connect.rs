@@ -47,7 +47,7 @@ impl HttpProxy {
             let upstream = if needs_own_connection && target.is_http2 {
                 self.open_h2_backend(cx, target, Vec::new(), false).map(Upstream::Http2Pending)
             } else if target.is_http2 {
-                self.h2_backend_for(cx, target).map(Upstream::Http2Pending)
+                self.h2_backend_for(cx, id, target).map(Upstream::Http2Pending)
             } else if may_reuse && let Some(key) = self.reuse_h1_backend(id, &target) {
                 Ok(Upstream::Http1(key))
             } else {

@@ -91,14 +91,18 @@ impl HttpProxy {
     pub(in crate::proxy) fn h2_backend_for<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
+        id: ExchangeId,
         target: Target,
     ) -> Result<ConnKey, ProxyError> {
+        let request = self.exchanges.peek(id).map(|exchange| &exchange.request);
+        let has_body = request.is_some_and(|it| !it.is_complete || it.body_bytes > 0);
         let conns = self.h2.pool.of(target.slot);
         let has_room = |conn: &Conn| match &conn.side {
             Side::Backend(backend) if !conn.codec.is_ready() => {
                 backend.waiting.len() < conns.max_streams.unwrap_or(ASSUMED_STREAMS)
             }
-            _ => conn.has_free_stream(),
+            // Some backends stop all uploads of a connection while one handler does not read.
+            _ => conn.has_free_stream() && !(has_body && conn.codec.is_send_blocked()),
         };
         if let Some(key) =
             conns.keys.iter().find(|key| self.h2.table.peek(**key).is_some_and(has_room))
@@ -196,7 +200,7 @@ impl HttpProxy {
                 continue;
             };
             if index >= max_streams {
-                match (self.h2_backend_for(cx, target), self.exchanges.get(id)) {
+                match (self.h2_backend_for(cx, id, target), self.exchanges.get(id)) {
                     (Ok(other), Some(exchange)) => {
                         exchange.attempt.upstream = Some(Upstream::Http2Pending(other))
                     }

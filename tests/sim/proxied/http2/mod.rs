@@ -8,6 +8,7 @@ mod peers;
 mod raw;
 mod seeds;
 mod translation;
+mod windows;
 
 use super::scene::Scene;
 
