@@ -305,6 +305,12 @@ pub trait Driver {
         0
     }
 
+    /// Time since the peer's last acknowledgement, if it ignores retransmissions or probes.
+    /// Otherwise 0, also for a live peer that has stopped reading.
+    fn unresponsive_for(&self, _conn: ConnKey) -> Nanos {
+        Nanos(0)
+    }
+
     /// Shuts down the sending side. Receiving continues.
     fn shutdown_write(&mut self, conn: ConnKey);
 

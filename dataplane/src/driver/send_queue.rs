@@ -1,8 +1,11 @@
-//! The length of a socket's send queue. Uses `unsafe` because rustix has no wrapper for SIOCOUTQ.
+//! The state of a socket's send queue. Uses `unsafe` because rustix has no wrappers for SIOCOUTQ and
+//! TCP_INFO.
 
 #![allow(unsafe_code)]
 
 use std::os::fd::{AsRawFd, BorrowedFd};
+
+use shards::time::Nanos;
 
 /// Bytes that the kernel has accepted and the peer has not acknowledged; 0 after a reset.
 pub(super) fn unacknowledged(fd: BorrowedFd<'_>) -> usize {
@@ -13,4 +16,28 @@ pub(super) fn unacknowledged(fd: BorrowedFd<'_>) -> usize {
     // SAFETY: `fd` is open while it is borrowed, and TIOCOUTQ writes one `c_int` to the pointer.
     let result = unsafe { libc::ioctl(fd.as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) };
     if result == 0 { bytes as usize } else { 0 }
+}
+
+/// The start of the kernel's `struct tcp_info`.
+#[derive(Default)]
+#[repr(C)]
+struct TcpInfo {
+    _states: [u8; 2],
+    /// Consecutive retransmission timeouts.
+    retransmits: u8,
+    /// Consecutive unanswered keep-alive or zero-window probes.
+    probes: u8,
+    _others: [u32; 13],
+    last_ack_recv_ms: u32,
+}
+
+/// See [`super::Driver::unresponsive_for`].
+pub(super) fn unresponsive_for(fd: BorrowedFd<'_>) -> Nanos {
+    let (mut info, mut len) = (TcpInfo::default(), size_of::<TcpInfo>() as libc::socklen_t);
+    let (fd, pointer) = (fd.as_raw_fd(), (&raw mut info).cast());
+    // SAFETY: `fd` is open while it is borrowed. The kernel writes at most `len` bytes to `info`,
+    // which is valid with any content. After an error it is still zero.
+    unsafe { libc::getsockopt(fd, libc::IPPROTO_TCP, libc::TCP_INFO, pointer, &raw mut len) };
+    let is_ignored = info.retransmits.max(info.probes) >= 2;
+    Nanos(if is_ignored { u64::from(info.last_ack_recv_ms) * Nanos::MILLISECOND.0 } else { 0 })
 }

@@ -16,6 +16,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// The listen backlog.
 const BACKLOG: i32 = 4096;
+/// Idle time before the first keep-alive probe on an outbound connection.
+pub(crate) const OUTBOUND_KEEP_ALIVE_SECONDS: u32 = 15;
 /// Bind attempts while the port is in use. The kernel frees an io_uring's listener shortly after
 /// its process has exited.
 const BIND_TRIES: u32 = 20;
@@ -79,6 +81,7 @@ pub fn client_socket(to: SocketAddr, waits: bool) -> io::Result<OwnedFd> {
     flags.set(SocketFlags::NONBLOCK, !waits);
     let fd = socket_with(family, SocketType::STREAM, flags, None)?;
     sockopt::set_tcp_nodelay(&fd, true)?;
+    keep_alive(fd.as_fd(), OUTBOUND_KEEP_ALIVE_SECONDS);
     Ok(fd)
 }
 

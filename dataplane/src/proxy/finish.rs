@@ -73,7 +73,7 @@ impl HttpProxy {
             self.detach_upstream(cx, id);
             return self.backends.checks.report(id, Err(error.into()));
         }
-        self.detach_upstream(cx, id);
+        self.abandon_upstream(cx, id);
         let Some(exchange) = self.exchanges.peek(id) else { return };
         if exchange.response.status == 0 && error.status() != 0 {
             return self.respond_with_error(id, error);
@@ -107,7 +107,7 @@ impl HttpProxy {
         error: ProxyError,
     ) {
         self.note_error(id, error);
-        self.detach_upstream(cx, id);
+        self.abandon_upstream(cx, id);
         self.close_exchange(id);
     }
 
@@ -128,9 +128,11 @@ impl HttpProxy {
         self.close_exchange(id);
     }
 
-    /// Reports the requests that are still open when the shard stops.
-    pub(crate) fn record_unfinished(&mut self, now: Now) {
+    /// Reports the requests that are still open when the shard stops, and resets the connections on
+    /// which an EOF would look like a complete transfer.
+    pub(crate) fn abort_unfinished(&mut self, driver: &mut impl Driver, now: Now) {
         self.now = now;
+        self.reset_cut_off_h1(driver);
         for id in self.exchanges.open_ids() {
             if self.exchanges.peek(id).is_some_and(|exchange| !exchange.is_health_check()) {
                 self.note_error(id, ProxyError::Draining);

@@ -19,6 +19,7 @@ mod backend;
 mod batching;
 mod buffers;
 mod date;
+mod dead_peers;
 mod downstream;
 mod error;
 mod error_response;

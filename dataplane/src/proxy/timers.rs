@@ -27,6 +27,8 @@ pub(super) const OUTPUT_CHECK_INTERVAL: Nanos = Nanos::SECOND;
 pub(super) const MAX_CHECK_INTERVAL: Nanos = Nanos(10 * Nanos::SECOND.0);
 /// How often the kernel's send queue is checked while a reset waits for it to drain.
 pub(super) const DRAIN_POLL_INTERVAL: Nanos = Nanos(20 * Nanos::MILLISECOND.0);
+/// A connection attempt that its client abandons after this long counts as a failure of the endpoint.
+pub(super) const SLOW_CONNECT: Nanos = Nanos(400 * Nanos::MILLISECOND.0);
 /// The minimum of body bytes within `bodyTimeout`.
 const MIN_BODY_BYTES: u64 = 5_000;
 /// A backend that gives up on a client after this much silence is not to blame.
@@ -94,7 +96,8 @@ impl HttpProxy {
         let Some(exchange) = self.exchanges.peek(id) else { return };
         let deadlines = &exchange.deadlines;
         let mut at = if exchange.owes_body(client) {
-            deadlines.body_checked_at.after(self.settings.body_timeout)
+            let deadline = deadlines.body_checked_at.after(self.settings.body_timeout);
+            deadline.min(now.after(MAX_CHECK_INTERVAL))
         } else if client.is_blocked {
             now.after(OUTPUT_CHECK_INTERVAL)
         } else {
@@ -130,8 +133,13 @@ impl HttpProxy {
         {
             return self.resume_request(cx, id, wait, Resume::Delayed(backend));
         }
-        if exchange.response.status == 101 {
-            return; // the client's connection times a tunnel
+        let is_tunnel = exchange.response.status == 101;
+        if self.close_dead_peer(cx, id) {
+            return;
+        }
+        if is_tunnel {
+            // The client's connection has the tunnel's idle timer.
+            return self.watch_unacknowledged_tunnel(cx.driver, id);
         }
         self.poll_send_progress(cx, id);
         let client = self.client_status(id);

@@ -4,9 +4,11 @@ use shards::fault;
 
 use super::HttpProxy;
 use super::downstream::Backlog;
+use super::error::ProxyError;
 use super::exchange::{Downstream, ExchangeId, Upstream};
 use super::h2::MAX_STREAM_BACKLOG;
 use super::input::BodyData;
+use super::timers::SLOW_CONNECT;
 use crate::driver::Driver;
 use crate::http;
 use crate::shard::Context;
@@ -124,6 +126,26 @@ impl HttpProxy {
         }
         exchange.deadlines.client_has_read(self.now.mono);
         self.arm_exchange(id);
+    }
+
+    /// Cancels the current attempt of an exchange that ends early. A slow connect counts against the
+    /// endpoint, or clients that give up before `connectTimeout` would never get it ejected.
+    pub(super) fn abandon_upstream<D: Driver>(&mut self, cx: &mut Context<'_, D>, id: ExchangeId) {
+        let Some(exchange) = self.exchanges.peek(id) else { return };
+        let is_connecting = match exchange.attempt.upstream {
+            Some(Upstream::Http1(key)) => {
+                self.h1.backends.peek(key).is_some_and(|it| it.is_connecting())
+            }
+            Some(Upstream::Http2Pending(_)) => true,
+            Some(Upstream::Http2(..)) | None => false,
+        };
+        if is_connecting
+            && exchange.attempt.has_failed.is_none()
+            && exchange.deadlines.attempt_duration(self.now.mono) >= SLOW_CONNECT
+        {
+            self.attempt_failed(id, ProxyError::ConnectTimeout);
+        }
+        self.detach_upstream(cx, id);
     }
 
     /// Cancels an exchange's current attempt.

@@ -27,7 +27,7 @@ impl<D: Driver> EventLoop<D> {
         loop {
             self.prepare_wait()?;
             if self.poll()? {
-                self.protocols.record_unfinished(self.now);
+                self.protocols.abort_unfinished(&mut self.driver, self.now);
                 return self.end_commit();
             }
         }

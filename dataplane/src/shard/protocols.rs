@@ -507,11 +507,12 @@ impl Protocols {
         with(&mut self.http, (), |http| http.end_keep_alive(cx));
     }
 
-    /// The shard stops. Logs the requests and connections that this cuts off.
-    pub(super) fn record_unfinished(&mut self, now: Now) {
+    /// Logs the requests and connections that are still open when the shard stops, and resets those
+    /// whose peers would take an EOF for a complete transfer.
+    pub(super) fn abort_unfinished<D: Driver>(&mut self, driver: &mut D, now: Now) {
         let (Some(http), Some(tcp)) = (&mut self.http, &mut self.tcp) else { return };
-        tcp.tell().record_unfinished(now);
-        http.tell().record_unfinished(now);
+        tcp.tell().abort_unfinished(driver, now);
+        http.tell().abort_unfinished(driver, now);
         http.tell().log(tcp.tell().lines());
     }
 

@@ -11,6 +11,7 @@ pub(crate) mod filters;
 mod http2;
 pub(crate) mod limits;
 pub(crate) mod listeners;
+mod misbehaving_peers;
 pub(crate) mod names;
 pub(crate) mod nginx;
 pub(crate) mod policies;

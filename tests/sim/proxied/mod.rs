@@ -15,6 +15,7 @@ mod request_log;
 mod scene;
 mod scenes;
 mod server;
+mod silence;
 mod teardown;
 mod world;
 

@@ -449,6 +449,10 @@ impl<D: Driver> Driver for Tls<D> {
         self.inner.unacknowledged(conn)
     }
 
+    fn unresponsive_for(&self, conn: ConnKey) -> Nanos {
+        self.inner.unresponsive_for(conn)
+    }
+
     fn raw_fd(&self, conn: ConnKey) -> Option<i32> {
         self.inner.raw_fd(conn)
     }

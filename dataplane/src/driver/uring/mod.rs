@@ -410,6 +410,10 @@ impl Driver for Uring {
         self.descriptor(key).map_or(0, super::send_queue::unacknowledged)
     }
 
+    fn unresponsive_for(&self, key: ConnKey) -> Nanos {
+        self.descriptor(key).map_or(Nanos(0), super::send_queue::unresponsive_for)
+    }
+
     fn raw_fd(&self, key: ConnKey) -> Option<i32> {
         self.descriptor(key).map(|fd| fd.as_raw_fd())
     }

@@ -99,6 +99,12 @@ impl Exchanges {
         self.entries[id.index as usize].timer.set(&mut self.wheel, id.index, at);
     }
 
+    /// When an open exchange is checked next, or was checked last.
+    #[inline]
+    pub(in crate::proxy) fn timer(&self, id: ExchangeId) -> Nanos {
+        self.entries[id.index as usize].timer.at()
+    }
+
     pub(in crate::proxy) fn next_deadline(&self) -> Option<u64> {
         self.wheel.next_deadline()
     }

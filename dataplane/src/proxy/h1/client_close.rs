@@ -124,7 +124,7 @@ impl HttpProxy {
             if let Some(error) = error {
                 self.note_error(id, error);
             }
-            self.detach_upstream(cx, id);
+            self.abandon_upstream(cx, id);
             self.close_exchange(id);
         }
         if client.is_cut_off() {
@@ -155,6 +155,20 @@ impl HttpProxy {
         });
         for key in idle.map(|client| client.key).collect::<Vec<_>>() {
             self.close_h1_client(cx, key, None);
+        }
+    }
+
+    /// Resets both sides of open tunnels, and clients whose response ends only with the connection.
+    pub(in crate::proxy) fn reset_cut_off_h1(&self, driver: &mut impl Driver) {
+        for client in self.h1.clients.iter() {
+            if client.is_cut_off() || matches!(client.stage, Stage::Tunnel(_)) {
+                driver.reset(client.key);
+            }
+        }
+        for backend in self.h1.backends.iter() {
+            if matches!(backend.state, super::backend::State::Tunnel(_)) {
+                driver.reset(backend.key);
+            }
         }
     }
 }

@@ -8,6 +8,7 @@ use super::backend::{BackendConn, State};
 use super::client::{ClientConn, Stage};
 use crate::driver::{ConnKey, Driver};
 use crate::proxy::HttpProxy;
+use crate::proxy::dead_peers;
 use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::{Downstream, Exchange, ExchangeId, Upstream};
 use crate::proxy::state::Io;
@@ -90,6 +91,7 @@ impl HttpProxy {
         tunnel.backend.out.prepare(tunnel.backend.key, tunnel.io).extend_from_slice(bytes);
         tunnel.exchange.request.body_bytes += bytes.len() as u64;
         tunnel.restart_timer();
+        self.watch_tunnel(id);
     }
 
     pub(super) fn tunnel_to_client(&mut self, id: ExchangeId, bytes: &[u8]) {
@@ -97,11 +99,31 @@ impl HttpProxy {
         tunnel.client.output(tunnel.io).extend_from_slice(bytes);
         tunnel.exchange.response.body_bytes += bytes.len() as u64;
         tunnel.restart_timer();
+        self.watch_tunnel(id);
     }
 
     pub(super) fn restart_tunnel_timer(&mut self, id: ExchangeId) {
         if let Some(mut tunnel) = self.tunnel(id) {
             tunnel.restart_timer();
+            self.watch_tunnel(id);
+        }
+    }
+
+    /// Schedules a check of whether both peers acknowledge the data sent to them.
+    fn watch_tunnel(&mut self, id: ExchangeId) {
+        let at = dead_peers::next_check(self.exchanges.timer(id), self.now.mono);
+        self.exchanges.set_timer(id, at);
+    }
+
+    /// Schedules another check while data is unacknowledged. A quiet tunnel has TCP keep-alive.
+    pub(in crate::proxy) fn watch_unacknowledged_tunnel(
+        &mut self,
+        driver: &impl Driver,
+        id: ExchangeId,
+    ) {
+        let Some(tunnel) = self.tunnel(id) else { return };
+        if [tunnel.client.key, tunnel.backend.key].iter().any(|it| driver.unacknowledged(*it) > 0) {
+            self.watch_tunnel(id);
         }
     }
 

@@ -224,7 +224,7 @@ impl HttpProxy {
     }
 
     /// Closes a connection now. Its exchanges end with `error`, or are retried.
-    pub(super) fn close_h2<D: Driver>(
+    pub(in crate::proxy) fn close_h2<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
         key: ConnKey,

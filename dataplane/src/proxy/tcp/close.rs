@@ -10,7 +10,7 @@ use super::TcpProxy;
 use super::relay::{CloseReason, Relay, Side};
 use crate::driver::{ConnKey, Driver};
 use crate::proxy::observe::access_log;
-use crate::proxy::{ProxyError, timers};
+use crate::proxy::{ProxyError, dead_peers, timers};
 use crate::shard::Context;
 
 impl TcpProxy {
@@ -71,6 +71,13 @@ impl TcpProxy {
     /// Propagates a reset to the other side, after the data that preceded it.
     fn break_off<D: Driver>(&mut self, cx: &mut Context<'_, D>, mut relay: Box<Relay>, side: Side) {
         let waits = side == Side::Client && !relay.is_connected;
+        if waits
+            && relay.tries == 1
+            && relay.started.after(timers::SLOW_CONNECT) <= self.now.mono
+            && let Some(target) = &relay.target
+        {
+            self.endpoint_failed(target, ProxyError::ConnectTimeout);
+        }
         let (from, to) = relay.sides(side);
         (from.broken, from.ended) = (true, true);
         if to.out.pending() > 0 && !waits {
@@ -116,15 +123,32 @@ impl TcpProxy {
         self.relays.put(relay);
     }
 
-    /// Handles a relay's timer: a pending reset, the connect timeout or the idle timeout.
-    pub(super) fn time_is_up<D: Driver>(&mut self, cx: &mut Context<'_, D>, relay: Box<Relay>) {
+    /// Handles a relay's timer: a pending reset, the connect timeout, the idle timeout, or the check
+    /// for vanished peers.
+    pub(super) fn time_is_up<D: Driver>(&mut self, cx: &mut Context<'_, D>, mut relay: Box<Relay>) {
         if let Some(broken) = relay.pending_reset {
             return self.reset_when_drained(cx, relay, broken);
         }
         if relay.has_server && !relay.is_connected {
             return self.connect_failed(cx, relay, CloseReason::ConnectTimeout);
         }
-        self.reset(cx, relay, CloseReason::Idle);
+        let (now, client, server) = (self.now.mono, relay.client.key, relay.server.key);
+        let is_removed =
+            !relay.is_pinned && relay.target.is_some_and(|it| self.served.get().is_removed(&it));
+        if relay.idle_deadline <= now {
+            self.reset(cx, relay, CloseReason::Idle);
+        } else if dead_peers::is_client_dead(cx.driver, client) {
+            self.reset(cx, relay, CloseReason::ClientReset);
+        } else if dead_peers::is_backend_dead(cx.driver, server, is_removed) {
+            self.reset(cx, relay, CloseReason::UpstreamReset);
+        } else {
+            let mut at = relay.idle_deadline;
+            if [client, server].iter().any(|key| cx.driver.unacknowledged(*key) > 0) {
+                at = at.min(now.after(timers::MAX_CHECK_INTERVAL));
+            }
+            relay.alarm.set(&mut self.wheel, client, at);
+            self.relays.put(relay);
+        }
     }
 
     /// Aborts a relay and resets both connections.
@@ -181,12 +205,19 @@ impl TcpProxy {
         self.log_connection(&mut relay, cause.label());
     }
 
-    /// Logs the connections that are still open when the shard stops.
-    pub(crate) fn record_unfinished(&mut self, now: Now) {
+    /// Logs the relays that are still open when the shard stops, and resets each connection whose
+    /// peer has not been sent the whole stream.
+    pub(crate) fn abort_unfinished(&mut self, driver: &mut impl Driver, now: Now) {
         self.now = now;
         let keys: Vec<_> = self.relays.iter().map(|relay| relay.client.key).collect();
         for key in keys {
             if let Some(mut relay) = self.relays.take(key).filter(|it| it.accepted.is_none()) {
+                for side in [Side::Client, Side::Server] {
+                    let (end, other) = relay.sides(side);
+                    if !other.ended || other.broken || end.out.pending() > 0 {
+                        driver.reset(end.key);
+                    }
+                }
                 self.log_connection(&mut relay, ProxyError::Draining.label());
             }
         }

@@ -40,6 +40,7 @@ impl TcpProxy {
         number: u16,
     ) {
         self.stats.accepted.add(1);
+        socket.keep_alive(crate::proxy::dead_peers::CLIENT_KEEP_ALIVE_SECONDS);
         let (peer, local) = match origin {
             Some(origin) => (Some(origin.client), Some(origin.server)),
             None => socket.addresses(),
@@ -210,6 +211,12 @@ impl TcpProxy {
         }
     }
 
+    /// Counts a failure towards the ejection of an endpoint.
+    pub(super) fn endpoint_failed(&self, target: &Target, error: ProxyError) {
+        let is_ejected = self.served.get().endpoint_failed(target, error.into(), self.now.mono);
+        self.stats.ejections.add(is_ejected.into());
+    }
+
     /// Records a failed connection attempt, and selects another endpoint if one may be tried.
     fn next_after(&mut self, relay: &Relay, failed: Target, cause: CloseReason) -> Option<Target> {
         let failure = match cause {
@@ -218,8 +225,7 @@ impl TcpProxy {
             _ => ProxyError::ConnectFailed,
         };
         let now = self.now.mono;
-        let is_ejected = self.served.get().endpoint_failed(&failed, failure.into(), now);
-        self.stats.ejections.add(is_ejected.into());
+        self.endpoint_failed(&failed, failure);
         let next = if relay.tries < DIALS && !relay.is_pinned {
             self.balancer().choose_again(failed)
         } else {

@@ -29,14 +29,17 @@ impl TcpProxy {
         end.out.send.enlist(end.key, &mut self.dirty);
     }
 
-    /// Restarts the relay's idle timer.
+    /// Restarts the relay's idle timeout, and schedules a check for vanished peers.
     pub(super) fn await_bytes(&mut self, relay: &mut Relay) {
         if relay.pending_reset.is_some() {
             return;
         }
         let half = [&relay.client, &relay.server].iter().any(|end| end.ended || end.send_failed);
         let timeout = self.served.get().settings.tunnel_timeout;
-        self.alarm(relay, if half { timeout.min(timers::HALF_TUNNEL) } else { timeout });
+        let timeout = if half { timeout.min(timers::HALF_TUNNEL) } else { timeout };
+        relay.idle_deadline = self.now.mono.after(timeout);
+        let at = crate::proxy::dead_peers::next_check(relay.alarm.at(), self.now.mono);
+        relay.alarm.set(&mut self.wheel, relay.client.key, at.min(relay.idle_deadline));
     }
 
     /// Forwards received bytes to the other side.

@@ -57,6 +57,8 @@ pub(super) struct Relay {
     pub(super) is_pinned: bool,
     pub(super) started: Nanos,
     pub(super) alarm: Deadline,
+    /// When the connected relay is reset unless more data arrives.
+    pub(super) idle_deadline: Nanos,
     /// The line of the access log so far, if there is one.
     pub(super) record: Vec<u8>,
 }
@@ -191,6 +193,7 @@ impl Relay {
             is_pinned: false,
             started: now,
             alarm: Deadline::default(),
+            idle_deadline: now,
             record: Vec::new(),
         }
     }
