@@ -10,9 +10,11 @@ use dataplane::http::{
 };
 
 /// Small, so that a fuzzer reaches them.
-const LIMITS: HeadLimits = HeadLimits { head_bytes: 512, line_bytes: 128, fields: 12 };
+const LIMITS: HeadLimits =
+    HeadLimits { head_bytes: 512, line_bytes: 128, fields: 12, is_lenient: false };
 /// What is written has fields of ours, too.
-const ROOMY: HeadLimits = HeadLimits { head_bytes: 8192, line_bytes: 1024, fields: 32 };
+const ROOMY: HeadLimits =
+    HeadLimits { head_bytes: 8192, line_bytes: 1024, fields: 32, is_lenient: false };
 
 /// Offsets up to which the input arrives, one after the other.
 fn cuts(len: usize, stride: u8) -> Vec<usize> {

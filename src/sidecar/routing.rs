@@ -129,8 +129,9 @@ impl Routing {
         self.names.follow(&wanted, names::PATIENCE).map_err(|error| format!("names: {error}"))?;
         self.names.retain(&wanted);
         let resolved = names::resolved(config, &self.names.answers(), &Listeners::default());
-        let inputs =
-            ActiveInputs { mesh, resolved, settings: settings(), ..ActiveInputs::default() };
+        let mut settings = settings();
+        settings.max_head_bytes = plan.max_head_bytes.unwrap_or(settings.max_head_bytes);
+        let inputs = ActiveInputs { mesh, resolved, settings, ..ActiveInputs::default() };
         self.proxy.serve(&plan, &inputs, certificates)
     }
 }

@@ -13,7 +13,8 @@ use crate::light::{MemberName, RoleToken};
 use crate::resources::{DocumentSet, Key};
 
 const ROUTE_KINDS: [&str; 3] = ["HTTPRoute", "GRPCRoute", "TCPRoute"];
-const OTHER_KINDS: [&str; 8] = [
+const OTHER_KINDS: [&str; 9] = [
+    "ProxySettings",
     "ServiceExport",
     "RemoteCluster",
     "BackendTLSPolicy",
@@ -60,6 +61,20 @@ pub(crate) struct DocumentIndex {
     pub(crate) remotes: BTreeMap<String, RemoteSpec>,
     /// AccessPolicies without `targetRefs`.
     namespace_policies: Vec<ViewDocument>,
+    head_limit: Option<ViewDocument>,
+}
+
+/// The ProxySettings that sidecars get. Only `maxHeadSize` applies to them.
+pub(crate) fn head_limit_document(size: &Value) -> ViewDocument {
+    let (kind, name) = ("ProxySettings", "default");
+    let document = json!({
+        "apiVersion": "corelane.dev/v1",
+        "kind": kind,
+        "metadata": {"name": name, "namespace": name},
+        "spec": {"maxHeadSize": size},
+    });
+    let key = Key { kind: kind.into(), namespace: name.into(), name: name.into() };
+    ViewDocument { created: 0, key, text: document.to_string().into() }
 }
 
 impl DocumentIndex {
@@ -80,11 +95,12 @@ impl DocumentIndex {
         index
     }
 
-    /// The policies that the sidecars of a Service enforce.
+    /// The policies and settings that the sidecars of a Service enforce.
     pub(crate) fn policies(&self, name: &MemberName) -> Vec<ViewDocument> {
         let own = self.services.get(name).into_iter().flat_map(|service| &service.policies);
         let shared = self.namespace_policies.iter();
-        shared.filter(|it| it.key.namespace == name.namespace()).chain(own).cloned().collect()
+        let shared = shared.filter(|it| it.key.namespace == name.namespace());
+        shared.chain(own).chain(&self.head_limit).cloned().collect()
     }
 
     fn service(&mut self, name: MemberName) -> &mut ServiceDocuments {
@@ -108,6 +124,9 @@ impl DocumentIndex {
                 return self
                     .remotes
                     .extend(RemoteSpec::deserialize(spec).map(|it| (name.clone(), it)));
+            }
+            "ProxySettings" => {
+                return self.head_limit = spec.get("maxHeadSize").map(head_limit_document);
             }
             "ServiceExport" => {
                 return named(Some(name))

@@ -27,7 +27,7 @@ pub use backends::MeshBackend;
 pub(crate) use credentials::Signed;
 pub use credentials::{Credentials, Snapshot};
 pub use dns::name_servers;
-pub(crate) use documents::{DocumentIndex, RemoteSpec, service_document};
+pub(crate) use documents::{DocumentIndex, RemoteSpec, head_limit_document, service_document};
 pub use inbound::INBOUND;
 pub use limit_link::{LimitCall, LimitLink};
 pub use plan::{Plan, PortKey};

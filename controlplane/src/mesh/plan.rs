@@ -43,6 +43,8 @@ pub struct Plan {
     pub input: ConfigInput,
     /// The virtual port in `input` for each purpose. No socket is bound to these ports.
     pub ports: Vec<(PortKey, u16)>,
+    /// `maxHeadSize` of the ProxySettings, if there are any.
+    pub max_head_bytes: Option<u32>,
 }
 
 /// One port of a Service, as a caller sees it.
@@ -96,7 +98,8 @@ impl Plan {
         if let Some(error) = errors.first() {
             return Err(format!("{error}; upgrade this sidecar"));
         }
-        let mut plan = Self::default();
+        let max_head_bytes = model.proxy_settings.map(|settings| settings.max_head_bytes);
+        let mut plan = Self { max_head_bytes, ..Self::default() };
         match &view.pod {
             Some(pod) => plan.add_pod_ports(pod, &view.common.trust_domain, &model),
             None => plan.add_inbound(spec, view, &model),

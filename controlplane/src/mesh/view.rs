@@ -115,7 +115,7 @@ pub struct View {
     pub checksum: u64,
     /// Trust domain, CAs, nodes and remote clusters.
     pub common: Arc<Common>,
-    /// The AccessPolicies and RateLimitPolicies of the sidecar's own Service.
+    /// The AccessPolicies and RateLimitPolicies of the sidecar's own Service, and the ProxySettings.
     pub policies: Arc<Vec<ViewDocument>>,
     /// The sidecar's own Service, those that it calls, and the backends of their routes.
     pub services: BTreeMap<MemberName, Arc<ServiceView>>,

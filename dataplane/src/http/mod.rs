@@ -51,13 +51,16 @@ pub struct HeadLimits {
     pub line_bytes: usize,
     /// Maximum number of header lines. Exceeding it gives 431.
     pub fields: usize,
+    /// Whether a request target may have non-ASCII bytes, backslashes and invalid percent-encodings.
+    /// [`path::validate`] then makes the checks that the parser has skipped.
+    pub is_lenient: bool,
 }
 
 impl HeadLimits {
     /// Derives all limits from the maximum head size.
     pub fn of(head_bytes: usize) -> Self {
         let line_bytes = (head_bytes / 4).max(8 << 10).min(head_bytes);
-        Self { head_bytes, line_bytes, fields: 100 }
+        Self { head_bytes, line_bytes, fields: 100, is_lenient: false }
     }
 }
 

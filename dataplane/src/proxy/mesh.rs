@@ -9,7 +9,8 @@ use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use routing::config::{BackendId, RuleId};
+use routing::config::{BackendId, KeyPart, RuleId};
+use routing::route::RouteMatch;
 
 use super::HttpProxy;
 use super::active_config::ActiveConfig;
@@ -103,6 +104,23 @@ impl ActiveConfig {
             let health = &self.endpoints[place as usize].shared.health;
             (!health.is_unchecked()).then(|| passes && !health.is_down())
         })
+    }
+
+    /// Whether a sidecar forwards a request's path as it was sent. It does not if a decision depends
+    /// on the normalized path, since the program might read the original one differently.
+    #[cold]
+    pub(super) fn forwards_path_unchanged(&self, peer: &Peer, found: RouteMatch) -> bool {
+        let Some(direction) = peer.direction else { return false };
+        let filters = &self.rule_plans[found.rule.0 as usize].filters;
+        let has_path_filter = filters.as_ref().is_some_and(|filters| {
+            let mut rules = filters.access.iter().flat_map(|access| &access.rules);
+            filters.rewrite.path.is_some() || rules.any(|rule| !rule.paths.is_empty())
+        });
+        let limits = self.config.rule(found.rule).limits();
+        let mut keys = limits.flat_map(|limit| self.config.limit(limit).keys());
+        // An inbound rule for a specific path may be exempt from the port's policies.
+        let is_exemption = direction == Direction::Inbound && found.path(&self.config) != b"/";
+        !has_path_filter && !is_exemption && !keys.any(|key| key == KeyPart::Path)
     }
 
     /// The callee of a request that a sidecar has answered itself, so that its errors are counted.

@@ -7,19 +7,21 @@
 
 use std::io::Write;
 
-use routing::config::BackendId;
+use routing::config::{BackendId, RuleId};
 use shards::time::Nanos;
 
 use super::HttpProxy;
 use super::backend::target::Target;
 use super::exchange::{Deadlines, Downstream, ExchangeId, FOREVER, HeadInfo};
 use super::peer::Peer;
+use super::policy::gate::Ticket;
 use crate::driver::Driver;
 use crate::http;
 use crate::shard::Context;
 
-/// Maximum number of in-flight mirrored requests per shard.
-const MAX_OPEN_COPIES: usize = 256;
+/// Maximum number of in-flight mirrored requests per shard. A Service gets at most as many as stay
+/// free, so that a stalled one leaves room for the others.
+const MAX_OPEN_COPIES: usize = 512;
 /// Timeout of a copy, from sending it to the end of its response.
 const TIMEOUT: Nanos = Nanos(10 * Nanos::SECOND.0);
 
@@ -32,9 +34,17 @@ pub(super) struct Mirrors {
     pub(super) is_chunked: bool,
     /// Copies that are sent at the end of the turn.
     complete: Vec<ExchangeId>,
-    open: usize,
+    /// All in-flight copies, each with its Service.
+    open: Vec<(ExchangeId, BackendId)>,
     /// The placeholder peer shared by all copies.
     peer: Option<std::rc::Rc<Peer>>,
+}
+
+impl Mirrors {
+    fn has_room(&self, backend: BackendId) -> bool {
+        let own = self.open.iter().filter(|(_, other)| *other == backend).count();
+        own + self.open.len() < MAX_OPEN_COPIES
+    }
 }
 
 impl HttpProxy {
@@ -59,22 +69,37 @@ impl HttpProxy {
         if head.wants_upgrade || !share.includes(self.random.next()) {
             return;
         }
-        let target = self.balancer().choose((original.rule, BackendId(backend)), 0);
-        let Some(target) = target.filter(|_| self.mirrors.open < MAX_OPEN_COPIES) else {
+        let (backend, key) = (BackendId(backend), exchange.routing.mirror_key);
+        let Some((target, ticket)) = self.admit_copy((original.rule, backend), key) else {
             return self.stats.mirrors_dropped.add(1);
         };
         let peer = self.mirrors.peer.get_or_insert_with(Peer::none).clone();
         let (copy_id, copy) = self.exchanges.open(Downstream::Mirror, peer);
         copy.request.head = HeadInfo { is_chunked: self.mirrors.is_chunked, ..head };
-        copy.attempt.target = Some(target);
+        (copy.attempt.target, copy.routing.ticket) = (Some(target), ticket);
         let write = |out: &mut Vec<u8>| out.extend_from_slice(&self.mirrors.head);
         copy.attempt.replay.start(&mut self.io.buffers, write);
-        self.mirrors.open += 1;
+        self.mirrors.open.push((copy_id, backend));
         if is_complete {
             self.mirrors.complete.push(copy_id);
         } else if let Some(exchange) = self.exchanges.get(id) {
             exchange.routing.mirror = Some(copy_id);
         }
+    }
+
+    /// Selects the endpoint of a copy, and takes its permit. Returns `None` if it must be dropped.
+    fn admit_copy(
+        &mut self,
+        to: (RuleId, BackendId),
+        key: u64,
+    ) -> Option<(Target, Option<Ticket>)> {
+        let served = self.served.get();
+        // The outcome of a copy is ignored, so it must not become the probe of an open circuit.
+        if !self.mirrors.has_room(to.1) || served.breaker(to.1).is_some_and(|it| it.is_open()) {
+            return None;
+        }
+        let ticket = served.enter(to.1, self.now.mono).ok()?;
+        Some((self.balancer().choose(to, key)?, ticket))
     }
 
     /// Adds a piece of the original's body to its copy.
@@ -126,8 +151,8 @@ impl HttpProxy {
     }
 
     pub(super) fn close_mirror(&mut self, id: ExchangeId) {
-        if self.exchanges.peek(id).is_some() {
-            self.mirrors.open -= 1;
+        if let Some(index) = self.mirrors.open.iter().position(|(copy, _)| *copy == id) {
+            self.mirrors.open.swap_remove(index);
             self.exchanges.close(id, &mut self.io.buffers);
         }
     }

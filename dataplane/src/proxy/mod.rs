@@ -182,6 +182,7 @@ impl HttpProxy {
             self.backends.turns.clear();
             self.settings = self.served.get().settings;
             self.limits = HeadLimits::of(self.settings.max_head_bytes as usize);
+            self.limits.is_lenient = self.served.get().is_sidecar();
             limiter.set_policies(self.served.get().policies.clone());
         }
         self.is_config_new

@@ -44,6 +44,8 @@ pub(super) struct Routed<'a> {
     pub(super) query: route::Request<'a>,
     /// The normalized path. Unlike the one in `query`, it can be `*`.
     pub(super) path: &'a [u8],
+    /// Whether the backend gets `path` instead of the received path.
+    pub(super) is_path_normalized: bool,
     pub(super) rule: RuleId,
 }
 
@@ -133,8 +135,14 @@ impl HttpProxy {
         scratch: &'a mut Vec<u8>,
     ) -> Result<Routed<'a>, ProxyError> {
         let Incoming { id, peer, bytes, head } = incoming;
-        let path = http::path::routable(head.target.path(bytes), scratch)
-            .map_err(ProxyError::Malformed)?;
+        let received = head.target.path(bytes);
+        let checked = if self.limits.is_lenient { http::path::validate(received) } else { Ok(()) };
+        let normalized = checked.and_then(|()| http::path::routable(received, scratch));
+        let path = match normalized {
+            Ok(path) => path,
+            Err(_) if peer.direction.is_some() => received,
+            Err(error) => return Err(ProxyError::Malformed(error)),
+        };
         let served = self.served.get();
         let port = served.ports.get(usize::from(peer.listener)).copied().flatten();
         let Some(port) = port else { return Err(self.listener_without_routes(&incoming)) };
@@ -156,8 +164,13 @@ impl HttpProxy {
             NoRoute::Path => ProxyError::NoPath,
             NoRoute::Match => ProxyError::NoMatch,
         })?;
+        let is_irregular = normalized.is_err() || path.as_ptr() != received.as_ptr();
+        let is_path_normalized = is_irregular && !served.forwards_path_unchanged(peer, found);
         self.record_route(id, found);
-        Ok(Routed { incoming, port, query, path, rule: found.rule })
+        if is_path_normalized {
+            normalized.map_err(ProxyError::Malformed)?;
+        }
+        Ok(Routed { incoming, port, query, path, is_path_normalized, rule: found.rule })
     }
 
     #[inline]
@@ -206,7 +219,7 @@ impl HttpProxy {
         routed: &Routed<'_>,
         resume: Resume,
     ) -> Result<Next, ProxyError> {
-        let (Incoming { bytes, head, .. }, rule) = (routed.incoming, routed.rule);
+        let (head, rule) = (routed.incoming.head, routed.rule);
         if self.served.get().has_access_policies {
             self.check_access(routed)?;
         }
@@ -245,19 +258,18 @@ impl HttpProxy {
                 target
             }
         };
-        let is_path_normalized = routed.path.as_ptr() != head.target.path(bytes).as_ptr();
-        Ok(Next::Forward(Destination { target, is_path_normalized }))
+        Ok(Next::Forward(Destination { target, is_path_normalized: routed.is_path_normalized }))
     }
 
     /// The `filters` phase. Returns the status if a filter responds itself.
     fn filter(&mut self, routed: &Routed<'_>) -> Option<u16> {
-        let served = self.served.get();
-        let plan =
-            served.rule_plans[routed.rule.0 as usize].filters.as_ref().filter(|it| it.acts)?;
+        let filters = &self.served.get().rule_plans[routed.rule.0 as usize].filters;
+        let plan = filters.as_ref().filter(|it| it.acts)?.clone();
+        let key = plan.mirror.map_or(0, |(backend, _)| self.hash_key(routed, BackendId(backend)));
         let exchange = self.exchanges.get(routed.incoming.id)?;
-        exchange.routing.filters = Some(plan.clone());
-        plan.answer(
-            &routed.for_filters(served, &self.scratch.fields),
+        exchange.routing.mirror_key = key;
+        exchange.routing.filters.insert(plan).answer(
+            &routed.for_filters(self.served.get(), &self.scratch.fields),
             &mut exchange.response.extra_headers,
         )
     }
@@ -290,16 +302,22 @@ impl HttpProxy {
         let backend = chosen
             .or_else(|| route::pick(config, rule, self.random.next()).ok())
             .ok_or(ProxyError::NoBackend)?;
-        let key = config.backend(backend).hash_key().zip(self.exchanges.peek(id)).map_or(
-            0,
-            |(part, exchange)| {
-                let source = KeySource::new(exchange, routed, config.rule(rule).route_bytes());
-                limits::key_hash(&mut self.scratch.text, part, &source, &self.scratch.fields)
-            },
-        );
+        let key = self.hash_key(routed, backend);
         self.enter(id, (rule, backend), key)?
             .then(|| self.choose_endpoint(rule, backend, key))
             .transpose()
+    }
+
+    /// The request's key for a backend with consistent hashing. 0 for any other backend.
+    #[inline]
+    fn hash_key(&mut self, routed: &Routed<'_>, backend: BackendId) -> u64 {
+        let (config, exchange) =
+            (&self.served.get().config, self.exchanges.peek(routed.incoming.id));
+        let Some((part, exchange)) = config.backend(backend).hash_key().zip(exchange) else {
+            return 0;
+        };
+        let source = KeySource::new(exchange, routed, config.rule(routed.rule).route_bytes());
+        limits::key_hash(&mut self.scratch.text, part, &source, &self.scratch.fields)
     }
 
     #[inline]

@@ -154,3 +154,45 @@ fn tls_routes_pass_connections_through_by_their_server_name() {
     eventually("both names are served", LIMIT, || reaches("one.test") && reaches("two.test"));
     assert!(!reaches("three.test"));
 }
+
+#[test]
+fn targets_and_large_heads_pass_unchanged() {
+    let folder = Folder::new();
+    let node = cluster(&folder, "home", &[]);
+    let web = Sidecar::start(&node, "web", "--upstream 0=api");
+    // Responds with the head of the request, whatever bytes that has.
+    let program = tcp_server::Server::start(|mut stream| {
+        let (mut head, mut byte) = (Vec::new(), [0]);
+        while !head.ends_with(b"\r\n\r\n") && stream.read_exact(&mut byte).is_ok() {
+            head.extend(byte);
+        }
+        let _ = stream.write_all(&[b"HTTP/1.1 200 OK\r\n\r\n", &head[..]].concat());
+    });
+    let _api = Sidecar::start(&node, "api", &format!("--port 80:{}/http", program.at.port()));
+    let upstream = web.upstream("api");
+    for target in ["/s?q=café", "/café", "/100%", "/a%2F..%2Fb", "/%7Ex", "/a/../c", "/..", "/a\\b"]
+    {
+        let head = await_status(upstream, target, 200).text();
+        assert!(head.starts_with(&format!("GET {target} HTTP/1.1\r\n")), "{head}");
+    }
+
+    let long = format!("/?ids={}", "1,".repeat(20_000));
+    await_status(upstream, &long, 414);
+    apply(
+        node.admin,
+        "apiVersion: corelane.dev/v1\nkind: ProxySettings\nmetadata: {name: default}\n\
+         spec: {maxHeadSize: 256kb}\n",
+    );
+    await_status(upstream, &long, 200);
+
+    // With a policy on paths, the program must get the path that the policy has seen.
+    apply(
+        node.admin,
+        "apiVersion: corelane.dev/v1\nkind: AccessPolicy\nmetadata: {name: api}\n\
+         spec: {targetRefs: [{kind: Service, name: api}], rules: [{paths: [/public]}]}\n",
+    );
+    await_status(upstream, "/admin", 403);
+    await_status(upstream, "/public/..%2Fadmin", 400);
+    let head = await_status(upstream, "/admin/../public?q=café", 200).text();
+    assert!(head.starts_with("GET /public?q=café HTTP/1.1\r\n"), "{head}");
+}

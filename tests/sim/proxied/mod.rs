@@ -8,6 +8,7 @@ mod answer;
 mod client;
 mod http2;
 mod limits;
+mod mirrors;
 mod plan;
 mod policies;
 mod reader;

@@ -96,7 +96,8 @@ struct Builder<'s> {
 
 impl Catalog {
     /// Also returns the status of policies, and of routes with respect to their Services.
-    pub(super) fn build(store: &Store) -> (Self, Vec<Report>) {
+    /// `namespace` has the ProxySettings.
+    pub(super) fn build(store: &Store, namespace: &str) -> (Self, Vec<Report>) {
         let resolver = Resolver::new(store);
         let mut policies = Policies::resolve(&resolver);
         let mut routes: HashMap<Id, Vec<&Object>> = HashMap::new();
@@ -126,14 +127,14 @@ impl Catalog {
             catalog.services_checksum = catalog.services_checksum.wrapping_add(part.checksum);
             catalog.services.insert(name, part);
         }
+        let head_limit = head_limit(store, namespace);
         for object in store.all(Kind::Pod) {
             let Some(pod) = as_pod(object) else { continue };
             let mut exposures = builder.exposures.remove(&object.id).unwrap_or_default();
             // Selectors know the Services before the pod runs, so its policies apply from the start.
             exposures.extend(catalog.exposures(&object.id.namespace, pod));
-            catalog
-                .pods
-                .insert(object.id.clone(), PodEntry::new(&object.id, pod, &exposures, &policies));
+            let entry = PodEntry::new(&object.id, pod, &exposures, &policies, head_limit.clone());
+            catalog.pods.insert(object.id.clone(), entry);
         }
         (catalog, reports)
     }
@@ -217,7 +218,13 @@ impl<'s> Builder<'s> {
 }
 
 impl PodEntry {
-    fn new(id: &Id, pod: &Pod, exposures: &BTreeSet<Exposure>, policies: &Policies<'_>) -> Self {
+    fn new(
+        id: &Id,
+        pod: &Pod,
+        exposures: &BTreeSet<Exposure>,
+        policies: &Policies<'_>,
+        head_limit: Option<ViewDocument>,
+    ) -> Self {
         let mut ports: BTreeMap<_, _> =
             pod.ports.iter().map(|(_, port)| (*port, PodPort::default())).collect();
         let mut attached: Vec<_> = policies.of_namespace(&id.namespace).iter().collect();
@@ -234,9 +241,17 @@ impl PodEntry {
         Self {
             service_account: pod.service_account.clone(),
             ports: Part::new(PodView { ip: pod.ip.filter(IpAddr::is_ipv4), ports }),
-            policies: Part::new(documents(inbound)),
+            policies: Part::new(documents(inbound).into_iter().chain(head_limit).collect()),
         }
     }
+}
+
+fn head_limit(store: &Store, namespace: &str) -> Option<ViewDocument> {
+    let id = Id { namespace: namespace.into(), name: "default".into() };
+    let Content::ProxySettings(settings) = &store.get(Kind::ProxySettings, &id)?.content else {
+        return None;
+    };
+    Some(crate::mesh::head_limit_document(&settings.max_head_bytes.into()))
 }
 
 fn as_pod(object: &Object) -> Option<&Pod> {

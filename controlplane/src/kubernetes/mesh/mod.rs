@@ -36,13 +36,14 @@ const INBOUND_PORT: u16 = 15_006;
 const CATALOG_PAUSE: Duration = Duration::from_millis(50);
 
 /// The kinds that the mesh watches.
-pub(super) const KINDS: [Kind; 9] = [
+pub(super) const KINDS: [Kind; 10] = [
     Kind::HttpRoute,
     Kind::GrpcRoute,
     Kind::TcpRoute,
     Kind::AccessPolicy,
     Kind::RateLimitPolicy,
     Kind::TrafficPolicy,
+    Kind::ProxySettings,
     Kind::Service,
     Kind::EndpointSlice,
     Kind::Pod,
@@ -127,7 +128,7 @@ impl Reconciler for Mesh {
     fn reconcile(&mut self, store: &Store, changes: &Changes) -> bool {
         let is_first = self.server.catalog.borrow().is_none();
         if is_first || !changes.objects.is_empty() || !changes.endpoints.is_empty() {
-            let (catalog, reports) = Catalog::build(store);
+            let (catalog, reports) = Catalog::build(store, &self.server.service.namespace);
             self.server.catalog.send_replace(Some(Arc::new(catalog)));
             self.book.set_desired(reports);
             std::thread::sleep(CATALOG_PAUSE);

@@ -100,7 +100,7 @@ pub fn request(
     let mut summary = HeadSummary::new(Sender::Client);
     match scan::head(bytes, scan, limits, fields, &mut summary, request_line)? {
         None => Ok(None),
-        Some((line, len)) => conclude(bytes, &line, &summary, len, fields).map(Some),
+        Some((line, len)) => conclude(bytes, &line, &summary, len, fields, limits).map(Some),
     }
 }
 
@@ -121,6 +121,7 @@ fn conclude(
     summary: &HeadSummary,
     len: usize,
     fields: &mut Fields,
+    limits: &HeadLimits,
 ) -> Result<RequestHead, ParseError> {
     let version = line.version;
     let body = summary.framing(version)?;
@@ -133,7 +134,7 @@ fn conclude(
     // RFC 9112 section 3.2.2: the target's host takes precedence, and Host MUST be regenerated from
     // it.
     let asked = line.authority.or(asked);
-    if !line.target.plain {
+    if !line.target.plain && !limits.is_lenient {
         target::check_percents(line.target.path.of(window))?;
     }
     summary.drop_connection_fields(window, fields);
@@ -215,7 +216,10 @@ fn slow_line(window: &[u8], start: usize, limits: &HeadLimits) -> Result<(Line, 
     let span = Span::new(from, from + space);
     let (connect, options) = (method == Method::Connect, method == Method::Options);
     let version = version(&rest[space + 1..])?;
-    let (target, authority) = target::any(window, span, connect, options)?;
+    let (target, authority) = match target::lenient_origin(window, span) {
+        Some(target) if limits.is_lenient && !connect => (target, None),
+        _ => target::any(window, span, connect, options)?,
+    };
     Ok((Line { name, method, target, authority, version }, next))
 }
 

@@ -334,7 +334,12 @@ mod tests {
     /// Feeds a head with `times` copies of `line` byte by byte. Returns the bytes scanned and the
     /// head's length.
     fn drip(line: &[u8], times: usize) -> (usize, usize) {
-        let limits = HeadLimits { head_bytes: 2 << 20, line_bytes: 1 << 20, fields: 1 << 20 };
+        let limits = HeadLimits {
+            head_bytes: 2 << 20,
+            line_bytes: 1 << 20,
+            fields: 1 << 20,
+            is_lenient: false,
+        };
         let bytes = [b"GET / HTTP/1.1\r\nHost: a\r\n", &*line.repeat(times), b"\r\n"].concat();
         let (mut fields, mut scan) = (Fields::new(&limits), Scan::default());
         LOOKED_AT.set(0);
@@ -349,7 +354,7 @@ mod tests {
 
     #[test]
     fn limit_can_shrink_during_a_head() {
-        let limits = |head_bytes| HeadLimits { head_bytes, line_bytes: 1 << 10, fields: 100 };
+        let limits = |head_bytes| HeadLimits { line_bytes: 1 << 10, ..HeadLimits::of(head_bytes) };
         let head = [b"GET / HTTP/1.1\r\nHost: a\r\nX: ", &[b'a'; 200][..], b"\r\n\r\n"].concat();
         let (mut fields, mut scan) = (Fields::new(&limits(1 << 10)), Scan::default());
         assert_eq!(request(&head[..200], &mut scan, &limits(1 << 10), &mut fields), Ok(None));

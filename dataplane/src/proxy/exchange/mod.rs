@@ -133,6 +133,8 @@ pub(super) struct Routing {
     pub(super) has_borrowed: bool,
     /// The mirrored copy, while it collects the body.
     pub(super) mirror: Option<ExchangeId>,
+    /// The request's hash key for the mirror's Service.
+    pub(super) mirror_key: u64,
     /// A call to `--rls` that waits for a limit check.
     pub(super) rls_call: Option<Box<RlsCall>>,
 }

@@ -22,7 +22,7 @@ rules:
   resources: [httproutes/status, grpcroutes/status, tcproutes/status]
   verbs: [patch]
 - apiGroups: [corelane.dev]
-  resources: [accesspolicies, ratelimitpolicies, trafficpolicies]
+  resources: [accesspolicies, ratelimitpolicies, trafficpolicies, proxysettings]
   verbs: [list, watch]
 - apiGroups: [corelane.dev]
   resources: [accesspolicies/status, ratelimitpolicies/status, trafficpolicies/status]
