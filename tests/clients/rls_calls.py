@@ -64,7 +64,10 @@ def errors(channel: grpc.Channel) -> None:
     assert error_of(channel, METHOD, descriptor("log") * 65) == grpc.StatusCode.INTERNAL
     assert error_of(channel, METHOD, bytes(1 << 20)) == grpc.StatusCode.RESOURCE_EXHAUSTED
     assert error_of(channel, METHOD.replace("v3", "v2"), b"") == grpc.StatusCode.UNIMPLEMENTED
-    assert channel.unary_unary("/grpc.health.v1.Health/Check")(b"", timeout=60) == b"\x08\x01"
+    health = "/grpc.health.v1.Health/Check"
+    for service in b"", b"\n\x2benvoy.service.ratelimit.v3.RateLimitService":
+        assert channel.unary_unary(health)(service, timeout=60) == b"\x08\x01"
+    assert error_of(channel, health, b"\n\x05other") == grpc.StatusCode.NOT_FOUND
 
 
 with grpc.insecure_channel(sys.argv[1], [("grpc.enable_http_proxy", 0)]) as connection:

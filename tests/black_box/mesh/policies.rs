@@ -63,7 +63,9 @@ fn the_caller_applies_routes_and_traffic_policies() {
     let folder = Folder::new();
     let node = cluster(&folder, "home", &[]);
     let ((stable, _api), (canary, _v2)) = (instance(&node, "api", ""), instance(&node, "v2", ""));
-    let web = Sidecar::start(&node, "web", "--upstream 0=api");
+    let log = folder.path("access.log");
+    let flags = format!("--upstream 0=api --access-log {}", log.display());
+    let web = Sidecar::start(&node, "web", &flags);
     let upstream = web.upstream("api");
     let backend = "backendRefs: [{name: api, port: 80}]";
     let rules = format!(
@@ -94,6 +96,9 @@ fn the_caller_applies_routes_and_traffic_policies() {
     assert_eq!(HttpClient::connect(upstream).get("/status/200").status, 418);
     assert!(began.elapsed() >= Duration::from_millis(200));
     assert!(web.metric("corelane_sidecar_requests_total", &["default/api", "4xx"]) >= 1.0);
+    eventually("the access log names the fault", LIMIT, || {
+        std::fs::read_to_string(&log).is_ok_and(|text| text.contains("injected_abort"))
+    });
     let mut call = Command::new("nghttp");
     call.args(["-v", "-H", "content-type: application/grpc"]);
     let call = tools::run(call.arg(format!("http://{upstream}/status/200")), LIMIT);

@@ -31,6 +31,8 @@ pub(in crate::proxy) struct Record {
     span: Vec<u8>,
     span_id: u64,
     has_route: bool,
+    /// Whether `faultInjection` has aborted the request.
+    pub(in crate::proxy) is_injected_abort: bool,
     pub(in crate::proxy) denied_by: Option<PolicyRef>,
     /// The first policy with `dryRun` that would have denied the request.
     pub(in crate::proxy) dry_run_denied_by: Option<PolicyRef>,
@@ -156,7 +158,8 @@ impl HttpProxy {
         }
         let address = exchange.attempt.target.as_ref().map(|target| served.address_text(target));
         let endpoint = address.as_ref().map_or(&b""[..], AddressText::get);
-        let (us, cause) = (duration.0 / 1_000, response.error.map(ProxyError::label));
+        let injected = record.is_injected_abort.then_some("injected_abort");
+        let (us, cause) = (duration.0 / 1_000, injected.or(response.error.map(ProxyError::label)));
         let grpc_status = response.grpc_status;
         if !record.span.is_empty() {
             let end =

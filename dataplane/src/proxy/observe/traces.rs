@@ -26,6 +26,8 @@ use crate::proxy::grpc::GrpcStatus;
 const PARENT: usize = 55;
 const TRACE: std::ops::Range<usize> = 3..35;
 const SPAN: std::ops::Range<usize> = 36..52;
+/// The trace flag for a random trace ID, which must be propagated with that ID.
+const RANDOM_FLAG: u8 = 0x02;
 /// Length of a complete `traceparent` header line.
 pub(crate) const LINE: usize = NAME.len() + PARENT + 2;
 const NAME: &[u8] = b"traceparent: ";
@@ -201,7 +203,8 @@ pub(crate) fn line(
         None => parent[TRACE].copy_from_slice(id.text()),
     }
     parent[SPAN].copy_from_slice(&digits(span));
-    parent[PARENT - 1] += u8::from(is_sampled);
+    let flags = received.and_then(|received| char::from(received[PARENT - 1]).to_digit(16));
+    parent[PARENT - 1] += (flags.unwrap_or(0) as u8 & RANDOM_FLAG) | u8::from(is_sampled);
     line
 }
 
@@ -298,6 +301,14 @@ mod tests {
             r#"{"key":"url.path","value":{"stringValue":"/\"x"}}"#,
         ] {
             assert!(span.contains(part), "{part} is not in {span}");
+        }
+    }
+
+    #[test]
+    fn only_the_sampled_and_random_flags_are_propagated() {
+        for (received, expected) in [("02", "02"), ("03", "03"), ("ff", "03"), ("fc", "00")] {
+            let (_, line) = begun(0, Some(&format!("{}{received}", &SAMPLED[..53])));
+            assert!(line.ends_with(&format!("-{expected}\r\n")), "{received}: {line}");
         }
     }
 

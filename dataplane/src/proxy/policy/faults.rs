@@ -58,12 +58,12 @@ impl HttpProxy {
     /// A gRPC call gets status 200, and the `grpc-status` that stands for the HTTP status.
     #[cold]
     fn inject_abort(&mut self, id: ExchangeId, status: u16) -> Next {
-        match self.exchanges.get(id).filter(|exchange| exchange.request.head.is_grpc) {
-            Some(exchange) => {
-                exchange.response.grpc_status = Some(GrpcStatus::of_http_status(status));
-                Next::Respond(200)
-            }
-            None => Next::Respond(status),
+        let Some(exchange) = self.exchanges.get(id) else { return Next::Respond(status) };
+        exchange.record.is_injected_abort = true;
+        if !exchange.request.head.is_grpc {
+            return Next::Respond(status);
         }
+        exchange.response.grpc_status = Some(GrpcStatus::of_http_status(status));
+        Next::Respond(200)
     }
 }

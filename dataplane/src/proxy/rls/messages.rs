@@ -84,6 +84,14 @@ pub(super) struct Header {
     pub(super) value: String,
 }
 
+/// The request of `grpc.health.v1.Health/Check`.
+#[derive(Message)]
+pub(super) struct HealthCheckRequest {
+    /// Empty for the whole server.
+    #[prost(string, tag = "1")]
+    pub(super) service: String,
+}
+
 /// The response of `grpc.health.v1.Health/Check`.
 #[derive(Message)]
 pub(super) struct HealthCheckResponse {
@@ -92,13 +100,11 @@ pub(super) struct HealthCheckResponse {
     pub(super) is_serving: bool,
 }
 
-impl RateLimitRequest {
-    /// Decodes the body of a call, which must be one uncompressed message.
-    pub(super) fn from_body(body: &[u8]) -> Option<Self> {
-        let (&[is_compressed, ref len @ ..], message) = body.split_first_chunk::<PREFIX_BYTES>()?;
-        let is_whole = is_compressed == 0 && u32::from_be_bytes(*len) as usize == message.len();
-        Self::decode(is_whole.then_some(message)?).ok()
-    }
+/// Decodes the body of a call, which must be one uncompressed message.
+pub(super) fn from_body<M: Message + Default>(body: &[u8]) -> Option<M> {
+    let (&[is_compressed, ref len @ ..], message) = body.split_first_chunk::<PREFIX_BYTES>()?;
+    let is_whole = is_compressed == 0 && u32::from_be_bytes(*len) as usize == message.len();
+    M::decode(is_whole.then_some(message)?).ok()
 }
 
 impl RateLimit {
@@ -143,12 +149,12 @@ mod tests {
 
     #[test]
     fn a_body_is_one_uncompressed_message() {
-        let request = RateLimitRequest::from_body(b"\0\0\0\0\x02\x18\x07").unwrap();
+        let request = from_body::<RateLimitRequest>(b"\0\0\0\0\x02\x18\x07").unwrap();
         assert_eq!(request.hits_addend, 7);
         for body in
             [&b""[..], b"\x01\0\0\0\x02\x18\x07", b"\0\0\0\0\x03\x18\x07", b"\0\0\0\0\x01\x18"]
         {
-            assert!(RateLimitRequest::from_body(body).is_none(), "{body:?}");
+            assert!(from_body::<RateLimitRequest>(body).is_none(), "{body:?}");
         }
     }
 }

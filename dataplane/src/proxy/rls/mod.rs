@@ -10,7 +10,7 @@ use prost::Message;
 use shards::time::Nanos;
 
 pub(super) use self::check::RlsCall;
-use self::messages::{HealthCheckResponse, RateLimitRequest};
+use self::messages::{HealthCheckRequest, HealthCheckResponse, RateLimitRequest};
 use super::HttpProxy;
 use super::error::ProxyError;
 use super::exchange::{Downstream, ExchangeId, Wait};
@@ -24,6 +24,10 @@ pub(super) const RLS_LISTENER: u16 = 60_000;
 
 const SHOULD_RATE_LIMIT: &[u8] = b"/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
 const HEALTH_CHECK: &[u8] = b"/grpc.health.v1.Health/Check";
+/// The names that a health check may ask about. `ratelimit` is that of Envoy's own rate-limit server.
+const SERVICES: [&str; 3] = ["", "envoy.service.ratelimit.v3.RateLimitService", "ratelimit"];
+const NOT_FOUND_HEAD: &[u8] = b"HTTP/1.1 200 OK\r\ncontent-type: application/grpc\r\n\
+    grpc-status: 5\r\ngrpc-message: unknown service\r\n\r\n";
 const RESPONSE_HEAD: &[u8] = b"HTTP/1.1 200 OK\r\ncontent-type: application/grpc\r\n\r\n";
 
 /// Below the initial window of a stream, which is never refilled for a call.
@@ -69,14 +73,30 @@ impl HttpProxy {
         }
         exchange.request.is_complete = true;
         if is_health_check {
-            return self.respond_to_rls_call(id, &HealthCheckResponse { is_serving: true });
+            return match messages::from_body::<HealthCheckRequest>(&body.data) {
+                Some(request) if SERVICES.contains(&request.service.as_str()) => {
+                    self.respond_to_rls_call(id, &HealthCheckResponse { is_serving: true })
+                }
+                Some(_) => self.respond_not_found(id),
+                None => self.respond_with_error(id, ProxyError::RlsMessage),
+            };
         }
-        match RateLimitRequest::from_body(&body.data) {
+        match messages::from_body::<RateLimitRequest>(&body.data) {
             Some(request) if request.descriptors.len() <= MAX_DESCRIPTORS => {
                 self.check_descriptors(cx.shard, id, RlsCall::new(request), None)
             }
             _ => self.respond_with_error(id, ProxyError::RlsMessage),
         }
+    }
+
+    fn respond_not_found(&mut self, id: ExchangeId) {
+        let Some(exchange) = self.exchanges.get(id) else { return };
+        let response = &mut exchange.response;
+        (response.status, response.grpc_status) = (200, Some(GrpcStatus::NOT_FOUND));
+        if let Downstream::Http2(key, stream) = exchange.downstream {
+            self.h2.send_whole_response(&mut self.io, (key, stream), NOT_FOUND_HEAD, 0);
+        }
+        self.finish_exchange(id);
     }
 
     fn respond_to_rls_call(&mut self, id: ExchangeId, message: &impl Message) {
