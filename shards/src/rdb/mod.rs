@@ -23,7 +23,7 @@ mod write;
 pub(crate) use payload::libraries_payload;
 pub use payload::{
     PayloadError, parse_libraries, parse_payload, parse_payload_within, seal_payload,
-    stream_payload,
+    stream_commands, stream_payload,
 };
 pub use read::{RdbError, Reader};
 pub(crate) use sketch::put_sketch;

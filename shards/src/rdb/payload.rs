@@ -4,9 +4,11 @@
 //! type | value as in an RDB file | u16 RDB version | u64 checksum of all before it
 //! ```
 
+use crate::store::stream::{Counters, StreamId};
 use crate::store::{MAX_VALUE_BYTES, Stream};
 
 use super::read::{REDIS, Reader, VALKEY};
+use super::stream::put_stream_without_entries;
 use super::{SUM, Value, kind, mark, put_stream, put_string};
 
 /// The RDB version of Redis 7.2, which Valkey reads as well.
@@ -39,6 +41,23 @@ pub fn stream_payload(stream: &Stream) -> Vec<u8> {
     let mut payload = vec![kind::STREAM_3];
     put_stream(&mut payload, stream, kind::STREAM_3);
     seal_payload(payload)
+}
+
+/// The commands that create a stream which is too large for one payload: RESTORE for its consumer
+/// groups, one XADD per entry, and XSETID for its counters.
+pub fn stream_commands(key: &[u8], stream: &Stream) -> Vec<Vec<Vec<u8>>> {
+    let mut groups = vec![kind::STREAM_3];
+    put_stream_without_entries(&mut groups, stream, kind::STREAM_3);
+    let mut commands = vec![vec!["RESTORE".into(), key.into(), "0".into(), seal_payload(groups)]];
+    for entry in stream.entries.range(StreamId::MIN, StreamId::MAX) {
+        let head = ["XADD".into(), key.into(), entry.id.to_string().into()];
+        commands.push(head.into_iter().chain(entry.strings().map(Vec::from)).collect());
+    }
+    let Counters { last_id, max_deleted, entries_added } = stream.counters;
+    let counters = format!("{last_id} ENTRIESADDED {entries_added} MAXDELETEDID {max_deleted}");
+    let head = ["XSETID".into(), key.into()];
+    commands.push(head.into_iter().chain(counters.split(' ').map(Vec::from)).collect());
+    commands
 }
 
 /// Decodes a payload.

@@ -91,6 +91,7 @@ pub struct Reader<R> {
     at: u64,
     version: u32,
     db: u32,
+    stream_db: u32,
     libraries: Vec<Vec<u8>>,
     /// Memory that the decoded strings may still take.
     pub(super) budget: usize,
@@ -128,6 +129,7 @@ impl<R: Read> Reader<R> {
             at: 0,
             version,
             db: 0,
+            stream_db: 0,
             libraries: Vec::new(),
             budget: usize::MAX,
             max_decompressed_bytes,
@@ -137,6 +139,11 @@ impl<R: Read> Reader<R> {
     /// Bytes read so far.
     pub fn position(&self) -> u64 {
         self.at
+    }
+
+    /// The database that is selected in the replication stream after this file (`repl-stream-db`).
+    pub fn stream_db(&self) -> u32 {
+        self.stream_db
     }
 
     /// The code of the libraries of functions that have been read so far.
@@ -185,7 +192,13 @@ impl<R: Read> Reader<R> {
                     let code = self.string()?;
                     self.libraries.push(code);
                 }
-                mark::NOTE => drop((self.string()?, self.string()?)),
+                mark::NOTE => {
+                    let (name, value) = (self.string()?, self.string()?);
+                    if name == b"repl-stream-db" {
+                        let db = crate::number::integer(&value).and_then(|db| db.try_into().ok());
+                        self.stream_db = db.unwrap_or(0);
+                    }
+                }
                 mark::MODULE_DATA => {
                     self.skip_lengths(3)?;
                     self.skip_module()?;

@@ -162,6 +162,16 @@ pub(crate) fn put_stream(out: &mut Vec<u8>, stream: &Stream, kind: u8) {
         put_length(out, id.ms);
         put_length(out, id.seq);
     }
+    put_groups(out, stream, kind);
+}
+
+/// Appends a stream without its entries and last ID, so that XADD can add the entries later.
+pub(super) fn put_stream_without_entries(out: &mut Vec<u8>, stream: &Stream, kind: u8) {
+    out.extend([0; 8]); // no nodes, no entries, and three IDs of 0-0
+    put_groups(out, stream, kind);
+}
+
+fn put_groups(out: &mut Vec<u8>, stream: &Stream, kind: u8) {
     put_length(out, stream.counters.entries_added);
     put_length(out, stream.groups.len() as u64);
     for (name, group) in &stream.groups {

@@ -1,14 +1,18 @@
 //! Where a server is and how to log in: URLs, the database that they select, passwords and TLS files.
 
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::{fs, io};
 
 use clap::Args;
-use redis::{
-    ClientTlsConfig, ConnectionAddr, ConnectionInfo, IntoConnectionInfo, RedisError,
-    TlsCertificates,
-};
+use controlplane::api::tls_config;
+use dataplane::tls::authorities;
+use redis::{ConnectionAddr, ConnectionInfo, IntoConnectionInfo, RedisError};
+use rustls::pki_types::ServerName;
+use rustls::{ClientConnection, RootCertStore, StreamOwned};
 
+use super::connection::{Connection, SILENCE_TIMEOUT, connect_tcp};
 use crate::node::node_settings::first_line;
 
 /// Flags for `rediss://` URLs.
@@ -35,11 +39,35 @@ pub(super) enum AddressError {
     File { path: PathBuf, error: io::Error },
 }
 
+/// The contents of [`TlsFiles`], in PEM.
+#[derive(Clone)]
+struct Certificates {
+    authorities: Option<Vec<u8>>,
+    /// The client certificate, followed by its key.
+    identity: Option<Vec<u8>>,
+}
+
+impl Certificates {
+    fn client(&self, host: &str) -> io::Result<ClientConnection> {
+        let roots = match &self.authorities {
+            Some(pem) => authorities(pem).map_err(io::Error::other)?,
+            None => {
+                let mut roots = RootCertStore::empty();
+                roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+                Arc::new(roots)
+            }
+        };
+        let config = tls_config(roots, self.identity.as_deref()).map_err(io::Error::other)?;
+        let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
+        ClientConnection::new(config, name).map_err(io::Error::other)
+    }
+}
+
 /// A server, and everything needed to connect to it.
 #[derive(Clone)]
 pub(super) struct Address {
     info: ConnectionInfo,
-    certificates: TlsCertificates,
+    certificates: Certificates,
     /// The database that the URL names, if it does.
     pub(super) db: Option<u32>,
 }
@@ -58,14 +86,12 @@ impl Address {
         if let Some(path) = password_file {
             settings = settings.set_password(first_line(&String::from_utf8_lossy(&read(path)?)));
         }
-        let client_tls = match (&tls.cert, &tls.key) {
-            (Some(cert), Some(key)) => {
-                Some(ClientTlsConfig { client_cert: read(cert)?, client_key: read(key)? })
-            }
+        let identity = match (&tls.cert, &tls.key) {
+            (Some(cert), Some(key)) => Some([read(cert)?, read(key)?].join(&b'\n')),
             _ => None,
         };
-        let root_cert = tls.cacert.as_deref().map(read).transpose()?;
-        let certificates = TlsCertificates { client_tls, root_cert };
+        let authorities = tls.cacert.as_deref().map(read).transpose()?;
+        let certificates = Certificates { authorities, identity };
         Ok(Self { info: info.set_redis_settings(settings), certificates, db })
     }
 
@@ -106,15 +132,22 @@ impl Address {
         self.info.addr().to_string()
     }
 
-    pub(super) fn connect(&self) -> Result<redis::Connection, RedisError> {
-        let info = self.info.clone();
-        let client = match info.addr() {
-            ConnectionAddr::TcpTls { .. } => {
-                redis::Client::build_with_tls(info, self.certificates.clone())
+    /// Opens a connection, which is not authenticated yet.
+    pub(super) fn connect(&self) -> io::Result<Connection> {
+        Connection::new(match self.info.addr() {
+            ConnectionAddr::Tcp(host, port) => Box::new(connect_tcp(host, *port)?),
+            ConnectionAddr::TcpTls { host, port, .. } => Box::new(StreamOwned::new(
+                self.certificates.client(host)?,
+                connect_tcp(host, *port)?,
+            )),
+            ConnectionAddr::Unix(path) => {
+                let stream = UnixStream::connect(path)?;
+                stream.set_read_timeout(Some(SILENCE_TIMEOUT))?;
+                stream.set_write_timeout(Some(SILENCE_TIMEOUT))?;
+                Box::new(stream)
             }
-            _ => redis::Client::open(info),
-        };
-        client?.get_connection()
+            _ => return Err(io::ErrorKind::Unsupported.into()),
+        })
     }
 }
 

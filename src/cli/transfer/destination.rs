@@ -8,6 +8,7 @@ use redis::{Cmd, Pipeline, Value};
 
 use super::address::Address;
 use super::server::{Server, SlotRange};
+use super::words::Words;
 
 /// How long commands are repeated that a cluster has rejected, for example during a failover.
 const REDIRECTION_TIMEOUT: Duration = Duration::from_secs(30);
@@ -18,8 +19,23 @@ type Node = (String, u16);
 /// Commands that run together or not at all: a single one, or a transaction.
 pub(super) struct Unit {
     /// The slot of all its keys. A unit without keys runs on every primary.
-    pub(super) slot: Option<SlotId>,
-    pub(super) commands: Vec<Cmd>,
+    slot: Option<SlotId>,
+    commands: Vec<Cmd>,
+}
+
+impl Unit {
+    /// Wraps the commands in MULTI and EXEC if there are several.
+    pub(super) fn atomic(slot: Option<SlotId>, commands: Vec<Words>) -> Self {
+        let is_transaction = commands.len() > 1;
+        let mut all = Vec::from_iter(is_transaction.then(|| redis::cmd("MULTI")));
+        for words in commands {
+            let mut command = Cmd::new();
+            words.iter().for_each(|word| _ = command.arg(&word[..]));
+            all.push(command);
+        }
+        all.extend(is_transaction.then(|| redis::cmd("EXEC")));
+        Self { slot, commands: all }
+    }
 }
 
 pub(super) struct Destination {
@@ -56,6 +72,10 @@ impl Destination {
             self.read_slots()?;
         }
         Ok(())
+    }
+
+    pub(super) fn address(&self) -> &Address {
+        &self.address
     }
 
     pub(super) fn is_cluster(&self) -> bool {

@@ -12,8 +12,6 @@ use shards::time::UnixMs;
 use super::server::{Server, string, strings};
 use crate::node::storage::now;
 
-/// Keys per SCAN call and pipeline.
-const KEYS_AT_ONCE: usize = 256;
 /// Fields in one HPTTL. Servers may limit the number of arguments.
 const FIELDS_AT_ONCE: usize = 10_000;
 /// How often a key that keeps changing its type is read.
@@ -39,14 +37,7 @@ impl Keys {
         if let Some(db) = only {
             server.select(db)?; // reports a database that does not exist
         }
-        let info = server.info("keyspace")?.0;
-        // db0:keys=5,expires=1,avg_ttl=0
-        let database = |line: &str| {
-            let (db, rest) = line.strip_prefix("db")?.split_once(":keys=")?;
-            let keys: u64 = rest.split(',').next()?.parse().ok()?;
-            Some((db.parse::<u32>().ok()?, keys))
-        };
-        let mut found: Vec<_> = info.lines().filter_map(database).collect();
+        let mut found = server.databases()?;
         found.retain(|(db, _)| only.is_none_or(|only| only == *db));
         let total = found.iter().map(|(_, keys)| keys).sum();
         let databases = found.into_iter().rev().map(|(db, _)| db).collect();
@@ -76,14 +67,8 @@ impl Keys {
     pub(super) fn next_batch(&mut self) -> Result<Option<(u64, Vec<Entry>)>, String> {
         let Some(db) = self.databases.last().copied() else { return Ok(None) };
         self.server.select(db)?;
-        let mut scan = redis::cmd("SCAN");
-        scan.arg(&self.cursor[..]).arg("COUNT").arg(KEYS_AT_ONCE);
-        let reply = self.server.ask_one(scan)?;
-        let Value::Array(mut parts) = reply else { return Err(unexpected("SCAN")) };
-        let keys = parts.pop().and_then(strings).ok_or_else(|| unexpected("SCAN"))?;
-        self.cursor = parts.pop().and_then(string).ok_or_else(|| unexpected("SCAN"))?;
+        let mut new = self.server.scan(&mut self.cursor)?;
         let [one, two] = &self.hashers;
-        let mut new = keys;
         new.retain(|key| self.seen.insert((one.hash_one(key), two.hash_one(key))));
         if self.cursor == b"0" {
             self.databases.pop();

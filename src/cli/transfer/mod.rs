@@ -8,13 +8,19 @@
 //! ```
 
 mod address;
+mod connection;
 mod destination;
+mod encode;
+mod expiry_hold;
 mod follow;
 mod keys;
 mod psync;
+mod replay;
+mod rewrite;
 mod server;
 mod source;
 mod target;
+mod words;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -138,7 +144,7 @@ pub(crate) fn import(options: &ImportOptions) -> Result<(), String> {
         return Err("--follow needs a running server, as in redis://HOST:PORT".into());
     } else {
         source::read_file(Path::new(&options.from), &mut left_out, &mut |entries| {
-            target.write(entries)
+            target.write(entries, None)
         })
     };
     let (written, skipped, expired) = (target.written, target.skipped, target.expired);
@@ -178,13 +184,13 @@ fn import_server(
     }
     // A scan would miss keys that move meanwhile.
     if server::Server::connect(&address)?.is_sharded()? {
-        return source::read_node(&address, left_out, &mut |entries| target.write(entries));
+        return source::read_node(&address, left_out, &mut |entries| target.write(entries, None));
     }
     let scan = Scan::begin(&address)?;
     if target.has_one_database() && scan.has_several_databases() {
         return Err(SEVERAL_DATABASES.into());
     }
-    scan.read(left_out, &mut |entries| target.write(entries))
+    scan.read(left_out, &mut |entries| target.write(entries, None))
 }
 
 /// Writes all keys of a node into a file.

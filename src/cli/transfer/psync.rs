@@ -2,16 +2,18 @@
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::address::Address;
+use super::connection::{SILENCE_TIMEOUT, connect_tcp};
+use super::words::Words;
 
 /// Length of the mark that ends a diskless transfer.
 const EOF_MARK_BYTES: usize = 40;
 /// Longer than any line of the protocol.
 const MAX_LINE_BYTES: u64 = 4_096;
-/// A source sends something at least every ten seconds.
-const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Interval of the newlines that keep the source's `repl-timeout` from expiring during the copy.
+const NEWLINE_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum PsyncError {
@@ -27,12 +29,41 @@ pub(super) enum PsyncError {
     Closed,
     #[error("the source does not speak the replication protocol of Redis")]
     Protocol,
+    #[error("the replication link has been silent for {} s", SILENCE_TIMEOUT.as_secs())]
+    Timeout,
+    #[error("the source is a replica without a link to its primary, so it may lack writes")]
+    PrimaryDown,
     #[error(transparent)]
-    Io(#[from] io::Error),
+    Io(io::Error),
 }
 
-/// A command with its arguments.
-pub(super) type Words = Vec<Vec<u8>>;
+impl From<io::Error> for PsyncError {
+    fn from(error: io::Error) -> Self {
+        if error.kind() == io::ErrorKind::WouldBlock { Self::Timeout } else { Self::Io(error) }
+    }
+}
+
+/// The RDB file of a full synchronisation. Reading it sends newlines, as a loading replica does.
+struct SnapshotReader<'a> {
+    input: &'a mut BufReader<TcpStream>,
+    last_newline: Instant,
+    /// Calls of `read`, most of which are too small to be worth reading the clock.
+    reads: u32,
+}
+
+impl Read for SnapshotReader<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.reads = self.reads.wrapping_add(1);
+        if self.reads.is_multiple_of(64) && self.last_newline.elapsed() >= NEWLINE_INTERVAL {
+            self.last_newline = Instant::now();
+            self.input.get_mut().write_all(b"\n")?;
+        }
+        self.input.read(buffer).map_err(|error| match error.kind() {
+            io::ErrorKind::WouldBlock => io::Error::other(PsyncError::Timeout),
+            _ => error,
+        })
+    }
+}
 
 pub(super) struct Link {
     input: BufReader<TcpStream>,
@@ -44,8 +75,8 @@ pub(super) struct Link {
 impl Link {
     /// Asks for a full synchronisation. Returns the link and the length of the RDB file, 0 if it is unknown.
     pub(super) fn open(address: &Address) -> Result<(Self, u64), PsyncError> {
-        let stream = TcpStream::connect(address.tcp().ok_or(PsyncError::NotTcp)?)?;
-        stream.set_read_timeout(Some(SILENCE_TIMEOUT))?;
+        let (host, port) = address.tcp().ok_or(PsyncError::NotTcp)?;
+        let stream = connect_tcp(host, port)?;
         let mut link = Self {
             input: BufReader::with_capacity(1 << 20, stream),
             offset: 0,
@@ -71,7 +102,7 @@ impl Link {
 
     /// The RDB file. The caller must read all of it, and then call [`Link::end_file`].
     pub(super) fn file(&mut self) -> impl Read {
-        &mut self.input
+        SnapshotReader { input: &mut self.input, last_newline: Instant::now(), reads: 0 }
     }
 
     /// The source sends commands only after the first acknowledgement.

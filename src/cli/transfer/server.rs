@@ -2,9 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use redis::{Connection, Pipeline, Value};
+use redis::{Pipeline, Value};
 
 use super::address::Address;
+use super::connection::Connection;
+
+/// The COUNT of each SCAN call.
+const SCAN_KEYS: usize = 256;
 
 /// A connection to a Redis server, with its selected database.
 pub(super) struct Server {
@@ -18,7 +22,11 @@ impl Server {
     pub(super) fn connect(address: &Address) -> Result<Self, String> {
         let name = address.name();
         let connection = address.connect().map_err(|error| format!("{name}: {error}"))?;
-        Ok(Self { connection, name, db: 0 })
+        let (mut server, credentials) = (Self { connection, name, db: 0 }, address.credentials());
+        if !credentials.is_empty() {
+            server.ask_one(redis::cmd("AUTH").arg(credentials).clone())?;
+        }
+        Ok(server)
     }
 
     /// Connects to the server, or to all primaries of its cluster if it is part of one.
@@ -62,6 +70,35 @@ impl Server {
         Ok(Info(String::from_utf8_lossy(&text).into_owned()))
     }
 
+    /// The databases that have keys, each with its number of keys.
+    pub(super) fn databases(&mut self) -> Result<Vec<(u32, u64)>, String> {
+        // db0:keys=5,expires=1,avg_ttl=0
+        let database = |line: &str| {
+            let (db, rest) = line.strip_prefix("db")?.split_once(":keys=")?;
+            Some((db.parse().ok()?, rest.split(',').next()?.parse().ok()?))
+        };
+        Ok(self.info("keyspace")?.0.lines().filter_map(database).collect())
+    }
+
+    /// Returns the next keys of the selected database and advances `cursor`, which is `0` at the end.
+    pub(super) fn scan(&mut self, cursor: &mut Vec<u8>) -> Result<Vec<Vec<u8>>, String> {
+        let scan = redis::cmd("SCAN").arg(&cursor[..]).arg("COUNT").arg(SCAN_KEYS).clone();
+        let mut parts = self.ask_one(scan)?.into_sequence().unwrap_or_default();
+        let reply = parts.pop().and_then(strings).zip(parts.pop().and_then(string));
+        let (keys, next) =
+            reply.ok_or_else(|| format!("{}: unexpected reply to SCAN", self.name))?;
+        *cursor = next;
+        Ok(keys)
+    }
+
+    /// The server's `proto-max-bulk-len`; `None` if it does not allow CONFIG GET.
+    pub(super) fn max_argument_bytes(&mut self) -> Result<Option<usize>, String> {
+        let mut config = Pipeline::new();
+        config.cmd("CONFIG").arg("GET").arg("proto-max-bulk-len");
+        let value = self.ask(&mut config)?.pop().and_then(|reply| strings(reply)?.pop());
+        Ok(value.and_then(|value| String::from_utf8(value).ok()?.parse().ok()))
+    }
+
     /// Whether the server knows a command.
     pub(super) fn has_command(&mut self, name: &str) -> Result<bool, String> {
         let mut info = redis::cmd("COMMAND");
@@ -75,7 +112,7 @@ impl Server {
         if commands.is_empty() {
             return Ok(Vec::new());
         }
-        let replies = commands.ignore_errors().query(&mut self.connection);
+        let replies = self.connection.exchange(&commands.get_packed_pipeline(), commands.len());
         commands.clear();
         replies.map_err(|error| format!("{}: {error}", self.name))
     }

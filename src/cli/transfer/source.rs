@@ -166,10 +166,10 @@ pub(super) fn read_file(path: &Path, left_out: &mut LeftOut, sink: Sink<'_>) -> 
         failed(error) + if is_address { &hint } else { "" }
     })?;
     let len = file.metadata().map_err(failed)?.len();
-    let rest = read_rdb(BufReader::with_capacity(1 << 20, file), (&name, len), left_out, sink)?;
+    let reader = read_rdb(BufReader::with_capacity(1 << 20, file), (&name, len), left_out, sink)?;
 
     let mut trailer = Vec::new();
-    rest.take(EOF_MARK_BYTES as u64 + 1).read_to_end(&mut trailer).map_err(failed)?;
+    reader.into_rest().take(EOF_MARK_BYTES as u64 + 1).read_to_end(&mut trailer).map_err(failed)?;
     let is_eof_mark = trailer.len() == EOF_MARK_BYTES && trailer.iter().all(u8::is_ascii_hexdigit);
     let missing = match incremental_file(path) {
         _ if !trailer.is_empty() && !is_eof_mark => "the commands behind the RDB data".to_owned(),
@@ -193,13 +193,13 @@ fn incremental_file(path: &Path) -> Option<String> {
     })
 }
 
-/// Reads RDB data with this name and length (0 if unknown), and returns the input behind it.
+/// Reads RDB data with this name and length (0 if unknown), and returns the finished reader.
 pub(super) fn read_rdb<R: Read>(
     input: R,
     (name, len): (&str, u64),
     left_out: &mut LeftOut,
     sink: Sink<'_>,
-) -> Result<R, String> {
+) -> Result<Reader<R>, String> {
     let failed = |error| format!("{name}: {error}");
     let mut reader = Reader::new(input).map_err(failed)?;
     let (progress, mut entries, mut bytes) = (progress(len, "bytes"), Vec::new(), 0);
@@ -223,7 +223,7 @@ pub(super) fn read_rdb<R: Read>(
                     left_out.libraries.push(code);
                 }
             }
-            return Ok(reader.into_rest());
+            return Ok(reader);
         }
     }
 }

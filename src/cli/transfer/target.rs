@@ -1,22 +1,28 @@
 //! Writes imported keys to a node or cluster.
 //!
 //! A collection and its expiry are written in one transaction, so no client sees a partial value
-//! and no key is left without its TTL.
+//! and no key is left without its TTL. Only a value too large for a transaction goes in pieces.
 
 use std::collections::BTreeMap;
 
 use base::slot::slot_of;
-use redis::{Pipeline, Value};
-use shards::rdb::{Entry, Value as Held, sketch_payload, stream_payload};
-use shards::time::UnixMs;
+use redis::Value;
+use shards::rdb::Entry;
 
 use super::destination::{Destination, Unit};
+use super::encode::key_commands;
+use super::expiry_hold::ExpiryHold;
 use super::server::Server;
+use super::words::{Words, words};
 use crate::cli::config::keys as counted;
 use crate::node::storage::now;
 
-/// Items of a collection in one command.
-const ITEMS_AT_ONCE: usize = 1_000;
+/// The default `proto-max-bulk-len`.
+const DEFAULT_MAX_ARGUMENT_BYTES: usize = 512 << 20;
+/// Keys that need more are written without MULTI. A server queues at most 1 GiB.
+const MAX_TRANSACTION_BYTES: usize = 512 << 20;
+/// Size of each pipeline of a key that is written without MULTI.
+const PIPELINE_BYTES: usize = 1 << 20;
 
 /// Why an import stops if its source has several databases and its target URL names one.
 pub(super) const SEVERAL_DATABASES: &str = "the source has keys in several databases, and --to names one: remove the \
@@ -37,6 +43,8 @@ pub(super) enum OnExisting {
 pub(super) struct Target {
     destination: Destination,
     on_existing: OnExisting,
+    /// The lowest `proto-max-bulk-len` of the target's servers.
+    max_argument_bytes: usize,
     /// The database that gets all keys, if the URL names one.
     db: Option<u32>,
     /// The source database of the first key.
@@ -60,9 +68,12 @@ impl Target {
         destination.select(db.unwrap_or(0))?;
         let evicted_before =
             destination.servers().into_iter().map(evicted_keys).collect::<Result<_, _>>()?;
+        let limits = destination.servers().into_iter().map(Server::max_argument_bytes);
+        let limit = limits.collect::<Result<Vec<_>, _>>()?.into_iter().flatten().min();
         Ok(Self {
             destination,
             on_existing,
+            max_argument_bytes: limit.unwrap_or(DEFAULT_MAX_ARGUMENT_BYTES),
             db,
             source_db: None,
             evicted_before,
@@ -130,8 +141,12 @@ impl Target {
         Ok(loaded)
     }
 
-    /// Writes some keys.
-    pub(super) fn write(&mut self, entries: &[Entry]) -> Result<(), String> {
+    /// Writes some keys. With `hold`, their expiry times are held and expired keys are written too.
+    pub(super) fn write(
+        &mut self,
+        entries: &[Entry],
+        mut hold: Option<&mut ExpiryHold>,
+    ) -> Result<(), String> {
         for entries in entries.chunk_by(|a, b| a.db == b.db) {
             let source_db = entries[0].db;
             if self.db.is_some() && *self.source_db.get_or_insert(source_db) != source_db {
@@ -139,12 +154,17 @@ impl Target {
             }
             let db = self.db.unwrap_or(source_db);
             self.destination.select(db)?;
-            self.write_to_selected(db, entries)?;
+            self.write_to_selected(db, entries, hold.as_deref_mut())?;
         }
         Ok(())
     }
 
-    fn write_to_selected(&mut self, db: u32, entries: &[Entry]) -> Result<(), String> {
+    fn write_to_selected(
+        &mut self,
+        db: u32,
+        entries: &[Entry],
+        mut hold: Option<&mut ExpiryHold>,
+    ) -> Result<(), String> {
         let existing = self.existing(entries)?;
         let (mut units, now) = (Vec::new(), now());
         let mut in_the_way = None;
@@ -155,14 +175,19 @@ impl Target {
                     break;
                 }
                 OnExisting::Skip if exists => self.skipped += 1,
-                _ if entry.expires.is_some_and(|at| at <= now) => self.expired += 1,
+                _ if hold.is_none() && entry.expires.is_some_and(|at| at <= now) => {
+                    self.expired += 1
+                }
                 _ => {
-                    let mut commands = Pipeline::new();
-                    put(&mut commands, entry, self.on_existing == OnExisting::Replace);
-                    units.push(Unit {
-                        slot: Some(slot_of(&entry.key)),
-                        commands: commands.cmd_iter().cloned().collect(),
-                    });
+                    let mut commands = self.commands_of(entry)?;
+                    if let Some(hold) = &mut hold {
+                        commands.iter_mut().for_each(|command| hold.apply(command));
+                    }
+                    if commands.iter().map(queued_bytes).sum::<usize>() <= MAX_TRANSACTION_BYTES {
+                        units.push(Unit::atomic(Some(slot_of(&entry.key)), commands));
+                    } else {
+                        self.write_in_pieces(&entry.key, commands)?;
+                    }
                 }
             }
         }
@@ -176,14 +201,44 @@ impl Target {
         ))
     }
 
+    /// The commands that write a key. Fails if the server would close the connection at one of them.
+    fn commands_of(&self, entry: &Entry) -> Result<Vec<Words>, String> {
+        let limit = self.max_argument_bytes;
+        let commands = key_commands(entry, self.on_existing == OnExisting::Replace, limit);
+        match commands.iter().flatten().map(Vec::len).find(|len| *len > limit) {
+            None => Ok(commands),
+            Some(len) => Err(format!(
+                "{:.100} has a part of {len} bytes, above the target's proto-max-bulk-len of {limit}",
+                String::from_utf8_lossy(&entry.key)
+            )),
+        }
+    }
+
+    fn write_in_pieces(&mut self, key: &[u8], commands: Vec<Words>) -> Result<(), String> {
+        let needed_order = std::mem::replace(&mut self.destination.needs_order, true);
+        let (mut units, mut bytes, count) = (Vec::new(), 0, commands.len());
+        for (n, command) in (1..).zip(commands) {
+            bytes += queued_bytes(&command);
+            units.push(Unit::atomic(Some(slot_of(key)), vec![command]));
+            if bytes >= PIPELINE_BYTES || n == count {
+                self.destination.run(&std::mem::take(&mut units)).map_err(|error| {
+                    format!("{error}\n{:.100} is incomplete", String::from_utf8_lossy(key))
+                })?;
+                bytes = 0;
+            }
+        }
+        self.destination.needs_order = needed_order;
+        self.written += 1;
+        Ok(())
+    }
+
     /// Whether each key exists on the target.
     fn existing(&mut self, entries: &[Entry]) -> Result<Vec<bool>, String> {
         if self.on_existing == OnExisting::Replace {
             return Ok(vec![false; entries.len()]);
         }
-        let exists = |Entry { key, .. }: &Entry| Unit {
-            slot: Some(slot_of(key)),
-            commands: vec![redis::cmd("EXISTS").arg(&key[..]).clone()],
+        let exists = |Entry { key, .. }: &Entry| {
+            Unit::atomic(Some(slot_of(key)), vec![words(&[b"EXISTS", key])])
         };
         let replies = self.destination.run(&entries.iter().map(exists).collect::<Vec<_>>())?;
         Ok(replies.into_iter().map(|reply| reply != Value::Int(0)).collect())
@@ -196,64 +251,7 @@ fn evicted_keys(server: &mut Server) -> Result<(String, u64), String> {
     Ok((id, server.info("stats")?.number("evicted_keys")))
 }
 
-/// Appends the commands that write a key.
-fn put(commands: &mut Pipeline, entry: &Entry, replace: bool) {
-    let key = &entry.key[..];
-    if let Held::String(value) = &entry.value {
-        let set = commands.cmd("SET").arg(key).arg(&value[..]);
-        if let Some(UnixMs(at)) = entry.expires {
-            set.arg("PXAT").arg(at);
-        }
-        return;
-    }
-    commands.cmd("MULTI");
-    if replace {
-        commands.cmd("DEL").arg(key);
-    }
-    match &entry.value {
-        Held::List(items) => add(commands, "RPUSH", key, items, |out, item| {
-            out.arg(&item[..]);
-        }),
-        Held::Set(items) => add(commands, "SADD", key, items, |out, item| {
-            out.arg(&item[..]);
-        }),
-        Held::SortedSet(members) => add(commands, "ZADD", key, members, |out, (score, member)| {
-            out.arg(score.to_string()).arg(&member[..]);
-        }),
-        Held::Hash(fields) => {
-            add(commands, "HSET", key, fields, |out, (field, value, _)| {
-                out.arg(&field[..]).arg(&value[..]);
-            });
-            for (field, _, expires) in fields {
-                if let Some(UnixMs(at)) = expires {
-                    let expire = commands.cmd("HPEXPIREAT").arg(key).arg(*at);
-                    expire.arg("FIELDS").arg(1).arg(&field[..]);
-                }
-            }
-        }
-        Held::Stream(stream) => {
-            commands.cmd("RESTORE").arg(key).arg(0).arg(&stream_payload(stream)[..]);
-        }
-        Held::Sketch(kind, buffer) => {
-            commands.cmd("RESTORE").arg(key).arg(0).arg(&sketch_payload(*kind, buffer)[..]);
-        }
-        Held::String(_) | Held::Foreign(_) => {}
-    }
-    if let Some(UnixMs(at)) = entry.expires {
-        commands.cmd("PEXPIREAT").arg(key).arg(at);
-    }
-    commands.cmd("EXEC");
-}
-
-fn add<T>(
-    commands: &mut Pipeline,
-    name: &str,
-    key: &[u8],
-    items: &[T],
-    each: impl Fn(&mut Pipeline, &T),
-) {
-    for items in items.chunks(ITEMS_AT_ONCE) {
-        let out = commands.cmd(name).arg(key);
-        items.iter().for_each(|item| each(out, item));
-    }
+/// An estimate of the memory that a server needs to queue `command` in a transaction.
+fn queued_bytes(command: &Words) -> usize {
+    256 + command.iter().map(|word| word.len() + 16).sum::<usize>()
 }

@@ -3,13 +3,17 @@
 use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
 use std::process::{Child, ChildStdout, Command, Stdio};
+use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 use support::node::binary;
 use support::peer::{Kind, Peer};
-use support::{Client, Node, Options};
+use support::{Client, Node, Options, Value, eventually};
 
 use super::transfer::{alike, corelane, fill};
+
+const SOON: Duration = Duration::from_secs(60);
+const NO_DELAY: [&str; 2] = ["--repl-diskless-sync-delay", "0"];
 
 /// A running `import --follow`.
 pub(super) struct Follower {
@@ -109,4 +113,117 @@ fn a_source_that_forbids_replication_is_named() {
     ]);
     let error = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success() && error.contains("rejects PSYNC: NOPERM"), "{error}");
+}
+
+#[track_caller]
+fn run_all(client: &mut Client, commands: &[&str]) {
+    for command in commands {
+        let reply = client.call(command);
+        assert!(!reply.is_error(), "{command}: {reply:?}");
+    }
+}
+
+#[track_caller]
+fn assert_same_replies(source: &mut Client, node: &Node, queries: &[&str]) {
+    let mut target = node.client();
+    for query in queries {
+        assert_eq!(target.call(query), source.call(query), "{query}");
+    }
+}
+
+#[test]
+fn keys_and_fields_that_are_renewed_late_do_not_expire() {
+    let (source, node) =
+        (Peer::start_with(Kind::Valkey, &NO_DELAY), Node::start_with(Options::default()));
+    let mut client = Client::connect(source.addr);
+    // In import mode this client can renew what has expired, as if the follower lagged behind.
+    run_all(&mut client, &["CONFIG SET import-mode yes", "CLIENT IMPORT-SOURCE ON"]);
+    let create = |client: &mut Client, key: &str| {
+        client.command(&["HSET", key, "user", "ada", "views", "1"]);
+        client.command(&["HPEXPIREAT", key, "1000", "FIELDS", "1", "user"]);
+        client.command(&["PEXPIREAT", key, "1000"]);
+    };
+    create(&mut client, "copied");
+    run_all(&mut client, &["SET stale x PXAT 1000"]);
+    let follower = Follower::start(source.addr, node.resp);
+    create(&mut client, "streamed");
+    run_all(&mut client, &["SET counter 41 PXAT 1000", "INCR counter", "RENAME counter renamed"]);
+    run_all(&mut client, &["EXPIRE renamed 9000", "SET short x EX 9000"]);
+    for key in ["copied", "streamed"] {
+        client.command(&["HINCRBY", key, "views", "1"]);
+        client.command(&["HEXPIRE", key, "8000", "FIELDS", "1", "user"]);
+        client.command(&["EXPIRE", key, "9000"]);
+    }
+    follower.finish();
+    for key in ["copied", "streamed"] {
+        assert_eq!(node.client().command(&["HGET", key, "user"]).text(), "ada", "{key}");
+        let queries = ["HMGET K user views", "HPEXPIRETIME K FIELDS 2 user views", "PEXPIRETIME K"];
+        for query in queries {
+            assert_same_replies(&mut client, &node, &[&query.replace(" K", &format!(" {key}"))]);
+        }
+    }
+    assert_same_replies(&mut client, &node, &["PEXPIRETIME renamed", "PEXPIRETIME short"]);
+    assert_eq!(node.client().call("GET renamed").text(), "42");
+    assert_eq!(node.client().call("EXISTS stale").int(), 0);
+}
+
+#[test]
+fn a_failed_import_leaves_the_real_expiry_times() {
+    let (source, node) =
+        (Peer::start_with(Kind::Valkey, &NO_DELAY), Node::start_with(Options::default()));
+    let mut client = Client::connect(source.addr);
+    client.call("SET k v EX 9000");
+    let mut follower = Follower::start(source.addr, node.resp);
+    client.call("CLIENT KILL TYPE replica");
+    assert_eq!(follower.child.wait().expect("a status").code(), Some(1));
+    assert_same_replies(&mut client, &node, &["GET k", "PEXPIRETIME k"]);
+}
+
+#[test]
+fn a_replica_is_followed_in_the_database_of_its_stream() {
+    let (primary, node) =
+        (Peer::start_with(Kind::Valkey, &NO_DELAY), Node::start_with(Options::default()));
+    let folder = support::http_node::Folder::new();
+    let (directory, port) = (folder.0.display().to_string(), primary.addr.port().to_string());
+    let flags = ["--dir", &directory, "--replicaof", "127.0.0.1", &port];
+    let replica = Peer::start_with(Kind::Valkey, &[&flags[..], &NO_DELAY].concat());
+    let (mut writer, mut reader) = (Client::connect(primary.addr), Client::connect(replica.addr));
+    eventually("the replica is in sync", SOON, || {
+        reader.call("INFO replication").text().contains("master_link_status:up")
+    });
+    run_all(&mut writer, &["SET k zero", "SELECT 3", "SET k old", "WAIT 1 0"]);
+    let follower = Follower::start(replica.addr, node.resp);
+    run_all(&mut writer, &["SET k new", "WAIT 1 0"]);
+    follower.finish();
+    alike(&mut writer, &mut node.client());
+}
+
+#[test]
+fn commands_in_replica_only_forms_are_applied() {
+    let (source, node) =
+        (Peer::start_with(Kind::Valkey, &NO_DELAY), Node::start_with(Options::default()));
+    let mut client = Client::connect(source.addr);
+    let follower = Follower::start(source.addr, node.resp);
+    for _ in 0..350 {
+        run_all(&mut client, &["XADD events MAXLEN ~ 200 LIMIT 100 * limit 1"]);
+    }
+    run_all(&mut client, &["XTRIM events MAXLEN ~ 10 LIMIT 100", "HSETEX h EX 9000 FIELDS 1 a 1"]);
+    let Value::Bulk(payload) = client.call("DUMP h") else { panic!("a payload") };
+    assert_eq!(client.command(&[&b"RESTORE"[..], b"copy", b"9000000", &payload]), Value::ok());
+    follower.finish();
+    let queries = ["XRANGE events - +", "HPEXPIRETIME copy FIELDS 1 a", "PEXPIRETIME copy"];
+    assert_same_replies(&mut client, &node, &queries);
+}
+
+#[test]
+fn connections_outlast_the_idle_timeouts_of_both_servers() {
+    let flags = ["--timeout", "3", "--repl-diskless-sync-delay", "6"];
+    let (source, node) =
+        (Peer::start_with(Kind::Valkey, &flags), Node::start_with(Options::default()));
+    node.client().call("CONFIG SET timeout 3");
+    let follower = Follower::start(source.addr, node.resp);
+    // The connection for INFO is opened again if the source closes it anyway.
+    run_all(&mut Client::connect(source.addr), &["CLIENT KILL TYPE normal", "SET k v"]);
+    follower.finish();
+    assert_eq!(node.client().call("GET k").text(), "v");
 }

@@ -144,3 +144,27 @@ fn a_source_that_requires_tls_is_read() {
     must(&[&import[..], &["--cacert", &authority.file().display().to_string()]].concat());
     assert_eq!(target.client().call("GET k").text(), "v");
 }
+
+#[test]
+fn a_stream_above_the_argument_limit_is_imported_in_pieces() {
+    let (source, target) = (node("1"), node("2"));
+    let (mut client, body) = (source.client(), "x".repeat(100_000));
+    (1..=15).for_each(|n| drop(client.command(&["XADD", "s", &format!("{n}-1"), "body", &body])));
+    for command in [
+        "XGROUP CREATE s g 0",
+        "XREADGROUP GROUP g worker COUNT 3 STREAMS s >",
+        "XDEL s 2-1 15-1",
+        "EXPIRE s 9000",
+    ] {
+        assert!(!client.call(command).is_error(), "{command}");
+    }
+    target.client().call("CONFIG SET proto-max-bulk-len 1mb");
+    let import = ["import", &url(&source, ""), "--to", &url(&target, ""), "--replace"];
+    must(&import);
+    let query = "XINFO STREAM s FULL COUNT 0";
+    assert!(target.client().call(query) == client.call(query), "the streams differ");
+    assert!(target.client().call("TTL s").int() > 0);
+
+    client.call("SETRANGE wide 2000000 x");
+    must_fail(&import, "wide has a part of 2000001 bytes");
+}

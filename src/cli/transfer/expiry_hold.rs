@@ -1,0 +1,209 @@
+//! Keeps the target of `import --follow` from expiring keys and hash fields by its own clock.
+//!
+//! The target lags behind the source, so a key could expire there before the write that renews it
+//! arrives. Like a replica, it must wait for the source's DEL instead. Every expiry time is
+//! therefore written with a large offset, which is removed when the import ends. Held times are
+//! recognizable by their range, so they survive RENAME and the import keeps no list of keys.
+
+use std::collections::BTreeSet;
+
+use base::ids::SlotId;
+use base::slot::slot_of;
+use redis::Value;
+
+use super::address::Address;
+use super::destination::{Destination, Unit};
+use super::server::{Server, strings};
+use super::words::{Words, is_any, number, text, words};
+
+/// Added to held expiry times: about 1,600 years, within the range that Redis allows for fields.
+const OFFSET_MS: u64 = 50_000_000_000_000;
+/// Larger times and TTLs are not held. They are after the year 2096.
+const MAX_HELD_MS: u64 = 4_000_000_000_000;
+/// Maximum fields in one HPEXPIRETIME.
+const COMMAND_FIELDS: usize = 1_000;
+
+/// The real expiry time for a reply of PEXPIRETIME, if that time is held.
+fn real_time(reply: &Value) -> Option<u64> {
+    let Value::Int(at) = reply else { return None };
+    // A relative TTL has had the current time added.
+    u64::try_from(*at).ok()?.checked_sub(OFFSET_MS).filter(|at| *at < 2 * MAX_HELD_MS)
+}
+
+/// The index of the argument with a command's expiry time or TTL, and its unit in milliseconds.
+fn expiry_argument(command: &Words) -> Option<(usize, u64)> {
+    let option = |first: usize| {
+        let options = command.iter().enumerate().skip(first);
+        let mut options = options.take_while(|(_, word)| !is_any(word, &["FIELDS"]));
+        options.find_map(|(at, word)| match &word.to_ascii_uppercase()[..] {
+            b"EX" | b"EXAT" => Some((at + 1, 1_000)),
+            b"PX" | b"PXAT" => Some((at + 1, 1)),
+            _ => None,
+        })
+    };
+    match &command[0].to_ascii_uppercase()[..] {
+        b"EXPIRE" | b"EXPIREAT" | b"HEXPIRE" | b"HEXPIREAT" | b"SETEX" => Some((2, 1_000)),
+        b"PEXPIRE" | b"PEXPIREAT" | b"HPEXPIRE" | b"HPEXPIREAT" | b"PSETEX" => Some((2, 1)),
+        b"RESTORE" if command.get(2)? != b"0" => Some((2, 1)),
+        b"GETEX" | b"HGETEX" | b"HSETEX" => option(2),
+        b"SET" => option(3),
+        b"MSETEX" => option((number(command.get(1)?)? as usize).checked_mul(2)?.checked_add(2)?),
+        _ => None,
+    }
+}
+
+/// Records which expiry times an import has held.
+#[derive(Default)]
+pub(super) struct ExpiryHold {
+    has_keys: bool,
+    has_fields: bool,
+    /// The slots with held times, if the source is one primary of a cluster. The other slots
+    /// belong to the imports of the other primaries.
+    slots: Option<BTreeSet<SlotId>>,
+}
+
+impl ExpiryHold {
+    pub(super) fn new(is_source_in_cluster: bool) -> Self {
+        Self { slots: is_source_in_cluster.then(BTreeSet::new), ..Self::default() }
+    }
+
+    /// Adds the offset to the expiry time of `command`, if it has one.
+    pub(super) fn apply(&mut self, command: &mut Words) {
+        let Some((at, unit)) = expiry_argument(command) else { return };
+        let value = command.get(at).and_then(|value| number(value));
+        let Some(value) = value.filter(|value| *value < MAX_HELD_MS / unit) else { return };
+        command[at] = text(value + OFFSET_MS / unit);
+        match command[0][0].to_ascii_uppercase() {
+            b'H' => self.has_fields = true,
+            _ => self.has_keys = true,
+        }
+        if let Some(slots) = &mut self.slots {
+            let first_key = if is_any(&command[0], &["MSETEX"]) { 2 } else { 1 };
+            slots.insert(slot_of(&command[first_key]));
+        }
+    }
+
+    /// Gives all held keys and fields on the server or cluster at `address` their real expiry times.
+    /// Uses new connections, since a broken one may have ended the import.
+    pub(super) fn release(&self, address: &Address) -> Result<(), String> {
+        if !self.has_keys && !self.has_fields {
+            return Ok(());
+        }
+        let mut destination = Destination::connect(address)?;
+        // A scan misses keys that move between primaries, so it is repeated until none has moved.
+        loop {
+            let versions = slots_versions(address)?;
+            for server in Server::connect_all(address)? {
+                self.release_server(server, &mut destination)?;
+            }
+            if slots_versions(address)? == versions {
+                return Ok(());
+            }
+        }
+    }
+
+    fn release_server(
+        &self,
+        mut server: Server,
+        destination: &mut Destination,
+    ) -> Result<(), String> {
+        for (db, _) in server.databases()? {
+            server.select(db)?;
+            destination.select(db)?;
+            let mut cursor = b"0".to_vec();
+            loop {
+                let mut keys = server.scan(&mut cursor)?;
+                keys.retain(|key| self.slots.as_ref().is_none_or(|it| it.contains(&slot_of(key))));
+                if self.has_keys {
+                    release_keys(destination, &keys)?;
+                }
+                if self.has_fields {
+                    release_fields(destination, &keys)?;
+                }
+                if cursor == b"0" {
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+fn slots_versions(address: &Address) -> Result<Vec<u64>, String> {
+    Server::connect_all(address)?.iter_mut().map(Server::slots_version).collect()
+}
+
+/// Runs commands whose first argument is their key.
+fn run(
+    destination: &mut Destination,
+    commands: impl Iterator<Item = Words>,
+) -> Result<Vec<Value>, String> {
+    let unit = |command: Words| Unit::atomic(Some(slot_of(&command[1])), vec![command]);
+    destination.run(&commands.map(unit).collect::<Vec<_>>())
+}
+
+fn release_keys(destination: &mut Destination, keys: &[Vec<u8>]) -> Result<(), String> {
+    let times = run(destination, keys.iter().map(|key| words(&[b"PEXPIRETIME", key])))?;
+    let commands = keys.iter().zip(&times).filter_map(|(key, time)| {
+        Some(words(&[b"PEXPIREAT", key, &text(real_time(time)?), b"XX"]))
+    });
+    run(destination, commands).map(drop)
+}
+
+fn release_fields(destination: &mut Destination, keys: &[Vec<u8>]) -> Result<(), String> {
+    let types = run(destination, keys.iter().map(|key| words(&[b"TYPE", key])))?;
+    let is_hash = |kind: &Value| matches!(kind, Value::SimpleString(name) if name == "hash");
+    let hashes: Vec<_> = keys.iter().zip(&types).filter(|(_, kind)| is_hash(kind)).collect();
+    let names = run(destination, hashes.iter().map(|(key, _)| words(&[b"HKEYS", key])))?;
+    let names: Vec<_> = names.into_iter().map(|names| strings(names).unwrap_or_default()).collect();
+    let chunks = hashes.iter().zip(&names).flat_map(|((key, _), names)| {
+        names.chunks(COMMAND_FIELDS).map(move |fields| (*key, fields))
+    });
+    let queries = chunks.clone().map(|(key, fields)| {
+        [&words(&[b"HPEXPIRETIME", key, b"FIELDS", &text(fields.len())]), fields].concat()
+    });
+    let times = run(destination, queries)?;
+    let commands = chunks.zip(&times).flat_map(|((key, fields), times)| {
+        fields.iter().zip(times.as_sequence().unwrap_or_default()).filter_map(|(field, time)| {
+            let at = text(real_time(time)?);
+            Some(words(&[b"HPEXPIREAT", key, &at, b"XX", b"FIELDS", b"1", field]))
+        })
+    });
+    run(destination, commands).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::words::changed_line;
+    use super::*;
+
+    #[test]
+    fn only_expiry_arguments_get_the_offset() {
+        for (line, expected) in [
+            ("set ex px pxat 7", "set ex px pxat 50000000000007"),
+            ("SET k 7 EX 7", "SET k 7 EX 50000000007"),
+            ("SETEX k 7 7", "SETEX k 50000000007 7"),
+            ("MSETEX 1 px 7 PX 7", "MSETEX 1 px 7 PX 50000000000007"),
+            ("HSETEX k PXAT 7 FIELDS 1 a 7", "HSETEX k PXAT 50000000000007 FIELDS 1 a 7"),
+            ("RESTORE k 7 x ABSTTL", "RESTORE k 50000000000007 x ABSTTL"),
+        ] {
+            assert_eq!(changed_line(line, |it| ExpiryHold::default().apply(it)), expected);
+        }
+        for line in [
+            "SET ex 7",
+            "HSETEX k FIELDS 1 px 7",
+            "RESTORE k 0 x",
+            "PEXPIREAT k 9223372036854775807",
+            "EXPIRE k",
+        ] {
+            assert_eq!(changed_line(line, |it| ExpiryHold::default().apply(it)), line);
+        }
+    }
+
+    #[test]
+    fn only_held_times_are_released() {
+        let real = [-2, -1, 1_800_000_000_000, 51_800_000_000_000, i64::MAX]
+            .map(|at| real_time(&Value::Int(at)));
+        assert_eq!(real, [None, None, None, Some(1_800_000_000_000), None]);
+    }
+}
