@@ -59,6 +59,8 @@ pub struct Publication {
     pub channel: Arc<[u8]>,
     /// The message.
     pub payload: Arc<[u8]>,
+    /// For a key event: the shard that owns the key. No other shard's cluster port delivers it.
+    pub key_owner: Option<ShardId>,
 }
 
 type Audience = BTreeMap<Box<[u8]>, BTreeSet<Subscriber>>;
@@ -173,7 +175,7 @@ mod tests {
 
     fn said(topic: Topic, channel: &str) -> Publication {
         let channel = channel.as_bytes().into();
-        Publication { topic, channel, payload: b"hi"[..].into() }
+        Publication { topic, channel, payload: b"hi"[..].into(), key_owner: None }
     }
 
     #[test]

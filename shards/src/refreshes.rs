@@ -1,50 +1,92 @@
 //! Leases that let one client at a time refresh a key (CL.FETCH).
 //!
-//! Leases are not persisted. After a restart, or above the limit, two clients may refresh the same
-//! key.
+//! A lease ends when its key gets a new value, or at its deadline. Leases are not persisted. After
+//! a restart, or above the limit, two clients may refresh the same key.
 
 #![forbid(unsafe_code)]
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 
 use crate::ids::DbId;
+use crate::store::Key;
 use crate::time::Nanos;
 
-/// Maximum number of leases. Expired ones are removed when it is reached.
-const MOST: usize = 65_536;
+/// Maximum number of open leases. A further one ends the oldest.
+const MAX_LEASES: usize = 65_536;
 
-/// The expiry time of each key's refresh lease.
+/// A key's database and short hash, so that writes can look their key up without allocating.
+type LeaseId = (DbId, u64);
+
+#[derive(Debug)]
+struct Lease {
+    /// The full key, which rules out hash collisions.
+    key: Box<[u8]>,
+    deadline: Nanos,
+    /// The lease's key in `by_age`.
+    number: u64,
+}
+
+/// The open refresh leases of a shard.
 #[derive(Debug, Default)]
-pub struct Refreshes(HashMap<(DbId, Box<[u8]>), Nanos>);
+pub struct Refreshes {
+    leases: BTreeMap<LeaseId, Lease>,
+    /// The leases in the order in which they were granted.
+    by_age: BTreeMap<u64, LeaseId>,
+}
 
 impl Refreshes {
-    /// Takes the lease of a key for the duration `lease`.
+    /// Grants the lease of a key for `duration`.
     ///
     /// # Errors
-    /// The expiry time of another client's active lease.
+    /// The deadline of the lease that another client holds.
     pub fn take(
         &mut self,
-        (db, key): (DbId, &[u8]),
-        lease: Nanos,
+        db: DbId,
+        key: Key<'_>,
+        duration: Nanos,
         now: Nanos,
     ) -> Result<(), Nanos> {
-        let key = (db, Box::from(key));
-        if let Some(until) = self.0.get(&key).filter(|until| **until > now) {
-            return Err(*until);
+        let id = (db, key.at.short());
+        if let Some(lease) = self.get(db, key).filter(|lease| lease.deadline > now) {
+            return Err(lease.deadline);
         }
-        if self.0.len() >= MOST {
-            self.0.retain(|_, until| *until > now);
+        self.remove(id);
+        // Removing up to two for each new lease shrinks the table at a constant cost.
+        for _ in 0..2 {
+            let Some(&oldest) = self.by_age.values().next() else { break };
+            if self.leases.len() >= MAX_LEASES || self.leases[&oldest].deadline <= now {
+                self.remove(oldest);
+            }
         }
-        if self.0.len() < MOST {
-            self.0.insert(key, now.after(lease));
-        }
+        let number = self.by_age.last_key_value().map_or(0, |(newest, _)| newest + 1);
+        self.by_age.insert(number, id);
+        self.leases
+            .insert(id, Lease { key: key.bytes.into(), deadline: now.after(duration), number });
         Ok(())
     }
 
-    /// Ends the lease of a key that has been refreshed.
-    pub fn end(&mut self, db: DbId, key: &[u8]) {
-        if !self.0.is_empty() {
-            self.0.remove(&(db, Box::from(key)));
+    /// Ends the lease of a key that has got a new value.
+    #[inline]
+    pub fn end(&mut self, db: DbId, key: Key<'_>) {
+        if !self.leases.is_empty() {
+            self.end_if_leased(db, key);
+        }
+    }
+
+    #[inline(never)]
+    fn end_if_leased(&mut self, db: DbId, key: Key<'_>) {
+        if self.get(db, key).is_some() {
+            self.remove((db, key.at.short()));
+        }
+    }
+
+    fn get(&self, db: DbId, key: Key<'_>) -> Option<&Lease> {
+        self.leases.get(&(db, key.at.short())).filter(|lease| *lease.key == *key.bytes)
+    }
+
+    fn remove(&mut self, id: LeaseId) {
+        if let Some(lease) = self.leases.remove(&id) {
+            self.by_age.remove(&lease.number);
         }
     }
 }
@@ -52,27 +94,33 @@ impl Refreshes {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::store::Hasher;
 
-    #[test]
-    fn a_lease_is_exclusive_until_it_expires() {
-        let (mut refreshes, key) = (Refreshes::default(), (DbId(0), &b"k"[..]));
-        assert_eq!(refreshes.take(key, Nanos(10), Nanos(5)), Ok(()));
-        assert_eq!(refreshes.take(key, Nanos(10), Nanos(14)), Err(Nanos(15)));
-        assert_eq!(refreshes.take((DbId(1), b"k"), Nanos(10), Nanos(14)), Ok(()));
-        assert_eq!(refreshes.take(key, Nanos(10), Nanos(15)), Ok(()));
-        refreshes.end(DbId(0), b"k");
-        assert_eq!(refreshes.take(key, Nanos(10), Nanos(16)), Ok(()));
+    fn take(leases: &mut Refreshes, db: u8, key: &str, now: u64) -> Result<(), Nanos> {
+        leases.take(DbId(db), Hasher::new(1).key(key.as_bytes()), Nanos(10), Nanos(now))
     }
 
     #[test]
-    fn the_number_of_leases_is_bounded() {
-        let mut refreshes = Refreshes::default();
-        for n in 0..MOST as u32 + 10 {
-            let key = n.to_be_bytes();
-            assert_eq!(refreshes.take((DbId(0), &key), Nanos(10), Nanos(0)), Ok(()));
+    fn a_lease_is_exclusive_until_it_ends() {
+        let mut leases = Refreshes::default();
+        assert_eq!(take(&mut leases, 0, "k", 5), Ok(()));
+        assert_eq!(take(&mut leases, 0, "k", 14), Err(Nanos(15)));
+        assert_eq!(take(&mut leases, 1, "k", 14), Ok(()));
+        assert_eq!(take(&mut leases, 0, "k", 15), Ok(()));
+        leases.end(DbId(0), Hasher::new(1).key(b"k"));
+        assert_eq!(take(&mut leases, 0, "k", 16), Ok(()));
+    }
+
+    #[test]
+    fn a_full_table_drops_its_oldest_lease() {
+        let mut leases = Refreshes::default();
+        for n in 0..=MAX_LEASES {
+            assert_eq!(take(&mut leases, 0, &n.to_string(), 0), Ok(()));
         }
-        assert_eq!(refreshes.0.len(), MOST);
-        assert_eq!(refreshes.take((DbId(0), b"late"), Nanos(10), Nanos(10)), Ok(()));
-        assert_eq!(refreshes.0.len(), 1, "those that have ended make room");
+        assert_eq!((leases.leases.len(), leases.by_age.len()), (MAX_LEASES, MAX_LEASES));
+        assert_eq!(take(&mut leases, 0, &MAX_LEASES.to_string(), 1), Err(Nanos(10)));
+        assert_eq!(take(&mut leases, 0, "0", 1), Ok(()));
+        assert_eq!(take(&mut leases, 0, "late", 10), Ok(()));
+        assert_eq!(leases.leases.len(), MAX_LEASES - 1, "expired leases are removed");
     }
 }

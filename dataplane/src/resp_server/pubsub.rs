@@ -7,6 +7,7 @@
 
 use shards::pubsub::{Publication, Subscriber};
 use shards::reply::{Protocol, Reply};
+use shards::session::ServerMode;
 use shards::store::Blob;
 
 use super::{Message, RespServer};
@@ -43,6 +44,7 @@ impl RespServer {
     /// Delivers a publication to this shard's subscribers.
     pub(super) fn deliver<D: Driver>(&mut self, cx: &mut Context<'_, D>, said: &Publication) {
         let me = cx.shard.id;
+        let is_foreign_key = said.key_owner.is_some_and(|owner| owner != me);
         let payload = self.shared_payload(said);
         let Self { conns, pool, dirty, .. } = self;
         cx.shard.subscriptions.hearers(said, |pattern, subscribers| {
@@ -51,6 +53,9 @@ impl RespServer {
             for subscriber in subscribers.range(own(0)..=own(u64::MAX)) {
                 let conn = conns.get(key_of(subscriber.connection));
                 let Some(conn) = conn.filter(|conn| conn.closing.is_none()) else { continue };
+                if is_foreign_key && conn.session.mode == ServerMode::Cluster {
+                    continue;
+                }
                 let protocol = conn.session.protocol;
                 let form = &mut encoded[usize::from(protocol == Protocol::Resp3)];
                 let form =

@@ -15,6 +15,16 @@ const CATEGORIES: [&str; 21] = [
     "connection", "transaction", "scripting",
 ];
 
+/// Categories of Redis 8 and its modules. As on a server without modules, ACL CAT omits them. Only
+/// the first two have commands here.
+#[rustfmt::skip]
+const MODULE_CATEGORIES: [&str; 9] = [
+    "bloom", "cms", "cuckoo", "topk", "tdigest", "json", "search", "timeseries", "array",
+];
+
+/// Prefixes of the commands of modules that Corelane lacks. Rules may name these commands.
+const UNSUPPORTED_MODULES: [&str; 6] = ["cf.", "topk.", "tdigest.", "json.", "ft.", "ts."];
+
 /// Commands of Valkey that Corelane lacks. Rules may name them, so that existing users carry over.
 #[rustfmt::skip]
 const UNSUPPORTED_COMMANDS: &[&str] = &[
@@ -29,11 +39,16 @@ const UNSUPPORTED_COMMANDS: &[&str] = &[
 
 /// Whether a rule names an unsupported command, or allows one with a first argument.
 fn is_unsupported(name: &[u8], is_allowed: bool) -> bool {
-    UNSUPPORTED_COMMANDS.iter().any(|command| match name.strip_prefix(command.as_bytes()) {
-        Some([]) => true,
-        Some([b'|', _, ..]) => is_allowed && !command.contains('|'),
-        _ => false,
-    })
+    let is_of_module = |prefix: &&str| {
+        let rest = name.strip_prefix(prefix.as_bytes()).unwrap_or_default();
+        !rest.is_empty() && rest.iter().all(|byte| byte.is_ascii_lowercase() || *byte == b'_')
+    };
+    UNSUPPORTED_MODULES.iter().any(is_of_module)
+        || UNSUPPORTED_COMMANDS.iter().any(|command| match name.strip_prefix(command.as_bytes()) {
+            Some([]) => true,
+            Some([b'|', _, ..]) => is_allowed && !command.contains('|'),
+            _ => false,
+        })
 }
 
 /// One bit for each category, by the number of the command.
@@ -43,11 +58,12 @@ static CATEGORY_BITS: LazyLock<Vec<u32>> = LazyLock::new(|| {
 });
 
 fn category_bit(name: &[u8]) -> Option<u32> {
-    let position = CATEGORIES.iter().position(|known| name.eq_ignore_ascii_case(known.as_bytes()));
+    let mut all = CATEGORIES.iter().chain(&MODULE_CATEGORIES);
+    let position = all.position(|known| name.eq_ignore_ascii_case(known.as_bytes()));
     position.map(|position| 1 << position)
 }
 
-/// The names of all categories.
+/// The categories that ACL CAT lists.
 pub(crate) fn categories() -> &'static [&'static str] {
     &CATEGORIES
 }

@@ -74,3 +74,17 @@ fn rules_for_unsupported_commands_are_kept() {
     );
     assert!(loaded.selectors[0].commands.iter().all(|is_allowed| *is_allowed));
 }
+
+#[test]
+fn module_categories_cover_their_commands() {
+    let mut user = User::new(b"u", false);
+    for rule in ["+@bloom", "+@CMS", "-@search", "+@json", "-JSON.SET", "-cms.merge"] {
+        user.apply(rule.as_bytes(), false).unwrap();
+    }
+    let loaded = User::decode(b"u", &user.encode()).unwrap();
+    assert!(loaded.describe().ends_with(b"+@bloom +@cms -@search +@json -json.set -cms.merge"));
+    for (spec, is_allowed) in crate::command::COMMANDS.iter().zip(&loaded.selectors[0].commands) {
+        let is_sketch = spec.name.starts_with("bf.") || spec.name.starts_with("cms.");
+        assert_eq!(*is_allowed, is_sketch && spec.name != "cms.merge", "{}", spec.name);
+    }
+}

@@ -53,6 +53,7 @@ impl Shard {
             self.scripts.libraries.remove(name);
         }
         for (section, name) in changed {
+            self.catalog_changes.invalidate(section, &name);
             let error = match (section, self.store.catalog.get(section, &name)) {
                 (Section::User, body) => {
                     let user = body.map(|body| User::decode(&name, body)).transpose();

@@ -10,7 +10,6 @@ use std::borrow::Cow;
 
 use crate::ids::DbId;
 use crate::notify::EventClass;
-use crate::pubsub::Topic;
 use crate::session::Session;
 use crate::store::{Key, KeyChange, What};
 
@@ -103,11 +102,11 @@ fn say(shard: &mut Shard, db: DbId, key: &[u8], (class, name): Event) {
     let db = db.0;
     if classes.has(EventClass::KeySpace) {
         let channel = [format!("__keyspace@{db}__:").as_bytes(), key].concat();
-        pubsub::say(shard, Topic::Channel, &channel, name.as_bytes());
+        pubsub::publish_key_event(shard, key, &channel, name.as_bytes());
     }
     if classes.has(EventClass::KeyEvent) {
         let channel = format!("__keyevent@{db}__:{name}");
-        pubsub::say(shard, Topic::Channel, channel.as_bytes(), key);
+        pubsub::publish_key_event(shard, key, channel.as_bytes(), key);
     }
 }
 

@@ -4,6 +4,7 @@
 
 #![forbid(unsafe_code)]
 
+use super::catalog_changes::apply_once;
 use super::types::options::is;
 use super::{CommandError, Context};
 use crate::glob;
@@ -77,6 +78,11 @@ fn add(c: &mut Context<'_>, codes: &[&[u8]], policy: Policy, quote: &str) -> Don
 }
 
 pub(super) fn load(c: &mut Context<'_>) -> Done {
+    let name = read_metadata(c.args.at(c.args.len() - 1)).ok().map(|metadata| metadata.1);
+    apply_once(c, Section::Library, name.as_deref(), load_library)
+}
+
+fn load_library(c: &mut Context<'_>) -> Done {
     let last = c.args.len() - 1;
     if let Some(option) = c.args.from(2).take(last - 2).find(|option| !is(option, "replace")) {
         return Err(CommandError::Other(format!("ERR Unknown option given: {}", shown(option))));
@@ -88,6 +94,10 @@ pub(super) fn load(c: &mut Context<'_>) -> Done {
 }
 
 pub(super) fn delete(c: &mut Context<'_>) -> Done {
+    apply_once(c, Section::Library, Some(c.args.at(2)), delete_library)
+}
+
+fn delete_library(c: &mut Context<'_>) -> Done {
     if c.shard.store.catalog.get(Section::Library, c.args.at(2)).is_none() {
         return Err(CommandError::Text("ERR Library not found"));
     }
@@ -113,6 +123,10 @@ pub(super) fn dump(c: &mut Context<'_>) -> Done {
 }
 
 pub(super) fn restore(c: &mut Context<'_>) -> Done {
+    apply_once(c, Section::Library, None, restore_libraries)
+}
+
+fn restore_libraries(c: &mut Context<'_>) -> Done {
     c.limit_arguments(4)?;
     let policy = match c.args.get(3).map(<[u8]>::to_ascii_lowercase).as_deref() {
         None | Some(b"append") => Policy::Append,

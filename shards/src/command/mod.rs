@@ -9,6 +9,7 @@
 mod access;
 mod args;
 mod availability;
+mod catalog_changes;
 mod connection;
 mod docs;
 mod error;

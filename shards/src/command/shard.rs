@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use super::catalog_changes::CatalogChanges;
 use super::connection::transaction;
 use super::measured::Measured;
 use super::{Availability, Observers, events};
@@ -19,7 +20,6 @@ use crate::partition::Partition;
 use crate::pause::SharedPause;
 use crate::persistence::Persistence;
 use crate::pubsub::Subscriptions;
-use crate::refreshes::Refreshes;
 use crate::replication::{ShardReplication, SlotRouting};
 use crate::script::Scripts;
 use crate::settings::Settings;
@@ -51,8 +51,6 @@ pub struct Shard {
     pub budget: Option<Arc<MemoryBudget>>,
     /// The node-wide state of CLIENT PAUSE.
     pub pause: Arc<SharedPause>,
-    /// The leases of CL.FETCH.
-    pub refreshes: Refreshes,
     /// Scripts that clients may run.
     pub scripts: Scripts,
     /// Pub/sub subscriptions.
@@ -78,6 +76,8 @@ pub struct Shard {
     pub observers: Observers,
     /// Denied requests of the node, on its first shard.
     pub(super) acl_log: AclLog,
+    /// Recent changes of users and libraries that came through a cluster port.
+    pub(super) catalog_changes: CatalogChanges,
     /// Whether the running command has expired hash fields, for its keyspace events.
     pub(super) has_expired_fields: bool,
     /// The node's COMMANDLOG; used only on the first shard.
@@ -115,7 +115,6 @@ impl Shard {
             partition,
             budget: None,
             pause: Arc::default(),
-            refreshes: Refreshes::default(),
             scripts: Scripts::new(seed),
             subscriptions: Subscriptions::default(),
             effects: Effects::default(),
@@ -127,6 +126,7 @@ impl Shard {
             tracking: Tracking::default(),
             observers: Observers::default(),
             acl_log: AclLog::default(),
+            catalog_changes: CatalogChanges::default(),
             has_expired_fields: false,
             command_logs: Default::default(),
             spikes: Spikes::default(),

@@ -372,6 +372,8 @@ impl CommandSpec {
         add(self.group == Group::HyperLogLog, "@hyperloglog");
         add(self.group == Group::Geo, "@geo");
         add(self.group == Group::Stream, "@stream");
+        add(self.group == Group::Bloom, "@bloom");
+        add(self.group == Group::CountMin, "@cms");
         add(self.flags.has(Flags::ADMIN), "@admin");
         add(self.flags.has(Flags::FAST), "@fast");
         add(!self.flags.has(Flags::FAST), "@slow");

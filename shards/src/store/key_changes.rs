@@ -62,9 +62,12 @@ impl Store {
         self.changes.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
-    /// Records a key change, if collection is enabled.
+    /// Records a key change, if collection is enabled. A new value also ends the key's lease.
     #[inline]
     pub(super) fn tell(&mut self, db: DbId, key: Key<'_>, what: What) {
+        if matches!(what, What::Changed { .. }) {
+            self.refreshes.end(db, key);
+        }
         if self.changes.is_some() {
             self.note_for_others(db, key, what);
         }

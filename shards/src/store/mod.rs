@@ -86,6 +86,7 @@ pub use value::{EntryInfo, Expiry, NewValue, OwnedValue, Value};
 
 use crate::ids::{DbId, SlotId};
 use crate::journal::{Recorder, SlotRange};
+use crate::refreshes::Refreshes;
 use crate::rng::Rng;
 use crate::stats::ShardStats;
 use crate::stripes::StripeSet;
@@ -201,6 +202,8 @@ pub struct Store {
     pub catalog: Catalog,
     /// The keys that clients WATCH.
     pub watches: WatchTable,
+    /// The leases of CL.FETCH, which a write to their key ends.
+    pub refreshes: Refreshes,
     /// Slots that expiry and eviction must leave alone.
     pub pins: PinnedSlots,
     defrag: DefragState,
@@ -239,6 +242,7 @@ impl Store {
             stats: config.stats,
             catalog: Catalog::default(),
             watches: WatchTable::default(),
+            refreshes: Refreshes::default(),
             pins: PinnedSlots::default(),
             defrag: DefragState::default(),
             dumps: Vec::new(),

@@ -361,3 +361,45 @@ fn ranges_are_the_partitions() {
         assert_eq!((*start, *end), ends);
     }
 }
+
+#[test]
+fn a_change_of_users_or_libraries_succeeds_on_every_port() {
+    let node = Node::start_with(Options::default().arg("--shards").arg("3"));
+    let mut clients = [1, 0, 2].map(|shard| node.cluster_client(shard));
+    let code = "#!lua name=shop\nredis.register_function('one', function() return 1 end)";
+    let mut on_all = |command: &[&str]| clients.each_mut().map(|client| client.command(command));
+    assert_eq!(on_all(&["FUNCTION", "LOAD", code]).map(|reply| reply.text()), ["shop"; 3]);
+    assert!(on_all(&["FUNCTION", "LOAD", code]).iter().all(Value::is_error));
+    for command in [
+        &["FUNCTION", "DELETE", "shop"][..],
+        &["ACL", "SETUSER", "app", ">old", "(+get ~a)"],
+        &["ACL", "SETUSER", "app", "<old"],
+    ] {
+        assert!(on_all(command).iter().all(|reply| *reply == Value::ok()), "{command:?}");
+    }
+    assert_eq!(node.client().call("ACL LIST").items()[0].text().matches("+get").count(), 1);
+    assert_eq!(on_all(&["ACL", "DELUSER", "app"]).map(|reply| reply.int()), [1; 3]);
+
+    // A change that has been undone is applied again.
+    clients[0].command(&["FUNCTION", "LOAD", code]);
+    node.client().call("FUNCTION FLUSH");
+    clients[1].command(&["FUNCTION", "LOAD", code]);
+    assert_eq!(clients[2].call("FCALL one 0").int(), 1);
+}
+
+#[test]
+fn a_key_event_arrives_only_on_the_port_of_its_key() {
+    let node = Node::start_with(Options::default().arg("--shards").arg("3"));
+    let mut writer = node.client();
+    writer.call("CONFIG SET notify-keyspace-events E$");
+    let (mut ports, mut standalone) = ([0, 1, 2].map(|n| node.cluster_client(n)), node.client());
+    for subscriber in ports.iter_mut().chain([&mut standalone]) {
+        subscriber.call("SUBSCRIBE __keyevent@0__:set");
+    }
+    for key in ["a", "b", "c", "a", "b", "c"] {
+        writer.command(&["SET", key, "1"]);
+        for subscriber in [&mut ports[home(3, key)], &mut standalone] {
+            assert_eq!(subscriber.reply().items()[2].text(), key);
+        }
+    }
+}

@@ -161,7 +161,24 @@ pub(crate) fn say(shard: &mut Shard, topic: Topic, channel: &[u8], payload: &[u8
     if shard.subscriptions.is_empty() {
         return 0;
     }
-    let said = Publication { topic, channel: channel.into(), payload: payload.into() };
+    let (channel, payload) = (channel.into(), payload.into());
+    queue_publication(shard, Publication { topic, channel, payload, key_owner: None })
+}
+
+/// Publishes a keyspace notification about `key`.
+pub(crate) fn publish_key_event(shard: &mut Shard, key: &[u8], channel: &[u8], payload: &[u8]) {
+    if !shard.subscriptions.is_empty() {
+        let (channel, payload) = (channel.into(), payload.into());
+        let key_owner = Some(shard.partition.home(slot_of(key)));
+        queue_publication(
+            shard,
+            Publication { topic: Topic::Channel, channel, payload, key_owner },
+        );
+    }
+}
+
+/// Queues a message for the shards of its subscribers. Returns the number of subscribers.
+fn queue_publication(shard: &mut Shard, said: Publication) -> usize {
     let (mut heard, mut shards) = (0, Vec::new());
     shard.subscriptions.hearers(&said, |_, subscribers| {
         heard += subscribers.len();

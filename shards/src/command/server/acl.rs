@@ -8,6 +8,7 @@ use crate::acl::{
     DEFAULT_USER, MAX_RULE_BYTES, MAX_USERS, Request, Selector, User, categories, hex,
     is_in_category,
 };
+use crate::command::catalog_changes::apply_once;
 use crate::command::{COMMANDS, CommandError, Context, Flags, Flow, lookup, resolve};
 use crate::pubsub::Topic;
 use crate::reply::Reply;
@@ -63,6 +64,10 @@ fn has_denied_subscription(user: &User, session: &Session) -> bool {
 }
 
 pub(crate) fn setuser(c: &mut Context<'_>) -> Done {
+    apply_once(c, Section::User, Some(c.args.at(2)), change_user)
+}
+
+fn change_user(c: &mut Context<'_>) -> Done {
     const TOO_LONG: CommandError =
         CommandError::Text("ERR The rules of a user are limited to 1 MiB");
     let (name, settings) = (c.args.at(2), &c.shard.settings);
@@ -107,6 +112,10 @@ pub(crate) fn setuser(c: &mut Context<'_>) -> Done {
 }
 
 pub(crate) fn deluser(c: &mut Context<'_>) -> Done {
+    apply_once(c, Section::User, (c.args.len() == 3).then(|| c.args.at(2)), delete_users)
+}
+
+fn delete_users(c: &mut Context<'_>) -> Done {
     if c.args.from(2).any(|name| name == DEFAULT_USER) {
         return Err(CommandError::Text("ERR The 'default' user cannot be removed"));
     }

@@ -55,7 +55,7 @@ pub(crate) fn fetch(c: &mut Context<'_>) -> Done {
     let Options { lease, ahead, wait } = options(c)?;
     let (db, key, now) = (c.session.db, c.key(1), c.now);
     let Some(entry) = c.shard.store.entry(db, key, now) else {
-        match c.shard.refreshes.take((db, key.bytes), lease, now.mono) {
+        match c.shard.store.refreshes.take(db, key, lease, now.mono) {
             Ok(()) => {
                 c.reply.array(2);
                 c.reply.null();
@@ -67,10 +67,7 @@ pub(crate) fn fetch(c: &mut Context<'_>) -> Done {
         return Ok(());
     };
     let ages = entry.expiry.is_some_and(|at| at.0.saturating_sub(now.unix_ms().0) < ahead);
-    let refresh = ages && c.shard.refreshes.take((db, key.bytes), lease, now.mono).is_ok();
-    if !ages {
-        c.shard.refreshes.end(db, key.bytes);
-    }
+    let refresh = ages && c.shard.store.refreshes.take(db, key, lease, now.mono).is_ok();
     c.reply.array(2);
     c.reply_value(key)?;
     c.reply.integer(refresh.into());

@@ -1,0 +1,78 @@
+//! Lets a cluster client send one change of users or libraries to every cluster port.
+//!
+//! Redis Cluster nodes each have their own users and libraries, so clients send such commands to
+//! all primaries. The shards of a node share theirs. The first port therefore applies the change,
+//! and each other port repeats the reply once. All shards see the same commands in the same order,
+//! so their records agree.
+
+use std::collections::VecDeque;
+
+use sha2::{Digest, Sha256};
+
+use super::{CommandError, Context};
+use crate::ids::ShardId;
+use crate::session::ServerMode;
+use crate::store::Section;
+
+/// Changes that are remembered. A client may pipeline this many to one port before the next.
+const MAX_CHANGES: usize = 1_024;
+
+/// A command that succeeded on a cluster port, and whose result has not been changed since.
+#[derive(Debug)]
+struct CatalogChange {
+    section: Section,
+    /// The changed user or library; `None` if there may be several.
+    name: Option<Box<[u8]>>,
+    command: [u8; 32],
+    reply: Vec<u8>,
+    /// The shards whose ports have received the command.
+    ports: Vec<ShardId>,
+}
+
+/// The recent changes from cluster ports, oldest first.
+#[derive(Debug, Default)]
+pub(super) struct CatalogChanges(VecDeque<CatalogChange>);
+
+impl CatalogChanges {
+    /// Forgets the commands that a new definition of `name` may have undone.
+    pub(super) fn invalidate(&mut self, section: Section, name: &[u8]) {
+        self.0
+            .retain(|it| it.section != section || it.name.as_deref().is_some_and(|it| it != name));
+    }
+}
+
+/// Runs `handler`, which changes the definition `name`, unless the same command has done so through
+/// another cluster port.
+pub(super) fn apply_once(
+    c: &mut Context<'_>,
+    section: Section,
+    name: Option<&[u8]>,
+    handler: fn(&mut Context<'_>) -> Result<(), CommandError>,
+) -> Result<(), CommandError> {
+    if c.session.mode != ServerMode::Cluster {
+        return handler(c);
+    }
+    let origin = c.session.stands_for.filter(|_| c.session.is_remote);
+    let port = origin.map_or(c.shard.id, |(shard, _)| shard);
+    let mut digest = Sha256::new_with_prefix(c.spec.name);
+    for arg in c.args.from(2) {
+        digest.update(arg.len().to_le_bytes());
+        digest.update(arg);
+    }
+    let command = digest.finalize().into();
+    let earlier = c.shard.catalog_changes.0.iter_mut().rfind(|it| it.command == command);
+    if let Some(earlier) = earlier.filter(|it| !it.ports.contains(&port)) {
+        earlier.ports.push(port);
+        c.reply.bytes.extend_from_slice(&earlier.reply);
+        return Ok(());
+    }
+    let start = c.reply.bytes.len();
+    handler(c)?;
+    let (changes, reply) = (&mut c.shard.catalog_changes.0, c.reply.bytes[start..].to_vec());
+    if changes.len() == MAX_CHANGES {
+        changes.pop_front();
+    }
+    let name = name.map(Box::from);
+    changes.push_back(CatalogChange { section, name, command, reply, ports: vec![port] });
+    Ok(())
+}
