@@ -81,7 +81,7 @@ fn provider() -> Arc<CryptoProvider> {
 pub fn authorities(pem: &[u8]) -> Result<Arc<RootCertStore>, String> {
     let mut roots = RootCertStore::empty();
     for certificate in certificates(pem)? {
-        roots.add(certificate).map_err(|error| format!("no sound certificate: {error}"))?;
+        roots.add(certificate).map_err(|error| format!("invalid certificate: {error}"))?;
     }
     Ok(Arc::new(roots))
 }
