@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use base::replica_map::{Proposal, ReplicaMap};
 use raft::NodeId;
@@ -14,6 +15,9 @@ use super::member::Member;
 use super::member_reports::INTERVAL;
 use super::replication::proposer;
 use crate::placement::{CacheReport, CacheStatus};
+
+/// Silence after which the known Raft leader counts as unreachable.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The data plane's side of a cluster. The binary implements it without blocking.
 pub trait DataPlane: LinkHandler {
@@ -53,7 +57,7 @@ pub struct ClusterState {
     pub members: BTreeMap<NodeId, PeerAddress>,
     /// The settings for data links.
     pub tls: LinkTls,
-    /// Whether Raft has a leader.
+    /// Whether this node is in contact with a Raft leader.
     pub has_leader: bool,
     /// The revision of the configuration that `replica_map` belongs to. After a start it rises from
     /// the last snapshot on. `None` until a new member has caught up with its own admission.
@@ -96,6 +100,11 @@ async fn resolve(member: Arc<Member>, resolved: watch::Sender<Resolved>) {
     }
 }
 
+/// A node without a vote holds no election, so it keeps naming a leader that it cannot reach.
+fn has_leader(member: &Member) -> bool {
+    member.group.status().leader.is_some() && member.group.leaderless_for() < LEADER_TIMEOUT
+}
+
 async fn publish(
     member: Arc<Member>,
     data_plane: Arc<dyn DataPlane>,
@@ -116,7 +125,7 @@ async fn publish(
         };
         if let Some(tls) = member.endpoint.link_tls() {
             let members = addresses(&member).map(peer_address).collect();
-            let (has_leader, propose) = (member.group.status().leader.is_some(), propose.clone());
+            let (has_leader, propose) = (has_leader(&member), propose.clone());
             data_plane.update(&ClusterState {
                 me,
                 members,

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 
@@ -50,7 +51,7 @@ pub struct ClusterUpdate {
     pub me: MemberId,
     /// All nodes of the cluster.
     pub nodes: BTreeSet<MemberId>,
-    /// Whether Raft has a leader.
+    /// Whether this node is in contact with a Raft leader.
     pub has_leader: bool,
     /// Sends a proposal to Raft without waiting.
     pub propose: Arc<dyn Fn(Proposal) + Send + Sync>,
@@ -65,6 +66,8 @@ pub struct ReplicationStatus {
     pub primary: Option<MemberId>,
     /// Copies that are in sync, including the primary's.
     pub in_sync: usize,
+    /// Copies that all replica sets together lack to match `spec.cluster`.
+    pub missing_copies: usize,
     /// The replica set's share of a cache that is sharded, or has been.
     pub share: Option<ShareStatus>,
     /// The node's memory.
@@ -183,6 +186,11 @@ impl Replication {
             mailbox.links.push(link);
             self.shared.wake_thread();
         }
+    }
+
+    /// Whether new Redis clients have to wait, for the cluster's state or for a primary.
+    pub fn holds_clients(&self) -> bool {
+        self.shared.holds_clients.load(Ordering::Relaxed)
     }
 
     /// `None` while the cache is not replicated.

@@ -50,6 +50,8 @@ pub(super) struct Links {
     links: HashMap<ConnKey, Link>,
     established: BTreeMap<MemberId, ConnKey>,
     next_dial: BTreeMap<MemberId, Nanos>,
+    /// The time of each member's last message, on any link.
+    last_message: BTreeMap<MemberId, Nanos>,
     /// When a node last showed another password.
     rejected: BTreeMap<MemberId, Nanos>,
     /// This node's hello; `None` while the cache is not replicated.
@@ -65,6 +67,7 @@ impl Links {
             links: HashMap::new(),
             established: BTreeMap::new(),
             next_dial: BTreeMap::new(),
+            last_message: BTreeMap::new(),
             rejected: BTreeMap::new(),
             hello: None,
             events: Vec::new(),
@@ -95,6 +98,13 @@ impl Links {
         self.established.iter().filter_map(move |(node, key)| Some((*node, hello(key)?)))
     }
 
+    /// The members that were linked once, and have sent nothing for [`SILENCE_TIMEOUT`].
+    pub(super) fn silent(&self, now: Nanos) -> impl Iterator<Item = MemberId> {
+        let silent =
+            self.last_message.iter().filter(move |(_, at)| now.since(**at) > SILENCE_TIMEOUT);
+        silent.map(|(node, _)| *node)
+    }
+
     /// The nodes that are not linked because their Redis password differs.
     pub(super) fn rejected(&self, now: Nanos) -> impl Iterator<Item = MemberId> {
         let recent = self
@@ -120,6 +130,7 @@ impl Links {
             let is_former = link.peer.is_some_and(|peer| !directory.members.contains_key(&peer));
             is_former || now.since(link.heard) > SILENCE_TIMEOUT || link.outbox.is_overfull()
         });
+        self.last_message.retain(|node, _| directory.members.contains_key(node));
         let higher = directory.members.keys().filter(|node| **node > directory.me);
         for &node in higher.filter(|_| self.hello.is_some()) {
             let is_due = self.next_dial.get(&node).is_none_or(|at| now >= *at);
@@ -210,6 +221,7 @@ impl Links {
             }
             Event::Received(_, buffer) if link.is_secured => {
                 let peer = link.peer?;
+                self.last_message.insert(peer, now);
                 let received = link.inbox.receive(self.driver.bytes(buffer));
                 let warn =
                     |error: &_| tracing::warn!(node = peer, %error, "closed a replication link");

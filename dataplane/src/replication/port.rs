@@ -149,6 +149,8 @@ pub(crate) struct Shared {
     /// Numbers the batches of a node without a journal.
     pub(crate) last_batch: AtomicU64,
     pub(crate) shards: Box<[ShardFlags]>,
+    /// Whether the shards' route is [`Route::Wait`].
+    pub(super) holds_clients: AtomicBool,
     pub(super) thread_sleeps: AtomicBool,
     pub(super) thread: OnceLock<Waker>,
 }
@@ -219,6 +221,7 @@ impl ThreadPorts {
             confirmed_by_replicas: Arc::default(),
             last_batch: AtomicU64::new(0),
             shards: (0..shards).map(|_| ShardFlags::default()).collect(),
+            holds_clients: AtomicBool::new(starts_as_replica),
             thread_sleeps: AtomicBool::new(false),
             thread: OnceLock::new(),
         });

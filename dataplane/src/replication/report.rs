@@ -9,7 +9,12 @@ use super::port::Route;
 use super::session::{Resources, Session};
 
 /// The replica set for ROLE, INFO and SENTINEL. A replica without a link has no known address.
-pub(super) fn topology(session: &Session, links: &Links, own: &Endpoint) -> Option<Topology> {
+pub(super) fn topology(
+    session: &Session,
+    links: &Links,
+    own: &Endpoint,
+    now: Nanos,
+) -> Option<Topology> {
     let replica = |state: shards::replication::ReplicaState| {
         let (_, hello) = links.peers().find(|(node, _)| *node == state.node)?;
         Some(ReplicaInfo { endpoint: hello.endpoint.clone(), state })
@@ -20,6 +25,7 @@ pub(super) fn topology(session: &Session, links: &Links, own: &Endpoint) -> Opti
         acknowledge: session.cluster.map.as_ref()?.spec.acknowledge,
         replicas: session.replicator.replicas().filter_map(replica).collect(),
         sentinels: links.peers().map(|(_, hello)| hello.endpoint.clone()).collect(),
+        silent_nodes: links.silent(now).collect(),
     })
 }
 
@@ -69,6 +75,7 @@ pub(super) fn status(
         capacity: node.stores.capacity(memory_limit),
         progress,
         primary: session.replicator.serving_primary().map(|(node, _)| node),
+        missing_copies: map.map_or(0, |map| map.missing_copies()),
         in_sync: set.map_or(0, |set| set.in_sync.len()),
         problems,
         saved_keys: session.saved_keys.clone(),

@@ -339,7 +339,7 @@ impl Service {
         let slots =
             self.node.slots.directive(session.replicator.wanted_slots(), route, &self.node.stores);
         if self.node.stores.needs_directive(mode, route, &slots, now) {
-            let topology = report::topology(session, &self.node.links, &self.hello.endpoint);
+            let topology = report::topology(session, &self.node.links, &self.hello.endpoint, now);
             let topology = topology.filter(|_| mode == Mode::Primary).map(Arc::new);
             self.node.stores.direct(mode, route, topology, slots, self.node.disk.end(), now);
         }

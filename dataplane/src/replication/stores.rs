@@ -262,6 +262,7 @@ impl Stores {
         now: Nanos,
     ) {
         self.flush_batches();
+        self.shared.holds_clients.store(route == Route::Wait, Ordering::Relaxed);
         let generation = self.directive.generation + 1;
         if mode != self.directive.mode {
             self.mode_generation = generation;

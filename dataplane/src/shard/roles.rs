@@ -39,9 +39,13 @@ impl<D: Driver> EventLoop<D> {
         let has_journal = self.commit.has_journal();
         for _ in 0..COMMANDS_PER_TURN {
             let Some(member) = &mut self.commit.member else { return };
-            let (route, mut keeps_clients) = (member.route, None);
+            let (route, mut keeps_clients, mut has_lost_node) = (member.route, None, false);
             match member.port.commands.pop().map(|command| *command) {
                 Some(Command::Direct(directive)) => {
+                    let before =
+                        self.shard.replication.as_ref().map(|it| &it.topology.silent_nodes);
+                    let mut silent = directive.topology.iter().flat_map(|it| &it.silent_nodes);
+                    has_lost_node = silent.any(|node| before.is_none_or(|it| !it.contains(node)));
                     keeps_clients =
                         Some(member.direct(directive, &mut self.shard, has_journal, self.now));
                 }
@@ -60,6 +64,9 @@ impl<D: Driver> EventLoop<D> {
             let (mut cx, protocols, _) = self.split();
             if is_rerouted {
                 protocols.reroute(&mut cx, keeps_clients);
+            }
+            if has_lost_node {
+                protocols.members_changed(&mut cx);
             }
             protocols.routing_changed(&mut cx);
         }

@@ -212,6 +212,13 @@ impl ReplicaMap {
         self.sets.len() == self.spec.primaries && self.plan().is_empty()
     }
 
+    /// In-sync copies that the sets lack to match the spec, including those of missing sets.
+    pub fn missing_copies(&self) -> usize {
+        let in_sync = |index: usize| self.sets.get(index).map_or(0, |set| set.in_sync.len());
+        let missing = |index| (1 + self.spec.replicas).saturating_sub(in_sync(index));
+        (0..self.spec.primaries).map(missing).sum()
+    }
+
     /// Applies a proposal; `false` if its condition does not hold.
     pub fn commit(&mut self, proposal: Proposal) -> bool {
         proposal.map_id == self.id && self.apply(proposal.change).is_some()

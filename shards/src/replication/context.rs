@@ -8,6 +8,7 @@ use super::message::{Body, Capacity, FailureDomain, Health, Message};
 use super::moves::SlotPlan;
 use super::peers::Peers;
 use super::replicator::Counters;
+use super::resync::IncomingResync;
 use super::{Mutant, millis};
 use crate::link::MemberId;
 use crate::replica_map::{
@@ -43,7 +44,7 @@ pub struct ClusterView {
     pub(super) index: usize,
     /// All nodes of the cluster.
     pub(super) nodes: BTreeSet<MemberId>,
-    /// Whether Raft has a leader, so that a proposal is likely to commit.
+    /// Whether this node is in contact with a Raft leader, so that a proposal is likely to commit.
     pub(super) has_leader: bool,
 }
 
@@ -219,6 +220,11 @@ impl Context {
     pub(super) fn complete_log(&mut self) {
         self.log.is_complete = true;
         self.actions.push(Action::Anchor(self.log.end(), self.log.history().clone()));
+    }
+
+    /// Removes all keys, users and functions. The shards must be in [`StoreMode::Replica`].
+    pub(super) fn empty_stores(&mut self) {
+        self.actions.push(Action::Load(IncomingResync::flush_records(self.databases)));
     }
 
     /// Discards a log that the stores no longer match. The new incarnation takes this node out of

@@ -69,7 +69,7 @@ impl Follower {
     fn begin_resync(&mut self, cx: &mut Context, start: ResyncStart) {
         cx.invalidate_log();
         cx.log = Log::starting_at(start.position);
-        cx.actions.push(Action::Load(IncomingResync::flush_records(cx.databases)));
+        cx.empty_stores();
         self.resync = Some(IncomingResync::new(start.seed));
         self.resync_received = ResyncProgress { id: start.id, bytes: 0 };
     }

@@ -145,6 +145,8 @@ pub struct Status {
     /// The id of the replica set that `version` and `position` belong to.
     pub(super) set: u32,
     pub(super) capacity: Capacity,
+    /// Whether the node is in contact with a Raft leader. Older releases do not send this.
+    pub(super) has_leader: bool,
 }
 
 /// The primary's periodic request for a lease.

@@ -86,6 +86,7 @@ mod tests {
                     wall_clock,
                     set: 0,
                     capacity: Default::default(),
+                    has_leader: true,
                 };
                 peers.receive(*node, status, now, UnixMs(own_clock));
             }

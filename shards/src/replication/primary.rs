@@ -47,6 +47,8 @@ enum Phase {
 pub(super) struct Primary {
     pub(super) epoch: Epoch,
     phase: Phase,
+    /// Whether the stores must be emptied before the epoch begins.
+    has_stale_copy: bool,
     pub(super) feeds: BTreeMap<MemberId, Feed>,
     /// Replicas that a proposal may still add, as long as the set has `proposed_version`.
     proposed: BTreeSet<(MemberId, Incarnation)>,
@@ -60,9 +62,11 @@ pub(super) struct Primary {
 }
 
 impl Primary {
-    pub(super) fn new(cx: &mut Context) -> Self {
-        if cx.log.is_complete && cx.position().is_none() {
-            // The log is left over from another set. Its keys are discarded like all of other slots.
+    /// With `starts_empty` the set has no keys, whatever this node's stores still hold.
+    pub(super) fn new(cx: &mut Context, starts_empty: bool) -> Self {
+        let is_of_other_set = cx.log.is_complete && cx.position().is_none();
+        let has_stale_copy = starts_empty || is_of_other_set;
+        if has_stale_copy {
             cx.log = Log::new(None);
             cx.actions.push(Action::Invalidate);
         }
@@ -73,6 +77,7 @@ impl Primary {
         Self {
             epoch: set.epoch,
             phase: Phase::Recovering { leases_expire, fetch_until: cx.now.after(FETCH_TIMEOUT) },
+            has_stale_copy,
             feeds: BTreeMap::new(),
             proposed: BTreeSet::new(),
             proposed_version: set.version,
@@ -88,7 +93,9 @@ impl Primary {
 
     pub(super) fn wanted_mode(&self, cx: &Context) -> StoreMode {
         match self.phase {
-            Phase::Recovering { .. } if cx.log.is_complete => StoreMode::Replica,
+            Phase::Recovering { .. } if cx.log.is_complete || self.has_stale_copy => {
+                StoreMode::Replica
+            }
             Phase::HandingOver { .. } => {
                 Mutant::ServesDuringHandover.replace(StoreMode::Replica, StoreMode::Primary)
             }
@@ -169,6 +176,10 @@ impl Primary {
                 self.phase = Phase::HandingOver { deadline: cx.now.after(HANDOVER_TIMEOUT) };
                 self.last_served = None;
             }
+            Phase::Active(_) if self.is_stranded(cx) => {
+                // It cannot propose a successor, so it stops its heartbeats and the replicas fail over.
+                self.phase = Phase::HandingOver { deadline: cx.now };
+            }
             Phase::Active(start) => {
                 self.feed_followers(cx, Some(start));
                 self.update_set(cx, start);
@@ -202,6 +213,10 @@ impl Primary {
     ///
     /// This log has all acknowledged batches. Fetching the others spares their holders a full resync.
     fn recover(&mut self, cx: &mut Context, leases_expire: Nanos, fetch_until: Nanos) {
+        if self.has_stale_copy && cx.local.mode == Some(StoreMode::Replica) {
+            self.has_stale_copy = false;
+            cx.empty_stores();
+        }
         if cx.now < leases_expire || cx.local.mode != Some(self.wanted_mode(cx)) {
             return;
         }
@@ -366,6 +381,19 @@ impl Primary {
             && self.membership.is_settled(cx.now)
             && cx.view.has_leader
             && self.successors(cx).count() >= cx.view.spec.min_in_sync()
+    }
+
+    /// Whether this primary cannot serve without a change of the set, and only a replica reaches Raft.
+    fn is_stranded(&self, cx: &Context) -> bool {
+        let reaches_raft = |(node, feed): (MemberId, &Feed)| {
+            feed.ack.health == Health::Good
+                && cx.peers.status(node, cx.now).is_some_and(|status| status.has_leader)
+        };
+        !cx.view.has_leader
+            && !self.is_serving(cx.now)
+            && self.membership.is_settled(cx.now)
+            && self.gate(cx).lease_until <= cx.now
+            && self.successors(cx).any(reaches_raft)
     }
 
     fn should_hand_over(&self, cx: &Context) -> bool {

@@ -188,7 +188,8 @@ impl Replicator {
             }
             State::Follower(_) if is_named && set.epoch > self.led_epoch => {
                 self.led_epoch = set.epoch;
-                self.state = State::Primary(Primary::new(&mut self.cx));
+                let starts_empty = self.spare.starts_empty(set);
+                self.state = State::Primary(Primary::new(&mut self.cx, starts_empty));
                 self.cx.counters.promotions += 1;
             }
             _ => {}
@@ -293,6 +294,7 @@ impl Replicator {
         match &mut self.state {
             State::Follower(follower) => {
                 follower.tick(cx);
+                self.spare.drop_obsolete_copy(cx, follower.resync_percent().is_some());
                 self.spare.tick(cx);
             }
             State::Primary(primary) => {
@@ -311,6 +313,7 @@ impl Replicator {
                 wall_clock: now.unix_ms(),
                 set: cx.view.set.id(),
                 capacity: local.capacity,
+                has_leader: cx.view.has_leader,
             }));
         }
     }

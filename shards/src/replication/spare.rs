@@ -1,20 +1,61 @@
-//! The spare role in a sharded cache: starts a missing replica set, or takes over one whose nodes
-//! have all been removed.
+//! The spare role: drops the copy of a set that the node has left, starts a missing replica set, or
+//! takes over one whose nodes have all been removed.
 
 use super::context::{Action, Context, PROPOSAL_RETRY, StoreMode};
+use super::log::LogPosition;
 use super::message::Health;
+use super::millis;
 use crate::link::MemberId;
-use crate::replica_map::{MapChange, ReplicaSet};
+use crate::replica_map::{Epoch, Incarnation, MapChange, ReplicaSet, epoch_number, set_id};
 use crate::time::Nanos;
+
+/// How long a copy must be obsolete and unchanged before it is dropped. Longer than a status stays
+/// valid, so that a primary that has just made this node its replica has reported the newer set.
+const DROP_DELAY: Nanos = millis(1_500);
+
+/// Identifies the contents of the stores.
+type CopyId = (Incarnation, Option<LogPosition>);
 
 #[derive(Debug)]
 pub(super) struct Spare {
     next_proposal: Nanos,
+    /// The epoch under which this process has proposed to take over a set without nodes.
+    takeover: Option<Epoch>,
+    /// The obsolete copy that is about to be dropped, and since when it is obsolete.
+    obsolete: Option<(CopyId, Nanos)>,
+    /// The stores just after the last drop.
+    emptied: Option<CopyId>,
 }
 
 impl Spare {
     pub(super) fn new(now: Nanos) -> Self {
-        Self { next_proposal: now.after(PROPOSAL_RETRY) }
+        Self {
+            next_proposal: now.after(PROPOSAL_RETRY),
+            takeover: None,
+            obsolete: None,
+            emptied: None,
+        }
+    }
+
+    /// Whether this node becomes the primary of `set` as a spare, so that the set has no keys.
+    pub(super) fn starts_empty(&self, set: &ReplicaSet) -> bool {
+        set.id() != 0 && epoch_number(set.epoch) == 1 || self.takeover == Some(set.epoch)
+    }
+
+    /// Drops keys, users and functions that no primary keeps up to date any more.
+    pub(super) fn drop_obsolete_copy(&mut self, cx: &mut Context, is_resyncing: bool) {
+        let copy = (cx.incarnation, cx.log.position());
+        if is_resyncing || self.emptied == Some(copy) || !is_confirmed_spare(cx) {
+            self.obsolete = None;
+            return;
+        }
+        self.obsolete.take_if(|(known, _)| *known != copy);
+        let (_, since) = *self.obsolete.get_or_insert((copy, cx.now));
+        if cx.now.since(since) >= DROP_DELAY {
+            cx.invalidate_log();
+            cx.empty_stores();
+            self.emptied = Some((cx.incarnation, None));
+        }
     }
 
     pub(super) fn tick(&mut self, cx: &mut Context) {
@@ -29,6 +70,7 @@ impl Spare {
                 // The removed primary may still hold leases.
                 cx.last_grant = cx.now;
                 let (version, epoch) = (set.version + 1, set.epoch + 1);
+                self.takeover = Some(epoch);
                 let first = ReplicaSet::new(cx.me, cx.incarnation);
                 MapChange::Set(ReplicaSet { version, epoch, is_handover: false, ..first })
             }
@@ -38,6 +80,24 @@ impl Spare {
         self.next_proposal = cx.now.after(PROPOSAL_RETRY);
         cx.actions.push(Action::Propose(change));
     }
+}
+
+/// Whether this node is in no set, and the running primaries confirm that its map is current.
+///
+/// The map alone proves nothing: after a restart, Raft replays maps that are long outdated.
+fn is_confirmed_spare(cx: &Context) -> bool {
+    let (map, own_epoch) = (&cx.view.map, cx.log.tail().epoch);
+    let is_current = |set: &ReplicaSet| {
+        (set.id() != set_id(own_epoch) || set.epoch >= own_epoch)
+            && cx.peers.status(set.primary, cx.now).is_some_and(|status| {
+                (status.set, status.version) == (set.id(), set.version)
+                    && set.is_in_sync(set.primary, status.incarnation)
+            })
+    };
+    map.set_of(cx.me).is_none()
+        && cx.local.mode == Some(StoreMode::Replica)
+        && map.sets.len() >= map.spec.primaries
+        && map.sets.iter().all(is_current)
 }
 
 /// Whether this node is the healthy spare with the lowest number.

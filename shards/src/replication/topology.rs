@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use super::log::Offset;
 use super::replicator::{Progress, ReplicaState};
 use crate::journal::Position;
+use crate::link::MemberId;
 use crate::replica_map::{Acknowledge, MAX_REPLICAS};
 
 /// The announced address of a node for Redis clients.
@@ -45,6 +46,8 @@ pub struct Topology {
     pub replicas: Vec<ReplicaInfo>,
     /// All other nodes that are reachable. Each of them answers as a Sentinel.
     pub sentinels: Vec<Endpoint>,
+    /// Nodes that have stopped sending. The clients that they have relayed are closed.
+    pub silent_nodes: Vec<MemberId>,
 }
 
 impl Topology {

@@ -49,6 +49,7 @@ impl Message {
                 put(&[status.health as u64, zone, host, status.wall_clock.0]);
                 let Capacity { used, limit, is_exporting } = status.capacity;
                 put(&[status.set.into(), used, limit, is_exporting.into()]);
+                put(&[status.has_leader.into()]);
             }
             Body::Heartbeat(beat) => {
                 put(&[HEARTBEAT, beat.sent_at.0, beat.end, beat.is_serving.into()]);
@@ -147,6 +148,7 @@ impl Reader<'_> {
                     limit: self.word()?,
                     is_exporting: self.word()? != 0,
                 },
+                has_leader: self.word().is_ok_and(|word| word != 0),
             }),
             HEARTBEAT => Body::Heartbeat(Heartbeat {
                 sent_at: Nanos(self.word()?),

@@ -56,7 +56,7 @@ fn breaking_any_safety_rule_is_noticed() {
         (Mutant::ShrinksToOneCopy, 10),
         (Mutant::SkipsLeaseWait, 21),
         (Mutant::TrustsRestartedNode, 2),
-        (Mutant::ElectsWithoutAllCopies, 0),
+        (Mutant::ElectsWithoutAllCopies, 26),
         (Mutant::ElectsAnyCopy, 4),
         (Mutant::ServesDuringHandover, 105),
         (Mutant::ResumesDivergedLog, 8),

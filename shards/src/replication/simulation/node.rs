@@ -106,6 +106,10 @@ impl Process {
         }
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.store.len(DB) == 0
+    }
+
     fn can_write(&self, disk: &Disk) -> bool {
         self.mode == Some(StoreMode::Primary) && disk.checkpoint.copy.is_some()
     }

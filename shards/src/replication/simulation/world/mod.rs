@@ -146,7 +146,8 @@ impl World {
     fn view(&self, node: usize) -> ClusterView {
         let map = self.maps[self.machines[node].knows].clone();
         let nodes = (0..self.machines.len() as MemberId).collect();
-        ClusterView::new(map, node as MemberId, nodes, true)
+        let has_leader = self.machines[node].raft_cut_until < RECOVERY_END;
+        ClusterView::new(map, node as MemberId, nodes, has_leader)
     }
 
     fn step(&mut self, node: usize, has_clients: bool) -> Result<(), Violation> {
@@ -361,7 +362,15 @@ impl World {
         let map = self.map();
         map.is_balanced()
             && map.draining.is_empty()
+            && self.are_spares_empty()
             && map.sets.iter().all(|set| self.is_healthy(set))
+    }
+
+    fn are_spares_empty(&self) -> bool {
+        self.machines.iter().zip(0..).all(|(machine, node)| {
+            self.map().set_of(node).is_some()
+                || machine.process.as_ref().is_some_and(Process::is_empty)
+        })
     }
 
     /// Whether a set is whole, serves, and has no primary with a wrong clock.
