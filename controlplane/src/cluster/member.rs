@@ -380,7 +380,7 @@ impl Member {
             }
             Management::Promote(_) => {
                 voters.insert(node);
-                self.group.set_voters(voters).await.map_err(text)
+                self.promote(voters, &status).await
             }
             Management::Remove(_) if status.leader == Some(node) => Err(format!(
                 "node {node} is the leader; make another node the leader first with `corelane \

@@ -7,6 +7,8 @@
 //! The leader takes each step once all members have followed the last one, and the programs that renew
 //! their certificates there (see `renewing_programs`). A member that is off holds it up, and comes back in.
 
+use std::collections::BTreeSet;
+
 use raft::peer::{Authority, NodeKey, VALID};
 use raft::{GroupStatus, NodeId, now_ms};
 
@@ -62,6 +64,22 @@ impl Member {
         self.hold(keys)?;
         let authorities = old.into_iter().take(1).chain([new.certificate().to_vec()]).collect();
         self.agree(Trust { number: trust.number + 1, signer: 0, authorities }).await
+    }
+
+    /// Makes `voters` the voters. New ones get the CA keys first, since each may lead at once.
+    pub(super) async fn promote(
+        &self,
+        voters: BTreeSet<NodeId>,
+        status: &GroupStatus,
+    ) -> Result<(), String> {
+        let keys = lock(&self.authorities).clone();
+        for node in voters.difference(&status.voters).filter(|_| !keys.is_empty()) {
+            let address = status.members.get(node).ok_or("a member has no address")?;
+            self.ask::<()>((*node, address), HOLD, &keys, SHORT).await.map_err(|error| {
+                format!("cannot send the CA key to {}: {error}", named(&status.members, *node))
+            })?;
+        }
+        self.group.set_voters(voters).await.map_err(|error| error.to_string())
     }
 
     /// Stores the CA keys and starts using them.

@@ -9,10 +9,10 @@ use raft::peer::{Authority, Peer, is_removed};
 use raft::{GroupStatus, NodeId, now_ms};
 use tokio::runtime::Handle;
 
+use super::NODES;
 use super::member::{AUTHORITIES, Member, REPORT, SHORT, lock};
 use super::member_reports::{INTERVAL, voters_wanted};
 use super::relocation::look_for_silent;
-use super::{FIRST_NODE, NODES};
 
 /// Spawns the background tasks.
 pub(super) fn start(runtime: &Handle, member: &Arc<Member>, seed: Option<String>) {
@@ -106,20 +106,24 @@ async fn give_votes(member: &Member, status: &GroupStatus) {
     };
     let Some(voters) = wanted else { return };
     let names: Vec<String> = voters.iter().map(NodeId::to_string).collect();
-    match member.group.set_voters(voters).await {
+    match member.promote(voters, status).await {
         Ok(()) => tracing::info!("nodes {} vote from now on", names.join(", ")),
         Err(error) => tracing::warn!("cannot change the Raft voters: {error}"),
     }
 }
 
-/// Fetches the CA keys on a new voter, so that any voter can admit nodes and renew certificates.
+/// Fetches the CA keys on a voter that lacks them, so that any voter can admit nodes and renew certificates.
 async fn fetch_authorities(member: &Member, status: &GroupStatus) -> Result<(), String> {
     let own = member.id();
     if !lock(&member.authorities).is_empty() || !status.voters.contains(&own) {
         return Ok(());
     }
-    let leader = status.leader.filter(|leader| *leader != own).unwrap_or(FIRST_NODE);
-    let address = status.members.get(&leader).ok_or("its holder is not known")?;
-    let keys: Vec<Authority> = member.ask((leader, address), AUTHORITIES, &(), SHORT).await?;
-    member.hold(keys)
+    for node in status.voters.iter().filter(|node| **node != own) {
+        let Some(address) = status.members.get(node) else { continue };
+        let keys = member.ask::<Vec<Authority>>((*node, address), AUTHORITIES, &(), SHORT).await;
+        if let Some(keys) = keys.ok().filter(|keys| !keys.is_empty()) {
+            return member.hold(keys);
+        }
+    }
+    Err("no reachable voter has it".into())
 }
