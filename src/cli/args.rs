@@ -414,8 +414,8 @@ pub(crate) struct ServeOptions {
     /// --admin-access.
     #[arg(long, help_heading = CONTROL, value_name = "ADDRESS", requires = "tls_cert", value_parser = address_as_in("0.0.0.0:9902"))]
     pub(crate) admin_tls: Option<SocketAddr>,
-    /// Address that serves only /healthz, /readyz, /readyz/cache and /metrics, without TLS or a token, for
-    /// probes on other machines. Default: none.
+    /// Address that serves only /healthz, /readyz, /readyz/cache, /readyz/sync and /metrics,
+    /// without TLS or a token, for probes on other machines. Default: none.
     #[arg(long, help_heading = CONTROL, value_name = "ADDRESS", value_parser = address_as_in("0.0.0.0:9903"))]
     pub(crate) health: Option<SocketAddr>,
     /// File with the users of the admin port, one on each line: a name, its role (read, write or admin), and

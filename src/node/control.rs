@@ -71,7 +71,7 @@ fn tell_hidden(options: &ServeOptions, state: &ConfigState) {
 }
 
 /// The flags that name a configuration.
-fn flags_of(options: &ServeOptions) -> Vec<&'static str> {
+pub(super) fn flags_of(options: &ServeOptions) -> Vec<&'static str> {
     let flags = [
         ("--config", !options.config.is_empty()),
         ("--proxy", !options.proxy.is_empty()),

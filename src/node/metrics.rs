@@ -91,7 +91,14 @@ impl Source for NodeView {
         }
         let lacks_primary =
             self.replication.status().is_some_and(|status| status.primary.is_none());
-        self.journal.fault().or(lacks_primary.then_some("the cache has no primary"))
+        self.journal
+            .fault()
+            .or(lacks_primary.then_some("the cache has no primary"))
+            .or(self.replication.holds_clients().then_some("the node waits for its cluster"))
+    }
+
+    fn sync_fault(&self) -> Option<&'static str> {
+        replication::cache_status(self.replication.status()?).sync_fault()
     }
 
     fn documents(&self) -> LoadedDocuments {

@@ -1,5 +1,6 @@
 //! Starts the node's replication, and converts its state for `status` and the metrics.
 
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -37,10 +38,26 @@ pub(crate) fn parse_endpoint(text: &str) -> Result<Endpoint, &'static str> {
     endpoint.ok_or("expected HOST:PORT, such as cache-1.example.com:6379")
 }
 
+/// Adds the TLS port to the endpoint of `--resp-announce`, unless that stands for the TLS port itself.
+fn with_tls_port(
+    endpoint: Endpoint,
+    plain: Option<SocketAddr>,
+    tls: Option<SocketAddr>,
+) -> Endpoint {
+    let is_beside_plain = |tls: &SocketAddr| {
+        plain.is_some_and(|plain| {
+            let is_public = !plain.ip().is_loopback() || tls.ip().is_loopback();
+            is_public || plain.port() == endpoint.port
+        })
+    };
+    Endpoint { tls_port: tls.filter(is_beside_plain).map(|tls| tls.port()), ..endpoint }
+}
+
 /// The endpoint announced to Sentinel and cluster clients. The host is empty for a wildcard
 /// address.
 pub(crate) fn announced(options: &ServeOptions, addresses: &Addresses) -> Endpoint {
-    options.resp_announce.clone().unwrap_or_else(|| {
+    let complete = |endpoint| with_tls_port(endpoint, addresses.resp, addresses.resp_tls);
+    options.resp_announce.clone().map(complete).unwrap_or_else(|| {
         let resp = addresses.resp.or(addresses.resp_tls);
         // A local plaintext port beside a public TLS port is common.
         let ip = addresses
@@ -64,6 +81,9 @@ pub(crate) fn follows_cluster(options: &ServeOptions) -> bool {
 
 /// Removes the checkpoint of a node that starts outside its cluster. Its keys will change on their
 /// own, so the checkpoint would misname them.
+///
+/// # Errors
+/// If the node is still a member of a replicated cache, or the file cannot be removed.
 pub(crate) fn drop_stale_checkpoint(
     options: &ServeOptions,
     directory: Option<&Path>,
@@ -72,6 +92,14 @@ pub(crate) fn drop_stale_checkpoint(
         |directory: &&Path| !follows_cluster(options) || !data_dir::is_of_cluster(directory);
     let Some(directory) = directory.filter(is_outside) else { return Ok(()) };
     let path = directory.join(CHECKPOINT_FILE);
+    if data_dir::is_of_cluster(directory) && path.exists() {
+        let (flags, directory) =
+            (super::control::flags_of(options).join(" and "), directory.display());
+        return Err(format!(
+            "this node belongs to a replicated cache, and with {flags} it would serve stale keys \
+             outside its cluster; start it without {flags}, or run `corelane cluster leave {directory}`"
+        ));
+    }
     write_checkpoint(directory, None)
         .map_err(|error| format!("cannot remove {}: {error}", path.display()))
 }
@@ -86,7 +114,7 @@ pub(crate) fn awaited_revision(
 ) -> Option<u64> {
     let directory = directory.filter(|_| follows_cluster(options))?;
     if !data_dir::is_of_cluster(directory) {
-        return options.join.as_ref().map(|_| 0);
+        return options.join.as_ref().or(options.join_file.as_ref()).map(|_| 0);
     }
     let replicated = applied.filter(|state| placement::spec_of(state).is_some());
     read_checkpoint(directory)
@@ -153,6 +181,7 @@ pub(crate) fn cache_status(status: ReplicationStatus) -> CacheStatus {
         primary: status.primary,
         in_sync: progress.is_in_sync,
         copies: status.in_sync,
+        missing_copies: status.missing_copies,
         offset: progress.offset,
         lag: progress.lag,
         share: status.share.map(|share| CacheShare {
@@ -240,5 +269,25 @@ pub(crate) fn show_metrics(page: &mut Page, status: Option<&ReplicationStatus>) 
         let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
         page.family(&format!("corelane_replication_{name}"), kind, help);
         page.sample("", &[], status.map_or(0, read));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_announced_plaintext_port_is_completed_by_the_tls_port() {
+        for (announced, plain, tls, expected) in [
+            ("a:16379", "0.0.0.0:6379", "0.0.0.0:6380", Some(6380)),
+            ("a:6379", "127.0.0.1:6379", "0.0.0.0:6380", Some(6380)),
+            ("a:16380", "127.0.0.1:6379", "0.0.0.0:6380", None),
+            ("a:16380", "off", "0.0.0.0:6380", None),
+            ("a:16379", "0.0.0.0:6379", "off", None),
+        ] {
+            let endpoint = parse_endpoint(announced).unwrap();
+            let endpoint = with_tls_port(endpoint, plain.parse().ok(), tls.parse().ok());
+            assert_eq!(endpoint.tls_port, expected, "{announced} {plain} {tls}");
+        }
     }
 }

@@ -90,7 +90,8 @@ pub(super) async fn admit(
 
 /// Why a request without credentials is rejected, if it is.
 fn reject_anonymous(request: &Request, is_remote: bool) -> Option<(StatusCode, &'static str)> {
-    if HEALTH.contains(&request.uri().path()) || super::console::is_public(request) {
+    let path = request.uri().path();
+    if HEALTH.contains(&path) || path == "/readyz/sync" || super::console::is_public(request) {
         return None;
     }
     if is_remote {

@@ -18,7 +18,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use tokio::task::{AbortHandle, JoinSet};
 
-const PATHS: [&str; 4] = ["/healthz", "/readyz", "/readyz/cache", "/metrics"];
+const PATHS: [&str; 5] = ["/healthz", "/readyz", "/readyz/cache", "/readyz/sync", "/metrics"];
 const LIMITS: Limits = Limits { max_connections: 256, header_timeout: Duration::from_secs(15) };
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 

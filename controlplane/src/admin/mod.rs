@@ -14,6 +14,7 @@ mod health;
 mod jobs;
 pub mod limits;
 pub mod loaded;
+mod readiness;
 mod routes;
 mod secure;
 
@@ -49,6 +50,10 @@ pub trait Source: Send + Sync + 'static {
     }
     /// Reason why the cache rejects writes although the node serves clients, if any.
     fn cache_fault(&self) -> Option<&'static str>;
+    /// Why the node's part of a replicated cache is not in sync, if it is not.
+    fn sync_fault(&self) -> Option<&'static str> {
+        None
+    }
     /// The metrics page in Prometheus' text format.
     fn metrics(&self) -> String;
     /// The active documents.
@@ -147,32 +152,12 @@ pub fn spawn(
 }
 
 fn router(source: Arc<dyn Source>, control: Arc<ControlPlane>) -> Router {
-    let (ready, cache, loaded) = (source.clone(), source.clone(), source.clone());
+    let loaded = source.clone();
+    let readiness = readiness::router(&source, &control);
     let browse = browse::router(source.clone(), control.clone());
     Router::new()
         .route("/healthz", get(|| async { "ok\n" }))
-        .route(
-            "/readyz",
-            get(move || async move {
-                if ready.is_waiting() {
-                    (StatusCode::SERVICE_UNAVAILABLE, "waiting for the Kubernetes API server\n")
-                } else if ready.ready() {
-                    (StatusCode::OK, "ready\n")
-                } else {
-                    (StatusCode::SERVICE_UNAVAILABLE, "draining\n")
-                }
-            }),
-        )
-        .route(
-            "/readyz/cache",
-            get(move || async move {
-                match cache.cache_fault() {
-                    _ if !cache.ready() => (StatusCode::SERVICE_UNAVAILABLE, "draining\n".into()),
-                    Some(fault) => (StatusCode::SERVICE_UNAVAILABLE, format!("{fault}\n")),
-                    None => (StatusCode::OK, "ready\n".into()),
-                }
-            }),
-        )
+        .merge(readiness)
         .route(
             "/metrics",
             get(move || async move {

@@ -330,6 +330,13 @@ impl Cluster {
         self.member.replicated.borrow().configuration.clone()
     }
 
+    /// The newest known revision, once this node has applied its own admission.
+    pub(crate) fn revision_after_admission(&self) -> Option<u64> {
+        let node = self.member.id();
+        let state = self.member.replicated.borrow();
+        state.knows_node(node).then(|| state.configuration.revision())
+    }
+
     /// Waits up to a second until this node has applied `revision`.
     pub(crate) fn wait_for(&self, revision: u64) {
         let mut replicated = self.member.replicated.clone();

@@ -37,4 +37,20 @@ pub struct NodeStatus {
     /// The node's cache status, if the cache is replicated and the node responds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cache: Option<crate::placement::CacheStatus>,
+    /// Whether `cache` is missing although the cache is replicated, as during the node's start.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub cache_pending: bool,
+}
+
+impl NodeStatus {
+    /// Why the replicated cache is not fully in sync as this node sees it, if it is not.
+    pub fn sync_fault(&self) -> Option<&str> {
+        let Some(cache) = &self.cache else {
+            return self.cache_pending.then_some("it has not joined the replicated cache");
+        };
+        cache
+            .sync_fault()
+            .or(cache.problems.first().map(String::as_str))
+            .or((cache.missing_copies > 0).then_some("a replica is not in sync"))
+    }
 }

@@ -136,10 +136,15 @@ impl Cluster {
     /// Adds each node's current cache status. This needs no leader.
     pub(crate) fn add_cache_status(&self, nodes: &mut [NodeStatus]) {
         let member = &self.member;
-        let Some(own) = member.cache_status() else { return };
-        for (node, cache) in self.runtime.block_on(member.ask_all(CACHE_STATUS, Some(own))) {
+        let own = member.cache_status();
+        // After a restart, the map is unknown until Raft has caught up with the served revision.
+        let is_catching_up = self.newest().revision() < member.own.served.borrow().serves;
+        if own.is_none() && member.replica_map().is_none() && !is_catching_up {
+            return;
+        }
+        for (node, cache) in self.runtime.block_on(member.ask_all(CACHE_STATUS, own)) {
             if let Some(status) = nodes.iter_mut().find(|status| status.name == node.to_string()) {
-                status.cache = cache;
+                (status.cache_pending, status.cache) = (cache.is_none(), cache);
             }
         }
     }

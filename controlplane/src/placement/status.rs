@@ -30,6 +30,9 @@ pub struct CacheStatus {
     pub in_sync: bool,
     /// Copies that are in sync, including the primary's.
     pub copies: usize,
+    /// Copies that all replica sets together lack to match `spec.cluster`.
+    #[serde(default)]
+    pub missing_copies: usize,
     /// The last batch of changes that the node has; none without a complete copy.
     pub offset: Option<u64>,
     /// Batches that the node lacked at the primary's last heartbeat.
@@ -53,6 +56,18 @@ pub struct CacheStatus {
     /// The RDB file with the keys that the node had before it became a replica.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub saved_keys: Option<String>,
+}
+
+impl CacheStatus {
+    /// Why it is not safe to restart another node after this one, if it is not.
+    pub fn sync_fault(&self) -> Option<&'static str> {
+        match self.role {
+            _ if self.primary.is_none() => Some("the cache has no primary"),
+            // The copy that this node held before its restart may be in a resync elsewhere.
+            CacheRole::Spare => (self.missing_copies > 0).then_some("a replica is not in sync"),
+            _ => (!self.in_sync).then_some("the node's copy is not in sync"),
+        }
+    }
 }
 
 /// A node's place in a sharded cache.
@@ -105,4 +120,30 @@ pub struct CacheReport {
     pub has_other_databases: bool,
     /// The incarnation under which the node would become the first primary.
     pub incarnation: Incarnation,
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_node_is_synced_once_its_copy_or_its_replacement_is() {
+        for (role, primary, in_sync, missing, is_synced) in [
+            ("replica", Some(1), false, 1, false),
+            ("replica", Some(1), true, 1, true),
+            ("replica", None, true, 0, false),
+            ("primary", Some(1), true, 2, true),
+            ("spare", Some(1), false, 1, false),
+            ("spare", Some(1), false, 0, true),
+        ] {
+            let status = json!({
+                "role": role, "epoch": 1, "primary": primary, "inSync": in_sync, "copies": 2,
+                "missingCopies": missing, "lag": 0, "usedBytes": 0, "limitBytes": 0,
+            });
+            let status: CacheStatus = serde_json::from_value(status).unwrap();
+            assert_eq!(status.sync_fault().is_none(), is_synced, "{status:?}");
+        }
+    }
 }

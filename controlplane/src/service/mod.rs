@@ -120,6 +120,8 @@ pub struct ControlPlane {
     cluster: OnceLock<Cluster>,
     /// Whether this node belongs to a cluster whose Raft group it has not started yet.
     is_starting: AtomicBool,
+    /// Whether this node joins for the first time, and lacks the cluster's configuration.
+    is_joining: AtomicBool,
     /// Whether an upgrade has given the data directory to a new process.
     is_released: AtomicBool,
     peer: PeerOptions,
@@ -151,6 +153,8 @@ impl ControlPlane {
                 || peer.discovery.is_some()
                 || !matches!(Files::read(path), Ok(None))
         };
+        let is_joining = (peer.join.is_some() || peer.discovery.is_some())
+            && home.directory().is_ok_and(|path| matches!(Files::read(path), Ok(None)));
         let is_starting = home.directory().is_ok_and(is_member);
         Self {
             data_path,
@@ -164,6 +168,7 @@ impl ControlPlane {
             following: Mutex::default(),
             cluster: OnceLock::new(),
             is_starting: is_starting.into(),
+            is_joining: is_joining.into(),
             is_released: false.into(),
             peer,
             tasks: health::Tasks { jobs: jobs.clone(), journal: Arc::new(|| None) },
@@ -215,7 +220,9 @@ impl ControlPlane {
                     "the configuration has changed since the preview; preview the rollback again";
                 return Err(PlanError::Conflict(message.into()));
             }
-            plan_rollback(&self.compiler, state, request.revision)
+            let plan = plan_rollback(&self.compiler, state, request.revision)?;
+            replication::check_rollback(state, &plan.changes, request.revision)?;
+            Ok(plan)
         })
     }
 
@@ -256,7 +263,8 @@ impl ControlPlane {
                 |key| Outcome { key, action: Action::Unchanged, before: None, after: None };
             documents.extend(unchanged.into_iter().map(as_before));
             let warnings = warnings.iter().map(Into::into).chain(refused_user(&changes));
-            let warnings = warnings.chain(spec.and_then(replication::advice)).collect();
+            let warnings = warnings.chain(spec.and_then(replication::advice));
+            let warnings = warnings.chain(replication::split_warning(&state, &changes)).collect();
             let revision = state.revision();
             let planned = Written { revision, documents, warnings, rebalancing: replication.steps };
             if !dry_run && !changes.is_empty() {

@@ -120,6 +120,21 @@ impl ControlPlane {
         Ok(())
     }
 
+    /// Whether this node is new to its cluster and does not serve the cluster's routes yet.
+    pub(crate) fn is_joining(&self) -> bool {
+        let serves_cluster = || {
+            let first = u64::from(!self.peer.initial_config.is_empty());
+            let revision = self.cluster.get().and_then(Cluster::revision_after_admission);
+            let served = self.served.borrow();
+            revision.is_some_and(|revision| served.serves >= revision.max(first))
+                || served.refused.is_some() && served.serves > 0
+        };
+        if self.is_joining.load(Ordering::Relaxed) && serves_cluster() {
+            self.is_joining.store(false, Ordering::Relaxed);
+        }
+        self.is_joining.load(Ordering::Relaxed)
+    }
+
     /// The sources of the status that this node reports to the others.
     fn own_state(&self) -> OwnState {
         let data_path = self.data_path.clone();

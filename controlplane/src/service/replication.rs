@@ -7,6 +7,7 @@ use crate::api::Fault;
 use crate::cluster::ReplicationPlan;
 use crate::configuration::{ConfigState, DocumentChange};
 use crate::placement::{self, TopologyError};
+use crate::plan::PlanError;
 
 pub(super) fn warning(text: &str) -> Fault {
     Fault { file: "Keyspace default".into(), line: 0, column: 0, text: text.into() }
@@ -20,6 +21,36 @@ pub(super) fn advice(spec: ClusterSpec) -> Option<Fault> {
              that node is back or a spare has replaced it; use two replicas",
         )
     })
+}
+
+fn ends_replication(state: &ConfigState, changes: &[DocumentChange]) -> bool {
+    placement::removes_spec(changes) && placement::spec_of(state).is_some()
+}
+
+/// A warning for changes that remove `spec.cluster`.
+pub(super) fn split_warning(state: &ConfigState, changes: &[DocumentChange]) -> Option<Fault> {
+    ends_replication(state, changes).then(|| {
+        warning(
+            "without spec.cluster the cache is no longer replicated: each node serves and changes \
+             its own copy of the keys. To replicate again, all nodes but one must be empty",
+        )
+    })
+}
+
+/// Rejects a rollback that would end replication, because a second rollback could not undo that.
+pub(super) fn check_rollback(
+    state: &ConfigState,
+    changes: &[DocumentChange],
+    revision: u64,
+) -> Result<(), PlanError> {
+    if !ends_replication(state, changes) {
+        return Ok(());
+    }
+    Err(PlanError::Conflict(format!(
+        "revision {revision} has no spec.cluster, so this rollback would end replication and split \
+         the cache into a separate copy on each node. If you want that, apply the Keyspace without \
+         spec.cluster first"
+    )))
 }
 
 impl ControlPlane {

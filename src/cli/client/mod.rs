@@ -144,6 +144,9 @@ pub(crate) struct StatusOptions {
     /// Exit with status 1 if there is no quorum, or if a node is not ready.
     #[arg(long)]
     exit_code: bool,
+    /// Like --exit-code, and also exit with status 1 until all copies of a replicated cache are in sync.
+    #[arg(long)]
+    strict: bool,
     /// Output format.
     #[arg(short = 'o', long = "output", value_name = "FORMAT", value_enum, default_value_t = Format::Table)]
     output: Format,
@@ -241,7 +244,7 @@ fn delete_one(options: &DeleteOptions, key: Key) -> Result<(), String> {
         }
         _ => told(error),
     })?;
-    report(&written, options.dry_run)
+    report_with_warnings(&written, options.dry_run)
 }
 
 /// Lists the fields that refer to a document being deleted, with one line per referring document.
@@ -280,7 +283,7 @@ fn delete_together(options: &DeleteOptions, mut keys: Vec<Key>) -> Result<Vec<Ke
         Err(CallError::Refused(refusal)) if !refusal.errors.is_empty() => return Ok(keys),
         Err(error) => return Err(told(error)),
     };
-    report(&written, false)?;
+    report_with_warnings(&written, false)?;
     let deleted: BTreeSet<&Key> = written.documents.iter().map(|outcome| &outcome.key).collect();
     keys.retain(|key| !deleted.contains(key));
     Ok(keys)
@@ -330,7 +333,7 @@ pub(crate) fn rollback(options: &RollbackOptions) -> Result<(), String> {
         dry_run: options.dry_run,
     };
     let written = options.server.client()?.post("/api/v1/rollback", &request).map_err(told)?;
-    report(&written, options.dry_run)
+    report_with_warnings(&written, options.dry_run)
 }
 
 /// `corelane status`
@@ -341,8 +344,12 @@ pub(crate) fn status(options: &StatusOptions) -> Result<(), String> {
         Format::Yaml => show::yaml_of(&status)?,
         Format::Json => show::json_of(&status)?,
     })?;
-    if options.exit_code && !show::is_healthy(&status) {
+    if (options.exit_code || options.strict) && !show::is_healthy(&status) {
         return Err("there is no quorum, or a node is not ready".into());
+    }
+    let unsynced = status.nodes.iter().find_map(|node| Some((&node.name, node.sync_fault()?)));
+    if let Some((name, fault)) = unsynced.filter(|_| options.strict) {
+        return Err(format!("node {name}: {fault}"));
     }
     Ok(())
 }
@@ -360,6 +367,14 @@ fn told(error: CallError) -> String {
         }
         error => error.to_string(),
     }
+}
+
+/// Like [`report`], and prints the warnings about the effect on replication.
+fn report_with_warnings(written: &Written, dry_run: bool) -> Result<(), String> {
+    for warning in written.warnings.iter().filter(|it| it.file.starts_with("Keyspace")) {
+        eprintln!("warning: {}: {}", warning.file, warning.text);
+    }
+    report(written, dry_run)
 }
 
 /// Prints one line for each document, and the new revision.

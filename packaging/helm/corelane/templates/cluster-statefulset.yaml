@@ -17,7 +17,7 @@ spec:
   replicas: {{ $cluster.replicas }}
   # No pod becomes ready on its own.
   podManagementPolicy: Parallel
-  # Time for a restarted replica to catch up before a rolling update stops the next pod.
+  # Time for clients to reconnect before a rolling update stops the next pod.
   minReadySeconds: 10
   selector:
     matchLabels:
@@ -77,8 +77,9 @@ spec:
             httpGet: {path: /healthz, port: health}
             timeoutSeconds: 5
             failureThreshold: 6
+          # Fails during a resync, so that a rolling update or an eviction waits for it.
           readinessProbe:
-            httpGet: {path: /readyz/cache, port: health}
+            httpGet: {path: /readyz/sync, port: health}
             periodSeconds: 2
             timeoutSeconds: 2
           resources:
