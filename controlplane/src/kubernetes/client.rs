@@ -16,6 +16,11 @@ use super::{StartError, Stats};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout of all requests except lists and watches.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Seconds after which the API server ends a watch, which is then reopened.
+pub(super) const WATCH_SECONDS: u32 = 30;
+/// Time after which a silent connection is closed. It bounds lists and the start of watches, and
+/// evicts dead connections from the pool. An idle watch is silent for [`WATCH_SECONDS`].
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(WATCH_SECONDS as u64 + 10);
 /// An outage fails every watch each second, so failures are logged at most this often.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -69,7 +74,7 @@ pub(super) struct ApiClient {
 impl ApiClient {
     /// Never falls back to `~/.kube/config`, whose current context may be any cluster.
     pub(super) async fn new(file: Option<&Path>, stats: Arc<Stats>) -> Result<Self, StartError> {
-        let mut config = match file {
+        let config = match file {
             Some(path) => read_kubeconfig(path).await.map_err(|error| StartError::Kubeconfig {
                 path: path.into(),
                 reason: root_cause(&error),
@@ -77,7 +82,17 @@ impl ApiClient {
             None => kube::Config::incluster()
                 .map_err(|error| StartError::NotInCluster(error.to_string()))?,
         };
+        Self::with_config(config, SILENCE_TIMEOUT, stats)
+    }
+
+    pub(super) fn with_config(
+        mut config: kube::Config,
+        silence_timeout: Duration,
+        stats: Arc<Stats>,
+    ) -> Result<Self, StartError> {
         config.connect_timeout = Some(CONNECT_TIMEOUT);
+        config.read_timeout = Some(silence_timeout);
+        config.write_timeout = Some(silence_timeout);
         // The callers retry, with shorter pauses than kube's.
         config.default_retry = false;
         config.proxy_url = None;

@@ -7,15 +7,13 @@ use kube::api::{Api, ApiResource, DynamicObject};
 use kube::runtime::watcher::{self, watcher};
 
 use super::RETRY_INTERVAL;
-use super::client::{ApiClient, ApiError, NOT_FOUND};
+use super::client::{ApiClient, ApiError, NOT_FOUND, WATCH_SECONDS};
 use super::kind::Kind;
 use super::mesh::INJECTED_LABEL;
 use super::objects::{Object, id_of, items};
 use super::store::Event;
 use crate::runtime::random;
 
-/// Seconds after which a watch is reopened. This also ends a connection to a dead API server.
-const WATCH_TIMEOUT: u32 = 30;
 /// Rounds without the CRD after which its objects count as deleted. An API server that is starting
 /// can deny a CRD that exists, and that must not remove routes.
 const MISSING_ROUNDS: u32 = 30;
@@ -129,7 +127,7 @@ impl Watch {
 const GONE: u16 = 410;
 
 fn selection(kind: Kind) -> watcher::Config {
-    let all = watcher::Config::default().timeout(WATCH_TIMEOUT);
+    let all = watcher::Config::default().timeout(WATCH_SECONDS);
     match kind {
         Kind::Secret => all.fields("type=kubernetes.io/tls"),
         // Each can have 1 MiB, and a page is in memory as a whole.
@@ -146,5 +144,63 @@ fn api_error(error: watcher::Error) -> ApiError {
         | watcher::Error::WatchFailed(error) => error.into(),
         watcher::Error::WatchError(status) => kube::Error::Api(status).into(),
         watcher::Error::NoResourceVersion => ApiError::Transport(error.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead, BufReader, Write};
+    use std::net::TcpListener;
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::kubernetes::Stats;
+
+    const LIST: &str = r#"{"metadata":{"resourceVersion":"1"},"items":[]}"#;
+    const ADDED: &str =
+        r#"{"type":"ADDED","object":{"metadata":{"name":"shop","resourceVersion":"2"}}}"#;
+
+    /// An API server that leaves its first list without a response, its second list without a
+    /// body, and its first watch without a response.
+    fn serve_with_silences(listener: &TcpListener) {
+        let (mut lists, mut watches, mut open) = (0, 0, Vec::new());
+        for mut stream in listener.incoming().flatten() {
+            let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+            let head: String = lines.take_while(|line| !line.is_empty()).collect();
+            let is_watch = head.contains("watch=true");
+            let (count, body) = if is_watch { (&mut watches, ADDED) } else { (&mut lists, LIST) };
+            *count += 1;
+            let length = body.len() + 1;
+            let head =
+                format!("HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n");
+            let response = match (*count, is_watch) {
+                (1, _) => String::new(),
+                (2, false) => head,
+                _ => format!("{head}{body}\n"),
+            };
+            let _ = stream.write_all(response.as_bytes());
+            open.push(stream);
+        }
+    }
+
+    #[test]
+    fn silent_lists_and_watches_are_counted_and_retried() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap()).parse().unwrap();
+        std::thread::spawn(move || serve_with_silences(&listener));
+        let (stats, (sender, events)) = (Arc::<Stats>::default(), flume::bounded(1));
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        runtime.block_on(async {
+            let (config, timeout) = (kube::Config::new(url), Duration::from_millis(300));
+            let client = ApiClient::with_config(config, timeout, stats.clone()).unwrap();
+            tokio::spawn(follow(client, Kind::Namespace, sender));
+            let next = async || {
+                let event = tokio::time::timeout(Duration::from_secs(120), events.recv_async());
+                event.await.expect("the watch recovers").unwrap()
+            };
+            assert!(matches!(next().await, Event::Listed(Kind::Namespace, _)));
+            assert!(matches!(next().await, Event::Applied(object) if object.id.name == "shop"));
+        });
+        assert!(stats.errors() >= 3, "{} errors", stats.errors());
     }
 }
