@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 
 use serde_json::json;
 use support::certificates::Authority;
-use support::kubernetes::{ApiServer, LIMIT, Process};
+use support::kubernetes::{ApiServer, LIMIT, Process, SYSTEM};
 use support::machines::{self, Machines};
 use support::{http, root, tools};
 
@@ -36,6 +36,8 @@ fn the_core_behaviours_of_the_gateway_api_hold() {
             "ReferenceGrant",
         ]);
         api.install_chart("corelane", &[]);
+        let balancer = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}});
+        api.set_status("Service", &format!("{SYSTEM}/corelane"), &balancer);
         let gateway = api.run(&api.container_of("corelane")).started();
         let mut runner = Runner {
             api: &api,

@@ -48,6 +48,8 @@ pub(super) struct Listeners<'s> {
     positions: HashMap<(u16, Option<&'s str>), usize>,
     /// The Service in front of the node.
     service: Option<&'s Service>,
+    /// The name in `--publish-service`, while that Service is missing or has no address.
+    pending_service: Option<Id>,
 }
 
 impl<'s> Listeners<'s> {
@@ -68,7 +70,10 @@ impl<'s> Listeners<'s> {
             }
         }
         let service = settings.service.as_ref().and_then(|id| resolver.service(id).ok());
-        let mut all = Self { service, used_ports: settings.used_ports.clone(), ..Self::default() };
+        let has_address = service.is_some_and(|service| !service.addresses.is_empty());
+        let pending_service = settings.service.clone().filter(|_| !has_address);
+        let used_ports = settings.used_ports.clone();
+        let mut all = Self { service, pending_service, used_ports, ..Self::default() };
         let options = &settings.options;
         for object in resolver.store.oldest_first(&[Kind::Gateway]) {
             let Content::Gateway(spec) = &object.content else { continue };
@@ -189,7 +194,9 @@ impl<'s> Listeners<'s> {
                 let message = format!("{address} is no address of the published Service");
                 Some(Problem::new("AddressNotUsable", message))
             }
-            _ => None,
+            _ => self.pending_service.as_ref().map(|service| {
+                Problem::new("AddressNotAssigned", format!("Service {service} has no address yet"))
+            }),
         };
         let conditions = vec![accepted, Condition::new("Programmed", problem)];
         Report::new(gateway.object, Status::Gateway { conditions, addresses, listeners })

@@ -282,3 +282,27 @@ fn a_rule_with_a_custom_filter_keeps_its_requests_and_has_no_backend() {
     fixture.apply(Kind::HttpRoute, "shop", custom);
     assert_eq!((fixture.config().rules(), fixture.config().backends()), (1, 0));
 }
+
+#[test]
+fn a_gateway_is_programmed_once_its_service_has_an_address() {
+    let programmed = |fixture: &Fixture| {
+        let resolver = Resolver::new(&fixture.store);
+        let layout = Layout::new(&resolver, &fixture.gateways.settings);
+        let reports = layout.into_reports(&Ok(UnavailablePorts::new()));
+        let conditions = reports.into_iter().find_map(|report| match report.status {
+            Status::Gateway { conditions, .. } => Some(conditions),
+            _ => None,
+        });
+        conditions.unwrap().iter().find(|it| it.name == "Programmed").unwrap().reason
+    };
+    let mut fixture = Fixture::new();
+    assert_eq!(programmed(&fixture), "Programmed", "no Service is published");
+    fixture.gateways.settings.service = Some(Id { namespace: "ns".into(), name: "edge".into() });
+    assert_eq!(programmed(&fixture), "AddressNotAssigned");
+    let mut service = json!({"spec": {"type": "LoadBalancer", "ports": [{"port": 80}]}});
+    fixture.apply(Kind::Service, "edge", service.clone());
+    assert_eq!(programmed(&fixture), "AddressNotAssigned");
+    service["status"] = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}});
+    fixture.apply(Kind::Service, "edge", service);
+    assert_eq!(programmed(&fixture), "Programmed");
+}
