@@ -47,8 +47,8 @@ pub struct Enrolment {
 struct State {
     enrolment: Enrolment,
     is_enrolled: bool,
-    /// The address in `--join`. It stays a candidate, since it may be a load balancer.
-    seed: String,
+    /// The addresses in `--join`. They stay candidates, since one may be a load balancer.
+    seeds: Vec<String>,
     /// The node that new connections go to.
     current: String,
     anchor_mismatches: u32,
@@ -71,10 +71,10 @@ impl LightClient {
     /// A client that has not connected yet.
     pub fn new(join: &LightJoin) -> Self {
         let state = State {
-            enrolment: Enrolment { token: join.token.clone(), nodes: Vec::new() },
+            enrolment: Enrolment { token: join.token.clone(), nodes: join.token.nodes().into() },
             is_enrolled: false,
-            seed: join.address.clone(),
-            current: join.address.clone(),
+            seeds: join.addresses.clone(),
+            current: join.addresses[0].clone(),
             anchor_mismatches: 0,
             token_file: None,
         };
@@ -219,7 +219,7 @@ impl State {
         if self.current != failed {
             return; // another connection has done so
         }
-        let mut candidates: Vec<_> = self.enrolment.nodes.iter().chain([&self.seed]).collect();
+        let mut candidates: Vec<_> = self.enrolment.nodes.iter().chain(&self.seeds).collect();
         candidates.sort();
         candidates.dedup();
         let next = candidates.iter().find(|address| address.as_str() > failed);

@@ -64,6 +64,9 @@ pub(crate) struct Claims {
     /// Unix seconds. `None` in the token that a member gets at its enrolment.
     #[serde(rename = "exp")]
     pub(crate) expires: Option<u64>,
+    /// Peer ports of other nodes than the issuer, so that a member can join while that is down.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) nodes: Vec<String>,
 }
 
 /// Why a node rejects a token.
@@ -124,6 +127,10 @@ impl RoleToken {
         &self.claims.name
     }
 
+    pub(super) fn nodes(&self) -> &[String] {
+        &self.claims.nodes
+    }
+
     pub(super) fn anchor(&self) -> Fingerprint {
         self.anchor
     }
@@ -179,8 +186,8 @@ impl From<RoleToken> for String {
 pub struct LightJoin {
     /// The token.
     pub token: RoleToken,
-    /// The peer port of the node that has printed it.
-    pub address: String,
+    /// The peer ports after `@`, which commas separate. There is at least one.
+    pub(crate) addresses: Vec<String>,
 }
 
 /// The text is no [`LightJoin`].
@@ -207,9 +214,11 @@ impl FromStr for LightJoin {
         if token.parse::<JoinToken>().is_ok() {
             return Err(InvalidJoin::NodeToken);
         }
-        let port = address.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
-        let token = port.and_then(|_| RoleToken::decode(token)).ok_or(InvalidJoin::Malformed)?;
-        Ok(Self { token, address: address.into() })
+        let has_port =
+            |address: &str| address.rsplit_once(':').is_some_and(|it| it.1.parse::<u16>().is_ok());
+        let token = RoleToken::decode(token).filter(|_| address.split(',').all(has_port));
+        let addresses = address.split(',').map(String::from).collect();
+        Ok(Self { token: token.ok_or(InvalidJoin::Malformed)?, addresses })
     }
 }
 
@@ -219,7 +228,7 @@ mod tests {
 
     fn claims(name: &str) -> Claims {
         let name = name.parse().unwrap();
-        Claims { role: Role::Service, name, generation: 0, expires: Some(100) }
+        Claims { role: Role::Service, name, generation: 0, expires: Some(100), nodes: Vec::new() }
     }
 
     #[test]
@@ -244,7 +253,12 @@ mod tests {
     fn other_texts_are_rejected() {
         let anchor = Authority::create().unwrap();
         let token = RoleToken::sign(&anchor, claims("web")).to_string();
-        for text in [token.clone(), format!("{token}@node"), format!("{}@a:1", &token[..99])] {
+        for text in [
+            token.clone(),
+            format!("{token}@node"),
+            format!("{token}@a,b:1"),
+            format!("{}@a:1", &token[..99]),
+        ] {
             assert!(matches!(text.parse::<LightJoin>(), Err(InvalidJoin::Malformed)), "{text}");
         }
         let of_node = format!("{}@a:1", JoinToken::create(&anchor, 0));

@@ -42,6 +42,15 @@ pub(crate) struct ServiceDocuments {
     policies: Vec<ViewDocument>,
 }
 
+impl ServiceDocuments {
+    /// Whether callers have other endpoints than instances: EndpointSlices, or another cluster.
+    pub(crate) fn has_fallback(&self) -> bool {
+        self.has_backend_tls
+            || !self.failover.is_empty()
+            || self.for_callers.iter().any(|document| document.key.kind == "EndpointSlice")
+    }
+}
+
 /// The `spec` of a RemoteCluster.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase")]

@@ -99,7 +99,7 @@ fn wrong_expired_and_revoked_tokens_get_an_error() {
 fn sidecars_outlive_their_node_and_the_whole_control_plane() {
     let folder = Folder::new();
     let first = cluster(&folder, "home", &[]);
-    let join = token(&first);
+    let (join, early_token) = (token(&first), service_token(&first, "web"));
     let [second, third] = ["b", "c"].map(|name| start(&folder, name, &["--join", &join]));
     settled(&first, 3);
     let old = instance(&first, "api", "");
@@ -117,6 +117,14 @@ fn sidecars_outlive_their_node_and_the_whole_control_plane() {
     eventually("the caller hears of a new instance", LIMIT, || {
         super::try_get(web.upstream("api"), "/head").is_some() && new.0.requests() > 0
     });
+
+    // A token knows the nodes of its time, and takes further addresses.
+    let other = service_token(&second, "web");
+    let early_token = format!("{early_token},{}", other.split_once('@').expect("an address").1);
+    for token in [&web_token, &early_token] {
+        let late = Sidecar::spawn(token, "--upstream 0=api").ready();
+        await_status(late.upstream("api"), "/head", 200);
+    }
 
     drop((second, third));
     assert_eq!(HttpClient::connect(web.upstream("api")).get("/head").status, 200);

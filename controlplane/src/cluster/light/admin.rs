@@ -24,6 +24,8 @@ const LIGHT_MEMBERS: Feature = Feature { name: "a token with a role", level: 1 }
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Leaves room for a port, a name and a namespace in a TLS server name.
 const MAX_DOMAIN_BYTES: usize = 100;
+/// Maximum number of other nodes whose addresses a token carries.
+const MAX_TOKEN_NODES: usize = 4;
 
 /// `POST /api/v1/cluster/role-token`
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
@@ -149,8 +151,12 @@ impl Member {
             return Err(failed("the leader does not know tokens with a role"));
         };
         let expires = valid_seconds.map(|valid| now_ms().div_ceil(1_000).saturating_add(valid));
-        let token = RoleToken::sign(&anchor, Claims { role, name, generation, expires });
-        Ok((token, self.address_for_others().await.map_err(failed)?))
+        let address = self.address_for_others().await.map_err(failed)?;
+        // A RemoteCluster lists the addresses itself.
+        let others = self.group.status().members.into_iter();
+        let others = others.filter(|(node, _)| *node != self.id() && role != Role::Cluster);
+        let nodes = others.map(|(_, address)| address).take(MAX_TOKEN_NODES).collect();
+        Ok((RoleToken::sign(&anchor, Claims { role, name, generation, expires, nodes }), address))
     }
 }
 

@@ -75,9 +75,13 @@ impl Catalog {
                 return part.clone();
             }
             let own = documents.services.get(name);
+            let mut instances = state.map(|it| it.distinct_instances()).unwrap_or_default();
+            if own.is_none_or(|it| !it.has_fallback()) {
+                instances.extend(state.into_iter().flat_map(|it| it.last_resort()));
+            }
             let view = ServiceView {
                 documents: own.map(|it| it.for_callers.clone()).unwrap_or_default(),
-                instances: state.map(|it| it.distinct_instances()).unwrap_or_default(),
+                instances,
                 virtual_ip: state.and_then(|it| it.virtual_ip),
                 failover: own.map(|it| it.failover.clone()).unwrap_or_default(),
                 is_exported: own.is_some_and(|it| it.is_exported),
@@ -111,7 +115,12 @@ impl Catalog {
     /// The view of this cluster that other clusters get.
     pub(super) fn exports(&self) -> RemoteView {
         let exported = self.services.iter().filter(|(_, part)| part.content.is_exported);
-        let exports = exported.map(|(name, part)| (name.clone(), part.content.ready_ports()));
+        // Without expired instances, since other clusters may have a better choice.
+        let exports = exported.filter_map(|(name, _)| {
+            let ready = self.mesh.services.get(name)?.instances.values().filter(|it| it.ready);
+            let ports: BTreeSet<_> = ready.flat_map(|it| it.ports.keys().copied()).collect();
+            Some((name.clone(), ports))
+        });
         let gateways = self.mesh.services.get(&MemberName::gateway());
         let gateways = gateways.into_iter().flat_map(|it| it.distinct_instances());
         RemoteView {
@@ -223,7 +232,7 @@ mod tests {
     fn with_instance(catalog: &Catalog, service: &str, port: u16) -> Catalog {
         let address = ([10, 0, 0, 1], port).into();
         let instance = Some(Instance { address, ports: BTreeMap::new(), ready: true });
-        let registration = Registration { service: name(service), id: port.into(), instance };
+        let registration = Registration::new(name(service), port.into(), instance);
         let mut mesh = MeshState::clone(&catalog.mesh);
         mesh.apply(MeshCommand::Register(vec![registration]));
         catalog.next(&ConfigState::default(), Arc::new(mesh), Common::default())
@@ -248,5 +257,30 @@ mod tests {
         let mut other = View::default();
         other.apply(catalog.update((&own, &wanted), 99, &mut sent));
         assert_eq!(other, view);
+    }
+
+    #[test]
+    fn callers_keep_an_expired_instance_until_a_ready_one_registers() {
+        let (own, wanted) = (name("web"), Wanted::Named([name("api")].into()));
+        let mut catalog = Catalog::default();
+        let mut endpoints_after = |registration| {
+            let mut mesh = MeshState::clone(&catalog.mesh);
+            mesh.apply(MeshCommand::Register(vec![registration]));
+            catalog = catalog.next(&ConfigState::default(), Arc::new(mesh), Common::default());
+            let mut view = View::default();
+            view.apply(catalog.update((&own, &wanted), 0, &mut Sent::default()));
+            let backends = view.backends().into_iter().filter_map(|backend| backend.instances);
+            backends.flatten().map(|address| address.port()).collect::<Vec<_>>()
+        };
+        let register = |port: u16| {
+            let (address, ports) = (([10, 0, 0, 1], port).into(), [(80, Default::default())]);
+            let instance = Instance { address, ports: ports.into(), ready: true };
+            Registration::new(name("api"), port.into(), Some(instance))
+        };
+        assert_eq!(endpoints_after(register(1)), [1]);
+        let expiry = Registration { has_expired: true, instance: None, ..register(1) };
+        assert_eq!(endpoints_after(expiry), [1]);
+        assert_eq!(endpoints_after(register(2)), [2]);
+        assert!(endpoints_after(Registration::new(name("api"), 2, None)).is_empty());
     }
 }

@@ -61,11 +61,7 @@ impl LightServer {
                 let instance = Some(Instance { address, ports: BTreeMap::new(), ready: true });
                 let mesh = self.member.replicated.borrow().mesh.clone();
                 if !mesh.is_unused() && mesh.instance(&service, id) != instance.as_ref() {
-                    self.registrar.register(Registration {
-                        service: service.clone(),
-                        id,
-                        instance,
-                    });
+                    self.registrar.register(Registration::new(service.clone(), id, instance));
                 }
             }
             tokio::time::sleep(INTERVAL).await;

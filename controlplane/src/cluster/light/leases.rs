@@ -18,29 +18,67 @@ const LEASE: Duration = Duration::from_secs(10);
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// After a longer pause between two checks, renewals may be waiting unread.
 const MAX_PAUSE: Duration = Duration::from_secs(3);
+/// If all members are silent for this long, the leader suspects its own network. It is longer
+/// than a poll, and the two together are shorter than a lease.
+const MAX_SILENCE: Duration = Duration::from_secs(5);
+/// Time after which leases end although all members are still silent.
+const MAX_OUTAGE: Duration = Duration::from_secs(600);
+/// How long an expired instance stays a last resort. After that its certificate is invalid.
+const LAST_RESORT: Duration = Duration::from_secs(72 * 3_600);
 
-/// The time of each instance's last lease renewal.
+/// The leases of all instances.
 #[derive(Debug, Default)]
-pub(in crate::cluster) struct Leases(Mutex<HashMap<u64, Instant>>);
+pub(in crate::cluster) struct Leases {
+    /// Time of each instance's last renewal.
+    renewed: Mutex<HashMap<u64, Instant>>,
+    /// Time of the last call from a light member or another node. `None` once a member has closed
+    /// its connection since, which explains the silence.
+    last_contact: Mutex<Option<Instant>>,
+}
 
 impl Leases {
-    pub(in crate::cluster) fn renew(&self, instances: &[u64], now: Instant) {
-        lock(&self.0).extend(instances.iter().map(|id| (*id, now)));
+    pub(super) fn renew(&self, instances: &[u64], now: Instant) {
+        lock(&self.renewed).extend(instances.iter().map(|id| (*id, now)));
     }
 
-    /// Removals of the instances whose lease has ended. Unknown instances get a full lease.
+    pub(super) fn record_contact(&self, now: Instant) {
+        *lock(&self.last_contact) = Some(now);
+    }
+
+    pub(super) fn record_disconnect(&self) {
+        *lock(&self.last_contact) = None;
+    }
+
+    /// Whether this node seems cut off, so that no instance can renew its lease.
+    fn is_cut_off(&self, now: Instant) -> bool {
+        let silence = lock(&self.last_contact).map(|at| now.saturating_duration_since(at));
+        silence.is_some_and(|silence| (MAX_SILENCE..MAX_OUTAGE).contains(&silence))
+    }
+
+    /// Removals of the instances whose lease, or whose time as a last resort, has ended. Unknown
+    /// instances get a full lease.
     fn expired(&self, mesh: &MeshState, now: Instant) -> Vec<Registration> {
-        let mut renewed = lock(&self.0);
-        let mut expired = Vec::new();
+        let mut renewed = lock(&self.renewed);
+        let known = std::mem::take(&mut *renewed);
+        let mut removals = Vec::new();
+        if self.is_cut_off(now) {
+            return removals;
+        }
         for (name, service) in &mesh.services {
-            for &id in service.instances.keys() {
-                if now.saturating_duration_since(*renewed.entry(id).or_insert(now)) > LEASE {
-                    expired.push(Registration { service: name.clone(), id, instance: None });
+            let registered = service.instances.keys().map(|id| (*id, true));
+            for (id, is_registered) in
+                registered.chain(service.expired.keys().map(|id| (*id, false)))
+            {
+                let at = known.get(&id).copied().unwrap_or(now);
+                renewed.insert(id, at);
+                let lifetime = if is_registered { LEASE } else { LAST_RESORT };
+                if now.saturating_duration_since(at) > lifetime {
+                    let removal = Registration::new(name.clone(), id, None);
+                    removals.push(Registration { has_expired: is_registered, ..removal });
                 }
             }
         }
-        renewed.retain(|_, at| now.saturating_duration_since(*at) < 2 * LEASE);
-        expired
+        removals
     }
 }
 
@@ -51,7 +89,7 @@ pub(super) async fn expire_leases(member: &Member) {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let pause = std::mem::replace(&mut last_check, Instant::now()).elapsed();
         if !member.leads(&member.group.status()) || pause > MAX_PAUSE {
-            lock(&member.leases.0).clear();
+            lock(&member.leases.renewed).clear();
             continue;
         }
         let (mesh, configuration) = {
@@ -92,19 +130,71 @@ mod tests {
     use super::*;
     use crate::mesh::Instance;
 
-    #[test]
-    fn only_silent_instances_expire() {
-        let mut mesh = MeshState::default();
-        let register = |id| {
-            let address = "10.0.0.1:15006".parse().unwrap();
-            let instance = Some(Instance { address, ports: Default::default(), ready: true });
-            Registration { service: "api".parse().unwrap(), id, instance }
+    /// A mesh with the instances 1 and 2.
+    fn mesh() -> MeshState {
+        let register = |id: u16| {
+            let address = ([10, 0, 0, 1], id).into();
+            let instance = Instance { address, ports: Default::default(), ready: true };
+            Registration::new("api".parse().unwrap(), id.into(), Some(instance))
         };
+        let mut mesh = MeshState::default();
         mesh.apply(MeshCommand::Register(vec![register(1), register(2)]));
-        let (leases, start) = (Leases::default(), Instant::now());
-        assert!(leases.expired(&mesh, start).is_empty(), "a new leader grants full leases");
-        leases.renew(&[2], start + LEASE);
-        let expired = leases.expired(&mesh, start + LEASE + CHECK_INTERVAL);
-        assert_eq!(expired.iter().map(|it| it.id).collect::<Vec<_>>(), [1]);
+        mesh
+    }
+
+    /// Runs the leader's check once a second, and returns the second of each removal with its ID.
+    fn removals(
+        seconds: u64,
+        mut each_second: impl FnMut(&Leases, u64, Instant),
+    ) -> Vec<(u64, u64)> {
+        let (mut mesh, leases, start) = (mesh(), Leases::default(), Instant::now());
+        let mut removals = Vec::new();
+        for second in 0..seconds {
+            let now = start + Duration::from_secs(second);
+            each_second(&leases, second, now);
+            let expired = leases.expired(&mesh, now);
+            removals.extend(expired.iter().map(|removal| (second, removal.id)));
+            mesh.apply(MeshCommand::Register(expired));
+        }
+        removals
+    }
+
+    fn poll(leases: &Leases, id: u64, now: Instant) {
+        leases.record_contact(now);
+        leases.renew(&[id], now);
+    }
+
+    #[test]
+    fn a_silent_instance_expires_and_is_later_forgotten() {
+        let end = LAST_RESORT.as_secs() + 1;
+        assert_eq!(removals(end + 5, |leases, _, now| poll(leases, 2, now)), [(11, 1), (end, 1)]);
+    }
+
+    #[test]
+    fn leases_outlast_an_outage_of_the_leaders_network() {
+        let both_return = |leases: &Leases, second, now| {
+            for (id, returns_at) in [(1, 60), (2, 66)] {
+                if second == 0 || second >= returns_at {
+                    poll(leases, id, now);
+                }
+            }
+        };
+        assert_eq!(removals(100, both_return), []);
+        let none_returns = |leases: &Leases, second, now| {
+            if second == 0 {
+                poll(leases, 1, now);
+            }
+        };
+        assert_eq!(removals(700, none_returns), [(611, 1), (611, 2)]);
+    }
+
+    #[test]
+    fn silence_after_a_closed_connection_is_no_outage() {
+        let killed = |leases: &Leases, second, now| match second {
+            0 => poll(leases, 1, now),
+            2 => leases.record_disconnect(),
+            _ => {}
+        };
+        assert_eq!(removals(20, killed), [(11, 1), (11, 2)]);
     }
 }

@@ -87,7 +87,8 @@ impl Registrar {
 async fn send_renewals(member: &Member, instances: &[u64]) -> bool {
     let status = member.group.status();
     if status.leader == Some(member.id()) {
-        return member.renew_leases(instances).is_ok();
+        member.leases.renew(instances, Instant::now());
+        return member.leads(&status);
     }
     let leader = status.leader.and_then(|node| Some((node, &**status.members.get(&node)?)));
     let Some(leader) = leader else { return false };
@@ -95,11 +96,12 @@ async fn send_renewals(member: &Member, instances: &[u64]) -> bool {
 }
 
 impl Member {
-    /// Renews leases, if this node leads.
+    /// Renews the leases that another node has forwarded, if this node leads.
     pub(in crate::cluster) fn renew_leases(&self, instances: &[u64]) -> Result<(), &'static str> {
         if !self.leads(&self.group.status()) {
             return Err("this node does not lead");
         }
+        self.leases.record_contact(Instant::now());
         self.leases.renew(instances, Instant::now());
         Ok(())
     }

@@ -32,8 +32,10 @@ struct Remote {
 
 impl Remote {
     fn new(spec: &RemoteSpec) -> Option<Self> {
-        let join =
-            LightJoin { token: spec.token.clone()?, address: spec.addresses.first()?.clone() };
+        let join = LightJoin {
+            token: spec.token.clone()?,
+            addresses: vec![spec.addresses.first()?.clone()],
+        };
         let client = LightClient::new(&join);
         client.set_nodes(spec.addresses.clone());
         Some(Self { spec: spec.clone(), client, error: None })

@@ -1,6 +1,7 @@
 //! The thread that serves light members, and its limits.
 
 use std::io;
+use std::io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -83,6 +84,9 @@ impl LightServer {
         let server = self.clone();
         runtime.spawn(self.member.endpoint.until_closed(async move {
             if let Err(error) = session::serve(&server, socket).await {
+                if matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe) {
+                    server.member.leases.record_disconnect();
+                }
                 tracing::debug!(%error, "a connection of a light member has ended");
             }
             drop(permit);

@@ -3,7 +3,7 @@
 use std::io;
 use std::net::IpAddr;
 use std::sync::OnceLock;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use raft::now_ms;
 use raft::peer::{LightStream, enable_keepalive};
@@ -106,6 +106,7 @@ pub(super) async fn serve(server: &LightServer, socket: std::net::TcpStream) -> 
     };
     loop {
         let (call, body) = timeout(IDLE_TIMEOUT, stream.receive(max_bytes)).await??;
+        server.member.leases.record_contact(Instant::now());
         let response = session.dispatch(call, &body).await;
         respond(&mut stream, response).await?;
     }
@@ -123,7 +124,8 @@ fn admit<'a>(
     let anchor = mesh.anchor.as_ref().ok_or(TokenError::Invalid)?;
     let claims = token.verify(anchor, now_ms())?.clone();
     mesh.check_revocation(&claims)?;
-    let token = RoleToken::sign(anchor, Claims { expires: None, ..claims.clone() });
+    let token =
+        RoleToken::sign(anchor, Claims { expires: None, nodes: Vec::new(), ..claims.clone() });
     let session =
         Session { server, claims, instance, from, sent: Sent::default(), worker: OnceLock::new() };
     Ok((session, Enrolment { token, nodes: server.nodes() }))

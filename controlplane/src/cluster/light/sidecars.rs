@@ -74,7 +74,7 @@ impl Session<'_> {
             self.server.member.replicated.borrow().mesh.instance(service, id) != Some(instance);
         if is_new {
             let (service, instance) = (service.clone(), Some(instance.clone()));
-            self.server.registrar.register(Registration { service, id, instance });
+            self.server.registrar.register(Registration::new(service, id, instance));
         }
         Ok(is_new)
     }
@@ -85,7 +85,7 @@ impl Session<'_> {
         let mut replicated = self.server.member.replicated.clone();
         let predecessors = replicated.borrow().mesh.instances_sharing_address(service, id);
         for id in predecessors.into_iter().chain([id]) {
-            let removal = Registration { service: service.clone(), id, instance: None };
+            let removal = Registration::new(service.clone(), id, None);
             self.server.registrar.register(removal);
         }
         let removed = replicated.wait_for(|state| state.mesh.instance(service, id).is_none());

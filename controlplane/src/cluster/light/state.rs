@@ -41,6 +41,15 @@ pub(in crate::cluster) struct Registration {
     pub(super) id: u64,
     /// `None` removes the instance.
     pub(super) instance: Option<Instance>,
+    /// Whether the removal is the end of a lease, so that the instance may still be running.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) has_expired: bool,
+}
+
+impl Registration {
+    pub(super) fn new(service: MemberName, id: u64, instance: Option<Instance>) -> Self {
+        Self { service, id, instance, has_expired: false }
+    }
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -48,6 +57,10 @@ pub(in crate::cluster) struct Registration {
 pub(super) struct ServiceState {
     pub(super) virtual_ip: Option<Ipv4Addr>,
     pub(super) instances: BTreeMap<u64, Instance>,
+    /// Ready instances whose lease has ended since a ready instance last registered. They may have
+    /// lost only their connection to the nodes.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) expired: BTreeMap<u64, Instance>,
 }
 
 impl ServiceState {
@@ -57,6 +70,33 @@ impl ServiceState {
         instances.sort_by_key(|instance| (instance.address, !instance.ready));
         instances.dedup_by_key(|instance| instance.address);
         instances
+    }
+
+    /// The expired instances, each with only those ports that no ready instance serves.
+    pub(super) fn last_resort(&self) -> impl Iterator<Item = Instance> {
+        let ready = self.instances.values().filter(|instance| instance.ready);
+        let served: HashSet<_> = ready.flat_map(|instance| instance.ports.keys()).collect();
+        self.expired.values().cloned().filter_map(move |mut instance| {
+            instance.ports.retain(|port, _| !served.contains(port));
+            (!instance.ports.is_empty()).then_some(instance)
+        })
+    }
+
+    fn register(&mut self, id: u64, instance: Option<Instance>) {
+        self.instances.remove(&id);
+        self.expired.remove(&id);
+        if let Some(new) = instance.filter(|_| self.instances.len() < MAX_INSTANCES_PER_SERVICE) {
+            self.expired.retain(|_, old| !new.ready && old.address != new.address);
+            self.instances.insert(id, new);
+        }
+    }
+
+    fn expire(&mut self, id: u64) {
+        let Some(instance) = self.instances.remove(&id) else { return };
+        let mut others = self.instances.values().chain(self.expired.values());
+        if instance.ready && others.all(|other| other.address != instance.address) {
+            self.expired.insert(id, instance);
+        }
     }
 }
 
@@ -124,7 +164,9 @@ impl MeshState {
                 };
                 *generation += 1;
                 if let Some(service) = self.services.get_mut(&name) {
-                    Arc::make_mut(service).instances.clear();
+                    let service = Arc::make_mut(service);
+                    service.instances.clear();
+                    service.expired.clear();
                 }
             }
             MeshCommand::Register(changes) => changes.into_iter().for_each(|it| self.register(it)),
@@ -140,15 +182,16 @@ impl MeshState {
         Answer::Done
     }
 
-    fn register(&mut self, Registration { service, id, instance }: Registration) {
+    fn register(&mut self, registration: Registration) {
+        let Registration { service, id, instance, has_expired } = registration;
         if instance.is_some() && !self.services.contains_key(&service) {
             self.allocate(vec![service.clone()]);
         }
         let Some(service) = self.services.get_mut(&service) else { return };
-        let instances = &mut Arc::make_mut(service).instances;
-        instances.remove(&id);
-        if let Some(instance) = instance.filter(|_| instances.len() < MAX_INSTANCES_PER_SERVICE) {
-            instances.insert(id, instance);
+        if has_expired {
+            Arc::make_mut(service).expire(id);
+        } else {
+            Arc::make_mut(service).register(id, instance);
         }
     }
 
@@ -163,7 +206,7 @@ impl MeshState {
                 Ipv4Addr::from_bits(VIRTUAL_NETWORK | u32::from(self.last_virtual_ip))
             });
             let virtual_ip = candidates.find(|address| taken.insert(*address));
-            let service = ServiceState { virtual_ip, instances: BTreeMap::new() };
+            let service = ServiceState { virtual_ip, ..ServiceState::default() };
             self.services.insert(name, Arc::new(service));
         }
     }
@@ -184,7 +227,7 @@ mod tests {
         assert_eq!(state.apply(MeshCommand::Invite(name("api"))), Answer::Revision(0));
         let address = "10.0.0.1:15006".parse().unwrap();
         let instance = Some(Instance { address, ports: BTreeMap::new(), ready: true });
-        state.register(Registration { service: name("api"), id: 7, instance });
+        state.register(Registration::new(name("api"), 7, instance));
         assert!(state.instance(&name("api"), 7).is_some());
         state.apply(MeshCommand::Revoke(name("api")));
         assert!(state.instance(&name("api"), 7).is_none());
@@ -193,6 +236,7 @@ mod tests {
             name: name("api"),
             generation,
             expires: None,
+            nodes: Vec::new(),
         };
         assert_eq!(state.check_revocation(&claims(0)), Err(TokenError::Revoked(name("api"))));
         let error =
@@ -208,5 +252,42 @@ mod tests {
         state.apply(MeshCommand::Allocate(vec![name("b"), name("c")], vec![name("a")]));
         let hosts = state.services.values().map(|it| it.virtual_ip.unwrap().octets()[3]);
         assert_eq!(hosts.collect::<Vec<_>>(), [2, 3]);
+    }
+
+    #[test]
+    fn only_expired_instances_are_a_last_resort() {
+        let register = |id: u16, ready| {
+            let (address, ports) = (([10, 0, 0, 1], id % 100).into(), [(80, Default::default())]);
+            let instance = Instance { address, ports: ports.into(), ready };
+            MeshCommand::Register(vec![Registration::new(name("api"), id.into(), Some(instance))])
+        };
+        let remove = |id, has_expired| {
+            let removal = Registration { has_expired, ..Registration::new(name("api"), id, None) };
+            MeshCommand::Register(vec![removal])
+        };
+        let mut state = MeshState::default();
+        let steps: [(_, &[u16], _); 15] = [
+            (MeshCommand::Invite(name("api")), &[], "no instance"),
+            (register(1, true), &[], "ready"),
+            (register(2, true), &[], "ready"),
+            (register(3, true), &[], "ready"),
+            (register(4, false), &[], "down"),
+            (remove(1, true), &[], "others are ready"),
+            (remove(2, true), &[], "another is ready"),
+            (remove(3, false), &[1, 2], "3 has deregistered"),
+            (remove(4, true), &[1, 2], "4 was down"),
+            (register(101, false), &[2], "a successor at the address of 1"),
+            (register(5, true), &[], "ready"),
+            (register(105, true), &[], "a successor at the address of 5"),
+            (remove(5, true), &[], "the successor is ready"),
+            (remove(105, true), &[5], "2 is forgotten"),
+            (MeshCommand::Revoke(name("api")), &[], "revoked"),
+        ];
+        for (n, (command, expected, reason)) in steps.into_iter().enumerate() {
+            state.apply(command);
+            let instances = state.services.values().flat_map(|service| service.last_resort());
+            let ports: Vec<_> = instances.map(|instance| instance.address.port()).collect();
+            assert_eq!(ports, expected, "step {n}: {reason}");
+        }
     }
 }

@@ -75,7 +75,7 @@ fn patch(
     // The token only tells the sidecar its name and the CA. It has expired, so it proves nothing.
     let token = RoleToken::sign(
         authority,
-        Claims { role: Role::Service, name, generation: 0, expires: Some(0) },
+        Claims { role: Role::Service, name, generation: 0, expires: Some(0), nodes: Vec::new() },
     );
     let selected = catalog.exposures(namespace, &pod).into_iter().map(|(port, ..)| port);
     let ports: BTreeSet<_> = pod.ports.iter().map(|(_, port)| *port).chain(selected).collect();
