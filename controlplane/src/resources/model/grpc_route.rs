@@ -13,6 +13,7 @@ const ANY_NAME: &str = "[^/]+";
 /// The paths of the calls that `node` matches. A call's path is `/SERVICE/METHOD`.
 pub(super) fn method_path(path: &str, node: &Node, reader: &mut Reader<'_>) -> Path {
     let is_pattern = node.get("type").and_then(Node::text) == Some("RegularExpression");
+    let errors_before = reader.errors.len();
     let [service, method] = ["service", "method"].map(|field| {
         let value = node.get(field)?;
         let text = value.text()?;
@@ -22,7 +23,7 @@ pub(super) fn method_path(path: &str, node: &Node, reader: &mut Reader<'_>) -> P
         }
         Some(if is_pattern { unanchored(text) } else { text.trim_start_matches('.') })
     });
-    match (service, method) {
+    let joined = match (service, method) {
         (None, None) => {
             reader.error(node.at, format!("{path}.method: expected service, method or both"));
             Path::default()
@@ -34,7 +35,14 @@ pub(super) fn method_path(path: &str, node: &Node, reader: &mut Reader<'_>) -> P
         }
         // The Gateway API prefers any match of the service to one of the method alone.
         (None, Some(method)) => Path::FallbackPattern(format!("/{ANY_NAME}/(?:{method})")),
+    };
+    if let Path::Pattern(pattern) | Path::FallbackPattern(pattern) = &joined
+        && reader.errors.len() == errors_before
+        && let Err(error) = check_pattern(pattern)
+    {
+        reader.error(node.at, format!("{path}.method: '{}' is {error}", shortened(pattern)));
     }
+    joined
 }
 
 fn problem(text: &str, is_pattern: bool) -> Option<String> {

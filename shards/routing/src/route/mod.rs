@@ -22,6 +22,7 @@ pub mod aliases;
 pub mod path;
 mod patterns;
 pub mod query;
+mod re2;
 mod search;
 #[cfg(test)]
 mod tests;

@@ -12,6 +12,7 @@ use regex_automata::dfa::{Automaton, StartKind, dense};
 use regex_automata::util::syntax;
 use regex_automata::{Anchored, Input};
 
+use super::re2;
 use crate::config::ArchivedConfig;
 
 /// Size limits of a finished DFA and of the memory used to build it.
@@ -60,6 +61,11 @@ pub fn check_pattern(text: &str) -> Result<(), PatternError> {
 }
 
 fn compile(text: &str) -> Result<Dfa, PatternError> {
+    // Stored documents may use syntax that only `regex-syntax` has.
+    build(&re2::translate(text)).or_else(|error| build(text).map_err(|_| error))
+}
+
+fn build(text: &str) -> Result<Dfa, PatternError> {
     let config = dense::Config::new()
         .start_kind(StartKind::Anchored)
         .dfa_size_limit(Some(MOST_BYTES))
@@ -99,6 +105,35 @@ mod tests {
             let patterns = Patterns(vec![compile(pattern).expect("an expression")]);
             assert_eq!(patterns.matches(0, text.as_bytes()), expect, "{pattern} {text}");
             assert!(!patterns.matches(1, text.as_bytes()), "there is no other");
+        }
+    }
+
+    #[test]
+    fn patterns_have_their_meaning_in_re2() {
+        for (pattern, matching, other) in [
+            (r"/files/[\w-.]+", "/files/a-b.txt", "/files/a/b"),
+            (r"[\d-z]+", "1-z", "a"),
+            ("/{id}", "/{id}", "/id"),
+            ("a{,2}", "a{,2}", "aa"),
+            ("a{ 2}b{", "a{ 2}b{", "aab{"),
+            ("a{2}b{1,}c{0,1}", "aabb", "abc"),
+            ("[[a]+", "[a", "]"),
+            ("[a&&b~~]+", "a&~b", "c"),
+            ("[+--]+", "+,-", "."),
+            ("[]a-]+", "]a-", "b"),
+            ("[^]a-c]", "d", "b"),
+            ("[[:digit:]-x]+", "1-x", "a"),
+            (r"[\x41-\x43\]-]+", "B]-", "D"),
+            (r"\Qa.{1}\E+\Q(", "a.{1}}(", "ab("),
+            (r"\<\x{41}\>\/", "<A>/", "A/"),
+            (r"\101\0\C", "A\0\n", "A"),
+        ] {
+            let patterns = Patterns(vec![compile(pattern).expect(pattern)]);
+            assert!(patterns.matches(0, matching.as_bytes()), "{pattern} {matching}");
+            assert!(!patterns.matches(0, other.as_bytes()), "{pattern} {other}");
+        }
+        for invalid in [r"(a)\1", "[a-", r"[.-\w]", "a\\", "[z-a]", r"\x"] {
+            assert!(check_pattern(invalid).is_err(), "{invalid}");
         }
     }
 
