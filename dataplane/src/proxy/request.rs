@@ -222,11 +222,18 @@ impl HttpProxy {
         } else {
             head
         };
-        let write = |out: &mut Vec<u8>| match peer.direction {
-            None => http::write::request(out, bytes, head, fields, &rewrite),
-            Some(_) => http::write::sidecar_request(out, bytes, head, fields, &rewrite),
+        let filters = exchange.routing.filters.as_ref();
+        let write = |out: &mut Vec<u8>| {
+            let start = out.len();
+            match peer.direction {
+                None => http::write::request(out, bytes, head, fields, &rewrite),
+                Some(_) => http::write::sidecar_request(out, bytes, head, fields, &rewrite),
+            }
+            if let Some(filters) = filters {
+                filters.request.remove_generated(out, start, rewrite.extra);
+            }
         };
-        if exchange.routing.filters.as_ref().is_some_and(|filters| filters.mirror.is_some()) {
+        if filters.is_some_and(|filters| filters.mirror.is_some()) {
             write(&mut self.mirrors.head);
             self.mirrors.is_chunked = head.body == Framing::Chunked;
         }

@@ -93,6 +93,33 @@ fn headers_are_changed(driver: &str) {
     assert_eq!(answer.field("x-secret"), None, "{head}");
 }
 
+fn forwarding_headers_are_changed(driver: &str) {
+    let changes = "filters: [{type: RequestHeaderModifier, requestHeaderModifier: {set: [{name: \
+                   X-Forwarded-Proto, value: https}, {name: x-forwarded-host, value: b.test}], add: \
+                   [{name: Via, value: 1.1 edge}], remove: [x-request-id, X-Forwarded-For, Forwarded]}}]";
+    let stage = Stage::new(driver, &[rule("/", changes)]);
+    let text = stage.ask("GET", "/", "X-Request-Id: mine\nX-Forwarded-Proto: ftp\n").text();
+    assert_eq!(
+        text.trim_end().split("\r\n").collect::<Vec<_>>(),
+        [
+            "GET / HTTP/1.1",
+            "Host: shop.test:81",
+            "Via: 1.1 corelane",
+            "X-Forwarded-Proto: https",
+            "x-forwarded-host: b.test",
+            "Via: 1.1 edge",
+        ]
+    );
+}
+
+fn the_first_of_two_matches_for_a_header_counts(driver: &str) {
+    let rule = "  - backendRefs: [{name: a, namespace: shop, port: 80}]\n    \
+                matches: [{headers: [{name: X-A, value: one}, {name: x-a, value: two}]}]\n";
+    let stage = Stage::new(driver, &[rule.into()]);
+    assert_eq!(stage.ask("GET", "/", "x-a: one\n").status, 200);
+    assert_eq!(stage.ask("GET", "/", "x-a: two\n").status, 404);
+}
+
 fn paths_and_hosts_are_rewritten(driver: &str) {
     let rewrite = |what: &str| format!("filters: [{{type: URLRewrite, urlRewrite: {{{what}}}}}]");
     let prefix = |to: &str| {
@@ -244,6 +271,8 @@ fn regular_expressions(driver: &str) {
 
 on_each_driver!(
     headers_are_changed,
+    forwarding_headers_are_changed,
+    the_first_of_two_matches_for_a_header_counts,
     paths_and_hosts_are_rewritten,
     redirects_reach_no_server,
     redirects_keep_the_port_of_the_gateway,

@@ -189,7 +189,7 @@ pub(super) static FILTER: FieldType = FieldType::Object(&[
     optional(
         "requestHeaderModifier",
         FieldType::Object(HEADERS),
-        "Changes request headers. It cannot change headers for the length, the route or the origin of a request.",
+        "Changes request headers, including the forwarding headers that Corelane adds. It cannot change Host, or headers for the length and the connection.",
     ),
     optional(
         "responseHeaderModifier",

@@ -17,12 +17,11 @@ const FIELDS: [(&str, &str); 6] = [
     ("CORS", "cors"),
 ];
 
-/// Headers that the proxy writes itself: they frame and route a message, or say where it comes from.
-const OWN_HEADERS: [&str; 17] = [
+/// Headers that frame or route a message, and that no filter may change.
+const OWN_HEADERS: [&str; 11] = [
     "connection",
     "content-length",
     "expect",
-    "forwarded",
     "host",
     "keep-alive",
     "max-forwards",
@@ -31,11 +30,6 @@ const OWN_HEADERS: [&str; 17] = [
     "trailer",
     "transfer-encoding",
     "upgrade",
-    "via",
-    "x-forwarded-for",
-    "x-forwarded-host",
-    "x-forwarded-proto",
-    "x-request-id",
 ];
 
 /// Reads the filters of a rule with these matches; `None` if it has none.
@@ -155,7 +149,8 @@ fn headers(path: &str, node: &Node, reader: &mut Reader<'_>) -> Vec<HeaderChange
 }
 
 fn check_name(path: &str, node: &Node, name: &str, reader: &mut Reader<'_>) {
-    if !OWN_HEADERS.contains(&name.to_ascii_lowercase().as_str()) {
+    let is_response_via = name.eq_ignore_ascii_case("via") && path.contains(".responseHeader");
+    if !is_response_via && !OWN_HEADERS.contains(&name.to_ascii_lowercase().as_str()) {
         return;
     }
     let instead = if name.eq_ignore_ascii_case("host") { "; URLRewrite changes it" } else { "" };

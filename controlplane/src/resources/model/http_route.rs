@@ -1,5 +1,7 @@
 //! HTTPRoute, and GRPCRoute, which differs only in its matches.
 
+use std::collections::HashMap;
+
 use base::time::Nanos;
 use routing::config::filters::Share;
 use routing::config::input::{Filters, Match, Path};
@@ -254,9 +256,7 @@ pub(super) fn check_weights(path: &str, backends: &[Node], reader: &mut Reader<'
 
 fn a_match(path: &str, node: &Node, reader: &mut Reader<'_>) -> Match {
     let list = |field: &str| node.get(field).map_or(&[][..], Node::items);
-    let headers =
-        named(list("headers"), "name").map(|(n, node, name)| (n, node, name.to_lowercase()));
-    reader.ensure_unique(&format!("{path}.headers"), "name", headers);
+    let headers = distinct_headers(&format!("{path}.headers"), list("headers"), reader);
     let parameters = named(list("queryParams"), "name");
     reader.ensure_unique(&format!("{path}.queryParams"), "name", parameters);
     let text = |node: &Node, field: &str| node.get(field).and_then(Node::text).map(str::to_owned);
@@ -267,7 +267,7 @@ fn a_match(path: &str, node: &Node, reader: &mut Reader<'_>) -> Match {
     for (n, one) in list("headers").iter().enumerate().filter(|(_, node)| is_pattern(node)) {
         pattern(&format!("{path}.headers[{n}].value"), one, reader);
     }
-    let (patterns, plain): (Vec<_>, Vec<_>) = list("headers").iter().partition(|it| is_pattern(it));
+    let (patterns, plain): (Vec<_>, Vec<_>) = headers.into_iter().partition(|it| is_pattern(it));
     let headers = |list: Vec<&Node>| -> Vec<(String, String)> {
         list.into_iter()
             .filter_map(|node| Some((text(node, "name")?, text(node, "value")?)))
@@ -280,6 +280,23 @@ fn a_match(path: &str, node: &Node, reader: &mut Reader<'_>) -> Match {
         header_patterns: headers(patterns),
         params: pairs("queryParams"),
     }
+}
+
+/// The header matches that count. Of names that differ only in case, the Gateway API says to
+/// ignore all but the first.
+fn distinct_headers<'n>(path: &str, items: &'n [Node], reader: &mut Reader<'_>) -> Vec<&'n Node> {
+    reader.ensure_unique(path, "name", named(items, "name"));
+    let (mut first_of, mut distinct) = (HashMap::new(), Vec::new());
+    for (n, node, name) in named(items, "name") {
+        let first = *first_of.entry(name.to_ascii_lowercase()).or_insert(n);
+        if first == n {
+            distinct.push(node);
+        } else {
+            let text = format!("{path}[{n}] is ignored, since {path}[{first}] has the same name");
+            reader.warning(node.at, text);
+        }
+    }
+    distinct
 }
 
 fn is_pattern(node: &Node) -> bool {

@@ -39,5 +39,5 @@ spec:
   - {name: a}
   - name: a
     matches:
-    - headers: [{name: X-A, value: '1'}, {name: x-a, value: '2'}]
+    - headers: [{name: X-A, value: '1'}, {name: X-A, value: '2'}]
       queryParams: [{name: q, value: '1'}, {name: Q, value: '2'}, {name: q, value: '3'}]

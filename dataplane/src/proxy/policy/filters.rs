@@ -19,7 +19,19 @@ pub(crate) struct HeadChanges {
     omitted: Vec<Box<[u8]>>,
     /// Complete header lines to append.
     pub(crate) added: Vec<u8>,
+    /// Whether `omitted` has one of the [`GENERATED`] headers.
+    omits_generated: bool,
 }
+
+/// Request headers that the proxy generates, and that a filter may replace or remove.
+const GENERATED: [&str; 6] = [
+    "forwarded",
+    "via",
+    "x-forwarded-for",
+    "x-forwarded-host",
+    "x-forwarded-proto",
+    "x-request-id",
+];
 
 /// The precomputed filters and policies of one rule.
 #[derive(Debug)]
@@ -62,6 +74,7 @@ impl HeadChanges {
         for change in changes {
             if let HeaderChange::Set(name, _) | HeaderChange::Remove(name) = change {
                 all.omitted.push(name.as_bytes().into());
+                all.omits_generated |= GENERATED.iter().any(|it| it.eq_ignore_ascii_case(name));
             }
             if let HeaderChange::Set(name, value) | HeaderChange::Add(name, value) = change {
                 line(&mut all.added, name, value.as_bytes());
@@ -71,8 +84,22 @@ impl HeadChanges {
     }
 
     /// Removes the omitted headers from the header lines in `out[start..]`.
-    pub(crate) fn remove_lines(&self, out: &mut Vec<u8>, mut start: usize) {
-        while let Some(end) = out[start..].iter().position(|byte| *byte == b'\n') {
+    pub(crate) fn remove_lines(&self, out: &mut Vec<u8>, start: usize) {
+        self.remove_lines_before(out, start, 0);
+    }
+
+    /// Removes the omitted headers that the proxy generated from the request head in
+    /// `out[start..]`. `extra` are its last header lines, which include those of the filter.
+    #[inline]
+    pub(crate) fn remove_generated(&self, out: &mut Vec<u8>, start: usize, extra: &[u8]) {
+        if self.omits_generated {
+            self.remove_lines_before(out, start, extra.len() + b"\r\n".len());
+        }
+    }
+
+    /// Like [`Self::remove_lines`], but leaves the last `tail` bytes alone.
+    fn remove_lines_before(&self, out: &mut Vec<u8>, mut start: usize, tail: usize) {
+        while let Some(end) = out[start..out.len() - tail].iter().position(|byte| *byte == b'\n') {
             let name = out[start..].split(|byte| *byte == b':').next().unwrap_or_default();
             if self.omitted.iter().any(|omitted| omitted.eq_ignore_ascii_case(name)) {
                 out.drain(start..=start + end);
