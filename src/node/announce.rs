@@ -86,6 +86,7 @@ impl Addresses {
         lines.extend(self.configured.iter().cloned());
         if let Some(admin) = self.admin {
             lines.push(format!("admin listening on http://{admin}"));
+            lines.push(format!("console at http://{admin}/ui/"));
         }
         if let Some(admin) = self.admin_tls {
             lines.push(format!("admin-tls listening on https://{admin}"));

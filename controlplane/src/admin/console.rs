@@ -2,7 +2,7 @@
 
 use axum::Router;
 use axum::extract::Request;
-use axum::http::{HeaderMap, Method, StatusCode, Uri, header};
+use axum::http::{Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
 
@@ -25,6 +25,7 @@ const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; st
 
 pub(super) fn router() -> Router {
     Router::new()
+        .route("/", get(async || Redirect::temporary(ROOT)))
         .route("/ui", get(async || Redirect::temporary(ROOT)))
         .route(ROOT, get(file))
         .route("/ui/{*path}", get(file))
@@ -35,19 +36,7 @@ pub(super) fn router() -> Router {
 pub(super) fn is_public(request: &Request) -> bool {
     let path = request.uri().path();
     matches!(*request.method(), Method::GET | Method::HEAD)
-        && (path == "/ui"
-            || path.starts_with(ROOT)
-            || is_browser_at_root(request.uri(), request.headers()))
-}
-
-/// Redirects a browser from `/` to the console.
-pub(super) fn redirect(uri: &Uri, headers: &HeaderMap) -> Option<Response> {
-    is_browser_at_root(uri, headers).then(|| Redirect::temporary(ROOT).into_response())
-}
-
-fn is_browser_at_root(uri: &Uri, headers: &HeaderMap) -> bool {
-    let accept = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok());
-    uri.path() == "/" && accept.is_some_and(|types| types.contains("text/html"))
+        && (matches!(path, "/" | "/ui") || path.starts_with(ROOT))
 }
 
 /// All paths but those of assets get the page, whose script selects the view.

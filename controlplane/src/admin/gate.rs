@@ -23,6 +23,8 @@ use crate::configuration::Writer;
 const USER_LENGTH: usize = 64;
 /// Probe paths, which need no credentials.
 const HEALTH: [&str; 3] = ["/healthz", "/readyz", "/readyz/cache"];
+const UNKNOWN_TOKEN: &str = "the node does not know this token; use the one in the file \
+    admin.token of the node's data directory, or a token from --admin-access";
 
 /// The peer of an admin connection.
 #[derive(Clone, Debug)]
@@ -44,9 +46,16 @@ pub(crate) struct Visitor {
     pub(crate) writer: Writer,
     /// `None` without valid credentials.
     pub(crate) role: Option<Role>,
+    /// Whether the request has a bearer token, valid or not.
+    has_token: bool,
 }
 
 impl Visitor {
+    /// Error message for a request without a role: `missing`, unless its token is wrong.
+    pub(crate) fn unauthenticated(&self, missing: &'static str) -> &'static str {
+        if self.has_token && self.role.is_none() { UNKNOWN_TOKEN } else { missing }
+    }
+
     /// Error message for a user whose role is too low.
     pub(crate) fn lacks(&self, role: Role, needed: Role) -> String {
         format!("{} has the role {role:?}, and this needs {needed:?}", self.writer.name)
@@ -65,6 +74,7 @@ pub(super) async fn admit(
     let rejection = Some(&request)
         .filter(|_| is_anonymous)
         .and_then(|request| reject_anonymous(request, is_remote))
+        .map(|(status, message)| (status, visitor.unauthenticated(message)))
         .or_else(|| reject_cross_site(&request));
     // The job handlers accept only the node's own token.
     if visitor.role >= Some(Role::Write)
@@ -144,7 +154,8 @@ fn identify(access: &Access, remote: &Remote, headers: &HeaderMap) -> Visitor {
         let user: String = user.chars().take(USER_LENGTH).collect();
         name += &format!(" ({user})");
     }
-    Visitor { writer: Writer { name, from: remote.address.ip().to_string() }, role }
+    let writer = Writer { name, from: remote.address.ip().to_string() };
+    Visitor { writer, role, has_token: shown.is_some() }
 }
 
 #[cfg(test)]
@@ -179,7 +190,7 @@ mod tests {
             reject_anonymous(&request.unwrap(), true).is_some()
         };
         assert!(!is_rejected("/ui/routes") && !is_rejected("/ui/assets/console.js"));
-        assert!(is_rejected("/api/v1/stats") && is_rejected("/uix") && is_rejected("/"));
+        assert!(is_rejected("/api/v1/stats") && is_rejected("/uix"));
     }
 
     #[test]

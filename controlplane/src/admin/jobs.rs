@@ -195,7 +195,7 @@ async fn write(
     if !api.token.as_ref().is_some_and(|token| token.admits(shown)) {
         let text = "changes need the header `Authorization: Bearer TOKEN` with the token in the \
             file admin.token of the node's data directory";
-        return refusal(StatusCode::UNAUTHORIZED, text.into());
+        return refusal(StatusCode::UNAUTHORIZED, visitor.unauthenticated(text).into());
     }
     let request: JobRequest = match serde_json::from_slice(&body) {
         Ok(request) => request,

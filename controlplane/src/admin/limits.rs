@@ -246,7 +246,7 @@ fn require(visitor: &Visitor, needed: Role) -> Result<(), Refused> {
     match visitor.role {
         Some(role) if role >= needed => Ok(()),
         Some(role) => Err(refusal(StatusCode::FORBIDDEN, visitor.lacks(role, needed))),
-        None => Err(refusal(StatusCode::UNAUTHORIZED, text.into())),
+        None => Err(refusal(StatusCode::UNAUTHORIZED, visitor.unauthenticated(text).into())),
     }
 }
 

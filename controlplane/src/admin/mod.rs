@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use axum::Extension;
 pub use axum::Router;
-use axum::http::{HeaderMap, StatusCode, Uri, header};
+use axum::http::{StatusCode, header};
 use axum::middleware::from_fn_with_state;
 use axum::response::IntoResponse;
 use axum::routing::get;
@@ -168,10 +168,9 @@ fn router(source: Arc<dyn Source>, control: Arc<ControlPlane>) -> Router {
         .merge(loaded::router(loaded))
         .merge(browse)
         .merge(console::router())
-        .fallback(async |uri: Uri, headers: HeaderMap| {
+        .fallback(async || {
             let pages =
                 "/ui/, /healthz, /readyz, /readyz/cache, /metrics, /config, /routes and /api/v1";
-            let not_found = (StatusCode::NOT_FOUND, format!("not found; here are {pages}\n"));
-            console::redirect(&uri, &headers).unwrap_or_else(|| not_found.into_response())
+            (StatusCode::NOT_FOUND, format!("not found; here are {pages}\n"))
         })
 }

@@ -236,7 +236,7 @@ fn check_writer(control: &ControlPlane, visitor: &Visitor, needed: Role) -> Resu
         None => {
             let text = "changes and dry runs need the header `Authorization: Bearer TOKEN` with the token in \
                 the file admin.token of the node's data directory, or a token from --admin-access";
-            Err(refusal(StatusCode::UNAUTHORIZED, text.into()))
+            Err(refusal(StatusCode::UNAUTHORIZED, visitor.unauthenticated(text).into()))
         }
     }
 }

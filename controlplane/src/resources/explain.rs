@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use super::kinds::KINDS;
+use super::kinds::{KINDS, kind, kind_called};
 use super::schema::{Field, FieldType, Kind, Presence, supported};
 use crate::suggest::hint;
 
@@ -112,10 +112,22 @@ pub fn kinds() -> String {
     page
 }
 
-/// Finds a kind by name, ignoring case.
+/// Finds a kind by any word that `corelane get` accepts for it.
 pub(super) fn kind_named(name: &str) -> Result<&'static Kind, String> {
-    KINDS.into_iter().find(|kind| kind.name.eq_ignore_ascii_case(name)).ok_or_else(|| {
+    kind_called(name).and_then(kind).ok_or_else(|| {
         let names = KINDS.iter().map(|kind| kind.name);
         format!("there is no kind '{}'{}", name.escape_debug(), hint(name, names))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn kinds_have_the_same_names_as_in_get() {
+        for (word, name) in [("job", "ScheduledJob"), ("httproutes.spec", "HTTPRoute")] {
+            assert!(explain(word).unwrap().starts_with(&format!("KIND:    {name}\n")), "{word}");
+        }
+    }
 }

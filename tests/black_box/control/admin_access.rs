@@ -185,3 +185,23 @@ fn the_api_is_as_its_document_says() {
         assert!(lacks.is_empty(), "{lacks:?} in {answer}");
     }
 }
+
+#[test]
+fn a_wrong_token_is_called_unknown() {
+    let (authority, folder) = (Authority::new(), Folder::new());
+    let (node, server) = start(&authority, &folder, "");
+    for server in [node.admin.to_string(), server] {
+        for command in ["rollback 0", "job pause backup", "limit top"] {
+            let words: Vec<_> = command.split(' ').collect();
+            let output = run(&authority, &server, &words, &["--token", "mistyped"]);
+            expect(&output, false, "does not know this token");
+        }
+    }
+}
+
+#[test]
+fn the_banner_and_the_root_lead_to_the_console() {
+    let node = Node::start_with(Options::default());
+    assert!(node.output().contains(&format!("console at http://{}/ui/", node.admin)));
+    assert_eq!(http::get(node.admin, "/").0, 307);
+}

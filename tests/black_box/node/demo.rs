@@ -97,7 +97,7 @@ fn the_demo_serves_pages_of_its_lists_and_removes_everything() {
         });
     }
     for (path, expected) in [
-        ("/", 404),
+        ("/", 307),
         ("/ui/jobs/team/backup", 200),
         ("/ui/assets/missing.js", 404),
         ("/api/v1/routes?limit=many", 400),
