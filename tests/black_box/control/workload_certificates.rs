@@ -92,7 +92,10 @@ fn a_renewed_certificate_follows_a_ca_rotation() {
     let old = fs::read(out.join("tls.crt")).expect("read");
     must(node.admin, &["cluster", "rotate"]);
     eventually("it trusts both", SOON, || trusted() == 2);
-    assert!(!node.output().contains("trusted no more"), "the old one is needed for other programs");
+    assert!(
+        !node.output().contains("no longer trusted"),
+        "the old one is needed for other programs"
+    );
     eventually("it has another certificate", SOON, || {
         fs::read(out.join("tls.crt")).expect("read") != old
     });

@@ -147,7 +147,7 @@ fn the_ca_rotates_under_load() {
     await_status(web.upstream("api"), "/head", 200);
     let load = Load::start(web.upstream("api"), 2, &["/close/100"], 10 * PAUSE);
     must(node.admin, &["cluster", "rotate"]);
-    eventually("the old CA is gone", 4 * LIMIT, || node.output().contains("trusted no more"));
+    eventually("the old CA is gone", 4 * LIMIT, || node.output().contains("no longer trusted"));
     load.wait_for(200);
     load.stop().expect_no_failures(200);
     assert!([&api, &web].iter().all(|it| it.output().contains("the certificate is renewed")));
