@@ -146,6 +146,7 @@ impl HttpProxy {
                 .response
                 .parse_error
                 .filter(|_| outcome == Err(ProxyError::BadResponse)),
+            has_grpc_deadline_passed: exchange.deadlines.client <= self.now.mono,
             date: self.date.at(self.now.unix_seconds()),
         };
         let Scratch { text, outgoing, .. } = &mut self.scratch;

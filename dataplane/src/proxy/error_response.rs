@@ -40,6 +40,7 @@ pub(super) struct ResponseContext<'a> {
     pub(super) changes: Option<&'a HeadChanges>,
     /// Why the backend's response could not be parsed.
     pub(super) refusal: Option<ParseError>,
+    pub(super) has_grpc_deadline_passed: bool,
     pub(super) date: &'a [u8],
 }
 
@@ -80,7 +81,7 @@ pub(super) fn write_grpc(
     context: &ResponseContext<'_>,
 ) -> u64 {
     start(out, 200, b"Content-Type: application/grpc\r\n", context);
-    status.write_lines(out, error);
+    status.write_lines(out, error, context.has_grpc_deadline_passed);
     put(out, b"\r\n");
     0
 }

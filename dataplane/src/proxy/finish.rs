@@ -88,7 +88,11 @@ impl HttpProxy {
             }
             (Downstream::Http2(..), Some(status)) if exchange.response.status == 200 => {
                 let mut trailers = std::mem::take(&mut self.scratch.text);
-                status.write_lines(&mut trailers, error);
+                status.write_lines(
+                    &mut trailers,
+                    error,
+                    exchange.deadlines.client <= self.now.mono,
+                );
                 trailers.extend_from_slice(b"\r\n");
                 self.write_response_end(id, &trailers);
                 trailers.clear();

@@ -78,12 +78,16 @@ impl GrpcStatus {
     }
 
     /// Appends the header lines `grpc-status` and `grpc-message` for an error of the proxy.
-    pub(super) fn write_lines(self, out: &mut Vec<u8>, error: ProxyError) {
+    /// `has_expired` says whether the call's own deadline has passed.
+    pub(super) fn write_lines(self, out: &mut Vec<u8>, error: ProxyError, has_expired: bool) {
         out.extend_from_slice(b"grpc-status: ");
         decimal(out, self.0.into());
         out.extend_from_slice(b"\r\ngrpc-message: ");
         let detail = match error {
             ProxyError::Malformed(error) => ["expected ", error.text()],
+            ProxyError::RequestTimeout if has_expired => {
+                ["", "The call exceeded its grpc-timeout."]
+            }
             error => ["", error.detail()],
         };
         for byte in [error.label(), ": "].into_iter().chain(detail).flat_map(str::bytes) {

@@ -150,6 +150,9 @@ impl HttpProxy {
         {
             return self.check_descriptors(cx.shard, id, call, Some(reply));
         }
+        // Neither the client nor a backend is to blame for the wait.
+        exchange.deadlines.last_progress = self.now.mono;
+        exchange.restart_body_check(self.now.mono);
         let mut held = std::mem::take(&mut exchange.routing.held_head);
         let version = exchange.request.head.version;
         match http::request(&held, &mut Scan::default(), &self.limits, &mut self.scratch.fields) {

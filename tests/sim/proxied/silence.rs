@@ -96,3 +96,15 @@ fn impatient_clients_get_an_unreachable_endpoint_ejected() {
     }
     assert_eq!(unreachable_connects, 5);
 }
+
+#[test]
+fn an_injected_delay_counts_against_neither_client_nor_backend() {
+    let mut scene = scene("faultInjection: {delay: {fixedDelay: 70s}}");
+    let client = scene.connect();
+    scene.write(client, b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabc");
+    scene.pass(71);
+    let (backend, request) = accept(&mut scene);
+    assert!(request.ends_with(b"\r\n\r\nabc"));
+    scene.write(backend, OK);
+    assert!(scene.read(client).0.starts_with(b"HTTP/1.1 200 "));
+}

@@ -174,3 +174,11 @@ fn headers_above_the_limit_of_the_backend_get_431() {
     let frames = client.receive(&mut scene);
     assert_eq!([&frames[0], &frames[2]], ["HEADERS 1 :status=431", "HEADERS 5 :status=431"]);
 }
+
+#[test]
+fn an_expired_deadline_is_not_blamed_on_the_route() {
+    let (mut scene, client, _backend) = call("grpc-timeout=1S");
+    scene.pass(2);
+    let frames = scene.read(client.link).0.escape_ascii().to_string();
+    assert!(frames.contains("request_timeout: The call exceeded its grpc-timeout."), "{frames}");
+}
