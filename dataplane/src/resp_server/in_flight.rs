@@ -62,7 +62,7 @@ pub(super) struct CrossShard {
     pub(super) remote_batches: Vec<RemoteBatch>,
     /// Proxy session for the clients of other shards.
     pub(super) remote_session: Session,
-    /// Local operations that may run scripts and are not yet marked busy, with their start times.
+    /// Local operations that may run scripts and are not yet busy, by ascending start time.
     pub(super) scripts: Vec<(u64, Nanos)>,
     /// Scripts whose slots reply BUSY instead of queueing commands.
     pub(super) busy: Vec<BusyScript>,

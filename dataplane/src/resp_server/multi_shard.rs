@@ -83,6 +83,9 @@ impl RespServer {
             }
         }
         if done && let Some(begun) = cross.operations.remove(&number) {
+            if let Ok(at) = cross.scripts.binary_search_by_key(&number, |(number, _)| *number) {
+                cross.scripts.remove(at);
+            }
             self.finish(cx, *begun);
         }
     }

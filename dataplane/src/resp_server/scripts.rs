@@ -20,7 +20,7 @@ use shards::multi_shard::TaskAnswer;
 use shards::reply::Reply;
 use shards::script::ScriptRun;
 use shards::slow_log::{ShownArgs, SlowCommand};
-use shards::time::Now;
+use shards::time::{Nanos, Now};
 
 use super::in_flight::{BusyScript, CrossShard, busy_error, is_busy_with};
 use super::lock_queue::RemoteConn;
@@ -154,12 +154,15 @@ impl RespServer {
     fn note_busy_operations<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let Some(CrossShard { scripts, operations, busy, .. }) = &mut self.cross else { return };
         let threshold = cx.shard.settings.busy_reply_threshold.saturating_mul(1_000_000);
+        let is_late = |since: Nanos| threshold > 0 && cx.now.mono.since(since).0 > threshold;
+        if !scripts.first().is_some_and(|(_, since)| is_late(*since)) {
+            return;
+        }
         let mut late = Vec::new();
         scripts.retain(|(number, since)| {
             let Some(begun) = operations.get(number) else { return false };
             let held = begun.operation.held_by_script();
-            let is_late = threshold > 0 && cx.now.mono.since(*since).0 > threshold;
-            if is_late && !held.is_empty() {
+            if is_late(*since) && !held.is_empty() {
                 let is_function = begun.operation.commands().any(is_function_call);
                 late.push((begun.operation.id(), held.to_vec(), is_function));
                 return false;

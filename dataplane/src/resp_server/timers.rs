@@ -26,6 +26,8 @@ pub(super) enum Timer {
     Output(ConnKey),
     /// Scans for idle clients.
     Idle,
+    /// Wakes an idle shard to free surplus Lua states.
+    LuaStates,
     /// A pause is over (CLIENT PAUSE).
     Pause,
     /// Times out a command that is blocked on this shard.
@@ -38,6 +40,9 @@ impl RespServer {
     /// Fires the expired timers.
     pub(super) fn fire_timers<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         self.watch_for_idle(cx);
+        if let Some(at) = cx.shard.scripts.expire_idle_states(cx.now.mono) {
+            self.wheel.insert(at.0, Timer::LuaStates);
+        }
         if self.wheel.next_deadline().is_none_or(|next| next > cx.now.mono.0) {
             return;
         }
@@ -54,6 +59,7 @@ impl RespServer {
                 }
                 Timer::Output(key) => self.look_at_output(cx, key),
                 Timer::Idle => self.close_idle(cx),
+                Timer::LuaStates => {}
                 Timer::Pause => self.follow_pause(cx),
                 Timer::Blocked(client) => {
                     self.end_wait(cx, client, WaitEnd::TimeUp);

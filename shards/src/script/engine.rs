@@ -28,7 +28,7 @@ use super::library::Registration;
 use super::matcher::Failure;
 use super::state::{Registered, State};
 use super::text::Script;
-use crate::command::{Args, CommandError, OwnedArgs};
+use crate::command::{CommandError, OwnedArgs};
 use crate::reply::{Protocol, Reply};
 
 /// Default of `script-memory-limit`, and the limit while a script is compiled.
@@ -254,18 +254,17 @@ impl Engine {
         exchange.refused.take().map_or(Ok(registrations), |why| Err(CommandError::Other(why)))
     }
 
-    /// Prepares a run. The script's arguments start at `args[first]`, and `keys` of them are keys.
+    /// Prepares a run. The first `keys` of `args` are keys. Leaves the previous run's buffer in `args`.
     pub(super) fn begin(
         &mut self,
         script: Arc<Script>,
-        (args, first, keys): (&Args<'_>, usize, usize),
+        (args, keys): (&mut OwnedArgs, usize),
         protocol: Protocol,
     ) {
         let exchange = self.exchange();
         exchange.request = Request::Run;
         exchange.script = Some(script);
-        exchange.args.clear();
-        args.from(first).for_each(|arg| exchange.args.push(arg));
+        std::mem::swap(&mut exchange.args, args);
         exchange.keys = keys;
         (exchange.protocol, exchange.client_protocol) = (Protocol::Resp2, protocol);
         exchange.killed = None;

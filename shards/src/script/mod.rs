@@ -17,6 +17,7 @@ mod bits;
 mod caller;
 mod convert;
 mod engine;
+mod idle_states;
 mod json;
 mod library;
 mod matcher;
@@ -47,16 +48,15 @@ pub use run::{Asked, Limits, RunControl, ScriptRun, check_key_count};
 pub use sha1::{Sha, from_hex, hex};
 pub use text::{Script, ScriptFlags};
 
-use crate::command::{Args, CommandError};
+use crate::command::{Args, CommandError, OwnedArgs};
 use crate::rng::Rng;
 use crate::time::Nanos;
 use engine::Engine;
+use idle_states::IdleStates;
 use unknown_commands::UnknownCommands;
 
 /// Maximum cached EVAL scripts. Scripts from SCRIPT LOAD are not counted and stay until flushed.
 pub const EVALUATED_MAX: usize = 500;
-/// Maximum idle Lua states kept for reuse. More exist only while scripts are suspended.
-const IDLE_MAX: usize = 4;
 
 /// An entry of the script cache.
 #[derive(Debug)]
@@ -71,7 +71,9 @@ struct Known {
 /// State shared by a shard's scripts: idle Lua states, running scripts and pending reports.
 #[derive(Debug, Default)]
 pub(crate) struct Pool {
-    idle: RefCell<Vec<Engine>>,
+    idle: RefCell<IdleStates>,
+    /// An argument buffer for the next script, so that starting one does not allocate.
+    spare_args: RefCell<Option<OwnedArgs>>,
     running: RefCell<Vec<Rc<RunControl>>>,
     /// Error replies not yet counted in `INFO errorstats`.
     errors: RefCell<Vec<Vec<u8>>>,
@@ -90,10 +92,7 @@ impl Pool {
     }
 
     fn put(&self, engine: Engine) {
-        let mut idle = self.idle.borrow_mut();
-        if idle.len() < IDLE_MAX {
-            idle.push(engine);
-        }
+        self.idle.borrow_mut().push(engine);
     }
 }
 
@@ -235,7 +234,15 @@ impl Scripts {
         self.pool.idle.borrow_mut().clear();
     }
 
-    /// Starts a script. `args` are the arguments of EVAL or EVALSHA.
+    /// Frees a Lua state that has been idle for long, if there is one. Called once per turn. Returns
+    /// a time for which the caller must set a timer, to call this again.
+    #[inline]
+    pub fn expire_idle_states(&self, now: Nanos) -> Option<Nanos> {
+        self.pool.idle.borrow_mut().expire(now)
+    }
+
+    /// Prepares a script, which starts at the first [`ScriptRun::advance`]. `args` are the arguments
+    /// of EVAL or EVALSHA.
     ///
     /// # Errors
     /// Fails if the key count is invalid, or the script's flags forbid running it now.

@@ -72,9 +72,22 @@ impl PartialEq for Asked {
     }
 }
 
-/// A running script, driven by [`ScriptRun::advance`].
+/// A call of a script that has not started.
+#[derive(Debug)]
+struct Call {
+    script: Arc<Script>,
+    /// The script's `KEYS`, followed by its `ARGV`.
+    args: OwnedArgs,
+    keys: usize,
+}
+
+/// One execution of a script, driven by [`ScriptRun::advance`].
 #[derive(Debug)]
 pub struct ScriptRun {
+    /// Set until the first `advance`, so that a script holds no Lua state while it waits for locks.
+    unstarted: Option<Call>,
+    /// The reply of a script for which no Lua state could be created.
+    start_error: Option<CommandError>,
     /// The Lua state. Returned to the pool on drop.
     engine: Option<Engine>,
     pool: Rc<Pool>,
@@ -156,15 +169,15 @@ impl ScriptRun {
             check_key_count(args)?
         };
         check(script.flags, &limits)?;
-        let mut engine = pool.take()?;
         let (flags, sha) = (script.flags, script.sha);
-        engine.begin(script, (args, 3, keys), limits.protocol);
-        engine.exchange().max_memory = limits.max_memory;
+        let mut copy = pool.spare_args.take().unwrap_or_else(|| OwnedArgs::of(&[]));
+        args.from(3).for_each(|arg| copy.push(arg));
         let control = Rc::new(RunControl { function, ..RunControl::default() });
-        pool.running.borrow_mut().push(control.clone());
         let (pool, db) = (pool.clone(), limits.db);
-        let (engine, has_called, counts_errors) = (Some(engine), false, false);
+        let (engine, has_called, counts_errors) = (None, false, false);
         Ok(Self {
+            unstarted: Some(Call { script, args: copy, keys }),
+            start_error: None,
             engine,
             pool,
             control,
@@ -176,6 +189,16 @@ impl ScriptRun {
             counts_errors,
             caller: None,
         })
+    }
+
+    fn start(&mut self, Call { script, mut args, keys }: Call) -> Result<(), CommandError> {
+        let engine = self.engine.insert(self.pool.take()?);
+        engine.begin(script, (&mut args, keys), self.limits.protocol);
+        engine.exchange().max_memory = self.limits.max_memory;
+        args.clear();
+        self.pool.spare_args.replace(Some(args));
+        self.pool.running.borrow_mut().push(self.control.clone());
+        Ok(())
     }
 
     /// The script's SHA-1.
@@ -201,6 +224,9 @@ impl ScriptRun {
 
     /// Runs the script until its next request. A forbidden command gets its error reply here.
     pub fn advance(&mut self) -> Asked {
+        if let Some(call) = self.unstarted.take() {
+            self.start_error = self.start(call).err();
+        }
         if std::mem::take(&mut self.has_called)
             && self.counts_errors
             && let Some(engine) = &mut self.engine
@@ -335,6 +361,8 @@ impl ScriptRun {
             let exchange = engine.exchange();
             reply.append_copy(&exchange.reply);
             self.pool.errors.borrow_mut().append(&mut exchange.errors);
+        } else if let Some(error) = &self.start_error {
+            reply.error(error.text().as_bytes());
         }
     }
 }

@@ -217,3 +217,31 @@ fn invalid_source_and_bytecode_are_rejected() {
     let compiled = scripts.learn(b"\x1bLuaQ\0\x01\x04\x08\x04\x08\0", false);
     assert!(compiled.is_err(), "bytecode is rejected");
 }
+
+#[test]
+fn waiting_script_holds_no_lua_state_and_cannot_be_killed() {
+    let mut scripts = Scripts::new(1);
+    let waiting: Vec<_> = (0..50).map(|_| begin(&mut scripts, "return ARGV[1]")).collect();
+    assert_eq!(scripts.kill(false), None);
+    for mut run in waiting {
+        assert_eq!(run.advance(), Asked::Done);
+        assert_eq!(reply_of(run), "$3 arg");
+    }
+    assert_eq!(scripts.pool.idle.borrow().len(), 1);
+}
+
+#[test]
+fn lua_states_of_a_peak_are_kept_until_they_time_out() {
+    let mut scripts = Scripts::new(1);
+    let text = "return redis.call('get', KEYS[1])";
+    let mut suspended: Vec<_> = (0..10).map(|_| begin(&mut scripts, text)).collect();
+    suspended.iter_mut().for_each(|run| assert_ne!(run.advance(), Asked::Done));
+    drop(suspended);
+    let mut timeout = scripts.expire_idle_states(Nanos::SECOND).expect("a surplus");
+    assert_eq!(scripts.pool.idle.borrow().len(), 10);
+    assert_eq!(scripts.expire_idle_states(Nanos::SECOND), None, "the timer is set");
+    while let Some(next) = scripts.expire_idle_states(timeout) {
+        timeout = next;
+    }
+    assert_eq!(scripts.pool.idle.borrow().len(), 4);
+}

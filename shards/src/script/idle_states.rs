@@ -1,0 +1,64 @@
+//! The Lua states that no script is using.
+//!
+//! Creating a state costs hundreds of microseconds, and each suspended script needs its own. So the
+//! pool keeps as many as were recently in use at once.
+
+#![forbid(unsafe_code)]
+
+use std::collections::VecDeque;
+
+use super::engine::Engine;
+use crate::time::Nanos;
+
+/// States that are kept however long they have been idle.
+const MIN_KEPT: usize = 4;
+/// Time after which further idle states are freed.
+const IDLE_TIMEOUT: Nanos = Nanos(10 * Nanos::SECOND.0);
+
+/// A stack of idle Lua states. The most recently used one is reused first, so a surplus ages.
+#[derive(Debug, Default)]
+pub(super) struct IdleStates {
+    /// Each state with the time since which it is idle, oldest first.
+    states: VecDeque<(Engine, Nanos)>,
+    now: Nanos,
+    /// The last time that [`Self::expire`] has returned.
+    timer: Nanos,
+}
+
+impl IdleStates {
+    pub(super) fn pop(&mut self) -> Option<Engine> {
+        self.states.pop_back().map(|(engine, _)| engine)
+    }
+
+    pub(super) fn push(&mut self, engine: Engine) {
+        self.states.push_back((engine, self.now));
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.states.clear();
+    }
+
+    /// Frees at most one state that has timed out, to keep the turn short. Returns the time of the
+    /// next call, unless an earlier result is still in the future.
+    #[inline]
+    pub(super) fn expire(&mut self, now: Nanos) -> Option<Nanos> {
+        self.now = now;
+        if self.next_expiry()? <= now {
+            self.states.pop_front();
+        }
+        let next = self.next_expiry().filter(|_| self.timer <= now)?;
+        self.timer = next.max(now.after(Nanos::MILLISECOND));
+        Some(self.timer)
+    }
+
+    /// When the oldest surplus state times out.
+    #[inline]
+    fn next_expiry(&self) -> Option<Nanos> {
+        (self.states.len() > MIN_KEPT).then(|| self.states[0].1.after(IDLE_TIMEOUT))
+    }
+
+    #[cfg(test)]
+    pub(super) fn len(&self) -> usize {
+        self.states.len()
+    }
+}
