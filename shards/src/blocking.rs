@@ -15,14 +15,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::command::{CommandSpec, OwnedArgs};
+use crate::command::{Args, CommandSpec, OwnedArgs, Shard};
 use crate::ids::DbId;
 use crate::journal::RecordsMark;
 use crate::reply::Protocol;
 use crate::script::ScriptRun;
 use crate::session::ServerMode;
-use crate::store::{KeyHash, Kind};
-use crate::time::Nanos;
+use crate::store::{KeyHash, Kind, Stream};
+use crate::time::{Nanos, Now};
 
 /// A blocked command, with the session state needed to retry it.
 #[derive(Debug)]
@@ -59,6 +59,35 @@ pub struct AwaitedKeys {
     pub keys: Vec<Box<[u8]>>,
     /// The value type that the command can read.
     pub kind: Kind,
+    /// The consumer group of an XREADGROUP.
+    pub group: Option<Box<[u8]>>,
+}
+
+/// The consumer group of a valid XREADGROUP call, or `None` for any other command.
+pub fn consumer_group<'a>(spec: &CommandSpec, args: &Args<'a>) -> Option<&'a [u8]> {
+    let (mut group, mut n) = (None, 1);
+    while spec.name == "xreadgroup" && !args.get(n)?.eq_ignore_ascii_case(b"streams") {
+        let is = |option: &[u8]| args.at(n).eq_ignore_ascii_case(option);
+        (group, n) = match (is(b"group"), is(b"noack")) {
+            (true, _) => (args.get(n + 1), n + 3),
+            (_, true) => (group, n + 1),
+            _ => (group, n + 2),
+        };
+    }
+    group
+}
+
+impl Shard {
+    /// Whether a blocked XREADGROUP on `key` would end now: with new entries, or with an error
+    /// because the stream or the group is gone.
+    pub fn unblocks_group_reader(&self, db: DbId, key: &[u8], group: &[u8], now: Now) -> bool {
+        let Some(view) = self.store.peek::<Stream>(db, self.hasher().key(key), now) else {
+            return true;
+        };
+        let stream = view.stream();
+        let group = stream.groups.get(group);
+        group.is_none_or(|group| stream.entries.last_id() > Some(group.position.last_delivered))
+    }
 }
 
 /// A key's database and short hash. As in [`crate::watch`], keys can collide, which causes a

@@ -9,7 +9,7 @@
 
 use std::collections::HashMap;
 
-use shards::blocking::{AwaitedKey, AwaitedKeys, BlockedCommand, WaitQueue};
+use shards::blocking::{AwaitedKey, AwaitedKeys, BlockedCommand, WaitQueue, consumer_group};
 use shards::command::{ConnStats, Group, awaited_keys, awaited_kind, resume_blocked};
 use shards::ids::{ClientId, DbId};
 use shards::lock_table::{OpId, SlotSet};
@@ -256,17 +256,36 @@ impl RespServer {
         key: AwaitedKey,
         holder: Option<OpId>,
     ) -> bool {
+        // Consumer groups in which an earlier reader has an offer. Later ones await its outcome.
+        let mut offered_groups: Vec<Box<[u8]>> = Vec::new();
         for number in self.blocked.queue.of(key) {
             let Some((client, waiter)) = self.blocked.queue.get(number) else { continue };
             let client = *client;
             match waiter {
+                Waiter::Elsewhere { awaited: AwaitedKeys { group: Some(group), .. }, .. }
+                    if offered_groups.contains(group) => {}
+                Waiter::Elsewhere {
+                    awaited: AwaitedKeys { group: Some(group), .. },
+                    offered: true,
+                    ..
+                } => offered_groups.push(group.clone()),
                 Waiter::Elsewhere { offered: true, .. } => return true, // later waiters await its outcome
                 Waiter::Elsewhere { awaited, .. } => {
                     if awaited.keys.iter().any(|key| self.is_held(cx, key, holder)) {
                         return false;
                     }
+                    if let Some(group) = &awaited.group {
+                        let mut keys = awaited.keys.iter();
+                        if keys.any(|key| {
+                            cx.shard.unblocks_group_reader(awaited.db, key, group, cx.now)
+                        }) {
+                            offered_groups.push(group.clone());
+                            self.offer(cx, client, number);
+                        }
+                        continue;
+                    }
                     if awaited.kind == Kind::Stream {
-                        // Only the reader's shard knows its IDs, so each change wakes each reader.
+                        // Only an XREAD's own shard knows its IDs, so each change wakes each one.
                         self.send_offer(cx, client);
                         continue;
                     }
@@ -282,11 +301,15 @@ impl RespServer {
                     if spec.keys.of(&args).any(|n| self.is_held(cx, args.at(n), holder)) {
                         return false;
                     }
-                    let keys = awaited_keys(spec, &args).map(|n| args.at(n));
-                    // XREADGROUP fails when its stream is gone, instead of waiting for a new one.
-                    if has_any(cx, command.db, keys, awaited_kind(spec))
-                        || spec.name == "xreadgroup"
-                    {
+                    let keys = || awaited_keys(spec, &args).map(|n| args.at(n));
+                    let (db, now) = (command.db, cx.now);
+                    let is_ready = match consumer_group(spec, &args) {
+                        Some(group) => {
+                            keys().any(|key| cx.shard.unblocks_group_reader(db, key, group, now))
+                        }
+                        None => has_any(cx, db, keys(), awaited_kind(spec)),
+                    };
+                    if is_ready {
                         self.run_again(cx, client, number);
                     }
                 }
@@ -343,7 +366,11 @@ impl RespServer {
             self.blocked.queue.get_mut(number)
         {
             *offered = true;
-            if *has_looked && let Some(cross) = &mut self.cross {
+            // A stream keeps its entries, so later commands need not wait for the reader.
+            if *has_looked
+                && awaited.kind != Kind::Stream
+                && let Some(cross) = &mut self.cross
+            {
                 let slots = SlotSet::new(awaited.keys.iter().map(|key| slot_of(key)).collect());
                 *reservation = slots.map(|slots| cross.home.reserve(slots));
             }

@@ -13,7 +13,7 @@
 
 #![forbid(unsafe_code)]
 
-use shards::blocking::AwaitedKeys;
+use shards::blocking::{AwaitedKeys, consumer_group};
 use shards::command::{self, CommandSpec, OwnedArgs, awaited_keys, awaited_kind};
 use shards::ids::ShardId;
 use shards::lock_table::OpId;
@@ -95,7 +95,8 @@ impl RespServer {
                 Some((_, awaited)) => awaited.keys.push(name.into()),
                 None => {
                     let kind = awaited_kind(wait.spec);
-                    places.push((home, AwaitedKeys { db, keys: vec![name.into()], kind }));
+                    let group = consumer_group(wait.spec, &args).map(Box::from);
+                    places.push((home, AwaitedKeys { db, keys: vec![name.into()], kind, group }));
                 }
             }
         }

@@ -7,6 +7,7 @@ mod clients;
 mod conversations;
 mod differential;
 mod fairness;
+mod group_readers;
 mod interleavings;
 mod messages;
 mod metrics;
