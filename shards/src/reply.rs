@@ -298,6 +298,10 @@ impl Reply {
 
     /// Appends the replies of `other`.
     pub fn append(&mut self, mut other: Reply) {
+        if self.bytes.capacity() == 0 && self.blobs.is_empty() {
+            (self.bytes, self.blobs) = (other.bytes, other.blobs);
+            return;
+        }
         let offset = self.bytes.len();
         self.bytes.append(&mut other.bytes);
         self.blobs.extend(other.blobs.into_iter().map(|(at, blob)| (at + offset, blob)));

@@ -95,9 +95,11 @@ impl ShownArgs {
     /// Truncates and redacts the arguments of a call.
     pub fn of(spec: &CommandSpec, args: &Args<'_>) -> Self {
         // Forwarded commands carry no name, so use the spec's, in capitals as most clients do.
-        let name = spec.parent().unwrap_or(spec.name).to_ascii_uppercase();
+        let name = if args.at(0).is_empty() { spec.parent().unwrap_or(spec.name) } else { "" };
+        let name = name.to_ascii_uppercase();
         let shown = if args.len() > MAX_ARGS { MAX_ARGS - 1 } else { args.len() };
-        let mut all = Self { bytes: Vec::with_capacity(64), ends: Vec::with_capacity(shown + 1) };
+        let len = args.from(0).take(shown).map(|arg| arg.len().min(MAX_ARG_BYTES)).sum();
+        let mut all = Self { bytes: Vec::with_capacity(len), ends: Vec::with_capacity(shown + 1) };
         for n in 0..shown {
             let arg = match args.at(n) {
                 _ if is_secret(spec, args, n) => b"(redacted)",

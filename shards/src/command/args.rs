@@ -136,7 +136,9 @@ impl<'a> Args<'a> {
 
     /// Copies the arguments at the given indexes. Blobs are shared.
     pub fn pick(&self, numbers: &[usize]) -> OwnedArgs {
-        let mut picked = OwnedArgs { bytes: Vec::new(), spans: Vec::new(), blobs: Vec::new() };
+        let len = numbers.iter().map(|n| self.spans[*n].len as usize).sum();
+        let (bytes, spans) = (Vec::with_capacity(len), Vec::with_capacity(numbers.len()));
+        let mut picked = OwnedArgs { bytes, spans, blobs: Vec::new() };
         for n in numbers {
             match self.blob(*n) {
                 Some(blob) => picked.push_blob(blob.clone()),
@@ -148,7 +150,7 @@ impl<'a> Args<'a> {
 
     /// Copies all arguments, for example to queue the command. Blobs are shared.
     pub fn to_owned(&self) -> OwnedArgs {
-        let mut bytes = Vec::new();
+        let mut bytes = Vec::with_capacity(self.spans.iter().map(|span| span.len as usize).sum());
         let spans = (0..self.len())
             .map(|n| {
                 let arg = if self.blob(n).is_some() { &[][..] } else { self.at(n) };

@@ -16,7 +16,7 @@ fn first_error(replies: &mut Vec<Reply>) -> Option<Reply> {
 
 /// Parses the number after a reply's type byte. Returns it with the offset after its line.
 pub(super) fn head(bytes: &[u8]) -> Option<(i64, usize)> {
-    let end = bytes.windows(2).position(|pair| pair == b"\r\n")?;
+    let end = bytes.iter().position(|byte| *byte == b'\r')?;
     Some((number::integer(bytes.get(1..end)?)?, end + 2))
 }
 
@@ -59,6 +59,7 @@ pub(super) fn in_order(mut replies: Vec<Reply>, order: &[u16], protocol: Protoco
     }
     let mut arrays: Vec<Strings<'_>> = replies.iter().map(Strings::of).collect();
     let mut merged = Reply::new(protocol);
+    merged.bytes.reserve(replies.iter().map(|reply| reply.bytes.len()).sum());
     merged.array(order.len());
     order.iter().for_each(|at| arrays[usize::from(*at)].copy_next(&mut merged));
     merged

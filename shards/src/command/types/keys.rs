@@ -49,31 +49,35 @@ fn database(text: &[u8], databases: u8, bad: CommandError) -> Result<DbId, Comma
 }
 
 pub(crate) fn del(c: &mut Context<'_>) -> Done {
-    let removed = (1..c.args.len())
-        .filter(|n| c.shard.store.remove(c.session.db, c.args.key(*n, &c.shard.hasher), c.now))
-        .count();
+    let mut removed = 0;
+    c.for_each_key(1, |c, _, key| {
+        removed += usize::from(c.shard.store.remove(c.session.db, key, c.now));
+        Ok(())
+    })?;
     c.reply.count(removed);
     Ok(())
 }
 
 pub(crate) fn exists(c: &mut Context<'_>) -> Done {
     let mut found = 0;
-    for n in 1..c.args.len() {
-        let hit = c.shard.store.entry(c.session.db, c.key(n), c.now).is_some();
-        c.count_lookup(c.key(n), hit);
+    c.for_each_key(1, |c, _, key| {
+        let hit = c.shard.store.entry(c.session.db, key, c.now).is_some();
+        c.count_lookup(key, hit);
         found += usize::from(hit);
-    }
+        Ok(())
+    })?;
     c.reply.count(found);
     Ok(())
 }
 
 pub(crate) fn touch(c: &mut Context<'_>) -> Done {
     let mut found = 0;
-    for n in 1..c.args.len() {
-        let hit = c.shard.store.touch(c.session.db, c.key(n), c.now);
-        c.count_lookup(c.key(n), hit);
+    c.for_each_key(1, |c, _, key| {
+        let hit = c.shard.store.touch(c.session.db, key, c.now);
+        c.count_lookup(key, hit);
         found += usize::from(hit);
-    }
+        Ok(())
+    })?;
     c.reply.count(found);
     Ok(())
 }

@@ -16,6 +16,7 @@ pub(super) mod hashes;
 pub(super) mod hyperloglog;
 pub(super) mod keys;
 pub(super) mod lists;
+mod multi_key;
 pub(super) mod options;
 pub(super) mod score_ranges;
 pub(super) mod sets;

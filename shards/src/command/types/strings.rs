@@ -264,13 +264,16 @@ pub(crate) fn getex(c: &mut Context<'_>) -> Done {
 }
 
 pub(crate) fn mget(c: &mut Context<'_>) -> Done {
+    /// Expected reply size per key. Reserving it saves the reallocations of a growing buffer.
+    const TYPICAL_BYTES: usize = 80;
+    c.reply.bytes.reserve(TYPICAL_BYTES * (c.args.len() - 1).min(1024));
     c.reply.array(c.args.len() - 1);
-    for n in 1..c.args.len() {
-        if c.reply_value(c.key(n)).is_err() {
+    c.for_each_key(1, |c, _, key| {
+        if c.reply_value(key).is_err() {
             c.reply.null();
         }
-    }
-    Ok(())
+        Ok(())
+    })
 }
 
 fn check_pairs(c: &Context<'_>) -> Done {
@@ -284,9 +287,7 @@ fn check_pairs(c: &Context<'_>) -> Done {
 
 pub(crate) fn mset(c: &mut Context<'_>) -> Done {
     check_pairs(c)?;
-    for n in (1..c.args.len()).step_by(2) {
-        c.put(c.key(n), c.new_value(n + 1), Expiry::Never)?;
-    }
+    c.for_each_key(2, |c, n, key| c.put(key, c.new_value(n + 1), Expiry::Never))?;
     c.reply.ok();
     Ok(())
 }

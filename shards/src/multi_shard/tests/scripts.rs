@@ -308,3 +308,18 @@ proptest! {
         check(&script, seed, if resp3 { Protocol::Resp3 } else { Protocol::Resp2 });
     }
 }
+
+#[test]
+fn commands_with_many_and_repeated_keys_match_one_shard() {
+    let keys: Vec<_> = (0..150).map(|n| format!("k{}", n % 110)).collect();
+    let pairs: Vec<_> = keys.iter().zip(0..).map(|(key, n)| format!("{key} {n}")).collect();
+    let (keys, pairs) = (keys.join(" "), pairs.join(" "));
+    check_lines(&format!(
+        "MSET {pairs}
+         MGET {keys} none
+         EXISTS {keys}
+         TOUCH {keys}
+         DEL {keys}
+         DBSIZE"
+    ));
+}
