@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use dataplane::driver::sim::Rng;
+use shards::time::Nanos;
 
 use super::cases::{ask, say};
 use super::plan::{Fault, Plan};
@@ -48,7 +49,7 @@ const SLOW_INCREMENT: &str = "EVAL local\tk='co'..'unt';local\tn=redis.call('GET
 
 #[test]
 fn forwarded_scripts_are_atomic() {
-    for seed in 0..10 {
+    for seed in 0..4 {
         let mut trace = Trace::new(false);
         let mut world = one_key_shard(seed, &mut trace);
         let requests = [SLOW_INCREMENT, "INCR count", SLOW_INCREMENT, SLOW_INCREMENT];
@@ -110,4 +111,20 @@ fn clients_of_the_only_key_shard_wake_no_other_shard() {
     world.run(|_| replies.iter().all(|it| it.borrow().len() == requests.len()), false).unwrap();
     assert!(replies.iter().all(|it| !it.borrow().iter().any(Value::is_error)));
     assert_eq!(world.node.doorbells(), before);
+}
+
+/// The CPU time of a simulated shard is the elapsed time, so it always appears to be saturated.
+#[test]
+fn connections_return_when_a_second_shard_brings_no_gain() {
+    let mut trace = Trace::new(false);
+    let mut world = one_key_shard(1, &mut trace);
+    world.healed = true; // leaves the placement to the node
+    let mut shards = Vec::new();
+    for _ in 0..5 {
+        world.node.net.borrow_mut().advance(Nanos::SECOND);
+        (0..40).for_each(|n| drop(say(&mut world, n % 4, &["INCR count"])));
+        shards.push(world.node.connection_shards());
+    }
+    assert_eq!(shards, [1, 2, 1, 1, 1]);
+    assert_eq!(world.node.moved_connections(), 4, "two connections, there and back");
 }

@@ -153,6 +153,11 @@ impl Node {
         }
     }
 
+    /// The number of shards that currently get Redis connections.
+    pub fn connection_shards(&self) -> u64 {
+        self.shards.iter().map(|shard| shard.control.shard_stats.connection_shards.get()).sum()
+    }
+
     /// Connections that have moved between shards.
     pub fn moved_connections(&self) -> u64 {
         self.shards.iter().map(|shard| shard.control.shard_stats.moved_connections.get()).sum()

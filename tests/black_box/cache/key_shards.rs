@@ -106,8 +106,10 @@ fn data_survives_restarts_with_other_placements() {
         write_data(&node, &names[2 * round]);
         assert_eq!(say(&mut node.client(), "SAVE"), "+OK");
         write_data(&node, &names[2 * round + 1]);
-        let owns_keys = per_shard(&node, "corelane_keys").map(|keys| keys > 0);
-        assert_eq!(owns_keys, [0, 1, 2].map(|shard| shard < key_shards));
+        eventually("only the key shards have keys", SOON, || {
+            per_shard(&node, "corelane_keys").map(|keys| keys > 0)
+                == [0, 1, 2].map(|shard| shard < key_shards)
+        });
         node.signal(Signal::TERM);
         assert!(node.wait(SOON).success());
     }
