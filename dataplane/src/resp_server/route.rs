@@ -15,6 +15,7 @@ use shards::command::{
 };
 use shards::fault;
 use shards::ids::{DbId, ShardId};
+use shards::lock_table::LockRequest;
 use shards::multi_shard::{MultiShardOp, OpStart, ScriptContext};
 use shards::reply_queue::Seq;
 use shards::session::{ReplyMode, ServerMode, Session};
@@ -320,7 +321,7 @@ impl<D: Driver> RequestContext<'_, D> {
     /// Whether a busy function has locked all keys and BUSY can be replied immediately.
     fn is_behind_busy_function(&self) -> bool {
         let session = &self.conn.session;
-        self.cross.busy.iter().any(|script| script.is_function)
+        self.cross.busy.iter().any(|script| script.is_function && script.slots == LockRequest::All)
             && session.authenticated
             && session.transaction.is_none()
             && session.replies == ReplyMode::On

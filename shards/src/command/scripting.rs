@@ -12,7 +12,7 @@ use crate::blocking::BlockedCommand;
 use crate::multi_shard::ScriptContext;
 use crate::reply::Reply;
 use crate::script::{Asked, Limits, Reach, Script, ScriptRun, Scripts, from_hex, hex};
-use crate::session::{ReplyMode, Session};
+use crate::session::{ReplyMode, ServerMode, Session};
 use crate::slot::slot_of;
 use crate::store::Key;
 use crate::stripes::StripeSet;
@@ -157,8 +157,16 @@ fn limits_of(shard: &Shard, session: &Session, spec: &CommandSpec, no_room: bool
 
 pub(super) fn eval(c: &mut Context<'_>) -> Done {
     if is_function_call(c.spec) {
-        if script_of(&c.shard.scripts, c.spec, c.args).is_none() {
+        let Some(function) = script_of(&c.shard.scripts, c.spec, c.args) else {
             return unknown_script(c.spec, c.args).map(drop);
+        };
+        // The call was routed to this shard for an earlier version, which needed only its keys.
+        if function.reach != Reach::Keys
+            && !c.in_exec
+            && c.session.mode == ServerMode::Standalone
+            && !c.shard.partition.owns_all_keys(c.shard.id)
+        {
+            return Err(CommandError::Text("TRYAGAIN The function has just been replaced"));
         }
         crate::script::check_function_key_count(c.args)?;
     } else if is_by_name(c.spec) && c.args.at(1).len() != 40 {

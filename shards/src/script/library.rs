@@ -123,7 +123,11 @@ pub(crate) fn read_metadata(code: &[u8]) -> Result<(usize, Box<[u8]>), CommandEr
     Ok((end + 2, name.into()))
 }
 
-fn function_of(source: &Arc<Script>, registration: Registration) -> Result<Function, CommandError> {
+fn function_of(
+    source: &Arc<Script>,
+    registration: Registration,
+    reach: Reach,
+) -> Result<Function, CommandError> {
     let Registration { name, description, flags } = registration;
     check_name("Function", &name)?;
     let is_given = |flag: &str| flags.iter().any(|given| given.eq_ignore_ascii_case(flag));
@@ -141,7 +145,7 @@ fn function_of(source: &Arc<Script>, registration: Registration) -> Result<Funct
             no_cluster: is_given("no-cluster"),
             allow_cross_slot: is_given("allow-cross-slot-keys"),
         },
-        reach: Reach::Anything,
+        reach,
         library: Some(source.clone()),
         names_throttle: false,
     };
@@ -169,7 +173,11 @@ impl Scripts {
         let mut engine = self.pool.take()?;
         let registrations = engine.load_library(&source);
         self.pool.put(engine);
-        let functions = registrations?.into_iter().map(|it| function_of(&source, it));
+        let (registrations, reaches) = (registrations?, Reach::of_functions(source.code()));
+        let functions = registrations.into_iter().map(|registration| {
+            let reach = reaches.get(&registration.name[..]).copied().unwrap_or(Reach::Anything);
+            function_of(&source, registration, reach)
+        });
         let functions = functions.collect::<Result<Vec<_>, _>>()?;
         if functions.is_empty() {
             return Err(CommandError::Text("ERR No functions registered"));

@@ -128,6 +128,26 @@ fn a_busy_function_refuses_ping_and_names_function_kill(driver: &str) {
     eventually("PONG", SOON, || client.call("PING").text() == "PONG");
 }
 
+fn function_locks_only_its_declared_keys(driver: &str) {
+    let node = Node::start(driver);
+    let (mut busy, mut client) = (node.client(), node.client());
+    assert_eq!(client.call("CONFIG SET busy-reply-threshold 10"), Value::ok());
+    let code = "#!lua name=lib
+        server.register_function('spin', function(keys) while server.call('get', keys[1]) do end end)
+        server.register_function('move', function(keys) return server.call('rename', keys[1], keys[2]) end)
+        server.register_function('read', function(keys, args) return server.call('get', args[1]) end)";
+    assert_eq!(client.command(&["FUNCTION", "LOAD", code]).text(), "lib");
+    assert_eq!(client.call("MSET locked 1 a 2"), Value::ok());
+    busy.send(&resp::request(&["FCALL", "spin", "1", "locked"]));
+    eventually("BUSY for the key", SOON, || client.call("GET locked").text().starts_with("BUSY"));
+    assert_eq!(client.call("PING").text(), "PONG");
+    assert_eq!(client.call("FCALL move 2 a b"), Value::ok());
+    assert_eq!(client.call("MGET a b c").items()[1].text(), "2");
+    assert_eq!(client.call("FUNCTION KILL"), Value::ok());
+    assert!(error_of(&busy.reply()).contains("FUNCTION KILL"));
+    eventually("an undeclared key", SOON, || client.call("FCALL read 1 a b").text() == "2");
+}
+
 /// A client that waits gets what a script pushes, and one that watches hears of it.
 fn a_script_wakes_those_who_wait(driver: &str) {
     let node = Node::start(driver);
@@ -161,6 +181,7 @@ on_each_driver!(
     a_long_script_is_atomic,
     a_busy_script_is_told_of,
     a_busy_function_refuses_ping_and_names_function_kill,
+    function_locks_only_its_declared_keys,
     a_script_wakes_those_who_wait,
     a_client_that_has_gone_stops_no_script,
 );

@@ -8,6 +8,7 @@
 
 #![forbid(unsafe_code)]
 
+mod functions;
 mod tokens;
 
 use std::collections::HashMap;
@@ -31,7 +32,7 @@ impl Reach {
     /// Analyzes Lua source code.
     pub fn of(code: &[u8]) -> Self {
         let script = tokens(code).map(|tokens| Reader { tokens, names: HashMap::new() });
-        script.and_then(Reader::reach).unwrap_or(Self::Anything)
+        script.and_then(|mut script| script.reach()).unwrap_or(Self::Anything)
     }
 }
 
@@ -70,7 +71,7 @@ const BINARY: [&str; 15] =
 
 /// Methods return `None` for code that the analysis does not understand.
 impl<'a> Reader<'a> {
-    fn reach(mut self) -> Option<Reach> {
+    fn reach(&mut self) -> Option<Reach> {
         self.find_meanings()?;
         if ["redis", "server", "KEYS"].iter().any(|name| self.names.contains_key(name.as_bytes())) {
             return None;
@@ -447,6 +448,11 @@ fn reach_of(
         }
         RequestPolicy::AllShards(_) | RequestPolicy::Cursor | RequestPolicy::Script => return None,
         _ => {}
+    }
+    let may_be_pattern =
+        |argument: &Argument<'_>| argument.literal.is_none_or(|it| it.contains(&b'*'));
+    if spec.name == "sort_ro" && arguments.iter().skip(2).any(may_be_pattern) {
+        return None; // BY and GET read undeclared keys
     }
     if spec.keys.search.is_some() {
         return None; // the positions of its keys depend on values that only the running script knows

@@ -68,12 +68,77 @@ fn unrecognized_code_may_access_any_key() {
             "return redis.call('rename', KEYS[1], ARGV[1])",
             "return redis.call('zunionstore', KEYS[1], #KEYS, KEYS[2])",
             "return redis.call('dbsize')",
+            "return redis.call('sort_ro', KEYS[1], 'by', 'weight:*')",
             "return redis.call('scan', 0)",
             "local call = redis.call; call = 1; return call('get', KEYS[1])",
             "local call = redis.call; return pcall(call, 'get', 'a')",
             "local f = loadstring('return 1') return f()",
             "return redis.call('get', KEYS[1]",
             "local KEYS = {'b'} return redis.call('get', KEYS[1])",
+        ],
+    );
+}
+
+/// Checks the function `f` of each library.
+#[track_caller]
+fn check_function(reach: Reach, libraries: &[&str]) {
+    for library in libraries {
+        let found = Reach::of_functions(library.as_bytes()).get(&b"f"[..]).copied();
+        assert_eq!(found.unwrap_or(Reach::Anything), reach, "{library}");
+    }
+}
+
+#[test]
+fn recognizes_functions_that_use_only_declared_keys() {
+    check_function(
+        Reach::Keys,
+        &[
+            "redis.register_function('f', function() return 1 end)",
+            "redis.register_function('f', function(k, a) return redis.call('get', k[1]) end)",
+            "server.register_function('f', function(KEYS) redis.call('del', unpack(KEYS)) end)",
+            "local function f(keys) local key = keys[1] return redis.call('incr', key) end
+             redis.register_function('f', f)",
+            "local get = function(keys) return redis.call('get', keys[1]) end
+             redis.register_function{function_name = 'f', callback = get, flags = {'no-writes'}}",
+            "redis.register_function({callback = function(keys) end, function_name = 'f'})",
+            "local function twice(n) return 2 * n end
+             redis.register_function('g', function(KEYS, args) redis.call('get', args[1]) end)
+             redis.register_function('f', function(keys) redis.call('set', keys[1], twice(1)) end)",
+            "redis.register_function('f', function(keys, args)
+                 table.sort(args, function(a, b) return a > b end)
+                 while redis.call('lpop', keys[1]) do end
+             end)",
+        ],
+    );
+}
+
+#[test]
+fn unrecognized_functions_may_access_any_key() {
+    check_function(
+        Reach::Anything,
+        &[
+            "redis.register_function('f', function(keys, args) redis.call('get', args[1]) end)",
+            "redis.register_function('f', function(keys, keys) redis.call('get', keys[1]) end)",
+            "redis.register_function('f', function(k) k[1] = 'a' redis.call('get', k[1]) end)",
+            "redis.register_function('f' .. '', function() end)",
+            "redis.register_function('f', function() while true do end end)",
+            "local KEYS = {'a'}
+             redis.register_function('f', function(keys) redis.call('get', KEYS[1]) end)",
+            "local function get(keys) return redis.call('get', keys[1]) end
+             redis.register_function('f', function(keys) return get({'a'}) end)",
+            "local function f(keys) redis.call('get', keys[1]) f({'a'}) end
+             redis.register_function('f', f)",
+            "local function g() redis.call('get', 'a') end redis.register_function('g', g)
+             redis.register_function('f', function() g() end)",
+            "local t = {} redis.register_function('g', function() t.call = redis.call end)
+             redis.register_function('f', function() t.call('get', 'a') end)",
+            "local t = {} redis.register_function('f', function(keys)
+                 local key = keys[1]
+                 if t.last then t.last() end
+                 t.last = function() redis.call('get', key) end
+             end)",
+            "if 1 > 2 then redis.register_function('f', function() end)
+             else redis.register_function('f', function() redis.call('get', 'a') end) end",
         ],
     );
 }
