@@ -79,6 +79,7 @@ pub use throttle::{throttle_cost, throttle_reply};
 pub use timing::{OperationTimer, large_request};
 pub use types::blocking::{awaited_keys, awaited_kind, resume_blocked, waits_until};
 pub(crate) use types::keys::copy_options;
+pub(crate) use types::sort;
 pub use types::streams::read::{first_attempt, resolve_first_attempt};
 
 use crate::multi_shard::{Started, SubReply};

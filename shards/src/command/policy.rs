@@ -12,6 +12,7 @@ use crate::slot::slot_of;
 
 use super::connection::pubsub::may_run_subscribed;
 use super::redirect::redirect_for;
+use super::types::sort;
 use super::{Args, CommandSpec, Flags, Group, Shard, access, lookup, reach_of, script_of};
 use crate::script::{Reach, Scripts};
 use crate::session::{ServerMode, Session};
@@ -156,6 +157,7 @@ pub fn home_of_one_key(
 ) -> Option<ShardId> {
     let usual = spec.request_policy == RequestPolicy::Home
         && !spec.flags.has(Flags::CONTAINER)
+        && !spec.flags.has(Flags::DANGEROUS) // SORT_RO may read more keys than it declares
         && spec.takes(args)
         && session.is_plain()
         && !shard.has_hooks
@@ -206,6 +208,9 @@ pub fn command_target(
     }
     let partition = shard.partition;
     match spec.request_policy {
+        _ if partition.key_shards() > 1 && sort::reads_any_slot(spec, args) => {
+            CommandTarget::MultiShard
+        }
         RequestPolicy::Connection | RequestPolicy::Exec => CommandTarget::Local,
         RequestPolicy::Home => {
             let slot = first.unwrap_or_else(|| slot_of(args.at(spec.keys.first as usize)));
@@ -333,7 +338,7 @@ pub fn needs_whole_shard(
     let whole = |spec: &CommandSpec, args: &Args<'_>| match spec.request_policy {
         RequestPolicy::AllShards(response) => response.needs_locks(),
         RequestPolicy::Script => reach_of(&shard.scripts, spec, args) == Reach::Anything,
-        _ => false,
+        _ => sort::reads_any_slot(spec, args),
     };
     let queue = || session.transaction.iter().flat_map(|transaction| &transaction.queue);
     let spec = resolve(spec, args);
@@ -375,7 +380,7 @@ fn target_of_exec(shard: &Shard, session: &Session) -> CommandTarget {
         RequestPolicy::FirstShard => shard.id == ShardId(0),
         _ if spec.has_separate_buckets(args, shard.partition, &shard.scripts) => false,
         _ if shard.partition.owns_all_keys(shard.id) => true,
-        _ if may_touch_more(shard, spec, args) => false,
+        _ if may_touch_more(shard, spec, args) || sort::reads_any_slot(spec, args) => false,
         _ => spec.keys.of(args).all(|n| here(slot_of(args.at(n)))),
     };
     let all = session.watched.iter().all(|(_, key)| here(slot_of(key)))

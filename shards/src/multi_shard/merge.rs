@@ -9,7 +9,7 @@ use crate::number;
 use crate::reply::{Protocol, Reply};
 
 /// Removes and returns the first error reply.
-fn first_error(replies: &mut Vec<Reply>) -> Option<Reply> {
+pub(super) fn first_error(replies: &mut Vec<Reply>) -> Option<Reply> {
     let at = replies.iter().position(|reply| reply.bytes.first() == Some(&b'-'))?;
     Some(replies.swap_remove(at))
 }

@@ -25,6 +25,7 @@ mod request_list;
 mod reservations;
 mod scan;
 mod script;
+mod sort;
 mod split;
 mod staged;
 mod sub_command;

@@ -7,7 +7,7 @@
 
 use crate::command::{
     Args, COMMANDS, CommandSpec, Flags, Group, NO_REDIRECT_TARGET, OwnedArgs, RequestPolicy,
-    ResponsePolicy, home_of_keys, is_subscribe, reach_of, refused_script, resolve, script_of,
+    ResponsePolicy, home_of_keys, is_subscribe, reach_of, refused_script, resolve, script_of, sort,
     topic_of, unknown_script,
 };
 use crate::ids::{DbId, ShardId, SlotId};
@@ -22,6 +22,7 @@ use super::ScriptContext;
 use super::merge;
 use super::pipeline::Pipeline;
 use super::script::ScriptOp;
+use super::sort::Sort;
 use super::staged::{Next, StagedCommand};
 use super::sub_command::{SubCommand, SubReply, Work, missing_reply, refused};
 use super::together::Together;
@@ -144,6 +145,13 @@ impl<'a> Splitter<'a> {
         {
             return script;
         }
+        if self.only_shard.is_none()
+            && self.partition.key_shards() > 1
+            && sort::reads_any_slot(spec, args)
+        {
+            let sort = Sort::new(spec, args.to_owned(), self.partition, self.db);
+            return OpCommand::Staged(spec, Box::new(StagedCommand::Sort(sort)));
+        }
         if let Some(home) = home_of_keys(self.partition, spec, args) {
             return self.whole(home, spec, args);
         }
@@ -174,12 +182,10 @@ impl<'a> Splitter<'a> {
             RequestPolicy::All if args.len().is_multiple_of(2) => local(),
             RequestPolicy::All => OpCommand::Split(spec, self.by_home(spec, args), Merge::All),
             RequestPolicy::Values => {
-                let parts = self.by_home(spec, args);
-                let part_of = |n| {
-                    let home = self.home(args.at(n));
-                    parts.iter().position(|(other, _)| *other == home).unwrap_or(0) as u16
-                };
-                let order = spec.keys.of(args).map(part_of).collect();
+                let homes = self.homes(spec, args);
+                let parts = self.parts_of(spec, args, &homes);
+                let part_of = |home| parts.partition_point(|(other, _)| *other < home) as u16;
+                let order = homes.into_iter().map(part_of).collect();
                 OpCommand::Split(spec, parts, Merge::Keys(order))
             }
             RequestPolicy::AllShards(response) => self.everywhere(response, spec, args),
@@ -203,20 +209,30 @@ impl<'a> Splitter<'a> {
     /// Splits a command into one sub-command per shard, each with its keys and their values in the
     /// original order.
     pub(super) fn by_home(&self, spec: &'static CommandSpec, args: &Args<'_>) -> Parts {
-        let mut homes: Vec<(ShardId, Vec<usize>)> = Vec::new();
-        for n in spec.keys.of(args) {
-            let home = self.home(args.at(n));
-            let at = homes.iter().position(|(known, _)| *known == home).unwrap_or_else(|| {
-                homes.push((home, vec![0]));
-                homes.len() - 1
-            });
-            homes[at].1.extend(n..n + spec.keys.step as usize);
-        }
-        homes.sort_by_key(|(home, _)| *home);
+        self.parts_of(spec, args, &self.homes(spec, args))
+    }
+
+    /// The home of each key.
+    fn homes(&self, spec: &CommandSpec, args: &Args<'_>) -> Vec<ShardId> {
+        let mut homes = Vec::with_capacity(args.len());
+        homes.extend(spec.keys.of(args).map(|n| self.home(args.at(n))));
         homes
-            .into_iter()
-            .map(|(home, picked)| self.part(home, Work::Command(spec, args.pick(&picked))))
-            .collect()
+    }
+
+    /// [`Self::by_home`] for known `homes`. The parts are in ascending order of shards.
+    fn parts_of(&self, spec: &'static CommandSpec, args: &Args<'_>, homes: &[ShardId]) -> Parts {
+        let (mut parts, mut picked) = (Parts::new(), Vec::with_capacity(args.len()));
+        let mut next = homes.iter().min();
+        while let Some(home) = next {
+            picked.clear();
+            picked.push(0);
+            for (n, _) in spec.keys.of(args).zip(homes).filter(|(_, other)| *other == home) {
+                picked.extend(n..n + spec.keys.step as usize);
+            }
+            parts.push(self.part(*home, Work::Command(spec, args.pick(&picked))));
+            next = homes.iter().filter(|other| *other > home).min();
+        }
+        parts
     }
 
     fn everywhere(
@@ -341,7 +357,9 @@ impl<'a> Splitter<'a> {
         slots: &mut Vec<SlotId>,
     ) -> bool {
         let spec = resolve(spec, args);
-        if let RequestPolicy::AllShards(_) = spec.request_policy {
+        if matches!(spec.request_policy, RequestPolicy::AllShards(_))
+            || sort::reads_any_slot(spec, args)
+        {
             return false;
         }
         if spec.request_policy == RequestPolicy::Script

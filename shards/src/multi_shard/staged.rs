@@ -1,5 +1,5 @@
 //! Commands whose sub-commands depend on earlier answers: RENAME, RENAMENX, COPY, MSETNX, SCAN,
-//! scripts, and those that gather their keys on one shard.
+//! SORT, scripts, and those that gather their keys on one shard.
 //!
 //! All stages run under the same locks:
 //!
@@ -24,6 +24,7 @@ use crate::reply::{Protocol, Reply};
 use super::merge;
 use super::scan::Scan;
 use super::script::ScriptOp;
+use super::sort::Sort;
 use super::split::Parts;
 use super::sub_command::{SubCommand, SubReply, Work};
 use super::together::Together;
@@ -68,6 +69,7 @@ pub(super) enum StagedCommand {
     SetAllIfNone { looks: Parts, sets: Parts },
     Move { from: KeyLocation, to: KeyLocation, kind: MoveKind, stage: MoveStage },
     Scan(Scan),
+    Sort(Sort),
     Together(Together),
     Script(ScriptOp),
 }
@@ -115,12 +117,16 @@ impl StagedCommand {
 
     /// See [`super::split::OpCommand::may_change`].
     pub(super) fn may_change(&self) -> bool {
-        !matches!(self, Self::Scan(_))
+        match self {
+            Self::Sort(sort) => sort.may_change(),
+            _ => !matches!(self, Self::Scan(_)),
+        }
     }
 
     pub(super) fn start(&mut self) -> Parts {
         match self {
             Self::Scan(scan) => scan.parts(),
+            Self::Sort(sort) => sort.start(),
             Self::Together(together) => together.start(),
             Self::Script(script) => script.start(),
             Self::SetAllIfNone { looks, .. } => std::mem::take(looks),
@@ -147,6 +153,7 @@ impl StagedCommand {
         match self {
             Self::Script(script) => script.resume(answers, random),
             Self::Scan(scan) => scan.resume(answers),
+            Self::Sort(sort) => sort.resume(answers, protocol),
             Self::Together(together) => together.resume(answers, protocol),
             Self::SetAllIfNone { sets, .. } => after_sets_or_looks(sets, answers, protocol),
             Self::Move { from, to, kind, stage } => {

@@ -20,7 +20,7 @@ mod multi_key;
 pub(super) mod options;
 pub(super) mod score_ranges;
 pub(super) mod sets;
-pub(super) mod sort;
+pub(crate) mod sort;
 pub(super) mod sorted_combine;
 pub(super) mod sorted_sets;
 pub(super) mod streams;

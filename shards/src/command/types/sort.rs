@@ -1,12 +1,18 @@
 //! SORT and SORT_RO.
+//!
+//! Patterns that read keys of other shards are coordinated by `multi_shard::sort`, which runs the
+//! command in [`Phase`]s.
 
 #![forbid(unsafe_code)]
 
-use crate::command::{CommandError, Context, Flags};
+use std::ops::Range;
+
+use crate::command::{Args, CommandError, CommandSpec, Context, Flags};
 use crate::notify::EventClass;
 use crate::number;
+use crate::reply::Reply;
 use crate::slot::slot_of;
-use crate::store::{Change, End, Hash, Kind, List, MAX_VALUE_BYTES, Set, SortedSet};
+use crate::store::{Change, End, Hash, Key, Kind, List, MAX_VALUE_BYTES, Set, SortedSet};
 
 use super::options::{is, require};
 
@@ -14,29 +20,160 @@ use super::options::{is, require};
 /// for each element.
 const MAX_FETCHED_BYTES: usize = 2 * MAX_VALUE_BYTES;
 
+/// One step of a SORT across shards. It replaces the command's name, so no client can request it.
+#[derive(Clone, Copy)]
+pub(crate) enum Phase {
+    /// With the client's arguments: returns all elements if BY has weights, or else the sorted page.
+    Elements,
+    /// With a pattern and elements: returns the value for each element.
+    Fetch,
+    /// With a key and values: stores them as a list.
+    Store,
+}
+
+impl Phase {
+    pub(crate) const fn name(self) -> &'static [u8] {
+        match self {
+            Self::Elements => b"sort (elements)",
+            Self::Fetch => b"sort (fetch)",
+            Self::Store => b"sort (store)",
+        }
+    }
+}
+
+/// The options of SORT.
 #[derive(Default)]
-struct Options<'a> {
+pub(crate) struct Options<'a> {
     by: Option<&'a [u8]>,
-    gets: Vec<&'a [u8]>,
+    pub(crate) gets: Vec<&'a [u8]>,
     /// The offset and the count of LIMIT.
     limit: Option<(i64, i64)>,
     is_descending: bool,
     is_alphabetic: bool,
     /// Index of the destination key.
-    destination: Option<usize>,
+    pub(crate) destination: Option<usize>,
 }
 
-/// Rejects a pattern whose keys could belong to another shard or cluster node.
-fn check_pattern(c: &Context<'_>, option: &str, pattern: &[u8]) -> Result<(), CommandError> {
-    let is_cluster = c.shard.is_cluster_for(c.session);
-    let Some(star) = pattern.iter().position(|byte| *byte == b'*') else { return Ok(()) };
+impl<'a> Options<'a> {
+    /// Parses the options, and calls `check` with the name and the pattern of each BY and GET.
+    pub(crate) fn parse(
+        spec: &CommandSpec,
+        args: &Args<'a>,
+        mut check: impl FnMut(&str, &[u8]) -> Result<(), CommandError>,
+    ) -> Result<Self, CommandError> {
+        let integer = |n| number::integer(args.at(n)).ok_or(CommandError::NotInteger);
+        let (mut options, mut n) = (Self::default(), 2);
+        while let Some(word) = args.get(n) {
+            n += 1;
+            match args.get(n) {
+                _ if is(word, "asc") || is(word, "desc") => {
+                    options.is_descending = is(word, "desc")
+                }
+                _ if is(word, "alpha") => options.is_alphabetic = true,
+                Some(_) if is(word, "limit") && n + 1 < args.len() => {
+                    (options.limit, n) = (Some((integer(n)?, integer(n + 1)?)), n + 2);
+                }
+                Some(_) if is(word, "store") && spec.flags.has(Flags::WRITE) => {
+                    (options.destination, n) = (Some(n), n + 1);
+                }
+                Some(pattern) if is(word, "by") => {
+                    check("BY", pattern)?;
+                    (options.by, n) = (Some(pattern), n + 1);
+                }
+                Some(pattern) if is(word, "get") => {
+                    check("GET", pattern)?;
+                    options.gets.push(pattern);
+                    n += 1;
+                }
+                _ => return Err(CommandError::Syntax),
+            }
+        }
+        Ok(options)
+    }
+
+    /// The BY pattern, if it names a key for each element.
+    pub(crate) fn weights(&self) -> Option<&'a [u8]> {
+        self.by.filter(|by| by.contains(&b'*'))
+    }
+
+    /// The indexes that LIMIT and DESC select from `len` elements in ascending order.
+    fn page(&self, len: usize) -> Range<usize> {
+        let (offset, count) = self.limit.unwrap_or((0, -1));
+        let start = len.min(offset.max(0) as usize);
+        let end = start + usize::try_from(count).unwrap_or(usize::MAX).min(len - start);
+        if self.is_descending { len - end..len - start } else { start..end }
+    }
+
+    /// Puts the elements of an ascending page in the requested order.
+    fn directed(&self, mut page: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
+        if self.is_descending {
+            page.reverse();
+        }
+        page
+    }
+
+    /// Sorts elements, by their `weights` if there are any, and returns the requested page.
+    pub(crate) fn sorted_page(
+        &self,
+        elements: Vec<Vec<u8>>,
+        weights: Option<Vec<Option<Vec<u8>>>>,
+    ) -> Result<Vec<Vec<u8>>, CommandError> {
+        const NOT_NUMBER: CommandError =
+            CommandError::Text("ERR One or more scores can't be converted into double");
+        let (mut weights, mut rows) =
+            (weights.into_iter().flatten(), Vec::with_capacity(elements.len()));
+        for element in elements {
+            let weight = weights.next();
+            if self.is_alphabetic {
+                rows.push((0.0, weight.flatten(), element));
+                continue;
+            }
+            let text = weight.as_ref().map_or(&element[..], |it| it.as_deref().unwrap_or_default());
+            let score = if text.is_empty() {
+                Some(0.0)
+            } else {
+                number::parse_double(text.trim_ascii_start())
+            };
+            rows.push((score.ok_or(NOT_NUMBER)? + 0.0, None, element));
+        }
+        rows.sort_unstable_by(|a, b| {
+            f64::total_cmp(&a.0, &b.0).then_with(|| (&a.1, &a.2).cmp(&(&b.1, &b.2)))
+        });
+        let page = rows.drain(self.page(rows.len()));
+        Ok(self.directed(page.map(|(.., element)| element).collect()))
+    }
+}
+
+/// Whether all keys that a pattern can name are in the slot of `key`.
+fn stays_in_slot(pattern: &[u8], key: &[u8]) -> bool {
+    let Some(star) = pattern.iter().position(|byte| *byte == b'*') else { return true };
     let prefix = &pattern[..star];
     let tag = prefix.iter().position(|byte| *byte == b'{').map(|open| &prefix[open + 1..]);
     let has_tag =
         tag.and_then(|tag| tag.iter().position(|byte| *byte == b'}')).is_some_and(|len| len > 0);
-    if (has_tag && slot_of(prefix) == c.key(1).at.slot)
-        || (!is_cluster && c.shard.partition.owns_all_keys(c.shard.id))
-    {
+    has_tag && slot_of(prefix) == slot_of(key)
+}
+
+/// Whether the command is a SORT whose BY or GET may read keys of any slot.
+pub(crate) fn reads_any_slot(spec: &CommandSpec, args: &Args<'_>) -> bool {
+    let mut found = false;
+    if matches!(spec.name, "sort" | "sort_ro") {
+        // The handler reports invalid options.
+        let _ = Options::parse(spec, args, |_, pattern| {
+            found |= !stays_in_slot(pattern, args.at(1));
+            Ok(())
+        });
+    }
+    found
+}
+
+/// Rejects a pattern whose keys could belong to another cluster node, or to a shard that takes no
+/// part in the command.
+fn check_pattern(c: &Context<'_>, option: &str, pattern: &[u8]) -> Result<(), CommandError> {
+    let is_cluster = c.shard.is_cluster_for(c.session);
+    let has_all_keys =
+        c.shard.partition.owns_all_keys(c.shard.id) || c.args.at(0) == Phase::Elements.name();
+    if has_all_keys && !is_cluster || stays_in_slot(pattern, c.args.at(1)) {
         return Ok(());
     }
     let place = if is_cluster { "in Cluster mode" } else { "with several shards" };
@@ -45,36 +182,12 @@ fn check_pattern(c: &Context<'_>, option: &str, pattern: &[u8]) -> Result<(), Co
     )))
 }
 
-fn parse<'a>(c: &Context<'a>) -> Result<Options<'a>, CommandError> {
-    let (mut options, mut n) = (Options::default(), 2);
-    while let Some(word) = c.args.get(n) {
-        n += 1;
-        match c.args.get(n) {
-            _ if is(word, "asc") || is(word, "desc") => options.is_descending = is(word, "desc"),
-            _ if is(word, "alpha") => options.is_alphabetic = true,
-            Some(_) if is(word, "limit") && n + 1 < c.args.len() => {
-                (options.limit, n) = (Some((c.integer(n)?, c.integer(n + 1)?)), n + 2);
-            }
-            Some(_) if is(word, "store") && c.spec.flags.has(Flags::WRITE) => {
-                (options.destination, n) = (Some(n), n + 1);
-            }
-            Some(pattern) if is(word, "by") => {
-                check_pattern(c, "BY", pattern)?;
-                (options.by, n) = (Some(pattern), n + 1);
-            }
-            Some(pattern) if is(word, "get") => {
-                check_pattern(c, "GET", pattern)?;
-                options.gets.push(pattern);
-                n += 1;
-            }
-            _ => return Err(CommandError::Syntax),
-        }
-    }
-    Ok(options)
-}
-
-/// Copies the elements of the key, and returns them with its type.
-fn elements(c: &mut Context<'_>) -> Result<(Vec<Vec<u8>>, Kind), CommandError> {
+/// Copies the key's elements in their own order. `range` selects them, given their number.
+fn elements(
+    c: &mut Context<'_>,
+    needs_order: bool,
+    range: impl Fn(usize) -> Range<usize>,
+) -> Result<Vec<Vec<u8>>, CommandError> {
     let (key, mut all) = (c.key(1), Vec::new());
     let kind = c.shard.store.entry(c.session.db, key, c.now).map_or(Kind::List, |entry| entry.kind);
     let mut add = |element: &[u8]| {
@@ -83,113 +196,149 @@ fn elements(c: &mut Context<'_>) -> Result<(Vec<Vec<u8>>, Kind), CommandError> {
     };
     if kind == Kind::Set {
         c.read::<Set>(key)?.0.into_iter().for_each(|set| set.walk(&mut add));
+        if needs_order {
+            all.sort_unstable(); // a set has no order of its own, and the result must be repeatable
+        }
+        let range = range(all.len());
+        all.truncate(range.end);
+        all.drain(..range.start);
     } else if kind == Kind::SortedSet {
-        let set = c.read::<SortedSet>(key)?.0;
-        set.into_iter().for_each(|set| set.walk(0..set.len(), false, |member, _| add(member)));
-    } else if let Some(list) = c.read::<List>(key)?.0 {
-        list.walk(0..list.len(), End::Left, &mut add);
+        let set = c.read::<SortedSet>(key)?.0.filter(|set| !range(set.len()).is_empty());
+        set.into_iter().for_each(|set| set.walk(range(set.len()), false, |member, _| add(member)));
+    } else if let Some(list) = c.read::<List>(key)?.0.filter(|list| !range(list.len()).is_empty()) {
+        list.walk(range(list.len()), End::Left, &mut add);
     }
-    Ok((all, kind))
+    Ok(all)
 }
 
-/// Looks up the values of patterns, within [`MAX_FETCHED_BYTES`].
-#[derive(Default)]
-struct Fetcher {
+/// Counts the memory of fetched values against [`MAX_FETCHED_BYTES`].
+#[derive(Debug, Default)]
+pub(crate) struct FetchBudget {
     bytes: usize,
 }
 
-impl Fetcher {
-    fn fetch(
-        &mut self,
-        c: &mut Context<'_>,
-        pattern: &[u8],
-        element: &[u8],
-    ) -> Result<Option<Vec<u8>>, CommandError> {
-        let value = if pattern == b"#" { Some(element) } else { look_up(c, pattern, element) };
+impl FetchBudget {
+    fn count(&mut self, value: Option<&[u8]>) -> Result<(), CommandError> {
         self.bytes += size_of::<Vec<u8>>() + value.map_or(0, <[u8]>::len);
-        require(self.bytes <= MAX_FETCHED_BYTES, "ERR SORT would fetch more than 1 GiB")?;
-        Ok(value.map(<[u8]>::to_vec))
+        require(self.bytes <= MAX_FETCHED_BYTES, "ERR SORT would fetch more than 1 GiB")
+    }
+
+    /// Copies a value, unless that exceeds the budget.
+    pub(crate) fn copy(&mut self, value: Option<&[u8]>) -> Result<Option<Vec<u8>>, CommandError> {
+        self.count(value).map(|()| value.map(<[u8]>::to_vec))
     }
 }
 
-/// The string, or with `->` the hash field, that a pattern names for an element.
-fn look_up<'a>(c: &'a mut Context<'_>, pattern: &[u8], element: &[u8]) -> Option<&'a [u8]> {
+/// The key that a pattern names for an element, and the hash field after `->`, if any.
+pub(crate) fn expand<'a>(pattern: &'a [u8], element: &[u8]) -> Option<(Vec<u8>, Option<&'a [u8]>)> {
     let star = pattern.iter().position(|byte| *byte == b'*')?;
     let rest = &pattern[star + 1..];
     let arrow = rest.windows(2).position(|pair| pair == b"->").filter(|at| at + 2 < rest.len());
-    let name = [&pattern[..star], element, &rest[..arrow.unwrap_or(rest.len())]].concat();
+    let key = [&pattern[..star], element, &rest[..arrow.unwrap_or(rest.len())]].concat();
+    Some((key, arrow.map(|at| &rest[at + 2..])))
+}
+
+/// The string or hash field that a pattern names for an element. `#` names the element itself.
+fn look_up<'a>(c: &'a mut Context<'_>, pattern: &[u8], element: &'a [u8]) -> Option<&'a [u8]> {
+    if pattern == b"#" {
+        return Some(element);
+    }
+    let (name, field) = expand(pattern, element)?;
     let key = c.shard.hasher.key(&name);
-    match arrow {
-        Some(at) => c.read::<Hash>(key).ok()?.0?.get(&rest[at + 2..]),
+    match field {
+        Some(field) => c.read::<Hash>(key).ok()?.0?.get(field),
         None => c.string_bytes(key).ok()?,
     }
 }
 
-fn sorted(
-    c: &mut Context<'_>,
-    options: &Options<'_>,
-    elements: Vec<Vec<u8>>,
-) -> Result<Vec<Vec<u8>>, CommandError> {
-    const NOT_NUMBER: CommandError =
-        CommandError::Text("ERR One or more scores can't be converted into double");
-    let (mut fetcher, mut rows) = (Fetcher::default(), Vec::with_capacity(elements.len()));
-    for element in elements {
-        let weight = options.by.map(|by| fetcher.fetch(c, by, &element)).transpose()?;
-        if options.is_alphabetic {
-            rows.push((0.0, weight.flatten(), element));
-            continue;
-        }
-        let text = weight.as_ref().map_or(&element[..], |it| it.as_deref().unwrap_or_default());
-        let score =
-            if text.is_empty() { Some(0.0) } else { number::parse_double(text.trim_ascii_start()) };
-        rows.push((score.ok_or(NOT_NUMBER)? + 0.0, None, element));
+/// The elements of the requested page, in their final order.
+fn page(c: &mut Context<'_>, options: &Options<'_>) -> Result<Vec<Vec<u8>>, CommandError> {
+    if options.by.is_some() && options.weights().is_none() {
+        return Ok(options.directed(elements(c, true, |len| options.page(len))?));
     }
-    rows.sort_unstable_by(|a, b| {
-        f64::total_cmp(&a.0, &b.0).then_with(|| (&a.1, &a.2).cmp(&(&b.1, &b.2)))
+    let (elements, mut budget) = (elements(c, false, |len| 0..len)?, FetchBudget::default());
+    let weights = options.weights().map(|by| {
+        elements
+            .iter()
+            .map(|element| budget.copy(look_up(c, by, element)))
+            .collect::<Result<_, _>>()
     });
-    Ok(rows.into_iter().map(|(.., element)| element).collect())
+    options.sorted_page(elements, weights.transpose()?)
+}
+
+/// Encodes one value of the result.
+pub(crate) fn reply_value(reply: &mut Reply, value: Option<&[u8]>) {
+    match value {
+        Some(value) => reply.bulk(value),
+        None => reply.null(),
+    }
+}
+
+fn store<'a>(
+    c: &mut Context<'_>,
+    destination: Key<'_>,
+    values: impl ExactSizeIterator<Item = &'a [u8]>,
+) -> Result<(), CommandError> {
+    let len = values.len();
+    let list =
+        c.build(|list: &mut Change<'_, List>| values.for_each(|it| list.push(End::Right, it)));
+    c.shard.store.replace(c.session.db, destination, list, c.now)?;
+    if len > 0 {
+        c.notify(destination, EventClass::List, "sortstore");
+    }
+    c.reply.count(len);
+    Ok(())
+}
+
+/// Runs [`Phase::Elements`].
+fn reply_elements(c: &mut Context<'_>, options: &Options<'_>) -> Result<(), CommandError> {
+    let mut budget = FetchBudget::default();
+    let elements = match options.weights() {
+        Some(_) => elements(c, false, |len| 0..len)?,
+        None => page(c, options)?,
+    };
+    elements.iter().try_for_each(|element| budget.count(Some(element)))?;
+    c.reply.array(elements.len());
+    elements.iter().for_each(|element| c.reply.bulk(element));
+    Ok(())
+}
+
+/// Runs [`Phase::Fetch`].
+fn reply_fetched(c: &mut Context<'_>) -> Result<(), CommandError> {
+    let (args, mut budget) = (c.args, FetchBudget::default());
+    c.reply.array(args.len() - 2);
+    for element in args.from(2) {
+        let value = budget.copy(look_up(c, args.at(1), element))?;
+        reply_value(c.reply, value.as_deref());
+    }
+    Ok(())
 }
 
 /// SORT and SORT_RO.
 pub(crate) fn sort(c: &mut Context<'_>) -> Result<(), CommandError> {
-    let options = parse(c)?;
-    let (mut elements, kind) = elements(c)?;
-    if options.by.is_none_or(|by| by.contains(&b'*')) {
-        elements = sorted(c, &options, elements)?;
-    } else if kind == Kind::Set {
-        elements.sort_unstable(); // a set has no order of its own, and the result must be repeatable
+    let args = c.args;
+    if args.at(0) == Phase::Fetch.name() {
+        return reply_fetched(c);
+    } else if args.at(0) == Phase::Store.name() {
+        return store(c, c.key(1), (2..args.len()).map(|n| args.at(n)));
     }
-    if options.is_descending {
-        elements.reverse();
+    let options = Options::parse(c.spec, args, |name, pattern| check_pattern(c, name, pattern))?;
+    if args.at(0) == Phase::Elements.name() {
+        return reply_elements(c, &options);
     }
-    let (offset, count) = options.limit.unwrap_or((0, -1));
-    let count = usize::try_from(count).unwrap_or(usize::MAX);
-    let (mut fetcher, mut values) = (Fetcher::default(), Vec::new());
-    for element in elements.into_iter().skip(offset.max(0) as usize).take(count) {
+    let (mut budget, mut values) = (FetchBudget::default(), Vec::new());
+    for element in page(c, &options)? {
         for pattern in &options.gets {
-            values.push(fetcher.fetch(c, pattern, &element)?);
+            values.push(budget.copy(look_up(c, pattern, &element))?);
         }
         if options.gets.is_empty() {
             values.push(Some(element));
         }
     }
-    let Some(destination) = options.destination.map(|n| c.key(n)) else {
-        c.reply.array(values.len());
-        for value in values {
-            match value {
-                Some(value) => c.reply.bulk(&value),
-                None => c.reply.null(),
-            }
-        }
-        return Ok(());
-    };
-    let list = c.build(|list: &mut Change<'_, List>| {
-        values.iter().for_each(|value| list.push(End::Right, value.as_deref().unwrap_or_default()));
-    });
-    c.shard.store.replace(c.session.db, destination, list, c.now)?;
-    if !values.is_empty() {
-        c.notify(destination, EventClass::List, "sortstore");
+    if let Some(n) = options.destination {
+        return store(c, c.key(n), values.iter().map(|value| value.as_deref().unwrap_or_default()));
     }
-    c.reply.count(values.len());
+    c.reply.array(values.len());
+    values.iter().for_each(|value| reply_value(c.reply, value.as_deref()));
     Ok(())
 }

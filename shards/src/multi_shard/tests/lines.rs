@@ -68,6 +68,9 @@ pub(super) const LINES: &[&str] = &[
     "GEOSEARCHSTORE <k> <k> FROMMEMBER m BYBOX 1 1 km",
     "SORT <k> ALPHA STORE <k>",
     "SORT_RO <k> ALPHA",
+    "SORT <k> BY * ALPHA GET # GET *->a GET *",
+    "SORT <k> BY *->c DESC GET * STORE <k>",
+    "SORT_RO <k> BY nosort GET * LIMIT <i> 3 DESC",
     "DUMP none",
     "RESTORE <k> 0 <v>",
     // Commands that are split, and those that create their keys

@@ -323,3 +323,30 @@ fn commands_with_many_and_repeated_keys_match_one_shard() {
          DBSIZE"
     ));
 }
+
+#[test]
+fn sort_with_patterns_matches_one_shard() {
+    check_lines(
+        "RPUSH ids 3 1 4 1 5 9 2 6
+         MSET w1 30 w2 20 w3 10 w4 5 w5 7.5 w6 -1 name1 one name4 four name9 nine
+         HSET user2 age 22
+         HSET user5 age 5
+         SORT ids BY w*
+         SORT_RO ids BY w* DESC LIMIT 1 4 GET # GET name* GET user*->age GET constant
+         SORT ids BY name* ALPHA GET name*
+         SORT ids BY name*
+         SORT ids BY nosort GET w* LIMIT 2 3
+         SORT ids GET name* LIMIT 20 3
+         SORT ids BY w* BAD
+         SORT w1 BY w*
+         SORT ids BY user*->age GET name* GET # STORE out
+         LRANGE out 0 -1
+         SORT none BY w* GET name* STORE out
+         MULTI
+         SET w9 100
+         SORT_RO ids BY w* GET w*
+         SORT ids BY w* STORE ids
+         EXEC
+         LRANGE ids 0 -1",
+    );
+}

@@ -1,0 +1,195 @@
+//! SORT with BY or GET patterns whose keys belong to several shards.
+//!
+//! The operation locks all slots, since the keys are known only once the elements are.
+//!
+//! ```text
+//! read the elements -> fetch the weights (BY) -> fetch each GET pattern -> store or reply
+//! ```
+
+#![forbid(unsafe_code)]
+
+use crate::command::sort::{self, FetchBudget, Options, Phase};
+use crate::command::{CommandError, CommandSpec, OwnedArgs};
+use crate::ids::{DbId, ShardId};
+use crate::partition::Partition;
+use crate::reply::{Protocol, Reply};
+use crate::slot::slot_of;
+
+use super::merge;
+use super::split::Parts;
+use super::staged::Next;
+use super::sub_command::{SubCommand, SubReply, Work};
+
+/// The value of one pattern for each element.
+type Column = Vec<Option<Vec<u8>>>;
+
+#[derive(Clone, Copy, Debug)]
+enum Stage {
+    Elements,
+    Weights,
+    Values,
+    Store,
+}
+
+/// The state of a SORT whose patterns read keys of other shards.
+#[derive(Debug)]
+pub(super) struct Sort {
+    target: Target,
+    args: OwnedArgs,
+    stage: Stage,
+    elements: Vec<Vec<u8>>,
+    /// For each element of the fetch in progress: its sub-command, and its index in that reply.
+    sources: Vec<(usize, usize)>,
+    /// The results of the GET patterns so far.
+    columns: Vec<Column>,
+    budget: FetchBudget,
+}
+
+/// Builds the sub-commands of a SORT.
+#[derive(Clone, Copy, Debug)]
+struct Target {
+    spec: &'static CommandSpec,
+    partition: Partition,
+    db: DbId,
+}
+
+impl Target {
+    fn home(self, key: &[u8]) -> ShardId {
+        self.partition.home(slot_of(key))
+    }
+
+    fn part(self, home: ShardId, args: OwnedArgs) -> (ShardId, SubCommand) {
+        (home, SubCommand::new(self.db, Work::Command(self.spec, args)))
+    }
+
+    /// Requests the values of `pattern` from their shards, once for each distinct element. Also
+    /// returns where each element's value will be in the answers.
+    fn fetch(self, pattern: &[u8], elements: &[Vec<u8>]) -> (Parts, Vec<(usize, usize)>) {
+        let mut requests: Vec<(ShardId, OwnedArgs)> = Vec::new();
+        let mut known = std::collections::BTreeMap::new();
+        let mut add = |element: &[u8]| {
+            let (key, _) = sort::expand(pattern, element).unwrap_or_default();
+            let home = self.home(&key);
+            let part = requests.iter().position(|(shard, _)| *shard == home).unwrap_or_else(|| {
+                requests.push((home, OwnedArgs::of(&[Phase::Fetch.name(), pattern])));
+                requests.len() - 1
+            });
+            let args = &mut requests[part].1;
+            args.push(element);
+            (part, args.as_args().len() - 3)
+        };
+        let sources =
+            elements.iter().map(|it| *known.entry(it).or_insert_with(|| add(it))).collect();
+        (requests.into_iter().map(|(home, args)| self.part(home, args)).collect(), sources)
+    }
+}
+
+impl Sort {
+    pub(super) fn new(
+        spec: &'static CommandSpec,
+        args: OwnedArgs,
+        partition: Partition,
+        db: DbId,
+    ) -> Self {
+        let (target, stage) = (Target { spec, partition, db }, Stage::Elements);
+        let (elements, sources, columns, budget) = Default::default();
+        Self { target, args, stage, elements, sources, columns, budget }
+    }
+
+    /// Whether the command has a STORE option.
+    pub(super) fn may_change(&self) -> bool {
+        self.target.spec.keys.of(&self.args.as_args()).count() > 1
+    }
+
+    pub(super) fn start(&self) -> Parts {
+        let (args, mut request) = (self.args.as_args(), OwnedArgs::of(&[Phase::Elements.name()]));
+        args.from(1).for_each(|arg| request.push(arg));
+        vec![self.target.part(self.target.home(args.at(1)), request)]
+    }
+
+    /// Advances to the next stage with the answers to the last one.
+    pub(super) fn resume(&mut self, answers: Vec<SubReply>, protocol: Protocol) -> Next {
+        let mut replies: Vec<_> = answers.into_iter().map(|it| it.into_reply(protocol)).collect();
+        if let Some(error) = merge::first_error(&mut replies) {
+            return Next::Reply(error);
+        }
+        replies.iter_mut().for_each(Reply::flatten);
+        self.advance(replies, protocol).unwrap_or_else(Next::Failed)
+    }
+
+    fn advance(&mut self, replies: Vec<Reply>, protocol: Protocol) -> Result<Next, CommandError> {
+        let Self { target, args, stage, elements, sources, columns, budget } = self;
+        let args = args.as_args();
+        let options = Options::parse(target.spec, &args, |_, _| Ok(()))?;
+        match *stage {
+            Stage::Elements => {
+                *elements = strings(&replies[0]).into_iter().flatten().map(Vec::from).collect();
+                if let Some(pattern) = options.weights().filter(|_| !elements.is_empty()) {
+                    let parts;
+                    (parts, *sources) = target.fetch(pattern, elements);
+                    *stage = Stage::Weights;
+                    return Ok(Next::Parts(parts));
+                }
+            }
+            Stage::Weights => {
+                let weights = column(&replies, sources, &mut FetchBudget::default())?;
+                *elements = options.sorted_page(std::mem::take(elements), Some(weights))?;
+            }
+            Stage::Values => columns.push(column(&replies, sources, budget)?),
+            Stage::Store => return Ok(Next::Reply(merge::all(replies))),
+        }
+        while let Some(pattern) = options.gets.get(columns.len()) {
+            if pattern.contains(&b'*') && !elements.is_empty() {
+                let parts;
+                (parts, *sources) = target.fetch(pattern, elements);
+                *stage = Stage::Values;
+                return Ok(Next::Parts(parts));
+            }
+            let values = elements.iter().map(|it| budget.copy((*pattern == b"#").then_some(it)));
+            columns.push(values.collect::<Result<_, _>>()?);
+        }
+        let rows = elements.len();
+        if columns.is_empty() {
+            columns.push(std::mem::take(elements).into_iter().map(Some).collect());
+        }
+        let values = (0..rows).flat_map(|row| columns.iter().map(move |it| it[row].as_deref()));
+        if let Some(destination) = options.destination.map(|n| args.at(n)) {
+            let mut request = OwnedArgs::of(&[Phase::Store.name(), destination]);
+            values.for_each(|value| request.push(value.unwrap_or_default()));
+            *stage = Stage::Store;
+            return Ok(Next::Parts(vec![target.part(target.home(destination), request)]));
+        }
+        let mut reply = Reply::new(protocol);
+        reply.array(rows * columns.len());
+        values.for_each(|value| sort::reply_value(&mut reply, value));
+        Ok(Next::Reply(reply))
+    }
+}
+
+/// Collects the value of each element from the replies to a fetch.
+fn column(
+    replies: &[Reply],
+    sources: &[(usize, usize)],
+    budget: &mut FetchBudget,
+) -> Result<Column, CommandError> {
+    let values: Vec<_> = replies.iter().map(strings).collect();
+    sources.iter().map(|(part, n)| budget.copy(values[*part][*n])).collect()
+}
+
+/// Parses a flattened array of strings and nulls.
+fn strings(reply: &Reply) -> Vec<Option<&[u8]>> {
+    let (count, mut at) = merge::head(&reply.bytes).unwrap_or_default();
+    let next = |_| {
+        let rest = &reply.bytes[at..];
+        let (value, len) = match merge::head(rest) {
+            Some((len @ 0.., start)) => {
+                (Some(&rest[start..][..len as usize]), start + len as usize + 2)
+            }
+            Some((_, start)) => (None, start),
+            None => (None, b"_\r\n".len()),
+        };
+        at += len;
+        value
+    };
+    (0..count).map(next).collect()
+}
