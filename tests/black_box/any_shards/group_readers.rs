@@ -36,7 +36,9 @@ fn entry_wakes_one_reader_per_group(driver: &str) {
     const READERS: usize = 60;
     let node = Node::start(driver);
     let mut groups = ["g", "h"].map(|group| blocked_readers(&node, group, READERS));
-    let (mut client, before) = (node.client(), node.metric("corelane_mesh_messages_total"));
+    let has_mesh = node.info("corelane_shards") != "1";
+    let messages = || if has_mesh { node.metric("corelane_mesh_messages_total") } else { 0.0 };
+    let (mut client, before) = (node.client(), messages());
     for n in 0..READERS {
         let stream = STREAMS[n % 3];
         client.call(&format!("XADD {stream} * job {n}"));
@@ -47,7 +49,7 @@ fn entry_wakes_one_reader_per_group(driver: &str) {
             });
         }
     }
-    let per_entry = (node.metric("corelane_mesh_messages_total") - before) / READERS as f64;
+    let per_entry = (messages() - before) / READERS as f64;
     assert!(per_entry < 200.0, "{per_entry} messages between shards per entry");
     for readers in &mut groups {
         assert_eq!(distinct_entries(readers), READERS);
