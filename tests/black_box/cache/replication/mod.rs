@@ -9,6 +9,7 @@ mod failover;
 mod history;
 mod set_up;
 mod shared_keys;
+mod transitions;
 mod upgrade;
 
 use std::io::Write;
