@@ -8,9 +8,10 @@ use controlplane::schedule;
 
 use crate::cli::config::say;
 
-/// Crontabs that have a user before each command.
+/// Whether a crontab has a user field: `etc/crontab` or a file in `cron.d`, also in a copy of them.
 fn has_users(file: &Path) -> bool {
-    file == Path::new("/etc/crontab") || file.parent() == Some(Path::new("/etc/cron.d"))
+    let file = std::path::absolute(file).unwrap_or_else(|_| file.to_owned());
+    file.ends_with("etc/crontab") || file.parent().is_some_and(|dir| dir.ends_with("cron.d"))
 }
 
 /// The crontabs in a `cron.d`, by the names that cron accepts; any other path as it is.
@@ -57,4 +58,19 @@ fn own_zone() -> Option<String> {
     let name = linked.or_else(|| fs::read_to_string("/etc/timezone").ok())?;
     let name = name.trim().trim_start_matches("posix/");
     schedule::zone(name).is_ok().then(|| name.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn copies_of_system_crontabs_have_users() {
+        for file in ["/etc/crontab", "/etc/cron.d/db", "old/cron.d/db", "old/etc/crontab"] {
+            assert!(has_users(Path::new(file)), "{file}");
+        }
+        for file in ["/home/ada/crontab", "/var/spool/cron/crontabs/ada", "/old/cron.d.txt"] {
+            assert!(!has_users(Path::new(file)), "{file}");
+        }
+    }
 }
