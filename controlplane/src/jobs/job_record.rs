@@ -6,6 +6,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::finished_spans::{FinishedSpans, Span};
+use super::schedule_history::ScheduleHistory;
 use super::state::{RunId, instant};
 use crate::packed_map::{put_number, take_number};
 use crate::schedule::Dropped;
@@ -29,6 +30,9 @@ pub struct JobRecord {
     /// Instants whose run is in the history or has succeeded.
     #[serde(default, skip_serializing_if = "FinishedSpans::is_empty")]
     pub done: FinishedSpans,
+    /// The instants that have run under earlier schedules. Earlier releases ignore this field.
+    #[serde(default, skip_serializing_if = "ScheduleHistory::is_empty")]
+    pub schedules: ScheduleHistory,
 }
 
 /// A run that never started.
@@ -76,12 +80,28 @@ const DROPPED: u8 = 4;
 const EXACT: u8 = 8;
 /// Flag: the rest of the record holds [`FinishedSpans`].
 const DONE: u8 = 16;
+/// Flag: the record holds the text of the current schedule.
+const SOURCE: u8 = 32;
+/// Flag: the record holds earlier schedules, as JSON.
+const EARLIER: u8 = 64;
 
 const REASONS: [Dropped; 3] = [Dropped::TooLate, Dropped::Superseded, Dropped::StillActive];
 
 impl JobRecord {
+    /// The record of a job without runs.
+    pub(super) fn new(since: Timestamp, expression: u32) -> Self {
+        let (paused, dropped, done, schedules) = Default::default();
+        Self { since, decided: since, expression, paused, dropped, done, schedules }
+    }
+
+    /// Marks the instant at the end of `span` as missing, so that a backfill repeats it.
+    pub(super) fn mark_missing(&mut self, span: Span) {
+        self.done.remove(span);
+        self.schedules.remove(span.until);
+    }
+
     pub(super) fn pack(&self) -> Vec<u8> {
-        let Self { since, decided, expression, paused, dropped, ref done } = *self;
+        let Self { since, decided, expression, paused, dropped, ref done, ref schedules } = *self;
         let flag = |flag: u8, is_set: bool| if is_set { flag } else { 0 };
         let instants = [Some(since), Some(decided), dropped.map(|dropped| dropped.at)];
         let spans = done.0.iter().flat_map(|span| [span.after, span.until]);
@@ -96,6 +116,8 @@ impl JobRecord {
                 | flag(DECIDED, decided != since)
                 | flag(DROPPED, dropped.is_some())
                 | flag(EXACT, is_exact)
+                | flag(SOURCE, !schedules.source.is_empty())
+                | flag(EARLIER, !schedules.earlier.is_empty())
                 | flag(DONE, !done.is_empty()),
         );
         out.extend_from_slice(&expression.to_le_bytes());
@@ -106,6 +128,12 @@ impl JobRecord {
         if let Some(DroppedRun { at, why }) = dropped {
             put_instant(at, is_exact, &mut out);
             out.push(REASONS.iter().position(|it| *it == why).unwrap_or_default() as u8);
+        }
+        if !schedules.source.is_empty() {
+            put_bytes(schedules.source.as_bytes(), &mut out);
+        }
+        if !schedules.earlier.is_empty() {
+            put_bytes(&serde_json::to_vec(&schedules.earlier).unwrap_or_default(), &mut out);
         }
         spans.for_each(|at| put_instant(at, is_exact, &mut out));
         out
@@ -127,14 +155,31 @@ impl JobRecord {
             }
             false => None,
         };
+        let mut schedules = ScheduleHistory::default();
+        if has(SOURCE) {
+            schedules.source = std::str::from_utf8(take_bytes(&mut rest)?).ok()?.into();
+        }
+        if has(EARLIER) {
+            schedules.earlier = serde_json::from_slice(take_bytes(&mut rest)?).ok()?;
+        }
         let mut done = FinishedSpans::default();
         while has(DONE) && !rest.is_empty() {
             let mut instant = || take_instant(has(EXACT), &mut rest);
             done.0.push(Span { after: instant()?, until: instant()? });
         }
         let expression = u32::from_le_bytes(expression);
-        Some(Self { since, decided, expression, paused: has(PAUSED), dropped, done })
+        Some(Self { since, decided, expression, paused: has(PAUSED), dropped, done, schedules })
     }
+}
+
+fn put_bytes(bytes: &[u8], out: &mut Vec<u8>) {
+    put_number(bytes.len() as u64, out);
+    out.extend_from_slice(bytes);
+}
+
+fn take_bytes<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let len = take_number(rest) as usize;
+    rest.split_off(..len)
 }
 
 /// Encodes an instant as milliseconds or, if `is_exact`, as seconds and nanoseconds (nearly twice
@@ -176,7 +221,8 @@ mod tests {
             let (expression, paused) = (u32::MAX - n as u32, n % 2 == 0);
             let span = Span { after: since, until: decided };
             let done = FinishedSpans(vec![span; n]);
-            let record = JobRecord { since, decided, expression, paused, dropped, done };
+            let record =
+                JobRecord { decided, paused, dropped, done, ..JobRecord::new(since, expression) };
             assert_eq!(JobRecord::unpack(&record.pack()), Some(record.clone()));
             let whole = |at: Timestamp| Timestamp::from_millisecond(at.as_millisecond());
             let (since, decided) = (whole(since).expect("one"), whole(decided).expect("one"));
@@ -184,9 +230,7 @@ mod tests {
             let record = JobRecord { since, decided, dropped: None, done, ..record };
             assert_eq!(JobRecord::unpack(&record.pack()), Some(record));
         }
-        let (decided, dropped, done) = (whole_since, None, FinishedSpans::default());
-        let new =
-            JobRecord { since: decided, decided, expression: 7, paused: false, dropped, done };
+        let new = JobRecord::new(whole_since, 7);
         assert!(new.pack().len() <= 11, "there may be a million of these");
         assert_eq!(JobRecord::unpack(&[]), None);
     }

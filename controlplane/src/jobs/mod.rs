@@ -25,6 +25,7 @@ mod queries;
 mod replication;
 mod results;
 mod run_result;
+mod schedule_history;
 mod scheduler;
 mod secrets;
 mod service;
@@ -53,6 +54,7 @@ pub(crate) use replication::leave::take_jobs_along;
 pub use replication::log::{Log, LogError};
 pub use replication::log_file::{LogFile, LogFileError};
 pub use run_result::RunResult;
+pub use schedule_history::ScheduleHistory;
 pub(crate) use scheduler::RunFilter;
 pub use scheduler::{
     Counts, Effect, EndedRun, JobStatus, Lateness, Launch, Offer, ParameterError, PoolStatus,

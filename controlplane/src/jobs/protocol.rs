@@ -10,7 +10,7 @@
 //! Nodes of the last release speak this protocol too. Renamed fields keep their names on the wire,
 //! and new fields are optional.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -123,7 +123,8 @@ pub(super) struct Heartbeat {
     pub(super) timeout: Option<Duration>,
 }
 
-/// The result of an attempt. The values of Secrets are masked in all its texts.
+/// The result of an attempt. The values of Secrets are masked in all its texts,
+/// except for the keys of `outputs`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct AttemptResult {
@@ -136,6 +137,9 @@ pub struct AttemptResult {
     /// The values that the command wrote to the file in `CORELANE_OUTPUT`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub outputs: BTreeMap<String, String>,
+    /// The keys of the `outputs` that masking has changed.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub masked_outputs: BTreeSet<String>,
     /// The end of the attempt's output.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub output_tail: String,
@@ -148,8 +152,16 @@ impl AttemptResult {
     /// A result without output.
     #[must_use]
     pub fn new(token: FencingToken, ending: Ending, detail: impl Into<String>) -> Self {
-        let (outputs, output_tail) = Default::default();
-        Self { token, ending, detail: detail.into(), outputs, output_tail, tail_offset: None }
+        let (outputs, masked_outputs, output_tail) = Default::default();
+        Self {
+            token,
+            ending,
+            detail: detail.into(),
+            outputs,
+            masked_outputs,
+            output_tail,
+            tail_offset: None,
+        }
     }
 }
 

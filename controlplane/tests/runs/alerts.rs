@@ -3,7 +3,7 @@
 use controlplane::jobs::Ending::{self, Failed, Succeeded};
 use controlplane::schedule::WebhookUrl;
 
-use super::harness::{Harness, document, job};
+use super::harness::{Harness, WORKER, document, job};
 
 fn defaults() -> String {
     document("JobDefaults", "default", "notify: [{url: 'http://all/'}]")
@@ -221,4 +221,20 @@ fn equal_secret_names_in_two_namespaces_have_separate_backlogs() {
     let pending = harness.scheduler.state().notifications().pending();
     let last = pending.values().next_back().expect("notifications");
     assert_eq!((pending.len(), &*last.incident.job), (1_001, "shop/other"));
+}
+
+#[test]
+fn a_run_whose_worker_returns_is_reported_as_failed_once() {
+    let solo = job("solo", "delivery: atMostOnce, concurrencyPolicy: Forbid");
+    for (ending, events) in
+        [(Ending::Unknown, &["Failed"][..]), (Succeeded, &["Failed", "Recovered"])]
+    {
+        let mut harness = Harness::new(&[defaults(), solo.clone()]);
+        harness.run("solo");
+        harness.scheduler.give_up(WORKER, harness.now);
+        harness.fail_over(); // the worker returns with its attempt
+        harness.end("solo", ending);
+        let sent = deliver(&mut harness);
+        assert_eq!(sent.iter().filter_map(|it| it.split(' ').nth(1)).collect::<Vec<_>>(), events);
+    }
 }

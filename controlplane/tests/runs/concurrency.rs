@@ -126,3 +126,50 @@ fn only_a_cancelled_backfill_is_repeated_by_the_next() {
         assert_eq!(backfill(&mut harness, "load"), repeated);
     }
 }
+
+#[test]
+fn an_attempt_of_a_deleted_job_keeps_its_slots_until_it_ends() {
+    let all = [pool(1), job("new", "pool: db"), job("old", "pool: db")];
+    let mut harness = Harness::new(&all);
+    harness.run("old");
+    harness.run("new");
+    harness.apply(&all[..2]);
+    assert_eq!(harness.after(1), "old");
+    assert_eq!(harness.end("old", Cancelled), "new");
+
+    let exclusive = [job("solo", "concurrencyPolicy: Forbid")];
+    let mut harness = Harness::new(&exclusive);
+    harness.run("solo");
+    harness.apply(&[pool(1)]);
+    harness.apply(&exclusive);
+    assert_eq!(harness.run("solo"), "solo");
+    let waiting = &harness.scheduler.run_list(Some("solo"))[0];
+    assert_eq!(waiting.detail, "run 1 of the deleted job has not ended yet");
+    harness.end("solo", Cancelled);
+    assert_eq!(harness.running[0].run.0, 2);
+}
+
+#[test]
+fn edits_of_the_schedule_repeat_no_instant_that_has_succeeded() {
+    let bill = |fields: &str| [job("bill", &format!("failedJobsHistoryLimit: 0, {fields}"))];
+    let complete = |harness: &mut Harness| {
+        let runs = backfill(harness, "bill");
+        harness.after(0);
+        (0..runs).for_each(|_| _ = harness.end("bill", Succeeded));
+        runs
+    };
+    for edit in [Harness::apply, Harness::restart_with] {
+        let mut harness = Harness::new(&bill("schedule: '0 2 * * *'"));
+        assert_eq!(backfill(&mut harness, "bill"), 4);
+        harness.after(0);
+        (0..3).for_each(|_| _ = harness.end("bill", Succeeded));
+        edit(&mut harness, &bill("schedule: '00 02 * * *'"));
+        harness.end("bill", Failed);
+        harness.after(60);
+        assert_eq!(complete(&mut harness), 1, "the failed day");
+        edit(&mut harness, &bill("schedule: '0 2,14 * * *'"));
+        assert_eq!([complete(&mut harness), complete(&mut harness)], [4, 0]);
+        edit(&mut harness, &bill("schedule: '0 11,23 * * *', timeZone: Asia/Tokyo"));
+        assert_eq!(complete(&mut harness), 0, "the same instants");
+    }
+}

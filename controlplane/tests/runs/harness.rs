@@ -47,6 +47,12 @@ impl Harness {
         self.scheduler.set_jobs(self.jobs.clone(), 0, self.now);
     }
 
+    /// Edits the documents while no scheduler runs.
+    pub(super) fn restart_with(&mut self, documents: &[String]) {
+        self.jobs = load_text("a.yaml", &documents.concat(), 0).expect("valid documents").jobs;
+        self.fail_over();
+    }
+
     /// Replaces the scheduler with one that starts from a snapshot.
     pub(super) fn fail_over(&mut self) {
         self.commit();

@@ -1,9 +1,10 @@
 //! Parameters of runs, and values between steps.
 
+use controlplane::jobs::AttemptResult;
 use controlplane::jobs::Ending::Succeeded;
 use controlplane::schedule::Action;
 
-use super::harness::{Harness, document, job};
+use super::harness::{Harness, WORKER, document, job};
 
 fn inputs(harness: &Harness) -> String {
     let pairs = match &harness.running[0].spec.action {
@@ -86,4 +87,22 @@ fn items_share_the_parameters_of_their_first_run() {
     assert_eq!(inputs(&harness), "DAY=monday");
     harness.end("a", Succeeded);
     assert!(harness.scheduler.run_list(None).is_empty());
+}
+
+#[test]
+fn no_step_runs_with_a_masked_value() {
+    for (key, state, next) in [("FILE", "Failed", ""), ("UNUSED", "Succeeded", "upload")] {
+        let upload = job("upload", "dependsOn: [dump], parameters: {FILE: ''}");
+        let mut harness = Harness::new(&[job("dump", "priority: 0"), upload]);
+        harness.run("dump");
+        let result = AttemptResult {
+            outputs: [(key.into(), "/srv/***.sql".into())].into(),
+            masked_outputs: [key.into()].into(),
+            ..AttemptResult::new(harness.running.remove(0).token, Succeeded, "")
+        };
+        harness.scheduler.report_result(WORKER, result, harness.now);
+        assert_eq!(harness.after(0), next);
+        let dump = &harness.scheduler.run_list(Some("dump"))[0];
+        assert_eq!((&*dump.state, dump.detail.starts_with(key)), (state, next.is_empty()));
+    }
 }

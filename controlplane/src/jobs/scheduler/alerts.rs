@@ -28,10 +28,11 @@ impl Scheduler {
 
     /// Reports a run that has just ended, if it has failed or its job has recovered.
     pub(super) fn alert_ending(&mut self, id: RunId, output: &str, now: Timestamp) {
+        let is_reported = self.readopted.remove(&id);
         let Some(run) = self.state.run(id) else { return };
         let alert = self.state.notifications().alert(&run.job);
         let (event, next) = match run.ending() {
-            Some(ending) if ending.is_failure() => {
+            Some(ending) if ending.is_failure() && !is_reported => {
                 (JobEvent::Failed, Alert { failed: true, ..alert })
             }
             Some(Ending::Succeeded)

@@ -11,7 +11,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::Scheduler;
-use crate::jobs::state::{Cause, Phase, Run, RunId};
+use crate::jobs::state::{Cause, FencingToken, Phase, Run, RunId};
 use crate::schedule::JobName;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -31,6 +31,15 @@ pub(super) struct Slots {
     parked: BTreeMap<Limit, BTreeSet<(Reverse<i32>, RunId)>>,
     /// The limits that may have a free slot for a parked run.
     released: BTreeSet<Limit>,
+}
+
+/// An attempt of a deleted job. It keeps its slots until its worker reports its end.
+#[derive(Debug)]
+pub(super) struct StoppingAttempt {
+    token: FencingToken,
+    run: RunId,
+    job: JobName,
+    limits: Vec<Limit>,
 }
 
 impl Slots {
@@ -123,9 +132,33 @@ impl Scheduler {
         self.graph_limit(first).into_iter().for_each(|limit| self.slots.set(limit, first, false));
     }
 
+    /// Keeps the slots of a running attempt whose job is being deleted.
+    pub(super) fn keep_slots(&mut self, token: FencingToken, run: RunId, job: JobName) {
+        let held = self.slots.holders.iter().filter(|(_, runs)| runs.contains(&run));
+        let limits = held.map(|(limit, _)| limit.clone()).collect();
+        self.stopping.push(StoppingAttempt { token, run, job, limits });
+    }
+
+    /// Releases the slots of the attempts of deleted jobs that have ended or were lost.
+    pub(super) fn release_stopped(&mut self) {
+        let has_ended = |it: &mut StoppingAttempt| self.attempts.get(it.token).is_none();
+        for StoppingAttempt { run, job, limits, .. } in self.stopping.extract_if(.., has_ended) {
+            limits.into_iter().for_each(|limit| self.slots.set(limit, run, false));
+            self.ended_jobs.insert(job);
+        }
+    }
+
+    /// A run of a deleted job with this name whose attempt has not ended yet.
+    pub(super) fn stopping_run(&self, job: &str) -> Option<RunId> {
+        self.stopping.iter().find(|it| *it.job == *job).map(|it| it.run)
+    }
+
     /// Derives all slots from the state. The caller queues the waiting runs again.
     pub(super) fn recount_slots(&mut self) {
         self.slots = Slots::default();
+        for StoppingAttempt { run, limits, .. } in &self.stopping {
+            limits.iter().for_each(|limit| self.slots.set(limit.clone(), *run, true));
+        }
         let has_begun = |run: &Run| run.phase == Phase::Running || run.open && run.tries.is_some();
         let runs = self.state.runs().filter(|(_, run)| has_begun(run));
         let runs: Vec<_> = runs.map(|(id, run)| (id, run.job.clone(), run.phase)).collect();

@@ -3,11 +3,10 @@
 use std::collections::HashSet;
 
 use jiff::Timestamp;
-use jiff::tz::TimeZone;
 
 use super::workers::Demand;
 use super::{BUDGET, Scheduler, kind};
-use crate::jobs::finished_spans::FinishedSpans;
+use crate::jobs::schedule_history::{EarlierSchedule, source_of};
 use crate::jobs::state::{Change, JobRecord, WorkerId};
 use crate::roster::{Jobs, Outline};
 use crate::schedule::spread::spread;
@@ -37,29 +36,42 @@ fn next_of(outline: &Outline<'_>, name: &str, job: &JobRecord) -> Option<(usize,
 
 impl Scheduler {
     /// Registers a new or edited job. Returns its timetable index and the time of its next check.
-    pub(super) fn set_job(&mut self, name: &str, now: Timestamp) -> Option<(usize, Timestamp)> {
+    pub(super) fn set_job(
+        &mut self,
+        name: &str,
+        before: &Jobs,
+        now: Timestamp,
+    ) -> Option<(usize, Timestamp)> {
         self.known.get_mut().forget(name);
         let Some(outline) = self.jobs.outline(name) else {
             self.complain(name);
             return None;
         };
-        let expression = fingerprint(&outline.zone, outline.schedule.as_deref());
-        let job = self.state.job(name).filter(|job| job.expression == expression);
+        let expression = fingerprint(&source_of(&outline.zone, outline.schedule.as_deref()));
+        let old = self.state.job(name);
+        if let Some(job) = old.as_ref().filter(|job| job.expression == expression) {
+            return next_of(&outline, name, job);
+        }
         // Sub-millisecond precision takes more memory and affects no decision.
         let since = Timestamp::from_millisecond(now.as_millisecond()).unwrap_or(now);
-        let new = Change::Schedule { job: name.into(), since, expression };
-        let next = match &job {
-            Some(job) => next_of(&outline, name, job),
-            None => {
-                let (paused, dropped, done) = (false, None, FinishedSpans::default());
-                let job = JobRecord { since, decided: since, expression, paused, dropped, done };
-                next_of(&outline, name, &job)
-            }
-        };
-        if job.is_none() {
-            self.record(new);
-        }
+        let new = JobRecord::new(since, expression);
+        let next = next_of(&outline, name, &new);
+        self.record(match old.and_then(|old| with_earlier_schedules(new, old, name, before)) {
+            Some(record) => Change::Job(name.into(), record),
+            None => Change::Schedule { job: name.into(), since, expression },
+        });
         next
+    }
+
+    /// Stores the text of a job's schedule. A scheduler that starts after an edit needs it, since it
+    /// never sees the old document.
+    pub(super) fn store_schedule(&mut self, spec: &JobSpec) {
+        if let Some(mut record) =
+            self.state.job(&spec.name).filter(|it| it.schedules.source.is_empty())
+        {
+            record.schedules.source = source_of(&spec.zone, spec.schedule.as_deref());
+            self.record(Change::Job(spec.name.clone(), record));
+        }
     }
 
     /// Logs an error for a job whose document was stored by another version and cannot be parsed.
@@ -189,9 +201,24 @@ impl Scheduler {
     }
 }
 
+/// The record `new` of an edited job, with the finished periods of `old`. `None` if there are none.
+fn with_earlier_schedules(
+    new: JobRecord,
+    old: JobRecord,
+    name: &str,
+    before: &Jobs,
+) -> Option<JobRecord> {
+    let JobRecord { since, expression, paused, dropped, done, mut schedules, .. } = old;
+    let of_document = before.outline(name).map(|it| source_of(&it.zone, it.schedule.as_deref()));
+    let sources = [Some(std::mem::take(&mut schedules.source)), of_document];
+    let source = sources.into_iter().flatten().find(|source| fingerprint(source) == expression);
+    if let Some(source) = source.filter(|_| !done.is_empty()) {
+        schedules.push(EarlierSchedule { source, since, done });
+    }
+    (!schedules.is_empty()).then_some(JobRecord { paused, dropped, schedules, ..new })
+}
+
 /// A checksum of the schedule and time zone, to detect edits.
-fn fingerprint(zone: &TimeZone, schedule: Option<&str>) -> u32 {
-    let zone = zone.iana_name().unwrap_or_default();
-    let text = format!("{zone} {}", schedule.unwrap_or_default());
-    spread(&text, "schedule", 1 << 32) as u32
+fn fingerprint(source: &str) -> u32 {
+    spread(source, "schedule", 1 << 32) as u32
 }

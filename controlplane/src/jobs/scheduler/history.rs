@@ -114,7 +114,7 @@ impl Scheduler {
             self.state.run(first).filter(|run| run.ending() == Some(Ending::Succeeded))
             && let Some((after, mut record)) = run.after.zip(self.state.job(&run.job))
         {
-            record.done.remove(Span { after, until: run.scheduled });
+            record.mark_missing(Span { after, until: run.scheduled });
             self.record(Change::Job(run.job.clone(), record));
         }
         steps.into_iter().for_each(|step| self.forget(step));

@@ -44,7 +44,7 @@ use jiff::{SignedDuration, Timestamp};
 
 use self::attempts::Attempts;
 pub use self::concurrency::PoolStatus;
-use self::concurrency::Slots;
+use self::concurrency::{Slots, StoppingAttempt};
 pub(in crate::jobs) use self::due::next_look;
 use self::fleet::Fleet;
 use self::graphs::{Graph, GraphProgress};
@@ -200,6 +200,9 @@ pub struct Scheduler {
     ended_jobs: BTreeSet<JobName>,
     graph_progress: GraphProgress,
     slots: Slots,
+    stopping: Vec<StoppingAttempt>,
+    /// Runs that were reported as failed when their worker was given up, and are active again.
+    readopted: HashSet<RunId>,
     deadlines: Deadlines,
     expiries: Expiries,
     /// The result of the attempt whose report is being processed.
@@ -281,6 +284,8 @@ impl Scheduler {
             ended_jobs: BTreeSet::new(),
             graph_progress: GraphProgress::default(),
             slots: Slots::default(),
+            stopping: Vec::new(),
+            readopted: HashSet::new(),
             deadlines: Deadlines::default(),
             expiries: Expiries::default(),
             reported: None,
@@ -308,7 +313,7 @@ impl Scheduler {
             has_changed = true;
             match difference {
                 JobDifference::Changed => {
-                    let next = self.set_job(name, now).into_iter();
+                    let next = self.set_job(name, &before, now).into_iter();
                     next.for_each(|(kind, at)| looks[kind].push((at, name)));
                     if !before.is_empty() {
                         self.review_history(name);
@@ -471,7 +476,9 @@ impl Scheduler {
                 self.state.run(run).map(|run| (run.phase, run.token, run.worker()))
             {
                 self.effects.push(Effect::Stop(worker, token));
+                self.keep_slots(token, run, name.clone());
             }
+            self.readopted.remove(&run);
             self.discard(run);
             self.turns.remove(&run);
         }
@@ -492,6 +499,10 @@ impl Scheduler {
     ) -> RunId {
         let first = self.state.next_run();
         let spec = self.known(job).map(|known| known.spec.clone());
+        // Jobs from files, which have no revision, can be edited while the node is stopped.
+        if cause == Cause::Backfill || cause == Cause::Schedule && self.state.documents() == 0 {
+            spec.iter().for_each(|spec| self.store_schedule(spec));
+        }
         let replaces =
             spec.as_ref().is_some_and(|spec| spec.policy.concurrency == ConcurrencyPolicy::Replace);
         let older: Vec<RunId> = match replaces {
@@ -601,6 +612,7 @@ impl Scheduler {
 
     /// Follows up on ended runs: continues graphs, trims histories and queues the next runs.
     fn settle(&mut self, now: Timestamp) {
+        self.release_stopped();
         let trimmed_later = self.follow_graphs(now);
         let jobs = std::mem::take(&mut self.ended_jobs);
         self.trim(jobs.difference(&trimmed_later));
@@ -682,7 +694,9 @@ impl Scheduler {
         let active = &self.state.runs_of(&run.job).active;
         let first = active.first().and_then(|id| Some(self.state.run(*id)?.batch(*id)));
         let running = self.running.get(&run.job);
-        first == Some(batch) && running.is_none_or(|running| running.keys().all(|it| *it == batch))
+        first == Some(batch)
+            && running.is_none_or(|running| running.keys().all(|it| *it == batch))
+            && self.stopping_run(&run.job).is_none()
     }
 }
 

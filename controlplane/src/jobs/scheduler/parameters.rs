@@ -122,6 +122,19 @@ impl Scheduler {
         parameters
     }
 
+    /// Whether a dependent job would get the value `name` of a run.
+    pub(super) fn is_passed_on(&self, id: RunId, name: &str) -> bool {
+        let Some(run) = self.state.run(id) else { return false };
+        let first = self.state.run(run.graph(id)).filter(|first| first.open);
+        let Some(graph) = first.and_then(|first| self.graphs.get(&first.job)) else { return false };
+        let is_inherited =
+            self.known(&graph.jobs[0]).is_some_and(|it| it.spec.parameters.contains_key(name));
+        graph.jobs.iter().filter_map(|job| self.known(job)).any(|known| {
+            known.spec.depends_on.contains(&run.job)
+                && (is_inherited || known.spec.parameters.contains_key(name))
+        })
+    }
+
     /// The job as a run executes it: with its parameters as environment variables or headers.
     pub(super) fn with_parameters(&self, id: RunId, spec: Arc<JobSpec>) -> Arc<JobSpec> {
         let mut parameters =

@@ -108,9 +108,17 @@ impl Scheduler {
     }
 
     /// Takes the result of an attempt from `worker`. Ignores those of attempts that it does not run.
-    pub fn report_result(&mut self, worker: WorkerId, result: AttemptResult, now: Timestamp) {
-        if self.attempts.get(result.token).is_none_or(|attempt| attempt.worker != worker) {
-            return;
+    pub fn report_result(&mut self, worker: WorkerId, mut result: AttemptResult, now: Timestamp) {
+        let attempt = self.attempts.get(result.token).filter(|attempt| attempt.worker == worker);
+        let Some(run) = attempt.map(|attempt| attempt.run) else { return };
+        if result.ending == Ending::Succeeded
+            && let Some(key) = result.masked_outputs.iter().find(|key| self.is_passed_on(run, key))
+        {
+            result.ending = Ending::Failed;
+            result.detail = format!(
+                "{key} in CORELANE_OUTPUT contains the value of a Secret, and dependent jobs would get it masked; \
+                 move that value from the Secret to env, or leave it out of {key}"
+            );
         }
         let produced = RunResult {
             values: result.outputs,

@@ -296,6 +296,9 @@ impl Scheduler {
             let policy = spec.policy.concurrency;
             return format!("run {} is active (concurrencyPolicy: {policy:?})", first.0);
         }
+        if let Some(stopping) = self.stopping_run(&run.job).filter(|_| !self.has_turn(id, run)) {
+            return format!("run {} of the deleted job has not ended yet", stopping.0);
+        }
         if matches!(run.cause, Cause::After(_)) && (job.paused || spec.suspended) {
             return "the job is paused or suspended".into();
         }

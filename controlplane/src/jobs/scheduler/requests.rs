@@ -16,6 +16,8 @@ use crate::suggest::hint;
 
 /// Maximum number of runs that one backfill may create.
 const MAX_BACKFILL_RUNS: usize = 10_000;
+/// Maximum number of instants that one backfill looks up in earlier schedules.
+const MAX_SKIPPED_INSTANTS: usize = 200_000;
 /// Maximum number of names searched for a spelling suggestion.
 const MAX_HINT_CANDIDATES: usize = 100_000;
 
@@ -104,20 +106,27 @@ impl Scheduler {
         self.forget_cancelled_backfills(&name, (from, to));
         let there = self.state.runs_of(&name).all().filter_map(|run| self.state.run(run));
         let there: HashSet<Timestamp> = there.map(|run| run.scheduled).collect();
-        let done = self.state.job(&name).map(|job| job.done).unwrap_or_default();
+        let (done, schedules) =
+            self.state.job(&name).map(|job| (job.done, job.schedules)).unwrap_or_default();
+        let (has_run_earlier, mut skipped) = (schedules.has_run(&name), 0);
         let most = MAX_BACKFILL_RUNS / self.runs_per_instant(spec);
         let mut last = from.saturating_sub(SignedDuration::from_nanos(1)).unwrap_or(Timestamp::MIN);
-        let mut due = Vec::new();
+        // The next run also covers the skipped instants since this time, which keeps the spans few.
+        let (mut due, mut covered_from) = (Vec::new(), last);
         while let Some(at) = schedule.next(&spec.zone, last).filter(|at| *at <= to) {
             // Skip the whole span, which may hold millions of instants.
             if let Some(span) = done.around(at) {
-                last = span.until;
+                (last, covered_from) = (span.until, span.until);
                 continue;
             }
-            if !there.contains(&at) {
-                due.push((last, at));
+            if there.contains(&at) {
+                covered_from = at;
+            } else if has_run_earlier(at) {
+                skipped += 1;
+            } else {
+                due.push((std::mem::replace(&mut covered_from, at), at));
             }
-            if due.len() > most {
+            if due.len() > most || skipped > MAX_SKIPPED_INSTANTS {
                 return Err(RequestError::TooManyRuns(MAX_BACKFILL_RUNS));
             }
             last = at;

@@ -75,6 +75,7 @@ impl Scheduler {
         for (id, run, token) in runs.collect::<Vec<_>>() {
             let must_stop = self.would_overlap(id, &run);
             if run.ending().is_some() {
+                self.readopted.insert(id);
                 self.reopen_graph(run.graph(id), id);
             }
             // `Retry` makes an ended run active, which `Run` alone does not. Older releases know both.

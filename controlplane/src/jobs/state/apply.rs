@@ -8,7 +8,7 @@ use super::run::{
     AttemptHistory, Cause, Destination, Ending, FencingToken, Part, Phase, Run, RunId,
 };
 use super::{Change, JobRecord, JobRuns, State};
-use crate::jobs::finished_spans::{FinishedSpans, Span};
+use crate::jobs::finished_spans::Span;
 use crate::jobs::run_result::RunResult;
 use crate::schedule::JobName;
 
@@ -91,9 +91,7 @@ impl State {
     fn schedule(&mut self, job: &str, since: Timestamp, expression: u32) {
         let (paused, dropped) =
             self.job(job).map_or((false, None), |job| (job.paused, job.dropped));
-        // The finished periods of the old schedule do not apply to the new one.
-        let done = FinishedSpans::default();
-        let record = JobRecord { since, decided: since, expression, paused, dropped, done };
+        let record = JobRecord { paused, dropped, ..JobRecord::new(since, expression) };
         self.jobs.insert(job, &record.pack());
     }
 
@@ -114,7 +112,7 @@ impl State {
             && run.ending() != Some(Ending::Succeeded)
         {
             let gone = Span { after, until: run.scheduled };
-            self.with_job(&run.job, |job| job.done.remove(gone));
+            self.with_job(&run.job, |job| job.mark_missing(gone));
         }
         self.with_runs_of(&run.job, |runs| {
             runs.active.remove(&id);

@@ -7,7 +7,7 @@ use tokio::sync::oneshot;
 use super::command::CommandAttempt;
 use super::mask::Masker;
 use super::output::Output;
-use super::step_outputs::OutputsFile;
+use super::step_outputs::{OutputsFile, StepOutputs};
 use super::{Context, output_path, request};
 use crate::jobs::protocol::{Assignment, AttemptResult};
 use crate::jobs::state::Ending;
@@ -59,7 +59,11 @@ async fn run_command(
     let command = CommandAttempt { assignment, spec, context, outputs_file: &file };
     let (ending, detail) = command.run(stopped, output).await;
     match file.read(masker) {
-        Ok(outputs) => AttemptResult { outputs, ..AttemptResult::new(token, ending, detail) },
+        Ok(StepOutputs { values, masked }) => AttemptResult {
+            outputs: values,
+            masked_outputs: masked,
+            ..AttemptResult::new(token, ending, detail)
+        },
         // Dependent jobs must not run without the values that they expect.
         Err(error) if ending == Ending::Succeeded => {
             AttemptResult::new(token, Ending::Failed, error.to_string())

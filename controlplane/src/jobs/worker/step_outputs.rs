@@ -2,7 +2,7 @@
 //!
 //! It lives in shared memory if possible, since a command may write the value of a Secret to it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, Read};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt, chown};
@@ -30,6 +30,15 @@ pub(super) enum OutputsError {
         "line {0} of the file in {VARIABLE}: expected KEY=VALUE, with letters, digits and _ in the key"
     )]
     InvalidLine(usize),
+}
+
+/// The contents of the file.
+#[derive(Debug, Default)]
+pub(super) struct StepOutputs {
+    /// The values by key, with Secrets masked.
+    pub(super) values: BTreeMap<String, String>,
+    /// The keys of the values that masking has changed.
+    pub(super) masked: BTreeSet<String>,
 }
 
 /// An empty file in a private directory. Dropping it removes both.
@@ -62,10 +71,10 @@ impl OutputsFile {
     }
 
     /// Parses the file. A command may have replaced it, so links are not followed.
-    pub(super) fn read(&self, masker: &Masker) -> Result<BTreeMap<String, String>, OutputsError> {
+    pub(super) fn read(&self, masker: &Masker) -> Result<StepOutputs, OutputsError> {
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let file = match rustix::fs::open(self.path(), flags, Mode::empty()) {
-            Err(rustix::io::Errno::NOENT) => return Ok(BTreeMap::new()),
+            Err(rustix::io::Errno::NOENT) => return Ok(StepOutputs::default()),
             file => File::from(file.map_err(io::Error::from)?),
         };
         let mut bytes = Vec::new();
@@ -104,19 +113,27 @@ fn is_key(key: &str) -> bool {
         && key.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
 }
 
-fn parse(bytes: &[u8], masker: &Masker) -> Result<BTreeMap<String, String>, OutputsError> {
+fn parse(bytes: &[u8], masker: &Masker) -> Result<StepOutputs, OutputsError> {
     if bytes.len() > MAX_OUTPUTS_BYTES {
         return Err(OutputsError::TooLarge);
     }
     let text = std::str::from_utf8(bytes).ok().filter(|text| !text.contains('\0'));
-    let text = masker.mask(text.ok_or(OutputsError::NotText)?.trim_start_matches('\u{feff}'));
-    let lines = text.lines().zip(1..).filter(|(line, _)| !line.trim().is_empty());
-    lines
-        .map(|(line, number)| match line.split_once('=') {
-            Some((key, value)) if is_key(key) => Ok((key.into(), value.into())),
-            _ => Err(OutputsError::InvalidLine(number)),
-        })
-        .collect()
+    let text = text.ok_or(OutputsError::NotText)?.trim_start_matches('\u{feff}');
+    let mut outputs = StepOutputs::default();
+    for (line, number) in text.lines().zip(1..).filter(|(line, _)| !line.trim().is_empty()) {
+        let (key, value) = line.split_once('=').ok_or(OutputsError::InvalidLine(number))?;
+        let masked = masker.mask(value);
+        // A Secret that spans the `=`, such as padded base64, must not become a key.
+        if !is_key(key) || masker.mask(line) != format!("{}={masked}", masker.mask(key)) {
+            return Err(OutputsError::InvalidLine(number));
+        }
+        _ = match masked == value {
+            true => outputs.masked.remove(key),
+            false => outputs.masked.insert(key.into()),
+        };
+        outputs.values.insert(key.into(), masked);
+    }
+    Ok(outputs)
 }
 
 #[cfg(test)]
@@ -125,12 +142,15 @@ mod tests {
 
     #[test]
     fn lines_become_masked_values() {
-        let parse = |text: &str| parse(text.as_bytes(), &Masker::new(["hunter2"].into_iter()));
+        let parse = |text: &str| {
+            parse(text.as_bytes(), &Masker::new(["hunter2", "ROWS", "c2VjcmV0=="].into_iter()))
+        };
         let outputs = parse("\u{feff}ROWS=1\r\n\nurl=a?b=hunter2\nROWS=2\nEMPTY=").unwrap();
         let expected = [("EMPTY", ""), ("ROWS", "2"), ("url", "a?b=***")];
-        assert_eq!(outputs, expected.map(|(key, value)| (key.into(), value.into())).into());
-        assert!(are_valid(&outputs));
-        for text in ["A=1\nB", "A=1\n=2", "A=1\n1A=2", "A=1\nA B=2"] {
+        assert_eq!(outputs.masked, ["url".into()].into());
+        assert_eq!(outputs.values, expected.map(|(key, value)| (key.into(), value.into())).into());
+        assert!(are_valid(&outputs.values));
+        for text in ["A=1\nB", "A=1\n=2", "A=1\n1A=2", "A=1\nA B=2", "A=1\nc2VjcmV0=="] {
             assert!(matches!(parse(text), Err(OutputsError::InvalidLine(2))), "{text}");
         }
         assert!(matches!(parse("A=\0"), Err(OutputsError::NotText)));
