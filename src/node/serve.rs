@@ -165,7 +165,7 @@ fn serve(
     // Before the jobs start, because in a cluster the leader decides where they run.
     control.plane.start()?;
     jobs.service.begin(control.jobs, control.revision)?;
-    inherited.take_over(&shards, &mesh, &control.orders);
+    inherited.take_over(&shards, &mesh, &control.orders, &limits);
     // Flush so that all startup messages precede `ready`.
     log.flush();
     addresses.announce(&Announcement {

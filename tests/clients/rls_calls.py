@@ -51,6 +51,15 @@ def limits(channel: grpc.Channel) -> None:
     assert [codes(channel, descriptor("slots"))[0] for _ in range(2)] == [OK, OVER_LIMIT]
 
 
+def budget(channel: grpc.Channel) -> None:
+    """Late charges count, even beyond the budget and after another limit's rejection."""
+    for key, charge in ("a", []), ("b", [descriptor("log")]):
+        for _ in range(2):
+            assert codes(channel, descriptor("budget", key, hits=0)) == [OK, OK]
+            codes(channel, *charge, descriptor("budget", key, hits=60))
+        assert codes(channel, descriptor("budget", key, hits=0)) == [OVER_LIMIT, OVER_LIMIT]
+
+
 def flood(channel: grpc.Channel) -> None:
     """A limit without a free bucket rejects, since Envoy admits after an error."""
     for key in range(10_000):
@@ -73,4 +82,5 @@ def errors(channel: grpc.Channel) -> None:
 with grpc.insecure_channel(sys.argv[1], [("grpc.enable_http_proxy", 0)]) as connection:
     errors(connection)
     limits(connection)
+    budget(connection)
     flood(connection)

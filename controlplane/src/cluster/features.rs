@@ -22,7 +22,7 @@ use crate::resources::JOB;
 
 /// The level of this release. Each release with new features raises it by one. Releases from before
 /// feature levels have 0.
-pub(crate) const LEVEL: u32 = 1;
+pub(crate) const LEVEL: u32 = 2;
 
 /// How often members are asked whose level is unknown or lower than this node's.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
@@ -61,6 +61,16 @@ const DOCUMENT_FEATURES: &[DocumentFeature] = &[
         },
         kind: "RateLimitPolicy",
         is_used: has_limit_options,
+    },
+    DocumentFeature {
+        feature: Feature { name: "overdraft, or an override of an empty value", level: 2 },
+        kind: "RateLimitPolicy",
+        is_used: |policy| {
+            let has_empty_value = |it: &Value| items(&it["values"]).any(|value| value == "");
+            items(&policy["spec"]["limits"]).any(|limit| {
+                limit.get("overdraft").is_some() || items(&limit["overrides"]).any(has_empty_value)
+            })
+        },
     },
     DocumentFeature { feature: JOB_OPTIONS, kind: "JobPool", is_used: |_| true },
     DocumentFeature { feature: JOB_OPTIONS, kind: "JobDefaults", is_used: |_| true },

@@ -6,9 +6,9 @@
 use std::collections::HashMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -38,6 +38,10 @@ struct Record<'a> {
 }
 
 impl<'a> Record<'a> {
+    fn age(&self, now_us: u64) -> Nanos {
+        Nanos(now_us.saturating_sub(self.saved_us).saturating_mul(1_000))
+    }
+
     fn encode(&self, out: &mut Vec<u8>) {
         let (saved, expires) = (self.saved_us.to_le_bytes(), self.expires_us.to_le_bytes());
         let name_len = (self.name.len() as u16).to_le_bytes();
@@ -69,20 +73,62 @@ fn read(path: &Path, now_us: u64, visit: impl FnMut(Record<'_>)) -> io::Result<(
         bytes => bytes?,
     };
     let unknown = || io::Error::other("unknown format; remove the file to reset all quotas");
-    let mut rest = bytes.strip_prefix(MAGIC).ok_or_else(unknown)?;
+    let records = bytes.strip_prefix(MAGIC).ok_or_else(unknown)?;
+    let damaged = visit_latest(records, now_us, visit);
+    if damaged > 0 {
+        tracing::warn!(file = %path.display(), bytes = damaged, "ignored a damaged end of the file");
+    }
+    Ok(())
+}
+
+/// Visits the last record of each used bucket. Returns the number of bytes that do not decode.
+fn visit_latest(mut rest: &[u8], now_us: u64, visit: impl FnMut(Record<'_>)) -> usize {
     let mut latest = HashMap::new();
     while let Some((record, after)) = Record::decode(rest) {
         latest.insert(record.name, record);
         rest = after;
     }
-    if !rest.is_empty() {
-        tracing::warn!(file = %path.display(), bytes = rest.len(), "ignored a damaged end of the file");
-    }
     latest
         .into_values()
         .filter(|it| it.expires_us > now_us && !it.state.is_empty())
         .for_each(visit);
-    Ok(())
+    rest.len()
+}
+
+fn encode_all(buckets: &[SavedBucket], saved_us: u64) -> Vec<u8> {
+    let mut records = Vec::new();
+    for SavedBucket { name, lifetime, state } in buckets {
+        let expires_us = saved_us.saturating_add(lifetime.0 / 1_000);
+        Record { saved_us, expires_us, name, state }.encode(&mut records);
+    }
+    records
+}
+
+/// A memory file with the usage that the old process of an upgrade counts while the new one starts.
+pub(super) struct Handover(pub(super) Arc<File>);
+
+impl Handover {
+    pub(super) fn save(&self, buckets: &[SavedBucket], saved_us: u64) -> io::Result<()> {
+        let len = self.0.metadata()?.len();
+        if len > MAX_UNWRITTEN_BYTES as u64 {
+            return Err(io::ErrorKind::FileTooLarge.into());
+        }
+        self.0.write_all_at(&encode_all(buckets, saved_us), len)
+    }
+
+    /// Passes the name, state and age of each bucket to `restore`.
+    pub(super) fn load(
+        &self,
+        now_us: u64,
+        mut restore: impl FnMut(&[u8], &[u8], Nanos),
+    ) -> io::Result<()> {
+        let mut bytes = vec![0; self.0.metadata()?.len() as usize];
+        self.0.read_exact_at(&mut bytes, 0)?;
+        visit_latest(&bytes, now_us, |record| {
+            restore(record.name, record.state, record.age(now_us))
+        });
+        Ok(())
+    }
 }
 
 pub(super) struct QuotaFile {
@@ -98,8 +144,7 @@ impl QuotaFile {
         mut restore: impl FnMut(&[u8], &[u8], Nanos),
     ) -> io::Result<Self> {
         let path = data_dir.join(FILE_NAME);
-        let age = |saved_us: u64| Nanos(now_us.saturating_sub(saved_us).saturating_mul(1_000));
-        read(&path, now_us, |record| restore(record.name, record.state, age(record.saved_us)))
+        read(&path, now_us, |record| restore(record.name, record.state, record.age(now_us)))
             .map_err(|error| {
                 io::Error::new(error.kind(), format!("{}: {error}", path.display()))
             })?;
@@ -107,11 +152,7 @@ impl QuotaFile {
     }
 
     pub(super) fn save(&mut self, buckets: &[SavedBucket], saved_us: u64) {
-        let mut records = Vec::new();
-        for SavedBucket { name, lifetime, state } in buckets {
-            let expires_us = saved_us.saturating_add(lifetime.0 / 1_000);
-            Record { saved_us, expires_us, name, state }.encode(&mut records);
-        }
+        let records = encode_all(buckets, saved_us);
         if self.writer.is_none() {
             let (path, (sender, saves)) =
                 (self.path.clone(), mpsc::sync_channel(MAX_WAITING_SAVES));

@@ -2,6 +2,9 @@
 //!
 //! A link carries messages in one direction: each node dials the nodes that it sends to, and only
 //! reads the links that it accepts. Two nodes therefore never have to agree on a link.
+//!
+//! The exception is a *guest*, the old process of an upgrade. It no longer has the peer port, so the
+//! members respond on the links that it dials.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -15,6 +18,7 @@ use crate::driver::{ConnKey, Driver, Event, Payload, Tls, Wait, Waker};
 use crate::peer::{IncomingLink, PeerDirectory};
 
 const PREFACE: Preface = Preface { kind: LinkKind::LIMITS, version: 1 };
+const GUEST_PREFACE: Preface = Preface { kind: LinkKind::LIMITS, version: 2 };
 /// Links to and from a node that has sent nothing for this long are closed.
 const IDLE_TIMEOUT: Nanos = Nanos(3 * Nanos::SECOND.0);
 const REDIAL_INTERVAL: Nanos = Nanos(100 * Nanos::MILLISECOND.0);
@@ -25,15 +29,57 @@ const MAX_EXTRA_LINKS: usize = 64;
 
 pub(super) enum LinkEvent {
     Message(MemberId, Message),
+    /// A message whose response goes to [`Links::reply`].
+    FromGuest(ConnKey, Message),
     Failed(MemberId),
+}
+
+/// The buffers of one link.
+#[derive(Default)]
+struct Stream {
+    /// Whether the handshake is done and no send is in progress.
+    is_writable: bool,
+    unsent: Vec<u8>,
+    unread: Vec<u8>,
+}
+
+impl Stream {
+    fn push(&mut self, message: &Message) {
+        // Copies leave room for heartbeats and responses, whose loss would look like a dead node.
+        let is_copy = matches!(message, Message::Copy(..));
+        if self.unsent.len() < if is_copy { MAX_UNSENT_BYTES / 2 } else { MAX_UNSENT_BYTES } {
+            message.encode(&mut self.unsent);
+        }
+    }
+
+    fn flush(&mut self, driver: &mut impl Driver, key: ConnKey) {
+        if self.is_writable && !self.unsent.is_empty() {
+            let payload = Payload::new(std::mem::take(&mut self.unsent), Vec::new());
+            self.is_writable = driver.send(key, payload).is_some();
+        }
+    }
+
+    /// Decodes the complete frames. Returns `None` if one is malformed.
+    fn receive(&mut self, bytes: &[u8], mut deliver: impl FnMut(Message)) -> Option<()> {
+        self.unread.extend_from_slice(bytes);
+        let mut rest = &self.unread[..];
+        while let Some((len, body)) = rest.split_first_chunk() {
+            let len = Some(u32::from_le_bytes(*len) as usize);
+            let len = len.filter(|len| *len <= MAX_FRAME_BYTES)?;
+            let Some((frame, after)) = body.split_at_checked(len) else { break };
+            deliver(Message::decode(frame)?);
+            rest = after;
+        }
+        let consumed = self.unread.len() - rest.len();
+        self.unread.drain(..consumed);
+        Some(())
+    }
 }
 
 #[derive(Default)]
 struct Outgoing {
     conn: Option<ConnKey>,
-    /// Whether the handshake is done and no send is in progress.
-    is_writable: bool,
-    unsent: Vec<u8>,
+    stream: Stream,
     next_dial: Nanos,
     /// When the link was dialled, or its node last sent something.
     alive: Nanos,
@@ -42,7 +88,8 @@ struct Outgoing {
 struct Incoming {
     /// `None` during the handshake.
     member: Option<MemberId>,
-    unread: Vec<u8>,
+    is_guest: bool,
+    stream: Stream,
     heard: Nanos,
 }
 
@@ -51,7 +98,8 @@ pub(super) struct Links {
     outgoing: BTreeMap<MemberId, Outgoing>,
     incoming: HashMap<ConnKey, Incoming>,
     pub(super) events: Vec<LinkEvent>,
-    is_isolated: bool,
+    /// The kind of the links that this process dials.
+    preface: Preface,
 }
 
 impl Links {
@@ -62,7 +110,7 @@ impl Links {
             outgoing: BTreeMap::new(),
             incoming: HashMap::new(),
             events: Vec::new(),
-            is_isolated: false,
+            preface: PREFACE,
         })
     }
 
@@ -75,28 +123,33 @@ impl Links {
     }
 
     pub(super) fn accept(&mut self, directory: &PeerDirectory, link: IncomingLink, now: Nanos) {
-        if link.preface == PREFACE
+        let is_guest = link.preface == GUEST_PREFACE;
+        if (is_guest || link.preface == PREFACE)
             && self.incoming.len() < directory.members.len() + MAX_EXTRA_LINKS
             && let Ok(key) = directory.accept(&mut self.driver, link.socket)
         {
-            self.incoming.insert(key, Incoming { member: None, unread: Vec::new(), heard: now });
+            self.incoming.insert(
+                key,
+                Incoming { member: None, is_guest, stream: Stream::default(), heard: now },
+            );
         }
     }
 
-    /// Closes all links. Further dials fail.
-    pub(super) fn isolate(&mut self) {
-        self.is_isolated = true;
+    /// Closes all links. Further ones are dialled as a guest.
+    pub(super) fn become_guest(&mut self) {
+        self.preface = GUEST_PREFACE;
         let outgoing = std::mem::take(&mut self.outgoing).into_values().filter_map(|it| it.conn);
         let incoming = std::mem::take(&mut self.incoming).into_keys();
         outgoing.chain(incoming).for_each(|key| self.driver.close(key));
     }
 
     pub(super) fn send(&mut self, to: MemberId, message: &Message) {
-        let link = self.outgoing.entry(to).or_default();
-        // Copies leave room for heartbeats and responses, whose loss would look like a dead node.
-        let is_copy = matches!(message, Message::Copy(..));
-        if link.unsent.len() < if is_copy { MAX_UNSENT_BYTES / 2 } else { MAX_UNSENT_BYTES } {
-            message.encode(&mut link.unsent);
+        self.outgoing.entry(to).or_default().stream.push(message);
+    }
+
+    pub(super) fn reply(&mut self, guest: ConnKey, message: &Message) {
+        if let Some(link) = self.incoming.get_mut(&guest) {
+            link.stream.push(message);
         }
     }
 
@@ -109,11 +162,13 @@ impl Links {
 
     /// Closes dead links, dials missing ones, and sends.
     pub(super) fn flush(&mut self, directory: &PeerDirectory, now: Nanos) {
-        let Self { driver, outgoing, incoming, events, is_isolated } = self;
+        let Self { driver, outgoing, incoming, events, preface } = self;
         incoming.retain(|key, link| {
             let is_member = link.member.is_none_or(|it| directory.members.contains_key(&it));
             let is_kept = is_member && now.since(link.heard) < IDLE_TIMEOUT;
-            if !is_kept {
+            if is_kept {
+                link.stream.flush(driver, *key);
+            } else {
                 driver.close(*key);
             }
             is_kept
@@ -125,21 +180,18 @@ impl Links {
                 return false;
             }
             if link.conn.is_none() && now >= link.next_dial {
-                if link.unsent.is_empty() {
+                if link.stream.unsent.is_empty() {
                     return false;
                 }
-                if !*is_isolated {
-                    link.conn = directory.dial(driver, *member, PREFACE).ok();
-                }
+                link.conn = directory.dial(driver, *member, *preface).ok();
                 (link.alive, link.next_dial) = (now, now.after(REDIAL_INTERVAL));
                 if link.conn.is_none() {
-                    link.unsent.clear();
+                    link.stream.unsent.clear();
                     events.push(LinkEvent::Failed(*member));
                 }
             }
-            if let Some(key) = link.conn.filter(|_| link.is_writable && !link.unsent.is_empty()) {
-                let payload = Payload::new(std::mem::take(&mut link.unsent), Vec::new());
-                link.is_writable = driver.send(key, payload).is_some();
+            if let Some(key) = link.conn {
+                link.stream.flush(driver, key);
             }
             true
         });
@@ -153,7 +205,7 @@ impl Links {
         for event in events {
             let Some(key) = event.conn() else { continue };
             if !self.incoming.contains_key(&key) {
-                self.outgoing_event(key, &event, directory);
+                self.outgoing_event(key, event, directory, now);
             } else if self.incoming_event(key, event, directory, now).is_none() {
                 self.incoming.remove(&key);
                 self.driver.close(key);
@@ -162,14 +214,31 @@ impl Links {
         Ok(())
     }
 
-    fn outgoing_event(&mut self, key: ConnKey, event: &Event, directory: &PeerDirectory) {
+    fn outgoing_event(
+        &mut self,
+        key: ConnKey,
+        event: Event,
+        directory: &PeerDirectory,
+        now: Nanos,
+    ) {
         let found = self.outgoing.iter_mut().find(|(_, link)| link.conn == Some(key));
         let Some((&member, link)) = found else { return };
-        link.is_writable = match event {
-            Event::Connected(_) => directory.authenticate(&self.driver, key) == Some(member),
-            event => matches!(event, Event::Sent(..)),
+        let is_open = match event {
+            Event::Connected(_) if directory.authenticate(&self.driver, key) != Some(member) => {
+                false
+            }
+            Event::Connected(_) | Event::Sent(..) => {
+                link.stream.is_writable = true;
+                true
+            }
+            Event::Received(_, buffer) if self.preface == GUEST_PREFACE => {
+                link.alive = now;
+                let deliver = |message| self.events.push(LinkEvent::Message(member, message));
+                link.stream.receive(self.driver.bytes(buffer), deliver).is_some()
+            }
+            _ => false,
         };
-        if !link.is_writable {
+        if !is_open {
             self.driver.close(key);
             *link = Outgoing { next_dial: link.next_dial, ..Outgoing::default() };
             self.events.push(LinkEvent::Failed(member));
@@ -187,21 +256,21 @@ impl Links {
         let link = self.incoming.get_mut(&key)?;
         link.heard = now;
         match event {
-            Event::Connected(_) => link.member = Some(directory.authenticate(&self.driver, key)?),
+            Event::Connected(_) => {
+                link.member = Some(directory.authenticate(&self.driver, key)?);
+                link.stream.is_writable = true;
+            }
+            Event::Sent(..) => link.stream.is_writable = true,
+            Event::Received(_, buffer) if link.is_guest => {
+                let deliver = |message| self.events.push(LinkEvent::FromGuest(key, message));
+                link.member
+                    .and_then(|_| link.stream.receive(self.driver.bytes(buffer), deliver))?;
+            }
             Event::Received(_, buffer) => {
                 let member = link.member?;
                 self.outgoing.entry(member).and_modify(|outgoing| outgoing.alive = now);
-                link.unread.extend_from_slice(self.driver.bytes(buffer));
-                let mut rest = &link.unread[..];
-                while let Some((len, body)) = rest.split_first_chunk() {
-                    let len = Some(u32::from_le_bytes(*len) as usize);
-                    let len = len.filter(|len| *len <= MAX_FRAME_BYTES)?;
-                    let Some((frame, after)) = body.split_at_checked(len) else { break };
-                    self.events.push(LinkEvent::Message(member, Message::decode(frame)?));
-                    rest = after;
-                }
-                let consumed = link.unread.len() - rest.len();
-                link.unread.drain(..consumed);
+                let deliver = |message| self.events.push(LinkEvent::Message(member, message));
+                link.stream.receive(self.driver.bytes(buffer), deliver)?;
             }
             _ => return None,
         }

@@ -1,5 +1,6 @@
 //! The thread of the limit service, and the handle that the rest of the node has to it.
 
+use std::fs::File;
 use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -11,7 +12,7 @@ use shards::link::MemberId;
 use shards::time::{Nanos, Now};
 
 use super::delegation::{Delegate, Delegated, Delegation};
-use super::file::QuotaFile;
+use super::file::{Handover, QuotaFile};
 use super::links::{LinkEvent, Links};
 use super::port::{Command, LimitPort, PortState, Requests, Responses};
 use crate::driver::{Wait, Waker};
@@ -24,7 +25,9 @@ use crate::publish::{Publisher, Subscriber};
 const RING_CAPACITY: usize = 1_024;
 /// Incoming links that may wait for the thread.
 const WAITING_LINKS: usize = 256;
-const DETACH_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
+const UPGRADE_STEP_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
+/// How long operations on other nodes may take to complete before the links close.
+const QUIESCE_TIMEOUT: Nanos = Nanos(250 * Nanos::MILLISECOND.0);
 
 /// The settings of the limit service.
 pub struct LimitServiceSetup {
@@ -42,11 +45,17 @@ pub struct LimitServiceSetup {
     pub is_rejoining: bool,
 }
 
+/// The part of an upgrade that the service's thread carries out.
+enum UpgradeStep {
+    Detach(Handover),
+    Inherit(Handover),
+}
+
 #[derive(Default)]
 struct Shared {
     is_closing: AtomicBool,
-    /// Signalled when the thread has carried out [`LimitService::detach`].
-    detach: Mutex<Option<mpsc::Sender<()>>>,
+    /// The next step, and the channel that reports its end.
+    upgrade_step: Mutex<Option<(UpgradeStep, mpsc::Sender<()>)>>,
     round_trip_ns: AtomicU64,
     delegation: Arc<Delegation>,
 }
@@ -126,13 +135,25 @@ impl LimitService {
         Nanos(self.shared.round_trip_ns.load(Ordering::Relaxed))
     }
 
-    /// Saves the quotas and leaves their file and the other nodes to a new process. The service
-    /// continues to decide on its own.
-    pub fn detach(&self) {
-        let (done, detached) = mpsc::channel();
-        *self.shared.detach.lock().unwrap_or_else(PoisonError::into_inner) = Some(done);
+    /// Saves the quotas, and leaves their file and the node's place in the cluster to a new process.
+    ///
+    /// The members then decide cluster limits for this process. The usage of its other quotas goes
+    /// to the memory file `handover`, for [`Self::inherit`].
+    pub fn detach(&self, handover: Arc<File>) {
+        self.perform(UpgradeStep::Detach(Handover(handover)));
+    }
+
+    /// Adds the usage that the previous process has counted since its [`Self::detach`].
+    pub fn inherit(&self, handover: Arc<File>) {
+        self.perform(UpgradeStep::Inherit(Handover(handover)));
+    }
+
+    fn perform(&self, step: UpgradeStep) {
+        let (done, performed) = mpsc::channel();
+        *self.shared.upgrade_step.lock().unwrap_or_else(PoisonError::into_inner) =
+            Some((step, done));
         self.waker.wake();
-        let _ = detached.recv_timeout(DETACH_TIMEOUT);
+        let _ = performed.recv_timeout(UPGRADE_STEP_TIMEOUT);
     }
 
     /// Saves the quotas and ends the thread.
@@ -162,6 +183,8 @@ struct Worker {
     directory: Subscriber<PeerDirectory>,
     members: Vec<MemberId>,
     file: Option<QuotaFile>,
+    /// Replaces `file` after [`LimitService::detach`].
+    handover: Option<Handover>,
     shared: Arc<Shared>,
 }
 
@@ -183,25 +206,88 @@ impl Worker {
             setup.data_dir.map(|dir| QuotaFile::open(&dir, now.wall_us, restore)).transpose()?;
         let (config, directory) = (setup.config, setup.directory.subscribe());
         let members = directory.get().members.keys().copied().collect();
-        Ok(Self { coordinator, lanes, links, incoming, config, directory, members, file, shared })
+        Ok(Self {
+            coordinator,
+            lanes,
+            links,
+            incoming,
+            config,
+            directory,
+            members,
+            file,
+            handover: None,
+            shared,
+        })
     }
 
     fn run(mut self) {
         while !self.shared.is_closing.load(Ordering::Acquire) {
-            let detach = self.shared.detach.lock().unwrap_or_else(PoisonError::into_inner).take();
-            if let Some(done) = detach {
-                self.close_file();
-                self.links.isolate();
+            let step =
+                self.shared.upgrade_step.lock().unwrap_or_else(PoisonError::into_inner).take();
+            if let Some((step, done)) = step {
+                self.perform(step);
                 let _ = done.send(());
             }
             let wait = self.turn(self.links.now());
-            if let Err(error) = self.links.poll(wait, self.directory.get()) {
-                // Requests wait for this thread, so it continues without other nodes.
-                tracing::error!(%error, "the limit service cannot poll its links");
-                std::thread::sleep(std::time::Duration::from_millis(10));
+            self.poll(wait);
+        }
+        self.turn(self.links.now()); // the last requests have released their slots
+        self.quiesce();
+        self.close_file();
+    }
+
+    fn poll(&mut self, wait: Wait) {
+        if let Err(error) = self.links.poll(wait, self.directory.get()) {
+            // Requests wait for this thread, so it continues without other nodes.
+            tracing::error!(%error, "the limit service cannot poll its links");
+            std::thread::sleep(std::time::Duration::from_millis(10));
+        }
+    }
+
+    fn perform(&mut self, step: UpgradeStep) {
+        match step {
+            UpgradeStep::Detach(handover) => {
+                self.quiesce();
+                self.close_file();
+                self.handover = Some(handover);
+                self.links.become_guest();
+                self.coordinator.become_guest(self.links.now());
+            }
+            UpgradeStep::Inherit(handover) => {
+                let now = self.links.now();
+                let inherit = |name: &[u8], state: &[u8], age| {
+                    self.coordinator.inherit(name, state, age, now)
+                };
+                if let Err(error) = handover.load(now.wall_us, inherit) {
+                    tracing::warn!(%error, "the usage of quotas during the upgrade is lost");
+                }
             }
         }
-        self.close_file();
+    }
+
+    /// Completes the operations in flight, and takes no new ones. A lost response would leak a slot.
+    fn quiesce(&mut self) {
+        let deadline = self.links.now().mono.after(QUIESCE_TIMEOUT);
+        while !self.coordinator.is_quiet() && self.links.now().mono < deadline {
+            self.poll(Wait::AtMost(Nanos::MILLISECOND.0));
+            let now = self.links.now();
+            self.handle_link_events(now);
+            self.handle_output(now);
+        }
+    }
+
+    fn handle_link_events(&mut self, now: Now) {
+        for event in std::mem::take(&mut self.links.events) {
+            match event {
+                LinkEvent::Message(from, message) => self.coordinator.receive(from, message, now),
+                LinkEvent::FromGuest(guest, message) => {
+                    if let Some(response) = self.coordinator.respond(message, now) {
+                        self.links.reply(guest, &response);
+                    }
+                }
+                LinkEvent::Failed(member) => self.coordinator.link_failed(member, now),
+            }
+        }
     }
 
     fn close_file(&mut self) {
@@ -220,12 +306,7 @@ impl Worker {
         while let Ok(link) = self.incoming.try_recv() {
             self.links.accept(self.directory.get(), link, now.mono);
         }
-        for event in std::mem::take(&mut self.links.events) {
-            match event {
-                LinkEvent::Message(from, message) => self.coordinator.receive(from, message, now),
-                LinkEvent::Failed(member) => self.coordinator.link_failed(member, now),
-            }
-        }
+        self.handle_link_events(now);
         for shard in 0..self.lanes.len() {
             for _ in 0..RING_CAPACITY {
                 let Some(requests) = self.lanes[shard].requests.pop() else { break };
@@ -276,6 +357,11 @@ impl Worker {
                 Output::Save(buckets) => {
                     if let Some(file) = &mut self.file {
                         file.save(&buckets, now.wall_us);
+                    } else if let Some(Err(error)) =
+                        self.handover.as_ref().map(|it| it.save(&buckets, now.wall_us))
+                    {
+                        tracing::warn!(%error, "further usage of quotas is not passed to the new process");
+                        self.handover = None;
                     }
                 }
                 Output::Reachable(node, true) => {

@@ -84,6 +84,11 @@ impl Policies {
         self.rules.get(index).filter(|rule| !self.managed.is_empty() && rule.is_managed())
     }
 
+    /// The rules of all managed limits.
+    pub(super) fn managed_rules(&self) -> impl Iterator<Item = &LimitRule> {
+        self.managed.values().map(|index| &self.rules[*index])
+    }
+
     /// The names of the limits whose buckets the shards keep.
     pub(super) fn plain_limits(&self) -> impl Iterator<Item = &[u8]> {
         self.rates.iter().map(|(name, _)| &**name).filter(|name| !self.managed.contains_key(*name))

@@ -97,6 +97,8 @@ pub struct LimitRule {
     pub is_dry_run: bool,
     /// Whether tokens are returned if a later limit rejects the request.
     pub is_all_or_nothing: bool,
+    /// Whether one token left admits a request of any cost. The excess becomes debt.
+    pub has_overdraft: bool,
     /// Quotas by bucket name. `None` exempts the bucket.
     pub overrides: BTreeMap<Box<[u8]>, Option<Quota>>,
 }
@@ -108,6 +110,7 @@ impl LimitRule {
             || self.scope != Scope::Node
             || self.is_dry_run
             || self.is_all_or_nothing
+            || self.has_overdraft
             || !self.overrides.is_empty()
     }
 

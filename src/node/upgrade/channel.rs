@@ -68,6 +68,8 @@ pub(super) enum Message {
     },
     /// Carries a memory file with the keys of one shard.
     Keys,
+    /// Carries a memory file with the usage of quotas during the upgrade.
+    Quotas,
     /// The last message of the old process.
     Start(Offer),
     /// The new process has accepted flags and configuration.

@@ -18,7 +18,7 @@ use shards::settings::Settings;
 
 use super::channel::{Offer, Purpose, SharedSocket};
 use super::requests::{Event, Requests, respond};
-use super::successor::{Launch, memory_file};
+use super::successor::{Launch, MemoryFiles, memory_file};
 use super::{StartError, UpgradeError};
 use crate::node::mesh::MeshInbox;
 use crate::node::scheduler::Jobs;
@@ -104,11 +104,13 @@ impl RunningNode {
         tracing::info!("upgrade: checking {}", program.display());
         let offer = self.offer(Purpose::Check);
         let sockets = [self.sockets.clone(), self.orders.listeners()].concat();
-        if let Err(cause) = self.launch(offer, &sockets, &[]) {
+        if let Err(cause) = self.launch(offer, &sockets, &MemoryFiles::default()) {
             return Err(UpgradeError::Rejected { program, cause });
         }
         self.check_preconditions()?;
-        let mut keys = self.create_key_files()?;
+        let quotas = Arc::new(memory_file("quotas")?);
+        let mut files =
+            MemoryFiles { keys: self.create_key_files()?, quotas: Some(quotas.clone()) };
 
         // From here on, this process cannot take its keys back.
         self.jobs.close_for_upgrade();
@@ -116,15 +118,15 @@ impl RunningNode {
         self.plane.step_down();
         let export_error = self.release_cache()?;
         if export_error.is_some() {
-            keys.clear();
+            files.keys.clear();
         }
         let (offer, rollback) = (self.offer(Purpose::Upgrade), self.offer(Purpose::Rollback));
-        let sockets = self.release_data_directory();
+        let sockets = self.release_data_directory(quotas);
         let loss = export_error.or(self.storage.journal.failure().map(str::to_owned));
-        let outcome = match self.launch(offer, &sockets, &keys) {
+        let outcome = match self.launch(offer, &sockets, &files) {
             Ok(pid) => Ok((pid, None)),
             Err(StartError::Interrupted) => Err(UpgradeError::ShuttingDown),
-            Err(new) => match self.launch(rollback, &sockets, &keys) {
+            Err(new) => match self.launch(rollback, &sockets, &files) {
                 Ok(pid) => Ok((pid, Some(new))),
                 Err(StartError::Interrupted) => Err(UpgradeError::ShuttingDown),
                 Err(previous) => Err(UpgradeError::NoSuccessor { new, previous }),
@@ -161,9 +163,9 @@ impl RunningNode {
         &self,
         offer: Offer,
         sockets: &[SharedSocket],
-        keys: &[Arc<File>],
+        files: &MemoryFiles,
     ) -> Result<u32, StartError> {
-        Launch { offer, sockets, keys, is_interrupted: &|| self.is_stopping() }.run()
+        Launch { offer, sockets, files, is_interrupted: &|| self.is_stopping() }.run()
     }
 
     /// One memory file for each shard, unless the journal or other nodes have the keys.
@@ -194,7 +196,7 @@ impl RunningNode {
     }
 
     /// Stops all writers of the data directory and unlocks it. Returns all listeners of the node.
-    fn release_data_directory(&mut self) -> Vec<SharedSocket> {
+    fn release_data_directory(&mut self, quotas: Arc<File>) -> Vec<SharedSocket> {
         self.admin.stop_accepting();
         let peer_port = self.plane.release().map(|listener| SharedSocket {
             label: SharedSocket::PEER.into(),
@@ -202,7 +204,7 @@ impl RunningNode {
         });
         let mut sockets = std::mem::take(&mut self.sockets);
         sockets.extend(self.orders.stop_reloading().into_iter().chain(peer_port));
-        self.limits.detach();
+        self.limits.detach(quotas);
         self.journal.take().into_iter().for_each(Journal::close);
         self.storage.without_keys = None;
         set_phase(&self.shards, UpgradePhase::DropKeys);

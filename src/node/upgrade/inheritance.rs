@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use dataplane::limits::LimitService;
 use dataplane::shard::{ShardHandle, UpgradePhase};
 use dataplane::storage::loading::Homes;
 use dataplane::storage::transfer;
@@ -36,6 +37,7 @@ pub(crate) struct Inheritance {
     pub(crate) sockets: Vec<SharedSocket>,
     /// The keys of a node without a journal.
     keys: Vec<File>,
+    quotas: Option<Arc<File>>,
 }
 
 impl Inheritance {
@@ -49,6 +51,7 @@ impl Inheritance {
                     inherited.sockets.push(SharedSocket { label, fd: Arc::new(fd) });
                 }
                 (Message::Keys, Some(fd)) => inherited.keys.push(fd.into()),
+                (Message::Quotas, Some(fd)) => inherited.quotas = Some(Arc::new(fd.into())),
                 (Message::Listener { .. } | Message::Keys, None) => {
                     return Err(io::Error::other("too few file descriptors; raise `ulimit -n`"));
                 }
@@ -122,7 +125,13 @@ impl Inheritance {
     }
 
     /// Lets the shards accept, once routes to the mesh have their instances.
-    pub(crate) fn take_over(&self, shards: &ShardThreads, mesh: &MeshInbox, orders: &Orders) {
+    pub(crate) fn take_over(
+        &self,
+        shards: &ShardThreads,
+        mesh: &MeshInbox,
+        orders: &Orders,
+        limits: &LimitService,
+    ) {
         let Some(offer) = self.offer() else { return };
         mesh.set_upgrade_phase(UpgradePhase::Standby);
         if offer.has_mesh {
@@ -133,6 +142,7 @@ impl Inheritance {
             orders.follow_names();
             orders.listeners(); // returns when the control thread serves the instances
         }
+        self.quotas.iter().for_each(|quotas| limits.inherit(quotas.clone()));
         set_phase(shards, UpgradePhase::Serve);
         mesh.set_upgrade_phase(UpgradePhase::Serve);
     }

@@ -29,7 +29,7 @@ const MAX_QUOTED_BYTES: usize = 1_024;
 pub(super) struct Launch<'a> {
     pub(super) offer: Offer,
     pub(super) sockets: &'a [SharedSocket],
-    pub(super) keys: &'a [Arc<File>],
+    pub(super) files: &'a MemoryFiles,
     /// Whether the node is shutting down.
     pub(super) is_interrupted: &'a dyn Fn() -> bool,
 }
@@ -41,6 +41,14 @@ struct Successor {
     /// Standard error of a check.
     output: Option<File>,
     is_ready: bool,
+}
+
+/// The state that passes to a new process in memory.
+#[derive(Debug, Default)]
+pub(super) struct MemoryFiles {
+    /// The keys of each shard, on a node without a journal.
+    pub(super) keys: Vec<Arc<File>>,
+    pub(super) quotas: Option<Arc<File>>,
 }
 
 pub(super) fn memory_file(name: &str) -> io::Result<File> {
@@ -85,7 +93,10 @@ impl Launch<'_> {
         for SharedSocket { label, fd } in self.sockets {
             channel.send(&Message::Listener { label: label.clone() }, Some(fd.as_fd()))?;
         }
-        for file in self.keys {
+        if let Some(file) = &self.files.quotas {
+            channel.send(&Message::Quotas, Some(file.as_fd()))?;
+        }
+        for file in &self.files.keys {
             channel.send(&Message::Keys, Some(file.as_fd()))?;
         }
         channel.send(&Message::Start(self.offer.clone()), None)

@@ -8,6 +8,7 @@ use support::commands::{apply, apply_soon, must, refused, run_with};
 use support::http_client::HttpClient;
 use support::http_node::{Folder, counter, manifests};
 use support::http_server::Upstream;
+use support::upgrade::Installation;
 use support::{Node, Options, eventually, resp};
 
 use crate::control::control_plane::{settled, token};
@@ -60,17 +61,38 @@ fn with_fresh_keys(what: &str, check: impl Fn(&str) -> bool) {
     });
 }
 
-#[test]
-fn three_nodes_share_one_limit_and_survive_the_loss_of_one() {
-    let (folder, upstream, mut nodes) = (Folder::new(), Upstream::start(), Vec::<Node>::new());
+fn three_nodes(folder: &Folder, adjust: impl Fn(Options) -> Options) -> Vec<Node> {
+    let mut nodes = Vec::<Node>::new();
     for n in 0..3 {
-        let mut options = options(&folder, &n.to_string(), n + 1).arg("--peer").arg("127.0.0.1:0");
+        let mut options = options(folder, &n.to_string(), n + 1).arg("--peer").arg("127.0.0.1:0");
         if let Some(first) = nodes.first() {
             options = options.arg("--join").arg(token(first));
         }
-        nodes.push(Node::start_with(options));
+        nodes.push(Node::start_with(adjust(options)));
     }
     settled(&nodes[0], 3);
+    nodes
+}
+
+/// Empties 20 buckets of the limit `strict`, and waits for their copies.
+fn use_up(node: &Node, folder: &Folder, burst: u32) -> Vec<String> {
+    let buckets: Vec<String> = (10..30).map(|n| format!("strict:spent-{n}")).collect();
+    for bucket in &buckets {
+        // A request to a slow home is repeated at the next node, which may know of the first one.
+        eventually("the bucket is spent", SOON, || throttle(node, bucket, burst).1 == 0);
+    }
+    eventually("two nodes have saved each bucket", SOON, || {
+        let read = |n| std::fs::read(folder.path(&format!("{n}/quotas"))).unwrap_or_default();
+        let files = [0, 1, 2].map(|n| String::from_utf8_lossy(&read(n)).into_owned());
+        buckets.iter().all(|bucket| files.iter().filter(|file| file.contains(bucket)).count() >= 2)
+    });
+    buckets
+}
+
+#[test]
+fn three_nodes_share_one_limit_and_survive_the_loss_of_one() {
+    let (folder, upstream) = (Folder::new(), Upstream::start());
+    let mut nodes = three_nodes(&folder, |options| options);
     let strict =
         "limits: [{name: strict, rate: 10, period: 1000h, scope: cluster, key: ['query:k']}]";
     let eventual =
@@ -100,21 +122,47 @@ fn three_nodes_share_one_limit_and_survive_the_loss_of_one() {
     let explained = must(nodes[1].admin, &["limit", "explain", "strict"]);
     assert!(explained.contains("3 node(s)") && explained.contains("at most 11 + "), "{explained}");
 
-    let buckets: Vec<String> = (10..30).map(|n| format!("strict:spent-{n}")).collect();
-    for bucket in &buckets {
-        // A request to a slow home is repeated at the next node, which may know of the first one.
-        eventually("the bucket is spent", SOON, || throttle(&nodes[0], bucket, 10).1 == 0);
-    }
-    eventually("two nodes have saved each bucket", SOON, || {
-        let read = |n| std::fs::read(folder.path(&format!("{n}/quotas"))).unwrap_or_default();
-        let files = [0, 1, 2].map(|n| String::from_utf8_lossy(&read(n)).into_owned());
-        buckets.iter().all(|bucket| files.iter().filter(|file| file.contains(bucket)).count() >= 2)
-    });
+    let buckets = use_up(&nodes[0], &folder, 10);
     nodes.remove(0).signal(Signal::KILL);
     for bucket in &buckets {
         eventually("the usage is known", SOON, || throttle(&nodes[0], bucket, 0).1 == 0);
     }
     (0..20).for_each(|n| assert_eq!(status(&nodes[n % 2], &format!("/bytes/1?k=new-{n}")), 200));
+}
+
+#[test]
+fn quotas_hold_while_a_node_is_upgraded() {
+    let (folder, upstream, installation) = (Folder::new(), Upstream::start(), Installation::new());
+    let nodes = three_nodes(&folder, |options| installation.options(options));
+    let limits = "limits: [\
+        {name: strict, algorithm: slidingWindow, rate: 100000, period: 1000h, scope: cluster, key: ['query:k']}, \
+        {name: local, algorithm: slidingLog, rate: 1, period: 24h, key: ['query:k'], \
+         overrides: [{values: [''], exempt: true}]}]";
+    apply_soon(nodes[0].admin, &route_with(&upstream, limits));
+    for node in &nodes {
+        eventually("the route is served", SOON, || status(node, "/bytes/1") == 200);
+    }
+    let buckets = use_up(&nodes[0], &folder, 100_000);
+
+    // The first start only checks the flags. The second one waits for the test.
+    installation.install_script(&format!(
+        "cd '{}'; [ -e checked ] && touch started && for n in $(seq 500); do [ -e go ] || sleep 0.05; done\n\
+         touch checked; cd - > /dev/null; exec \"$REAL\" \"$@\"",
+        folder.path("").display()
+    ));
+    let admin = nodes[0].admin;
+    let upgrade = std::thread::spawn(move || must(admin, &["upgrade"]));
+    eventually("the old process has left the cluster", SOON, || folder.path("started").exists());
+    assert_eq!(status(&nodes[0], "/bytes/1?k=during"), 200);
+    for key in buckets.iter().map(|bucket| &bucket["strict:".len()..]) {
+        eventually("the old process knows the usage", SOON, || {
+            let response = HttpClient::connect(nodes[0].http[0]).get(&format!("/bytes/1?k={key}"));
+            response.field("ratelimit").is_some_and(|it| it.starts_with("\"strict\";r=0;"))
+        });
+    }
+    folder.write("go", "");
+    upgrade.join().expect("the upgrade succeeds");
+    assert_eq!(throttle(&nodes[0], "local:during", 0).1, 0);
 }
 
 #[test]
@@ -206,6 +254,7 @@ fn routes_return_tokens_and_slots_and_dry_runs_only_count() {
 
     for (limit, problem) in [
         ("consistency: eventual", "needs scope: cluster"),
+        ("algorithm: concurrency, overdraft: true", "needs tokenBucket"),
         ("period: day", "need algorithm: fixedWindow"),
         ("algorithm: slidingWindow, burst: 2", "only the algorithm tokenBucket"),
         ("algorithm: fixedWindow, period: day, timeZone: Mars", "expected a time zone"),

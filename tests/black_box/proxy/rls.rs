@@ -25,6 +25,12 @@ spec:
   limits:
   - {name: log, algorithm: slidingLog, rate: 5, period: 1h}
   - {name: slots, algorithm: concurrency, rate: 1, period: 1h}
+---
+apiVersion: corelane.dev/v1
+kind: RateLimitPolicy
+metadata: {name: budget}
+spec:
+  limits: [{name: budget, algorithm: slidingWindow, rate: 100, period: 1000h, overdraft: true}]
 ";
 
 /// A node with three shards, so that most buckets are on another one than the connection.

@@ -3,7 +3,7 @@
 use base::rate::MOST_TOKENS;
 
 use crate::resources::formats::{ANY, LIMIT, LIMIT_KEY, LIMIT_PERIOD, NAME, SECTION};
-use crate::resources::schema::{FieldType, Kind, one_of, optional, required, with_default};
+use crate::resources::schema::{FieldType, Format, Kind, one_of, optional, required, with_default};
 
 static TARGET: FieldType = FieldType::Object(&[
     with_default(
@@ -32,10 +32,14 @@ static TARGET: FieldType = FieldType::Object(&[
 
 const TOKENS: FieldType = FieldType::Whole { least: 1, most: MOST_TOKENS.0 as u64 };
 
+/// A value of a key. That of a missing header or query parameter is empty.
+static KEY_VALUE: Format =
+    Format { expect: ANY.expect, accepts: |text| text.is_empty() || (ANY.accepts)(text) };
+
 static OVERRIDE: FieldType = FieldType::Object(&[
     required(
         "values",
-        FieldType::List { of: &FieldType::Text(&ANY), least: 1 },
+        FieldType::List { of: &FieldType::Text(&KEY_VALUE), least: 1 },
         "Selects the bucket: one value for each part of the limit's key.",
     ),
     optional("rate", TOKENS, "Replaces the limit's rate."),
@@ -110,6 +114,12 @@ static LIMIT_FIELDS: FieldType = FieldType::Object(&[
         "Prefix length that groups IPv6 addresses in client.address.",
     ),
     with_default("cost", "1", TOKENS, "Tokens that a request takes, at most the burst."),
+    with_default(
+        "overdraft",
+        "false",
+        FieldType::Bool,
+        "Admits a request of any cost while a token is left. The excess becomes debt.",
+    ),
 ]);
 
 pub(super) static KIND: Kind = Kind {

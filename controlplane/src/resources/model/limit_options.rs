@@ -60,6 +60,10 @@ pub(super) fn read(
         let problem = "concurrency limits and allOrNothing return tokens, which needs strict";
         reject(reader, path, node, "consistency", problem);
     }
+    let has_overdraft = is_true(node, "overdraft");
+    if has_overdraft && matches!(algorithm, Algorithm::SlidingLog | Algorithm::Concurrency) {
+        reject(reader, path, node, "overdraft", "needs tokenBucket, slidingWindow or fixedWindow");
+    }
     check_numbers(path, node, algorithm, reader);
     LimitOptions {
         algorithm,
@@ -68,6 +72,7 @@ pub(super) fn read(
         overrides: overrides(path, node, limit, reader),
         is_dry_run: is_true(spec, "dryRun"),
         is_all_or_nothing,
+        has_overdraft,
     }
 }
 

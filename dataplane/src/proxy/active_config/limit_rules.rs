@@ -61,6 +61,7 @@ pub(super) fn rule_of(limit: LimitView<'_>) -> LimitRule {
         cost: limit.cost(),
         is_dry_run: options.is_dry_run,
         is_all_or_nothing: options.is_all_or_nothing,
+        has_overdraft: options.has_overdraft,
         overrides: options.overrides.iter().map(entry).collect(),
     }
 }

@@ -4,8 +4,8 @@
 
 use routing::config::LimitView;
 use shards::command::Shard;
-use shards::limit::Verdict;
-use shards::limit::managed::{Operation, Outcome};
+use shards::limit::managed::{Operation, Outcome, Waiter};
+use shards::limit::{Limiter, Verdict};
 
 use super::messages::{
     Descriptor, DescriptorStatus, Duration, Header, OK, OVER_LIMIT, RateLimit, RateLimitRequest,
@@ -46,7 +46,11 @@ impl RlsCall {
 
     /// As on a route, the limits after a rejection lose no tokens.
     fn hits(&self, descriptor: &Descriptor) -> u64 {
-        if self.response.overall_code == OVER_LIMIT || descriptor.is_negative_hits {
+        if self.response.overall_code == OVER_LIMIT { 0 } else { self.requested_hits(descriptor) }
+    }
+
+    fn requested_hits(&self, descriptor: &Descriptor) -> u64 {
+        if descriptor.is_negative_hits {
             return 0;
         }
         descriptor.hits_addend.unwrap_or(self.request.hits_addend.max(1).into())
@@ -93,6 +97,13 @@ impl HttpProxy {
                 }
                 Err(error) => self.undecided_descriptor(error),
             };
+            if status.code == OVER_LIMIT || call.response.overall_code == OVER_LIMIT {
+                self.charge_overdraft(
+                    &mut shard.limiter,
+                    descriptor,
+                    call.requested_hits(descriptor),
+                );
+            }
             call.add_status(status, retry_after);
         }
         // Envoy does not report the end of its request, so concurrency slots have to expire.
@@ -101,6 +112,19 @@ impl HttpProxy {
             exchange.routing.reservation.iter_mut().for_each(|reservation| reservation.forfeit());
         }
         self.respond_to_rls_call(id, &call.response);
+    }
+
+    /// Counts a descriptor that has taken no tokens, if its limit has an overdraft. Several hits
+    /// are the charge for a response that Envoy has delivered already.
+    fn charge_overdraft(&self, limiter: &mut Limiter, descriptor: &Descriptor, hits: u64) {
+        let served = self.served.get();
+        if hits > 1
+            && let Some(limit) = limit_of(served, descriptor)
+            && served.policies.managed(limit.name_bytes()).is_some_and(|rule| rule.has_overdraft)
+            && let Some(name) = bucket_of(served, limit, descriptor)
+        {
+            limiter.submit(&name, Operation::Charge(cost_of(limit, hits)), Waiter::Nobody);
+        }
     }
 
     fn take_tokens(
@@ -112,12 +136,8 @@ impl HttpProxy {
     ) -> Result<Check, ProxyError> {
         let (served, now) = (self.served.get(), self.now.mono);
         let Some(limit) = limit_of(served, descriptor) else { return Ok(Check::Unknown) };
-        let key =
-            descriptor.entries[1..].iter().map(|it| String::from_utf8_lossy(&it.value).into());
-        let Some(name) = served.bucket_name(limit.name(), &key.collect::<Vec<_>>()) else {
-            return Ok(Check::Unknown);
-        };
-        let cost = u32::try_from(hits.saturating_mul(limit.cost().into())).unwrap_or(u32::MAX);
+        let Some(name) = bucket_of(served, limit, descriptor) else { return Ok(Check::Unknown) };
+        let cost = cost_of(limit, hits);
         let take = Operation::Take { cost, lease: 0 };
         let outcome = if buckets.limiter.is_managed(&name) {
             let outcome = buckets.limiter.decide_locally(&name, cost, now);
@@ -203,6 +223,19 @@ fn limit_of<'a>(served: &'a ActiveConfig, descriptor: &Descriptor) -> Option<Lim
     let (name, key) = descriptor.entries.split_first()?;
     let limit = served.config.limit(served.config.limit_named(&name.value)?);
     [0, key.len()].contains(&limit.keys().len()).then_some(limit)
+}
+
+fn bucket_of(
+    served: &ActiveConfig,
+    limit: LimitView<'_>,
+    descriptor: &Descriptor,
+) -> Option<Vec<u8>> {
+    let key = descriptor.entries[1..].iter().map(|it| String::from_utf8_lossy(&it.value).into());
+    served.bucket_name(limit.name(), &key.collect::<Vec<_>>())
+}
+
+fn cost_of(limit: LimitView<'_>, hits: u64) -> u32 {
+    u32::try_from(hits.saturating_mul(limit.cost().into())).unwrap_or(u32::MAX)
 }
 
 fn status_of(outcome: &Outcome) -> Result<LimitStatus, ProxyError> {

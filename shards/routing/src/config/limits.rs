@@ -65,4 +65,6 @@ pub struct LimitOptions {
     pub is_dry_run: bool,
     /// Whether a rejected request returns its tokens.
     pub is_all_or_nothing: bool,
+    /// Whether one token left admits a request of any cost.
+    pub has_overdraft: bool,
 }

@@ -3,13 +3,18 @@
 //! Every submitted operation gets an outcome. If a home fails, its operations go to the next
 //! member in the bucket's order, and finally to this node.
 
+mod slots;
+mod transitions;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use self::slots::PendingReleases;
+use self::transitions::Transitions;
 use super::peers::{CONNECT_TIMEOUT, PING_INTERVAL, Peers};
 use super::protocol::{Message, Operation, Outcome};
 use super::store::{SavedBucket, Store, insert_name};
-use crate::limit::{Algorithm, Policies, Quota, Scope, Verdict};
+use crate::limit::{Policies, Quota, Scope, Verdict};
 use crate::link::MemberId;
 use crate::time::{Nanos, Now};
 
@@ -23,13 +28,6 @@ const RESPONSE_TIMEOUT: Nanos = CONNECT_TIMEOUT.after(Nanos::SECOND);
 const RESYNC_STEP: usize = 4_096;
 /// Bytes that end such a step early, so that copies of long logs do not delay heartbeats.
 const RESYNC_STEP_BYTES: usize = 1 << 20;
-/// Rerouted reservations whose late response is still expected. The oldest ones are forgotten.
-const MAX_ABANDONED: usize = 4_096;
-
-/// How long a restarted member waits to learn the other members before it decides on quotas alone.
-const STARTUP_TIMEOUT: Nanos = Nanos(4 * Nanos::SECOND.0);
-/// How long a restarted member waits for copies of the usage that it has missed.
-const CATCH_UP_TIME: Nanos = Nanos(500 * Nanos::MILLISECOND.0);
 
 /// An effect that the caller of a [`Coordinator`] has to perform.
 #[derive(Debug)]
@@ -51,13 +49,6 @@ struct Forwarded<T> {
     operation: Operation,
     home: MemberId,
     sent: Nanos,
-}
-
-/// Operations on cluster-wide quotas that wait until a restarted node has caught up.
-#[derive(Debug)]
-struct Startup<T> {
-    deadline: Nanos,
-    held: Vec<(T, Box<[u8]>, Operation)>,
 }
 
 #[derive(Debug, Default)]
@@ -83,7 +74,10 @@ pub struct Coordinator<T> {
     uncopied: BTreeSet<Box<[u8]>>,
     /// The last bucket that the running resync has copied.
     resync: Option<Box<[u8]>>,
-    startup: Option<Startup<T>>,
+    releases: PendingReleases,
+    transitions: Transitions,
+    /// Operations on quotas that wait until this node has the copies of the other members.
+    held: Vec<(T, Box<[u8]>, Operation)>,
     timers: Timers,
     /// The caller drains this after its calls.
     pub output: Vec<Output<T>>,
@@ -102,39 +96,30 @@ impl<T> Coordinator<T> {
             unreported: BTreeMap::new(),
             uncopied: BTreeSet::new(),
             resync: None,
-            startup: None,
+            releases: PendingReleases::default(),
+            transitions: Transitions::default(),
+            held: Vec::new(),
             timers: Timers::default(),
             output: Vec::new(),
         }
     }
 
-    /// Applies a new configuration. Call [`Self::set_members`] afterwards.
-    pub fn set_policies(&mut self, policies: Arc<Policies>) {
-        self.policies = policies;
-    }
-
-    /// Sets the sorted members of the cluster. They are ignored without cluster limits.
-    pub fn set_members(&mut self, me: MemberId, members: &[MemberId], now: Now) {
-        if let Some(startup) = self.startup.as_mut().filter(|_| !members.is_empty()) {
-            let wait = if members.len() > 1 { CATCH_UP_TIME } else { Nanos(0) };
-            startup.deadline = startup.deadline.min(now.mono.after(wait));
-        }
-        let members = if self.policies.has_cluster_limits() { members } else { &[] };
-        if self.peers.set_members(me, members, now.mono) {
-            self.reroute(now);
-        }
-    }
-
-    /// Holds operations on cluster-wide quotas until the members are known and have sent their
-    /// copies. Deciding alone, a restarted node would hand out used quotas again.
-    pub fn await_members(&mut self, now: Now) {
-        self.startup =
-            Some(Startup { deadline: now.mono.after(STARTUP_TIMEOUT), held: Vec::new() });
-    }
-
     /// Adds a bucket from the disk that was saved `age` ago.
     pub fn restore(&mut self, name: &[u8], state: &[u8], age: Nanos, now: Now) {
         self.store.restore(name, state, age, now.mono);
+    }
+
+    /// Adds the usage that the previous process saved `age` ago, while this one was starting.
+    pub fn inherit(&mut self, name: &[u8], state: &[u8], age: Nanos, now: Now) {
+        match self.policies.managed(name) {
+            Some(rule) => self.store.merge(rule, name, state, age, now),
+            None => self.restore(name, state, age, now),
+        }
+    }
+
+    /// Whether no operation is on its way to a reachable member.
+    pub fn is_quiet(&self) -> bool {
+        self.forwarded.is_empty() && !self.releases.awaits(|it| self.peers.is_reachable(it))
     }
 
     /// The longest smoothed round trip to another member.
@@ -146,22 +131,26 @@ impl<T> Coordinator<T> {
     pub fn submit(&mut self, tag: T, name: Box<[u8]>, operation: Operation, now: Now) {
         let rule = self.policies.managed(&name);
         let scope = rule.map_or(Scope::Node, |rule| rule.scope);
-        if let Some(startup) = &mut self.startup
-            && now.mono < startup.deadline
-            && rule.is_some_and(|rule| scope == Scope::Strict && rule.is_durable())
-        {
-            return startup.held.push((tag, name, operation));
+        if rule.is_some_and(|rule| self.transitions.holds(rule, now.mono)) {
+            return self.held.push((tag, name, operation));
         }
-        let home = if scope == Scope::Strict { self.peers.home(&name) } else { self.peers.me };
+        // A guest gets no reports, so its own copies of eventual limits are outdated.
+        let is_remote = match (scope, operation) {
+            (Scope::Node, _) | (Scope::Eventual, Operation::Charge(_)) => false,
+            (Scope::Eventual, _) => self.peers.is_guest(),
+            (Scope::Strict, _) => true,
+        };
+        let home = if is_remote { self.peers.home(&name) } else { self.peers.me };
+        if scope == Scope::Eventual && matches!(operation, Operation::Charge(_)) {
+            self.broadcast(&name, operation);
+        }
         if operation == Operation::Reset && scope != Scope::Node {
             // Copies would bring the old usage back.
             self.execute(&name, operation, now);
             self.broadcast(&name, operation);
         }
-        if matches!(operation, Operation::Release { .. }) && self.is_strict_concurrency(&name) {
-            // A home that has only paused still holds the slot when it returns.
-            let send = |member| Output::Send(member, Message::Request(0, name.clone(), operation));
-            self.output.extend(self.peers.absent().map(send));
+        if matches!(operation, Operation::Release { .. }) {
+            self.release_at_former_homes(&name, operation, now);
         }
         if home == self.peers.me {
             return self.complete_locally(tag, name, operation, now);
@@ -171,21 +160,6 @@ impl<T> Coordinator<T> {
             .push(Output::Send(home, Message::Request(self.last_id, name.clone(), operation)));
         let forwarded = Forwarded { tag, name, operation, home, sent: now.mono };
         self.forwarded.insert(self.last_id, forwarded);
-    }
-
-    fn is_strict_concurrency(&self, name: &[u8]) -> bool {
-        let rule = self.policies.managed(name);
-        rule.is_some_and(|it| it.scope == Scope::Strict && it.algorithm == Algorithm::Concurrency)
-    }
-
-    /// Frees the slot that a silent home has granted after its request went to another member.
-    fn release_abandoned(&mut self, home: MemberId, id: u64, outcome: Option<Outcome>) {
-        if let Some((name, cost)) = self.abandoned.remove(&id)
-            && let Some(Outcome { verdict: Verdict::Admit, ticket, .. }) = outcome
-        {
-            let release = Message::Request(0, name, Operation::Release { cost, ticket });
-            self.output.push(Output::Send(home, release));
-        }
     }
 
     fn complete_locally(&mut self, tag: T, name: Box<[u8]>, operation: Operation, now: Now) {
@@ -206,6 +180,8 @@ impl<T> Coordinator<T> {
             Operation::Take { cost, .. } if outcome.verdict == Verdict::Admit => {
                 cost.saturating_add(outcome.leased)
             }
+            // An eventual charge is reported where it is submitted.
+            Operation::Charge(cost) if rule.scope == Scope::Strict => cost,
             _ => 0,
         };
         match rule.scope {
@@ -230,7 +206,7 @@ impl<T> Coordinator<T> {
         match message {
             Message::Ping(sent) => {
                 // A member pings only once it knows the limits. It has dropped earlier copies.
-                if self.peers.is_first_ping(from) {
+                if self.peers.is_first_ping(from, now.mono) {
                     self.resync = Some(Box::default());
                 }
                 self.output.push(Output::Send(from, Message::Pong(sent)));
@@ -241,14 +217,13 @@ impl<T> Coordinator<T> {
                     self.resync = Some(Box::default());
                 }
             }
-            Message::Request(id, name, operation) => {
-                let outcome = self.execute(&name, operation, now);
-                if id != 0 {
-                    self.output.push(Output::Send(from, Message::Response(id, outcome)));
-                }
+            Message::Request(..) | Message::Copy(..) => {
+                let response = self.respond(message, now);
+                self.output.extend(response.map(|response| Output::Send(from, response)));
             }
             Message::Response(id, outcome) => {
                 self.peers.heard(from, now.mono);
+                self.releases.acknowledge(id, from);
                 let Some(Forwarded { tag, name, operation, .. }) = self.forwarded.remove(&id)
                 else {
                     return self.release_abandoned(from, id, outcome);
@@ -258,17 +233,28 @@ impl<T> Coordinator<T> {
                     None => self.complete_locally(tag, name, operation, now),
                 }
             }
-            Message::Copy(name, state) => {
-                if let Some(rule) = self.policies.managed(&name) {
-                    self.store.merge(rule, &name, &state, now);
-                }
+        }
+    }
+
+    /// Handles a message that does not depend on its sender, such as that of a guest.
+    pub fn respond(&mut self, message: Message, now: Now) -> Option<Message> {
+        match message {
+            Message::Ping(sent) => (self.peers.count() > 1).then_some(Message::Pong(sent)),
+            Message::Request(id, name, operation) => {
+                let outcome = self.execute(&name, operation, now);
+                (id != 0).then_some(Message::Response(id, outcome))
             }
+            Message::Copy(name, state) => {
+                self.store.merge(self.policies.managed(&name)?, &name, &state, Nanos(0), now);
+                None
+            }
+            Message::Pong(_) | Message::Response(..) => None,
         }
     }
 
     /// The link to a member has broken, or could not be opened.
     pub fn link_failed(&mut self, member: MemberId, now: Now) {
-        if self.peers.mark_down(member) {
+        if self.peers.mark_down(member, now.mono) {
             self.output.push(Output::Reachable(member, false));
             self.reroute(now);
         }
@@ -282,21 +268,14 @@ impl<T> Coordinator<T> {
                 self.forwarded.insert(id, waiting);
                 continue;
             }
-            if let Operation::Take { cost, .. } = waiting.operation
-                && self.is_strict_concurrency(&waiting.name)
-            {
-                if self.abandoned.len() == MAX_ABANDONED {
-                    self.abandoned.pop_first();
-                }
-                self.abandoned.insert(id, (waiting.name.clone(), cost));
-            }
+            self.abandon(id, &waiting.name, waiting.operation);
             self.submit(waiting.tag, waiting.name, waiting.operation, now);
         }
     }
 
     /// When [`Self::tick`] has to be called next.
     pub fn next_tick(&self) -> Option<Nanos> {
-        if self.peers.count() > 1 || self.startup.is_some() {
+        if self.peers.count() > 1 || !self.held.is_empty() {
             return Some(self.timers.tick);
         }
         // A single node with cluster limits has to notice new members.
@@ -306,15 +285,18 @@ impl<T> Coordinator<T> {
 
     /// Fires the timers that are due.
     pub fn tick(&mut self, now: Now) {
+        // A guest saves at once, since its successor may read the usage at any moment.
+        if self.peers.is_guest() {
+            self.save(now);
+        }
         if now.mono < self.timers.tick {
             return;
         }
         self.timers.tick = now.mono.after(REPORT_INTERVAL);
-        if let Some(startup) = self.startup.take_if(|startup| now.mono >= startup.deadline) {
-            for (tag, name, operation) in startup.held {
-                self.submit(tag, name, operation, now);
-            }
+        for (tag, name, operation) in std::mem::take(&mut self.held) {
+            self.submit(tag, name, operation, now);
         }
+        self.repeat_releases(now.mono);
         for member in self.peers.silent(now.mono) {
             self.link_failed(member, now);
         }
@@ -332,7 +314,7 @@ impl<T> Coordinator<T> {
         for (name, tokens) in std::mem::take(&mut self.unreported) {
             self.broadcast(&name, Operation::Charge(tokens));
         }
-        if let Some(last) = self.resync.take() {
+        if let Some(last) = self.resync.take().filter(|_| !self.peers.is_guest()) {
             self.resync = self.resync_after(&last, now.mono);
         }
         if now.mono >= self.timers.save {
@@ -367,11 +349,13 @@ impl<T> Coordinator<T> {
 
     /// Sends a durable bucket to the members that keep a copy, and returns its size.
     fn copy(&mut self, name: &[u8], now: Nanos) -> usize {
-        let rule = self.policies.managed(name).filter(|rule| rule.is_durable());
-        let replicas = match rule.map(|rule| rule.scope) {
-            Some(Scope::Strict) => self.peers.replicas(name),
-            Some(Scope::Eventual) => self.peers.reachable().collect(),
-            _ => return 0,
+        let Some(rule) = self.policies.managed(name).filter(|rule| rule.is_durable()) else {
+            return 0;
+        };
+        let replicas = match rule.scope {
+            Scope::Strict => self.peers.replicas(name),
+            Scope::Node if !self.transitions.is_rescoped(rule) => return 0,
+            Scope::Node | Scope::Eventual => self.peers.reachable().collect(),
         };
         let SavedBucket { name, state, .. } = self.store.encode(name, now);
         let send = |member| Output::Send(member, Message::Copy(name.clone(), state.clone()));

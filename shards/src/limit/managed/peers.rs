@@ -15,6 +15,9 @@ const RETURN_DELAY: Nanos = Nanos(300 * Nanos::MILLISECOND.0);
 /// Longer round trips are the result of an outage, not of distance.
 const MAX_ROUND_TRIP: Nanos = Nanos::SECOND;
 
+/// The ID of a draining process, whose member ID has passed to its successor.
+const GUEST: MemberId = MemberId::MAX;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Health {
     Connecting,
@@ -38,11 +41,26 @@ pub(super) struct Peers {
     others: BTreeMap<MemberId, Peer>,
     /// When [`Self::silent`] last ran, to detect pauses of this node.
     checked: Nanos,
+    /// When the homes of buckets last moved.
+    changed: Option<Nanos>,
+}
+
+impl Peer {
+    fn new(health: Health, now: Nanos) -> Self {
+        Self { health, heard: now, round_trip: None, has_pinged: false }
+    }
 }
 
 impl Peers {
-    /// Returns whether the members have changed.
-    pub(super) fn set_members(&mut self, me: MemberId, members: &[MemberId], now: Nanos) -> bool {
+    /// Returns whether the members have changed. With `are_joining`, new members lack the usage so
+    /// far, and get copies before they become the home of a bucket.
+    pub(super) fn set_members(
+        &mut self,
+        me: MemberId,
+        members: &[MemberId],
+        are_joining: bool,
+        now: Nanos,
+    ) -> bool {
         let others = || members.iter().copied().filter(|member| *member != me);
         if self.me == me && self.others.keys().copied().eq(others()) {
             return false;
@@ -50,18 +68,38 @@ impl Peers {
         if self.others.is_empty() {
             self.checked = now;
         }
-        self.me = me;
+        (self.me, self.changed) = (me, Some(now));
         self.others.retain(|member, _| *member != me && members.contains(member));
+        let health = if are_joining { Health::Down } else { Health::Connecting };
         for member in others() {
-            let peer = Peer {
-                health: Health::Connecting,
-                heard: now,
-                round_trip: None,
-                has_pinged: false,
-            };
-            self.others.entry(member).or_insert(peer);
+            self.others.entry(member).or_insert(Peer::new(health, now));
         }
         true
+    }
+
+    /// Gives up this node's buckets. Its successor is one more member, which is down at first.
+    pub(super) fn become_guest(&mut self, now: Nanos) {
+        if !self.others.is_empty() {
+            for peer in self.others.values_mut().filter(|peer| peer.health != Health::Down) {
+                *peer = Peer::new(Health::Connecting, now);
+            }
+            self.others.insert(self.me, Peer::new(Health::Down, now));
+        }
+        (self.me, self.changed) = (GUEST, Some(now));
+    }
+
+    pub(super) fn is_guest(&self) -> bool {
+        self.me == GUEST
+    }
+
+    /// Whether a bucket may have had another home at some time after `since`.
+    pub(super) fn have_homes_moved(&self, since: Nanos) -> bool {
+        self.changed.is_some_and(|changed| changed >= since)
+    }
+
+    /// This node, unless it is a guest.
+    fn own_candidacy(&self) -> Option<MemberId> {
+        (!self.is_guest()).then_some(self.me)
     }
 
     /// Members, including this node.
@@ -77,13 +115,6 @@ impl Peers {
         self.all().filter(|member| self.is_reachable(*member))
     }
 
-    /// The members that get no requests, since they are down or have only just returned.
-    pub(super) fn absent(&self) -> impl Iterator<Item = MemberId> {
-        let is_absent =
-            |peer: &Peer| matches!(peer.health, Health::Down | Health::Returning { .. });
-        self.others.iter().filter(move |(_, peer)| is_absent(peer)).map(|(member, _)| *member)
-    }
-
     pub(super) fn is_reachable(&self, member: MemberId) -> bool {
         self.others.get(&member).is_some_and(|peer| peer.health != Health::Down)
     }
@@ -97,13 +128,16 @@ impl Peers {
         let hash = rapidhash::v3::rapidhash_v3(bucket);
         let is_usable = |peer: &Peer| matches!(peer.health, Health::Connecting | Health::Up);
         let usable = self.others.iter().filter(|(_, peer)| is_usable(peer)).map(|(id, _)| *id);
-        usable.chain([self.me]).max_by_key(|member| rank(hash, *member)).unwrap_or(self.me)
+        usable
+            .chain(self.own_candidacy())
+            .max_by_key(|member| rank(hash, *member))
+            .unwrap_or(self.me)
     }
 
     /// The other members among the first two reachable ones in the bucket's order.
     pub(super) fn replicas(&self, bucket: &[u8]) -> Vec<MemberId> {
         let hash = rapidhash::v3::rapidhash_v3(bucket);
-        let mut members: Vec<_> = self.reachable().chain([self.me]).collect();
+        let mut members: Vec<_> = self.reachable().chain(self.own_candidacy()).collect();
         members.sort_by_key(|member| std::cmp::Reverse(rank(hash, *member)));
         members.into_iter().take(2).filter(|member| *member != self.me).collect()
     }
@@ -116,31 +150,49 @@ impl Peers {
     }
 
     /// Returns whether this is the member's first ping since it joined or was down.
-    pub(super) fn is_first_ping(&mut self, member: MemberId) -> bool {
-        let peer = self.others.get_mut(&member);
-        peer.is_some_and(|peer| !std::mem::replace(&mut peer.has_pinged, true))
+    pub(super) fn is_first_ping(&mut self, member: MemberId, now: Nanos) -> bool {
+        let Some(peer) = self.others.get_mut(&member).filter(|peer| !peer.has_pinged) else {
+            return false;
+        };
+        peer.has_pinged = true;
+        if let Health::Returning { until } = &mut peer.health {
+            *until = now.after(RETURN_DELAY);
+        }
+        true
     }
 
     /// Notes a pong, and returns whether the member was down.
     pub(super) fn pong(&mut self, member: MemberId, sent: Nanos, now: Nanos) -> bool {
+        let is_guest = self.is_guest();
         let Some(peer) = self.others.get_mut(&member) else { return false };
+        // A member accepts copies only once it knows the limits. From then on it pings the other
+        // members, and responds to the pings of guests.
+        let knows_limits = peer.has_pinged || is_guest;
         let sample = now.since(sent).min(MAX_ROUND_TRIP);
         let smoothed = peer.round_trip.map_or(sample, |old| Nanos((3 * old.0 + sample.0) / 4));
         (peer.heard, peer.round_trip) = (now, Some(smoothed));
         let was_down = peer.health == Health::Down;
         peer.health = match peer.health {
             Health::Down => Health::Returning { until: now.after(RETURN_DELAY) },
-            Health::Returning { until } if now < until => peer.health,
-            _ => Health::Up,
+            Health::Returning { until } if now < until || !knows_limits => peer.health,
+            Health::Returning { .. } => {
+                self.changed = Some(now);
+                Health::Up
+            }
+            Health::Connecting | Health::Up => Health::Up,
         };
         was_down
     }
 
     /// Returns whether the member was reachable until now.
-    pub(super) fn mark_down(&mut self, member: MemberId) -> bool {
+    pub(super) fn mark_down(&mut self, member: MemberId, now: Nanos) -> bool {
         let Some(peer) = self.others.get_mut(&member) else { return false };
         peer.has_pinged = false;
-        std::mem::replace(&mut peer.health, Health::Down) != Health::Down
+        let was_reachable = std::mem::replace(&mut peer.health, Health::Down) != Health::Down;
+        if was_reachable {
+            self.changed = Some(now);
+        }
+        was_reachable
     }
 
     /// The reachable members that have been silent for too long.

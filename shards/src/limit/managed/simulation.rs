@@ -2,7 +2,9 @@
 //!
 //! Each node has its own clocks. Messages pass through their encoding, with a delay and in order.
 
-use std::collections::VecDeque;
+mod transitions;
+
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use super::{Caller, Coordinator, LEASE_TIME, Message, Operation, Output, REPORT_INTERVAL, Waiter};
@@ -22,11 +24,16 @@ struct Node {
     side: usize,
     is_running: bool,
     waiting: u64,
+    /// Whether this is the old process of an upgrade, which is no member.
+    is_guest: bool,
+    /// The saved state of each bucket, and the millisecond of its save.
+    disk: BTreeMap<Box<[u8]>, (Vec<u8>, u64)>,
 }
 
 struct World {
     rng: Rng,
     policies: Arc<Policies>,
+    bucket: Vec<u8>,
     nodes: Vec<Node>,
     /// Arrival, sender, receiver and frame.
     network: VecDeque<(u64, usize, usize, Vec<u8>)>,
@@ -48,6 +55,7 @@ impl World {
         let mut world = Self {
             rng: Rng::new(seed),
             policies: Arc::new(Policies::default().with_rules(vec![rule])),
+            bucket: BUCKET.into(),
             nodes: Vec::new(),
             network: VecDeque::new(),
             delay_ms,
@@ -66,7 +74,16 @@ impl World {
         limiter.set_policies(self.policies.clone());
         coordinator.set_policies(self.policies.clone());
         let epoch = Now { mono: Nanos(self.rng.draw() >> 16), wall_us: 1_000_000 };
-        Node { limiter, coordinator, epoch, side: 0, is_running: true, waiting: 0 }
+        Node {
+            limiter,
+            coordinator,
+            epoch,
+            side: 0,
+            is_running: true,
+            waiting: 0,
+            is_guest: false,
+            disk: BTreeMap::new(),
+        }
     }
 
     fn now(&self, node: usize) -> Now {
@@ -83,7 +100,13 @@ impl World {
                 let (_, from, to, frame) = self.network.pop_front().unwrap();
                 if self.nodes[to].is_running && self.nodes[to].side == self.nodes[from].side {
                     let (message, now) = (Message::decode(&frame[4..]).unwrap(), self.now(to));
-                    self.nodes[to].coordinator.receive(from as u64, message, now);
+                    if !self.nodes[from].is_guest {
+                        self.nodes[to].coordinator.receive(from as u64, message, now);
+                    } else if let Some(reply) = self.nodes[to].coordinator.respond(message, now) {
+                        let mut frame = Vec::new();
+                        reply.encode(&mut frame);
+                        self.network.push_back((self.time_ms + self.delay_ms, to, from, frame));
+                    }
                 }
             }
             for index in 0..self.nodes.len() {
@@ -97,15 +120,20 @@ impl World {
     }
 
     fn step(&mut self, index: usize, requests: usize) {
-        let (now, members) = (self.now(index), Vec::from_iter(0..self.nodes.len() as u64));
+        let members = (0..).zip(&self.nodes).filter(|(_, node)| !node.is_guest);
+        let (now, members) = (self.now(index), Vec::from_iter(members.map(|(id, _)| id)));
         let (node, mut verdicts) = (&mut self.nodes[index], Vec::new());
         node.coordinator.set_members(index as u64, &members, now);
         for _ in 0..requests {
-            if let Some(outcome) = node.limiter.decide_locally(BUCKET, 1, now.mono) {
+            if let Some(outcome) = node.limiter.decide_locally(&self.bucket, 1, now.mono) {
                 verdicts.push(outcome.verdict);
             } else {
                 node.waiting += 1;
-                node.limiter.submit(BUCKET, Operation::Take { cost: 1, lease: 0 }, Waiter::Api(0));
+                node.limiter.submit(
+                    &self.bucket,
+                    Operation::Take { cost: 1, lease: 0 },
+                    Waiter::Api(0),
+                );
             }
         }
         for (name, caller) in node.limiter.take_unsent().unwrap_or_default().iter() {
@@ -132,7 +160,11 @@ impl World {
                         verdicts.push(outcome.verdict);
                     }
                 }
-                Output::Save(_) | Output::Reachable(..) => {}
+                Output::Save(buckets) => {
+                    node.disk
+                        .extend(buckets.into_iter().map(|it| (it.name, (it.state, self.time_ms))));
+                }
+                Output::Reachable(..) => {}
             }
         }
         self.decisions += verdicts.len() as u64;
@@ -165,7 +197,7 @@ impl World {
     /// The bucket's home, to which all other nodes send their requests.
     fn home(&self) -> usize {
         let mut peers = super::peers::Peers::default();
-        peers.set_members(0, &Vec::from_iter(0..self.nodes.len() as u64), Nanos(0));
+        peers.set_members(0, &Vec::from_iter(0..self.nodes.len() as u64), false, Nanos(0));
         peers.home(BUCKET) as usize
     }
 }

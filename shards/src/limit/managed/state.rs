@@ -29,8 +29,9 @@ impl Terms<'_> {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum State {
-    /// A token adds `period` to the debt, and each nanosecond pays back `rate`.
-    Bucket { debt: u128, period: u64, updated: i64 },
+    /// A token adds `period` to the debt, and each nanosecond pays back `rate`. `burst` is the
+    /// size to which the debt refers, or 0 if that is unknown.
+    Bucket { debt: u128, period: u64, updated: i64, burst: u32 },
     /// A fixed window never has a previous count.
     Window { ends: i64, current: u64, previous: u64 },
     /// Expiry time and cost of each admitted request, the oldest first.
@@ -41,7 +42,7 @@ impl State {
     /// A full bucket.
     pub(super) fn new(algorithm: Algorithm) -> Self {
         match algorithm {
-            Algorithm::TokenBucket => Self::Bucket { debt: 0, period: 1, updated: 0 },
+            Algorithm::TokenBucket => Self::Bucket { debt: 0, period: 1, updated: 0, burst: 0 },
             Algorithm::SlidingWindow | Algorithm::FixedWindow => {
                 Self::Window { ends: 0, current: 0, previous: 0 }
             }
@@ -59,7 +60,12 @@ impl State {
         }
         let (now, length) = (terms.time(), terms.period());
         match self {
-            Self::Bucket { debt, period, updated } => {
+            Self::Bucket { debt, period, updated, burst } => {
+                // Like a plain token bucket, it keeps its fill level when its size changes.
+                let old_burst = std::mem::replace(burst, terms.quota.burst);
+                if old_burst != *burst && old_burst != 0 {
+                    *debt = debt.saturating_mul((*burst).into()).div_ceil(old_burst.into());
+                }
                 if *period != length {
                     *debt = debt.div_ceil((*period).into()).saturating_mul(length.into());
                 }
@@ -200,8 +206,9 @@ impl State {
     pub(super) fn encode(&self, now: i64, out: &mut Vec<u8>) {
         let relative = |time: i64| time.saturating_sub(now) as u64;
         match self {
-            Self::Bucket { debt, period, updated } => {
+            Self::Bucket { debt, period, updated, burst } => {
                 put(out, &[0, *debt as u64, (debt >> 64) as u64, *period, relative(*updated)]);
+                put(out, &[(*burst).into()]);
             }
             Self::Window { ends, current, previous } => {
                 put(out, &[1, relative(*ends), *current, *previous]);
@@ -221,6 +228,7 @@ impl State {
                 debt: u128::from(reader.number()?) | u128::from(reader.number()?) << 64,
                 period: reader.number()?.max(1),
                 updated: absolute(reader.number()?),
+                burst: reader.tokens().unwrap_or(0),
             },
             1 => Self::Window {
                 ends: absolute(reader.number()?),

@@ -184,10 +184,16 @@ impl Store {
         }
     }
 
-    /// Takes another node's copy of a bucket if it has more tokens in use than the local one.
-    pub(super) fn merge(&mut self, rule: &LimitRule, name: &[u8], state: &[u8], now: Now) {
-        let (Some(quota), Some(mut copy)) =
-            (rule.quota_of(name), decode(state, Nanos(0), now.mono))
+    /// Takes a copy of a bucket that was made `age` ago, if it has more tokens in use than the local one.
+    pub(super) fn merge(
+        &mut self,
+        rule: &LimitRule,
+        name: &[u8],
+        state: &[u8],
+        age: Nanos,
+        now: Now,
+    ) {
+        let (Some(quota), Some(mut copy)) = (rule.quota_of(name), decode(state, age, now.mono))
         else {
             return;
         };
@@ -229,19 +235,22 @@ fn is_log_full(state: &State) -> bool {
 fn execute(state: &mut State, operation: Operation, terms: Terms<'_>, can_grow: bool) -> Outcome {
     let burst = terms.quota.burst;
     let available = |state: &State| u64::from(burst).saturating_sub(state.used(terms)) as u32;
+    let needed = |cost: u32| if terms.rule.has_overdraft { cost.min(1) } else { cost };
     let mut outcome = Outcome { is_enforced: true, ..Outcome::unlimited(terms.quota) };
     match operation {
         Operation::Take { cost: 0, lease: 0 } => {}
-        Operation::Take { cost, .. } if cost > burst => outcome.verdict = Verdict::ExceedsBurst,
-        Operation::Take { cost, .. } if cost > available(state) => {
-            let retry_after = state.time_until((burst - cost).into(), terms);
+        Operation::Take { cost, .. } if needed(cost) > burst => {
+            outcome.verdict = Verdict::ExceedsBurst;
+        }
+        Operation::Take { cost, .. } if needed(cost) > available(state) => {
+            let retry_after = state.time_until((burst - needed(cost)).into(), terms);
             outcome.verdict = Verdict::Refuse { retry_after };
         }
         Operation::Take { .. } | Operation::Charge(_) if !can_grow => {
             outcome.verdict = Verdict::TableFull;
         }
         Operation::Take { cost, lease } => {
-            let spare = available(state) - cost;
+            let spare = available(state).saturating_sub(cost);
             let granted = lease.min(spare);
             outcome.leased = granted - granted % terms.rule.cost.max(1);
             outcome.is_exhausted = spare < lease;

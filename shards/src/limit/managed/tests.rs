@@ -1,7 +1,8 @@
 //! Each algorithm against a model that keeps every admitted request, and the store's budget.
 
 use super::store::Store;
-use super::{Operation, Outcome};
+use super::{Coordinator, Message, Operation, Outcome, Output};
+use crate::limit::Algorithm::{Concurrency, FixedWindow, SlidingLog, SlidingWindow, TokenBucket};
 use crate::limit::{Algorithm, Calendar, LimitRule, Quota, Scope, Verdict};
 use crate::rng::Rng;
 use crate::time::{Nanos, Now};
@@ -52,7 +53,6 @@ fn model_admits(rule: &LimitRule, admitted: &[(u64, u64)], cost: u64, now: u64) 
 
 #[test]
 fn algorithms_agree_with_their_models() {
-    use Algorithm::{Concurrency, FixedWindow, SlidingLog, SlidingWindow, TokenBucket};
     for algorithm in [TokenBucket, SlidingWindow, SlidingLog, FixedWindow, Concurrency] {
         for seed in 0..20 {
             let mut rng = Rng::new(seed);
@@ -112,7 +112,6 @@ fn calendar_windows_follow_the_time_zone() {
 
 #[test]
 fn saved_buckets_are_restored_under_another_clock() {
-    use Algorithm::{FixedWindow, SlidingLog, SlidingWindow, TokenBucket};
     for algorithm in [TokenBucket, SlidingWindow, SlidingLog, FixedWindow] {
         let rule = LimitRule { period: Nanos(24 * HOUR), ..rule(algorithm, 10, 10) };
         let (mut old, mut new) = (Store::new(16), Store::new(16));
@@ -144,7 +143,6 @@ fn a_flood_of_keys_locks_out_only_its_own_limit() {
 
 #[test]
 fn a_home_that_has_paused_keeps_no_slot() {
-    use super::{Coordinator, Message, Output};
     let policies =
         crate::limit::Policies::default().with_rules(vec![rule(Algorithm::Concurrency, 2, 2)]);
     let [mut caller, mut home] = [1, 2].map(|me| {
@@ -191,7 +189,6 @@ fn a_home_that_has_paused_keeps_no_slot() {
 
 #[test]
 fn a_restarted_node_holds_quotas_until_it_has_caught_up_or_times_out() {
-    use super::{Coordinator, Output};
     let quota = LimitRule { period: Nanos(HOUR), ..rule(Algorithm::FixedWindow, 5, 5) };
     let policies = crate::limit::Policies::default().with_rules(vec![quota]);
     for (members, released_at) in [(&[][..], 4_000), (&[1], 1_000), (&[1, 2], 1_500)] {
@@ -203,9 +200,73 @@ fn a_restarted_node_holds_quotas_until_it_has_caught_up_or_times_out() {
             node.set_members(1, if *millis < 1_000 { &[] } else { members }, at(millis * MS));
             node.tick(at(millis * MS));
             let is_decision =
-                |it| matches!(it, Output::Done(..) | Output::Send(_, super::Message::Request(..)));
+                |it| matches!(it, Output::Done(..) | Output::Send(_, Message::Request(..)));
             node.output.drain(..).any(is_decision)
         };
         assert_eq!((0..10_000).step_by(100).find(is_released), Some(released_at));
     }
+}
+
+#[test]
+fn an_overdraft_admits_any_cost_while_a_token_is_left() {
+    for algorithm in [TokenBucket, SlidingWindow, FixedWindow] {
+        let rule = LimitRule { has_overdraft: true, ..rule(algorithm, 1_000, 1_000) };
+        let mut store = Store::new(16);
+        let admitted = [999, 5_000, 1]
+            .map(|cost| take(&mut store, &rule, cost, at(PERIOD)).verdict == Verdict::Admit);
+        assert_eq!(admitted, [true, true, false], "{algorithm:?}");
+        let left = take(&mut store, &rule, 0, at(2 * PERIOD)).remaining;
+        assert_eq!(left, if algorithm == FixedWindow { 1_000 } else { 0 }, "{algorithm:?}");
+    }
+}
+
+#[test]
+fn a_resized_token_bucket_keeps_its_fill_level_like_a_plain_one() {
+    for (old, taken, new, left) in [(5, 5, 50, 0), (10, 5, 100, 50), (100, 50, 10, 5)] {
+        let mut store = Store::new(16);
+        take(&mut store, &rule(TokenBucket, old, old), taken, at(PERIOD));
+        let saved = store.encode(b"l", Nanos(PERIOD));
+        store.restore(&saved.name, &saved.state, Nanos(0), Nanos(PERIOD));
+        assert_eq!(take(&mut store, &rule(TokenBucket, new, new), 0, at(PERIOD)).remaining, left);
+    }
+}
+
+#[test]
+fn a_release_is_repeated_until_the_home_has_it() {
+    let slots = LimitRule { period: Nanos(HOUR), ..rule(Concurrency, 1, 1) };
+    let mut node = Coordinator::<()>::new(16, 1);
+    node.set_policies(crate::limit::Policies::default().with_rules(vec![slots]).into());
+    node.set_members(1, &[1, 2], at(0));
+    node.link_failed(2, at(0));
+    node.submit((), b"l".as_slice().into(), Operation::Release { cost: 1, ticket: 7 }, at(0));
+    let request_after = |node: &mut Coordinator<()>, seconds| {
+        node.output.clear(); // lost
+        node.receive(2, Message::Pong(Nanos(seconds * PERIOD)), at(seconds * PERIOD));
+        node.tick(at(seconds * PERIOD));
+        node.output.drain(..).find_map(|output| match output {
+            Output::Send(2, Message::Request(id, _, Operation::Release { ticket: 7, .. })) => {
+                Some(id)
+            }
+            _ => None,
+        })
+    };
+    let id = request_after(&mut node, 1).expect("the release");
+    assert_eq!(request_after(&mut node, 2), Some(id));
+    node.receive(2, Message::Response(id, None), at(2 * PERIOD));
+    assert_eq!((request_after(&mut node, 3), node.is_quiet()), (None, true));
+}
+
+#[test]
+fn a_slow_start_does_not_use_up_the_wait_for_the_members() {
+    let quota = LimitRule { period: Nanos(HOUR), ..rule(FixedWindow, 5, 5) };
+    let mut node = Coordinator::<()>::new(16, 1);
+    node.await_members(at(0));
+    node.set_policies(crate::limit::Policies::default().with_rules(vec![quota]).into());
+    node.tick(at(HOUR));
+    node.submit((), b"l".as_slice().into(), Operation::Take { cost: 1, lease: 0 }, at(HOUR));
+    let is_decided = [3, 4].map(|seconds| {
+        node.tick(at(HOUR + seconds * PERIOD));
+        node.output.iter().any(|output| matches!(output, Output::Done(..)))
+    });
+    assert_eq!(is_decided, [false, true]);
 }

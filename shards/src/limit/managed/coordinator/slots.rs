@@ -1,0 +1,106 @@
+//! Frees the slots of strict concurrency limits whose home has moved since they were taken.
+//!
+//! Only the member that has granted a slot holds it. Other members ignore its ticket, so a release
+//! can go to all of them, any number of times.
+
+use std::collections::BTreeMap;
+
+use super::{Coordinator, Output};
+use crate::limit::managed::protocol::{Message, Operation, Outcome};
+use crate::limit::{Algorithm, LimitRule, Scope, Verdict};
+use crate::link::MemberId;
+use crate::time::{Nanos, Now};
+
+/// Rerouted reservations whose late response is still expected. The oldest ones are forgotten.
+const MAX_ABANDONED: usize = 4_096;
+/// Unacknowledged releases, counted for each member. The oldest ones are left to expire.
+const MAX_PENDING: usize = 65_536;
+const REPEAT_INTERVAL: Nanos = Nanos(500 * Nanos::MILLISECOND.0);
+
+#[derive(Debug)]
+struct PendingRelease {
+    name: Box<[u8]>,
+    operation: Operation,
+    /// When the slot has expired by itself.
+    expires: Nanos,
+}
+
+/// Releases that are repeated until their member responds.
+#[derive(Debug, Default)]
+pub(super) struct PendingReleases {
+    by_id: BTreeMap<(u64, MemberId), PendingRelease>,
+    next_repeat: Nanos,
+}
+
+impl PendingReleases {
+    pub(super) fn acknowledge(&mut self, id: u64, member: MemberId) {
+        self.by_id.remove(&(id, member));
+    }
+
+    /// Whether one of the selected members has yet to respond.
+    pub(super) fn awaits(&self, is_selected: impl Fn(MemberId) -> bool) -> bool {
+        self.by_id.keys().any(|(_, member)| is_selected(*member))
+    }
+}
+
+impl<T> Coordinator<T> {
+    fn strict_concurrency(&self, name: &[u8]) -> Option<&LimitRule> {
+        let rule = self.policies.managed(name);
+        rule.filter(|it| it.scope == Scope::Strict && it.algorithm == Algorithm::Concurrency)
+    }
+
+    /// Releases a slot on all members, if homes have moved within its lifetime.
+    pub(super) fn release_at_former_homes(&mut self, name: &[u8], operation: Operation, now: Now) {
+        let Some(period) = self.strict_concurrency(name).map(|rule| rule.period) else { return };
+        if !self.peers.have_homes_moved(now.mono.since(period)) {
+            return;
+        }
+        self.execute(name, operation, now);
+        self.last_id += 1;
+        let (id, pending) = (self.last_id, &mut self.releases.by_id);
+        for member in self.peers.all() {
+            if pending.len() == MAX_PENDING {
+                pending.pop_first();
+            }
+            let expires = now.mono.after(period);
+            pending.insert((id, member), PendingRelease { name: name.into(), operation, expires });
+            self.output.push(Output::Send(member, Message::Request(id, name.into(), operation)));
+        }
+    }
+
+    pub(super) fn repeat_releases(&mut self, now: Nanos) {
+        if now < self.releases.next_repeat {
+            return;
+        }
+        self.releases.next_repeat = now.after(REPEAT_INTERVAL);
+        self.releases.by_id.retain(|_, release| now < release.expires);
+        for (&(id, member), PendingRelease { name, operation, .. }) in &self.releases.by_id {
+            if self.peers.is_reachable(member) {
+                let request = Message::Request(id, name.clone(), *operation);
+                self.output.push(Output::Send(member, request));
+            }
+        }
+    }
+
+    /// Remembers a rerouted reservation, which its silent home may still grant.
+    pub(super) fn abandon(&mut self, id: u64, name: &[u8], operation: Operation) {
+        if let Operation::Take { cost, .. } = operation
+            && self.strict_concurrency(name).is_some()
+        {
+            if self.abandoned.len() == MAX_ABANDONED {
+                self.abandoned.pop_first();
+            }
+            self.abandoned.insert(id, (name.into(), cost));
+        }
+    }
+
+    /// Frees the slot that a silent home has granted after its request went to another member.
+    pub(super) fn release_abandoned(&mut self, home: MemberId, id: u64, outcome: Option<Outcome>) {
+        if let Some((name, cost)) = self.abandoned.remove(&id)
+            && let Some(Outcome { verdict: Verdict::Admit, ticket, .. }) = outcome
+        {
+            let release = Message::Request(0, name, Operation::Release { cost, ticket });
+            self.output.push(Output::Send(home, release));
+        }
+    }
+}

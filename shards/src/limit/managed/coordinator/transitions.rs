@@ -1,0 +1,110 @@
+//! Carries usage across restarts, joins, upgrades and edits of a limit's scope.
+//!
+//! After each of them a node may be responsible for buckets of which it has no copy. It holds their
+//! operations briefly, while the other members send their copies.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::Coordinator;
+use crate::limit::{LimitRule, Policies, Scope};
+use crate::link::MemberId;
+use crate::time::{Nanos, Now};
+
+/// How long a restarted member waits to learn the other members before it decides on quotas alone.
+const STARTUP_TIMEOUT: Nanos = Nanos(4 * Nanos::SECOND.0);
+/// How long a member waits for copies of the usage that it lacks.
+const CATCH_UP_TIME: Nanos = Nanos(500 * Nanos::MILLISECOND.0);
+/// The minimum time for which members exchange the copies of a limit with a new scope.
+const RESCOPE_TIME: Nanos = Nanos(5 * Nanos::SECOND.0);
+
+#[derive(Debug, Default)]
+pub(super) struct Transitions {
+    /// Strict quotas wait until then, after a restart.
+    startup_until: Nanos,
+    /// Whether the first request restarts that wait. Loading the keys can take much longer.
+    is_starting: bool,
+    /// All cluster-wide quotas wait until then, after this node has met the other members.
+    join_until: Nanos,
+    /// Whether this node shares limits as a member, so that further members are new to the cluster.
+    is_member: bool,
+    /// The durable limits whose scope has changed recently.
+    rescoped: BTreeSet<String>,
+    /// When a scope last changed. `None` until the next call that has the time.
+    rescoped_at: Option<Nanos>,
+}
+
+impl Transitions {
+    /// Whether operations on this limit have to wait for copies.
+    pub(super) fn holds(&mut self, rule: &LimitRule, now: Nanos) -> bool {
+        if std::mem::take(&mut self.is_starting) {
+            self.startup_until = now.after(STARTUP_TIMEOUT);
+        }
+        let is_recent = || self.rescoped_at.is_some_and(|at| now < at.after(CATCH_UP_TIME));
+        rule.is_durable()
+            && (rule.scope == Scope::Strict && now < self.startup_until
+                || rule.scope != Scope::Node && now < self.join_until
+                || self.is_rescoped(rule) && is_recent())
+    }
+
+    pub(super) fn is_rescoped(&self, rule: &LimitRule) -> bool {
+        self.rescoped.contains(&rule.name)
+    }
+}
+
+impl<T> Coordinator<T> {
+    /// Applies a new configuration. Call [`Self::set_members`] afterwards.
+    pub fn set_policies(&mut self, policies: Arc<Policies>) {
+        let old = std::mem::replace(&mut self.policies, policies);
+        for rule in self.policies.managed_rules().filter(|rule| rule.is_durable()) {
+            if old.managed(rule.name.as_bytes()).is_some_and(|old| old.scope != rule.scope) {
+                self.transitions.rescoped.insert(rule.name.clone());
+                self.transitions.rescoped_at = None;
+                self.resync = Some(Box::default());
+            }
+        }
+    }
+
+    /// Sets the sorted members of the cluster. They are ignored without cluster limits.
+    pub fn set_members(&mut self, me: MemberId, members: &[MemberId], now: Now) {
+        if self.peers.is_guest() {
+            return;
+        }
+        let (state, is_alone) = (&mut self.transitions, members.len() < 2);
+        let caught_up = now.mono.after(if is_alone { Nanos(0) } else { CATCH_UP_TIME });
+        if !members.is_empty() {
+            (state.startup_until, state.is_starting) = (state.startup_until.min(caught_up), false);
+        }
+        let is_rescope_over = now.mono.since(*state.rescoped_at.get_or_insert(now.mono))
+            > RESCOPE_TIME
+            && self.resync.is_none();
+        if is_alone || is_rescope_over {
+            state.rescoped.clear();
+        }
+        let is_sharing = self.policies.has_cluster_limits() || !state.rescoped.is_empty();
+        let members = if is_sharing { members } else { &[] };
+        let was_member = std::mem::replace(&mut state.is_member, members.contains(&me));
+        if state.is_member && !was_member {
+            state.join_until = caught_up;
+        }
+        if self.peers.set_members(me, members, was_member, now.mono) {
+            self.reroute(now);
+        }
+    }
+
+    /// Holds operations on cluster-wide quotas until the members are known and have sent their
+    /// copies. Deciding alone, a restarted node would hand out used quotas again.
+    pub fn await_members(&mut self, now: Now) {
+        self.transitions.startup_until = now.mono.after(STARTUP_TIMEOUT);
+        self.transitions.is_starting = true;
+    }
+
+    /// Leaves this node's place in the cluster to a new process.
+    ///
+    /// From now on this coordinator is a *guest*: it is the home of no bucket, and sends operations
+    /// on cluster limits to the members, which pass them to [`Self::respond`].
+    pub fn become_guest(&mut self, now: Now) {
+        self.peers.become_guest(now.mono);
+        self.reroute(now);
+    }
+}
