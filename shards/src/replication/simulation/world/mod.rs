@@ -1,6 +1,7 @@
 //! The simulated cluster: clocks, network, Raft and faults.
 
 mod moves;
+mod scenarios;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

@@ -1,0 +1,97 @@
+//! Fixed sequences of faults that random ones do not produce, because they never end.
+
+use super::*;
+
+impl World {
+    /// One replica set with keys, whose members are all in sync.
+    fn formed(replicas: usize, acknowledge: Acknowledge, nodes: usize) -> Self {
+        let mut world = Self::new(1);
+        let spec = ClusterSpec { primaries: 1, replicas, acknowledge };
+        let machine = |_| Machine { clock_rate: 100, ..Machine::default() };
+        world.machines = (0..nodes).map(machine).collect();
+        // A process's incarnation is its start time, and resync IDs need one above 0.
+        world.time = STEP;
+        let first_set = ReplicaSet::new(0, (STEP as u64) << 16);
+        world.maps = vec![Arc::new(ReplicaMap::new(0, spec, first_set))];
+        (world.faults_end, world.checker.is_lossless) = (0, true);
+        world.run_until(true, |world| {
+            world.checker.replies > 200 && world.map().missing_copies() == 0
+        });
+        world
+    }
+
+    #[track_caller]
+    fn run_until(&mut self, has_clients: bool, is_done: impl Fn(&Self) -> bool) {
+        let deadline = self.time + 20_000;
+        while !is_done(self) {
+            assert!(self.time < deadline, "the state was not reached\n{}", self.trace());
+            self.commit_proposals();
+            (0..self.machines.len()).for_each(|node| self.step(node, has_clients).unwrap());
+            self.time += STEP;
+        }
+    }
+
+    fn run_for(&mut self, has_clients: bool, millis: usize) {
+        let end = self.time + millis;
+        self.run_until(has_clients, |world| world.time >= end);
+    }
+
+    fn crash_for_good(&mut self, node: usize) {
+        self.crash(node);
+        self.machines[node].down_until = usize::MAX;
+    }
+
+    fn has_keys(&self, node: usize) -> bool {
+        !self.machines[node].process.as_ref().unwrap().is_empty()
+    }
+}
+
+#[test]
+fn a_replica_takes_over_from_a_blocked_primary_that_cannot_reach_raft() {
+    let mut world = World::formed(2, Acknowledge::Replicas, 3);
+    world.machines[0].raft_cut_until = 10 * RECOVERY_END;
+    world.run_for(true, 5_000);
+    assert_eq!(world.map().sets[0].primary, 0, "a primary that can serve stays");
+
+    world.crash_for_good(1);
+    world.run_until(true, |world| world.map().sets[0].primary == 2);
+    let replies = world.checker.replies;
+    world.run_until(true, |world| world.checker.replies > replies);
+}
+
+#[test]
+fn a_blocked_primary_stays_if_no_replica_reaches_raft() {
+    let mut world = World::formed(2, Acknowledge::Replicas, 3);
+    world.machines.iter_mut().for_each(|machine| machine.raft_cut_until = 10 * RECOVERY_END);
+    world.machines[1].paused_until = world.time + 6_000;
+    world.run_for(true, 6_000);
+    let replies = world.checker.replies;
+    world.run_until(true, |world| world.checker.replies > replies + 100);
+}
+
+#[test]
+fn a_node_that_leaves_its_set_drops_its_copy() {
+    let mut world = World::formed(2, Acknowledge::Replicas, 3);
+    let mut map = world.map().clone();
+    map.set_spec(ClusterSpec { replicas: 1, ..map.spec });
+    world.maps.push(Arc::new(map));
+    world.run_until(true, |world| {
+        world.map().sets[0].members.len() == 2 && world.are_spares_empty()
+    });
+    assert_eq!((0..3).filter(|node| world.has_keys(*node)).count(), 2);
+}
+
+#[test]
+fn an_outdated_map_after_a_restart_drops_no_copy() {
+    let mut world = World::formed(2, Acknowledge::Replicas, 3);
+    world.machines[2].disk.synced = world.machines[2].disk.journal.len();
+    world.crash(2);
+    let machine = &mut world.machines[2];
+    let as_spare = world.maps.iter().rposition(|map| map.set_of(2).is_none());
+    (machine.knows, machine.raft_cut_until) = (as_spare.unwrap(), 10 * RECOVERY_END);
+    world.run_for(false, 3_000);
+    for _ in 0..200 {
+        world.run_for(false, STEP);
+        assert!(world.has_keys(2));
+    }
+}
