@@ -22,7 +22,7 @@ use crate::configuration::Writer;
 /// Maximum length, in characters, of the user name that a client reports.
 const USER_LENGTH: usize = 64;
 /// Probe paths, which need no credentials.
-const HEALTH: [&str; 3] = ["/healthz", "/readyz", "/readyz/cache"];
+const HEALTH: [&str; 4] = ["/healthz", "/readyz", "/readyz/cache", "/readyz/sync"];
 const UNKNOWN_TOKEN: &str = "the node does not know this token; use the one in the file \
     admin.token of the node's data directory, or a token from --admin-access";
 
@@ -101,7 +101,7 @@ pub(super) async fn admit(
 /// Why a request without credentials is rejected, if it is.
 fn reject_anonymous(request: &Request, is_remote: bool) -> Option<(StatusCode, &'static str)> {
     let path = request.uri().path();
-    if HEALTH.contains(&path) || path == "/readyz/sync" || super::console::is_public(request) {
+    if HEALTH.contains(&path) || super::console::is_public(request) {
         return None;
     }
     if is_remote {

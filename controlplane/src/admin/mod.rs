@@ -169,8 +169,8 @@ fn router(source: Arc<dyn Source>, control: Arc<ControlPlane>) -> Router {
         .merge(browse)
         .merge(console::router())
         .fallback(async || {
-            let pages =
-                "/ui/, /healthz, /readyz, /readyz/cache, /metrics, /config, /routes and /api/v1";
+            let pages = "/ui/, /healthz, /readyz, /readyz/cache, /readyz/sync, /metrics, \
+                /config, /routes and /api/v1";
             (StatusCode::NOT_FOUND, format!("not found; here are {pages}\n"))
         })
 }
