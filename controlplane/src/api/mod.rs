@@ -9,6 +9,7 @@ mod token;
 pub use client::{CallError, Client, ServerAddress, tls_config};
 pub use token::{AdminToken, TOKEN_FILE, read_token};
 
+pub use crate::cluster::stats::ShardPlacement;
 pub use crate::cluster::{ASK_INTERVAL, Management, NodeStatus};
 pub use crate::cluster::{AuthorityList, CertificateRequest, IssuedCertificate, WorkloadKey};
 pub use crate::cluster::{
@@ -284,22 +285,6 @@ pub struct Status {
     /// How the responding node uses its shards; absent if it has only one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub placement: Option<ShardPlacement>,
-}
-
-/// The placement of keys and Redis connections on the shards of one node.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ShardPlacement {
-    /// The number of shards.
-    pub shards: u64,
-    /// The number of shards that own keys.
-    pub key_shards: u64,
-    /// The number of shards that currently get Redis connections.
-    pub connection_shards: u64,
-    /// Milliseconds for which scripts and commands have locked all slots, since the start.
-    pub all_slots_locked_ms: u64,
-    /// Milliseconds that all shards together have worked, since the start.
-    pub busy_ms: u64,
 }
 
 /// The Raft group of jobs. Its leader schedules.

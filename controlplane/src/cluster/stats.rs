@@ -24,11 +24,27 @@ pub trait StatsSource: Send + Sync {
     /// The node's counters.
     fn stats(&self) -> NodeStats;
     /// The placement of keys and Redis connections; `None` on a node with one shard. Never blocks.
-    fn shard_placement(&self) -> Option<crate::api::ShardPlacement>;
+    fn shard_placement(&self) -> Option<ShardPlacement>;
     /// The latest entries of SLOWLOG.
     fn slow_commands(&self) -> Vec<SlowCommand>;
     /// The rates of requests that the node's routes send to services.
     fn gateway_traffic(&self) -> TrafficByCallee;
+}
+
+/// The placement of keys and Redis connections on the shards of one node.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", default)]
+pub struct ShardPlacement {
+    /// The number of shards.
+    pub shards: u64,
+    /// The number of shards that own keys.
+    pub key_shards: u64,
+    /// The number of shards that currently get Redis connections.
+    pub connection_shards: u64,
+    /// Milliseconds for which scripts and commands have locked all slots, since the start.
+    pub all_slots_locked_ms: u64,
+    /// Milliseconds that all shards together have worked, since the start.
+    pub busy_ms: u64,
 }
 
 /// The counters of one node. They count from the start of its process.
