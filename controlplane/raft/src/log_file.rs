@@ -11,10 +11,11 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::{File, OpenOptions};
 use std::io;
-use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::PathBuf;
 use std::thread::JoinHandle;
 
+use atomic_file::{AtomicFile, PRIVATE};
 use base::file::{
     BLOCK_BYTES, FRAME_HEAD_BYTES, FileHeader, FileKind, FrameHead, MAX_FRAME_BYTES, NodeId,
     Position, Salt, Scan, ScanEnd, Scanned,
@@ -466,15 +467,12 @@ fn create(
     length: usize,
 ) -> io::Result<File> {
     let path = path(place, number);
-    let new = path.with_extension("new");
-    let mut options = OpenOptions::new();
-    let file = options.write(true).create(true).truncate(true).mode(0o600).open(&new)?;
+    let new = AtomicFile::create_at(path.with_extension("new"), &path, PRIVATE)?;
     let zeros = vec![0; 1 << 20];
     let mut offsets = (0..length).step_by(zeros.len());
-    let filled = offsets
-        .try_for_each(|at| file.write_all_at(&zeros[..zeros.len().min(length - at)], at as u64));
-    // A partial file would hold the last free space of a full disk.
-    filled.inspect_err(|_| drop(std::fs::remove_file(&new)))?;
+    let file = new.file();
+    offsets
+        .try_for_each(|at| file.write_all_at(&zeros[..zeros.len().min(length - at)], at as u64))?;
     let header = FileHeader {
         kind: FileKind::Raft,
         node: NodeId(place.directory),
@@ -484,8 +482,5 @@ fn create(
         created: UnixMs(now_ms()),
     };
     file.write_all_at(&header.encode(), 0)?;
-    file.sync_all()?;
-    std::fs::rename(&new, &path)?;
-    File::open(&place.folder as &Path)?.sync_all()?;
-    Ok(file)
+    new.commit()
 }

@@ -6,11 +6,12 @@
 //! A crash leaves the old file or the new one. Damage is detected by the checksum.
 
 use std::fmt;
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use atomic_file::{AtomicFile, PRIVATE};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -52,10 +53,7 @@ impl std::error::Error for FileError {}
 
 /// A synced temporary file that [`PreparedFile::commit`] renames into place.
 #[derive(Debug)]
-pub struct PreparedFile {
-    new: PathBuf,
-    path: PathBuf,
-}
+pub struct PreparedFile(AtomicFile);
 
 /// Writes `value` as JSON to a temporary file beside `path`. `kind` is checked on reading.
 ///
@@ -76,21 +74,18 @@ pub fn prepare_with(
 ) -> io::Result<PreparedFile> {
     // Checksum and length have a fixed width, so the header can be filled in at the end.
     let head = |sum: u32, length: u64| format!("{MAGIC} {kind} {VERSION} {sum:08x} {length:012}\n");
-    let new = path.with_extension("new");
-    let mut options = OpenOptions::new();
-    options.write(true).create(true).truncate(true).mode(0o600);
-    let file = options.open(&new)?;
-    (&file).write_all(head(0, 0).as_bytes())?;
+    let new = AtomicFile::create_at(path.with_extension("new"), path, PRIVATE)?;
+    let mut file = new.file();
+    file.write_all(head(0, 0).as_bytes())?;
     // Buffer first: checksumming each tiny JSON write would cost more than serializing.
-    let mut body = BufWriter::with_capacity(BUFFER, Body { to: &file, sum: 0, length: 0 });
-    // A partial file would hold the last free space of a full disk.
-    write(&mut body)
-        .and_then(|()| body.flush())
-        .inspect_err(|_| drop(std::fs::remove_file(&new)))?;
+    let mut body = BufWriter::with_capacity(BUFFER, Body { to: file, sum: 0, length: 0 });
+    write(&mut body)?;
+    body.flush()?;
     let Body { sum, length, .. } = *body.get_ref();
+    drop(body);
     file.write_all_at(head(sum, length).as_bytes(), 0)?;
     file.sync_all()?;
-    Ok(PreparedFile { new, path: path.to_owned() })
+    Ok(PreparedFile(new))
 }
 
 /// Writes the file's content and computes its checksum and length.
@@ -119,11 +114,7 @@ impl PreparedFile {
     /// # Errors
     /// If the rename or the sync fails.
     pub fn commit(self) -> io::Result<()> {
-        std::fs::rename(&self.new, &self.path)?;
-        // The parent of a bare file name is empty.
-        let folder = self.path.parent().filter(|folder| !folder.as_os_str().is_empty());
-        let folder = folder.unwrap_or(Path::new("."));
-        File::open(folder)?.sync_all()
+        self.0.commit().map(drop)
     }
 }
 

@@ -4,14 +4,15 @@
 //! thread nor the file exists until a bucket is saved.
 
 use std::collections::HashMap;
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io::{self, Write};
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use atomic_file::{AtomicFile, PRIVATE};
 use shards::limit::managed::SavedBucket;
 use shards::time::Nanos;
 
@@ -217,12 +218,7 @@ fn write(path: &Path, saves: &mpsc::Receiver<Save>) {
 fn compact(path: &Path, now_us: u64) -> io::Result<(File, usize)> {
     let mut bytes = MAGIC.to_vec();
     read(path, now_us, |record| record.encode(&mut bytes))?;
-    let temporary = path.with_extension("new");
-    let mut file =
-        OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
-    file.write_all(&bytes)?;
-    file.sync_data()?;
-    fs::rename(&temporary, path)?;
-    path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())?;
-    Ok((file, bytes.len() + COMPACTION_SLACK))
+    let new = AtomicFile::create(path, PRIVATE)?;
+    new.file().write_all(&bytes)?;
+    Ok((new.commit()?, bytes.len() + COMPACTION_SLACK))
 }

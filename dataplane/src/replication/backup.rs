@@ -1,11 +1,10 @@
 //! Saves the keys that a node brings along as an RDB file, before a full resync replaces them.
 
-use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 
+use atomic_file::{AtomicFile, PRIVATE};
 use shards::store::{DumpChunk, DumpError};
 
 use shards::rdb::Envelope;
@@ -33,14 +32,7 @@ impl Backup {
     pub(super) fn start(path: PathBuf, shards: usize, fields_expire: bool) -> io::Result<Self> {
         let (chunks, queue) = flume::unbounded();
         let target = path.clone();
-        let work = move || {
-            let partial = target.with_extension("part");
-            let written = write(&partial, &queue, shards, fields_expire).and_then(|()| {
-                std::fs::rename(&partial, &target)?;
-                Ok(File::open(target.parent().unwrap_or(&target))?.sync_all()?)
-            });
-            written.inspect_err(|_| drop(std::fs::remove_file(&partial)))
-        };
+        let work = move || write(&target, &queue, shards, fields_expire);
         let thread = std::thread::Builder::new().name("replica-backup".into()).spawn(work)?;
         Ok(Self { path, chunks, thread })
     }
@@ -69,8 +61,8 @@ fn write(
     mut unfinished_shards: usize,
     fields_expire: bool,
 ) -> Result<(), BackupError> {
-    let mut file =
-        OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)?;
+    let new = AtomicFile::create_at(path.with_extension("part"), path, PRIVATE)?;
+    let mut file = new.file();
     let mut bytes = Vec::new();
     let mut envelope = Envelope::begin(fields_expire, &mut bytes);
     while unfinished_shards > 0 {
@@ -82,5 +74,6 @@ fn write(
     }
     envelope.finish(&mut bytes);
     file.write_all(&bytes)?;
-    Ok(file.sync_all()?)
+    new.commit()?;
+    Ok(())
 }

@@ -2,12 +2,13 @@
 //!
 //! The key is generated locally and never leaves the directory. Files are replaced atomically.
 
-use std::fs::{self, OpenOptions};
+use std::fs;
 use std::io::{self, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
+use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use atomic_file::AtomicFile;
 use clap::{Args, Subcommand};
 use controlplane::api::{
     ASK_INTERVAL, AuthorityList, CertificateRequest, IssuedCertificate, WorkloadKey,
@@ -126,19 +127,16 @@ fn issue(options: &IssueOptions) -> Result<Issued, String> {
 
 /// Replaces a file atomically, keeping its owner, group and mode. A new file gets `mode`.
 fn replace(path: &Path, content: &str, mode: u32) -> io::Result<()> {
-    let new = path.with_added_extension("new");
-    // A leftover could have other permissions, or be a link.
-    let _ = fs::remove_file(&new);
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&new)?;
+    let new = AtomicFile::create(path, mode)?;
+    let mut file = new.file();
     if let Ok(old) = fs::metadata(path) {
         // Only root can give a file away. Others can at least keep a group that they belong to.
-        fchown(&file, Some(old.uid()), Some(old.gid()))
-            .or_else(|_| fchown(&file, None, Some(old.gid())))?;
+        fchown(file, Some(old.uid()), Some(old.gid()))
+            .or_else(|_| fchown(file, None, Some(old.gid())))?;
         file.set_permissions(old.permissions())?;
     }
     file.write_all(content.as_bytes())?;
-    file.sync_all()?;
-    fs::rename(new, path)
+    new.commit().map(drop)
 }
 
 fn now_ms() -> u64 {

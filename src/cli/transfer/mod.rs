@@ -28,6 +28,7 @@ use std::io::{self, IsTerminal, Seek};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
+use atomic_file::AtomicFile;
 use clap::Args;
 use shards::rdb::{Entry, Value, Writer};
 
@@ -221,21 +222,11 @@ pub(crate) fn export(options: &ExportOptions) -> Result<(), String> {
 
 fn export_to_file(path: &Path, node: &Address, left_out: &mut LeftOut) -> Result<u64, String> {
     let failed = |error: io::Error| format!("{}: {error}", path.display());
-    let mut name = path.file_name().ok_or("name a file")?.to_owned();
-    name.push(".new");
-    let unfinished = path.with_file_name(name);
-    let mut write = || {
-        let file = File::create(&unfinished).map_err(failed)?;
-        let (count, file) = write_keys(file, node, left_out, failed)?;
-        file.sync_all().and_then(|()| fs::rename(&unfinished, path)).map_err(failed)?;
-        Ok(count)
-    };
-    let written = write();
-    if written.is_err() {
-        // The file may not have been created.
-        let _ = fs::remove_file(&unfinished);
-    }
-    written
+    path.file_name().ok_or("name a file")?;
+    let new = AtomicFile::create(path, 0o666).map_err(failed)?;
+    let (count, _) = write_keys(new.file().try_clone().map_err(failed)?, node, left_out, failed)?;
+    new.commit().map_err(failed)?;
+    Ok(count)
 }
 
 /// Spools the export to an unlinked temporary file, because the RDB header depends on the last keys.

@@ -1,10 +1,11 @@
 //! The directory of a light worker: its identity, and the output of its runs.
 
-use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
+use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
+use atomic_file::{AtomicFile, PRIVATE};
 use serde::{Deserialize, Serialize};
 
 use super::LightWorkerError;
@@ -98,12 +99,9 @@ impl DataDir {
         if self.is_temporary {
             return Ok(());
         }
-        let new = self.path.join("worker.json.new");
-        let mut file =
-            OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
-        file.write_all(&serde_json::to_vec(&self.state)?)?;
-        file.sync_all()?;
-        fs::rename(new, self.path.join(STATE_FILE))
+        let new = AtomicFile::create(&self.path.join(STATE_FILE), PRIVATE)?;
+        new.file().write_all(&serde_json::to_vec(&self.state)?)?;
+        new.commit().map(drop)
     }
 }
 

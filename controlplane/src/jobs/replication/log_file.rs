@@ -10,8 +10,10 @@
 use std::fmt;
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
+
+use atomic_file::{AtomicFile, PRIVATE};
 
 use super::log::{Log, LogError};
 use crate::jobs::state::{Change, State};
@@ -131,11 +133,8 @@ impl LogFile {
 
     /// Atomically replaces the log file with a snapshot of `state`.
     fn write(directory: &Path, identity: &str, state: &State) -> io::Result<Self> {
-        let new = directory.join("log.new");
-        let mut options = OpenOptions::new();
-        options.write(true).create(true).truncate(true).mode(0o600);
-        let file = options.open(&new)?;
-        let mut to = io::BufWriter::new(&file);
+        let new = AtomicFile::create(&directory.join(NAME), PRIVATE)?;
+        let mut to = io::BufWriter::new(new.file());
         let mut length = MAGIC.len() + identity.len() + 1;
         writeln!(to, "{MAGIC}{identity}")?;
         let mut changes = state.snapshot();
@@ -150,9 +149,7 @@ impl LogFile {
         }
         to.flush()?;
         drop(to);
-        file.sync_all()?;
-        std::fs::rename(&new, directory.join(NAME))?;
-        File::open(directory)?.sync_all()?;
+        let file = new.commit()?;
         let (length, directory) = (length as u64, directory.to_owned());
         let identity = identity.to_owned();
         Ok(Self { directory, file, length, base: length, identity, is_broken: false })
