@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 
 mod cli;
+mod counts;
 mod demo;
 mod node;
 #[cfg(test)]
@@ -61,7 +62,7 @@ fn main() -> ExitCode {
     exit_code(ended, |message| eprintln!("corelane: {message}"))
 }
 
-fn serve(options: args::ServeOptions) -> ExitCode {
+fn serve(options: node::options::ServeOptions) -> ExitCode {
     dataplane::trim::limit_free_memory();
     let format = options.log.format;
     // Catch SIGHUP first, since its default action would end the process.

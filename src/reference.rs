@@ -16,7 +16,7 @@ use shards::persistence::Durability;
 use shards::settings::{PARAMETERS, Settings};
 
 use crate::cli::args;
-use crate::cli::config;
+use crate::counts;
 
 /// Renders a page.
 type Writer = fn() -> String;
@@ -47,7 +47,7 @@ fn documented_limits_match_the_code() {
     let page = page.expect("docs/reference/limits.md");
     let settings = Settings::default();
     let mib = |bytes: u64| format!("{} MiB", bytes >> 20);
-    let count = |number: usize| config::grouped(number);
+    let count = |number: usize| counts::grouped(number);
     for (row, figure) in [
         ("clients (`maxclients`)", count(settings.maxclients as usize)),
         ("an argument (`proto-max-bulk-len`)", mib(settings.proto_max_bulk_len.into())),

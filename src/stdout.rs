@@ -32,3 +32,11 @@ impl Write for Stdout {
         Ok(())
     }
 }
+
+/// Writes to standard output. A broken pipe is not an error.
+pub(crate) fn say(text: &str) -> Result<(), String> {
+    match io::stdout().lock().write_all(text.as_bytes()) {
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error.to_string()),
+        _ => Ok(()),
+    }
+}

@@ -11,8 +11,9 @@ use sd_notify::NotifyState;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
-use crate::cli::args::{bytes, join_from_environment, label, processors};
 use crate::cli::log_options::LogOptions;
+use crate::node::options::join_from_environment;
+use crate::node::options::{bytes, label, processors};
 use crate::node::scheduler::machine_offer;
 use crate::node::upstream_tls;
 

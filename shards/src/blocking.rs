@@ -23,6 +23,7 @@ use crate::script::ScriptRun;
 use crate::session::ServerMode;
 use crate::store::{KeyHash, Kind, Stream};
 use crate::time::{Nanos, Now};
+pub use crate::watch::AwaitedKey;
 
 /// A blocked command, with the session state needed to retry it.
 #[derive(Debug)]
@@ -89,10 +90,6 @@ impl Shard {
         group.is_none_or(|group| stream.entries.last_id() > Some(group.position.last_delivered))
     }
 }
-
-/// A key's database and short hash. As in [`crate::watch`], keys can collide, which causes a
-/// harmless retry.
-pub type AwaitedKey = (DbId, u64);
 
 /// Waiters of type `W`, queued per key in arrival order.
 #[derive(Debug)]

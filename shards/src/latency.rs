@@ -8,8 +8,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::OnceLock;
 
-use crate::command::{COMMANDS, CommandSpec};
-use crate::stats::Counter;
+use crate::counter::{CommandId, Counter, MAX_COMMANDS};
 use crate::time::Nanos;
 
 const PART_BITS: u32 = 4;
@@ -41,14 +40,14 @@ pub struct Latencies(Box<[OnceLock<Box<[Counter]>>]>);
 
 impl Default for Latencies {
     fn default() -> Self {
-        Self(COMMANDS.iter().map(|_| OnceLock::new()).collect())
+        Self((0..MAX_COMMANDS).map(|_| OnceLock::new()).collect())
     }
 }
 
 impl Latencies {
     /// Records `calls` calls that took `time` each. Only the owning thread may call this.
-    pub(crate) fn record(&self, spec: &'static CommandSpec, time: Nanos, calls: u64) {
-        let parts = self.0[spec.number()]
+    pub(crate) fn record(&self, command: impl Into<CommandId>, time: Nanos, calls: u64) {
+        let parts = self.0[command.into().0]
             .get_or_init(|| (0..BUCKETS).map(|_| Counter::default()).collect());
         parts[part_of(time.0.min(LONGEST))].add(calls);
     }
@@ -67,8 +66,8 @@ pub(crate) struct Histogram {
 
 impl Histogram {
     /// Adds the calls of one shard.
-    pub(crate) fn add(&mut self, shard: &Latencies, spec: &'static CommandSpec) {
-        let Some(parts) = shard.0[spec.number()].get() else { return };
+    pub(crate) fn add(&mut self, shard: &Latencies, command: impl Into<CommandId>) {
+        let Some(parts) = shard.0[command.into().0].get() else { return };
         self.parts.resize(BUCKETS, 0);
         self.parts.iter_mut().zip(parts).for_each(|(sum, part)| *sum += part.get());
     }
@@ -185,7 +184,7 @@ mod tests {
 
     #[test]
     fn percentiles_and_doubling_times() {
-        let (shards, get) = ([Latencies::default(), Latencies::default()], &COMMANDS[0]);
+        let (shards, get) = ([Latencies::default(), Latencies::default()], CommandId(0));
         shards[0].record(get, Nanos(900), 98);
         shards[1].record(get, Nanos(40_000), 1);
         shards[1].record(get, Nanos(u64::MAX), 1);

@@ -6,6 +6,7 @@
 pub mod acl;
 pub mod blocking;
 pub mod command;
+mod counter;
 pub mod effects;
 pub mod fault;
 pub mod glob;

@@ -6,34 +6,11 @@
 #![forbid(unsafe_code)]
 
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::command::CommandSpec;
+use crate::counter::MAX_COMMANDS;
+pub use crate::counter::{CommandId, Counter};
 use crate::latency::Latencies;
 use crate::time::Nanos;
-
-/// A value with one writing thread.
-#[derive(Debug, Default)]
-pub struct Counter(AtomicU64);
-
-impl Counter {
-    /// Adds `n`. Only the owning thread may call this. Panics on overflow in debug builds.
-    pub fn add(&self, n: u64) {
-        let old = self.0.load(Ordering::Relaxed);
-        debug_assert!(old.checked_add(n).is_some(), "counter overflow");
-        self.0.store(old.saturating_add(n), Ordering::Relaxed);
-    }
-
-    /// Sets a gauge. Only the owning thread may call this.
-    pub fn set(&self, n: u64) {
-        self.0.store(n, Ordering::Relaxed);
-    }
-
-    /// The current value. Any thread may call this.
-    pub fn get(&self) -> u64 {
-        self.0.load(Ordering::Relaxed)
-    }
-}
 
 /// The counter values at the last CONFIG RESETSTAT, which INFO subtracts. The counters themselves
 /// never decrease, since scrapers would take that for a restart.
@@ -164,21 +141,26 @@ impl ShardStats {
     }
 
     /// Records a sampled duration, which also represents the unsampled calls since the last sample.
-    pub(crate) fn record_call(&self, spec: &'static CommandSpec, spent: Nanos, histogram: bool) {
-        let covered = self.covered_calls.of(spec);
-        let calls = self.calls.of(spec).get();
+    pub(crate) fn record_call(
+        &self,
+        command: impl Into<CommandId> + Copy,
+        spent: Nanos,
+        histogram: bool,
+    ) {
+        let covered = self.covered_calls.of(command);
+        let calls = self.calls.of(command).get();
         let stands_for = calls.saturating_sub(covered.get());
-        self.command_ns.of(spec).add(spent.0 * stands_for);
+        self.command_ns.of(command).add(spent.0 * stands_for);
         covered.set(calls);
         if histogram {
-            self.latencies.record(spec, spent, stands_for);
+            self.latencies.record(command, spent, stands_for);
         }
     }
 
     /// Counts a call whose duration is measured on the shards that run its parts.
-    pub(crate) fn count_call_elsewhere(&self, spec: &'static CommandSpec) {
-        self.calls.of(spec).add(1);
-        self.covered_calls.of(spec).add(1);
+    pub(crate) fn count_call_elsewhere(&self, command: impl Into<CommandId> + Copy) {
+        self.calls.of(command).add(1);
+        self.covered_calls.of(command).add(1);
     }
 
     /// Resets the latency histograms, and discards the calls not yet covered by a sample.
@@ -189,8 +171,8 @@ impl ShardStats {
     }
 
     /// Restarts sampling, so that the next sample represents only the current call.
-    pub(crate) fn count_again(&self, spec: &'static CommandSpec) {
-        self.covered_calls.of(spec).set(self.calls.of(spec).get().saturating_sub(1));
+    pub(crate) fn count_again(&self, command: impl Into<CommandId> + Copy) {
+        self.covered_calls.of(command).set(self.calls.of(command).get().saturating_sub(1));
     }
 
     /// Counts an error reply to a client or script, by its leading code.
@@ -297,14 +279,14 @@ pub struct CommandCounts(Box<[Counter]>);
 
 impl Default for CommandCounts {
     fn default() -> Self {
-        Self(crate::command::COMMANDS.iter().map(|_| Counter::default()).collect())
+        Self((0..MAX_COMMANDS).map(|_| Counter::default()).collect())
     }
 }
 
 impl CommandCounts {
     /// The counter of one command.
-    pub fn of(&self, command: &'static crate::command::CommandSpec) -> &Counter {
-        &self.0[command.number()]
+    pub fn of(&self, command: impl Into<CommandId>) -> &Counter {
+        &self.0[command.into().0]
     }
 
     /// All, by number.

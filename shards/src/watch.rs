@@ -9,9 +9,12 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::blocking::AwaitedKey;
 use crate::ids::{ClientId, DbId};
 use crate::store::{Key, KeyHash};
+
+/// A key's database and short hash. As in WATCH, keys can collide, which causes a
+/// harmless retry.
+pub type AwaitedKey = (DbId, u64);
 
 /// Database, slot and tag, and the key itself.
 type WatchedKey = (DbId, u64, Box<[u8]>);

@@ -8,7 +8,7 @@ use tracing::Level;
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::filter::Targets;
 
-use crate::cli::args::LOG;
+use crate::node::options::LOG;
 
 /// Flags of the log.
 #[derive(Clone, Debug, Args)]

@@ -13,7 +13,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use shards::settings::Settings;
 use shards::time::{Nanos, Now};
 
-use crate::cli::config::keys;
+use crate::counts::keys;
 use crate::node::data_dir;
 use crate::node::serve::random;
 use crate::node::storage::{now, open_directory};

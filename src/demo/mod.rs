@@ -89,7 +89,7 @@ fn start_and_supervise(options: &DemoOptions) -> Result<(), DemoError> {
 
 /// Prints to standard output, ignoring errors so that the demo survives a closed pipe.
 fn say(text: &str) {
-    let _ = crate::cli::config::say(text);
+    let _ = crate::stdout::say(text);
 }
 
 fn introduction(cluster: &Cluster, launcher: &Launcher) -> String {

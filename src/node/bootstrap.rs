@@ -8,8 +8,8 @@ use controlplane::resources::SourceText;
 use controlplane::{Discovery, PeerPort};
 use dataplane::shard::{RunState, ShardHandle};
 
-use crate::cli::args::{CONTROL, ServeOptions};
-use crate::cli::config;
+use crate::node::load;
+use crate::node::options::{CONTROL, ServeOptions};
 use crate::node::{flag_file, node_settings};
 
 /// Anyone who reaches the peer port can test guesses offline.
@@ -105,7 +105,7 @@ fn read_text(flag: &str, file: &Path) -> Result<String, BootstrapError> {
 fn read_documents(file: &Path) -> Result<SourceText, BootstrapError> {
     let (name, text) = (file.display().to_string(), read_text("--initial-config", file)?);
     let loaded = controlplane::load_text(&name, &text, 1)
-        .map_err(|errors| BootstrapError::File(config::described(&errors)))?;
+        .map_err(|errors| BootstrapError::File(load::described(&errors)))?;
     if loaded.summary.documents == 0 {
         return Err(BootstrapError::NoDocument(file.into()));
     }

@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpListener};
 
 use shards::command::ClusterNode;
 
-use crate::cli::args::Listen;
+use crate::node::options::Listen;
 use crate::node::serve::random_hex;
 use crate::node::sockets::{PortRegistry, address_of};
 

@@ -6,9 +6,9 @@ use controlplane::api::AdminToken;
 use controlplane::configuration::ConfigState;
 use controlplane::{FileError, Home, last_served};
 
-use crate::cli::args::ServeOptions;
-use crate::cli::config::grouped;
+use crate::counts::grouped;
 use crate::node::data_dir;
+use crate::node::options::ServeOptions;
 
 const LOG_TARGET: &str = "corelane::control";
 

@@ -5,7 +5,7 @@ use std::num::NonZero;
 use core_affinity::CoreId;
 use shards::partition::MAX_SHARDS;
 
-use crate::cli::args::{ServeOptions, parse_cpus};
+use crate::node::options::{ServeOptions, parse_cpus};
 
 const LOG_TARGET: &str = "corelane::cores";
 

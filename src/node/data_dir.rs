@@ -8,7 +8,7 @@ use dataplane::storage::directory::{DirectoryError, has_keys};
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
 
-use crate::cli::args::{Listen, ServeOptions};
+use crate::node::options::{Listen, ServeOptions};
 
 /// Parent of the default data directories, which are named after the Redis port.
 const DEFAULT: &str = "corelane-data";

@@ -14,8 +14,8 @@ use controlplane::{DocumentSource, Loaded};
 use dataplane::proxy::{ActiveInputs, EndpointGroup};
 use dataplane::tls::{self, Identity, IdentityError};
 
-use crate::cli::args::{ServeOptions, address_as_in};
 use crate::node::listeners::Listeners;
+use crate::node::options::{ServeOptions, address_as_in};
 use crate::node::reload::Reload;
 use crate::node::signals::Orders;
 

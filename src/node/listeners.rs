@@ -9,7 +9,7 @@ use controlplane::Loaded;
 use dataplane::proxy::{ActiveConfig, ActiveInputs, EndpointRegistry};
 use routing::config::{CompiledConfig, Protocol};
 
-use crate::cli::args::Listen;
+use crate::node::options::Listen;
 use crate::node::sockets::{PortRegistry, address_of};
 use crate::node::upgrade::SharedSocket;
 

@@ -10,8 +10,8 @@ use dataplane::proxy::{ActiveInputs, DispatchTable, EndpointGroup, ListenerRole,
 use dataplane::shard::{RunState, UpgradePhase};
 use routing::config::{BackendId, CompiledConfig, RuleId};
 
-use crate::cli::args::ServeOptions;
 use crate::node::logging::Log;
+use crate::node::options::ServeOptions;
 use crate::node::reload::Reload;
 use crate::node::sockets::address_of;
 use crate::sidecar::proxy::{ListenerKey, ListenerTable, MeshProxy, ProxyOptions};

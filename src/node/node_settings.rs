@@ -10,8 +10,8 @@ use shards::command::{ClusterNode, NodeInfo};
 use shards::persistence::Durability;
 use shards::settings::{Settings, parameter};
 
-use crate::cli::args::ServeOptions;
 use crate::node::flag_file;
+use crate::node::options::ServeOptions;
 use crate::node::serve::random_hex;
 
 const LOG_TARGET: &str = "corelane::node_settings";

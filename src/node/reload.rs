@@ -20,12 +20,12 @@ use dataplane::publish::{Publisher, UpdateError};
 use routing::config::CompiledConfig;
 use shards::settings::Settings;
 
-use crate::cli::args::ServeOptions;
-use crate::cli::config;
 use crate::node::certificates::CertificateStore;
 use crate::node::listeners::{Listeners, OnFault};
+use crate::node::load;
 use crate::node::names;
 use crate::node::node_settings::apply_keyspace;
+use crate::node::options::ServeOptions;
 use crate::node::replication;
 use crate::node::sockets::PortRegistry;
 use crate::node::upstream_tls::UpstreamCertificates;
@@ -141,7 +141,7 @@ impl Reload {
     /// Validates and publishes a configuration that was applied through the admin API.
     pub(crate) fn serve(&mut self, state: Arc<ConfigState>) -> Result<(), String> {
         let generation = self.stats.generation.load(Ordering::Relaxed) + 1;
-        let loaded = config::load_applied(&self.compiler, &state, generation);
+        let loaded = load::load_applied(&self.compiler, &state, generation);
         let checked = loaded.and_then(|loaded| self.check(loaded, OnFault::LeaveOut, Some(&state)));
         match checked.and_then(|read| self.publish(read, generation)) {
             Ok(summary) => {
@@ -204,17 +204,17 @@ impl Reload {
     fn read(&mut self, generation: u64) -> Result<Read, String> {
         if let Some(state) = &self.applied {
             let state = state.clone();
-            let loaded = config::load_applied(&self.compiler, &state, generation)?;
+            let loaded = load::load_applied(&self.compiler, &state, generation)?;
             return self.check(loaded, OnFault::LeaveOut, Some(&state));
         }
-        let loaded = config::load(&self.compiler, &self.options, generation);
-        let loaded = loaded.map_err(|faults| config::described(&faults))?;
+        let loaded = load::load(&self.compiler, &self.options, generation);
+        let loaded = loaded.map_err(|faults| load::described(&faults))?;
         let faults = self.certificates.reload_faults(&loaded.certificates);
         if !faults.is_empty() {
-            return Err(config::described(&faults));
+            return Err(load::described(&faults));
         }
         if self.documents > 0 {
-            config::refuse_empty(&loaded, &self.options.config)?;
+            load::refuse_empty(&loaded, &self.options.config)?;
         }
         self.check(loaded, OnFault::Refuse, None)
     }
@@ -239,7 +239,7 @@ impl Reload {
     ) -> Result<Read, String> {
         let https = self.options.https_address();
         let mut listeners = self.listeners.follow(self.options.http, https, &loaded)?;
-        config::refuse_own(&loaded, &listeners)?;
+        load::refuse_own(&loaded, &listeners)?;
         replication::refuse_in_files(&self.options, &loaded.keyspace)?;
         let mut copy = self.settings.subscribe().get().clone();
         apply_keyspace(&loaded.keyspace, &mut copy)

@@ -16,8 +16,8 @@ use dataplane::replication::{
 };
 use shards::replication::{Endpoint, MoveObstacle, MoveProgress, Role};
 
-use crate::cli::args::ServeOptions;
 use crate::node::data_dir;
+use crate::node::options::ServeOptions;
 use crate::node::serve::random;
 use crate::node::shard_threads::ShardThreads;
 use crate::node::sockets::Addresses;

@@ -8,8 +8,8 @@ use controlplane::api::{AdminToken, TOKEN_FILE};
 use controlplane::jobs::{self, JobService, Offer, OwnListeners, ServiceOptions};
 use dataplane::shard::{RunState, ShardHandle};
 
-use crate::cli::args::ServeOptions;
 use crate::node::listeners::Listeners;
+use crate::node::options::ServeOptions;
 use crate::node::serve::{random, random_hex};
 use crate::node::{data_dir, upstream_tls};
 

@@ -27,8 +27,6 @@ use routing::config::CompiledConfig;
 use shards::link::LinkKind;
 use shards::time::Nanos;
 
-use crate::cli::args::ServeOptions;
-use crate::cli::config;
 use crate::node::access_log::{self, LogThread};
 use crate::node::announce::Announcement;
 use crate::node::bootstrap::Bootstrap;
@@ -38,11 +36,13 @@ use crate::node::control;
 use crate::node::cores;
 use crate::node::limits::NodeLimits;
 use crate::node::listeners::{Listeners, OnFault};
+use crate::node::load;
 use crate::node::logging::Log;
 use crate::node::mesh::{self, MeshInbox, NodeMesh};
 use crate::node::metrics::NodeView;
 use crate::node::names;
 use crate::node::node_settings;
+use crate::node::options::ServeOptions;
 use crate::node::peers::ClusterBridge;
 use crate::node::proxy_setup::ProxySetups;
 use crate::node::reload::{self, ConfigStats, Reload};
@@ -210,7 +210,7 @@ fn start_limits(
     let (service, ports) = LimitService::start(LimitServiceSetup {
         shards: shards.cores.len(),
         max_buckets: shards.settings.limit_buckets,
-        config: served.clone(),
+        config: Box::new(served.clone()),
         directory: links.directory().clone(),
         data_dir: storage.path.clone(),
         is_rejoining: replication::follows_cluster(options)
@@ -287,7 +287,7 @@ impl Prepared {
             sockets::open(options, &loaded, cores.len() as u16, on_fault, &inherited.sockets)?;
         let shared =
             sockets.share().map_err(|error| format!("cannot duplicate a listener: {error}"))?;
-        config::refuse_own(&loaded, &sockets.http)?;
+        load::refuse_own(&loaded, &sockets.http)?;
         let are_from_files = applied.is_none();
         certificates.follow(sockets.http.secured_ports(), loaded.certificates, are_from_files)?;
         let wanted = names::of(&loaded.config);
@@ -367,9 +367,9 @@ fn load(
     let loaded = match &applied {
         Some(state) => {
             compiler.trust_jobs(state);
-            config::load_applied(compiler, state, 1)?
+            load::load_applied(compiler, state, 1)?
         }
-        None => config::load(compiler, options, 1).map_err(|faults| config::described(&faults))?,
+        None => load::load(compiler, options, 1).map_err(|faults| load::described(&faults))?,
     };
     Ok((applied, loaded))
 }

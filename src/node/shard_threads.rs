@@ -24,9 +24,9 @@ use shards::session::ServerMode;
 use shards::settings::Settings;
 use shards::time::Nanos;
 
-use crate::cli::args::DriverFlag;
 use crate::node::cores::Placement;
 use crate::node::logging::{self, Log, ShardLogs};
+use crate::node::options::DriverFlag;
 use crate::node::proxy_setup::ProxySetups;
 use crate::node::storage::NodeStorage;
 

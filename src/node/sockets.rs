@@ -9,9 +9,9 @@ use controlplane::{Loaded, Summary};
 use dataplane::net;
 use shards::settings::Settings;
 
-use crate::cli::args::{Listen, ServeOptions};
 use crate::node::cluster::{self, Cluster};
 use crate::node::listeners::{Listeners, OnFault};
+use crate::node::options::{Listen, ServeOptions};
 use crate::node::upgrade::SharedSocket;
 
 /// All listening sockets of a node.

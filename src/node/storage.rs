@@ -29,8 +29,8 @@ use shards::partition::Partition;
 use shards::persistence::Durability;
 use shards::time::UnixMs;
 
-use crate::cli::args::ServeOptions;
 use crate::node::data_dir;
+use crate::node::options::ServeOptions;
 use crate::node::serve::random;
 
 const LOG_TARGET: &str = "corelane::storage";

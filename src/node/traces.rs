@@ -8,8 +8,8 @@ use std::path::PathBuf;
 use controlplane::otlp::{Collector, Exporter};
 use dataplane::proxy::{LogSender, LogSink, access_log};
 
-use crate::cli::args::ServeOptions;
 use crate::node::access_log::LogThread;
+use crate::node::options::ServeOptions;
 use crate::node::upstream_tls;
 
 /// Makes each write of the log thread one export.

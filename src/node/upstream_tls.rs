@@ -9,8 +9,8 @@ use controlplane::BackendTls;
 use controlplane::jobs::Trusted;
 use dataplane::tls::{self, Identity, RootCertStore, ServerIdentity, UpstreamTls};
 
-use crate::cli::args::ServeOptions;
 use crate::node::flag_file::{self, WatchedFiles};
+use crate::node::options::ServeOptions;
 
 const LOG_TARGET: &str = "corelane::upstream_tls";
 

@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use clap::Args;
 
 use super::sockets::{DNS_PORT, INBOUND_PORT, OUTBOUND_PORT};
-use crate::cli::config::say;
+use crate::stdout::say;
 
 const TABLE: &str = "inet corelane";
 const VIRTUAL_NETWORK: Ipv4Addr = Ipv4Addr::new(240, 240, 0, 0);

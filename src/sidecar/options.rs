@@ -9,10 +9,9 @@ use controlplane::light::{LightJoin, Role};
 use controlplane::mesh::{LocalPort, SidecarSpec, Upstream};
 use controlplane::otlp::Collector;
 
-use crate::cli::args::{
-    DriverFlag, LOG, Listen, address_as_in, join_from_environment, listen_as_in,
-};
 use crate::cli::log_options::LogOptions;
+use crate::node::options::join_from_environment;
+use crate::node::options::{DriverFlag, LOG, Listen, address_as_in, listen_as_in};
 
 const MAX_PORTS: usize = 64;
 

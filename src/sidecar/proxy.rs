@@ -21,8 +21,8 @@ use shards::memory_budget::MemoryBudget;
 use shards::settings::Settings;
 use shards::time::Nanos;
 
-use crate::cli::args::DriverFlag;
 use crate::node::logging::{self, Log, ShardLogs};
+use crate::node::options::DriverFlag;
 use crate::node::serve::random;
 use crate::node::{node_settings, shard_threads};
 
@@ -128,7 +128,7 @@ impl MeshProxy {
         let (limits, mut limit_ports) = LimitService::start(LimitServiceSetup {
             shards: 1,
             max_buckets: settings.limit_buckets,
-            config: served.clone(),
+            config: Box::new(served.clone()),
             directory: PeerLinks::new(1).0.directory().clone(),
             data_dir: None,
             is_rejoining: false,

@@ -6,7 +6,7 @@ use controlplane::mesh::SidecarSpec;
 use dataplane::net::{listen_on, listen_once};
 
 use super::options::SidecarOptions;
-use crate::cli::args::Listen;
+use crate::node::options::Listen;
 use crate::node::sockets::address_of;
 
 /// Target port of `corelane intercept` for outbound connections.

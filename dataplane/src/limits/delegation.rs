@@ -6,9 +6,8 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, mpsc};
 use shards::limit::Scope;
 use shards::limit::managed::{Caller, Outcome};
 
+use super::PolicySource;
 use crate::driver::Waker;
-use crate::proxy::ActiveConfig;
-use crate::publish::Publisher;
 
 /// Operations that wait for the node. Further ones are decided locally.
 const MAX_WAITING: usize = 4_096;
@@ -49,12 +48,12 @@ impl Delegation {
     /// Returns whether the delegate has taken the operation.
     pub(super) fn offer(
         &self,
-        config: &Publisher<ActiveConfig>,
+        config: &dyn PolicySource,
         (shard, caller): (usize, Caller),
         bucket: &[u8],
     ) -> bool {
         let Some(sender) = self.sender.get() else { return false };
-        let policies = config.subscribe().get().limit_policies();
+        let policies = config.policies();
         policies.managed(bucket).is_some_and(|rule| rule.scope != Scope::Node)
             && sender
                 .try_send(Delegated { bucket: bucket.into(), caller, outcome: None, shard })

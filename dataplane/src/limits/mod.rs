@@ -18,4 +18,4 @@ mod service;
 
 pub use delegation::{Delegate, Delegated};
 pub use port::{Command, LimitPort};
-pub use service::{LimitService, LimitServiceSetup};
+pub use service::{LimitService, LimitServiceSetup, PolicySource};

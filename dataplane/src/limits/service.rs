@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::thread::JoinHandle;
 
+use shards::limit::Policies;
 use shards::limit::managed::{Caller, Coordinator, Output};
 use shards::link::MemberId;
 use shards::time::{Nanos, Now};
@@ -18,7 +19,6 @@ use super::port::{Command, LimitPort, PortState, Requests, Responses};
 use crate::driver::{Wait, Waker};
 use crate::mesh::ring::{Receiver, Sender, ring};
 use crate::peer::{IncomingLink, PeerDirectory};
-use crate::proxy::ActiveConfig;
 use crate::publish::{Publisher, Subscriber};
 
 /// Batches or commands in each ring.
@@ -29,6 +29,12 @@ const UPGRADE_STEP_TIMEOUT: std::time::Duration = std::time::Duration::from_secs
 /// How long operations on other nodes may take to complete before the links close.
 const QUIESCE_TIMEOUT: Nanos = Nanos(250 * Nanos::MILLISECOND.0);
 
+/// Gives the service the limits of the active configuration.
+pub trait PolicySource: Send {
+    /// The limits that apply now.
+    fn policies(&self) -> Arc<Policies>;
+}
+
 /// The settings of the limit service.
 pub struct LimitServiceSetup {
     /// The number of shards.
@@ -36,7 +42,7 @@ pub struct LimitServiceSetup {
     /// `--limit-buckets`.
     pub max_buckets: u32,
     /// The configuration, for its limits.
-    pub config: Publisher<ActiveConfig>,
+    pub config: Box<dyn PolicySource>,
     /// The members of the cluster.
     pub directory: Publisher<PeerDirectory>,
     /// Where quotas are saved; `None` without a data directory.
@@ -179,7 +185,7 @@ struct Worker {
     lanes: Vec<Lane>,
     links: Links,
     incoming: mpsc::Receiver<IncomingLink>,
-    config: Publisher<ActiveConfig>,
+    config: Box<dyn PolicySource>,
     directory: Subscriber<PeerDirectory>,
     members: Vec<MemberId>,
     file: Option<QuotaFile>,
@@ -311,12 +317,11 @@ impl Worker {
             for _ in 0..RING_CAPACITY {
                 let Some(requests) = self.lanes[shard].requests.pop() else { break };
                 if requests.is_config_new {
-                    // A lasting subscription would keep the sockets of an old configuration open.
-                    self.coordinator.set_policies(self.config.subscribe().get().limit_policies());
+                    self.coordinator.set_policies(self.config.policies());
                     self.coordinator.set_members(me, &self.members, now);
                 }
                 for (name, caller) in requests.batch.iter() {
-                    if !self.shared.delegation.offer(&self.config, (shard, caller), name) {
+                    if !self.shared.delegation.offer(&*self.config, (shard, caller), name) {
                         self.coordinator.submit(
                             (shard, caller),
                             name.into(),

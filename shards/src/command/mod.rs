@@ -602,9 +602,9 @@ pub fn refuse_exec(shard: &mut Shard, session: &Session, now: Now) -> Option<Com
 pub fn count_operation(shard: &Shard, specs: &[&'static CommandSpec], reply: &Reply) {
     let stats = &shard.stats;
     stats.commands.add(specs.len() as u64);
-    specs.iter().for_each(|spec| stats.count_call_elsewhere(spec));
+    specs.iter().for_each(|&spec| stats.count_call_elsewhere(spec));
     let by_scripts = shard.count_errors_of_scripts();
-    if let (Some(text), [spec]) = (reply.bytes.strip_prefix(b"-"), specs) {
+    if let (Some(text), &[spec]) = (reply.bytes.strip_prefix(b"-"), specs) {
         // A script's own error reply has been counted already.
         if spec.request_policy != RequestPolicy::Script || by_scripts == 0 {
             stats.count_error(text);

@@ -319,6 +319,15 @@ impl std::fmt::Debug for CommandSpec {
     }
 }
 
+impl From<&'static CommandSpec> for crate::stats::CommandId {
+    #[inline]
+    fn from(spec: &'static CommandSpec) -> Self {
+        Self(spec.number())
+    }
+}
+
+const _: () = assert!(COMMANDS.len() <= crate::counter::MAX_COMMANDS);
+
 impl CommandSpec {
     /// The command's index in [`COMMANDS`].
     pub fn number(&'static self) -> usize {

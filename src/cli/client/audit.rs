@@ -5,7 +5,7 @@ use controlplane::api::{AuditEntry, AuditLog};
 use controlplane::table::table;
 
 use super::{Format, Server, show, told};
-use crate::cli::config::say;
+use crate::stdout::say;
 
 /// Flags of `corelane audit`.
 #[derive(Debug, Args)]

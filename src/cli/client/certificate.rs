@@ -15,7 +15,7 @@ use controlplane::api::{
 };
 
 use super::{Server, told};
-use crate::cli::config::say;
+use crate::stdout::say;
 
 /// API path for issuing certificates.
 const API: &str = "/api/v1/certificates";

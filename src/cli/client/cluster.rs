@@ -8,8 +8,8 @@ use controlplane::placement::REPLICATION_DROPPED;
 use controlplane::{Backup, LeaveOutcome, leave_cluster};
 
 use super::{Server, report, status, token, told};
-use crate::cli::config::say;
 use crate::cli::salvage;
+use crate::stdout::say;
 
 /// Flags of `corelane cluster`.
 #[derive(Debug, Args)]

@@ -5,7 +5,7 @@ use controlplane::mesh::AppProtocol;
 use controlplane::table::table;
 
 use super::{Format, GetOptions, show, told};
-use crate::cli::config::say;
+use crate::stdout::say;
 
 /// Lists the instances of one service, or of all.
 pub(super) fn get(options: &GetOptions, name: Option<&str>) -> Result<(), String> {

@@ -10,7 +10,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::{Format, Server, show, told};
-use crate::cli::config::say;
+use crate::stdout::say;
 
 /// Flags of `corelane limit`.
 #[derive(Debug, Args)]

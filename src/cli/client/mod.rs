@@ -21,7 +21,8 @@ use controlplane::api::{
 };
 use controlplane::resources::{Diagnostic, Key, Places, document_keys, kind_called, unknown_kind};
 
-use crate::cli::config::{described, say};
+use crate::node::load::described;
+use crate::stdout::say;
 pub(crate) use audit::{AuditOptions, audit};
 pub(crate) use certificate::{CertificateOptions, certificate};
 pub(crate) use cluster::{ClusterOptions, cluster};

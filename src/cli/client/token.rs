@@ -5,8 +5,8 @@ use controlplane::api::{ExportRequest, Invitation, RevokeRequest, RoleTokenReque
 use controlplane::light::{MemberName, Role, WorkerScope};
 
 use super::{Server, show, told};
-use crate::cli::args::label;
-use crate::cli::config::say;
+use crate::node::options::label;
+use crate::stdout::say;
 
 const DAY: u64 = 86_400;
 const DEFAULT_VALID_SECONDS: u64 = 365 * DAY;

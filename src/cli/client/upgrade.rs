@@ -9,8 +9,8 @@ use controlplane::api::{CallError, Process};
 use rustix::net::sockopt::socket_peercred;
 
 use super::Server;
-use crate::cli::config::say;
 use crate::node::upgrade::requests::{REQUEST, Response, socket_address};
+use crate::stdout::say;
 
 /// Exit status for a node that needs a restart instead. The Debian package depends on it.
 const UNSUPPORTED: u8 = 3;

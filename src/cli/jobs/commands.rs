@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use crate::cli::args::Output;
 pub(crate) use crate::cli::client::Server;
-use crate::cli::config::say;
+use crate::stdout::say;
 
 /// Flags of commands that show something.
 #[derive(Clone, Debug, Args)]

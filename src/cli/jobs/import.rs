@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use controlplane::jobs::{self, ImportOptions, ImportSource};
 use controlplane::schedule;
 
-use crate::cli::config::say;
+use crate::stdout::say;
 
 /// Whether a crontab has a user field: `etc/crontab` or a file in `cron.d`, also in a copy of them.
 fn has_users(file: &Path) -> bool {

@@ -32,7 +32,7 @@ use atomic_file::AtomicFile;
 use clap::Args;
 use shards::rdb::{Entry, Value, Writer};
 
-use crate::cli::config::keys as counted;
+use crate::counts::keys as counted;
 use crate::stdout::Stdout;
 use address::{Address, TlsFiles};
 use destination::Destination;

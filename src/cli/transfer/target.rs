@@ -14,7 +14,7 @@ use super::encode::key_commands;
 use super::expiry_hold::ExpiryHold;
 use super::server::Server;
 use super::words::{Words, words};
-use crate::cli::config::keys as counted;
+use crate::counts::keys as counted;
 use crate::node::storage::now;
 
 /// The default `proto-max-bulk-len`.

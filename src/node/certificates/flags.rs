@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use dataplane::tls::{self, Certificates, Identity, InnerProtocol, ServerOptions, Tickets};
 
-use crate::cli::args::ServeOptions;
 use crate::node::flag_file::{self, WatchedFiles};
+use crate::node::options::ServeOptions;
 
 /// The paths of a certificate and its key. The first pair also has the `--tls-client-ca` path.
 #[derive(Clone)]

@@ -17,7 +17,7 @@ use dataplane::tls::{
 };
 use routing::config::Protocol;
 
-use crate::cli::args::ServeOptions;
+use crate::node::options::ServeOptions;
 use flags::{NodeCertificate, WatchedCertificate};
 use secret_files::SecretFile;
 

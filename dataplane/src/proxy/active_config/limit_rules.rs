@@ -7,7 +7,16 @@ use routing::config::{KeyPart, LimitView};
 use shards::limit::{Algorithm, Calendar, LimitRule, Policies, Quota, Scope};
 
 use super::ActiveConfig;
+use crate::limits::PolicySource;
 use crate::proxy::policy::limits::bucket_name;
+use crate::publish::Publisher;
+
+impl PolicySource for Publisher<ActiveConfig> {
+    fn policies(&self) -> Arc<Policies> {
+        // A lasting subscription would keep the sockets of an old configuration open.
+        self.subscribe().get().limit_policies()
+    }
+}
 
 impl ActiveConfig {
     /// All limits.

@@ -1,0 +1,33 @@
+//! A counter with one writing thread, and the index of per-command counters.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// A value with one writing thread.
+#[derive(Debug, Default)]
+pub struct Counter(AtomicU64);
+
+impl Counter {
+    /// Adds `n`. Only the owning thread may call this. Panics on overflow in debug builds.
+    pub fn add(&self, n: u64) {
+        let old = self.0.load(Ordering::Relaxed);
+        debug_assert!(old.checked_add(n).is_some(), "counter overflow");
+        self.0.store(old.saturating_add(n), Ordering::Relaxed);
+    }
+
+    /// Sets a gauge. Only the owning thread may call this.
+    pub fn set(&self, n: u64) {
+        self.0.store(n, Ordering::Relaxed);
+    }
+
+    /// The current value. Any thread may call this.
+    pub fn get(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+/// Capacity of the tables that have an entry for each command and subcommand.
+pub(crate) const MAX_COMMANDS: usize = 512;
+
+/// The position of a command in the command table, below `MAX_COMMANDS`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CommandId(pub(crate) usize);
