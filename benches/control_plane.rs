@@ -22,7 +22,7 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use controlplane::measure::{LogMember, identities};
+use controlplane::bench_support::{LogMember, identities};
 use etcd::Etcd;
 use rustix::process::Signal;
 use serde_json::Value;

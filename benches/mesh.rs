@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use controlplane::measure::SimulatedMembers;
+use controlplane::bench_support::SimulatedMembers;
 use rustix::process::Signal;
 use support::commands::{apply, must};
 use support::http_client::HttpClient;

@@ -16,9 +16,10 @@ use std::process::ExitCode;
 
 use controlplane::jobs::{Preparation, become_command};
 
-use cli::log_options::LogFormat;
 use cli::{args, client, config, jobs, salvage, transfer};
-use node::{logging, serve, signals};
+use node::observe::log_options::LogFormat;
+use node::observe::logging;
+use node::{serve, signals};
 
 fn main() -> ExitCode {
     let ended = match args::read() {

@@ -11,11 +11,11 @@ use sd_notify::NotifyState;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
-use crate::cli::log_options::LogOptions;
+use crate::node::cluster::scheduler::machine_offer;
+use crate::node::config::upstream_tls;
+use crate::node::observe::log_options::LogOptions;
 use crate::node::options::join_from_environment;
 use crate::node::options::{bytes, label, processors};
-use crate::node::scheduler::machine_offer;
-use crate::node::upstream_tls;
 
 const MAX_NAME_BYTES: usize = 253;
 

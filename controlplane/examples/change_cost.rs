@@ -9,8 +9,8 @@ use std::hint::black_box;
 use std::time::Duration;
 
 use controlplane::Compiler;
+use controlplane::configuration::plan::plan_apply;
 use controlplane::configuration::{Change, ConfigState};
-use controlplane::plan::plan_apply;
 use controlplane::resources::SourceText;
 use rustix::time::{ClockId, clock_gettime};
 

@@ -8,47 +8,43 @@
 
 pub mod admin;
 pub mod api;
+#[doc(hidden)]
+pub mod bench_support;
 mod cluster;
 mod compile;
-mod compiler;
 pub mod configuration;
+pub mod dns;
 mod encoding;
 mod example;
 mod http_client;
 mod instance_guard;
+mod job_compression;
 mod job_context;
+mod job_index;
 pub mod jobs;
 pub mod kubernetes;
 pub mod light;
-mod load;
-#[doc(hidden)]
-pub mod measure;
 pub mod mesh;
-pub mod names;
 pub mod otlp;
 mod packed_map;
 mod peer_services;
 pub mod placement;
-pub mod plan;
-mod proxy_flag;
 pub mod resources;
-mod roster;
 mod runtime;
 pub mod schedule;
 mod service;
-mod short_text;
 pub mod suggest;
 pub mod table;
 
 pub use cluster::{ClusterState, DataPlane, Discovery, Join, PeerAddress, PeerPort, stats};
 pub use compile::{BackendTls, ListenerCertificate};
-pub use compiler::Compiler;
-pub use example::Example;
-pub use load::{
+pub use configuration::compiler::Compiler;
+pub use configuration::load::{
     EndpointLocations, Loaded, Rejected, STDIN, Sources, Summary, load, load_text, read_secrets,
     read_text, read_texts,
 };
-pub use proxy_flag::{GRAMMAR, ProxyFlag};
+pub use configuration::proxy_flag::{GRAMMAR, ProxyFlag};
+pub use example::Example;
 pub use raft::peer::{LinkHandler, LinkTls};
 pub use raft::stored_file::FileError;
 pub use resources::listed::ListedDocument;

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::PathBuf;
 
+use controlplane::configuration::plan::{plan_apply, plan_delete};
 use controlplane::configuration::{Change, ConfigState};
-use controlplane::plan::{plan_apply, plan_delete};
 use controlplane::resources::SourceText;
 use controlplane::{Compiler, Loaded, Sources, load};
 use fastrand::Rng;

@@ -1,6 +1,6 @@
 //! The I/O layer: each shard's event loop, the protocol codecs, the servers and storage.
 
-pub use lock_free::{mesh, publish};
+pub use lock_free::{channel, publish};
 
 mod conn;
 pub mod driver;
@@ -15,8 +15,8 @@ pub mod replication;
 pub mod resp;
 mod resp_server;
 pub mod shard;
-mod short_slices;
 pub mod storage;
 pub mod telemetry;
+mod thread_scheduling;
 pub mod tls;
 pub mod trim;

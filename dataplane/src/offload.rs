@@ -16,9 +16,9 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use crate::channel::doorbell::{Notifier, Parker, doorbell};
+use crate::channel::ring::{Receiver, Sender, ring};
 use crate::driver::EventFd;
-use crate::mesh::doorbell::{Notifier, Parker, doorbell};
-use crate::mesh::ring::{Receiver, Sender, ring};
 
 /// Capacity of each shard's ring.
 const MAX_QUEUED: usize = 256;

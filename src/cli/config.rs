@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use controlplane::resources;
 use controlplane::{Loaded, Rejected, Sources};
 
-use crate::node::load::{described, refuse_empty, sources, warn, with_certificates};
+use crate::node::config::load::{described, refuse_empty, sources, warn, with_certificates};
 use crate::node::options::ServeOptions;
 use crate::stdout::say;
 

@@ -4,6 +4,5 @@ pub(crate) mod args;
 pub(crate) mod client;
 pub(crate) mod config;
 pub(crate) mod jobs;
-pub(crate) mod log_options;
 pub(crate) mod salvage;
 pub(crate) mod transfer;

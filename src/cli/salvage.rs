@@ -14,9 +14,9 @@ use shards::settings::Settings;
 use shards::time::{Nanos, Now};
 
 use crate::counts::keys;
-use crate::node::data_dir;
 use crate::node::serve::random;
-use crate::node::storage::{now, open_directory};
+use crate::node::startup::data_dir;
+use crate::node::startup::storage::{now, open_directory};
 
 /// Lock owner that is reported to a node that tries to use either directory meanwhile.
 const WHO: &str = "corelane salvage";

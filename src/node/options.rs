@@ -12,7 +12,7 @@ use dataplane::net::trusted::{Network, TrustedProxies};
 use shards::limit;
 use shards::persistence;
 
-use crate::cli::log_options::LogOptions;
+use crate::node::observe::log_options::LogOptions;
 use controlplane::otlp::Collector;
 
 /// Flags of `corelane serve`.
@@ -132,7 +132,7 @@ pub(crate) struct ServeOptions {
     #[arg(long, help_heading = CONTROL, value_name = "FILE", conflicts_with = "join", value_parser = join_file)]
     pub(crate) join_file: Option<Join>,
     #[command(flatten)]
-    pub(crate) bootstrap: crate::node::bootstrap::BootstrapOptions,
+    pub(crate) bootstrap: crate::node::cluster::bootstrap::BootstrapOptions,
     /// SPIFFE trust domain of the service mesh. The first token with a role stores it in the cluster.
     /// Default: a random one.
     #[arg(long, help_heading = CONTROL, value_name = "DOMAIN")]
@@ -142,7 +142,7 @@ pub(crate) struct ServeOptions {
     pub(crate) mesh_gateway: Option<SocketAddr>,
     /// Address of this node's Redis port that is announced to Sentinel and cluster clients. Default: the address of
     /// --resp, with the host of the peer address if it listens on all addresses.
-    #[arg(long, help_heading = CONTROL, value_name = "HOST:PORT", value_parser = crate::node::replication::parse_endpoint)]
+    #[arg(long, help_heading = CONTROL, value_name = "HOST:PORT", value_parser = crate::node::cluster::replication::parse_endpoint)]
     pub(crate) resp_announce: Option<shards::replication::Endpoint>,
     /// Kernel interface for network I/O.
     #[arg(long, help_heading = CPU, value_enum, default_value_t = DriverFlag::Auto)]
@@ -210,7 +210,7 @@ pub(crate) struct ServeOptions {
     #[arg(long, help_heading = CPU, value_name = "US", default_value_t = 0, value_parser = clap::value_parser!(u32).range(0..=1000))]
     pub(crate) spin: u32,
     #[command(flatten)]
-    pub(crate) kubernetes: crate::node::kubernetes::KubernetesOptions,
+    pub(crate) kubernetes: crate::node::config::kubernetes::KubernetesOptions,
     #[command(flatten)]
     pub(crate) log: LogOptions,
 }

@@ -13,9 +13,9 @@ use std::sync::atomic::AtomicBool;
 
 use controlplane::admin::{self, Access, AdminHandle, AdminListeners};
 use controlplane::configuration::ConfigState;
+use controlplane::dns::{NameStats, Names};
 use controlplane::jobs::Jobs as KnownJobs;
 use controlplane::kubernetes::Controller;
-use controlplane::names::{NameStats, Names};
 use controlplane::resources::model::Keyspace;
 use controlplane::{Compiler, ControlPlane, ListedDocument, Loaded, PeerOptions};
 use dataplane::limits::{LimitService, LimitServiceSetup};
@@ -27,35 +27,35 @@ use routing::config::CompiledConfig;
 use shards::link::LinkKind;
 use shards::time::Nanos;
 
-use crate::node::access_log::{self, LogThread};
-use crate::node::announce::Announcement;
-use crate::node::bootstrap::Bootstrap;
-use crate::node::certificates::CertificateStore;
-use crate::node::cluster;
-use crate::node::control;
-use crate::node::cores;
-use crate::node::limits::NodeLimits;
-use crate::node::listeners::{Listeners, OnFault};
-use crate::node::load;
-use crate::node::logging::Log;
-use crate::node::mesh::{self, MeshInbox, NodeMesh};
-use crate::node::metrics::NodeView;
-use crate::node::names;
-use crate::node::node_settings;
+use crate::node::cluster::bootstrap::Bootstrap;
+use crate::node::cluster::limits::NodeLimits;
+use crate::node::cluster::mesh::{self, MeshInbox, NodeMesh};
+use crate::node::cluster::peers::ClusterBridge;
+use crate::node::cluster::ports;
+use crate::node::cluster::replication;
+use crate::node::cluster::scheduler::Jobs;
+use crate::node::config::certificates::CertificateStore;
+use crate::node::config::control;
+use crate::node::config::dns;
+use crate::node::config::listeners::{Listeners, OnFault};
+use crate::node::config::load;
+use crate::node::config::reload::{self, ConfigStats, Reload};
+use crate::node::config::upstream_tls::UpstreamCertificates;
+use crate::node::observe::access_log::{self, LogThread};
+use crate::node::observe::logging::Log;
+use crate::node::observe::metrics::NodeView;
+use crate::node::observe::traces;
 use crate::node::options::ServeOptions;
-use crate::node::peers::ClusterBridge;
-use crate::node::proxy_setup::ProxySetups;
-use crate::node::reload::{self, ConfigStats, Reload};
-use crate::node::replication;
-use crate::node::scheduler::Jobs;
-use crate::node::shard_threads::{ShardSetup, ShardThreads};
 use crate::node::signals::{self, EarlyHangup, OrderQueue, Orders};
-use crate::node::sockets::{self, Addresses, PortRegistry};
-use crate::node::storage::{NodeStorage, Wanted};
-use crate::node::traces;
+use crate::node::startup::announce::Announcement;
+use crate::node::startup::cores;
+use crate::node::startup::node_settings;
+use crate::node::startup::proxy_setup::ProxySetups;
+use crate::node::startup::shard_threads::{ShardSetup, ShardThreads};
+use crate::node::startup::sockets::{self, Addresses, PortRegistry};
+use crate::node::startup::storage::{NodeStorage, Wanted};
 use crate::node::upgrade::requests::{Requester, Requests};
 use crate::node::upgrade::{Inheritance, RunningNode, SharedSocket};
-use crate::node::upstream_tls::UpstreamCertificates;
 
 const LOG_TARGET: &str = "corelane::serve";
 
@@ -105,7 +105,7 @@ fn serve(
     let mut storage = NodeStorage::open(options, wanted, addresses.resp, cores.len())?;
     let import = inherited.stand_by(&shards.handles, &mut storage);
     if addresses.resp.is_some() {
-        crate::node::scheduler::check_memory_limit(shards.settings.maxmemory);
+        crate::node::cluster::scheduler::check_memory_limit(shards.settings.maxmemory);
     }
     let jobs = Jobs::new(options, storage.path.as_deref(), &control.listeners, &shards.handles)?;
     let proxies = ProxySetups::new(
@@ -214,7 +214,7 @@ fn start_limits(
         directory: links.directory().clone(),
         data_dir: storage.path.clone(),
         is_rejoining: replication::follows_cluster(options)
-            && storage.path.as_deref().is_some_and(crate::node::data_dir::is_of_cluster),
+            && storage.path.as_deref().is_some_and(crate::node::startup::data_dir::is_of_cluster),
     })
     .map_err(|error| format!("cannot start the limit service: {error}"))?;
     shards.limits = ports;
@@ -290,13 +290,13 @@ impl Prepared {
         load::refuse_own(&loaded, &sockets.http)?;
         let are_from_files = applied.is_none();
         certificates.follow(sockets.http.secured_ports(), loaded.certificates, are_from_files)?;
-        let wanted = names::of(&loaded.config);
-        names.follow(&wanted, names::PATIENCE).map_err(|error| format!("names: {error}"))?;
-        let resolved = names::resolved(&loaded.config, &names.answers(), &sockets.http);
+        let wanted = dns::of(&loaded.config);
+        names.follow(&wanted, dns::PATIENCE).map_err(|error| format!("names: {error}"))?;
+        let resolved = dns::resolved(&loaded.config, &names.answers(), &sockets.http);
         let trusted = options.trusted();
         let mesh = mesh::passthrough_inputs(&loaded.passthrough_ports);
         let inputs = ActiveInputs { tls, resolved, trusted, settings: loaded.proxy_settings, mesh };
-        let cluster = cluster::nodes(&addresses.cluster, &addresses.cluster_tls)?.into();
+        let cluster = ports::nodes(&addresses.cluster, &addresses.cluster_tls)?.into();
         // As in Valkey, port 0 means that the listener is off.
         settings.port = addresses.resp.map_or(0, |resp| resp.port());
         settings.bind = addresses.resp.map_or_else(String::new, |resp| resp.ip().to_string());
@@ -421,8 +421,12 @@ impl ControlSetup {
         stats.set_faults(&self.listeners, &self.certificates);
         stats.set_certificate_expiries(&self.certificates, &self.upstream_certificates);
         let (orders, queue) = self.orders;
-        let kubernetes =
-            crate::node::kubernetes::start(options, &self.listeners, &orders, &stats.kubernetes)?;
+        let kubernetes = crate::node::config::kubernetes::start(
+            options,
+            &self.listeners,
+            &orders,
+            &stats.kubernetes,
+        )?;
         let join = options.join.clone().or_else(|| options.join_file.clone());
         self.links.wake_by(shards.wakers.clone());
         let claimant = replication.clone();
@@ -435,7 +439,7 @@ impl ControlSetup {
             limits: limits.clone(),
             mesh: (mesh.clone(), orders.clone()),
             replication: replication.clone(),
-            stats: Arc::new(super::stats::NodeStatsSource::new(
+            stats: Arc::new(super::observe::stats::NodeStatsSource::new(
                 (&shards.handles, &shards.wakers),
                 served.clone(),
                 stats.clone(),

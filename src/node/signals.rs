@@ -12,7 +12,7 @@ use dataplane::shard::{RunState, ShardHandle};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR2};
 use signal_hook::iterator::Signals;
 
-use crate::node::reload::{ConfigStats, Reload};
+use crate::node::config::reload::{ConfigStats, Reload};
 use crate::node::trim::{self, MemoryTrimmer};
 use crate::node::upgrade::SharedSocket;
 use crate::node::upgrade::requests::Requester;

@@ -11,7 +11,7 @@ use dataplane::shard::ShardHandle;
 use dataplane::telemetry::{Metric, PROXY_METRICS, TCP_METRICS, TLS_METRICS};
 
 use super::proxy::MeshProxy;
-use crate::node::metrics::{family, show_requests};
+use crate::node::observe::metrics::{family, show_requests};
 
 /// The sidecar state that its admin port exposes.
 pub(super) struct Status {
@@ -135,7 +135,7 @@ impl SidecarStatus for Status {
     }
 
     fn traffic(&self) -> TrafficByCallee {
-        crate::node::stats::outbound_traffic(self.served.subscribe().get())
+        crate::node::observe::stats::outbound_traffic(self.served.subscribe().get())
     }
 
     fn metrics(&self) -> String {

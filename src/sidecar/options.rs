@@ -9,7 +9,7 @@ use controlplane::light::{LightJoin, Role};
 use controlplane::mesh::{LocalPort, SidecarSpec, Upstream};
 use controlplane::otlp::Collector;
 
-use crate::cli::log_options::LogOptions;
+use crate::node::observe::log_options::LogOptions;
 use crate::node::options::join_from_environment;
 use crate::node::options::{DriverFlag, LOG, Listen, address_as_in, listen_as_in};
 

@@ -21,10 +21,10 @@ use shards::memory_budget::MemoryBudget;
 use shards::settings::Settings;
 use shards::time::Nanos;
 
-use crate::node::logging::{self, Log, ShardLogs};
+use crate::node::observe::logging::{self, Log, ShardLogs};
 use crate::node::options::DriverFlag;
 use crate::node::serve::random;
-use crate::node::{node_settings, shard_threads};
+use crate::node::startup::{node_settings, shard_threads};
 
 /// Pause between attempts to publish while the shard still holds older generations.
 const PUBLISH_PAUSE: Duration = Duration::from_millis(5);

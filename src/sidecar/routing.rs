@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use controlplane::dns::Names;
 use controlplane::mesh::{Plan, PortKey, SidecarSpec, Snapshot, View};
-use controlplane::names::Names;
 use dataplane::proxy::{ActiveInputs, Direction, DispatchTable, ListenerRole, MeshInputs};
 use dataplane::tls::TlsConfigs;
 use routing::config::ProxySettings;
@@ -12,8 +12,8 @@ use shards::time::Nanos;
 use super::proxy::{ListenerKey, ListenerTable, MeshProxy};
 use super::sockets::ProxySockets;
 use super::tls::MeshTls;
-use crate::node::listeners::Listeners;
-use crate::node::names;
+use crate::node::config::dns;
+use crate::node::config::listeners::Listeners;
 
 /// Numbers of the dispatching sockets: the inbound one, and those for intercepted IPv4 and IPv6.
 const INBOUND: u16 = 0;
@@ -125,10 +125,10 @@ impl Routing {
                 .insert(ListenerTable::dispatcher_port(number), ListenerRole::Dispatcher(table));
         }
         let config = self.proxy.compile(&mut plan)?;
-        let wanted = names::of(config);
-        self.names.follow(&wanted, names::PATIENCE).map_err(|error| format!("names: {error}"))?;
+        let wanted = dns::of(config);
+        self.names.follow(&wanted, dns::PATIENCE).map_err(|error| format!("names: {error}"))?;
         self.names.retain(&wanted);
-        let resolved = names::resolved(config, &self.names.answers(), &Listeners::default());
+        let resolved = dns::resolved(config, &self.names.answers(), &Listeners::default());
         let mut settings = settings();
         settings.max_head_bytes = plan.max_head_bytes.unwrap_or(settings.max_head_bytes);
         let inputs = ActiveInputs { mesh, resolved, settings, ..ActiveInputs::default() };

@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
+use controlplane::dns::Names;
 use controlplane::mesh::{Agent, AgentEvent, Instance, Snapshot};
-use controlplane::names::Names;
 use dataplane::proxy::TraceSetup;
 use dataplane::shard::RunState;
 use sd_notify::NotifyState;
@@ -17,9 +17,9 @@ use super::options::SidecarOptions;
 use super::proxy::{MeshProxy, ProxyOptions};
 use super::routing::Routing;
 use super::sockets::{self, Sockets};
-use crate::node::access_log::{self, LogThread};
-use crate::node::logging::Log;
-use crate::node::traces;
+use crate::node::observe::access_log::{self, LogThread};
+use crate::node::observe::logging::Log;
+use crate::node::observe::traces;
 
 /// How long a sidecar still accepts connections after it has deregistered, until all callers know.
 const GRACE: Duration = Duration::from_secs(2);

@@ -7,7 +7,7 @@ use dataplane::net::{listen_on, listen_once};
 
 use super::options::SidecarOptions;
 use crate::node::options::Listen;
-use crate::node::sockets::address_of;
+use crate::node::startup::sockets::address_of;
 
 /// Target port of `corelane intercept` for outbound connections.
 pub(super) const OUTBOUND_PORT: u16 = 15_001;

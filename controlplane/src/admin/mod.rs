@@ -5,11 +5,11 @@
 
 mod access;
 mod api;
+mod auth;
 pub mod browse;
 mod console;
 mod control_metrics;
 pub mod exposition;
-mod gate;
 mod health;
 mod jobs;
 pub mod limits;
@@ -32,7 +32,7 @@ use axum::routing::get;
 use tokio::sync::watch;
 
 pub use access::{Access, Role};
-use gate::{Remote, Visitor};
+use auth::{Remote, Visitor};
 pub use jobs::router as jobs_router;
 use loaded::RouteList;
 pub use secure::TlsSource;
@@ -119,7 +119,7 @@ pub fn spawn(
         let pages = router(source.clone(), control.clone());
         let api = source.api().layer(Extension(control.clone()));
         let all = pages.clone().merge(api).merge(api::router(control));
-        let all = all.layer(from_fn_with_state(Arc::new(access), gate::admit));
+        let all = all.layer(from_fn_with_state(Arc::new(access), auth::admit));
         let open = tokio::net::TcpListener::from_std;
         let secure = async {
             if let Some((listener, tls)) = secure {

@@ -19,7 +19,7 @@ use serde_json::{Map, Value, json};
 use crate::admin::{Role, Visitor};
 use crate::api::Refusal;
 use crate::configuration::Writer;
-use crate::plan::PlanError;
+use crate::configuration::plan::PlanError;
 use crate::service::{ControlPlane, WriteError};
 
 /// `?name=value`

@@ -18,7 +18,7 @@ use tokio::sync::Semaphore;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use super::gate::Remote;
+use super::auth::Remote;
 
 /// Open connections, including unauthenticated ones.
 const MAX_CONNECTIONS: usize = 256;

@@ -95,7 +95,7 @@ fn denied_workloads(model: &Model) -> impl Iterator<Item = Ineffective> {
 mod tests {
     use crate::Compiler;
     use crate::configuration::ConfigState;
-    use crate::plan::plan_apply;
+    use crate::configuration::plan::plan_apply;
     use crate::resources::SourceText;
 
     const ROUTE: &str = "apiVersion: gateway.networking.k8s.io/v1\nkind: HTTPRoute\nmetadata: {name: api}\n\

@@ -9,7 +9,11 @@
 //! nodes of a cluster reach the same state.
 
 mod audit;
+pub(crate) mod compiler;
+pub(crate) mod load;
 mod loaded_configuration;
+pub mod plan;
+pub(crate) mod proxy_flag;
 mod recorded;
 mod state;
 

@@ -5,10 +5,10 @@ use std::fmt;
 use serde::de::{SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use crate::job_compression::{lengthen, shorten};
 use crate::packed_map::{put_bytes, put_number, take_bytes, take_number};
 use crate::resources::set::serialized::{SerializedDocument, SerializedKey};
 use crate::resources::{JOB, Key, ReadOnce, Stored};
-use crate::short_text::{lengthen, shorten};
 
 /// Undo record of one document in a revision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

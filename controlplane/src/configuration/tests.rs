@@ -4,7 +4,7 @@ use raft::stored_file::{prepare, read};
 
 use super::*;
 use crate::Compiler;
-use crate::plan::{Plan, PlanError, plan_apply, plan_delete, plan_rollback};
+use crate::configuration::plan::{Plan, PlanError, plan_apply, plan_delete, plan_rollback};
 use crate::resources::{Documents, Key, SourceText};
 
 const SERVICE: &str =

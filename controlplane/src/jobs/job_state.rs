@@ -16,18 +16,18 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, sleep};
 
 use super::calls::{JobError, Reply, SchedulerCall};
-use super::conductor::Input;
 use super::light::Relay;
 use super::outbox::Outboxes;
 use super::protocol::{ASK, OUTPUT, OutputRequest};
 use super::replication::member::Member;
 use super::results::JobResults;
 use super::scheduler::Counts;
+use super::scheduler_thread::Input;
 use super::service::ServiceOptions;
 use super::state::WorkerId;
 use super::worker::{OwnListeners, read_output};
+use crate::job_index::Jobs;
 use crate::peer_services::JOB_CALLS;
-use crate::roster::Jobs;
 use crate::schedule::JobName;
 
 /// How long a request waits for a scheduler. An election takes about a second.

@@ -6,9 +6,9 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use super::calls::{Reply, SchedulerCall};
-use super::conductor::answer;
 use super::job_state::JobState;
 use super::scheduler::{NO_WORKER, Scheduler};
+use super::scheduler_thread::answer;
 use super::state::State;
 
 /// Time without a working leader after which reads stop waiting for an election.

@@ -11,7 +11,6 @@ mod api;
 mod backup;
 mod browse;
 mod calls;
-mod conductor;
 mod finished_spans;
 mod import;
 mod job_record;
@@ -27,6 +26,7 @@ mod results;
 mod run_result;
 mod schedule_history;
 mod scheduler;
+mod scheduler_thread;
 mod secrets;
 mod service;
 mod sessions;
@@ -35,7 +35,7 @@ mod submissions;
 mod transport;
 mod worker;
 
-pub use crate::roster::Jobs;
+pub use crate::job_index::Jobs;
 pub use api::{
     JobAnswer, JobList, JobRefusal, JobRequest, OutputPart, PoolList, RunList, WorkerList,
 };

@@ -18,7 +18,6 @@ use jiff::Timestamp;
 use raft::peer::{Endpoint, Service, Services};
 use raft::{Group, Settings};
 
-use super::conductor::{Conductor, Input};
 use super::job_state::{Documents, Figures, JobState, REST, lock};
 use super::replication::group::{GroupLog, JobsMachine, adopt};
 use super::replication::log::LogError;
@@ -27,11 +26,12 @@ use super::replication::member::Member;
 use super::results::JobResult;
 use super::scheduler::standby::Standby;
 use super::scheduler::{Offer, Scheduler};
+use super::scheduler_thread::{Conductor, Input};
 use super::state::State;
 use super::transport::NodeTransport;
 use super::worker::{Context, DryRun, OwnListeners, Trusted, WorkerThread, find_container_engine};
+use crate::job_index::Jobs;
 use crate::peer_services::{JOB_CALLS, JOBS};
-use crate::roster::Jobs;
 use crate::runtime::start_runtime;
 use crate::schedule::JobName;
 

@@ -11,13 +11,13 @@ use serde::de::DeserializeOwned;
 use tokio::sync::{Mutex, oneshot};
 use tokio::time::sleep;
 
-use super::conductor::Input;
 use super::job_state::{JobState, LONG, Lead, REST, call};
 use super::outbox::POLL_WAIT;
 use super::protocol::{
     Channel, HEARTBEAT, Heartbeat, MAX_UNCONFIRMED, Order, POLL, Poll, ProtocolError,
 };
 use super::scheduler::Offer;
+use super::scheduler_thread::Input;
 use super::state::WorkerId;
 use super::worker::Transport;
 

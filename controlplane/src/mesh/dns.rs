@@ -11,8 +11,8 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 
 use super::{Snapshot, View};
+use crate::dns::ResolvConf;
 use crate::light::MemberName;
-use crate::names::ResolvConf;
 
 const TTL_SECONDS: u32 = 30;
 const MAX_MESSAGE_BYTES: usize = 4_096;

@@ -11,10 +11,10 @@ use serde::{Deserialize, Serialize};
 
 use super::{ControlPlane, WriteError, now_ms};
 use crate::api::{Action, Outcome, Written};
+use crate::configuration::plan::{PlanError, plan_documents};
 use crate::configuration::{AuditEntry, ConfigState, Writer};
 use crate::jobs::JobError;
 use crate::placement::{REPLICATION_DROPPED, without_replication};
-use crate::plan::{PlanError, plan_documents};
 use crate::resources::Key;
 use crate::schedule::JobName;
 

@@ -11,8 +11,8 @@ mod backup;
 mod bootstrap;
 mod browse;
 mod certificates;
+mod config_store;
 mod health;
-mod home;
 mod job_options;
 mod light_members;
 mod loaded;
@@ -34,17 +34,19 @@ use tokio::sync::watch;
 use crate::api::{Action, ApplyRequest, DeleteRequest, Fault, Outcome, RollbackRequest, Written};
 use crate::cluster::features::{self, FeatureError};
 use crate::cluster::{Cluster, ClusterError, Files, Report};
-use crate::compiler::Compiler;
+use crate::configuration::compiler::Compiler;
+use crate::configuration::plan::{
+    Plan, PlanError, plan_apply, plan_delete, plan_delete_all, plan_rollback,
+};
 use crate::configuration::{AuditEntry, Change, ConfigState, DocumentChange, Writer};
 use crate::jobs::{self, JobService};
 use crate::placement;
-use crate::plan::{Plan, PlanError, plan_apply, plan_delete, plan_delete_all, plan_rollback};
 use crate::resources::JOB;
 use crate::runtime::random;
 pub use backup::Backup;
 pub use browse::Search;
+pub use config_store::{Home, LeaveOutcome, last_served, leave_cluster};
 pub(crate) use health::GroupHealth;
-pub use home::{Home, LeaveOutcome, last_served, leave_cluster};
 pub use loaded::{DocumentSource, LoadedDocuments};
 pub use nodes::PeerOptions;
 pub(crate) use stats::SlowCommands;
@@ -382,7 +384,7 @@ impl ControlPlane {
     /// Stores and publishes `state`. The file is written first, so that a full disk fails the
     /// change before clients see it.
     fn serve(&self, directory: &Path, state: &Arc<ConfigState>) -> Result<(), WriteError> {
-        let file = home::prepare(directory, state).map_err(WriteError::Disk)?;
+        let file = config_store::prepare(directory, state).map_err(WriteError::Disk)?;
         self.publish(state).map_err(WriteError::Refused)?;
         file.commit().map_err(WriteError::Disk)
     }

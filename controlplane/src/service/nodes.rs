@@ -10,7 +10,7 @@ use std::time::Duration;
 use raft::now_ms;
 use raft::stored_file::PreparedFile;
 
-use super::{ControlPlane, WriteError, home, lock, not_served};
+use super::{ControlPlane, WriteError, config_store, lock, not_served};
 use crate::api::{Fault, Invitation, MembersRequest};
 use crate::cluster::{
     self, Cluster, Discovered, Discovery, Files, Join, Management, OwnState, PeerPort, Report,
@@ -113,7 +113,7 @@ impl ControlPlane {
         let files = Files::new(directory).map_err(|error| error.to_string())?;
         let own = self.own_state();
         let served =
-            LoadedConfiguration { state: self.known(), file: home::served_file(directory) };
+            LoadedConfiguration { state: self.known(), file: config_store::served_file(directory) };
         let seed = self.peer.join.as_ref().map(|join| join.address().to_owned());
         let start = Start { directory, listener, served: Some(served), seed };
         self.belong(Cluster::start(start, &files, &saved, own, &self.jobs)?);
@@ -256,7 +256,7 @@ impl ControlPlane {
         if revision <= *kept {
             return;
         }
-        match home::prepare(directory, state).and_then(PreparedFile::commit) {
+        match config_store::prepare(directory, state).and_then(PreparedFile::commit) {
             Ok(()) => *kept = revision,
             Err(error) => {
                 tracing::error!("revision {revision} is served, and cannot be stored: {error}");
@@ -306,7 +306,7 @@ impl ControlPlane {
         self.require_unreleased()?;
         let mut state = ConfigState::clone(&self.known());
         state.record(entry);
-        let kept = home::prepare(directory, &state).and_then(PreparedFile::commit);
+        let kept = config_store::prepare(directory, &state).and_then(PreparedFile::commit);
         kept.map_err(WriteError::Disk)?;
         self.known.send_replace(Arc::new(state));
         Ok(())

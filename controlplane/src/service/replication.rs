@@ -5,9 +5,9 @@ use base::replica_map::{Acknowledge, ClusterSpec};
 use super::{ControlPlane, WriteError};
 use crate::api::Fault;
 use crate::cluster::ReplicationPlan;
+use crate::configuration::plan::PlanError;
 use crate::configuration::{ConfigState, DocumentChange};
 use crate::placement::{self, TopologyError};
-use crate::plan::PlanError;
 
 pub(super) fn warning(text: &str) -> Fault {
     Fault { file: "Keyspace default".into(), line: 0, column: 0, text: text.into() }

@@ -3,5 +3,5 @@
 //! All of it is checked with loom models and a thread sanitizer. It is a separate crate so that
 //! those checks build nothing else.
 
-pub mod mesh;
+pub mod channel;
 pub mod publish;

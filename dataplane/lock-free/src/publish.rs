@@ -25,7 +25,7 @@ mod retired;
 use std::error::Error;
 use std::fmt;
 
-use crate::mesh::sync::Arc;
+use crate::channel::sync::Arc;
 use current::{Current, Guard};
 
 /// Maximum live generations: the current one, and old ones that shards still hold. Shards refresh

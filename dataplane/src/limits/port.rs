@@ -5,8 +5,8 @@ use std::sync::mpsc::SyncSender;
 
 use shards::limit::managed::{Batch, Caller, Operation, Outcome, Waiter};
 
+use crate::channel::ring::{Receiver, Sender};
 use crate::driver::{Driver, Waker};
-use crate::mesh::ring::{Receiver, Sender};
 use crate::shard::Context;
 
 /// Batches that a shard takes from the service in one turn.

@@ -16,8 +16,8 @@ use super::delegation::{Delegate, Delegated, Delegation};
 use super::file::{Handover, QuotaFile};
 use super::links::{LinkEvent, Links};
 use super::port::{Command, LimitPort, PortState, Requests, Responses};
+use crate::channel::ring::{Receiver, Sender, ring};
 use crate::driver::{Wait, Waker};
-use crate::mesh::ring::{Receiver, Sender, ring};
 use crate::peer::{IncomingLink, PeerDirectory};
 use crate::publish::{Publisher, Subscriber};
 

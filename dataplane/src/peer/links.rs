@@ -5,8 +5,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use shards::link::{LinkKind, Preface};
 
 use super::PeerDirectory;
+use crate::channel::ring::{Receiver, Sender, ring};
 use crate::driver::{Socket, Waker};
-use crate::mesh::ring::{Receiver, Sender, ring};
 use crate::publish::{Publisher, publication};
 
 /// Links that may wait for one shard. Further ones are closed, and their peers dial again.

@@ -13,9 +13,9 @@
 use std::sync::LazyLock;
 
 use super::error::ProxyError;
+use super::filter::HeadChanges;
 use super::grpc::GrpcStatus;
 use super::observe::access_log::text;
-use super::policy::filters::HeadChanges;
 use crate::http::write::decimal;
 use crate::http::{ParseError, reason_phrase};
 

@@ -24,13 +24,13 @@ mod downstream;
 mod error;
 mod error_response;
 mod exchange;
+mod filter;
 mod finish;
 mod grpc;
 mod h1;
 mod h2;
 mod input;
 mod mesh;
-mod mirror;
 mod observe;
 mod output;
 mod peer;
@@ -120,7 +120,7 @@ pub struct HttpProxy {
     pub(crate) batching: Batching,
     limit_checks: PendingLimitChecks,
     pending_requests: PendingRequests,
-    mirrors: mirror::Mirrors,
+    mirrors: filter::mirror::Mirrors,
     scratch: Scratch,
     served: Subscriber<ActiveConfig>,
     settings: ProxySettings,
@@ -158,7 +158,7 @@ impl HttpProxy {
             batching: Batching::default(),
             limit_checks: PendingLimitChecks::default(),
             pending_requests: PendingRequests::default(),
-            mirrors: mirror::Mirrors::default(),
+            mirrors: filter::mirror::Mirrors::default(),
             scratch: Scratch::new(&limits),
             served: setup.served.subscribe(),
             settings: ProxySettings::default(),

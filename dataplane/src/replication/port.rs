@@ -10,8 +10,8 @@ use shards::replication::{ClusterTopology, ConfirmedPositions, ResyncChunk, Slot
 use shards::store::{DumpChunk, DumpError};
 use shards::stripes::StripeSet;
 
+use crate::channel::ring::{Receiver, Sender, ring};
 use crate::driver::Waker;
-use crate::mesh::ring::{Receiver, Sender, ring};
 
 /// Commands that may wait for one shard, and buffers that may wait for the thread.
 const RING_SLOTS: usize = 64;

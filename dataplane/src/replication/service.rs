@@ -27,8 +27,8 @@ use crate::driver::Wait;
 use crate::peer::PeerDirectory;
 use crate::publish::{Publisher, Subscriber};
 use crate::shard::{Owner, RunState, ShardHandle};
-use crate::short_slices;
 use crate::storage::port::JournalPort;
+use crate::thread_scheduling;
 
 /// The longest sleep while the cache is replicated, and the interval of the housekeeping.
 const TICK: Nanos = millis(20);
@@ -124,7 +124,7 @@ impl Service {
     }
 
     pub(super) fn run(mut self) -> io::Result<()> {
-        short_slices::request();
+        thread_scheduling::request();
         loop {
             let is_closing = self.read_mailbox();
             let wait = self.turn();

@@ -13,11 +13,11 @@ use shards::reply_queue::{ReplyQueue, Seq};
 use shards::session::Session;
 use shards::timer_wheel::TimerId;
 
-use super::export::Export;
-use super::in_flight::{InFlight, QueuedRequest};
-use super::input_buffer::Input;
+use super::cross_shard::in_flight::{InFlight, QueuedRequest};
+use super::input::input_buffer::Input;
 use super::migration::Mobility;
 use super::output::OutputStall;
+use super::output::export::Export;
 use crate::conn::{Keyed, SendState};
 use crate::driver::ConnKey;
 

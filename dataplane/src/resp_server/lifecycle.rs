@@ -6,11 +6,11 @@ use shards::ids::ClientId;
 use shards::session::{ServerMode, Session};
 
 use super::RespServer;
-use super::blocked::WaitEnd;
+use super::blocking::blocked::WaitEnd;
 use super::conn::{Conn, Gate, Reason};
-use super::export::end_dumps;
 use super::migration::Mobility;
-use super::pubsub::number_of;
+use super::output::export::end_dumps;
+use super::output::pubsub::number_of;
 use crate::driver::{ConnKey, Driver, Socket};
 use crate::shard::message::AcceptedConn;
 use crate::shard::{Context, Listener, Owner, Service};

@@ -21,7 +21,7 @@ use shards::session::{PortableSession, Session};
 
 use super::RespServer;
 use super::conn::{Conn, Gate, Reason};
-use super::pubsub::number_of;
+use super::output::pubsub::number_of;
 use crate::driver::{ConnKey, Driver, Socket};
 use crate::shard::{Context, Owner, SharedPlacement, TransitGuard, shard_of_client};
 

@@ -13,37 +13,16 @@
 
 #![forbid(unsafe_code)]
 
-mod backlog;
-mod batch;
-mod blocked;
-mod blocked_across;
+mod blocking;
 mod conn;
-mod eviction;
+mod cross_shard;
 mod execute;
-mod export;
-mod in_flight;
-mod input_buffer;
-mod large_value;
+mod input;
 mod lifecycle;
-mod lock_queue;
 mod lock_timer;
 mod migration;
-mod multi_shard;
-mod node_view;
-mod notices;
 mod output;
-mod parse;
-mod pause;
-mod pipelines;
-mod pubsub;
-mod receive;
 mod relayed;
-mod remote;
-mod reservations;
-mod route;
-mod scripts;
-mod slots;
-mod throttle;
 mod timers;
 mod work;
 
@@ -72,18 +51,18 @@ use crate::driver::{ConnKey, Socket};
 use crate::publish::Publisher;
 use crate::shard::NewAddresses;
 use crate::telemetry::{LoopStats, StageTimes};
-use batch::Batch;
-use blocked::BlockedClients;
-pub(crate) use blocked::WaitEnd;
+use blocking::blocked::BlockedClients;
+pub(crate) use blocking::blocked::WaitEnd;
+pub(crate) use blocking::reservations::WaiterCounts;
 use conn::Conn;
-use eviction::EvictionProgress;
-use in_flight::CrossShard;
+use cross_shard::in_flight::CrossShard;
+use execute::batch::Batch;
+use execute::eviction::EvictionProgress;
+use execute::node_view::Node;
+use execute::scripts::RunningScript;
 use lock_timer::LockTimer;
 use migration::Migrations;
 pub(crate) use migration::MovedClient;
-use node_view::Node;
-pub(crate) use reservations::WaiterCounts;
-use scripts::RunningScript;
 use timers::Timer;
 
 /// Longer buffers are given back to the allocator.
@@ -127,7 +106,7 @@ pub(crate) struct RespServer {
     spare_batch: Option<Box<Batch>>,
     /// The spec of CL.THROTTLE, which is prefetched from the limiter instead of the store.
     throttle: Option<&'static CommandSpec>,
-    pending_throttles: throttle::PendingThrottles,
+    pending_throttles: execute::throttle::PendingThrottles,
     /// Connections with something to send.
     dirty: SendList,
     /// Connections with unread bytes that may be parsed.
@@ -151,7 +130,7 @@ pub(crate) struct RespServer {
     /// The last CLIENT PAUSE that this shard has observed.
     pause: Option<Pause>,
     /// The slot reassignment in progress, in a sharded cache.
-    slots: slots::SlotChange,
+    slots: execute::slots::SlotChange,
     /// The version of the node's observers that this shard has read.
     observers_version: u64,
     /// Cross-shard state. A single-shard node has it only while needed, as for a long script.
@@ -229,7 +208,7 @@ impl RespServer {
             batch: Box::default(),
             spare_batch: None,
             throttle: lookup(b"cl.throttle"),
-            pending_throttles: throttle::PendingThrottles::default(),
+            pending_throttles: execute::throttle::PendingThrottles::default(),
             dirty: SendList::default(),
             waiting: Vec::new(),
             awaiting_journal: Vec::new(),
@@ -244,7 +223,7 @@ impl RespServer {
             blocked: BlockedClients::new(now),
             scripts: VecDeque::new(),
             pause: None,
-            slots: slots::SlotChange::default(),
+            slots: execute::slots::SlotChange::default(),
             observers_version: 0,
             cross: setup.shard.map(|me| CrossShard::new(me, now)),
             migrations: Migrations::default(),

@@ -7,7 +7,7 @@ use shards::session::Session;
 
 use super::RespServer;
 use super::conn::{Conn, Reason};
-use super::pubsub::number_of;
+use super::output::pubsub::number_of;
 use crate::driver::{ConnKey, Driver};
 use crate::relay::{ACCEPTED, RelayedClient};
 use crate::shard::Context;

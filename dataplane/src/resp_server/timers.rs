@@ -5,9 +5,9 @@
 use shards::time::Nanos;
 
 use super::RespServer;
-use super::blocked::WaitEnd;
+use super::blocking::blocked::WaitEnd;
 use super::conn::Reason;
-use super::lock_queue::RemoteConn;
+use super::cross_shard::lock_queue::RemoteConn;
 use super::output::STALL_TIME;
 use crate::driver::{ConnKey, Driver};
 use crate::shard::Context;

@@ -8,7 +8,7 @@ use shards::ids::{ClientId, ShardId};
 use shards::time::{Nanos, Now};
 
 use super::conn::{Conn, Gate, Reason};
-use super::in_flight::{CHECK_UNUSED_EVERY, CrossShard};
+use super::cross_shard::in_flight::{CHECK_UNUSED_EVERY, CrossShard};
 use super::{Message, RespServer};
 use crate::driver::{ConnKey, Driver, Event, Socket, Wait};
 use crate::shard::message::{AcceptedConn, ReplyTo};

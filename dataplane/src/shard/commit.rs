@@ -28,8 +28,8 @@ use shards::time::{Nanos, Now};
 
 use super::member::ShardMember;
 use super::{Context, EventLoop};
+use crate::channel::ring::Receiver;
 use crate::driver::{ConnKey, Driver, Payload, Wait};
-use crate::mesh::ring::Receiver;
 use crate::replication::port::Mode;
 use crate::storage::loading::{LoadPort, LoadStep};
 use crate::storage::port::{JournalPort, JournalState};

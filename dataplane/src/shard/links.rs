@@ -23,9 +23,9 @@ use shards::stats::Counter;
 use shards::store::{Blob, BlobExports, BlobSource, ExportId, ExportedBlob, ReleaseQueue};
 
 use super::message::{CommandBatch, CommandInfo, Message, ReplyTo};
+use crate::channel::doorbell::{Notifier, Parker, doorbell};
+use crate::channel::ring::{Receiver, Sender, ring};
 use crate::driver::Waker;
-use crate::mesh::doorbell::{Notifier, Parker, doorbell};
-use crate::mesh::ring::{Receiver, Sender, ring};
 
 /// Maximum batches that one shard has in flight to another.
 pub const BATCHES_PER_LINK: usize = 32;

@@ -7,8 +7,8 @@ use std::io;
 use shards::link::{MemberId, Preface};
 
 use super::{Context, EventLoop, Owner};
+use crate::channel::ring::Receiver;
 use crate::driver::{ConnKey, Driver};
-use crate::mesh::ring::Receiver;
 use crate::peer::{IncomingLink, PeerDirectory, ShardPeers};
 use crate::publish::Subscriber;
 

@@ -21,8 +21,8 @@ use shards::settings::Settings;
 use shards::store::{Blob, BlobSource, ExportId};
 use shards::time::{Nanos, Now};
 
+use super::lazy_protocol::Resting;
 use super::message::{AcceptedConn, CommandBatch, ReplyEnd, ReplyTo};
-use super::resting::Resting;
 use super::{Context, Listener, Outstanding, Protocol, RemoteReply, ShardHandle};
 use crate::driver::{ConnKey, Driver, Event, RecvBuffer, Socket, Wait};
 use crate::limits::LimitPort;

@@ -22,7 +22,7 @@ use shards::store::Store;
 use shards::time::Now;
 
 use super::port::Wake;
-use crate::mesh::ring::{Receiver, Sender, ring};
+use crate::channel::ring::{Receiver, Sender, ring};
 
 /// Target size of one chunk: about a thousand keys, which a shard loads in 0.3 ms.
 const PORTION_BYTES: usize = 128 << 10;

@@ -24,10 +24,10 @@ use super::group_commit::GroupCommit;
 use super::journal::Journal;
 use super::port::{BUFFERS, JournalPort, JournalState, Shared, Wake};
 use super::segments::{LogError, Spare, prepare};
+use crate::channel::doorbell::{Notifier, Parker, doorbell};
+use crate::channel::ring::{Receiver, Sender, ring};
 use crate::driver::EventFd;
-use crate::mesh::doorbell::{Notifier, Parker, doorbell};
-use crate::mesh::ring::{Receiver, Sender, ring};
-use crate::short_slices;
+use crate::thread_scheduling;
 
 /// Maximum delay of a sync that no reply waits for. A crash may lose one second of writes, and the
 /// sync itself needs the other half.
@@ -194,7 +194,7 @@ fn lane(shard: usize, ringer: &Notifier, shared: &Arc<Shared>) -> (JournalPort, 
 impl<D: Disk> LogThread<D> {
     fn run(mut self) {
         // Clients wait for this thread, which runs only microseconds between disk operations.
-        short_slices::request();
+        thread_scheduling::request();
         loop {
             // Read the flag first: every batch sent before the close is then in a ring.
             let closing = self.shared.closing.load(Ordering::Acquire);
@@ -384,7 +384,7 @@ impl<D: Disk> LogThread<D> {
             (self.disk.clone(), self.to_self.clone(), self.shared.clone());
         let work = move || {
             // Zero-filling is background work and needs no low latency.
-            short_slices::give_up();
+            thread_scheduling::give_up();
             // The log thread may have ended.
             let _ = to_self.send(Command::Prepared(prepare(&disk, &next)));
             shared.eventfd.ring();

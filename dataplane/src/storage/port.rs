@@ -21,9 +21,9 @@ use shards::ids::ShardId;
 use shards::journal::{Batches, Position, Recorder};
 use shards::time::Nanos;
 
+use crate::channel::doorbell::Notifier;
+use crate::channel::ring::{Receiver, Sender};
 use crate::driver::EventFd;
-use crate::mesh::doorbell::Notifier;
-use crate::mesh::ring::{Receiver, Sender};
 
 /// Maximum buffers per shard queued for the log thread.
 pub(super) const BUFFERS: usize = 32;

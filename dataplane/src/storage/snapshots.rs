@@ -32,7 +32,7 @@ use super::disk::Disk;
 use super::log_thread::JournalHandle;
 use super::port::Wake;
 use super::snapshot_file::SnapshotWriter;
-use crate::mesh::ring::{Receiver, Sender, ring};
+use crate::channel::ring::{Receiver, Sender, ring};
 
 /// Maximum chunks queued per shard: about half a megabyte.
 const CHUNKS: usize = 8;

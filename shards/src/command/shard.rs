@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::catalog_changes::CatalogChanges;
 use super::connection::transaction;
-use super::measured::Measured;
+use super::sampled_stats::Measured;
 use super::{Availability, Observers, events};
 use crate::acl::{AclLog, Users};
 use crate::effects::Effects;

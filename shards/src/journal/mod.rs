@@ -14,11 +14,11 @@
 #![forbid(unsafe_code)]
 
 mod batch;
+mod chunk;
 mod followed;
 mod held;
 mod load;
 mod part;
-mod portion;
 mod record;
 mod recorder;
 mod replay;
@@ -32,10 +32,10 @@ pub use base::file::{
 };
 pub(crate) use batch::LEND_FROM_BYTES;
 pub use batch::{BatchHead, Batches, LentPart, Mark, Records, RecordsMark};
+pub(crate) use chunk::{Progress, encode_change, encode_portion};
 pub use load::{LoadError, Loader};
 pub use part::Part;
 pub(crate) use part::{PartLog, put_string, string_bytes, take_string};
-pub(crate) use portion::{Progress, encode_change, encode_portion};
 pub use record::{Record, RecordError, SlotRange, split_records};
 pub use recorder::{Recorder, WholeValues};
 pub use replay::{Gap, Replay};

@@ -10,7 +10,7 @@
 #![forbid(unsafe_code)]
 
 use crate::ids::{DbId, SlotId};
-use crate::store::stream::StreamOp;
+use crate::store::types::stream::StreamOp;
 use crate::store::{
     Bloom, Change, CountMin, End, Expiry, Hash, Key, Kind, List, Packing, Refused, Set, SortedSet,
     Store, StoredCollection, Stream, export_sketch,

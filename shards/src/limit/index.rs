@@ -12,7 +12,7 @@
 #![forbid(unsafe_code)]
 
 use crate::store::KeyHash;
-use crate::store::slab::prefetch;
+use crate::store::memory::slab::prefetch;
 
 /// Bits of an entry that hold the position plus one.
 pub(super) const PLACE_BITS: u32 = 24;

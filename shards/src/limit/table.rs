@@ -14,7 +14,7 @@ use super::LONGEST_NAME;
 use super::bucket::Bucket;
 use super::index::{Index, PLACE_BITS};
 use super::shares::Shares;
-use crate::store::slab::prefetch;
+use crate::store::memory::slab::prefetch;
 use crate::store::{Hasher, KeyHash};
 use crate::time::Nanos;
 

@@ -17,6 +17,7 @@
 
 #![forbid(unsafe_code)]
 
+mod gather;
 mod isolation;
 mod merge;
 mod participant;
@@ -31,7 +32,6 @@ mod staged;
 mod sub_command;
 #[cfg(test)]
 mod tests;
-mod together;
 mod transfer;
 
 pub use participant::{Granted, Participant, RunningTask};

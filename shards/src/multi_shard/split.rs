@@ -19,13 +19,13 @@ use crate::session::Topics;
 use crate::slot::slot_of;
 
 use super::ScriptContext;
+use super::gather::Together;
 use super::merge;
 use super::pipeline::Pipeline;
 use super::script::ScriptOp;
 use super::sort::Sort;
 use super::staged::{Next, StagedCommand};
 use super::sub_command::{SubCommand, SubReply, Work, missing_reply, refused};
-use super::together::Together;
 
 /// Sub-commands, each with its destination shard.
 pub(super) type Parts = Vec<(ShardId, SubCommand)>;

@@ -21,13 +21,13 @@ use crate::ids::{DbId, ShardId};
 use crate::partition::Partition;
 use crate::reply::{Protocol, Reply};
 
+use super::gather::Together;
 use super::merge;
 use super::scan::Scan;
 use super::script::ScriptOp;
 use super::sort::Sort;
 use super::split::Parts;
 use super::sub_command::{SubCommand, SubReply, Work};
-use super::together::Together;
 
 /// A key, its home and its database.
 #[derive(Clone, Debug)]

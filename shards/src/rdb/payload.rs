@@ -4,7 +4,7 @@
 //! type | value as in an RDB file | u16 RDB version | u64 checksum of all before it
 //! ```
 
-use crate::store::stream::{Counters, StreamId};
+use crate::store::types::stream::{Counters, StreamId};
 use crate::store::{MAX_VALUE_BYTES, Stream};
 
 use super::read::{REDIS, Reader, VALKEY};
@@ -126,7 +126,7 @@ mod tests {
 
     use super::*;
     use crate::store::Packing;
-    use crate::store::stream::StreamId;
+    use crate::store::types::stream::StreamId;
 
     fn stream() -> Stream {
         let mut stream = Stream::new();

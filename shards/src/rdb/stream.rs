@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::io::Read;
 
 use crate::number;
-use crate::store::stream::{
+use crate::store::types::stream::{
     Activity, ConsumerGroup, Counters, Delivery, GroupOp, GroupPosition, StreamEntry, StreamId,
     StreamOp,
 };

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use super::reach::Reach;
+use super::key_analysis::Reach;
 use super::sha1::{Sha, digest};
 use crate::command::CommandError;
 

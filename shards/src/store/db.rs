@@ -9,21 +9,21 @@ use std::rc::Rc;
 use crate::ids::SlotId;
 use crate::time::{Now, UnixMs};
 
-use super::blob::BlobBuilder;
 use super::entry::{
     Entry, Header, INLINE_KEY, LastUse, NewEntry, NewEntryValue, has_key, inline_room, plain_value,
 };
-use super::expiry_index::ExpiryIndex;
-use super::field_names::{FieldNames, list_of};
+use super::expiry::expiry_index::ExpiryIndex;
+use super::expiry::use_count::NEW_KEY;
 use super::index::{Found, Index, TagBound};
 use super::key::DbGeneration;
-use super::large_values::{HeldValue, LargeValues};
-use super::lazy_free::FreeingDb;
 use super::memory::Memory;
-use super::object::{Kind, Object, WrongKind};
-use super::size_classes::{MAX_BYTES, SizeClass};
-use super::slab::{Slab, SlabPtr};
-use super::use_count::NEW_KEY;
+use super::memory::blob::BlobBuilder;
+use super::memory::large_values::{HeldValue, LargeValues};
+use super::memory::lazy_free::FreeingDb;
+use super::memory::size_classes::{MAX_BYTES, SizeClass};
+use super::memory::slab::{Slab, SlabPtr};
+use super::types::field_names::{FieldNames, list_of};
+use super::types::object::{Kind, Object, WrongKind};
 use super::{
     EntryHint, EntryInfo, Expiry, Hasher, Key, KeyHash, NewValue, OutOfMemory, ScanCursor, Value,
 };

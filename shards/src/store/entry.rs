@@ -15,11 +15,11 @@
 
 use crate::time::{Now, UnixMs};
 
-use super::field_names::list_of;
-use super::object::Kind;
-use super::size_classes::{MAX_BYTES, SizeClass};
-use super::slab::{Slab, SlabPtr};
-use super::use_count::NEW_KEY;
+use super::expiry::use_count::NEW_KEY;
+use super::memory::size_classes::{MAX_BYTES, SizeClass};
+use super::memory::slab::{Slab, SlabPtr};
+use super::types::field_names::list_of;
+use super::types::object::Kind;
 
 const VALUE_BITS: u32 = 14;
 const USES_SHIFT: u32 = 14;

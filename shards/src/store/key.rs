@@ -7,8 +7,8 @@
 use crate::ids::SlotId;
 use crate::slot::slot_of;
 
-use super::leaf::{TAG_BITS, Tag};
-use super::slab::{SLAB_PTR_BITS, SlabPtr};
+use super::index::leaf::{TAG_BITS, Tag};
+use super::memory::slab::{SLAB_PTR_BITS, SlabPtr};
 
 /// A key's slot, and the hash bits that locate it within the slot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -5,99 +5,67 @@
 //! freeing or expiry; [`Store::tick`] does long work in steps. docs/internals/store.md describes
 //! the memory layout.
 
-mod active_expiry;
-mod blob;
-mod catalog;
-mod collections;
 mod db;
-mod defrag;
-mod dump;
 mod entry;
-mod evict;
-mod expiry_index;
-mod export;
-mod field_names;
-mod fields;
-mod hash;
+mod expiry;
 mod hidden;
 mod index;
 mod key;
 mod key_changes;
-mod large_values;
-mod lazy_free;
-mod leaf;
-mod list;
-mod members;
-mod memory;
-mod mmap;
-mod moved;
-mod object;
-mod packed;
+pub(crate) mod memory;
 mod partial_write;
-mod pins;
-mod ranking;
-mod rdb;
-mod recording;
-mod remote_blob;
-mod scan;
-mod sequence;
-mod set;
-mod size_classes;
-mod sketch;
-pub(crate) mod slab;
-mod slot_counts;
-mod sorted_set;
-pub(crate) mod stream;
+mod persist;
 #[cfg(test)]
 mod tests;
-mod use_count;
+pub(crate) mod types;
 mod value;
+mod value_transfer;
 
 use std::fmt;
 use std::rc::Rc;
 use std::sync::Arc;
 
-pub use blob::{Blob, BlobBuilder, SendBlob};
-pub use catalog::{Catalog, Section};
-pub(crate) use collections::{Change, View};
-pub use dump::{DumpChunk, DumpError};
-pub use evict::{Eviction, EvictionPolicy};
-pub(crate) use export::StoredCollection;
-pub use export::StoredEntry;
-pub use hash::Hash;
+pub use expiry::evict::{Eviction, EvictionPolicy};
+pub use expiry::pins::PinnedSlots;
+pub use expiry::use_count::UseCounting;
 pub use key::{EntryHint, Hasher, Key, KeyHash};
 pub(crate) use key_changes::{KeyChange, What};
-pub(crate) use list::End;
-pub use list::List;
-pub(crate) use moved::{Copied, Lift};
-pub use moved::{EntryCopy, MovedEntry, MovedValue};
-pub(crate) use object::Collection;
-pub use object::{Kind, Object, Packing, WrongKind};
-pub use pins::PinnedSlots;
-pub use remote_blob::{BlobExports, ExportId, ExportedBlob, ReleaseQueue};
-pub use set::Set;
-pub(crate) use sketch::export_sketch;
-pub use sketch::{Bloom, CountMin, MAX_SKETCH_BYTES, Sketch};
-pub use sorted_set::SortedSet;
-pub(crate) use sorted_set::{Edge, sort_members};
-pub use stream::Stream;
-pub use use_count::UseCounting;
+pub use memory::blob::{Blob, BlobBuilder, SendBlob};
+pub use memory::remote_blob::{BlobExports, ExportId, ExportedBlob, ReleaseQueue};
+pub use persist::catalog::{Catalog, Section};
+pub use persist::dump::{DumpChunk, DumpError};
+pub(crate) use persist::export::StoredCollection;
+pub use persist::export::StoredEntry;
+pub(crate) use types::collections::{Change, View};
+pub use types::hash::Hash;
+pub(crate) use types::list::End;
+pub use types::list::List;
+pub(crate) use types::object::Collection;
+pub use types::object::{Kind, Object, Packing, WrongKind};
+pub use types::set::Set;
+pub(crate) use types::sketch::export_sketch;
+pub use types::sketch::{Bloom, CountMin, MAX_SKETCH_BYTES, Sketch};
+pub use types::sorted_set::SortedSet;
+pub(crate) use types::sorted_set::{Edge, sort_members};
+pub use types::stream::Stream;
 pub use value::{EntryInfo, Expiry, NewValue, OwnedValue, Value};
+pub(crate) use value_transfer::{Copied, Lift};
+pub use value_transfer::{EntryCopy, MovedEntry, MovedValue};
 
+use crate::fetch_leases::Refreshes;
 use crate::ids::{DbId, SlotId};
 use crate::journal::{Recorder, SlotRange};
-use crate::refreshes::Refreshes;
 use crate::rng::Rng;
 use crate::stats::ShardStats;
 use crate::stripes::StripeSet;
 use crate::time::{Now, UnixMs};
 use crate::watch::WatchTable;
-use active_expiry::ActiveExpiry;
 use db::{Db, Due};
-use defrag::DefragState;
-use evict::EvictionPool;
-use lazy_free::FreeingDb;
+use expiry::active_expiry::ActiveExpiry;
+use expiry::evict::EvictionPool;
 use memory::Memory;
+use memory::defrag::DefragState;
+use memory::lazy_free::FreeingDb;
 
 /// Size of one chunk of a large reply.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -156,12 +124,12 @@ pub struct ScanRange {
 impl ScanCursor {
     /// The start of a slot.
     pub(crate) fn of_slot(slot: SlotId) -> Self {
-        Self(u64::from(slot.get()) << leaf::TAG_BITS)
+        Self(u64::from(slot.get()) << index::leaf::TAG_BITS)
     }
 
     /// The cursor's slot, or `None` past the last slot.
     pub fn slot(self) -> Option<SlotId> {
-        SlotId::new(u16::try_from(self.0 >> leaf::TAG_BITS).ok()?)
+        SlotId::new(u16::try_from(self.0 >> index::leaf::TAG_BITS).ok()?)
     }
 }
 
@@ -207,7 +175,7 @@ pub struct Store {
     /// Slots that expiry and eviction must leave alone.
     pub pins: PinnedSlots,
     defrag: DefragState,
-    dumps: Vec<dump::Dump>,
+    dumps: Vec<persist::dump::Dump>,
     /// Records all changes for the journal and replicas, if either exists.
     pub recorder: Option<Box<Recorder>>,
     /// Pending key changes, while keyspace notifications are enabled.

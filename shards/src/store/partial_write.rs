@@ -4,11 +4,11 @@
 
 use crate::time::{Now, UnixMs};
 
-use super::blob::{Blob, BlobBuilder};
 use super::db::Db;
 use super::entry::{Entry, Header, NewEntryValue, inline_room};
 use super::index::Found;
-use super::large_values::HeldValue;
+use super::memory::blob::{Blob, BlobBuilder};
+use super::memory::large_values::HeldValue;
 use super::{Expiry, Key, MAX_VALUE_BYTES, NewValue, OutOfMemory, Refused, Value};
 
 impl Db {

@@ -4,8 +4,8 @@
 
 use crate::time::UnixMs;
 
-use super::blob::Blob;
-use super::object::Kind;
+use super::memory::blob::Blob;
+use super::types::object::Kind;
 
 /// A stored string.
 #[derive(Clone, Copy, Debug)]

@@ -21,7 +21,7 @@ use controlplane::api::{
 };
 use controlplane::resources::{Diagnostic, Key, Places, document_keys, kind_called, unknown_kind};
 
-use crate::node::load::described;
+use crate::node::config::load::described;
 use crate::stdout::say;
 pub(crate) use audit::{AuditOptions, audit};
 pub(crate) use certificate::{CertificateOptions, certificate};

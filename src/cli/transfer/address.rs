@@ -13,7 +13,7 @@ use rustls::pki_types::ServerName;
 use rustls::{ClientConnection, RootCertStore, StreamOwned};
 
 use super::connection::{Connection, SILENCE_TIMEOUT, connect_tcp};
-use crate::node::node_settings::first_line;
+use crate::node::startup::node_settings::first_line;
 
 /// Flags for `rediss://` URLs.
 #[derive(Clone, Debug, Args)]

@@ -10,7 +10,7 @@ use shards::rdb::{Entry, Value as Held, parse_payload};
 use shards::time::UnixMs;
 
 use super::server::{Server, string, strings};
-use crate::node::storage::now;
+use crate::node::startup::storage::now;
 
 /// Fields in one HPTTL. Servers may limit the number of arguments.
 const FIELDS_AT_ONCE: usize = 10_000;

@@ -15,7 +15,7 @@ use super::expiry_hold::ExpiryHold;
 use super::server::Server;
 use super::words::{Words, words};
 use crate::counts::keys as counted;
-use crate::node::storage::now;
+use crate::node::startup::storage::now;
 
 /// The default `proto-max-bulk-len`.
 const DEFAULT_MAX_ARGUMENT_BYTES: usize = 512 << 20;

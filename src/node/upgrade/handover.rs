@@ -20,11 +20,11 @@ use super::channel::{Offer, Purpose, SharedSocket};
 use super::requests::{Event, Requests, respond};
 use super::successor::{Launch, MemoryFiles, memory_file};
 use super::{StartError, UpgradeError};
-use crate::node::mesh::MeshInbox;
-use crate::node::scheduler::Jobs;
-use crate::node::shard_threads::ShardThreads;
+use crate::node::cluster::mesh::MeshInbox;
+use crate::node::cluster::scheduler::Jobs;
 use crate::node::signals::Orders;
-use crate::node::storage::{Journal, NodeStorage};
+use crate::node::startup::shard_threads::ShardThreads;
+use crate::node::startup::storage::{Journal, NodeStorage};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 

@@ -20,10 +20,10 @@ use shards::settings::Settings;
 use super::channel::{Channel, Message, Offer, PARENT_VARIABLE, Purpose, SharedSocket};
 use super::handover::set_phase;
 use super::program;
-use crate::node::mesh::MeshInbox;
-use crate::node::shard_threads::ShardThreads;
+use crate::node::cluster::mesh::MeshInbox;
 use crate::node::signals::Orders;
-use crate::node::storage::NodeStorage;
+use crate::node::startup::shard_threads::ShardThreads;
+use crate::node::startup::storage::NodeStorage;
 
 /// How long the new process waits for the instances of the mesh.
 const MESH_TIMEOUT: Duration = Duration::from_secs(10);

@@ -7,7 +7,7 @@ use rustix::process::{Resource, getrlimit};
 use shards::replication::Role;
 
 use super::{RunningNode, UpgradeError};
-use crate::node::metrics;
+use crate::node::observe::metrics;
 
 /// How long an upgrade waits for Lua scripts before it is refused.
 const SCRIPT_TIMEOUT: Duration = Duration::from_secs(2);

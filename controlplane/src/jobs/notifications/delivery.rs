@@ -20,8 +20,8 @@ use super::payload::payload;
 use super::{Notification, Notifications, WebhookKey};
 use crate::http_client::{Connection, HttpError, tls_builder};
 use crate::job_context::SecretError;
-use crate::jobs::conductor::Input;
 use crate::jobs::job_state::JobState;
+use crate::jobs::scheduler_thread::Input;
 use crate::runtime::start_runtime;
 use crate::schedule::{Target, Url, WebhookUrl};
 

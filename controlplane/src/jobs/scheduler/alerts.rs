@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 
 use super::Scheduler;
-use super::reasons::state_name;
+use super::status::state_name;
 use crate::jobs::notifications::{Alert, Incident, Notification, NotificationChange};
 use crate::jobs::state::{Cause, Change, Ending, Run, RunId};
 use crate::schedule::{JobEvent, JobName, Webhook};

@@ -6,9 +6,9 @@ use jiff::Timestamp;
 
 use super::workers::Demand;
 use super::{BUDGET, Scheduler, kind};
+use crate::job_index::{Jobs, Outline};
 use crate::jobs::schedule_history::{EarlierSchedule, source_of};
 use crate::jobs::state::{Change, JobRecord, WorkerId};
-use crate::roster::{Jobs, Outline};
 use crate::schedule::spread::spread;
 use crate::schedule::{ConcurrencyPolicy, Decision, Dropped, JobName, JobSpec, Launches};
 

@@ -8,6 +8,7 @@
 //! ```
 
 mod alerts;
+mod assignment;
 mod attempts;
 mod cancellation;
 mod concurrency;
@@ -16,22 +17,21 @@ mod every_node;
 mod fleet;
 mod graphs;
 mod history;
-mod known;
 pub(super) mod listing;
 mod missed;
 mod overdue;
 mod parameters;
-mod places;
 mod queue;
 mod ranking;
-mod reasons;
 mod request_error;
 mod requests;
 mod restore;
 mod retention;
 mod returning;
 mod run_pages;
+mod spec_cache;
 pub(super) mod standby;
+mod status;
 pub(super) mod timetable;
 mod watched;
 mod workers;
@@ -42,25 +42,25 @@ use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 
+pub use self::assignment::{UnknownWorker, WorkerHello};
 use self::attempts::Attempts;
 pub use self::concurrency::PoolStatus;
 use self::concurrency::{Slots, StoppingAttempt};
-pub(in crate::jobs) use self::due::next_look;
+pub(super) use self::due::next_look;
 use self::fleet::Fleet;
 use self::graphs::{Graph, GraphProgress};
-use self::known::SharedKnownJobs;
 use self::overdue::Deadlines;
 pub use self::parameters::ParameterError;
-pub use self::places::{UnknownWorker, WorkerHello};
 use self::queue::{Queue, Turn};
-pub(super) use self::reasons::NO_WORKER;
-pub use self::reasons::{JobStatus, RunStatus, WorkerStatus};
 pub use self::request_error::{RequestError, UnknownJob};
 use self::restore::PendingPauses;
 pub(super) use self::restore::{Restore, token_floor};
 use self::retention::Expiries;
 use self::returning::GivenUp;
 pub(crate) use self::run_pages::RunFilter;
+use self::spec_cache::SharedKnownJobs;
+pub(super) use self::status::NO_WORKER;
+pub use self::status::{JobStatus, RunStatus, WorkerStatus};
 use self::watched::Watched;
 pub use self::workers::Offer;
 use self::workers::kind;
@@ -72,8 +72,8 @@ use super::secrets::SecretValues;
 use super::state::{
     Cause, Change, DroppedRun, Ending, FencingToken, Part, Phase, Run, RunId, State, WorkerId,
 };
+use crate::job_index::Jobs;
 use crate::resources::JobDifference;
-use crate::roster::Jobs;
 use crate::schedule::{ConcurrencyPolicy, Decision, Delivery, JobName, JobSpec};
 
 /// Maximum number of decisions per call, so that requests and heartbeats are not starved.

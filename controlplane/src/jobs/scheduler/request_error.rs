@@ -2,9 +2,9 @@
 
 use jiff::Timestamp;
 
+use super::assignment::UnknownWorker;
 use super::parameters::ParameterError;
-use super::places::UnknownWorker;
-use super::reasons::NO_WORKER;
+use super::status::NO_WORKER;
 use crate::jobs::state::{Ending, RunId};
 use crate::schedule::JobName;
 

@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::Scheduler;
-use super::reasons::state_name;
 use super::request_error::UnknownJob;
+use super::status::state_name;
 use crate::jobs::api::RunList;
 use crate::jobs::state::{Run, RunId};
 

@@ -8,10 +8,10 @@ use jiff::{SignedDuration, Timestamp};
 
 use super::next_look;
 use super::timetable::Timetable;
+use crate::job_index::Jobs;
 use crate::jobs::job_state::Documents;
 use crate::jobs::state::State;
 use crate::resources::JobDifference;
-use crate::roster::Jobs;
 use crate::schedule::JobName;
 
 /// Time allowed for the scheduler to decide on a due job.
@@ -92,11 +92,11 @@ impl Standby {
 mod tests {
     use super::*;
     use crate::Compiler;
+    use crate::configuration::plan::plan_apply;
     use crate::configuration::{Change, ConfigState};
     use crate::jobs::{
         Change as JobChange, Effect, Ending, Offer, Scheduler, WorkerHello, WorkerId,
     };
-    use crate::plan::plan_apply;
     use crate::resources::SourceText;
 
     fn apply(state: &mut ConfigState, text: String) -> Documents {

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+pub(super) use crate::job_index::kind;
 use crate::jobs::state::{Run, RunId, WorkerId};
 use crate::resources::split_name;
-pub(super) use crate::roster::kind;
 use crate::schedule::spec::{Action, JobSpec, Strategy};
 
 /// The [`kind`] of attempts that are HTTP requests.

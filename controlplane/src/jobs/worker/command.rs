@@ -16,8 +16,8 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use super::account::Account;
+use super::cgroup::{self, ControlGroup};
 use super::container::Container;
-use super::control_group::{self, ControlGroup};
 use super::launcher::LAUNCH;
 use super::output::Output;
 use super::step_outputs::{self, OutputsError, OutputsFile};
@@ -87,7 +87,7 @@ impl CommandAttempt<'_> {
         stopped: oneshot::Receiver<()>,
         output: &mut Output,
     ) -> Result<(Ending, String), StartError> {
-        let (name, limits) = (control_group::name_of(&self.tree()), &self.spec.limits);
+        let (name, limits) = (cgroup::name_of(&self.tree()), &self.spec.limits);
         let group = (*limits != Limits::default()).then(|| ControlGroup::create(&name, limits));
         if let Some(Err(why)) = &group {
             output.write(format!("[corelane: without limits: {why}]\n").as_bytes());

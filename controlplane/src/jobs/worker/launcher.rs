@@ -11,7 +11,7 @@ use std::process::Command;
 use rustix::process::{Gid, Uid};
 use rustix::thread::{set_thread_gid, set_thread_groups, set_thread_uid};
 
-use super::control_group;
+use super::cgroup;
 
 /// The hidden subcommand that runs [`become_command`].
 pub const LAUNCH: &str = "launch-command";
@@ -31,7 +31,7 @@ pub struct Preparation {
 #[must_use]
 pub fn become_command(preparation: &Preparation, argv: &[String]) -> io::Error {
     for folder in &preparation.enter {
-        if let Err(error) = control_group::enter(folder) {
+        if let Err(error) = cgroup::enter(folder) {
             return io::Error::other(format!("{}: {error}", folder.display()));
         }
     }

@@ -5,9 +5,9 @@
 
 mod account;
 mod attempt;
+mod cgroup;
 mod command;
 mod container;
-mod control_group;
 mod launcher;
 mod lease;
 mod mask;
@@ -41,8 +41,8 @@ use super::protocol::{Assignment, AttemptResult, Order, OutputChunk, Poll, Proto
 use super::state::{Ending, FencingToken, RunId};
 pub use crate::http_client::Trusted;
 pub(crate) use account::refused_user;
+pub use cgroup::memory_limit;
 pub use container::find_container_engine;
-pub use control_group::memory_limit;
 pub use launcher::{LAUNCH, Preparation, become_command};
 pub use own_listeners::OwnListeners;
 pub use reaper::{REAP, reap};
@@ -79,7 +79,7 @@ impl Context {
     pub(super) fn clean_up(&self) {
         let mark = format!("{}-", self.identity);
         process_tree::kill_marked(|value| value.starts_with(&mark));
-        control_group::remove_left_over(&mark);
+        cgroup::remove_left_over(&mark);
         step_outputs::remove_left_over(Some(&self.directory), &mark);
     }
 }

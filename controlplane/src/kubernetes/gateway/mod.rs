@@ -21,7 +21,7 @@ use super::kind::Kind;
 use super::status::StatusBook;
 use super::store::{Changes, Resolver, Store};
 use super::{RETRY_INTERVAL, Reconciler};
-use crate::load::Loaded;
+use crate::configuration::load::Loaded;
 use crate::resources::model::Id;
 use crate::service::DocumentSource;
 use backends::BackendPorts;

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use super::{Id, Reader, Spanned, is_misspelt};
-use crate::names::is_service;
+use crate::dns::is_service;
 use crate::resources::tree::{Entry, Node, Value};
 
 /// The label that names the Service of a slice.

@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use super::document::Key;
 use super::serialized::SerializedDocument;
+use crate::job_compression::{lengthen, long_length, shorten};
 use crate::packed_map::{PackedMap, put_number, take_number};
 use crate::resources::{ReadOnce, Stored};
 use crate::schedule::JobName;
-use crate::short_text::{lengthen, long_length, shorten};
 
 /// The `kind` of job documents.
 pub(crate) const JOB: &str = "ScheduledJob";

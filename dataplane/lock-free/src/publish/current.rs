@@ -15,7 +15,7 @@ use crossbeam_epoch::{self as epoch, Atomic, Collector, Owned, Shared};
 
 use super::retired::{Node, Retired, Unlinked};
 use super::{GENERATIONS, Generation};
-use crate::mesh::sync::{Arc, AtomicUsize, Ordering};
+use crate::channel::sync::{Arc, AtomicUsize, Ordering};
 
 /// Pin-and-flush rounds per collection. A bag of deferred work can run two rounds after it was
 /// sealed. Each round runs eight bags, and each refreshed subscriber leaves one.

@@ -13,7 +13,7 @@
 use std::ptr::{self, NonNull};
 
 use super::Generation;
-use crate::mesh::sync::{AtomicPtr, AtomicUsize, Ordering};
+use crate::channel::sync::{AtomicPtr, AtomicUsize, Ordering};
 
 /// One generation of the value.
 pub(super) struct Node<T> {

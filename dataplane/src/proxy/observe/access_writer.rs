@@ -17,9 +17,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use crate::channel::doorbell::{Notifier, Parker, doorbell};
+use crate::channel::ring::{Receiver, Sender, ring};
 use crate::driver::EventFd;
-use crate::mesh::doorbell::{Notifier, Parker, doorbell};
-use crate::mesh::ring::{Receiver, Sender, ring};
 
 const LOG_TARGET: &str = "dataplane::proxy::access_writer";
 

@@ -14,9 +14,9 @@ use crate::proxy::buffers::Buffers;
 use crate::proxy::error::ProxyError;
 use crate::proxy::error_response::{self, ResponseContext};
 use crate::proxy::exchange::ExchangeId;
+use crate::proxy::filter::FilterPlan;
 use crate::proxy::grpc::GrpcStatus;
 use crate::proxy::peer::Peer;
-use crate::proxy::policy::filters::FilterPlan;
 use crate::telemetry::ProxyStats;
 
 /// An AccessPolicy, as an index into the list of a rule's plan.

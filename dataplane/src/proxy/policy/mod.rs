@@ -1,9 +1,7 @@
 //! Per-request policies: access control, filters, rate limits and concurrency limits.
 
 pub(super) mod access;
-pub(super) mod faults;
-pub(super) mod filters;
-pub(super) mod gate;
+pub(super) mod circuit_breaker;
 pub(super) mod limit_headers;
 pub(super) mod limits;
 pub(super) mod managed_limits;

@@ -17,7 +17,7 @@ use routing::breaker::{Breaker, QueueNumber};
 use routing::config::{BackendId, RuleId};
 use shards::time::Nanos;
 
-use super::gate::Ticket;
+use super::circuit_breaker::Ticket;
 use crate::driver::Driver;
 use crate::proxy::HttpProxy;
 use crate::proxy::active_config::ActiveConfig;

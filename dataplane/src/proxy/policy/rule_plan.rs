@@ -10,10 +10,10 @@ use std::sync::Arc;
 use routing::config::{BackendId, RuleId, Timeouts};
 use shards::time::Nanos;
 
-use super::filters::FilterPlan;
 use crate::proxy::active_config::ActiveConfig;
 use crate::proxy::backend::target::Target;
 use crate::proxy::exchange::RuleTimeouts;
+use crate::proxy::filter::FilterPlan;
 
 /// How a request of a rule finds its endpoint.
 #[derive(Clone, Copy, Debug)]

@@ -18,7 +18,7 @@ use crate::proxy::backend::balancer::Balancer;
 use crate::proxy::backend::dial::dial;
 use crate::proxy::backend::target::Target;
 use crate::proxy::observe::access_log;
-use crate::proxy::policy::gate::Refusal;
+use crate::proxy::policy::circuit_breaker::Refusal;
 use crate::proxy::{ListenerRole, ProxyError};
 use crate::shard::{Context, Listener, Owner};
 use crate::tls::UpstreamTls;

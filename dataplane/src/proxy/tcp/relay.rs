@@ -10,7 +10,7 @@ use crate::conn::{Deadline, Keyed, ReceivePath};
 use crate::driver::ConnKey;
 use crate::proxy::backend::target::Target;
 use crate::proxy::output::Output;
-use crate::proxy::policy::gate::Ticket;
+use crate::proxy::policy::circuit_breaker::Ticket;
 
 /// One of a relay's two connections.
 #[derive(Debug)]

@@ -2,7 +2,7 @@
 //! one.
 //!
 //! The rebuilding client stores the value with a plain SET. Its lease is kept in
-//! [`crate::refreshes`].
+//! [`crate::fetch_leases`].
 
 #![forbid(unsafe_code)]
 

@@ -10,7 +10,7 @@ use crate::journal::{Loader, Position, Recorder};
 use crate::partition::Partition;
 use crate::snapshot::{Chunk, ChunkHead, Positions, Walk};
 use crate::stats::ShardStats;
-use crate::store::stream::{Activity, Delivery, GroupOp, GroupPosition, StreamId, StreamOp};
+use crate::store::types::stream::{Activity, Delivery, GroupOp, GroupPosition, StreamId, StreamOp};
 use crate::store::{Change, Stream};
 use crate::store::{
     End, Expiry, Hash, List, NewValue, Packing, ScanCursor, Set, SortedSet, Store, StoreConfig,

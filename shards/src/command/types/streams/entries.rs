@@ -2,7 +2,7 @@
 
 use crate::command::types::options::{is, require};
 use crate::command::{CommandError, Context};
-use crate::store::stream::{Counters, Entries, StreamId, StreamOp};
+use crate::store::types::stream::{Counters, Entries, StreamId, StreamOp};
 
 use super::{
     Done, INVALID_ID, StreamChange, parse_end, parse_id, parse_start, reply_entries, reply_id,

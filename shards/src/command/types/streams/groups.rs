@@ -3,7 +3,7 @@
 use crate::command::types::options::{is, require};
 use crate::command::{CommandError, Context};
 use crate::store::Stream;
-use crate::store::stream::{Activity, GroupOp, GroupPosition, StreamId};
+use crate::store::types::stream::{Activity, GroupOp, GroupPosition, StreamId};
 
 use super::{Done, StreamChange, no_group, parse_bound, parse_id, subcommand_syntax};
 

@@ -4,7 +4,7 @@ use crate::command::types::options::is;
 use crate::command::{CommandError, Context};
 use crate::reply::Reply;
 use crate::store::Stream;
-use crate::store::stream::{ConsumerGroup, Delivery, StreamId};
+use crate::store::types::stream::{ConsumerGroup, Delivery, StreamId};
 
 use super::{Done, no_group, reply_entries, reply_entry, reply_id, subcommand_syntax};
 

@@ -11,7 +11,7 @@ pub(crate) mod read;
 use crate::command::{CommandError, Context};
 use crate::notify::EventClass;
 use crate::reply::Reply;
-use crate::store::stream::{Activity, ConsumerGroup, GroupOp, StreamEntry, StreamId};
+use crate::store::types::stream::{Activity, ConsumerGroup, GroupOp, StreamEntry, StreamId};
 use crate::store::{Change, Key, Stream};
 
 type Done = Result<(), CommandError>;
@@ -50,7 +50,7 @@ fn parse_end(text: &[u8]) -> Result<StreamId, CommandError> {
 /// Rejects the name of a group or consumer that may be created, if it is too long.
 fn check_name(name: &[u8]) -> Result<(), CommandError> {
     let error = "ERR The names of groups and consumers are limited to 1024 bytes";
-    super::options::require(name.len() <= crate::store::stream::MAX_NAME_BYTES, error)
+    super::options::require(name.len() <= crate::store::types::stream::MAX_NAME_BYTES, error)
 }
 
 fn reply_id(reply: &mut Reply, id: StreamId) {

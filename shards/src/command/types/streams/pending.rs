@@ -4,7 +4,7 @@ use crate::command::types::options::{integer_or, is, require};
 use crate::command::{CommandError, Context};
 use crate::reply::Reply;
 use crate::store::Stream;
-use crate::store::stream::{ConsumerGroup, Delivery, GroupOp, GroupPosition, StreamId};
+use crate::store::types::stream::{ConsumerGroup, Delivery, GroupOp, GroupPosition, StreamId};
 
 use super::{
     Caller, Done, StreamChange, no_key_or_group, parse_end, parse_id, parse_start, reply_entries,

@@ -10,7 +10,7 @@ use crate::command::{Args, CommandError, CommandSpec, Context, Keys, OwnedArgs};
 use crate::number;
 use crate::reply::{Protocol, Reply};
 use crate::store::Stream;
-use crate::store::stream::{Delivery, GroupOp, StreamId};
+use crate::store::types::stream::{Delivery, GroupOp, StreamId};
 use crate::time::{Nanos, Now};
 
 use super::{

@@ -1,0 +1,432 @@
+//! Translates `--proxy [HOST/PATH=]URL` and `--proxy :PORT=tcp://HOST:PORT` into documents.
+//!
+//! The output is ordinary YAML, which is validated and compiled like any file.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::net::{IpAddr, SocketAddr};
+
+use crate::dns::is_service;
+use crate::resources::is_server_name;
+
+/// Syntax of `--proxy`, for errors and help.
+pub const GRAMMAR: &str = "a backend as in http://127.0.0.1:9000, \
+    example.com/api=http://service.internal:8080 or :5432=tcp://127.0.0.1:5433";
+
+/// A parsed `--proxy` flag.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ProxyFlag {
+    place: Place,
+    upstream: Upstream,
+    security: Security,
+}
+
+/// Address or DNS name of a backend.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Upstream {
+    Address(SocketAddr),
+    /// A DNS name and a port; SRV names have no port.
+    Name(String, Option<u16>),
+}
+
+/// Transport to a backend, and for TLS the name that its certificate must match.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Security {
+    Plain,
+    /// HTTP/2 without TLS.
+    H2c,
+    /// TLS, verified against the backend's IP address.
+    Address,
+    Name(String),
+}
+
+/// The requests or connections that a flag matches.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Place {
+    Http {
+        /// Empty for any host.
+        host: String,
+        /// Begins with a slash.
+        path: String,
+    },
+    /// All connections to a port.
+    Tcp(u16),
+}
+
+impl std::str::FromStr for ProxyFlag {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let (place, url) = match text.split_once('=') {
+            Some((place, url)) if !place.contains("://") => (place, url),
+            _ => ("/", text),
+        };
+        if place.is_empty() {
+            return Err(format!("expected {GRAMMAR}, not '{text}'"));
+        }
+        let is_tcp = url.starts_with("tcp://");
+        if let (true, Some(port)) = (is_tcp, place.strip_prefix(':')) {
+            let port = port.parse().ok().filter(|port| *port > 0);
+            let port = port.ok_or_else(|| {
+                format!("expected a port from 1 to 65535, as in :5432, not '{place}'")
+            })?;
+            let (upstream, security) = upstream(url)?;
+            return Ok(Self { place: Place::Tcp(port), upstream, security });
+        }
+        if is_tcp {
+            return Err(format!("expected the port to listen on, as in :5432={url}, not '{text}'"));
+        }
+        let (host, path) = place.split_at(place.find('/').unwrap_or(place.len()));
+        if host.contains(':') {
+            return Err(format!("a host has no port here: expected {GRAMMAR}, not '{text}'"));
+        }
+        let path = if path.is_empty() { "/" } else { path };
+        let place = Place::Http { host: host.into(), path: path.into() };
+        let (upstream, security) = upstream(url)?;
+        Ok(Self { place, upstream, security })
+    }
+}
+
+impl ProxyFlag {
+    /// Returns an error if flags with the same match use different transports. Their backends form
+    /// one Service, which has only one.
+    #[must_use]
+    pub fn conflict(flags: &[Self]) -> Option<String> {
+        let differs = |(n, flag): (usize, &Self)| {
+            flags[..n].iter().any(|one| one.place == flag.place && one.security != flag.security)
+        };
+        flags.iter().enumerate().any(differs).then(|| {
+            "--proxy: the backends of one place are spoken to in one way: all with http://, all with h2c://, or all \
+             with https:// and the same name"
+                .into()
+        })
+    }
+}
+
+/// Parses `http://SERVER[:PORT]`, `https://...`, `h2c://...` or `tcp://SERVER:PORT`.
+fn upstream(url: &str) -> Result<(Upstream, Security), String> {
+    let (rest, default) = match url.split_once("://") {
+        Some(("http" | "h2c", rest)) => (rest, Some(80)),
+        Some(("tcp", rest)) => (rest, None),
+        Some(("https", rest)) => (rest, Some(443)),
+        Some((scheme, _)) => {
+            return Err(format!(
+                "expected http://, https://, h2c:// or tcp://, not {scheme}:// in '{url}'"
+            ));
+        }
+        None => return Err(format!("expected {GRAMMAR}, not '{url}'")),
+    };
+    let authority = rest.strip_suffix('/').unwrap_or(rest);
+    if authority.contains(['/', '?', '#']) {
+        return Err(format!("a path in the URL of a backend is not supported yet: '{url}'"));
+    }
+    if authority.contains('@') {
+        return Err(format!("credentials in the URL of a backend are not supported: '{url}'"));
+    }
+    let wrong = || format!("expected a port from 1 to 65535 in '{url}'");
+    let (host, port) = match authority.rsplit_once(':') {
+        Some((host, port)) if !port.ends_with(']') => {
+            let port = port.parse().ok().filter(|port| *port > 0);
+            (host, Some(port.ok_or_else(wrong)?))
+        }
+        _ => (authority, None),
+    };
+    let ip = match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
+        Some(v6) => v6.parse().map(IpAddr::V6).ok(),
+        None => host.parse().map(IpAddr::V4).ok(),
+    };
+    let is_secured = url.starts_with("https://");
+    let plain = if url.starts_with("h2c://") { Security::H2c } else { Security::Plain };
+    if let Some(ip) = ip {
+        let port = port.or(default).ok_or_else(wrong)?;
+        let security = if is_secured { Security::Address } else { plain };
+        return Ok((Upstream::Address(SocketAddr::new(ip, port)), security));
+    }
+    let name = host.to_ascii_lowercase();
+    if !is_server_name(&name) {
+        return Err(format!("expected an IP address or the name of a server in '{url}'"));
+    }
+    if is_service(&name) && port.is_some() {
+        return Err(format!("a name of SRV records has its own ports: leave that out of '{url}'"));
+    }
+    let port = match is_service(&name) {
+        true => None,
+        false => Some(port.or(default).ok_or_else(wrong)?),
+    };
+    let security = if is_secured { Security::Name(certified(&name)) } else { plain };
+    Ok((Upstream::Name(name, port), security))
+}
+
+/// The name that a backend's certificate must match. For an SRV name, this is its domain part (RFC
+/// 6125 section 6.2.1).
+fn certified(name: &str) -> String {
+    let name = name.strip_suffix('.').unwrap_or(name);
+    let domain = name.splitn(3, '.').nth(2).filter(|_| is_service(name));
+    domain.unwrap_or(name).to_owned()
+}
+
+/// Generates the documents for the flags, in the order in which their matches first appear. A name
+/// that is already in use (`is_taken`, by kind and name) is replaced without renumbering the
+/// others.
+pub(crate) fn manifests(
+    flags: &[ProxyFlag],
+    is_taken: impl Fn(&'static str, &str) -> bool,
+) -> String {
+    let mut places: Vec<(&Place, &Security, Vec<&Upstream>)> = Vec::new();
+    for flag in flags {
+        match places.iter_mut().find(|(place, ..)| *place == &flag.place) {
+            Some((.., upstreams)) => upstreams.push(&flag.upstream),
+            None => places.push((&flag.place, &flag.security, vec![&flag.upstream])),
+        }
+    }
+    // Each family and port of the upstreams has a slice.
+    let is_free = |name: &str| {
+        let mut slices = (1..=flags.len()).map(|n| format!("{name}-{n}"));
+        !["HTTPRoute", "TCPRoute", "Service", "BackendTLSPolicy"]
+            .iter()
+            .any(|kind| is_taken(kind, name))
+            && !slices.any(|slice| is_taken("EndpointSlice", &slice))
+    };
+    let mut gateway_name = "proxy".to_owned();
+    for n in 2.. {
+        if !is_taken("Gateway", &gateway_name) {
+            break;
+        }
+        gateway_name = format!("proxy-{n}");
+    }
+    let mut text = String::new();
+    let ports: Vec<u16> = places.iter().filter_map(|(place, ..)| place.port()).collect();
+    if !ports.is_empty() {
+        gateway(&mut text, &gateway_name, &ports);
+    }
+    let mut spare = (places.len() + 1..).map(|n| format!("proxy-{n}")).filter(|name| is_free(name));
+    for (n, (place, security, upstreams)) in places.iter().enumerate() {
+        let own = Some(format!("proxy-{}", n + 1)).filter(|name| is_free(name));
+        let name = own.or_else(|| spare.next()).unwrap_or_default();
+        match place {
+            Place::Http { host, path } => http_route(&mut text, &name, host, path),
+            Place::Tcp(port) => tcp_route(&mut text, &name, &gateway_name, *port),
+        }
+        service(&mut text, &name, security, upstreams);
+    }
+    text
+}
+
+impl Place {
+    fn port(&self) -> Option<u16> {
+        match self {
+            Self::Http { .. } => None,
+            Self::Tcp(port) => Some(*port),
+        }
+    }
+}
+
+/// Writes the Gateway for TCP ports. HTTP routes use `--http` and need none.
+fn gateway(text: &mut String, name: &str, ports: &[u16]) {
+    let _ = write!(
+        text,
+        "---
+apiVersion: gateway.networking.k8s.io/v1
+kind: Gateway
+metadata: {{name: {name}}}
+spec:
+  listeners:
+"
+    );
+    for port in ports {
+        let _ = writeln!(text, "  - {{name: port-{port}, port: {port}, protocol: TCP}}");
+    }
+}
+
+fn tcp_route(text: &mut String, name: &str, gateway: &str, port: u16) {
+    let _ = write!(
+        text,
+        "---
+apiVersion: gateway.networking.k8s.io/v1
+kind: TCPRoute
+metadata: {{name: {name}}}
+spec:
+  parentRefs:
+  - {{name: {gateway}, sectionName: port-{port}}}
+  rules:
+  - backendRefs:
+    - {{name: {name}, port: 80}}
+"
+    );
+}
+
+fn http_route(text: &mut String, name: &str, host: &str, path: &str) {
+    let hostnames =
+        if host.is_empty() { String::new() } else { format!("  hostnames: [{}]\n", quoted(host)) };
+    let path = quoted(path);
+    let _ = write!(
+        text,
+        "---
+apiVersion: gateway.networking.k8s.io/v1
+kind: HTTPRoute
+metadata: {{name: {name}}}
+spec:
+{hostnames}  rules:
+  - matches:
+    - path: {{type: PathPrefix, value: {path}}}
+    backendRefs:
+    - {{name: {name}, port: 80}}
+"
+    );
+}
+
+/// A Service, and a slice for each family and port of its endpoints.
+fn service(text: &mut String, name: &str, security: &Security, upstreams: &[&Upstream]) {
+    let protocol = match security {
+        Security::Plain => "",
+        Security::H2c => ", appProtocol: kubernetes.io/h2c",
+        Security::Address | Security::Name(_) => ", appProtocol: https",
+    };
+    let _ = write!(
+        text,
+        "---
+apiVersion: v1
+kind: Service
+metadata: {{name: {name}}}
+spec:
+  ports:
+  - {{port: 80{protocol}}}
+"
+    );
+    if let Security::Name(hostname) = security {
+        let _ = write!(
+            text,
+            "---
+apiVersion: gateway.networking.k8s.io/v1
+kind: BackendTLSPolicy
+metadata: {{name: {name}}}
+spec:
+  targetRefs:
+  - {{group: '', kind: Service, name: {name}}}
+  validation: {{hostname: {hostname}, wellKnownCACertificates: System}}
+"
+        );
+    }
+    let mut slices: BTreeMap<(&str, Option<u16>), Vec<String>> = BTreeMap::new();
+    for upstream in upstreams {
+        let (family, port, address) = match upstream {
+            Upstream::Address(at) if at.is_ipv4() => ("IPv4", Some(at.port()), at.ip().to_string()),
+            Upstream::Address(at) => ("IPv6", Some(at.port()), at.ip().to_string()),
+            Upstream::Name(name, port) => ("FQDN", *port, name.clone()),
+        };
+        slices.entry((family, port)).or_default().push(address);
+    }
+    for (n, ((family, port), addresses)) in slices.iter().enumerate() {
+        let _ = write!(
+            text,
+            "---
+apiVersion: discovery.k8s.io/v1
+kind: EndpointSlice
+metadata:
+  name: {name}-{}
+  labels: {{kubernetes.io/service-name: {name}}}
+addressType: {family}
+endpoints:
+",
+            n + 1
+        );
+        for address in addresses {
+            let _ = writeln!(text, "- addresses: ['{address}']");
+        }
+        let port = port.map_or_else(String::new, |port| format!("port: {port}"));
+        let _ = write!(text, "ports:\n- {{{port}}}\n");
+    }
+}
+
+fn quoted(text: &str) -> String {
+    format!("'{}'", text.replace('\'', "''"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[track_caller]
+    fn check(flag: &str, expect: Result<(&str, &str, &str), &str>) {
+        let shown = flag.parse::<ProxyFlag>();
+        match (&shown, expect) {
+            (Ok(got), Ok((host, path, upstream))) => {
+                let place = match host.strip_prefix(':') {
+                    Some(port) => Place::Tcp(port.parse().unwrap()),
+                    None => Place::Http { host: host.into(), path: path.into() },
+                };
+                let shown = match &got.upstream {
+                    Upstream::Address(at) => at.to_string(),
+                    Upstream::Name(name, Some(port)) => format!("{name}:{port}"),
+                    Upstream::Name(name, None) => name.clone(),
+                };
+                assert_eq!((&got.place, shown.as_str()), (&place, upstream));
+            }
+            (Err(why), Err(part)) => assert!(why.contains(part), "{flag}: {why}"),
+            _ => panic!("{flag}: {shown:?}, not {expect:?}"),
+        }
+    }
+
+    /// Documents saved from earlier flags hold the first names. The remaining flags keep theirs.
+    #[test]
+    fn generated_names_avoid_existing_documents() {
+        let flags = ["a.com=http://127.0.0.1", "b.com=http://127.0.0.1", ":81=tcp://127.0.0.1:82"];
+        let flags = flags.map(|flag| flag.parse().unwrap());
+        let names = |taken: &[(&str, &str)]| {
+            let text = manifests(&flags, |kind, name| taken.contains(&(kind, name)));
+            let mut kind = "";
+            let mut names = Vec::new();
+            for line in text.lines() {
+                kind = line.strip_prefix("kind: ").unwrap_or(kind);
+                let name = line.strip_prefix("metadata: {name: ");
+                if let (Some(name), "Gateway" | "HTTPRoute" | "TCPRoute") = (name, kind) {
+                    names.push(name.trim_end_matches('}').to_owned());
+                }
+            }
+            names
+        };
+        assert_eq!(names(&[]), ["proxy", "proxy-1", "proxy-2", "proxy-3"]);
+        let taken = [("Gateway", "proxy"), ("HTTPRoute", "proxy-1"), ("Service", "proxy-4")];
+        assert_eq!(names(&taken), ["proxy-2", "proxy-5", "proxy-2", "proxy-3"]);
+        assert_eq!(names(&[("EndpointSlice", "proxy-2-1")])[2], "proxy-4");
+    }
+
+    #[test]
+    fn the_grammar() {
+        check("http://127.0.0.1:9000", Ok(("", "/", "127.0.0.1:9000")));
+        check("http://localhost:9000/", Ok(("", "/", "localhost:9000")));
+        check("http://[::1]", Ok(("", "/", "[::1]:80")));
+        check("example.com=http://10.0.0.1", Ok(("example.com", "/", "10.0.0.1:80")));
+        check("/api=http://[fd00::1]:81", Ok(("", "/api", "[fd00::1]:81")));
+        check("*.a.com/b=c=http://1.2.3.4", Err("https://, h2c:// or tcp://, not c=http://"));
+        check("*.example.com/api=http://1.2.3.4", Ok(("*.example.com", "/api", "1.2.3.4:80")));
+        check("http://127.0.0.1/x", Err("a path in the URL"));
+        check("http://127.0.0.1/?a=b", Err("a path in the URL"));
+        check("https://127.0.0.1", Ok(("", "/", "127.0.0.1:443")));
+        check("a.com=https://localhost:8443", Ok(("a.com", "/", "localhost:8443")));
+        check("ftp://127.0.0.1", Err("https://, h2c:// or tcp://, not ftp://"));
+        check("http://Backend:9000", Ok(("", "/", "backend:9000")));
+        check("https://shop.internal", Ok(("", "/", "shop.internal:443")));
+        check("http://_http._tcp.shop.internal", Ok(("", "/", "_http._tcp.shop.internal")));
+        check("http://_http._tcp.shop.internal:80", Err("has its own ports"));
+        check("http://10.0.0.256", Err("expected an IP address or the name of a server"));
+        check("http://a..b", Err("expected an IP address or the name of a server"));
+        check("http://u:p@1.2.3.4", Err("credentials"));
+        check("http://127.0.0.1:0", Err("expected a port"));
+        check("http://127.0.0.1:99999", Err("expected a port"));
+        check("127.0.0.1:9000", Err("expected a backend as in"));
+        check("=http://127.0.0.1", Err("expected a backend as in"));
+        check("example.com:80=http://127.0.0.1", Err("a host has no port here"));
+        check("", Err("expected a backend as in"));
+        check(":5432=tcp://127.0.0.1:5433", Ok((":5432", "", "127.0.0.1:5433")));
+        check(":5432=tcp://db.internal:5433", Ok((":5432", "", "db.internal:5433")));
+        check(":5432=tcp://_pg._tcp.internal", Ok((":5432", "", "_pg._tcp.internal")));
+        check(":5432=tcp://db.internal", Err("expected a port from 1 to 65535"));
+        check(":5432=tcp://[::1]:5433", Ok((":5432", "", "[::1]:5433")));
+        check(":5432=tcp://127.0.0.1", Err("expected a port from 1 to 65535 in 'tcp://127.0.0.1'"));
+        check("tcp://127.0.0.1:5433", Err("as in :5432=tcp://127.0.0.1:5433"));
+        check("a.com=tcp://127.0.0.1:5433", Err("expected the port to listen on"));
+        check(":0=tcp://127.0.0.1:5433", Err("as in :5432, not ':0'"));
+        check(":5432=http://127.0.0.1", Err("a host has no port here"));
+    }
+}

@@ -1,0 +1,367 @@
+//! The scheduler thread: reads the clock, commits changes, and sends orders to workers.
+//!
+//! It runs on a standalone node, or on the leader of the jobs Raft group.
+
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::time::{Duration, Instant};
+
+use jiff::{SignedDuration, Timestamp};
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
+
+use super::api::JobRequest;
+use super::calls::{AttemptList, JobError, Reply, SchedulerCall};
+use super::job_state::{Figures, JobState, lock};
+use super::notifications::Notifier;
+use super::protocol::{Channel, Heartbeat, Order, ProtocolError};
+use super::replication::log::{Log, LogError};
+use super::scheduler::listing::Listing;
+use super::scheduler::{Effect, EndedRun, RequestError, Scheduler};
+use super::sessions::Sessions;
+use super::state::{Ending, Phase, RunId, WorkerId};
+
+/// Log filters and JSON logs know this module by this name.
+const LOG_TARGET: &str = "controlplane::jobs::conductor";
+
+/// Maximum sleep, which bounds how late a clock step or a shutdown is noticed.
+const LONGEST_SLEEP: Duration = Duration::from_secs(1);
+/// Delay before a commit is retried on a full disk.
+const PAUSE: Duration = Duration::from_secs(1);
+/// Maximum number of inputs per commit.
+const BATCH: usize = 10_000;
+/// Commit delay per change in the previous batch. See [`batch_interval`].
+const INTERVAL_PER_CHANGE: Duration = Duration::from_micros(100);
+const MAX_BATCH_INTERVAL: Duration = Duration::from_millis(10);
+/// The sleep on a node that is shutting down. Jobs can stay due there, and would wake this thread at once.
+const DRAIN_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a new scheduler waits for heartbeats before it treats workers as absent.
+const SETTLED: Duration = Duration::from_secs(3);
+
+/// A message to the scheduler thread.
+pub(super) enum Input {
+    /// The job documents have changed.
+    Jobs,
+    /// A worker's heartbeat. The response follows the commit of its results.
+    Heartbeat {
+        worker: WorkerId,
+        heartbeat: Box<Heartbeat>,
+        reply: oneshot::Sender<Result<Channel, ProtocolError>>,
+        _permit: OwnedSemaphorePermit,
+    },
+    /// A query or request, with the channel for its response.
+    Ask(SchedulerCall, oneshot::Sender<Reply>),
+    /// A notification was delivered or abandoned.
+    Notified(u64),
+    /// Stops the thread.
+    Close,
+}
+
+/// Why the scheduler thread exited.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum End {
+    /// The thread received [`Input::Close`].
+    Closed,
+    /// This node lost the leadership.
+    Lost,
+}
+
+/// Sends a response. Called once the request's changes are committed.
+type Answer = Box<dyn FnOnce() + Send>;
+
+/// State of the scheduler thread.
+pub(super) struct Conductor<L> {
+    pub(super) scheduler: Scheduler,
+    log: L,
+    shared: Arc<JobState>,
+    sessions: Sessions,
+    notifier: Notifier,
+    began: Instant,
+    answers: Vec<Answer>,
+    /// Calls that wait for the first heartbeats of the workers.
+    early: Vec<(SchedulerCall, oneshot::Sender<Reply>)>,
+    listings: Vec<Listing>,
+}
+
+impl<L: Log> Conductor<L> {
+    pub(super) fn new(mut scheduler: Scheduler, log: L, shared: Arc<JobState>, epoch: u64) -> Self {
+        let sessions = Sessions::new(&mut scheduler, shared.clone(), epoch);
+        // The last successes outlive a restart and a change of the leader.
+        for (_, run) in scheduler.state().runs() {
+            if let Phase::Ended(Ending::Succeeded, at) = run.phase {
+                lock(&shared.results).record(&run.job, Ending::Succeeded, at);
+            }
+        }
+        Self {
+            scheduler,
+            log,
+            notifier: Notifier::new(shared.clone()),
+            shared,
+            sessions,
+            began: Instant::now(),
+            answers: Vec::new(),
+            early: Vec::new(),
+            listings: Vec::new(),
+        }
+    }
+
+    /// Runs until the thread is closed or another node takes over.
+    pub(super) fn run(mut self, queue: &Receiver<Input>) -> End {
+        loop {
+            let Some(now) = self.checked_time() else { return End::Lost };
+            let round_start = Instant::now();
+            let is_ending = self.shared.is_ending();
+            if is_ending && self.log.hand_over() {
+                return End::Lost;
+            }
+            let is_done = self.advance(is_ending, now);
+            let changes = match self.commit() {
+                Ok(changes) => changes,
+                Err(LogError::Lost(why)) => {
+                    tracing::info!(target: LOG_TARGET, "another node schedules jobs from here on: {why}");
+                    return End::Lost;
+                }
+                Err(error) => {
+                    tracing::error!(target: LOG_TARGET, "jobs are stopped: {error}");
+                    *lock(&self.shared.failure) = Some(format!("jobs are stopped: {error}"));
+                    return stand_still(queue);
+                }
+            };
+            self.answers.drain(..).for_each(|answer| answer());
+            let listings = std::mem::take(&mut self.listings).into_iter();
+            self.listings = listings.filter_map(|it| it.advance(&self.scheduler, now)).collect();
+            let is_idle = is_done && self.listings.is_empty();
+            if is_idle {
+                std::thread::sleep(batch_interval(changes).saturating_sub(round_start.elapsed()));
+            }
+            let wait = if is_idle { self.wait(is_ending) } else { Duration::ZERO };
+            let first = match queue.recv_timeout(wait) {
+                Ok(input) => Some(input),
+                Err(RecvTimeoutError::Timeout) => None,
+                Err(RecvTimeoutError::Disconnected) => return End::Closed,
+            };
+            let Some(now) = self.checked_time() else { return End::Lost };
+            self.sessions.tick();
+            for input in first.into_iter().chain(queue.try_iter()).take(BATCH) {
+                if matches!(input, Input::Close) {
+                    // Commit the latest results, so that those attempts are not repeated.
+                    if let Err(error) = self.commit() {
+                        tracing::error!(target: LOG_TARGET, "the latest ends of jobs are not stored: {error}");
+                    }
+                    return End::Closed;
+                }
+                self.take(input, now);
+            }
+            self.sessions.expire(&mut self.scheduler, now);
+            self.answer_early(now);
+        }
+    }
+
+    /// Starts the runs that are due, and returns whether that was all of them.
+    fn advance(&mut self, is_ending: bool, now: Timestamp) -> bool {
+        if is_ending {
+            if self.scheduler.heard() <= 1 {
+                return true;
+            }
+            // No other voter has taken over. The other workers keep getting runs while this node drains.
+            self.scheduler.drain_own_worker(self.shared.worker());
+        }
+        self.scheduler.advance(now)
+    }
+
+    /// The current time, or `None` if this node's clock is far from those of the other voters.
+    fn checked_time(&self) -> Option<Timestamp> {
+        let now = Timestamp::now();
+        let checked = self.shared.member.get().map_or(Ok(()), |member| member.check_clock(now));
+        checked
+            .inspect_err(|skew| tracing::warn!(target: LOG_TARGET, "this node stops scheduling jobs: {skew}"))
+            .ok()?;
+        Some(now)
+    }
+
+    fn take(&mut self, input: Input, now: Timestamp) {
+        match input {
+            Input::Jobs => {
+                let documents = self.shared.documents();
+                lock(&self.shared.results).0.retain(|job, _| documents.jobs.contains(job));
+                self.scheduler.set_jobs(documents.jobs, documents.revision, now);
+            }
+            Input::Heartbeat { worker, heartbeat, reply, .. } => {
+                let channel = self.sessions.receive(&mut self.scheduler, worker, *heartbeat, now);
+                self.answers.push(Box::new(move || _ = reply.send(channel)));
+            }
+            Input::Ask(call, reply) => self.early.push((call, reply)),
+            Input::Notified(id) => self.scheduler.finish_notification(id),
+            Input::Close => {}
+        }
+    }
+
+    /// Answers the queued calls. A new scheduler first gives its workers time to report.
+    fn answer_early(&mut self, now: Timestamp) {
+        // These clients have gone, or got an error because the scheduler is stalled.
+        self.early.retain(|(_, reply)| !reply.is_closed());
+        let is_early =
+            || self.began.elapsed() < SETTLED && self.scheduler.heard() < self.shared.nodes();
+        if !self.scheduler.has_workers() && is_early() {
+            return;
+        }
+        for (call, reply) in std::mem::take(&mut self.early) {
+            if started_job(&call).is_some_and(|job| self.scheduler.awaits_workers(job)) {
+                self.early.push((call, reply));
+                continue;
+            }
+            if matches!(call, SchedulerCall::Jobs) {
+                self.listings.push(Listing::new(reply));
+                continue;
+            }
+            let answered = answer(&mut self.scheduler, call, now);
+            self.answers.push(Box::new(move || _ = reply.send(answered)));
+        }
+    }
+
+    /// The time until the next deadline.
+    fn wait(&self, is_ending: bool) -> Duration {
+        if is_ending {
+            return DRAIN_INTERVAL;
+        }
+        let until = |at: Timestamp| at.duration_since(Timestamp::now()).max(SignedDuration::ZERO);
+        let wait = self.scheduler.next_wakeup().map(until);
+        let wait = wait.and_then(|wait| Duration::try_from(wait).ok());
+        // Timers have millisecond resolution, and waking early costs another round.
+        wait.map_or(LONGEST_SLEEP, |wait| wait + Duration::from_micros(100)).min(LONGEST_SLEEP)
+    }
+
+    /// Logs the failures of the last commit, and counts its results.
+    fn report_ended_runs(&self) {
+        let (mut results, now) = (lock(&self.shared.results), Timestamp::now());
+        for EndedRun { job, run, ending, detail } in self.scheduler.ended_runs() {
+            results.record(job, *ending, now);
+            if ending.is_failure() {
+                tracing::warn!(target: LOG_TARGET, "run {} of job {job} ended as {ending:?}: {detail}", run.0);
+            }
+        }
+    }
+
+    /// Commits the changes, and only then sends their orders. Returns the number of changes.
+    fn commit(&mut self) -> Result<usize, LogError> {
+        if self.log.is_superseded() {
+            return Err(LogError::Lost("it has taken over".into()));
+        }
+        let (changes, effects) = self.scheduler.take();
+        let mut is_told = false;
+        while !changes.is_empty() {
+            match self.log.propose(&changes) {
+                Ok(()) => break,
+                Err(LogError::Later(error)) => {
+                    if !std::mem::replace(&mut is_told, true) {
+                        let message = format!("jobs wait until their log can be written: {error}");
+                        tracing::error!(target: LOG_TARGET, "{message}");
+                        *lock(&self.shared.failure) = Some(message);
+                    }
+                    if self.shared.is_ending() {
+                        return Err(LogError::Later(error));
+                    }
+                    std::thread::sleep(PAUSE);
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        if is_told {
+            *lock(&self.shared.failure) = None;
+        }
+        self.report_ended_runs();
+        self.notifier.send_new(self.scheduler.state().notifications());
+        self.shared.track_pauses(&changes);
+        self.log.share(self.scheduler.state(), &changes);
+        let running = self.scheduler.running();
+        let jobs = self.scheduler.state().job_count();
+        let workers = self.scheduler.heard();
+        self.shared.show(Figures { jobs, running, workers, counts: *self.scheduler.counts() });
+        for effect in effects {
+            let (worker, order) = match effect {
+                Effect::Launch(worker, launch) => (worker, Order::Start(Arc::new(launch.into()))),
+                Effect::Stop(worker, token) => (worker, Order::Stop(token)),
+                Effect::Discard(worker, run) => (worker, Order::Discard(run)),
+            };
+            self.shared.outboxes.push(worker, order);
+        }
+        if let Err(error) = self.log.shorten(self.scheduler.state()) {
+            tracing::warn!(target: LOG_TARGET, "the log of jobs stays long: {error}");
+        }
+        Ok(changes.len())
+    }
+}
+
+/// The time from one commit to the next. Each costs a disk sync on all voters, so a busy scheduler lets changes
+/// accumulate, while one with few changes commits them at once.
+fn batch_interval(changes: usize) -> Duration {
+    INTERVAL_PER_CHANGE
+        .saturating_mul(changes.try_into().unwrap_or(u32::MAX))
+        .min(MAX_BATCH_INTERVAL)
+}
+
+/// The name of the job that the request starts, if any.
+fn started_job(call: &SchedulerCall) -> Option<&str> {
+    let (SchedulerCall::Act(request) | SchedulerCall::ActOnce(_, request)) = call else {
+        return None;
+    };
+    match request {
+        JobRequest::Run(job) | JobRequest::Start { job, .. } => Some(job),
+        _ => None,
+    }
+}
+
+/// Discards inputs after a fatal log error. Running attempts continue, and no new ones start.
+fn stand_still(queue: &Receiver<Input>) -> End {
+    while !matches!(queue.recv(), Ok(Input::Close) | Err(_)) {}
+    End::Closed
+}
+
+pub(super) fn answer(scheduler: &mut Scheduler, call: SchedulerCall, now: Timestamp) -> Reply {
+    let json = |value: serde_json::Result<_>| {
+        value.map_err(|error| JobError { status: 500, message: error.to_string() })
+    };
+    match call {
+        SchedulerCall::Jobs => unreachable!("`Listing` asks for parts"),
+        SchedulerCall::JobsAfter(name, most) => {
+            json(serde_json::to_value(scheduler.job_list(name.as_deref(), most, now)))
+        }
+        SchedulerCall::Workers => json(serde_json::to_value(scheduler.worker_list())),
+        SchedulerCall::Pools => json(serde_json::to_value(scheduler.pool_list())),
+        SchedulerCall::RunPage(filter) => {
+            json(serde_json::to_value(scheduler.run_page(&filter).map_err(JobError::missing)?))
+        }
+        SchedulerCall::ActOnce(key, request) => {
+            json(serde_json::to_value(super::api::act_once(scheduler, &key, request, now)?))
+        }
+        SchedulerCall::Runs(None) => json(serde_json::to_value(scheduler.run_list(None))),
+        SchedulerCall::Runs(Some(job)) => {
+            let runs = scheduler.runs_of(&job).map_err(JobError::missing)?;
+            json(serde_json::to_value(runs))
+        }
+        SchedulerCall::Attempts(run) => {
+            scheduler.watch(run, now);
+            json(serde_json::to_value(attempt_list(scheduler, run)?))
+        }
+        SchedulerCall::Restore(restore) => {
+            scheduler.restore(restore, now);
+            Ok(serde_json::Value::Null)
+        }
+        SchedulerCall::Act(request) => {
+            let runs = super::api::act(scheduler, request, now).map_err(JobError::conflict)?;
+            json(serde_json::to_value(runs))
+        }
+    }
+}
+
+fn attempt_list(scheduler: &Scheduler, id: RunId) -> Result<AttemptList, JobError> {
+    let run =
+        scheduler.state().run(id).ok_or_else(|| JobError::missing(RequestError::UnknownRun(id)))?;
+    let count = run.tries.map_or(0, |tries| tries.count);
+    let workers = (1..=count).map(|attempt| (attempt, run.worker_of(attempt))).collect();
+    let output_tail = run
+        .result
+        .as_ref()
+        .filter(|it| !it.output.is_empty())
+        .map(|it| (it.output.clone(), it.omitted));
+    Ok(AttemptList { count, is_over: run.ending().is_some(), workers, output_tail })
+}

@@ -1,0 +1,523 @@
+//! Clients blocked on keys, by BLPOP and similar commands.
+//!
+//! A blocked command waits at the home shard of its keys, whichever shard serves its client. Only
+//! the home decides between serving it and timing it out, so no element is popped for a client that
+//! has timed out. Commands whose keys have several homes are in `blocked_across`. They only hold a
+//! queue position here, and get an offer when their turn comes.
+
+#![forbid(unsafe_code)]
+
+use std::collections::HashMap;
+
+use shards::blocking::{AwaitedKey, AwaitedKeys, BlockedCommand, WaitQueue, consumer_group};
+use shards::command::{ConnStats, Group, awaited_keys, awaited_kind, resume_blocked};
+use shards::ids::{ClientId, DbId};
+use shards::lock_table::{OpId, SlotSet};
+use shards::multi_shard::ReservationId;
+use shards::reply::{Protocol, Reply};
+use shards::reply_queue::{EncodedReply, Seq};
+use shards::session::Session;
+use shards::slot::slot_of;
+use shards::store::{KeyHash, Kind};
+use shards::time::Now;
+use shards::timer_wheel::TimerId;
+
+use crate::driver::{ConnKey, Driver};
+use crate::resp_server::conn::{Conn, Gate, Place};
+use crate::resp_server::cross_shard::in_flight::reply_to;
+use crate::resp_server::cross_shard::lock_queue::RemoteConn;
+use crate::resp_server::output::pubsub::number_of;
+use crate::resp_server::timers::Timer;
+use crate::resp_server::{Message, RespServer};
+use crate::shard::Context;
+use crate::shard::message::{self, ReplyTo};
+
+/// The reason a blocked command ends without data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WaitEnd {
+    /// The timeout has expired, or CLIENT UNBLOCK was called without ERROR.
+    TimeUp,
+    /// CLIENT UNBLOCK with ERROR.
+    Unblocked,
+    /// The client has closed its sending side. The connection closes without a reply.
+    PeerEnded,
+    /// The connection has been closed.
+    Gone,
+}
+
+impl WaitEnd {
+    /// The reply to the blocked command. Empty if the connection is to close instead.
+    pub(in crate::resp_server) fn reply(self, protocol: Protocol) -> Reply {
+        let mut reply = Reply::new(protocol);
+        match self {
+            Self::PeerEnded => {}
+            Self::TimeUp | Self::Gone => reply.null_array(),
+            Self::Unblocked => reply.error(b"UNBLOCKED client unblocked via CLIENT UNBLOCK"),
+        }
+        reply
+    }
+}
+
+enum Waiter {
+    /// A command that executes on this shard.
+    Command { reply_to: ReplyTo, command: Box<BlockedCommand>, timer: Option<TimerId> },
+    /// A multi-shard command. Its client's shard gets an offer when a key may have data.
+    Elsewhere {
+        awaited: AwaitedKeys,
+        offered: bool,
+        /// Whether the client's first operation has locked its keys here. Before that, it could itself
+        /// wait for a reservation, so none is made for it.
+        has_looked: bool,
+        reservation: Option<ReservationId>,
+    },
+}
+
+impl Waiter {
+    fn is_group_reader(&self) -> bool {
+        matches!(self, Self::Command { command, .. } if command.spec.name == "xreadgroup")
+    }
+
+    fn kind(&self) -> Kind {
+        match self {
+            Self::Command { command, .. } => awaited_kind(command.spec),
+            Self::Elsewhere { awaited, .. } => awaited.kind,
+        }
+    }
+}
+
+/// The clients that are blocked on keys of this shard.
+pub(in crate::resp_server) struct BlockedClients {
+    queue: WaitQueue<(RemoteConn, Waiter)>,
+    numbers: HashMap<RemoteConn, u64>,
+    /// Proxy session in which blocked commands are retried.
+    pub(in crate::resp_server) session: Session,
+    /// Requests to end a wait. They are applied after all earlier commands have run.
+    ends: Vec<(RemoteConn, Seq, WaitEnd)>,
+}
+
+impl BlockedClients {
+    pub(in crate::resp_server) fn new(now: Now) -> Self {
+        Self {
+            queue: WaitQueue::default(),
+            numbers: HashMap::new(),
+            session: Session::remote(now),
+            ends: Vec::new(),
+        }
+    }
+
+    pub(in crate::resp_server) fn len(&self) -> usize {
+        self.queue.len() + self.ends.len()
+    }
+
+    /// Whether there are unapplied requests to end a wait.
+    pub(in crate::resp_server) fn has_ended(&self) -> bool {
+        !self.ends.is_empty()
+    }
+
+    /// An operation of `client` has been granted its lock on this shard.
+    pub(in crate::resp_server) fn note_lock(&mut self, client: RemoteConn) {
+        let waiter = self.numbers.get(&client).and_then(|number| self.queue.get_mut(*number));
+        if let Some((_, Waiter::Elsewhere { has_looked, .. })) = waiter {
+            *has_looked = true;
+        }
+    }
+
+    /// Queues a request to end the wait of `client`.
+    pub(in crate::resp_server) fn ended(&mut self, client: RemoteConn, seq: Seq, end: WaitEnd) {
+        self.ends.push((client, seq, end));
+    }
+}
+
+impl RespServer {
+    /// Blocks a local client whose command has found no data.
+    pub(in crate::resp_server) fn block<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        conn: &mut Conn,
+    ) {
+        let Some(command) = cx.shard.effects.blocked.take() else { return };
+        let me = cx.shard.id;
+        let seq = conn.order.reserve();
+        let reply_to = reply_to(conn.key, seq, command.spec, command.silent);
+        conn.in_flight.sent(me, reply_to.write);
+        conn.in_flight.deferred();
+        conn.gate = Gate::Blocked(Place::Home(me, seq));
+        self.wait_here(cx, RemoteConn { shard: me, conn: conn.key }, reply_to, command);
+    }
+
+    /// Queues a blocked command whose keys all belong to this shard.
+    pub(in crate::resp_server) fn wait_here<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        client: RemoteConn,
+        reply_to: ReplyTo,
+        command: Box<BlockedCommand>,
+    ) {
+        if command.script.is_some() {
+            return self.keep_script(cx, client, reply_to, command);
+        }
+        if command.spec.group == Group::Limits {
+            return self.submit_throttle(cx, client, reply_to, &command);
+        }
+        let until = command.until;
+        let timer = until.map(|at| self.wheel.insert(at.0, Timer::Blocked(client)));
+        let hasher = *cx.shard.hasher();
+        let args = command.args.as_args();
+        let keys = awaited_keys(command.spec, &args).map(|n| hasher.key(args.at(n)).at);
+        let (db, keys) = (command.db, keys.collect());
+        self.enqueue(cx, client, db, keys, Waiter::Command { reply_to, command, timer });
+    }
+
+    /// Queues a multi-shard blocking command for those of its keys that belong to this shard.
+    pub(in crate::resp_server) fn await_keys<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        client: RemoteConn,
+        awaited: AwaitedKeys,
+    ) {
+        let hasher = *cx.shard.hasher();
+        let keys = awaited.keys.iter().map(|key| hasher.key(key).at);
+        let (db, keys) = (awaited.db, keys.collect());
+        let waiter =
+            Waiter::Elsewhere { awaited, offered: false, has_looked: false, reservation: None };
+        self.enqueue(cx, client, db, keys, waiter);
+    }
+
+    fn enqueue<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        client: RemoteConn,
+        db: DbId,
+        keys: Vec<KeyHash>,
+        waiter: Waiter,
+    ) {
+        cx.node[usize::from(cx.shard.id.0)].waiters.add(waiter.kind(), 1);
+        let is_group_reader = waiter.is_group_reader();
+        let number = self.blocked.queue.push(db, &keys, (client, waiter));
+        for key in self.blocked.queue.keys_of(number) {
+            cx.shard.store.watches.expect(*key);
+            if is_group_reader {
+                cx.shard.store.watches.add_group_reader(*key);
+            }
+        }
+        let before = self.blocked.numbers.insert(client, number);
+        debug_assert!(before.is_none(), "a client waits for one command at a time");
+    }
+
+    /// Removes a client from the wait queue. An outstanding offer passes to the next waiter.
+    fn dequeue<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        client: RemoteConn,
+    ) -> Option<Waiter> {
+        let number = self.blocked.numbers.remove(&client)?;
+        let keys = self.blocked.queue.keys_of(number).to_vec();
+        let ((_, waiter), unwanted) = self.blocked.queue.remove(number)?;
+        cx.node[usize::from(cx.shard.id.0)].waiters.add(waiter.kind(), -1);
+        let watches = &mut cx.shard.store.watches;
+        unwanted.iter().for_each(|key| watches.expect_no_more(*key));
+        if waiter.is_group_reader() {
+            keys.iter().for_each(|key| watches.remove_group_reader(*key));
+        }
+        match waiter {
+            Waiter::Command { timer: Some(timer), .. } => {
+                self.wheel.cancel(timer);
+            }
+            Waiter::Elsewhere { offered: true, reservation, .. } => {
+                self.cross
+                    .iter_mut()
+                    .for_each(|cross| cross.ended_reservations.extend(reservation));
+                keys.into_iter().for_each(|key| watches.make_ready(key));
+            }
+            _ => {}
+        }
+        Some(waiter)
+    }
+
+    /// Serves the clients that are blocked on changed keys, ignoring the lock of `holder`.
+    pub(in crate::resp_server) fn serve_blocked<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        holder: Option<OpId>,
+    ) {
+        let mut locked = Vec::new();
+        while cx.shard.collect_effects()
+            && let Some(key) = cx.shard.effects.ready.pop_first()
+        {
+            if !self.serve_key(cx, key, holder) {
+                locked.push(key);
+            }
+        }
+        // These keys are retried when their locks are released.
+        locked.into_iter().for_each(|key| cx.shard.store.watches.make_ready(key));
+    }
+
+    /// Serves the clients blocked on `key` in arrival order. Returns `false` if an operation has
+    /// locked a slot that one of them needs.
+    fn serve_key<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: AwaitedKey,
+        holder: Option<OpId>,
+    ) -> bool {
+        // Consumer groups in which an earlier reader has an offer. Later ones await its outcome.
+        let mut offered_groups: Vec<Box<[u8]>> = Vec::new();
+        for number in self.blocked.queue.of(key) {
+            let Some((client, waiter)) = self.blocked.queue.get(number) else { continue };
+            let client = *client;
+            match waiter {
+                Waiter::Elsewhere { awaited: AwaitedKeys { group: Some(group), .. }, .. }
+                    if offered_groups.contains(group) => {}
+                Waiter::Elsewhere {
+                    awaited: AwaitedKeys { group: Some(group), .. },
+                    offered: true,
+                    ..
+                } => offered_groups.push(group.clone()),
+                Waiter::Elsewhere { offered: true, .. } => return true, // later waiters await its outcome
+                Waiter::Elsewhere { awaited, .. } => {
+                    if awaited.keys.iter().any(|key| self.is_held(cx, key, holder)) {
+                        return false;
+                    }
+                    if let Some(group) = &awaited.group {
+                        let mut keys = awaited.keys.iter();
+                        if keys.any(|key| {
+                            cx.shard.unblocks_group_reader(awaited.db, key, group, cx.now)
+                        }) {
+                            offered_groups.push(group.clone());
+                            self.offer(cx, client, number);
+                        }
+                        continue;
+                    }
+                    if awaited.kind == Kind::Stream {
+                        // Only an XREAD's own shard knows its IDs, so each change wakes each one.
+                        self.send_offer(cx, client);
+                        continue;
+                    }
+                    if !has_any(cx, awaited.db, awaited.keys.iter().map(|key| &**key), awaited.kind)
+                    {
+                        continue;
+                    }
+                    self.offer(cx, client, number);
+                    return true;
+                }
+                Waiter::Command { command, .. } => {
+                    let (spec, args) = (command.spec, command.args.as_args());
+                    if spec.keys.of(&args).any(|n| self.is_held(cx, args.at(n), holder)) {
+                        return false;
+                    }
+                    let keys = || awaited_keys(spec, &args).map(|n| args.at(n));
+                    let (db, now) = (command.db, cx.now);
+                    let is_ready = match consumer_group(spec, &args) {
+                        Some(group) => {
+                            keys().any(|key| cx.shard.unblocks_group_reader(db, key, group, now))
+                        }
+                        None => has_any(cx, db, keys(), awaited_kind(spec)),
+                    };
+                    if is_ready {
+                        self.run_again(cx, client, number);
+                    }
+                }
+            }
+        }
+        true
+    }
+
+    /// Whether the slot of `key` is pinned, or locked by an operation other than `holder`.
+    fn is_held<D: Driver>(&self, cx: &Context<'_, D>, key: &[u8], holder: Option<OpId>) -> bool {
+        let home = self.cross.as_ref().map(|cross| &cross.home).filter(|home| !home.is_idle());
+        // A script that has begun under the lock of `holder` has pinned its slots.
+        home.is_some_and(|home| {
+            let slot = slot_of(key);
+            home.is_locked_by_other(slot, holder) || cx.shard.store.pins.contains(slot)
+        })
+    }
+
+    fn run_again<D: Driver>(&mut self, cx: &mut Context<'_, D>, client: RemoteConn, number: u64) {
+        let BlockedClients { queue, session, .. } = &mut self.blocked;
+        let Some((_, Waiter::Command { reply_to, command, .. })) = queue.get(number) else {
+            return;
+        };
+        session.impersonate(ClientId(0), command.protocol, command.db, command.no_touch);
+        session.mode = command.mode;
+        session.stands_for = Some((client.shard, number_of(client.conn)));
+        let (to, mut reply) = (*reply_to, Reply::new(command.protocol));
+        let mut node = self.node.view(&self.conns, &*cx.driver, ConnStats::default());
+        if resume_blocked(cx.shard, session, &mut node, command, cx.now, &mut reply) {
+            self.dequeue(cx, client);
+            self.answer_blocked(cx, client, to, reply);
+        }
+    }
+
+    /// Delivers the reply of a blocked command to its client, local or remote.
+    pub(in crate::resp_server) fn answer_blocked<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        client: RemoteConn,
+        to: ReplyTo,
+        reply: Reply,
+    ) {
+        if client.shard == cx.shard.id {
+            self.fill_late(to, EncodedReply { bytes: &reply.bytes, blobs: reply.blobs });
+        } else if let Some(mesh) = &mut cx.mesh {
+            let reply = mesh.packer().reply(reply);
+            mesh.post(client.shard, message::Message::DeferredReply(to, reply));
+        }
+    }
+
+    /// Offers data to a multi-shard waiter, and reserves its slots until it has retried.
+    fn offer<D: Driver>(&mut self, cx: &mut Context<'_, D>, client: RemoteConn, number: u64) {
+        if let Some((_, Waiter::Elsewhere { awaited, offered, has_looked, reservation })) =
+            self.blocked.queue.get_mut(number)
+        {
+            *offered = true;
+            // A stream keeps its entries, so later commands need not wait for the reader.
+            if *has_looked
+                && awaited.kind != Kind::Stream
+                && let Some(cross) = &mut self.cross
+            {
+                let slots = SlotSet::new(awaited.keys.iter().map(|key| slot_of(key)).collect());
+                *reservation = slots.map(|slots| cross.home.reserve(slots));
+            }
+        }
+        self.send_offer(cx, client);
+    }
+
+    /// Makes the shard of `client` run its blocked command again.
+    fn send_offer<D: Driver>(&mut self, cx: &mut Context<'_, D>, client: RemoteConn) {
+        if client.shard == cx.shard.id {
+            if let Some(cross) = &mut self.cross {
+                cross.offers.push_back(client.conn);
+            }
+        } else if let Some(mesh) = &mut cx.mesh {
+            let offer = Message::OfferKeys(client.conn);
+            mesh.post(client.shard, message::Message::Resp(offer));
+        }
+    }
+
+    /// Handles a declined offer: the next waiters get their turn.
+    pub(in crate::resp_server) fn offer_declined<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        client: RemoteConn,
+    ) {
+        let Some(number) = self.blocked.numbers.get(&client) else { return };
+        let Some((_, Waiter::Elsewhere { offered, reservation, .. })) =
+            self.blocked.queue.get_mut(*number)
+        else {
+            return;
+        };
+        self.cross.iter_mut().for_each(|cross| cross.ended_reservations.extend(reservation.take()));
+        if std::mem::take(offered) {
+            for key in self.blocked.queue.keys_of(*number) {
+                cx.shard.store.watches.make_ready(*key);
+            }
+        }
+    }
+
+    /// Removes a multi-shard waiter from this shard's wait queue.
+    pub(in crate::resp_server) fn await_no_more<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        client: RemoteConn,
+    ) {
+        let waiter = self.dequeue(cx, client);
+        debug_assert!(
+            !matches!(waiter, Some(Waiter::Command { .. })),
+            "only multi-shard waiters are cancelled"
+        );
+    }
+
+    /// Ends the wait of a command that is blocked on this shard. Returns `false` if there is none.
+    pub(in crate::resp_server) fn end_wait<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        client: RemoteConn,
+        end: WaitEnd,
+    ) -> bool {
+        let waiter = self.blocked.numbers.get(&client).and_then(|n| self.blocked.queue.get(*n));
+        let Some((_, Waiter::Command { reply_to, command, .. })) = waiter else { return false };
+        let (to, reply) = (*reply_to, end.reply(command.protocol));
+        self.dequeue(cx, client);
+        if end != WaitEnd::Gone {
+            self.answer_blocked(cx, client, to, reply);
+        }
+        true
+    }
+
+    /// Redirects the clients that wait for keys in slots which this shard no longer executes.
+    pub(in crate::resp_server) fn redirect_blocked<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        let mut waiting: Vec<(u64, RemoteConn)> =
+            self.blocked.numbers.iter().map(|(client, n)| (*n, *client)).collect();
+        waiting.sort_unstable_by_key(|(number, _)| *number);
+        for (number, client) in waiting {
+            if let Some((_, Waiter::Command { reply_to, command, .. })) =
+                self.blocked.queue.get(number)
+                && let Some(reply) = cx.shard.redirect_blocked(
+                    &self.blocked.session,
+                    command.spec,
+                    &command.args.as_args(),
+                )
+            {
+                let to = *reply_to;
+                self.dequeue(cx, client);
+                self.answer_blocked(cx, client, to, reply);
+            }
+        }
+    }
+
+    /// Applies the queued requests to end a wait, except for commands that have not run yet.
+    pub(in crate::resp_server) fn end_waits<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        for (client, seq, end) in std::mem::take(&mut self.blocked.ends) {
+            let number = self.blocked.numbers.get(&client);
+            let waiter = number.and_then(|number| self.blocked.queue.get(*number));
+            let waits = matches!(
+                waiter,
+                Some((_, Waiter::Command { reply_to, .. })) if reply_to.seq == seq
+            );
+            let parked = self.cross.as_ref().is_some_and(|cross| cross.lock_queue.has(client));
+            if waits {
+                self.end_wait(cx, client, end);
+            } else if parked {
+                self.blocked.ends.push((client, seq, end)); // the command has not run yet
+            }
+        }
+    }
+
+    /// Unblocks a local client, whichever shard it waits on. Does nothing if it is not blocked.
+    pub(in crate::resp_server) fn unblock<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+        place: Option<Place>,
+        end: WaitEnd,
+    ) {
+        let client = RemoteConn { shard: cx.shard.id, conn: key };
+        match place {
+            Some(Place::Home(home, seq)) if home == cx.shard.id => {
+                // Deferred, since the command may still be waiting for a lock.
+                self.blocked.ended(client, seq, end);
+            }
+            Some(Place::Home(home, seq)) => {
+                if let Some(mesh) = &mut cx.mesh {
+                    let message = Message::EndWait(key, seq, end);
+                    mesh.post(home, message::Message::Resp(message));
+                }
+            }
+            Some(Place::Across) | None => self.unblock_across(cx, key, end),
+        }
+    }
+}
+
+/// Whether any of `keys` holds a value of type `kind`.
+fn has_any<'a, D: Driver>(
+    cx: &mut Context<'_, D>,
+    db: DbId,
+    mut keys: impl Iterator<Item = &'a [u8]>,
+    kind: Kind,
+) -> bool {
+    let (hasher, now) = (*cx.shard.hasher(), cx.now);
+    keys.any(|key| {
+        let entry = cx.shard.store.entry(db, hasher.key(key), now);
+        entry.is_some_and(|entry| entry.kind == kind)
+    })
+}

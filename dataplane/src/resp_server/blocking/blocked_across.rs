@@ -1,0 +1,288 @@
+//! Blocking commands whose keys belong to several shards.
+//!
+//! The client's shard runs such a command as a non-blocking operation on all its keys. It first
+//! joins the wait queue of each home shard, so that no later write is missed. A home that has data
+//! sends an offer, and the operation is retried. Only the client's shard handles the timeout, since
+//! no home pops an element by itself.
+//!
+//! ```text
+//! join each wait queue -> operation -> data: reply, leave the queues
+//!                           ^      \-> no data: wait
+//!                           +------ offer ------+
+//! ```
+
+#![forbid(unsafe_code)]
+
+use shards::blocking::{AwaitedKeys, consumer_group};
+use shards::command::{self, CommandSpec, OwnedArgs, awaited_keys, awaited_kind};
+use shards::ids::ShardId;
+use shards::lock_table::OpId;
+use shards::multi_shard::{MultiShardOp, OpStart, Step};
+use shards::reply::Reply;
+use shards::slot::slot_of;
+use shards::time::Nanos;
+use shards::timer_wheel::TimerId;
+
+use super::blocked::WaitEnd;
+use crate::driver::{ConnKey, Driver};
+use crate::resp_server::conn::{Conn, Gate, Place};
+use crate::resp_server::cross_shard::in_flight::StartedOperation;
+use crate::resp_server::cross_shard::lock_queue::RemoteConn;
+use crate::resp_server::timers::Timer;
+use crate::resp_server::{Message, RespServer};
+use crate::shard::Context;
+use crate::shard::message;
+
+/// A command that is blocked on keys of several shards.
+pub(in crate::resp_server) struct WaitAcross {
+    spec: &'static CommandSpec,
+    args: OwnedArgs,
+    silent: bool,
+    until: Option<Nanos>,
+    timer: Option<TimerId>,
+    homes: Vec<ShardId>,
+    /// Whether an attempt is in progress.
+    running: bool,
+    /// Whether an offer has arrived during the current attempt.
+    again: bool,
+    /// Whether a home shard holds back other waiters until this one accepts or declines.
+    offered: bool,
+    /// Set if the wait ended during an attempt. Applies unless the attempt finds data.
+    end: Option<WaitEnd>,
+}
+
+impl WaitAcross {
+    /// Creates the state of a command whose first attempt has started.
+    pub(in crate::resp_server) fn new(
+        spec: &'static CommandSpec,
+        args: OwnedArgs,
+        until: Option<Nanos>,
+        silent: bool,
+    ) -> Self {
+        Self {
+            spec,
+            args,
+            silent,
+            until,
+            timer: None,
+            homes: Vec::new(),
+            running: true,
+            again: false,
+            offered: false,
+            end: None,
+        }
+    }
+}
+
+/// Whether `reply` is a null, in any protocol version.
+fn is_null(reply: &Reply) -> bool {
+    matches!(&reply.bytes[..], b"*-1\r\n" | b"$-1\r\n" | b"_\r\n")
+}
+
+impl RespServer {
+    /// Joins the wait queue of each home shard. Must precede the first attempt.
+    pub(in crate::resp_server) fn take_places<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        conn: &Conn,
+    ) {
+        let (key, db) = (conn.key, conn.session.db);
+        let Some(wait) = self.cross.as_mut().and_then(|cross| cross.waits.get_mut(&key)) else {
+            return;
+        };
+        let args = wait.args.as_args();
+        let mut places: Vec<(ShardId, AwaitedKeys)> = Vec::new();
+        for name in awaited_keys(wait.spec, &args).map(|n| args.at(n)) {
+            let home = cx.shard.partition.home(slot_of(name));
+            match places.iter_mut().find(|(known, _)| *known == home) {
+                Some((_, awaited)) if awaited.keys.iter().any(|known| **known == *name) => {}
+                Some((_, awaited)) => awaited.keys.push(name.into()),
+                None => {
+                    let kind = awaited_kind(wait.spec);
+                    let group = consumer_group(wait.spec, &args).map(Box::from);
+                    places.push((home, AwaitedKeys { db, keys: vec![name.into()], kind, group }));
+                }
+            }
+        }
+        wait.homes = places.iter().map(|(home, _)| *home).collect();
+        wait.timer = wait.until.map(|at| self.wheel.insert(at.0, Timer::BlockedAcross(key)));
+        let me = cx.shard.id;
+        for (home, awaited) in places {
+            if home == me {
+                self.await_keys(cx, RemoteConn { shard: me, conn: key }, awaited);
+            } else if let Some(mesh) = &mut cx.mesh {
+                let message = Message::AwaitKeys(key, awaited);
+                mesh.post(home, message::Message::Resp(message));
+            }
+        }
+    }
+
+    /// Retries the blocked command of a local client after an offer from a home shard.
+    pub(in crate::resp_server) fn keys_offered<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+    ) {
+        let random = self.random();
+        let Some(cross) = &mut self.cross else { return };
+        let Some(wait) = cross.waits.get_mut(&key) else { return }; // the wait has ended
+        wait.offered = true;
+        if wait.running {
+            wait.again = true;
+            return;
+        }
+        let alive = |conn: &Conn| conn.closing.is_none();
+        let Some(mut conn) = self.conns.take_if(key, alive) else { return };
+        (wait.running, wait.again) = (true, false);
+        let (spec, args, silent) = (wait.spec, wait.args.as_args(), wait.silent);
+        let id = OpId { shard: cx.shard.id, number: cross.next_operation };
+        cross.next_operation += 1;
+        let start = OpStart {
+            id,
+            partition: cx.shard.partition,
+            databases: command::databases(cx.shard, &conn.session),
+            random,
+            only_shard: None,
+            journaled: cx.shard.store.recorder.is_some(),
+            scripts: None,
+        };
+        let (operation, mut step) =
+            MultiShardOp::from_command(start, &mut conn.session, spec, &args);
+        if let Step::Go(tasks) = &mut step {
+            // Slots are reserved for this operation.
+            tasks.iter_mut().for_each(|(_, task)| task.yields_to_waiters = false);
+        }
+        let begun = StartedOperation {
+            operation,
+            client: conn.session.id,
+            conn: key,
+            silent,
+            specs: Vec::new(), // counted at the first attempt
+            watch: Vec::new(),
+            timer: None,
+        };
+        cross.operations.insert(id.number, Box::new(begun));
+        cross.steps.push_back((id.number, step));
+        conn.gate = Gate::MultiShard;
+        self.conns.put(conn);
+    }
+
+    /// Handles the reply of an attempt. Returns `false` if it found no data and the client stays
+    /// blocked.
+    pub(in crate::resp_server) fn settle_wait<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        conn: &mut Conn,
+        reply: &mut Reply,
+    ) -> bool {
+        let key = conn.key;
+        let Some(cross) = &mut self.cross else { return true };
+        let Some(wait) = cross.waits.get_mut(&key) else { return true };
+        wait.running = false;
+        command::resolve_first_attempt(wait.spec, &mut wait.args, reply);
+        match wait.end {
+            _ if !is_null(reply) => {}
+            Some(end) => {
+                *reply = end.reply(conn.session.protocol);
+                if end == WaitEnd::PeerEnded {
+                    conn.end_amid_wait();
+                }
+            }
+            None => {
+                conn.gate = Gate::Blocked(Place::Across);
+                if std::mem::take(&mut wait.again) {
+                    cross.offers.push_back(key);
+                } else if std::mem::take(&mut wait.offered) {
+                    let homes = wait.homes.clone();
+                    self.tell_homes(
+                        cx,
+                        key,
+                        homes,
+                        |server, cx, client| {
+                            server.offer_declined(cx, client);
+                        },
+                        Message::DeclineKeys,
+                    );
+                }
+                return false;
+            }
+        }
+        self.give_places_up(cx, key);
+        true
+    }
+
+    /// Removes a client from the wait queues of all home shards, and cancels its timer.
+    pub(in crate::resp_server) fn give_places_up<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+    ) {
+        let Some(wait) = self.cross.as_mut().and_then(|cross| cross.waits.remove(&key)) else {
+            return;
+        };
+        if let Some(timer) = wait.timer {
+            self.wheel.cancel(timer);
+        }
+        self.tell_homes(
+            cx,
+            key,
+            wait.homes,
+            |server, cx, client| {
+                server.await_no_more(cx, client);
+            },
+            Message::AwaitNoMore,
+        );
+    }
+
+    fn tell_homes<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+        homes: Vec<ShardId>,
+        here: fn(&mut Self, &mut Context<'_, D>, RemoteConn),
+        there: fn(ConnKey) -> Message,
+    ) {
+        let me = cx.shard.id;
+        for home in homes {
+            if home == me {
+                here(self, cx, RemoteConn { shard: me, conn: key });
+            } else if let Some(mesh) = &mut cx.mesh {
+                mesh.post(home, message::Message::Resp(there(key)));
+            }
+        }
+    }
+
+    /// Ends a multi-shard wait because of a timeout, CLIENT UNBLOCK or a disconnect.
+    pub(in crate::resp_server) fn unblock_across<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+        end: WaitEnd,
+    ) {
+        let Some(cross) = &mut self.cross else { return };
+        let Some(wait) = cross.waits.get_mut(&key) else { return };
+        if end == WaitEnd::Gone {
+            return self.give_places_up(cx, key);
+        }
+        if wait.running {
+            wait.end = Some(end); // unless the attempt finds data
+            return;
+        }
+        let silent = wait.silent;
+        self.give_places_up(cx, key);
+        let Some(mut conn) = self.conns.take(key) else { return };
+        if conn.reply.bytes.capacity() == 0 {
+            conn.reply.bytes = self.pool.take();
+        }
+        if !silent {
+            conn.reply.append(end.reply(conn.session.protocol));
+        }
+        if end == WaitEnd::PeerEnded {
+            conn.end_amid_wait();
+        } else {
+            self.reopen(&mut conn);
+        }
+        conn.send.enlist(key, &mut self.dirty);
+        self.conns.put(conn);
+    }
+}

@@ -1,0 +1,79 @@
+//! Lets blocked clients get a new element before later commands can take it.
+//!
+//! Three things could overtake them: the next holder of a lock, commands that arrive while a client of
+//! several homes fetches its element, and later requests of the same pipeline.
+
+#![forbid(unsafe_code)]
+
+use std::sync::Arc;
+
+use shards::command::{CommandSpec, Flags, Group};
+use shards::lock_table::OpId;
+use shards::multi_shard::ReservationId;
+use shards::stats::Counter;
+use shards::store::Kind;
+
+use crate::driver::Driver;
+use crate::resp_server::RespServer;
+use crate::shard::{Context, ShardHandle};
+
+/// The numbers of clients that are blocked on keys of one shard. Only that shard writes them.
+#[derive(Debug, Default)]
+pub(crate) struct WaiterCounts {
+    lists: Counter,
+    sorted_sets: Counter,
+    streams: Counter,
+}
+
+impl WaiterCounts {
+    pub(in crate::resp_server) fn add(&self, kind: Kind, change: i64) {
+        let counter = match kind {
+            Kind::List => &self.lists,
+            Kind::SortedSet => &self.sorted_sets,
+            Kind::Stream => &self.streams,
+            _ => return,
+        };
+        counter.set(counter.get().saturating_add_signed(change));
+    }
+}
+
+/// Whether a command could take or see an element that belongs to a blocked client. It must then stay
+/// out of a pipeline, which serves blocked clients only at its end.
+pub(in crate::resp_server) fn may_overtake_waiter(
+    spec: &CommandSpec,
+    node: &[Arc<ShardHandle>],
+) -> bool {
+    let waiters: fn(&WaiterCounts) -> u64 = match spec.group {
+        Group::List => |counts| counts.lists.get(),
+        Group::SortedSet => |counts| counts.sorted_sets.get(),
+        Group::Stream => |counts| counts.streams.get(),
+        _ => return false,
+    };
+    let only_adds = spec.flags.has(Flags::DENYOOM) && spec.keys.is_single();
+    !only_adds && node.iter().any(|shard| waiters(&shard.waiters) > 0)
+}
+
+impl RespServer {
+    /// Serves blocked clients while `holder` still has its lock but is not using it.
+    pub(in crate::resp_server) fn serve_under_lock<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        holder: Option<OpId>,
+    ) {
+        if cx.shard.collect_effects() {
+            self.serve_blocked(cx, holder);
+        }
+    }
+
+    /// Ends a reservation, after the next blocked client has had its chance to make its own.
+    pub(in crate::resp_server) fn end_reservation<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        id: ReservationId,
+    ) {
+        self.apply_effects(cx);
+        let Some(cross) = &mut self.cross else { return };
+        let granted = cross.home.end_reservation(id);
+        self.run_granted(cx, granted.into_iter().rev().collect(), None);
+    }
+}

@@ -1,0 +1,369 @@
+//! A shard's state for cross-shard work: locks, queued commands and pending replies.
+//!
+//! A single-shard node normally has none of it, and pays one branch per request.
+
+#![forbid(unsafe_code)]
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
+
+use shards::command::{BUSY, FUNCTION_BUSY};
+use shards::command::{CommandSpec, OperationTimer, OwnedArgs};
+use shards::fault;
+use shards::ids::{ClientId, DbId, ShardId, SlotId};
+
+use shards::lock_table::{LockRequest, OpId};
+use shards::multi_shard::{
+    MultiShardOp, Participant, Pipeline, ReservationId, RunningTask, ShardTask, Step, TaskAnswer,
+};
+use shards::reply::Reply;
+use shards::reply_queue::Seq;
+use shards::session::Session;
+use shards::store::KeyHash;
+use shards::time::{Nanos, Now};
+
+use super::lock_queue::{LockQueue, RemoteConn, WaitingCommand};
+use super::route::is_write;
+use crate::driver::ConnKey;
+use crate::resp_server::blocking::blocked_across::WaitAcross;
+use crate::resp_server::execute::batch::Fault;
+use crate::shard::links::Mesh;
+use crate::shard::message::{CommandBatch, ReplyTo};
+use crate::shard::{Outstanding, Owner};
+
+/// The locks, operations and queues through which a shard cooperates with other shards.
+pub(in crate::resp_server) struct CrossShard {
+    me: ShardId,
+    /// The locks that operations hold on this shard.
+    pub(in crate::resp_server) home: Participant,
+    /// Single commands that wait for locks.
+    pub(in crate::resp_server) lock_queue: LockQueue,
+    /// Operations that this shard coordinates. Boxed, since the map moves its values.
+    pub(in crate::resp_server) operations: BTreeMap<u64, Box<StartedOperation>>,
+    /// Empty pipelines, kept for reuse.
+    pub(in crate::resp_server) spare_pipelines: Vec<Pipeline>,
+    /// Blocked commands of local clients whose keys belong to several shards.
+    pub(in crate::resp_server) waits: HashMap<ConnKey, WaitAcross>,
+    /// Clients in `waits` that have received an offer and need a retry.
+    pub(in crate::resp_server) offers: VecDeque<ConnKey>,
+    /// Reservations whose clients have been served or have gone.
+    pub(in crate::resp_server) ended_reservations: Vec<ReservationId>,
+    pub(in crate::resp_server) next_operation: u64,
+    /// Unprocessed steps of the operations, by operation number.
+    pub(in crate::resp_server) steps: VecDeque<(u64, Step)>,
+    /// Tasks of local operations that run on this shard.
+    pub(in crate::resp_server) own_tasks: VecDeque<ShardTask>,
+    /// Tasks for other shards. They are sent once no batch references their arguments.
+    pub(in crate::resp_server) departing: Vec<(ShardId, ShardTask)>,
+    /// Results of `own_tasks`, by operation number.
+    pub(in crate::resp_server) own_answers: VecDeque<(u64, TaskAnswer)>,
+    /// Incremental tasks that need more steps.
+    pub(in crate::resp_server) running: VecDeque<RunningTask>,
+    /// Command batches from other shards that still lack replies.
+    pub(in crate::resp_server) remote_batches: Vec<RemoteBatch>,
+    /// Proxy session for the clients of other shards.
+    pub(in crate::resp_server) remote_session: Session,
+    /// Local operations that may run scripts and are not yet busy, by ascending start time.
+    pub(in crate::resp_server) scripts: Vec<(u64, Nanos)>,
+    /// Scripts whose slots reply BUSY instead of queueing commands.
+    pub(in crate::resp_server) busy: Vec<BusyScript>,
+    /// The lock request of a snapshot that waits for a slot.
+    pub(in crate::resp_server) snapshot: Option<OpId>,
+    /// Connections whose queued requests can continue.
+    pub(in crate::resp_server) runnable: Vec<ConnKey>,
+    /// Connections that wait for a free command batch.
+    pub(in crate::resp_server) needs_credit: Vec<ConnKey>,
+    /// When a single-shard node next checks whether it can drop this state.
+    pub(in crate::resp_server) look_again: Nanos,
+}
+
+/// Interval at which a single-shard node checks whether it can drop its [`CrossShard`]. The first
+/// check is delayed too, since another long script may follow soon.
+pub(in crate::resp_server) const CHECK_UNUSED_EVERY: Nanos = Nanos::SECOND;
+
+/// Maximum pooled pipelines: about as many as run concurrently.
+const SPARE_PIPELINES: usize = 32;
+
+impl CrossShard {
+    pub(in crate::resp_server) fn new(me: ShardId, now: Now) -> Self {
+        Self {
+            me,
+            home: Participant::default(),
+            lock_queue: LockQueue::default(),
+            operations: BTreeMap::new(),
+            spare_pipelines: Vec::new(),
+            waits: HashMap::new(),
+            offers: VecDeque::new(),
+            ended_reservations: Vec::new(),
+            next_operation: 1,
+            steps: VecDeque::new(),
+            own_tasks: VecDeque::new(),
+            departing: Vec::new(),
+            own_answers: VecDeque::new(),
+            running: VecDeque::new(),
+            remote_batches: Vec::new(),
+            remote_session: Session::remote(now),
+            scripts: Vec::new(),
+            busy: Vec::new(),
+            snapshot: None,
+
+            runnable: Vec::new(),
+            needs_credit: Vec::new(),
+            look_again: now.mono.after(CHECK_UNUSED_EVERY),
+        }
+    }
+
+    /// Whether there is work that can proceed without a message from another shard.
+    pub(in crate::resp_server) fn is_busy(&self) -> bool {
+        !self.running.is_empty() || !self.runnable.is_empty() || !self.ended_reservations.is_empty()
+    }
+
+    /// Whether there is no lock, queued command or running operation.
+    pub(in crate::resp_server) fn is_unused(&self) -> bool {
+        let noted = self.snapshot.is_some() || !self.scripts.is_empty() || !self.busy.is_empty();
+        !noted && self.outstanding(Outstanding::default()) == Outstanding::default()
+    }
+
+    /// Returns each completed remote batch, with its replies, to its sender.
+    pub(in crate::resp_server) fn return_batches(&mut self, mesh: &mut Mesh) {
+        let is_done =
+            |remote: &mut RemoteBatch| remote.batch.ends.len() == remote.batch.headers.len();
+        for RemoteBatch { from, mut batch, reply } in self.remote_batches.extract_if(.., is_done) {
+            batch.replies = reply.bytes;
+            let lend = |(at, blob)| (at, mesh.export(blob));
+            batch.lent.extend(reply.blobs.into_iter().map(lend));
+            mesh.give_back(from, batch);
+        }
+    }
+
+    /// Takes an empty pipeline from the pool, or creates one.
+    pub(in crate::resp_server) fn new_pipeline(&mut self) -> Pipeline {
+        self.spare_pipelines.pop().unwrap_or_default()
+    }
+
+    /// Returns a finished pipeline to the pool.
+    pub(in crate::resp_server) fn keep_pipeline(&mut self, mut pipeline: Pipeline) {
+        if self.spare_pipelines.len() < SPARE_PIPELINES {
+            pipeline.clear();
+            self.spare_pipelines.push(pipeline);
+        }
+    }
+
+    /// Adds the outstanding cross-shard work to the server's `own` counts.
+    pub(in crate::resp_server) fn outstanding(&self, own: Outstanding) -> Outstanding {
+        let (granted, in_line) = self.home.counts();
+        Outstanding {
+            operations: self.operations.len()
+                + self.steps.len()
+                + self.own_tasks.len()
+                + self.departing.len()
+                + self.own_answers.len()
+                + self.waits.len()
+                + self.offers.len(),
+            running: self.running.len(),
+            locks: granted + in_line,
+            waiting: self.lock_queue.len(),
+            remote_batches: self.remote_batches.len(),
+            busy: own.busy + self.runnable.len() + self.needs_credit.len(),
+
+            ..own
+        }
+    }
+
+    /// Whether a busy script has locked `slot`.
+    pub(in crate::resp_server) fn is_busy_with(&self, slot: SlotId) -> bool {
+        is_busy_with(&self.busy, slot)
+    }
+
+    /// Queues a command until its slots are unlocked.
+    pub(in crate::resp_server) fn wait(&mut self, client: RemoteConn, waiting: WaitingCommand) {
+        let op = self.next_op();
+        self.lock_queue.wait(&mut self.home, op, client, waiting);
+    }
+
+    /// Allocates an ID for an operation, or for the lock request of a single command.
+    pub(in crate::resp_server) fn next_op(&mut self) -> OpId {
+        let op = OpId { shard: self.me, number: self.next_operation };
+        self.next_operation += 1;
+        op
+    }
+}
+
+/// Whether any script in `busy` has locked `slot`.
+pub(in crate::resp_server) fn is_busy_with(busy: &[BusyScript], slot: SlotId) -> bool {
+    busy.iter().any(|script| script.slots.contains(slot))
+}
+
+/// The BUSY error, which names the command that kills the busy script.
+pub(in crate::resp_server) fn busy_error(busy: &[BusyScript]) -> &'static str {
+    if busy.iter().any(|script| script.is_function) { FUNCTION_BUSY } else { BUSY }
+}
+
+/// A script that has held its locks for longer than `busy-reply-threshold`.
+pub(in crate::resp_server) struct BusyScript {
+    pub(in crate::resp_server) op: OpId,
+    pub(in crate::resp_server) slots: LockRequest,
+    pub(in crate::resp_server) is_function: bool,
+}
+
+/// A multi-shard operation that this shard coordinates.
+pub(in crate::resp_server) struct StartedOperation {
+    pub(in crate::resp_server) operation: MultiShardOp,
+    pub(in crate::resp_server) client: ClientId,
+    pub(in crate::resp_server) conn: ConnKey,
+    /// Whether the reply is suppressed by CLIENT REPLY.
+    pub(in crate::resp_server) silent: bool,
+    /// The commands that the operation counts as in statistics.
+    pub(in crate::resp_server) specs: Vec<&'static CommandSpec>,
+    /// Keys that the operation watches, to be unwatched if the client disconnects.
+    pub(in crate::resp_server) watch: Vec<(DbId, Box<[u8]>)>,
+    /// Measures the duration, if the operation is a single command.
+    pub(in crate::resp_server) timer: Option<OperationTimer>,
+}
+
+/// A command batch from another shard, with the replies produced so far.
+pub(in crate::resp_server) struct RemoteBatch {
+    pub(in crate::resp_server) from: ShardId,
+    pub(in crate::resp_server) batch: Box<CommandBatch>,
+    pub(in crate::resp_server) reply: Reply,
+}
+
+/// Maximum requests of a connection that wait for locks before all further ones are queued.
+/// Requests already in a batch may exceed it.
+const MAX_DEFERRED: i32 = 64;
+
+/// A connection's requests that other shards have not answered yet.
+///
+/// Reads may be in flight on several shards at once. A write waits until nothing is in flight on
+/// other shards, and requests for other shards wait for a write. So an observer who sees a client's
+/// later write also sees its earlier ones. All requests wait while too many wait for locks.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::resp_server) struct InFlight {
+    count: u32,
+    writes: u32,
+    /// Requests known to wait for a lock. Negative while a reply has overtaken the batch that
+    /// reports the wait.
+    late: i32,
+    at: u16,
+    mixed: bool,
+}
+
+impl InFlight {
+    pub(in crate::resp_server) fn is_empty(self) -> bool {
+        self.count == 0
+    }
+
+    /// Whether a command for `home` may be sent now.
+    pub(in crate::resp_server) fn may_send(self, home: ShardId, write: bool) -> bool {
+        let all_there = !self.mixed && self.at == home.0;
+        let few = self.late < MAX_DEFERRED;
+        let free = self.count == 0 || few && (all_there || !write && self.writes == 0);
+        free || fault::is_active("order_ignored")
+    }
+
+    /// Records a request sent to `home`.
+    pub(in crate::resp_server) fn sent(&mut self, home: ShardId, write: bool) {
+        if self.count == 0 {
+            (self.at, self.mixed) = (home.0, false);
+        }
+        self.mixed |= self.at != home.0;
+        self.count += 1;
+        self.writes += u32::from(write);
+    }
+
+    /// Records that a sent request waits for a lock.
+    pub(in crate::resp_server) fn deferred(&mut self) {
+        self.late += 1;
+    }
+
+    /// Records that a deferred request is about to complete.
+    pub(in crate::resp_server) fn deferred_done(&mut self) {
+        self.late -= 1;
+    }
+
+    /// Whether any request is known to wait for a lock.
+    pub(in crate::resp_server) fn has_deferred(self) -> bool {
+        self.late > 0
+    }
+
+    /// Records a completed request.
+    pub(in crate::resp_server) fn completed(&mut self, write: bool) {
+        self.count -= 1;
+        self.writes -= u32::from(write);
+    }
+}
+
+/// A request that waits for earlier requests of its connection.
+pub(in crate::resp_server) enum QueuedRequest {
+    Request { spec: Option<&'static CommandSpec>, args: OwnedArgs, first: Option<KeyHash> },
+    Fault(Fault),
+}
+
+/// Builds the return address of a deferred or forwarded request.
+pub(in crate::resp_server) fn reply_to(
+    conn: ConnKey,
+    seq: Seq,
+    spec: &CommandSpec,
+    silent: bool,
+) -> ReplyTo {
+    let write = is_write(spec);
+    ReplyTo { conn, asker: Owner::Resp, seq, write, silent }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn writes_keep_their_order_and_reads_overlap() {
+        let (a, b) = (ShardId(1), ShardId(2));
+        let mut in_flight = InFlight::default();
+        assert!(in_flight.may_send(a, true) && in_flight.may_send(b, false));
+        in_flight.sent(a, false);
+        assert!(in_flight.may_send(b, false), "reads overlap");
+        assert!(!in_flight.may_send(b, true), "a write waits for reads elsewhere");
+        assert!(in_flight.may_send(a, true), "one home keeps the order itself");
+        in_flight.sent(a, true);
+        assert!(!in_flight.may_send(b, false), "after a write, others wait");
+        assert!(in_flight.may_send(a, false));
+        in_flight.completed(false);
+        in_flight.completed(true);
+        assert!(in_flight.is_empty() && in_flight.may_send(b, true));
+        in_flight.sent(a, false);
+        in_flight.sent(b, false);
+        assert!(!in_flight.may_send(a, true) && !in_flight.may_send(b, true), "under way at both");
+        assert!(in_flight.may_send(a, false));
+    }
+
+    #[test]
+    fn cross_shard_state_is_unused_without_locks_or_waiters() {
+        let now = Now { mono: Nanos(0), wall_us: 0 };
+        let mut cross = CrossShard::new(ShardId(0), now);
+        assert!(cross.is_unused());
+        let op = cross.next_op();
+        assert!(cross.is_unused(), "a number is no work");
+        cross.home.seize(op, LockRequest::All);
+        assert!(!cross.is_unused(), "a script holds locks");
+        cross.home.release(op);
+        assert!(cross.is_unused());
+        cross.snapshot = Some(op);
+        assert!(!cross.is_unused());
+    }
+
+    #[test]
+    fn deferred_requests_are_bounded() {
+        let (a, b) = (ShardId(1), ShardId(2));
+        let mut in_flight = InFlight::default();
+        for _ in 0..MAX_DEFERRED {
+            assert!(in_flight.may_send(a, false) && in_flight.may_send(b, false));
+            in_flight.sent(a, false);
+            in_flight.deferred();
+        }
+        assert!(
+            !in_flight.may_send(a, false) && !in_flight.may_send(b, false),
+            "enough of them wait"
+        );
+        in_flight.deferred_done();
+        in_flight.completed(false);
+        assert!(in_flight.may_send(a, false) && in_flight.may_send(b, false));
+    }
+}

@@ -1,0 +1,395 @@
+//! Drives multi-shard operations, both as coordinator and as participant.
+//!
+//! Connects the state machines of `shards::multi_shard` to the channels between shards.
+
+#![forbid(unsafe_code)]
+
+use shards::command::{ConnStats, count_operation, run_local};
+use shards::effects::{Effects, Slow};
+use shards::ids::{ShardId, SlotId};
+
+use shards::lock_table::{OpId, SlotSet};
+use shards::multi_shard::{
+    Granted, MultiShardOp, Outcome, RunningTask, ShardTask, Step, TaskAnswer,
+};
+use shards::reply::Reply;
+
+use super::in_flight::StartedOperation;
+use super::lock_queue::RemoteConn;
+use crate::driver::{ConnKey, Driver};
+use crate::resp_server;
+use crate::resp_server::RespServer;
+use crate::resp_server::conn::{Conn, Reason};
+use crate::resp_server::output::export::is_export;
+use crate::resp_server::output::pubsub::{key_of, number_of};
+use crate::shard::Context;
+use crate::shard::message::Message;
+
+/// Steps of incremental tasks per turn.
+const LONG_STEPS: usize = 8;
+/// An operation with this many parts leaves megabytes of free memory in the allocator.
+const MANY_PARTS: usize = 4_096;
+
+impl RespServer {
+    /// Advances all operations until they need a message from another shard.
+    #[inline]
+    pub(crate) fn advance<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        if self.cross.is_some() {
+            self.advance_all(cx);
+        }
+    }
+
+    fn advance_all<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        loop {
+            let Some(cross) = &mut self.cross else { return };
+            if let Some((number, step)) = cross.steps.pop_front() {
+                self.take_step(cx, number, step);
+            } else if let Some(task) = cross.own_tasks.pop_front() {
+                self.task_arrived(cx, task);
+            } else if let Some((number, answer)) = cross.own_answers.pop_front() {
+                let me = cx.shard.id;
+                self.answered(me, number, answer);
+            } else if let Some(key) = cross.offers.pop_front() {
+                self.keys_offered(cx, key);
+            } else if let Some(reservation) = cross.ended_reservations.pop() {
+                self.end_reservation(cx, reservation);
+            } else {
+                return;
+            }
+            self.apply_effects(cx);
+        }
+    }
+
+    fn take_step<D: Driver>(&mut self, cx: &mut Context<'_, D>, number: u64, step: Step) {
+        if cx.shard.has_hooks {
+            let view = self.node.view(&self.conns, &*cx.driver, ConnStats::default());
+            cx.shard.report_script_events(&view, None, cx.now);
+        }
+        let Some(cross) = &mut self.cross else { return };
+        let (tasks, done) = match step {
+            Step::Go(tasks) => (tasks, false),
+            Step::Done(tasks, mut changes) => {
+                if let Some(recorder) = &mut cx.shard.store.recorder {
+                    recorder.join(&mut changes);
+                }
+                (tasks, true)
+            }
+        };
+        for (shard, task) in tasks {
+            if shard == cx.shard.id {
+                cross.own_tasks.push_back(task);
+            } else {
+                cross.departing.push((shard, task));
+            }
+        }
+        if done && let Some(begun) = cross.operations.remove(&number) {
+            if let Ok(at) = cross.scripts.binary_search_by_key(&number, |(number, _)| *number) {
+                cross.scripts.remove(at);
+            }
+            self.finish(cx, *begun);
+        }
+    }
+
+    /// Passes a shard's task result to the local operation `number`.
+    pub(in crate::resp_server) fn answered(
+        &mut self,
+        from: ShardId,
+        number: u64,
+        answer: TaskAnswer,
+    ) {
+        let Some(cross) = &mut self.cross else { return };
+        let Some(begun) = cross.operations.get_mut(&number) else { return };
+        let step = begun.operation.answer(from, answer);
+        cross.steps.push_back((number, step));
+    }
+
+    /// Runs a task on this shard, or queues it until its lock is granted.
+    pub(in crate::resp_server) fn task_arrived<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        task: ShardTask,
+    ) {
+        let Some(cross) = &mut self.cross else { return };
+        if let Some(task) = cross.home.submit(task) {
+            self.run_task(cx, RunningTask::from(task));
+        }
+    }
+
+    /// Runs one step of a task, and then any work that its lock release unblocks.
+    fn run_task<D: Driver>(&mut self, cx: &mut Context<'_, D>, first: RunningTask) {
+        let ended = self.step_task(cx, first);
+        self.run_granted(cx, Vec::new(), ended);
+    }
+
+    /// Releases the lock of `op` and runs the work that was waiting for it.
+    pub(in crate::resp_server) fn release_lock<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        op: OpId,
+    ) {
+        self.run_granted(cx, Vec::new(), Some(op));
+    }
+
+    /// Releases the lock of `ended`, then runs `ready` from the back, including further grants.
+    pub(in crate::resp_server) fn run_granted<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        mut ready: Vec<Granted>,
+        mut ended: Option<OpId>,
+    ) {
+        loop {
+            if ended.is_some() {
+                self.serve_under_lock(cx, ended);
+            }
+            if let (Some(op), Some(cross)) = (ended, &mut self.cross) {
+                // The first in line is popped first.
+                ready.extend(cross.home.release(op).into_iter().rev());
+                cross.busy.retain(|script| script.op != op);
+            }
+            ended = match ready.pop() {
+                Some(Granted::Task(task)) => self.step_task(cx, RunningTask::from(task)),
+                // The script is already running.
+                Some(Granted::Command(op)) if self.is_script(op) => None,
+                Some(Granted::Command(op)) => {
+                    let snapshot = self.cross.as_mut().map(|cross| &mut cross.snapshot);
+                    if snapshot.and_then(|asked| asked.take_if(|asked| *asked == op)).is_some() {
+                        cx.step_snapshot();
+                    } else if !self.slot_lock_granted(cx, op) {
+                        self.run_waiting(cx, op);
+                    }
+                    Some(op)
+                }
+                None => return self.apply_effects(cx),
+            };
+        }
+    }
+
+    /// Runs one step of a task. Returns the operation whose lock is to be released, if any.
+    fn step_task<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        mut running: RunningTask,
+    ) -> Option<OpId> {
+        self.refresh_hooks(cx);
+        if let Some(connection) = running.locking_connection() {
+            self.blocked
+                .note_lock(RemoteConn { shard: running.op.shard, conn: key_of(connection) });
+        }
+        let now = cx.now;
+        let cross = self.cross.as_mut()?;
+        let mut view = self.node.view(&self.conns, &*cx.driver, ConnStats::default());
+        self.requests += running.commands();
+        if !running.step(cx.shard, &mut cross.remote_session, &mut view, now) {
+            cross.running.push_back(running);
+            return None;
+        }
+        let (op, release) = (running.op, running.release);
+        if running.wants_answer {
+            self.answer_task(cx, op, running.into_answer());
+        }
+        release.then_some(op)
+    }
+
+    /// Sends a task's result to the coordinator of `op`.
+    pub(in crate::resp_server) fn answer_task<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        op: OpId,
+        answer: TaskAnswer,
+    ) {
+        let Some(cross) = &mut self.cross else { return };
+        if op.shard == cx.shard.id {
+            cross.own_answers.push_back((op.number, answer));
+        } else if let Some(mesh) = &mut cx.mesh {
+            let mut packer = mesh.packer();
+            let answer = resp_server::Message::Answer(op, answer.map(|reply| packer.answer(reply)));
+            mesh.post(op.shard, Message::Resp(answer));
+        }
+    }
+
+    /// Requests the lock of a slot for a snapshot. The snapshot queues like a command, since
+    /// polling might never find a contended slot free.
+    pub(crate) fn wait_for_slot(&mut self, slot: SlotId) {
+        let Some(cross) = self.cross.as_mut().filter(|cross| cross.snapshot.is_none()) else {
+            return;
+        };
+        let op = cross.next_op();
+        let Some(slots) = SlotSet::new(vec![slot]) else { return };
+        if cross.home.lock(op, slots) {
+            // The slot has been released meanwhile. The next turn continues the snapshot.
+            cross.home.release(op);
+        } else {
+            cross.snapshot = Some(op);
+        }
+    }
+
+    /// Runs one step of up to `LONG_STEPS` incremental tasks.
+    pub(in crate::resp_server) fn step_tasks<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        let steps = self.cross.as_ref().map_or(0, |cross| cross.running.len().min(LONG_STEPS));
+        for _ in 0..steps {
+            if let Some(running) = self.cross.as_mut().and_then(|cross| cross.running.pop_front()) {
+                self.run_task(cx, running);
+            }
+        }
+        self.advance(cx);
+    }
+
+    /// Completes a local operation and replies to its client.
+    fn finish<D: Driver>(&mut self, cx: &mut Context<'_, D>, begun: StartedOperation) {
+        let StartedOperation { operation, client, conn: key, silent, specs, watch, timer } = begun;
+        if operation.parts() >= MANY_PARTS {
+            self.stats.large_operations.add(1);
+        }
+        let is_dump = specs.is_empty() && operation.commands().next().is_some_and(is_export);
+        let mut conn = self.conns.take_if(key, |conn| conn.closing.is_none());
+        let mut outcome = self.outcome(cx, operation, key, conn.as_deref_mut());
+        if is_dump {
+            return self.dump_begun(cx, client, conn, outcome.reply);
+        }
+        if let (Some(pipeline), Some(cross)) = (outcome.pipeline.take(), &mut self.cross) {
+            cross.keep_pipeline(*pipeline);
+        }
+        if let Some(mut waits) =
+            conn.take_if(|conn| !self.settle_wait(cx, conn, &mut outcome.reply))
+        {
+            count_operation(cx.shard, &specs, &Reply::default());
+            let ended = std::mem::take(&mut waits.ended);
+            let is_paused = waits.paused;
+            self.conns.put(waits);
+            if ended {
+                self.peer_ended(cx, key);
+            } else if is_paused {
+                self.limit_input(cx, key);
+            }
+            return;
+        }
+        count_operation(cx.shard, &specs, &outcome.reply);
+        if let Some(timer) = timer {
+            timer.stop(cx.shard, cx.driver.monotonic(), outcome.reply.len(), cx.now);
+        }
+        if outcome.broken {
+            cx.shard.stats.transactions_broken.add(1);
+        }
+        let Some(mut conn) = conn else {
+            // The client has disconnected.
+            cx.shard.forget_watches(client, &watch);
+            return;
+        };
+        if conn.reply.bytes.capacity() == 0 {
+            conn.reply.bytes = self.pool.take();
+        }
+        if !silent {
+            conn.reply.append(outcome.reply);
+        }
+        // A HELLO in the transaction may have changed the protocol.
+        conn.reply.protocol = conn.session.protocol;
+        if outcome.closes {
+            conn.closing = Some(Reason::Killed);
+        }
+        self.reopen(&mut conn);
+        conn.send.enlist(key, &mut self.dirty);
+        self.conns.put(conn);
+    }
+
+    fn outcome<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        operation: MultiShardOp,
+        key: ConnKey,
+        conn: Option<&mut Conn>,
+    ) -> Outcome {
+        let Some(cross) = &mut self.cross else {
+            unreachable!("operations need cross-shard state")
+        };
+        let session = match conn {
+            Some(conn) => &mut conn.session,
+            None => {
+                cross.remote_session.connection = number_of(key);
+                &mut cross.remote_session
+            }
+        };
+        let mut view = self.node.view(&self.conns, &*cx.driver, ConnStats::default());
+        let (shard, now) = (&mut *cx.shard, operation.clock(cx.now));
+        operation.finish(&mut |spec, args, reply| {
+            run_local(shard, session, &mut view, spec, args, now, reply)
+        })
+    }
+
+    /// Forwards slow-log entries: to the client's shard for its address and name, then to shard 0.
+    fn pass_on_slow<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        for mut slow in std::mem::take(&mut cx.shard.effects.slow) {
+            let mut to = ShardId(0);
+            if let Slow::Command(command) = &mut slow
+                && let Some((shard, connection)) = command.client_at
+            {
+                if shard == cx.shard.id {
+                    command.client_at = None;
+                    if let Some(conn) = self.conns.get(key_of(connection)) {
+                        (command.peer, command.name) =
+                            (conn.session.peer, conn.session.labels().name.as_slice().into());
+                    }
+                } else {
+                    to = shard;
+                }
+            }
+            match &mut cx.mesh {
+                Some(mesh) if to != cx.shard.id => {
+                    mesh.post(to, Message::Resp(resp_server::Message::Slow(slow)));
+                }
+                _ => cx.shard.log_slow(slow),
+            }
+        }
+    }
+
+    /// Posts all pending messages to other shards.
+    #[inline]
+    pub(in crate::resp_server) fn post_messages<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        if !cx.shard.effects.slow.is_empty() {
+            self.pass_on_slow(cx);
+        }
+        if cx.mesh.is_some() {
+            self.post_all(cx);
+        }
+    }
+
+    fn post_all<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        let (Some(cross), Some(mesh)) = (&mut self.cross, &mut cx.mesh) else { return };
+        cross.return_batches(mesh);
+        let mut post = |shard, message| mesh.post(shard, Message::Resp(message));
+        // Unwatch messages must precede the tasks: a client may UNWATCH and WATCH again in one
+        // turn. The reverse order cannot occur, since WATCH blocks the client until it is answered.
+        let Effects {
+            close: _,
+            unblock: _,
+            ready: _,
+            publish: _,
+            blocked: _,
+            unwatch,
+            unsubscribe,
+            evict,
+            learnt,
+            slow: _, // already forwarded
+            log: _,
+            notices: _,
+        } = &mut cx.shard.effects;
+        for script in learnt.drain(..) {
+            let others = (0..cx.shard.partition.shards()).map(ShardId);
+            for shard in others.filter(|shard| *shard != cx.shard.id) {
+                post(shard, resp_server::Message::Learn(script.clone()));
+            }
+        }
+        for (shard, client) in unwatch.drain(..) {
+            post(shard, resp_server::Message::ForgetClient(client));
+        }
+        for (shard, unsubscribed) in unsubscribe.drain(..) {
+            post(shard, resp_server::Message::Unsubscribe(unsubscribed));
+        }
+        for shard in evict.drain(..) {
+            post(shard, resp_server::Message::Evict);
+        }
+        for (shard, task) in cross.departing.drain(..) {
+            let task = mesh.packer().task(task);
+            mesh.post(shard, Message::Resp(resp_server::Message::Task(task)));
+        }
+    }
+}

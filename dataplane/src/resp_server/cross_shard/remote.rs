@@ -1,0 +1,347 @@
+//! Executes commands from other shards, and delivers remote replies to local clients.
+//!
+//! Remote commands join the same batches as local ones, so that both are prefetched together. Their
+//! replies are encoded into the `CommandBatch` that they arrived in, which returns to its sender at
+//! the end of the turn.
+
+#![forbid(unsafe_code)]
+
+use shards::command::{
+    Args, ConnStats, Flow, dispatch, each_slot, learn_script, needs_whole_shard,
+};
+use shards::effects::Unsubscribed;
+use shards::fault;
+use shards::ids::{ClientId, ShardId, SlotId};
+use shards::lock_table::OpId;
+use shards::reply::Reply;
+use shards::reply_queue::EncodedReply;
+use shards::store::{Blob, EntryHint};
+
+use super::in_flight::{BusyScript, CrossShard, RemoteBatch, busy_error, is_busy_with};
+use super::lock_queue::{RemoteConn, WaitingCommand};
+use crate::driver::{ConnKey, Driver};
+use crate::resp_server::conn::{Gate, Place};
+use crate::resp_server::execute::batch::{Batch, BatchEntry, Source};
+use crate::resp_server::output::pubsub::number_of;
+use crate::resp_server::{Message, RespServer};
+use crate::shard::Context;
+use crate::shard::message::{self, CommandBatch, REPLY_BYTES_MAX, ReplyEnd, ReplyTo};
+
+/// The placeholder connection of remote requests.
+const NO_CONN: ConnKey = ConnKey { index: u32::MAX, generation: 0 };
+
+impl RespServer {
+    /// Puts another shard's requests into the batch.
+    ///
+    /// # Errors
+    /// If the driver fails.
+    pub(crate) fn queue_remote<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        from: ShardId,
+        mut batch: Box<CommandBatch>,
+    ) -> std::io::Result<()> {
+        let (Some(cross), Some(mesh)) = (&mut self.cross, &mut cx.mesh) else { return Ok(()) };
+        let requests = batch.headers.len();
+        if requests == 0 {
+            mesh.give_back(from, batch);
+            return Ok(());
+        }
+        let mut place = cross.remote_batches.len();
+        // Reuses the batch's reply buffer from earlier round trips.
+        let reply = Reply { bytes: std::mem::take(&mut batch.replies), ..Reply::default() };
+        cross.remote_batches.push(RemoteBatch { from, batch, reply });
+        let mut origin = self.batch.origin(NO_CONN, Source::Remote(place as u32));
+        for n in 0..requests {
+            if self.batch.is_full() {
+                self.run_full_batch(cx)?;
+                // Completed batches have been removed, so this batch's index has changed.
+                let remote_batches =
+                    self.cross.as_ref().map_or(0, |cross| cross.remote_batches.len());
+                place = remote_batches.saturating_sub(1);
+                origin = self.batch.origin(NO_CONN, Source::Remote(place as u32));
+            }
+            let Some(cross) = &self.cross else { return Ok(()) };
+            let head = cross.remote_batches[place].batch.headers[n];
+            self.batch.entries.push(BatchEntry {
+                spec: Some(head.spec),
+                at: head.at.unwrap_or_default(),
+                hint: EntryHint::default(),
+                origin,
+                first_span: n as u32,
+                spans: 0,
+                blobs: 0,
+                fault: 0,
+                key: if head.at.is_some() { head.spec.keys.first as u8 } else { 0 },
+                db: head.db,
+            });
+        }
+        Ok(())
+    }
+
+    /// Executes one request of the remote batch at index `place`.
+    pub(in crate::resp_server) fn execute_remote<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        place: u32,
+        entry: &BatchEntry,
+    ) {
+        let Some(cross) = &mut self.cross else { return };
+        let CrossShard { home, lock_queue, remote_batches, remote_session, busy, .. } = cross;
+        let RemoteBatch { from, batch, reply } = &mut remote_batches[place as usize];
+        let n = entry.first_span as usize;
+        let head = batch.headers[n];
+        let mut blobs: Vec<(u32, Blob)> = Vec::new();
+        if head.long {
+            let source = &self.blobs;
+            let mine = |(request, ..): &(u32, u32, _)| *request == n as u32;
+            let long = batch.long.extract_if(.., |long| mine(long));
+            blobs.extend(long.map(|(_, arg, detached)| (arg, source.adopt(detached))));
+        }
+        let (bytes, spans) = batch.args(&head);
+        let mut args = Args::new(bytes, spans, &blobs);
+        if entry.key != 0 {
+            args = args.with_key(entry.key.into(), entry.at, entry.hint);
+        }
+        remote_session.impersonate(ClientId(0), head.protocol, head.db, head.no_touch);
+        remote_session.stands_for = Some((*from, number_of(batch.reply_to[n].conn)));
+        if !home.is_idle() {
+            let reply_to = batch.reply_to[n];
+            let client = RemoteConn { shard: *from, conn: reply_to.conn };
+            let (mut waits, mut slots) = (lock_queue.has(client), Vec::new());
+            each_slot(remote_session, head.spec, &args, &mut |slot| slots.push(slot));
+            waits |= slots.iter().any(|slot| home.is_locked(*slot));
+            learn_script(cx.shard, head.spec, &args); // its text decides which slots it needs
+            let needs_all_slots = needs_whole_shard(cx.shard, remote_session, head.spec, &args);
+            waits |= needs_all_slots;
+            if needs_all_slots && !busy.is_empty()
+                || waits && slots.iter().any(|slot| is_busy_with(busy, *slot))
+            {
+                reply.error(busy_error(busy).as_bytes());
+                return batch.ends.push(ReplyEnd { end: reply.bytes.len(), late: false });
+            }
+            if waits {
+                let waiting = WaitingCommand::new(reply_to, remote_session, head.spec, &args);
+                let waiting = WaitingCommand { needs_all_slots, ..waiting };
+                batch.ends.push(ReplyEnd { end: reply.bytes.len(), late: true });
+                return cross.wait(client, waiting);
+            }
+        }
+        debug_assert!(!home.is_idle() || lock_queue.len() == 0, "commands queue only behind locks");
+        reply.protocol = head.protocol;
+        let (mut apart, reply_to) = (None, batch.reply_to[n]);
+        let out = match reply.bytes.len() {
+            ..REPLY_BYTES_MAX => &mut *reply,
+            _ => apart.insert(Reply::new(head.protocol)),
+        };
+        let mut node = self.node.view(&self.conns, &*cx.driver, ConnStats::default());
+        let (spec, now) = (Some(head.spec), cx.now);
+        let flow = dispatch(cx.shard, remote_session, &mut node, spec, &args, now, out);
+        debug_assert!(!matches!(flow, Flow::Pending(_)), "not incremental");
+        let blocked = cx.shard.effects.blocked.take();
+        let late = apart.is_some() || blocked.is_some();
+        batch.ends.push(ReplyEnd { end: reply.bytes.len(), late });
+        let client = RemoteConn { shard: *from, conn: reply_to.conn };
+        if let Some(blocked) = blocked {
+            self.wait_here(cx, client, reply_to, blocked);
+        } else if let (Some(apart), Some(mesh)) = (apart, &mut cx.mesh) {
+            let reply = mesh.packer().reply(apart);
+            mesh.post(client.shard, message::Message::DeferredReply(reply_to, reply));
+            self.stats.replies_apart.add(1);
+        }
+    }
+
+    /// Resumes the connections that waited for a free batch, after one has returned.
+    pub(crate) fn batch_returned(&mut self) {
+        let Some(cross) = &mut self.cross else { return };
+        if fault::is_active("waiting_for_batch_forgotten") {
+            cross.needs_credit.clear();
+        }
+        for key in cross.needs_credit.drain(..) {
+            if let Some(conn) = self.conns.get(key) {
+                conn.needs_credit = false;
+                conn.make_runnable(&mut cross.runnable);
+            }
+        }
+    }
+
+    /// Delivers a pending reply to its connection, unless that has closed.
+    pub(in crate::resp_server) fn fill(&mut self, reply_to: ReplyTo, part: EncodedReply<'_>) {
+        let Some(conn) = self.conns.get(reply_to.conn) else { return };
+        conn.in_flight.completed(reply_to.write);
+        if conn.reply.bytes.capacity() == 0 {
+            conn.reply.bytes = self.pool.take();
+        }
+        let topology = self.slots.topology.as_ref().filter(|_| part.bytes.first() == Some(&b'-'));
+        let readdressed =
+            topology.and_then(|topology| topology.readdress(part.bytes, &conn.session));
+        let part =
+            readdressed.as_ref().map_or(part, |bytes| EncodedReply { bytes, blobs: Vec::new() });
+        let is_none = part.bytes.is_empty() && !reply_to.silent;
+        let part = if reply_to.silent { EncodedReply::default() } else { part };
+        conn.order.complete(reply_to.seq, part, &mut conn.reply);
+        conn.send.enlist(reply_to.conn, &mut self.dirty);
+        let answers = |place: Place| matches!(place, Place::Home(_, seq) if seq == reply_to.seq);
+        if is_none && conn.ended {
+            return conn.end_amid_wait();
+        }
+        if conn.waits_at().is_some_and(answers) {
+            conn.gate = if conn.queued.is_empty() { Gate::Open } else { Gate::AfterRemote };
+            conn.parse_later(&mut self.waiting);
+        }
+        if !conn.queued.is_empty()
+            && let Some(cross) = &mut self.cross
+        {
+            conn.make_runnable(&mut cross.runnable);
+        }
+    }
+
+    /// Records that a forwarded command's reply will arrive separately from its batch.
+    pub(in crate::resp_server) fn reply_deferred(&mut self, conn: ConnKey) {
+        if let Some(conn) = self.conns.get(conn) {
+            conn.in_flight.deferred();
+        }
+    }
+
+    /// Delivers a deferred reply.
+    pub(in crate::resp_server) fn fill_late(&mut self, reply_to: ReplyTo, part: EncodedReply<'_>) {
+        if let Some(conn) = self.conns.get(reply_to.conn) {
+            conn.in_flight.deferred_done();
+        }
+        self.fill(reply_to, part);
+    }
+
+    /// Handles a message from another shard's Redis server.
+    pub(in crate::resp_server) fn on_message<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        from: ShardId,
+        message: Message,
+    ) {
+        if let Message::Publish(said) = message {
+            self.advance(cx); // completes pending subscriptions first
+            return self.deliver(cx, &said);
+        }
+        let (Some(cross), Some(mesh)) = (&mut self.cross, &cx.mesh) else { return };
+        match message {
+            Message::Publish(_) => {}
+            Message::Notice(notice) => self.handle_notice(cx, notice),
+            Message::Client(socket, client) => self.adopt_moved(cx, socket, *client),
+            Message::Learn(script) => cx.shard.scripts.add(script, false),
+            Message::Slow(slow) => cx.shard.log_slow(slow),
+            Message::Busy { op, slots, is_function } => {
+                cross.busy.push(BusyScript { op, slots, is_function });
+            }
+            Message::Unsubscribe(Unsubscribed { topic, name, subscriber }) => {
+                cx.shard.subscriptions.remove(topic, &name, subscriber);
+            }
+            Message::Task(task) => {
+                let task = mesh.unpacker().task(task);
+                self.task_arrived(cx, task);
+            }
+            Message::Answer(op, answer) => {
+                let unpacker = mesh.unpacker();
+                self.answered(from, op.number, answer.map(|reply| unpacker.answer(reply)));
+            }
+            Message::ForgetClient(client) => cx.shard.store.watches.unwatch(client),
+            Message::ReadDump(conn, client) => self.send_dump_chunk(cx, from, conn, client),
+            Message::DumpChunk(conn, chunk) => self.dump_chunk_arrived(cx, conn, chunk),
+            Message::EndDump(client) => cx.shard.store.end_dump(client),
+            Message::Evict => {} // every turn evicts, so waking the shard is enough
+            Message::EndWait(conn, seq, end) => {
+                self.blocked.ended(RemoteConn { shard: from, conn }, seq, end);
+            }
+            Message::AwaitKeys(conn, awaited) => {
+                self.await_keys(cx, RemoteConn { shard: from, conn }, awaited);
+            }
+            Message::OfferKeys(conn) => cross.offers.push_back(conn),
+            Message::DeclineKeys(conn) => {
+                self.offer_declined(cx, RemoteConn { shard: from, conn });
+            }
+            Message::AwaitNoMore(conn) => self.await_no_more(cx, RemoteConn { shard: from, conn }),
+        }
+    }
+
+    /// Runs the queued command that was granted the lock `op`, and its client's following commands
+    /// that need no other locks. The caller releases the lock.
+    pub(in crate::resp_server) fn run_waiting<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        op: OpId,
+    ) {
+        let Some(cross) = &mut self.cross else { return };
+        let Some((client, own)) = cross.lock_queue.granted(op) else { return };
+        self.run_line(cx, client, Some(op), &own);
+    }
+
+    /// Runs a client's queued commands while they need only `own` or unlocked slots.
+    pub(in crate::resp_server) fn run_line<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        client: RemoteConn,
+        holder: Option<OpId>,
+        own: &[SlotId],
+    ) {
+        while let Some(cross) = &mut self.cross
+            && let Some(waiting) =
+                cross.lock_queue.next(&cross.home, client, own, holder, &cx.shard.store.pins)
+        {
+            if let Some(reply) = self.run_one_waiting(cx, client, &waiting) {
+                self.answer_blocked(cx, client, waiting.reply_to, reply);
+            }
+            self.serve_under_lock(cx, holder);
+        }
+        if let Some(cross) = &mut self.cross
+            && cross.lock_queue.has(client)
+        {
+            let op = cross.next_op();
+            cross.lock_queue.ask(&mut cross.home, op, client);
+        }
+    }
+
+    /// Runs a command that waited for a lock. Returns its reply, or `None` if it has blocked on a
+    /// key.
+    fn run_one_waiting<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        client: RemoteConn,
+        waiting: &WaitingCommand,
+    ) -> Option<Reply> {
+        let cross = self.cross.as_mut()?;
+        let mut reply = Reply::new(waiting.protocol);
+        cross.remote_session.impersonate(
+            ClientId(0),
+            waiting.protocol,
+            waiting.db,
+            waiting.no_touch,
+        );
+        cross.remote_session.mode = waiting.mode;
+        cross.remote_session.stands_for = Some((client.shard, number_of(client.conn)));
+        let mut node = self.node.view(&self.conns, &*cx.driver, ConnStats::default());
+        let (args, spec) = (waiting.args.as_args(), Some(waiting.spec));
+        let (remote_session, now) = (&mut cross.remote_session, cx.now);
+        let flow = dispatch(cx.shard, remote_session, &mut node, spec, &args, now, &mut reply);
+        debug_assert!(!matches!(flow, Flow::Pending(_)), "not incremental");
+        if let Some(blocked) = cx.shard.effects.blocked.take() {
+            self.wait_here(cx, client, waiting.reply_to, blocked);
+            return None;
+        }
+        Some(reply)
+    }
+
+    /// Executes `entry` if it came from another shard. Returns `false` for a local request.
+    pub(in crate::resp_server) fn execute_if_remote<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        batch: &Batch,
+        entry: &BatchEntry,
+    ) -> bool {
+        match batch.origins[entry.origin as usize].source {
+            Source::Remote(place) => {
+                self.execute_remote(cx, place, entry);
+                true
+            }
+            _ => false,
+        }
+    }
+}

@@ -1,0 +1,537 @@
+//! Routes each request on a multi-shard node: executes it locally, forwards it to its home shard,
+//! starts a multi-shard operation, or queues it behind earlier requests.
+//!
+//! This module keeps a connection's requests in order. `shards::command::command_target` chooses
+//! the shard.
+
+#![forbid(unsafe_code)]
+
+use std::sync::Arc;
+
+use shards::command::{
+    self, Admission, Args, CommandSpec, CommandTarget, ConnStats, Flags, Flow, Group,
+    OperationTimer, RequestPolicy, Shard, command_target, dispatch, each_slot, home_of_one_key,
+    learn_script, needs_whole_shard, script_context,
+};
+use shards::fault;
+use shards::ids::{DbId, ShardId};
+use shards::lock_table::LockRequest;
+use shards::multi_shard::{MultiShardOp, OpStart, ScriptContext};
+use shards::reply_queue::Seq;
+use shards::session::{ReplyMode, ServerMode, Session};
+use shards::store::KeyHash;
+use shards::time::Now;
+
+use super::in_flight::{CrossShard, QueuedRequest, StartedOperation, busy_error, reply_to};
+use super::lock_queue::{RemoteConn, WaitingCommand};
+use super::pipelines::{Lookahead, look_ahead};
+use crate::driver::{ConnKey, Driver};
+use crate::resp_server::RespServer;
+use crate::resp_server::blocking::blocked_across::WaitAcross;
+use crate::resp_server::conn::{Conn, Gate, Place};
+use crate::resp_server::execute::batch::{Batch, BatchEntry};
+use crate::resp_server::execute::node_view::{NodeView, traffic};
+use crate::resp_server::execute::pause::waits_for_pause;
+use crate::resp_server::migration::Migrations;
+use crate::shard::links::Mesh;
+use crate::shard::message::CommandInfo;
+use crate::shard::{Context, RequestParts, ShardHandle};
+
+/// The outcome of routing a request.
+pub(in crate::resp_server) enum Routed {
+    /// Executed on this shard.
+    Done(Flow),
+    /// Forwarded or deferred. Later requests may proceed.
+    Remote,
+    /// Started as a multi-shard operation, which the connection waits for.
+    Operation,
+    /// Must wait for earlier requests.
+    Queued,
+}
+
+impl Routed {
+    /// Whether this outcome lets the connection's next request proceed.
+    #[inline]
+    pub(in crate::resp_server) fn goes_on(&self) -> bool {
+        matches!(self, Self::Remote | Self::Done(Flow::Done))
+    }
+}
+
+/// A parsed request that borrows its arguments.
+pub(in crate::resp_server) struct Request<'a> {
+    pub(in crate::resp_server) spec: Option<&'static CommandSpec>,
+    pub(in crate::resp_server) args: Args<'a>,
+    /// Hash of the first key, if there is one.
+    pub(in crate::resp_server) first: Option<KeyHash>,
+}
+
+impl Request<'_> {
+    fn queued(&self) -> QueuedRequest {
+        QueuedRequest::Request { spec: self.spec, args: self.args.to_owned(), first: self.first }
+    }
+}
+
+/// The state needed to route one request. The connection is out of the table meanwhile.
+struct RequestContext<'a, D> {
+    shard: &'a mut Shard,
+    /// `None` on a single-shard node.
+    mesh: Option<&'a mut Mesh>,
+    cross: &'a mut CrossShard,
+    migrations: &'a mut Migrations,
+    handles: &'a [Arc<ShardHandle>],
+    node: NodeView<'a, D>,
+    conn: &'a mut Conn,
+    now: Now,
+    /// A non-cryptographic random number.
+    random: u64,
+}
+
+impl RespServer {
+    /// Routes a batched request, and queues it on the connection if it must wait. `unread` is the
+    /// connection's unread input, which the request may borrow from.
+    pub(in crate::resp_server) fn route<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        conn: &mut Conn,
+        unread: &[u8],
+        batch: &Batch,
+        entry: &BatchEntry,
+    ) -> Routed {
+        let cx = cx.for_request();
+        let source = batch.origins[entry.origin as usize].source;
+        let args = batch.args(entry, batch.bytes(source, cx.driver, unread));
+        let first = (entry.key != 0).then_some(entry.at);
+        let request = Request { spec: entry.spec, args, first };
+        if conn.is_blocked() {
+            conn.queued.push_back(request.queued());
+            return Routed::Queued;
+        }
+        let own = own_traffic(entry.spec, conn, cx.driver);
+        let own = ConnStats { unread: unread.len(), ..own };
+        let routed = self.carry_out(cx, conn, &request, own);
+        if let Routed::Queued = routed {
+            conn.queued.push_back(request.queued());
+        }
+        routed
+    }
+
+    /// Executes or forwards a connection's next request. Returns `Queued` if it must wait.
+    fn carry_out<D: Driver>(
+        &mut self,
+        cx: RequestParts<'_, D>,
+        conn: &mut Conn,
+        request: &Request<'_>,
+        own: ConnStats,
+    ) -> Routed {
+        let random = self.random();
+        let RequestParts { driver, shard, mesh, node: handles, now } = cx;
+        let Some(cross) = &mut self.cross else { return Routed::Queued };
+        conn.postponed =
+            self.pause.is_some() && waits_for_pause(shard, &conn.session, request, now);
+        if conn.postponed {
+            return Routed::Queued;
+        }
+        let node = self.node.view(&self.conns, driver, own);
+        let migrations = &mut self.migrations;
+        RequestContext { shard, mesh, cross, migrations, handles, node, conn, now, random }
+            .carry_out(request)
+    }
+
+    /// Updates a connection's gate after a request was routed.
+    #[inline]
+    pub(in crate::resp_server) fn after_route<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        conn: &mut Conn,
+        spec: Option<&'static CommandSpec>,
+        routed: Routed,
+    ) {
+        if !routed.goes_on() || !conn.gate.is_open() {
+            self.change_gate(cx, conn, spec, routed);
+        }
+    }
+
+    fn change_gate<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        conn: &mut Conn,
+        spec: Option<&'static CommandSpec>,
+        routed: Routed,
+    ) {
+        match routed {
+            Routed::Done(flow) => self.apply_flow(cx, conn, spec, flow),
+            Routed::Remote => self.apply_flow(cx, conn, spec, Flow::Done),
+            Routed::Operation => {
+                conn.gate = Gate::MultiShard;
+                if spec.is_some_and(|spec| spec.flags.has(Flags::BLOCKING)) {
+                    self.take_places(cx, conn);
+                }
+            }
+            Routed::Queued => {
+                if matches!(conn.gate, Gate::Open | Gate::Barrier) {
+                    conn.gate = Gate::AfterRemote;
+                }
+            }
+        }
+    }
+
+    /// Executes a connection's queued requests until one must wait.
+    pub(in crate::resp_server) fn run_queued<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+    ) {
+        let alive = |conn: &Conn| conn.closing.is_none();
+        let Some(mut conn) = self.conns.take_if(key, alive) else { return };
+        conn.runnable = false;
+        let mut looked_at = 0;
+        while !conn.gate.is_busy() && conn.may_go_on() {
+            if looked_at == 0 {
+                match look_ahead(cx.shard, cx.node, &conn, self.pause.is_some()) {
+                    Lookahead::Pipeline(homes) => {
+                        self.pipeline_waiting(cx, &mut conn, &homes);
+                        break;
+                    }
+                    Lookahead::Single(count) => looked_at = count.max(1),
+                }
+            }
+            looked_at -= 1;
+            let Some(next) = conn.queued.pop_front() else {
+                if matches!(conn.gate, Gate::AfterRemote) {
+                    conn.gate = Gate::Open;
+                    self.parse_later(&mut conn);
+                }
+                break;
+            };
+            if conn.reply.bytes.capacity() == 0 {
+                conn.reply.bytes = self.pool.take();
+            }
+            match next {
+                QueuedRequest::Fault(fault) if conn.in_flight.is_empty() => {
+                    self.fault(&mut conn, &fault)
+                }
+                QueuedRequest::Fault(fault) => {
+                    conn.queued.push_front(QueuedRequest::Fault(fault));
+                    break;
+                }
+                QueuedRequest::Request { spec, args, first } => {
+                    let request = Request { spec, args: args.as_args(), first };
+                    let own = own_traffic(spec, &conn, cx.driver);
+                    let routed = self.carry_out(cx.for_request(), &mut conn, &request, own);
+                    if let Routed::Queued = routed {
+                        conn.queued.push_front(QueuedRequest::Request { spec, args, first });
+                        break;
+                    }
+                    let before = std::mem::replace(&mut conn.gate, Gate::Open);
+                    self.after_route(cx, &mut conn, spec, routed);
+                    if conn.gate.is_open() {
+                        conn.gate = before;
+                    }
+                }
+            }
+        }
+        conn.send.enlist(key, &mut self.dirty);
+        self.put_back(cx, conn);
+        self.apply_effects(cx);
+    }
+
+    /// Reopens a connection after the command that held it has completed.
+    pub(in crate::resp_server) fn reopen(&mut self, conn: &mut Conn) {
+        if let Some(held) = conn.held_pushes.take() {
+            conn.order.buffer(&mut conn.reply).bytes.extend_from_slice(&held.bytes);
+        }
+        if conn.queued.is_empty() {
+            conn.gate = Gate::Open;
+            self.parse_later(conn);
+        } else {
+            conn.gate = Gate::AfterRemote;
+            if let Some(cross) = &mut self.cross {
+                conn.make_runnable(&mut cross.runnable);
+            }
+        }
+    }
+
+    /// Returns a non-cryptographic random number.
+    pub(in crate::resp_server) fn random(&mut self) -> u64 {
+        self.rng = self.rng.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        self.rng ^ self.rng >> 32
+    }
+}
+
+fn uses_keys(spec: &CommandSpec) -> bool {
+    spec.flags.has(Flags::READONLY)
+        || spec.flags.has(Flags::WRITE)
+        || spec.request_policy == RequestPolicy::Script
+}
+
+fn own_traffic<D: Driver>(
+    spec: Option<&'static CommandSpec>,
+    conn: &Conn,
+    driver: &D,
+) -> ConnStats {
+    // Only these commands read the connection's statistics.
+    let looks = spec.is_some_and(|spec| matches!(spec.group, Group::Server | Group::Connection));
+    if looks { traffic(conn, driver) } else { ConnStats::default() }
+}
+
+impl<D: Driver> RequestContext<'_, D> {
+    fn carry_out(&mut self, request: &Request<'_>) -> Routed {
+        let Some(spec) = request.spec else { return self.here(request) };
+        if let Some(routing) = &self.shard.routing {
+            if !routing.held.is_empty() {
+                learn_script(self.shard, spec, &request.args); // its text says which keys it may use
+            }
+            match command::admission(self.shard, &self.conn.session, spec, &request.args) {
+                Admission::Serve => {}
+                Admission::Redirect if self.conn.in_flight.is_empty() => return self.here(request),
+                Admission::Redirect => return Routed::Queued,
+                Admission::Hold => {
+                    self.conn.postponed = true;
+                    return Routed::Queued;
+                }
+            }
+        }
+        let me = self.shard.id;
+        let first = request.first.map(|at| at.slot);
+        let session = &self.conn.session;
+        let target = match home_of_one_key(self.shard, session, spec, request.args.len(), first) {
+            Some(home) => CommandTarget::Shard(home),
+            None => {
+                learn_script(self.shard, spec, &request.args);
+                command_target(self.shard, &self.conn.session, spec, &request.args, first)
+            }
+        };
+        match target {
+            // A keyless command runs after all earlier requests have completed.
+            CommandTarget::Local if !self.conn.in_flight.is_empty() => Routed::Queued,
+            CommandTarget::Local if self.is_behind_busy_function() && spec.name == "ping" => {
+                self.refuse_busy()
+            }
+            CommandTarget::Local => self.here(request),
+            CommandTarget::Shard(home) if !self.conn.in_flight.may_send(home, is_write(spec)) => {
+                Routed::Queued
+            }
+            CommandTarget::Shard(home) if home != me => self.send(home, spec, request),
+            CommandTarget::Shard(_) if self.cross.home.is_idle() => self.here(request),
+            CommandTarget::Shard(_) => self.here_unless_held(spec, request),
+            CommandTarget::MultiShard if !self.conn.in_flight.is_empty() => Routed::Queued,
+            CommandTarget::MultiShard if self.is_behind_busy_function() && uses_keys(spec) => {
+                self.refuse_busy()
+            }
+            CommandTarget::MultiShard => self.begin(spec, &request.args),
+        }
+    }
+
+    /// Whether a busy function has locked all keys and BUSY can be replied immediately.
+    fn is_behind_busy_function(&self) -> bool {
+        let session = &self.conn.session;
+        self.cross.busy.iter().any(|script| script.is_function && script.slots == LockRequest::All)
+            && session.authenticated
+            && session.transaction.is_none()
+            && session.replies == ReplyMode::On
+    }
+
+    fn here(&mut self, request: &Request<'_>) -> Routed {
+        let Self { shard, node, conn, now, .. } = self;
+        let out = conn.order.buffer(&mut conn.reply);
+        let (session, spec) = (&mut conn.session, request.spec);
+        Routed::Done(dispatch(shard, session, node, spec, &request.args, *now, out))
+    }
+
+    /// Executes a local command while locks exist, or queues it if its slots are locked.
+    fn here_unless_held(&mut self, spec: &'static CommandSpec, request: &Request<'_>) -> Routed {
+        let whole = needs_whole_shard(self.shard, &self.conn.session, spec, &request.args);
+        let client = RemoteConn { shard: self.shard.id, conn: self.conn.key };
+        let overtakes = self.conn.in_flight.has_deferred() && self.cross.lock_queue.has(client);
+        let (mut held, home) = (false, &self.cross.home);
+        each_slot(&self.conn.session, spec, &request.args, &mut |slot| {
+            held |= home.is_locked(slot)
+        });
+        if !whole && !overtakes && !held {
+            return self.here(request);
+        }
+        // Whole-shard commands, and those that need the session, run as operations.
+        if whole && !self.cross.busy.is_empty() {
+            return self.refuse_busy();
+        }
+        let has_caller = spec.request_policy == RequestPolicy::Script
+            && command::caller_of(self.shard, &self.conn.session).is_some();
+        if whole || has_caller || matches!(spec.name, "exec" | "watch") {
+            // An operation's reply is appended directly, so all earlier requests must be complete.
+            let first = !overtakes && self.conn.in_flight.is_empty();
+            return if first { self.begin(spec, &request.args) } else { Routed::Queued };
+        }
+        let mut busy = false;
+        each_slot(&self.conn.session, spec, &request.args, &mut |slot| {
+            busy |= self.cross.is_busy_with(slot)
+        });
+        if busy {
+            return self.refuse_busy();
+        }
+        let silent = self.takes_no_reply(spec, &request.args);
+        let reply_to = reply_to(self.conn.key, self.conn.order.reserve(), spec, silent);
+        self.keep_others_waiting(self.shard.id, spec, reply_to.seq);
+        self.conn.in_flight.sent(self.shard.id, reply_to.write);
+        self.conn.in_flight.deferred();
+        self.cross
+            .wait(client, WaitingCommand::new(reply_to, &self.conn.session, spec, &request.args));
+        Routed::Remote
+    }
+
+    /// Replies BUSY, because a script has held the needed slots for too long.
+    fn refuse_busy(&mut self) -> Routed {
+        let error = busy_error(&self.cross.busy);
+        self.conn.order.buffer(&mut self.conn.reply).error(error.as_bytes());
+        self.shard.stats.count_error(error);
+        Routed::Done(Flow::Done)
+    }
+
+    /// Sends a request to its key's home.
+    fn send(&mut self, home: ShardId, spec: &'static CommandSpec, request: &Request<'_>) -> Routed {
+        let Some(open) = self.mesh.as_mut().and_then(|mesh| mesh.open(home)) else {
+            if fault::is_active("drops_when_full") {
+                return Routed::Done(Flow::Done);
+            }
+            if !std::mem::replace(&mut self.conn.needs_credit, true) {
+                self.cross.needs_credit.push(self.conn.key);
+            }
+            return Routed::Queued;
+        };
+        let session = &mut self.conn.session;
+        let silent = takes_no_reply(session);
+        note_command(self.shard, session, spec, &request.args, self.now);
+        let head = CommandInfo {
+            spec,
+            at: request.first,
+            db: session.db,
+            protocol: session.protocol,
+            no_touch: session.no_touch,
+        };
+        let reply_to = reply_to(self.conn.key, self.conn.order.reserve(), spec, silent);
+        self.conn.in_flight.sent(home, reply_to.write);
+        open.push(head, &request.args, reply_to);
+        self.keep_others_waiting(home, spec, reply_to.seq);
+        Routed::Remote
+    }
+
+    /// Closes the gate behind a blocking command until its reply arrives.
+    fn keep_others_waiting(&mut self, home: ShardId, spec: &'static CommandSpec, seq: Seq) {
+        if spec.flags.has(Flags::BLOCKING) {
+            self.conn.gate = Gate::Blocked(Place::Home(home, seq));
+        }
+    }
+
+    fn takes_no_reply(&mut self, spec: &'static CommandSpec, args: &Args<'_>) -> bool {
+        note_command(self.shard, &mut self.conn.session, spec, args, self.now);
+        takes_no_reply(&mut self.conn.session) && !command::is_confirmed(spec)
+    }
+
+    /// Begins an operation over several shards.
+    fn begin(&mut self, spec: &'static CommandSpec, args: &Args<'_>) -> Routed {
+        let caller = command::caller_of(self.shard, &self.conn.session);
+        let silent = self.takes_no_reply(spec, args);
+        let mark = self.conn.reply.mark();
+        let called = command::resolve(spec, args);
+        if !command::admit(self.shard, called, self.now, &mut self.conn.reply) {
+            if silent {
+                self.conn.reply.rewind(mark);
+            }
+            return Routed::Done(Flow::Done);
+        }
+        let is_exec = spec.name == "exec";
+        if is_exec && self.shard.has_hooks {
+            command::recheck_transaction(self.shard, &mut self.conn.session, &self.node, self.now);
+        }
+        let refused =
+            is_exec.then(|| command::refuse_exec(self.shard, &self.conn.session, self.now));
+        let runs_scripts = is_exec || spec.request_policy == RequestPolicy::Script;
+        let start = OpStart {
+            id: self.cross.next_op(),
+            partition: self.shard.partition,
+            databases: command::databases(self.shard, &self.conn.session),
+            random: self.random,
+            only_shard: (self.conn.session.mode == ServerMode::Cluster).then_some(self.shard.id),
+            journaled: self.shard.store.recorder.is_some(),
+            scripts: if runs_scripts {
+                Some(ScriptContext {
+                    caller: caller.as_ref(),
+                    ..script_context(self.shard, self.now)
+                })
+            } else {
+                None
+            },
+        };
+        let number = start.id.number;
+        let timer = OperationTimer::start(&self.conn.session, spec, args, self.now);
+        let may_wait = spec.flags.has(Flags::BLOCKING);
+        let deadline = may_wait.then(|| command::waits_until(spec, args, self.now)).flatten();
+        let (operation, step, mut specs) = if let Some(refused) = refused {
+            let (operation, step) = MultiShardOp::from_exec(start, &mut self.conn.session, refused);
+            (operation, step, vec![spec])
+        } else {
+            let rewritten = deadline.and_then(|_| command::first_attempt(spec, args));
+            let args = rewritten.as_ref().map_or(*args, |rewritten| rewritten.as_args());
+            let (operation, step) =
+                MultiShardOp::from_command(start, &mut self.conn.session, spec, &args);
+            (operation, step, Vec::new())
+        };
+        specs.extend(operation.commands());
+        let watches = specs.iter().any(|spec| spec.name == "watch");
+        let keys = spec.keys.positions(args.len()).filter(|_| watches);
+        let db = self.conn.session.db;
+        let watch: Vec<(DbId, Box<[u8]>)> = keys.map(|n| (db, args.at(n).into())).collect();
+        let client = self.conn.session.id;
+        if let Some(until) = deadline {
+            let wait = WaitAcross::new(spec, args.to_owned(), until, silent);
+            self.cross.waits.insert(self.conn.key, wait);
+        }
+        let conn = self.conn.key;
+        if runs_scripts || watches {
+            self.conn.mobility.bind_to_key_shard();
+        }
+        let step = match self.shard.partition.is_spread() {
+            true => Some(step),
+            false => self.migrations.admit_operation(&self.handles[0].placement, &operation, step),
+        };
+        let begun = StartedOperation { operation, client, conn, silent, specs, watch, timer };
+        if runs_scripts {
+            self.cross.scripts.push((number, self.now.mono));
+        }
+        self.cross.operations.insert(number, Box::new(begun));
+        self.cross.steps.extend(step.map(|step| (number, step)));
+        Routed::Operation
+    }
+}
+
+/// Records a command that is not dispatched here, for CLIENT LIST, MONITOR and tracking.
+pub(in crate::resp_server) fn note_command(
+    shard: &mut Shard,
+    session: &mut Session,
+    spec: &'static CommandSpec,
+    args: &Args<'_>,
+    now: Now,
+) {
+    if shard.has_hooks {
+        command::observe_routed(shard, session, spec, args, now);
+    }
+    session.last_command = Some(command::resolve(spec, args));
+    session.commands += 1;
+}
+
+/// Whether a command must be ordered like a write. PUBLISH counts, since a subscriber may read what
+/// was written before it.
+pub(in crate::resp_server) fn is_write(spec: &CommandSpec) -> bool {
+    spec.flags.has(Flags::WRITE) || spec.flags.has(Flags::PUBSUB)
+}
+
+/// Whether CLIENT REPLY suppresses the next reply. Consumes a pending SKIP.
+pub(in crate::resp_server) fn takes_no_reply(session: &mut Session) -> bool {
+    match session.replies {
+        ReplyMode::On => false,
+        ReplyMode::Off => true,
+        ReplyMode::SkipNext | ReplyMode::Skip => {
+            session.replies = ReplyMode::On;
+            true
+        }
+    }
+}

@@ -1,0 +1,268 @@
+//! Requests that are parsed in one turn and executed as a batch.
+//!
+//! Batching allows prefetching: first the index lines of a chunk of requests, then their entries,
+//! and then the commands run. At 4 million keys this halves the cost of a GET.
+
+#![forbid(unsafe_code)]
+
+use shards::command::{Args, CommandSpec, Span, lookup};
+use shards::ids::{DbId, ShardId};
+use shards::partition::Partition;
+use shards::slow_log::SlowCommand;
+use shards::store::{Blob, EntryHint, KeyHash};
+
+use crate::driver::{ConnKey, Driver, RecvBuffer};
+use crate::resp::ProtocolError;
+use crate::resp_server::conn::{Conn, Gate, Reason};
+
+/// Maximum requests in a batch, small enough to stay in the L1 cache.
+pub(in crate::resp_server) const BATCH_MAX: usize = 128;
+/// Replies are flushed after this many requests, even in the middle of a turn.
+pub(in crate::resp_server) const BEFORE_SENDING: u64 = 1_024;
+/// Requests prefetched at a time. Measured cost of a GET at 4 million keys, in us, by chunk size:
+/// 0: 0.52, 4: 0.30, 8: 0.25, 16: 0.235, 32: 0.228, 64: 0.230.
+pub(in crate::resp_server) const CHUNK: usize = 32;
+
+/// Where a request's bytes are.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::resp_server) enum Source {
+    /// In a receive buffer, where the kernel put them.
+    Loan(RecvBuffer),
+    /// In the connection's unread bytes.
+    Unread,
+    /// In [`Batch::unquoted`].
+    Unquoted(u32),
+    /// In a batch that has come from another shard.
+    Remote(u32),
+}
+
+/// One parsed request. Kept small, since a batch is traversed three times. Data shared by the
+/// requests of a connection is in [`RequestOrigin`].
+#[derive(Clone, Copy, Debug)]
+pub(in crate::resp_server) struct BatchEntry {
+    /// The command, or `None` if the name is unknown.
+    pub(in crate::resp_server) spec: Option<&'static CommandSpec>,
+    /// Hash of the first key.
+    pub(in crate::resp_server) at: KeyHash,
+    /// Location of the key's entry, set by the prefetch.
+    pub(in crate::resp_server) hint: EntryHint,
+    /// Index into [`Batch::origins`].
+    pub(in crate::resp_server) origin: u32,
+    pub(in crate::resp_server) first_span: u32,
+    pub(in crate::resp_server) spans: u32,
+    /// One-based index of the request's large arguments in [`Batch::blobs`], or 0.
+    pub(in crate::resp_server) blobs: u32,
+    /// One-based index into [`Batch::faults`] if this entry is an error instead of a request, or 0.
+    pub(in crate::resp_server) fault: u32,
+    /// Argument index of the first key, or 0 without keys.
+    pub(in crate::resp_server) key: u8,
+    pub(in crate::resp_server) db: DbId,
+}
+
+impl BatchEntry {
+    /// The home of the request's first key, if it has one.
+    #[inline]
+    pub(in crate::resp_server) fn home(&self, partition: Partition) -> ShardId {
+        self.spec.map_or(partition, |spec| spec.partition(partition)).home(self.at.slot)
+    }
+}
+
+const _: () = assert!(size_of::<BatchEntry>() <= 64, "one cache line");
+
+/// An input error that closes the connection.
+#[derive(Clone, Debug)]
+pub(in crate::resp_server) enum Fault {
+    /// The request is malformed or exceeds a parser limit.
+    Protocol(ProtocolError),
+    /// The system has no memory for an argument.
+    OutOfMemory,
+    /// The unexecuted input exceeds `client-query-buffer-limit`.
+    TooLong,
+}
+
+impl Fault {
+    /// The error reply for the client.
+    pub(in crate::resp_server) fn text(&self) -> String {
+        match self {
+            Self::Protocol(error) => format!("ERR {error}"),
+            Self::OutOfMemory => "OOM the system has no memory left for this value".into(),
+            Self::TooLong => "ERR the request is too long: more waits to be executed than \
+                              client-query-buffer-limit allows"
+                .into(),
+        }
+    }
+
+    /// The close reason, for metrics.
+    pub(in crate::resp_server) fn reason(&self) -> Reason {
+        match self {
+            Self::Protocol(_) => Reason::Protocol,
+            Self::OutOfMemory => Reason::Memory,
+            Self::TooLong => Reason::Query,
+        }
+    }
+}
+
+/// The connection and buffer of consecutive requests in a batch.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::resp_server) struct RequestOrigin {
+    pub(in crate::resp_server) conn: ConnKey,
+    pub(in crate::resp_server) source: Source,
+}
+
+/// Caches the last command lookup. Pipelines mostly repeat one command, and comparing a name is
+/// cheaper than a lookup.
+#[derive(Default)]
+pub(in crate::resp_server) struct LastCommand {
+    /// The name's bytes (at most eight) and its length, which is 0 before the first lookup.
+    name: (u64, usize),
+    spec: Option<&'static CommandSpec>,
+}
+
+impl LastCommand {
+    /// Looks up the command whose name is the span `name` of `bytes`.
+    #[inline]
+    pub(in crate::resp_server) fn find(
+        &mut self,
+        bytes: &[u8],
+        name: Span,
+    ) -> Option<&'static CommandSpec> {
+        let (start, len) = (name.start as usize, name.len as usize);
+        let short = match bytes[start..].first_chunk::<8>() {
+            Some(chunk) if (1..=8).contains(&len) => {
+                u64::from_le_bytes(*chunk) << (64 - 8 * len) >> (64 - 8 * len)
+            }
+            _ => 0,
+        };
+        if short != 0 && (short, len) == self.name {
+            return self.spec;
+        }
+        let name = &bytes[start..][..len];
+        let spec = lookup(name);
+        if spec.is_some() && short != 0 {
+            (self.name, self.spec) = ((short, len), spec);
+        }
+        spec
+    }
+}
+
+/// A pool of argument lists for requests that arrive in parts, so that idle connections hold none.
+#[derive(Default)]
+pub(in crate::resp_server) struct SpareSpans(Vec<Vec<Span>>);
+
+impl SpareSpans {
+    /// Initial capacity of a list.
+    const ARGS: usize = 16;
+    /// Lists with a larger capacity are not pooled.
+    const MOST_ARGS: usize = 4_096;
+    const MOST: usize = 64;
+
+    pub(in crate::resp_server) fn take(&mut self) -> Vec<Span> {
+        self.0.pop().unwrap_or_else(|| Vec::with_capacity(Self::ARGS))
+    }
+
+    /// Returns an empty list to the pool.
+    pub(in crate::resp_server) fn put(&mut self, spans: Vec<Span>) {
+        debug_assert!(spans.is_empty(), "no request is under way");
+        if self.0.len() < Self::MOST && spans.capacity() <= Self::MOST_ARGS {
+            self.0.push(spans);
+        }
+    }
+}
+
+/// Parsed requests that wait for execution, and the storage of their arguments.
+#[derive(Default)]
+pub(in crate::resp_server) struct Batch {
+    pub(in crate::resp_server) spare_spans: SpareSpans,
+    pub(in crate::resp_server) last_command: LastCommand,
+    pub(in crate::resp_server) entries: Vec<BatchEntry>,
+    pub(in crate::resp_server) origins: Vec<RequestOrigin>,
+    pub(in crate::resp_server) spans: Vec<Span>,
+    pub(in crate::resp_server) unquoted: Vec<Vec<u8>>,
+    pub(in crate::resp_server) blobs: Vec<Vec<(u32, Blob)>>,
+    pub(in crate::resp_server) faults: Vec<Fault>,
+    /// Connections whose unread buffers are referenced by requests in this batch.
+    pub(in crate::resp_server) from_unread: Vec<ConnKey>,
+    /// Requests that exceed the threshold of the large-request log.
+    pub(in crate::resp_server) large_requests: Vec<SlowCommand>,
+}
+
+impl Batch {
+    pub(in crate::resp_server) fn is_full(&self) -> bool {
+        self.entries.len() >= BATCH_MAX
+    }
+
+    /// Adds a [`RequestOrigin`] and returns its index.
+    pub(in crate::resp_server) fn origin(&mut self, conn: ConnKey, source: Source) -> u32 {
+        self.origins.push(RequestOrigin { conn, source });
+        self.origins.len() as u32 - 1
+    }
+
+    /// The buffer that `source` refers to. `unread` is the connection's unread input.
+    pub(in crate::resp_server) fn bytes<'a>(
+        &'a self,
+        source: Source,
+        driver: &'a impl Driver,
+        unread: &'a [u8],
+    ) -> &'a [u8] {
+        match source {
+            Source::Loan(loan) => driver.bytes(loan),
+            Source::Unread => unread,
+            Source::Unquoted(number) => &self.unquoted[number as usize],
+            Source::Remote(_) => &[], // executed directly from the remote batch
+        }
+    }
+
+    /// A request's arguments, which lie in `bytes`.
+    #[inline]
+    pub(in crate::resp_server) fn args<'a>(
+        &'a self,
+        entry: &BatchEntry,
+        bytes: &'a [u8],
+    ) -> Args<'a> {
+        let spans = &self.spans[entry.first_span as usize..][..entry.spans as usize];
+        let blobs = match entry.blobs {
+            0 => &[][..],
+            n => &self.blobs[n as usize - 1],
+        };
+        let args = Args::new(bytes, spans, blobs);
+        if entry.key == 0 {
+            return args;
+        }
+        args.with_key(entry.key.into(), entry.at, entry.hint)
+    }
+
+    /// Queues a fatal input error behind the connection's earlier requests.
+    pub(in crate::resp_server) fn put_fault(&mut self, conn: &mut Conn, fault: Fault, origin: u32) {
+        conn.gate = Gate::Closed;
+        self.faults.push(fault);
+        self.entries.push(BatchEntry {
+            spec: None,
+            at: KeyHash::default(),
+            hint: EntryHint::default(),
+            origin,
+            first_span: 0,
+            spans: 0,
+            blobs: 0,
+            fault: self.faults.len() as u32,
+            key: 0,
+            db: conn.session.db,
+        });
+    }
+
+    /// Like [`Self::put_fault`], for errors detected outside the parser.
+    pub(in crate::resp_server) fn refuse(&mut self, conn: &mut Conn, fault: Fault) {
+        let origin = self.origin(conn.key, Source::Unread);
+        self.put_fault(conn, fault, origin);
+    }
+
+    pub(in crate::resp_server) fn clear(&mut self) {
+        self.entries.clear();
+        self.origins.clear();
+        self.spans.clear();
+        self.unquoted.clear();
+        self.blobs.clear();
+        self.faults.clear();
+        self.from_unread.clear();
+        debug_assert!(self.large_requests.is_empty(), "they have been logged");
+    }
+}

@@ -1,0 +1,43 @@
+//! Eviction between commands, and backpressure on clients that write faster than the node evicts.
+
+#![forbid(unsafe_code)]
+
+use crate::driver::Driver;
+use crate::resp_server::RespServer;
+use crate::shard::Context;
+
+/// Keys evicted in one turn while the node is above `maxmemory`: about 100 us.
+const EVICTIONS_PER_TURN: usize = 128;
+
+/// The progress of eviction, as of the last turn.
+#[derive(Debug, Default)]
+pub(in crate::resp_server) struct EvictionProgress {
+    /// Whether this shard has more keys to evict.
+    pub(in crate::resp_server) has_work: bool,
+    /// Set while eviction is behind. Waiting writers continue when the node uses less than this, so
+    /// they make progress while a lowered limit is approached, and memory does not grow.
+    resume_below: Option<u64>,
+}
+
+impl EvictionProgress {
+    /// Whether a connection has to wait after each write.
+    pub(in crate::resp_server) fn is_behind(&self) -> bool {
+        self.resume_below.is_some()
+    }
+}
+
+impl RespServer {
+    /// Evicts some keys if the node is above `maxmemory`, and lets waiting writers continue.
+    pub(in crate::resp_server) fn evict<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        self.eviction.has_work = cx.shard.evict_excess(EVICTIONS_PER_TURN, cx.now);
+        let used = cx.shard.eviction_backlog();
+        match (self.eviction.resume_below, used) {
+            (None, _) => self.eviction.resume_below = used,
+            (Some(threshold), Some(used)) if used >= threshold => {}
+            (Some(_), _) => {
+                self.eviction.resume_below = used;
+                self.resume_writers(cx);
+            }
+        }
+    }
+}

@@ -1,0 +1,377 @@
+//! Executes a batch: phases of prefetching, then each command in the order of arrival.
+
+#![forbid(unsafe_code)]
+
+pub(super) mod batch;
+pub(super) mod eviction;
+pub(super) mod node_view;
+pub(super) mod pause;
+pub(super) mod scripts;
+pub(super) mod slots;
+pub(super) mod throttle;
+
+use shards::command::{CommandSpec, ConnStats, Flow, Group, STEP_ENTRIES, Shard, dispatch};
+use shards::effects::Slow;
+
+use super::RespServer;
+use super::blocking::blocked::WaitEnd;
+use super::conn::{Conn, Gate, Reason};
+use super::cross_shard::in_flight::QueuedRequest;
+use crate::driver::{ConnKey, Driver};
+use crate::shard::Context;
+use batch::{Batch, BatchEntry, CHUNK, Fault};
+use node_view::traffic;
+
+fn chunk_of(queue: &mut [BatchEntry], n: usize) -> &mut [BatchEntry] {
+    let end = queue.len().min((n + 1) * CHUNK);
+    &mut queue[n * CHUNK..end]
+}
+
+/// Whether a key belongs to this shard, and so is worth prefetching.
+#[inline]
+fn is_here(shard: &Shard, entry: &BatchEntry) -> bool {
+    entry.home(shard.partition) == shard.id
+}
+
+/// Steps of incremental operations per turn: about 200 us.
+const LONG_STEPS: usize = 8;
+
+impl RespServer {
+    /// Executes the current batch and clears it.
+    pub(super) fn run_batch<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        if self.batch.entries.is_empty() && self.batch.from_unread.is_empty() {
+            return;
+        }
+        self.look_for_pause(cx); // another shard may have started a pause
+        self.refresh_hooks(cx);
+        let spare = self.spare_batch.take().unwrap_or_default();
+        let mut batch = std::mem::replace(&mut self.batch, spare);
+        if !batch.large_requests.is_empty() {
+            for large in batch.large_requests.drain(..) {
+                cx.shard.log_slow(Slow::Command(Box::new(large)));
+            }
+        }
+        let mut queue = std::mem::take(&mut batch.entries);
+        if queue.len() > 1 {
+            self.execute_chunks(cx, &batch, &mut queue);
+        } else {
+            // Prefetching gains nothing for a single request.
+            self.execute_until(cx, &batch, &queue, 0, queue.len());
+        }
+        batch.entries = queue;
+        for key in &batch.from_unread {
+            self.forget_executed(*key);
+        }
+        self.requests += batch.entries.len() as u64;
+        self.stats.batches.add(1);
+        batch.clear();
+        self.spare_batch = Some(std::mem::replace(&mut self.batch, batch));
+        self.advance(cx);
+    }
+
+    /// Executes a batch as a three-stage pipeline: while one chunk runs, the entries of the next
+    /// and the index lines of the one after that are prefetched.
+    fn execute_chunks<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        batch: &Batch,
+        queue: &mut [BatchEntry],
+    ) {
+        let chunks = queue.len().div_ceil(CHUNK);
+        let mut at = 0;
+        for n in 0..chunks + 2 {
+            if n < chunks {
+                self.prefetch_index(cx, chunk_of(queue, n));
+            }
+            if (1..=chunks).contains(&n) {
+                self.prefetch_entries(cx, chunk_of(queue, n - 1));
+            }
+            if n >= 2 {
+                let end = queue.len().min((n - 1) * CHUNK);
+                at = self.execute_until(cx, batch, queue, at, end);
+            }
+        }
+    }
+
+    /// Executes the requests from `at` to `end`, or slightly beyond. Returns the next index.
+    fn execute_until<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        batch: &Batch,
+        queue: &[BatchEntry],
+        mut at: usize,
+        end: usize,
+    ) -> usize {
+        while at < end {
+            at += match self.cross {
+                None => self.execute_here(cx, batch, &queue[at..end]),
+                // May run past `end`: remote requests need no prefetch.
+                Some(_) => self.execute_anywhere(cx, batch, &queue[at..], end - at),
+            };
+            self.apply_effects(cx);
+        }
+        at
+    }
+
+    fn prefetch_index<D: Driver>(&self, cx: &Context<'_, D>, chunk: &[BatchEntry]) {
+        let alone = self.cross.is_none();
+        for entry in chunk.iter().filter(|q| q.key != 0 && (alone || is_here(cx.shard, q))) {
+            if self.is_limit(entry) {
+                cx.shard.limiter.prefetch_entry(entry.at);
+            } else {
+                cx.shard.store.prefetch_line(entry.db, entry.at);
+            }
+        }
+    }
+
+    fn prefetch_entries<D: Driver>(&self, cx: &Context<'_, D>, chunk: &mut [BatchEntry]) {
+        let alone = self.cross.is_none();
+        for entry in chunk.iter_mut().filter(|q| q.key != 0 && (alone || is_here(cx.shard, q))) {
+            if self.is_limit(entry) {
+                cx.shard.limiter.prefetch_bucket(entry.at);
+            } else {
+                entry.hint = cx.shard.store.prefetch_entry(entry.db, entry.at);
+            }
+        }
+    }
+
+    /// Whether a request addresses a rate-limit bucket instead of a key.
+    #[inline]
+    fn is_limit(&self, entry: &BatchEntry) -> bool {
+        match (entry.spec, self.throttle) {
+            (Some(spec), Some(throttle)) => std::ptr::eq(spec, throttle),
+            _ => false,
+        }
+    }
+
+    /// Drops the unread bytes whose requests have been executed.
+    fn forget_executed(&mut self, key: ConnKey) {
+        let Some(conn) = self.conns.get(key) else { return };
+        let consumed = std::mem::take(&mut conn.consumed);
+        conn.input.compact(consumed);
+        if conn.input.unread.is_empty() {
+            let buffer = std::mem::take(&mut conn.input.unread);
+            self.pool.put(buffer);
+        }
+    }
+
+    /// Takes a connection out of the table, unless it is closing, and gives it a reply buffer.
+    #[inline]
+    fn take_client(&mut self, key: ConnKey) -> Option<Box<Conn>> {
+        let mut conn = self.conns.take_if(key, |conn| conn.closing.is_none())?;
+        if conn.reply.bytes.capacity() == 0 {
+            conn.reply.bytes = self.pool.take();
+        }
+        Some(conn)
+    }
+
+    /// Executes one client's leading requests on a single-shard node, stopping after any that
+    /// affects other clients. Returns how many were executed.
+    fn execute_here<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        batch: &Batch,
+        entries: &[BatchEntry],
+    ) -> usize {
+        let number = entries[0].origin;
+        let origin = &batch.origins[number as usize];
+        let Some(mut conn) = self.take_client(origin.conn) else { return 1 };
+        let bytes = batch.bytes(origin.source, cx.driver, &conn.input.unread);
+        let mut done = 0;
+        for entry in entries.iter().take_while(|entry| entry.origin == number) {
+            done += 1;
+            if entry.fault != 0 {
+                self.meet_fault(&mut conn, batch, entry);
+                break;
+            }
+            let spec = entry.spec;
+            // Only these commands read the connection's statistics.
+            let looks =
+                spec.is_some_and(|spec| matches!(spec.group, Group::Server | Group::Connection));
+            let own = if looks { traffic(&conn, cx.driver) } else { ConnStats::default() };
+            let args = batch.args(entry, bytes);
+            let mut view = self.node.view(&self.conns, &*cx.driver, own);
+            let (session, reply) = (&mut conn.session, &mut conn.reply);
+            let flow = dispatch(cx.shard, session, &mut view, spec, &args, cx.now, reply);
+            if !matches!((&flow, &conn.gate), (Flow::Done, Gate::Open)) {
+                self.apply_flow(cx, &mut conn, spec, flow);
+                break;
+            }
+            if cx.shard.collect_effects() {
+                break;
+            }
+        }
+        conn.send.enlist(origin.conn, &mut self.dirty);
+        self.put_back(cx, conn);
+        done
+    }
+
+    /// Executes or forwards one client's leading requests on a multi-shard node. Returns how many
+    /// were taken: at most `most`, unless they form a pipeline operation.
+    fn execute_anywhere<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        batch: &Batch,
+        entries: &[BatchEntry],
+        most: usize,
+    ) -> usize {
+        if self.execute_if_remote(cx, batch, &entries[0]) {
+            return 1;
+        }
+        let number = entries[0].origin;
+        let key = batch.origins[number as usize].conn;
+        let Some(mut conn) = self.take_client(key) else { return 1 };
+        // Moved out of the connection, since the requests may borrow from this buffer.
+        let unread = std::mem::take(&mut conn.input.unread);
+        let (mut done, mut last) = (0, None);
+        while done < most && entries[done].origin == number && entries[done].fault == 0 {
+            let pipelined = self.pipeline_received(cx, &mut conn, &unread, batch, &entries[done..]);
+            if pipelined > 0 {
+                done += pipelined;
+                break;
+            }
+            let entry = &entries[done];
+            let routed = self.route(cx, &mut conn, &unread, batch, entry);
+            done += 1;
+            if !routed.goes_on() || !conn.gate.is_open() || cx.shard.collect_effects() {
+                last = Some((entry.spec, routed));
+                break;
+            }
+        }
+        conn.input.unread = unread;
+        if let Some((spec, routed)) = last {
+            self.after_route(cx, &mut conn, spec, routed);
+        } else if done == 0 {
+            self.meet_fault(&mut conn, batch, &entries[0]);
+            done = 1;
+        }
+        conn.send.enlist(key, &mut self.dirty);
+        self.put_back(cx, conn);
+        done
+    }
+
+    /// Handles a fatal input error, after the connection's earlier requests have completed.
+    fn meet_fault(&mut self, conn: &mut Conn, batch: &Batch, entry: &BatchEntry) {
+        let fault = &batch.faults[entry.fault as usize - 1];
+        if conn.is_blocked() || !conn.in_flight.is_empty() {
+            conn.queued.push_back(QueuedRequest::Fault(fault.clone()));
+        } else {
+            self.fault(conn, fault);
+        }
+    }
+
+    /// Replies with a fatal input error and starts closing the connection.
+    pub(super) fn fault(&mut self, conn: &mut Conn, fault: &Fault) {
+        conn.reply.error(fault.text().as_bytes());
+        conn.closing = Some(fault.reason());
+    }
+
+    /// Applies a command's [`Flow`] to its connection.
+    pub(super) fn apply_flow<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        conn: &mut Conn,
+        spec: Option<&'static CommandSpec>,
+        flow: Flow,
+    ) {
+        let was_barrier = matches!(conn.gate, Gate::Barrier);
+        match flow {
+            Flow::Done if was_barrier => {
+                conn.gate = Gate::Open;
+                self.parse_later(conn);
+            }
+            Flow::Done => {}
+            Flow::Close => {
+                let quits = spec.is_some_and(|spec| spec.name == "quit");
+                conn.closing = Some(if quits { Reason::Quit } else { Reason::Killed });
+                // The socket may linger, but other clients must see this one as gone.
+                shards::command::leave(cx.shard, &mut conn.session);
+            }
+            Flow::Pending(op) => {
+                conn.gate = Gate::Long(Box::new(op));
+                self.long.push_back(conn.key);
+            }
+            Flow::Blocked => self.block(cx, conn),
+            Flow::Export(framing) => self.export(cx, conn, spec, framing),
+            Flow::Paused => {
+                self.follow_pause(cx);
+                self.apply_flow(cx, conn, spec, Flow::Done);
+            }
+        }
+    }
+
+    /// Schedules a connection with unread input for parsing.
+    pub(super) fn parse_later(&mut self, conn: &mut Conn) {
+        conn.parse_later(&mut self.waiting);
+    }
+
+    /// Runs one step of up to `LONG_STEPS` incremental operations, round-robin.
+    pub(super) fn step_long<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        for _ in 0..self.long.len().min(LONG_STEPS) {
+            let Some(key) = self.long.pop_front() else { return };
+            let Some(mut conn) = self.conns.take(key) else { continue };
+            if conn.closing.is_none()
+                && let Gate::Long(op) = &mut conn.gate
+            {
+                if conn.ended {
+                    op.stop_waiting(cx.now);
+                }
+                let out = conn.order.buffer(&mut conn.reply);
+                let (began, mark) = (cx.driver.monotonic(), out.mark());
+                let done = op.step(cx.shard, cx.now, STEP_ENTRIES, out);
+                let encoded = out.len_since(mark);
+                if let Some(underway) = &mut conn.session.underway {
+                    underway.took.0 += cx.driver.monotonic().since(began).0;
+                }
+                if done {
+                    if let (Some(slow), Some(spec)) =
+                        (conn.session.underway.take(), conn.session.last_command)
+                    {
+                        cx.shard.end_call(spec, slow.took, encoded, || *slow);
+                    }
+                    self.reopen(&mut conn);
+                    conn.send.enlist(key, &mut self.dirty);
+                } else {
+                    self.long.push_back(key);
+                }
+            }
+            self.conns.put(conn);
+        }
+    }
+
+    /// Applies the last command's effects on other clients.
+    #[inline]
+    pub(super) fn apply_effects<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        if cx.shard.collect_effects() {
+            self.carry_out_effects(cx);
+        }
+    }
+
+    fn carry_out_effects<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        self.close_killed(cx);
+        self.unblock_some(cx);
+        self.send_publications(cx);
+        self.serve_blocked(cx, None);
+        self.send_notices(cx);
+    }
+
+    fn unblock_some<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        for (client, error) in std::mem::take(&mut cx.shard.effects.unblock) {
+            let conn = self.conns.iter().find(|conn| conn.session.id == client);
+            let Some((key, place)) = conn.map(|conn| (conn.key, conn.waits_at())) else { continue };
+            let end = if error { WaitEnd::Unblocked } else { WaitEnd::TimeUp };
+            self.unblock(cx, key, place, end);
+        }
+    }
+
+    fn close_killed<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        if cx.shard.effects.close.is_empty() {
+            return; // avoids scanning all connections
+        }
+        let killed = std::mem::take(&mut cx.shard.effects.close);
+        let doomed = self.conns.iter().filter(|conn| killed.contains(&conn.session.id));
+        for key in doomed.map(|conn| conn.key).collect::<Vec<_>>() {
+            self.close(cx, key, Reason::Killed);
+        }
+    }
+}

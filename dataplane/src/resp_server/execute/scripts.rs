@@ -1,0 +1,208 @@
+//! Scripts that run for longer than one turn.
+//!
+//! Such a script on this shard's keys is resumed each turn, whichever shard serves its client.
+//! Meanwhile it locks its slots, or all slots if it may touch any key, and commands for other keys
+//! continue. Its changes form one journal batch when it ends. After `busy-reply-threshold`,
+//! commands for its slots get BUSY instead of waiting.
+//!
+//! ```text
+//! yields -> takes its locks -> resumes each turn -> replies, releases its locks
+//! ```
+
+#![forbid(unsafe_code)]
+
+use shards::blocking::BlockedCommand;
+use shards::command::{ConnStats, each_slot, is_function_call, needs_whole_shard, resume_script};
+use shards::ids::ClientId;
+
+use shards::lock_table::{LockRequest, OpId, SlotSet};
+use shards::multi_shard::TaskAnswer;
+use shards::reply::Reply;
+use shards::script::ScriptRun;
+use shards::slow_log::{ShownArgs, SlowCommand};
+use shards::time::{Nanos, Now};
+
+use crate::driver::Driver;
+use crate::resp_server::cross_shard::in_flight::{
+    BusyScript, CrossShard, busy_error, is_busy_with,
+};
+use crate::resp_server::cross_shard::lock_queue::RemoteConn;
+use crate::resp_server::output::pubsub::number_of;
+use crate::resp_server::{Message, RespServer};
+use crate::shard::Context;
+use crate::shard::message::{self, ReplyTo};
+
+/// A script between two of its turns.
+pub(in crate::resp_server) struct RunningScript {
+    client: RemoteConn,
+    reply_to: ReplyTo,
+    command: Box<BlockedCommand>,
+    run: ScriptRun,
+    /// The ID under which the script holds its locks.
+    op: OpId,
+    slots: Option<LockRequest>,
+    /// When the script began. Its commands see this wall clock in every turn.
+    since: Now,
+    busy: bool,
+}
+
+impl RespServer {
+    /// Suspends a script that has used up its turn, and locks its slots.
+    pub(in crate::resp_server) fn keep_script<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        client: RemoteConn,
+        reply_to: ReplyTo,
+        mut command: Box<BlockedCommand>,
+    ) {
+        let Some((run, recorded)) = command.script.take() else { return };
+        // A single-shard node creates its lock table on demand.
+        let (me, now) = (cx.shard.id, cx.now);
+        let cross = self.cross.get_or_insert_with(|| CrossShard::new(me, now));
+        let op = cross.next_op();
+        let (spec, args) = (command.spec, command.args.as_args());
+        let session = &mut self.blocked.session;
+        session.impersonate(ClientId(0), command.protocol, command.db, command.no_touch);
+        let slots = if needs_whole_shard(cx.shard, session, spec, &args) {
+            Some(LockRequest::All)
+        } else {
+            let mut slots = Vec::new();
+            each_slot(session, spec, &args, &mut |slot| slots.push(slot));
+            SlotSet::new(slots).map(LockRequest::Slots)
+        };
+        if let Some(slots) = slots.clone() {
+            cross.home.seize(op, slots.clone());
+            cx.shard.store.pins.pin(op, slots.clone(), now.unix_ms());
+            if let (Some(recorder), Some(mark)) = (&mut cx.shard.store.recorder, recorded) {
+                recorder.hold_since(mark, op, slots);
+            }
+        }
+        self.stats.long_scripts.add(1);
+        let (since, busy) = (now, false);
+        let script = RunningScript { client, reply_to, command, run, op, slots, since, busy };
+        self.scripts.push_back(script);
+    }
+
+    /// Whether a script continues in later turns.
+    pub(crate) fn runs_script(&self) -> bool {
+        !self.scripts.is_empty()
+            || self.cross.as_ref().is_some_and(|it| !it.scripts.is_empty() || !it.busy.is_empty())
+    }
+
+    /// Whether `op` is the lock of a suspended script, which releases it when it ends.
+    pub(in crate::resp_server) fn is_script(&self, op: OpId) -> bool {
+        self.scripts.iter().any(|script| script.op == op)
+    }
+
+    /// Resumes each suspended script for one turn.
+    pub(in crate::resp_server) fn step_scripts<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        for _ in 0..self.scripts.len() {
+            let Some(mut script) = self.scripts.pop_front() else { return };
+            let command = &script.command;
+            let session = &mut self.blocked.session;
+            session.impersonate(ClientId(0), command.protocol, command.db, command.no_touch);
+            session.mode = command.mode;
+            let mut node = self.node.view(&self.conns, &*cx.driver, ConnStats::default());
+            let began = cx.driver.monotonic();
+            let now = Now { mono: cx.now.mono, ..script.since };
+            let done = resume_script(cx.shard, session, &mut node, &mut script.run, now);
+            script.command.spent.0 += cx.driver.monotonic().since(began).0;
+            if done {
+                self.end_script(cx, script);
+            } else {
+                self.note_busy(cx, &mut script);
+                self.scripts.push_back(script);
+            }
+            self.apply_effects(cx);
+        }
+        self.note_busy_operations(cx);
+        self.refuse_waiting(cx);
+    }
+
+    fn note_busy<D: Driver>(&mut self, cx: &Context<'_, D>, script: &mut RunningScript) {
+        let threshold = cx.shard.settings.busy_reply_threshold.saturating_mul(1_000_000);
+        let late = threshold > 0 && cx.now.mono.since(script.since.mono).0 > threshold;
+        if late && !std::mem::replace(&mut script.busy, true) {
+            let (op, is_function) = (script.op, is_function_call(script.command.spec));
+            if let (Some(cross), Some(slots)) = (&mut self.cross, script.slots.clone()) {
+                cross.busy.push(BusyScript { op, slots, is_function });
+            }
+        }
+    }
+
+    /// Replies BUSY to the commands and tasks that wait for a busy script's slots.
+    fn refuse_waiting<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        while let Some(CrossShard { home, lock_queue, busy, .. }) = &mut self.cross
+            && !busy.is_empty()
+            && let Some((client, waiting, granted)) =
+                lock_queue.withdraw(home, |slot| is_busy_with(busy, slot))
+        {
+            let mut reply = Reply::new(waiting.protocol);
+            reply.error(busy_error(busy).as_bytes());
+            self.answer_blocked(cx, client, waiting.reply_to, reply);
+            self.run_line(cx, client, None, &[]);
+            self.run_granted(cx, granted.into_iter().rev().collect(), None);
+        }
+        while let Some(CrossShard { home, busy, .. }) = &mut self.cross
+            && !busy.is_empty()
+            && let Some((task, granted)) = home.refuse(|slot| is_busy_with(busy, slot))
+        {
+            self.answer_task(cx, task.op, TaskAnswer::busy());
+            self.run_granted(cx, granted.into_iter().rev().collect(), None);
+        }
+    }
+
+    /// Notifies the locked shards when a local multi-shard script exceeds `busy-reply-threshold`.
+    fn note_busy_operations<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        let Some(CrossShard { scripts, operations, busy, .. }) = &mut self.cross else { return };
+        let threshold = cx.shard.settings.busy_reply_threshold.saturating_mul(1_000_000);
+        let is_late = |since: Nanos| threshold > 0 && cx.now.mono.since(since).0 > threshold;
+        if !scripts.first().is_some_and(|(_, since)| is_late(*since)) {
+            return;
+        }
+        let mut late = Vec::new();
+        scripts.retain(|(number, since)| {
+            let Some(begun) = operations.get(number) else { return false };
+            let held = begun.operation.held_by_script();
+            if is_late(*since) && !held.is_empty() {
+                let is_function = begun.operation.commands().any(is_function_call);
+                late.push((begun.operation.id(), held.to_vec(), is_function));
+                return false;
+            }
+            true
+        });
+        for (op, locks, is_function) in late {
+            for (shard, slots) in locks {
+                if shard == cx.shard.id {
+                    busy.push(BusyScript { op, slots, is_function });
+                } else if let Some(mesh) = &mut cx.mesh {
+                    let busy = Message::Busy { op, slots, is_function };
+                    mesh.post(shard, message::Message::Resp(busy));
+                }
+            }
+        }
+    }
+
+    fn end_script<D: Driver>(&mut self, cx: &mut Context<'_, D>, script: RunningScript) {
+        let RunningScript { client, reply_to, command, run, op, .. } = script;
+        self.cross.iter_mut().for_each(|cross| cross.busy.retain(|script| script.op != op));
+        let mut reply = Reply::new(command.protocol);
+        run.finish(&mut reply);
+        self.blocked.session.stands_for = Some((client.shard, number_of(client.conn)));
+        let session = &self.blocked.session;
+        cx.shard.end_call(command.spec, command.spent, reply.len(), || {
+            let args = ShownArgs::of(command.spec, &command.args.as_args());
+            SlowCommand::new(session, args, command.spent, cx.now.unix_seconds())
+        });
+        cx.shard.count_errors_of_scripts();
+        if reply.bytes.starts_with(b"-") {
+            cx.shard.stats.failed_calls.of(command.spec).add(1);
+        }
+        if let Some(recorder) = &mut cx.shard.store.recorder {
+            recorder.release(op);
+        }
+        cx.shard.store.pins.unpin(op);
+        self.answer_blocked(cx, client, reply_to, reply);
+        self.release_lock(cx, op);
+    }
+}

@@ -1,0 +1,141 @@
+//! Clients while slots change their owner: commands are held, drained, and then redirected.
+//!
+//! A shard reaches a plan in two steps. It waits for the operations that its clients began earlier.
+//! Then it locks the slots for a moment, so that no script or transaction is halfway through them.
+
+#![forbid(unsafe_code)]
+
+use std::sync::Arc;
+
+use shards::lock_table::{OpId, SlotSet};
+use shards::replication::{ClusterTopology, SlotPlan};
+use shards::stripes::StripeSet;
+
+use crate::driver::{ConnKey, Driver};
+use crate::resp_server::RespServer;
+use crate::resp_server::conn::Reason;
+use crate::resp_server::cross_shard::in_flight::CrossShard;
+use crate::shard::Context;
+
+/// This shard's progress towards the latest [`SlotPlan`].
+#[derive(Default)]
+pub(in crate::resp_server) struct SlotChange {
+    /// A copy of the shard's topology, for rewriting redirects in remote replies.
+    pub(in crate::resp_server) topology: Option<Arc<ClusterTopology>>,
+    /// The slots that were admitted or held at the last routing change.
+    kept: StripeSet,
+    generation: u64,
+    plan: SlotPlan,
+    /// Operations with lower numbers began before the plan.
+    first_new_operation: u64,
+    /// The request for the plan's lock, while it waits.
+    lock: Option<OpId>,
+    /// Requests of earlier plans, which are released when they are granted.
+    outdated_locks: Vec<OpId>,
+    is_reached: bool,
+}
+
+impl RespServer {
+    /// The shard's routing has changed.
+    pub(crate) fn routing_changed<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        let routing = cx.shard.routing.as_ref();
+        self.slots.topology = routing.map(|routing| routing.topology.clone());
+        let (admitted, held) =
+            routing.map_or((StripeSet::ALL, StripeSet::EMPTY), |it| (it.admitted, it.held));
+        if !held.is_empty() {
+            // Held commands wait as on a node of several shards.
+            self.cross.get_or_insert_with(|| CrossShard::new(cx.shard.id, cx.now));
+        }
+        if let Some(cross) = &mut self.cross {
+            for conn in self.conns.iter_mut().filter(|conn| conn.postponed) {
+                conn.make_runnable(&mut cross.runnable);
+            }
+        }
+        let lost = std::mem::replace(&mut self.slots.kept, admitted | held) - (admitted | held);
+        if lost.is_empty() {
+            return;
+        }
+        cx.shard.invalidate_client_caches();
+        for conn in self.conns.iter_mut() {
+            if cx.shard.end_moved_subscriptions(&mut conn.session, &mut conn.reply) {
+                conn.send.enlist(conn.key, &mut self.dirty);
+            }
+        }
+    }
+
+    /// Takes the next step towards a plan; `true` when this shard has reached it.
+    pub(crate) fn follow_slot_plan<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        generation: u64,
+        plan: SlotPlan,
+    ) -> bool {
+        if std::mem::replace(&mut self.slots.generation, generation) != generation {
+            self.begin_slot_plan(cx, plan);
+        }
+        if self.slots.is_reached || self.slots.lock.is_some() {
+            return self.slots.is_reached;
+        }
+        let executed = cx.shard.routing.as_ref().map_or(StripeSet::ALL, |routing| routing.executed);
+        let locked = plan.held | (executed - plan.executed);
+        if let Some(cross) = self.cross.as_mut().filter(|_| !locked.is_empty()) {
+            if cross.operations.keys().next().is_some_and(|op| *op < self.slots.first_new_operation)
+            {
+                return false;
+            }
+            let slots = locked.slots(&cx.shard.partition.slots(cx.shard.id)).collect();
+            if let Some(slots) = SlotSet::new(slots).filter(|_| !cross.home.is_idle()) {
+                let op = cross.next_op();
+                if !cross.home.lock(op, slots) {
+                    self.slots.lock = Some(op);
+                    return false;
+                }
+                cross.home.release(op);
+            }
+        }
+        self.reach_slot_plan(cx);
+        true
+    }
+
+    fn begin_slot_plan<D: Driver>(&mut self, cx: &mut Context<'_, D>, plan: SlotPlan) {
+        let change = &mut self.slots;
+        change.outdated_locks.extend(change.lock.take());
+        change.first_new_operation = self.cross.as_ref().map_or(0, |cross| cross.next_operation);
+        (change.plan, change.is_reached) = (plan, false);
+        // These commands blocked before the cache was sharded, and would be retried without
+        // admission.
+        let across = self
+            .cross
+            .iter()
+            .filter(|_| cx.shard.is_sharded())
+            .flat_map(|cross| cross.waits.keys());
+        for key in across.copied().collect::<Vec<ConnKey>>() {
+            self.close(cx, key, Reason::Failover);
+        }
+    }
+
+    /// Handles a granted lock, if it is that of a plan. The caller releases it.
+    pub(in crate::resp_server) fn slot_lock_granted<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        op: OpId,
+    ) -> bool {
+        if self.slots.lock.take_if(|lock| *lock == op).is_some() {
+            self.reach_slot_plan(cx);
+            return true;
+        }
+        self.slots.outdated_locks.extract_if(.., |lock| *lock == op).count() > 0
+    }
+
+    fn reach_slot_plan<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        self.slots.is_reached = true;
+        let (executed, Some(routing)) = (self.slots.plan.executed, &mut cx.shard.routing) else {
+            return;
+        };
+        let lost = std::mem::replace(&mut routing.executed, executed) - executed;
+        cx.shard.store.hide(StripeSet::ALL - executed);
+        if !lost.is_empty() {
+            self.redirect_blocked(cx);
+        }
+    }
+}

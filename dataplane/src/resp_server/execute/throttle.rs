@@ -1,0 +1,51 @@
+//! CL.THROTTLE commands that wait for the limit service.
+
+#![forbid(unsafe_code)]
+
+use std::collections::HashMap;
+
+use shards::blocking::BlockedCommand;
+use shards::command::{throttle_cost, throttle_reply};
+use shards::limit::managed::{Operation, Outcome, Waiter};
+use shards::reply::{Protocol, Reply};
+
+use crate::driver::Driver;
+use crate::resp_server::RespServer;
+use crate::resp_server::cross_shard::lock_queue::RemoteConn;
+use crate::shard::Context;
+use crate::shard::message::ReplyTo;
+
+#[derive(Default)]
+pub(in crate::resp_server) struct PendingThrottles {
+    waiting: HashMap<u64, (RemoteConn, ReplyTo, Protocol)>,
+    last_id: u64,
+}
+
+impl RespServer {
+    pub(in crate::resp_server) fn submit_throttle<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        client: RemoteConn,
+        reply_to: ReplyTo,
+        command: &BlockedCommand,
+    ) {
+        let (pending, args) = (&mut self.pending_throttles, command.args.as_args());
+        pending.last_id += 1;
+        pending.waiting.insert(pending.last_id, (client, reply_to, command.protocol));
+        let take = Operation::Take { cost: throttle_cost(&args), lease: 0 };
+        cx.shard.limiter.submit(args.at(1), take, Waiter::Resp(pending.last_id));
+    }
+
+    pub(crate) fn throttle_decided<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        id: u64,
+        outcome: &Outcome,
+    ) {
+        if let Some((client, reply_to, protocol)) = self.pending_throttles.waiting.remove(&id) {
+            let mut reply = Reply::new(protocol);
+            throttle_reply(outcome, &mut reply);
+            self.answer_blocked(cx, client, reply_to, reply);
+        }
+    }
+}

@@ -1,0 +1,170 @@
+//! A connection's unexecuted input: unread bytes and the incomplete request.
+//!
+//! Requests that arrive complete are parsed in the receive buffer and never copied here. A large
+//! bulk string is received directly into the memory that will hold the value.
+
+#![forbid(unsafe_code)]
+
+use std::mem::MaybeUninit;
+
+use shards::command::Span;
+use shards::store::{Blob, BlobBuilder, BlobSource};
+
+use super::backlog::Backlog;
+use crate::conn::{Pool, ReceivePath};
+use crate::driver::{ConnKey, Driver};
+use crate::resp::Parser;
+
+/// The buffered input and parser state of a connection.
+#[derive(Default)]
+pub(in crate::resp_server) struct Input {
+    pub(in crate::resp_server) parser: Parser,
+    /// Arguments of the incomplete request, as spans into `unread`.
+    pub(in crate::resp_server) spans: Vec<Span>,
+    /// Buffered input, starting at the first unexecuted byte.
+    pub(in crate::resp_server) unread: Vec<u8>,
+    /// Large arguments of the incomplete request, with their argument indexes.
+    pub(in crate::resp_server) blobs: Vec<(u32, Blob)>,
+    /// The large argument that is being received.
+    pub(in crate::resp_server) large: Option<Box<Large>>,
+    /// Received bytes that follow all other input, and that the parser has not seen.
+    pub(in crate::resp_server) backlog: Backlog,
+    pub(in crate::resp_server) path: ReceivePath,
+}
+
+/// A large bulk string that is being received.
+pub(in crate::resp_server) struct Large {
+    builder: BlobBuilder,
+    len: usize,
+    /// Bytes of the bulk still to come.
+    missing: usize,
+    /// Bytes of the trailing CRLF still to come.
+    line_end: usize,
+    /// Whether the terminator received so far matches CRLF.
+    ends_well: bool,
+}
+
+const LINE_END: &[u8] = b"\r\n";
+
+impl Large {
+    pub(in crate::resp_server) fn new(len: usize, source: &BlobSource) -> Option<Self> {
+        let builder = source.builder(len).ok()?;
+        Some(Self { builder, len, missing: len, line_end: LINE_END.len(), ends_well: true })
+    }
+
+    /// Consumes the part of `bytes` that belongs to this bulk string, and returns the rest.
+    pub(in crate::resp_server) fn take<'a>(&mut self, bytes: &'a [u8]) -> &'a [u8] {
+        let (own, rest) = bytes.split_at(self.missing.min(bytes.len()));
+        self.builder.extend(own);
+        self.missing -= own.len();
+        let line_end = if self.missing == 0 { self.line_end.min(rest.len()) } else { 0 };
+        let expected = &LINE_END[LINE_END.len() - self.line_end..][..line_end];
+        self.ends_well &= rest[..line_end] == *expected;
+        self.line_end -= line_end;
+        &rest[line_end..]
+    }
+
+    /// Reads available bytes of the bulk string and its CRLF directly from the socket. Returns
+    /// their number.
+    pub(in crate::resp_server) fn read_from(
+        &mut self,
+        driver: &mut impl Driver,
+        key: ConnKey,
+    ) -> usize {
+        let mut len = 0;
+        if self.missing > 0 {
+            len = self.builder.extend_with(self.missing, |memory| driver.read_into(key, memory));
+            self.missing -= len;
+        }
+        if self.missing == 0 {
+            let mut memory = [MaybeUninit::uninit(); LINE_END.len()];
+            let line_end = driver.read_into(key, &mut memory[..self.line_end]);
+            len += line_end.len();
+            self.take(line_end);
+        }
+        len
+    }
+
+    /// Bytes of the bulk that are still to come.
+    pub(in crate::resp_server) fn missing(&self) -> usize {
+        self.missing
+    }
+
+    /// Bytes of the bulk string received so far.
+    pub(in crate::resp_server) fn taken(&self) -> usize {
+        self.len - self.missing
+    }
+
+    pub(in crate::resp_server) fn is_whole(&self) -> bool {
+        self.missing == 0 && self.line_end == 0
+    }
+
+    /// Whether the bulk string was terminated by CRLF.
+    pub(in crate::resp_server) fn ends_well(&self) -> bool {
+        self.ends_well
+    }
+
+    pub(in crate::resp_server) fn finish(self) -> Blob {
+        self.builder.freeze()
+    }
+}
+
+impl Input {
+    /// Whether no input is buffered, so that the next byte starts a request.
+    pub(in crate::resp_server) fn is_empty(&self) -> bool {
+        self.unread.is_empty() && self.large.is_none() && self.backlog.is_empty()
+    }
+
+    /// Bytes that wait to be parsed or executed, without long bulks.
+    pub(in crate::resp_server) fn buffered(&self) -> usize {
+        self.unread.len() + self.backlog.len()
+    }
+
+    /// Adds the next bytes of the stream. Returns `false` if all of them belong to a long bulk that is
+    /// still incomplete.
+    pub(in crate::resp_server) fn append(&mut self, pool: &mut Pool, mut bytes: &[u8]) -> bool {
+        if let Some(large) = &mut self.large {
+            bytes = large.take(bytes);
+            if !large.is_whole() {
+                return false;
+            }
+            self.large_done();
+        }
+        self.keep(pool, bytes);
+        true
+    }
+
+    /// Buffers bytes that cannot be parsed or executed yet.
+    pub(in crate::resp_server) fn keep(&mut self, pool: &mut Pool, bytes: &[u8]) {
+        if self.unread.capacity() == 0 {
+            self.unread = pool.take();
+        }
+        self.unread.extend_from_slice(bytes);
+    }
+
+    /// Memory used by the incomplete request and the unread bytes after it.
+    pub(in crate::resp_server) fn held(&self) -> usize {
+        let large = self.large.as_ref().map_or(0, |large| large.taken());
+        let blobs: usize = self.blobs.iter().map(|(_, blob)| blob.len()).sum();
+        self.unread.len() + self.spans.len() * size_of::<Span>() + blobs + large
+    }
+
+    /// Appends the completed large bulk string to the current request's arguments.
+    pub(in crate::resp_server) fn large_done(&mut self) {
+        if let Some(large) = self.large.take() {
+            let ends_well = large.ends_well();
+            self.blobs.push((self.spans.len() as u32, large.finish()));
+            self.spans.push(Span::ELSEWHERE);
+            self.parser.large_done(self.unread.len(), ends_well);
+        }
+    }
+
+    /// Drops the first `executed` bytes. No batched request may still reference `unread`.
+    pub(in crate::resp_server) fn compact(&mut self, executed: usize) {
+        if executed == 0 {
+            return;
+        }
+        self.unread.drain(..executed);
+        self.parser.rebase(executed, &mut self.spans);
+    }
+}

@@ -1,0 +1,247 @@
+//! From received bytes to requests in the batch.
+
+#![forbid(unsafe_code)]
+
+use shards::command::{Args, CommandSpec, Flags, Group, RequestPolicy, Shard, Span, large_request};
+use shards::settings::Settings;
+use shards::store::{BlobSource, EntryHint, KeyHash};
+
+use super::input_buffer::Large;
+use crate::conn::Pool;
+use crate::driver::ConnKey;
+use crate::resp::{ParserLimits, Step};
+use crate::resp_server::conn::{Conn, Gate, Reason};
+use crate::resp_server::execute::batch::{Batch, BatchEntry, Fault, Source};
+
+/// Arguments from this length on are collected in the memory that will hold the value.
+const LARGE_BULK: u32 = 32 << 10;
+/// Most arguments of a request, as in Redis. `client-query-buffer-limit` bounds their memory.
+const MAX_ARGS: u32 = i32::MAX as u32;
+
+/// Parses the input of connections into the batch.
+pub(in crate::resp_server) struct RequestParser<'a> {
+    pub(in crate::resp_server) batch: &'a mut Batch,
+    pub(in crate::resp_server) blobs: &'a BlobSource,
+    pub(in crate::resp_server) pool: &'a mut Pool,
+    pub(in crate::resp_server) shard: &'a Shard,
+    /// Collects connections that write while the journal is behind. `None` if it is not behind.
+    pub(in crate::resp_server) awaiting_journal: Option<&'a mut Vec<ConnKey>>,
+}
+
+/// The reason parsing stopped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::resp_server) enum Parsed {
+    /// The input is exhausted, or the connection may not parse further.
+    All,
+    /// The batch is full; call again with the same bytes after it has been executed.
+    BatchFull,
+}
+
+fn limits(conn: &Conn, settings: &Settings) -> ParserLimits {
+    if conn.session.authenticated {
+        let bulk = settings.proto_max_bulk_len;
+        ParserLimits { args: MAX_ARGS, bulk, large: LARGE_BULK, unauthenticated: false }
+    } else {
+        ParserLimits::UNAUTHENTICATED
+    }
+}
+
+impl RequestParser<'_> {
+    /// Parses a receive buffer in place. The connection must have no unread input. Unparsed bytes
+    /// are copied to the connection.
+    pub(in crate::resp_server) fn fresh(
+        &mut self,
+        conn: &mut Conn,
+        bytes: &[u8],
+        source: Source,
+    ) -> Parsed {
+        let parsed = self.parse(conn, bytes, source);
+        if parsed == Parsed::All && conn.input.large.is_none() {
+            let start = std::mem::take(&mut conn.consumed);
+            if start < bytes.len() {
+                conn.input.keep(self.pool, &bytes[start..]);
+            }
+            conn.input.parser.rebase(start, &mut conn.input.spans);
+        }
+        parsed
+    }
+
+    /// Parses the connection's unread bytes.
+    pub(in crate::resp_server) fn unread(&mut self, conn: &mut Conn) -> Parsed {
+        let bytes = std::mem::take(&mut conn.input.unread);
+        let queued = self.batch.entries.len();
+        let parsed = self.parse(conn, &bytes, Source::Unread);
+        if conn.input.large.is_none() {
+            conn.input.unread = bytes;
+        } else {
+            // The parser has kept the request's head; requests before it are kept too.
+            let mut bytes = bytes;
+            bytes.truncate(conn.input.parser.position());
+            conn.input.unread = bytes;
+        }
+        if self.batch.entries.len() > queued || conn.consumed > 0 {
+            self.batch.from_unread.push(conn.key);
+        }
+        parsed
+    }
+
+    fn parse(&mut self, conn: &mut Conn, bytes: &[u8], source: Source) -> Parsed {
+        let limits = limits(conn, &self.shard.settings);
+        let origin = self.batch.origin(conn.key, source);
+        while conn.is_open() {
+            if self.batch.is_full() {
+                return Parsed::BatchFull;
+            }
+            let input = &mut conn.input;
+            if input.parser.is_at_end(bytes) {
+                return Parsed::All;
+            }
+            let first_span = self.batch.spans.len();
+            let short = input.parser.short_request(bytes, limits, &mut self.batch.spans);
+            if let Some(end) = short {
+                self.queue(conn, bytes, origin, first_span, end);
+                continue;
+            }
+            if input.spans.capacity() == 0 {
+                input.spans = self.batch.spare_spans.take();
+            }
+            match input.parser.any_request(bytes, limits, &mut input.spans) {
+                Ok(Step::Request { end }) => {
+                    self.batch.spans.append(&mut input.spans);
+                    self.batch.spare_spans.put(std::mem::take(&mut input.spans));
+                    self.queue(conn, bytes, origin, first_span, end);
+                }
+                Ok(Step::Unquoted { end, bytes, mut spans }) => {
+                    let number = self.batch.unquoted.len() as u32;
+                    let origin = self.batch.origin(conn.key, Source::Unquoted(number));
+                    self.batch.spans.append(&mut spans);
+                    self.queue(conn, &bytes, origin, first_span, end);
+                    self.batch.unquoted.push(bytes);
+                }
+                Ok(Step::Large { start, len }) => {
+                    if !self.large(conn, bytes, start, len, source) {
+                        return Parsed::All;
+                    }
+                }
+                Ok(Step::More) => return Parsed::All,
+                Err(fault) => self.batch.put_fault(conn, Fault::Protocol(fault), origin),
+            }
+        }
+        Parsed::All
+    }
+
+    /// Queues the request whose spans are those in the batch from `first_span` on; the next one
+    /// begins at `end`.
+    #[inline]
+    fn queue(&mut self, conn: &mut Conn, bytes: &[u8], origin: u32, first_span: usize, end: usize) {
+        let len = end - std::mem::replace(&mut conn.consumed, end);
+        let input = &mut conn.input;
+        let spans = &self.batch.spans[first_span..];
+        let Some(name) = spans.first().copied() else { return };
+        let slice = |span: Span| &bytes[span.start as usize..][..span.len as usize];
+        let named = name != Span::ELSEWHERE; // no command has a name that long
+        let spec = if named { self.batch.last_command.find(bytes, name) } else { None };
+        if spec.is_none() && name.len > 3 && is_http(slice(name)) {
+            conn.gate = Gate::Closed;
+            conn.closing = Some(Reason::Http);
+            return;
+        }
+        let first_key = spec.map_or(0, |spec| spec.keys.first) as usize;
+        let long = input.blobs.iter().any(|(n, _)| *n as usize == first_key);
+        let key = spans.get(first_key).filter(|_| first_key > 0 && !long);
+        let keyed = key.is_some();
+        let at = key.map_or(KeyHash::default(), |key| self.shard.hasher().hash(slice(*key)));
+        let may_wait_for_limit = spec
+            .is_some_and(|spec| spec.group == shards::command::Group::Limits)
+            && key.is_some_and(|key| self.shard.limiter.is_managed(slice(*key)));
+        let count = spans.len() as u32;
+        if len >= self.shard.large_request() || !input.blobs.is_empty() {
+            let args = Args::new(bytes, spans, &input.blobs);
+            let large = spec.and_then(|spec| large_request(self.shard, &conn.session, spec, &args));
+            self.batch.large_requests.extend(large);
+        }
+        if keyed {
+            self.shard.store.prefetch_head(conn.session.db, at);
+        }
+        let blobs = if input.blobs.is_empty() {
+            0
+        } else {
+            self.batch.blobs.push(std::mem::take(&mut input.blobs));
+            self.batch.blobs.len() as u32
+        };
+        if spec.is_some_and(|spec| spec.flags.has(Flags::INCREMENTAL))
+            || may_wait_for_limit
+            || !conn.session.authenticated
+        {
+            conn.gate = Gate::Barrier;
+        }
+        if let Some(waiting) = &mut self.awaiting_journal
+            && spec.is_some_and(changes_keys)
+        {
+            conn.awaits_journal = true;
+            waiting.push(conn.key);
+        }
+        self.batch.entries.push(BatchEntry {
+            spec,
+            at,
+            hint: EntryHint::default(),
+            origin,
+            first_span: first_span as u32,
+            spans: count,
+            blobs,
+            fault: 0,
+            key: if keyed { first_key as u8 } else { 0 },
+            db: conn.session.db,
+        });
+    }
+
+    /// Starts receiving a large argument. Returns `true` if it is already complete.
+    fn large(
+        &mut self,
+        conn: &mut Conn,
+        bytes: &[u8],
+        start: usize,
+        len: usize,
+        source: Source,
+    ) -> bool {
+        if (conn.input.held() + len) as u64 > self.shard.settings.client_query_buffer_limit {
+            let origin = self.batch.origin(conn.key, source);
+            self.batch.put_fault(conn, Fault::TooLong, origin);
+            return false;
+        }
+        let Some(mut large) = Large::new(len, self.blobs) else {
+            let origin = self.batch.origin(conn.key, source);
+            self.batch.put_fault(conn, Fault::OutOfMemory, origin);
+            return false;
+        };
+        let rest = large.take(&bytes[start..]);
+        let input = &mut conn.input;
+        if large.is_whole() {
+            let ends_well = large.ends_well();
+            input.blobs.push((input.spans.len() as u32, large.finish()));
+            input.spans.push(Span::ELSEWHERE);
+            input.parser.large_done(bytes.len() - rest.len(), ends_well);
+            return true;
+        }
+        input.large = Some(Box::new(large));
+        if matches!(source, Source::Loan(_)) {
+            let from = std::mem::take(&mut conn.consumed);
+            input.keep(self.pool, &bytes[from..start]);
+            input.parser.rebase(from, &mut input.spans);
+        }
+        false
+    }
+}
+
+/// Whether a command may write to the journal. Rate limits are not journaled.
+fn changes_keys(spec: &CommandSpec) -> bool {
+    let is_script =
+        spec.request_policy == RequestPolicy::Script && !spec.flags.has(Flags::READONLY);
+    is_script || spec.flags.has(Flags::WRITE) && spec.group != Group::Limits
+}
+
+/// Detects an HTTP request, by which a web page could make a browser send commands in the body
+/// (<https://valkey.io/topics/security/>).
+fn is_http(name: &[u8]) -> bool {
+    name.eq_ignore_ascii_case(b"post") || name.eq_ignore_ascii_case(b"host:")
+}

@@ -1,0 +1,238 @@
+//! Handles received bytes: parses them in place, executes full batches, and buffers input that must
+//! wait.
+
+#![forbid(unsafe_code)]
+
+use std::io;
+
+use super::backlog::UNREAD_CREDIT;
+use super::parse::{Parsed, RequestParser};
+use crate::driver::{ConnKey, Driver, RecvBuffer};
+use crate::resp_server::RespServer;
+use crate::resp_server::conn::Reason;
+use crate::resp_server::execute::batch::{self, Fault, Source};
+use crate::shard::Context;
+
+impl RespServer {
+    /// Handles a receive event of a client.
+    pub(crate) fn received<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+        loan: RecvBuffer,
+    ) -> io::Result<()> {
+        self.stats.receives.add(1);
+        if !cx.shard.partition.is_spread() {
+            self.check_placement(cx, key);
+        }
+        if loan.is_notification() {
+            return self.read_large_value(cx, key);
+        }
+        self.parse_buffer(cx, key, loan)?;
+        self.choose_receive_path(cx, key);
+        Ok(())
+    }
+
+    #[inline]
+    fn parse_buffer<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+        loan: RecvBuffer,
+    ) -> io::Result<()> {
+        self.stats.received_bytes.add(loan.len() as u64);
+        let behind = cx.is_journal_behind() || self.eviction.is_behind();
+        loop {
+            let Some(conn) = self.conns.get(key) else { return Ok(()) };
+            if conn.closing.is_some() {
+                return Ok(()); // nothing more is executed
+            }
+            conn.session.last_seen = cx.now;
+            let bytes = cx.driver.bytes(loan);
+            let fresh = conn.input.is_empty();
+            if conn.input.parser.position() == 0 || !fresh {
+                conn.received += bytes.len() as u64;
+            }
+            // If the batch filled up within this buffer, `fresh` must run again to keep its
+            // remainder.
+            let amid = conn.input.parser.position() > 0;
+            if !fresh || !conn.is_open() && !amid {
+                return self.more_unread(cx, key, loan);
+            }
+            let mut parser = RequestParser {
+                batch: &mut self.batch,
+                blobs: &self.blobs,
+                pool: &mut self.pool,
+                shard: cx.shard,
+                awaiting_journal: behind.then_some(&mut self.awaiting_journal),
+            };
+            if parser.fresh(conn, bytes, Source::Loan(loan)) == Parsed::All {
+                return if conn.closing.is_none() { Ok(()) } else { self.shut_if_asked(cx, key) };
+            }
+            self.run_full_batch(cx)?;
+        }
+    }
+
+    /// Executes a full batch, and flushes replies periodically during a long turn.
+    pub(in crate::resp_server) fn run_full_batch<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+    ) -> io::Result<()> {
+        self.run_batch(cx);
+        self.let_replies_leave(cx)
+    }
+
+    /// Flushes replies and messages in the middle of a turn, once enough requests have run.
+    pub(crate) fn let_replies_leave<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+    ) -> io::Result<()> {
+        if self.requests - self.requests_sent >= batch::BEFORE_SENDING {
+            self.requests_sent = self.requests;
+            self.flush(cx);
+            self.post_messages(cx);
+            cx.flush_mesh();
+            cx.driver.submit()?;
+        }
+        Ok(())
+    }
+
+    /// Appends received bytes to the buffered input, and parses them if the connection is open.
+    fn more_unread<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+        loan: RecvBuffer,
+    ) -> io::Result<()> {
+        let Some(conn) = self.conns.get(key) else { return Ok(()) };
+        let (bytes, input) = (cx.driver.bytes(loan), &conn.input);
+        let is_full =
+            !conn.is_open() && input.large.is_none() && input.unread.len() > UNREAD_CREDIT;
+        if is_full || !input.backlog.is_empty() {
+            if conn.input.backlog.push(bytes) {
+                conn.stall.last_progress = cx.now.mono;
+            }
+            self.limit_input(cx, key);
+            return Ok(());
+        }
+        if !conn.input.append(&mut self.pool, bytes) {
+            return Ok(());
+        }
+        self.after_append(cx, key)
+    }
+
+    /// Parses the bytes that were just added to the input, if the connection is open.
+    pub(in crate::resp_server) fn after_append<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+    ) -> io::Result<()> {
+        let Some(conn) = self.conns.get(key) else { return Ok(()) };
+        if conn.is_open() && conn.input.held() as u64 > cx.shard.settings.client_query_buffer_limit
+        {
+            self.batch.refuse(conn, Fault::TooLong);
+            return self.shut_if_asked(cx, key);
+        }
+        if conn.is_open() {
+            return self.parse_unread(cx, key);
+        }
+        self.limit_input(cx, key);
+        Ok(())
+    }
+
+    /// Moves one chunk of the backlog to the parser, which gets it in the next turn.
+    fn refill<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+        // Set first, so that the connection does not end while the batch runs.
+        if let Some(conn) = self.conns.get(key) {
+            conn.parse_later(&mut self.waiting);
+        }
+        self.run_batch(cx);
+        let Some(conn) = self.conns.get(key).filter(|conn| conn.is_open()) else { return };
+        if let Some(chunk) = conn.input.backlog.pop() {
+            conn.input.append(&mut self.pool, &chunk);
+        }
+        if conn.input.held() as u64 > cx.shard.settings.client_query_buffer_limit {
+            self.batch.refuse(conn, Fault::TooLong);
+        }
+    }
+
+    pub(in crate::resp_server) fn parse_unread<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+    ) -> io::Result<()> {
+        let behind = cx.is_journal_behind() || self.eviction.is_behind();
+        loop {
+            let Some(conn) = self.conns.get(key) else { return Ok(()) };
+            conn.waiting = false;
+            if conn.closing.is_some() {
+                return Ok(());
+            }
+            let mut parser = RequestParser {
+                batch: &mut self.batch,
+                blobs: &self.blobs,
+                pool: &mut self.pool,
+                shard: cx.shard,
+                awaiting_journal: behind.then_some(&mut self.awaiting_journal),
+            };
+            let parsed = parser.unread(conn);
+            // With the gate open, the remainder is an incomplete request. Receiving must resume for
+            // it, or the connection must close if the peer has sent EOF.
+            let unfinished = conn.is_open() && (conn.paused || conn.ended);
+            if parsed == Parsed::All {
+                if conn.is_open() && !conn.input.backlog.is_empty() {
+                    self.refill(cx, key);
+                } else if unfinished {
+                    self.run_batch(cx);
+                    self.resume_receiving(cx, key);
+                    self.end_if_done(cx, key);
+                }
+                return self.shut_if_asked(cx, key);
+            }
+            self.run_full_batch(cx)?;
+        }
+    }
+
+    fn resume_receiving<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+        let Some(conn) = self.conns.get(key) else { return };
+        if conn.is_open() && !conn.waiting {
+            self.unpause(cx, key);
+        }
+    }
+
+    /// Resumes the connections that waited for the journal, once it has caught up.
+    pub(in crate::resp_server) fn resume_writers<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        if self.awaiting_journal.is_empty() || cx.is_journal_behind() {
+            return;
+        }
+        for key in std::mem::take(&mut self.awaiting_journal) {
+            let Some(conn) = self.conns.get(key) else { continue };
+            conn.awaits_journal = false;
+            // Any other reason to wait resumes the connection itself when it ends.
+            if conn.is_open() {
+                self.resume(cx, key);
+            }
+        }
+    }
+
+    /// Closes a connection that the parser has marked as closing, after its earlier requests have
+    /// run.
+    fn shut_if_asked<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+    ) -> io::Result<()> {
+        let Some(conn) = self.conns.get(key) else { return Ok(()) };
+        let Some(reason) = conn.closing.take() else { return Ok(()) };
+        self.run_batch(cx);
+        if let Some(conn) = self.conns.get(key) {
+            conn.closing = Some(reason);
+            conn.send.enlist(key, &mut self.dirty);
+        }
+        if reason == Reason::Http {
+            self.flush(cx);
+            self.close(cx, key, reason);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,268 @@
+//! Sends a point-in-time RDB file to a client, for SYNC and CL.EXPORT.
+//!
+//! One operation locks all shards for a moment and begins a dump on each. The client's shard then reads
+//! their chunks in turn, only as fast as the client takes them.
+
+#![forbid(unsafe_code)]
+
+use std::collections::VecDeque;
+
+use shards::command::{CommandSpec, ExportFraming};
+use shards::ids::{ClientId, ShardId};
+use shards::multi_shard::{MultiShardOp, OpStart};
+use shards::reply::Reply;
+use shards::session::ServerMode;
+use shards::store::{DumpChunk, DumpError};
+
+use crate::driver::{ConnKey, Driver};
+use crate::resp_server::conn::{Conn, Gate, Reason};
+use crate::resp_server::cross_shard::in_flight::{CrossShard, StartedOperation};
+use crate::resp_server::{Message, RespServer};
+use crate::shard::{Context, message};
+use shards::rdb::Envelope;
+
+/// Log filters and JSON logs know this module by this name.
+const LOG_TARGET: &str = "dataplane::resp_server::export";
+
+/// Bytes that are collected before they are sent.
+const REPLY_BYTES: usize = 128 << 10;
+/// No chunk is read while the client has more unread output than this.
+const MAX_PENDING_BYTES: usize = 1 << 20;
+
+/// The export of one connection.
+pub(in crate::resp_server) struct Export {
+    framing: ExportFraming,
+    /// Shards whose dumps have more chunks. The first one is read next.
+    shards: VecDeque<ShardId>,
+    /// `None` before the dumps have begun, and after their last chunk.
+    envelope: Option<Envelope>,
+    unsent: Vec<u8>,
+    /// The random EOF mark of a SYNC transfer: 40 characters.
+    eof_mark: String,
+}
+
+/// Whether an operation with this command begins dumps.
+pub(in crate::resp_server) fn is_export(spec: &CommandSpec) -> bool {
+    matches!(spec.name, "sync" | "cl.export")
+}
+
+/// Abandons the dumps of `client` on all shards.
+pub(in crate::resp_server) fn end_dumps<D: Driver>(cx: &mut Context<'_, D>, client: ClientId) {
+    cx.shard.store.end_dump(client);
+    let me = cx.shard.id;
+    for shard in (0..cx.shard.partition.shards()).map(ShardId).filter(|shard| *shard != me) {
+        post(cx, shard, Message::EndDump(client));
+    }
+}
+
+fn post<D: Driver>(cx: &mut Context<'_, D>, to: ShardId, message: Message) {
+    if let Some(mesh) = &mut cx.mesh {
+        mesh.post(to, message::Message::Resp(message));
+    }
+}
+
+impl RespServer {
+    /// Begins an export, or continues one with its next reply.
+    pub(in crate::resp_server) fn export<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        conn: &mut Conn,
+        spec: Option<&'static CommandSpec>,
+        framing: ExportFraming,
+    ) {
+        match (&conn.export, spec) {
+            (None, Some(spec)) => return self.begin_dumps(cx, conn, spec, framing),
+            (Some(export), _) if export.framing == framing && export.envelope.is_some() => {
+                conn.gate = Gate::MultiShard;
+                return self.exports.push(conn.key);
+            }
+            (Some(export), _) if export.framing == framing => {
+                conn.export = None;
+                conn.reply.null();
+            }
+            _ => conn.reply.error(b"ERR this connection has an export running"),
+        }
+        self.reopen(conn);
+    }
+
+    fn begin_dumps<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        conn: &mut Conn,
+        spec: &'static CommandSpec,
+        framing: ExportFraming,
+    ) {
+        let (me, partition, now) = (cx.shard.id, cx.shard.partition, cx.now);
+        // Cluster tools send SYNC to each node and expect its own keys.
+        let is_cluster_sync =
+            conn.session.mode == ServerMode::Cluster && framing == ExportFraming::Stream;
+        let only_shard = is_cluster_sync.then_some(me);
+        let shards = (0..partition.key_shards()).map(ShardId);
+        let shards = shards.filter(|shard| only_shard.is_none_or(|only| only == *shard)).collect();
+        let eof_mark = (0..5).map(|_| format!("{:08x}", self.random() as u32)).collect();
+        conn.export = Some(Box::new(Export {
+            framing,
+            shards,
+            envelope: None,
+            unsent: Vec::new(),
+            eof_mark,
+        }));
+        conn.gate = Gate::MultiShard;
+
+        let cross = self.cross.get_or_insert_with(|| CrossShard::new(me, now));
+        let (id, databases) = (cross.next_op(), cx.shard.store.databases());
+        let start = OpStart {
+            id,
+            partition,
+            databases,
+            random: 0,
+            only_shard,
+            journaled: false,
+            scripts: None,
+        };
+        let (operation, step) = MultiShardOp::from_dump(start, &conn.session, spec);
+        let begun = StartedOperation {
+            operation,
+            client: conn.session.id,
+            conn: conn.key,
+            silent: false,
+            specs: Vec::new(), // the command has been counted
+            watch: Vec::new(),
+            timer: None,
+        };
+        cross.operations.insert(id.number, Box::new(begun));
+        cross.steps.push_back((id.number, step));
+    }
+
+    /// Continues an export after the operation that starts its dumps. `conn` is `None` if the
+    /// client has disconnected.
+    pub(in crate::resp_server) fn dump_begun<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        client: ClientId,
+        conn: Option<Box<Conn>>,
+        reply: Reply,
+    ) {
+        let Some(mut conn) = conn else { return end_dumps(cx, client) };
+        match &mut conn.export {
+            Some(export) if reply.bytes.starts_with(b":") => {
+                if export.framing == ExportFraming::Stream {
+                    export.unsent = format!("$EOF:{}\r\n", export.eof_mark).into_bytes();
+                }
+                let fields_expire = reply.bytes != b":0\r\n";
+                export.envelope = Some(Envelope::begin(fields_expire, &mut export.unsent));
+                self.exports.push(conn.key);
+            }
+            _ => {
+                end_dumps(cx, client);
+                conn.export = None;
+                conn.reply.append(reply);
+                conn.send.enlist(conn.key, &mut self.dirty);
+                self.reopen(&mut conn);
+            }
+        }
+        self.conns.put(conn);
+    }
+
+    /// Whether an export can read a chunk without waiting for its client.
+    pub(in crate::resp_server) fn can_export(&self) -> bool {
+        let mut conns = self.exports.iter().filter_map(|key| self.conns.peek(*key));
+        conns.any(|conn| conn.pending_output() <= MAX_PENDING_BYTES)
+    }
+
+    /// Reads or requests one chunk for each export.
+    pub(in crate::resp_server) fn step_exports<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        for key in std::mem::take(&mut self.exports) {
+            let Some(conn) = self.conns.peek(key) else { continue };
+            let client = conn.session.id;
+            match conn.export.as_ref().and_then(|export| export.shards.front().copied()) {
+                None => {}
+                Some(_) if conn.pending_output() > MAX_PENDING_BYTES => self.exports.push(key),
+                Some(shard) if shard != cx.shard.id => {
+                    post(cx, shard, Message::ReadDump(key, client))
+                }
+                Some(_) => {
+                    let chunk = cx.shard.store.read_dump(client);
+                    self.dump_chunk_arrived(cx, key, chunk);
+                }
+            }
+        }
+    }
+
+    pub(in crate::resp_server) fn send_dump_chunk<D: Driver>(
+        &self,
+        cx: &mut Context<'_, D>,
+        to: ShardId,
+        key: ConnKey,
+        client: ClientId,
+    ) {
+        let chunk = cx.shard.store.read_dump(client);
+        post(cx, to, Message::DumpChunk(key, chunk));
+    }
+
+    pub(in crate::resp_server) fn dump_chunk_arrived<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+        chunk: Result<DumpChunk, DumpError>,
+    ) {
+        let Some(mut conn) = self.conns.take(key) else { return };
+        match (conn.export.take(), chunk) {
+            (None, _) => {}
+            (Some(mut export), Ok(chunk)) => {
+                export.add(&chunk);
+                self.send_collected(&mut conn, &mut export);
+                conn.export = Some(export);
+            }
+            (Some(export), Err(error)) => {
+                tracing::warn!(target: LOG_TARGET, client = conn.session.id.0, "{error}");
+                end_dumps(cx, conn.session.id);
+                if export.framing == ExportFraming::Stream {
+                    conn.closing = Some(Reason::Memory);
+                } else {
+                    conn.reply.error(format!("ERR {error}").as_bytes());
+                    self.reopen(&mut conn);
+                }
+            }
+        }
+        conn.send.enlist(key, &mut self.dirty);
+        self.conns.put(conn);
+    }
+
+    fn send_collected(&mut self, conn: &mut Conn, export: &mut Export) {
+        let is_complete = export.envelope.is_none();
+        if !is_complete && export.unsent.len() < REPLY_BYTES {
+            return self.exports.push(conn.key);
+        }
+        let bytes = std::mem::take(&mut export.unsent);
+        match export.framing {
+            ExportFraming::Chunks => {
+                conn.reply.bulk(&bytes);
+                self.reopen(conn);
+            }
+            ExportFraming::Stream if is_complete => {
+                conn.reply.bytes.extend_from_slice(&bytes);
+                conn.reply.bytes.extend_from_slice(export.eof_mark.as_bytes());
+                conn.closing = Some(Reason::Quit);
+            }
+            ExportFraming::Stream => {
+                conn.reply.bytes.extend_from_slice(&bytes);
+                self.exports.push(conn.key);
+            }
+        }
+    }
+}
+
+impl Export {
+    /// Adds a chunk of the first of the remaining shards.
+    fn add(&mut self, chunk: &DumpChunk) {
+        let shard = self.shards.pop_front();
+        self.shards.extend(shard.filter(|_| !chunk.is_last));
+        if let Some(envelope) = &mut self.envelope {
+            envelope.append(&chunk.bytes, &mut self.unsent);
+        }
+        if let Some(envelope) = self.envelope.take_if(|_| self.shards.is_empty()) {
+            envelope.finish(&mut self.unsent);
+        }
+    }
+}

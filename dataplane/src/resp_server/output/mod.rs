@@ -1,0 +1,243 @@
+//! Sending replies, and output limits for slow clients.
+
+#![forbid(unsafe_code)]
+
+pub(super) mod export;
+pub(super) mod notices;
+pub(super) mod pubsub;
+
+use shards::settings::OutputLimit;
+use shards::time::Nanos;
+
+use super::RespServer;
+use super::conn::Reason;
+use super::timers::Timer;
+use crate::conn::LINGER;
+use crate::driver::{ConnKey, Driver, Payload};
+use crate::shard::Context;
+
+/// Above this total of pending output, each client's soft limit drops to `CROWDED_SOFT`.
+const CROWDED_BYTES: usize = 128 << 20;
+/// The soft output limit of a client while the total exceeds `CROWDED_BYTES`.
+const CROWDED_SOFT: usize = 256 << 10;
+
+/// A client above its output limit counts as stalled after reading nothing for this long.
+pub(super) const STALL_TIME: Nanos = Nanos(200 * Nanos::MILLISECOND.0);
+
+/// The state of a client that is above its output limit.
+#[derive(Debug, Default)]
+pub(super) struct OutputStall {
+    /// Whether the client reads nothing, perhaps because it is still sending its pipeline.
+    pub(super) is_stalled: bool,
+    /// When the limit was exceeded, or the client last sent a substantial part of its pipeline.
+    pub(super) last_progress: Nanos,
+}
+
+impl RespServer {
+    /// Hands all new replies to the kernel: one send per connection.
+    pub(super) fn flush<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        cx.end_batch();
+        let mut dirty = self.dirty.begin_flush(cx.driver);
+        for key in dirty.drain(..) {
+            let Some(conn) = self.conns.get(key) else { continue };
+            conn.send.unlist();
+            if conn.reply.is_empty() {
+                // Silenced replies leave a buffer behind.
+                self.pool.put(std::mem::take(&mut conn.reply.bytes));
+            } else if conn.send.in_flight() == 0 && self.send(cx, key) {
+                continue;
+            }
+            self.after_output(cx, key);
+        }
+        self.dirty.end_flush(dirty);
+    }
+
+    /// Sends a connection's replies. Returns `true` if the send completed synchronously.
+    fn send<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) -> bool {
+        let Some(conn) = self.conns.get(key) else { return true };
+        let bytes = std::mem::take(&mut conn.reply.bytes);
+        let blobs = std::mem::take(&mut conn.reply.blobs);
+        let payload = Payload::new(bytes, blobs);
+        conn.send.hand_over(payload.left(), cx.now.mono);
+        conn.sent += payload.left() as u64;
+        self.stats.sends.add(1);
+        self.stats.sent_bytes.add(payload.left() as u64);
+        let left = cx.send_reply(key, payload);
+        let at_once = left.is_some();
+        if let Some(payload) = left {
+            self.sent(cx, key, payload);
+        }
+        at_once
+    }
+
+    /// Sends the replies that were held until their changes were durable.
+    pub(crate) fn send_durable<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        while let Some((key, payload)) = cx.next_durable_reply() {
+            if self.conns.get(key).is_none() {
+                self.pool.put(payload.into_buffer());
+            } else if let Some(payload) = cx.driver.send(key, payload) {
+                self.sent(cx, key, payload);
+            }
+        }
+        let mut clients = 0;
+        while let Some((key, payload)) = cx.next_abandoned_reply() {
+            self.pool.put(payload.into_buffer());
+            if self.conns.get(key).is_some() {
+                clients += 1;
+                self.close(cx, key, Reason::Failed);
+            }
+        }
+        if clients > 0 {
+            tracing::warn!(
+                clients,
+                "the disk takes no changes: clients that waited for it were disconnected, and their last \
+                 changes may be lost"
+            );
+        }
+    }
+
+    /// Handles a completed send and recycles its buffer.
+    pub(super) fn sent<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+        payload: Payload,
+    ) {
+        self.pool.put(payload.into_buffer());
+        let Some(conn) = self.conns.get(key) else { return };
+        conn.send.settle(cx.now.mono);
+        conn.session.last_seen = cx.now; // a reading client is not idle
+        if conn.reply.is_empty() {
+            self.after_output(cx, key);
+        } else {
+            conn.send.enlist(key, &mut self.dirty);
+        }
+    }
+
+    fn soft_limit(&self, limit: OutputLimit) -> usize {
+        let set = limit.soft as usize;
+        let soft = if set == 0 { usize::MAX } else { set };
+        if self.pending_output > CROWDED_BYTES { soft.min(CROWDED_SOFT) } else { soft }
+    }
+
+    pub(super) fn output_limit<D: Driver>(&self, cx: &Context<'_, D>, key: ConnKey) -> OutputLimit {
+        let listens = self.conns.peek(key).is_some_and(|conn| conn.session.is_listening());
+        let settings = &cx.shard.settings;
+        if listens { settings.pubsub_limit } else { settings.output_limit }
+    }
+
+    /// Updates the total of pending output, then applies the connection's output limit or finishes
+    /// closing it.
+    #[inline]
+    fn after_output<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+        let Some(conn) = self.conns.get(key) else { return };
+        let pending = conn.pending_output();
+        conn.send.account(pending, &mut self.pending_output);
+        if pending > 0 || conn.over_output_limit || conn.closing.is_some() {
+            self.limit_output(cx, key, pending);
+        }
+    }
+
+    fn limit_output<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey, pending: usize) {
+        let limit = self.output_limit(cx, key);
+        let (soft, hard) = (self.soft_limit(limit), limit.hard as usize);
+        let Some(conn) = self.conns.get(key) else { return };
+        if conn.closing.is_some() {
+            if conn.send.in_flight() == 0 && conn.reply.is_empty() && conn.order.is_empty() {
+                self.linger(cx, key);
+            }
+            return;
+        }
+        if hard != 0 && pending > hard {
+            return self.close(cx, key, Reason::Output);
+        }
+        if !conn.over_output_limit && pending > soft {
+            conn.over_output_limit = true;
+            conn.stall.last_progress = cx.now.mono;
+            self.pause(cx, key);
+            self.watch_output(cx, key);
+        } else if conn.over_output_limit && pending <= soft / 2 {
+            self.caught_up(cx, key);
+        }
+    }
+
+    /// Resumes a client whose pending output has fallen to half of the soft limit.
+    fn caught_up<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+        let Some(conn) = self.conns.get(key) else { return };
+        (conn.over_output_limit, conn.stall.is_stalled) = (false, false);
+        if let Some(timer) = conn.timer.take() {
+            self.wheel.cancel(timer);
+        }
+        if let Some(cross) = &mut self.cross
+            && !conn.queued.is_empty()
+        {
+            conn.make_runnable(&mut cross.runnable);
+        }
+        self.resume(cx, key);
+    }
+
+    /// Schedules the next check of a client that is above its output limit.
+    pub(super) fn watch_output<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+        let seconds = self.output_limit(cx, key).soft_seconds;
+        let Some(conn) = self.conns.get(key) else { return };
+        conn.send.look(cx.driver, key, cx.now.mono);
+        let allowed = Nanos(u64::from(seconds) * Nanos::SECOND.0);
+        let interval = if conn.session.is_listening() { allowed } else { STALL_TIME };
+        if interval.0 > 0 {
+            let at = cx.now.mono.after(interval);
+            conn.timer = Some(self.wheel.insert(at.0, Timer::Output(key)));
+        }
+    }
+
+    pub(super) fn pause<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+        let Some(conn) = self.conns.get(key) else { return };
+        if !conn.paused {
+            conn.paused = true;
+            self.paused += 1;
+            self.stats.pauses.add(1);
+            cx.driver.pause(key);
+        }
+    }
+
+    pub(super) fn unpause<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+        let Some(conn) = self.conns.get(key) else { return };
+        if std::mem::take(&mut conn.paused) {
+            self.paused -= 1;
+            if !conn.ended {
+                cx.driver.resume(key);
+            }
+        }
+    }
+
+    /// Continues parsing, and receiving unless a backlog has to be executed first.
+    pub(super) fn resume<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+        let Some(conn) = self.conns.get(key) else { return };
+        if conn.input.backlog.is_empty() || conn.closing.is_some() {
+            self.unpause(cx, key);
+        }
+        if let Some(conn) = self.conns.get(key) {
+            conn.parse_later(&mut self.waiting);
+        }
+    }
+
+    /// Shuts down the sending side after the last reply, and waits briefly for the peer to close.
+    fn linger<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+        let Some(conn) = self.conns.get(key) else { return };
+        if conn.ended && !conn.send.is_lingering() {
+            let reason = conn.closing.unwrap_or(Reason::Peer);
+            return self.close(cx, key, reason);
+        }
+        if !conn.send.linger(cx.driver, key) {
+            return;
+        }
+        let at = cx.now.mono.after(LINGER);
+        if let Some(old) = conn.timer.replace(self.wheel.insert(at.0, Timer::Linger(key))) {
+            self.wheel.cancel(old);
+        }
+        if let Some(conn) = self.conns.get(key)
+            && conn.paused
+        {
+            self.resume(cx, key);
+        }
+    }
+}

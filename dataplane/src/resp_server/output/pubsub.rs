@@ -1,0 +1,87 @@
+//! Delivers Pub/Sub messages to subscribed connections.
+//!
+//! The channel's home shard sends a message once to each shard with subscribers. That shard encodes
+//! it once per protocol version, however many subscribers it has.
+
+#![forbid(unsafe_code)]
+
+use shards::pubsub::{Publication, Subscriber};
+use shards::reply::{Protocol, Reply};
+use shards::session::ServerMode;
+use shards::store::Blob;
+
+use crate::driver::{ConnKey, Driver};
+use crate::resp_server::{Message, RespServer};
+use crate::shard::{Context, message};
+
+/// Payloads of at least this size are shared between subscribers instead of copied.
+const SHARED_FROM: usize = 16 << 10;
+
+/// Packs a connection key into the number stored in `Session::connection`.
+pub(in crate::resp_server) fn number_of(key: ConnKey) -> u64 {
+    u64::from(key.index) << 32 | u64::from(key.generation)
+}
+
+pub(in crate::resp_server) fn key_of(number: u64) -> ConnKey {
+    ConnKey { index: (number >> 32) as u32, generation: number as u32 }
+}
+
+impl RespServer {
+    /// Sends the last command's publications to the shards that have subscribers.
+    pub(in crate::resp_server) fn send_publications<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        for (said, shards) in std::mem::take(&mut cx.shard.effects.publish) {
+            for shard in shards {
+                if shard == cx.shard.id {
+                    self.deliver(cx, &said);
+                } else if let Some(mesh) = &mut cx.mesh {
+                    let message = Message::Publish(said.clone());
+                    mesh.post(shard, message::Message::Resp(message));
+                }
+            }
+        }
+    }
+
+    /// Delivers a publication to this shard's subscribers.
+    pub(in crate::resp_server) fn deliver<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        said: &Publication,
+    ) {
+        let me = cx.shard.id;
+        let is_foreign_key = said.key_owner.is_some_and(|owner| owner != me);
+        let payload = self.shared_payload(said);
+        let Self { conns, pool, dirty, .. } = self;
+        cx.shard.subscriptions.hearers(said, |pattern, subscribers| {
+            let own = |connection| Subscriber { shard: me, connection };
+            let mut encoded: [Option<Reply>; 2] = [None, None];
+            for subscriber in subscribers.range(own(0)..=own(u64::MAX)) {
+                let conn = conns.get(key_of(subscriber.connection));
+                let Some(conn) = conn.filter(|conn| conn.closing.is_none()) else { continue };
+                if is_foreign_key && conn.session.mode == ServerMode::Cluster {
+                    continue;
+                }
+                let protocol = conn.session.protocol;
+                let form = &mut encoded[usize::from(protocol == Protocol::Resp3)];
+                let form =
+                    form.get_or_insert_with(|| said.encode(pattern, payload.as_ref(), protocol));
+                if conn.reply.bytes.capacity() == 0 {
+                    conn.reply.bytes = pool.take();
+                }
+                // This never splits a reply: replies are encoded whole, and the subscription's
+                // confirmation precedes it.
+                conn.reply.append_copy(form);
+                conn.send.enlist(conn.key, dirty);
+            }
+        });
+    }
+
+    /// Copies a large payload into a shared blob. `None` if it is small or the allocation fails.
+    fn shared_payload(&self, said: &Publication) -> Option<Blob> {
+        if said.payload.len() < SHARED_FROM {
+            return None;
+        }
+        let mut blob = self.blobs.builder(said.payload.len()).ok()?;
+        blob.extend(&said.payload);
+        Some(blob.freeze())
+    }
+}

@@ -1,0 +1,260 @@
+//! An index leaf: a hash table of 64-bit words in cache lines, with one home line per word.
+//!
+//! ```text
+//! word, 64 bits = spilled (1, of the line's first word) | tag (25) | slab pointer (38)
+//! line, 64 bytes = 8 words; 0 is an empty one
+//! home line = the tag's low bits scaled to the number of lines: monotone in the tag
+//! ```
+//!
+//! A word whose home line is full goes to the next line with room, wrapping around, and marks each
+//! full line as spilled. Marks stay until a rebuild, which follows a resize or as many removals as
+//! the leaf has words. Because the home line is monotone in the tag, rebuilding never reads
+//! entries, and a scan can resume at a tag after any resize.
+
+#![forbid(unsafe_code)]
+
+use crate::store::memory::slab::SLAB_PTR_BITS;
+
+/// Words per cache line.
+pub(in crate::store) const LINE_WORDS: usize = 8;
+/// Average words per line at which a leaf grows. At this load, a lookup was measured to read at
+/// most 1.1 lines on average.
+pub(in crate::store) const FULL_WORDS: usize = 6;
+/// Maximum lines per leaf: 16 KiB, rebuilt in about 5 us. A larger slot splits into several leaves.
+pub(in crate::store) const MAX_LINES: usize = 256;
+/// Bits of a tag.
+pub(in crate::store) const TAG_BITS: u32 = 25;
+
+const SPILLED: u64 = 1 << 63;
+const TAG_MASK: u64 = ((1 << TAG_BITS) - 1) << SLAB_PTR_BITS;
+const SLAB_PTR_MASK: u64 = (1 << SLAB_PTR_BITS) - 1;
+
+const _: () = assert!(1 + TAG_BITS + SLAB_PTR_BITS == 64, "a word is full");
+const _: () = assert!(SLAB_PTR_BITS >= 32, "the tag is in the upper half");
+
+/// The part of a key's hash that the index keeps.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::store) struct Tag(pub(in crate::store) u32);
+
+impl Tag {
+    pub(in crate::store) const fn of_hash(hash: u64) -> Self {
+        Self((hash >> (64 - TAG_BITS)) as u32)
+    }
+
+    const fn in_word(self) -> u64 {
+        (self.0 as u64) << SLAB_PTR_BITS
+    }
+}
+
+/// An index word: never 0.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::store) struct IndexEntry(u64);
+
+impl IndexEntry {
+    pub(in crate::store) const fn new(tag: Tag, place: u64) -> Self {
+        debug_assert!(place != 0 && place <= SLAB_PTR_MASK);
+        Self(tag.in_word() | place)
+    }
+
+    pub(in crate::store) const fn tag(self) -> Tag {
+        Tag(((self.0 & TAG_MASK) >> SLAB_PTR_BITS) as u32)
+    }
+
+    pub(in crate::store) const fn place(self) -> u64 {
+        self.0 & SLAB_PTR_MASK
+    }
+}
+
+/// Line and position of a word.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::store) struct EntryPos {
+    pub(in crate::store) line: usize,
+    pub(in crate::store) word: usize,
+}
+
+/// The home line of a tag, in a leaf of `lines` lines that uses the low `bits` tag bits.
+#[inline]
+pub(in crate::store) fn home(tag: Tag, bits: u32, lines: usize) -> usize {
+    let low = u64::from(tag.0) & ((1 << bits) - 1);
+    ((low * lines as u64) >> bits) as usize
+}
+
+/// The smallest low part of a tag whose home is `line`, or the first beyond all tags.
+pub(in crate::store) fn first_of_line(line: usize, bits: u32, lines: usize) -> u64 {
+    ((line as u64) << bits).div_ceil(lines as u64)
+}
+
+/// Returns a bitmask of the words in a line that have this tag; tag 0 also matches empty words.
+///
+/// Branch-free, because a word's position is unpredictable. Compares only the upper 32 bits, so
+/// that the compiler handles four words at a time.
+#[inline(always)]
+fn matching(line: &[u64; LINE_WORDS], tag: Tag) -> u32 {
+    const UPPER_MASK: u32 = (TAG_MASK >> 32) as u32;
+    let wanted = (tag.in_word() >> 32) as u32;
+    let mut upper = [0u32; LINE_WORDS];
+    for (upper, bits) in upper.iter_mut().zip(line) {
+        *upper = (bits >> 32) as u32 & UPPER_MASK;
+    }
+    let mut mask = 0;
+    for (n, upper) in upper.into_iter().enumerate() {
+        mask |= if upper == wanted { 1 << n } else { 0 };
+    }
+    mask
+}
+
+/// Finds the word with this tag for which `is_it` holds.
+#[inline]
+pub(in crate::store) fn find(
+    lines: &[[u64; LINE_WORDS]],
+    bits: u32,
+    tag: Tag,
+    mut is_it: impl FnMut(u64) -> bool,
+) -> Option<EntryPos> {
+    let mut line = home(tag, bits, lines.len());
+    for _ in 0..lines.len() {
+        let words = &lines[line];
+        let mut mask = matching(words, tag);
+        while mask != 0 {
+            let word = mask.trailing_zeros() as usize;
+            let place = words[word] & SLAB_PTR_MASK;
+            if place != 0 && is_it(place) {
+                return Some(EntryPos { line, word });
+            }
+            mask &= mask - 1;
+        }
+        if words[0] & SPILLED == 0 {
+            return None;
+        }
+        line = if line + 1 == lines.len() { 0 } else { line + 1 };
+    }
+    None
+}
+
+/// The first entry in the home line with a matching tag, for prefetching.
+#[inline]
+pub(in crate::store) fn candidate(lines: &[[u64; LINE_WORDS]], bits: u32, tag: Tag) -> Option<u64> {
+    let words = &lines[home(tag, bits, lines.len())];
+    let mask = matching(words, tag);
+    let place = words[mask.trailing_zeros() as usize % LINE_WORDS] & SLAB_PTR_MASK;
+    (mask != 0 && place != 0).then_some(place)
+}
+
+/// Inserts a word. The leaf must not be full.
+pub(in crate::store) fn insert(lines: &mut [[u64; LINE_WORDS]], bits: u32, new: IndexEntry) {
+    let count = lines.len();
+    let mut line = home(new.tag(), bits, count);
+    for _ in 0..count {
+        let words = &mut lines[line];
+        if let Some(free) = words.iter_mut().find(|bits| **bits & !SPILLED == 0) {
+            *free |= new.0;
+            return;
+        }
+        words[0] |= SPILLED;
+        line = if line + 1 == count { 0 } else { line + 1 };
+    }
+    unreachable!("a leaf grows before it is full");
+}
+
+/// Removes a word. The spill mark stays, because later words may depend on it.
+pub(in crate::store) fn remove(lines: &mut [[u64; LINE_WORDS]], at: EntryPos) {
+    lines[at.line][at.word] &= SPILLED;
+}
+
+/// Replaces the slab pointer in a word.
+pub(in crate::store) fn replace(lines: &mut [[u64; LINE_WORDS]], at: EntryPos, place: u64) {
+    let word = &mut lines[at.line][at.word];
+    *word = *word & !SLAB_PTR_MASK | place;
+}
+
+/// All words of a line.
+pub(in crate::store) fn words(line: &[u64; LINE_WORDS]) -> impl Iterator<Item = IndexEntry> {
+    line.iter().map(|bits| IndexEntry(bits & !SPILLED)).filter(|word| word.0 != 0)
+}
+
+/// The words whose home is `line`, wherever they spilled to.
+pub(in crate::store) fn homed_at(
+    lines: &[[u64; LINE_WORDS]],
+    bits: u32,
+    line: usize,
+    mut visit: impl FnMut(IndexEntry),
+) {
+    let mut at = line;
+    for _ in 0..lines.len() {
+        for word in words(&lines[at]) {
+            if home(word.tag(), bits, lines.len()) == line {
+                visit(word);
+            }
+        }
+        if lines[at][0] & SPILLED == 0 {
+            return;
+        }
+        at = if at + 1 == lines.len() { 0 } else { at + 1 };
+    }
+}
+
+/// The number of lines for a leaf with `words` words. Sizes grow in steps of about an eighth.
+pub(in crate::store) fn lines_for(words: usize) -> usize {
+    let least = (words + 1).div_ceil(FULL_WORDS).max(1);
+    if least <= 16 {
+        return least;
+    }
+    let step = 1 << (least.ilog2() - 3);
+    least.next_multiple_of(step).min(MAX_LINES)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    #[test]
+    fn home_and_first_of_line_agree() {
+        for lines in [1, 2, 3, 7, 96, 256] {
+            for bits in [9, 17, TAG_BITS] {
+                for line in 0..lines {
+                    let first = first_of_line(line, bits, lines) as u32;
+                    assert_eq!(home(Tag(first), bits, lines), line);
+                    if line > 0 {
+                        assert_eq!(home(Tag(first - 1), bits, lines), line - 1);
+                    }
+                }
+            }
+        }
+    }
+
+    proptest! {
+        /// A leaf holds what a plain list holds, under removals and crowded lines.
+        #[test]
+        fn behaves_like_a_list(
+            lines in 1..6usize,
+            steps in prop::collection::vec((0..3u8, 0..12u32, any::<usize>()), 1..200),
+        ) {
+            let bits = 4; // few homes, so that lines crowd
+            let mut leaf = vec![[0; LINE_WORDS]; lines];
+            let mut model: Vec<IndexEntry> = Vec::new();
+            for (n, (kind, tag, pick)) in steps.into_iter().enumerate() {
+                if kind > 0 && model.len() < lines * LINE_WORDS {
+                    let word = IndexEntry::new(Tag(tag), n as u64 + 1);
+                    insert(&mut leaf, bits, word);
+                    model.push(word);
+                } else if !model.is_empty() {
+                    let word = model.swap_remove(pick % model.len());
+                    let at = find(&leaf, bits, word.tag(), |place| place == word.place());
+                    remove(&mut leaf, at.expect("in the model, so in the leaf"));
+                }
+                for word in &model {
+                    prop_assert!(find(&leaf, bits, word.tag(), |p| p == word.place()).is_some());
+                }
+                let mut seen = Vec::new();
+                for line in 0..lines {
+                    homed_at(&leaf, bits, line, |word| seen.push(word.place()));
+                }
+                let mut expect: Vec<_> = model.iter().map(|word| word.place()).collect();
+                seen.sort_unstable();
+                expect.sort_unstable();
+                prop_assert_eq!(seen, expect);
+            }
+        }
+    }
+}

@@ -1,0 +1,496 @@
+//! The key index of one database: one leaf per slot, or a table of leaves for a slot with very many
+//! keys (a popular hash tag).
+//!
+//! Each key has one 64-bit word in a leaf (see `leaf`). This module grows, shrinks and splits
+//! leaves, whose memory is in the slab. It never reads entries, so callers compare keys. Each slot
+//! can be counted, walked and dropped independently.
+//!
+//! ```text
+//! slot -> LeafHead { leaf, lines, words }                        up to 256 lines
+//! slot -> LeafHead { table } -> 2^depth numbers -> leaves        picked by the tag's top bits
+//! ```
+//!
+//! The table uses extendible hashing (Fagin et al., 1979): a full leaf splits by its next tag bit,
+//! and only the directory doubles.
+
+pub(super) mod leaf;
+pub(super) mod scan;
+pub(super) mod slot_counts;
+
+use std::rc::Rc;
+
+use crate::ids::{SLOTS, SlotId};
+
+use super::memory::Memory;
+use super::memory::size_classes::SizeClass;
+use super::memory::slab::{self, Slab, SlabPtr};
+use super::{KeyHash, OutOfMemory};
+use leaf::{EntryPos, IndexEntry, LINE_WORDS, MAX_LINES, TAG_BITS, Tag};
+use slot_counts::SlotCounts;
+
+/// Maximum depth of a slot's table: 2^16 leaves hold 70 million keys.
+const MAX_DEPTH: u32 = 16;
+
+/// Location and size of a leaf.
+#[derive(Clone, Copy, Debug, Default)]
+struct LeafHead {
+    /// Slab pointer to the leaf's lines, or 0 if it has none.
+    leaf: u64,
+    lines: u16,
+    words: u16,
+    /// Removals since the last rebuild.
+    removed: u16,
+    /// 1 + index of the slot's table if it has one instead of a leaf, or 0.
+    table: u16,
+}
+
+const _: () = assert!(size_of::<LeafHead>() == 16, "four heads share a cache line");
+
+/// A leaf in a slot's table.
+#[derive(Clone, Copy)]
+struct SubLeaf {
+    head: LeafHead,
+    /// Number of top tag bits that all words of the leaf share.
+    depth: u32,
+}
+
+struct Table {
+    /// Number of top tag bits that index the directory `numbers`.
+    depth: u32,
+    numbers: Vec<u32>,
+    leaves: Vec<SubLeaf>,
+    words: usize,
+}
+
+impl Table {
+    fn bytes(&self) -> usize {
+        self.numbers.len() * size_of::<u32>() + self.leaves.len() * size_of::<SubLeaf>()
+    }
+
+    fn leaf(&self, tag: Tag) -> &SubLeaf {
+        &self.leaves[self.numbers[(tag.0 >> (TAG_BITS - self.depth)) as usize] as usize]
+    }
+
+    fn leaf_mut(&mut self, tag: Tag) -> &mut SubLeaf {
+        &mut self.leaves[self.numbers[(tag.0 >> (TAG_BITS - self.depth)) as usize] as usize]
+    }
+}
+
+/// Maps key hashes to entries in the slab.
+pub(super) struct Index {
+    heads: Option<Box<[LeafHead]>>,
+    tables: Vec<Option<Table>>,
+    counts: SlotCounts,
+    /// Bytes of heads and tables. Leaves are counted by the slab.
+    bytes: usize,
+    memory: Rc<Memory>,
+}
+
+/// Result of an index lookup: the entry, and the position of its word.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Found {
+    pub(super) ptr: SlabPtr,
+    at: EntryPos,
+}
+
+/// Cursor of a walk over one slot: the smallest tag not yet visited.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct TagBound(pub(super) u32);
+
+impl TagBound {
+    pub(super) const END: Self = Self(1 << TAG_BITS);
+
+    pub(super) fn is_end(self) -> bool {
+        self >= Self::END
+    }
+}
+
+impl Index {
+    pub(super) fn new(memory: Rc<Memory>) -> Self {
+        Self { heads: None, tables: Vec::new(), counts: SlotCounts::new(), bytes: 0, memory }
+    }
+
+    fn charge(&mut self, before: usize, after: usize) {
+        self.bytes = self.bytes + after - before;
+        self.memory.grow(after.saturating_sub(before));
+        self.memory.shrink(before.saturating_sub(after));
+    }
+
+    fn table(&self, number: u16) -> &Table {
+        self.tables[usize::from(number) - 1].as_ref().expect("a slot head refers to this table")
+    }
+
+    fn table_mut(&mut self, number: u16) -> &mut Table {
+        self.tables[usize::from(number) - 1].as_mut().expect("a slot head refers to this table")
+    }
+
+    /// Returns a tag's leaf, and the number of low tag bits used within it.
+    #[inline]
+    fn head(&self, slot: SlotId, tag: Tag) -> (LeafHead, u32) {
+        let Some(heads) = &self.heads else { return (LeafHead::default(), TAG_BITS) };
+        let head = heads[usize::from(slot.get())];
+        if head.table == 0 {
+            return (head, TAG_BITS);
+        }
+        let leaf = self.table(head.table).leaf(tag);
+        (leaf.head, TAG_BITS - leaf.depth)
+    }
+
+    fn head_mut(&mut self, slot: SlotId, tag: Tag) -> (&mut LeafHead, u32) {
+        if self.heads.is_none() {
+            self.make_heads();
+        }
+        let heads = self.heads.as_mut().expect("allocated above");
+        let head = &mut heads[usize::from(slot.get())];
+        if head.table == 0 {
+            return (head, TAG_BITS);
+        }
+        let table = self.tables[usize::from(head.table) - 1]
+            .as_mut()
+            .expect("a slot head refers to this table");
+        let leaf = table.leaf_mut(tag);
+        (&mut leaf.head, TAG_BITS - leaf.depth)
+    }
+
+    #[cold]
+    fn make_heads(&mut self) {
+        let heads: Box<[LeafHead]> = vec![LeafHead::default(); SLOTS.into()].into();
+        self.memory.take(size_of_val(&*heads));
+        self.charge(0, size_of_val(&*heads));
+        self.heads = Some(heads);
+    }
+
+    /// Prefetches the head of a slot.
+    #[inline]
+    pub(super) fn prefetch_head(&self, slot: SlotId) {
+        if let Some(heads) = &self.heads {
+            slab::prefetch((&raw const heads[usize::from(slot.get())]).cast());
+        }
+    }
+
+    /// Prefetches a key's home line.
+    #[inline]
+    pub(super) fn prefetch_line(&self, slab: &Slab, at: KeyHash) {
+        let (head, bits) = self.head(at.slot, at.tag());
+        if head.lines != 0 {
+            let line = leaf::home(at.tag(), bits, head.lines.into());
+            slab.prefetch(SlabPtr::from_bits(head.leaf), line * size_of::<[u64; LINE_WORDS]>());
+        }
+    }
+
+    /// Prefetches the first candidate entry in a key's home line, and returns its pointer.
+    #[inline]
+    pub(super) fn prefetch_entry(&self, slab: &Slab, at: KeyHash) -> Option<SlabPtr> {
+        let (head, bits) = self.head(at.slot, at.tag());
+        if head.lines == 0 {
+            return None;
+        }
+        let lines = slab.lines(SlabPtr::from_bits(head.leaf), head.lines.into());
+        let ptr = SlabPtr::from_bits(leaf::candidate(lines, bits, at.tag())?);
+        // Small entries span up to three cache lines. Without the third, copying a 64-byte value
+        // misses the cache one time in four.
+        for offset in [0, 64, 120] {
+            slab.prefetch(ptr, offset);
+        }
+        Some(ptr)
+    }
+
+    /// Looks up a key. `is_it` checks whether a candidate entry has the key.
+    #[inline]
+    pub(super) fn find(
+        &self,
+        slab: &Slab,
+        at: KeyHash,
+        mut is_it: impl FnMut(SlabPtr) -> bool,
+    ) -> Option<Found> {
+        let (head, bits) = self.head(at.slot, at.tag());
+        if head.lines == 0 {
+            return None;
+        }
+        let lines = slab.lines(SlabPtr::from_bits(head.leaf), head.lines.into());
+        let mut ptr = None;
+        let at = leaf::find(lines, bits, at.tag(), |place| {
+            let candidate = SlabPtr::from_bits(place);
+            ptr = Some(candidate);
+            is_it(candidate)
+        })?;
+        Some(Found { ptr: ptr?, at })
+    }
+
+    /// Points a found word at a relocated entry.
+    pub(super) fn replace(&mut self, slab: &mut Slab, at: KeyHash, found: Found, ptr: SlabPtr) {
+        let (head, _) = self.head(at.slot, at.tag());
+        let lines = slab.lines_mut(SlabPtr::from_bits(head.leaf), head.lines.into());
+        leaf::replace(lines, found.at, ptr.bits());
+    }
+
+    /// Adds a key that is not in the index.
+    pub(super) fn insert(
+        &mut self,
+        slab: &mut Slab,
+        at: KeyHash,
+        ptr: SlabPtr,
+    ) -> Result<(), OutOfMemory> {
+        self.make_room(slab, at.slot, at.tag())?;
+        let (head, bits) = self.head_mut(at.slot, at.tag());
+        let lines = slab.lines_mut(SlabPtr::from_bits(head.leaf), head.lines.into());
+        leaf::insert(lines, bits, IndexEntry::new(at.tag(), ptr.bits()));
+        head.words += 1;
+        self.count(at.slot, 1);
+        Ok(())
+    }
+
+    /// Reserves room for `words` more keys in a slot. Best effort: without memory, or if the slot
+    /// has a table, it grows on demand.
+    pub(super) fn expect(&mut self, slab: &mut Slab, slot: SlotId, words: usize) {
+        let head = self.slot_head(slot);
+        let after = usize::from(head.words) + words;
+        let lines = leaf::lines_for(after.saturating_sub(1));
+        if head.table == 0 && lines > usize::from(head.lines) {
+            let _ = rebuild(slab, head, TAG_BITS, lines);
+        }
+    }
+
+    /// Removes a found word.
+    pub(super) fn remove(&mut self, slab: &mut Slab, at: KeyHash, found: Found) {
+        let (head, bits) = self.head_mut(at.slot, at.tag());
+        let lines = slab.lines_mut(SlabPtr::from_bits(head.leaf), head.lines.into());
+        leaf::remove(lines, found.at);
+        head.words -= 1;
+        head.removed += 1;
+        if head.words == 0 {
+            slab.free(SlabPtr::from_bits(head.leaf), class_of(head.lines.into()));
+            *head = LeafHead::default();
+        } else if head.removed >= head.words.max(LINE_WORDS as u16) {
+            let lines = leaf::lines_for(head.words.into()).min(head.lines.into());
+            // If memory is exhausted, the old leaf stays and the next removal retries.
+            let _ = rebuild(slab, head, bits, lines);
+        }
+        self.count(at.slot, -1);
+    }
+
+    fn count(&mut self, slot: SlotId, change: isize) {
+        self.counts.add(slot, change);
+        let Some(heads) = &self.heads else { return };
+        let number = heads[usize::from(slot.get())].table;
+        if number == 0 {
+            return;
+        }
+        let table = self.table_mut(number);
+        table.words = table.words.saturating_add_signed(change);
+        if table.words == 0 {
+            let bytes = table.bytes();
+            self.charge(bytes, 0);
+            self.tables[usize::from(number) - 1] = None;
+            *self.slot_head(slot) = LeafHead::default();
+        }
+    }
+
+    fn slot_head(&mut self, slot: SlotId) -> &mut LeafHead {
+        if self.heads.is_none() {
+            self.make_heads();
+        }
+        &mut self.heads.as_mut().expect("allocated above")[usize::from(slot.get())]
+    }
+
+    /// Grows or splits the leaf of a tag so that one more word fits.
+    fn make_room(&mut self, slab: &mut Slab, slot: SlotId, tag: Tag) -> Result<(), OutOfMemory> {
+        loop {
+            let (head, bits) = self.head_mut(slot, tag);
+            let (lines, words) = (usize::from(head.lines), usize::from(head.words));
+            if words < lines * leaf::FULL_WORDS {
+                return Ok(());
+            }
+            if lines < MAX_LINES {
+                return rebuild(slab, head, bits, leaf::lines_for(words));
+            }
+            self.split(slab, slot, tag)?;
+        }
+    }
+
+    /// Splits a full leaf in two, doubling the table's directory if needed.
+    fn split(&mut self, slab: &mut Slab, slot: SlotId, tag: Tag) -> Result<(), OutOfMemory> {
+        let number = self.table_of(slot)?;
+        let table = self.table_mut(number);
+        let SubLeaf { head: old, depth } = *table.leaf(tag);
+        if depth == MAX_DEPTH {
+            return Err(OutOfMemory); // 70 million keys of one slot
+        }
+        let bits = TAG_BITS - depth - 1;
+        let mut low = SubLeaf { head: LeafHead::default(), depth: depth + 1 };
+        let mut high = SubLeaf { head: LeafHead::default(), depth: depth + 1 };
+        for half in [&mut low.head, &mut high.head] {
+            half.lines = MAX_LINES as u16;
+            half.leaf = slab.allocate(class_of(MAX_LINES))?.bits();
+            slab.lines_mut(SlabPtr::from_bits(half.leaf), MAX_LINES).fill([0; LINE_WORDS]);
+        }
+        let lines = slab.lines(SlabPtr::from_bits(old.leaf), old.lines.into()).to_vec();
+        for word in lines.iter().flat_map(leaf::words) {
+            let upper = word.tag().0 >> bits & 1 == 1;
+            let half = if upper { &mut high.head } else { &mut low.head };
+            let into = slab.lines_mut(SlabPtr::from_bits(half.leaf), half.lines.into());
+            leaf::insert(into, bits, word);
+            half.words += 1;
+        }
+        slab.free(SlabPtr::from_bits(old.leaf), class_of(old.lines.into()));
+        for half in [&mut low.head, &mut high.head] {
+            // Shrink the half-full leaves. Without memory they keep their size.
+            let _ = rebuild(slab, half, bits, leaf::lines_for(half.words.into()));
+        }
+        let before = table.bytes();
+        table.adopt(tag, low, high);
+        let after = table.bytes();
+        self.charge(before, after);
+        Ok(())
+    }
+
+    /// Returns the number of a slot's table, converting its single leaf into one if needed.
+    fn table_of(&mut self, slot: SlotId) -> Result<u16, OutOfMemory> {
+        let head = *self.slot_head(slot);
+        if head.table != 0 {
+            return Ok(head.table);
+        }
+        let words = head.words.into();
+        let leaves = vec![SubLeaf { head, depth: 0 }];
+        let table = Table { depth: 0, numbers: vec![0], leaves, words };
+        let hole = self.tables.iter().position(Option::is_none).unwrap_or(self.tables.len());
+        let number = u16::try_from(hole + 1).map_err(|_| OutOfMemory)?;
+        if hole == self.tables.len() {
+            self.tables.push(None);
+        }
+        self.charge(0, table.bytes());
+        self.tables[hole] = Some(table);
+        *self.slot_head(slot) = LeafHead { table: number, ..LeafHead::default() };
+        Ok(number)
+    }
+
+    /// Bytes of heads and tables. Leaves are counted by the slab.
+    pub(super) fn memory(&self) -> usize {
+        self.bytes
+    }
+
+    /// The slot of the key at `rank`, counting keys in the order of their slots.
+    pub(super) fn slot_at_rank(&self, rank: usize) -> Option<SlotId> {
+        self.counts.slot_at_rank(rank, |slot| self.slot_len(slot))
+    }
+
+    /// The first slot from `from` on that has keys, or [`SLOTS`].
+    #[inline]
+    pub(super) fn next_occupied(&self, from: u16) -> u16 {
+        let Some(heads) = &self.heads else { return SLOTS };
+        self.counts.next_occupied(from, |slot| {
+            let head = &heads[usize::from(slot)];
+            head.words | head.table != 0
+        })
+    }
+
+    /// Moves the leaf that holds `from` if its segment is being drained.
+    pub(super) fn relocate_leaf(&mut self, slab: &mut Slab, slot: SlotId, from: TagBound) {
+        let (head, bits) = self.head_mut(slot, Tag(from.0));
+        if head.lines != 0 && slab.is_draining(SlabPtr::from_bits(head.leaf)) {
+            // Without memory the leaf stays where it is.
+            let _ = rebuild(slab, head, bits, head.lines.into());
+        }
+    }
+
+    /// Number of keys in a slot.
+    pub(super) fn slot_len(&self, slot: SlotId) -> usize {
+        let Some(heads) = &self.heads else { return 0 };
+        let head = heads[usize::from(slot.get())];
+        if head.table == 0 { head.words.into() } else { self.table(head.table).words }
+    }
+
+    /// Visits the words of one home line from tag `from`, and returns the next cursor. A key that
+    /// exists throughout a walk is visited once, even if leaves are resized meanwhile.
+    pub(super) fn walk(
+        &self,
+        slab: &Slab,
+        slot: SlotId,
+        from: TagBound,
+        mut visit: impl FnMut(Tag, SlabPtr),
+    ) -> TagBound {
+        let Some(heads) = &self.heads else { return TagBound::END };
+        if heads[usize::from(slot.get())].words == 0 && self.slot_len(slot) == 0 {
+            return TagBound::END;
+        }
+        let (head, bits) = self.head(slot, Tag(from.0));
+        let base = from.0 >> bits << bits;
+        if head.lines == 0 {
+            return TagBound(base + (1 << bits)); // an empty leaf of a table
+        }
+        let count = usize::from(head.lines);
+        let lines = slab.lines(SlabPtr::from_bits(head.leaf), count);
+        let line = leaf::home(Tag(from.0), bits, count);
+        leaf::homed_at(lines, bits, line, |word| {
+            slab.prefetch(SlabPtr::from_bits(word.place()), 0);
+        });
+        leaf::homed_at(lines, bits, line, |word| {
+            if word.tag().0 >= from.0 {
+                visit(word.tag(), SlabPtr::from_bits(word.place()));
+            }
+        });
+        TagBound(base + leaf::first_of_line(line + 1, bits, count) as u32)
+    }
+
+    /// The first tag of the home line that contains `from`.
+    pub(super) fn line_start(&self, slot: SlotId, from: TagBound) -> TagBound {
+        if self.slot_len(slot) == 0 {
+            return from;
+        }
+        let (head, bits) = self.head(slot, Tag(from.0));
+        let (base, count) = (from.0 >> bits << bits, usize::from(head.lines));
+        if count == 0 {
+            return TagBound(base);
+        }
+        let line = leaf::home(Tag(from.0), bits, count);
+        TagBound(base + leaf::first_of_line(line, bits, count) as u32)
+    }
+}
+
+impl Table {
+    /// Replaces the leaf of `tag` with its two halves.
+    fn adopt(&mut self, tag: Tag, low: SubLeaf, high: SubLeaf) {
+        if low.depth > self.depth {
+            self.numbers = self.numbers.iter().flat_map(|n| [*n, *n]).collect();
+            self.depth += 1;
+        }
+        let old = self.numbers[(tag.0 >> (TAG_BITS - self.depth)) as usize];
+        let new = self.leaves.len() as u32;
+        let shift = self.depth - low.depth;
+        for (i, number) in self.numbers.iter_mut().enumerate() {
+            if *number == old && i >> shift & 1 == 1 {
+                *number = new;
+            }
+        }
+        self.leaves[old as usize] = low;
+        self.leaves.push(high);
+    }
+}
+
+fn class_of(lines: usize) -> SizeClass {
+    SizeClass::of(lines * size_of::<[u64; LINE_WORDS]>())
+}
+
+/// Moves a leaf's words into fresh lines, which also clears the spill marks.
+fn rebuild(
+    slab: &mut Slab,
+    head: &mut LeafHead,
+    bits: u32,
+    lines: usize,
+) -> Result<(), OutOfMemory> {
+    let fresh = slab.allocate(class_of(lines))?;
+    slab.lines_mut(fresh, lines).fill([0; LINE_WORDS]);
+    if head.lines != 0 {
+        let old = SlabPtr::from_bits(head.leaf);
+        for line in 0..usize::from(head.lines) {
+            let words = slab.lines(old, head.lines.into())[line];
+            let into = slab.lines_mut(fresh, lines);
+            leaf::words(&words).for_each(|word| leaf::insert(into, bits, word));
+        }
+        slab.free(old, class_of(head.lines.into()));
+    }
+    head.leaf = fresh.bits();
+    head.lines = lines as u16;
+    head.removed = 0;
+    Ok(())
+}

@@ -1,0 +1,139 @@
+//! Iteration over keys, for SCAN, KEYS, RANDOMKEY and slot migration.
+
+#![forbid(unsafe_code)]
+
+use crate::ids::{DbId, SLOTS, SlotId};
+use crate::time::Now;
+
+use super::TagBound;
+use super::leaf::TAG_BITS;
+use crate::store::{Kind, OwnedValue, ScanCursor, ScanRange, Store, Value};
+
+/// Maximum index lines that RANDOMKEY samples. Valkey also gives up after a hundred expired keys.
+const RANDOM_TRIES: usize = 100;
+/// Up to this many keys, RANDOMKEY picks a slot by counting through all of them: about 10 us.
+const FEW_KEYS: usize = 512;
+
+impl Store {
+    /// Visits keys with their types until about `entries` are visited or `work` is used up. Returns
+    /// the next cursor and the number visited. A complete scan returns the cursor just after
+    /// `last`, or 0 after the last slot of all.
+    ///
+    /// A key that exists throughout the scan is visited exactly once, whatever else changes. An
+    /// entry costs one unit of work, and an index line a sixteenth. Empty slots are skipped.
+    pub fn scan(
+        &self,
+        db: DbId,
+        ScanRange { from: cursor, last, expired }: ScanRange,
+        entries: usize,
+        work: usize,
+        now: Now,
+        visit: &mut dyn FnMut(Value<'_>, Kind),
+    ) -> (ScanCursor, usize) {
+        const SLOTS_PER_UNIT: usize = 16;
+        let unix = now.unix_ms();
+        let mut slot = cursor.0 >> TAG_BITS;
+        let mut bound = TagBound((cursor.0 & ((1 << TAG_BITS) - 1)) as u32);
+        let (mut left, mut visited) = (work.saturating_mul(SLOTS_PER_UNIT), 0);
+        while left > 0
+            && visited < entries
+            && let Some(id) = u16::try_from(slot).ok().and_then(SlotId::new)
+            && id <= last
+        {
+            left = left.saturating_sub(1);
+            if self.hidden.contains(id) {
+                (slot, bound) = (slot + 1, TagBound::default());
+                continue;
+            }
+            bound = self.db(db).walk(id, bound, |seen| {
+                left = left.saturating_sub(SLOTS_PER_UNIT);
+                visited += 1;
+                if expired || seen.entry.expiry().is_none_or(|at| at > unix) {
+                    visit(seen.key(), seen.entry.header.kind());
+                }
+            });
+            if bound >= TagBound::END {
+                // Callers rely on the cursor stopping right after `last`.
+                let next = self.db(db).next_occupied(id.get() + 1).min(last.get() + 1);
+                (slot, bound) = (next.into(), TagBound::default());
+            }
+        }
+        if slot >= u64::from(SLOTS) {
+            return (ScanCursor(0), visited);
+        }
+        (ScanCursor(slot << TAG_BITS | u64::from(bound.0)), visited)
+    }
+
+    /// Picks a roughly uniform random key, removing the expired keys that it finds. If it finds
+    /// only expired keys, it returns one of them, as if called a moment earlier.
+    pub fn random_key(&mut self, db: DbId, now: Now) -> Option<OwnedValue> {
+        let mut expired = None;
+        for tried in 0..RANDOM_TRIES {
+            let few = tried == 0 && self.hidden.is_empty() && self.db(db).len() <= FEW_KEYS;
+            let (slot, bound) =
+                if few { self.line_of_few(db)? } else { self.random_visible_line(db)? };
+            match self.meet(db, slot, bound, now).0 {
+                Met::Key(key) => return Some(key),
+                Met::Expired(key) => expired = Some(key),
+                Met::Nothing => {}
+            }
+        }
+        if expired.is_some() {
+            return expired;
+        }
+        // All sampled lines were empty: take the first key of a non-empty slot.
+        let (slot, mut bound) = (self.random_visible_line(db)?.0, TagBound::default());
+        while !bound.is_end() {
+            let (met, next) = self.meet(db, slot, bound, now);
+            match met {
+                Met::Key(key) | Met::Expired(key) => return Some(key),
+                Met::Nothing => bound = next,
+            }
+        }
+        None
+    }
+
+    /// Picks an index line in a small database, weighting slots by their number of keys.
+    fn line_of_few(&mut self, db: DbId) -> Option<(SlotId, TagBound)> {
+        let (keys, noise) = (self.db(db).len(), self.random());
+        let mut left = if keys == 0 { return None } else { noise as u32 as usize % keys };
+        let slot = (0..SLOTS).map(SlotId::of_crc).find(|slot| {
+            let here = self.db(db).slot_len(*slot);
+            let found = left < here;
+            left = left.saturating_sub(here);
+            found
+        })?;
+        Some(self.line_in(db, slot, noise))
+    }
+
+    /// Picks a random live key from one home line, and returns the start of the next line.
+    fn meet(&mut self, db: DbId, slot: SlotId, bound: TagBound, now: Now) -> (Met, TagBound) {
+        let (unix, noise) = (now.unix_ms(), self.random());
+        let (mut met, mut alive, mut due) = (Met::Nothing, 0, Vec::new());
+        let next = self.db(db).walk(slot, bound, |seen| {
+            if seen.entry.expiry().is_some_and(|at| at <= unix) {
+                due.push((seen.at, seen.ptr));
+                if alive == 0 {
+                    met = Met::Expired(seen.key().to_owned());
+                }
+                return;
+            }
+            // The n-th replaces the one before with probability 1/n.
+            alive += 1;
+            if noise.rotate_left(alive as u32 * 7).is_multiple_of(alive) {
+                met = Met::Key(seen.key().to_owned());
+            }
+        });
+        for (at, ptr) in due {
+            self.expire_at(db, at, ptr, now);
+        }
+        (met, next)
+    }
+}
+
+/// Result of sampling one index line.
+enum Met {
+    Key(OwnedValue),
+    Expired(OwnedValue),
+    Nothing,
+}

@@ -1,0 +1,446 @@
+//! Blobs: large contiguous values, shared by the store and the replies that carry them.
+//!
+//! A blob is reference-counted within its shard's thread (`Rc`). Only written bytes count as used
+//! memory, not reserved capacity. Dropping the last reference may happen during a request, so the
+//! mapping goes to the store's [`Memory`], which unmaps it in small steps. Another shard either
+//! takes over a value ([`Blob::detach`]) or borrows it in place ([`crate::store::BlobExports`]).
+//!
+//! Unsafe because large blobs are raw mappings that are read as slices and move between threads.
+#![allow(unsafe_code)]
+
+use std::cell::Cell;
+use std::fmt;
+use std::mem::MaybeUninit;
+use std::ops::Range;
+use std::rc::Rc;
+
+use super::Memory;
+use super::mmap::Mapping;
+use super::remote_blob::{ExportedBlob, ImportedBlob, ReleaseQueue};
+use crate::store::{BlobSource, MAX_VALUE_BYTES, OutOfMemory};
+
+/// Blobs longer than this have a mapping of their own.
+const MAPPED_FROM: usize = 1 << 20;
+
+/// Capacity above which a growing value moves to its own mapping. The one-time copy takes about 100
+/// us.
+const GROWS_TO: usize = 256 << 10;
+/// Length from which a growing value reserves address space for the maximum value size. Remapping
+/// takes 3 us per MiB, so it should happen only once.
+const ROOMY_FROM: usize = 16 << 20;
+
+const _: () = assert!(MAX_VALUE_BYTES <= u32::MAX as usize, "a length fits a view");
+
+/// A mapping whose first `len` bytes are in use.
+#[derive(Debug)]
+struct Region {
+    memory: Mapping,
+    len: usize,
+}
+
+impl Region {
+    fn bytes(&self) -> &[u8] {
+        // SAFETY: the first `len` bytes are written or zero-initialized, writers need `&mut self`,
+        // and the region owns the mapping.
+        unsafe { std::slice::from_raw_parts(self.memory.start().as_ptr(), self.len) }
+    }
+
+    /// Sets the length. New bytes are zero.
+    fn resize(&mut self, len: usize) -> &mut [u8] {
+        assert!(len <= self.memory.bytes(), "past the capacity");
+        self.len = len;
+        // SAFETY: within the mapping by the assertion, and `&mut self` gives exclusive access.
+        unsafe { std::slice::from_raw_parts_mut(self.memory.start().as_ptr(), len) }
+    }
+}
+
+enum Storage {
+    Heap(Vec<u8>),
+    Mapped(Region),
+}
+
+impl Storage {
+    /// Reserves address space for `capacity` bytes. Memory is committed when it is written.
+    fn new(capacity: usize) -> Result<Self, OutOfMemory> {
+        if capacity > MAPPED_FROM {
+            return Self::mapped(capacity);
+        }
+        let mut bytes = Vec::new();
+        bytes.try_reserve_exact(capacity).map_err(|_| OutOfMemory)?;
+        Ok(Self::Heap(bytes))
+    }
+
+    fn mapped(capacity: usize) -> Result<Self, OutOfMemory> {
+        Ok(Self::Mapped(Region { memory: Mapping::new(capacity)?, len: 0 }))
+    }
+
+    fn bytes(&self) -> &[u8] {
+        match self {
+            Self::Heap(bytes) => bytes,
+            Self::Mapped(region) => region.bytes(),
+        }
+    }
+
+    fn len(&self) -> usize {
+        match self {
+            Self::Heap(bytes) => bytes.len(),
+            Self::Mapped(region) => region.len,
+        }
+    }
+
+    /// Capacity in bytes.
+    fn room(&self) -> usize {
+        match self {
+            Self::Heap(bytes) => bytes.capacity(),
+            Self::Mapped(region) => region.memory.bytes(),
+        }
+    }
+
+    /// Grows the capacity to at least `len`, with headroom to amortize further growth. A mapping
+    /// grows without a copy.
+    fn make_room(&mut self, len: usize) -> Result<(), OutOfMemory> {
+        if len <= self.room() {
+            return Ok(());
+        }
+        let room = if len < ROOMY_FROM { len * 2 } else { MAX_VALUE_BYTES.max(len) };
+        match self {
+            Self::Mapped(region) => {
+                region.memory.grow(room).or_else(|_| region.memory.grow(len))?;
+            }
+            Self::Heap(bytes) if room <= GROWS_TO => {
+                bytes.try_reserve_exact(room - bytes.len()).map_err(|_| OutOfMemory)?;
+            }
+            Self::Heap(bytes) => {
+                let mut moved = Self::mapped(room)?;
+                moved.resize(bytes.len()).copy_from_slice(bytes);
+                *self = moved;
+            }
+        }
+        Ok(())
+    }
+
+    /// Sets the length, which must be within the capacity. New bytes are zero.
+    fn resize(&mut self, len: usize) -> &mut [u8] {
+        match self {
+            Self::Heap(bytes) => {
+                assert!(len <= bytes.capacity(), "past the capacity");
+                bytes.resize(len, 0);
+                bytes
+            }
+            Self::Mapped(region) => region.resize(len),
+        }
+    }
+}
+
+/// The allocation shared by all clones of a blob.
+enum Body {
+    Own(Own),
+    Imported(Box<ImportedBlob>),
+}
+
+impl Body {
+    fn bytes(&self) -> &[u8] {
+        match self {
+            Self::Own(own) => own.storage.bytes(),
+            Self::Imported(imported) => imported.bytes(),
+        }
+    }
+
+    /// The locally owned value. Imported values are never stored.
+    fn own(&self) -> &Own {
+        match self {
+            Self::Own(own) => own,
+            Self::Imported(_) => unreachable!("an imported value is for replies"),
+        }
+    }
+}
+
+/// A value that this store owns.
+struct Own {
+    storage: Storage,
+    /// Number of database entries that hold the value. Each is charged its full size.
+    keepers: Cell<u32>,
+    memory: Rc<Memory>,
+}
+
+impl Drop for Own {
+    fn drop(&mut self) {
+        self.memory.shrink(self.storage.len());
+        let storage = std::mem::replace(&mut self.storage, Storage::Heap(Vec::new()));
+        if let Storage::Mapped(region) = storage {
+            self.memory.unmap_later(region.memory, region.len);
+        }
+    }
+}
+
+/// A reference-counted large value, or a slice of one.
+#[derive(Clone)]
+pub struct Blob {
+    body: Rc<Body>,
+    start: u32,
+    len: u32,
+}
+
+const _: () = assert!(size_of::<Body>() <= 48, "the imported variant must not enlarge a blob");
+
+impl Blob {
+    /// Wraps a value borrowed from another shard, for use in replies only. The exporter is charged
+    /// for it, and keeps it alive until the last clone here is dropped.
+    pub fn imported(exported: ExportedBlob, returns: &Rc<ReleaseQueue>) -> Self {
+        let len = exported.len() as u32;
+        let imported = Box::new(ImportedBlob::new(exported, returns.clone()));
+        Self { body: Rc::new(Body::Imported(imported)), start: 0, len }
+    }
+
+    /// The value's bytes.
+    pub fn bytes(&self) -> &[u8] {
+        &self.body.bytes()[self.start as usize..][..self.len as usize]
+    }
+
+    /// Length in bytes.
+    pub fn len(&self) -> usize {
+        self.len as usize
+    }
+
+    /// Whether the value is empty.
+    pub fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
+    /// Returns a slice that shares the allocation.
+    pub fn slice(&self, range: Range<usize>) -> Self {
+        assert!(range.start <= range.end && range.end <= self.len(), "a part of the value");
+        let (start, len) = (self.start + range.start as u32, range.len() as u32);
+        Self { body: self.body.clone(), start, len }
+    }
+
+    /// An empty blob, which uses no store memory.
+    pub(in crate::store) fn nothing(memory: Rc<Memory>) -> Self {
+        BlobBuilder::on(Storage::Heap(Vec::new()), memory).freeze()
+    }
+
+    /// The reference count. A shared blob cannot be detached.
+    pub(in crate::store) fn holders(&self) -> usize {
+        Rc::strong_count(&self.body)
+    }
+
+    /// Accounts for one more database entry that holds the blob. Its memory already counts once
+    /// from creation.
+    pub(in crate::store) fn keep(&self) {
+        debug_assert_eq!(self.len(), self.body.own().storage.len(), "a slice cannot be stored");
+        let keepers = self.body.own().keepers.get();
+        self.body.own().keepers.set(keepers + 1);
+        if keepers > 0 {
+            self.body.own().memory.grow(self.len());
+        }
+    }
+
+    /// Accounts for a database entry that no longer holds the blob.
+    pub(in crate::store) fn let_go(&self) {
+        let keepers = self.body.own().keepers.get() - 1;
+        self.body.own().keepers.set(keepers);
+        if keepers > 0 {
+            self.body.own().memory.shrink(self.len());
+        }
+    }
+
+    /// Writes at `offset` in place, zero-filling any gap. Returns the new length, or `None` if the
+    /// blob is shared.
+    ///
+    /// # Errors
+    /// Fails without a change if memory is exhausted.
+    pub(in crate::store) fn write_in_place(
+        &mut self,
+        offset: usize,
+        bytes: &[u8],
+    ) -> Result<Option<usize>, OutOfMemory> {
+        let Some(Body::Own(body)) = Rc::get_mut(&mut self.body) else { return Ok(None) };
+        let old = body.storage.len();
+        let len = old.max(offset + bytes.len());
+        if len > body.storage.room() {
+            body.memory.ask()?;
+            body.storage.make_room(len)?;
+        }
+        body.storage.resize(len)[offset..offset + bytes.len()].copy_from_slice(bytes);
+        body.memory.grow(len - old);
+        body.memory.take(bytes.len());
+        self.len = len as u32;
+        Ok(Some(len))
+    }
+
+    /// Removes the value from this store's memory accounting, to send it to another shard.
+    ///
+    /// # Errors
+    /// Returns the blob if it is shared, a slice, or imported.
+    pub fn detach(mut self) -> Result<SendBlob, Self> {
+        let (whole, len) = (self.start == 0, self.len());
+        let own = match Rc::get_mut(&mut self.body) {
+            Some(Body::Own(own)) if whole && own.storage.len() == len => own,
+            _ => return Err(self),
+        };
+        own.memory.shrink(len);
+        Ok(SendBlob(std::mem::replace(&mut own.storage, Storage::Heap(Vec::new()))))
+    }
+}
+
+impl fmt::Debug for Blob {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Blob({} bytes)", self.len())
+    }
+}
+
+/// A large value in transit between shards, owned by no store.
+///
+/// Dropping it frees its memory at once, which can take milliseconds. That is acceptable when a
+/// connection closes or the node stops, but not on the request path.
+#[must_use = "dropping a long value stalls its thread"]
+pub struct SendBlob(Storage);
+
+// SAFETY: it is the sole owner of its memory, and neither a `Vec` nor a mapping is tied to the
+// thread that created it.
+unsafe impl Send for SendBlob {}
+
+impl SendBlob {
+    /// The value's bytes.
+    pub fn bytes(&self) -> &[u8] {
+        self.0.bytes()
+    }
+}
+
+impl fmt::Debug for SendBlob {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Detached({} bytes)", self.bytes().len())
+    }
+}
+
+impl BlobSource {
+    /// Detaches a blob for another shard, or copies it if it is shared. That copy cannot fail
+    /// gracefully, so callers copy stored values beforehand ([`BlobSource::copy`]); command
+    /// arguments are never shared.
+    pub fn detach(&self, blob: Blob) -> SendBlob {
+        blob.detach().unwrap_or_else(|blob| SendBlob(Storage::Heap(blob.bytes().to_vec())))
+    }
+
+    /// Copies a blob into a new allocation. 512 MiB take about 100 ms.
+    ///
+    /// # Errors
+    /// Fails if memory is exhausted.
+    pub fn copy(&self, blob: &Blob) -> Result<Blob, OutOfMemory> {
+        let mut copy = self.builder(blob.len())?;
+        copy.extend(blob.bytes());
+        Ok(copy.freeze())
+    }
+
+    /// Takes ownership of a value from another shard without copying, and charges it to this store.
+    pub fn adopt(&self, detached: SendBlob) -> Blob {
+        let memory = self.0.clone();
+        let len = detached.0.len();
+        memory.grow(len);
+        memory.take(len);
+        let own = Own { storage: detached.0, keepers: Cell::new(0), memory };
+        Blob { body: Rc::new(Body::Own(own)), start: 0, len: len as u32 }
+    }
+}
+
+/// A blob being written.
+pub struct BlobBuilder(Own);
+
+impl fmt::Debug for BlobBuilder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "BlobBuilder({} bytes)", self.0.storage.len())
+    }
+}
+
+impl BlobBuilder {
+    /// Reserves address space for `capacity` bytes. Memory is committed when it is written.
+    pub(in crate::store) fn new(capacity: usize, memory: Rc<Memory>) -> Result<Self, OutOfMemory> {
+        memory.ask()?;
+        Ok(Self::on(Storage::new(capacity)?, memory))
+    }
+
+    /// Like `new`, but always uses a dedicated mapping.
+    pub(in crate::store) fn mapped(
+        capacity: usize,
+        memory: Rc<Memory>,
+    ) -> Result<Self, OutOfMemory> {
+        memory.ask()?;
+        Ok(Self::on(Storage::mapped(capacity)?, memory))
+    }
+
+    /// Reserves `len` bytes plus headroom, for a value that is expected to grow.
+    pub(in crate::store) fn growing(len: usize, memory: Rc<Memory>) -> Result<Self, OutOfMemory> {
+        memory.ask()?;
+        let mut storage = Storage::Heap(Vec::new());
+        storage.make_room(len)?;
+        Ok(Self::on(storage, memory))
+    }
+
+    fn on(storage: Storage, memory: Rc<Memory>) -> Self {
+        Self(Own { storage, keepers: Cell::new(0), memory })
+    }
+
+    /// Bytes that can be appended.
+    pub(crate) fn room(&self) -> usize {
+        self.0.storage.room() - self.0.storage.len()
+    }
+
+    /// Appends bytes. Panics if they exceed the capacity.
+    pub fn extend(&mut self, bytes: &[u8]) {
+        match &mut self.0.storage {
+            Storage::Heap(vec) => {
+                assert!(vec.len() + bytes.len() <= vec.capacity(), "past the capacity");
+                vec.extend_from_slice(bytes);
+            }
+            Storage::Mapped(region) => {
+                let old = region.len;
+                region.resize(old + bytes.len())[old..].copy_from_slice(bytes);
+            }
+        }
+        self.0.memory.grow(bytes.len());
+        self.0.memory.take(bytes.len());
+    }
+
+    /// Lets `fill` write up to `max` more bytes in place, and appends the first part of that memory,
+    /// which it returns. Returns the length of that part.
+    pub fn extend_with(
+        &mut self,
+        max: usize,
+        fill: impl FnOnce(&mut [MaybeUninit<u8>]) -> &[u8],
+    ) -> usize {
+        assert!(max <= self.room(), "past the capacity");
+        let old = self.0.storage.len();
+        let start = match &mut self.0.storage {
+            Storage::Heap(vec) => vec.as_mut_ptr(),
+            Storage::Mapped(region) => region.memory.start().as_ptr(),
+        };
+        // SAFETY: the memory is within the capacity by the assertion, and only the builder has it.
+        let spare = unsafe { std::slice::from_raw_parts_mut(start.add(old).cast(), max) };
+        let filled = fill(spare);
+        let len = filled.len();
+        assert!(
+            len == 0 || filled.as_ptr() == start.wrapping_add(old) && len <= max,
+            "not a prefix"
+        );
+        match &mut self.0.storage {
+            // SAFETY: `filled` has shown that these bytes are initialized.
+            Storage::Heap(vec) => unsafe { vec.set_len(old + len) },
+            Storage::Mapped(region) => region.len = old + len,
+        }
+        self.0.memory.grow(len);
+        self.0.memory.take(len);
+        len
+    }
+
+    /// Appends `n` zero bytes. The pages of a mapped blob are not touched.
+    pub(in crate::store) fn extend_zero(&mut self, n: usize) {
+        let len = self.0.storage.len() + n;
+        self.0.storage.resize(len);
+        self.0.memory.grow(n);
+    }
+
+    /// The finished value.
+    pub fn freeze(self) -> Blob {
+        let len = self.0.storage.len() as u32;
+        Blob { body: Rc::new(Body::Own(self.0)), start: 0, len }
+    }
+}

@@ -1,0 +1,188 @@
+//! Values that do not fit in an entry, which refers to them by index.
+//!
+//! Holds one database's large strings and keys (blobs) and large collections (objects), and
+//! accounts for their memory. Blobs are charged from their creation, objects while they are stored
+//! here.
+
+#![forbid(unsafe_code)]
+
+use std::rc::Rc;
+
+use super::Memory;
+use super::blob::Blob;
+use crate::store::OutOfMemory;
+use crate::store::types::object::Object;
+
+/// A large string, key or collection, stored outside its entry.
+pub(in crate::store) enum HeldValue {
+    Blob(Blob),
+    Object(Object),
+}
+
+impl HeldValue {
+    pub(in crate::store) fn bytes(&self) -> usize {
+        match self {
+            Self::Blob(blob) => blob.len(),
+            Self::Object(object) => object.bytes(),
+        }
+    }
+}
+
+/// Returns 1 if the object has fields with an expiry, and otherwise 0.
+fn expires(object: &Object) -> usize {
+    usize::from(object.next_expiry().is_some())
+}
+
+/// A slab of one database's external values.
+pub(in crate::store) struct LargeValues {
+    values: Vec<Option<HeldValue>>,
+    free: Vec<u32>,
+    bytes: usize,
+    /// Number of objects that have fields with an expiry.
+    expiring: usize,
+    memory: Rc<Memory>,
+}
+
+impl LargeValues {
+    pub(in crate::store) fn new(memory: Rc<Memory>) -> Self {
+        Self { values: Vec::new(), free: Vec::new(), bytes: 0, expiring: 0, memory }
+    }
+
+    /// Total size of the values. A shared blob counts once per reference.
+    pub(in crate::store) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Number of objects that have fields with an expiry.
+    pub(in crate::store) fn expiring(&self) -> usize {
+        self.expiring
+    }
+
+    /// Whether the table has no slots at all, not even free ones.
+    pub(in crate::store) fn is_empty(&self) -> bool {
+        self.values.is_empty()
+    }
+
+    fn arrive(&mut self, value: &HeldValue) {
+        self.bytes += value.bytes();
+        match value {
+            HeldValue::Blob(blob) => blob.keep(),
+            HeldValue::Object(object) => {
+                self.expiring += expires(object);
+                self.memory.grow(object.bytes());
+                self.memory.take(object.bytes());
+            }
+        }
+    }
+
+    fn leave(&mut self, value: &HeldValue) {
+        self.bytes -= value.bytes();
+        match value {
+            HeldValue::Blob(blob) => blob.let_go(),
+            HeldValue::Object(object) => {
+                self.expiring -= expires(object);
+                self.memory.shrink(object.bytes());
+            }
+        }
+    }
+
+    pub(in crate::store) fn put(&mut self, value: HeldValue) -> u32 {
+        self.arrive(&value);
+        if let Some(number) = self.free.pop() {
+            self.values[number as usize] = Some(value);
+            return number;
+        }
+        self.values.push(Some(value));
+        self.values.len() as u32 - 1
+    }
+
+    pub(in crate::store) fn get(&self, number: u32) -> &HeldValue {
+        self.values[number as usize].as_ref().expect("an entry refers to this index")
+    }
+
+    /// Returns the blob at an index, or `None` if it is an object.
+    pub(in crate::store) fn blob(&self, number: u32) -> Option<&Blob> {
+        if let HeldValue::Blob(blob) = self.get(number) { Some(blob) } else { None }
+    }
+
+    /// Returns the object at an index, or `None` if it is a blob.
+    pub(in crate::store) fn object(&self, number: u32) -> Option<&Object> {
+        if let HeldValue::Object(object) = self.get(number) { Some(object) } else { None }
+    }
+
+    /// Changes an object in place, and accounts for its new size.
+    pub(in crate::store) fn change<R>(
+        &mut self,
+        number: u32,
+        work: impl FnOnce(&mut Object) -> R,
+    ) -> R {
+        let value = self.values[number as usize].as_mut().expect("an entry refers to this index");
+        let HeldValue::Object(object) = value else {
+            unreachable!("the entry header has this type")
+        };
+        let (before, expired) = (object.bytes(), expires(object));
+        let result = work(object);
+        let after = object.bytes();
+        self.expiring = self.expiring + expires(object) - expired;
+        self.bytes = self.bytes + after - before;
+        self.memory.grow(after.saturating_sub(before));
+        self.memory.take(after.saturating_sub(before));
+        self.memory.shrink(before.saturating_sub(after));
+        result
+    }
+
+    /// Removes and returns a value that no entry refers to yet.
+    pub(in crate::store) fn take(&mut self, number: u32) -> HeldValue {
+        self.free.push(number);
+        let value = self.values[number as usize].take().expect("the index is in use");
+        self.leave(&value);
+        value
+    }
+
+    /// Removes a value. A large one is freed incrementally.
+    pub(in crate::store) fn discard(&mut self, number: u32) {
+        self.free.push(number);
+        if let Some(value) = self.values[number as usize].take() {
+            self.leave(&value);
+            if let HeldValue::Object(object) = value {
+                self.memory.free_later(object);
+            }
+        }
+    }
+
+    /// Swaps the value at an index, so that its entry needs no update.
+    pub(in crate::store) fn exchange(&mut self, number: u32, value: HeldValue) -> HeldValue {
+        self.arrive(&value);
+        let place = self.values[number as usize].as_mut().expect("an entry refers to this index");
+        let old = std::mem::replace(place, value);
+        self.leave(&old);
+        old
+    }
+
+    /// Drops the last value regardless of references, to tear down a flushed database. Calls
+    /// `first` with its size beforehand.
+    pub(in crate::store) fn drop_any(&mut self, first: impl FnOnce(usize)) {
+        if let Some(Some(value)) = self.values.pop() {
+            first(value.bytes());
+            self.leave(&value);
+            if let HeldValue::Object(object) = value {
+                self.memory.free_later(object);
+            }
+        }
+    }
+
+    /// See [`Blob::write_in_place`].
+    pub(in crate::store) fn write_in_place(
+        &mut self,
+        number: u32,
+        offset: usize,
+        bytes: &[u8],
+    ) -> Result<Option<usize>, OutOfMemory> {
+        let value = self.values[number as usize].as_mut().expect("an entry refers to this index");
+        let HeldValue::Blob(blob) = value else { return Ok(None) };
+        let old = blob.len();
+        let written = blob.write_in_place(offset, bytes)?;
+        self.bytes += blob.len() - old;
+        Ok(written)
+    }
+}

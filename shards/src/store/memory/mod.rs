@@ -1,0 +1,207 @@
+//! Memory accounting of one store, and the queue of memory pending release.
+//!
+//! A store's databases, values and builders share one instance on their thread, and update it as
+//! they allocate and free, so totals are always current. Large allocations are never released when
+//! their last reference drops, because that may happen during a request.
+//!
+//! ```text
+//! the system -> living (being received, stored or sent) -> waiting -> the system
+//! ```
+
+pub(super) mod blob;
+pub(super) mod defrag;
+pub(super) mod large_values;
+pub(super) mod lazy_free;
+pub(super) mod mmap;
+pub(super) mod remote_blob;
+pub(super) mod size_classes;
+pub(crate) mod slab;
+
+use std::cell::{Cell, RefCell};
+
+use super::OutOfMemory;
+use super::expiry::use_count::UseCounter;
+use super::key::DbGeneration;
+use super::types::object::Object;
+use mmap::{Mapping, STEP_BYTES};
+
+/// A store's memory counters, and its freed values pending release.
+#[derive(Debug, Default)]
+pub(super) struct Memory {
+    /// Bytes in use by entries, the index and large values.
+    living: Cell<usize>,
+    /// Bytes that are unused but not yet returned to the system.
+    waiting: Cell<usize>,
+    /// Bytes obtained from the system since the last release.
+    taken: Cell<usize>,
+    dead: RefCell<Vec<Mapping>>,
+    /// Dropped large collections, to be freed incrementally.
+    dead_objects: RefCell<Vec<Object>>,
+    /// Total number of values ever queued for incremental freeing.
+    freed_later: Cell<u64>,
+    /// Entries moved or removed so far, over all databases of a store.
+    moves: Cell<u64>,
+    /// Settings and state of the LFU counters.
+    pub(super) uses: UseCounter,
+    last_generation: Cell<u32>,
+    /// Number of upcoming allocations to fail, for fault injection.
+    refusals: Cell<u32>,
+    /// See [`super::Store::set_filling`].
+    filling: Cell<bool>,
+}
+
+impl Memory {
+    /// Call before allocating from the system. Fails while allocation faults are injected.
+    pub(super) fn ask(&self) -> Result<(), OutOfMemory> {
+        match self.refusals.get().checked_sub(1) {
+            None => Ok(()),
+            Some(left) => {
+                self.refusals.set(left);
+                Err(OutOfMemory)
+            }
+        }
+    }
+
+    pub(super) fn set_filling(&self, filling: bool) {
+        self.filling.set(filling);
+    }
+
+    pub(super) fn is_filling(&self) -> bool {
+        self.filling.get()
+    }
+
+    /// Makes the next `requests` allocations fail.
+    pub(super) fn refuse(&self, requests: u32) {
+        self.refusals.set(requests);
+    }
+
+    /// Number of injected allocation failures still pending.
+    pub(super) fn refusals(&self) -> u32 {
+        self.refusals.get()
+    }
+
+    /// Bytes in use.
+    #[inline]
+    pub(super) fn living(&self) -> usize {
+        self.living.get()
+    }
+
+    /// Bytes pending release.
+    pub(super) fn waiting(&self) -> usize {
+        self.waiting.get()
+    }
+
+    /// Adds to the bytes in use.
+    #[inline]
+    pub(super) fn grow(&self, bytes: usize) {
+        self.living.set(self.living.get() + bytes);
+    }
+
+    /// Subtracts from the bytes in use.
+    #[inline]
+    pub(super) fn shrink(&self, bytes: usize) {
+        debug_assert!(self.living.get() >= bytes, "cannot free more than is in use");
+        self.living.set(self.living.get().saturating_sub(bytes));
+    }
+
+    /// Records bytes newly obtained from the system.
+    pub(super) fn take(&self, bytes: usize) {
+        self.taken.set(self.taken.get() + bytes);
+    }
+
+    /// Returns and resets the count of bytes obtained from the system.
+    pub(super) fn taken(&self) -> usize {
+        self.taken.take()
+    }
+
+    /// Adds to the bytes pending release.
+    pub(super) fn wait(&self, bytes: usize) {
+        self.waiting.set(self.waiting.get() + bytes);
+    }
+
+    /// Subtracts from the bytes pending release.
+    pub(super) fn wait_no_more(&self, bytes: usize) {
+        debug_assert!(self.waiting.get() >= bytes, "cannot release more than is pending");
+        self.waiting.set(self.waiting.get().saturating_sub(bytes));
+    }
+
+    /// Queues the mapping of a dropped value, of which `len` bytes were written, for unmapping.
+    pub(super) fn unmap_later(&self, mut mapping: Mapping, len: usize) {
+        self.freed_later.set(self.freed_later.get() + 1);
+        mapping.trim(len);
+        self.wait(mapping.bytes());
+        self.dead.borrow_mut().push(mapping);
+    }
+
+    /// Queues a dropped collection for incremental freeing. One smaller than a step is freed at
+    /// once.
+    pub(super) fn free_later(&self, object: Object) {
+        if object.bytes() > STEP_BYTES {
+            self.freed_later.set(self.freed_later.get() + 1);
+            self.wait(object.bytes());
+            self.dead_objects.borrow_mut().push(object);
+        }
+    }
+
+    /// Frees one step of the queued collections. Returns the bytes freed, or 0 if there are none.
+    fn free_step(&self) -> usize {
+        let mut objects = self.dead_objects.borrow_mut();
+        let mut released = 0;
+        while released < STEP_BYTES
+            && let Some(object) = objects.last_mut()
+        {
+            let before = object.bytes();
+            let left = if object.free_step() { object.bytes() } else { 0 };
+            released += before - left;
+            if left == 0 {
+                objects.pop();
+            }
+        }
+        self.wait_no_more(released);
+        released
+    }
+
+    /// Returns the number of values queued for freeing now, and in total.
+    pub(super) fn freed_later(&self) -> (usize, u64) {
+        (self.dead.borrow().len() + self.dead_objects.borrow().len(), self.freed_later.get())
+    }
+
+    /// Releases one step of the queued values. Returns the bytes released, or 0 if there are none.
+    pub(super) fn release_step(&self) -> usize {
+        let released = self.free_step();
+        if released > 0 {
+            return released;
+        }
+        let mut dead = self.dead.borrow_mut();
+        loop {
+            let Some(mapping) = dead.last_mut() else { return 0 };
+            let released = mapping.release_step();
+            if mapping.bytes() == 0 {
+                dead.pop();
+            }
+            if released > 0 {
+                self.wait_no_more(released);
+                return released;
+            }
+        }
+    }
+
+    /// Allocates the generation of a new or flushed database.
+    pub(super) fn next_generation(&self) -> DbGeneration {
+        let generation = self.last_generation.get();
+        self.last_generation.set((generation + 1) % DbGeneration::NUMBERS);
+        DbGeneration(generation)
+    }
+
+    /// Number of entry moves and removals so far.
+    #[inline]
+    pub(super) fn moves(&self) -> u64 {
+        self.moves.get()
+    }
+
+    /// Invalidates all entry hints, after an entry was moved or removed or databases were swapped.
+    #[inline]
+    pub(super) fn note_move(&self) {
+        self.moves.set(self.moves.get() + 1);
+    }
+}

@@ -1,0 +1,175 @@
+//! Storage of large hashes and sets: a sequence of fields sorted by their hash.
+//!
+//! A scan can therefore resume at a hash value regardless of later changes, and picking by rank is
+//! uniform. Fields with equal hashes share a leaf.
+//!
+//! ```text
+//! item = u32 hash | field | value       (packed::string)
+//! item = u32 hash | member              without values, in sets
+//! ```
+
+#![forbid(unsafe_code)]
+
+use super::packed::{Length, string, string_end};
+use super::sequence::{Items, Place, Sequence};
+use crate::store::Hasher;
+
+const HASH_BYTES: usize = 4;
+
+/// Leaf layout of fields sorted by hash, with or without values.
+#[derive(Clone, Debug)]
+pub(in crate::store) struct ByHash<const VALUES: bool>;
+
+impl<const VALUES: bool> Items for ByHash<VALUES> {
+    type Low = u32;
+    const LOW_DECIDES: bool = true;
+    // Smaller than other leaves, because a lookup scans its leaf linearly.
+    const LEAF_BYTES: usize = (1 << 9) - 8;
+
+    #[inline]
+    fn low(item: &[u8]) -> u32 {
+        let mut hash = [0; HASH_BYTES];
+        hash.copy_from_slice(&item[..HASH_BYTES]);
+        u32::from_le_bytes(hash)
+    }
+
+    #[inline]
+    fn end(leaf: &[u8], at: usize) -> usize {
+        let field = string_end(leaf, at + HASH_BYTES);
+        if VALUES { string_end(leaf, field) } else { field }
+    }
+
+    fn inseparable(a: u32, b: u32) -> bool {
+        a == b
+    }
+}
+
+impl<const VALUES: bool> ByHash<VALUES> {
+    /// Field and value of an item.
+    #[inline]
+    fn pair(item: &[u8]) -> (&[u8], &[u8]) {
+        let (field, value) = string(item, HASH_BYTES);
+        (field, if VALUES { string(item, value).0 } else { b"" })
+    }
+}
+
+/// A map from fields to values, ordered by field hash. Without `VALUES` it is a set.
+#[derive(Clone, Debug)]
+pub(in crate::store) struct Fields<const VALUES: bool>(Sequence<ByHash<VALUES>>);
+
+impl<const VALUES: bool> Fields<VALUES> {
+    pub(in crate::store) fn new() -> Self {
+        let mut fields = Sequence::packed(Vec::new());
+        fields.spread();
+        Self(fields)
+    }
+
+    pub(in crate::store) fn len(&self) -> usize {
+        self.0.by_ref().len()
+    }
+
+    pub(in crate::store) fn is_empty(&self) -> bool {
+        self.0.by_ref().is_empty()
+    }
+
+    pub(in crate::store) fn bytes(&self) -> usize {
+        self.0.bytes()
+    }
+
+    /// Returns a field's position or insertion point, and its value if it exists.
+    #[inline]
+    fn find(&self, hash: u32, field: &[u8]) -> (Place, Option<&[u8]>) {
+        let (fields, low) = (self.0.by_ref(), ByHash::<VALUES>::low);
+        let mut place = fields.seek(|low| low.cmp(&hash), |item| low(item).cmp(&hash));
+        while let Some(item) = fields.item(place).filter(|item| low(item) == hash) {
+            let (other, value) = ByHash::<VALUES>::pair(item);
+            if other == field {
+                return (place, Some(value));
+            }
+            place = fields.after(place);
+        }
+        (place, None)
+    }
+
+    /// The value of a field.
+    pub(in crate::store) fn get(&self, hasher: &Hasher, field: &[u8]) -> Option<&[u8]> {
+        self.find(hasher.part(field), field).1
+    }
+
+    /// Sets a field. Returns `true` if it is new.
+    pub(in crate::store) fn put(&mut self, hasher: &Hasher, field: &[u8], value: &[u8]) -> bool {
+        let hash = hasher.part(field);
+        let (place, old) = self.find(hash, field);
+        // Nothing to write, as when a set member is added again.
+        if old == Some(value) {
+            return false;
+        }
+        let is_new = old.is_none();
+        let (before, between) = (Length::before(field.len()), Length::before(value.len()));
+        let hash = hash.to_le_bytes();
+        let item = [&hash[..], before.bytes(), field, between.bytes(), value];
+        let item = if VALUES { &item[..] } else { &item[..3] };
+        if is_new {
+            self.0.insert(place, item);
+        } else {
+            self.0.replace(place, item);
+        }
+        is_new
+    }
+
+    /// Removes a field. Returns `false` if it did not exist.
+    pub(in crate::store) fn remove(&mut self, hasher: &Hasher, field: &[u8]) -> bool {
+        let (place, old) = self.find(hasher.part(field), field);
+        let was_there = old.is_some();
+        if was_there {
+            self.0.remove(place);
+        }
+        was_there
+    }
+
+    /// The field of that rank, and its value.
+    pub(in crate::store) fn nth(&self, rank: usize) -> Option<(&[u8], &[u8])> {
+        let fields = self.0.by_ref();
+        fields.item(fields.at(rank)).map(ByHash::<VALUES>::pair)
+    }
+
+    /// Visits the fields and values until `visit` returns `false`.
+    pub(in crate::store) fn walk<'a>(&'a self, mut visit: impl FnMut(&'a [u8], &'a [u8]) -> bool) {
+        self.0.by_ref().walk(Place::default(), |item| {
+            let (field, value) = ByHash::<VALUES>::pair(item);
+            visit(field, value)
+        });
+    }
+
+    /// Visits about `count` fields from `cursor`, and returns the next cursor; 0 is both start and
+    /// end. A field that exists throughout the scan is visited once.
+    pub(in crate::store) fn scan<'a>(
+        &'a self,
+        cursor: u64,
+        count: usize,
+        mut visit: impl FnMut(&'a [u8], &'a [u8]),
+    ) -> u64 {
+        let Ok(from) = u32::try_from(cursor) else { return 0 };
+        let (fields, low) = (self.0.by_ref(), ByHash::<VALUES>::low);
+        let place = fields.seek(|low| low.cmp(&from), |item| low(item).cmp(&from));
+        let (mut left, mut last, mut next) = (count, None, 0);
+        fields.walk(place, |item| {
+            let hash = low(item);
+            if left == 0 && last != Some(hash) {
+                next = hash.into();
+                return false;
+            }
+            left = left.saturating_sub(1);
+            last = Some(hash);
+            let (field, value) = ByHash::<VALUES>::pair(item);
+            visit(field, value);
+            true
+        });
+        next
+    }
+
+    /// Frees one leaf. Returns `false` when nothing is left.
+    pub(in crate::store) fn free_step(&mut self) -> bool {
+        self.0.drop_leaf() > 0
+    }
+}

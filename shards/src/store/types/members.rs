@@ -1,0 +1,192 @@
+//! The members and scores of a large sorted set, addressed by stable IDs.
+//!
+//! Members are packed sixteen to a page, without pointers. IDs of removed members are reused.
+//!
+//! ```text
+//! ID      = 16 * page + index in the page
+//! member  = string of: u8 n | the first n bytes of the score | name      (ranking::Code)
+//! removed = an empty string, or nothing at the end of a page
+//! ```
+
+#![forbid(unsafe_code)]
+
+use super::packed::{Length, splice, string, string_end};
+use super::ranking::{Code, decode};
+
+/// Members per page.
+const PAGE: u32 = 16;
+/// Pages per chunk. Chunking bounds the copy when the number of pages grows.
+const CHUNK: usize = 256;
+/// Memory overhead of every page.
+const PAGE_COST: usize = size_of::<Vec<u8>>();
+/// Allocator overhead of a non-empty page.
+const ALLOCATION_COST: usize = 16;
+/// An arena of sorted set members with their scores.
+#[derive(Clone, Debug)]
+pub(in crate::store) struct Members {
+    chunks: Vec<Vec<Vec<u8>>>,
+    pages: u32,
+    /// Pages with fewer than [`PAGE`] members.
+    open_pages: Vec<u32>,
+    bytes: usize,
+}
+
+fn heap_bytes(page: &Vec<u8>) -> usize {
+    if page.capacity() == 0 { 0 } else { page.capacity() + ALLOCATION_COST }
+}
+
+impl Members {
+    pub(in crate::store) fn new() -> Self {
+        Self { chunks: Vec::new(), pages: 0, open_pages: Vec::new(), bytes: 0 }
+    }
+
+    /// Builds an arena in which each member's ID is its index in `members`.
+    pub(in crate::store) fn of(members: &[(f64, &[u8])]) -> Self {
+        let (mut new, mut bytes) = (Self::new(), Vec::new());
+        for members in members.chunks(PAGE as usize) {
+            bytes.clear();
+            for (score, name) in members {
+                let code = Code::of(*score);
+                bytes.extend_from_slice(Length::before(code.bytes().len() + name.len()).bytes());
+                bytes.extend_from_slice(code.bytes());
+                bytes.extend_from_slice(name);
+            }
+            let page = new.add_page();
+            new.edit(page * PAGE, |page| *page = bytes.clone());
+            new.open_pages.extend((members.len() < PAGE as usize).then_some(page));
+        }
+        new
+    }
+
+    pub(in crate::store) fn bytes(&self) -> usize {
+        self.bytes + self.open_pages.capacity() * size_of::<u32>()
+    }
+
+    fn page(&self, number: u32) -> &[u8] {
+        let page = (number / PAGE) as usize;
+        &self.chunks[page / CHUNK][page % CHUNK]
+    }
+
+    /// A member's byte offset in its page.
+    #[inline]
+    fn start(page: &[u8], number: u32) -> usize {
+        (0..number % PAGE).fold(0, |at, _| string_end(page, at))
+    }
+
+    /// Score and name of a member.
+    #[inline]
+    pub(in crate::store) fn get(&self, number: u32) -> (f64, &[u8]) {
+        let page = self.page(number);
+        decode(string(page, Self::start(page, number)).0)
+    }
+
+    /// Changes the page of a member and accounts for its memory.
+    fn edit(&mut self, number: u32, change: impl FnOnce(&mut Vec<u8>)) {
+        let page = (number / PAGE) as usize;
+        let page = &mut self.chunks[page / CHUNK][page % CHUNK];
+        self.bytes -= heap_bytes(page);
+        change(page);
+        self.bytes += heap_bytes(page);
+    }
+
+    /// Writes the member with ID `number`. Empty parts mark the ID as unused.
+    fn write(page: &mut Vec<u8>, number: u32, parts: [&[u8]; 2]) {
+        let start = Self::start(page, number);
+        let end = if start == page.len() { start } else { string_end(page, start) };
+        let length = Length::before(parts[0].len() + parts[1].len());
+        splice(page, start..end, &[length.bytes(), parts[0], parts[1]]);
+    }
+
+    /// Bitmask of the used IDs in the page of `number`.
+    fn used_places(&self, number: u32) -> u16 {
+        let (page, mut at, mut place, mut used) = (self.page(number), 0, 0, 0);
+        while at < page.len() {
+            let (member, end) = string(page, at);
+            used |= u16::from(!member.is_empty()) << place;
+            (at, place) = (end, place + 1);
+        }
+        used
+    }
+
+    fn add_page(&mut self) -> u32 {
+        assert!(self.pages < u32::MAX / PAGE, "fewer than 2^32 members");
+        match self.chunks.last_mut() {
+            Some(chunk) if chunk.len() < CHUNK => chunk.push(Vec::new()),
+            _ => self.chunks.push(vec![Vec::new()]),
+        }
+        self.bytes += PAGE_COST;
+        self.pages += 1;
+        self.pages - 1
+    }
+
+    /// Adds a member and returns its ID.
+    pub(in crate::store) fn add(&mut self, score: f64, name: &[u8]) -> u32 {
+        let page = self.open_pages.pop().unwrap_or_else(|| self.add_page());
+        let used = self.used_places(page * PAGE);
+        if used.count_zeros() > 1 {
+            self.open_pages.push(page);
+        }
+        let number = page * PAGE + used.trailing_ones();
+        self.set_score(number, score, name);
+        number
+    }
+
+    /// Updates a member's score.
+    pub(in crate::store) fn set_score(&mut self, number: u32, score: f64, name: &[u8]) {
+        self.edit(number, |page| Self::write(page, number, [Code::of(score).bytes(), name]));
+    }
+
+    /// Removes a member, and shrinks its page once half of it is unused.
+    pub(in crate::store) fn remove(&mut self, number: u32) {
+        let used = self.used_places(number);
+        if used == u16::MAX {
+            self.open_pages.push(number / PAGE);
+        }
+        self.edit(number, |page| {
+            if used.count_ones() == 1 {
+                *page = Vec::new();
+                return;
+            }
+            Self::write(page, number, [&[], &[]]);
+            if page.len() < page.capacity() / 2 {
+                page.shrink_to_fit();
+            }
+        });
+    }
+
+    /// Visits the members of about `count` IDs from `cursor`, and returns the next cursor; 0 is
+    /// both start and end.
+    pub(in crate::store) fn scan<'a>(
+        &'a self,
+        cursor: u64,
+        count: usize,
+        mut visit: impl FnMut(&'a [u8], f64),
+    ) -> u64 {
+        let pages = u64::from(self.pages);
+        let last = cursor.saturating_add(count.div_ceil(PAGE as usize) as u64);
+        for page in cursor..last.min(pages) {
+            let (page, mut at) = (self.page(page as u32 * PAGE), 0);
+            while at < page.len() {
+                let (member, end) = string(page, at);
+                if !member.is_empty() {
+                    let (score, name) = decode(member);
+                    visit(name, score);
+                }
+                at = end;
+            }
+        }
+        if last < pages { last } else { 0 }
+    }
+
+    /// Frees one page. Returns `false` when nothing is left.
+    pub(in crate::store) fn free_step(&mut self) -> bool {
+        while let Some(chunk) = self.chunks.last_mut() {
+            if let Some(page) = chunk.pop() {
+                self.bytes -= heap_bytes(&page) + PAGE_COST;
+                return true;
+            }
+            self.chunks.pop();
+        }
+        false
+    }
+}

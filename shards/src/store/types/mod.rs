@@ -1,0 +1,16 @@
+//! The value types other than strings, and the data structures that they are built from.
+
+pub(super) mod collections;
+pub(super) mod field_names;
+pub(super) mod fields;
+pub(super) mod hash;
+pub(super) mod list;
+pub(super) mod members;
+pub(super) mod object;
+pub(super) mod packed;
+pub(super) mod ranking;
+pub(super) mod sequence;
+pub(super) mod set;
+pub(super) mod sketch;
+pub(super) mod sorted_set;
+pub(crate) mod stream;

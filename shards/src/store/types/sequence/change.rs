@@ -1,0 +1,321 @@
+//! Insertion and removal in a sequence, with splitting and merging of leaves.
+
+#![forbid(unsafe_code)]
+
+use std::marker::PhantomData;
+use std::ops::Range;
+
+use super::{Below, Branch, Items, Node, Place, Sequence, SequenceRef, count};
+use crate::store::types::packed;
+
+/// Maximum branches per node.
+const FANOUT: usize = 64;
+/// Memory overhead of a leaf: its branch in a node, and the allocator's header.
+const LEAF_COST: usize = 64;
+
+const _: () = assert!(FANOUT * 2 <= u8::MAX as usize, "a step fits, before its node divides too");
+
+/// A replacement of a byte range within one leaf.
+struct Splice<'a> {
+    /// The byte range to remove.
+    gone: Range<usize>,
+    /// Number of items in that range.
+    removed: usize,
+    /// The parts of the item to insert. Empty to insert nothing.
+    item: &'a [&'a [u8]],
+}
+
+impl Splice<'_> {
+    /// Size of the inserted item.
+    fn len(&self) -> usize {
+        self.item.iter().map(|part| part.len()).sum()
+    }
+}
+
+impl<I: Items> Sequence<I> {
+    /// Wraps a single leaf of packed items, which does not split until [`Sequence::spread`].
+    pub(in crate::store) fn packed(leaf: Vec<u8>) -> Self {
+        Self { content: leaf.len(), bytes: cost(&leaf), root: Below::Leaf(leaf) }
+    }
+
+    /// The bytes of a sequence that has never been spread.
+    pub(in crate::store) fn into_packed(self) -> Result<Vec<u8>, Self> {
+        match self.root {
+            Below::Leaf(leaf) => Ok(leaf),
+            Below::Node(_) => Err(self),
+        }
+    }
+
+    /// Size of the single leaf, if the sequence has never been spread.
+    pub(in crate::store) fn packed_bytes(&self) -> Option<usize> {
+        if let Below::Leaf(leaf) = &self.root { Some(leaf.len()) } else { None }
+    }
+
+    /// Total size of the items.
+    pub(in crate::store) fn content(&self) -> usize {
+        self.content
+    }
+
+    /// Memory used, in bytes.
+    pub(in crate::store) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Borrows the sequence for reading.
+    pub(in crate::store) fn by_ref(&self) -> SequenceRef<'_, I> {
+        SequenceRef { root: self.root.by_ref(), kind: PhantomData }
+    }
+
+    /// Converts a single packed leaf into a tree that splits as it grows.
+    pub(in crate::store) fn spread(&mut self) {
+        if let Below::Leaf(leaf) = &mut self.root {
+            let mut leaf = std::mem::take(leaf);
+            let all = count::<I>(&leaf);
+            let more = if leaf.len() > I::LEAF_BYTES {
+                divide::<I>(&mut leaf, I::LEAF_BYTES * 3 / 4, false)
+            } else {
+                Vec::new()
+            };
+            leaf.shrink_to(packed::room(leaf.len()));
+            let moved: usize = more.iter().map(|branch| branch.count).sum();
+            let low = if leaf.is_empty() { I::Low::default() } else { I::low(&leaf) };
+            let first = Branch { low, count: all - moved, below: Below::Leaf(leaf) };
+            let branches: Vec<_> = std::iter::once(first).chain(more).collect();
+            self.bytes = branches.iter().map(Branch::cost).sum();
+            self.root = Below::Node(Box::new(Node(branches)));
+            self.divide_root();
+        }
+    }
+
+    /// Inserts an item, given in parts, before the item at `at`.
+    pub(in crate::store) fn insert(&mut self, at: Place, item: &[&[u8]]) {
+        self.splice(at, Splice { gone: at.offset..at.offset, removed: 0, item });
+    }
+
+    /// Removes the item at `at`.
+    pub(in crate::store) fn remove(&mut self, at: Place) {
+        self.replace(at, &[]);
+    }
+
+    /// Replaces the item at `at`.
+    pub(in crate::store) fn replace(&mut self, at: Place, item: &[&[u8]]) {
+        let at = self.by_ref().settled(at);
+        let end = I::end(self.by_ref().leaf(at), at.offset);
+        self.splice(at, Splice { gone: at.offset..end, removed: 1, item });
+    }
+
+    /// Removes up to `items` items, starting at `rank`.
+    pub(in crate::store) fn remove_range(&mut self, rank: usize, items: usize) {
+        let mut left = items;
+        while left > 0 {
+            let at = self.by_ref().settled(self.by_ref().at(rank));
+            let leaf = self.by_ref().leaf(at);
+            let (mut end, mut removed) = (at.offset, 0);
+            while end < leaf.len() && removed < left {
+                (end, removed) = (I::end(leaf, end), removed + 1);
+            }
+            if removed == 0 {
+                return; // the sequence has ended
+            }
+            left -= removed;
+            self.splice(at, Splice { gone: at.offset..end, removed, item: &[] });
+        }
+    }
+
+    fn splice(&mut self, at: Place, change: Splice<'_>) {
+        self.content = self.content + change.len() - change.gone.len();
+        match &mut self.root {
+            Below::Leaf(leaf) => {
+                packed::splice(leaf, change.gone, change.item);
+                self.bytes = cost(leaf);
+            }
+            Below::Node(node) => {
+                splice_node::<I>(node, &at.steps, &change, &mut self.bytes);
+                self.divide_root();
+            }
+        }
+    }
+
+    /// Splits an overfull root, or collapses a root with a single child node.
+    fn divide_root(&mut self) {
+        let Below::Node(root) = &mut self.root else { return };
+        while root.0.len() > FANOUT {
+            let mut branches = std::mem::take(&mut root.0).into_iter();
+            while branches.len() > 0 {
+                root.0.push(Branch::over(branches.by_ref().take(FANOUT / 2).collect()));
+            }
+        }
+        if let [Branch { below: Below::Node(only), .. }] = &mut root.0[..] {
+            let only = std::mem::take(&mut only.0);
+            root.0 = only;
+        }
+    }
+
+    /// Frees the last leaf, to tear the sequence down in steps. Returns the bytes freed, or 0 if
+    /// nothing is left.
+    pub(in crate::store) fn drop_leaf(&mut self) -> usize {
+        fn last_leaf<L>(node: &mut Node<L>) -> Option<Vec<u8>> {
+            while let Some(branch) = node.0.last_mut() {
+                let leaf = match &mut branch.below {
+                    Below::Leaf(leaf) => Some(std::mem::take(leaf)),
+                    Below::Node(next) => last_leaf(next),
+                };
+                if leaf.is_none() || matches!(branch.below, Below::Leaf(_)) {
+                    node.0.pop();
+                }
+                if leaf.is_some() {
+                    return leaf;
+                }
+            }
+            None
+        }
+        let bytes = match &mut self.root {
+            Below::Leaf(leaf) => {
+                *leaf = Vec::new();
+                self.bytes
+            }
+            Below::Node(node) => last_leaf(node).map_or(0, |leaf| cost(&leaf)),
+        };
+        self.bytes -= bytes;
+        bytes
+    }
+}
+
+/// Memory used by a leaf.
+fn cost(leaf: &Vec<u8>) -> usize {
+    leaf.capacity() + LEAF_COST
+}
+
+impl<L: Copy> Branch<L> {
+    /// Creates a node from one or more branches.
+    fn over(branches: Vec<Self>) -> Self {
+        let count = branches.iter().map(|branch| branch.count).sum();
+        Self { low: branches[0].low, count, below: Below::Node(Box::new(Node(branches))) }
+    }
+
+    /// Memory used by the leaves of this subtree.
+    fn cost(&self) -> usize {
+        match &self.below {
+            Below::Leaf(leaf) => cost(leaf),
+            Below::Node(node) => node.0.iter().map(Self::cost).sum(),
+        }
+    }
+}
+
+fn splice_node<I: Items>(
+    node: &mut Node<I::Low>,
+    steps: &[u8],
+    change: &Splice<'_>,
+    bytes: &mut usize,
+) {
+    let n = usize::from(steps[0]);
+    let branch = &mut node.0[n];
+    branch.count = branch.count + usize::from(!change.item.is_empty()) - change.removed;
+    let more = match &mut branch.below {
+        Below::Leaf(leaf) => {
+            *bytes -= cost(leaf);
+            packed::splice(leaf, change.gone.clone(), change.item);
+            let more = overflow::<I>(leaf, branch.count, change);
+            if leaf.len() < leaf.capacity() / 4 && change.removed > 0 {
+                leaf.shrink_to(packed::room(leaf.len() * 2));
+            }
+            *bytes += cost(leaf) + more.iter().map(Branch::cost).sum::<usize>();
+            if let Some(low) = (!leaf.is_empty()).then(|| I::low(leaf)) {
+                branch.low = low;
+            }
+            more
+        }
+        Below::Node(next) => {
+            splice_node::<I>(next, &steps[1..], change, bytes);
+            branch.low = next.0[0].low;
+            if next.0.len() > FANOUT {
+                vec![Branch::over(next.0.split_off(next.0.len() / 2))]
+            } else {
+                Vec::new()
+            }
+        }
+    };
+    branch.count -= more.iter().map(|branch| branch.count).sum::<usize>();
+    if branch.count == 0 && node.0.len() > 1 {
+        *bytes -= node.0.remove(n).cost();
+    } else if !more.is_empty() {
+        node.0.splice(n + 1..n + 1, more);
+    } else if change.removed > 0 {
+        merge::<I>(node, n, bytes);
+    }
+}
+
+/// Splits an overfull leaf and returns the new leaves. An item inserted at either end is split off
+/// alone, so that sequential inserts leave full leaves.
+fn overflow<I: Items>(
+    leaf: &mut Vec<u8>,
+    items: usize,
+    change: &Splice<'_>,
+) -> Vec<Branch<I::Low>> {
+    if leaf.len() <= I::LEAF_BYTES || items < 2 || change.item.is_empty() {
+        return Vec::new();
+    }
+    let (start, end) = (change.gone.start, change.gone.start + change.len());
+    if end == leaf.len() {
+        let more = divide::<I>(leaf, start, true);
+        leaf.shrink_to(packed::room(leaf.len()));
+        return more;
+    }
+    if start == 0 {
+        return divide::<I>(leaf, end, false);
+    }
+    let more = divide::<I>(leaf, leaf.len() / 2, false);
+    leaf.shrink_to(packed::room(leaf.len()));
+    more
+}
+
+/// Keeps about the first `keep` bytes in `leaf`, and returns the remaining items as new leaves. The
+/// flag preallocates those to the full leaf size.
+fn divide<I: Items>(leaf: &mut Vec<u8>, keep: usize, roomy: bool) -> Vec<Branch<I::Low>> {
+    let (mut starts, mut wanted) = (vec![0], keep.max(1));
+    let (mut at, mut last) = (0, None);
+    while at < leaf.len() {
+        let low = I::low(&leaf[at..]);
+        let start = starts[starts.len() - 1];
+        if at - start >= wanted && last.is_some_and(|last| !I::inseparable(last, low)) {
+            starts.push(at);
+            let rest = leaf.len() - at;
+            wanted = if rest <= I::LEAF_BYTES { usize::MAX } else { I::LEAF_BYTES * 3 / 4 };
+        }
+        last = Some(low);
+        at = I::end(leaf, at);
+    }
+    starts.push(leaf.len());
+    let more = starts[1..].windows(2).map(|part| {
+        let part = &leaf[part[0]..part[1]];
+        let len = if roomy { part.len().max(I::LEAF_BYTES) } else { part.len() };
+        let mut moved = Vec::with_capacity(packed::room(len));
+        moved.extend_from_slice(part);
+        Branch { low: I::low(part), count: count::<I>(part), below: Below::Leaf(moved) }
+    });
+    let more = more.collect();
+    leaf.truncate(starts[1]);
+    more
+}
+
+/// Merges a small leaf with a neighbour, if both fit in one.
+fn merge<I: Items>(node: &mut Node<I::Low>, n: usize, bytes: &mut usize) {
+    let size = |n: usize| match node.0.get(n).map(|branch| &branch.below) {
+        Some(Below::Leaf(leaf)) => leaf.len(),
+        _ => usize::MAX,
+    };
+    let first = if n + 1 < node.0.len() { n } else { n.saturating_sub(1) };
+    let together = size(first).saturating_add(size(first + 1));
+    if size(n) >= I::LEAF_BYTES / 4 || together > I::LEAF_BYTES * 3 / 4 {
+        return;
+    }
+    let second = node.0.remove(first + 1);
+    *bytes -= second.cost();
+    let branch = &mut node.0[first];
+    branch.count += second.count;
+    if let (Below::Leaf(leaf), Below::Leaf(rest)) = (&mut branch.below, second.below) {
+        *bytes -= cost(leaf);
+        leaf.extend_from_slice(&rest);
+        *bytes += cost(leaf);
+    }
+}

@@ -1,0 +1,277 @@
+//! The set type.
+//!
+//! A small set is stored inline in insertion order and searched linearly. A large set looks members
+//! up by their hash (`fields`, without values).
+
+#![forbid(unsafe_code)]
+
+use crate::journal::{Part, put_string};
+use crate::number;
+
+use super::field_names::FieldNames;
+use super::fields::Fields;
+use super::object::{Collection, Kind, PACKED_BYTES, in_object};
+use super::packed::{Length, string, string_end};
+use super::sequence::{Items, Place, Sequence, SequenceRef};
+use crate::store::{Change, Packing, View};
+
+/// Inline layout of a small set.
+#[derive(Clone, Debug)]
+pub(in crate::store) struct Strings;
+
+impl Items for Strings {
+    type Low = ();
+    const LEAF_BYTES: usize = usize::MAX;
+
+    fn low(_: &[u8]) {}
+
+    #[inline]
+    fn end(leaf: &[u8], at: usize) -> usize {
+        string_end(leaf, at)
+    }
+}
+
+/// The encoding that Redis would use for a set under the `set-max-*` limits. It never converts
+/// back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Packed {
+    /// `intset`: all members so far were integers.
+    Integers,
+    /// `listpack`.
+    Strings,
+    /// `hashtable`: the set has exceeded the limits.
+    Beyond,
+}
+
+impl Packed {
+    /// The encoding after adding `member`, which brings the set to `len` members.
+    fn with(self, member: &[u8], len: usize, limits: &Packing) -> Self {
+        let integers = self == Self::Integers && number::integer(member).is_some();
+        let fits = member.len() as u64 <= limits.set_value && len as u64 <= limits.set_entries;
+        match self {
+            Self::Integers if integers && len as u64 <= limits.set_integers => Self::Integers,
+            // An overfull intset converts directly to a hashtable.
+            Self::Integers if integers && len > 1 => Self::Beyond,
+            Self::Integers | Self::Strings if fits => Self::Strings,
+            _ => Self::Beyond,
+        }
+    }
+}
+
+/// A Redis set.
+#[derive(Clone, Debug)]
+pub struct Set {
+    form: Form,
+    packed: Packed,
+}
+
+#[derive(Clone, Debug)]
+enum Form {
+    Small(Sequence<Strings>),
+    Large(Fields<false>),
+}
+
+/// A borrowed set, inline or external.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SetRef<'a> {
+    form: FormRef<'a>,
+    packed: Packed,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum FormRef<'a> {
+    Small(SequenceRef<'a, Strings>),
+    Large(&'a Fields<false>),
+}
+
+/// Decodes the mark bit of an inline set's entry.
+fn packed_as(marked: bool) -> Packed {
+    if marked { Packed::Strings } else { Packed::Integers }
+}
+
+impl Collection for Set {
+    const KIND: Kind = Kind::Set;
+    type Ref<'a> = SetRef<'a>;
+
+    fn packed_ref<'a>(bytes: &'a [u8], marked: bool, _: &'a FieldNames) -> SetRef<'a> {
+        SetRef { form: FormRef::Small(SequenceRef::packed(bytes)), packed: packed_as(marked) }
+    }
+
+    fn by_ref(&self) -> SetRef<'_> {
+        let form = match &self.form {
+            Form::Small(members) => FormRef::Small(members.by_ref()),
+            Form::Large(members) => FormRef::Large(members),
+        };
+        SetRef { form, packed: self.packed }
+    }
+
+    fn unpack(bytes: Vec<u8>, marked: bool) -> Self {
+        Self { form: Form::Small(Sequence::packed(bytes)), packed: packed_as(marked) }
+    }
+
+    fn pack(self) -> Result<(Vec<u8>, bool), Self> {
+        let Self { form, packed } = self;
+        match form {
+            Form::Small(members) => match members.into_packed() {
+                Ok(bytes) => Ok((bytes, packed == Packed::Strings)),
+                Err(members) => Err(Self { form: Form::Small(members), packed }),
+            },
+            form => Err(Self { form, packed }),
+        }
+    }
+
+    fn is_empty(&self) -> bool {
+        match &self.form {
+            Form::Small(members) => members.by_ref().is_empty(),
+            Form::Large(members) => members.is_empty(),
+        }
+    }
+
+    fn bytes(&self) -> usize {
+        size_of::<Self>()
+            + match &self.form {
+                Form::Small(members) => members.bytes(),
+                Form::Large(members) => members.bytes(),
+            }
+    }
+
+    fn free_step(&mut self) -> bool {
+        match &mut self.form {
+            Form::Small(_) => false,
+            Form::Large(members) => members.free_step(),
+        }
+    }
+
+    in_object!(Set);
+}
+
+impl<'a> View<'a, Set> {
+    /// Number of members.
+    pub(crate) fn len(self) -> usize {
+        match self.value.form {
+            FormRef::Small(members) => members.len(),
+            FormRef::Large(members) => members.len(),
+        }
+    }
+
+    /// The name that OBJECT ENCODING reports.
+    pub(crate) fn encoding(self) -> &'static str {
+        match self.value.packed {
+            Packed::Integers => "intset",
+            Packed::Strings => "listpack",
+            Packed::Beyond => "hashtable",
+        }
+    }
+
+    /// Whether the set contains `member`.
+    pub(crate) fn has(self, member: &[u8]) -> bool {
+        match self.value.form {
+            FormRef::Small(members) => find(members, member).is_some(),
+            FormRef::Large(members) => members.get(self.hasher, member).is_some(),
+        }
+    }
+
+    /// Visits the members until `visit` returns `false`.
+    pub(crate) fn walk(self, mut visit: impl FnMut(&'a [u8]) -> bool) {
+        match self.value.form {
+            FormRef::Small(members) => {
+                members.walk(Place::default(), |item| visit(string(item, 0).0));
+            }
+            FormRef::Large(members) => members.walk(|member, _| visit(member)),
+        }
+    }
+
+    /// Visits about `count` members from `cursor`, and returns the next cursor; 0 is both start and
+    /// end. A member that exists throughout is visited once. A small set is scanned in one call.
+    pub(crate) fn scan(self, cursor: u64, count: usize, mut visit: impl FnMut(&'a [u8])) -> u64 {
+        match self.value.form {
+            FormRef::Small(_) => {
+                self.walk(|member| {
+                    visit(member);
+                    true
+                });
+                0
+            }
+            FormRef::Large(members) => members.scan(cursor, count, |member, _| visit(member)),
+        }
+    }
+
+    /// The member at `rank`. The order is stable while the set is unchanged.
+    pub(crate) fn nth(self, rank: usize) -> Option<&'a [u8]> {
+        match self.value.form {
+            FormRef::Small(members) => members.item(members.at(rank)).map(|item| string(item, 0).0),
+            FormRef::Large(members) => members.nth(rank).map(|(member, _)| member),
+        }
+    }
+}
+
+/// Finds a member of a small set.
+fn find(members: SequenceRef<'_, Strings>, member: &[u8]) -> Option<Place> {
+    let mut at = Place::default();
+    while let Some(item) = members.item(at) {
+        if string(item, 0).0 == member {
+            return Some(at);
+        }
+        at = members.after(at);
+    }
+    None
+}
+
+/// Write operations on a set.
+impl Change<'_, Set> {
+    /// Adds a member; `false` when it is there already.
+    pub(crate) fn add(&mut self, member: &[u8]) -> bool {
+        let is_new = match &mut self.value.form {
+            Form::Small(members) => {
+                let is_new = find(members.by_ref(), member).is_none();
+                if is_new {
+                    let end = members.by_ref().end();
+                    members.insert(end, &[Length::before(member.len()).bytes(), member]);
+                }
+                is_new
+            }
+            Form::Large(members) => members.put(self.hasher, member, b""),
+        };
+        if is_new {
+            self.changed = true;
+            self.note(Part::MembersAdded, |out| put_string(out, member));
+            self.outgrow(member);
+        }
+        is_new
+    }
+
+    /// Updates the encoding after adding `member`, and converts to the large form if needed.
+    fn outgrow(&mut self, member: &[u8]) {
+        if self.value.packed != Packed::Beyond {
+            self.value.packed = self.value.packed.with(member, self.view().len(), self.packing);
+        }
+        if let Form::Small(small) = &self.value.form
+            && (self.value.packed == Packed::Beyond || small.packed_bytes() > Some(PACKED_BYTES))
+        {
+            let mut members = Fields::new();
+            small
+                .by_ref()
+                .walk(Place::default(), |item| members.put(self.hasher, string(item, 0).0, b""));
+            self.value.form = Form::Large(members);
+        }
+    }
+
+    /// Removes a member. Returns `false` if it did not exist.
+    pub(crate) fn remove(&mut self, member: &[u8]) -> bool {
+        let removed = match &mut self.value.form {
+            Form::Small(members) => {
+                let found = find(members.by_ref(), member);
+                if let Some(place) = found {
+                    members.remove(place);
+                }
+                found.is_some()
+            }
+            Form::Large(members) => members.remove(self.hasher, member),
+        };
+        if removed {
+            self.changed = true;
+            self.note(Part::MembersRemoved, |out| put_string(out, member));
+        }
+        removed
+    }
+}

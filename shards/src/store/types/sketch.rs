@@ -1,0 +1,139 @@
+//! Storage of Bloom filters and Count-Min sketches: a buffer that is changed in place.
+//!
+//! [`crate::sketch`] gives the bytes their meaning. The journal records the bytes that were written.
+
+#![forbid(unsafe_code)]
+
+use super::field_names::FieldNames;
+use super::object::{Collection, in_object};
+use crate::journal::{Bytes, Part, put_string, take_string};
+use crate::store::{Change, Kind, View};
+
+/// Maximum size of one filter or sketch.
+pub const MAX_SKETCH_BYTES: usize = 128 << 20;
+/// Bytes of one item when a whole buffer is journaled.
+const BLOCK_BYTES: usize = 250;
+
+/// The buffer of a filter or sketch. `PART` is the kind of its journal records.
+#[derive(Clone, Debug)]
+pub struct Sketch<const PART: u8>(pub(crate) Vec<u8>);
+
+/// The value of a key with a Bloom filter.
+pub type Bloom = Sketch<{ Part::BloomWritten as u8 }>;
+/// The value of a key with a Count-Min sketch.
+pub type CountMin = Sketch<{ Part::CountMinWritten as u8 }>;
+
+macro_rules! collection {
+    ($name:ident) => {
+        impl Collection for $name {
+            const KIND: Kind = Kind::$name;
+            type Ref<'a> = &'a [u8];
+
+            /// Sketches are never packed into their entry.
+            fn packed_ref<'a>(_: &'a [u8], _: bool, _: &'a FieldNames) -> &'a [u8] {
+                &[]
+            }
+
+            fn by_ref(&self) -> &[u8] {
+                &self.0
+            }
+
+            fn unpack(_: Vec<u8>, _: bool) -> Self {
+                Sketch(Vec::new())
+            }
+
+            fn pack(self) -> Result<(Vec<u8>, bool), Self> {
+                if self.0.is_empty() { Ok((self.0, false)) } else { Err(self) }
+            }
+
+            fn is_empty(&self) -> bool {
+                self.0.is_empty()
+            }
+
+            fn bytes(&self) -> usize {
+                size_of::<Self>() + self.0.capacity()
+            }
+
+            fn free_step(&mut self) -> bool {
+                self.0 = Vec::new();
+                false
+            }
+
+            in_object!($name);
+        }
+
+        impl<'a> View<'a, $name> {
+            pub(crate) fn buffer(self) -> &'a [u8] {
+                self.value
+            }
+        }
+    };
+}
+collection!(Bloom);
+collection!(CountMin);
+
+fn put_item(out: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
+    out.extend_from_slice(&(offset as u32).to_le_bytes());
+    put_string(out, bytes);
+}
+
+/// Callback that receives the encoder of one item.
+type ItemVisitor<'a> = dyn FnMut(&dyn Fn(&mut Vec<u8>)) + 'a;
+
+/// Visits the journal items for `blocks` blocks of a buffer, from offset `from` on. Returns the next
+/// offset, or `None` at the end. Blocks of zeroes are left out.
+pub(crate) fn export_sketch(
+    buffer: &[u8],
+    from: usize,
+    blocks: usize,
+    visit: &mut ItemVisitor<'_>,
+) -> Option<usize> {
+    visit(&|out| put_item(out, buffer.len(), &[]));
+    let mut offset = from;
+    for block in buffer.get(from..)?.chunks(BLOCK_BYTES).take(blocks) {
+        if block.iter().any(|byte| *byte != 0) {
+            visit(&|out| put_item(out, offset, block));
+        }
+        offset += block.len();
+    }
+    (offset < buffer.len()).then_some(offset)
+}
+
+impl<const PART: u8> Change<'_, Sketch<PART>>
+where
+    Sketch<PART>: Collection,
+{
+    pub(crate) fn buffer(&self) -> &[u8] {
+        &self.value.0
+    }
+
+    /// Overwrites bytes. A write beyond the end extends the buffer with zeroes.
+    pub(crate) fn write<B: AsRef<[u8]>>(&mut self, writes: &[(usize, B)]) {
+        for (offset, bytes) in writes {
+            let (buffer, end) = (&mut self.value.0, offset + bytes.as_ref().len());
+            if end > buffer.len() {
+                buffer.reserve_exact(end - buffer.len());
+                buffer.resize(end, 0);
+            }
+            buffer[*offset..end].copy_from_slice(bytes.as_ref());
+        }
+        self.changed = true;
+        let part = if PART == Part::BloomWritten as u8 {
+            Part::BloomWritten
+        } else {
+            Part::CountMinWritten
+        };
+        self.note(part, |out| {
+            writes.iter().for_each(|(offset, bytes)| put_item(out, *offset, bytes.as_ref()));
+        });
+    }
+
+    /// Applies the items of a journal record; `None` if they are malformed.
+    pub(crate) fn replay(&mut self, mut items: Bytes<'_>) -> Option<()> {
+        while !items.0.is_empty() {
+            let (offset, bytes) = (items.u32()? as usize, take_string(&mut items)?);
+            (offset + bytes.len() <= MAX_SKETCH_BYTES).then(|| self.write(&[(offset, bytes)]))?;
+        }
+        Some(())
+    }
+}

@@ -1,0 +1,320 @@
+//! Streams: entries in the order of their IDs, and consumer groups.
+//!
+//! Commands, the journal and RDB files all change a stream through [`StreamOp`], so a replay
+//! cannot differ from the original.
+
+#![forbid(unsafe_code)]
+
+mod entries;
+mod group;
+mod id;
+mod op;
+
+use std::collections::BTreeMap;
+use std::ops::Bound::{Excluded, Included, Unbounded};
+
+pub(crate) use entries::{Entries, StreamEntry};
+pub(crate) use group::{Activity, ConsumerGroup, Delivery, GroupPosition};
+pub(crate) use id::StreamId;
+pub(crate) use op::{GroupOp, StreamOp};
+
+use crate::journal::Part;
+
+use super::field_names::FieldNames;
+use super::object::{Collection, Kind, in_object};
+use crate::store::{Change, Packing, View};
+
+/// Stream metadata that outlives deleted entries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Counters {
+    /// New entries must have a greater ID.
+    pub(crate) last_id: StreamId,
+    /// The greatest ID that XDEL has removed.
+    pub(crate) max_deleted: StreamId,
+    pub(crate) entries_added: u64,
+}
+
+/// A stream. Unlike other collections it keeps its key when it has no entries.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Stream {
+    pub(crate) entries: Entries,
+    pub(crate) counters: Counters,
+    pub(crate) groups: BTreeMap<Box<[u8]>, ConsumerGroup>,
+    group_bytes: usize,
+    /// False until the first change, so that a failed command creates no key.
+    exists: bool,
+}
+
+static MISSING: Stream = Stream::new();
+
+impl Stream {
+    pub(crate) const fn new() -> Self {
+        let counters =
+            Counters { last_id: StreamId::MIN, max_deleted: StreamId::MIN, entries_added: 0 };
+        Self {
+            entries: Entries::new(),
+            counters,
+            groups: BTreeMap::new(),
+            group_bytes: 0,
+            exists: false,
+        }
+    }
+
+    /// Bytes of memory that the stream uses.
+    pub fn memory(&self) -> usize {
+        size_of::<Self>() + self.entries.bytes() + self.group_bytes
+    }
+
+    /// The ID of the first entry, or `0-0`.
+    pub(crate) fn first_id(&self) -> StreamId {
+        self.entries.first().map_or(StreamId::MIN, |entry| entry.id)
+    }
+
+    /// Appends an entry; `false` if `id` is not greater than that of the last entry.
+    pub(crate) fn append<'a>(
+        &mut self,
+        id: StreamId,
+        strings: impl Iterator<Item = &'a [u8]> + Clone,
+        packing: &Packing,
+    ) -> bool {
+        if id <= self.entries.last_id().unwrap_or(StreamId::MIN) {
+            return false;
+        }
+        self.entries.push(id, strings, packing);
+        self.counters.last_id = id;
+        self.counters.entries_added = self.counters.entries_added.saturating_add(1);
+        self.exists = true;
+        true
+    }
+
+    /// Applies a change; `false` if its subject does not exist.
+    pub(crate) fn apply(&mut self, op: StreamOp<'_>, packing: &Packing) -> bool {
+        let applied = match op {
+            StreamOp::Append(entry) => self.append(entry.id, entry.strings(), packing),
+            StreamOp::Delete(id) => {
+                let removed = self.entries.remove(id);
+                if removed {
+                    self.counters.max_deleted = self.counters.max_deleted.max(id);
+                }
+                removed
+            }
+            StreamOp::Trim(last) => {
+                self.entries.trim(last);
+                true
+            }
+            StreamOp::SetCounters(counters) => {
+                self.counters = counters;
+                true
+            }
+            StreamOp::Group(name, op) => self.apply_to_group(name, op),
+        };
+        self.exists |= applied;
+        applied
+    }
+
+    fn apply_to_group(&mut self, name: &[u8], op: GroupOp<'_>) -> bool {
+        if matches!(op, GroupOp::SetPosition(_)) && !self.groups.contains_key(name) {
+            self.group_bytes += name.len() + self.groups.entry(name.into()).or_default().bytes();
+        }
+        let Some(group) = self.groups.get_mut(name) else { return false };
+        self.group_bytes -= group.bytes();
+        let mut applied = true;
+        match op {
+            GroupOp::Destroy => {
+                self.groups.remove(name);
+                self.group_bytes -= name.len();
+                return true;
+            }
+            GroupOp::SetPosition(position) => group.position = position,
+            GroupOp::SetConsumer(consumer, activity) => group.set_consumer(consumer, activity),
+            GroupOp::RemoveConsumer(consumer) => applied = group.remove_consumer(consumer),
+            GroupOp::Assign(id, consumer, delivery) => {
+                applied = group.assign(id, consumer, delivery)
+            }
+            GroupOp::Acknowledge(id) => applied = group.acknowledge(id),
+        }
+        self.group_bytes += group.bytes();
+        applied
+    }
+
+    /// Emits the changes that rebuild the next `count` entries and pending entries after the ID
+    /// `cursor`. Returns the next cursor, or `None` at the end.
+    ///
+    /// The first call, without a cursor, emits all groups and consumers. The last one emits the
+    /// counters.
+    pub(crate) fn export(
+        &self,
+        cursor: Option<StreamId>,
+        count: usize,
+        emit: &mut dyn FnMut(StreamOp<'_>),
+    ) -> Option<StreamId> {
+        for (name, group) in self.groups.iter().filter(|_| cursor.is_none()) {
+            emit(StreamOp::Group(name, GroupOp::SetPosition(group.position)));
+            for (consumer, state) in &group.consumers {
+                emit(StreamOp::Group(name, GroupOp::SetConsumer(consumer, state.activity)));
+            }
+        }
+        let after = cursor.unwrap_or(StreamId::MIN);
+        let entries = self.entries.range(after, StreamId::MAX).filter(|entry| entry.id > after);
+        let pending_ends = self.groups.values().filter_map(|group| {
+            group.pending.range((Excluded(after), Unbounded)).nth(count).map(|(id, _)| *id)
+        });
+        let next = pending_ends.chain(entries.clone().nth(count).map(|entry| entry.id)).min();
+        let last = next.unwrap_or(StreamId::MAX);
+        entries
+            .take_while(|entry| entry.id <= last)
+            .for_each(|entry| emit(StreamOp::Append(entry)));
+        for (name, group) in &self.groups {
+            for (id, entry) in group.pending.range((Excluded(after), Included(last))) {
+                emit(StreamOp::Group(name, GroupOp::Assign(*id, &entry.consumer, entry.delivery)));
+            }
+        }
+        if next.is_none() {
+            emit(StreamOp::SetCounters(self.counters));
+        }
+        next
+    }
+
+    /// Whether XDEL may have removed an entry at or after `id`.
+    fn has_gaps_from(&self, id: StreamId) -> bool {
+        let deleted = self.counters.max_deleted;
+        self.entries.len() > 0 && deleted != StreamId::MIN && id <= deleted
+    }
+
+    /// How many entries were ever added up to `id`, where the counters can tell.
+    fn added_up_to(&self, id: StreamId) -> Option<u64> {
+        let Counters { last_id, max_deleted, entries_added } = self.counters;
+        let len = self.entries.len() as u64;
+        if entries_added == 0 || id == last_id || (len == 0 && id < last_id) {
+            return Some(entries_added);
+        }
+        let first = self.first_id();
+        let is_known = id < last_id && id <= first && max_deleted < first;
+        is_known.then(|| entries_added.saturating_sub(len) + u64::from(id == first))
+    }
+
+    /// The read counter of a group, unless deletions have made it unusable.
+    fn exact_entries_read(&self, position: GroupPosition) -> Option<u64> {
+        position.entries_read.filter(|_| !self.has_gaps_from(position.last_delivered))
+    }
+
+    /// The position of a group after the delivery of its next entry, `id`.
+    pub(crate) fn advance(&self, position: GroupPosition, id: StreamId) -> GroupPosition {
+        let has_missed_none = position.last_delivered >= self.first_id();
+        let read = self.exact_entries_read(position).filter(|_| has_missed_none);
+        let counted = read.map(|read| read.saturating_add(1));
+        GroupPosition { last_delivered: id, entries_read: counted.or_else(|| self.added_up_to(id)) }
+    }
+
+    /// The number of entries that a group has not read, if it is known.
+    pub(crate) fn lag(&self, position: GroupPosition) -> Option<i64> {
+        let added = self.counters.entries_added;
+        if added == 0 {
+            return Some(0);
+        }
+        let id = position.last_delivered;
+        let read = self.exact_entries_read(position).or_else(|| self.added_up_to(id))?;
+        Some(added.wrapping_sub(read) as i64)
+    }
+}
+
+/// Maximum length of a group or consumer name. The journal repeats both for each pending entry.
+pub(crate) const MAX_NAME_BYTES: usize = 1_024;
+
+impl Stream {
+    /// Whether a name exceeds [`MAX_NAME_BYTES`].
+    pub(crate) fn has_long_names(&self) -> bool {
+        self.groups.iter().any(|(name, group)| {
+            name.len() > MAX_NAME_BYTES
+                || group.consumers.keys().any(|it| it.len() > MAX_NAME_BYTES)
+        })
+    }
+}
+
+impl Collection for Stream {
+    const KIND: Kind = Kind::Stream;
+    type Ref<'a> = &'a Stream;
+
+    /// Streams are never packed into their entry.
+    fn packed_ref<'a>(_: &'a [u8], _: bool, _: &'a FieldNames) -> &'a Stream {
+        &MISSING
+    }
+
+    fn by_ref(&self) -> &Stream {
+        self
+    }
+
+    fn unpack(_: Vec<u8>, _: bool) -> Self {
+        Self::new()
+    }
+
+    fn pack(self) -> Result<(Vec<u8>, bool), Self> {
+        if self.exists { Err(self) } else { Ok((Vec::new(), false)) }
+    }
+
+    fn is_empty(&self) -> bool {
+        !self.exists
+    }
+
+    fn bytes(&self) -> usize {
+        self.memory()
+    }
+
+    fn free_step(&mut self) -> bool {
+        if self.entries.free_step() {
+            return true;
+        }
+        let Some(mut group) = self.groups.first_entry() else { return false };
+        self.group_bytes -= group.get().bytes();
+        if group.get_mut().free_step() {
+            self.group_bytes += group.get().bytes();
+        } else {
+            group.remove();
+        }
+        true
+    }
+
+    in_object!(Stream);
+}
+
+impl<'a> View<'a, Stream> {
+    pub(crate) fn stream(self) -> &'a Stream {
+        self.value
+    }
+}
+
+impl Change<'_, Stream> {
+    pub(crate) fn stream(&self) -> &Stream {
+        self.value
+    }
+
+    /// Appends and journals an entry whose ID is greater than the stream's last ID.
+    pub(crate) fn append<'a>(
+        &mut self,
+        id: StreamId,
+        strings: impl Iterator<Item = &'a [u8]> + Clone,
+    ) {
+        if self.value.append(id, strings.clone(), self.packing) {
+            self.changed = true;
+            self.note(Part::StreamChanged, |out| op::encode_append(out, id, strings));
+        }
+    }
+
+    /// Applies and journals a change; `false` if its subject does not exist.
+    pub(crate) fn apply(&mut self, op: StreamOp<'_>) -> bool {
+        let existed = self.value.exists;
+        let applied = self.value.apply(op, self.packing);
+        if applied {
+            // Changes of groups neither break a WATCH nor wake blocked readers, which would
+            // otherwise wake each other for ever.
+            self.changed |= !existed || !matches!(op, StreamOp::Group(..));
+            self.note(Part::StreamChanged, |out| op.encode(out));
+        }
+        applied
+    }
+
+    /// Applies and journals a change of the group `name`.
+    pub(crate) fn apply_to_group(&mut self, name: &[u8], op: GroupOp<'_>) -> bool {
+        self.apply(StreamOp::Group(name, op))
+    }
+}

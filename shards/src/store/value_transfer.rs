@@ -1,0 +1,309 @@
+//! Moves and copies values between keys for RENAME, COPY and MOVE, also across shards.
+//!
+//! After an external value is taken, its entry refers to an empty placeholder until the value is
+//! put back or the key is removed. The caller must keep other clients out of the slot meanwhile.
+
+#![forbid(unsafe_code)]
+
+use crate::ids::DbId;
+use crate::journal::Record;
+use crate::time::{Now, UnixMs};
+
+use super::entry::Entry;
+use super::key_changes::What;
+use super::memory::large_values::HeldValue;
+use super::types::object::Object;
+use super::{BlobSource, Expiry, Key, Kind, OutOfMemory, Store};
+use crate::store::{Blob, BlobBuilder};
+
+/// Values from this size on are not journaled again when they are renamed within their slot.
+const RENAME_RECORD_BYTES: usize = if cfg!(test) { 2 << 10 } else { 1 << 20 };
+
+/// A value with its metadata, in transit to another key.
+#[derive(Debug)]
+pub struct MovedEntry {
+    /// The value.
+    pub value: MovedValue,
+    /// The key's expiry time, if any.
+    pub expiry: Option<UnixMs>,
+    /// The value's type.
+    pub kind: Kind,
+    /// The entry's mark bit, which affects OBJECT ENCODING.
+    pub marked: bool,
+}
+
+/// The value of a [`MovedEntry`].
+#[derive(Debug)]
+pub enum MovedValue {
+    /// A copy of an inline value.
+    Bytes(Vec<u8>),
+    /// A large string.
+    Blob(Blob),
+    /// A large collection.
+    Object(Object),
+}
+
+/// An incremental copy of a large string, advanced by [`EntryCopy::step`].
+#[derive(Debug)]
+pub struct EntryCopy {
+    entry: MovedEntry,
+    original: Blob,
+    copied: usize,
+    copy: BlobBuilder,
+}
+
+impl EntryCopy {
+    /// Bytes copied per step: about 100 us, including page faults.
+    const STEP: usize = 256 << 10;
+
+    /// Copies the next part. Returns `true` when the copy is complete.
+    pub(crate) fn step(&mut self) -> bool {
+        let left = &self.original.bytes()[self.copied..];
+        let step = &left[..left.len().min(Self::STEP)];
+        self.copy.extend(step);
+        self.copied += step.len();
+        step.len() == left.len()
+    }
+
+    /// Returns the completed copy.
+    pub(crate) fn finish(self) -> Box<MovedEntry> {
+        Box::new(MovedEntry { value: MovedValue::Blob(self.copy.freeze()), ..self.entry })
+    }
+}
+
+/// Result of [`Store::copy_out`].
+#[derive(Debug)]
+pub(crate) enum Copied {
+    /// A complete copy, or `None` if the key does not exist.
+    Whole(Option<Box<MovedEntry>>),
+    /// A large string that must be copied in steps.
+    InSteps(EntryCopy),
+}
+
+/// Whether a value is moved or copied out of its key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Lift {
+    /// Move the value out of its entry.
+    Take,
+    /// Copy the value and leave the original.
+    Copy,
+}
+
+impl Store {
+    /// Moves or copies a value out, for another key of this store. Large strings are shared.
+    fn lift_here(
+        &mut self,
+        db: DbId,
+        key: Key<'_>,
+        lift: Lift,
+        now: Now,
+    ) -> Result<Option<MovedEntry>, OutOfMemory> {
+        self.expire_if_due(db, key, now);
+        if lift == Lift::Take {
+            self.save_for_dumps(db, key);
+        }
+        let content = self.db_mut(db);
+        let Some(ptr) = content.locate(key) else { return Ok(None) };
+        let entry = Entry::read(&content.slab, ptr);
+        let (kind, expiry) = (entry.header.kind(), entry.expiry());
+        let mut marked = entry.header.modified();
+        let value = match entry.value() {
+            Ok(bytes) => {
+                let mut copy = Vec::with_capacity(bytes.len());
+                marked = content.copy_packed(entry, bytes, &mut copy);
+                MovedValue::Bytes(copy)
+            }
+            Err(number) => match (content.large_values.get(number), lift) {
+                (HeldValue::Blob(blob), _) => MovedValue::Blob(blob.clone()),
+                (HeldValue::Object(object), Lift::Copy) => {
+                    content.memory.ask()?;
+                    MovedValue::Object(object.clone())
+                }
+                (HeldValue::Object(_), Lift::Take) => match content.take_held(key) {
+                    Some(HeldValue::Object(object)) => MovedValue::Object(object),
+                    _ => return Ok(None),
+                },
+            },
+        };
+        Ok(Some(MovedEntry { value, expiry, kind, marked }))
+    }
+
+    /// Moves or copies a value out, for another store. The result shares nothing with this one.
+    ///
+    /// # Errors
+    /// Fails if there is no memory for a copy.
+    pub(crate) fn lift(
+        &mut self,
+        db: DbId,
+        key: Key<'_>,
+        lift: Lift,
+        now: Now,
+    ) -> Result<Option<Box<MovedEntry>>, OutOfMemory> {
+        let Some(mut lifted) = self.lift_here(db, key, lift, now)? else { return Ok(None) };
+        if let MovedValue::Blob(blob) = lifted.value {
+            // The entry and `blob` are two holders. Any more are other keys or pending replies.
+            let alone = blob.holders() == 2 && lift == Lift::Take;
+            let taken = if alone { self.db_mut(db).take_held(key) } else { None };
+            lifted.value = MovedValue::Blob(match taken {
+                Some(_) => blob,
+                None => BlobSource(self.memory.clone()).copy(&blob)?,
+            });
+        }
+        Ok(Some(Box::new(lifted)))
+    }
+
+    /// Copies a value out, for another store.
+    ///
+    /// # Errors
+    /// Fails if there is no memory for the copy.
+    pub(crate) fn copy_out(
+        &mut self,
+        db: DbId,
+        key: Key<'_>,
+        now: Now,
+    ) -> Result<Copied, OutOfMemory> {
+        let Some(mut entry) = self.lift_here(db, key, Lift::Copy, now)? else {
+            return Ok(Copied::Whole(None));
+        };
+        match entry.value {
+            MovedValue::Blob(original) if original.len() > EntryCopy::STEP => {
+                let copy = BlobSource(self.memory.clone()).builder(original.len())?;
+                entry.value = MovedValue::Bytes(Vec::new()); // replaced by the copy
+                Ok(Copied::InSteps(EntryCopy { entry, original, copied: 0, copy }))
+            }
+            MovedValue::Blob(blob) => {
+                entry.value = MovedValue::Blob(BlobSource(self.memory.clone()).copy(&blob)?);
+                Ok(Copied::Whole(Some(Box::new(entry))))
+            }
+            _ => Ok(Copied::Whole(Some(Box::new(entry)))),
+        }
+    }
+
+    /// Deletes a key and returns its value, if it exists.
+    pub(crate) fn take_away(
+        &mut self,
+        db: DbId,
+        key: Key<'_>,
+        now: Now,
+    ) -> Option<Box<MovedEntry>> {
+        // Taking allocates only to copy a shared large string.
+        let lifted = self.lift(db, key, Lift::Take, now).ok().flatten();
+        self.remove(db, key, now);
+        lifted
+    }
+
+    /// Restores a taken value without allocating. Does nothing if the key has expired or was
+    /// evicted meanwhile.
+    pub(crate) fn put_back(&mut self, db: DbId, key: Key<'_>, lifted: MovedEntry) {
+        let held = match lifted.value {
+            MovedValue::Bytes(_) => return, // an inline value was only copied
+            MovedValue::Blob(blob) => HeldValue::Blob(blob),
+            MovedValue::Object(object) => HeldValue::Object(object),
+        };
+        self.db_mut(db).put_back_held(key, held);
+    }
+
+    /// Stores a moved or copied value under `key`.
+    ///
+    /// # Errors
+    /// Returns the value if memory is exhausted. The store is then unchanged.
+    pub(crate) fn put_lifted(
+        &mut self,
+        db: DbId,
+        key: Key<'_>,
+        lifted: MovedEntry,
+        now: Now,
+    ) -> Result<(), Box<MovedEntry>> {
+        self.save_for_dumps(db, key);
+        let MovedEntry { value, expiry, kind, marked } = lifted;
+        let at = expiry.map_or(Expiry::Never, Expiry::At);
+        let content = &mut self.dbs[usize::from(db.0)];
+        let (outcome, parts) = match value {
+            MovedValue::Bytes(bytes) => {
+                let outcome =
+                    content.put_packed(&self.hasher, key, (kind, marked), &bytes, at, now);
+                (outcome.map_err(|OutOfMemory| MovedValue::Bytes(bytes)), None)
+            }
+            MovedValue::Blob(blob) => {
+                let outcome = content.put_held(key, (kind, marked), HeldValue::Blob(blob), at, now);
+                (outcome.map_err(MovedValue::from), None)
+            }
+            MovedValue::Object(object) => {
+                let parts = object.next_expiry();
+                let held = HeldValue::Object(object);
+                let outcome = content.put_held(key, (kind, marked), held, at, now);
+                content.parts_expire |= parts.is_some();
+                (outcome.map_err(MovedValue::from), parts)
+            }
+        };
+        if let Err(value) = outcome {
+            return Err(Box::new(MovedEntry { value, expiry, kind, marked }));
+        }
+        for at in expiry.into_iter().chain(parts) {
+            self.active_expiry.expect(db, key.at.slot, at);
+        }
+        self.watches.touch(db, key.at);
+        self.note_set(db, key, None);
+        self.tell(db, key, What::Changed { expires: false });
+        Ok(())
+    }
+
+    /// Moves or copies a value and its expiry to another key. Returns `false` if the source does
+    /// not exist. [`Lift::Take`] deletes the source.
+    ///
+    /// # Errors
+    /// Fails without a change if memory is exhausted.
+    pub(crate) fn transfer(
+        &mut self,
+        (db, from): (DbId, Key<'_>),
+        (to_db, to): (DbId, Key<'_>),
+        lift: Lift,
+        now: Now,
+    ) -> Result<bool, OutOfMemory> {
+        let Some(lifted) = self.lift_here(db, from, lift, now)? else { return Ok(false) };
+        let is_rename = lift == Lift::Take && (db, from.at.slot) == (to_db, to.at.slot);
+        let slot = to.at.slot;
+        let by_name = is_rename
+            && lifted.value.bytes() >= RENAME_RECORD_BYTES
+            && self.recorder_of(slot).is_some_and(|recorder| recorder.accepts_renames());
+        let suspended = self.recorder.take_if(|_| by_name);
+        let outcome = self.put_lifted(to_db, to, lifted, now);
+        if outcome.is_ok() && lift == Lift::Take && self.remove(db, from, now) {
+            self.note_moved(from.at.slot, slot);
+        }
+        if let Some(mut recorder) = suspended {
+            if outcome.is_ok() {
+                recorder.record(&Record::Renamed { db, slot, key: to.bytes, from: from.bytes });
+            }
+            self.recorder = Some(recorder);
+        }
+        match outcome {
+            Ok(()) => Ok(true),
+            Err(lifted) => {
+                if lift == Lift::Take {
+                    self.put_back(db, from, *lifted);
+                }
+                Err(OutOfMemory)
+            }
+        }
+    }
+}
+
+impl MovedValue {
+    fn bytes(&self) -> usize {
+        match self {
+            Self::Bytes(bytes) => bytes.len(),
+            Self::Blob(blob) => blob.len(),
+            Self::Object(object) => object.bytes(),
+        }
+    }
+}
+
+impl From<HeldValue> for MovedValue {
+    fn from(value: HeldValue) -> Self {
+        match value {
+            HeldValue::Blob(blob) => Self::Blob(blob),
+            HeldValue::Object(object) => Self::Object(object),
+        }
+    }
+}

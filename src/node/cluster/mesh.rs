@@ -1,0 +1,203 @@
+//! The node's part in the service mesh: its routes reach instances, and it can be a mesh gateway.
+
+use std::collections::HashSet;
+use std::net::{SocketAddr, TcpListener};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use controlplane::mesh::{MeshBackend, Plan, PortKey, Snapshot};
+use dataplane::proxy::{ActiveInputs, DispatchTable, EndpointGroup, ListenerRole, MeshInputs};
+use dataplane::shard::{RunState, UpgradePhase};
+use routing::config::{BackendId, CompiledConfig, RuleId};
+
+use crate::node::config::reload::Reload;
+use crate::node::observe::logging::Log;
+use crate::node::options::ServeOptions;
+use crate::node::startup::sockets::address_of;
+use crate::sidecar::proxy::{ListenerKey, ListenerTable, MeshProxy, ProxyOptions};
+use crate::sidecar::tls::MeshTls;
+
+/// Log filters and JSON logs know this module by this name.
+const LOG_TARGET: &str = "corelane::node::mesh";
+
+/// The gateway cannot see whether a connection is idle, so it waits only briefly.
+const GATEWAY_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Passes the newest snapshot from the control plane to the control thread.
+#[derive(Default)]
+pub(crate) struct MeshInbox {
+    snapshot: Mutex<Option<Arc<Snapshot>>>,
+    /// Runs on a thread of its own, since it serves other routes than the node.
+    gateway: Option<(SocketAddr, Mutex<MeshProxy>)>,
+}
+
+impl std::fmt::Debug for MeshInbox {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("MeshInbox")
+    }
+}
+
+impl MeshInbox {
+    /// Starts the mesh gateway on the socket of `--mesh-gateway`, if the flag is given.
+    pub(crate) fn open(
+        options: &ServeOptions,
+        socket: Option<TcpListener>,
+        log: &Log,
+    ) -> Result<Self, String> {
+        let Some(socket) = socket else { return Ok(Self::default()) };
+        let address = address_of(&socket)?;
+        let options = ProxyOptions {
+            thread_name: "mesh-gateway",
+            driver: options.driver,
+            drain_timeout: GATEWAY_DRAIN_TIMEOUT,
+            access_log: None,
+            traces: None,
+        };
+        let mut proxy = MeshProxy::start(options, log)?;
+        proxy.listeners.listen(ListenerKey::Dispatcher(0), socket);
+        tracing::info!(target: LOG_TARGET, "mesh gateway listening on {address}");
+        Ok(Self { snapshot: Mutex::default(), gateway: Some((address, Mutex::new(proxy))) })
+    }
+
+    pub(crate) fn gateway_address(&self) -> Option<SocketAddr> {
+        self.gateway.as_ref().map(|(address, _)| *address)
+    }
+
+    pub(crate) fn put(&self, snapshot: Arc<Snapshot>) {
+        *self.snapshot.lock().unwrap_or_else(PoisonError::into_inner) = Some(snapshot);
+    }
+
+    pub(crate) fn latest(&self) -> Option<Arc<Snapshot>> {
+        self.snapshot.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Moves the mesh gateway to a phase of an upgrade.
+    pub(crate) fn set_upgrade_phase(&self, phase: UpgradePhase) {
+        let Some((_, proxy)) = &self.gateway else { return };
+        let proxy = proxy.lock().unwrap_or_else(PoisonError::into_inner);
+        proxy.handle.upgrade.set_phase(phase);
+        proxy.order(RunState::Run); // wakes the shard
+    }
+
+    /// Drains the mesh gateway.
+    pub(crate) fn close(&self) {
+        let Some((_, proxy)) = &self.gateway else { return };
+        let mut proxy = proxy.lock().unwrap_or_else(PoisonError::into_inner);
+        proxy.order(RunState::Drain);
+        if let Err(reason) = proxy.join() {
+            tracing::error!(target: LOG_TARGET, "mesh gateway: {reason}");
+        }
+    }
+
+    /// Forwards each exported server name to the ready instances, without terminating TLS.
+    fn serve_gateway(&self, snapshot: &Snapshot) -> Result<(), String> {
+        let Some((_, proxy)) = &self.gateway else { return Ok(()) };
+        let mut proxy = proxy.lock().unwrap_or_else(PoisonError::into_inner);
+        let (mut plan, mut table) = (Plan::of_gateway(&snapshot.view), DispatchTable::default());
+        for (key, _) in &plan.ports {
+            if let PortKey::Export(name) = key
+                && let Some(number) = proxy.listeners.number(ListenerKey::Planned(key.clone()))
+            {
+                table.by_server_name.insert(name.clone(), number);
+            }
+        }
+        let local = |backend: MeshBackend| {
+            let group =
+                EndpointGroup { addresses: backend.instances?, tls: None, is_reserve: false };
+            Some((backend.service.backend(backend.port), vec![group]))
+        };
+        let mesh = MeshInputs {
+            roles: [(ListenerTable::dispatcher_port(0), ListenerRole::Dispatcher(Arc::new(table)))]
+                .into(),
+            endpoints: snapshot.view.backends().into_iter().filter_map(local).collect(),
+        };
+        let inputs =
+            ActiveInputs { mesh, settings: crate::sidecar::settings(), ..ActiveInputs::default() };
+        proxy.compile(&mut plan)?;
+        proxy.serve(&plan, &inputs, Default::default())
+    }
+}
+
+/// The instances that the node's routes reach.
+pub(crate) struct NodeMesh {
+    inbox: Arc<MeshInbox>,
+    tls: Option<MeshTls>,
+    /// The snapshot that the mesh gateway and the routes serve.
+    served: Option<Arc<Snapshot>>,
+    /// The backends in the last inputs; `None` if their TLS settings are outdated.
+    backends: Option<Vec<MeshBackend>>,
+}
+
+/// The inputs for a configuration with these passthrough listeners, before there are instances.
+pub(crate) fn passthrough_inputs(ports: &[u16]) -> MeshInputs {
+    let roles = ports.iter().map(|port| (*port, ListenerRole::TlsPassthrough)).collect();
+    MeshInputs { roles, ..MeshInputs::default() }
+}
+
+impl NodeMesh {
+    pub(crate) fn new(inbox: Arc<MeshInbox>) -> Self {
+        Self { inbox, tls: None, served: None, backends: Some(Vec::new()) }
+    }
+
+    /// The inputs for a new configuration.
+    pub(crate) fn inputs(
+        &mut self,
+        config: &CompiledConfig,
+        passthrough_ports: &[u16],
+    ) -> MeshInputs {
+        let mut inputs = passthrough_inputs(passthrough_ports);
+        let backends = self.routed_backends(config);
+        if let Some(tls) = &mut self.tls {
+            inputs.endpoints = tls.endpoints(&backends);
+        }
+        // The configuration may still be refused, so the next snapshot is served in any case.
+        self.backends.take_if(|served| *served != backends);
+        inputs
+    }
+
+    /// The backends that routes use. Changes of other services need no new generation.
+    fn routed_backends(&self, config: &CompiledConfig) -> Vec<MeshBackend> {
+        let mut backends = self.served.as_ref().map(|it| it.view.backends()).unwrap_or_default();
+        if backends.is_empty() {
+            return backends;
+        }
+        let mut routed = HashSet::new();
+        for rule in (0..config.rules()).map(|n| config.rule(RuleId(n))) {
+            let mirror = rule.filters().and_then(|filters| Some(BackendId(filters.mirror?.0)));
+            let ids = rule.weights().filter_map(|(_, backend)| backend).chain(mirror);
+            routed.extend(ids.map(|id| config.backend(id).name()));
+        }
+        backends.retain(|backend| routed.contains(&*backend.service.backend(backend.port)));
+        backends
+    }
+}
+
+impl Reload {
+    /// Serves the newest snapshot of the mesh.
+    pub(crate) fn follow_mesh(&mut self) {
+        let Some(snapshot) = self.mesh.inbox.latest() else { return };
+        if self.mesh.served.as_ref().is_some_and(|served| Arc::ptr_eq(served, &snapshot)) {
+            return;
+        }
+        self.mesh.served = Some(snapshot.clone());
+        if let Err(reason) =
+            self.mesh.inbox.serve_gateway(&snapshot).and(self.serve_instances(&snapshot))
+        {
+            tracing::error!(target: LOG_TARGET, "cannot serve the instances of the mesh: {reason}");
+        }
+    }
+
+    fn serve_instances(&mut self, snapshot: &Snapshot) -> Result<(), String> {
+        let config = self.served.subscribe().get().config().clone();
+        let (backends, last) = (self.mesh.routed_backends(&config), self.mesh.backends.take());
+        let (tls, is_new) =
+            MeshTls::follow(&mut self.mesh.tls, snapshot).map_err(|it| it.to_string())?;
+        if last.as_ref() != Some(&backends) || is_new && !backends.is_empty() {
+            let mut inputs = self.inputs.clone();
+            inputs.mesh.endpoints = tls.endpoints(&backends);
+            self.serve_with(config, inputs)?;
+        }
+        self.mesh.backends = Some(backends);
+        Ok(())
+    }
+}

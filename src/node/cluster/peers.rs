@@ -1,0 +1,107 @@
+//! Connects the control plane's view of the cluster to the data plane.
+
+use std::net::TcpStream;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use base::link::Preface;
+use controlplane::placement::{CacheReport, CacheStatus};
+use controlplane::{ClusterState, DataPlane, LinkHandler, LinkTls};
+use dataplane::driver::Waker;
+use dataplane::peer::{IncomingLink, LinkSecurity, Member, PeerDirectory, PeerLinks};
+use dataplane::replication::{ClusterUpdate, Replication};
+use dataplane::shard::ShardHandle;
+
+use crate::node::cluster::mesh::MeshInbox;
+use crate::node::cluster::replication;
+use crate::node::observe::metrics;
+use crate::node::signals::Orders;
+
+/// Attempts to get the key count of a busy shard. Each waits for half a second.
+const ASK_ATTEMPTS: usize = 6;
+
+/// The data plane, as the cluster sees it.
+#[derive(Debug)]
+pub(crate) struct ClusterBridge {
+    pub(crate) links: PeerLinks,
+    pub(crate) limits: Arc<crate::node::cluster::limits::NodeLimits>,
+    /// The inbox for mesh snapshots, and the control thread that serves them.
+    pub(crate) mesh: (Arc<MeshInbox>, Orders),
+    pub(crate) replication: Arc<Replication>,
+    pub(crate) stats: Arc<crate::node::observe::stats::NodeStatsSource>,
+    /// Older revisions are history that Raft replays after a start.
+    pub(crate) first_revision: u64,
+    /// Cleared once a node with `--initial-peers` has reached that revision.
+    pub(crate) is_forming: Arc<AtomicBool>,
+    pub(crate) shards: (Arc<[Arc<ShardHandle>]>, Vec<Waker>),
+}
+
+impl LinkHandler for ClusterBridge {
+    fn accept_link(&self, preface: Preface, socket: TcpStream) {
+        self.links.route(IncomingLink { preface, socket: OwnedFd::from(socket).into() });
+    }
+}
+
+impl DataPlane for ClusterBridge {
+    fn update(&self, cluster: &ClusterState) {
+        self.links.publish(&directory(cluster));
+        if cluster.revision >= Some(self.first_revision) {
+            self.replication.update(ClusterUpdate {
+                map: cluster.replica_map.clone().map(Arc::new),
+                me: cluster.me,
+                nodes: cluster.members.keys().copied().collect(),
+                has_leader: cluster.has_leader,
+                propose: cluster.propose.clone(),
+            });
+            self.is_forming.store(false, Ordering::Relaxed);
+        }
+    }
+
+    fn update_mesh(&self, snapshot: Arc<controlplane::mesh::Snapshot>) {
+        self.mesh.0.put(snapshot);
+        self.mesh.1.follow_names();
+    }
+
+    fn decide_limits(&self, calls: Vec<controlplane::mesh::LimitCall>) -> Vec<Vec<u8>> {
+        self.limits.decide_for_sidecar(calls)
+    }
+
+    fn mesh_gateway(&self) -> Option<std::net::SocketAddr> {
+        self.mesh.0.gateway_address()
+    }
+
+    fn stats(&self) -> Arc<dyn controlplane::stats::StatsSource> {
+        self.stats.clone()
+    }
+
+    fn cache_status(&self) -> Option<CacheStatus> {
+        self.replication.status().map(replication::cache_status)
+    }
+
+    fn cache_report(&self) -> Option<CacheReport> {
+        let (handles, wakers) = &self.shards;
+        let (mut has_keys, mut has_other_databases) = (false, false);
+        for shard in handles.iter().zip(wakers) {
+            // A shard updates its gauges when it responds.
+            (0..ASK_ATTEMPTS).find_map(|_| metrics::ask(shard))?;
+            has_keys |= shard.0.shard_stats.keys.get() > 0;
+            has_other_databases |= shard.0.has_other_databases.load(Ordering::Relaxed);
+        }
+        Some(CacheReport {
+            has_keys,
+            has_other_databases,
+            incarnation: self.replication.first_incarnation(),
+        })
+    }
+}
+
+fn directory(cluster: &ClusterState) -> PeerDirectory {
+    let members = cluster.members.iter().map(|(&node, peer)| {
+        let server_name = LinkTls::server_name(node);
+        (node, Member { host: peer.host.clone(), address: peer.socket, server_name })
+    });
+    let LinkTls { client, server } = cluster.tls.clone();
+    let security = Some(LinkSecurity { client, server, node_of: LinkTls::node_of });
+    PeerDirectory { me: cluster.me, members: members.collect(), security }
+}

@@ -1,0 +1,146 @@
+//! Connects the job scheduler to its node: data directory, HTTP listeners, capacity and shutdown.
+
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use controlplane::api::{AdminToken, TOKEN_FILE};
+use controlplane::jobs::{self, JobService, Offer, OwnListeners, ServiceOptions};
+use dataplane::shard::{RunState, ShardHandle};
+
+use crate::node::config::listeners::Listeners;
+use crate::node::config::upstream_tls;
+use crate::node::options::ServeOptions;
+use crate::node::serve::{random, random_hex};
+use crate::node::startup::data_dir;
+
+/// Log filters and JSON logs know this module by this name.
+const LOG_TARGET: &str = "corelane::node::scheduler";
+
+/// Maximum concurrent command jobs.
+const COMMANDS: u32 = 256;
+/// Maximum concurrent command jobs with `--worker-dry-run`.
+const COMMANDS_DRY: u32 = 100 * COMMANDS;
+/// Maximum concurrent HTTP jobs.
+const REQUESTS: u32 = 1_024;
+
+fn machine_memory() -> u64 {
+    let machine = rustix::system::sysinfo();
+    // The type of `totalram` depends on the architecture.
+    (machine.totalram as u64).saturating_mul(u64::from(machine.mem_unit))
+}
+
+/// The memory limit of the node's control group, if that is below the memory of the machine.
+fn container_memory() -> Option<u64> {
+    jobs::memory_limit().filter(|limit| *limit < machine_memory())
+}
+
+/// Warns if the kernel would kill the node before the cache reaches its own limit.
+pub(crate) fn check_memory_limit(maxmemory: u64) {
+    if let Some(limit) = container_memory().filter(|limit| maxmemory == 0 || maxmemory >= *limit) {
+        tracing::warn!(target: LOG_TARGET,
+            "the kernel kills this node at {} MiB of memory, and the cache has no lower limit; set --maxmemory",
+            limit >> 20
+        );
+    }
+}
+
+/// The listeners to which jobs send requests for host names.
+pub(crate) fn own_listeners(listeners: &Listeners) -> OwnListeners {
+    OwnListeners { default: listeners.for_names(), all: listeners.bound().collect() }
+}
+
+/// The whole capacity of this machine.
+pub(crate) fn machine_offer() -> Offer {
+    let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u32);
+    Offer {
+        commands: COMMANDS,
+        requests: REQUESTS,
+        cpu: cores * 1_000,
+        memory: container_memory().unwrap_or_else(machine_memory),
+        containers: jobs::find_container_engine().is_some(),
+        ..Offer::default()
+    }
+}
+
+/// The capacity that this node offers to jobs: the whole machine, unless flags limit it.
+fn offer(options: &ServeOptions) -> Offer {
+    let machine = machine_offer();
+    Offer {
+        commands: match (options.worker, options.worker_dry_run) {
+            (false, _) => 0,
+            (true, false) => COMMANDS,
+            (true, true) => COMMANDS_DRY,
+        },
+        cpu: options.worker_cpu.unwrap_or(machine.cpu),
+        memory: options.worker_memory.unwrap_or(machine.memory),
+        labels: options.worker_label.iter().cloned().collect(),
+        ..machine
+    }
+}
+
+/// The node's job service and its shutdown state.
+pub(crate) struct Jobs {
+    pub(crate) service: Arc<JobService>,
+    /// The token that authorizes writes on the admin port.
+    pub(crate) token: Option<AdminToken>,
+    node: Arc<[Arc<ShardHandle>]>,
+    /// How long running jobs may continue after shutdown begins (`--drain-timeout`).
+    patience: Duration,
+    ending: Arc<OnceLock<Instant>>,
+}
+
+impl Jobs {
+    /// Creates the job service, without jobs. `directory` is the node's data directory, if any.
+    ///
+    /// # Errors
+    /// If the admin token cannot be created or read.
+    pub(crate) fn new(
+        options: &ServeOptions,
+        directory: Option<&Path>,
+        listeners: &Listeners,
+        node: &Arc<[Arc<ShardHandle>]>,
+    ) -> Result<Self, String> {
+        let ending: Arc<OnceLock<Instant>> = Arc::default();
+        let (shards, since) = (node.clone(), ending.clone());
+        let is_ending = move || {
+            let is_ending = shards.iter().any(|shard| shard.run_state() != RunState::Run);
+            if is_ending {
+                since.get_or_init(Instant::now);
+            }
+            since.get().is_some()
+        };
+        let service = JobService::new(ServiceOptions {
+            directory: directory.map(|path| path.join(jobs::FOLDER)),
+            offer: offer(options),
+            worker_timeout: Duration::from_secs(options.worker_timeout.into()),
+            trusted: upstream_tls::trusted(options.upstream_ca.clone()),
+            starts_nothing: options.worker_dry_run,
+            output_limit: options.worker_output,
+            random: u64::from_ne_bytes(random()?),
+            is_ending: Arc::new(is_ending),
+        });
+        service.set_listeners(own_listeners(listeners));
+        let token = directory.map(|path| {
+            AdminToken::open(path, &random_hex()?)
+                .map_err(|error| data_dir::explained(path, &path.join(TOKEN_FILE), &error))
+        });
+        let token = token.transpose()?;
+        let patience = Duration::from_secs(options.drain_timeout.into());
+        Ok(Self { service: Arc::new(service), token, node: node.clone(), patience, ending })
+    }
+
+    /// Starts no further run, and gives running ones as long as a shutdown would.
+    pub(crate) fn close_for_upgrade(&self) {
+        let since = *self.ending.get_or_init(Instant::now);
+        let is_forced = || self.node.iter().any(|shard| shard.run_state() == RunState::Stop);
+        self.service.close(|| !is_forced() && since.elapsed() < self.patience);
+    }
+
+    /// Waits up to the drain timeout for running jobs, then kills them. Call after the shards stop.
+    pub(crate) fn close(&self) {
+        let since = *self.ending.get_or_init(Instant::now);
+        let is_asked = || self.node.iter().all(|shard| shard.run_state() == RunState::Drain);
+        self.service.close(|| is_asked() && since.elapsed() < self.patience);
+    }
+}

@@ -1,0 +1,11 @@
+//! Applies configuration to a running node: reloads, listeners, certificates and DNS names.
+
+pub(crate) mod certificates;
+pub(crate) mod control;
+pub(crate) mod dns;
+pub(crate) mod flag_file;
+pub(crate) mod kubernetes;
+pub(crate) mod listeners;
+pub(crate) mod load;
+pub(crate) mod reload;
+pub(crate) mod upstream_tls;

@@ -1,0 +1,465 @@
+//! Holds the state that carries over between generations. Errors are logged with their source
+//! location, and the previous configuration stays active.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use controlplane::configuration::ConfigState;
+use controlplane::dns::Names;
+use controlplane::jobs::{JobService, Jobs};
+use controlplane::resources::model::Keyspace;
+use controlplane::{
+    BackendTls, Compiler, DocumentSource, ListedDocument, ListenerCertificate, Loaded,
+    LoadedDocuments, Summary,
+};
+use dataplane::driver::Waker;
+use dataplane::proxy::{ActiveConfig, ActiveInputs, EndpointRegistry, LogHandle};
+use dataplane::publish::{Publisher, UpdateError};
+use routing::config::CompiledConfig;
+use shards::settings::Settings;
+
+use crate::node::cluster::replication;
+use crate::node::config::certificates::CertificateStore;
+use crate::node::config::dns;
+use crate::node::config::listeners::{Listeners, OnFault};
+use crate::node::config::load;
+use crate::node::config::upstream_tls::UpstreamCertificates;
+use crate::node::options::ServeOptions;
+use crate::node::startup::node_settings::apply_keyspace;
+use crate::node::startup::sockets::PortRegistry;
+
+const LOG_TARGET: &str = "corelane::reload";
+
+/// How long to wait for the shards to release old generations.
+const PATIENCE: Duration = Duration::from_secs(5);
+/// Poll interval while waiting for the shards.
+const PAUSE: Duration = Duration::from_millis(5);
+
+/// Configuration state for the metrics page and the admin API.
+#[derive(Debug, Default)]
+pub(crate) struct ConfigStats {
+    pub(crate) generation: AtomicU64,
+    pub(crate) published: AtomicU64,
+    pub(crate) refused: AtomicU64,
+    pub(crate) kubernetes: Arc<controlplane::kubernetes::Stats>,
+    /// The active documents. Shards never take this lock.
+    loaded: Mutex<LoadedDocuments>,
+    /// Errors for the parts of the configuration that are not served.
+    faults: Mutex<Vec<String>>,
+    /// The expiry of each certificate, in Unix seconds.
+    expiries: Mutex<BTreeMap<String, u64>>,
+}
+
+impl ConfigStats {
+    /// The active documents.
+    pub(crate) fn loaded(&self) -> LoadedDocuments {
+        self.loaded.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Errors for the parts of the active configuration that are not served.
+    pub(crate) fn faults(&self) -> Vec<String> {
+        self.faults.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(crate) fn certificate_expiries(&self) -> BTreeMap<String, u64> {
+        self.expiries.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(crate) fn set_certificate_expiries(
+        &self,
+        own: &CertificateStore,
+        upstream: &UpstreamCertificates,
+    ) {
+        let all = own.expiries().into_iter().chain(upstream.expiry()).collect();
+        *self.expiries.lock().unwrap_or_else(PoisonError::into_inner) = all;
+    }
+
+    /// Records the listener and certificate errors, and logs the new ones.
+    pub(crate) fn set_faults(&self, listeners: &Listeners, certificates: &CertificateStore) {
+        let now = [listeners.faults(), certificates.faults().to_vec()].concat();
+        let mut faults = self.faults.lock().unwrap_or_else(PoisonError::into_inner);
+        for new in now.iter().filter(|fault| !faults.contains(fault)) {
+            tracing::error!(target: LOG_TARGET, "{new}; the rest of the configuration is served");
+        }
+        *faults = now;
+    }
+
+    /// Records that a new generation is active.
+    pub(crate) fn load(&self, generation: u64, source: DocumentSource) {
+        self.generation.store(generation, Ordering::Relaxed);
+        let loaded = LoadedDocuments { generation, source };
+        *self.loaded.lock().unwrap_or_else(PoisonError::into_inner) = loaded;
+    }
+}
+
+/// The control thread's state for building and publishing configuration generations.
+pub(crate) struct Reload {
+    pub(crate) options: ServeOptions,
+    pub(crate) compiler: Arc<Compiler>,
+    pub(crate) endpoints: EndpointRegistry,
+    pub(crate) served: Publisher<ActiveConfig>,
+    pub(crate) settings: Publisher<Settings>,
+    pub(crate) listeners: Listeners,
+    pub(crate) names: Names,
+    pub(crate) mesh: crate::node::cluster::mesh::NodeMesh,
+    /// The active generation's inputs other than the documents, such as DNS results.
+    pub(crate) inputs: ActiveInputs,
+    pub(crate) taken: PortRegistry,
+    /// Number of documents in the active configuration.
+    pub(crate) documents: usize,
+    /// The Keyspace that was last applied.
+    pub(crate) keyspace: Keyspace,
+    pub(crate) certificates: CertificateStore,
+    pub(crate) upstream_certificates: UpstreamCertificates,
+    pub(crate) access_log: Option<LogHandle>,
+    pub(crate) stats: Arc<ConfigStats>,
+    pub(crate) wakers: Vec<Waker>,
+    /// The state applied through the admin API. `None` if the configuration comes from files.
+    pub(crate) applied: Option<Arc<ConfigState>>,
+    pub(crate) jobs: Arc<JobService>,
+}
+
+/// A validated configuration that is ready to publish.
+struct Read {
+    served: ActiveConfig,
+    listeners: Listeners,
+    inputs: ActiveInputs,
+    taken: PortRegistry,
+    keyspace: Keyspace,
+    certificates: Vec<ListenerCertificate>,
+    backend_tls: Vec<BackendTls>,
+    jobs: Jobs,
+    /// The revision of the applied state; 0 for files.
+    revision: u64,
+    summary: Summary,
+    source: DocumentSource,
+}
+
+impl Reload {
+    /// Validates and publishes a configuration that was applied through the admin API.
+    pub(crate) fn serve(&mut self, state: Arc<ConfigState>) -> Result<(), String> {
+        let generation = self.stats.generation.load(Ordering::Relaxed) + 1;
+        let loaded = load::load_applied(&self.compiler, &state, generation);
+        let checked = loaded.and_then(|loaded| self.check(loaded, OnFault::LeaveOut, Some(&state)));
+        match checked.and_then(|read| self.publish(read, generation)) {
+            Ok(summary) => {
+                self.stats.published.fetch_add(1, Ordering::Relaxed);
+                let revision = state.revision();
+                tracing::info!(target: LOG_TARGET, "revision {revision} is published: {summary}");
+                self.applied = Some(state);
+                Ok(())
+            }
+            Err(why) => {
+                self.stats.refused.fetch_add(1, Ordering::Relaxed);
+                Err(why)
+            }
+        }
+    }
+
+    /// Serves a configuration from Kubernetes. `complete` gets this node and the next listeners, and
+    /// adds the endpoints.
+    pub(crate) fn serve_loaded(
+        &mut self,
+        mut loaded: Loaded,
+        source: DocumentSource,
+        complete: impl FnOnce(&Self, &Listeners, &mut ActiveInputs),
+    ) -> Result<(), String> {
+        let generation = self.stats.generation.load(Ordering::Relaxed) + 1;
+        loaded.config = loaded.config.with_generation(generation);
+        let read = self.check_with(loaded, OnFault::LeaveOut, None, complete);
+        let published = read.and_then(|read| self.publish(Read { source, ..read }, generation));
+        let outcome = if published.is_ok() { &self.stats.published } else { &self.stats.refused };
+        outcome.fetch_add(1, Ordering::Relaxed);
+        published
+            .map(|_| tracing::debug!(target: LOG_TARGET, "configuration {generation} is published"))
+    }
+
+    /// Handles SIGHUP: reloads and publishes the configuration, or logs the error.
+    pub(crate) fn reload(&mut self) {
+        if let Some(log) = &self.access_log {
+            log.reopen();
+        }
+        self.renew_certificates();
+        if self.options.kubernetes.is_enabled {
+            return;
+        }
+        let generation = self.stats.generation.load(Ordering::Relaxed) + 1;
+        let read = self.read(generation);
+        let read = read.map_err(|why| format!("the configuration stays as it was: {why}"));
+        match read.and_then(|loaded| self.publish(loaded, generation)) {
+            Ok(summary) => {
+                self.stats.published.fetch_add(1, Ordering::Relaxed);
+                tracing::info!(target: LOG_TARGET, "configuration {generation} is published: {summary}");
+            }
+            Err(why) => {
+                self.stats.refused.fetch_add(1, Ordering::Relaxed);
+                tracing::error!(target: LOG_TARGET, "SIGHUP: {why}");
+            }
+        }
+    }
+
+    /// Loads and validates the configuration.
+    fn read(&mut self, generation: u64) -> Result<Read, String> {
+        if let Some(state) = &self.applied {
+            let state = state.clone();
+            let loaded = load::load_applied(&self.compiler, &state, generation)?;
+            return self.check(loaded, OnFault::LeaveOut, Some(&state));
+        }
+        let loaded = load::load(&self.compiler, &self.options, generation);
+        let loaded = loaded.map_err(|faults| load::described(&faults))?;
+        let faults = self.certificates.reload_faults(&loaded.certificates);
+        if !faults.is_empty() {
+            return Err(load::described(&faults));
+        }
+        if self.documents > 0 {
+            load::refuse_empty(&loaded, &self.options.config)?;
+        }
+        self.check(loaded, OnFault::Refuse, None)
+    }
+
+    /// Validates `loaded` against this node and binds its ports. `applied` is its source state,
+    /// unless it came from files.
+    fn check(
+        &mut self,
+        loaded: Loaded,
+        on_fault: OnFault,
+        applied: Option<&Arc<ConfigState>>,
+    ) -> Result<Read, String> {
+        self.check_with(loaded, on_fault, applied, |_, _, _| {})
+    }
+
+    fn check_with(
+        &mut self,
+        loaded: Loaded,
+        on_fault: OnFault,
+        applied: Option<&Arc<ConfigState>>,
+        complete: impl FnOnce(&Self, &Listeners, &mut ActiveInputs),
+    ) -> Result<Read, String> {
+        let https = self.options.https_address();
+        let mut listeners = self.listeners.follow(self.options.http, https, &loaded)?;
+        load::refuse_own(&loaded, &listeners)?;
+        replication::refuse_in_files(&self.options, &loaded.keyspace)?;
+        let mut copy = self.settings.subscribe().get().clone();
+        apply_keyspace(&loaded.keyspace, &mut copy)
+            .map_err(|why| format!("Keyspace default: {why}"))?;
+        // Bind last: closing a port after a failed check would reset clients that had connected.
+        let mut taken = self.taken.clone();
+        listeners.bind(&mut taken, on_fault)?;
+        let tls = self.upstream_certificates.of(&loaded.backend_tls)?;
+        let wanted = dns::of(&loaded.config);
+        self.names.follow(&wanted, dns::PATIENCE).map_err(|error| format!("names: {error}"))?;
+        let resolved = dns::resolved(&loaded.config, &self.names.answers(), &listeners);
+        let trusted = self.inputs.trusted.clone();
+        let mesh = self.mesh.inputs(&loaded.config, &loaded.passthrough_ports);
+        let mut inputs =
+            ActiveInputs { tls, resolved, trusted, settings: loaded.proxy_settings, mesh };
+        complete(self, &listeners, &mut inputs);
+        let served = listeners.serve(loaded.config, &mut self.endpoints, &inputs)?;
+        let Loaded { keyspace, certificates, backend_tls, jobs, summary, listed, .. } = loaded;
+        let read = Read {
+            served,
+            listeners,
+            inputs,
+            taken,
+            keyspace,
+            certificates,
+            backend_tls,
+            jobs,
+            revision: applied.map_or(0, |state| state.revision()),
+            summary,
+            source: source(listed, applied),
+        };
+        Ok(read)
+    }
+
+    fn publish(&mut self, read: Read, generation: u64) -> Result<String, String> {
+        // Certificates first, because the new routes may enable TLS on a listener.
+        let are_from_files = matches!(read.source, DocumentSource::Files(_));
+        let secured = read.listeners.secured_ports();
+        self.certificates.follow(secured, read.certificates, are_from_files)?;
+        let wanted = dns::of(read.served.config());
+        self.serve_next(read.served)?;
+        // The generation is now visible, even if the remaining steps fail.
+        self.stats.load(generation, read.source);
+        self.names.retain(&wanted);
+        self.upstream_certificates.follow(read.backend_tls);
+        self.inputs = read.inputs;
+        (self.taken, self.documents) = (read.taken, read.summary.documents);
+        self.change_listeners(read.listeners);
+        self.stats.set_faults(&self.listeners, &self.certificates);
+        self.jobs.set_listeners(crate::node::cluster::scheduler::own_listeners(&self.listeners));
+        let (jobs, revision) = (read.jobs, read.revision);
+        let applied = self.apply_keyspace(read.keyspace);
+        let applied = applied.and_then(|()| self.jobs.set_jobs(jobs, revision));
+        applied.map_err(|why| {
+            format!("the routes are published as configuration {generation}, but {why}")
+        })?;
+        Ok(read.summary.to_string())
+    }
+
+    /// Publishes a generation, waiting while too many are live, and wakes the shards.
+    fn serve_next(&self, next: ActiveConfig) -> Result<(), String> {
+        let mut next = Some(next);
+        let end = Instant::now() + PATIENCE;
+        // `next` is taken only when the update can succeed. This thread is the only publisher.
+        while let Err(error) = self.served.update(|_| next.take().ok_or(())) {
+            if !matches!(error, UpdateError::TooManyLive) || Instant::now() > end {
+                return Err("the configuration stays as it was: earlier ones have not reached \
+                    all shards yet; try again"
+                    .into());
+            }
+            std::thread::sleep(PAUSE);
+        }
+        self.wakers.iter().for_each(Waker::wake);
+        Ok(())
+    }
+
+    /// Republishes the active configuration if its host names resolve to other addresses.
+    pub(crate) fn follow_names(&mut self) {
+        let config = self.served.subscribe().get().config().clone();
+        let resolved = dns::resolved(&config, &self.names.answers(), &self.listeners);
+        if resolved == self.inputs.resolved {
+            return;
+        }
+        let inputs = ActiveInputs { resolved, ..self.inputs.clone() };
+        if let Err(why) = self.serve_with(config, inputs) {
+            tracing::error!(target: LOG_TARGET, "cannot update the addresses of backends: {why}");
+        }
+    }
+
+    /// Reloads certificate files that have changed.
+    pub(crate) fn renew_certificates(&mut self) {
+        if self.certificates.renew() {
+            self.stats.set_faults(&self.listeners, &self.certificates);
+        }
+        self.stats.set_certificate_expiries(&self.certificates, &self.upstream_certificates);
+        let Some(tls) = self.upstream_certificates.renewed() else { return };
+        let config = self.served.subscribe().get().config().clone();
+        match self.serve_with(config, ActiveInputs { tls, ..self.inputs.clone() }) {
+            Ok(()) => {
+                tracing::info!(target: LOG_TARGET, "new connections to backends use the changed certificates")
+            }
+            Err(why) => {
+                tracing::error!(target: LOG_TARGET, "changed certificates for backends: {why}");
+                self.upstream_certificates.try_again();
+            }
+        }
+    }
+
+    /// Republishes the active configuration with new inputs.
+    pub(crate) fn serve_with(
+        &mut self,
+        config: CompiledConfig,
+        inputs: ActiveInputs,
+    ) -> Result<(), String> {
+        let next = self.listeners.serve(config, &mut self.endpoints, &inputs)?;
+        self.serve_next(next)?;
+        self.inputs = inputs;
+        Ok(())
+    }
+
+    /// Retries the ports that failed to bind, for example because another program held them.
+    pub(crate) fn retry_listeners(&mut self) {
+        let Some(state) = self.applied.clone().filter(|_| self.listeners.could_open_more()) else {
+            return;
+        };
+        if let Err(why) = self.serve(state) {
+            tracing::error!(target: LOG_TARGET, "the configuration stays as it was: {why}");
+        }
+    }
+
+    /// Frees the generations that no shard references any more.
+    pub(crate) fn collect(&self) {
+        let live = self.served.live();
+        if live > 1 {
+            self.served.collect();
+            if self.served.live() < live {
+                dataplane::trim::trim_heap();
+            }
+        }
+    }
+
+    /// Switches to `next` and logs the differences. Removed sockets close when the shards release
+    /// the previous generation.
+    fn change_listeners(&mut self, next: Listeners) {
+        for opened in next.beyond(&self.listeners, "listening on") {
+            tracing::info!(target: LOG_TARGET, "{opened}");
+        }
+        let before = std::mem::replace(&mut self.listeners, next);
+        let closed = before.beyond(&self.listeners, "listening no more on");
+        drop(before);
+        if closed.is_empty() {
+            return;
+        }
+        let end = Instant::now() + PATIENCE;
+        while self.served.live() > 1 && Instant::now() < end {
+            std::thread::sleep(PAUSE);
+            self.served.collect();
+        }
+        for closed in closed {
+            if self.served.live() > 1 {
+                tracing::warn!(target: LOG_TARGET, "{closed}, but a busy shard may still do so");
+            } else {
+                tracing::info!(target: LOG_TARGET, "{closed}");
+            }
+        }
+    }
+
+    /// Applies the Keyspace fields that changed since the last configuration.
+    fn apply_keyspace(&mut self, keyspace: Keyspace) -> Result<(), String> {
+        let flagged = self.options.maxmemory.is_some();
+        let mut changes = changes(&self.keyspace, &keyspace);
+        if flagged && changes.maxmemory.take().is_some() {
+            tracing::warn!(target: LOG_TARGET, "Keyspace default: spec.maxmemory is left as --maxmemory says");
+        }
+        if changes.durability.take().is_some() && self.options.durability.is_none() {
+            tracing::warn!(target: LOG_TARGET, "Keyspace default: spec.durability takes effect at the next start");
+        }
+        if changes != Keyspace::default() {
+            self.set(&changes)?;
+        }
+        self.keyspace = keyspace;
+        Ok(())
+    }
+
+    fn set(&self, changes: &Keyspace) -> Result<(), String> {
+        let changed = self.settings.update(|old| {
+            let mut new = old.clone();
+            apply_keyspace(changes, &mut new)?;
+            Ok::<_, &'static str>(new)
+        });
+        match changed {
+            Ok(_) => {}
+            Err(UpdateError::Change(why)) => return Err(format!("Keyspace default: {why}")),
+            Err(UpdateError::TooManyLive) => {
+                return Err("earlier settings have not reached all shards yet; try again".into());
+            }
+        }
+        self.wakers.iter().for_each(Waker::wake);
+        Ok(())
+    }
+}
+
+/// The origin of the active documents: files or the admin API.
+pub(crate) fn source(
+    listed: Vec<ListedDocument>,
+    applied: Option<&Arc<ConfigState>>,
+) -> DocumentSource {
+    match applied {
+        Some(state) => DocumentSource::Applied(state.clone()),
+        None => DocumentSource::Files(listed.into()),
+    }
+}
+
+/// A Keyspace with only the fields that differ from `before`.
+fn changes(before: &Keyspace, now: &Keyspace) -> Keyspace {
+    let Keyspace { maxmemory, eviction, durability, .. } = now.clone();
+    Keyspace {
+        cluster: None,
+        maxmemory: maxmemory.filter(|_| now.maxmemory != before.maxmemory),
+        eviction: eviction.filter(|_| now.eviction != before.eviction),
+        durability: durability.filter(|_| now.durability != before.durability),
+    }
+}

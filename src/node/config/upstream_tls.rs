@@ -1,0 +1,193 @@
+//! The `--upstream-*` files are reloaded when they change. Invalid files leave the previous
+//! settings in use.
+
+use std::collections::HashMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use controlplane::BackendTls;
+use controlplane::jobs::Trusted;
+use dataplane::tls::{self, Identity, RootCertStore, ServerIdentity, UpstreamTls};
+
+use crate::node::config::flag_file::{self, WatchedFiles};
+use crate::node::options::ServeOptions;
+
+const LOG_TARGET: &str = "corelane::upstream_tls";
+
+/// TLS client settings by backend name.
+pub(crate) type UpstreamsByName = HashMap<String, UpstreamTls>;
+
+/// Loads and watches the CAs and the client certificate for TLS backends.
+pub(crate) struct UpstreamCertificates {
+    files: Files,
+    /// None until a backend has TLS.
+    loaded: Option<(WatchedFiles<FileContents>, Trust)>,
+    /// The active backends that use TLS.
+    backends: Vec<BackendTls>,
+}
+
+#[derive(Clone)]
+struct Files {
+    authorities: Option<PathBuf>,
+    own: Option<(PathBuf, PathBuf)>,
+}
+
+#[derive(Clone, PartialEq, Eq)]
+struct FileContents {
+    authorities: Option<Vec<u8>>,
+    /// A certificate and its key.
+    own: Option<(Vec<u8>, Vec<u8>)>,
+}
+
+/// The parsed trust roots and client certificate.
+struct Trust {
+    /// The system's CAs plus those of `--upstream-ca`.
+    roots: Arc<RootCertStore>,
+    authorities: Option<Vec<u8>>,
+    /// The client certificate for backends that request one.
+    own: Option<Identity>,
+}
+
+impl Files {
+    /// Reads the files that `backends` need.
+    fn read(&self, backends: &[BackendTls]) -> Result<FileContents, String> {
+        let read = flag_file::read;
+        let is_needed = backends.iter().any(|backend| backend.authorities.is_none());
+        let authorities = self.authorities.as_ref().filter(|_| is_needed);
+        let authorities = authorities.map(|path| read("--upstream-ca", path));
+        let own = self.own.as_ref().map(|(certificate, key)| {
+            Ok::<_, String>((read("--upstream-cert", certificate)?, read("--upstream-key", key)?))
+        });
+        Ok(FileContents { authorities: authorities.transpose()?, own: own.transpose()? })
+    }
+
+    fn understand(&self, contents: &FileContents) -> Result<Trust, String> {
+        let authorities = self.authorities.as_deref().zip(contents.authorities.as_deref());
+        let roots = with_system(authorities)?;
+        let own = self.own.as_ref().zip(contents.own.as_ref());
+        let own = own.map(|(paths, (certificate, key))| {
+            Identity::from_pem(certificate, key).map_err(|error| match error.in_key() {
+                true => format!("--upstream-key {}: {error}", paths.1.display()),
+                false => format!("--upstream-cert {}: {error}", paths.0.display()),
+            })
+        });
+        Ok(Trust { roots, authorities: contents.authorities.clone(), own: own.transpose()? })
+    }
+}
+
+impl UpstreamCertificates {
+    /// Creates the loader without reading any file.
+    pub(crate) fn new(options: &ServeOptions) -> Self {
+        let own = options.upstream_cert.clone().zip(options.upstream_key.clone());
+        let files = Files { authorities: options.upstream_ca.clone(), own };
+        Self { files, loaded: None, backends: Vec::new() }
+    }
+
+    /// Builds the TLS settings of `backends` from the current files and system CAs.
+    ///
+    /// # Errors
+    /// One line for the operator.
+    pub(crate) fn of(&mut self, backends: &[BackendTls]) -> Result<UpstreamsByName, String> {
+        if backends.is_empty() {
+            return Ok(HashMap::new());
+        }
+        let contents = self.files.read(backends)?;
+        let trust = self.files.understand(&contents)?;
+        let upstreams = trust.upstreams(backends)?;
+        self.loaded = Some((WatchedFiles::new(Ok(contents)), trust));
+        Ok(upstreams)
+    }
+
+    /// The path of `--upstream-cert` and its expiry in Unix seconds, if it is in use.
+    pub(crate) fn expiry(&self) -> Option<(String, u64)> {
+        let ((path, _), (_, trust)) = self.files.own.as_ref().zip(self.loaded.as_ref())?;
+        Some((path.display().to_string(), trust.own.as_ref()?.validity().not_after))
+    }
+
+    /// Records the TLS backends of the configuration that is now active.
+    pub(crate) fn follow(&mut self, backends: Vec<BackendTls>) {
+        self.backends = backends;
+    }
+
+    /// Returns new TLS settings for the active backends if the files have changed.
+    pub(crate) fn renewed(&mut self) -> Option<UpstreamsByName> {
+        let (watched, trust) = self.loaded.as_mut()?;
+        let mut renewed = None;
+        let outcome = watched.look(self.files.read(&self.backends), |contents| {
+            let new = self.files.understand(contents)?;
+            renewed = Some(new.upstreams(&self.backends)?);
+            *trust = new;
+            Ok(())
+        });
+        if let Some(Err(why)) = outcome {
+            tracing::error!(target: LOG_TARGET, "{why}; the old certificates stay in use");
+        }
+        renewed
+    }
+
+    /// Makes the next check return the last renewal again, because it could not be activated.
+    pub(crate) fn try_again(&mut self) {
+        if let Some((watched, _)) = &mut self.loaded {
+            watched.try_again();
+        }
+    }
+}
+
+impl Trust {
+    fn upstreams(&self, backends: &[BackendTls]) -> Result<UpstreamsByName, String> {
+        let upstream = |it: &BackendTls| Ok((it.backend.clone(), self.upstream(it)?));
+        backends.iter().map(upstream).collect()
+    }
+
+    fn upstream(&self, backend: &BackendTls) -> Result<UpstreamTls, String> {
+        let (authorities, roots) = match &backend.authorities {
+            Some((pem, location)) => {
+                let roots = tls::authorities(pem.as_bytes());
+                let roots = roots.map_err(|why| format!("{location}: data.ca.crt: {why}"))?;
+                (Some(pem.clone().into_bytes()), roots)
+            }
+            // The file is part of the server identity, so a changed file gets new connections.
+            None => (self.authorities.clone(), self.roots.clone()),
+        };
+        let (name, alternatives) = (backend.hostname.clone(), backend.alternatives.clone());
+        let identity = ServerIdentity { name, alternatives, authorities };
+        let upstream = UpstreamTls::new(identity, roots, self.own.as_ref());
+        upstream.map_err(|why| format!("TLS to {}: {why}", backend.backend))
+    }
+}
+
+/// Trust roots for the HTTPS requests of jobs, the same as the proxy's. The file is read for each
+/// new connection. If it becomes invalid, its last valid contents stay in use.
+pub(crate) fn trusted(file: Option<PathBuf>) -> Trusted {
+    let known = Mutex::new(None);
+    Arc::new(move || {
+        let pem = file.as_ref().map(|path| flag_file::read("--upstream-ca", path)).transpose();
+        let mut known = known.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((of, roots)) = &*known
+            && pem.as_ref().map_or(true, |pem| pem == of)
+        {
+            return Ok(Arc::clone(roots));
+        }
+        let pem = pem?;
+        match (with_system(file.as_deref().zip(pem.as_deref())), &*known) {
+            (Ok(roots), _) => {
+                *known = Some((pem, Arc::clone(&roots)));
+                Ok(roots)
+            }
+            (Err(_), Some((_, roots))) => Ok(Arc::clone(roots)),
+            (Err(error), None) => Err(error),
+        }
+    })
+}
+
+/// The system's CAs plus those in `file`.
+fn with_system(file: Option<(&Path, &[u8])>) -> Result<Arc<RootCertStore>, String> {
+    let mut roots = RootCertStore::empty();
+    // Unreadable system certificates are skipped. A handshake that needs one reports the error.
+    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    if let Some((path, pem)) = file {
+        let wrong = |why: String| format!("--upstream-ca {}: {why}", path.display());
+        roots.extend(tls::authorities(pem).map_err(wrong)?.roots.iter().cloned());
+    }
+    Ok(Arc::new(roots))
+}

@@ -1,0 +1,383 @@
+//! Serves the node's metrics page, readiness and routes to the admin port.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use controlplane::LoadedDocuments;
+use controlplane::admin::browse::{RoutePage, Search};
+use controlplane::admin::exposition::Page;
+use controlplane::admin::loaded::RouteList;
+use controlplane::admin::{Router, Source};
+use controlplane::api::AdminToken;
+use controlplane::dns::NameStats;
+use controlplane::jobs::{Ending, Figures, JobService, Lateness};
+use dataplane::driver::{DriverKind, Waker};
+use dataplane::proxy::{ActiveConfig, BOUNDS_MS, CLASSES, RequestFigures};
+use dataplane::publish::Publisher;
+use dataplane::replication::Replication;
+use dataplane::shard::links::MeshStats;
+use dataplane::shard::{RunState, ShardHandle, UpgradePhase};
+use dataplane::telemetry::{LOOP_METRICS, Metric, PROXY_METRICS, Stages, TCP_METRICS, TLS_METRICS};
+use hdrhistogram::Histogram;
+use shards::command::COMMANDS;
+use shards::stats::{CommandCounts, METRICS};
+
+use crate::node::cluster::replication;
+use crate::node::config::reload::ConfigStats;
+use crate::node::observe::route_list;
+use crate::node::startup::storage::JournalView;
+
+/// How long a shard may take to copy its histograms.
+const PATIENCE: Duration = Duration::from_millis(500);
+/// Quantiles shown of each stage.
+const QUANTILES: [(f64, &str); 5] =
+    [(0.5, "0.5"), (0.9, "0.9"), (0.99, "0.99"), (0.999, "0.999"), (1.0, "1")];
+
+/// Name, help text and reader of a metric of the channels between shards.
+type MeshMetric = (&'static str, &'static str, fn(&MeshStats) -> u64);
+const MESH_METRICS: [MeshMetric; 5] = [
+    ("mesh_requests", "Requests forwarded to the shard of their keys.", |mesh| mesh.requests.get()),
+    ("mesh_messages", "Other messages to shards, such as parts of operations.", |mesh| {
+        mesh.messages.get()
+    }),
+    ("mesh_parcels", "Message batches sent to other shards or returned.", |mesh| {
+        mesh.batches.get()
+    }),
+    ("mesh_doorbells", "Wake-ups of sleeping shards.", |mesh| mesh.doorbells.get()),
+    ("mesh_waits", "Requests that waited for a free message batch.", |mesh| mesh.waits.get()),
+];
+
+/// The node as the admin port sees it.
+pub(crate) struct NodeView {
+    pub(crate) node: Arc<[Arc<ShardHandle>]>,
+    pub(crate) wakers: Vec<Waker>,
+    pub(crate) driver: DriverKind,
+    /// Statistics of each shard's channels to the other shards. Empty with one shard.
+    pub(crate) mesh: Vec<Arc<MeshStats>>,
+    pub(crate) config: Arc<ConfigStats>,
+    pub(crate) journal: Arc<JournalView>,
+    pub(crate) replication: Arc<Replication>,
+    pub(crate) names: Arc<NameStats>,
+    /// Whether a node with `--initial-peers` still waits for its cluster.
+    pub(crate) is_forming: Arc<std::sync::atomic::AtomicBool>,
+    pub(crate) limits: Arc<crate::node::cluster::limits::NodeLimits>,
+    pub(crate) served: Publisher<ActiveConfig>,
+    pub(crate) jobs: Arc<JobService>,
+    /// The token that authorizes writes on the admin port.
+    pub(crate) token: Option<AdminToken>,
+}
+
+impl Source for NodeView {
+    fn api(&self) -> Router {
+        controlplane::admin::jobs_router(&self.jobs, self.token.clone())
+            .merge(controlplane::admin::limits::router(self.limits.clone()))
+    }
+
+    fn ready(&self) -> bool {
+        // After an upgrade the node is ready, although this process drains.
+        self.node.iter().all(|shard| {
+            shard.run_state() == RunState::Run || shard.upgrade.phase() == UpgradePhase::Retire
+        })
+    }
+
+    fn is_waiting(&self) -> bool {
+        self.config.kubernetes.is_waiting()
+    }
+
+    fn cache_fault(&self) -> Option<&'static str> {
+        if self.is_forming.load(Ordering::Relaxed) {
+            return Some("the node waits for its cluster");
+        }
+        let lacks_primary =
+            self.replication.status().is_some_and(|status| status.primary.is_none());
+        self.journal
+            .fault()
+            .or(lacks_primary.then_some("the cache has no primary"))
+            .or(self.replication.holds_clients().then_some("the node waits for its cluster"))
+    }
+
+    fn sync_fault(&self) -> Option<&'static str> {
+        replication::cache_status(self.replication.status()?).sync_fault()
+    }
+
+    fn documents(&self) -> LoadedDocuments {
+        self.config.loaded()
+    }
+
+    fn routes(&self) -> RouteList {
+        route_list::of(self.served.subscribe().get())
+    }
+
+    fn search_routes(&self, search: &Search) -> RoutePage {
+        route_list::search(self.served.subscribe().get(), search)
+    }
+
+    fn metrics(&self) -> String {
+        // Histograms first, because a shard updates its gauges when it responds.
+        let stages: Vec<_> = self.node.iter().zip(&self.wakers).map(ask).collect();
+        let mut page = Page::default();
+        page.family("corelane_info", "gauge", "Version and driver of the node.");
+        let version = env!("CARGO_PKG_VERSION");
+        page.sample("", &[("version", version), ("driver", self.driver.name())], 1);
+        family(&mut page, "config_generation", false, "Number of the active configuration.");
+        page.sample("", &[], self.config.generation.load(Ordering::Relaxed));
+        family(&mut page, "config_reloads", true, "Configuration reloads by SIGHUP, by outcome.");
+        let outcomes = [("published", &self.config.published), ("refused", &self.config.refused)];
+        for (outcome, count) in outcomes {
+            page.sample("", &[("outcome", outcome)], count.load(Ordering::Relaxed));
+        }
+        let help = "When each certificate expires, in Unix time. 0 if it cannot be used.";
+        family(&mut page, "certificate_expiry_timestamp_seconds", false, help);
+        for (name, expiry) in self.config.certificate_expiries() {
+            page.sample("", &[("certificate", &name)], expiry);
+        }
+        family(
+            &mut page,
+            "kubernetes_errors",
+            true,
+            "Failed requests to the Kubernetes API server.",
+        );
+        page.sample("", &[], self.config.kubernetes.errors());
+        show_names(&mut page, &self.names);
+        show_jobs(&mut page, &self.jobs.figures());
+        replication::show_metrics(&mut page, self.replication.status().as_ref());
+        self.counts(&mut page);
+        let served = self.served.subscribe();
+        show_requests(&mut page, "route", served.get().counted_routes());
+        show_requests(&mut page, "service", served.get().counted_services());
+        let help = "1 while the circuit breaker of a service rejects requests, otherwise 0.";
+        family(&mut page, "service_circuit_breaker_open", false, help);
+        for (service, is_open) in served.get().circuits() {
+            page.sample("", &[("service", service)], u8::from(is_open));
+        }
+        self.mesh_metrics(&mut page);
+        show_stages(&mut page, &stages);
+        page.finish()
+    }
+}
+
+pub(crate) fn ask((control, waker): (&Arc<ShardHandle>, &Waker)) -> Option<Box<Stages>> {
+    let deadline = Instant::now() + PATIENCE;
+    let pause = || {
+        std::thread::sleep(Duration::from_micros(200));
+        Instant::now() < deadline
+    };
+    control.stages.ask(Box::default(), || waker.wake(), pause)
+}
+
+impl NodeView {
+    /// Each shard with its number.
+    fn shards(&self) -> impl Iterator<Item = (String, &ShardHandle)> {
+        self.node.iter().enumerate().map(|(n, control)| (n.to_string(), &**control))
+    }
+
+    fn mesh_metrics(&self, page: &mut Page) {
+        if self.mesh.is_empty() {
+            return;
+        }
+        for (name, help, read) in MESH_METRICS {
+            family(page, name, true, help);
+            for (shard, stats) in self.mesh.iter().enumerate() {
+                page.sample("", &[("shard", &shard.to_string())], read(stats));
+            }
+        }
+    }
+
+    /// Writes each of `metrics` with one sample per shard.
+    fn table<S>(&self, page: &mut Page, metrics: &[Metric<S>], of: fn(&ShardHandle) -> &S) {
+        for metric in metrics {
+            family(page, metric.name, metric.counter, metric.help);
+            for (shard, control) in self.shards() {
+                let labels = [("shard", shard.as_str())].into_iter().chain(metric.label);
+                page.sample("", &labels.collect::<Vec<_>>(), (metric.read)(of(control)));
+            }
+            // Prometheus wants seconds. The released names in nanoseconds stay beside them.
+            if let Some(name) = metric.name.strip_suffix("_ns") {
+                let help =
+                    metric.help.replace("Nanoseconds", "Seconds").replace("nanoseconds", "seconds");
+                family(page, &format!("{name}_seconds"), metric.counter, &help);
+                for (shard, control) in self.shards() {
+                    page.sample("", &[("shard", &shard)], (metric.read)(of(control)) as f64 / 1e9);
+                }
+            }
+        }
+    }
+
+    fn counts(&self, page: &mut Page) {
+        for metric in METRICS {
+            family(page, metric.name, metric.counter, metric.help);
+            for (shard, control) in self.shards() {
+                page.sample("", &[("shard", &shard)], (metric.read)(&control.shard_stats));
+            }
+        }
+        self.table(page, LOOP_METRICS, |shard| &shard.loop_stats);
+        self.table(page, PROXY_METRICS, |shard| &shard.protocols.http);
+        self.table(page, TCP_METRICS, |shard| &shard.protocols.tcp);
+        self.table(page, TLS_METRICS, |shard| &shard.tls_stats);
+        family(
+            page,
+            "http_errors",
+            true,
+            "Requests that the proxy answered with an error or aborted, by cause.",
+        );
+        for (shard, control) in self.shards() {
+            for (cause, status, count) in
+                control.protocols.http_errors.all().filter(|(.., count)| *count > 0)
+            {
+                let status = status.to_string();
+                let labels = [("shard", shard.as_str()), ("cause", cause), ("status", &status)];
+                page.sample("", &labels, count);
+            }
+        }
+        family(page, "grpc_requests", true, "Finished gRPC calls, by their grpc-status.");
+        for (shard, control) in self.shards() {
+            show_grpc_calls(page, ("shard", &shard), control.protocols.http_errors.grpc_calls());
+        }
+        let calls: fn(&ShardHandle) -> &CommandCounts = |control| &control.shard_stats.calls;
+        let failed: fn(&ShardHandle) -> &CommandCounts =
+            |control| &control.shard_stats.failed_calls;
+        for (name, help, counts) in [
+            ("command_calls", "Calls of each command.", calls),
+            ("command_failures", "Failed calls of each command.", failed),
+        ] {
+            family(page, name, true, help);
+            for (shard, control) in self.shards() {
+                for (spec, count) in COMMANDS.iter().zip(counts(control).all()) {
+                    if count.get() > 0 {
+                        page.sample("", &[("shard", &shard), ("command", spec.name)], count.get());
+                    }
+                }
+            }
+        }
+    }
+}
+
+fn show_names(page: &mut Page, stats: &NameStats) {
+    family(page, "name_lookups", true, "DNS lookups of backend host names, by outcome.");
+    for (outcome, count) in [("answered", &stats.answered), ("failed", &stats.failed)] {
+        page.sample("", &[("outcome", outcome)], count.load(Ordering::Relaxed));
+    }
+    family(page, "unresolved_names", false, "Host names of backends that have no address yet.");
+    page.sample("", &[], stats.unresolved.load(Ordering::Relaxed));
+}
+
+/// Writes the job metrics. They are 0 except on the node that runs the scheduler.
+fn show_jobs(page: &mut Page, Figures { jobs, running, workers, counts }: &Figures) {
+    let gauges = [
+        ("jobs", "Scheduled jobs.", *jobs),
+        ("job_running", "Attempts that are running.", *running),
+        ("job_workers", "Nodes that run jobs.", *workers),
+    ];
+    for (name, help, value) in gauges {
+        family(page, name, false, help);
+        page.sample("", &[], value);
+    }
+    for (name, help, value) in [
+        ("job_due", "Runs that a schedule has requested.", counts.due),
+        ("job_dropped", "Scheduled runs that were never started.", counts.dropped),
+        ("job_started", "Started attempts.", counts.started),
+        ("job_late", "Runs that started more than 10 s late.", counts.late),
+        ("job_retried", "Attempts that failed and were repeated.", counts.retried),
+    ] {
+        family(page, name, true, help);
+        page.sample("", &[], value);
+    }
+    family(page, "job_ended", true, "Ended runs, by result.");
+    for (ending, count) in Ending::ALL.iter().zip(counts.ended) {
+        page.sample("", &[("ending", &format!("{ending:?}"))], count);
+    }
+    let name = "corelane_job_lateness_seconds";
+    page.family(name, "histogram", "How long after their time runs of schedules began.");
+    let lateness = &counts.lateness;
+    for (bound, within) in Lateness::BOUNDS_MS.iter().zip(lateness.within) {
+        let bound = (*bound as f64 / 1e3).to_string();
+        page.sample("_bucket", &[("le", &bound)], within);
+    }
+    page.sample("_bucket", &[("le", "+Inf")], lateness.count);
+    page.sample("_sum", &[], lateness.sum_ms as f64 / 1e3);
+    page.sample("_count", &[], lateness.count);
+}
+
+/// Writes the request metrics of each route or service, summed over all shards.
+pub(crate) fn show_requests<'n>(
+    page: &mut Page,
+    label: &str,
+    all: impl Iterator<Item = (&'n str, RequestFigures)>,
+) {
+    let all: Vec<_> = all.collect();
+    let help = format!(
+        "Requests of each {label}, by class of their status, or `none` if there was no response."
+    );
+    family(page, &format!("{label}_requests"), true, &help);
+    for (name, figures) in &all {
+        for (class, count) in CLASSES.iter().zip(figures.classes).filter(|(_, count)| *count > 0) {
+            page.sample("", &[(label, name), ("class", class)], count);
+        }
+    }
+    let help = format!("Finished gRPC calls of each {label}, by their grpc-status.");
+    family(page, &format!("{label}_grpc_requests"), true, &help);
+    for (name, figures) in &all {
+        show_grpc_calls(page, (label, name), figures.grpc_calls);
+    }
+    let help = format!("Duration of the requests of each {label} that had a backend.");
+    page.family(&format!("corelane_{label}_request_seconds"), "histogram", &help);
+    for (name, figures) in &all {
+        let bounds = BOUNDS_MS.iter().map(|ms| (*ms as f64 / 1e3).to_string());
+        for (bound, within) in bounds.chain(["+Inf".to_owned()]).zip(figures.within) {
+            page.sample("_bucket", &[(label, name), ("le", &bound)], within);
+        }
+        page.sample("_sum", &[(label, name)], figures.micros as f64 / 1e6);
+        page.sample("_count", &[(label, name)], figures.within[BOUNDS_MS.len()]);
+    }
+}
+
+pub(crate) fn family(page: &mut Page, name: &str, counter: bool, help: &str) {
+    let (suffix, kind) = if counter { ("_total", "counter") } else { ("", "gauge") };
+    page.family(&format!("corelane_{name}{suffix}"), kind, help);
+}
+
+fn show_stages(page: &mut Page, shards: &[Option<Box<Stages>>]) {
+    page.family(
+        "corelane_stage_seconds",
+        "summary",
+        "Duration of the stages of the event loop, weighted by requests.",
+    );
+    for (shard, stages) in shards.iter().enumerate() {
+        let shard = shard.to_string();
+        for (stage, histogram) in stages.iter().flat_map(|stages| stages.each()) {
+            show_summary(page, &[("shard", shard.as_str()), ("stage", stage)], histogram);
+        }
+    }
+    page.family(
+        "corelane_http_request_seconds",
+        "summary",
+        "Duration of requests with a backend, from the request head to the end of the response.",
+    );
+    for (shard, stages) in shards.iter().enumerate() {
+        if let Some(stages) = stages {
+            show_summary(page, &[("shard", shard.to_string().as_str())], stages.latency());
+        }
+    }
+}
+
+fn show_summary(page: &mut Page, labels: &[(&str, &str)], histogram: &Histogram<u64>) {
+    let label = |quantile| labels.iter().copied().chain(quantile).collect::<Vec<_>>();
+    for (quantile, name) in QUANTILES {
+        let seconds = histogram.value_at_quantile(quantile) as f64 / 1e9;
+        page.sample("", &label(Some(("quantile", name))), seconds);
+    }
+    let sum = histogram.mean() * histogram.len() as f64 / 1e9;
+    page.sample("_sum", &label(None), sum);
+    page.sample("_count", &label(None), histogram.len());
+}
+
+fn show_grpc_calls(
+    page: &mut Page,
+    label: (&str, &str),
+    calls: [u64; dataplane::proxy::GRPC_CODES],
+) {
+    for (code, count) in calls.into_iter().enumerate().filter(|(_, count)| *count > 0) {
+        page.sample("", &[label, ("grpc_status", &code.to_string())], count);
+    }
+}

@@ -1,0 +1,9 @@
+//! Logs, metrics, traces and statistics of a node.
+
+pub(crate) mod access_log;
+pub(crate) mod log_options;
+pub(crate) mod logging;
+pub(crate) mod metrics;
+pub(crate) mod route_list;
+pub(crate) mod stats;
+pub(crate) mod traces;

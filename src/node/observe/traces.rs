@@ -1,0 +1,74 @@
+//! Starts the thread that passes the shards' spans to the OTLP exporter.
+//!
+//! No shard waits for the collector. Spans that it does not take are dropped and counted.
+
+use std::io::{self, Write};
+use std::path::PathBuf;
+
+use controlplane::otlp::{Collector, Exporter};
+use dataplane::proxy::{LogSender, LogSink, access_log};
+
+use crate::node::config::upstream_tls;
+use crate::node::observe::access_log::LogThread;
+use crate::node::options::ServeOptions;
+
+/// Makes each write of the log thread one export.
+struct SpanSink(Exporter);
+
+impl Write for SpanSink {
+    fn write(&mut self, spans: &[u8]) -> io::Result<usize> {
+        match self.0.export(spans) {
+            Ok(()) => Ok(spans.len()),
+            Err(error) => Err(io::Error::other(format!("{}: {error}", self.0.collector()))),
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl LogSink for SpanSink {
+    fn truncate_last(&mut self, _: u64) -> io::Result<()> {
+        Ok(()) // an export is never partial
+    }
+
+    fn is_same_file(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+/// Starts the thread if `--otlp` is given, and returns it with a sender for each shard.
+///
+/// # Errors
+/// One line for the operator.
+pub(crate) fn start(
+    options: &ServeOptions,
+    shards: usize,
+) -> Result<(Option<LogThread>, Vec<LogSender>), String> {
+    start_for(options.otlp.clone(), "corelane".into(), options.upstream_ca.clone(), shards)
+}
+
+/// Like [`start`], with the `service.name` of the spans and a file with further CAs for the collector.
+pub(crate) fn start_for(
+    collector: Option<Collector>,
+    service: String,
+    authorities: Option<PathBuf>,
+    shards: usize,
+) -> Result<(Option<LogThread>, Vec<LogSender>), String> {
+    let Some(collector) = collector else { return Ok((None, Vec::new())) };
+    let failed = {
+        let collector = collector.clone();
+        move |error: io::Error| format!("--otlp {collector}: {error}")
+    };
+    let trusted = upstream_tls::trusted(authorities);
+    let open = move || {
+        let exporter = Exporter::new(collector.clone(), &service, trusted.clone());
+        exporter.map(SpanSink).map_err(io::Error::other)
+    };
+    // A malformed environment variable stops the start, not only the thread.
+    open().map_err(&failed)?;
+    let (senders, writer, handle) = access_log(shards).map_err(&failed)?;
+    let thread = LogThread::start("traces", writer.named("spans of traces"), handle, open);
+    Ok((Some(thread.map_err(failed)?), senders))
+}

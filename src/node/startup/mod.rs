@@ -1,0 +1,11 @@
+//! The steps that start a node: cores, sockets, the data directory and the shard threads.
+
+pub(crate) mod announce;
+pub(crate) mod cores;
+pub(crate) mod data_dir;
+pub(crate) mod node_settings;
+pub(crate) mod proxy_setup;
+pub(crate) mod shard_threads;
+pub(crate) mod sockets;
+pub(crate) mod storage;
+pub(super) mod unix_socket;

@@ -1,0 +1,147 @@
+//! Builds the shards' settings from flags, files and system limits, and the node details for INFO.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use controlplane::resources::model::Keyspace;
+use dataplane::net;
+use shards::command::{ClusterNode, NodeInfo};
+use shards::persistence::Durability;
+use shards::settings::{Settings, parameter};
+
+use crate::node::config::flag_file;
+use crate::node::options::ServeOptions;
+use crate::node::serve::random_hex;
+
+const LOG_TARGET: &str = "corelane::node_settings";
+
+/// The node refuses to start if its file limit allows fewer clients than this.
+const FEWEST_CLIENTS: u64 = 32;
+
+/// File descriptors reserved for the node itself: files, listeners and the admin port, plus for
+/// each shard its ring or epoll set, its eventfd, its cluster port and a spare.
+const fn own_descriptors(shards: usize) -> u64 {
+    60 + 4 * shards as u64
+}
+
+/// Copies the fields that a Keyspace sets into `settings`.
+///
+/// # Errors
+/// When CONFIG SET would reject a value.
+pub(crate) fn apply_keyspace(
+    keyspace: &Keyspace,
+    settings: &mut Settings,
+) -> Result<(), &'static str> {
+    let mut set = |name: &str, value: String| match parameter(name).and_then(|p| p.set) {
+        Some(set) => set(settings, value.as_bytes()),
+        None => Err("no such parameter"),
+    };
+    if let Some(bytes) = keyspace.maxmemory {
+        set("maxmemory", bytes.to_string())?;
+    }
+    if let Some(policy) = &keyspace.eviction {
+        set("maxmemory-policy", policy.clone())?;
+    }
+    if let Some(durability) = keyspace.durability {
+        settings.durability = durability;
+    }
+    Ok(())
+}
+
+/// The initial settings. Flags take precedence over the Keyspace.
+///
+/// # Errors
+/// One line for the operator.
+pub(crate) fn settings(options: &ServeOptions, keyspace: &Keyspace) -> Result<Settings, String> {
+    let mut settings = Settings { limit_buckets: options.limit_buckets, ..Settings::default() };
+    settings.durability = Durability::Everysec;
+    settings.key_shards = options.key_shards.unwrap_or(0);
+    settings.connection_shards = options.connection_shards.unwrap_or(0);
+    apply_keyspace(keyspace, &mut settings).map_err(|why| format!("Keyspace default: {why}"))?;
+    if let Some(flag) = options.maxmemory {
+        settings.maxmemory = flag;
+    }
+    if let Some(flag) = options.durability {
+        settings.durability = flag.into();
+    }
+    if let Some(path) = &options.resp_socket {
+        settings.unixsocket = path.display().to_string();
+    }
+    if let Some(path) = &options.requirepass_file {
+        settings.requirepass = password(path)?;
+    }
+    Ok(settings)
+}
+
+/// Caps `maxclients` at the open-file limit. Returns the descriptors left for connections.
+///
+/// # Errors
+/// If fewer than 32 descriptors are left.
+pub(crate) fn limit_clients(settings: &mut Settings, shards: usize) -> Result<u64, String> {
+    let own = own_descriptors(shards);
+    let files = net::raise_file_limit();
+    let left = files.saturating_sub(own);
+    if left < FEWEST_CLIENTS {
+        let enough = (own + FEWEST_CLIENTS).next_power_of_two().max(1024);
+        return Err(format!(
+            "only {files} open files are allowed; raise `ulimit -n` (or LimitNOFILE) to {enough} \
+             or more"
+        ));
+    }
+    if left < u64::from(settings.maxclients) {
+        settings.maxclients = left as u32;
+    }
+    Ok(left)
+}
+
+/// The password in a file: its first line, without the byte order mark that some editors put before
+/// it.
+pub(crate) fn first_line(text: &str) -> &str {
+    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
+    text.split(['\r', '\n']).next().unwrap_or("")
+}
+
+fn password(path: &Path) -> Result<Vec<u8>, String> {
+    let text = String::from_utf8(flag_file::read("--requirepass-file", path)?)
+        .map_err(|_| format!("--requirepass-file {}: save the file as UTF-8", path.display()))?;
+    let line = first_line(&text);
+    if line.is_empty() {
+        return Err(format!("--requirepass-file {}: the first line is empty", path.display()));
+    }
+    if line.trim() != line {
+        tracing::warn!(
+            target: LOG_TARGET, file = %path.display(),
+            "the password begins or ends with a space, which clients must send, too"
+        );
+    }
+    Ok(line.as_bytes().to_vec())
+}
+
+/// The details of this process that INFO reports.
+///
+/// # Errors
+/// If the system's random number generator fails.
+pub(crate) fn info(
+    port: u16,
+    shards: u16,
+    cluster: Arc<[ClusterNode]>,
+) -> Result<NodeInfo, String> {
+    let system = rustix::system::uname();
+    let part = |text: &std::ffi::CStr| text.to_string_lossy().into_owned();
+    let (name, release, machine) = (system.sysname(), system.release(), system.machine());
+    let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let executable = std::env::current_exe();
+    Ok(NodeInfo {
+        version: env!("CARGO_PKG_VERSION").into(),
+        driver: "", // each shard names its own
+        port,
+        pid: std::process::id(),
+        run_id: random_hex()?,
+        started: since_1970.as_secs(),
+        executable: executable.map_or_else(|_| String::new(), |path| path.display().to_string()),
+        os: format!("{} {} {}", part(name), part(release), part(machine)),
+        shards,
+        cluster,
+    })
+}

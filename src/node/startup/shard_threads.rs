@@ -1,0 +1,294 @@
+//! Starts the shard threads, selects their I/O driver and reports their exit.
+
+use std::net::TcpListener;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixListener;
+use std::sync::{Arc, mpsc};
+use std::thread::JoinHandle;
+
+use dataplane::driver::select::{self, DriverPreference};
+use dataplane::driver::{DriverChoice, DriverKind, Waker};
+use dataplane::limits::LimitPort;
+use dataplane::peer::ShardPeers;
+use dataplane::publish::{Publisher, publication};
+use dataplane::replication::ReplicationPort;
+use dataplane::shard::links::{BATCHES_PER_LINK, MeshEndpoint, MeshStats};
+use dataplane::shard::{
+    Listener, ProtocolSetup, Service, Setup, ShardHandle, ShardRunner, ShardStorage,
+};
+use dataplane::storage::loading::LoadPort;
+use dataplane::tls::{TlsConfigs, TlsProfile};
+use shards::command::NodeInfo;
+use shards::memory_budget::MemoryBudget;
+use shards::session::ServerMode;
+use shards::settings::Settings;
+use shards::time::Nanos;
+
+use crate::node::observe::logging::{self, Log, ShardLogs};
+use crate::node::options::DriverFlag;
+use crate::node::startup::cores::Placement;
+use crate::node::startup::proxy_setup::ProxySetups;
+use crate::node::startup::storage::NodeStorage;
+
+const LOG_TARGET: &str = "corelane::shard_threads";
+
+/// Everything needed to start the shards of a node.
+pub(crate) struct ShardSetup {
+    /// The CPU placement of each shard.
+    pub(crate) cores: Vec<Placement>,
+    pub(crate) driver: DriverFlag,
+    /// How long a shard polls for work before it sleeps.
+    pub(crate) spin: Nanos,
+    pub(crate) handles: Arc<[Arc<ShardHandle>]>,
+    pub(crate) info: NodeInfo,
+    pub(crate) settings: Settings,
+    /// The listener for Redis clients.
+    pub(crate) resp: Option<TcpListener>,
+    /// The listener for Redis clients with TLS.
+    pub(crate) resp_tls: Option<TcpListener>,
+    /// The Unix socket for Redis clients.
+    pub(crate) resp_socket: Option<UnixListener>,
+    /// The listener for Envoy's rate limit service protocol.
+    pub(crate) rls: Option<TcpListener>,
+    /// The Redis Cluster listeners: one per shard, or none.
+    pub(crate) cluster: Vec<TcpListener>,
+    /// The Redis Cluster listeners with TLS: one per shard, or none.
+    pub(crate) cluster_tls: Vec<TcpListener>,
+    pub(crate) certificates: Publisher<TlsConfigs>,
+    /// One for each shard.
+    pub(crate) peers: Vec<ShardPeers>,
+    /// One for each shard, once the limit service runs.
+    pub(crate) limits: Vec<LimitPort>,
+    /// One for each shard, once it is known whether the node must wait for its cluster.
+    pub(crate) replication: Vec<ReplicationPort>,
+}
+
+/// The running shard threads.
+pub(crate) struct ShardThreads {
+    threads: Vec<JoinHandle<Result<(), String>>>,
+    pub(crate) handles: Arc<[Arc<ShardHandle>]>,
+    pub(crate) wakers: Vec<Waker>,
+    /// The first shard's driver, and why it was chosen.
+    pub(crate) driver: DriverChoice,
+    pub(crate) settings: Publisher<Settings>,
+    /// Statistics of each shard's channels to the other shards. Empty with one shard.
+    pub(crate) mesh: Vec<Arc<MeshStats>>,
+    /// Flushes the shards' remaining log lines on drop.
+    _logs: ShardLogs,
+}
+
+/// The setup of one shard thread.
+struct ThreadSetup {
+    shard: Setup,
+    certificates: Publisher<TlsConfigs>,
+    /// The shard's TLS listeners for Redis clients, each with its server mode.
+    tls_listeners: Vec<(OwnedFd, Listener)>,
+    storage: Option<ShardStorage>,
+    import: Option<LoadPort>,
+    peers: Option<ShardPeers>,
+    limits: Option<LimitPort>,
+    replication: Option<ReplicationPort>,
+}
+
+/// A shard thread's startup result: its waker and driver, or the error.
+type Started = Result<(Waker, DriverChoice), String>;
+
+impl ShardSetup {
+    /// Starts the shard threads one by one. All use the first shard's driver, unless the kernel
+    /// denies it.
+    ///
+    /// # Errors
+    /// One line for the operator.
+    pub(crate) fn start(
+        self,
+        proxies: ProxySetups,
+        storage: &mut NodeStorage,
+        log: &Log,
+    ) -> Result<ShardThreads, String> {
+        let (cores, preferred) = (self.cores.clone(), preference(self.driver));
+        let (handles, durability) = (self.handles.clone(), storage.durability);
+        let settings = publication(Settings { durability, ..self.settings.clone() });
+        let (log_senders, logs) = log.shard_channels(cores.len())?;
+        let links = match self.info.shards {
+            1 => Vec::new(),
+            shards => MeshEndpoint::between(shards, BATCHES_PER_LINK),
+        };
+        let mesh = links.iter().map(|links| links.stats.clone()).collect();
+        let setups = self.threads(settings.clone(), links, proxies, storage);
+        let (mut threads, mut wakers) = (Vec::new(), Vec::new());
+        let mut first: Option<DriverChoice> = None;
+        let setups = setups.into_iter().zip(log_senders).zip(cores);
+        for (n, ((setup, log), placement)) in setups.enumerate() {
+            let wanted = first.as_ref().map_or(preferred, |first| like(first, preferred));
+            let (started, start) = mpsc::channel();
+            let thread = std::thread::Builder::new()
+                .name(format!("shard-{n}"))
+                .spawn(move || {
+                    logging::send_by(log);
+                    run_thread(wanted, setup, placement, &started)
+                })
+                .map_err(|error| format!("cannot start a thread: {error}"))?;
+            let (waker, choice) =
+                start.recv().map_err(|_| "a shard has ended before it began")??;
+            if wanted == DriverPreference::Auto && choice.kind == DriverKind::Epoll {
+                tracing::warn!(target: LOG_TARGET, "shard {n} runs on epoll: {}", choice.reason);
+            }
+            first.get_or_insert(choice);
+            threads.push(thread);
+            wakers.push(waker);
+        }
+        let driver = first.ok_or("no core to run on")?;
+        Ok(ShardThreads { threads, handles, wakers, driver, settings, mesh, _logs: logs })
+    }
+
+    /// Builds the setup of each thread. Listeners that exist once per node go to the first shard.
+    fn threads(
+        self,
+        settings: Publisher<Settings>,
+        links: Vec<MeshEndpoint>,
+        mut proxies: ProxySetups,
+        storage: &mut NodeStorage,
+    ) -> Vec<ThreadSetup> {
+        let (seed, budget) = (storage.seed, Arc::new(MemoryBudget::new(self.info.shards)));
+        let (mut resp, mut resp_tls, mut rls) = (self.resp, self.resp_tls, self.rls);
+        let mut unix = self.resp_socket;
+        let (mut cluster, mut links) = (self.cluster.into_iter(), links.into_iter());
+        let mut cluster_tls = self.cluster_tls.into_iter();
+        let (mut peers, mut replication) = (self.peers.into_iter(), self.replication.into_iter());
+        let mut limits = self.limits.into_iter();
+        let mut imports = std::mem::take(&mut storage.imports).into_iter();
+        let mut storage = std::mem::take(&mut storage.shards).into_iter();
+        let secured = |mode| Listener { service: Service::Resp(mode), tls: Some(TlsProfile::Resp) };
+        let setup = |handle: &Arc<ShardHandle>| {
+            let standalone = resp.take().map(|socket| (socket, ServerMode::Standalone));
+            let cluster = cluster.next().map(|socket| (socket, ServerMode::Cluster));
+            let sockets = standalone.into_iter().chain(cluster);
+            let sockets = sockets.map(|(it, mode)| (it.into(), Service::Resp(mode)));
+            let local = unix.take().map(|it| (it.into(), Service::Resp(ServerMode::Standalone)));
+            let sockets = sockets.chain(local);
+            let standalone_tls = resp_tls.take().map(|socket| (socket, ServerMode::Standalone));
+            let cluster_tls = cluster_tls.next().map(|socket| (socket, ServerMode::Cluster));
+            let sockets_tls = standalone_tls.into_iter().chain(cluster_tls);
+            let shard = Setup {
+                protocols: ProtocolSetup { proxy: proxies.next() },
+                listeners: sockets.chain(rls.take().map(|it| (it.into(), Service::Rls))).collect(),
+                open_listeners: Vec::new(),
+                mesh: links.next(),
+                budget: budget.clone(),
+                node: self.handles.clone(),
+                settings: settings.clone(),
+                seed,
+                facts: self.info.clone(),
+                control: handle.clone(),
+                spin: self.spin,
+            };
+            ThreadSetup {
+                shard,
+                certificates: self.certificates.clone(),
+                tls_listeners: sockets_tls
+                    .map(|(socket, mode)| (socket.into(), secured(mode)))
+                    .collect(),
+                storage: storage.next(),
+                import: imports.next(),
+                peers: peers.next(),
+                limits: limits.next(),
+                replication: replication.next(),
+            }
+        };
+        self.handles.iter().map(setup).collect()
+    }
+}
+
+impl ShardThreads {
+    /// Calls `report` with the first error, if any, once all shards have ended.
+    pub(crate) fn on_end(
+        &mut self,
+        report: impl FnOnce(Result<(), String>) + Send + 'static,
+    ) -> Result<(), String> {
+        let threads = std::mem::take(&mut self.threads);
+        let thread = std::thread::Builder::new().name("supervisor".into());
+        let spawned = thread.spawn(move || report(join(threads)));
+        spawned.map(drop).map_err(|error| format!("cannot start a thread: {error}"))
+    }
+}
+
+fn join(threads: Vec<JoinHandle<Result<(), String>>>) -> Result<(), String> {
+    let mut outcome = Ok(());
+    for thread in threads {
+        let ended = thread.join().map_err(|_| "a shard's thread has panicked")?;
+        outcome = outcome.and(ended);
+    }
+    outcome
+}
+
+pub(crate) fn preference(flag: DriverFlag) -> DriverPreference {
+    match flag {
+        DriverFlag::Auto => DriverPreference::Auto,
+        DriverFlag::Epoll => DriverPreference::Only(DriverKind::Epoll),
+        DriverFlag::Uring => DriverPreference::Only(DriverKind::Uring),
+    }
+}
+
+/// The driver preference of later shards: epoll if the first shard uses it, otherwise `preferred`.
+fn like(first: &DriverChoice, preferred: DriverPreference) -> DriverPreference {
+    match first.kind {
+        DriverKind::Epoll => DriverPreference::Only(DriverKind::Epoll),
+        _ => preferred,
+    }
+}
+
+/// The main function of a shard thread.
+fn run_thread(
+    preferred: DriverPreference,
+    mut setup: ThreadSetup,
+    placement: Placement,
+    started: &mpsc::Sender<Started>,
+) -> Result<(), String> {
+    if let Placement::Pinned(core) = placement
+        && !core_affinity::set_for_current(core)
+    {
+        tracing::warn!(target: LOG_TARGET, "the shard could not be pinned to core {}; it runs unpinned", core.id);
+    }
+    let (opened, choice) = match select::open(preferred) {
+        Ok(opened) => opened,
+        Err(why) => {
+            let text = match preferred {
+                DriverPreference::Only(kind) => format!("--driver {kind}: {why}"),
+                DriverPreference::Auto => why,
+            };
+            // The main thread waits for this; if it is gone, so is the process.
+            let _ = started.send(Err(text.clone()));
+            return Err(text);
+        }
+    };
+    setup.shard.facts.driver = choice.kind.name();
+    let opened = ShardRunner::new(opened, setup.shard).and_then(|mut server| {
+        server.with_tls(&setup.certificates, setup.tls_listeners)?;
+        Ok(server)
+    });
+    let mut server = match opened {
+        Ok(server) => server,
+        Err(error) => {
+            let text = format!("the driver could not be set up: {error}");
+            let _ = started.send(Err(text.clone()));
+            return Err(text);
+        }
+    };
+    if let Some(port) = setup.replication {
+        server.with_replication(port);
+    }
+    if let Some(port) = setup.limits {
+        server.with_limits(port);
+    }
+    if let Some(peers) = setup.peers {
+        server.with_peers(peers);
+    }
+    if let Some(storage) = setup.storage {
+        server.with_storage(storage);
+    }
+    if let Some(port) = setup.import {
+        server.with_imported_keys(port);
+    }
+    let _ = started.send(Ok((server.waker(), choice)));
+    server.run().map_err(|error| format!("the event loop has failed: {error}"))
+}

@@ -1,0 +1,295 @@
+//! Binds the node's listening sockets, before anything else starts.
+
+use std::net::{SocketAddr, TcpListener};
+use std::os::fd::AsFd;
+use std::os::unix::net::UnixListener;
+use std::sync::Arc;
+
+use controlplane::{Loaded, Summary};
+use dataplane::net;
+use shards::settings::Settings;
+
+use crate::node::cluster::ports::{self, Cluster};
+use crate::node::config::listeners::{Listeners, OnFault};
+use crate::node::options::{Listen, ServeOptions};
+use crate::node::upgrade::SharedSocket;
+
+/// All listening sockets of a node.
+pub(crate) struct BoundSockets {
+    pub(crate) resp: Option<TcpListener>,
+    pub(crate) resp_tls: Option<TcpListener>,
+    pub(crate) resp_socket: Option<UnixListener>,
+    /// One listener per shard, or empty if the cluster ports are off.
+    pub(crate) cluster: Vec<TcpListener>,
+    pub(crate) cluster_tls: Vec<TcpListener>,
+    pub(crate) http: Listeners,
+    pub(crate) rls: Option<TcpListener>,
+    pub(crate) admin: Option<TcpListener>,
+    pub(crate) admin_tls: Option<TcpListener>,
+    pub(crate) health: Option<TcpListener>,
+    pub(crate) mesh_gateway: Option<TcpListener>,
+    pub(crate) ports: PortRegistry,
+}
+
+impl BoundSockets {
+    /// Duplicates of all sockets but those of the proxy, for an upgrade.
+    pub(crate) fn share(&self) -> std::io::Result<Vec<SharedSocket>> {
+        let tcp = [
+            ("--resp", self.resp.as_slice()),
+            ("--resp-tls", self.resp_tls.as_slice()),
+            ("--cluster", self.cluster.as_slice()),
+            ("--cluster-tls", self.cluster_tls.as_slice()),
+            ("--rls", self.rls.as_slice()),
+            ("--admin", self.admin.as_slice()),
+            ("--admin-tls", self.admin_tls.as_slice()),
+            ("--health", self.health.as_slice()),
+            ("--mesh-gateway", self.mesh_gateway.as_slice()),
+        ];
+        let tcp =
+            tcp.into_iter().flat_map(|(flag, all)| all.iter().map(move |it| (flag, it.as_fd())));
+        let unix = self.resp_socket.iter().map(|socket| (SharedSocket::UNIX, socket.as_fd()));
+        tcp.chain(unix)
+            .map(|(flag, fd)| {
+                Ok(SharedSocket { label: flag.into(), fd: Arc::new(fd.try_clone_to_owned()?) })
+            })
+            .collect()
+    }
+}
+
+/// The bound addresses and hints that the startup banner prints.
+pub(crate) struct Addresses {
+    pub(crate) resp: Option<SocketAddr>,
+    pub(crate) resp_tls: Option<SocketAddr>,
+    pub(crate) cluster: Vec<SocketAddr>,
+    pub(crate) cluster_tls: Vec<SocketAddr>,
+    /// Why the default cluster ports are not open, unless the user turned them off.
+    pub(crate) no_cluster: Option<String>,
+    /// A line for each listener of the proxies.
+    pub(crate) http: Vec<String>,
+    /// Banner lines that summarize the configuration and how to change it.
+    pub(crate) configured: Vec<String>,
+    /// An example command that reaches a configured route.
+    pub(crate) request: Option<String>,
+    pub(crate) no_http: Option<String>,
+    pub(crate) rls: Option<SocketAddr>,
+    pub(crate) admin: Option<SocketAddr>,
+    pub(crate) admin_tls: Option<SocketAddr>,
+}
+
+impl Addresses {
+    /// All addresses that serve Redis clients.
+    pub(crate) fn for_keys(&self) -> impl Iterator<Item = &SocketAddr> {
+        let cluster = self.cluster.iter().chain(&self.cluster_tls);
+        self.resp.iter().chain(&self.resp_tls).chain(cluster)
+    }
+}
+
+/// Binds all listeners, reusing those `inherited` from the previous process.
+///
+/// # Errors
+/// One line that says what is wrong and what to do.
+pub(crate) fn open(
+    options: &ServeOptions,
+    loaded: &Loaded,
+    shards: u16,
+    on_fault: OnFault,
+    inherited: &[SharedSocket],
+) -> Result<(BoundSockets, Addresses), String> {
+    let mut taken = PortRegistry { inherited: inherited.to_vec(), ..PortRegistry::default() };
+    let resp = taken.listen_for_flag("--resp", options.resp.address())?;
+    let resp_tls = taken.listen_for_flag("--resp-tls", options.resp_tls_address())?;
+    let rls = taken.listen_for_flag("--rls", options.rls)?;
+    let (http, no_http) =
+        Listeners::open(options.http, options.https_address(), loaded, &mut taken, on_fault)?;
+    let admin = taken.listen_for_flag("--admin", options.admin.address())?;
+    let admin_tls = taken.listen_for_flag("--admin-tls", options.admin_tls)?;
+    let health = taken.listen_for_flag("--health", options.health)?;
+    let mesh_gateway = taken.listen_for_flag("--mesh-gateway", options.mesh_gateway)?;
+    let key_shards = shards.min(options.key_shards.unwrap_or(shards));
+    let cluster_tls = Cluster::open_tls(options.cluster_tls, key_shards, &mut taken)?;
+    // Last, so that the default cluster ports cannot take a port that the user has named.
+    let cluster = Cluster::open(options.cluster_flag(), key_shards, &mut taken)?;
+    let resp_socket = options.resp_socket.as_deref().map(|path| {
+        let socket = inherited.iter().find(|socket| socket.label == SharedSocket::UNIX);
+        socket
+            .map_or_else(
+                || super::unix_socket::listen(path),
+                |it| it.fd.try_clone().map(Into::into),
+            )
+            .map_err(|error| format!("--resp-socket {}: {error}", path.display()))
+    });
+    let resp_socket = resp_socket.transpose()?;
+    let example = loaded.example.as_ref();
+    let request = example.and_then(|it| {
+        let at = http.at(it.port)?;
+        Some(it.command(at, http.is_secured(at)))
+    });
+    let addresses = Addresses {
+        resp: resp.as_ref().map(address_of).transpose()?,
+        resp_tls: resp_tls.as_ref().map(address_of).transpose()?,
+        cluster: cluster.addresses,
+        cluster_tls: cluster_tls.addresses,
+        no_cluster: cluster.missing,
+        http: http.described(),
+        configured: configured(options, &loaded.summary),
+        request,
+        no_http,
+        rls: rls.as_ref().map(address_of).transpose()?,
+        admin: admin.as_ref().map(address_of).transpose()?,
+        admin_tls: admin_tls.as_ref().map(address_of).transpose()?,
+    };
+    let (cluster, cluster_tls) = (cluster.listeners, cluster_tls.listeners);
+    let ports = PortRegistry { inherited: Vec::new(), ..taken };
+    let sockets = BoundSockets {
+        resp,
+        resp_tls,
+        resp_socket,
+        cluster,
+        cluster_tls,
+        http,
+        rls,
+        admin,
+        admin_tls,
+        health,
+        mesh_gateway,
+        ports,
+    };
+    Ok((sockets, addresses))
+}
+
+/// Banner lines with the number of routes and jobs, and how to change them.
+fn configured(options: &ServeOptions, summary: &Summary) -> Vec<String> {
+    let count = |n: usize, what: &str| format!("{n} {what}{}", if n == 1 { "" } else { "s" });
+    let mut lines = Vec::new();
+    if summary.routes > 0 {
+        let endpoints = count(summary.endpoints, "endpoint");
+        lines.push(format!("{} to {endpoints}", count(summary.routes, "route")));
+    }
+    if summary.jobs > 0 {
+        lines.push(format!("{}; `corelane job ls` lists them", count(summary.jobs, "job")));
+    }
+    let has_none = lines.is_empty() && options.http != Some(Listen::Off);
+    if !options.config.is_empty() {
+        if has_none {
+            lines.push("no routes in the configuration files".into());
+        }
+        lines.push(format!("to reload changed files: kill -HUP {}", std::process::id()));
+    } else if has_none && !options.kubernetes.is_enabled {
+        let how = "no routes yet; add them with `corelane apply -f FILE`, or start with --proxy \
+                   http://ADDRESS:PORT";
+        lines.push(how.into());
+    }
+    lines
+}
+
+/// The addresses that this node has bound, each with the flag or listener that owns it.
+#[derive(Clone, Default)]
+pub(crate) struct PortRegistry {
+    bound: Vec<(String, SocketAddr)>,
+    /// Sockets of the previous process that are not in use yet.
+    inherited: Vec<SharedSocket>,
+}
+
+impl PortRegistry {
+    /// Binds a listener on behalf of `what`, a flag or a Gateway listener.
+    ///
+    /// # Errors
+    /// One line for the operator; it says so when the port is taken by this node itself.
+    pub(crate) fn listen(&mut self, what: &str, at: SocketAddr) -> Result<TcpListener, String> {
+        let listener = self.inherit(what, at).map_or_else(|| net::listen_on(at), Ok);
+        let listener = listener.map_err(|why| match self.holder(at) {
+            Some((holder, address)) => {
+                format!("cannot listen on {at}: {holder} listens on {address}; choose another")
+            }
+            None => why,
+        })?;
+        self.bound.push((what.to_owned(), address_of(&listener)?));
+        Ok(listener)
+    }
+
+    fn listen_for_flag(
+        &mut self,
+        flag: &str,
+        at: Option<SocketAddr>,
+    ) -> Result<Option<TcpListener>, String> {
+        at.map(|at| self.listen(flag, at).map_err(|why| format!("{flag}: {why}"))).transpose()
+    }
+
+    /// Takes the inherited socket with this address, or with this label if any port will do.
+    fn inherit(&mut self, label: &str, at: SocketAddr) -> Option<TcpListener> {
+        let index = self.inherited.iter().position(|socket| {
+            let address = rustix::net::getsockname(&socket.fd).ok();
+            let address = address.and_then(|address| SocketAddr::try_from(address).ok());
+            address == Some(at) || at.port() == 0 && socket.label == label
+        })?;
+        self.inherited.remove(index).fd.try_clone().ok().map(Into::into)
+    }
+
+    /// Removes the entry of a listener that was closed.
+    pub(crate) fn forget(&mut self, address: SocketAddr) {
+        self.bound.retain(|(_, there)| *there != address);
+    }
+
+    /// The registered listener whose address conflicts with `at`, including wildcard addresses.
+    fn holder(&self, at: SocketAddr) -> Option<&(String, SocketAddr)> {
+        let both = |other: &SocketAddr| {
+            let any = other.ip().is_unspecified() || at.ip().is_unspecified();
+            other.port() == at.port() && (any || other.ip() == at.ip())
+        };
+        self.bound.iter().find(|(_, address)| both(address))
+    }
+}
+
+/// Rejects non-loopback Redis listeners without a password, like Redis' protected mode.
+pub(crate) fn require_password(options: &ServeOptions, settings: &Settings) -> Result<(), String> {
+    if let Listen::At(resp) = options.resp
+        && !resp.ip().is_loopback()
+        && settings.requirepass.is_empty()
+    {
+        return Err(format!(
+            "--resp {resp}: open to the network without a password; add --requirepass-file or listen \
+             on 127.0.0.1"
+        ));
+    }
+    if let Some(address) = options.resp_tls_address()
+        && !address.ip().is_loopback()
+        && settings.requirepass.is_empty()
+    {
+        return Err(format!(
+            "--resp-tls {address}: open to the network without a password; add \
+             --requirepass-file or listen on 127.0.0.1"
+        ));
+    }
+    let cluster = match options.cluster {
+        Some(Listen::At(address)) => address,
+        Some(Listen::Off) | None => ports::DEFAULT,
+    };
+    if !cluster.ip().is_loopback() && settings.requirepass.is_empty() {
+        return Err(format!(
+            "--cluster {cluster}: open to the network without a password; add \
+             --requirepass-file or listen on 127.0.0.1"
+        ));
+    }
+    if let Some(address) = options.cluster_tls
+        && !address.ip().is_loopback()
+        && settings.requirepass.is_empty()
+    {
+        return Err(format!(
+            "--cluster-tls {address}: open to the network without a password; add \
+             --requirepass-file or listen on 127.0.0.1"
+        ));
+    }
+    if let Listen::At(admin) = options.admin
+        && !admin.ip().is_loopback()
+    {
+        return Err(format!(
+            "--admin {admin}: anybody could read there; listen on 127.0.0.1, and open --admin-tls to \
+             other machines"
+        ));
+    }
+    Ok(())
+}
+
+pub(crate) fn address_of(listener: &std::net::TcpListener) -> Result<SocketAddr, String> {
+    listener.local_addr().map_err(|error| format!("a listener has no address: {error}"))
+}

@@ -1,0 +1,404 @@
+//! Determines the startup order. The ports are open while keys load: the proxy serves, and Redis
+//! clients get `LOADING`.
+
+use std::io::{self, ErrorKind};
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicU16;
+use std::sync::{Arc, OnceLock};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use dataplane::channel::ring::{Sender, ring};
+use dataplane::driver::Waker;
+use dataplane::replication::Replication;
+use dataplane::shard::ShardStorage;
+use dataplane::storage::bulk::Bulk;
+use dataplane::storage::directory::{DataDirectory, DirectoryError, HowToSalvage, JOURNAL};
+use dataplane::storage::disk::RealDisk;
+use dataplane::storage::loading::{Homes, LoadPort};
+use dataplane::storage::log_thread::{JournalHandle, start};
+use dataplane::storage::port::{JournalPort, JournalState, Wake};
+use dataplane::storage::rebuild::open_journal;
+use dataplane::storage::recover::{OnDamage, Progress, RecoverError, Recovered, Recovery};
+use dataplane::storage::ring::Ring;
+use dataplane::storage::segments::LogError;
+use dataplane::storage::snapshots::{self, SnapshotHandle, SnapshotPlace, Snapshots};
+use rustix::io::Errno;
+use shards::partition::Partition;
+use shards::persistence::Durability;
+use shards::time::UnixMs;
+
+use crate::node::options::ServeOptions;
+use crate::node::serve::random;
+use crate::node::startup::data_dir;
+
+const LOG_TARGET: &str = "corelane::storage";
+
+/// Interval of progress messages while keys load.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Error context for a cluster member, which needs its directory even if it stores no keys.
+const OF_CLUSTER: &str = "a node of a cluster needs its data directory";
+
+/// The wakers of the shards, once they run.
+type Wakers = Arc<[OnceLock<Waker>]>;
+
+/// The node's persistent state and the shards' connections to it.
+pub(crate) struct NodeStorage {
+    /// The data directory, if there is one: jobs and the configuration are kept there, too.
+    pub(crate) path: Option<PathBuf>,
+    /// The effective durability of writes.
+    pub(crate) durability: Durability,
+    /// The hash seed. SCAN cursors and snapshots depend on it, so it is stored with the keys.
+    pub(crate) seed: u64,
+    /// The stored keys, or `None` if keys are not persisted.
+    pub(crate) keys: Option<StoredKeys>,
+    /// Each shard's storage ports. Empty if keys are not persisted.
+    pub(crate) shards: Vec<ShardStorage>,
+    /// For each shard, where the keys of the previous process come from; empty without any.
+    pub(crate) imports: Vec<LoadPort>,
+    key_shards: u16,
+    /// Reports whether the journal accepts writes.
+    pub(crate) journal: Arc<JournalView>,
+    /// Keeps the lock of a directory without keys.
+    pub(crate) without_keys: Option<DataDirectory>,
+}
+
+/// A directory whose keys have not been loaded yet.
+pub(crate) struct StoredKeys {
+    directory: DataDirectory,
+    homes: Homes,
+    journals: Vec<Sender<JournalPort>>,
+    wakers: Wakers,
+    snapshots: Snapshots,
+    always: bool,
+}
+
+/// The running journal and snapshot threads.
+pub(crate) struct Journal {
+    journal: JournalHandle<RealDisk>,
+    thread: JoinHandle<()>,
+    snapshots: (SnapshotHandle, JoinHandle<()>),
+    /// Holds the directory lock.
+    _directory: DataDirectory,
+}
+
+/// Read-only view of the journal's state, for the readiness probes.
+pub(crate) struct JournalView {
+    /// Whether keys are persisted.
+    stored: bool,
+    /// Set once the keys have been loaded.
+    journal: OnceLock<JournalHandle<RealDisk>>,
+}
+
+impl JournalView {
+    fn new(stored: bool) -> Self {
+        Self { stored, journal: OnceLock::new() }
+    }
+
+    /// Why the journal refuses writes, once the keys are loaded.
+    pub(crate) fn failure(&self) -> Option<&'static str> {
+        self.journal.get().and_then(|_| self.fault())
+    }
+
+    /// Why the cache cannot accept writes, or `None` if it can.
+    pub(crate) fn fault(&self) -> Option<&'static str> {
+        match self.journal.get().map(JournalHandle::state) {
+            None if self.stored => Some("keys are being loaded"),
+            None | Some(JournalState::Open) => None,
+            Some(JournalState::Full) => Some("the disk is full: writes are refused"),
+            Some(JournalState::Failed) => {
+                Some("the journal has failed: writes are refused until the node is restarted")
+            }
+        }
+    }
+}
+
+/// The storage settings that the flags and documents request.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Wanted {
+    /// The requested durability.
+    pub(crate) durability: Durability,
+    /// Whether the user chose the durability, so that a missing directory is an error.
+    pub(crate) is_explicit: bool,
+    /// Whether the configuration was applied through the admin API. It then needs the directory
+    /// even if keys are not persisted.
+    pub(crate) has_configuration: bool,
+}
+
+impl NodeStorage {
+    /// Opens the data directory. A node that stores nothing opens one only if `--data-dir` is
+    /// given.
+    ///
+    /// # Errors
+    /// If the directory is required but unusable or locked by another node.
+    pub(crate) fn open(
+        options: &ServeOptions,
+        wanted: Wanted,
+        address: Option<SocketAddr>,
+        shards: usize,
+    ) -> Result<Self, String> {
+        let partition = Partition::new(shards as u16).ok_or("too many shards")?;
+        let partition = partition.with_key_shards(options.key_shards.unwrap_or(0));
+        let Wanted { durability, is_explicit, has_configuration } = wanted;
+        let stores_keys = durability != Durability::None;
+        let has_directory = stores_keys || has_configuration;
+        let path = if has_directory { data_dir::path(options) } else { options.data_dir.clone() };
+        let is_promised = stores_keys && is_explicit;
+        let user = address.map_or_else(|| "--resp off".into(), |at| at.to_string());
+        if path.is_none() && is_promised {
+            let why = "with port 0, there is none unless --data-dir DIR names it";
+            return Err(format!("{}: {why}", needs_directory(durability)));
+        }
+        let directory = match &path {
+            Some(path) => match open_directory(path, &user) {
+                Ok(directory) => Some(directory),
+                Err(error) => {
+                    let needs = match options.data_dir {
+                        Some(_) => Some("--data-dir".into()),
+                        None if is_promised => Some(needs_directory(durability)),
+                        // Alone, the node would run the jobs that others run.
+                        None if data_dir::is_of_cluster(path) => Some(OF_CLUSTER.into()),
+                        None => None,
+                    };
+                    let why = why_not_without(path, &error, needs, stores_keys)?;
+                    let lost = if stores_keys { "keys" } else { "jobs and the configuration" };
+                    tracing::warn!(target: LOG_TARGET, "{lost} are not stored: {why}");
+                    None
+                }
+            },
+            None => None,
+        };
+        let path = directory.as_ref().map(|directory| directory.path().to_owned());
+        let mut storage = Self {
+            path,
+            durability: Durability::None,
+            seed: u64::from_ne_bytes(random()?),
+            keys: None,
+            shards: Vec::new(),
+            imports: Vec::new(),
+            key_shards: partition.key_shards(),
+            journal: Arc::new(JournalView::new(stores_keys && directory.is_some())),
+            without_keys: None,
+        };
+        match directory {
+            Some(directory) if stores_keys => {
+                (storage.durability, storage.seed) = (durability, directory.identity().seed);
+                let (keys, shards) = StoredKeys::new(directory, durability, partition);
+                (storage.keys, storage.shards) = (Some(keys), shards);
+            }
+            directory => storage.without_keys = directory,
+        }
+        Ok(storage)
+    }
+
+    /// Connects the shards to the returned sender of keys, for an upgrade without a journal.
+    pub(crate) fn prepare_import(&mut self, shards: usize) -> Option<Homes> {
+        // Shards poll while they import, so they need no wake-ups.
+        let wakes = (0..shards).map(|_| Box::new(|| ()) as Wake).collect();
+        let (homes, ports) =
+            Homes::new(Partition::new(shards as u16)?.with_key_shards(self.key_shards), wakes);
+        self.imports = ports;
+        Some(homes)
+    }
+}
+
+/// Returns the warning to log if the node may run without its unusable directory. `needs` names the
+/// setting that requires the directory, if any.
+///
+/// # Errors
+/// If the directory is required, or may contain keys that would appear lost.
+fn why_not_without(
+    path: &Path,
+    error: &DirectoryError,
+    needs: Option<String>,
+    stores_keys: bool,
+) -> Result<String, String> {
+    let why = data_dir::described(path, error);
+    let is_refused = matches!(error, DirectoryError::Io { .. });
+    match needs {
+        Some(needs) => Err(format!("{needs}: {why}")),
+        None if !stores_keys || (is_refused && !data_dir::may_have_files(path)) => Ok(why),
+        None => Err(format!("the stored keys cannot be used: {why}")),
+    }
+}
+
+fn needs_directory(durability: Durability) -> String {
+    format!("durability {} needs a data directory", durability.name())
+}
+
+/// Opens or creates a data directory. `user` identifies this node to processes that find it locked.
+///
+/// # Errors
+/// When it cannot be used, or is in use.
+pub(crate) fn open_directory(path: &Path, user: &str) -> Result<DataDirectory, DirectoryError> {
+    // Only a new directory consumes the two random numbers.
+    let numbers = random::<16>().map_err(|why| {
+        let error = io::Error::other(why);
+        DirectoryError::Io { path: path.to_owned(), error }
+    })?;
+    let (numbers, _) = numbers.as_chunks();
+    let mut numbers = numbers.iter().copied().map(u64::from_ne_bytes);
+    let directory = DataDirectory::open(path, user, now(), || numbers.next().unwrap_or_default())?;
+    match data_dir::unusable(path) {
+        Some(path) => Err(DirectoryError::Io { path, error: Errno::ACCESS.into() }),
+        None => Ok(directory),
+    }
+}
+
+impl StoredKeys {
+    /// Creates the loader and each shard's storage ports.
+    fn new(
+        directory: DataDirectory,
+        durability: Durability,
+        partition: Partition,
+    ) -> (Self, Vec<ShardStorage>) {
+        let always = durability == Durability::Always;
+        let wakers: Wakers = (0..partition.shards()).map(|_| OnceLock::new()).collect();
+        let (homes, ports) = Homes::new(partition, wakes(&wakers));
+        let attached: Arc<AtomicU16> = Arc::default();
+        let (snapshots, snapshot_ports) = Snapshots::new(partition);
+        let (journals, shards) = ports
+            .into_iter()
+            .zip(snapshot_ports)
+            .map(|(load, snapshots)| {
+                let ((sender, journal), attached) = (ring(1), attached.clone());
+                (sender, ShardStorage { load, journal, attached, snapshots })
+            })
+            .unzip();
+        (Self { directory, homes, journals, wakers, snapshots, always }, shards)
+    }
+
+    /// Loads all keys into the running shards and starts the journal. Returns `None` if the node is
+    /// shut down meanwhile.
+    ///
+    /// # Errors
+    /// If stored data cannot be read or the journal cannot be written.
+    pub(crate) fn load(
+        mut self,
+        shards: &[Waker],
+        random: u64,
+        view: &JournalView,
+        replication: &Replication,
+    ) -> Result<Option<Journal>, String> {
+        for (place, waker) in self.wakers.iter().zip(shards) {
+            // Cannot fail: this is the only writer.
+            let _ = place.set(waker.clone());
+        }
+        let (path, identity) = (self.directory.path().to_owned(), self.directory.identity());
+        let began = Instant::now();
+        let mut said = began;
+        let mut progress = |Progress { read, total }: Progress| {
+            if said.elapsed() >= PROGRESS_INTERVAL {
+                said = Instant::now();
+                tracing::info!(target: LOG_TARGET, "loading keys: {} of {} MB", read >> 20, total >> 20);
+            }
+        };
+        let bulk = bulk();
+        let refuse = OnDamage::Refuse;
+        let recovery = Recovery::new(&bulk, &path, identity, refuse, &mut progress);
+        let found = match recovery.run(&mut self.homes) {
+            Ok(found) => found,
+            Err(RecoverError::Stopped) => return Ok(None),
+            Err(error) => {
+                let text = format!("the stored keys cannot be loaded: {error}");
+                return Err(match error {
+                    RecoverError::Damaged { .. } => format!("{text}{}", HowToSalvage(&path)),
+                    RecoverError::Io { path: file, error } => {
+                        let why = data_dir::explained(&path, &file, &error);
+                        format!("the stored keys cannot be loaded: {why}")
+                    }
+                    _ => text,
+                });
+            }
+        };
+        announce(&path, &found, began.elapsed());
+        let journal =
+            open_journal(RealDisk, &path, identity, &found, random, now()).map_err(|error| {
+                let error = match error {
+                    LogError::Full => ErrorKind::StorageFull.into(),
+                    LogError::Failed(error) => error,
+                };
+                let why = data_dir::explained(&path, &path.join(JOURNAL), &error);
+                format!("the journal cannot be started: {why}")
+            })?;
+        // The replication thread has a port of its own, after those of the shards.
+        let lanes = wakes(&self.wakers).into_iter().chain([replication.waker()]).collect();
+        let (mut ports, journal, thread) = start(RealDisk, journal, lanes)
+            .map_err(|error| format!("the journal's thread cannot be started: {error}"))?;
+        ports.pop().into_iter().for_each(|port| replication.set_journal(port));
+        journal.set_always(self.always);
+        // Cannot fail: this is the only writer.
+        let _ = view.journal.set(journal.clone());
+        for (sender, port) in self.journals.iter_mut().zip(ports) {
+            // Cannot fail: the ring has capacity 1 and is empty.
+            let _ = sender.push(Box::new(port));
+        }
+        shards.iter().for_each(Waker::wake);
+        let place =
+            SnapshotPlace { root: path, node: identity.node, next: found.next_snapshot, random };
+        let (handle, wakes) = (journal.clone(), wakes(&self.wakers));
+        let snapshots = snapshots::start(self.snapshots, bulk, place, handle, wakes, now)
+            .map_err(|error| format!("the snapshots' thread cannot be started: {error}"))?;
+        Ok(Some(Journal { journal, thread, snapshots, _directory: self.directory }))
+    }
+}
+
+impl Journal {
+    /// Flushes all changes to disk. Call after the shards have stopped.
+    pub(crate) fn close(self) {
+        let (snapshots, thread) = self.snapshots;
+        snapshots.close();
+        self.journal.close();
+        if self.thread.join().is_err() || thread.join().is_err() {
+            tracing::error!(target: LOG_TARGET, "the journal's thread has failed");
+        }
+    }
+}
+
+fn announce(path: &Path, found: &Recovered, took: Duration) {
+    if found.torn {
+        tracing::warn!(
+            target: LOG_TARGET, "the last write to the journal was incomplete and was removed; the node had stopped \
+             before it reached the disk"
+        );
+    }
+    let (read, seconds) = (found.bytes >> 20, took.as_secs_f64());
+    let place = data_dir::absolute(path);
+    tracing::info!(target: LOG_TARGET, "keys are stored in {}: read {read} MB in {seconds:.1} s", place.display());
+    if found.snapshot_entries == 0 && found.batches == 0 {
+        for other in data_dir::with_keys_beside(path) {
+            let other = other.display();
+            tracing::info!(
+                target: LOG_TARGET, "there are no keys yet. A node with another --resp port has stored keys in {other}; \
+                 --data-dir {other} selects them"
+            );
+        }
+    }
+}
+
+/// Creates the bulk file reader, with io_uring if it is available.
+fn bulk() -> Bulk<RealDisk> {
+    match Ring::start() {
+        Ok((ring, _)) => Bulk::through(RealDisk, ring),
+        Err(error) => {
+            tracing::debug!(target: LOG_TARGET, "long files are read by a plain thread: {error}");
+            Bulk::plain(RealDisk)
+        }
+    }
+}
+
+fn wakes(wakers: &Wakers) -> Vec<Wake> {
+    let wake = |shard: usize| {
+        let wakers = wakers.clone();
+        Box::new(move || wakers[shard].get().into_iter().for_each(Waker::wake)) as Wake
+    };
+    (0..wakers.len()).map(wake).collect()
+}
+
+/// The wall clock.
+pub(crate) fn now() -> UnixMs {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    UnixMs(since.as_millis() as u64)
+}
