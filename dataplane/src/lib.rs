@@ -1,10 +1,10 @@
 //! The I/O layer: each shard's event loop, the protocol codecs, the servers and storage.
 
+pub use http_codec as http;
 pub use lock_free::{channel, publish};
 
 mod conn;
 pub mod driver;
-pub mod http;
 pub mod limits;
 pub mod net;
 pub mod offload;

@@ -1,24 +1,24 @@
 //! Byte classes of the HTTP grammar, and scanners that test eight bytes at a time.
 
-use shards::swar::{HIGH, ONES};
+use base::swar::{HIGH, ONES};
 
 /// May be in a token (RFC 9110 section 5.6.2): methods, field names, codings.
-pub(super) const TOKEN: u8 = 1;
+pub(crate) const TOKEN: u8 = 1;
 /// Allowed in a path: visible ASCII except `?`, `#` and `\`.
 ///
 /// RFC 3986 section 3.3 is stricter, but browsers send some other characters unencoded. Backslashes
 /// are excluded because some backends treat them as slashes.
-pub(super) const PATH: u8 = 2;
+pub(crate) const PATH: u8 = 2;
 /// May be in a query: visible ASCII without `#`.
-pub(super) const QUERY: u8 = 4;
+pub(crate) const QUERY: u8 = 4;
 /// `%` and `.`: a path that contains either may need normalization.
-pub(super) const ODD: u8 = 8;
+pub(crate) const ODD: u8 = 8;
 /// May be in a host name: the unreserved ones of RFC 3986 section 2.3.
-pub(super) const HOST: u8 = 16;
+pub(crate) const HOST: u8 = 16;
 /// `_`, which some servers treat as `-` in a header name.
-pub(super) const UNDERSCORE: u8 = 32;
+pub(crate) const UNDERSCORE: u8 = 32;
 /// May be in a field name of HTTP/2 (RFC 9113 section 8.2.1).
-pub(super) const LOWER_CASE_TOKEN: u8 = 64;
+pub(crate) const LOWER_CASE_TOKEN: u8 = 64;
 
 const CLASS: [u8; 256] = {
     let mut table = [0; 256];
@@ -66,14 +66,14 @@ const fn in_list(byte: u8, list: &[u8]) -> bool {
 
 /// The class bits of a byte.
 #[inline(always)]
-pub(super) fn class(byte: u8) -> u8 {
+pub(crate) fn class(byte: u8) -> u8 {
     CLASS[byte as usize]
 }
 
 /// Returns the offset of the first byte from `at` that is not in the class `wanted`, and the union
 /// of the classes of the bytes before it.
 #[inline(always)]
-pub(super) fn run(bytes: &[u8], at: usize, wanted: u8) -> (usize, u8) {
+pub(crate) fn run(bytes: &[u8], at: usize, wanted: u8) -> (usize, u8) {
     let mut seen = 0;
     let mut end = at;
     while let Some(&byte) = bytes.get(end) {
@@ -89,7 +89,7 @@ pub(super) fn run(bytes: &[u8], at: usize, wanted: u8) -> (usize, u8) {
 
 /// [`run`] for tokens, with a fast path that tests eight letters or dashes at a time.
 #[inline(always)]
-pub(super) fn token_run(bytes: &[u8], mut at: usize) -> (usize, u8) {
+pub(crate) fn token_run(bytes: &[u8], mut at: usize) -> (usize, u8) {
     while let Some(eight) = bytes.get(at..).and_then(|rest| rest.first_chunk::<8>()) {
         let word = u64::from_le_bytes(*eight);
         let other = (word ^ (ONES * b'-' as u64)) & !HIGH;
@@ -108,20 +108,20 @@ pub(super) fn token_run(bytes: &[u8], mut at: usize) -> (usize, u8) {
 }
 
 /// Whether all bytes are in the class `wanted`.
-pub(super) fn all(bytes: &[u8], wanted: u8) -> bool {
+pub(crate) fn all(bytes: &[u8], wanted: u8) -> bool {
     bytes.iter().all(|byte| class(*byte) & wanted != 0)
 }
 
 /// Whether `byte` is allowed in a header value (RFC 9110 section 5.5): HTAB, SP, visible, obs-text.
 #[inline(always)]
-pub(super) fn in_value(byte: u8) -> bool {
+pub(crate) fn in_value(byte: u8) -> bool {
     byte == b'\t' || (byte >= b' ' && byte != 0x7f)
 }
 
 /// Offset of the first byte from `at` that is not allowed in a header value, or the length of
 /// `bytes`.
 #[inline(always)]
-pub(super) fn value_end(bytes: &[u8], mut at: usize) -> usize {
+pub(crate) fn value_end(bytes: &[u8], mut at: usize) -> usize {
     // Scan long values 16 bytes at a time, in a form that the compiler vectorizes. Saves 10 % on a
     // browser's head.
     while let Some(sixteen) = bytes.get(at..).and_then(|rest| rest.first_chunk::<16>()) {
@@ -158,7 +158,7 @@ pub(super) fn value_end(bytes: &[u8], mut at: usize) -> usize {
 
 /// [`run`] for [`PATH`], with a fast path for letters, digits, slashes and dashes.
 #[inline(always)]
-pub(super) fn path_run(bytes: &[u8], mut at: usize) -> (usize, u8) {
+pub(crate) fn path_run(bytes: &[u8], mut at: usize) -> (usize, u8) {
     while let Some(eight) = bytes.get(at..).and_then(|rest| rest.first_chunk::<8>()) {
         let word = u64::from_le_bytes(*eight);
         let plain = word & !HIGH;
@@ -178,7 +178,7 @@ pub(super) fn path_run(bytes: &[u8], mut at: usize) -> (usize, u8) {
 
 /// [`run`] for [`HOST`], with a fast path for letters, digits, dots and dashes.
 #[inline(always)]
-pub(super) fn host_run(bytes: &[u8], mut at: usize) -> usize {
+pub(crate) fn host_run(bytes: &[u8], mut at: usize) -> usize {
     while let Some(eight) = bytes.get(at..).and_then(|rest| rest.first_chunk::<8>()) {
         let word = u64::from_le_bytes(*eight);
         let plain = word & !HIGH;
@@ -207,12 +207,12 @@ fn letters(word: u64) -> u64 {
 
 /// Whether a byte is optional white space (RFC 9110 section 5.6.3).
 #[inline(always)]
-pub(super) fn is_ows(byte: u8) -> bool {
+pub(crate) fn is_ows(byte: u8) -> bool {
     byte == b' ' || byte == b'\t'
 }
 
 /// Strips optional whitespace from both ends.
-pub(super) fn trim(mut bytes: &[u8]) -> &[u8] {
+pub(crate) fn trim(mut bytes: &[u8]) -> &[u8] {
     while let [first, rest @ ..] = bytes
         && is_ows(*first)
     {
@@ -227,13 +227,13 @@ pub(super) fn trim(mut bytes: &[u8]) -> &[u8] {
 }
 
 /// The members of a list (RFC 9110 section 5.6.1): split at commas, trimmed, empty ones left out.
-pub(super) fn members(value: &[u8]) -> impl Iterator<Item = &[u8]> {
+pub(crate) fn members(value: &[u8]) -> impl Iterator<Item = &[u8]> {
     value.split(|byte| *byte == b',').map(trim).filter(|member| !member.is_empty())
 }
 
 /// The value of a hexadecimal digit.
 #[inline]
-pub(super) fn hex(digit: u8) -> Option<u8> {
+pub(crate) fn hex(digit: u8) -> Option<u8> {
     match digit {
         b'0'..=b'9' => Some(digit - b'0'),
         b'a'..=b'f' => Some(digit - b'a' + 10),

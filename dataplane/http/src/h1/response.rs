@@ -3,9 +3,9 @@
 use super::framing::HeadSummary;
 use super::request::{Method, version};
 use super::scan::{self, Scan, Stop};
-use crate::http::bytes;
-use crate::http::fields::{Fields, Span};
-use crate::http::{Framing, HeadLimits, ParseError, Sender, Version};
+use crate::bytes;
+use crate::fields::{Fields, Span};
+use crate::{Framing, HeadLimits, ParseError, Sender, Version};
 
 /// Properties of the request that affect how its response is parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,10 +1,10 @@
 //! Writes the request head that is forwarded to a backend.
 
 use super::{Address, decimal, end_to_end, field, framing, list, via};
-use crate::http::fields::Fields;
-use crate::http::h1::request::{Method, RequestHead};
-use crate::http::names::KnownHeader;
-use crate::http::target::Form;
+use crate::fields::Fields;
+use crate::h1::request::{Method, RequestHead};
+use crate::names::KnownHeader;
+use crate::target::Form;
 
 /// The URI scheme of a client's connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,7 +28,7 @@ impl Scheme {
 /// How a request is forwarded.
 #[derive(Clone, Copy, Debug)]
 pub struct RequestRewrite<'a> {
-    /// The normalized ([`crate::http::path::routable`]) or rewritten path. `*` for the asterisk
+    /// The normalized ([`crate::path::routable`]) or rewritten path. `*` for the asterisk
     /// form.
     pub path: &'a [u8],
     /// The rewritten `Host`. `None` keeps the client's.

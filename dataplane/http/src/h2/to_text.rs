@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
 
 use super::hpack::{Decoder, HpackError};
-use crate::http::{bytes, reason_phrase};
+use crate::{bytes, reason_phrase};
 
 /// The latest head or trailer section, and scratch space. All connections of a shard share one.
 #[derive(Debug, Default)]

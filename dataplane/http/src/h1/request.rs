@@ -2,11 +2,11 @@
 
 use super::framing::HeadSummary;
 use super::scan::{self, Scan, Stop};
-use crate::http::authority::{self, Authority};
-use crate::http::bytes::{self, TOKEN};
-use crate::http::fields::{Fields, Span};
-use crate::http::target::{self, Target};
-use crate::http::{Framing, HeadLimits, ParseError, Sender, Version};
+use crate::authority::{self, Authority};
+use crate::bytes::{self, TOKEN};
+use crate::fields::{Fields, Span};
+use crate::target::{self, Target};
+use crate::{Framing, HeadLimits, ParseError, Sender, Version};
 
 /// Longest method. The longest registered one has 16 bytes.
 const MAX_METHOD: usize = 32;

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
-use shards::time::Nanos;
+use base::time::Nanos;
 
 use super::budget::FloodBudget;
 use super::frame::{self, setting};

@@ -18,7 +18,7 @@ pub struct Span {
 impl Span {
     /// The range `start..end`.
     #[inline(always)]
-    pub(super) fn new(start: usize, end: usize) -> Self {
+    pub(crate) fn new(start: usize, end: usize) -> Self {
         Self { start: start as u32, len: (end - start) as u32 }
     }
 
@@ -149,20 +149,20 @@ impl Fields {
     }
 
     /// Extends the last header's value to `end`, over a folded line (RFC 9112 section 5.2).
-    pub(super) fn fold(&mut self, end: usize) -> Option<KnownHeader> {
+    pub(crate) fn fold(&mut self, end: usize) -> Option<KnownHeader> {
         let last = self.list.last_mut()?;
         last.value = Span::new(last.value.start as usize, end);
         last.folded = true;
         Some(last.known)
     }
 
-    pub(super) fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         self.list.clear();
         self.seen = 0;
     }
 
     #[inline(always)]
-    pub(super) fn push(&mut self, field: Field) {
+    pub(crate) fn push(&mut self, field: Field) {
         self.seen |= field.known.bit();
         self.list.push(field);
     }
@@ -170,7 +170,7 @@ impl Fields {
 
 /// Also accepts underscores, which CGI-style servers cannot tell from dashes.
 #[inline]
-pub(super) fn is_x_forwarded(name: &[u8]) -> bool {
+pub(crate) fn is_x_forwarded(name: &[u8]) -> bool {
     matches!(
         name.first_chunk::<12>(),
         Some([b'x' | b'X', b'-' | b'_', word @ .., b'-' | b'_']) if word.eq_ignore_ascii_case(b"forwarded")

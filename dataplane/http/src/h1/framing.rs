@@ -2,10 +2,10 @@
 //!
 //! They are checked when the head is complete.
 
-use crate::http::bytes;
-use crate::http::fields::{Field, Fields, Span};
-use crate::http::names::KnownHeader;
-use crate::http::{Framing, ParseError, Sender, Version};
+use crate::bytes;
+use crate::fields::{Field, Fields, Span};
+use crate::names::KnownHeader;
+use crate::{Framing, ParseError, Sender, Version};
 
 /// Maximum number of options in all `Connection` headers together.
 const MAX_OPTIONS: u32 = 32;

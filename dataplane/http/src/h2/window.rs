@@ -3,7 +3,7 @@
 //! A busy stream's window grows from a budget per connection. A granted window cannot be revoked,
 //! but a stream that no longer uses its window returns its share of the budget.
 
-use shards::time::Nanos;
+use base::time::Nanos;
 
 use super::connection::CONNECTION_WINDOW;
 use super::stream::{DEFAULT_WINDOW, RecvState};

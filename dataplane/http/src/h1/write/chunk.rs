@@ -1,10 +1,10 @@
 //! Writes the chunked transfer coding (RFC 9112 section 7.1).
 
 use super::value;
-use crate::http::Sender;
-use crate::http::bytes;
-use crate::http::fields::is_x_forwarded;
-use crate::http::h1::scan::{self, Line};
+use crate::Sender;
+use crate::bytes;
+use crate::fields::is_x_forwarded;
+use crate::h1::scan::{self, Line};
 
 /// Appends one chunk. No data writes nothing, since a chunk of size 0 ends the body.
 pub fn chunk(out: &mut Vec<u8>, data: &[u8]) {
@@ -33,11 +33,11 @@ pub fn chunk_size(out: &mut Vec<u8>, size: u64) {
 }
 
 /// Appends the last chunk and the trailers, and returns the number of dropped trailers. `trailers`
-/// is the section from [`crate::http::BodyEvent::End`], or empty if the peer accepts none.
+/// is the section from [`crate::BodyEvent::End`], or empty if the peer accepts none.
 ///
 /// Drops framing, routing, authentication and content headers (RFC 9110 section 6.5.1), and
 /// hop-by-hop headers (section 7.6.1), including those in `named`
-/// ([`crate::http::Fields::connection_options`]).
+/// ([`crate::Fields::connection_options`]).
 pub fn last_chunk(out: &mut Vec<u8>, trailers: &[u8], named: &[u8]) -> usize {
     out.reserve(trailers.len() + 5);
     out.extend_from_slice(b"0\r\n");

@@ -12,17 +12,17 @@ use super::fields::Span;
 
 /// An authority without user information.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Authority {
+pub(crate) struct Authority {
     /// Without the port; an IPv6 address with its brackets.
-    pub(super) host: Span,
-    pub(super) port: Option<u16>,
+    pub(crate) host: Span,
+    pub(crate) port: Option<u16>,
     /// Host and port, in the form that is forwarded.
-    pub(super) whole: Span,
+    pub(crate) whole: Span,
 }
 
 /// Reads `host [":" port]`. An empty host is refused (RFC 9110 section 4.2.1).
 #[inline]
-pub(super) fn authority(window: &[u8], span: Span) -> Result<Authority, ParseError> {
+pub(crate) fn authority(window: &[u8], span: Span) -> Result<Authority, ParseError> {
     let text = span.of(window);
     let start = span.start as usize;
     let host = match text.first() {

@@ -7,7 +7,7 @@ use super::connection::TableSize;
 use super::frame::{self, MAX_PAYLOAD, flag};
 use super::stream::{RecvState, SendState, Stream};
 use super::{Connection, ErrorCode, StreamId, from_text, hpack};
-use crate::http::write::Scheme;
+use crate::write::Scheme;
 
 /// DATA is queued per stream once the output reaches this length, to bound head-of-line blocking.
 const MAX_OUTPUT_BYTES: usize = 256 << 10;

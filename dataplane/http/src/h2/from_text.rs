@@ -3,8 +3,8 @@
 //! The text comes from this crate's own writers, so it is well formed and is not checked again.
 
 use super::hpack::{FIELD_OVERHEAD, encode};
-use crate::http::bytes;
-use crate::http::write::Scheme;
+use crate::bytes;
+use crate::write::Scheme;
 
 /// Names up to this length are put into lower case on the stack.
 const SHORT_NAME: usize = 128;

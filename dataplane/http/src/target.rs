@@ -41,7 +41,7 @@ impl Target {
 
 /// Parses an origin-form target at `at`. Returns it and its end offset.
 #[inline(always)]
-pub(super) fn origin(window: &[u8], at: usize) -> (Target, usize) {
+pub(crate) fn origin(window: &[u8], at: usize) -> (Target, usize) {
     let (path, classes) = bytes::path_run(window, at);
     let (query, end) = match window.get(path) {
         Some(b'?') => {
@@ -55,7 +55,7 @@ pub(super) fn origin(window: &[u8], at: usize) -> (Target, usize) {
 }
 
 /// Parses an origin-form target of any bytes except controls, whitespace and `#`.
-pub(super) fn lenient_origin(window: &[u8], span: Span) -> Option<Target> {
+pub(crate) fn lenient_origin(window: &[u8], span: Span) -> Option<Target> {
     let (text, start) = (span.of(window), span.start as usize);
     let is_allowed = |byte: &u8| *byte >= 0x80 || bytes::class(*byte) & QUERY != 0;
     let mark = text.iter().position(|byte| *byte == b'?');
@@ -68,7 +68,7 @@ pub(super) fn lenient_origin(window: &[u8], span: Span) -> Option<Target> {
 }
 
 /// A whole target in any form. CONNECT takes authority form only, and OPTIONS alone takes `*`.
-pub(super) fn any(
+pub(crate) fn any(
     window: &[u8],
     span: Span,
     connect: bool,
@@ -121,7 +121,7 @@ fn whole(window: &[u8], start: usize, end: usize) -> Result<Target, ParseError> 
 
 /// Checks that each percent-encoding in a path is complete and not NUL.
 #[cold]
-pub(super) fn check_percents(path: &[u8]) -> Result<(), ParseError> {
+pub(crate) fn check_percents(path: &[u8]) -> Result<(), ParseError> {
     let mut rest = path;
     while let Some(at) = rest.iter().position(|byte| *byte == b'%') {
         let digits = rest.get(at + 1..at + 3).ok_or(ParseError::PercentEncoding)?;

@@ -1,6 +1,6 @@
 //! Handles the frames that carry no part of a message, and stream errors.
 
-use shards::time::Nanos;
+use base::time::Nanos;
 
 use super::connection::{SHUTDOWN_PING, Shutdown, TableSize};
 use super::frame::{self, FrameHeader, MAX_PAYLOAD, flag, setting, u31};

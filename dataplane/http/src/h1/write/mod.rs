@@ -15,9 +15,9 @@ mod response;
 use std::io::Write;
 use std::net::IpAddr;
 
-use crate::http::fields::{Fields, Span};
-use crate::http::names::KnownHeader;
-use crate::http::{Framing, Version};
+use crate::fields::{Fields, Span};
+use crate::names::KnownHeader;
+use crate::{Framing, Version};
 
 pub use chunk::{chunk, chunk_size, last_chunk, trailers};
 pub use request::{RequestRewrite, Scheme, request, sidecar_request};
@@ -113,7 +113,7 @@ fn framing(out: &mut Vec<u8>, framing: Framing) {
 }
 
 /// The ASCII digits of 00 to 99.
-pub(crate) const PAIRS: [[u8; 2]; 100] = {
+pub const PAIRS: [[u8; 2]; 100] = {
     let mut pairs = [[0; 2]; 100];
     let mut n = 0;
     while n < 100 {

@@ -154,7 +154,7 @@ impl KnownHeader {
     /// Setting bit 5 folds the case of letters. The only other byte that it maps to a dash is CR,
     /// which cannot occur in a token.
     #[inline(always)]
-    pub(super) fn of(window: &[u8], at: usize, end: usize) -> Self {
+    pub(crate) fn of(window: &[u8], at: usize, end: usize) -> Self {
         const LOWER: u64 = 0x2020_2020_2020_2020;
         let (name, len) = (&window[at..end], end - at);
         let (first, last) = match (window[at..].first_chunk::<8>(), name.last_chunk::<8>()) {
@@ -181,7 +181,7 @@ impl KnownHeader {
     /// The hop-by-hop or end-to-end header that a server would confuse `name` with if it ignored
     /// the difference between `_` and `-`, or dropped both.
     #[cold]
-    pub(super) fn mistaken_for(name: &[u8]) -> Self {
+    pub(crate) fn mistaken_for(name: &[u8]) -> Self {
         let mut names =
             Self::ALL.iter().filter(|(known, _)| known.is_hop() || known.is_end_to_end());
         let twin = names.find(|(_, text)| letters(text.as_bytes()).eq(letters(name)));
@@ -189,23 +189,23 @@ impl KnownHeader {
     }
 
     #[inline(always)]
-    pub(super) const fn bit(self) -> u64 {
+    pub(crate) const fn bit(self) -> u64 {
         1 << self as u8
     }
 
     /// Whether the header is always hop-by-hop.
     #[inline(always)]
-    pub(super) const fn is_hop(self) -> bool {
+    pub(crate) const fn is_hop(self) -> bool {
         self.traits() & HOP != 0
     }
 
     /// Whether the header is forwarded even if `Connection` lists it.
-    pub(super) const fn is_end_to_end(self) -> bool {
+    pub(crate) const fn is_end_to_end(self) -> bool {
         self.traits() & END_TO_END != 0
     }
 
     /// Whether the header is allowed in trailers.
-    pub(super) const fn in_trailer(self) -> bool {
+    pub(crate) const fn in_trailer(self) -> bool {
         self.traits() & NO_TRAILER == 0
     }
 }

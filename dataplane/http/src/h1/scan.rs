@@ -5,10 +5,10 @@
 //! linear time.
 
 use super::framing::HeadSummary;
-use crate::http::bytes::{self, TOKEN, UNDERSCORE};
-use crate::http::fields::{Field, Fields, Span};
-use crate::http::names::KnownHeader;
-use crate::http::{HeadLimits, ParseError, Sender};
+use crate::bytes::{self, TOKEN, UNDERSCORE};
+use crate::fields::{Field, Fields, Span};
+use crate::names::KnownHeader;
+use crate::{HeadLimits, ParseError, Sender};
 
 /// Scan progress in an incomplete head, kept per connection. Reset when a head is parsed or
 /// rejected.
@@ -329,7 +329,7 @@ pub(super) fn line_text(line: &[u8]) -> Result<&[u8], ParseError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::http::request;
+    use crate::request;
 
     /// Feeds a head with `times` copies of `line` byte by byte. Returns the bytes scanned and the
     /// head's length.

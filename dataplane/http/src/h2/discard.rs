@@ -3,7 +3,7 @@
 //! RFC 9113 section 8.1 allows a reset with NO_ERROR, but some clients, such as curl 7.88, then drop
 //! the response. So an upload with a Content-Length may go on for a while, and is discarded.
 
-use shards::time::Nanos;
+use base::time::Nanos;
 
 use super::stream::MAX_WINDOW;
 use super::{Connection, ErrorCode, Role, StreamId, frame};

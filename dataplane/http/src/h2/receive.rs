@@ -1,6 +1,6 @@
 //! Cuts received bytes into frames, and handles DATA, which is never buffered.
 
-use shards::time::Nanos;
+use base::time::Nanos;
 
 use super::frame::{self, FrameHeader, HEADER_LEN, MAX_PAYLOAD, flag};
 use super::receive_headers::HeaderReader;

@@ -1,10 +1,10 @@
 //! Writes the response head that is forwarded to a client.
 
 use super::{decimal, end_to_end, field, framing, via};
-use crate::http::fields::Fields;
-use crate::http::h1::response::ResponseHead;
-use crate::http::names::KnownHeader;
-use crate::http::{Framing, Version};
+use crate::fields::Fields;
+use crate::h1::response::ResponseHead;
+use crate::names::KnownHeader;
+use crate::{Framing, Version};
 
 /// Options for forwarding a response.
 #[derive(Clone, Copy, Debug)]

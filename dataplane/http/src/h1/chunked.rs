@@ -9,9 +9,9 @@
 //! ```
 
 use super::scan::{self, Line, Stop};
-use crate::http::body::BodyEvent;
-use crate::http::bytes::{self, TOKEN};
-use crate::http::{HeadLimits, ParseError, Sender};
+use crate::body::BodyEvent;
+use crate::bytes::{self, TOKEN};
+use crate::{HeadLimits, ParseError, Sender};
 
 /// Maximum hex digits of a chunk size, including leading zeros. 16 digits hold any u64.
 const MAX_DIGITS: u8 = 16;
@@ -95,7 +95,7 @@ impl Chunked {
         }
     }
 
-    /// See [`crate::http::Body::next`].
+    /// See [`crate::Body::next`].
     ///
     /// # Errors
     /// If the chunked coding is malformed or exceeds the limits.

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use shards::time::Nanos;
+use base::time::Nanos;
 
 /// The initial window of streams and connections.
 pub(super) const DEFAULT_WINDOW: u32 = 65_535;

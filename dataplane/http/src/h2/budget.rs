@@ -1,6 +1,6 @@
 //! Limits on frames that cost us work without moving a request forward.
 
-use shards::time::Nanos;
+use base::time::Nanos;
 
 use super::ConnectionError;
 

@@ -2,9 +2,9 @@
 //!
 //! Types shared by all HTTP versions are in the parent module.
 
-pub(super) mod chunked;
-pub(super) mod framing;
-pub(super) mod request;
-pub(super) mod response;
-pub(super) mod scan;
+pub(crate) mod chunked;
+pub(crate) mod framing;
+pub(crate) mod request;
+pub(crate) mod response;
+pub(crate) mod scan;
 pub mod write;
