@@ -9,26 +9,54 @@ use std::process::Command;
 use serde_json::Value;
 
 /// Crate, and which of ours it may import.
-const ALLOWED: [(&str, &[&str]); 12] = [
+const ALLOWED: [(&str, &[&str]); 14] = [
     ("base", &[]),
     ("routing", &["base"]),
     ("shards", &["base"]),
     ("lock-free", &[]),
-    ("dataplane", &["base", "routing", "shards", "lock-free"]),
-    ("raft", &["base"]),
-    ("controlplane", &["base", "routing", "raft"]),
+    ("atomic-file", &[]),
+    ("http-codec", &["base", "routing"]),
+    ("dataplane", &["base", "routing", "shards", "lock-free", "atomic-file", "http-codec"]),
+    ("raft", &["base", "atomic-file"]),
+    ("controlplane", &["base", "routing", "raft", "atomic-file"]),
     ("bench-harness", &["base", "shards", "dataplane"]),
-    ("corelane", &["base", "routing", "shards", "dataplane", "controlplane"]),
+    ("corelane", &["base", "routing", "shards", "dataplane", "controlplane", "atomic-file"]),
     ("corelane-fuzz", &["base", "routing", "shards", "dataplane", "controlplane", "raft"]),
     ("corelane-tests", &["base"]),
     ("corelane-sim", &["base", "routing", "shards", "dataplane", "controlplane", "corelane-tests"]),
 ];
 
-/// The top-level modules of `controlplane`, lowest first. A module may import only earlier ones.
-const CONTROL_PLANE_ORDER: &[&str] = &[
+// The top-level modules of a crate, one layer on each line and the lowest first. A module may import
+// its own layer and earlier ones.
+
+const SHARDS: &[&str] = &[
+    "ids link partition replica_map rng slot slot_map stripes swar time timer_wheel",
+    "counter fault glob lock_table notify number pause persistence simd",
+    "latency",
+    "stats",
+    "journal rdb sketch snapshot store watch",
+    "fetch_leases limit memory_budget reply",
+    "pubsub reply_queue",
+    "acl blocking command effects multi_shard replication script session settings slow_log tracking",
+];
+
+/// `shard` appears twice: the protocols use its `Context`, and it assembles them.
+const DATA_PLANE: &[&str] = &[
+    "channel http publish resp thread_scheduling trim",
+    "conn driver net telemetry tls",
+    "offload peer",
+    "storage",
+    "shard",
+    "limits replication",
+    "relay",
+    "proxy resp_server",
+    "shard",
+];
+
+const CONTROL_PLANE: &[&str] = &[
     "encoding",
     "packed_map",
-    "short_text",
+    "job_compression",
     "suggest",
     "table",
     "runtime",
@@ -37,18 +65,14 @@ const CONTROL_PLANE_ORDER: &[&str] = &[
     "instance_guard",
     "http_client",
     "otlp",
-    "names",
+    "dns",
     "schedule",
     "resources",
     "job_context",
-    "roster",
+    "job_index",
     "example",
-    "proxy_flag",
     "compile",
-    "load",
     "configuration",
-    "compiler",
-    "plan",
     "mesh",
     "jobs",
     "placement",
@@ -57,12 +81,18 @@ const CONTROL_PLANE_ORDER: &[&str] = &[
     "service",
     "admin",
     "kubernetes",
-    "measure",
+    "bench_support",
 ];
 
+const PROGRAM: &[&str] = &["counts stdout", "node sidecar", "demo worker", "cli", "reference"];
+
 /// Crates that do no I/O, and their folders.
-const SANS_IO: [(&str, &str); 3] =
-    [("base", "shards/base/src"), ("routing", "shards/routing/src"), ("shards", "shards/src")];
+const SANS_IO: [(&str, &str); 4] = [
+    ("base", "shards/base/src"),
+    ("routing", "shards/routing/src"),
+    ("shards", "shards/src"),
+    ("http-codec", "dataplane/http/src"),
+];
 
 /// What a sans-IO crate must not import, whoever wrote it.
 const IO_CRATES: [&str; 6] = ["tokio", "io-uring", "mio", "socket2", "rand", "core_affinity"];
@@ -158,27 +188,38 @@ fn sans_io_crates_read_no_clock_and_open_nothing() {
 }
 
 #[test]
-fn control_plane_modules_import_only_lower_ones() {
-    let source = support::root().join("controlplane/src");
-    let rank = |module: &str| CONTROL_PLANE_ORDER.iter().position(|name| *name == module);
-    let mut imports = 0;
-    for (path, code) in product_code(&source) {
-        let relative = path.strip_prefix(&source).expect("a file of the crate").with_extension("");
-        let module = relative.iter().next().and_then(|name| name.to_str()).expect("a module");
-        if module == "lib" {
-            continue;
+fn modules_import_only_lower_layers() {
+    let mut wrong = Vec::new();
+    for (dir, layers) in [
+        ("shards/src", SHARDS),
+        ("dataplane/src", DATA_PLANE),
+        ("controlplane/src", CONTROL_PLANE),
+        ("src", PROGRAM),
+    ] {
+        let source = support::root().join(dir);
+        let mut imports = 0;
+        for (path, code) in product_code(&source) {
+            let file = path.strip_prefix(&source).expect("a file of the crate").with_extension("");
+            let module = file.iter().next().and_then(|name| name.to_str()).expect("a module");
+            if matches!(module, "lib" | "main") {
+                continue;
+            }
+            let own = layers.iter().rposition(|layer| layer.split(' ').any(|name| name == module));
+            let own = own.unwrap_or_else(|| panic!("add {module} to the layers of {dir}"));
+            // Re-exports of the crate root have no layer, so they cannot hide an import.
+            for rest in code.split("crate::").skip(1) {
+                let imported = rest.split(|c: char| !c.is_alphanumeric() && c != '_').next();
+                let imported = imported.unwrap_or_default();
+                if !layers[..=own].iter().any(|layer| layer.split(' ').any(|name| name == imported))
+                {
+                    wrong.push(format!("{} imports crate::{imported}", path.display()));
+                }
+                imports += 1;
+            }
         }
-        let own = rank(module).unwrap_or_else(|| panic!("add {module} to CONTROL_PLANE_ORDER"));
-        // Re-exports of the crate root have no rank, so they cannot hide an import.
-        for rest in code.split("crate::").skip(1) {
-            let imported = rest.split(|c: char| !c.is_alphanumeric() && c != '_').next();
-            let imported = imported.unwrap_or_default();
-            let is_lower = rank(imported).is_some_and(|other| other <= own);
-            assert!(is_lower, "{} imports crate::{imported}", path.display());
-            imports += 1;
-        }
+        assert!(imports > 50, "the imports of {dir} were found");
     }
-    assert!(imports > 100, "the imports were found");
+    assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
 /// The Rust files below a folder, without their tests and comment lines.
