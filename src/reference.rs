@@ -162,7 +162,7 @@ const REMEDIES: [(&str, &str); 35] = [
     (
         "not_configured",
         "add an HTTPRoute with `corelane apply -f FILE`, or start the node with `--proxy URL` or \
-         `--config FILE`; see [proxy.md](../proxy.md)",
+         `--config FILE`; see [proxy.md](../proxy/proxy.md)",
     ),
     ("not_attached", "use the port of the route's Gateway, or remove `parentRefs`"),
     ("no_host", "compare `hostnames` with `/routes` of the admin port"),
@@ -173,8 +173,8 @@ const REMEDIES: [(&str, &str); 35] = [
         "body_too_large",
         "raise `maxBodySize` of the [ProxySettings](configuration.md#proxysettings)",
     ),
-    ("denied", "check the [AccessPolicies](../proxy.md#access-control) of the route"),
-    ("limited", "wait as `Retry-After` says, or raise the [limit](../rate-limits.md)"),
+    ("denied", "check the [AccessPolicies](../proxy/proxy.md#access-control) of the route"),
+    ("limited", "wait as `Retry-After` says, or raise the [limit](../proxy/rate-limits.md)"),
     ("no_bucket", "raise `--limit-buckets`"),
     ("no_backend", "add the Service that the route names, or give it a weight above 0"),
     ("unresolved", "read the log, and check the name with `getent hosts NAME`"),
@@ -191,7 +191,7 @@ const REMEDIES: [(&str, &str); 35] = [
     ("connect_failed", "start the backend, and check its address in `/routes` of the admin port"),
     (
         "upstream_tls",
-        "read the log; [TLS to backends](../tls.md#tls-to-backends) explains the check",
+        "read the log; [TLS to backends](../proxy/tls.md#tls-to-backends) explains the check",
     ),
     ("connect_timeout", "check the address and the firewall"),
     ("response_timeout", "check the backend, or raise `timeouts` of the route"),

@@ -287,7 +287,10 @@ fn read(path: &Path) -> Result<LoadOptions, String> {
         format!("{}: expected text in UTF-8 or UTF-16 (with its mark)", path.display())
     })?;
     if text.trim().is_empty() {
-        return Err(format!("{}: the file is empty; see docs/corelane-bench.md", path.display()));
+        return Err(format!(
+            "{}: the file is empty; see docs/bench/corelane-bench.md",
+            path.display()
+        ));
     }
     serde_saphyr::from_str(&text).map_err(|error| format!("{}: {error}", path.display()))
 }

@@ -1,4 +1,4 @@
-//! `corelane-bench peers`: the tables of `docs/benchmarks.md`.
+//! `corelane-bench peers`: the tables of `docs/bench/benchmarks.md`.
 
 use std::path::PathBuf;
 
@@ -42,7 +42,7 @@ pub(crate) struct PeersOptions {
         conflicts_with = "write"
     )]
     filter: String,
-    /// Page, such as docs/benchmarks.md, in which the tables of these comparisons are replaced.
+    /// Page, such as docs/bench/benchmarks.md, in which the tables of these comparisons are replaced.
     #[arg(long, value_name = "FILE")]
     write: Option<PathBuf>,
 }

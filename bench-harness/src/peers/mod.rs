@@ -59,7 +59,7 @@ const fn cache(name: &'static str, title: &'static str, load: &'static str) -> B
     Benchmark { name, title, role: Role::Cache, load }
 }
 
-/// All benchmarks, in the order of `docs/benchmarks.md`.
+/// All benchmarks, in the order of `docs/bench/benchmarks.md`.
 pub(crate) const BENCHMARKS: [Benchmark; 16] = [
     cache("get", "GET, 50 connections", "{closed: true, mix: get, connections: 50}"),
     cache("set", "SET, 50 connections", "{closed: true, mix: set, connections: 50}"),

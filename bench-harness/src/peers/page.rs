@@ -1,4 +1,4 @@
-//! Updates the generated part of `docs/benchmarks.md`.
+//! Updates the generated part of `docs/bench/benchmarks.md`.
 //!
 //! Each benchmark has its own section, identified by its title. Sections that were not measured
 //! again are kept.
@@ -14,8 +14,8 @@ pub(crate) const COMMANDS_TITLE: &str = "Commands, pipelined on one connection";
 const SECTION: &str = "\n### ";
 
 const HEAD: &str = "## Corelane beside other servers
-`corelane-bench peers --write docs/benchmarks.md` measures these tables and writes them into this page. With a name, such as
-`corelane-bench peers get --write docs/benchmarks.md`, it replaces one table.
+`corelane-bench peers --write docs/bench/benchmarks.md` measures these tables and writes them into this page. With a name, such as
+`corelane-bench peers get --write docs/bench/benchmarks.md`, it replaces one table.
 
 The servers take turns on core 0, without logs and without storage. Each is started anew for each run. The load has the last core.
 Keys have 16 bytes, and values 64. Proxied responses have 128 unless the title gives a size. Their backend runs on core 0, too:
@@ -79,7 +79,7 @@ mod tests {
     /// Otherwise the next measurement would change more than the numbers.
     #[test]
     fn docs_page_matches_generated_layout() {
-        let page = include_str!("../../../docs/benchmarks.md");
+        let page = include_str!("../../../docs/bench/benchmarks.md");
         let (_, part, _) = around(page);
         for section in part.split(SECTION).skip(1) {
             let (title, content) = section.split_once('\n').unwrap();

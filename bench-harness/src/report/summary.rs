@@ -16,7 +16,7 @@ use crate::verdict::Objection;
 /// Points on the percentile curve per halving of the distance to 100%.
 const TICKS: u32 = 5;
 
-/// Builds the result document. See `docs/corelane-bench.md` for the fields.
+/// Builds the result document. See `docs/bench/corelane-bench.md` for the fields.
 pub(crate) fn summary(plan: &Plan, outcome: &Outcome, objections: &[Objection]) -> Value {
     let (latency, counts) = (outcome.latency(), &outcome.record.counts);
     let seconds = outcome.measured.0 as f64 / 1e9;

@@ -1,5 +1,5 @@
 //! The Raft log on disk. A dedicated thread writes it, with one sync for all that arrived during
-//! the last one. Segments and frames are those of `base::file`; docs/storage-format.md draws
+//! the last one. Segments and frames are those of `base::file`; docs/internals/storage-format.md draws
 //! them.
 //!
 //! ```text

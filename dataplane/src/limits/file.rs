@@ -1,4 +1,4 @@
-//! The file `quotas`: a log of the changed buckets of durable limits (docs/storage-format.md).
+//! The file `quotas`: a log of the changed buckets of durable limits (docs/internals/storage-format.md).
 //!
 //! A thread of its own appends and compacts, so that no decision waits for the disk. Neither the
 //! thread nor the file exists until a bucket is saved.

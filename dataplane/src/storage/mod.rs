@@ -3,7 +3,7 @@
 //! The log thread writes the journal, with one sync for the changes of all shards. Large files go
 //! through a glommio executor or, without io_uring, through the calling thread. Shards use only
 //! lock-free rings and atomics (`port`, `loading`); control threads use channels. `shards::journal`
-//! and `shards::snapshot` define the formats, which docs/storage-format.md describes.
+//! and `shards::snapshot` define the formats, which docs/internals/storage-format.md describes.
 //!
 //! ```text
 //! shards --port--> log_thread -> journal -> segments -> disk | sim

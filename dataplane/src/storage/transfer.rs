@@ -1,5 +1,5 @@
 //! Passes the keys of a node without a journal to its successor in an upgrade, through one
-//! anonymous memory file for each shard. docs/storage-format.md describes the format.
+//! anonymous memory file for each shard. docs/internals/storage-format.md describes the format.
 
 #![forbid(unsafe_code)]
 

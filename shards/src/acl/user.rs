@@ -196,7 +196,7 @@ impl User {
         [&b"user "[..], &self.name, b" ", &self.rules(Selector::rules).join(&b' ')].concat()
     }
 
-    /// The stored form; see docs/storage-format.md.
+    /// The stored form; see docs/internals/storage-format.md.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut body = Vec::new();
         put_string(&mut body, self.replaced_requirepass.as_ref().map_or(&[][..], |hash| hash));

@@ -2,7 +2,7 @@
 //!
 //! This module defines records (the effect of one change) and batches (one shard's changes in one
 //! turn, applied atomically), and how they are recorded and replayed. It does no I/O;
-//! `dataplane::storage` does. docs/storage-format.md specifies the format, which every later
+//! `dataplane::storage` does. docs/internals/storage-format.md specifies the format, which every later
 //! release must be able to read.
 //!
 //! ```text

@@ -520,7 +520,7 @@ pub const PARAMETERS: &[Parameter] = &[
             s.notify = EventClasses::parse(value).ok_or(WRONG)?;
             Ok(())
         },
-        "Key events that are published, as [letters](../pubsub.md#key-events).",
+        "Key events that are published, as [letters](../cache/pubsub.md#key-events).",
     ),
     fixed("port", |s| s.port.to_string().into(), "Port of --resp."),
     unused!("prefetch-batch-max-size"),

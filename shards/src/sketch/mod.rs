@@ -1,7 +1,7 @@
 //! Bloom filters and Count-Min sketches, as layouts of bytes.
 //!
 //! Clients can supply the bytes through RESTORE, so each layout is validated when it is opened.
-//! The layouts and the hash function are stored in files: see docs/storage-format.md.
+//! The layouts and the hash function are stored in files: see docs/internals/storage-format.md.
 
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,4 @@
-//! Tests `corelane job next` and checks the examples in docs/schedules.md, without a node.
+//! Tests `corelane job next` and checks the examples in docs/jobs/schedules.md, without a node.
 //! `CORELANE_UPDATE=1` regenerates the outputs on that page.
 
 use std::process::{Command, Output};
@@ -70,7 +70,7 @@ fn row(line: &str) -> Option<String> {
 
 #[test]
 fn documented_examples_match_the_output() {
-    let path = root().join("docs/schedules.md");
+    let path = root().join("docs/jobs/schedules.md");
     let page = std::fs::read_to_string(&path).expect("the page");
     let anew = written_anew(&page);
     assert!(anew.matches("$ corelane job next").count() >= 6, "there are examples");

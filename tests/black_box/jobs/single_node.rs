@@ -89,10 +89,10 @@ fn command(name: &str, more: &str, script: &str) -> String {
     )
 }
 
-/// Runs the example of docs/jobs.md, every second instead of every minute.
+/// Runs the example of docs/jobs/jobs.md, every second instead of every minute.
 #[test]
 fn the_example_runs() {
-    let page = root().join("docs/jobs.md");
+    let page = root().join("docs/jobs/jobs.md");
     let page = fs::read_to_string(page).expect("the page");
     let example = page.split("```yaml\n").nth(1).and_then(|rest| rest.split("```").next());
     let server = Upstream::start();

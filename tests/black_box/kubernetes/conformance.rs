@@ -59,7 +59,8 @@ fn the_core_behaviours_of_the_gateway_api_hold() {
         }
         multiple_gateways(&api, &machines, gateway);
 
-        let manual = fs::read_to_string(root().join("docs/kubernetes.md")).expect("the manual");
+        let manual =
+            fs::read_to_string(root().join("docs/proxy/kubernetes.md")).expect("the manual");
         for name in cases.iter().flat_map(|case| case.lines().next()) {
             assert!(manual.contains(&format!("`{name}`")), "the manual does not list {name}");
         }

@@ -97,21 +97,21 @@ echo left: $(jobs -pr | wc -l)
 #[test]
 fn documented_commands_work() {
     for (name, expect) in [
-        ("docs/collections.md", &["ada\n10\n", "urgent\nreport"][..]),
-        ("docs/control-plane.md", &["hello from the backend"]),
-        ("docs/durability.md", &["ready\nhello\n1 key saved", "ready\nhello\nleft"]),
-        ("docs/import-export.md", &["OK\n", "hello\n"]),
-        ("docs/jobs.md", &["\nrun ", "due at 20", "Succeeded"]),
-        ("docs/pubsub.md", &["subscribe\nnews\n1\n"]),
-        ("docs/proxy.md", &["hello from the backend"]),
-        ("docs/rate-limits.md", &["RateLimit: \"per-client\";r=4", "0\n5\n4\n-1\n"]),
-        ("docs/replication.md", &["hello\n", "primary  0-16383"]),
-        ("docs/sharding.md", &["move 2688 slots", "hello\n"]),
-        ("docs/scripts.md", &["5\n"]),
-        ("docs/sketches.md", &["OK\n1\n0\nOK\n3\n3\n"]),
-        ("docs/tcp-proxy.md", &["hello from the backend"]),
-        ("docs/tls.md", &["hello from the backend\nOK"]),
-        ("docs/users.md", &["OK\nOK\nUser shop has no permissions"]),
+        ("docs/cache/collections.md", &["ada\n10\n", "urgent\nreport"][..]),
+        ("docs/cluster/control-plane.md", &["hello from the backend"]),
+        ("docs/cache/durability.md", &["ready\nhello\n1 key saved", "ready\nhello\nleft"]),
+        ("docs/cache/import-export.md", &["OK\n", "hello\n"]),
+        ("docs/jobs/jobs.md", &["\nrun ", "due at 20", "Succeeded"]),
+        ("docs/cache/pubsub.md", &["subscribe\nnews\n1\n"]),
+        ("docs/proxy/proxy.md", &["hello from the backend"]),
+        ("docs/proxy/rate-limits.md", &["RateLimit: \"per-client\";r=4", "0\n5\n4\n-1\n"]),
+        ("docs/cluster/replication.md", &["hello\n", "primary  0-16383"]),
+        ("docs/cluster/sharding.md", &["move 2688 slots", "hello\n"]),
+        ("docs/cache/scripts.md", &["5\n"]),
+        ("docs/cache/sketches.md", &["OK\n1\n0\nOK\n3\n3\n"]),
+        ("docs/proxy/tcp-proxy.md", &["hello from the backend"]),
+        ("docs/proxy/tls.md", &["hello from the backend\nOK"]),
+        ("docs/cache/users.md", &["OK\nOK\nUser shop has no permissions"]),
     ] {
         let text = page(name);
         let mut script = String::new();
@@ -139,7 +139,7 @@ fn documented_commands_work() {
 
 #[test]
 fn two_services_in_a_mesh() {
-    let example = blocks(&page("docs/mesh.md"), "sh").remove(0);
+    let example = blocks(&page("docs/proxy/mesh.md"), "sh").remove(0);
     let call = "until curl -sf -o /dev/null http://127.0.0.1:8001/; do sleep 0.1; done; curl";
     let script = patient(&example.replace("sleep 2; curl", call)) + "kill $(jobs -p)\n" + LEFT;
     check(&paste(&script), &["Directory listing", "127.0.0.1:15006  ready  80/http", "left: 0\n"]);
@@ -148,7 +148,7 @@ fn two_services_in_a_mesh() {
 /// The commands on the TLS page create everything that its Gateway examples need.
 #[test]
 fn certificates_of_gateways_and_a_redirect() {
-    let page = page("docs/tls.md");
+    let page = page("docs/proxy/tls.md");
     let shell = blocks(&page, "sh");
     let gateways = blocks(&page, "yaml").into_iter().filter(|block| block.contains("Gateway\n"));
     let mut script = patient(&shell[0]) + &shell[1];
@@ -165,7 +165,7 @@ fn certificates_of_gateways_and_a_redirect() {
 
 #[test]
 fn the_cache_from_a_shell_python_and_javascript() {
-    let page = page("docs/cache.md");
+    let page = page("docs/cache/cache.md");
     let python = tools::python();
     let mut script = patient(&blocks(&page, "sh")[0]);
     for (language, program) in [("python", python.to_str().expect("text")), ("js", "node")] {
@@ -178,7 +178,7 @@ fn the_cache_from_a_shell_python_and_javascript() {
 
 #[test]
 fn two_sites_with_a_limit_for_each_client() {
-    let example = blocks(&page("docs/rate-limits.md"), "sh").remove(0);
+    let example = blocks(&page("docs/proxy/rate-limits.md"), "sh").remove(0);
     // Use a long period, so that no token is refilled during the test.
     let example = patient(&example).replace("period: 1s", "period: 1h");
     let more =
@@ -193,13 +193,15 @@ fn two_sites_with_a_limit_for_each_client() {
 /// The YAML examples of each group of pages form a valid configuration.
 #[test]
 fn documents_are_valid() {
-    for pages in
-        [&["docs/proxy.md", "docs/rate-limits.md"][..], &["docs/tcp-proxy.md"], &["docs/mesh.md"]]
-    {
+    for pages in [
+        &["docs/proxy/proxy.md", "docs/proxy/rate-limits.md"][..],
+        &["docs/proxy/tcp-proxy.md"],
+        &["docs/proxy/mesh.md"],
+    ] {
         let documents = pages.iter().flat_map(|name| blocks(&page(name), "yaml")).map(whole);
         validate(&documents.collect::<Vec<_>>().join("---\n"));
     }
-    for name in ["docs/jobs.md", "docs/job-notifications.md"] {
+    for name in ["docs/jobs/jobs.md", "docs/jobs/job-notifications.md"] {
         validate(&blocks(&page(name), "yaml").join("---\n"));
     }
     validate(&page("packaging/corelane.yaml"));
@@ -235,8 +237,10 @@ fn anchor(heading: &str) -> String {
 
 fn pages() -> Vec<PathBuf> {
     let mut pages = Vec::new();
-    for folder in [".", "docs", "docs/internals", "docs/reference"] {
-        for entry in fs::read_dir(root().join(folder)).expect("a folder of pages") {
+    let docs = root().join("docs");
+    let groups = fs::read_dir(&docs).expect("the manual").map(|it| it.expect("an entry").path());
+    for folder in groups.filter(|path| path.is_dir()).chain([root().to_owned(), docs.clone()]) {
+        for entry in fs::read_dir(folder).expect("a folder of pages") {
             let path = entry.expect("an entry").path();
             if path.extension().is_some_and(|ending| ending == "md") {
                 pages.push(path);

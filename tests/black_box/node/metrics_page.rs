@@ -60,7 +60,7 @@ fn page_of(sample: &str) -> String {
     let mut page = String::from(
         "# Metrics\n\n`http://127.0.0.1:9901/metrics` has these metrics in the Prometheus text format. The \
          values of names that end in `_total`\nonly grow. Most metrics also have the label `shard`. \
-         [Alerts](../operations.md#alerts) lists the important ones.\n\nQuantiles cover the whole time since the \
+         [Alerts](../operate/operations.md#alerts) lists the important ones.\n\nQuantiles cover the whole time since the \
          node was started. This query has the mean duration of the last 5 minutes:\n\n```text\n\
          rate(corelane_http_request_seconds_sum[5m]) / rate(corelane_http_request_seconds_count[5m])\n\
          ```\n\n| metric | labels | meaning |\n| --- | --- | --- |\n",

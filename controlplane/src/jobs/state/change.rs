@@ -1,4 +1,4 @@
-//! The records of the job log. Their serialized form is a stored format (docs/storage-format.md).
+//! The records of the job log. Their serialized form is a stored format (docs/internals/storage-format.md).
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};

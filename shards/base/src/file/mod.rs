@@ -1,6 +1,6 @@
 //! Headers and checksummed frames of stored files, shared by the journal, snapshots and Raft logs.
 //!
-//! docs/storage-format.md specifies the bytes.
+//! docs/internals/storage-format.md specifies the bytes.
 
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,4 @@
-//! States the bounds of docs/rate-limits.md with the numbers of one limit.
+//! States the bounds of docs/proxy/rate-limits.md with the numbers of one limit.
 
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
 //! The changes that a stream can undergo, and their encoding in journal records.
 //!
-//! docs/storage-format.md describes the bytes.
+//! docs/internals/storage-format.md describes the bytes.
 
 use crate::journal::{Bytes, put_string, string_bytes, take_string};
 
