@@ -67,16 +67,16 @@ fn main() {
 struct Counted {
     child: Child,
     addr: SocketAddr,
-    folder: Folder,
+    dir: Folder,
 }
 
 impl Counted {
-    /// Starts `program`, replacing `PORT` and `FOLDER` in `arguments` with its port and data
+    /// Starts `program`, replacing `PORT` and `DIR` in `arguments` with its port and data
     /// directory.
     fn start(program: &std::path::Path, arguments: &str) -> Self {
-        let (addr, folder) = (free_address(), Folder::new());
-        let (port, data) = (addr.port().to_string(), folder.path("").display().to_string());
-        let counts = folder.path("counts").display().to_string();
+        let (addr, dir) = (free_address(), Folder::new());
+        let (port, data) = (addr.port().to_string(), dir.path("").display().to_string());
+        let counts = dir.path("counts").display().to_string();
         let arguments = arguments.replace("PORT", &port).replace("FOLDER", &data);
         let mut command = Command::new("valgrind");
         command
@@ -90,7 +90,7 @@ impl Counted {
         const PRCTL: &[i64] = &[if cfg!(target_arch = "x86_64") { 157 } else { 167 }];
         let child = spawn_without(command, PRCTL).expect("valgrind runs");
         eventually("the server listens", SOON, || Client::try_connect(addr).is_ok());
-        Self { child, addr, folder }
+        Self { child, addr, dir }
     }
 
     fn control(&self, order: &str) {
@@ -116,7 +116,7 @@ impl Counted {
                 text.lines().find_map(|line| line.strip_prefix("totals: ").map(str::to_owned));
             line.and_then(|count| count.trim().parse::<usize>().ok())
         };
-        let files = fs::read_dir(&self.folder.0).expect("the folder of counts");
+        let files = fs::read_dir(&self.dir.0).expect("the folder of counts");
         let mut dumps: Vec<_> = files.map(|file| file.expect("a file").path()).collect();
         dumps.retain(|path| {
             path.file_name().is_some_and(|n| n.to_string_lossy().starts_with("counts."))

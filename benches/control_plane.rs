@@ -69,7 +69,7 @@ fn main() {
 }
 
 /// Formats the median, p99 and maximum of `times`.
-fn shown(times: &mut [Duration]) -> String {
+fn displayed(times: &mut [Duration]) -> String {
     let [median, p99, longest] = [0.5, 0.99, 1.0].map(|part| quantile(times, part));
     format!("{median:.1?}, p99 {p99:.1?}, longest {longest:.1?} of {}", times.len())
 }
@@ -77,14 +77,14 @@ fn shown(times: &mut [Duration]) -> String {
 /// A cluster of three voting nodes.
 struct Cluster {
     nodes: Vec<Node>,
-    folder: Folder,
+    dir: Folder,
     machines: Machines,
 }
 
 impl Cluster {
     fn new(flags: &[&str]) -> Self {
-        let (machines, folder) = (Machines::new(NODES), Folder::new());
-        let mut cluster = Self { nodes: Vec::new(), folder, machines };
+        let (machines, dir) = (Machines::new(NODES), Folder::new());
+        let mut cluster = Self { nodes: Vec::new(), dir, machines };
         let first = cluster.start(0, flags);
         cluster.nodes.push(first);
         let line = cluster.machines.on(0, || must(cluster.nodes[0].admin, &["cluster", "token"]));
@@ -98,7 +98,7 @@ impl Cluster {
     }
 
     fn start(&self, n: usize, flags: &[&str]) -> Node {
-        let data = self.folder.path(&format!("node{n}")).display().to_string();
+        let data = self.dir.path(&format!("node{n}")).display().to_string();
         let peer = format!("{}:7900", address(n));
         let options = Options::default().arg("--data-dir").arg(data).arg("--peer").arg(peer);
         let options = options.arg("--durability").arg("none");
@@ -107,7 +107,7 @@ impl Cluster {
     }
 
     fn api(&self, n: usize) -> ControlApi {
-        ControlApi::new(self.nodes[n].admin, &self.folder.path(&format!("node{n}")))
+        ControlApi::new(self.nodes[n].admin, &self.dir.path(&format!("node{n}")))
     }
 
     fn status(&self, n: usize) -> Value {
@@ -229,9 +229,9 @@ fn change() {
     });
     println!(
         "one change among {ROUTES} routes, until three nodes act on it: {}",
-        shown(&mut acted)
+        displayed(&mut acted)
     );
-    println!("... until {WATCHERS} watchers have it: {}", shown(&mut watched));
+    println!("... until {WATCHERS} watchers have it: {}", displayed(&mut watched));
     for (n, (before, after)) in before.into_iter().zip(cluster.cpu()).enumerate() {
         let each = (after - before) / CHANGES as u32;
         println!("... processor time of node {}: {each:.1?} for each change", n + 1);
@@ -243,8 +243,8 @@ fn acts(node: SocketAddr, n: usize, to: &str) {
     let mut client = HttpClient::connect(node);
     loop {
         client.send(format!("GET / HTTP/1.1\r\nHost: h{n}.test\r\n\r\n"));
-        let answer = client.answer();
-        if answer.field("location").is_some_and(|location| location.contains(to)) {
+        let response = client.response();
+        if response.field("location").is_some_and(|location| location.contains(to)) {
             return;
         }
         std::thread::sleep(Duration::from_millis(2));
@@ -272,7 +272,7 @@ fn failover() {
         cluster.nodes[leader] = cluster.start(leader, &[]);
         cluster.settle();
     }
-    println!("leader killed, until the next acknowledged change: {}", shown(&mut times));
+    println!("leader killed, until the next acknowledged change: {}", displayed(&mut times));
 }
 
 /// Measures the CPU usage of idle nodes.
@@ -292,11 +292,11 @@ fn idle() {
 /// Measures commits of 256-byte entries from [`WRITERS`] writers to three disks. Also measures etcd
 /// if it is in `PATH`.
 fn commits() {
-    let (machines, folder) = (Machines::new(NODES), Folder::new());
+    let (machines, dir) = (Machines::new(NODES), Folder::new());
     let identities = identities(NODES as u64).expect("keys");
     let program = std::env::current_exe().expect("this program");
     let members = identities.iter().enumerate().map(|(n, identity)| {
-        let data = folder.path(&format!("log{n}"));
+        let data = dir.path(&format!("log{n}"));
         let mut command = Command::new(&program);
         command.arg(LOG_MEMBER).arg(data).arg(identity).arg(format!("{}:7900", address(n)));
         command.args((0..NODES).map(|n| format!("{}:7900", address(n))).filter(|_| n == 0));
@@ -323,13 +323,13 @@ fn commits() {
         println!("... etcd is not in PATH, so there is no comparison");
         return;
     };
-    let etcd = Etcd::start(&machines, &folder, NODES);
+    let etcd = Etcd::start(&machines, &dir, NODES);
     let leader = etcd.leader(&machines);
     let mut times = etcd::write(&machines, leader, (WRITERS, BYTES), COMMITS);
     let its = times.len() as f64 / COMMITS.as_secs_f64();
     println!(
         "... etcd {version}: {its:.0} a second, {}; ratio {:.1}",
-        shown(&mut times),
+        displayed(&mut times),
         own / its
     );
 }
@@ -341,16 +341,16 @@ const COMMITS: Duration = Duration::from_secs(20);
 /// Runs a log member for [`commits`] until stdin closes. `args` holds its directory, identity and
 /// address and, for the first member, the addresses of all members.
 fn log_member(args: &[String]) {
-    let [folder, identity, listen, all @ ..] = args else { panic!("expected three words") };
+    let [dir, identity, listen, all @ ..] = args else { panic!("expected three words") };
     let listen = listen.parse().expect("an address");
-    let member = LogMember::start(folder.as_ref(), identity, listen).expect("a member");
+    let member = LogMember::start(dir.as_ref(), identity, listen).expect("a member");
     if !all.is_empty() {
         member.found(all).expect("a log");
         let mut times = member.write(WRITERS, BYTES, COMMITS).expect("written");
         let each_second = times.len() as f64 / COMMITS.as_secs_f64();
         println!(
             "{each_second} entries of 256 bytes from {WRITERS} writers: {each_second:.0} a second, {}",
-            shown(&mut times)
+            displayed(&mut times)
         );
     } else {
         println!("ready");

@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use support::http_client::HttpClient;
-use support::http_server::{Asked, Line, Upstream};
+use support::http_server::{Line, ScriptRequest, Upstream};
 use support::kubernetes::{ApiServer, Process, endpoint_slice};
 use support::machines::{self, Machines};
 use support::{eventually, quantile};
@@ -47,8 +47,8 @@ fn main() {
 
 fn measure(sizes: &Sizes) {
     let api = ApiServer::start();
-    let _backends =
-        BACKEND_PORTS.map(|port| Upstream::with(SocketAddr::from(([0, 0, 0, 0], port)), tell_port));
+    let _backends = BACKEND_PORTS
+        .map(|port| Upstream::with(SocketAddr::from(([0, 0, 0, 0], port)), respond_with_port));
     api.install_gateway_api(&["GatewayClass", "Gateway", "HTTPRoute"]);
     api.install_chart("corelane", &[]);
     create_objects(&api, sizes);
@@ -80,7 +80,7 @@ fn measure(sizes: &Sizes) {
         let written = start.elapsed();
         loop {
             client.send(format!("GET / HTTP/1.1\r\nHost: {}.test\r\n\r\n", name(0)));
-            if client.answer().text() == port.to_string() {
+            if client.response().text() == port.to_string() {
                 return (start.elapsed(), written);
             }
             assert!(start.elapsed() < LIMIT, "traffic does not follow");
@@ -102,7 +102,7 @@ fn measure(sizes: &Sizes) {
     );
 }
 
-fn tell_port(line: &mut Line, _: &Asked) -> io::Result<bool> {
+fn respond_with_port(line: &mut Line, _: &ScriptRequest) -> io::Result<bool> {
     let port = line.stream.local_addr()?.port();
     line.write(format!("HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\n{port}")).map(|()| true)
 }

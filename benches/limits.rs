@@ -22,9 +22,9 @@ fn main() {
     support::run_benchmarks(env!("CARGO_BIN_EXE_corelane"), &PARTS);
 }
 
-fn start_cluster(size: usize, folder: &Folder) -> Vec<Node> {
+fn start_cluster(size: usize, dir: &Folder) -> Vec<Node> {
     let options = |n: usize| {
-        let data = folder.path(&n.to_string()).display().to_string();
+        let data = dir.path(&n.to_string()).display().to_string();
         Options::default().arg("--peer").arg("127.0.0.1:0").arg("--data-dir").arg(data)
     };
     let mut nodes = vec![Node::start_with(options(0))];
@@ -55,8 +55,8 @@ fn accuracy() {
     const BATCH: usize = 5;
     const INTERVAL: Duration = Duration::from_millis(5);
     const BATCHES: u32 = 3_000;
-    let (folder, backend) = (Folder::new(), Upstream::start());
-    let nodes = start_cluster(10, &folder);
+    let (dir, backend) = (Folder::new(), Upstream::start());
+    let nodes = start_cluster(10, &dir);
     for consistency in ["strict", "eventual"] {
         let scope = format!("scope: cluster, consistency: {consistency}");
         set_limit(&nodes, &backend, &format!("rate: {RATE}, burst: {BURST}, {scope}"));
@@ -88,8 +88,8 @@ fn accuracy() {
 
 /// Measures the CPU time of three nodes per proxied request that one of them admits.
 fn hot_key() {
-    let (folder, backend) = (Folder::new(), Upstream::start());
-    let nodes = start_cluster(3, &folder);
+    let (dir, backend) = (Folder::new(), Upstream::start());
+    let nodes = start_cluster(3, &dir);
     let measure = |scope| {
         set_limit(&nodes, &backend, &format!("rate: 1000000, burst: 1000000, scope: {scope}"));
         let read = || {
@@ -116,8 +116,8 @@ fn hot_key() {
 
 /// Latency of decisions on keys that are used once, about 1,000 times a second.
 fn cold_keys() {
-    let (folder, backend) = (Folder::new(), Upstream::start());
-    let nodes = start_cluster(3, &folder);
+    let (dir, backend) = (Folder::new(), Upstream::start());
+    let nodes = start_cluster(3, &dir);
     for scope in ["node", "cluster", "node", "cluster"] {
         set_limit(&nodes, &backend, &format!("rate: 10, scope: {scope}"));
         let mut client = nodes[0].client();

@@ -18,7 +18,7 @@ use support::http_client::HttpClient;
 use support::http_node::{Folder, allow_files};
 use support::http_server::Upstream;
 use support::sidecar::{LIMIT, Sidecar, service_token};
-use support::{Node, Options, eventually, quantile, tell};
+use support::{Node, Options, eventually, notify, quantile};
 
 const RATE: u32 = 2_000;
 const ROUNDS: u32 = 5;
@@ -33,9 +33,9 @@ fn main() {
     );
 }
 
-fn node(folder: &Folder, name: &str, flags: &[&str]) -> Node {
+fn node(dir: &Folder, name: &str, flags: &[&str]) -> Node {
     let mut options =
-        Options::default().arg("--data-dir").arg(folder.path(name).display().to_string());
+        Options::default().arg("--data-dir").arg(dir.path(name).display().to_string());
     options.args.extend(["--peer", "127.0.0.1:0"].iter().chain(flags).map(ToString::to_string));
     Node::start_with(options)
 }
@@ -77,9 +77,9 @@ struct Path {
 impl Path {
     fn new(name: &'static str, address: SocketAddr, pids: Vec<u32>) -> Self {
         eventually(name, LIMIT, || {
-            let answer =
+            let response =
                 HttpClient::try_connect(address).and_then(|mut it| it.try_get("/bytes/100"));
-            answer.is_ok_and(|answer| answer.status == 200)
+            response.is_ok_and(|response| response.status == 200)
         });
         Self { name, address, pids, times: Vec::new(), cpu: Duration::ZERO }
     }
@@ -104,11 +104,11 @@ impl Path {
 }
 
 fn proxy() {
-    let (folder, backend) = (Folder::new(), Upstream::start());
-    let node = node(&folder, "node", &[]);
+    let (dir, backend) = (Folder::new(), Upstream::start());
+    let node = node(&dir, "node", &[]);
     let api = Sidecar::start(&node, "api", &format!("--port 80:{}/http", backend.addr.port()));
     let web = Sidecar::start(&node, "web", "--upstream 0=api");
-    let envoys = envoy::Pair::start(&node, &folder, backend.addr);
+    let envoys = envoy::Pair::start(&node, &dir, backend.addr);
     let mut paths = [
         Path::new("direct", backend.addr, Vec::new()),
         Path::new("two sidecars", web.upstream("api"), vec![web.pid(), api.pid()]),
@@ -118,11 +118,11 @@ fn proxy() {
         paths.iter_mut().for_each(Path::measure);
     }
     let direct = [0.5, 0.99].map(|share| quantile(&mut paths[0].times, share));
-    tell(&format!("direct at {RATE} requests/s: p50 {:.0?}, p99 {:.0?}", direct[0], direct[1]));
+    notify(&format!("direct at {RATE} requests/s: p50 {:.0?}, p99 {:.0?}", direct[0], direct[1]));
     for path in &mut paths[1..] {
         let [p50, p99] = [0.5, 0.99].map(|share| quantile(&mut path.times, share));
         let memory = path.pids.iter().map(|pid| private_memory(*pid)).fold(0.0, f64::max);
-        tell(&format!(
+        notify(&format!(
             "{} add p50 {:.0?}, p99 {:.0?}; CPU {:.1?} a request; private memory of one {memory:.1} MB",
             path.name,
             p50.saturating_sub(direct[0]),
@@ -135,10 +135,10 @@ fn proxy() {
 fn members() {
     let count = std::env::var("CORELANE_MEMBERS").map_or(5_000, |it| it.parse().expect("a number"));
     allow_files((2 * count as u64 + 1_000).max(20_000));
-    let folder = Folder::new();
-    let first = node(&folder, "a", &[]);
+    let dir = Folder::new();
+    let first = node(&dir, "a", &[]);
     let join = must(first.admin, &["cluster", "token", "-q"]);
-    let [second, third] = ["b", "c"].map(|name| node(&folder, name, &["--join", join.trim()]));
+    let [second, third] = ["b", "c"].map(|name| node(&dir, name, &["--join", join.trim()]));
     let nodes = [first, second, third];
     eventually("three nodes vote", LIMIT, || {
         roles(&nodes[0]).iter().filter(|it| *it == "voter").count() == 2
@@ -161,7 +161,7 @@ fn members() {
     eventually("all are registered", 4 * LIMIT, || counts.registered.load(Relaxed) == count);
     let (took, failures) = (began.elapsed(), counts.failures.load(Relaxed));
     let outcome = if leader(&nodes[0]) == before { "stayed" } else { "changed" };
-    tell(&format!(
+    notify(&format!(
         "{count} members start at once: registered in {took:.1?}, {failures} retries; the leader {outcome}"
     ));
 
@@ -171,7 +171,7 @@ fn members() {
     std::thread::sleep(Duration::from_secs(15));
     let share = (cpu_time(&pids) - cpu).as_secs_f64() / began.elapsed().as_secs_f64();
     let memory = pids.map(private_memory);
-    tell(&format!(
+    notify(&format!(
         "idle: the three nodes take {:.1} % of a core, and {memory:.0?} MB",
         100.0 * share
     ));
@@ -186,14 +186,14 @@ fn members() {
     };
     let mut times: Vec<_> = (2..12).map(reach).collect();
     let [median, max] = [0.5, 1.0].map(|share| quantile(&mut times, share));
-    tell(&format!("from `apply` to the last member: median {median:.0?}, at most {max:.0?}"));
+    notify(&format!("from `apply` to the last member: median {median:.0?}, at most {max:.0?}"));
 
     // The members of a killed node all connect to the other nodes at once.
     let before = leader(&nodes[0]);
     nodes[2].signal(Signal::KILL);
     let took = reach(12);
     let outcome = if leader(&nodes[0]) == before { "stayed" } else { "changed" };
-    tell(&format!(
+    notify(&format!(
         "a node killed: the next change reaches all in {took:.1?}; the leader {outcome}"
     ));
 }

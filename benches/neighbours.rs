@@ -34,12 +34,12 @@ fn main() {
         "driver", "others' p99 and longest", "before", "meanwhile"
     );
     for driver in DRIVERS {
-        who_never_reads(driver);
+        client_never_reads(driver);
         long_commands(driver);
-        a_huge_value_goes(driver);
-        a_shard_stands_still(driver);
-        slow_sides_of_the_proxy(driver);
-        a_log_that_nobody_reads(driver);
+        delete_huge_value(driver);
+        stalled_shard(driver);
+        slow_proxy_peers(driver);
+        blocked_access_log(driver);
     }
 }
 
@@ -55,11 +55,11 @@ fn compare<T>(
     let going_on = begin();
     let meanwhile = others();
     drop(going_on);
-    let shown = |mut times: Vec<Duration>| {
+    let displayed = |mut times: Vec<Duration>| {
         let (p99, longest) = (quantile(&mut times, 0.99), quantile(&mut times, 1.0));
         format!("{} {}", p99.as_micros(), longest.as_micros())
     };
-    println!("{driver:6} {what:44} {:>12} {:>12} us", shown(before), shown(meanwhile));
+    println!("{driver:6} {what:44} {:>12} {:>12} us", displayed(before), displayed(meanwhile));
 }
 
 /// Returns the round-trip times of PINGs sent about 1,000 times per second.
@@ -80,7 +80,7 @@ fn send_and_never_read(node: &Node, requests: Vec<u8>) -> Client {
     client
 }
 
-fn who_never_reads(driver: &str) {
+fn client_never_reads(driver: &str) {
     let node = Node::start(driver);
     let value = "v".repeat(1 << 20);
     assert_eq!(node.client().command(&["SET", "large", &value]), Value::ok());
@@ -122,7 +122,7 @@ fn long_commands(driver: &str) {
     }
 }
 
-fn a_huge_value_goes(driver: &str) {
+fn delete_huge_value(driver: &str) {
     let node = Node::start(driver);
     let mut client = node.client();
     assert_eq!(client.call("SETRANGE huge 536870911 x").int(), 512 << 20);
@@ -138,7 +138,7 @@ fn a_huge_value_goes(driver: &str) {
 }
 
 /// Measures a client of shard 0 while shard 1 is stalled and flooded.
-fn a_shard_stands_still(driver: &str) {
+fn stalled_shard(driver: &str) {
     let node = Node::start_with(Options::driver(driver).arg("--shards").arg("2"));
     let partition = Partition::new(2).expect("two shards");
     let mut keys = (0..).map(|n| format!("key{n}"));
@@ -160,7 +160,7 @@ fn gets(addr: SocketAddr) -> Vec<Duration> {
     http_load::times(addr, 20, "/bytes/1000", DURATION)
 }
 
-fn slow_sides_of_the_proxy(driver: &str) {
+fn slow_proxy_peers(driver: &str) {
     let upstream = Upstream::start();
     let node = proxy(driver, &[upstream.addr]);
     for (what, path, reads) in [
@@ -199,22 +199,22 @@ fn read_slowly(web: &HttpClient) {
 }
 
 /// Compares a proxy without an access log to one that logs to a pipe that is never read.
-fn a_log_that_nobody_reads(driver: &str) {
-    let (upstream, folder) = (Upstream::start(), Folder::new());
-    let pipe = folder.path("pipe");
+fn blocked_access_log(driver: &str) {
+    let (upstream, dir) = (Upstream::start(), Folder::new());
+    let pipe = dir.path("pipe");
     tools::must(Command::new("mkfifo").arg(&pipe), Duration::from_secs(5));
     let both = std::fs::OpenOptions::new().read(true).write(true).open(&pipe);
     let _reader = both.expect("a reader that never reads");
     let plain = proxy(driver, &[upstream.addr]);
     let options = Options::driver(driver).arg("--access-log").arg(pipe.display().to_string());
     let logging = Node::start_with(flags(options, &[upstream.addr]));
-    let asked = std::cell::Cell::new(plain.http[0]);
+    let requested = std::cell::Cell::new(plain.http[0]);
     compare(
         driver,
         "the access log is stuck",
-        || gets(asked.get()),
+        || gets(requested.get()),
         || {
-            asked.set(logging.http[0]);
+            requested.set(logging.http[0]);
             let load = http_load::Load::start(logging.http[0], 4, &["/bytes/100"], Duration::ZERO);
             load.wait_for(5_000);
             load.stop()

@@ -46,9 +46,9 @@ struct Cluster {
 
 impl Cluster {
     fn start(durability: &str) -> Self {
-        let (folder, mut nodes, mut all) = (Folder::new(), Vec::<Node>::new(), Vec::new());
+        let (dir, mut nodes, mut all) = (Folder::new(), Vec::<Node>::new(), Vec::new());
         for name in ["a", "b", "c"] {
-            let data = folder.path(name).display().to_string();
+            let data = dir.path(name).display().to_string();
             let flags = ["--data-dir", &data, "--durability", durability, "--peer", "127.0.0.1:0"];
             let mut options = flags.iter().fold(Options::default(), |all, flag| all.arg(*flag));
             if let Some(first) = nodes.first() {
@@ -59,7 +59,7 @@ impl Cluster {
             nodes.push(Node::start_with(options.clone()));
             all.push(options);
         }
-        Self { nodes, options: all, _folder: folder }
+        Self { nodes, options: all, _folder: dir }
     }
 
     fn replicate(&self, replicas: u64, acknowledge: &str) {
@@ -147,8 +147,8 @@ fn cpu_per_set(server: SocketAddr) -> f64 {
 
 /// Compares the primary's CPU time with Valkey's, with one replica and no persistence.
 fn cpu() {
-    let folder = Folder::new();
-    let flags = ["--dir", &folder.0.display().to_string(), "--repl-diskless-sync-delay", "0"]
+    let dir = Folder::new();
+    let flags = ["--dir", &dir.0.display().to_string(), "--repl-diskless-sync-delay", "0"]
         .map(str::to_owned);
     let [theirs, replica] =
         [(); 2].map(|()| Peer::start_with(Kind::Valkey, &flags.each_ref().map(String::as_str)));

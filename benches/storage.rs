@@ -36,55 +36,55 @@ fn main() {
     PARTS.iter().filter(|(name, _)| is_chosen(name)).for_each(|(_, part)| part());
 }
 
-fn node(folder: &Folder, durability: &str) -> Node {
-    let data = folder.path("data").display().to_string();
+fn node(dir: &Folder, durability: &str) -> Node {
+    let data = dir.path("data").display().to_string();
     let flags = ["--data-dir", &data, "--durability", durability];
     Node::start_with(flags.iter().fold(Options::default(), |options, flag| options.arg(*flag)))
 }
 
 /// Returns the SET rate that redis-benchmark measures for `server`.
-fn sets_a_second(server: SocketAddr, clients: usize, pipeline: usize, requests: usize) -> f64 {
+fn sets_per_second(server: SocketAddr, clients: usize, pipeline: usize, requests: usize) -> f64 {
     let mut load = Command::new("redis-benchmark");
     load.args(["-h", &server.ip().to_string(), "-p", &server.port().to_string()]);
     load.args(["-t", "set", "-r", "100000", "-d", "64", "--csv", "-c", &clients.to_string()]);
     load.args(["-P", &pipeline.to_string(), "-n", &requests.to_string()]);
-    let said = tools::must(&mut load, SOON);
-    let line = said.lines().find(|line| line.starts_with("\"SET\"")).expect("a line for SET");
+    let message = tools::must(&mut load, SOON);
+    let line = message.lines().find(|line| line.starts_with("\"SET\"")).expect("a line for SET");
     let rate = line.split(',').nth(1).expect("a rate").trim_matches('"');
     rate.parse().expect("a number")
 }
 
 /// Formats the median and range of `ratios`.
-fn shown(mut ratios: Vec<f64>) -> String {
+fn displayed(mut ratios: Vec<f64>) -> String {
     ratios.sort_by(f64::total_cmp);
-    let (least, most) = (ratios[0], ratios[ratios.len() - 1]);
-    format!("{:.2} ({least:.2} to {most:.2})", ratios[ratios.len() / 2])
+    let (least, max) = (ratios[0], ratios[ratios.len() - 1]);
+    format!("{:.2} ({least:.2} to {max:.2})", ratios[ratios.len() / 2])
 }
 
 /// Compares the SET rate with Valkey's when each write is synced before its reply.
 fn always() {
-    let folder = Folder::new();
-    let theirs = folder.path("valkey").display().to_string();
+    let dir = Folder::new();
+    let theirs = dir.path("valkey").display().to_string();
     std::fs::create_dir(&theirs).expect("a folder for the peer");
-    let node = node(&folder, "always");
+    let node = node(&dir, "always");
     let flags = ["--dir", &theirs, "--appendonly", "yes", "--appendfsync", "always"];
     let peer = Peer::start_with(Kind::Valkey, &flags);
     let round = |_| {
-        let [ours, theirs] = [node.resp, peer.addr].map(|it| sets_a_second(it, 64, 1, 200_000));
+        let [ours, theirs] = [node.resp, peer.addr].map(|it| sets_per_second(it, 64, 1, 200_000));
         println!("always: {ours:.0} SETs a second, {} {theirs:.0}", peer.version);
         ours / theirs
     };
-    println!("always: {} times the peer's rate", shown((0..ROUNDS).map(round).collect()));
+    println!("always: {} times the peer's rate", displayed((0..ROUNDS).map(round).collect()));
 }
 
 /// Compares the CPU time per SET under `everysec` durability with that under `none`.
 fn everysec() {
-    let folders = [Folder::new(), Folder::new()];
-    let nodes = [node(&folders[0], "everysec"), node(&folders[1], "none")];
+    let dirs = [Folder::new(), Folder::new()];
+    let nodes = [node(&dirs[0], "everysec"), node(&dirs[1], "none")];
     let cost = |node: &Node| {
         const REQUESTS: usize = 4_000_000;
         let before = node.cpu_time();
-        sets_a_second(node.resp, 50, 32, REQUESTS);
+        sets_per_second(node.resp, 50, 32, REQUESTS);
         (node.cpu_time() - before).as_secs_f64() / REQUESTS as f64
     };
     let round = |_| {
@@ -92,7 +92,7 @@ fn everysec() {
         println!("everysec: {with:.3} us of processor time a SET, none: {without:.3} us");
         with / without
     };
-    println!("everysec: {} times the cost of none", shown((0..ROUNDS).map(round).collect()));
+    println!("everysec: {} times the cost of none", displayed((0..ROUNDS).map(round).collect()));
 }
 
 fn fill(node: &Node) {
@@ -123,14 +123,14 @@ fn write_until(mut client: Client, ended: &AtomicBool) {
 
 /// Measures a snapshot's pauses and extra memory while clients write.
 fn snapshot() {
-    let folder = Folder::new();
-    let mut before = node(&folder, "everysec");
+    let dir = Folder::new();
+    let mut before = node(&dir, "everysec");
     fill(&before);
     stored(&before);
     before.signal(Signal::TERM);
     before.wait(SOON);
     // Restart first, so that allocating the snapshot buffers counts as extra memory.
-    let (node, ended) = (node(&folder, "everysec"), AtomicBool::new(false));
+    let (node, ended) = (node(&dir, "everysec"), AtomicBool::new(false));
     loaded(&node);
     std::thread::scope(|scope| {
         for _ in 0..4 {
@@ -138,12 +138,12 @@ fn snapshot() {
         }
         std::thread::sleep(Duration::from_secs(2));
         for round in 1..=ROUNDS {
-            let (resident, mut most) = (node.resident_bytes(), 0);
+            let (resident, mut max) = (node.resident_bytes(), 0);
             node.client().call("BGSAVE");
             while node.info("rdb_bgsave_in_progress") != "0" {
-                most = most.max(node.resident_bytes());
+                max = max.max(node.resident_bytes());
             }
-            let extra = 100.0 * most.saturating_sub(resident) as f64 / resident as f64;
+            let extra = 100.0 * max.saturating_sub(resident) as f64 / resident as f64;
             let [step, turn] = ["corelane_snapshot_step_ns", "corelane_snapshot_turn_ns"]
                 .map(|name| node.metric(name) / 1e6);
             println!(
@@ -151,7 +151,7 @@ fn snapshot() {
                  {turn:.2} ms, {extra:.1} % more memory"
             );
         }
-        let (longest, long) = gaps_of_the_clock(Duration::from_secs(10));
+        let (longest, long) = cpu_clock_gaps(Duration::from_secs(10));
         println!(
             "a thread that only reads its clock of processor time, for 10 s of it beside the same \
              clients: longest gap {longest:.2} ms, {long} gaps over 1 ms"
@@ -162,12 +162,12 @@ fn snapshot() {
 
 /// Measures jumps in the thread's CPU clock, which in a VM keeps running while the host deschedules
 /// the vCPU. Returns the longest jump in milliseconds and the number of jumps over 1 ms.
-fn gaps_of_the_clock(lasts: Duration) -> (f64, usize) {
+fn cpu_clock_gaps(duration: Duration) -> (f64, usize) {
     let now = || {
         let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
         Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
     };
-    let (end, mut last) = (now() + lasts, now());
+    let (end, mut last) = (now() + duration, now());
     let (mut longest, mut long) = (Duration::ZERO, 0);
     while last < end {
         let next = now();
@@ -187,8 +187,8 @@ fn loaded(node: &Node) {
 
 /// Measures how long a killed node takes to serve its keys again.
 fn restart() {
-    let folder = Folder::new();
-    let first = node(&folder, "everysec");
+    let dir = Folder::new();
+    let first = node(&dir, "everysec");
     fill(&first);
     stored(&first);
     // Wait until the last second of writes is synced.
@@ -196,7 +196,7 @@ fn restart() {
     drop(first);
     for source in ["a snapshot and the journal after it", "a snapshot"] {
         let start = Instant::now();
-        let node = node(&folder, "everysec");
+        let node = node(&dir, "everysec");
         loaded(&node);
         println!("restart: {KEYS} keys from {source} in {:.2?}", start.elapsed());
         node.client().call("SAVE");

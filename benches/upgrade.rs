@@ -68,8 +68,8 @@ fn p99(samples: &[Sample], counts: impl Fn(&Instant) -> bool) -> Duration {
 }
 
 fn measure(driver: &str) {
-    let (installation, folder, backend) = (Installation::new(), Folder::new(), Upstream::start());
-    let options = Options::driver(driver).arg("--data-dir").arg(folder.0.display().to_string());
+    let (installation, dir, backend) = (Installation::new(), Folder::new(), Upstream::start());
+    let options = Options::driver(driver).arg("--data-dir").arg(dir.0.display().to_string());
     let node = Node::start_with(installation.options(flags(options, &[backend.addr])));
     let mut client = node.client();
     for first in (0..KEYS).step_by(1_000) {
@@ -96,7 +96,7 @@ fn measure(driver: &str) {
     for (name, mut ratios) in [("whole run", whole_ratios), ("during the command", command_ratios)]
     {
         ratios.sort_by(f64::total_cmp);
-        let (least, median, most) = (ratios[0], ratios[ROUNDS / 2], ratios[ROUNDS - 1]);
-        println!("  {name}: p99 is {median:.2} times normal ({least:.2} to {most:.2})");
+        let (least, median, max) = (ratios[0], ratios[ROUNDS / 2], ratios[ROUNDS - 1]);
+        println!("  {name}: p99 is {median:.2} times normal ({least:.2} to {max:.2})");
     }
 }

@@ -48,12 +48,12 @@ fn documented_limits_match_the_code() {
     let settings = Settings::default();
     let mib = |bytes: u64| format!("{} MiB", bytes >> 20);
     let count = |number: usize| counts::grouped(number);
-    for (row, figure) in [
+    for (row, metric) in [
         ("clients (`maxclients`)", count(settings.maxclients as usize)),
         ("an argument (`proto-max-bulk-len`)", mib(settings.proto_max_bulk_len.into())),
         ("unread replies", mib(settings.output_limit.soft)),
         ("buckets that are not full", count(limit::DEFAULT_BUCKETS as usize)),
-        ("name of a limit", format!("{} bytes", limit::LONGEST_NAME)),
+        ("name of a limit", format!("{} bytes", limit::MAX_BUCKET_NAME_BYTES)),
         ("matches, each", count(MAX_CANDIDATES)),
         ("path of a route", format!("{} bytes, {MAX_SEGMENTS} segments", count(MAX_PATH))),
         ("rows of `/routes`", count(MAX_ROUTES)),
@@ -61,7 +61,7 @@ fn documented_limits_match_the_code() {
     ] {
         let found = page.lines().find(|line| line.starts_with(&format!("| {row}")));
         let found = found.unwrap_or_else(|| panic!("no row {row}"));
-        assert!(found.contains(&figure), "{figure}: {found}");
+        assert!(found.contains(&metric), "{metric}: {found}");
     }
 }
 
@@ -221,8 +221,13 @@ fn errors() -> String {
         ProxyError::all().partition(|error| matches!(error, ProxyError::Malformed(_)));
     for error in own {
         let (status, name) = (error.status(), error.label());
-        let shown = if status == 0 { "none".into() } else { status.to_string() };
-        line!(page, "| {shown} | `{name}` | {} | {} |", cell(error.detail()), remedy(name, status));
+        let displayed = if status == 0 { "none".into() } else { status.to_string() };
+        line!(
+            page,
+            "| {displayed} | `{name}` | {} | {} |",
+            cell(error.detail()),
+            remedy(name, status)
+        );
     }
     line!(
         page,

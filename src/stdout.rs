@@ -34,7 +34,7 @@ impl Write for Stdout {
 }
 
 /// Writes to standard output. A broken pipe is not an error.
-pub(crate) fn say(text: &str) -> Result<(), String> {
+pub(crate) fn print_text(text: &str) -> Result<(), String> {
     match io::stdout().lock().write_all(text.as_bytes()) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error.to_string()),
         _ => Ok(()),

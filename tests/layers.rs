@@ -176,9 +176,9 @@ fn sans_io_crates_read_no_clock_and_open_nothing() {
         "std::fs",
         "thread_rng",
     ];
-    for (_, folder) in SANS_IO {
-        let files = product_code(&support::root().join(folder));
-        assert!(files.len() > 5, "{folder} has the files");
+    for (_, dir) in SANS_IO {
+        let files = product_code(&support::root().join(dir));
+        assert!(files.len() > 5, "{dir} has the files");
         for (path, code) in files {
             for word in NEVER {
                 assert!(!code.contains(word), "{}: {word}", path.display());
@@ -223,9 +223,9 @@ fn modules_import_only_lower_layers() {
 }
 
 /// The Rust files below a folder, without their tests and comment lines.
-fn product_code(folder: &Path) -> Vec<(PathBuf, String)> {
+fn product_code(dir: &Path) -> Vec<(PathBuf, String)> {
     let mut files = Vec::new();
-    for entry in std::fs::read_dir(folder).expect("list") {
+    for entry in std::fs::read_dir(dir).expect("list") {
         let path = entry.expect("an entry").path();
         if path.file_stem().is_some_and(|name| name == "tests") {
             continue;

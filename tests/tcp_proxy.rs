@@ -70,8 +70,8 @@ fn a_real_client_and_its_server(driver: &str) {
         }
     }
     let port = at.port().to_string();
-    let told = Command::new("redis-cli").args(["-p", &port, "GET", "key:0"]).output();
-    assert_eq!(told.expect("redis-cli").stdout.len(), 3 * MIB + 1);
+    let reported = Command::new("redis-cli").args(["-p", &port, "GET", "key:0"]).output();
+    assert_eq!(reported.expect("redis-cli").stdout.len(), 3 * MIB + 1);
     let load = ["-p", &port, "-t", "get,set", "-n", "20000", "-P", "16", "-c", "20", "-q"];
     let load = Command::new("redis-benchmark").args(load).output().expect("redis-benchmark");
     assert!(load.status.success(), "{}", String::from_utf8_lossy(&load.stderr));
@@ -99,10 +99,10 @@ fn a_side_that_has_ended_still_gets_its_answer(driver: &str) {
         let sent: Vec<u8> = (0..len).map(|n| (n * 31 % 251) as u8).collect();
         stream.write_all(&sent).expect("send");
         stream.shutdown(Shutdown::Write).expect("that was all");
-        let mut heard = Vec::new();
-        stream.read_to_end(&mut heard).expect("the answer");
-        heard.reverse();
-        assert!(heard == sent, "{len} bytes came back as {}", heard.len());
+        let mut last_contact = Vec::new();
+        stream.read_to_end(&mut last_contact).expect("the answer");
+        last_contact.reverse();
+        assert!(last_contact == sent, "{len} bytes came back as {}", last_contact.len());
     }
 }
 
@@ -134,16 +134,16 @@ fn a_slow_client_stops_its_server(driver: &str) {
 fn a_reset_is_passed_on(driver: &str) {
     let server = Server::start(|mut stream| {
         stream.write_all(b"last words").expect("send");
-        let mut asked = [0; 1];
-        stream.read_exact(&mut asked).expect("a byte of two");
+        let mut requested = [0; 1];
+        stream.read_exact(&mut requested).expect("a byte of two");
         // Closing over the other one is a reset.
         std::thread::sleep(Duration::from_millis(50));
     });
     let (node, at) = relay(driver, &[server.at]);
     let mut stream = connect(at);
-    let mut heard = [0; 10];
-    stream.read_exact(&mut heard).expect("what was sent before");
-    assert_eq!(&heard, b"last words");
+    let mut last_contact = [0; 10];
+    stream.read_exact(&mut last_contact).expect("what was sent before");
+    assert_eq!(&last_contact, b"last words");
     stream.write_all(b"ab").expect("send");
     assert!(is_reset(stream), "the client learns that it was no end in order");
     let by_server = ["cause=\"upstream_reset\""];
@@ -163,9 +163,9 @@ fn an_early_answer_arrives(driver: &str) {
         let mut stream = connect(at);
         let mut sending = stream.try_clone().expect("another handle");
         let sent = std::thread::spawn(move || sending.write_all(&vec![b'.'; 4 * MIB]));
-        let mut heard = [0; 7];
-        stream.read_exact(&mut heard).expect("the answer");
-        assert_eq!(&heard, b"no more");
+        let mut last_contact = [0; 7];
+        stream.read_exact(&mut last_contact).expect("the answer");
+        assert_eq!(&last_contact, b"no more");
         drop(stream);
         // Whether all found room on its way or not, it ends.
         let _ = sent.join().expect("it ends");
@@ -217,17 +217,17 @@ fn documents(port: u16, protocol: &str, server: SocketAddr) -> String {
 fn sighup_changes_where_connections_go(driver: &str) {
     let (first, second, web) =
         (Peer::start(Kind::Redis), Peer::start(Kind::Redis), Upstream::start());
-    let (folder, at) = (Folder::new(), free_address());
-    let file = folder.write("data.yaml", &documents(at.port(), "TCP", first.addr));
+    let (dir, at) = (Folder::new(), free_address());
+    let file = dir.write("data.yaml", &documents(at.port(), "TCP", first.addr));
     let node = Node::start_with(configured(Options::driver(driver), &file));
     let port = |client: &mut Client| format!("{:?}", client.call("CONFIG GET port"));
     let mut old = Client::connect(at);
     let of_first = port(&mut old);
-    folder.write("data.yaml", &documents(at.port(), "TCP", second.addr));
+    dir.write("data.yaml", &documents(at.port(), "TCP", second.addr));
     assert!(reload(&node), "{}", node.output());
     assert_eq!(port(&mut old), of_first, "it stays where it is");
     assert_ne!(port(&mut Client::connect(at)), of_first);
-    folder.write("data.yaml", &documents(at.port(), "HTTP", web.addr));
+    dir.write("data.yaml", &documents(at.port(), "HTTP", web.addr));
     assert!(reload(&node), "{}", node.output());
     assert!(node.output().contains(&format!("http listening on http://{at}")), "{}", node.output());
     eventually("requests are answered there", TIMEOUT, || {
@@ -238,8 +238,8 @@ fn sighup_changes_where_connections_go(driver: &str) {
 
 /// Requests keep the HTTP port beside a TCP route, and both have their lines in the access log.
 fn both_proxies_have_their_lines(driver: &str) {
-    let (redis, web, folder) = (Peer::start(Kind::Redis), Upstream::start(), Folder::new());
-    let (at, log) = (free_address(), folder.path("access.log"));
+    let (redis, web, dir) = (Peer::start(Kind::Redis), Upstream::start(), Folder::new());
+    let (at, log) = (free_address(), dir.path("access.log"));
     let options = Options::driver(driver).arg("--access-log").arg(log.display().to_string());
     let options = options.arg("--proxy").arg(format!(":{}=tcp://{}", at.port(), redis.addr));
     let node = Node::start_with(options.arg("--proxy").arg(format!("http://{}", web.addr)));
@@ -253,11 +253,11 @@ fn both_proxies_have_their_lines(driver: &str) {
     let lines = lines();
     let line = lines.iter().find(|line| line["protocol"] == "tcp").expect("one of the connection");
     let names = ["port", "route", "bytes_in", "bytes_out", "tries", "endpoint", "cause"];
-    let shown: Vec<String> = names.iter().map(|name| line[name].to_string()).collect();
+    let displayed: Vec<String> = names.iter().map(|name| line[name].to_string()).collect();
     let (port, endpoint) = (at.port().to_string(), format!("\"{}\"", redis.addr));
     // *1 $4 PING is 14 bytes, +PONG is 7.
     let expected = [&*port, "\"default/proxy-1\"", "14", "7", "1", &endpoint, "\"-\""];
-    assert_eq!(shown, expected, "{line}");
+    assert_eq!(displayed, expected, "{line}");
 }
 
 /// A connection that is in use has the time that a node gives when it ends.

@@ -27,7 +27,7 @@ pub(crate) enum Spread {
 pub(crate) struct Step {
     /// Requests a second.
     pub(crate) rate: u32,
-    pub(crate) lasts: Nanos,
+    pub(crate) duration: Nanos,
 }
 
 /// The arrival schedule of an open-loop run.
@@ -41,7 +41,7 @@ pub(crate) struct Arrivals {
 impl Arrivals {
     /// Total duration of all steps.
     pub(crate) fn span(&self) -> Nanos {
-        Nanos(self.steps.iter().map(|step| step.lasts.0).sum())
+        Nanos(self.steps.iter().map(|step| step.duration.0).sum())
     }
 
     /// Send times from the start of the run, ascending, below [`Self::span`].
@@ -76,7 +76,7 @@ impl Iterator for Times<'_> {
     fn next(&mut self) -> Option<Nanos> {
         loop {
             let step = self.plan.steps.get(self.step)?;
-            let (gap, end) = (1e9 / f64::from(step.rate), self.from + step.lasts.0 as f64);
+            let (gap, end) = (1e9 / f64::from(step.rate), self.from + step.duration.0 as f64);
             // Compare whole nanoseconds, or rounding could add one request before the end.
             if self.at.floor() < end {
                 let due = Nanos(self.at as u64);
@@ -109,18 +109,18 @@ fn exponential(rng: &mut fastrand::Rng) -> f64 {
 
 /// Parses `--steps`, such as `1k:5s,2k:5s`.
 pub(crate) fn steps(text: &str) -> Result<Vec<Step>, String> {
-    let wrong = |part: &str, why: String| format!("--steps '{part}': {why}");
+    let wrong = |part: &str, reason: String| format!("--steps '{part}': {reason}");
     text.split(',')
         .map(|part| {
-            let (rate, lasts) = part.split_once(':').ok_or_else(|| {
+            let (rate, duration) = part.split_once(':').ok_or_else(|| {
                 wrong(part, "expected RATE:TIME,..., such as 1k:10s,2k:10s".into())
             })?;
-            let rate = units::small_count(rate).map_err(|why| wrong(part, why))?;
-            let lasts = units::time("--steps", lasts)?;
-            if rate == 0 || lasts.0 == 0 {
+            let rate = units::small_count(rate).map_err(|reason| wrong(part, reason))?;
+            let duration = units::time("--steps", duration)?;
+            if rate == 0 || duration.0 == 0 {
                 return Err(wrong(part, "expected more than 0 of both".into()));
             }
-            Ok(Step { rate, lasts })
+            Ok(Step { rate, duration })
         })
         .collect()
 }
@@ -132,7 +132,7 @@ mod tests {
     fn plan(spread: Spread, steps: &[(u32, u64)], seed: u64) -> Arrivals {
         let steps = steps
             .iter()
-            .map(|&(rate, seconds)| Step { rate, lasts: Nanos(seconds * Nanos::SECOND.0) });
+            .map(|&(rate, seconds)| Step { rate, duration: Nanos(seconds * Nanos::SECOND.0) });
         Arrivals { spread, steps: steps.collect(), seed }
     }
 
@@ -181,7 +181,7 @@ mod tests {
 
     #[test]
     fn steps_are_read() {
-        let step = |rate, ms| Step { rate, lasts: Nanos(ms * Nanos::MILLISECOND.0) };
+        let step = |rate, ms| Step { rate, duration: Nanos(ms * Nanos::MILLISECOND.0) };
         assert_eq!(steps("1k:5s,50:200ms"), Ok(vec![step(1_000, 5_000), step(50, 200)]));
         for bad in ["", "1k", "0:5s", "5:0", "x:1s", "1:1s,"] {
             assert!(steps(bad).is_err(), "{bad}");

@@ -73,7 +73,7 @@ pub(crate) struct Windows {
     pub(crate) idle: Vec<Window>,
     pub(crate) disturbed: Vec<Window>,
     /// Latency of each disturbing command.
-    pub(crate) answers: Vec<Nanos>,
+    pub(crate) replies: Vec<Nanos>,
 }
 
 impl DisturbOptions {
@@ -100,9 +100,9 @@ impl DisturbOptions {
             return Err("--disturb: expected one --rate, and no --steps".into());
         };
         let window = plan.duration;
-        let most = MAX_REQUESTS * Nanos::SECOND.0 / u64::from(step.rate);
-        plan.duration = Nanos(MAX_DURATION.0.min(most));
-        step.lasts = plan.warmup.after(plan.duration);
+        let max = MAX_REQUESTS * Nanos::SECOND.0 / u64::from(step.rate);
+        plan.duration = Nanos(MAX_DURATION.0.min(max));
+        step.duration = plan.warmup.after(plan.duration);
         plan.timeout = plan.timeout.max(REPLY_TIMEOUT);
         Ok(Some(Disturb { command, times: self.disturb_times, prepare, window }))
     }
@@ -110,7 +110,7 @@ impl DisturbOptions {
 
 fn prepare(text: &str) -> Result<Prepare, String> {
     let parts: Vec<&str> = text.split(':').collect();
-    let made = match parts[..] {
+    let created = match parts[..] {
         ["keys", n] => n.parse().ok().map(|n| Prepare::Keys(n, None)),
         ["keys", n, bytes] => {
             let bytes = bytes.parse().ok().map(Sizes::of);
@@ -119,7 +119,7 @@ fn prepare(text: &str) -> Result<Prepare, String> {
         ["value", name, bytes] => bytes.parse().ok().map(|n| Prepare::Value(name.into(), n)),
         _ => None,
     };
-    made.ok_or_else(|| {
+    created.ok_or_else(|| {
         format!("--disturb-prepare '{text}': expected keys:N[:BYTES] or value:NAME:BYTES")
     })
 }
@@ -181,7 +181,7 @@ impl Disturb {
             };
             let sent = std::thread::scope(|scope| scope.spawn(send).join());
             let from = sent.map_err(|_| "the disturbing client has panicked")?.map_err(lost)?;
-            windows.answers.push(since_start().since(from));
+            windows.replies.push(since_start().since(from));
             std::thread::sleep(TAIL);
             windows.disturbed.push(Window { from, to: since_start() });
         }

@@ -11,7 +11,7 @@ use signal_hook::flag;
 use signal_hook::iterator::Signals;
 
 /// Signals within this time of the first count as one, because `timeout` sends two.
-const SAME_WISH: Duration = Duration::from_secs(1);
+const SIGNAL_DEBOUNCE: Duration = Duration::from_secs(1);
 
 /// Restores the default action of SIGPIPE, so that `| head` ends the process instead of causing a
 /// panic.
@@ -38,7 +38,7 @@ impl Interrupt {
         std::thread::Builder::new().name("signals".into()).spawn(move || {
             let mut first = None;
             for signal in signals.forever() {
-                if first.get_or_insert_with(Instant::now).elapsed() > SAME_WISH {
+                if first.get_or_insert_with(Instant::now).elapsed() > SIGNAL_DEBOUNCE {
                     std::process::exit(128 + signal);
                 }
                 wanted.store(true, Ordering::Relaxed);

@@ -130,7 +130,7 @@ impl Plan {
 }
 
 fn tls(options: &LoadOptions, target: &Target) -> Result<Option<ClientTls>, String> {
-    if target.is_secured {
+    if target.is_tls {
         let known = Trust::Known(options.cacert.clone());
         let trust = if options.insecure { &Trust::All } else { &known };
         return ClientTls::new(target, trust, options.uses_http2()).map(Some);
@@ -153,7 +153,7 @@ fn count(
     allowed: std::ops::RangeInclusive<u64>,
 ) -> Result<u64, String> {
     let Some(text) = typed else { return Ok(otherwise) };
-    let number = units::count(text.trim()).map_err(|why| format!("{flag} {why}"))?;
+    let number = units::count(text.trim()).map_err(|reason| format!("{flag} {reason}"))?;
     if !allowed.contains(&number) {
         return Err(format!("{flag} {text}: expected {} to {}", allowed.start(), allowed.end()));
     }
@@ -166,13 +166,13 @@ fn pace(options: &LoadOptions, warmup: Nanos, seed: u64) -> Result<(Pace, Nanos)
     let (mut steps, duration) = match &options.steps {
         Some(text) => {
             let steps = steps(text)?;
-            let duration = Nanos(steps.iter().map(|step| step.lasts.0).sum());
+            let duration = Nanos(steps.iter().map(|step| step.duration.0).sum());
             (steps, duration)
         }
         None => {
             let duration = time("--duration", &options.duration, "10s")?;
             let rate = count("--rate", &options.rate, 2_000, 1..=MAX_RATE)? as u32;
-            (vec![Step { rate, lasts: duration }], duration)
+            (vec![Step { rate, duration }], duration)
         }
     };
     if duration.0 == 0 {
@@ -183,7 +183,7 @@ fn pace(options: &LoadOptions, warmup: Nanos, seed: u64) -> Result<(Pace, Nanos)
         return Ok((Pace::Closed { batch }, duration));
     }
     // The warmup runs at the rate of the first step.
-    steps[0].lasts = steps[0].lasts.after(warmup);
+    steps[0].duration = steps[0].duration.after(warmup);
     Ok((Pace::Open(Arrivals { spread, steps, seed }), duration))
 }
 
@@ -231,7 +231,7 @@ fn shares_cores(options: &LoadOptions, target: &Target, cores: &[CoreId]) -> boo
 fn driver(wanted: Driver) -> Result<DriverChoice, String> {
     match wanted {
         Driver::Auto => Ok(select::auto()),
-        Driver::Uring => select::uring().map_err(|why| format!("--driver uring: {why}")),
+        Driver::Uring => select::uring().map_err(|reason| format!("--driver uring: {reason}")),
         Driver::Epoll => Ok(select::epoll()),
     }
 }
@@ -299,8 +299,8 @@ mod tests {
             ("insecure: true", "--insecure: only for https://"),
             ("{url: 'https://127.0.0.1', cacert: /no/such}", "--cacert /no/such"),
         ] {
-            let said = Plan::new(&options(yaml)).unwrap_err();
-            assert!(said.contains(named), "{yaml}: {said}");
+            let message = Plan::new(&options(yaml)).unwrap_err();
+            assert!(message.contains(named), "{yaml}: {message}");
         }
     }
 }

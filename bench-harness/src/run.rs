@@ -150,7 +150,7 @@ fn run_threads(
         for _ in &starts {
             match finished.recv() {
                 Ok(Message::Connected) => {}
-                Ok(Message::Done(Err(why))) => return Err(why),
+                Ok(Message::Done(Err(reason))) => return Err(reason),
                 Ok(Message::Done(Ok(_))) | Err(_) => {
                     return Err("a load thread exited unexpectedly".into());
                 }

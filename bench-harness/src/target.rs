@@ -28,7 +28,7 @@ pub(crate) enum Scheme {
 pub(crate) struct Target {
     pub(crate) scheme: Scheme,
     /// Whether to use TLS.
-    pub(crate) is_secured: bool,
+    pub(crate) is_tls: bool,
     /// The address that gets the load.
     pub(crate) address: SocketAddr,
     /// All addresses of the host, in the resolver's order.
@@ -48,14 +48,16 @@ impl Target {
     /// Returns a one-line message that says what was expected.
     pub(crate) fn parse(url: &str) -> Result<Self, String> {
         // An unescaped password may reach up to the last `@`, so errors show only what follows it.
-        let wrong = |why: &str| match url.rsplit_once('@') {
-            Some((_, rest)) => format!("...@{rest}: {why} (percent-encode / ? # in credentials)"),
-            None => format!("{url}: {why}"),
+        let wrong = |reason: &str| match url.rsplit_once('@') {
+            Some((_, rest)) => {
+                format!("...@{rest}: {reason} (percent-encode / ? # in credentials)")
+            }
+            None => format!("{url}: {reason}"),
         };
         let (scheme, rest) = url.split_once("://").ok_or_else(|| {
             wrong("expected a URL, such as http://127.0.0.1:8080/ or redis://127.0.0.1:6379")
         })?;
-        let (scheme, is_secured, port) = match scheme.to_ascii_lowercase().as_str() {
+        let (scheme, is_tls, port) = match scheme.to_ascii_lowercase().as_str() {
             "http" => (Scheme::Http, false, 80),
             "https" => (Scheme::Http, true, 443),
             "redis" => (Scheme::Redis, false, 6379),
@@ -82,7 +84,7 @@ impl Target {
         });
         let path = if path.starts_with('/') { path.to_owned() } else { format!("/{path}") };
         let authority = authority.to_owned();
-        Ok(Self { scheme, is_secured, address, addresses, authority, path, login })
+        Ok(Self { scheme, is_tls, address, addresses, authority, path, login })
     }
 
     /// Chooses the first address that accepts a connection, if the host has several.
@@ -227,13 +229,13 @@ mod tests {
 
     #[test]
     fn rejects_invalid_urls() {
-        for (url, why) in [
+        for (url, reason) in [
             ("127.0.0.1:80", "expected a URL"),
             ("ftp://127.0.0.1", "expected http://"),
             ("http://127.0.0.1:x", "no such host or port"),
         ] {
-            let said = Target::parse(url).unwrap_err();
-            assert!(said.contains(why), "{url}: {said}");
+            let message = Target::parse(url).unwrap_err();
+            assert!(message.contains(reason), "{url}: {message}");
         }
     }
 }

@@ -95,7 +95,7 @@ fn known(file: Option<&PathBuf>) -> Result<Arc<dyn ServerCertVerifier>, String> 
     // Skip unreadable system certificates. If one was needed, the handshake fails.
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     let Some(file) = file else { return server_verifier(Arc::new(roots), None) };
-    let wrong = |why: String| format!("--cacert {}: {why}", file.display());
+    let wrong = |reason: String| format!("--cacert {}: {reason}", file.display());
     let pem = std::fs::read(file).map_err(|error| wrong(error.to_string()))?;
     roots.extend(authorities(&pem).map_err(wrong)?.roots.iter().cloned());
     server_verifier(Arc::new(roots), Some(&pem))

@@ -35,7 +35,7 @@ pub(crate) enum Verdict {
 
 /// A reason why a run's results are invalid.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Objection {
+pub(crate) struct Warning {
     pub(crate) fault: Fault,
     /// Human-readable explanation.
     pub(crate) text: String,
@@ -54,7 +54,7 @@ pub(crate) enum Fault {
     Machine,
 }
 
-impl fmt::Display for Objection {
+impl fmt::Display for Warning {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.text)
     }
@@ -62,38 +62,38 @@ impl fmt::Display for Objection {
 
 /// Collects objections.
 #[derive(Default)]
-struct Why(Vec<Objection>);
+struct Warnings(Vec<Warning>);
 
-impl Why {
+impl Warnings {
     fn push(&mut self, fault: Fault, text: String) {
-        self.0.push(Objection { fault, text });
+        self.0.push(Warning { fault, text });
     }
 }
 
 /// Returns the reasons why a run is invalid. Empty for a valid run.
-pub(crate) fn objections(pace: &Pace, outcome: &Outcome) -> Vec<Objection> {
+pub(crate) fn warnings(pace: &Pace, outcome: &Outcome) -> Vec<Warning> {
     judge(pace, outcome, failed_requests(outcome))
 }
 
 /// The objections to a run whose failed requests are judged by a threshold.
-pub(crate) fn objections_except_errors(pace: &Pace, outcome: &Outcome) -> Vec<Objection> {
+pub(crate) fn warnings_except_errors(pace: &Pace, outcome: &Outcome) -> Vec<Warning> {
     judge(pace, outcome, Vec::new())
 }
 
-fn judge(pace: &Pace, outcome: &Outcome, errors: Vec<Objection>) -> Vec<Objection> {
-    let mut why = Why::default();
+fn judge(pace: &Pace, outcome: &Outcome, errors: Vec<Warning>) -> Vec<Warning> {
+    let mut reason = Warnings::default();
     if outcome.interrupted {
         let measured = show_ns(outcome.measured.0 as f64);
-        why.push(
+        reason.push(
             Fault::Interrupted,
             format!("interrupted: the figures are of the first {measured}"),
         );
     }
-    why.0.extend(errors);
-    plan_not_achieved(outcome, &mut why);
+    reason.0.extend(errors);
+    plan_not_achieved(outcome, &mut reason);
     let stolen = outcome.lost.stolen;
     if stolen.0 > outcome.wall.0 / ONE_IN {
-        why.push(
+        reason.push(
             Fault::Machine,
             format!(
                 "the machine was disturbed: its host kept {} of processor time for others",
@@ -102,7 +102,7 @@ fn judge(pace: &Pace, outcome: &Outcome, errors: Vec<Objection>) -> Vec<Objectio
         );
     }
     match pace {
-        _ if script_was_slow(pace, outcome) => why.push(
+        _ if script_was_slow(pace, outcome) => reason.push(
             Fault::Client,
             format!(
                 "the client was the bottleneck: its script took {} a request and made it late; {}",
@@ -110,8 +110,8 @@ fn judge(pace: &Pace, outcome: &Outcome, errors: Vec<Objection>) -> Vec<Objectio
                 advice("simplify the script or lower the load", outcome)
             ),
         ),
-        Pace::Open(_) => sent_late(outcome, &mut why),
-        Pace::Closed { .. } if core_was_shared(outcome) => why.push(
+        Pace::Open(_) => sent_late(outcome, &mut reason),
+        Pace::Closed { .. } if core_was_shared(outcome) => reason.push(
             Fault::Machine,
             format!(
                 "the machine was disturbed: other programs had the load's core for {}",
@@ -121,7 +121,7 @@ fn judge(pace: &Pace, outcome: &Outcome, errors: Vec<Objection>) -> Vec<Objectio
         Pace::Closed { .. } => {
             let busy = outcome.cpu.0 as f64 / outcome.wall.0.max(1) as f64;
             if busy > BUSY {
-                why.push(
+                reason.push(
                     Fault::Client,
                     format!(
                         "the client was the bottleneck: it was busy {:.0} % of the time, and the \
@@ -137,30 +137,30 @@ fn judge(pace: &Pace, outcome: &Outcome, errors: Vec<Objection>) -> Vec<Objectio
             }
         }
     }
-    why.0
+    reason.0
 }
 
 /// The objections about requests that got a wrong reply or none.
-fn failed_requests(outcome: &Outcome) -> Vec<Objection> {
-    let (counts, mut why) = (&outcome.record.counts, Why::default());
+fn failed_requests(outcome: &Outcome) -> Vec<Warning> {
+    let (counts, mut reason) = (&outcome.record.counts, Warnings::default());
     // Report errors first: they may be unrealistically fast, or be the cause of a slow server.
     match (counts.all_wrong(), counts.wrong_later) {
         (0, 0) => {}
-        (0, later) => why.push(
+        (0, later) => reason.push(
             Fault::Server,
             format!("{later} replies after the measured time were errors or wrong"),
         ),
         (wrong, _) => {
             let kinds: Vec<String> =
                 counts.wrong.iter().map(|(kind, count)| format!("{kind}: {count}")).collect();
-            why.push(
+            reason.push(
                 Fault::Server,
                 format!("{wrong} replies were errors or wrong ({})", kinds.join(", ")),
             );
         }
     }
     if counts.unanswered > 0 {
-        why.push(
+        reason.push(
             Fault::Server,
             format!(
                 "the plan was not achieved: {} requests were never answered",
@@ -168,14 +168,14 @@ fn failed_requests(outcome: &Outcome) -> Vec<Objection> {
             ),
         );
     }
-    why.0
+    reason.0
 }
 
 /// Signs that the server could not keep the planned rate.
-fn plan_not_achieved(outcome: &Outcome, why: &mut Why) {
+fn plan_not_achieved(outcome: &Outcome, reason: &mut Warnings) {
     let counts = &outcome.record.counts;
     if counts.unsent > 0 {
-        why.push(
+        reason.push(
             Fault::Server,
             format!(
                 "the plan was not achieved: {} requests were never sent, since no connection was \
@@ -185,7 +185,7 @@ fn plan_not_achieved(outcome: &Outcome, why: &mut Why) {
         );
     }
     if counts.behind > counts.sent / ONE_IN {
-        why.push(
+        reason.push(
             Fault::Server,
             format!(
                 "the plan was not achieved: {} replies came more than a second after its end; the \
@@ -195,9 +195,9 @@ fn plan_not_achieved(outcome: &Outcome, why: &mut Why) {
         );
     }
     if outcome.record.stopped_at.is_some_and(|at| at <= outcome.record.measured.from) {
-        why.push(Fault::Client, "the script stopped during the warm-up; use --warmup 0".into());
+        reason.push(Fault::Client, "the script stopped during the warm-up; use --warmup 0".into());
     } else if outcome.record.latency().is_empty() && outcome.windows.is_none() {
-        why.push(Fault::Server, "no request fell into the measured time".into());
+        reason.push(Fault::Server, "no request fell into the measured time".into());
     }
 }
 
@@ -240,14 +240,14 @@ fn advice(remedy: &str, outcome: &Outcome) -> String {
 }
 
 /// Adds an objection if requests were sent late, attributing it to the machine or the client.
-fn sent_late(outcome: &Outcome, why: &mut Why) {
+fn sent_late(outcome: &Outcome, reason: &mut Warnings) {
     if !lateness_matters(outcome) {
         return;
     }
     let late = outcome.record.lateness.value_at_quantile(0.99);
     let (late, limit) = (show_ns(late as f64), show_ns(LATE_P99.0 as f64));
     if core_was_shared(outcome) {
-        why.push(
+        reason.push(
             Fault::Machine,
             format!(
                 "the machine was disturbed: other programs had the load's core for {}, and one \
@@ -258,7 +258,7 @@ fn sent_late(outcome: &Outcome, why: &mut Why) {
     } else if (outcome.cpu.0.max(outcome.record.counts.script_ns) as f64)
         < IDLE_FRACTION * outcome.wall.0 as f64
     {
-        why.push(
+        reason.push(
             Fault::Machine,
             format!(
                 "the machine was disturbed: the client was mostly idle, but one request in a \
@@ -266,7 +266,7 @@ fn sent_late(outcome: &Outcome, why: &mut Why) {
             ),
         );
     } else {
-        why.push(Fault::Client, format!(
+        reason.push(Fault::Client, format!(
             "the client was the bottleneck: one request in a hundred left more than {late} late \
              (limit {limit}); {}",
             advice("use a lower --rate", outcome)
@@ -285,15 +285,15 @@ mod tests {
         Pace::Open(Arrivals { spread: Spread::Uniform, steps: Vec::new(), seed: 1 })
     }
 
-    /// Applies `change` to a valid outcome and asserts that the only objection contains `said`.
+    /// Applies `change` to a valid outcome and asserts that the only objection contains `message`.
     #[track_caller]
-    fn check(pace: Pace, change: impl Fn(&mut Outcome), said: &str) {
+    fn check(pace: Pace, change: impl Fn(&mut Outcome), message: &str) {
         let mut outcome = Outcome::without_fault();
-        assert_eq!(objections(&pace, &outcome), [], "without a fault");
+        assert_eq!(warnings(&pace, &outcome), [], "without a fault");
         change(&mut outcome);
-        let why = objections(&pace, &outcome);
-        assert_eq!(why.len(), 1, "{why:?}");
-        assert!(why[0].text.contains(said), "{why:?}");
+        let reason = warnings(&pace, &outcome);
+        assert_eq!(reason.len(), 1, "{reason:?}");
+        assert!(reason[0].text.contains(message), "{reason:?}");
     }
 
     fn late(outcome: &mut Outcome) {
@@ -330,7 +330,7 @@ mod tests {
         {
             let mut outcome = Outcome { cpu, has_spare_cores, ..Outcome::without_fault() };
             late(&mut outcome);
-            assert_eq!(objections(&open(), &outcome)[0].text.contains("--threads"), is_advised);
+            assert_eq!(warnings(&open(), &outcome)[0].text.contains("--threads"), is_advised);
         }
     }
 
@@ -343,7 +343,7 @@ mod tests {
         let mut outcome = Outcome::without_fault();
         late(&mut outcome);
         slow_server(&mut outcome);
-        assert_eq!(objections(&open(), &outcome), []);
+        assert_eq!(warnings(&open(), &outcome), []);
     }
 
     #[test]

@@ -46,14 +46,14 @@ fn client_address(n: usize) -> SocketAddr {
 
 impl Etcd {
     /// Starts one member on each machine.
-    pub(crate) fn start(machines: &Machines, folder: &Folder, count: usize) -> Self {
+    pub(crate) fn start(machines: &Machines, dir: &Folder, count: usize) -> Self {
         let url = |n: usize, port: u16| format!("http://{}:{port}", address(n));
         let all: Vec<_> = (0..count).map(|n| format!("m{n}={}", url(n, PEERS))).collect();
         let member = |n: usize| {
             let (peer, client) = (url(n, PEERS), url(n, CLIENTS));
             let mut command = Command::new("etcd");
             command.args(["--name", &format!("m{n}"), "--initial-cluster", &all.join(",")]);
-            command.arg("--data-dir").arg(folder.path(&format!("etcd{n}")));
+            command.arg("--data-dir").arg(dir.path(&format!("etcd{n}")));
             command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
             command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
             command.args(["--log-level", "error"]).stdout(Stdio::null()).stderr(Stdio::null());
@@ -76,8 +76,8 @@ impl Etcd {
 fn leads(n: usize) -> bool {
     let Ok(mut client) = HttpClient::try_connect(client_address(n)) else { return false };
     client.send("POST /v3/maintenance/status HTTP/1.1\r\nHost: e\r\nContent-Length: 2\r\n\r\n{}");
-    let Ok(answer) = client.try_answer(false) else { return false };
-    let status: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
+    let Ok(response) = client.try_answer(false) else { return false };
+    let status: Value = serde_json::from_slice(&response.body).unwrap_or_default();
     let own = &status["header"]["member_id"];
     own.is_string() && *own == status["leader"]
 }
@@ -191,11 +191,11 @@ impl Grpc {
             self.read = 0;
         }
         self.stream.write_all(&request)?;
-        self.answer(stream)
+        self.response(stream)
     }
 
     /// Reads until `stream` ends. A response without a message is an error.
-    fn answer(&mut self, stream: u32) -> io::Result<()> {
+    fn response(&mut self, stream: u32) -> io::Result<()> {
         let mut has_message = false;
         loop {
             let mut head = [0; 9];

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
-use super::{Cluster, IDLE_WORKERS, NODES, SOON, job, shown};
+use super::{Cluster, IDLE_WORKERS, NODES, SOON, displayed, job};
 use support::eventually;
 
 const JOBS: usize = 10_000;
@@ -48,7 +48,7 @@ pub(super) fn measure() {
         cluster.nodes[scheduler] = cluster.start(scheduler, &IDLE_WORKERS);
         cluster.settle();
     }
-    println!("scheduler killed, until another node starts a run: {}", shown(&mut times));
+    println!("scheduler killed, until another node starts a run: {}", displayed(&mut times));
     sleep(AT_WORK);
     let runs = (0..CHECKED).map(|n| Runs::of(&cluster, &format!("j{n}")));
     let all = runs.fold(Runs::default(), Runs::with);
@@ -72,9 +72,9 @@ impl Runs {
     fn of(cluster: &Cluster, job: &str) -> Self {
         let api = cluster.api(0);
         let path = format!("/api/v1/jobs/runs?job={job}");
-        let answer = cluster.machines.on(0, || api.get(&path)).expect("runs");
+        let response = cluster.machines.on(0, || api.get(&path)).expect("runs");
         let mut tries: BTreeMap<i64, Vec<u64>> = BTreeMap::new();
-        for run in answer["runs"].as_array().expect("runs") {
+        for run in response["runs"].as_array().expect("runs") {
             let scheduled = run["scheduled"].as_str().expect("an instant");
             let scheduled: jiff::Timestamp = scheduled.parse().expect("an instant");
             let its = tries.entry(scheduled.as_second()).or_default();

@@ -19,8 +19,8 @@ pub(crate) struct Pair {
 
 impl Pair {
     /// Starts both Envoys with a certificate issued by `node`.
-    pub(crate) fn start(node: &Node, folder: &Folder, backend: SocketAddr) -> Self {
-        let out = folder.0.display().to_string();
+    pub(crate) fn start(node: &Node, dir: &Folder, backend: SocketAddr) -> Self {
+        let out = dir.0.display().to_string();
         must(
             node.admin,
             &["certificate", "issue", "--name", "spiffe://example.org/envoy", "--out", &out],
@@ -29,13 +29,13 @@ impl Pair {
         let mut pair = Self { address, processes: Vec::new() };
         for (name, listen, target) in [("caller", address, inbound), ("callee", inbound, backend)] {
             let config = configuration(listen, target, name == "caller");
-            let file = folder.write(&format!("{name}.json"), &config.to_string());
+            let file = dir.write(&format!("{name}.json"), &config.to_string());
             let mut command = Command::new(support::tools::envoy());
             command
                 .args(["--concurrency", "1", "--disable-hot-restart", "-l", "error", "-c"])
                 .arg(file);
             pair.processes.push(
-                command.current_dir(&folder.0).stdin(Stdio::null()).spawn().expect("start Envoy"),
+                command.current_dir(&dir.0).stdin(Stdio::null()).spawn().expect("start Envoy"),
             );
         }
         pair

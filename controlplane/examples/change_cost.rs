@@ -34,7 +34,7 @@ impl Step {
         done
     }
 
-    fn tell(mut self, what: &str) {
+    fn report(mut self, what: &str) {
         self.0.sort_unstable();
         let [median, longest] = [self.0.len() / 2, self.0.len() - 1].map(|at| self.0[at]);
         println!("{what:40} {median:9.2?} {longest:9.2?}");
@@ -88,8 +88,8 @@ fn main() {
         drop(before);
     }
     println!("one change among {routes} routes              median    longest");
-    checked.tell("checked by the node that is asked");
-    written.tell("written by each node");
-    taken.tell("taken over by the node that is asked");
-    compiled.tell("compiled by each other node");
+    checked.report("checked by the node that is asked");
+    written.report("written by each node");
+    taken.report("taken over by the node that is asked");
+    compiled.report("compiled by each other node");
 }

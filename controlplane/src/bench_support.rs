@@ -21,8 +21,8 @@ const LOG_TARGET: &str = "controlplane::measure";
 /// Service ID on peer connections.
 const SERVICE: u8 = 1;
 /// Timeout for the other members to come up.
-const PATIENCE: Duration = Duration::from_secs(30);
-const REST: Duration = Duration::from_millis(50);
+const TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 struct Count;
 
@@ -70,19 +70,19 @@ impl std::fmt::Debug for LogMember {
 }
 
 impl LogMember {
-    /// Starts a member that stores its log in `folder`.
+    /// Starts a member that stores its log in `dir`.
     ///
     /// # Errors
     /// The identity is invalid, or the log or listener cannot be opened.
-    pub fn start(folder: &Path, identity: &str, listen: SocketAddr) -> Result<Self, String> {
+    pub fn start(dir: &Path, identity: &str, listen: SocketAddr) -> Result<Self, String> {
         let identity: Identity =
             serde_json::from_str(identity).map_err(|error| error.to_string())?;
         let text = |error: std::io::Error| error.to_string();
         let runtime = start_runtime("log").map_err(text)?;
         let (endpoint, node) = (Arc::new(Endpoint::default()), identity.node);
         endpoint.identify(&identity)?;
-        let (folder, directory) = (folder.to_owned(), node);
-        let settings = Settings { node, folder, service: SERVICE, directory, salt: random() };
+        let (dir, directory) = (dir.to_owned(), node);
+        let settings = Settings { node, dir, service: SERVICE, directory, salt: random() };
         let group = Group::start(settings, endpoint.clone(), Box::new(Count));
         let group = Arc::new(runtime.block_on(group)?);
         let services = Services::from([(SERVICE, group.clone() as Arc<dyn Service>)]);
@@ -106,13 +106,13 @@ impl LogMember {
         self.runtime.block_on(async {
             let first = addresses.first().ok_or("there is no address")?;
             self.group.found(self.node, first).await?;
-            let end = Instant::now() + PATIENCE;
+            let end = Instant::now() + TIMEOUT;
             for (address, node) in addresses.iter().zip(1..).skip(1) {
                 while let Err(error) = self.group.add(node, address).await {
                     if Instant::now() > end {
                         return Err(error.to_string());
                     }
-                    tokio::time::sleep(REST).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
             }
             let voters = (1..=addresses.len() as u64).collect();

@@ -82,7 +82,8 @@ mod tests {
         let latin = decode(b"a: \xfc".to_vec()).unwrap_err();
         assert_eq!(latin, "not UTF-8 from byte 3 on: save the file as UTF-8");
         assert!(
-            decode(little[..little.len() - 1].to_vec()).is_err_and(|why| why.contains("UTF-16"))
+            decode(little[..little.len() - 1].to_vec())
+                .is_err_and(|reason| reason.contains("UTF-16"))
         );
     }
 

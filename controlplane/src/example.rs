@@ -7,7 +7,7 @@ use routing::config::input::{ConfigInput, Match, Path, Protocol, Route, Rule};
 use routing::route::{self, Patterns, Request};
 
 /// Maximum number of rules to search.
-const MOST_RULES: usize = 1_000;
+const MAX_RULES: usize = 1_000;
 
 /// Port, host and path of a request that matches a route.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,13 +27,11 @@ impl Example {
         config: &CompiledConfig,
     ) -> Option<Self> {
         let rules = routes.iter().flat_map(|it| it.rules.iter().map(move |rule| (*it, rule)));
-        rules.take(MOST_RULES).filter(|(_, rule)| has_servers(input, rule)).find_map(
-            |(it, rule)| {
-                let all = [Match::default()];
-                let matches = if rule.matches.is_empty() { &all[..] } else { &rule.matches };
-                matches.iter().find_map(|one| Self::to(input, config, it, one))
-            },
-        )
+        rules.take(MAX_RULES).filter(|(_, rule)| has_servers(input, rule)).find_map(|(it, rule)| {
+            let all = [Match::default()];
+            let matches = if rule.matches.is_empty() { &all[..] } else { &rule.matches };
+            matches.iter().find_map(|one| Self::to(input, config, it, one))
+        })
     }
 
     fn to(input: &ConfigInput, config: &CompiledConfig, it: &Route, one: &Match) -> Option<Self> {
@@ -61,7 +59,7 @@ impl Example {
 
     /// Formats the request as a curl command for the listener at `at`.
     #[must_use]
-    pub fn command(&self, mut at: SocketAddr, is_secured: bool) -> String {
+    pub fn command(&self, mut at: SocketAddr, is_tls: bool) -> String {
         if at.ip().is_unspecified() {
             let is_v4 = at.is_ipv4();
             at.set_ip(if is_v4 {
@@ -70,7 +68,7 @@ impl Example {
                 std::net::Ipv6Addr::LOCALHOST.into()
             });
         }
-        if is_secured {
+        if is_tls {
             // The name selects the certificate, which curl may not trust.
             let host = self.host.as_deref().unwrap_or("localhost");
             return format!("curl -k --connect-to ::{at} https://{host}{}", self.path);

@@ -22,35 +22,36 @@ pub(crate) enum Verdict {
 #[derive(Debug)]
 pub(crate) struct InstanceGuard {
     holder: u64,
-    heard: Instant,
+    last_contact: Instant,
     rival: Option<Rival>,
 }
 
 #[derive(Debug)]
 struct Rival {
-    heard: Instant,
+    last_contact: Instant,
     /// Messages of the holder since the rival appeared.
     holder_messages: u32,
 }
 
 impl InstanceGuard {
     pub(crate) fn new(holder: u64, now: Instant) -> Self {
-        Self { holder, heard: now, rival: None }
+        Self { holder, last_contact: now, rival: None }
     }
 
     /// Judges a message from `instance`.
     pub(crate) fn check(&mut self, instance: u64, now: Instant) -> Verdict {
-        self.rival.take_if(|rival| now - rival.heard > 2 * TAKEOVER);
+        self.rival.take_if(|rival| now - rival.last_contact > 2 * TAKEOVER);
         if instance == self.holder {
-            self.heard = now;
+            self.last_contact = now;
             self.rival.iter_mut().for_each(|rival| rival.holder_messages += 1);
             return Verdict::Accepted;
         }
-        if now - self.heard > TAKEOVER {
+        if now - self.last_contact > TAKEOVER {
             *self = Self::new(instance, now);
             return Verdict::Accepted;
         }
-        self.rival.get_or_insert(Rival { heard: now, holder_messages: 0 }).heard = now;
+        self.rival.get_or_insert(Rival { last_contact: now, holder_messages: 0 }).last_contact =
+            now;
         if self.has_duplicate() { Verdict::Duplicate } else { Verdict::Undecided }
     }
 

@@ -75,7 +75,7 @@ pub(crate) fn shorten(text: &str, out: &mut Vec<u8>) {
 }
 
 /// Decompresses a text.
-pub(crate) fn lengthen(short: &[u8]) -> String {
+pub(crate) fn decompress(short: &[u8]) -> String {
     if let Some((&PLAIN, text)) = short.split_first() {
         return String::from_utf8_lossy(text).into_owned();
     }
@@ -91,7 +91,7 @@ pub(crate) fn lengthen(short: &[u8]) -> String {
 }
 
 /// The decompressed length of a text.
-pub(crate) fn long_length(short: &[u8]) -> usize {
+pub(crate) fn decompressed_len(short: &[u8]) -> usize {
     if let Some((&PLAIN, text)) = short.split_first() {
         return text.len();
     }
@@ -106,12 +106,12 @@ mod tests {
     fn compression_round_trips() {
         let job = r#"{"apiVersion":"corelane.dev/v1","kind":"ScheduledJob","metadata":{"name":"night"},"spec":{"command":{"argv":["true"]},"schedule":"H H * * *","successfulJobsHistoryLimit":0}}"#;
         let longest = "\u{1}\n\u{0}";
-        for (text, most) in [(job, 32), ("", 0), ("\"ü😀\"", 8), (longest, 4), ("{\"a\":\"b\"}", 7)]
+        for (text, max) in [(job, 32), ("", 0), ("\"ü😀\"", 8), (longest, 4), ("{\"a\":\"b\"}", 7)]
         {
             let mut short = Vec::new();
             shorten(text, &mut short);
-            assert_eq!((&*lengthen(&short), long_length(&short)), (text, text.len()));
-            assert!(short.len() <= most, "{} bytes for {text}", short.len());
+            assert_eq!((&*decompress(&short), decompressed_len(&short)), (text, text.len()));
+            assert!(short.len() <= max, "{} bytes for {text}", short.len());
         }
     }
 }

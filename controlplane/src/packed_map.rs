@@ -15,8 +15,8 @@ use std::ops::Range;
 use std::sync::Arc;
 
 /// Maximum entries per part. With the byte limit, it bounds what one write copies.
-const MOST_ENTRIES: usize = 128;
-const MOST_BYTES: usize = 16 << 10;
+const MAX_ENTRIES: usize = 128;
+const MAX_BYTES: usize = 16 << 10;
 
 /// A sorted map with packed entries and cheap clones.
 #[derive(Clone, Default)]
@@ -141,7 +141,7 @@ impl Part {
     }
 
     fn is_full(&self) -> bool {
-        self.len() > MOST_ENTRIES || (self.bytes.len() > MOST_BYTES && self.len() > 1)
+        self.len() > MAX_ENTRIES || (self.bytes.len() > MAX_BYTES && self.len() > 1)
     }
 
     /// Keeps the entries before `at`, and returns the others.
@@ -437,7 +437,7 @@ mod tests {
     fn copies_share_what_is_equal() {
         let mut map = PackedMap::default();
         (0..10_000).for_each(|n| map.insert(&format!("{n:05}"), b"value"));
-        assert!(map.parts.len() <= 10_000 / MOST_ENTRIES + 1, "names in order fill the parts");
+        assert!(map.parts.len() <= 10_000 / MAX_ENTRIES + 1, "names in order fill the parts");
         let mut copy = map.clone();
         copy.insert("05000", b"other");
         let shared =

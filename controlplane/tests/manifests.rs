@@ -11,10 +11,9 @@ use controlplane::resources::Diagnostic;
 use controlplane::{Loaded, load_text};
 use routing::config::{BackendId, LimitId, RuleId};
 
-fn manifests(folder: &str) -> Vec<PathBuf> {
-    let folder = Path::new("tests/manifests").join(folder);
-    let entries =
-        fs::read_dir(folder).expect("a folder").map(|entry| entry.expect("an entry").path());
+fn manifests(dir: &str) -> Vec<PathBuf> {
+    let dir = Path::new("tests/manifests").join(dir);
+    let entries = fs::read_dir(dir).expect("a folder").map(|entry| entry.expect("an entry").path());
     let mut paths: Vec<_> =
         entries.filter(|path| path.extension().is_some_and(|ext| ext != "expected")).collect();
     paths.sort();
@@ -39,7 +38,7 @@ fn read(path: &Path) -> (String, String) {
 }
 
 /// Renders a loaded configuration as text, through its public accessors.
-fn shown(loaded: &Loaded) -> String {
+fn displayed(loaded: &Loaded) -> String {
     let config = &loaded.config;
     let mut text = format!("{}\n{:?}\n", loaded.summary, loaded.keyspace);
     for warning in &loaded.warnings {
@@ -98,7 +97,7 @@ fn valid_documents_compile() {
             load_text(&name, &text, 1).unwrap_or_else(|faults| panic!("{name}: {faults:?}"));
         let again = load_text(&name, &text, 1).expect("as before");
         assert!(loaded.config.as_bytes() == again.config.as_bytes(), "{name}: the same bytes");
-        check(&path, &shown(&loaded), &mut wrong);
+        check(&path, &displayed(&loaded), &mut wrong);
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
@@ -153,8 +152,8 @@ fn overflowing_weights_are_reported_with_their_position() {
         ---\napiVersion: gateway.networking.k8s.io/v1\nkind: HTTPRoute\nmetadata: {name: a}\n\
         spec:\n  rules:\n  - backendRefs:\n"
             .to_owned();
-    let most = u32::MAX / 1_000_000;
-    for _ in 0..most {
+    let max = u32::MAX / 1_000_000;
+    for _ in 0..max {
         text += "    - {name: a, port: 80, weight: 1000000}\n";
     }
     load_text("a.yaml", &text, 1).expect("as much as there may be");
@@ -177,7 +176,7 @@ fn a_limit_with_too_many_keys_is_an_error() {
             keys.join(", ")
         )
     };
-    let room = base::rate::LONGEST_NAME - "abc".len();
+    let room = base::rate::MAX_BUCKET_NAME_BYTES - "abc".len();
     load_text("a.yaml", &policy(room), 1).expect("a name of colons");
     let expected = "a.yaml:4:43: spec.limits[0].key: expected fewer: the name of a bucket, \
         abc:VALUE:VALUE and so on, has at most 512 bytes";

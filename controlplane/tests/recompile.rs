@@ -15,7 +15,7 @@ use fastrand::Rng;
 use routing::config::RuleId;
 
 /// Renders the parts of a loaded configuration other than its routing tables.
-fn shown(loaded: &Loaded) -> String {
+fn displayed(loaded: &Loaded) -> String {
     let Loaded { example, keyspace, jobs, summary, warnings, certificates, backend_tls, .. } =
         loaded;
     let listed: Vec<_> = loaded.listed.iter().map(|it| (&it.source, it.document())).collect();
@@ -26,7 +26,7 @@ fn shown(loaded: &Loaded) -> String {
 
 #[track_caller]
 fn check_same(kept: &Loaded, whole: &Loaded) {
-    assert_eq!(shown(kept), shown(whole));
+    assert_eq!(displayed(kept), displayed(whole));
     assert!(kept.config.as_bytes() == whole.config.as_bytes(), "the same tables");
 }
 
@@ -150,9 +150,9 @@ impl Drop for Folder {
 
 #[test]
 fn files_recompile_like_a_full_compile() {
-    let folder = std::env::temp_dir().join(format!("corelane-recompile-{}", std::process::id()));
-    let folder = Folder(folder);
-    std::fs::create_dir_all(&folder.0).expect("a folder");
+    let dir = std::env::temp_dir().join(format!("corelane-recompile-{}", std::process::id()));
+    let dir = Folder(dir);
+    std::fs::create_dir_all(&dir.0).expect("a folder");
     let (mut right, mut wrong) = (0, 0);
     for seed in 0..40 {
         let rng = &mut Rng::with_seed(seed);
@@ -173,9 +173,9 @@ fn files_recompile_like_a_full_compile() {
             texts[1] += ["", "...\n", "--- [\n", "%YAML 1.2\n---\n"]
                 [usize::from(rng.u8(..20)).min(3) * usize::from(rng.u8(..5) == 0)];
             for (n, text) in texts.iter().enumerate() {
-                std::fs::write(folder.0.join(format!("{n}.yaml")), text).expect("write");
+                std::fs::write(dir.0.join(format!("{n}.yaml")), text).expect("write");
             }
-            let sources = Sources { paths: vec![folder.0.clone()], ..Sources::default() };
+            let sources = Sources { paths: vec![dir.0.clone()], ..Sources::default() };
             match (compiler.load(&sources, step), load(&sources, step)) {
                 (Ok(kept), Ok(whole)) => {
                     check_same(&kept, &whole);

@@ -8,10 +8,10 @@
 mod schedule_cost;
 
 /// Maximum memory per job, including its document.
-const MOST_BYTES: usize = 400;
+const MAX_BYTES: usize = 400;
 
 #[test]
 fn schedules_are_small() {
     let cost = schedule_cost::measure(50_000);
-    assert!(cost.bytes <= MOST_BYTES, "{cost:?}");
+    assert!(cost.bytes <= MAX_BYTES, "{cost:?}");
 }

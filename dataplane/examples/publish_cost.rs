@@ -75,7 +75,7 @@ fn timed<T>(times: &mut Vec<f64>, f: impl FnOnce() -> T) -> T {
     result
 }
 
-fn tell(what: &str, mut times: Vec<f64>) {
+fn report(what: &str, mut times: Vec<f64>) {
     times.sort_by(f64::total_cmp);
     let (median, longest) = (times[times.len() / 2], times[times.len() - 1]);
     println!("{what:<40} {median:>9.1} {longest:>9.1}");
@@ -102,7 +102,7 @@ fn setup(served: Publisher<ActiveConfig>) -> Setup {
         node: Arc::new([control.clone()]),
         settings: publication(Settings::default()),
         seed: 1,
-        facts: NodeInfo {
+        node_info: NodeInfo {
             version: String::new(),
             driver: "epoll",
             port: 0,
@@ -144,10 +144,10 @@ fn main() -> io::Result<()> {
         turn(&mut quiet)?;
     }
     println!("{routes} routes, microseconds{:>27} {:>9}", "median", "longest");
-    tell("idle iteration", quiet);
-    tell("iteration that adopts a generation", news);
-    tell("compiling", compiling);
-    tell("numbering endpoints", numbering);
-    tell("publishing", publishing);
+    report("idle iteration", quiet);
+    report("iteration that adopts a generation", news);
+    report("compiling", compiling);
+    report("numbering endpoints", numbering);
+    report("publishing", publishing);
     Ok(())
 }

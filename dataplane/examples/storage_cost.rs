@@ -117,8 +117,8 @@ fn load<T: Send>(
 
 /// Writes a snapshot of `store` and prints the duration of the shard's steps.
 fn snapshot(bulk: &Bulk<RealDisk>, directory: &DataDirectory, store: &Store, at: Position) {
-    let (folder, node) = (directory.path().join(SNAPSHOTS), directory.identity().node);
-    let mut file = SnapshotWriter::new(bulk, &folder, 1, node, 7, NOW.unix_ms()).expect("a file");
+    let (dir, node) = (directory.path().join(SNAPSHOTS), directory.identity().node);
+    let mut file = SnapshotWriter::new(bulk, &dir, 1, node, 7, NOW.unix_ms()).expect("a file");
     let mut recorder = Recorder::new(ShardId(0));
     let mut walk = Walk::new(Partition::SINGLE.slots(ShardId(0)));
     let (mut chunk, mut returned, mut steps) = (Chunk::default(), Vec::new(), Vec::new());

@@ -26,7 +26,7 @@ const MAX_QUEUED: usize = 256;
 /// A shard's sender, used only on its thread.
 pub struct OffloadSender<T> {
     ring: Sender<T>,
-    ringer: Notifier,
+    notifier: Notifier,
     shared: Arc<Shared>,
 }
 
@@ -50,7 +50,7 @@ impl<T: Send> OffloadSender<T> {
             self.shared.dropped.fetch_add(1, Ordering::Relaxed);
             return;
         }
-        if self.ringer.needs_wakeup() {
+        if self.notifier.needs_wakeup() {
             self.shared.eventfd.ring();
         }
     }
@@ -71,7 +71,7 @@ impl CloseHandle {
 /// Drains the shards' rings on a dedicated thread.
 pub struct OffloadReceiver<T> {
     rings: Vec<Receiver<T>>,
-    sleeper: Parker,
+    parker: Parker,
     shared: Arc<Shared>,
 }
 
@@ -82,7 +82,7 @@ pub struct OffloadReceiver<T> {
 pub fn channels<T: Send>(
     shards: usize,
 ) -> io::Result<(Vec<OffloadSender<T>>, OffloadReceiver<T>, CloseHandle)> {
-    let (sleeper, ringer) = doorbell();
+    let (parker, notifier) = doorbell();
     let shared = Arc::new(Shared {
         eventfd: EventFd::new()?,
         dropped: AtomicU64::new(0),
@@ -91,10 +91,10 @@ pub fn channels<T: Send>(
     let (senders, rings) = (0..shards)
         .map(|_| {
             let (to, from) = ring(MAX_QUEUED);
-            (OffloadSender { ring: to, ringer: ringer.clone(), shared: shared.clone() }, from)
+            (OffloadSender { ring: to, notifier: notifier.clone(), shared: shared.clone() }, from)
         })
         .unzip();
-    Ok((senders, OffloadReceiver { rings, sleeper, shared: shared.clone() }, CloseHandle(shared)))
+    Ok((senders, OffloadReceiver { rings, parker, shared: shared.clone() }, CloseHandle(shared)))
 }
 
 impl<T: Send> OffloadReceiver<T> {
@@ -112,12 +112,12 @@ impl<T: Send> OffloadReceiver<T> {
             if closed {
                 return;
             }
-            self.sleeper.prepare_to_park();
+            self.parker.prepare_to_park();
             let quiet = self.rings.iter().all(Receiver::is_empty);
             if quiet && !self.shared.closed.load(Ordering::Acquire) {
                 self.shared.eventfd.wait();
             }
-            self.sleeper.unpark();
+            self.parker.unpark();
             self.shared.eventfd.clear();
         }
     }

@@ -124,7 +124,7 @@ pub struct ServerOptions {
     /// The CAs for client certificates. `None` disables client authentication.
     pub clients: Option<Arc<RootCertStore>>,
     /// Whether a client certificate is requested but optional.
-    pub clients_may_have_none: bool,
+    pub is_client_auth_optional: bool,
     /// The application protocol.
     pub within: InnerProtocol,
     /// The session ticket keys.
@@ -137,7 +137,7 @@ pub struct ServerOptions {
 /// A one-line message for the operator, if rustls rejects the options.
 pub fn server_config(options: ServerOptions) -> Result<Arc<ServerConfigs>, String> {
     let wrong = |error: &dyn fmt::Display| format!("TLS cannot be set up: {error}");
-    let ServerOptions { certificates, clients, clients_may_have_none, within, tickets } = options;
+    let ServerOptions { certificates, clients, is_client_auth_optional, within, tickets } = options;
     let certificates = Arc::new(certificates);
     let groups: Vec<_> = provider().kx_groups.iter().map(|group| group.name()).collect();
     let configs = ServerConfigs::new(&groups, within == InnerProtocol::Relayed, |groups| {
@@ -152,7 +152,7 @@ pub fn server_config(options: ServerOptions) -> Result<Arc<ServerConfigs>, Strin
             Some(roots) => {
                 let roots = roots.clone();
                 let mut verifier = WebPkiClientVerifier::builder_with_provider(roots, provider);
-                if clients_may_have_none {
+                if is_client_auth_optional {
                     verifier = verifier.allow_unauthenticated();
                 }
                 let verifier = verifier.build().map_err(|error| wrong(&error))?;

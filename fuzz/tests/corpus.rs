@@ -7,11 +7,11 @@ use std::path::Path;
 const MUTATIONS: usize = 300;
 
 /// Bytes that are syntax for at least one parser.
-const TELLING: &[u8] = b"*$\r\n-0129 \"':{}[],&!|#/@LWH?";
+const SYNTAX_BYTES: &[u8] = b"*$\r\n-0129 \"':{}[],&!|#/@LWH?";
 
 fn corpus(target: &str) -> Vec<Vec<u8>> {
-    let folder = Path::new("corpus").join(target);
-    let mut paths: Vec<_> = fs::read_dir(folder)
+    let dir = Path::new("corpus").join(target);
+    let mut paths: Vec<_> = fs::read_dir(dir)
         .expect("the corpus")
         .map(|entry| entry.expect("an entry").path())
         .collect();
@@ -32,7 +32,7 @@ fn mutate(data: &mut Vec<u8>, other: &[u8], state: &mut u64) {
         let at = next(state) % (data.len() + 1);
         match next(state) % 5 {
             0 if at < data.len() => data[at] = next(state) as u8,
-            1 => data.insert(at, TELLING[next(state) % TELLING.len()]),
+            1 => data.insert(at, SYNTAX_BYTES[next(state) % SYNTAX_BYTES.len()]),
             2 if at < data.len() => _ = data.remove(at),
             3 => data.truncate(at),
             _ => {
@@ -54,9 +54,9 @@ fn replay(name: &str, target: fn(&[u8])) {
             let mut data = file.clone();
             let other = &files[next(&mut state) % files.len()];
             mutate(&mut data, other, &mut state);
-            let shown = String::from_utf8_lossy(&data).into_owned();
+            let displayed = String::from_utf8_lossy(&data).into_owned();
             if std::panic::catch_unwind(|| target(&data)).is_err() {
-                panic!("{name} fails for {shown:?}");
+                panic!("{name} fails for {displayed:?}");
             }
         }
     }

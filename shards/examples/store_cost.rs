@@ -39,7 +39,7 @@ fn resident() -> u64 {
     pages.split(' ').nth(1).and_then(|n| n.parse::<u64>().ok()).expect("pages") * 4096
 }
 
-fn bytes_a_key(expiry: impl Fn(u64) -> Expiry) -> f64 {
+fn bytes_per_key(expiry: impl Fn(u64) -> Expiry) -> f64 {
     const KEYS: u64 = 4_000_000;
     let before = resident();
     let mut store = store();
@@ -65,8 +65,8 @@ fn growth(from: u64, to: u64) -> Vec<u64> {
 
 fn main() {
     let millions: u64 = std::env::args().nth(1).map_or(8, |n| n.parse().expect("a number"));
-    let plain = bytes_a_key(|_| Expiry::Never);
-    let expiring = bytes_a_key(|n| Expiry::At(UnixMs(1_800_000_000_000 + n)));
+    let plain = bytes_per_key(|_| Expiry::Never);
+    let expiring = bytes_per_key(|n| Expiry::At(UnixMs(1_800_000_000_000 + n)));
     println!("bytes a key, 16 B and 64 B, 4 M keys: {plain:.1}; with expiry {expiring:.1}");
     let times = growth(1_000_000, millions * 1_000_000);
     let at = |q: f64| times[((times.len() - 1) as f64 * q) as usize] as f64 / 1e3;

@@ -169,11 +169,11 @@ mod tests {
         ) {
             let expect = slow(&pattern, &text);
             prop_assert_eq!(matches(&pattern, &text, false), expect);
-            let (mut left, mut answer) = (GlobMatcher::default(), None);
-            while answer.is_none() {
-                answer = left.resume(&pattern, &text, false, &mut 2);
+            let (mut left, mut reply) = (GlobMatcher::default(), None);
+            while reply.is_none() {
+                reply = left.resume(&pattern, &text, false, &mut 2);
             }
-            prop_assert_eq!(answer, Some(expect));
+            prop_assert_eq!(reply, Some(expect));
         }
     }
 }

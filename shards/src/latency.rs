@@ -13,8 +13,8 @@ use crate::time::Nanos;
 
 const PART_BITS: u32 = 4;
 /// Longer durations are clamped to this value: 137 s.
-const LONGEST: u64 = (1 << 37) - 1;
-const BUCKETS: usize = part_of(LONGEST) + 1;
+const MAX_NS: u64 = (1 << 37) - 1;
+const BUCKETS: usize = part_of(MAX_NS) + 1;
 
 /// The histogram bucket of a duration in nanoseconds.
 const fn part_of(ns: u64) -> usize {
@@ -49,7 +49,7 @@ impl Latencies {
     pub(crate) fn record(&self, command: impl Into<CommandId>, time: Nanos, calls: u64) {
         let parts = self.0[command.into().0]
             .get_or_init(|| (0..BUCKETS).map(|_| Counter::default()).collect());
-        parts[part_of(time.0.min(LONGEST))].add(calls);
+        parts[part_of(time.0.min(MAX_NS))].add(calls);
     }
 
     /// Forgets all calls. Only the owning thread may call this.
@@ -179,7 +179,7 @@ mod tests {
             assert_eq!(part_of(end_of(part - 1) + 1), part);
             assert_eq!(part_of(end_of(part)), part);
         }
-        assert_eq!(end_of(BUCKETS - 1), LONGEST);
+        assert_eq!(end_of(BUCKETS - 1), MAX_NS);
     }
 
     #[test]

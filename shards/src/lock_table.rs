@@ -73,7 +73,7 @@ impl SlotSet {
     }
 
     /// Creates a set from non-empty, strictly ascending slots.
-    pub(crate) fn of_ascending(slots: &[SlotId]) -> Self {
+    pub(crate) fn from_ascending(slots: &[SlotId]) -> Self {
         debug_assert!(!slots.is_empty() && slots.is_sorted_by(|a, b| a < b));
         Self(slots.into())
     }
@@ -259,12 +259,12 @@ impl LockTable {
             }
             LockRequest::Slots(slots) => {
                 self.arrivals += 1;
-                let (arrival, asked) = (self.arrivals, slots.clone());
+                let (arrival, requested) = (self.arrivals, slots.clone());
                 let number = self.enter(Request { op, arrival, slots, blocked_queues: 0 });
                 let blocked_queues =
-                    asked.0.iter().filter(|slot| self.enqueue(**slot, number)).count();
+                    requested.0.iter().filter(|slot| self.enqueue(**slot, number)).count();
                 if blocked_queues == 0 {
-                    asked.0.iter().for_each(|slot| self.locked.set(*slot));
+                    requested.0.iter().for_each(|slot| self.locked.set(*slot));
                 } else {
                     self.numbered_mut(number).blocked_queues = blocked_queues;
                 }

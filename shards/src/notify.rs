@@ -90,10 +90,10 @@ impl EventClasses {
     pub fn letters(self) -> String {
         let all = self.0 & Self::ALL == Self::ALL;
         let hidden = if all { Self::ALL | 1 << EventClass::New as u16 } else { 0 };
-        let shown = LETTERS
+        let displayed = LETTERS
             .iter()
             .filter(|(_, class)| self.has(*class) && 1 << *class as u16 & hidden == 0);
-        let letters = shown.map(|(letter, _)| char::from(*letter));
+        let letters = displayed.map(|(letter, _)| char::from(*letter));
         all.then_some('A').into_iter().chain(letters).collect()
     }
 }
@@ -104,7 +104,7 @@ mod tests {
 
     #[test]
     fn letters_stand_for_classes() {
-        for (set, shown, any) in [
+        for (set, displayed, any) in [
             ("", "", false),
             ("KEA", "AKE", true),
             ("xK$g", "g$xK", true),
@@ -116,7 +116,7 @@ mod tests {
             ("KE", "KE", false),
         ] {
             let classes = EventClasses::parse(set.as_bytes()).unwrap();
-            assert_eq!((classes.letters().as_str(), classes.any()), (shown, any), "{set}");
+            assert_eq!((classes.letters().as_str(), classes.any()), (displayed, any), "{set}");
         }
         assert_eq!(EventClasses::parse(b"Kq"), None);
     }

@@ -13,7 +13,7 @@ pub use base::durability::Durability;
 
 /// No snapshot is requested or running. The following constants are flags.
 const IDLE: u64 = 0;
-const ASKED: u64 = 1;
+const REQUESTED: u64 = 1;
 const RUNNING: u64 = 2;
 /// The snapshot was requested in order to truncate the journal.
 const TRUNCATES: u64 = 4;
@@ -80,16 +80,16 @@ impl Persistence {
     /// Requests a snapshot, and returns its number for [`Self::has_ended`]. Returns `None` if one
     /// is already running.
     pub fn ask(&self) -> Option<u64> {
-        let next = |state| (flags(state) == IDLE).then_some(state | ASKED);
+        let next = |state| (flags(state) == IDLE).then_some(state | REQUESTED);
         let before = self.state.fetch_update(Ordering::AcqRel, Ordering::Acquire, next).ok()?;
         self.wake();
         Some(ended(before) + 1)
     }
 
     /// Requests a snapshot that truncates the journal, after the running one if there is one.
-    pub fn ask_to_truncate(&self) -> Truncation {
+    pub fn request_truncation(&self) -> Truncation {
         let next = |state| match flags(state) {
-            IDLE => Some(state | ASKED | TRUNCATES),
+            IDLE => Some(state | REQUESTED | TRUNCATES),
             flags if flags & TRUNCATES != 0 => None,
             _ => Some(state | SCHEDULED),
         };
@@ -109,8 +109,8 @@ impl Persistence {
     }
 
     /// Whether a snapshot has been requested and has not started.
-    pub fn is_asked(&self) -> bool {
-        self.state.load(Ordering::Acquire) & ASKED != 0
+    pub fn is_requested(&self) -> bool {
+        self.state.load(Ordering::Acquire) & REQUESTED != 0
     }
 
     /// Whether another snapshot is scheduled after the running one.
@@ -128,7 +128,7 @@ impl Persistence {
         self.began_ms.store(now.0, Ordering::Relaxed);
         let running = |state| match flags(state) {
             IDLE => Some(state | RUNNING | TRUNCATES), // triggered by the journal's growth
-            _ => Some(state & !ASKED | RUNNING),
+            _ => Some(state & !REQUESTED | RUNNING),
         };
         // The closure always returns `Some`.
         let _ = self.state.fetch_update(Ordering::AcqRel, Ordering::Acquire, running);
@@ -144,7 +144,7 @@ impl Persistence {
             self.saves.fetch_add(1, Ordering::Relaxed);
         }
         let next = |state| {
-            let following = if state & SCHEDULED == 0 { IDLE } else { ASKED | TRUNCATES };
+            let following = if state & SCHEDULED == 0 { IDLE } else { REQUESTED | TRUNCATES };
             Some(((ended(state) + 1) << FLAG_BITS) | following)
         };
         // As above.
@@ -175,7 +175,7 @@ impl Persistence {
     }
 
     /// Duration of the last snapshot, in seconds.
-    pub fn last_took(&self) -> Option<u64> {
+    pub fn last_duration(&self) -> Option<u64> {
         let (began, ended) = (&self.began_ms, &self.ended_ms);
         let took = ended.load(Ordering::Relaxed).saturating_sub(began.load(Ordering::Relaxed));
         (self.has_ended(1) && !self.is_busy()).then_some(took / 1_000)
@@ -193,7 +193,7 @@ impl Persistence {
 pub struct Changes {
     all: u64,
     /// The number of the last started snapshot, and the change count at its start.
-    begun: (u64, u64),
+    started: (u64, u64),
     /// The change count at the last successful snapshot before that one.
     stored: u64,
 }
@@ -213,11 +213,11 @@ impl Changes {
     /// Records the start of snapshot `number`.
     pub(crate) fn snapshot_begins(&mut self, number: u64, node: &Persistence) {
         self.stored = self.stored(node);
-        self.begun = (number, self.all);
+        self.started = (number, self.all);
     }
 
     fn stored(&self, node: &Persistence) -> u64 {
-        let (number, changes) = self.begun;
+        let (number, changes) = self.started;
         if node.stored.load(Ordering::Relaxed) == number { changes } else { self.stored }
     }
 
@@ -243,7 +243,7 @@ mod tests {
         assert_eq!((changes.unsaved(&node), node.running_for(UnixMs(3_000))), (4, Some(2)));
         node.end(Some(1), UnixMs(5_000));
         assert_eq!(
-            (changes.unsaved(&node), node.last_save(), node.last_took()),
+            (changes.unsaved(&node), node.last_save(), node.last_duration()),
             (1, Some(5), Some(4))
         );
         node.begin(UnixMs(6_000));
@@ -274,18 +274,18 @@ mod tests {
     fn a_journal_is_truncated_after_the_snapshot_under_way() {
         let node = Persistence::default();
         assert_eq!(node.ask(), Some(1));
-        for begun in [false, true] {
-            assert_eq!(node.ask_to_truncate(), Truncation::Scheduled, "{begun}");
+        for started in [false, true] {
+            assert_eq!(node.request_truncation(), Truncation::Scheduled, "{started}");
             node.begin(UnixMs(1));
         }
-        assert!(node.is_scheduled() && !node.is_asked());
+        assert!(node.is_scheduled() && !node.is_requested());
         node.end(Some(1), UnixMs(2));
-        assert!(node.is_asked() && !node.is_scheduled(), "it is next");
-        assert_eq!((node.ask(), node.ask_to_truncate()), (None, Truncation::Running));
+        assert!(node.is_requested() && !node.is_scheduled(), "it is next");
+        assert_eq!((node.ask(), node.request_truncation()), (None, Truncation::Running));
         node.begin(UnixMs(3));
-        assert_eq!(node.ask_to_truncate(), Truncation::Running);
+        assert_eq!(node.request_truncation(), Truncation::Running);
         node.end(Some(2), UnixMs(4));
         assert!(!node.is_busy(), "once");
-        assert_eq!(node.ask_to_truncate(), Truncation::Started);
+        assert_eq!(node.request_truncation(), Truncation::Started);
     }
 }

@@ -121,17 +121,17 @@ impl Subscriptions {
 
     /// Visits the subscribers of a message's channel and of each matching pattern. A client may be
     /// visited more than once.
-    pub fn hearers(
+    pub fn for_each_receiver(
         &self,
-        said: &Publication,
+        publication: &Publication,
         mut visit: impl FnMut(Option<&[u8]>, &BTreeSet<Subscriber>),
     ) {
-        if let Some(subscribers) = self.0[said.topic as usize].get(&*said.channel) {
+        if let Some(subscribers) = self.0[publication.topic as usize].get(&*publication.channel) {
             visit(None, subscribers);
         }
-        if said.topic == Topic::Channel {
+        if publication.topic == Topic::Channel {
             for (pattern, subscribers) in self.all(Topic::Pattern) {
-                if glob::matches(pattern, &said.channel, false) {
+                if glob::matches(pattern, &publication.channel, false) {
                     visit(Some(pattern), subscribers);
                 }
             }
@@ -173,7 +173,7 @@ mod tests {
         Subscriber { shard: ShardId(shard), connection }
     }
 
-    fn said(topic: Topic, channel: &str) -> Publication {
+    fn publication(topic: Topic, channel: &str) -> Publication {
         let channel = channel.as_bytes().into();
         Publication { topic, channel, payload: b"hi"[..].into(), key_owner: None }
     }
@@ -192,28 +192,31 @@ mod tests {
             subscriptions.add(topic, name.as_bytes(), who);
             subscriptions.add(topic, name.as_bytes(), who); // once is enough
         }
-        let heard = |subscriptions: &Subscriptions, said: &Publication| {
-            let mut heard = Vec::new();
-            subscriptions.hearers(said, |pattern, subscribers| {
+        let last_contact = |subscriptions: &Subscriptions, publication: &Publication| {
+            let mut last_contact = Vec::new();
+            subscriptions.for_each_receiver(publication, |pattern, subscribers| {
                 let pattern = pattern.map(|p| String::from_utf8_lossy(p).into_owned());
-                heard.extend(subscribers.iter().map(|who| (*who, pattern.clone())));
+                last_contact.extend(subscribers.iter().map(|who| (*who, pattern.clone())));
             });
-            heard
+            last_contact
         };
-        let news = said(Topic::Channel, "news");
-        assert_eq!(heard(&subscriptions, &news), [(a, None), (b, None), (a, Some("n*".into()))]);
-        assert_eq!(heard(&subscriptions, &said(Topic::Sharded, "news")), [(b, None)]);
+        let news = publication(Topic::Channel, "news");
+        assert_eq!(
+            last_contact(&subscriptions, &news),
+            [(a, None), (b, None), (a, Some("n*".into()))]
+        );
+        assert_eq!(last_contact(&subscriptions, &publication(Topic::Sharded, "news")), [(b, None)]);
         subscriptions.remove(Topic::Channel, b"news", a);
         subscriptions.remove(Topic::Channel, b"news", b);
-        assert_eq!(heard(&subscriptions, &news), [(a, Some("n*".into()))]);
+        assert_eq!(last_contact(&subscriptions, &news), [(a, Some("n*".into()))]);
         assert_eq!(subscriptions.all(Topic::Channel).count(), 0, "nothing is left of it");
     }
 
     #[test]
     fn a_message_is_an_array_or_a_push() {
         let text = |pattern: Option<&[u8]>, protocol| {
-            let said = said(Topic::Channel, "c");
-            String::from_utf8(said.encode(pattern, None, protocol).bytes).unwrap()
+            let publication = publication(Topic::Channel, "c");
+            String::from_utf8(publication.encode(pattern, None, protocol).bytes).unwrap()
         };
         assert_eq!(text(None, Protocol::Resp2), "*3\r\n$7\r\nmessage\r\n$1\r\nc\r\n$2\r\nhi\r\n");
         assert_eq!(

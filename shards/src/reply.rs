@@ -121,7 +121,7 @@ impl Reply {
     }
 
     fn number(&mut self, kind: u8, n: i64) {
-        let mut text = [0; LONGEST_NUMBER];
+        let mut text = [0; MAX_NUMBER_BYTES];
         let len = spell(&mut text, kind, n);
         self.bytes.extend_from_slice(&text[..len]);
     }
@@ -129,7 +129,7 @@ impl Reply {
     /// An array of at most five integers, appended at once.
     pub fn integers<const N: usize>(&mut self, values: [i64; N]) {
         const { assert!(N <= 5, "they fit the text") };
-        let mut text = [0; 6 * LONGEST_NUMBER];
+        let mut text = [0; 6 * MAX_NUMBER_BYTES];
         let mut end = spell(&mut text, b'*', N as i64);
         for n in values {
             end += spell(&mut text[end..], b':', n);
@@ -309,7 +309,7 @@ impl Reply {
 }
 
 /// Maximum size of a type byte, a number and a CRLF.
-const LONGEST_NUMBER: usize = 23;
+const MAX_NUMBER_BYTES: usize = 23;
 
 /// Writes a type byte, a number and a CRLF, and returns their length.
 #[inline]

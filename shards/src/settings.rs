@@ -17,7 +17,7 @@ use crate::persistence::Durability;
 use crate::store::{EvictionPolicy, Packing};
 use parameters::POLICIES;
 pub(crate) use parameters::percentiles;
-pub use parameters::{PARAMETERS, Parameter, Refusal, parameter};
+pub use parameters::{PARAMETERS, Parameter, Rejection, parameter};
 pub use unused::{UNUSED, Unused};
 
 /// Limits on a client's pending output (`client-output-buffer-limit`). 0 disables a limit.
@@ -225,7 +225,7 @@ impl Settings {
     }
 
     /// Validates the combination of settings. `changed` lists the parameters that were set.
-    pub(crate) fn check(&self, changed: &[&str]) -> Result<(), (&'static str, Refusal)> {
+    pub(crate) fn check(&self, changed: &[&str]) -> Result<(), (&'static str, Rejection)> {
         // Also rejected at startup: any host that reaches the port would own the data.
         let open = self.requirepass.is_empty() && self.needs_password();
         match ["requirepass", "bind"].into_iter().find(|name| changed.contains(name)) {

@@ -51,7 +51,7 @@ pub struct SlowCommand {
     /// The command's execution time.
     pub took: Nanos,
     /// The truncated and redacted arguments.
-    pub args: ShownArgs,
+    pub args: TruncatedArgs,
     /// The client's address, where it has one.
     pub peer: Option<SocketAddr>,
     /// The client's name.
@@ -63,7 +63,7 @@ pub struct SlowCommand {
 
 impl SlowCommand {
     /// Creates a slow-log entry for the client that `session` is or represents.
-    pub fn new(session: &Session, args: ShownArgs, took: Nanos, at: u64) -> Self {
+    pub fn new(session: &Session, args: TruncatedArgs, took: Nanos, at: u64) -> Self {
         let Session { peer, stands_for, .. } = *session;
         let (log, bytes) = (CommandLog::Slow, 0);
         Self {
@@ -86,21 +86,22 @@ impl SlowCommand {
 
 /// A command's arguments for a log: truncated, and with passwords redacted.
 #[derive(Clone, Debug, Default)]
-pub struct ShownArgs {
+pub struct TruncatedArgs {
     bytes: Vec<u8>,
     ends: Vec<usize>,
 }
 
-impl ShownArgs {
+impl TruncatedArgs {
     /// Truncates and redacts the arguments of a call.
     pub fn of(spec: &CommandSpec, args: &Args<'_>) -> Self {
         // Forwarded commands carry no name, so use the spec's, in capitals as most clients do.
         let name = if args.at(0).is_empty() { spec.parent().unwrap_or(spec.name) } else { "" };
         let name = name.to_ascii_uppercase();
-        let shown = if args.len() > MAX_ARGS { MAX_ARGS - 1 } else { args.len() };
-        let len = args.from(0).take(shown).map(|arg| arg.len().min(MAX_ARG_BYTES)).sum();
-        let mut all = Self { bytes: Vec::with_capacity(len), ends: Vec::with_capacity(shown + 1) };
-        for n in 0..shown {
+        let displayed = if args.len() > MAX_ARGS { MAX_ARGS - 1 } else { args.len() };
+        let len = args.from(0).take(displayed).map(|arg| arg.len().min(MAX_ARG_BYTES)).sum();
+        let mut all =
+            Self { bytes: Vec::with_capacity(len), ends: Vec::with_capacity(displayed + 1) };
+        for n in 0..displayed {
             let arg = match args.at(n) {
                 _ if is_secret(spec, args, n) => b"(redacted)",
                 [] if n == 0 => name.as_bytes(),
@@ -112,8 +113,8 @@ impl ShownArgs {
             }
             all.ends.push(all.bytes.len());
         }
-        if shown < args.len() {
-            all.write(format_args!("... ({} more arguments)", args.len() - shown));
+        if displayed < args.len() {
+            all.write(format_args!("... ({} more arguments)", args.len() - displayed));
             all.ends.push(all.bytes.len());
         }
         all
@@ -153,11 +154,11 @@ pub(crate) struct SlowLog {
 }
 
 impl SlowLog {
-    /// Adds an entry, and keeps only the newest `most`.
-    pub(crate) fn add(&mut self, command: SlowCommand, most: usize) {
+    /// Adds an entry, and keeps only the newest `max`.
+    pub(crate) fn add(&mut self, command: SlowCommand, max: usize) {
         self.entries.push_front((self.next, command));
         self.next += 1;
-        self.entries.truncate(most);
+        self.entries.truncate(max);
     }
 
     pub(crate) fn latest(&self) -> impl ExactSizeIterator<Item = &(u64, SlowCommand)> {
@@ -180,9 +181,9 @@ mod tests {
         let words: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
         let args = OwnedArgs::of(&words);
         let spec = lookup(words[0]).unwrap();
-        let shown = ShownArgs::of(spec, &args.as_args());
-        let shown: Vec<_> = shown.iter().map(String::from_utf8_lossy).collect();
-        assert_eq!(shown.join(" "), expect);
+        let displayed = TruncatedArgs::of(spec, &args.as_args());
+        let displayed: Vec<_> = displayed.iter().map(String::from_utf8_lossy).collect();
+        assert_eq!(displayed.join(" "), expect);
     }
 
     #[test]
@@ -210,7 +211,7 @@ mod tests {
             bytes: 0,
             at: 0,
             took: Nanos(1),
-            args: ShownArgs::default(),
+            args: TruncatedArgs::default(),
             peer: None,
             name: Box::default(),
             client_at: None,

@@ -148,7 +148,7 @@ impl WatchTable {
     }
 
     /// Removes a key's mark after its last waiter has left.
-    pub fn expect_no_more(&mut self, key: AwaitedKey) {
+    pub fn stop_expecting(&mut self, key: AwaitedKey) {
         self.awaited.remove(&key);
         self.ready.remove(&key);
     }
@@ -172,11 +172,11 @@ impl WatchTable {
     #[inline]
     pub fn touch(&mut self, db: DbId, at: KeyHash) {
         if !(self.awaited.is_empty() && self.watchers.is_empty()) {
-            self.tell_of(db, at);
+            self.record_change(db, at);
         }
     }
 
-    fn tell_of(&mut self, db: DbId, at: KeyHash) {
+    fn record_change(&mut self, db: DbId, at: KeyHash) {
         if !self.awaited.is_empty() {
             self.make_ready((db, at.short()));
         }
@@ -210,7 +210,7 @@ mod tests {
         let key = |n| (DbId(0), n);
         [1, 2, 3, 4].map(key).into_iter().for_each(|key| table.expect(key));
         [3, 1, 3, 4, 5, 2].map(key).into_iter().for_each(|key| table.make_ready(key));
-        table.expect_no_more(key(4));
+        table.stop_expecting(key(4));
         let mut ready = ReadyKeys::default();
         table.collect_ready(&mut ready);
         assert_eq!(ready.pop_first(), Some(key(3)), "the first change counts");

@@ -7,7 +7,7 @@ use controlplane::{Loaded, Rejected, Sources};
 
 use crate::node::config::load::{described, refuse_empty, sources, warn, with_certificates};
 use crate::node::options::ServeOptions;
-use crate::stdout::say;
+use crate::stdout::print_text;
 
 /// Prints warnings to standard error, and formats errors, for commands without a log.
 fn checked(read: Result<Loaded, Rejected>) -> Result<Loaded, String> {
@@ -20,27 +20,27 @@ pub(crate) fn validate(files: Vec<PathBuf>) -> Result<(), String> {
     let sources = Sources { paths: files, ..Sources::default() };
     let loaded = checked(controlplane::load(&sources, 1).and_then(with_certificates))?;
     // A node starts without documents, and reads such files again while it has none.
-    if let Err(why) = refuse_empty(&loaded, &sources.paths) {
-        eprintln!("warning: {why}");
+    if let Err(reason) = refuse_empty(&loaded, &sources.paths) {
+        eprintln!("warning: {reason}");
     }
-    say(&format!("valid: {}\n", loaded.summary))
+    print_text(&format!("valid: {}\n", loaded.summary))
 }
 
 /// `corelane serve --print`
 pub(crate) fn print(options: &ServeOptions) -> Result<(), String> {
     let read = sources(options).and_then(|sources| controlplane::load(&sources, 1));
     let loaded = checked(read.and_then(with_certificates))?;
-    say(&loaded.proxy)
+    print_text(&loaded.proxy)
 }
 
 /// `corelane explain`
 pub(crate) fn explain(what: Option<&str>) -> Result<(), String> {
-    say(&what.map_or_else(|| Ok(resources::kinds()), resources::explain)?)
+    print_text(&what.map_or_else(|| Ok(resources::kinds()), resources::explain)?)
 }
 
 /// `corelane schema`
 pub(crate) fn schema(kind: Option<&str>) -> Result<(), String> {
-    say(&match kind {
+    print_text(&match kind {
         Some(kind) => resources::json_schema_of(kind)?,
         None => resources::json_schema(),
     })

@@ -21,7 +21,7 @@ use crate::node::startup::storage::{now, open_directory};
 /// Lock owner that is reported to a node that tries to use either directory meanwhile.
 const WHO: &str = "corelane salvage";
 /// Files to copy besides the keys. Cluster membership is not copied.
-const BESIDE_KEYS: [&str; 3] = ["admin.token", "configuration", "jobs"];
+const EXTRA_FILES: [&str; 3] = ["admin.token", "configuration", "jobs"];
 
 /// Flags of `corelane salvage`.
 #[derive(Debug, Args)]
@@ -41,7 +41,7 @@ pub(crate) struct SalvageOptions {
 /// A directory is unsuitable or locked, or the keys cannot be written.
 pub(crate) fn run(options: &SalvageOptions) -> Result<(), String> {
     let SalvageOptions { from, to } = options;
-    if ![JOURNAL, SNAPSHOTS].iter().any(|folder| from.join(folder).is_dir()) {
+    if ![JOURNAL, SNAPSHOTS].iter().any(|dir| from.join(dir).is_dir()) {
         return Err(format!("{} is no data directory", from.display()));
     }
     if to.read_dir().is_ok_and(|mut files| files.next().is_some()) {
@@ -69,7 +69,7 @@ pub(crate) fn run(options: &SalvageOptions) -> Result<(), String> {
     saved.damage.iter().for_each(|lost| println!("passed over: {lost}"));
     println!("{} saved: start the node with --data-dir {}", keys(saved.keys), to.display());
     // The keys are saved, so later failures are only warnings.
-    for name in BESIDE_KEYS {
+    for name in EXTRA_FILES {
         let file = from.path().join(name);
         if !matches!(file.try_exists(), Ok(false)) {
             copy(&file, &to.join(name));

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use controlplane::api::{
     CallError, Client, Invitation, ServerAddress, Status, TOKEN_FILE, Written,
 };
-use controlplane::jobs::{JobAnswer, JobRequest};
+use controlplane::jobs::{JobRequest, JobResponse};
 use controlplane::light::Role;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -126,7 +126,7 @@ impl Cluster {
         // A change for the console's history.
         api.apply("shop.yaml", &SHOP.replace("rate: 2, burst: 5", "rate: 5, burst: 10"))?;
         for job in ["export-orders", "sync-rates"] {
-            api.post::<JobAnswer>("/api/v1/jobs", &JobRequest::Run(job.into()))?;
+            api.post::<JobResponse>("/api/v1/jobs", &JobRequest::Run(job.into()))?;
         }
         Ok(Self { primary: api.wait_for_replicas(nodes.len())?, nodes, sidecars })
     }
@@ -155,9 +155,9 @@ impl Api<'_> {
         let deadline = Instant::now() + RETRY_TIMEOUT;
         while !self.launcher.is_interrupted() {
             match self.client.post(path, body) {
-                Err(CallError::Refused(refusal)) if !refusal.errors.is_empty() => {
+                Err(CallError::Refused(rejection)) if !rejection.errors.is_empty() => {
                     let errors: Vec<_> =
-                        refusal.errors.into_iter().map(|error| error.text).collect();
+                        rejection.errors.into_iter().map(|error| error.text).collect();
                     return Err(DemoError::Documents(errors.join("; ")));
                 }
                 Err(_) if Instant::now() < deadline => std::thread::sleep(RETRY_DELAY),

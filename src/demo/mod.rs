@@ -58,7 +58,7 @@ enum DemoError {
 pub(crate) fn run(options: &DemoOptions) -> Result<(), String> {
     match start_and_supervise(options) {
         Ok(()) | Err(DemoError::Interrupted) => {
-            say("\nThe demo has ended. Its processes and its directory are removed.\n");
+            print_text("\nThe demo has ended. Its processes and its directory are removed.\n");
             Ok(())
         }
         Err(error) => Err(error.to_string()),
@@ -68,7 +68,10 @@ pub(crate) fn run(options: &DemoOptions) -> Result<(), String> {
 fn start_and_supervise(options: &DemoOptions) -> Result<(), DemoError> {
     // Declared first, so that it removes the directory after the children have ended.
     let launcher = Launcher::new()?;
-    say(&format!("Starting three nodes and six sidecars in {}\n", launcher.directory().display()));
+    print_text(&format!(
+        "Starting three nodes and six sidecars in {}\n",
+        launcher.directory().display()
+    ));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let handle = runtime.handle().clone();
     let drive = move || runtime.block_on(std::future::pending::<()>());
@@ -77,10 +80,10 @@ fn start_and_supervise(options: &DemoOptions) -> Result<(), DemoError> {
     let mut cluster = Cluster::start(&launcher, options.free_ports, &handle)?;
     cache_traffic::start(cluster.nodes.iter().map(|node| node.resp).collect())?;
     http_traffic::start(&handle, cluster.nodes.iter().map(|node| node.http).collect());
-    say(&introduction(&cluster, &launcher));
+    print_text(&introduction(&cluster, &launcher));
     while !launcher.is_interrupted() {
         for message in cluster.processes().filter_map(|process| process.supervise(&launcher)) {
-            say(&format!("{message}\n"));
+            print_text(&format!("{message}\n"));
         }
         std::thread::sleep(SUPERVISION_INTERVAL);
     }
@@ -88,8 +91,8 @@ fn start_and_supervise(options: &DemoOptions) -> Result<(), DemoError> {
 }
 
 /// Prints to standard output, ignoring errors so that the demo survives a closed pipe.
-fn say(text: &str) {
-    let _ = crate::stdout::say(text);
+fn print_text(text: &str) {
+    let _ = crate::stdout::print_text(text);
 }
 
 fn introduction(cluster: &Cluster, launcher: &Launcher) -> String {

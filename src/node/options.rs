@@ -175,7 +175,7 @@ pub(crate) struct ServeOptions {
     #[arg(long, help_heading = CACHE, value_enum)]
     pub(crate) durability: Option<Durability>,
     /// Maximum number of rate limit buckets that are not full, over all shards.
-    #[arg(long, help_heading = PROXY, value_name = "N", default_value_t = limit::DEFAULT_BUCKETS, value_parser = clap::value_parser!(u32).range(1..=i64::from(limit::MOST_BUCKETS)))]
+    #[arg(long, help_heading = PROXY, value_name = "N", default_value_t = limit::DEFAULT_BUCKETS, value_parser = clap::value_parser!(u32).range(1..=i64::from(limit::MAX_BUCKETS)))]
     pub(crate) limit_buckets: u32,
     /// File with the password that Redis clients need.
     #[arg(long, help_heading = CACHE, value_name = "FILE")]
@@ -248,12 +248,12 @@ impl ServeOptions {
 
     /// Address for HTTPS clients, if there is a certificate.
     pub(crate) fn https_address(&self) -> Option<SocketAddr> {
-        self.secured(self.https, 8443)
+        self.tls_address(self.https, 8443)
     }
 
     /// Address for Redis clients with TLS, if there is a certificate.
     pub(crate) fn resp_tls_address(&self) -> Option<SocketAddr> {
-        self.secured(self.unless_off(self.resp_tls), 6380)
+        self.tls_address(self.unless_off(self.resp_tls), 6380)
     }
 
     /// The effective value of `--cluster`.
@@ -266,7 +266,7 @@ impl ServeOptions {
         flag.or((self.resp == Listen::Off).then_some(Listen::Off))
     }
 
-    fn secured(&self, flag: Option<Listen>, port: u16) -> Option<SocketAddr> {
+    fn tls_address(&self, flag: Option<Listen>, port: u16) -> Option<SocketAddr> {
         self.tls_cert.first()?;
         flag.unwrap_or(Listen::At((Ipv4Addr::LOCALHOST, port).into())).address()
     }
@@ -394,7 +394,10 @@ mod tests {
         assert_eq!(listen("off"), Ok(Listen::Off));
         assert_eq!(listen("[::1]:7"), Ok(Listen::At("[::1]:7".parse().unwrap())));
         for bad in ["on", "7000", "localhost:7000", "127.0.0.1", ""] {
-            assert!(listen(bad).is_err_and(|why| why.contains("127.0.0.1:7000, or off")), "{bad}");
+            assert!(
+                listen(bad).is_err_and(|reason| reason.contains("127.0.0.1:7000, or off")),
+                "{bad}"
+            );
         }
     }
 

@@ -53,7 +53,7 @@ use crate::node::startup::node_settings;
 use crate::node::startup::proxy_setup::ProxySetups;
 use crate::node::startup::shard_threads::{ShardSetup, ShardThreads};
 use crate::node::startup::sockets::{self, Addresses, PortRegistry};
-use crate::node::startup::storage::{NodeStorage, Wanted};
+use crate::node::startup::storage::{NodeStorage, StorageOptions};
 use crate::node::upgrade::requests::{Requester, Requests};
 use crate::node::upgrade::{Inheritance, RunningNode, SharedSocket};
 
@@ -97,7 +97,7 @@ fn serve(
     let (traces, tracers) = traces::start(options, cores.len())?;
     let percent = options.trace_percent;
     let tracers = tracers.into_iter().map(|sender| TraceSetup { sender, percent }).collect();
-    let wanted = Wanted {
+    let wanted = StorageOptions {
         durability: inherited.durability(shards.settings.durability),
         is_explicit: options.durability.is_some() || control.keyspace.durability.is_some(),
         has_configuration: control.applied.is_some(),
@@ -148,8 +148,8 @@ fn serve(
         upgrades: &requests.requester,
     };
     let control = control.start(&node, awaited, access_log.as_ref(), early)?;
-    if let Some(why) = &addresses.no_cluster {
-        tracing::warn!(target: LOG_TARGET, "no cluster ports: {why}");
+    if let Some(reason) = &addresses.no_cluster {
+        tracing::warn!(target: LOG_TARGET, "no cluster ports: {reason}");
     }
     dataplane::trim::trim_heap(); // parsing needs far more memory than the result
     let journal = match storage.keys.take() {
@@ -289,9 +289,9 @@ impl Prepared {
             sockets.share().map_err(|error| format!("cannot duplicate a listener: {error}"))?;
         load::refuse_own(&loaded, &sockets.http)?;
         let are_from_files = applied.is_none();
-        certificates.follow(sockets.http.secured_ports(), loaded.certificates, are_from_files)?;
+        certificates.follow(sockets.http.tls_ports(), loaded.certificates, are_from_files)?;
         let wanted = dns::of(&loaded.config);
-        names.follow(&wanted, dns::PATIENCE).map_err(|error| format!("names: {error}"))?;
+        names.follow(&wanted, dns::TIMEOUT).map_err(|error| format!("names: {error}"))?;
         let resolved = dns::resolved(&loaded.config, &names.answers(), &sockets.http);
         let trusted = options.trusted();
         let mesh = mesh::passthrough_inputs(&loaded.passthrough_ports);
@@ -500,8 +500,8 @@ impl ControlSetup {
             applied: self.applied,
             jobs: jobs.service.clone(),
         };
-        let patience = Nanos(u64::from(options.drain_timeout) * 1_000_000_000);
-        shards.handles.iter().for_each(|shard| shard.limit_drain(patience));
+        let timeout = Nanos(u64::from(options.drain_timeout) * 1_000_000_000);
+        shards.handles.iter().for_each(|shard| shard.limit_drain(timeout));
         signals::spawn(
             shards.handles.clone(),
             shards.wakers.clone(),

@@ -33,7 +33,7 @@ const TRIMS: [usize; 4] = [0, 15, 27, 40];
 /// A request to the control thread.
 enum Order {
     /// SIGHUP.
-    ReadAnew,
+    Reload,
     /// An upgrade needs the proxy's listeners. With `is_last`, the thread ends afterwards.
     ShareListeners { response: mpsc::SyncSender<Vec<SharedSocket>>, is_last: bool },
     /// Publish a configuration from the admin API, and send back the result.
@@ -49,7 +49,7 @@ enum Order {
 pub(crate) struct Orders {
     to: mpsc::SyncSender<Order>,
     /// Whether a reload is already queued, so that repeated signals coalesce.
-    read_anew: Arc<AtomicBool>,
+    request_reload: Arc<AtomicBool>,
     /// Whether an address update is already queued.
     follow_names: Arc<AtomicBool>,
     ending: Arc<AtomicBool>,
@@ -62,16 +62,16 @@ pub(crate) struct OrderQueue(mpsc::Receiver<Order>, Orders);
 /// Creates the control thread's queue.
 pub(crate) fn orders(stats: Arc<ConfigStats>) -> (Orders, OrderQueue) {
     let (to, queue) = mpsc::sync_channel(WAITING_ORDERS);
-    let (read_anew, follow_names, ending) = (Arc::default(), Arc::default(), Arc::default());
-    let orders = Orders { to, read_anew, follow_names, ending, stats };
+    let (request_reload, follow_names, ending) = (Arc::default(), Arc::default(), Arc::default());
+    let orders = Orders { to, request_reload, follow_names, ending, stats };
     (orders.clone(), OrderQueue(queue, orders))
 }
 
 impl Orders {
-    fn read_anew(&self) {
-        if !self.read_anew.swap(true, Ordering::AcqRel) {
+    fn request_reload(&self) {
+        if !self.request_reload.swap(true, Ordering::AcqRel) {
             // Blocks only briefly: other senders wait for their results, so the queue drains.
-            let _ = self.to.send(Order::ReadAnew);
+            let _ = self.to.send(Order::Reload);
         }
     }
 
@@ -87,7 +87,7 @@ impl Orders {
 
     /// Whether SIGHUP has come after [`Self::stop_reloading`].
     pub(crate) fn has_missed_reload(&self) -> bool {
-        self.read_anew.load(Ordering::Acquire)
+        self.request_reload.load(Ordering::Acquire)
     }
 
     fn share_listeners(&self, is_last: bool) -> Vec<SharedSocket> {
@@ -128,8 +128,8 @@ impl DataPath for Orders {
         if self.ending.load(Ordering::Acquire) {
             return Err(ending());
         }
-        let (answer, answered) = mpsc::sync_channel(1);
-        self.to.send(Order::Serve(state, answer)).map_err(|_| ending())?;
+        let (response, answered) = mpsc::sync_channel(1);
+        self.to.send(Order::Serve(state, response)).map_err(|_| ending())?;
         answered.recv().map_err(|_| ending())?
     }
 
@@ -173,19 +173,19 @@ pub(crate) fn spawn(
     let signals = Signals::new([SIGTERM, SIGINT, SIGHUP, SIGUSR2])
         .map_err(|error| format!("cannot catch signals: {error}"))?;
     let (trimmer, own) = (MemoryTrimmer::new(node.clone()), orders.clone());
-    let patience = reload.options.drain_timeout;
-    thread("control", move || carry_out(&queue, &own, reload, trimmer))?;
+    let timeout = reload.options.drain_timeout;
+    thread("control", move || run_control_thread(&queue, &own, reload, trimmer))?;
     if early.0.load(Ordering::Acquire) {
-        orders.read_anew(); // at worst one redundant reload
+        orders.request_reload(); // at worst one redundant reload
     }
     let order = move |order: RunState| {
         node.iter().zip(&wakers).for_each(|(control, waker)| control.order(order, waker));
     };
-    thread("signals", move || follow_signals(signals, &orders, &upgrades, patience, order))
+    thread("signals", move || follow_signals(signals, &orders, &upgrades, timeout, order))
 }
 
 /// The control thread's main loop. SIGHUPs that arrive during a reload coalesce into one more.
-fn carry_out(
+fn run_control_thread(
     queue: &mpsc::Receiver<Order>,
     orders: &Orders,
     mut reload: Reload,
@@ -197,7 +197,7 @@ fn carry_out(
     }
     // Idle ticks since the last change. Compiling leaves much free heap. It is trimmed only when
     // idle, because the next change would allocate it again.
-    let mut idle_looks = usize::MAX;
+    let mut idle_ticks = usize::MAX;
     loop {
         match queue.recv_timeout(trim::INTERVAL) {
             Ok(Order::ShareListeners { response, is_last }) => {
@@ -205,10 +205,10 @@ fn carry_out(
                     return;
                 }
             }
-            Ok(Order::ReadAnew) => {
-                orders.read_anew.store(false, Ordering::Release);
+            Ok(Order::Reload) => {
+                orders.request_reload.store(false, Ordering::Release);
                 reload.reload();
-                idle_looks = 0;
+                idle_ticks = 0;
             }
             Ok(Order::FollowNames) => {
                 orders.follow_names.store(false, Ordering::Release);
@@ -217,22 +217,22 @@ fn carry_out(
             }
             Ok(Order::Run(task)) => {
                 task(&mut reload);
-                idle_looks = 0;
+                idle_ticks = 0;
             }
-            Ok(Order::Serve(state, answer)) => {
+            Ok(Order::Serve(state, reply)) => {
                 // The requester may have given up.
-                let _ = answer.send(reload.serve(state));
-                idle_looks = 0;
+                let _ = reply.send(reload.serve(state));
+                idle_ticks = 0;
             }
             Err(RecvTimeoutError::Timeout) => {
                 reload.collect();
                 reload.renew_certificates();
                 reload.retry_listeners();
                 trimmer.look();
-                if TRIMS.contains(&idle_looks) {
+                if TRIMS.contains(&idle_ticks) {
                     dataplane::trim::trim_heap();
                 }
-                idle_looks = idle_looks.saturating_add(1);
+                idle_ticks = idle_ticks.saturating_add(1);
             }
             Err(RecvTimeoutError::Disconnected) => return,
         }
@@ -243,7 +243,7 @@ fn follow_signals(
     mut signals: Signals,
     orders: &Orders,
     upgrades: &Requester,
-    patience: u16,
+    timeout: u16,
     order: impl Fn(RunState),
 ) {
     let mut ending = false;
@@ -257,12 +257,12 @@ fn follow_signals(
             continue;
         }
         if signal == SIGHUP {
-            orders.read_anew();
+            orders.request_reload();
             continue;
         }
         orders.ending.store(true, Ordering::Release);
         if !std::mem::replace(&mut ending, true) {
-            tracing::info!(target: LOG_TARGET, "draining: no new connections; open requests have {patience} s");
+            tracing::info!(target: LOG_TARGET, "draining: no new connections; open requests have {timeout} s");
             order(RunState::Drain);
         } else {
             tracing::info!(target: LOG_TARGET, "ending at once");

@@ -14,18 +14,18 @@ pub(crate) struct MemoryTrimmer {
     node: Arc<[Arc<ShardHandle>]>,
     bursts: u64,
     /// Checks left to skip after a trim, which limits the trim rate.
-    looks_to_skip: u32,
+    checks_to_skip: u32,
 }
 
 impl MemoryTrimmer {
     pub(crate) fn new(node: Arc<[Arc<ShardHandle>]>) -> Self {
-        Self { node, bursts: 0, looks_to_skip: 0 }
+        Self { node, bursts: 0, checks_to_skip: 0 }
     }
 
     /// Trims the heap if a shard has had a burst since the last check.
     pub(crate) fn look(&mut self) {
-        if self.looks_to_skip > 0 {
-            self.looks_to_skip -= 1;
+        if self.checks_to_skip > 0 {
+            self.checks_to_skip -= 1;
             return;
         }
         let of = |shard: &Arc<ShardHandle>| {
@@ -36,7 +36,7 @@ impl MemoryTrimmer {
         let bursts = self.node.iter().map(of).sum();
         if std::mem::replace(&mut self.bursts, bursts) != bursts {
             dataplane::trim::trim_heap();
-            self.looks_to_skip = 2;
+            self.checks_to_skip = 2;
         }
     }
 }

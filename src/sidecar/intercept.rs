@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use clap::Args;
 
 use super::sockets::{DNS_PORT, INBOUND_PORT, OUTBOUND_PORT};
-use crate::stdout::say;
+use crate::stdout::print_text;
 
 const TABLE: &str = "inet corelane";
 const VIRTUAL_NETWORK: Ipv4Addr = Ipv4Addr::new(240, 240, 0, 0);
@@ -56,11 +56,11 @@ pub(crate) fn run(options: &InterceptOptions) -> Result<(), String> {
     let servers: Vec<_> = servers.iter().map(|it| it.ip()).collect();
     let script = script(options, &servers);
     if options.print {
-        return say(&script);
+        return print_text(&script);
     }
     run_nft(&script).map_err(|error| error.to_string())?;
     if options.remove {
-        return say("the rules are removed\n");
+        return print_text("the rules are removed\n");
     }
     // The kernel looks for a route before the rules redirect a packet.
     let needed = servers.iter().copied().chain([IpAddr::V4(Ipv4Addr::new(240, 240, 0, 1))]);
@@ -69,7 +69,7 @@ pub(crate) fn run(options: &InterceptOptions) -> Result<(), String> {
             "warning: there is no route to {address}, so it cannot be redirected; add a default route"
         );
     }
-    say("the rules are installed; `corelane intercept --remove` removes them\n")
+    print_text("the rules are installed; `corelane intercept --remove` removes them\n")
 }
 
 fn has_route(address: IpAddr) -> bool {

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use controlplane::admin::exposition::Page;
 use controlplane::light::MemberName;
 use controlplane::mesh::{INBOUND, SidecarStatus, TrafficByCallee, View};
-use dataplane::proxy::{ActiveConfig, BOUNDS_MS, CLASSES, RequestFigures};
+use dataplane::proxy::{ActiveConfig, BOUNDS_MS, CLASSES, RequestMetrics};
 use dataplane::publish::Publisher;
 use dataplane::shard::ShardHandle;
 use dataplane::telemetry::{Metric, PROXY_METRICS, TCP_METRICS, TLS_METRICS};
@@ -31,7 +31,7 @@ struct Gauges {
 /// The requests of one caller to one port of a callee.
 struct Pair<'a> {
     labels: [(&'static str, &'a str); 4],
-    figures: RequestFigures,
+    metrics: RequestMetrics,
 }
 
 impl Pair<'_> {
@@ -69,7 +69,7 @@ impl Status {
 
     fn show_pairs(&self, page: &mut Page, served: &ActiveConfig) {
         let own = format!("{}/{}", self.name.namespace(), self.name.name());
-        let pair = |(backend, figures)| {
+        let pair = |(backend, metrics)| {
             let (service, port) = str::rsplit_once(backend, ':')?;
             let (direction, source, destination) = if service == INBOUND {
                 ("inbound", "", &*own)
@@ -82,7 +82,7 @@ impl Status {
                 ("destination", destination),
                 ("port", port),
             ];
-            Some(Pair { labels, figures })
+            Some(Pair { labels, metrics })
         };
         let pairs: Vec<_> = served.counted_services().filter_map(pair).collect();
         family(
@@ -92,7 +92,7 @@ impl Status {
             "Requests from a caller to a callee, by class of their status.",
         );
         for pair in &pairs {
-            for (class, count) in CLASSES.iter().zip(pair.figures.classes).filter(|(_, n)| *n > 0) {
+            for (class, count) in CLASSES.iter().zip(pair.metrics.classes).filter(|(_, n)| *n > 0) {
                 pair.sample(page, "", Some(("class", class)), count);
             }
         }
@@ -103,7 +103,7 @@ impl Status {
             "gRPC calls from a caller to a callee, by grpc-status.",
         );
         for pair in &pairs {
-            for (code, count) in pair.figures.grpc_calls.iter().enumerate().filter(|(_, n)| **n > 0)
+            for (code, count) in pair.metrics.grpc_calls.iter().enumerate().filter(|(_, n)| **n > 0)
             {
                 pair.sample(page, "", Some(("grpc_status", &code.to_string())), count);
             }
@@ -113,11 +113,11 @@ impl Status {
         page.family("corelane_sidecar_request_seconds", "histogram", help);
         for pair in &pairs {
             let bounds = BOUNDS_MS.iter().map(|ms| (*ms as f64 / 1e3).to_string());
-            for (bound, within) in bounds.chain(["+Inf".to_owned()]).zip(pair.figures.within) {
+            for (bound, within) in bounds.chain(["+Inf".to_owned()]).zip(pair.metrics.within) {
                 pair.sample(page, "_bucket", Some(("le", &bound)), within);
             }
-            pair.sample(page, "_sum", None, pair.figures.micros as f64 / 1e6);
-            pair.sample(page, "_count", None, pair.figures.within[BOUNDS_MS.len()]);
+            pair.sample(page, "_sum", None, pair.metrics.micros as f64 / 1e6);
+            pair.sample(page, "_count", None, pair.metrics.within[BOUNDS_MS.len()]);
         }
     }
 }

@@ -185,10 +185,10 @@ impl MeshProxy {
         inputs: &ActiveInputs,
         tls: TlsConfigs,
     ) -> Result<(), String> {
-        let secured = tls.listeners.iter().map(Option::is_some).collect();
+        let uses_tls = tls.listeners.iter().map(Option::is_some).collect();
         let ports = self.listeners.ports(plan);
         let active = self.endpoints.activate_with(self.config.clone(), &ports, inputs)?;
-        let active = active.listening(self.listeners.sockets.clone()).securing(secured);
+        let active = active.listening(self.listeners.sockets.clone()).securing(uses_tls);
         self.publish(&self.tls, tls)?;
         self.publish(&self.served, active)
     }
@@ -236,7 +236,7 @@ fn shard_setup(
         node: [handle.clone()].into(),
         settings: publication(settings),
         seed: u64::from_ne_bytes(random()?),
-        facts: node_settings::info(0, 1, [].into())?,
+        node_info: node_settings::info(0, 1, [].into())?,
         control: handle.clone(),
         spin: Nanos(0),
     })

@@ -126,7 +126,7 @@ impl Routing {
         }
         let config = self.proxy.compile(&mut plan)?;
         let wanted = dns::of(config);
-        self.names.follow(&wanted, dns::PATIENCE).map_err(|error| format!("names: {error}"))?;
+        self.names.follow(&wanted, dns::TIMEOUT).map_err(|error| format!("names: {error}"))?;
         self.names.retain(&wanted);
         let resolved = dns::resolved(config, &self.names.answers(), &Listeners::default());
         let mut settings = settings();

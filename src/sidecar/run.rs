@@ -94,7 +94,7 @@ pub(crate) fn run(options: &SidecarOptions, log: &Log) -> Result<(), String> {
     let names = Names::new(Vec::new(), Box::new(move || drop(of_names.send(Event::Names))));
     let announce = |line: &str| match access_log::is_stdout(options.access_log.as_deref()) {
         true => eprintln!("{line}"),
-        false => drop(crate::stdout::say(&format!("{line}\n"))),
+        false => drop(crate::stdout::print_text(&format!("{line}\n"))),
     };
     announce(&format!("sidecar of {}", spec.name));
     sockets.described.iter().for_each(|line| announce(line));

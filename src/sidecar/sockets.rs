@@ -42,7 +42,7 @@ impl Sockets {
     pub(super) fn open(options: &SidecarOptions, spec: &SidecarSpec) -> Result<Self, String> {
         let loopback = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         let listen =
-            |flag: &str, address| listen_on(address).map_err(|why| format!("{flag}: {why}"));
+            |flag: &str, address| listen_on(address).map_err(|reason| format!("{flag}: {reason}"));
         let (mut described, mut upstreams) = (Vec::new(), Vec::new());
         for upstream in &spec.upstreams {
             let socket = listen("--upstream", loopback(upstream.local_port))?;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use support::http_client::HttpClient;
 use support::http_node::{allow_files, counter, expect_files_back, open_files, proxy};
 use support::http_server::Upstream;
-use support::{connect_one_of_many, eventually, tell};
+use support::{connect_one_of_many, eventually, notify};
 
 use crate::AT_A_TIME;
 
@@ -46,15 +46,15 @@ fn idle_connections_are_cheap(driver: &str) {
             web.send("GET /bytes/1000 HTTP/1.1\r\nHost: a\r\nUser-Agent: one of many\r\n\r\n");
         }
         for web in &mut clients[from..] {
-            let answer = web.answer();
-            assert_eq!((answer.status, answer.body.len()), (200, 1_000), "{}", answer.head);
+            let response = web.response();
+            assert_eq!((response.status, response.body.len()), (200, 1_000), "{}", response.head);
             web.forget_buffer();
         }
     }
     let open = counter(&node, "corelane_http_connections", &["side=\"client\""]);
     assert_eq!(open, count as u64 + 1);
     let each = node.anonymous_bytes().saturating_sub(before) / count as u64;
-    tell(&format!("{driver}: {each} bytes for each of {count} idle HTTP connections"));
+    notify(&format!("{driver}: {each} bytes for each of {count} idle HTTP connections"));
     assert!(each <= BYTES_EACH, "{each} bytes an idle connection");
     assert_eq!(first.get("/bytes/7").status, 200);
     assert_eq!(clients[count / 2].get("/bytes/9").body.len(), 9);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use support::{Client, Node, connect_one_of_many, eventually, tell};
+use support::{Client, Node, connect_one_of_many, eventually, notify};
 
 use crate::AT_A_TIME;
 
@@ -49,7 +49,7 @@ fn idle_connections_are_cheap(driver: &str) {
     }
     clients.iter_mut().for_each(Client::forget_buffer);
     let each = node.anonymous_bytes().saturating_sub(before) / count as u64;
-    tell(&format!("{driver}: {each} bytes for each of {count} idle connections"));
+    notify(&format!("{driver}: {each} bytes for each of {count} idle connections"));
     assert!(each <= BYTES_EACH, "{each} bytes an idle connection");
     assert_eq!(first.call("SET k v").text(), "OK");
     assert_eq!(clients[count / 2].call("GET k").text(), "v");

@@ -16,13 +16,13 @@ use super::world::World;
 
 /// Lets a client ask, on a connection by its number, without waiting for the answers.
 pub fn ask(world: &mut World<'_>, client: usize, requests: &[&str]) -> Rc<RefCell<Vec<Value>>> {
-    let mut asked = Vec::new();
+    let mut requested = Vec::new();
     for (words, silent) in requests.iter().zip(silent(requests)) {
-        let request = Request::of(asked.len() as u32, words);
-        asked.push(if silent { request.silent() } else { request });
+        let request = Request::of(requested.len() as u32, words);
+        requested.push(if silent { request.silent() } else { request });
     }
-    let script = Script::new(asked);
-    let answers = script.answers.clone();
+    let script = Script::new(requested);
+    let replies = script.replies.clone();
     let role = Box::new(script);
     match world.clients.get_mut(client) {
         Some(known) => known.role = role,
@@ -33,8 +33,8 @@ pub fn ask(world: &mut World<'_>, client: usize, requests: &[&str]) -> Rc<RefCel
             world.clients.push(fresh);
         }
     }
-    teardown::ask_all(world, client);
-    answers
+    teardown::query_all(world, client);
+    replies
 }
 
 /// Which of some requests get no answer, as they were silenced by others before them (CLIENT
@@ -60,11 +60,11 @@ pub fn silent(requests: &[&str]) -> Vec<bool> {
 }
 
 /// Sends requests at once and says what was answered.
-pub fn say(world: &mut World<'_>, client: usize, requests: &[&str]) -> Vec<String> {
-    let answers = ask(world, client, requests);
+pub fn report(world: &mut World<'_>, client: usize, requests: &[&str]) -> Vec<String> {
+    let replies = ask(world, client, requests);
     let loud = silent(requests).into_iter().filter(|silent| !silent).count();
-    world.run(|_| answers.borrow().len() == loud, false).unwrap();
-    answers.borrow().iter().map(resp::render).collect()
+    world.run(|_| replies.borrow().len() == loud, false).unwrap();
+    replies.borrow().iter().map(resp::render).collect()
 }
 
 /// A key of each shard's, several times.
@@ -83,8 +83,8 @@ fn what_waits_for_a_hold_is_not_overtaken() {
         let mut trace = Trace::new(false);
         let mut world = World::quiet(2, seed, &mut trace);
         // The first client is served by the first shard, the second by the other.
-        say(&mut world, 0, &["PING"]);
-        say(&mut world, 1, &["PING"]);
+        report(&mut world, 0, &["PING"]);
+        report(&mut world, 1, &["PING"]);
         let (here, there) = (keys_of(0, 2, 2), keys_of(1, 2, 1));
         for n in 1..30 {
             let holds = format!("MSET {} x {} y", here[1], there[0]);
@@ -94,9 +94,9 @@ fn what_waits_for_a_hold_is_not_overtaken() {
             world.run(|world| world.trace.steps >= end || held.borrow().len() == 4, false).unwrap();
             let (get, set) =
                 (format!("MGET {} {}", here[0], here[1]), format!("SET {} {n}", here[0]));
-            let answers = say(&mut world, 0, &[&get, &set]);
+            let replies = report(&mut world, 0, &[&get, &set]);
             let before = if n == 1 { "[$-1".into() } else { format!("[\"{}\"", n - 1) };
-            assert!(answers[0].starts_with(&before), "seed {seed}, round {n}: {answers:?}");
+            assert!(replies[0].starts_with(&before), "seed {seed}, round {n}: {replies:?}");
             world.run(|_| held.borrow().len() == 4, false).unwrap();
         }
     }
@@ -110,25 +110,25 @@ fn what_waits_for_a_hold_has_its_turn() {
     const EACH: usize = 200;
     /// Answers to holders while one read waits: those before it in line, those that came while
     /// it was on its way, and what a shard may have answered before it was heard of.
-    const MOST: usize = 20 * HOLDERS;
+    const MAX_COUNT: usize = 20 * HOLDERS;
     for seed in 0..20 {
         let mut trace = Trace::new(false);
         let mut world = World::quiet(2, seed, &mut trace);
         let hot = keys_of(seed as u16 % 2, 2, 1).remove(0);
         let hold = format!("MSET {hot} x {} y", keys_of(1 - seed as u16 % 2, 2, 1)[0]);
         for reader in [0, 1] {
-            say(&mut world, reader, &["PING"]);
+            report(&mut world, reader, &["PING"]);
         }
         let held: Vec<_> =
             (2..2 + HOLDERS).map(|n| ask(&mut world, n, &[hold.as_str(); EACH])).collect();
-        let done = || held.iter().map(|answers| answers.borrow().len()).sum::<usize>();
+        let done = || held.iter().map(|replies| replies.borrow().len()).sum::<usize>();
         world.run(|_| done() >= 2 * HOLDERS, false).unwrap();
         // One reader is at home with the slot, the other is not.
         for n in 0..10 {
             let before = done();
-            assert_eq!(say(&mut world, n % 2, &[&format!("GET {hot}")]), ["\"x\""]);
+            assert_eq!(report(&mut world, n % 2, &[&format!("GET {hot}")]), ["\"x\""]);
             let took = done() - before;
-            assert!(took <= MOST, "seed {seed}, read {n}: {took} operations went before it");
+            assert!(took <= MAX_COUNT, "seed {seed}, read {n}: {took} operations went before it");
             assert!(done() < HOLDERS * (EACH - 1), "seed {seed}: the slot was held all along");
         }
         world.run(|_| done() == HOLDERS * EACH, false).unwrap();
@@ -141,7 +141,7 @@ fn what_waits_for_a_hold_has_its_turn() {
 fn few_commands_of_a_client_wait_for_a_hold() {
     const WAIT: usize = 64;
     // The first client is served where the slots are at home, the second is not.
-    let most = [0, 1].map(|client| {
+    let max = [0, 1].map(|client| {
         let parked = (0..10).map(|seed| {
             let mut trace = Trace::new(false);
             let mut world = World::quiet(2, seed, &mut trace);
@@ -152,36 +152,36 @@ fn few_commands_of_a_client_wait_for_a_hold() {
         });
         parked.max().expect("some seeds")
     });
-    assert!(most[0] == WAIT && most[1] >= WAIT, "they have come to their bound: {most:?}");
+    assert!(max[0] == WAIT && max[1] >= WAIT, "they have come to their bound: {max:?}");
 }
 
 /// How many commands have waited at once.
 fn ask_for_held_slots(world: &mut World<'_>, client: usize) -> usize {
-    const ASKED: usize = 1_500;
+    const REQUESTED: usize = 1_500;
     const HOLDERS: usize = 4;
     const HOLDS: usize = 100;
     let (hot, cold) = (keys_of(0, 2, 2), keys_of(1, 2, 2));
-    (0..2).for_each(|n| drop(say(world, n, &["PING"])));
+    (0..2).for_each(|n| drop(report(world, n, &["PING"])));
     let holds = [0, 1].map(|n| format!("MSET {} {n} {} {n}", hot[n], cold[n]));
     let held: Vec<_> =
         (0..HOLDERS).map(|n| ask(world, n + 2, &vec![holds[n % 2].as_str(); HOLDS])).collect();
-    world.run(|_| held.iter().all(|answers| !answers.borrow().is_empty()), false).unwrap();
+    world.run(|_| held.iter().all(|replies| !replies.borrow().is_empty()), false).unwrap();
     let gets = [0, 1].map(|n| format!("GET {}", hot[n]));
-    let asked: Vec<&str> = (0..ASKED).map(|n| gets[n % 2].as_str()).collect();
-    let answers = ask(world, client, &asked);
-    let most = Cell::new(0);
+    let requested: Vec<&str> = (0..REQUESTED).map(|n| gets[n % 2].as_str()).collect();
+    let replies = ask(world, client, &requested);
+    let max = Cell::new(0);
     let done = |world: &World<'_>| {
         let parked = world.node.outstanding().iter().map(|left| left.waiting).sum();
-        most.set(most.get().max(parked));
-        answers.borrow().len() == ASKED
+        max.set(max.get().max(parked));
+        replies.borrow().len() == REQUESTED
     };
     world.run(done, false).unwrap();
-    for (n, answer) in answers.borrow().iter().enumerate() {
-        assert_eq!(resp::render(answer), format!("\"{}\"", n % 2), "answer {n}");
+    for (n, response) in replies.borrow().iter().enumerate() {
+        assert_eq!(resp::render(response), format!("\"{}\"", n % 2), "answer {n}");
     }
-    world.run(|_| held.iter().all(|answers| answers.borrow().len() == HOLDS), false).unwrap();
+    world.run(|_| held.iter().all(|replies| replies.borrow().len() == HOLDS), false).unwrap();
     assert!(world.node.outstanding().iter().all(|left| left.waiting == 0));
-    most.get()
+    max.get()
 }
 
 /// UNWATCH, or DISCARD, and WATCH behind it in one turn: the farewell to the key's home once
@@ -194,14 +194,14 @@ fn watches_that_are_given_up_and_set_anew() {
         let key = format!("key:{key}");
         let watch = format!("WATCH {key}");
         let set = format!("SET {key} mine");
-        assert_eq!(say(&mut world, 0, &[&watch]), ["+OK"]);
+        assert_eq!(report(&mut world, 0, &[&watch]), ["+OK"]);
         for give_up in [&["UNWATCH"][..], &["MULTI", "DISCARD"]] {
             let requests: Vec<&str> = give_up.iter().copied().chain([watch.as_str()]).collect();
-            say(&mut world, 0, &requests);
-            say(&mut world, 1, &[&format!("SET {key} theirs")]);
-            let answers = say(&mut world, 0, &["MULTI", &set, "EXEC", &watch]);
-            let refused = ["*-1", "_"].contains(&answers[2].as_str());
-            assert!(refused, "{key}: {answers:?}");
+            report(&mut world, 0, &requests);
+            report(&mut world, 1, &[&format!("SET {key} theirs")]);
+            let replies = report(&mut world, 0, &["MULTI", &set, "EXEC", &watch]);
+            let refused = ["*-1", "_"].contains(&replies[2].as_str());
+            assert!(refused, "{key}: {replies:?}");
         }
     }
 }
@@ -214,13 +214,13 @@ fn pipelined_writes_for_several_shards_go_together() {
     for seed in 0..20 {
         let mut trace = Trace::new(false);
         let mut world = World::quiet(3, seed, &mut trace);
-        say(&mut world, 0, &["PING"]);
+        report(&mut world, 0, &["PING"]);
         let (second, third) = (keys_of(1, 3, 2), keys_of(2, 3, 1));
         let set = |key: &str| format!("SET {key} v");
         let (a, b, c) = (set(&second[0]), set(&second[1]), set(&third[0]));
-        assert_eq!(say(&mut world, 0, &[&a, &b]), ["+OK"; 2]);
+        assert_eq!(report(&mut world, 0, &[&a, &b]), ["+OK"; 2]);
         assert_eq!(world.node.request_runs(), (0, 0), "one home");
-        assert_eq!(say(&mut world, 0, &[&a, &c]), ["+OK"; 2]);
+        assert_eq!(report(&mut world, 0, &[&a, &c]), ["+OK"; 2]);
         let (times, requests) = world.node.request_runs();
         assert_eq!(requests, 2 * times, "both or none");
         together += times;
@@ -236,7 +236,7 @@ fn who_has_unsubscribed_hears_nothing() {
     for seed in 0..40 {
         let mut trace = Trace::new(false);
         let mut world = World::quiet(3, seed, &mut trace);
-        (0..2).for_each(|client| drop(say(&mut world, client, &["PING"])));
+        (0..2).for_each(|client| drop(report(&mut world, client, &["PING"])));
         let channel = keys_of(seed as u16 % 3, 3, 1).remove(0);
         for end in names {
             let (subscribe, publish) = match end {
@@ -244,10 +244,10 @@ fn who_has_unsubscribed_hears_nothing() {
                 "PUNSUBSCRIBE" => ("PSUBSCRIBE", "PUBLISH"),
                 _ => ("SUBSCRIBE", "PUBLISH"),
             };
-            say(&mut world, 0, &[&format!("{subscribe} {channel}")]);
-            say(&mut world, 0, &[&end.replace("{}", &channel)]);
-            let heard = say(&mut world, 1, &[&format!("{publish} {channel} x")]);
-            assert_eq!(heard, [":0"], "seed {seed}: after {end}");
+            report(&mut world, 0, &[&format!("{subscribe} {channel}")]);
+            report(&mut world, 0, &[&end.replace("{}", &channel)]);
+            let last_contact = report(&mut world, 1, &[&format!("{publish} {channel} x")]);
+            assert_eq!(last_contact, [":0"], "seed {seed}: after {end}");
         }
     }
 }
@@ -258,14 +258,14 @@ fn subscriptions_of_a_transaction_are_told_in_their_order() {
     for seed in 0..10 {
         let mut trace = Trace::new(false);
         let mut world = World::quiet(2, seed, &mut trace);
-        (0..2).for_each(|client| drop(say(&mut world, client, &["PING"])));
+        (0..2).for_each(|client| drop(report(&mut world, client, &["PING"])));
         for channel in [keys_of(0, 2, 1), keys_of(1, 2, 1)].concat() {
             let subscribe = format!("SUBSCRIBE {channel}");
             let requests = ["MULTI", &subscribe, "UNSUBSCRIBE", &subscribe, "EXEC"];
-            say(&mut world, 0, &requests);
-            let numbers = say(&mut world, 1, &[&format!("PUBSUB NUMSUB {channel}")]);
+            report(&mut world, 0, &requests);
+            let numbers = report(&mut world, 1, &[&format!("PUBSUB NUMSUB {channel}")]);
             assert_eq!(numbers, [format!("[\"{channel}\" :1]")], "seed {seed}");
-            say(&mut world, 0, &["RESET"]);
+            report(&mut world, 0, &["RESET"]);
         }
     }
 }
@@ -278,7 +278,7 @@ fn a_blocked_client_is_served_before_the_next_command() {
         let mut trace = Trace::new(false);
         let mut world = World::quiet(3, seed, &mut trace);
         let keys = [0, 1, 2].map(|shard| keys_of(shard, 3, 2));
-        (0..3).for_each(|client| drop(say(&mut world, client, &["PING"])));
+        (0..3).for_each(|client| drop(report(&mut world, client, &["PING"])));
         let (list, other) = (&keys[seed as usize % 3][0], &keys[(seed as usize + 1) % 3][1]);
         let (push, pop, set) =
             (format!("RPUSH {list} job"), format!("LPOP {list}"), format!("SET {other} v"));
@@ -288,8 +288,8 @@ fn a_blocked_client_is_served_before_the_next_command() {
                 let waiter = world.rng.below(3);
                 let served = ask(&mut world, waiter, &[&wait]);
                 world.settle();
-                let answers = say(&mut world, (waiter + 1) % 3, requests);
-                assert_eq!(answers.last().unwrap(), "$-1", "seed {seed}: {wait}, {requests:?}");
+                let replies = report(&mut world, (waiter + 1) % 3, requests);
+                assert_eq!(replies.last().unwrap(), "$-1", "seed {seed}: {wait}, {requests:?}");
                 world.run(|_| served.borrow().len() == 1, false).unwrap();
             }
         }

@@ -8,7 +8,7 @@ use dataplane::driver::sim::{Net, Read, Rng};
 
 use super::checks::Checks;
 use super::resp::{self, Value};
-use super::trace::{Trace, shown};
+use super::trace::{Trace, displayed};
 
 /// A request of a role, identified by its tag.
 pub struct Request {
@@ -204,7 +204,7 @@ impl Client {
                 return Ok(()); // back off after a rejected connection
             }
             self.connect(net);
-            trace.tell(format_args!("client {} connects: {:?}", self.number, self.link));
+            trace.notify(format_args!("client {} connects: {:?}", self.number, self.link));
             return Ok(());
         };
         cx.connection = link;
@@ -216,10 +216,10 @@ impl Client {
             self.ask(trace, cx);
         } else if self.can_write(net) {
             let left = self.out.len() - self.written;
-            let most = if cx.rng.chance(70) { left } else { cx.rng.between(1, left) };
-            let n = net.write(link, &self.out[self.written..self.written + most]);
+            let max = if cx.rng.chance(70) { left } else { cx.rng.between(1, left) };
+            let n = net.write(link, &self.out[self.written..self.written + max]);
             self.written += n;
-            trace.tell(format_args!("client {} writes {n} of {left}", self.number));
+            trace.notify(format_args!("client {} writes {n} of {left}", self.number));
             trace.mix(&[n as u64]);
         }
         Ok(())
@@ -228,11 +228,11 @@ impl Client {
     fn ask(&mut self, trace: &mut Trace, cx: &mut RoleContext<'_>) {
         let requests = self.role.next(cx);
         for request in &requests {
-            trace.tell(format_args!(
+            trace.notify(format_args!(
                 "client {} ({}) asks {}",
                 self.number,
                 self.role.name(),
-                shown(&request.args.join(&b' '))
+                displayed(&request.args.join(&b' '))
             ));
             self.queue(request, 0);
         }
@@ -245,14 +245,14 @@ impl Client {
 
     fn read(&mut self, net: &mut Net, trace: &mut Trace, cx: &mut RoleContext<'_>) -> Done {
         let Some(link) = self.link else { return Ok(()) };
-        let most = if cx.rng.chance(70) { usize::MAX } else { cx.rng.between(1, 200) };
+        let max = if cx.rng.chance(70) { usize::MAX } else { cx.rng.between(1, 200) };
         let before = self.inbox.len();
-        let end = net.read(link, most, &mut self.inbox);
+        let end = net.read(link, max, &mut self.inbox);
         trace.mix_bytes(&self.inbox[before..]);
-        trace.tell(format_args!(
+        trace.notify(format_args!(
             "client {} reads {} ({end:?})",
             self.number,
-            shown(&self.inbox[before..])
+            displayed(&self.inbox[before..])
         ));
         let mut used = 0;
         while let Some((value, len)) = resp::parse(&self.inbox[used..]) {
@@ -319,7 +319,7 @@ impl Client {
                 return Err(format!("closed without a reason ({end:?})"));
             }
             if !whole {
-                return Err(format!("ended amid a reply: {}", shown(&self.inbox)));
+                return Err(format!("ended amid a reply: {}", displayed(&self.inbox)));
             }
             if let Some(lost) = self.awaited.front()
                 && lost.end <= self.written
@@ -350,7 +350,7 @@ impl Client {
     }
 
     /// Queues the role's next requests, ignoring the pipeline depth.
-    pub fn ask_all(&mut self, cx: &mut RoleContext<'_>) {
+    pub fn query_all(&mut self, cx: &mut RoleContext<'_>) {
         for request in self.role.next(cx) {
             self.queue(&request, 0);
         }

@@ -124,7 +124,8 @@ fn play(world: &mut World<'_>, section: &Section, protocol: u8, wrong: &mut Vec<
             continue;
         }
         let reply = talk.reply(world);
-        let reply = reply.map_or("closed".into(), |value| resp::shown(value, exchange.any_order));
+        let reply =
+            reply.map_or("closed".into(), |value| resp::displayed(value, exchange.any_order));
         if !fits(exchange, protocol, &reply) {
             wrong.push(format!(
                 "line {} (RESP{protocol}): {}\n  got {reply}",
@@ -145,8 +146,8 @@ const NEED_A_REAL_CLOCK: [&str; 1] = ["A slow command is a spike"];
 #[test]
 fn conversations_hold_in_process() {
     let tests = support::root().join("tests");
-    let folders = ["conversations", "conversations_extensions"].map(|folder| tests.join(folder));
-    let listed = folders.into_iter().flat_map(|folder| std::fs::read_dir(folder).unwrap());
+    let dirs = ["conversations", "conversations_extensions"].map(|dir| tests.join(dir));
+    let listed = dirs.into_iter().flat_map(|dir| std::fs::read_dir(dir).unwrap());
     let mut files: Vec<_> = listed.map(|entry| entry.unwrap().path()).collect();
     files.sort();
     let (mut wrong, mut played) = (Vec::new(), 0);

@@ -43,7 +43,7 @@ impl World<'_> {
             (Fault::Crowd, self.node.refused_clients()),
             (Fault::SmallMemory, self.node.short_of_memory()),
             (Fault::Kill, self.checks.killed.len() as u64),
-            (Fault::NoMemory, self.refusals - u64::from(outstanding)),
+            (Fault::NoMemory, self.rejections - u64::from(outstanding)),
         ];
         for (fault, count) in seen {
             if count > 0 && self.plan.has(fault) {
@@ -63,7 +63,7 @@ impl World<'_> {
                 return;
             }
             for fault in entry.remove() {
-                self.trace.tell(format_args!("-- {fault:?}"));
+                self.trace.notify(format_args!("-- {fault:?}"));
                 if self.let_happen(fault) {
                     // These two happen when somebody comes to it.
                     if !matches!(fault, Fault::Kill | Fault::NoMemory) {
@@ -104,7 +104,7 @@ impl World<'_> {
                 self.checks.set_clock(net.now().wall_us);
             }
             Fault::NoMemory => {
-                self.refusals += u64::from(1 - self.node.refuse_memory(shard, 1).min(1));
+                self.rejections += u64::from(1 - self.node.refuse_memory(shard, 1).min(1));
             }
             Fault::Kill => self.checks.kills = true,
             Fault::Spurious => {
@@ -122,7 +122,7 @@ impl World<'_> {
     /// Spreads the connections over a random number of shards, so that they move.
     pub fn change_connection_shards(&mut self) {
         let shards = self.rng.between(1, self.node.len()) as u16;
-        self.trace.tell(format_args!("-- connections on {shards} shards"));
+        self.trace.notify(format_args!("-- connections on {shards} shards"));
         self.node.set_connection_shards(shards);
     }
 
@@ -144,7 +144,7 @@ impl World<'_> {
             Fault::Reset => clients[n].reset(&mut net, &mut cx),
             _ => clients[n].finish(&mut net),
         }
-        trace.tell(format_args!("client {n}: {fault:?}"));
+        trace.notify(format_args!("client {n}: {fault:?}"));
         true
     }
 }

@@ -5,7 +5,7 @@ use std::ops::Range;
 use dataplane::driver::sim::Rng;
 use shards::time::Nanos;
 
-use super::cases::{ask, say};
+use super::cases::{ask, report};
 use super::plan::{Fault, Plan};
 use super::resp::Value;
 use super::trace::Trace;
@@ -76,11 +76,11 @@ fn client_list_finds_connections_in_transit() {
     const CLIENTS: usize = 6;
     let mut trace = Trace::new(false);
     let mut world = one_key_shard(1, &mut trace);
-    (0..CLIENTS).for_each(|client| drop(say(&mut world, client, &["PING"])));
+    (0..CLIENTS).for_each(|client| drop(report(&mut world, client, &["PING"])));
     for round in 0..200 {
         world.change_connection_shards();
         let pongs: Vec<_> = (1..CLIENTS).map(|client| ask(&mut world, client, &["PING"])).collect();
-        let list = say(&mut world, 0, &["CLIENT LIST"]).concat();
+        let list = report(&mut world, 0, &["CLIENT LIST"]).concat();
         assert_eq!(list.matches(" laddr=").count(), CLIENTS, "round {round}: {list}");
         world.run(|_| pongs.iter().all(|pong| pong.borrow().len() == 1), false).unwrap();
     }
@@ -92,7 +92,7 @@ fn clients_of_the_only_key_shard_wake_no_other_shard() {
     let mut trace = Trace::new(false);
     let mut world = one_key_shard(1, &mut trace);
     world.healed = true; // keeps the placement as it is
-    say(&mut world, 0, &[SLOW_INCREMENT]); // the other shards learn the script
+    report(&mut world, 0, &[SLOW_INCREMENT]); // the other shards learn the script
     let before = world.node.doorbells();
     let requests = [
         "MSET a 1 b 2",
@@ -122,7 +122,7 @@ fn connections_return_when_a_second_shard_brings_no_gain() {
     let mut shards = Vec::new();
     for _ in 0..5 {
         world.node.net.borrow_mut().advance(Nanos::SECOND);
-        (0..40).for_each(|n| drop(say(&mut world, n % 4, &["INCR count"])));
+        (0..40).for_each(|n| drop(report(&mut world, n % 4, &["INCR count"])));
         shards.push(world.node.connection_shards());
     }
     assert_eq!(shards, [1, 2, 1, 1, 1]);

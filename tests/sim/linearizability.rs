@@ -7,7 +7,7 @@
 
 use std::collections::HashSet;
 
-use super::trace::shown;
+use super::trace::displayed;
 
 /// An operation on a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -106,13 +106,13 @@ pub fn explain(ops: &[Op], budget: usize) -> String {
     let first = replies.partition_point(|end| !fails(end));
     let mut history = until(replies.get(first).copied().unwrap_or(u64::MAX));
     history.sort_by_key(|op| op.done.as_ref().map_or(u64::MAX, |(at, _)| *at));
-    let lines: Vec<String> = history.iter().rev().take(40).map(told).collect();
+    let lines: Vec<String> = history.iter().rev().take(40).map(reported).collect();
     lines.into_iter().rev().collect::<Vec<_>>().join("\n")
 }
 
-fn told(op: &Op) -> String {
+fn reported(op: &Op) -> String {
     let short = |text: String| text.chars().take(70).collect::<String>();
-    let text = |bytes: &[u8]| shown(&bytes[..bytes.len().min(20)]);
+    let text = |bytes: &[u8]| displayed(&bytes[..bytes.len().min(20)]);
     let kind = match &op.kind {
         Kind::Set(value) => format!("Set {}", text(value)),
         Kind::SetIfNone(value) => format!("SetIfNone {}", text(value)),
@@ -155,8 +155,8 @@ impl Search<'_> {
                 continue;
             };
             let op = &self.ops[choice];
-            let (state, answer) = apply(&node.state, &op.kind);
-            if op.done.as_ref().is_some_and(|(_, seen)| *seen != answer) {
+            let (state, response) = apply(&node.state, &op.kind);
+            if op.done.as_ref().is_some_and(|(_, seen)| *seen != response) {
                 continue;
             }
             let mut placed = node.placed.clone();

@@ -62,7 +62,7 @@ pub struct Node {
     settings: Publisher<Settings>,
 }
 
-fn facts(shards: u16) -> NodeInfo {
+fn node_info(shards: u16) -> NodeInfo {
     NodeInfo {
         version: "0".into(),
         driver: "sim",
@@ -111,12 +111,12 @@ impl Node {
         let published = publication(settings);
         let mut ends = MeshEndpoint::between(shards, parcels).into_iter();
         let (resp, http) = (Service::Resp(ServerMode::Standalone), Service::Http(0));
-        let secured = |service, tls| Listener { service, tls: Some(tls) };
+        let uses_tls = |service, tls| Listener { service, tls: Some(tls) };
         let listeners = vec![
             (RESP, Listener::plain(resp)),
             (HTTP, Listener::plain(http)),
-            (RESP_TLS, secured(resp, TlsProfile::Resp)),
-            (HTTPS, secured(http, TlsProfile::Listener(0))),
+            (RESP_TLS, uses_tls(resp, TlsProfile::Resp)),
+            (HTTPS, uses_tls(http, TlsProfile::Listener(0))),
         ];
         let shard = |(n, control): (usize, &Arc<ShardHandle>)| {
             let mesh = ends.next().filter(|_| shards > 1);
@@ -132,7 +132,7 @@ impl Node {
                 node: node.clone(),
                 settings: published.clone(),
                 seed,
-                facts: facts(shards),
+                node_info: node_info(shards),
                 control: control.clone(),
                 spin: Nanos(0),
             };

@@ -114,8 +114,8 @@ impl Plan {
         let mut settings = Settings::default();
         if has(Fault::LateRead) || rng.chance(30) {
             // So little that clients are stopped now and then.
-            let most = if has(Fault::LateRead) { 300 } else { 4_000 };
-            let soft = rng.between(50, most) as u64;
+            let max = if has(Fault::LateRead) { 300 } else { 4_000 };
+            let soft = rng.between(50, max) as u64;
             settings.output_limit = OutputLimit { hard: 0, soft, soft_seconds: 10 };
         }
         if has(Fault::SmallMemory) {

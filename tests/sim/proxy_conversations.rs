@@ -23,7 +23,7 @@ use super::trace::Trace;
 use super::world::World;
 
 /// Timeout of each wait, in virtual time.
-const PATIENCE: Nanos = Nanos(5 * Nanos::SECOND.0);
+const TIMEOUT: Nanos = Nanos(5 * Nanos::SECOND.0);
 /// Timeout of each wait in simulator-only cases, which advance time explicitly.
 const NONE: Nanos = Nanos(10 * Nanos::MILLISECOND.0);
 /// A byte count that exceeds a connection's credit plus the network's windows.
@@ -46,14 +46,14 @@ struct Server {
     at: SocketAddr,
     calls: Calls,
     /// Accepted connections that no step has used yet.
-    made: VecDeque<usize>,
+    created: VecDeque<usize>,
 }
 
 struct Wired<'a> {
     world: World<'a>,
     servers: Vec<Server>,
     talkers: Vec<Talker>,
-    patience: Nanos,
+    timeout: Nanos,
     /// Time remaining for the current wait.
     left: Nanos,
 }
@@ -86,7 +86,7 @@ impl Wired<'_> {
             match server.calls {
                 Calls::Taken => {
                     net.answer_connect(link, true);
-                    server.made.push_back(link);
+                    server.created.push_back(link);
                 }
                 Calls::Refused => net.answer_connect(link, false),
                 Calls::Unanswered => {}
@@ -155,7 +155,7 @@ impl Transport for Wired<'_> {
 
     fn accept(&mut self, server: char) -> Option<Conn> {
         let server = self.servers.iter_mut().find(|other| other.name == server)?;
-        let link = server.made.pop_front()?;
+        let link = server.created.pop_front()?;
         Some(self.talk_over(link))
     }
 
@@ -201,7 +201,7 @@ impl Transport for Wired<'_> {
     }
 
     fn begin_to_wait(&mut self) {
-        self.left = self.patience;
+        self.left = self.timeout;
         self.turn();
     }
 
@@ -287,23 +287,23 @@ fn configuration(file: &File, case: &Case) -> CompiledConfig {
 }
 
 fn hold(config: CompiledConfig, case: &Case, way: Way) -> Result<(), String> {
-    let server = |(name, at)| Server { name, at, calls: Calls::Taken, made: VecDeque::new() };
+    let server = |(name, at)| Server { name, at, calls: Calls::Taken, created: VecDeque::new() };
     let servers = places(case).map(server).collect();
     let served =
         EndpointRegistry::new(way.shards.into()).activate(config, &[None]).expect("it is served");
     let mut trace = Trace::new(false);
     let mut world = World::proxied(way.shards, way.seed, publication(served), &mut trace);
     (world.frozen, world.healed) = (true, !way.crumbled);
-    let patience = if case.is_for("sockets", 1) { PATIENCE } else { NONE };
-    let mut wired = Wired { world, servers, talkers: Vec::new(), patience, left: patience };
+    let timeout = if case.is_for("sockets", 1) { TIMEOUT } else { NONE };
+    let mut wired = Wired { world, servers, talkers: Vec::new(), timeout, left: timeout };
     let held = play(case, &mut wired, way.delivery);
-    held.map_err(|why| format!("{} shards, seed {}, {why}", way.shards, way.seed))
+    held.map_err(|reason| format!("{} shards, seed {}, {reason}", way.shards, way.seed))
 }
 
 /// Parses all conversation files, and returns them with their names.
 fn files() -> Vec<(String, File)> {
-    let folder = support::root().join("tests/proxy_conversations");
-    let listed = std::fs::read_dir(folder).unwrap();
+    let dir = support::root().join("tests/proxy_conversations");
+    let listed = std::fs::read_dir(dir).unwrap();
     let mut paths: Vec<_> = listed.map(|entry| entry.unwrap().path()).collect();
     paths.sort();
     let read = |path: &std::path::PathBuf| {
@@ -324,8 +324,8 @@ fn all_hold(ways: impl Fn(&Case) -> Vec<Way>) -> usize {
             let config = LazyCell::new(|| configuration(&file, case));
             for way in ways(case).into_iter().filter(|way| case.is_for("sim", way.shards)) {
                 played += 1;
-                if let Err(why) = hold(config.clone(), case, way) {
-                    wrong.push(format!("{name}, {why}"));
+                if let Err(reason) = hold(config.clone(), case, way) {
+                    wrong.push(format!("{name}, {reason}"));
                     break; // one failure per case is enough
                 }
             }

@@ -37,9 +37,9 @@ fn run(seed: u64, trace: &mut Trace) -> Result<Run, String> {
 
 /// Runs the clients and faults of a world's plan, and checks all invariants.
 pub fn play(mut world: World<'_>) -> Result<Run, String> {
-    let said = teardown::converse(&mut world, roles::preface())?;
-    if said != [Value::ok(), Value::ok()] {
-        return Err(format!("the preface: {said:?}, {:?} bytes", world.node.memory_used()));
+    let message = teardown::converse(&mut world, roles::preface())?;
+    if message != [Value::ok(), Value::ok()] {
+        return Err(format!("the preface: {message:?}, {:?} bytes", world.node.memory_used()));
     }
     world.trouble()?;
     world.heal()?;

@@ -23,7 +23,7 @@ pub fn wanted(usual: Range<u64>) -> Range<u64> {
 pub fn check<R>(seed: u64, test: &str, run: Attempt<R>) -> R {
     let first = match attempt(seed, &mut Trace::new(false), run) {
         Ok(run) => return run,
-        Err(why) => why,
+        Err(reason) => reason,
     };
     let mut trace = Trace::new(true);
     let second = attempt(seed, &mut trace, run).err();

@@ -6,7 +6,7 @@ use std::ops::Range;
 use dataplane::driver::sim::Rng;
 use shards::time::Nanos;
 
-use super::cases::{say, silent};
+use super::cases::{report, silent};
 use super::seeds::wanted;
 use super::trace::Trace;
 use super::world::World;
@@ -188,22 +188,23 @@ fn play(script: &[(u64, Vec<String>)], shards: u16, seed: u64) -> Vec<String> {
     let mut world = World::quiet(shards, seed, &mut trace);
     // Clients are assigned to shards round-robin, so earlier clients vary the shard of this one.
     let others = seed as usize % 4;
-    (0..others).for_each(|n| assert_eq!(say(&mut world, n, &["PING"]), ["+PONG"]));
-    assert_eq!(say(&mut world, others, &["PING"]), ["+PONG"]);
+    (0..others).for_each(|n| assert_eq!(report(&mut world, n, &["PING"]), ["+PONG"]));
+    assert_eq!(report(&mut world, others, &["PING"]), ["+PONG"]);
     world.frozen = true;
     let now = world.node.net.borrow().now().mono;
     world.node.net.borrow_mut().advance(START.since(now));
-    let mut answers = Vec::new();
+    let mut replies = Vec::new();
     for (wait, requests) in script {
         world.node.net.borrow_mut().advance(Nanos(wait * Nanos::MILLISECOND.0));
         world.settle();
         let words: Vec<&str> = requests.iter().map(String::as_str).collect();
-        for (request, answer) in loud(&words).into_iter().zip(say(&mut world, others, &words)) {
+        for (request, response) in loud(&words).into_iter().zip(report(&mut world, others, &words))
+        {
             let sorted = request.starts_with("KEYS") || request.starts_with("SCAN");
-            answers.push(if sorted { sort(&answer) } else { answer });
+            replies.push(if sorted { sort(&response) } else { response });
         }
     }
-    answers
+    replies
 }
 
 /// Returns the requests that get a reply.
@@ -219,14 +220,14 @@ fn sort(list: &str) -> String {
 }
 
 /// Formats the requests and replies leading up to index `last`, for a failure message.
-fn told(script: &[(u64, Vec<String>)], answers: &[String], last: usize) -> String {
+fn reported(script: &[(u64, Vec<String>)], replies: &[String], last: usize) -> String {
     let waits = script.iter().flat_map(|(wait, all)| {
         let all: Vec<&str> = all.iter().map(String::as_str).collect();
         loud(&all).into_iter().map(move |words| (wait, words))
     });
-    let lines = waits.zip(answers).enumerate().take(last + 1).skip(last.saturating_sub(25));
-    let line = |(n, ((wait, words), answer)): (usize, ((&u64, &str), &String))| {
-        format!("{n} (+{wait} ms) {words:.60} -> {answer:.80}")
+    let lines = waits.zip(replies).enumerate().take(last + 1).skip(last.saturating_sub(25));
+    let line = |(n, ((wait, words), response)): (usize, ((&u64, &str), &String))| {
+        format!("{n} (+{wait} ms) {words:.60} -> {response:.80}")
     };
     lines.map(line).collect::<Vec<_>>().join("\n")
 }
@@ -238,16 +239,18 @@ fn several_shards_answer_as_one() {
         let script = script(seed);
         let expected = play(&script, 1, seed);
         for shards in 2..=4 {
-            let answers = play(&script, shards, seed);
-            for (n, (answer, expected)) in answers.iter().zip(&expected).enumerate() {
-                let told = || told(&script, &answers, n);
-                assert_eq!(answer, expected, "script {seed}, {shards} shards:\n{}", told());
+            let replies = play(&script, shards, seed);
+            for (n, (response, expected)) in replies.iter().zip(&expected).enumerate() {
+                let reported = || reported(&script, &replies, n);
+                assert_eq!(response, expected, "script {seed}, {shards} shards:\n{}", reported());
             }
-            assert_eq!(answers.len(), expected.len());
+            assert_eq!(replies.len(), expected.len());
         }
-        nils +=
-            expected.iter().filter(|answer| ["$-1", "*-1", "_"].contains(&answer.as_str())).count();
-        errors += expected.iter().filter(|answer| answer.starts_with('-')).count();
+        nils += expected
+            .iter()
+            .filter(|response| ["$-1", "*-1", "_"].contains(&response.as_str()))
+            .count();
+        errors += expected.iter().filter(|response| response.starts_with('-')).count();
         all += expected.len();
     }
     assert!(

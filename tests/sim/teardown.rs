@@ -11,11 +11,11 @@ use super::world::World;
 /// Maximum memory of a shard without keys: the size of an empty index.
 const EMPTY_BYTES: usize = 64 << 10;
 /// A wait that exceeds the close and drain timeouts.
-const PATIENCE: Nanos = Nanos(31_000_000_000);
+const TIMEOUT: Nanos = Nanos(31_000_000_000);
 
 /// Disconnects all clients, and checks that the node releases all their resources.
 pub fn leave_nothing(world: &mut World<'_>) -> Result<(), String> {
-    world.trace.tell(format_args!("-- everybody goes"));
+    world.trace.notify(format_args!("-- everybody goes"));
     half_close_all(world)?;
     let flushed = ask(world, &["FLUSHALL", "DBSIZE"])?;
     if flushed != [Value::ok(), Value::Int(0)] {
@@ -42,7 +42,7 @@ fn half_close_all(world: &mut World<'_>) -> Result<(), String> {
     let at_rest = |world: &World<'_>| {
         let now = world.node.net.borrow().now().mono;
         let none = world.node.outstanding().iter().all(|left| *left == Outstanding::default());
-        none || now.since(since) > PATIENCE
+        none || now.since(since) > TIMEOUT
     };
     let outcome = world.run(at_rest, false);
     let left = world.node.outstanding();
@@ -61,30 +61,30 @@ fn ask(world: &mut World<'_>, commands: &[&str]) -> Result<Vec<Value>, String> {
 /// Sends requests on a new connection and waits for all replies.
 pub fn converse(world: &mut World<'_>, requests: Vec<Request>) -> Result<Vec<Value>, String> {
     let script = Script::new(requests);
-    let answers = script.answers.clone();
+    let replies = script.replies.clone();
     let expected = script.len();
     let number = world.clients.len();
     let mut client = Client::new(number, Box::new(script), &mut world.rng);
     client.connect(&mut world.node.net.borrow_mut());
     world.clients.push(client);
-    ask_all(world, number);
-    world.run(|_| answers.borrow().len() == expected, false)?;
-    let answers = answers.borrow().clone();
-    Ok(answers)
+    query_all(world, number);
+    world.run(|_| replies.borrow().len() == expected, false)?;
+    let replies = replies.borrow().clone();
+    Ok(replies)
 }
 
 /// Makes client `n` queue all its next requests.
-pub fn ask_all(world: &mut World<'_>, n: usize) {
+pub fn query_all(world: &mut World<'_>, n: usize) {
     let World { clients, node, checks, rng, trace, .. } = world;
     let (at, wall_us) = (trace.steps, node.net.borrow().now().wall_us);
     let connection = clients[n].link.unwrap_or(usize::MAX);
-    clients[n].ask_all(&mut RoleContext { rng, checks, client: n, connection, at, wall_us });
+    clients[n].query_all(&mut RoleContext { rng, checks, client: n, connection, at, wall_us });
 }
 
 /// Drains the node with requests in flight, and checks that all received requests are answered and
 /// all shards stop.
 pub fn drain(world: &mut World<'_>) -> Result<(), String> {
-    world.trace.tell(format_args!("-- drains"));
+    world.trace.notify(format_args!("-- drains"));
     let first = world.clients.len();
     let mut scripts = Vec::new();
     for n in 0..world.rng.between(1, 4) {
@@ -96,7 +96,7 @@ pub fn drain(world: &mut World<'_>) -> Result<(), String> {
             })
             .collect();
         let script = Script::new(requests);
-        scripts.push((script.answers.clone(), script.len()));
+        scripts.push((script.replies.clone(), script.len()));
         let number = world.clients.len();
         let mut client = Client::new(number, Box::new(script), &mut world.rng);
         client.connect(&mut world.node.net.borrow_mut());
@@ -111,7 +111,7 @@ pub fn drain(world: &mut World<'_>) -> Result<(), String> {
         (rules.cut_reads, rules.buffers) = (95, 1);
     }
     for n in first..world.clients.len() {
-        ask_all(world, n);
+        query_all(world, n);
         world.clients[n].write_all(&mut world.node.net.borrow_mut());
     }
     let moving: Vec<_> = world.node.net.borrow().moving().collect();
@@ -123,14 +123,14 @@ pub fn drain(world: &mut World<'_>) -> Result<(), String> {
     let since = world.node.net.borrow().now().mono;
     world.run(|world| world.node.has_ended(), false)?;
     let took = world.node.net.borrow().now().mono.since(since);
-    if took > PATIENCE {
+    if took > TIMEOUT {
         return Err(format!("draining took {took:?}"));
     }
     world.run(|world| world.clients.iter().all(|client| client.link.is_none()), false)?;
-    for (answers, expected) in scripts {
-        let heard = answers.borrow().len();
-        if heard != expected {
-            return Err(format!("{heard} of {expected} were answered while draining"));
+    for (replies, expected) in scripts {
+        let last_contact = replies.borrow().len();
+        if last_contact != expected {
+            return Err(format!("{last_contact} of {expected} were answered while draining"));
         }
     }
     Ok(())

@@ -38,7 +38,7 @@ impl Trace {
     }
 
     /// Appends a line to the text log, if that is enabled.
-    pub fn tell(&mut self, line: fmt::Arguments<'_>) {
+    pub fn notify(&mut self, line: fmt::Arguments<'_>) {
         if let Some(lines) = &mut self.lines {
             if lines.len() == KEPT {
                 lines.pop_front();
@@ -59,7 +59,7 @@ impl Trace {
 }
 
 /// Escapes and truncates a request or reply for the trace.
-pub fn shown(bytes: &[u8]) -> String {
+pub fn displayed(bytes: &[u8]) -> String {
     let short = &bytes[..bytes.len().min(60)];
     let text: String =
         short.iter().flat_map(|b| std::ascii::escape_default(*b)).map(char::from).collect();

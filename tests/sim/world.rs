@@ -41,9 +41,9 @@ pub struct World<'a> {
     pub healed: bool,
     /// Whether time advances only explicitly.
     pub frozen: bool,
-    asked: usize,
+    requested: usize,
     /// Number of allocations that were set up to fail.
-    pub refusals: u64,
+    pub rejections: u64,
 }
 
 /// A possible next step of the simulation.
@@ -114,8 +114,8 @@ impl<'a> World<'a> {
             stalled: BTreeMap::new(),
             healed: false,
             frozen: false,
-            asked: 0,
-            refusals: 0,
+            requested: 0,
+            rejections: 0,
         };
         world.checks.crowded = world.plan.has(Fault::Crowd);
         let start = world.node.net.borrow().now().wall_us;
@@ -130,11 +130,11 @@ impl<'a> World<'a> {
         let mut requests = self.plan.requests;
         for _ in 0..EXTENSIONS {
             // Bound the wait for faults that cannot happen.
-            let most = 4 * requests;
-            while self.asked < requests || !self.due.is_empty() && self.asked < most {
+            let max = 4 * requests;
+            while self.requested < requests || !self.due.is_empty() && self.requested < max {
                 // Send in bursts. After each one, every client must get all its replies.
-                let burst = self.asked + self.rng.between(10, 300);
-                self.run(|world| world.asked >= burst, true)?;
+                let burst = self.requested + self.rng.between(10, 300);
+                self.run(|world| world.requested >= burst, true)?;
                 self.run(|world| !world.clients.iter().any(Client::waits), false)?;
             }
             self.count_faults();
@@ -168,7 +168,7 @@ impl<'a> World<'a> {
         let rules = &mut net.rates;
         (rules.cut_reads, rules.cut_sends, rules.late_reads, rules.buffers) = (0, 0, 0, 256);
         drop(net);
-        self.trace.tell(format_args!("-- healed"));
+        self.trace.notify(format_args!("-- healed"));
         self.run(|world| !world.clients.iter().any(Client::waits), false)
     }
 
@@ -182,7 +182,7 @@ impl<'a> World<'a> {
             self.trace.steps += 1;
             self.inject();
             let Some(choice) = self.choose(asks) else {
-                if self.let_go() {
+                if self.release() {
                     continue;
                 }
                 if self.clients.iter().any(|client| client.waits() && !client.role.is_patient()) {
@@ -242,7 +242,7 @@ impl<'a> World<'a> {
             Choice::Shard(shard) => {
                 let did = self.node.step(shard);
                 self.trace.mix(&[1, shard as u64]);
-                self.trace.tell(format_args!("shard {shard} {did}"));
+                self.trace.notify(format_args!("shard {shard} {did}"));
                 let span = Nanos(self.rng.between(1_000, 60_000) as u64);
                 if !self.frozen {
                     self.node.net.borrow_mut().advance(span);
@@ -252,11 +252,11 @@ impl<'a> World<'a> {
                 let mut net = self.node.net.borrow_mut();
                 let there = net.on_the_wire(link, way);
                 let some = !self.healed && there > 1 && self.rng.chance(40);
-                let most = if some { self.rng.between(1, there) } else { usize::MAX };
-                net.deliver(link, way, most);
+                let max = if some { self.rng.between(1, there) } else { usize::MAX };
+                net.deliver(link, way, max);
                 let brought = there - net.on_the_wire(link, way);
                 self.trace.mix(&[2, link as u64, brought as u64]);
-                self.trace.tell(format_args!("wire {link} {way:?} brings {brought} of {there}"));
+                self.trace.notify(format_args!("wire {link} {way:?} brings {brought} of {there}"));
             }
             Choice::Client(n) => self.act(n, asks)?,
         }
@@ -273,12 +273,12 @@ impl<'a> World<'a> {
         let connection = clients[n].link.unwrap_or(usize::MAX);
         let mut cx = RoleContext { rng, checks, client: n, connection, at, wall_us };
         let outcome = clients[n].act(&mut net, trace, &mut cx, asks);
-        self.asked += 1;
-        outcome.map_err(|why| format!("client {n} ({}): {why}", self.clients[n].role.name()))
+        self.requested += 1;
+        outcome.map_err(|reason| format!("client {n} ({}): {reason}", self.clients[n].role.name()))
     }
 
     /// Releases delayed links and stalled shards. Returns whether there were any.
-    fn let_go(&mut self) -> bool {
+    fn release(&mut self) -> bool {
         let any = !self.held.is_empty() || !self.stalled.is_empty();
         self.held.clear();
         self.stalled.clear();

@@ -9,7 +9,7 @@ use super::tools;
 
 /// A certificate authority private to one test.
 pub struct Authority {
-    pub folder: Folder,
+    pub dir: Folder,
 }
 
 /// Paths of a certificate and its private key.
@@ -26,21 +26,21 @@ impl Certificate {
     }
 }
 
-fn openssl(folder: &Folder, args: &[&str]) {
+fn openssl(dir: &Folder, args: &[&str]) {
     let mut command = Command::new("openssl");
-    tools::must(command.current_dir(&folder.0).args(args), Duration::from_secs(20));
+    tools::must(command.current_dir(&dir.0).args(args), Duration::from_secs(20));
 }
 
 impl Authority {
     pub fn new() -> Self {
-        let new = Self { folder: Folder::new() };
+        let new = Self { dir: Folder::new() };
         new.make("ca", "CN=authority", "basicConstraints=critical,CA:TRUE", &[]);
         new
     }
 
     /// Returns the path of the CA certificate.
     pub fn file(&self) -> PathBuf {
-        self.folder.path("ca.crt")
+        self.dir.path("ca.crt")
     }
 
     fn make(&self, file: &str, subject: &str, extension: &str, more: &[&str]) -> Certificate {
@@ -65,8 +65,8 @@ impl Authority {
             "-addext",
             extension,
         ];
-        openssl(&self.folder, &[&args, more].concat());
-        Certificate { certificate: self.folder.path(&certificate), key: self.folder.path(&key) }
+        openssl(&self.dir, &[&args, more].concat());
+        Certificate { certificate: self.dir.path(&certificate), key: self.dir.path(&key) }
     }
 
     /// Issues a certificate for the DNS name `name` and 127.0.0.1.
@@ -101,8 +101,8 @@ impl Authority {
             "req -x509 -newkey rsa:2048 -nodes -keyout {key} -out {certificate} -subj /CN=rsa \
              -addext subjectAltName=DNS:{name},IP:127.0.0.1"
         );
-        openssl(&self.folder, &args.split(' ').collect::<Vec<_>>());
-        Certificate { certificate: self.folder.path(&certificate), key: self.folder.path(&key) }
+        openssl(&self.dir, &args.split(' ').collect::<Vec<_>>());
+        Certificate { certificate: self.dir.path(&certificate), key: self.dir.path(&key) }
     }
 
     /// Issues a certificate for localhost with the subject `CN=name`, valid between two times such
@@ -112,14 +112,14 @@ impl Authority {
         let subject = &format!("/CN={name}");
         let request = ["req", "-new", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1"];
         let out = ["-nodes", "-keyout", &key, "-out", "request", "-subj", subject];
-        openssl(&self.folder, &[&request[..], &out[..]].concat());
+        openssl(&self.dir, &[&request[..], &out[..]].concat());
         let settings = "[ca]\ndefault_ca=a\n[a]\ndatabase=issued\nnew_certs_dir=.\nrand_serial=yes\n\
                         default_md=sha256\npolicy=p\nx509_extensions=e\n[p]\ncommonName=supplied\n[e]\n\
                         subjectAltName=DNS:localhost,IP:127.0.0.1\n";
-        self.folder.write("ca.conf", settings);
-        self.folder.write("issued", "");
+        self.dir.write("ca.conf", settings);
+        self.dir.write("issued", "");
         openssl(
-            &self.folder,
+            &self.dir,
             &[
                 "ca",
                 "-config",
@@ -140,6 +140,6 @@ impl Authority {
                 "-notext",
             ],
         );
-        Certificate { certificate: self.folder.path(&certificate), key: self.folder.path(&key) }
+        Certificate { certificate: self.dir.path(&certificate), key: self.dir.path(&key) }
     }
 }

@@ -152,7 +152,7 @@ pub fn comparable(name: &str, value: &Value) -> Option<String> {
         Value::Error(_) => None,
         Value::Array(items) if RANDOM.contains(&name) => Some(format!("{} members", items.len())),
         Value::Bulk(_) if RANDOM.contains(&name) => Some("a member".into()),
-        value if ANY_ORDER.contains(&name) => Some(resp::shown(value.clone(), true)),
+        value if ANY_ORDER.contains(&name) => Some(resp::displayed(value.clone(), true)),
         _ => None,
     }
 }

@@ -13,7 +13,7 @@ const ELECTIONS: Duration = Duration::from_secs(20);
 
 /// Output and exit status of a CLI command.
 #[derive(Debug)]
-pub struct Said {
+pub struct Message {
     pub good: bool,
     pub out: String,
     pub err: String,
@@ -21,7 +21,7 @@ pub struct Said {
 
 /// Runs `corelane ARGS --server ADMIN` with `input` on stdin.
 #[track_caller]
-pub fn run_with(admin: SocketAddr, args: &[&str], input: &str) -> Said {
+pub fn run_with(admin: SocketAddr, args: &[&str], input: &str) -> Message {
     let mut command = Command::new(binary());
     command.args(args).args(["--server", &admin.to_string()]);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -32,44 +32,44 @@ pub fn run_with(admin: SocketAddr, args: &[&str], input: &str) -> Said {
     drop(stdin);
     let output = child.wait_with_output().expect("its end");
     let text = |bytes| String::from_utf8(bytes).expect("text");
-    Said { good: output.status.success(), out: text(output.stdout), err: text(output.stderr) }
+    Message { good: output.status.success(), out: text(output.stdout), err: text(output.stderr) }
 }
 
 /// Runs a CLI command that must succeed without warnings, and returns its stdout.
 #[track_caller]
 pub fn must(admin: SocketAddr, args: &[&str]) -> String {
-    let said = run_with(admin, args, "");
-    assert!(said.good && said.err.is_empty(), "{args:?}: {}{}", said.out, said.err);
-    said.out
+    let message = run_with(admin, args, "");
+    assert!(message.good && message.err.is_empty(), "{args:?}: {}{}", message.out, message.err);
+    message.out
 }
 
 /// Runs a CLI command that must fail, and returns its stderr.
 #[track_caller]
 pub fn refused(admin: SocketAddr, args: &[&str]) -> String {
-    let said = run_with(admin, args, "");
-    assert!(!said.good && said.out.is_empty(), "{args:?}: {}{}", said.out, said.err);
-    said.err
+    let message = run_with(admin, args, "");
+    assert!(!message.good && message.out.is_empty(), "{args:?}: {}{}", message.out, message.err);
+    message.err
 }
 
 /// Runs `corelane apply` on the documents in `text` and returns its stdout.
 #[track_caller]
 pub fn apply(admin: SocketAddr, text: &str) -> String {
-    let said = run_with(admin, &["apply", "-f", "-"], text);
-    assert!(said.good, "{}{}", said.out, said.err);
-    said.out
+    let message = run_with(admin, &["apply", "-f", "-"], text);
+    assert!(message.good, "{}{}", message.out, message.err);
+    message.out
 }
 
 /// Like [`must`], but retries, so the command must be idempotent. On a busy machine, a leader
 /// election can make any command fail or warn.
 #[track_caller]
 pub fn must_soon(admin: SocketAddr, args: &[&str]) -> String {
-    repeat_until(admin, args, "", |said| said.good && said.err.is_empty())
+    repeat_until(admin, args, "", |message| message.good && message.err.is_empty())
 }
 
 /// Like [`apply`], but retries during elections. Reapplying a change creates no second revision.
 #[track_caller]
 pub fn apply_soon(admin: SocketAddr, text: &str) {
-    repeat_until(admin, &["apply", "-f", "-"], text, |said| said.good);
+    repeat_until(admin, &["apply", "-f", "-"], text, |message| message.good);
 }
 
 #[track_caller]
@@ -77,15 +77,15 @@ fn repeat_until(
     admin: SocketAddr,
     args: &[&str],
     input: &str,
-    is_done: fn(&Said) -> bool,
+    is_done: fn(&Message) -> bool,
 ) -> String {
     let mut done = None;
     eventually(&format!("{args:?} succeeds"), ELECTIONS, || {
-        let said = run_with(admin, args, input);
-        if is_done(&said) {
-            done = Some(said.out);
+        let message = run_with(admin, args, input);
+        if is_done(&message) {
+            done = Some(message.out);
         } else {
-            println!("{args:?}: {}", said.err);
+            println!("{args:?}: {}", message.err);
         }
         done.is_some()
     });

@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 /// Response timeout. It exceeds the 30 s for which a long poll waits for changes.
-const PATIENCE: Duration = Duration::from_secs(40);
+const TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Client of one node's admin API.
 #[derive(Clone, Debug)]
@@ -57,7 +57,7 @@ impl ControlApi {
         );
         let exchange = || {
             let mut stream = TcpStream::connect_timeout(admin, Duration::from_secs(2))?;
-            stream.set_read_timeout(Some(PATIENCE))?;
+            stream.set_read_timeout(Some(TIMEOUT))?;
             stream.write_all(request.as_bytes())?;
             let mut text = String::new();
             stream.read_to_string(&mut text).map(|_| text)

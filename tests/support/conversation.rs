@@ -65,11 +65,11 @@ fn reads_clock(exchange: &Exchange) -> bool {
 /// Records the server's replies in `file`. Hand-written patterns are preserved.
 pub fn record(file: &mut File, addr: SocketAddr) {
     for section in &mut file.sections {
-        let mut heard: BTreeMap<usize, [Option<String>; 2]> = BTreeMap::new();
+        let mut last_contact: BTreeMap<usize, [Option<String>; 2]> = BTreeMap::new();
         for protocol in protocols(section) {
             play(section, protocol, addr, &mut |exchange, reply| {
                 let index = usize::from(protocol == 3);
-                heard.entry(exchange.line).or_default()[index] = Some(reply.to_owned());
+                last_contact.entry(exchange.line).or_default()[index] = Some(reply.to_owned());
             });
         }
         for step in &mut section.steps {
@@ -77,7 +77,7 @@ pub fn record(file: &mut File, addr: SocketAddr) {
             if exchange.expected.pattern || exchange.silent {
                 continue;
             }
-            let [second, third] = heard.remove(&exchange.line).expect("it was played");
+            let [second, third] = last_contact.remove(&exchange.line).expect("it was played");
             let differs = second.is_some() && third != second;
             exchange.expected.resp3 = third.clone().filter(|_| differs);
             exchange.expected.resp2 = second.or(third);
@@ -90,7 +90,12 @@ fn protocols(section: &Section) -> impl Iterator<Item = u8> + use<> {
     [2, 3].into_iter().filter(move |p| only.is_none_or(|only| only == *p))
 }
 
-fn play(section: &Section, protocol: u8, addr: SocketAddr, heard: &mut dyn FnMut(&Exchange, &str)) {
+fn play(
+    section: &Section,
+    protocol: u8,
+    addr: SocketAddr,
+    last_contact: &mut dyn FnMut(&Exchange, &str),
+) {
     let mut connections: BTreeMap<&str, Client> = BTreeMap::new();
     let mut first = Client::connect(addr);
     // A busy server may still count subscribers of the last section.
@@ -127,11 +132,11 @@ fn play(section: &Section, protocol: u8, addr: SocketAddr, heard: &mut dyn FnMut
                     continue;
                 }
                 let text = match client.try_reply() {
-                    Ok(Some(value)) => resp::shown(value, exchange.any_order),
+                    Ok(Some(value)) => resp::displayed(value, exchange.any_order),
                     Ok(None) => "closed".into(),
                     Err(error) => format!("no reply: {error}"),
                 };
-                heard(exchange, &text);
+                last_contact(exchange, &text);
             }
         }
     }

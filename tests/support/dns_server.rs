@@ -29,8 +29,8 @@ impl DnsServer {
         std::thread::spawn(move || {
             let mut bytes = [0; 512];
             while let Ok((len, from)) = socket.recv_from(&mut bytes) {
-                let answer = answer(&bytes[..len], &ours.lock().expect("records"));
-                let _ = socket.send_to(&answer, from);
+                let response = response(&bytes[..len], &ours.lock().expect("records"));
+                let _ = socket.send_to(&response, from);
             }
         });
         Self { addr, records }
@@ -55,7 +55,7 @@ fn encoded(name: &str) -> Vec<u8> {
     bytes
 }
 
-fn answer(question: &[u8], known: &HashMap<String, Vec<Record>>) -> Vec<u8> {
+fn response(question: &[u8], known: &HashMap<String, Vec<Record>>) -> Vec<u8> {
     let (mut at, mut labels) = (12, Vec::new());
     while question[at] != 0 {
         let end = at + 1 + usize::from(question[at]);
@@ -63,11 +63,11 @@ fn answer(question: &[u8], known: &HashMap<String, Vec<Record>>) -> Vec<u8> {
         at = end;
     }
     let kind = u16::from_be_bytes([question[at + 1], question[at + 2]]);
-    let mut answer = question.to_vec();
-    (answer[2], answer[3]) = (0x81, 0x80);
+    let mut response = question.to_vec();
+    (response[2], response[3]) = (0x81, 0x80);
     let Some(records) = known.get(&labels.join(".")) else {
-        answer[3] |= 3; // NXDOMAIN
-        return answer;
+        response[3] |= 3; // NXDOMAIN
+        return response;
     };
     let mut count = 0;
     for record in records {
@@ -78,19 +78,19 @@ fn answer(question: &[u8], known: &HashMap<String, Vec<Record>>) -> Vec<u8> {
                 (33, [&[0, 1, 0, 1][..], &port.to_be_bytes(), &encoded(host)].concat())
             }
             Record::Failure => {
-                answer[3] |= 2; // SERVFAIL
-                return answer;
+                response[3] |= 2; // SERVFAIL
+                return response;
             }
         };
         if its == kind {
             count += 1;
-            answer.extend_from_slice(&[0xc0, 12]);
-            answer.extend_from_slice(&its.to_be_bytes());
-            answer.extend_from_slice(&[0, 1, 0, 0, 0, 1]);
-            answer.extend_from_slice(&(data.len() as u16).to_be_bytes());
-            answer.extend_from_slice(&data);
+            response.extend_from_slice(&[0xc0, 12]);
+            response.extend_from_slice(&its.to_be_bytes());
+            response.extend_from_slice(&[0, 1, 0, 0, 0, 1]);
+            response.extend_from_slice(&(data.len() as u16).to_be_bytes());
+            response.extend_from_slice(&data);
         }
     }
-    answer[7] = count;
-    answer
+    response[7] = count;
+    response
 }

@@ -73,7 +73,7 @@ pub fn content(name: &str, len: usize) -> Vec<u8> {
 
 /// A complete HTTP response.
 #[derive(Clone, Debug, Default)]
-pub struct Answer {
+pub struct Response {
     pub status: u16,
     /// Status line and headers.
     pub head: String,
@@ -83,7 +83,7 @@ pub struct Answer {
     pub interim: Vec<u16>,
 }
 
-impl Answer {
+impl Response {
     pub fn field(&self, name: &str) -> Option<&str> {
         super::http::header(&self.head, name)
     }
@@ -137,51 +137,51 @@ impl HttpClient {
     }
 
     #[track_caller]
-    pub fn get(&mut self, path: &str) -> Answer {
+    pub fn get(&mut self, path: &str) -> Response {
         self.try_get(path).unwrap_or_else(|error| panic!("GET {path}: {error}"))
     }
 
-    pub fn try_get(&mut self, path: &str) -> io::Result<Answer> {
+    pub fn try_get(&mut self, path: &str) -> io::Result<Response> {
         self.stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: test\r\n\r\n").as_bytes())?;
         self.try_answer(false)
     }
 
     /// Reads the next final response, skipping 1xx responses.
     #[track_caller]
-    pub fn answer(&mut self) -> Answer {
+    pub fn response(&mut self) -> Response {
         self.try_answer(false).unwrap_or_else(|error| panic!("no answer: {error}"))
     }
 
-    pub fn try_answer(&mut self, to_head: bool) -> io::Result<Answer> {
+    pub fn try_answer(&mut self, to_head: bool) -> io::Result<Response> {
         let mut interim = Vec::new();
-        let mut answer = loop {
-            let answer = self.head()?;
-            if answer.status >= 200 || answer.status == 101 {
-                break answer;
+        let mut response = loop {
+            let response = self.head()?;
+            if response.status >= 200 || response.status == 101 {
+                break response;
             }
-            interim.push(answer.status);
+            interim.push(response.status);
         };
-        answer.interim = interim;
-        if to_head || matches!(answer.status, 101 | 204 | 304) {
-            return Ok(answer);
+        response.interim = interim;
+        if to_head || matches!(response.status, 101 | 204 | 304) {
+            return Ok(response);
         }
         let chunked =
-            answer.field("transfer-encoding").is_some_and(|v| v.eq_ignore_ascii_case("chunked"));
-        match answer.field("content-length").map(str::parse::<usize>) {
-            Some(_) if chunked => return Err(wrong(format!("two lengths:\n{}", answer.head))),
-            Some(Ok(len)) => answer.body = self.take(len)?,
-            Some(Err(error)) => return Err(wrong(format!("{error}:\n{}", answer.head))),
-            None if chunked => self.chunks(&mut answer)?,
+            response.field("transfer-encoding").is_some_and(|v| v.eq_ignore_ascii_case("chunked"));
+        match response.field("content-length").map(str::parse::<usize>) {
+            Some(_) if chunked => return Err(wrong(format!("two lengths:\n{}", response.head))),
+            Some(Ok(len)) => response.body = self.take(len)?,
+            Some(Err(error)) => return Err(wrong(format!("{error}:\n{}", response.head))),
+            None if chunked => self.chunks(&mut response)?,
             None => while self.more()? {},
         }
-        if !chunked && answer.field("content-length").is_none() {
-            answer.body = std::mem::take(&mut self.unread);
+        if !chunked && response.field("content-length").is_none() {
+            response.body = std::mem::take(&mut self.unread);
         }
-        Ok(answer)
+        Ok(response)
     }
 
     /// Reads only the status line and headers of a response.
-    pub fn head(&mut self) -> io::Result<Answer> {
+    pub fn head(&mut self) -> io::Result<Response> {
         let end = loop {
             if let Some(at) = self.unread.windows(4).position(|four| four == b"\r\n\r\n") {
                 break at + 4;
@@ -196,10 +196,10 @@ impl HttpClient {
         let code = head.strip_prefix("HTTP/1.1 ").and_then(|rest| rest.get(..3));
         let status = code.and_then(|code| code.parse().ok());
         let status = status.ok_or_else(|| wrong(format!("no status line:\n{head}")))?;
-        Ok(Answer { status, head, ..Answer::default() })
+        Ok(Response { status, head, ..Response::default() })
     }
 
-    fn chunks(&mut self, answer: &mut Answer) -> io::Result<()> {
+    fn chunks(&mut self, response: &mut Response) -> io::Result<()> {
         loop {
             let line = self.line()?;
             let size = usize::from_str_radix(&line, 16)
@@ -207,7 +207,7 @@ impl HttpClient {
             if size == 0 {
                 break;
             }
-            answer.body.extend(self.take(size)?);
+            response.body.extend(self.take(size)?);
             if !self.line()?.is_empty() {
                 return Err(wrong("no line end after a chunk"));
             }
@@ -217,8 +217,8 @@ impl HttpClient {
             if line.is_empty() {
                 return Ok(());
             }
-            answer.trailers.push_str(&line);
-            answer.trailers.push('\n');
+            response.trailers.push_str(&line);
+            response.trailers.push('\n');
         }
     }
 

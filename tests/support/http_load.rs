@@ -10,7 +10,7 @@ use super::eventually;
 use super::http_client::{HttpClient, content, difference};
 
 /// Maximum number of failure messages retained per client.
-const TOLD: usize = 5;
+const COMPARED_BYTES: usize = 5;
 
 /// Clients that cycle through a list of paths, each on its own connection, until stopped.
 pub struct Load {
@@ -25,7 +25,7 @@ pub struct Done {
     pub good: u64,
     pub failed: u64,
     /// Messages of the first failures.
-    pub told: Vec<String>,
+    pub reported: Vec<String>,
     /// Request ID, status and body length of each response.
     pub seen: Vec<(String, u16, u64)>,
     /// Response count per backend, by the `X-Server` header.
@@ -36,44 +36,44 @@ impl Done {
     pub fn add(&mut self, other: Self) {
         self.good += other.good;
         self.failed += other.failed;
-        self.told.extend(other.told);
+        self.reported.extend(other.reported);
         self.seen.extend(other.seen);
         for (server, count) in other.servers {
             *self.servers.entry(server).or_default() += count;
         }
     }
 
-    fn fail(&mut self, why: String) {
+    fn fail(&mut self, reason: String) {
         self.failed += 1;
-        if self.told.len() < TOLD {
-            self.told.push(why);
+        if self.reported.len() < COMPARED_BYTES {
+            self.reported.push(reason);
         }
     }
 
     /// Asserts that no request failed and at least `at_least` succeeded.
     #[track_caller]
     pub fn expect_no_failures(&self, at_least: u64) {
-        let Self { good, failed, told, .. } = self;
-        assert_eq!(*failed, 0, "{failed} requests failed, {good} did not: {told:#?}");
+        let Self { good, failed, reported, .. } = self;
+        assert_eq!(*failed, 0, "{failed} requests failed, {good} did not: {reported:#?}");
         assert!(*good >= at_least, "only {good} requests were made");
     }
 }
 
 /// Requests `path` and verifies the response. Returns whether the connection can be reused.
-pub fn asked(web: &mut HttpClient, path: &str, done: &mut Done) -> Result<bool, String> {
-    let answer = web.try_get(path).map_err(|error| format!("GET {path}: {error}"))?;
-    let id = answer.field("x-request-id").unwrap_or_default().to_owned();
-    done.seen.push((id, answer.status, answer.body.len() as u64));
-    if let Some(server) = answer.field("x-server") {
+pub fn requested(web: &mut HttpClient, path: &str, done: &mut Done) -> Result<bool, String> {
+    let response = web.try_get(path).map_err(|error| format!("GET {path}: {error}"))?;
+    let id = response.field("x-request-id").unwrap_or_default().to_owned();
+    done.seen.push((id, response.status, response.body.len() as u64));
+    if let Some(server) = response.field("x-server") {
         *done.servers.entry(server.to_owned()).or_default() += 1;
     }
-    if answer.status != 200 {
-        return Err(format!("GET {path}: {}\n{}", answer.head, answer.text()));
+    if response.status != 200 {
+        return Err(format!("GET {path}: {}\n{}", response.head, response.text()));
     }
     let len = path.rsplit('/').next().and_then(|n| n.parse().ok()).unwrap_or(0);
-    match difference(&content(path, len), &answer.body) {
-        Some(why) => Err(format!("GET {path}: {why}")),
-        None => Ok(!answer.closes()),
+    match difference(&content(path, len), &response.body) {
+        Some(reason) => Err(format!("GET {path}: {reason}")),
+        None => Ok(!response.closes()),
     }
 }
 
@@ -133,13 +133,13 @@ fn client(
                 continue;
             }
         };
-        match asked(&mut web, &paths[n % paths.len()], &mut done) {
-            Ok(goes_on) => {
-                line = goes_on.then_some(web);
+        match requested(&mut web, &paths[n % paths.len()], &mut done) {
+            Ok(continues) => {
+                line = continues.then_some(web);
                 done.good += 1;
                 good.fetch_add(1, Ordering::Relaxed);
             }
-            Err(why) => done.fail(why),
+            Err(reason) => done.fail(reason),
         }
         n += 1;
         if !pause.is_zero() {
@@ -158,9 +158,9 @@ pub fn times(addr: SocketAddr, clients: usize, path: &str, time: Duration) -> Ve
         let mut times = Vec::new();
         while Instant::now() < end {
             let start = Instant::now();
-            let answer = web.get(&path);
+            let response = web.get(&path);
             times.push(start.elapsed());
-            assert_eq!(answer.status, 200, "{}", answer.head);
+            assert_eq!(response.status, 200, "{}", response.head);
             std::thread::sleep(Duration::from_millis(20));
         }
         times

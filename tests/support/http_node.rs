@@ -106,11 +106,11 @@ pub fn reload(node: &Node) -> bool {
         counter(node, "corelane_config_reloads_total", &[&format!("outcome=\"{outcome}\"")])
     };
     let (good, bad) = (count("published"), count("refused"));
-    let told = || {
-        let said = node.output();
-        said.matches("is published: ").count() + said.matches("SIGHUP: ").count()
+    let reported = || {
+        let message = node.output();
+        message.matches("is published: ").count() + message.matches("SIGHUP: ").count()
     };
-    let before = told();
+    let before = reported();
     node.signal(Signal::HUP);
     let mut outcome = None;
     eventually("SIGHUP is heeded", Duration::from_secs(10), || {
@@ -123,7 +123,7 @@ pub fn reload(node: &Node) -> bool {
         outcome.is_some()
     });
     eventually("it is said", Duration::from_secs(10), || {
-        told() > before && node.output().ends_with('\n')
+        reported() > before && node.output().ends_with('\n')
     });
     outcome.expect("heeded")
 }
@@ -157,8 +157,8 @@ pub fn expect_files_back(node: &Node, before: usize) {
     }
     let client = counter(node, "corelane_http_connections", &["side=\"client\""]);
     let upstream = counter(node, "corelane_http_connections", &["side=\"upstream\""]);
-    let folder = fs::read_dir(format!("/proc/{}/fd", node.pid())).expect("the node's files");
-    let links = folder.filter_map(|file| fs::read_link(file.ok()?.path()).ok());
+    let dir = fs::read_dir(format!("/proc/{}/fd", node.pid())).expect("the node's files");
+    let links = dir.filter_map(|file| fs::read_link(file.ok()?.path()).ok());
     let open: Vec<_> = links.map(|link| link.display().to_string()).collect();
     panic!(
         "{now} files are open, {before} were before; {client} clients, {upstream} connections to \

@@ -57,14 +57,14 @@ impl Drop for Process {
     }
 }
 
-fn spawn(command: &mut Command, folder: Option<Folder>) -> Process {
-    let shown = format!("{command:?}");
+fn spawn(command: &mut Command, dir: Option<Folder>) -> Process {
+    let displayed = format!("{command:?}");
     let mut child = command
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .process_group(0)
         .spawn()
-        .unwrap_or_else(|error| panic!("{shown}: {error}; ./test installs it"));
+        .unwrap_or_else(|error| panic!("{displayed}: {error}; ./test installs it"));
     let lines: Arc<Mutex<Vec<String>>> = Arc::default();
     let out = BufReader::new(child.stdout.take().expect("piped"));
     let kept = lines.clone();
@@ -72,7 +72,7 @@ fn spawn(command: &mut Command, folder: Option<Folder>) -> Process {
         out.lines().map_while(Result::ok).for_each(|line| kept.lock().expect("lines").push(line));
     });
     let addr = "127.0.0.1:0".parse().expect("an address");
-    Process { child, addr, lines, _folder: folder }
+    Process { child, addr, lines, _folder: dir }
 }
 
 /// Starts a server that prints the port on which it listens.
@@ -84,12 +84,12 @@ fn telling(command: &mut Command) -> Process {
 }
 
 /// Starts a server on a free port, using the command that `configure` builds for that address.
-fn told(name: &str, configure: impl Fn(SocketAddr, &Folder) -> Command) -> Process {
+fn reported(name: &str, configure: impl Fn(SocketAddr, &Folder) -> Command) -> Process {
     // Retry with a new port if another process takes this one first.
     for _ in 0..5 {
         let addr = free_address();
-        let folder = Folder::new();
-        let mut process = spawn(&mut configure(addr, &folder), Some(folder));
+        let dir = Folder::new();
+        let mut process = spawn(&mut configure(addr, &dir), Some(dir));
         process.addr = addr;
         let mut gone = false;
         eventually(&format!("{name} listens"), START, || {
@@ -104,8 +104,8 @@ fn told(name: &str, configure: impl Fn(SocketAddr, &Folder) -> Command) -> Proce
 }
 
 fn script(name: &str) -> String {
-    let folder = root().join("tests/clients");
-    folder.join(name).display().to_string()
+    let dir = root().join("tests/clients");
+    dir.join(name).display().to_string()
 }
 
 /// Starts the Node.js server `name` on `port` (0 for a free one), with the idle timeout
@@ -137,7 +137,7 @@ pub fn python(version: &str) -> Process {
 
 /// Serves the directory `files` with Python's `http.server`.
 pub fn python_files(files: &Path) -> Process {
-    told("http.server", |addr, _| {
+    reported("http.server", |addr, _| {
         let mut command = Command::new(tools::python());
         command.args(["-m", "http.server", &addr.port().to_string(), "--bind", "127.0.0.1"]);
         command.arg("--directory").arg(files).stderr(Stdio::null());
@@ -149,8 +149,8 @@ pub fn python_files(files: &Path) -> Process {
 /// /gzip (compressed) and /sub (chunked), closes without a response on /drop, and proxies all other
 /// paths to `behind`.
 pub fn nginx(files: &Path, behind: SocketAddr) -> Process {
-    told("nginx", |addr, folder| {
-        let here = folder.0.display();
+    reported("nginx", |addr, dir| {
+        let here = dir.0.display();
         let files = files.display();
         let config = format!(
             "daemon off; master_process off; pid {here}/pid; error_log {here}/errors;\n\
@@ -168,23 +168,23 @@ pub fn nginx(files: &Path, behind: SocketAddr) -> Process {
              location / {{ proxy_pass http://{behind}; proxy_http_version 1.1;\n\
              proxy_set_header Connection ''; proxy_request_buffering off; }} }} }}\n"
         );
-        let file = folder.write("nginx.conf", &config);
+        let file = dir.write("nginx.conf", &config);
         let mut command = Command::new("nginx");
-        command.arg("-c").arg(file).arg("-e").arg(folder.path("errors"));
+        command.arg("-c").arg(file).arg("-e").arg(dir.path("errors"));
         command
     })
 }
 
 /// Starts HAProxy in front of the backend `behind`, with the idle timeout `keep_alive`.
 pub fn haproxy(behind: SocketAddr, keep_alive: Duration) -> Process {
-    told("haproxy", |addr, folder| {
+    reported("haproxy", |addr, dir| {
         let config = format!(
             "global\n  maxconn 1000\ndefaults\n  mode http\n  timeout connect 2s\n  timeout client 5s\n  \
              timeout server 5s\n  timeout http-keep-alive {}ms\nfrontend front\n  bind {addr}\n  \
              default_backend back\nbackend back\n  server one {behind}\n",
             keep_alive.as_millis()
         );
-        let file = folder.write("haproxy.cfg", &config);
+        let file = dir.write("haproxy.cfg", &config);
         let mut command = Command::new("haproxy");
         command.args(["-db", "-q", "-f"]).arg(file);
         command
@@ -195,7 +195,7 @@ pub fn haproxy(behind: SocketAddr, keep_alive: Duration) -> Process {
 /// after 50 requests. With `rls`, it asks that rate-limit service about the limit `per-user` and the
 /// header `x-user`.
 pub fn envoy(backend: SocketAddr, rls: Option<SocketAddr>) -> Process {
-    told("envoy", |addr, folder| {
+    reported("envoy", |addr, dir| {
         let config = include_str!("envoy.yaml")
             .replace("LISTEN_PORT", &addr.port().to_string())
             .replace("BACKEND_PORT", &backend.port().to_string())
@@ -203,7 +203,7 @@ pub fn envoy(backend: SocketAddr, rls: Option<SocketAddr>) -> Process {
             .replace("RLS_DISABLED", &rls.is_none().to_string());
         let mut command = Command::new(tools::envoy());
         command.args(["--disable-hot-restart", "--concurrency", "1", "--log-level", "error", "-c"]);
-        command.arg(folder.write("envoy.yaml", &config));
+        command.arg(dir.write("envoy.yaml", &config));
         command
     })
 }

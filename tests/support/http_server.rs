@@ -47,20 +47,20 @@ pub struct Seen {
 }
 
 /// The request line and headers of a request.
-pub struct Asked {
+pub struct ScriptRequest {
     pub method: String,
     pub target: String,
     pub head: String,
 }
 
-impl Asked {
+impl ScriptRequest {
     pub fn field(&self, name: &str) -> Option<&str> {
         super::http::header(&self.head, name)
     }
 }
 
 /// A request handler. Returns whether to keep the connection open.
-pub type Answerer = fn(&mut Line, &Asked) -> io::Result<bool>;
+pub type Answerer = fn(&mut Line, &ScriptRequest) -> io::Result<bool>;
 
 /// The backend's side of a connection.
 pub struct Line {
@@ -170,9 +170,9 @@ fn accept(listener: &TcpListener, seen: &Arc<Seen>, answerer: Answerer) {
 }
 
 fn serve(line: &mut Line, seen: &Seen, answerer: Answerer) -> io::Result<()> {
-    while let Some(asked) = line.request()? {
+    while let Some(requested) = line.request()? {
         seen.requests.fetch_add(1, Ordering::SeqCst);
-        if !answerer(line, &asked)? {
+        if !answerer(line, &requested)? {
             return Ok(());
         }
         while line.piece()?.is_some() {}
@@ -186,7 +186,7 @@ fn wrong(what: impl Into<String>) -> io::Error {
 
 impl Line {
     /// Reads the next request head. Returns `None` at EOF between requests.
-    fn request(&mut self) -> io::Result<Option<Asked>> {
+    fn request(&mut self) -> io::Result<Option<ScriptRequest>> {
         let end = loop {
             if let Some(at) = self.unread.windows(4).position(|four| four == b"\r\n\r\n") {
                 break at + 4;
@@ -202,15 +202,16 @@ impl Line {
         let (Some(method), Some(target), Some("HTTP/1.1")) = (method, target, version) else {
             return Err(wrong(format!("no request line:\n{head}")));
         };
-        let asked = Asked { method: method.into(), target: target.into(), head: head.clone() };
-        let length = asked.field("content-length");
-        self.left = match (length, asked.field("transfer-encoding")) {
+        let requested =
+            ScriptRequest { method: method.into(), target: target.into(), head: head.clone() };
+        let length = requested.field("content-length");
+        self.left = match (length, requested.field("transfer-encoding")) {
             (None, None) => Left::Length(0),
             (None, Some("chunked")) => Left::Chunks,
             (Some(n), None) => Left::Length(n.parse().map_err(|_| wrong(head.clone()))?),
             _ => return Err(wrong(format!("an odd framing:\n{head}"))),
         };
-        Ok(Some(asked))
+        Ok(Some(requested))
     }
 
     /// Reads the next part of the request body. Returns `None` at the end of the body.
@@ -332,16 +333,16 @@ pub fn resume(number: usize) {
 }
 
 /// The default request handler. The module documentation lists its paths.
-pub fn site(line: &mut Line, asked: &Asked) -> io::Result<bool> {
-    let path = asked.target.split('?').next().unwrap_or_default();
+pub fn site(line: &mut Line, requested: &ScriptRequest) -> io::Result<bool> {
+    let path = requested.target.split('?').next().unwrap_or_default();
     let words: Vec<&str> = path.trim_start_matches('/').split('/').collect();
     let number = |n: usize| words.get(n).and_then(|word| word.parse::<usize>().ok()).unwrap_or(0);
-    if asked.field("expect").is_some_and(|v| v.eq_ignore_ascii_case("100-continue")) {
+    if requested.field("expect").is_some_and(|v| v.eq_ignore_ascii_case("100-continue")) {
         line.write("HTTP/1.1 100 Continue\r\n\r\n")?;
     }
     let len = number(1);
     match words[0] {
-        "bytes" if asked.method == "HEAD" => {
+        "bytes" if requested.method == "HEAD" => {
             line.head(&format!("Content-Length: {len}\r\n")).map(|()| true)
         }
         "bytes" if len < 16 << 10 => line.whole(&content(path, len)),

@@ -30,7 +30,7 @@ pub mod node;
 pub mod peer;
 pub mod peer_cluster;
 pub mod proxy_script;
-pub mod refusal;
+pub mod rejection;
 pub mod resp;
 pub mod scripts;
 pub mod sidecar;
@@ -124,7 +124,7 @@ pub fn comes_about(limit: Duration, mut done: impl FnMut() -> bool) -> bool {
 /// because another checkout may share the target directory.
 pub fn root() -> PathBuf {
     let start = std::env::current_dir().expect("a working directory");
-    let root = start.ancestors().find(|folder| folder.join("Cargo.lock").exists());
+    let root = start.ancestors().find(|dir| dir.join("Cargo.lock").exists());
     root.expect("tests run inside the workspace").to_owned()
 }
 
@@ -144,7 +144,7 @@ pub fn connect_one_of_many(n: usize, to: SocketAddr) -> TcpStream {
 }
 
 /// Prints a measurement to stderr, even if the test passes.
-pub fn tell(line: &str) {
+pub fn notify(line: &str) {
     // The test harness captures `println!` and shows it only on failure.
     let _ = writeln!(std::io::stderr(), "{line}");
 }

@@ -16,7 +16,7 @@ const LIMIT: Duration = Duration::from_secs(60);
 /// A running light worker.
 pub struct LightWorker {
     child: Child,
-    folder: Folder,
+    dir: Folder,
 }
 
 /// A worker token that names this node. `flags` are those of `cluster token`.
@@ -35,13 +35,13 @@ impl LightWorker {
 
     /// Starts a worker with these environment variables, without waiting.
     pub fn spawn(token: &str, flags: &[&str], env: &[(&str, &str)]) -> Self {
-        let folder = Folder::new();
-        let log = fs::File::create(folder.path("log")).expect("a file");
+        let dir = Folder::new();
+        let log = fs::File::create(dir.path("log")).expect("a file");
         let mut command = Command::new(binary());
         command.arg("worker").args(flags).env("CORELANE_JOIN", token).stdin(Stdio::null());
-        command.env("TMPDIR", folder.path("")).envs(env.iter().copied());
+        command.env("TMPDIR", dir.path("")).envs(env.iter().copied());
         command.stdout(log.try_clone().expect("a copy")).stderr(log);
-        Self { child: command.spawn().expect("start a worker"), folder }
+        Self { child: command.spawn().expect("start a worker"), dir }
     }
 
     /// Waits until the scheduler has accepted the worker.
@@ -66,7 +66,7 @@ impl LightWorker {
 
     /// Standard output and error so far.
     pub fn log(&self) -> String {
-        fs::read_to_string(self.folder.path("log")).unwrap_or_default()
+        fs::read_to_string(self.dir.path("log")).unwrap_or_default()
     }
 
     pub fn pid(&self) -> u32 {

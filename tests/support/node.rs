@@ -37,7 +37,7 @@ pub struct Options {
     /// Additional environment variables.
     pub env: Vec<(String, String)>,
     /// Working directory. If set, the node uses the default durability and data directory.
-    pub folder: Option<PathBuf>,
+    pub dir: Option<PathBuf>,
     /// Uses the default Redis Cluster ports instead of free ones.
     pub default_cluster: bool,
     /// Uses the default HTTP address instead of a free port.
@@ -122,10 +122,10 @@ impl Node {
 
     #[track_caller]
     pub fn start_with(options: Options) -> Self {
-        let asked = options.driver.clone();
-        let node = Self::try_start(options).unwrap_or_else(|said| panic!("no node:\n{said}"));
-        if let Some(asked) = asked {
-            assert_eq!(node.driver, asked, "the driver that was asked for runs");
+        let requested = options.driver.clone();
+        let node = Self::try_start(options).unwrap_or_else(|message| panic!("no node:\n{message}"));
+        if let Some(requested) = requested {
+            assert_eq!(node.driver, requested, "the driver that was asked for runs");
         }
         let mut info = None;
         // A node that has just joined serves no keys until it knows whether they are replicated.
@@ -388,8 +388,8 @@ fn spawn(options: &Options, dir: &Path) -> io::Result<Child> {
         }
     }
     let stores = options.args.iter().any(|arg| arg == "--data-dir" || arg == "--durability");
-    if let Some(folder) = &options.folder {
-        command.current_dir(folder);
+    if let Some(directory) = &options.dir {
+        command.current_dir(directory);
     } else if !stores {
         // Disable persistence: some tests use a fixed port, whose data another test may have left
         // behind.

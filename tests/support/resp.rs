@@ -172,7 +172,7 @@ fn quote(bytes: &[u8]) -> String {
 }
 
 /// Renders a value, after sorting its arrays, sets and maps if `any_order` is set.
-pub fn shown(value: Value, any_order: bool) -> String {
+pub fn displayed(value: Value, any_order: bool) -> String {
     if any_order { render(&sorted(value)) } else { render(&value) }
 }
 

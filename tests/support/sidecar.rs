@@ -18,7 +18,7 @@ pub const LIMIT: Duration = Duration::from_secs(15);
 /// A running sidecar.
 pub struct Sidecar {
     child: Child,
-    folder: Folder,
+    dir: Folder,
 }
 
 /// Creates a join token for `service` through `node`.
@@ -58,15 +58,15 @@ impl Sidecar {
 
     /// Like [`Self::spawn`], but uses `command`, whose last word must be the binary.
     pub fn spawn_by(mut command: Command, token: &str, flags: &str) -> Self {
-        let folder = Folder::new();
-        let output = fs::File::create(folder.path("output")).expect("a file");
+        let dir = Folder::new();
+        let output = fs::File::create(dir.path("output")).expect("a file");
         command.arg("sidecar").args(flags.split_whitespace()).args(["--admin", "127.0.0.1:0"]);
         if !flags.contains("--inbound") && !flags.contains("--transparent") {
             command.args(["--inbound", "127.0.0.1:0"]);
         }
         command.env("CORELANE_JOIN", token).stdin(Stdio::null());
         command.stdout(output.try_clone().expect("a copy")).stderr(output);
-        Self { child: command.spawn().expect("start a sidecar"), folder }
+        Self { child: command.spawn().expect("start a sidecar"), dir }
     }
 
     /// Waits until `/readyz` succeeds.
@@ -83,7 +83,7 @@ impl Sidecar {
 
     /// Standard output and error so far.
     pub fn output(&self) -> String {
-        fs::read_to_string(self.folder.path("output")).unwrap_or_default()
+        fs::read_to_string(self.dir.path("output")).unwrap_or_default()
     }
 
     #[track_caller]

@@ -25,10 +25,10 @@ impl Stall {
             .stdout(Stdio::piped())
             .spawn()
             .expect("python");
-        let mut said = String::new();
+        let mut message = String::new();
         let output = child.stdout.as_mut().expect("piped");
-        BufReader::new(output).read_line(&mut said).expect("a line");
-        assert_eq!(said, "still\n", "the thread is held");
+        BufReader::new(output).read_line(&mut message).expect("a line");
+        assert_eq!(message, "still\n", "the thread is held");
         Self(child)
     }
 }

@@ -62,15 +62,15 @@ pub fn read_from(from: From, bytes: &[u8], request: bool, to_head: bool) -> Foun
             let end = bytes.windows(2).position(|two| two == b"\r\n");
             Found::More(end.map(|end| String::from_utf8_lossy(&bytes[..end]).into_owned()))
         }
-        Err(Some(why)) => Found::Bad(why),
+        Err(Some(reason)) => Found::Bad(reason),
     }
 }
 
 /// A parse result, in which `Err(None)` means that the input is incomplete.
 type Result<T> = std::result::Result<T, Option<String>>;
 
-fn bad<T>(why: impl Into<String>) -> Result<T> {
-    Err(Some(why.into()))
+fn bad<T>(reason: impl Into<String>) -> Result<T> {
+    Err(Some(reason.into()))
 }
 
 /// Returns the first line without its CRLF. Rejects NUL and a bare CR or LF.
@@ -253,7 +253,7 @@ mod tests {
         match read(text.replace('+', ADDED).as_bytes(), request, false) {
             Found::Message(message) => format!("m {}", lossy(&message.content)),
             Found::More(_) => "more".into(),
-            Found::Bad(why) => why,
+            Found::Bad(reason) => reason,
         }
     }
 

@@ -18,10 +18,10 @@ impl Server {
         let listener = TcpListener::bind("127.0.0.1:0").expect("listen");
         let at = listener.local_addr().expect("an address");
         let (ends, handle): (Arc<AtomicBool>, _) = (Arc::default(), Arc::new(handle));
-        let told = ends.clone();
+        let reported = ends.clone();
         let serving = std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
-                if told.load(Ordering::Relaxed) {
+                if reported.load(Ordering::Relaxed) {
                     return;
                 }
                 let handle = handle.clone();

@@ -46,13 +46,15 @@ fn installed(path: PathBuf) -> PathBuf {
 /// Runs a program to completion and returns its output. Panics after [`BUSY`] times `limit`.
 #[track_caller]
 pub fn run(command: &mut Command, limit: Duration) -> Output {
-    let (shown, limit) = (format!("{command:?}"), limit * BUSY);
+    let (displayed, limit) = (format!("{command:?}"), limit * BUSY);
     let mut child = command
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
-        .unwrap_or_else(|error| panic!("{shown}: {error} (./test installs what the tests need)"));
+        .unwrap_or_else(|error| {
+            panic!("{displayed}: {error} (./test installs what the tests need)")
+        });
     let (mut out, mut err) = (child.stdout.take(), child.stderr.take());
     let stdout = std::thread::spawn(move || drain(out.as_mut().expect("piped")));
     let stderr = std::thread::spawn(move || drain(err.as_mut().expect("piped")));
@@ -65,7 +67,7 @@ pub fn run(command: &mut Command, limit: Duration) -> Output {
             child.kill().expect("end what took too long");
             child.wait().expect("wait");
             let text = String::from_utf8_lossy(&stdout.join().expect("reader")).into_owned();
-            panic!("{shown}: not done within {limit:?}; it wrote:\n{text}");
+            panic!("{displayed}: not done within {limit:?}; it wrote:\n{text}");
         }
         std::thread::sleep(Duration::from_millis(10));
     };
@@ -79,11 +81,11 @@ pub fn run(command: &mut Command, limit: Duration) -> Output {
 /// Runs a program that must succeed; returns its standard output.
 #[track_caller]
 pub fn must(command: &mut Command, limit: Duration) -> String {
-    let shown = format!("{command:?}");
+    let displayed = format!("{command:?}");
     let output = run(command, limit);
     let (out, err) =
         (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    assert!(output.status.success(), "{shown}: {}\n{out}\n{err}", output.status);
+    assert!(output.status.success(), "{displayed}: {}\n{out}\n{err}", output.status);
     out.into_owned()
 }
 

@@ -15,7 +15,7 @@ use crate::options::LoadOptions;
 use crate::plan::Plan;
 use crate::record::{self, histogram};
 use crate::run::{self, Outcome};
-use crate::verdict::{Objection, objections};
+use crate::verdict::{Warning, warnings};
 use server::{Stall, serve};
 
 /// One measurement and its expected value.
@@ -38,7 +38,7 @@ impl Check {
 #[derive(Default)]
 pub(crate) struct Report {
     pub(crate) checks: Vec<Check>,
-    pub(crate) objections: Vec<Objection>,
+    pub(crate) warnings: Vec<Warning>,
 }
 
 /// Runs the checks: the server on the first core, the load on the last.
@@ -81,7 +81,7 @@ pub(crate) fn check(interrupt: &Interrupt) -> Result<Report, String> {
         });
     }
     // Of 8 s, the 6.25 % that fall into the stall wait up to 500 ms, evenly spread.
-    let stall = Stall { after: Nanos(4_000_000_000), lasts: Nanos(500_000_000) };
+    let stall = Stall { after: Nanos(4_000_000_000), duration: Nanos(500_000_000) };
     let stalled = report.run(first, 5_000, "8s", (Nanos(0), Some(stall)), interrupt)?.latency();
     report.checks.push(Check {
         what: "a server that stalls 500 ms in 8 s, p99".into(),
@@ -146,7 +146,7 @@ impl Report {
             stop.store(true, Ordering::Relaxed);
             outcome
         })?;
-        self.objections.extend(objections(&plan.pace, &outcome));
+        self.warnings.extend(warnings(&plan.pace, &outcome));
         Ok(outcome)
     }
 }

@@ -23,7 +23,7 @@ const CHECK_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 50_000_000 };
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Stall {
     pub(super) after: Nanos,
-    pub(super) lasts: Nanos,
+    pub(super) duration: Nanos,
 }
 
 /// Serves until `stop`.
@@ -69,7 +69,7 @@ pub(super) fn serve(
         if let Some(pause) = stall
             && first.is_some_and(|first| now >= first.after(pause.after))
         {
-            let end = now.after(pause.lasts);
+            let end = now.after(pause.duration);
             while now < end {
                 now = clock::monotonic();
             }

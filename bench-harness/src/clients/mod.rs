@@ -13,7 +13,7 @@ use crate::script::ScriptError;
 /// The client side of a protocol.
 pub(crate) trait Client {
     /// Per-request state needed to check its reply.
-    type Asked: Copy;
+    type InFlight: Copy;
     /// The state of one connection, such as how far it has read a reply.
     type Reader: Default;
 
@@ -22,14 +22,14 @@ pub(crate) trait Client {
 
     /// Appends the handshake of a new connection. Its replies precede all others, and any error in
     /// them is fatal.
-    fn write_handshake(&self, out: &mut Vec<u8>) -> Vec<Self::Asked>;
+    fn write_handshake(&self, out: &mut Vec<u8>) -> Vec<Self::InFlight>;
 
-    /// Appends the next request to `out` and to `asked`. A script may append several, or none.
+    /// Appends the next request to `out` and to `in_flight`. A script may append several, or none.
     fn ask(
         &mut self,
         reader: &mut Self::Reader,
         out: &mut Vec<u8>,
-        asked: &mut Vec<Self::Asked>,
+        in_flight: &mut Vec<Self::InFlight>,
     ) -> Result<(), ScriptError>;
 
     /// Consumes bytes up to the end of one reply. Returns the number consumed, and the result once
@@ -38,18 +38,18 @@ pub(crate) trait Client {
     fn read(
         &mut self,
         reader: &mut Self::Reader,
-        oldest: Option<Self::Asked>,
+        oldest: Option<Self::InFlight>,
         bytes: &[u8],
         out: &mut Vec<u8>,
-    ) -> Result<(usize, Option<Answer>), ProtocolError>;
+    ) -> Result<(usize, Option<Completed>), ProtocolError>;
 
     /// Completes a reply that is delimited by the peer's close, if there is one.
-    fn end(&self, _reader: &mut Self::Reader) -> Option<Answer> {
+    fn end(&self, _reader: &mut Self::Reader) -> Option<Completed> {
         None
     }
 
     /// Whether the latest reply can belong to this request. It belongs to the oldest such one.
-    fn is_answered(_reader: &Self::Reader, _asked: Self::Asked) -> bool {
+    fn is_answered(_reader: &Self::Reader, _asked: Self::InFlight) -> bool {
         true
     }
 
@@ -67,7 +67,7 @@ pub(crate) trait Client {
     }
 
     /// Whether a draining server has said that it will not process this request.
-    fn is_unprocessed(_reader: &Self::Reader, _asked: Self::Asked) -> bool {
+    fn is_unprocessed(_reader: &Self::Reader, _asked: Self::InFlight) -> bool {
         false
     }
 
@@ -92,7 +92,7 @@ pub(crate) trait Client {
     }
 
     /// The router, if each request has to go to a particular node.
-    fn router(&mut self) -> Option<&mut dyn Router<Self::Asked, Self::Reader>> {
+    fn router(&mut self) -> Option<&mut dyn Router<Self::InFlight, Self::Reader>> {
         None
     }
 }
@@ -114,7 +114,7 @@ pub(crate) trait Router<A, R> {
 
 /// The result of a complete reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Answer {
+pub(crate) struct Completed {
     pub(crate) verdict: Verdict,
     /// Whether the server accepts no more requests on this connection.
     pub(crate) closes: bool,
@@ -131,7 +131,7 @@ pub(crate) enum Verdict {
     Wrong(String),
 }
 
-impl From<Verdict> for Answer {
+impl From<Verdict> for Completed {
     fn from(verdict: Verdict) -> Self {
         Self { verdict, closes: false }
     }

@@ -19,10 +19,10 @@ pub(crate) fn run() -> Result<Verdict, String> {
         let remark = if check.holds() { "" } else { "  MISSED" };
         println!("{:64} {measured:>10} {known:>10} {within:>10}{remark}", check.what);
     }
-    for why in &report.objections {
-        println!("INVALID: {why}");
+    for reason in &report.warnings {
+        println!("INVALID: {reason}");
     }
-    let fine = report.objections.is_empty() && report.checks.iter().all(|check| check.holds());
+    let fine = report.warnings.is_empty() && report.checks.iter().all(|check| check.holds());
     if fine {
         println!("VALID");
         return Ok(Verdict::Valid);

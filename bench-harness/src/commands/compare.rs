@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use crate::compare::{Comparison, FIGURES, Program, check_counting};
+use crate::compare::{Comparison, METRICS, Program, check_counting};
 use crate::interrupt::Interrupt;
 use crate::options::{LoadOptions, Scenario};
 use crate::verdict::Verdict;
@@ -85,8 +85,9 @@ impl CompareOptions {
             return Err("expected a URL with {port}, such as redis://127.0.0.1:{port}".into());
         }
         if !self.no_calls {
-            check_counting()
-                .map_err(|why| format!("system calls cannot be counted: {why}; use --no-calls"))?;
+            check_counting().map_err(|reason| {
+                format!("system calls cannot be counted: {reason}; use --no-calls")
+            })?;
         }
         shorten(&mut load);
         let cores: Vec<usize> =
@@ -111,12 +112,12 @@ impl CompareOptions {
             std::fs::write(path, results.markdown())
                 .map_err(|error| format!("--markdown {}: {error}", path.display()))?;
         }
-        let doubts = results.doubts(&FIGURES);
-        if doubts.is_empty() {
+        let warnings = results.warnings(&METRICS);
+        if warnings.is_empty() {
             println!("VALID");
             return Ok(Verdict::Valid);
         }
-        doubts.iter().for_each(|doubt| println!("{doubt}"));
+        warnings.iter().for_each(|doubt| println!("{doubt}"));
         Ok(Verdict::Invalid)
     }
 }
@@ -128,14 +129,14 @@ mod tests {
     #[test]
     fn unavailable_cores_are_rejected() {
         assert_eq!(check_cores("--a", &[1, 0], &[0, 1]), Ok(()));
-        let said = check_cores("--a", &[0, 9], &[0, 1]).unwrap_err();
-        assert_eq!(said, "--a 9: expected cores out of [0, 1]");
+        let message = check_cores("--a", &[0, 9], &[0, 1]).unwrap_err();
+        assert_eq!(message, "--a 9: expected cores out of [0, 1]");
     }
 
     #[test]
     fn programs() {
-        let made = program("a=b --c=d").unwrap();
-        assert_eq!((made.name.as_str(), made.command.as_str()), ("a", "b --c=d"));
+        let created = program("a=b --c=d").unwrap();
+        assert_eq!((created.name.as_str(), created.command.as_str()), ("a", "b --c=d"));
         for bad in ["a", "=b", "a=", "a b=c"] {
             assert!(program(bad).is_err(), "{bad}");
         }

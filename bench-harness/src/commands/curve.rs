@@ -13,7 +13,7 @@ use crate::plan::{Pace, Plan};
 use crate::report::{Outputs, model, rate, summary};
 use crate::run::{self, Outcome};
 use crate::units::{self, show_ns};
-use crate::verdict::{self, Fault, Objection, Verdict};
+use crate::verdict::{self, Fault, Verdict, Warning};
 
 /// Attempts per rate while the machine is disturbed.
 const ATTEMPTS: u32 = 3;
@@ -93,7 +93,7 @@ impl CurveOptions {
             return Err("--steps: a curve chooses its rates itself; --rate is the first".into());
         };
         let interrupt = Interrupt::catch().map_err(|error| format!("signals: {error}"))?;
-        self.say(&format!(
+        self.report(&format!(
             "Highest rate with 99% within {} @ {}\n  {} connections, {} a rate, {}",
             show_ns(limit.0 as f64),
             plan.url,
@@ -101,7 +101,7 @@ impl CurveOptions {
             show_ns(plan.duration.0 as f64),
             model(&plan.pace),
         ));
-        self.say(&format!("{:>12} {:>10} {:>10} {:>10}", "requests/s", "50%", "99%", "99.9%"));
+        self.report(&format!("{:>12} {:>10} {:>10} {:>10}", "requests/s", "50%", "99%", "99.9%"));
         run::prepare(&plan)?;
         let (mut search, mut runs) = (Search::default(), Vec::new());
         // Set if the upper bound failed for a reason other than the server.
@@ -111,29 +111,29 @@ impl CurveOptions {
             let tried = self.attempt(&plan, limit, &interrupt, &mut runs)?;
             search.note(rate, matches!(tried, Tried::Holds));
             match tried {
-                Tried::TooFast(why) => doubt = Some(format!("at {rate}/s {why}")),
+                Tried::TooFast(reason) => doubt = Some(format!("at {rate}/s {reason}")),
                 Tried::Fails => doubt = None,
                 Tried::Holds => {}
                 // Lower rates would say nothing about this one.
-                Tried::Unknown(why) => {
+                Tried::Unknown(reason) => {
                     search.failed = None;
-                    doubt = Some(format!("the search ended early: at {rate}/s {why}"));
+                    doubt = Some(format!("the search ended early: at {rate}/s {reason}"));
                     break;
                 }
             }
         }
-        self.say(&self.answer(search));
+        self.report(&self.response(search));
         self.outputs.write_documents(&runs, true)?;
-        let Some(why) = doubt else {
-            self.say("VALID");
+        let Some(reason) = doubt else {
+            self.report("VALID");
             return Ok(Verdict::Valid);
         };
-        self.say(&format!("INVALID: {why}"));
+        self.report(&format!("INVALID: {reason}"));
         Ok(Verdict::Invalid)
     }
 
     /// Prints a line to stdout, or to stderr if stdout carries JSON.
-    fn say(&self, line: &str) {
+    fn report(&self, line: &str) {
         if self.outputs.json_to_stdout() { eprintln!("{line}") } else { println!("{line}") }
     }
 
@@ -148,12 +148,12 @@ impl CurveOptions {
         let mut tried = Tried::Fails;
         for _ in 0..ATTEMPTS {
             let outcome = run::run(plan, None, interrupt, self.outputs.quiet)?;
-            let objections = verdict::objections(&plan.pace, &outcome);
-            runs.push(summary(plan, &outcome, &objections));
-            let remark = objections.first().map(Objection::to_string).unwrap_or_default();
-            self.say(&row(plan, &outcome, &remark));
+            let warnings = verdict::warnings(&plan.pace, &outcome);
+            runs.push(summary(plan, &outcome, &warnings));
+            let remark = warnings.first().map(Warning::to_string).unwrap_or_default();
+            self.report(&row(plan, &outcome, &remark));
             let within = outcome.latency().value_at_quantile(0.99) <= limit.0;
-            tried = judge(&objections, within);
+            tried = judge(&warnings, within);
             if outcome.interrupted || matches!(tried, Tried::Holds | Tried::Fails) {
                 break;
             }
@@ -161,7 +161,7 @@ impl CurveOptions {
         Ok(tried)
     }
 
-    fn answer(&self, search: Search) -> String {
+    fn response(&self, search: Search) -> String {
         match (search.held, search.failed) {
             (None, None) => "No rate was found".to_owned(),
             (Some(held), Some(_)) => format!("Highest rate: {held} requests a second"),
@@ -172,14 +172,14 @@ impl CurveOptions {
 }
 
 /// Classifies one attempt by its warnings and whether it met the limit.
-fn judge(objections: &[Objection], within: bool) -> Tried {
-    let by = |fault| objections.iter().find(|why| why.fault == fault).map(Objection::to_string);
-    if let Some(why) = by(Fault::Interrupted).or_else(|| by(Fault::Machine)) {
-        return Tried::Unknown(why);
+fn judge(warnings: &[Warning], within: bool) -> Tried {
+    let by = |fault| warnings.iter().find(|reason| reason.fault == fault).map(Warning::to_string);
+    if let Some(reason) = by(Fault::Interrupted).or_else(|| by(Fault::Machine)) {
+        return Tried::Unknown(reason);
     }
     match by(Fault::Client) {
-        Some(why) => Tried::TooFast(why),
-        None if within && objections.is_empty() => Tried::Holds,
+        Some(reason) => Tried::TooFast(reason),
+        None if within && warnings.is_empty() => Tried::Holds,
         None => Tried::Fails,
     }
 }
@@ -205,11 +205,11 @@ mod tests {
 
     /// Checks the rates tried against a server with a known maximum rate.
     #[track_caller]
-    fn check(most: u32, first: u32, tried: &[u32], held: Option<u32>) {
+    fn check(max: u32, first: u32, tried: &[u32], held: Option<u32>) {
         let (mut search, mut rates) = (Search::default(), Vec::new());
         while let Some(rate) = search.next(first, 10) {
             rates.push(rate);
-            search.note(rate, rate <= most);
+            search.note(rate, rate <= max);
         }
         assert_eq!((rates.as_slice(), search.held), (tried, held));
     }
@@ -224,7 +224,7 @@ mod tests {
     #[test]
     fn only_the_server_decides_whether_a_rate_holds() {
         let judge = |faults: &[Fault], within| {
-            let objection = |fault: &Fault| Objection { fault: *fault, text: format!("{fault:?}") };
+            let objection = |fault: &Fault| Warning { fault: *fault, text: format!("{fault:?}") };
             judge(&faults.iter().map(objection).collect::<Vec<_>>(), within)
         };
         assert_eq!(judge(&[], true), Tried::Holds);

@@ -72,7 +72,7 @@ impl PeersOptions {
         for program in missing(&installed)? {
             eprintln!("# not installed, so left out: {program} (or use --program {program}=PATH)");
         }
-        let calls = check_counting().inspect_err(|why| eprintln!("# no system calls: {why}"));
+        let calls = check_counting().inspect_err(|reason| eprintln!("# no system calls: {reason}"));
         let interrupt = Interrupt::catch().map_err(|error| format!("signals: {error}"))?;
         let wanted = |benchmark: &&Benchmark| {
             self.benchmarks.is_empty() || self.benchmarks.contains(&benchmark.name)
@@ -85,23 +85,23 @@ impl PeersOptions {
             let results = match results {
                 Ok(results) => results,
                 // Continue with the other comparisons, which take minutes each.
-                Err(why) => {
-                    println!("INVALID: {why}");
+                Err(reason) => {
+                    println!("INVALID: {reason}");
                     verdict = Verdict::Invalid;
                     continue;
                 }
             };
-            let doubts = results.doubts(benchmark.figures());
+            let warnings = results.warnings(benchmark.metrics());
             print!("{}", results.text());
-            doubts.iter().for_each(|doubt| println!("{doubt}"));
-            if !doubts.is_empty() {
+            warnings.iter().for_each(|doubt| println!("{doubt}"));
+            if !warnings.is_empty() {
                 verdict = Verdict::Invalid;
             }
             if results.interrupted {
                 break;
             }
-            let figures = table(&results, &benchmark.labels(&installed), benchmark.figures());
-            self.write((benchmark.name, benchmark.title), &figures, &doubts)?;
+            let metrics = table(&results, &benchmark.labels(&installed), benchmark.metrics());
+            self.write((benchmark.name, benchmark.title), &metrics, &warnings)?;
         }
         if !interrupt.is_set()
             && (self.benchmarks.is_empty() || self.benchmarks.contains(&COMMANDS))
@@ -131,8 +131,8 @@ impl PeersOptions {
     fn write(
         &self,
         (name, title): (&str, &str),
-        figures: &str,
-        doubts: &[String],
+        metrics: &str,
+        warnings: &[String],
     ) -> Result<(), String> {
         let Some(path) = &self.write else { return Ok(()) };
         let failed = |error: std::io::Error| format!("--write {}: {error}", path.display());
@@ -145,8 +145,8 @@ impl PeersOptions {
             other => format!(" --rounds {other}"),
         };
         let command = format!("corelane-bench peers {name}{rounds}");
-        let mut section = format!("`{command}` on {}\n\n{figures}", machine::name());
-        doubts.iter().for_each(|doubt| section += &format!("\n{doubt}\n"));
+        let mut section = format!("`{command}` on {}\n\n{metrics}", machine::name());
+        warnings.iter().for_each(|doubt| section += &format!("\n{doubt}\n"));
         std::fs::write(path, put(&page, title, &section)).map_err(failed)
     }
 

@@ -45,17 +45,17 @@ impl RunOptions {
         let interrupt = Interrupt::catch().map_err(|error| format!("signals: {error}"))?;
         run::prepare(&plan)?;
         let outcome = run::run(&plan, disturb.as_ref(), &interrupt, self.outputs.quiet)?;
-        let objections = if thresholds.judges_errors() {
-            verdict::objections_except_errors(&plan.pace, &outcome)
+        let warnings = if thresholds.judges_errors() {
+            verdict::warnings_except_errors(&plan.pace, &outcome)
         } else {
-            verdict::objections(&plan.pace, &outcome)
+            verdict::warnings(&plan.pace, &outcome)
         };
         let failures = thresholds.failures(&outcome);
-        self.outputs.show(&plan, &outcome, &objections, &failures)?;
+        self.outputs.show(&plan, &outcome, &warnings, &failures)?;
         if let Some(script) = &outcome.script {
             script.finish(&outcome).map_err(|error| error.to_string())?;
         }
-        Ok(match (failures.is_empty(), objections.is_empty()) {
+        Ok(match (failures.is_empty(), warnings.is_empty()) {
             (false, _) => Verdict::ThresholdMissed,
             (true, false) => Verdict::Invalid,
             (true, true) => Verdict::Valid,

@@ -38,7 +38,7 @@ pub(crate) fn round_trip(cores: [CoreId; 2]) -> Nanos {
             core_affinity::set_for_current(cores[0]);
             let (since, mut sent, mut times) = (Instant::now(), 0, Vec::with_capacity(BATCHES));
             while times.len() < BATCHES && (times.is_empty() || since.elapsed() < MAX_TIME) {
-                let begun = Instant::now();
+                let started = Instant::now();
                 for _ in 0..TRIPS {
                     sent += 1;
                     there.store(sent, Ordering::Release);
@@ -46,7 +46,7 @@ pub(crate) fn round_trip(cores: [CoreId; 2]) -> Nanos {
                         std::hint::spin_loop();
                     }
                 }
-                times.push(begun.elapsed().as_nanos() as u64 / u64::from(TRIPS));
+                times.push(started.elapsed().as_nanos() as u64 / u64::from(TRIPS));
             }
             there.store(END, Ordering::Release);
             times.sort_unstable();

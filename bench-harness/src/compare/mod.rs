@@ -24,7 +24,7 @@ use statistics::{median, round_order};
 pub(crate) use statistics::Ratio;
 pub(crate) use sweep::sweep;
 pub(crate) use system_calls::check_counting;
-pub(crate) use table::{CONFIDENCE, CPU, FIGURES, Figure, P50, P99, markdown, show};
+pub(crate) use table::{CONFIDENCE, CPU, METRICS, Metric, P50, P99, markdown, show};
 
 /// A program to start: its name and its command template.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -88,13 +88,13 @@ pub(crate) struct Results {
 
 impl ServerResults {
     /// Extracts one metric from every sample.
-    pub(crate) fn all(&self, figure: fn(&Sample) -> f64) -> Vec<f64> {
-        self.samples.iter().map(figure).collect()
+    pub(crate) fn all(&self, metric: fn(&Sample) -> f64) -> Vec<f64> {
+        self.samples.iter().map(metric).collect()
     }
 
     /// The median of one metric over all samples.
-    pub(crate) fn median(&self, figure: fn(&Sample) -> f64) -> f64 {
-        median(&mut self.all(figure))
+    pub(crate) fn median(&self, metric: fn(&Sample) -> f64) -> f64 {
+        median(&mut self.all(metric))
     }
 }
 
@@ -143,7 +143,7 @@ impl Comparison {
                 // A failure here must not discard the other measurements.
                 match session.load(server, true) {
                     Ok(sample) => found.calls = sample.calls,
-                    Err(why) => session.note(&format!("they were not counted: {why}")),
+                    Err(reason) => session.note(&format!("they were not counted: {reason}")),
                 }
             }
         }

@@ -49,14 +49,14 @@ impl ServerProcess {
         cores: &[usize],
         log: &Path,
     ) -> Result<Self, String> {
-        let failed = |why: String| {
-            let said = fs::read_to_string(log).unwrap_or_default();
-            let lines: Vec<&str> = said.lines().collect();
+        let failed = |reason: String| {
+            let message = fs::read_to_string(log).unwrap_or_default();
+            let lines: Vec<&str> = message.lines().collect();
             let last = lines[lines.len().saturating_sub(10)..].join("\n  ");
-            format!("{name} {why}\n  command: {command}\n  {last}")
+            format!("{name} {reason}\n  command: {command}\n  {last}")
         };
         let file = File::create(log).map_err(|error| format!("{}: {error}", log.display()))?;
-        let child = spawn_on(cores, command, &file).map_err(|why| failed(why.to_string()))?;
+        let child = spawn_on(cores, command, &file).map_err(|reason| failed(reason.to_string()))?;
         let mut running = Self { child };
         let (address, since) = (SocketAddr::from((Ipv4Addr::LOCALHOST, port)), Instant::now());
         while TcpStream::connect_timeout(&address, POLL_INTERVAL).is_err() {

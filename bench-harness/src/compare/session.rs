@@ -15,7 +15,7 @@ use crate::run::{self, Outcome};
 use crate::verdict::{self, Fault};
 
 /// Maximum share of the server's cores that other processes may use during a run.
-const FOREIGN: f64 = 0.05;
+const MAX_FOREIGN_SHARE: f64 = 0.05;
 /// Maximum factor by which the core distance may change within a round.
 const MOVED: f64 = 1.5;
 
@@ -24,7 +24,7 @@ pub(super) struct Session<'a> {
     comparison: &'a Comparison,
     setup: Setup,
     interrupt: &'a Interrupt,
-    say: &'a mut dyn FnMut(&str),
+    report: &'a mut dyn FnMut(&str),
     /// Remaining budget of repeated runs.
     repeats: u32,
 }
@@ -33,14 +33,14 @@ impl<'a> Session<'a> {
     pub(super) fn new(
         comparison: &'a Comparison,
         interrupt: &'a Interrupt,
-        say: &'a mut dyn FnMut(&str),
+        report: &'a mut dyn FnMut(&str),
     ) -> Result<Self, String> {
         let setup = Setup::new(&comparison.helpers, &comparison.helper_cores)?;
-        Ok(Self { comparison, setup, interrupt, say, repeats: comparison.repeats })
+        Ok(Self { comparison, setup, interrupt, report, repeats: comparison.repeats })
     }
 
     pub(super) fn note(&mut self, what: &str) {
-        (self.say)(what);
+        (self.report)(what);
     }
 
     /// Takes `runs` from the repeat budget, if enough remain.
@@ -62,9 +62,9 @@ impl<'a> Session<'a> {
                 }
             }
             trips.extend(self.core_distance());
-            let (least, most) = (trips.iter().min(), trips.iter().max());
+            let (least, max) = (trips.iter().min(), trips.iter().max());
             let moved =
-                least.zip(most).is_some_and(|(least, most)| most.0 as f64 > MOVED * least.0 as f64);
+                least.zip(max).is_some_and(|(least, max)| max.0 as f64 > MOVED * least.0 as f64);
             if !moved || !self.may_repeat(order.len() as u32) {
                 return Ok((samples, trips));
             }
@@ -85,8 +85,8 @@ impl<'a> Session<'a> {
         loop {
             let sample = self.load(server, false)?;
             match &sample.disturbed {
-                Some(why) if !self.interrupt.is_set() && self.may_repeat(1) => {
-                    self.note(&format!("{}: {why}: again", server.name));
+                Some(reason) if !self.interrupt.is_set() && self.may_repeat(1) => {
+                    self.note(&format!("{}: {reason}: again", server.name));
                 }
                 _ => return Ok(sample),
             }
@@ -104,9 +104,9 @@ impl<'a> Session<'a> {
         let busy =
             || Nanos(self.comparison.server_cores.iter().map(|core| busy_time(*core).0).sum());
         let (cpu, helped, busy_before) = (cpu_time(running.pid()), self.setup.cpu_time(), busy());
-        let begun = Instant::now();
+        let started = Instant::now();
         let outcome = run::run(&plan, None, self.interrupt, true)?;
-        let wall = begun.elapsed().as_secs_f64();
+        let wall = started.elapsed().as_secs_f64();
         let cpu = cpu_time(running.pid()).since(cpu);
         // Helpers and load that share the server's cores are not foreign work.
         let shared =
@@ -130,7 +130,7 @@ impl<'a> Session<'a> {
             p99_us: latency.value_at_quantile(0.99) as f64 / 1e3,
             calls: calls.map(SystemCalls::finish).transpose()?.map(|calls| calls as f64 / requests),
             disturbed: disturbance(&plan.pace, &outcome, foreign)
-                .map_err(|why| format!("{}: {why}", server.name))?,
+                .map_err(|reason| format!("{}: {reason}", server.name))?,
         })
     }
 }
@@ -143,20 +143,20 @@ fn disturbance(pace: &Pace, outcome: &Outcome, foreign: f64) -> Result<Option<St
     if outcome.interrupted {
         return Ok(None); // the interrupted round is discarded
     }
-    let objections = verdict::objections(pace, outcome);
+    let warnings = verdict::warnings(pace, outcome);
     // In a closed loop a busy client costs the server no time.
     let closed = matches!(pace, Pace::Closed { .. });
     let counts = |fault| fault == Fault::Machine || (fault == Fault::Client && !closed);
-    let disturbed = if foreign > FOREIGN {
+    let disturbed = if foreign > MAX_FOREIGN_SHARE {
         Some(format!("others had {:.0} % of the server's cores", foreign * 100.0))
     } else {
-        objections.iter().find(|why| counts(why.fault)).map(|why| why.to_string())
+        warnings.iter().find(|reason| counts(reason.fault)).map(|reason| reason.to_string())
     };
-    let server = objections.iter().find(|why| why.fault == Fault::Server);
+    let server = warnings.iter().find(|reason| reason.fault == Fault::Server);
     match server {
         // A disturbance can explain late replies, but not wrong ones.
-        Some(why) if disturbed.is_none() || outcome.record.counts.all_wrong() > 0 => {
-            Err(why.to_string())
+        Some(reason) if disturbed.is_none() || outcome.record.counts.all_wrong() > 0 => {
+            Err(reason.to_string())
         }
         _ => Ok(disturbed),
     }
@@ -171,7 +171,7 @@ mod tests {
         let mut outcome = Outcome::without_fault();
         change(&mut outcome);
         let found = disturbance(&Pace::Closed { batch: 1 }, &outcome, foreign);
-        let expected = expected.map(|why| why.map(str::to_owned)).map_err(str::to_owned);
+        let expected = expected.map(|reason| reason.map(str::to_owned)).map_err(str::to_owned);
         assert_eq!(found, expected);
     }
 

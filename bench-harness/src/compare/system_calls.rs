@@ -22,17 +22,17 @@ pub(crate) fn check_counting() -> Result<(), String> {
         .stdin(Stdio::null())
         .output()
         .map_err(|error| format!("perf: {error} (apt-get install linux-perf)"))?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    let counted = output.status.success() && count(&said).is_some();
+    let message = String::from_utf8_lossy(&output.stderr);
+    let counted = output.status.success() && count(&message).is_some();
     counted.then_some(()).ok_or_else(|| {
-        let first = said.lines().find(|line| !line.trim().is_empty()).unwrap_or_default();
+        let first = message.lines().find(|line| !line.trim().is_empty()).unwrap_or_default();
         format!("perf: {first} (it needs root)")
     })
 }
 
 /// Extracts the count from perf's output.
-fn count(said: &str) -> Option<u64> {
-    said.lines().find(|line| line.contains(EVENT))?.split(',').next()?.parse().ok()
+fn count(message: &str) -> Option<u64> {
+    message.lines().find(|line| line.contains(EVENT))?.split(',').next()?.parse().ok()
 }
 
 /// A running `perf stat`, stopped by [`Self::finish`].
@@ -54,15 +54,15 @@ impl SystemCalls {
 
     /// Stops counting and returns the total.
     pub(super) fn finish(mut self) -> Result<u64, String> {
-        let failed = |why: &str| format!("perf: {why}");
+        let failed = |reason: &str| format!("perf: {reason}");
         // An error means that perf has already exited, which its output explains.
         let _ = kill_process(Pid::from_child(&self.0), Signal::INT);
-        let mut said = String::new();
+        let mut message = String::new();
         if let Some(mut output) = self.0.stderr.take() {
-            output.read_to_string(&mut said).map_err(|error| failed(&error.to_string()))?;
+            output.read_to_string(&mut message).map_err(|error| failed(&error.to_string()))?;
         }
         self.0.wait().map_err(|error| failed(&error.to_string()))?;
-        count(&said).ok_or_else(|| failed(said.trim()))
+        count(&message).ok_or_else(|| failed(message.trim()))
     }
 }
 

@@ -10,16 +10,16 @@ const CONTROL_CONFIDENCE: f64 = 0.99;
 
 /// A metric by which servers are compared.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Figure {
+pub(crate) struct Metric {
     pub(crate) name: &'static str,
     /// Extracts the metric from a sample, in microseconds.
     pub(crate) of: fn(&Sample) -> f64,
 }
 
-pub(crate) const CPU: Figure = Figure { name: "CPU a request", of: |sample| sample.cpu_us };
-pub(crate) const P50: Figure = Figure { name: "p50", of: |sample| sample.p50_us };
-pub(crate) const P99: Figure = Figure { name: "p99", of: |sample| sample.p99_us };
-pub(crate) const FIGURES: [Figure; 3] = [CPU, P50, P99];
+pub(crate) const CPU: Metric = Metric { name: "CPU a request", of: |sample| sample.cpu_us };
+pub(crate) const P50: Metric = Metric { name: "p50", of: |sample| sample.p50_us };
+pub(crate) const P99: Metric = Metric { name: "p99", of: |sample| sample.p99_us };
+pub(crate) const METRICS: [Metric; 3] = [CPU, P50, P99];
 
 /// One server's ratios to the baseline, for each metric.
 struct Ratios {
@@ -38,20 +38,20 @@ impl Results {
     }
 
     fn ratios(&self, other: &ServerResults) -> Ratios {
-        let of = FIGURES.iter().map(|figure| {
-            Ratio::of(&self.found[0].all(figure.of), &other.all(figure.of), CONFIDENCE)
+        let of = METRICS.iter().map(|metric| {
+            Ratio::of(&self.found[0].all(metric.of), &other.all(metric.of), CONFIDENCE)
         });
         Ratios { name: other.name.clone(), of: of.collect() }
     }
 
     /// Names of the metrics in which the baseline differs from itself.
-    fn inconclusive(&self, figures: &[Figure]) -> Vec<&'static str> {
+    fn inconclusive(&self, metrics: &[Metric]) -> Vec<&'static str> {
         let Some(control) = self.control() else { return Vec::new() };
-        let differs = |figure: &&Figure| {
-            let (first, again) = (self.found[0].all(figure.of), control.all(figure.of));
+        let differs = |metric: &&Metric| {
+            let (first, again) = (self.found[0].all(metric.of), control.all(metric.of));
             Ratio::of(&first, &again, CONTROL_CONFIDENCE).is_none_or(|ratio| !ratio.spans_one())
         };
-        figures.iter().filter(differs).map(|figure| figure.name).collect()
+        metrics.iter().filter(differs).map(|metric| metric.name).collect()
     }
 
     fn is_empty(&self) -> bool {
@@ -59,27 +59,27 @@ impl Results {
     }
 
     /// Reasons to distrust the results for these metrics. Empty if they are valid.
-    pub(crate) fn doubts(&self, figures: &[Figure]) -> Vec<String> {
-        let mut doubts = Vec::new();
+    pub(crate) fn warnings(&self, metrics: &[Metric]) -> Vec<String> {
+        let mut warnings = Vec::new();
         if self.is_empty() {
             return vec!["INVALID: interrupted before the first round was over".to_owned()];
         }
         if self.interrupted {
-            doubts.push("INVALID: interrupted: fewer rounds than asked for".to_owned());
+            warnings.push("INVALID: interrupted: fewer rounds than asked for".to_owned());
         }
-        if let Some(why) = self.disturbed.first() {
+        if let Some(reason) = self.disturbed.first() {
             let count = self.disturbed.len();
-            doubts.push(format!("INVALID: {count} runs stayed disturbed; the first: {why}"));
+            warnings.push(format!("INVALID: {count} runs stayed disturbed; the first: {reason}"));
         }
-        let differing = self.inconclusive(figures);
+        let differing = self.inconclusive(metrics);
         if !differing.is_empty() {
-            doubts.push(format!(
+            warnings.push(format!(
                 "INCONCLUSIVE: {} differs from itself in {}",
                 self.found[0].name,
                 differing.join(" and ")
             ));
         }
-        doubts
+        warnings
     }
 
     /// The table of medians, with one row per server.
@@ -115,7 +115,7 @@ impl Results {
     fn ratio_rows(&self) -> Vec<Vec<String>> {
         let Some(first) = self.found.first() else { return Vec::new() };
         let mut head = vec![format!("times {}", first.name)];
-        head.extend(FIGURES.iter().map(|figure| figure.name.to_owned()));
+        head.extend(METRICS.iter().map(|metric| metric.name.to_owned()));
         let mut rows = vec![head];
         for found in &self.found[1..] {
             let ratios = self.ratios(found);
@@ -136,9 +136,9 @@ impl Results {
         let mut out = aligned(&self.rows()) + "\n" + &aligned(&self.ratio_rows());
         if !core_distances.is_empty() {
             let middle = median(&mut core_distances);
-            let (least, most) = (core_distances[0], core_distances[core_distances.len() - 1]);
+            let (least, max) = (core_distances[0], core_distances[core_distances.len() - 1]);
             out += &format!(
-                "A cache line took {middle:.0} ns ({least:.0} to {most:.0}) to the load's core and back.\n"
+                "A cache line took {middle:.0} ns ({least:.0} to {max:.0}) to the load's core and back.\n"
             );
         }
         out
@@ -214,10 +214,10 @@ mod tests {
 
     #[test]
     fn a_server_that_differs_from_itself_decides_nothing() {
-        assert_eq!(results(4.0).doubts(&FIGURES), [""; 0]);
-        let said = "INCONCLUSIVE: a differs from itself in CPU a request";
-        assert_eq!(results(4.5).doubts(&FIGURES), [said]);
-        assert_eq!(results(4.5).doubts(&[P50, P99]), [""; 0], "others may hold all the same");
+        assert_eq!(results(4.0).warnings(&METRICS), [""; 0]);
+        let message = "INCONCLUSIVE: a differs from itself in CPU a request";
+        assert_eq!(results(4.5).warnings(&METRICS), [message]);
+        assert_eq!(results(4.5).warnings(&[P50, P99]), [""; 0], "others may hold all the same");
     }
 
     #[test]
@@ -227,7 +227,7 @@ mod tests {
         results.found.iter_mut().for_each(|found| found.samples.clear());
         assert_eq!(results.text(), "");
         assert_eq!(
-            results.doubts(&FIGURES),
+            results.warnings(&METRICS),
             ["INVALID: interrupted before the first round was over"]
         );
     }

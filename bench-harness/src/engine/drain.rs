@@ -13,7 +13,7 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
     pub(super) fn drain(&mut self, index: usize, now: Nanos) {
         let link = &mut self.links[index];
         for waiting in std::mem::take(&mut link.waiting) {
-            if C::is_unprocessed(&link.reader, waiting.asked) {
+            if C::is_unprocessed(&link.reader, waiting.in_flight) {
                 self.retries.push_back(waiting);
             } else {
                 link.waiting.push_back(waiting);

@@ -16,7 +16,7 @@ const SLOW_CALLBACK: Nanos = Nanos(50_000);
 impl<D: Driver, C: Client> Engine<'_, D, C> {
     pub(super) fn handle(&mut self, event: Event, now: Nanos) -> Result<(), String> {
         match event {
-            Event::Received(key, loan) => return self.received(key, loan, now),
+            Event::Received(key, recv_buffer) => return self.received(key, recv_buffer, now),
             Event::Sent(key, payload) => {
                 if let Some(index) = self.index(key) {
                     let link = &mut self.links[index];
@@ -62,40 +62,47 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
     pub(super) fn opened(&mut self, index: usize, now: Nanos) {
         let link = &mut self.links[index];
         (link.state, link.last_reply) = (LinkState::Open, now);
-        let asked = self.client.write_handshake(&mut link.queued);
-        self.outstanding += asked.len() as u64;
-        link.waiting.extend(asked.into_iter().map(|asked| Waiting::handshake(asked, now)));
+        let in_flight = self.client.write_handshake(&mut link.queued);
+        self.outstanding += in_flight.len() as u64;
+        link.waiting
+            .extend(in_flight.into_iter().map(|in_flight| Waiting::handshake(in_flight, now)));
         self.unrouted.pending.append(&mut self.unrouted.parked);
         self.flush(index);
         self.mark_ready(index, now);
     }
 
-    fn received(&mut self, key: ConnKey, loan: RecvBuffer, now: Nanos) -> Result<(), String> {
+    fn received(
+        &mut self,
+        key: ConnKey,
+        recv_buffer: RecvBuffer,
+        now: Nanos,
+    ) -> Result<(), String> {
         let Some(index) = self.index(key) else { return Ok(()) };
         let link = &mut self.links[index];
-        let mut bytes = self.driver.bytes(loan);
+        let mut bytes = self.driver.bytes(recv_buffer);
         if self.record.measured.holds(now.since(self.start)) {
             self.record.counts.received += bytes.len() as u64;
         }
         while !bytes.is_empty() {
-            let oldest = link.waiting.front().map(|waiting| waiting.asked);
-            let (used, answer) = self
+            let oldest = link.waiting.front().map(|waiting| waiting.in_flight);
+            let (used, response) = self
                 .client
                 .read(&mut link.reader, oldest, bytes, &mut link.queued)
-                .map_err(|why| format!("{}: {}", link.address, why.0))?;
+                .map_err(|reason| format!("{}: {}", link.address, reason.0))?;
             bytes = &bytes[used..];
-            let Some(answer) = answer else { continue };
-            let closes = answer.closes;
-            if matches!(answer.verdict, Verdict::Wrong(_))
+            let Some(response) = response else { continue };
+            let closes = response.closes;
+            if matches!(response.verdict, Verdict::Wrong(_))
                 && let Some(router) = self.client.router()
-                && let Some(asked) = oldest.and_then(|old| router.redirect(&mut link.reader, old))
+                && let Some(in_flight) =
+                    oldest.and_then(|old| router.redirect(&mut link.reader, old))
             {
                 let redirected = link.waiting.pop_front();
-                self.unrouted.pending.extend(redirected.map(|old| Waiting { asked, ..old }));
+                self.unrouted.pending.extend(redirected.map(|old| Waiting { in_flight, ..old }));
                 self.record.counts.redirected += 1;
                 continue;
             }
-            complete(link, answer.verdict, &self.share, &mut self.record, now, self.start)?;
+            complete(link, response.verdict, &self.share, &mut self.record, now, self.start)?;
             self.outstanding -= 1;
             deliver(&mut self.client, link, &mut self.record, self.outstanding, self.start)?;
             if closes {
@@ -117,9 +124,9 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
     fn ended(&mut self, index: usize, now: Nanos) -> Result<(), String> {
         let link = &mut self.links[index];
         if !link.waiting.is_empty()
-            && let Some(answer) = self.client.end(&mut link.reader)
+            && let Some(response) = self.client.end(&mut link.reader)
         {
-            complete(link, answer.verdict, &self.share, &mut self.record, now, self.start)?;
+            complete(link, response.verdict, &self.share, &mut self.record, now, self.start)?;
             self.outstanding -= 1;
             deliver(&mut self.client, link, &mut self.record, self.outstanding, self.start)?;
         }
@@ -200,7 +207,7 @@ fn complete<C: Client>(
     now: Nanos,
     start: Nanos,
 ) -> Result<(), String> {
-    let position = link.waiting.iter().position(|one| C::is_answered(&link.reader, one.asked));
+    let position = link.waiting.iter().position(|one| C::is_answered(&link.reader, one.in_flight));
     let Some(waiting) = position.and_then(|at| link.waiting.remove(at)) else { return Ok(()) };
     (link.served, link.last_reply) = (true, now);
     if waiting.role == Role::Preamble {
@@ -208,7 +215,9 @@ fn complete<C: Client>(
     }
     if waiting.role == Role::Handshake {
         return match verdict {
-            Verdict::Wrong(why) => Err(format!("the server refuses the login or database: {why}")),
+            Verdict::Wrong(reason) => {
+                Err(format!("the server refuses the login or database: {reason}"))
+            }
             Verdict::Right | Verdict::Missing => Ok(()),
         };
     }

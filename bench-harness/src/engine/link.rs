@@ -28,7 +28,7 @@ pub(super) enum LinkState {
 
 /// A request without a reply.
 pub(super) struct Waiting<A> {
-    pub(super) asked: A,
+    pub(super) in_flight: A,
     pub(super) due: Nanos,
     /// The time of the first write, from which the uncorrected latency counts.
     pub(super) sent: Nanos,
@@ -49,12 +49,12 @@ pub(super) enum Role {
 }
 
 impl<A> Waiting<A> {
-    pub(super) fn request(asked: A, due: Nanos, sent: Nanos) -> Self {
-        Self { asked, due, sent, role: Role::Timed }
+    pub(super) fn request(in_flight: A, due: Nanos, sent: Nanos) -> Self {
+        Self { in_flight, due, sent, role: Role::Timed }
     }
 
-    pub(super) fn handshake(asked: A, now: Nanos) -> Self {
-        Self { asked, due: now, sent: now, role: Role::Handshake }
+    pub(super) fn handshake(in_flight: A, now: Nanos) -> Self {
+        Self { in_flight, due: now, sent: now, role: Role::Handshake }
     }
 
     /// Records the time that the request has waited until `now`, in a run that began at `start`.
@@ -81,7 +81,7 @@ pub(super) struct Link<C: Client> {
     /// Encoded bytes not yet passed to the kernel.
     pub(super) queued: Vec<u8>,
     pub(super) sending: bool,
-    pub(super) waiting: VecDeque<Waiting<C::Asked>>,
+    pub(super) waiting: VecDeque<Waiting<C::InFlight>>,
     pub(super) reader: C::Reader,
     /// Whether this connection has had a reply.
     pub(super) served: bool,

@@ -79,11 +79,11 @@ pub(crate) struct Engine<'a, D, C: Client> {
     ready: VecDeque<u32>,
     /// The time since which `ready` has been non-empty.
     ready_since: Nanos,
-    unrouted: Unrouted<C::Asked>,
+    unrouted: Unrouted<C::InFlight>,
     /// Requests that a draining connection has handed back. They count as outstanding.
-    retries: VecDeque<Waiting<C::Asked>>,
+    retries: VecDeque<Waiting<C::InFlight>>,
     /// Reused buffer for the requests of one `Client::ask`.
-    batch: Vec<C::Asked>,
+    batch: Vec<C::InFlight>,
     outstanding: u64,
     last_sent: Nanos,
     checked_at: Nanos,
@@ -124,7 +124,7 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
             share,
         };
         if engine.share.tls.is_some() {
-            engine.connect_secured()?;
+            engine.connect_tls()?;
             return Ok(engine);
         }
         for index in 0..engine.share.connections {
@@ -141,18 +141,18 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
     }
 
     /// Opens all TLS connections, and returns once their handshakes are complete.
-    fn connect_secured(&mut self) -> io::Result<()> {
+    fn connect_tls(&mut self) -> io::Result<()> {
         for index in 0..self.share.connections {
             let address = self.share.node(index);
             let key = self.dial(address)?;
             self.links.push(Link::new(key, address));
             self.name(key, index);
         }
-        let (begun, mut events) = (clock::monotonic(), Vec::new());
+        let (started, mut events) = (clock::monotonic(), Vec::new());
         while self.links.iter().any(|link| link.state != LinkState::Open) {
             self.driver.turn(Wait::AtMost(CHECK_INTERVAL.0), &mut events)?;
             let now = clock::monotonic();
-            if now.since(begun).0 > CONNECT_TIMEOUT.as_nanos() as u64 {
+            if now.since(started).0 > CONNECT_TIMEOUT.as_nanos() as u64 {
                 return Err(io::ErrorKind::TimedOut.into());
             }
             for event in events.drain(..) {
@@ -234,10 +234,10 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
             self.record.counts.script_ns += sent.since(script_start).0;
         }
         let count = self.batch.len();
-        for (position, asked) in self.batch.drain(..).enumerate() {
+        for (position, in_flight) in self.batch.drain(..).enumerate() {
             let is_timed = !self.share.batch_latency || position + 1 == count;
             let role = if is_timed { Role::Timed } else { Role::Untimed };
-            link.waiting.push_back(Waiting { asked, due: due.unwrap_or(sent), sent, role });
+            link.waiting.push_back(Waiting { in_flight, due: due.unwrap_or(sent), sent, role });
         }
         self.outstanding += count as u64;
         self.record.counts.sent += count as u64;

@@ -56,9 +56,9 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
         self.unrouted.cursor = (self.unrouted.cursor + self.share.nodes.len()) % self.links.len();
     }
 
-    fn route(&mut self, waiting: Waiting<C::Asked>, now: Nanos) {
+    fn route(&mut self, waiting: Waiting<C::InFlight>, now: Nanos) {
         let Some(router) = self.client.router() else { return };
-        let (node, cursor) = (router.destination(waiting.asked), self.unrouted.cursor);
+        let (node, cursor) = (router.destination(waiting.in_flight), self.unrouted.cursor);
         let is_usable = |link: &Link<C>| link.address == node && link.state == LinkState::Open;
         let mut indexes = (cursor..self.links.len()).chain(0..cursor);
         let Some(index) = indexes.find(|index| is_usable(&self.links[*index])) else {
@@ -69,7 +69,7 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
         if link.queued.is_empty() {
             self.unrouted.written.push(index);
         }
-        if let Some(preamble) = router.encode(waiting.asked, &mut link.queued) {
+        if let Some(preamble) = router.encode(waiting.in_flight, &mut link.queued) {
             link.waiting
                 .push_back(Waiting { role: Role::Preamble, ..Waiting::handshake(preamble, now) });
             self.outstanding += 1;

@@ -43,8 +43,8 @@ impl Counter {
     }
 
     fn answer_with(&mut self, reply: &[u8]) {
-        let most = (MAX_REPLY_BYTES / reply.len()).clamp(1, MAX_REPLIES);
-        (self.reply_len, self.replies) = (reply.len(), reply.repeat(most));
+        let max = (MAX_REPLY_BYTES / reply.len()).clamp(1, MAX_REPLIES);
+        (self.reply_len, self.replies) = (reply.len(), reply.repeat(max));
     }
 
     /// The replies to the requests that end within these bytes.
@@ -131,7 +131,7 @@ mod tests {
     const GET: &[u8] = b"*2\r\n$3\r\nGET\r\n$2\r\nab\r\n";
 
     /// Collects the replies to a stream that arrives in reads of `piece` bytes.
-    fn answer(mut counter: Counter, stream: &[u8], piece: usize) -> Vec<u8> {
+    fn response(mut counter: Counter, stream: &[u8], piece: usize) -> Vec<u8> {
         stream.chunks(piece).flat_map(|part| counter.replies(part).unwrap().to_vec()).collect()
     }
 
@@ -140,9 +140,9 @@ mod tests {
         let heads = b"GET / HTTP/1.1\r\nHost: x\r\n\r\n".repeat(5);
         let http = b"HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\n0000000000".repeat(5);
         for piece in 1..80 {
-            let got = answer(Counter::resp(3), &GET.repeat(5), piece);
+            let got = response(Counter::resp(3), &GET.repeat(5), piece);
             assert_eq!(got, b"$3\r\nxxx\r\n".repeat(5), "pieces of {piece}");
-            assert_eq!(answer(Counter::http(10), &heads, piece), http, "pieces of {piece}");
+            assert_eq!(response(Counter::http(10), &heads, piece), http, "pieces of {piece}");
         }
     }
 
@@ -153,7 +153,7 @@ mod tests {
             (b"*2\r\n$4\r\nINCR\r\n$1\r\na\r\n", b":1\r\n"),
             (b"*3\r\n$3\r\nSET\r\n$1\r\na\r\n$3\r\n\r\n\r\r\n", b"+OK\r\n"),
         ] {
-            assert_eq!(answer(Counter::resp(3), &command.repeat(2), 7), reply.repeat(2));
+            assert_eq!(response(Counter::resp(3), &command.repeat(2), 7), reply.repeat(2));
         }
     }
 

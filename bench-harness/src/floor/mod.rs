@@ -105,8 +105,8 @@ fn received(conns: &mut [Option<Conn>], fd: usize, buffer: &mut [u8]) {
             let served = match counter.replies(&buffer[..n]) {
                 Ok(b"") => true,
                 Ok(replies) => conn.stream.write_all(replies).is_ok(),
-                Err(why) => {
-                    eprintln!("corelane-bench: floor: {why}");
+                Err(reason) => {
+                    eprintln!("corelane-bench: floor: {reason}");
                     false
                 }
             };

@@ -10,7 +10,7 @@ mod table;
 
 use std::path::{Path, PathBuf};
 
-use crate::compare::{CPU, Figure, P50, P99, Program};
+use crate::compare::{CPU, Metric, P50, P99, Program};
 use crate::options::LoadOptions;
 
 pub(crate) use find::Installed;
@@ -204,7 +204,7 @@ impl Benchmark {
 
     /// Returns the metrics for the table. Closed loops omit latency, which is not meaningful for
     /// them.
-    pub(crate) fn figures(&self) -> &'static [Figure] {
+    pub(crate) fn metrics(&self) -> &'static [Metric] {
         if self.load.contains("closed: true") { &[CPU] } else { &[P50, P99, CPU] }
     }
 

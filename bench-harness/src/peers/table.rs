@@ -1,13 +1,13 @@
 //! Formats the result table of one peer benchmark.
 
-use crate::compare::{CONFIDENCE, CPU, Figure, Ratio, Results, markdown, show};
+use crate::compare::{CONFIDENCE, CPU, Metric, Ratio, Results, markdown, show};
 
 /// Formats the table as Markdown. The first server is Corelane. `labels` holds each server's name
 /// and version.
-pub(crate) fn table(results: &Results, labels: &[String], figures: &[Figure]) -> String {
+pub(crate) fn table(results: &Results, labels: &[String], metrics: &[Metric]) -> String {
     let [corelane, others @ .., again] = &results.found[..] else { return String::new() };
     let mut head = vec!["server".to_owned()];
-    head.extend(figures.iter().flat_map(|figure| [figure.column(), "ratio".into()]));
+    head.extend(metrics.iter().flat_map(|metric| [metric.column(), "ratio".into()]));
     head.extend(["system calls".into(), "requests/s".into()]);
     let mut rows = vec![head];
     for (n, label) in labels.iter().enumerate() {
@@ -17,9 +17,9 @@ pub(crate) fn table(results: &Results, labels: &[String], figures: &[Figure]) ->
             Some(n) => (&others[n], &others[n]),
         };
         let mut row = vec![label.clone()];
-        for figure in figures {
-            let ratio = Ratio::of(&compared.all(figure.of), &corelane.all(figure.of), CONFIDENCE);
-            row.extend([digits(server.median(figure.of)), show(&ratio)]);
+        for metric in metrics {
+            let ratio = Ratio::of(&compared.all(metric.of), &corelane.all(metric.of), CONFIDENCE);
+            row.extend([digits(server.median(metric.of)), show(&ratio)]);
         }
         row.push(server.calls.map_or("-".into(), digits));
         row.push(thousands(server.median(|of| of.rate)));
@@ -28,7 +28,7 @@ pub(crate) fn table(results: &Results, labels: &[String], figures: &[Figure]) ->
     markdown(&rows)
 }
 
-impl Figure {
+impl Metric {
     fn column(&self) -> String {
         if self.name == CPU.name { "CPU us".into() } else { format!("{} us", self.name) }
     }

@@ -133,7 +133,8 @@ pub(super) fn redis(options: &LoadOptions, target: &Target) -> Result<Work, Stri
     }
     for typed in &options.command {
         let (weight, text) = units::weighted(typed);
-        let command = redis::Command::parse(text).map_err(|why| format!("--command: {why}"))?;
+        let command =
+            redis::Command::parse(text).map_err(|reason| format!("--command: {reason}"))?;
         commands.push((weight, command));
     }
     let keys = count("--keys", &options.keys, 100_000, 1..=1_000_000_000_000)?;

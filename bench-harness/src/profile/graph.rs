@@ -12,7 +12,7 @@ const MIN_WIDTH: f64 = 0.8;
 
 /// A function that accounts for more than this fraction of an enclosing function's time is
 /// redundant in a listing.
-const HARDLY_LESS: f64 = 0.9;
+const REDUNDANT_SHARE: f64 = 0.9;
 
 /// Returns one line per stack, in the folded format that flame graph tools read.
 pub(super) fn lines(folded: &Folded) -> Vec<String> {
@@ -63,7 +63,7 @@ pub(super) fn draw(title: &str, subtitle: &str, lines: &[String]) -> Result<Vec<
 
 /// Returns the functions with the largest inclusive share of time. Omits a function if it mostly
 /// overlaps a listed one of about the same width.
-pub(crate) fn widest(folded: &Folded, most: usize) -> Vec<(String, f64)> {
+pub(crate) fn widest(folded: &Folded, max: usize) -> Vec<(String, f64)> {
     let whole = folded.values().sum::<u64>().max(1) as f64;
     let stacks: Vec<(BTreeSet<&str>, u64)> =
         folded.iter().map(|(stack, us)| (stack.split(';').skip(1).collect(), *us)).collect();
@@ -80,11 +80,11 @@ pub(crate) fn widest(folded: &Folded, most: usize) -> Vec<(String, f64)> {
     };
     let mut listed: Vec<(&str, u64)> = Vec::new();
     for (frame, us) in found {
-        let hardly_less = |part: u64, of: u64| part as f64 > HARDLY_LESS * of as f64;
+        let hardly_less = |part: u64, of: u64| part as f64 > REDUNDANT_SHARE * of as f64;
         let is_known = |(known, time): &(&str, u64)| {
             hardly_less(us, *time) && hardly_less(both(known, frame), us)
         };
-        if listed.len() == most {
+        if listed.len() == max {
             break;
         }
         if !listed.iter().any(is_known) {

@@ -51,11 +51,11 @@ pub(crate) fn record(
     let folded = recorded
         .map_err(|error| format!("perf: {error} (apt-get install linux-perf)"))
         .and_then(|output| {
-            let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+            let message = String::from_utf8_lossy(&output.stderr).trim().to_owned();
             match output.status.success() {
                 true => Ok(()),
-                false if said.is_empty() => Err(format!("perf record: {}", output.status)),
-                false => Err(format!("perf record: {said}")),
+                false if message.is_empty() => Err(format!("perf record: {}", output.status)),
+                false => Err(format!("perf record: {message}")),
             }
         })
         .and_then(|()| fold(&data));

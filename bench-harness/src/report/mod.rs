@@ -17,7 +17,7 @@ use serde_json::Value;
 use crate::options::Dialect;
 use crate::plan::{Plan, Work};
 use crate::run::Outcome;
-use crate::verdict::Objection;
+use crate::verdict::Warning;
 
 pub(crate) use page::page;
 pub(crate) use summary::{model, rate, summary};
@@ -77,7 +77,7 @@ impl Outputs {
         let documents = [json, ("--html", &self.html)];
         let files = histograms.into_iter().chain(documents);
         files.filter(|(flag, _)| *flag != "--json" || !self.json_to_stdout()).try_for_each(
-            |(flag, path)| path.as_ref().map_or(Ok(()), |path| can_be_written(flag, path)),
+            |(flag, path)| path.as_ref().map_or(Ok(()), |path| check_writable(flag, path)),
         )
     }
 
@@ -101,7 +101,7 @@ impl Outputs {
         &self,
         plan: &Plan,
         outcome: &Outcome,
-        objections: &[Objection],
+        warnings: &[Warning],
         failures: &[String],
     ) -> Result<(), String> {
         let detail = match (self.uncorrected, self.latency) {
@@ -110,17 +110,17 @@ impl Outputs {
             (false, false) => Detail::Summary,
         };
         if self.json_to_stdout() {
-            objections.iter().for_each(|why| eprintln!("INVALID: {why}"));
-            failures.iter().for_each(|why| eprintln!("FAILED: {why}"));
+            warnings.iter().for_each(|reason| eprintln!("INVALID: {reason}"));
+            failures.iter().for_each(|reason| eprintln!("FAILED: {reason}"));
         } else {
             let is_wrk = plan.dialect == Dialect::Wrk && outcome.windows.is_none();
             let report = if is_wrk { wrk::text } else { text::text };
-            print!("{}", report(plan, outcome, objections, detail));
-            failures.iter().for_each(|why| println!("FAILED: {why}"));
+            print!("{}", report(plan, outcome, warnings, detail));
+            failures.iter().for_each(|reason| println!("FAILED: {reason}"));
         }
         write("--hlog", &self.hlog, || hdr::log(outcome))?;
         write("--hgrm", &self.hgrm, || Ok(hdr::percentiles(&outcome.latency()).into_bytes()))?;
-        let mut document = summary(plan, outcome, objections);
+        let mut document = summary(plan, outcome, warnings);
         document["failed_thresholds"] = failures.into();
         self.write_documents(&[document], false)
     }
@@ -143,8 +143,8 @@ impl Outputs {
     }
 }
 
-fn can_be_written(flag: &str, path: &Path) -> Result<(), String> {
-    let failed = |why: &str| Err(format!("{flag} {}: {why}", path.display()));
+fn check_writable(flag: &str, path: &Path) -> Result<(), String> {
+    let failed = |reason: &str| Err(format!("{flag} {}: {reason}", path.display()));
     // Do not create or truncate the file yet: the run may produce no result.
     let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     match directory {
@@ -181,8 +181,8 @@ mod tests {
         for fine in ["-", "result.json", "/tmp/result.json"] {
             assert_eq!(outputs(fine).check(true), Ok(()), "{fine}");
         }
-        let said = outputs("/no/such/result.json").check(false).unwrap_err();
-        assert_eq!(said, "--json /no/such/result.json: there is no such directory");
+        let message = outputs("/no/such/result.json").check(false).unwrap_err();
+        assert_eq!(message, "--json /no/such/result.json: there is no such directory");
         assert!(outputs("/tmp").check(false).is_err());
         let log = Outputs { hlog: Some("a.hlog".into()), ..outputs("-") };
         assert_eq!((log.check(false).is_ok(), log.check(true).is_ok()), (true, false));

@@ -11,13 +11,13 @@ use crate::arrivals::{Spread, Step};
 use crate::machine;
 use crate::plan::{Pace, Plan};
 use crate::run::Outcome;
-use crate::verdict::Objection;
+use crate::verdict::Warning;
 
 /// Points on the percentile curve per halving of the distance to 100%.
 const TICKS: u32 = 5;
 
 /// Builds the result document. See `docs/bench/corelane-bench.md` for the fields.
-pub(crate) fn summary(plan: &Plan, outcome: &Outcome, objections: &[Objection]) -> Value {
+pub(crate) fn summary(plan: &Plan, outcome: &Outcome, warnings: &[Warning]) -> Value {
     let (latency, counts) = (outcome.latency(), &outcome.record.counts);
     let seconds = outcome.measured.0 as f64 / 1e9;
     let sockets = counts.sockets;
@@ -32,9 +32,9 @@ pub(crate) fn summary(plan: &Plan, outcome: &Outcome, objections: &[Objection]) 
         "driver": plan.driver.kind.name(),
         "started": outcome.began.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs()),
         "seconds": seconds,
-        "valid": objections.is_empty(),
+        "valid": warnings.is_empty(),
         "partial": outcome.interrupted,
-        "objections": objections.iter().map(Objection::to_string).collect::<Vec<_>>(),
+        "objections": warnings.iter().map(Warning::to_string).collect::<Vec<_>>(),
         "requests_per_second": counts.answered as f64 / seconds.max(1e-9),
         "bytes_per_second": counts.received as f64 / seconds.max(1e-9),
         "latency": part(&latency),
@@ -64,7 +64,7 @@ pub(crate) fn summary(plan: &Plan, outcome: &Outcome, objections: &[Objection]) 
             document["disturbed"] = part(&disturbed);
             document["p99_ratio"] = json!(p99_ratio(&latency, &disturbed));
             document["answers_ms"] =
-                windows.answers.iter().map(|answer| answer.0 as f64 / 1e6).collect();
+                windows.replies.iter().map(|response| response.0 as f64 / 1e6).collect();
         }
     }
     document
@@ -89,7 +89,7 @@ pub(crate) fn model(pace: &Pace) -> String {
 /// loop.
 pub(crate) fn rate(plan: &Plan) -> Option<f64> {
     let Pace::Open(arrivals) = &plan.pace else { return None };
-    let requests = |step: &Step| f64::from(step.rate) * step.lasts.0 as f64;
+    let requests = |step: &Step| f64::from(step.rate) * step.duration.0 as f64;
     let all: f64 = arrivals.steps.iter().map(requests).sum();
     // The first step includes the warmup.
     let before = f64::from(arrivals.steps.first()?.rate) * plan.warmup.0 as f64;

@@ -8,18 +8,13 @@ use super::{Detail, QUANTILES, hdr, summary, wrk};
 use crate::plan::Plan;
 use crate::run::Outcome;
 use crate::units::{show_bytes, show_ns};
-use crate::verdict::Objection;
+use crate::verdict::Warning;
 
 /// The quantiles that wrk2 lists.
 pub(super) const LISTED: [f64; 8] = [0.5, 0.75, 0.9, 0.99, 0.999, 0.9999, 0.99999, 1.0];
 
 /// Formats the full report.
-pub(super) fn text(
-    plan: &Plan,
-    outcome: &Outcome,
-    objections: &[Objection],
-    detail: Detail,
-) -> String {
+pub(super) fn text(plan: &Plan, outcome: &Outcome, warnings: &[Warning], detail: Detail) -> String {
     // Writing to a string cannot fail.
     let mut out = String::new();
     let latency = outcome.latency();
@@ -50,17 +45,17 @@ pub(super) fn text(
     if outcome.windows.is_none() {
         totals(&mut out, outcome);
     }
-    verdict(&mut out, objections);
+    verdict(&mut out, warnings);
     out
 }
 
 /// Appends `VALID`, or an `INVALID` line for each objection.
-pub(super) fn verdict(out: &mut String, objections: &[Objection]) {
-    if objections.is_empty() {
+pub(super) fn verdict(out: &mut String, warnings: &[Warning]) {
+    if warnings.is_empty() {
         *out += "VALID\n";
     }
-    for why in objections {
-        let _ = writeln!(out, "INVALID: {why}");
+    for reason in warnings {
+        let _ = writeln!(out, "INVALID: {reason}");
     }
 }
 
@@ -117,7 +112,7 @@ fn disturbance(out: &mut String, outcome: &Outcome, idle: &Histogram<u64>) {
             let _ = write!(out, "{:>10}", show_ns(histogram.value_at_quantile(quantile) as f64));
         }
     }
-    let Some(longest) = windows.answers.iter().max() else {
+    let Some(longest) = windows.replies.iter().max() else {
         *out += "\n  the disturbing command was not sent yet\n";
         return;
     };
@@ -127,7 +122,7 @@ fn disturbance(out: &mut String, outcome: &Outcome, idle: &Histogram<u64>) {
          {} times",
         summary::p99_ratio(idle, &disturbed),
         show_ns(longest.0 as f64),
-        windows.answers.len()
+        windows.replies.len()
     );
 }
 

@@ -8,19 +8,14 @@ use super::text::{LISTED, lateness, verdict};
 use super::{Detail, hdr};
 use crate::plan::Plan;
 use crate::run::Outcome;
-use crate::verdict::Objection;
+use crate::verdict::Warning;
 
 const RULE: &str = "----------------------------------------------------------\n";
 pub(super) const UNCORRECTED: &str =
     "Uncorrected Latency (measured without taking delayed starts into account)";
 
 /// The whole report, followed by the verdict.
-pub(super) fn text(
-    plan: &Plan,
-    outcome: &Outcome,
-    objections: &[Objection],
-    detail: Detail,
-) -> String {
+pub(super) fn text(plan: &Plan, outcome: &Outcome, warnings: &[Warning], detail: Detail) -> String {
     let (latency, counts) = (outcome.latency(), &outcome.record.counts);
     // Writing to a string cannot fail.
     let mut out = format!(
@@ -56,7 +51,7 @@ pub(super) fn text(
     let _ = writeln!(out, "Requests/sec: {:9.2}", counts.answered as f64 * 1e9 / measured);
     let _ = writeln!(out, "Transfer/sec: {:>11}", bytes(received * 1e9 / measured));
     lateness(&mut out, outcome);
-    verdict(&mut out, objections);
+    verdict(&mut out, warnings);
     out
 }
 

@@ -166,7 +166,7 @@ fn wrk_table(lua: &Lua, script: &Script, target: &Target) -> mlua::Result<Table>
         let name = if name.eq_ignore_ascii_case("host") { "Host" } else { name };
         headers.set(name, value.trim())?;
     }
-    wrk.set("scheme", if target.is_secured { "https" } else { "http" })?;
+    wrk.set("scheme", if target.is_tls { "https" } else { "http" })?;
     wrk.set("host", target.host())?;
     wrk.set("port", target.explicit_port())?;
     wrk.set("method", request.method.as_str())?;

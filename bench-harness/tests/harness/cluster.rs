@@ -17,8 +17,8 @@ fn node(
         while let Some(head) = lines.next() {
             let count: usize = head[1..].parse().unwrap();
             let command: Vec<String> = lines.by_ref().take(2 * count).skip(1).step_by(2).collect();
-            let answer = reply(&command, &previous, stream.local_addr().unwrap());
-            if (&stream).write_all(answer.as_bytes()).is_err() {
+            let response = reply(&command, &previous, stream.local_addr().unwrap());
+            if (&stream).write_all(response.as_bytes()).is_err() {
                 return;
             }
             previous.clone_from(&command[0]);

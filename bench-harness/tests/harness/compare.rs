@@ -27,13 +27,13 @@ fn busy_server_uses_more_cpu_than_floor() {
         .args(["http://127.0.0.1:{port}/", "-c", "2", "-d", "300ms"])
         .output()
         .unwrap();
-    let (text, said) =
+    let (text, message) =
         (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     // A busy machine may invalidate the runs, but it does not change their CPU time.
-    assert!(matches!(output.status.code(), Some(0 | 2)), "{said}");
+    assert!(matches!(output.status.code(), Some(0 | 2)), "{message}");
     let row = |name: &str| {
         let line = text.lines().find(|line| line.starts_with(name));
-        let line = line.unwrap_or_else(|| panic!("{name} in\n{text}{said}"));
+        let line = line.unwrap_or_else(|| panic!("{name} in\n{text}{message}"));
         line.split_whitespace().nth(1).unwrap().parse::<f64>().unwrap()
     };
     let (floor, busy) = (row("floor "), row("busy "));
@@ -49,9 +49,9 @@ fn startup_failure_shows_server_output() {
         .arg("redis://127.0.0.1:{port}")
         .output()
         .unwrap();
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(1), "{said}");
-    assert!(said.contains("broken has ended") && said.contains("out of luck"), "{said}");
+    let message = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(1), "{message}");
+    assert!(message.contains("broken has ended") && message.contains("out of luck"), "{message}");
 }
 
 #[test]
@@ -63,11 +63,11 @@ fn peers_fails_fast_without_corelane() {
     let output = Command::new(&program).arg("peers").env("PATH", "").output();
     std::fs::remove_file(&program).unwrap();
     let output = output.unwrap();
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(1), "{said}");
+    let message = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(1), "{message}");
     assert!(
-        said.contains("cargo build --release") && said.contains("--program corelane="),
-        "{said}"
+        message.contains("cargo build --release") && message.contains("--program corelane="),
+        "{message}"
     );
     assert_eq!(output.stdout, b"", "nothing is measured");
 }

@@ -63,8 +63,8 @@ fn errors_and_missing_answers_make_a_run_invalid() {
     let args = ["--mix", "ping", "-d", "0.2", "--warmup", "0", "-R", "50", "--timeout", "1s"];
     let (output, document) = run(&[&[silent.as_str()], &args[..]].concat());
     assert_eq!(output.status.code(), Some(2));
-    let objections = document["objections"].to_string();
-    assert!(objections.contains("10 requests were never answered"), "{objections}");
+    let warnings = document["objections"].to_string();
+    assert!(warnings.contains("10 requests were never answered"), "{warnings}");
     // Unanswered requests are recorded with the time they waited.
     assert_eq!(document["latency"]["requests"], 10);
     assert!(us(&document, "latency", "p50") >= 800_000.0, "{document}");
@@ -132,8 +132,8 @@ fn the_report_reads_like_wrk2s() {
         assert!(text.lines().any(|seen| seen.starts_with(line)), "{line} in\n{text}");
     }
     assert!(!text.contains("Socket errors"), "{text}");
-    let said = if output.status.success() { "\nVALID\n" } else { "\nINVALID: " };
-    assert!(text.contains(said), "{text}");
+    let message = if output.status.success() { "\nVALID\n" } else { "\nINVALID: " };
+    assert!(text.contains(message), "{text}");
 }
 
 #[test]
@@ -241,10 +241,10 @@ fn fatal_errors_are_one_line() {
     ] {
         let output =
             bench().args(["run", "--target", &target.to_string()]).args(args).output().unwrap();
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert_eq!(output.status.code(), Some(1), "{args:?}: {said}");
-        assert!(said.contains(expected), "{args:?}: {said}");
-        assert_eq!(said.lines().count(), 1, "{args:?}: {said}");
+        let message = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(1), "{args:?}: {message}");
+        assert!(message.contains(expected), "{args:?}: {message}");
+        assert_eq!(message.lines().count(), 1, "{args:?}: {message}");
     }
 }
 

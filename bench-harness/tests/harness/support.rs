@@ -57,7 +57,7 @@ pub(crate) fn stall(gate: Arc<RwLock<()>>, period: Duration, pause: Duration) {
 }
 
 /// Starts an HTTP server that responds with `answer(request head)`.
-pub(crate) fn web(answer: impl Fn(&str) -> String + Clone + Send + 'static) -> SocketAddr {
+pub(crate) fn web(response: impl Fn(&str) -> String + Clone + Send + 'static) -> SocketAddr {
     serve(move |mut stream| {
         let (mut seen, mut buffer) = (Vec::new(), vec![0; 4096]);
         while let Ok(n) = stream.read(&mut buffer)
@@ -66,7 +66,7 @@ pub(crate) fn web(answer: impl Fn(&str) -> String + Clone + Send + 'static) -> S
             seen.extend_from_slice(&buffer[..n]);
             while let Some(end) = seen.windows(4).position(|four| four == b"\r\n\r\n") {
                 let head: Vec<u8> = seen.drain(..end + 4).collect();
-                let reply = answer(std::str::from_utf8(&head).unwrap());
+                let reply = response(std::str::from_utf8(&head).unwrap());
                 if stream.write_all(reply.as_bytes()).is_err() || reply.contains("close") {
                     return;
                 }

@@ -11,7 +11,7 @@ use super::network::Raft;
 
 /// Log size that triggers a snapshot. A larger snapshot raises the limit to its own size, so that
 /// it is not rewritten constantly.
-pub(super) const MOST_BYTES: usize = 32 << 20;
+pub(super) const MAX_BYTES: usize = 32 << 20;
 /// Log bytes retained after a snapshot, for followers that lag slightly.
 const KEPT_BYTES: usize = 8 << 20;
 /// Log size above which an idle log is compacted, to free its memory.
@@ -21,14 +21,14 @@ const IDLE: Duration = Duration::from_secs(20);
 /// keep 100 MB in memory, and cause a snapshot at most every ten minutes.
 const IDLE_GROWTH: usize = 64;
 /// Poll interval while waiting for a snapshot.
-const REST: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Timeout of building a snapshot.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Compacts the log whenever it exceeds its size limit.
-pub(super) async fn keep_short(raft: Raft, log: LogStore, machine: Machine) {
+pub(super) async fn compact_log(raft: Raft, log: LogStore, machine: Machine) {
     loop {
-        log.set_limit(machine.snapshot_bytes().max(MOST_BYTES));
+        log.set_limit(machine.snapshot_bytes().max(MAX_BYTES));
         wait(&log).await;
         let Some(last) = log.last_before(KEPT_BYTES) else { continue };
         machine.allow_snapshot();
@@ -37,7 +37,7 @@ pub(super) async fn keep_short(raft: Raft, log: LogStore, machine: Machine) {
         }
         let covered = async {
             while snapshot_index(&raft) < Some(last) {
-                tokio::time::sleep(REST).await;
+                tokio::time::sleep(RETRY_DELAY).await;
                 // openraft ignores a trigger while it is busy with an earlier one.
                 if machine.is_snapshot_allowed() {
                     let _ = raft.trigger().snapshot().await;
@@ -45,11 +45,11 @@ pub(super) async fn keep_short(raft: Raft, log: LogStore, machine: Machine) {
             }
         };
         // Uncommitted entries stay. Without a majority, the log does not grow either.
-        let covered = tokio::time::timeout(PATIENCE, covered).await;
+        let covered = tokio::time::timeout(TIMEOUT, covered).await;
         if covered.is_ok() && raft.trigger().purge_log(last).await.is_err() {
             return;
         }
-        tokio::time::sleep(REST).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 

@@ -11,14 +11,14 @@ use futures_util::future::BoxFuture;
 use openraft::errors::{ClientWriteError, ForwardToLeader, LinearizableReadError, RaftError};
 use openraft::{BasicNode, ChangeMembers, Config, Instant, ReadPolicy, SnapshotPolicy};
 
-use super::compaction::keep_short;
-use super::heartbeat::{self, Heard};
+use super::compaction::compact_log;
+use super::heartbeat::{self, LastContact};
 use super::log_file::{self, FileJournal, Journal, Place};
 use super::log_store::LogStore;
 use super::machine::{Machine, StateMachine};
-use super::network::{APPEND, Dialer, Raft, SNAPSHOT, answer};
+use super::network::{APPEND, Dialer, Raft, SNAPSHOT, respond};
 use super::types::{Command, NodeId, TypeConfig};
-use crate::peer::{CallRefusal, Caller, Endpoint, Service};
+use crate::peer::{CallRejection, Caller, Endpoint, Service};
 use crate::storage_health::StorageHealth;
 
 /// How long openraft waits for the response to a heartbeat, which limits the round trip between voters.
@@ -29,8 +29,8 @@ const HANDLER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The range of the randomized election timeout.
 pub(super) const ELECTION_MS: (u64, u64) = (300, 600);
 /// Timeout and poll interval of a membership change that waits for an earlier one.
-const MEMBERS_PATIENCE: Duration = Duration::from_secs(5);
-const MEMBERS_REST: Duration = Duration::from_millis(20);
+const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(5);
+const MEMBERSHIP_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// How long a leader waits for its successor.
 const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// A snapshot may be hundreds of megabytes.
@@ -45,7 +45,7 @@ pub struct Settings {
     /// This node.
     pub node: NodeId,
     /// The directory of the log and snapshot, which only this group writes to.
-    pub folder: PathBuf,
+    pub dir: PathBuf,
     /// The group's RPC service number, the same on all nodes.
     pub service: u8,
     /// The ID of the data directory, which is repeated in the files' headers.
@@ -58,7 +58,7 @@ pub struct Settings {
 pub struct Group {
     raft: Raft,
     /// Tracks the time of the leader's last message.
-    heard: Arc<Heard>,
+    last_contact: Arc<LastContact>,
     log_health: StorageHealth,
     snapshot_health: StorageHealth,
     is_removed: OnceLock<IsRemoved>,
@@ -86,7 +86,7 @@ impl fmt::Display for ProposeError {
         match self {
             Self::Elsewhere(node, address) => write!(f, "node {node} at {address} leads"),
             Self::NoLeader => f.write_str("nobody leads just now; try again"),
-            Self::Failed(why) => f.write_str(why),
+            Self::Failed(reason) => f.write_str(reason),
         }
     }
 }
@@ -118,15 +118,15 @@ impl Group {
         endpoint: Arc<Endpoint>,
         machine: Box<dyn StateMachine>,
     ) -> Result<Self, String> {
-        let Settings { node, folder, service, directory, salt } = settings;
-        let text = |error: std::io::Error| format!("{}: {error}", folder.display());
-        std::fs::create_dir_all(&folder).map_err(text)?;
+        let Settings { node, dir, service, directory, salt } = settings;
+        let text = |error: std::io::Error| format!("{}: {error}", dir.display());
+        std::fs::create_dir_all(&dir).map_err(text)?;
         let (journal, records, _) =
-            log_file::open(Place { folder: folder.clone(), directory, salt }).map_err(text)?;
+            log_file::open(Place { dir: dir.clone(), directory, salt }).map_err(text)?;
         let log_health = journal.1.clone();
         let journal = Arc::new(journal);
         let store = LogStore::new(journal.clone(), records).map_err(text)?;
-        let machine = Machine::open(&folder, machine).map_err(text)?;
+        let machine = Machine::open(&dir, machine).map_err(text)?;
         let files = (journal, machine.clone());
         let (log, snapshot_health) = (store.clone(), machine.health.clone());
         let config = Config {
@@ -146,10 +146,17 @@ impl Group {
         let dialer = Dialer { endpoint, service, pools: Default::default() };
         let raft = Raft::new(node, Arc::new(config), dialer, store, machine.clone()).await;
         let raft = raft.map_err(|error| error.to_string())?;
-        tokio::spawn(keep_short(raft.clone(), log, machine));
-        let heard: Arc<Heard> = Arc::default();
-        tokio::spawn(heartbeat::keep(raft.clone(), heard.clone()));
-        Ok(Self { raft, heard, log_health, snapshot_health, is_removed: OnceLock::new(), files })
+        tokio::spawn(compact_log(raft.clone(), log, machine));
+        let last_contact: Arc<LastContact> = Arc::default();
+        tokio::spawn(heartbeat::keep(raft.clone(), last_contact.clone()));
+        Ok(Self {
+            raft,
+            last_contact,
+            log_health,
+            snapshot_health,
+            is_removed: OnceLock::new(),
+            files,
+        })
     }
 
     /// Rejects the calls of removed nodes, once they have left this group. Only the first call has an effect.
@@ -159,7 +166,7 @@ impl Group {
 
     /// Why this node cannot take its full part: the group has stopped, or a write is being retried.
     pub fn failure(&self) -> Option<String> {
-        let stopped = self.status().failed.map(|why| format!("{why}; restart the node"));
+        let stopped = self.status().failed.map(|reason| format!("{reason}; restart the node"));
         stopped.or_else(|| self.write_error())
     }
 
@@ -263,13 +270,13 @@ impl Group {
         retain: bool,
     ) -> Result<(), ProposeError> {
         use openraft::errors::ChangeMembershipError::InProgress;
-        let end = std::time::Instant::now() + MEMBERS_PATIENCE;
+        let end = std::time::Instant::now() + MEMBERSHIP_TIMEOUT;
         loop {
             match self.raft.change_membership(change.clone(), retain).await {
                 Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(InProgress(
                     _,
                 )))) if std::time::Instant::now() < end => {
-                    tokio::time::sleep(MEMBERS_REST).await;
+                    tokio::time::sleep(MEMBERSHIP_RETRY_DELAY).await;
                 }
                 done => return done.map(drop).map_err(refused),
             }
@@ -293,7 +300,7 @@ impl Group {
         let Some(next) = next.filter(|_| status.leader == Some(own)) else { return };
         let succeeded = async {
             while self.status().leader.is_none_or(|leader| leader == own) {
-                tokio::time::sleep(MEMBERS_REST).await;
+                tokio::time::sleep(MEMBERSHIP_RETRY_DELAY).await;
             }
         };
         if self.transfer(next).await.is_ok() {
@@ -313,7 +320,7 @@ impl Group {
 
     /// Time since the last message from a leader. Not meaningful on the leader itself.
     pub fn silence(&self) -> Duration {
-        self.heard.silence()
+        self.last_contact.silence()
     }
 
     #[cfg(test)]
@@ -346,38 +353,38 @@ impl Group {
 /// # Errors
 /// If the snapshot or log is unreadable.
 pub fn replay(
-    folder: &Path,
+    dir: &Path,
     directory: u64,
     salt: u64,
     machine: Box<dyn StateMachine>,
 ) -> Result<(), String> {
-    let text = |error: std::io::Error| format!("{}: {error}", folder.display());
-    let place = Place { folder: folder.to_owned(), directory, salt };
+    let text = |error: std::io::Error| format!("{}: {error}", dir.display());
+    let place = Place { dir: dir.to_owned(), directory, salt };
     let (journal, records, _) = log_file::open(place).map_err(text)?;
     let store = LogStore::new(Arc::new(journal), records).map_err(text)?;
-    Machine::open(folder, machine).map_err(text)?.replay(store.entries());
+    Machine::open(dir, machine).map_err(text)?.replay(store.entries());
     Ok(())
 }
 
 impl Service for Group {
-    fn answer(
+    fn respond(
         &self,
         caller: Caller,
         call: u8,
         body: Vec<u8>,
-    ) -> BoxFuture<'_, Result<Vec<u8>, CallRefusal>> {
+    ) -> BoxFuture<'_, Result<Vec<u8>, CallRejection>> {
         async move {
             let node = caller.node.ok_or("only members of the cluster may ask for this")?;
             // While it is a member of this group, its vote may be needed to remove it.
             let is_removed = self.is_removed.get().is_some_and(|is_removed| is_removed(node));
             if is_removed && !self.status().members.contains_key(&node) {
-                return Err(CallRefusal::Removed(format!(
+                return Err(CallRejection::Removed(format!(
                     "node {node} was removed from the cluster"
                 )));
             }
             if let Some(error) = self.log_health.error() {
                 if call == APPEND {
-                    self.heard.receive();
+                    self.last_contact.receive();
                 }
                 return Err(error.into());
             }
@@ -385,7 +392,7 @@ impl Service for Group {
                 if call == SNAPSHOT { Duration::from_millis(SNAPSHOT_MS) } else { HANDLER_TIMEOUT };
             let timeout = timeout + crate::peer::time_for(body.len());
             let response =
-                tokio::time::timeout(timeout, answer(&self.raft, &self.heard, call, body));
+                tokio::time::timeout(timeout, respond(&self.raft, &self.last_contact, call, body));
             Ok(response.await.map_err(|_| "the Raft group does not respond")??)
         }
         .boxed()

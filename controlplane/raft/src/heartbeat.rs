@@ -28,18 +28,18 @@ const _: () = assert!(BEAT.as_millis() < SILENCE.as_millis());
 
 /// Tracks the leader's last message on a follower.
 #[derive(Debug)]
-pub(super) struct Heard {
+pub(super) struct LastContact {
     last: Mutex<Instant>,
     message: Notify,
 }
 
-impl Default for Heard {
+impl Default for LastContact {
     fn default() -> Self {
         Self { last: Mutex::new(Instant::now()), message: Notify::default() }
     }
 }
 
-impl Heard {
+impl LastContact {
     /// Records a message from the leader.
     pub(super) fn receive(&self) {
         self.reset();
@@ -57,7 +57,7 @@ impl Heard {
 }
 
 /// Drives heartbeats and openraft's tick until the group stops.
-pub(super) async fn keep(raft: Raft, heard: Arc<Heard>) {
+pub(super) async fn keep(raft: Raft, last_contact: Arc<LastContact>) {
     let mut server = raft.server_metrics();
     let (mut leads, mut until) = (false, Instant::now());
     loop {
@@ -69,11 +69,11 @@ pub(super) async fn keep(raft: Raft, heard: Arc<Heard>) {
                 let state = server.borrow_watched().state;
                 if state.is_leader() != leads {
                     leads = !leads;
-                    heard.reset();
+                    last_contact.reset();
                     until = Instant::now() + if leads { Duration::ZERO } else { SILENCE };
                 }
             }
-            () = heard.message.notified() => {
+            () = last_contact.message.notified() => {
                 if !leads {
                     raft.runtime_config().tick(false);
                     until = Instant::now() + SILENCE;

@@ -106,7 +106,7 @@ impl Journal for FileJournal {
 /// The location and owner of a log.
 #[derive(Clone, Debug)]
 pub(super) struct Place {
-    pub(super) folder: PathBuf,
+    pub(super) dir: PathBuf,
     /// The ID of the data directory.
     pub(super) directory: u64,
     /// A random salt for the checksums of new segments.
@@ -129,7 +129,7 @@ pub(super) fn open(place: Place) -> io::Result<(FileJournal, Vec<Record>, JoinHa
 
 fn write_orders(mut segments: Segments, from: &flume::Receiver<Order>, health: &StorageHealth) {
     let (mut records, mut waiting) = (Vec::new(), Vec::new());
-    let name = format!("the Raft log in {}", segments.place.folder.display());
+    let name = format!("the Raft log in {}", segments.place.dir.display());
     while let Ok(first) = from.recv() {
         let (mut next, mut bytes) = (Some(first), 0);
         while let Some(order) = next {
@@ -331,7 +331,7 @@ struct Found {
 
 fn read(place: &Place) -> io::Result<Found> {
     let mut numbers = Vec::new();
-    for entry in std::fs::read_dir(&place.folder)? {
+    for entry in std::fs::read_dir(&place.dir)? {
         numbers.extend(entry?.file_name().to_str().and_then(|name| name.parse::<u64>().ok()));
     }
     numbers.sort_unstable();
@@ -356,8 +356,8 @@ fn read(place: &Place) -> io::Result<Found> {
         let frames = bytes.get(BLOCK_BYTES..).unwrap_or_default();
         let before = found.records.len();
         let mut scan = Scan::new(frames, Salt::new(header.salt), header.first_frame, end);
-        let used =
-            read_segment(&mut scan, &mut found).map_err(|why| invalid(place, *number, why))?;
+        let used = read_segment(&mut scan, &mut found)
+            .map_err(|reason| invalid(place, *number, reason))?;
         let entries = found.records[before..].iter().filter(|record| record.kind == Kind::Entry);
         let highest = entries.map(|record| record.index).max();
         found.closed.push_back(Closed {
@@ -417,13 +417,13 @@ fn next_record(bytes: &mut &[u8]) -> Result<Option<Record>, &'static str> {
     Ok(Some(Record { kind, index: u64::from_le_bytes(*index), body: body.to_vec() }))
 }
 
-fn invalid(place: &Place, number: u64, why: &str) -> io::Error {
-    let text = format!("{} {why}", path(place, number).display());
+fn invalid(place: &Place, number: u64, reason: &str) -> io::Error {
+    let text = format!("{} {reason}", path(place, number).display());
     io::Error::new(io::ErrorKind::InvalidData, text)
 }
 
 fn path(place: &Place, number: u64) -> PathBuf {
-    place.folder.join(format!("{number:010}"))
+    place.dir.join(format!("{number:010}"))
 }
 
 /// Frees the unused end of a closed segment. Each start begins a segment, and an idle node would keep

@@ -13,7 +13,7 @@ use openraft::{EntryPayload, OptionalSend};
 
 use tokio::sync::Notify;
 
-use super::compaction::MOST_BYTES;
+use super::compaction::MAX_BYTES;
 use super::log_file::{Done, Journal, Kind, Record};
 use super::types::{Entry, LogId, TypeConfig, Vote};
 use super::wire::Wire;
@@ -97,10 +97,10 @@ impl LogStore {
         let first = memory.purged.map_or(0, |purged| purged.index + 1);
         memory.purge(first);
         let grown = Arc::new(Notify::new());
-        if memory.bytes > MOST_BYTES {
+        if memory.bytes > MAX_BYTES {
             grown.notify_one();
         }
-        let limit = Arc::new(AtomicUsize::new(MOST_BYTES));
+        let limit = Arc::new(AtomicUsize::new(MAX_BYTES));
         Ok(Self { memory: Arc::new(Mutex::new(memory)), journal, limit, grown })
     }
 
@@ -183,10 +183,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        let (tell, told) = tokio::sync::oneshot::channel();
-        let done: Done = Box::new(move |written| drop(tell.send(written)));
+        let (notify, reported) = tokio::sync::oneshot::channel();
+        let done: Done = Box::new(move |written| drop(notify.send(written)));
         self.record(Kind::Vote, 0, vote.to_bytes(), Some(done));
-        told.await.map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe))??;
+        reported.await.map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe))??;
         self.memory().vote = Some(*vote);
         Ok(())
     }

@@ -9,9 +9,9 @@ use futures_util::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 
-use super::compaction::MOST_BYTES;
+use super::compaction::MAX_BYTES;
 use super::snapshot::{self, FILE, Snapshot, SnapshotData, SnapshotHandle, invalid};
-use super::types::{Answer, Entry, LogId, SnapshotMeta, StoredMembership, TypeConfig};
+use super::types::{Entry, LogId, Response, SnapshotMeta, StoredMembership, TypeConfig};
 use super::wire::Wire;
 use crate::storage_health::StorageHealth;
 use crate::stored_file;
@@ -60,11 +60,11 @@ impl Machine {
     ///
     /// # Errors
     /// When the snapshot cannot be read.
-    pub(super) fn open(folder: &Path, machine: Box<dyn StateMachine>) -> io::Result<Self> {
+    pub(super) fn open(dir: &Path, machine: Box<dyn StateMachine>) -> io::Result<Self> {
         let state = State { meta: SnapshotMeta::default(), machine };
         let opened = Self {
             state: Arc::new(Mutex::new(state)),
-            file: folder.join(FILE),
+            file: dir.join(FILE),
             writing: Arc::default(),
             saved: Arc::default(),
             is_closed: Arc::default(),
@@ -136,15 +136,15 @@ impl Machine {
         }
     }
 
-    fn apply_one(&self, entry: Entry) -> Answer {
+    fn apply_one(&self, entry: Entry) -> Response {
         let mut state = self.state();
         state.meta.last_log_id = Some(entry.log_id);
         match entry.payload {
-            EntryPayload::Blank => Answer::default(),
-            EntryPayload::Normal(command) => Answer(state.machine.apply(&command.0)),
+            EntryPayload::Blank => Response::default(),
+            EntryPayload::Normal(command) => Response(state.machine.apply(&command.0)),
             EntryPayload::Membership(members) => {
                 state.meta.last_membership = StoredMembership::new(Some(entry.log_id), members);
-                Answer::default()
+                Response::default()
             }
         }
     }
@@ -191,7 +191,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
     {
         while let Some(entry) = entries.next().await {
             let (entry, responder) = entry?;
-            let answer = match &entry.payload {
+            let response = match &entry.payload {
                 EntryPayload::Normal(command) if command.0.len() > LONG_COMMAND => {
                     let machine = self.clone();
                     tokio::task::spawn_blocking(move || machine.apply_one(entry)).await?
@@ -199,7 +199,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
                 _ => self.apply_one(entry),
             };
             if let Some(responder) = responder {
-                responder.send(answer);
+                responder.send(response);
             }
         }
         Ok(())
@@ -208,7 +208,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
     /// openraft counts entries, and would rewrite a large state after a few small ones.
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Self> {
         let is_allowed = self.is_snapshot_allowed.swap(false, Ordering::AcqRel);
-        (force || is_allowed || self.snapshot_bytes() <= MOST_BYTES).then(|| self.clone())
+        (force || is_allowed || self.snapshot_bytes() <= MAX_BYTES).then(|| self.clone())
     }
 
     async fn get_snapshot_builder(&mut self) -> Self {

@@ -13,7 +13,7 @@ use openraft::raft::{
 use openraft::type_config::TypeConfigExt;
 use openraft::{BasicNode, OptionalSend, RaftNetworkV2, StorageError};
 
-use super::heartbeat::Heard;
+use super::heartbeat::LastContact;
 use super::machine::Machine;
 use super::snapshot::{self, SnapshotData, SnapshotHandle, split_head};
 use super::types::{NodeId, TypeConfig, Vote};
@@ -64,8 +64,8 @@ impl Member {
         call: u8,
         request: &impl Wire,
     ) -> Result<A, RPCError<TypeConfig>> {
-        let answer = decode_response(self.0.call(call, request.to_bytes()).await);
-        answer.map_err(|error| match error.kind() {
+        let response = decode_response(self.0.call(call, request.to_bytes()).await);
+        response.map_err(|error| match error.kind() {
             // openraft backs off after `Unreachable`, but retries a timeout at once.
             io::ErrorKind::TimedOut => RPCError::Network(NetworkError::new(&error)),
             _ => RPCError::Unreachable(Unreachable::new(&error)),
@@ -133,8 +133,8 @@ impl RaftNetworkV2<TypeConfig> for Member {
         request: TransferLeaderRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let answer = self.0.call(TRANSFER, request.to_bytes()).await;
-        answer.map(|_| Ok(())).map_err(|error| Unreachable::new(&error).into())
+        let response = self.0.call(TRANSFER, request.to_bytes()).await;
+        response.map(|_| Ok(())).map_err(|error| Unreachable::new(&error).into())
     }
 }
 
@@ -149,10 +149,10 @@ fn decode_snapshot(body: Vec<u8>) -> Option<(Vote, SnapshotHandle)> {
     Some((vote, SnapshotHandle { meta, snapshot: SnapshotData::Received(state) }))
 }
 
-/// Handles a Raft RPC from another member. Messages from the leader are recorded in `heard`.
-pub(super) async fn answer(
+/// Handles a Raft RPC from another member. Messages from the leader are recorded in `last_contact`.
+pub(super) async fn respond(
     raft: &Raft,
-    heard: &Heard,
+    last_contact: &LastContact,
     call: u8,
     body: Vec<u8>,
 ) -> Result<Vec<u8>, String> {
@@ -166,7 +166,7 @@ pub(super) async fn answer(
         APPEND => {
             let appended = raft.append_entries(decoded(&body)?).await.map_err(text)?;
             if !matches!(appended, AppendEntriesResponse::HigherVote(_)) {
-                heard.receive();
+                last_contact.receive();
             }
             appended.to_bytes()
         }
@@ -179,8 +179,8 @@ pub(super) async fn answer(
             raft.install_full_snapshot(vote, snapshot).await.map_err(text)?.to_bytes()
         }
         TRANSFER => {
-            let answer = raft.handle_transfer_leader(decoded(&body)?).await.map_err(text)?;
-            answer.map_err(text)?;
+            let response = raft.handle_transfer_leader(decoded(&body)?).await.map_err(text)?;
+            response.map_err(text)?;
             Vec::new()
         }
         _ => return Err(format!("there is no call {call} in this version")),

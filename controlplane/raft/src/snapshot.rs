@@ -55,6 +55,6 @@ pub(crate) fn split_head<T: Wire>(mut bytes: Vec<u8>) -> Option<(T, Vec<u8>)> {
     Some((head, bytes))
 }
 
-pub(crate) fn invalid(why: String) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, why)
+pub(crate) fn invalid(reason: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, reason)
 }

@@ -37,7 +37,7 @@ impl fmt::Display for FileError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Io(path, error) => write!(f, "{}: {error}", path.display()),
-            Self::Damaged(path, why) => write!(f, "{}: damaged: {why}", path.display()),
+            Self::Damaged(path, reason) => write!(f, "{}: damaged: {reason}", path.display()),
             Self::Newer(path) => {
                 let path = path.display();
                 write!(
@@ -157,7 +157,7 @@ fn read_checked(path: &Path, kind: &str) -> Result<Option<(Vec<u8>, usize)>, Fil
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(FileError::Io(path.to_owned(), error)),
     };
-    let damaged = |why| FileError::Damaged(path.to_owned(), why);
+    let damaged = |reason| FileError::Damaged(path.to_owned(), reason);
     let end = bytes.iter().position(|byte| *byte == b'\n').ok_or(damaged("no first line"))?;
     let (head, body) = (&bytes[..end], &bytes[end + 1..]);
     let head = std::str::from_utf8(head).map_err(|_| damaged("its first line is no text"))?;

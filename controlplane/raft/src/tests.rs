@@ -60,11 +60,11 @@ struct Stores;
 
 impl StoreBuilder<TypeConfig, LogStore, Machine, Folder> for Stores {
     async fn build(&self) -> Result<(Folder, LogStore, Machine), StorageError<TypeConfig>> {
-        let folder = Folder::new();
-        let (journal, records, _) = log_file::open(place(&folder.0)).unwrap();
+        let dir = Folder::new();
+        let (journal, records, _) = log_file::open(place(&dir.0)).unwrap();
         let store = LogStore::new(Arc::new(journal), records).unwrap();
-        let machine = Machine::open(&folder.0, Box::new(Memory::default())).unwrap();
-        Ok((folder, store, machine))
+        let machine = Machine::open(&dir.0, Box::new(Memory::default())).unwrap();
+        Ok((dir, store, machine))
     }
 }
 
@@ -74,8 +74,8 @@ fn openraft_finds_nothing_wrong_with_the_store() {
     runtime.block_on(Suite::test_store(&Stores)).unwrap();
 }
 
-fn place(folder: &Path) -> log_file::Place {
-    log_file::Place { folder: folder.into(), directory: 5, salt: 7 }
+fn place(dir: &Path) -> log_file::Place {
+    log_file::Place { dir: dir.into(), directory: 5, salt: 7 }
 }
 
 fn entry(index: u64) -> Record {
@@ -83,20 +83,20 @@ fn entry(index: u64) -> Record {
 }
 
 /// Appends records, waiting for each to be synced, and closes the log.
-fn append(folder: &Path, records: Vec<Record>) {
-    let (journal, _, thread) = log_file::open(place(folder)).unwrap();
+fn append(dir: &Path, records: Vec<Record>) {
+    let (journal, _, thread) = log_file::open(place(dir)).unwrap();
     for record in records {
-        let (tell, told) = std::sync::mpsc::channel();
-        let done = Box::new(move |written| tell.send(written).unwrap());
+        let (notify, reported) = std::sync::mpsc::channel();
+        let done = Box::new(move |written| notify.send(written).unwrap());
         log_file::Journal::append(&journal, vec![record], Some(done));
-        told.recv().unwrap().unwrap();
+        reported.recv().unwrap().unwrap();
     }
     drop(journal);
     thread.join().unwrap();
 }
 
-fn read(folder: &Path) -> std::io::Result<Vec<Record>> {
-    log_file::open(place(folder)).map(|(journal, records, thread)| {
+fn read(dir: &Path) -> std::io::Result<Vec<Record>> {
+    log_file::open(place(dir)).map(|(journal, records, thread)| {
         drop(journal);
         thread.join().unwrap();
         records
@@ -106,13 +106,13 @@ fn read(folder: &Path) -> std::io::Result<Vec<Record>> {
 /// Writes three entries, damages the segment and returns how many entries survive. The frames start
 /// at 4096, 12288 and 20480, and take two blocks each.
 fn after(harm: impl Fn(&File)) -> std::io::Result<usize> {
-    let folder = Folder::new();
-    append(&folder.0, (1..=3).map(entry).collect());
-    harm(&OpenOptions::new().write(true).open(folder.0.join("0000000001")).unwrap());
-    let left = read(&folder.0)?.len();
+    let dir = Folder::new();
+    append(&dir.0, (1..=3).map(entry).collect());
+    harm(&OpenOptions::new().write(true).open(dir.0.join("0000000001")).unwrap());
+    let left = read(&dir.0)?.len();
     // A later write is readable, and the torn entry does not reappear.
-    append(&folder.0, vec![entry(9)]);
-    let found = read(&folder.0)?;
+    append(&dir.0, vec![entry(9)]);
+    let found = read(&dir.0)?;
     assert_eq!((found.len(), found.last()), (left + 1, Some(&entry(9))));
     Ok(left)
 }
@@ -132,65 +132,65 @@ fn a_torn_end_is_left_out_and_damage_before_it_is_refused() {
 /// Entries that are longer than a frame, and longer than a segment.
 #[test]
 fn long_entries() {
-    let folder = Folder::new();
+    let dir = Folder::new();
     let long = |index, bytes: usize| Record { body: vec![index as u8; bytes], ..entry(index) };
     let records = vec![long(1, 3 << 20), long(2, 9 << 20), long(3, 5), long(4, 1 << 20)];
-    append(&folder.0, records.clone());
-    assert_eq!(read(&folder.0).unwrap(), records);
+    append(&dir.0, records.clone());
+    assert_eq!(read(&dir.0).unwrap(), records);
 }
 
 #[test]
 fn old_segments_go_and_the_newest_vote_stays() {
-    let folder = Folder::new();
+    let dir = Folder::new();
     let vote = Record { kind: Kind::Vote, index: 0, body: vec![1, 2, 3] };
     let large = |index| Record { body: vec![1; 3 << 20], ..entry(index) };
-    append(&folder.0, [vec![vote.clone()], (1..=6).map(large).collect()].concat());
-    let segments = || std::fs::read_dir(&folder.0).unwrap().count();
+    append(&dir.0, [vec![vote.clone()], (1..=6).map(large).collect()].concat());
+    let segments = || std::fs::read_dir(&dir.0).unwrap().count();
     assert!(segments() >= 3);
-    append(&folder.0, vec![Record { kind: Kind::Purge, index: 6, body: Vec::new() }]);
+    append(&dir.0, vec![Record { kind: Kind::Purge, index: 6, body: Vec::new() }]);
     assert_eq!(segments(), 1);
-    assert!(read(&folder.0).unwrap().contains(&vote));
+    assert!(read(&dir.0).unwrap().contains(&vote));
 }
 
 #[test]
 fn the_first_entry_survives_restarts() {
-    let folder = Folder::new();
-    append(&folder.0, vec![entry(0)]);
-    append(&folder.0, vec![entry(1)]);
-    assert_eq!(read(&folder.0).unwrap(), [entry(0), entry(1)]);
+    let dir = Folder::new();
+    append(&dir.0, vec![entry(0)]);
+    append(&dir.0, vec![entry(1)]);
+    assert_eq!(read(&dir.0).unwrap(), [entry(0), entry(1)]);
 }
 
 #[test]
 fn restarts_do_not_accumulate_unused_space() {
-    let folder = Folder::new();
-    (1..=5).for_each(|index| append(&folder.0, vec![entry(index)]));
-    let files = std::fs::read_dir(&folder.0).unwrap();
+    let dir = Folder::new();
+    (1..=5).for_each(|index| append(&dir.0, vec![entry(index)]));
+    let files = std::fs::read_dir(&dir.0).unwrap();
     let bytes: u64 = files.map(|file| file.unwrap().metadata().unwrap().len()).sum();
     assert!(bytes < 9 << 20, "{bytes} bytes are more than one whole segment");
-    assert_eq!(read(&folder.0).unwrap(), (1..=5).map(entry).collect::<Vec<_>>());
+    assert_eq!(read(&dir.0).unwrap(), (1..=5).map(entry).collect::<Vec<_>>());
 }
 
 #[test]
 fn a_failed_write_is_reported_and_retried() {
-    let folder = Folder::new();
-    let (journal, _, thread) = log_file::open(place(&folder.0)).unwrap();
+    let dir = Folder::new();
+    let (journal, _, thread) = log_file::open(place(&dir.0)).unwrap();
     // The entry needs a new segment, which cannot be created while a directory has its name.
-    let obstacle = folder.0.join("0000000001.new");
+    let obstacle = dir.0.join("0000000001.new");
     std::fs::create_dir(&obstacle).unwrap();
     let large = Record { body: vec![1; 9 << 20], ..entry(1) };
-    let (tell, told) = std::sync::mpsc::channel();
-    let done = Box::new(move |written| tell.send(written).unwrap());
+    let (notify, reported) = std::sync::mpsc::channel();
+    let done = Box::new(move |written| notify.send(written).unwrap());
     log_file::Journal::append(&journal, vec![large.clone()], Some(done));
     while journal.1.error().is_none() {
-        assert!(told.try_recv().is_err(), "the entry is not acknowledged");
+        assert!(reported.try_recv().is_err(), "the entry is not acknowledged");
         std::thread::sleep(std::time::Duration::from_millis(5));
     }
     std::fs::remove_dir(obstacle).unwrap();
-    told.recv().unwrap().unwrap();
+    reported.recv().unwrap().unwrap();
     assert_eq!(journal.1.error(), None);
     drop(journal);
     thread.join().unwrap();
-    assert_eq!(read(&folder.0).unwrap(), [large]);
+    assert_eq!(read(&dir.0).unwrap(), [large]);
 }
 
 #[test]
@@ -199,8 +199,8 @@ fn an_older_snapshot_never_replaces_a_newer_one() {
 
     use super::snapshot::{FILE, Snapshot, read};
     use super::types::{LogId, SnapshotMeta};
-    let folder = Folder::new();
-    let machine = Machine::open(&folder.0, Box::new(Memory::default())).unwrap();
+    let dir = Folder::new();
+    let machine = Machine::open(&dir.0, Box::new(Memory::default())).unwrap();
     let snapshot = |index: u64| {
         let last_log_id = Some(LogId { leader_id: CommittedLeaderId { term: 1 }, index });
         Snapshot {
@@ -215,7 +215,7 @@ fn an_older_snapshot_never_replaces_a_newer_one() {
         }
     });
     machine.save(&snapshot(5));
-    assert!(read(&folder.0.join(FILE)).unwrap().unwrap().snapshot == snapshot(9).snapshot);
+    assert!(read(&dir.0.join(FILE)).unwrap().unwrap().snapshot == snapshot(9).snapshot);
 }
 
 #[test]
@@ -223,14 +223,14 @@ fn a_large_state_is_snapshotted_only_on_request() {
     use futures_util::FutureExt;
     use openraft::storage::RaftStateMachine;
 
-    let folder = Folder::new();
-    let machine = Machine::open(&folder.0, Box::new(Memory::default())).unwrap();
+    let dir = Folder::new();
+    let machine = Machine::open(&dir.0, Box::new(Memory::default())).unwrap();
     let builds = |force| {
         machine.clone().try_create_snapshot_builder(force).now_or_never().unwrap().is_some()
     };
     assert!(builds(false));
-    let file = File::create(folder.0.join(super::snapshot::FILE)).unwrap();
-    file.set_len(super::compaction::MOST_BYTES as u64 + 1).unwrap();
+    let file = File::create(dir.0.join(super::snapshot::FILE)).unwrap();
+    file.set_len(super::compaction::MAX_BYTES as u64 + 1).unwrap();
     assert_eq!([builds(false), builds(true)], [false, true]);
     machine.allow_snapshot();
     assert_eq!([builds(false), builds(false)], [true, false]);

@@ -13,7 +13,7 @@ pub(crate) struct Command(pub(crate) Vec<u8>);
 
 /// The state machine's encoded response to a command.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Answer(pub(crate) Vec<u8>);
+pub(crate) struct Response(pub(crate) Vec<u8>);
 
 impl fmt::Display for Command {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -25,7 +25,7 @@ openraft::declare_raft_types!(
     /// The openraft types of all Raft groups.
     pub(crate) TypeConfig:
         D = Command,
-        R = Answer,
+        R = Response,
         // Plain Raft: an entry is named by term and index alone.
         LeaderId = openraft::vote::leader_id_std::LeaderId<u64, u64>,
 );

@@ -12,7 +12,7 @@ use openraft::vote::leader_id_std::{CommittedLeaderId, LeaderId};
 use openraft::{BasicNode, Membership};
 
 use super::types::{
-    Answer, Command, Entry, LogId, SnapshotMeta, StoredMembership, TypeConfig, Vote,
+    Command, Entry, LogId, Response, SnapshotMeta, StoredMembership, TypeConfig, Vote,
 };
 
 /// A type with a binary encoding.
@@ -160,7 +160,7 @@ impl Wire for Command {
     }
 }
 
-impl Wire for Answer {
+impl Wire for Response {
     fn put(&self, out: &mut Vec<u8>) {
         self.0.put(out);
     }

@@ -75,11 +75,11 @@ impl Access {
     }
 
     /// Returns the name and role of the user with this token.
-    pub(super) fn by_token(&self, shown: &str) -> Option<(String, Role)> {
-        if self.own.as_ref().is_some_and(|token| token.admits(shown)) {
+    pub(super) fn by_token(&self, displayed: &str) -> Option<(String, Role)> {
+        if self.own.as_ref().is_some_and(|token| token.admits(displayed)) {
             return Some((OWN.into(), Role::Admin));
         }
-        let sum = sum(shown);
+        let sum = sum(displayed);
         self.find(|entry| entry.sum.as_ref() == Some(&sum))
     }
 
@@ -91,26 +91,26 @@ impl Access {
         self.find(|entry| entry.sum.is_none() && names.contains(&entry.name))
     }
 
-    fn find(&self, is_meant: impl Fn(&Entry) -> bool) -> Option<(String, Role)> {
-        let entries = self.entries().unwrap_or_else(|why| {
-            tracing::error!("{why}; its users have no access");
+    fn find(&self, is_target: impl Fn(&Entry) -> bool) -> Option<(String, Role)> {
+        let entries = self.entries().unwrap_or_else(|reason| {
+            tracing::error!("{reason}; its users have no access");
             Vec::new()
         });
         let good = entries.into_iter().filter_map(|entry| match entry {
             Ok(entry) => Some(entry),
-            Err(why) => {
-                tracing::error!("{why}; the user of this line has no access");
+            Err(reason) => {
+                tracing::error!("{reason}; the user of this line has no access");
                 None
             }
         });
         // Consume every line, so that invalid lines after the match are logged too.
-        let found = good.filter(is_meant).collect::<Vec<_>>().into_iter().next();
+        let found = good.filter(is_target).collect::<Vec<_>>().into_iter().next();
         found.map(|entry| (entry.name, entry.role))
     }
 
     fn entries(&self) -> Result<Vec<Result<Entry, String>>, String> {
         let Some(file) = &self.file else { return Ok(Vec::new()) };
-        let wrong = |why: String| format!("--admin-access {}: {why}", file.display());
+        let wrong = |reason: String| format!("--admin-access {}: {reason}", file.display());
         let text = std::fs::read_to_string(file).map_err(|error| wrong(error.to_string()))?;
         Ok(read(&text).map(|entry| entry.map_err(wrong)).collect())
     }
@@ -170,8 +170,8 @@ mod tests {
         for wrong in ["bot", "bot root certificate", "bot read secret", "bot read sha256:12"] {
             let text = format!("{wrong}\nalice admin certificate");
             let lines: Vec<_> = read(&text).collect();
-            let why = lines[0].as_ref().err().expect("it is wrong");
-            assert!(why.starts_with("line 1: ") && lines[1].is_ok(), "{wrong}");
+            let reason = lines[0].as_ref().err().expect("it is wrong");
+            assert!(reason.starts_with("line 1: ") && lines[1].is_ok(), "{wrong}");
         }
     }
 }

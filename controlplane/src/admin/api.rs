@@ -9,13 +9,13 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use axum::routing::get;
 
-use super::routes::{QueryPairs, Refused, Routes, answer, json_text, refusal};
+use super::routes::{QueryPairs, Refused, Routes, json_text, rejection, response};
 use crate::admin::Role;
 use crate::api::{
     ApplyRequest, AuditLog, Changes, DeleteRequest, DocumentList, MembersRequest, Process,
     RollbackRequest,
 };
-use crate::resources::{MAX_FILE, kind_called, unknown_kind};
+use crate::resources::{MAX_FILE, find_kind, unknown_kind};
 use crate::service::ControlPlane;
 
 /// Long-poll timeout of `/api/v1/changes`.
@@ -126,7 +126,7 @@ pub(crate) fn router(control: Arc<ControlPlane>) -> Router {
 
 fn documents(control: &Arc<ControlPlane>, query: &QueryPairs) -> Result<DocumentList, Refused> {
     let kind = query.get("kind").map(|word| {
-        kind_called(word).ok_or_else(|| refusal(StatusCode::NOT_FOUND, unknown_kind(word)))
+        find_kind(word).ok_or_else(|| rejection(StatusCode::NOT_FOUND, unknown_kind(word)))
     });
     let kind = kind.transpose()?;
     let is = |field: &str, value: &str| query.get(field).is_none_or(|wanted| wanted == value);
@@ -149,10 +149,12 @@ async fn changes(
         // A timeout yields an empty list of changes.
         let _ = tokio::time::timeout(WATCH, newer).await;
     }
-    answer(move || {
-        let wrong = |_| refusal(StatusCode::BAD_REQUEST, "after: expected a revision".into());
+    response(move || {
+        let wrong = |_| rejection(StatusCode::BAD_REQUEST, "after: expected a revision".into());
         let changes = control.changes(after.map_err(wrong)?);
-        changes.map(|changes| json_text(&changes)).map_err(|why| refusal(StatusCode::GONE, why))
+        changes
+            .map(|changes| json_text(&changes))
+            .map_err(|reason| rejection(StatusCode::GONE, reason))
     })
     .await
 }

@@ -16,7 +16,7 @@ use axum::serve::IncomingStream;
 use tokio::net::TcpListener;
 
 use super::access::{Access, Role};
-use crate::api::{Refusal, USER_HEADER};
+use crate::api::{Rejection, USER_HEADER};
 use crate::configuration::Writer;
 
 /// Maximum length, in characters, of the user name that a client reports.
@@ -86,7 +86,7 @@ pub(super) async fn admit(
     request.extensions_mut().insert(visitor);
     let mut response = match rejection {
         Some((status, message)) => {
-            (status, axum_json(&Refusal { message: message.into(), errors: Vec::new() }))
+            (status, axum_json(&Rejection { message: message.into(), errors: Vec::new() }))
                 .into_response()
         }
         None => next.run(request).await,
@@ -139,15 +139,15 @@ fn is_safe_host(host: &[u8]) -> bool {
         || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
 }
 
-fn axum_json(refusal: &Refusal) -> ([(header::HeaderName, &'static str); 1], String) {
-    let text = serde_json::to_string(refusal).unwrap_or_default();
+fn axum_json(rejection: &Rejection) -> ([(header::HeaderName, &'static str); 1], String) {
+    let text = serde_json::to_string(rejection).unwrap_or_default();
     ([(header::CONTENT_TYPE, "application/json")], text + "\n")
 }
 
 fn identify(access: &Access, remote: &Remote, headers: &HeaderMap) -> Visitor {
     let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
-    let shown = text("authorization").and_then(|value| value.strip_prefix("Bearer "));
-    let known = shown.and_then(|token| access.by_token(token));
+    let displayed = text("authorization").and_then(|value| value.strip_prefix("Bearer "));
+    let known = displayed.and_then(|token| access.by_token(token));
     let known = known.or_else(|| access.by_certificate(remote.names.as_deref()?));
     let (mut name, role) = known.map_or((String::new(), None), |(name, role)| (name, Some(role)));
     if let Some(user) = text(USER_HEADER).filter(|user| !user.is_empty()) {
@@ -155,7 +155,7 @@ fn identify(access: &Access, remote: &Remote, headers: &HeaderMap) -> Visitor {
         name += &format!(" ({user})");
     }
     let writer = Writer { name, from: remote.address.ip().to_string() };
-    Visitor { writer, role, has_token: shown.is_some() }
+    Visitor { writer, role, has_token: displayed.is_some() }
 }
 
 #[cfg(test)]

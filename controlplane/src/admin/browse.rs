@@ -13,10 +13,10 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::loaded::Route;
-use super::routes::{Parameter, QueryPairs, Refused, Routes, answer, json_text, refusal};
+use super::routes::{Parameter, QueryPairs, Refused, Routes, json_text, rejection, response};
 use super::{Role, Source, Visitor};
 use crate::jobs::{self, JobBrowser, JobGraph, JobPage};
-use crate::resources::{kind_called, unknown_kind};
+use crate::resources::{find_kind, unknown_kind};
 pub use crate::service::Search;
 use crate::service::{ControlPlane, SlowCommands};
 
@@ -77,7 +77,7 @@ pub(super) fn add_routes(routes: Routes) -> Routes {
             |control, query| {
                 let revision = number(query, "revision")?.ok_or_else(|| missing("revision"))?;
                 let unknown = || {
-                    refusal(
+                    rejection(
                         StatusCode::NOT_FOUND,
                         format!("the history has no revision {revision}"),
                     )
@@ -91,8 +91,8 @@ pub(super) fn add_routes(routes: Routes) -> Routes {
             &[TEXT, kind, OFFSET, LIMIT],
             |control, query| {
                 let kind = query.get("kind").map(|word| {
-                    kind_called(word)
-                        .ok_or_else(|| refusal(StatusCode::NOT_FOUND, unknown_kind(word)))
+                    find_kind(word)
+                        .ok_or_else(|| rejection(StatusCode::NOT_FOUND, unknown_kind(word)))
                 });
                 Ok(control.search_documents(kind.transpose()?, &search(query)?))
             },
@@ -119,13 +119,13 @@ pub(super) fn router(source: Arc<dyn Source>, control: Arc<ControlPlane>) -> Rou
     let browser = Arc::new(JobBrowser::new(control.jobs()));
     let user = |Extension(visitor): Extension<Visitor>| {
         let role = visitor.role.map(|role| format!("{role:?}").to_lowercase());
-        answer(move || Ok(json_text(&User { name: visitor.writer.name, role })))
+        response(move || Ok(json_text(&User { name: visitor.writer.name, role })))
     };
     let routes = move |Query(query): Query<QueryPairs>| {
-        answer(move || Ok(json_text(&source.search_routes(&search(&query)?))))
+        response(move || Ok(json_text(&source.search_routes(&search(&query)?))))
     };
     let slow_commands = move |Extension(visitor): Extension<Visitor>| {
-        answer(move || Ok(json_text(&control.slow_commands(visitor.role >= Some(Role::Write)))))
+        response(move || Ok(json_text(&control.slow_commands(visitor.role >= Some(Role::Write)))))
     };
     Router::new()
         .route(USER, get(user))
@@ -152,7 +152,7 @@ async fn search_jobs(
         page.map(|page| json_text(&page)).map_err(job_error)
     };
     let page = page.await;
-    answer(|| page).await
+    response(|| page).await
 }
 
 async fn job_graph(
@@ -165,19 +165,19 @@ async fn job_graph(
         jobs.graph(job, run).await.map(|graph| json_text(&graph)).map_err(job_error)
     };
     let graph = graph.await;
-    answer(|| graph).await
+    response(|| graph).await
 }
 
 fn job_error(error: jobs::JobError) -> Refused {
-    refusal(StatusCode::from_u16(error.status).unwrap_or(StatusCode::CONFLICT), error.message)
+    rejection(StatusCode::from_u16(error.status).unwrap_or(StatusCode::CONFLICT), error.message)
 }
 
 fn missing(parameter: &str) -> Refused {
-    refusal(StatusCode::BAD_REQUEST, format!("the parameter `{parameter}` is missing"))
+    rejection(StatusCode::BAD_REQUEST, format!("the parameter `{parameter}` is missing"))
 }
 
 fn number<T: FromStr>(query: &QueryPairs, parameter: &str) -> Result<Option<T>, Refused> {
-    let invalid = |_| refusal(StatusCode::BAD_REQUEST, format!("{parameter}: expected a number"));
+    let invalid = |_| rejection(StatusCode::BAD_REQUEST, format!("{parameter}: expected a number"));
     query.get(parameter).map(|text| text.parse().map_err(invalid)).transpose()
 }
 

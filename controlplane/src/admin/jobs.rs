@@ -14,7 +14,7 @@ use super::routes::Routes;
 use super::{Role, Visitor};
 use crate::api::AdminToken;
 use crate::jobs::{
-    JobAnswer, JobError, JobList, JobQueries, JobRefusal, JobRequest, JobService, OutputPart,
+    JobError, JobList, JobQueries, JobRejection, JobRequest, JobResponse, JobService, OutputPart,
     PoolList, RunFilter, RunId, RunList, WorkerList,
 };
 use crate::service::ControlPlane;
@@ -90,7 +90,7 @@ pub(super) fn describe(routes: &mut Routes) {
     ];
     routes.describe::<(), JobList>(JOBS, "get", "Jobs by name.", &jobs, Role::Read);
     let summary = "Start and end runs, pause and resume jobs.";
-    routes.describe::<JobRequest, JobAnswer>(JOBS, "post", summary, &[], Role::Write);
+    routes.describe::<JobRequest, JobResponse>(JOBS, "post", summary, &[], Role::Write);
     let description =
         "A repeated request with this key gets the first response, and has no second effect.";
     routes.describe_header(JOBS, "post", (IDEMPOTENCY_KEY, description, false));
@@ -187,26 +187,26 @@ async fn write(
     headers: HeaderMap,
     body: Bytes,
 ) -> Response {
-    let shown = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
-    let shown = shown.and_then(|value| value.strip_prefix("Bearer ")).unwrap_or_default();
+    let displayed = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
+    let displayed = displayed.and_then(|value| value.strip_prefix("Bearer ")).unwrap_or_default();
     if let Some(role) = visitor.role.filter(|role| *role < Role::Write) {
-        return refusal(StatusCode::FORBIDDEN, visitor.lacks(role, Role::Write));
+        return rejection(StatusCode::FORBIDDEN, visitor.lacks(role, Role::Write));
     }
-    if !api.token.as_ref().is_some_and(|token| token.admits(shown)) {
+    if !api.token.as_ref().is_some_and(|token| token.admits(displayed)) {
         let text = "changes need the header `Authorization: Bearer TOKEN` with the token in the \
             file admin.token of the node's data directory";
-        return refusal(StatusCode::UNAUTHORIZED, visitor.unauthenticated(text).into());
+        return rejection(StatusCode::UNAUTHORIZED, visitor.unauthenticated(text).into());
     }
     let request: JobRequest = match serde_json::from_slice(&body) {
         Ok(request) => request,
-        Err(error) => return refusal(StatusCode::BAD_REQUEST, format!("the body: {error}")),
+        Err(error) => return rejection(StatusCode::BAD_REQUEST, format!("the body: {error}")),
     };
     let key = match idempotency_key(&headers) {
         Ok(key) => key,
         Err(refused) => return answered(Err::<(), _>(refused)),
     };
     let what = request.to_string();
-    let (jobs, asked) = (api.jobs.clone(), request.clone());
+    let (jobs, requested) = (api.jobs.clone(), request.clone());
     // On a task of its own: the request is recorded even if its client disconnects meanwhile.
     let task = tokio::spawn(async move {
         if key.is_some() || request.needs_level_1() {
@@ -222,7 +222,7 @@ async fn write(
     });
     let runs = task.await.unwrap_or_else(|error| Err(JobError::unavailable(error.to_string())));
     let runs = runs.map(|runs| runs.into_iter().map(|run| run.0).collect());
-    answered(runs.map(|runs| JobAnswer { runs, note: jobs.note(&asked) }))
+    answered(runs.map(|runs| JobResponse { runs, note: jobs.note(&requested) }))
 }
 
 fn idempotency_key(headers: &HeaderMap) -> Result<Option<String>, JobError> {
@@ -233,17 +233,17 @@ fn idempotency_key(headers: &HeaderMap) -> Result<Option<String>, JobError> {
     })
 }
 
-fn answered(answer: Result<impl Serialize, JobError>) -> Response {
-    match answer {
+fn answered(response: Result<impl Serialize, JobError>) -> Response {
+    match response {
         Ok(value) => json(&value),
         Err(JobError { status, message }) => {
-            refusal(StatusCode::from_u16(status).unwrap_or(StatusCode::CONFLICT), message)
+            rejection(StatusCode::from_u16(status).unwrap_or(StatusCode::CONFLICT), message)
         }
     }
 }
 
-fn refusal(status: StatusCode, message: String) -> Response {
-    (status, json(&JobRefusal { message })).into_response()
+fn rejection(status: StatusCode, message: String) -> Response {
+    (status, json(&JobRejection { message })).into_response()
 }
 
 fn json(value: &impl Serialize) -> Response {

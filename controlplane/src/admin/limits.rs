@@ -12,7 +12,7 @@ use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::routes::{QueryPairs, Refused, Routes, answer, json_text, refusal};
+use super::routes::{QueryPairs, Refused, Routes, json_text, rejection, response};
 use super::{Role, Visitor};
 use crate::service::ControlPlane;
 
@@ -138,7 +138,7 @@ impl From<LimitError> for Refused {
             LimitError::Invalid(_) => StatusCode::BAD_REQUEST,
             LimitError::NoRoom | LimitError::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
         };
-        refusal(status, error.to_string())
+        rejection(status, error.to_string())
     }
 }
 
@@ -171,7 +171,7 @@ type Shared = State<Arc<dyn Limits>>;
 pub fn router(limits: Arc<dyn Limits>) -> Router {
     let route = |action: BucketAction| {
         post(move |State(limits): Shared, headers: HeaderMap, body: Bytes| {
-            answer(move || Ok(json_text(&limits.apply(action, &parse(&headers, &body)?)?)))
+            response(move || Ok(json_text(&limits.apply(action, &parse(&headers, &body)?)?)))
         })
     };
     Router::new()
@@ -202,10 +202,10 @@ fn parse<T: DeserializeOwned>(headers: &HeaderMap, body: &[u8]) -> Result<T, Ref
     let content_type = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
     if !content_type.is_some_and(|text| text.to_ascii_lowercase().starts_with("application/json")) {
         let text = "expected the header `Content-Type: application/json`";
-        return Err(refusal(StatusCode::UNSUPPORTED_MEDIA_TYPE, text.into()));
+        return Err(rejection(StatusCode::UNSUPPORTED_MEDIA_TYPE, text.into()));
     }
     serde_json::from_slice(body)
-        .map_err(|error| refusal(StatusCode::BAD_REQUEST, format!("the body: {error}")))
+        .map_err(|error| rejection(StatusCode::BAD_REQUEST, format!("the body: {error}")))
 }
 
 async fn reset(
@@ -215,7 +215,7 @@ async fn reset(
     headers: HeaderMap,
     body: Bytes,
 ) -> Response {
-    answer(move || {
+    response(move || {
         require(&visitor, Role::Write)?;
         let status = limits.apply(BucketAction::Reset, &parse(&headers, &body)?)?;
         // Key values can be secrets, so the audit log names only the limit.
@@ -232,7 +232,7 @@ async fn top(
     headers: HeaderMap,
     body: Bytes,
 ) -> Response {
-    answer(move || {
+    response(move || {
         require(&visitor, Role::Read)?; // bucket names can contain API keys
         let TopRequest { count } = parse(&headers, &body)?;
         Ok(json_text(&limits.top(count)?))
@@ -245,12 +245,12 @@ fn require(visitor: &Visitor, needed: Role) -> Result<(), Refused> {
         admin.token of the node's data directory, or a token from --admin-access";
     match visitor.role {
         Some(role) if role >= needed => Ok(()),
-        Some(role) => Err(refusal(StatusCode::FORBIDDEN, visitor.lacks(role, needed))),
-        None => Err(refusal(StatusCode::UNAUTHORIZED, visitor.unauthenticated(text).into())),
+        Some(role) => Err(rejection(StatusCode::FORBIDDEN, visitor.lacks(role, needed))),
+        None => Err(rejection(StatusCode::UNAUTHORIZED, visitor.unauthenticated(text).into())),
     }
 }
 
 async fn explain(State(limits): Shared, Query(query): Query<QueryPairs>) -> Response {
-    answer(move || Ok(json_text(&limits.explain(query.get("name").map_or("", String::as_str))?)))
+    response(move || Ok(json_text(&limits.explain(query.get("name").map_or("", String::as_str))?)))
         .await
 }

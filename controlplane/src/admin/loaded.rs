@@ -157,11 +157,11 @@ fn page(
     get(move |RawQuery(query): RawQuery, headers: HeaderMap| async move {
         let form = match form(query.as_deref(), &headers) {
             Ok(form) => form,
-            Err(why) => return (StatusCode::BAD_REQUEST, why).into_response(),
+            Err(reason) => return (StatusCode::BAD_REQUEST, reason).into_response(),
         };
         // Rendering a large configuration is slow and must not delay health checks.
         match tokio::task::spawn_blocking(move || write(form)).await {
-            Ok(text) => answer(form, text),
+            Ok(text) => response(form, text),
             Err(error) => {
                 tracing::error!(%error, "a page of the admin port has failed");
                 StatusCode::INTERNAL_SERVER_ERROR.into_response()
@@ -170,7 +170,7 @@ fn page(
     })
 }
 
-fn answer(form: Form, text: String) -> Response {
+fn response(form: Form, text: String) -> Response {
     let kind = match form {
         Form::Text => "text/plain; charset=utf-8",
         Form::Json => "application/json",
@@ -180,8 +180,8 @@ fn answer(form: Form, text: String) -> Response {
 
 /// Selects the output format. `?format=` overrides `Accept`.
 fn form(query: Option<&str>, headers: &HeaderMap) -> Result<Form, &'static str> {
-    let mut asked = query.unwrap_or_default().split('&');
-    match asked.find_map(|pair| pair.strip_prefix("format=")) {
+    let mut requested = query.unwrap_or_default().split('&');
+    match requested.find_map(|pair| pair.strip_prefix("format=")) {
         Some("json") => return Ok(Form::Json),
         Some("text") => return Ok(Form::Text),
         Some(_) => return Err("format: expected json or text\n"),
@@ -277,9 +277,10 @@ impl Route {
             _ => self.path.clone(),
         };
         let mut matches: Vec<String> = self.method.iter().cloned().collect();
-        let shown = |kind: &str, field: &Field| format!("{kind} {}={}", field.name, field.value);
-        matches.extend(self.headers.iter().map(|field| shown("header", field)));
-        matches.extend(self.query_params.iter().map(|field| shown("query", field)));
+        let displayed =
+            |kind: &str, field: &Field| format!("{kind} {}={}", field.name, field.value);
+        matches.extend(self.headers.iter().map(|field| displayed("header", field)));
+        matches.extend(self.query_params.iter().map(|field| displayed("query", field)));
         let conditions = or_dash(matches.join(", "));
         [listener, self.host.clone(), path, conditions, or_dash(self.limits.join(","))]
     }

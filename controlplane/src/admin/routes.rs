@@ -17,7 +17,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
 use crate::admin::{Role, Visitor};
-use crate::api::Refusal;
+use crate::api::Rejection;
 use crate::configuration::Writer;
 use crate::configuration::plan::PlanError;
 use crate::service::{ControlPlane, WriteError};
@@ -25,7 +25,7 @@ use crate::service::{ControlPlane, WriteError};
 /// `?name=value`
 pub(crate) type QueryPairs = HashMap<String, String>;
 /// Status and body of an error response.
-pub(crate) type Refused = (StatusCode, Refusal);
+pub(crate) type Refused = (StatusCode, Rejection);
 type Control = State<Arc<ControlPlane>>;
 /// Handler of a read-only request.
 type Read<A> = fn(&Arc<ControlPlane>, &QueryPairs) -> Result<A, Refused>;
@@ -58,7 +58,7 @@ impl Routes {
     ) -> Self {
         self.describe::<(), A>(path, "get", summary, parameters, Role::Read);
         let handler = get(move |State(control): Control, Query(query): Query<QueryPairs>| {
-            answer(move || read(&control, &query).map(|found| json_text(&found)))
+            response(move || read(&control, &query).map(|found| json_text(&found)))
         });
         self.router = self.router.route(path, handler);
         self
@@ -114,10 +114,10 @@ impl Routes {
     {
         let handler =
             move |State(control): Control, Extension(visitor): Extension<Visitor>, body: Bytes| {
-                answer(move || {
+                response(move || {
                     check_writer(&control, &visitor, least)?;
                     let request = serde_json::from_slice(&body).map_err(|error| {
-                        refusal(StatusCode::BAD_REQUEST, format!("the body: {error}"))
+                        rejection(StatusCode::BAD_REQUEST, format!("the body: {error}"))
                     })?;
                     check_writer(&control, &visitor, needed(&request))?;
                     let written = write(&control, &visitor.writer, &request).map_err(explained)?;
@@ -137,14 +137,14 @@ impl Routes {
         parameters: &[Parameter],
         role: Role,
     ) {
-        let answer = content(self.schemas.subschema_for::<A>());
-        let refusal = content(self.schemas.subschema_for::<Refusal>());
+        let response = content(self.schemas.subschema_for::<A>());
+        let rejection = content(self.schemas.subschema_for::<Rejection>());
         let mut operation = json!({
             "summary": summary,
             "description": format!("Needs the role `{}`.", format!("{role:?}").to_lowercase()),
             "responses": {
-                "200": {"description": "It is done.", "content": answer},
-                "default": {"description": "It is refused, and why.", "content": refusal},
+                "200": {"description": "It is done.", "content": response},
+                "default": {"description": "It is refused, and why.", "content": rejection},
             },
         });
         if !parameters.is_empty() {
@@ -202,7 +202,7 @@ fn content(schema: Schema) -> Value {
 
 /// Runs a handler on a blocking thread, so that compiling or waiting for other nodes does not stall
 /// health checks and metrics.
-pub(crate) async fn answer(
+pub(crate) async fn response(
     work: impl FnOnce() -> Result<String, Refused> + Send + 'static,
 ) -> Response {
     let refused = match tokio::task::spawn_blocking(work).await {
@@ -210,7 +210,7 @@ pub(crate) async fn answer(
         Ok(Err(refused)) => refused,
         Err(_) => {
             let text = "internal error; see the log of the node";
-            refusal(StatusCode::INTERNAL_SERVER_ERROR, text.into())
+            rejection(StatusCode::INTERNAL_SERVER_ERROR, text.into())
         }
     };
     (refused.0, json_response(json_text(&refused.1))).into_response()
@@ -227,16 +227,16 @@ pub(crate) fn json_text(value: &impl Serialize) -> String {
 
 /// Checks that the node accepts changes and that the user has the `needed` role.
 fn check_writer(control: &ControlPlane, visitor: &Visitor, needed: Role) -> Result<(), Refused> {
-    if let Some(why) = control.read_only() {
-        return Err(refusal(StatusCode::CONFLICT, why.into()));
+    if let Some(reason) = control.read_only() {
+        return Err(rejection(StatusCode::CONFLICT, reason.into()));
     }
     match visitor.role {
         Some(role) if role >= needed => Ok(()),
-        Some(role) => Err(refusal(StatusCode::FORBIDDEN, visitor.lacks(role, needed))),
+        Some(role) => Err(rejection(StatusCode::FORBIDDEN, visitor.lacks(role, needed))),
         None => {
             let text = "changes and dry runs need the header `Authorization: Bearer TOKEN` with the token in \
                 the file admin.token of the node's data directory, or a token from --admin-access";
-            Err(refusal(StatusCode::UNAUTHORIZED, visitor.unauthenticated(text).into()))
+            Err(rejection(StatusCode::UNAUTHORIZED, visitor.unauthenticated(text).into()))
         }
     }
 }
@@ -245,17 +245,19 @@ fn explained(error: WriteError) -> Refused {
     match error {
         WriteError::Plan(PlanError::Wrong(errors)) => {
             let errors = errors.iter().map(Into::into).collect();
-            (StatusCode::UNPROCESSABLE_ENTITY, Refusal { message: String::new(), errors })
+            (StatusCode::UNPROCESSABLE_ENTITY, Rejection { message: String::new(), errors })
         }
-        WriteError::Plan(PlanError::Missing(why)) => refusal(StatusCode::NOT_FOUND, why),
-        WriteError::Plan(PlanError::Conflict(why)) | WriteError::Refused(why) => {
-            refusal(StatusCode::CONFLICT, why)
+        WriteError::Plan(PlanError::Missing(reason)) => rejection(StatusCode::NOT_FOUND, reason),
+        WriteError::Plan(PlanError::Conflict(reason)) | WriteError::Refused(reason) => {
+            rejection(StatusCode::CONFLICT, reason)
         }
-        WriteError::Unavailable(why) => refusal(StatusCode::SERVICE_UNAVAILABLE, why),
-        error @ WriteError::Disk(_) => refusal(StatusCode::INSUFFICIENT_STORAGE, error.to_string()),
+        WriteError::Unavailable(reason) => rejection(StatusCode::SERVICE_UNAVAILABLE, reason),
+        error @ WriteError::Disk(_) => {
+            rejection(StatusCode::INSUFFICIENT_STORAGE, error.to_string())
+        }
     }
 }
 
-pub(crate) fn refusal(status: StatusCode, message: String) -> Refused {
-    (status, Refusal { message, errors: Vec::new() })
+pub(crate) fn rejection(status: StatusCode, message: String) -> Refused {
+    (status, Rejection { message, errors: Vec::new() })
 }

@@ -16,12 +16,12 @@ use rustls::{ClientConfig, RootCertStore};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{Refusal, Status};
+use super::{Rejection, Status};
 use crate::api::{USER_HEADER, read_token};
 use crate::http_client::{Connection, HttpError, tls_builder};
 
 /// Response timeout. Generous, because the node may be compiling a large configuration.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Address of an admin port: `127.0.0.1:9901`, or `https://HOST:PORT` for TLS.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,14 +73,14 @@ pub enum CallError {
     /// The server is unreachable, or is not a Corelane node.
     Connection(String),
     /// The node rejected the request.
-    Refused(Refusal),
+    Refused(Rejection),
 }
 
 impl fmt::Display for CallError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Connection(why) => f.write_str(why),
-            Self::Refused(refusal) => f.write_str(&refusal.message),
+            Self::Connection(reason) => f.write_str(reason),
+            Self::Refused(rejection) => f.write_str(&rejection.message),
         }
     }
 }
@@ -153,16 +153,17 @@ impl Client {
         token: Option<&str>,
         body: Bytes,
     ) -> Result<T, CallError> {
-        let request = self.request(method, path, token, body).map_err(|why| self.failed(&why))?;
-        let answer = self
+        let request =
+            self.request(method, path, token, body).map_err(|reason| self.failed(&reason))?;
+        let response = self
             .runtime
-            .block_on(async { tokio::time::timeout(PATIENCE, self.exchange(request)).await });
-        let (status, body) = match answer {
-            Ok(answer) => answer.map_err(|why| self.failed(&why))?,
-            Err(_) => return Err(self.failed(&format!("no answer within {PATIENCE:?}"))),
+            .block_on(async { tokio::time::timeout(TIMEOUT, self.exchange(request)).await });
+        let (status, body) = match response {
+            Ok(response) => response.map_err(|reason| self.failed(&reason))?,
+            Err(_) => return Err(self.failed(&format!("no answer within {TIMEOUT:?}"))),
         };
         if !status.is_success() {
-            let plain = || Refusal {
+            let plain = || Rejection {
                 message: format!("{} answers {status}: is it a corelane node?", self.server),
                 errors: Vec::new(),
             };
@@ -218,9 +219,9 @@ impl Client {
         Ok((response.status(), response.into_body().collect().await?.to_bytes()))
     }
 
-    fn failed(&self, why: &dyn fmt::Display) -> CallError {
+    fn failed(&self, reason: &dyn fmt::Display) -> CallError {
         CallError::Connection(format!(
-            "{}: {why}; is a node running there? --server selects the admin port of another one",
+            "{}: {reason}; is a node running there? --server selects the admin port of another one",
             self.server
         ))
     }
@@ -233,10 +234,10 @@ impl Client {
 /// The client certificate or its key is invalid.
 pub fn tls_config(
     trusted: Arc<RootCertStore>,
-    shown: Option<&[u8]>,
+    displayed: Option<&[u8]>,
 ) -> Result<Arc<ClientConfig>, String> {
     let builder = tls_builder(trusted);
-    let Some(pem) = shown else { return Ok(Arc::new(builder.with_no_client_auth())) };
+    let Some(pem) = displayed else { return Ok(Arc::new(builder.with_no_client_auth())) };
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     let chain = chain.map_err(|error| format!("--cert: {error}"))?;
     let key = PrivateKeyDer::from_pem_slice(pem).map_err(|error| format!("--cert: {error}"))?;
@@ -245,5 +246,5 @@ pub fn tls_config(
 }
 
 fn refused(message: String) -> CallError {
-    CallError::Refused(Refusal { message, errors: Vec::new() })
+    CallError::Refused(Rejection { message, errors: Vec::new() })
 }

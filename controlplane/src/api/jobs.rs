@@ -3,7 +3,7 @@
 use serde::de::DeserializeOwned;
 
 use crate::api::Client;
-use crate::jobs::{JobAnswer, JobList, JobRequest};
+use crate::jobs::{JobList, JobRequest, JobResponse};
 
 /// Sends a GET request to the node.
 ///
@@ -17,7 +17,7 @@ pub fn read<T: DeserializeOwned>(client: &Client, path: &str) -> Result<T, Strin
 ///
 /// # Errors
 /// As for [`read`].
-pub fn request(client: &Client, request: &JobRequest) -> Result<JobAnswer, String> {
+pub fn request(client: &Client, request: &JobRequest) -> Result<JobResponse, String> {
     let JobList { token_file, .. } = read(client, "/api/v1/jobs?limit=0")?;
     if token_file.is_none() {
         return Err("this node has no data directory, and no jobs".into());

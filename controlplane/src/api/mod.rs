@@ -10,11 +10,11 @@ pub use client::{CallError, Client, ServerAddress, tls_config};
 pub use token::{AdminToken, TOKEN_FILE, read_token};
 
 pub use crate::cluster::stats::ShardPlacement;
-pub use crate::cluster::{ASK_INTERVAL, Management, NodeStatus};
 pub use crate::cluster::{AuthorityList, CertificateRequest, IssuedCertificate, WorkloadKey};
 pub use crate::cluster::{
     ExportRequest, InstanceList, InstanceStatus, RevokeRequest, RoleTokenRequest,
 };
+pub use crate::cluster::{Management, NodeStatus, POLL_INTERVAL};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -140,7 +140,7 @@ pub enum Action {
 /// Body of an error response.
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub struct Refusal {
+pub struct Rejection {
     /// Error message; empty if `errors` has the details.
     pub message: String,
     /// Validation errors of the documents.

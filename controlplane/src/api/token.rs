@@ -57,10 +57,10 @@ impl AdminToken {
 
     /// Whether the presented token matches.
     #[must_use]
-    pub fn admits(&self, shown: &str) -> bool {
+    pub fn admits(&self, displayed: &str) -> bool {
         // Constant-time comparison.
-        let differ = self.token.bytes().zip(shown.bytes()).fold(0, |sum, (a, b)| sum | (a ^ b));
-        self.token.len() == shown.len() && differ == 0
+        let differ = self.token.bytes().zip(displayed.bytes()).fold(0, |sum, (a, b)| sum | (a ^ b));
+        self.token.len() == displayed.len() && differ == 0
     }
 }
 
@@ -70,14 +70,14 @@ impl AdminToken {
 /// # Errors
 /// The file is misnamed, unreadable, or holds no token.
 pub fn read_token(file: &Path) -> Result<String, String> {
-    let shown = file.display();
+    let displayed = file.display();
     if file.file_name().is_none_or(|name| name != TOKEN_FILE) {
-        return Err(format!("{shown}: a token's file is named {TOKEN_FILE}"));
+        return Err(format!("{displayed}: a token's file is named {TOKEN_FILE}"));
     }
     let text = std::fs::read_to_string(file).map_err(|error| {
-        format!("{shown}: {error}: changes are made on the node's machine, by its user or root")
+        format!("{displayed}: {error}: changes are made on the node's machine, by its user or root")
     })?;
     let token = text.trim();
     let token = token.starts_with(PREFIX).then(|| token.to_owned());
-    token.ok_or_else(|| format!("{shown}: there is no token in it"))
+    token.ok_or_else(|| format!("{displayed}: there is no token in it"))
 }

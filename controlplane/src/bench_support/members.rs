@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::runtime::Runtime;
 
 use crate::light::{Backoff, LightClient, LightJoin, MemberName, calls};
-use crate::mesh::{AppProtocol, Instance, POLL_TIME, Poll, Update, View, Wanted};
+use crate::mesh::{AppProtocol, Instance, POLL_TIME, Poll, Requested, Update, View};
 
 /// Counters of the simulated members.
 #[derive(Debug, Default)]
@@ -73,7 +73,7 @@ async fn poll(
     let (mut view, mut backoff, mut is_registered) = (View::default(), Backoff::default(), false);
     let documents = |view: &View| view.services.get(&watched).map(|it| it.documents.clone());
     loop {
-        let wanted = Wanted::Named([watched.clone()].into());
+        let wanted = Requested::Named([watched.clone()].into());
         let poll = Poll {
             traffic: Default::default(),
             instance: Some(instance.clone()),

@@ -7,9 +7,9 @@ use std::time::Duration;
 /// Number of intervals in the sliding window.
 const REMEMBERED: usize = 64;
 /// The phi threshold: the probability of a false positive is 10 to the minus this.
-const SUSPICION: f64 = 8.0;
+const PHI_THRESHOLD: f64 = 8.0;
 /// Minimum standard deviation in seconds, so that a busy machine is not declared dead.
-const LEAST_DEVIATION: f64 = 0.2;
+const MIN_DEVIATION: f64 = 0.2;
 
 /// The failure detector of one node. Times are relative to any fixed instant.
 #[derive(Clone, Debug)]
@@ -25,7 +25,7 @@ impl Detector {
     }
 
     /// Records a report from the node.
-    pub(super) fn heard(&mut self, now: Duration) {
+    pub(super) fn record_contact(&mut self, now: Duration) {
         let interval = now.saturating_sub(self.last).as_secs_f64();
         // An outage must not enter the interval statistics.
         if !self.is_gone(now) {
@@ -44,7 +44,7 @@ impl Detector {
 
     /// Whether the node is considered dead.
     pub(super) fn is_gone(&self, now: Duration) -> bool {
-        self.phi(now) > SUSPICION
+        self.phi(now) > PHI_THRESHOLD
     }
 
     /// The negative decimal logarithm of the probability that a report is still coming.
@@ -53,7 +53,7 @@ impl Detector {
         let mean = self.intervals.iter().sum::<f64>() / count;
         let variance =
             self.intervals.iter().map(|interval| (interval - mean).powi(2)).sum::<f64>() / count;
-        let deviation = variance.sqrt().max(LEAST_DEVIATION);
+        let deviation = variance.sqrt().max(MIN_DEVIATION);
         let distance = (self.silent(now).as_secs_f64() - mean) / deviation;
         // The normal distribution's tail, by a logistic approximation.
         let exponent = distance * (1.5976 + 0.070566 * distance * distance);
@@ -75,15 +75,15 @@ mod tests {
         let mut regular = Detector::new(ms(0), ms(1_000));
         let mut unsteady = regular.clone();
         for n in 1..50 {
-            regular.heard(ms(n * 1_000));
-            unsteady.heard(ms(n * 1_000 + n % 2 * 900));
+            regular.record_contact(ms(n * 1_000));
+            unsteady.record_contact(ms(n * 1_000 + n % 2 * 900));
         }
         assert!(!regular.is_gone(ms(49_000 + 1_500)));
         assert!(regular.is_gone(ms(49_000 + 3_000)));
         assert!(!unsteady.is_gone(ms(49_900 + 3_000)));
         assert!(unsteady.is_gone(ms(49_900 + 20_000)));
         // An hour of silence does not change the node's threshold.
-        regular.heard(ms(3_600_000));
+        regular.record_contact(ms(3_600_000));
         assert!(!regular.is_gone(ms(3_600_500)) && regular.is_gone(ms(3_603_000)));
     }
 }

@@ -189,7 +189,7 @@ impl Member {
         status: &GroupStatus,
     ) -> Result<(), String> {
         for (&node, _) in status.members.iter().filter(|(_, known)| *known == address) {
-            if self.answers_at(node, address).await {
+            if self.responds_at(node, address).await {
                 return Err(format!("node {node} already runs at {address}"));
             }
             self.manage(Management::Remove(node)).await?;

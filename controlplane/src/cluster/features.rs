@@ -220,9 +220,9 @@ impl Member {
             (*node, self.level_of(*node, address).await)
         };
         let levels = join_all(members.iter().map(ask)).await;
-        let names = |is_meant: &dyn Fn(Option<u32>) -> bool| {
-            let meant = levels.iter().filter(|(_, level)| is_meant(*level));
-            meant.map(|(node, _)| named(&members, *node)).collect::<Vec<_>>().join(", ")
+        let names = |is_target: &dyn Fn(Option<u32>) -> bool| {
+            let suggestion = levels.iter().filter(|(_, level)| is_target(*level));
+            suggestion.map(|(node, _)| named(&members, *node)).collect::<Vec<_>>().join(", ")
         };
         let old = names(&|level| level.is_some_and(|level| level < feature.level));
         let unknown = names(&|level| level.is_none());
@@ -243,7 +243,7 @@ impl Member {
         }
         self.check_feature(feature).await?;
         let raise = Command::RaiseFeatureLevel(feature.level);
-        self.decide_soon(&raise).await.map(drop).map_err(FeatureError::Cluster)
+        self.commit_with_retry(&raise).await.map(drop).map_err(FeatureError::Cluster)
     }
 }
 

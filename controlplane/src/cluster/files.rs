@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use raft::peer::{Authority, Identity};
 use raft::stored_file::{self, FileError};
 
-const FOLDER: &str = "cluster";
+const DIR: &str = "cluster";
 const NODE: &str = "node";
 const AUTHORITIES: &str = "authorities";
 
@@ -38,14 +38,14 @@ pub(crate) struct Files(PathBuf);
 impl Files {
     /// Opens the `cluster` subdirectory, creating it if necessary.
     pub(crate) fn new(directory: &Path) -> io::Result<Self> {
-        let folder = directory.join(FOLDER);
-        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
-        Ok(Self(folder))
+        let dir = directory.join(DIR);
+        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
+        Ok(Self(dir))
     }
 
     /// Removes the `cluster` subdirectory. Returns whether it existed.
     pub(super) fn remove(directory: &Path) -> io::Result<bool> {
-        match std::fs::remove_dir_all(directory.join(FOLDER)) {
+        match std::fs::remove_dir_all(directory.join(DIR)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
             removed => removed.map(|()| true),
         }
@@ -56,7 +56,7 @@ impl Files {
     /// # Errors
     /// When the file is damaged.
     pub(crate) fn read(directory: &Path) -> Result<Option<Saved>, FileError> {
-        stored_file::read(&directory.join(FOLDER).join(NODE), NODE)
+        stored_file::read(&directory.join(DIR).join(NODE), NODE)
     }
 
     pub(crate) fn save(&self, saved: &Saved) -> io::Result<()> {

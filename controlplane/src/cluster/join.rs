@@ -17,16 +17,16 @@ use serde::{Deserialize, Serialize};
 use super::NODES;
 use super::advertised;
 use super::files::{Files, Saved};
-use super::machine::{Answer, Command};
+use super::machine::{Command, Response};
 use super::member::{JOIN, Member, lock};
 use crate::configuration::{AuditEntry, Writer};
 use crate::light::LightJoin;
 
 /// How long the cluster may take to admit a node.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of checking whether a token belongs to another cluster. It delays the start of a member
 /// with an old token.
-const SHORT_PATIENCE: Duration = Duration::from_secs(2);
+const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum nodes contacted while following redirections to the leader.
 const HOPS: usize = 4;
 
@@ -153,9 +153,11 @@ impl Member {
         if request.proof.is_some() {
             self.remove_predecessors(&address, &status).await?;
         }
-        let answer =
-            self.decide_soon(&Command::NewNode).await.map_err(|error| error.to_string())?;
-        let Answer::Node(node) = answer else { return Err("the cluster gives no number".into()) };
+        let response =
+            self.commit_with_retry(&Command::NewNode).await.map_err(|error| error.to_string())?;
+        let Response::Node(node) = response else {
+            return Err("the cluster gives no number".into());
+        };
         let (certificate, until_ms) = self.certify(node, &request.public_key)?;
         self.group.add(node, &address).await.map_err(|error| error.to_string())?;
         tracing::info!("node {node} at {address} joins the cluster");
@@ -163,7 +165,7 @@ impl Member {
         let writer = Writer { name: name.into(), from: caller.from.to_string() };
         let entry = AuditEntry::new(&writer, now_ms(), format!("cluster join {node} at {address}"));
         // The node is already a member, so it gets its certificate even if this fails.
-        if let Err(error) = self.decide_soon(&Command::Record(entry)).await {
+        if let Err(error) = self.commit_with_retry(&Command::Record(entry)).await {
             tracing::warn!("cannot write the join of node {node} to the audit log: {error}");
         }
         let (authorities, trust) = {
@@ -221,7 +223,7 @@ pub(crate) fn check_join(directory: &Path, join: &Join, saved: &Saved) -> Result
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| error.to_string())?;
     let leave = format!("corelane cluster leave {}", directory.display());
-    if runtime.block_on(is_cluster_at(&join.address, join.token.authority, SHORT_PATIENCE)) {
+    if runtime.block_on(is_cluster_at(&join.address, join.token.authority, SHORT_TIMEOUT)) {
         return Err(format!(
             "this node belongs to another cluster; `{leave}` takes it out of that one, and removes its \
              configuration"
@@ -281,9 +283,9 @@ pub(super) async fn request_admission(
     }
     let body = serde_json::to_vec(&request).map_err(|error| error.to_string())?;
     for _ in 0..HOPS {
-        let call = call_before_joining(&address, authority, (NODES, JOIN), &body, PATIENCE);
-        let answer = call.await.map_err(|error| format!("{address}: {error}"))?;
-        match serde_json::from_slice(&answer).map_err(|error| error.to_string())? {
+        let call = call_before_joining(&address, authority, (NODES, JOIN), &body, TIMEOUT);
+        let response = call.await.map_err(|error| format!("{address}: {error}"))?;
+        match serde_json::from_slice(&response).map_err(|error| error.to_string())? {
             Admission::Ask(leader) => address = leader,
             Admission::Admitted { node, authorities, certificate, until_ms, address, trust } => {
                 let key = key.to_der();

@@ -8,22 +8,22 @@ use raft::replay;
 
 use super::files::{self, Files};
 use super::machine::ConfigMachine;
-use super::{CONFIG_FOLDER, JOBS_FOLDER, random};
+use super::{CONFIG_DIR, JOBS_DIR, random};
 use crate::configuration::ConfigState;
-use crate::jobs::take_jobs_along;
+use crate::jobs::export_standalone_jobs;
 
 /// The newest configuration in the log of a member: the last change may not have been acknowledged.
 ///
 /// # Errors
 /// If the log is damaged.
 pub(crate) fn newest_in_log(directory: &Path) -> Result<Option<ConfigState>, String> {
-    let folder = directory.join(CONFIG_FOLDER);
-    if !folder.exists() {
+    let dir = directory.join(CONFIG_DIR);
+    if !dir.exists() {
         return Ok(None);
     }
     let number = files::number(directory).map_err(|error| error.to_string())?;
     let (machine, replicated) = ConfigMachine::new(None);
-    replay(&folder, number, random(), Box::new(machine))?;
+    replay(&dir, number, random(), Box::new(machine))?;
     let state = replicated.borrow().configuration.clone();
     Ok(Some(ConfigState::clone(&state)))
 }
@@ -33,12 +33,12 @@ pub(crate) fn newest_in_log(directory: &Path) -> Result<Option<ConfigState>, Str
 /// # Errors
 /// If the log is unreadable or the runs cannot be stored.
 pub(crate) fn keep_jobs(directory: &Path) -> Result<(), String> {
-    let folder = directory.join(JOBS_FOLDER);
+    let dir = directory.join(JOBS_DIR);
     let saved = Files::read(directory).map_err(|error| error.to_string())?;
-    let Some(saved) = saved.filter(|_| folder.exists()) else { return Ok(()) };
+    let Some(saved) = saved.filter(|_| dir.exists()) else { return Ok(()) };
     let number = files::number(directory).map_err(|error| error.to_string())?;
-    take_jobs_along(directory, &folder, (saved.identity.node, number)).map_err(|why| {
-        format!("{why}; remove {} to leave without the runs of jobs", folder.display())
+    export_standalone_jobs(directory, &dir, (saved.identity.node, number)).map_err(|reason| {
+        format!("{reason}; remove {} to leave without the runs of jobs", dir.display())
     })
 }
 
@@ -50,11 +50,11 @@ pub(crate) fn forget_cluster(directory: &Path) -> io::Result<bool> {
     // The identity first: without it the node is standalone, whatever else remains.
     let was_member = Files::remove(directory)?;
     let mut had_log = false;
-    for folder in [CONFIG_FOLDER, JOBS_FOLDER] {
-        let folder = directory.join(folder);
+    for dir in [CONFIG_DIR, JOBS_DIR] {
+        let dir = directory.join(dir);
         // Standalone nodes have these directories too, but empty.
-        had_log |= std::fs::read_dir(&folder).is_ok_and(|mut files| files.next().is_some());
-        match std::fs::remove_dir_all(&folder) {
+        had_log |= std::fs::read_dir(&dir).is_ok_and(|mut files| files.next().is_some());
+        match std::fs::remove_dir_all(&dir) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             removed => removed?,
         }

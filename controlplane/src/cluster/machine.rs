@@ -42,7 +42,7 @@ pub(super) enum Command {
 /// The result of a [`Command`], encoded as JSON.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) enum Answer {
+pub(super) enum Response {
     /// The current revision.
     Revision(u64),
     /// Another change came first.
@@ -77,13 +77,13 @@ pub(super) struct Replicated {
 }
 
 impl Replicated {
-    fn write(&mut self, change: Change, first_set: Option<ReplicaSet>) -> Answer {
+    fn write(&mut self, change: Change, first_set: Option<ReplicaSet>) -> Response {
         match Arc::make_mut(&mut self.configuration).write(change) {
             Ok(revision) => {
                 placement::follow_spec(&mut self.replica_map, &self.configuration, first_set);
-                Answer::Revision(revision)
+                Response::Revision(revision)
             }
-            Err(Stale) => Answer::Stale,
+            Err(Stale) => Response::Stale,
         }
     }
 
@@ -134,7 +134,7 @@ impl ConfigMachine {
         Some(state)
     }
 
-    fn run(&mut self, command: Command) -> Answer {
+    fn run(&mut self, command: Command) -> Response {
         let state = &mut self.state;
         match command {
             Command::Write(change) => state.write(change, None),
@@ -142,36 +142,36 @@ impl ConfigMachine {
             Command::Mesh(command) => Arc::make_mut(&mut state.mesh).apply(command),
             Command::Place(proposal) => {
                 let is_done = state.replica_map.as_mut().is_some_and(|map| map.commit(proposal));
-                if is_done { Answer::Done } else { Answer::Stale }
+                if is_done { Response::Done } else { Response::Stale }
             }
             // Idempotent, because an interrupted bootstrap is repeated.
             Command::Adopt(configuration) => {
                 if state.configuration.revision() == 0 {
                     state.configuration = configuration.into();
                 }
-                Answer::Revision(state.configuration.revision())
+                Response::Revision(state.configuration.revision())
             }
             Command::NewNode => {
                 state.numbers = state.numbers.max(super::FIRST_NODE) + 1;
-                Answer::Node(state.numbers)
+                Response::Node(state.numbers)
             }
             Command::Removed(node) => {
                 state.removed.insert(node);
                 state.replica_map.iter_mut().for_each(|map| _ = map.draining.insert(node));
-                Answer::Done
+                Response::Done
             }
             Command::Trust(trust) if trust.number == state.trust.number + 1 => {
                 state.trust = trust;
-                Answer::Done
+                Response::Done
             }
-            Command::Trust(_) => Answer::Stale,
+            Command::Trust(_) => Response::Stale,
             Command::RaiseFeatureLevel(level) => {
                 state.feature_level = state.feature_level.max(level);
-                Answer::Done
+                Response::Done
             }
             Command::Record(entry) => {
                 Arc::make_mut(&mut state.configuration).record(entry);
-                Answer::Done
+                Response::Done
             }
         }
     }
@@ -179,12 +179,12 @@ impl ConfigMachine {
 
 impl StateMachine for ConfigMachine {
     fn apply(&mut self, command: &[u8]) -> Vec<u8> {
-        let answer = match serde_json::from_slice(command) {
+        let response = match serde_json::from_slice(command) {
             Ok(command) => self.run(command),
-            Err(_) => Answer::Unknown,
+            Err(_) => Response::Unknown,
         };
         self.watched.send_replace(self.state.clone());
-        serde_json::to_vec(&answer).unwrap_or_default()
+        serde_json::to_vec(&response).unwrap_or_default()
     }
 
     fn snapshot(&self) -> Box<dyn FnOnce() -> Vec<u8> + Send> {

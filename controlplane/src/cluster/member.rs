@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
 use raft::peer::{
-    Authority, CallRefusal, Caller, Endpoint, JoinToken, Peer, Service, is_removed, time_for,
+    Authority, CallRejection, Caller, Endpoint, JoinToken, Peer, Service, is_removed, time_for,
 };
 use raft::{Group, GroupStatus, NodeId, ProposeError, now_ms};
 use schemars::JsonSchema;
@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use super::features::{KnownLevels, LEVEL};
 use super::files::{Files, Saved};
 use super::join::JoinRequest;
-use super::machine::{Answer, Command, Replicated};
+use super::machine::{Command, Replicated, Response};
 use super::member_reports::{MemberReports, OwnState, Report, named, plain};
 use super::renewing_programs::RenewingPrograms;
 use super::{NODES, NodeStatus, stats};
@@ -45,11 +45,11 @@ pub(super) const CACHE_STATUS: u8 = 34;
 pub(super) const RENEW_LEASES: u8 = 40;
 
 /// How long a write waits for a leader: an election takes about a second.
-const PATIENCE: Duration = Duration::from_secs(4);
+const TIMEOUT: Duration = Duration::from_secs(4);
 /// Timeout of a small RPC to another node.
 pub(super) const SHORT: Duration = Duration::from_secs(1);
 /// Delay between attempts to reach a leader.
-const REST: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// A leader without an acknowledgement from a majority for this long may have been deposed.
 const UNCONFIRMED: Duration = Duration::from_secs(1);
 
@@ -70,7 +70,7 @@ pub(crate) enum ClusterError {
 impl fmt::Display for ClusterError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::NoQuorum(why) | Self::Failed(why) => f.write_str(why),
+            Self::NoQuorum(reason) | Self::Failed(reason) => f.write_str(reason),
         }
     }
 }
@@ -172,24 +172,24 @@ impl Member {
         limit: Duration,
     ) -> Result<A, String> {
         let mut peer = Peer::new(self.endpoint.clone(), node, address);
-        let answer = peer.call(NODES, call, body, limit).await;
-        let answer = answer.map_err(|error| error.to_string())?;
-        serde_json::from_slice(&answer).map_err(|error| error.to_string())
+        let response = peer.call(NODES, call, body, limit).await;
+        let response = response.map_err(|error| error.to_string())?;
+        serde_json::from_slice(&response).map_err(|error| error.to_string())
     }
 
     /// Commits a command through Raft, forwarding it to the leader if necessary.
-    pub(super) async fn decide(&self, command: &Command) -> Result<Answer, ProposeError> {
+    pub(super) async fn decide(&self, command: &Command) -> Result<Response, ProposeError> {
         self.decide_bytes(&encoded(command)?).await
     }
 
-    async fn decide_bytes(&self, command: &[u8]) -> Result<Answer, ProposeError> {
+    async fn decide_bytes(&self, command: &[u8]) -> Result<Response, ProposeError> {
         let text = |error: serde_json::Error| ProposeError::Failed(error.to_string());
         match self.group.propose_to_majority(command.to_vec()).await {
-            Ok(answer) => serde_json::from_slice(&answer).map_err(text),
+            Ok(response) => serde_json::from_slice(&response).map_err(text),
             Err(ProposeError::Elsewhere(node, address)) => {
-                let answer = self.call((node, &address), DECIDE, command, PATIENCE).await;
+                let response = self.call((node, &address), DECIDE, command, TIMEOUT).await;
                 // The node may just have lost its leadership.
-                answer.map_err(|_| ProposeError::NoLeader)
+                response.map_err(|_| ProposeError::NoLeader)
             }
             Err(error) => Err(error),
         }
@@ -197,9 +197,12 @@ impl Member {
 
     /// Like [`Self::decide`], but retries through an election. Without a quorum, the error names
     /// the unreachable voters.
-    pub(super) async fn decide_soon(&self, command: &Command) -> Result<Answer, ClusterError> {
+    pub(super) async fn commit_with_retry(
+        &self,
+        command: &Command,
+    ) -> Result<Response, ClusterError> {
         let command = encoded(command).map_err(|error| ClusterError::Failed(error.to_string()))?;
-        let end = Instant::now() + PATIENCE + time_for(command.len());
+        let end = Instant::now() + TIMEOUT + time_for(command.len());
         while Instant::now() < end {
             let status = self.group.status();
             // An isolated leader would append the command to its log, where it could commit later
@@ -207,13 +210,15 @@ impl Member {
             let is_cut_off = status.leader == Some(self.id()) && !self.leads(&status);
             if !is_cut_off {
                 match tokio::time::timeout_at(end, self.decide_bytes(&command)).await {
-                    Ok(Ok(answer)) => return Ok(answer),
-                    Ok(Err(ProposeError::Failed(why))) => return Err(ClusterError::Failed(why)),
+                    Ok(Ok(response)) => return Ok(response),
+                    Ok(Err(ProposeError::Failed(reason))) => {
+                        return Err(ClusterError::Failed(reason));
+                    }
                     Ok(Err(_)) => {}
                     Err(_) => break,
                 }
             }
-            tokio::time::sleep(REST).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
         Err(self.missing().await)
     }
@@ -228,8 +233,8 @@ impl Member {
         let others = voters.iter().filter(|node| **node != own);
         let missing = join_all(others.map(async |node| {
             let address = members.get(node)?;
-            let answer = self.ask::<()>((*node, address), PING, &(), SHORT).await;
-            answer.is_err().then(|| named(&members, *node))
+            let response = self.ask::<()>((*node, address), PING, &(), SHORT).await;
+            response.is_err().then(|| named(&members, *node))
         }));
         let missing: Vec<String> = missing.await.into_iter().flatten().collect();
         if 2 * (voters.len() - missing.len().min(voters.len())) > voters.len() {
@@ -272,13 +277,13 @@ impl Member {
                 node.silent = Some("not known here".into());
             }
         }
-        let why = match self.is_removed.load(Ordering::Relaxed) {
+        let reason = match self.is_removed.load(Ordering::Relaxed) {
             true => REMOVED,
             false => {
                 "no leader can be reached; this is the state that the node knows, and it may be old"
             }
         };
-        (nodes, Some(why.into()))
+        (nodes, Some(reason.into()))
     }
 
     /// The status of all members, on the leader. Includes its own report even before the first one
@@ -293,7 +298,7 @@ impl Member {
     }
 
     /// Learns from the outcome of a call whether this node was removed, and logs that once.
-    pub(super) fn hear<T>(&self, called: &std::io::Result<T>) {
+    pub(super) fn record_contact<T>(&self, called: &std::io::Result<T>) {
         let is_gone = match called {
             Ok(_) => false,
             Err(error) if is_removed(error) => true,
@@ -310,9 +315,9 @@ impl Member {
         let own = self.id();
         for (node, address) in status.members.iter().filter(|(node, _)| **node != own) {
             let mut peer = Peer::new(self.endpoint.clone(), *node, address);
-            let answer = peer.call(NODES, PING, b"null", SHORT).await;
-            self.hear(&answer);
-            if answer.is_ok() || self.is_removed.load(Ordering::Relaxed) {
+            let response = peer.call(NODES, PING, b"null", SHORT).await;
+            self.record_contact(&response);
+            if response.is_ok() || self.is_removed.load(Ordering::Relaxed) {
                 return;
             }
         }
@@ -329,7 +334,7 @@ impl Member {
 
     /// Runs a membership change on the leader. A running node's cache role is drained before its
     /// removal.
-    pub(super) async fn manage_soon(&self, change: Management) -> Result<(), ClusterError> {
+    pub(super) async fn manage_with_retry(&self, change: Management) -> Result<(), ClusterError> {
         let Management::Remove(node) = change else { return self.manage_by_leader(change).await };
         let is_drained = self.drain(node).await.map_err(ClusterError::Failed)?;
         let removed = self.manage_by_leader(change).await;
@@ -341,7 +346,7 @@ impl Member {
     }
 
     async fn manage_by_leader(&self, change: Management) -> Result<(), ClusterError> {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + TIMEOUT;
         while Instant::now() < end {
             let status = self.group.status();
             if self.leads(&status) {
@@ -351,12 +356,12 @@ impl Member {
             if let Some(leader) = leader
                 && let Some(address) = status.members.get(&leader)
                 && let Ok(done) = self
-                    .ask::<Result<(), String>>((leader, address), MANAGE, &change, PATIENCE)
+                    .ask::<Result<(), String>>((leader, address), MANAGE, &change, TIMEOUT)
                     .await
             {
                 return done.map_err(ClusterError::Failed);
             }
-            tokio::time::sleep(REST).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
         Err(self.missing().await)
     }
@@ -415,14 +420,14 @@ impl Member {
         caller: Caller,
         call: u8,
         body: &[u8],
-    ) -> Result<Vec<u8>, CallRefusal> {
+    ) -> Result<Vec<u8>, CallRejection> {
         if call == JOIN {
             return Ok(written(&self.admit(caller, read::<JoinRequest>(body)?).await?)?);
         }
         let node = caller.node.ok_or("only members of the cluster may ask for this")?;
         if self.replicated.borrow().removed.contains(&node) {
-            let why = format!("node {node} was removed from the cluster");
-            return Err(CallRefusal::Removed(why));
+            let reason = format!("node {node} was removed from the cluster");
+            return Err(CallRejection::Removed(reason));
         }
         if call == LOCATE {
             let addresses = self.answer_location(node, caller, &read(body)?).await;
@@ -456,8 +461,8 @@ impl Member {
     async fn answer_member(&self, node: NodeId, call: u8, body: &[u8]) -> Result<Vec<u8>, String> {
         match call {
             DECIDE => {
-                let answer = self.group.propose_to_majority(body.to_vec()).await;
-                answer.map_err(|error| error.to_string())
+                let response = self.group.propose_to_majority(body.to_vec()).await;
+                response.map_err(|error| error.to_string())
             }
             STATUS => {
                 let status = self.group.status();
@@ -491,10 +496,10 @@ impl Member {
     pub(super) fn signer(&self) -> Option<Authority> {
         let trust = self.replicated.borrow().trust.clone();
         let keys = lock(&self.authorities);
-        let is_meant = |key: &&Authority| {
+        let is_target = |key: &&Authority| {
             trust.signer().is_none_or(|certificate| *key.certificate() == *certificate)
         };
-        keys.iter().find(is_meant).cloned()
+        keys.iter().find(is_target).cloned()
     }
 
     /// Signs a node's public key. Returns the certificate and its expiry in Unix milliseconds.
@@ -505,7 +510,7 @@ impl Member {
 
 impl Member {
     /// Signs the certificate of a workload, here or by the leader, which has the authority's key.
-    pub(super) async fn issue_soon(
+    pub(super) async fn issue_via_signer(
         &self,
         request: &CertificateRequest,
     ) -> Result<IssuedCertificate, String> {
@@ -536,12 +541,12 @@ impl Member {
 }
 
 impl Service for Member {
-    fn answer(
+    fn respond(
         &self,
         caller: Caller,
         call: u8,
         body: Vec<u8>,
-    ) -> BoxFuture<'_, Result<Vec<u8>, CallRefusal>> {
+    ) -> BoxFuture<'_, Result<Vec<u8>, CallRejection>> {
         async move { self.answer_call(caller, call, &body).await }.boxed()
     }
 }
@@ -554,6 +559,6 @@ fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
     serde_json::from_slice(body).map_err(|error| format!("the request does not decode: {error}"))
 }
 
-fn written(answer: &impl Serialize) -> Result<Vec<u8>, String> {
-    serde_json::to_vec(answer).map_err(|error| error.to_string())
+fn written(response: &impl Serialize) -> Result<Vec<u8>, String> {
+    serde_json::to_vec(response).map_err(|error| error.to_string())
 }

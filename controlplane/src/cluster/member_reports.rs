@@ -59,7 +59,7 @@ pub(crate) struct OwnState {
 }
 
 #[derive(Debug)]
-struct Heard {
+struct LastContact {
     report: Report,
     offset_ms: i64,
     detector: Detector,
@@ -69,7 +69,7 @@ struct Heard {
 #[derive(Debug)]
 pub(super) struct MemberReports {
     began: Instant,
-    heard: HashMap<NodeId, Heard>,
+    last_contact: HashMap<NodeId, LastContact>,
     instances: HashMap<NodeId, Instances>,
 }
 
@@ -83,7 +83,7 @@ struct Instances {
 
 impl Default for MemberReports {
     fn default() -> Self {
-        Self { began: Instant::now(), heard: HashMap::new(), instances: HashMap::new() }
+        Self { began: Instant::now(), last_contact: HashMap::new(), instances: HashMap::new() }
     }
 }
 
@@ -92,14 +92,14 @@ impl MemberReports {
     pub(super) fn receive(&mut self, node: NodeId, report: Report, clock_ms: u64) {
         let now = self.began.elapsed();
         let offset_ms = report.clock_ms as i64 - clock_ms as i64;
-        match self.heard.get_mut(&node) {
-            Some(heard) => {
-                heard.detector.heard(now);
-                (heard.report, heard.offset_ms) = (report, offset_ms);
+        match self.last_contact.get_mut(&node) {
+            Some(last_contact) => {
+                last_contact.detector.record_contact(now);
+                (last_contact.report, last_contact.offset_ms) = (report, offset_ms);
             }
             None => {
                 let detector = Detector::new(now, INTERVAL);
-                self.heard.insert(node, Heard { report, offset_ms, detector });
+                self.last_contact.insert(node, LastContact { report, offset_ms, detector });
             }
         }
     }
@@ -119,18 +119,18 @@ impl MemberReports {
 
     /// The host name and port that a member has reported.
     pub(super) fn host_address(&self, node: NodeId) -> Option<String> {
-        self.heard.get(&node).filter(|_| self.is_here(node))?.report.host_address.clone()
+        self.last_contact.get(&node).filter(|_| self.is_here(node))?.report.host_address.clone()
     }
 
     /// Whether a member has reported recently enough to count as alive.
     pub(super) fn is_here(&self, node: NodeId) -> bool {
         let now = self.began.elapsed();
-        self.heard.get(&node).is_some_and(|heard| !heard.detector.is_gone(now))
+        self.last_contact.get(&node).is_some_and(|last_contact| !last_contact.detector.is_gone(now))
     }
 
     /// The number of the last CA rotation step that a member has applied.
     pub(super) fn trust_of(&self, node: NodeId) -> u64 {
-        self.heard.get(&node).map_or(0, |heard| heard.report.trust)
+        self.last_contact.get(&node).map_or(0, |last_contact| last_contact.report.trust)
     }
 
     /// The status of all members, for `corelane status`.
@@ -138,26 +138,26 @@ impl MemberReports {
         let now = self.began.elapsed();
         let describe = |(node, address): (&NodeId, &String)| {
             let mut status = plain(*node, address, group);
-            let Some(heard) = self.heard.get(node) else {
+            let Some(last_contact) = self.last_contact.get(node) else {
                 status.silent = Some("not heard yet".into());
                 return status;
             };
-            status.serves = heard.report.serves;
-            status.refused = heard.report.refused.clone();
-            status.faults = heard.report.faults.clone();
-            status.failures = heard.report.failures.clone();
+            status.serves = last_contact.report.serves;
+            status.refused = last_contact.report.refused.clone();
+            status.faults = last_contact.report.faults.clone();
+            status.failures = last_contact.report.failures.clone();
             let duplicate = self.instances.get(node).and_then(|instances| instances.duplicate);
             status.failures.extend(duplicate.map(|from| {
                 format!("a second process at {from} uses a copy of its data directory")
             }));
-            if heard.report.feature_level < feature_level {
+            if last_contact.report.feature_level < feature_level {
                 status.faults.push("its version lacks features that the cluster uses".into());
             }
             status.clock_offset_ms =
-                Some(heard.offset_ms).filter(|offset| offset.abs() >= NOTABLE_OFFSET_MS);
-            status.certified_until_ms = Some(heard.report.certified_until_ms);
-            if heard.detector.is_gone(now) {
-                let seconds = heard.detector.silent(now).as_secs();
+                Some(last_contact.offset_ms).filter(|offset| offset.abs() >= NOTABLE_OFFSET_MS);
+            status.certified_until_ms = Some(last_contact.report.certified_until_ms);
+            if last_contact.detector.is_gone(now) {
+                let seconds = last_contact.detector.silent(now).as_secs();
                 status.silent = Some(format!("silent for {seconds} s"));
             }
             status

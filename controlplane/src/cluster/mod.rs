@@ -61,7 +61,7 @@ pub(crate) use join::{check_join, join};
 pub(crate) use leave::{forget_cluster, keep_jobs, newest_in_log};
 pub(crate) use light::RoleError;
 pub use light::{ExportRequest, InstanceList, InstanceStatus, RevokeRequest, RoleTokenRequest};
-use machine::{Answer, Command, ConfigMachine};
+use machine::{Command, ConfigMachine, Response};
 pub(crate) use member::ClusterError;
 pub use member::Management;
 use member::{Member, lock};
@@ -69,7 +69,7 @@ pub(crate) use member_reports::{OwnState, Report};
 pub use node_status::NodeStatus;
 pub use peer_port::PeerPort;
 pub(crate) use peer_port::advertised;
-pub use renewing_programs::ASK_INTERVAL;
+pub use renewing_programs::POLL_INTERVAL;
 pub(crate) use replication::ReplicationPlan;
 pub(crate) use stats::{ByNode, NodeStats, SlowCommand, StatsSource, gateway_edges};
 pub(crate) use workload::authorities as authorities_pem;
@@ -78,14 +78,14 @@ pub use workload::{AuthorityList, CertificateRequest, IssuedCertificate, Workloa
 /// The node number of the member that bootstraps the cluster.
 const FIRST_NODE: NodeId = 1;
 /// The Raft groups' subdirectories in the data directory.
-const JOBS_FOLDER: &str = "raft/jobs";
-const CONFIG_FOLDER: &str = "raft/config";
+const JOBS_DIR: &str = "raft/jobs";
+const CONFIG_DIR: &str = "raft/config";
 /// Pause after background work, as a multiple of the work's duration.
-const LONG_REST: u32 = 4;
+const LONG_BACKOFF_FACTOR: u32 = 4;
 /// Maximum delay of a value that keeps changing, in debounce intervals.
-const LONGEST_RESTS: u32 = 10;
+const MAX_BACKOFF_FACTOR: u32 = 10;
 /// Delay before binding the peer port again, and timeout of waiting for a revision.
-const REST: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The inputs for starting a cluster member.
 pub(crate) struct Start<'a> {
@@ -146,7 +146,7 @@ impl Cluster {
                 member.require_feature(feature).await.map_err(|error| error.to_string())?;
             }
             let adopt = Command::Adopt(state.clone());
-            member.decide_soon(&adopt).await.map(drop).map_err(|error| error.to_string())
+            member.commit_with_retry(&adopt).await.map(drop).map_err(|error| error.to_string())
         })?;
         // Last: without this file the node is standalone, and can bootstrap again.
         files.save(&saved).map_err(|error| error.to_string())?;
@@ -171,13 +171,12 @@ impl Cluster {
         let (machine, replicated) = ConfigMachine::new(served);
         let settings = Settings {
             node: saved.identity.node,
-            folder: directory.join(CONFIG_FOLDER),
+            dir: directory.join(CONFIG_DIR),
             service: CONFIG,
             directory: files::number(directory).map_err(|error| error.to_string())?,
             salt: random(),
         };
-        let of_jobs =
-            Settings { folder: directory.join(JOBS_FOLDER), service: JOBS, ..settings.clone() };
+        let of_jobs = Settings { dir: directory.join(JOBS_DIR), service: JOBS, ..settings.clone() };
         let group = Group::start(settings, endpoint.clone(), Box::new(machine));
         let group = Arc::new(runtime.block_on(group)?);
         let member = Arc::new(Member {
@@ -250,12 +249,12 @@ impl Cluster {
     }
 
     /// Like [`Self::act_on`], but debounced by `rest` and on a low-priority thread that pauses
-    /// after slow calls. A value that keeps changing is delayed by at most [`LONGEST_RESTS`] times
+    /// after slow calls. A value that keeps changing is delayed by at most [`MAX_BACKOFF_FACTOR`] times
     /// `rest`.
     ///
     /// # Errors
     /// If the thread cannot be started.
-    pub(crate) fn act_later<T: Clone + Send + Sync + 'static>(
+    pub(crate) fn debounce<T: Clone + Send + Sync + 'static>(
         &self,
         mut values: watch::Receiver<T>,
         rest: Duration,
@@ -275,8 +274,8 @@ impl Cluster {
                 if runtime.block_on(values.changed()).is_err() {
                     return;
                 }
-                std::thread::sleep(LONG_REST * took);
-                let end = Instant::now() + LONGEST_RESTS * rest;
+                std::thread::sleep(LONG_BACKOFF_FACTOR * took);
+                let end = Instant::now() + MAX_BACKOFF_FACTOR * rest;
                 let mut is_replaced = || {
                     let changed = async { tokio::time::timeout(rest, values.changed()).await };
                     runtime.block_on(changed).is_ok_and(|changed| changed.is_ok())
@@ -292,7 +291,7 @@ impl Cluster {
     /// # Errors
     /// See [`ClusterError`].
     pub(crate) fn record(&self, entry: AuditEntry) -> Result<(), ClusterError> {
-        self.runtime.block_on(self.member.decide_soon(&Command::Record(entry))).map(drop)
+        self.runtime.block_on(self.member.commit_with_retry(&Command::Record(entry))).map(drop)
     }
 
     /// Installs a configuration with its history in a cluster that has none.
@@ -301,7 +300,7 @@ impl Cluster {
     /// See [`ClusterError`].
     pub(crate) fn adopt(&self, state: &ConfigState) -> Result<(), ClusterError> {
         let adopt = Command::Adopt(state.clone());
-        self.runtime.block_on(self.member.decide_soon(&adopt)).map(drop)
+        self.runtime.block_on(self.member.commit_with_retry(&adopt)).map(drop)
     }
 
     /// Commits a change. Returns the new revision, or `None` if a concurrent change came first.
@@ -317,10 +316,10 @@ impl Cluster {
             Some(first_set) => Command::Replicate(change, first_set),
             None => Command::Write(change),
         };
-        let answer = self.runtime.block_on(self.member.decide_soon(&command))?;
-        match answer {
-            Answer::Revision(revision) => Ok(Some(revision)),
-            Answer::Stale => Ok(None),
+        let response = self.runtime.block_on(self.member.commit_with_retry(&command))?;
+        match response {
+            Response::Revision(revision) => Ok(Some(revision)),
+            Response::Stale => Ok(None),
             other => Err(ClusterError::Failed(format!("unexpected answer {other:?}"))),
         }
     }
@@ -341,7 +340,8 @@ impl Cluster {
     pub(crate) fn wait_for(&self, revision: u64) {
         let mut replicated = self.member.replicated.clone();
         let known = replicated.wait_for(|state| state.configuration.revision() >= revision);
-        let _ = self.runtime.block_on(async { tokio::time::timeout(REST, known).await.is_ok() });
+        let _ =
+            self.runtime.block_on(async { tokio::time::timeout(RETRY_DELAY, known).await.is_ok() });
     }
 
     /// Creates the `TOKEN@HOST:PORT` value for `--join`.
@@ -357,7 +357,7 @@ impl Cluster {
     /// # Errors
     /// See [`ClusterError`].
     pub(crate) fn manage(&self, change: Management) -> Result<(), ClusterError> {
-        self.runtime.block_on(self.member.manage_soon(change))
+        self.runtime.block_on(self.member.manage_with_retry(change))
     }
 
     /// Signs the certificate of a workload.
@@ -366,7 +366,7 @@ impl Cluster {
     /// If the request is invalid or no node with the CA key is reachable.
     pub(crate) fn issue(&self, request: &CertificateRequest) -> Result<IssuedCertificate, String> {
         lock(&self.member.programs).note_request(Instant::now());
-        self.runtime.block_on(self.member.issue_soon(request))
+        self.runtime.block_on(self.member.issue_via_signer(request))
     }
 
     /// The trusted CA certificates in PEM, for a program that renews its certificate.
@@ -401,14 +401,14 @@ async fn listen(
         tokio::net::TcpListener::from_std(bound)
     };
     let mut opened = listener(bound).await;
-    let mut is_told = false;
+    let mut is_reported = false;
     while let Err(error) = &opened {
-        if !std::mem::replace(&mut is_told, true) {
+        if !std::mem::replace(&mut is_reported, true) {
             tracing::error!(
                 "other nodes cannot reach this one: cannot listen on {address}: {error}"
             );
         }
-        tokio::time::sleep(REST).await;
+        tokio::time::sleep(RETRY_DELAY).await;
         opened = listener(None).await;
     }
     if let Ok(listener) = opened {

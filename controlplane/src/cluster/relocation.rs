@@ -27,7 +27,7 @@ const SILENCE: Duration = Duration::from_secs(3);
 /// Interval of the search for silent members.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout of a `LOCATE` call, during which the other node probes two addresses.
-const PATIENCE: Duration = Duration::from_secs(3);
+const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The request of `LOCATE`: the caller's peer address.
 #[derive(Debug, Serialize, Deserialize)]
@@ -43,8 +43,8 @@ pub(super) struct Location {
 }
 
 /// Exchanges addresses with silent members until they respond again.
-pub(super) async fn look_for_silent(member: Arc<Member>, seed: Option<String>) {
-    let mut told = None;
+pub(super) async fn locate_silent_members(member: Arc<Member>, seed: Option<String>) {
+    let mut reported = None;
     loop {
         tokio::time::sleep(INTERVAL).await;
         let status = member.group.status();
@@ -57,12 +57,12 @@ pub(super) async fn look_for_silent(member: Arc<Member>, seed: Option<String>) {
             join_all(silent.iter().map(|(node, _)| member.locate(*node, seed.clone()))).await;
         }
         let calls = silent.iter().map(|(node, address)| member.exchange_addresses(*node, address));
-        let why = join_all(calls).await.into_iter().find_map(Result::err);
-        if let Some(why) = why.as_ref().filter(|why| told.as_ref() != Some(*why)) {
-            tracing::warn!("this node gets no changes of its cluster: {why}");
+        let reason = join_all(calls).await.into_iter().find_map(Result::err);
+        if let Some(reason) = reason.as_ref().filter(|reason| reported.as_ref() != Some(*reason)) {
+            tracing::warn!("this node gets no changes of its cluster: {reason}");
         }
-        if why.is_some() || silent.is_empty() {
-            told = why;
+        if reason.is_some() || silent.is_empty() {
+            reported = reason;
         }
     }
 }
@@ -89,15 +89,15 @@ impl Member {
         };
         let ip = Some(listen.ip()).filter(|ip| !ip.is_unspecified());
         let location = Location { ip, port: listen.port(), host, instance: Some(self.instance) };
-        let asked = self.ask::<Result<BTreeMap<NodeId, String>, String>>(
+        let requested = self.ask::<Result<BTreeMap<NodeId, String>, String>>(
             (node, address),
             LOCATE,
             &location,
-            PATIENCE,
+            TIMEOUT,
         );
-        let Ok(answer) = asked.await else { return Ok(()) };
+        let Ok(response) = requested.await else { return Ok(()) };
         let own = self.id();
-        for (node, address) in answer? {
+        for (node, address) in response? {
             if node == own {
                 self.endpoint.set_address(own, &address);
             } else {
@@ -138,10 +138,10 @@ impl Member {
         let written = status.members.get(&node).cloned();
         let known = self.endpoint.address_of(node).or(written).unwrap_or_default();
         // Only the leader knows that a node should be receiving its messages.
-        if known == address && !self.leads(&status) || self.answers_at(node, &known).await {
+        if known == address && !self.leads(&status) || self.responds_at(node, &known).await {
             return Ok(());
         }
-        if known == address || !self.answers_at(node, &address).await {
+        if known == address || !self.responds_at(node, &address).await {
             let own = self.id();
             return Err(format!("node {own} cannot connect to node {node} at {address}"));
         }
@@ -152,7 +152,7 @@ impl Member {
         Ok(())
     }
 
-    pub(super) async fn answers_at(&self, node: NodeId, address: &str) -> bool {
+    pub(super) async fn responds_at(&self, node: NodeId, address: &str) -> bool {
         let mut peer = Peer::at(self.endpoint.clone(), node, address);
         peer.call(NODES, PING, b"null", SHORT).await.is_ok()
     }
@@ -177,7 +177,7 @@ impl Member {
             // A member has got a host name since it joined.
             let name = lock(&self.reports).host_address(*node).filter(|name| name != written);
             if let Some(name) = name
-                && self.answers_at(*node, &name).await
+                && self.responds_at(*node, &name).await
             {
                 self.endpoint.set_address(*node, &name);
             }

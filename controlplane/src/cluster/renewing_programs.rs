@@ -5,17 +5,17 @@
 use std::time::{Duration, Instant};
 
 /// How often `corelane certificate issue --renew` polls for the trusted CAs.
-pub const ASK_INTERVAL: Duration = Duration::from_secs(10);
+pub const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Time that programs need for a rotation step: to poll, and to reload the changed files.
-const STEP: Duration = Duration::from_secs(2 * ASK_INTERVAL.as_secs());
+const STEP: Duration = Duration::from_secs(2 * POLL_INTERVAL.as_secs());
 /// Time without a poll after which no program is assumed to exist.
-const GONE: Duration = Duration::from_secs(6 * ASK_INTERVAL.as_secs());
+const GONE: Duration = Duration::from_secs(6 * POLL_INTERVAL.as_secs());
 
 /// Delays this node's report of CA rotation steps while programs poll it.
 #[derive(Debug, Default)]
 pub(super) struct RenewingPrograms {
     /// The time of the last request from a program.
-    asked: Option<Instant>,
+    requested: Option<Instant>,
     /// The last step that the node itself has followed, and when it was seen first.
     step: Option<(u64, Instant)>,
 }
@@ -23,7 +23,7 @@ pub(super) struct RenewingPrograms {
 impl RenewingPrograms {
     /// Records a program's request for a certificate or the CAs.
     pub(super) fn note_request(&mut self, now: Instant) {
-        self.asked = Some(now);
+        self.requested = Some(now);
     }
 
     /// The last rotation step that both the node and its programs have applied. `own` is the node's
@@ -34,7 +34,7 @@ impl RenewingPrograms {
             _ => now,
         };
         self.step = Some((own, since));
-        let are_there = self.asked.is_some_and(|asked| now - asked < GONE);
+        let are_there = self.requested.is_some_and(|requested| now - requested < GONE);
         if are_there && now - since < STEP { own.saturating_sub(1) } else { own }
     }
 }

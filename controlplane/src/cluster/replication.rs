@@ -115,7 +115,7 @@ impl Member {
     }
 
     /// The response of each member to `call`, or `None` if it fails. `own` is this node's.
-    pub(super) async fn ask_all<A: DeserializeOwned>(
+    pub(super) async fn query_all<A: DeserializeOwned>(
         &self,
         call: u8,
         own: Option<A>,
@@ -142,7 +142,7 @@ impl Cluster {
         if own.is_none() && member.replica_map().is_none() && !is_catching_up {
             return;
         }
-        for (node, cache) in self.runtime.block_on(member.ask_all(CACHE_STATUS, own)) {
+        for (node, cache) in self.runtime.block_on(member.query_all(CACHE_STATUS, own)) {
             if let Some(status) = nodes.iter_mut().find(|status| status.name == node.to_string()) {
                 (status.cache_pending, status.cache) = (cache.is_none(), cache);
             }
@@ -173,7 +173,7 @@ impl Cluster {
         }
         let reports = self
             .runtime
-            .block_on(async { member.ask_all(CACHE_REPORT, member.cache_report().await).await });
+            .block_on(async { member.query_all(CACHE_REPORT, member.cache_report().await).await });
         let (mut map, first_set) = match before {
             Some(map) => (map, None),
             None => {
@@ -181,7 +181,7 @@ impl Cluster {
                 (ReplicaMap::new(0, ClusterSpec { primaries: 1, ..spec }, set.clone()), Some(set))
             }
         };
-        let statuses = self.runtime.block_on(member.ask_all(CACHE_STATUS, member.cache_status()));
+        let statuses = self.runtime.block_on(member.query_all(CACHE_STATUS, member.cache_status()));
         // Without a primary's answers, its databases and its memory would go unchecked.
         let is_silent = |node: &NodeId| {
             reports.get(node).is_none_or(Option::is_none)
@@ -233,7 +233,11 @@ impl Cluster {
             })
         };
         let wait = async {
-            while !member.ask_all(CACHE_STATUS, member.cache_status()).await.values().all(is_ready)
+            while !member
+                .query_all(CACHE_STATUS, member.cache_status())
+                .await
+                .values()
+                .all(is_ready)
             {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }

@@ -13,7 +13,7 @@ use raft::peer::{Authority, NodeKey, VALID};
 use raft::{GroupStatus, NodeId, now_ms};
 
 use super::files::Saved;
-use super::machine::{Answer, Command, Trust};
+use super::machine::{Command, Response, Trust};
 use super::member::{HOLD, Member, RENEW, SHORT, lock};
 use super::member_reports::named;
 
@@ -57,8 +57,8 @@ impl Member {
         for node in status.voters.iter().filter(|node| **node != self.id()) {
             let address = status.members.get(node).ok_or("a voter has no address")?;
             let held = self.ask::<()>((*node, address), HOLD, &keys, SHORT).await;
-            held.map_err(|why| {
-                format!("{} does not take the new key: {why}", named(&status.members, *node))
+            held.map_err(|reason| {
+                format!("{} does not take the new key: {reason}", named(&status.members, *node))
             })?;
         }
         self.hold(keys)?;
@@ -91,7 +91,7 @@ impl Member {
 
     async fn agree(&self, trust: Trust) -> Result<(), String> {
         match self.decide(&Command::Trust(trust)).await {
-            Ok(Answer::Stale) => Err("another rotation has already begun".into()),
+            Ok(Response::Stale) => Err("another rotation has already begun".into()),
             decided => decided.map(drop).map_err(|error| error.to_string()),
         }
     }
@@ -104,7 +104,7 @@ impl Member {
     }
 
     /// Takes the next step, if this node leads and all have followed the last one.
-    pub(super) async fn go_on_with_rotation(&self, status: &GroupStatus) {
+    pub(super) async fn advance_rotation(&self, status: &GroupStatus) {
         let trust = self.replicated.borrow().trust.clone();
         let Some(next) = trust.next().filter(|_| self.behind(&trust, status).is_empty()) else {
             return;
@@ -113,7 +113,7 @@ impl Member {
         match self.agree(next).await {
             Ok(()) if is_last => tracing::info!("the cluster's old authority is no longer trusted"),
             Ok(()) => tracing::info!("the cluster's new authority signs from now on"),
-            Err(why) => tracing::warn!("the authority's rotation does not go on yet: {why}"),
+            Err(reason) => tracing::warn!("the authority's rotation does not go on yet: {reason}"),
         }
     }
 

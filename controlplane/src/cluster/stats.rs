@@ -184,7 +184,7 @@ impl Cluster {
         call: u8,
         own: impl Future<Output = Option<T>>,
     ) -> ByNode<T> {
-        let all = self.runtime.block_on(async { self.member.ask_all(call, own.await).await });
+        let all = self.runtime.block_on(async { self.member.query_all(call, own.await).await });
         all.into_iter().map(|(node, value)| (node.to_string(), value)).collect()
     }
 

@@ -12,14 +12,14 @@ use tokio::runtime::Handle;
 use super::NODES;
 use super::member::{AUTHORITIES, Member, REPORT, SHORT, lock};
 use super::member_reports::{INTERVAL, voters_wanted};
-use super::relocation::look_for_silent;
+use super::relocation::locate_silent_members;
 
 /// Spawns the background tasks.
 pub(super) fn start(runtime: &Handle, member: &Arc<Member>, seed: Option<String>) {
     let endpoint = &member.endpoint;
     runtime.spawn(endpoint.until_closed(report(member.clone())));
-    runtime.spawn(endpoint.until_closed(look_after(member.clone())));
-    runtime.spawn(endpoint.until_closed(look_for_silent(member.clone(), seed)));
+    runtime.spawn(endpoint.until_closed(maintain_membership(member.clone())));
+    runtime.spawn(endpoint.until_closed(locate_silent_members(member.clone(), seed)));
     let poller = member.clone();
     runtime.spawn(async move { poller.poll_levels().await });
     if let Some(data_plane) = member.own.data_plane.clone() {
@@ -50,9 +50,9 @@ async fn report(member: Arc<Member>) {
                     leader = Some((node, address.clone(), peer));
                 }
                 if let Some((_, _, peer)) = leader.as_mut().filter(|(known, ..)| *known == node) {
-                    let told = peer.call(NODES, REPORT, &body, SHORT).await;
-                    member.hear(&told);
-                    let error = told
+                    let reported = peer.call(NODES, REPORT, &body, SHORT).await;
+                    member.record_contact(&reported);
+                    let error = reported
                         .err()
                         .filter(|error| error.kind() == ErrorKind::Other && !is_removed(error));
                     if let Some(error) = &error
@@ -72,7 +72,7 @@ async fn report(member: Arc<Member>) {
     }
 }
 
-async fn look_after(member: Arc<Member>) {
+async fn maintain_membership(member: Arc<Member>) {
     let mut addresses = BTreeMap::new();
     loop {
         tokio::time::sleep(INTERVAL).await;
@@ -80,25 +80,25 @@ async fn look_after(member: Arc<Member>) {
         if status.leader.is_none() {
             member.check_removal(&status).await;
         }
-        if let Some(why) = &status.failed {
-            tracing::error!("this node has left the cluster: {why}");
+        if let Some(reason) = &status.failed {
+            tracing::error!("this node has left the cluster: {reason}");
             return;
         }
         member.follow_addresses(&status, &mut addresses).await;
         if member.leads(&status) {
-            give_votes(&member, &status).await;
-            member.go_on_with_rotation(&status).await;
+            promote_voters(&member, &status).await;
+            member.advance_rotation(&status).await;
         }
-        if let Err(why) = fetch_authorities(&member, &status).await {
-            tracing::debug!("the authority's key is still missing: {why}");
+        if let Err(reason) = fetch_authorities(&member, &status).await {
+            tracing::debug!("the authority's key is still missing: {reason}");
         }
-        if let Err(why) = member.renew(&status).await {
-            tracing::warn!("the certificate for other nodes could not be renewed yet: {why}");
+        if let Err(reason) = member.renew(&status).await {
+            tracing::warn!("the certificate for other nodes could not be renewed yet: {reason}");
         }
     }
 }
 
-async fn give_votes(member: &Member, status: &GroupStatus) {
+async fn promote_voters(member: &Member, status: &GroupStatus) {
     let removed = member.replicated.borrow().removed.clone();
     let wanted = {
         let reports = lock(&member.reports);

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::resources::is_server_name;
 
 /// Maximum length of a SPIFFE ID, in bytes.
-const LONGEST: usize = 2_048;
+const MAX_LEN: usize = 2_048;
 /// The DER prefix of a P-256 public key (RFC 5480 section 2).
 const P256: [u8; 26] = [
     0x30, 0x59, 0x30, 0x13, 0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01, 0x06, 0x08, 0x2a,
@@ -86,7 +86,8 @@ impl CertificateRequest {
         trusted: &[Vec<u8>],
     ) -> Result<IssuedCertificate, String> {
         let Self { name, dns_names, public_key } = self;
-        check_name(name).map_err(|why| format!("name: {why}, not '{}'", name.escape_debug()))?;
+        check_name(name)
+            .map_err(|reason| format!("name: {reason}, not '{}'", name.escape_debug()))?;
         for dns in dns_names {
             let is_nodes = dns.ends_with(ANY_NODE);
             if !is_server_name(dns) || dns.ends_with('.') || is_nodes {
@@ -111,7 +112,7 @@ pub(crate) fn authorities(trusted: &[Vec<u8>]) -> String {
 /// Checks that `name` is a SPIFFE ID that is not reserved for nodes.
 fn check_name(name: &str) -> Result<(), String> {
     let expected = "expected a SPIFFE ID, as in spiffe://example.org/shop";
-    let rest = name.strip_prefix("spiffe://").filter(|_| name.len() <= LONGEST).ok_or(expected)?;
+    let rest = name.strip_prefix("spiffe://").filter(|_| name.len() <= MAX_LEN).ok_or(expected)?;
     let (domain, path) = rest.split_once('/').ok_or(expected)?;
     let in_domain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "-._".contains(c);
     let in_path = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);

@@ -51,7 +51,7 @@ impl<'m> AccessRules<'m> {
     }
 
     /// The policies that apply to a rule.
-    pub(super) fn of_rule(&self, route: &HttpRoute, rule: &RouteRule) -> Vec<Access> {
+    pub(super) fn for_rule(&self, route: &HttpRoute, rule: &RouteRule) -> Vec<Access> {
         let own = self.targets.get(&route.id).into_iter().flatten();
         let own = own.filter(|(kind, section, _)| {
             *kind == route.kind && (section.is_none() || *section == rule.name)

@@ -41,8 +41,8 @@ pub(crate) fn backend_tls(
                 }
                 continue;
             };
-            let is_meant = |port: &str| section.as_ref().is_none_or(|name| name.value == port);
-            let ports = service.ports.iter().filter(|port| is_meant(&port.name));
+            let is_target = |port: &str| section.as_ref().is_none_or(|name| name.value == port);
+            let ports = service.ports.iter().filter(|port| is_target(&port.name));
             let ports: Vec<u16> = ports.map(|port| port.port).collect();
             if let (true, Some(section)) = (ports.is_empty(), section) {
                 let text =

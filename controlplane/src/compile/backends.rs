@@ -26,12 +26,12 @@ fn check_selectors(model: &Model, partial: &Model, known: &Known, faults: &mut V
         slices.iter().map(|slice| (&slice.id.namespace, &slice.service.value)).collect();
     for service in &model.services {
         let Id { namespace, name } = &service.id;
-        if let (Some(spot), false) = (&service.selector, served.contains(&(namespace, name))) {
+        if let (Some(location), false) = (&service.selector, served.contains(&(namespace, name))) {
             let text = format!(
                 "spec.selector: Corelane does not look for pods; add an EndpointSlice with the \
                  label kubernetes.io/service-name: {name}"
             );
-            faults.push(Diagnostic::new(spot, text));
+            faults.push(Diagnostic::new(location, text));
         }
     }
 }
@@ -41,7 +41,7 @@ pub(crate) fn backend(name: String, policy: Option<&TrafficPolicy>) -> Backend {
     Backend {
         name,
         health_check: policy.and_then(|policy| policy.health_check.clone()),
-        most_requests: policy.and_then(|policy| policy.most_requests),
+        max_requests: policy.and_then(|policy| policy.max_requests),
         queue: policy.and_then(|policy| policy.queue),
         retry: policy.and_then(|policy| policy.retry.clone()),
         announces: policy.and_then(|policy| policy.announces),

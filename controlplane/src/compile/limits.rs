@@ -56,7 +56,7 @@ impl Limits {
     }
 
     /// The limits of a route, each with its rule name or `None` for all rules.
-    pub(super) fn of_route(&self, route: &HttpRoute) -> &[(Option<String>, usize)] {
+    pub(super) fn for_route(&self, route: &HttpRoute) -> &[(Option<String>, usize)] {
         self.targets
             .get(&route.kind)
             .and_then(|routes| routes.get(&route.id))

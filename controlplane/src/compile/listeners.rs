@@ -16,7 +16,7 @@ const DEFAULT: &str = "default";
 #[derive(Clone, Copy)]
 pub(super) struct Attaching<'a> {
     id: &'a Id,
-    spot: &'a SourceLocation,
+    location: &'a SourceLocation,
     parents: &'a [ParentRef],
     is_default: bool,
     hostnames: &'a [Spanned<String>],
@@ -29,7 +29,7 @@ impl<'a> From<&'a HttpRoute> for Attaching<'a> {
         let HttpRoute { id, location, parents, is_default, hostnames, .. } = route;
         Self {
             id,
-            spot: location,
+            location,
             parents,
             is_default: *is_default,
             hostnames,
@@ -41,11 +41,11 @@ impl<'a> From<&'a HttpRoute> for Attaching<'a> {
 
 impl<'a> From<&'a TcpRoute> for Attaching<'a> {
     fn from(route: &'a TcpRoute) -> Self {
-        let TcpRoute { id, spot, parents, .. } = route;
+        let TcpRoute { id, location, parents, .. } = route;
         let protocol = Protocol::Tcp;
         Self {
             id,
-            spot,
+            location,
             parents,
             is_default: false,
             hostnames: &route.hostnames,
@@ -106,16 +106,16 @@ impl Listeners {
         let mut spoken: HashMap<u16, ((Protocol, bool, bool), &SourceLocation)> = HashMap::new();
         for gateway in targets {
             for (n, listener) in gateway.listeners.iter().enumerate() {
-                let (port, spot) = (listener.port.value, &listener.port.location);
+                let (port, location) = (listener.port.value, &listener.port.location);
                 let speaks =
                     (listener.protocol, listener.certificate.is_some(), listener.is_passthrough);
-                let (spoken, first) = spoken.entry(port).or_insert((speaks, spot));
+                let (spoken, first) = spoken.entry(port).or_insert((speaks, location));
                 if *spoken != speaks {
                     let text = format!(
                         "spec.listeners[{n}].port: the listener at {first} speaks another protocol \
                          on {port}"
                     );
-                    faults.push(Diagnostic::new(spot, text));
+                    faults.push(Diagnostic::new(location, text));
                     continue;
                 }
                 let place = (port, listener.hostname.as_deref());
@@ -141,16 +141,16 @@ impl Listeners {
         all
     }
 
-    fn add(&mut self, facts: ListenerInfo) {
-        let name = format!("{}/{}", facts.gateway, facts.name);
-        let (port, hostname) = (facts.port, facts.hostname.clone());
+    fn add(&mut self, listener_info: ListenerInfo) {
+        let name = format!("{}/{}", listener_info.gateway, listener_info.name);
+        let (port, hostname) = (listener_info.port, listener_info.hostname.clone());
         self.places.entry((port, hostname.clone())).or_insert(self.infos.len());
-        self.inputs.push(Listener { name, port, hostname, protocol: facts.protocol });
-        self.infos.push(facts);
+        self.inputs.push(Listener { name, port, hostname, protocol: listener_info.protocol });
+        self.infos.push(listener_info);
     }
 
     /// Positions of the listeners that a route attaches to.
-    pub(super) fn of_route<'r>(
+    pub(super) fn for_route<'r>(
         &self,
         route: impl Into<Attaching<'r>>,
         known: &Known,
@@ -159,7 +159,7 @@ impl Listeners {
         let route = &route.into();
         let mut attached = Vec::new();
         if route.is_default {
-            let name = Spanned { value: DEFAULT.into(), location: route.spot.clone() };
+            let name = Spanned { value: DEFAULT.into(), location: route.location.clone() };
             let parent = ParentRef {
                 path: "spec.parentRefs".into(),
                 namespace: None,
@@ -192,11 +192,11 @@ impl Listeners {
         for (n, name) in route.hostnames.iter().enumerate() {
             let mut missed = None;
             let reached = attached.iter().any(|&at| {
-                let facts = &self.infos[at];
-                let Some(common) = common(&name.value, facts.hostname.as_deref()) else {
+                let listener_info = &self.infos[at];
+                let Some(common) = common(&name.value, listener_info.hostname.as_deref()) else {
                     return false;
                 };
-                let decides = self.deciding(facts.port, common);
+                let decides = self.deciding(listener_info.port, common);
                 if decides != Some(at) {
                     missed = missed.or(decides);
                 }
@@ -247,11 +247,17 @@ impl Listeners {
             }
             return;
         };
-        let of_it = || self.infos.iter().enumerate().filter(|(_, facts)| facts.gateway == *gateway);
+        let of_it = || {
+            self.infos
+                .iter()
+                .enumerate()
+                .filter(|(_, listener_info)| listener_info.gateway == *gateway)
+        };
         if let Some(section) = &parent.section
-            && !of_it().any(|(_, facts)| facts.name == section.value)
+            && !of_it().any(|(_, listener_info)| listener_info.name == section.value)
         {
-            let hint = hint(&section.value, of_it().map(|(_, facts)| facts.name.as_str()));
+            let hint =
+                hint(&section.value, of_it().map(|(_, listener_info)| listener_info.name.as_str()));
             let text = format!(
                 "{path}.sectionName: Gateway {gateway} has no listener {}{hint}",
                 section.value
@@ -259,8 +265,8 @@ impl Listeners {
             faults.push(Diagnostic::new(&section.location, text));
             return;
         }
-        let named = of_it().filter(|(_, facts)| {
-            parent.section.as_ref().is_none_or(|section| section.value == facts.name)
+        let named = of_it().filter(|(_, listener_info)| {
+            parent.section.as_ref().is_none_or(|section| section.value == listener_info.name)
         });
         let speaking: Vec<_> = named
             .filter(|(_, it)| it.protocol == route.protocol && (it.has_tls || !route.needs_tls))
@@ -279,7 +285,9 @@ impl Listeners {
         }
         let on_port: Vec<_> = speaking
             .into_iter()
-            .filter(|(_, facts)| parent.port.as_ref().is_none_or(|port| port.value == facts.port))
+            .filter(|(_, listener_info)| {
+                parent.port.as_ref().is_none_or(|port| port.value == listener_info.port)
+            })
             .collect();
         if let (true, Some(port)) = (on_port.is_empty(), &parent.port) {
             let text =
@@ -288,7 +296,8 @@ impl Listeners {
             return;
         }
         let is_own = gateway.namespace == route.id.namespace;
-        let allowed = on_port.into_iter().filter(|(_, facts)| facts.all_namespaces || is_own);
+        let allowed =
+            on_port.into_iter().filter(|(_, listener_info)| listener_info.all_namespaces || is_own);
         let allowed: Vec<_> = allowed.collect();
         if allowed.is_empty() {
             let text = format!(
@@ -300,7 +309,9 @@ impl Listeners {
             return;
         }
         let before = attached.len();
-        attached.extend(allowed.iter().filter(|(_, facts)| fits(route, facts)).map(|(n, _)| *n));
+        attached.extend(
+            allowed.iter().filter(|(_, listener_info)| fits(route, listener_info)).map(|(n, _)| *n),
+        );
         if let (true, Some(first)) = (attached.len() == before, route.hostnames.first()) {
             let text = format!("spec.hostnames: no listener of Gateway {gateway} has any of them");
             faults.push(Diagnostic::new(&first.location, text));

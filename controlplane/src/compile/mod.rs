@@ -64,7 +64,7 @@ pub(crate) fn compile(
     let mut own = ResolvedRoutes::default();
     let resolved = resolved.unwrap_or(&mut own);
     let all = resolved.follow(model, listeners.implicit, |route| {
-        routes::resolve(route, &context, limits.of_route(route), &mut faults)
+        routes::resolve(route, &context, limits.for_route(route), &mut faults)
     });
     let mut routes: Vec<&Route> = all.iter().map(|it| &*it.route).collect();
     for route in &partial.routes {
@@ -98,8 +98,8 @@ pub(crate) fn compile(
         backends,
         limits: limits.inputs,
     };
-    let config = input.compile_with(&routes).map_err(|why| {
-        let text = format!("cannot be compiled: {why}");
+    let config = input.compile_with(&routes).map_err(|reason| {
+        let text = format!("cannot be compiled: {reason}");
         vec![Diagnostic::new(&SourceLocation::file("configuration"), text)]
     })?;
     let example = Example::of(&input, &routes, &config);

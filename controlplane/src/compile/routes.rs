@@ -25,7 +25,7 @@ pub(super) fn resolve(
     limits: &[(Option<String>, usize)],
     faults: &mut Vec<Diagnostic>,
 ) -> Route {
-    let listeners = context.listeners.of_route(route, context.known, faults);
+    let listeners = context.listeners.for_route(route, context.known, faults);
     let mut rules = Vec::new();
     for rule in &route.rules {
         rules.push(resolve_rule(route, rule, context, limits, faults));
@@ -61,7 +61,7 @@ fn resolve_rule(
     taken.sort_unstable();
     taken.dedup();
     let mut filters = laid_out.filters;
-    let access = context.access.of_rule(route, rule);
+    let access = context.access.for_rule(route, rule);
     if !access.is_empty() {
         filters.get_or_insert_default().access = access;
     }
@@ -121,7 +121,7 @@ pub(super) fn resolve_tcp<'r>(
     taken: &mut HashMap<usize, &'r TcpRoute>,
     faults: &mut Vec<Diagnostic>,
 ) -> Route {
-    let listeners = context.listeners.of_route(route, context.known, faults);
+    let listeners = context.listeners.for_route(route, context.known, faults);
     for listener in &listeners {
         if let Some(first) = taken.insert(*listener, route)
             && !(first.is_tls && route.is_tls)
@@ -132,9 +132,9 @@ pub(super) fn resolve_tcp<'r>(
                  nothing tells them apart",
                 first.kind(),
                 first.id,
-                first.spot
+                first.location
             );
-            faults.push(Diagnostic::new(&route.spot, text));
+            faults.push(Diagnostic::new(&route.location, text));
         }
     }
     let backends =

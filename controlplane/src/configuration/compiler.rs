@@ -128,7 +128,7 @@ fn compile(
     });
     let mut loaded = match compiled {
         Some(loaded) => loaded,
-        None => compile_anew(documents, generation, jobs)?,
+        None => compile_fully(documents, generation, jobs)?,
     };
     *jobs = documents.jobs().clone();
     loaded.warnings.clear();
@@ -138,7 +138,7 @@ fn compile(
 }
 
 /// Compiles without the cache, so that errors are complete and in document order.
-fn compile_anew(
+fn compile_fully(
     documents: &DocumentSet,
     generation: u64,
     right: &JobDocuments,

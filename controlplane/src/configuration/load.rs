@@ -181,7 +181,7 @@ pub(crate) fn read_sources(
         let name = file.display().to_string();
         match read_text(file) {
             Ok(text) => read(&name, &text, documents),
-            Err(why) => documents.errors.push(without_location(file, why)),
+            Err(reason) => documents.errors.push(without_location(file, reason)),
         }
     }
     let proxy = manifests(&sources.proxy, |kind, name| {
@@ -215,7 +215,7 @@ pub fn read_texts(
     for file in &files {
         match read_text(file) {
             Ok(text) => texts.push(SourceText { name: file.display().to_string(), text }),
-            Err(why) => documents.errors.push(without_location(file, why)),
+            Err(reason) => documents.errors.push(without_location(file, reason)),
         }
     }
     if documents.errors.is_empty() {
@@ -230,7 +230,7 @@ pub fn read_texts(
 /// # Errors
 /// The file is malformed or has an invalid Secret.
 pub fn read_secrets(path: &Path) -> Result<Vec<Arc<Secret>>, Vec<Diagnostic>> {
-    let text = read_text(path).map_err(|why| vec![without_location(path, why)])?;
+    let text = read_text(path).map_err(|reason| vec![without_location(path, reason)])?;
     let mut documents = Documents::default();
     documents.read_secrets(&path.display().to_string(), &text);
     if documents.errors.is_empty() { Ok(documents.model.secrets) } else { Err(documents.errors) }
@@ -342,8 +342,8 @@ fn files_of(path: &Path, documents: &mut Documents) -> Vec<PathBuf> {
     entries.sort();
     // A file with such a name is meant to be read, so report it instead of skipping it.
     entries.retain(|entry| match unreadable(entry) {
-        Some(why) => {
-            errors.push(without_location(entry, why));
+        Some(reason) => {
+            errors.push(without_location(entry, reason));
             false
         }
         None => true,
@@ -363,8 +363,8 @@ fn unreadable(entry: &Path) -> Option<String> {
     }
 }
 
-fn without_location(path: &Path, why: String) -> Diagnostic {
-    Diagnostic::new(&SourceLocation::file(&path.display().to_string()), why)
+fn without_location(path: &Path, reason: String) -> Diagnostic {
+    Diagnostic::new(&SourceLocation::file(&path.display().to_string()), reason)
 }
 
 fn is_manifest(path: &Path) -> bool {
@@ -442,17 +442,17 @@ mod tests {
     /// Flags are read after files, so the flag's route is the shadowed one.
     #[test]
     fn a_proxy_flag_is_shadowed_by_a_route_in_a_file() {
-        let folder = std::env::temp_dir();
-        let path = folder.join(format!("corelane-load-{}.yaml", crate::runtime::random()));
+        let dir = std::env::temp_dir();
+        let path = dir.join(format!("corelane-load-{}.yaml", crate::runtime::random()));
         let flag = |text: &str| text.parse::<ProxyFlag>().expect("a flag");
         let route = manifests(&[flag("a.test/x=http://10.0.0.1:80")], |_, _| false);
         fs::write(&path, route.replace("proxy-1", "shop")).expect("written");
         let proxy = vec![flag("a.test/x/=http://10.0.0.2:80"), flag("a.test=http://10.0.0.2:80")];
         let loaded = load(&Sources { paths: vec![path.clone()], proxy }, 1).expect("it is right");
         fs::remove_file(path).expect("removed");
-        let said: Vec<_> = loaded.warnings.iter().map(ToString::to_string).collect();
+        let message: Vec<_> = loaded.warnings.iter().map(ToString::to_string).collect();
         let expected = "--proxy: HTTPRoute default/proxy-1 gets no requests for a.test/x, since HTTPRoute \
                         default/shop has the same match and comes first";
-        assert_eq!(said, [expected]);
+        assert_eq!(message, [expected]);
     }
 }

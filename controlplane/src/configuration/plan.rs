@@ -169,9 +169,9 @@ fn check_secrets(key: &Key, text: &str) -> Result<(), PlanError> {
 }
 
 /// Size limit of all documents except jobs. Each node holds them in memory and in Raft snapshots.
-const MOST_BYTES: usize = 64 << 20;
+const MAX_BYTES: usize = 64 << 20;
 /// Size limit of all jobs, which are stored more compactly.
-const MOST_JOB_BYTES: usize = 512 << 20;
+const MAX_JOB_BYTES: usize = 512 << 20;
 
 /// Compiles the resulting configuration as each node will, and returns its conflicts.
 fn check_result(
@@ -181,13 +181,13 @@ fn check_result(
 ) -> Result<Vec<Conflict>, PlanError> {
     let documents = documents_after(state, changes);
     let bytes = documents.others().map(|(_, document)| document.text.len()).sum();
-    for (what, bytes, most) in [
-        ("configuration", bytes, MOST_BYTES),
-        ("ScheduledJobs", documents.jobs().bytes(), MOST_JOB_BYTES),
+    for (what, bytes, max) in [
+        ("configuration", bytes, MAX_BYTES),
+        ("ScheduledJobs", documents.jobs().bytes(), MAX_JOB_BYTES),
     ] {
-        if bytes > most {
-            let (bytes, most) = (bytes >> 20, most >> 20);
-            let text = format!("the {what} would have {bytes} MiB; expected at most {most}");
+        if bytes > max {
+            let (bytes, max) = (bytes >> 20, max >> 20);
+            let text = format!("the {what} would have {bytes} MiB; expected at most {max}");
             return Err(PlanError::Conflict(text));
         }
     }

@@ -135,11 +135,11 @@ fn upstream(url: &str) -> Result<(Upstream, Security), String> {
         Some(v6) => v6.parse().map(IpAddr::V6).ok(),
         None => host.parse().map(IpAddr::V4).ok(),
     };
-    let is_secured = url.starts_with("https://");
+    let is_tls = url.starts_with("https://");
     let plain = if url.starts_with("h2c://") { Security::H2c } else { Security::Plain };
     if let Some(ip) = ip {
         let port = port.or(default).ok_or_else(wrong)?;
-        let security = if is_secured { Security::Address } else { plain };
+        let security = if is_tls { Security::Address } else { plain };
         return Ok((Upstream::Address(SocketAddr::new(ip, port)), security));
     }
     let name = host.to_ascii_lowercase();
@@ -153,7 +153,7 @@ fn upstream(url: &str) -> Result<(Upstream, Security), String> {
         true => None,
         false => Some(port.or(default).ok_or_else(wrong)?),
     };
-    let security = if is_secured { Security::Name(certified(&name)) } else { plain };
+    let security = if is_tls { Security::Name(certified(&name)) } else { plain };
     Ok((Upstream::Name(name, port), security))
 }
 
@@ -348,22 +348,22 @@ mod tests {
 
     #[track_caller]
     fn check(flag: &str, expect: Result<(&str, &str, &str), &str>) {
-        let shown = flag.parse::<ProxyFlag>();
-        match (&shown, expect) {
+        let displayed = flag.parse::<ProxyFlag>();
+        match (&displayed, expect) {
             (Ok(got), Ok((host, path, upstream))) => {
                 let place = match host.strip_prefix(':') {
                     Some(port) => Place::Tcp(port.parse().unwrap()),
                     None => Place::Http { host: host.into(), path: path.into() },
                 };
-                let shown = match &got.upstream {
+                let displayed = match &got.upstream {
                     Upstream::Address(at) => at.to_string(),
                     Upstream::Name(name, Some(port)) => format!("{name}:{port}"),
                     Upstream::Name(name, None) => name.clone(),
                 };
-                assert_eq!((&got.place, shown.as_str()), (&place, upstream));
+                assert_eq!((&got.place, displayed.as_str()), (&place, upstream));
             }
-            (Err(why), Err(part)) => assert!(why.contains(part), "{flag}: {why}"),
-            _ => panic!("{flag}: {shown:?}, not {expect:?}"),
+            (Err(reason), Err(part)) => assert!(reason.contains(part), "{flag}: {reason}"),
+            _ => panic!("{flag}: {displayed:?}, not {expect:?}"),
         }
     }
 

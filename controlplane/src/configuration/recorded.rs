@@ -5,7 +5,7 @@ use std::fmt;
 use serde::de::{SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::job_compression::{lengthen, shorten};
+use crate::job_compression::{decompress, shorten};
 use crate::packed_map::{put_bytes, put_number, take_bytes, take_number};
 use crate::resources::set::serialized::{SerializedDocument, SerializedKey};
 use crate::resources::{JOB, Key, ReadOnce, Stored};
@@ -126,7 +126,7 @@ fn take(rest: &mut &[u8]) -> Option<Recorded> {
     let key = Key { kind, namespace, name: word(None) };
     let before = has(HAS_BEFORE).then(|| {
         let (created, changed) = (take_number(rest), take_number(rest));
-        let text = lengthen(take_bytes(rest)).into();
+        let text = decompress(take_bytes(rest)).into();
         Stored { text, created, changed, read: ReadOnce::default() }
     });
     Some(Recorded { key, before, present: has(PRESENT) })

@@ -108,7 +108,7 @@ impl ConfigState {
 
     /// The retained revisions, oldest first.
     pub fn history(&self) -> impl DoubleEndedIterator<Item = &Revision> {
-        self.history.iter().map(|made| &**made)
+        self.history.iter().map(|created| &**created)
     }
 
     /// Commits a change and returns its revision.
@@ -153,7 +153,7 @@ impl ConfigState {
 
     /// The revision of the change with this ID, if it was committed.
     pub fn revision_of(&self, id: u64) -> Option<u64> {
-        self.history.iter().rev().find(|made| made.id == id).map(|made| made.number)
+        self.history.iter().rev().find(|created| created.id == id).map(|created| created.number)
     }
 
     /// Adds an audit entry for an operation that creates no revision.
@@ -173,9 +173,9 @@ impl ConfigState {
             return None;
         }
         let mut documents = self.documents.clone();
-        let later = self.history.iter().rev().take_while(|made| made.number > revision);
+        let later = self.history.iter().rev().take_while(|created| created.number > revision);
         // A revision records each document at most once, so the order within it is irrelevant.
-        for Recorded { key, before, .. } in later.flat_map(|made| made.changes.iter()) {
+        for Recorded { key, before, .. } in later.flat_map(|created| created.changes.iter()) {
             match before {
                 Some(before) => documents.insert(&key, before),
                 None => documents.remove(&key),
@@ -193,12 +193,16 @@ impl ConfigState {
         let mut changes = Vec::new();
         // Each document's version before the revisions visited so far (newest first).
         let mut before: HashMap<Key, Option<Stored>> = HashMap::new();
-        for made in self.history.iter().rev().take_while(|made| made.number > revision) {
-            let recorded: Vec<_> = made.changes.iter().collect();
+        for created in self.history.iter().rev().take_while(|created| created.number > revision) {
+            let recorded: Vec<_> = created.changes.iter().collect();
             for recorded in recorded.into_iter().rev() {
                 let after = before.insert(recorded.key.clone(), recorded.before);
                 let document = after.unwrap_or_else(|| self.documents.get(&recorded.key));
-                changes.push(DocumentAfter { revision: made.number, key: recorded.key, document });
+                changes.push(DocumentAfter {
+                    revision: created.number,
+                    key: recorded.key,
+                    document,
+                });
             }
         }
         changes.reverse();

@@ -58,7 +58,7 @@ fn apply_merges_documents_and_rollback_undoes_it() {
     assert_eq!(names(&state), ["Service web"]);
     assert_eq!(plan_rollback(&Compiler::default(), &state, 3).unwrap().changes.len(), 2);
     let missing = plan_rollback(&Compiler::default(), &state, 9).unwrap_err();
-    assert!(matches!(missing, PlanError::Missing(why) if why.contains("there are 0 to 4")));
+    assert!(matches!(missing, PlanError::Missing(reason) if reason.contains("there are 0 to 4")));
 }
 
 #[test]
@@ -101,7 +101,7 @@ fn lost_updates_are_refused() {
     };
     apply(&mut state, &seen("1", "81"));
     let late = plan_apply(&Compiler::default(), &state, &source(&seen("1", "82"))).unwrap_err();
-    assert!(matches!(late, PlanError::Conflict(why) if why.contains("in revision 2")));
+    assert!(matches!(late, PlanError::Conflict(reason) if reason.contains("in revision 2")));
     let stale = Change {
         base: 1,
         id: 0,
@@ -120,7 +120,7 @@ fn a_masked_secret_is_rejected() {
     let refused =
         plan_apply(&Compiler::default(), &ConfigState::default(), &source(text)).unwrap_err();
     assert!(
-        matches!(&refused, PlanError::Conflict(why) if why.contains("replace it with the secret"))
+        matches!(&refused, PlanError::Conflict(reason) if reason.contains("replace it with the secret"))
     );
 }
 
@@ -150,9 +150,9 @@ fn history_is_bounded_and_the_last_one_stays() {
 
 #[test]
 fn the_file_round_trips_and_damage_is_detected() {
-    let folder = std::env::temp_dir().join(format!("corelane-file-{}", std::process::id()));
-    std::fs::create_dir_all(&folder).unwrap();
-    let path = folder.join("configuration");
+    let dir = std::env::temp_dir().join(format!("corelane-file-{}", std::process::id()));
+    std::fs::create_dir_all(&dir).unwrap();
+    let path = dir.join("configuration");
     assert!(read::<ConfigState>(&path, "configuration").unwrap().is_none());
     let mut state = ConfigState::default();
     apply(&mut state, SERVICE);
@@ -165,7 +165,7 @@ fn the_file_round_trips_and_damage_is_detected() {
         std::fs::write(&path, bytes).unwrap();
         read::<ConfigState>(&path, "configuration").unwrap_err().to_string()
     };
-    for (harm, why) in [
+    for (harm, reason) in [
         (&(|bytes: &mut Vec<u8>| bytes.truncate(60)) as &dyn Fn(&mut Vec<u8>), "length"),
         (&|bytes| *bytes.last_mut().unwrap() ^= 1, "checksum"),
         (&|bytes| bytes[23] = b'2', "newer version"),
@@ -173,9 +173,9 @@ fn the_file_round_trips_and_damage_is_detected() {
         (&|bytes| bytes[0] = b'x', "not ours"),
     ] {
         let text = damage(harm);
-        assert!(text.contains(why), "{why}: {text}");
+        assert!(text.contains(reason), "{reason}: {text}");
     }
-    std::fs::remove_dir_all(folder).unwrap();
+    std::fs::remove_dir_all(dir).unwrap();
 }
 
 /// The warning appears only when one of the two routes is applied.
@@ -186,13 +186,13 @@ fn routes_with_the_same_match_are_warned_of() {
         let plan = plan_apply(&Compiler::default(), state, &source(text)).expect("it is right");
         (plan.warnings.iter().map(ToString::to_string).collect::<Vec<_>>(), plan)
     };
-    let (said, plan) = warnings(&state, &format!("{SERVICE}---\n{}", route("shop", "web")));
-    assert_eq!(said, [""; 0]);
+    let (message, plan) = warnings(&state, &format!("{SERVICE}---\n{}", route("shop", "web")));
+    assert_eq!(message, [""; 0]);
     write(&mut state, plan);
     let expected = "HTTPRoute default/late gets no requests for /, since HTTPRoute default/shop has \
                     the same match and comes first";
-    let (said, plan) = warnings(&state, &route("late", "web"));
-    assert_eq!(said, [format!("a.yaml:3:18: {expected}")]);
+    let (message, plan) = warnings(&state, &route("late", "web"));
+    assert_eq!(message, [format!("a.yaml:3:18: {expected}")]);
     write(&mut state, plan);
     assert_eq!(warnings(&state, &route("shop", "web")).0, [format!("a.yaml:3:18: {expected}")]);
     assert_eq!(warnings(&state, SERVICE).0, [""; 0]);

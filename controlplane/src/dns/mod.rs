@@ -35,10 +35,10 @@ const LOG_TARGET: &str = "controlplane::names";
 
 /// Lower bound of the refresh interval, whatever the TTL.
 const SHORTEST: Duration = Duration::from_secs(1);
-const LONGEST: Duration = Duration::from_secs(300);
-/// Retry delay after a failed lookup. It doubles up to [`LAST_RETRY`].
-const FIRST_RETRY: Duration = Duration::from_secs(1);
-const LAST_RETRY: Duration = Duration::from_secs(30);
+const MAX_REFRESH_INTERVAL: Duration = Duration::from_secs(300);
+/// Retry delay after a failed lookup. It doubles up to [`MAX_RETRY_DELAY`].
+const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// Counters of DNS lookups.
 #[derive(Debug, Default)]
@@ -100,7 +100,7 @@ impl Names {
     ///
     /// # Errors
     /// The resolver thread cannot be started.
-    pub fn follow(&mut self, wanted: &BTreeSet<String>, patience: Duration) -> io::Result<()> {
+    pub fn follow(&mut self, wanted: &BTreeSet<String>, timeout: Duration) -> io::Result<()> {
         if wanted.is_empty() && self.runtime.is_none() {
             return Ok(());
         }
@@ -118,7 +118,7 @@ impl Names {
             }
         }
         self.shared.count(&names);
-        let end = Instant::now() + patience;
+        let end = Instant::now() + timeout;
         let is_open = |(name, known): (&String, &Known)| !known.is_tried && wanted.contains(name);
         while names.iter().any(is_open) {
             let left = end.saturating_duration_since(Instant::now());
@@ -163,17 +163,17 @@ fn start() -> io::Result<Handle> {
 
 /// Resolves a name repeatedly until the task is aborted.
 async fn follow(shared: Arc<Shared>, mut lookup: Lookup, name: String) {
-    let mut retry = FIRST_RETRY;
+    let mut retry = MIN_RETRY_DELAY;
     loop {
         let outcome = lookup.resolve(&name).await;
         let pause = match &outcome {
             Ok((_, ttl)) => {
-                retry = FIRST_RETRY;
-                (*ttl).clamp(SHORTEST, LONGEST)
+                retry = MIN_RETRY_DELAY;
+                (*ttl).clamp(SHORTEST, MAX_REFRESH_INTERVAL)
             }
             Err(_) => {
                 let pause = retry;
-                retry = (2 * retry).min(LAST_RETRY);
+                retry = (2 * retry).min(MAX_RETRY_DELAY);
                 pause
             }
         };
@@ -213,15 +213,15 @@ impl Shared {
                 known.answer = Some(answer);
                 is_new
             }
-            Err(why) => {
-                if known.failure.as_ref() != Some(&why) {
+            Err(reason) => {
+                if known.failure.as_ref() != Some(&reason) {
                     let rest = match &known.answer {
                         Some(_) => "its last addresses stay in use",
                         None => "requests for it get 503 until it can",
                     };
-                    tracing::warn!(target: LOG_TARGET, "the name {name} cannot be looked up: {why}; {rest}");
+                    tracing::warn!(target: LOG_TARGET, "the name {name} cannot be looked up: {reason}; {rest}");
                 }
-                known.failure = Some(why);
+                known.failure = Some(reason);
                 false
             }
         };
@@ -234,14 +234,18 @@ impl Shared {
 
 /// Formats the first addresses for the log.
 fn described(answer: &Answer) -> String {
-    const SHOWN: usize = 8;
+    const MAX_DISPLAYED: usize = 8;
     let all = answer.first.iter().chain(&answer.reserve);
-    let shown = all.clone().take(SHOWN).map(|one| match one.port {
+    let displayed = all.clone().take(MAX_DISPLAYED).map(|one| match one.port {
         Some(port) => SocketAddr::new(one.ip, port).to_string(),
         None => one.ip.to_string(),
     });
-    let (shown, count) = (shown.collect::<Vec<_>>().join(", "), all.count());
-    if count > SHOWN { format!("{shown} and {} more", count - SHOWN) } else { shown }
+    let (displayed, count) = (displayed.collect::<Vec<_>>().join(", "), all.count());
+    if count > MAX_DISPLAYED {
+        format!("{displayed} and {} more", count - MAX_DISPLAYED)
+    } else {
+        displayed
+    }
 }
 
 #[cfg(test)]

@@ -161,7 +161,7 @@ impl fmt::Display for JobRequest {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 #[derive(schemars::JsonSchema)]
-pub struct JobAnswer {
+pub struct JobResponse {
     /// The numbers of the affected runs.
     pub runs: Vec<u64>,
     /// Why the request will not have the intended effect, and what to change.
@@ -171,7 +171,7 @@ pub struct JobAnswer {
 
 /// The error body of a rejected job request.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct JobRefusal {
+pub struct JobRejection {
     /// The reason for the rejection.
     pub message: String,
 }

@@ -12,7 +12,7 @@ use crate::schedule::JobName;
 impl JobService {
     /// The paused jobs as this node knows them. It needs neither a quorum nor a working scheduler.
     pub(crate) fn paused(&self) -> Result<BTreeSet<JobName>, JobError> {
-        block_on(self.shared.begun())?;
+        block_on(self.shared.wait_until_started())?;
         Ok(match self.shared.member.get() {
             Some(member) => member.machine.state().paused(),
             None => lock(&self.shared.paused).clone(),
@@ -27,7 +27,7 @@ impl JobService {
         paused: BTreeSet<JobName>,
         is_applied: bool,
     ) -> Result<(), JobError> {
-        block_on(self.shared.begun())?;
+        block_on(self.shared.wait_until_started())?;
         self.start_scheduler().map_err(JobError::unavailable)?;
         block_on(self.shared.ask(SchedulerCall::Restore(Restore { at_ms, paused, is_applied })))
             .map(drop)

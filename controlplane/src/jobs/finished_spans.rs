@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::state::instant;
 
 /// Maximum number of spans; the latest are kept. Each failed run splits a span.
-const MOST: usize = 32;
+const MAX_SPANS: usize = 32;
 
 /// Time spans whose scheduled runs have finished. Sorted, and never adjacent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,7 +63,7 @@ impl FinishedSpans {
     }
 
     fn shorten(&mut self) {
-        self.0.drain(..self.0.len().saturating_sub(MOST));
+        self.0.drain(..self.0.len().saturating_sub(MAX_SPANS));
     }
 }
 
@@ -80,7 +80,7 @@ mod tests {
         for _ in 0..300 {
             let (mut done, mut expected) = (FinishedSpans::default(), BTreeSet::new());
             for _ in 0..60 {
-                let second = rng.i64(1..=2 * MOST as i64);
+                let second = rng.i64(1..=2 * MAX_SPANS as i64);
                 let span = Span { after: at(second - 1), until: at(second) };
                 if rng.u8(..3) > 0 {
                     done.add(span);
@@ -89,7 +89,8 @@ mod tests {
                     done.remove(span);
                     expected.remove(&second);
                 }
-                let held = (0..=2 * MOST as i64 + 1).filter(|it| done.around(at(*it)).is_some());
+                let held =
+                    (0..=2 * MAX_SPANS as i64 + 1).filter(|it| done.around(at(*it)).is_some());
                 assert_eq!(held.collect::<BTreeSet<_>>(), expected, "{done:?}");
                 assert!(done.0.is_sorted_by(|a, b| a.until < b.after), "{done:?}");
             }
@@ -103,7 +104,7 @@ mod tests {
             let at = |second| Timestamp::from_second(second).expect("an instant");
             done.add(Span { after: at(3 * n), until: at(3 * n + 1) });
         }
-        assert_eq!(done.0.len(), MOST);
+        assert_eq!(done.0.len(), MAX_SPANS);
         assert_eq!(done.0.last().map(|span| span.until.as_second()), Some(298));
     }
 }

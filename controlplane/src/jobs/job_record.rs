@@ -43,7 +43,8 @@ pub struct DroppedRun {
     #[serde(with = "instant")]
     pub at: Timestamp,
     /// Why the run was dropped.
-    pub why: Dropped,
+    #[serde(rename = "why")]
+    pub reason: Dropped,
 }
 
 /// The runs of a job.
@@ -125,9 +126,9 @@ impl JobRecord {
         if decided != since {
             put_instant(decided, is_exact, &mut out);
         }
-        if let Some(DroppedRun { at, why }) = dropped {
+        if let Some(DroppedRun { at, reason }) = dropped {
             put_instant(at, is_exact, &mut out);
-            out.push(REASONS.iter().position(|it| *it == why).unwrap_or_default() as u8);
+            out.push(REASONS.iter().position(|it| *it == reason).unwrap_or_default() as u8);
         }
         if !schedules.source.is_empty() {
             put_bytes(schedules.source.as_bytes(), &mut out);
@@ -149,9 +150,9 @@ impl JobRecord {
         let dropped = match has(DROPPED) {
             true => {
                 let at = take_instant(has(EXACT), &mut rest)?;
-                let (why, others) = rest.split_first()?;
+                let (reason, others) = rest.split_first()?;
                 rest = others;
-                Some(DroppedRun { at, why: *REASONS.get(usize::from(*why))? })
+                Some(DroppedRun { at, reason: *REASONS.get(usize::from(*reason))? })
             }
             false => None,
         };
@@ -216,8 +217,8 @@ mod tests {
         let whole_since = at("2027-01-01T00:00:00.123Z");
         let instants = [since, at("1969-12-31T23:59:58.5Z"), Timestamp::MIN, Timestamp::MAX];
         for (n, decided) in instants.into_iter().enumerate() {
-            let why = REASONS[n % 3];
-            let dropped = Some(DroppedRun { at: decided, why }).filter(|_| n != 1);
+            let reason = REASONS[n % 3];
+            let dropped = Some(DroppedRun { at: decided, reason }).filter(|_| n != 1);
             let (expression, paused) = (u32::MAX - n as u32, n % 2 == 0);
             let span = Span { after: since, until: decided };
             let done = FinishedSpans(vec![span; n]);

@@ -31,19 +31,19 @@ use crate::peer_services::JOB_CALLS;
 use crate::schedule::JobName;
 
 /// How long a request waits for a scheduler. An election takes about a second.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of a call to another node that has to commit.
 pub(super) const LONG: Duration = Duration::from_secs(20);
 /// The error text with which an older node rejects an unknown request.
 pub(super) const UNKNOWN: &str = "the request does not decode";
 /// Delay between attempts to find the scheduler.
-pub(super) const REST: Duration = Duration::from_millis(50);
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Heartbeats in the scheduler's queue: two of its batches. Workers keep sending while it is stalled.
 const MAX_QUEUED_HEARTBEATS: usize = 20_000;
 
 /// Scheduler statistics for the metrics endpoint.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Figures {
+pub struct JobMetrics {
     /// The number of jobs.
     pub jobs: usize,
     /// The number of running attempts.
@@ -72,8 +72,8 @@ pub(super) struct JobState {
     pub(super) outboxes: Outboxes,
     pub(super) relay: Relay,
     /// Whether the job documents are loaded. Calls can arrive earlier.
-    has_begun: AtomicBool,
-    figures: Mutex<Figures>,
+    has_started: AtomicBool,
+    metrics: Mutex<JobMetrics>,
     pub(super) own_listeners: Arc<Mutex<OwnListeners>>,
     /// The paused jobs of a node without a cluster, so that a backup works even if its scheduler is stuck.
     pub(super) paused: Mutex<BTreeSet<JobName>>,
@@ -107,8 +107,8 @@ impl JobState {
             heartbeat_permits: Arc::new(Semaphore::new(MAX_QUEUED_HEARTBEATS)),
             outboxes: Outboxes::default(),
             relay: Relay::default(),
-            has_begun: AtomicBool::new(false),
-            figures: Mutex::default(),
+            has_started: AtomicBool::new(false),
+            metrics: Mutex::default(),
             own_listeners: Arc::default(),
             paused: Mutex::default(),
             results: Mutex::default(),
@@ -141,7 +141,7 @@ impl JobState {
             }
             *documents = Some(new);
         }
-        self.tell(Input::Jobs);
+        self.notify(Input::Jobs);
     }
 
     /// Sets the initial job documents, unless some are already set.
@@ -150,18 +150,18 @@ impl JobState {
     }
 
     /// Marks the documents as loaded. A standalone node is scheduling by now.
-    pub(super) fn set_begun(&self) {
-        self.has_begun.store(true, Ordering::Release);
+    pub(super) fn set_started(&self) {
+        self.has_started.store(true, Ordering::Release);
     }
 
     /// Waits until the job documents are loaded.
-    pub(super) async fn begun(&self) -> Result<(), JobError> {
-        let end = Instant::now() + PATIENCE;
-        while !self.has_begun.load(Ordering::Acquire) {
+    pub(super) async fn wait_until_started(&self) -> Result<(), JobError> {
+        let end = Instant::now() + TIMEOUT;
+        while !self.has_started.load(Ordering::Acquire) {
             if Instant::now() >= end {
                 return Err(JobError::unavailable("the node is still starting; ask again later"));
             }
-            sleep(REST).await;
+            sleep(RETRY_DELAY).await;
         }
         Ok(())
     }
@@ -177,23 +177,23 @@ impl JobState {
         *lock(&self.scheduler) = scheduler;
         if is_gone {
             self.outboxes.close_all();
-            self.show(Figures::default());
+            self.show(JobMetrics::default());
             lock(&self.results).0.clear();
             *lock(&self.failure) = None;
         }
     }
 
     /// Sends a message to the local scheduler thread. Returns false if there is none.
-    pub(super) fn tell(&self, input: Input) -> bool {
+    pub(super) fn notify(&self, input: Input) -> bool {
         lock(&self.scheduler).as_ref().is_some_and(|scheduler| scheduler.send(input).is_ok())
     }
 
-    pub(super) fn show(&self, figures: Figures) {
-        *lock(&self.figures) = figures;
+    pub(super) fn show(&self, metrics: JobMetrics) {
+        *lock(&self.metrics) = metrics;
     }
 
-    pub(super) fn figures(&self) -> Figures {
-        *lock(&self.figures)
+    pub(super) fn metrics(&self) -> JobMetrics {
+        *lock(&self.metrics)
     }
 
     /// This node's worker ID.
@@ -230,10 +230,10 @@ impl JobState {
     /// Calls the local scheduler thread. Returns `None` if there is none, and an error if it exits
     /// before it responds.
     async fn ask_here(&self, call: SchedulerCall) -> Option<Result<Reply, ()>> {
-        let (reply, answer) = oneshot::channel();
-        self.tell(Input::Ask(call, reply)).then_some(())?;
+        let (reply, response) = oneshot::channel();
+        self.notify(Input::Ask(call, reply)).then_some(())?;
         Some(tokio::select! {
-            answer = answer => answer.map_err(|_| ()),
+            response = response => response.map_err(|_| ()),
             cause = self.storage_failure() => Ok(Err(JobError::unavailable(format!(
                 "{cause}; a request to change something may still be carried out"
             )))),
@@ -244,7 +244,7 @@ impl JobState {
     /// comes after a delay, since the other voters may commit without this node.
     async fn storage_failure(&self) -> String {
         loop {
-            sleep(PATIENCE).await;
+            sleep(TIMEOUT).await;
             let own = lock(&self.failure).clone();
             if let Some(cause) = own.or_else(|| self.member.get()?.group.failure()) {
                 return cause;
@@ -263,8 +263,8 @@ impl JobState {
 
     /// Calls the scheduler, wherever it runs. Waits for an election if necessary.
     pub(super) async fn ask(self: &Arc<Self>, call: SchedulerCall) -> Reply {
-        self.begun().await?;
-        let mut end = Instant::now() + PATIENCE;
+        self.wait_until_started().await?;
+        let mut end = Instant::now() + TIMEOUT;
         let latest_end = end + LONG;
         while Instant::now() < end {
             if let Some(reply) = self.read_local_copy(&call) {
@@ -290,12 +290,12 @@ impl JobState {
                 Some(lead) => match self.ask_there(&lead, &call).await {
                     Ok(Some(reply)) => return reply,
                     // The new scheduler needs a moment to start.
-                    Ok(None) => end = latest_end.min(Instant::now() + PATIENCE),
+                    Ok(None) => end = latest_end.min(Instant::now() + TIMEOUT),
                     Err(error) if error.to_string().contains(UNKNOWN) => {
                         return Err(JobError::unknown(error.to_string()));
                     }
                     // The request did not arrive, or the node is no longer the leader.
-                    Err(error) if is_untouched(&error) => {}
+                    Err(error) if is_unapplied(&error) => {}
                     Err(_) if call.is_idempotent() => {}
                     Err(_) => return Err(uncertain()),
                 },
@@ -304,7 +304,7 @@ impl JobState {
                 }
                 None => {}
             }
-            sleep(REST).await;
+            sleep(RETRY_DELAY).await;
         }
         Err(JobError::unavailable(
             "no node schedules jobs just now: a majority of the voters has to be there, as `corelane \
@@ -319,7 +319,7 @@ impl JobState {
         // A frozen node keeps its connections open, so only the timeout would end the call.
         let fallback = async {
             loop {
-                sleep(REST).await;
+                sleep(RETRY_DELAY).await;
                 let local = self.read_local_copy(request);
                 if local.is_some() || self.lead().is_some_and(|current| current != *lead) {
                     return local;
@@ -343,24 +343,24 @@ impl JobState {
         }
         let member = self.member.get().filter(|member| worker.0 != member.node && worker.0 != 0);
         let Some(member) = member else {
-            let read = read_output(&self.output_folder(), wanted);
+            let read = read_output(&self.output_dir(), wanted);
             return read.map_err(JobError::missing);
         };
-        let away = |why: &str| {
+        let away = |reason: &str| {
             let text =
-                format!("what it has written is on {worker}, which cannot be reached: {why}");
+                format!("what it has written is on {worker}, which cannot be reached: {reason}");
             JobError::unavailable(text)
         };
         let members = member.group.status().members;
         let address = members.get(&worker.0).ok_or_else(|| away("it has left the cluster"))?;
         let mut peer = Peer::new(member.endpoint.clone(), worker.0, address);
         let body = serde_json::to_vec(&wanted).unwrap_or_default();
-        let answer = peer.call(JOB_CALLS, OUTPUT, &body, PATIENCE).await;
-        answer.map_err(|error| away(&error.to_string()))
+        let response = peer.call(JOB_CALLS, OUTPUT, &body, TIMEOUT).await;
+        response.map_err(|error| away(&error.to_string()))
     }
 
     /// The directory for the output of attempts.
-    pub(super) fn output_folder(&self) -> PathBuf {
+    pub(super) fn output_dir(&self) -> PathBuf {
         self.options.directory.clone().unwrap_or_default().join("output")
     }
 }
@@ -373,7 +373,7 @@ fn uncertain() -> JobError {
 }
 
 /// Whether the error proves that the other node did not apply the request.
-fn is_untouched(error: &io::Error) -> bool {
+fn is_unapplied(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::Other | io::ErrorKind::ConnectionRefused)
 }
 
@@ -384,6 +384,6 @@ pub(super) async fn call<A: DeserializeOwned>(
     limit: Duration,
 ) -> io::Result<A> {
     let body = serde_json::to_vec(body)?;
-    let answer = peer.call(JOB_CALLS, call, &body, limit).await?;
-    Ok(serde_json::from_slice(&answer)?)
+    let response = peer.call(JOB_CALLS, call, &body, limit).await?;
+    Ok(serde_json::from_slice(&response)?)
 }

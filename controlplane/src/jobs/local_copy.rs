@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::calls::{Reply, SchedulerCall};
 use super::job_state::JobState;
 use super::scheduler::{NO_WORKER, Scheduler};
-use super::scheduler_thread::answer;
+use super::scheduler_thread::response;
 use super::state::State;
 
 /// Time without a working leader after which reads stop waiting for an election.
@@ -42,7 +42,7 @@ impl JobState {
         let stale = self.staleness().filter(|_| is_read)?;
         let (state, now) = (State::clone(&self.member.get()?.machine.state()), Timestamp::now());
         let mut scheduler = Scheduler::for_reading(state, self.documents().jobs, now);
-        Some(match answer(&mut scheduler, call.clone(), now) {
+        Some(match response(&mut scheduler, call.clone(), now) {
             Ok(mut value) => {
                 correct_reasons(&mut value);
                 Ok(value)

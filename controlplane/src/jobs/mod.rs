@@ -37,20 +37,20 @@ mod worker;
 
 pub use crate::job_index::Jobs;
 pub use api::{
-    JobAnswer, JobList, JobRefusal, JobRequest, OutputPart, PoolList, RunList, WorkerList,
+    JobList, JobRejection, JobRequest, JobResponse, OutputPart, PoolList, RunList, WorkerList,
 };
 pub(crate) use browse::{JobBrowser, JobGraph, JobPage};
 pub(crate) use calls::JobError;
 pub use finished_spans::FinishedSpans;
 pub use import::{ImportOptions, ImportSource, Imported, import, import_all};
-pub use job_state::Figures;
+pub use job_state::JobMetrics;
 pub use light::{LightWorker, LightWorkerError, LightWorkerOptions, StopHandle, simulate_workers};
 pub(crate) use light::{WorkerGateway, WorkerToken};
 pub use notifications::{Alert, Incident, Notification, NotificationChange, Notifications};
 pub use protocol::AttemptResult;
 pub(crate) use queries::JobQueries;
-pub use replication::leave::FOLDER;
-pub(crate) use replication::leave::take_jobs_along;
+pub use replication::leave::DIR;
+pub(crate) use replication::leave::export_standalone_jobs;
 pub use replication::log::{Log, LogError};
 pub use replication::log_file::{LogFile, LogFileError};
 pub use run_result::RunResult;

@@ -50,7 +50,7 @@ impl JobQueries {
         after: Option<String>,
         limit: usize,
     ) -> Result<Vec<JobStatus>, JobError> {
-        self.0.begun().await?;
+        self.0.wait_until_started().await?;
         if limit == 0 || self.0.has_none() {
             return Ok(Vec::new());
         }
@@ -99,7 +99,7 @@ impl JobQueries {
     /// any other form.
     pub(crate) async fn all_jobs(&self, empty: &JobList) -> Result<String, JobError> {
         const END: &str = "]}";
-        self.0.begun().await?;
+        self.0.wait_until_started().await?;
         let written = |error: serde_json::Error| JobError::unavailable(error.to_string());
         let mut text = serde_json::to_string(empty).map_err(written)?;
         if self.0.has_none() {
@@ -127,7 +127,7 @@ impl JobQueries {
                 // Only known now: the first page may have waited for an election in vain.
                 let stale = self
                     .staleness()
-                    .map(|why| format!(r#","stale":{}"#, serde_json::Value::from(why)));
+                    .map(|reason| format!(r#","stale":{}"#, serde_json::Value::from(reason)));
                 return Ok(format!("{text}]{}}}\n", stale.unwrap_or_default()));
             }
         }
@@ -150,10 +150,10 @@ impl JobQueries {
         let stored =
             attempts.output_tail.as_ref().filter(|_| attempt == attempts.count && from == 0);
         // A cut is marked as in a worker's file, so that no client takes the end for the whole.
-        let only_tail = |(tail, left_out): &(String, Option<u64>), why: String| {
+        let only_tail = |(tail, left_out): &(String, Option<u64>), reason: String| {
             let note =
                 left_out.map(|bytes| format!("[corelane: {bytes} bytes are left out here]\n"));
-            let (text, only_tail) = (note.unwrap_or_default() + tail, left_out.and(Some(why)));
+            let (text, only_tail) = (note.unwrap_or_default() + tail, left_out.and(Some(reason)));
             OutputPart {
                 attempt,
                 next: text.len() as u64,

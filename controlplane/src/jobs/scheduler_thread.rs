@@ -11,7 +11,7 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::api::JobRequest;
 use super::calls::{AttemptList, JobError, Reply, SchedulerCall};
-use super::job_state::{Figures, JobState, lock};
+use super::job_state::{JobMetrics, JobState, lock};
 use super::notifications::Notifier;
 use super::protocol::{Channel, Heartbeat, Order, ProtocolError};
 use super::replication::log::{Log, LogError};
@@ -24,7 +24,7 @@ use super::state::{Ending, Phase, RunId, WorkerId};
 const LOG_TARGET: &str = "controlplane::jobs::conductor";
 
 /// Maximum sleep, which bounds how late a clock step or a shutdown is noticed.
-const LONGEST_SLEEP: Duration = Duration::from_secs(1);
+const MAX_SLEEP: Duration = Duration::from_secs(1);
 /// Delay before a commit is retried on a full disk.
 const PAUSE: Duration = Duration::from_secs(1);
 /// Maximum number of inputs per commit.
@@ -66,7 +66,7 @@ pub(super) enum End {
 }
 
 /// Sends a response. Called once the request's changes are committed.
-type Answer = Box<dyn FnOnce() + Send>;
+type PendingReply = Box<dyn FnOnce() + Send>;
 
 /// State of the scheduler thread.
 pub(super) struct Conductor<L> {
@@ -76,7 +76,7 @@ pub(super) struct Conductor<L> {
     sessions: Sessions,
     notifier: Notifier,
     began: Instant,
-    answers: Vec<Answer>,
+    replies: Vec<PendingReply>,
     /// Calls that wait for the first heartbeats of the workers.
     early: Vec<(SchedulerCall, oneshot::Sender<Reply>)>,
     listings: Vec<Listing>,
@@ -98,7 +98,7 @@ impl<L: Log> Conductor<L> {
             shared,
             sessions,
             began: Instant::now(),
-            answers: Vec::new(),
+            replies: Vec::new(),
             early: Vec::new(),
             listings: Vec::new(),
         }
@@ -116,17 +116,17 @@ impl<L: Log> Conductor<L> {
             let is_done = self.advance(is_ending, now);
             let changes = match self.commit() {
                 Ok(changes) => changes,
-                Err(LogError::Lost(why)) => {
-                    tracing::info!(target: LOG_TARGET, "another node schedules jobs from here on: {why}");
+                Err(LogError::Lost(reason)) => {
+                    tracing::info!(target: LOG_TARGET, "another node schedules jobs from here on: {reason}");
                     return End::Lost;
                 }
                 Err(error) => {
                     tracing::error!(target: LOG_TARGET, "jobs are stopped: {error}");
                     *lock(&self.shared.failure) = Some(format!("jobs are stopped: {error}"));
-                    return stand_still(queue);
+                    return discard_until_closed(queue);
                 }
             };
-            self.answers.drain(..).for_each(|answer| answer());
+            self.replies.drain(..).for_each(|response| response());
             let listings = std::mem::take(&mut self.listings).into_iter();
             self.listings = listings.filter_map(|it| it.advance(&self.scheduler, now)).collect();
             let is_idle = is_done && self.listings.is_empty();
@@ -159,7 +159,7 @@ impl<L: Log> Conductor<L> {
     /// Starts the runs that are due, and returns whether that was all of them.
     fn advance(&mut self, is_ending: bool, now: Timestamp) -> bool {
         if is_ending {
-            if self.scheduler.heard() <= 1 {
+            if self.scheduler.reachable() <= 1 {
                 return true;
             }
             // No other voter has taken over. The other workers keep getting runs while this node drains.
@@ -187,7 +187,7 @@ impl<L: Log> Conductor<L> {
             }
             Input::Heartbeat { worker, heartbeat, reply, .. } => {
                 let channel = self.sessions.receive(&mut self.scheduler, worker, *heartbeat, now);
-                self.answers.push(Box::new(move || _ = reply.send(channel)));
+                self.replies.push(Box::new(move || _ = reply.send(channel)));
             }
             Input::Ask(call, reply) => self.early.push((call, reply)),
             Input::Notified(id) => self.scheduler.finish_notification(id),
@@ -200,7 +200,7 @@ impl<L: Log> Conductor<L> {
         // These clients have gone, or got an error because the scheduler is stalled.
         self.early.retain(|(_, reply)| !reply.is_closed());
         let is_early =
-            || self.began.elapsed() < SETTLED && self.scheduler.heard() < self.shared.nodes();
+            || self.began.elapsed() < SETTLED && self.scheduler.reachable() < self.shared.nodes();
         if !self.scheduler.has_workers() && is_early() {
             return;
         }
@@ -213,8 +213,8 @@ impl<L: Log> Conductor<L> {
                 self.listings.push(Listing::new(reply));
                 continue;
             }
-            let answered = answer(&mut self.scheduler, call, now);
-            self.answers.push(Box::new(move || _ = reply.send(answered)));
+            let answered = response(&mut self.scheduler, call, now);
+            self.replies.push(Box::new(move || _ = reply.send(answered)));
         }
     }
 
@@ -227,7 +227,7 @@ impl<L: Log> Conductor<L> {
         let wait = self.scheduler.next_wakeup().map(until);
         let wait = wait.and_then(|wait| Duration::try_from(wait).ok());
         // Timers have millisecond resolution, and waking early costs another round.
-        wait.map_or(LONGEST_SLEEP, |wait| wait + Duration::from_micros(100)).min(LONGEST_SLEEP)
+        wait.map_or(MAX_SLEEP, |wait| wait + Duration::from_micros(100)).min(MAX_SLEEP)
     }
 
     /// Logs the failures of the last commit, and counts its results.
@@ -247,12 +247,12 @@ impl<L: Log> Conductor<L> {
             return Err(LogError::Lost("it has taken over".into()));
         }
         let (changes, effects) = self.scheduler.take();
-        let mut is_told = false;
+        let mut is_reported = false;
         while !changes.is_empty() {
             match self.log.propose(&changes) {
                 Ok(()) => break,
                 Err(LogError::Later(error)) => {
-                    if !std::mem::replace(&mut is_told, true) {
+                    if !std::mem::replace(&mut is_reported, true) {
                         let message = format!("jobs wait until their log can be written: {error}");
                         tracing::error!(target: LOG_TARGET, "{message}");
                         *lock(&self.shared.failure) = Some(message);
@@ -265,7 +265,7 @@ impl<L: Log> Conductor<L> {
                 Err(error) => return Err(error),
             }
         }
-        if is_told {
+        if is_reported {
             *lock(&self.shared.failure) = None;
         }
         self.report_ended_runs();
@@ -274,8 +274,8 @@ impl<L: Log> Conductor<L> {
         self.log.share(self.scheduler.state(), &changes);
         let running = self.scheduler.running();
         let jobs = self.scheduler.state().job_count();
-        let workers = self.scheduler.heard();
-        self.shared.show(Figures { jobs, running, workers, counts: *self.scheduler.counts() });
+        let workers = self.scheduler.reachable();
+        self.shared.show(JobMetrics { jobs, running, workers, counts: *self.scheduler.counts() });
         for effect in effects {
             let (worker, order) = match effect {
                 Effect::Launch(worker, launch) => (worker, Order::Start(Arc::new(launch.into()))),
@@ -311,19 +311,19 @@ fn started_job(call: &SchedulerCall) -> Option<&str> {
 }
 
 /// Discards inputs after a fatal log error. Running attempts continue, and no new ones start.
-fn stand_still(queue: &Receiver<Input>) -> End {
+fn discard_until_closed(queue: &Receiver<Input>) -> End {
     while !matches!(queue.recv(), Ok(Input::Close) | Err(_)) {}
     End::Closed
 }
 
-pub(super) fn answer(scheduler: &mut Scheduler, call: SchedulerCall, now: Timestamp) -> Reply {
+pub(super) fn response(scheduler: &mut Scheduler, call: SchedulerCall, now: Timestamp) -> Reply {
     let json = |value: serde_json::Result<_>| {
         value.map_err(|error| JobError { status: 500, message: error.to_string() })
     };
     match call {
         SchedulerCall::Jobs => unreachable!("`Listing` asks for parts"),
-        SchedulerCall::JobsAfter(name, most) => {
-            json(serde_json::to_value(scheduler.job_list(name.as_deref(), most, now)))
+        SchedulerCall::JobsAfter(name, max) => {
+            json(serde_json::to_value(scheduler.job_list(name.as_deref(), max, now)))
         }
         SchedulerCall::Workers => json(serde_json::to_value(scheduler.worker_list())),
         SchedulerCall::Pools => json(serde_json::to_value(scheduler.pool_list())),

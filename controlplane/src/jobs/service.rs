@@ -18,7 +18,7 @@ use jiff::Timestamp;
 use raft::peer::{Endpoint, Service, Services};
 use raft::{Group, Settings};
 
-use super::job_state::{Documents, Figures, JobState, REST, lock};
+use super::job_state::{Documents, JobMetrics, JobState, RETRY_DELAY, lock};
 use super::replication::group::{GroupLog, JobsMachine, adopt};
 use super::replication::log::LogError;
 use super::replication::log_file::LogFile;
@@ -42,7 +42,7 @@ const DOCUMENTS: Duration = Duration::from_secs(5);
 const LOOK: Duration = Duration::from_secs(1);
 
 /// Timeout for committing the last results at shutdown.
-const LAST_WORDS: Duration = Duration::from_secs(3);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The node's settings for the job service.
 pub struct ServiceOptions {
@@ -94,7 +94,7 @@ impl Ending {
 #[derive(Default)]
 struct Threads {
     /// Whether [`JobService::begin`] was called.
-    has_begun: bool,
+    has_started: bool,
     scheduler: Option<JoinHandle<()>>,
     worker: Option<WorkerThread>,
 }
@@ -131,9 +131,9 @@ impl JobService {
     /// As for [`Self::set_jobs`].
     pub fn begin(&self, jobs: Jobs, revision: u64) -> Result<(), String> {
         self.shared.set_first_documents(Documents { jobs, revision });
-        lock(&self.threads).has_begun = true;
+        lock(&self.threads).has_started = true;
         self.start_if_needed()?;
-        self.shared.set_begun();
+        self.shared.set_started();
         Ok(())
     }
 
@@ -155,7 +155,7 @@ impl JobService {
     pub(super) fn start_scheduler(&self) -> Result<(), String> {
         let mut threads = lock(&self.threads);
         // Cluster membership is unknown before `begin`.
-        let is_alone = threads.has_begun && self.shared.member.get().is_none();
+        let is_alone = threads.has_started && self.shared.member.get().is_none();
         if is_alone && threads.scheduler.is_none() {
             self.start_alone(&mut threads)?;
         }
@@ -169,8 +169,8 @@ impl JobService {
 
     /// Scheduler statistics for the metrics endpoint.
     #[must_use]
-    pub fn figures(&self) -> Figures {
-        self.shared.figures()
+    pub fn metrics(&self) -> JobMetrics {
+        self.shared.metrics()
     }
 
     /// The results of each job, on the node that schedules.
@@ -205,9 +205,9 @@ impl JobService {
             drop(worker);
         }
         self.ending.soon.store(true, Ordering::Release);
-        self.shared.tell(Input::Close);
+        self.shared.notify(Input::Close);
         let Some(thread) = scheduler else { return };
-        let end = Instant::now() + LAST_WORDS;
+        let end = Instant::now() + DRAIN_TIMEOUT;
         while !thread.is_finished() && Instant::now() < end {
             std::thread::sleep(Duration::from_millis(5));
         }
@@ -246,7 +246,7 @@ impl JobService {
         if threads.worker.is_none() {
             let options = &self.shared.options;
             let context = Context {
-                directory: self.shared.output_folder(),
+                directory: self.shared.output_dir(),
                 identity: identity.to_owned(),
                 own_listeners: self.shared.own_listeners.clone(),
                 reaper: Default::default(),
@@ -275,7 +275,7 @@ impl JobService {
         group.reject_removed(is_removed);
         let mut threads = lock(&self.threads);
         // Let the standalone scheduler commit its last changes before the cluster takes over.
-        self.shared.tell(Input::Close);
+        self.shared.notify(Input::Close);
         if threads.scheduler.take().is_some_and(|thread| thread.join().is_err()) {
             tracing::error!("the thread that schedules jobs has failed");
         }
@@ -289,7 +289,7 @@ impl JobService {
             return Err("this node belongs to a cluster already".into());
         }
         self.shared.relay.enable(&self.shared);
-        member.runtime.spawn(member.endpoint.until_closed(member.clone().look_after(is_founder)));
+        member.runtime.spawn(member.endpoint.until_closed(member.clone().maintain(is_founder)));
         self.start_worker(&mut threads, &identity)?;
         let (shared, ending) = (self.shared.clone(), self.ending.clone());
         threads.scheduler = Some(thread(move || schedule(&shared, &member, &directory, &ending))?);
@@ -307,7 +307,7 @@ fn thread(run: impl FnOnce() + Send + 'static) -> Result<JoinHandle<()>, String>
 
 /// Schedules whenever this node leads the group.
 fn schedule(shared: &Arc<JobState>, member: &Member, directory: &Path, ending: &Arc<Ending>) {
-    let (mut told, mut ready, mut looked) = (String::new(), Standby::default(), Instant::now());
+    let (mut reported, mut ready, mut looked) = (String::new(), Standby::default(), Instant::now());
     while !ending.is_soon() {
         if member.group.status().leader != Some(member.node) {
             let documents = shared.known_documents();
@@ -319,17 +319,17 @@ fn schedule(shared: &Arc<JobState>, member: &Member, directory: &Path, ending: &
                 ready.follow_runs(|| member.machine.lock_state(), Timestamp::now());
                 looked = Instant::now();
             }
-            std::thread::sleep(REST);
+            std::thread::sleep(RETRY_DELAY);
             continue;
         }
         match take_over(shared, member, directory, ending, &mut ready) {
-            Ok(()) => told.clear(),
-            Err(why) => {
-                if told != why {
-                    tracing::warn!("this node does not schedule jobs yet: {why}");
-                    told = why;
+            Ok(()) => reported.clear(),
+            Err(reason) => {
+                if reported != reason {
+                    tracing::warn!("this node does not schedule jobs yet: {reason}");
+                    reported = reason;
                 }
-                std::thread::sleep(REST);
+                std::thread::sleep(RETRY_DELAY);
             }
         }
     }
@@ -367,10 +367,10 @@ fn take_over(
     shared.set_scheduler(Some(inputs));
     // `close` may have looked for the queue just before it was set.
     if ending.is_soon() {
-        shared.tell(Input::Close);
+        shared.notify(Input::Close);
     }
     if shared.documents().revision != revision {
-        shared.tell(Input::Jobs); // the documents changed during the takeover
+        shared.notify(Input::Jobs); // the documents changed during the takeover
     }
     Conductor::new(scheduler, log, shared.clone(), epoch).run(&queue);
     shared.set_scheduler(None);
@@ -386,7 +386,7 @@ fn documents(shared: &JobState, state: &State, ending: &Ending) -> Option<Docume
         if let Some(known) = known.filter(|known| known.revision >= state.documents()) {
             return Some(known);
         }
-        std::thread::sleep(REST);
+        std::thread::sleep(RETRY_DELAY);
     }
     None
 }

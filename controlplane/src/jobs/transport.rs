@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::{Mutex, oneshot};
 use tokio::time::sleep;
 
-use super::job_state::{JobState, LONG, Lead, REST, call};
+use super::job_state::{JobState, LONG, Lead, RETRY_DELAY, call};
 use super::outbox::POLL_WAIT;
 use super::protocol::{
     Channel, HEARTBEAT, Heartbeat, MAX_UNCONFIRMED, Order, POLL, Poll, ProtocolError,
@@ -36,7 +36,7 @@ impl JobState {
         let permit = self.heartbeat_permits.clone().acquire_owned().await;
         let permit = permit.map_err(|_| ProtocolError::SchedulerChanged)?;
         let (reply, response) = oneshot::channel();
-        if !self.tell(Input::Heartbeat { worker, heartbeat, reply, _permit: permit }) {
+        if !self.notify(Input::Heartbeat { worker, heartbeat, reply, _permit: permit }) {
             return Err(ProtocolError::SchedulerChanged);
         }
         response.await.map_err(|_| ProtocolError::SchedulerChanged)?
@@ -46,7 +46,7 @@ impl JobState {
     /// old leader may win it.
     pub(super) async fn lead_changed(&self, lead: &Lead) {
         while self.lead().is_none_or(|current| current == *lead) {
-            sleep(2 * REST).await;
+            sleep(2 * RETRY_DELAY).await;
         }
     }
 }
@@ -138,7 +138,7 @@ impl Transport for NodeTransport {
         sleep(match error {
             ProtocolError::Removed => Self::HEARTBEAT_INTERVAL,
             ProtocolError::DuplicateWorker => Self::HEARTBEAT_INTERVAL / 2,
-            _ => REST,
+            _ => RETRY_DELAY,
         })
         .await;
     }

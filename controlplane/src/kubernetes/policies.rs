@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use base::rate::LONGEST_NAME;
+use base::rate::MAX_BUCKET_NAME_BYTES;
 use routing::config::input::{Limit, Rule};
 
 use super::kind::Kind;
@@ -100,7 +100,7 @@ impl<'s> Policies<'s> {
         for Limit { name, keys, .. } in &mut limits {
             let qualified = format!("{}/{name}", policy.namespace);
             if self.limit_owners.get(name).is_some_and(|it| it.namespace != policy.namespace)
-                && qualified.len() + keys.len() <= LONGEST_NAME
+                && qualified.len() + keys.len() <= MAX_BUCKET_NAME_BYTES
             {
                 *name = qualified;
             }

@@ -14,8 +14,8 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use super::{
-    Credentials, Instance, POLL_TIME, Poll, SidecarSpec, SidecarStatus, Snapshot, TrafficWindow,
-    Update, Version, View, Wanted, admin, dns,
+    Credentials, Instance, POLL_TIME, Poll, Requested, SidecarSpec, SidecarStatus, Snapshot,
+    TrafficWindow, Update, Version, View, admin, dns,
 };
 use crate::light::{Backoff, Enrolment, LightClient, LightError, LightJoin, RoleToken, calls};
 use crate::runtime::start_runtime;
@@ -59,7 +59,7 @@ pub struct Agent {
 struct Poller {
     client: LightClient,
     token: RoleToken,
-    wanted: Wanted,
+    wanted: Requested,
     file: Option<PathBuf>,
     view: View,
     credentials: Option<Arc<Credentials>>,
@@ -199,7 +199,9 @@ impl Poller {
             self.publish().await;
             match outcome {
                 Ok(()) => backoff.reset(),
-                Err(LightError::Rejected(why)) => return (self.report)(AgentEvent::Rejected(why)),
+                Err(LightError::Rejected(reason)) => {
+                    return (self.report)(AgentEvent::Rejected(reason));
+                }
                 Err(error) => backoff.wait_after(&error).await,
             }
         }

@@ -35,6 +35,6 @@ pub use pod::{PodPort, PodView, Probe};
 pub use spec::{FlagError, LocalPort, SidecarSpec, Upstream};
 pub use traffic::{LATENCY_BOUNDS_MS, MAX_CALLEES, Traffic, TrafficByCallee, TrafficWindow};
 pub use view::{
-    AppProtocol, Common, Instance, POLL_TIME, Poll, RemoteView, ServiceView, Update, Version, View,
-    ViewDocument, Wanted,
+    AppProtocol, Common, Instance, POLL_TIME, Poll, RemoteView, Requested, ServiceView, Update,
+    Version, View, ViewDocument,
 };

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::str::FromStr;
 
-use super::{AppProtocol, Wanted};
+use super::{AppProtocol, Requested};
 use crate::light::MemberName;
 
 /// `--port [SERVICE_PORT:]PORT[/http|/grpc]`
@@ -99,10 +99,12 @@ impl SidecarSpec {
     }
 
     /// The Services that the sidecar needs in its view.
-    pub fn wanted(&self) -> Wanted {
+    pub fn wanted(&self) -> Requested {
         match self.is_transparent {
-            true => Wanted::All,
-            false => Wanted::Named(self.upstreams.iter().map(|it| self.service_of(it)).collect()),
+            true => Requested::All,
+            false => {
+                Requested::Named(self.upstreams.iter().map(|it| self.service_of(it)).collect())
+            }
         }
     }
 }

@@ -127,7 +127,7 @@ pub struct View {
 /// The Services that a sidecar calls.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum Wanted {
+pub enum Requested {
     /// All Services, in transparent mode.
     All,
     /// The Services that `--upstream` names.
@@ -141,7 +141,7 @@ pub struct Poll {
     /// address with the one that the poll comes from.
     pub instance: Option<Instance>,
     /// The Services that the view must contain.
-    pub wanted: Wanted,
+    pub wanted: Requested,
     /// The version of the sidecar's view. A node that is behind it does not answer.
     pub version: Version,
     /// The checksum of the sidecar's view.

@@ -17,7 +17,7 @@ pub(super) fn advice(node: &Node, field_type: &FieldType) -> String {
         }
         (Value::Text(text), FieldType::Whole { .. } | FieldType::Bytes) => {
             let digits: String = text.chars().filter(|c| !",_' ".contains(*c)).collect();
-            digits.parse::<u64>().map_or_else(|_| String::new(), meant)
+            digits.parse::<u64>().map_or_else(|_| String::new(), suggestion)
         }
         (Value::Text(text), FieldType::Bool) => match text.to_lowercase().as_str() {
             word @ ("true" | "false") => format!("; write {word} without quotes"),
@@ -26,8 +26,8 @@ pub(super) fn advice(node: &Node, field_type: &FieldType) -> String {
             _ => String::new(),
         },
         (Value::Number(text), FieldType::Bool) => match text.as_str() {
-            "1" => meant("true"),
-            "0" => meant("false"),
+            "1" => suggestion("true"),
+            "0" => suggestion("false"),
             _ => String::new(),
         },
         (Value::Number(text), FieldType::Texts) => format!("; write '{text}' in quotes"),
@@ -47,7 +47,7 @@ pub(super) fn advice(node: &Node, field_type: &FieldType) -> String {
             glued(text).map_or_else(String::new, |advice| format!("; {advice}"))
         }
         (Value::Text(text), FieldType::Object(fields) | FieldType::Open(fields)) => {
-            let advice = glued_field(text, fields.iter().map(|field| field.name));
+            let advice = missing_space_after_field(text, fields.iter().map(|field| field.name));
             advice.map_or_else(String::new, |advice| format!("; {advice}"))
         }
         _ => String::new(),
@@ -56,7 +56,7 @@ pub(super) fn advice(node: &Node, field_type: &FieldType) -> String {
 
 /// Like `glued`, but only if the text starts with one of these field names, so that `shop:80` does
 /// not count.
-pub(super) fn glued_field<'a>(
+pub(super) fn missing_space_after_field<'a>(
     text: &str,
     mut fields: impl Iterator<Item = &'a str>,
 ) -> Option<String> {
@@ -64,7 +64,7 @@ pub(super) fn glued_field<'a>(
     glued(text).filter(|_| fields.any(|field| field == name))
 }
 
-fn meant(word: impl std::fmt::Display) -> String {
+fn suggestion(word: impl std::fmt::Display) -> String {
     format!("; did you mean {word}?")
 }
 
@@ -74,7 +74,7 @@ fn is(format: &'static Format, other: &'static Format) -> bool {
 
 pub(super) fn of_format(text: &str, format: &'static Format) -> String {
     if is(format, &DURATION) {
-        return duration(text).map_or_else(String::new, meant);
+        return duration(text).map_or_else(String::new, suggestion);
     }
     let host = text.split(':').next().unwrap_or_default();
     if is(format, &HOSTNAME) && (text == "*" || host.parse::<std::net::Ipv4Addr>().is_ok()) {
@@ -91,7 +91,7 @@ pub(super) fn of_format(text: &str, format: &'static Format) -> String {
     {
         return format!("; for any text there write {pattern} with type: RegularExpression");
     }
-    nearby(text, format).map_or_else(String::new, meant)
+    nearby(text, format).map_or_else(String::new, suggestion)
 }
 
 /// Converts a path with placeholders such as `:id` or `{id}` into a regular expression.

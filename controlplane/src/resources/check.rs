@@ -4,7 +4,7 @@
 
 use std::fmt;
 
-use super::advice::{advice, glued_field};
+use super::advice::{advice, missing_space_after_field};
 use super::schema::{Field, FieldType, Kind, Presence, alternatives, supported};
 use super::tree::{Mark, Node, Value};
 use crate::suggest::{nearest, part_of};
@@ -62,8 +62,8 @@ fn value(node: &Node, field_type: &FieldType, path: &Path<'_>, errors: &mut Vec<
             let text = format!("{path}: expected text, not a number; write '{text}' in quotes");
             errors.push(FieldError { at: node.at, text });
         }
-        (FieldType::Whole { least, most }, Value::Number(_)) => {
-            ensure(node.whole().is_some_and(|number| (*least..=*most).contains(&number)));
+        (FieldType::Whole { least, max }, Value::Number(_)) => {
+            ensure(node.whole().is_some_and(|number| (*least..=*max).contains(&number)));
         }
         (FieldType::PortOrName, Value::Number(_)) => {
             ensure(node.whole().is_some_and(|number| (1..=65_535).contains(&number)));
@@ -125,10 +125,10 @@ fn not_one_of(path: &Path<'_>, text: &str, now: &[&str], later: &[&str]) -> Stri
         return format!("{path}: {text} is not supported yet; expected {expected}");
     }
     let words = || now.iter().copied();
-    let meant = nearest(text, words()).or_else(|| part_of(text, words()));
-    let meant = meant.map_or_else(String::new, |one| format!("; did you mean {one}?"));
-    let shown = if expected.is_empty() { "''" } else { &expected };
-    format!("{path}: expected {shown}, not '{}'{meant}", text.escape_debug())
+    let suggestion = nearest(text, words()).or_else(|| part_of(text, words()));
+    let suggestion = suggestion.map_or_else(String::new, |one| format!("; did you mean {one}?"));
+    let displayed = if expected.is_empty() { "''" } else { &expected };
+    format!("{path}: expected {displayed}, not '{}'{suggestion}", text.escape_debug())
 }
 
 fn object(
@@ -144,10 +144,11 @@ fn object(
         match field {
             None if open => {}
             None => {
-                let meant = nearest(&entry.key, fields.iter().map(|field| field.name))
+                let suggestion = nearest(&entry.key, fields.iter().map(|field| field.name))
                     .or_else(|| part_of(&entry.key, supported(fields.iter().copied())));
-                let glued = glued_field(&entry.key, fields.iter().map(|field| field.name));
-                let hint = match (glued, meant) {
+                let glued =
+                    missing_space_after_field(&entry.key, fields.iter().map(|field| field.name));
+                let hint = match (glued, suggestion) {
                     (Some(advice), _) => format!("; {advice}"),
                     (None, Some(one)) => format!("; did you mean {one}?"),
                     (None, None) => {

@@ -87,9 +87,9 @@ pub(crate) struct Known {
 }
 
 /// Maximum number of suggestions. Each scans all names, which is too slow for 10,000 errors.
-const MOST_HINTS: usize = 10;
+const MAX_HINTS: usize = 10;
 /// Maximum number of stored job names that one suggestion scans.
-const MOST_COMPARED: usize = 100_000;
+const MAX_COMPARED: usize = 100_000;
 
 impl Known {
     /// Whether there is such a document.
@@ -132,13 +132,13 @@ impl Known {
     /// Suggests similar names in the same namespace, as an error suffix. Empty after the first few
     /// errors.
     pub(crate) fn hint(&self, kind: &'static str, id: &Id) -> String {
-        if self.hints.fetch_add(1, Ordering::Relaxed) >= MOST_HINTS {
+        if self.hints.fetch_add(1, Ordering::Relaxed) >= MAX_HINTS {
             return String::new();
         }
         let all = self.all(kind).into_iter().filter(|other| other.namespace == id.namespace);
         let stored = self.jobs.names().filter(|_| kind == JOB).map(split_name);
         let stored = stored.filter(|(namespace, _)| *namespace == id.namespace);
-        let stored = stored.take(MOST_COMPARED).map(|(_, name)| name);
+        let stored = stored.take(MAX_COMPARED).map(|(_, name)| name);
         hint(&id.name, all.map(|other| other.name.as_str()).chain(stored))
     }
 }
@@ -172,7 +172,7 @@ impl Documents {
 
     /// Like [`Self::read`], and calls `see` for each document. Returns the documents' keys with the
     /// line and column of their names.
-    pub(super) fn read_and_see(
+    pub(super) fn read_with_visitor(
         mut self,
         file: &str,
         text: &str,
@@ -317,7 +317,7 @@ impl Documents {
                 self.model.add(read);
             }
             // With an invalid namespace, references cannot be checked.
-            Some(read) if namespace_is_told(document, &wrong) => {
+            Some(read) if is_namespace_valid(document, &wrong) => {
                 let parts = model::are_parts_valid(kind.name, document, &wrong);
                 let is_target = is_first && as_before && parts;
                 self.partial.add(if is_target { read } else { read.without_targets() });
@@ -335,8 +335,8 @@ impl Documents {
         let metadata = document.get("metadata").map_or(&[][..], Node::entries);
         let known = ["name", "namespace", "labels", "annotations"];
         for Entry { key, at, .. } in metadata.iter().filter(|entry| !known.contains(&&*entry.key)) {
-            if let Some(meant) = nearest(key, known) {
-                warn(*at, format!("metadata.{key} has no effect; did you mean {meant}?"));
+            if let Some(suggestion) = nearest(key, known) {
+                warn(*at, format!("metadata.{key} has no effect; did you mean {suggestion}?"));
             }
         }
         let annotations = document.get("metadata").and_then(|metadata| metadata.get("annotations"));
@@ -369,11 +369,11 @@ impl Documents {
         let (named, version) = (word("kind"), word("apiVersion"));
         let Some(name) = text(named) else {
             let mut entries = document.entries().iter();
-            if let Some(meant) = entries.find(|it| it.key.eq_ignore_ascii_case("kind"))
+            if let Some(suggestion) = entries.find(|it| it.key.eq_ignore_ascii_case("kind"))
                 && named.is_none()
             {
-                let text = format!("{}: unknown field; did you mean kind?", meant.key);
-                self.error(file, meant.at, text);
+                let text = format!("{}: unknown field; did you mean kind?", suggestion.key);
+                self.error(file, suggestion.at, text);
                 return None;
             }
             let names: Vec<_> = KINDS.iter().map(|kind| kind.name).collect();
@@ -394,8 +394,8 @@ impl Documents {
             } else {
                 let names = || KINDS.iter().map(|kind| kind.name);
                 // Register the intended kind, so that references to it cause no further errors.
-                if let (Some(meant), Some(id)) = (nearest(&name, names()), id(document)) {
-                    self.known.add(meant, id.into(), location(file, document.at));
+                if let (Some(suggestion), Some(id)) = (nearest(&name, names()), id(document)) {
+                    self.known.add(suggestion, id.into(), location(file, document.at));
                 }
                 let names = names();
                 format!("kind: unknown kind '{}'{}", name.escape_debug(), hint(&name, names))
@@ -436,7 +436,7 @@ fn id(document: &Node) -> Option<Id> {
 }
 
 /// Whether the document's namespace is valid or absent.
-fn namespace_is_told(document: &Node, wrong: &HashSet<Mark>) -> bool {
+fn is_namespace_valid(document: &Node, wrong: &HashSet<Mark>) -> bool {
     let namespace = document.get("metadata").and_then(|metadata| metadata.get("namespace"));
     namespace.is_none_or(|namespace| !wrong.contains(&namespace.at))
 }

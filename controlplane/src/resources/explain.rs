@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use super::kinds::{KINDS, kind, kind_called};
+use super::kinds::{KINDS, find_kind, kind};
 use super::schema::{Field, FieldType, Kind, Presence, supported};
 use crate::suggest::hint;
 
@@ -114,7 +114,7 @@ pub fn kinds() -> String {
 
 /// Finds a kind by any word that `corelane get` accepts for it.
 pub(super) fn kind_named(name: &str) -> Result<&'static Kind, String> {
-    kind_called(name).and_then(kind).ok_or_else(|| {
+    find_kind(name).and_then(kind).ok_or_else(|| {
         let names = KINDS.iter().map(|kind| kind.name);
         format!("there is no kind '{}'{}", name.escape_debug(), hint(name, names))
     })

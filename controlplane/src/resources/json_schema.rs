@@ -84,8 +84,8 @@ fn property(field: &Field) -> Value {
 fn field_type_schema(of: &FieldType) -> Value {
     match of {
         FieldType::Text(_) => json!({ "type": "string" }),
-        FieldType::Whole { least, most } => {
-            json!({ "type": "integer", "minimum": least, "maximum": most })
+        FieldType::Whole { least, max } => {
+            json!({ "type": "integer", "minimum": least, "maximum": max })
         }
         FieldType::PortOrName => json!({
             "anyOf": [{ "type": "integer", "minimum": 1, "maximum": 65_535 }, { "type": "string" }]

@@ -31,8 +31,8 @@ pub(super) fn mistake(document: &Node, name: &str) -> Option<FieldError> {
         return Some(FieldError { at: items.at, text });
     }
     let unknown = document.entries().iter().find(|entry| !FIELDS.contains(&&*entry.key))?;
-    let meant = nearest(&unknown.key, FIELDS).unwrap_or("items");
-    let text = format!("{}: unknown field of a {name}; did you mean {meant}?", unknown.key);
+    let suggestion = nearest(&unknown.key, FIELDS).unwrap_or("items");
+    let text = format!("{}: unknown field of a {name}; did you mean {suggestion}?", unknown.key);
     Some(FieldError { at: unknown.at, text })
 }
 

@@ -45,7 +45,7 @@ pub use formats::{bytes, processors};
 pub(crate) use formats::{duration, is_server_name};
 pub(crate) use job_references::missing_references;
 pub use json_schema::{json_schema, json_schema_of};
-pub use kinds::{KINDS, kind_called, unknown_kind};
+pub use kinds::{KINDS, find_kind, unknown_kind};
 pub(crate) use listed::{PlainDocuments, plain_documents};
 pub use reference::reference_markdown;
 pub use set::document::{Document, Key, SourceText, Stored};

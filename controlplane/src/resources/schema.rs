@@ -51,7 +51,7 @@ pub enum FieldType {
         /// Inclusive minimum.
         least: u64,
         /// Inclusive maximum.
-        most: u64,
+        max: u64,
     },
     /// A port's number, or its name.
     PortOrName,
@@ -136,8 +136,8 @@ impl FieldType {
     pub fn expected(&self) -> String {
         match self {
             Self::Text(format) => format.expect.into(),
-            Self::Whole { least, most: u64::MAX } => format!("a whole number from {least}"),
-            Self::Whole { least, most } => format!("a whole number from {least} to {most}"),
+            Self::Whole { least, max: u64::MAX } => format!("a whole number from {least}"),
+            Self::Whole { least, max } => format!("a whole number from {least} to {max}"),
             Self::PortOrName => "a port from 1 to 65535 or the name of one".into(),
             Self::Bytes => "bytes, as in 100000, 512mb or 4Gi".into(),
             Self::Processors => "processors, as in 2, 0.5 or 500m".into(),
@@ -182,10 +182,10 @@ const UNUSED: &str = "Accepted without an effect.";
 pub(crate) fn supported<'a>(
     fields: impl Iterator<Item = &'a Field>,
 ) -> impl Iterator<Item = &'static str> {
-    let is_told = |f: &&Field| {
+    let is_reported = |f: &&Field| {
         !matches!(f.field_type, FieldType::Unsupported { .. }) && f.description != UNUSED
     };
-    fields.filter(is_told).map(|f| f.name)
+    fields.filter(is_reported).map(|f| f.name)
 }
 
 /// Joins words as `a, b or c`.
@@ -193,7 +193,7 @@ pub(crate) fn alternatives(words: &[&str]) -> String {
     match words {
         [] => String::new(),
         [one] => (*one).into(),
-        [most @ .., last] => format!("{} or {last}", most.join(", ")),
+        [max @ .., last] => format!("{} or {last}", max.join(", ")),
     }
 }
 
@@ -227,12 +227,12 @@ pub(crate) const fn with_default(
 
 /// A field that the API defines but this version does not support.
 pub(crate) const fn unsupported(name: &'static str, instead: &'static str) -> Field {
-    not_yet_but(name, &[], instead)
+    unsupported_except(name, &[], instead)
 }
 
 /// An unsupported field that still accepts `neutral` values: the API's defaults, which its tools
 /// print.
-pub(crate) const fn not_yet_but(
+pub(crate) const fn unsupported_except(
     name: &'static str,
     neutral: &'static [&'static str],
     instead: &'static str,
@@ -252,4 +252,4 @@ pub(crate) const fn one_of(supported: &'static [&'static str]) -> FieldType {
 }
 
 /// The number of a port.
-pub(crate) const PORT: FieldType = FieldType::Whole { least: 1, most: 65_535 };
+pub(crate) const PORT: FieldType = FieldType::Whole { least: 1, max: 65_535 };

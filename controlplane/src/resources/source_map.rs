@@ -15,7 +15,7 @@ pub struct Places(Vec<(String, SourceLocation)>);
 #[must_use]
 pub fn document_keys(texts: &[SourceText]) -> Vec<Key> {
     let keys = texts.iter().rev().flat_map(|SourceText { name, text }| {
-        let mut keys = Documents::default().read_and_see(name, text, &mut |_| {});
+        let mut keys = Documents::default().read_with_visitor(name, text, &mut |_| {});
         keys.sort_by_key(|(_, place)| std::cmp::Reverse(*place));
         keys.into_iter().map(|(key, _)| key)
     });
@@ -29,7 +29,7 @@ impl Places {
         let mut places = Vec::new();
         for SourceText { name, text } in texts {
             let mut listeners = Vec::new();
-            let stored = Documents::default().read_and_see(name, text, &mut |document| {
+            let stored = Documents::default().read_with_visitor(name, text, &mut |document| {
                 listeners.extend(ports(document));
             });
             let at = |(line, column)| SourceLocation { file: name.as_str().into(), line, column };
@@ -93,7 +93,7 @@ mod tests {
             listeners:\n  - {name: a, port: 81, protocol: HTTP}\n";
         let texts = [SourceText { name: "a.yaml".into(), text: text.into() }];
         let places = Places::of(&texts);
-        for (said, expect) in [
+        for (message, expect) in [
             ("Service web:1:90: ports: no", "a.yaml:3:18: Service web: ports: no"),
             ("2 errors\nService web: no", "2 errors\na.yaml:3:18: Service web: no"),
             ("Service web-2: no", "Service web-2: no"),
@@ -103,7 +103,7 @@ mod tests {
             ),
             ("a Gateway's listener on port 8: taken", "a Gateway's listener on port 8: taken"),
         ] {
-            assert_eq!(places.explain(said), expect);
+            assert_eq!(places.explain(message), expect);
         }
     }
 }

@@ -7,7 +7,7 @@ use super::documents::{Documents, KeptDocument};
 use crate::resources::{DocumentSet, JobDocuments, Key, Stored};
 
 /// Number of changes above which a rebuild is faster, since each change needs a linear search.
-const MOST_CHANGES: usize = 200;
+const MAX_CHANGES: usize = 200;
 
 /// An incrementally updated model of valid stored documents.
 #[derive(Debug)]
@@ -55,7 +55,7 @@ impl StoredDocuments {
                 changes.push((key, now, then));
             }
         });
-        if changes.len() > MOST_CHANGES {
+        if changes.len() > MAX_CHANGES {
             return Self::of(set);
         }
         let mut new = Vec::new();

@@ -7,7 +7,7 @@ use super::tree::Mark;
 pub(super) const SYNTAX: &str = "not valid YAML";
 
 /// Prefixes of lines that other tools insert, each with its error message.
-const STRANGERS: [(&str, &str); 5] = [
+const FOREIGN_LINES: [(&str, &str); 5] = [
     ("```", "``` marks code in Markdown and is no YAML: remove this line"),
     (
         "<<<<<<<",
@@ -69,7 +69,7 @@ pub(super) fn explained(text: &str, at: Mark, info: &str) -> String {
             }
         }
     }
-    let known = WORDS.iter().find(|(said, _)| info.contains(said));
+    let known = WORDS.iter().find(|(message, _)| info.contains(message));
     format!("{SYNTAX}: {}", known.map_or(info, |(_, meaning)| meaning))
 }
 
@@ -86,7 +86,7 @@ pub(super) fn glued(code: &str) -> Option<String> {
 /// Detects common mistakes in a line, independently of the scanner's message.
 pub(super) fn cause(line: &str) -> Option<String> {
     let code = line.trim();
-    if let Some((_, cause)) = STRANGERS.iter().find(|(begin, _)| code.starts_with(begin)) {
+    if let Some((_, cause)) = FOREIGN_LINES.iter().find(|(begin, _)| code.starts_with(begin)) {
         return Some((*cause).into());
     }
     if code.contains("{{") && code.contains("}}") {

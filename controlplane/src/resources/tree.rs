@@ -109,8 +109,8 @@ impl Entry {
 
 /// Truncates and escapes a text for a one-line message.
 pub(crate) fn shortened(text: &str) -> String {
-    const SHOWN: usize = 60;
-    let shown: String = text.chars().take(SHOWN).collect();
-    let dots = if shown.len() < text.len() { "..." } else { "" };
-    shown.escape_debug().to_string() + dots
+    const MAX_DISPLAYED: usize = 60;
+    let displayed: String = text.chars().take(MAX_DISPLAYED).collect();
+    let dots = if displayed.len() < text.len() { "..." } else { "" };
+    displayed.escape_debug().to_string() + dots
 }

@@ -87,7 +87,7 @@ impl Reader<'_> {
         };
         let any = matches!(base.text, "*" | "?");
         let (first, last) = if any {
-            if base.text == "?" && !matches!(field.most, 7 | 31) {
+            if base.text == "?" && !matches!(field.max, 7 | 31) {
                 return Err(item.fault(format!("? is for days; expected {} or *", field.expect)));
             }
             (field.least, field.least + size - 1)
@@ -98,13 +98,13 @@ impl Reader<'_> {
             (first, if last < first { last + size } else { last })
         } else {
             let first = value(field, base)?;
-            (first, if step.is_some() { field.most } else { first })
+            (first, if step.is_some() { field.max } else { first })
         };
         if any && !size.is_multiple_of(by) {
             self.warnings.push(warnings::uneven(field, item, by));
         }
         let values = (first..=last).step_by(usize::from(by));
-        let bit = |value: u8| if value > field.most { value - size } else { value };
+        let bit = |value: u8| if value > field.max { value - size } else { value };
         Ok(values.fold(0, |values, value| values | 1 << bit(value)))
     }
 
@@ -117,7 +117,7 @@ impl Reader<'_> {
         step: Option<u8>,
     ) -> Result<(u8, u8), Fault> {
         let (first, last) = if range.text.is_empty() {
-            (field.least, field.most_hashed)
+            (field.least, field.max_hashed)
         } else {
             let inner = range.strip_start("(").and_then(|range| range.strip_end(")"));
             let bounds = inner.and_then(|inner| inner.split_once('-'));
@@ -195,7 +195,7 @@ fn value(field: &Field, text: Piece<'_>) -> Result<u8, Fault> {
     let named = (field.least..).zip(field.names).find(|(_, name)| text.is(name));
     let value = named.map(|(value, _)| value).or_else(|| number(text));
     value
-        .filter(|value| (field.least..=field.most).contains(value))
+        .filter(|value| (field.least..=field.max).contains(value))
         .ok_or_else(|| text.expected(field.expect))
 }
 

@@ -47,7 +47,7 @@ pub enum DagError {
         /// The missing dependency.
         depends_on: String,
         /// A similar name to suggest.
-        meant: Option<String>,
+        suggestion: Option<String>,
     },
     /// A dependency cycle. Each job depends on the next, and the last equals the first.
     Cycle(Vec<String>),
@@ -57,9 +57,11 @@ impl fmt::Display for DagError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Duplicate(name) => write!(f, "there are two jobs named {name}"),
-            Self::Unknown { job, depends_on, meant } => {
+            Self::Unknown { job, depends_on, suggestion } => {
                 write!(f, "{job} depends on {depends_on}, which there is not")?;
-                meant.as_ref().map_or(Ok(()), |meant| write!(f, "; did you mean {meant}?"))
+                suggestion
+                    .as_ref()
+                    .map_or(Ok(()), |suggestion| write!(f, "; did you mean {suggestion}?"))
             }
             Self::Cycle(path) => {
                 write!(f, "jobs depend on each other in a loop: {}", path.join(" -> "))
@@ -93,7 +95,8 @@ impl Dag {
                 ids.get(name).copied().ok_or_else(|| DagError::Unknown {
                     job: node.name.into(),
                     depends_on: (*name).into(),
-                    meant: nearest(name, nodes.iter().map(|node| node.name)).map(str::to_owned),
+                    suggestion: nearest(name, nodes.iter().map(|node| node.name))
+                        .map(str::to_owned),
                 })
             });
             let mut depends_on = ids.collect::<Result<Vec<_>, _>>()?;

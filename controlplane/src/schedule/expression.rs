@@ -46,7 +46,7 @@ const EVERY: &str = "whole seconds, minutes, hours or days, as in @every 90s or 
 const AT: &str = "an instant, as in @at 2027-01-01T00:00:00Z";
 
 /// Longest time between two runs, in seconds: 100 years.
-const LONGEST: u64 = 36_525 * 86_400;
+const MAX_SECONDS: u64 = 36_525 * 86_400;
 
 impl Expression {
     /// Parses a schedule, tolerating the artefacts of copy and paste.
@@ -75,7 +75,7 @@ fn read(whole: Piece<'_>, job: Job<'_>, reader: &mut Reader<'_>) -> Result<Sched
     };
     let rest = whole.after(*first);
     if first.is("@every") {
-        let period = seconds(rest).filter(|period| (1..=LONGEST).contains(period));
+        let period = seconds(rest).filter(|period| (1..=MAX_SECONDS).contains(period));
         let period = period.ok_or_else(|| rest.expected(EVERY))?;
         return Ok(Schedule::Every(Interval { period, since: job.since.as_second() }));
     }
@@ -87,10 +87,10 @@ fn read(whole: Piece<'_>, job: Job<'_>, reader: &mut Reader<'_>) -> Result<Sched
     }
     let Some((_, fields)) = NICKNAMES.iter().find(|(name, _)| first.is(name)) else {
         let names = NICKNAMES.iter().map(|(name, _)| *name).chain(["@every", "@at"]);
-        let meant = nearest(first.text, names).map(|name| format!("; did you mean {name}?"));
+        let suggestion = nearest(first.text, names).map(|name| format!("; did you mean {name}?"));
         let text = "expected @yearly, @monthly, @weekly, @daily, @hourly, @every or @at, not";
-        let meant = meant.unwrap_or_default();
-        return Err(first.fault(format!("{text} '{}'{meant}", first.text)));
+        let suggestion = suggestion.unwrap_or_default();
+        return Err(first.fault(format!("{text} '{}'{suggestion}", first.text)));
     };
     if !rest.text.is_empty() {
         return Err(rest.fault(format!("expected nothing after {}", first.text)));

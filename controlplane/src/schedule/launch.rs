@@ -79,7 +79,7 @@ pub enum Decision {
         /// The time of the last dropped run, or later.
         until: Timestamp,
         /// Why the runs are dropped.
-        why: Dropped,
+        reason: Dropped,
     },
     /// Decide again at this instant.
     WaitUntil(Timestamp),
@@ -174,9 +174,9 @@ impl Launches {
         Decision::Start { scheduled, replace }
     }
 
-    fn drop_until(&mut self, until: Timestamp, why: Dropped) -> Decision {
+    fn drop_until(&mut self, until: Timestamp, reason: Dropped) -> Decision {
         self.decided = until;
-        Decision::Drop { until, why }
+        Decision::Drop { until, reason }
     }
 }
 

@@ -163,7 +163,8 @@ pub struct Url {
     /// The server to connect to.
     pub target: Target,
     /// Whether the connection uses TLS.
-    pub is_secured: bool,
+    #[serde(rename = "isSecured")]
+    pub is_tls: bool,
     /// The value of the Host header.
     pub authority: String,
     /// Path and query.
@@ -272,11 +273,11 @@ impl Url {
     /// A message that describes the expected form.
     pub fn parse(text: &str, direct: bool) -> Result<Self, String> {
         let expected = || {
-            let shown = text.escape_debug();
-            format!("expected a URL, as in http://10.0.0.7:9000/tick, not '{shown}'")
+            let displayed = text.escape_debug();
+            format!("expected a URL, as in http://10.0.0.7:9000/tick, not '{displayed}'")
         };
         let uri: Uri = text.parse().map_err(|_| expected())?;
-        let is_secured = match uri.scheme() {
+        let is_tls = match uri.scheme() {
             Some(scheme) if *scheme == Scheme::HTTP => false,
             Some(scheme) if *scheme == Scheme::HTTPS => true,
             _ => return Err(expected()),
@@ -291,7 +292,7 @@ impl Url {
         if port == Some(0) || port.is_none() && authority.as_str().len() != host.len() {
             return Err(expected());
         }
-        let usual = port.unwrap_or(if is_secured { 443 } else { 80 });
+        let usual = port.unwrap_or(if is_tls { 443 } else { 80 });
         let host = host.trim_matches(['[', ']']);
         let target = match host.parse::<IpAddr>() {
             Ok(ip) => Target::Address(SocketAddr::new(ip, usual)),
@@ -299,13 +300,13 @@ impl Url {
             Err(_) if host.eq_ignore_ascii_case("localhost") => {
                 Target::Address(SocketAddr::new(Ipv4Addr::LOCALHOST.into(), usual))
             }
-            Err(_) if is_secured || direct => Target::Name(host.to_owned(), usual),
+            Err(_) if is_tls || direct => Target::Name(host.to_owned(), usual),
             Err(_) => Target::OwnPort(port),
         };
         // Unlike `path_and_query`, `path` turns an empty path before a query into `/` (RFC 9112 section 3.2.1).
         let query = uri.query().map(|query| format!("?{query}")).unwrap_or_default();
         let path = format!("{}{query}", uri.path());
-        Ok(Self { target, is_secured, authority: authority.to_string(), path })
+        Ok(Self { target, is_tls, authority: authority.to_string(), path })
     }
 
     /// The host without port and brackets, for certificate verification.

@@ -51,7 +51,7 @@ impl Tidy {
         let characters = expression.chars().count();
         let mut read: Vec<(usize, char)> = Vec::with_capacity(characters);
         for (n, c) in expression.chars().enumerate() {
-            if let Some(c) = meant(c) {
+            if let Some(c) = suggestion(c) {
                 read.push((n + 1, c));
             }
         }
@@ -80,11 +80,11 @@ impl Tidy {
         let last = fault.at + fault.len.max(1) - 1;
         let width = self.columns[last.min(self.text.len())].saturating_sub(column) + 1;
         // Escape control characters, so that the message stays one printable line.
-        let shown = |c: char| match c.is_control() {
+        let displayed = |c: char| match c.is_control() {
             true => c.escape_default().to_string(),
             false => c.to_string(),
         };
-        ExpressionError { column, width, text: fault.text.chars().map(shown).collect() }
+        ExpressionError { column, width, text: fault.text.chars().map(displayed).collect() }
     }
 }
 
@@ -147,7 +147,7 @@ impl<'a> Piece<'a> {
 }
 
 /// Maps a look-alike to its ASCII character. Returns `None` for an invisible one.
-fn meant(c: char) -> Option<char> {
+fn suggestion(c: char) -> Option<char> {
     match c {
         '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}' => None,
         _ if c.is_whitespace() => Some(' '),

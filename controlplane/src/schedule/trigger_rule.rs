@@ -175,10 +175,11 @@ impl FromStr for TriggerRule {
     fn from_str(text: &str) -> Result<Self, String> {
         let named = Self::NAMES.iter().find(|(name, _)| *name == text);
         named.map(|(_, rule)| *rule).ok_or_else(|| {
-            let meant = nearest(text, Self::NAMES.iter().map(|(name, _)| *name));
-            let meant = meant.map(|name| format!("; did you mean {name}?")).unwrap_or_default();
+            let suggestion = nearest(text, Self::NAMES.iter().map(|(name, _)| *name));
+            let suggestion =
+                suggestion.map(|name| format!("; did you mean {name}?")).unwrap_or_default();
             format!(
-                "expected a trigger rule, as in all_success, not '{}'{meant}",
+                "expected a trigger rule, as in all_success, not '{}'{suggestion}",
                 text.escape_debug()
             )
         })

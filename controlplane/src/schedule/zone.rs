@@ -38,9 +38,10 @@ fn database() -> &'static TimeZoneDatabase {
 pub fn zone(name: &str) -> Result<TimeZone, String> {
     let name = name.trim();
     database().get(name).map_err(|_| {
-        let hint = meant(name).map(|zone| format!("; did you mean {zone}?")).unwrap_or_default();
-        let shown = name.escape_debug();
-        format!("expected a time zone, as in Europe/Berlin or UTC, not '{shown}'{hint}")
+        let hint =
+            suggestion(name).map(|zone| format!("; did you mean {zone}?")).unwrap_or_default();
+        let displayed = name.escape_debug();
+        format!("expected a time zone, as in Europe/Berlin or UTC, not '{displayed}'{hint}")
     })
 }
 
@@ -51,7 +52,7 @@ pub fn zone_names() -> Vec<String> {
     names
 }
 
-fn meant(name: &str) -> Option<String> {
+fn suggestion(name: &str) -> Option<String> {
     if let Some((_, zone)) =
         ABBREVIATIONS.iter().find(|(short, _)| name.eq_ignore_ascii_case(short))
     {

@@ -83,21 +83,21 @@ impl ControlPlane {
         if backup.state.documents().jobs().is_empty() {
             return self.restore_unreplicated(writer, backup);
         }
-        let tell_scheduler =
+        let notify_scheduler =
             |paused, is_applied| self.jobs.restore(backup.at_ms, paused, is_applied);
-        match tell_scheduler(backup.paused.clone(), false) {
+        match notify_scheduler(backup.paused.clone(), false) {
             Err(JobError { status: 501, .. }) => {
                 let mut written = self.restore_unreplicated(writer, backup)?;
                 let text = "an older release schedules jobs, and restores neither pauses nor fencing tokens";
                 written.warnings.push(super::not_served(text.into()));
                 return Ok(written);
             }
-            told => told.map_err(unavailable)?,
+            reported => reported.map_err(unavailable)?,
         }
         let restored = self.restore_unreplicated(writer, backup);
         let paused = if restored.is_ok() { backup.paused.clone() } else { BTreeSet::new() };
-        let told = tell_scheduler(paused, true);
-        restored.and_then(|written| told.map(|()| written).map_err(unavailable))
+        let reported = notify_scheduler(paused, true);
+        restored.and_then(|written| reported.map(|()| written).map_err(unavailable))
     }
 
     /// Drops `spec.cluster`, because the replica map is not in a backup and its nodes may be gone.

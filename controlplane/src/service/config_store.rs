@@ -73,7 +73,7 @@ pub fn leave_cluster(directory: &Path, keeps: bool) -> Result<LeaveOutcome, Stri
         keep_jobs(directory)?;
         // Root may run this for a service with another user, who must be able to read the files.
         let owner = std::fs::metadata(directory).map_err(text)?;
-        let jobs = directory.join(jobs::FOLDER);
+        let jobs = directory.join(jobs::DIR);
         let files = std::fs::read_dir(&jobs).into_iter().flatten().flatten();
         for path in
             files.map(|file| file.path()).chain([path.clone(), jobs]).filter(|path| path.exists())
@@ -111,7 +111,7 @@ impl Home {
     pub(super) fn directory(&self) -> Result<&Path, &str> {
         match self {
             Self::Directory { path, .. } => Ok(path),
-            Self::ReadOnly(why) => Err(why),
+            Self::ReadOnly(reason) => Err(reason),
         }
     }
 

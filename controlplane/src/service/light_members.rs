@@ -25,7 +25,7 @@ impl ControlPlane {
         writer: &Writer,
         request: &RoleTokenRequest,
     ) -> Result<Invitation, WriteError> {
-        let cluster = self.cluster_or_found()?;
+        let cluster = self.cluster_or_bootstrap()?;
         let trust_domain = request.trust_domain.clone().or_else(|| self.peer.trust_domain.clone());
         let join = cluster.role_token(&RoleTokenRequest { trust_domain, ..request.clone() })?;
         let what = format!("cluster token for {} {}", request.role, request.name);
@@ -49,7 +49,7 @@ impl ControlPlane {
         writer: &Writer,
         request: &ExportRequest,
     ) -> Result<serde_json::Value, WriteError> {
-        let cluster = self.cluster_or_found()?;
+        let cluster = self.cluster_or_bootstrap()?;
         let document = cluster.export(&request.name, self.peer.trust_domain.clone())?;
         self.record(cluster, writer, &format!("cluster export {}", request.name))?;
         Ok(document)

@@ -89,9 +89,9 @@ impl fmt::Display for WriteError {
             Self::Plan(PlanError::Wrong(errors)) => {
                 errors.iter().try_for_each(|error| writeln!(f, "{error}"))
             }
-            Self::Plan(PlanError::Missing(why) | PlanError::Conflict(why))
-            | Self::Refused(why)
-            | Self::Unavailable(why) => f.write_str(why),
+            Self::Plan(PlanError::Missing(reason) | PlanError::Conflict(reason))
+            | Self::Refused(reason)
+            | Self::Unavailable(reason) => f.write_str(reason),
             Self::Disk(error) => write!(f, "the configuration cannot be stored: {error}"),
         }
     }
@@ -292,11 +292,11 @@ impl ControlPlane {
             self.compiler.forget_checked();
             return Ok(planned);
         }
-        let why = match self.known().revision() > before {
+        let reason = match self.known().revision() > before {
             true => "other changes interfered too often; try again",
             false => "this node does not get the changes of its cluster; its log has the reason",
         };
-        Err(WriteError::Refused(why.into()))
+        Err(WriteError::Refused(reason.into()))
     }
 
     /// Rejects documents that some member's version would not understand.
@@ -325,7 +325,7 @@ impl ControlPlane {
     /// Warnings for a revision that this node does not serve, or serves only in part.
     fn warnings(&self, revision: u64) -> Vec<Fault> {
         let faults = self.data_path.faults().into_iter().map(not_served);
-        self.refusal(revision).into_iter().chain(faults).collect()
+        self.rejection(revision).into_iter().chain(faults).collect()
     }
 
     /// This node's cluster, if any. Fails while a member is starting, since a local change would
@@ -355,7 +355,8 @@ impl ControlPlane {
             self.follow(cluster.newest());
             return Ok(());
         }
-        let directory = self.home.directory().map_err(|why| WriteError::Refused(why.into()))?;
+        let directory =
+            self.home.directory().map_err(|reason| WriteError::Refused(reason.into()))?;
         self.serve(directory, state)
     }
 
@@ -373,7 +374,7 @@ impl ControlPlane {
             self.follow(cluster.newest());
             return Ok(written);
         }
-        let refused = |why: &str| WriteError::Refused(why.into());
+        let refused = |reason: &str| WriteError::Refused(reason.into());
         let directory = self.home.directory().map_err(refused)?;
         let mut next = state.clone();
         let Ok(revision) = next.write(change) else { return Ok(None) };
@@ -399,8 +400,8 @@ impl ControlPlane {
     /// Copies the audit entry of `revision` to the log.
     fn log_change(&self, revision: u64) {
         let known = self.known();
-        let made = |entry: &&AuditEntry| entry.revision == Some(revision);
-        if let Some(entry) = known.audit().rev().find(made) {
+        let created = |entry: &&AuditEntry| entry.revision == Some(revision);
+        if let Some(entry) = known.audit().rev().find(created) {
             tracing::info!("{entry}");
         }
     }
@@ -411,8 +412,8 @@ fn refused_user(changes: &[DocumentChange]) -> Option<Fault> {
     let jobs = changes.iter().filter(|change| change.key.kind == JOB);
     let refused =
         |job: &DocumentChange| Some((job.key.to_string(), jobs::refused_user(job.text.as_ref()?)?));
-    let (job, why) = jobs.filter_map(refused).next()?;
-    Some(not_served(format!("{job}: {why}")))
+    let (job, reason) = jobs.filter_map(refused).next()?;
+    Some(not_served(format!("{job}: {reason}")))
 }
 
 /// A warning about a part of the configuration that this node does not serve.
@@ -496,7 +497,7 @@ mod tests {
         let member = control(&path);
         assert_eq!(member.status().nodes[0].role, "starting");
         let refused = member.apply(&writer, &request()).expect_err("others would not know");
-        assert!(matches!(refused, WriteError::Unavailable(why) if why.contains("try again")));
+        assert!(matches!(refused, WriteError::Unavailable(reason) if reason.contains("try again")));
         std::fs::remove_dir_all(path).expect("removed");
     }
 }

@@ -62,17 +62,17 @@ impl ControlPlane {
     /// # Errors
     /// If joining fails or the stored cluster state is unreadable.
     pub fn start(self: &Arc<Self>) -> Result<(), String> {
-        self.take_part()?;
+        self.start_membership()?;
         self.is_starting.store(false, Ordering::Release);
         self.follow_discovery()
     }
 
-    fn take_part(self: &Arc<Self>) -> Result<(), String> {
+    fn start_membership(self: &Arc<Self>) -> Result<(), String> {
         let directory = match self.home.directory() {
             Ok(directory) => directory,
-            Err(why) if self.peer.join.is_some() => return Err(format!("--join: {why}")),
-            Err(why) if self.peer.discovery.is_some() => {
-                return Err(format!("--initial-peers: {why}"));
+            Err(reason) if self.peer.join.is_some() => return Err(format!("--join: {reason}")),
+            Err(reason) if self.peer.discovery.is_some() => {
+                return Err(format!("--initial-peers: {reason}"));
             }
             Err(_) => return Ok(()),
         };
@@ -81,11 +81,11 @@ impl ControlPlane {
             (Some(mut saved), _) => {
                 if let Some(join) = &self.peer.join {
                     cluster::check_join(directory, join, &saved)
-                        .map_err(|why| format!("--join: {why}"))?;
+                        .map_err(|reason| format!("--join: {reason}"))?;
                 }
                 // Port 0 chose a free port at the first start, and the other nodes know that one.
-                let asked = self.peer.listen().filter(|address| address.port() != 0);
-                saved.listen = asked.unwrap_or(saved.listen);
+                let requested = self.peer.listen().filter(|address| address.port() != 0);
+                saved.listen = requested.unwrap_or(saved.listen);
                 if self.peer.address.is_some() {
                     saved.host = self.peer.host();
                 }
@@ -107,7 +107,7 @@ impl ControlPlane {
                 }
                 let listener = self.listen()?;
                 let saved = cluster::join(directory, join, &listener, self.peer.host());
-                (saved.map_err(|why| format!("--join: {why}"))?, Some(listener))
+                (saved.map_err(|reason| format!("--join: {reason}"))?, Some(listener))
             }
         };
         let files = Files::new(directory).map_err(|error| error.to_string())?;
@@ -149,17 +149,18 @@ impl ControlPlane {
 
     /// Creates the `--join` value for a new node. The first call turns this node into a cluster.
     pub(crate) fn invite(self: &Arc<Self>, writer: &Writer) -> Result<Invitation, WriteError> {
-        let cluster = self.cluster_or_found()?;
+        let cluster = self.cluster_or_bootstrap()?;
         let join = cluster.token().map_err(WriteError::Refused)?;
         self.record(cluster, writer, "cluster token")?;
         Ok(self.invitation(join))
     }
 
     /// This node's cluster, which is bootstrapped if there is none.
-    pub(super) fn cluster_or_found(self: &Arc<Self>) -> Result<&Cluster, WriteError> {
+    pub(super) fn cluster_or_bootstrap(self: &Arc<Self>) -> Result<&Cluster, WriteError> {
         let _no_change_meanwhile = lock(&self.writing);
         if self.cluster()?.is_none() {
-            let directory = self.home.directory().map_err(|why| WriteError::Refused(why.into()))?;
+            let directory =
+                self.home.directory().map_err(|reason| WriteError::Refused(reason.into()))?;
             self.listen()
                 .and_then(|listener| self.found(directory, listener))
                 .map_err(WriteError::Refused)?;
@@ -212,7 +213,7 @@ impl ControlPlane {
             }
         });
         let control = Arc::downgrade(self);
-        let kept = cluster.act_later(self.to_keep.subscribe(), KEEP, move |state| {
+        let kept = cluster.debounce(self.to_keep.subscribe(), KEEP, move |state| {
             if let Some(control) = control.upgrade() {
                 control.keep(state);
             }
@@ -240,10 +241,12 @@ impl ControlPlane {
         self.known.send_replace(state.clone());
         match self.publish(&state) {
             Ok(()) => drop(self.to_keep.send_replace(state)),
-            Err(why) => {
+            Err(reason) => {
                 let serves = served.serves;
-                tracing::error!("revision {revision} is not served, and {serves} still is: {why}");
-                self.served.send_replace(Report { refused: Some((revision, why)), ..served });
+                tracing::error!(
+                    "revision {revision} is not served, and {serves} still is: {reason}"
+                );
+                self.served.send_replace(Report { refused: Some((revision, reason)), ..served });
             }
         }
     }
@@ -271,10 +274,10 @@ impl ControlPlane {
     }
 
     /// A warning if this node has rejected `revision` or a later one.
-    pub(super) fn refusal(&self, revision: u64) -> Option<Fault> {
-        let (refused, why) = self.served.borrow().refused.clone()?;
+    pub(super) fn rejection(&self, revision: u64) -> Option<Fault> {
+        let (refused, reason) = self.served.borrow().refused.clone()?;
         (refused >= revision).then(|| {
-            not_served(format!("revision {revision} is written and not served here: {why}"))
+            not_served(format!("revision {revision} is written and not served here: {reason}"))
         })
     }
 

@@ -33,7 +33,7 @@ impl ControlPlane {
                 changed_at_ms: times.get(&stored.changed).copied(),
                 revision: stored.changed,
                 programmed: (serving, nodes.len()),
-                document: shown(&stored, &nodes, serving),
+                document: displayed(&stored, &nodes, serving),
             })
         };
         let items = state.documents().keys().filter(|key| wanted(key)).filter_map(item);
@@ -87,12 +87,12 @@ impl ControlPlane {
     }
 
     pub(crate) fn history(&self) -> History {
-        let entry = |made: &Revision| HistoryEntry {
-            revision: made.number,
-            at_ms: made.at_ms,
-            by: made.by.clone(),
-            what: made.what.clone(),
-            changes: made
+        let entry = |created: &Revision| HistoryEntry {
+            revision: created.number,
+            at_ms: created.at_ms,
+            by: created.by.clone(),
+            what: created.what.clone(),
+            changes: created
                 .changes
                 .iter()
                 .map(|change| Outcome {
@@ -130,7 +130,7 @@ impl ControlPlane {
         }
         let served = self.served.borrow();
         let is_starting = self.is_starting();
-        let why = "this node is starting, and has not reached its cluster yet";
+        let reason = "this node is starting, and has not reached its cluster yet";
         let this = NodeStatus {
             name: "this node".into(),
             role: if is_starting { "starting" } else { "alone" }.into(),
@@ -141,7 +141,7 @@ impl ControlPlane {
             failures: self.tasks.failures(),
             ..NodeStatus::default()
         };
-        (vec![this], is_starting.then(|| why.into()))
+        (vec![this], is_starting.then(|| reason.into()))
     }
 }
 
@@ -177,19 +177,19 @@ fn value(text: &str) -> Value {
 }
 
 /// The document with its `resourceVersion` and Gateway API status conditions.
-fn shown(stored: &Stored, nodes: &[NodeStatus], serving: usize) -> Value {
+fn displayed(stored: &Stored, nodes: &[NodeStatus], serving: usize) -> Value {
     let mut document = value(&stored.text);
     document["metadata"]["resourceVersion"] = stored.changed.to_string().into();
     let refused = nodes.iter().find_map(|node| {
-        let (revision, why) = node.refused.as_ref().filter(|(it, _)| *it >= stored.changed)?;
-        Some(format!("; node {} has refused revision {revision}: {why}", node.name))
+        let (revision, reason) = node.refused.as_ref().filter(|(it, _)| *it >= stored.changed)?;
+        Some(format!("; node {} has refused revision {revision}: {reason}", node.name))
     });
     let mut message = format!("{serving} of {} nodes{}", nodes.len(), refused.unwrap_or_default());
     if document["kind"] == "Gateway" {
-        let told = |node: &NodeStatus| {
+        let reported = |node: &NodeStatus| {
             node.faults.iter().map(|fault| format!("; node {}: {fault}", node.name)).collect()
         };
-        message.extend(nodes.iter().map(told).collect::<Vec<String>>());
+        message.extend(nodes.iter().map(reported).collect::<Vec<String>>());
     }
     let is = |holds: bool| if holds { "True" } else { "False" };
     document["status"] = json!({"conditions": [

@@ -51,7 +51,7 @@ struct World {
     scheduler: Scheduler,
     workers: BTreeMap<WorkerId, Worker>,
     /// For each run, the number of attempts that really started, and whether one ran to its end.
-    begun: HashMap<RunId, (u32, bool)>,
+    started: HashMap<RunId, (u32, bool)>,
     /// Whether workers get partitioned, in which case attempts may overlap.
     cuts: bool,
     calm: bool,
@@ -65,7 +65,7 @@ impl World {
         let scheduler = Scheduler::new(State::default(), jobs.clone(), 0, now);
         let worker = |id| (WorkerId(id), Worker { session: 1, ..Worker::default() });
         let workers = (1..=WORKERS).map(worker).collect();
-        let (disk, begun) = (Vec::new(), HashMap::new());
+        let (disk, started) = (Vec::new(), HashMap::new());
         let mut world = Self {
             rng,
             now,
@@ -75,7 +75,7 @@ impl World {
             stored: State::default(),
             scheduler,
             workers,
-            begun,
+            started,
             cuts,
             calm: false,
         };
@@ -110,7 +110,7 @@ impl World {
             let over = worker.processes.iter().filter(|(_, it)| it.ends <= self.now || self.calm);
             for token in over.map(|(token, _)| *token).collect::<Vec<_>>() {
                 let process = worker.processes.remove(&token).expect("it is there");
-                self.begun.get_mut(&process.launch.run).expect("it was begun").1 = true;
+                self.started.get_mut(&process.launch.run).expect("it was begun").1 = true;
                 worker.ended.push((token, process.ending));
             }
         }
@@ -180,7 +180,7 @@ impl World {
             let other = processes.find(same).map(|it| it.launch.run);
             assert_eq!(other, None, "{:?} begins alone", launch.run);
         }
-        self.begun.entry(launch.run).or_default().0 += 1;
+        self.started.entry(launch.run).or_default().0 += 1;
         let ends = self.now + SignedDuration::from_secs(self.rng.i64(0..20));
         let ending = match self.rng.u8(..4) {
             0 if !self.calm => Ending::Failed,
@@ -282,10 +282,10 @@ fn check(world: &World) {
     for spec in &world.jobs {
         let own: Vec<_> = runs.iter().filter(|(_, run)| run.job == spec.name).collect();
         for (id, run) in &own {
-            let (begun, is_whole) = world.begun.get(id).copied().unwrap_or_default();
-            let what = format!("{} {id:?} {:?} begun {begun} times", spec.name, run.ending);
+            let (start, is_whole) = world.started.get(id).copied().unwrap_or_default();
+            let what = format!("{} {id:?} {:?} begun {start} times", spec.name, run.ending);
             if spec.delivery == Delivery::AtMostOnce {
-                assert!(begun <= 1, "at most once: {what}");
+                assert!(start <= 1, "at most once: {what}");
             } else {
                 assert_ne!(run.ending, Some(Ending::Unknown), "at least once: {what}");
             }

@@ -120,8 +120,8 @@ fn runs_that_overlap_wait_or_replace() {
     let mut script = Script::new(vec![forbid]);
     script.after(60, "a#1:1");
     script.after(60, "");
-    let why = "a run is due and waits: run 1 is active (concurrencyPolicy: Forbid)";
-    assert_eq!(script.reason(0), why);
+    let reason = "a run is due and waits: run 1 is active (concurrencyPolicy: Forbid)";
+    assert_eq!(script.reason(0), reason);
     assert_eq!(script.scheduler.run("a", script.now), Ok(RunId(2)));
     script.after(0, "");
     assert!(script.reason(0).contains("run 1 is active (concurrencyPolicy: Forbid)"));
@@ -178,7 +178,7 @@ fn commands_wait_for_a_worker_and_pauses_end() {
         script
             .scheduler
             .run("a", script.now)
-            .is_err_and(|why| why.to_string().contains("--worker"))
+            .is_err_and(|reason| reason.to_string().contains("--worker"))
     );
     script.restart(1);
     script.after(0, "a#1:1");
@@ -266,7 +266,7 @@ fn a_backfill_creates_a_run_for_each_item() {
     let year = (at("2026-06-01T00:00:00Z"), at("2027-01-01T00:00:00Z"));
     let refused = script.scheduler.backfill("a", year, script.now);
     assert!(
-        refused.is_err_and(|why| why.to_string().contains("10000")),
+        refused.is_err_and(|reason| reason.to_string().contains("10000")),
         "5,136 hours with three runs each"
     );
 }
@@ -359,8 +359,8 @@ fn a_graph_runs_in_its_order() {
     script.runs("load#1:Succeeded clean#2:Succeeded report#3:Succeeded alarm#4:Skipped");
     let instants = script.scheduler.run_list(None);
     assert!(instants.iter().all(|run| run.scheduled == "2027-01-01T01:00:00Z"), "the first one's");
-    let why = "clean is Succeeded, report is Succeeded (triggerRule: one_failed)";
-    assert_eq!(instants[0].detail, why);
+    let reason = "clean is Succeeded, report is Succeeded (triggerRule: one_failed)";
+    assert_eq!(instants[0].detail, reason);
 }
 
 #[test]
@@ -372,8 +372,8 @@ fn a_graph_resumes_from_a_failed_step() {
     script.report(2, Ending::Failed);
     script.after(0, "alarm#4:3");
     script.runs("load#1:Succeeded clean#2:Failed report#3:UpstreamFailed alarm#4:Running");
-    let why = "clean is Failed (triggerRule: all_success)";
-    assert_eq!(script.scheduler.run_list(None)[1].detail, why);
+    let reason = "clean is Failed (triggerRule: all_success)";
+    assert_eq!(script.scheduler.run_list(None)[1].detail, reason);
     script.report(3, Ending::Succeeded);
     script.after(0, "");
     script.restart(4);
@@ -385,8 +385,8 @@ fn a_graph_resumes_from_a_failed_step() {
     script.after(0, "");
     script.runs("load#1:Succeeded clean#2:Succeeded report#5:Succeeded alarm#6:Skipped");
     let again = script.scheduler.run_again(RunId(1), script.now);
-    let why = "run 1 has succeeded; `corelane job run load` starts another";
-    assert_eq!(again.unwrap_err().to_string(), why);
+    let reason = "run 1 has succeeded; `corelane job run load` starts another";
+    assert_eq!(again.unwrap_err().to_string(), reason);
 }
 
 /// Uses the chain one, two, three, four, in which three runs whatever the outcome of two is.

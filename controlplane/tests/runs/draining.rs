@@ -24,7 +24,7 @@ fn a_draining_node_misses_no_part_and_keeps_its_run() {
     assert_eq!(runs, [("replacing", WORKER, false), ("plain", WorkerId(2), false)]);
     let mut jobs = harness.scheduler.job_list(None, 3, harness.now).into_iter();
     let reason = jobs.find(|job| job.name == "replacing").and_then(|job| job.reason);
-    assert!(reason.as_ref().is_some_and(|why| why.contains("draining")), "{reason:?}");
+    assert!(reason.as_ref().is_some_and(|cause| cause.contains("draining")), "{reason:?}");
 
     harness.fail_over();
     harness.after(0); // splits the runs into parts

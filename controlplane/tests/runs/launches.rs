@@ -32,9 +32,9 @@ fn word(decision: Decision) -> String {
     match decision {
         Decision::Start { scheduled, replace: false } => time(scheduled),
         Decision::Start { scheduled, replace: true } => format!("replace {}", time(scheduled)),
-        Decision::Drop { why: Dropped::TooLate, .. } => "late".into(),
-        Decision::Drop { why: Dropped::Superseded, .. } => "superseded".into(),
-        Decision::Drop { why: Dropped::StillActive, .. } => "active".into(),
+        Decision::Drop { reason: Dropped::TooLate, .. } => "late".into(),
+        Decision::Drop { reason: Dropped::Superseded, .. } => "superseded".into(),
+        Decision::Drop { reason: Dropped::StillActive, .. } => "active".into(),
         Decision::WaitUntil(at) => format!("until {}", time(at)),
         Decision::WaitForEnd => "for the end".into(),
         Decision::Finished => "finished".into(),

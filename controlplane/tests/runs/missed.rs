@@ -36,9 +36,9 @@ fn missed_runs_latest_keeps_one_waiting_run() {
         let mut script = Script::new(vec![spec]);
         (0..10).for_each(|_| script.after(60, ""));
         script.runs("a#1:Waiting");
-        let why = "run 1 waits: no worker has the labels disk=ssd (nodeSelector); once there is a place, \
+        let reason = "run 1 waits: no worker has the labels disk=ssd (nodeSelector); once there is a place, \
             only the latest due run starts (missedRuns)";
-        assert_eq!(script.reason(0), why);
+        assert_eq!(script.reason(0), reason);
         add_worker(&mut script, 9);
         script.after(5, "a#2:1");
         script.runs("a#2:Running");
@@ -100,8 +100,8 @@ fn a_run_that_waited_too_long_never_starts() {
     add_worker(&mut script, 9);
     script.after(0, "");
     script.runs("");
-    let why = "runs due before 2027-01-01T01:00:01Z were left out: it was too late for them";
-    assert!(script.reason(0).starts_with(why), "{}", script.reason(0));
+    let reason = "runs due before 2027-01-01T01:00:01Z were left out: it was too late for them";
+    assert!(script.reason(0).starts_with(reason), "{}", script.reason(0));
     script.after(2_400, "b#2:1");
 }
 
@@ -197,8 +197,8 @@ fn a_requested_rerun_is_not_dropped_as_missed() {
     script.after(60, "");
     assert_eq!(script.scheduler.run_again(RunId(1), script.now), Ok(RunId(1)));
     script.after(60, "");
-    let why = "run 1 waits: no worker has the labels disk=ssd (nodeSelector)";
-    assert_eq!(script.reason(0), why);
+    let reason = "run 1 waits: no worker has the labels disk=ssd (nodeSelector)";
+    assert_eq!(script.reason(0), reason);
     add_worker(&mut script, 9);
     script.after(0, "a#1:1 a#3:2");
 
@@ -256,8 +256,8 @@ fn a_paused_job_that_follows_others_runs_once_later() {
         runs.iter().map(|run| run.state.clone()).collect::<Vec<_>>()
     };
     assert_eq!(waiting(&script), ["Waiting", "Skipped", "Skipped"]);
-    let why = "run 6 stands for it (missedRuns)";
-    assert_eq!(script.scheduler.run_list(Some("step"))[1].detail, why);
+    let reason = "run 6 stands for it (missedRuns)";
+    assert_eq!(script.scheduler.run_list(Some("step"))[1].detail, reason);
     // Steps of a manually requested run are never dropped as missed.
     assert_eq!(script.scheduler.run("load", script.now), Ok(RunId(7)));
     script.after(0, "load#7:4");
@@ -342,9 +342,9 @@ fn a_clock_that_was_set_back_is_reported() {
     script.after(7_200, "a#1:1");
     script.report(1, Ending::Succeeded);
     script.after(-3_600, "");
-    let why =
+    let reason =
         "the clock was set back: what was due until 2027-01-01T02:00:00Z has had its turn already";
-    assert_eq!(script.reason(0), why);
+    assert_eq!(script.reason(0), reason);
     script.after(3_660, "a#2:2");
     assert_eq!(script.reason(0), "");
 

@@ -116,8 +116,8 @@ fn only_the_worker_of_an_attempt_reports_it() {
 fn a_run_too_large_for_any_worker_gets_one_exclusively() {
     let mut script = script(vec![job("a", 100, 0), job("huge", 64_000, 0)], &[offer(9)]);
     assert_eq!(placed(&mut script, &["huge", "a"]), "1 -");
-    let why = script.reason(0);
-    assert!(why.contains("its limits want 0.100 processors"), "{why}");
+    let reason = script.reason(0);
+    assert!(reason.contains("its limits want 0.100 processors"), "{reason}");
 }
 
 #[test]
@@ -168,7 +168,7 @@ fn delivery_decides_when_a_worker_is_lost_or_drained() {
         script
             .scheduler
             .drain(WorkerId(9), true)
-            .is_err_and(|why| why.to_string().contains("workers"))
+            .is_err_and(|reason| reason.to_string().contains("workers"))
     );
 
     script.scheduler.lose(WorkerId(1), "gone", script.now);

@@ -8,7 +8,7 @@ use croner::{CivilDate, CivilDateTime, CivilTime, CronDateTime, Resolution, Week
 use jiff::tz::{AmbiguousOffset, TimeZone};
 use jiff::{SignedDuration, Timestamp};
 
-use super::differences::{Answer, compare};
+use super::differences::{Response, compare};
 
 /// An instant with its time zone.
 #[derive(Clone)]
@@ -59,7 +59,7 @@ impl CronDateTime for Moment {
     }
 }
 
-fn answer(expression: &str, zone: &TimeZone, from: Timestamp, count: usize) -> Answer {
+fn response(expression: &str, zone: &TimeZone, from: Timestamp, count: usize) -> Response {
     let parser = CronParser::builder().sloppy_ranges(true).build();
     let cron = parser.parse(expression).map_err(|error| error.to_string())?;
     let mut runs = vec![];
@@ -78,8 +78,8 @@ fn answer(expression: &str, zone: &TimeZone, from: Timestamp, count: usize) -> A
 #[test]
 fn croner_agrees_except_for_listed_differences() {
     compare("croner", 2_000, |cases| {
-        let answers =
-            cases.iter().map(|case| answer(&case.text, &case.zone, case.from, case.count));
-        answers.collect()
+        let replies =
+            cases.iter().map(|case| response(&case.text, &case.zone, case.from, case.count));
+        replies.collect()
     });
 }

@@ -15,7 +15,7 @@ use super::{parse, seed};
 pub(crate) const ENDLESS: &str = "endless";
 
 /// An engine's run times, or its error message.
-pub(crate) type Answer = Result<Vec<Timestamp>, String>;
+pub(crate) type Response = Result<Vec<Timestamp>, String>;
 
 /// A random input for all engines, together with Corelane's result.
 pub(crate) struct Case {
@@ -34,7 +34,7 @@ struct Difference {
     /// The other engine's behavior.
     does: &'static str,
     /// The reason why Corelane differs.
-    why: &'static str,
+    reason: &'static str,
     applies: fn(&Case) -> bool,
 }
 
@@ -42,19 +42,19 @@ const DIFFERENCES: &[Difference] = &[
     Difference {
         engine: "croner",
         does: "refuses ranges that pass the end, such as FRI-MON",
-        why: "Quartz takes them, and what they mean is plain",
+        reason: "Quartz takes them, and what they mean is plain",
         applies: Case::has_wrapped_range,
     },
     Difference {
         engine: "croner",
         does: "refuses L-3",
-        why: "Quartz has it",
+        reason: "Quartz has it",
         applies: |case| case.has(|item| matches!(item, Item::BeforeLast(1..))),
     },
     Difference {
         engine: "croner",
         does: "takes L beside 15W or LW in one list for LW",
-        why: "each item of a list means what it means alone",
+        reason: "each item of a list means what it means alone",
         applies: |case| {
             let last = case.has(|item| matches!(item, Item::BeforeLast(0) | Item::LastWorkday));
             last && case.sample.fields[3].len() > 1
@@ -63,7 +63,7 @@ const DIFFERENCES: &[Difference] = &[
     Difference {
         engine: "croner",
         does: "takes */2 as a day that is restricted, so that either day is enough",
-        why: "to cron what begins with * is a star",
+        reason: "to cron what begins with * is a star",
         applies: |case| {
             [3, 5]
                 .iter()
@@ -73,13 +73,13 @@ const DIFFERENCES: &[Difference] = &[
     Difference {
         engine: "croner",
         does: "follows the clock with lists and ranges of minutes and hours",
-        why: "Debian's cron follows it with * only",
+        reason: "Debian's cron follows it with * only",
         applies: |case| !case.sample.follows_clock() && case.clock_is_set(),
     },
     Difference {
         engine: "croner",
         does: "takes SUN-SUN for the whole week",
-        why: "a range from a value to itself is that value, as MON-MON is",
+        reason: "a range from a value to itself is that value, as MON-MON is",
         applies: |case| {
             case.has(|item| matches!(item, Item::Range(0, 0) | Item::RangeStep(0, 0, _)))
         },
@@ -87,13 +87,13 @@ const DIFFERENCES: &[Difference] = &[
     Difference {
         engine: "cronsim",
         does: "refuses ranges that pass the end, such as FRI-MON",
-        why: "Quartz takes them, and what they mean is plain",
+        reason: "Quartz takes them, and what they mean is plain",
         applies: Case::has_wrapped_range,
     },
     Difference {
         engine: "cronsim",
         does: "refuses L-3, 15W and FRIL",
-        why: "Quartz has them",
+        reason: "Quartz has them",
         applies: |case| {
             case.has(|item| {
                 matches!(item, Item::BeforeLast(1..) | Item::Workday(_) | Item::LastOf(_))
@@ -103,7 +103,7 @@ const DIFFERENCES: &[Difference] = &[
     Difference {
         engine: "cronsim",
         does: "follows the clock with seconds in the schedule",
-        why: "a field for seconds does not change what the others mean",
+        reason: "a field for seconds does not change what the others mean",
         applies: |case| {
             case.sample.with_seconds && !case.sample.follows_clock() && case.clock_is_set()
         },
@@ -111,13 +111,13 @@ const DIFFERENCES: &[Difference] = &[
     Difference {
         engine: "cronsim",
         does: "gives a run for each time that was skipped, all at one instant",
-        why: "an instant names a run",
+        reason: "an instant names a run",
         applies: |case| !case.sample.follows_clock() && case.clock_is_set(),
     },
     Difference {
         engine: "cronsim",
         does: "goes on in steps of an hour where the clock was set by half an hour or at midnight",
-        why: "it leaves out runs, and adds some that do not match",
+        reason: "it leaves out runs, and adds some that do not match",
         applies: |case| case.sample.follows_clock() && case.clock_is_set(),
     },
 ];
@@ -156,14 +156,14 @@ impl Case {
 
 /// Compares an engine with Corelane on random cases. Every difference must be listed, and every
 /// listed one must occur.
-pub(crate) fn compare(engine: &str, count: usize, ask: impl FnOnce(&[Case]) -> Vec<Answer>) {
+pub(crate) fn compare(engine: &str, count: usize, ask: impl FnOnce(&[Case]) -> Vec<Response>) {
     let (mut rng, names) = (Rng::with_seed(seed()), zone_names());
     let cases: Vec<_> = (0..count).map(|_| Case::new(&mut rng, &names)).collect();
-    let answers = ask(&cases);
-    assert_eq!(answers.len(), cases.len(), "an answer to each");
+    let replies = ask(&cases);
+    assert_eq!(replies.len(), cases.len(), "an answer to each");
     let listed: Vec<_> = DIFFERENCES.iter().filter(|listed| listed.engine == engine).collect();
     let (mut seen, mut same, mut wrong, mut endless) = (BTreeSet::new(), 0, Vec::new(), 0);
-    for (case, theirs) in cases.iter().zip(answers) {
+    for (case, theirs) in cases.iter().zip(replies) {
         if theirs == Err(ENDLESS.into()) {
             println!(
                 "{engine} finds no end: '{}' in {} after {}",
@@ -190,10 +190,10 @@ pub(crate) fn compare(engine: &str, count: usize, ask: impl FnOnce(&[Case]) -> V
     }
     println!("{engine}: {same} of {count} the same");
     assert!(endless <= 2, "{endless} searches without an end are no exception");
-    let shown = wrong.iter().take(12).cloned().collect::<Vec<_>>().join("\n");
-    assert!(wrong.is_empty(), "{} are not listed:\n{shown}", wrong.len());
-    for Difference { does, why, .. } in listed {
-        assert!(seen.contains(does), "{engine} agrees by now: {does} ({why})");
+    let displayed = wrong.iter().take(12).cloned().collect::<Vec<_>>().join("\n");
+    assert!(wrong.is_empty(), "{} are not listed:\n{displayed}", wrong.len());
+    for Difference { does, reason, .. } in listed {
+        assert!(seen.contains(does), "{engine} agrees by now: {does} ({reason})");
     }
     assert!(same > count / 3, "most are the same");
 }

@@ -5,7 +5,7 @@ use controlplane::schedule::{Expression, Job, clock_warnings, zone};
 use super::at;
 
 /// Returns an expression's error with its column and width, or else its warnings.
-fn said(expression: &str, zone_name: &str) -> String {
+fn message(expression: &str, zone_name: &str) -> String {
     let (zone, since) = (zone(zone_name).expect("a zone"), at("2027-01-01T00:00:00Z"));
     match Expression::parse(expression, Job { name: "job", zone: &zone, since }) {
         Err(error) => format!("{}+{}: {}", error.column, error.width, error.text),
@@ -18,7 +18,7 @@ fn said(expression: &str, zone_name: &str) -> String {
 
 #[track_caller]
 fn check(expression: &str, expect: &str) {
-    assert_eq!(said(expression, "Europe/Berlin"), expect, "{expression:?}");
+    assert_eq!(message(expression, "Europe/Berlin"), expect, "{expression:?}");
 }
 
 #[test]
@@ -61,10 +61,10 @@ fn errors_name_the_place_and_what_was_expected() {
         ("@at tomorrow", "5+8", "as in @at 2027-01-01T00:00:00Z"),
         ("\u{a0}0 0 * * x\u{1b}[0m", "10+5", "not 'x\\u{1b}[0m'"),
     ] {
-        let said = said(expression, "UTC");
+        let message = message(expression, "UTC");
         assert!(
-            said.starts_with(&format!("{place}: ")) && said.contains(words),
-            "{expression:?}: {said}"
+            message.starts_with(&format!("{place}: ")) && message.contains(words),
+            "{expression:?}: {message}"
         );
     }
 }
@@ -131,12 +131,12 @@ fn warnings_of_daylight_saving() {
     );
     check("30 2 1 * *", "");
     check("@every 1h", "");
-    assert_eq!(said("30 2 * * *", "Asia/Tokyo"), "");
+    assert_eq!(message("30 2 * * *", "Asia/Tokyo"), "");
 }
 
 #[test]
 fn an_unknown_zone_gets_a_suggestion() {
-    for (name, meant) in [
+    for (name, suggestion) in [
         ("Europe/Berln", "Europe/Berlin"),
         ("Berlin", "Europe/Berlin"),
         ("New York", "America/New_York"),
@@ -144,7 +144,7 @@ fn an_unknown_zone_gets_a_suggestion() {
         ("Amerika/New_York", "America/New_York"),
     ] {
         let error = zone(name).expect_err(name);
-        assert!(error.ends_with(&format!("did you mean {meant}?")), "{error}");
+        assert!(error.ends_with(&format!("did you mean {suggestion}?")), "{error}");
     }
     for name in ["", "\u{1b}[2J", "../../etc/passwd", "Nowhere/Land"] {
         let error = zone(name).expect_err(name);

@@ -95,10 +95,10 @@ fn list(field: usize, rng: &mut Rng) -> Vec<Item> {
 
 impl Item {
     fn random(field: usize, rng: &mut Rng) -> Self {
-        let (least, most, around) = SPANS[field];
-        let (a, mut b) = (rng.i8(least..=most), rng.i8(least..=most));
+        let (least, max, around) = SPANS[field];
+        let (a, mut b) = (rng.i8(least..=max), rng.i8(least..=max));
         if b < a && rng.u8(..6) > 0 {
-            b = rng.i8(a..=most); // keep wrapping ranges rare
+            b = rng.i8(a..=max); // keep wrapping ranges rare
         }
         let step = rng.i8(1..=around);
         match (rng.u8(..12), field) {
@@ -139,12 +139,12 @@ impl Item {
 
     /// Returns whether the item contains `value`, by stepping through its range.
     fn has(self, field: usize, value: i8) -> bool {
-        let (least, most, around) = SPANS[field];
+        let (least, max, around) = SPANS[field];
         let (from, to, step) = match self {
             Self::Star => (least, least + around - 1, 1),
             Self::StarStep(step) => (least, least + around - 1, step),
             Self::Value(one) => (one, one, 1),
-            Self::From(from, step) => (from, most, step),
+            Self::From(from, step) => (from, max, step),
             Self::Range(from, to) => (from, to, 1),
             Self::RangeStep(from, to, step) => (from, to, step),
             _ => return false,
@@ -169,7 +169,7 @@ impl Item {
                         7
                     }
                 }
-                at if at == most => least + i8::from(field == 5),
+                at if at == max => least + i8::from(field == 5),
                 at => at + 1,
             };
         }

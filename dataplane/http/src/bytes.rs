@@ -258,17 +258,17 @@ mod tests {
                 bytes.iter().position(|byte| !good(*byte)).unwrap_or(bytes.len())
             };
             let is = |wanted: u8| move |byte: u8| class(byte) & wanted != 0;
-            let shown = String::from_utf8_lossy(&bytes);
-            assert_eq!(token_run(&bytes, 0).0, naive(&is(TOKEN)), "token of {shown:?}");
-            assert_eq!(host_run(&bytes, 0), naive(&is(HOST)), "host of {shown:?}");
-            assert_eq!(value_end(&bytes, 0), naive(&in_value), "value of {shown:?}");
+            let displayed = String::from_utf8_lossy(&bytes);
+            assert_eq!(token_run(&bytes, 0).0, naive(&is(TOKEN)), "token of {displayed:?}");
+            assert_eq!(host_run(&bytes, 0), naive(&is(HOST)), "host of {displayed:?}");
+            assert_eq!(value_end(&bytes, 0), naive(&in_value), "value of {displayed:?}");
             let (end, classes) = path_run(&bytes, 0);
-            assert_eq!(end, naive(&is(PATH)), "path of {shown:?}");
+            assert_eq!(end, naive(&is(PATH)), "path of {displayed:?}");
             let odd = bytes[..end].iter().any(|byte| matches!(byte, b'%' | b'.'));
-            assert_eq!(classes & ODD != 0, odd, "odd of {shown:?}");
+            assert_eq!(classes & ODD != 0, odd, "odd of {displayed:?}");
             let (end, classes) = token_run(&bytes, 0);
             let underscore = bytes[..end].contains(&b'_');
-            assert_eq!(classes & UNDERSCORE != 0, underscore, "underscore of {shown:?}");
+            assert_eq!(classes & UNDERSCORE != 0, underscore, "underscore of {displayed:?}");
         }
     }
 }

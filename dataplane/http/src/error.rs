@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-macro_rules! refusals {
+macro_rules! rejections {
     ($($variant:ident $status:literal $name:literal $text:literal;)*) => {
         /// A malformed HTTP message. The connection is closed after the error response, because the
         /// start of the next message is unknown.
@@ -35,7 +35,7 @@ macro_rules! refusals {
     };
 }
 
-refusals! {
+rejections! {
     HeadTooLarge 431 "head_too_large" "a shorter head (RFC 6585 section 5)";
     TooManyFields 431 "too_many_fields" "at most 100 field lines (RFC 6585 section 5)";
     LineTooLong 414 "line_too_long" "a shorter start line (RFC 9112 section 3)";

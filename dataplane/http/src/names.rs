@@ -86,10 +86,10 @@ names! {
 const _: () = assert!(KnownHeader::ALL.len() < 64, "one bit each, and one for the others");
 
 /// Length of the longest name.
-const LONGEST: usize = 19;
+const MAX_LEN: usize = 19;
 /// Table size. Much larger than the number of names, so that a collision-free multiplier is found
 /// quickly.
-const PLACES: usize = 256;
+const TABLE_SIZE: usize = 256;
 
 /// A table entry. Names are compared by their first and last eight bytes, with bit 5 set in each
 /// byte.
@@ -102,7 +102,7 @@ struct Entry {
 }
 
 /// The hash multiplier and the table that it produces.
-const TABLE: (u64, [Entry; PLACES]) = {
+const TABLE: (u64, [Entry; TABLE_SIZE]) = {
     let mut multiplier = 0x9e37_79b9_7f4a_7c15;
     loop {
         if let Some(table) = table(multiplier) {
@@ -111,16 +111,16 @@ const TABLE: (u64, [Entry; PLACES]) = {
         multiplier = multiplier.wrapping_mul(0xd134_2543_de82_ef95) | 1;
     }
 };
-static PLACE: [Entry; PLACES] = TABLE.1;
+static PLACE: [Entry; TABLE_SIZE] = TABLE.1;
 
 /// Builds the table, or returns `None` if `multiplier` causes a collision.
-const fn table(multiplier: u64) -> Option<[Entry; PLACES]> {
-    let mut table = [Entry { known: KnownHeader::Other, len: 0, first: 0, last: 0 }; PLACES];
+const fn table(multiplier: u64) -> Option<[Entry; TABLE_SIZE]> {
+    let mut table = [Entry { known: KnownHeader::Other, len: 0, first: 0, last: 0 }; TABLE_SIZE];
     let mut at = 0;
     while at < KnownHeader::ALL.len() {
         let (known, name) = KnownHeader::ALL[at];
         let name = name.as_bytes();
-        assert!(name.len() <= LONGEST, "no name is longer than the longest");
+        assert!(name.len() <= MAX_LEN, "no name is longer than the longest");
         let (first, last) = (lower_word(name, 0), lower_word(name, name.len().saturating_sub(8)));
         let place = place(multiplier, first, last, name.len());
         if table[place].len != 0 {
@@ -145,7 +145,7 @@ const fn lower_word(name: &[u8], at: usize) -> u64 {
 #[inline(always)]
 const fn place(multiplier: u64, first: u64, last: u64, len: usize) -> usize {
     let mixed = (first ^ last.rotate_left(23) ^ len as u64).wrapping_mul(multiplier);
-    (mixed >> (64 - PLACES.ilog2())) as usize
+    (mixed >> (64 - TABLE_SIZE.ilog2())) as usize
 }
 
 impl KnownHeader {

@@ -24,7 +24,7 @@ pub fn validate(path: &[u8]) -> Result<(), ParseError> {
 /// # Errors
 /// [`ParseError::PathAboveRoot`] and [`ParseError::HiddenDots`].
 pub fn routable<'a>(path: &'a [u8], scratch: &'a mut Vec<u8>) -> Result<&'a [u8], ParseError> {
-    normalize(path, scratch).map_err(|why| match why {
+    normalize(path, scratch).map_err(|reason| match reason {
         PathError::AboveRoot => ParseError::PathAboveRoot,
         PathError::HiddenDots => ParseError::HiddenDots,
     })

@@ -38,7 +38,7 @@ impl Deadline {
 
     /// Handles the timer firing. Returns whether the deadline has passed, and otherwise re-arms the
     /// timer.
-    pub(crate) fn has_come<K: Copy>(
+    pub(crate) fn has_expired<K: Copy>(
         &mut self,
         wheel: &mut TimerWheel<K>,
         key: K,

@@ -84,14 +84,14 @@ pub fn open(preference: DriverPreference) -> Result<(OpenDriver, DriverChoice), 
     }
     match (Uring::new(), preference) {
         (Ok(driver), _) => {
-            let asked = preference != DriverPreference::Auto;
+            let requested = preference != DriverPreference::Auto;
             let reason =
-                if asked { "asked for" } else { "the kernel offers all that the ring needs" };
+                if requested { "asked for" } else { "the kernel offers all that the ring needs" };
             let choice = DriverChoice { kind: DriverKind::Uring, reason: reason.into() };
             Ok((OpenDriver::Uring(Box::new(driver)), choice))
         }
-        (Err(error), DriverPreference::Auto) => epoll(why_not(&error)),
-        (Err(error), DriverPreference::Only(_)) => Err(why_not(&error)),
+        (Err(error), DriverPreference::Auto) => epoll(explain_uring_error(&error)),
+        (Err(error), DriverPreference::Only(_)) => Err(explain_uring_error(&error)),
     }
 }
 
@@ -102,7 +102,7 @@ pub fn auto() -> DriverChoice {
             kind: DriverKind::Uring,
             reason: "the kernel offers all that the ring needs".into(),
         },
-        Err(error) => DriverChoice { kind: DriverKind::Epoll, reason: why_not(&error) },
+        Err(error) => DriverChoice { kind: DriverKind::Epoll, reason: explain_uring_error(&error) },
     }
 }
 
@@ -111,7 +111,7 @@ pub fn auto() -> DriverChoice {
 /// # Errors
 /// A message for the operator, if io_uring is unavailable.
 pub fn uring() -> Result<DriverChoice, String> {
-    Uring::new().map_err(|error| why_not(&error))?;
+    Uring::new().map_err(|error| explain_uring_error(&error))?;
     Ok(DriverChoice { kind: DriverKind::Uring, reason: "asked for".into() })
 }
 
@@ -120,7 +120,7 @@ pub fn epoll() -> DriverChoice {
     DriverChoice { kind: DriverKind::Epoll, reason: "asked for".into() }
 }
 
-fn why_not(error: &io::Error) -> String {
+fn explain_uring_error(error: &io::Error) -> String {
     match error.raw_os_error().map(rustix::io::Errno::from_raw_os_error) {
         Some(rustix::io::Errno::PERM | rustix::io::Errno::ACCESS) => {
             "io_uring is forbidden here (seccomp profile or sysctl kernel.io_uring_disabled)".into()
@@ -169,8 +169,8 @@ mod tests {
             ("7.0", Some(0), "ulimit -l"),
             ("6.18.44", None, "in one piece"),
         ] {
-            let said = out_of_memory(release, locked_bytes);
-            assert!(said.contains(word), "{release}: {said}");
+            let message = out_of_memory(release, locked_bytes);
+            assert!(message.contains(word), "{release}: {message}");
         }
     }
 }

@@ -70,11 +70,11 @@ impl EventFd {
     }
 
     /// Sleeps until the eventfd is signalled or the timeout expires.
-    pub(crate) fn wait_for(&self, patience: Duration) {
+    pub(crate) fn wait_for(&self, timeout: Duration) {
         let mut fds = [PollFd::new(&*self.0, PollFlags::IN)];
-        let patience = Timespec::try_from(patience).ok();
+        let timeout = Timespec::try_from(timeout).ok();
         // An interruption is a wake-up like any other.
-        let _ = poll(&mut fds, patience.as_ref());
+        let _ = poll(&mut fds, timeout.as_ref());
     }
 
     /// Resets the eventfd. Called by the woken thread.

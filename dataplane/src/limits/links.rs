@@ -90,7 +90,7 @@ struct Incoming {
     member: Option<MemberId>,
     is_guest: bool,
     stream: Stream,
-    heard: Nanos,
+    last_contact: Nanos,
 }
 
 pub(super) struct Links {
@@ -130,7 +130,7 @@ impl Links {
         {
             self.incoming.insert(
                 key,
-                Incoming { member: None, is_guest, stream: Stream::default(), heard: now },
+                Incoming { member: None, is_guest, stream: Stream::default(), last_contact: now },
             );
         }
     }
@@ -165,7 +165,7 @@ impl Links {
         let Self { driver, outgoing, incoming, events, preface } = self;
         incoming.retain(|key, link| {
             let is_member = link.member.is_none_or(|it| directory.members.contains_key(&it));
-            let is_kept = is_member && now.since(link.heard) < IDLE_TIMEOUT;
+            let is_kept = is_member && now.since(link.last_contact) < IDLE_TIMEOUT;
             if is_kept {
                 link.stream.flush(driver, *key);
             } else {
@@ -254,7 +254,7 @@ impl Links {
         now: Nanos,
     ) -> Option<()> {
         let link = self.incoming.get_mut(&key)?;
-        link.heard = now;
+        link.last_contact = now;
         match event {
             Event::Connected(_) => {
                 link.member = Some(directory.authenticate(&self.driver, key)?);

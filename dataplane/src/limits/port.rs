@@ -87,7 +87,7 @@ impl LimitPort {
         let (hasher, now) = (*cx.shard.hasher(), cx.now.mono);
         let limiter = &mut cx.shard.limiter;
         match command {
-            Command::Top(count, reply) => drop(reply.try_send(limiter.most_rejected(count, now))),
+            Command::Top(count, reply) => drop(reply.try_send(limiter.top_rejected(count, now))),
             Command::Apply(name, operation, reply) if limiter.is_managed(&name) => {
                 if let Operation::Take { cost, .. } = operation
                     && let Some(outcome) = limiter.decide_locally(&name, cost, now)

@@ -8,9 +8,9 @@ use std::io::Write;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 /// Maximum accepted header size, which leaves room for version 2 TLVs.
-pub(crate) const LONGEST: usize = 4_096;
+pub(crate) const MAX_LEN: usize = 4_096;
 /// Bytes of the longest header of version 1 (section 2.1).
-const LONGEST_TEXT: usize = 107;
+const MAX_TEXT_BYTES: usize = 107;
 /// The signature of a version 2 header (section 2.2).
 const SIGNATURE: &[u8; 12] = b"\r\n\r\n\0\r\nQUIT\n";
 
@@ -61,7 +61,7 @@ fn binary(bytes: &[u8]) -> Result<Option<(usize, Option<ForwardedAddresses>)>, N
     };
     let start = SIGNATURE.len() + 4;
     let len = start + usize::from(u16::from_be_bytes([high, low]));
-    if command >> 4 != 2 || command & 0xf > 1 || len > LONGEST {
+    if command >> 4 != 2 || command & 0xf > 1 || len > MAX_LEN {
         return Err(NoHeader);
     }
     let Some(addresses) = bytes.get(start..len) else { return Ok(None) };
@@ -105,9 +105,9 @@ fn text(bytes: &[u8]) -> Result<Option<(usize, Option<ForwardedAddresses>)>, NoH
     if bytes[..known] != START[..known] {
         return Err(NoHeader);
     }
-    let window = &bytes[..bytes.len().min(LONGEST_TEXT)];
+    let window = &bytes[..bytes.len().min(MAX_TEXT_BYTES)];
     let Some(end) = window.windows(2).position(|two| two == b"\r\n") else {
-        return if window.len() == LONGEST_TEXT { Err(NoHeader) } else { Ok(None) };
+        return if window.len() == MAX_TEXT_BYTES { Err(NoHeader) } else { Ok(None) };
     };
     let line = std::str::from_utf8(&window[START.len().min(end)..end]).map_err(|_| NoHeader)?;
     let words: Vec<&str> = line.split(' ').collect();

@@ -84,7 +84,7 @@ impl PeerDirectory {
         secure(
             driver,
             key,
-            Security::Server { config, peer, plain_refusal: None, is_awaited: true },
+            Security::Server { config, peer, plaintext_rejection: None, is_awaited: true },
         )
     }
 

@@ -86,7 +86,7 @@ pub struct ActiveConfig {
     pub(super) ports: Vec<Option<PortId>>,
     sockets: Vec<Option<Arc<OwnedFd>>>,
     /// Whether each listener uses TLS.
-    secured: Vec<bool>,
+    uses_tls: Vec<bool>,
     pub(super) roles: Vec<Option<super::ListenerRole>>,
     trusted: Arc<TrustedProxies>,
     pub(super) settings: ProxySettings,
@@ -139,8 +139,8 @@ impl ActiveConfig {
 
     /// Sets which listeners use TLS. By default none does.
     #[must_use]
-    pub fn securing(mut self, secured: Vec<bool>) -> Self {
-        self.secured = secured;
+    pub fn securing(mut self, uses_tls: Vec<bool>) -> Self {
+        self.uses_tls = uses_tls;
         self
     }
 
@@ -205,8 +205,8 @@ impl ActiveConfig {
                 Some(Protocol::Tcp) => Service::Tcp(n as u16),
                 Some(Protocol::Http) | None => Service::Http(n as u16),
             };
-            let secured = self.secured.get(n).is_some_and(|secured| *secured);
-            let tls = secured.then_some(TlsProfile::Listener(n as u16));
+            let uses_tls = self.uses_tls.get(n).is_some_and(|uses_tls| *uses_tls);
+            let tls = uses_tls.then_some(TlsProfile::Listener(n as u16));
             (Listener { service, tls }, socket.as_ref())
         })
     }
@@ -272,7 +272,7 @@ impl ActiveConfig {
         let endpoint = &self.endpoints[place as usize];
         Target {
             address: endpoint.address,
-            secured: endpoint.tls.is_some(),
+            uses_tls: endpoint.tls.is_some(),
             is_http2: self.config.backend(backend).is_http2() || self.is_grpc_rule(rule),
             slot: endpoint.slot,
             index: place,

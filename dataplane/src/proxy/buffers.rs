@@ -10,9 +10,9 @@ use crate::conn::{MAX_KEPT, NEW_BUFFER_BYTES, Pool};
 use crate::driver::{Payload, RECEIVE_BUFFER_BYTES, RetainedBuffer};
 
 /// Bytes of small buffers retained after a burst.
-const STAY_BYTES: usize = 256 << 10;
+const RETAINED_SMALL_BYTES: usize = 256 << 10;
 /// Maximum number of pooled large buffers.
-const KEPT_LARGE: usize = 16;
+const MAX_POOLED_LARGE: usize = 16;
 /// Maximum size of a small buffer: one receive plus its framing.
 const SMALL_BUFFER_BYTES: usize = 2 * RECEIVE_BUFFER_BYTES;
 /// Maximum size of a pooled large buffer: a connection's send credit plus the bytes that arrive
@@ -52,21 +52,21 @@ impl Buffers {
     /// Ensures capacity for `more` bytes. A newly allocated large buffer gets at least the given
     /// maximum size.
     #[inline]
-    pub(crate) fn make_room(&mut self, buffer: &mut Vec<u8>, more: usize, most: usize) {
+    pub(crate) fn make_room(&mut self, buffer: &mut Vec<u8>, more: usize, max: usize) {
         let len = buffer.len() + more;
         if buffer.capacity() < len && len > 2 * NEW_BUFFER_BYTES {
-            self.grow(buffer, len, most);
+            self.grow(buffer, len, max);
         }
     }
 
-    fn grow(&mut self, buffer: &mut Vec<u8>, len: usize, most: usize) {
+    fn grow(&mut self, buffer: &mut Vec<u8>, len: usize, max: usize) {
         if len <= SMALL_BUFFER_BYTES {
             return buffer.reserve_exact(SMALL_BUFFER_BYTES - buffer.len());
         }
         let fits = self.large.iter().rposition(|large| large.capacity() >= len);
         let mut large = match fits {
             Some(at) => self.large.swap_remove(at),
-            None => Vec::with_capacity(len.max(most)),
+            None => Vec::with_capacity(len.max(max)),
         };
         large.extend_from_slice(buffer);
         self.put(&mut std::mem::replace(buffer, large));
@@ -91,9 +91,9 @@ impl Buffers {
     }
 
     /// Frees most pooled buffers after a burst.
-    pub(crate) fn let_go(&mut self) {
+    pub(crate) fn release(&mut self) {
         self.large = Vec::new();
-        self.small.shrink(STAY_BYTES);
+        self.small.shrink(RETAINED_SMALL_BYTES);
         self.lists.truncate(self.small.len());
     }
 
@@ -122,7 +122,7 @@ impl Buffers {
                     self.dropped += bytes;
                 }
             }
-            _ if bytes <= LARGE_BUFFER_BYTES && self.large.len() < KEPT_LARGE => {
+            _ if bytes <= LARGE_BUFFER_BYTES && self.large.len() < MAX_POOLED_LARGE => {
                 buffer.clear();
                 self.large.push(buffer);
             }
@@ -151,10 +151,11 @@ mod tests {
         buffers.make_room(&mut other, 50 << 10, LARGE_BUFFER_BYTES);
         assert_eq!(other.as_ptr(), place, "and the large one serves again");
         assert!(!buffers.take_dropped(1));
-        (0..=KEPT_LARGE).for_each(|_| buffers.put(&mut Vec::with_capacity(LARGE_BUFFER_BYTES)));
+        (0..=MAX_POOLED_LARGE)
+            .for_each(|_| buffers.put(&mut Vec::with_capacity(LARGE_BUFFER_BYTES)));
         assert!(buffers.take_dropped(LARGE_BUFFER_BYTES), "only so many are kept");
         (0..MAX_KEPT).for_each(|_| buffers.put(&mut Vec::with_capacity(NEW_BUFFER_BYTES)));
-        buffers.let_go();
+        buffers.release();
         assert!(buffers.large.is_empty(), "a burst leaves no large ones");
         assert!((1..MAX_KEPT / 2).contains(&buffers.small.len()), "and few small ones");
     }

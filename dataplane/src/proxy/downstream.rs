@@ -142,7 +142,7 @@ impl HttpProxy {
             old: exchange.request.head.version == Version::Http10,
             extra: &exchange.response.extra_headers,
             changes: exchange.routing.filters.as_ref().map(|filters| &filters.response),
-            refusal: exchange
+            rejection: exchange
                 .response
                 .parse_error
                 .filter(|_| outcome == Err(ProxyError::BadResponse)),

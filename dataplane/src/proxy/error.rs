@@ -29,7 +29,7 @@ macro_rules! causes {
             pub fn status(self) -> u16 {
                 match self {
                     $(Self::$name => $status,)*
-                    Self::Malformed(refusal) => refusal.status(),
+                    Self::Malformed(rejection) => rejection.status(),
                 }
             }
 
@@ -37,7 +37,7 @@ macro_rules! causes {
             pub fn label(self) -> &'static str {
                 match self {
                     $(Self::$name => $label,)*
-                    Self::Malformed(refusal) => refusal.name(),
+                    Self::Malformed(rejection) => rejection.name(),
                 }
             }
 
@@ -160,7 +160,7 @@ impl ProxyError {
     /// Position in a table of counters: first [`ERRORS`], then the malformed ones.
     pub(super) fn index(self) -> usize {
         match self {
-            Self::Malformed(refusal) => ERRORS.len() + refusal.index(),
+            Self::Malformed(rejection) => ERRORS.len() + rejection.index(),
             other => ERRORS.iter().position(|error| *error == other).unwrap_or(0),
         }
     }

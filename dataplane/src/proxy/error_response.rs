@@ -20,7 +20,8 @@ use crate::http::write::decimal;
 use crate::http::{ParseError, reason_phrase};
 
 /// The response to a client that sends plain HTTP to an HTTPS port.
-pub(crate) const PLAIN_REFUSAL: &[u8] = b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\n\
+pub(crate) const PLAINTEXT_REJECTION: &[u8] =
+    b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\n\
     Content-Length: 46\r\nConnection: close\r\n\r\n\
     This port speaks HTTPS. Use an https:// URL.\r\n";
 
@@ -39,7 +40,7 @@ pub(super) struct ResponseContext<'a> {
     /// The ResponseHeaderModifier of the request's rule.
     pub(super) changes: Option<&'a HeadChanges>,
     /// Why the backend's response could not be parsed.
-    pub(super) refusal: Option<ParseError>,
+    pub(super) rejection: Option<ParseError>,
     pub(super) has_grpc_deadline_passed: bool,
     pub(super) date: &'a [u8],
 }
@@ -49,17 +50,17 @@ pub(super) fn write(
     out: &mut Vec<u8>,
     scratch: &mut Vec<u8>,
     cause: ProxyError,
-    asked: &ResponseContext<'_>,
+    request: &ResponseContext<'_>,
 ) -> u64 {
     scratch.clear();
-    content(scratch, cause, asked.refusal, asked.id, REPORT);
+    content(scratch, cause, request.rejection, request.id, REPORT);
     let kind = b"Content-Type: application/problem+json\r\nCache-Control: no-store\r\n";
-    start(out, cause.status(), kind, asked);
+    start(out, cause.status(), kind, request);
     put(out, b"Content-Length: ");
     decimal(out, scratch.len() as u64);
     put(out, b"\r\n\r\n");
-    let sent = if asked.is_head { 0 } else { scratch.len() as u64 };
-    if !asked.is_head {
+    let sent = if request.is_head { 0 } else { scratch.len() as u64 };
+    if !request.is_head {
         put(out, scratch);
     }
     scratch.clear();
@@ -67,8 +68,8 @@ pub(super) fn write(
 }
 
 /// Writes a response without a body. Returns the length of its body, 0.
-pub(super) fn write_empty(out: &mut Vec<u8>, status: u16, asked: &ResponseContext<'_>) -> u64 {
-    start(out, status, b"", asked);
+pub(super) fn write_empty(out: &mut Vec<u8>, status: u16, request: &ResponseContext<'_>) -> u64 {
+    start(out, status, b"", request);
     put(out, b"Content-Length: 0\r\n\r\n");
     0
 }
@@ -100,27 +101,27 @@ pub(super) fn write_grpc_abort(
 }
 
 /// Writes the status line and the headers common to all local responses.
-fn start(out: &mut Vec<u8>, status: u16, kind: &[u8], asked: &ResponseContext<'_>) {
+fn start(out: &mut Vec<u8>, status: u16, kind: &[u8], request: &ResponseContext<'_>) {
     put(out, b"HTTP/1.1 ");
     decimal(out, status.into());
     out.push(b' ');
     put(out, reason_phrase(status));
     put(out, b"\r\nDate: ");
-    put(out, asked.date);
+    put(out, request.date);
     put(out, b"\r\n");
     let start = out.len();
     put(out, kind);
     put(out, b"X-Request-Id: ");
-    put(out, asked.id);
+    put(out, request.id);
     put(out, b"\r\n");
-    if let Some(changes) = asked.changes {
+    if let Some(changes) = request.changes {
         changes.remove_lines(out, start);
         put(out, &changes.added);
     }
-    put(out, asked.extra);
-    if asked.close {
+    put(out, request.extra);
+    if request.close {
         put(out, b"Connection: close\r\n");
-    } else if asked.old {
+    } else if request.old {
         put(out, b"Connection: keep-alive\r\n");
     }
 }
@@ -128,7 +129,7 @@ fn start(out: &mut Vec<u8>, status: u16, kind: &[u8], asked: &ResponseContext<'_
 fn content(
     out: &mut Vec<u8>,
     cause: ProxyError,
-    refusal: Option<ParseError>,
+    rejection: Option<ParseError>,
     id: &[u8],
     more: &[u8],
 ) {
@@ -141,11 +142,11 @@ fn content(
     decimal(out, status.into());
     put(out, b",\"detail\":\"");
     match cause {
-        ProxyError::Malformed(refusal) => text(out, refusal.to_string().as_bytes()),
+        ProxyError::Malformed(rejection) => text(out, rejection.to_string().as_bytes()),
         other => text(out, other.detail().as_bytes()),
     }
-    if let Some(refusal) = refusal {
-        text(out, format!(" In its answer we {refusal}.").as_bytes());
+    if let Some(rejection) = rejection {
+        text(out, format!(" In its answer we {rejection}.").as_bytes());
     }
     put(out, b"\",\"request_id\":\"");
     put(out, id);

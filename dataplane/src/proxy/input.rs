@@ -12,7 +12,7 @@ pub(super) const SPLICE_FROM_BYTES: usize = 8 << 10;
 #[derive(Debug)]
 pub(super) enum Input {
     /// In the driver's buffer, until the end of the turn.
-    Loan(RecvBuffer),
+    Borrowed(RecvBuffer),
     /// In the driver's buffer, for as long as they are referenced.
     Retained(RetainedBuffer),
     /// A copy, and the length of its consumed part.
@@ -38,17 +38,17 @@ pub(super) struct BodyData<'a> {
 impl Input {
     /// Retains the buffer if it is long and `is_body`, since it can then be sent on in place.
     #[inline]
-    pub(super) fn new(driver: &mut impl Driver, loan: RecvBuffer, is_body: bool) -> Self {
-        if is_body && loan.len() >= SPLICE_FROM_BYTES {
-            return driver.retain(loan).map_or(Self::Loan(loan), Self::Retained);
+    pub(super) fn new(driver: &mut impl Driver, recv_buffer: RecvBuffer, is_body: bool) -> Self {
+        if is_body && recv_buffer.len() >= SPLICE_FROM_BYTES {
+            return driver.retain(recv_buffer).map_or(Self::Borrowed(recv_buffer), Self::Retained);
         }
-        Self::Loan(loan)
+        Self::Borrowed(recv_buffer)
     }
 
     #[inline]
     pub(super) fn locate(&self, at: usize) -> Located<'_> {
         match self {
-            Self::Loan(loan) => Located::Driver(*loan, at),
+            Self::Borrowed(recv_buffer) => Located::Driver(*recv_buffer, at),
             Self::Retained(buffer) => Located::Memory(&buffer.bytes()[at..]),
             Self::Copied(bytes, consumed) => Located::Memory(&bytes[consumed + at..]),
         }
@@ -71,7 +71,7 @@ impl<'a> Located<'a> {
     #[inline]
     pub(super) fn get(self, driver: &'a impl Driver) -> &'a [u8] {
         match self {
-            Self::Driver(loan, at) => &driver.bytes(loan)[at..],
+            Self::Driver(recv_buffer, at) => &driver.bytes(recv_buffer)[at..],
             Self::Memory(bytes) => bytes,
         }
     }

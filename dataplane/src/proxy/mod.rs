@@ -57,11 +57,11 @@ pub use backend::endpoint_failure::Failure;
 pub use backend::members::{ActiveInputs, ResolvedName};
 pub use backend::share::ShareMessage;
 pub use error::{ErrorCounts, ProxyError};
-pub(crate) use error_response::PLAIN_REFUSAL;
+pub(crate) use error_response::PLAINTEXT_REJECTION;
 pub use grpc::GRPC_CODES;
 pub use mesh::{Direction, DispatchTable, EndpointGroup, ListenerRole, MeshInputs};
 pub use observe::access_writer::{LogHandle, LogSender, LogSink, Writer, access_log};
-pub use observe::request_counts::{BOUNDS_MS, CLASSES, RequestFigures};
+pub use observe::request_counts::{BOUNDS_MS, CLASSES, RequestMetrics};
 pub use observe::traces::TraceSetup;
 pub(crate) use tcp::{Setup as TcpSetup, TcpProxy};
 
@@ -226,10 +226,10 @@ impl HttpProxy {
         self.conclude_checks(cx);
         self.resume_limited_requests(cx);
         let mut arrivals = std::mem::take(&mut self.io.arrivals);
-        for (key, loan) in arrivals.drain(..) {
-            match loan {
-                Some(loan) if self.h2.has(key) => self.h2_received(cx, key, loan),
-                Some(loan) => self.h1_client_received(cx, key, loan),
+        for (key, recv_buffer) in arrivals.drain(..) {
+            match recv_buffer {
+                Some(recv_buffer) if self.h2.has(key) => self.h2_received(cx, key, recv_buffer),
+                Some(recv_buffer) => self.h1_client_received(cx, key, recv_buffer),
                 None if self.h2.has(key) => self.h2_peer_closed(cx, key),
                 None => self.h1_client_ended(cx, key),
             }
@@ -297,7 +297,7 @@ impl HttpProxy {
         .into_iter()
         .flatten()
         .map(Nanos)
-        .chain(self.pending_requests.next_look())
+        .chain(self.pending_requests.next_poll())
         .chain(self.observers.log.due())
         .chain(self.observers.traces.spans.due())
         .min()

@@ -15,10 +15,10 @@ use super::HttpProxy;
 use super::backend::target::Target;
 use super::error::ProxyError;
 use super::exchange::{Downstream, ExchangeId, Wait};
-use super::filter::Asked;
+use super::filter::FilterRequest;
 use super::filter::faults::Injected;
 use super::peer::Peer;
-use super::policy::circuit_breaker::Refusal;
+use super::policy::circuit_breaker::Rejection;
 use super::policy::limits::{self, Buckets, KeySource, LimitReply};
 use super::policy::rule_plan::Shortcut;
 use crate::http::write::Scheme;
@@ -158,7 +158,7 @@ impl HttpProxy {
         }) {
             return Err(ProxyError::Misdirected);
         }
-        let found = self.find_rule(port, &query, bytes).map_err(|why| match why {
+        let found = self.find_rule(port, &query, bytes).map_err(|reason| match reason {
             _ if served.config.rules() == 0 => ProxyError::NotConfigured,
             NoRoute::Host => ProxyError::NoHost,
             NoRoute::Path => ProxyError::NoPath,
@@ -268,7 +268,7 @@ impl HttpProxy {
         let key = plan.mirror.map_or(0, |(backend, _)| self.hash_key(routed, BackendId(backend)));
         let exchange = self.exchanges.get(routed.incoming.id)?;
         exchange.routing.mirror_key = key;
-        exchange.routing.filters.insert(plan).answer(
+        exchange.routing.filters.insert(plan).respond(
             &routed.for_filters(self.served.get(), &self.scratch.fields),
             &mut exchange.response.extra_headers,
         )
@@ -354,14 +354,14 @@ impl HttpProxy {
         *ticket = None; // for another backend of an earlier configuration
         match served.enter(to.1, now) {
             Ok(granted) => *ticket = granted,
-            Err(Refusal::Open) => return Err(ProxyError::CircuitOpen),
-            Err(Refusal::Full) if self.pending_requests.add(served, id, to, key, now) => {
+            Err(Rejection::Open) => return Err(ProxyError::CircuitOpen),
+            Err(Rejection::Full) if self.pending_requests.add(served, id, to, key, now) => {
                 // The route's timeout runs in the queue, but no backend is late.
                 exchange.deadlines.apply(served.rule_plans[to.0.0 as usize].timeouts);
                 exchange.deadlines.idle_timeout = super::exchange::FOREVER;
                 return Ok(false);
             }
-            Err(Refusal::Full) => return Err(ProxyError::Overloaded),
+            Err(Rejection::Full) => return Err(ProxyError::Overloaded),
         }
         Ok(true)
     }
@@ -370,7 +370,7 @@ impl HttpProxy {
 impl<'a> Routed<'a> {
     /// The request with the scheme and port that its client has used, as a trusted proxy reports
     /// them. A Gateway knows its port. That of `--http` may be mapped, so the client's Host counts.
-    fn for_filters(&self, served: &super::ActiveConfig, fields: &'a Fields) -> Asked<'a> {
+    fn for_filters(&self, served: &super::ActiveConfig, fields: &'a Fields) -> FilterRequest<'a> {
         let Incoming { peer, bytes, head, .. } = self.incoming;
         let reported =
             |name| fields.all(name).next().filter(|_| peer.is_trusted).map(|it| it.of(bytes));
@@ -382,6 +382,6 @@ impl<'a> Routed<'a> {
             _ if peer.direction.is_some() => (Scheme::Http, None),
             _ => (peer.scheme, served.config.number(self.port)),
         };
-        Asked { bytes, head, fields, path: self.path, scheme, port: port.or(head.port) }
+        FilterRequest { bytes, head, fields, path: self.path, scheme, port: port.or(head.port) }
     }
 }

@@ -30,8 +30,8 @@ impl<D: Driver> Protocol<D> for HttpProxy {
             self.reject_client(cx, (socket, listener), ProxyError::Draining, counted);
             return None;
         }
-        let most = self.admission.max_clients(first.other_clients(Owner::Http));
-        let Some(client) = first.clients(Owner::Http).admit(most) else {
+        let max = self.admission.max_clients(first.other_clients(Owner::Http));
+        let Some(client) = first.clients(Owner::Http).admit(max) else {
             self.reject_client(cx, (socket, listener), ProxyError::TooManyClients, false);
             return None;
         };
@@ -142,7 +142,7 @@ impl HttpProxy {
             let conn = ConnKey { index, generation };
             let reply_to = ReplyTo {
                 conn,
-                asker: Owner::Http,
+                requester: Owner::Http,
                 seq: Seq::numbered(0),
                 write: true,
                 silent: false,

@@ -69,7 +69,7 @@ impl Io {
         if self.pending < self.next_burst_mark {
             let next = self.next_burst_mark / BURST_SHRINK_FACTOR;
             self.next_burst_mark = if next >= BURST_LOW_BYTES { next } else { 0 };
-            self.buffers.let_go();
+            self.buffers.release();
             stats.bursts.add(1);
         }
     }

@@ -20,7 +20,7 @@ const HALF_CLOSED_TIMEOUT: Nanos = Nanos::SECOND;
 /// How long a half-closed client may read nothing.
 pub(super) const HALF_CLOSED_SEND_TIMEOUT: Nanos = Nanos(5 * Nanos::SECOND.0);
 /// How long a tunnel may be silent after one side has ended.
-pub(super) const HALF_TUNNEL: Nanos = Nanos(60 * Nanos::SECOND.0);
+pub(super) const HALF_CLOSED_TUNNEL_TIMEOUT: Nanos = Nanos(60 * Nanos::SECOND.0);
 /// How often the progress of blocked output is checked.
 pub(super) const OUTPUT_CHECK_INTERVAL: Nanos = Nanos::SECOND;
 /// The longest time between two checks of a client with an open request or unsent output.
@@ -75,11 +75,11 @@ impl HttpProxy {
         self.io.wheel.expire(now.0, PER_TURN, |key| due.push(key));
         for key in due.drain(..) {
             if let Some(client) = self.h1.clients.get(key) {
-                if client.timer.has_come(&mut self.io.wheel, key, now) {
+                if client.timer.has_expired(&mut self.io.wheel, key, now) {
                     self.h1_client_due(cx, key);
                 }
             } else if let Some(backend) = self.h1.backends.get(key) {
-                if backend.timer.has_come(&mut self.io.wheel, key, now) {
+                if backend.timer.has_expired(&mut self.io.wheel, key, now) {
                     self.h1_backend_due(cx, key);
                 }
             } else {

@@ -34,10 +34,10 @@ pub(super) enum LinkEvent {
 struct Link {
     /// The node that was dialled, or that has shown its certificate.
     peer: Option<MemberId>,
-    is_secured: bool,
+    is_tls: bool,
     /// The peer's hello, once it has been accepted.
     hello: Option<Hello>,
-    heard: Nanos,
+    last_contact: Nanos,
     inbox: Inbox,
     outbox: Outbox,
     is_sending: bool,
@@ -86,7 +86,7 @@ impl Links {
         if hello.as_ref().map(|it| it.map_id) != self.hello.as_ref().map(|it| it.map_id) {
             self.close_where(|_| true);
         }
-        for link in self.links.values_mut().filter(|link| link.is_secured) {
+        for link in self.links.values_mut().filter(|link| link.is_tls) {
             hello.iter().for_each(|hello| link.outbox.add_hello(hello));
         }
         self.hello = hello;
@@ -120,7 +120,7 @@ impl Links {
             && has_room
             && let Ok(key) = directory.accept(&mut self.driver, link.socket)
         {
-            self.links.insert(key, Link { heard: now, ..Link::default() });
+            self.links.insert(key, Link { last_contact: now, ..Link::default() });
         }
     }
 
@@ -128,7 +128,7 @@ impl Links {
     pub(super) fn maintain(&mut self, directory: &PeerDirectory, now: Nanos) {
         self.close_where(|link| {
             let is_former = link.peer.is_some_and(|peer| !directory.members.contains_key(&peer));
-            is_former || now.since(link.heard) > SILENCE_TIMEOUT || link.outbox.is_overfull()
+            is_former || now.since(link.last_contact) > SILENCE_TIMEOUT || link.outbox.is_overfull()
         });
         self.last_message.retain(|node, _| directory.members.contains_key(node));
         let higher = directory.members.keys().filter(|node| **node > directory.me);
@@ -139,7 +139,8 @@ impl Links {
             }
             self.next_dial.insert(node, now.after(REDIAL_INTERVAL));
             if let Ok(key) = directory.dial(&mut self.driver, node, PREFACE) {
-                self.links.insert(key, Link { peer: Some(node), heard: now, ..Link::default() });
+                self.links
+                    .insert(key, Link { peer: Some(node), last_contact: now, ..Link::default() });
             }
         }
     }
@@ -208,18 +209,18 @@ impl Links {
         now: Nanos,
     ) -> Option<()> {
         let link = self.links.get_mut(&key)?;
-        link.heard = if matches!(event, Event::Sent(..)) { link.heard } else { now };
+        link.last_contact = if matches!(event, Event::Sent(..)) { link.last_contact } else { now };
         match event {
             Event::Connected(_) => {
                 link.peer = Some(directory.authenticate(&self.driver, key)?);
-                link.is_secured = true;
+                link.is_tls = true;
                 link.outbox.add_hello(self.hello.as_ref()?);
                 self.flush();
             }
             Event::Sent(_, payload) => {
                 (link.is_sending, link.buffer) = (false, payload.into_buffer())
             }
-            Event::Received(_, buffer) if link.is_secured => {
+            Event::Received(_, buffer) if link.is_tls => {
                 let peer = link.peer?;
                 self.last_message.insert(peer, now);
                 let received = link.inbox.receive(self.driver.bytes(buffer));

@@ -267,9 +267,9 @@ impl Session {
                 Action::Load(records) => {
                     let mut rest = &records[..];
                     while !rest.is_empty() {
-                        let portion;
-                        (portion, rest) = split_records(rest, GATHER_BYTES);
-                        self.store(node, portion, now.mono);
+                        let chunk;
+                        (chunk, rest) = split_records(rest, GATHER_BYTES);
+                        self.store(node, chunk, now.mono);
                     }
                 }
                 Action::Invalidate => {

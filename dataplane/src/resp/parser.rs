@@ -124,8 +124,8 @@ impl fmt::Display for ProtocolError {
             Self::UnauthenticatedBulk => f.write_str("unauthenticated bulk length"),
             Self::ExpectedDollar(got) => {
                 // A control byte would break the reply's line.
-                let shown = if got.is_ascii_control() { ' ' } else { char::from(*got) };
-                write!(f, "expected '$', got '{shown}'")
+                let displayed = if got.is_ascii_control() { ' ' } else { char::from(*got) };
+                write!(f, "expected '$', got '{displayed}'")
             }
             Self::CountTooLong => f.write_str("too big mbulk count string"),
             Self::LengthTooLong => f.write_str("too big bulk count string"),
@@ -187,10 +187,10 @@ impl Parser {
     }
 
     /// Resumes at offset `at` after the caller has received the bulk string of a [`Step::Large`].
-    /// `ends_well` is whether a CRLF followed it.
-    pub fn large_done(&mut self, at: usize, ends_well: bool) {
+    /// `has_crlf` is whether a CRLF followed it.
+    pub fn large_done(&mut self, at: usize, has_crlf: bool) {
         if let State::Bulk { left, .. } = self.state {
-            self.state = if ends_well { State::Count(left) } else { State::Broken };
+            self.state = if has_crlf { State::Count(left) } else { State::Broken };
         }
         self.at = at;
     }

@@ -173,7 +173,7 @@ impl Conn {
 
     /// Closes the connection after EOF during a blocked command. As in Valkey, later requests are
     /// discarded.
-    pub(super) fn end_amid_wait(&mut self) {
+    pub(super) fn close_while_blocked(&mut self) {
         self.closing = Some(Reason::Peer);
         self.gate = Gate::Closed;
         self.queued.clear();
@@ -185,7 +185,7 @@ impl Conn {
     }
 
     /// Whether queued requests may be executed.
-    pub(super) fn may_go_on(&self) -> bool {
+    pub(super) fn can_continue(&self) -> bool {
         self.closing.is_none() && !self.over_output_limit
     }
 

@@ -31,8 +31,8 @@ impl RespServer {
         }
         let first = &cx.node[0];
         let room = self.descriptors.saturating_sub(first.other_clients(Owner::Resp));
-        let most = u64::from(cx.shard.settings.maxclients).min(room);
-        let Some(client) = first.clients(Owner::Resp).admit(most) else {
+        let max = u64::from(cx.shard.settings.maxclients).min(room);
+        let Some(client) = first.clients(Owner::Resp).admit(max) else {
             self.stats.refused_clients.add(1);
             listener.refuse(socket, b"-ERR max number of clients reached\r\n");
             return None;
@@ -176,7 +176,7 @@ impl RespServer {
             if let Some(place) = conn.waits_at() {
                 // A handover closes the connection, and the client blocks again on the new primary.
                 if !cx.has_successor() {
-                    self.unblock(cx, key, Some(place), WaitEnd::TimeUp);
+                    self.unblock(cx, key, Some(place), WaitEnd::TimedOut);
                 }
                 continue; // closed after the reply is sent
             }

@@ -35,7 +35,7 @@ use shards::effects::{Notice, Slow, Unsubscribed};
 use shards::ids::{ClientId, ShardId};
 
 use shards::lock_table::{LockRequest, OpId};
-use shards::multi_shard::{SendAnswer, SendTask, TaskAnswer};
+use shards::multi_shard::{SendTask, SendTaskReply, TaskReply};
 use shards::pause::Pause;
 use shards::pubsub::Publication;
 use shards::reply_queue::Seq;
@@ -66,16 +66,16 @@ pub(crate) use migration::MovedClient;
 use timers::Timer;
 
 /// Longer buffers are given back to the allocator.
-const LONGEST_KEPT_BUFFER: usize = 64 << 10;
+const MAX_RETAINED_BUFFER_BYTES: usize = 64 << 10;
 
 /// The reply to a plaintext client on a TLS port.
-pub(crate) const PLAIN_REFUSAL: &[u8] =
+pub(crate) const PLAINTEXT_REJECTION: &[u8] =
     b"-ERR This port requires TLS. Use a rediss:// URL or redis-cli --tls\r\n";
 
 /// The dependencies of a [`RespServer`].
 pub(crate) struct Setup {
     /// Static node information for INFO.
-    pub(crate) facts: NodeInfo,
+    pub(crate) node_info: NodeInfo,
     /// Publishes changes made by CONFIG SET.
     pub(crate) settings: Publisher<Settings>,
     /// Receives the listening sockets that `CONFIG SET bind` opens.
@@ -154,7 +154,7 @@ pub enum Message {
     /// The receiver's part of a multi-shard operation.
     Task(SendTask),
     /// The result of a task, with its journal changes.
-    Answer(OpId, TaskAnswer<SendAnswer>),
+    TaskReply(OpId, TaskReply<SendTaskReply>),
     /// Removes all watches of a client.
     ForgetClient(ClientId),
     /// Asks for the next chunk of a client's dump.
@@ -174,7 +174,7 @@ pub enum Message {
     /// The client found no data after an offer, and stays blocked.
     DeclineKeys(ConnKey),
     /// Removes the client from the receiver's wait queues.
-    AwaitNoMore(ConnKey),
+    CancelAwait(ConnKey),
     /// A Pub/Sub message for subscribers on the receiving shard.
     Publish(Publication),
     /// A subscription has ended.
@@ -196,7 +196,7 @@ impl RespServer {
     pub(crate) fn new(setup: Setup, now: Now) -> Self {
         Self {
             node: Node::new(
-                setup.facts,
+                setup.node_info,
                 (setup.settings, setup.new_addresses),
                 setup.stats.clone(),
                 setup.shards,
@@ -214,7 +214,7 @@ impl RespServer {
             awaiting_journal: Vec::new(),
             long: VecDeque::new(),
             exports: Vec::new(),
-            pool: Pool::new(LONGEST_KEPT_BUFFER),
+            pool: Pool::new(MAX_RETAINED_BUFFER_BYTES),
             pending_output: 0,
             paused: 0,
             wheel: TimerWheel::new(now.mono.0),

@@ -57,14 +57,14 @@ impl RespServer {
                         self.close(cx, key, reason);
                     }
                 }
-                Timer::Output(key) => self.look_at_output(cx, key),
+                Timer::Output(key) => self.check_output(cx, key),
                 Timer::Idle => self.close_idle(cx),
                 Timer::LuaStates => {}
                 Timer::Pause => self.follow_pause(cx),
                 Timer::Blocked(client) => {
-                    self.end_wait(cx, client, WaitEnd::TimeUp);
+                    self.end_wait(cx, client, WaitEnd::TimedOut);
                 }
-                Timer::BlockedAcross(key) => self.unblock_across(cx, key, WaitEnd::TimeUp),
+                Timer::BlockedAcross(key) => self.unblock_across(cx, key, WaitEnd::TimedOut),
             }
         }
     }
@@ -77,7 +77,7 @@ impl RespServer {
         }
     }
 
-    fn look_at_output<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+    fn check_output<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
         let seconds = self.output_limit(cx, key).soft_seconds;
         let span = Nanos(u64::from(seconds) * Nanos::SECOND.0);
         let Some(conn) = self.conns.get(key) else { return };

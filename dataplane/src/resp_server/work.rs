@@ -16,7 +16,7 @@ use crate::shard::{Context, Listener, Outstanding, Protocol, RemoteReply};
 use crate::telemetry::StageTimes;
 
 /// Polling interval while an incremental operation or a writer waits for another thread.
-const LOOK_AGAIN_NS: u64 = 1_000_000;
+const POLL_INTERVAL_NS: u64 = 1_000_000;
 
 impl<D: Driver> Protocol<D> for RespServer {
     type Message = Message;
@@ -38,7 +38,7 @@ impl<D: Driver> Protocol<D> for RespServer {
     #[inline]
     fn event(&mut self, cx: &mut Context<'_, D>, event: Event) -> io::Result<()> {
         match event {
-            Event::Received(key, loan) => self.received(cx, key, loan)?,
+            Event::Received(key, recv_buffer) => self.received(cx, key, recv_buffer)?,
             Event::PeerClosed(key) => {
                 // Requests that precede the EOF are executed first.
                 self.run_batch(cx);
@@ -71,7 +71,7 @@ impl<D: Driver> Protocol<D> for RespServer {
         if !self.eviction.is_behind() {
             self.resume_writers(cx);
         }
-        self.look_for_pause(cx);
+        self.check_pause(cx);
         self.refresh_hooks(cx);
         for key in std::mem::take(&mut self.waiting) {
             self.parse_unread(cx, key)?;
@@ -91,7 +91,7 @@ impl<D: Driver> Protocol<D> for RespServer {
         // A departed waiter may have held an offer, which now passes on.
         self.apply_effects(cx);
         self.advance(cx);
-        self.look_for_pause(cx); // a transaction over several shards may have ended it
+        self.check_pause(cx); // a transaction over several shards may have ended it
         self.send_broadcasts(cx);
         debug_assert!(!cx.shard.effects.concern_clients(), "effects apply after each command");
         self.flush(cx);
@@ -119,7 +119,7 @@ impl<D: Driver> Protocol<D> for RespServer {
             None => Wait::Forever,
         };
         let awaits_eviction = self.eviction.is_behind() && !self.awaiting_journal.is_empty();
-        if self.long.is_empty() && !awaits_eviction { wait } else { wait.at_most(LOOK_AGAIN_NS) }
+        if self.long.is_empty() && !awaits_eviction { wait } else { wait.at_most(POLL_INTERVAL_NS) }
     }
 
     fn drain(&mut self, cx: &mut Context<'_, D>) {
@@ -190,11 +190,11 @@ impl RespServer {
         let holds_slots = cx.shard.routing.as_ref().is_some_and(|routing| !routing.held.is_empty());
         let in_use =
             holds_slots || self.pause.is_some() || !self.scripts.is_empty() || !cross.is_unused();
-        if in_use || cx.now.mono < cross.look_again {
+        if in_use || cx.now.mono < cross.next_unused_check {
             return;
         }
         if self.conns.iter().any(Conn::needs_queue) {
-            cross.look_again = cx.now.mono.after(CHECK_UNUSED_EVERY);
+            cross.next_unused_check = cx.now.mono.after(CHECK_UNUSED_EVERY);
         } else {
             self.cross = None;
         }

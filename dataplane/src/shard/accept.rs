@@ -275,8 +275,8 @@ impl Acceptor {
     }
 
     /// When to poll next for a PROXY protocol header or a ClientHello.
-    pub(super) fn next_look(&self) -> Option<Nanos> {
-        self.awaited_headers.next_look().into_iter().chain(self.dispatcher.next_look()).min()
+    pub(super) fn next_poll(&self) -> Option<Nanos> {
+        self.awaited_headers.next_poll().into_iter().chain(self.dispatcher.next_poll()).min()
     }
 
     /// Whether a connection must start with a PROXY protocol header.

@@ -60,7 +60,7 @@ impl NewAddresses {
             match net::listen_once(SocketAddr::new(ip, settings.port)) {
                 Ok(socket) => added.push((ip, socket)),
                 Err(_) if is_optional => skipped.push(ip),
-                Err(why) => return Err(why),
+                Err(reason) => return Err(reason),
             }
         }
         let new = added.iter().map(|(ip, _)| *ip).collect();

@@ -38,16 +38,16 @@ use crate::storage::snapshots::{SnapshotPort, SnapshotStep};
 /// Chunks of records loaded per turn: about 0.6 ms.
 const PORTIONS_PER_TURN: usize = 2;
 /// Polling interval while the shard waits for other shards, the disk or a snapshot.
-const LOOK_AGAIN_NS: u64 = 1_000_000;
+const POLL_INTERVAL_NS: u64 = 1_000_000;
 /// How long new Redis clients are held back while keys load. A node with few keys is ready within
 /// 0.1 s, and scripts that wait for its port expect it to serve.
-const LOADS_SOON: Nanos = Nanos::SECOND;
+const LOADING_GRACE: Nanos = Nanos::SECOND;
 /// How long replies wait for a disk that rejects writes. By then no shard accepts writes, so later
 /// replies reflect nothing that could be lost. The first shard to time out notifies the others, so
 /// a disconnected client finds all of them serving.
 const GIVE_UP_AFTER: Nanos = Nanos(1_000 * Nanos::MILLISECOND.0);
 /// How long a stopping shard waits for the log thread to take its last changes.
-const LAST_CHANGES: Duration = Duration::from_secs(5);
+const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A shard's connections to the storage threads, on a node with a data directory.
 pub struct ShardStorage {
@@ -68,7 +68,7 @@ pub(super) struct Commit {
     /// Until when new Redis clients wait for the keys instead of being refused.
     loads_until: Nanos,
     /// Whether more records may be ready to load immediately.
-    loads_on: bool,
+    has_more_to_load: bool,
     port: Option<JournalPort>,
     snapshots: Option<SnapshotPort>,
     /// The result of the last step of a running snapshot.
@@ -178,12 +178,12 @@ impl Commit {
         let member = self.member.as_ref().filter(|_| self.loading.is_none());
         let wait = member.map_or(wait, |member| member.wait(wait));
         match self.snapshot {
-            _ if self.loads_on => Wait::Poll,
+            _ if self.has_more_to_load => Wait::Poll,
             Some(SnapshotStep::More) => Wait::Poll,
-            Some(SnapshotStep::Waiting | SnapshotStep::Held(_)) => wait.at_most(LOOK_AGAIN_NS),
-            _ if self.loading.is_some() || self.behind => wait.at_most(LOOK_AGAIN_NS),
+            Some(SnapshotStep::Waiting | SnapshotStep::Held(_)) => wait.at_most(POLL_INTERVAL_NS),
+            _ if self.loading.is_some() || self.behind => wait.at_most(POLL_INTERVAL_NS),
             _ if self.refused_since.is_some() && !self.held.is_empty() => {
-                wait.at_most(LOOK_AGAIN_NS)
+                wait.at_most(POLL_INTERVAL_NS)
             }
             _ => wait,
         }
@@ -309,7 +309,7 @@ impl<D: Driver> EventLoop<D> {
         self.shard.availability = Availability::Loading;
         self.shard.persistence = storage.snapshots.persistence();
         self.commit.loading = Some(storage);
-        self.commit.loads_until = self.now.mono.after(LOADS_SOON);
+        self.commit.loads_until = self.now.mono.after(LOADING_GRACE);
     }
 
     /// Polls the journal's state at the start of a turn.
@@ -351,13 +351,13 @@ impl<D: Driver> EventLoop<D> {
 
     fn load_keys(&mut self) {
         let Some(storage) = &mut self.commit.loading else { return };
-        self.commit.loads_on = false;
+        self.commit.has_more_to_load = false;
         if self.commit.port.is_none() {
-            for portion in 1..=PORTIONS_PER_TURN {
+            for chunk in 1..=PORTIONS_PER_TURN {
                 match storage.load.step(&mut self.shard.store, self.now) {
-                    Ok(LoadStep::Loaded) if portion < PORTIONS_PER_TURN => {}
+                    Ok(LoadStep::Loaded) if chunk < PORTIONS_PER_TURN => {}
                     Ok(LoadStep::Loaded) => {
-                        self.commit.loads_on = true;
+                        self.commit.has_more_to_load = true;
                         return;
                     }
                     Ok(LoadStep::Done) => break,
@@ -391,7 +391,7 @@ impl<D: Driver> EventLoop<D> {
             let now = Now { mono: self.driver.monotonic(), ..self.now };
             self.commit.closing = true;
             self.commit.end_batch(&mut self.shard, now);
-            let late = u128::from(now.mono.since(start).0) > LAST_CHANGES.as_nanos();
+            let late = u128::from(now.mono.since(start).0) > FINAL_FLUSH_TIMEOUT.as_nanos();
             let has_buffer = self.commit.member.as_ref().is_some_and(|member| member.has_buffer());
             if self.commit.again.is_none() && !has_buffer || late {
                 return Ok(());

@@ -66,9 +66,9 @@ impl<D: Driver> Context<'_, D> {
         let config = config.ok_or(io::ErrorKind::NotConnected)?.clone();
         let peer = socket.addresses().0;
         let key = self.open(socket, owner)?;
-        let plain_refusal = listener.service.plain_refusal();
+        let plaintext_rejection = listener.service.plaintext_rejection();
         let is_awaited = owner == Owner::Tcp;
-        let security = Security::Server { config, peer, plain_refusal, is_awaited };
+        let security = Security::Server { config, peer, plaintext_rejection, is_awaited };
         if let Err(error) = self.driver.secure(key, security) {
             self.driver.close(key);
             return Err(error);

@@ -29,7 +29,7 @@ pub(super) type Arrival = (Socket, Listener, Option<Box<ForwardedAddresses>>);
 
 struct AwaitedHello {
     arrival: Arrival,
-    next_look: Nanos,
+    next_poll: Nanos,
     interval: Nanos,
     deadline: Nanos,
 }
@@ -70,13 +70,13 @@ impl Dispatcher {
             self.refused += 1;
         }
         let (interval, deadline) = (FIRST_INTERVAL, now.after(TIMEOUT));
-        self.awaited.push_back(AwaitedHello { arrival, next_look: now, interval, deadline });
+        self.awaited.push_back(AwaitedHello { arrival, next_poll: now, interval, deadline });
         None
     }
 
     /// When a waiting connection is polled next.
-    pub(super) fn next_look(&self) -> Option<Nanos> {
-        self.awaited.iter().map(|awaited| awaited.next_look).min()
+    pub(super) fn next_poll(&self) -> Option<Nanos> {
+        self.awaited.iter().map(|awaited| awaited.next_poll).min()
     }
 
     /// The connections whose ClientHello has arrived and names a listener.
@@ -85,7 +85,7 @@ impl Dispatcher {
         let mut ready = Vec::new();
         for _ in 0..self.awaited.len() {
             let Some(mut awaited) = self.awaited.pop_front() else { break };
-            if awaited.next_look > now {
+            if awaited.next_poll > now {
                 self.awaited.push_back(awaited);
                 continue;
             }
@@ -98,7 +98,7 @@ impl Dispatcher {
                 Err(error)
                     if error.kind() == io::ErrorKind::WouldBlock && awaited.deadline > now =>
                 {
-                    awaited.next_look = now.after(awaited.interval);
+                    awaited.next_poll = now.after(awaited.interval);
                     awaited.interval = Nanos(2 * awaited.interval.0).min(MAX_INTERVAL);
                     self.awaited.push_back(awaited);
                 }

@@ -37,9 +37,9 @@ pub(crate) struct ClientCounter {
 }
 
 impl ClientCounter {
-    /// Counts a new client and assigns its ID, unless `most` clients are connected.
-    pub(crate) fn admit(&self, most: u64) -> Option<ClientId> {
-        let (all, one_more) = (Ordering::Relaxed, |open| (open < most).then_some(open + 1));
+    /// Counts a new client and assigns its ID, unless `max` clients are connected.
+    pub(crate) fn admit(&self, max: u64) -> Option<ClientId> {
+        let (all, one_more) = (Ordering::Relaxed, |open| (open < max).then_some(open + 1));
         self.open.fetch_update(all, all, one_more).ok()?;
         Some(ClientId(self.numbered.fetch_add(1, all) + 1))
     }

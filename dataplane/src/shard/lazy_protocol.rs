@@ -12,12 +12,12 @@ use crate::driver::{Driver, Wait};
 const NEVER: Nanos = Nanos(u64::MAX);
 
 /// A protocol and the time at which it next has work.
-pub(super) struct Resting<P> {
+pub(super) struct LazyProtocol<P> {
     protocol: Box<P>,
     until: Nanos,
 }
 
-impl<P> Resting<P> {
+impl<P> LazyProtocol<P> {
     /// Wraps a protocol, which is due immediately.
     pub(super) fn new(protocol: P) -> Self {
         Self { protocol: Box::new(protocol), until: Nanos(0) }
@@ -25,7 +25,7 @@ impl<P> Resting<P> {
 
     /// Accesses the protocol without making it due.
     #[inline]
-    pub(super) fn tell(&mut self) -> &mut P {
+    pub(super) fn get_mut(&mut self) -> &mut P {
         &mut self.protocol
     }
 

@@ -149,7 +149,10 @@ impl MeshEndpoint {
         let wakeups: Vec<Wakeup> = bells
             .iter()
             .zip(&wakers)
-            .map(|((_, ringer), waker)| Wakeup { notifier: ringer.clone(), waker: waker.clone() })
+            .map(|((_, notifier), waker)| Wakeup {
+                notifier: notifier.clone(),
+                waker: waker.clone(),
+            })
             .collect();
         let mut senders: Vec<Vec<Option<Sender<CommandBatch>>>> = Vec::new();
         let mut receivers: Vec<Vec<Option<Receiver<CommandBatch>>>> =

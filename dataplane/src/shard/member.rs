@@ -288,7 +288,7 @@ impl ShardMember {
         if let Err(slot) = taken {
             return Some(slot);
         }
-        let range = (!chunk.goes_on).then_some((chunk.head.from, chunk.head.to));
+        let range = (!chunk.continues).then_some((chunk.head.from, chunk.head.to));
         let chunk = ResyncChunk { resync: walk.id, shard: shard.id.0, range, records };
         if walk.walk.is_done()
             && let Some(slots) = walk.rest.pop()

@@ -38,7 +38,7 @@ pub struct ReplyTo {
     /// The client's connection.
     pub conn: ConnKey,
     /// The protocol that sent the command.
-    pub asker: Owner,
+    pub requester: Owner,
     /// The reply's position in the connection's reply queue.
     pub seq: Seq,
     /// Whether the command is ordered as a write.

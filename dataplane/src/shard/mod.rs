@@ -94,7 +94,7 @@ pub struct Setup {
     /// Seed of hashes and sampling.
     pub seed: u64,
     /// Static node information for INFO.
-    pub facts: NodeInfo,
+    pub node_info: NodeInfo,
     /// This shard's handle.
     pub control: Arc<ShardHandle>,
     /// How long to busy-poll before sleeping. 0 disables spinning.
@@ -171,7 +171,7 @@ impl<D: Driver> EventLoop<D> {
             node: &setup.node,
             shard: mesh.as_ref().map(Mesh::me),
             settings: setup.settings,
-            facts: setup.facts,
+            node_info: setup.node_info,
             blobs,
             seed: setup.seed,
         };

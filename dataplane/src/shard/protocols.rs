@@ -21,7 +21,7 @@ use shards::settings::Settings;
 use shards::store::{Blob, BlobSource, ExportId};
 use shards::time::{Nanos, Now};
 
-use super::lazy_protocol::Resting;
+use super::lazy_protocol::LazyProtocol;
 use super::message::{AcceptedConn, CommandBatch, ReplyEnd, ReplyTo};
 use super::{Context, Listener, Outstanding, Protocol, RemoteReply, ShardHandle};
 use crate::driver::{ConnKey, Driver, Event, RecvBuffer, Socket, Wait};
@@ -80,10 +80,10 @@ impl Service {
     }
 
     /// The reply to a plaintext client on a TLS listener.
-    pub(super) fn plain_refusal(self) -> Option<&'static [u8]> {
+    pub(super) fn plaintext_rejection(self) -> Option<&'static [u8]> {
         match self {
-            Self::Resp(_) => Some(resp_server::PLAIN_REFUSAL),
-            Self::Http(_) => Some(proxy::PLAIN_REFUSAL),
+            Self::Resp(_) => Some(resp_server::PLAINTEXT_REJECTION),
+            Self::Http(_) => Some(proxy::PLAINTEXT_REJECTION),
             Self::Tcp(_) | Self::Rls => None,
         }
     }
@@ -132,7 +132,7 @@ pub(super) struct SharedSetup<'a> {
     /// Which shard this is, in a node of several.
     pub(super) shard: Option<ShardId>,
     pub(super) settings: Publisher<Settings>,
-    pub(super) facts: NodeInfo,
+    pub(super) node_info: NodeInfo,
     /// Allocates large values for the shard's store.
     pub(super) blobs: BlobSource,
     pub(super) seed: u64,
@@ -163,9 +163,9 @@ pub(super) struct Protocols {
     /// Also executes the commands that any protocol forwards from other shards.
     resp: RespServer,
     /// `None` if the node runs no proxy.
-    http: Option<Resting<HttpProxy>>,
+    http: Option<LazyProtocol<HttpProxy>>,
     /// `None` if the node runs no proxy.
-    tcp: Option<Resting<TcpProxy>>,
+    tcp: Option<LazyProtocol<TcpProxy>>,
     /// None until a Redis client cannot be served here, or comes through another node.
     relay: Option<Box<Relay>>,
     /// The channel to the node's limit service. `None` in a simulation.
@@ -177,7 +177,7 @@ impl Protocols {
     pub(super) fn new(own: ProtocolSetup, shared: SharedSetup<'_>, now: Now) -> Self {
         let http = own.proxy;
         let resp = resp_server::Setup {
-            facts: shared.facts,
+            node_info: shared.node_info,
             settings: shared.settings,
             stats: shared.handle.loop_stats.clone(),
             new_addresses: shared.node[0].new_addresses.clone(),
@@ -198,8 +198,8 @@ impl Protocols {
             resp: RespServer::new(resp, now),
             relay: None,
             limits: None,
-            tcp: tcp.map(|setup| Resting::new(TcpProxy::new(setup, now))),
-            http: http.map(|setup| Resting::new(HttpProxy::new(setup, now))),
+            tcp: tcp.map(|setup| LazyProtocol::new(TcpProxy::new(setup, now))),
+            http: http.map(|setup| LazyProtocol::new(HttpProxy::new(setup, now))),
         }
     }
 
@@ -210,7 +210,7 @@ impl Protocols {
         cx: &mut Context<'_, D>,
     ) -> Option<ConfiguredListeners> {
         let http = self.http.as_mut()?;
-        if !http.tell().begin_turn(&mut cx.shard.limiter, cx.now) {
+        if !http.get_mut().begin_turn(&mut cx.shard.limiter, cx.now) {
             return None;
         }
         self.limits.iter_mut().for_each(LimitPort::config_changed);
@@ -359,7 +359,7 @@ impl Protocols {
             for message in std::mem::take(&mut batch.messages) {
                 self.message(cx, from, message);
             }
-            self.resp.let_replies_leave(cx)?;
+            self.resp.flush_if_due(cx)?;
             if batch.owner == cx.shard.id {
                 self.complete_batch(cx, from, batch);
             } else {
@@ -423,7 +423,7 @@ impl Protocols {
 
     #[inline]
     fn reply<D: Driver>(&mut self, cx: &mut Context<'_, D>, to: ReplyTo, reply: RemoteReply<'_>) {
-        match to.asker {
+        match to.requester {
             Owner::Resp => self.resp.reply(cx, to, reply),
             Owner::Http => with(&mut self.http, (), |http| http.reply(cx, to, reply)),
             Owner::Tcp => with(&mut self.tcp, (), |tcp| tcp.reply(cx, to, reply)),
@@ -435,17 +435,18 @@ impl Protocols {
     pub(super) fn work<D: Driver>(&mut self, cx: &mut Context<'_, D>) -> io::Result<()> {
         self.receive_limit_outcomes(cx);
         if let Some(tcp) = self.tcp.as_mut().filter(|tcp| tcp.is_due(cx.now)) {
-            tcp.tell().work(cx)?;
+            tcp.get_mut().work(cx)?;
             // A connection that has ended may have made room for a request that waits.
             let has_lines = tcp.get().has_lines();
-            let concerns = |http: &&mut Resting<HttpProxy>| has_lines || http.get().has_pending();
+            let concerns =
+                |http: &&mut LazyProtocol<HttpProxy>| has_lines || http.get().has_pending();
             if let Some(http) = self.http.as_mut().filter(concerns) {
-                http.wake().log(tcp.tell().lines());
+                http.wake().log(tcp.get_mut().lines());
             }
             tcp.rest::<D>(cx.now);
         }
         if let Some(http) = self.http.as_mut().filter(|http| http.is_due(cx.now)) {
-            http.tell().work(cx)?;
+            http.get_mut().work(cx)?;
             http.rest::<D>(cx.now);
         }
         if let Some(relay) = &mut self.relay {
@@ -511,15 +512,15 @@ impl Protocols {
     /// whose peers would take an EOF for a complete transfer.
     pub(super) fn abort_unfinished<D: Driver>(&mut self, driver: &mut D, now: Now) {
         let (Some(http), Some(tcp)) = (&mut self.http, &mut self.tcp) else { return };
-        tcp.tell().abort_unfinished(driver, now);
-        http.tell().abort_unfinished(driver, now);
-        http.tell().log(tcp.tell().lines());
+        tcp.get_mut().abort_unfinished(driver, now);
+        http.get_mut().abort_unfinished(driver, now);
+        http.get_mut().log(tcp.get_mut().lines());
     }
 
     /// How long the next turn may wait for more events. Redis commands are never delayed.
     #[inline]
     pub(super) fn batching_delay(&mut self, now: Nanos) -> Option<Nanos> {
-        self.http.as_mut()?.tell().batching.delay(now, self.resp.requests())
+        self.http.as_mut()?.get_mut().batching.delay(now, self.resp.requests())
     }
 
     /// Closes some idle backend connections, because file descriptors have run out.
@@ -558,7 +559,11 @@ impl Protocols {
 
 /// Wakes and calls an optional protocol, or returns `absent`.
 #[inline]
-fn with<P, R>(protocol: &mut Option<Resting<P>>, absent: R, ask: impl FnOnce(&mut P) -> R) -> R {
+fn with<P, R>(
+    protocol: &mut Option<LazyProtocol<P>>,
+    absent: R,
+    ask: impl FnOnce(&mut P) -> R,
+) -> R {
     match protocol {
         Some(protocol) => ask(protocol.wake()),
         None => absent,

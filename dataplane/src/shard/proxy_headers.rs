@@ -25,7 +25,7 @@ const MAX_AWAITED: usize = 1_024;
 struct AwaitedHeader {
     socket: Socket,
     listener: Listener,
-    next_look: Nanos,
+    next_poll: Nanos,
     interval: Nanos,
     until: Nanos,
 }
@@ -48,15 +48,15 @@ impl AwaitedHeaders {
     pub(super) fn add(&mut self, socket: Socket, listener: Listener, now: Nanos) -> bool {
         let has_room = self.0.len() < MAX_AWAITED;
         if has_room {
-            let (next_look, interval, until) = (now, FIRST_INTERVAL, now.after(TIMEOUT));
-            self.0.push(AwaitedHeader { socket, listener, next_look, interval, until });
+            let (next_poll, interval, until) = (now, FIRST_INTERVAL, now.after(TIMEOUT));
+            self.0.push(AwaitedHeader { socket, listener, next_poll, interval, until });
         }
         has_room
     }
 
     /// When a connection is polled next.
-    pub(super) fn next_look(&self) -> Option<Nanos> {
-        self.0.iter().map(|awaited| awaited.next_look).min()
+    pub(super) fn next_poll(&self) -> Option<Nanos> {
+        self.0.iter().map(|awaited| awaited.next_poll).min()
     }
 
     /// The next connection whose header has arrived or failed.
@@ -69,7 +69,7 @@ impl AwaitedHeaders {
         let mut at = 0;
         while at < self.0.len() {
             let awaited = &mut self.0[at];
-            if awaited.next_look <= now {
+            if awaited.next_poll <= now {
                 match take_header(&awaited.socket) {
                     Ok(Some(origin)) => {
                         let awaited = self.0.swap_remove(at);
@@ -77,7 +77,7 @@ impl AwaitedHeaders {
                         return Some(Outcome::Known(awaited.socket, awaited.listener, origin));
                     }
                     Ok(None) if awaited.until > now => {
-                        awaited.next_look = now.after(awaited.interval);
+                        awaited.next_poll = now.after(awaited.interval);
                         awaited.interval = Nanos(2 * awaited.interval.0).min(MAX_INTERVAL);
                     }
                     Ok(None) | Err(_) => {
@@ -95,7 +95,7 @@ impl AwaitedHeaders {
 /// Consumes exactly the PROXY protocol header. Returns `None` while it is incomplete, and
 /// `Some(None)` if it names no client. Fails on EOF or other data.
 fn take_header(socket: &Socket) -> io::Result<Option<Option<ForwardedAddresses>>> {
-    let mut bytes = [0; proxy_protocol::LONGEST];
+    let mut bytes = [0; proxy_protocol::MAX_LEN];
     let len = match socket.peek(&mut bytes) {
         Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
         Ok(len) => len,

@@ -107,7 +107,7 @@ impl<D: Driver> EventLoop<D> {
             (_, true) => cx.release_memory(),
             _ => cx.tick(),
         };
-        cx.shard.tell_changes();
+        cx.shard.notify_changes();
         if cx.shard.settings.maxmemory > 0 {
             cx.shard.publish_memory_usage(); // expiry may have made room for other shards
         }
@@ -146,8 +146,8 @@ impl<D: Driver> EventLoop<D> {
     }
 
     fn next_wait(&self, tick: NextTick) -> Wait {
-        let told = self.shard.effects.cannot_wait();
-        if tick == NextTick::Soon || self.acceptor.waiting() > 0 || told {
+        let reported = self.shard.effects.cannot_wait();
+        if tick == NextTick::Soon || self.acceptor.waiting() > 0 || reported {
             return Wait::Poll;
         }
         let mut wait = self.protocols.wait::<Tls<D>>(self.now);
@@ -158,7 +158,7 @@ impl<D: Driver> EventLoop<D> {
         if self.acceptor.has_early() {
             wait = wait.at_most(self.commit.loads_until().since(self.now.mono).0);
         }
-        if let Some(at) = self.acceptor.next_look() {
+        if let Some(at) = self.acceptor.next_poll() {
             wait = wait.at_most(at.since(self.now.mono).0);
         }
         if self.draining.is_some() {
@@ -173,7 +173,7 @@ impl<D: Driver> EventLoop<D> {
         stats.starved_receives.set(self.driver.recv_starved());
         let (store, counts) = (&self.shard.store, &self.shard.stats);
         let (limiter, protocols) = (&self.shard.limiter, &self.protocols);
-        self.handle.stages.answer(|form| {
+        self.handle.stages.respond(|form| {
             protocols.measure(form);
             self.handle.upgrade.runs_script.store(protocols.runs_script(), Ordering::Relaxed);
             stats.set_path_counts(self.driver.path_counts());
@@ -186,7 +186,7 @@ impl<D: Driver> EventLoop<D> {
             counts.memory_used_bytes.set(store.memory_used() as u64);
             limiter.report();
         });
-        self.handle.slow_commands.answer(|entries| {
+        self.handle.slow_commands.respond(|entries| {
             entries.extend(self.shard.slow_commands().take(MAX_SLOW_COMMANDS).cloned());
         });
     }

@@ -279,6 +279,6 @@ impl<D: Driver> EventLoop<D> {
             true => protocols.end_keep_alive(&mut cx),
             false => protocols.drain(&mut cx),
         }
-        elapsed >= ACCEPT_GRACE && acceptor.waiting() == 0 && acceptor.next_look().is_none()
+        elapsed >= ACCEPT_GRACE && acceptor.waiting() == 0 && acceptor.next_poll().is_none()
     }
 }

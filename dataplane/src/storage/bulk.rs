@@ -15,7 +15,7 @@ use std::sync::Arc;
 use shards::journal::BLOCK_BYTES;
 
 use super::disk::{Aligned, Disk, DiskFile};
-use super::ring::{Answer, Ring, RingFile};
+use super::ring::{Completion, Ring, RingFile};
 
 /// Size of one read or write.
 const PIECE_BYTES: usize = 1 << 20;
@@ -54,7 +54,7 @@ impl<D: Disk> Bulk<D> {
         let len = file.size()?;
         let ring = self.ring.as_ref().map(|ring| ring.open(path));
         let (pieces, depth) = (VecDeque::new(), DEPTH);
-        Ok(BlockReader { file, ring, len, asked: 0, depth, pieces, current: None })
+        Ok(BlockReader { file, ring, len, requested: 0, depth, pieces, current: None })
     }
 
     /// Creates a file for sequential writing.
@@ -72,7 +72,7 @@ impl<D: Disk> Bulk<D> {
 /// A read in flight.
 struct Reading {
     at: u64,
-    answer: Option<Answer>,
+    response: Option<Completion>,
 }
 
 /// Reads a file sequentially, with read-ahead.
@@ -80,7 +80,7 @@ pub struct BlockReader<D: Disk> {
     file: D::File,
     ring: Option<RingFile>,
     len: u64,
-    asked: u64,
+    requested: u64,
     depth: usize,
     pieces: VecDeque<Reading>,
     current: Option<Aligned>,
@@ -106,11 +106,11 @@ impl<D: Disk> BlockReader<D> {
     }
 
     fn ask(&mut self) {
-        while self.pieces.len() < self.depth && self.asked < self.len {
-            let ring = self.ring.as_ref().filter(|ring| ring.answers());
-            let answer = ring.map(|ring| ring.read(self.asked, PIECE_BYTES));
-            self.pieces.push_back(Reading { at: self.asked, answer });
-            self.asked += PIECE_BYTES as u64;
+        while self.pieces.len() < self.depth && self.requested < self.len {
+            let ring = self.ring.as_ref().filter(|ring| ring.responds());
+            let response = ring.map(|ring| ring.read(self.requested, PIECE_BYTES));
+            self.pieces.push_back(Reading { at: self.requested, response });
+            self.requested += PIECE_BYTES as u64;
         }
     }
 
@@ -120,10 +120,10 @@ impl<D: Disk> BlockReader<D> {
     /// Fails on an I/O error, or if the file is shorter than when it was opened.
     pub fn next_piece(&mut self) -> io::Result<Option<&[u8]>> {
         self.ask();
-        let Some(Reading { at, answer }) = self.pieces.pop_front() else { return Ok(None) };
+        let Some(Reading { at, response }) = self.pieces.pop_front() else { return Ok(None) };
         let wanted = PIECE_BYTES.min((self.len - at) as usize);
-        let came = match (answer, &self.ring) {
-            (Some(answer), Some(ring)) => ring.wait(answer),
+        let came = match (response, &self.ring) {
+            (Some(response), Some(ring)) => ring.wait(response),
             _ => None,
         };
         let piece = match came {
@@ -162,7 +162,7 @@ struct Writing {
     at: u64,
     len: usize,
     piece: Arc<Aligned>,
-    answer: Answer,
+    response: Completion,
 }
 
 /// Writes a file sequentially, with several writes in flight.
@@ -225,7 +225,7 @@ impl<D: Disk> BlockWriter<D> {
             self.pass_on(len)?;
         }
         while !self.pieces.is_empty() {
-            self.await_first()?;
+            self.wait_for_oldest()?;
         }
         for (at, bytes) in std::mem::take(&mut self.later) {
             let (block, from) = (at - at % BLOCK_BYTES as u64, at as usize % BLOCK_BYTES);
@@ -244,23 +244,23 @@ impl<D: Disk> BlockWriter<D> {
         self.at += len as u64;
         self.filled = 0;
         if self.pieces.len() == DEPTH {
-            self.await_first()?;
+            self.wait_for_oldest()?;
         }
-        let Some(ring) = self.ring.as_ref().filter(|ring| ring.answers()) else {
+        let Some(ring) = self.ring.as_ref().filter(|ring| ring.responds()) else {
             return self.file.write_all_at(&self.piece, len, at);
         };
         let piece = Arc::new(std::mem::replace(&mut self.piece, Aligned::new(PIECE_BYTES)));
-        let answer = ring.write(piece.clone(), len, at);
-        self.pieces.push_back(Writing { at, len, piece, answer });
+        let response = ring.write(piece.clone(), len, at);
+        self.pieces.push_back(Writing { at, len, piece, response });
         Ok(())
     }
 
-    fn await_first(&mut self) -> io::Result<()> {
-        let Some(Writing { at, len, piece, answer }) = self.pieces.pop_front() else {
+    fn wait_for_oldest(&mut self) -> io::Result<()> {
+        let Some(Writing { at, len, piece, response }) = self.pieces.pop_front() else {
             return Ok(());
         };
-        match self.ring.as_ref().and_then(|ring| ring.wait(answer)) {
-            Some(answer) => answer.map(drop),
+        match self.ring.as_ref().and_then(|ring| ring.wait(response)) {
+            Some(response) => response.map(drop),
             None => self.file.write_all_at(&piece, len, at),
         }
     }

@@ -14,7 +14,7 @@ use rustix::fs::{FlockOperation, flock};
 use shards::journal::{FileHeader, FileKind, HeaderError, NodeId, Position};
 use shards::time::UnixMs;
 
-use super::disk::{RealDisk, write_whole};
+use super::disk::{RealDisk, write_atomic};
 use super::headers;
 
 /// ID of the key hash function in the identity file: rapidhash v3.
@@ -147,10 +147,10 @@ impl DataDirectory {
         now: UnixMs,
         mut random: impl FnMut() -> u64,
     ) -> Result<Self, DirectoryError> {
-        make_folder(path)?;
+        create_synced_dir(path)?;
         check_content(path)?;
         let lock = take_lock(path, address)?;
-        make_folders(path)?;
+        create_synced_dirs(path)?;
         let file = path.join(IDENTITY);
         let identity = match read_identity(path)? {
             Some(identity) => {
@@ -166,7 +166,7 @@ impl DataDirectory {
                     first_position: Position(0),
                     created: now,
                 };
-                write_whole(&RealDisk, &file, &header.encode()).map_err(refused(&file))?;
+                write_atomic(&RealDisk, &file, &header.encode()).map_err(refused(&file))?;
                 identity
             }
         };
@@ -184,7 +184,7 @@ impl DataDirectory {
         seed: u64,
     ) -> Result<(Self, bool), DirectoryError> {
         let lock = take_lock(path, address)?;
-        make_folders(path)?;
+        create_synced_dirs(path)?;
         let (identity, has_seed) = match read_identity(path)? {
             Some(Ok(identity)) => (identity, true),
             Some(Err(error @ HeaderError::Version(_))) => {
@@ -220,13 +220,13 @@ fn refused(path: &Path) -> impl FnOnce(io::Error) -> DirectoryError {
     move |error| DirectoryError::Io { path, error }
 }
 
-fn make_folder(path: &Path) -> Result<(), DirectoryError> {
+fn create_synced_dir(path: &Path) -> Result<(), DirectoryError> {
     DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(refused(path))
 }
 
-fn make_folders(path: &Path) -> Result<(), DirectoryError> {
-    let folders = [JOURNAL, SNAPSHOTS, RAFT_CONFIG, RAFT_JOBS];
-    folders.into_iter().try_for_each(|folder| make_folder(&path.join(folder)))
+fn create_synced_dirs(path: &Path) -> Result<(), DirectoryError> {
+    let dirs = [JOURNAL, SNAPSHOTS, RAFT_CONFIG, RAFT_JOBS];
+    dirs.into_iter().try_for_each(|dir| create_synced_dir(&path.join(dir)))
 }
 
 /// Reads the identity file. Returns `None` if it does not exist.
@@ -254,9 +254,9 @@ fn check_content(path: &Path) -> Result<(), DirectoryError> {
         // An interrupted first start leaves these; `lost+found` belongs to the file system.
         let expected = ["lock", "node.new", JOURNAL, SNAPSHOTS, "raft", "lost+found"];
         let own = expected.contains(&file.as_str()) || file.starts_with('.');
-        let holds_data = |folder: &str| {
-            let files = std::fs::read_dir(path.join(folder));
-            file == folder && files.is_ok_and(|mut files| files.next().is_some())
+        let holds_data = |dir: &str| {
+            let files = std::fs::read_dir(path.join(dir));
+            file == dir && files.is_ok_and(|mut files| files.next().is_some())
         };
         if !own || holds_data(JOURNAL) || holds_data(SNAPSHOTS) {
             return Err(DirectoryError::Foreign { path: path.to_owned(), file });

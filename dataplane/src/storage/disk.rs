@@ -34,7 +34,7 @@ pub trait Disk: Clone + Send + 'static {
     ///
     /// # Errors
     /// Returns the underlying I/O error.
-    fn list(&self, folder: &Path) -> io::Result<Vec<String>>;
+    fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
 
     /// Renames a file, replacing `to` if it exists.
     ///
@@ -52,7 +52,7 @@ pub trait Disk: Clone + Send + 'static {
     ///
     /// # Errors
     /// Returns the underlying I/O error.
-    fn sync_folder(&self, folder: &Path) -> io::Result<()>;
+    fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 }
 
 /// An open file. Offsets and lengths must be multiples of the block size.
@@ -177,8 +177,8 @@ impl Disk for RealDisk {
         Self::open_with(path, OpenOptions::new().read(true).write(true))
     }
 
-    fn list(&self, folder: &Path) -> io::Result<Vec<String>> {
-        let names = std::fs::read_dir(folder)?.map(|entry| Ok(entry?.file_name()));
+    fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
+        let names = std::fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name()));
         let mut names = names
             .map(|name| name.map(|name| name.to_string_lossy().into_owned()))
             .collect::<io::Result<Vec<_>>>()?;
@@ -194,8 +194,8 @@ impl Disk for RealDisk {
         std::fs::remove_file(path)
     }
 
-    fn sync_folder(&self, folder: &Path) -> io::Result<()> {
-        File::open(folder)?.sync_all()
+    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        File::open(dir)?.sync_all()
     }
 }
 
@@ -230,7 +230,7 @@ impl DiskFile for File {
 ///
 /// # Errors
 /// Returns the I/O error. The file is never left partly written.
-pub(super) fn write_whole<D: Disk>(disk: &D, path: &Path, content: &[u8]) -> io::Result<()> {
+pub(super) fn write_atomic<D: Disk>(disk: &D, path: &Path, content: &[u8]) -> io::Result<()> {
     let mut block = Aligned::new(content.len().next_multiple_of(BLOCK_BYTES));
     block[..content.len()].copy_from_slice(content);
     let new = unfinished(path);
@@ -238,7 +238,7 @@ pub(super) fn write_whole<D: Disk>(disk: &D, path: &Path, content: &[u8]) -> io:
     file.write_all_at(&block, block.len(), 0)?;
     file.sync()?;
     disk.rename(&new, path)?;
-    disk.sync_folder(path.parent().unwrap_or(Path::new(".")))
+    disk.sync_dir(path.parent().unwrap_or(Path::new(".")))
 }
 
 /// The temporary name of a file that is being written.

@@ -43,8 +43,8 @@ pub(super) fn of_segment<D: Disk>(disk: &D, path: &Path) -> io::Result<Option<Se
     // The payload checksum verifies the derived salt.
     let first = Scan::new(bytes, salt, head.sequence, None).step();
     let (first_frame, first_position) = (head.sequence, head.position);
-    let is_sound = matches!(first, Scanned::Frame(..));
-    Ok(is_sound.then_some(SegmentHead { salt, first_frame, first_position }))
+    let is_valid = matches!(first, Scanned::Frame(..));
+    Ok(is_valid.then_some(SegmentHead { salt, first_frame, first_position }))
 }
 
 /// Derives a snapshot's salt from its first chunk. If that is damaged too, the salt matches no
@@ -58,12 +58,12 @@ pub(super) fn of_snapshot<D: Disk>(disk: &D, path: &Path) -> io::Result<Option<S
 /// Returns the directory ID in the headers of the snapshots and segments, if any is readable.
 pub(super) fn owner<D: Disk>(disk: &D, root: &Path) -> Option<NodeId> {
     let files = [(SNAPSHOTS, FileKind::Snapshot), (JOURNAL, FileKind::Journal)];
-    files.into_iter().find_map(|(folder, kind)| {
-        let folder = root.join(folder);
+    files.into_iter().find_map(|(dir, kind)| {
+        let dir = root.join(dir);
         // Newest first, because old files may have been copied from another directory.
-        disk.list(&folder).ok()?.iter().rev().find_map(|name| {
+        disk.list(&dir).ok()?.iter().rev().find_map(|name| {
             let mut block = Aligned::new(BLOCK_BYTES);
-            let len = disk.open(&folder.join(name)).ok()?.read_at(&mut block, 0).ok()?;
+            let len = disk.open(&dir.join(name)).ok()?.read_at(&mut block, 0).ok()?;
             Some(FileHeader::decode(&block[..len], kind).ok()?.node)
         })
     })
@@ -71,10 +71,10 @@ pub(super) fn owner<D: Disk>(disk: &D, root: &Path) -> Option<NodeId> {
 
 /// Whether a directory seems to hold keys: it has a snapshot, or a segment whose first frame was written.
 pub(super) fn has_keys<D: Disk>(disk: &D, root: &Path) -> bool {
-    let files = |folder: &str| {
-        let folder = root.join(folder);
-        let names = disk.list(&folder).unwrap_or_default().into_iter();
-        names.filter(|name| name.parse::<u64>().is_ok()).map(move |name| folder.join(name))
+    let files = |dir: &str| {
+        let dir = root.join(dir);
+        let names = disk.list(&dir).unwrap_or_default().into_iter();
+        names.filter(|name| name.parse::<u64>().is_ok()).map(move |name| dir.join(name))
     };
     let has_frame = |path: &Path| {
         let mut block = Aligned::new(BLOCK_BYTES);

@@ -25,14 +25,14 @@ use super::port::Wake;
 use crate::channel::ring::{Receiver, Sender, ring};
 
 /// Target size of one chunk: about a thousand keys, which a shard loads in 0.3 ms.
-const PORTION_BYTES: usize = 128 << 10;
+const CHUNK_BYTES: usize = 128 << 10;
 /// Chunks queued per shard: 8 MB, which keeps the shard busy while a file is read.
 const PORTIONS: usize = 64;
 /// Interval at which the recovery thread polls a full ring.
-const ROOM_POLL: Duration = Duration::from_micros(100);
+const FULL_RING_POLL: Duration = Duration::from_micros(100);
 
 /// A message from the recovery thread to a shard.
-enum Portion {
+enum LoadItem {
     /// Records from a snapshot.
     Chunk(Vec<u8>),
     /// The snapshot is complete. Journal records that it already covers are to be skipped.
@@ -58,7 +58,7 @@ struct Shared {
 
 /// A shard's receiving end of the recovered records.
 pub struct LoadPort {
-    from: Receiver<Portion>,
+    from: Receiver<LoadItem>,
     loader: Loader,
     shared: Arc<Shared>,
     done: bool,
@@ -93,21 +93,21 @@ impl LoadPort {
         }
         // Read the flag first: everything sent before the close is then in the ring.
         let closed = self.shared.closed.load(Ordering::Acquire);
-        let Some(portion) = self.from.pop() else {
+        let Some(chunk) = self.from.pop() else {
             return Ok(if closed { LoadStep::Abandoned } else { LoadStep::Waiting });
         };
         store.set_filling(true);
-        let loaded = match *portion {
-            Portion::Chunk(records) => self.loader.chunk(store, &records, now),
-            Portion::Batches(batches) => {
+        let loaded = match *chunk {
+            LoadItem::Chunk(records) => self.loader.chunk(store, &records, now),
+            LoadItem::Batches(batches) => {
                 let mut each = batches.iter();
                 each.try_for_each(|(at, records)| self.loader.batch(store, at, records, now))
             }
-            Portion::Known(known) => {
+            LoadItem::Known(known) => {
                 self.loader.after_snapshot(known);
                 Ok(())
             }
-            Portion::End => {
+            LoadItem::End => {
                 self.done = true;
                 self.shared.done.fetch_add(1, Ordering::AcqRel);
                 store.set_filling(false);
@@ -141,22 +141,22 @@ pub(super) enum Stopped {
 }
 
 /// The recovery thread's end: routes records to the shards that own their slots.
-pub struct Homes {
+pub struct LoadRouter {
     partition: Partition,
-    lanes: Vec<(Sender<Portion>, Wake)>,
+    lanes: Vec<(Sender<LoadItem>, Wake)>,
     shared: Arc<Shared>,
     /// Journal batches buffered for each shard.
     batches: Vec<Batches>,
 }
 
-impl Drop for Homes {
+impl Drop for LoadRouter {
     fn drop(&mut self) {
         self.shared.closed.store(true, Ordering::Release);
         self.lanes.iter().for_each(|(_, wake)| wake());
     }
 }
 
-impl Homes {
+impl LoadRouter {
     /// Creates the router, and one port for each shard of `partition`.
     pub fn new(partition: Partition, wakes: Vec<Wake>) -> (Self, Vec<LoadPort>) {
         assert_eq!(wakes.len(), usize::from(partition.shards()), "each shard can be woken");
@@ -187,10 +187,10 @@ impl Homes {
         let homes = self.partition.receivers(&(slot(head.from)..=slot(last)));
         let mut rest = records;
         while !rest.is_empty() {
-            let (portion, after) = split_records(rest, PORTION_BYTES);
+            let (chunk, after) = split_records(rest, CHUNK_BYTES);
             for shard in homes.clone() {
                 // Each shard skips the slots that it does not own.
-                self.send(ShardId(shard), Portion::Chunk(portion.to_vec()))?;
+                self.send(ShardId(shard), LoadItem::Chunk(chunk.to_vec()))?;
             }
             rest = after;
         }
@@ -199,7 +199,7 @@ impl Homes {
 
     /// Tells all shards that the snapshot is complete, and which journal positions it covers.
     pub(super) fn known(&mut self, known: &Arc<Positions>) -> Result<(), Stopped> {
-        self.each(|_| Portion::Known(known.clone()))
+        self.each(|_| LoadItem::Known(known.clone()))
     }
 
     /// Sends a batch of the journal to the shards that it concerns.
@@ -213,9 +213,9 @@ impl Homes {
             if self.batches[shard].is_open() {
                 self.batches[shard].end(at);
             }
-            if self.batches[shard].bytes() >= PORTION_BYTES {
+            if self.batches[shard].bytes() >= CHUNK_BYTES {
                 let batches = std::mem::take(&mut self.batches[shard]);
-                self.send(ShardId(shard as u16), Portion::Batches(batches))?;
+                self.send(ShardId(shard as u16), LoadItem::Batches(batches))?;
             }
         }
         Ok(())
@@ -237,11 +237,11 @@ impl Homes {
     /// Flushes the buffered batches, and waits until all shards have finished loading.
     pub(super) fn end(&mut self) -> Result<(), Stopped> {
         let mut batches = std::mem::take(&mut self.batches).into_iter();
-        self.each(|_| Portion::Batches(batches.next().unwrap_or_default()))?;
-        self.each(|_| Portion::End)?;
+        self.each(|_| LoadItem::Batches(batches.next().unwrap_or_default()))?;
+        self.each(|_| LoadItem::End)?;
         while self.shared.done.load(Ordering::Acquire) < self.partition.shards() {
             self.check()?;
-            std::thread::sleep(ROOM_POLL);
+            std::thread::sleep(FULL_RING_POLL);
         }
         Ok(())
     }
@@ -254,28 +254,28 @@ impl Homes {
         if self.shared.gone.load(Ordering::Acquire) { Err(Stopped::Gone) } else { Ok(()) }
     }
 
-    fn each(&mut self, mut portion: impl FnMut(ShardId) -> Portion) -> Result<(), Stopped> {
+    fn each(&mut self, mut chunk: impl FnMut(ShardId) -> LoadItem) -> Result<(), Stopped> {
         let shards = (0..self.partition.shards()).map(ShardId);
         shards.into_iter().try_for_each(|shard| {
-            let portion = portion(shard);
-            self.send(shard, portion)
+            let chunk = chunk(shard);
+            self.send(shard, chunk)
         })
     }
 
     /// Sends a chunk to a shard, blocking while its ring is full.
-    fn send(&mut self, to: ShardId, portion: Portion) -> Result<(), Stopped> {
-        let mut portion = Box::new(portion);
+    fn send(&mut self, to: ShardId, chunk: LoadItem) -> Result<(), Stopped> {
+        let mut chunk = Box::new(chunk);
         loop {
             self.check()?;
             let (ring, wake) = &mut self.lanes[usize::from(to.0)];
-            match ring.push(portion) {
+            match ring.push(chunk) {
                 Ok(()) => {
                     wake();
                     return Ok(());
                 }
-                Err(back) => portion = back,
+                Err(back) => chunk = back,
             }
-            std::thread::sleep(ROOM_POLL);
+            std::thread::sleep(FULL_RING_POLL);
         }
     }
 }

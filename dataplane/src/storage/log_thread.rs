@@ -31,7 +31,7 @@ use crate::thread_scheduling;
 
 /// Maximum delay of a sync that no reply waits for. A crash may lose one second of writes, and the
 /// sync itself needs the other half.
-const SYNC_WITHIN: Duration = Duration::from_millis(500);
+const MAX_SYNC_DELAY: Duration = Duration::from_millis(500);
 /// Retry interval while the disk is full.
 const FULL_RETRY: Duration = Duration::from_millis(500);
 /// Capacity that a buffer keeps when it returns to its shard.
@@ -67,7 +67,7 @@ impl<D: Disk> JournalHandle<D> {
 
     /// Removes the segments that a snapshot up to `known` has made obsolete.
     pub fn remove_until(&self, known: Position) {
-        self.tell(Command::RemoveUntil(known));
+        self.notify(Command::RemoveUntil(known));
     }
 
     /// Blocks until all batches numbered so far are durable.
@@ -75,9 +75,9 @@ impl<D: Disk> JournalHandle<D> {
     /// # Errors
     /// Returns the journal's state if it is full or has failed.
     pub fn sync(&self) -> Result<Position, JournalState> {
-        let (done, answer) = flume::bounded(1);
-        self.tell(Command::Sync(done));
-        answer.recv().unwrap_or(Err(JournalState::Failed))
+        let (done, response) = flume::bounded(1);
+        self.notify(Command::Sync(done));
+        response.recv().unwrap_or(Err(JournalState::Failed))
     }
 
     /// The position up to which all batches are durable.
@@ -106,7 +106,7 @@ impl<D: Disk> JournalHandle<D> {
         self.shared.eventfd.ring();
     }
 
-    fn tell(&self, command: Command<D::File>) {
+    fn notify(&self, command: Command<D::File>) {
         // If the thread has exited, a waiting caller sees its reply channel close.
         let _ = self.commands.send(command);
         self.shared.eventfd.ring();
@@ -136,7 +136,7 @@ struct LogThread<D: Disk> {
     disk: D,
     journal: Journal<D>,
     lanes: Vec<Lane>,
-    sleeper: Parker,
+    parker: Parker,
     shared: Arc<Shared>,
     commands: flume::Receiver<Command<D::File>>,
     to_self: flume::Sender<Command<D::File>>,
@@ -158,17 +158,17 @@ pub fn start<D: Disk>(
     journal: Journal<D>,
     wakes: Vec<Wake>,
 ) -> io::Result<(Vec<JournalPort>, JournalHandle<D>, JoinHandle<()>)> {
-    let (sleeper, ringer) = doorbell();
+    let (parker, notifier) = doorbell();
     let shards = wakes.len();
     let shared = Arc::new(Shared::new(journal.durable(), EventFd::new()?, wakes));
-    let (ports, lanes) = (0..shards).map(|shard| lane(shard, &ringer, &shared)).unzip();
+    let (ports, lanes) = (0..shards).map(|shard| lane(shard, &notifier, &shared)).unzip();
     let (to_self, commands) = flume::unbounded();
     let handle = JournalHandle { commands: to_self.clone(), shared: shared.clone() };
     let thread = LogThread {
         disk,
         journal,
         lanes,
-        sleeper,
+        parker,
         shared,
         commands,
         to_self,
@@ -183,11 +183,11 @@ pub fn start<D: Disk>(
     Ok((ports, handle, thread))
 }
 
-fn lane(shard: usize, ringer: &Notifier, shared: &Arc<Shared>) -> (JournalPort, Lane) {
+fn lane(shard: usize, notifier: &Notifier, shared: &Arc<Shared>) -> (JournalPort, Lane) {
     let (to, from) = ring(BUFFERS);
     // Room for every buffer: the queued ones, and one at each end.
     let (give, back) = ring(BUFFERS + 2);
-    let port = JournalPort::new(ShardId(shard as u16), to, back, ringer.clone(), shared.clone());
+    let port = JournalPort::new(ShardId(shard as u16), to, back, notifier.clone(), shared.clone());
     (port, Lane { from, back: give, queue: VecDeque::new(), returned: Vec::new() })
 }
 
@@ -232,7 +232,7 @@ impl<D: Disk> LogThread<D> {
         let is_due = if self.is_awaited() {
             self.commit.missing(self.journal.unsynced_bytes(), Instant::now()).is_none()
         } else {
-            since.elapsed() >= SYNC_WITHIN
+            since.elapsed() >= MAX_SYNC_DELAY
         };
         if closing || is_due {
             self.sync()?;
@@ -319,8 +319,8 @@ impl<D: Disk> LogThread<D> {
             Err(LogError::Full) if self.lacks_segment => {}
             Err(LogError::Full) => self.is_full(),
             Err(LogError::Failed(error)) => {
-                let folder = self.journal.segments().folder().display().to_string();
-                tracing::error!(%error, folder, "the journal has failed: rejecting all writes");
+                let dir = self.journal.segments().dir().display().to_string();
+                tracing::error!(%error, folder = dir, "the journal has failed: rejecting all writes");
                 self.shared.set_state(JournalState::Failed);
             }
         }
@@ -333,13 +333,13 @@ impl<D: Disk> LogThread<D> {
             }
         }
         self.waiting.retain(|(wanted, done)| {
-            let answer = match state {
+            let response = match state {
                 _ if *wanted <= written => Ok(written),
                 JournalState::Open => return true,
                 state => Err(state),
             };
             // The requester may have stopped waiting.
-            let _ = done.send(answer);
+            let _ = done.send(response);
             false
         });
     }
@@ -402,7 +402,7 @@ impl<D: Disk> LogThread<D> {
         let gathers = self.is_awaited() && self.shared.state() == JournalState::Open;
         let missing = gathers.then(|| self.commit.missing(there, Instant::now())).flatten();
         self.shared.wanted_bytes.store(missing.map_or(0, |(bytes, _)| bytes), Ordering::Relaxed);
-        self.sleeper.prepare_to_park();
+        self.parker.prepare_to_park();
         let gathers = missing.is_some() && !self.shared.has_enough();
         let quiet = (gathers || self.lanes.iter().all(|lane| lane.from.is_empty()))
             && self.commands.is_empty()
@@ -417,7 +417,7 @@ impl<D: Disk> LogThread<D> {
                 Some((_, left)) => Some(left),
                 // The group commit deadline has passed since the last check.
                 None if self.is_awaited() => unsynced_since.map(|_| Duration::ZERO),
-                None => unsynced_since.map(|since| SYNC_WITHIN.saturating_sub(since.elapsed())),
+                None => unsynced_since.map(|since| MAX_SYNC_DELAY.saturating_sub(since.elapsed())),
             };
             let retry = retry_at.map(|at| at.saturating_duration_since(Instant::now()));
             match sync.into_iter().chain(retry).min() {
@@ -425,7 +425,7 @@ impl<D: Disk> LogThread<D> {
                 None => self.shared.eventfd.wait(),
             }
         }
-        self.sleeper.unpark();
+        self.parker.unpark();
         self.shared.eventfd.clear();
     }
 }

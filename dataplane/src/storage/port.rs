@@ -28,12 +28,12 @@ use crate::driver::EventFd;
 /// Maximum buffers per shard queued for the log thread.
 pub(super) const BUFFERS: usize = 32;
 /// Bytes that a shard accumulates before sending them, when no reply waits for durability.
-const PASS_ON_BYTES: usize = 64 << 10;
+const SEND_THRESHOLD_BYTES: usize = 64 << 10;
 /// Maximum time that a shard holds a numbered batch. Later batches of other shards wait as long.
-const PASS_ON_WITHIN: Nanos = Nanos(5 * Nanos::MILLISECOND.0);
+const MAX_SEND_DELAY: Nanos = Nanos(5 * Nanos::MILLISECOND.0);
 /// Unwritten bytes per node above which writes are paused: about a second of an average disk, so
 /// that one slow sync stalls no client.
-const BEHIND_BYTES: u64 = 64 << 20;
+const MAX_BACKLOG_BYTES: u64 = 64 << 20;
 
 /// Whether the journal accepts writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,16 +105,16 @@ impl Shared {
         // Pairs with the fence in `may_sleep_until`: either the shard sees the new position, or we
         // see its wakeup request.
         fence(Ordering::SeqCst);
-        for sleeper in &self.sleepers {
-            let wants = sleeper.wants.load(Ordering::Relaxed);
+        for parker in &self.sleepers {
+            let wants = parker.wants.load(Ordering::Relaxed);
             let reached = wants != 0 && wants <= written.0;
             // Compare-and-swap, because the shard may be waiting for a later position by now.
             let exchange = |wants| {
-                let wanted = &sleeper.wants;
+                let wanted = &parker.wants;
                 wanted.compare_exchange(wants, 0, Ordering::Relaxed, Ordering::Relaxed).is_ok()
             };
             if reached && exchange(wants) {
-                (sleeper.wake)();
+                (parker.wake)();
             }
         }
     }
@@ -125,12 +125,12 @@ impl Shared {
     }
 
     fn may_sleep_until(&self, lane: ShardId, wanted: Position) -> bool {
-        let sleeper = &self.sleepers[usize::from(lane.0)];
-        sleeper.wants.store(wanted.0, Ordering::Relaxed);
+        let parker = &self.sleepers[usize::from(lane.0)];
+        parker.wants.store(wanted.0, Ordering::Relaxed);
         fence(Ordering::SeqCst);
         let may_sleep = self.written() < wanted;
         if !may_sleep {
-            sleeper.wants.store(0, Ordering::Relaxed);
+            parker.wants.store(0, Ordering::Relaxed);
         }
         may_sleep
     }
@@ -144,7 +144,7 @@ impl Shared {
     pub(super) fn set_state(&self, state: JournalState) {
         if self.state() != state {
             self.state.store(state as u8, Ordering::Release);
-            self.sleepers.iter().for_each(|sleeper| (sleeper.wake)());
+            self.sleepers.iter().for_each(|parker| (parker.wake)());
         }
     }
 
@@ -182,7 +182,7 @@ pub struct JournalPort {
     /// Empty buffers returned by the log thread.
     #[expect(clippy::vec_box, reason = "the rings carry boxes")]
     blanks: Vec<Box<Batches>>,
-    ringer: Notifier,
+    notifier: Notifier,
     shared: Arc<Shared>,
     /// The time at which the oldest unsent batch was numbered.
     waiting_since: Option<Nanos>,
@@ -203,7 +203,7 @@ impl JournalPort {
         shard: ShardId,
         to: Sender<Batches>,
         back: Receiver<Batches>,
-        ringer: Notifier,
+        notifier: Notifier,
         shared: Arc<Shared>,
     ) -> Self {
         Self {
@@ -211,7 +211,7 @@ impl JournalPort {
             to,
             back,
             blanks: Vec::new(),
-            ringer,
+            notifier,
             shared,
             waiting_since: None,
             counted: 0,
@@ -249,8 +249,8 @@ impl JournalPort {
             self.end_batch(recorder, now);
         }
         let since = self.waiting_since?;
-        let due = since.after(PASS_ON_WITHIN);
-        if !urgent && recorder.waiting_bytes() < PASS_ON_BYTES && now < due {
+        let due = since.after(MAX_SEND_DELAY);
+        if !urgent && recorder.waiting_bytes() < SEND_THRESHOLD_BYTES && now < due {
             return Some(due);
         }
         self.count_waiting(recorder);
@@ -261,7 +261,7 @@ impl JournalPort {
         let pushed = self.to.push(recorder.take(blank));
         debug_assert!(pushed.is_ok(), "only this end fills the ring");
         (self.waiting_since, self.counted) = (None, 0);
-        if (self.shared.has_enough() || self.to.is_full()) && self.ringer.needs_wakeup() {
+        if (self.shared.has_enough() || self.to.is_full()) && self.notifier.needs_wakeup() {
             self.shared.eventfd.ring();
         }
         None
@@ -307,7 +307,7 @@ impl JournalPort {
     /// Whether the backlog is so large that writes must pause. `was_behind` is the previous result,
     /// for hysteresis. The limit is node-wide, because a client of one shard writes keys of others.
     pub fn is_behind(&self, was_behind: bool) -> bool {
-        let limit = if was_behind { BEHIND_BYTES / 2 } else { BEHIND_BYTES };
+        let limit = if was_behind { MAX_BACKLOG_BYTES / 2 } else { MAX_BACKLOG_BYTES };
         self.shared.waiting_bytes.load(Ordering::Relaxed) > limit
     }
 
@@ -388,7 +388,7 @@ impl JournalCursor {
 
     /// Whether the disk is much slower than the primary.
     pub fn is_behind(&self) -> bool {
-        self.shared.waiting_bytes.load(Ordering::Relaxed) > BEHIND_BYTES
+        self.shared.waiting_bytes.load(Ordering::Relaxed) > MAX_BACKLOG_BYTES
     }
 
     /// See [`JournalPort::may_sleep_until`].

@@ -21,14 +21,14 @@ use super::bulk::Bulk;
 use super::directory::{DataDirectory, Identity, JOURNAL, SNAPSHOTS};
 use super::disk::{Disk, RealDisk};
 use super::journal::Journal;
-use super::loading::{Homes, LoadPort, LoadStep};
+use super::loading::{LoadPort, LoadRouter, LoadStep};
 use super::port::Wake;
 use super::recover::{OnDamage, Progress, RecoverError, Recovered, Recovery};
-use super::segments::{LogError, LogPlace, Segments, prepare};
+use super::segments::{LogError, LogLocation, Segments, prepare};
 use super::snapshot_file::SnapshotWriter;
 
 /// Maximum sleep of a loading thread between polls.
-const LOOK_AGAIN: Duration = Duration::from_millis(10);
+const RECHECK_DELAY: Duration = Duration::from_millis(10);
 
 /// Parameters of the rebuilt stores.
 #[derive(Clone, Copy, Debug)]
@@ -74,7 +74,7 @@ pub fn rebuild<D: Disk + Sync, T: Send>(
                 loop {
                     match port.step(&mut store, setup.now) {
                         Ok(LoadStep::Loaded) => {}
-                        Ok(LoadStep::Waiting) => std::thread::park_timeout(LOOK_AGAIN),
+                        Ok(LoadStep::Waiting) => std::thread::park_timeout(RECHECK_DELAY),
                         Ok(LoadStep::Done) => return Some(finish(shard, store)),
                         Ok(LoadStep::Abandoned) | Err(_) => return None,
                     }
@@ -86,7 +86,7 @@ pub fn rebuild<D: Disk + Sync, T: Send>(
             let thread = thread.thread().clone();
             Box::new(move || thread.unpark()) as Wake
         });
-        let (mut homes, ports) = Homes::new(setup.partition, wakes.collect());
+        let (mut homes, ports) = LoadRouter::new(setup.partition, wakes.collect());
         for (to, port) in ports_to.into_iter().zip(ports) {
             // Cannot fail: the thread is waiting for its port.
             let _ = to.send(port);
@@ -113,7 +113,7 @@ pub fn open_journal<D: Disk>(
     now: UnixMs,
 ) -> Result<Journal<D>, LogError> {
     let (kind, node) = (FileKind::Journal, identity.node);
-    let place = LogPlace { folder: root.join(JOURNAL), kind, node };
+    let place = LogLocation { dir: root.join(JOURNAL), kind, node };
     let closed = recovered.closed.clone();
     let mut segments = Segments::new(disk.clone(), place, recovered.end, closed, random);
     if let Some(next) = segments.wanted() {
@@ -164,8 +164,8 @@ fn write_snapshot(
     store: &Store,
     now: UnixMs,
 ) -> std::io::Result<u64> {
-    let (folder, node) = (to.path().join(SNAPSHOTS), to.identity().node);
-    let mut file = SnapshotWriter::new(bulk, &folder, 1, node, to.identity().seed, now)?;
+    let (dir, node) = (to.path().join(SNAPSHOTS), to.identity().node);
+    let mut file = SnapshotWriter::new(bulk, &dir, 1, node, to.identity().seed, now)?;
     let mut recorder = Recorder::new(ShardId(0));
     let mut walk = Walk::new(Partition::SINGLE.slots(ShardId(0))).with_catalog();
     let (mut chunk, mut returned) = (Chunk::default(), Vec::new());

@@ -22,8 +22,8 @@ use super::bulk::{BlockReader, Bulk};
 use super::directory::{Identity, JOURNAL, SNAPSHOTS};
 use super::disk::{Aligned, Disk, DiskFile};
 use super::headers::{self, SegmentHead};
-use super::loading::{Homes, Stopped};
-use super::segments::{Closed, LogEnd, LogPlace};
+use super::loading::{LoadRouter, Stopped};
+use super::segments::{Closed, LogEnd, LogLocation};
 use super::snapshot_file::{ChunkError, ChunkReader, path as snapshot_path, snapshots};
 
 /// How recovery handles corruption.
@@ -176,7 +176,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
     ///
     /// # Errors
     /// Fails at the first file or record that cannot be read or applied.
-    pub fn run(mut self, homes: &mut Homes) -> Result<Recovered, RecoverError> {
+    pub fn run(mut self, homes: &mut LoadRouter) -> Result<Recovered, RecoverError> {
         let segments = self.segments()?;
         let newest = snapshots(self.bulk.disk(), &self.root.join(SNAPSHOTS));
         let newest = newest.map_err(self.io(&self.root.join(SNAPSHOTS)))?.last().copied();
@@ -239,7 +239,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
     /// The segments of the journal, in order, with their headers.
     fn segments(&mut self) -> Result<Vec<Segment>, RecoverError> {
         let place = self.place();
-        let names = self.bulk.disk().list(&place.folder).map_err(self.io(&place.folder))?;
+        let names = self.bulk.disk().list(&place.dir).map_err(self.io(&place.dir))?;
         let mut segments: Vec<Segment> = Vec::new();
         for number in names.iter().filter_map(|name| name.parse().ok()) {
             let path = place.segment(number);
@@ -256,9 +256,9 @@ impl<'a, D: Disk> Recovery<'a, D> {
         Ok(segments)
     }
 
-    fn place(&self) -> LogPlace {
-        LogPlace {
-            folder: self.root.join(JOURNAL),
+    fn place(&self) -> LogLocation {
+        LogLocation {
+            dir: self.root.join(JOURNAL),
             kind: FileKind::Journal,
             node: self.identity.node,
         }
@@ -274,7 +274,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
     fn snapshot(
         &mut self,
         number: u64,
-        homes: &mut Homes,
+        homes: &mut LoadRouter,
     ) -> Result<(Positions, Position), RecoverError> {
         let path = snapshot_path(&self.root.join(SNAPSHOTS), number);
         let salt = match self.header(&path, FileKind::Snapshot)? {
@@ -344,7 +344,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
         segments: &[Segment],
         known: Position,
         needed: Position,
-        homes: &mut Homes,
+        homes: &mut LoadRouter,
     ) -> Result<(), RecoverError> {
         // Start with the last segment that begins at or before the first needed batch.
         let early = |segment: &Segment| segment.head.first_position <= known.next();
@@ -397,7 +397,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
                 replay.next().previous().0,
                 needed.0
             );
-            self.damage(&self.place().folder, 0, &what)?;
+            self.damage(&self.place().dir, 0, &what)?;
             self.found.end.position = needed.next();
         }
         Ok(())
@@ -408,7 +408,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
         (segment, bytes): (&Segment, &[u8]),
         next: Option<&Segment>,
         replay: &mut Replay,
-        homes: &mut Homes,
+        homes: &mut LoadRouter,
     ) -> Result<(), RecoverError> {
         let path = &segment.path;
         let content = bytes.get(BLOCK_BYTES..).unwrap_or_default();

@@ -20,7 +20,7 @@ use super::disk::Aligned;
 mod executor;
 
 /// Timeout of a request. A merely slow disk can trigger it too, which only repeats the I/O.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 /// Result of a request: the bytes read, or an empty buffer for a write.
 type Outcome = io::Result<Aligned>;
 
@@ -28,7 +28,7 @@ type Outcome = io::Result<Aligned>;
 type Started = flume::Sender<Result<(), String>>;
 
 /// Receiver of a pending request's result.
-pub(super) struct Answer(flume::Receiver<Outcome>);
+pub(super) struct Completion(flume::Receiver<Outcome>);
 
 enum Work {
     Read { at: u64, len: usize },
@@ -37,7 +37,7 @@ enum Work {
 
 enum Request {
     Open { number: u64, path: PathBuf },
-    Work { number: u64, work: Work, answer: flume::Sender<Outcome> },
+    Work { number: u64, work: Work, response: flume::Sender<Outcome> },
     Close { number: u64 },
 }
 
@@ -49,29 +49,29 @@ pub(super) struct RingFile {
 
 impl RingFile {
     /// Whether no request to the executor has timed out yet.
-    pub(super) fn answers(&self) -> bool {
+    pub(super) fn responds(&self) -> bool {
         !self.ring.silent.load(Ordering::Relaxed)
     }
 
-    pub(super) fn read(&self, at: u64, len: usize) -> Answer {
+    pub(super) fn read(&self, at: u64, len: usize) -> Completion {
         self.ask(Work::Read { at, len })
     }
 
-    pub(super) fn write(&self, piece: Arc<Aligned>, len: usize, at: u64) -> Answer {
+    pub(super) fn write(&self, piece: Arc<Aligned>, len: usize, at: u64) -> Completion {
         self.ask(Work::Write { piece, len, at })
     }
 
-    fn ask(&self, work: Work) -> Answer {
-        let (answer, coming) = flume::bounded(1);
+    fn ask(&self, work: Work) -> Completion {
+        let (response, coming) = flume::bounded(1);
         // If the executor has exited, the result sender is dropped with the request.
-        let _ = self.ring.requests.send(Request::Work { number: self.number, work, answer });
-        Answer(coming)
+        let _ = self.ring.requests.send(Request::Work { number: self.number, work, response });
+        Completion(coming)
     }
 
     /// Waits for a request's result. On `None`, the caller must do the I/O itself.
-    pub(super) fn wait(&self, answer: Answer) -> Option<Outcome> {
-        let patience = if self.answers() { PATIENCE } else { Duration::ZERO };
-        answer.0.recv_timeout(patience).ok().or_else(|| {
+    pub(super) fn wait(&self, response: Completion) -> Option<Outcome> {
+        let timeout = if self.responds() { TIMEOUT } else { Duration::ZERO };
+        response.0.recv_timeout(timeout).ok().or_else(|| {
             if !self.ring.silent.swap(true, Ordering::Relaxed) {
                 tracing::warn!("bulk I/O executor timed out: falling back to blocking I/O");
             }

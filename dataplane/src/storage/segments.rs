@@ -50,13 +50,13 @@ pub fn prepare<D: Disk>(disk: &D, next: &NextSegment) -> io::Result<Spare<D::Fil
             Err(error) if LogError::is_full(&error) && next.len > FIRST_SEGMENT_BYTES => {
                 next.len /= 2;
             }
-            made => return made,
+            created => return created,
         }
     }
 }
 
 fn make<D: Disk>(disk: &D, next: &NextSegment) -> io::Result<Spare<D::File>> {
-    let made = (|| {
+    let created = (|| {
         let file = disk.create(&next.path)?;
         let zeroes = Aligned::new(MAX_FRAME_BYTES);
         let mut at = 0;
@@ -68,11 +68,11 @@ fn make<D: Disk>(disk: &D, next: &NextSegment) -> io::Result<Spare<D::File>> {
         file.sync()?;
         Ok(Spare { file, path: next.path.clone(), len: next.len })
     })();
-    if made.is_err() {
+    if created.is_err() {
         // Free the space of the partly written segment.
         let _ = disk.remove(&next.path);
     }
-    made
+    created
 }
 
 /// Path and size of the segment to preallocate.
@@ -131,19 +131,19 @@ impl std::error::Error for LogError {}
 
 /// Location and identity of a log.
 #[derive(Clone, Debug)]
-pub struct LogPlace {
+pub struct LogLocation {
     /// The directory of the segments.
-    pub folder: PathBuf,
+    pub dir: PathBuf,
     /// The file kind in the segment headers.
     pub kind: FileKind,
     /// The ID of the data directory.
     pub node: NodeId,
 }
 
-impl LogPlace {
+impl LogLocation {
     /// The path of a segment.
     pub fn segment(&self, number: u64) -> PathBuf {
-        self.folder.join(format!("{number:010}"))
+        self.dir.join(format!("{number:010}"))
     }
 }
 
@@ -168,7 +168,7 @@ pub struct Closed {
 /// Writer of a segmented log.
 pub struct Segments<D: Disk> {
     disk: D,
-    place: LogPlace,
+    place: LogLocation,
     current: Option<Current<D::File>>,
     spare: Option<Spare<D::File>>,
     closed: VecDeque<Closed>,
@@ -185,7 +185,7 @@ pub struct Segments<D: Disk> {
 impl<D: Disk> Segments<D> {
     /// Continues a log at `end`, in a new segment. `closed` lists the existing segments, and
     /// `random` seeds the salts.
-    pub fn new(disk: D, place: LogPlace, end: LogEnd, closed: Vec<Closed>, random: u64) -> Self {
+    pub fn new(disk: D, place: LogLocation, end: LogEnd, closed: Vec<Closed>, random: u64) -> Self {
         Self {
             disk,
             place,
@@ -240,7 +240,7 @@ impl<D: Disk> Segments<D> {
             spare.file.write_all_at(&block, BLOCK_BYTES, 0)?;
             spare.file.sync()?;
             self.disk.rename(&spare.path, &self.place.segment(number))?;
-            self.disk.sync_folder(&self.place.folder)
+            self.disk.sync_dir(&self.place.dir)
         })()
         .map_err(LogError::of_write)?;
         if let Some(full) = self.current.take() {
@@ -320,8 +320,8 @@ impl<D: Disk> Segments<D> {
     }
 
     /// The directory of the segments.
-    pub fn folder(&self) -> &Path {
-        &self.place.folder
+    pub fn dir(&self) -> &Path {
+        &self.place.dir
     }
 
     fn draw(&mut self) -> u64 {

@@ -192,9 +192,9 @@ impl Disk for SimDisk {
         Ok(SimFile { disk: self.clone(), file, life: state.life })
     }
 
-    fn list(&self, folder: &Path) -> io::Result<Vec<String>> {
+    fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         let state = self.state();
-        let inside = state.names.keys().filter(|path| path.parent() == Some(folder));
+        let inside = state.names.keys().filter(|path| path.parent() == Some(dir));
         let names = inside.filter_map(|path| path.file_name());
         Ok(names.map(|name| name.to_string_lossy().into_owned()).collect())
     }
@@ -216,7 +216,7 @@ impl Disk for SimDisk {
         Ok(())
     }
 
-    fn sync_folder(&self, _: &Path) -> io::Result<()> {
+    fn sync_dir(&self, _: &Path) -> io::Result<()> {
         // As on a journaling file system, all earlier directory changes become durable.
         let mut state = self.state();
         state.changes.clear();
@@ -259,7 +259,7 @@ impl DiskFile for SimFile {
             return Err(io::Error::from_raw_os_error(libc::EIO));
         }
         let grown = (at + len as u64).saturating_sub(state.files[self.file].len);
-        if grown > 0 && state.faults.capacity.is_some_and(|most| state.bytes() + grown > most) {
+        if grown > 0 && state.faults.capacity.is_some_and(|max| state.bytes() + grown > max) {
             return Err(io::ErrorKind::StorageFull.into());
         }
         let short = state.faults.short_writes && len > BLOCK_BYTES && state.draw(3) == 0;

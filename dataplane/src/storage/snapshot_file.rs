@@ -20,7 +20,7 @@ use super::disk::{Disk, unfinished};
 pub struct SnapshotWriter<D: Disk> {
     file: BlockWriter<D>,
     disk: D,
-    folder: PathBuf,
+    dir: PathBuf,
     number: u64,
     salt: Salt,
     chunks: u64,
@@ -45,13 +45,13 @@ impl<D: Disk> SnapshotWriter<D> {
     /// Returns the I/O error if the file cannot be created.
     pub fn new(
         bulk: &Bulk<D>,
-        folder: &Path,
+        dir: &Path,
         number: u64,
         node: NodeId,
         salt: u64,
         now: UnixMs,
     ) -> io::Result<Self> {
-        let mut file = bulk.writer(&unfinished(&path(folder, number)))?;
+        let mut file = bulk.writer(&unfinished(&path(dir, number)))?;
         let header = FileHeader {
             kind: FileKind::Snapshot,
             node,
@@ -64,11 +64,11 @@ impl<D: Disk> SnapshotWriter<D> {
         let bytes = header.encode();
         block[..bytes.len()].copy_from_slice(&bytes);
         file.write(&block)?;
-        let (disk, folder, salt) = (bulk.disk().clone(), folder.to_owned(), Salt::new(salt));
+        let (disk, dir, salt) = (bulk.disk().clone(), dir.to_owned(), Salt::new(salt));
         Ok(Self {
             file,
             disk,
-            folder,
+            dir,
             number,
             salt,
             chunks: 0,
@@ -90,9 +90,9 @@ impl<D: Disk> SnapshotWriter<D> {
 
     fn write(&mut self, chunk: &Chunk) -> io::Result<()> {
         let open = self.open.take();
-        if open.is_none() && !chunk.goes_on {
+        if open.is_none() && !chunk.continues {
             let mut sum = self.salt.start();
-            chunk.records.pieces(&mut |piece| sum = Salt::sum_on(sum, piece));
+            chunk.records.pieces(&mut |piece| sum = Salt::extend_sum(sum, piece));
             self.file.write(&chunk.head.encode(sum, self.salt))?;
             self.write_records(chunk)?;
             self.count(&chunk.head);
@@ -106,10 +106,10 @@ impl<D: Disk> SnapshotWriter<D> {
                 OpenChunk { at, len: 0, sum: self.salt.start() }
             }
         };
-        chunk.records.pieces(&mut |piece| open.sum = Salt::sum_on(open.sum, piece));
+        chunk.records.pieces(&mut |piece| open.sum = Salt::extend_sum(open.sum, piece));
         open.len += chunk.records.len() as u64;
         self.write_records(chunk)?;
-        if chunk.goes_on {
+        if chunk.continues {
             self.open = Some(open);
             return Ok(());
         }
@@ -161,9 +161,9 @@ impl<D: Disk> SnapshotWriter<D> {
         };
         self.file.write(&head.encode(self.salt.start(), self.salt))?;
         let (number, earliest) = (self.number, self.earliest.unwrap_or(end));
-        let (disk, folder, entries) = (self.disk, self.folder, self.entries);
+        let (disk, dir, entries) = (self.disk, self.dir, self.entries);
         self.file.finish()?;
-        Ok(FinishedSnapshot { disk, folder, number, end, earliest, entries })
+        Ok(FinishedSnapshot { disk, dir, number, end, earliest, entries })
     }
 }
 
@@ -171,7 +171,7 @@ impl<D: Disk> SnapshotWriter<D> {
 #[must_use = "recovery ignores a snapshot until it is published"]
 pub struct FinishedSnapshot<D: Disk> {
     disk: D,
-    folder: PathBuf,
+    dir: PathBuf,
     number: u64,
     /// The journal must be durable up to this position before the snapshot is published.
     pub end: Position,
@@ -189,12 +189,12 @@ impl<D: Disk> FinishedSnapshot<D> {
     /// Returns the I/O error. The previous snapshot is removed only after this one is in place.
     pub fn publish(self, written: Position) -> io::Result<()> {
         assert!(written >= self.end, "the journal must be durable up to the snapshot");
-        let path = path(&self.folder, self.number);
+        let path = path(&self.dir, self.number);
         self.disk.rename(&unfinished(&path), &path)?;
-        self.disk.sync_folder(&self.folder)?;
-        for older in snapshots(&self.disk, &self.folder)? {
+        self.disk.sync_dir(&self.dir)?;
+        for older in snapshots(&self.disk, &self.dir)? {
             if older < self.number {
-                self.disk.remove(&self::path(&self.folder, older))?;
+                self.disk.remove(&self::path(&self.dir, older))?;
             }
         }
         Ok(())
@@ -202,13 +202,13 @@ impl<D: Disk> FinishedSnapshot<D> {
 }
 
 /// Path of a snapshot.
-pub(super) fn path(folder: &Path, number: u64) -> PathBuf {
-    folder.join(format!("{number:010}"))
+pub(super) fn path(dir: &Path, number: u64) -> PathBuf {
+    dir.join(format!("{number:010}"))
 }
 
 /// Lists the numbers of the published snapshots, in ascending order.
-pub(super) fn snapshots<D: Disk>(disk: &D, folder: &Path) -> io::Result<Vec<u64>> {
-    Ok(disk.list(folder)?.iter().filter_map(|name| name.parse().ok()).collect())
+pub(super) fn snapshots<D: Disk>(disk: &D, dir: &Path) -> io::Result<Vec<u64>> {
+    Ok(disk.list(dir)?.iter().filter_map(|name| name.parse().ok()).collect())
 }
 
 /// Error from reading a snapshot chunk.

@@ -41,7 +41,7 @@ const POLL: Duration = Duration::from_micros(500);
 /// Interval at which the thread checks whether a snapshot is due.
 const LOOK: Duration = Duration::from_millis(500);
 /// Minimum journal growth that triggers an automatic snapshot.
-const FEWEST_JOURNAL_BYTES: u64 = 256 << 20;
+const MIN_JOURNAL_BYTES: u64 = 256 << 20;
 
 /// A chunk buffer, which circulates between a shard and the snapshot thread.
 #[derive(Default)]
@@ -60,7 +60,7 @@ pub struct SnapshotPort {
     shard: ShardId,
     partition: Partition,
     /// Number of snapshots started on the node.
-    begun: Arc<AtomicU64>,
+    started: Arc<AtomicU64>,
     /// Number of the last snapshot that this shard has joined.
     seen: u64,
     persistence: Arc<Persistence>,
@@ -99,7 +99,7 @@ impl SnapshotPort {
     /// Whether a snapshot has begun that this shard has not taken part in.
     #[inline]
     pub fn is_new(&self) -> bool {
-        self.begun.load(Ordering::Acquire) != self.seen
+        self.started.load(Ordering::Acquire) != self.seen
     }
 
     /// Produces the next chunk, if a snapshot is running. `end` is the journal's end position,
@@ -107,13 +107,13 @@ impl SnapshotPort {
     #[inline]
     pub fn step(&mut self, store: &mut Store, end: Position) -> SnapshotStep {
         if self.walk.is_none() {
-            let begun = self.begun.load(Ordering::Acquire);
-            if begun == self.seen {
+            let started = self.started.load(Ordering::Acquire);
+            if started == self.seen {
                 return SnapshotStep::Idle;
             }
-            self.seen = begun;
+            self.seen = started;
             if let Some(recorder) = &mut store.recorder {
-                recorder.snapshot_begins(begun, &self.persistence);
+                recorder.snapshot_begins(started, &self.persistence);
             }
             self.walk = Some(Walk::new(self.partition.slots(self.shard)).with_catalog());
         }
@@ -160,14 +160,14 @@ struct Lane {
 /// The snapshot thread's connections to all shards.
 pub struct Snapshots {
     lanes: Vec<Lane>,
-    begun: Arc<AtomicU64>,
+    started: Arc<AtomicU64>,
     persistence: Arc<Persistence>,
 }
 
 impl Snapshots {
     /// Creates the rings, and one port for each shard of `partition`.
     pub fn new(partition: Partition) -> (Self, Vec<SnapshotPort>) {
-        let (begun, persistence) = (Arc::<AtomicU64>::default(), Arc::<Persistence>::default());
+        let (started, persistence) = (Arc::<AtomicU64>::default(), Arc::<Persistence>::default());
         let shards = (0..partition.shards()).map(ShardId);
         let (lanes, ports) = shards
             .map(|shard| {
@@ -177,7 +177,7 @@ impl Snapshots {
                 let port = SnapshotPort {
                     shard,
                     partition,
-                    begun: begun.clone(),
+                    started: started.clone(),
                     seen: 0,
                     persistence: persistence.clone(),
                     walk: None,
@@ -188,13 +188,13 @@ impl Snapshots {
                 (Lane { from, back: give, done: true }, port)
             })
             .unzip();
-        (Self { lanes, begun, persistence }, ports)
+        (Self { lanes, started, persistence }, ports)
     }
 }
 
 /// Location and numbering of a node's snapshots.
 #[derive(Clone, Debug)]
-pub struct SnapshotPlace {
+pub struct SnapshotLocation {
     /// The data directory.
     pub root: PathBuf,
     /// The ID of the data directory.
@@ -226,10 +226,10 @@ impl SnapshotHandle {
 struct SnapshotThread<D: Disk> {
     snapshots: Snapshots,
     bulk: Bulk<D>,
-    place: SnapshotPlace,
+    place: SnapshotLocation,
     journal: JournalHandle<D>,
     wakes: Vec<Wake>,
-    asked: flume::Receiver<Ask>,
+    requested: flume::Receiver<Ask>,
     now: fn() -> UnixMs,
 }
 
@@ -240,17 +240,17 @@ struct SnapshotThread<D: Disk> {
 pub fn start<D: Disk + Sync>(
     snapshots: Snapshots,
     bulk: Bulk<D>,
-    place: SnapshotPlace,
+    place: SnapshotLocation,
     journal: JournalHandle<D>,
     wakes: Vec<Wake>,
     now: fn() -> UnixMs,
 ) -> io::Result<(SnapshotHandle, JoinHandle<()>)> {
-    let (ask, asked) = flume::unbounded();
+    let (ask, requested) = flume::unbounded();
     let look = ask.clone();
     // Only an operator's command sends on this channel, so it is off the data path.
     let wake = move || drop(look.send(Ask::Look));
     snapshots.persistence.wake_by(Box::new(wake));
-    let snapshots = SnapshotThread { snapshots, bulk, place, journal, wakes, asked, now };
+    let snapshots = SnapshotThread { snapshots, bulk, place, journal, wakes, requested, now };
     let thread =
         std::thread::Builder::new().name("storage-snap".into()).spawn(|| snapshots.run())?;
     Ok((SnapshotHandle(ask), thread))
@@ -260,19 +260,19 @@ impl<D: Disk> SnapshotThread<D> {
     fn run(mut self) {
         let (mut known, mut last_bytes) = (0, 0);
         loop {
-            match self.asked.recv_timeout(LOOK) {
+            match self.requested.recv_timeout(LOOK) {
                 Ok(Ask::Look) | Err(flume::RecvTimeoutError::Timeout) => {}
                 Ok(Ask::End) | Err(flume::RecvTimeoutError::Disconnected) => return,
             }
             let written = self.journal.written_bytes();
-            let due = written - known >= FEWEST_JOURNAL_BYTES.max(last_bytes);
+            let due = written - known >= MIN_JOURNAL_BYTES.max(last_bytes);
             let persistence = self.snapshots.persistence.clone();
-            if !persistence.is_asked() && !due {
+            if !persistence.is_requested() && !due {
                 continue;
             }
             persistence.begin((self.now)());
             let taken = self.take();
-            let number = self.snapshots.begun.load(Ordering::Relaxed);
+            let number = self.snapshots.started.load(Ordering::Relaxed);
             persistence.end(matches!(taken, Ok(Some(_))).then_some(number), (self.now)());
             match &taken {
                 Ok(Some((entries, bytes))) => {
@@ -292,9 +292,9 @@ impl<D: Disk> SnapshotThread<D> {
 
     /// Takes a snapshot, and returns its number of keys and bytes, or `None` on shutdown.
     fn take(&mut self) -> io::Result<Option<(u64, u64)>> {
-        let folder = self.place.root.join(SNAPSHOTS);
-        let file = self.begin(&folder);
-        self.snapshots.begun.fetch_add(1, Ordering::AcqRel);
+        let dir = self.place.root.join(SNAPSHOTS);
+        let file = self.begin(&dir);
+        self.snapshots.started.fetch_add(1, Ordering::AcqRel);
         self.snapshots.lanes.iter_mut().for_each(|lane| lane.done = false);
         self.wakes.iter().for_each(|wake| wake());
         let (mut file, mut failed) = match file {
@@ -311,7 +311,7 @@ impl<D: Disk> SnapshotThread<D> {
                     && let Some(mut part) = self.snapshots.lanes[number].from.pop()
                 {
                     some = true;
-                    open = part.chunk.goes_on.then_some(number);
+                    open = part.chunk.continues.then_some(number);
                     let written = match &mut file {
                         Some(file) if !part.is_blank => {
                             file.add(&mut part.chunk, &mut part.returned)
@@ -331,7 +331,7 @@ impl<D: Disk> SnapshotThread<D> {
                 }
             }
             if !some {
-                if let Ok(Ask::End) = self.asked.try_recv() {
+                if let Ok(Ask::End) = self.requested.try_recv() {
                     return Ok(None);
                 }
                 std::thread::sleep(POLL);
@@ -343,11 +343,11 @@ impl<D: Disk> SnapshotThread<D> {
         }
     }
 
-    fn begin(&mut self, folder: &Path) -> io::Result<SnapshotWriter<D>> {
-        let SnapshotPlace { node, next, random, .. } = self.place;
+    fn begin(&mut self, dir: &Path) -> io::Result<SnapshotWriter<D>> {
+        let SnapshotLocation { node, next, random, .. } = self.place;
         self.place.next += 1;
         self.place.random = random.wrapping_mul(0x9E37_79B9_7F4A_7C15).wrapping_add(1);
-        SnapshotWriter::new(&self.bulk, folder, next, node, random, (self.now)())
+        SnapshotWriter::new(&self.bulk, dir, next, node, random, (self.now)())
     }
 
     /// Finishes the file, syncs the journal up to its end, then publishes it and trims the journal.

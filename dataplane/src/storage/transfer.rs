@@ -12,7 +12,7 @@ use shards::journal::{LoadError, Position, Recorder};
 use shards::snapshot::{Chunk, ChunkHead, Walk};
 use shards::store::ScanCursor;
 
-use super::loading::{Homes, Stopped};
+use super::loading::{LoadRouter, Stopped};
 
 /// Length of the records, and the first and last cursor that they cover.
 const HEADER_BYTES: usize = 3 * size_of::<u64>();
@@ -72,7 +72,7 @@ impl KeyExport {
             return Ok(false);
         }
         // The parts of a large collection have no range before the last one.
-        let (from, to) = match chunk.goes_on {
+        let (from, to) = match chunk.continues {
             true => (ScanCursor(0), ScanCursor::END),
             false => (chunk.head.from, chunk.head.to),
         };
@@ -92,7 +92,7 @@ impl KeyExport {
 ///
 /// # Errors
 /// See [`TransferError`].
-pub fn import(files: Vec<File>, mut homes: Homes) -> Result<(), TransferError> {
+pub fn import(files: Vec<File>, mut homes: LoadRouter) -> Result<(), TransferError> {
     let mut records = Vec::new();
     for mut file in files {
         file.rewind()?;

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicPtr, Ordering};
 /// Lets another thread have a shard fill in a `T`, without the shard allocating or blocking.
 #[derive(Debug)]
 pub struct Mailbox<T> {
-    asked: AtomicPtr<T>,
+    requested: AtomicPtr<T>,
     answered: AtomicPtr<T>,
     /// Whether a reader is using the mailbox. Readers wait for each other, and the shard never
     /// waits.
@@ -24,7 +24,7 @@ pub struct Mailbox<T> {
 impl<T> Default for Mailbox<T> {
     fn default() -> Self {
         Self {
-            asked: AtomicPtr::new(ptr::null_mut()),
+            requested: AtomicPtr::new(ptr::null_mut()),
             answered: AtomicPtr::new(ptr::null_mut()),
             reading: AtomicBool::new(false),
         }
@@ -40,9 +40,9 @@ impl<T> Mailbox<T> {
                 return None;
             }
         }
-        let answer = self.ask_alone(form, nudge, pause);
+        let response = self.ask_alone(form, nudge, pause);
         self.reading.store(false, Ordering::Release);
-        answer
+        response
     }
 
     fn ask_alone(
@@ -53,8 +53,8 @@ impl<T> Mailbox<T> {
     ) -> Option<Box<T>> {
         // Drop anything left by a reader that gave up.
         drop(self.take(&self.answered));
-        drop(self.take(&self.asked));
-        self.asked.store(Box::into_raw(form), Ordering::Release);
+        drop(self.take(&self.requested));
+        self.requested.store(Box::into_raw(form), Ordering::Release);
         nudge();
         loop {
             if let Some(form) = self.take(&self.answered) {
@@ -67,11 +67,11 @@ impl<T> Mailbox<T> {
     }
 
     /// Fills in a pending request, on the shard. Costs one atomic load if there is none.
-    pub fn answer(&self, fill: impl FnOnce(&mut T)) {
-        if self.asked.load(Ordering::Relaxed).is_null() {
+    pub fn respond(&self, fill: impl FnOnce(&mut T)) {
+        if self.requested.load(Ordering::Relaxed).is_null() {
             return;
         }
-        if let Some(mut form) = self.take(&self.asked) {
+        if let Some(mut form) = self.take(&self.requested) {
             fill(&mut form);
             let old = self.answered.swap(Box::into_raw(form), Ordering::AcqRel);
             if !old.is_null() {
@@ -91,7 +91,7 @@ impl<T> Mailbox<T> {
 
 impl<T> Drop for Mailbox<T> {
     fn drop(&mut self) {
-        drop(self.take(&self.asked));
+        drop(self.take(&self.requested));
         drop(self.take(&self.answered));
     }
 }
@@ -110,7 +110,7 @@ mod tests {
             let (mailbox, stop) = (mailbox.clone(), stop.clone());
             move || {
                 while !stop.load(Ordering::Relaxed) {
-                    mailbox.answer(|form| *form += 1);
+                    mailbox.respond(|form| *form += 1);
                 }
             }
         });

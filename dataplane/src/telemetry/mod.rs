@@ -31,7 +31,7 @@ pub struct Metric<S> {
 /// Defines a statistics struct together with its table of [`Metric`]s.
 macro_rules! counts {
     ($(#[$doc:meta])* $stats:ident, $all:ident:
-     $($kind:ident $name:ident $([$shown:literal $(, $label:literal = $value:literal)?])?: $help:literal;)*) => {
+     $($kind:ident $name:ident $([$displayed:literal $(, $label:literal = $value:literal)?])?: $help:literal;)*) => {
         $(#[$doc])*
         #[derive(Debug, Default)]
         pub struct $stats {
@@ -40,7 +40,7 @@ macro_rules! counts {
 
         /// The metric descriptions for all fields of the statistics struct.
         pub const $all: &[Metric<$stats>] = &[$(Metric {
-            name: counts!(@name $name $($shown)?),
+            name: counts!(@name $name $($displayed)?),
             help: $help,
             counter: counts!(@$kind),
             label: counts!(@label $($($label $value)?)?),
@@ -50,7 +50,7 @@ macro_rules! counts {
     (@counter) => { true };
     (@gauge) => { false };
     (@name $name:ident) => { stringify!($name) };
-    (@name $name:ident $shown:literal) => { $shown };
+    (@name $name:ident $displayed:literal) => { $displayed };
     (@label) => { None };
     (@label $label:literal $value:literal) => { Some(($label, $value)) };
 }

@@ -9,10 +9,10 @@ use hdrhistogram::Histogram;
 use shards::time::Nanos;
 
 /// Durations are capped at one minute.
-const LONGEST_NS: u64 = 60_000_000_000;
+const MAX_NS: u64 = 60_000_000_000;
 /// Significant bits of a duration, enough for two decimal digits.
 const BITS: u32 = 8;
-const BUCKETS: usize = bucket_of(LONGEST_NS) + 1;
+const BUCKETS: usize = bucket_of(MAX_NS) + 1;
 
 /// The bucket of a duration: exact below 2^8, and by its top eight bits above.
 #[inline]
@@ -29,7 +29,7 @@ fn first_of(bucket: usize) -> u64 {
 
 /// An empty histogram with matching buckets.
 pub(super) fn histogram() -> Histogram<u64> {
-    Histogram::new_with_bounds(1, LONGEST_NS, 2).expect("the bounds are in order")
+    Histogram::new_with_bounds(1, MAX_NS, 2).expect("the bounds are in order")
 }
 
 /// Duration counts per histogram bucket.
@@ -46,7 +46,7 @@ impl TimeCounts {
     /// Records `span` with the weight `times`.
     #[inline]
     pub(super) fn record(&mut self, span: Nanos, times: u64) {
-        self.0[bucket_of(span.0.clamp(1, LONGEST_NS))] += times;
+        self.0[bucket_of(span.0.clamp(1, MAX_NS))] += times;
     }
 
     /// Adds all counts to `histogram`.
@@ -73,8 +73,8 @@ mod tests {
             counts.record(Nanos(span), times);
             direct.saturating_record_n(span.max(1), times);
         }
-        let mut made = histogram();
-        counts.add_to(&mut made);
-        assert!(made == direct, "{} and {} times", made.len(), direct.len());
+        let mut created = histogram();
+        counts.add_to(&mut created);
+        assert!(created == direct, "{} and {} times", created.len(), direct.len());
     }
 }

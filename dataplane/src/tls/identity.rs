@@ -80,8 +80,8 @@ impl Identity {
                 )),
                 None => IdentityError::Key("the key does not belong to the certificate"),
             },
-            Error::InvalidCertificate(why) => {
-                IdentityError::Certificate(format!("invalid certificate: {why}"))
+            Error::InvalidCertificate(reason) => {
+                IdentityError::Certificate(format!("invalid certificate: {reason}"))
             }
             _ => IdentityError::Key(
                 "the key is of a kind that is not supported; RSA, ECDSA and Ed25519 are",

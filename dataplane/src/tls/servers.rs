@@ -114,7 +114,7 @@ impl Alternative {
 }
 
 /// Whether the error means that the certificate is expired or not yet valid.
-fn is_of_time(error: &Error) -> bool {
+fn is_validity_error(error: &Error) -> bool {
     matches!(
         error,
         Error::InvalidCertificate(
@@ -139,10 +139,10 @@ impl ServerCertVerifier for KnownServers {
         let algorithms = self.provider.signature_verification_algorithms.all;
         let vouched =
             verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, chain, now, algorithms);
-        if let Err(why) = vouched
-            && (is_of_time(&why) || !self.own.iter().any(|own| own == certificate))
+        if let Err(reason) = vouched
+            && (is_validity_error(&reason) || !self.own.iter().any(|own| own == certificate))
         {
-            return Err(why);
+            return Err(reason);
         }
         self.check_name(certificate, name)?;
         self.sessions.track(certificate);

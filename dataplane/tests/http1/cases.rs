@@ -18,20 +18,20 @@ pub(crate) fn all() -> &'static [(Kind, Case)] {
 }
 
 fn load() -> Vec<(Kind, Case)> {
-    let folder = PathBuf::from("tests/http1/cases");
-    let requests = REQUESTS.iter().flat_map(|file| corpus::load(&folder, file));
+    let dir = PathBuf::from("tests/http1/cases");
+    let requests = REQUESTS.iter().flat_map(|file| corpus::load(&dir, file));
     let mut cases: Vec<_> = requests.map(|case| (Kind::Request, case)).collect();
-    let responses = corpus::load(&folder, "responses.txt");
+    let responses = corpus::load(&dir, "responses.txt");
     cases.extend(responses.into_iter().map(|case| (Kind::to(&case.to), case)));
     cases
 }
 
 /// Describes how an outcome differs from the case's expectation, if it does.
-fn complaint(case: &Case, outcome: &Outcome) -> Option<String> {
+fn error_message(case: &Case, outcome: &Outcome) -> Option<String> {
     let got = match outcome {
         Outcome::Read(_) => "ok".to_owned(),
         Outcome::More => "more".to_owned(),
-        Outcome::Refused(refusal) => format!("{} {}", refusal.status(), refusal.name()),
+        Outcome::Refused(rejection) => format!("{} {}", rejection.status(), rejection.name()),
     };
     if got != case.want {
         return Some(format!("{}: wants {}, got {got} ({})", case.name, case.want, case.rfc));
@@ -50,7 +50,7 @@ fn check_all(ends: impl Fn(usize) -> Vec<usize>) {
     let complaints: Vec<_> = all()
         .iter()
         .filter_map(|(kind, case)| {
-            complaint(case, &read(*kind, &case.bytes, &ends(case.bytes.len())))
+            error_message(case, &read(*kind, &case.bytes, &ends(case.bytes.len())))
         })
         .collect();
     assert!(complaints.is_empty(), "{}", complaints.join("\n"));
@@ -79,19 +79,19 @@ fn every_reason_has_a_case_and_names_are_unique() {
     let names: BTreeSet<_> = cases.iter().map(|(_, case)| case.name.as_str()).collect();
     assert_eq!(names.len(), cases.len(), "names are unique");
     let wanted: BTreeSet<_> = cases.iter().map(|(_, case)| case.want.as_str()).collect();
-    for refusal in ParseError::ALL {
-        let want = format!("{} {}", refusal.status(), refusal.name());
+    for rejection in ParseError::ALL {
+        let want = format!("{} {}", rejection.status(), rejection.name());
         assert!(wanted.contains(want.as_str()), "no case wants {want}");
     }
 }
 
 #[test]
 fn parse_errors_have_unique_names_and_cite_an_rfc() {
-    let names: BTreeSet<_> = ParseError::ALL.iter().map(|refusal| refusal.name()).collect();
+    let names: BTreeSet<_> = ParseError::ALL.iter().map(|rejection| rejection.name()).collect();
     assert_eq!(names.len(), ParseError::ALL.len());
-    for (nth, refusal) in ParseError::ALL.iter().enumerate() {
-        assert_eq!(refusal.index(), nth);
-        assert!(refusal.to_string().contains("RFC "), "{refusal} cites its rule");
-        assert!(refusal.name().bytes().all(|byte| byte == b'_' || byte.is_ascii_lowercase()));
+    for (nth, rejection) in ParseError::ALL.iter().enumerate() {
+        assert_eq!(rejection.index(), nth);
+        assert!(rejection.to_string().contains("RFC "), "{rejection} cites its rule");
+        assert!(rejection.name().bytes().all(|byte| byte == b'_' || byte.is_ascii_lowercase()));
     }
 }

@@ -20,9 +20,9 @@ pub(crate) struct Case {
     pub(crate) bytes: Vec<u8>,
 }
 
-/// All cases of one file in `folder`.
-pub(crate) fn load(folder: &Path, file: &str) -> Vec<Case> {
-    let path = folder.join(file);
+/// All cases of one file in `dir`.
+pub(crate) fn load(dir: &Path, file: &str) -> Vec<Case> {
+    let path = dir.join(file);
     let text = fs::read_to_string(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
     let mut cases: Vec<Case> = Vec::new();
     for (nth, line) in text.lines().enumerate() {

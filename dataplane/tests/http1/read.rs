@@ -44,7 +44,7 @@ pub(crate) fn read(kind: Kind, bytes: &[u8], ends: &[usize]) -> Outcome {
     match try_read(kind, bytes, ends) {
         Ok(Some(seen)) => Outcome::Read(seen),
         Ok(None) => Outcome::More,
-        Err(refusal) => Outcome::Refused(refusal),
+        Err(rejection) => Outcome::Refused(rejection),
     }
 }
 

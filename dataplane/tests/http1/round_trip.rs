@@ -81,31 +81,31 @@ fn request_again(bytes: &[u8], trusted: bool) -> bool {
     if out.len() > limits.head_bytes {
         return false;
     }
-    let shown = String::from_utf8_lossy(&out).into_owned();
-    let roomy = HeadLimits { fields: 120, line_bytes: 1 << 14, ..limits };
-    let mut second = Fields::new(&roomy);
-    let again = request(&out, &mut Scan::default(), &roomy, &mut second)
-        .unwrap_or_else(|refusal| panic!("{refusal}: {shown}"))
-        .unwrap_or_else(|| panic!("no end: {shown}"));
-    assert_eq!(again.len, out.len(), "{shown}");
-    assert_eq!(again.body, head.body, "{shown}");
-    assert_eq!(framings(&second), usize::from(head.body != Framing::None), "{shown}");
-    assert_eq!(second.all(KnownHeader::Host).count(), 1, "{shown}");
+    let displayed = String::from_utf8_lossy(&out).into_owned();
+    let non_full = HeadLimits { fields: 120, line_bytes: 1 << 14, ..limits };
+    let mut second = Fields::new(&non_full);
+    let again = request(&out, &mut Scan::default(), &non_full, &mut second)
+        .unwrap_or_else(|rejection| panic!("{rejection}: {displayed}"))
+        .unwrap_or_else(|| panic!("no end: {displayed}"));
+    assert_eq!(again.len, out.len(), "{displayed}");
+    assert_eq!(again.body, head.body, "{displayed}");
+    assert_eq!(framings(&second), usize::from(head.body != Framing::None), "{displayed}");
+    assert_eq!(second.all(KnownHeader::Host).count(), 1, "{displayed}");
     assert_eq!(again.version, Version::Http11);
     assert_eq!(again.name.of(&out), head.name.of(bytes));
-    assert_eq!(again.accepts_trailers, head.accepts_trailers, "{shown}");
+    assert_eq!(again.accepts_trailers, head.accepts_trailers, "{displayed}");
     assert_eq!(
         again.upgrade.map(|span| span.of(&out)),
         head.upgrade.map(|span| span.of(bytes)),
-        "{shown}"
+        "{displayed}"
     );
-    assert_eq!(again.expects_continue, head.expects_continue, "{shown}");
+    assert_eq!(again.expects_continue, head.expects_continue, "{displayed}");
     let trust = [KnownHeader::XForwardedPort, KnownHeader::XRealIp];
     if trusted || !trust.iter().any(|known| fields.has(*known)) {
-        assert_eq!(kept(&out, &second), kept(bytes, &fields), "{shown}");
+        assert_eq!(kept(&out, &second), kept(bytes, &fields), "{displayed}");
     }
     if second.len() <= 100 {
-        assert!(agree(Kind::Request, &out) || out.len() > 8000, "{shown}");
+        assert!(agree(Kind::Request, &out) || out.len() > 8000, "{displayed}");
     }
     true
 }
@@ -122,17 +122,20 @@ fn response_again(bytes: &[u8], to: RequestInfo, version: Version) -> bool {
     let mut out = Vec::new();
     let back = ResponseRewrite { version, keep_alive: true, extra: b"" };
     let sent = write::response(&mut out, bytes, &head, &fields, &back);
-    let shown = String::from_utf8_lossy(&out).into_owned();
-    let roomy = HeadLimits { fields: 120, ..limits };
-    let mut second = Fields::new(&roomy);
-    let again = response(&out, &mut Scan::default(), &roomy, &mut second, to)
-        .unwrap_or_else(|refusal| panic!("{refusal}: {shown}"))
-        .unwrap_or_else(|| panic!("no end: {shown}"));
-    assert_eq!((again.len, again.status), (out.len(), head.status), "{shown}");
-    assert_eq!((again.body, again.keep_alive), (sent.body, sent.keep_alive), "{shown}");
-    assert!(framings(&second) <= 1, "{shown}");
-    assert!(version == Version::Http11 || !second.has(KnownHeader::TransferEncoding), "{shown}");
-    assert_eq!(kept(&out, &second), kept(bytes, &fields), "{shown}");
+    let displayed = String::from_utf8_lossy(&out).into_owned();
+    let non_full = HeadLimits { fields: 120, ..limits };
+    let mut second = Fields::new(&non_full);
+    let again = response(&out, &mut Scan::default(), &non_full, &mut second, to)
+        .unwrap_or_else(|rejection| panic!("{rejection}: {displayed}"))
+        .unwrap_or_else(|| panic!("no end: {displayed}"));
+    assert_eq!((again.len, again.status), (out.len(), head.status), "{displayed}");
+    assert_eq!((again.body, again.keep_alive), (sent.body, sent.keep_alive), "{displayed}");
+    assert!(framings(&second) <= 1, "{displayed}");
+    assert!(
+        version == Version::Http11 || !second.has(KnownHeader::TransferEncoding),
+        "{displayed}"
+    );
+    assert_eq!(kept(&out, &second), kept(bytes, &fields), "{displayed}");
     true
 }
 

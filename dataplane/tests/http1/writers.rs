@@ -102,17 +102,17 @@ fn connection_cannot_remove_end_to_end_headers() {
 
 #[test]
 fn forwarding_headers_are_kept_only_from_trusted_clients() {
-    let told = "GET / HTTP/1.0\nHost: a\nX-Forwarded-For: 10.0.0.1\nX-Forwarded-Proto: https\n\
+    let reported = "GET / HTTP/1.0\nHost: a\nX-Forwarded-For: 10.0.0.1\nX-Forwarded-Proto: https\n\
                 X-Forwarded-For: 10.0.0.2\nX-Forwarded-Host: b\nX-Forwarded-Port: 1\n\
                 Forwarded: for=10.0.0.1\nX-Real-IP: 10.0.0.1\nX-Request-Id: theirs\n\
                 Via: 1.1 one\nVia: 1.1 two\n\n";
     check(
-        told,
+        reported,
         *PLAIN,
         &format!("GET / HTTP/1.1\nHost: a\nVia: 1.1 one, 1.1 two, 1.0 corelane\n{TAIL}"),
     );
     check(
-        told,
+        reported,
         RequestRewrite { trusted: true, ..*PLAIN },
         "GET / HTTP/1.1\nHost: a\nX-Forwarded-Proto: https\nX-Forwarded-Host: b\n\
          X-Forwarded-Port: 1\nX-Real-IP: 10.0.0.1\nX-Request-Id: theirs\n\

@@ -17,7 +17,7 @@ use shards::session::ServerMode;
 use shards::settings::Settings;
 use shards::time::Nanos;
 
-use super::counting::{alone, count_allocations, count_futexes, during, facts};
+use super::counting::{alone, count_allocations, count_futexes, during, node_info};
 
 /// The handles of a running shard thread.
 struct Running {
@@ -56,7 +56,7 @@ impl Server {
                 node: node.clone(),
                 settings: settings.clone(),
                 seed: 1,
-                facts: facts(),
+                node_info: node_info(),
                 control: control.clone(),
                 spin: Nanos(0),
             };

@@ -64,7 +64,7 @@ unsafe impl GlobalAlloc for Counting {
     }
 }
 
-pub(super) fn facts() -> NodeInfo {
+pub(super) fn node_info() -> NodeInfo {
     NodeInfo {
         version: "0".into(),
         driver: "test",

@@ -17,7 +17,7 @@ use routing::config::input::{
 use shards::settings::Settings;
 use shards::time::Nanos;
 
-use super::counting::{alone, count_allocations, count_futexes, during, facts};
+use super::counting::{alone, count_allocations, count_futexes, during, node_info};
 
 const ANSWER: &str = "HTTP/1.1 200 OK\r\nDate: Sun, 06 Nov 1994 08:49:37 GMT\r\n\
                       Content-Length: 5\r\n\r\nhello";
@@ -142,7 +142,7 @@ impl Server {
             node: node.clone(),
             settings: publication(Settings::default()),
             seed: 1,
-            facts: facts(),
+            node_info: node_info(),
             control: control.clone(),
             spin: Nanos(0),
         };
@@ -180,7 +180,7 @@ const REQUESTS: [&str; 5] = [
 ];
 
 /// Reads `count` responses, each with the body `hello`.
-fn answers(client: &mut TcpStream, count: usize, buffer: &mut Vec<u8>) {
+fn replies(client: &mut TcpStream, count: usize, buffer: &mut Vec<u8>) {
     let end = |seen: &[u8]| seen.ends_with(b"hello") || seen.ends_with(b"hello\r\n0\r\n\r\n");
     buffer.clear();
     let mut piece = [0; 16_384];
@@ -206,7 +206,7 @@ pub(super) fn load(clients: &mut [TcpStream], rounds: usize, depth: usize) {
                 client.write_all(many.as_bytes()).unwrap();
             }
             for client in clients.iter_mut() {
-                answers(client, depth, &mut buffer);
+                replies(client, depth, &mut buffer);
             }
         }
     }

@@ -7,7 +7,7 @@ use dataplane::storage::directory::{DataDirectory, DirectoryError, Identity};
 use shards::journal::NodeId;
 use shards::time::UnixMs;
 
-use super::folder;
+use super::dir;
 
 fn open(path: &Path, address: &str) -> Result<DataDirectory, DirectoryError> {
     let mut number = 40;
@@ -19,7 +19,7 @@ fn open(path: &Path, address: &str) -> Result<DataDirectory, DirectoryError> {
 
 #[test]
 fn a_directory_keeps_its_identity_and_belongs_to_one_node() {
-    let path = folder("identity");
+    let path = dir("identity");
     let first = open(&path, "127.0.0.1:6379").unwrap();
     assert_eq!(first.identity(), Identity { node: NodeId(41), seed: 42 });
     assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o700);
@@ -34,7 +34,7 @@ fn a_directory_keeps_its_identity_and_belongs_to_one_node() {
 
 #[test]
 fn a_directory_with_foreign_files_is_refused() {
-    let path = folder("foreign");
+    let path = dir("foreign");
     std::fs::create_dir_all(&path).unwrap();
     std::fs::write(path.join("letter.txt"), "dear").unwrap();
     let refused = open(&path, "x").unwrap_err().to_string();
@@ -45,7 +45,7 @@ fn a_directory_with_foreign_files_is_refused() {
 
 #[test]
 fn a_directory_of_a_newer_release_is_refused() {
-    let path = folder("newer");
+    let path = dir("newer");
     drop(open(&path, "x").unwrap());
     let mut header = std::fs::read(path.join("node")).unwrap();
     header[12] = 9;

@@ -22,7 +22,7 @@ use shards::stats::ShardStats;
 use shards::store::{Kind, Store, StoreConfig};
 use shards::time::UnixMs;
 
-use super::{Content, NOW, content, folder, setup};
+use super::{Content, NOW, content, dir, setup};
 
 /// An expiry time in the year 2100.
 const LATER: UnixMs = UnixMs(4_102_444_800_000);
@@ -101,7 +101,7 @@ fn stored_files_open() {
     }
     for version in 1..=VERSION {
         for shards in 1..4 {
-            let path = folder(&format!("stored-{version}-{shards}"));
+            let path = dir(&format!("stored-{version}-{shards}"));
             copy(&fixture(version), &path);
             let directory = open(&path);
             let (bulk, refuse) = (Bulk::plain(RealDisk), OnDamage::Refuse);
@@ -262,8 +262,8 @@ fn snapshot(bulk: &Bulk<RealDisk>, directory: &DataDirectory, batches: &[Vec<Rec
     batches.iter().flatten().for_each(|record| records.push(record));
     let loader = Loader::new(Partition::SINGLE.slots(ShardId(0)));
     loader.chunk(&mut store, records.bytes(), NOW).expect("sound records");
-    let (folder, node) = (directory.path().join(SNAPSHOTS), directory.identity().node);
-    let mut file = SnapshotWriter::new(bulk, &folder, 1, node, 14, NOW.unix_ms()).expect("a file");
+    let (dir, node) = (directory.path().join(SNAPSHOTS), directory.identity().node);
+    let mut file = SnapshotWriter::new(bulk, &dir, 1, node, 14, NOW.unix_ms()).expect("a file");
     let mut walk = Walk::new(Partition::SINGLE.slots(ShardId(0)));
     let (mut chunk, mut recorder) = (Chunk::default(), Recorder::new(ShardId(0)));
     while !walk.is_done() {

@@ -25,7 +25,7 @@ fn setup(shards: u16) -> StoreSetup {
 }
 
 /// Returns an unused temporary path for a test's directory.
-fn folder(name: &str) -> PathBuf {
+fn dir(name: &str) -> PathBuf {
     let path = std::env::temp_dir().join(format!("corelane-{}-{name}", std::process::id()));
     // Remove leftovers of an earlier run with the same process ID.
     let _ = std::fs::remove_dir_all(&path);

@@ -145,17 +145,17 @@ impl World {
 
     fn prepare(&mut self) -> bool {
         let Some(next) = self.journal.segments().wanted() else { return true };
-        let made = prepare(&self.disk, &next);
-        made.map(|spare| self.journal.segments().supply(spare)).is_ok()
+        let created = prepare(&self.disk, &next);
+        created.map(|spare| self.journal.segments().supply(spare)).is_ok()
     }
 
     /// Takes a snapshot while writes continue.
     fn snapshot(&mut self) -> Result<(), LogError> {
-        let folder = root().join(SNAPSHOTS);
+        let dir = root().join(SNAPSHOTS);
         let (number, salt) = (self.next_snapshot, self.draw(u64::MAX));
         let bulk = Bulk::plain(self.disk.clone());
         let node = IDENTITY.node;
-        let file = SnapshotWriter::new(&bulk, &folder, number, node, salt, NOW.unix_ms());
+        let file = SnapshotWriter::new(&bulk, &dir, number, node, salt, NOW.unix_ms());
         let Ok(mut file) = file else { return Ok(()) };
         self.next_snapshot += 1;
         let mut walk = Walk::new(Partition::SINGLE.slots(ShardId(0)));
@@ -291,10 +291,10 @@ fn closed() -> World {
 
 /// Returns the path of the first or last journal segment in use.
 fn segment(disk: &SimDisk, last: bool) -> PathBuf {
-    let folder = Path::new("/data/journal");
-    let mut names = disk.list(folder).expect("segments");
+    let dir = Path::new("/data/journal");
+    let mut names = disk.list(dir).expect("segments");
     names.retain(|name| !name.ends_with(".new"));
-    folder.join(&names[if last { names.len() - 1 } else { 0 }])
+    dir.join(&names[if last { names.len() - 1 } else { 0 }])
 }
 
 #[test]

@@ -20,7 +20,7 @@ use shards::slot::slot_of;
 use shards::store::Store;
 use shards::time::{Nanos, UnixMs};
 
-use super::{Content, DB, NOW, content, folder, setup};
+use super::{Content, DB, NOW, content, dir, setup};
 
 fn open(path: &Path) -> DataDirectory {
     let mut number = 0;
@@ -102,7 +102,7 @@ fn run(directory: &DataDirectory, recovered: &Recovered, always: bool, count: u6
 
 #[test]
 fn writes_of_all_shards_survive_restarts() {
-    let path = folder("threads");
+    let path = dir("threads");
     let directory = open(&path);
     let (identity, plain) = (directory.identity(), Bulk::plain(RealDisk));
     let (empty, nothing) = load(&plain, &path, identity, 1);
@@ -128,7 +128,7 @@ fn writes_of_all_shards_survive_restarts() {
 
 #[test]
 fn salvage_recovers_the_intact_keys() {
-    let (path, new) = (folder("damaged"), folder("saved"));
+    let (path, new) = (dir("damaged"), dir("saved"));
     let directory = open(&path);
     let plain = Bulk::plain(RealDisk);
     let (empty, _) = load(&plain, &path, directory.identity(), 1);
@@ -266,14 +266,14 @@ fn the_next_segment_is_waited_for() {
         let times = std::fs::read_to_string(&times).expect("the thread runs");
         times.split(' ').next().and_then(|used| used.parse::<u64>().ok()).expect("a number")
     };
-    let rests = || {
+    let is_skipped = || {
         let before = used_ns();
         std::thread::sleep(Duration::from_millis(200));
         used_ns() - before < 5_000_000
     };
-    wait_for("rest", rests);
+    wait_for("rest", is_skipped);
     handle.close();
-    wait_for("rest", rests);
+    wait_for("rest", is_skipped);
     assert!(port.written() < port.end(), "it has no room yet");
     disk.set_faults(Faults::default());
     thread.join().expect("the log thread");

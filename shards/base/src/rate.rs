@@ -9,14 +9,14 @@
 use crate::time::Nanos;
 
 /// Maximum length of a bucket name, in bytes.
-pub const LONGEST_NAME: usize = 512;
+pub const MAX_BUCKET_NAME_BYTES: usize = 512;
 
 /// A number of tokens: the cost of a request, or the size of a burst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Tokens(pub u32);
 
 /// Maximum burst. It is below `u32::MAX`, so that a cost can exceed every bucket.
-pub const MOST_TOKENS: Tokens = Tokens(u32::MAX - 1);
+pub const MAX_TOKENS: Tokens = Tokens(u32::MAX - 1);
 
 /// Error for invalid rate parameters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,7 +24,7 @@ pub enum RateError {
     /// Tokens, period and burst must all be at least 1.
     Zero,
     /// A full bucket must refill within 2^63 ns (292 years), tokens must be below 2^63, and the
-    /// burst at most [`MOST_TOKENS`].
+    /// burst at most [`MAX_TOKENS`].
     TooLarge,
 }
 
@@ -83,7 +83,7 @@ impl Rate {
         }
         let common = gcd(tokens, period.0);
         let (tokens, period) = (tokens / common, period.0 / common);
-        if tokens > i64::MAX as u64 || burst.0 > MOST_TOKENS.0 {
+        if tokens > i64::MAX as u64 || burst.0 > MAX_TOKENS.0 {
             return Err(RateError::TooLarge);
         }
         if period as u128 * burst.0 as u128 / tokens as u128 > i64::MAX as u128 {

@@ -27,8 +27,8 @@ impl Rng {
     }
 
     /// Returns a number between the two bounds, inclusive.
-    pub fn between(&mut self, least: usize, most: usize) -> usize {
-        least + self.below(most - least + 1)
+    pub fn between(&mut self, least: usize, max: usize) -> usize {
+        least + self.below(max - least + 1)
     }
 
     /// Returns `true` with a probability of `percent` in 100.

@@ -30,11 +30,11 @@ pub const FAILURES: u32 = 5;
 /// Duration of the first ejection. The n-th consecutive one lasts n times as long.
 pub const EJECTION: Nanos = Nanos(10_000_000_000);
 /// Maximum duration of an ejection.
-pub const LONGEST_EJECTION: Nanos = Nanos(300_000_000_000);
+pub const MAX_EJECTION_TIME: Nanos = Nanos(300_000_000_000);
 /// Decay time of the peak EWMA.
 const MEMORY: Nanos = Nanos(10_000_000_000);
 /// Minimum share of its traffic that an endpoint gets during slow start, in 1/1024.
-const LEAST_SHARE: u64 = 102;
+const MIN_SLOW_START_SHARE: u64 = 102;
 
 /// How requests are spread over a backend's endpoints.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,13 +82,13 @@ impl Health {
 
     /// Whether slow start skips the endpoint for this request. The probability falls linearly over
     /// `span`.
-    pub fn rests(&self, span: Nanos, now: Nanos, random: u64) -> bool {
+    pub fn is_skipped(&self, span: Nanos, now: Nanos, random: u64) -> bool {
         let age = now.0.saturating_sub(self.since.load(Ordering::Relaxed));
         if age >= span.0 {
             return false;
         }
         let share = (u128::from(age) * 1_024 / u128::from(span.0)) as u64;
-        random.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 54 >= share.max(LEAST_SHARE)
+        random.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 54 >= share.max(MIN_SLOW_START_SHARE)
     }
 
     /// Whether the endpoint is ejected or down.
@@ -118,16 +118,16 @@ impl Health {
 
     /// Records the success of a request that started at the given time. Ends an ejection that began
     /// before it.
-    pub fn succeeded(&self, asked: Nanos) {
+    pub fn succeeded(&self, requested: Nanos) {
         // Load first, so that the cache line stays shared while the endpoint is healthy.
-        if self.failures() == 0 || asked.0 < self.ejected_at.load(Ordering::Relaxed) {
+        if self.failures() == 0 || requested.0 < self.ejected_at.load(Ordering::Relaxed) {
             return; // ignore requests that started before the ejection
         }
         self.failures.store(0, Ordering::Relaxed);
         self.ejections.store(0, Ordering::Relaxed);
-        if self.is_ejected(asked) {
+        if self.is_ejected(requested) {
             self.ejected_until.store(0, Ordering::Relaxed);
-            self.begins(asked);
+            self.begins(requested);
         }
     }
 
@@ -139,7 +139,7 @@ impl Health {
             return false; // failures during an ejection do not extend it
         }
         let ejections = u64::from(self.ejections.fetch_add(1, Ordering::Relaxed)) + 1;
-        let span = EJECTION.0.saturating_mul(ejections).min(LONGEST_EJECTION.0);
+        let span = EJECTION.0.saturating_mul(ejections).min(MAX_EJECTION_TIME.0);
         let until = Nanos(now.0.saturating_add(span));
         self.ejected_at.store(now.0, Ordering::Relaxed);
         self.ejected_until.store(until.0, Ordering::Relaxed);
@@ -151,13 +151,13 @@ impl Health {
 /// One shard's estimate of an endpoint's response time. A slow response counts immediately and
 /// decays over ten seconds ("peak EWMA", as in Finagle).
 #[derive(Clone, Copy, Debug, Default)]
-pub struct AnswerTime {
+pub struct ResponseTimeEstimate {
     /// The estimate in nanoseconds. 0 before the first response.
     nanos: u64,
     at: Nanos,
 }
 
-impl AnswerTime {
+impl ResponseTimeEstimate {
     /// The estimate, decayed to `now`.
     fn at(&self, now: Nanos) -> u64 {
         let (memory, age) = (u128::from(MEMORY.0), u128::from(now.since(self.at).0));
@@ -176,11 +176,11 @@ impl AnswerTime {
 
     /// Estimated latency of one more request, given the number in flight. An endpoint without
     /// samples gets one request at a time.
-    pub fn load(&self, under_way: u32, now: Nanos) -> u64 {
-        match (self.nanos, under_way) {
+    pub fn load(&self, in_flight: u32, now: Nanos) -> u64 {
+        match (self.nanos, in_flight) {
             (0, 0) => 0,
             (0, _) => u64::MAX,
-            _ => self.at(now).max(1).saturating_mul(u64::from(under_way) + 1),
+            _ => self.at(now).max(1).saturating_mul(u64::from(in_flight) + 1),
         }
     }
 }
@@ -275,7 +275,7 @@ pub trait EndpointSet {
         0
     }
     /// Whether slow start skips endpoint `n` for this request.
-    fn rests(&self, _n: usize) -> bool {
+    fn is_skipped(&self, _n: usize) -> bool {
         false
     }
     /// Whether there are no endpoints.
@@ -298,8 +298,8 @@ pub fn choose(
     if len == 0 {
         return None;
     }
-    let is_sound = |n: usize| Some(n) != not && !all.is_ejected(n);
-    let fits = |n: usize| is_sound(n) && !all.rests(n);
+    let is_healthy = |n: usize| Some(n) != not && !all.is_ejected(n);
+    let fits = |n: usize| is_healthy(n) && !all.is_skipped(n);
     let first = match policy {
         Policy::RoundRobin => in_turn(len, turn, fits),
         Policy::LeastLoad => of_two(all, random, fits),
@@ -307,7 +307,7 @@ pub fn choose(
     };
     // If the first choice is unsuitable, try its successors.
     let ring = || (0..len).map(|step| (first + step) % len);
-    let sound = || ring().find(|n| is_sound(*n));
+    let sound = || ring().find(|n| is_healthy(*n));
     let fallback = || ring().min_by_key(|n| (Some(*n) == not, all.fallback_rank(*n)));
     ring().find(|n| fits(*n)).or_else(sound).or_else(fallback)
 }
@@ -460,11 +460,11 @@ mod tests {
     fn slow_start_ramps_up_linearly() {
         let health = Health::default();
         health.begins(Nanos(1_000));
-        let rests = |now: u64| {
+        let is_skipped = |now: u64| {
             let random = |n: u64| n.wrapping_mul(0xd6e8_feb8_6659_fd93);
-            (0..1_000).filter(|n| health.rests(Nanos(1_000), Nanos(now), random(*n))).count()
+            (0..1_000).filter(|n| health.is_skipped(Nanos(1_000), Nanos(now), random(*n))).count()
         };
-        let seen = [1_000, 1_500, 1_900, 2_000].map(rests);
+        let seen = [1_000, 1_500, 1_900, 2_000].map(is_skipped);
         assert!(seen[0] > 850 && seen[0] < 950, "a tenth at first: {seen:?}");
         assert!((450..550).contains(&seen[1]) && (50..150).contains(&seen[2]), "{seen:?}");
         assert_eq!(seen[3], 0);
@@ -473,7 +473,7 @@ mod tests {
     #[test]
     fn peak_ewma_rises_immediately_and_decays_slowly() {
         let (second, ms) = (Nanos::SECOND.0, Nanos::MILLISECOND.0);
-        let mut time = AnswerTime::default();
+        let mut time = ResponseTimeEstimate::default();
         assert_eq!((time.load(0, Nanos(0)), time.load(1, Nanos(0))), (0, u64::MAX));
         time.note(Nanos(ms), Nanos(second));
         assert_eq!(time.load(3, Nanos(second)), 4 * ms);

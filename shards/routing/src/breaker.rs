@@ -71,19 +71,19 @@ pub struct Breaker {
 impl Breaker {
     /// Admits a request if the concurrency limit allows. The caller must later call
     /// [`Breaker::leave`].
-    pub fn enter(&self, most: u32) -> bool {
-        self.take_number(most.into()).is_some()
+    pub fn enter(&self, max: u32) -> bool {
+        self.take_number(max.into()).is_some()
     }
 
     /// Queues a request if the queue has room. The caller must call [`Breaker::leave`] for it, but
     /// only after [`Breaker::has_turn`].
-    pub fn enqueue(&self, most: u32, most_pending: u32) -> Option<QueueNumber> {
-        let one_more = |there: u32| (there < most_pending).then_some(there + 1);
+    pub fn enqueue(&self, max: u32, max_pending: u32) -> Option<QueueNumber> {
+        let one_more = |there: u32| (there < max_pending).then_some(there + 1);
         let order = Ordering::Relaxed;
         self.pending.fetch_update(order, order, one_more).ok()?;
         // Allow as many cancelled waiters again, but no more: otherwise an unresponsive Service
         // would grow the queue without bound.
-        let number = self.take_number(u64::from(most) + 2 * u64::from(most_pending));
+        let number = self.take_number(u64::from(max) + 2 * u64::from(max_pending));
         if number.is_none() {
             self.end_wait();
         }
@@ -96,15 +96,15 @@ impl Breaker {
     }
 
     /// Whether a queued request may proceed.
-    pub fn has_turn(&self, number: QueueNumber, most: u32) -> bool {
-        number.0 < self.left.load(Ordering::Relaxed) + u64::from(most)
+    pub fn has_turn(&self, number: QueueNumber, max: u32) -> bool {
+        number.0 < self.left.load(Ordering::Relaxed) + u64::from(max)
     }
 
     /// Takes the next number if the given limit of outstanding numbers allows. A stale `left` only
     /// errs toward rejecting.
-    fn take_number(&self, most: u64) -> Option<u64> {
+    fn take_number(&self, max: u64) -> Option<u64> {
         let left = self.left.load(Ordering::Relaxed);
-        let one_more = |entered: u64| (entered.saturating_sub(left) < most).then_some(entered + 1);
+        let one_more = |entered: u64| (entered.saturating_sub(left) < max).then_some(entered + 1);
         self.entered.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more).ok()
     }
 

@@ -171,7 +171,7 @@ fn is_denied_to_monitor(session: &Session, spec: &CommandSpec) -> bool {
     session.is_monitor && (touches_keys || !spec.keys.is_none())
 }
 
-/// Whether [`refusal`] will refuse the command.
+/// Whether [`rejection`] will refuse the command.
 pub(super) fn is_denied(
     shard: &Shard,
     session: &Session,
@@ -182,7 +182,7 @@ pub(super) fn is_denied(
 }
 
 /// The error for a command that the client may not run. Logs the denial.
-pub(super) fn refusal(
+pub(super) fn rejection(
     shard: &mut Shard,
     session: &Session,
     node: &dyn NodeApi,

@@ -19,14 +19,14 @@ pub enum Availability {
 impl Availability {
     /// The error for a rejected command. Rate limit commands use no keys and are always accepted.
     #[cold]
-    pub(super) fn refusal(self, spec: &CommandSpec) -> Option<&'static str> {
+    pub(super) fn rejection(self, spec: &CommandSpec) -> Option<&'static str> {
         match self {
             _ if spec.group == Group::Limits => None,
             Self::Loading if !spec.flags.has(Flags::LOADING) || spec.changes_catalog() => {
                 Some("LOADING Corelane is loading the dataset in memory")
             }
-            Self::NoWrites(why) if spec.flags.has(Flags::WRITE) || spec.changes_catalog() => {
-                Some(why)
+            Self::NoWrites(reason) if spec.flags.has(Flags::WRITE) || spec.changes_catalog() => {
+                Some(reason)
             }
             _ => None,
         }

@@ -11,7 +11,7 @@ use std::borrow::Cow;
 use crate::ids::DbId;
 use crate::notify::EventClass;
 use crate::session::Session;
-use crate::store::{Key, KeyChange, What};
+use crate::store::{ChangeKind, Key, KeyChange};
 
 use super::connection::pubsub;
 use super::{Args, CommandSpec, Context, Flags, Group, Shard};
@@ -24,7 +24,7 @@ const NEW: Event = (EventClass::New, "new");
 
 /// Publishes the events for the key changes of `call`. Without a call, these are expirations and
 /// evictions.
-pub(super) fn tell(shard: &mut Shard, call: Option<(&Session, &'static CommandSpec, &Args<'_>)>) {
+pub(super) fn notify(shard: &mut Shard, call: Option<(&Session, &'static CommandSpec, &Args<'_>)>) {
     let mut changes = shard.store.take_changes();
     let command = call.map(|(_, spec, args)| (spec, args));
     if shard.has_trackers() {
@@ -33,11 +33,13 @@ pub(super) fn tell(shard: &mut Shard, call: Option<(&Session, &'static CommandSp
     // For a moved key, the order is `new`, the source's event, then the destination's.
     if command.is_some_and(|(spec, _)| matches!(spec.name, "rename" | "renamenx" | "move")) {
         changes.reverse();
-        changes.sort_by_key(|change| change.what != What::Created);
+        changes.sort_by_key(|change| change.what != ChangeKind::Created);
     }
     let expired = std::mem::take(&mut shard.has_expired_fields);
     for change in changes {
-        each_event(command, &change, expired, |event| say(shard, change.db, &change.key, event));
+        each_event(command, &change, expired, |event| {
+            publish_message(shard, change.db, &change.key, event)
+        });
     }
 }
 
@@ -45,9 +47,9 @@ impl Context<'_> {
     /// Publishes an event of a command that names its own events (see [`names_own_events`]).
     pub(super) fn notify(&mut self, key: Key<'_>, class: EventClass, name: &'static str) {
         if self.shard.store.has_changes() {
-            tell(self.shard, Some((self.session, self.spec, self.args))); // `new` and `expired` come first
+            notify(self.shard, Some((self.session, self.spec, self.args))); // `new` and `expired` come first
         }
-        say(self.shard, self.session.db, key.bytes, (class, name));
+        publish_message(self.shard, self.session.db, key.bytes, (class, name));
     }
 }
 
@@ -65,19 +67,19 @@ fn names_own_events(spec: &CommandSpec) -> bool {
 }
 
 /// Whether a missing key makes this command publish `keymiss`. Pure writes do not.
-pub(super) fn tells_missing(spec: &CommandSpec) -> bool {
+pub(super) fn notifies_missing(spec: &CommandSpec) -> bool {
     let reads_too = spec.group == Group::String || spec.name == "hgetex";
     reads_too || !spec.flags.has(Flags::WRITE) || spec.name.ends_with("store")
 }
 
 /// Publishes the `keymiss` event.
 #[cold]
-pub(super) fn tell_missing(shard: &mut Shard, db: DbId, key: Key<'_>) {
-    say(shard, db, key.bytes, (EventClass::KeyMiss, "keymiss"));
+pub(super) fn notify_missing(shard: &mut Shard, db: DbId, key: Key<'_>) {
+    publish_message(shard, db, key.bytes, (EventClass::KeyMiss, "keymiss"));
 }
 
 /// Publishes the events for one side of a cross-shard RENAME or COPY.
-pub(crate) fn tell_as(shard: &mut Shard, session: &Session, name: Option<&'static str>) {
+pub(crate) fn notify_as(shard: &mut Shard, session: &Session, name: Option<&'static str>) {
     let changes = shard.store.take_changes();
     let Some(name) = name else { return };
     if shard.has_trackers() {
@@ -85,16 +87,16 @@ pub(crate) fn tell_as(shard: &mut Shard, session: &Session, name: Option<&'stati
     }
     for KeyChange { db, key, what } in changes {
         match what {
-            What::Created => say(shard, db, &key, NEW),
-            What::Changed { .. } | What::Removed => {
-                say(shard, db, &key, (EventClass::Generic, name));
+            ChangeKind::Created => publish_message(shard, db, &key, NEW),
+            ChangeKind::Changed { .. } | ChangeKind::Removed => {
+                publish_message(shard, db, &key, (EventClass::Generic, name));
             }
             _ => {}
         }
     }
 }
 
-fn say(shard: &mut Shard, db: DbId, key: &[u8], (class, name): Event) {
+fn publish_message(shard: &mut Shard, db: DbId, key: &[u8], (class, name): Event) {
     let classes = shard.settings.notify;
     if !classes.has(class) {
         return;
@@ -114,43 +116,44 @@ fn each_event(
     command: Option<(&'static CommandSpec, &Args<'_>)>,
     change: &KeyChange,
     expired: bool,
-    mut tell: impl FnMut(Event),
+    mut notify: impl FnMut(Event),
 ) {
     let generic = |name| (EventClass::Generic, name);
     match (change.what, command) {
-        (What::Created, _) => tell(NEW),
-        (What::Expired, _) => tell((EventClass::Expired, "expired")),
-        (What::Evicted, _) => tell((EventClass::Evicted, "evicted")),
-        (What::PartsExpired, _) => tell((EventClass::Hash, "hexpired")),
-        (What::Emptied, _) => tell(generic("del")),
+        (ChangeKind::Created, _) => notify(NEW),
+        (ChangeKind::Expired, _) => notify((EventClass::Expired, "expired")),
+        (ChangeKind::Evicted, _) => notify((EventClass::Evicted, "evicted")),
+        (ChangeKind::PartsExpired, _) => notify((EventClass::Hash, "hexpired")),
+        (ChangeKind::Emptied, _) => notify(generic("del")),
         (_, None) => {}
-        (What::Changed { .. } | What::Expiry(_), Some((spec, _))) if names_own_events(spec) => {}
-        (What::Removed, Some((spec, _))) => match spec.name {
-            "rename" | "renamenx" => tell(generic("rename_from")),
-            "move" => tell(generic("move_from")),
+        (ChangeKind::Changed { .. } | ChangeKind::Expiry(_), Some((spec, _)))
+            if names_own_events(spec) => {}
+        (ChangeKind::Removed, Some((spec, _))) => match spec.name {
+            "rename" | "renamenx" => notify(generic("rename_from")),
+            "move" => notify(generic("move_from")),
             // The expiry time was in the past.
             "expire" | "pexpire" | "expireat" | "pexpireat" | "set" | "getex" => {
-                tell((EventClass::Expired, "expired"));
+                notify((EventClass::Expired, "expired"));
             }
-            _ => tell(generic("del")),
+            _ => notify(generic("del")),
         },
-        (What::Expiry(set), Some((spec, _))) => {
+        (ChangeKind::Expiry(set), Some((spec, _))) => {
             if spec.name == "persist" || spec.name == "getex" && !set {
-                tell(generic("persist"));
+                notify(generic("persist"));
             } else if set {
-                tell(generic("expire"));
+                notify(generic("expire"));
             }
         }
-        (What::Changed { expires }, Some((spec, args))) => {
+        (ChangeKind::Changed { expires }, Some((spec, args))) => {
             let only_expired = expired && spec.name != "hsetex";
             if !only_expired {
-                changed(spec, args, &change.key).into_iter().flatten().for_each(&mut tell);
+                changed(spec, args, &change.key).into_iter().flatten().for_each(&mut notify);
             }
             if expires && spec.group == Group::String {
-                tell(generic("expire"));
+                notify(generic("expire"));
             }
             if expired {
-                tell((EventClass::Hash, "hexpired"));
+                notify((EventClass::Hash, "hexpired"));
             }
         }
     }

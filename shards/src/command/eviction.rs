@@ -122,7 +122,7 @@ impl Shard {
         let Some(budget) = &self.budget else {
             return match self.store.evict_one(policy, samples, now) {
                 Eviction::Done => Step::Evicted,
-                Eviction::NoneMet => Step::Missed,
+                Eviction::NoneFound => Step::Missed,
                 Eviction::NoneLeft => Step::Exhausted,
             };
         };

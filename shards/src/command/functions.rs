@@ -17,7 +17,7 @@ type Done = Result<(), CommandError>;
 /// Maximum total size of all libraries' code. Every shard compiles them.
 const MAX_CODE_BYTES: usize = 64 << 20;
 
-fn shown(bytes: &[u8]) -> std::borrow::Cow<'_, str> {
+fn displayed(bytes: &[u8]) -> std::borrow::Cow<'_, str> {
     String::from_utf8_lossy(bytes)
 }
 
@@ -53,7 +53,7 @@ fn add(c: &mut Context<'_>, codes: &[&[u8]], policy: Policy, quote: &str) -> Don
     }
     for (name, code) in names.iter().zip(codes) {
         if result.contains(name) {
-            let name = shown(name);
+            let name = displayed(name);
             return Err(CommandError::Other(format!(
                 "ERR Library {quote}{name}{quote} already exists"
             )));
@@ -63,7 +63,7 @@ fn add(c: &mut Context<'_>, codes: &[&[u8]], policy: Policy, quote: &str) -> Don
         if let Some(taken) = functions.find(|name| result.function(name).is_some()) {
             return Err(CommandError::Other(format!(
                 "ERR Function {} already exists",
-                shown(taken)
+                displayed(taken)
             )));
         }
         result.insert(library);
@@ -85,7 +85,10 @@ pub(super) fn load(c: &mut Context<'_>) -> Done {
 fn load_library(c: &mut Context<'_>) -> Done {
     let last = c.args.len() - 1;
     if let Some(option) = c.args.from(2).take(last - 2).find(|option| !is(option, "replace")) {
-        return Err(CommandError::Other(format!("ERR Unknown option given: {}", shown(option))));
+        return Err(CommandError::Other(format!(
+            "ERR Unknown option given: {}",
+            displayed(option)
+        )));
     }
     let code = c.args.at(last);
     add(c, &[code], if last > 2 { Policy::Replace } else { Policy::Append }, "'")?;
@@ -152,7 +155,7 @@ pub(super) fn list(c: &mut Context<'_>) -> Done {
         if !with_code && is(word, "withcode") {
             with_code = true;
         } else if pattern.is_some() || !is(word, "libraryname") {
-            return Err(CommandError::Other(format!("ERR Unknown argument {}", shown(word))));
+            return Err(CommandError::Other(format!("ERR Unknown argument {}", displayed(word))));
         } else if n < c.args.len() {
             (pattern, n) = (Some(c.pattern(n)?), n + 1);
         } else {

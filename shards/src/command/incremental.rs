@@ -80,7 +80,7 @@ struct Walk {
     /// Entries that SCAN has yet to visit; `None` for other commands.
     wanted: Option<u64>,
     /// Maximum number of keys to return.
-    most: usize,
+    max: usize,
     /// Whether to include expired keys that have not been removed yet.
     expired: bool,
     /// Whether SCAN returns cursor 0 after the last slot.
@@ -177,11 +177,11 @@ impl IncrementalOp {
 
     /// CLUSTER GETKEYSINSLOT: a limited number of keys of one slot. As in Redis, it includes
     /// expired keys that COUNTKEYSINSLOT still counts.
-    pub(super) fn slot(slot: SlotId, most: usize, protocol: Protocol) -> Self {
+    pub(super) fn slot(slot: SlotId, max: usize, protocol: Protocol) -> Self {
         let options =
             ScanOptions { cursor: 0, pattern: None, count: 0, kind: None, ends_here: true };
         let walk = Walk::new(slot..=slot, DbId(0), options, protocol);
-        Self(Work::Walk(Box::new(Walk { wanted: None, most, expired: true, ..walk })))
+        Self(Work::Walk(Box::new(Walk { wanted: None, max, expired: true, ..walk })))
     }
 
     /// SCAN over these slots.
@@ -270,7 +270,7 @@ impl Walk {
             pattern: options.pattern.map(Box::from),
             hopeless: options.pattern.is_some_and(has_many_stars),
             wanted: Some(options.count),
-            most: usize::MAX,
+            max: usize::MAX,
             expired: false,
             ends_here: options.ends_here,
             kind: options.kind,
@@ -281,7 +281,7 @@ impl Walk {
 
     /// Whether all requested keys have been visited.
     fn is_at_end(&self) -> bool {
-        let enough = self.wanted == Some(0) || self.found.count >= self.most;
+        let enough = self.wanted == Some(0) || self.found.count >= self.max;
         self.began && (self.cursor == ScanCursor(0) || self.is_beyond() || enough)
     }
 
@@ -311,12 +311,12 @@ impl Walk {
         let wanted = self.wanted.map_or(usize::MAX, |n| usize::try_from(n).unwrap_or(usize::MAX));
         let piece = left.entries.min(PIECE);
         let (first, last) = self.slots.clone().into_inner();
-        let (most, expired, hopeless) = (self.most, self.expired, self.hopeless);
+        let (max, expired, hopeless) = (self.max, self.expired, self.hopeless);
         let Self { found, pattern, kind, left: undone, .. } = self;
         let mut visit = |key: Value<'_>, of: Kind| {
             let mut matcher = GlobMatcher::default();
             let fits = match pattern {
-                _ if hopeless || found.count >= most => Some(false),
+                _ if hopeless || found.count >= max => Some(false),
                 _ if kind.is_some_and(|kind| kind != of) => Some(false),
                 None => Some(true),
                 Some(_) if !undone.is_empty() => None,
@@ -356,12 +356,12 @@ impl Walk {
 }
 
 /// Valkey abandons a glob match at this many stars (util.c, stringmatchlen).
-const MOST_STARS: usize = 1_000;
+const MAX_STARS: usize = 1_000;
 
 /// Whether a pattern has too many stars to match any key. Consecutive stars count as one.
 fn has_many_stars(pattern: &[u8]) -> bool {
     let rows = pattern.chunk_by(|a, b| a == b).filter(|row| row[0] == b'*');
-    pattern.len() > MOST_STARS && rows.count() > MOST_STARS
+    pattern.len() > MAX_STARS && rows.count() > MAX_STARS
 }
 
 /// The remaining budget of a step.

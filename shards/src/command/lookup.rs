@@ -11,14 +11,14 @@ const SIZE: usize = 2048;
 /// Marks an empty table entry.
 const EMPTY: u16 = u16::MAX;
 /// Maximum length of a command name.
-const LONGEST: usize = 32;
+const MAX_LEN: usize = 32;
 
 const _: () = assert!(COMMANDS.len() < EMPTY as usize, "a command's number fits");
 
 static TABLE: [u16; SIZE] = fill();
 
 /// The fingerprint of a name: its length, and up to eight bytes from each end in lower case. Unique
-/// for names of at most [`TOLD`] bytes.
+/// for names of at most [`FINGERPRINT_BYTES`] bytes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Folded {
     len: usize,
@@ -27,7 +27,7 @@ struct Folded {
 }
 
 /// Names up to this length are identified by [`Folded`] alone.
-const TOLD: usize = 16;
+const FINGERPRINT_BYTES: usize = 16;
 
 impl Folded {
     #[inline]
@@ -90,7 +90,7 @@ pub fn lookup(name: &[u8]) -> Option<&'static CommandSpec> {
 
 /// Finds a command by name, or a subcommand by `container|name`.
 pub(crate) fn find(name: &[u8]) -> Option<&'static CommandSpec> {
-    if name.len() > LONGEST {
+    if name.len() > MAX_LEN {
         return None;
     }
     let folded = Folded::of(name);
@@ -98,7 +98,8 @@ pub(crate) fn find(name: &[u8]) -> Option<&'static CommandSpec> {
     while TABLE[at] != EMPTY {
         let number = usize::from(TABLE[at]);
         let spec = &COMMANDS[number];
-        let same = || name.len() <= TOLD || spec.name.as_bytes().eq_ignore_ascii_case(name);
+        let same =
+            || name.len() <= FINGERPRINT_BYTES || spec.name.as_bytes().eq_ignore_ascii_case(name);
         if FOLDED[number] == folded && same() {
             return Some(spec);
         }
@@ -109,9 +110,9 @@ pub(crate) fn find(name: &[u8]) -> Option<&'static CommandSpec> {
 
 /// The subcommand of a container.
 pub(super) fn subcommand(parent: &CommandSpec, name: &[u8]) -> Option<&'static CommandSpec> {
-    let mut full = [0; LONGEST];
+    let mut full = [0; MAX_LEN];
     let len = parent.name.len() + 1 + name.len();
-    if len > LONGEST {
+    if len > MAX_LEN {
         return None;
     }
     full[..parent.name.len()].copy_from_slice(parent.name.as_bytes());

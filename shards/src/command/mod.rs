@@ -51,7 +51,7 @@ pub(crate) use connection::transaction::note_watches;
 use connection::{pubsub, transaction};
 pub use docs::reference_markdown;
 pub use error::CommandError;
-pub(crate) use events::tell_as;
+pub(crate) use events::notify_as;
 pub use incremental::{IncrementalOp, STEP_ENTRIES};
 pub use key_search::KeySearch;
 pub(crate) use lookup::find as find_command;
@@ -282,18 +282,18 @@ impl<'a> Context<'a> {
     fn count_lookup(&mut self, key: Key<'_>, hit: bool) {
         self.shard.stats.count_lookup(hit);
         if !hit && self.shard.settings.notify.has(EventClass::KeyMiss) {
-            events::tell_missing(self.shard, self.session.db, key);
+            events::notify_missing(self.shard, self.session.db, key);
         }
     }
 
     /// Publishes `keymiss` if the key is missing. Called before the value is borrowed.
     #[inline]
-    fn tell_if_missing(&mut self, key: Key<'_>) {
+    fn notify_if_missing(&mut self, key: Key<'_>) {
         if self.shard.settings.notify.has(EventClass::KeyMiss)
-            && events::tells_missing(self.spec)
+            && events::notifies_missing(self.spec)
             && self.shard.store.entry(self.session.db, key, self.now).is_none()
         {
-            events::tell_missing(self.shard, self.session.db, key);
+            events::notify_missing(self.shard, self.session.db, key);
         }
     }
 }
@@ -351,22 +351,22 @@ fn dispatch_slow(
     if session.replies == ReplyMode::SkipNext {
         session.replies = ReplyMode::Skip;
     }
-    let mut refusal = None;
+    let mut rejection = None;
     if spec.flags.has(Flags::CONTAINER) && args.len() > 1 {
         match lookup::subcommand(spec, args.at(1)) {
             Some(sub) => spec = sub,
-            None => refusal = Some(unknown_subcommand(spec, args.at(1))),
+            None => rejection = Some(unknown_subcommand(spec, args.at(1))),
         }
         session.last_command = Some(spec);
     }
-    let refusal = refusal.or_else(|| refusal_of(shard, session, spec, args));
+    let rejection = rejection.or_else(|| refusal_of(shard, session, spec, args));
     let has_hooks = shard.has_hooks && !session.is_remote;
-    let refusal = match refusal {
-        None if has_hooks => access::refusal(shard, session, node, (spec, args), now),
-        refusal => refusal,
+    let rejection = match rejection {
+        None if has_hooks => access::rejection(shard, session, node, (spec, args), now),
+        rejection => rejection,
     };
     let redirect = redirect::redirect_for(shard, session, spec, args);
-    let flow = match (refusal, redirect) {
+    let flow = match (rejection, redirect) {
         (Some(text), _) => {
             refuse(shard, session, spec, &text, reply);
             Flow::Done
@@ -450,9 +450,9 @@ fn refuse(
     reply: &mut Reply,
 ) {
     if spec.name == "exec" {
-        let why = text.strip_prefix("ERR ").unwrap_or(text);
+        let reason = text.strip_prefix("ERR ").unwrap_or(text);
         transaction::forget(shard, session);
-        let text = format!("EXECABORT Transaction discarded because of: {why}");
+        let text = format!("EXECABORT Transaction discarded because of: {reason}");
         shard.stats.count_error(&text);
         return reply.error(text.as_bytes());
     }
@@ -520,7 +520,7 @@ fn execute(
         timing::note_call(&mut context, began);
     }
     if context.shard.store.has_changes() {
-        events::tell(context.shard, Some((context.session, spec, args)));
+        events::notify(context.shard, Some((context.session, spec, args)));
     }
     context.flow
 }
@@ -553,7 +553,7 @@ pub(crate) fn run_sub_command(
     let done = (spec.handler)(&mut context);
     let flow = context.flow;
     if shard.store.has_changes() {
-        events::tell(shard, Some((session, spec, args)));
+        events::notify(shard, Some((session, spec, args)));
     }
     if let Err(error) = done {
         reply = Reply::new(session.protocol);
@@ -595,7 +595,7 @@ pub fn run_local(
 /// The EXECABORT error if the shard is unavailable or out of memory for the queued commands.
 pub fn refuse_exec(shard: &mut Shard, session: &Session, now: Now) -> Option<CommandError> {
     let queue = session.transaction.iter().flat_map(|transaction| &transaction.queue);
-    transaction::refusal(shard, queue.map(|(spec, _)| *spec), |shard| shard.has_room(now))
+    transaction::rejection(shard, queue.map(|(spec, _)| *spec), |shard| shard.has_room(now))
 }
 
 /// Adds a completed multi-shard operation to the command statistics.
@@ -618,10 +618,10 @@ pub fn count_operation(shard: &Shard, specs: &[&'static CommandSpec], reply: &Re
 #[inline]
 pub fn admit(shard: &mut Shard, spec: &'static CommandSpec, now: Now, reply: &mut Reply) -> bool {
     if shard.availability != Availability::Open
-        && let Some(why) = shard.availability.refusal(spec)
+        && let Some(reason) = shard.availability.rejection(spec)
     {
-        count_rejected(shard, spec, why);
-        reply.error(why.as_bytes());
+        count_rejected(shard, spec, reason);
+        reply.error(reason.as_bytes());
         return false;
     }
     if !spec.flags.has(Flags::DENYOOM) || shard.has_room(now) {
@@ -641,7 +641,7 @@ fn refuse_unknown(
     reply: &mut Reply,
 ) -> Flow {
     /// Bytes of the arguments that the message repeats, as in Valkey.
-    const SHOWN: usize = 128;
+    const MAX_DISPLAYED: usize = 128;
     if let Some(transaction) = &mut session.transaction {
         transaction.refused = true;
     }
@@ -650,20 +650,20 @@ fn refuse_unknown(
     if session.authenticated {
         let name = args.at(0);
         text.extend_from_slice(b"unknown command '");
-        text.extend_from_slice(&name[..name.len().min(SHOWN)]);
+        text.extend_from_slice(&name[..name.len().min(MAX_DISPLAYED)]);
         text.extend_from_slice(b"', with args beginning with: ");
-        let mut shown = 0;
+        let mut displayed = 0;
         for arg in args.from(1) {
-            if shown >= SHOWN {
+            if displayed >= MAX_DISPLAYED {
                 break;
             }
-            let part = &arg[..arg.len().min(SHOWN - shown)];
+            let part = &arg[..arg.len().min(MAX_DISPLAYED - displayed)];
             // Valkey's message cuts an argument at the first NUL.
             let part = part.split(|byte| *byte == 0).next().unwrap_or(part);
             text.push(b'\'');
             text.extend_from_slice(part);
             text.extend_from_slice(b"' ");
-            shown += part.len() + 3;
+            displayed += part.len() + 3;
         }
     } else {
         text = b"NOAUTH Authentication required.".to_vec();

@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 use std::io::Write;
 
-use super::connection::client_filter::shown_address;
+use super::connection::client_filter::display_address;
 use super::{
     Args, CommandError, CommandSpec, Context, Flags, RequestPolicy, Shard, resolve, select_of,
 };
@@ -17,7 +17,7 @@ use crate::ids::{DbId, ShardId};
 use crate::pubsub::Subscriber;
 use crate::session::{ServerMode, Session};
 use crate::slow_log::is_secret;
-use crate::store::{KeyChange, What};
+use crate::store::{ChangeKind, KeyChange};
 use crate::time::Now;
 use crate::tracking::Tracker;
 
@@ -68,11 +68,14 @@ impl Shard {
             true => session.stands_for.map(|(shard, connection)| Subscriber { shard, connection }),
             false => Some(Subscriber { shard: self.id, connection: session.connection }),
         });
-        for change in
-            changes.iter().filter(|change| !matches!(change.what, What::Created | What::Emptied))
+        for change in changes
+            .iter()
+            .filter(|change| !matches!(change.what, ChangeKind::Created | ChangeKind::Emptied))
         {
-            let is_automatic =
-                matches!(change.what, What::Expired | What::PartsExpired | What::Evicted);
+            let is_automatic = matches!(
+                change.what,
+                ChangeKind::Expired | ChangeKind::PartsExpired | ChangeKind::Evicted
+            );
             let writer = writer.filter(|_| !is_automatic);
             let own =
                 writer.filter(|writer| writer.shard == self.id).map(|writer| writer.connection);
@@ -161,7 +164,7 @@ pub(super) fn show(
     {
         let source = match &session.labels().unix_socket {
             Some(path) => format!("unix:{path}"),
-            None => shown_address(None, session.peer),
+            None => display_address(None, session.peer),
         };
         shard.feed_monitors(session.db, &source, &command, now);
     }

@@ -41,7 +41,7 @@ pub enum RequestPolicy {
     /// COPY: copies the value to the destination's shard.
     Copy,
     /// All keys are gathered on the shard that owns the first one.
-    Together,
+    Gather,
     /// WATCH: registers the client's ID on each key's shard.
     Watch,
     /// EXEC: routed by its queued commands.
@@ -94,7 +94,7 @@ pub enum ResponsePolicy {
 impl RequestPolicy {
     /// Whether the command covers only one shard's keys on a cluster port. Other commands, such as
     /// CLIENT LIST, cover the whole node on every port.
-    pub(crate) const fn is_of_keyspace(self) -> bool {
+    pub(crate) const fn is_per_shard_in_cluster(self) -> bool {
         match self {
             Self::Cursor => true,
             Self::AllShards(response) => !matches!(
@@ -294,7 +294,7 @@ fn target_in_cluster(
     }
     let needs_other_shards = |spec: &CommandSpec, args: &Args<'_>| match spec.request_policy {
         _ if spec.has_separate_buckets(args, shard.partition, &shard.scripts) => true,
-        RequestPolicy::AllShards(_) => !spec.request_policy.is_of_keyspace(),
+        RequestPolicy::AllShards(_) => !spec.request_policy.is_per_shard_in_cluster(),
         RequestPolicy::Channel | RequestPolicy::Subscribe | RequestPolicy::FirstShard => true,
         RequestPolicy::Script => reach_of(&shard.scripts, spec, args) == Reach::KeysAndChannels,
         _ => false,

@@ -162,8 +162,8 @@ pub(super) fn reached_address(session: &Session) -> String {
 /// The port of `node` for this client: the TLS port if the client uses TLS.
 pub(super) fn reached_port(session: &Session, nodes: &[ClusterNode], node: &ClusterNode) -> u16 {
     let own = session.local.as_ref().map(SocketAddr::port);
-    let is_secured = own.is_some() && nodes.iter().any(|node| node.tls_port == own);
-    node.tls_port.filter(|_| is_secured).unwrap_or(node.port)
+    let is_tls = own.is_some() && nodes.iter().any(|node| node.tls_port == own);
+    node.tls_port.filter(|_| is_tls).unwrap_or(node.port)
 }
 
 #[cfg(test)]

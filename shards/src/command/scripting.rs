@@ -11,7 +11,7 @@ use std::sync::Arc;
 use crate::blocking::BlockedCommand;
 use crate::multi_shard::ScriptContext;
 use crate::reply::Reply;
-use crate::script::{Asked, Limits, Reach, Script, ScriptRun, Scripts, from_hex, hex};
+use crate::script::{Limits, Reach, Script, ScriptRequest, ScriptRun, Scripts, from_hex, hex};
 use crate::session::{ReplyMode, ServerMode, Session};
 use crate::slot::slot_of;
 use crate::store::Key;
@@ -32,7 +32,7 @@ const TURN: u32 = 4;
 /// Number of commands that count as one pause.
 const COMMANDS: u32 = 64;
 /// Time limit of a script that cannot yield.
-const UNINTERRUPTED: Nanos = Nanos(5 * Nanos::SECOND.0);
+const ATOMIC_SCRIPT_TIMEOUT: Nanos = Nanos(5 * Nanos::SECOND.0);
 
 /// The error for clients that need keys which a script has locked for too long.
 pub const BUSY: &str =
@@ -130,7 +130,7 @@ impl Shard {
 
 fn no_writes(shard: &Shard) -> Option<&'static str> {
     match shard.availability {
-        Availability::NoWrites(why) => Some(why),
+        Availability::NoWrites(reason) => Some(reason),
         Availability::Open | Availability::Loading => None,
     }
 }
@@ -245,15 +245,15 @@ fn go_on(
     let (mut pauses, mut commands) = (0, 0);
     let mut began = None;
     let done = loop {
-        let asked = run.advance();
+        let requested = run.advance();
         if run.caller.is_some() {
             shard.report_script_events(node, Some(session), now);
         }
-        match asked {
-            Asked::Done => break true,
-            Asked::Pause => pauses += 1,
-            Asked::Command(spec) => {
-                answer(shard, session, node, (run, first), spec, now);
+        match requested {
+            ScriptRequest::Done => break true,
+            ScriptRequest::Pause => pauses += 1,
+            ScriptRequest::Command(spec) => {
+                reply(shard, session, node, (run, first), spec, now);
                 commands += 1;
                 if commands % COMMANDS != 0 {
                     continue;
@@ -268,7 +268,7 @@ fn go_on(
             break false;
         }
         let time = node.monotonic();
-        if time.since(*began.get_or_insert(time)) > UNINTERRUPTED {
+        if time.since(*began.get_or_insert(time)) > ATOMIC_SCRIPT_TIMEOUT {
             run.abort("the script took longer than it may within a transaction");
         }
     };
@@ -277,7 +277,7 @@ fn go_on(
 }
 
 /// Executes a command that a script has called.
-fn answer(
+fn reply(
     shard: &mut Shard,
     session: &mut Session,
     node: &mut dyn NodeApi,
@@ -300,12 +300,12 @@ fn answer(
     if (!partition.owns_all_keys(shard.id) || shard.routing.is_some())
         && !spec.keys.of(&args).all(|n| is_local(slot_of(args.at(n))))
     {
-        let why = match shard.is_cluster_for(session) {
+        let reason = match shard.is_cluster_for(session) {
             true => "ERR Script attempted to access a non local key in a cluster node",
             false => "ERR Script attempted to access a key of another shard",
         };
-        shard.stats.count_error(why);
-        return reply.error(why.as_bytes());
+        shard.stats.count_error(reason);
+        return reply.error(reason.as_bytes());
     }
     execute(shard, session, node, spec, &args, now, reply, true);
     reply.flatten();

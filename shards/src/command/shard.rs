@@ -196,9 +196,9 @@ impl Shard {
     }
 
     /// Publishes the events of expired and evicted keys.
-    pub fn tell_changes(&mut self) {
+    pub fn notify_changes(&mut self) {
         if self.store.has_changes() {
-            events::tell(self, None);
+            events::notify(self, None);
         }
     }
 

@@ -4,7 +4,7 @@
 
 use std::ops::ControlFlow;
 
-use super::connection::pubsub::say;
+use super::connection::pubsub::publish_message;
 use super::policy::{RequestPolicy, ResponsePolicy};
 use super::redirect::{Redirect, slots_of};
 use super::{Args, CommandSpec, Flags, Group, Shard, reach_of, resolve};
@@ -240,7 +240,7 @@ impl Shard {
         let mut rest = Bytes(messages);
         while let Some((channel, payload)) = take_string(&mut rest).zip(take_string(&mut rest)) {
             if self.partition.home(slot_of(channel)) == self.id {
-                say(self, Topic::Channel, channel, payload);
+                publish_message(self, Topic::Channel, channel, payload);
             }
         }
     }
@@ -267,7 +267,7 @@ impl Shard {
         &mut self,
         change: impl FnOnce(&mut crate::store::Store) -> T,
     ) -> T {
-        self.tell_changes();
+        self.notify_changes();
         self.store.note_changes(false);
         let result = change(&mut self.store);
         self.update_hooks();

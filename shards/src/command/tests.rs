@@ -20,7 +20,7 @@ use crate::time::Nanos;
 
 /// A [`NodeApi`] without other clients or shards.
 pub(crate) struct Alone {
-    facts: NodeInfo,
+    node_info: NodeInfo,
     settings: Settings,
 }
 
@@ -38,20 +38,20 @@ impl Default for Alone {
             shards: 1,
             cluster: Arc::default(),
         };
-        Self { facts: info, settings: Settings::default() }
+        Self { node_info: info, settings: Settings::default() }
     }
 }
 
 impl Alone {
     /// Replaces the node information.
     pub(crate) fn with(self, info: NodeInfo) -> Self {
-        Self { facts: info, ..self }
+        Self { node_info: info, ..self }
     }
 }
 
 impl NodeApi for Alone {
     fn info(&self) -> &NodeInfo {
-        &self.facts
+        &self.node_info
     }
     fn each_client(&self, _: &mut dyn FnMut(&Session, ConnStats)) {}
     fn own_stats(&self) -> ConnStats {
@@ -101,7 +101,7 @@ impl Client {
     }
 
     /// Executes a line of words. `\_` is a space within a word, and `\e` an empty word.
-    pub(super) fn say(&mut self, line: &str) -> String {
+    pub(super) fn run_line(&mut self, line: &str) -> String {
         let reply = whole(&self.reply(line));
         String::from_utf8_lossy(&reply).replace("\r\n", " ").trim_end().to_string()
     }
@@ -170,7 +170,7 @@ pub(super) fn check_with(settings: Settings, script: &str) {
             continue;
         }
         let (command, expect) = line.split_once("=>").expect("command => reply");
-        assert_eq!(client.say(command.trim()), expect.trim(), "{command}");
+        assert_eq!(client.run_line(command.trim()), expect.trim(), "{command}");
     }
 }
 

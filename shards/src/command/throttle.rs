@@ -24,12 +24,12 @@ use super::{Args, CommandError, Context, Flow};
 type Done = Result<(), CommandError>;
 
 /// Maximum number of arguments, including the command name.
-const MOST_ARGS: usize = 6;
+const MAX_ARGS: usize = 6;
 
 const FULL: &str = "ERR no room for another rate limit: too many are in use (limit-buckets)";
 
 pub(super) fn throttle(c: &mut Context<'_>) -> Done {
-    if c.args.len() > MOST_ARGS {
+    if c.args.len() > MAX_ARGS {
         let text = format!("ERR wrong number of arguments for '{}' command", c.spec.name);
         return Err(CommandError::Other(text));
     }
@@ -37,17 +37,17 @@ pub(super) fn throttle(c: &mut Context<'_>) -> Done {
     let name = BucketName::new(key.bytes, key.at)
         .ok_or(CommandError::Text("ERR the name of a rate limit has at most 512 bytes"))?;
     let (max_burst, count, period) = (number(c, 2)?, number(c, 3)?, number(c, 4)?);
-    let quantity = if c.args.len() == MOST_ARGS { number(c, 5)? } else { 1 };
+    let quantity = if c.args.len() == MAX_ARGS { number(c, 5)? } else { 1 };
     if c.shard.limiter.is_managed(name.bytes()) {
         return throttle_managed(c, name.bytes());
     }
     let rate = match c.shard.limiter.rate_of(name) {
         Some(rate) => rate,
         None => {
-            let asked = [max_burst, count, period];
-            match c.shard.limiter.recent_rate(asked) {
+            let requested = [max_burst, count, period];
+            match c.shard.limiter.recent_rate(requested) {
                 Some(rate) => rate,
-                None => c.shard.limiter.note_rate(asked, own_rate(max_burst, count, period)?),
+                None => c.shard.limiter.cache_rate(requested, own_rate(max_burst, count, period)?),
             }
         }
     };
@@ -97,7 +97,7 @@ fn throttle_managed(c: &mut Context<'_>, name: &[u8]) -> Done {
 
 /// The quantity of a CL.THROTTLE whose arguments have been checked.
 pub fn throttle_cost(args: &Args<'_>) -> u32 {
-    if args.len() < MOST_ARGS {
+    if args.len() < MAX_ARGS {
         return 1;
     }
     let quantity = std::str::from_utf8(args.at(5)).ok().and_then(|text| text.parse::<i64>().ok());
@@ -124,9 +124,9 @@ fn number(c: &Context<'_>, number: usize) -> Result<u64, CommandError> {
     let parsed = canonical.or_else(|| std::str::from_utf8(bytes).ok()?.parse().ok());
     let Some(n) = parsed else {
         /// Bytes of the argument that the message repeats.
-        const SHOWN: usize = 128;
-        let shown = String::from_utf8_lossy(&bytes[..bytes.len().min(SHOWN)]);
-        let text = format!("Cell error: Store error: Couldn't parse as integer: {shown}");
+        const MAX_DISPLAYED: usize = 128;
+        let displayed = String::from_utf8_lossy(&bytes[..bytes.len().min(MAX_DISPLAYED)]);
+        let text = format!("Cell error: Store error: Couldn't parse as integer: {displayed}");
         return Err(CommandError::Other(text));
     };
     let negative = CommandError::Text("ERR the numbers of a rate limit must not be negative");
@@ -136,8 +136,8 @@ fn number(c: &Context<'_>, number: usize) -> Result<u64, CommandError> {
 /// The rate that the arguments ask for.
 fn own_rate(max_burst: u64, count: u64, period: u64) -> Result<Rate, CommandError> {
     let too_large = || {
-        let why = RateError::TooLarge.text();
-        CommandError::Other(format!("ERR the rate limit is too large: {why}"))
+        let reason = RateError::TooLarge.text();
+        CommandError::Other(format!("ERR the rate limit is too large: {reason}"))
     };
     if count == 0 || period == 0 {
         let zero = "Cell error: Store error: Zero rates are not supported";

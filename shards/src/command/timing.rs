@@ -9,7 +9,7 @@ use crate::ids::ShardId;
 use crate::latency::Spike;
 use crate::session::Session;
 use crate::settings::{LogLimit, Settings};
-use crate::slow_log::{CommandLog, ShownArgs, SlowCommand};
+use crate::slow_log::{CommandLog, SlowCommand, TruncatedArgs};
 use crate::time::{Nanos, Now};
 
 use super::{Args, CommandSpec, Context, Flags, Flow, Shard};
@@ -101,13 +101,13 @@ impl Shard {
     pub fn log_slow(&mut self, slow: Slow) {
         match slow {
             Slow::Command(command) if self.id == ShardId(0) && command.client_at.is_none() => {
-                let most = match command.log {
+                let max = match command.log {
                     CommandLog::Slow => self.settings.slowlog_max_len,
                     CommandLog::LargeRequest => self.settings.large_request.max_len,
                     CommandLog::LargeReply => self.settings.large_reply.max_len,
                 };
-                let most = usize::try_from(most).unwrap_or(usize::MAX);
-                self.command_logs[command.log as usize].add(*command, most);
+                let max = usize::try_from(max).unwrap_or(usize::MAX);
+                self.command_logs[command.log as usize].add(*command, max);
             }
             Slow::Spike(spike) if self.id == ShardId(0) => self.spikes.add(spike),
             Slow::Denied(entry) if self.id == ShardId(0) => {
@@ -124,10 +124,10 @@ impl Shard {
         spec: &'static CommandSpec,
         took: Nanos,
         bytes: usize,
-        shown: impl FnOnce() -> SlowCommand,
+        displayed: impl FnOnce() -> SlowCommand,
     ) {
         self.stats.record_call(spec, took, self.settings.latency_tracking);
-        self.note_end(spec, took, bytes, shown);
+        self.note_end(spec, took, bytes, displayed);
     }
 
     fn note_end(
@@ -135,11 +135,11 @@ impl Shard {
         spec: &'static CommandSpec,
         took: Nanos,
         bytes: usize,
-        shown: impl FnOnce() -> SlowCommand,
+        displayed: impl FnOnce() -> SlowCommand,
     ) {
         let (is_slow, is_large) = (self.is_slow(took), bytes >= self.large[1]);
         if is_slow || is_large {
-            let slow = SlowCommand { took, ..shown() };
+            let slow = SlowCommand { took, ..displayed() };
             if is_large {
                 self.note_large_reply(spec, slow.clone(), bytes);
             }
@@ -172,7 +172,7 @@ pub fn large_request(
         && !spec.flags.has(Flags::SKIP_SLOWLOG);
     logged.then(|| {
         let at = session.last_seen.unix_seconds();
-        let slow = SlowCommand::new(session, ShownArgs::of(spec, args), Nanos(0), at);
+        let slow = SlowCommand::new(session, TruncatedArgs::of(spec, args), Nanos(0), at);
         slow.with_bytes(CommandLog::LargeRequest, len)
     })
 }
@@ -181,7 +181,7 @@ pub fn large_request(
 #[cold]
 pub(super) fn note_reply(c: &mut Context<'_>, bytes: usize) {
     let at = c.now.unix_seconds();
-    let slow = SlowCommand::new(c.session, ShownArgs::of(c.spec, c.args), Nanos(0), at);
+    let slow = SlowCommand::new(c.session, TruncatedArgs::of(c.spec, c.args), Nanos(0), at);
     c.shard.note_large_reply(c.spec, slow, bytes);
 }
 
@@ -190,18 +190,18 @@ pub(super) fn note_reply(c: &mut Context<'_>, bytes: usize) {
 pub(super) fn note_call(c: &mut Context<'_>, began: Nanos) {
     let spent = c.node.monotonic().since(began);
     let (spec, shard) = (c.spec, &mut *c.shard);
-    let shown = |c: &Context<'_>| {
-        SlowCommand::new(c.session, ShownArgs::of(c.spec, c.args), spent, c.now.unix_seconds())
+    let displayed = |c: &Context<'_>| {
+        SlowCommand::new(c.session, TruncatedArgs::of(c.spec, c.args), spent, c.now.unix_seconds())
     };
     match c.flow {
         Flow::Done | Flow::Close | Flow::Paused | Flow::Export(_) => {
             shard.stats.record_call(spec, spent, shard.settings.latency_tracking);
             if shard.is_slow(spent) {
-                let slow = shown(c);
+                let slow = displayed(c);
                 c.shard.note_slow(spec, slow);
             }
         }
-        Flow::Pending(_) => c.session.underway = Some(Box::new(shown(c))),
+        Flow::Pending(_) => c.session.underway = Some(Box::new(displayed(c))),
         Flow::Blocked => {
             if let Some(blocked) = &mut shard.effects.blocked {
                 blocked.spent = spent;
@@ -230,7 +230,7 @@ impl OperationTimer {
         if spec.flags.has(Flags::SKIP_SLOWLOG) {
             return None;
         }
-        let slow = SlowCommand::new(session, ShownArgs::of(spec, args), Nanos(0), 0);
+        let slow = SlowCommand::new(session, TruncatedArgs::of(spec, args), Nanos(0), 0);
         Some(Self { spec, slow, began: now.mono })
     }
 

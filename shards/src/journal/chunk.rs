@@ -18,7 +18,7 @@ use super::{Bytes, Part, PartLog, Record, put_string};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Progress {
     /// Nothing is written yet.
-    NotBegun,
+    NotStarted,
     /// Written up to this scan cursor.
     Scan(u64),
     /// This many leading list elements are written.
@@ -40,7 +40,7 @@ impl Progress {
 }
 
 /// Appends about `count` more items of a collection, and returns the new progress.
-pub(crate) fn encode_portion(
+pub(crate) fn encode_chunk(
     (db, slot, key): (DbId, SlotId, &[u8]),
     collection: &StoredCollection<'_>,
     progress: Progress,
@@ -49,7 +49,7 @@ pub(crate) fn encode_portion(
 ) -> Progress {
     let kind = collection.kind();
     let Some(part) = Part::of_whole(kind) else { return Progress::Done };
-    let start = if progress == Progress::NotBegun {
+    let start = if progress == Progress::NotStarted {
         CollectionHead { db, slot, key, kind, expires: None }.begin(out)
     } else {
         begin(out, part, db, slot, key)
@@ -116,7 +116,7 @@ pub(crate) fn encode_change(
 ) -> Progress {
     match (progress, record) {
         // The first chunk will include the change.
-        (Progress::NotBegun, _) => progress,
+        (Progress::NotStarted, _) => progress,
         (Progress::Elements(known), Record::Part { part, items, .. }) => {
             let known = change_elements(record, (*part, items), known, out);
             Progress::Elements(known)

@@ -21,18 +21,18 @@ pub(super) struct FollowedKeys {
     slot: SlotId,
     keys: Vec<(DbId, Box<[u8]>)>,
     changes: Vec<u8>,
-    is_void: bool,
+    is_invalidated: bool,
 }
 
 impl FollowedKeys {
     /// Follows these keys of a slot.
     pub(super) fn new(slot: SlotId, keys: Vec<(DbId, Box<[u8]>)>) -> Self {
-        Self { slot, keys, changes: Vec::new(), is_void: false }
+        Self { slot, keys, changes: Vec::new(), is_invalidated: false }
     }
 
     /// Takes the buffered changes. Returns `None` if the steps so far have been invalidated.
     pub(super) fn take(&mut self) -> Option<Vec<u8>> {
-        (!self.is_void).then(|| std::mem::take(&mut self.changes))
+        (!self.is_invalidated).then(|| std::mem::take(&mut self.changes))
     }
 
     fn has(&self, slot: SlotId, db: DbId, key: &[u8]) -> bool {
@@ -41,7 +41,7 @@ impl FollowedKeys {
 
     /// Invalidates the steps so far if the replaced key is followed.
     pub(super) fn replaced(&mut self, slot: SlotId, db: DbId, key: &[u8]) {
-        self.is_void |= self.has(slot, db, key);
+        self.is_invalidated |= self.has(slot, db, key);
     }
 
     /// Handles a record that is not an incremental change of a collection.
@@ -50,7 +50,7 @@ impl FollowedKeys {
             // The snapshot writes a key's expiry last.
             Record::Expiry { .. } => {}
             Record::Emptied { slots, .. } | Record::Swapped { slots, .. } => {
-                self.is_void |= slots.contains(&self.slot);
+                self.is_invalidated |= slots.contains(&self.slot);
             }
             record => {
                 if let Some((db, slot, key)) = record.key() {
@@ -62,7 +62,7 @@ impl FollowedKeys {
 
     /// Buffers the incremental change records of one collection, if it is followed.
     pub(super) fn parts_changed(&mut self, slot: SlotId, records: &[u8]) {
-        if slot != self.slot || self.is_void {
+        if slot != self.slot || self.is_invalidated {
             return;
         }
         if let Ok(Some(first)) = Record::next(&mut &records[..])
@@ -71,7 +71,7 @@ impl FollowedKeys {
         {
             self.changes.extend_from_slice(records);
             if self.changes.len() > MAX_CHANGES {
-                (self.is_void, self.changes) = (true, Vec::new());
+                (self.is_invalidated, self.changes) = (true, Vec::new());
             }
         }
     }
@@ -79,7 +79,7 @@ impl FollowedKeys {
     /// Invalidates the steps if a multi-shard operation locks the slot: it may change the keys on
     /// another shard.
     pub(super) fn held(&mut self, slots: &LockRequest) {
-        self.is_void |= match slots {
+        self.is_invalidated |= match slots {
             LockRequest::All => true,
             LockRequest::Slots(slots) => slots.as_slice().contains(&self.slot),
         };

@@ -17,7 +17,7 @@ use crate::store::{
 };
 use crate::time::Now;
 
-use super::part::{self, Fit, Unfit};
+use super::part::{self, ApplyError, Fit};
 use super::record::{RENAMED, SlotRange, SlotRuns, WRITTEN};
 use super::{Part, Position, Record, RecordError};
 
@@ -177,7 +177,7 @@ impl Loader {
     }
 
     /// Whether a change at position `at` is newer than the snapshot chunk that covers `place`.
-    fn is_news(&self, at: Option<Position>, place: ScanCursor) -> bool {
+    fn is_newer(&self, at: Option<Position>, place: ScanCursor) -> bool {
         at.is_none_or(|at| at > self.known.of(place))
     }
 
@@ -199,14 +199,14 @@ impl Loader {
                 return Ok(self.swap(store, pair, slots, at, now)?);
             }
             // A snapshot has the catalog in its first chunk.
-            Record::Defined { section, name, body } if self.is_news(at, ScanCursor(0)) => {
+            Record::Defined { section, name, body } if self.is_newer(at, ScanCursor(0)) => {
                 store.catalog.set(*section, name, body);
             }
-            Record::CatalogCleared if self.is_news(at, ScanCursor(0)) => store.catalog.clear(),
+            Record::CatalogCleared if self.is_newer(at, ScanCursor(0)) => store.catalog.clear(),
             _ => {}
         }
         let (Some((db, ..)), Some(key)) = (record.key(), key) else { return Ok(()) };
-        if !self.is_news(at, ScanCursor(key.at.short())) {
+        if !self.is_newer(at, ScanCursor(key.at.short())) {
             return Ok(());
         }
         match change_key(store, (db, key), record, self.fit, now) {
@@ -290,7 +290,7 @@ impl Loader {
             }
         });
         let hasher = store.hasher();
-        names.retain(|name| self.is_news(at, ScanCursor(hasher.hash(name).short())));
+        names.retain(|name| self.is_newer(at, ScanCursor(hasher.hash(name).short())));
         let taken = names.into_iter().filter_map(|name| {
             let entry = store.take_away(db, hasher.key(&name), now)?;
             Some((name, entry))
@@ -375,7 +375,7 @@ fn change_part(
     now: Now,
 ) -> Result<(), LoadError> {
     part::apply(store, key, part, items, fit, now).map_err(|unfit| match unfit {
-        Unfit::Malformed => RecordError::Malformed { kind: part as u8 }.into(),
-        Unfit::Memory => OutOfMemory.into(),
+        ApplyError::Malformed => RecordError::Malformed { kind: part as u8 }.into(),
+        ApplyError::Memory => OutOfMemory.into(),
     })
 }

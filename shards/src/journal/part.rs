@@ -146,8 +146,8 @@ impl PartLog<'_> {
     /// Appends one change record, whose items `write` encodes.
     pub(crate) fn note(&mut self, part: Part, write: impl FnOnce(&mut Vec<u8>)) {
         // Setting a field and then its expiry counts as one change.
-        let goes_on = part == Part::FieldsExpire && self.last == Some(Part::FieldsSet);
-        *self.changes += u64::from(!goes_on);
+        let continues = part == Part::FieldsExpire && self.last == Some(Part::FieldsSet);
+        *self.changes += u64::from(!continues);
         self.last = Some(part);
         let start = begin(self.out, part, self.db, self.slot, self.key);
         write(self.out);
@@ -211,13 +211,13 @@ pub(super) fn encode_whole(
 }
 
 /// Error from applying a change to a collection.
-pub(super) enum Unfit {
+pub(super) enum ApplyError {
     /// The items are invalid, or the key holds another type.
     Malformed,
     Memory,
 }
 
-impl From<Refused> for Unfit {
+impl From<Refused> for ApplyError {
     fn from(refused: Refused) -> Self {
         match refused {
             Refused::WrongKind => Self::Malformed,
@@ -243,7 +243,7 @@ pub(super) fn apply(
     items: &[u8],
     fit: Fit,
     now: Now,
-) -> Result<(), Unfit> {
+) -> Result<(), ApplyError> {
     let (packing, items) = (Packing::default(), Bytes(items));
     let fits = match part {
         Part::FieldsSet | Part::FieldsRemoved | Part::FieldsExpire => {
@@ -269,7 +269,7 @@ pub(super) fn apply(
             store.change(db, key, &packing, now, |stream| change_stream(stream, items))?
         }
     };
-    fits.ok_or(Unfit::Malformed)
+    fits.ok_or(ApplyError::Malformed)
 }
 
 fn change_hash(hash: &mut Change<'_, Hash>, part: Part, mut items: Bytes<'_>) -> Option<()> {

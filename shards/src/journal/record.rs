@@ -425,14 +425,14 @@ impl<'a> Record<'a> {
 
 /// Splits at a record boundary, so that the first part is within the size limit or is a single
 /// record. Undecodable bytes are not split.
-pub fn split_records(records: &[u8], most: usize) -> (&[u8], &[u8]) {
+pub fn split_records(records: &[u8], max: usize) -> (&[u8], &[u8]) {
     let (mut end, mut rest) = (0, records);
-    while records.len() > most
+    while records.len() > max
         && let Some(([a, b, c, d, ..], body)) = rest.split_first_chunk::<RECORD_HEAD_BYTES>()
         && let Some(after) = body.get(u32::from_le_bytes([*a, *b, *c, *d]) as usize..)
     {
         let next = records.len() - after.len();
-        if end > 0 && next > most {
+        if end > 0 && next > max {
             return records.split_at(end);
         }
         (end, rest) = (next, after);

@@ -203,9 +203,9 @@ impl Recorder {
     /// Suspends a script's changes: moves the records since `mark` to `op`, so that they stay
     /// atomic with its later changes, and holds `slots` until [`Recorder::release`].
     pub fn hold_since(&mut self, mark: RecordsMark, op: OpId, slots: LockRequest) {
-        let mut begun = self.batches.records().split_off(mark);
+        let mut started = self.batches.records().split_off(mark);
         self.hold(op, slots);
-        self.held.append(op, &mut begun);
+        self.held.append(op, &mut started);
     }
 
     /// Sets or clears the multi-shard operation that is executing on this shard.

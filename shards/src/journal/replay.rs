@@ -69,9 +69,9 @@ impl Replay {
         payload: &[u8],
         batch: &mut dyn FnMut(Position, &[u8]),
     ) -> Result<(), Gap> {
-        let (goes_on, mut rest) = payload.split_at(head.batch_at as usize);
+        let (continues, mut rest) = payload.split_at(head.batch_at as usize);
         if !self.unfinished.is_empty() {
-            self.unfinished.extend_from_slice(goes_on);
+            self.unfinished.extend_from_slice(continues);
             if let Some(records) = whole(&self.unfinished) {
                 batch(self.next, records);
                 self.next = self.next.next();

@@ -166,7 +166,7 @@ fn segment_ends_at_the_first_frame_of_the_next() {
     let end = |at| Scanned::End(ScanEnd::End { at, torn: false });
     assert_eq!(count(3), (2, end(8192)), "the third is void");
     assert_eq!(count(4), (3, end(12288)));
-    let missing = ScanEnd::Damaged { at: 12288, sound_at: 12288 };
+    let missing = ScanEnd::Damaged { at: 12288, valid_at: 12288 };
     assert_eq!(count(5), (3, Scanned::End(missing)), "the fourth had been there");
 }
 
@@ -230,26 +230,28 @@ proptest! {
 fn unfinished_batch_is_continued_or_discarded() {
     let payload = [&BatchHead(10).encode()[..], b"abc"].concat();
     let head = FrameHead { len: 11, position: Position(1), ..FrameHead::default() };
-    let begun = || {
+    let started = || {
         let mut replay = Replay::new(Position(1));
         replay.frame(&head, &payload, &mut |_, _| panic!("not whole")).unwrap();
         replay
     };
-    let mut goes_on = begun();
-    goes_on.begin_segment(Position(2)).unwrap();
+    let mut continues = started();
+    continues.begin_segment(Position(2)).unwrap();
     let rest = FrameHead { len: 7, position: Position(2), batch_at: 7, ..FrameHead::default() };
     let mut seen = Vec::new();
-    goes_on.frame(&rest, b"defghij", &mut |at, records| seen.push((at, records.to_vec()))).unwrap();
+    continues
+        .frame(&rest, b"defghij", &mut |at, records| seen.push((at, records.to_vec())))
+        .unwrap();
     assert_eq!(seen, [(Position(1), b"abcdefghij".to_vec())]);
 
-    let mut void = begun();
+    let mut void = started();
     void.begin_segment(Position(1)).unwrap();
     let other = [&BatchHead(1).encode()[..], b"x"].concat();
     let head = FrameHead { len: 9, position: Position(1), ..FrameHead::default() };
     void.frame(&head, &other, &mut |_, records| assert_eq!(records, b"x")).unwrap();
     assert_eq!(void.next(), Position(2));
     assert_eq!(
-        begun().begin_segment(Position(3)),
+        started().begin_segment(Position(3)),
         Err(Gap { expected: Position(1), found: Position(3) })
     );
 }

@@ -78,9 +78,9 @@ impl Index {
         }
     }
 
-    /// The position with this hash that satisfies `is_it`, if any.
+    /// The position with this hash that satisfies `matches_name`, if any.
     #[inline]
-    pub(super) fn find(&self, hash: u64, is_it: impl Fn(u32) -> bool) -> Option<u32> {
+    pub(super) fn find(&self, hash: u64, matches_name: impl Fn(u32) -> bool) -> Option<u32> {
         let (segment, mut at) = spread(hash);
         let entries = &*self.segments[segment].entries;
         let mask = entries.len().wrapping_sub(1);
@@ -89,7 +89,7 @@ impl Index {
             if entry == 0 {
                 return None;
             }
-            if hash_of(entry) == hash && is_it(place_of(entry)) {
+            if hash_of(entry) == hash && matches_name(place_of(entry)) {
                 return Some(place_of(entry));
             }
             at += 1;

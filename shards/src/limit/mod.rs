@@ -19,11 +19,11 @@ mod tests;
 
 use std::sync::Arc;
 
-pub use base::rate::{LONGEST_NAME, MOST_TOKENS, Rate, RateError, Tokens};
+pub use base::rate::{MAX_BUCKET_NAME_BYTES, MAX_TOKENS, Rate, RateError, Tokens};
 pub use bucket::{Bucket, Decision, Verdict};
 pub use policy::{Policies, PolicyError};
 pub use rule::{Algorithm, Calendar, LimitRule, Quota, Scope};
-pub use table::{BucketHandle, BucketName, MOST_BUCKETS};
+pub use table::{BucketHandle, BucketName, MAX_BUCKETS};
 
 use crate::stats::ShardStats;
 use crate::store::{Hasher, KeyHash};
@@ -61,7 +61,7 @@ pub struct Limiter {
 }
 
 impl Limiter {
-    /// Creates a limiter for `buckets` buckets, at most [`MOST_BUCKETS`], whose names `hasher`
+    /// Creates a limiter for `buckets` buckets, at most [`MAX_BUCKETS`], whose names `hasher`
     /// hashes.
     pub fn new(buckets: u32, hasher: Hasher, stats: Arc<ShardStats>) -> Self {
         let (table, policies) = (Table::new(buckets, hasher), Arc::default());
@@ -87,7 +87,7 @@ impl Limiter {
     }
 
     /// Caches the rate for these parameters, and returns it.
-    pub fn note_rate(&mut self, numbers: [u64; 3], rate: Rate) -> Rate {
+    pub fn cache_rate(&mut self, numbers: [u64; 3], rate: Rate) -> Rate {
         self.recent = Some((numbers, rate));
         rate
     }
@@ -189,7 +189,7 @@ impl Limiter {
     }
 
     /// Up to `count` of the most rejected buckets, with their estimated rejections.
-    pub fn most_rejected(&self, count: usize, now: Nanos) -> Vec<(Vec<u8>, u64)> {
+    pub fn top_rejected(&self, count: usize, now: Nanos) -> Vec<(Vec<u8>, u64)> {
         self.rejections.top(count, now)
     }
 

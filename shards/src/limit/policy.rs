@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{LONGEST_NAME, LimitRule, Scope};
+use super::{LimitRule, MAX_BUCKET_NAME_BYTES, Scope};
 use base::rate::Rate;
 
 /// The rates and rules of all configured limits. `Default` has none.
@@ -31,7 +31,7 @@ pub(super) fn limit_name(bucket: &[u8]) -> &[u8] {
 /// A configuration error in the names of limits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PolicyError {
-    /// A name is empty, longer than [`LONGEST_NAME`], or has a colon in it.
+    /// A name is empty, longer than [`MAX_BUCKET_NAME_BYTES`], or has a colon in it.
     Name(Box<[u8]>),
     /// Two limits have the same name.
     Twice(Box<[u8]>),
@@ -43,8 +43,9 @@ impl Policies {
     /// # Errors
     /// See [`PolicyError`].
     pub fn new(mut limits: Vec<(Box<[u8]>, Rate)>) -> Result<Self, PolicyError> {
-        let wrong =
-            |name: &[u8]| name.is_empty() || name.len() > LONGEST_NAME || name.contains(&b':');
+        let wrong = |name: &[u8]| {
+            name.is_empty() || name.len() > MAX_BUCKET_NAME_BYTES || name.contains(&b':')
+        };
         if let Some((name, _)) = limits.iter().find(|(name, _)| wrong(name)) {
             return Err(PolicyError::Name(name.clone()));
         }
@@ -149,7 +150,10 @@ mod tests {
     fn invalid_and_duplicate_names_are_errors() {
         assert!(matches!(named(&["a", ""]), Err(PolicyError::Name(_))));
         assert!(matches!(named(&["a:b"]), Err(PolicyError::Name(_))));
-        assert!(matches!(named(&[&"x".repeat(LONGEST_NAME + 1)]), Err(PolicyError::Name(_))));
+        assert!(matches!(
+            named(&[&"x".repeat(MAX_BUCKET_NAME_BYTES + 1)]),
+            Err(PolicyError::Name(_))
+        ));
         assert_eq!(named(&["b", "a", "b"]).unwrap_err(), PolicyError::Twice((*b"b").into()));
     }
 }

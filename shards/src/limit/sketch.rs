@@ -3,7 +3,7 @@
 //! Each bucket hashes to one slot, in which the buckets hold a Boyer-Moore majority vote.
 //! Under heavy load only a sample of the rejections is recorded.
 
-use super::LONGEST_NAME;
+use super::MAX_BUCKET_NAME_BYTES;
 use crate::time::Nanos;
 
 const SLOTS: usize = 1_024;
@@ -26,7 +26,7 @@ struct Slot {
 #[derive(Debug, Default)]
 pub(super) struct RejectionSketch {
     slots: Vec<Slot>,
-    /// `LONGEST_NAME` bytes for each slot.
+    /// `MAX_BUCKET_NAME_BYTES` bytes for each slot.
     names: Vec<u8>,
     /// Rejections since the last recorded one; the weight of the next sample.
     skipped: u32,
@@ -54,7 +54,7 @@ impl RejectionSketch {
         self.to_skip = if self.recorded < EXACT_PER_SECOND { 0 } else { SAMPLE_STRIDE - 1 };
         if self.slots.is_empty() {
             (self.slots, self.names) =
-                (vec![Slot::default(); SLOTS], vec![0; SLOTS * LONGEST_NAME]);
+                (vec![Slot::default(); SLOTS], vec![0; SLOTS * MAX_BUCKET_NAME_BYTES]);
         }
         let hash = rapidhash::v3::rapidhash_v3(name);
         let index = hash as usize % SLOTS;
@@ -65,8 +65,9 @@ impl RejectionSketch {
             return;
         }
         if !is_live || slot.hash != hash {
-            let name_len = name.len().min(LONGEST_NAME);
-            self.names[index * LONGEST_NAME..][..name_len].copy_from_slice(&name[..name_len]);
+            let name_len = name.len().min(MAX_BUCKET_NAME_BYTES);
+            self.names[index * MAX_BUCKET_NAME_BYTES..][..name_len]
+                .copy_from_slice(&name[..name_len]);
             *slot = Slot { hash, name_len, ..Slot::default() };
         }
         slot.votes += weight;
@@ -77,7 +78,7 @@ impl RejectionSketch {
     /// Up to `count` buckets with their estimated rejections, the highest first.
     pub(super) fn top(&self, count: usize, now: Nanos) -> Vec<(Vec<u8>, u64)> {
         let is_live = |slot: &Slot| slot.rejections > 0 && now.since(slot.last_seen) < MAX_IDLE;
-        let slots = self.slots.iter().zip(self.names.chunks(LONGEST_NAME));
+        let slots = self.slots.iter().zip(self.names.chunks(MAX_BUCKET_NAME_BYTES));
         let mut live: Vec<_> = slots.filter(|(slot, _)| is_live(slot)).collect();
         live.sort_by_key(|(slot, _)| std::cmp::Reverse(slot.rejections));
         let entry =

@@ -10,7 +10,7 @@
 
 #![forbid(unsafe_code)]
 
-use super::LONGEST_NAME;
+use super::MAX_BUCKET_NAME_BYTES;
 use super::bucket::Bucket;
 use super::index::{Index, PLACE_BITS};
 use super::shares::Shares;
@@ -19,7 +19,7 @@ use crate::store::{Hasher, KeyHash};
 use crate::time::Nanos;
 
 /// Maximum buckets per shard, limited by the position bits of the index.
-pub const MOST_BUCKETS: u32 = (1 << PLACE_BITS) - 1;
+pub const MAX_BUCKETS: u32 = (1 << PLACE_BITS) - 1;
 
 /// The longest name that is stored in its entry: `per-client:` and any IPv4 address fit.
 const INLINE: usize = 26;
@@ -45,9 +45,9 @@ pub struct BucketName<'a> {
 
 impl<'a> BucketName<'a> {
     /// A bucket's name, hashed as a key of this node; `None` when it has more than
-    /// [`LONGEST_NAME`] bytes.
+    /// [`MAX_BUCKET_NAME_BYTES`] bytes.
     pub fn new(bytes: &'a [u8], at: KeyHash) -> Option<Self> {
-        (bytes.len() <= LONGEST_NAME).then_some(Self { bytes, at })
+        (bytes.len() <= MAX_BUCKET_NAME_BYTES).then_some(Self { bytes, at })
     }
 
     /// The name.
@@ -76,7 +76,8 @@ struct BucketEntry {
 }
 
 const _: () = assert!(size_of::<BucketEntry>() == 64, "one cache line");
-const _: () = assert!(LONGEST_NAME < OF_LIMIT as usize, "a length does not reach the flag");
+const _: () =
+    assert!(MAX_BUCKET_NAME_BYTES < OF_LIMIT as usize, "a length does not reach the flag");
 
 impl BucketEntry {
     fn name_len(&self) -> usize {
@@ -164,7 +165,7 @@ pub(super) struct Table {
 impl Table {
     /// An empty table for names that `hasher` has hashed. The capacity is at least 1.
     pub(super) fn new(capacity: u32, hasher: Hasher) -> Self {
-        let capacity = capacity.clamp(1, MOST_BUCKETS);
+        let capacity = capacity.clamp(1, MAX_BUCKETS);
         Self {
             capacity,
             hasher,
@@ -174,7 +175,7 @@ impl Table {
             live: 0,
             hand: 0,
             long_names: LongNames::default(),
-            shares: Shares::new((capacity / 4).min(MOST_BUCKETS - capacity)),
+            shares: Shares::new((capacity / 4).min(MAX_BUCKETS - capacity)),
             reclaimed: 0,
         }
     }
@@ -209,9 +210,9 @@ impl Table {
     /// The handle of the bucket with this name.
     #[inline]
     pub(super) fn find(&self, name: BucketName<'_>) -> Option<BucketHandle> {
-        let is_it =
+        let matches_name =
             |place: u32| are_same(self.places[place as usize].name(&self.long_names), name.bytes);
-        let place = self.index.find(name.at.short(), is_it)?;
+        let place = self.index.find(name.at.short(), matches_name)?;
         Some(BucketHandle { place, generation: self.places[place as usize].generation })
     }
 
@@ -257,7 +258,7 @@ impl Table {
     /// Visits up to `places` entries, and removes the full buckets among them.
     pub(super) fn sweep(&mut self, now: Nanos, places: usize) {
         for _ in 0..places.min(self.places.len()) {
-            self.look_at_next(now);
+            self.sweep_next(now);
         }
     }
 
@@ -268,17 +269,17 @@ impl Table {
             return;
         }
         for _ in 0..SEARCH_EARLY {
-            self.look_at_next(now);
+            self.sweep_next(now);
         }
-        let mut looks = SEARCH.min(self.places.len());
-        while self.live >= capacity && looks > 0 {
-            self.look_at_next(now);
-            looks -= 1;
+        let mut checks = SEARCH.min(self.places.len());
+        while self.live >= capacity && checks > 0 {
+            self.sweep_next(now);
+            checks -= 1;
         }
     }
 
     /// Removes the bucket under the clock hand if it is full, and advances the hand.
-    fn look_at_next(&mut self, now: Nanos) {
+    fn sweep_next(&mut self, now: Nanos) {
         if self.hand >= self.places.len() {
             self.hand = 0;
         }

@@ -1,7 +1,7 @@
 //! A seeded simulation of locking on several shards. Operations lock shards in ascending order, run
 //! and release each part, and sometimes abort.
 
-use super::tests::{Asked, asked, op, slot};
+use super::tests::{Requested, op, requested, slot};
 use super::*;
 use crate::partition::Partition;
 use proptest::prelude::*;
@@ -10,7 +10,7 @@ proptest! {
     #[test]
     fn locking_is_deadlock_free_and_serializable(
         shards in 1..6u16,
-        operations in prop::collection::vec(asked(SLOTS_USED), 1..25),
+        operations in prop::collection::vec(requested(SLOTS_USED), 1..25),
         seed: u64,
     ) {
         let mut node = Node::new(Partition::new(shards).unwrap(), &operations, seed);
@@ -33,7 +33,7 @@ fn spread(number: u16) -> SlotId {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Part {
     NotAsked,
-    Asked,
+    Requested,
     Granted,
     Running,
     Ran,
@@ -56,7 +56,7 @@ impl Operation {
     /// independently.
     fn next(&self, random: usize) -> Option<usize> {
         let parts = || self.shards.iter().map(|(.., part)| *part).enumerate();
-        if parts().any(|(_, part)| part == Part::Asked) {
+        if parts().any(|(_, part)| part == Part::Requested) {
             return None;
         }
         parts().find(|(_, part)| *part == Part::NotAsked).map(|(i, _)| i).or_else(|| {
@@ -76,17 +76,17 @@ struct Node {
 }
 
 impl Node {
-    fn new(partition: Partition, operations: &[Asked], random: u64) -> Self {
-        let operation = |asked: &Asked| {
+    fn new(partition: Partition, operations: &[Requested], random: u64) -> Self {
+        let operation = |requested: &Requested| {
             let slots = |shard| {
-                let wanted = |n: &u16| asked.as_ref().is_none_or(|slots| slots.contains(n));
+                let wanted = |n: &u16| requested.as_ref().is_none_or(|slots| slots.contains(n));
                 let slots = (0..SLOTS_USED).filter(wanted).map(spread);
                 slots.filter(|slot| partition.home(*slot) == shard).collect::<Vec<_>>()
             };
             let shards = (0..partition.shards()).map(ShardId);
             let shards = shards.map(|shard| (shard, slots(shard), Part::NotAsked));
             let shards = shards.filter(|(_, slots, _)| !slots.is_empty()).collect();
-            Operation { shards, all: asked.is_none() }
+            Operation { shards, all: requested.is_none() }
         };
         Self {
             locks: (0..partition.shards()).map(|_| LockTable::default()).collect(),
@@ -112,7 +112,7 @@ impl Node {
             .filter_map(|i| self.operations[i].next(random).map(|part| (i, part)))
             .collect();
         let waiting: Vec<_> = (0..self.operations.len())
-            .filter(|i| self.operations[*i].shards.iter().any(|(.., p)| *p == Part::Asked))
+            .filter(|i| self.operations[*i].shards.iter().any(|(.., p)| *p == Part::Requested))
             .collect();
         if random.is_multiple_of(23) && !waiting.is_empty() {
             self.give_up(waiting[random % waiting.len()]);
@@ -145,7 +145,7 @@ impl Node {
                 let slots = SlotSet::new(slots.clone()).unwrap();
                 let set = if all { LockRequest::All } else { LockRequest::Slots(slots) };
                 let granted = locks.request(op(number as u64), set);
-                *state = if granted { Part::Granted } else { Part::Asked };
+                *state = if granted { Part::Granted } else { Part::Requested };
             }
             Part::Granted | Part::Running => {
                 let begins = *state == Part::Granted;
@@ -155,7 +155,7 @@ impl Node {
                 *state = if begins { Part::Running } else { Part::Ran };
             }
             Part::Ran => self.release(number, part),
-            Part::Asked | Part::Released => unreachable!("it cannot go on"),
+            Part::Requested | Part::Released => unreachable!("it cannot go on"),
         }
     }
 
@@ -168,7 +168,7 @@ impl Node {
         for op in granted {
             let mut parts = self.operations[op.number as usize].shards.iter_mut();
             let (.., state) = parts.find(|(other, ..)| *other == shard).unwrap();
-            assert_eq!(*state, Part::Asked, "granted to one that waits");
+            assert_eq!(*state, Part::Requested, "granted to one that waits");
             *state = Part::Granted;
         }
     }
@@ -191,10 +191,10 @@ impl Node {
         let mut earlier: HashMap<usize, usize> = HashMap::default();
         for (slot, history) in &self.histories {
             for pair in history.chunks(2) {
-                let [(begun, true), (ended, false)] = pair else {
+                let [(started, true), (ended, false)] = pair else {
                     panic!("slot {slot:?}: one begins before the other ends: {history:?}");
                 };
-                assert_eq!(begun, ended, "slot {slot:?}: {history:?}");
+                assert_eq!(started, ended, "slot {slot:?}: {history:?}");
             }
             let order: Vec<_> = history.iter().step_by(2).map(|(number, _)| *number).collect();
             order.iter().for_each(|number| _ = earlier.entry(*number).or_default());

@@ -125,20 +125,22 @@ fn an_operation_does_not_wait_for_itself() {
 }
 
 /// The slots of a request, or `None` for all slots.
-pub(super) type Asked = Option<BTreeSet<u16>>;
+pub(super) type Requested = Option<BTreeSet<u16>>;
 
-fn lock_request(asked: &Asked) -> LockRequest {
-    asked.as_ref().map_or(LockRequest::All, |slots| set(&slots.iter().copied().collect::<Vec<_>>()))
+fn lock_request(requested: &Requested) -> LockRequest {
+    requested
+        .as_ref()
+        .map_or(LockRequest::All, |slots| set(&slots.iter().copied().collect::<Vec<_>>()))
 }
 
-fn share(a: &Asked, b: &Asked) -> bool {
+fn share(a: &Requested, b: &Requested) -> bool {
     match (a, b) {
         (Some(a), Some(b)) => !a.is_disjoint(b),
         _ => true,
     }
 }
 
-pub(super) fn asked(slots: u16) -> impl Strategy<Value = Asked> {
+pub(super) fn requested(slots: u16) -> impl Strategy<Value = Requested> {
     prop_oneof![
         12 => prop::collection::btree_set(0..slots, 1..5).prop_map(Some),
         1 => Just(None),
@@ -147,7 +149,7 @@ pub(super) fn asked(slots: u16) -> impl Strategy<Value = Asked> {
 
 /// The reference model: a list of requests in arrival order.
 #[derive(Default)]
-struct Line(Vec<(OpId, Asked, bool)>);
+struct Line(Vec<(OpId, Requested, bool)>);
 
 impl Line {
     /// Grants each request that conflicts with no earlier one.
@@ -155,8 +157,8 @@ impl Line {
         let mut granted = Vec::new();
         for i in 0..self.0.len() {
             let (earlier, rest) = self.0.split_at_mut(i);
-            let (op, asked, is_granted) = &mut rest[0];
-            if !*is_granted && !earlier.iter().any(|(_, other, _)| share(asked, other)) {
+            let (op, requested, is_granted) = &mut rest[0];
+            if !*is_granted && !earlier.iter().any(|(_, other, _)| share(requested, other)) {
                 *is_granted = true;
                 granted.push(*op);
             }
@@ -165,8 +167,9 @@ impl Line {
     }
 
     fn holds(&self, slot: u16) -> bool {
-        let held = |asked: &Asked| asked.as_ref().is_none_or(|slots| slots.contains(&slot));
-        self.0.iter().any(|(_, asked, granted)| *granted && held(asked))
+        let held =
+            |requested: &Requested| requested.as_ref().is_none_or(|slots| slots.contains(&slot));
+        self.0.iter().any(|(_, requested, granted)| *granted && held(requested))
     }
 }
 
@@ -175,7 +178,7 @@ proptest! {
     fn locks_are_granted_as_in_a_plain_list(
         steps in prop::collection::vec(
             prop_oneof![
-                asked(12).prop_map(Ok),
+                requested(12).prop_map(Ok),
                 any::<prop::sample::Index>().prop_map(Err),
             ],
             1..120,
@@ -184,10 +187,10 @@ proptest! {
         let (mut locks, mut line) = (LockTable::default(), Line::default());
         for (number, step) in steps.into_iter().enumerate() {
             match step {
-                Ok(asked) => {
+                Ok(requested) => {
                     let op = op(number as u64);
-                    let granted = locks.request(op, lock_request(&asked));
-                    line.0.push((op, asked, false));
+                    let granted = locks.request(op, lock_request(&requested));
+                    line.0.push((op, requested, false));
                     prop_assert_eq!(line.grant(), if granted { vec![op] } else { vec![] });
                 }
                 Err(index) => {

@@ -19,27 +19,27 @@ use super::sub_command::{SubCommand, SubReply, Visitor, Work, refused};
 
 /// The state of a command whose keys are gathered on one shard.
 #[derive(Debug)]
-pub(super) struct Together {
+pub(super) struct Gather {
     spec: &'static CommandSpec,
     args: OwnedArgs,
     home: ShardId,
     db: DbId,
     /// The keys of other shards, with their homes.
-    visitors: Vec<(ShardId, Box<[u8]>)>,
+    remote_keys: Vec<(ShardId, Box<[u8]>)>,
     /// The command's reply, once it has run.
     reply: Option<Reply>,
     /// Keys that are being returned to their homes.
     returning: Vec<(ShardId, Box<[u8]>)>,
 }
 
-impl Together {
+impl Gather {
     pub(super) fn new(
         spec: &'static CommandSpec,
         args: OwnedArgs,
         (home, db): (ShardId, DbId),
-        visitors: Vec<(ShardId, Box<[u8]>)>,
+        remote_keys: Vec<(ShardId, Box<[u8]>)>,
     ) -> Self {
-        Self { spec, args, home, db, visitors, reply: None, returning: Vec::new() }
+        Self { spec, args, home, db, remote_keys, reply: None, returning: Vec::new() }
     }
 
     fn part(&self, home: ShardId, work: Work) -> (ShardId, SubCommand) {
@@ -50,21 +50,21 @@ impl Together {
         let lift = |(home, key): &(ShardId, Box<[u8]>)| {
             self.part(*home, Work::Take { key: key.clone(), hand_over: true })
         };
-        self.visitors.iter().map(lift).collect()
+        self.remote_keys.iter().map(lift).collect()
     }
 
     /// Advances to the next stage with the answers to the last one.
-    pub(super) fn resume(&mut self, answers: Vec<SubReply>, protocol: Protocol) -> Next {
+    pub(super) fn resume(&mut self, replies: Vec<SubReply>, protocol: Protocol) -> Next {
         if self.reply.is_none() {
-            return match &answers[..] {
-                [SubReply::Together(..)] => self.bring_back(answers),
-                _ => self.run(answers, protocol),
+            return match &replies[..] {
+                [SubReply::Gather(..)] => self.bring_back(replies),
+                _ => self.run(replies, protocol),
             };
         }
         // An entry whose home is out of memory is retried, since it has no other copy.
         let mut again = Parts::new();
-        for ((home, key), answer) in std::mem::take(&mut self.returning).into_iter().zip(answers) {
-            if let SubReply::Put(Err(entry)) = answer {
+        for ((home, key), reply) in std::mem::take(&mut self.returning).into_iter().zip(replies) {
+            if let SubReply::Put(Err(entry)) = reply {
                 again.push(self.part(home, Work::Return { key: key.clone(), entry }));
                 self.returning.push((home, key));
             }
@@ -76,41 +76,42 @@ impl Together {
     }
 
     /// Runs the command once the keys have been taken.
-    fn run(&mut self, answers: Vec<SubReply>, protocol: Protocol) -> Next {
+    fn run(&mut self, replies: Vec<SubReply>, protocol: Protocol) -> Next {
         let mut failed = false;
-        let mut visitors = Vec::new();
-        for ((_, key), answer) in self.visitors.iter().zip(answers) {
-            let entry = match answer {
+        let mut remote_keys = Vec::new();
+        for ((_, key), reply) in self.remote_keys.iter().zip(replies) {
+            let entry = match reply {
                 SubReply::Taken(Ok(entry)) => entry,
                 _ => {
                     failed = true;
                     None
                 }
             };
-            visitors.push(Visitor { key: key.clone(), entry });
+            remote_keys.push(Visitor { key: key.clone(), entry });
         }
         if failed {
             self.reply = Some(refused(&CommandError::System, protocol));
-            return self.put_back(visitors.into_iter().map(|visitor| (false, visitor)).collect());
+            return self
+                .put_back(remote_keys.into_iter().map(|visitor| (false, visitor)).collect());
         }
         let args = std::mem::replace(&mut self.args, OwnedArgs::of(&[]));
-        let work = Work::Together { spec: self.spec, args, visitors };
+        let work = Work::Gather { spec: self.spec, args, remote_keys };
         Next::Parts(vec![self.part(self.home, work)])
     }
 
     /// Returns the keys after the command has run.
-    fn bring_back(&mut self, answers: Vec<SubReply>) -> Next {
-        let Some(SubReply::Together(reply, visitors)) = answers.into_iter().next() else {
+    fn bring_back(&mut self, replies: Vec<SubReply>) -> Next {
+        let Some(SubReply::Gather(reply, remote_keys)) = replies.into_iter().next() else {
             return Next::Reply(Reply::default());
         };
         self.reply = Some(reply);
-        self.put_back(visitors)
+        self.put_back(remote_keys)
     }
 
-    fn put_back(&mut self, visitors: Vec<(bool, Visitor)>) -> Next {
+    fn put_back(&mut self, remote_keys: Vec<(bool, Visitor)>) -> Next {
         let mut parts = Parts::new();
-        for (changed, Visitor { key, entry }) in visitors {
-            let home = self.visitors.iter().find(|(_, known)| *known == key);
+        for (changed, Visitor { key, entry }) in remote_keys {
+            let home = self.remote_keys.iter().find(|(_, known)| *known == key);
             let home = home.map_or(self.home, |(home, _)| *home);
             let work = match (changed, entry) {
                 (true, Some(entry)) => Work::Return { key: key.clone(), entry },

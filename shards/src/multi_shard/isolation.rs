@@ -32,7 +32,7 @@ impl Isolation {
         }
         // Operations can follow each other without a gap, so this may be the only chance to evict.
         shard.evict_excess(MAX_EVICTIONS, now);
-        shard.tell_changes();
+        shard.notify_changes();
         self.wall_us = self.wall_us.max(now.wall_us);
         shard.store.pins.pin(op, slots.clone(), self.clock(now).unix_ms());
     }

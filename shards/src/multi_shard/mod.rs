@@ -38,7 +38,7 @@ pub use participant::{Granted, Participant, RunningTask};
 pub use pipeline::Pipeline;
 pub use reservations::ReservationId;
 pub use sub_command::{ClientInfo, Started, SubCommand, SubReply, Visitor, Work};
-pub use transfer::{FromThread, SendAnswer, SendEntry, SendReply, SendTask, ToThread};
+pub use transfer::{FromThread, SendEntry, SendReply, SendTask, SendTaskReply, ToThread};
 
 use crate::command::{
     Args, BUSY, CommandError, CommandSpec, OwnedArgs, RequestPolicy, hello_of, is_subscribe,
@@ -74,7 +74,7 @@ pub struct ShardTask {
     /// Whether incremental commands run to completion, because other shards are locked meanwhile.
     pub uninterrupted: bool,
     /// Whether the coordinator expects an answer.
-    pub wants_answer: bool,
+    pub wants_reply: bool,
     /// Whether journal records return with the answer, to form one batch.
     pub grouped: bool,
     /// Whether the lock waits for reservations of blocked clients. Only an operation's first lock may.
@@ -86,7 +86,7 @@ pub struct ShardTask {
 
 /// A shard's answer to a [`ShardTask`].
 #[derive(Debug)]
-pub struct TaskAnswer<R = SubReply> {
+pub struct TaskReply<R = SubReply> {
     /// One reply for each command of the task.
     pub replies: Vec<R>,
     /// Journal records of the task's changes, if the operation writes them as one batch.
@@ -95,15 +95,15 @@ pub struct TaskAnswer<R = SubReply> {
     pub wall_us: u64,
 }
 
-impl<R> TaskAnswer<R> {
+impl<R> TaskReply<R> {
     /// Converts the replies, to pass them between threads.
-    pub fn map<T>(self, convert: impl FnMut(R) -> T) -> TaskAnswer<T> {
+    pub fn map<T>(self, convert: impl FnMut(R) -> T) -> TaskReply<T> {
         let Self { replies, changes, wall_us } = self;
-        TaskAnswer { replies: replies.into_iter().map(convert).collect(), changes, wall_us }
+        TaskReply { replies: replies.into_iter().map(convert).collect(), changes, wall_us }
     }
 }
 
-impl TaskAnswer {
+impl TaskReply {
     /// The answer to a task whose lock a busy script holds.
     pub fn busy() -> Self {
         Self { replies: vec![SubReply::Busy], changes: Records::default(), wall_us: 0 }
@@ -177,7 +177,7 @@ pub struct MultiShardOp {
     /// Number of commands started so far.
     started: usize,
     /// The answers of each running command, in the order of its parts.
-    answers: Vec<Vec<Option<SubReply>>>,
+    replies: Vec<Vec<Option<SubReply>>>,
     pending: Vec<PendingAnswer>,
     /// Parts of the stage that goes out once the last lock is granted.
     last_stage: Stage,
@@ -276,7 +276,7 @@ impl MultiShardOp {
         if refused.is_some() {
             queue.clear();
         }
-        let topics = topics_amid(session, &queue);
+        let topics = topics_during(session, &queue);
         let mut splitter = splitter(start, session, topics.as_ref());
         let (mut items, mut slots, mut every) = (Vec::new(), Vec::new(), false);
         let (mut protocol, mut protocols) = (session.protocol, Vec::new());
@@ -381,7 +381,7 @@ impl MultiShardOp {
             broken: false,
             refused: None,
             closes: false,
-            answers: items.iter().map(|_| Vec::new()).collect(),
+            replies: items.iter().map(|_| Vec::new()).collect(),
             protocols: vec![session.protocol; items.len()],
             items,
             started: 0,
@@ -424,8 +424,8 @@ impl MultiShardOp {
     }
 
     /// Processes a shard's answer to its task.
-    pub fn answer(&mut self, shard: ShardId, answer: TaskAnswer) -> Step {
-        let TaskAnswer { replies, mut changes, wall_us } = answer;
+    pub fn task_reply(&mut self, shard: ShardId, sub_reply: TaskReply) -> Step {
+        let TaskReply { replies, mut changes, wall_us } = sub_reply;
         self.isolation.wall_us = self.isolation.wall_us.max(wall_us);
         self.changes.append(&mut changes);
         let Some(at) = self.pending.iter().position(|owed| owed.shard == shard) else {
@@ -449,7 +449,7 @@ impl MultiShardOp {
             for (packed, reply) in owed.items.into_iter().zip(replies) {
                 self.closes |= matches!(reply, SubReply::Closing(_));
                 let (item, nth) = (packed >> 32, packed & 0xFFFF_FFFF);
-                self.answers[item][nth] = Some(reply);
+                self.replies[item][nth] = Some(reply);
             }
         }
         if !self.pending.is_empty() {
@@ -546,7 +546,7 @@ impl MultiShardOp {
 
     fn put(&mut self, item: usize, parts: Parts, stage: &mut Stage) {
         self.parts += parts.len();
-        self.answers[item] = parts.iter().map(|_| None).collect();
+        self.replies[item] = parts.iter().map(|_| None).collect();
         for (nth, (home, mut part)) in parts.into_iter().enumerate() {
             if !self.items[item].is_script() {
                 part.protocol = self.protocols[item];
@@ -562,14 +562,14 @@ impl MultiShardOp {
     fn collect(&mut self) -> Stage {
         let mut stage = Vec::new();
         for n in 0..self.started {
-            if self.answers[n].is_empty() {
+            if self.replies[n].is_empty() {
                 continue;
             }
-            let answers: Option<Vec<SubReply>> =
-                std::mem::take(&mut self.answers[n]).into_iter().collect();
-            let answers = answers.expect("all parts are answered");
+            let replies: Option<Vec<SubReply>> =
+                std::mem::take(&mut self.replies[n]).into_iter().collect();
+            let replies = replies.expect("all parts are answered");
             let random = self.random.rotate_left(n as u32);
-            let parts = self.items[n].resume(answers, self.protocols[n], random);
+            let parts = self.items[n].resume(replies, self.protocols[n], random);
             self.put(n, parts, &mut stage);
         }
         stage
@@ -615,7 +615,7 @@ impl MultiShardOp {
         release: bool,
     ) -> ShardTask {
         let uninterrupted = !self.locks.is_empty();
-        let wants_answer = lock.is_some() || !commands.is_empty();
+        let wants_reply = lock.is_some() || !commands.is_empty();
         ShardTask {
             op: self.id,
             client: self.client,
@@ -623,7 +623,7 @@ impl MultiShardOp {
             commands,
             release,
             uninterrupted,
-            wants_answer,
+            wants_reply,
             grouped: self.grouped,
             yields_to_waiters: self.granted == 0,
             held: None,
@@ -660,7 +660,7 @@ impl MultiShardOp {
                 OpCommand::Local(spec, args) | OpCommand::Announced(spec, args, _) => {
                     closes |= local(spec, &args.as_args(), &mut reply);
                 }
-                OpCommand::Done(_, answer) => reply.append(answer),
+                OpCommand::Done(_, sub_reply) => reply.append(sub_reply),
                 OpCommand::Pipeline(_, _, mut pipeline) => {
                     let merged = pipeline.take_merged();
                     let merged =
@@ -679,7 +679,7 @@ impl MultiShardOp {
 }
 
 /// All topics that a client may be subscribed to at some point of a transaction.
-fn topics_amid(session: &Session, queue: &[(&'static CommandSpec, OwnedArgs)]) -> Option<Topics> {
+fn topics_during(session: &Session, queue: &[(&'static CommandSpec, OwnedArgs)]) -> Option<Topics> {
     let of_pubsub = |spec: &CommandSpec| spec.request_policy == RequestPolicy::Subscribe;
     if !queue.iter().any(|(spec, _)| of_pubsub(spec)) {
         return None;
@@ -722,7 +722,7 @@ fn locks(start: OpStart<'_>, every: bool, mut slots: Vec<SlotId>) -> Vec<(ShardI
     slots.dedup();
     slots
         .chunk_by(|a, b| partition.home(*a) == partition.home(*b))
-        .map(|chunk| (partition.home(chunk[0]), LockRequest::Slots(SlotSet::of_ascending(chunk))))
+        .map(|chunk| (partition.home(chunk[0]), LockRequest::Slots(SlotSet::from_ascending(chunk))))
         .collect()
 }
 

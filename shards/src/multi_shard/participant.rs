@@ -17,7 +17,7 @@ use crate::time::{Nanos, Now};
 
 use super::isolation::Isolation;
 use super::reservations::{ReservationId, Reservations};
-use super::{ClientInfo, ShardTask, Started, SubCommand, SubReply, TaskAnswer, Work};
+use super::{ClientInfo, ShardTask, Started, SubCommand, SubReply, TaskReply, Work};
 
 /// A shard's locks, and the tasks that wait for them. At most one task waits per operation.
 #[derive(Debug, Default)]
@@ -158,7 +158,7 @@ pub struct RunningTask {
     /// Whether to release the lock when the task ends.
     pub release: bool,
     /// Whether the coordinator expects an answer.
-    pub wants_answer: bool,
+    pub wants_reply: bool,
     /// The replies so far.
     replies: Vec<SubReply>,
     /// The finished task's journal records, if they join those of other shards.
@@ -212,7 +212,7 @@ impl From<ShardTask> for RunningTask {
         Self {
             op: task.op,
             release: task.release,
-            wants_answer: task.wants_answer,
+            wants_reply: task.wants_reply,
             replies,
             changes: Records::default(),
             grouped: task.grouped,
@@ -265,8 +265,8 @@ impl RunningTask {
     }
 
     /// The answer of a task that is done.
-    pub fn into_answer(self) -> TaskAnswer {
-        TaskAnswer { replies: self.replies, changes: self.changes, wall_us: self.isolation.wall_us }
+    pub fn into_answer(self) -> TaskReply {
+        TaskReply { replies: self.replies, changes: self.changes, wall_us: self.isolation.wall_us }
     }
 
     fn run_recorded(
@@ -287,7 +287,7 @@ impl RunningTask {
             if !done {
                 return false;
             }
-            if self.wants_answer {
+            if self.wants_reply {
                 self.changes = recorder.take_held(self.op);
             }
             if self.release {
@@ -345,7 +345,7 @@ impl RunningTask {
                 session.stands_for = Some((self.op.shard, connection));
             }
             let spec = match &part.work {
-                Work::Command(spec, _) | Work::Together { spec, .. } => Some(*spec),
+                Work::Command(spec, _) | Work::Gather { spec, .. } => Some(*spec),
                 _ => None, // requests of a pipeline are timed one by one
             };
             stopwatch.turn_to(spec, shard, node);

@@ -137,8 +137,8 @@ impl Pipeline {
     }
 
     /// Merges the shards' answers, given in the order of their sub-commands, into request order.
-    pub(super) fn merge(&mut self, answers: Vec<SubReply>, protocol: Protocol) {
-        let mut homes: Vec<Replies> = answers.into_iter().map(Replies::new).collect();
+    pub(super) fn merge(&mut self, replies: Vec<SubReply>, protocol: Protocol) {
+        let mut homes: Vec<Replies> = replies.into_iter().map(Replies::new).collect();
         let mut merged = Reply::new(protocol);
         merged.bytes.reserve(homes.iter().map(|home| home.list.replies.len()).sum());
         for (part, silent) in &self.order {
@@ -165,8 +165,8 @@ struct Replies {
 }
 
 impl Replies {
-    fn new(answer: SubReply) -> Self {
-        let (reply, mut list) = match answer {
+    fn new(sub_reply: SubReply) -> Self {
+        let (reply, mut list) = match sub_reply {
             SubReply::Pipeline(reply, list) => (reply, list),
             // Each of this shard's requests then gets an error.
             _ => (Reply::default(), RequestList::default()),

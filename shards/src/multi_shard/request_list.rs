@@ -16,7 +16,7 @@ const SHORT_REQUEST: usize = 128;
 /// Bytes of replies such as `+OK` and small numbers.
 const SHORT_REPLY: usize = 8;
 /// Lists with larger buffers are freed instead of reused.
-const KEEPS_BYTES: usize = 64 << 10;
+const MAX_POOLED_BYTES: usize = 64 << 10;
 
 /// Requests for one shard, with the buffer for their replies.
 #[derive(Debug)]
@@ -86,7 +86,7 @@ impl RequestList {
     /// Clears the list for reuse. Returns `None` if its buffers are too large to keep.
     pub(super) fn emptied(mut self) -> Option<Self> {
         let spans = self.spans.capacity() * size_of::<Span>();
-        if self.bytes.capacity().max(self.replies.capacity()).max(spans) > KEEPS_BYTES {
+        if self.bytes.capacity().max(self.replies.capacity()).max(spans) > MAX_POOLED_BYTES {
             return None;
         }
         let Self { bytes, spans, blobs, requests, replies, ends } = &mut self;

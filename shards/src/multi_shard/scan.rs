@@ -64,8 +64,8 @@ impl Scan {
     }
 
     /// Processes a shard's page, and either continues on the next shard or replies.
-    pub(super) fn resume(&mut self, answers: Vec<SubReply>) -> Next {
-        let Some(SubReply::Reply(mut reply)) = answers.into_iter().next() else {
+    pub(super) fn resume(&mut self, replies: Vec<SubReply>) -> Next {
+        let Some(SubReply::Reply(mut reply)) = replies.into_iter().next() else {
             return Next::Reply(Reply::default());
         };
         let Some((cursor, start)) = cursor_of(&reply.bytes) else {

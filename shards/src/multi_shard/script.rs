@@ -8,7 +8,7 @@
 
 use crate::command::{CommandError, CommandSpec, select_of};
 use crate::reply::{Protocol, Reply};
-use crate::script::{Asked, ScriptRun};
+use crate::script::{ScriptRequest, ScriptRun};
 use crate::slot::slot_of;
 use crate::stripes::StripeSet;
 
@@ -49,10 +49,10 @@ impl ScriptOp {
     }
 
     /// Continues the current call, or the script, with the answers to the last sub-commands.
-    pub(super) fn resume(&mut self, answers: Vec<SubReply>, random: u64) -> Next {
+    pub(super) fn resume(&mut self, replies: Vec<SubReply>, random: u64) -> Next {
         if let Some(mut call) = self.call.take() {
             let protocol = self.protocol();
-            let parts = call.resume(answers, protocol, random);
+            let parts = call.resume(replies, protocol, random);
             if !parts.is_empty() {
                 self.call = Some(call);
                 return Next::Parts(self.speaking(parts));
@@ -61,7 +61,7 @@ impl ScriptOp {
                 OpCommand::Done(_, reply) => reply,
                 _ => missing_reply(protocol),
             };
-            self.answer(reply);
+            self.reply(reply);
         }
         match self.go_on() {
             Some(parts) => Next::Parts(parts),
@@ -80,10 +80,10 @@ impl ScriptOp {
         parts
     }
 
-    fn answer(&mut self, mut reply: Reply) {
+    fn reply(&mut self, mut reply: Reply) {
         reply.flatten();
         if let Some(run) = &mut self.run {
-            run.answer().append(reply);
+            run.reply().append(reply);
         }
     }
 
@@ -99,9 +99,9 @@ impl ScriptOp {
     fn go_on(&mut self) -> Option<Parts> {
         while !self.done {
             match self.run.as_mut()?.advance() {
-                Asked::Done => self.done = true,
-                Asked::Pause => return Some(self.pause(true)),
-                Asked::Command(spec) => {
+                ScriptRequest::Done => self.done = true,
+                ScriptRequest::Pause => return Some(self.pause(true)),
+                ScriptRequest::Command(spec) => {
                     if let Some(parts) = self.begin(spec) {
                         return Some(self.speaking(parts));
                     }
@@ -119,7 +119,7 @@ impl ScriptOp {
         if let Some(db) = select_of(spec, &args, self.splitter.databases) {
             self.splitter.db = db;
             self.run.as_mut()?.db = db;
-            self.run.as_mut()?.answer().ok();
+            self.run.as_mut()?.reply().ok();
             return None;
         }
         let partition = self.splitter.partition;
@@ -128,8 +128,8 @@ impl ScriptOp {
             served.contains(slot) && only_shard.is_none_or(|only| partition.home(slot) == only)
         };
         if !spec.keys.of(&args).all(|n| is_local(slot_of(args.at(n)))) {
-            let why = "ERR Script attempted to access a non local key in a cluster node";
-            self.run.as_mut()?.answer().error(CommandError::Text(why).text().as_bytes());
+            let reason = "ERR Script attempted to access a non local key in a cluster node";
+            self.run.as_mut()?.reply().error(CommandError::Text(reason).text().as_bytes());
             return None;
         }
         let mut call = match self.splitter.split(spec, &args) {
@@ -147,7 +147,7 @@ impl ScriptOp {
                 OpCommand::Done(_, reply) => reply,
                 _ => merge::all(Vec::new()),
             };
-            self.answer(reply);
+            self.reply(reply);
             return None;
         }
         self.call = Some(call);

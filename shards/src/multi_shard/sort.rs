@@ -108,8 +108,9 @@ impl Sort {
     }
 
     /// Advances to the next stage with the answers to the last one.
-    pub(super) fn resume(&mut self, answers: Vec<SubReply>, protocol: Protocol) -> Next {
-        let mut replies: Vec<_> = answers.into_iter().map(|it| it.into_reply(protocol)).collect();
+    pub(super) fn resume(&mut self, sub_replies: Vec<SubReply>, protocol: Protocol) -> Next {
+        let mut replies: Vec<_> =
+            sub_replies.into_iter().map(|it| it.into_reply(protocol)).collect();
         if let Some(error) = merge::first_error(&mut replies) {
             return Next::Reply(error);
         }

@@ -19,7 +19,7 @@ use crate::session::Topics;
 use crate::slot::slot_of;
 
 use super::ScriptContext;
-use super::gather::Together;
+use super::gather::Gather;
 use super::merge;
 use super::pipeline::Pipeline;
 use super::script::ScriptOp;
@@ -155,7 +155,9 @@ impl<'a> Splitter<'a> {
         if let Some(home) = home_of_keys(self.partition, spec, args) {
             return self.whole(home, spec, args);
         }
-        if let Some(only_shard) = self.only_shard.filter(|_| spec.request_policy.is_of_keyspace()) {
+        if let Some(only_shard) =
+            self.only_shard.filter(|_| spec.request_policy.is_per_shard_in_cluster())
+        {
             return self.whole(only_shard, spec, args);
         }
         match spec.request_policy {
@@ -193,7 +195,7 @@ impl<'a> Splitter<'a> {
             RequestPolicy::SetAllIfNone => self.set_all_if_none(spec, args),
             RequestPolicy::Rename | RequestPolicy::RenameIfFree => self.rename(spec, args),
             RequestPolicy::Copy => self.copy(spec, args).unwrap_or_else(local),
-            RequestPolicy::Together => self.together(spec, args).unwrap_or_else(local),
+            RequestPolicy::Gather => self.together(spec, args).unwrap_or_else(local),
         }
     }
 
@@ -268,12 +270,12 @@ impl<'a> Splitter<'a> {
                 .collect();
         }
         if spec.name == "reset" {
-            let ended = Topic::ALL.map(|topic| self.tell_homes(false, topic, self.names(topic)));
+            let ended = Topic::ALL.map(|topic| self.notify_homes(false, topic, self.names(topic)));
             return ended.into_iter().flatten().collect();
         }
         let topic = topic_of(spec);
         let names = if args.len() > 1 { args.from(1).collect() } else { self.names(topic) };
-        self.tell_homes(is_subscribe(spec), topic, names)
+        self.notify_homes(is_subscribe(spec), topic, names)
     }
 
     /// All names of kind `topic` that the client may be subscribed to.
@@ -283,15 +285,16 @@ impl<'a> Splitter<'a> {
     }
 
     /// One subscription update for each other shard that is concerned.
-    fn tell_homes(&self, listens: bool, topic: Topic, names: Vec<&[u8]>) -> Parts {
+    fn notify_homes(&self, listens: bool, topic: Topic, names: Vec<&[u8]>) -> Parts {
         let others = (0..self.partition.shards()).map(ShardId);
         let others = others.filter(|shard| *shard != self.subscriber.shard);
-        let told = |shard: ShardId| -> Vec<Box<[u8]>> {
-            let told = |name: &&&[u8]| topic.is_known_everywhere(name) || self.home(name) == shard;
-            names.iter().filter(told).map(|name| Box::from(*name)).collect()
+        let reported = |shard: ShardId| -> Vec<Box<[u8]>> {
+            let reported =
+                |name: &&&[u8]| topic.is_known_everywhere(name) || self.home(name) == shard;
+            names.iter().filter(reported).map(|name| Box::from(*name)).collect()
         };
         others
-            .map(|shard| (shard, told(shard)))
+            .map(|shard| (shard, reported(shard)))
             .filter(|(_, names)| !names.is_empty())
             .map(|(shard, names)| {
                 let subscriber = self.subscriber;
@@ -302,7 +305,7 @@ impl<'a> Splitter<'a> {
 
     fn set_all_if_none(&self, spec: &'static CommandSpec, args: &Args<'_>) -> OpCommand {
         let sets = self.by_home(mset(), args);
-        let looks = sets
+        let checks = sets
             .iter()
             .map(|(home, _)| {
                 let keys = spec.keys.of(args).map(|n| args.at(n));
@@ -310,7 +313,7 @@ impl<'a> Splitter<'a> {
                 self.part(*home, Work::AnyExists(own))
             })
             .collect();
-        OpCommand::Staged(spec, Box::new(StagedCommand::SetAllIfNone { looks, sets }))
+        OpCommand::Staged(spec, Box::new(StagedCommand::SetAllIfNone { checks, sets }))
     }
 
     fn rename(&self, spec: &'static CommandSpec, args: &Args<'_>) -> OpCommand {
@@ -343,10 +346,10 @@ impl<'a> Splitter<'a> {
         let home = self.home(keys.first()?);
         keys.sort_unstable();
         keys.dedup();
-        let visitors = keys.into_iter().filter(|key| self.home(key) != home);
-        let visitors = visitors.map(|key| (self.home(key), key.into())).collect();
-        let together = Together::new(spec, args.to_owned(), (home, self.db), visitors);
-        Some(OpCommand::Staged(spec, Box::new(StagedCommand::Together(together))))
+        let remote_keys = keys.into_iter().filter(|key| self.home(key) != home);
+        let remote_keys = remote_keys.map(|key| (self.home(key), key.into())).collect();
+        let together = Gather::new(spec, args.to_owned(), (home, self.db), remote_keys);
+        Some(OpCommand::Staged(spec, Box::new(StagedCommand::Gather(together))))
     }
 
     /// Appends the slots that a command must lock. Returns `false` if it needs all slots.
@@ -431,21 +434,21 @@ impl OpCommand {
     /// Takes the answers to the last sub-commands, in order, and returns the next ones, if any.
     pub(super) fn resume(
         &mut self,
-        answers: Vec<SubReply>,
+        replies: Vec<SubReply>,
         protocol: Protocol,
         random: u64,
     ) -> Parts {
         let reply = match self {
-            Self::Announced(..) if answers.iter().all(is_not_found) => {
+            Self::Announced(..) if replies.iter().all(is_not_found) => {
                 refused(&NO_REDIRECT_TARGET, protocol)
             }
             Self::Local(..) | Self::Done(..) | Self::Announced(..) => return Vec::new(),
-            Self::Split(_, _, merge) => merged(merge, answers, protocol, random),
+            Self::Split(_, _, merge) => merged(merge, replies, protocol, random),
             Self::Pipeline(_, _, pipeline) => {
-                pipeline.merge(answers, protocol);
+                pipeline.merge(replies, protocol);
                 return Vec::new();
             }
-            Self::Staged(_, staged) => match staged.resume(answers, protocol, random) {
+            Self::Staged(_, staged) => match staged.resume(replies, protocol, random) {
                 Next::Parts(parts) => return parts,
                 Next::Reply(reply) => reply,
                 Next::Number(n) => {
@@ -467,13 +470,13 @@ impl OpCommand {
 }
 
 /// Whether a shard has not found the target of CLIENT TRACKING's REDIRECT.
-fn is_not_found(answer: &SubReply) -> bool {
-    matches!(answer, SubReply::Reply(reply) if reply.bytes == b":0\r\n")
+fn is_not_found(sub_reply: &SubReply) -> bool {
+    matches!(sub_reply, SubReply::Reply(reply) if reply.bytes == b":0\r\n")
 }
 
-fn merged(merge: &Merge, answers: Vec<SubReply>, protocol: Protocol, random: u64) -> Reply {
+fn merged(merge: &Merge, sub_replies: Vec<SubReply>, protocol: Protocol, random: u64) -> Reply {
     let replies: Vec<Reply> =
-        answers.into_iter().map(|answer| answer.into_reply(protocol)).collect();
+        sub_replies.into_iter().map(|reply| reply.into_reply(protocol)).collect();
     if replies.is_empty() {
         return missing_reply(protocol);
     }

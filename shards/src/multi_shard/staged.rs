@@ -21,7 +21,7 @@ use crate::ids::{DbId, ShardId};
 use crate::partition::Partition;
 use crate::reply::{Protocol, Reply};
 
-use super::gather::Together;
+use super::gather::Gather;
 use super::merge;
 use super::scan::Scan;
 use super::script::ScriptOp;
@@ -66,11 +66,11 @@ pub(super) enum MoveStage {
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "the whole command is boxed")]
 pub(super) enum StagedCommand {
-    SetAllIfNone { looks: Parts, sets: Parts },
+    SetAllIfNone { checks: Parts, sets: Parts },
     Move { from: KeyLocation, to: KeyLocation, kind: MoveKind, stage: MoveStage },
     Scan(Scan),
     Sort(Sort),
-    Together(Together),
+    Gather(Gather),
     Script(ScriptOp),
 }
 
@@ -127,9 +127,9 @@ impl StagedCommand {
         match self {
             Self::Scan(scan) => scan.parts(),
             Self::Sort(sort) => sort.start(),
-            Self::Together(together) => together.start(),
+            Self::Gather(together) => together.start(),
             Self::Script(script) => script.start(),
-            Self::SetAllIfNone { looks, .. } => std::mem::take(looks),
+            Self::SetAllIfNone { checks, .. } => std::mem::take(checks),
             Self::Move { from, to, kind, stage } => {
                 let look = |place: &KeyLocation| place.part(|key| Work::AnyExists(vec![key]));
                 match kind {
@@ -146,18 +146,18 @@ impl StagedCommand {
 
     pub(super) fn resume(
         &mut self,
-        answers: Vec<SubReply>,
+        replies: Vec<SubReply>,
         protocol: Protocol,
         random: u64,
     ) -> Next {
         match self {
-            Self::Script(script) => script.resume(answers, random),
-            Self::Scan(scan) => scan.resume(answers),
-            Self::Sort(sort) => sort.resume(answers, protocol),
-            Self::Together(together) => together.resume(answers, protocol),
-            Self::SetAllIfNone { sets, .. } => after_sets_or_looks(sets, answers, protocol),
+            Self::Script(script) => script.resume(replies, random),
+            Self::Scan(scan) => scan.resume(replies),
+            Self::Sort(sort) => sort.resume(replies, protocol),
+            Self::Gather(together) => together.resume(replies, protocol),
+            Self::SetAllIfNone { sets, .. } => resume_set_all_if_none(sets, replies, protocol),
             Self::Move { from, to, kind, stage } => {
-                let (next, then) = after_move(from, to, *kind, *stage, answers);
+                let (next, then) = after_move(from, to, *kind, *stage, replies);
                 *stage = then;
                 next
             }
@@ -170,14 +170,18 @@ fn take(from: &KeyLocation, kind: MoveKind) -> (ShardId, SubCommand) {
     from.part(|key| Work::Take { key, hand_over })
 }
 
-fn after_sets_or_looks(sets: &mut Parts, answers: Vec<SubReply>, protocol: Protocol) -> Next {
-    if answers.iter().any(|answer| matches!(answer, SubReply::Flag(true))) {
+fn resume_set_all_if_none(
+    sets: &mut Parts,
+    sub_replies: Vec<SubReply>,
+    protocol: Protocol,
+) -> Next {
+    if sub_replies.iter().any(|sub_reply| matches!(sub_reply, SubReply::Flag(true))) {
         return Next::Number(0);
     }
     if !sets.is_empty() {
         return Next::Parts(std::mem::take(sets));
     }
-    let replies = answers.into_iter().map(|answer| answer.into_reply(protocol));
+    let replies = sub_replies.into_iter().map(|sub_reply| sub_reply.into_reply(protocol));
     let reply = merge::all(replies.collect());
     if reply.bytes.first() == Some(&b'-') { Next::Reply(reply) } else { Next::Number(1) }
 }
@@ -187,13 +191,13 @@ fn after_move(
     to: &KeyLocation,
     kind: MoveKind,
     stage: MoveStage,
-    answers: Vec<SubReply>,
+    replies: Vec<SubReply>,
 ) -> (Next, MoveStage) {
     let then = |(home, part), stage| (Next::Parts(vec![(home, part)]), stage);
     let done = |next| (next, stage);
     let copies = matches!(kind, MoveKind::Copy { .. });
-    let mut answers = answers.into_iter();
-    match (stage, answers.next(), answers.next()) {
+    let mut replies = replies.into_iter();
+    match (stage, replies.next(), replies.next()) {
         (MoveStage::Looking, Some(SubReply::Flag(there)), None) if there => done(Next::Number(0)),
         (MoveStage::Looking, Some(SubReply::Flag(false)), Some(_)) => done(missing(kind)),
         (MoveStage::Looking, Some(_), Some(SubReply::Flag(true))) => done(Next::Number(0)),

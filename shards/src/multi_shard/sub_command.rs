@@ -55,13 +55,13 @@ pub enum Work {
     /// Runs independent requests in order.
     Pipeline(RequestList),
     /// Runs a command with keys temporarily moved here from other shards.
-    Together {
+    Gather {
         /// The command.
         spec: &'static CommandSpec,
         /// The command's arguments.
         args: OwnedArgs,
         /// The keys of other shards, with their entries.
-        visitors: Vec<Visitor>,
+        remote_keys: Vec<Visitor>,
     },
     /// Checks whether any of these keys exists.
     AnyExists(Vec<Box<[u8]>>),
@@ -136,7 +136,7 @@ pub enum SubReply {
     /// For `Pipeline`: the concatenated replies, and the request list with their end offsets.
     Pipeline(Reply, RequestList),
     /// The reply of a gathered command, and the moved keys, each with whether it has changed.
-    Together(Reply, Vec<(bool, Visitor)>),
+    Gather(Reply, Vec<(bool, Visitor)>),
     /// The result of a check, or the completion of work without a reply.
     Flag(bool),
     /// For `Take`: the entry, `None` if the key does not exist, or an error if the copy failed.
@@ -196,8 +196,8 @@ impl SubCommand {
                 let mut there = |key: &[u8]| shard.store.entry(db, hasher.key(key), now).is_some();
                 SubReply::Flag(keys.iter().any(|key| there(key)))
             }
-            Work::Together { spec, args, visitors } => {
-                run_together((spec, &args), visitors, shard, session, node, now)
+            Work::Gather { spec, args, remote_keys } => {
+                run_gathered((spec, &args), remote_keys, shard, session, node, now)
             }
             Work::Take { key, hand_over: true } => {
                 SubReply::Taken(shard.store.lift(db, shard.hasher().key(&key), Lift::Take, now))
@@ -211,14 +211,14 @@ impl SubCommand {
             }
             Work::Put { key, entry, event } => {
                 let put = shard.store.put_lifted(db, shard.hasher().key(&key), *entry, now);
-                command::tell_as(shard, session, event);
+                command::notify_as(shard, session, event);
                 SubReply::Put(put)
             }
             Work::Return { key, entry } => {
                 let recorder = shard.store.recorder.take();
                 let put = shard.store.put_lifted(db, shard.hasher().key(&key), *entry, now);
                 shard.store.recorder = recorder;
-                command::tell_as(shard, session, None);
+                command::notify_as(shard, session, None);
                 SubReply::Put(put)
             }
             Work::Restore { key, entry } => {
@@ -227,7 +227,7 @@ impl SubCommand {
             }
             Work::Remove(key, event) => {
                 let removed = shard.store.remove(db, shard.hasher().key(&key), now);
-                command::tell_as(shard, session, event);
+                command::notify_as(shard, session, event);
                 SubReply::Flag(removed)
             }
             Work::Subscribe { listens, topic, names, subscriber } => {
@@ -253,9 +253,9 @@ impl SubCommand {
 }
 
 /// Inserts keys of other shards into this store, runs a command, and takes them out again.
-fn run_together(
+fn run_gathered(
     (spec, args): (&'static CommandSpec, &OwnedArgs),
-    visitors: Vec<Visitor>,
+    remote_keys: Vec<Visitor>,
     shard: &mut Shard,
     session: &mut Session,
     node: &mut dyn NodeApi,
@@ -267,7 +267,7 @@ fn run_together(
     }
     let (db, hasher) = (session.db, *shard.hasher());
     let (mut keys, mut failed) = (Vec::new(), None);
-    for (n, Visitor { key, entry }) in visitors.into_iter().enumerate() {
+    for (n, Visitor { key, entry }) in remote_keys.into_iter().enumerate() {
         let at = hasher.key(&key);
         if let Some(entry) = entry
             && let Err(entry) = shard.store.put_lifted(db, at, *entry, now)
@@ -306,7 +306,7 @@ fn run_together(
         left.push((changed, Visitor { key, entry }));
     }
     shard.store.take_changes();
-    SubReply::Together(reply, left)
+    SubReply::Gather(reply, left)
 }
 
 impl SubReply {

@@ -2,10 +2,10 @@
 //! isolated.
 
 mod actors;
+mod checks;
 mod isolation;
 mod journal;
 mod lines;
-mod looks;
 mod memory;
 mod node;
 mod runs;

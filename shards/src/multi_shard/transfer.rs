@@ -31,7 +31,7 @@ pub struct SendTask {
     parts: Vec<(DbId, Protocol, SendWork)>,
     release: bool,
     uninterrupted: bool,
-    wants_answer: bool,
+    wants_reply: bool,
     grouped: bool,
     yields_to_waiters: bool,
     isolation: Isolation,
@@ -41,7 +41,7 @@ pub struct SendTask {
 enum SendWork {
     Command(&'static CommandSpec, SendArgs),
     Pipeline(RequestList<SendBlob>),
-    Together(&'static CommandSpec, SendArgs, Vec<PackedVisitor>),
+    Gather(&'static CommandSpec, SendArgs, Vec<PackedVisitor>),
     AnyExists(Vec<Box<[u8]>>),
     Take(Box<[u8]>, bool),
     Restore(Box<[u8]>, Box<SendEntry>),
@@ -83,7 +83,7 @@ pub struct SendReply {
 
 /// A [`SubReply`] in transit between threads.
 #[derive(Debug)]
-pub enum SendAnswer {
+pub enum SendTaskReply {
     /// A command's reply.
     Reply(SendReply),
     /// A reply after which the connection closes.
@@ -91,7 +91,7 @@ pub enum SendAnswer {
     /// A pipeline's replies and its request list.
     Pipeline(SendReply, RequestList<SendBlob>),
     /// A gathered command's reply and the moved keys.
-    Together(SendReply, Vec<(bool, PackedVisitor)>),
+    Gather(SendReply, Vec<(bool, PackedVisitor)>),
     /// The result of a check.
     Flag(bool),
     /// An entry taken from a key.
@@ -138,9 +138,9 @@ impl ToThread<'_> {
                 Work::Pipeline(requests) => {
                     SendWork::Pipeline(requests.with_blobs(|blob| self.detach(blob)))
                 }
-                Work::Together { spec, args, visitors } => {
-                    let visitors = visitors.into_iter().map(|v| self.visitor(v)).collect();
-                    SendWork::Together(spec, self.args(args), visitors)
+                Work::Gather { spec, args, remote_keys } => {
+                    let remote_keys = remote_keys.into_iter().map(|v| self.visitor(v)).collect();
+                    SendWork::Gather(spec, self.args(args), remote_keys)
                 }
                 Work::AnyExists(keys) => SendWork::AnyExists(keys),
                 Work::Take { key, hand_over } => SendWork::Take(key, hand_over),
@@ -164,7 +164,7 @@ impl ToThread<'_> {
             parts: task.commands.into_iter().map(part).collect(),
             release: task.release,
             uninterrupted: task.uninterrupted,
-            wants_answer: task.wants_answer,
+            wants_reply: task.wants_reply,
             grouped: task.grouped,
             yields_to_waiters: task.yields_to_waiters,
             isolation: task.isolation,
@@ -193,24 +193,25 @@ impl ToThread<'_> {
     }
 
     /// Packs a sub-command's answer.
-    pub fn answer(&mut self, answer: SubReply) -> SendAnswer {
-        match answer {
-            SubReply::Reply(reply) => SendAnswer::Reply(self.reply(reply)),
-            SubReply::Closing(reply) => SendAnswer::Closing(self.reply(reply)),
+    pub fn task_reply(&mut self, sub_reply: SubReply) -> SendTaskReply {
+        match sub_reply {
+            SubReply::Reply(reply) => SendTaskReply::Reply(self.reply(reply)),
+            SubReply::Closing(reply) => SendTaskReply::Closing(self.reply(reply)),
             SubReply::Pipeline(reply, requests) => {
                 let requests = requests.with_blobs(|blob| self.detach(blob));
-                SendAnswer::Pipeline(self.reply(reply), requests)
+                SendTaskReply::Pipeline(self.reply(reply), requests)
             }
-            SubReply::Together(reply, visitors) => {
-                let visitors = visitors.into_iter().map(|(c, v)| (c, self.visitor(v))).collect();
-                SendAnswer::Together(self.reply(reply), visitors)
+            SubReply::Gather(reply, remote_keys) => {
+                let remote_keys =
+                    remote_keys.into_iter().map(|(c, v)| (c, self.visitor(v))).collect();
+                SendTaskReply::Gather(self.reply(reply), remote_keys)
             }
-            SubReply::Flag(flag) => SendAnswer::Flag(flag),
+            SubReply::Flag(flag) => SendTaskReply::Flag(flag),
             SubReply::Taken(taken) => {
-                SendAnswer::Taken(taken.map(|entry| entry.map(|e| self.entry(*e))))
+                SendTaskReply::Taken(taken.map(|entry| entry.map(|e| self.entry(*e))))
             }
-            SubReply::Put(put) => SendAnswer::Put(put.map_err(|e| self.entry(*e))),
-            SubReply::Busy => SendAnswer::Busy,
+            SubReply::Put(put) => SendTaskReply::Put(put.map_err(|e| self.entry(*e))),
+            SubReply::Busy => SendTaskReply::Busy,
         }
     }
 }
@@ -229,9 +230,9 @@ impl FromThread<'_> {
                 SendWork::Pipeline(requests) => {
                     Work::Pipeline(requests.with_blobs(|detached| self.blobs.adopt(detached)))
                 }
-                SendWork::Together(spec, args, visitors) => {
-                    let visitors = visitors.into_iter().map(|v| self.visitor(v)).collect();
-                    Work::Together { spec, args: self.args(args), visitors }
+                SendWork::Gather(spec, args, remote_keys) => {
+                    let remote_keys = remote_keys.into_iter().map(|v| self.visitor(v)).collect();
+                    Work::Gather { spec, args: self.args(args), remote_keys }
                 }
                 SendWork::AnyExists(keys) => Work::AnyExists(keys),
                 SendWork::Take(key, hand_over) => Work::Take { key, hand_over },
@@ -257,7 +258,7 @@ impl FromThread<'_> {
             commands: task.parts.into_iter().map(part).collect(),
             release: task.release,
             uninterrupted: task.uninterrupted,
-            wants_answer: task.wants_answer,
+            wants_reply: task.wants_reply,
             grouped: task.grouped,
             yields_to_waiters: task.yields_to_waiters,
             isolation: task.isolation,
@@ -287,24 +288,25 @@ impl FromThread<'_> {
     }
 
     /// Unpacks a sub-command's answer.
-    pub fn answer(self, answer: SendAnswer) -> SubReply {
-        match answer {
-            SendAnswer::Reply(reply) => SubReply::Reply(self.reply(reply)),
-            SendAnswer::Closing(reply) => SubReply::Closing(self.reply(reply)),
-            SendAnswer::Pipeline(reply, requests) => {
+    pub fn task_reply(self, sub_reply: SendTaskReply) -> SubReply {
+        match sub_reply {
+            SendTaskReply::Reply(reply) => SubReply::Reply(self.reply(reply)),
+            SendTaskReply::Closing(reply) => SubReply::Closing(self.reply(reply)),
+            SendTaskReply::Pipeline(reply, requests) => {
                 let requests = requests.with_blobs(|detached| self.blobs.adopt(detached));
                 SubReply::Pipeline(self.reply(reply), requests)
             }
-            SendAnswer::Together(reply, visitors) => {
-                let visitors = visitors.into_iter().map(|(c, v)| (c, self.visitor(v))).collect();
-                SubReply::Together(self.reply(reply), visitors)
+            SendTaskReply::Gather(reply, remote_keys) => {
+                let remote_keys =
+                    remote_keys.into_iter().map(|(c, v)| (c, self.visitor(v))).collect();
+                SubReply::Gather(self.reply(reply), remote_keys)
             }
-            SendAnswer::Flag(flag) => SubReply::Flag(flag),
-            SendAnswer::Taken(taken) => {
+            SendTaskReply::Flag(flag) => SubReply::Flag(flag),
+            SendTaskReply::Taken(taken) => {
                 SubReply::Taken(taken.map(|entry| entry.map(|e| self.entry(*e))))
             }
-            SendAnswer::Put(put) => SubReply::Put(put.map_err(|e| self.entry(*e))),
-            SendAnswer::Busy => SubReply::Busy,
+            SendTaskReply::Put(put) => SubReply::Put(put.map_err(|e| self.entry(*e))),
+            SendTaskReply::Busy => SubReply::Busy,
         }
     }
 }
@@ -312,6 +314,6 @@ impl FromThread<'_> {
 const _: () = {
     const fn travels<T: Send>() {}
     travels::<SendTask>();
-    travels::<SendAnswer>();
+    travels::<SendTaskReply>();
     travels::<SendReply>();
 };

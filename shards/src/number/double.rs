@@ -10,14 +10,14 @@ use std::io::Write;
 use super::decimal;
 
 /// Maximum length of a formatted number: sign, 17 digits, point, and exponent or padding zeroes.
-const LONGEST: usize = 32;
+const MAX_LEN: usize = 32;
 /// Maximum padding zeroes before an exponent is used instead.
-const MOST_ZEROES: i32 = 7;
+const MAX_ZEROES: i32 = 7;
 
 /// A number as text, without an allocation.
 #[derive(Clone, Copy, Debug)]
 pub struct DoubleText {
-    bytes: [u8; LONGEST],
+    bytes: [u8; MAX_LEN],
     len: usize,
 }
 
@@ -40,14 +40,14 @@ impl DoubleText {
 /// Parses a score. Accepts `inf`, but no spaces, hexadecimal, NaN or overflow.
 pub fn parse_double(text: &[u8]) -> Option<f64> {
     let value: f64 = std::str::from_utf8(text).ok()?.parse().ok()?;
-    let says_infinity = text.iter().any(|byte| byte.eq_ignore_ascii_case(&b'n'));
-    let fits = !value.is_nan() && (value.is_finite() || says_infinity);
+    let spells_infinity = text.iter().any(|byte| byte.eq_ignore_ascii_case(&b'n'));
+    let fits = !value.is_nan() && (value.is_finite() || spells_infinity);
     fits.then_some(value + 0.0) // -0 becomes 0
 }
 
 /// Writes a number that is not NaN.
 pub fn double(value: f64) -> DoubleText {
-    let mut text = DoubleText { bytes: [0; LONGEST], len: 0 };
+    let mut text = DoubleText { bytes: [0; MAX_LEN], len: 0 };
     if value.is_infinite() {
         text.push(if value > 0.0 { b"inf" } else { b"-inf" });
         return text;
@@ -58,9 +58,9 @@ pub fn double(value: f64) -> DoubleText {
         return text;
     }
     // The shortest digits that round-trip, as `d.ddde-d`.
-    let mut shortest = [0; LONGEST];
+    let mut shortest = [0; MAX_LEN];
     let mut rest = &mut shortest[..];
-    let written = write!(rest, "{:e}", value.abs()).map_or(0, |()| LONGEST - rest.len());
+    let written = write!(rest, "{:e}", value.abs()).map_or(0, |()| MAX_LEN - rest.len());
     let split = shortest[..written].iter().position(|byte| *byte == b'e').unwrap_or(written);
     let exponent = shortest.get(split + 1..written).and_then(super::integer).unwrap_or(0) as i32;
     let mut digits = [0; 20];
@@ -80,10 +80,10 @@ pub fn double(value: f64) -> DoubleText {
 fn put_digits(text: &mut DoubleText, digits: &[u8], exponent: i32) {
     let count = digits.len() as i32;
     let behind = exponent + 1 - count; // trailing zeroes; if negative, the fractional digits
-    if behind >= 0 && exponent < count + MOST_ZEROES {
+    if behind >= 0 && exponent < count + MAX_ZEROES {
         text.push(digits);
         text.push_zeroes(behind);
-    } else if behind < 0 && (behind > -MOST_ZEROES || exponent.abs() < 4) {
+    } else if behind < 0 && (behind > -MAX_ZEROES || exponent.abs() < 4) {
         let before = usize::try_from(exponent + 1).unwrap_or(0);
         if before == 0 {
             text.push(b"0.");

@@ -98,8 +98,8 @@ mod tests {
         fn decimal_and_integer_agree(n: i64) {
             let mut digits = [0; 20];
             let text = decimal(n, &mut digits);
-            let shown = n.to_string();
-            prop_assert_eq!(text, shown.as_bytes());
+            let displayed = n.to_string();
+            prop_assert_eq!(text, displayed.as_bytes());
             prop_assert_eq!(integer(text), Some(n));
         }
     }

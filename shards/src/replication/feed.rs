@@ -37,7 +37,7 @@ struct OutgoingResync {
 #[derive(Debug)]
 pub(super) struct Feed {
     pub(super) ack: Ack,
-    heard: Nanos,
+    last_contact: Nanos,
     /// Whether `ack` came over the current link.
     is_fresh: bool,
     /// The last batch of the primary's log that the follower has confirmed.
@@ -55,7 +55,7 @@ impl Feed {
     pub(super) fn new(ack: Ack, now: Nanos) -> Self {
         Self {
             ack,
-            heard: now,
+            last_contact: now,
             is_fresh: true,
             confirmed: None,
             progress_at: now,
@@ -82,7 +82,7 @@ impl Feed {
             self.resync = None;
         }
         self.confirmed = self.confirmed.max(confirmed);
-        (self.ack, self.heard, self.is_fresh) = (ack, cx.now, true);
+        (self.ack, self.last_contact, self.is_fresh) = (ack, cx.now, true);
     }
 
     /// The follower's position, if its log is a prefix of the primary's.
@@ -98,7 +98,7 @@ impl Feed {
 
     /// Does not count a pause of the primary against the follower. The lease is not extended.
     pub(super) fn discount_pause(&mut self, pause: Nanos, now: Nanos) {
-        self.heard = self.heard.after(pause).min(now);
+        self.last_contact = self.last_contact.after(pause).min(now);
         self.progress_at = self.progress_at.after(pause).min(now);
     }
 
@@ -107,7 +107,7 @@ impl Feed {
     }
 
     pub(super) fn is_silent(&self, now: Nanos) -> bool {
-        now.since(self.heard) >= SILENCE_TIMEOUT
+        now.since(self.last_contact) >= SILENCE_TIMEOUT
     }
 
     fn is_stuck(&self, cx: &Context) -> bool {

@@ -52,8 +52,8 @@ impl Membership {
         let (absent, mut chosen): (Vec<_>, Vec<_>) = replicas.partition(is_absent);
         chosen.sort_by_key(|node| !set.in_sync.contains_key(node));
 
-        let has_heard_all = nodes.iter().all(|node| *node == cx.me || status(*node).is_some());
-        let may_choose = has_heard_all || self.is_settled(cx.now);
+        let has_all_reports = nodes.iter().all(|node| *node == cx.me || status(*node).is_some());
+        let may_choose = has_all_reports || self.is_settled(cx.now);
         while may_choose && chosen.len() < wanted {
             let domains = chosen.iter().filter_map(|node| Some(status(*node)?.domain));
             let used: Vec<FailureDomain> = domains.chain([cx.local.domain]).collect();

@@ -18,7 +18,7 @@ const CLOCK_SAMPLES: usize = 20;
 #[derive(Debug)]
 struct Peer {
     status: Status,
-    heard: Nanos,
+    last_contact: Nanos,
     /// How far the peer's clock seemed ahead. Delays lower a sample, so the largest is the best.
     clock_samples: VecDeque<i64>,
 }
@@ -32,9 +32,9 @@ pub(super) struct Peers {
 
 impl Peers {
     pub(super) fn receive(&mut self, from: MemberId, status: Status, now: Nanos, wall: UnixMs) {
-        let new = || Peer { status, heard: now, clock_samples: VecDeque::new() };
+        let new = || Peer { status, last_contact: now, clock_samples: VecDeque::new() };
         let peer = self.peers.entry(from).or_insert_with(new);
-        (peer.status, peer.heard) = (status, now);
+        (peer.status, peer.last_contact) = (status, now);
         if peer.clock_samples.len() == CLOCK_SAMPLES {
             peer.clock_samples.pop_front();
         }
@@ -44,12 +44,14 @@ impl Peers {
 
     /// The status of a node that is reachable.
     pub(super) fn status(&self, node: MemberId, now: Nanos) -> Option<&Status> {
-        let peer = self.peers.get(&node).filter(|peer| now.since(peer.heard) < STATUS_TIMEOUT)?;
+        let peer =
+            self.peers.get(&node).filter(|peer| now.since(peer.last_contact) < STATUS_TIMEOUT)?;
         Some(&peer.status)
     }
 
     fn compare_clocks(&mut self, now: Nanos) {
-        let reachable = self.peers.values().filter(|peer| now.since(peer.heard) < STATUS_TIMEOUT);
+        let reachable =
+            self.peers.values().filter(|peer| now.since(peer.last_contact) < STATUS_TIMEOUT);
         let measured = reachable.filter(|peer| peer.clock_samples.len() > 2);
         let mut offsets: Vec<i64> =
             measured.filter_map(|peer| peer.clock_samples.iter().max().copied()).collect();
@@ -72,7 +74,7 @@ mod tests {
     #[test]
     fn a_wrong_clock_stays_wrong_when_one_of_three_nodes_is_lost() {
         let (mut peers, mut now) = (Peers::default(), Nanos(0));
-        let mut hear = |nodes: &[MemberId], own_clock: u64| {
+        let mut record_contact = |nodes: &[MemberId], own_clock: u64| {
             for node in nodes.iter().cycle().take(100) {
                 now = now.after(STATUS_INTERVAL);
                 let (health, domain, wall_clock) =
@@ -92,9 +94,9 @@ mod tests {
             }
             peers.clock_skew_ms
         };
-        assert_eq!(hear(&[1], 60_000), None, "two nodes cannot tell which one is wrong");
-        assert_eq!(hear(&[1, 2], 60_000), Some(60_000));
-        assert_eq!(hear(&[1], 60_000), Some(60_000));
-        assert_eq!(hear(&[1], 0), None);
+        assert_eq!(record_contact(&[1], 60_000), None, "two nodes cannot tell which one is wrong");
+        assert_eq!(record_contact(&[1, 2], 60_000), Some(60_000));
+        assert_eq!(record_contact(&[1], 60_000), Some(60_000));
+        assert_eq!(record_contact(&[1], 0), None);
     }
 }

@@ -284,9 +284,10 @@ impl Primary {
     /// All replicas that are in sync or may become so. `None` is a copy that is gone.
     fn awaited<'a>(&'a self, cx: &'a Context) -> impl Iterator<Item = Option<&'a Feed>> {
         let listed = self.in_sync(cx).map(|(_, feed)| feed);
-        let is_heard = |feed: &Option<&Feed>| feed.is_none_or(|feed| !feed.is_silent(cx.now));
-        let listed = listed
-            .filter(move |feed| Mutant::DropsReplicaBeforeCommit.replace(true, is_heard(feed)));
+        let is_responsive = |feed: &Option<&Feed>| feed.is_none_or(|feed| !feed.is_silent(cx.now));
+        let listed = listed.filter(move |feed| {
+            Mutant::DropsReplicaBeforeCommit.replace(true, is_responsive(feed))
+        });
         let proposed =
             self.proposed.iter().map(|(node, incarnation)| self.feed_of(*node, *incarnation));
         let proposed = proposed.take(Mutant::ForgetsLateProposal.replace(usize::MAX, 0));

@@ -116,8 +116,8 @@ unsafe fn command(lua: *mut lua_State, raises: bool) -> c_int {
             if (*current()).killed.is_none() {
                 suspend(Event::Call);
             }
-            if let Some(why) = (*current()).killed {
-                return raise(lua, why);
+            if let Some(reason) = (*current()).killed {
+                return raise(lua, reason);
             }
             let reply = &(*current()).reply.bytes;
             let is_error = reply.first() == Some(&b'-');
@@ -254,9 +254,9 @@ unsafe extern "C-unwind" fn set_repl(lua: *mut lua_State) -> c_int {
             return raise(lua, "server.set_repl() requires one argument.");
         }
         if ffi::lua_tonumber(lua, 1) as i64 & !3 != 0 {
-            let why =
+            let reason =
                 "Invalid replication flags. Use REPL_AOF, REPL_REPLICA, REPL_ALL or REPL_NONE.";
-            return raise(lua, why);
+            return raise(lua, reason);
         }
         0
     }
@@ -475,7 +475,7 @@ unsafe extern "C-unwind" fn protected_call(lua: *mut lua_State) -> c_int {
 
 /// Replaces Lua's `unpack`, whose 32-bit count overflows (CVE-2025-46817).
 unsafe extern "C-unwind" fn unpack(lua: *mut lua_State) -> c_int {
-    const MOST: i64 = 7_999;
+    const MAX_VALUE: i64 = 7_999;
     // SAFETY: as above.
     unsafe {
         ffi::luaL_checktype(lua, 1, ffi::LUA_TTABLE);
@@ -486,7 +486,7 @@ unsafe extern "C-unwind" fn unpack(lua: *mut lua_State) -> c_int {
             return 0;
         }
         let count = to.saturating_sub(from).saturating_add(1);
-        if count > MOST || ffi::lua_checkstack(lua, count as c_int) == 0 {
+        if count > MAX_VALUE || ffi::lua_checkstack(lua, count as c_int) == 0 {
             ffi::luaL_where(lua, 1);
             push_bytes(lua, b"too many results to unpack");
             ffi::lua_concat(lua, 2);
@@ -518,12 +518,12 @@ pub(super) fn add_helpers(lua: &Lua, natives: &Table) -> mlua::Result<()> {
 
 /// Instruction count hook: pauses the script, and raises an error if it was killed.
 unsafe extern "C-unwind" fn on_count(lua: *mut lua_State, _: *mut ffi::lua_Debug) {
-    if let Err(why) = pause() {
+    if let Err(reason) = pause() {
         // SAFETY: as above.
         unsafe {
             // Fire at every instruction from now on, so that `pcall` cannot swallow the kill.
             ffi::lua_sethook(lua, Some(on_count), ffi::LUA_MASKCOUNT, 1);
-            raise(lua, why);
+            raise(lua, reason);
         }
     }
 }

@@ -11,7 +11,7 @@ use mlua::{IntoLuaMulti, Lua, LuaString, MultiValue, Value};
 #[derive(Debug)]
 pub(super) enum Failed {
     /// A mistake in the script, with the message for its author.
-    Said(String),
+    Message(String),
     /// An error of the Lua runtime: out of memory.
     Lua(mlua::Error),
 }
@@ -24,13 +24,13 @@ impl From<mlua::Error> for Failed {
 
 impl From<&str> for Failed {
     fn from(text: &str) -> Self {
-        Self::Said(text.into())
+        Self::Message(text.into())
     }
 }
 
 impl From<String> for Failed {
     fn from(text: String) -> Self {
-        Self::Said(text)
+        Self::Message(text)
     }
 }
 
@@ -45,7 +45,7 @@ pub(super) fn finish(
             results.push_front(Value::Nil);
             Ok(results)
         }
-        Err(Failed::Said(why)) => why.into_lua_multi(lua),
+        Err(Failed::Message(reason)) => reason.into_lua_multi(lua),
         Err(Failed::Lua(error)) => Err(error),
     }
 }
@@ -91,8 +91,8 @@ impl<'a> Arguments<'a> {
     }
 
     /// Builds a `bad argument` error.
-    pub(super) fn wrong(&self, number: usize, why: &str) -> Failed {
-        Failed::Said(format!("bad argument #{number} to '{}' ({why})", self.function))
+    pub(super) fn wrong(&self, number: usize, reason: &str) -> Failed {
+        Failed::Message(format!("bad argument #{number} to '{}' ({reason})", self.function))
     }
 
     fn expected(&self, number: usize, what: &str) -> Failed {

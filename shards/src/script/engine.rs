@@ -105,12 +105,12 @@ pub(super) struct Exchange {
 }
 
 /// Maximum command errors recorded per script, which may loop on a failing call for minutes.
-const MOST_ERRORS: usize = 10_000;
+const MAX_ERRORS: usize = 10_000;
 
 impl Exchange {
     /// Records a command's error for `INFO errorstats`.
     pub(super) fn note_error(&mut self, text: Vec<u8>) {
-        if self.errors.len() < MOST_ERRORS {
+        if self.errors.len() < MAX_ERRORS {
             self.errors.push(text);
         }
     }
@@ -231,7 +231,7 @@ impl Engine {
         (exchange.request, exchange.refused) = (Request::Load, None);
         exchange.script = Some(script.clone());
         self.resume();
-        self.exchange().refused.take().map_or(Ok(()), |why| Err(CommandError::Other(why)))
+        self.exchange().refused.take().map_or(Ok(()), |reason| Err(CommandError::Other(reason)))
     }
 
     /// Evaluates the code of a library, and returns the functions that it registers.
@@ -251,7 +251,7 @@ impl Engine {
         }
         let exchange = self.exchange();
         let registrations = std::mem::take(&mut exchange.registrations);
-        exchange.refused.take().map_or(Ok(registrations), |why| Err(CommandError::Other(why)))
+        exchange.refused.take().map_or(Ok(registrations), |reason| Err(CommandError::Other(reason)))
     }
 
     /// Prepares a run. The first `keys` of `args` are keys. Leaves the previous run's buffer in `args`.
@@ -310,18 +310,18 @@ fn serve(yielder: &Yielder<(), Event>, exchange: *mut Exchange) {
                 let exchange = unsafe { &mut *exchange };
                 match loaded {
                     Ok((_, registrations)) => exchange.registrations = registrations,
-                    Err(why) => exchange.refused = Some(why),
+                    Err(reason) => exchange.refused = Some(reason),
                 }
             }
             (Request::Run, Some(script)) => {
                 // SAFETY: as above.
                 let max_memory = unsafe { (*exchange).max_memory };
-                if let Err(why) = state.run(&script, max_memory) {
+                if let Err(reason) = state.run(&script, max_memory) {
                     // SAFETY: as above.
                     let exchange = unsafe { &mut *exchange };
                     exchange.reply.clear();
-                    exchange.reply.error(why.as_bytes());
-                    exchange.errors.push(why.into_bytes());
+                    exchange.reply.error(reason.as_bytes());
+                    exchange.errors.push(reason.into_bytes());
                 }
             }
             (_, None) => {}

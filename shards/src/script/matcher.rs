@@ -216,9 +216,9 @@ impl<'a> Matcher<'a> {
                             }
                             item = end + 1;
                         }
-                        Some(b'*') => return self.most(at, item, end),
+                        Some(b'*') => return self.match_greedy(at, item, end),
                         Some(b'+') if !fits => return Ok(None),
-                        Some(b'+') => return self.most(at + 1, item, end),
+                        Some(b'+') => return self.match_greedy(at + 1, item, end),
                         Some(b'-') => return self.fewest(at, item, end),
                         _ if !fits => return Ok(None),
                         _ => (at, item) = (at + 1, end),
@@ -229,7 +229,12 @@ impl<'a> Matcher<'a> {
     }
 
     /// Greedy repetition (`*`, `+`): backtracks until the rest of the pattern matches.
-    fn most(&mut self, at: usize, item: usize, end: usize) -> Result<Option<usize>, Failure> {
+    fn match_greedy(
+        &mut self,
+        at: usize,
+        item: usize,
+        end: usize,
+    ) -> Result<Option<usize>, Failure> {
         let mut count = 0;
         while self.fits(at + count, item, end) {
             self.step()?;

@@ -44,7 +44,7 @@ pub use engine::DEFAULT_MEMORY_LIMIT;
 pub use key_analysis::Reach;
 pub(crate) use library::{Libraries, read_metadata};
 pub(crate) use run::check_function_key_count;
-pub use run::{Asked, Limits, RunControl, ScriptRun, check_key_count};
+pub use run::{Limits, RunControl, ScriptRequest, ScriptRun, check_key_count};
 pub use sha1::{Sha, from_hex, hex};
 pub use text::{Script, ScriptFlags};
 

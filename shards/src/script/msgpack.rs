@@ -227,8 +227,8 @@ fn unpack(
     let all = limit.is_none_or(|limit| limit == 0 && offset == 0);
     while !reader.rest.is_empty() && (all || (found.len() as i64) < limit.unwrap_or(0)) {
         if found.len() > 7_000 {
-            let why = "too many return values at once; use unpack_one or unpack_limit instead.";
-            return Err(format!("stack overflow ({why})").into());
+            let reason = "too many return values at once; use unpack_one or unpack_limit instead.";
+            return Err(format!("stack overflow ({reason})").into());
         }
         found.push(stack::build(lua, |stack| reader.value(stack))?);
     }
@@ -245,8 +245,8 @@ pub(super) fn functions(lua: &Lua) -> mlua::Result<Table> {
     let pack = lua.create_function(|lua, values: MultiValue| {
         let mut out = Vec::with_capacity(256);
         if values.is_empty() {
-            let why = "bad argument #0 to 'pack' (MessagePack pack needs input.)";
-            return finish(lua, Err::<(), _>(Failed::from(why)));
+            let reason = "bad argument #0 to 'pack' (MessagePack pack needs input.)";
+            return finish(lua, Err::<(), _>(Failed::from(reason)));
         }
         let written = values
             .iter()

@@ -13,7 +13,7 @@ use mlua::{Lua, MultiValue, Table, Value};
 use super::arguments::{Arguments, Failed, finish};
 
 /// Maximum size of an integer item, in bytes.
-const LONGEST_INTEGER: usize = 32;
+const MAX_INTEGER_BYTES: usize = 32;
 const NATIVE_ALIGNMENT: usize = 8;
 
 /// Parser of a format string.
@@ -62,9 +62,11 @@ impl<'a> Format<'a> {
                 b's' => 0,
                 b'i' | b'I' => {
                     let size = self.number(4)?;
-                    if size > LONGEST_INTEGER {
-                        let why = "is larger than limit of";
-                        return Err(format!("integral size {size} {why} {LONGEST_INTEGER}").into());
+                    if size > MAX_INTEGER_BYTES {
+                        let reason = "is larger than limit of";
+                        return Err(
+                            format!("integral size {size} {reason} {MAX_INTEGER_BYTES}").into()
+                        );
                     }
                     size
                 }
@@ -91,7 +93,7 @@ impl<'a> Format<'a> {
             }
             _ => {
                 let letter = char::from(letter);
-                return Err(Failed::Said(format!(
+                return Err(Failed::Message(format!(
                     "bad argument #1 to '{}' (invalid format option '{letter}')",
                     self.function
                 )));
@@ -146,7 +148,7 @@ fn pack(arguments: &Arguments<'_>) -> Result<Vec<u8>, Failed> {
             _ => {
                 let number = arguments.number(argument)?;
                 let value = if number < 0.0 { number as i64 as u64 } else { number as u64 };
-                let mut bytes = [0; LONGEST_INTEGER];
+                let mut bytes = [0; MAX_INTEGER_BYTES];
                 bytes[..8].copy_from_slice(&value.to_le_bytes());
                 let bytes = &mut bytes[..item.size];
                 if format.big {

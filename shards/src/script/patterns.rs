@@ -152,7 +152,7 @@ fn put_template(
 }
 
 /// Maximum size of the result of `gsub`.
-const LONGEST: usize = super::engine::MAX_RESULT_BYTES;
+const MAX_LEN: usize = super::engine::MAX_RESULT_BYTES;
 
 fn replace(lua: &Lua, arguments: &Arguments<'_>) -> Done {
     let (text, pattern) = (arguments.text(1)?, arguments.text(2)?);
@@ -162,18 +162,18 @@ fn replace(lua: &Lua, arguments: &Arguments<'_>) -> Done {
     let template = arguments.text(3)?;
     let template = template.as_bytes();
     let (text, pattern) = (text.as_bytes(), pattern.as_bytes());
-    let most = arguments.integer_or(4, text.len() as i64 + 1)?;
+    let max = arguments.integer_or(4, text.len() as i64 + 1)?;
     let (pattern, at_start) = anchored(&pattern);
     let (mut out, mut at, mut count) = (Vec::with_capacity(text.len()), 0, 0);
     let mut may_go_on = pause;
     let mut matcher = Matcher::new(&text, pattern, &mut may_go_on);
-    while count < most {
+    while count < max {
         let end = matcher.at(at)?;
         if let Some(end) = end {
             count += 1;
             let captures = matcher.captures(at..end)?;
             put_template(&template, (&text, at..end), &captures, &mut out)?;
-            if out.len() > LONGEST {
+            if out.len() > MAX_LEN {
                 return Err("not enough memory".into());
             }
         }

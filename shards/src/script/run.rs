@@ -53,7 +53,7 @@ pub struct RunControl {
 
 /// A request from a running script to its host.
 #[derive(Clone, Copy, Debug)]
-pub enum Asked {
+pub enum ScriptRequest {
     /// Execute [`ScriptRun::command`], and write the reply to the buffer that it returns.
     Command(&'static CommandSpec),
     /// Let other clients run, then call [`ScriptRun::advance`] again.
@@ -62,7 +62,7 @@ pub enum Asked {
     Done,
 }
 
-impl PartialEq for Asked {
+impl PartialEq for ScriptRequest {
     fn eq(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Command(one), Self::Command(other)) => std::ptr::eq(*one, *other),
@@ -132,18 +132,18 @@ fn check(flags: ScriptFlags, limits: &Limits) -> Result<(), CommandError> {
         return Ok(());
     }
     if flags.no_cluster && limits.mode == ServerMode::Cluster {
-        let why = "ERR Can not run script on cluster, 'no-cluster' flag is set.";
-        return Err(CommandError::Text(why));
+        let reason = "ERR Can not run script on cluster, 'no-cluster' flag is set.";
+        return Err(CommandError::Text(reason));
     }
     if flags.no_writes {
         return Ok(());
     }
-    if let Some(why) = limits.no_writes {
-        return Err(CommandError::Text(why));
+    if let Some(reason) = limits.no_writes {
+        return Err(CommandError::Text(reason));
     }
     if limits.read_only {
-        let why = "ERR Can not execute a script with write flag using *_ro command.";
-        return Err(CommandError::Text(why));
+        let reason = "ERR Can not execute a script with write flag using *_ro command.";
+        return Err(CommandError::Text(reason));
     }
     if limits.no_room && !flags.allow_oom {
         return Err(CommandError::Text(
@@ -216,14 +216,14 @@ impl ScriptRun {
     }
 
     /// Aborts the script when it next resumes, even if it has written.
-    pub fn abort(&mut self, why: &'static str) {
+    pub fn abort(&mut self, reason: &'static str) {
         if let Some(engine) = &mut self.engine {
-            engine.exchange().killed = Some(why);
+            engine.exchange().killed = Some(reason);
         }
     }
 
     /// Runs the script until its next request. A forbidden command gets its error reply here.
-    pub fn advance(&mut self) -> Asked {
+    pub fn advance(&mut self) -> ScriptRequest {
         if let Some(call) = self.unstarted.take() {
             self.start_error = self.start(call).err();
         }
@@ -238,14 +238,14 @@ impl ScriptRun {
             }
         }
         loop {
-            let Some(engine) = &mut self.engine else { return Asked::Done };
+            let Some(engine) = &mut self.engine else { return ScriptRequest::Done };
             if self.control.killed.get() {
                 engine.exchange().killed =
                     Some(if self.control.function.is_some() { FUNCTION_KILLED } else { KILLED });
             }
             match engine.resume() {
-                Event::Pause => return Asked::Pause,
-                Event::Idle => return Asked::Done,
+                Event::Pause => return ScriptRequest::Pause,
+                Event::Idle => return ScriptRequest::Done,
                 Event::Check => {
                     let exchange = engine.exchange();
                     let (args, db) = (exchange.call.as_args(), self.db);
@@ -261,13 +261,13 @@ impl ScriptRun {
                     Ok(spec) => {
                         self.prepare_answer();
                         self.has_called = true;
-                        return Asked::Command(spec);
+                        return ScriptRequest::Command(spec);
                     }
-                    Err(why) => {
+                    Err(reason) => {
                         self.prepare_answer();
-                        self.answer().error(why.as_bytes());
+                        self.reply().error(reason.as_bytes());
                         if let Some(engine) = &mut self.engine {
-                            engine.exchange().note_error(why.into_bytes());
+                            engine.exchange().note_error(reason.into_bytes());
                         }
                     }
                 },
@@ -317,8 +317,8 @@ impl ScriptRun {
         }
         // A script that has already written is not stopped halfway.
         if !self.control.has_written.get() {
-            if let Some(why) = limits.no_writes.filter(|_| writes) {
-                return Err(why.into());
+            if let Some(reason) = limits.no_writes.filter(|_| writes) {
+                return Err(reason.into());
             }
             if limits.no_room && !allow_oom && spec.flags.has(Flags::DENYOOM) {
                 return Err(CommandError::OutOfMemory.text());
@@ -338,7 +338,7 @@ impl ScriptRun {
     }
 
     /// The buffer for the reply to the pending command.
-    pub fn answer(&mut self) -> &mut Reply {
+    pub fn reply(&mut self) -> &mut Reply {
         self.command().1
     }
 

@@ -96,12 +96,12 @@ impl State {
         &mut self,
         source: &Script,
     ) -> Result<(Table, Vec<Registration>), String> {
-        let failed = |why: String| format!("ERR Error registering functions: {why}");
+        let failed = |reason: String| format!("ERR Error registering functions: {reason}");
         let chunk = compile(&self.lua, source.code(), "@user_function", &self.environment)
-            .map_err(|why| format!("ERR Error compiling function: {why}"))?;
+            .map_err(|reason| format!("ERR Error compiling function: {reason}"))?;
         let called =
             self.interruptible.call::<(bool, Value, Option<Table>)>((&self.library_loader, chunk));
-        let (callbacks, list) = match called.map_err(|error| failed(said(&error)))? {
+        let (callbacks, list) = match called.map_err(|error| failed(message(&error)))? {
             (true, Value::Table(callbacks), Some(list)) => (callbacks, list),
             (_, Value::Table(error), _) => {
                 return Err(failed(error.raw_get("err").unwrap_or_default()));
@@ -123,7 +123,7 @@ impl State {
             self.libraries.clear();
         }
         self.libraries.insert(source.sha, callbacks.clone());
-        Ok((callbacks, registrations.map_err(|error| failed(said(&error)))?))
+        Ok((callbacks, registrations.map_err(|error| failed(message(&error)))?))
     }
 
     /// The callback of a library's function.
@@ -133,7 +133,7 @@ impl State {
             None => self.load_library(source)?.0,
         };
         let callback = self.lua.create_string(name).and_then(|name| callbacks.raw_get(name));
-        callback.map_err(|error| format!("ERR the function could not be run: {}", said(&error)))
+        callback.map_err(|error| format!("ERR the function could not be run: {}", message(&error)))
     }
 
     /// Returns the compiled function of a script, or the error reply.
@@ -145,7 +145,7 @@ impl State {
             return Ok(function.clone());
         }
         let function = compile(&self.lua, script.code(), "@user_script", &self.environment)
-            .map_err(|why| format!("ERR Error compiling script (new function): {why}"))?;
+            .map_err(|reason| format!("ERR Error compiling script (new function): {reason}"))?;
         if self.compiled.len() == COMPILED_MAX {
             self.compiled.clear();
         }
@@ -165,12 +165,12 @@ impl State {
             let _ = self.lua.gc_collect();
         }
         let done = done.and(self.lua.set_memory_limit(DEFAULT_MEMORY_LIMIT).map(drop));
-        done.map_err(|error| format!("ERR the script could not be run: {}", said(&error)))
+        done.map_err(|error| format!("ERR the script could not be run: {}", message(&error)))
     }
 }
 
 /// Extracts the message of a Lua error.
-fn said(error: &mlua::Error) -> String {
+fn message(error: &mlua::Error) -> String {
     match error {
         mlua::Error::SyntaxError { message, .. } | mlua::Error::RuntimeError(message) => {
             message.clone()
@@ -187,12 +187,12 @@ fn compile(lua: &Lua, code: &[u8], name: &str, environment: &Table) -> Result<Fu
     let chunk = lua.load(code).set_name(name).set_mode(ChunkMode::Text);
     let function = chunk.set_environment(environment.clone()).into_function();
     lua.gc_restart();
-    function.map_err(|error| said(&error))
+    function.map_err(|error| message(&error))
 }
 
 /// Returns the next number in `[0, 1)`, from the portable generator of POSIX `lrand48`.
 fn random() -> f64 {
-    const MOST: u64 = (1 << 31) - 1;
+    const MAX_VALUE: u64 = (1 << 31) - 1;
     let exchange = current();
     if exchange.is_null() {
         return 0.0;
@@ -200,7 +200,7 @@ fn random() -> f64 {
     // SAFETY: a script is running, and its host is suspended.
     let state = unsafe { &mut (*exchange).random };
     *state = (state.wrapping_mul(0x5_DEEC_E66D) + 0xB) & ((1 << 48) - 1);
-    ((*state >> 17) % MOST) as f64 / MOST as f64
+    ((*state >> 17) % MAX_VALUE) as f64 / MAX_VALUE as f64
 }
 
 /// Implements `math.random`.
@@ -253,7 +253,7 @@ fn natives(lua: &Lua, options: &Rc<Cell<json::Options>>) -> mlua::Result<Table> 
         // The prelude sets the chunk's environment.
         match compile(lua, &text.as_bytes(), "@user_script", &lua.globals()) {
             Ok(function) => Ok((Value::Function(function), Value::Nil)),
-            Err(why) => Ok((Value::Nil, Value::String(lua.create_string(why)?))),
+            Err(reason) => Ok((Value::Nil, Value::String(lua.create_string(reason)?))),
         }
     })?;
     natives.raw_set("load", load)?;

@@ -33,9 +33,9 @@ fn run(scripts: &mut Scripts, text: &str) -> String {
     let mut run = begin(scripts, text);
     loop {
         match run.advance() {
-            Asked::Done => return reply_of(run),
-            Asked::Pause => {}
-            Asked::Command(spec) => run.answer().bulk(spec.name.as_bytes()),
+            ScriptRequest::Done => return reply_of(run),
+            ScriptRequest::Pause => {}
+            ScriptRequest::Command(spec) => run.reply().bulk(spec.name.as_bytes()),
         }
     }
 }
@@ -44,13 +44,13 @@ fn run(scripts: &mut Scripts, text: &str) -> String {
 fn script_is_suspended_at_a_command_call() {
     let mut scripts = Scripts::new(1);
     let mut run = begin(&mut scripts, "return {redis.call('get', KEYS[1]), ARGV[1]}");
-    let Asked::Command(spec) = run.advance() else { panic!("it calls a command") };
+    let ScriptRequest::Command(spec) = run.advance() else { panic!("it calls a command") };
     assert_eq!(spec.name, "get");
     assert_eq!(run.command().0.as_args().at(1), b"key");
     // A second script runs meanwhile, in its own Lua state.
     assert_eq!(super::tests::run(&mut scripts, "return 1"), ":1");
-    run.answer().bulk(b"value");
-    assert_eq!(run.advance(), Asked::Done);
+    run.reply().bulk(b"value");
+    assert_eq!(run.advance(), ScriptRequest::Done);
     assert_eq!(reply_of(run), "*2 $5 value $3 arg");
 }
 
@@ -96,13 +96,13 @@ fn long_running_script_pauses_and_can_be_killed() {
         let mut run = begin(&mut scripts, text);
         for _ in 0..20 {
             match run.advance() {
-                Asked::Done => panic!("it never ends: {text}"),
-                Asked::Pause => {}
-                Asked::Command(_) => run.answer().null(),
+                ScriptRequest::Done => panic!("it never ends: {text}"),
+                ScriptRequest::Pause => {}
+                ScriptRequest::Command(_) => run.reply().null(),
             }
         }
         assert_eq!(scripts.kill(false), Some(true));
-        while run.advance() != Asked::Done {}
+        while run.advance() != ScriptRequest::Done {}
         let reply = reply_of(run);
         assert!(reply.contains("Script killed by user with SCRIPT KILL"), "{text}: {reply}");
         assert_eq!(scripts.kill(false), None, "none runs any more");
@@ -114,11 +114,11 @@ fn long_running_script_pauses_and_can_be_killed() {
 fn script_that_has_written_cannot_be_killed() {
     let mut scripts = Scripts::new(1);
     let mut run = begin(&mut scripts, "redis.call('set', KEYS[1], 1) while true do end");
-    assert!(matches!(run.advance(), Asked::Command(_)));
-    run.answer().ok();
-    assert_eq!(run.advance(), Asked::Pause);
+    assert!(matches!(run.advance(), ScriptRequest::Command(_)));
+    run.reply().ok();
+    assert_eq!(run.advance(), ScriptRequest::Pause);
     assert_eq!(scripts.kill(false), Some(false));
-    assert_eq!(run.advance(), Asked::Pause);
+    assert_eq!(run.advance(), ScriptRequest::Pause);
     drop(run); // aborts the script although it has written
     assert_eq!(super::tests::run(&mut scripts, "return 1"), ":1");
 }
@@ -224,7 +224,7 @@ fn waiting_script_holds_no_lua_state_and_cannot_be_killed() {
     let waiting: Vec<_> = (0..50).map(|_| begin(&mut scripts, "return ARGV[1]")).collect();
     assert_eq!(scripts.kill(false), None);
     for mut run in waiting {
-        assert_eq!(run.advance(), Asked::Done);
+        assert_eq!(run.advance(), ScriptRequest::Done);
         assert_eq!(reply_of(run), "$3 arg");
     }
     assert_eq!(scripts.pool.idle.borrow().len(), 1);
@@ -235,7 +235,7 @@ fn lua_states_of_a_peak_are_kept_until_they_time_out() {
     let mut scripts = Scripts::new(1);
     let text = "return redis.call('get', KEYS[1])";
     let mut suspended: Vec<_> = (0..10).map(|_| begin(&mut scripts, text)).collect();
-    suspended.iter_mut().for_each(|run| assert_ne!(run.advance(), Asked::Done));
+    suspended.iter_mut().for_each(|run| assert_ne!(run.advance(), ScriptRequest::Done));
     drop(suspended);
     let mut timeout = scripts.expire_idle_states(Nanos::SECOND).expect("a surplus");
     assert_eq!(scripts.pool.idle.borrow().len(), 10);

@@ -14,10 +14,10 @@ use crate::persistence::Durability;
 use crate::store::EvictionPolicy;
 
 /// Why a value was rejected, in Valkey's words.
-pub type Refusal = &'static str;
+pub type Rejection = &'static str;
 
 type Get = fn(&Settings) -> Vec<u8>;
-type Set = fn(&mut Settings, &[u8]) -> Result<(), Refusal>;
+type Set = fn(&mut Settings, &[u8]) -> Result<(), Rejection>;
 
 /// A configuration parameter.
 pub struct Parameter {
@@ -42,18 +42,22 @@ pub(super) const POLICIES: [(&str, EvictionPolicy); 8] = [
     ("volatile-ttl", EvictionPolicy::VolatileTtl),
 ];
 
-fn memory(value: &[u8]) -> Result<u64, Refusal> {
+fn memory(value: &[u8]) -> Result<u64, Rejection> {
     let text = std::str::from_utf8(value).ok();
     text.and_then(parse_bytes).ok_or("argument must be a memory value")
 }
 
-fn whole<T: TryFrom<i64>>(value: &[u8], least: i64, complaint: Refusal) -> Result<T, Refusal> {
+fn whole<T: TryFrom<i64>>(
+    value: &[u8],
+    least: i64,
+    error_message: Rejection,
+) -> Result<T, Rejection> {
     let number = std::str::from_utf8(value).ok().and_then(|text| text.parse::<i64>().ok());
     let n = number.ok_or("argument couldn't be parsed into an integer")?;
     if n < least {
-        return Err(complaint);
+        return Err(error_message);
     }
-    T::try_from(n).map_err(|_| complaint)
+    T::try_from(n).map_err(|_| error_message)
 }
 
 const fn fixed(name: &'static str, get: Get, summary: &'static str) -> Parameter {
@@ -124,7 +128,7 @@ macro_rules! large_len {
     };
 }
 
-const LOG_RANGE: Refusal = "argument must be between -1 and 9223372036854775807 inclusive";
+const LOG_RANGE: Rejection = "argument must be between -1 and 9223372036854775807 inclusive";
 
 /// A name of the SLOWLOG threshold.
 macro_rules! slower_than {
@@ -164,10 +168,10 @@ macro_rules! unused {
             |s| UNUSED[const { place($name) }].show(s.unused[const { place($name) }]),
             |s, value| {
                 let number = match UNUSED[const { place($name) }] {
-                    Unused { most: None, .. } => is_yes(value)?.into(),
-                    Unused { most: Some(most), in_bytes, .. } => {
+                    Unused { max: None, .. } => is_yes(value)?.into(),
+                    Unused { max: Some(max), in_bytes, .. } => {
                         let number = if in_bytes { memory(value)? } else { entries(value)? };
-                        u32::try_from(number).ok().filter(|n| *n <= most).ok_or(OUT_OF_RANGE)?
+                        u32::try_from(number).ok().filter(|n| *n <= max).ok_or(OUT_OF_RANGE)?
                     }
                 };
                 s.unused[const { place($name) }] = number;
@@ -178,13 +182,13 @@ macro_rules! unused {
     };
 }
 
-const OUT_OF_RANGE: Refusal = "argument is out of range";
+const OUT_OF_RANGE: Rejection = "argument is out of range";
 
 fn yes_or_no(on: bool) -> &'static str {
     if on { "yes" } else { "no" }
 }
 
-fn is_yes(value: &[u8]) -> Result<bool, Refusal> {
+fn is_yes(value: &[u8]) -> Result<bool, Rejection> {
     match value {
         _ if value.eq_ignore_ascii_case(b"yes") => Ok(true),
         _ if value.eq_ignore_ascii_case(b"no") => Ok(false),
@@ -193,17 +197,17 @@ fn is_yes(value: &[u8]) -> Result<bool, Refusal> {
 }
 
 /// Parses a space-separated list of percentiles.
-pub(crate) fn percentiles(text: &str) -> Result<Vec<f64>, Refusal> {
+pub(crate) fn percentiles(text: &str) -> Result<Vec<f64>, Rejection> {
     let one = |word: &str| word.parse().ok().filter(|percent| (0.0..=100.0).contains(percent));
     let all: Option<Vec<f64>> = text.split_whitespace().map(one).collect();
     all.ok_or("Invalid latency-tracking-info-percentiles parameter value")
 }
 
-fn entries(value: &[u8]) -> Result<u64, Refusal> {
+fn entries(value: &[u8]) -> Result<u64, Rejection> {
     whole(value, 0, "argument must be between 0 and 9223372036854775807 inclusive")
 }
 
-fn list_size(value: &[u8]) -> Result<i32, Refusal> {
+fn list_size(value: &[u8]) -> Result<i32, Rejection> {
     whole(value, i64::MIN, "argument must be between -2147483648 and 2147483647 inclusive")
 }
 
@@ -293,7 +297,7 @@ pub const PARAMETERS: &[Parameter] = &[
         |s| s.client_query_buffer_limit.to_string().into(),
         |s, value| {
             // Offsets within a request are 32 bits wide.
-            const RANGE: Refusal = "argument must be between 1048576 and 2147483648 inclusive";
+            const RANGE: Rejection = "argument must be between 1048576 and 2147483648 inclusive";
             let bytes = memory(value)?;
             if !(1 << 20..=2 << 30).contains(&bytes) {
                 return Err(RANGE);
@@ -416,7 +420,7 @@ pub const PARAMETERS: &[Parameter] = &[
         "lfu-decay-time",
         |s| s.lfu_decay_time.to_string().into(),
         |s, value| {
-            const RANGE: Refusal = "argument must be between 0 and 2147483647 inclusive";
+            const RANGE: Rejection = "argument must be between 0 and 2147483647 inclusive";
             s.lfu_decay_time = whole::<i32>(value, 0, RANGE)? as u32;
             Ok(())
         },
@@ -426,7 +430,7 @@ pub const PARAMETERS: &[Parameter] = &[
         "lfu-log-factor",
         |s| s.lfu_log_factor.to_string().into(),
         |s, value| {
-            const RANGE: Refusal = "argument must be between 0 and 2147483647 inclusive";
+            const RANGE: Rejection = "argument must be between 0 and 2147483647 inclusive";
             s.lfu_log_factor = whole::<i32>(value, 0, RANGE)? as u32;
             Ok(())
         },
@@ -441,7 +445,7 @@ pub const PARAMETERS: &[Parameter] = &[
         "list-compress-depth",
         |s| s.list_compress_depth.to_string().into(),
         |s, value| {
-            const RANGE: Refusal = "argument must be between 0 and 2147483647 inclusive";
+            const RANGE: Rejection = "argument must be between 0 and 2147483647 inclusive";
             s.list_compress_depth = whole(value, 0, RANGE)?;
             Ok(())
         },
@@ -491,10 +495,10 @@ pub const PARAMETERS: &[Parameter] = &[
         |s, value| {
             let named =
                 POLICIES.iter().find(|(name, _)| value.eq_ignore_ascii_case(name.as_bytes()));
-            let complaint = "argument(s) must be one of the following: volatile-lru, volatile-lfu, \
+            let error_message = "argument(s) must be one of the following: volatile-lru, volatile-lfu, \
                              volatile-random, volatile-ttl, allkeys-lru, allkeys-lfu, \
                              allkeys-random, noeviction";
-            s.policy = named.ok_or(complaint)?.1;
+            s.policy = named.ok_or(error_message)?.1;
             Ok(())
         },
         "Which keys are evicted when maxmemory is reached.",
@@ -516,7 +520,7 @@ pub const PARAMETERS: &[Parameter] = &[
         "notify-keyspace-events",
         |s| s.notify.letters().into(),
         |s, value| {
-            const WRONG: Refusal = "Invalid event class character. Use 'Ag$lshzxeKEtmdn'.";
+            const WRONG: Rejection = "Invalid event class character. Use 'Ag$lshzxeKEtmdn'.";
             s.notify = EventClasses::parse(value).ok_or(WRONG)?;
             Ok(())
         },
@@ -528,7 +532,7 @@ pub const PARAMETERS: &[Parameter] = &[
         name: "proto-max-bulk-len",
         get: |s| s.proto_max_bulk_len.to_string().into(),
         set: Some(|s, value| {
-            const RANGE: Refusal = "argument must be between 1048576 and 536870912 inclusive";
+            const RANGE: Rejection = "argument must be between 1048576 and 536870912 inclusive";
             let bytes = memory(value)?;
             if !(1 << 20..=512 << 20).contains(&bytes) {
                 return Err(RANGE);
@@ -678,9 +682,9 @@ fn appendfsync(settings: &Settings) -> &'static str {
 }
 
 /// Sets `bind`. [`Settings::check`] requires a password for addresses beyond loopback.
-fn set_bind(settings: &mut Settings, value: &[u8]) -> Result<(), Refusal> {
+fn set_bind(settings: &mut Settings, value: &[u8]) -> Result<(), Rejection> {
     /// Maximum number of addresses, as in Valkey.
-    const MOST: usize = 16;
+    const MAX_ADDRESSES: usize = 16;
     let words: Vec<&str> = str::from_utf8(value).unwrap_or("?").split_whitespace().collect();
     let bind = words.join(" ");
     if bind == settings.bind {
@@ -690,7 +694,7 @@ fn set_bind(settings: &mut Settings, value: &[u8]) -> Result<(), Refusal> {
         return Err("this node has no port for Redis clients: start it with --resp");
     }
     let known = |word: &&str| BindAddress::parse(word).is_some();
-    if words.is_empty() || words.len() > MOST || !words.iter().all(known) {
+    if words.is_empty() || words.len() > MAX_ADDRESSES || !words.iter().all(known) {
         return Err("Failed to bind to specified addresses.");
     }
     settings.bind = bind;
@@ -699,7 +703,7 @@ fn set_bind(settings: &mut Settings, value: &[u8]) -> Result<(), Refusal> {
 }
 
 /// Accepts only 0, because there is no limit on the buffers of all clients together.
-fn set_maxmemory_clients(_: &mut Settings, value: &[u8]) -> Result<(), Refusal> {
+fn set_maxmemory_clients(_: &mut Settings, value: &[u8]) -> Result<(), Rejection> {
     if let Some(percent) = value.strip_suffix(b"%") {
         let percent: u64 = whole(percent, 0, "argument must be a memory or percent value")?;
         if percent > 100 {
@@ -713,7 +717,7 @@ fn set_maxmemory_clients(_: &mut Settings, value: &[u8]) -> Result<(), Refusal> 
 }
 
 /// Changes how often the journal is synced. Without a journal, only `no` is accepted.
-fn set_appendfsync(settings: &mut Settings, value: &[u8]) -> Result<(), Refusal> {
+fn set_appendfsync(settings: &mut Settings, value: &[u8]) -> Result<(), Rejection> {
     let wanted = match value.to_ascii_lowercase().as_slice() {
         b"always" => Durability::Always,
         b"everysec" => Durability::Everysec,
@@ -730,8 +734,8 @@ fn set_appendfsync(settings: &mut Settings, value: &[u8]) -> Result<(), Refusal>
 
 /// Accepts save points for compatibility. They have no effect, because the journal persists changes
 /// sooner.
-fn set_save(settings: &mut Settings, value: &[u8]) -> Result<(), Refusal> {
-    const WRONG: Refusal = "Invalid save parameters";
+fn set_save(settings: &mut Settings, value: &[u8]) -> Result<(), Rejection> {
+    const WRONG: Rejection = "Invalid save parameters";
     let words: Vec<&str> = str::from_utf8(value).map_err(|_| WRONG)?.split_whitespace().collect();
     let numbers: Result<Vec<u32>, _> = words.iter().map(|word| word.parse()).collect();
     let numbers = numbers.map_err(|_| WRONG)?;
@@ -747,15 +751,15 @@ fn set_save(settings: &mut Settings, value: &[u8]) -> Result<(), Refusal> {
 }
 
 /// Accepts only the current value. Any other needs a restart.
-fn held(value: &[u8], holds: &str) -> Result<(), Refusal> {
+fn held(value: &[u8], holds: &str) -> Result<(), Rejection> {
     if value.eq_ignore_ascii_case(holds.as_bytes()) {
         return Ok(());
     }
     Err("it cannot change while the node runs: start it with another --durability")
 }
 
-fn set_output_limit(settings: &mut Settings, value: &[u8]) -> Result<(), Refusal> {
-    const WRONG: Refusal = "Wrong number of arguments in buffer limit configuration.";
+fn set_output_limit(settings: &mut Settings, value: &[u8]) -> Result<(), Rejection> {
+    const WRONG: Rejection = "Wrong number of arguments in buffer limit configuration.";
     let text = std::str::from_utf8(value).map_err(|_| WRONG)?;
     let words: Vec<&str> = text.split_whitespace().collect();
     if words.is_empty() || !words.len().is_multiple_of(4) {

@@ -40,7 +40,7 @@ fn save_points_are_taken_and_shown() {
 
 #[test]
 fn set_values_read_back() {
-    for (name, value, shown) in [
+    for (name, value, displayed) in [
         ("maxmemory", "10mb", "10485760"),
         ("maxmemory-policy", "allkeys-lru", "allkeys-lru"),
         ("maxmemory-samples", "7", "7"),
@@ -63,7 +63,7 @@ fn set_values_read_back() {
         let parameter = parameter(name).unwrap();
         let set = parameter.set.unwrap();
         set(&mut settings, value.as_bytes()).unwrap();
-        assert_eq!((parameter.get)(&settings), shown.as_bytes(), "{name}");
+        assert_eq!((parameter.get)(&settings), displayed.as_bytes(), "{name}");
         for bad in [&b"nonsense"[..], b"\xff\xfe"] {
             assert_eq!(set(&mut settings, bad).is_err(), name != "requirepass", "{name}");
         }

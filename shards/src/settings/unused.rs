@@ -7,7 +7,7 @@ pub struct Unused {
     pub(super) name: &'static str,
     pub(super) default: u32,
     /// The maximum value; `None` for a `yes` or `no` parameter.
-    pub(super) most: Option<u32>,
+    pub(super) max: Option<u32>,
     /// Whether the value is a number of bytes, which may have a unit.
     pub(super) in_bytes: bool,
 }
@@ -15,7 +15,7 @@ pub struct Unused {
 impl Unused {
     /// Formats a value for CONFIG GET.
     pub(super) fn show(&self, value: u32) -> Vec<u8> {
-        match self.most {
+        match self.max {
             Some(_) => value.to_string().into(),
             None if value != 0 => "yes".into(),
             None => "no".into(),
@@ -23,16 +23,16 @@ impl Unused {
     }
 }
 
-const fn number(name: &'static str, default: u32, most: u32) -> Unused {
-    Unused { name, default, most: Some(most), in_bytes: false }
+const fn number(name: &'static str, default: u32, max: u32) -> Unused {
+    Unused { name, default, max: Some(max), in_bytes: false }
 }
 
 const fn bytes(name: &'static str, default: u32) -> Unused {
-    Unused { name, default, most: Some(u32::MAX), in_bytes: true }
+    Unused { name, default, max: Some(u32::MAX), in_bytes: true }
 }
 
 const fn switch(name: &'static str, default: bool) -> Unused {
-    Unused { name, default: default as u32, most: None, in_bytes: false }
+    Unused { name, default: default as u32, max: None, in_bytes: false }
 }
 
 /// All parameters without an effect, sorted by name.

@@ -99,11 +99,11 @@ pub struct Chunk {
     /// The records of the chunk's keys.
     pub records: Records,
     /// Whether more parts of this chunk follow. The last part carries the header.
-    pub goes_on: bool,
+    pub continues: bool,
 }
 
 impl Default for Chunk {
     fn default() -> Self {
-        Self { head: ChunkHead::NOTHING, records: Records::default(), goes_on: false }
+        Self { head: ChunkHead::NOTHING, records: Records::default(), continues: false }
     }
 }

@@ -11,7 +11,7 @@
 #![forbid(unsafe_code)]
 
 use crate::ids::{DbId, SlotId};
-use crate::journal::{Progress, Record, Recorder, Records, encode_change, encode_portion};
+use crate::journal::{Progress, Record, Recorder, Records, encode_change, encode_chunk};
 use crate::store::{Kind, ScanCursor, Store};
 
 use super::walk::STEP_BYTES;
@@ -25,7 +25,7 @@ const MAX_ATTEMPTS: u32 = 8;
 
 /// Progress of writing the large collections at one scan cursor.
 #[derive(Clone, Debug)]
-pub(super) struct LargePlace {
+pub(super) struct LargeCollectionWriter {
     at: ScanCursor,
     slot: SlotId,
     keys: Vec<LargeKey>,
@@ -49,7 +49,7 @@ impl LargeKey {
     }
 }
 
-impl LargePlace {
+impl LargeCollectionWriter {
     /// Starts at the cursor `at`, which has at least one large collection.
     pub(super) fn new(at: ScanCursor, slot: SlotId) -> Self {
         let (keys, written) = (Vec::new(), Vec::new());
@@ -78,7 +78,7 @@ impl LargePlace {
             None => self.begin(store, recorder),
         }
         while let Some(number) = self.keys.iter().position(|key| key.progress != Progress::Done) {
-            if !self.add_portion(number, store, records.encoded()) {
+            if !self.add_chunk(number, store, records.encoded()) {
                 self.begin(store, recorder);
             }
             if self.attempts < MAX_ATTEMPTS {
@@ -97,7 +97,7 @@ impl LargePlace {
         store.large_collections(self.at, self.next(), &mut |entry| {
             if let Some(collection) = &entry.collection {
                 let (db, name, kind) = (entry.db, entry.key.bytes().into(), collection.kind());
-                self.keys.push(LargeKey { db, name, kind, progress: Progress::NotBegun });
+                self.keys.push(LargeKey { db, name, kind, progress: Progress::NotStarted });
             }
         });
         let names = self.keys.iter().map(|key| (key.db, key.name.clone()));
@@ -119,7 +119,7 @@ impl LargePlace {
     }
 
     /// Appends the next items of a collection. Returns `false` if the key's type has changed.
-    fn add_portion(&mut self, number: usize, store: &Store, out: &mut Vec<u8>) -> bool {
+    fn add_chunk(&mut self, number: usize, store: &Store, out: &mut Vec<u8>) -> bool {
         let key = &mut self.keys[number];
         let hashed = store.hasher().key(&key.name);
         let Some(entry) = store.stored_entry(key.db, hashed) else {
@@ -134,7 +134,7 @@ impl LargePlace {
             self.written.push((key.db, key.name.clone()));
         }
         let (place, before) = ((key.db, self.slot, &*key.name), out.len());
-        key.progress = encode_portion(place, &collection, key.progress, self.items, out);
+        key.progress = encode_chunk(place, &collection, key.progress, self.items, out);
         let average = (out.len() - before) / self.items;
         self.items = (STEP_BYTES / average.max(1)).clamp(1, MAX_ITEMS);
         true

@@ -20,5 +20,5 @@ mod tests;
 mod walk;
 
 pub use chunk::{CHUNK_HEAD_BYTES, Chunk, ChunkHead, ChunkKind};
-pub use positions::{NotWhole, Positions, places};
+pub use positions::{IncompleteSnapshot, Positions, places};
 pub use walk::Walk;

@@ -21,35 +21,35 @@ pub struct Positions {
 
 /// Error for a snapshot whose chunks do not cover every slot exactly once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct NotWhole {
+pub struct IncompleteSnapshot {
     /// The first slot that is missing or duplicated.
     pub slot: u16,
 }
 
-impl fmt::Display for NotWhole {
+impl fmt::Display for IncompleteSnapshot {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "slot {} is missing or duplicated", self.slot)
     }
 }
 
-impl std::error::Error for NotWhole {}
+impl std::error::Error for IncompleteSnapshot {}
 
 impl Positions {
     /// Builds the map from all chunk headers of a snapshot.
     ///
     /// # Errors
     /// Fails if the chunks leave a gap or overlap.
-    pub fn new(mut heads: Vec<ChunkHead>) -> Result<Self, NotWhole> {
+    pub fn new(mut heads: Vec<ChunkHead>) -> Result<Self, IncompleteSnapshot> {
         heads.sort_unstable_by_key(|head| head.from);
         let mut end = ScanCursor(0);
         for head in &heads {
             if head.from != end {
-                return Err(NotWhole { slot: slot_number(end.min(head.from)) });
+                return Err(IncompleteSnapshot { slot: slot_number(end.min(head.from)) });
             }
             end = head.to;
         }
         if end != ScanCursor::END {
-            return Err(NotWhole { slot: slot_number(end) });
+            return Err(IncompleteSnapshot { slot: slot_number(end) });
         }
         Ok(Self::of_sorted(&heads))
     }

@@ -12,7 +12,7 @@ use crate::ids::SlotId;
 use crate::journal::{Position, Recorder, WholeValues};
 use crate::store::{ScanCursor, Store};
 
-use super::large::LargePlace;
+use super::large::LargeCollectionWriter;
 use super::{Chunk, ChunkKind};
 
 /// Target bytes copied per step: about 20 us.
@@ -37,7 +37,7 @@ pub struct Walk {
     /// collection.
     weights: Vec<(ScanCursor, usize, bool)>,
     /// Large collections that are being written in several steps.
-    large: Option<LargePlace>,
+    large: Option<LargeCollectionWriter>,
     /// Held while only a part of a slot has been taken.
     within_slot: Option<WholeValues>,
     has_catalog: bool,
@@ -83,7 +83,10 @@ impl Walk {
         chunk: &mut Chunk,
     ) -> Result<(), SlotId> {
         let outcome = self.take_chunk(store, recorder, now_at, chunk);
-        if self.has_catalog && outcome.is_ok() && !chunk.goes_on && chunk.head.from == ScanCursor(0)
+        if self.has_catalog
+            && outcome.is_ok()
+            && !chunk.continues
+            && chunk.head.from == ScanCursor(0)
         {
             store.catalog.records().for_each(|record| chunk.records.push(&record));
             chunk.head.len = chunk.records.len() as u64;
@@ -125,7 +128,7 @@ impl Walk {
         let len = chunk.records.len() as u64;
         let (position, kind) = (now_at, ChunkKind::Entries);
         chunk.head = super::ChunkHead { len, position, from, to, entries: entries as u32, kind };
-        chunk.goes_on = false;
+        chunk.continues = false;
         Ok(())
     }
 
@@ -143,7 +146,7 @@ impl Walk {
         }
         self.parts = None;
         if self.weights.iter().any(|(at, _, is_large)| *is_large && *at == from) {
-            self.large = from.slot().map(|slot| LargePlace::new(from, slot));
+            self.large = from.slot().map(|slot| LargeCollectionWriter::new(from, slot));
             return from;
         }
         self.weights.sort_unstable();
@@ -169,7 +172,7 @@ impl Walk {
         let Some(large) = &mut self.large else { return Ok(()) };
         let entries = large.step(store, recorder, &mut chunk.records)?;
         let (from, to) = (large.at(), ScanCursor(large.at().0 + 1));
-        chunk.goes_on = entries.is_none();
+        chunk.continues = entries.is_none();
         if let Some(entries) = entries {
             let (len, kind) = (chunk.records.len() as u64, ChunkKind::Entries);
             chunk.head = super::ChunkHead { len, position, from, to, entries, kind };

@@ -198,9 +198,13 @@ impl Db {
         now: Now,
     ) -> Result<Option<UnixMs>, OutOfMemory> {
         match self.storable(key, value)? {
-            NewValue::Bytes(bytes) => {
-                self.put_anew(key, (Kind::String, false), NewEntryValue::Inline(bytes), expiry, now)
-            }
+            NewValue::Bytes(bytes) => self.put_replacing(
+                key,
+                (Kind::String, false),
+                NewEntryValue::Inline(bytes),
+                expiry,
+                now,
+            ),
             NewValue::Blob(blob) => {
                 let held = HeldValue::Blob(blob);
                 self.put_held(key, (Kind::String, false), held, expiry, now)
@@ -219,7 +223,7 @@ impl Db {
         now: Now,
     ) -> Result<Option<UnixMs>, HeldValue> {
         let number = self.large_values.put(value);
-        self.put(key, of_kind, NewEntryValue::Elsewhere(number), expiry, now)
+        self.put(key, of_kind, NewEntryValue::External(number), expiry, now)
             .map_err(|OutOfMemory| self.large_values.take(number))
     }
 
@@ -239,7 +243,7 @@ impl Db {
         {
             return Ok(None);
         }
-        self.put_anew(key, (kind, marked), value, expiry, now)
+        self.put_replacing(key, (kind, marked), value, expiry, now)
     }
 
     /// Stores a small collection inline. A hash omits its field names if they are shared.
@@ -277,7 +281,7 @@ impl Db {
     }
 
     /// Slow path of `put`, for entries that cannot be overwritten in place.
-    fn put_anew(
+    fn put_replacing(
         &mut self,
         key: Key<'_>,
         (kind, marked): (Kind, bool),
@@ -313,7 +317,7 @@ impl Db {
             uses,
         };
         let class = SizeClass::of(draft.size());
-        let keeps = if let NewEntryValue::Elsewhere(number) = value { Some(number) } else { None };
+        let keeps = if let NewEntryValue::External(number) = value { Some(number) } else { None };
         let target = match found {
             Some(found) => self.remake_entry(key, found, class, keeps)?,
             None => self.make_entry(key, class, key_blob)?,
@@ -399,20 +403,20 @@ impl Db {
         class: SizeClass,
         key_blob: Option<u32>,
     ) -> Result<SlabPtr, OutOfMemory> {
-        let made = self.slab.allocate(class).and_then(|ptr| {
+        let created = self.slab.allocate(class).and_then(|ptr| {
             self.index
                 .insert(&mut self.slab, key.at, ptr)
                 .inspect_err(|_| self.slab.free(ptr, class))
                 .map(|()| ptr)
         });
-        self.len += usize::from(made.is_ok());
-        self.created |= made.is_ok();
-        if made.is_err()
+        self.len += usize::from(created.is_ok());
+        self.created |= created.is_ok();
+        if created.is_err()
             && let Some(number) = key_blob
         {
             self.large_values.discard(number);
         }
-        made
+        created
     }
 
     fn key_blob(&mut self, key: &[u8]) -> Result<u32, OutOfMemory> {

@@ -156,7 +156,7 @@ pub(super) struct NewEntry<'a> {
 pub(super) enum NewEntryValue<'a> {
     Inline(&'a [u8]),
     /// An index into the database's large values.
-    Elsewhere(u32),
+    External(u32),
 }
 
 impl NewEntry<'_> {
@@ -164,7 +164,7 @@ impl NewEntry<'_> {
         let key = if self.key_blob.is_some() { 0 } else { self.key.len() };
         let value = match self.value {
             NewEntryValue::Inline(bytes) => bytes.len(),
-            NewEntryValue::Elsewhere(_) => 8,
+            NewEntryValue::External(_) => 8,
         };
         let wide = if self.key.len() > NARROW_KEY { 8 } else { 0 };
         let expiry = if self.expiry.is_some() { 8 } else { 0 };
@@ -175,7 +175,7 @@ impl NewEntry<'_> {
     pub(super) fn shared_names(&self) -> Option<u16> {
         match self.value {
             NewEntryValue::Inline(value) => list_of(self.kind, self.marked, value),
-            NewEntryValue::Elsewhere(_) => None,
+            NewEntryValue::External(_) => None,
         }
     }
 
@@ -184,7 +184,7 @@ impl NewEntry<'_> {
         let wide = self.key.len() > NARROW_KEY;
         let (value_len, long) = match self.value {
             NewEntryValue::Inline(bytes) => (bytes.len(), false),
-            NewEntryValue::Elsewhere(_) => (0, true),
+            NewEntryValue::External(_) => (0, true),
         };
         let key_len = if wide { 0 } else { self.key.len() as u64 };
         let flag = |on: bool, bit: u64| if on { bit } else { 0 };
@@ -216,7 +216,7 @@ impl NewEntry<'_> {
         }
         match self.value {
             NewEntryValue::Inline(bytes) => put(bytes),
-            NewEntryValue::Elsewhere(number) => put(&u64::from(number).to_le_bytes()),
+            NewEntryValue::External(number) => put(&u64::from(number).to_le_bytes()),
         }
     }
 }

@@ -12,7 +12,7 @@ use super::{Key, Store};
 
 /// The kind of a change to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum What {
+pub(crate) enum ChangeKind {
     /// The key was created. A separate `Changed` follows for its value.
     Created,
     /// The key's value changed.
@@ -39,7 +39,7 @@ pub(crate) enum What {
 pub(crate) struct KeyChange {
     pub(crate) db: DbId,
     pub(crate) key: Box<[u8]>,
-    pub(crate) what: What,
+    pub(crate) what: ChangeKind,
 }
 
 impl Store {
@@ -64,8 +64,8 @@ impl Store {
 
     /// Records a key change, if collection is enabled. A new value also ends the key's lease.
     #[inline]
-    pub(super) fn tell(&mut self, db: DbId, key: Key<'_>, what: What) {
-        if matches!(what, What::Changed { .. }) {
+    pub(super) fn notify(&mut self, db: DbId, key: Key<'_>, what: ChangeKind) {
+        if matches!(what, ChangeKind::Changed { .. }) {
             self.refreshes.end(db, key);
         }
         if self.changes.is_some() {
@@ -73,32 +73,32 @@ impl Store {
         }
     }
 
-    fn note_for_others(&mut self, db: DbId, key: Key<'_>, what: What) {
+    fn note_for_others(&mut self, db: DbId, key: Key<'_>, what: ChangeKind) {
         if let Some(changes) = &mut self.changes {
             let created = &mut self.dbs[usize::from(db.0)].created;
-            if matches!(what, What::Changed { .. }) && std::mem::take(created) {
-                changes.push(KeyChange { db, key: key.bytes.into(), what: What::Created });
+            if matches!(what, ChangeKind::Changed { .. }) && std::mem::take(created) {
+                changes.push(KeyChange { db, key: key.bytes.into(), what: ChangeKind::Created });
             }
             changes.push(KeyChange { db, key: key.bytes.into(), what });
         }
     }
 
     /// Records a change within a collection, and the key's deletion if it became empty.
-    pub(super) fn tell_changed(&mut self, db: DbId, key: Key<'_>, what: What) {
+    pub(super) fn notify_changed(&mut self, db: DbId, key: Key<'_>, what: ChangeKind) {
         if self.changes.is_some() {
-            self.tell(db, key, what);
+            self.notify(db, key, what);
             if !self.db(db).contains(key) {
-                self.tell(db, key, What::Emptied);
+                self.notify(db, key, ChangeKind::Emptied);
             }
         }
     }
 
     /// Records the expiry of a key or of its hash fields.
-    pub(super) fn tell_expired(&mut self, db: DbId, key: Key<'_>, due: Due) {
+    pub(super) fn notify_expired(&mut self, db: DbId, key: Key<'_>, due: Due) {
         match due {
             Due::Nothing => {}
-            Due::Key => self.tell(db, key, What::Expired),
-            _ => self.tell_changed(db, key, What::PartsExpired),
+            Due::Key => self.notify(db, key, ChangeKind::Expired),
+            _ => self.notify_changed(db, key, ChangeKind::PartsExpired),
         }
     }
 }

@@ -29,7 +29,7 @@ pub use expiry::evict::{Eviction, EvictionPolicy};
 pub use expiry::pins::PinnedSlots;
 pub use expiry::use_count::UseCounting;
 pub use key::{EntryHint, Hasher, Key, KeyHash};
-pub(crate) use key_changes::{KeyChange, What};
+pub(crate) use key_changes::{ChangeKind, KeyChange};
 pub use memory::blob::{Blob, BlobBuilder, SendBlob};
 pub use memory::remote_blob::{BlobExports, ExportId, ExportedBlob, ReleaseQueue};
 pub use persist::catalog::{Catalog, Section};
@@ -319,7 +319,7 @@ impl Store {
         if let (NewValue::Bytes(bytes), Expiry::Never | Expiry::Keep) = (&value, expiry)
             && self.dbs[usize::from(db.0)].overwrite(key, (Kind::String, false), bytes, now)
         {
-            self.note_written_anew(db, key, bytes);
+            self.record_overwrite(db, key, bytes);
             return Ok(());
         }
         let short = match (&value, expiry) {
@@ -333,18 +333,18 @@ impl Store {
         }
         self.watches.touch(db, key.at);
         self.note_set(db, key, short);
-        self.tell(db, key, What::Changed { expires: matches!(expiry, Expiry::At(_)) });
+        self.notify(db, key, ChangeKind::Changed { expires: matches!(expiry, Expiry::At(_)) });
         Ok(())
     }
 
     /// Reports a string overwritten in place to watches, the journal and notifications.
     #[inline]
-    fn note_written_anew(&mut self, db: DbId, key: Key<'_>, value: &[u8]) {
+    fn record_overwrite(&mut self, db: DbId, key: Key<'_>, value: &[u8]) {
         self.watches.touch(db, key.at);
         if self.recorder.is_some() {
             self.note_set(db, key, Some((value, None)));
         }
-        self.tell(db, key, What::Changed { expires: false });
+        self.notify(db, key, ChangeKind::Changed { expires: false });
     }
 
     /// Writes `bytes` at `offset` of a string, zero-filling any gap and creating a missing key.
@@ -365,7 +365,7 @@ impl Store {
         let len = self.db_mut(db).write_at(key, offset, bytes, now)?;
         self.watches.touch(db, key.at);
         self.note_written(db, key, offset, bytes);
-        self.tell(db, key, What::Changed { expires: false });
+        self.notify(db, key, ChangeKind::Changed { expires: false });
         Ok(len)
     }
 
@@ -403,7 +403,7 @@ impl Store {
         if expiry.is_some() || old.is_some() {
             self.watches.touch(db, key.at);
             self.note_expiry(db, key, expiry);
-            self.tell(db, key, What::Expiry(expiry.is_some()));
+            self.notify(db, key, ChangeKind::Expiry(expiry.is_some()));
         }
         Ok(true)
     }
@@ -416,7 +416,7 @@ impl Store {
         if removed {
             self.watches.touch(db, key.at);
             self.note_removed(db, key);
-            self.tell(db, key, What::Removed);
+            self.notify(db, key, ChangeKind::Removed);
         }
         removed
     }
@@ -430,7 +430,7 @@ impl Store {
             if due != Due::Nothing {
                 self.note_expired(db, key.at, due);
                 self.note_expired_key(db, key);
-                self.tell_expired(db, key, due);
+                self.notify_expired(db, key, due);
             }
         }
     }
@@ -572,7 +572,7 @@ impl Store {
     /// Fault injection: fails the next `requests` allocations. Returns the number of failures that
     /// were still pending.
     pub fn refuse_memory(&self, requests: u32) -> u32 {
-        let left = self.memory.refusals();
+        let left = self.memory.rejections();
         self.memory.refuse(requests);
         left
     }

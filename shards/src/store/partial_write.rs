@@ -125,7 +125,7 @@ impl Db {
                 outcome?;
             }
             Err(number) => {
-                self.put(key, of_kind, NewEntryValue::Elsewhere(number), expiry, now)?;
+                self.put(key, of_kind, NewEntryValue::External(number), expiry, now)?;
             }
         }
         Ok(Some(old))

@@ -614,7 +614,7 @@ fn pending_frees_do_not_grow_total_memory() {
     let mut store = store(1);
     let (hasher, now) = (store.hasher(), at_ms(1));
     let all = |store: &Store| store.memory_used() + store.memory_waiting();
-    let mut most = 0;
+    let mut max = 0;
     for round in 0..60 {
         for n in 0..200u32 {
             let name = n.to_string();
@@ -629,11 +629,11 @@ fn pending_frees_do_not_grow_total_memory() {
             store.set(DbId(1), key, NewValue::Bytes(b"v"), Expiry::Never, now).unwrap();
         }
         if round == 0 {
-            most = all(&store);
+            max = all(&store);
         }
         store.flush_all();
         store.tick(now, 100);
-        assert!(all(&store) <= most * 5 / 4, "{round}: {} of {most}", all(&store));
+        assert!(all(&store) <= max * 5 / 4, "{round}: {} of {max}", all(&store));
     }
 }
 

@@ -10,7 +10,7 @@ use crate::journal::Record;
 use crate::time::{Now, UnixMs};
 
 use super::entry::Entry;
-use super::key_changes::What;
+use super::key_changes::ChangeKind;
 use super::memory::large_values::HeldValue;
 use super::types::object::Object;
 use super::{BlobSource, Expiry, Key, Kind, OutOfMemory, Store};
@@ -244,7 +244,7 @@ impl Store {
         }
         self.watches.touch(db, key.at);
         self.note_set(db, key, None);
-        self.tell(db, key, What::Changed { expires: false });
+        self.notify(db, key, ChangeKind::Changed { expires: false });
         Ok(())
     }
 

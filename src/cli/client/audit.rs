@@ -4,8 +4,8 @@ use clap::Args;
 use controlplane::api::{AuditEntry, AuditLog};
 use controlplane::table::table;
 
-use super::{Format, Server, show, told};
-use crate::stdout::say;
+use super::{Format, Server, error_message, show};
+use crate::stdout::print_text;
 
 /// Flags of `corelane audit`.
 #[derive(Debug, Args)]
@@ -19,8 +19,8 @@ pub(crate) struct AuditOptions {
 
 /// `corelane audit`
 pub(crate) fn audit(options: &AuditOptions) -> Result<(), String> {
-    let log: AuditLog = options.server.client()?.get("/api/v1/audit").map_err(told)?;
-    say(&match options.output {
+    let log: AuditLog = options.server.client()?.get("/api/v1/audit").map_err(error_message)?;
+    print_text(&match options.output {
         Format::Table if log.entries.is_empty() => "no changes\n".into(),
         Format::Table => {
             let head = ["TIME", "WHO", "FROM", "WHAT", "REVISION", "DOCUMENTS"];

@@ -11,11 +11,11 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use atomic_file::AtomicFile;
 use clap::{Args, Subcommand};
 use controlplane::api::{
-    ASK_INTERVAL, AuthorityList, CertificateRequest, IssuedCertificate, WorkloadKey,
+    AuthorityList, CertificateRequest, IssuedCertificate, POLL_INTERVAL, WorkloadKey,
 };
 
-use super::{Server, told};
-use crate::stdout::say;
+use super::{Server, error_message};
+use crate::stdout::print_text;
 
 /// API path for issuing certificates.
 const API: &str = "/api/v1/certificates";
@@ -59,23 +59,23 @@ pub(crate) fn certificate(options: &CertificateOptions) -> Result<(), String> {
     if !options.renew {
         return Ok(());
     }
-    let mut told = None;
+    let mut error_message = None;
     loop {
-        std::thread::sleep(ASK_INTERVAL);
+        std::thread::sleep(POLL_INTERVAL);
         let renewed = match is_old(options, &issued) {
             Ok(false) => {
-                told = None;
+                error_message = None;
                 continue;
             }
             Ok(true) => issue(options),
-            Err(why) => Err(why),
+            Err(reason) => Err(reason),
         };
         match renewed {
-            Ok(new) => (issued, told) = (new, None),
-            Err(why) if told.as_ref() == Some(&why) => {}
-            Err(why) => {
-                eprintln!("corelane: cannot renew the certificate: {why}");
-                told = Some(why);
+            Ok(new) => (issued, error_message) = (new, None),
+            Err(reason) if error_message.as_ref() == Some(&reason) => {}
+            Err(reason) => {
+                eprintln!("corelane: cannot renew the certificate: {reason}");
+                error_message = Some(reason);
             }
         }
     }
@@ -87,7 +87,7 @@ fn is_old(options: &IssueOptions, issued: &Issued) -> Result<bool, String> {
         return Ok(true);
     }
     let path = format!("{API}/authorities");
-    let now: AuthorityList = options.server.client()?.get(&path).map_err(told)?;
+    let now: AuthorityList = options.server.client()?.get(&path).map_err(error_message)?;
     Ok(now.authorities != issued.authorities)
 }
 
@@ -103,7 +103,7 @@ fn issue(options: &IssueOptions) -> Result<Issued, String> {
     let key = WorkloadKey::create()?;
     let (name, dns_names, public_key) = (name.clone(), dns.clone(), key.public);
     let request = CertificateRequest { name, dns_names, public_key };
-    let issued: IssuedCertificate = server.client()?.post(API, &request).map_err(told)?;
+    let issued: IssuedCertificate = server.client()?.post(API, &request).map_err(error_message)?;
     let IssuedCertificate { certificate, authorities, until_ms } = issued;
     let text = |error: io::Error| format!("{}: {error}", out.display());
     fs::create_dir_all(out).map_err(text)?;
@@ -115,7 +115,7 @@ fn issue(options: &IssueOptions) -> Result<Issued, String> {
         replace(&out.join(file), content, mode).map_err(text)?;
     }
     let until = jiff::Timestamp::from_millisecond(until_ms as i64).map_err(|it| it.to_string())?;
-    say(&format!(
+    print_text(&format!(
         "{} in {} is valid until {}\n",
         request.name,
         out.display(),

@@ -7,9 +7,9 @@ use controlplane::api::{Management, MembersRequest, Written};
 use controlplane::placement::REPLICATION_DROPPED;
 use controlplane::{Backup, LeaveOutcome, leave_cluster};
 
-use super::{Server, report, status, token, told};
+use super::{Server, error_message, report, status, token};
 use crate::cli::salvage;
-use crate::stdout::say;
+use crate::stdout::print_text;
 
 /// Flags of `corelane cluster`.
 #[derive(Debug, Args)]
@@ -93,8 +93,8 @@ pub(crate) fn cluster(options: &ClusterOptions) -> Result<(), String> {
         ClusterCommand::Transfer(Node { node, server }) => (Management::Transfer(*node), server),
     };
     let request = MembersRequest { change };
-    server.client()?.post::<()>("/api/v1/cluster/members", &request).map_err(told)?;
-    say(&match change {
+    server.client()?.post::<()>("/api/v1/cluster/members", &request).map_err(error_message)?;
+    print_text(&match change {
         Management::Promote(node) => format!("node {node} is a voter\n"),
         Management::Remove(node) => format!(
             "node {node} is removed; stop it, because it continues to serve its last configuration. \
@@ -111,16 +111,20 @@ pub(crate) fn cluster(options: &ClusterOptions) -> Result<(), String> {
 }
 
 fn backup(BackupFile { file, server }: &BackupFile) -> Result<(), String> {
-    let backup: Backup = server.client()?.post("/api/v1/cluster/backup", &()).map_err(told)?;
+    let backup: Backup =
+        server.client()?.post("/api/v1/cluster/backup", &()).map_err(error_message)?;
     backup.save(file).map_err(|error| format!("{}: {error}", file.display()))?;
     let (revision, documents) = (backup.revision(), backup.documents());
-    say(&format!("revision {revision} with {documents} documents is in {}\n", file.display()))
+    print_text(&format!(
+        "revision {revision} with {documents} documents is in {}\n",
+        file.display()
+    ))
 }
 
 fn restore(BackupFile { file, server }: &BackupFile) -> Result<(), String> {
     let backup = Backup::read(file).map_err(|error| error.to_string())?;
     let restored: Written =
-        server.client()?.post("/api/v1/cluster/restore", &backup).map_err(told)?;
+        server.client()?.post("/api/v1/cluster/restore", &backup).map_err(error_message)?;
     restored.warnings.iter().for_each(|warning| eprintln!("warning: {}", warning.text));
     report(&restored, false)
 }
@@ -132,9 +136,9 @@ fn leave(directory: &Path, keeps: bool) -> Result<(), String> {
     // The lock fails while a node is running in the directory.
     let held = salvage::open(directory, "corelane cluster leave")?;
     let kept = leave_cluster(directory, keeps);
-    let kept = kept.map_err(|why| format!("{}: {why}", directory.display()))?;
+    let kept = kept.map_err(|reason| format!("{}: {reason}", directory.display()))?;
     drop(held);
-    say(&match kept {
+    print_text(&match kept {
         LeaveOutcome::With(revision) => {
             format!("it belongs to no cluster, and begins with revision {revision}\n")
         }

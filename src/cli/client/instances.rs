@@ -4,12 +4,13 @@ use controlplane::api::{InstanceList, InstanceStatus};
 use controlplane::mesh::AppProtocol;
 use controlplane::table::table;
 
-use super::{Format, GetOptions, show, told};
-use crate::stdout::say;
+use super::{Format, GetOptions, error_message, show};
+use crate::stdout::print_text;
 
 /// Lists the instances of one service, or of all.
 pub(super) fn get(options: &GetOptions, name: Option<&str>) -> Result<(), String> {
-    let mut list: InstanceList = options.server.client()?.get("/api/v1/instances").map_err(told)?;
+    let mut list: InstanceList =
+        options.server.client()?.get("/api/v1/instances").map_err(error_message)?;
     let namespace = options.namespace.as_deref();
     let namespace = namespace.or(name.filter(|_| !options.all_namespaces).map(|_| "default"));
     list.items.retain(|InstanceStatus { service, .. }| {
@@ -17,7 +18,7 @@ pub(super) fn get(options: &GetOptions, name: Option<&str>) -> Result<(), String
             || name.is_none_or(|name| name == service.name())
                 && namespace.is_none_or(|namespace| namespace == service.namespace())
     });
-    say(&match options.output {
+    print_text(&match options.output {
         Format::Table => rows(&list),
         Format::Yaml => show::yaml_of(&list)?,
         Format::Json => show::json_of(&list)?,

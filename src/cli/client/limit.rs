@@ -9,8 +9,8 @@ use controlplane::jobs::JobList;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{Format, Server, show, told};
-use crate::stdout::say;
+use super::{Format, Server, error_message, show};
+use crate::stdout::print_text;
 
 /// Flags of `corelane limit`.
 #[derive(Debug, Args)]
@@ -70,15 +70,15 @@ impl Common {
         body: &impl Serialize,
     ) -> Result<T, String> {
         let client = self.server.client()?;
-        let status: Status = client.get("/api/v1/status").map_err(told)?;
+        let status: Status = client.get("/api/v1/status").map_err(error_message)?;
         // Under --config only the list of jobs names the file.
         let token_file =
             status.token_file.or_else(|| client.get::<JobList>("/api/v1/jobs").ok()?.token_file);
-        client.post_with(token_file, path, body).map_err(told)
+        client.post_with(token_file, path, body).map_err(error_message)
     }
 
     fn print<T: Serialize>(&self, value: &T, table: fn(&T) -> String) -> Result<(), String> {
-        say(&match self.output {
+        print_text(&match self.output {
             Format::Table => table(value),
             Format::Yaml => show::yaml_of(value)?,
             Format::Json => show::json_of(value)?,
@@ -105,14 +105,14 @@ pub(crate) fn limit(options: &LimitOptions) -> Result<(), String> {
                 return Err(format!("'{}' is not the name of a limit", name.escape_debug()));
             }
             let guarantee = common.server.client()?.get(&format!("{EXPLAIN}?name={name}"));
-            common.print(&guarantee.map_err(told)?, guarantee_text)
+            common.print(&guarantee.map_err(error_message)?, guarantee_text)
         }
         LimitCommand::Top { count, common } => {
             common.print(&common.post_with_token(TOP, &TopRequest { count: *count })?, top_text)
         }
         LimitCommand::Get(bucket) => {
             let status = bucket.common.server.client()?.post_with(None, CHECK, &bucket.request());
-            bucket.common.print(&status.map_err(told)?, bucket_text)
+            bucket.common.print(&status.map_err(error_message)?, bucket_text)
         }
         LimitCommand::Reset(bucket) => bucket
             .common

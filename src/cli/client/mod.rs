@@ -19,10 +19,10 @@ use controlplane::api::{
     Action, ApplyRequest, CallError, DeleteRequest, DocumentList, Fault, History, RollbackRequest,
     Status, Written,
 };
-use controlplane::resources::{Diagnostic, Key, Places, document_keys, kind_called, unknown_kind};
+use controlplane::resources::{Diagnostic, Key, Places, document_keys, find_kind, unknown_kind};
 
 use crate::node::config::load::described;
-use crate::stdout::say;
+use crate::stdout::print_text;
 pub(crate) use audit::{AuditOptions, audit};
 pub(crate) use certificate::{CertificateOptions, certificate};
 pub(crate) use cluster::{ClusterOptions, cluster};
@@ -164,7 +164,7 @@ pub(crate) fn apply(options: &ApplyOptions) -> Result<(), String> {
 /// Runs `corelane diff`, and returns whether there are differences.
 pub(crate) fn diff(options: &DiffOptions) -> Result<bool, String> {
     let written = send(&options.files, true, &options.server)?;
-    say(&show::differences(&written)?)?;
+    print_text(&show::differences(&written)?)?;
     Ok(written.documents.iter().any(|it| it.action != Action::Unchanged))
 }
 
@@ -179,8 +179,8 @@ fn send(files: &Files, dry_run: bool, server: &Server) -> Result<Written, String
     let places = LazyCell::new(|| Places::of(&request.files));
     let explain = |words: String| places.explain(&words);
     let written: Written = written.map_err(|error| match error {
-        CallError::Refused(refusal) if refusal.errors.is_empty() => explain(refusal.message),
-        error => told(error),
+        CallError::Refused(rejection) if rejection.errors.is_empty() => explain(rejection.message),
+        error => error_message(error),
     })?;
     for warning in &written.warnings {
         let text = Diagnostic::from(warning.clone()).to_string();
@@ -209,14 +209,14 @@ pub(crate) fn get(options: &GetOptions) -> Result<(), String> {
         query.push(format!("{field}={value}"));
     }
     let path = format!("/api/v1/documents?{}", query.join("&"));
-    let list: DocumentList = options.server.client()?.get(&path).map_err(told)?;
+    let list: DocumentList = options.server.client()?.get(&path).map_err(error_message)?;
     if let (Some(name), []) = (name, &list.items[..]) {
         return Err(format!("there is no {} {name}", kind(word)?));
     }
     if let Some(stale) = &list.stale {
         eprintln!("warning: {stale}");
     }
-    say(&match options.output {
+    print_text(&match options.output {
         Format::Table => show::documents(&list.items),
         Format::Yaml => show::yaml(&list.items)?,
         Format::Json => show::json(list.items, name.is_some()),
@@ -236,31 +236,31 @@ fn delete_one(options: &DeleteOptions, key: Key) -> Result<(), String> {
     let request = DeleteRequest { key, others: Vec::new(), dry_run: options.dry_run };
     let written = options.server.client()?.post("/api/v1/delete", &request);
     let written = written.map_err(|error| match &error {
-        CallError::Refused(refusal) if !refusal.errors.is_empty() => {
-            let fields = fields_by_document(&refusal.errors);
+        CallError::Refused(rejection) if !rejection.errors.is_empty() => {
+            let fields = fields_by_document(&rejection.errors);
             format!(
                 "other documents refer to {}: delete or change them first\n{fields}",
                 request.key
             )
         }
-        _ => told(error),
+        _ => error_message(error),
     })?;
     report_with_warnings(&written, options.dry_run)
 }
 
 /// Lists the fields that refer to a document being deleted, with one line per referring document.
 fn fields_by_document(errors: &[Fault]) -> String {
-    const SHOWN: usize = 100;
+    const MAX_DISPLAYED: usize = 100;
     let mut documents: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for error in errors {
         let field = error.text.split(": ").next().unwrap_or_default();
         documents.entry(&error.file).or_default().push(field);
     }
-    let shown = documents.iter().take(SHOWN);
+    let displayed = documents.iter().take(MAX_DISPLAYED);
     let mut lines: Vec<_> =
-        shown.map(|(it, fields)| format!("{it}: {}", fields.join(", "))).collect();
-    if documents.len() > SHOWN {
-        lines.push(format!("and {} more", documents.len() - SHOWN));
+        displayed.map(|(it, fields)| format!("{it}: {}", fields.join(", "))).collect();
+    if documents.len() > MAX_DISPLAYED {
+        lines.push(format!("and {} more", documents.len() - MAX_DISPLAYED));
     }
     lines.join("\n")
 }
@@ -273,16 +273,16 @@ fn delete_together(options: &DeleteOptions, mut keys: Vec<Key>) -> Result<Vec<Ke
     let names: BTreeSet<String> = keys.iter().map(Key::to_string).collect();
     let written: Written = match options.server.client()?.post("/api/v1/delete", &request) {
         Ok(written) => written,
-        Err(CallError::Refused(refusal))
-            if refusal.errors.iter().any(|error| !names.contains(&error.file)) =>
+        Err(CallError::Refused(rejection))
+            if rejection.errors.iter().any(|error| !names.contains(&error.file)) =>
         {
-            let fields = fields_by_document(&refusal.errors);
+            let fields = fields_by_document(&rejection.errors);
             return Err(format!(
                 "other documents refer to these: delete or change them first\n{fields}"
             ));
         }
-        Err(CallError::Refused(refusal)) if !refusal.errors.is_empty() => return Ok(keys),
-        Err(error) => return Err(told(error)),
+        Err(CallError::Refused(rejection)) if !rejection.errors.is_empty() => return Ok(keys),
+        Err(error) => return Err(error_message(error)),
     };
     report_with_warnings(&written, false)?;
     let deleted: BTreeSet<&Key> = written.documents.iter().map(|outcome| &outcome.key).collect();
@@ -298,8 +298,8 @@ fn delete_files(options: &DeleteOptions) -> Result<(), String> {
         let (count, mut refused) = (keys.len(), Vec::new());
         keys.retain(|key| match delete_one(options, key.clone()) {
             Ok(()) => false,
-            Err(why) => {
-                refused.push(why);
+            Err(reason) => {
+                refused.push(reason);
                 true
             }
         });
@@ -322,8 +322,9 @@ fn kind_and_name<'a>(word: &'a str, name: Option<&'a str>) -> (&'a str, Option<&
 
 /// `corelane history`
 pub(crate) fn history(options: &HistoryOptions) -> Result<(), String> {
-    let history: History = options.server.client()?.get("/api/v1/history").map_err(told)?;
-    say(&show::history(&history))
+    let history: History =
+        options.server.client()?.get("/api/v1/history").map_err(error_message)?;
+    print_text(&show::history(&history))
 }
 
 /// `corelane rollback`
@@ -333,14 +334,15 @@ pub(crate) fn rollback(options: &RollbackOptions) -> Result<(), String> {
         expected_revision: None,
         dry_run: options.dry_run,
     };
-    let written = options.server.client()?.post("/api/v1/rollback", &request).map_err(told)?;
+    let written =
+        options.server.client()?.post("/api/v1/rollback", &request).map_err(error_message)?;
     report_with_warnings(&written, options.dry_run)
 }
 
 /// `corelane status`
 pub(crate) fn status(options: &StatusOptions) -> Result<(), String> {
-    let status: Status = options.server.client()?.get("/api/v1/status").map_err(told)?;
-    say(&match options.output {
+    let status: Status = options.server.client()?.get("/api/v1/status").map_err(error_message)?;
+    print_text(&match options.output {
         Format::Table => show::status(&status),
         Format::Yaml => show::yaml_of(&status)?,
         Format::Json => show::json_of(&status)?,
@@ -356,14 +358,14 @@ pub(crate) fn status(options: &StatusOptions) -> Result<(), String> {
 }
 
 fn kind(word: &str) -> Result<&'static str, String> {
-    kind_called(word).ok_or_else(|| unknown_kind(word))
+    find_kind(word).ok_or_else(|| unknown_kind(word))
 }
 
 /// Formats an API error, with document errors as `validate` prints them.
-fn told(error: CallError) -> String {
+fn error_message(error: CallError) -> String {
     match error {
-        CallError::Refused(refusal) if !refusal.errors.is_empty() => {
-            let errors: Vec<Diagnostic> = refusal.errors.into_iter().map(Into::into).collect();
+        CallError::Refused(rejection) if !rejection.errors.is_empty() => {
+            let errors: Vec<Diagnostic> = rejection.errors.into_iter().map(Into::into).collect();
             described(&errors)
         }
         error => error.to_string(),
@@ -393,7 +395,7 @@ fn report(written: &Written, dry_run: bool) -> Result<(), String> {
     if is_changed && !dry_run {
         text += &format!("revision {}\n", written.revision);
     }
-    say(&text)
+    print_text(&text)
 }
 
 #[cfg(test)]

@@ -35,8 +35,9 @@ impl Server {
         let tls = match &self.server {
             ServerAddress::Plain(_) => None,
             ServerAddress::Secure(..) => {
-                let shown = self.cert.as_deref().map(|file| read("--cert", file)).transpose()?;
-                Some(tls_config(self.trusted()?, shown.as_deref())?)
+                let displayed =
+                    self.cert.as_deref().map(|file| read("--cert", file)).transpose()?;
+                Some(tls_config(self.trusted()?, displayed.as_deref())?)
             }
         };
         Client::new(self.server.clone(), token, tls).map_err(|error| error.to_string())
@@ -45,7 +46,7 @@ impl Server {
     fn trusted(&self) -> Result<Arc<RootCertStore>, String> {
         if let Some(file) = &self.ca {
             let roots = authorities(&read("--ca", file)?);
-            return roots.map_err(|why| format!("--ca {}: {why}", file.display()));
+            return roots.map_err(|reason| format!("--ca {}: {reason}", file.display()));
         }
         let mut roots = RootCertStore::empty();
         // Unreadable system CAs are skipped; the handshake reports a missing one.

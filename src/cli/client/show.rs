@@ -108,16 +108,16 @@ pub(super) fn history(history: &History) -> String {
         return "no changes\n".into();
     }
     let mut rows = vec![row(["REVISION", "AGE", "WHAT", "CHANGES"])];
-    rows.extend(history.revisions.iter().map(|made| {
-        let changes = made.changes.iter().map(|it| format!("{} {}", it.key, action(it.action)));
+    rows.extend(history.revisions.iter().map(|created| {
+        let changes = created.changes.iter().map(|it| format!("{} {}", it.key, action(it.action)));
         let mut changes: Vec<String> = changes.collect();
         if changes.len() > 3 {
             let more = changes.len() - 2;
             changes.truncate(2);
             changes.push(format!("{more} more"));
         }
-        let what = made.what.clone();
-        vec![made.revision.to_string(), age(Some(made.at_ms)), what, changes.join(", ")]
+        let what = created.what.clone();
+        vec![created.revision.to_string(), age(Some(created.at_ms)), what, changes.join(", ")]
     }));
     table(&rows)
 }
@@ -125,8 +125,8 @@ pub(super) fn history(history: &History) -> String {
 /// `status`
 pub(super) fn status(status: &Status) -> String {
     let mut text = format!("revision {}\n", status.revision);
-    if let Some(why) = status.read_only.as_ref().or(status.stale.as_ref()) {
-        text += &format!("{why}\n");
+    if let Some(reason) = status.read_only.as_ref().or(status.stale.as_ref()) {
+        text += &format!("{reason}\n");
     }
     if let Some(scheduler) = &status.scheduler {
         let voters: Vec<_> = scheduler.voters.iter().map(u64::to_string).collect();
@@ -237,7 +237,7 @@ fn state(node: &NodeStatus, newest: u64) -> String {
     match (&node.silent, &node.refused) {
         (Some(silent), _) => silent.clone(),
         _ if !node.failures.is_empty() => format!("failing: {}", node.failures.join("; ")),
-        (None, Some((revision, why))) => format!("refused revision {revision}: {why}"),
+        (None, Some((revision, reason))) => format!("refused revision {revision}: {reason}"),
         (None, None) if node.serves < newest => "behind".into(),
         (None, None) if node.faults.is_empty() => "ready".into(),
         (None, None) => format!("ready, but for: {}", node.faults.join("; ")),

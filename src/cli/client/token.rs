@@ -4,9 +4,9 @@ use clap::{ArgGroup, Args};
 use controlplane::api::{ExportRequest, Invitation, RevokeRequest, RoleTokenRequest};
 use controlplane::light::{MemberName, Role, WorkerScope};
 
-use super::{Server, show, told};
+use super::{Server, error_message, show};
 use crate::node::options::label;
-use crate::stdout::say;
+use crate::stdout::print_text;
 
 const DAY: u64 = 86_400;
 const DEFAULT_VALID_SECONDS: u64 = 365 * DAY;
@@ -65,8 +65,8 @@ pub(super) struct ExportOptions {
 pub(super) fn export(ExportOptions { name, server }: &ExportOptions) -> Result<(), String> {
     let request = ExportRequest { name: name.clone() };
     let document: serde_json::Value =
-        server.client()?.post("/api/v1/cluster/export", &request).map_err(told)?;
-    say(&show::yaml_of(&document)?)
+        server.client()?.post("/api/v1/cluster/export", &request).map_err(error_message)?;
+    print_text(&show::yaml_of(&document)?)
 }
 
 pub(super) fn token(options: &TokenOptions) -> Result<(), String> {
@@ -92,11 +92,11 @@ pub(super) fn token(options: &TokenOptions) -> Result<(), String> {
         }
         None => client.post("/api/v1/cluster/token", &()),
     };
-    let Invitation { join, note } = invited.map_err(told)?;
+    let Invitation { join, note } = invited.map_err(error_message)?;
     if let Some(note) = note {
         eprintln!("corelane: note: {note}");
     }
-    say(&match options.quiet {
+    print_text(&match options.quiet {
         true => format!("{join}\n"),
         false => format!("corelane {command} --join {join}\n"),
     })
@@ -104,8 +104,8 @@ pub(super) fn token(options: &TokenOptions) -> Result<(), String> {
 
 pub(super) fn revoke(RevokeOptions { name, server }: &RevokeOptions) -> Result<(), String> {
     let request = RevokeRequest { name: name.clone() };
-    server.client()?.post::<()>("/api/v1/cluster/revoke", &request).map_err(told)?;
-    say(&format!(
+    server.client()?.post::<()>("/api/v1/cluster/revoke", &request).map_err(error_message)?;
+    print_text(&format!(
         "the tokens of {name} are revoked, and its members stop; their certificates stay valid for up to 72 \
          hours, or until `corelane cluster rotate` is done\n"
     ))

@@ -10,7 +10,7 @@ use rustix::net::sockopt::socket_peercred;
 
 use super::Server;
 use crate::node::upgrade::requests::{REQUEST, Response, socket_address};
-use crate::stdout::say;
+use crate::stdout::print_text;
 
 /// Exit status for a node that needs a restart instead. The Debian package depends on it.
 const UNSUPPORTED: u8 = 3;
@@ -57,7 +57,7 @@ fn run(options: &UpgradeOptions) -> Result<(), RequestError> {
     let mut line = String::new();
     BufReader::new(stream).read_line(&mut line).map_err(|_| RequestError::NoResponse)?;
     match serde_json::from_str(&line).map_err(|_| RequestError::NoResponse)? {
-        Response::Upgraded { pid } => say(&format!(
+        Response::Upgraded { pid } => print_text(&format!(
             "upgraded: process {pid} serves; process {old} ends with its last request\n"
         ))
         .map_err(RequestError::Failed),
@@ -68,8 +68,8 @@ fn run(options: &UpgradeOptions) -> Result<(), RequestError> {
 fn pid_of(server: &Server) -> Result<u32, RequestError> {
     match server.client().map_err(RequestError::Failed)?.get::<Process>("/api/v1/process") {
         Ok(process) => Ok(process.pid),
-        Err(CallError::Refused(refusal)) if refusal.message.contains("404 Not Found") => {
-            Err(RequestError::OldNode(refusal.message))
+        Err(CallError::Refused(rejection)) if rejection.message.contains("404 Not Found") => {
+            Err(RequestError::OldNode(rejection.message))
         }
         Err(error) => Err(RequestError::Failed(error.to_string())),
     }

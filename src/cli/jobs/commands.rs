@@ -3,7 +3,7 @@
 use clap::Args;
 use controlplane::api::{Client, jobs as client};
 use controlplane::jobs::{
-    JobAnswer, JobList, JobRequest, JobStatus, PoolList, RunList, RunStatus, WorkerId, WorkerList,
+    JobList, JobRequest, JobResponse, JobStatus, PoolList, RunList, RunStatus, WorkerId, WorkerList,
 };
 use controlplane::table::table;
 use jiff::{SignedDuration, Timestamp};
@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use crate::cli::args::Output;
 pub(crate) use crate::cli::client::Server;
-use crate::stdout::say;
+use crate::stdout::print_text;
 
 /// Flags of commands that show something.
 #[derive(Clone, Debug, Args)]
@@ -27,7 +27,7 @@ pub(crate) struct Show {
 pub(crate) fn list(job: Option<&str>, show: Show) -> Result<(), String> {
     let jobs = jobs_of(job, &show.server.client()?)?;
     if show.output == Output::Json {
-        return say(&json(&jobs)?);
+        return print_text(&json(&jobs)?);
     }
     let mut rows = vec![row(["NAME", "SCHEDULE", "STATE", "NEXT", "LAST RUN", "WHY"])];
     rows.extend(jobs.iter().map(|job| {
@@ -55,14 +55,14 @@ pub(crate) fn list(job: Option<&str>, show: Show) -> Result<(), String> {
             reason.clone().unwrap_or_default(),
         ]
     }));
-    say(&table(&rows))
+    print_text(&table(&rows))
 }
 
 /// `corelane job runs`
 pub(crate) fn runs(job: Option<&str>, show: Show) -> Result<(), String> {
     let runs = runs_of(job, &show.server.client()?)?;
     if show.output == Output::Json {
-        return say(&json(&runs)?);
+        return print_text(&json(&runs)?);
     }
     let mut rows = vec![row(["RUN", "JOB", "SCHEDULED", "STATE", "TRIES", "TOOK", "DETAIL"])];
     // Show the NODE and ITEM columns only if some run has a value.
@@ -93,14 +93,14 @@ pub(crate) fn runs(job: Option<&str>, show: Show) -> Result<(), String> {
         row.splice(3..3, more(node, run.item.clone().unwrap_or_else(|| "-".into())));
         row
     }));
-    say(&table(&rows))
+    print_text(&table(&rows))
 }
 
 /// `corelane job workers`
 pub(crate) fn workers(show: Show) -> Result<(), String> {
     let WorkerList { workers } = client::read(&show.server.client()?, "/api/v1/jobs/workers")?;
     if show.output == Output::Json {
-        return say(&json(&workers)?);
+        return print_text(&json(&workers)?);
     }
     let mut rows = vec![row(["NODE", "STATE", "RUNNING", "CPU", "MEMORY", "COMMANDS", "LABELS"])];
     rows.extend(workers.iter().map(|worker| {
@@ -124,21 +124,21 @@ pub(crate) fn workers(show: Show) -> Result<(), String> {
             row.insert(1, name.escape_debug().to_string());
         }
     }
-    say(&table(&rows))
+    print_text(&table(&rows))
 }
 
 /// `corelane job pools`
 pub(crate) fn pools(show: Show) -> Result<(), String> {
     let PoolList { pools } = client::read(&show.server.client()?, "/api/v1/jobs/pools")?;
     if show.output == Output::Json {
-        return say(&json(&pools)?);
+        return print_text(&json(&pools)?);
     }
     let mut rows = vec![row(["NAME", "SLOTS", "RUNNING", "WAITING"])];
     rows.extend(pools.into_iter().map(|pool| {
         let counts = [pool.slots, pool.running, pool.waiting].map(|count| count.to_string());
         [pool.name].into_iter().chain(counts).collect()
     }));
-    say(&table(&rows))
+    print_text(&table(&rows))
 }
 
 /// Parses the value of `--param`.
@@ -148,12 +148,12 @@ pub(crate) fn parameter(text: &str) -> Result<(String, String), &'static str> {
 }
 
 /// `corelane job run`, `pause`, `resume`, `cancel` and `backfill`
-pub(crate) fn request(asked: &JobRequest, server: &Server) -> Result<(), String> {
-    let JobAnswer { runs, note } = client::request(&server.client()?, asked)?;
+pub(crate) fn request(requested: &JobRequest, server: &Server) -> Result<(), String> {
+    let JobResponse { runs, note } = client::request(&server.client()?, requested)?;
     if let Some(note) = note {
-        return say(&(note + "\n"));
+        return print_text(&(note + "\n"));
     }
-    say(&match (asked, &runs[..]) {
+    print_text(&match (requested, &runs[..]) {
         (JobRequest::Pause(job), _) => format!("{job} is paused\n"),
         (JobRequest::Resume(job), _) => format!("{job} goes on\n"),
         (JobRequest::Drain(node), _) => format!("nothing more begins on {}\n", WorkerId(*node)),
@@ -180,8 +180,8 @@ pub(super) fn runs_of(job: Option<&str>, client: &Client) -> Result<Vec<RunStatu
 /// Warns once that the node has answered from its own copy.
 fn warn_if_stale(stale: Option<String>) {
     static WARNING: std::sync::Once = std::sync::Once::new();
-    if let Some(why) = stale {
-        WARNING.call_once(|| eprintln!("warning: {why}"));
+    if let Some(reason) = stale {
+        WARNING.call_once(|| eprintln!("warning: {reason}"));
     }
 }
 

@@ -6,17 +6,17 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use controlplane::api::{Client, jobs as client};
-use controlplane::jobs::{JobAnswer, JobRequest, JobStatus, OutputPart, RunList, RunStatus};
+use controlplane::jobs::{JobRequest, JobResponse, JobStatus, OutputPart, RunList, RunStatus};
 
 use super::Failure;
 use super::commands::{jobs_of, runs_of};
-use super::streams::{self, tell};
+use super::streams::{self, report};
 use crate::cli::client::Server;
 
 /// Polling interval for new output.
 const PAUSE: Duration = Duration::from_millis(200);
 /// The status of a run without new output is fetched once in this many polls.
-const ASK_WHY: u32 = 10;
+const POLLS_BEFORE_REASON: u32 = 10;
 
 /// How long to wait for an unreachable node. Running jobs may delay its shutdown, and loading keys
 /// its restart.
@@ -54,16 +54,16 @@ pub(crate) fn logs(
 }
 
 /// `corelane job run --wait`: an error unless all runs succeed.
-pub(crate) fn run_to_end(asked: &JobRequest, server: &Server) -> Result<(), Failure> {
-    let (client, runs) = start(asked, server).map_err(Failure::without_result)?;
+pub(crate) fn run_to_end(requested: &JobRequest, server: &Server) -> Result<(), Failure> {
+    let (client, runs) = start(requested, server).map_err(Failure::without_result)?;
     let mut failures = Vec::new();
     for (run, attempt) in runs {
-        tell(&format!("run {run}"));
+        report(&format!("run {run}"));
         match wait_for(run, attempt, &client) {
             Ok(failure) => failures.extend(failure),
-            Err(why) => {
+            Err(reason) => {
                 let text =
-                    format!("{why}\nrun {run} may go on: `corelane job runs` shows how it ends");
+                    format!("{reason}\nrun {run} may go on: `corelane job runs` shows how it ends");
                 failures.push(Failure::without_result(text));
                 break;
             }
@@ -74,14 +74,14 @@ pub(crate) fn run_to_end(asked: &JobRequest, server: &Server) -> Result<(), Fail
 
 /// Starts runs, and returns each with the number of its first new attempt. Earlier output of a
 /// repeated run is not shown again.
-fn start(asked: &JobRequest, server: &Server) -> Result<(Client, Vec<(u64, u32)>), String> {
+fn start(requested: &JobRequest, server: &Server) -> Result<(Client, Vec<(u64, u32)>), String> {
     let client = server.client()?;
-    let before = match asked {
+    let before = match requested {
         JobRequest::Again(_) => runs_of(None, &client)?,
         _ => Vec::new(),
     };
     let before: HashMap<u64, u32> = before.iter().map(|run| (run.run, run.tries)).collect();
-    let JobAnswer { runs, .. } = client::request(&client, asked)?;
+    let JobResponse { runs, .. } = client::request(&client, requested)?;
     let first = |run| (run, before.get(&run).map_or(1, |tries| tries + 1));
     let runs = runs.into_iter().map(first).collect();
     Ok((client, runs))
@@ -93,7 +93,7 @@ fn wait_for(run: u64, attempt: u32, client: &Client) -> Result<Option<Failure>, 
     let wanted =
         FollowOptions { job: None, attempt, is_alone: false, follow: true, awaits_end: true };
     show(run, &wanted, client)?;
-    let Some(status) = patiently(true, || status_of(run, client))? else {
+    let Some(status) = with_retries(true, || status_of(run, client))? else {
         let text = format!("run {run} has left the history: nobody knows how it ended");
         return Ok(Some(Failure::without_result(text)));
     };
@@ -109,7 +109,7 @@ fn wait_for(run: u64, attempt: u32, client: &Client) -> Result<Option<Failure>, 
 fn show(mut run: u64, wanted: &FollowOptions<'_>, client: &Client) -> Result<(), String> {
     let FollowOptions { job, attempt: first, is_alone, follow, awaits_end } = *wanted;
     let (mut attempt, mut from) = (first, 0);
-    let (mut idle, mut told, mut is_closed) = (0, String::new(), false);
+    let (mut idle, mut reported, mut is_closed) = (0, String::new(), false);
     loop {
         let which = attempt.map_or_else(String::new, |attempt| format!("&attempt={attempt}"));
         let path = format!("/api/v1/jobs/output?run={run}&from={from}{which}");
@@ -117,8 +117,8 @@ fn show(mut run: u64, wanted: &FollowOptions<'_>, client: &Client) -> Result<(),
         let is_running = || has_ended(run, attempt, client) == Ok(false);
         let read = || match read_once() {
             // The node that has the output may be lost, and the run has ended elsewhere.
-            Err(why) if awaits_end && has_ended(run, attempt, client)? => {
-                tell(&format!("no more output: {why}"));
+            Err(reason) if awaits_end && has_ended(run, attempt, client)? => {
+                report(&format!("no more output: {reason}"));
                 let (attempt, text) = (attempt.unwrap_or_default(), String::new());
                 Ok(OutputPart {
                     attempt,
@@ -129,10 +129,12 @@ fn show(mut run: u64, wanted: &FollowOptions<'_>, client: &Client) -> Result<(),
                     only_tail: None,
                 })
             }
-            Err(why) if follow && !awaits_end => retry_while_running(&why, read_once, is_running),
+            Err(reason) if follow && !awaits_end => {
+                retry_while_running(&reason, read_once, is_running)
+            }
             part => part,
         };
-        let part: OutputPart = match (patiently(awaits_end, read), job) {
+        let part: OutputPart = match (with_retries(awaits_end, read), job) {
             // A later run may have superseded this one before it started.
             (Err(_), Some(job))
                 if follow && (attempt, from) == (first, 0) && status_of(run, client)?.is_none() =>
@@ -147,31 +149,34 @@ fn show(mut run: u64, wanted: &FollowOptions<'_>, client: &Client) -> Result<(),
             return Ok(()); // the reader has closed the pipe
         }
         match (&part.only_tail, part.left_out) {
-            (Some(why), _) => {
-                tell(&format!("this is only the stored end of the output of run {run}: {why}"))
+            (Some(reason), _) => {
+                report(&format!("this is only the stored end of the output of run {run}: {reason}"))
             }
-            (None, Some(missing)) => tell_missing(run, missing),
+            (None, Some(missing)) => notify_missing(run, missing),
             (None, None) => {}
         }
         let is_idle = part.next == from;
         let is_last = part.is_whole || is_idle && !follow;
-        if is_last || is_idle && idle % ASK_WHY == 1 {
-            let status = patiently(awaits_end, || status_of(run, client))?;
+        if is_last || is_idle && idle % POLLS_BEFORE_REASON == 1 {
+            let status = with_retries(awaits_end, || status_of(run, client))?;
             let tries = status.as_ref().map_or(0, |status| status.tries);
             let only = first.filter(|_| is_alone);
-            if let Some(asked) = only.filter(|only| is_last && !(1..=tries).contains(only)) {
-                return Err(format!("run {run} has no attempt {asked}; attempts so far: {tries}"));
+            if let Some(requested) = only.filter(|only| is_last && !(1..=tries).contains(only)) {
+                return Err(format!(
+                    "run {run} has no attempt {requested}; attempts so far: {tries}"
+                ));
             }
             let has_next = follow && !is_alone && part.attempt < tries;
-            let is_told = has_next || is_last && awaits_end;
-            let why = status.filter(|_| !is_told).and_then(|it| why_silent(&it, part.next == 0));
-            if let Some(why) = why.filter(|why| *why != told) {
-                tell(&why);
-                told = why;
+            let is_reported = has_next || is_last && awaits_end;
+            let reason =
+                status.filter(|_| !is_reported).and_then(|it| why_silent(&it, part.next == 0));
+            if let Some(reason) = reason.filter(|reason| *reason != reported) {
+                report(&reason);
+                reported = reason;
             }
             if is_last && has_next {
                 (attempt, from, idle) = (Some(part.attempt + 1), 0, 0);
-                tell(&format!("attempt {}", part.attempt + 1));
+                report(&format!("attempt {}", part.attempt + 1));
                 continue;
             }
         }
@@ -189,8 +194,8 @@ fn show(mut run: u64, wanted: &FollowOptions<'_>, client: &Client) -> Result<(),
 }
 
 /// Warns of truncated output, so that a pipeline does not take it for complete.
-fn tell_missing(run: u64, bytes: u64) {
-    tell(&format!(
+fn notify_missing(run: u64, bytes: u64) {
+    report(&format!(
         "the output of run {run} is not complete: {bytes} bytes before its end are missing. The flag \
          --worker-output of the node sets how much it stores"
     ));
@@ -198,13 +203,13 @@ fn tell_missing(run: u64, bytes: u64) {
 
 /// The latest run of a job with a number above `after`. With `waits`, blocks until there is one.
 fn latest_run(job: &str, after: u64, waits: bool, client: &Client) -> Result<u64, String> {
-    let (mut idle, mut told) = (0, String::new());
+    let (mut idle, mut reported) = (0, String::new());
     loop {
         let latest = runs_of(Some(job), client)?.into_iter().next();
         if let Some(latest) = latest.filter(|latest| latest.run > after) {
             if let Some(item) = latest.item {
                 let others = format!("`corelane job runs {job}` lists those of other items");
-                tell(&format!("run {} is that of {item}; {others}", latest.run));
+                report(&format!("run {} is that of {item}; {others}", latest.run));
             }
             return Ok(latest.run);
         }
@@ -213,12 +218,12 @@ fn latest_run(job: &str, after: u64, waits: bool, client: &Client) -> Result<u64
                 "{job} has not run yet; with -f, its output is shown once it runs"
             ));
         }
-        if idle % ASK_WHY == 0 {
+        if idle % POLLS_BEFORE_REASON == 0 {
             let status = jobs_of(Some(job), client)?.into_iter().next();
-            let why = status.map_or_else(String::new, |status| why_no_run(&status));
-            if why != told {
-                tell(&why);
-                told = why;
+            let reason = status.map_or_else(String::new, |status| why_no_run(&status));
+            if reason != reported {
+                report(&reason);
+                reported = reason;
             }
         }
         idle += 1;
@@ -229,7 +234,7 @@ fn latest_run(job: &str, after: u64, waits: bool, client: &Client) -> Result<u64
 /// When the first run of a job comes, or why it does not.
 fn why_no_run(job: &JobStatus) -> String {
     let JobStatus { name, state, next, reason, depends_on, .. } = job;
-    let why = match (reason, next) {
+    let cause = match (reason, next) {
         (Some(reason), _) => reason.clone(),
         (None, Some(next)) => format!("it is due at {next}"),
         (None, None) if !depends_on.is_empty() => {
@@ -238,7 +243,7 @@ fn why_no_run(job: &JobStatus) -> String {
         (None, None) if job.schedule.is_none() => format!("`corelane job run {name}` starts it"),
         (None, None) => format!("its schedule is {state}"),
     };
-    format!("waiting for a run of {name}: {why}")
+    format!("waiting for a run of {name}: {cause}")
 }
 
 /// Explains a lack of output: the run is waiting, or has failed without writing any.
@@ -253,19 +258,19 @@ fn why_silent(status: &RunStatus, is_empty: bool) -> Option<String> {
 }
 
 /// Retries a request while a node restarts or another one takes over.
-fn patiently<T>(is_patient: bool, ask: impl Fn() -> Result<T, String>) -> Result<T, String> {
+fn with_retries<T>(is_patient: bool, ask: impl Fn() -> Result<T, String>) -> Result<T, String> {
     let mut since = None;
     loop {
-        let why = match ask() {
-            Err(why) if is_patient => why,
-            answer => return answer,
+        let reason = match ask() {
+            Err(reason) if is_patient => reason,
+            response => return response,
         };
         let since = *since.get_or_insert_with(|| {
-            tell(&format!("waiting for the node: {why}"));
+            report(&format!("waiting for the node: {reason}"));
             Instant::now()
         });
         if since.elapsed() > AWAY {
-            return Err(why);
+            return Err(reason);
         }
         std::thread::sleep(PAUSE);
     }
@@ -279,7 +284,7 @@ fn retry_while_running<T>(
     is_running: impl Fn() -> bool,
 ) -> Result<T, String> {
     if is_running() {
-        tell(&format!("waiting for the output: {error}"));
+        report(&format!("waiting for the output: {error}"));
         let deadline = Instant::now() + AWAY;
         while Instant::now() < deadline && is_running() {
             std::thread::sleep(PAUSE);

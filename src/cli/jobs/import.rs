@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use controlplane::jobs::{self, ImportOptions, ImportSource};
 use controlplane::schedule;
 
-use crate::stdout::say;
+use crate::stdout::print_text;
 
 /// Whether a crontab has a user field: `etc/crontab` or a file in `cron.d`, also in a copy of them.
 fn has_users(file: &Path) -> bool {
@@ -43,7 +43,7 @@ pub(super) fn import(paths: &[PathBuf], users: bool, tz: Option<String>) -> Resu
         ImportSource { name: text.name, text: text.text, options }
     });
     let imported = jobs::import_all(&sources.collect::<Vec<_>>());
-    say(&imported.yaml())?;
+    print_text(&imported.yaml())?;
     imported.notes.iter().for_each(|note| eprintln!("corelane: note: {note}"));
     match &imported.errors[..] {
         [] => Ok(()),

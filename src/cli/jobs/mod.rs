@@ -51,7 +51,7 @@ pub(crate) fn run(command: JobCommand) -> ExitCode {
     match dispatch(command) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
-            streams::tell(&failure.message);
+            streams::report(&failure.message);
             failure.status.into()
         }
     }

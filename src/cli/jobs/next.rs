@@ -17,8 +17,8 @@ pub(crate) fn next(options: &NextOptions) -> Result<(), String> {
     let from = match &options.from {
         None => Timestamp::now(),
         Some(text) => schedule::instant(text.trim(), &zone).ok_or_else(|| {
-            let shown = text.escape_debug();
-            format!("--from: expected an instant, as in 2027-01-01T00:00:00Z, not '{shown}'")
+            let displayed = text.escape_debug();
+            format!("--from: expected an instant, as in 2027-01-01T00:00:00Z, not '{displayed}'")
         })?,
     };
     let job = Job { name: &options.name, zone: &zone, since: from };

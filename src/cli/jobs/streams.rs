@@ -25,7 +25,7 @@ pub(super) fn write(text: &str) -> io::Result<()> {
 }
 
 /// Prints a message to standard error. Unlike `eprintln!`, does not panic if that is closed.
-pub(super) fn tell(text: &str) {
+pub(super) fn report(text: &str) {
     end_line();
     let _ = writeln!(io::stderr(), "corelane: {text}");
 }

@@ -149,9 +149,9 @@ pub(crate) fn import(options: &ImportOptions) -> Result<(), String> {
         })
     };
     let (written, skipped, expired) = (target.written, target.skipped, target.expired);
-    copied.map_err(|why| {
+    copied.map_err(|reason| {
         let were = if written == 1 { "was" } else { "were" };
-        format!("{why}\n{} {were} imported before this error", counted(written))
+        format!("{reason}\n{} {were} imported before this error", counted(written))
     })?;
     println!("{} imported", counted(written));
     match skipped {

@@ -24,7 +24,7 @@ impl Server {
         let connection = address.connect().map_err(|error| format!("{name}: {error}"))?;
         let (mut server, credentials) = (Self { connection, name, db: 0 }, address.credentials());
         if !credentials.is_empty() {
-            server.ask_one(redis::cmd("AUTH").arg(credentials).clone())?;
+            server.query_one(redis::cmd("AUTH").arg(credentials).clone())?;
         }
         Ok(server)
     }
@@ -53,7 +53,7 @@ impl Server {
     pub(super) fn slot_ranges(&mut self) -> Result<Vec<SlotRange>, String> {
         let mut slots = redis::cmd("CLUSTER");
         slots.arg("SLOTS");
-        let ranges = slot_ranges(self.ask_one(slots)?).filter(|ranges| !ranges.is_empty());
+        let ranges = slot_ranges(self.query_one(slots)?).filter(|ranges| !ranges.is_empty());
         ranges.ok_or_else(|| format!("{}: CLUSTER SLOTS names no primary", self.name))
     }
 
@@ -66,7 +66,7 @@ impl Server {
     pub(super) fn info(&mut self, section: &str) -> Result<Info, String> {
         let mut info = redis::cmd("INFO");
         info.arg(section);
-        let text = string(self.ask_one(info)?).unwrap_or_default();
+        let text = string(self.query_one(info)?).unwrap_or_default();
         Ok(Info(String::from_utf8_lossy(&text).into_owned()))
     }
 
@@ -83,7 +83,7 @@ impl Server {
     /// Returns the next keys of the selected database and advances `cursor`, which is `0` at the end.
     pub(super) fn scan(&mut self, cursor: &mut Vec<u8>) -> Result<Vec<Vec<u8>>, String> {
         let scan = redis::cmd("SCAN").arg(&cursor[..]).arg("COUNT").arg(SCAN_KEYS).clone();
-        let mut parts = self.ask_one(scan)?.into_sequence().unwrap_or_default();
+        let mut parts = self.query_one(scan)?.into_sequence().unwrap_or_default();
         let reply = parts.pop().and_then(strings).zip(parts.pop().and_then(string));
         let (keys, next) =
             reply.ok_or_else(|| format!("{}: unexpected reply to SCAN", self.name))?;
@@ -103,7 +103,7 @@ impl Server {
     pub(super) fn has_command(&mut self, name: &str) -> Result<bool, String> {
         let mut info = redis::cmd("COMMAND");
         info.arg("INFO").arg(name);
-        let Value::Array(found) = self.ask_one(info)? else { return Ok(false) };
+        let Value::Array(found) = self.query_one(info)? else { return Ok(false) };
         Ok(matches!(found.first(), Some(Value::Array(spec)) if !spec.is_empty()))
     }
 
@@ -118,7 +118,7 @@ impl Server {
     }
 
     /// The reply to one command.
-    pub(super) fn ask_one(&mut self, command: redis::Cmd) -> Result<Value, String> {
+    pub(super) fn query_one(&mut self, command: redis::Cmd) -> Result<Value, String> {
         let mut commands = Pipeline::new();
         commands.add_command(command);
         let reply = self.ask(&mut commands)?.pop().unwrap_or_default();
@@ -129,10 +129,10 @@ impl Server {
     pub(super) fn check(&self, reply: Value) -> Result<Value, String> {
         let refused = match &reply {
             // EXEC returns errors inside its array.
-            Value::Array(items) => items.iter().find_map(refusal),
-            reply => refusal(reply),
+            Value::Array(items) => items.iter().find_map(rejection),
+            reply => rejection(reply),
         };
-        refused.map_or(Ok(reply), |why| Err(format!("{}: {why}", self.name)))
+        refused.map_or(Ok(reply), |reason| Err(format!("{}: {reason}", self.name)))
     }
 
     /// Selects a database, unless it is selected already.
@@ -140,7 +140,7 @@ impl Server {
         if self.db != db {
             let mut select = redis::cmd("SELECT");
             select.arg(db);
-            self.ask_one(select)?;
+            self.query_one(select)?;
             self.db = db;
         }
         Ok(())
@@ -181,7 +181,7 @@ fn slot_ranges(reply: Value) -> Option<Vec<SlotRange>> {
     reply.as_sequence()?.iter().map(parse).collect()
 }
 
-fn refusal(reply: &Value) -> Option<String> {
+fn rejection(reply: &Value) -> Option<String> {
     match reply {
         Value::ServerError(error) => {
             Some(format!("{} {}", error.code(), error.details().unwrap_or_default()))

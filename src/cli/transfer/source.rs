@@ -98,7 +98,7 @@ fn begin_on_all_primaries(
     loop {
         match try_begin_on_all_primaries(address, seed) {
             Err(_) if Instant::now() < deadline => std::thread::sleep(RETRY_DELAY),
-            begun => return begun,
+            started => return started,
         }
     }
 }
@@ -121,7 +121,7 @@ fn try_begin_on_all_primaries(
         if processes.insert(server.info("server")?.field("run_id").map(str::to_owned)) {
             versions.push(server.slots_version()?);
             let chunk =
-                Cursor::new(string(server.ask_one(redis::cmd("CL.EXPORT"))?).unwrap_or_default());
+                Cursor::new(string(server.query_one(redis::cmd("CL.EXPORT"))?).unwrap_or_default());
             versions.push(server.slots_version()?);
             exports.push(ExportChunks { server, chunk });
         }
@@ -144,7 +144,7 @@ struct ExportChunks {
 impl Read for ExportChunks {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.chunk.position() == self.chunk.get_ref().len() as u64 {
-            let reply = self.server.ask_one(redis::cmd("CL.EXPORT")).map_err(io::Error::other)?;
+            let reply = self.server.query_one(redis::cmd("CL.EXPORT")).map_err(io::Error::other)?;
             self.chunk = Cursor::new(string(reply).ok_or(io::ErrorKind::UnexpectedEof)?);
         }
         self.chunk.read(buffer)
@@ -185,8 +185,8 @@ pub(super) fn read_file(path: &Path, left_out: &mut LeftOut, sink: Sink<'_>) -> 
 fn incremental_file(path: &Path) -> Option<String> {
     let (prefix, _sequence) =
         path.file_name()?.to_str()?.strip_suffix(".base.rdb")?.rsplit_once('.')?;
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
-    fs::read_dir(folder.unwrap_or(Path::new("."))).ok()?.flatten().find_map(|file| {
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
+    fs::read_dir(dir.unwrap_or(Path::new("."))).ok()?.flatten().find_map(|file| {
         let name = file.file_name().into_string().ok()?;
         let is_part = name.starts_with(prefix) && name.ends_with(".incr.aof");
         (is_part && file.metadata().ok()?.len() > 0).then_some(name)

@@ -128,12 +128,12 @@ impl Target {
                 .arg(&code[..]);
             let mut is_loaded = false;
             for server in self.destination.servers() {
-                match server.ask_one(load.clone()) {
+                match server.query_one(load.clone()) {
                     Ok(_) => is_loaded = true,
-                    Err(why)
+                    Err(reason)
                         if self.on_existing == OnExisting::Skip
-                            && why.contains("' already exists") => {}
-                    Err(why) => return Err(why),
+                            && reason.contains("' already exists") => {}
+                    Err(reason) => return Err(reason),
                 }
             }
             loaded += usize::from(is_loaded);
@@ -167,11 +167,11 @@ impl Target {
     ) -> Result<(), String> {
         let existing = self.existing(entries)?;
         let (mut units, now) = (Vec::new(), now());
-        let mut in_the_way = None;
+        let mut conflicting_key = None;
         for (entry, exists) in entries.iter().zip(existing) {
             match self.on_existing {
                 OnExisting::Stop if exists => {
-                    in_the_way = Some(&entry.key);
+                    conflicting_key = Some(&entry.key);
                     break;
                 }
                 OnExisting::Skip if exists => self.skipped += 1,
@@ -192,7 +192,7 @@ impl Target {
             }
         }
         self.written += self.destination.run(&units)?.len() as u64;
-        let Some(key) = in_the_way else { return Ok(()) };
+        let Some(key) = conflicting_key else { return Ok(()) };
         Err(format!(
             "{} exists in database {}: use --replace to overwrite existing keys, or --skip to \
              keep them",

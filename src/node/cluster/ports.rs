@@ -69,8 +69,8 @@ impl Cluster {
                 let addresses = listeners.iter().map(address_of).collect::<Result<_, _>>()?;
                 Ok(Self { listeners, addresses, missing: None })
             }
-            (Err(why), Some(_)) => Err(format!("{name}: {why}")),
-            (Err(why), None) => Ok(Self { missing: Some(why), ..Self::NONE }),
+            (Err(reason), Some(_)) => Err(format!("{name}: {reason}")),
+            (Err(reason), None) => Ok(Self { missing: Some(reason), ..Self::NONE }),
         }
     }
 }
@@ -78,14 +78,14 @@ impl Cluster {
 /// One Redis Cluster node with random IDs per shard. Either address list may be empty.
 pub(crate) fn nodes(
     plain: &[SocketAddr],
-    secured: &[SocketAddr],
+    uses_tls: &[SocketAddr],
 ) -> Result<Vec<ClusterNode>, String> {
     let node = |n: usize| {
-        let tls_port = secured.get(n).map(SocketAddr::port);
+        let tls_port = uses_tls.get(n).map(SocketAddr::port);
         let port = plain.get(n).map(SocketAddr::port).or(tls_port).unwrap_or_default();
         Ok(ClusterNode { id: random_hex()?, shard_id: random_hex()?, port, tls_port })
     };
-    (0..plain.len().max(secured.len())).map(node).collect()
+    (0..plain.len().max(uses_tls.len())).map(node).collect()
 }
 
 fn listen(
@@ -157,8 +157,8 @@ mod tests {
         assert!(Cluster::open(Some(Listen::At(below)), 2, &mut PortRegistry::default()).is_err());
         drop(TcpListener::bind(below).expect("the first was given back"));
         let beyond = SocketAddr::new(DEFAULT.ip(), 65535);
-        let why =
+        let reason =
             Cluster::open(Some(Listen::At(beyond)), 2, &mut PortRegistry::default()).err().unwrap();
-        assert!(why.starts_with("--cluster: ") && why.contains("65535"), "{why}");
+        assert!(reason.starts_with("--cluster: ") && reason.contains("65535"), "{reason}");
     }
 }

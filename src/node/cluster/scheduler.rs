@@ -86,7 +86,7 @@ pub(crate) struct Jobs {
     pub(crate) token: Option<AdminToken>,
     node: Arc<[Arc<ShardHandle>]>,
     /// How long running jobs may continue after shutdown begins (`--drain-timeout`).
-    patience: Duration,
+    timeout: Duration,
     ending: Arc<OnceLock<Instant>>,
 }
 
@@ -111,7 +111,7 @@ impl Jobs {
             since.get().is_some()
         };
         let service = JobService::new(ServiceOptions {
-            directory: directory.map(|path| path.join(jobs::FOLDER)),
+            directory: directory.map(|path| path.join(jobs::DIR)),
             offer: offer(options),
             worker_timeout: Duration::from_secs(options.worker_timeout.into()),
             trusted: upstream_tls::trusted(options.upstream_ca.clone()),
@@ -126,21 +126,21 @@ impl Jobs {
                 .map_err(|error| data_dir::explained(path, &path.join(TOKEN_FILE), &error))
         });
         let token = token.transpose()?;
-        let patience = Duration::from_secs(options.drain_timeout.into());
-        Ok(Self { service: Arc::new(service), token, node: node.clone(), patience, ending })
+        let timeout = Duration::from_secs(options.drain_timeout.into());
+        Ok(Self { service: Arc::new(service), token, node: node.clone(), timeout, ending })
     }
 
     /// Starts no further run, and gives running ones as long as a shutdown would.
     pub(crate) fn close_for_upgrade(&self) {
         let since = *self.ending.get_or_init(Instant::now);
         let is_forced = || self.node.iter().any(|shard| shard.run_state() == RunState::Stop);
-        self.service.close(|| !is_forced() && since.elapsed() < self.patience);
+        self.service.close(|| !is_forced() && since.elapsed() < self.timeout);
     }
 
     /// Waits up to the drain timeout for running jobs, then kills them. Call after the shards stop.
     pub(crate) fn close(&self) {
         let since = *self.ending.get_or_init(Instant::now);
-        let is_asked = || self.node.iter().all(|shard| shard.run_state() == RunState::Drain);
-        self.service.close(|| is_asked() && since.elapsed() < self.patience);
+        let is_requested = || self.node.iter().all(|shard| shard.run_state() == RunState::Drain);
+        self.service.close(|| is_requested() && since.elapsed() < self.timeout);
     }
 }

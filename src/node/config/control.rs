@@ -21,11 +21,11 @@ pub(crate) fn applied(options: &ServeOptions) -> Result<Option<ConfigState>, Str
     let path = data_dir::path(options);
     if !flags_of(options).is_empty() {
         if path.as_deref().is_some_and(data_dir::is_of_cluster) {
-            tell_absent(options);
+            warn_outside_cluster(options);
         }
         // A damaged file must not prevent serving the configuration from flags.
         if let Some(state) = path.and_then(|path| last_served(&path).ok().flatten()) {
-            tell_hidden(options, &state);
+            warn_hidden_documents(options, &state);
         }
         return Ok(None);
     }
@@ -47,7 +47,7 @@ pub(crate) fn applied(options: &ServeOptions) -> Result<Option<ConfigState>, Str
 }
 
 /// Warns that this cluster member was started outside its cluster.
-fn tell_absent(options: &ServeOptions) {
+fn warn_outside_cluster(options: &ServeOptions) {
     let flags = flags_of(options).join(" and ");
     tracing::warn!(
         target: LOG_TARGET, "this node belongs to a cluster, but it takes no part in it, since it was started with {flags}. Restart it \
@@ -56,7 +56,7 @@ fn tell_absent(options: &ServeOptions) {
 }
 
 /// Warns that flags hide the documents stored by `corelane apply`.
-fn tell_hidden(options: &ServeOptions, state: &ConfigState) {
+fn warn_hidden_documents(options: &ServeOptions, state: &ConfigState) {
     let documents = match state.documents().len() {
         0 => return,
         1 => "1 document".into(),

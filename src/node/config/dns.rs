@@ -13,7 +13,7 @@ use crate::node::config::listeners::Listeners;
 const LOG_TARGET: &str = "corelane::names";
 
 /// How long startup or a reload waits for the first lookup of a new name.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(2);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Resolved addresses by host name and port.
 pub(crate) type ResolvedNames = HashMap<(String, u16), ResolvedName>;

@@ -25,12 +25,12 @@ enum Outcome {
     /// Failed once, and not yet reported.
     Doubtful,
     Refused {
-        looks: u64,
+        checks: u64,
     },
 }
 
 /// Refused files are tried again silently, because a certificate can become valid without a change.
-const RETRY_AFTER_LOOKS: u64 = 2;
+const RETRY_AFTER_POLLS: u64 = 2;
 
 impl<C: PartialEq> WatchedFiles<C> {
     /// Starts watching, with `seen` as the contents in use.
@@ -45,9 +45,9 @@ impl<C: PartialEq> WatchedFiles<C> {
         take: impl FnOnce(&C) -> Result<(), String>,
     ) -> Option<Result<(), String>> {
         let has_changed = now != self.seen;
-        if !has_changed && let Outcome::Refused { looks } = &mut self.outcome {
-            *looks += 1;
-            if *looks % RETRY_AFTER_LOOKS != 0 {
+        if !has_changed && let Outcome::Refused { checks } = &mut self.outcome {
+            *checks += 1;
+            if *checks % RETRY_AFTER_POLLS != 0 {
                 return None;
             }
             take(now.as_ref().ok()?).ok()?;
@@ -62,7 +62,7 @@ impl<C: PartialEq> WatchedFiles<C> {
         self.outcome = match &taken {
             Ok(()) => Outcome::InUse,
             Err(_) if has_changed => Outcome::Doubtful,
-            Err(_) => Outcome::Refused { looks: 0 },
+            Err(_) => Outcome::Refused { checks: 0 },
         };
         Some(taken).filter(|_| self.outcome != Outcome::Doubtful)
     }
@@ -108,10 +108,10 @@ mod tests {
     #[test]
     fn refused_files_are_taken_once_they_are_acceptable() {
         let mut files = WatchedFiles::new(Ok(1));
-        let mut looks = |result: Result<(), String>| -> Vec<_> {
+        let mut checks = |result: Result<(), String>| -> Vec<_> {
             (0..8).filter_map(|_| files.look(Ok(2), |_| result.clone())).collect()
         };
-        assert_eq!(looks(Err("too early".into())), [Err("too early".into())]);
-        assert_eq!(looks(Ok(())), [Ok(())]);
+        assert_eq!(checks(Err("too early".into())), [Err("too early".into())]);
+        assert_eq!(checks(Ok(())), [Ok(())]);
     }
 }

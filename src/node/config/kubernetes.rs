@@ -93,7 +93,7 @@ pub(crate) fn start(
     }
     let role = if flags.mesh {
         let listen = |flag: &str, address| {
-            dataplane::net::listen_on(address).map_err(|why| format!("{flag}: {why}"))
+            dataplane::net::listen_on(address).map_err(|reason| format!("{flag}: {reason}"))
         };
         Role::Mesh(MeshOptions {
             sidecar_listener: listen("--mesh-listen", flags.mesh_listen)?,
@@ -103,8 +103,7 @@ pub(crate) fn start(
             trust_domain: options.trust_domain.clone().unwrap_or_else(|| "cluster.local".into()),
         })
     } else {
-        let bound =
-            listeners.bound().map(|address| (address.port(), listeners.is_secured(address)));
+        let bound = listeners.bound().map(|address| (address.port(), listeners.is_tls(address)));
         let default = options.http.is_none().then_some((DEFAULT_HTTP_PORT, false));
         Role::Gateway(GatewayOptions {
             proxy: Box::new(NodeProxy(orders.clone())),

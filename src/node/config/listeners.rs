@@ -18,7 +18,7 @@ const DEFAULT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 808
 
 /// Maximum distinct listener addresses in a process's lifetime. Listener numbers are never reused,
 /// and each change scans all of them.
-const MOST: usize = 1_024;
+const MAX_LISTENERS: usize = 1_024;
 
 /// The error for routes without a Gateway when `--http` is off.
 const DEFAULT_IN_USE: &str = "--http off: the routes have no port; remove this flag, or add a \
@@ -40,14 +40,14 @@ struct Listener {
     protocol: Protocol,
     is_default: bool,
     /// Whether the listener terminates TLS.
-    is_secured: bool,
+    is_tls: bool,
     state: State,
 }
 
 #[derive(Clone, Debug)]
 enum State {
     /// To be bound.
-    Wanted,
+    Requested,
     /// Binding failed with this error.
     Refused(String),
     Open(Arc<OwnedFd>),
@@ -59,7 +59,7 @@ impl Listener {
     fn socket(&self) -> Option<&Arc<OwnedFd>> {
         match &self.state {
             State::Open(socket) => Some(socket),
-            State::Wanted | State::Refused(_) | State::Closed => None,
+            State::Requested | State::Refused(_) | State::Closed => None,
         }
     }
 
@@ -69,7 +69,7 @@ impl Listener {
 
     /// The flag or Gateway that owns the listener, for messages.
     fn what(&self) -> String {
-        match (self.is_default, self.is_secured) {
+        match (self.is_default, self.is_tls) {
             (true, false) => "--http".into(),
             (true, true) => "--https".into(),
             (false, _) => format!("a Gateway's listener on port {}", self.address.port()),
@@ -101,20 +101,20 @@ impl Listeners {
             // After the Gateways, so that port 0 cannot take one of their ports.
             listeners.want(default_of(http), true, (Protocol::Http, false))?;
             match listeners.bind(taken, OnFault::Refuse) {
-                Err(why) if http.is_some() => return Err(why),
+                Err(reason) if http.is_some() => return Err(reason),
                 bound => missing = bound.err(),
             }
-            listeners.0.retain(|listener| !matches!(listener.state, State::Wanted));
+            listeners.0.retain(|listener| !matches!(listener.state, State::Requested));
         }
         if let Some(address) = https {
             // A Gateway may have it already.
-            if !listeners.0.iter().any(|one| one.address == address && one.is_secured) {
+            if !listeners.0.iter().any(|one| one.address == address && one.is_tls) {
                 listeners.want(address, true, (Protocol::Http, true))?;
                 listeners.bind(taken, OnFault::Refuse)?;
             }
         }
         // The banner lists the default listeners first.
-        listeners.0.sort_by_key(|listener| (!listener.is_default, listener.is_secured));
+        listeners.0.sort_by_key(|listener| (!listener.is_default, listener.is_tls));
         Ok((listeners, missing))
     }
 
@@ -140,23 +140,23 @@ impl Listeners {
         }
         for (id, port) in config.ports() {
             let (protocol, Some(port)) = (config.protocol(id), port) else { continue };
-            let is_secured = loaded.certificates.iter().any(|one| one.port == port);
+            let is_tls = loaded.certificates.iter().any(|one| one.port == port);
             let open = |one: &&mut Listener| !one.is_closed() && one.address.port() == port;
             if let Some(there) = next.0.iter_mut().find(open) {
-                if there.is_default && there.is_secured != is_secured {
+                if there.is_default && there.is_tls != is_tls {
                     return Err(format!(
                         "{} listens on port {port}, and a Gateway's listener there speaks {}; choose \
                          another port for one of them",
                         there.what(),
-                        if is_secured { "TLS" } else { "no TLS" }
+                        if is_tls { "TLS" } else { "no TLS" }
                     ));
                 }
-                (there.protocol, there.is_secured) = (protocol, is_secured);
+                (there.protocol, there.is_tls) = (protocol, is_tls);
                 continue;
             }
             let address = SocketAddr::new(default.ip(), port);
-            let is_default = !is_secured && address == default && http != Some(Listen::Off);
-            next.want(address, is_default, (protocol, is_secured))?;
+            let is_default = !is_tls && address == default && http != Some(Listen::Off);
+            next.want(address, is_default, (protocol, is_tls))?;
         }
         if config.port(None).is_some() && config.rules() > 0 && !next.has_default() {
             // A Gateway may have that port.
@@ -174,15 +174,17 @@ impl Listeners {
         &mut self,
         address: SocketAddr,
         is_default: bool,
-        (protocol, is_secured): (Protocol, bool),
+        (protocol, is_tls): (Protocol, bool),
     ) -> Result<(), String> {
         let known = self.0.iter().position(|one| one.is_closed() && one.address == address);
-        let state = State::Wanted;
-        let new = Listener { address, protocol, is_default, is_secured, state };
+        let state = State::Requested;
+        let new = Listener { address, protocol, is_default, is_tls, state };
         match known {
             Some(known) => self.0[known] = new,
-            None if self.0.len() < MOST => self.0.push(new),
-            None => return Err(format!("{MOST} ports have been Gateways'; restart the node")),
+            None if self.0.len() < MAX_LISTENERS => self.0.push(new),
+            None => {
+                return Err(format!("{MAX_LISTENERS} ports have been Gateways'; restart the node"));
+            }
         }
         Ok(())
     }
@@ -200,7 +202,7 @@ impl Listeners {
             taken.forget(closed.address);
         }
         let is_wanted = |one: &&mut Listener| match one.state {
-            State::Wanted => true,
+            State::Requested => true,
             State::Refused(_) => on_fault == OnFault::LeaveOut,
             State::Open(_) | State::Closed => false,
         };
@@ -211,8 +213,10 @@ impl Listeners {
                     listener.address = address_of(&socket)?;
                     listener.state = State::Open(Arc::new(socket.into()));
                 }
-                Err(why) if on_fault == OnFault::Refuse => return Err(format!("{what}: {why}")),
-                Err(why) => listener.state = State::Refused(format!("{what}: {why}")),
+                Err(reason) if on_fault == OnFault::Refuse => {
+                    return Err(format!("{what}: {reason}"));
+                }
+                Err(reason) => listener.state = State::Refused(format!("{what}: {reason}")),
             }
         }
         Ok(())
@@ -221,7 +225,7 @@ impl Listeners {
     /// The errors of the listeners that failed to bind.
     pub(crate) fn faults(&self) -> Vec<String> {
         let refused = self.0.iter().filter_map(|listener| match &listener.state {
-            State::Refused(why) => Some(why.clone()),
+            State::Refused(reason) => Some(reason.clone()),
             _ => None,
         });
         refused.collect()
@@ -242,12 +246,12 @@ impl Listeners {
     }
 
     fn has_default(&self) -> bool {
-        self.0.iter().any(|listener| listener.is_default && !listener.is_secured)
+        self.0.iter().any(|listener| listener.is_default && !listener.is_tls)
     }
 
     /// The plaintext listener for job requests to host names: the default one, or else a Gateway's.
     pub(crate) fn for_names(&self) -> Option<SocketAddr> {
-        let is_http = |one: &&Listener| one.protocol == Protocol::Http && !one.is_secured;
+        let is_http = |one: &&Listener| one.protocol == Protocol::Http && !one.is_tls;
         let open = self.0.iter().filter(|one| one.socket().is_some()).filter(is_http);
         open.max_by_key(|one| one.is_default).map(|one| one.address)
     }
@@ -279,8 +283,8 @@ impl Listeners {
     }
 
     /// Whether the listener at `address` terminates TLS.
-    pub(crate) fn is_secured(&self, address: SocketAddr) -> bool {
-        self.0.iter().any(|one| one.address == address && one.is_secured)
+    pub(crate) fn is_tls(&self, address: SocketAddr) -> bool {
+        self.0.iter().any(|one| one.address == address && one.is_tls)
     }
 
     /// One banner line per open listener: `http listening on http://127.0.0.1:8080`.
@@ -297,9 +301,9 @@ impl Listeners {
     fn each(&self, what: &str) -> Vec<String> {
         let open = self.0.iter().filter(|listener| listener.socket().is_some());
         let describe = |one: &Listener| match one.protocol {
-            Protocol::Http if one.is_secured => format!("https {what} https://{}", one.address),
+            Protocol::Http if one.is_tls => format!("https {what} https://{}", one.address),
             Protocol::Http => format!("http {what} http://{}", one.address),
-            Protocol::Tcp if one.is_secured => format!("tls {what} {}", one.address),
+            Protocol::Tcp if one.is_tls => format!("tls {what} {}", one.address),
             Protocol::Tcp => format!("tcp {what} {}", one.address),
         };
         open.map(describe).collect()
@@ -322,17 +326,17 @@ impl Listeners {
         let ports: Vec<Option<u16>> = self.0.iter().map(port_in).collect();
         let sockets = self.0.iter().map(|listener| listener.socket().cloned()).collect();
         let served = endpoints.activate_with(config, &ports, inputs)?;
-        Ok(served.listening(sockets).securing(self.secured()))
+        Ok(served.listening(sockets).securing(self.uses_tls()))
     }
 
     /// Whether each listener terminates TLS, by listener number.
-    fn secured(&self) -> Vec<bool> {
-        self.0.iter().map(|listener| listener.is_secured).collect()
+    fn uses_tls(&self) -> Vec<bool> {
+        self.0.iter().map(|listener| listener.is_tls).collect()
     }
 
     /// The port of each TLS listener, by listener number. `None` for plaintext.
-    pub(crate) fn secured_ports(&self) -> Vec<Option<u16>> {
-        self.0.iter().map(|one| one.is_secured.then(|| one.address.port())).collect()
+    pub(crate) fn tls_ports(&self) -> Vec<Option<u16>> {
+        self.0.iter().map(|one| one.is_tls.then(|| one.address.port())).collect()
     }
 
     /// The listener that a connection to `address` would reach, if any.
@@ -388,11 +392,11 @@ mod tests {
 
     #[test]
     fn jobs_use_a_plaintext_listener() {
-        let listener = |port: u16, is_default: bool, is_secured: bool| Listener {
+        let listener = |port: u16, is_default: bool, is_tls: bool| Listener {
             address: SocketAddr::from(([127, 0, 0, 1], port)),
             protocol: Protocol::Http,
             is_default,
-            is_secured,
+            is_tls,
             state: State::Open(Arc::new(std::fs::File::open("/dev/null").unwrap().into())),
         };
         let port = |all: &[Listener]| Listeners(all.to_vec()).for_names().map(|at| at.port());

@@ -16,7 +16,7 @@ use crate::node::options::ServeOptions;
 const LOG_TARGET: &str = "corelane::config";
 
 /// Maximum number of errors to print. More would drown the rest of the log.
-const SHOWN: usize = 100;
+const MAX_DISPLAYED: usize = 100;
 
 /// Loads a node's configuration from its files and flags, at startup and on reload.
 pub(crate) fn load(
@@ -85,17 +85,17 @@ pub(crate) fn refuse_own(loaded: &Loaded, listeners: &Listeners) -> Result<(), S
     for endpoint in (0..loaded.config.endpoints()).map(EndpointId) {
         let endpoint = loaded.config.endpoint(endpoint);
         let Some(own) = listeners.reached_by(endpoint) else { continue };
-        for spot in loaded.locations.of(endpoint) {
+        for location in loaded.locations.of(endpoint) {
             let text = format!(
                 "{endpoint} is an address of this node, which listens on {own}; requests would \
                  loop. Use another backend"
             );
-            faults.push(match &*spot.file {
+            faults.push(match &*location.file {
                 PROXY_FLAG => Diagnostic::new(
                     &SourceLocation::file(&format!("{PROXY_FLAG} http://{endpoint}")),
                     text,
                 ),
-                _ => Diagnostic::new(spot, format!("ports: {text}")),
+                _ => Diagnostic::new(location, format!("ports: {text}")),
             });
         }
     }
@@ -104,17 +104,17 @@ pub(crate) fn refuse_own(loaded: &Loaded, listeners: &Listeners) -> Result<(), S
     for (name, port) in backends.flat_map(|it| it.names()).filter(|(name, _)| *name == "localhost")
     {
         let Some(own) = listeners.reached_by((Ipv4Addr::LOCALHOST, port).into()) else { continue };
-        for spot in loaded.locations.of_name(name, port) {
+        for location in loaded.locations.of_name(name, port) {
             let text = format!(
                 "{name}:{port} leads back to this node, which listens on {own}: requests would go \
                  round; name another server"
             );
-            faults.push(match &*spot.file {
+            faults.push(match &*location.file {
                 PROXY_FLAG => Diagnostic::new(
                     &SourceLocation::file(&format!("{PROXY_FLAG} http://{name}:{port}")),
                     text,
                 ),
-                _ => Diagnostic::new(spot, format!("ports: {text}")),
+                _ => Diagnostic::new(location, format!("ports: {text}")),
             });
         }
     }
@@ -129,23 +129,24 @@ pub(crate) fn described(faults: &[Diagnostic]) -> String {
     {
         return one.to_string();
     }
-    let lines: String = faults.iter().take(SHOWN).map(|fault| format!("\n{fault}")).collect();
+    let lines: String =
+        faults.iter().take(MAX_DISPLAYED).map(|fault| format!("\n{fault}")).collect();
     let errors = if faults.len() == 1 { "error" } else { "errors" };
-    let more = beyond_shown(faults).map_or_else(String::new, |more| format!("\n{more}"));
+    let more = omitted_count(faults).map_or_else(String::new, |more| format!("\n{more}"));
     format!("{} {errors} in the configuration{lines}{more}", grouped(faults.len()))
 }
 
 /// The `and N more` line, if errors were omitted.
-fn beyond_shown(faults: &[Diagnostic]) -> Option<String> {
-    let more = faults.len().saturating_sub(SHOWN);
+fn omitted_count(faults: &[Diagnostic]) -> Option<String> {
+    let more = faults.len().saturating_sub(MAX_DISPLAYED);
     (more > 0).then(|| format!("and {} more", grouped(more)))
 }
 
 /// Reports the warnings of a valid or invalid configuration.
-pub(crate) fn warn(read: &Result<Loaded, Rejected>, tell: impl Fn(&str)) {
+pub(crate) fn warn(read: &Result<Loaded, Rejected>, report: impl Fn(&str)) {
     let (Ok(Loaded { warnings, .. }) | Err(Rejected { warnings, .. })) = read;
-    warnings.iter().take(SHOWN).for_each(|warning| tell(&warning.to_string()));
-    if let Some(more) = beyond_shown(warnings) {
-        tell(&format!("{more} warnings"));
+    warnings.iter().take(MAX_DISPLAYED).for_each(|warning| report(&warning.to_string()));
+    if let Some(more) = omitted_count(warnings) {
+        report(&format!("{more} warnings"));
     }
 }

@@ -33,7 +33,7 @@ use crate::node::startup::sockets::PortRegistry;
 const LOG_TARGET: &str = "corelane::reload";
 
 /// How long to wait for the shards to release old generations.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 /// Poll interval while waiting for the shards.
 const PAUSE: Duration = Duration::from_millis(5);
 
@@ -151,9 +151,9 @@ impl Reload {
                 self.applied = Some(state);
                 Ok(())
             }
-            Err(why) => {
+            Err(reason) => {
                 self.stats.refused.fetch_add(1, Ordering::Relaxed);
-                Err(why)
+                Err(reason)
             }
         }
     }
@@ -187,15 +187,15 @@ impl Reload {
         }
         let generation = self.stats.generation.load(Ordering::Relaxed) + 1;
         let read = self.read(generation);
-        let read = read.map_err(|why| format!("the configuration stays as it was: {why}"));
+        let read = read.map_err(|reason| format!("the configuration stays as it was: {reason}"));
         match read.and_then(|loaded| self.publish(loaded, generation)) {
             Ok(summary) => {
                 self.stats.published.fetch_add(1, Ordering::Relaxed);
                 tracing::info!(target: LOG_TARGET, "configuration {generation} is published: {summary}");
             }
-            Err(why) => {
+            Err(reason) => {
                 self.stats.refused.fetch_add(1, Ordering::Relaxed);
-                tracing::error!(target: LOG_TARGET, "SIGHUP: {why}");
+                tracing::error!(target: LOG_TARGET, "SIGHUP: {reason}");
             }
         }
     }
@@ -243,13 +243,13 @@ impl Reload {
         replication::refuse_in_files(&self.options, &loaded.keyspace)?;
         let mut copy = self.settings.subscribe().get().clone();
         apply_keyspace(&loaded.keyspace, &mut copy)
-            .map_err(|why| format!("Keyspace default: {why}"))?;
+            .map_err(|reason| format!("Keyspace default: {reason}"))?;
         // Bind last: closing a port after a failed check would reset clients that had connected.
         let mut taken = self.taken.clone();
         listeners.bind(&mut taken, on_fault)?;
         let tls = self.upstream_certificates.of(&loaded.backend_tls)?;
         let wanted = dns::of(&loaded.config);
-        self.names.follow(&wanted, dns::PATIENCE).map_err(|error| format!("names: {error}"))?;
+        self.names.follow(&wanted, dns::TIMEOUT).map_err(|error| format!("names: {error}"))?;
         let resolved = dns::resolved(&loaded.config, &self.names.answers(), &listeners);
         let trusted = self.inputs.trusted.clone();
         let mesh = self.mesh.inputs(&loaded.config, &loaded.passthrough_ports);
@@ -277,8 +277,8 @@ impl Reload {
     fn publish(&mut self, read: Read, generation: u64) -> Result<String, String> {
         // Certificates first, because the new routes may enable TLS on a listener.
         let are_from_files = matches!(read.source, DocumentSource::Files(_));
-        let secured = read.listeners.secured_ports();
-        self.certificates.follow(secured, read.certificates, are_from_files)?;
+        let uses_tls = read.listeners.tls_ports();
+        self.certificates.follow(uses_tls, read.certificates, are_from_files)?;
         let wanted = dns::of(read.served.config());
         self.serve_next(read.served)?;
         // The generation is now visible, even if the remaining steps fail.
@@ -293,8 +293,8 @@ impl Reload {
         let (jobs, revision) = (read.jobs, read.revision);
         let applied = self.apply_keyspace(read.keyspace);
         let applied = applied.and_then(|()| self.jobs.set_jobs(jobs, revision));
-        applied.map_err(|why| {
-            format!("the routes are published as configuration {generation}, but {why}")
+        applied.map_err(|reason| {
+            format!("the routes are published as configuration {generation}, but {reason}")
         })?;
         Ok(read.summary.to_string())
     }
@@ -302,7 +302,7 @@ impl Reload {
     /// Publishes a generation, waiting while too many are live, and wakes the shards.
     fn serve_next(&self, next: ActiveConfig) -> Result<(), String> {
         let mut next = Some(next);
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + TIMEOUT;
         // `next` is taken only when the update can succeed. This thread is the only publisher.
         while let Err(error) = self.served.update(|_| next.take().ok_or(())) {
             if !matches!(error, UpdateError::TooManyLive) || Instant::now() > end {
@@ -324,8 +324,8 @@ impl Reload {
             return;
         }
         let inputs = ActiveInputs { resolved, ..self.inputs.clone() };
-        if let Err(why) = self.serve_with(config, inputs) {
-            tracing::error!(target: LOG_TARGET, "cannot update the addresses of backends: {why}");
+        if let Err(reason) = self.serve_with(config, inputs) {
+            tracing::error!(target: LOG_TARGET, "cannot update the addresses of backends: {reason}");
         }
     }
 
@@ -341,8 +341,8 @@ impl Reload {
             Ok(()) => {
                 tracing::info!(target: LOG_TARGET, "new connections to backends use the changed certificates")
             }
-            Err(why) => {
-                tracing::error!(target: LOG_TARGET, "changed certificates for backends: {why}");
+            Err(reason) => {
+                tracing::error!(target: LOG_TARGET, "changed certificates for backends: {reason}");
                 self.upstream_certificates.try_again();
             }
         }
@@ -365,8 +365,8 @@ impl Reload {
         let Some(state) = self.applied.clone().filter(|_| self.listeners.could_open_more()) else {
             return;
         };
-        if let Err(why) = self.serve(state) {
-            tracing::error!(target: LOG_TARGET, "the configuration stays as it was: {why}");
+        if let Err(reason) = self.serve(state) {
+            tracing::error!(target: LOG_TARGET, "the configuration stays as it was: {reason}");
         }
     }
 
@@ -393,7 +393,7 @@ impl Reload {
         if closed.is_empty() {
             return;
         }
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + TIMEOUT;
         while self.served.live() > 1 && Instant::now() < end {
             std::thread::sleep(PAUSE);
             self.served.collect();
@@ -432,7 +432,7 @@ impl Reload {
         });
         match changed {
             Ok(_) => {}
-            Err(UpdateError::Change(why)) => return Err(format!("Keyspace default: {why}")),
+            Err(UpdateError::Change(reason)) => return Err(format!("Keyspace default: {reason}")),
             Err(UpdateError::TooManyLive) => {
                 return Err("earlier settings have not reached all shards yet; try again".into());
             }

@@ -119,8 +119,8 @@ impl UpstreamCertificates {
             *trust = new;
             Ok(())
         });
-        if let Some(Err(why)) = outcome {
-            tracing::error!(target: LOG_TARGET, "{why}; the old certificates stay in use");
+        if let Some(Err(reason)) = outcome {
+            tracing::error!(target: LOG_TARGET, "{reason}; the old certificates stay in use");
         }
         renewed
     }
@@ -143,7 +143,7 @@ impl Trust {
         let (authorities, roots) = match &backend.authorities {
             Some((pem, location)) => {
                 let roots = tls::authorities(pem.as_bytes());
-                let roots = roots.map_err(|why| format!("{location}: data.ca.crt: {why}"))?;
+                let roots = roots.map_err(|reason| format!("{location}: data.ca.crt: {reason}"))?;
                 (Some(pem.clone().into_bytes()), roots)
             }
             // The file is part of the server identity, so a changed file gets new connections.
@@ -152,7 +152,7 @@ impl Trust {
         let (name, alternatives) = (backend.hostname.clone(), backend.alternatives.clone());
         let identity = ServerIdentity { name, alternatives, authorities };
         let upstream = UpstreamTls::new(identity, roots, self.own.as_ref());
-        upstream.map_err(|why| format!("TLS to {}: {why}", backend.backend))
+        upstream.map_err(|reason| format!("TLS to {}: {reason}", backend.backend))
     }
 }
 
@@ -186,7 +186,7 @@ fn with_system(file: Option<(&Path, &[u8])>) -> Result<Arc<RootCertStore>, Strin
     // Unreadable system certificates are skipped. A handshake that needs one reports the error.
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     if let Some((path, pem)) = file {
-        let wrong = |why: String| format!("--upstream-ca {}: {why}", path.display());
+        let wrong = |reason: String| format!("--upstream-ca {}: {reason}", path.display());
         roots.extend(tls::authorities(pem).map_err(wrong)?.roots.iter().cloned());
     }
     Ok(Arc::new(roots))

@@ -24,7 +24,7 @@ pub(crate) struct LogThread {
 const STDOUT: &str = "-";
 
 /// Timeout of the final flush. A pipe without a reader could block forever.
-const LAST_LINES: Duration = Duration::from_secs(1);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Starts the access log thread if `path` is given, and returns it with a sender for each shard.
 ///
@@ -44,7 +44,7 @@ pub(crate) fn start(
     // Open now, so that a bad path fails the start and a pipe's reader sees no early EOF.
     let mut first = Some(open(path).map_err(failed)?);
     let path: PathBuf = path.to_owned();
-    let shown = path.display().to_string();
+    let displayed = path.display().to_string();
     let again = move || match first.take() {
         Some(file) => Ok(file),
         None => {
@@ -52,7 +52,7 @@ pub(crate) fn start(
         }
     };
     let thread = LogThread::start("access-log", writer, handle, again);
-    Ok((Some(thread.map_err(|error| format!("--access-log {shown}: {error}"))?), senders))
+    Ok((Some(thread.map_err(|error| format!("--access-log {displayed}: {error}"))?), senders))
 }
 
 impl LogThread {
@@ -81,7 +81,7 @@ impl Drop for LogThread {
     fn drop(&mut self) {
         self.handle.close();
         // Returns when the thread exits or the timeout expires.
-        let _ = self.ended.recv_timeout(LAST_LINES);
+        let _ = self.ended.recv_timeout(FLUSH_TIMEOUT);
     }
 }
 

@@ -103,7 +103,7 @@ mod tests {
 
     #[test]
     fn default_and_per_module_levels() {
-        for (text, module, most) in [
+        for (text, module, max) in [
             ("info", "dataplane", LevelFilter::INFO),
             ("DEBUG", "dataplane", LevelFilter::DEBUG),
             ("off", "dataplane", LevelFilter::OFF),
@@ -113,12 +113,12 @@ mod tests {
         ] {
             let levels = levels(text).expect(text);
             for level in [Level::ERROR, Level::WARN, Level::INFO, Level::DEBUG, Level::TRACE] {
-                assert_eq!(levels.would_enable(module, &level), level <= most, "{text} {level}");
+                assert_eq!(levels.would_enable(module, &level), level <= max, "{text} {level}");
             }
         }
         for bad in ["", "verbose", "info,", "dataplane", "dataplane=", "=info", "3", "a=b=info"] {
-            let why = levels(bad).expect_err(bad);
-            assert!(why.contains("expected error, warn, info, debug, trace or off"), "{why}");
+            let reason = levels(bad).expect_err(bad);
+            assert!(reason.contains("expected error, warn, info, debug, trace or off"), "{reason}");
         }
     }
 }

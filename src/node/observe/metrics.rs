@@ -11,9 +11,9 @@ use controlplane::admin::loaded::RouteList;
 use controlplane::admin::{Router, Source};
 use controlplane::api::AdminToken;
 use controlplane::dns::NameStats;
-use controlplane::jobs::{Ending, Figures, JobService, Lateness};
+use controlplane::jobs::{Ending, JobMetrics, JobService, Lateness};
 use dataplane::driver::{DriverKind, Waker};
-use dataplane::proxy::{ActiveConfig, BOUNDS_MS, CLASSES, RequestFigures};
+use dataplane::proxy::{ActiveConfig, BOUNDS_MS, CLASSES, RequestMetrics};
 use dataplane::publish::Publisher;
 use dataplane::replication::Replication;
 use dataplane::shard::links::MeshStats;
@@ -29,7 +29,7 @@ use crate::node::observe::route_list;
 use crate::node::startup::storage::JournalView;
 
 /// How long a shard may take to copy its histograms.
-const PATIENCE: Duration = Duration::from_millis(500);
+const TIMEOUT: Duration = Duration::from_millis(500);
 /// Quantiles shown of each stage.
 const QUANTILES: [(f64, &str); 5] =
     [(0.5, "0.5"), (0.9, "0.9"), (0.99, "0.99"), (0.999, "0.999"), (1.0, "1")];
@@ -140,7 +140,7 @@ impl Source for NodeView {
         );
         page.sample("", &[], self.config.kubernetes.errors());
         show_names(&mut page, &self.names);
-        show_jobs(&mut page, &self.jobs.figures());
+        show_jobs(&mut page, &self.jobs.metrics());
         replication::show_metrics(&mut page, self.replication.status().as_ref());
         self.counts(&mut page);
         let served = self.served.subscribe();
@@ -158,7 +158,7 @@ impl Source for NodeView {
 }
 
 pub(crate) fn ask((control, waker): (&Arc<ShardHandle>, &Waker)) -> Option<Box<Stages>> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     let pause = || {
         std::thread::sleep(Duration::from_micros(200));
         Instant::now() < deadline
@@ -263,7 +263,7 @@ fn show_names(page: &mut Page, stats: &NameStats) {
 }
 
 /// Writes the job metrics. They are 0 except on the node that runs the scheduler.
-fn show_jobs(page: &mut Page, Figures { jobs, running, workers, counts }: &Figures) {
+fn show_jobs(page: &mut Page, JobMetrics { jobs, running, workers, counts }: &JobMetrics) {
     let gauges = [
         ("jobs", "Scheduled jobs.", *jobs),
         ("job_running", "Attempts that are running.", *running),
@@ -303,32 +303,32 @@ fn show_jobs(page: &mut Page, Figures { jobs, running, workers, counts }: &Figur
 pub(crate) fn show_requests<'n>(
     page: &mut Page,
     label: &str,
-    all: impl Iterator<Item = (&'n str, RequestFigures)>,
+    all: impl Iterator<Item = (&'n str, RequestMetrics)>,
 ) {
     let all: Vec<_> = all.collect();
     let help = format!(
         "Requests of each {label}, by class of their status, or `none` if there was no response."
     );
     family(page, &format!("{label}_requests"), true, &help);
-    for (name, figures) in &all {
-        for (class, count) in CLASSES.iter().zip(figures.classes).filter(|(_, count)| *count > 0) {
+    for (name, metrics) in &all {
+        for (class, count) in CLASSES.iter().zip(metrics.classes).filter(|(_, count)| *count > 0) {
             page.sample("", &[(label, name), ("class", class)], count);
         }
     }
     let help = format!("Finished gRPC calls of each {label}, by their grpc-status.");
     family(page, &format!("{label}_grpc_requests"), true, &help);
-    for (name, figures) in &all {
-        show_grpc_calls(page, (label, name), figures.grpc_calls);
+    for (name, metrics) in &all {
+        show_grpc_calls(page, (label, name), metrics.grpc_calls);
     }
     let help = format!("Duration of the requests of each {label} that had a backend.");
     page.family(&format!("corelane_{label}_request_seconds"), "histogram", &help);
-    for (name, figures) in &all {
+    for (name, metrics) in &all {
         let bounds = BOUNDS_MS.iter().map(|ms| (*ms as f64 / 1e3).to_string());
-        for (bound, within) in bounds.chain(["+Inf".to_owned()]).zip(figures.within) {
+        for (bound, within) in bounds.chain(["+Inf".to_owned()]).zip(metrics.within) {
             page.sample("_bucket", &[(label, name), ("le", &bound)], within);
         }
-        page.sample("_sum", &[(label, name)], figures.micros as f64 / 1e6);
-        page.sample("_count", &[(label, name)], figures.within[BOUNDS_MS.len()]);
+        page.sample("_sum", &[(label, name)], metrics.micros as f64 / 1e6);
+        page.sample("_count", &[(label, name)], metrics.within[BOUNDS_MS.len()]);
     }
 }
 

@@ -40,12 +40,12 @@ pub(crate) fn search(served: &ActiveConfig, search: &Search) -> RoutePage {
     let (total, unhealthy_count) = (unhealthy.len() + healthy.len(), unhealthy.len());
     let rows = unhealthy.into_iter().chain(healthy).skip(search.offset).take(search.limit);
     let routes = routes(served, rows);
-    let shown: HashSet<_> = routes
+    let displayed: HashSet<_> = routes
         .iter()
         .flat_map(|route| &route.backends)
         .filter_map(|it| it.name.as_deref())
         .collect();
-    let breakers = served.circuits().filter(|(name, _)| shown.contains(name));
+    let breakers = served.circuits().filter(|(name, _)| displayed.contains(name));
     let circuit_breakers = breakers.map(|(name, is_open)| (name.to_owned(), is_open)).collect();
     RoutePage { total, unhealthy: unhealthy_count, routes, circuit_breakers }
 }

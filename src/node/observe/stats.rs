@@ -9,7 +9,7 @@ use controlplane::jobs::JobService;
 use controlplane::mesh::{INBOUND, LATENCY_BOUNDS_MS, Traffic, TrafficByCallee, TrafficWindow};
 use controlplane::stats::{NodeStats, RequestStats, ShardLoad, SlowCommand, StatsSource};
 use dataplane::driver::Waker;
-use dataplane::proxy::{ActiveConfig, BOUNDS_MS, RequestFigures};
+use dataplane::proxy::{ActiveConfig, BOUNDS_MS, RequestMetrics};
 use dataplane::publish::Publisher;
 use dataplane::shard::ShardHandle;
 use dataplane::telemetry::Stages;
@@ -162,7 +162,7 @@ pub(crate) fn outbound_traffic(served: &ActiveConfig) -> TrafficByCallee {
     callees
 }
 
-fn traffic(counts: &RequestFigures) -> Traffic {
+fn traffic(counts: &RequestMetrics) -> Traffic {
     let [no_response, .., server_errors] = counts.classes;
     let requests: u64 = counts.classes.iter().sum();
     let grpc_errors: u64 = GRPC_SERVER_ERRORS.iter().map(|code| counts.grpc_calls[*code]).sum();
@@ -186,10 +186,10 @@ mod tests {
     #[test]
     fn traffic_has_server_errors_and_separate_buckets() {
         assert_eq!(BOUNDS_MS, LATENCY_BOUNDS_MS);
-        let mut counts = RequestFigures {
+        let mut counts = RequestMetrics {
             classes: [1, 0, 10, 0, 4, 2],
             within: [1, 3, 3, 3, 3, 3, 3, 3, 9],
-            ..RequestFigures::default()
+            ..RequestMetrics::default()
         };
         (counts.grpc_calls[5], counts.grpc_calls[14]) = (3, 1);
         let latency = [1.0, 2.0, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0, 6.0];

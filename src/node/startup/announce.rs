@@ -30,30 +30,30 @@ pub(crate) struct Announcement<'a> {
 impl Addresses {
     /// Prints the startup banner, ending with `ready`.
     pub(crate) fn announce(&self, node: &Announcement<'_>) {
-        let facts = self.facts(node);
+        let summary_lines = self.summary_lines(node);
         match node.format {
             LogFormat::Text => {
                 // After an upgrade, the reader of the first start's output may be gone.
-                let say = |line: String| {
+                let print_text = |line: String| {
                     let _ = match node.to_stderr {
                         true => writeln!(io::stderr(), "{line}"),
                         false => writeln!(io::stdout(), "{line}"),
                     };
                 };
-                facts.into_iter().for_each(say);
+                summary_lines.into_iter().for_each(print_text);
                 for (n, command) in self.commands(node.password).iter().enumerate() {
-                    say(format!("{}{command}", if n == 0 { "try:  " } else { "      " }));
+                    print_text(format!("{}{command}", if n == 0 { "try:  " } else { "      " }));
                 }
-                say("ready".into());
+                print_text("ready".into());
             }
             LogFormat::Json => {
-                facts.iter().for_each(|line| tracing::info!(target: LOG_TARGET, "{line}"));
+                summary_lines.iter().for_each(|line| tracing::info!(target: LOG_TARGET, "{line}"));
                 tracing::info!(target: LOG_TARGET, "ready");
             }
         }
     }
 
-    fn facts(&self, node: &Announcement<'_>) -> Vec<String> {
+    fn summary_lines(&self, node: &Announcement<'_>) -> Vec<String> {
         let (choice, clients) = (node.choice, node.clients);
         let version = env!("CARGO_PKG_VERSION");
         let driver = format!("driver {}: {}", choice.kind, choice.reason);
@@ -75,12 +75,12 @@ impl Addresses {
             let ports = ports::described(&self.cluster_tls);
             lines.push(format!("cluster-tls listening on {ports}, a port for each shard"));
         }
-        if let Some(why) = &self.no_cluster {
-            lines.push(format!("no cluster ports: {why} with --cluster"));
+        if let Some(reason) = &self.no_cluster {
+            lines.push(format!("no cluster ports: {reason} with --cluster"));
         }
         lines.extend(self.http.iter().cloned());
-        if let Some(why) = &self.no_http {
-            lines.push(format!("no http port: {why} with --http"));
+        if let Some(reason) = &self.no_http {
+            lines.push(format!("no http port: {reason} with --http"));
         }
         lines.extend(self.rls.map(|address| format!("rls listening on {address}")));
         lines.extend(self.configured.iter().cloned());

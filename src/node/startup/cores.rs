@@ -106,26 +106,26 @@ struct Machine {
 }
 
 impl Machine {
-    /// The number of shards, with messages to log. `asked` is `--shards`, and `listed` is the
+    /// The number of shards, with messages to log. `requested` is `--shards`, and `listed` is the
     /// number of cores in `--cpus`.
     fn shards(
         self,
-        asked: Option<usize>,
+        requested: Option<usize>,
         listed: Option<usize>,
     ) -> Result<(usize, Vec<Notice>), String> {
         let Self { online, allowed, quota, owned } = self;
         let cores = listed.unwrap_or(allowed);
-        let most = usize::from(MAX_SHARDS).min(MAX_SHARDS_PER_CORE * cores);
+        let max = usize::from(MAX_SHARDS).min(MAX_SHARDS_PER_CORE * cores);
         let usable = if listed.is_some() { cores } else { cores.min(quota) };
         let shared = listed.is_none() && !owned && usable <= FEW_CORES;
         let own_choice = if shared { 1 } else { usable };
-        let shards = asked.unwrap_or(own_choice.min(most));
-        if shards == 0 || shards > most {
-            return Err(too_many(shards, most, cores, listed.is_some()));
+        let shards = requested.unwrap_or(own_choice.min(max));
+        if shards == 0 || shards > max {
+            return Err(too_many(shards, max, cores, listed.is_some()));
         }
         let mut notices = Vec::new();
-        if asked.is_none() && listed.is_none() && shards < online {
-            let why = match () {
+        if requested.is_none() && listed.is_none() && shards < online {
+            let reason = match () {
                 () if quota < allowed => {
                     format!("the control group gives time for {quota}")
                 }
@@ -133,9 +133,10 @@ impl Machine {
                 () if shared => {
                     "the other one is for clients on this machine; --shards 2 uses both".into()
                 }
-                () => format!("a node has at most {most} shards"),
+                () => format!("a node has at most {max} shards"),
             };
-            notices.push(Notice::Choice(format!("shards use {shards} of {online} cores: {why}")));
+            notices
+                .push(Notice::Choice(format!("shards use {shards} of {online} cores: {reason}")));
         } else if quota < cores && shards > quota {
             let quota =
                 format!("{shards} shards, and the control group gives time for {quota} cores");
@@ -149,14 +150,14 @@ impl Machine {
     }
 }
 
-fn too_many(shards: usize, most: usize, cores: usize, are_listed: bool) -> String {
-    if most == usize::from(MAX_SHARDS) {
-        return format!("--shards {shards}: expected 1 to {most}");
+fn too_many(shards: usize, max: usize, cores: usize, are_listed: bool) -> String {
+    if max == usize::from(MAX_SHARDS) {
+        return format!("--shards {shards}: expected 1 to {max}");
     }
     let cores = if cores == 1 { "1 core".into() } else { format!("{cores} cores") };
     let whose = if are_listed { "in --cpus" } else { "that this process may use" };
     format!(
-        "--shards {shards}: expected 1 to {most}, {MAX_SHARDS_PER_CORE} for each of the {cores} {whose}: any \
+        "--shards {shards}: expected 1 to {max}, {MAX_SHARDS_PER_CORE} for each of the {cores} {whose}: any \
          two shards hold memory for each other"
     )
 }
@@ -182,7 +183,7 @@ mod tests {
     fn shard_count_follows_cores_flags_and_quota() {
         let machine = |online, allowed, quota| Machine { online, allowed, quota, owned: false };
         let isolated = Machine { owned: true, ..machine(2, 2, 2) };
-        for (machine, asked, listed, shards, said) in [
+        for (machine, requested, listed, shards, message) in [
             (machine(4, 4, 4), None, None, 4, ""),
             (machine(4, 3, 3), None, None, 3, "may use 3"),
             (machine(4, 2, 2), None, None, 1, "may use 2"),
@@ -198,27 +199,27 @@ mod tests {
             (machine(4, 4, 4), None, Some(2), 2, ""),
             (machine(4096, 4096, 4096), None, None, MAX_SHARDS.into(), "at most"),
         ] {
-            let (chosen, notices) = machine.shards(asked, listed).unwrap();
-            assert_eq!(chosen, shards, "{machine:?} {asked:?} {listed:?}");
-            assert_eq!(notices.is_empty(), said.is_empty(), "{notices:?}");
-            assert!(format!("{notices:?}").contains(said), "{notices:?}");
+            let (chosen, notices) = machine.shards(requested, listed).unwrap();
+            assert_eq!(chosen, shards, "{machine:?} {requested:?} {listed:?}");
+            assert_eq!(notices.is_empty(), message.is_empty(), "{notices:?}");
+            assert!(format!("{notices:?}").contains(message), "{notices:?}");
         }
     }
 
     #[test]
     fn too_many_shards_are_rejected() {
-        let refused = |cores, asked, listed| {
+        let refused = |cores, requested, listed| {
             let machine = Machine { online: cores, allowed: cores, quota: cores, owned: false };
-            machine.shards(Some(asked), listed).expect_err("refused")
+            machine.shards(Some(requested), listed).expect_err("refused")
         };
-        for (cores, asked, listed, said) in [
+        for (cores, requested, listed, message) in [
             (4, 0, None, "expected 1 to 32, 8 for each of the 4 cores that this process may use"),
             (4, 33, None, "expected 1 to 32, "),
             (4, 9, Some(1), "expected 1 to 8, 8 for each of the 1 core in --cpus"),
             (256, 1025, None, "--shards 1025: expected 1 to 1024"),
         ] {
-            let text = refused(cores, asked, listed);
-            assert!(text.contains(said), "{text}");
+            let text = refused(cores, requested, listed);
+            assert!(text.contains(message), "{text}");
         }
         let two = Machine { online: 2, allowed: 2, quota: 1, owned: false };
         assert_eq!(two.shards(Some(16), None).expect("as many as there may be").0, 16);

@@ -17,7 +17,7 @@ const DEFAULT: &str = "corelane-data";
 const CLUSTER: &str = "cluster";
 
 /// Subdirectories that contain only the node's own files.
-const FOLDERS: [&str; 7] =
+const SUBDIRS: [&str; 7] =
     ["journal", "snapshots", CLUSTER, "raft", "raft/config", "raft/jobs", "jobs"];
 
 /// The data directory of a node with these flags.
@@ -35,12 +35,12 @@ pub(crate) fn path(options: &ServeOptions) -> Option<PathBuf> {
 }
 
 /// Sibling default directories that contain keys. Empty unless `directory` is a default one.
-pub(crate) fn with_keys_beside(directory: &Path) -> Vec<PathBuf> {
-    let folder = Path::new(DEFAULT);
-    if directory.parent() != Some(folder) {
+pub(crate) fn siblings_with_keys(directory: &Path) -> Vec<PathBuf> {
+    let dir = Path::new(DEFAULT);
+    if directory.parent() != Some(dir) {
         return Vec::new();
     }
-    let beside = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
+    let beside = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
     let mut found: Vec<_> = beside.filter(|path| path != directory && has_keys(path)).collect();
     found.sort();
     found
@@ -70,11 +70,11 @@ pub(crate) fn may_have_files(directory: &Path) -> bool {
 /// separate errors later, some of them at run time.
 pub(crate) fn unusable(directory: &Path) -> Option<PathBuf> {
     let refuses = |path: &Path, rights| access(path, rights) == Err(Errno::ACCESS);
-    FOLDERS.iter().map(|name| directory.join(name)).find_map(|folder| {
-        if refuses(&folder, Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK) {
-            return Some(folder);
+    SUBDIRS.iter().map(|name| directory.join(name)).find_map(|dir| {
+        if refuses(&dir, Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK) {
+            return Some(dir);
         }
-        let files = fs::read_dir(&folder).into_iter().flatten().flatten();
+        let files = fs::read_dir(&dir).into_iter().flatten().flatten();
         files.map(|file| file.path()).find(|file| refuses(file, Access::READ_OK))
     })
 }
@@ -119,8 +119,8 @@ pub(crate) fn explained(directory: &Path, file: &Path, error: &io::Error) -> Str
 /// The directory to `chown`: the data directory, or the default parent if that hides it. `None` if
 /// neither exists.
 fn owned(directory: &Path) -> Option<&Path> {
-    let folder = Path::new(DEFAULT);
-    let is_default = directory.parent() == Some(folder);
+    let dir = Path::new(DEFAULT);
+    let is_default = directory.parent() == Some(dir);
     let exists = |path: &&Path| fs::metadata(path).is_ok();
-    Some(directory).filter(exists).or_else(|| Some(folder).filter(|it| is_default && exists(it)))
+    Some(directory).filter(exists).or_else(|| Some(dir).filter(|it| is_default && exists(it)))
 }

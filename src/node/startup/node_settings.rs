@@ -17,7 +17,7 @@ use crate::node::serve::random_hex;
 const LOG_TARGET: &str = "corelane::node_settings";
 
 /// The node refuses to start if its file limit allows fewer clients than this.
-const FEWEST_CLIENTS: u64 = 32;
+const MIN_CLIENTS: u64 = 32;
 
 /// File descriptors reserved for the node itself: files, listeners and the admin port, plus for
 /// each shard its ring or epoll set, its eventfd, its cluster port and a spare.
@@ -58,7 +58,8 @@ pub(crate) fn settings(options: &ServeOptions, keyspace: &Keyspace) -> Result<Se
     settings.durability = Durability::Everysec;
     settings.key_shards = options.key_shards.unwrap_or(0);
     settings.connection_shards = options.connection_shards.unwrap_or(0);
-    apply_keyspace(keyspace, &mut settings).map_err(|why| format!("Keyspace default: {why}"))?;
+    apply_keyspace(keyspace, &mut settings)
+        .map_err(|reason| format!("Keyspace default: {reason}"))?;
     if let Some(flag) = options.maxmemory {
         settings.maxmemory = flag;
     }
@@ -82,8 +83,8 @@ pub(crate) fn limit_clients(settings: &mut Settings, shards: usize) -> Result<u6
     let own = own_descriptors(shards);
     let files = net::raise_file_limit();
     let left = files.saturating_sub(own);
-    if left < FEWEST_CLIENTS {
-        let enough = (own + FEWEST_CLIENTS).next_power_of_two().max(1024);
+    if left < MIN_CLIENTS {
+        let enough = (own + MIN_CLIENTS).next_power_of_two().max(1024);
         return Err(format!(
             "only {files} open files are allowed; raise `ulimit -n` (or LimitNOFILE) to {enough} \
              or more"

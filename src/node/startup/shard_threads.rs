@@ -158,7 +158,8 @@ impl ShardSetup {
         let mut limits = self.limits.into_iter();
         let mut imports = std::mem::take(&mut storage.imports).into_iter();
         let mut storage = std::mem::take(&mut storage.shards).into_iter();
-        let secured = |mode| Listener { service: Service::Resp(mode), tls: Some(TlsProfile::Resp) };
+        let uses_tls =
+            |mode| Listener { service: Service::Resp(mode), tls: Some(TlsProfile::Resp) };
         let setup = |handle: &Arc<ShardHandle>| {
             let standalone = resp.take().map(|socket| (socket, ServerMode::Standalone));
             let cluster = cluster.next().map(|socket| (socket, ServerMode::Cluster));
@@ -178,7 +179,7 @@ impl ShardSetup {
                 node: self.handles.clone(),
                 settings: settings.clone(),
                 seed,
-                facts: self.info.clone(),
+                node_info: self.info.clone(),
                 control: handle.clone(),
                 spin: self.spin,
             };
@@ -186,7 +187,7 @@ impl ShardSetup {
                 shard,
                 certificates: self.certificates.clone(),
                 tls_listeners: sockets_tls
-                    .map(|(socket, mode)| (socket.into(), secured(mode)))
+                    .map(|(socket, mode)| (socket.into(), uses_tls(mode)))
                     .collect(),
                 storage: storage.next(),
                 import: imports.next(),
@@ -251,17 +252,17 @@ fn run_thread(
     }
     let (opened, choice) = match select::open(preferred) {
         Ok(opened) => opened,
-        Err(why) => {
+        Err(reason) => {
             let text = match preferred {
-                DriverPreference::Only(kind) => format!("--driver {kind}: {why}"),
-                DriverPreference::Auto => why,
+                DriverPreference::Only(kind) => format!("--driver {kind}: {reason}"),
+                DriverPreference::Auto => reason,
             };
             // The main thread waits for this; if it is gone, so is the process.
             let _ = started.send(Err(text.clone()));
             return Err(text);
         }
     };
-    setup.shard.facts.driver = choice.kind.name();
+    setup.shard.node_info.driver = choice.kind.name();
     let opened = ShardRunner::new(opened, setup.shard).and_then(|mut server| {
         server.with_tls(&setup.certificates, setup.tls_listeners)?;
         Ok(server)

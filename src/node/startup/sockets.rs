@@ -122,7 +122,7 @@ pub(crate) fn open(
     let example = loaded.example.as_ref();
     let request = example.and_then(|it| {
         let at = http.at(it.port)?;
-        Some(it.command(at, http.is_secured(at)))
+        Some(it.command(at, http.is_tls(at)))
     });
     let addresses = Addresses {
         resp: resp.as_ref().map(address_of).transpose()?,
@@ -197,11 +197,11 @@ impl PortRegistry {
     /// One line for the operator; it says so when the port is taken by this node itself.
     pub(crate) fn listen(&mut self, what: &str, at: SocketAddr) -> Result<TcpListener, String> {
         let listener = self.inherit(what, at).map_or_else(|| net::listen_on(at), Ok);
-        let listener = listener.map_err(|why| match self.holder(at) {
+        let listener = listener.map_err(|reason| match self.holder(at) {
             Some((holder, address)) => {
                 format!("cannot listen on {at}: {holder} listens on {address}; choose another")
             }
-            None => why,
+            None => reason,
         })?;
         self.bound.push((what.to_owned(), address_of(&listener)?));
         Ok(listener)
@@ -212,7 +212,7 @@ impl PortRegistry {
         flag: &str,
         at: Option<SocketAddr>,
     ) -> Result<Option<TcpListener>, String> {
-        at.map(|at| self.listen(flag, at).map_err(|why| format!("{flag}: {why}"))).transpose()
+        at.map(|at| self.listen(flag, at).map_err(|reason| format!("{flag}: {reason}"))).transpose()
     }
 
     /// Takes the inherited socket with this address, or with this label if any port will do.

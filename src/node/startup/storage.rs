@@ -16,14 +16,14 @@ use dataplane::shard::ShardStorage;
 use dataplane::storage::bulk::Bulk;
 use dataplane::storage::directory::{DataDirectory, DirectoryError, HowToSalvage, JOURNAL};
 use dataplane::storage::disk::RealDisk;
-use dataplane::storage::loading::{Homes, LoadPort};
+use dataplane::storage::loading::{LoadPort, LoadRouter};
 use dataplane::storage::log_thread::{JournalHandle, start};
 use dataplane::storage::port::{JournalPort, JournalState, Wake};
 use dataplane::storage::rebuild::open_journal;
 use dataplane::storage::recover::{OnDamage, Progress, RecoverError, Recovered, Recovery};
 use dataplane::storage::ring::Ring;
 use dataplane::storage::segments::LogError;
-use dataplane::storage::snapshots::{self, SnapshotHandle, SnapshotPlace, Snapshots};
+use dataplane::storage::snapshots::{self, SnapshotHandle, SnapshotLocation, Snapshots};
 use rustix::io::Errno;
 use shards::partition::Partition;
 use shards::persistence::Durability;
@@ -68,7 +68,7 @@ pub(crate) struct NodeStorage {
 /// A directory whose keys have not been loaded yet.
 pub(crate) struct StoredKeys {
     directory: DataDirectory,
-    homes: Homes,
+    homes: LoadRouter,
     journals: Vec<Sender<JournalPort>>,
     wakers: Wakers,
     snapshots: Snapshots,
@@ -117,7 +117,7 @@ impl JournalView {
 
 /// The storage settings that the flags and documents request.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Wanted {
+pub(crate) struct StorageOptions {
     /// The requested durability.
     pub(crate) durability: Durability,
     /// Whether the user chose the durability, so that a missing directory is an error.
@@ -135,21 +135,21 @@ impl NodeStorage {
     /// If the directory is required but unusable or locked by another node.
     pub(crate) fn open(
         options: &ServeOptions,
-        wanted: Wanted,
+        wanted: StorageOptions,
         address: Option<SocketAddr>,
         shards: usize,
     ) -> Result<Self, String> {
         let partition = Partition::new(shards as u16).ok_or("too many shards")?;
         let partition = partition.with_key_shards(options.key_shards.unwrap_or(0));
-        let Wanted { durability, is_explicit, has_configuration } = wanted;
+        let StorageOptions { durability, is_explicit, has_configuration } = wanted;
         let stores_keys = durability != Durability::None;
         let has_directory = stores_keys || has_configuration;
         let path = if has_directory { data_dir::path(options) } else { options.data_dir.clone() };
         let is_promised = stores_keys && is_explicit;
         let user = address.map_or_else(|| "--resp off".into(), |at| at.to_string());
         if path.is_none() && is_promised {
-            let why = "with port 0, there is none unless --data-dir DIR names it";
-            return Err(format!("{}: {why}", needs_directory(durability)));
+            let reason = "with port 0, there is none unless --data-dir DIR names it";
+            return Err(format!("{}: {reason}", needs_directory(durability)));
         }
         let directory = match &path {
             Some(path) => match open_directory(path, &user) {
@@ -162,9 +162,9 @@ impl NodeStorage {
                         None if data_dir::is_of_cluster(path) => Some(OF_CLUSTER.into()),
                         None => None,
                     };
-                    let why = why_not_without(path, &error, needs, stores_keys)?;
+                    let reason = unusable_directory_warning(path, &error, needs, stores_keys)?;
                     let lost = if stores_keys { "keys" } else { "jobs and the configuration" };
-                    tracing::warn!(target: LOG_TARGET, "{lost} are not stored: {why}");
+                    tracing::warn!(target: LOG_TARGET, "{lost} are not stored: {reason}");
                     None
                 }
             },
@@ -194,11 +194,11 @@ impl NodeStorage {
     }
 
     /// Connects the shards to the returned sender of keys, for an upgrade without a journal.
-    pub(crate) fn prepare_import(&mut self, shards: usize) -> Option<Homes> {
+    pub(crate) fn prepare_import(&mut self, shards: usize) -> Option<LoadRouter> {
         // Shards poll while they import, so they need no wake-ups.
         let wakes = (0..shards).map(|_| Box::new(|| ()) as Wake).collect();
         let (homes, ports) =
-            Homes::new(Partition::new(shards as u16)?.with_key_shards(self.key_shards), wakes);
+            LoadRouter::new(Partition::new(shards as u16)?.with_key_shards(self.key_shards), wakes);
         self.imports = ports;
         Some(homes)
     }
@@ -209,18 +209,18 @@ impl NodeStorage {
 ///
 /// # Errors
 /// If the directory is required, or may contain keys that would appear lost.
-fn why_not_without(
+fn unusable_directory_warning(
     path: &Path,
     error: &DirectoryError,
     needs: Option<String>,
     stores_keys: bool,
 ) -> Result<String, String> {
-    let why = data_dir::described(path, error);
+    let reason = data_dir::described(path, error);
     let is_refused = matches!(error, DirectoryError::Io { .. });
     match needs {
-        Some(needs) => Err(format!("{needs}: {why}")),
-        None if !stores_keys || (is_refused && !data_dir::may_have_files(path)) => Ok(why),
-        None => Err(format!("the stored keys cannot be used: {why}")),
+        Some(needs) => Err(format!("{needs}: {reason}")),
+        None if !stores_keys || (is_refused && !data_dir::may_have_files(path)) => Ok(reason),
+        None => Err(format!("the stored keys cannot be used: {reason}")),
     }
 }
 
@@ -234,8 +234,8 @@ fn needs_directory(durability: Durability) -> String {
 /// When it cannot be used, or is in use.
 pub(crate) fn open_directory(path: &Path, user: &str) -> Result<DataDirectory, DirectoryError> {
     // Only a new directory consumes the two random numbers.
-    let numbers = random::<16>().map_err(|why| {
-        let error = io::Error::other(why);
+    let numbers = random::<16>().map_err(|reason| {
+        let error = io::Error::other(reason);
         DirectoryError::Io { path: path.to_owned(), error }
     })?;
     let (numbers, _) = numbers.as_chunks();
@@ -256,7 +256,7 @@ impl StoredKeys {
     ) -> (Self, Vec<ShardStorage>) {
         let always = durability == Durability::Always;
         let wakers: Wakers = (0..partition.shards()).map(|_| OnceLock::new()).collect();
-        let (homes, ports) = Homes::new(partition, wakes(&wakers));
+        let (homes, ports) = LoadRouter::new(partition, wakes(&wakers));
         let attached: Arc<AtomicU16> = Arc::default();
         let (snapshots, snapshot_ports) = Snapshots::new(partition);
         let (journals, shards) = ports
@@ -288,10 +288,10 @@ impl StoredKeys {
         }
         let (path, identity) = (self.directory.path().to_owned(), self.directory.identity());
         let began = Instant::now();
-        let mut said = began;
+        let mut message = began;
         let mut progress = |Progress { read, total }: Progress| {
-            if said.elapsed() >= PROGRESS_INTERVAL {
-                said = Instant::now();
+            if message.elapsed() >= PROGRESS_INTERVAL {
+                message = Instant::now();
                 tracing::info!(target: LOG_TARGET, "loading keys: {} of {} MB", read >> 20, total >> 20);
             }
         };
@@ -306,8 +306,8 @@ impl StoredKeys {
                 return Err(match error {
                     RecoverError::Damaged { .. } => format!("{text}{}", HowToSalvage(&path)),
                     RecoverError::Io { path: file, error } => {
-                        let why = data_dir::explained(&path, &file, &error);
-                        format!("the stored keys cannot be loaded: {why}")
+                        let reason = data_dir::explained(&path, &file, &error);
+                        format!("the stored keys cannot be loaded: {reason}")
                     }
                     _ => text,
                 });
@@ -320,8 +320,8 @@ impl StoredKeys {
                     LogError::Full => ErrorKind::StorageFull.into(),
                     LogError::Failed(error) => error,
                 };
-                let why = data_dir::explained(&path, &path.join(JOURNAL), &error);
-                format!("the journal cannot be started: {why}")
+                let reason = data_dir::explained(&path, &path.join(JOURNAL), &error);
+                format!("the journal cannot be started: {reason}")
             })?;
         // The replication thread has a port of its own, after those of the shards.
         let lanes = wakes(&self.wakers).into_iter().chain([replication.waker()]).collect();
@@ -337,7 +337,7 @@ impl StoredKeys {
         }
         shards.iter().for_each(Waker::wake);
         let place =
-            SnapshotPlace { root: path, node: identity.node, next: found.next_snapshot, random };
+            SnapshotLocation { root: path, node: identity.node, next: found.next_snapshot, random };
         let (handle, wakes) = (journal.clone(), wakes(&self.wakers));
         let snapshots = snapshots::start(self.snapshots, bulk, place, handle, wakes, now)
             .map_err(|error| format!("the snapshots' thread cannot be started: {error}"))?;
@@ -368,7 +368,7 @@ fn announce(path: &Path, found: &Recovered, took: Duration) {
     let place = data_dir::absolute(path);
     tracing::info!(target: LOG_TARGET, "keys are stored in {}: read {read} MB in {seconds:.1} s", place.display());
     if found.snapshot_entries == 0 && found.batches == 0 {
-        for other in data_dir::with_keys_beside(path) {
+        for other in data_dir::siblings_with_keys(path) {
             let other = other.display();
             tracing::info!(
                 target: LOG_TARGET, "there are no keys yet. A node with another --resp port has stored keys in {other}; \

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use dataplane::limits::LimitService;
 use dataplane::shard::{ShardHandle, UpgradePhase};
-use dataplane::storage::loading::Homes;
+use dataplane::storage::loading::LoadRouter;
 use dataplane::storage::transfer;
 use rustix::net::sockopt::socket_peercred;
 use sd_notify::NotifyState;
@@ -109,7 +109,7 @@ impl Inheritance {
         &self,
         shards: &[Arc<ShardHandle>],
         storage: &mut NodeStorage,
-    ) -> Option<Homes> {
+    ) -> Option<LoadRouter> {
         let offer = self.offer()?;
         shards.iter().for_each(|shard| shard.upgrade.set_phase(UpgradePhase::Standby));
         if self.keys.is_empty() {
@@ -119,7 +119,7 @@ impl Inheritance {
         storage.prepare_import(shards.len())
     }
 
-    pub(crate) fn load_keys(&mut self, homes: Homes) -> Result<(), String> {
+    pub(crate) fn load_keys(&mut self, homes: LoadRouter) -> Result<(), String> {
         transfer::import(std::mem::take(&mut self.keys), homes)
             .map_err(|error| format!("cannot load the keys of the previous process: {error}"))
     }

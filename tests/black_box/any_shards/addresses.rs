@@ -36,7 +36,7 @@ fn wrong_addresses_are_refused(driver: &str) {
     let node = Node::start(driver);
     let mut client = node.client();
     let taken = std::net::TcpListener::bind((SECOND, node.resp.port())).expect("a free port");
-    for (bind, why) in [
+    for (bind, reason) in [
         ("", "Failed to bind"),
         ("127.0.0.1 nowhere", "Failed to bind"),
         ("127.0.0.1 0.0.0.0", "needs a password"),
@@ -44,14 +44,14 @@ fn wrong_addresses_are_refused(driver: &str) {
         ("127.0.0.1 127.0.0.2", "in use"),
     ] {
         let reply = client.command(&["CONFIG", "SET", "maxclients", "99", "bind", bind]);
-        assert!(reply.text().contains(why), "{bind:?}: {reply:?}");
+        assert!(reply.text().contains(reason), "{bind:?}: {reply:?}");
     }
     // An optional address that cannot be bound is skipped.
     let optional = "127.0.0.1 -127.0.0.2";
     assert_eq!(client.command(&["CONFIG", "SET", "bind", optional]), Value::ok());
-    let mut shown = |name| client.call(&format!("CONFIG GET {name}")).items()[1].text();
-    assert_eq!(shown("bind"), optional);
-    assert_ne!(shown("maxclients"), "99");
+    let mut displayed = |name| client.call(&format!("CONFIG GET {name}")).items()[1].text();
+    assert_eq!(displayed("bind"), optional);
+    assert_ne!(displayed("maxclients"), "99");
     assert_eq!(Client::connect(node.resp).call("PING").text(), "PONG");
     drop(taken);
 }

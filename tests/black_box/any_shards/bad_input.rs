@@ -225,8 +225,8 @@ fn more_clients_than_allowed_are_told(driver: &str) {
         assert_eq!(client.call("PING").text(), "PONG");
     }
     let mut refused = Client::connect(node.resp);
-    let told = String::from_utf8_lossy(&refused.until_closed()).into_owned();
-    assert_eq!(told, "-ERR max number of clients reached\r\n");
+    let reported = String::from_utf8_lossy(&refused.until_closed()).into_owned();
+    assert_eq!(reported, "-ERR max number of clients reached\r\n");
     drop(inside);
     eventually("there is room again", Duration::from_secs(5), || {
         let mut client = node.client();
@@ -239,15 +239,15 @@ fn memory_limit_refuses_writes_only(driver: &str) {
     let node = Node::start_with(Options::driver(driver).arg("--maxmemory").arg("16mb"));
     let mut client = node.client();
     let value = "v".repeat(10_000);
-    let mut refusal = None;
+    let mut rejection = None;
     for n in 0..5_000 {
         let reply = client.command(&["SET", &format!("key:{n}"), &value]);
         if reply.is_error() {
-            refusal = Some(reply.text());
+            rejection = Some(reply.text());
             break;
         }
     }
-    let text = refusal.expect("50 MB do not fit 16 MB");
+    let text = rejection.expect("50 MB do not fit 16 MB");
     assert_eq!(text, "OOM command not allowed when used memory > 'maxmemory'.");
     assert_eq!(client.call("GET key:0").text(), value);
     assert_eq!(client.call("DEL key:0").int(), 1);

@@ -10,8 +10,8 @@ use support::{Node, root, tools};
 const LIMIT: Duration = Duration::from_secs(60);
 
 fn script(name: &str) -> String {
-    let folder = root().join("tests/clients");
-    folder.join(name).to_str().expect("a path in UTF-8").to_owned()
+    let dir = root().join("tests/clients");
+    dir.join(name).to_str().expect("a path in UTF-8").to_owned()
 }
 
 fn cli(node: &Node, args: &[&str]) -> String {

@@ -24,9 +24,9 @@ const CLUSTER: &str = "tests/conversations_cluster";
 /// Conversations with commands that the reference servers lack.
 const OWN: &str = "tests/conversations_extensions";
 
-fn files(folder: &str) -> Vec<PathBuf> {
-    let folder = root().join(folder);
-    let entries = fs::read_dir(folder).expect("the folder of conversations");
+fn files(dir: &str) -> Vec<PathBuf> {
+    let dir = root().join(dir);
+    let entries = fs::read_dir(dir).expect("the folder of conversations");
     let mut files: Vec<_> = entries.map(|entry| entry.expect("an entry").path()).collect();
     files.sort();
     assert!(!files.is_empty(), "the conversations are there");
@@ -38,9 +38,9 @@ fn all_files() -> Vec<PathBuf> {
 }
 
 #[track_caller]
-fn all_hold(folder: &str, addr: SocketAddr) {
+fn all_hold(dir: &str, addr: SocketAddr) {
     let mut wrong = Vec::new();
-    for path in files(folder) {
+    for path in files(dir) {
         let file = format::parse(&fs::read_to_string(&path).expect("read a conversation"));
         let name = path.file_name().expect("a file").to_string_lossy().into_owned();
         wrong.extend(conversation::check(&file, addr).iter().map(|text| format!("{name} {text}")));
@@ -86,16 +86,16 @@ fn recorded_replies_match_a_valkey_cluster() {
     record_and_check(CLUSTER, peers.addresses()[0]);
 }
 
-fn record_and_check(folder: &str, addr: SocketAddr) {
+fn record_and_check(dir: &str, addr: SocketAddr) {
     if std::env::var_os("CORELANE_RECORD").is_some() {
-        for path in files(folder) {
+        for path in files(dir) {
             let mut file = format::parse(&fs::read_to_string(&path).expect("read"));
             conversation::record(&mut file, addr);
             file.recorded_from = Some(version_of(&mut Client::connect(addr)));
             fs::write(&path, format::write(&file)).expect("write what was recorded");
         }
     }
-    all_hold(folder, addr);
+    all_hold(dir, addr);
 }
 
 #[test]

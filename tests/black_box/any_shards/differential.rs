@@ -24,7 +24,7 @@ struct Allowed {
     theirs: String,
     ours: String,
     /// Whether both servers hold the same data afterwards, so that the script can continue.
-    goes_on: bool,
+    continues: bool,
 }
 
 fn allowed() -> Vec<Allowed> {
@@ -43,13 +43,13 @@ fn rule(line: &str) -> Allowed {
         "valkey" => Kind::Valkey,
         other => panic!("differences.txt: no server {other:?}"),
     };
-    let goes_on = match then {
+    let continues = match then {
         "goes on" => true,
         "ends" => false,
         other => panic!("differences.txt: {other:?} is neither `goes on` nor `ends`"),
     };
     let [command, theirs, ours] = [command, theirs, ours].map(str::to_owned);
-    Allowed { server, command, theirs, ours, goes_on }
+    Allowed { server, command, theirs, ours, continues }
 }
 
 fn find<'a>(
@@ -105,7 +105,7 @@ impl Side {
                     let is_estimate = key.starts_with("{t}h") || key == "h3";
                     let words = if is_estimate { vec!["PFCOUNT", &key] } else { words };
                     let any_order = ["HGETALL", "SMEMBERS"].contains(&words[0]);
-                    resp::shown(self.client.command(&words), any_order)
+                    resp::displayed(self.client.command(&words), any_order)
                 });
                 let expires = self.client.command(&["PTTL", &key]).int() >= 0;
                 all.push((db, key, value, expires));
@@ -117,7 +117,7 @@ impl Side {
 
     /// Sends a command and returns normalized `(command, reply)` pairs: one, or one per queued
     /// command for EXEC.
-    fn say(&mut self, words: &[String]) -> Vec<(Vec<String>, String)> {
+    fn report(&mut self, words: &[String]) -> Vec<(Vec<String>, String)> {
         self.client.send(&resp::request(words));
         let reply = match self.client.try_reply() {
             Ok(Some(value)) => value,
@@ -167,7 +167,7 @@ fn difference(
     let mut writer = Writer::new(seed);
     let protocol = 2 + seed % 2;
     let (mut ours, mut theirs) = (Side::new(node.resp, protocol), Side::new(peer.addr, protocol));
-    let mut said = Vec::new();
+    let mut message = Vec::new();
     for _ in 0..COMMANDS {
         let words = if shapes.is_empty() {
             writer.command()
@@ -178,28 +178,35 @@ fn difference(
         if kind == Kind::Redis && !collections::redis_has(&words) {
             continue;
         }
-        let (our, their) = (ours.say(&words), theirs.say(&words));
+        let (our, their) = (ours.report(&words), theirs.report(&words));
         *compared += 1;
-        said.push(format!("  {words:?} -> {}", texts(&their)));
+        message.push(format!("  {words:?} -> {}", texts(&their)));
         if our.len() != their.len() {
             match find(&rules, kind, &words, &texts(&their), &texts(&our)) {
                 Some(_) => return None,
-                None => return Some(told(&said, &texts(&our), seed, protocol)),
+                None => return Some(reported(&message, &texts(&our), seed, protocol)),
             }
         }
         for ((words, our), (_, their)) in
             our.iter().zip(&their).filter(|(our, their)| our.1 != their.1)
         {
             match find(&rules, kind, words, their, our) {
-                Some(rule) if rule.goes_on => {}
+                Some(rule) if rule.continues => {}
                 Some(_) => return None,
-                None => return Some(told(&said, &format!("{our} to {words:?}"), seed, protocol)),
+                None => {
+                    return Some(reported(
+                        &message,
+                        &format!("{our} to {words:?}"),
+                        seed,
+                        protocol,
+                    ));
+                }
             }
         }
     }
     let (our, their) = (ours.keyspace(), theirs.keyspace());
     let keyspaces = format!("at the end ours holds\n  {our:?}\n  and not\n  {their:?}");
-    (our != their).then(|| told(&said, &keyspaces, seed, protocol))
+    (our != their).then(|| reported(&message, &keyspaces, seed, protocol))
 }
 
 fn texts(replies: &[(Vec<String>, String)]) -> String {
@@ -207,15 +214,15 @@ fn texts(replies: &[(Vec<String>, String)]) -> String {
     texts.join(" ")
 }
 
-fn told(said: &[String], ours: &str, seed: u64, protocol: u64) -> String {
-    let tail = said[said.len().saturating_sub(30)..].join("\n");
+fn reported(message: &[String], ours: &str, seed: u64, protocol: u64) -> String {
+    let tail = message[message.len().saturating_sub(30)..].join("\n");
     format!("{tail}\n  ours: {ours}\n  seed {seed}, RESP{protocol}")
 }
 
 /// Returns whether timing may explain a difference: expiry times that are compared with each other,
 /// or that straddle a rounding boundary.
-fn is_a_race(told: &str) -> bool {
-    let ours = told.lines().rev().find(|line| line.starts_with("  ours: "));
+fn is_a_race(reported: &str) -> bool {
+    let ours = reported.lines().rev().find(|line| line.starts_with("  ours: "));
     ours.map(str::to_uppercase).is_some_and(|line| {
         line.contains("EXPIRE") && ["GT", "LT", "EXPIRETIME"].iter().any(|word| line.contains(word))
     })

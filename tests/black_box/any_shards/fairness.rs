@@ -33,12 +33,12 @@ fn who_never_reads_costs_little(driver: &str) {
         writer.set_write_timeout(Some(Duration::from_secs(3))).expect("a limit");
         // The write fails when the node stops reading or disconnects the client.
         let writing = std::thread::spawn(move || drop(writer.write_all(&requests)));
-        let mut most = before;
+        let mut max = before;
         while !writing.is_finished() {
             assert_eq!(client.call("PING").text(), "PONG", "{what}: others are served");
-            most = most.max(node.resident_bytes());
+            max = max.max(node.resident_bytes());
         }
-        let grown = most - before;
+        let grown = max - before;
         assert!(grown < 64 << 20, "{what}: a client that never reads costs {grown} bytes");
         if must_be_cut {
             eventually(&format!("{what}: it is cut"), Duration::from_secs(20), || {

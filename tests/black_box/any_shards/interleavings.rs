@@ -104,8 +104,8 @@ fn cut(node: &Node, script: &[Request], rng: &mut Rng) -> Vec<u8> {
         move || {
             let mut rest = &all[..];
             while !rest.is_empty() {
-                let most = [40, 3_000, 70_000, 1 << 20][rng.below(4)];
-                let n = (1 + rng.below(most)).min(rest.len());
+                let max = [40, 3_000, 70_000, 1 << 20][rng.below(4)];
+                let n = (1 + rng.below(max)).min(rest.len());
                 std::io::Write::write_all(&mut &stream, &rest[..n]).expect("send");
                 rest = &rest[n..];
                 if rng.below(3) == 0 {

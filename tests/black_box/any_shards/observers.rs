@@ -141,8 +141,8 @@ fn a_monitor_sees_commands_scripts_and_transactions_in_order() {
 }
 
 fn the_unix_socket_serves_clients_and_is_replaced_after_a_crash(driver: &str) {
-    let folder = Folder::new();
-    let path = folder.path("resp.sock");
+    let dir = Folder::new();
+    let path = dir.path("resp.sock");
     drop(std::os::unix::net::UnixListener::bind(&path).expect("a stale socket"));
     // A child that another test has forked holds the listener until its exec.
     eventually("the socket is stale", Duration::from_secs(5), || {

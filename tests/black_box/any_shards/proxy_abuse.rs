@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use support::eventually;
 use support::http_client::{HttpClient, content, difference};
-use support::http_load::asked;
+use support::http_load::requested;
 use support::http_node::{clear_stage, counter, errors, stage};
 
 /// Returns oversized or malformed requests as `(description, bytes, status)`. Status 0 accepts
@@ -51,13 +51,13 @@ fn too_much_is_refused(driver: &str) {
         let before = refused();
         let mut web = HttpClient::connect(node.http[0]);
         web.stream.write_all(&bytes).unwrap_or_else(|error| panic!("{what}: {error}"));
-        let answer = web.try_answer(false).unwrap_or_else(|error| panic!("{what}: {error}"));
+        let response = web.try_answer(false).unwrap_or_else(|error| panic!("{what}: {error}"));
         if status == 0 {
-            assert!(matches!(answer.status, 400 | 414 | 431 | 501), "{what}: {}", answer.head);
+            assert!(matches!(response.status, 400 | 414 | 431 | 501), "{what}: {}", response.head);
         } else {
-            assert_eq!(answer.status, status, "{what}: {}{}", answer.head, answer.text());
+            assert_eq!(response.status, status, "{what}: {}{}", response.head, response.text());
         }
-        assert!(answer.closes(), "{what}: {}", answer.head);
+        assert!(response.closes(), "{what}: {}", response.head);
         assert_eq!(web.until_closed(Duration::from_secs(3)), b"", "{what}: and then the end");
         eventually(&format!("{what} is counted"), Duration::from_secs(3), || {
             refused() == before + 1
@@ -71,7 +71,7 @@ fn too_much_is_refused(driver: &str) {
     let pad = (31 << 10) / 99 - 9;
     let mut web = HttpClient::connect(node.http[0]);
     web.send(all(pad));
-    assert_eq!(web.answer().status, 200, "a head of {} bytes", all(pad).len());
+    assert_eq!(web.response().status, 200, "a head of {} bytes", all(pad).len());
     drop(web);
     clear_stage(upstream, &node, files);
 }
@@ -91,7 +91,7 @@ fn who_is_slow_is_told(driver: &str) {
         std::thread::sleep(Duration::from_secs(2)); // idle time does not count towards the head timeout
         let start = Instant::now();
         web.send("GET / HT");
-        (web.answer().status, start.elapsed().as_secs_f64())
+        (web.response().status, start.elapsed().as_secs_f64())
     });
     let post =
         |len: usize| format!("POST /echo HTTP/1.1\r\nHost: a\r\nContent-Length: {len}\r\n\r\n");
@@ -113,13 +113,13 @@ fn who_is_slow_is_told(driver: &str) {
     for (mut web, what, cause) in
         [(head, "head", "slow_head"), (body, "body", "slow_body"), (silent, "none", "slow_body")]
     {
-        let answer = web.try_answer(false).unwrap_or_else(|error| panic!("{what}: {error}"));
-        assert_eq!(answer.status, 408, "{what}: {}", answer.head);
-        assert!(answer.text().contains(cause), "{what}: {}", answer.text());
+        let response = web.try_answer(false).unwrap_or_else(|error| panic!("{what}: {error}"));
+        assert_eq!(response.status, 408, "{what}: {}", response.head);
+        assert!(response.text().contains(cause), "{what}: {}", response.text());
     }
-    let answer = steady.answer();
-    assert_eq!(answer.status, 200, "2 kB a second: {}{}", answer.head, answer.text());
-    assert_eq!(difference(&content, &answer.body), None);
+    let response = steady.response();
+    assert_eq!(response.status, 200, "2 kB a second: {}{}", response.head, response.text());
+    assert_eq!(difference(&content, &response.body), None);
     drop(steady);
     let (status, took) = late.join().expect("the late one");
     assert!(status == 408 && took > 9.5, "{status} after {took} s: it has ten of its own");
@@ -153,10 +153,10 @@ fn a_pipeline_without_a_reader(driver: &str) {
     assert!(grown < 8 << 20, "a client that reads nothing costs {grown} bytes");
     assert_eq!(warm.get("/bytes/7").status, 200, "others are served");
     for n in 0..COUNT {
-        let answer = web.answer();
+        let response = web.response();
         let len = 1_000 + n;
-        assert_eq!(answer.status, 200, "answer {n}: {}", answer.head);
-        assert_eq!(difference(&content(&format!("/bytes/{len}"), len), &answer.body), None);
+        assert_eq!(response.status, 200, "answer {n}: {}", response.head);
+        assert_eq!(difference(&content(&format!("/bytes/{len}"), len), &response.body), None);
     }
     sender.join().expect("the sender").expect("all was taken");
     drop((web, warm));
@@ -237,13 +237,13 @@ fn half_closed_clients_are_answered(driver: &str) {
         );
         web.stream.shutdown(Shutdown::Write).expect("half-close");
         for (path, len) in [("/bytes/500", 500), ("/slow/20/70000", 70_000)] {
-            let answer = match web.try_answer(false) {
-                Ok(answer) => answer,
+            let response = match web.try_answer(false) {
+                Ok(response) => response,
                 // The proxy drops a half-closed client after one second without progress.
                 Err(_) if start.elapsed() >= Duration::from_secs(1) => return false,
                 Err(error) => panic!("{path}: {error}"),
             };
-            assert_eq!(difference(&content(path, len), &answer.body), None, "{path}");
+            assert_eq!(difference(&content(path, len), &response.body), None, "{path}");
         }
         assert_eq!(web.until_closed(Duration::from_secs(3)), b"");
         true
@@ -262,7 +262,7 @@ fn come_and_gone(driver: &str) {
             2 => web.reset_on_drop(),
             _ => {
                 let mut done = support::http_load::Done::default();
-                asked(&mut web, "/bytes/10", &mut done).expect("an answer");
+                requested(&mut web, "/bytes/10", &mut done).expect("an answer");
                 web.send("\r\n"); // RFC 9112 section 2.2
             }
         }
@@ -276,7 +276,7 @@ fn come_and_gone(driver: &str) {
     for (before, status) in [("\r\n", 200), ("\r\n\r\n", 400)] {
         let mut web = HttpClient::connect(node.http[0]);
         web.send(format!("{before}GET /bytes/3 HTTP/1.1\r\nHost: a\r\n\r\n"));
-        assert_eq!(web.answer().status, status, "behind {before:?}");
+        assert_eq!(web.response().status, status, "behind {before:?}");
     }
     clear_stage(upstream, &node, files);
 }

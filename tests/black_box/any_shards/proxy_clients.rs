@@ -13,15 +13,15 @@ use support::{Node, eventually, http_peers, root, tools};
 const LIMIT: Duration = Duration::from_secs(60);
 
 fn script(name: &str) -> String {
-    let folder = root().join("tests/clients");
-    folder.join(name).to_str().expect("a path in UTF-8").to_owned()
+    let dir = root().join("tests/clients");
+    dir.join(name).to_str().expect("a path in UTF-8").to_owned()
 }
 
 /// A proxy with its backend, a scratch directory, and the proxy's initial file descriptor count.
 struct Stage {
     upstream: Upstream,
     node: Node,
-    folder: Folder,
+    dir: Folder,
     files: usize,
 }
 
@@ -30,7 +30,7 @@ impl Stage {
         let upstream = Upstream::start();
         let node = proxy(driver, &[upstream.addr]);
         let files = open_files(&node);
-        Self { upstream, node, folder: Folder::new(), files }
+        Self { upstream, node, dir: Folder::new(), files }
     }
 
     fn url(&self, path: &str) -> String {
@@ -43,9 +43,9 @@ impl Stage {
         let mut command = Command::new("curl");
         command.args(["-sS", "-v", "--max-time", "40"]).args(args).arg(self.url(path));
         let output = tools::run(&mut command, LIMIT);
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(output.status.success(), "curl {args:?} {path}: {}\n{said}", output.status);
-        (output.stdout, said)
+        let message = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert!(output.status.success(), "curl {args:?} {path}: {}\n{message}", output.status);
+        (output.stdout, message)
     }
 
     /// Asserts that no proxy errors occurred and no file descriptors leaked.
@@ -70,19 +70,19 @@ fn curl_gets_and_sends(driver: &str) {
     }
     let (got, _) = stage.curl(&["-d", "a=b&c=d"], "/echo");
     assert_eq!(got, b"a=b&c=d");
-    let (head, said) = stage.curl(&["-I"], "/bytes/12345");
-    assert!(String::from_utf8_lossy(&head).contains("Content-Length: 12345"), "{said}");
+    let (head, message) = stage.curl(&["-I"], "/bytes/12345");
+    assert!(String::from_utf8_lossy(&head).contains("Content-Length: 12345"), "{message}");
     let big = content("big", 10 << 20);
-    let file = stage.folder.path("big");
+    let file = stage.dir.path("big");
     fs::write(&file, &big).expect("write");
     let from = format!("@{}", file.display());
     // Without the 100 Continue, curl would wait 30 s before sending the body.
     let expecting =
         ["-H", "Expect: 100-continue", "--expect100-timeout", "30", "--data-binary", &from];
-    let (got, said) = stage.curl(&expecting, "/echo");
-    assert!(got == big && said.contains("< HTTP/1.1 100 Continue"), "{} {said}", got.len());
-    let (got, said) = stage.curl(&["-T", &file.display().to_string()], "/echo");
-    assert!(got == big, "{said}");
+    let (got, message) = stage.curl(&expecting, "/echo");
+    assert!(got == big && message.contains("< HTTP/1.1 100 Continue"), "{} {message}", got.len());
+    let (got, message) = stage.curl(&["-T", &file.display().to_string()], "/echo");
+    assert!(got == big, "{message}");
     let piped = format!("cat {} | curl -sS -T - {}", file.display(), stage.url("/echo"));
     let output = tools::run(Command::new("bash").args(["-c", &piped]), LIMIT);
     assert!(output.stdout == big, "{}", String::from_utf8_lossy(&output.stderr));
@@ -105,8 +105,8 @@ fn curl_keeps_its_connection(driver: &str) {
     let taking = ["--raw", "-i", "-H", "TE: trailers", "-H", "Connection: TE"];
     let (got, _) = stage.curl(&taking, "/trailers/10");
     assert!(got.ends_with(b"\r\n0\r\nX-Sum: 42\r\n\r\n"), "{}", String::from_utf8_lossy(&got));
-    let (got, said) = stage.curl(&["-i"], "/status/404");
-    assert!(got.starts_with(b"HTTP/1.1 404 "), "{said}");
+    let (got, message) = stage.curl(&["-i"], "/status/404");
+    assert!(got.starts_with(b"HTTP/1.1 404 "), "{message}");
     stage.end();
 }
 
@@ -118,9 +118,9 @@ fn curl_upgrades(driver: &str) {
     // curl runs until the server closes or `--max-time` expires (exit code 28).
     command.arg("-sS").args(args).arg(stage.url("/upgrade"));
     let output = tools::run(&mut command, LIMIT);
-    let said = String::from_utf8_lossy(&output.stdout).into_owned();
-    assert!(said.starts_with("HTTP/1.1 101 "), "{output:?}");
-    assert!(said.to_lowercase().contains("upgrade: echo"), "{said}");
+    let message = String::from_utf8_lossy(&output.stdout).into_owned();
+    assert!(message.starts_with("HTTP/1.1 101 "), "{output:?}");
+    assert!(message.to_lowercase().contains("upgrade: echo"), "{message}");
     assert_eq!(counter(&stage.node, "corelane_http_tunnels_total", &[]), 1);
     stage.end();
 }
@@ -140,7 +140,7 @@ fn wrk_loads_it(driver: &str) {
     let url = stage.url("/bytes/100");
     let single = wrk(&["-c", "40"], &url);
     let long = wrk(&["-c", "10"], &stage.url("/chunked/100000"));
-    let lua = stage.folder.write(
+    let lua = stage.dir.write(
         "pipeline.lua",
         "init = function(args)\n  local all = {}\n  for n = 1, 16 do all[n] = wrk.format('GET', \
          '/bytes/' .. n) end\n  requests = table.concat(all)\nend\n\
@@ -190,13 +190,13 @@ fn chromium_shows_a_page(driver: &str) {
     let server = http_peers::node("page", 0, Duration::from_secs(5));
     let node = proxy(driver, &[server.addr]);
     let browser = http_peers::chromium(&format!("http://{}/", node.http[0]));
-    let told = server.line("report ", LIMIT);
-    let told: serde_json::Value = serde_json::from_str(&told).expect("JSON");
+    let reported = server.line("report ", LIMIT);
+    let reported: serde_json::Value = serde_json::from_str(&reported).expect("JSON");
     let expected = serde_json::json!({
         "image": 16, "style": "rgb(1, 2, 3)", "parts": 30, "echo": true,
         "message": "over a socket", "socket": 4001,
     });
-    assert_eq!(told, expected);
+    assert_eq!(reported, expected);
     drop(browser);
     assert_eq!(counter(&node, "corelane_http_errors_total", &["status=\"5"]), 0);
 }

@@ -44,10 +44,10 @@ fn echoes(addr: SocketAddr, rounds: usize) {
             }
             web.send("0\r\n\r\n");
         }
-        let answer = web.answer();
-        assert_eq!(answer.status, 200, "{}{}", answer.head, answer.text());
-        assert_eq!(difference(&body, &answer.body), None, "round {n}");
-        if answer.closes() {
+        let response = web.response();
+        assert_eq!(response.status, 200, "{}{}", response.head, response.text());
+        assert_eq!(difference(&body, &response.body), None, "round {n}");
+        if response.closes() {
             web = HttpClient::connect(addr);
         }
     }
@@ -55,12 +55,12 @@ fn echoes(addr: SocketAddr, rounds: usize) {
 
 /// Creates files with the generated bodies for their paths under `/files`.
 fn files() -> Folder {
-    let folder = Folder::new();
+    let dir = Folder::new();
     for len in LENGTHS {
         let name = len.to_string();
-        fs::write(folder.path(&name), content(&format!("/files/{len}"), len)).expect("write");
+        fs::write(dir.path(&name), content(&format!("/files/{len}"), len)).expect("write");
     }
-    folder
+    dir
 }
 
 fn nginx(driver: &str) {
@@ -82,9 +82,9 @@ fn nginx(driver: &str) {
     behind.expect_no_complaints();
     // nginx closes without a response, also on the retry, so the client gets a 502 that names the
     // cause.
-    let answer = HttpClient::connect(node.http[0]).get("/drop");
-    assert_eq!(answer.status, 502, "{}", answer.head);
-    assert!(answer.text().contains("upstream_closed"), "{}", answer.text());
+    let response = HttpClient::connect(node.http[0]).get("/drop");
+    assert_eq!(response.status, 502, "{}", response.head);
+    assert!(response.text().contains("upstream_closed"), "{}", response.text());
     assert_eq!(errors(&node, "upstream_closed"), 1);
     assert_eq!(counter(&node, "corelane_http_errors_total", &["status=\"5"]), 1);
 }
@@ -96,7 +96,7 @@ fn packed_alike(node: &Node, server: &Process, path: &str) {
     let ask = |addr| {
         let mut web = HttpClient::connect(addr);
         web.send(&request);
-        web.answer()
+        web.response()
     };
     let (direct, through) = (ask(server.addr), ask(node.http[0]));
     assert_eq!(through.status, 200, "{path}: {}", through.head);
@@ -130,13 +130,13 @@ fn python(driver: &str) {
     let paths = ["/bytes/0", "/bytes/50000", "/chunked/30000", "/close/5000"];
     hammer(&node, &paths, Duration::from_millis(5));
     assert!(counter(&node, "corelane_http_reused_connections_total", &[]) > 100);
-    let folder = Folder::new();
-    fs::create_dir(folder.path("files")).expect("a folder");
+    let dir = Folder::new();
+    fs::create_dir(dir.path("files")).expect("a folder");
     for len in LENGTHS {
         let path = format!("files/{len}");
-        fs::write(folder.path(&path), content(&format!("/{path}"), len)).expect("write");
+        fs::write(dir.path(&path), content(&format!("/{path}"), len)).expect("write");
     }
-    let server = http_peers::python_files(&folder.0);
+    let server = http_peers::python_files(&dir.0);
     let node = proxy(driver, &[server.addr]);
     hammer(&node, &["/files/900", "/files/400000", "/files/0"], Duration::from_millis(5));
 }
@@ -151,8 +151,8 @@ fn node_js(driver: &str) {
     echoes(proxy(driver, &[patient.addr]).http[0], 40);
     let mut web = HttpClient::connect(node.http[0]);
     web.send("GET /trailers/3000 HTTP/1.1\r\nHost: a\r\nTE: trailers\r\nConnection: TE\r\n\r\n");
-    let answer = web.answer();
-    assert_eq!(answer.trailers.to_lowercase(), "x-sum: 42\n", "{}", answer.head);
+    let response = web.response();
+    assert_eq!(response.trailers.to_lowercase(), "x-sum: 42\n", "{}", response.head);
     assert_eq!(counter(&node, "corelane_http_errors_total", &[]), 0);
 }
 
@@ -167,12 +167,16 @@ fn early_answers(driver: &str) {
             let mut web = HttpClient::connect(node.http[0]);
             web.send(format!("POST /early HTTP/1.1\r\nHost: a\r\nContent-Length: {len}\r\n\r\n"));
             web.send(content("early", len));
-            let answer = web.answer();
-            assert_eq!((answer.status, answer.text()), (200, "early".into()), "{len} to {addr}");
+            let response = web.response();
+            assert_eq!(
+                (response.status, response.text()),
+                (200, "early".into()),
+                "{len} to {addr}"
+            );
             let mut web = HttpClient::connect(node.http[0]);
             web.send(format!("POST /early HTTP/1.1\r\nHost: a\r\nContent-Length: {len}\r\n\r\nab"));
-            let answer = web.answer();
-            assert_eq!((answer.status, answer.text()), (200, "early".into()), "2 of {len}");
+            let response = web.response();
+            assert_eq!((response.status, response.text()), (200, "early".into()), "2 of {len}");
         }
         assert_eq!(HttpClient::connect(node.http[0]).get("/bytes/9").status, 200);
         assert_eq!(counter(&node, "corelane_http_errors_total", &["status=\"5"]), 0);

@@ -141,8 +141,8 @@ fn new_clients_are_refused_while_it_drains(driver: &str) {
         Err(_) => true,
         Ok(mut late) => {
             late.stream.set_read_timeout(Some(Duration::from_millis(200))).expect("a limit");
-            let asked = io::Write::write_all(&mut late.stream, b"PING\r\n");
-            asked.is_err() || !matches!(late.try_reply(), Ok(Some(_)))
+            let requested = io::Write::write_all(&mut late.stream, b"PING\r\n");
+            requested.is_err() || !matches!(late.try_reply(), Ok(Some(_)))
         }
     });
     reader.replies(8);

@@ -105,8 +105,8 @@ fn http_bodies_splice(driver: &str) {
             let mut client = HttpClient::over(writer.try_clone().expect("socket I/O"));
             std::thread::scope(|scope| {
                 scope.spawn(|| writer.write_all(&requests).expect("socket I/O"));
-                assert_eq!(difference(&body, &client.answer().body), None);
-                assert_eq!(client.answer().body.len(), 7);
+                assert_eq!(difference(&body, &client.response().body), None);
+                assert_eq!(client.response().body.len(), 7);
             });
         });
     }

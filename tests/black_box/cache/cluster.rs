@@ -38,7 +38,7 @@ fn slots(client: &mut Client) -> Vec<(i64, i64, String, u16, String)> {
 fn all_nodes_tell_the_same(driver: &str) {
     for shards in [1, 2, 3] {
         let node = start(driver, shards);
-        let mut told = BTreeSet::new();
+        let mut reported = BTreeSet::new();
         let mut identities = BTreeSet::new();
         for shard in 0..shards {
             let mut client = node.cluster_client(shard.into());
@@ -57,14 +57,14 @@ fn all_nodes_tell_the_same(driver: &str) {
             identities.insert(me.clone());
             identities.insert(client.call("CLUSTER MYSHARDID").text());
             lists_the_same_nodes(&mut client, &ranges, &me);
-            told.insert(format!("{ranges:?}"));
+            reported.insert(format!("{ranges:?}"));
             assert_eq!(client.command(&["CLUSTER", "REPLICAS", &me]).items(), []);
             assert_eq!(client.command(&["CLUSTER", "COUNT-FAILURE-REPORTS", &me]).int(), 0);
             let info = client.call("CLUSTER INFO").text();
             assert!(info.contains(&format!("cluster_known_nodes:{shards}\r\n")), "{info}");
             assert!(info.contains("cluster_state:ok\r\n"), "{info}");
         }
-        assert_eq!(told.len(), 1, "{shards} shards: all say the same");
+        assert_eq!(reported.len(), 1, "{shards} shards: all say the same");
         assert_eq!(identities.len(), 2 * usize::from(shards), "each has its own");
     }
 }
@@ -206,14 +206,14 @@ fn a_slot_with_many_keys(driver: &str) {
         let slot = slot_of(b"tag").get().to_string();
         let count = client.command(&["CLUSTER", "COUNTKEYSINSLOT", &slot]).int();
         assert_eq!(count, KEYS as i64);
-        for (asked, expected) in [("1000000", KEYS), ("7", 7), ("12345", 12_345), ("0", 0)] {
+        for (requested, expected) in [("1000000", KEYS), ("7", 7), ("12345", 12_345), ("0", 0)] {
             // A pipeline: what follows waits for the list.
-            let mut script = resp::request(&["CLUSTER", "GETKEYSINSLOT", &slot, asked]);
+            let mut script = resp::request(&["CLUSTER", "GETKEYSINSLOT", &slot, requested]);
             script.extend(resp::request(&["PING"]));
             client.send(&script);
             let reply = client.reply();
             let found: BTreeSet<_> = reply.items().iter().map(Value::text).collect();
-            assert_eq!((found.len(), reply.items().len()), (expected, expected), "{asked}");
+            assert_eq!((found.len(), reply.items().len()), (expected, expected), "{requested}");
             assert!(found.iter().all(|key| key.starts_with("{tag}:")));
             assert_eq!(client.reply().text(), "PONG");
         }
@@ -291,8 +291,9 @@ fn addresses_are_those_reached(driver: &str) {
         let ports: Vec<u16> = node.cluster.iter().map(SocketAddr::port).collect();
         let mut client = Client::connect(SocketAddr::new(ip.parse().expect("an ip"), ports[0]));
         client.call("AUTH secret");
-        let told: Vec<_> = slots(&mut client).into_iter().map(|range| (range.2, range.3)).collect();
-        assert_eq!(told, [(ip.to_owned(), ports[0]), (ip.to_owned(), ports[1])]);
+        let reported: Vec<_> =
+            slots(&mut client).into_iter().map(|range| (range.2, range.3)).collect();
+        assert_eq!(reported, [(ip.to_owned(), ports[0]), (ip.to_owned(), ports[1])]);
         let key = (0..).map(|n| format!("k{n}")).find(|key| home(2, key) == 1).expect("endless");
         let moved = client.command(&["GET", &key]).text();
         assert!(moved.ends_with(&format!(" {ip}:{}", ports[1])), "{moved}");

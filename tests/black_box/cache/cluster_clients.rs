@@ -14,8 +14,8 @@ fn start(driver: &str, shards: u16) -> Node {
 }
 
 fn script(name: &str) -> String {
-    let folder = root().join("tests/clients");
-    folder.join(name).to_str().expect("a path in UTF-8").to_owned()
+    let dir = root().join("tests/clients");
+    dir.join(name).to_str().expect("a path in UTF-8").to_owned()
 }
 
 fn port(node: &Node) -> String {

@@ -82,7 +82,7 @@ fn command(writer: &mut Writer, keys: &[String]) -> Vec<String> {
 }
 
 /// Normalizes a reply: sorts key lists, and replaces node addresses by node numbers.
-fn shown(words: &[String], reply: Option<Value>, nodes: &[SocketAddr]) -> String {
+fn displayed(words: &[String], reply: Option<Value>, nodes: &[SocketAddr]) -> String {
     let Some(reply) = reply else { return "closed".into() };
     let text = match reply {
         Value::Array(mut items) if items.iter().all(|item| matches!(item, Value::Bulk(_))) => {
@@ -93,7 +93,7 @@ fn shown(words: &[String], reply: Option<Value>, nodes: &[SocketAddr]) -> String
         Value::Array(items) => {
             let name = |item: &Value| match item {
                 Value::Int(n) if *n > 50_000 => format!(":{} or so", (*n as f64 / 1e6).round()),
-                Value::Array(_) => shown(words, Some(item.clone()), nodes),
+                Value::Array(_) => displayed(words, Some(item.clone()), nodes),
                 item => resp::render(item),
             };
             items.iter().map(name).collect::<Vec<_>>().join(" ")
@@ -123,7 +123,7 @@ fn fresh(nodes: &[SocketAddr], node: usize, protocol: u64) -> Client {
 
 fn ask(client: &mut Client, words: &[String], nodes: &[SocketAddr]) -> String {
     client.send(&resp::request(words));
-    shown(words, client.try_reply().expect("a reply in time"), nodes)
+    displayed(words, client.try_reply().expect("a reply in time"), nodes)
 }
 
 /// All keys of each node with their values.
@@ -152,7 +152,7 @@ fn difference(
     let mut writer = Writer::over(seed, keys.clone());
     let protocol = 2 + seed / u64::from(SHARDS) % 2;
     let (mut our, mut their) = (fresh(ours, node, protocol), fresh(theirs, node, protocol));
-    let mut said = Vec::new();
+    let mut message = Vec::new();
     let mut script = std::collections::VecDeque::new();
     for _ in 0..COMMANDS {
         while script.is_empty() {
@@ -161,9 +161,9 @@ fn difference(
         let words = script.pop_front().expect("just filled");
         let (a, b) = (ask(&mut our, &words, ours), ask(&mut their, &words, theirs));
         counts.note(&words, &b);
-        said.push(format!("  {words:?} -> {b}"));
+        message.push(format!("  {words:?} -> {b}"));
         if a != b {
-            let tail = said[said.len().saturating_sub(25)..].join("\n");
+            let tail = message[message.len().saturating_sub(25)..].join("\n");
             return Some(format!("{tail}\n  ours: {a}\n  seed {seed}, RESP{protocol}"));
         }
     }
@@ -208,7 +208,7 @@ fn same_as_a_real_cluster(driver: &str) {
         let mut differs = difference(&node.cluster, &peers.addresses(), seed, &mut counts);
         // With GT, repeating a relative expiry succeeds only if a millisecond has passed, so retry.
         for _ in 0..3 {
-            if differs.as_ref().is_some_and(|told| told.contains("EXPIRE")) {
+            if differs.as_ref().is_some_and(|reported| reported.contains("EXPIRE")) {
                 differs = difference(&node.cluster, &peers.addresses(), seed, &mut counts);
             }
         }

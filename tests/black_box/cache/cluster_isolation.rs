@@ -63,10 +63,10 @@ fn together(work: Vec<Box<dyn FnMut(u64) + Send + '_>>) {
         let work = work.into_iter().enumerate();
         let workers: Vec<_> = work.map(|(n, work)| scope.spawn(move || run(n, work))).collect();
         // Run longer if a busy machine has completed too few rounds.
-        let begun = Instant::now();
+        let started = Instant::now();
         let few = || rounds.iter().any(|rounds| rounds.load(Ordering::Relaxed) <= 20);
-        while begun.elapsed() < LASTS
-            || few() && begun.elapsed() < 10 * LASTS && !workers.iter().any(|w| w.is_finished())
+        while started.elapsed() < LASTS
+            || few() && started.elapsed() < 10 * LASTS && !workers.iter().any(|w| w.is_finished())
         {
             std::thread::sleep(Duration::from_millis(20));
         }

@@ -60,9 +60,9 @@ fn round(client: usize, n: i64) -> Vec<Vec<String>> {
 /// The progress of one client.
 #[derive(Default)]
 struct Progress {
-    /// The last acknowledged round. `asked` is the last round started.
-    told: i64,
-    asked: i64,
+    /// The last acknowledged round. `requested` is the last round started.
+    reported: i64,
+    requested: i64,
     /// The round at which the client started.
     began: i64,
     /// Recently acknowledged rounds and their times.
@@ -78,19 +78,20 @@ impl Progress {
 
 /// Plays the rounds after `from` until the node dies.
 fn play(node: SocketAddr, client: usize, from: i64, rounds: &AtomicU64) -> Progress {
-    let mut progress = Progress { told: from, asked: from, began: from, ..Progress::default() };
+    let mut progress =
+        Progress { reported: from, requested: from, began: from, ..Progress::default() };
     let Ok(mut connection) = Client::try_connect(node) else { return progress };
-    let mut answers = |words: &[String]| {
+    let mut replies = |words: &[String]| {
         connection.stream.write_all(&request(words)).is_ok()
             && matches!(connection.try_reply(), Ok(Some(reply)) if !reply.is_error())
     };
     loop {
-        progress.asked = progress.told + 1;
-        if !round(client, progress.asked).iter().all(|words| answers(words)) {
+        progress.requested = progress.reported + 1;
+        if !round(client, progress.requested).iter().all(|words| replies(words)) {
             return progress;
         }
-        progress.told = progress.asked;
-        progress.lately.push_back((Instant::now(), progress.told));
+        progress.reported = progress.requested;
+        progress.lately.push_back((Instant::now(), progress.reported));
         if progress.lately.len() > 100_000 {
             progress.lately.pop_front();
         }
@@ -133,11 +134,11 @@ enum Crash<'a> {
 /// Crashes a node repeatedly. `times` enables the time-based check of `everysec`, which needs an
 /// idle machine.
 fn crash(driver: &str, durability: &str, how: &mut Crash<'_>, crashes: usize, times: bool) {
-    let folder = match how {
+    let dir = match how {
         Crash::Kill => fresh_dir(),
         Crash::PowerCut(disk) => disk.at.clone(),
     };
-    let data = folder.join("data").display().to_string();
+    let data = dir.join("data").display().to_string();
     let mut rng = Rng::new(crashes as u64);
     let mut before: Vec<Progress> = Vec::new();
     let mut ended = Instant::now();
@@ -154,11 +155,11 @@ fn crash(driver: &str, durability: &str, how: &mut Crash<'_>, crashes: usize, ti
         let found: Vec<i64> = (0..CLIENTS).map(|n| look(&mut client, n)).collect();
         for (n, (found, before)) in found.iter().zip(&before).enumerate() {
             let least = match durability {
-                "always" => before.told,
+                "always" => before.reported,
                 _ if times => before.told_before(ended - SECOND),
                 _ => 0,
             };
-            let range = least..=before.asked;
+            let range = least..=before.requested;
             assert!(
                 range.contains(found),
                 "crash {number}: client {n} is at {found}, not {range:?}"
@@ -214,17 +215,17 @@ fn wait_for(rounds: &AtomicU64, goal: u64) {
 }
 
 /// Returns `CORELANE_CRASHES`, the number of crashes for a manual run on an idle machine.
-fn asked() -> Option<usize> {
+fn requested() -> Option<usize> {
     std::env::var("CORELANE_CRASHES").ok().map(|count| count.parse().expect("a number"))
 }
 
 fn nothing_acknowledged_is_lost_nor_half_there(driver: &str) {
-    crash(driver, "always", &mut Crash::Kill, asked().unwrap_or(CRASHES), false);
+    crash(driver, "always", &mut Crash::Kill, requested().unwrap_or(CRASHES), false);
 }
 
 fn no_operation_is_half_there(driver: &str) {
-    let asked = asked();
-    crash(driver, "everysec", &mut Crash::Kill, asked.unwrap_or(CRASHES), asked.is_some());
+    let requested = requested();
+    crash(driver, "everysec", &mut Crash::Kill, requested.unwrap_or(CRASHES), requested.is_some());
 }
 
 on_each_driver!(nothing_acknowledged_is_lost_nor_half_there, no_operation_is_half_there);
@@ -234,7 +235,7 @@ on_each_driver!(nothing_acknowledged_is_lost_nor_half_there, no_operation_is_hal
 fn power_cuts() {
     for durability in ["always", "everysec"] {
         let mut disk = Disk::new(&fresh_dir());
-        let crashes = asked().unwrap_or(CRASHES);
+        let crashes = requested().unwrap_or(CRASHES);
         crash("uring", durability, &mut Crash::PowerCut(&mut disk), crashes, true);
     }
 }

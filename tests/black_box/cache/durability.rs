@@ -75,8 +75,11 @@ fn appendfsync_changes_while_the_node_runs(driver: &str) {
     assert_eq!(client.call("CONFIG SET appendfsync everysec"), Value::ok());
     assert_eq!(client.call("CONFIG GET appendfsync"), array(&["appendfsync", "everysec"]));
     for refused in ["no", "sometimes"] {
-        let said = client.call(&format!("CONFIG SET appendfsync {refused}")).text();
-        assert!(said.contains("every second") || said.contains("one of the following"), "{said}");
+        let message = client.call(&format!("CONFIG SET appendfsync {refused}")).text();
+        assert!(
+            message.contains("every second") || message.contains("one of the following"),
+            "{message}"
+        );
     }
 }
 
@@ -97,7 +100,7 @@ fn half_a_script_is_not_kept(driver: &str) {
         client.send(&resp::request(&["EVAL", script, "1", "k1"]));
         eventually("a script that has written", Duration::from_secs(10), || {
             match other.call("SCRIPT KILL") {
-                Value::Error(why) => why.starts_with(b"UNKILLABLE"),
+                Value::Error(reason) => reason.starts_with(b"UNKILLABLE"),
                 // The script was killed before its first write, so start it again.
                 _ => {
                     client.send(&resp::request(&["EVAL", script, "1", "k1"]));
@@ -156,8 +159,8 @@ fn a_directory_belongs_to_one_node(driver: &str) {
     let first = start(driver, &data, "everysec", 1);
     let args = vec!["--data-dir".into(), data];
     let refused = Node::try_start(Options { args, ..Options::driver(driver) });
-    let said = refused.err().expect("it is in use");
-    assert!(said.contains(&format!("({})", first.resp)), "it says whose it is: {said}");
+    let message = refused.err().expect("it is in use");
+    assert!(message.contains(&format!("({})", first.resp)), "it says whose it is: {message}");
 }
 
 /// A private ext4 file system on a loop device, which can be frozen or lose power.
@@ -167,8 +170,8 @@ pub(crate) struct Disk {
 }
 
 impl Disk {
-    pub(crate) fn new(folder: &Path) -> Self {
-        let (image, at) = (folder.join("image"), folder.join("disk"));
+    pub(crate) fn new(dir: &Path) -> Self {
+        let (image, at) = (dir.join("image"), dir.join("disk"));
         fs::create_dir_all(&at).expect("a folder");
         File::create(&image).and_then(|file| file.set_len(1 << 30)).expect("an image");
         must(Command::new("mkfs.ext4").arg("-q").arg(&image));
@@ -206,8 +209,8 @@ impl Disk {
         let mut shell = Command::new("sh");
         shell.args(["-c", script, "sh"]).arg(&self.at);
         let mut shell = shell.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("sh");
-        let said = shell.stdout.as_mut().expect("a pipe").read(&mut [0]).expect("an answer");
-        assert_eq!(said, 1, "the disk has been stopped");
+        let message = shell.stdout.as_mut().expect("a pipe").read(&mut [0]).expect("an answer");
+        assert_eq!(message, 1, "the disk has been stopped");
         StoppedDisk(shell)
     }
 }
@@ -336,9 +339,9 @@ fn large_collections_change_while_they_are_saved(driver: &str) {
 }
 
 fn config_says_what_holds(driver: &str) {
-    let folder = fresh_dir();
-    fs::create_dir_all(&folder).expect("a folder");
-    let (data, file) = (folder.join("data"), folder.join("keyspace.yaml"));
+    let dir = fresh_dir();
+    fs::create_dir_all(&dir).expect("a folder");
+    let (data, file) = (dir.join("data"), dir.join("keyspace.yaml"));
     let document = "apiVersion: corelane.dev/v1\nkind: Keyspace\nmetadata: {name: default}\n\
                     spec: {durability: always}\n";
     fs::write(&file, document).expect("a document");
@@ -349,8 +352,8 @@ fn config_says_what_holds(driver: &str) {
     for (args, holds) in [(from_document, "always"), (flagged, "everysec")] {
         let node = Node::start_with(Options { args, ..Options::driver(driver) });
         let mut client = node.client();
-        let shown = client.call("CONFIG GET appendfsync");
-        assert_eq!(shown, array(&["appendfsync", holds]));
+        let displayed = client.call("CONFIG GET appendfsync");
+        assert_eq!(displayed, array(&["appendfsync", holds]));
         assert_eq!(client.call("CONFIG GET appendonly"), array(&["appendonly", "yes"]));
         assert_eq!(client.call(&format!("CONFIG SET appendfsync {holds}")), Value::ok());
         let refused = client.call("CONFIG SET appendonly no").text();
@@ -401,9 +404,9 @@ fn a_shard_stands_still_while_a_disk_fails(driver: &str) {
 
 /// A full disk rejects writes until space is available again.
 fn a_disk_is_full(driver: &str) {
-    let folder = fresh_dir();
-    let disk = SmallDisk::new(&folder, 200);
-    let node = start(driver, &folder.join("data").display().to_string(), "always", 2);
+    let dir = fresh_dir();
+    let disk = SmallDisk::new(&dir, 200);
+    let node = start(driver, &dir.join("data").display().to_string(), "always", 2);
     let mut other = node.client();
     assert_eq!(other.call("SET before x"), Value::ok());
     disk.fill();

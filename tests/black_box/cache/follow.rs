@@ -58,8 +58,8 @@ impl Drop for Follower {
 #[test]
 fn writes_during_and_after_the_copy_arrive_once() {
     for (kind, is_diskless) in [(Kind::Valkey, "yes"), (Kind::Redis, "no")] {
-        let folder = support::http_node::Folder::new();
-        let directory = folder.0.display().to_string();
+        let dir = support::http_node::Folder::new();
+        let directory = dir.0.display().to_string();
         let flags = [
             "--dir",
             &directory,
@@ -183,8 +183,8 @@ fn a_failed_import_leaves_the_real_expiry_times() {
 fn a_replica_is_followed_in_the_database_of_its_stream() {
     let (primary, node) =
         (Peer::start_with(Kind::Valkey, &NO_DELAY), Node::start_with(Options::default()));
-    let folder = support::http_node::Folder::new();
-    let (directory, port) = (folder.0.display().to_string(), primary.addr.port().to_string());
+    let dir = support::http_node::Folder::new();
+    let (directory, port) = (dir.0.display().to_string(), primary.addr.port().to_string());
     let flags = ["--dir", &directory, "--replicaof", "127.0.0.1", &port];
     let replica = Peer::start_with(Kind::Valkey, &[&flags[..], &NO_DELAY].concat());
     let (mut writer, mut reader) = (Client::connect(primary.addr), Client::connect(replica.addr));

@@ -72,11 +72,11 @@ fn keyspace(maxmemory: &str, eviction: &str) -> String {
 
 /// SIGHUP applies only the fields that changed in the documents, and flags always take precedence.
 fn what_sighup_changes(driver: &str) {
-    let folder = Folder::new();
-    let file = folder.write("config.yaml", &keyspace("1gb", "noeviction"));
+    let dir = Folder::new();
+    let file = dir.write("config.yaml", &keyspace("1gb", "noeviction"));
     let options = || configured(Options::driver(driver).arg("--shards").arg("2"), &file);
     let apply = |node: &Node, maxmemory: &str, eviction: &str| {
-        folder.write("config.yaml", &keyspace(maxmemory, eviction));
+        dir.write("config.yaml", &keyspace(maxmemory, eviction));
         assert!(reload(node), "{}", node.output());
         rules(node)
     };
@@ -84,10 +84,13 @@ fn what_sighup_changes(driver: &str) {
     assert_eq!(rules(&flagged), ["104857600", "noeviction"]);
     assert_eq!(apply(&flagged, "1gb", "allkeys-lru"), ["104857600", "allkeys-lru"]);
     assert_eq!(apply(&flagged, "2gb", "allkeys-lru"), ["104857600", "allkeys-lru"]);
-    let said = flagged.output();
-    assert!(said.contains("--maxmemory") && said.contains("Keyspace"), "it says so: {said}");
+    let message = flagged.output();
+    assert!(
+        message.contains("--maxmemory") && message.contains("Keyspace"),
+        "it says so: {message}"
+    );
 
-    folder.write("config.yaml", &keyspace("1gb", "noeviction"));
+    dir.write("config.yaml", &keyspace("1gb", "noeviction"));
     let node = Node::start_with(options());
     assert_eq!(rules(&node), ["1073741824", "noeviction"]);
     let set = |name, value| node.client().command(&["CONFIG", "SET", name, value]);

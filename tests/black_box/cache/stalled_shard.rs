@@ -40,10 +40,10 @@ fn served_by_the_first(node: &Node) -> (Stall, Vec<Client>) {
         client.stream.set_read_timeout(Some(A_WHILE)).expect("a limit");
         client.send(b"PING\r\n");
     }
-    let patience = Some(Duration::from_secs(20));
+    let timeout = Some(Duration::from_secs(20));
     clients.retain_mut(|client| {
         let answered = matches!(client.try_reply(), Ok(Some(_)));
-        client.stream.set_read_timeout(patience).expect("a limit");
+        client.stream.set_read_timeout(timeout).expect("a limit");
         answered
     });
     assert!(clients.len() >= 2, "connections are spread: {} at the first", clients.len());

@@ -17,7 +17,7 @@ const RATE: u64 = 700;
 /// Total requests to admit: the burst plus 1.5 s of refill.
 const ADMITTED: u64 = 1_350;
 /// A generous timeout for admitting `ADMITTED` requests.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn start(driver: &str, shards: u16) -> Node {
     Node::start_with(Options::driver(driver).arg("--shards").arg(shards.to_string()))
@@ -35,8 +35,8 @@ fn hammer(mut client: Client, bucket: &str, all: &AtomicU64) -> Told {
     let (max_burst, rate) = ((BURST - 1).to_string(), RATE.to_string());
     let one = resp::request(&["CL.THROTTLE", bucket, &max_burst, &rate, "1"]);
     let batch = one.repeat(DEPTH);
-    let mut told = Told::default();
-    let end = Instant::now() + PATIENCE;
+    let mut reported = Told::default();
+    let end = Instant::now() + TIMEOUT;
     while all.load(Ordering::Relaxed) < ADMITTED {
         assert!(Instant::now() < end, "{all:?} are admitted: what has been taken comes back");
         client.send(&batch);
@@ -51,12 +51,12 @@ fn hammer(mut client: Client, bucket: &str, all: &AtomicU64) -> Told {
                 0 => assert_eq!(retry, -1),
                 _ => assert!((0..=1).contains(&retry) && remaining == 0, "{numbers:?}"),
             }
-            told.hits += 1;
-            told.admitted += u64::from(limited == 0);
+            reported.hits += 1;
+            reported.admitted += u64::from(limited == 0);
             all.fetch_add(u64::from(limited == 0), Ordering::Relaxed);
         }
     }
-    told
+    reported
 }
 
 /// Returns a metric summed over all shards.
@@ -81,18 +81,18 @@ fn hammered(driver: &str, shards: u16) {
     let node = start(driver, shards);
     let clients: Vec<Client> = (0..CLIENTS).map(|_| node.client()).collect();
     let (begin, all) = (Instant::now(), AtomicU64::new(0));
-    let told: Vec<Told> = std::thread::scope(|scope| {
+    let reported: Vec<Told> = std::thread::scope(|scope| {
         let hammers: Vec<_> =
             clients.into_iter().map(|client| scope.spawn(|| hammer(client, "hot", &all))).collect();
         hammers.into_iter().map(|hammer| hammer.join().expect("a hammer")).collect()
     });
     // An upper bound on the time between the node's first and last decision.
-    let most = begin.elapsed();
-    let hits: u64 = told.iter().map(|told| told.hits).sum();
-    let admitted: u64 = told.iter().map(|told| told.admitted).sum();
-    let bound = BURST + RATE * most.as_nanos() as u64 / 1_000_000_000;
+    let max = begin.elapsed();
+    let hits: u64 = reported.iter().map(|reported| reported.hits).sum();
+    let admitted: u64 = reported.iter().map(|reported| reported.admitted).sum();
+    let bound = BURST + RATE * max.as_nanos() as u64 / 1_000_000_000;
     assert!(admitted <= bound, "{admitted} of {hits}, {bound} at most: {shards} shards");
-    assert!(told.iter().all(|told| told.hits > 0), "everybody has had an answer");
+    assert!(reported.iter().all(|reported| reported.hits > 0), "everybody has had an answer");
     assert_eq!(metric(&node, "corelane_limit_admitted_total"), admitted);
     assert_eq!(metric(&node, "corelane_limit_refused_total"), hits - admitted);
     expect_buckets(&node, 1);

@@ -22,10 +22,10 @@ pub(super) fn corelane(args: &[&str]) -> Output {
 pub(super) fn must(args: &[&str]) -> String {
     let output = corelane(args);
     let (out, err) = (&output.stdout, &output.stderr);
-    let said = [&out[..], err].concat();
-    let said = String::from_utf8_lossy(&said).into_owned();
-    assert!(output.status.success(), "{args:?}: {said}");
-    said
+    let message = [&out[..], err].concat();
+    let message = String::from_utf8_lossy(&message).into_owned();
+    assert!(output.status.success(), "{args:?}: {message}");
+    message
 }
 
 /// Builds a command from `words` followed by the arguments that `item` returns for each number.
@@ -119,8 +119,8 @@ fn content(client: &mut Client) -> Vec<String> {
 pub(super) fn alike(one: &mut Client, two: &mut Client) {
     let (one, two) = (content(one), content(two));
     for (one, two) in one.iter().zip(&two) {
-        let shown = |line: &str| line.chars().take(300).collect::<String>();
-        assert!(one == two, "{}\nis not\n{}", shown(one), shown(two));
+        let displayed = |line: &str| line.chars().take(300).collect::<String>();
+        assert!(one == two, "{}\nis not\n{}", displayed(one), displayed(two));
     }
     assert_eq!(one.len(), two.len());
 }
@@ -131,9 +131,9 @@ fn field_expires(client: &mut Client) -> bool {
 }
 
 fn there_and_back(kind: Kind, shards: &str) {
-    let (folder, valkey) = (fresh_dir(), kind == Kind::Valkey);
-    let at = |name: &str| folder.join(name).display().to_string();
-    let peer = Peer::start_with(kind, &["--dir", &folder.display().to_string()]);
+    let (dir, valkey) = (fresh_dir(), kind == Kind::Valkey);
+    let at = |name: &str| dir.join(name).display().to_string();
+    let peer = Peer::start_with(kind, &["--dir", &dir.display().to_string()]);
     let mut theirs = Client::connect(peer.addr);
     fill(&mut theirs, valkey);
     std::thread::sleep(Duration::from_millis(2)); // let the key `gone` expire
@@ -150,19 +150,19 @@ fn there_and_back(kind: Kind, shards: &str) {
     }
 
     must(&["export", &at("ours.rdb"), "--from", &first]);
-    let version = std::fs::read(folder.join("ours.rdb")).expect("the file");
+    let version = std::fs::read(dir.join("ours.rdb")).expect("the file");
     assert_eq!(&version[..9], if valkey { b"VALKEY080" } else { b"REDIS0010" });
-    let flags = ["--dir", &folder.display().to_string(), "--dbfilename", "ours.rdb"];
+    let flags = ["--dir", &dir.display().to_string(), "--dbfilename", "ours.rdb"];
     let again = Peer::start_with(kind, &flags);
     let mut again = Client::connect(again.addr);
     alike(&mut theirs, &mut again);
     assert!(!valkey || field_expires(&mut again));
     drop(peer);
-    remove(&folder);
+    remove(&dir);
 }
 
-pub(super) fn remove(folder: &Path) {
-    std::fs::remove_dir_all(folder).expect("remove it");
+pub(super) fn remove(dir: &Path) {
+    std::fs::remove_dir_all(dir).expect("remove it");
 }
 
 #[test]
@@ -177,26 +177,26 @@ fn keys_round_trip_through_valkey() {
 
 #[test]
 fn streams_are_imported_with_their_groups() {
-    let folder = fresh_dir();
-    let peer = Peer::start_with(Kind::Redis, &["--dir", &folder.display().to_string()]);
+    let dir = fresh_dir();
+    let peer = Peer::start_with(Kind::Redis, &["--dir", &dir.display().to_string()]);
     let mut theirs = Client::connect(peer.addr);
     theirs.call("XADD stream 1-1 field value");
     theirs.call("XGROUP CREATE stream group 0");
     theirs.call("XREADGROUP GROUP group me COUNT 1 STREAMS stream >");
     theirs.call("SET string x");
     assert_eq!(theirs.call("SAVE"), Value::ok());
-    let file = folder.join("dump.rdb").display().to_string();
+    let file = dir.join("dump.rdb").display().to_string();
     for from in [file, format!("redis://{}", peer.addr)] {
         let node = Node::start_with(Options::default());
         let output = corelane(&["import", &from, "--to", &node.resp.to_string()]);
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(output.status.success(), "{said}");
+        let message = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert!(output.status.success(), "{message}");
         for query in ["XRANGE stream - +", "XPENDING stream group"] {
             assert_eq!(node.client().call(query), theirs.call(query));
         }
         assert_eq!(node.client().call("GET string").text(), "x");
     }
-    remove(&folder);
+    remove(&dir);
 }
 
 /// An export can be piped into an import, and writes nothing but the RDB data to stdout.
@@ -205,27 +205,27 @@ fn export_pipes_into_import() {
     let [one, two] = [(); 2].map(|()| Node::start_with(Options::default()));
     fill(&mut one.client(), true);
     let script = "\"$0\" export - --from $1 | \"$0\" import - --to $2; test ! -e ./-";
-    let folder = fresh_dir();
+    let dir = fresh_dir();
     let mut shell = Command::new("bash");
-    shell.args(["-o", "pipefail", "-ec", script]).arg(binary()).current_dir(&folder);
+    shell.args(["-o", "pipefail", "-ec", script]).arg(binary()).current_dir(&dir);
     let output = tools::run(shell.args([&one.resp, &two.resp].map(ToString::to_string)), SOON);
     assert!(output.status.success(), "{output:?}");
     alike(&mut one.client(), &mut two.client());
     assert!(field_expires(&mut two.client()), "which only the first bytes of the file tell");
     let none = corelane(&["import", "-", "--to", &two.resp.to_string()]);
-    let said = String::from_utf8_lossy(&none.stderr).into_owned();
-    assert!(said.starts_with("corelane: standard input: this is no RDB file"), "{said}");
-    remove(&folder);
+    let message = String::from_utf8_lossy(&none.stderr).into_owned();
+    assert!(message.starts_with("corelane: standard input: this is no RDB file"), "{message}");
+    remove(&dir);
 }
 
 #[test]
 fn a_key_that_exists_ends_an_import() {
-    let folder = fresh_dir();
-    let file = folder.join("keys.rdb").display().to_string();
+    let dir = fresh_dir();
+    let file = dir.join("keys.rdb").display().to_string();
     let node = Node::start_with(Options { password: Some("secret".into()), ..Options::default() });
     let mut client = node.client();
     client.call("MSET a old b old");
-    let password = folder.join("password");
+    let password = dir.join("password");
     std::fs::write(&password, "secret\r\nnotes\n").expect("a password");
     let password = password.display().to_string();
     let (address, url) = (node.resp.to_string(), format!("redis://:secret@{}", node.resp));
@@ -235,23 +235,26 @@ fn a_key_that_exists_ends_an_import() {
 
     let import = ["import", &file[..], "--to", &url];
     let refused = corelane(&import);
-    let said = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert_eq!(refused.status.code(), Some(1), "{said}");
-    assert!(said.contains("a exists in database 0") && said.contains("--replace"), "{said}");
-    assert!(said.contains("imported before this error"), "{said}");
+    let message = String::from_utf8_lossy(&refused.stderr).into_owned();
+    assert_eq!(refused.status.code(), Some(1), "{message}");
+    assert!(
+        message.contains("a exists in database 0") && message.contains("--replace"),
+        "{message}"
+    );
+    assert!(message.contains("imported before this error"), "{message}");
 
     must(&[&import[..], &["--skip"]].concat());
     assert_eq!(client.call("MGET a b"), Value::Array(["new", "old"].map(bulk).into()));
     must(&[&import[..], &["--replace"]].concat());
     assert_eq!(client.call("GET a").text(), "old");
-    std::fs::write(folder.join("letter.txt"), "dear reader").expect("no RDB file");
-    let letter = folder.join("letter.txt").display().to_string();
-    for (from, why) in [("nowhere.rdb", "No such file"), (&letter, "this is no RDB file")] {
+    std::fs::write(dir.join("letter.txt"), "dear reader").expect("no RDB file");
+    let letter = dir.join("letter.txt").display().to_string();
+    for (from, reason) in [("nowhere.rdb", "No such file"), (&letter, "this is no RDB file")] {
         let output = corelane(&["import", from, "--to", &url]);
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(output.status.code() == Some(1) && said.contains(why), "{said}");
+        let message = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert!(output.status.code() == Some(1) && message.contains(reason), "{message}");
     }
-    remove(&folder);
+    remove(&dir);
 }
 
 fn bulk(text: &str) -> Value {

@@ -23,8 +23,8 @@ fn url(node: &Node, path: &str) -> String {
 #[track_caller]
 fn must_fail(args: &[&str], reason: &str) {
     let output = corelane(args);
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.code() == Some(1) && said.contains(reason), "{args:?}: {said}");
+    let message = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.code() == Some(1) && message.contains(reason), "{args:?}: {message}");
 }
 
 fn add_strings(node: &Node, count: usize) {
@@ -37,7 +37,7 @@ fn add_strings(node: &Node, count: usize) {
 
 #[test]
 fn an_export_has_the_keys_of_its_first_chunk() {
-    let (source, unchanged, copy, folder) = (node("3"), node("1"), node("1"), fresh_dir());
+    let (source, unchanged, copy, dir) = (node("3"), node("1"), node("1"), fresh_dir());
     for node in [&source, &unchanged] {
         fill(&mut node.client(), false);
         add_strings(node, 1_000);
@@ -60,25 +60,25 @@ fn an_export_has_the_keys_of_its_first_chunk() {
         }
     }
     assert_eq!(changes.len(), 0, "all changes were made during the export");
-    let path = folder.join("keys.rdb").display().to_string();
+    let path = dir.join("keys.rdb").display().to_string();
     std::fs::write(&path, file).expect("write the file");
     must(&["import", &path, "--to", &url(&copy, "")]);
     alike(&mut unchanged.client(), &mut copy.client());
-    remove(&folder);
+    remove(&dir);
 }
 
 #[test]
 fn redis_cli_fetches_an_rdb_file() {
-    let (source, copy, folder) = (node("2"), node("1"), fresh_dir());
+    let (source, copy, dir) = (node("2"), node("1"), fresh_dir());
     fill(&mut source.client(), true);
-    let path = folder.join("keys.rdb").display().to_string();
+    let path = dir.join("keys.rdb").display().to_string();
     let mut cli = Command::new("redis-cli");
     let output =
         tools::run(cli.args(["-u", &url(&source, ""), "--rdb", &path]), Duration::from_secs(60));
     assert!(output.status.success(), "{output:?}");
     must(&["import", &path, "--to", &url(&copy, "")]);
     alike(&mut source.client(), &mut copy.client());
-    remove(&folder);
+    remove(&dir);
 }
 
 #[test]
@@ -109,9 +109,9 @@ fn a_cluster_is_imported_from_all_primaries() {
 
 #[test]
 fn an_incomplete_import_fails_and_says_what_is_missing() {
-    let (source, target, folder) = (node("1"), node("1"), fresh_dir());
+    let (source, target, dir) = (node("1"), node("1"), fresh_dir());
     add_strings(&source, 1_500);
-    let at = |name: &str| folder.join(name).display().to_string();
+    let at = |name: &str| dir.join(name).display().to_string();
     let (base, to) = (at("appendonly.aof.1.base.rdb"), url(&target, ""));
     must(&["export", &base, "--from", &url(&source, "")]);
 
@@ -127,7 +127,7 @@ fn an_incomplete_import_fails_and_says_what_is_missing() {
 
     target.client().call("CONFIG SET maxmemory 1mb maxmemory-policy allkeys-lru");
     must_fail(&["import", &url(&source, ""), "--to", &to, "--replace"], "evict");
-    remove(&folder);
+    remove(&dir);
 }
 
 #[test]

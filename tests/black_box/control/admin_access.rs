@@ -12,11 +12,10 @@ use support::node::binary;
 use support::{Node, Options, eventually, http, tools};
 
 /// A node whose `--admin-tls` is open, and where that is.
-fn start(authority: &Authority, folder: &Folder, access: &str) -> (Node, String) {
-    let file = folder.write("access", access).display().to_string();
+fn start(authority: &Authority, dir: &Folder, access: &str) -> (Node, String) {
+    let file = dir.write("access", access).display().to_string();
     let certificate = authority.issue("node", "node.test");
-    let mut options =
-        Options::default().arg("--data-dir").arg(folder.path("d").display().to_string());
+    let mut options = Options::default().arg("--data-dir").arg(dir.path("d").display().to_string());
     for flag in certificate.flags() {
         options = options.arg(flag);
     }
@@ -43,9 +42,13 @@ fn run(authority: &Authority, server: &str, args: &[&str], more: &[&str]) -> Out
 
 #[track_caller]
 fn expect(output: &Output, good: bool, text: &str) {
-    let said = [&output.stdout[..], &output.stderr].concat();
-    let said = String::from_utf8_lossy(&said);
-    assert!(output.status.success() == good && said.contains(text), "{}: {said}", output.status);
+    let message = [&output.stdout[..], &output.stderr].concat();
+    let message = String::from_utf8_lossy(&message);
+    assert!(
+        output.status.success() == good && message.contains(text),
+        "{}: {message}",
+        output.status
+    );
 }
 
 /// Waits for a line of the log, which another thread writes after the response.
@@ -63,17 +66,17 @@ fn sum(token: &str) -> String {
 
 #[test]
 fn by_token_and_by_certificate_with_roles() {
-    let (authority, folder) = (Authority::new(), Folder::new());
+    let (authority, dir) = (Authority::new(), Folder::new());
     let access = format!(
         "# who    role   known by\nviewer read sha256:{}\ndeploy write sha256:{}\nalice.test admin \
          certificate\n",
         sum("looks"),
         sum("deploys")
     );
-    let (node, server) = start(&authority, &folder, &access);
+    let (node, server) = start(&authority, &dir, &access);
     let service =
         "apiVersion: v1\nkind: Service\nmetadata: {name: a}\nspec: {ports: [{port: 80}]}\n";
-    let file = folder.write("service.yaml", service).display().to_string();
+    let file = dir.write("service.yaml", service).display().to_string();
     let apply = ["apply", "-f", &file];
 
     expect(&run(&authority, &server, &["status"], &[]), false, "--admin-access");
@@ -82,7 +85,7 @@ fn by_token_and_by_certificate_with_roles() {
     expect(&run(&authority, &server, &apply, &["--token", "looks"]), false, "the role Read");
     expect(&run(&authority, &server, &apply, &["--token", "deploys"]), true, "revision 1");
     // What changes nothing is for readers.
-    let changed = folder.write("changed.yaml", &service.replace("80", "81")).display().to_string();
+    let changed = dir.write("changed.yaml", &service.replace("80", "81")).display().to_string();
     let diff = ["diff", "-f", &changed];
     expect(&run(&authority, &server, &diff, &["--token", "looks"]), true, "port: 81");
     let dry = ["apply", "--dry-run", "-f", &changed];
@@ -92,20 +95,24 @@ fn by_token_and_by_certificate_with_roles() {
     expect(&run(&authority, &server, &diff, &["--token", "other"]), false, "--admin-access");
     let start = ["job", "run", "a"];
     expect(&run(&authority, &server, &start, &["--token", "looks"]), false, "the role Read");
-    folder.write("access", &format!("somebody reads\n{access}"));
+    dir.write("access", &format!("somebody reads\n{access}"));
     expect(&run(&authority, &server, &["status"], &["--token", "looks"]), true, "revision 1");
     expect_logged(&node, "line 1: expected NAME");
     let invite = ["cluster", "token"];
     expect(&run(&authority, &server, &invite, &["--token", "deploys"]), false, "the role Write");
 
     let alice = authority.issue("alice", "alice.test");
-    let both = folder.path("alice.pem");
+    let both = dir.path("alice.pem");
     let pem = [&alice.certificate, &alice.key].map(|file| fs::read(file).expect("read"));
     fs::write(&both, pem.concat()).expect("write");
-    let shown = ["--cert", &both.display().to_string()].map(str::to_owned);
-    let shown = shown.each_ref().map(String::as_str);
-    expect(&run(&authority, &server, &["delete", "service", "a"], &shown), true, "deleted");
-    expect(&run(&authority, &server, &["cluster", "backup", &file], &shown), true, "revision 2");
+    let displayed = ["--cert", &both.display().to_string()].map(str::to_owned);
+    let displayed = displayed.each_ref().map(String::as_str);
+    expect(&run(&authority, &server, &["delete", "service", "a"], &displayed), true, "deleted");
+    expect(
+        &run(&authority, &server, &["cluster", "backup", &file], &displayed),
+        true,
+        "revision 2",
+    );
 
     // Who was it? And nobody else is let in after a change of the file.
     let log = run(&authority, &server, &["audit", "-o", "json"], &["--token", "looks"]);
@@ -115,7 +122,7 @@ fn by_token_and_by_certificate_with_roles() {
     assert_eq!(log["entries"][0]["what"], "cluster backup", "whoever has the secrets is known");
     assert_eq!(log["entries"][0]["from"], "127.0.0.1");
     expect_logged(&node, "Service a deleted");
-    folder.write("access", "");
+    dir.write("access", "");
     expect(&run(&authority, &server, &["status"], &["--token", "looks"]), false, "--admin-access");
 
     // Health checks need nothing, figures do.
@@ -131,26 +138,26 @@ fn by_token_and_by_certificate_with_roles() {
 }
 
 /// What an answer lacks of what its schema calls required.
-fn missing(document: &Value, schema: &Value, answer: &Value, at: &str) -> Vec<String> {
+fn missing(document: &Value, schema: &Value, response: &Value, at: &str) -> Vec<String> {
     if let Some(name) = schema["$ref"].as_str() {
         let schema =
             document.pointer(name.trim_start_matches('#')).expect("a schema of the document");
-        return missing(document, schema, answer, at);
+        return missing(document, schema, response, at);
     }
     let mut lacks = Vec::new();
     for field in schema["required"].as_array().into_iter().flatten() {
         let field = field.as_str().expect("a name");
-        if answer.get(field).is_none() {
+        if response.get(field).is_none() {
             lacks.push(format!("{at}.{field}"));
         }
     }
     for (field, schema) in schema["properties"].as_object().into_iter().flatten() {
-        let inner = answer.get(field).filter(|inner| !inner.is_null());
+        let inner = response.get(field).filter(|inner| !inner.is_null());
         lacks.extend(
             inner.iter().flat_map(|it| missing(document, schema, it, &format!("{at}.{field}"))),
         );
     }
-    if let Some(first) = answer.get(0) {
+    if let Some(first) = response.get(0) {
         lacks.extend(missing(document, &schema["items"], first, &format!("{at}[0]")));
     }
     lacks
@@ -158,8 +165,8 @@ fn missing(document: &Value, schema: &Value, answer: &Value, at: &str) -> Vec<St
 
 #[test]
 fn the_api_is_as_its_document_says() {
-    let folder = Folder::new();
-    let data = folder.path("data").display().to_string();
+    let dir = Folder::new();
+    let data = dir.path("data").display().to_string();
     let node = Node::start_with(Options::default().arg("--data-dir").arg(data));
     let text = manifests(&["127.0.0.1:9".parse().expect("an address")], "", "");
     support::commands::apply(node.admin, &text);
@@ -180,16 +187,16 @@ fn the_api_is_as_its_document_says() {
         }
         assert_eq!(status, 200, "{path}: {text}");
         let schema = &get["responses"]["200"]["content"]["application/json"]["schema"];
-        let answer: Value = serde_json::from_str(&text).expect("JSON");
-        let lacks = missing(&document, schema, &answer, path);
-        assert!(lacks.is_empty(), "{lacks:?} in {answer}");
+        let response: Value = serde_json::from_str(&text).expect("JSON");
+        let lacks = missing(&document, schema, &response, path);
+        assert!(lacks.is_empty(), "{lacks:?} in {response}");
     }
 }
 
 #[test]
 fn a_wrong_token_is_called_unknown() {
-    let (authority, folder) = (Authority::new(), Folder::new());
-    let (node, server) = start(&authority, &folder, "");
+    let (authority, dir) = (Authority::new(), Folder::new());
+    let (node, server) = start(&authority, &dir, "");
     for server in [node.admin.to_string(), server] {
         for command in ["rollback 0", "job pause backup", "limit top"] {
             let words: Vec<_> = command.split(' ').collect();

@@ -14,8 +14,8 @@ use support::http_node::{Folder, configured, manifests};
 use support::node::binary;
 use support::{Node, Options, eventually, http, http_peers, tools};
 
-fn options(folder: &Folder) -> Options {
-    Options::default().arg("--data-dir").arg(folder.path("data").display().to_string())
+fn options(dir: &Folder) -> Options {
+    Options::default().arg("--data-dir").arg(dir.path("data").display().to_string())
 }
 
 /// Alternates two configurations under load without a failed request, then rolls back and restarts.
@@ -24,24 +24,27 @@ fn apply_fails_no_request_and_survives_a_restart() {
     let one = http_peers::node("one", 0, Duration::from_secs(5));
     let two = http_peers::node("two", 0, Duration::from_secs(5));
     let texts = [&one, &two].map(|server| manifests(&[server.addr], "", ""));
-    let folder = Folder::new();
-    let mut node = Node::start_with(options(&folder));
-    let said = apply(node.admin, &texts[0]);
-    assert!(said.contains("HTTPRoute test created\n") && said.ends_with("revision 1\n"), "{said}");
+    let dir = Folder::new();
+    let mut node = Node::start_with(options(&dir));
+    let message = apply(node.admin, &texts[0]);
+    assert!(
+        message.contains("HTTPRoute test created\n") && message.ends_with("revision 1\n"),
+        "{message}"
+    );
     let load = Load::start(node.http[0], 4, &["/bytes/100", "/bytes/20000"], Duration::ZERO);
     load.wait_for(20);
     for n in 2..=20 {
-        let said = apply(node.admin, &texts[(n + 1) % 2]);
-        assert!(said.contains("EndpointSlice test-0 configured\n"), "{said}");
-        assert!(said.ends_with(&format!("revision {n}\n")), "{said}");
+        let message = apply(node.admin, &texts[(n + 1) % 2]);
+        assert!(message.contains("EndpointSlice test-0 configured\n"), "{message}");
+        assert!(message.ends_with(&format!("revision {n}\n")), "{message}");
     }
     load.wait_for(20);
     let done = load.stop();
     done.expect_no_failures(100);
     assert!(done.servers["one"] > 0 && done.servers["two"] > 0, "{:?}", done.servers);
     let server = |node: &Node| {
-        let answer = HttpClient::connect(node.http[0]).get("/bytes/10");
-        answer.field("x-server").expect("the server's name").to_owned()
+        let response = HttpClient::connect(node.http[0]).get("/bytes/10");
+        response.field("x-server").expect("the server's name").to_owned()
     };
     assert_eq!(server(&node), "two");
     assert!(must(node.admin, &["rollback", "19"]).ends_with("revision 21\n"));
@@ -51,7 +54,7 @@ fn apply_fails_no_request_and_survives_a_restart() {
     node.signal(Signal::TERM);
     assert!(node.wait(Duration::from_secs(40)).success());
     drop(node);
-    let node = Node::start_with(options(&folder));
+    let node = Node::start_with(options(&dir));
     assert_eq!(server(&node), "one");
     let history = must(node.admin, &["history"]);
     assert!(history.lines().nth(1).is_some_and(|line| line.starts_with("21 ")), "{history}");
@@ -60,8 +63,8 @@ fn apply_fails_no_request_and_survives_a_restart() {
 
 #[test]
 fn documents_are_shown_compared_and_deleted() {
-    let folder = Folder::new();
-    let node = Node::start_with(options(&folder));
+    let dir = Folder::new();
+    let node = Node::start_with(options(&dir));
     let text = manifests(&["127.0.0.1:9".parse().expect("an address")], "", "");
     apply(node.admin, &text);
     assert!(apply(node.admin, &text).lines().all(|line| line.ends_with(" unchanged")));
@@ -96,105 +99,108 @@ fn documents_are_shown_compared_and_deleted() {
 /// `diff` masks Secret values, and `--exit-code` reports whether anything differs.
 #[test]
 fn diff_masks_secrets_and_sets_the_exit_status() {
-    let folder = Folder::new();
-    let node = Node::start_with(options(&folder));
+    let dir = Folder::new();
+    let node = Node::start_with(options(&dir));
     let secret = |key: &str| {
         format!(
             "apiVersion: v1\nkind: Secret\nmetadata: {{name: s}}\nstringData: {{key: {key}, b: same}}\n"
         )
     };
     apply(node.admin, &secret("hidden"));
-    let file = folder.write("secret.yaml", &secret("other")).display().to_string();
+    let file = dir.write("secret.yaml", &secret("other")).display().to_string();
     let diff = |more: &[&str]| {
         let mut command = Command::new(binary());
         command.args(["diff", &file, "--server", &node.admin.to_string()]).args(more);
         let output = tools::run(&mut command, Duration::from_secs(20));
         (output.status.code(), String::from_utf8(output.stdout).expect("text"))
     };
-    let (status, said) = diff(&[]);
-    assert_eq!(status, Some(0), "{said}");
-    let changed = |sign: char| said.lines().filter(move |line| line.starts_with(sign)).skip(1);
-    assert!(changed('-').eq([r#"-  key: "*** (before)""#]), "{said}");
-    assert!(changed('+').eq([r#"+  key: "*** (after)""#]), "{said}");
-    assert_eq!(diff(&["--exit-code"]), (Some(1), said));
-    folder.write("secret.yaml", &secret("hidden"));
+    let (status, message) = diff(&[]);
+    assert_eq!(status, Some(0), "{message}");
+    let changed = |sign: char| message.lines().filter(move |line| line.starts_with(sign)).skip(1);
+    assert!(changed('-').eq([r#"-  key: "*** (before)""#]), "{message}");
+    assert!(changed('+').eq([r#"+  key: "*** (after)""#]), "{message}");
+    assert_eq!(diff(&["--exit-code"]), (Some(1), message));
+    dir.write("secret.yaml", &secret("hidden"));
     assert_eq!(diff(&["--exit-code"]), (Some(0), String::new()));
-    folder.write("secret.yaml", &secret("'*** (after)'"));
+    dir.write("secret.yaml", &secret("'*** (after)'"));
     assert_eq!((diff(&[]).0, diff(&["--exit-code"]).0), (Some(1), Some(2)), "no secret");
 }
 
 /// `apply` reports errors like `validate` does, and changes nothing.
 #[test]
 fn errors_have_line_and_column() {
-    let folder = Folder::new();
-    let node = Node::start_with(options(&folder));
-    let file = folder.write(
+    let dir = Folder::new();
+    let node = Node::start_with(options(&dir));
+    let file = dir.write(
         "wrong.yaml",
         "apiVersion: v1\nkind: Service\nmetadata: {name: a}\nspec: {prots: []}\n",
     );
     let file = file.display().to_string();
-    let said = refused(node.admin, &["apply", "-f", &file]);
-    assert!(said.contains(&format!("{file}:4:8: ")), "{said}");
+    let message = refused(node.admin, &["apply", "-f", &file]);
+    assert!(message.contains(&format!("{file}:4:8: ")), "{message}");
     assert!(must(node.admin, &["status"]).starts_with("revision 0\n"));
 }
 
 #[test]
 fn writers_need_the_token() {
-    let folder = Folder::new();
-    let node = Node::start_with(options(&folder));
-    let token = folder.path("data").join("admin.token");
+    let dir = Folder::new();
+    let node = Node::start_with(options(&dir));
+    let token = dir.path("data").join("admin.token");
     let mode = fs::metadata(&token).expect("the token").permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
     let (status, _, _) = http::get(node.admin, "/api/v1/status");
     assert_eq!(status, 200, "reading needs none");
     fs::write(&token, "corelane-admin-wrong\n").expect("write");
-    let said = run_with(node.admin, &["apply", "-f", "-"], "");
-    assert!(!said.good && said.err.contains("admin.token"), "{said:?}");
+    let message = run_with(node.admin, &["apply", "-f", "-"], "");
+    assert!(!message.good && message.err.contains("admin.token"), "{message:?}");
 }
 
 #[test]
 fn apply_on_a_statically_configured_node_explains_the_migration() {
-    let folder = Folder::new();
-    let node = Node::start_with(options(&folder).arg("--proxy").arg("http://127.0.0.1:9"));
-    let said = run_with(node.admin, &["apply", "-f", "-"], "");
+    let dir = Folder::new();
+    let node = Node::start_with(options(&dir).arg("--proxy").arg("http://127.0.0.1:9"));
+    let message = run_with(node.admin, &["apply", "-f", "-"], "");
     let expected = "corelane serve --print --proxy ... | corelane apply -f -";
-    assert!(!said.good && said.err.contains(expected), "{said:?}");
+    assert!(!message.good && message.err.contains(expected), "{message:?}");
     let node = Node::start_with(Options::default());
-    let said = run_with(node.admin, &["apply", "-f", "-"], "");
-    assert!(!said.good && said.err.contains("--data-dir"), "{said:?}");
+    let message = run_with(node.admin, &["apply", "-f", "-"], "");
+    assert!(!message.good && message.err.contains("--data-dir"), "{message:?}");
 }
 
 /// Flags override an applied configuration. The node logs this, and retains that configuration.
 #[test]
 fn flags_that_override_an_applied_configuration_are_logged() {
     let server = http_peers::node("applied", 0, Duration::from_secs(5));
-    let folder = Folder::new();
-    let mut node = Node::start_with(options(&folder));
+    let dir = Folder::new();
+    let mut node = Node::start_with(options(&dir));
     assert!(!node.output().contains("It is not served"), "{}", node.output());
     apply(node.admin, &manifests(&[server.addr], "", ""));
     node.signal(Signal::TERM);
     assert!(node.wait(Duration::from_secs(40)).success());
     drop(node);
-    let mut node = Node::start_with(options(&folder).arg("--proxy").arg("http://127.0.0.1:9"));
-    let said = node.output();
+    let mut node = Node::start_with(options(&dir).arg("--proxy").arg("http://127.0.0.1:9"));
+    let message = node.output();
     let expected = "3 documents from `corelane apply`. It is not served, since the node was started \
                     with --proxy. Restart it without --proxy to serve it";
-    assert!(said.contains(expected), "{said}");
+    assert!(message.contains(expected), "{message}");
     node.signal(Signal::TERM);
     assert!(node.wait(Duration::from_secs(40)).success());
     drop(node);
-    let node = Node::start_with(options(&folder));
-    let answer = HttpClient::connect(node.http[0]).get("/bytes/10");
-    assert_eq!(answer.field("x-server"), Some("applied"));
+    let node = Node::start_with(options(&dir));
+    let response = HttpClient::connect(node.http[0]).get("/bytes/10");
+    assert_eq!(response.field("x-server"), Some("applied"));
 }
 
 /// The hint about a missing route goes to the log, not to HTTP clients.
 #[test]
 fn error_responses_do_not_mention_flags() {
     let node = Node::start_with(Options::default());
-    let answer = HttpClient::connect(node.http[0]).get("/");
-    let told = answer.text();
-    assert!(told.contains("urn:corelane:not_configured") && !told.contains("--"), "{told}");
+    let response = HttpClient::connect(node.http[0]).get("/");
+    let reported = response.text();
+    assert!(
+        reported.contains("urn:corelane:not_configured") && !reported.contains("--"),
+        "{reported}"
+    );
     eventually("the log tells the operator", Duration::from_secs(10), || {
         let log = node.output();
         log.lines().any(|line| line.contains("requests get 404") && line.contains("--proxy"))
@@ -204,10 +210,10 @@ fn error_responses_do_not_mention_flags() {
 /// `get` also shows documents that come from `--config` files.
 #[test]
 fn get_shows_documents_from_config_files() {
-    let folder = Folder::new();
+    let dir = Folder::new();
     let text =
         "apiVersion: v1\nkind: Service\nmetadata: {name: web}\nspec: {ports: [{port: 80}]}\n";
-    let file = folder.write("config.yaml", text);
+    let file = dir.write("config.yaml", text);
     let node = Node::start_with(configured(Options::default(), &file));
     let table = must(node.admin, &["get", "all"]);
     assert!(table.contains("Service") && table.contains("web"), "{table}");

@@ -24,55 +24,58 @@ fn text(bytes: Vec<u8>) -> String {
 #[track_caller]
 fn good(args: &[&str]) -> String {
     let output = corelane(args);
-    let (said, complaint) = (text(output.stdout), text(output.stderr));
-    assert!(output.status.success() && complaint.is_empty(), "{args:?}: {said}{complaint}");
-    said
+    let (message, error_message) = (text(output.stdout), text(output.stderr));
+    assert!(
+        output.status.success() && error_message.is_empty(),
+        "{args:?}: {message}{error_message}"
+    );
+    message
 }
 
 /// Runs a command that must exit with `status`, and returns its stderr.
 #[track_caller]
 fn bad(args: &[&str], status: i32) -> String {
     let output = corelane(args);
-    let (said, complaint) = (text(output.stdout), text(output.stderr));
-    assert_eq!(output.status.code(), Some(status), "{args:?}: {said}{complaint}");
-    assert!(said.is_empty(), "errors go to stderr: {said}");
-    complaint
+    let (message, error_message) = (text(output.stdout), text(output.stderr));
+    assert_eq!(output.status.code(), Some(status), "{args:?}: {message}{error_message}");
+    assert!(message.is_empty(), "errors go to stderr: {message}");
+    error_message
 }
 
-fn manifests(folder: &str) -> PathBuf {
+fn manifests(dir: &str) -> PathBuf {
     let tests = root().join("controlplane/tests/manifests");
-    tests.join(folder)
+    tests.join(dir)
 }
 
 #[test]
 fn a_valid_configuration_prints_one_line() {
     let file = manifests("good/shop.yaml").display().to_string();
-    let said = good(&["validate", "-f", &file]);
-    assert!(said.starts_with("valid: 1 file, 10 documents: 3 rules"), "{said}");
-    assert_eq!(said.lines().count(), 1, "{said}");
+    let message = good(&["validate", "-f", &file]);
+    assert!(message.starts_with("valid: 1 file, 10 documents: 3 rules"), "{message}");
+    assert_eq!(message.lines().count(), 1, "{message}");
 }
 
 #[test]
 fn validate_accepts_paths_flags_and_stdin() {
     let file = manifests("good/shop.yaml").display().to_string();
-    let said = good(&["validate", "-f", &file]);
+    let message = good(&["validate", "-f", &file]);
     for args in [&["validate", &file][..], &["validate", "--config", &file]] {
-        assert_eq!(good(args), said, "{args:?}");
+        assert_eq!(good(args), message, "{args:?}");
     }
     for args in [&["validate", "-"][..], &["validate", "-f", "-"]] {
         let input = fs::File::open(&file).expect("a file");
         let output = Command::new(binary()).args(args).stdin(input).output().expect("it runs");
-        assert_eq!(text(output.stdout), said, "{args:?}");
+        assert_eq!(text(output.stdout), message, "{args:?}");
     }
 }
 
 /// Files that have no effect produce warnings, not errors.
 #[test]
 fn a_file_without_documents_and_a_name_in_capitals_are_warnings() {
-    let folder = fresh_dir();
-    fs::write(folder.join("a.yaml"), "").expect("write");
-    fs::write(folder.join("b.YAML"), "").expect("write");
-    let named = folder.display().to_string();
+    let dir = fresh_dir();
+    fs::write(dir.join("a.yaml"), "").expect("write");
+    fs::write(dir.join("b.YAML"), "").expect("write");
+    let named = dir.display().to_string();
     let expected = format!(
         "warning: {named}/b.YAML: not read: the ending of its name must have lowercase \
          letters\nwarning: {named}/a.yaml: it contains no document\n"
@@ -81,85 +84,85 @@ fn a_file_without_documents_and_a_name_in_capitals_are_warnings() {
     // them.
     let output = corelane(&["validate", &named]);
     assert!(output.status.success(), "{output:?}");
-    let complaint = text(output.stderr);
+    let error_message = text(output.stderr);
     let warning = format!("warning: {named}: no document in it; a running node keeps");
-    let rest = complaint.strip_prefix(&expected).expect("the others first");
-    assert!(rest.starts_with(&warning), "{complaint}");
-    fs::copy(manifests("good/shop.yaml"), folder.join("c.yaml")).expect("copy");
+    let rest = error_message.strip_prefix(&expected).expect("the others first");
+    assert!(rest.starts_with(&warning), "{error_message}");
+    fs::copy(manifests("good/shop.yaml"), dir.join("c.yaml")).expect("copy");
     let output = corelane(&["validate", &named]);
     assert!(output.status.success(), "{output:?}");
     assert_eq!(text(output.stderr), expected);
-    fs::remove_dir_all(folder).expect("remove");
+    fs::remove_dir_all(dir).expect("remove");
 }
 
 /// The saved output of `--print` can be combined with further `--proxy` flags without name
 /// conflicts.
 #[test]
 fn printed_flags_combine_with_more_flags() {
-    let folder = fresh_dir();
-    let file = folder.join("saved.yaml");
+    let dir = fresh_dir();
+    let file = dir.join("saved.yaml");
     let flags = ["--proxy", "a.com=http://127.0.0.1:9", "--proxy", ":81=tcp://127.0.0.1:9"];
     fs::write(&file, good(&[&["--print"][..], &flags].concat())).expect("write");
     let file = file.display().to_string();
     let more = ["--proxy", "b.com=http://127.0.0.1:9", "--proxy", ":82=tcp://127.0.0.1:9"];
     let printed = good(&[&["--print", "--config", &file][..], &more].concat());
-    let both = folder.join("more.yaml");
+    let both = dir.join("more.yaml");
     fs::write(&both, printed).expect("write");
-    let said = good(&["validate", &file, &both.display().to_string()]);
-    assert!(said.contains(": 4 rules, 4 backends with 1 endpoint"), "{said}");
-    fs::remove_dir_all(folder).expect("remove");
+    let message = good(&["validate", &file, &both.display().to_string()]);
+    assert!(message.contains(": 4 rules, 4 backends with 1 endpoint"), "{message}");
+    fs::remove_dir_all(dir).expect("remove");
 }
 
 /// Only the first 100 errors are printed, so that they do not flood a log.
 #[test]
 fn only_the_first_errors_are_printed() {
-    let folder = fresh_dir();
-    let file = folder.join("many.yaml");
+    let dir = fresh_dir();
+    let file = dir.join("many.yaml");
     fs::write(&file, "---\nkind: x\n".repeat(1_234)).expect("write");
-    let complaint = bad(&["validate", &file.display().to_string()], 1);
-    let lines: Vec<_> = complaint.lines().collect();
-    assert_eq!(lines.len(), 102, "{complaint}");
+    let error_message = bad(&["validate", &file.display().to_string()], 1);
+    let lines: Vec<_> = error_message.lines().collect();
+    assert_eq!(lines.len(), 102, "{error_message}");
     assert_eq!(lines[0], "corelane: 1,234 errors in the configuration");
     assert_eq!(lines[101], "and 1,134 more");
-    fs::remove_dir_all(folder).expect("remove");
+    fs::remove_dir_all(dir).expect("remove");
 }
 
 #[test]
 fn a_directory_is_read_in_file_name_order() {
-    let folder = fresh_dir();
+    let dir = fresh_dir();
     let service =
         "apiVersion: v1\nkind: Service\nmetadata: {name: a}\nspec: {ports: [{port: 80}]}\n";
     for name in ["b.yml", "a.yaml", "c.json", ".d.yaml", "e.txt"] {
-        fs::write(folder.join(name), service).expect("write");
+        fs::write(dir.join(name), service).expect("write");
     }
-    let named = folder.display().to_string();
-    let complaint = bad(&["validate", "-f", &named], 1);
-    let lines: Vec<_> = complaint.lines().collect();
-    assert_eq!(lines.len(), 3, "{complaint}");
+    let named = dir.display().to_string();
+    let error_message = bad(&["validate", "-f", &named], 1);
+    let lines: Vec<_> = error_message.lines().collect();
+    assert_eq!(lines.len(), 3, "{error_message}");
     assert_eq!(lines[0], "corelane: 2 errors in the configuration");
     let first = format!("the first one is at {named}/a.yaml:3:18");
-    assert!(lines[1].starts_with(&format!("{named}/b.yml:3:18: ")), "{complaint}");
-    assert!(lines[2].starts_with(&format!("{named}/c.json:3:18: ")), "{complaint}");
-    assert!(lines[1..].iter().all(|line| line.ends_with(&first)), "{complaint}");
-    fs::remove_dir_all(folder).expect("remove");
+    assert!(lines[1].starts_with(&format!("{named}/b.yml:3:18: ")), "{error_message}");
+    assert!(lines[2].starts_with(&format!("{named}/c.json:3:18: ")), "{error_message}");
+    assert!(lines[1..].iter().all(|line| line.ends_with(&first)), "{error_message}");
+    fs::remove_dir_all(dir).expect("remove");
 }
 
 #[test]
 fn unreadable_files_are_reported_with_other_errors() {
-    let folder = fresh_dir();
-    fs::write(folder.join("a.yaml"), b"a: \xff").expect("write");
-    let named = folder.display().to_string();
+    let dir = fresh_dir();
+    fs::write(dir.join("a.yaml"), b"a: \xff").expect("write");
+    let named = dir.display().to_string();
     let ports = manifests("bad/ports.yaml").display().to_string();
-    let complaint = bad(&["validate", "-f", &named, "/nowhere/x.yaml", "-f", &ports], 1);
+    let error_message = bad(&["validate", "-f", &named, "/nowhere/x.yaml", "-f", &ports], 1);
     for part in [
         "4 errors in the configuration",
         "/a.yaml: not UTF-8 from byte 3 on",
         "/nowhere/x.yaml: no such file or directory",
         "ports.yaml:14:21: ",
     ] {
-        assert!(complaint.contains(part), "{part}: {complaint}");
+        assert!(error_message.contains(part), "{part}: {error_message}");
     }
-    fs::remove_dir_all(folder).expect("remove");
+    fs::remove_dir_all(dir).expect("remove");
 }
 
 /// The examples of the configuration reference are valid when copied together.
@@ -170,8 +173,8 @@ fn the_examples_of_the_documentation_are_one_configuration() {
     let blocks = page.split("```yaml\n").skip(1);
     let blocks: Vec<_> = blocks.map(|rest| rest.split("```").next().expect("its end")).collect();
     assert!(blocks.len() >= 6, "one for each kind");
-    let folder = fresh_dir();
-    let file = folder.join("all.yaml");
+    let dir = fresh_dir();
+    let file = dir.join("all.yaml");
     // The page abbreviates certificates, so substitute real ones.
     let authority = Authority::new();
     let own = authority.issue("own", "shop.example.com");
@@ -185,22 +188,22 @@ fn the_examples_of_the_documentation_are_one_configuration() {
     let text = text.replace(&shortened("CERTIFICATE", "MIIB"), &pem(&own.certificate));
     let text = text.replace(&shortened("PRIVATE KEY", "MIGH"), &pem(&own.key));
     fs::write(&file, text).expect("write");
-    let said = good(&["validate", "-f", &file.display().to_string()]);
+    let message = good(&["validate", "-f", &file.display().to_string()]);
     let expected = format!("valid: 1 file, {} documents: 4 rules, 1 backend with 2", blocks.len());
-    assert!(said.starts_with(&expected), "{said}");
-    fs::remove_dir_all(folder).expect("remove");
+    assert!(message.starts_with(&expected), "{message}");
+    fs::remove_dir_all(dir).expect("remove");
 }
 
 /// Skipping a dangling link would silently remove its documents from a node.
 #[test]
 fn manifest_paths_that_are_not_regular_files_are_errors() {
-    let folder = fresh_dir();
-    let path = |name: &str| folder.join(name);
+    let dir = fresh_dir();
+    let path = |name: &str| dir.join(name);
     let service =
         "apiVersion: v1\nkind: Service\nmetadata: {name: a}\nspec: {ports: [{port: 80}]}\n";
     fs::write(path("a.yaml"), service).expect("write");
     fs::create_dir(path("folder.yaml")).expect("a folder");
-    let named = folder.display().to_string();
+    let named = dir.display().to_string();
     good(&["validate", "-f", &named]);
     symlink("/nonexist", path("l.yaml")).expect("a link");
     symlink("r.yaml", path("r.yaml")).expect("a link");
@@ -208,7 +211,7 @@ fn manifest_paths_that_are_not_regular_files_are_errors() {
     let mkfifo = tools::run(Command::new("mkfifo").arg(path("p.json")), Duration::from_secs(10));
     assert!(mkfifo.status.success());
     let _socket = UnixListener::bind(path("s.yml")).expect("a socket");
-    let complaint = bad(&["validate", "-f", &named], 1);
+    let error_message = bad(&["validate", "-f", &named], 1);
     for part in [
         "4 errors in the configuration",
         "/l.yaml: a link to /nonexist: no such file or directory",
@@ -216,9 +219,9 @@ fn manifest_paths_that_are_not_regular_files_are_errors() {
         "/p.json: expected a file, not a pipe",
         "/s.yml: expected a file, not a pipe",
     ] {
-        assert!(complaint.contains(part), "{part}: {complaint}");
+        assert!(error_message.contains(part), "{part}: {error_message}");
     }
-    fs::remove_dir_all(folder).expect("remove");
+    fs::remove_dir_all(dir).expect("remove");
 }
 
 #[test]
@@ -229,14 +232,20 @@ fn explain_describes_fields() {
     for part in ["<string>, default PathPrefix", "PathPrefix, Exact or RegularExpression"] {
         assert!(page.contains(part), "{part}: {page}");
     }
-    let complaint = bad(&["explain", "HTTPRoute.spec.rulse"], 1);
-    assert_eq!(complaint, "corelane: HTTPRoute.spec has no field 'rulse'; did you mean rules?\n");
+    let error_message = bad(&["explain", "HTTPRoute.spec.rulse"], 1);
+    assert_eq!(
+        error_message,
+        "corelane: HTTPRoute.spec has no field 'rulse'; did you mean rules?\n"
+    );
     // Only supported Gateway API fields are listed, so `useDefaultGateways` is absent.
-    let complaint = bad(&["explain", "HTTPRoute.spec.filters"], 1);
+    let error_message = bad(&["explain", "HTTPRoute.spec.filters"], 1);
     let there = "there is parentRefs, hostnames, rules";
-    assert_eq!(complaint, format!("corelane: HTTPRoute.spec has no field 'filters'; {there}\n"));
-    let complaint = bad(&["explain", "HTTPRout"], 1);
-    assert_eq!(complaint, "corelane: there is no kind 'HTTPRout'; did you mean HTTPRoute?\n");
+    assert_eq!(
+        error_message,
+        format!("corelane: HTTPRoute.spec has no field 'filters'; {there}\n")
+    );
+    let error_message = bad(&["explain", "HTTPRout"], 1);
+    assert_eq!(error_message, "corelane: there is no kind 'HTTPRout'; did you mean HTTPRoute?\n");
 }
 
 #[test]
@@ -267,15 +276,15 @@ fn print_turns_flags_into_valid_documents() {
         "http://localhost",
     ];
     let printed = good(&flags);
-    let folder = fresh_dir();
-    let file = folder.join("printed.yaml");
+    let dir = fresh_dir();
+    let file = dir.join("printed.yaml");
     fs::write(&file, &printed).expect("write");
-    let said = good(&["validate", "-f", &file.display().to_string()]);
+    let message = good(&["validate", "-f", &file.display().to_string()]);
     assert_eq!(
-        said,
+        message,
         "valid: 1 file, 7 documents: 2 rules, 2 backends with 3 endpoints, 0 limits\n"
     );
-    fs::remove_dir_all(folder).expect("remove");
+    fs::remove_dir_all(dir).expect("remove");
 }
 
 /// Silently ignoring a flag would be worse than an error, since it might be the password flag.
@@ -294,10 +303,10 @@ fn flags_before_a_subcommand_are_a_usage_error() {
             &["explain", "Service"],
             &["schema"],
         ] {
-            let complaint = bad(&[flags, subcommand].concat(), 2);
-            let told = format!("'{}' cannot be used with", subcommand[0]);
-            for part in [&*told, flags[0], "<COMMAND>"] {
-                assert!(complaint.contains(part), "{part}: {complaint}");
+            let error_message = bad(&[flags, subcommand].concat(), 2);
+            let reported = format!("'{}' cannot be used with", subcommand[0]);
+            for part in [&*reported, flags[0], "<COMMAND>"] {
+                assert!(error_message.contains(part), "{part}: {error_message}");
             }
         }
     }
@@ -317,8 +326,8 @@ fn help_describes_the_product_and_its_usage() {
 fn print_without_anything_to_print_is_a_usage_error() {
     for args in [&["serve", "--print"][..], &["--print"], &["--print", "--config", "/nonexistent"]]
     {
-        let complaint = bad(args, 2);
-        assert!(complaint.contains("--print needs at least one --proxy"), "{complaint}");
+        let error_message = bad(args, 2);
+        assert!(error_message.contains("--print needs at least one --proxy"), "{error_message}");
     }
 }
 
@@ -331,23 +340,26 @@ fn invalid_address_errors_give_an_example() {
         ("--cluster", "on", "as in 127.0.0.1:7000, or off"),
         ("--admin", "9901", "as in 127.0.0.1:9901, or off"),
     ] {
-        let complaint = bad(&["serve", flag, given], 2);
-        assert!(complaint.contains(expected) && complaint.contains(given), "{complaint}");
+        let error_message = bad(&["serve", flag, given], 2);
+        assert!(
+            error_message.contains(expected) && error_message.contains(given),
+            "{error_message}"
+        );
     }
 }
 
 #[test]
 fn invalid_flags_are_reported() {
-    let complaint = bad(&["serve", "--proxy", "ftp://127.0.0.1"], 2);
-    assert!(complaint.contains("ftp://127.0.0.1"), "{complaint}");
-    let complaint = bad(&["serve", "--print", "--proxy", "Example.com=http://127.0.0.1"], 1);
+    let error_message = bad(&["serve", "--proxy", "ftp://127.0.0.1"], 2);
+    assert!(error_message.contains("ftp://127.0.0.1"), "{error_message}");
+    let error_message = bad(&["serve", "--print", "--proxy", "Example.com=http://127.0.0.1"], 1);
     assert!(
-        complaint.contains("--proxy:6:15: spec.hostnames[0]: expected a DNS name"),
-        "{complaint}"
+        error_message.contains("--proxy:6:15: spec.hostnames[0]: expected a DNS name"),
+        "{error_message}"
     );
     let wrong = manifests("bad/ports.yaml").display().to_string();
     let output = corelane(&["serve", "--config", &wrong, "--resp", "127.0.0.1:0"]);
-    let complaint = text(output.stderr);
-    assert_eq!(output.status.code(), Some(1), "a wrong file ends the start: {complaint}");
-    assert!(complaint.contains("2 errors in the configuration"), "{complaint}");
+    let error_message = text(output.stderr);
+    assert_eq!(output.status.code(), Some(1), "a wrong file ends the start: {error_message}");
+    assert!(error_message.contains("2 errors in the configuration"), "{error_message}");
 }

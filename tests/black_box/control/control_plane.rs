@@ -10,13 +10,13 @@ use support::commands::{apply, apply_soon, must, refused, run_with};
 use support::http_client::HttpClient;
 use support::http_load::Load;
 use support::http_node::{Folder, counter, manifests};
-use support::{Node, Options, eventually, http_peers, tell};
+use support::{Node, Options, eventually, http_peers, notify};
 
 pub(crate) const SOON: Duration = Duration::from_secs(20);
 
 /// Starts a node with the data directory `folder/name` and the additional flags `more`.
-pub(crate) fn start(folder: &Folder, name: &str, more: &[&str]) -> Node {
-    let options = Options::default().arg("--data-dir").arg(folder.path(name).display().to_string());
+pub(crate) fn start(dir: &Folder, name: &str, more: &[&str]) -> Node {
+    let options = Options::default().arg("--data-dir").arg(dir.path(name).display().to_string());
     let options = options.arg("--peer").arg("127.0.0.1:0");
     Node::start_with(more.iter().fold(options, |options, flag| options.arg(*flag)))
 }
@@ -56,8 +56,8 @@ pub(crate) fn settled(node: &Node, members: usize) {
 
 /// Joins three nodes, of which the last one has no vote. It starts after the votes are assigned,
 /// since they go to the first two nodes that catch up.
-pub(crate) fn join_three(folder: &Folder, first: &Node, token: &str) -> [Node; 3] {
-    let join = |name| start(folder, name, &["--join", token]);
+pub(crate) fn join_three(dir: &Folder, first: &Node, token: &str) -> [Node; 3] {
+    let join = |name| start(dir, name, &["--join", token]);
     let [second, third] = ["b", "c"].map(join);
     settled(first, 3);
     let fourth = join("d");
@@ -67,10 +67,10 @@ pub(crate) fn join_three(folder: &Folder, first: &Node, token: &str) -> [Node; 3
 
 /// Makes the node with this number the leader. On a busy machine any voter can have won an election.
 #[track_caller]
-pub(crate) fn make_leader(asked: &Node, number: &str) {
+pub(crate) fn make_leader(requested: &Node, number: &str) {
     eventually(&format!("node {number} leads"), SOON, || {
-        run_with(asked.admin, &["cluster", "transfer", number], "").good
-            && in_role(&status(asked), &["leader"]) == [number]
+        run_with(requested.admin, &["cluster", "transfer", number], "").good
+            && in_role(&status(requested), &["leader"]) == [number]
     });
 }
 
@@ -83,8 +83,8 @@ pub(crate) fn wait_for_job_voters(node: &Node) {
 }
 
 pub(crate) fn server(node: SocketAddr) -> Option<String> {
-    let answer = HttpClient::try_connect(node).ok()?.try_get("/bytes/10").ok()?;
-    answer.field("x-server").map(str::to_owned)
+    let response = HttpClient::try_connect(node).ok()?.try_get("/bytes/10").ok()?;
+    response.field("x-server").map(str::to_owned)
 }
 
 #[test]
@@ -92,12 +92,12 @@ fn three_nodes_lose_their_leader_and_then_their_majority() {
     let one = http_peers::node("one", 0, Duration::from_secs(5));
     let two = http_peers::node("two", 0, Duration::from_secs(5));
     let texts = [&one, &two].map(|server| manifests(&[server.addr], "", ""));
-    let folder = Folder::new();
-    let first = start(&folder, "a", &[]);
+    let dir = Folder::new();
+    let first = start(&dir, "a", &[]);
     apply(first.admin, &texts[0]);
     let join = token(&first);
-    let second = start(&folder, "b", &["--join", &join]);
-    let third = start(&folder, "c", &["--join", &join]);
+    let second = start(&dir, "b", &["--join", &join]);
+    let third = start(&dir, "c", &["--join", &join]);
     settled(&first, 3);
     for node in [&first, &second, &third] {
         assert_eq!(server(node.http[0]).as_deref(), Some("one"));
@@ -120,7 +120,7 @@ fn three_nodes_lose_their_leader_and_then_their_majority() {
     eventually("another one leads and writes", SOON, || {
         run_with(second.admin, &["apply", "-f", "-"], &texts[0]).good
     });
-    let first = start(&folder, "a", &[]);
+    let first = start(&dir, "a", &[]);
     settled(&first, 3);
     assert_eq!(server(first.http[0]).as_deref(), Some("one"));
 
@@ -130,11 +130,14 @@ fn three_nodes_lose_their_leader_and_then_their_majority() {
         node.signal(Signal::KILL);
         node.wait(SOON);
     }
-    let said = run_with(third.admin, &["apply", "-f", "-"], &texts[1]);
-    assert!(!said.good && said.err.contains("no quorum: 2 of 3 voters"), "{said:?}");
-    assert!(said.err.contains("node 1 at ") && said.err.contains("node 2 at "), "{said:?}");
-    let said = run_with(third.admin, &["get", "all"], "");
-    assert!(said.good && said.err.contains("may be old"), "{said:?}");
+    let message = run_with(third.admin, &["apply", "-f", "-"], &texts[1]);
+    assert!(!message.good && message.err.contains("no quorum: 2 of 3 voters"), "{message:?}");
+    assert!(
+        message.err.contains("node 1 at ") && message.err.contains("node 2 at "),
+        "{message:?}"
+    );
+    let message = run_with(third.admin, &["get", "all"], "");
+    assert!(message.good && message.err.contains("may be old"), "{message:?}");
     let status = status(&third);
     assert!(in_role(&status, &["leader"]).is_empty(), "{status}");
     load.wait_for(20);
@@ -144,11 +147,11 @@ fn three_nodes_lose_their_leader_and_then_their_majority() {
 
 #[test]
 fn a_member_is_promoted_when_a_voter_is_removed() {
-    let folder = Folder::new();
-    let first = start(&folder, "a", &[]);
+    let dir = Folder::new();
+    let first = start(&dir, "a", &[]);
     assert!(refused(first.admin, &["cluster", "promote", "2"]).contains("this node is alone"));
     let join = token(&first);
-    let others = join_three(&folder, &first, &join);
+    let others = join_three(&dir, &first, &join);
     let status = status(&first);
     let fourth = in_role(&status, &["member"]);
     assert_eq!(fourth, ["4"]);
@@ -164,31 +167,31 @@ fn a_member_is_promoted_when_a_voter_is_removed() {
 /// A member that is started with `--proxy` stays out of its cluster, and logs why.
 #[test]
 fn a_member_logs_that_flags_exclude_it_from_the_cluster() {
-    let folder = Folder::new();
-    let node = start(&folder, "a", &[]);
+    let dir = Folder::new();
+    let node = start(&dir, "a", &[]);
     token(&node);
     drop(node);
-    let node = start(&folder, "a", &["--proxy", "http://127.0.0.1:9"]);
+    let node = start(&dir, "a", &["--proxy", "http://127.0.0.1:9"]);
     let expected = "it takes no part in it, since it was started with --proxy";
     assert!(node.output().contains(expected), "{}", node.output());
 }
 
 #[test]
 fn a_rejected_join_reports_the_reason() {
-    let folder = Folder::new();
-    let first = start(&folder, "a", &[]);
+    let dir = Folder::new();
+    let first = start(&dir, "a", &[]);
     let join = token(&first);
     let (token, address) = join.split_once('@').expect("a token and an address");
-    let data = folder.path("b").display().to_string();
+    let data = dir.path("b").display().to_string();
     let changed = format!("ffffffff{}@{address}", &token[8..]);
-    let refusal = |join: &str| {
+    let rejection = |join: &str| {
         let options = Options::default().arg("--data-dir").arg(&data);
         Node::try_start(options.arg("--join").arg(join)).map(drop).expect_err("it may not join")
     };
-    assert!(refusal(&changed).contains("the token is not of this cluster"));
+    assert!(rejection(&changed).contains("the token is not of this cluster"));
     let other = format!("{}{}@{address}", &token[..40], "0".repeat(64));
-    assert!(refusal(&other).contains("the token is not of this cluster"), "another authority");
-    assert!(refusal("x@y").contains("TOKEN@HOST:PORT"));
+    assert!(rejection(&other).contains("the token is not of this cluster"), "another authority");
+    assert!(rejection("x@y").contains("TOKEN@HOST:PORT"));
 }
 
 /// Applies 10,000 route documents, then checks that a change to one of them reaches all nodes.
@@ -208,25 +211,25 @@ fn ten_thousand_routes() {
     };
     let mut text = service("one", one.addr) + "---\n" + &service("two", two.addr);
     text.extend((0..10_000).map(|n| route(n, "one")));
-    let folder = Folder::new();
-    let first = start(&folder, "a", &[]);
+    let dir = Folder::new();
+    let first = start(&dir, "a", &[]);
     let join = token(&first);
-    let others = ["b", "c"].map(|name| start(&folder, name, &["--join", &join]));
+    let others = ["b", "c"].map(|name| start(&dir, name, &["--join", &join]));
     settled(&first, 3);
     let began = Instant::now();
     apply_soon(others[0].admin, &text);
     settled(&others[0], 3);
-    tell(&format!("10,000 routes on three nodes after {:?}", began.elapsed()));
+    notify(&format!("10,000 routes on three nodes after {:?}", began.elapsed()));
     let ask = |node: &Node| {
         let mut client = HttpClient::connect(node.http[0]);
         client.send("GET /bytes/1 HTTP/1.1\r\nHost: h7000.test\r\n\r\n");
-        client.answer().field("x-server").map(str::to_owned)
+        client.response().field("x-server").map(str::to_owned)
     };
     let began = Instant::now();
     apply_soon(others[1].admin, &route(7_000, "two"));
     eventually("all have the change", SOON, || {
         [&first, &others[0], &others[1]].iter().all(|node| ask(node).as_deref() == Some("two"))
     });
-    tell(&format!("a change among them on three nodes after {:?}", began.elapsed()));
+    notify(&format!("a change among them on three nodes after {:?}", began.elapsed()));
     assert!(must(first.admin, &["status"]).contains("revision 2\n"));
 }

@@ -12,8 +12,8 @@ use support::{Node, Options, eventually, http, tools};
 
 const SOON: Duration = Duration::from_secs(90);
 
-fn start(folder: &Folder, name: &str, peer: &str, flags: &[&str]) -> Node {
-    let data = folder.path(name).display().to_string();
+fn start(dir: &Folder, name: &str, peer: &str, flags: &[&str]) -> Node {
+    let data = dir.path(name).display().to_string();
     let all = ["--data-dir", &data, "--peer", peer, "--worker", "--durability", "none"];
     Node::start_with(
         all.iter().chain(flags).fold(Options::default(), |options, flag| options.arg(*flag)),
@@ -21,13 +21,13 @@ fn start(folder: &Folder, name: &str, peer: &str, flags: &[&str]) -> Node {
 }
 
 /// Starts nodes that address each other by host name and join with a token file.
-fn cluster<const N: usize>(folder: &Folder, names: [&str; N]) -> [Node; N] {
-    let token = folder.path("token").display().to_string();
+fn cluster<const N: usize>(dir: &Folder, names: [&str; N]) -> [Node; N] {
+    let token = dir.path("token").display().to_string();
     let nodes = names.map(|name| {
         if name != names[0] {
-            return start(folder, name, "localhost:0", &["--join-file", &token]);
+            return start(dir, name, "localhost:0", &["--join-file", &token]);
         }
-        let first = start(folder, name, "localhost:0", &[]);
+        let first = start(dir, name, "localhost:0", &[]);
         std::fs::write(&token, must(first.admin, &["cluster", "token"])).expect("write");
         first
     });
@@ -57,9 +57,9 @@ fn job(name: &str, action: &str) -> String {
 
 #[test]
 fn a_voter_reports_a_full_disk_and_catches_up() {
-    let folder = Folder::new();
-    let disk = SmallDisk::new(&folder.path("c"), 64);
-    let [first, _second, third] = cluster(&folder, ["a", "b", "c"]);
+    let dir = Folder::new();
+    let disk = SmallDisk::new(&dir.path("c"), 64);
+    let [first, _second, third] = cluster(&dir, ["a", "b", "c"]);
     disk.fill();
     // Each write takes at least one block of the 8 MiB that the log has preallocated.
     let padding = "x".repeat(900_000);
@@ -77,8 +77,8 @@ fn a_voter_reports_a_full_disk_and_catches_up() {
         status(&third).contains("failing: cannot write the Raft log")
     });
     assert!(!run_with(third.admin, &["status", "--exit-code"], "").good);
-    let refusal = refused(third.admin, &["upgrade"]);
-    assert!(refusal.contains("not upgraded, since it cannot write"), "{refusal}");
+    let rejection = refused(third.admin, &["upgrade"]);
+    assert!(rejection.contains("not upgraded, since it cannot write"), "{rejection}");
     disk.free();
     eventually("it catches up", SOON, || {
         failed(0) && has_metric(&third, "corelane_config_revision 10")
@@ -90,10 +90,10 @@ fn a_voter_reports_a_full_disk_and_catches_up() {
 
 #[test]
 fn a_member_restarts_on_a_full_disk() {
-    let folder = Folder::new();
-    let disk = SmallDisk::new(&folder.path("a"), 64);
+    let dir = Folder::new();
+    let disk = SmallDisk::new(&dir.path("a"), 64);
     let peer = free_address().to_string();
-    let mut node = start(&folder, "a", &peer, &[]);
+    let mut node = start(&dir, "a", &peer, &[]);
     must(node.admin, &["cluster", "token"]);
     for name in ["first", "second", "third"] {
         apply_soon(node.admin, &job(name, "http: {url: 'http://127.0.0.1:9/'}"));
@@ -102,7 +102,7 @@ fn a_member_restarts_on_a_full_disk() {
         }
         node.signal(Signal::TERM);
         assert!(node.wait(SOON).success(), "{}", node.output());
-        node = start(&folder, "a", &peer, &[]);
+        node = start(&dir, "a", &peer, &[]);
     }
     eventually("all jobs are listed", SOON, || {
         let listed = run_with(node.admin, &["job", "ls"], "").out;
@@ -112,8 +112,8 @@ fn a_member_restarts_on_a_full_disk() {
 
 #[test]
 fn a_member_without_quorum_warns_and_reads_its_local_copy() {
-    let folder = Folder::new();
-    let [mut first, second] = cluster(&folder, ["a", "b"]);
+    let dir = Folder::new();
+    let [mut first, second] = cluster(&dir, ["a", "b"]);
     eventually("both are listed by name", SOON, || {
         status(&second).matches("localhost:").count() == 2
             && must_soon(first.admin, &["audit"]).contains("cluster join 2 at localhost:")
@@ -136,22 +136,22 @@ fn a_member_without_quorum_warns_and_reads_its_local_copy() {
         has_metric(&second, "corelane_raft_has_quorum{group=\"jobs\"} 0")
     });
     for command in ["ls", "runs"] {
-        let said = run_with(second.admin, &["job", command], "");
-        assert!(said.good && said.err.contains("may be old"), "{command}: {}", said.err);
+        let message = run_with(second.admin, &["job", command], "");
+        assert!(message.good && message.err.contains("may be old"), "{command}: {}", message.err);
     }
 }
 
 #[test]
 fn a_copy_of_a_node_is_refused_and_named() {
-    let folder = Folder::new();
-    let [first, second] = cluster(&folder, ["a", "b"]);
+    let dir = Folder::new();
+    let [first, second] = cluster(&dir, ["a", "b"]);
     apply_soon(first.admin, &job("any", "command: {argv: ['true']}"));
     // This file is written after the log, so the copy will include its cluster membership.
-    eventually("the member has stored it", SOON, || folder.path("b/configuration").exists());
+    eventually("the member has stored it", SOON, || dir.path("b/configuration").exists());
     second.signal(Signal::STOP);
-    tools::must(Command::new("cp").arg("-a").arg(folder.path("b")).arg(folder.path("copy")), SOON);
+    tools::must(Command::new("cp").arg("-a").arg(dir.path("b")).arg(dir.path("copy")), SOON);
     second.signal(Signal::CONT);
-    let copy = start(&folder, "copy", "127.0.0.2:0", &[]);
+    let copy = start(&dir, "copy", "127.0.0.2:0", &[]);
     eventually("status names it", SOON, || {
         status(&first).contains("failing: a second process at 127.0.0.")
     });
@@ -166,12 +166,12 @@ fn a_copy_of_a_node_is_refused_and_named() {
 
 #[test]
 fn deleting_a_file_makes_one_revision() {
-    let folder = Folder::new();
-    let node = start(&folder, "a", "localhost:0", &[]);
+    let dir = Folder::new();
+    let node = start(&dir, "a", "localhost:0", &[]);
     let jobs: String =
         (0..120).map(|n| job(&format!("j{n}"), "command: {argv: ['true']}")).collect();
     apply(node.admin, &jobs);
-    let said = run_with(node.admin, &["delete", "-f", "-"], &jobs);
-    assert!(said.good && said.out.ends_with("revision 2\n"), "{}", said.err);
+    let message = run_with(node.admin, &["delete", "-f", "-"], &jobs);
+    assert!(message.good && message.out.ends_with("revision 2\n"), "{}", message.err);
     assert_eq!(must(node.admin, &["rollback", "1"]).matches("created").count(), 120);
 }

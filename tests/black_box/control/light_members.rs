@@ -7,8 +7,8 @@ use support::{Node, Options};
 
 #[test]
 fn role_tokens_are_created_and_revoked_but_admit_no_node() {
-    let folder = Folder::new();
-    let node = start(&folder, "a", &["--trust-domain", "example.org"]);
+    let dir = Folder::new();
+    let node = start(&dir, "a", &["--trust-domain", "example.org"]);
     let line = must(node.admin, &["cluster", "token", "--service", "shop/api"]);
     assert!(line.starts_with("corelane sidecar --join role-"), "{line}");
     let join = must(node.admin, &["cluster", "token", "--worker", "--valid", "1h", "-q"]);
@@ -17,8 +17,8 @@ fn role_tokens_are_created_and_revoked_but_admit_no_node() {
     let by_variable = vec![("CORELANE_JOIN".to_owned(), join.clone())];
     let by_flag = Options::default().arg("--join").arg(join.trim());
     for options in [by_flag, Options { env: by_variable, ..Options::default() }] {
-        let said = Node::try_start(options).err().expect("no node");
-        assert!(said.contains("this token is for a worker, not for a node"), "{said}");
+        let message = Node::try_start(options).err().expect("no node");
+        assert!(message.contains("this token is for a worker, not for a node"), "{message}");
     }
 
     let token = |flags: &[&str]| refused(node.admin, &[&["cluster", "token"], flags].concat());

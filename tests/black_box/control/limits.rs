@@ -26,8 +26,8 @@ fn route_with(upstream: &Upstream, spec: &str) -> String {
         + &policy("route", &format!("targetRefs: [{{name: test}}], {spec}"))
 }
 
-fn options(folder: &Folder, name: &str, shards: usize) -> Options {
-    let directory = folder.path(name).display().to_string();
+fn options(dir: &Folder, name: &str, shards: usize) -> Options {
+    let directory = dir.path(name).display().to_string();
     Options::default().arg("--data-dir").arg(directory).arg("--shards").arg(shards.to_string())
 }
 
@@ -48,8 +48,8 @@ fn post(node: &Node, action: &str, body: &Value) -> (u16, Value) {
          Content-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
         body.len()
     ));
-    let answer = client.answer();
-    (answer.status, serde_json::from_str(&answer.text()).expect("JSON"))
+    let response = client.response();
+    (response.status, serde_json::from_str(&response.text()).expect("JSON"))
 }
 
 /// Repeats a check with fresh keys. A busy machine can delay heartbeats enough to change a home.
@@ -61,10 +61,10 @@ fn with_fresh_keys(what: &str, check: impl Fn(&str) -> bool) {
     });
 }
 
-fn three_nodes(folder: &Folder, adjust: impl Fn(Options) -> Options) -> Vec<Node> {
+fn three_nodes(dir: &Folder, adjust: impl Fn(Options) -> Options) -> Vec<Node> {
     let mut nodes = Vec::<Node>::new();
     for n in 0..3 {
-        let mut options = options(folder, &n.to_string(), n + 1).arg("--peer").arg("127.0.0.1:0");
+        let mut options = options(dir, &n.to_string(), n + 1).arg("--peer").arg("127.0.0.1:0");
         if let Some(first) = nodes.first() {
             options = options.arg("--join").arg(token(first));
         }
@@ -75,14 +75,14 @@ fn three_nodes(folder: &Folder, adjust: impl Fn(Options) -> Options) -> Vec<Node
 }
 
 /// Empties 20 buckets of the limit `strict`, and waits for their copies.
-fn use_up(node: &Node, folder: &Folder, burst: u32) -> Vec<String> {
+fn use_up(node: &Node, dir: &Folder, burst: u32) -> Vec<String> {
     let buckets: Vec<String> = (10..30).map(|n| format!("strict:spent-{n}")).collect();
     for bucket in &buckets {
         // A request to a slow home is repeated at the next node, which may know of the first one.
         eventually("the bucket is spent", SOON, || throttle(node, bucket, burst).1 == 0);
     }
     eventually("two nodes have saved each bucket", SOON, || {
-        let read = |n| std::fs::read(folder.path(&format!("{n}/quotas"))).unwrap_or_default();
+        let read = |n| std::fs::read(dir.path(&format!("{n}/quotas"))).unwrap_or_default();
         let files = [0, 1, 2].map(|n| String::from_utf8_lossy(&read(n)).into_owned());
         buckets.iter().all(|bucket| files.iter().filter(|file| file.contains(bucket)).count() >= 2)
     });
@@ -91,8 +91,8 @@ fn use_up(node: &Node, folder: &Folder, burst: u32) -> Vec<String> {
 
 #[test]
 fn three_nodes_share_one_limit_and_survive_the_loss_of_one() {
-    let (folder, upstream) = (Folder::new(), Upstream::start());
-    let mut nodes = three_nodes(&folder, |options| options);
+    let (dir, upstream) = (Folder::new(), Upstream::start());
+    let mut nodes = three_nodes(&dir, |options| options);
     let strict =
         "limits: [{name: strict, rate: 10, period: 1000h, scope: cluster, key: ['query:k']}]";
     let eventual =
@@ -122,7 +122,7 @@ fn three_nodes_share_one_limit_and_survive_the_loss_of_one() {
     let explained = must(nodes[1].admin, &["limit", "explain", "strict"]);
     assert!(explained.contains("3 node(s)") && explained.contains("at most 11 + "), "{explained}");
 
-    let buckets = use_up(&nodes[0], &folder, 10);
+    let buckets = use_up(&nodes[0], &dir, 10);
     nodes.remove(0).signal(Signal::KILL);
     for bucket in &buckets {
         eventually("the usage is known", SOON, || throttle(&nodes[0], bucket, 0).1 == 0);
@@ -132,8 +132,8 @@ fn three_nodes_share_one_limit_and_survive_the_loss_of_one() {
 
 #[test]
 fn quotas_hold_while_a_node_is_upgraded() {
-    let (folder, upstream, installation) = (Folder::new(), Upstream::start(), Installation::new());
-    let nodes = three_nodes(&folder, |options| installation.options(options));
+    let (dir, upstream, installation) = (Folder::new(), Upstream::start(), Installation::new());
+    let nodes = three_nodes(&dir, |options| installation.options(options));
     let limits = "limits: [\
         {name: strict, algorithm: slidingWindow, rate: 100000, period: 1000h, scope: cluster, key: ['query:k']}, \
         {name: local, algorithm: slidingLog, rate: 1, period: 24h, key: ['query:k'], \
@@ -142,17 +142,17 @@ fn quotas_hold_while_a_node_is_upgraded() {
     for node in &nodes {
         eventually("the route is served", SOON, || status(node, "/bytes/1") == 200);
     }
-    let buckets = use_up(&nodes[0], &folder, 100_000);
+    let buckets = use_up(&nodes[0], &dir, 100_000);
 
     // The first start only checks the flags. The second one waits for the test.
     installation.install_script(&format!(
         "cd '{}'; [ -e checked ] && touch started && for n in $(seq 500); do [ -e go ] || sleep 0.05; done\n\
          touch checked; cd - > /dev/null; exec \"$REAL\" \"$@\"",
-        folder.path("").display()
+        dir.path("").display()
     ));
     let admin = nodes[0].admin;
     let upgrade = std::thread::spawn(move || must(admin, &["upgrade"]));
-    eventually("the old process has left the cluster", SOON, || folder.path("started").exists());
+    eventually("the old process has left the cluster", SOON, || dir.path("started").exists());
     assert_eq!(status(&nodes[0], "/bytes/1?k=during"), 200);
     for key in buckets.iter().map(|bucket| &bucket["strict:".len()..]) {
         eventually("the old process knows the usage", SOON, || {
@@ -160,15 +160,15 @@ fn quotas_hold_while_a_node_is_upgraded() {
             response.field("ratelimit").is_some_and(|it| it.starts_with("\"strict\";r=0;"))
         });
     }
-    folder.write("go", "");
+    dir.write("go", "");
     upgrade.join().expect("the upgrade succeeds");
     assert_eq!(throttle(&nodes[0], "local:during", 0).1, 0);
 }
 
 #[test]
 fn quotas_survive_a_restart_and_can_be_read_and_reset() {
-    let folder = Folder::new();
-    let mut node = Node::start_with(options(&folder, "data", 3));
+    let dir = Folder::new();
+    let mut node = Node::start_with(options(&dir, "data", 3));
     let limits = "limits: [{name: quota, algorithm: slidingLog, rate: 5, period: 24h, \
                   overrides: [{values: [gold], rate: 50}, {values: [staff], exempt: true}]}, \
                   {name: plain, rate: 1, period: 1000h}, \
@@ -208,7 +208,7 @@ fn quotas_survive_a_restart_and_can_be_read_and_reset() {
     node.signal(Signal::TERM);
     assert!(node.wait(SOON).success());
 
-    let node = Node::start_with(options(&folder, "data", 2));
+    let node = Node::start_with(options(&dir, "data", 2));
     assert_eq!(throttle(&node, "quota:a", 2), (false, 1));
     assert_eq!([1, 1, 1].map(|cost| throttle(&node, "plain:b", cost).0), [true, false, false]);
     let top = must(node.admin, &["limit", "top"]);
@@ -223,8 +223,8 @@ fn quotas_survive_a_restart_and_can_be_read_and_reset() {
 
 #[test]
 fn routes_return_tokens_and_slots_and_dry_runs_only_count() {
-    let (folder, upstream) = (Folder::new(), Upstream::start());
-    let node = Node::start_with(options(&folder, "data", 2));
+    let (dir, upstream) = (Folder::new(), Upstream::start());
+    let node = Node::start_with(options(&dir, "data", 2));
     let limits = "allOrNothing: true, limits: [{name: all, rate: 5, period: 1000h}, \
                   {name: slots, algorithm: concurrency, rate: 1, period: 1h}, \
                   {name: user, rate: 1, period: 1000h, key: [method, 'query:user']}]";
@@ -244,8 +244,8 @@ fn routes_return_tokens_and_slots_and_dry_runs_only_count() {
     assert_eq!(counter(&node, "corelane_limit_would_refuse_total", &[]), 1);
 
     let ticket = post(&node, "check", &json!({"limit": "slots"})).1["ticket"].clone();
-    let answer = HttpClient::connect(node.http[0]).get("/bytes/1?user=c");
-    assert_eq!((answer.status, answer.field("retry-after")), (429, Some("1")));
+    let response = HttpClient::connect(node.http[0]).get("/bytes/1?user=c");
+    assert_eq!((response.status, response.field("retry-after")), (429, Some("1")));
     assert_eq!(
         post(&node, "release", &json!({"limit": "slots", "ticket": ticket})).1["remaining"],
         1
@@ -262,7 +262,7 @@ fn routes_return_tokens_and_slots_and_dry_runs_only_count() {
         ("key: [client.address], overrides: [{values: [me], exempt: true}]", "an IP address"),
     ] {
         let text = policy("bad", &format!("limits: [{{name: bad, rate: 1, {limit}}}]"));
-        let said = run_with(node.admin, &["apply", "-f", "-"], &text);
-        assert!(!said.good && said.err.contains(problem), "{limit}: {}", said.err);
+        let message = run_with(node.admin, &["apply", "-f", "-"], &text);
+        assert!(!message.good && message.err.contains(problem), "{limit}: {}", message.err);
     }
 }

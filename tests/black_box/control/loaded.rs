@@ -51,14 +51,14 @@ fn page(node: &Node, path: &str) -> String {
 #[track_caller]
 fn json(node: &Node, path: &str) -> Value {
     let body = page(node, &format!("{path}?format=json"));
-    serde_json::from_str(&body).unwrap_or_else(|why| panic!("{why}: {body}"))
+    serde_json::from_str(&body).unwrap_or_else(|reason| panic!("{reason}: {body}"))
 }
 
 /// Both pages show the active configuration in both formats, and follow a reload.
 #[test]
 fn pages_show_the_active_configuration() {
-    let folder = Folder::new();
-    let file = folder.0.join("shop.yaml");
+    let dir = Folder::new();
+    let file = dir.0.join("shop.yaml");
     fs::write(&file, DOCUMENTS).expect("write the documents");
     let flags = Options::driver("epoll").arg("--config").arg(file.to_str().expect("text"));
     let node = Node::start_with(flags.arg("--proxy").arg("http://127.0.0.1:2"));
@@ -98,11 +98,11 @@ fn pages_show_the_active_configuration() {
     assert!(table.lines().any(|line| line.ends_with("127.0.0.1:2 ejected")), "{table}");
 
     // The text form of /config is itself a valid configuration.
-    let saved = folder.0.join("saved.yaml");
+    let saved = dir.0.join("saved.yaml");
     fs::write(&saved, page(&node, "/config")).expect("save it");
     let mut validate = std::process::Command::new(support::node::binary());
-    let said = tools::run(validate.arg("validate").arg(&saved), Duration::from_secs(10));
-    assert!(said.status.success(), "{}", String::from_utf8_lossy(&said.stderr));
+    let message = tools::run(validate.arg("validate").arg(&saved), Duration::from_secs(10));
+    assert!(message.status.success(), "{}", String::from_utf8_lossy(&message.stderr));
 
     fs::write(&file, DOCUMENTS.replace("/cart", "/basket")).expect("change the documents");
     node.signal(Signal::HUP);
@@ -122,7 +122,7 @@ fn format_is_chosen_by_query_or_accept_header() {
     let mut curl = std::process::Command::new("curl");
     curl.args(["-s", "-H", "Accept: application/json"])
         .arg(format!("http://{}/config", node.admin));
-    let said = tools::run(&mut curl, Duration::from_secs(10)).stdout;
-    let loaded: Value = serde_json::from_slice(&said).expect("JSON");
+    let message = tools::run(&mut curl, Duration::from_secs(10)).stdout;
+    let loaded: Value = serde_json::from_slice(&message).expect("JSON");
     assert_eq!(loaded["documents"], json!([]));
 }

@@ -30,17 +30,17 @@ fn kill(mut node: Node) {
 #[test]
 fn a_backup_restores_a_cluster_that_lost_all_nodes() {
     let one = http_peers::node("one", 0, Duration::from_secs(5));
-    let folder = Folder::new();
-    let first = start(&folder, "a", &[]);
+    let dir = Folder::new();
+    let first = start(&dir, "a", &[]);
     apply(first.admin, &manifests(&[one.addr], "", ""));
     let secret = "apiVersion: v1\nkind: Secret\nmetadata: {name: s}\nstringData: {key: hidden}\n";
     apply(first.admin, secret);
     let join = token(&first);
-    let others = ["b", "c"].map(|name| start(&folder, name, &["--join", &join]));
+    let others = ["b", "c"].map(|name| start(&dir, name, &["--join", &join]));
     settled(&first, 3);
-    let backup = folder.path("backup").display().to_string();
-    let said = must(others[0].admin, &["cluster", "backup", &backup]);
-    assert!(said.starts_with("revision 2 with 4 documents is in "), "{said}");
+    let backup = dir.path("backup").display().to_string();
+    let message = must(others[0].admin, &["cluster", "backup", &backup]);
+    assert!(message.starts_with("revision 2 with 4 documents is in "), "{message}");
     assert!(fs::read_to_string(&backup).expect("read").contains("hidden"), "secrets are in it");
     eventually("whoever has taken them is known", SOON, || {
         must_soon(first.admin, &["audit"]).contains("cluster backup")
@@ -48,24 +48,24 @@ fn a_backup_restores_a_cluster_that_lost_all_nodes() {
 
     kill(first);
     others.into_iter().for_each(kill);
-    ["a", "b", "c"].iter().for_each(|name| fs::remove_dir_all(folder.path(name)).expect("remove"));
+    ["a", "b", "c"].iter().for_each(|name| fs::remove_dir_all(dir.path(name)).expect("remove"));
 
-    let first = start(&folder, "a", &[]);
+    let first = start(&dir, "a", &[]);
     assert!(refused(first.admin, &["cluster", "restore", "/dev/null"]).contains("damaged"));
-    let said = must(first.admin, &["cluster", "restore", &backup]);
-    assert!(said.ends_with("revision 2\n"), "{said}");
+    let message = must(first.admin, &["cluster", "restore", &backup]);
+    assert!(message.ends_with("revision 2\n"), "{message}");
     assert_eq!(server(first.http[0]).as_deref(), Some("one"));
     let join = token(&first);
-    let second = start(&folder, "b", &["--join", &join]);
-    let _third = start(&folder, "c", &["--join", &join]);
+    let second = start(&dir, "b", &["--join", &join]);
+    let _third = start(&dir, "c", &["--join", &join]);
     settled(&second, 3);
     assert_eq!(server(second.http[0]).as_deref(), Some("one"));
     assert_eq!(must_soon(second.admin, &["history"]).lines().count(), 3, "with its history");
 
     // Restoring over a newer configuration creates a new revision.
     must(second.admin, &["delete", "secret", "s"]);
-    let said = must(second.admin, &["cluster", "restore", &backup]);
-    assert_eq!(said, "Secret s created\nrevision 4\n");
+    let message = must(second.admin, &["cluster", "restore", &backup]);
+    assert_eq!(message, "Secret s created\nrevision 4\n");
 }
 
 const JOB: &str = "apiVersion: corelane.dev/v1\nkind: ScheduledJob\nmetadata: {name: note}\nspec:\n  \
@@ -74,9 +74,9 @@ const JOB: &str = "apiVersion: corelane.dev/v1\nkind: ScheduledJob\nmetadata: {n
 /// Starts run `number` of [`JOB`] and returns its fencing token.
 fn token_of_run(node: &Node, number: &str) -> u64 {
     eventually("it starts", SOON, || {
-        let said = run_with(node.admin, &["job", "run", "note"], "");
-        assert!(!said.good || said.out == format!("run {number}\n"), "{said:?}");
-        said.good
+        let message = run_with(node.admin, &["job", "run", "note"], "");
+        assert!(!message.good || message.out == format!("run {number}\n"), "{message:?}");
+        message.good
     });
     let output = must(node.admin, &["job", "logs", "-f", number]);
     let token = output.trim_end().strip_prefix("token ").expect("a token");
@@ -86,11 +86,11 @@ fn token_of_run(node: &Node, number: &str) -> u64 {
 #[test]
 fn a_survivor_recovers_from_a_lost_majority() {
     let one = http_peers::node("one", 0, Duration::from_secs(5));
-    let folder = Folder::new();
-    let first = start(&folder, "a", &["--worker"]);
+    let dir = Folder::new();
+    let first = start(&dir, "a", &["--worker"]);
     let join = token(&first);
-    let second = start(&folder, "b", &["--worker", "--join", &join]);
-    let third = start(&folder, "c", &["--worker", "--join", &join]);
+    let second = start(&dir, "b", &["--worker", "--join", &join]);
+    let third = start(&dir, "c", &["--worker", "--join", &join]);
     settled(&first, 3);
     apply_soon(first.admin, &manifests(&[one.addr], "", ""));
     apply_soon(first.admin, JOB);
@@ -101,7 +101,7 @@ fn a_survivor_recovers_from_a_lost_majority() {
     // The third node may lag. This commit needs its vote, so it has stored the run afterwards.
     must_soon(third.admin, &["job", "pause", "note"]);
     kill(first);
-    let data = |name: &str| folder.path(name).display().to_string();
+    let data = |name: &str| dir.path(name).display().to_string();
     let leave = |name: &str, more: &[&str]| {
         let directory = data(name);
         let args = [&["cluster", "leave", &directory], more].concat();
@@ -110,19 +110,19 @@ fn a_survivor_recovers_from_a_lost_majority() {
         let text = [output.stdout, output.stderr].concat();
         (output.status.success(), String::from_utf8(text).expect("text"))
     };
-    let (good, said) = leave("c", &["--keep-configuration"]);
-    assert!(!good && said.contains("use"), "it runs: {said}");
+    let (good, message) = leave("c", &["--keep-configuration"]);
+    assert!(!good && message.contains("use"), "it runs: {message}");
     kill(third);
     // Simulate a service's directory, which belongs to another user than the one running the
     // command.
     chown(data("c"), Some(SERVICE), Some(SERVICE)).expect("give it away");
-    let (good, said) = leave("c", &["--keep-configuration"]);
-    assert!(good && said.contains("begins with revision 2"), "{said}");
-    let file = fs::metadata(folder.path("c").join("configuration")).expect("a file");
+    let (good, message) = leave("c", &["--keep-configuration"]);
+    assert!(good && message.contains("begins with revision 2"), "{message}");
+    let file = fs::metadata(dir.path("c").join("configuration")).expect("a file");
     assert_eq!((file.uid(), file.gid()), (SERVICE, SERVICE));
-    let log = fs::metadata(folder.path("c").join("jobs/log")).expect("a file");
+    let log = fs::metadata(dir.path("c").join("jobs/log")).expect("a file");
     assert_eq!((log.uid(), log.gid()), (SERVICE, SERVICE));
-    let third = start(&folder, "c", &["--worker"]);
+    let third = start(&dir, "c", &["--worker"]);
     assert_eq!(server(third.http[0]).as_deref(), Some("one"));
     // The lost majority may have issued tokens that this node never saw.
     assert!(token_of_run(&third, "2") > 1 << 32, "tokens continue far above all earlier ones");
@@ -130,10 +130,10 @@ fn a_survivor_recovers_from_a_lost_majority() {
     eventually("it runs jobs as a cluster of one", SOON, || {
         run_with(third.admin, &["job", "run", "note"], "").good
     });
-    let (good, said) = leave("b", &[]);
-    assert!(good && said.contains("no configuration"), "{said}");
-    let second = start(&folder, "b", &["--join", &join]);
-    let _fourth = start(&folder, "d", &["--join", &join]);
+    let (good, message) = leave("b", &[]);
+    assert!(good && message.contains("no configuration"), "{message}");
+    let second = start(&dir, "b", &["--join", &join]);
+    let _fourth = start(&dir, "d", &["--join", &join]);
     settled(&third, 3);
     assert_eq!(server(second.http[0]).as_deref(), Some("one"));
     eventually("the first run is known", SOON, || {
@@ -145,17 +145,17 @@ fn a_survivor_recovers_from_a_lost_majority() {
 /// `cluster leave` on a standalone node preserves the only copy of its configuration.
 #[test]
 fn leaving_no_cluster_loses_nothing() {
-    let folder = Folder::new();
-    let data = folder.path("a").display().to_string();
+    let dir = Folder::new();
+    let data = dir.path("a").display().to_string();
     let start = || Node::start_with(Options::default().arg("--data-dir").arg(data.clone()));
     let node = start();
     apply(node.admin, &service("kept"));
     kill(node);
     let mut command = std::process::Command::new(support::node::binary());
     let output = command.args(["cluster", "leave", &data]).output().expect("run");
-    let said = String::from_utf8(output.stdout).expect("text");
-    let mut words = said.split('`').nth(1).expect("a command").split(' ');
-    assert_eq!(words.next(), Some("mv"), "{said}");
+    let message = String::from_utf8(output.stdout).expect("text");
+    let mut words = message.split('`').nth(1).expect("a command").split(' ');
+    assert_eq!(words.next(), Some("mv"), "{message}");
     let (old, new) = (words.next().expect("a file"), words.next().expect("a file"));
     let node = start();
     assert!(!run_with(node.admin, &["get", "services"], "").out.contains("kept"));
@@ -171,9 +171,9 @@ fn service(name: &str) -> String {
 }
 
 /// Restarts a node with its old data directory and peer port, but the new address `ip`.
-fn move_to(folder: &Folder, name: &str, ip: &str, old: &str) -> Node {
+fn move_to(dir: &Folder, name: &str, ip: &str, old: &str) -> Node {
     let (_, port) = old.rsplit_once(':').expect("a port");
-    let options = Options::default().arg("--data-dir").arg(folder.path(name).display().to_string());
+    let options = Options::default().arg("--data-dir").arg(dir.path(name).display().to_string());
     Node::start_with(options.arg("--peer").arg(format!("{ip}:{port}")))
 }
 
@@ -183,13 +183,13 @@ fn address_of(node: &Node, number: usize) -> String {
 
 #[test]
 fn nodes_come_back_with_other_addresses() {
-    let folder = Folder::new();
+    let dir = Folder::new();
     // The first node is the only voter.
-    let first = start(&folder, "a", &[]);
-    let second = start(&folder, "b", &["--join", &token(&first)]);
+    let first = start(&dir, "a", &[]);
+    let second = start(&dir, "b", &["--join", &token(&first)]);
     let old = address_of(&first, 1);
     kill(first);
-    let first = move_to(&folder, "a", "127.0.0.2", &old);
+    let first = move_to(&dir, "a", "127.0.0.2", &old);
     eventually("others know its address", SOON, || address_of(&first, 1).starts_with("127.0.0.2:"));
     assert!(token(&first).contains("@127.0.0.2:"), "new nodes get it, too");
     eventually("it is called there", SOON, || {
@@ -197,7 +197,7 @@ fn nodes_come_back_with_other_addresses() {
     });
 
     // Move each of three voters in turn, including the leader, while changes continue.
-    let third = start(&folder, "c", &["--join", &token(&first)]);
+    let third = start(&dir, "c", &["--join", &token(&first)]);
     settled(&first, 3);
     let mut nodes = [first, second, third];
     for (n, name) in ["a", "b", "c"].iter().enumerate() {
@@ -209,7 +209,7 @@ fn nodes_come_back_with_other_addresses() {
             run_with(other.admin, &["apply", "-f", "-"], &service(name)).good
         });
         let ip = format!("127.0.0.{}", 10 + n);
-        nodes[n] = move_to(&folder, name, &ip, &old);
+        nodes[n] = move_to(&dir, name, &ip, &old);
         settled(&nodes[n], 3);
         eventually("it is written", SOON, || {
             address_of(&nodes[(n + 1) % 3], n + 1).starts_with(&ip)
@@ -222,8 +222,8 @@ fn nodes_come_back_with_other_addresses() {
     let [first, second, third] = nodes;
     kill(first);
     kill(second);
-    let first = move_to(&folder, "a", "127.0.0.20", &old[0]);
-    let second = move_to(&folder, "b", "127.0.0.21", &old[1]);
+    let first = move_to(&dir, "a", "127.0.0.20", &old[0]);
+    let second = move_to(&dir, "b", "127.0.0.21", &old[1]);
     settled(&third, 3);
     apply_soon(second.admin, &service("last"));
     settled(&first, 3);
@@ -231,10 +231,10 @@ fn nodes_come_back_with_other_addresses() {
 
 #[test]
 fn all_nodes_get_new_addresses_at_once() {
-    let folder = Folder::new();
-    let first = start(&folder, "a", &[]);
+    let dir = Folder::new();
+    let first = start(&dir, "a", &[]);
     let join = token(&first);
-    let others = ["b", "c"].map(|name| start(&folder, name, &["--join", &join]));
+    let others = ["b", "c"].map(|name| start(&dir, name, &["--join", &join]));
     settled(&first, 3);
     kill(first);
     others.into_iter().for_each(kill);
@@ -243,7 +243,7 @@ fn all_nodes_get_new_addresses_at_once() {
     let join = format!("{}@{}", join.split_once('@').expect("a token").0, address(0));
     let nodes = [(0, "a"), (1, "b"), (2, "c")].map(|(n, name)| {
         let options =
-            Options::default().arg("--data-dir").arg(folder.path(name).display().to_string());
+            Options::default().arg("--data-dir").arg(dir.path(name).display().to_string());
         Node::start_with(options.arg("--peer").arg(address(n)).arg("--join").arg(&join))
     });
     eventually("all new addresses are written", SOON, || {
@@ -257,25 +257,25 @@ fn all_nodes_get_new_addresses_at_once() {
 
 #[test]
 fn a_member_of_another_cluster_does_not_join() {
-    let folder = Folder::new();
-    let (old, new) = (start(&folder, "a", &[]), start(&folder, "b", &[]));
+    let dir = Folder::new();
+    let (old, new) = (start(&dir, "a", &[]), start(&dir, "b", &[]));
     let (join, other) = (token(&old), token(&new));
-    let member = start(&folder, "c", &["--join", &join]);
+    let member = start(&dir, "c", &["--join", &join]);
     kill(member);
     // A service keeps `--join` in its flags across restarts.
-    let member = start(&folder, "c", &["--join", &join]);
+    let member = start(&dir, "c", &["--join", &join]);
     assert!(!member.output().contains("--join"), "{}", member.output());
     kill(member);
     kill(old);
-    let data = folder.path("c").display().to_string();
+    let data = dir.path("c").display().to_string();
     let options = Options::default().arg("--data-dir").arg(&data).arg("--join").arg(&other);
-    let why = Node::try_start(options).map(drop).expect_err("it belongs to the old one");
-    assert!(why.contains("belongs to another cluster"), "{why}");
-    assert!(why.contains(&format!("corelane cluster leave {data}")), "{why}");
+    let reason = Node::try_start(options).map(drop).expect_err("it belongs to the old one");
+    assert!(reason.contains("belongs to another cluster"), "{reason}");
+    assert!(reason.contains(&format!("corelane cluster leave {data}")), "{reason}");
     kill(new);
     // If the token's cluster is unreachable, it might be an old token of the node's own, so the
     // node starts.
-    let member = start(&folder, "c", &["--join", &other]);
+    let member = start(&dir, "c", &["--join", &other]);
     assert!(member.output().contains("--join has no effect"), "{}", member.output());
 }
 
@@ -287,17 +287,17 @@ fn a_refused_change_is_not_made_later() {
             "apiVersion: v1\nkind: Service\nmetadata: {{name: {name}}}\nspec: {{ports: [{{port: 80}}]}}\n"
         )
     };
-    let folder = Folder::new();
-    let first = start(&folder, "a", &[]);
+    let dir = Folder::new();
+    let first = start(&dir, "a", &[]);
     let join = token(&first);
-    let others = ["b", "c"].map(|name| start(&folder, name, &["--join", &join]));
+    let others = ["b", "c"].map(|name| start(&dir, name, &["--join", &join]));
     settled(&first, 3);
     apply_soon(first.admin, &service("accepted"));
     make_leader(&first, "1");
     others.into_iter().for_each(kill);
-    let said = run_with(first.admin, &["apply", "-f", "-"], &service("refused"));
-    assert!(!said.good && said.err.contains("no quorum"), "{}{}", said.out, said.err);
-    let _others = ["b", "c"].map(|name| start(&folder, name, &[]));
+    let message = run_with(first.admin, &["apply", "-f", "-"], &service("refused"));
+    assert!(!message.good && message.err.contains("no quorum"), "{}{}", message.out, message.err);
+    let _others = ["b", "c"].map(|name| start(&dir, name, &[]));
     settled(&first, 3);
     // If the rejected change were in the log, committing a later one would commit it too.
     apply_soon(first.admin, &service("next"));
@@ -308,17 +308,18 @@ fn a_refused_change_is_not_made_later() {
 
 #[test]
 fn the_cluster_ca_is_rotated() {
-    let folder = Folder::new();
-    let first = start(&folder, "a", &[]);
+    let dir = Folder::new();
+    let first = start(&dir, "a", &[]);
     let old = token(&first);
-    let others = join_three(&folder, &first, &old);
-    let said = |nodes: &[&Node], text: &str| nodes.iter().any(|node| node.output().contains(text));
+    let others = join_three(&dir, &first, &old);
+    let message =
+        |nodes: &[&Node], text: &str| nodes.iter().any(|node| node.output().contains(text));
     let all = [&first, &others[0], &others[1], &others[2]];
     // The rotation waits for a stopped node.
     others[2].signal(Signal::STOP);
     eventually("the rotation begins", SOON, || {
-        let said = run_with(others[0].admin, &["cluster", "rotate"], "");
-        said.good || said.err.contains("the last rotation is not done")
+        let message = run_with(others[0].admin, &["cluster", "rotate"], "");
+        message.good || message.err.contains("the last rotation is not done")
     });
     eventually("it waits for who is off", SOON, || {
         let again = run_with(first.admin, &["cluster", "rotate"], "");
@@ -326,7 +327,7 @@ fn the_cluster_ca_is_rotated() {
     });
     others[2].signal(Signal::CONT);
     eventually("the old one is gone", SOON, || {
-        said(&all, "the cluster's old authority is no longer trusted")
+        message(&all, "the cluster's old authority is no longer trusted")
     });
     for node in all {
         eventually("each has a new certificate", SOON, || {
@@ -338,11 +339,15 @@ fn the_cluster_ca_is_rotated() {
         "apiVersion: v1\nkind: Service\nmetadata: {name: a}\nspec: {ports: [{port: 80}]}\n";
     apply_soon(others[2].admin, service);
     settled(&others[0], 4);
-    let data = folder.path("e").display().to_string();
+    let data = dir.path("e").display().to_string();
     let late = Options::default().arg("--data-dir").arg(data).arg("--join").arg(old);
-    let why = Node::try_start(late).map(drop).expect_err("a token of the old one is none any more");
-    assert!(why.contains("from before its CA was replaced: `corelane cluster token`"), "{why}");
-    let _fifth = start(&folder, "e", &["--join", &token(&first)]);
+    let reason =
+        Node::try_start(late).map(drop).expect_err("a token of the old one is none any more");
+    assert!(
+        reason.contains("from before its CA was replaced: `corelane cluster token`"),
+        "{reason}"
+    );
+    let _fifth = start(&dir, "e", &["--join", &token(&first)]);
     settled(&first, 5);
 }
 
@@ -352,12 +357,12 @@ fn a_rolling_restart_fails_no_request_or_change() {
     let one = http_peers::node("one", 0, Duration::from_secs(5));
     let two = http_peers::node("two", 0, Duration::from_secs(5));
     let texts = [&one, &two].map(|server| manifests(&[server.addr], "", ""));
-    let folder = Folder::new();
-    let first = start(&folder, "a", &[]);
+    let dir = Folder::new();
+    let first = start(&dir, "a", &[]);
     apply(first.admin, &texts[0]);
     let join = token(&first);
     let mut nodes =
-        [first, start(&folder, "b", &["--join", &join]), start(&folder, "c", &["--join", &join])];
+        [first, start(&dir, "b", &["--join", &join]), start(&dir, "c", &["--join", &join])];
     settled(&nodes[0], 3);
     for n in 0..3 {
         let other = (n + 1) % 3;
@@ -369,7 +374,7 @@ fn a_rolling_restart_fails_no_request_or_change() {
         assert!(nodes[n].wait(Duration::from_secs(40)).success());
         let changed = run_with(nodes[other].admin, &["apply", "-f", "-"], &texts[(n + 1) % 2]);
         assert!(changed.good, "{changed:?}");
-        nodes[n] = start(&folder, ["a", "b", "c"][n], &[]);
+        nodes[n] = start(&dir, ["a", "b", "c"][n], &[]);
         settled(&nodes[n], 3);
         load.wait_for(20);
         load.stop().expect_no_failures(50);
@@ -383,11 +388,11 @@ fn a_rolling_restart_fails_no_request_or_change() {
 #[test]
 fn a_change_just_before_shutdown_is_stored() {
     let one = http_peers::node("one", 0, Duration::from_secs(5));
-    let folder = Folder::new();
-    let first = start(&folder, "a", &[]);
+    let dir = Folder::new();
+    let first = start(&dir, "a", &[]);
     let join = token(&first);
-    let second = start(&folder, "b", &["--join", &join]);
-    let mut third = start(&folder, "c", &["--join", &join]);
+    let second = start(&dir, "b", &["--join", &join]);
+    let mut third = start(&dir, "c", &["--join", &join]);
     settled(&first, 3);
     apply_soon(third.admin, &manifests(&[one.addr], "", ""));
     third.signal(Signal::TERM);
@@ -395,7 +400,7 @@ fn a_change_just_before_shutdown_is_stored() {
     drop(third);
     kill(first);
     kill(second);
-    let third = start(&folder, "c", &[]);
+    let third = start(&dir, "c", &[]);
     assert_eq!(server(third.http[0]).as_deref(), Some("one"));
 }
 
@@ -404,8 +409,8 @@ fn a_listener_whose_port_is_in_use_opens_once_it_is_free() {
     let one = http_peers::node("one", 0, Duration::from_secs(5));
     let at = free_address();
     let other = bind_again(at);
-    let folder = Folder::new();
-    let node = start(&folder, "a", &[]);
+    let dir = Folder::new();
+    let node = start(&dir, "a", &[]);
     let gateway = format!(
         "apiVersion: gateway.networking.k8s.io/v1\nkind: Gateway\nmetadata: {{name: default}}\nspec:\n  \
          listeners:\n  - {{name: a, port: {}, protocol: HTTP}}\n  - {{name: b, port: {}, protocol: \
@@ -414,9 +419,9 @@ fn a_listener_whose_port_is_in_use_opens_once_it_is_free() {
         at.port()
     );
     let text = manifests(&[one.addr], "", &gateway);
-    let said = run_with(node.admin, &["apply", "-f", "-"], &text);
+    let message = run_with(node.admin, &["apply", "-f", "-"], &text);
     let fault = format!("a Gateway's listener on port {}", at.port());
-    assert!(said.good && said.err.contains(&fault), "{said:?}");
+    assert!(message.good && message.err.contains(&fault), "{message:?}");
     assert_eq!(server(node.http[0]).as_deref(), Some("one"), "the rest is served");
     assert!(must(node.admin, &["status"]).contains(&fault));
     assert!(must(node.admin, &["get", "gateway", "default", "-o", "yaml"]).contains(&fault));
@@ -427,7 +432,7 @@ fn a_listener_whose_port_is_in_use_opens_once_it_is_free() {
     // A port in use does not prevent a start either.
     kill(node);
     let other = bind_again(at);
-    let node = start(&folder, "a", &[]);
+    let node = start(&dir, "a", &[]);
     assert!(node.output().contains(&fault), "{}", node.output());
     assert!(must(node.admin, &["status"]).contains(&fault));
     drop(other);
@@ -446,7 +451,7 @@ fn bind_again(at: SocketAddr) -> TcpListener {
 #[test]
 fn an_expired_certificate_does_not_prevent_startup() {
     let one = http_peers::node("one", 0, Duration::from_secs(5));
-    let (authority, folder) = (Authority::new(), Folder::new());
+    let (authority, dir) = (Authority::new(), Folder::new());
     let (plain, secure) = (free_address(), free_address());
     let expired = authority.issue_expired("old");
     let indented = |path: &std::path::Path| {
@@ -465,7 +470,7 @@ fn an_expired_certificate_does_not_prevent_startup() {
         indented(&expired.certificate),
         indented(&expired.key)
     );
-    let file = folder.write("config.yaml", &text);
+    let file = dir.write("config.yaml", &text);
     let check = |node: &Node| {
         assert_eq!(server(plain).as_deref(), Some("one"), "the rest is served");
         let status = must(node.admin, &["status"]);
@@ -473,9 +478,9 @@ fn an_expired_certificate_does_not_prevent_startup() {
         assert!(node.output().contains("the certificate has expired"), "{}", node.output());
     };
     check(&Node::start_with(configured(Options::default(), &file)));
-    let node = start(&folder, "a", &[]);
-    let said = run_with(node.admin, &["apply", "-f", "-"], &text);
-    assert!(said.good && said.err.contains("the certificate has expired"), "{said:?}");
+    let node = start(&dir, "a", &[]);
+    let message = run_with(node.admin, &["apply", "-f", "-"], &text);
+    assert!(message.good && message.err.contains("the certificate has expired"), "{message:?}");
     kill(node);
-    check(&start(&folder, "a", &[]));
+    check(&start(&dir, "a", &[]));
 }

@@ -12,30 +12,30 @@ use support::http_node::Folder;
 use support::node::binary;
 use support::{eventually, tools};
 
-fn openssl(folder: &Path, words: &str) -> String {
+fn openssl(dir: &Path, words: &str) -> String {
     let mut command = Command::new("openssl");
-    command.args(words.split(' ')).current_dir(folder);
+    command.args(words.split(' ')).current_dir(dir);
     tools::must(&mut command, Duration::from_secs(10))
 }
 
 #[test]
 fn a_workload_certificate_is_issued_with_its_names() {
-    let folder = Folder::new();
-    let first = start(&folder, "a", &[]);
-    let out = folder.path("shop");
+    let dir = Folder::new();
+    let first = start(&dir, "a", &[]);
+    let out = dir.path("shop");
     let files = out.display().to_string();
     let issue =
         |name| ["certificate", "issue", "--name", name, "--out", &files, "--dns", "shop.test"];
     let name = "spiffe://example.org/shop";
     assert!(refused(first.admin, &issue(name)).contains("`corelane cluster token`"));
     let join = token(&first);
-    let others = join_three(&folder, &first, &join);
+    let others = join_three(&dir, &first, &join);
     // The fourth node is not a voter, so it does not have the CA key.
     for node in [&first, &others[2]] {
-        let said = must_soon(node.admin, &issue(name));
+        let message = must_soon(node.admin, &issue(name));
         assert!(
-            said.starts_with("spiffe://example.org/shop in ") && said.contains("valid"),
-            "{said}"
+            message.starts_with("spiffe://example.org/shop in ") && message.contains("valid"),
+            "{message}"
         );
         let verified = openssl(&out, "verify -x509_strict -CAfile ca.crt tls.crt");
         assert_eq!(verified, "tls.crt: OK\n");
@@ -69,10 +69,10 @@ impl Drop for Program {
 /// During a CA rotation, a renewing workload first trusts both CAs, and the cluster waits for that.
 #[test]
 fn a_renewed_certificate_follows_a_ca_rotation() {
-    let folder = Folder::new();
-    let node = start(&folder, "a", &[]);
+    let dir = Folder::new();
+    let node = start(&dir, "a", &[]);
     token(&node); // creating a token bootstraps the cluster
-    let out = folder.path("shop");
+    let out = dir.path("shop");
     let mut command = Command::new(binary());
     command.args([
         "certificate",

@@ -16,19 +16,19 @@ use crate::control::control_plane::{make_leader, wait_for_job_voters};
 
 pub(super) const SOON: Duration = Duration::from_secs(90);
 
-pub(super) fn start(folder: &Folder, name: &str, more: &[&str]) -> Node {
-    let options = Options::default().arg("--data-dir").arg(folder.path(name).display().to_string());
+pub(super) fn start(dir: &Folder, name: &str, more: &[&str]) -> Node {
+    let options = Options::default().arg("--data-dir").arg(dir.path(name).display().to_string());
     let options = options.arg("--peer").arg("127.0.0.1:0");
     Node::start_with(more.iter().fold(options, |options, flag| options.arg(*flag)))
 }
 
 /// Joins two worker nodes to `first`, and waits until all three run jobs and vote.
-pub(super) fn cluster(folder: &Folder, first: Node) -> [Node; 3] {
+pub(super) fn cluster(dir: &Folder, first: Node) -> [Node; 3] {
     let line = must(first.admin, &["cluster", "token"]);
     let join = line.trim_end().strip_prefix("corelane serve --join ").expect("a line to paste");
     let flags = |name| ["--join", join, "--worker", "--worker-label", name];
-    let second = start(folder, "b", &flags("name=b"));
-    let third = start(folder, "c", &flags("name=c"));
+    let second = start(dir, "b", &flags("name=b"));
+    let third = start(dir, "c", &flags("name=c"));
     let nodes = [first, second, third];
     eventually("all run jobs", SOON, || {
         let listed = workers(&nodes[1]);
@@ -45,9 +45,9 @@ pub(super) fn cluster(folder: &Folder, first: Node) -> [Node; 3] {
 }
 
 fn json(node: &Node, args: &[&str]) -> Vec<Value> {
-    let said = run_with(node.admin, &[&["job"], args, &["-o", "json"]].concat(), "");
+    let message = run_with(node.admin, &[&["job"], args, &["-o", "json"]].concat(), "");
     // There may be no scheduler at the moment.
-    serde_json::from_str(&said.out).unwrap_or_default()
+    serde_json::from_str(&message.out).unwrap_or_default()
 }
 
 /// Returns the numbers of the workers that are ready.
@@ -82,12 +82,12 @@ pub(super) fn place(node: &Node, job: &str) -> u64 {
 /// Polls `ask` until it returns a value, which may be unavailable during an election.
 #[track_caller]
 fn known<T>(what: &str, ask: impl Fn() -> Option<T>) -> T {
-    let mut answer = None;
+    let mut response = None;
     eventually(what, SOON, || {
-        answer = ask();
-        answer.is_some()
+        response = ask();
+        response.is_some()
     });
-    answer.expect(what)
+    response.expect(what)
 }
 
 /// Returns the index of the scheduler, which is the only node whose metrics count jobs.
@@ -103,8 +103,8 @@ pub(super) fn command(name: &str, more: &str, script: &str) -> String {
 }
 
 /// Returns the lines of a file that the jobs of all nodes write to.
-pub(super) fn lines(folder: &Folder, file: &str) -> Vec<String> {
-    let text = fs::read_to_string(folder.path(file)).unwrap_or_default();
+pub(super) fn lines(dir: &Folder, file: &str) -> Vec<String> {
+    let text = fs::read_to_string(dir.path(file)).unwrap_or_default();
     text.lines().map(str::to_owned).collect()
 }
 
@@ -129,39 +129,39 @@ pub(super) fn kill(node: &mut Node) {
 
 #[test]
 fn a_read_does_not_wait_for_a_frozen_scheduler() {
-    let folder = Folder::new();
-    let first = start(&folder, "a", &["--worker"]);
+    let dir = Folder::new();
+    let first = start(&dir, "a", &["--worker"]);
     apply(first.admin, &command("rare", "schedule: \"@yearly\"", "true"));
-    let nodes = cluster(&folder, first);
+    let nodes = cluster(&dir, first);
     let frozen = scheduler(&nodes);
     nodes[frozen].signal(Signal::STOP);
     let sent_at = Instant::now();
-    let said = run_with(nodes[(frozen + 1) % 3].admin, &["job", "ls"], "");
+    let message = run_with(nodes[(frozen + 1) % 3].admin, &["job", "ls"], "");
     // A slow election may fail the read, but not the 20 s timeout of the call to the frozen node.
     let failed_early =
-        said.err.contains("no node schedules") && sent_at.elapsed() < Duration::from_secs(20);
-    assert!(said.out.contains("rare") || failed_early, "{}", said.err);
+        message.err.contains("no node schedules") && sent_at.elapsed() < Duration::from_secs(20);
+    assert!(message.out.contains("rare") || failed_early, "{}", message.err);
 }
 
 #[test]
 fn no_due_run_is_lost_when_the_scheduler_is_killed() {
-    let folder = Folder::new();
-    let first = start(&folder, "a", &["--worker"]);
-    let out = folder.path("ticks").display().to_string();
+    let dir = Folder::new();
+    let first = start(&dir, "a", &["--worker"]);
+    let out = dir.path("ticks").display().to_string();
     let more = "schedule: \"@every 1s\"\n  missedRuns: all\n  successfulJobsHistoryLimit: 1000";
     let script = format!("echo $CORELANE_SCHEDULED $CORELANE_FENCING_TOKEN >> {out}");
     apply(first.admin, &command("tick", more, &script));
-    let (mut nodes, mut names) = (Vec::from(cluster(&folder, first)), vec!["a", "b", "c"]);
+    let (mut nodes, mut names) = (Vec::from(cluster(&dir, first)), vec!["a", "b", "c"]);
     for round in 0..2 {
-        let before = lines(&folder, "ticks").len();
-        eventually("jobs run", SOON, || lines(&folder, "ticks").len() > before + 3);
+        let before = lines(&dir, "ticks").len();
+        eventually("jobs run", SOON, || lines(&dir, "ticks").len() > before + 3);
         let at = scheduler(&nodes);
         let (mut dead, name) = (nodes.remove(at), names.remove(at));
         kill(&mut dead);
         drop(dead);
-        let before = lines(&folder, "ticks").len();
-        eventually("another one goes on", SOON, || lines(&folder, "ticks").len() > before + 3);
-        nodes.push(start(&folder, name, &["--worker"]));
+        let before = lines(&dir, "ticks").len();
+        eventually("another one goes on", SOON, || lines(&dir, "ticks").len() > before + 3);
+        nodes.push(start(&dir, name, &["--worker"]));
         names.push(name);
         eventually("it is back", SOON, || workers(&nodes[0]).len() == 3);
         println!("round {round} is over");
@@ -172,7 +172,7 @@ fn no_due_run_is_lost_when_the_scheduler_is_killed() {
         !states.is_empty() && states.iter().all(|state| state == "Succeeded")
     });
     let mut seen: BTreeMap<String, Vec<u64>> = BTreeMap::new();
-    for line in lines(&folder, "ticks") {
+    for line in lines(&dir, "ticks") {
         let (instant, token) = line.split_once(' ').expect("two words");
         seen.entry(instant.into()).or_default().push(token.parse().expect("a number"));
     }
@@ -194,9 +194,9 @@ fn no_due_run_is_lost_when_the_scheduler_is_killed() {
 /// When a single node forms a cluster, its active run continues, and all nodes see its run history.
 #[test]
 fn a_single_nodes_runs_carry_over_to_its_cluster() {
-    let folder = Folder::new();
-    let first = start(&folder, "a", &["--worker"]);
-    let path = |name: &str| folder.path(name).display().to_string();
+    let dir = Folder::new();
+    let first = start(&dir, "a", &["--worker"]);
+    let path = |name: &str| dir.path(name).display().to_string();
     let yearly = "schedule: \"@yearly\"";
     let script = format!(
         "echo begun >> {}; while ! test -e {}; do sleep 0.1; done; echo over",
@@ -210,29 +210,29 @@ fn a_single_nodes_runs_carry_over_to_its_cluster() {
     must(first.admin, &["job", "run", "old"]);
     eventually("it has run", SOON, || states(&first, "old") == ["Succeeded"]);
     must(first.admin, &["job", "run", "long"]);
-    eventually("it runs", SOON, || lines(&folder, "begun").len() == 1);
-    let nodes = cluster(&folder, first);
+    eventually("it runs", SOON, || lines(&dir, "begun").len() == 1);
+    let nodes = cluster(&dir, first);
     for node in &nodes {
         eventually("it knows of both", SOON, || {
             states(node, "old") == ["Succeeded"] && states(node, "long") == ["Running"]
         });
         assert_eq!(must_soon(node.admin, &["job", "logs", "old"]), "old words\n");
     }
-    fs::write(folder.path("end"), "").expect("write");
+    fs::write(dir.path("end"), "").expect("write");
     eventually("it ends", SOON, || states(&nodes[2], "long") == ["Succeeded"]);
     assert_eq!(must_soon(nodes[1].admin, &["job", "logs", "long"]), "over\n");
-    assert_eq!(lines(&folder, "begun").len(), 1, "it went on, and did not start again");
+    assert_eq!(lines(&dir, "begun").len(), 1, "it went on, and did not start again");
     assert_eq!(must(nodes[2].admin, &["job", "run", "old"]), "run 3\n");
 }
 
 #[test]
 fn delivery_holds_when_a_worker_is_lost_or_drained() {
-    let folder = Folder::new();
-    let _cleanup = Cleanup(&folder);
-    let first = start(&folder, "a", &["--worker"]);
+    let dir = Folder::new();
+    let _cleanup = Cleanup(&dir);
+    let first = start(&dir, "a", &["--worker"]);
     let script = |file: &str| {
         let [file, processes] =
-            [file, "processes"].map(|name| folder.path(name).display().to_string());
+            [file, "processes"].map(|name| dir.path(name).display().to_string());
         format!(
             "echo $$ >> {processes}; echo words; echo $CORELANE_FENCING_TOKEN >> {file}; exec sleep 1000"
         )
@@ -244,12 +244,12 @@ fn delivery_holds_when_a_worker_is_lost_or_drained() {
         first.admin,
         &(command("often", on, &script("often")) + &command("once", &once, &script("once"))),
     );
-    let [first, second, mut third] = cluster(&folder, first);
+    let [first, second, mut third] = cluster(&dir, first);
     for job in ["often", "once"] {
         start_first_run(&first, job);
     }
-    let begun = || (lines(&folder, "often").len(), lines(&folder, "once").len());
-    eventually("both run", SOON, || begun() == (1, 1));
+    let started = || (lines(&dir, "often").len(), lines(&dir, "once").len());
+    eventually("both run", SOON, || started() == (1, 1));
     assert_eq!(place(&second, "often"), place(&second, "once"));
     eventually("any node has the output", SOON, || {
         must_soon(second.admin, &["job", "logs", "often"]) == "words\n"
@@ -262,22 +262,22 @@ fn delivery_holds_when_a_worker_is_lost_or_drained() {
         &(command("often", on, &script("often")) + &command("once", &once, &script("once"))),
     );
     kill(&mut third);
-    eventually("one runs elsewhere", SOON, || begun() == (2, 1));
+    eventually("one runs elsewhere", SOON, || started() == (2, 1));
     eventually("nobody knows of the other", SOON, || states(&first, "once") == ["Unknown"]);
     eventually("it runs", SOON, || states(&second, "often") == ["Running"]);
 
     let at = place(&second, "often");
     must_soon(second.admin, &["job", "drain", &at.to_string()]);
-    eventually("it is moved", SOON, || begun() == (3, 1));
+    eventually("it is moved", SOON, || started() == (3, 1));
     eventually("to the other one", SOON, || {
         place(&second, "often") != at && states(&second, "often") == ["Running"]
     });
-    let tokens = lines(&folder, "often");
+    let tokens = lines(&dir, "often");
     let tokens: Vec<u64> = tokens.iter().map(|token| token.parse().expect("a number")).collect();
     assert!(tokens.is_sorted(), "{tokens:?}");
     eventually("the cancellation is accepted", SOON, || {
-        let said = run_with(first.admin, &["job", "cancel", "1"], "");
-        said.good || said.err.contains("has ended already")
+        let message = run_with(first.admin, &["job", "cancel", "1"], "");
+        message.good || message.err.contains("has ended already")
     });
     eventually("it ends", SOON, || states(&first, "often") == ["Cancelled"]);
 }
@@ -285,29 +285,29 @@ fn delivery_holds_when_a_worker_is_lost_or_drained() {
 /// A removed node can no longer report results, so it stops its runs and they restart elsewhere.
 #[test]
 fn a_removed_node_ends_its_runs() {
-    let folder = Folder::new();
-    let _cleanup = Cleanup(&folder);
-    let first = start(&folder, "a", &["--worker"]);
-    let processes = folder.path("processes").display().to_string();
+    let dir = Folder::new();
+    let _cleanup = Cleanup(&dir);
+    let first = start(&dir, "a", &["--worker"]);
+    let processes = dir.path("processes").display().to_string();
     let script = format!("echo $$ >> {processes}; exec sleep 1000");
     let on = "schedule: \"@yearly\"\n  nodeSelector: {name: c}";
     apply(first.admin, &command("long", on, &script));
-    let [first, second, third] = cluster(&folder, first);
+    let [first, second, third] = cluster(&dir, first);
     start_first_run(&first, "long");
-    eventually("it runs", SOON, || lines(&folder, "processes").len() == 1);
+    eventually("it runs", SOON, || lines(&dir, "processes").len() == 1);
     apply_soon(first.admin, &command("long", "schedule: \"@yearly\"", &script));
     let node = place(&second, "long").to_string();
-    let process = format!("/proc/{}", lines(&folder, "processes")[0]);
+    let process = format!("/proc/{}", lines(&dir, "processes")[0]);
     assert!(std::path::Path::new(&process).exists());
     eventually("it is removed", SOON, || {
-        let said = run_with(first.admin, &["cluster", "remove", &node], "");
-        if said.err.contains("transfer") {
+        let message = run_with(first.admin, &["cluster", "remove", &node], "");
+        if message.err.contains("transfer") {
             make_leader(&first, "1");
         }
-        said.good || said.err.contains("there is no node")
+        message.good || message.err.contains("there is no node")
     });
     eventually("its run ends there", SOON, || !std::path::Path::new(&process).exists());
-    eventually("it runs elsewhere", SOON, || lines(&folder, "processes").len() == 2);
+    eventually("it runs elsewhere", SOON, || lines(&dir, "processes").len() == 2);
     eventually("it says so", SOON, || third.output().contains("removed from its cluster"));
     let audit = must_soon(second.admin, &["audit"]);
     assert!(audit.contains("job run long"), "{audit}");

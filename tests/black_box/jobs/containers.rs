@@ -21,8 +21,8 @@ fn job(name: &str, command: &str) -> String {
 
 #[test]
 fn the_engine_gets_no_secret_as_an_argument_and_removes_interrupted_containers() {
-    let folder = Folder::new();
-    let node = start(&folder, "a", &[]);
+    let dir = Folder::new();
+    let node = start(&dir, "a", &[]);
     let token = worker_token(&node, &[]);
     let _plain = LightWorker::spawn(&token, &[], &[("CORELANE_CONTAINER_ENGINE", "none")]).ready();
     let report = "image: 'report:1', args: [--all], envFrom: [{secretRef: {name: db}}], \
@@ -31,11 +31,11 @@ fn the_engine_gets_no_secret_as_an_argument_and_removes_interrupted_containers()
     run(&node, "report");
     assert!(must(node.admin, &["job", "runs"]).contains("has Podman or Docker"));
 
-    let engine = folder.path("engine").display().to_string();
+    let engine = dir.path("engine").display().to_string();
     symlink(root().join("tests/black_box/jobs/container_engine.sh"), &engine).expect("a link");
     let worker = LightWorker::spawn(&token, &[], &[("CORELANE_CONTAINER_ENGINE", &engine)]).ready();
     eventually("the run ends", SOON, || states(&node, "report") == ["Succeeded"]);
-    let calls = fs::read_to_string(folder.path("engine.calls")).expect("a call");
+    let calls = fs::read_to_string(dir.path("engine.calls")).expect("a call");
     assert!(calls.starts_with("run --rm ") && calls.ends_with(" report:1 --all\n"), "{calls}");
     assert!(!calls.contains("hunter2"), "{calls}");
     let output = logs(&node, "report");
@@ -44,7 +44,7 @@ fn the_engine_gets_no_secret_as_an_argument_and_removes_interrupted_containers()
     }
 
     let count = |call: &str| {
-        lines(&folder, "engine.calls").iter().filter(|line| line.starts_with(call)).count()
+        lines(&dir, "engine.calls").iter().filter(|line| line.starts_with(call)).count()
     };
     run(&node, "long");
     eventually("the container starts", SOON, || count("run ") == 2);

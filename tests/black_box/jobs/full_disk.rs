@@ -10,8 +10,8 @@ use super::light_workers::run;
 
 #[test]
 fn the_request_that_fills_the_disk_gets_an_error() {
-    let folder = Folder::new();
-    let data = folder.path("data");
+    let dir = Folder::new();
+    let data = dir.path("data");
     let disk = SmallDisk::new(&data, 64);
     let options = Options::default().arg("--data-dir").arg(data.display().to_string());
     let node = Node::start_with(options.arg("--worker").arg("--durability").arg("none"));
@@ -23,7 +23,7 @@ fn the_request_that_fills_the_disk_gets_an_error() {
     disk.fill();
     let padding = format!("PADDING={}", "x".repeat(3_000));
     let submit = || run_with(node.admin, &["job", "run", "waits", "--param", &padding], "");
-    let failed = std::iter::repeat_with(submit).take(100).find(|said| !said.good);
+    let failed = std::iter::repeat_with(submit).take(100).find(|message| !message.good);
     let error = failed.expect("the log cannot grow").err;
     assert!(error.contains("No space left") && error.contains("may still be"), "{error}");
     disk.free();

@@ -27,8 +27,8 @@ pub(super) fn logs(node: &Node, job: &str) -> String {
 }
 
 /// Returns a script that prints a line and exits once the file `go` exists.
-fn until_go(folder: &Folder) -> String {
-    let (starts, go) = (folder.path("starts"), folder.path("go"));
+fn until_go(dir: &Folder) -> String {
+    let (starts, go) = (dir.path("starts"), dir.path("go"));
     let (starts, go) = (starts.display(), go.display());
     format!("echo began | tee -a {starts}; until [ -e {go} ]; do sleep 0.1; done")
 }
@@ -42,12 +42,12 @@ fn has_text(path: &Path, text: &str) -> bool {
 
 #[test]
 fn a_worker_gets_only_its_namespace_and_stores_no_secret() {
-    let folder = Folder::new();
-    let node = start(&folder, "a", &[]);
+    let dir = Folder::new();
+    let node = start(&dir, "a", &[]);
     let token = worker_token(&node, &["--namespace", "default", "--label", "disk=ssd"]);
     let mut greedy = LightWorker::spawn(&token, &["--label", "gpu=yes"], &[]);
     assert!(!greedy.wait().success() && greedy.log().contains("the token fixes the labels"));
-    let data = folder.path("worker").display().to_string();
+    let data = dir.path("worker").display().to_string();
     let mut worker = LightWorker::start(&token, &["--data-dir", &data]);
 
     let script = "printf hunt; sleep 0.1; echo \"${PASSWORD#hunt} has ${#PASSWORD}\"";
@@ -82,12 +82,12 @@ fn a_worker_gets_only_its_namespace_and_stores_no_secret() {
 
 #[test]
 fn a_run_survives_the_scheduler_and_moves_when_its_worker_dies() {
-    let folder = Folder::new();
-    let founder = start(&folder, "a", &["--worker"]);
+    let dir = Folder::new();
+    let founder = start(&dir, "a", &["--worker"]);
     // The worker learns of the other nodes only later.
     let first = LightWorker::start(&worker_token(&founder, &["--label", "light=yes"]), &[]);
-    let mut nodes = Vec::from(cluster(&folder, founder));
-    let job = command("long", "nodeSelector: {light: 'yes'}", &until_go(&folder));
+    let mut nodes = Vec::from(cluster(&dir, founder));
+    let job = command("long", "nodeSelector: {light: 'yes'}", &until_go(&dir));
     apply_soon(nodes[0].admin, &job);
     // During an election a request can fail and still start a run.
     eventually("a run exists", SOON, || {
@@ -103,15 +103,15 @@ fn a_run_survives_the_scheduler_and_moves_when_its_worker_dies() {
     eventually("the worker has a new scheduler", SOON, || {
         workers(&nodes[0]).contains(&first.number()) && logs(&nodes[1], "long") == "began\n"
     });
-    let starts = lines(&folder, "starts").len();
+    let starts = lines(&dir, "starts").len();
     first.signal(Signal::KILL);
     let _second = LightWorker::start(&worker_token(&nodes[0], &["--label", "light=yes"]), &[]);
     eventually("the worker expires", SOON, || {
         let listed = run_with(nodes[0].admin, &["job", "workers"], "");
         listed.good && !listed.out.contains(&first.number().to_string())
     });
-    eventually("the run moves", SOON, || lines(&folder, "starts").len() > starts);
-    fs::write(folder.path("go"), "").expect("write");
+    eventually("the run moves", SOON, || lines(&dir, "starts").len() > starts);
+    fs::write(dir.path("go"), "").expect("write");
     eventually("the run ends", SOON, || {
         let states = states(&nodes[1], "long");
         !states.is_empty() && states.iter().all(|state| state == "Succeeded")
@@ -120,14 +120,14 @@ fn a_run_survives_the_scheduler_and_moves_when_its_worker_dies() {
 
 #[test]
 fn a_cordoned_worker_finishes_its_run_and_skips_every_node_jobs() {
-    let folder = Folder::new();
-    let node = start(&folder, "a", &[]);
+    let dir = Folder::new();
+    let node = start(&dir, "a", &[]);
     let token = worker_token(&node, &[]);
     let _one = LightWorker::start(&token, &["--name", "one"]);
-    let jobs = command("long", "", &until_go(&folder)) + &command("all", "everyNode: true", "true");
+    let jobs = command("long", "", &until_go(&dir)) + &command("all", "everyNode: true", "true");
     apply(node.admin, &jobs);
     run(&node, "long");
-    eventually("the run has begun", SOON, || lines(&folder, "starts").len() == 1);
+    eventually("the run has begun", SOON, || lines(&dir, "starts").len() == 1);
     let _others = ["two", "three"].map(|name| LightWorker::start(&token, &["--name", name]));
 
     assert!(refused(node.admin, &["job", "cordon", "four"]).contains("no worker has the name"));
@@ -135,7 +135,7 @@ fn a_cordoned_worker_finishes_its_run_and_skips_every_node_jobs() {
     assert!(must(node.admin, &["job", "workers"]).contains("Cordoned"));
     assert!(run_with(node.admin, &["job", "run", "--wait", "all"], "").good);
     assert_eq!(states(&node, "all"), ["Succeeded"; 2]);
-    fs::write(folder.path("go"), "").expect("write");
+    fs::write(dir.path("go"), "").expect("write");
     eventually("the run ends", SOON, || states(&node, "long") == ["Succeeded"]);
 
     must(node.admin, &["job", "uncordon", "one"]);
@@ -145,21 +145,21 @@ fn a_cordoned_worker_finishes_its_run_and_skips_every_node_jobs() {
 
 #[test]
 fn workers_get_runs_while_the_only_voter_drains() {
-    let folder = Folder::new();
+    let dir = Folder::new();
     let flags = ["--worker", "--worker-label", "at=node", "--drain-timeout", "300"];
-    let mut node = start(&folder, "a", &flags);
+    let mut node = start(&dir, "a", &flags);
     let _worker = LightWorker::start(&worker_token(&node, &["--label", "at=worker"]), &[]);
-    let tick = format!("echo tick >> {}", folder.path("ticks").display());
-    let jobs = command("local", "nodeSelector: {at: node}", &until_go(&folder))
+    let tick = format!("echo tick >> {}", dir.path("ticks").display());
+    let jobs = command("local", "nodeSelector: {at: node}", &until_go(&dir))
         + &command("tick", "nodeSelector: {at: worker}\n  schedule: '@every 1s'", &tick);
     apply(node.admin, &jobs);
     run(&node, "local");
-    eventually("the node's run has begun", SOON, || !lines(&folder, "starts").is_empty());
+    eventually("the node's run has begun", SOON, || !lines(&dir, "starts").is_empty());
 
     node.signal(Signal::TERM);
     eventually("the node drains", SOON, || node.errors_after(0).contains("waiting for them"));
-    let before = lines(&folder, "ticks").len();
-    eventually("the worker gets runs", SOON, || lines(&folder, "ticks").len() >= before + 3);
-    fs::write(folder.path("go"), "").expect("write");
+    let before = lines(&dir, "ticks").len();
+    eventually("the worker gets runs", SOON, || lines(&dir, "ticks").len() >= before + 3);
+    fs::write(dir.path("go"), "").expect("write");
     node.wait(SOON);
 }

@@ -45,11 +45,11 @@ impl Webhook {
 
 #[test]
 fn a_notification_and_the_end_of_the_output_outlive_their_nodes() {
-    let (folder, webhook) = (Folder::new(), Arc::new(Webhook::default()));
+    let (dir, webhook) = (Folder::new(), Arc::new(Webhook::default()));
     let handler = webhook.clone();
     let server = Server::start(move |stream| _ = handler.serve(stream));
-    let first = start(&folder, "a", &["--worker", "--worker-label", "name=a"]);
-    let mut nodes = cluster(&folder, first);
+    let first = start(&dir, "a", &["--worker", "--worker-label", "name=a"]);
+    let mut nodes = cluster(&dir, first);
     let leader = scheduler_with_jobs(&nodes);
     let documents = |selector: &str| {
         let fields = format!(

@@ -11,8 +11,8 @@ use super::cluster::{SOON, command, start, states, workers};
 
 #[test]
 fn parameters_and_values_reach_commands_as_text() {
-    let folder = Folder::new();
-    let node = start(&folder, "a", &["--worker"]);
+    let dir = Folder::new();
+    let node = start(&dir, "a", &["--worker"]);
     let load =
         command("load", "parameters: {DAY: today}", "echo \"ROWS=7 on $DAY\" > $CORELANE_OUTPUT");
     let report =
@@ -31,8 +31,8 @@ fn parameters_and_values_reach_commands_as_text() {
 
 #[test]
 fn the_api_paginates_and_deduplicates_submissions() {
-    let folder = Folder::new();
-    let mut node = start(&folder, "a", &["--worker"]);
+    let dir = Folder::new();
+    let mut node = start(&dir, "a", &["--worker"]);
     let pool =
         "apiVersion: corelane.dev/v1\nkind: JobPool\nmetadata: {name: db}\nspec: {slots: 0}\n";
     let jobs = command("a", "pool: db", "true")
@@ -40,7 +40,7 @@ fn the_api_paginates_and_deduplicates_submissions() {
     let warnings = run_with(node.admin, &["apply", "-f", "-"], &jobs).err;
     assert!(warnings.contains("needs JobPool default/db, which does not exist"), "{warnings}");
     apply(node.admin, pool);
-    let token = std::fs::read_to_string(folder.path("a/admin.token")).expect("the token");
+    let token = std::fs::read_to_string(dir.path("a/admin.token")).expect("the token");
     let submit = |node: &support::Node, job: &str| {
         eventually("the worker is there", SOON, || workers(node).len() == 1);
         let (body, mut client) = (format!(r#"{{"run":"{job}"}}"#), HttpClient::connect(node.admin));
@@ -50,17 +50,17 @@ fn the_api_paginates_and_deduplicates_submissions() {
             token.trim(),
             body.len()
         ));
-        let response = client.answer();
+        let response = client.response();
         (response.status, response.text())
     };
     assert_eq!(submit(&node, "a"), (200, "{\"runs\":[1]}\n".into()));
     super::cluster::kill(&mut node);
-    let node = start(&folder, "a", &["--worker"]);
+    let node = start(&dir, "a", &["--worker"]);
     assert_eq!(submit(&node, "a"), (200, "{\"runs\":[1]}\n".into()));
     assert_eq!(submit(&node, "b").0, 422);
 
     must(node.admin, &["job", "backfill", "b", "--from", "2001-01-01", "--to", "2003-01-01"]);
-    let api = ControlApi::new(node.admin, &folder.path("a"));
+    let api = ControlApi::new(node.admin, &dir.path("a"));
     let page = |query: &str, list: &str, field: &str| {
         let page = api.get(&format!("/api/v1/jobs{query}")).expect("a page");
         let items: Value =

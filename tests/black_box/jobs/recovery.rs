@@ -13,36 +13,36 @@ const NEVER: &str = "schedule: '@at 2099-01-01T00:00:00Z'";
 
 #[test]
 fn a_restore_keeps_pauses_and_ascending_tokens() {
-    let folder = Folder::new();
-    let [backup, tokens] = ["backup", "tokens"].map(|name| folder.path(name).display().to_string());
+    let dir = Folder::new();
+    let [backup, tokens] = ["backup", "tokens"].map(|name| dir.path(name).display().to_string());
     let write = command("write", NEVER, &format!("echo $CORELANE_FENCING_TOKEN >> {tokens}"));
-    let first = start(&folder, "a", &["--worker"]);
+    let first = start(&dir, "a", &["--worker"]);
     apply(first.admin, &(write + &command("purge", "schedule: '@every 1s'", "true")));
     must(first.admin, &["job", "pause", "purge"]);
     must(first.admin, &["cluster", "backup", &backup]);
     assert!(run_with(first.admin, &["job", "run", "--wait", "write"], "").good);
     for name in ["b", "c"] {
-        let node = start(&folder, name, &["--worker"]);
+        let node = start(&dir, name, &["--worker"]);
         must(node.admin, &["cluster", "restore", &backup]);
         assert!(run_with(node.admin, &["job", "run", "--wait", "write"], "").good);
         assert!(must(node.admin, &["job", "ls", "purge"]).contains("Paused"));
         assert!(states(&node, "purge").is_empty());
     }
     let tokens: Vec<u64> =
-        lines(&folder, "tokens").iter().map(|line| line.parse().expect("a token")).collect();
+        lines(&dir, "tokens").iter().map(|line| line.parse().expect("a token")).collect();
     assert!(tokens.len() == 3 && tokens.is_sorted_by(|a, b| a < b), "{tokens:?}");
 }
 
 #[test]
 fn a_worker_without_a_scheduler_ends_only_runs_that_must_not_overlap() {
-    let folder = Folder::new();
-    let first = start(&folder, "a", &[]);
+    let dir = Folder::new();
+    let first = start(&dir, "a", &[]);
     let line = must(first.admin, &["cluster", "token"]);
     let join = line.split_whitespace().last().expect("a token");
-    let _worker = start(&folder, "b", &["--join", join, "--worker", "--worker-timeout", "8"]);
+    let _worker = start(&dir, "b", &["--join", join, "--worker", "--worker-timeout", "8"]);
     eventually("both are there", SOON, || workers(&first).len() == 2);
     let script =
-        |file: &str| format!("echo $$ >> {}; exec env -i sleep 1000", folder.path(file).display());
+        |file: &str| format!("echo $$ >> {}; exec env -i sleep 1000", dir.path(file).display());
     let exclusive = format!("{NEVER}\n  concurrencyPolicy: Forbid\n  delivery: atMostOnce");
     apply(
         first.admin,
@@ -51,9 +51,9 @@ fn a_worker_without_a_scheduler_ends_only_runs_that_must_not_overlap() {
     );
     for job in ["other", "solo"] {
         eventually("it is accepted", SOON, || run_with(first.admin, &["job", "run", job], "").good);
-        eventually("it runs", SOON, || lines(&folder, job).len() == 1);
+        eventually("it runs", SOON, || lines(&dir, job).len() == 1);
     }
-    let is_alive = |job: &str| Path::new("/proc").join(&lines(&folder, job)[0]).exists();
+    let is_alive = |job: &str| Path::new("/proc").join(&lines(&dir, job)[0]).exists();
     first.signal(Signal::STOP);
     eventually("the lease ends", SOON, || !is_alive("solo"));
     assert!(is_alive("other"));

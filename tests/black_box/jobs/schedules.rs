@@ -20,9 +20,10 @@ fn text(bytes: Vec<u8>) -> String {
 #[track_caller]
 fn next(args: &[&str]) -> (Vec<String>, String) {
     let output = corelane(&[&["job", "next", "-o", "json"], args].concat());
-    let (said, warnings) = (text(output.stdout), text(output.stderr));
+    let (message, warnings) = (text(output.stdout), text(output.stderr));
     assert!(output.status.success(), "{args:?}: {warnings}");
-    let runs: Value = serde_json::from_str(&said).unwrap_or_else(|error| panic!("{said}: {error}"));
+    let runs: Value =
+        serde_json::from_str(&message).unwrap_or_else(|error| panic!("{message}: {error}"));
     let runs = runs.as_array().expect("an array").iter();
     (runs.map(|run| run.as_str().expect("a text").to_owned()).collect(), warnings)
 }

@@ -60,7 +60,7 @@ impl Site {
     }
 }
 
-fn said(node: &Node, args: &[&str]) -> Result<String, String> {
+fn message(node: &Node, args: &[&str]) -> Result<String, String> {
     let mut command = Command::new(binary());
     command.arg("job").args(args).args(["--server", &node.admin.to_string()]);
     let output = tools::run(&mut command, LIMIT);
@@ -70,7 +70,7 @@ fn said(node: &Node, args: &[&str]) -> Result<String, String> {
 
 #[track_caller]
 fn job(node: &Node, args: &[&str]) -> String {
-    said(node, args).unwrap_or_else(|why| panic!("{args:?}: {why}"))
+    message(node, args).unwrap_or_else(|reason| panic!("{args:?}: {reason}"))
 }
 
 /// Returns all runs as `JOB STATE`, oldest first.
@@ -141,11 +141,11 @@ fn the_cli_starts_follows_and_cancels_runs() {
 
     assert!(job(&node, &["pause", "hello"]).contains("paused"));
     assert!(job(&node, &["ls"]).contains("corelane job resume hello"));
-    let unknown = said(&node, &["run", "helo"]).expect_err("a wrong name");
+    let unknown = message(&node, &["run", "helo"]).expect_err("a wrong name");
     assert_eq!(unknown, "corelane: there is no job 'helo'; did you mean hello?\n");
     let token = site.0.join("data/admin.token");
     fs::rename(&token, site.0.join("away")).expect("rename");
-    assert!(said(&node, &["run", "hello"]).is_err_and(|why| why.contains("admin.token")));
+    assert!(message(&node, &["run", "hello"]).is_err_and(|reason| reason.contains("admin.token")));
 }
 
 /// Runs `corelane job` and returns its exit status, stdout and stderr.
@@ -188,13 +188,13 @@ fn a_script_waits_for_the_result() {
     let text = |text: &str| text.to_owned();
     let good = ended(&node, &["run", "--wait", "good"]);
     assert_eq!(good, (Some(0), text("done\n"), text("corelane: run 1\n")));
-    let (status, output, said) = ended(&node, &["run", "--wait", "bad"]);
+    let (status, output, message) = ended(&node, &["run", "--wait", "bad"]);
     assert_eq!((status, &output[..]), (Some(1), "try 1\ntry 2\n"));
-    assert!(said.ends_with("\ncorelane: run 2: Failed, exit status 3\n"), "{said}");
-    let (status, output, said) = ended(&node, &["run", "items", "--wait"]);
+    assert!(message.ends_with("\ncorelane: run 2: Failed, exit status 3\n"), "{message}");
+    let (status, output, message) = ended(&node, &["run", "items", "--wait"]);
     assert_eq!((status, &output[..]), (Some(1), "x\ny\nz\n"));
     let last = "corelane: run 3: Failed, exit status 1\nrun 5: Failed, exit status 1\n";
-    assert!(said.ends_with(last), "{said}");
+    assert!(message.ends_with(last), "{message}");
 
     assert_eq!(ended(&node, &["run", "--wait", "repeated"]).0, Some(1));
     fs::write(site.0.join("go"), "").expect("write");
@@ -230,16 +230,19 @@ fn long_output_is_complete_or_reported_as_truncated() {
     let site =
         Site::new(&[command("whole", yearly, &whole), command("cut", yearly, &cut)].concat());
     let node = site.start(&["--worker", "--worker-output", "100kb"]);
-    let (status, output, said) = ended(&node, &["run", "--wait", "whole"]);
-    assert_eq!((status, output.len(), &said[..]), (Some(0), 160_000, "corelane: run 1\n"));
+    let (status, output, message) = ended(&node, &["run", "--wait", "whole"]);
+    assert_eq!((status, output.len(), &message[..]), (Some(0), 160_000, "corelane: run 1\n"));
     let missing = 300_000 - (100 << 10) - (64 << 10);
     let (inside, aside) = (
         format!("\n[corelane: {missing} bytes are left out here]\n"),
         format!("run 2 is not complete: {missing} bytes before its end are missing"),
     );
     for args in [&["run", "--wait", "cut"][..], &["logs", "cut"]] {
-        let (status, output, said) = ended(&node, args);
-        assert!(status == Some(0) && output.contains(&inside) && said.contains(&aside), "{said}");
+        let (status, output, message) = ended(&node, args);
+        assert!(
+            status == Some(0) && output.contains(&inside) && message.contains(&aside),
+            "{message}"
+        );
     }
 }
 
@@ -268,7 +271,7 @@ fn waiting_for_a_run_survives_a_node_restart() {
 fn a_job_name_selects_its_only_active_run() {
     let site = Site::new(&command("long", "  schedule: \"@yearly\"", "sleep 1000"));
     let node = site.start(&["--worker"]);
-    let refused = |args: &[&str]| said(&node, args).expect_err("no run is meant");
+    let refused = |args: &[&str]| message(&node, args).expect_err("no run is meant");
     assert_eq!(refused(&["cancel", "long"]), "corelane: no run of long is active\n");
     assert!(
         refused(&["run", "--again", "long"]).contains("`corelane job run long` starts another")
@@ -292,18 +295,18 @@ fn a_job_name_selects_its_only_active_run() {
 /// Imports a directory of manifests, a directory of crontabs, and stdin.
 #[test]
 fn several_files_are_imported_together() {
-    let folder = Folder::new();
+    let dir = Folder::new();
     let cron_job = "apiVersion: batch/v1\nkind: CronJob\nmetadata: {name: backup}\nspec: {schedule: '@daily', \
         jobTemplate: {spec: {template: {spec: {containers: [{command: [a]}]}}}}}\n";
-    fs::create_dir(folder.path("manifests")).expect("a folder");
-    fs::create_dir(folder.path("cron.d")).expect("a folder");
-    fs::write(folder.path("manifests/a.yaml"), cron_job).expect("write");
-    fs::write(folder.path("manifests/README"), "words").expect("write");
-    fs::write(folder.path("cron.d/sa"), "@daily root sa1\n").expect("write");
-    fs::write(folder.path("cron.d/sa.old"), "@daily root sa2\n").expect("write");
+    fs::create_dir(dir.path("manifests")).expect("a folder");
+    fs::create_dir(dir.path("cron.d")).expect("a folder");
+    fs::write(dir.path("manifests/a.yaml"), cron_job).expect("write");
+    fs::write(dir.path("manifests/README"), "words").expect("write");
+    fs::write(dir.path("cron.d/sa"), "@daily root sa1\n").expect("write");
+    fs::write(dir.path("cron.d/sa.old"), "@daily root sa2\n").expect("write");
     let script = "echo '@hourly backup' | \"$0\" job import manifests cron.d -";
     let mut shell = Command::new("bash");
-    shell.args(["-c", script]).arg(binary()).current_dir(&folder.0);
+    shell.args(["-c", script]).arg(binary()).current_dir(&dir.0);
     let output = tools::run(&mut shell, LIMIT);
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(output.status.success(), "{output:?}");
@@ -332,8 +335,8 @@ fn logs_explains_missing_output() {
     follow.args(["job", "logs", "-f", "2", "--server", &node.admin.to_string()]);
     let mut follow = follow.stderr(Stdio::piped()).spawn().expect("it starts");
     let mut line = String::new();
-    let said = follow.stderr.take().expect("its standard error");
-    BufReader::new(said).read_line(&mut line).expect("a line");
+    let message = follow.stderr.take().expect("its standard error");
+    BufReader::new(message).read_line(&mut line).expect("a line");
     follow.kill().and_then(|()| follow.wait()).expect("it ends");
     assert_eq!(line, "corelane: run 2 waits: run 1 is active (concurrencyPolicy: Forbid)\n");
     let none = said_of_attempt(&node, "9");
@@ -347,7 +350,7 @@ fn logs_explains_missing_output() {
 }
 
 fn said_of_attempt(node: &Node, attempt: &str) -> Result<String, String> {
-    said(node, &["logs", "1", "--attempt", attempt])
+    message(node, &["logs", "1", "--attempt", attempt])
 }
 
 #[test]
@@ -359,10 +362,10 @@ fn resume_reports_that_a_suspended_job_stays_suspended() {
     let node = site.start(&["--worker"]);
     assert_eq!(job(&node, &["resume", "a"]), "a goes on\n");
     for name in ["b", "default/b"] {
-        let said = job(&node, &["resume", name]);
+        let message = job(&node, &["resume", name]);
         assert!(
-            said.starts_with("b stays suspended: ") && said.contains("suspend: true"),
-            "{said}"
+            message.starts_with("b stays suspended: ") && message.contains("suspend: true"),
+            "{message}"
         );
     }
 }
@@ -425,16 +428,16 @@ fn commands_need_the_worker_flag_and_jobs_need_a_data_dir() {
     let node = site.start(&[]);
     let table = job(&node, &["ls"]);
     assert!(table.contains("--worker"), "{table}");
-    assert!(said(&node, &["run", "a"]).is_err_and(|why| why.contains("--worker")));
+    assert!(message(&node, &["run", "a"]).is_err_and(|reason| reason.contains("--worker")));
     assert_eq!(site.lines("x"), 0);
     drop(node);
     let config = site.0.join("jobs.yaml").display().to_string();
     let refused = Node::try_start(Options::default().arg("--config").arg(config));
-    assert!(refused.is_err_and(|why| why.contains("--data-dir DIR")));
+    assert!(refused.is_err_and(|reason| reason.contains("--data-dir DIR")));
     let node = Node::start_with(Options::default());
-    let unknown = said(&node, &["ls", "a"]);
+    let unknown = message(&node, &["ls", "a"]);
     assert!(unknown.is_err(), "{unknown:?}");
-    assert_eq!(unknown, said(&node, &["runs", "a"]));
+    assert_eq!(unknown, message(&node, &["runs", "a"]));
 }
 
 #[test]
@@ -455,7 +458,7 @@ fn a_command_that_times_out_is_killed_and_retried() {
 fn following_waits_for_the_first_run() {
     let site = Site::new(&command("a", "  schedule: \"@yearly\"", "echo at last"));
     let node = site.start(&["--worker"]);
-    let none = said(&node, &["logs", "a"]).expect_err("it has not run");
+    let none = message(&node, &["logs", "a"]).expect_err("it has not run");
     assert!(none.starts_with("corelane: a has not run yet; with -f"), "{none}");
     let mut follow = Command::new(binary());
     follow.args(["job", "logs", "-f", "a", "--server", &node.admin.to_string()]);
@@ -469,9 +472,9 @@ fn following_waits_for_the_first_run() {
     let output = follow.wait_with_output().expect("its end");
     assert_eq!(String::from_utf8_lossy(&output.stdout), "at last\n");
     assert!(output.status.success());
-    let unknown = said(&node, &["logs", "-f", "aa"]).expect_err("a wrong name");
+    let unknown = message(&node, &["logs", "-f", "aa"]).expect_err("a wrong name");
     assert_eq!(unknown, "corelane: there is no job 'aa'; did you mean a?\n");
-    assert_eq!(said(&node, &["ls", "aa"]), Err(unknown));
+    assert_eq!(message(&node, &["ls", "aa"]), Err(unknown));
     assert!(job(&node, &["ls", "default/a"]).contains("@yearly"));
 }
 
@@ -505,11 +508,11 @@ fn following_continues_with_the_next_attempt() {
     let mut follow = Command::new(binary());
     follow.args(["job", "logs", "-f", "a", "--server", &node.admin.to_string()]);
     let mut follow = follow.stdout(Stdio::piped()).spawn().expect("it starts");
-    let mut said = BufReader::new(follow.stdout.take().expect("its output"));
+    let mut message = BufReader::new(follow.stdout.take().expect("its output"));
     let (mut first, mut rest) = (String::new(), String::new());
-    said.read_line(&mut first).expect("a line");
+    message.read_line(&mut first).expect("a line");
     fs::write(site.0.join("go"), "").expect("write");
-    said.read_to_string(&mut rest).expect("its end");
+    message.read_to_string(&mut rest).expect("its end");
     assert!(follow.wait().is_ok_and(|status| status.success()));
     assert_eq!((first.as_str(), rest.as_str()), ("try 1\n", "try 2\n"));
 }
@@ -523,8 +526,8 @@ fn a_job_with_items_has_the_results_of_all() {
     eventually("both end", LIMIT, || runs(&node) == ["a Failed", "a Succeeded"]);
     let table = job(&node, &["ls"]);
     assert!(table.contains("1 Failed, 1 Succeeded"), "{table}");
-    let said = run_with(node.admin, &["job", "logs", "a"], "");
-    assert!(said.good && said.err.contains("run 2 is that of y"), "{said:?}");
+    let message = run_with(node.admin, &["job", "logs", "a"], "");
+    assert!(message.good && message.err.contains("run 2 is that of y"), "{message:?}");
 }
 
 /// Child processes get time to clean up, even though their parent shell exits on the first signal.
@@ -539,8 +542,8 @@ fn a_cancelled_command_can_clean_up() {
     eventually("it runs", LIMIT, || job(&node, &["logs", "a"]) == "begun\n");
     job(&node, &["cancel", "1"]);
     eventually("it ends", LIMIT, || runs(&node) == ["a Cancelled"]);
-    let said = job(&node, &["logs", "a"]);
-    assert!(said.ends_with("tidy\n"), "{said}");
+    let message = job(&node, &["logs", "a"]);
+    assert!(message.ends_with("tidy\n"), "{message}");
     assert_eq!(processes_of(&site), 0);
 }
 
@@ -604,15 +607,13 @@ fn a_name_is_called_directly() {
 
 /// Counts the cgroups (v1 or v2) of this site's jobs.
 fn control_groups(site: &Site) -> usize {
-    fn count(folder: &Path, mark: &str) -> usize {
-        let inner = fs::read_dir(folder).into_iter().flatten().flatten();
-        let folders = inner.filter(|it| it.file_type().is_ok_and(|kind| kind.is_dir()));
-        folders
-            .map(|it| {
-                usize::from(it.file_name().to_string_lossy().contains(mark))
-                    + count(&it.path(), mark)
-            })
-            .sum()
+    fn count(dir: &Path, mark: &str) -> usize {
+        let inner = fs::read_dir(dir).into_iter().flatten().flatten();
+        let dirs = inner.filter(|it| it.file_type().is_ok_and(|kind| kind.is_dir()));
+        dirs.map(|it| {
+            usize::from(it.file_name().to_string_lossy().contains(mark)) + count(&it.path(), mark)
+        })
+        .sum()
     }
     count(Path::new("/sys/fs/cgroup"), &format!("{}-", identity(site)))
 }
@@ -626,9 +627,9 @@ fn cgroups_of_a_killed_node_are_removed_on_restart() {
     let mut node = site.start(&["--worker"]);
     job(&node, &["run", "a"]);
     eventually("it runs", LIMIT, || job(&node, &["logs", "a"]).contains("begun"));
-    let said = job(&node, &["logs", "a"]);
-    let is_limited = !said.contains("[corelane: without limits: ");
-    assert_eq!(control_groups(&site) > 0, is_limited, "{said}");
+    let message = job(&node, &["logs", "a"]);
+    let is_limited = !message.contains("[corelane: without limits: ");
+    assert_eq!(control_groups(&site) > 0, is_limited, "{message}");
     job(&node, &["pause", "a"]);
     node.signal(Signal::KILL);
     node.wait(LIMIT);
@@ -658,18 +659,18 @@ spec:
     let node = site.start(&["--worker"]);
     job(&node, &["run", "a"]);
     eventually("it ends", LIMIT, || !runs(&node)[0].ends_with("ing"));
-    let (said, table) = (job(&node, &["logs", "1"]), job(&node, &["runs"]));
-    assert!(said.contains("nobody\n65534\n"), "{said}{table}");
+    let (message, table) = (job(&node, &["logs", "1"]), job(&node, &["runs"]));
+    assert!(message.contains("nobody\n65534\n"), "{message}{table}");
     let is_limited = table.contains("no memory left (limits)");
-    assert!(is_limited || said.contains("[corelane: without limits: "), "{said}{table}");
+    assert!(is_limited || message.contains("[corelane: without limits: "), "{message}{table}");
 }
 
 /// A node that cannot switch to a job's user reports this on apply and in the run's result.
 #[test]
 fn running_a_command_as_root_needs_a_root_node() {
     const SERVICE: u32 = 65_534;
-    let folder = Folder::new();
-    let data = folder.path("data");
+    let dir = Folder::new();
+    let data = dir.path("data");
     fs::create_dir(&data).expect("a folder");
     std::os::unix::fs::chown(&data, Some(SERVICE), Some(SERVICE)).expect("give it away");
     let options = Options { user: Some(SERVICE), ..Options::default() };
@@ -677,9 +678,13 @@ fn running_a_command_as_root_needs_a_root_node() {
     let node = Node::start_with(options);
     let text = "apiVersion: corelane.dev/v1\nkind: ScheduledJob\nmetadata: {name: a}\nspec:\n  schedule: \
         '@yearly'\n  command: {argv: [id], user: root}\n";
-    let said = run_with(node.admin, &["apply", "-f", "-"], text);
-    let why = "only nodes that run as root can run commands as 'root'; this one runs as 'nobody'";
-    assert!(said.good && said.err.contains(&format!("ScheduledJob a: {why}")), "{said:?}");
+    let message = run_with(node.admin, &["apply", "-f", "-"], text);
+    let reason =
+        "only nodes that run as root can run commands as 'root'; this one runs as 'nobody'";
+    assert!(
+        message.good && message.err.contains(&format!("ScheduledJob a: {reason}")),
+        "{message:?}"
+    );
     must(node.admin, &["job", "run", "a"]);
-    eventually("it ends", LIMIT, || must(node.admin, &["job", "runs"]).contains(why));
+    eventually("it ends", LIMIT, || must(node.admin, &["job", "runs"]).contains(reason));
 }

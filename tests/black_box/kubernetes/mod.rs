@@ -9,8 +9,8 @@ mod stateful_set;
 use std::io;
 use std::net::SocketAddr;
 
-use support::http_client::{Answer, HttpClient};
-use support::http_server::{Asked, Line, Upstream};
+use support::http_client::{HttpClient, Response};
+use support::http_server::{Line, ScriptRequest, Upstream};
 use support::kubernetes::{ApiServer, LIMIT, endpoint_slice};
 use support::{comes_about, machines};
 
@@ -21,7 +21,7 @@ const FIRST_BACKEND_PORT: u16 = 3_001;
 const HEALTH_PORT: u16 = 9_903;
 
 /// Responds with the backend's name in `X-Backend`, and with the request's head as the body.
-fn echo(line: &mut Line, request: &Asked) -> io::Result<bool> {
+fn echo(line: &mut Line, request: &ScriptRequest) -> io::Result<bool> {
     let name = BACKENDS[usize::from(line.stream.local_addr()?.port() - FIRST_BACKEND_PORT)];
     line.head(&format!("X-Backend: {name}\r\nContent-Length: {}\r\n", request.head.len()))?;
     line.write(&request.head).map(|()| true)
@@ -52,7 +52,7 @@ fn on_machine(machine: usize, port: u16) -> SocketAddr {
 }
 
 /// Sends a GET for `HOST/PATH` on a new connection. Each header is `NAME:VALUE`.
-fn get(address: SocketAddr, url: &str, headers: &[&str]) -> io::Result<Answer> {
+fn get(address: SocketAddr, url: &str, headers: &[&str]) -> io::Result<Response> {
     let (host, path) = url.split_once('/').expect("HOST/PATH");
     let headers: String = headers.iter().map(|header| format!("{header}\r\n")).collect();
     let mut client = HttpClient::try_connect(address)?;
@@ -61,7 +61,7 @@ fn get(address: SocketAddr, url: &str, headers: &[&str]) -> io::Result<Answer> {
 }
 
 /// The name of the backend that has responded, or else the status or the error.
-fn outcome(response: &io::Result<Answer>) -> String {
+fn outcome(response: &io::Result<Response>) -> String {
     match response {
         Ok(response) => {
             response.field("x-backend").map_or(response.status.to_string(), String::from)

@@ -23,8 +23,8 @@ fn access(rule: &str) -> String {
 
 /// Returns whether east's `api` accepts a client certificate that `issuer` has signed for the
 /// SPIFFE ID `id`.
-fn accepts(api: &Sidecar, folder: &Folder, issuer: &Node, id: &str) -> bool {
-    let files = folder.path("issued");
+fn accepts(api: &Sidecar, dir: &Folder, issuer: &Node, id: &str) -> bool {
+    let files = dir.path("issued");
     must(
         issuer.admin,
         &["certificate", "issue", "--name", id, "--out", &files.display().to_string()],
@@ -42,9 +42,9 @@ fn accepts(api: &Sidecar, folder: &Folder, issuer: &Node, id: &str) -> bool {
 
 #[test]
 fn a_service_fails_over_to_another_cluster() {
-    let folder = Folder::new();
-    let west = cluster(&folder, "west", &[]);
-    let east = cluster(&folder, "east", &["--mesh-gateway", "127.0.0.1:0"]);
+    let dir = Folder::new();
+    let west = cluster(&dir, "west", &[]);
+    let east = cluster(&dir, "east", &["--mesh-gateway", "127.0.0.1:0"]);
     let (of_west, of_east) = (
         must(west.admin, &["cluster", "export", "west"]),
         must(east.admin, &["cluster", "export", "east"]),
@@ -52,15 +52,15 @@ fn a_service_fails_over_to_another_cluster() {
     apply(west.admin, &of_east);
     apply(east.admin, &of_west);
     for duplicate in [of_west, of_east.replace("name: east", "name: again")] {
-        let said = run_with(west.admin, &["apply", "-f", "-"], &duplicate);
-        assert!(!said.good && said.err.contains("trust domain"), "{said:?}");
+        let message = run_with(west.admin, &["apply", "-f", "-"], &duplicate);
+        assert!(!message.good && message.err.contains("trust domain"), "{message:?}");
     }
 
     let (local, remote) = (instance(&west, "api", ""), instance(&east, "api", ""));
     let web = Sidecar::start(&west, "web", "--upstream 0=api");
     let upstream = web.upstream("api");
     assert!(
-        !accepts(&remote.1, &folder, &west, "spiffe://west.test/ns/default/sa/web"),
+        !accepts(&remote.1, &dir, &west, "spiffe://west.test/ns/default/sa/web"),
         "not exported"
     );
     apply(east.admin, EXPORT);
@@ -71,9 +71,9 @@ fn a_service_fails_over_to_another_cluster() {
     drop(local);
     let head = await_status(upstream, "/head", 200).text();
     assert!(head.contains("URI=spiffe://west.test/ns/default/sa/web"), "{head}");
-    assert!(accepts(&remote.1, &folder, &west, "spiffe://west.test/ns/default/sa/web"));
-    assert!(accepts(&remote.1, &folder, &east, "spiffe://east.test/ns/default/sa/web"));
-    assert!(!accepts(&remote.1, &folder, &west, "spiffe://east.test/ns/default/sa/web"));
+    assert!(accepts(&remote.1, &dir, &west, "spiffe://west.test/ns/default/sa/web"));
+    assert!(accepts(&remote.1, &dir, &east, "spiffe://east.test/ns/default/sa/web"));
+    assert!(!accepts(&remote.1, &dir, &west, "spiffe://east.test/ns/default/sa/web"));
 
     apply(east.admin, &access("{workloads: [web]}"));
     await_status(upstream, "/head", 403);
@@ -81,6 +81,6 @@ fn a_service_fails_over_to_another_cluster() {
     await_status(upstream, "/head", 200);
     must(east.admin, &["delete", "serviceexport", "api"]);
     eventually("the export has ended", LIMIT, || {
-        try_get(upstream, "/head").is_some_and(|answer| answer.status >= 500)
+        try_get(upstream, "/head").is_some_and(|response| response.status >= 500)
     });
 }

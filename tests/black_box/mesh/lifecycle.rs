@@ -19,8 +19,8 @@ const PAUSE: Duration = Duration::from_millis(2);
 
 #[test]
 fn a_rolling_restart_loses_no_request() {
-    let folder = Folder::new();
-    let node = cluster(&folder, "home", &[]);
+    let dir = Folder::new();
+    let node = cluster(&dir, "home", &[]);
     // A sidecar still dials the port of its stopped program, which no other test may get.
     let ports = [(); 4].map(|()| HeldPort::new());
     let mut instances_to_start = ports.iter().map(|port| {
@@ -47,8 +47,8 @@ fn a_rolling_restart_loses_no_request() {
 
 #[test]
 fn an_instance_follows_its_program_and_ends_with_its_lease() {
-    let folder = Folder::new();
-    let node = cluster(&folder, "home", &[]);
+    let dir = Folder::new();
+    let node = cluster(&dir, "home", &[]);
     let port = HeldPort::new();
     let api = Sidecar::spawn(&service_token(&node, "api"), &format!("--port {}", port.addr.port()));
     eventually("the instance is down", LIMIT, || instances(&node, "api") == ["down"]);
@@ -63,8 +63,8 @@ fn an_instance_follows_its_program_and_ends_with_its_lease() {
 
 #[test]
 fn wrong_expired_and_revoked_tokens_get_an_error() {
-    let folder = Folder::new();
-    let (node, other) = (cluster(&folder, "home", &[]), cluster(&folder, "other", &[]));
+    let dir = Folder::new();
+    let (node, other) = (cluster(&dir, "home", &[]), cluster(&dir, "other", &[]));
     let error = |token: &str| {
         let mut sidecar = Sidecar::spawn(token, "");
         assert!(!sidecar.wait().success());
@@ -97,14 +97,14 @@ fn wrong_expired_and_revoked_tokens_get_an_error() {
 
 #[test]
 fn sidecars_outlive_their_node_and_the_whole_control_plane() {
-    let folder = Folder::new();
-    let first = cluster(&folder, "home", &[]);
+    let dir = Folder::new();
+    let first = cluster(&dir, "home", &[]);
     let (join, early_token) = (token(&first), service_token(&first, "web"));
-    let [second, third] = ["b", "c"].map(|name| start(&folder, name, &["--join", &join]));
+    let [second, third] = ["b", "c"].map(|name| start(&dir, name, &["--join", &join]));
     settled(&first, 3);
     let old = instance(&first, "api", "");
     let web_token = service_token(&first, "web");
-    let flags = format!("--upstream 0=api --data-dir {}", folder.path("web").display());
+    let flags = format!("--upstream 0=api --data-dir {}", dir.path("web").display());
     let mut web = Sidecar::spawn(&web_token, &flags).ready();
     await_status(web.upstream("api"), "/head", 200);
     assert_eq!(status(&first)["nodes"].as_array().map(Vec::len), Some(3), "sidecars are no nodes");
@@ -137,8 +137,8 @@ fn sidecars_outlive_their_node_and_the_whole_control_plane() {
 
 #[test]
 fn the_ca_rotates_under_load() {
-    let folder = Folder::new();
-    let node = cluster(&folder, "home", &[]);
+    let dir = Folder::new();
+    let node = cluster(&dir, "home", &[]);
     let old_token = service_token(&node, "late");
     // The caller of a TCP port makes a handshake for each connection.
     let program = super::program();

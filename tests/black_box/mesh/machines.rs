@@ -36,7 +36,7 @@ impl Drop for Running {
 
 struct Site {
     machines: Machines,
-    folder: Folder,
+    dir: Folder,
     /// A copy of the binary that the sidecars' user may run.
     binary: PathBuf,
 }
@@ -46,7 +46,7 @@ impl Site {
     fn command(&self, words: &[&str]) -> Command {
         let mut command = Command::new("unshare");
         let script = "mount --bind resolv.conf /etc/resolv.conf && exec \"$@\"";
-        command.args(["--mount", "sh", "-c", script, "sh"]).args(words).current_dir(&self.folder.0);
+        command.args(["--mount", "sh", "-c", script, "sh"]).args(words).current_dir(&self.dir.0);
         command.env("no_proxy", "*");
         command
     }
@@ -90,19 +90,19 @@ fn text(path: &Path) -> &str {
 
 #[test]
 fn three_programs_are_called_by_name_without_plaintext() {
-    let folder = Folder::new();
-    let binary = public_copy(&folder.0).expect("a copy");
-    folder.write("resolv.conf", "nameserver 10.77.0.200\n");
-    folder.write("page", "SECRET of http");
-    folder.write("open", "PLAIN for comparison");
-    let site = Site { machines: Machines::new(4), folder, binary };
+    let dir = Folder::new();
+    let binary = public_copy(&dir.0).expect("a copy");
+    dir.write("resolv.conf", "nameserver 10.77.0.200\n");
+    dir.write("page", "SECRET of http");
+    dir.write("open", "PLAIN for comparison");
+    let site = Site { machines: Machines::new(4), dir, binary };
     site.run(WEB, &["ip", "route", "add", "default", "dev", "card"]).expect("a default route");
     // This thread stays on the caller's machine.
     site.machines.enter(WEB);
-    let options = Options::default().arg("--data-dir").arg(text(&site.folder.path("node")));
+    let options = Options::default().arg("--data-dir").arg(text(&site.dir.path("node")));
     let node = Node::start_with(options.arg("--peer").arg(format!("{}:7900", address(WEB))));
     let (python, echo) = (tools::python(), root().join("tests/clients/grpc_echo.py"));
-    let (python, echo, capture) = (text(&python), text(&echo), site.folder.path("capture"));
+    let (python, echo, capture) = (text(&python), text(&echo), site.dir.path("capture"));
     let _programs = [
         site.spawn(WEB, &[python, "-c", CAPTURE, text(&capture)]),
         site.spawn(API, &[python, "-m", "http.server", "9000"]),

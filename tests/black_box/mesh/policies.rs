@@ -60,10 +60,10 @@ fn recorder() -> (tcp_server::Server, Arc<Mutex<Vec<String>>>) {
 
 #[test]
 fn the_caller_applies_routes_and_traffic_policies() {
-    let folder = Folder::new();
-    let node = cluster(&folder, "home", &[]);
+    let dir = Folder::new();
+    let node = cluster(&dir, "home", &[]);
     let ((stable, _api), (canary, _v2)) = (instance(&node, "api", ""), instance(&node, "v2", ""));
-    let log = folder.path("access.log");
+    let log = dir.path("access.log");
     let flags = format!("--upstream 0=api --access-log {}", log.display());
     let web = Sidecar::start(&node, "web", &flags);
     let upstream = web.upstream("api");
@@ -112,8 +112,8 @@ fn the_caller_applies_routes_and_traffic_policies() {
 
 #[test]
 fn a_mirror_gets_a_copy_with_the_body() {
-    let folder = Folder::new();
-    let node = cluster(&folder, "home", &[]);
+    let dir = Folder::new();
+    let node = cluster(&dir, "home", &[]);
     let (shadow, copies) = recorder();
     let _shadow = Sidecar::start(&node, "shadow", &format!("--port 80:{}/http", shadow.at.port()));
     let _api = instance(&node, "api", "");
@@ -131,7 +131,7 @@ fn a_mirror_gets_a_copy_with_the_body() {
         eventually("the mirror has the request", LIMIT, || {
             let mut client = HttpClient::connect(web.upstream("api"));
             client.send(format!("POST /echo HTTP/1.1\r\nHost: api\r\n{framing}\r\n\r\n{body}"));
-            assert_eq!(client.answer().body.len(), 6);
+            assert_eq!(client.response().body.len(), 6);
             copies.lock().expect("copies").iter().any(|copy| copy.ends_with(body))
         });
     }
@@ -139,8 +139,8 @@ fn a_mirror_gets_a_copy_with_the_body() {
 
 #[test]
 fn the_callee_enforces_access_policies_and_rate_limits() {
-    let folder = Folder::new();
-    let node = cluster(&folder, "home", &[]);
+    let dir = Folder::new();
+    let node = cluster(&dir, "home", &[]);
     let _api = instance(&node, "api", "");
     let web = Sidecar::start(&node, "web", "--upstream 0=api");
     let other = Sidecar::start(&node, "team/web", "--upstream 0=default/api");
@@ -174,8 +174,8 @@ fn the_callee_enforces_access_policies_and_rate_limits() {
 
 #[test]
 fn the_callee_follows_a_later_app_protocol() {
-    let folder = Folder::new();
-    let node = cluster(&folder, "home", &[]);
+    let dir = Folder::new();
+    let node = cluster(&dir, "home", &[]);
     let server = program();
     let _api = Sidecar::start(&node, "api", &format!("--port 80:{}", server.addr.port()));
     let web = Sidecar::start(&node, "web", "--upstream 0=api");
@@ -202,8 +202,8 @@ fn the_callee_follows_a_later_app_protocol() {
 
 #[test]
 fn a_cluster_limit_counts_for_all_instances() {
-    let folder = Folder::new();
-    let node = cluster(&folder, "home", &[]);
+    let dir = Folder::new();
+    let node = cluster(&dir, "home", &[]);
     let first = instance(&node, "api", "");
     apply(
         node.admin,
@@ -221,8 +221,8 @@ fn a_cluster_limit_counts_for_all_instances() {
 fn one_trace_spans_both_sidecars() {
     let (collector, exports) = recorder();
     let otlp = format!("--otlp http://{}", collector.at);
-    let folder = Folder::new();
-    let node = cluster(&folder, "home", &[]);
+    let dir = Folder::new();
+    let node = cluster(&dir, "home", &[]);
     let _api = instance(&node, "api", &otlp);
     let web = Sidecar::start(&node, "web", &format!("--upstream 0=api {otlp}"));
     let head = await_status(web.upstream("api"), "/head", 200).text();

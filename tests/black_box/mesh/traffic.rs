@@ -15,11 +15,11 @@ use support::{eventually, tcp_server, tools};
 use super::{await_status, cluster, instance};
 
 fn http_has_the_identity_of_its_caller(driver: &str) {
-    let folder = Folder::new();
-    let node = cluster(&folder, "home", &[]);
+    let dir = Folder::new();
+    let node = cluster(&dir, "home", &[]);
     // The caller starts first: its upstream appears later.
     let web = Sidecar::start(&node, "shop/web", &format!("--upstream 0=api --driver {driver}"));
-    let log = folder.path("access.log");
+    let log = dir.path("access.log");
     let flags = format!("--driver {driver} --access-log {}", log.display());
     let (_program, api) = instance(&node, "shop/api", &flags);
     let upstream = web.upstream("shop/api");
@@ -30,7 +30,7 @@ fn http_has_the_identity_of_its_caller(driver: &str) {
         "GET /head HTTP/1.1\r\nHost: api\r\nX-Forwarded-For: 192.0.2.1\r\n\
          X-Forwarded-Client-Cert: URI=forged\r\nx_forwarded_client_cert: forged\r\n\r\n",
     );
-    let head = client.answer().text();
+    let head = client.response().text();
     let identity = "spiffe://home.test/ns/shop/sa/web";
     assert!(head.contains(&format!("X-Forwarded-Client-Cert: URI={identity}\r\n")), "{head}");
     assert!(head.contains("X-Forwarded-For: 192.0.2.1\r\n"), "{head}");
@@ -69,8 +69,8 @@ fn a_tcp_server_speaks_first_and_sees_half_closes(driver: &str) {
             let _ = stream.write_all(format!("{} bytes", received.len()).as_bytes());
         }
     });
-    let folder = Folder::new();
-    let node = cluster(&folder, "home", &[]);
+    let dir = Folder::new();
+    let node = cluster(&dir, "home", &[]);
     let _db =
         Sidecar::start(&node, "db", &format!("--port 5432:{} --driver {driver}", server.at.port()));
     let web = Sidecar::start(&node, "web", &format!("--upstream 0=db:5432 --driver {driver}"));
@@ -104,7 +104,7 @@ on_each_driver!(
 
 #[test]
 fn tls_routes_pass_connections_through_by_their_server_name() {
-    let (folder, authority) = (Folder::new(), Authority::new());
+    let (dir, authority) = (Folder::new(), Authority::new());
     let program = super::program();
     let backend = |name: &str| {
         let mut options = support::Options::default()
@@ -130,7 +130,7 @@ fn tls_routes_pass_connections_through_by_their_server_name() {
         (node, documents)
     };
     let (one, two) = (backend("one"), backend("two"));
-    let node = cluster(&folder, "home", &[]);
+    let node = cluster(&dir, "home", &[]);
     let mut port = 0;
     // Another process may take the free port first.
     eventually("the Gateway has its port", LIMIT, || {
@@ -139,10 +139,10 @@ fn tls_routes_pass_connections_through_by_their_server_name() {
             "apiVersion: gateway.networking.k8s.io/v1\nkind: Gateway\nmetadata: {{name: tls}}\n\
              spec: {{listeners: [{{name: tls, port: {port}, protocol: TLS, tls: {{mode: Passthrough}}}}]}}\n"
         );
-        let said =
+        let message =
             run_with(node.admin, &["apply", "-f", "-"], &format!("{gateway}{}{}", one.1, two.1));
-        assert!(said.good, "{said:?}");
-        said.err.is_empty()
+        assert!(message.good, "{message:?}");
+        message.err.is_empty()
     });
     // curl verifies that each name has reached the backend with its certificate.
     let reaches = |name: &str| {
@@ -157,8 +157,8 @@ fn tls_routes_pass_connections_through_by_their_server_name() {
 
 #[test]
 fn targets_and_large_heads_pass_unchanged() {
-    let folder = Folder::new();
-    let node = cluster(&folder, "home", &[]);
+    let dir = Folder::new();
+    let node = cluster(&dir, "home", &[]);
     let web = Sidecar::start(&node, "web", "--upstream 0=api");
     // Responds with the head of the request, whatever bytes that has.
     let program = tcp_server::Server::start(|mut stream| {

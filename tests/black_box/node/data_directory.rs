@@ -17,9 +17,9 @@ const SOON: Duration = Duration::from_secs(60);
 /// An unprivileged user and group: Debian's `nobody`.
 const NOBODY: u32 = 65_534;
 
-fn in_folder(folder: &Path, args: &[&str]) -> Options {
+fn in_folder(dir: &Path, args: &[&str]) -> Options {
     let args = args.iter().map(ToString::to_string).collect();
-    Options { folder: Some(folder.into()), args, ..Options::default() }
+    Options { dir: Some(dir.into()), args, ..Options::default() }
 }
 
 fn setting(node: &Node, name: &str) -> String {
@@ -29,8 +29,8 @@ fn setting(node: &Node, name: &str) -> String {
 /// A Keyspace with `durability: none` is still stored, and can be replaced later.
 #[test]
 fn durability_none_can_be_reverted() {
-    let (folder, resp) = (fresh_dir(), free_address().to_string());
-    let start = || Node::start_with(in_folder(&folder, &["--resp", &resp]));
+    let (dir, resp) = (fresh_dir(), free_address().to_string());
+    let start = || Node::start_with(in_folder(&dir, &["--resp", &resp]));
     let keyspace = |durability: &str| {
         format!(
             "apiVersion: corelane.dev/v1\nkind: Keyspace\nmetadata: {{name: default}}\n\
@@ -46,16 +46,16 @@ fn durability_none_can_be_reverted() {
     apply(node.admin, &keyspace("always"));
     drop(node);
     assert_eq!(setting(&start(), "appendfsync"), "always");
-    fs::remove_dir_all(folder).expect("clean up");
+    fs::remove_dir_all(dir).expect("clean up");
 }
 
 /// The default directory depends on the port. After a port change, the log points to the old keys.
 #[test]
 fn keys_of_another_port_are_named() {
-    let folder = fresh_dir();
+    let dir = fresh_dir();
     let start = |resp: SocketAddr| {
         let resp = resp.to_string();
-        Node::start_with(in_folder(&folder, &["--resp", &resp, "--durability", "always"]))
+        Node::start_with(in_folder(&dir, &["--resp", &resp, "--durability", "always"]))
     };
     let [empty, full, new] = [(); 3].map(|()| free_address());
     drop(start(empty));
@@ -64,19 +64,19 @@ fn keys_of_another_port_are_named() {
     assert_eq!(node.client().call("SET greeting hello"), Value::ok());
     drop(node);
     let node = start(new);
-    let said = node.output();
+    let message = node.output();
     let way = format!("--data-dir corelane-data/{} selects them", full.port());
-    assert!(said.contains(&way) && said.matches("has stored keys").count() == 1, "{said}");
+    assert!(message.contains(&way) && message.matches("has stored keys").count() == 1, "{message}");
     drop(node);
-    fs::remove_dir_all(folder).expect("clean up");
+    fs::remove_dir_all(dir).expect("clean up");
 }
 
 /// A node that stores no keys starts even if its directory is unusable.
 #[test]
 fn a_node_without_keys_needs_no_directory() {
-    let (folder, resp) = (fresh_dir(), free_address());
+    let (dir, resp) = (fresh_dir(), free_address());
     let start = |address: &str| {
-        Node::try_start(in_folder(&folder, &["--resp", address])).expect("it needs no directory")
+        Node::try_start(in_folder(&dir, &["--resp", address])).expect("it needs no directory")
     };
     let first = start(&resp.to_string());
     apply(
@@ -86,14 +86,14 @@ fn a_node_without_keys_needs_no_directory() {
     );
     // The same port on another address maps to the same directory.
     let second = start(&format!("127.0.0.2:{}", resp.port()));
-    let said = second.output();
+    let message = second.output();
     assert!(
-        said.contains("the configuration are not stored") && said.contains("is in use by"),
-        "{said}"
+        message.contains("the configuration are not stored") && message.contains("is in use by"),
+        "{message}"
     );
     assert_eq!(setting(&second, "appendfsync"), "no");
     drop((first, second));
-    fs::remove_dir_all(folder).expect("clean up");
+    fs::remove_dir_all(dir).expect("clean up");
 }
 
 /// Without a usable directory, the default durability falls back to none, but an explicit one is an
@@ -110,13 +110,13 @@ fn an_explicit_durability_needs_a_usable_directory() {
     assert_eq!(setting(&node, "appendfsync"), "no");
     drop(node);
     for durability in ["everysec", "always"] {
-        let said = start(&["--durability", durability]).err().expect("it cannot be kept");
+        let message = start(&["--durability", durability]).err().expect("it cannot be kept");
         let need = format!("durability {durability} needs a data directory");
-        assert!(said.contains(&need) && said.contains("Permission denied"), "{said}");
+        assert!(message.contains(&need) && message.contains("Permission denied"), "{message}");
     }
     let nowhere = Options::default().arg("--durability").arg("always");
-    let said = Node::try_start(nowhere).err().expect("port 0 has no directory");
-    assert!(said.contains("--data-dir DIR"), "{said}");
+    let message = Node::try_start(nowhere).err().expect("port 0 has no directory");
+    assert!(message.contains("--data-dir DIR"), "{message}");
 }
 
 /// Changes the owner of a directory recursively.
@@ -130,12 +130,12 @@ fn give(path: &Path, user: u32) {
 /// A node that cannot read keys stored by root fails with a `chown` hint instead of starting empty.
 #[test]
 fn keys_owned_by_another_user_prevent_startup() {
-    let (folder, resp) = (fresh_dir(), free_address());
+    let (dir, resp) = (fresh_dir(), free_address());
     let address = resp.to_string();
     let flags = ["--resp", &address];
-    let start = |user| Node::try_start(Options { user, ..in_folder(&folder, &flags) });
+    let start = |user| Node::try_start(Options { user, ..in_folder(&dir, &flags) });
     // The node is killed below, and `everysec` may lose the last write.
-    let always = in_folder(&folder, &["--resp", &address, "--durability", "always"]);
+    let always = in_folder(&dir, &["--resp", &address, "--durability", "always"]);
     let node = Node::try_start(always).expect("a first start as root");
     assert_eq!(node.client().call("SET greeting hello"), Value::ok());
     apply(
@@ -143,13 +143,13 @@ fn keys_owned_by_another_user_prevent_startup() {
         "apiVersion: v1\nkind: Service\nmetadata: {name: a}\nspec: {ports: [{port: 80}]}\n",
     );
     drop(node);
-    let all = folder.join("corelane-data");
+    let all = dir.join("corelane-data");
     let data = all.join(resp.port().to_string());
     let open = |path: &Path, mode| fs::set_permissions(path, fs::Permissions::from_mode(mode));
     let refused = |owned: &Path| {
-        let said = start(Some(NOBODY)).err().expect("it cannot use the keys");
+        let message = start(Some(NOBODY)).err().expect("it cannot use the keys");
         let way = format!("chown -R {NOBODY} {}\n", owned.display());
-        assert!(said.contains("Permission denied") && said.contains(&way), "{said}");
+        assert!(message.contains("Permission denied") && message.contains(&way), "{message}");
     };
     refused(&all);
     open(&all, 0o755).expect("let others in");
@@ -172,7 +172,7 @@ fn keys_owned_by_another_user_prevent_startup() {
     let place = format!("keys are stored in {}:", data.display());
     assert!(node.output().contains(&place), "{}", node.output());
     drop(node);
-    fs::remove_dir_all(folder).expect("clean up");
+    fs::remove_dir_all(dir).expect("clean up");
 }
 
 /// Writes keys before and after a snapshot, kills the node, and returns the expected contents.
@@ -207,10 +207,10 @@ fn salvage(from: &str, to: &str) -> String {
 
 fn salvage_with(mut command: Command, from: &str, to: &str) -> String {
     let output = tools::run(command.args(["salvage", from, "--to", to]), SOON);
-    let said = [output.stdout, output.stderr].concat();
-    let said = String::from_utf8_lossy(&said).into_owned();
-    assert!(output.status.success(), "{said}");
-    said
+    let message = [output.stdout, output.stderr].concat();
+    let message = String::from_utf8_lossy(&message).into_owned();
+    assert!(output.status.success(), "{message}");
+    message
 }
 
 /// Damages the files of a data directory.
@@ -223,8 +223,8 @@ fn salvage_recovers_keys_despite_damaged_headers() {
         let file = fs::OpenOptions::new().write(true).open(file).expect("open it");
         file.write_all_at(&[0xaa; 100], 0).expect("overwrite its beginning");
     };
-    let all = |folder: PathBuf| {
-        let files = fs::read_dir(folder).expect("a folder");
+    let all = |dir: PathBuf| {
+        let files = fs::read_dir(dir).expect("a folder");
         files.map(|file| file.expect("a file").path()).collect::<Vec<_>>()
     };
     let without_identity = |data: &Path| fs::remove_file(data.join("node")).expect("remove it");
@@ -238,30 +238,30 @@ fn salvage_recovers_keys_despite_damaged_headers() {
         ("is damaged at byte 0", &without_headers),
     ];
     for (what, damage) in damages {
-        let folder = fresh_dir();
-        let [data, saved] = ["data", "saved"].map(|name| folder.join(name).display().to_string());
+        let dir = fresh_dir();
+        let [data, saved] = ["data", "saved"].map(|name| dir.join(name).display().to_string());
         let before = filled(&data);
         damage(Path::new(&data));
         let start = |data: &str| Node::try_start(Options::default().arg("--data-dir").arg(data));
-        let said = start(&data).err().expect("nobody starts without an answer");
+        let message = start(&data).err().expect("nobody starts without an answer");
         let way = format!("corelane salvage {data} --to NEW_DIR");
-        assert!(said.contains(what) && said.contains(&way), "{said}");
-        let said = salvage(&data, &saved);
-        assert!(said.contains("2002 keys saved"), "{said}");
+        assert!(message.contains(what) && message.contains(&way), "{message}");
+        let message = salvage(&data, &saved);
+        assert!(message.contains("2002 keys saved"), "{message}");
         let node = start(&saved).expect("a sound directory");
         assert_eq!(content(&mut node.client()), before, "{what}");
         let token = |data: &str| fs::read(Path::new(data).join("admin.token")).expect("a token");
         assert_eq!(token(&data), token(&saved), "what is beside the keys comes along");
         drop(node);
-        fs::remove_dir_all(folder).expect("clean up");
+        fs::remove_dir_all(dir).expect("clean up");
     }
 }
 
 /// Once `salvage` has saved the keys, other failures are only warnings.
 #[test]
 fn salvage_saves_keys_even_if_other_files_fail() {
-    let folder = fresh_dir();
-    let [data, saved] = ["data", "saved"].map(|name| folder.join(name));
+    let dir = fresh_dir();
+    let [data, saved] = ["data", "saved"].map(|name| dir.join(name));
     let [from, to] = [&data, &saved].map(|path| path.display().to_string());
     let before = filled(&from);
     fs::create_dir_all(data.join("jobs/a")).expect("a folder");
@@ -270,22 +270,22 @@ fn salvage_saves_keys_even_if_other_files_fail() {
         fs::set_permissions(data.join(file), fs::Permissions::from_mode(mode)).expect("set");
     }
     // Run as a user who cannot `chown`, and who can read everything except the secret file.
-    open_to_all(&folder);
+    open_to_all(&dir);
     let programs = fresh_dir();
     let mut command = Command::new(public_copy(&programs).expect("copy the binary"));
     command.uid(NOBODY).gid(NOBODY);
-    let said = salvage_with(command, &from, &to);
+    let message = salvage_with(command, &from, &to);
     let secret = format!("warning: {from}/jobs/a/secret is not copied: Permission denied");
     let owner = format!("chown -R 0:0 {to}");
     for part in ["2002 keys saved", &secret, &owner] {
-        assert!(said.contains(part), "{part}: {said}");
+        assert!(message.contains(part), "{part}: {message}");
     }
     assert!(saved.join("jobs/a/text").exists() && !saved.join("jobs/a/secret").exists());
     let node = Node::start_with(Options::default().arg("--data-dir").arg(&to));
     assert_eq!(content(&mut node.client()), before);
     drop(node);
-    for folder in [folder, programs] {
-        fs::remove_dir_all(folder).expect("clean up");
+    for dir in [dir, programs] {
+        fs::remove_dir_all(dir).expect("clean up");
     }
 }
 

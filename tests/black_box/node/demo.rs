@@ -31,15 +31,15 @@ struct Demo {
 impl Demo {
     fn start() -> Self {
         let running = RUNNING.lock().unwrap_or_else(PoisonError::into_inner);
-        let folder = Folder::new();
-        let (temporary, output) = (folder.0.join("tmp"), folder.0.join("output"));
+        let dir = Folder::new();
+        let (temporary, output) = (dir.0.join("tmp"), dir.0.join("output"));
         fs::create_dir(&temporary).expect("create a directory");
         let file = File::create(&output).expect("create a file");
         let mut command = Command::new(binary());
         command.args(["demo", "--free-ports"]).env("TMPDIR", &temporary);
         command.stdout(file.try_clone().expect("a descriptor")).stderr(file);
         let child = command.spawn().expect("start the demo");
-        let mut demo = Self { child, temporary, output, _folder: folder, _running: running };
+        let mut demo = Self { child, temporary, output, _folder: dir, _running: running };
         eventually("the demo is ready", LIMIT, || {
             let status = demo.child.try_wait().expect("the demo's status");
             assert_eq!(status, None, "{}", demo.output());

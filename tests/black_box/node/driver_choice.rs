@@ -70,8 +70,8 @@ fn io_uring_forbidden_and_no_locked_memory() {
 #[test]
 fn explicit_io_uring_does_not_fall_back() {
     let options = Options { forbid_uring: true, ..Options::driver("uring") };
-    let Err(said) = Node::try_start(options) else { panic!("it must not start") };
-    assert!(said.contains("io_uring"), "{said}");
-    assert!(said.contains("--driver"), "it says what to do: {said}");
-    assert!(!said.contains("panicked"), "{said}");
+    let Err(message) = Node::try_start(options) else { panic!("it must not start") };
+    assert!(message.contains("io_uring"), "{message}");
+    assert!(message.contains("--driver"), "it says what to do: {message}");
+    assert!(!message.contains("panicked"), "{message}");
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use support::node::fresh_dir;
-use support::refusal::serve;
+use support::rejection::serve;
 use support::{Node, Options, eventually, tools};
 
 /// With `--log-format json`, every output line is a JSON object.
@@ -27,15 +27,15 @@ fn every_line_is_a_json_object() {
     command.stdout(file.try_clone().expect("the same file")).stderr(file).stdin(Stdio::null());
     let mut node = command.spawn().expect("start a node");
     let pid = Pid::from_child(&node);
-    let said = |message: &str| {
+    let text = |message: &str| {
         eventually(message, Duration::from_secs(15), || {
             fs::read_to_string(&output).expect("its output").contains(message)
         });
     };
-    said(r#""message":"ready""#);
+    text(r#""message":"ready""#);
     fs::write(&config, "kind: 1\n").expect("write a wrong configuration");
     kill_process(pid, Signal::HUP).expect("signal the node");
-    said("the configuration stays as it was");
+    text("the configuration stays as it was");
     kill_process(pid, Signal::TERM).expect("signal the node");
     assert!(node.wait().expect("it ends").success());
     let lines = fs::read_to_string(&output).expect("its output");
@@ -47,7 +47,8 @@ fn every_line_is_a_json_object() {
 /// Returns the level of a JSON log line, and checks that it has all mandatory fields.
 #[track_caller]
 fn level_of(line: &str) -> String {
-    let fields: Value = serde_json::from_str(line).unwrap_or_else(|why| panic!("{why}: {line}"));
+    let fields: Value =
+        serde_json::from_str(line).unwrap_or_else(|reason| panic!("{reason}: {line}"));
     for name in ["timestamp", "level", "message", "target"] {
         assert!(fields[name].is_string(), "{name}: {line}");
     }

@@ -49,14 +49,14 @@ fn patient(example: &str) -> String {
 /// Runs a script as if pasted into a shell, with `corelane` in `PATH` and in `target/release`.
 #[track_caller]
 fn paste(script: &str) -> Output {
-    let folder = Folder::new();
-    let release = folder.0.join("target/release");
+    let dir = Folder::new();
+    let release = dir.0.join("target/release");
     fs::create_dir_all(&release).expect("make a folder");
     symlink(binary(), release.join("corelane")).expect("link the program");
     // Leftover processes die with the first process of the PID namespace.
     let script = format!(
         "ip link set lo up; cd {}; PATH=$PWD/target/release:$PATH\n{script}\nexit 0\n",
-        folder.0.display()
+        dir.0.display()
     );
     let mut command = Command::new("unshare");
     command.args(["--net", "--pid", "--fork", "--kill-child", "bash", "-c"]).arg(script);
@@ -66,10 +66,10 @@ fn paste(script: &str) -> Output {
 
 #[track_caller]
 fn check(output: &Output, expect: &[&str]) {
-    let said = String::from_utf8_lossy(&output.stdout);
+    let message = String::from_utf8_lossy(&output.stdout);
     for text in expect {
         let errors = String::from_utf8_lossy(&output.stderr);
-        assert!(said.contains(text), "no {text:?} in:\n{said}\n{errors}");
+        assert!(message.contains(text), "no {text:?} in:\n{message}\n{errors}");
     }
 }
 
@@ -183,9 +183,9 @@ fn two_sites_with_a_limit_for_each_client() {
     let example = patient(&example).replace("period: 1s", "period: 1h");
     let more =
         "for n in 1 2 3 4 5; do curl -s -H 'Host: api.example.com' http://127.0.0.1:8080/; done\n";
-    let said = paste(&example.replace("kill $(jobs -p)", &format!("{more}kill $(jobs -p)")));
+    let message = paste(&example.replace("kill $(jobs -p)", &format!("{more}kill $(jobs -p)")));
     check(
-        &said,
+        &message,
         &["RateLimit: \"per-client\";r=4", "hello from the backend", "urn:corelane:limited"],
     );
 }
@@ -221,12 +221,12 @@ fn whole(example: String) -> String {
 
 #[track_caller]
 fn validate(documents: &str) {
-    let folder = Folder::new();
-    let file = folder.0.join("documents.yaml");
+    let dir = Folder::new();
+    let file = dir.0.join("documents.yaml");
     fs::write(&file, documents).expect("write the documents");
-    let said =
+    let message =
         tools::run(Command::new(binary()).arg("validate").arg(&file), Duration::from_secs(10));
-    assert!(said.status.success(), "{}\n{documents}", String::from_utf8_lossy(&said.stderr));
+    assert!(message.status.success(), "{}\n{documents}", String::from_utf8_lossy(&message.stderr));
 }
 
 /// Returns the anchor that GitHub generates for a heading.
@@ -239,8 +239,8 @@ fn pages() -> Vec<PathBuf> {
     let mut pages = Vec::new();
     let docs = root().join("docs");
     let groups = fs::read_dir(&docs).expect("the manual").map(|it| it.expect("an entry").path());
-    for folder in groups.filter(|path| path.is_dir()).chain([root().to_owned(), docs.clone()]) {
-        for entry in fs::read_dir(folder).expect("a folder of pages") {
+    for dir in groups.filter(|path| path.is_dir()).chain([root().to_owned(), docs.clone()]) {
+        for entry in fs::read_dir(dir).expect("a folder of pages") {
             let path = entry.expect("an entry").path();
             if path.extension().is_some_and(|ending| ending == "md") {
                 pages.push(path);

@@ -81,8 +81,8 @@ fn page_of(sample: &str) -> String {
             }
         }
         let late = LATE_LABELS.iter().find(|(there, _)| *there == name);
-        let shown = late.map_or_else(|| shown_labels(&labels), |(_, text)| (*text).to_owned());
-        page += &format!("| `{name}` | {shown} | {} |\n", help.replace('|', "\\|"));
+        let displayed = late.map_or_else(|| shown_labels(&labels), |(_, text)| (*text).to_owned());
+        page += &format!("| `{name}` | {displayed} | {} |\n", help.replace('|', "\\|"));
     }
     page
 }
@@ -90,14 +90,14 @@ fn page_of(sample: &str) -> String {
 /// Formats labels with their values. The values of `version` and `driver` vary, so they are
 /// omitted.
 fn shown_labels(labels: &[(String, BTreeSet<String>)]) -> String {
-    let shown = labels.iter().filter(|(label, _)| label != "shard").map(|(label, values)| {
+    let displayed = labels.iter().filter(|(label, _)| label != "shard").map(|(label, values)| {
         let values: Vec<String> = values.iter().map(|value| format!("`{value}`")).collect();
         match label.as_str() {
             "version" | "driver" => format!("`{label}`"),
             _ => format!("`{label}`: {}", values.join(", ")),
         }
     });
-    shown.collect::<Vec<_>>().join("; ")
+    displayed.collect::<Vec<_>>().join("; ")
 }
 
 /// Parses the labels of a sample `name{label="value",...} 1`. Values must not contain quotes or

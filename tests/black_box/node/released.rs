@@ -27,7 +27,7 @@ use serde_json::Value;
 use support::commands::{apply, apply_soon, must, run_with};
 use support::http_client::HttpClient;
 use support::http_node::Folder;
-use support::resp::shown;
+use support::resp::displayed;
 use support::{Client, Node, Options, eventually, root, tools};
 
 const SOON: Duration = Duration::from_secs(20);
@@ -143,7 +143,7 @@ fn fill(client: &mut Client) {
 fn expect_keys(node: &Node) {
     let mut client = node.client();
     for (words, expected) in ANSWERS {
-        assert_eq!(shown(client.call(words), false), *expected, "{words}");
+        assert_eq!(displayed(client.call(words), false), *expected, "{words}");
     }
 }
 
@@ -214,17 +214,17 @@ fn run_jobs(node: &Node) {
 /// Returns the state of a run, or an empty string if the run is unknown or there is no scheduler
 /// yet.
 fn run_state(node: &Node, run: u64) -> String {
-    let said = run_with(node.admin, &["job", "runs", "-o", "json"], "");
-    let runs: Vec<Value> = serde_json::from_str(&said.out).unwrap_or_default();
+    let message = run_with(node.admin, &["job", "runs", "-o", "json"], "");
+    let runs: Vec<Value> = serde_json::from_str(&message.out).unwrap_or_default();
     let run = runs.into_iter().find(|known| known["run"] == run);
     run.map_or_else(String::new, |run| run["state"].as_str().expect("a state").to_owned())
 }
 
 #[track_caller]
 fn expect_documents(node: &Node) {
-    let answer = HttpClient::connect(node.http[0]).get("/old");
-    assert_eq!(answer.status, 302);
-    assert!(answer.field("location").expect("a place").ends_with("/new"), "{answer:?}");
+    let response = HttpClient::connect(node.http[0]).get("/old");
+    assert_eq!(response.status, 302);
+    assert!(response.field("location").expect("a place").ends_with("/new"), "{response:?}");
     assert_eq!(node.info("maxmemory"), (123 << 20).to_string());
     // Ignore stderr: without a majority, these commands warn about stale data.
     let read = |args: &[&str]| run_with(node.admin, args, "").out;
@@ -255,15 +255,15 @@ pub(super) fn folder_of(release: &str) -> PathBuf {
 
 /// Unpacks data directories of a release.
 pub(super) fn unpack(release: &str, file: &str) -> Folder {
-    let folder = Folder::new();
+    let dir = Folder::new();
     let mut tar = Command::new("tar");
-    tar.arg("xzf").arg(folder_of(release).join(file)).arg("-C").arg(&folder.0);
+    tar.arg("xzf").arg(folder_of(release).join(file)).arg("-C").arg(&dir.0);
     tools::must(&mut tar, SOON);
-    folder
+    dir
 }
 
-pub(super) fn start(folder: &Folder, name: &str, flags: &[&str]) -> Node {
-    let data = folder.path(name).display().to_string();
+pub(super) fn start(dir: &Folder, name: &str, flags: &[&str]) -> Node {
+    let data = dir.path(name).display().to_string();
     let options = Options::default().arg("--data-dir").arg(data).arg("--worker");
     Node::start_with(flags.iter().fold(options, |options, flag| options.arg(*flag)))
 }
@@ -277,8 +277,8 @@ pub(super) fn end(mut node: Node, signal: Signal) {
 fn a_standalone_data_directory_opens() {
     for release in RELEASES {
         for (number, shards) in ["1", "3"].into_iter().enumerate() {
-            let folder = unpack(release, "alone.tar.gz");
-            let node = start(&folder, "data", &["--shards", shards]);
+            let dir = unpack(release, "alone.tar.gz");
+            let node = start(&dir, "data", &["--shards", shards]);
             expect_keys(&node);
             expect_documents(&node);
             expect_jobs(&node);
@@ -287,7 +287,7 @@ fn a_standalone_data_directory_opens() {
             node.client().call("SELECT 15");
             assert!(node.client().call("BGSAVE").text().contains("start"));
             end(node, if number == 0 { Signal::KILL } else { Signal::TERM });
-            let node = start(&folder, "data", &["--shards", "2"]);
+            let node = start(&dir, "data", &["--shards", "2"]);
             expect_keys(&node);
             expect_documents(&node);
             eventually("the newest run", SOON, || run_state(&node, 6) == "Succeeded");
@@ -300,8 +300,8 @@ fn a_standalone_data_directory_opens() {
 fn data_of_several_shards_opens() {
     for release in RELEASES {
         for shards in ["1", "2", "3"] {
-            let folder = unpack(release, "shards.tar.gz");
-            let node = start(&folder, "data", &["--shards", shards]);
+            let dir = unpack(release, "shards.tar.gz");
+            let node = start(&dir, "data", &["--shards", shards]);
             expect_keys(&node);
         }
     }
@@ -326,8 +326,8 @@ mod in_a_network_of_its_own {
 
 /// Opens a one-node cluster whose log starts with a snapshot and whose certificate has expired.
 fn a_cluster_of_one(release: &str) {
-    let folder = unpack(release, "one.tar.gz");
-    let node = start(&folder, "data", &[]);
+    let dir = unpack(release, "one.tar.gz");
+    let node = start(&dir, "data", &[]);
     expect_documents(&node);
     expect_jobs(&node);
     eventually("it has a new certificate", SOON, || {
@@ -338,7 +338,7 @@ fn a_cluster_of_one(release: &str) {
     // Ignore stderr, which has a note if there is no default route.
     let line = run_with(node.admin, &["cluster", "token"], "").out;
     let join = line.trim_end().strip_prefix("corelane serve --join ").expect("a line to paste");
-    let second = start(&folder, "second", &["--join", join, "--peer", "127.0.0.1:0"]);
+    let second = start(&dir, "second", &["--join", join, "--peer", "127.0.0.1:0"]);
     eventually("it has the configuration", SOON, || {
         HttpClient::connect(second.http[0]).get("/old").status == 302
     });
@@ -347,11 +347,11 @@ fn a_cluster_of_one(release: &str) {
 /// Opens a three-node cluster with expired certificates. Each node serves alone, and together they
 /// regain a quorum.
 fn a_cluster_of_three(release: &str) {
-    let folder = unpack(release, "three.tar.gz");
-    let third = start(&folder, "c", &[]);
+    let dir = unpack(release, "three.tar.gz");
+    let third = start(&dir, "c", &[]);
     expect_documents(&third);
     assert_eq!(third.client().call("GET name").text(), "c");
-    let others = ["a", "b"].map(|name| start(&folder, name, &[]));
+    let others = ["a", "b"].map(|name| start(&dir, name, &[]));
     crate::control::control_plane::settled(&third, 3);
     apply_soon(others[0].admin, "apiVersion: v1\nkind: Secret\nmetadata: {name: new}\n");
     crate::control::control_plane::settled(&third, 3);
@@ -381,19 +381,19 @@ fn write_files() {
         ("three.tar.gz", &["a", "b", "c"], write_cluster_of_three),
     ];
     for (file, names, write) in archives {
-        let (file, folder) = (folder_of(&release).join(file), Folder::new());
+        let (file, dir) = (folder_of(&release).join(file), Folder::new());
         // Existing archives must never change.
         if !file.exists() {
-            write(&folder);
+            write(&dir);
             let mut tar = Command::new("tar");
             tar.args(["--owner=0", "--group=0", "--exclude=lock", "-I", "gzip -9", "-cf"]);
-            tools::must(tar.arg(file).arg("-C").arg(&folder.0).args(names), SOON);
+            tools::must(tar.arg(file).arg("-C").arg(&dir.0).args(names), SOON);
         }
     }
 }
 
-fn write_alone(folder: &Folder) {
-    let node = start(folder, "data", &["--shards", "1", "--durability", "always"]);
+fn write_alone(dir: &Folder) {
+    let node = start(dir, "data", &["--shards", "1", "--durability", "always"]);
     fill(&mut node.client());
     apply(node.admin, DOCUMENTS);
     apply(node.admin, &jobs());
@@ -401,15 +401,15 @@ fn write_alone(folder: &Folder) {
     end(node, Signal::KILL);
 }
 
-fn write_shards(folder: &Folder) {
-    let node = start(folder, "data", &["--shards", "3"]);
+fn write_shards(dir: &Folder) {
+    let node = start(dir, "data", &["--shards", "3"]);
     fill(&mut node.client());
     end(node, Signal::TERM);
 }
 
 /// Writes enough entries to compact the log, so that it starts with a snapshot.
-fn write_cluster_of_one(folder: &Folder) {
-    let node = start(folder, "data", &["--peer", "127.0.0.1:21010"]);
+fn write_cluster_of_one(dir: &Folder) {
+    let node = start(dir, "data", &["--peer", "127.0.0.1:21010"]);
     apply(node.admin, DOCUMENTS);
     must(node.admin, &["cluster", "token"]);
     apply(node.admin, &jobs());
@@ -423,13 +423,13 @@ fn write_cluster_of_one(folder: &Folder) {
     end(node, Signal::KILL);
 }
 
-fn write_cluster_of_three(folder: &Folder) {
-    let node = start(folder, "a", &["--peer", "127.0.0.1:21011"]);
+fn write_cluster_of_three(dir: &Folder) {
+    let node = start(dir, "a", &["--peer", "127.0.0.1:21011"]);
     apply(node.admin, DOCUMENTS);
     let line = must(node.admin, &["cluster", "token"]);
     let join = line.trim_end().strip_prefix("corelane serve --join ").expect("a line to paste");
     let others = [("b", "127.0.0.1:21012"), ("c", "127.0.0.1:21013")]
-        .map(|(name, peer)| start(folder, name, &["--join", join, "--peer", peer]));
+        .map(|(name, peer)| start(dir, name, &["--join", join, "--peer", peer]));
     crate::control::control_plane::settled(&node, 3);
     apply(node.admin, &jobs());
     run_jobs(&node);

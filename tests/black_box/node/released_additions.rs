@@ -45,8 +45,8 @@ fn write_stream(client: &mut Client, key: &str) {
 #[test]
 fn additions_open() {
     for shards in ["1", "3"] {
-        let folder = unpack(RELEASE, ARCHIVE);
-        let node = start(&folder, "data", &["--shards", shards]);
+        let dir = unpack(RELEASE, ARCHIVE);
+        let node = start(&dir, "data", &["--shards", shards]);
         let mut client = node.client();
         for key in ["in-snapshot", "in-journal"] {
             let ids =
@@ -65,8 +65,8 @@ fn additions_open() {
 #[test]
 #[ignore = "by hand, once"]
 fn write_files() {
-    let (folder, limit) = (Folder::new(), Duration::from_secs(20));
-    let node = start(&folder, "data", &["--shards", "1", "--durability", "always"]);
+    let (dir, limit) = (Folder::new(), Duration::from_secs(20));
+    let node = start(&dir, "data", &["--shards", "1", "--durability", "always"]);
     let mut client = node.client();
     apply(node.admin, QUOTA);
     assert_eq!([(); 3].map(|()| take_token(&mut client)), [9, 8, 7]);
@@ -75,7 +75,7 @@ fn write_files() {
     write_stream(&mut client, "in-journal");
     client.command(&["SET", "{large}old", &"x".repeat(LARGE_BYTES)]);
     assert_eq!(client.call("RENAME {large}old {large}new"), Value::ok());
-    let quotas = folder.path("data").join("quotas");
+    let quotas = dir.path("data").join("quotas");
     eventually("the quota is saved", limit, || quotas.metadata().is_ok_and(|file| file.len() > 8));
     end(node, Signal::KILL);
     let archive = folder_of(RELEASE).join(ARCHIVE);
@@ -83,5 +83,5 @@ fn write_files() {
     std::fs::create_dir_all(folder_of(RELEASE)).expect("a folder");
     let mut tar = Command::new("tar");
     tar.args(["--owner=0", "--group=0", "--exclude=lock", "-I", "gzip -9", "-cf"]);
-    tools::must(tar.arg(archive).arg("-C").arg(&folder.0).arg("data"), limit);
+    tools::must(tar.arg(archive).arg("-C").arg(&dir.0).arg("data"), limit);
 }

@@ -33,19 +33,20 @@ fn write_all(client: &mut Client, name: &str) {
 #[test]
 fn the_catalog_opens() {
     for shards in ["1", "3"] {
-        let folder = unpack(RELEASE, ARCHIVE);
-        let node = start(&folder, "data", &["--shards", shards]);
+        let dir = unpack(RELEASE, ARCHIVE);
+        let node = start(&dir, "data", &["--shards", shards]);
         // Clients that are connected at the same time are on different shards.
         for mut client in [(); 3].map(|()| node.client()) {
             for name in ["snapshot", "journal"] {
-                let mut say = |line: &str| resp::render(&client.call(&line.replace("NAME", name)));
-                assert_eq!(say("AUTH NAME secret"), "+OK");
-                assert_eq!(say("ACL USERS"), r#"["default" "journal" "snapshot"]"#);
-                assert_eq!(say("GET shared"), "$-1");
-                assert!(say("SET shared 1").starts_with("-NOPERM"));
-                assert_eq!(say("FCALL NAME 0"), ":7");
-                assert_eq!(say("BF.MEXISTS NAME:filter a b c d"), "[:1 :1 :1 :0]");
-                assert_eq!(say("CMS.QUERY NAME:sketch a b"), "[:5 :0]");
+                let mut report =
+                    |line: &str| resp::render(&client.call(&line.replace("NAME", name)));
+                assert_eq!(report("AUTH NAME secret"), "+OK");
+                assert_eq!(report("ACL USERS"), r#"["default" "journal" "snapshot"]"#);
+                assert_eq!(report("GET shared"), "$-1");
+                assert!(report("SET shared 1").starts_with("-NOPERM"));
+                assert_eq!(report("FCALL NAME 0"), ":7");
+                assert_eq!(report("BF.MEXISTS NAME:filter a b c d"), "[:1 :1 :1 :0]");
+                assert_eq!(report("CMS.QUERY NAME:sketch a b"), "[:5 :0]");
             }
         }
     }
@@ -54,8 +55,8 @@ fn the_catalog_opens() {
 #[test]
 #[ignore = "by hand, once"]
 fn write_files() {
-    let folder = Folder::new();
-    let node = start(&folder, "data", &["--shards", "2", "--durability", "always"]);
+    let dir = Folder::new();
+    let node = start(&dir, "data", &["--shards", "2", "--durability", "always"]);
     let mut client = node.client();
     write_all(&mut client, "snapshot");
     assert_eq!(client.call("SAVE"), Value::ok());
@@ -66,5 +67,5 @@ fn write_files() {
     std::fs::create_dir_all(folder_of(RELEASE)).expect("a folder");
     let mut tar = Command::new("tar");
     tar.args(["--owner=0", "--group=0", "--exclude=lock", "-I", "gzip -9", "-cf"]);
-    tools::must(tar.arg(archive).arg("-C").arg(&folder.0).arg("data"), Duration::from_secs(20));
+    tools::must(tar.arg(archive).arg("-C").arg(&dir.0).arg("data"), Duration::from_secs(20));
 }

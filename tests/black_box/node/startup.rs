@@ -14,7 +14,7 @@ use support::http_node::manifests;
 use support::http_server::Upstream;
 use support::node::{binary, fresh_dir, public_copy};
 use support::peer::free_address;
-use support::refusal::{refused, serve};
+use support::rejection::{refused, serve};
 use support::{Client, Node, Options, eventually, tools};
 
 /// An unprivileged user and group: Debian's `nobody`.
@@ -46,11 +46,11 @@ fn one_shard_on_one_core(driver: &str) {
     let first = first_core();
     let cores = Some(first.clone());
     let node = Node::start_with(Options { cores, ..Options::driver(driver) });
-    let said = node.output();
-    assert!(said.contains("one shard on any core"), "{said}");
+    let message = node.output();
+    assert!(message.contains("one shard on any core"), "{message}");
     let online = fs::read_to_string("/sys/devices/system/cpu/online").expect("cores");
-    let explained = said.contains("this process may use 1");
-    assert_eq!(explained, online.trim() != first, "{said}");
+    let explained = message.contains("this process may use 1");
+    assert_eq!(explained, online.trim() != first, "{message}");
 }
 
 fn a_port_that_is_taken(driver: &str) {
@@ -95,8 +95,8 @@ fn default_ports(driver: &str) {
     assert!(output.contains("WARN no cluster ports"), "and in the log:\n{output}");
     assert!(node.cluster.is_empty());
     assert!(Client::try_connect(first).is_err(), "none, not some");
-    let told = node.client().call("CLUSTER SLOTS").text();
-    assert_eq!(told, "ERR This instance has cluster support disabled");
+    let reported = node.client().call("CLUSTER SLOTS").text();
+    assert_eq!(reported, "ERR This instance has cluster support disabled");
 }
 
 fn no_cluster_on_request(driver: &str) {
@@ -117,12 +117,12 @@ impl Bare {
         let output = fs::File::create(&file).expect("create");
         let child = command.stdin(Stdio::null()).stdout(output).spawn().expect("start it");
         let bare = Self(child, dir);
-        let mut said = String::new();
+        let mut message = String::new();
         eventually("the node is ready", Duration::from_secs(15), || {
-            said = fs::read_to_string(&file).expect("what it says");
-            said.lines().any(|line| line == "ready")
+            message = fs::read_to_string(&file).expect("what it says");
+            message.lines().any(|line| line == "ready")
         });
-        (bare, said)
+        (bare, message)
     }
 }
 
@@ -136,10 +136,10 @@ impl Drop for Bare {
 
 fn no_http_and_no_admin_on_request(driver: &str) {
     let args = ["--http", "off", "--admin", "off", "--cluster", "off", "--shards", "1"];
-    let (node, said) = Bare::start(&mut serve(driver, &args));
-    let listening = said.lines().filter(|line| line.contains("listening on"));
-    assert_eq!(listening.count(), 1, "RESP alone:\n{said}");
-    assert!(!said.contains("http") && !said.contains("admin"), "{said}");
+    let (node, message) = Bare::start(&mut serve(driver, &args));
+    let listening = message.lines().filter(|line| line.contains("listening on"));
+    assert_eq!(listening.count(), 1, "RESP alone:\n{message}");
+    assert!(!message.contains("http") && !message.contains("admin"), "{message}");
     drop(node);
 
     // With `--http off`, Gateways still listen, but routes without a Gateway are an error.
@@ -153,9 +153,9 @@ fn no_http_and_no_admin_on_request(driver: &str) {
     );
     fs::write(&gateway, text).expect("write");
     let config = file(&gateway);
-    let (_node, said) = Bare::start(serve(driver, &args).args(["--config", &config]));
-    assert!(said.contains(&format!("http listening on http://{free}\n")), "{said}");
-    assert_eq!(said.matches("http listening").count(), 1, "{said}");
+    let (_node, message) = Bare::start(serve(driver, &args).args(["--config", &config]));
+    assert!(message.contains(&format!("http listening on http://{free}\n")), "{message}");
+    assert_eq!(message.matches("http listening").count(), 1, "{message}");
     let proxy = ["--http", "off", "--proxy", "http://127.0.0.1:9"];
     let line = refused(&mut serve(driver, &proxy));
     assert!(
@@ -171,9 +171,12 @@ fn no_redis_on_request(driver: &str) {
     let data = dir.join("data").display().to_string();
     let proxy = format!("http://{}", backend.addr);
     let args = ["--resp", "off", "--cluster", "off", "--data-dir", &data, "--proxy", &proxy];
-    let (node, said) = Bare::start(&mut serve(driver, &args));
-    assert!(said.contains(&format!("\ndriver {driver}: ")) && !said.contains("redis"), "{said}");
-    let http = said.split_once("http listening on http://").expect("a port").1;
+    let (node, message) = Bare::start(&mut serve(driver, &args));
+    assert!(
+        message.contains(&format!("\ndriver {driver}: ")) && !message.contains("redis"),
+        "{message}"
+    );
+    let http = message.split_once("http listening on http://").expect("a port").1;
     let http: SocketAddr = http.lines().next().and_then(|at| at.parse().ok()).expect("an address");
     assert_eq!(HttpClient::connect(http).get("/bytes/5").body.len(), 5);
     let line = refused(&mut serve(driver, &args));
@@ -340,8 +343,8 @@ fn sighup_amid_the_start(driver: &str) {
         rustix::process::kill_process(pid, Signal::HUP).expect("signal it");
         eventually("it is heeded", Duration::from_secs(10), || {
             assert!(child.try_wait().expect("a state").is_none(), "it goes on, round {round}");
-            let said = fs::read_to_string(&log).expect("the log");
-            said.contains("configuration 2 is published")
+            let message = fs::read_to_string(&log).expect("the log");
+            message.contains("configuration 2 is published")
         });
         rustix::process::kill_process(pid, Signal::KILL).expect("end it");
         child.wait().expect("its end");
@@ -352,10 +355,10 @@ fn sighup_amid_the_start(driver: &str) {
 /// If SIGHUP cannot reopen the access log, the error names the file.
 fn an_access_log_that_cannot_be_opened_anew(driver: &str) {
     let dir = fresh_dir();
-    let (folder, file) = (dir.join("folder"), dir.join("folder/log").display().to_string());
-    fs::create_dir(&folder).expect("a folder");
+    let (directory, file) = (dir.join("folder"), dir.join("folder/log").display().to_string());
+    fs::create_dir(&directory).expect("a folder");
     let node = Node::start_with(Options::driver(driver).arg("--access-log").arg(&file));
-    fs::remove_dir_all(&folder).expect("take it away");
+    fs::remove_dir_all(&directory).expect("take it away");
     node.signal(Signal::HUP);
     eventually("it says which file", Duration::from_secs(5), || {
         let output = node.output();
@@ -390,7 +393,7 @@ fn few_files(options: Options, fewest: usize) {
     let node = Node::start_with(Options { ulimit, ..options });
     assert!(node.output().contains("ulimit -n"), "{}", node.output());
     let mut held: Vec<_> = Vec::new();
-    let told = loop {
+    let reported = loop {
         let mut client = support::Client::connect(node.resp);
         client.send(b"PING\r\n");
         match client.reply() {
@@ -399,7 +402,7 @@ fn few_files(options: Options, fewest: usize) {
         }
         assert!(held.len() < 200, "200 files cannot hold {} clients", held.len());
     };
-    assert_eq!(told, "ERR max number of clients reached");
+    assert_eq!(reported, "ERR max number of clients reached");
     assert!(held.len() >= fewest, "{} clients in 200 files", held.len());
     assert_eq!(held[0].call("PING").text(), "PONG");
 }
@@ -463,8 +466,8 @@ fn commands_with_a_password(driver: &str) {
     let node = Node::start_with(Options { password, ..Options::driver(driver) });
     let output = node.output();
     let command = output.lines().find_map(|line| line.strip_prefix("try:")).expect("a command");
-    let said = tools::run(Command::new("sh").args(["-c", command]), Duration::from_secs(10));
-    assert_eq!(String::from_utf8_lossy(&said.stdout).trim(), "OK", "{command}: {said:?}");
+    let message = tools::run(Command::new("sh").args(["-c", command]), Duration::from_secs(10));
+    assert_eq!(String::from_utf8_lossy(&message.stdout).trim(), "OK", "{command}: {message:?}");
 }
 
 /// A configuration without routes is valid, and the startup output mentions that it has none.
@@ -475,8 +478,8 @@ fn files_without_routes(driver: &str) {
         "apiVersion: v1\nkind: Service\nmetadata: {name: a}\nspec: {ports: [{port: 80}]}\n";
     fs::write(&config, service).expect("write");
     let options = Options::driver(driver).arg("--config").arg(config.display().to_string());
-    let said = Node::start_with(options).output();
-    assert!(said.contains("no routes in the configuration files"), "{said}");
+    let message = Node::start_with(options).output();
+    assert!(message.contains("no routes in the configuration files"), "{message}");
     fs::remove_dir_all(dir).expect("clean up");
 }
 

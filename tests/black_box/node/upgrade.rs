@@ -129,11 +129,11 @@ fn tcp_route(port: u16) -> String {
 }
 
 fn clients_and_journal_survive(driver: &str) {
-    let (installation, folder, backend) = (Installation::new(), Folder::new(), Upstream::start());
-    let (tcp, rls, socket) = (free_address(), free_address(), folder.path("socket"));
+    let (installation, dir, backend) = (Installation::new(), Folder::new(), Upstream::start());
+    let (tcp, rls, socket) = (free_address(), free_address(), dir.path("socket"));
     let options =
         Options::driver(driver).arg("--shards").arg("2").arg("--rls").arg(rls.to_string());
-    let options = options.arg("--data-dir").arg(folder.path("data").display().to_string());
+    let options = options.arg("--data-dir").arg(dir.path("data").display().to_string());
     let options = options.arg("--resp-socket").arg(socket.display().to_string());
     let mut node = Node::start_with(installation.options(options));
     apply(node.admin, &manifests(&[backend.addr], "", &tcp_route(tcp.port())));
@@ -200,7 +200,7 @@ fn keys_survive_without_a_journal(driver: &str) {
 
 #[test]
 fn a_binary_that_fails_does_no_harm() {
-    let (installation, folder, backend) = (Installation::new(), Folder::new(), Upstream::start());
+    let (installation, dir, backend) = (Installation::new(), Folder::new(), Upstream::start());
     let node = Node::start_with(installation.options(flags(Options::default(), &[backend.addr])));
     let (http, writer) = (Load::http(node.http[0], "/bytes/100", true), Load::redis(node.resp));
     let mut client = node.client();
@@ -211,7 +211,7 @@ fn a_binary_that_fails_does_no_harm() {
     assert_eq!((serving_pid(&node), &*client.call("PING").text()), (node.pid(), "PONG"));
 
     // The check does not open the access log, so this fails after the old process has released its keys.
-    let log = folder.path("missing/access.log");
+    let log = dir.path("missing/access.log");
     installation.install_script(&format!(r#"exec "$REAL" "$@" --access-log '{}'"#, log.display()));
     let error = refused(node.admin, &["upgrade"]);
     assert!(error.contains("serves again") && error.contains("missing/access.log"), "{error}");

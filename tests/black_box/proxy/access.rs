@@ -19,13 +19,13 @@ fn policy(name: &str, spec: &str) -> String {
 /// Rules match by address, method and path. Unmatched requests are denied, or only counted in a dry
 /// run.
 fn requests_are_refused(driver: &str) {
-    let (server, folder) = (Upstream::start(), Folder::new());
+    let (server, dir) = (Upstream::start(), Folder::new());
     let rules = "rules: [{paths: [/bytes], addresses: [192.0.2.0/24]}, {action: Deny, paths: [/bytes]}, \
                  {methods: [DELETE]}]";
     let start = |spec: &str| {
         let text = manifests(&[server.addr], "", &policy("a", spec));
         let options = Options::driver(driver).arg("--trusted-proxy").arg("127.0.0.1");
-        Node::start_with(configured(options, &folder.write("a.yaml", &text)))
+        Node::start_with(configured(options, &dir.write("a.yaml", &text)))
     };
     let asks = [
         ("GET", "/bytes/1", "192.0.2.7", 200),
@@ -39,8 +39,9 @@ fn requests_are_refused(driver: &str) {
         client.send(format!(
             "{method} {path} HTTP/1.1\r\nHost: a\r\nX-Forwarded-For: {address}\r\nConnection: close\r\n\r\n"
         ));
-        let answer = String::from_utf8(client.until_closed(Duration::from_secs(5))).expect("text");
-        answer.split(' ').nth(1).and_then(|status| status.parse().ok()).unwrap_or(0)
+        let response =
+            String::from_utf8(client.until_closed(Duration::from_secs(5))).expect("text");
+        response.split(' ').nth(1).and_then(|status| status.parse().ok()).unwrap_or(0)
     };
     let node = start(&format!("{{targetRefs: [{{name: test}}], {rules}}}"));
     for (method, path, address, expected) in asks {
@@ -89,18 +90,18 @@ fn clients_have_names(driver: &str) {
         indented(&own.key),
         policy("a", "{rules: [{identities: [ops.example, ci.example]}]}") + LIMIT
     );
-    let file = authority.folder.write("a.yaml", &manifests(&[server.addr], "", &more));
+    let file = authority.dir.write("a.yaml", &manifests(&[server.addr], "", &more));
     let _node = Node::start_with(configured(Options::driver(driver), &file));
     let url = format!("https://localhost:{port}/bytes/0");
     let status = |certificate: Option<&Certificate>| {
         String::from_utf8(curl(&authority, certificate, &url).stdout).expect("a status")
     };
     assert_eq!(status(Some(&authority.issue("ci", "ci.example"))), "200");
-    let answer = status(Some(&authority.issue("ci-again", "ci.example")));
-    assert!(answer.ends_with("429"), "a new certificate has the same bucket: {answer}");
+    let response = status(Some(&authority.issue("ci-again", "ci.example")));
+    assert!(response.ends_with("429"), "a new certificate has the same bucket: {response}");
     assert_eq!(status(Some(&authority.issue("ops", "ops.example"))), "200");
-    let answer = status(Some(&authority.issue("dev", "dev.example")));
-    assert!(answer.ends_with("403"), "{answer}");
+    let response = status(Some(&authority.issue("dev", "dev.example")));
+    assert!(response.ends_with("403"), "{response}");
     assert_eq!(status(None), "000", "TLS itself refuses who has none");
     assert_eq!(status(Some(&others.issue("ops", "ops.example"))), "000", "nobody vouches for it");
 }

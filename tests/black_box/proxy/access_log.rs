@@ -16,7 +16,7 @@ use support::http_client::HttpClient;
 use support::http_load::Load;
 use support::http_node::{Folder, counter, flags, reload};
 use support::http_server::Upstream;
-use support::refusal::{refused, serve};
+use support::rejection::{refused, serve};
 use support::{Node, Options, eventually, tools};
 
 fn logging(driver: &str, log: &Path, upstream: SocketAddr) -> Node {
@@ -68,11 +68,11 @@ fn ask(web: &mut HttpClient, n: usize) -> (String, Saw) {
     );
     let head = head.replace('\x7f', "\u{e9}");
     web.send([head.as_bytes(), &vec![b'x'; body]].concat());
-    let answer = web.try_answer(method == "HEAD").expect("an answer");
+    let response = web.try_answer(method == "HEAD").expect("an answer");
     let saw = Saw {
-        status: answer.status.into(),
+        status: response.status.into(),
         bytes_in: body as u64,
-        bytes_out: answer.body.len() as u64,
+        bytes_out: response.body.len() as u64,
         cause: "-",
     };
     (id, saw)
@@ -80,8 +80,8 @@ fn ask(web: &mut HttpClient, n: usize) -> (String, Saw) {
 
 /// Under load, each request is logged exactly once, with the values that its client saw.
 fn every_request_once(driver: &str) {
-    let (upstream, folder) = (Upstream::start(), Folder::new());
-    let log = folder.path("access.log");
+    let (upstream, dir) = (Upstream::start(), Folder::new());
+    let log = dir.path("access.log");
     let mut node = logging(driver, &log, upstream.addr);
     let addr = node.http[0];
     let start = std::time::SystemTime::now();
@@ -129,16 +129,16 @@ fn every_request_once(driver: &str) {
 
 /// Proxy-generated errors, malformed requests, aborted requests and tunnels are logged, too.
 fn what_goes_wrong_is_there(driver: &str) {
-    let (upstream, folder) = (Upstream::start(), Folder::new());
-    let log = folder.path("access.log");
+    let (upstream, dir) = (Upstream::start(), Folder::new());
+    let log = dir.path("access.log");
     let node = logging(driver, &log, upstream.addr);
     let addr = node.http[0];
     let mut web = HttpClient::connect(addr);
     web.send("NONSENSE\r\n\r\n");
-    let malformed = web.answer();
+    let malformed = web.response();
     let mut web = HttpClient::connect(addr);
     web.send("CONNECT a:80 HTTP/1.1\r\nHost: a:80\r\n\r\n");
-    let refused = web.answer();
+    let refused = web.response();
     let mut web = HttpClient::connect(addr);
     web.send("GET /stall/10000 HTTP/1.1\r\nHost: a\r\nX-Request-Id: gone\r\n\r\n");
     web.head().expect("a head");
@@ -146,7 +146,7 @@ fn what_goes_wrong_is_there(driver: &str) {
     drop(web);
     let mut web = HttpClient::connect(addr);
     web.send("GET /upgrade HTTP/1.1\r\nHost: a\r\nConnection: upgrade\r\nUpgrade: echo\r\n\r\n");
-    web.answer();
+    web.response();
     web.send("12345");
     assert_eq!(web.take(5).expect("an echo"), b"12345");
     drop(web);
@@ -156,11 +156,11 @@ fn what_goes_wrong_is_there(driver: &str) {
         let found = lines.iter().find(|line| line["status"] == status && line["id"] != "gone");
         found.unwrap_or_else(|| panic!("{status}: {lines:#?}"))
     };
-    for answer in [&malformed, &refused] {
-        let line = by_status(answer.status.into());
-        assert_eq!(line["id"].as_str(), answer.field("x-request-id"), "{line}");
-        assert_eq!(line["bytes_out"], answer.body.len(), "{line}");
-        assert!(answer.text().contains(line["cause"].as_str().expect("a cause")), "{line}");
+    for response in [&malformed, &refused] {
+        let line = by_status(response.status.into());
+        assert_eq!(line["id"].as_str(), response.field("x-request-id"), "{line}");
+        assert_eq!(line["bytes_out"], response.body.len(), "{line}");
+        assert!(response.text().contains(line["cause"].as_str().expect("a cause")), "{line}");
     }
     let gone = lines.iter().find(|line| line["id"] == "gone").expect("the one that went");
     assert_eq!((&gone["cause"], &gone["status"]), (&"client_gone".into(), &200.into()), "{gone}");
@@ -178,11 +178,11 @@ fn expect_unique_ids(lines: &[Value]) {
 
 /// Rotating the log under load, by renaming it and sending SIGHUP, loses no line.
 fn a_moved_log_goes_on(driver: &str) {
-    let (upstream, folder) = (Upstream::start(), Folder::new());
-    let log = folder.path("access.log");
+    let (upstream, dir) = (Upstream::start(), Folder::new());
+    let log = dir.path("access.log");
     let node = logging(driver, &log, upstream.addr);
     let load = Load::start(node.http[0], 4, &["/bytes/100"], Duration::ZERO);
-    let old: Vec<PathBuf> = (0..10).map(|n| folder.path(&format!("old-{n}"))).collect();
+    let old: Vec<PathBuf> = (0..10).map(|n| dir.path(&format!("old-{n}"))).collect();
     for old in &old {
         load.wait_for(100);
         fs::rename(&log, old).expect("move it away");
@@ -211,8 +211,8 @@ fn a_moved_log_goes_on(driver: &str) {
 struct Disk(PathBuf);
 
 impl Disk {
-    fn of_kilobytes(folder: &Folder, kilobytes: usize) -> Self {
-        let at = folder.path("disk");
+    fn of_kilobytes(dir: &Folder, kilobytes: usize) -> Self {
+        let at = dir.path("disk");
         fs::create_dir(&at).expect("a folder");
         let mut mount = Command::new("mount");
         mount.args(["-t", "tmpfs", "-o", &format!("size={kilobytes}k"), "tmpfs"]).arg(&at);
@@ -239,8 +239,8 @@ fn lost(node: &Node) -> u64 {
 /// A full disk drops and counts log lines but fails no request. Logging resumes with complete lines
 /// when there is space.
 fn a_full_disk_stalls_nobody(driver: &str) {
-    let (upstream, folder) = (Upstream::start(), Folder::new());
-    let disk = Disk::of_kilobytes(&folder, 96);
+    let (upstream, dir) = (Upstream::start(), Folder::new());
+    let disk = Disk::of_kilobytes(&dir, 96);
     let (log, ballast) = (disk.0.join("access.log"), disk.0.join("ballast"));
     fs::write(&ballast, vec![0; 32 << 10]).expect("write");
     let node = logging(driver, &log, upstream.addr);
@@ -266,8 +266,8 @@ fn a_full_disk_stalls_nobody(driver: &str) {
     assert_eq!(good + lost(&node), done.good, "and no more than that");
 }
 
-fn named_pipe(folder: &Folder) -> PathBuf {
-    let pipe = folder.path("pipe");
+fn named_pipe(dir: &Folder) -> PathBuf {
+    let pipe = dir.path("pipe");
     tools::must(Command::new("mkfifo").arg(&pipe), Duration::from_secs(5));
     pipe
 }
@@ -295,8 +295,8 @@ fn expect_a_line(web: &mut HttpClient, reader: &mut fs::File) {
 /// A pipe without a reader is reported at startup and on SIGHUP, without blocking. A later reader
 /// gets the new lines.
 fn a_pipe_without_a_reader(driver: &str) {
-    let (upstream, folder) = (Upstream::start(), Folder::new());
-    let pipe = named_pipe(&folder);
+    let (upstream, dir) = (Upstream::start(), Folder::new());
+    let pipe = named_pipe(&dir);
     let flag = pipe.display().to_string();
     let line = refused(&mut serve(driver, &["--access-log", &flag]));
     assert!(line.contains("--access-log") && line.contains(&flag), "which: {line}");
@@ -326,8 +326,8 @@ fn a_pipe_without_a_reader(driver: &str) {
 
 /// A pipe whose reader has stopped stalls neither requests nor shutdown.
 fn a_stuck_log_stalls_nobody(driver: &str) {
-    let (upstream, folder) = (Upstream::start(), Folder::new());
-    let pipe = named_pipe(&folder);
+    let (upstream, dir) = (Upstream::start(), Folder::new());
+    let pipe = named_pipe(&dir);
     let reader = fs::OpenOptions::new().read(true).write(true).open(&pipe).expect("its reader");
     let mut node = logging(driver, &pipe, upstream.addr);
     let load = Load::start(node.http[0], 4, &["/bytes/100"], Duration::ZERO);
@@ -341,12 +341,12 @@ fn a_stuck_log_stalls_nobody(driver: &str) {
 
 /// With `--access-log -`, stdout carries only log lines, and a stalled reader does no harm.
 fn standard_output_has_the_log_alone(driver: &str) {
-    let (upstream, folder) = (Upstream::start(), Folder::new());
+    let (upstream, dir) = (Upstream::start(), Folder::new());
     let start = |stdout: &Path| {
         let options = Options { stdout: Some(stdout.to_owned()), ..Options::driver(driver) };
         Node::start_with(flags(options.arg("--access-log").arg("-"), &[upstream.addr]))
     };
-    let file = folder.path("stdout");
+    let file = dir.path("stdout");
     let mut node = start(&file);
     assert_eq!(HttpClient::connect(node.http[0]).get("/bytes/10").status, 200);
     assert_eq!(wait_for(&file, 1)[0]["path"], "/bytes/10");
@@ -356,7 +356,7 @@ fn standard_output_has_the_log_alone(driver: &str) {
     assert_eq!(node.wait(Duration::from_secs(35)).code(), Some(0));
     assert_eq!(lines(&file)[1]["path"], "/bytes/11");
 
-    let pipe = named_pipe(&folder);
+    let pipe = named_pipe(&dir);
     let reader = fs::OpenOptions::new().read(true).write(true).open(&pipe).expect("its reader");
     let mut node = start(&pipe);
     let load = Load::start(node.http[0], 4, &["/bytes/100"], Duration::ZERO);
@@ -373,21 +373,21 @@ fn standard_output_has_the_log_alone(driver: &str) {
 /// the log.
 #[test]
 fn request_ids_differ_after_a_restart() {
-    let folder = Folder::new();
+    let dir = Folder::new();
     let first_name = || {
-        let data = folder.path("data").display().to_string();
+        let data = dir.path("data").display().to_string();
         let mut node = Node::start_with(Options::default().arg("--data-dir").arg(data));
-        let answer = HttpClient::connect(node.http[0]).get("/");
+        let response = HttpClient::connect(node.http[0]).get("/");
         node.signal(Signal::TERM);
         assert_eq!(node.wait(Duration::from_secs(35)).code(), Some(0));
-        answer.field("x-request-id").expect("a name").to_owned()
+        response.field("x-request-id").expect("a name").to_owned()
     };
     assert_ne!(first_name(), first_name());
 }
 
 fn a_request_that_the_drain_cuts_off_is_logged(driver: &str) {
-    let (upstream, folder) = (Upstream::start(), Folder::new());
-    let log = folder.path("access.log");
+    let (upstream, dir) = (Upstream::start(), Folder::new());
+    let log = dir.path("access.log");
     let options = Options::driver(driver).arg(format!("--access-log={}", log.display()));
     let mut node = Node::start_with(flags(options.arg("--drain-timeout=1"), &[upstream.addr]));
     let mut client = HttpClient::connect(node.http[0]);

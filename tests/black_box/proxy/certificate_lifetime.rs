@@ -35,7 +35,7 @@ fn s_client(authority: &Authority, port: u16, args: &str) -> String {
         "printf 'GET /bytes/5 HTTP/1.0\\r\\n\\r\\n' | openssl s_client -ign_eof -connect 127.0.0.1:{port} {args}"
     );
     let mut command = Command::new("sh");
-    let output = tools::run(command.current_dir(&authority.folder.0).args(["-c", &script]), LIMIT);
+    let output = tools::run(command.current_dir(&authority.dir.0).args(["-c", &script]), LIMIT);
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
@@ -102,7 +102,7 @@ fn an_expired_secret_blocks_no_reload_and_a_future_one_is_offered_in_time() {
     let expired = secret("b", &authority.issue_expired("expired"));
     let write = |a: &Certificate| {
         let documents = [gateway, &listener("a"), &listener("b"), &secret("a", a), &expired];
-        authority.folder.write("config.yaml", &manifests(&[upstream.addr], "", &documents.concat()))
+        authority.dir.write("config.yaml", &manifests(&[upstream.addr], "", &documents.concat()))
     };
     let file = write(&authority.issue("a", "a.test"));
     let node = Node::start_with(configured(Options::driver("epoll"), &file));
@@ -139,9 +139,9 @@ fn a_chain_in_the_wrong_order_is_named() {
     let own = authority.issue("own", "localhost");
     let read = |path| fs::read_to_string(path).expect("read");
     let chain =
-        authority.folder.write("chain.pem", &(read(authority.file()) + &read(own.certificate)));
+        authority.dir.write("chain.pem", &(read(authority.file()) + &read(own.certificate)));
     let flags = Certificate { certificate: chain, key: own.key }.flags();
     let args: Vec<&str> = flags.iter().map(String::as_str).collect();
-    let line = support::refusal::refused(&mut support::refusal::serve("epoll", &args));
+    let line = support::rejection::refused(&mut support::rejection::serve("epoll", &args));
     assert!(line.contains("certificate 2 of the file") && line.contains("first"), "{line}");
 }

@@ -13,12 +13,12 @@ use support::proxy_script::sockets::Sockets;
 use support::proxy_script::{Delivery, File};
 use support::{DRIVERS, root};
 
-fn folder() -> PathBuf {
+fn dir() -> PathBuf {
     root().join("tests/proxy_conversations")
 }
 
 fn read(name: &str) -> File {
-    let text = fs::read_to_string(folder().join(format!("{name}.http"))).expect("a conversation");
+    let text = fs::read_to_string(dir().join(format!("{name}.http"))).expect("a conversation");
     support::proxy_script::parse(&text, support::proxy_script::sockets::long())
 }
 
@@ -42,8 +42,8 @@ fn hold(name: &str, driver: &str) {
                 if !case.limits.is_empty() {
                     sockets = Sockets::start(driver, shards); // a new node has full buckets
                 }
-                if let Err(why) = sockets.play(&file, case, delivery) {
-                    wrong.push(format!("{name}.http, {driver}, {shards} shards, {why}"));
+                if let Err(reason) = sockets.play(&file, case, delivery) {
+                    wrong.push(format!("{name}.http, {driver}, {shards} shards, {reason}"));
                 }
             }
             assert!(sockets.node.try_wait().is_none(), "the node ended in {}", case.title);
@@ -72,7 +72,7 @@ macro_rules! files {
 
 files!(
     access,
-    answers,
+    replies,
     bodiless,
     broken_off,
     chunked,
@@ -97,7 +97,7 @@ files!(
 
 #[test]
 fn every_file_is_played_and_titles_are_unique() {
-    let entries = fs::read_dir(folder()).expect("the folder");
+    let entries = fs::read_dir(dir()).expect("the folder");
     let names = entries.map(|entry| entry.expect("an entry").path());
     let names: BTreeSet<String> =
         names.map(|path| path.file_stem().expect("a name").to_string_lossy().into()).collect();

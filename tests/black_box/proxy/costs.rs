@@ -50,14 +50,14 @@ fn stalled_uploads_cost_little(driver: &str) {
 /// Memory that may remain after a burst: up to 16 MiB of buffers plus allocator fragmentation.
 const NO_BURST: u64 = 20 << 20;
 
-/// Waits until the node's memory is at most `most`. A low-priority thread releases burst memory at
+/// Waits until the node's memory is at most `max`. A low-priority thread releases burst memory at
 /// least every six seconds.
 #[track_caller]
-fn memory_comes_back(node: &Node, most: u64) {
+fn memory_comes_back(node: &Node, max: u64) {
     let end = Instant::now() + Duration::from_secs(60);
-    while node.anonymous_bytes() > most {
+    while node.anonymous_bytes() > max {
         let now = node.anonymous_bytes();
-        assert!(Instant::now() < end, "{now} bytes stay, not {most}");
+        assert!(Instant::now() < end, "{now} bytes stay, not {max}");
         std::thread::sleep(Duration::from_millis(100));
     }
 }
@@ -95,12 +95,9 @@ fn a_server_that_does_not_read_costs_the_credit(driver: &str) {
     }
     // Per client: twice the credit, since half-filled buffers are retained whole, plus two
     // receives, plus the unread input, which is paused one receive late.
-    let most = CLIENTS * ((2 * 256 + 2 * 16 + 40 + 16) << 10) + DRIVERS;
+    let max = CLIENTS * ((2 * 256 + 2 * 16 + 40 + 16) << 10) + DRIVERS;
     held.sort_unstable();
-    assert!(
-        held[1] <= most && held[2] <= 2 * most,
-        "{held:?} bytes are held for {CLIENTS} clients"
-    );
+    assert!(held[1] <= max && held[2] <= 2 * max, "{held:?} bytes are held for {CLIENTS} clients");
     drop(warm);
     clear_stage(upstream, &node, files);
 }
@@ -231,8 +228,8 @@ fn a_slow_reader_has_all(driver: &str) {
         settled(&node);
         let held = node.anonymous_bytes().saturating_sub(before);
         assert!(held < 4 << 20, "{kind}: {held} bytes are held for one client");
-        let answer = web.answer();
-        assert_eq!(difference(&content(&path, 20_000_000), &answer.body), None, "{kind}");
+        let response = web.response();
+        assert_eq!(difference(&content(&path, 20_000_000), &response.body), None, "{kind}");
     }
     clear_stage(upstream, &node, files);
 }
@@ -281,24 +278,33 @@ fn few_open_files(driver: &str) {
     let (upstream, node, files) = with_few_files(driver);
     let mut clients: Vec<HttpClient> =
         (0..100).map(|_| HttpClient::connect(node.http[0])).collect();
-    let (mut served, mut refused, mut told) = (0, 0, None);
+    let (mut served, mut refused, mut reported) = (0, 0, None);
     for web in &mut clients {
         // The rejection may precede the request, in which case a reset discards the response.
         match web.try_get("/slow/1/100") {
-            Ok(answer) if answer.status == 200 => served += 1,
-            Ok(answer) if answer.status == 503 => {
+            Ok(response) if response.status == 200 => served += 1,
+            Ok(response) if response.status == 503 => {
                 refused += 1;
-                told = Some(answer);
+                reported = Some(response);
             }
-            Ok(answer) => panic!("{}", answer.head),
+            Ok(response) => panic!("{}", response.head),
             Err(_) => refused += 1,
         }
     }
     assert!(served >= 40 && refused > 0 && served + refused == 100, "{served} {refused}");
     assert_eq!(errors(&node, "too_many_clients"), refused);
-    let told = told.expect("an answer to one of those that were refused");
-    assert!(told.text().contains("urn:corelane:too_many_clients"), "{}{}", told.head, told.text());
-    assert!(told.text().contains("Try again"), "there is no request to report: {}", told.text());
+    let reported = reported.expect("an answer to one of those that were refused");
+    assert!(
+        reported.text().contains("urn:corelane:too_many_clients"),
+        "{}{}",
+        reported.head,
+        reported.text()
+    );
+    assert!(
+        reported.text().contains("Try again"),
+        "there is no request to report: {}",
+        reported.text()
+    );
     drop(clients);
     all_but(&node, 0, Duration::from_secs(5));
     for _ in 0..50 {
@@ -325,7 +331,7 @@ fn no_file_is_left(driver: &str) {
     for web in &mut clients {
         web.send("GET /slow/1000/10 HTTP/1.1\r\nHost: a\r\n\r\n");
     }
-    assert!(clients.iter_mut().all(|web| web.answer().status == 200));
+    assert!(clients.iter_mut().all(|web| web.response().status == 200));
     let idle = counter(&node, "corelane_http_idle_upstreams", &[]);
     assert!(idle as usize > pairs * 3 / 4, "{idle} of {pairs} backend connections are idle");
     let mut more: Vec<_> = (0..12).map(|_| node.client()).collect();

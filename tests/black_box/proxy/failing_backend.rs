@@ -24,14 +24,15 @@ fn a_backend_that_is_down_and_comes_back() {
     let page = routes(&node);
     let failed = format!("{backend}: the last 1 request failed (connect_failed)\n");
     assert!(page.contains(&format!("{backend} ready\n")) && page.ends_with(&failed), "{page}");
-    let told = format!("a request to a backend has failed address={backend} cause=connect_failed");
-    eventually("the log has it", Duration::from_secs(10), || node.output().contains(&told));
+    let reported =
+        format!("a request to a backend has failed address={backend} cause=connect_failed");
+    eventually("the log has it", Duration::from_secs(10), || node.output().contains(&reported));
     (1..5).for_each(|_| assert_eq!(ask(), 502));
     assert!(routes(&node).contains(&format!("{backend} ejected\n")), "{}", routes(&node));
     let _server = Upstream::with(backend, site);
     assert_eq!(ask(), 200, "an only endpoint gets all requests");
     assert!(routes(&node).ends_with(&format!("{backend} ready\n")), "{}", routes(&node));
-    assert_eq!(node.output().matches(&told).count(), 1, "{}", node.output());
+    assert_eq!(node.output().matches(&reported).count(), 1, "{}", node.output());
 }
 
 /// Each of the three connection attempts goes to an endpoint that has not failed this request yet.
@@ -65,8 +66,8 @@ fn a_backend_whose_health_checks_fail() {
     let server = Upstream::start();
     let policy = "apiVersion: corelane.dev/v1\nkind: TrafficPolicy\nmetadata: {name: test}\nspec:\n  \
                   targetRefs: [{name: test}]\n  healthCheck: {path: /status/500, interval: 50ms, timeout: 1m}\n";
-    let folder = Folder::new();
-    let file = folder.write("a.yaml", &manifests(&[server.addr], "", policy));
+    let dir = Folder::new();
+    let file = dir.write("a.yaml", &manifests(&[server.addr], "", policy));
     let node = Node::start_with(configured(Options::driver("epoll"), &file));
     let failing = format!("{}: its health checks fail (status 500)\n", server.addr);
     eventually("a check fails", Duration::from_secs(10), || routes(&node).ends_with(&failing));
@@ -77,7 +78,7 @@ fn a_backend_whose_health_checks_fail() {
     });
     let page = http::get(node.admin, "/routes?format=json").2;
     assert!(page.contains("\"failedCheck\": \"status 500\""), "{page}");
-    folder.write("a.yaml", &manifests(&[server.addr], "", &policy.replace("500, ", "200, ")));
+    dir.write("a.yaml", &manifests(&[server.addr], "", &policy.replace("500, ", "200, ")));
     assert!(reload(&node));
     let ready = format!("{} ready\n", server.addr);
     eventually("it is well again", Duration::from_secs(10), || routes(&node).ends_with(&ready));
@@ -89,8 +90,8 @@ fn requests_by_route_and_service() {
     let server = Upstream::start();
     let limit = "apiVersion: corelane.dev/v1\nkind: RateLimitPolicy\nmetadata: {name: a}\nspec:\n  \
                  targetRefs: [{kind: HTTPRoute, name: test}]\n  limits: [{name: a, rate: 3, period: 1h}]\n";
-    let folder = Folder::new();
-    let file = folder.write("a.yaml", &manifests(&[server.addr], "", limit));
+    let dir = Folder::new();
+    let file = dir.write("a.yaml", &manifests(&[server.addr], "", limit));
     let options = Options::driver("epoll").arg("--shards").arg("2");
     let node = Node::start_with(configured(options, &file));
     for (path, status) in [("/bytes/1", 200), ("/slow/30/1", 200), ("/status/503", 503), ("/", 429)]

@@ -7,20 +7,20 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 use support::http_client::{HttpClient, content, difference};
-use support::http_load::{Done, Load, asked};
+use support::http_load::{Done, Load, requested};
 use support::http_node::{
     Folder, configured, counter, errors, expect_files_back, manifests, open_files, proxy, proxy_on,
     reload,
 };
 use support::http_peers;
-use support::http_server::{Asked, Line, Upstream, site};
+use support::http_server::{Line, ScriptRequest, Upstream, site};
 use support::{Node, Options, comes_about, eventually, tools};
 
 const NO_PAUSE: Duration = Duration::ZERO;
 
 /// Starts a node with `text` as its configuration file.
-fn of_file(driver: &str, shards: u16, folder: &Folder, text: &str) -> Node {
-    let file = folder.write("config.yaml", text);
+fn of_file(driver: &str, shards: u16, dir: &Folder, text: &str) -> Node {
+    let file = dir.write("config.yaml", text);
     let options = Options::driver(driver).arg("--shards").arg(shards.to_string());
     Node::start_with(configured(options, &file))
 }
@@ -30,18 +30,18 @@ fn of_file(driver: &str, shards: u16, folder: &Folder, text: &str) -> Node {
 fn a_hundred_reloads(driver: &str) {
     let one = http_peers::node("one", 0, Duration::from_secs(5));
     let two = http_peers::node("two", 0, Duration::from_secs(5));
-    let folder = Folder::new();
+    let dir = Folder::new();
     let texts = [&one, &two].map(|server| manifests(&[server.addr], "", ""));
-    let node = of_file(driver, 2, &folder, &texts[0]);
+    let node = of_file(driver, 2, &dir, &texts[0]);
     let files = open_files(&node);
     let paths = ["/bytes/100", "/bytes/50000", "/chunked/20000", "/slow/3/10"];
     let load = Load::start(node.http[0], 8, &paths, NO_PAUSE);
     load.wait_for(50);
     for n in 1..=100 {
-        folder.write("config.yaml", &texts[n % 2]);
+        dir.write("config.yaml", &texts[n % 2]);
         assert!(reload(&node), "reload {n}");
     }
-    folder.write("config.yaml", &texts[1]);
+    dir.write("config.yaml", &texts[1]);
     assert!(reload(&node));
     load.wait_for(450); // with the first 50, the 500 that are expected below
     let done = load.stop();
@@ -49,7 +49,8 @@ fn a_hundred_reloads(driver: &str) {
     assert!(done.servers["one"] > 20 && done.servers["two"] > 20, "{:?}", done.servers);
     let mut after = Done::default();
     for _ in 0..50 {
-        asked(&mut HttpClient::connect(node.http[0]), "/bytes/10", &mut after).expect("an answer");
+        requested(&mut HttpClient::connect(node.http[0]), "/bytes/10", &mut after)
+            .expect("an answer");
     }
     assert_eq!(after.servers.keys().collect::<Vec<_>>(), ["two"], "the last one rules");
     assert_eq!(counter(&node, "corelane_http_errors_total", &[]), 0);
@@ -60,11 +61,11 @@ fn a_hundred_reloads(driver: &str) {
 /// An invalid file changes nothing, and the error gives its position and the expected value.
 fn a_wrong_configuration_is_refused_whole(driver: &str) {
     let upstream = Upstream::start();
-    let folder = Folder::new();
+    let dir = Folder::new();
     let good = manifests(&[upstream.addr], "", "");
-    let node = of_file(driver, 2, &folder, &good);
+    let node = of_file(driver, 2, &dir, &good);
     let load = Load::start(node.http[0], 4, &["/bytes/100"], NO_PAUSE);
-    let file = folder.path("config.yaml").display().to_string();
+    let file = dir.path("config.yaml").display().to_string();
     for (wrong, line, column, parts) in [
         (good.replace("backendRefs", "backendRef"), 7, 5, ["backendRef", "backendRefs"]),
         (good.replace("port: 80}]}", "port: eighty}]}"), 12, 0, ["eighty", "65535"]),
@@ -73,30 +74,30 @@ fn a_wrong_configuration_is_refused_whole(driver: &str) {
         ("# nothing yet\n".into(), 0, 0, ["config.yaml", "no document"]),
     ] {
         assert_ne!(wrong, good, "{parts:?}");
-        folder.write("config.yaml", &wrong);
-        let said = node.output().len();
+        dir.write("config.yaml", &wrong);
+        let message = node.output().len();
         assert!(!reload(&node), "{parts:?} is refused");
-        let said = node.output()[said..].to_owned();
+        let message = node.output()[message..].to_owned();
         for part in parts {
-            assert!(said.contains(part), "{part}: {said}");
+            assert!(message.contains(part), "{part}: {message}");
         }
         if line > 0 {
             let place = format!("{file}:{line}:");
-            let at = said.find(&place).unwrap_or_else(|| panic!("{place} is not in: {said}"));
+            let at = message.find(&place).unwrap_or_else(|| panic!("{place} is not in: {message}"));
             let found: String =
-                said[at + place.len()..].chars().take_while(char::is_ascii_digit).collect();
-            assert!(column == 0 || found == column.to_string(), "column {found}: {said}");
-            assert!(!found.is_empty(), "a column: {said}");
+                message[at + place.len()..].chars().take_while(char::is_ascii_digit).collect();
+            assert!(column == 0 || found == column.to_string(), "column {found}: {message}");
+            assert!(!found.is_empty(), "a column: {message}");
         }
     }
     // A pipe without a writer reads as an empty file, and does not block the reload.
-    let path = folder.path("config.yaml");
+    let path = dir.path("config.yaml");
     std::fs::remove_file(&path).expect("take it away");
     tools::must(Command::new("mkfifo").arg(&path), Duration::from_secs(5));
     assert!(!reload(&node), "a pipe is refused");
     load.wait_for(100);
     load.stop().expect_no_failures(100);
-    folder.write("config.yaml", &good);
+    dir.write("config.yaml", &good);
     assert!(reload(&node), "a right one is taken again");
     assert_eq!(counter(&node, "corelane_config_generation", &[]), 2);
 }
@@ -115,7 +116,7 @@ fn a_server_is_killed(driver: &str) {
         let mut probes = Done::default();
         eventually("the first server gets requests", Duration::from_secs(10), || {
             let mut web = HttpClient::connect(node.http[0]);
-            asked(&mut web, "/bytes/10", &mut probes).expect("a response");
+            requested(&mut web, "/bytes/10", &mut probes).expect("a response");
             probes.servers.get("one").is_some_and(|count| *count > 10)
         });
         one.kill();
@@ -125,7 +126,7 @@ fn a_server_is_killed(driver: &str) {
         let done = load.stop();
         // A response that has already started cannot be retried, so it may be truncated.
         let broken = errors(&node, "truncated");
-        assert!(done.failed <= broken, "{:?} beside {broken} broken off", done.told);
+        assert!(done.failed <= broken, "{:?} beside {broken} broken off", done.reported);
         assert!(done.servers["two"] > 100, "{:?}", done.servers);
         if shards == 2 {
             serves_again(&node, "again");
@@ -139,7 +140,8 @@ fn a_server_is_killed(driver: &str) {
 fn serves_again(node: &Node, name: &str) {
     let mut done = Done::default();
     eventually(&format!("{name} serves again"), Duration::from_secs(15), || {
-        asked(&mut HttpClient::connect(node.http[0]), "/bytes/10", &mut done).expect("an answer");
+        requested(&mut HttpClient::connect(node.http[0]), "/bytes/10", &mut done)
+            .expect("an answer");
         done.servers.contains_key(name)
     });
 }
@@ -154,14 +156,14 @@ fn all_servers_are_down(driver: &str) {
     assert_eq!(web.get("/bytes/10").status, 200);
     drop(upstream);
     for n in 0..30 {
-        let answer = web.get("/bytes/10");
-        assert!(matches!(answer.status, 502 | 503), "{n}: {}", answer.head);
-        let body: serde_json::Value = serde_json::from_slice(&answer.body).expect("JSON");
+        let response = web.get("/bytes/10");
+        assert!(matches!(response.status, 502 | 503), "{n}: {}", response.head);
+        let body: serde_json::Value = serde_json::from_slice(&response.body).expect("JSON");
         let causes = ["connect_failed", "upstream_closed", "upstream_reset", "no_endpoint"];
         let cause = body["type"].as_str().and_then(|t| t.strip_prefix("urn:corelane:"));
         assert!(cause.is_some_and(|cause| causes.contains(&cause)), "{body}");
-        assert_eq!(body["status"], answer.status);
-        assert_eq!(body["request_id"].as_str(), answer.field("x-request-id"));
+        assert_eq!(body["status"], response.status);
+        assert_eq!(body["request_id"].as_str(), response.field("x-request-id"));
     }
     let upstream = Upstream::with(addr, site);
     assert_eq!(web.get("/bytes/10").status, 200, "it is back at once: there is no other");
@@ -172,23 +174,23 @@ fn all_servers_are_down(driver: &str) {
 /// their response.
 fn gone_servers_are_let_go(driver: &str) {
     let (old, new) = (Upstream::start(), Upstream::start());
-    let folder = Folder::new();
-    let node = of_file(driver, 2, &folder, &manifests(&[old.addr], "", ""));
+    let dir = Folder::new();
+    let node = of_file(driver, 2, &dir, &manifests(&[old.addr], "", ""));
     // A hundred concurrent requests leave as many idle backend connections.
     let mut clients: Vec<HttpClient> =
         (0..100).map(|_| HttpClient::connect(node.http[0])).collect();
     for web in &mut clients {
         web.send("GET /slow/300/10 HTTP/1.1\r\nHost: a\r\n\r\n");
     }
-    assert!(clients.iter_mut().all(|web| web.answer().status == 200));
+    assert!(clients.iter_mut().all(|web| web.response().status == 200));
     let mut busy = HttpClient::connect(node.http[0]);
     busy.send("GET /slow/6000/10 HTTP/1.1\r\nHost: a\r\n\r\n");
     eventually("it is under way", Duration::from_secs(3), || old.requests() == 101);
     assert!(old.open() > 50, "{} are open", old.open());
-    folder.write("config.yaml", &manifests(&[new.addr], "", ""));
+    dir.write("config.yaml", &manifests(&[new.addr], "", ""));
     assert!(reload(&node));
     eventually("the idle ones are closed", Duration::from_secs(5), || old.open() == 1);
-    assert_eq!(busy.answer().status, 200);
+    assert_eq!(busy.response().status, 200);
     eventually("and then the busy one", Duration::from_secs(5), || old.open() == 0);
     let served = old.requests();
     assert!(clients.iter_mut().all(|web| web.get("/bytes/10").status == 200));
@@ -197,8 +199,8 @@ fn gone_servers_are_let_go(driver: &str) {
 
 /// Slow or misbehaving clients cannot cause a backend to be ejected.
 fn clients_cannot_eject(driver: &str) {
-    let server = Upstream::with("127.0.0.1:0".parse().expect("an address"), |line, asked| {
-        match asked.target.as_str() {
+    let server = Upstream::with("127.0.0.1:0".parse().expect("an address"), |line, requested| {
+        match requested.target.as_str() {
             // The backend gives up on a slow client, or switches protocols before the body is
             // complete.
             "/gives-up" => {
@@ -217,14 +219,14 @@ fn clients_cannot_eject(driver: &str) {
                 line.head("Content-Length: 30000000\r\n")?;
                 (0..300).try_for_each(|_| line.write(&part)).map(|()| true)
             }
-            _ => site(line, asked),
+            _ => site(line, requested),
         }
     });
-    let folder = Folder::new();
+    let dir = Folder::new();
     let timeouts = ["request: 2s", "backendRequest: 2s", "request: 10s"];
     for timeout in timeouts {
         let rule = format!("    timeouts: {{{timeout}}}\n");
-        let node = of_file(driver, 1, &folder, &manifests(&[server.addr], &rule, ""));
+        let node = of_file(driver, 1, &dir, &manifests(&[server.addr], &rule, ""));
         let mut clients = Vec::new();
         for path in ["/takes", "/gives-up", "/switches", "/large"] {
             for _ in 0..8 {
@@ -252,9 +254,9 @@ fn clients_cannot_eject(driver: &str) {
 
 /// A backend that fails five times in a row is ejected for ten seconds, and then tried again.
 fn a_failing_server_is_left_alone(driver: &str) {
-    let bad = Upstream::with("127.0.0.1:0".parse().expect("an address"), |line, asked| {
-        if asked.target == "/well" {
-            return site(line, asked);
+    let bad = Upstream::with("127.0.0.1:0".parse().expect("an address"), |line, requested| {
+        if requested.target == "/well" {
+            return site(line, requested);
         }
         line.write("HTTP/1.1 503 No\r\nContent-Length: 0\r\nX-Server: bad\r\n\r\n").map(|()| true)
     });
@@ -288,11 +290,14 @@ fn a_failing_server_is_left_alone(driver: &str) {
 }
 
 /// A handler that responds to `/held/PATH` once the file `PATH` exists.
-fn holding(line: &mut Line, asked: &Asked) -> std::io::Result<bool> {
-    let Some(file) = asked.target.strip_prefix("/held") else { return site(line, asked) };
+fn holding(line: &mut Line, requested: &ScriptRequest) -> std::io::Result<bool> {
+    let Some(file) = requested.target.strip_prefix("/held") else { return site(line, requested) };
     comes_about(Duration::from_secs(30), || Path::new(file).exists());
     let target = "/slow/500/70000".to_owned();
-    site(line, &Asked { method: asked.method.clone(), target, head: asked.head.clone() })
+    site(
+        line,
+        &ScriptRequest { method: requested.method.clone(), target, head: requested.head.clone() },
+    )
 }
 
 /// On SIGTERM under load, accepted requests complete, new connections are refused, and the exit
@@ -300,12 +305,12 @@ fn holding(line: &mut Line, asked: &Asked) -> std::io::Result<bool> {
 fn an_end_amid_load(driver: &str) {
     for shards in [1, 2] {
         let upstream = Upstream::with(SocketAddr::from(([127, 0, 0, 1], 0)), holding);
-        let folder = Folder::new();
+        let dir = Folder::new();
         let mut node = proxy_on(driver, shards, &[upstream.addr]);
         let addr = node.http[0];
         let mut slow: Vec<HttpClient> = (0..20).map(|_| HttpClient::connect(addr)).collect();
         for web in &mut slow {
-            let file = folder.path("released");
+            let file = dir.path("released");
             web.send(format!("GET /held{} HTTP/1.1\r\nHost: a\r\n\r\n", file.display()));
         }
         eventually("all are under way", Duration::from_secs(10), || upstream.requests() == 20);
@@ -315,15 +320,15 @@ fn an_end_amid_load(driver: &str) {
         eventually("the port is closed", Duration::from_secs(5), || {
             HttpClient::try_connect(addr).is_err()
         });
-        folder.write("released", "");
+        dir.write("released", "");
         for web in &mut slow {
-            let answer = web.answer();
-            assert_eq!((answer.status, answer.body.len()), (200, 70_000), "{}", answer.head);
-            assert!(answer.closes(), "the last answer says so: {}", answer.head);
+            let response = web.response();
+            assert_eq!((response.status, response.body.len()), (200, 70_000), "{}", response.head);
+            assert!(response.closes(), "the last answer says so: {}", response.head);
         }
         assert_eq!(node.wait(Duration::from_secs(10)).code(), Some(0));
         let done = load.stop();
-        let cut: Vec<_> = done.told.iter().filter(|why| !is_refusal(why)).collect();
+        let cut: Vec<_> = done.reported.iter().filter(|reason| !is_refusal(reason)).collect();
         assert!(cut.is_empty(), "{cut:?} of {} good ones", done.good);
         assert_eq!(upstream.requests(), done.good + 20, "what went to the server was answered");
         assert!(HttpClient::try_connect(addr).is_err());
@@ -339,7 +344,7 @@ fn an_end_amid_uploads(driver: &str) {
     assert_eq!(idle.get("/bytes/1").status, 200);
     let mut tunnel = HttpClient::connect(addr);
     tunnel.send("GET /upgrade HTTP/1.1\r\nHost: a\r\nConnection: upgrade\r\nUpgrade: echo\r\n\r\n");
-    assert_eq!(tunnel.answer().status, 101);
+    assert_eq!(tunnel.response().status, 101);
     let body = content("upload", 300_000);
     let mut upload = HttpClient::connect(addr);
     upload.send("POST /echo HTTP/1.1\r\nHost: a\r\nContent-Length: 300000\r\n\r\n");
@@ -358,8 +363,8 @@ fn an_end_amid_uploads(driver: &str) {
         std::thread::sleep(Duration::from_millis(100)); // a slow upload
         upload.send(part);
     }
-    let answer = upload.answer();
-    assert_eq!((answer.status, difference(&body, &answer.body)), (200, None));
+    let response = upload.response();
+    assert_eq!((response.status, difference(&body, &response.body)), (200, None));
     tunnel.send("still here");
     assert_eq!(tunnel.take(10).expect("an echo"), b"still here");
     drop(tunnel);
@@ -368,17 +373,18 @@ fn an_end_amid_uploads(driver: &str) {
 
 /// Returns whether a load error means that the node never accepted the request: it had exited or
 /// had closed the idle connection.
-fn is_refusal(why: &str) -> bool {
+fn is_refusal(reason: &str) -> bool {
     let gone = ["Connection refused", "unexpected end of file", "reset by peer", "Broken pipe"];
     // A request that arrives while the listener is closing gets a 503.
-    let told = ["HTTP/1.1 503 ", "Connection: close", "Retry-After: "];
-    gone.iter().any(|part| why.contains(part)) || told.iter().all(|part| why.contains(part))
+    let reported = ["HTTP/1.1 503 ", "Connection: close", "Retry-After: "];
+    gone.iter().any(|part| reason.contains(part))
+        || reported.iter().all(|part| reason.contains(part))
 }
 
 /// Up to a hundred 1xx responses are forwarded. More than that result in a 502.
 fn a_flood_of_interim_answers(driver: &str) {
-    let server = Upstream::with("127.0.0.1:0".parse().expect("an address"), |line, asked| {
-        let count = asked.target[1..].parse().expect("a number");
+    let server = Upstream::with("127.0.0.1:0".parse().expect("an address"), |line, requested| {
+        let count = requested.target[1..].parse().expect("a number");
         for _ in 0..count {
             line.write("HTTP/1.1 103 Early Hints\r\nLink: </x.css>\r\n\r\n")?;
         }
@@ -388,24 +394,24 @@ fn a_flood_of_interim_answers(driver: &str) {
     for (count, last) in [(100, "HTTP/1.1 200 OK"), (101, "HTTP/1.1 502 Bad Gateway")] {
         let mut web = HttpClient::connect(node.http[0]);
         web.send(format!("GET /{count} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"));
-        let said = web.until_closed(Duration::from_secs(10));
-        let said = String::from_utf8_lossy(&said);
-        assert_eq!(said.matches("HTTP/1.1 103 ").count(), 100, "{said}");
-        assert!(said.contains(last), "{count}: {said}");
+        let message = web.until_closed(Duration::from_secs(10));
+        let message = String::from_utf8_lossy(&message);
+        assert_eq!(message.matches("HTTP/1.1 103 ").count(), 100, "{message}");
+        assert!(message.contains(last), "{count}: {message}");
     }
     assert_eq!(errors(&node, "bad_response"), 1);
 }
 
 /// A route without endpoints responds with 503 until a reload adds one.
 fn a_route_without_endpoints(driver: &str) {
-    let folder = Folder::new();
-    let node = of_file(driver, 1, &folder, &manifests(&[], "", ""));
-    let answer = HttpClient::connect(node.http[0]).get("/");
-    assert_eq!(answer.status, 503, "{}", answer.head);
-    assert!(answer.text().contains("urn:corelane:no_endpoint"), "{}", answer.text());
+    let dir = Folder::new();
+    let node = of_file(driver, 1, &dir, &manifests(&[], "", ""));
+    let response = HttpClient::connect(node.http[0]).get("/");
+    assert_eq!(response.status, 503, "{}", response.head);
+    assert!(response.text().contains("urn:corelane:no_endpoint"), "{}", response.text());
     let upstream = Upstream::start();
     let addr: SocketAddr = upstream.addr;
-    folder.write("config.yaml", &manifests(&[addr], "", ""));
+    dir.write("config.yaml", &manifests(&[addr], "", ""));
     assert!(reload(&node));
     assert_eq!(HttpClient::connect(node.http[0]).get("/bytes/4").status, 200);
 }

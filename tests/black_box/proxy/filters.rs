@@ -3,17 +3,17 @@
 
 use std::net::SocketAddr;
 
-use support::http_client::{Answer, HttpClient};
+use support::http_client::{HttpClient, Response};
 use support::http_node::{Folder, configured};
-use support::http_server::{Asked, Line, Upstream};
+use support::http_server::{Line, ScriptRequest, Upstream};
 use support::peer::free_address;
 use support::{Node, Options};
 
 /// Answers with the head that has come.
-fn echo(line: &mut Line, asked: &Asked) -> std::io::Result<bool> {
+fn echo(line: &mut Line, requested: &ScriptRequest) -> std::io::Result<bool> {
     let fields = "X-Server: a\r\nX-Secret: b\r\nAccess-Control-Allow-Origin: *\r\n";
-    line.head(&format!("{fields}Content-Length: {}\r\n", asked.head.len()))?;
-    line.write(&asked.head).map(|()| true)
+    line.head(&format!("{fields}Content-Length: {}\r\n", requested.head.len()))?;
+    line.write(&requested.head).map(|()| true)
 }
 
 fn documents(server: SocketAddr, rules: &str) -> String {
@@ -44,30 +44,30 @@ fn rule(path: &str, more: &str) -> String {
 
 struct Stage {
     node: Node,
-    folder: Folder,
+    dir: Folder,
     _server: Upstream,
 }
 
 impl Stage {
     fn new(driver: &str, rules: &[String]) -> Self {
         let server = Upstream::with("127.0.0.1:0".parse().expect("an address"), echo);
-        let folder = Folder::new();
-        let file = folder.write("a.yaml", &documents(server.addr, &rules.concat()));
+        let dir = Folder::new();
+        let file = dir.write("a.yaml", &documents(server.addr, &rules.concat()));
         let node = Node::start_with(configured(Options::driver(driver), &file));
-        Self { node, folder, _server: server }
+        Self { node, dir, _server: server }
     }
 
-    fn ask(&self, method: &str, path: &str, fields: &str) -> Answer {
+    fn ask(&self, method: &str, path: &str, fields: &str) -> Response {
         ask(&self.node, 0, method, path, fields)
     }
 }
 
 /// Asks at one of the node's listeners.
-fn ask(node: &Node, listener: usize, method: &str, path: &str, fields: &str) -> Answer {
+fn ask(node: &Node, listener: usize, method: &str, path: &str, fields: &str) -> Response {
     let mut client = HttpClient::connect(node.http[listener]);
     let fields = fields.replace('\n', "\r\n");
     client.send(format!("{method} {path} HTTP/1.1\r\nHost: shop.test:81\r\n{fields}\r\n"));
-    client.answer()
+    client.response()
 }
 
 fn headers_are_changed(driver: &str) {
@@ -77,8 +77,8 @@ fn headers_are_changed(driver: &str) {
                    add: [{name: X-More, value: d}], remove: [x-secret]}}]";
     let stage = Stage::new(driver, &[rule("/", changes)]);
     let fields = "x-set: old\nx-set: older\nX-Add: one\nX-Remove: gone\nOther: stays\n";
-    let answer = stage.ask("GET", "/", fields);
-    let (text, head) = (answer.text(), &answer.head);
+    let response = stage.ask("GET", "/", fields);
+    let (text, head) = (response.text(), &response.head);
     for there in ["X-Set: new\r\n", "X-Add: one\r\n", "X-Add: more\r\n", "Other: stays\r\n"] {
         assert!(text.contains(there), "{there}: {text}");
     }
@@ -86,11 +86,11 @@ fn headers_are_changed(driver: &str) {
         assert!(!text.contains(gone), "{gone}: {text}");
     }
     assert_eq!(
-        (answer.field("x-server"), answer.field("x-more")),
+        (response.field("x-server"), response.field("x-more")),
         (Some("c"), Some("d")),
         "{head}"
     );
-    assert_eq!(answer.field("x-secret"), None, "{head}");
+    assert_eq!(response.field("x-secret"), None, "{head}");
 }
 
 fn forwarding_headers_are_changed(driver: &str) {
@@ -167,14 +167,18 @@ fn redirects_reach_no_server(driver: &str) {
         ("/host", 302, "http://example.org:81/host"),
         ("/old/x", 308, "http://shop.test:81/new/x"),
     ] {
-        let answer = stage.ask("GET", path, "");
-        assert_eq!((answer.status, answer.field("location")), (status, Some(location)), "{path}");
-        assert!(answer.body.is_empty() && !answer.closes(), "{}", answer.head);
+        let response = stage.ask("GET", path, "");
+        assert_eq!(
+            (response.status, response.field("location")),
+            (status, Some(location)),
+            "{path}"
+        );
+        assert!(response.body.is_empty() && !response.closes(), "{}", response.head);
     }
     // Behind a proxy it is that one's port, by its own word or by the client's.
     let options = |stage: &Stage| {
         let trusted = Options::driver(driver).arg("--trusted-proxy").arg("127.0.0.1");
-        configured(trusted, &stage.folder.path("a.yaml"))
+        configured(trusted, &stage.dir.path("a.yaml"))
     };
     let node = Node::start_with(options(&stage));
     for (fields, location) in [
@@ -182,13 +186,13 @@ fn redirects_reach_no_server(driver: &str) {
         ("X-Forwarded-Proto: https\nX-Forwarded-Port: 443\n", "https://example.org/host"),
         ("X-Forwarded-Port: 8443\n", "http://example.org:81/host"),
     ] {
-        let answer = ask(&node, 0, "GET", "/host", fields);
-        assert_eq!(answer.field("location"), Some(location), "{fields}");
+        let response = ask(&node, 0, "GET", "/host", fields);
+        assert_eq!(response.field("location"), Some(location), "{fields}");
     }
     // Its content is read, so that the connection goes on.
     let mut client = HttpClient::connect(stage.node.http[0]);
     client.send("POST /old HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabc");
-    assert_eq!(client.answer().status, 308);
+    assert_eq!(client.response().status, 308);
     assert_eq!(client.get("/host").status, 302);
 }
 
@@ -208,9 +212,9 @@ fn redirects_keep_the_port_of_the_gateway(driver: &str) {
     };
     let rules =
         [redirect("/nil", "hostname: example.org"), redirect("/http", "scheme: http")].concat();
-    let folder = Folder::new();
+    let dir = Folder::new();
     let server = SocketAddr::from(([127, 0, 0, 1], 9));
-    let file = folder.write("a.yaml", &(documents(server, &rules) + &gateway));
+    let file = dir.write("a.yaml", &(documents(server, &rules) + &gateway));
     let node = Node::start_with(configured(Options::driver(driver), &file));
     for (path, location) in [
         ("/nil", format!("http://example.org:{port}/nil")),
@@ -235,10 +239,10 @@ fn pages_of_other_origins(driver: &str) {
     for (origin, expect) in
         [("https://a.foo.com", Some("https://a.foo.com")), ("https://b.org", None)]
     {
-        let answer = stage.ask("GET", "/", &format!("Origin: {origin}\n"));
-        assert_eq!(answer.field("access-control-allow-origin"), expect, "{}", answer.head);
+        let response = stage.ask("GET", "/", &format!("Origin: {origin}\n"));
+        assert_eq!(response.field("access-control-allow-origin"), expect, "{}", response.head);
         assert_eq!(
-            answer.head.matches("ccess-Control-Allow-Origin").count(),
+            response.head.matches("ccess-Control-Allow-Origin").count(),
             expect.iter().count()
         );
     }

@@ -21,20 +21,20 @@ fn run(program: &str, args: &[&str]) -> String {
 /// Clients reach an HTTP/1.1 backend through two nodes that speak HTTP/2 to each other over TLS.
 fn clients_in_all_combinations(driver: &str) {
     let (authority, server) = (Authority::new(), Upstream::start());
-    let secured = || {
+    let uses_tls = || {
         let options =
             Options::driver(driver).arg("--https=127.0.0.1:0").arg("--resp-tls=127.0.0.1:0");
         authority.issue("node", "localhost").flags().into_iter().fold(options, Options::arg)
     };
-    let inner = Node::start_with(flags(secured(), &[server.addr]));
+    let inner = Node::start_with(flags(uses_tls(), &[server.addr]));
     let policy = "apiVersion: gateway.networking.k8s.io/v1\nkind: BackendTLSPolicy\nmetadata: {name: p}\n\
                   spec: {targetRefs: [{group: '', kind: Service, name: test}], \
                   validation: {hostname: localhost, wellKnownCACertificates: System}}\n";
     let text = manifests(&[([127, 0, 0, 1], port(&inner, "https")).into()], "", policy)
         .replace("[{port: 80}]", "[{port: 80, appProtocol: kubernetes.io/h2c}]");
     let ca = authority.file();
-    let options = secured().arg("--upstream-ca").arg(path(&ca));
-    let outer = Node::start_with(configured(options, &authority.folder.write("a.yaml", &text)));
+    let options = uses_tls().arg("--upstream-ca").arg(path(&ca));
+    let outer = Node::start_with(configured(options, &authority.dir.write("a.yaml", &text)));
     let plain = format!("http://{}/bytes/300000", outer.http[0]);
     let secure = format!("https://localhost:{}/bytes/300000", port(&outer, "https"));
     for (flag, url, version) in [
@@ -47,7 +47,7 @@ fn clients_in_all_combinations(driver: &str) {
         assert_eq!(seen, format!("{version} 200 300000"));
     }
     // curl must see a response that comes before the end of its upload.
-    let upload = format!("@{}", path(&authority.folder.write("upload", &"x".repeat(2_000_000))));
+    let upload = format!("@{}", path(&authority.dir.write("upload", &"x".repeat(2_000_000))));
     let rejected = plain.replace("/bytes", "/..");
     let args = ["-sS", "-o/dev/null", "-w%{http_code}", "--http2-prior-knowledge", "--path-as-is"];
     assert_eq!(run("curl", &[&args[..], &["-d", &upload, &rejected]].concat()), "400");
@@ -82,7 +82,7 @@ fn envoy_as_backend(driver: &str) {
     let (mut client, body) = (HttpClient::connect(node.http[0]), content("upload", 300_000));
     client.send("POST /echo HTTP/1.1\r\nHost: a\r\nContent-Length: 300000\r\n\r\n");
     client.send(&body);
-    assert_eq!(difference(&body, &client.answer().body), None);
+    assert_eq!(difference(&body, &client.response().body), None);
     server.expect_no_complaints();
 }
 
@@ -116,15 +116,15 @@ spec: {targetRefs: [{name: sick}], healthCheck: {type: GRPC, service: sick, inte
 ";
 
 fn grpcio_on_both_sides(driver: &str) {
-    let (backend, folder) = (free_address(), Folder::new());
+    let (backend, dir) = (free_address(), Folder::new());
     let well = manifests(&[backend], "    matches: [{path: {value: /web}}]\n", "");
     let text = format!(
         "{GRPC_DOCUMENTS}{well}---\n{}",
         well.replace("test", "sick").replace("/web", "/sick")
     );
-    let log = folder.path("access.log");
+    let log = dir.path("access.log");
     let options = Options::driver(driver).arg("--access-log").arg(path(&log));
-    let node = Node::start_with(configured(options, &folder.write("a.yaml", &text)));
+    let node = Node::start_with(configured(options, &dir.write("a.yaml", &text)));
     let ports = [backend.port(), node.http[0].port()].map(|port| port.to_string());
     let (script, metrics) = (
         path(&root().join("tests/clients/grpc_calls.py")),

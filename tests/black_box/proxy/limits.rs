@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use support::http_client::{Answer, HttpClient};
+use support::http_client::{HttpClient, Response};
 use support::http_node::{Folder, configured, counter, errors, manifests};
 use support::http_server::Upstream;
 use support::{Node, Options, Value, connect_from, eventually};
@@ -17,10 +17,10 @@ fn limited(driver: &str, shards: u16, upstream: &Upstream, limits: &str) -> (Nod
         "apiVersion: corelane.dev/v1\nkind: RateLimitPolicy\nmetadata: {{name: all}}\nspec:\n  \
          targetRefs: [{{kind: HTTPRoute, name: test}}]\n  limits:\n{limits}"
     );
-    let folder = Folder::new();
-    let file = folder.write("config.yaml", &manifests(&[upstream.addr], "", &policy));
+    let dir = Folder::new();
+    let file = dir.write("config.yaml", &manifests(&[upstream.addr], "", &policy));
     let options = Options::driver(driver).arg("--shards").arg(shards.to_string());
-    (Node::start_with(configured(options, &file)), folder)
+    (Node::start_with(configured(options, &file)), dir)
 }
 
 /// Send time and response time of an admitted request, in nanoseconds.
@@ -32,7 +32,7 @@ const RATE: u64 = 10;
 /// Total requests to admit: the burst plus two seconds of refill.
 const ADMITTED: u64 = 320;
 /// A generous timeout for admitting `ADMITTED` requests.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Request counts summed over all clients.
 #[derive(Debug, Default)]
@@ -56,11 +56,11 @@ fn hammer(addr: SocketAddr, begin: Instant, all: &Progress) -> (Vec<Admitted>, u
     let mut web = HttpClient::connect(addr);
     let (mut admitted, mut refused) = (Vec::new(), 0);
     while !all.is_enough() {
-        assert!(begin.elapsed() < PATIENCE, "{all:?} are admitted: what has been taken comes back");
+        assert!(begin.elapsed() < TIMEOUT, "{all:?} are admitted: what has been taken comes back");
         let sent = begin.elapsed().as_nanos() as u64;
-        let answer = web.get("/bytes/10");
+        let response = web.get("/bytes/10");
         let came = begin.elapsed().as_nanos() as u64;
-        match answer.status {
+        match response.status {
             200 => {
                 admitted.push((sent, came));
                 all.admitted.fetch_add(1, Ordering::Relaxed);
@@ -68,9 +68,9 @@ fn hammer(addr: SocketAddr, begin: Instant, all: &Progress) -> (Vec<Admitted>, u
             429 => {
                 refused += 1;
                 all.refused.fetch_add(1, Ordering::Relaxed);
-                refusal(&answer);
+                rejection(&response);
             }
-            _ => panic!("{}{}", answer.head, answer.text()),
+            _ => panic!("{}{}", response.head, response.text()),
         }
     }
     (admitted, refused)
@@ -78,12 +78,12 @@ fn hammer(addr: SocketAddr, begin: Instant, all: &Progress) -> (Vec<Admitted>, u
 
 /// Checks the headers and body of a 429 (RFC 6585 section 4, draft-ietf-httpapi-ratelimit-headers).
 #[track_caller]
-fn refusal(answer: &Answer) {
-    let head = &answer.head;
-    assert_eq!(answer.field("ratelimit-policy"), Some("\"hot\";q=10;w=1"), "{head}");
-    assert!(matches!(answer.field("ratelimit"), Some("\"hot\";r=0;t=1")), "{head}");
-    assert_eq!(answer.field("retry-after"), Some("1"), "{head}");
-    assert!(answer.text().contains("urn:corelane:limited"), "{}", answer.text());
+fn rejection(response: &Response) {
+    let head = &response.head;
+    assert_eq!(response.field("ratelimit-policy"), Some("\"hot\";q=10;w=1"), "{head}");
+    assert!(matches!(response.field("ratelimit"), Some("\"hot\";r=0;t=1")), "{head}");
+    assert_eq!(response.field("retry-after"), Some("1"), "{head}");
+    assert!(response.text().contains("urn:corelane:limited"), "{}", response.text());
 }
 
 /// Clients on all shards drain one bucket. It refills, and no interval admits more than burst plus
@@ -148,15 +148,15 @@ fn every_face_takes_from_one_bucket(driver: &str) {
                 let field =
                     if value.is_empty() { String::new() } else { format!("X-Key: {value}\r\n") };
                 web.send(format!("GET /bytes/1 HTTP/1.1\r\nHost: a\r\n{field}\r\n"));
-                let answer = web.answer();
-                let left = answer.field("ratelimit").map(str::to_owned);
-                (answer.status, left.expect("the limit is told"))
+                let response = web.response();
+                let left = response.field("ratelimit").map(str::to_owned);
+                (response.status, left.expect("the limit is told"))
             };
             for n in 0..5 {
                 let left = 9 - 2 * n;
-                let (status, told) = ask();
-                assert_eq!(status, 200, "{name}: {told}");
-                assert!(told.starts_with(&format!("\"slow\";r={left};")), "{name}: {told}");
+                let (status, reported) = ask();
+                assert_eq!(status, 200, "{name}: {reported}");
+                assert!(reported.starts_with(&format!("\"slow\";r={left};")), "{name}: {reported}");
                 // The policy's parameters override those in the command.
                 let reply = resp.command(&["CL.THROTTLE", name, "99", "1000", "1"]);
                 let numbers: Vec<i64> = reply.items().iter().map(Value::int).collect();
@@ -179,16 +179,16 @@ fn keys_divide(driver: &str) {
         let (node, _folder) = limited(driver, shards, &upstream, limits);
         let mut refused_by = Vec::new();
         let mut ask = |address: &str, path: &str| {
-            let answer =
+            let response =
                 HttpClient::over(connect_from(address.parse().expect("an address"), node.http[0]))
                     .get(path);
             let named =
-                |name: &&str| answer.head.contains(&format!("RateLimit: \"{name}\";r=0;t="));
-            if answer.status == 429 {
+                |name: &&str| response.head.contains(&format!("RateLimit: \"{name}\";r=0;t="));
+            if response.status == 429 {
                 let last = ["route", "net", "one"].into_iter().find(named);
                 refused_by.push((address.to_owned(), last.expect("who refuses is told")));
             }
-            answer.status
+            response.status
         };
         assert_eq!((0..5).filter(|_| ask("127.0.1.2", "/bytes/1") == 200).count(), 4, "by path");
         assert_eq!(ask("127.0.1.2", "/bytes/2"), 200, "another path");
@@ -224,17 +224,17 @@ fn a_million_keys(driver: &str) {
     println!("{driver}: {held} bytes for {taken} buckets");
     assert!(held <= taken as u64 * 160 + (24 << 20), "{held} bytes for {taken} buckets");
     let mut web = HttpClient::connect(node.http[0]);
-    let mut asked = |key: usize| {
+    let mut requested = |key: usize| {
         let field = format!("X-Key: {key}\r\nX-Soon: {key}\r\n");
         web.send(format!("GET /bytes/1 HTTP/1.1\r\nHost: a\r\n{field}\r\n"));
-        web.answer().status
+        web.response().status
     };
     for n in 0..2_000 {
         let key = n * (ROOM / 2_000) / 2; // from the first half, which all got buckets
-        assert_eq!(asked(key), 429, "key {key} is remembered");
+        assert_eq!(requested(key), 429, "key {key} is remembered");
     }
     for key in [ROOM * 8, ROOM * 8 + 1] {
-        assert_eq!(asked(key), 503, "there is no room for another one");
+        assert_eq!(requested(key), 503, "there is no room for another one");
     }
     assert_eq!(errors(&node, "no_bucket"), 2);
     // Buckets that refill within a millisecond are reclaimed fast enough to exceed the table's

@@ -11,7 +11,7 @@ use support::http_client::HttpClient;
 use support::http_node::{Folder, configured, counter, flags, manifests, open_files, reload};
 use support::http_server::Upstream;
 use support::peer::{free_address, stop_listening};
-use support::refusal::{refused, serve};
+use support::rejection::{refused, serve};
 use support::{Node, Options, eventually, tools};
 
 fn free_port() -> u16 {
@@ -33,20 +33,20 @@ fn status(node: &Node, n: usize) -> u16 {
 
 /// A Gateway on the `--http` port shares that socket, which stays open across reloads.
 fn a_gateway_on_the_port_of_the_flag(driver: &str) {
-    let (upstream, folder) = (Upstream::start(), Folder::new());
+    let (upstream, dir) = (Upstream::start(), Folder::new());
     let port = free_port();
     let with = manifests(&[upstream.addr], "", &gateway("default", port));
     let without = manifests(&[upstream.addr], "", "");
     for (first, then) in [(&with, &without), (&without, &with)] {
-        let file = folder.write("config.yaml", first);
+        let file = dir.write("config.yaml", first);
         let options = Options::driver(driver).arg("--http").arg(format!("127.0.0.1:{port}"));
         let node = Node::start_with(configured(options.arg("--shards").arg("2"), &file));
         assert_eq!(node.http, [SocketAddr::from(([127, 0, 0, 1], port))], "{}", node.output());
         assert_eq!(status(&node, 0), 200);
-        folder.write("config.yaml", then);
+        dir.write("config.yaml", then);
         assert!(reload(&node), "{}", node.output());
         assert_eq!(status(&node, 0), 200, "the same socket");
-        folder.write("config.yaml", first);
+        dir.write("config.yaml", first);
         assert!(reload(&node), "{}", node.output());
         assert_eq!(status(&node, 0), 200, "and back");
         drop(node);
@@ -56,9 +56,9 @@ fn a_gateway_on_the_port_of_the_flag(driver: &str) {
 
 /// With a Gateway on another port, the default listener stays open but has no routes.
 fn a_gateway_on_another_port(driver: &str) {
-    let (upstream, folder) = (Upstream::start(), Folder::new());
+    let (upstream, dir) = (Upstream::start(), Folder::new());
     let text = manifests(&[upstream.addr], "", &gateway("default", free_port()));
-    let file = folder.write("config.yaml", &text);
+    let file = dir.write("config.yaml", &text);
     let node = Node::start_with(configured(Options::driver(driver), &file));
     assert_eq!(node.http.len(), 2, "{}", node.output());
     assert_eq!((status(&node, 0), status(&node, 1)), (404, 200));
@@ -66,11 +66,11 @@ fn a_gateway_on_another_port(driver: &str) {
 
 /// If two flags, or a flag and a Gateway, use the same port, the error names both.
 fn one_port_for_two(driver: &str) {
-    let folder = Folder::new();
+    let dir = Folder::new();
     let [port, other] = [free_port(), free_port()];
     let at = format!("127.0.0.1:{port}");
     let everywhere = format!("0.0.0.0:{port}");
-    let file = folder.write("config.yaml", &gateway("web", port)).display().to_string();
+    let file = dir.write("config.yaml", &gateway("web", port)).display().to_string();
     let elsewhere = format!("127.0.0.1:{other}");
     for (args, names) in [
         (["--http", &at, "--admin", &at], ["--http", "--admin"]),
@@ -123,36 +123,37 @@ fn its_own_listener_as_a_backend(driver: &str) {
 /// A looping backend in a file is reported with its position, also for a Gateway's port and on
 /// SIGHUP.
 fn its_own_listener_in_a_file(driver: &str) {
-    let (upstream, folder) = (Upstream::start(), Folder::new());
+    let (upstream, dir) = (Upstream::start(), Folder::new());
     let [port, web] = [free_port(), free_port()];
     let at = |port: u16| SocketAddr::from(([127, 0, 0, 1], port));
     let gateway = gateway("default", web);
     let good = manifests(&[upstream.addr], "", &gateway);
     let options = Options::driver(driver).arg("--http").arg(at(port).to_string());
-    let file = folder.write("config.yaml", &good);
+    let file = dir.write("config.yaml", &good);
     let node = Node::start_with(configured(options.clone(), &file));
     let line = good.lines().position(|line| line.contains("EndpointSlice")).expect("it") + 5;
     for own in [port, web] {
         let bad = manifests(&[at(own)], "", &gateway);
-        folder.write("config.yaml", &bad);
-        let said = node.output().len();
+        dir.write("config.yaml", &bad);
+        let message = node.output().len();
         assert!(!reload(&node), "it is refused");
-        let said = node.output()[said..].to_owned();
+        let message = node.output()[message..].to_owned();
         let place = format!("{}:{line}:", file.display());
-        assert!(said.contains(&place), "{place} is not in: {said}");
+        assert!(message.contains(&place), "{place} is not in: {message}");
         assert!(
-            said.contains(&at(own).to_string()) && said.contains("is an address of this node"),
-            "{said}"
+            message.contains(&at(own).to_string())
+                && message.contains("is an address of this node"),
+            "{message}"
         );
         assert_eq!(status(&node, 1), 200, "what there was goes on");
     }
     drop(node);
     await_closed(port);
     await_closed(web);
-    let Err(said) = Node::try_start(configured(options, &file)) else {
+    let Err(message) = Node::try_start(configured(options, &file)) else {
         panic!("it must not start")
     };
-    assert!(said.contains(&format!("{}:{line}:", file.display())), "{said}");
+    assert!(message.contains(&format!("{}:{line}:", file.display())), "{message}");
 }
 
 /// Returns manifests with a Gateway on each of `ports`, and a route from them to `upstream`.
@@ -183,17 +184,17 @@ pub(super) fn await_closed(port: u16) {
 /// SIGHUP opens and closes Gateway ports. An unavailable port fails the whole reload, and clients
 /// on other ports are unaffected.
 fn gateways_come_and_go(driver: &str) {
-    let (upstream, folder) = (Upstream::start(), Folder::new());
+    let (upstream, dir) = (Upstream::start(), Folder::new());
     let [a, b] = [free_port(), free_port()];
     let [at_a, at_b] = [a, b].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
-    let file = folder.write("config.yaml", &on_ports(upstream.addr, &[a]));
+    let file = dir.write("config.yaml", &on_ports(upstream.addr, &[a]));
     let options = Options::driver(driver).arg("--shards").arg("2");
     let node = Node::start_with(configured(options, &file));
     let serve_on = |ports: &[u16]| {
-        folder.write("config.yaml", &on_ports(upstream.addr, ports));
-        let said = node.output().len();
+        dir.write("config.yaml", &on_ports(upstream.addr, ports));
+        let message = node.output().len();
         let outcome = reload(&node);
-        (outcome, node.output()[said..].to_owned())
+        (outcome, node.output()[message..].to_owned())
     };
     assert_eq!((answered(at_a), is_refused(at_b)), (200, true));
     // Count descriptors other than client and backend connections. The gauge may briefly be ahead.
@@ -206,44 +207,47 @@ fn gateways_come_and_go(driver: &str) {
     let steady = std::sync::atomic::AtomicBool::new(true);
     std::thread::scope(|scope| {
         let others = scope.spawn(|| {
-            let (mut kept, mut asked) = (HttpClient::connect(at_a), 0);
+            let (mut kept, mut requested) = (HttpClient::connect(at_a), 0);
             while steady.load(Ordering::Relaxed) {
                 assert_eq!((kept.get("/bytes/10").status, answered(at_a)), (200, 200));
-                asked += 1;
+                requested += 1;
             }
-            asked
+            requested
         });
         let _end = OnDrop(|| steady.store(false, Ordering::Relaxed));
         for _ in 0..3 {
-            let (taken, said) = serve_on(&[a, b]);
-            assert!(taken && said.contains(&format!("http listening on http://{at_b}")), "{said}");
+            let (taken, message) = serve_on(&[a, b]);
+            assert!(
+                taken && message.contains(&format!("http listening on http://{at_b}")),
+                "{message}"
+            );
             let mut client = HttpClient::connect(at_b);
             assert_eq!(client.get("/bytes/10").status, 200);
 
             let mut late = HttpClient::connect(at_b);
             assert_eq!(late.get("/bytes/10").status, 200);
 
-            let (taken, said) = serve_on(&[a]);
-            assert!(taken && said.contains(&format!("no more on http://{at_b}")), "{said}");
+            let (taken, message) = serve_on(&[a]);
+            assert!(taken && message.contains(&format!("no more on http://{at_b}")), "{message}");
             assert!(is_refused(at_b));
-            let answer = client.get("/bytes/10");
-            assert!(answer.status == 404 && answer.closes(), "it is let go: {}", answer.head);
+            let response = client.get("/bytes/10");
+            assert!(response.status == 404 && response.closes(), "it is let go: {}", response.head);
 
-            let (taken, said) = serve_on(&[a, b, node.resp.port()]);
-            assert!(!taken && said.contains("--resp listens on"), "{said}");
+            let (taken, message) = serve_on(&[a, b, node.resp.port()]);
+            assert!(!taken && message.contains("--resp listens on"), "{message}");
             assert_eq!((answered(at_a), is_refused(at_b)), (200, true), "as it was");
 
             let other = TcpListener::bind(at_b).expect("the port is free");
-            let (taken, said) = serve_on(&[a, b]);
+            let (taken, message) = serve_on(&[a, b]);
             assert!(
-                !taken && said.contains("Gateway") && said.contains("stop the program"),
-                "{said}"
+                !taken && message.contains("Gateway") && message.contains("stop the program"),
+                "{message}"
             );
             stop_listening(&other);
             drop(other);
 
-            let (taken, said) = serve_on(&[a, b]);
-            assert!(taken, "{said}");
+            let (taken, message) = serve_on(&[a, b]);
+            assert!(taken, "{message}");
             assert_eq!(late.get("/bytes/10").status, 200, "who has waited is served again");
             assert!(serve_on(&[a]).0);
         }
@@ -257,16 +261,16 @@ fn gateways_come_and_go(driver: &str) {
 /// The startup output does not suggest a request to a port that another program holds.
 #[test]
 fn startup_suggests_no_request_to_a_port_in_use() {
-    let (upstream, folder) = (Upstream::start(), Folder::new());
+    let (upstream, dir) = (Upstream::start(), Folder::new());
     let at = free_address();
-    let data = folder.path("data").display().to_string();
+    let data = dir.path("data").display().to_string();
     let start = || Node::start_with(Options::driver("epoll").arg("--data-dir").arg(&data));
     let node = start();
     apply(node.admin, &manifests(&[upstream.addr], "", &gateway("default", at.port())));
     drop(node);
     let command = format!("http://{at}/\n");
-    let said = start().output();
-    assert!(said.contains(&command), "{said}");
+    let message = start().output();
+    assert!(message.contains(&command), "{message}");
     let _other = TcpListener::bind(at).expect("the port is free");
     let node = start();
     eventually("the conflict is logged", Duration::from_secs(10), || {
@@ -289,10 +293,10 @@ alone_on_each_driver!(default_ports, on_default_ports);
 /// Without `--http`, a Gateway can take port 8080, and the node starts even if another program has
 /// it. Also checks loop detection for a non-loopback local address.
 fn on_default_ports(driver: &str) {
-    let (upstream, folder) = (Upstream::start(), Folder::new());
+    let (upstream, dir) = (Upstream::start(), Folder::new());
     let options = || Options { default_http: true, ..Options::driver(driver) };
     let text = manifests(&[upstream.addr], "", &gateway("default", 8_080));
-    let file = folder.write("config.yaml", &text);
+    let file = dir.write("config.yaml", &text);
     let node = Node::start_with(configured(options(), &file));
     assert_eq!(node.http, [SocketAddr::from(([127, 0, 0, 1], 8_080))], "{}", node.output());
     assert_eq!(status(&node, 0), 200);
@@ -304,7 +308,7 @@ fn on_default_ports(driver: &str) {
         taken.is_some()
     });
     let text = manifests(&[upstream.addr], "", &gateway("default", 8_000));
-    folder.write("config.yaml", &text);
+    dir.write("config.yaml", &text);
     let node = Node::start_with(configured(options(), &file));
     assert_eq!(node.http, [SocketAddr::from(([127, 0, 0, 1], 8_000))], "{}", node.output());
     assert!(node.output().contains("no http port: "), "it says so: {}", node.output());
@@ -316,8 +320,11 @@ fn on_default_ports(driver: &str) {
     let backend = format!("http://{}:8000", tools::OWN_ADDRESS);
     for everywhere in ["0.0.0.0:8000", "[::]:8000"] {
         let options = options().arg("--http").arg(everywhere).arg("--proxy").arg(&backend);
-        let Err(said) = Node::try_start(options) else { panic!("it must not start") };
-        assert!(said.contains(&backend) && said.contains("is an address of this node"), "{said}");
+        let Err(message) = Node::try_start(options) else { panic!("it must not start") };
+        assert!(
+            message.contains(&backend) && message.contains("is an address of this node"),
+            "{message}"
+        );
     }
 }
 

@@ -50,11 +50,11 @@ fn get(size: usize) -> String {
     format!("GET /{size} HTTP/1.1\r\nHost: a\r\n\r\n")
 }
 
-fn node_with_settings(driver: &str, backend: &Server, spec: &str, folder: &Folder) -> Node {
+fn node_with_settings(driver: &str, backend: &Server, spec: &str, dir: &Folder) -> Node {
     let settings = format!(
         "apiVersion: corelane.dev/v1\nkind: ProxySettings\nmetadata: {{name: default}}\nspec: {spec}\n"
     );
-    let file = folder.write("a.yaml", &manifests(&[backend.at], "", &settings));
+    let file = dir.write("a.yaml", &manifests(&[backend.at], "", &settings));
     Node::start_with(configured(Options::driver(driver), &file))
 }
 
@@ -76,7 +76,7 @@ fn surplus_bytes_never_become_a_response(driver: &str) {
         let mut client = HttpClient::connect(node.http[0]);
         client.send(get(size) + "POST /4 HTTP/1.1\r\nHost: a\r\nContent-Length: 0\r\n\r\n");
         for size in [size, 4] {
-            assert_eq!(difference(&content("body", size), &client.answer().body), None, "{size}");
+            assert_eq!(difference(&content("body", size), &client.response().body), None, "{size}");
         }
     }
 }
@@ -118,8 +118,8 @@ fn a_short_body_ends_the_connection(driver: &str) {
 fn a_stalled_body_times_out(driver: &str) {
     let server =
         backend(|conn, size| conn.get_mut().write_all(&response(2 * size, &vec![0; size])));
-    let folder = Folder::new();
-    let node = node_with_settings(driver, &server, "{responseTimeout: 2s}", &folder);
+    let dir = Folder::new();
+    let node = node_with_settings(driver, &server, "{responseTimeout: 2s}", &dir);
     for mut client in SIZES.map(|size| send(&node, &get(size))) {
         // A busy backend may also miss the timeout of its head.
         if read_head(&mut client) == "HTTP/1.1 200 OK" {

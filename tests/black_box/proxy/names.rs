@@ -109,15 +109,15 @@ fn documents(name: &str, port: u16) -> String {
 
 /// A reload resolves the new names before it activates the configuration.
 fn names_in_documents(driver: &str) {
-    let (dns, (first, second), folder) = (DnsServer::start(), pair(), Folder::new());
+    let (dns, (first, second), dir) = (DnsServer::start(), pair(), Folder::new());
     dns.point("one.test", &["127.0.0.1"]);
     dns.point("two.test", &["127.0.0.2"]);
     let port = first.addr.port();
-    let file = folder.write("a.yaml", &documents("one.test", port));
+    let file = dir.write("a.yaml", &documents("one.test", port));
     let options = Options::driver(driver).arg("--dns").arg(dns.addr.to_string());
     let node = Node::start_with(configured(options, &file));
     assert_eq!((status(&node), first.requests()), (200, 1));
-    folder.write("a.yaml", &documents("two.test", port));
+    dir.write("a.yaml", &documents("two.test", port));
     assert!(reload(&node), "{}", node.output());
     assert_eq!((status(&node), second.requests()), (200, 1));
     assert_eq!(errors(&node, "unresolved"), 0);

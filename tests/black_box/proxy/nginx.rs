@@ -27,7 +27,7 @@ const EXCHANGES: usize = 1_500;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Side {
     Request,
-    Answer,
+    Response,
 }
 
 /// Headers that are excluded from the comparison: side, name and reason.
@@ -53,17 +53,17 @@ const DIFFERENCES: &[(Side, &str, &str)] = &[
         "Connection names it, so it MUST go (RFC 9110 section 7.6.1); nginx keeps it",
     ),
     (Side::Request, "proxy-connection", "hop-by-hop by custom (section 7.6.1); nginx keeps it"),
-    (Side::Answer, "via", "we add it; nginx does not"),
+    (Side::Response, "via", "we add it; nginx does not"),
     (
-        Side::Answer,
+        Side::Response,
         "date",
         "nginx puts its own where the server has none, as we do, a second apart",
     ),
-    (Side::Answer, "server", "nginx names itself where the server does not"),
-    (Side::Answer, "connection", "each says what concerns its own connection"),
-    (Side::Answer, "transfer-encoding", "each frames by itself; the content is compared"),
-    (Side::Answer, "x-named", "Connection names it, so it MUST go; nginx keeps it"),
-    (Side::Answer, "keep-alive", "hop-by-hop"),
+    (Side::Response, "server", "nginx names itself where the server does not"),
+    (Side::Response, "connection", "each says what concerns its own connection"),
+    (Side::Response, "transfer-encoding", "each frames by itself; the content is compared"),
+    (Side::Response, "x-named", "Connection names it, so it MUST go; nginx keeps it"),
+    (Side::Response, "keep-alive", "hop-by-hop"),
 ];
 
 /// Starts a backend that sends the response of the exchange whose number is in the path.
@@ -74,7 +74,7 @@ fn server(from: From, exchanges: &Arc<Vec<Exchange>>) -> Server {
         Arc::new(move |message| {
             let number = message.word(1).trim_start_matches('/').split(['/', '?']).next();
             let number: usize = number.and_then(|n| n.parse().ok()).expect("a number in the path");
-            (exchanges[number].answer.clone(), exchanges[number].last)
+            (exchanges[number].response.clone(), exchanges[number].last)
         }),
     )
 }
@@ -167,7 +167,7 @@ impl Asker {
                     let more = bytes.len() - message.len;
                     return if more == 0 { Ok(message) } else { Err(format!("{more} bytes more")) };
                 }
-                Found::Bad(why) => return Err(why),
+                Found::Bad(reason) => return Err(reason),
                 Found::More(_) if ended || Instant::now() > end => {
                     let text = String::from_utf8_lossy(&bytes).into_owned();
                     return Err(format!("half an answer: {text:.300}"));
@@ -218,12 +218,13 @@ fn compare(
     pieces: &[usize],
 ) -> Result<(), String> {
     let [ours, theirs] = askers;
-    let ours = ours.ask(exchange, pieces).map_err(|why| format!("through us: {why}"))?;
-    let theirs = theirs.ask(exchange, pieces).map_err(|why| format!("through nginx: {why}"))?;
+    let ours = ours.ask(exchange, pieces).map_err(|reason| format!("through us: {reason}"))?;
+    let theirs =
+        theirs.ask(exchange, pieces).map_err(|reason| format!("through nginx: {reason}"))?;
     if ours.word(1) != theirs.word(1) {
         return Err(format!("status {} instead of {}", ours.word(1), theirs.word(1)));
     }
-    same("what the client gets", &ours, &theirs, Side::Answer)?;
+    same("what the client gets", &ours, &theirs, Side::Response)?;
     let [ours, theirs] = [seen(servers[0])?, seen(servers[1])?];
     // The node forwards the normalized target, so unusual targets may differ.
     if ours.line != theirs.line && !exchange.odd_target {
@@ -252,14 +253,14 @@ fn the_same_as_through_nginx(driver: &str) {
             (0..4).map(|_| *rng.pick(&[1, 7, 100, 1_000, 20_000, 1 << 20])).collect();
         let large = exchange.request.len() > 5_000;
         let pieces = if large { vec![exchange.request.len() / 3 + 1] } else { pieces };
-        if let Err(why) = compare(exchange, &mut askers, [&behind_us, &behind_nginx], &pieces) {
+        if let Err(reason) = compare(exchange, &mut askers, [&behind_us, &behind_nginx], &pieces) {
             let head = exchange.request.split(|byte| *byte == b'\n').next().unwrap_or_default();
             let head = String::from_utf8_lossy(head).into_owned();
             wrong
                 .lock()
                 .expect("nobody has failed")
-                .push(format!("{} {head}: {why}", exchange.number));
-            askers.iter_mut().for_each(|asker| asker.stream = None);
+                .push(format!("{} {head}: {reason}", exchange.number));
+            askers.iter_mut().for_each(|requester| requester.stream = None);
             behind_us.take();
             behind_nginx.take();
         }

@@ -11,7 +11,7 @@ use super::tls::{LIMIT, indented, path, secret};
 use support::certificates::Authority;
 use support::http_client::HttpClient;
 use support::http_node::{Folder, configured, counter, manifests};
-use support::http_server::{Asked, Line, Upstream};
+use support::http_server::{Line, ScriptRequest, Upstream};
 use support::peer::free_address;
 use support::tcp_server::Server;
 use support::{Node, Options, eventually, tools};
@@ -30,7 +30,7 @@ fn tcp_route(port: u16) -> String {
     [document("Gateway", "t", &listeners), document("TCPRoute", "t", route)].join("---\n")
 }
 
-fn failing(line: &mut Line, _: &Asked) -> std::io::Result<bool> {
+fn failing(line: &mut Line, _: &ScriptRequest) -> std::io::Result<bool> {
     line.write("HTTP/1.1 500 Oops\r\nContent-Length: 0\r\n\r\n").map(|()| true)
 }
 
@@ -58,9 +58,8 @@ fn listeners_and_identities_of_a_gateway() {
             indented(&authority.file())
         ),
     ];
-    let file =
-        authority.folder.write("a.yaml", &manifests(&[server.addr], "", &more.join("---\n")));
-    let log = authority.folder.path("access.log");
+    let file = authority.dir.write("a.yaml", &manifests(&[server.addr], "", &more.join("---\n")));
+    let log = authority.dir.path("access.log");
     let _node = Node::start_with(configured(
         Options::driver("epoll").arg("--access-log").arg(path(&log)),
         &file,
@@ -99,27 +98,26 @@ fn listeners_and_identities_of_a_gateway() {
 
 #[test]
 fn routes_match_the_headers_of_trusted_proxies_only() {
-    let (server, folder) = (Upstream::start(), Folder::new());
+    let (server, dir) = (Upstream::start(), Folder::new());
     let rule = "{rules: [{matches: [{headers: [{name: X-Forwarded-Proto, value: http}]}], \
                 filters: [{type: RequestRedirect, requestRedirect: {scheme: https}}]}]}";
     let file =
-        folder.write("a.yaml", &manifests(&[server.addr], "", &document("HTTPRoute", "up", rule)));
+        dir.write("a.yaml", &manifests(&[server.addr], "", &document("HTTPRoute", "up", rule)));
     for (trusted, expected) in [("127.0.0.1", 302), ("192.0.2.1", 200)] {
         let options = Options::driver("epoll").arg("--trusted-proxy").arg(trusted);
         let node = Node::start_with(configured(options, &file));
         let mut client = HttpClient::connect(node.http[0]);
         client.send("GET /bytes/0 HTTP/1.1\r\nHost: a\r\nX-Forwarded-Proto: http\r\n\r\n");
-        assert_eq!(client.answer().status, expected, "{trusted}");
+        assert_eq!(client.response().status, expected, "{trusted}");
     }
 }
 
 #[test]
 fn fast_errors_attract_no_traffic() {
-    let (good, bad, folder) =
-        (Upstream::start(), Upstream::with(any_port(), failing), Folder::new());
+    let (good, bad, dir) = (Upstream::start(), Upstream::with(any_port(), failing), Folder::new());
     let node = Node::start_with(configured(
         Options::driver("epoll"),
-        &folder.write("a.yaml", &manifests(&[good.addr, bad.addr], "", "")),
+        &dir.write("a.yaml", &manifests(&[good.addr, bad.addr], "", "")),
     ));
     let mut client = HttpClient::connect(node.http[0]);
     let started = std::time::Instant::now();
@@ -129,10 +127,10 @@ fn fast_errors_attract_no_traffic() {
 
 #[test]
 fn an_open_circuit_has_a_metric() {
-    let (bad, folder) = (Upstream::with(any_port(), failing), Folder::new());
+    let (bad, dir) = (Upstream::with(any_port(), failing), Folder::new());
     let spec = "{targetRefs: [{name: test}], circuitBreaker: {errorPercent: 50, minRequests: 1}}";
     let file =
-        folder.write("a.yaml", &manifests(&[bad.addr], "", &document("TrafficPolicy", "p", spec)));
+        dir.write("a.yaml", &manifests(&[bad.addr], "", &document("TrafficPolicy", "p", spec)));
     let node = Node::start_with(configured(Options::driver("epoll"), &file));
     let open = || {
         counter(&node, "corelane_service_circuit_breaker_open", &["service=\"default/test:80\""])
@@ -155,8 +153,8 @@ fn health_checks_begin_with_the_proxy_header() {
             "{{targetRefs: [{{name: test}}], proxyProtocol: v1, healthCheck: {{type: {check}, timeout: 1m}}}}"
         );
         let more = [tcp_route(free_address().port()), document("TrafficPolicy", "p", &spec)];
-        let folder = Folder::new();
-        let file = folder.write("a.yaml", &manifests(&[server.at], "", &more.join("---\n")));
+        let dir = Folder::new();
+        let file = dir.write("a.yaml", &manifests(&[server.at], "", &more.join("---\n")));
         let _node = Node::start_with(configured(Options::driver("epoll"), &file));
         assert_eq!(received.recv_timeout(LIMIT).expect("a check"), expected);
     }
@@ -164,8 +162,8 @@ fn health_checks_begin_with_the_proxy_header() {
 
 #[test]
 fn a_warning_names_tcp_routes_that_a_policy_leaves_open() {
-    let (folder, more) = (Folder::new(), [tcp_route(1_234), document("AccessPolicy", "all", "{}")]);
-    let file = folder.write("a.yaml", &manifests(&[free_address()], "", &more.join("---\n")));
+    let (dir, more) = (Folder::new(), [tcp_route(1_234), document("AccessPolicy", "all", "{}")]);
+    let file = dir.write("a.yaml", &manifests(&[free_address()], "", &more.join("---\n")));
     let output = tools::run(Command::new(support::node::binary()).arg("validate").arg(file), LIMIT);
     let text = String::from_utf8([output.stdout, output.stderr].concat()).expect("text");
     assert!(
@@ -203,7 +201,7 @@ fn data_before_a_missing_close_notify_arrives(driver: &str) {
                   validation: {hostname: localhost, wellKnownCACertificates: System}}\n";
     let text = manifests(&[address], "", &format!("{}---\n{policy}", tcp_route(port)));
     let options = Options::driver(driver).arg("--upstream-ca").arg(path(&authority.file()));
-    let node = Node::start_with(configured(options, &authority.folder.write("a.yaml", &text)));
+    let node = Node::start_with(configured(options, &authority.dir.write("a.yaml", &text)));
     for address in [SocketAddr::from(([127, 0, 0, 1], port)), node.http[0]] {
         let mut client = TcpStream::connect(address).expect("a connection");
         client.set_read_timeout(Some(LIMIT)).expect("a timeout");

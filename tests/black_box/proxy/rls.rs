@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::process::Command;
 use std::time::Duration;
 
-use support::http_client::{Answer, HttpClient};
+use support::http_client::{HttpClient, Response};
 use support::http_node::{Folder, configured, counter, manifests};
 use support::http_server::Upstream;
 use support::{Node, Options, http_peers, root, tools};
@@ -34,8 +34,8 @@ spec:
 ";
 
 /// A node with three shards, so that most buckets are on another one than the connection.
-fn start(driver: &str, backend: SocketAddr, folder: &Folder) -> (Node, SocketAddr) {
-    let file = folder.write("a.yaml", &manifests(&[backend], "", POLICIES));
+fn start(driver: &str, backend: SocketAddr, dir: &Folder) -> (Node, SocketAddr) {
+    let file = dir.write("a.yaml", &manifests(&[backend], "", POLICIES));
     let options = Options::driver(driver).arg("--shards").arg("3").arg("--rls=127.0.0.1:0");
     let node = Node::start_with(configured(options.arg("--limit-buckets=300"), &file));
     let output = node.output();
@@ -44,14 +44,14 @@ fn start(driver: &str, backend: SocketAddr, folder: &Folder) -> (Node, SocketAdd
     (node, address)
 }
 
-fn get_as(client: &mut HttpClient, user: usize) -> Answer {
+fn get_as(client: &mut HttpClient, user: usize) -> Response {
     client.send(format!("GET /bytes/2 HTTP/1.1\r\nHost: a\r\nx-user: u:{user}\r\n\r\n"));
-    client.answer()
+    client.response()
 }
 
 fn envoy_and_routes_share_buckets(driver: &str) {
-    let (backend, folder) = (Upstream::start(), Folder::new());
-    let (node, rls) = start(driver, backend.addr, &folder);
+    let (backend, dir) = (Upstream::start(), Folder::new());
+    let (node, rls) = start(driver, backend.addr, &dir);
     let envoy = http_peers::envoy(backend.addr, Some(rls));
     let [mut through_envoy, mut direct] = [envoy.addr, node.http[0]].map(HttpClient::connect);
     for user in 0..8 {
@@ -71,8 +71,8 @@ fn envoy_and_routes_share_buckets(driver: &str) {
 }
 
 fn calls_of_grpcio(driver: &str) {
-    let (backend, folder) = (Upstream::start(), Folder::new());
-    let (_node, rls) = start(driver, backend.addr, &folder);
+    let (backend, dir) = (Upstream::start(), Folder::new());
+    let (_node, rls) = start(driver, backend.addr, &dir);
     let mut python = Command::new(tools::python());
     python.arg(root().join("tests/clients/rls_calls.py")).arg(rls.to_string());
     tools::must(&mut python, Duration::from_secs(120));

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use support::http_client::HttpClient;
 use support::http_node::{Folder, configured, errors, manifests, reload};
-use support::http_server::{Asked, Line, Upstream};
+use support::http_server::{Line, ScriptRequest, Upstream};
 use support::peer::free_address;
 use support::{BUSY, Node, Options, eventually};
 
@@ -26,9 +26,9 @@ fn node(driver: &str, servers: &[SocketAddr], balance: &str, policy: &str) -> (N
     let annotated = format!(
         "kind: Service\nmetadata: {{name: test, annotations: {{corelane.dev/balance: {balance}}}}}"
     );
-    let folder = Folder::new();
-    let file = folder.write("a.yaml", &text.replace(plain, &annotated));
-    (Node::start_with(configured(Options::driver(driver), &file)), folder)
+    let dir = Folder::new();
+    let file = dir.write("a.yaml", &text.replace(plain, &annotated));
+    (Node::start_with(configured(Options::driver(driver), &file)), dir)
 }
 
 fn requests(servers: &[Upstream]) -> Vec<u64> {
@@ -44,7 +44,7 @@ fn a_key_belongs_to_a_server(driver: &str) {
     let mut client = HttpClient::connect(node.http[0]);
     let mut ask = |user: u32| {
         client.send(format!("GET /bytes/1 HTTP/1.1\r\nHost: a\r\nX-User: {user}\r\n\r\n"));
-        assert_eq!(client.answer().status, 200);
+        assert_eq!(client.response().status, 200);
     };
     (0..64).for_each(&mut ask);
     let first = requests(&servers);
@@ -59,7 +59,7 @@ fn a_key_belongs_to_a_server(driver: &str) {
     }
 }
 
-fn slow(line: &mut Line, _: &Asked) -> std::io::Result<bool> {
+fn slow(line: &mut Line, _: &ScriptRequest) -> std::io::Result<bool> {
     std::thread::sleep(Duration::from_millis(50));
     line.head("Content-Length: 0\r\n").map(|()| true)
 }
@@ -88,11 +88,11 @@ fn a_service_that_fails_is_left_alone(driver: &str) {
     (0..4).for_each(|_| assert_eq!(client.get("/status/503").status, 503));
     assert_eq!((server.requests(), errors(&node, "circuit_open")), (4, 0));
     for _ in 0..3 {
-        let answer = client.get("/bytes/1");
+        let response = client.get("/bytes/1");
         assert!(
-            answer.status == 503 && answer.text().contains("circuit_open"),
+            response.status == 503 && response.text().contains("circuit_open"),
             "{}",
-            answer.text()
+            response.text()
         );
     }
     assert_eq!((server.requests(), errors(&node, "circuit_open")), (4, 3));
@@ -112,8 +112,8 @@ fn requests_wait_for_a_busy_service(driver: &str) {
         ))
     };
     let text = manifests(&[server.addr], "", &limits("1m"));
-    let folder = Folder::new();
-    let file = folder.write("a.yaml", &text);
+    let dir = Folder::new();
+    let file = dir.write("a.yaml", &text);
     let options = Options::driver(driver).arg("--shards").arg("2");
     let node = Node::start_with(configured(options, &file));
     let ask = || HttpClient::connect(node.http[0]).get("/bytes/1").status;
@@ -127,7 +127,7 @@ fn requests_wait_for_a_busy_service(driver: &str) {
     assert_eq!((server.requests(), errors(&node, "overloaded")), (8, 0));
     let refused = statuses(40).into_iter().filter(|status| *status == 503).count() as u64;
     assert!(refused > 0 && errors(&node, "overloaded") == refused, "{refused} refused");
-    folder.write("a.yaml", &manifests(&[server.addr], "", &limits("10ms")));
+    dir.write("a.yaml", &manifests(&[server.addr], "", &limits("10ms")));
     assert!(reload(&node));
     eventually("a request waits for too long", SOON, || {
         statuses(8);
@@ -151,8 +151,8 @@ fn connections_are_limited(driver: &str) {
             at.port()
         ),
     );
-    let folder = Folder::new();
-    let file = folder.write("a.yaml", &text);
+    let dir = Folder::new();
+    let file = dir.write("a.yaml", &text);
     let _node = Node::start_with(configured(Options::driver(driver), &file));
     let is_reset_within = |limit: Duration, mut stream: &TcpStream| {
         stream.set_read_timeout(Some(limit)).expect("a limit");

@@ -17,14 +17,13 @@ fn settings(spec: &str) -> String {
 
 fn post(client: &mut HttpClient, head: &str, body: &str) -> u16 {
     client.send(format!("POST /echo HTTP/1.1\r\nHost: a\r\n{head}\r\n\r\n{body}"));
-    client.answer().status
+    client.response().status
 }
 
 #[test]
 fn size_limits_are_enforced() {
-    let (server, folder) = (Upstream::start(), Folder::new());
-    let write =
-        |spec: &str| folder.write("a.yaml", &manifests(&[server.addr], "", &settings(spec)));
+    let (server, dir) = (Upstream::start(), Folder::new());
+    let write = |spec: &str| dir.write("a.yaml", &manifests(&[server.addr], "", &settings(spec)));
     let file = write("maxBodySize: 10, maxHeadSize: 4kb");
     let node = Node::start_with(configured(Options::driver("epoll"), &file));
     let ask = |head: &str, body: &str| post(&mut HttpClient::connect(node.http[0]), head, body);
@@ -36,8 +35,8 @@ fn size_limits_are_enforced() {
     let mut client = HttpClient::connect(node.http[0]);
     let head = "POST /echo HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n";
     client.send(format!("{head}20\r\n0123456789a"));
-    let answer = client.answer();
-    assert_eq!((answer.status, answer.closes()), (413, true));
+    let response = client.response();
+    assert_eq!((response.status, response.closes()), (413, true));
     assert_eq!(errors(&node, "body_too_large"), 3);
     let labels = ["route=\"default/test\"", "class=\"4xx\""];
     assert_eq!(counter(&node, "corelane_route_requests_total", &labels), 3);
@@ -54,8 +53,8 @@ fn size_limits_are_enforced() {
 /// upload.
 #[test]
 fn a_rejected_upload_still_gets_its_response() {
-    let (server, folder) = (Upstream::start(), Folder::new());
-    let file = folder.write("a.yaml", &manifests(&[server.addr], "", &settings("maxBodySize: 10")));
+    let (server, dir) = (Upstream::start(), Folder::new());
+    let file = dir.write("a.yaml", &manifests(&[server.addr], "", &settings("maxBodySize: 10")));
     let node = Node::start_with(configured(Options::driver("epoll"), &file));
     let mut client = HttpClient::connect(node.http[0]);
     client.send("POST /echo HTTP/1.1\r\nHost: a\r\nContent-Length: 1000000\r\n\r\n");
@@ -63,15 +62,15 @@ fn a_rejected_upload_still_gets_its_response() {
         std::thread::sleep(Duration::from_millis(100));
         client.send(vec![b'x'; 40_000]);
     }
-    let answer = client.answer();
-    assert_eq!((answer.status, answer.closes()), (413, true));
+    let response = client.response();
+    assert_eq!((response.status, response.closes()), (413, true));
 }
 
 #[test]
 fn timeouts_are_enforced() {
-    let (server, folder) = (Upstream::start(), Folder::new());
+    let (server, dir) = (Upstream::start(), Folder::new());
     let spec = "keepAliveTimeout: 2s, responseTimeout: 2s, headTimeout: 2s, bodyTimeout: 2s";
-    let file = folder.write("a.yaml", &manifests(&[server.addr], "", &settings(spec)));
+    let file = dir.write("a.yaml", &manifests(&[server.addr], "", &settings(spec)));
     let node = Node::start_with(configured(Options::driver("epoll"), &file));
     let mut client = HttpClient::connect(node.http[0]);
     let since = Instant::now();
@@ -81,7 +80,7 @@ fn timeouts_are_enforced() {
     assert_eq!(HttpClient::connect(node.http[0]).get("/hold").status, 504);
     let mut client = HttpClient::connect(node.http[0]);
     client.send("GET / HT");
-    assert_eq!(client.answer().status, 408);
+    assert_eq!(client.response().status, 408);
     assert_eq!(post(&mut HttpClient::connect(node.http[0]), "Content-Length: 10", "0"), 408);
     let counts = ["response_timeout", "slow_head", "slow_body"].map(|cause| errors(&node, cause));
     assert_eq!(counts, [1; 3]);

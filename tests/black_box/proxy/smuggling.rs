@@ -1,6 +1,6 @@
 //! Request and response smuggling: the node must never frame bytes differently from its peers.
 //!
-//! Plays `proxy_smuggling/requests.txt`, whole and byte by byte, and `answers.txt` against the
+//! Plays `proxy_smuggling/requests.txt`, whole and byte by byte, and `replies.txt` against the
 //! binary. An independent strict parser reads everything that the node sends.
 
 use std::collections::BTreeMap;
@@ -47,7 +47,7 @@ fn requests() -> Vec<Case> {
 }
 
 /// Summarizes a request as method, target and body.
-fn told(message: &Message) -> String {
+fn reported(message: &Message) -> String {
     let content = match message.content.as_slice() {
         [] => "-".to_owned(),
         content => content.iter().map(|byte| char::from(*byte)).collect(),
@@ -55,7 +55,7 @@ fn told(message: &Message) -> String {
     format!("{} {} {content}", message.word(0), message.word(1))
 }
 
-fn answer(content: &[u8]) -> Vec<u8> {
+fn response(content: &[u8]) -> Vec<u8> {
     let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n", content.len());
     [head.as_bytes(), content].concat()
 }
@@ -103,7 +103,7 @@ impl Asker {
     }
 
     /// Reads the next final response. Returns `None` if the connection ends first.
-    fn answer(&mut self) -> Result<Option<Message>, String> {
+    fn response(&mut self) -> Result<Option<Message>, String> {
         let end = Instant::now() + LIMIT * BUSY;
         loop {
             match read(&self.bytes, false, false) {
@@ -114,7 +114,7 @@ impl Asker {
                     }
                     continue;
                 }
-                Found::Bad(why) => return Err(format!("an answer that is none: {why}")),
+                Found::Bad(reason) => return Err(format!("an answer that is none: {reason}")),
                 Found::More(_) if self.ended => return Ok(None),
                 Found::More(_) => {}
             }
@@ -138,7 +138,7 @@ impl Asker {
 }
 
 /// Summarizes a response: the body of a 200, otherwise the status and cause.
-fn shown(message: &Message) -> String {
+fn displayed(message: &Message) -> String {
     let content: String = message.content.iter().map(|byte| char::from(*byte)).collect();
     match message.word(1) {
         "200" => content,
@@ -151,7 +151,7 @@ fn shown(message: &Message) -> String {
 
 fn play_request(case: &Case, node: &Node, server: &Server, one_by_one: bool) -> Result<(), String> {
     let before = support::proxy_script::sockets::errors(node);
-    let (mut answers, mut seen) = (Vec::new(), Vec::new());
+    let (mut replies, mut seen) = (Vec::new(), Vec::new());
     let (mut cut, mut open, mut closed) = (None, false, false);
     for wanted in case.wanted.split(" ; ") {
         let mut rest = wanted;
@@ -162,36 +162,36 @@ fn play_request(case: &Case, node: &Node, server: &Server, one_by_one: bool) -> 
         }
         match rest.strip_prefix("cut ") {
             Some(line) => cut = Some(format!("{line} HTTP/1.1")),
-            None => answers.push(String::from_utf8_lossy(&unescape(rest)).into_owned()),
+            None => replies.push(String::from_utf8_lossy(&unescape(rest)).into_owned()),
         }
     }
-    let refused = answers.last().is_some_and(|last| last.starts_with(|c: char| c.is_ascii_digit()));
+    let refused = replies.last().is_some_and(|last| last.starts_with(|c: char| c.is_ascii_digit()));
     if !(refused || open || closed) {
-        answers.push("GET /after -".into());
+        replies.push("GET /after -".into());
     }
-    seen.extend(answers.iter().filter(|a| !a.starts_with(|c: char| c.is_ascii_digit())).cloned());
-    let mut asker = Asker::connect(node.http[0]);
-    asker.send(&case.bytes, one_by_one);
+    seen.extend(replies.iter().filter(|a| !a.starts_with(|c: char| c.is_ascii_digit())).cloned());
+    let mut requester = Asker::connect(node.http[0]);
+    requester.send(&case.bytes, one_by_one);
     if open {
-        asker.stream.shutdown(std::net::Shutdown::Write).expect("half-close");
+        requester.stream.shutdown(std::net::Shutdown::Write).expect("half-close");
     } else {
-        asker.send(AFTER.as_bytes(), one_by_one);
+        requester.send(AFTER.as_bytes(), one_by_one);
     }
-    for wanted in &answers {
-        let Some(got) = asker.answer()? else { return Err(format!("the end, not {wanted}")) };
-        if shown(&got) != *wanted {
-            return Err(format!("the client got {:?}, not {wanted:?}", shown(&got)));
+    for wanted in &replies {
+        let Some(got) = requester.response()? else { return Err(format!("the end, not {wanted}")) };
+        if displayed(&got) != *wanted {
+            return Err(format!("the client got {:?}, not {wanted:?}", displayed(&got)));
         }
     }
     if refused || open || closed {
-        asker.end()?;
+        requester.end()?;
     }
-    drop(asker);
+    drop(requester);
     let mut probe = Asker::connect(node.http[0]);
     probe.send(b"GET /probe HTTP/1.1\r\nHost: x.test\r\n\r\n", false);
-    let got = probe.answer()?.ok_or("the probe is not answered")?;
-    if shown(&got) != "GET /probe -" {
-        return Err(format!("the probe got {:?}", shown(&got)));
+    let got = probe.response()?.ok_or("the probe is not answered")?;
+    if displayed(&got) != "GET /probe -" {
+        return Err(format!("the probe got {:?}", displayed(&got)));
     }
     seen.push("GET /probe -".into());
     if cut.is_some() {
@@ -200,7 +200,7 @@ fn play_request(case: &Case, node: &Node, server: &Server, one_by_one: bool) -> 
         });
     }
     judge(&server.take(), &seen, cut.as_deref())?;
-    counted(node, &before, &answers, open)
+    counted(node, &before, &replies, open)
 }
 
 /// Checks that the backend received exactly the `wanted` requests, each in canonical form.
@@ -208,11 +208,13 @@ fn judge(seen: &[Seen], wanted: &[String], cut: Option<&str>) -> Result<(), Stri
     let mut requests = Vec::new();
     for one in seen {
         match one {
-            Seen::Request(_, message) => requests.push(told(message)),
+            Seen::Request(_, message) => requests.push(reported(message)),
             // It is unspecified how much of a request is forwarded before it is rejected.
             Seen::Cut(line) if Some(line.as_str()) == cut => {}
             Seen::Cut(line) => return Err(format!("a request broke off: {line}")),
-            Seen::Bad(why) => return Err(format!("the server got what is no request: {why}")),
+            Seen::Bad(reason) => {
+                return Err(format!("the server got what is no request: {reason}"));
+            }
         }
     }
     if requests == wanted {
@@ -226,12 +228,12 @@ fn judge(seen: &[Seen], wanted: &[String], cut: Option<&str>) -> Result<(), Stri
 fn counted(
     node: &Node,
     before: &BTreeMap<String, u64>,
-    answers: &[String],
+    replies: &[String],
     gone: bool,
 ) -> Result<(), String> {
     let mut wanted = before.clone();
-    for answer in answers {
-        if let Some((status, cause)) = answer.split_once(' ')
+    for response in replies {
+        if let Some((status, cause)) = response.split_once(' ')
             && status.parse::<u16>().is_ok()
         {
             *wanted.entry(cause.into()).or_default() += 1;
@@ -253,14 +255,16 @@ fn counted(
 }
 
 fn no_request_is_smuggled(driver: &str) {
-    let server =
-        Server::start(From::Node, Arc::new(|message| (answer(told(message).as_bytes()), false)));
+    let server = Server::start(
+        From::Node,
+        Arc::new(|message| (response(reported(message).as_bytes()), false)),
+    );
     let node = node(driver, server.at);
     let (mut wrong, cases) = (Vec::new(), requests());
     for case in &cases {
         for one_by_one in [false, true] {
-            if let Err(why) = play_request(case, &node, &server, one_by_one) {
-                wrong.push(format!("{} (one by one: {one_by_one}): {why}", case.name));
+            if let Err(reason) = play_request(case, &node, &server, one_by_one) {
+                wrong.push(format!("{} (one by one: {one_by_one}): {reason}", case.name));
                 drop(server.take());
             }
         }
@@ -274,9 +278,9 @@ fn no_request_is_smuggled(driver: &str) {
 fn play_answer(case: &Case, node: &Node, server: &Server) -> Result<(), String> {
     drop(server.take());
     let (wanted, second) = case.wanted.rsplit_once(' ').expect("WANTED same or other");
-    let mut asker = Asker::connect(node.http[0]);
-    asker.send(b"GET /first HTTP/1.1\r\nHost: x.test\r\n\r\n", false);
-    let got = match asker.answer()? {
+    let mut requester = Asker::connect(node.http[0]);
+    requester.send(b"GET /first HTTP/1.1\r\nHost: x.test\r\n\r\n", false);
+    let got = match requester.response()? {
         None => "cut".to_owned(),
         Some(message) => match message.word(1) {
             "502" => "502".into(),
@@ -289,12 +293,12 @@ fn play_answer(case: &Case, node: &Node, server: &Server) -> Result<(), String> 
         return Err(format!("the client got {got:?}, not {wanted:?}"));
     }
     if got == "cut" {
-        asker = Asker::connect(node.http[0]);
+        requester = Asker::connect(node.http[0]);
     }
-    asker.send(b"GET /second HTTP/1.1\r\nHost: x.test\r\n\r\n", false);
-    let next = asker.answer()?.ok_or("the end instead of the second answer")?;
-    if shown(&next) != "GET /second -" {
-        return Err(format!("the second answer is {:?}", shown(&next)));
+    requester.send(b"GET /second HTTP/1.1\r\nHost: x.test\r\n\r\n", false);
+    let next = requester.response()?.ok_or("the end instead of the second answer")?;
+    if displayed(&next) != "GET /second -" {
+        return Err(format!("the second answer is {:?}", displayed(&next)));
     }
     let seen = server.take();
     let wanted = ["GET /first -", "GET /second -"].map(str::to_owned);
@@ -321,15 +325,15 @@ fn no_answer_is_smuggled(driver: &str) {
         From::Node,
         Arc::new(move |message| match message.word(1) {
             "/first" => (first.lock().expect("nobody has failed").clone(), false),
-            _ => (answer(told(message).as_bytes()), false),
+            _ => (response(reported(message).as_bytes()), false),
         }),
     );
     let node = node(driver, server.at);
     let mut wrong = Vec::new();
     for case in &cases {
         next.lock().expect("nobody has failed").clone_from(&case.bytes);
-        if let Err(why) = play_answer(case, &node, &server) {
-            wrong.push(format!("{}: {why}", case.name));
+        if let Err(reason) = play_answer(case, &node, &server) {
+            wrong.push(format!("{}: {reason}", case.name));
         }
     }
     assert!(wrong.is_empty(), "{} of {}:\n{}", wrong.len(), cases.len(), wrong.join("\n"));

@@ -10,9 +10,9 @@ use std::time::Duration;
 use support::certificates::{Authority, Certificate};
 use support::http_client::HttpClient;
 use support::http_node::{configured, counter, errors, flags, manifests, reload};
-use support::http_server::{Asked, Line, Upstream};
+use support::http_server::{Line, ScriptRequest, Upstream};
 use support::peer::free_address;
-use support::refusal::{refused, serve};
+use support::rejection::{refused, serve};
 use support::{Node, Options, eventually, tools};
 
 pub(crate) const LIMIT: Duration = Duration::from_secs(60);
@@ -53,8 +53,8 @@ pub(crate) fn subject(port: u16, name: &str) -> String {
 }
 
 /// A handler that responds with the value of `X-Forwarded-Proto`.
-fn scheme(line: &mut Line, asked: &Asked) -> std::io::Result<bool> {
-    let scheme = asked.field("x-forwarded-proto").unwrap_or("none").to_owned();
+fn scheme(line: &mut Line, requested: &ScriptRequest) -> std::io::Result<bool> {
+    let scheme = requested.field("x-forwarded-proto").unwrap_or("none").to_owned();
     line.head(&format!("Content-Length: {}\r\n", scheme.len()))?;
     line.write(scheme).map(|()| true)
 }
@@ -64,9 +64,9 @@ fn http_clients(driver: &str) {
     let node = node(driver, &authority.issue("node", "localhost"), &upstream);
     let url = format!("https://localhost:{}", port(&node, "https"));
     for version in ["1.2", "1.3"] {
-        let (least, most) = (format!("--tlsv{version}"), version);
+        let (least, max) = (format!("--tlsv{version}"), version);
         let url = format!("{url}/bytes/3000000");
-        let output = curl(&authority, &[&least, "--tls-max", most, &url]);
+        let output = curl(&authority, &[&least, "--tls-max", max, &url]);
         assert_eq!(output.stdout.len(), 3_000_000, "{output:?}");
     }
     let mut fetch = Command::new("node");
@@ -159,7 +159,7 @@ fn sessions(driver: &str) {
     let (authority, upstream) = (Authority::new(), Upstream::start());
     let node = node(driver, &authority.issue("node", "localhost"), &upstream);
     let address = format!("127.0.0.1:{}", port(&node, "resp-tls"));
-    let file = authority.folder.path("session");
+    let file = authority.dir.path("session");
     let connect = |option: &str| {
         let mut client =
             Client::connect(&address, &["-servername", "localhost", option, &path(&file)]);
@@ -180,7 +180,7 @@ pub(crate) fn path(path: &Path) -> String {
 /// An `openssl s_client` process used as a line-based client.
 struct Client {
     child: Child,
-    answers: BufReader<std::process::ChildStdout>,
+    replies: BufReader<std::process::ChildStdout>,
 }
 
 impl Client {
@@ -189,16 +189,16 @@ impl Client {
         command.args(["s_client", "-quiet", "-connect", address]).args(args);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
         let mut child = command.spawn().expect("openssl");
-        let answers = BufReader::new(child.stdout.take().expect("piped"));
-        Self { child, answers }
+        let replies = BufReader::new(child.stdout.take().expect("piped"));
+        Self { child, replies }
     }
 
     fn ask(&mut self, line: &str) -> String {
         let stdin = self.child.stdin.as_mut().expect("piped");
         stdin.write_all(format!("{line}\r\n").as_bytes()).expect("ask");
-        let mut answer = String::new();
-        self.answers.read_line(&mut answer).expect("an answer");
-        answer.trim_end().to_owned()
+        let mut response = String::new();
+        self.replies.read_line(&mut response).expect("an answer");
+        response.trim_end().to_owned()
     }
 }
 
@@ -240,7 +240,7 @@ fn files_that_do_not_do(driver: &str) {
     let expired = authority.issue_expired("expired");
     let (cert, key, other) = (path(&good.certificate), path(&good.key), path(&other.key));
     let (old, old_key) = (path(&expired.certificate), path(&expired.key));
-    for (certificate, key, flag, why) in [
+    for (certificate, key, flag, reason) in [
         ("/nowhere", &*key, "--tls-cert /nowhere", "No such file"),
         (&*cert, "/nowhere", "--tls-key /nowhere", "No such file"),
         (&*cert, &*other, "--tls-key", "the key does not belong to the certificate"),
@@ -249,7 +249,7 @@ fn files_that_do_not_do(driver: &str) {
         (&*old, &*old_key, "--tls-cert", "the certificate has expired"),
     ] {
         let line = refused(&mut serve(driver, &["--tls-cert", certificate, "--tls-key", key]));
-        assert!(line.contains(flag) && line.contains(why), "{line}");
+        assert!(line.contains(flag) && line.contains(reason), "{line}");
     }
 }
 
@@ -288,11 +288,11 @@ fn clients_need_a_certificate(driver: &str) {
     let stranger = Authority::new();
     let known = authority.issue("client", "client.test");
     let unknown = stranger.issue("client", "client.test");
-    for (certificate, answer) in [(None, 0), (Some(&unknown), 0), (Some(&known), 5)] {
+    for (certificate, response) in [(None, 0), (Some(&unknown), 0), (Some(&known), 5)] {
         let files = certificate.map(|it| [path(&it.certificate), path(&it.key)]);
         let flags = files.iter().flat_map(|[cert, key]| ["--cert", cert, "--key", key]);
         let args: Vec<&str> = flags.chain([&*url]).collect();
-        assert_eq!(curl(&authority, &args).stdout.len(), answer, "{args:?}");
+        assert_eq!(curl(&authority, &args).stdout.len(), response, "{args:?}");
     }
     assert_eq!(upstream.requests(), 1);
     assert_eq!(
@@ -331,7 +331,7 @@ fn gateways(driver: &str) {
         manifests(&[upstream.addr], "", &(gateway.clone() + &secret("a", a) + &secret("b", b)))
     };
     let (a, b) = (authority.issue("a", "a.test"), authority.issue("b", "*.b.test"));
-    let file = authority.folder.write("config.yaml", &with(&a, &b));
+    let file = authority.dir.write("config.yaml", &with(&a, &b));
     let node = Node::start_with(configured(Options::driver(driver), &file));
     assert_eq!(subject(free, "a.test"), "CN=a.test");
     assert_eq!(subject(free, "x.b.test"), "CN=*.b.test");
@@ -346,11 +346,11 @@ fn gateways(driver: &str) {
     assert_eq!(curl(&authority, &["--resolve", &resolve, &url]).stdout.len(), 7);
 
     let renewed = authority.issue("c", "renewed.test");
-    authority.folder.write("config.yaml", &with(&renewed, &b));
+    authority.dir.write("config.yaml", &with(&renewed, &b));
     assert!(reload(&node), "{}", node.output());
     assert_eq!(subject(free, "a.test"), "CN=renewed.test");
     let expired = authority.issue_expired("expired");
-    authority.folder.write("config.yaml", &with(&expired, &b));
+    authority.dir.write("config.yaml", &with(&expired, &b));
     assert!(!reload(&node), "it is refused");
     assert!(
         node.output().contains("data.tls.crt: the certificate has expired"),
@@ -463,27 +463,27 @@ fn servers_behind(driver: &str) {
         let options = options.arg("--upstream-ca").arg(path(&authority.file()));
         let node = Node::start_with(options.arg("--shards").arg("2"));
         let mut client = HttpClient::connect(node.http[0]);
-        let answers = [client.get("/a"), client.get("/b")].map(|got| (got.status, got.body.len()));
+        let replies = [client.get("/a"), client.get("/b")].map(|got| (got.status, got.body.len()));
         let dialled = counter(&node, "corelane_http_dialled_connections_total", &[]);
-        if answers[0].0 != 200 {
+        if replies[0].0 != 200 {
             eventually("the log says why", Duration::from_secs(10), || {
                 node.output().contains("TLS handshake to server")
             });
         }
-        (answers, dialled, node.output(), errors(&node, "upstream_tls"))
+        (replies, dialled, node.output(), errors(&node, "upstream_tls"))
     };
     for host in ["localhost", "127.0.0.1"] {
-        let (answers, dialled, output, _) = ask(&good, host);
-        assert_eq!((answers, dialled), ([(200, 10_000); 2], 1), "one connection: {output}");
+        let (replies, dialled, output, _) = ask(&good, host);
+        assert_eq!((replies, dialled), ([(200, 10_000); 2], 1), "one connection: {output}");
     }
     // Both CAs have the same name, so the foreign certificate fails on its signature.
-    for (files, why) in
+    for (files, reason) in
         [(&other_name, "not valid for name"), (&expired, "expired"), (&foreign, "BadSignature")]
     {
-        let (answers, _, output, refused) = ask(files, "localhost");
-        assert_eq!((answers.map(|(status, _)| status), refused), ([502; 2], 2), "{output}");
+        let (replies, _, output, refused) = ask(files, "localhost");
+        assert_eq!((replies.map(|(status, _)| status), refused), ([502; 2], 2), "{output}");
         assert!(
-            output.contains("TLS handshake to server 127.0.0.1") && output.contains(why),
+            output.contains("TLS handshake to server 127.0.0.1") && output.contains(reason),
             "{output}"
         );
     }
@@ -518,7 +518,7 @@ fn a_policy_for_a_service(driver: &str) {
     };
     let address = SocketAddr::from(([127, 0, 0, 1], server.port));
     let write = |hostname: &str| {
-        authority.folder.write("config.yaml", &manifests(&[address], "", &policy(hostname)))
+        authority.dir.write("config.yaml", &manifests(&[address], "", &policy(hostname)))
     };
     let node = Node::start_with(configured(Options::driver(driver), &write("shop.internal")));
     let mut client = HttpClient::connect(node.http[0]);
@@ -542,7 +542,7 @@ fn mutual_tls(driver: &str) {
              spec:\n  targetRefs: [{{group: '', kind: Service, name: test}}]\n  validation:\n    \
              hostname: shop.internal\n    subjectAltNames: [{{type: URI, uri: '{uri}'}}]\n"
         );
-        authority.folder.write("config.yaml", &manifests(&[address], "", &policy))
+        authority.dir.write("config.yaml", &manifests(&[address], "", &policy))
     };
     let own = issue("first");
     let trusting = |options: Options| options.arg("--upstream-ca").arg(path(&authority.file()));
@@ -587,7 +587,7 @@ fn tcp_routes(driver: &str) {
             at.port(),
             server.port,
         );
-        authority.folder.write("tcp.yaml", &text)
+        authority.dir.write("tcp.yaml", &text)
     };
     let policy = |hostname: &str| {
         format!(
@@ -608,11 +608,11 @@ fn tcp_routes(driver: &str) {
     let both_pass = || {
         let got = curl(&authority, &[&format!("https://127.0.0.1:{}/", at.port())]);
         assert_eq!(got.stdout.len(), 10_000, "{got:?} {}", node.output());
-        let answer = HttpClient::connect(node.http[0]).get("/");
-        assert_eq!((answer.status, answer.body.len()), (200, 10_000), "{}", node.output());
+        let response = HttpClient::connect(node.http[0]).get("/");
+        assert_eq!((response.status, response.body.len()), (200, 10_000), "{}", node.output());
     };
     both_pass();
-    let secured = format!(
+    let uses_tls = format!(
         "---\napiVersion: v1\nkind: Service\nmetadata: {{name: web}}\n\
          spec: {{ports: [{{port: 1, appProtocol: https}}]}}\n---\n\
          apiVersion: discovery.k8s.io/v1\nkind: EndpointSlice\nmetadata:\n  name: web\n  \
@@ -620,7 +620,7 @@ fn tcp_routes(driver: &str) {
          endpoints: [{{addresses: [127.0.0.1]}}]\nports: [{{port: {}}}]\n",
         web.port
     );
-    documents(&web, "", &format!("{}{secured}", requests("web")));
+    documents(&web, "", &format!("{}{uses_tls}", requests("web")));
     assert!(reload(&node), "{}", node.output());
     both_pass();
 
@@ -633,9 +633,9 @@ fn tcp_routes(driver: &str) {
     client.write_all(b"hello").expect("send");
     let own = client.local_addr().expect("an address").port();
     let expected = format!("PROXY TCP4 127.0.0.1 127.0.0.1 {own} {}\r\nhello", at.port());
-    let mut told = vec![0; expected.len()];
-    client.read_exact(&mut told).expect("what the server was told");
-    assert_eq!(String::from_utf8_lossy(&told), expected);
+    let mut reported = vec![0; expected.len()];
+    client.read_exact(&mut reported).expect("what the server was told");
+    assert_eq!(String::from_utf8_lossy(&reported), expected);
 
     documents(&web, "", &policy("another.internal"));
     assert!(reload(&node), "{}", node.output());

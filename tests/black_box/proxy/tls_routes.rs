@@ -65,8 +65,9 @@ fn telling(name: &'static str, connections: &Arc<AtomicUsize>) -> Server {
     Server::start(move |mut stream| {
         connections.fetch_add(1, Ordering::Relaxed);
         let mut all = Vec::new();
-        let told = stream.write_all(name.as_bytes()).and_then(|()| stream.read_to_end(&mut all));
-        let _ = told.and_then(|_| stream.write_all(&all));
+        let reported =
+            stream.write_all(name.as_bytes()).and_then(|()| stream.read_to_end(&mut all));
+        let _ = reported.and_then(|_| stream.write_all(&all));
     })
 }
 
@@ -116,23 +117,26 @@ fn connections_within_tls(driver: &str) {
         ),
         &["a", "b", "c"].map(|it| secret(it, &authority.issue(it, &format!("{it}.test")))).concat(),
     ];
-    let file = authority.folder.write("data.yaml", &text.concat());
-    let log = authority.folder.path("access.log");
+    let file = authority.dir.write("data.yaml", &text.concat());
+    let log = authority.dir.path("access.log");
     let options =
         Options::driver(driver).arg("--access-log").arg(path(&log)).arg("--shards").arg("2");
     let node = Node::start_with(configured(options, &file));
     assert!(node.output().contains(&format!("tls listening on 127.0.0.1:{open}\n")));
 
-    let heard = |output: Output| {
+    let last_contact = |output: Output| {
         assert!(output.status.success(), "{output:?} {}", node.output());
         String::from_utf8_lossy(&output.stdout).into_owned()
     };
-    assert_eq!(heard(client(open, &authority, "a.test", None)), "postgresql I am a\nabc\n");
-    let of_b = heard(client(open, &authority, "b.test", None));
+    assert_eq!(last_contact(client(open, &authority, "a.test", None)), "postgresql I am a\nabc\n");
+    let of_b = last_contact(client(open, &authority, "b.test", None));
     assert!(of_b.starts_with("postgresql I am b\nPROXY TCP4 127.0.0.1 127.0.0.1 "), "{of_b}");
     assert!(of_b.ends_with(&format!(" {open}\r\nabc\n")), "{of_b}");
     let own = authority.issue("client", "client.test");
-    assert_eq!(heard(client(closed, &authority, "c.test", Some(&own))), "postgresql I am b\nabc\n");
+    assert_eq!(
+        last_contact(client(closed, &authority, "c.test", Some(&own))),
+        "postgresql I am b\nabc\n"
+    );
 
     let before = connections.load(Ordering::Relaxed);
     assert!(!client(closed, &authority, "c.test", None).status.success());
@@ -150,12 +154,12 @@ fn connections_within_tls(driver: &str) {
         text.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect()
     };
     eventually("each has its line", LIMIT, || lines().len() == 6);
-    let shown = lines().into_iter().map(|line| format!("{} {}", line["route"], line["cause"]));
-    let mut shown: Vec<_> = shown.collect();
-    shown.sort();
+    let displayed = lines().into_iter().map(|line| format!("{} {}", line["route"], line["cause"]));
+    let mut displayed: Vec<_> = displayed.collect();
+    displayed.sort();
     let good = ["a", "b", "c"].map(|name| format!("\"default/{name}\" \"-\""));
-    assert_eq!(shown[3..], good);
-    assert!(shown[..3].iter().all(|line| line == "\"\" \"client_tls\""), "{shown:?}");
+    assert_eq!(displayed[3..], good);
+    assert!(displayed[..3].iter().all(|line| line == "\"\" \"client_tls\""), "{displayed:?}");
 }
 
 on_each_driver!(connections_within_tls);
@@ -173,7 +177,7 @@ fn a_changed_secret_is_reloaded_without_a_signal() {
     );
     let with = |server: &Upstream, certificate: &Certificate| {
         let text = manifests(&[server.addr], "", &(gateway.clone() + &secret("own", certificate)));
-        authority.folder.write("config.yaml", &text)
+        authority.dir.write("config.yaml", &text)
     };
     let file = with(&first, &authority.issue("first", "first.test"));
     let node = Node::start_with(configured(Options::default(), &file));

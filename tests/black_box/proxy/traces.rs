@@ -9,14 +9,14 @@ use serde_json::Value;
 
 use support::http_client::HttpClient;
 use support::http_node::{counter, flags};
-use support::http_server::{Asked, Line, Upstream};
+use support::http_server::{Line, ScriptRequest, Upstream};
 use support::{Node, Options};
 
 const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
 
 /// A handler that responds with the request's `traceparent` and `tracestate`.
-fn told(line: &mut Line, asked: &Asked) -> std::io::Result<bool> {
-    let field = |name| asked.field(name).unwrap_or("none").to_owned();
+fn reported(line: &mut Line, requested: &ScriptRequest) -> std::io::Result<bool> {
+    let field = |name| requested.field(name).unwrap_or("none").to_owned();
     let text = format!("{} {}", field("traceparent"), field("tracestate"));
     line.head(&format!("Content-Length: {}\r\n", text.len()))?;
     line.write(text).map(|()| true)
@@ -41,8 +41,8 @@ fn collector() -> (SocketAddr, Receiver<Value>) {
             if reader.read_exact(&mut body).is_err() {
                 continue;
             }
-            let answer = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}";
-            (&stream).write_all(answer).expect("an answer");
+            let response = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}";
+            (&stream).write_all(response).expect("an answer");
             let body: Value = serde_json::from_slice(&body).expect("JSON");
             let list = body["resourceSpans"][0]["scopeSpans"][0]["spans"].clone();
             for span in list.as_array().into_iter().flatten() {
@@ -56,14 +56,14 @@ fn collector() -> (SocketAddr, Receiver<Value>) {
 }
 
 fn spans_follow_requests(driver: &str) {
-    let server = Upstream::with("127.0.0.1:0".parse().expect("an address"), told);
+    let server = Upstream::with("127.0.0.1:0".parse().expect("an address"), reported);
     let (address, spans) = collector();
     let options = Options::driver(driver).arg("--otlp").arg(format!("http://{address}"));
     let node = Node::start_with(flags(options, &[server.addr]));
     let mut client = HttpClient::connect(node.http[0]);
     let mut ask = |fields: &str| {
         client.send(format!("GET /shop?n=1 HTTP/1.1\r\nHost: a.test\r\n{fields}\r\n"));
-        client.answer().text()
+        client.response().text()
     };
     let span = || spans.recv_timeout(Duration::from_secs(60)).expect("a span");
 
@@ -98,13 +98,13 @@ fn spans_follow_requests(driver: &str) {
 
 /// Without a collector, no trace is started, and a client's `traceparent` is forwarded unchanged.
 fn others_are_left_alone(driver: &str) {
-    let server = Upstream::with("127.0.0.1:0".parse().expect("an address"), told);
+    let server = Upstream::with("127.0.0.1:0".parse().expect("an address"), reported);
     let node = Node::start_with(flags(Options::driver(driver), &[server.addr]));
     let mut client = HttpClient::connect(node.http[0]);
     assert_eq!(client.get("/").text(), "none none");
     let parent = format!("00-{TRACE}-00f067aa0ba902b7-01");
     client.send(format!("GET / HTTP/1.1\r\nHost: a\r\ntraceparent: {parent}\r\n\r\n"));
-    assert_eq!(client.answer().text(), format!("{parent} none"));
+    assert_eq!(client.response().text(), format!("{parent} none"));
 }
 
 on_each_driver!(spans_follow_requests, others_are_left_alone);

@@ -6,44 +6,44 @@ use std::time::Duration;
 
 use support::http_client::HttpClient;
 use support::http_node::{Folder, configured, counter, flags, manifests};
-use support::http_server::{Asked, Line, Upstream};
+use support::http_server::{Line, ScriptRequest, Upstream};
 use support::peer::free_address;
 use support::{BUSY, Node, Options, eventually};
 
 const SOON: Duration = Duration::from_secs(10);
 
 /// A handler that echoes the `X-Forwarded-For` and `Forwarded` headers.
-fn told(line: &mut Line, asked: &Asked) -> std::io::Result<bool> {
-    let text = asked.field("x-forwarded-for").unwrap_or("nothing").to_owned();
-    let forwarded = asked.field("forwarded").unwrap_or("nothing");
+fn reported(line: &mut Line, requested: &ScriptRequest) -> std::io::Result<bool> {
+    let text = requested.field("x-forwarded-for").unwrap_or("nothing").to_owned();
+    let forwarded = requested.field("forwarded").unwrap_or("nothing");
     line.head(&format!("Content-Length: {}\r\nForwarded: {forwarded}\r\n", text.len()))?;
     line.write(text).map(|()| true)
 }
 
 fn server() -> Upstream {
-    Upstream::with("127.0.0.1:0".parse().expect("an address"), told)
+    Upstream::with("127.0.0.1:0".parse().expect("an address"), reported)
 }
 
 fn ask(client: &mut HttpClient, fields: &str) -> String {
     client.send(format!("GET / HTTP/1.1\r\nHost: a\r\n{fields}\r\n"));
-    client.answer().text()
+    client.response().text()
 }
 
 /// Rate limits and the access log use the client address that a trusted proxy reports.
 fn clients_of_a_trusted_proxy(driver: &str) {
-    let (server, folder) = (server(), Folder::new());
+    let (server, dir) = (server(), Folder::new());
     let policy = "apiVersion: corelane.dev/v1\nkind: RateLimitPolicy\nmetadata: {name: a}\nspec:\n  \
                   targetRefs: [{kind: HTTPRoute, name: test}]\n  \
                   limits: [{name: a, rate: 1, period: 1h, key: [client.address]}]\n";
-    let file = folder.write("a.yaml", &manifests(&[server.addr], "", policy));
-    let log = folder.path("access.log");
+    let file = dir.write("a.yaml", &manifests(&[server.addr], "", policy));
+    let log = dir.path("access.log");
     let options = Options::driver(driver).arg("--access-log").arg(log.display().to_string());
     let trusting = options.clone().arg("--trusted-proxy").arg("127.0.0.0/8");
     let node = Node::start_with(configured(trusting, &file));
     let mut client = HttpClient::connect(node.http[0]);
     let status = |client: &mut HttpClient, address: &str| {
         client.send(format!("GET / HTTP/1.1\r\nHost: a\r\nX-Forwarded-For: {address}\r\n\r\n"));
-        client.answer().status
+        client.response().status
     };
     assert_eq!(status(&mut client, "192.0.2.7"), 200);
     assert_eq!(status(&mut client, "192.0.2.8, 127.0.0.5"), 200);
@@ -59,7 +59,7 @@ fn clients_of_a_trusted_proxy(driver: &str) {
     assert_eq!(ask(&mut client, fields), "192.0.2.7, 127.0.0.1");
     // Both headers carry the client address, whichever one the trusted proxy sent.
     client.send(format!("GET / HTTP/1.1\r\nHost: a\r\n{fields}\r\n"));
-    let forwarded = client.answer().field("forwarded").map(str::to_owned);
+    let forwarded = client.response().field("forwarded").map(str::to_owned);
     assert_eq!(forwarded.as_deref(), Some("for=192.0.2.7, for=127.0.0.1;proto=http;host=a"));
     assert_eq!(ask(&mut client, "Forwarded: for=192.0.2.8\r\n"), "192.0.2.8, 127.0.0.1");
     let careful = Node::start_with(flags(Options::driver(driver), &[server.addr]));
@@ -98,8 +98,7 @@ fn headers_of_the_proxy_protocol(driver: &str) {
 /// The backend of a TCP route receives the client address in a PROXY header.
 fn servers_are_told_who_the_client_is(driver: &str) {
     let server = TcpListener::bind("127.0.0.1:0").expect("listen");
-    let (to, at, folder) =
-        (server.local_addr().expect("an address"), free_address(), Folder::new());
+    let (to, at, dir) = (server.local_addr().expect("an address"), free_address(), Folder::new());
     let documents = |version: &str| {
         format!(
             "apiVersion: gateway.networking.k8s.io/v1\nkind: Gateway\nmetadata: {{name: a}}\nspec:\n  \
@@ -117,8 +116,8 @@ fn servers_are_told_who_the_client_is(driver: &str) {
             to.port()
         )
     };
-    let heard = |version: &str, len: usize| -> (Vec<u8>, SocketAddr) {
-        let file = folder.write("a.yaml", &documents(version));
+    let last_contact = |version: &str, len: usize| -> (Vec<u8>, SocketAddr) {
+        let file = dir.write("a.yaml", &documents(version));
         let _node = Node::start_with(configured(Options::driver(driver), &file));
         let mut client = TcpStream::connect(at).expect("connect");
         client.write_all(b"hello").expect("send");
@@ -129,12 +128,12 @@ fn servers_are_told_who_the_client_is(driver: &str) {
         assert!(bytes.ends_with(b"hello"), "{}", bytes.escape_ascii());
         (bytes, client.local_addr().expect("its address"))
     };
-    let (bytes, client) = heard("v2", 28);
+    let (bytes, client) = last_contact("v2", 28);
     assert_eq!(bytes[12..16], [0x21, 0x11, 0, 12]);
     assert_eq!(bytes[24..26], client.port().to_be_bytes());
     let line = |port: u16| format!("PROXY TCP4 127.0.0.1 127.0.0.1 {port} {}\r\n", at.port());
     super::listeners::await_closed(at.port());
-    let (bytes, client) = heard("v1", line(50_000).len());
+    let (bytes, client) = last_contact("v1", line(50_000).len());
     assert_eq!(bytes, [line(client.port()).as_bytes(), b"hello"].concat());
 }
 

@@ -12,11 +12,11 @@ use dataplane::driver::sim::{Net, Read};
 use shards::time::Nanos;
 
 use super::super::node::HTTP;
-use super::super::trace::{Trace, shown};
-use super::answer::Dice;
+use super::super::trace::{Trace, displayed};
 use super::plan::{Event, REQUEST_MS, TIMED};
 use super::reader::Reader;
 use super::request_log::{DOWN, Outcome, RequestLog, content};
+use super::response::Dice;
 use super::server::tunnelled;
 
 /// Offsets of request `n` in the connection's output: its start, the end of its head, and its end.
@@ -48,9 +48,9 @@ pub struct Client {
     /// Time of the last read. `gap` is the longest interval between reads.
     took: Nanos,
     gap: Nanos,
-    /// Whether no further request may be sent. `told` is whether the proxy has announced the close.
+    /// Whether no further request may be sent. `reported` is whether the proxy has announced the close.
     last: bool,
-    told: bool,
+    reported: bool,
     /// Whether a response arrived before its request was complete.
     early: bool,
     tunnel: Option<usize>,
@@ -79,7 +79,7 @@ impl Client {
             took: Nanos(0),
             gap: Nanos(0),
             last: false,
-            told: false,
+            reported: false,
             early: false,
             tunnel: None,
             at_node: None,
@@ -185,7 +185,7 @@ impl Client {
             writes_not: false,
             finished: None,
             last: false,
-            told: false,
+            reported: false,
             early: false,
             tunnel: None,
             at_node: None,
@@ -203,7 +203,7 @@ impl Client {
     ) -> Result<bool, String> {
         let Some(link) = self.link else {
             self.connect(net);
-            trace.tell(format_args!("client {} connects: {:?}", self.number, self.link));
+            trace.notify(format_args!("client {} connects: {:?}", self.number, self.link));
             return Ok(false);
         };
         self.misbehave(net, log, dice, trace);
@@ -250,11 +250,11 @@ impl Client {
             self.finished = Some(net.now().mono);
             (self.hold, self.writes_not) = (None, false);
             log.note(Event::HalfClose);
-            trace.tell(format_args!("client {} half-closes", self.number));
+            trace.notify(format_args!("client {} half-closes", self.number));
         }
         if dice.falls(Event::ClientReset, 2) {
             log.note(Event::ClientReset);
-            trace.tell(format_args!("client {} resets", self.number));
+            trace.notify(format_args!("client {} resets", self.number));
             let lose = dice.rng.chance(50);
             net.reset(link, lose);
             self.leave(net, log);
@@ -270,8 +270,8 @@ impl Client {
     ) {
         let Some(link) = self.link else { return };
         let left = self.limit() - self.written;
-        let most = if dice.rng.chance(60) { left } else { dice.rng.between(1, left) };
-        let n = net.write(link, &self.out[self.written..self.written + most]);
+        let max = if dice.rng.chance(60) { left } else { dice.rng.between(1, left) };
+        let n = net.write(link, &self.out[self.written..self.written + max]);
         self.written += n;
         let now = net.now().mono;
         for place in self.places.iter().rev() {
@@ -282,7 +282,7 @@ impl Client {
             entry.all_at = entry.all_at.or(reached(place.end));
         }
         trace.mix(&[n as u64]);
-        trace.tell(format_args!("client {} writes {n} of {left}", self.number));
+        trace.notify(format_args!("client {} writes {n} of {left}", self.number));
     }
 
     fn read(
@@ -293,12 +293,12 @@ impl Client {
         trace: &mut Trace,
     ) -> Result<(), String> {
         let Some(link) = self.link else { return Ok(()) };
-        let most = if dice.rng.chance(70) { usize::MAX } else { dice.rng.between(1, 4_000) };
+        let max = if dice.rng.chance(70) { usize::MAX } else { dice.rng.between(1, 4_000) };
         self.gap = self.gap.max(net.now().mono.since(self.took));
-        let (state, came) = self.reader.read(net, link, most, trace);
+        let (state, came) = self.reader.read(net, link, max, trace);
         let now = net.now().mono;
-        trace.tell(format_args!("client {} reads {} ({state:?})", self.number, shown(came)));
-        while self.tunnel.is_none() && self.hear(log, now)? {}
+        trace.notify(format_args!("client {} reads {} ({state:?})", self.number, displayed(came)));
+        while self.tunnel.is_none() && self.record_contact(log, now)? {}
         if let Some(n) = self.tunnel {
             let down = content(n, DOWN, tunnelled(n));
             if !down.starts_with(self.reader.inbox()) {

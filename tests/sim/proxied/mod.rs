@@ -4,7 +4,6 @@
 //! `SIM_SEEDS=7 cargo test --workspace --profile checked --test sim proxy_seeds -- --exact --nocapture` repeats a
 //! seed. What must not be seen is said in `request_log`, `limits` and `teardown`.
 
-mod answer;
 mod client;
 mod http2;
 mod limits;
@@ -13,6 +12,7 @@ mod plan;
 mod policies;
 mod reader;
 mod request_log;
+mod response;
 mod scene;
 mod scenes;
 mod server;
@@ -37,7 +37,7 @@ struct Run {
     hash: u64,
     steps: u64,
     shards: u16,
-    asked: usize,
+    requested: usize,
     admitted: usize,
     refused: usize,
     replays: u64,
@@ -51,7 +51,7 @@ struct Run {
 fn run(seed: u64, trace: &mut Trace) -> Result<Run, String> {
     let mut world = World::new(seed, trace);
     let enough = world.plan.requests;
-    world.run(|world| world.asked >= enough)?;
+    world.run(|world| world.requested >= enough)?;
     teardown::recover(&mut world)?;
     let end = world.now();
     let (admitted, refused) = limits::hold(&world.log, end)?;
@@ -62,7 +62,7 @@ fn run(seed: u64, trace: &mut Trace) -> Result<Run, String> {
         hash: world.trace.hash(),
         steps: world.trace.steps,
         shards: world.plan.shards,
-        asked: log.entries.len(),
+        requested: log.entries.len(),
         admitted,
         refused,
         replays: log.replays,
@@ -98,7 +98,7 @@ fn proxy_seeds() {
         let run = check(seed);
         runs += 1;
         sum.steps += run.steps;
-        sum.asked += run.asked;
+        sum.requested += run.requested;
         sum.admitted += run.admitted;
         sum.refused += run.refused;
         sum.replays += run.replays;
@@ -116,7 +116,7 @@ fn proxy_seeds() {
         "{runs} runs, {} steps, {} requests, {} admitted, {} refused, {} replayed, {} cut, \
          {} doorbells\n{:?}\n{:?}",
         sum.steps,
-        sum.asked,
+        sum.requested,
         sum.admitted,
         sum.refused,
         sum.replays,

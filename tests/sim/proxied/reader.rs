@@ -20,7 +20,7 @@ pub enum Framing {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Request,
-    Answer { to_head: bool },
+    Response { to_head: bool },
 }
 
 /// A possibly incomplete HTTP message.
@@ -67,16 +67,16 @@ impl Reader {
         &mut self.inbox
     }
 
-    /// Reads up to `most` bytes from the network. Returns the connection state and the new bytes.
+    /// Reads up to `max` bytes from the network. Returns the connection state and the new bytes.
     pub fn read(
         &mut self,
         net: &mut Net,
         link: usize,
-        most: usize,
+        max: usize,
         trace: &mut Trace,
     ) -> (Read, &[u8]) {
         let before = self.inbox.len();
-        let state = net.read(link, most, &mut self.inbox);
+        let state = net.read(link, max, &mut self.inbox);
         let came = &self.inbox[before..];
         trace.mix_bytes(came);
         (state, came)
@@ -112,7 +112,7 @@ impl Reader {
             return Ok(message); // the strict parser rejects this framing
         }
         let request = kind == Kind::Request;
-        let to_head = kind == Kind::Answer { to_head: true } && message.content.is_empty();
+        let to_head = kind == Kind::Response { to_head: true } && message.content.is_empty();
         match strict::read(&bytes, request, to_head) {
             Found::Message(other) if other.content != message.content => {
                 Err("two readers find two contents".into())
@@ -120,7 +120,7 @@ impl Reader {
             Found::Message(other) if other.len != bytes.len() => Err("two lengths".into()),
             Found::Message(_) => Ok(message),
             Found::More(_) => Err("one reader wants more".into()),
-            Found::Bad(why) => Err(why),
+            Found::Bad(reason) => Err(reason),
         }
     }
 
@@ -152,7 +152,7 @@ fn head(text: &str, kind: Kind) -> Result<Message, String> {
     let status = message.status();
     let bare = match kind {
         Kind::Request => length.is_none(),
-        Kind::Answer { to_head } => {
+        Kind::Response { to_head } => {
             // If the proxy responds before parsing the request, it cannot know that the method was
             // HEAD.
             let knows = message.field("X-Answer").or(message.field("X-Request-Id")).is_some();

@@ -12,7 +12,7 @@ use shards::time::Nanos;
 use super::plan::{BACKEND_MS, Event, KEYED, Map, NOWHERE, REQUEST_MS, TIMED, TWICE};
 
 /// Stream IDs for [`content`]: the request body, and the two directions of a tunnel.
-pub const ASKED: u64 = 1;
+pub const REQUESTED: u64 = 1;
 pub const UP: u64 = 2;
 pub const DOWN: u64 = 3;
 /// First stream ID of response bodies. The attempt number is added to it.
@@ -76,7 +76,7 @@ pub struct Attempt {
     pub status: u16,
     pub content: Vec<u8>,
     /// Number of response bytes written. `said_all` is whether that is the whole response.
-    pub said: usize,
+    pub message: usize,
     pub said_all: bool,
     /// Whether the response is valid, so that the proxy must forward it.
     pub sound: bool,
@@ -161,7 +161,7 @@ impl RequestLog {
     }
 
     pub fn content_of(&self, n: usize) -> Vec<u8> {
-        content(n, ASKED, self.entries[n].request.len)
+        content(n, REQUESTED, self.entries[n].request.len)
     }
 
     /// Returns the configurations that may have been active between `from` and `to`.
@@ -208,9 +208,9 @@ impl RequestLog {
     ) -> Result<usize, String> {
         let allowed = self.servers_of(n, at);
         let entry = self.entries.get(n).ok_or("a request that nobody has sent")?;
-        let asked = &entry.request;
-        if asked.bad || asked.dead {
-            return Err(format!("request {n} must not be looked at: {asked:?}"));
+        let requested = &entry.request;
+        if requested.bad || requested.dead {
+            return Err(format!("request {n} must not be looked at: {requested:?}"));
         }
         if entry.head_at.is_none() {
             return Err(format!("request {n} is here before its head was sent"));
@@ -219,7 +219,7 @@ impl RequestLog {
             return Err(format!("request {n} is none for server {server}: {allowed:?}"));
         }
         if let Some(last) = entry.attempts.last() {
-            may_repeat(n, asked, last, entry.attempts.len())?;
+            may_repeat(n, requested, last, entry.attempts.len())?;
             self.replays += 1;
         }
         let attempts = &mut self.entries[n].attempts;
@@ -230,7 +230,7 @@ impl RequestLog {
             asked_whole: false,
             status: 0,
             content: Vec::new(),
-            said: 0,
+            message: 0,
             said_all: false,
             sound: true,
             end: End::Open,
@@ -254,7 +254,7 @@ impl RequestLog {
     pub fn own_answer(&mut self, n: usize, cause: &str, now: Nanos) -> Result<(), String> {
         *self.causes.entry(cause.to_owned()).or_default() += 1;
         let entry = &self.entries[n];
-        let (asked, since) = (&entry.request, entry.head_at.or(entry.first_at).unwrap_or(now));
+        let (requested, since) = (&entry.request, entry.head_at.or(entry.first_at).unwrap_or(now));
         let took = Nanos(now.since(since).0 + TICK.0);
         let from = entry.first_at.unwrap_or(now);
         let at_servers = |counts: &BTreeMap<usize, u64>| {
@@ -265,13 +265,13 @@ impl RequestLog {
             .last()
             .is_some_and(|last| last.said_all && last.sound && last.end != End::Reset);
         let fails = self.healed.is_none_or(|healed| from < healed) && !answered;
-        let timed = asked.route == TIMED;
+        let timed = requested.route == TIMED;
         let possible = match cause {
             "no_path" => self.leads(n, from, now, |_, to| to.is_none()),
             "no_endpoint" => {
                 self.leads(n, from, now, |map, to| to.is_some_and(|s| map.members[s].is_empty()))
             }
-            "limited" => matches!(asked.route, KEYED | TWICE),
+            "limited" => matches!(requested.route, KEYED | TWICE),
             "connect_failed" => fails && at_servers(&self.refused),
             "connect_timeout" => took >= CONNECT && at_servers(&self.silent),
             "upstream_closed" | "upstream_reset" => fails && at_servers(&self.broken),
@@ -283,13 +283,13 @@ impl RequestLog {
             "request_timeout" => timed && took >= ms(REQUEST_MS),
             "draining" => self.drains,
             "slow_head" => entry.first_at.is_some_and(|first| now.since(first) >= HEAD),
-            "slow_body" => asked.len > 0 && (took >= HEAD || timed && took >= ms(REQUEST_MS)),
+            "slow_body" => requested.len > 0 && (took >= HEAD || timed && took >= ms(REQUEST_MS)),
             _ => false,
         };
-        if possible && !asked.bad && !asked.dead {
+        if possible && !requested.bad && !requested.dead {
             return Ok(());
         }
-        Err(format!("request {n} cannot end so: {cause} after {took:?}; {asked:?}, {:?}", {
+        Err(format!("request {n} cannot end so: {cause} after {took:?}; {requested:?}, {:?}", {
             entry.attempts.iter().map(brief).collect::<Vec<_>>()
         }))
     }
@@ -324,21 +324,21 @@ impl RequestLog {
             return Err(format!("client {client} got the answer {named} to request {n}"));
         }
         let attempt = attempt.parse().ok().and_then(|a: usize| self.entries[n].attempts.get(a));
-        let said = attempt.ok_or_else(|| format!("nobody has said {named}"))?;
-        let asked = &self.entries[n].request;
-        if said.status != status {
-            return Err(format!("{named} was {}, and is {status}", said.status));
+        let message = attempt.ok_or_else(|| format!("nobody has said {named}"))?;
+        let requested = &self.entries[n].request;
+        if message.status != status {
+            return Err(format!("{named} was {}, and is {status}", message.status));
         }
-        let expected: &[u8] = if asked.method == "HEAD" { b"" } else { &said.content };
+        let expected: &[u8] = if requested.method == "HEAD" { b"" } else { &message.content };
         if !expected.starts_with(content) {
             return Err(format!("{named}: other bytes among {}", content.len()));
         }
-        if whole && (content.len() != expected.len() || !said.said_all || !said.sound) {
+        if whole && (content.len() != expected.len() || !message.said_all || !message.sound) {
             return Err(format!(
                 "{named} is taken for whole with {} of {} bytes; {}",
                 content.len(),
                 expected.len(),
-                brief(said)
+                brief(message)
             ));
         }
         Ok(())
@@ -346,22 +346,27 @@ impl RequestLog {
 }
 
 /// Checks that a request may be retried after the attempt `last`.
-fn may_repeat(n: usize, asked: &RequestInfo, last: &Attempt, times: usize) -> Result<(), String> {
-    let idempotent = ["GET", "HEAD", "PUT", "DELETE", "OPTIONS"].contains(&asked.method);
+fn may_repeat(
+    n: usize,
+    requested: &RequestInfo,
+    last: &Attempt,
+    times: usize,
+) -> Result<(), String> {
+    let idempotent = ["GET", "HEAD", "PUT", "DELETE", "OPTIONS"].contains(&requested.method);
     // RFC 9112 section 9.3.1: retry only if the connection died before any response byte. A reset
     // may have discarded bytes that were sent.
-    let died = last.end == End::Reset || last.end == End::Closed && last.said == 0;
+    let died = last.end == End::Reset || last.end == End::Closed && last.message == 0;
     if idempotent && died && times < 2 {
         return Ok(());
     }
-    Err(format!("request {n} came {} times: {asked:?} after {}", times + 1, brief(last)))
+    Err(format!("request {n} came {} times: {requested:?} after {}", times + 1, brief(last)))
 }
 
 /// Describes an attempt, without its body.
 pub fn brief(attempt: &Attempt) -> String {
-    let Attempt { server, link, status, said, said_all, sound, end, asked_whole, .. } = attempt;
+    let Attempt { server, link, status, message, said_all, sound, end, asked_whole, .. } = attempt;
     format!(
-        "server {server} link {link}: {status}, {said} bytes (all: {said_all}, sound: {sound}), \
+        "server {server} link {link}: {status}, {message} bytes (all: {said_all}, sound: {sound}), \
          {end:?}, asked whole: {asked_whole}"
     )
 }

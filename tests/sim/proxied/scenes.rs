@@ -14,10 +14,10 @@ impl Scene {
         let (server, _) = self.0.net.borrow_mut().next_connect().expect("its server is called");
         self.0.net.borrow_mut().answer_connect(server, true);
         self.settle();
-        let asked = self.read(server);
-        assert!(asked.0.starts_with(b"GET /a HTTP/1.1\r\n"), "{asked:?}");
-        let answer = "HTTP/1.1 101 Switching\r\nConnection: Upgrade\r\nUpgrade: x\r\n\r\n";
-        self.write(server, answer.as_bytes());
+        let requested = self.read(server);
+        assert!(requested.0.starts_with(b"GET /a HTTP/1.1\r\n"), "{requested:?}");
+        let response = "HTTP/1.1 101 Switching\r\nConnection: Upgrade\r\nUpgrade: x\r\n\r\n";
+        self.write(server, response.as_bytes());
         let answered = self.read(client);
         assert!(answered.0.starts_with(b"HTTP/1.1 101 "), "{answered:?}");
         (client, server)
@@ -55,16 +55,16 @@ fn a_truncated_pipelined_head_gets_no_response() {
     scene.write(client, b"GET /none HTT");
     scene.0.net.borrow_mut().finish(client);
     scene.settle();
-    let (mut answers, mut state) = scene.read(client);
+    let (mut replies, mut state) = scene.read(client);
     if state == Read::Open {
         scene.pass(9);
         let (more, now) = scene.read(client);
-        answers.extend(more);
+        replies.extend(more);
         state = now;
     }
-    let answers = String::from_utf8_lossy(&answers);
-    assert_eq!(answers.matches("HTTP/1.1 404 ").count(), 5, "{answers}");
-    assert_eq!((answers.matches("HTTP/1.1 ").count(), state), (5, Read::Ended), "{answers}");
+    let replies = String::from_utf8_lossy(&replies);
+    assert_eq!(replies.matches("HTTP/1.1 404 ").count(), 5, "{replies}");
+    assert_eq!((replies.matches("HTTP/1.1 ").count(), state), (5, Read::Ended), "{replies}");
 }
 
 /// In a tunnel, a half-close does not mean that the client is gone, so the usual timeouts apply.

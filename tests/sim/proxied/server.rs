@@ -8,10 +8,10 @@ use dataplane::driver::sim::{Direction, Net, Read};
 use shards::time::Nanos;
 
 use super::super::trace::Trace;
-use super::answer::{Action, Answer, Dice, answer};
 use super::plan::Event;
 use super::reader::{Kind, Message, Reader};
 use super::request_log::{RequestLog, UP, content};
+use super::response::{Action, Dice, Response, response};
 
 /// Bytes that each side of a tunnel sends.
 pub fn tunnelled(n: usize) -> usize {
@@ -38,7 +38,7 @@ pub struct Conn {
     asked_whole: bool,
     /// Whether the answer comes before the request is whole.
     early: bool,
-    answer: Option<Answer>,
+    response: Option<Response>,
     written: usize,
     pub stalled: bool,
     pub gone: bool,
@@ -98,7 +98,7 @@ impl Conn {
             before: None,
             asked_whole: false,
             early: false,
-            answer: None,
+            response: None,
             written: 0,
             stalled: false,
             gone: false,
@@ -119,14 +119,14 @@ impl Conn {
         if self.gone || self.stalled {
             return false;
         }
-        let min_room = 1 + usize::from(self.answer.as_ref().is_some_and(Answer::has_forgery));
+        let min_room = 1 + usize::from(self.response.as_ref().is_some_and(Response::has_forgery));
         let can_write = self.unwritten() && net.room(self.link) >= min_room;
         net.is_readable(self.link) || self.idle_deed || can_write
     }
 
     /// Bytes up to which it writes before something happens.
     fn limit(&self) -> usize {
-        self.answer.as_ref().map_or(0, |a| a.stop.map_or(a.bytes.len(), |(at, _)| at))
+        self.response.as_ref().map_or(0, |a| a.stop.map_or(a.bytes.len(), |(at, _)| at))
     }
 
     fn unwritten(&self) -> bool {
@@ -155,7 +155,7 @@ impl Conn {
                 break;
             }
             let now = net.now().mono;
-            self.hear(log, dice, now, trace)?;
+            self.record_contact(log, dice, now, trace)?;
             if self.at.is_none() {
                 break;
             }
@@ -170,10 +170,10 @@ impl Conn {
         dice: &mut Dice<'_>,
         trace: &mut Trace,
     ) -> Result<(), String> {
-        let most = if dice.rng.chance(70) { usize::MAX } else { dice.rng.between(1, 3_000) };
-        let (state, came) = self.reader.read(net, self.link, most, trace);
+        let max = if dice.rng.chance(70) { usize::MAX } else { dice.rng.between(1, 3_000) };
+        let (state, came) = self.reader.read(net, self.link, max, trace);
         let now = net.now().mono;
-        trace.tell(format_args!(
+        trace.notify(format_args!(
             "server {} link {} reads {} ({state:?})",
             self.server,
             self.link,
@@ -185,7 +185,7 @@ impl Conn {
                 return Err(format!("tunnel {n}: other bytes at the server"));
             }
         } else {
-            self.hear(log, dice, now, trace)?;
+            self.record_contact(log, dice, now, trace)?;
         }
         if state != Read::Open {
             self.proxy_left(net, log, state);
@@ -194,7 +194,7 @@ impl Conn {
     }
 
     /// Goes through what has come.
-    fn hear(
+    fn record_contact(
         &mut self,
         log: &mut RequestLog,
         dice: &mut Dice<'_>,
@@ -224,7 +224,7 @@ impl Conn {
                 if message.line[0] != log.entries[n].request.method {
                     return Err(format!("{n}: {:?}", message.line));
                 }
-                trace.tell(format_args!("server {} has {n}.{a}", self.server));
+                trace.notify(format_args!("server {} has {n}.{a}", self.server));
                 self.at = Some((n, a));
                 (self.asked_whole, self.early) = (false, dice.falls(Event::Early, 20));
                 if !whole && dice.falls(Event::SlowServer, 20) {
@@ -248,37 +248,37 @@ impl Conn {
             self.asked_whole = true;
             log.entries[n].attempts[a].asked_whole = true;
         }
-        let asked = log.entries[n].request.clone();
-        if self.answer.is_none() && (whole || self.early || asked.expects) {
+        let requested = log.entries[n].request.clone();
+        if self.response.is_none() && (whole || self.early || requested.expects) {
             self.compose(log, dice, n, a);
         }
         Ok(())
     }
 
     fn compose(&mut self, log: &mut RequestLog, dice: &mut Dice<'_>, n: usize, a: usize) {
-        let answer = answer(dice, n, a, &log.entries[n].request);
+        let response = response(dice, n, a, &log.entries[n].request);
         let attempt = &mut log.entries[n].attempts[a];
-        (attempt.status, attempt.sound) = (answer.status, answer.sound && !self.spoiled);
-        (attempt.content, attempt.interim) = (answer.content.clone(), answer.interim);
+        (attempt.status, attempt.sound) = (response.status, response.sound && !self.spoiled);
+        (attempt.content, attempt.interim) = (response.content.clone(), response.interim);
         let long = !self.asked_whole && !log.entries[n].request.expects;
         for (event, is) in [
             (Event::Early, self.early && long),
-            (Event::Interim, answer.interim > 0),
-            (Event::Gateway, matches!(answer.status, 502..=504)),
-            (Event::Garbage, !answer.sound),
-            (Event::Excess, answer.excess),
-            (Event::LongContent, answer.content.len() > 8_192),
-            (Event::UntilClose, answer.stop == Some((answer.bytes.len(), Action::Close))),
+            (Event::Interim, response.interim > 0),
+            (Event::Gateway, matches!(response.status, 502..=504)),
+            (Event::Garbage, !response.sound),
+            (Event::Excess, response.excess),
+            (Event::LongContent, response.content.len() > 8_192),
+            (Event::UntilClose, response.stop == Some((response.bytes.len(), Action::Close))),
         ] {
             if is {
                 log.note(event);
             }
         }
-        log.interims.0 += answer.interim as u64;
-        if answer.excess || !answer.sound {
+        log.interims.0 += response.interim as u64;
+        if response.excess || !response.sound {
             *log.junk.entry(self.server).or_default() += 1;
         }
-        (self.answer, self.written) = (Some(answer), 0);
+        (self.response, self.written) = (Some(response), 0);
     }
 
     fn write(
@@ -289,42 +289,42 @@ impl Conn {
         trace: &mut Trace,
     ) {
         let limit = self.limit();
-        let Some(answer) = &self.answer else { return };
+        let Some(response) = &self.response else { return };
         if self.written < limit {
             let left = limit - self.written;
             let wanted = if dice.rng.chance(60) { left } else { dice.rng.between(1, left) };
             let mut end = self.written + wanted.min(net.room(self.link));
-            if answer.has_forgery() && end == answer.len {
+            if response.has_forgery() && end == response.len {
                 end -= 1;
             }
-            let n = net.write(self.link, &answer.bytes[self.written..end]);
+            let n = net.write(self.link, &response.bytes[self.written..end]);
             self.written += n;
-            if answer.has_forgery() && self.written > answer.len {
+            if response.has_forgery() && self.written > response.len {
                 net.deliver(self.link, Direction::Up, usize::MAX);
             }
             trace.mix(&[n as u64]);
-            trace.tell(format_args!(
+            trace.notify(format_args!(
                 "server {} link {} writes {n} of {left} for {:?}{}",
                 self.server,
                 self.link,
                 self.at,
-                if answer.excess { ", and more" } else { "" }
+                if response.excess { ", and more" } else { "" }
             ));
         }
-        let all = self.written >= answer.len;
+        let all = self.written >= response.len;
         if let Some((n, a)) = self.at {
             let attempt = &mut log.entries[n].attempts[a];
-            (attempt.said, attempt.said_all) = (self.written, all);
+            (attempt.message, attempt.said_all) = (self.written, all);
         }
         if self.written < limit {
             return;
         }
-        match answer.stop {
+        match response.stop {
             Some((_, Action::Stall)) => {
                 log.note(Event::Stalls);
                 self.stalled = true;
-                if let Some(answer) = &mut self.answer {
-                    answer.stop = None; // and then it goes on
+                if let Some(response) = &mut self.response {
+                    response.stop = None; // and then it goes on
                 }
             }
             Some((_, action)) => self.end(net, log, dice, action, all),
@@ -334,8 +334,8 @@ impl Conn {
 
     /// The answer is written.
     fn answered(&mut self, net: &mut Net, log: &mut RequestLog, dice: &mut Dice<'_>) {
-        let Some(answer) = &self.answer else { return };
-        if answer.switches {
+        let Some(response) = &self.response else { return };
+        if response.switches {
             if self.tunnel.is_none() {
                 self.begin_tunnel(log);
             } else if !self.finished && dice.rng.chance(30) {
@@ -344,16 +344,16 @@ impl Conn {
             }
             return;
         }
-        self.last |= answer.closes || answer.has_forgery() || !answer.sound && !self.spoiled;
-        self.spoiled |= answer.excess;
+        self.last |= response.closes || response.has_forgery() || !response.sound && !self.spoiled;
+        self.spoiled |= response.excess;
         if !self.asked_whole {
             return; // the rest of the request is read
         }
-        if answer.closes {
+        if response.closes {
             return self.end(net, log, dice, Action::Close, true);
         }
         self.before = self.at.take();
-        (self.answer, self.written) = (None, 0);
+        (self.response, self.written) = (None, 0);
         self.asked_whole = false;
         self.idle_deed = dice.falls(Event::IdleEnd, 15);
     }

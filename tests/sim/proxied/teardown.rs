@@ -10,7 +10,7 @@ use super::request_log::Outcome;
 use super::world::World;
 
 /// A wait that exceeds every idle timeout.
-const PATIENCE: Nanos = Nanos(80 * Nanos::SECOND.0);
+const TIMEOUT: Nanos = Nanos(80 * Nanos::SECOND.0);
 /// Maximum response time after recovery, when no request may depend on a timeout.
 const AT_ONCE: Nanos = Nanos(Nanos::SECOND.0);
 /// Maximum duration of a drain.
@@ -24,10 +24,10 @@ pub fn recover(world: &mut World<'_>) -> Result<(), String> {
     // Failed endpoints receive requests again.
     let now = world.now();
     world.log.healed = Some(now);
-    world.trace.tell(format_args!("-- a round in which all is well"));
+    world.trace.notify(format_args!("-- a round in which all is well"));
     world.asks = true;
-    let enough = world.asked + 4 * world.clients.len();
-    world.run(|world| world.asked >= enough)?;
+    let enough = world.requested + 4 * world.clients.len();
+    world.run(|world| world.requested >= enough)?;
     world.asks = false;
     let since = world.now();
     world.run(|world| !world.waits())?;
@@ -40,13 +40,13 @@ pub fn recover(world: &mut World<'_>) -> Result<(), String> {
 
 /// Disconnects all clients, and checks that the node releases all their resources.
 pub fn leave_nothing(world: &mut World<'_>) -> Result<(), String> {
-    world.trace.tell(format_args!("-- everybody goes"));
+    world.trace.notify(format_args!("-- everybody goes"));
     for client in &mut world.clients {
         client.finish(&mut world.node.net.borrow_mut());
     }
     world.run(|world| world.clients.iter().all(|client| client.link.is_none()))?;
     let since = world.now();
-    let over = |world: &World<'_>| is_empty(world) || world.now().since(since) > PATIENCE;
+    let over = |world: &World<'_>| is_empty(world) || world.now().since(since) > TIMEOUT;
     let outcome = world.run(over);
     if outcome.is_ok() && is_empty(world) {
         return counts_agree(world);
@@ -123,13 +123,13 @@ const PAIRS: [(&str, &str); 6] = [
 /// Drains the node with requests in flight, and checks that all shards stop in time and close their
 /// connections.
 pub fn drain(world: &mut World<'_>) -> Result<(), String> {
-    world.trace.tell(format_args!("-- drains"));
+    world.trace.notify(format_args!("-- drains"));
     for client in &mut world.clients {
         client.connect(&mut world.node.net.borrow_mut());
     }
     world.asks = true;
-    let enough = world.asked + world.clients.len();
-    world.run(|world| world.asked >= enough)?;
+    let enough = world.requested + world.clients.len();
+    world.run(|world| world.requested >= enough)?;
     world.asks = false;
     world.log.drains = true;
     world.node.drain();

@@ -15,10 +15,10 @@ use shards::time::Nanos;
 
 use super::super::node::Node;
 use super::super::trace::Trace;
-use super::answer::Dice;
 use super::client::Client;
 use super::plan::{Event, Map, Plan, SERVERS, address};
 use super::request_log::{Generation, RequestLog};
+use super::response::Dice;
 use super::server::{Calls, Server};
 
 /// Steps that one phase may take.
@@ -42,7 +42,7 @@ pub struct World<'a> {
     stalled: BTreeMap<usize, u64>,
     /// When a client, a server or a wire last did anything.
     quiet_since: Nanos,
-    pub asked: usize,
+    pub requested: usize,
     pub asks: bool,
 }
 
@@ -101,7 +101,7 @@ impl<'a> World<'a> {
             held: BTreeMap::new(),
             stalled: BTreeMap::new(),
             quiet_since: Nanos(0),
-            asked: 0,
+            requested: 0,
             asks: true,
         }
     }
@@ -160,20 +160,20 @@ impl<'a> World<'a> {
                 if !moving.is_empty() {
                     let (link, way) = *self.rng.pick(&moving);
                     self.held.insert((link, way == Direction::Up), until);
-                    self.trace.tell(format_args!("-- wire {link} {way:?} is held up"));
+                    self.trace.notify(format_args!("-- wire {link} {way:?} is held up"));
                     self.log.note(Event::Delay);
                 }
             }
             4 | 5 if has(Event::ShardStall) => {
                 let shard = self.rng.below(self.node.len());
                 self.stalled.insert(shard, until);
-                self.trace.tell(format_args!("-- shard {shard} stalls"));
+                self.trace.notify(format_args!("-- shard {shard} stalls"));
                 self.log.note(Event::ShardStall);
             }
             6..=9 if has(Event::Time) => {
                 let ms = if self.rng.chance(5) { 300 } else { self.rng.between(1, 10) as u64 };
                 self.node.net.borrow_mut().advance(Nanos(ms * Nanos::MILLISECOND.0));
-                self.trace.tell(format_args!("-- {ms} ms pass"));
+                self.trace.notify(format_args!("-- {ms} ms pass"));
                 self.log.note(Event::Time);
             }
             10..=15 => {
@@ -197,7 +197,7 @@ impl<'a> World<'a> {
             return; // a shard that stands still has old ones
         }
         self.log.note(Event::Published);
-        self.trace.tell(format_args!("-- {map:?}"));
+        self.trace.notify(format_args!("-- {map:?}"));
         let from = self.now();
         self.log.generations.push(Generation { map, from, until: None });
     }
@@ -259,20 +259,21 @@ impl<'a> World<'a> {
                 let mut net = node.net.borrow_mut();
                 let there = net.on_the_wire(link, way);
                 let some = !healed && there > 1 && dice.rng.chance(40);
-                let most = if some { dice.rng.between(1, there) } else { usize::MAX };
-                net.deliver(link, way, most);
-                trace.mix(&[2, link as u64, most as u64]);
-                trace.tell(format_args!("wire {link} {way:?} brings {most} of {there}"));
+                let max = if some { dice.rng.between(1, there) } else { usize::MAX };
+                net.deliver(link, way, max);
+                trace.mix(&[2, link as u64, max as u64]);
+                trace.notify(format_args!("wire {link} {way:?} brings {max} of {there}"));
             }
             Choice::Client(n) => {
                 trace.mix(&[3, n as u64]);
                 let mut net = node.net.borrow_mut();
                 let outcome = clients[n].act(&mut net, log, &mut dice, trace, *asks);
-                self.asked += usize::from(outcome.map_err(|why| format!("client {n}: {why}"))?);
+                self.requested +=
+                    usize::from(outcome.map_err(|reason| format!("client {n}: {reason}"))?);
             }
             Choice::Call(n) => {
                 trace.mix(&[4, n as u64]);
-                trace.tell(format_args!("server {n} is called: {:?}", servers[n].calls));
+                trace.notify(format_args!("server {n} is called: {:?}", servers[n].calls));
                 servers[n].take_call(n, &mut node.net.borrow_mut(), log);
             }
             Choice::Server(n, m) => {
@@ -280,7 +281,7 @@ impl<'a> World<'a> {
                 let mut net = node.net.borrow_mut();
                 let conns = &mut servers[n].conns;
                 let outcome = conns[m].act(&mut net, log, &mut dice, trace);
-                outcome.map_err(|why| format!("server {n} link {}: {why}", conns[m].link))?;
+                outcome.map_err(|reason| format!("server {n} link {}: {reason}", conns[m].link))?;
                 conns.retain(|conn| !conn.gone);
             }
         }
@@ -290,7 +291,7 @@ impl<'a> World<'a> {
     fn take_shard(&mut self, shard: usize) {
         let did = self.node.step(shard);
         self.trace.mix(&[1, shard as u64]);
-        self.trace.tell(format_args!("shard {shard} {did}"));
+        self.trace.notify(format_args!("shard {shard} {did}"));
         if did == "has a turn" {
             self.used[shard] = self.log.generations.len() - 1;
         }
@@ -304,7 +305,7 @@ impl<'a> World<'a> {
 
     /// Everything is well from now on.
     pub fn heal(&mut self) -> Result<(), String> {
-        self.trace.tell(format_args!("-- healed"));
+        self.trace.notify(format_args!("-- healed"));
         self.asks = false;
         self.held.clear();
         self.stalled.clear();

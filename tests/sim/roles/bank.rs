@@ -11,7 +11,7 @@ const ACCOUNTS: usize = 5;
 const EACH: i64 = 100;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Asked {
+enum ScriptRequest {
     Anything,
     Sum,
     SumInExec,
@@ -25,7 +25,7 @@ pub struct Bank {
     client: usize,
     tag: u32,
     writes: u64,
-    asked: BTreeMap<u32, Asked>,
+    requested: BTreeMap<u32, ScriptRequest>,
 }
 
 /// Returns the requests that initialize the keys.
@@ -38,12 +38,12 @@ pub fn preface() -> Vec<Request> {
 
 impl Bank {
     pub fn new(client: usize) -> Self {
-        Self { client, tag: 0, writes: 0, asked: BTreeMap::new() }
+        Self { client, tag: 0, writes: 0, requested: BTreeMap::new() }
     }
 
-    fn ask(&mut self, words: &str, asked: Asked) -> Request {
+    fn ask(&mut self, words: &str, requested: ScriptRequest) -> Request {
         self.tag += 1;
-        self.asked.insert(self.tag, asked);
+        self.requested.insert(self.tag, requested);
         Request::of(self.tag, words)
     }
 
@@ -51,28 +51,28 @@ impl Bank {
         let (from, to) = (cx.rng.below(ACCOUNTS), cx.rng.below(ACCOUNTS));
         let amount = cx.rng.between(1, 50);
         vec![
-            self.ask("MULTI", Asked::Anything),
-            self.ask(&format!("DECRBY b:{from} {amount}"), Asked::Anything),
-            self.ask(&format!("INCRBY b:{to} {amount}"), Asked::Anything),
-            self.ask("EXEC", Asked::Anything),
+            self.ask("MULTI", ScriptRequest::Anything),
+            self.ask(&format!("DECRBY b:{from} {amount}"), ScriptRequest::Anything),
+            self.ask(&format!("INCRBY b:{to} {amount}"), ScriptRequest::Anything),
+            self.ask("EXEC", ScriptRequest::Anything),
         ]
     }
 
-    fn looks(&mut self, cx: &mut RoleContext<'_>) -> Vec<Request> {
+    fn checks(&mut self, cx: &mut RoleContext<'_>) -> Vec<Request> {
         let accounts: Vec<String> = (0..ACCOUNTS).map(|n| format!("b:{n}")).collect();
         match cx.rng.below(5) {
-            0 => vec![self.ask("MGET t:0 t:1 t:2", Asked::Twins)],
-            1 => vec![self.ask("EXISTS tok:0 tok:1 tok:2", Asked::Token)],
-            2 => vec![self.ask("MGET p:0 p:1", Asked::Pair)],
+            0 => vec![self.ask("MGET t:0 t:1 t:2", ScriptRequest::Twins)],
+            1 => vec![self.ask("EXISTS tok:0 tok:1 tok:2", ScriptRequest::Token)],
+            2 => vec![self.ask("MGET p:0 p:1", ScriptRequest::Pair)],
             3 => {
-                let mut requests = vec![self.ask("MULTI", Asked::Anything)];
+                let mut requests = vec![self.ask("MULTI", ScriptRequest::Anything)];
                 for account in &accounts {
-                    requests.push(self.ask(&format!("GET {account}"), Asked::Anything));
+                    requests.push(self.ask(&format!("GET {account}"), ScriptRequest::Anything));
                 }
-                requests.push(self.ask("EXEC", Asked::SumInExec));
+                requests.push(self.ask("EXEC", ScriptRequest::SumInExec));
                 requests
             }
-            _ => vec![self.ask(&format!("MGET {}", accounts.join(" ")), Asked::Sum)],
+            _ => vec![self.ask(&format!("MGET {}", accounts.join(" ")), ScriptRequest::Sum)],
         }
     }
 }
@@ -89,16 +89,18 @@ impl Role for Bank {
             0..=3 => self.transfer(cx),
             4 => {
                 let words = format!("MSET t:0 {value} t:1 {value} t:2 {value}");
-                vec![self.ask(&words, Asked::Anything)]
+                vec![self.ask(&words, ScriptRequest::Anything)]
             }
             5 => {
                 let (from, to) = (cx.rng.below(3), cx.rng.below(3));
                 let name = *cx.rng.pick(&["RENAME", "RENAMENX"]);
-                vec![self.ask(&format!("{name} tok:{from} tok:{to}"), Asked::Anything)]
+                vec![self.ask(&format!("{name} tok:{from} tok:{to}"), ScriptRequest::Anything)]
             }
-            6 => vec![self.ask(&format!("MSETNX p:0 {value} p:1 {value}"), Asked::Anything)],
-            7 => vec![self.ask("DEL p:0 p:1", Asked::Anything)],
-            _ => self.looks(cx),
+            6 => {
+                vec![self.ask(&format!("MSETNX p:0 {value} p:1 {value}"), ScriptRequest::Anything)]
+            }
+            7 => vec![self.ask("DEL p:0 p:1", ScriptRequest::Anything)],
+            _ => self.checks(cx),
         }
     }
 
@@ -108,7 +110,7 @@ impl Role for Bank {
         tag: u32,
         value: &Value,
     ) -> Result<(), String> {
-        let Some(asked) = self.asked.remove(&tag) else { return Err(format!("tag {tag}")) };
+        let Some(requested) = self.requested.remove(&tag) else { return Err(format!("tag {tag}")) };
         if is_refused(value) || cx.checks.memory_is_refused {
             return Ok(());
         }
@@ -116,17 +118,21 @@ impl Role for Bank {
             Value::Array(items) => Ok(items.as_slice()),
             other => Err(format!("no array: {}", resp::render(other))),
         };
-        let holds = match asked {
-            Asked::Anything => true,
-            Asked::Sum | Asked::SumInExec => sum(items()?) == Some(EACH * ACCOUNTS as i64),
-            Asked::Twins | Asked::Pair => items()?.windows(2).all(|pair| pair[0] == pair[1]),
-            Asked::Token => *value == Value::Int(1),
+        let holds = match requested {
+            ScriptRequest::Anything => true,
+            ScriptRequest::Sum | ScriptRequest::SumInExec => {
+                sum(items()?) == Some(EACH * ACCOUNTS as i64)
+            }
+            ScriptRequest::Twins | ScriptRequest::Pair => {
+                items()?.windows(2).all(|pair| pair[0] == pair[1])
+            }
+            ScriptRequest::Token => *value == Value::Int(1),
         };
         if holds { Ok(()) } else { Err(format!("seen in part: {}", resp::render(value))) }
     }
 
     fn lost(&mut self, _: &mut RoleContext<'_>, tag: u32) {
-        self.asked.remove(&tag);
+        self.requested.remove(&tag);
     }
 }
 

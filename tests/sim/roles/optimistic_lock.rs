@@ -11,7 +11,7 @@ use crate::linearizability::Seen;
 const COUNTERS: usize = 3;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Asked {
+enum ScriptRequest {
     Step,
     Read,
     Exec,
@@ -27,7 +27,7 @@ enum Phase {
 /// A role that increments counters with WATCH and EXEC.
 pub struct OptimisticLock {
     tag: u32,
-    asked: BTreeMap<u32, Asked>,
+    requested: BTreeMap<u32, ScriptRequest>,
     phase: Phase,
     counter: usize,
     read: Option<i64>,
@@ -35,13 +35,13 @@ pub struct OptimisticLock {
 
 impl OptimisticLock {
     pub fn new(_: usize) -> Self {
-        let asked = BTreeMap::new();
-        Self { tag: 0, asked, phase: Phase::Idle, counter: 0, read: None }
+        let requested = BTreeMap::new();
+        Self { tag: 0, requested, phase: Phase::Idle, counter: 0, read: None }
     }
 
-    fn ask(&mut self, words: &str, asked: Asked) -> Request {
+    fn ask(&mut self, words: &str, requested: ScriptRequest) -> Request {
         self.tag += 1;
-        self.asked.insert(self.tag, asked);
+        self.requested.insert(self.tag, requested);
         Request::of(self.tag, words)
     }
 
@@ -50,21 +50,21 @@ impl OptimisticLock {
         self.counter = cx.rng.below(COUNTERS);
         let mut requests = Vec::new();
         match cx.rng.below(4) {
-            0 => requests.push(self.ask("UNWATCH", Asked::Step)),
+            0 => requests.push(self.ask("UNWATCH", ScriptRequest::Step)),
             1 => {
-                requests.push(self.ask("WATCH w:0 w:1 w:2", Asked::Step));
-                requests.push(self.ask("UNWATCH", Asked::Step));
+                requests.push(self.ask("WATCH w:0 w:1 w:2", ScriptRequest::Step));
+                requests.push(self.ask("UNWATCH", ScriptRequest::Step));
             }
             2 => {
-                requests.push(self.ask("WATCH w:1 w:2", Asked::Step));
-                requests.push(self.ask("MULTI", Asked::Step));
-                requests.push(self.ask("DISCARD", Asked::Step));
+                requests.push(self.ask("WATCH w:1 w:2", ScriptRequest::Step));
+                requests.push(self.ask("MULTI", ScriptRequest::Step));
+                requests.push(self.ask("DISCARD", ScriptRequest::Step));
             }
             _ => {}
         }
         let both = if cx.rng.chance(30) { " w:other" } else { "" };
-        requests.push(self.ask(&format!("WATCH w:{}{both}", self.counter), Asked::Step));
-        requests.push(self.ask(&format!("GET w:{}", self.counter), Asked::Read));
+        requests.push(self.ask(&format!("WATCH w:{}{both}", self.counter), ScriptRequest::Step));
+        requests.push(self.ask(&format!("GET w:{}", self.counter), ScriptRequest::Read));
         self.phase = Phase::Reading;
         requests
     }
@@ -82,9 +82,9 @@ impl Role for OptimisticLock {
                 self.phase = Phase::Writing;
                 let set = format!("SET w:{} {}", self.counter, read + 1);
                 vec![
-                    self.ask("MULTI", Asked::Step),
-                    self.ask(&set, Asked::Step),
-                    self.ask("EXEC", Asked::Exec),
+                    self.ask("MULTI", ScriptRequest::Step),
+                    self.ask(&set, ScriptRequest::Step),
+                    self.ask("EXEC", ScriptRequest::Exec),
                 ]
             }
             _ => Vec::new(),
@@ -97,15 +97,15 @@ impl Role for OptimisticLock {
         tag: u32,
         value: &Value,
     ) -> Result<(), String> {
-        let Some(asked) = self.asked.remove(&tag) else { return Err(format!("tag {tag}")) };
-        match (asked, seen(value)) {
-            (Asked::Step, _) => {}
-            (Asked::Read, Seen::Nil) => self.read = Some(0),
-            (Asked::Read, Seen::Bytes(text)) => {
+        let Some(requested) = self.requested.remove(&tag) else { return Err(format!("tag {tag}")) };
+        match (requested, seen(value)) {
+            (ScriptRequest::Step, _) => {}
+            (ScriptRequest::Read, Seen::Nil) => self.read = Some(0),
+            (ScriptRequest::Read, Seen::Bytes(text)) => {
                 self.read = std::str::from_utf8(&text).ok().and_then(|text| text.parse().ok());
             }
-            (Asked::Read, _) => return Err(format!("GET: {}", resp::render(value))),
-            (Asked::Exec, seen) => {
+            (ScriptRequest::Read, _) => return Err(format!("GET: {}", resp::render(value))),
+            (ScriptRequest::Exec, seen) => {
                 let wrote = self.read.take().unwrap_or(0) + 1;
                 self.phase = Phase::Idle;
                 match (value, seen) {
@@ -122,7 +122,7 @@ impl Role for OptimisticLock {
     }
 
     fn lost(&mut self, _: &mut RoleContext<'_>, tag: u32) {
-        self.asked.remove(&tag);
+        self.requested.remove(&tag);
     }
 
     fn departed(&mut self) {

@@ -9,7 +9,7 @@ use super::is_refused;
 const QUEUES: usize = 4;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Asked {
+enum ScriptRequest {
     Anything,
     Element,
 }
@@ -19,17 +19,17 @@ pub struct Queues {
     client: usize,
     tag: u32,
     put: u64,
-    asked: BTreeMap<u32, Asked>,
+    requested: BTreeMap<u32, ScriptRequest>,
 }
 
 impl Queues {
     pub fn new(client: usize) -> Self {
-        Self { client, tag: 0, put: 0, asked: BTreeMap::new() }
+        Self { client, tag: 0, put: 0, requested: BTreeMap::new() }
     }
 
-    fn ask(&mut self, words: &str, asked: Asked) -> Request {
+    fn ask(&mut self, words: &str, requested: ScriptRequest) -> Request {
         self.tag += 1;
-        self.asked.insert(self.tag, asked);
+        self.requested.insert(self.tag, requested);
         Request::of(self.tag, words)
     }
 
@@ -39,7 +39,7 @@ impl Queues {
             self.put += 1;
             words += &format!(" {}.{}", self.client, self.put);
         }
-        self.ask(&words, Asked::Anything)
+        self.ask(&words, ScriptRequest::Anything)
     }
 
     fn take(&mut self, cx: &mut RoleContext<'_>) -> Request {
@@ -54,8 +54,12 @@ impl Queues {
             _ => format!("BLPOP {keys} {seconds}"),
         };
         // BLMOVE leaves its element in a queue, so it does not count as a pop.
-        let asked = if words.starts_with("BLMOVE") { Asked::Anything } else { Asked::Element };
-        self.ask(&words, asked)
+        let requested = if words.starts_with("BLMOVE") {
+            ScriptRequest::Anything
+        } else {
+            ScriptRequest::Element
+        };
+        self.ask(&words, requested)
     }
 }
 
@@ -78,8 +82,8 @@ impl Role for Queues {
         tag: u32,
         value: &Value,
     ) -> Result<(), String> {
-        let asked = self.asked.remove(&tag).ok_or_else(|| format!("tag {tag}"))?;
-        if asked == Asked::Anything || is_refused(value) {
+        let requested = self.requested.remove(&tag).ok_or_else(|| format!("tag {tag}"))?;
+        if requested == ScriptRequest::Anything || is_refused(value) {
             return Ok(());
         }
         let element = match value {
@@ -103,7 +107,7 @@ impl Role for Queues {
     }
 
     fn lost(&mut self, _: &mut RoleContext<'_>, tag: u32) {
-        self.asked.remove(&tag);
+        self.requested.remove(&tag);
     }
 
     fn is_patient(&self) -> bool {

@@ -9,12 +9,12 @@ use super::super::resp::Value;
 /// A fixed list of requests and the replies received so far.
 pub struct Script {
     requests: Vec<Request>,
-    pub answers: Rc<RefCell<Vec<Value>>>,
+    pub replies: Rc<RefCell<Vec<Value>>>,
 }
 
 impl Script {
     pub fn new(requests: Vec<Request>) -> Self {
-        Self { requests, answers: Rc::default() }
+        Self { requests, replies: Rc::default() }
     }
 
     /// Returns the number of unsent requests.
@@ -33,7 +33,7 @@ impl Role for Script {
     }
 
     fn answered(&mut self, _: &mut RoleContext<'_>, _: u32, value: &Value) -> Result<(), String> {
-        self.answers.borrow_mut().push(value.clone());
+        self.replies.borrow_mut().push(value.clone());
         Ok(())
     }
 

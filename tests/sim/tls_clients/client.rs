@@ -53,7 +53,7 @@ pub struct Client {
     break_off: Option<(usize, BreakOff)>,
     has_finished: bool,
     /// Number of correct responses.
-    pub answers: usize,
+    pub replies: usize,
 }
 
 /// Adapts a simulated connection to [`io::Write`].
@@ -92,7 +92,7 @@ impl Client {
             inbox: Vec::new(),
             break_off: rng.chance(25).then(|| (rng.between(1, 40), *rng.pick(&ways))),
             has_finished: false,
-            answers: 0,
+            replies: 0,
         };
         for _ in 0..rng.between(1, 12) {
             let length = *rng.pick(&[0, 1, 100, 5_000, 17_000, 70_000]);
@@ -154,7 +154,7 @@ impl Client {
             *acts -= 1;
             if *acts == 0 {
                 let way = *way;
-                trace.tell(format_args!("client {} breaks off: {way:?}", self.number));
+                trace.notify(format_args!("client {} breaks off: {way:?}", self.number));
                 self.break_off_by(way, net, rng);
                 return Ok(());
             }
@@ -166,10 +166,10 @@ impl Client {
         if writes {
             let n = self.tls.write_tls(&mut Wire(net, self.link)).map_err(|e| e.to_string())?;
             trace.mix(&[n as u64]);
-            trace.tell(format_args!("client {} writes {n}", self.number));
+            trace.notify(format_args!("client {} writes {n}", self.number));
         } else if !self.unsent.is_empty() {
-            let most = rng.between(1, self.unsent.len());
-            let bytes = &self.unsent.make_contiguous()[..most];
+            let max = rng.between(1, self.unsent.len());
+            let bytes = &self.unsent.make_contiguous()[..max];
             let n = self.tls.writer().write(bytes).map_err(|e| e.to_string())?;
             self.unsent.drain(..n);
         } else if self.state == State::Talking {
@@ -199,11 +199,11 @@ impl Client {
     }
 
     fn read(&mut self, net: &mut Net, rng: &mut Rng, trace: &mut Trace) -> Result<(), String> {
-        let most = if rng.chance(60) { usize::MAX } else { rng.between(1, 4_000) };
+        let max = if rng.chance(60) { usize::MAX } else { rng.between(1, 4_000) };
         let mut bytes = Vec::new();
-        let end = net.read(self.link, most, &mut bytes);
+        let end = net.read(self.link, max, &mut bytes);
         trace.mix(&[bytes.len() as u64]);
-        trace.tell(format_args!("client {} reads {} ({end:?})", self.number, bytes.len()));
+        trace.notify(format_args!("client {} reads {} ({end:?})", self.number, bytes.len()));
         if self.state != State::Broken {
             let mut arrived = VecDeque::from(bytes);
             while !arrived.is_empty() {
@@ -255,7 +255,7 @@ impl Client {
         }
         self.inbox.drain(..end);
         self.awaited.pop_front();
-        self.answers += 1;
+        self.replies += 1;
         Ok(true)
     }
 }

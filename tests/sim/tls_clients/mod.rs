@@ -25,7 +25,7 @@ const SEEDS: Range<u64> = 0..80;
 struct Run {
     steps: u64,
     hash: u64,
-    answers: usize,
+    replies: usize,
     /// Number of clients that aborted.
     broken: usize,
     /// Number of full handshakes. `resumed` and `failed` count the other outcomes.
@@ -45,7 +45,7 @@ fn run(seed: u64, trace: &mut Trace) -> Result<Run, String> {
     Ok(Run {
         steps: world.trace.steps,
         hash: world.trace.hash(),
-        answers: world.clients.iter().map(|client| client.answers).sum(),
+        replies: world.clients.iter().map(|client| client.replies).sum(),
         broken: world.clients.iter().filter(|client| client.has_broken_off()).count(),
         full: count("tls_handshakes", Some(("kind", "full"))),
         resumed: count("tls_handshakes", Some(("kind", "resumed"))),
@@ -63,7 +63,7 @@ fn tls_seeds() {
     for seed in seeds {
         let run = seeds::check(seed, "tls_clients::tls_seeds", run);
         sum.steps += run.steps;
-        sum.answers += run.answers;
+        sum.replies += run.replies;
         sum.broken += run.broken;
         sum.full += run.full;
         sum.resumed += run.resumed;
@@ -75,7 +75,7 @@ fn tls_seeds() {
     if count >= 60 {
         let faults = [sum.broken as u64, sum.failed, sum.cut_reads, sum.short_sends];
         assert!(faults.iter().all(|count| *count > 0), "a fault never happened: {sum:?}");
-        assert!(sum.full > 0 && sum.resumed > 0 && sum.answers > 1_000, "{sum:?}");
+        assert!(sum.full > 0 && sum.resumed > 0 && sum.replies > 1_000, "{sum:?}");
     }
 }
 

@@ -20,7 +20,7 @@ use super::client::{Client, content};
 /// Maximum number of steps per phase.
 const MOST_STEPS: u64 = 400_000;
 /// A wait that exceeds every idle timeout.
-const PATIENCE: Nanos = Nanos(200 * Nanos::SECOND.0);
+const TIMEOUT: Nanos = Nanos(200 * Nanos::SECOND.0);
 
 /// A test-only certificate for localhost, valid until 2126.
 const CERTIFICATE: &[u8] = include_bytes!("localhost.crt");
@@ -81,11 +81,11 @@ fn configs(is_old: bool) -> (TlsConfigs, Arc<ClientConfig>) {
     let server = |within| {
         let certificates = Certificates::by_own_names(std::slice::from_ref(&identity));
         let (clients, tickets) = (None, tickets.clone());
-        let clients_may_have_none = false;
+        let is_client_auth_optional = false;
         server_config(ServerOptions {
             certificates,
             clients,
-            clients_may_have_none,
+            is_client_auth_optional,
             within,
             tickets,
         })
@@ -132,7 +132,7 @@ impl<'a> World<'a> {
 
     /// Closes the backend connections, and checks that no connection remains.
     pub fn leave_nothing(&mut self) -> Result<(), String> {
-        let end = self.node.net.borrow().now().mono.after(PATIENCE);
+        let end = self.node.net.borrow().now().mono.after(TIMEOUT);
         for upstream in &self.upstreams {
             self.node.net.borrow_mut().finish(upstream.link);
         }
@@ -141,10 +141,10 @@ impl<'a> World<'a> {
             net.served() == 0 || net.now().mono > end
         })?;
         let open = self.node.net.borrow().served();
-        let secured = self.node.tls_count("tls_connections", None);
-        match (open, secured) {
+        let uses_tls = self.node.tls_count("tls_connections", None);
+        match (open, uses_tls) {
             (0, 0) => Ok(()),
-            _ => Err(format!("all are gone; {open} are open, and {secured} have TLS")),
+            _ => Err(format!("all are gone; {open} are open, and {uses_tls} have TLS")),
         }
     }
 
@@ -208,7 +208,7 @@ impl<'a> World<'a> {
             Choice::Shard(shard) => {
                 let did = node.step(shard);
                 trace.mix(&[1, shard as u64]);
-                trace.tell(format_args!("shard {shard} {did}"));
+                trace.notify(format_args!("shard {shard} {did}"));
                 let span = Nanos(rng.between(1_000, 60_000) as u64);
                 node.net.borrow_mut().advance(span);
             }
@@ -216,14 +216,14 @@ impl<'a> World<'a> {
                 let mut net = node.net.borrow_mut();
                 let there = net.on_the_wire(link, way);
                 let some = there > 1 && rng.chance(40);
-                let most = if some { rng.between(1, there) } else { usize::MAX };
-                net.deliver(link, way, most);
+                let max = if some { rng.between(1, there) } else { usize::MAX };
+                net.deliver(link, way, max);
                 trace.mix(&[2, link as u64, there as u64]);
-                trace.tell(format_args!("wire {link} {way:?} brings {most} of {there}"));
+                trace.notify(format_args!("wire {link} {way:?} brings {max} of {there}"));
             }
             Choice::Client(n) => {
                 let outcome = clients[n].act(&mut node.net.borrow_mut(), rng, trace);
-                return outcome.map_err(|why| format!("client {n}: {why}"));
+                return outcome.map_err(|reason| format!("client {n}: {reason}"));
             }
             Choice::Upstream(n) => upstreams[n].act(&mut node.net.borrow_mut()),
             Choice::NewClient => {
@@ -246,8 +246,9 @@ impl Upstream {
     fn act(&mut self, net: &mut Net) {
         let end = net.read(self.link, usize::MAX, &mut self.inbox);
         while let Some(head) = self.inbox.windows(4).position(|part| part == b"\r\n\r\n") {
-            let asked: Vec<u8> = self.inbox.drain(..head + 4).collect();
-            let digits = asked.iter().skip("GET /".len()).take_while(|byte| byte.is_ascii_digit());
+            let requested: Vec<u8> = self.inbox.drain(..head + 4).collect();
+            let digits =
+                requested.iter().skip("GET /".len()).take_while(|byte| byte.is_ascii_digit());
             let length = digits.fold(0, |sum, digit| 10 * sum + usize::from(digit - b'0'));
             let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n");
             self.unsent.extend_from_slice(head.as_bytes());

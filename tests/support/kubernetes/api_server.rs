@@ -21,21 +21,21 @@ pub struct ApiServer {
     proxy: Option<Process>,
     _etcd: Process,
     program: PathBuf,
-    folder: Folder,
+    dir: Folder,
 }
 
 impl ApiServer {
     /// Starts etcd and the API server on the current simulated machine, which must be the first
     /// one.
     pub fn start() -> Self {
-        let folder = Folder::new();
+        let dir = Folder::new();
         let etcd = Process::start(Command::new(tools::kubernetes("etcd")).arg("--unsafe-no-fsync"));
         let mut openssl = Command::new("openssl");
         openssl.args(["ecparam", "-genkey", "-noout", "-name", "prime256v1", "-out"]);
-        tools::must(openssl.arg(folder.path("accounts.key")), LIMIT);
-        folder.write("tokens", "admin,admin,1,system:masters\n");
-        let program = public_binary(&folder);
-        let mut api = Self { server: None, proxy: None, _etcd: etcd, program, folder };
+        tools::must(openssl.arg(dir.path("accounts.key")), LIMIT);
+        dir.write("tokens", "admin,admin,1,system:masters\n");
+        let program = public_binary(&dir);
+        let mut api = Self { server: None, proxy: None, _etcd: etcd, program, dir };
         api.resume();
         api
     }
@@ -47,13 +47,13 @@ impl ApiServer {
 
     /// Starts the API server, and waits until it is ready.
     pub fn resume(&mut self) {
-        let (folder, host) = (self.folder.0.display(), machines::address(0));
+        let (dir, host) = (self.dir.0.display(), machines::address(0));
         let flags = format!(
-            "--etcd-servers=http://127.0.0.1:2379 --cert-dir={folder} --bind-address={host} \
+            "--etcd-servers=http://127.0.0.1:2379 --cert-dir={dir} --bind-address={host} \
              --advertise-address={host} --endpoint-reconciler-type=none --authorization-mode=RBAC \
-             --service-cluster-ip-range=10.96.0.0/16 --token-auth-file={folder}/tokens \
-             --service-account-key-file={folder}/accounts.key --enable-priority-and-fairness=false \
-             --service-account-signing-key-file={folder}/accounts.key \
+             --service-cluster-ip-range=10.96.0.0/16 --token-auth-file={dir}/tokens \
+             --service-account-key-file={dir}/accounts.key --enable-priority-and-fairness=false \
+             --service-account-signing-key-file={dir}/accounts.key \
              --service-account-issuer=https://kubernetes.default.svc \
              --feature-gates=SizeBasedListCostEstimate=false"
         );
@@ -78,14 +78,14 @@ impl ApiServer {
 
     /// Writes a file that every user may read.
     pub fn publish(&self, name: &str, text: &str) -> PathBuf {
-        let file = self.folder.write(name, text);
+        let file = self.dir.write(name, text);
         fs::set_permissions(&file, fs::Permissions::from_mode(0o644)).expect("chmod");
         file
     }
 
     fn kubeconfig(&self, name: &str, token: &str) -> PathBuf {
         let certificate =
-            fs::read_to_string(self.folder.path("apiserver.crt")).expect("a certificate");
+            fs::read_to_string(self.dir.path("apiserver.crt")).expect("a certificate");
         let cluster = json!({
             "server": format!("https://{}:6443", machines::address(0)),
             "certificate-authority": self.publish("ca.crt", &certificate),
@@ -104,7 +104,7 @@ impl ApiServer {
     /// `kubectl` or `helm` as the administrator of this API server.
     pub fn client(&self, program: &str) -> Command {
         let mut command = Command::new(tools::kubernetes(program));
-        command.env_clear().env("HOME", &self.folder.0);
+        command.env_clear().env("HOME", &self.dir.0);
         command.arg("--kubeconfig").arg(self.kubeconfig("admin", "admin"));
         command
     }
@@ -126,8 +126,8 @@ impl ApiServer {
             let plural = super::objects::plural(kind);
             let name = format!("{plural}.gateway.networking.k8s.io");
             let definition = match std::env::var("CORELANE_GATEWAY_CRDS") {
-                Ok(folder) => {
-                    fs::read_to_string(format!("{folder}/gateway.networking.k8s.io_{plural}.yaml"))
+                Ok(dir) => {
+                    fs::read_to_string(format!("{dir}/gateway.networking.k8s.io_{plural}.yaml"))
                         .expect("the official CRD")
                 }
                 Err(_) => open_definition(&name, kind, &plural).to_string(),

@@ -17,7 +17,7 @@ const SHOWN_LINES: usize = 12;
 /// A child process. It is killed on drop.
 pub struct Process {
     child: Child,
-    folder: Folder,
+    dir: Folder,
     name: String,
 }
 
@@ -25,23 +25,19 @@ impl Process {
     /// Starts a command in an empty directory, with only `PATH`, `HOME` and the variables set on
     /// `command`.
     pub fn start(command: &Command) -> Self {
-        let folder = Folder::new();
-        let output = File::create(folder.path("output")).expect("a file");
+        let dir = Folder::new();
+        let output = File::create(dir.path("output")).expect("a file");
         let mut clean = Command::new(command.get_program());
-        clean.args(command.get_args()).current_dir(&folder.0).env_clear();
-        clean.env("PATH", std::env::var_os("PATH").expect("PATH")).env("HOME", &folder.0);
+        clean.args(command.get_args()).current_dir(&dir.0).env_clear();
+        clean.env("PATH", std::env::var_os("PATH").expect("PATH")).env("HOME", &dir.0);
         clean.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
         clean.stdin(Stdio::null()).stdout(output.try_clone().expect("a copy")).stderr(output);
-        Self {
-            child: clean.spawn().expect("start a process"),
-            folder,
-            name: format!("{command:?}"),
-        }
+        Self { child: clean.spawn().expect("start a process"), dir, name: format!("{command:?}") }
     }
 
     /// Standard output and error so far.
     pub fn output(&self) -> String {
-        fs::read_to_string(self.folder.path("output")).unwrap_or_default()
+        fs::read_to_string(self.dir.path("output")).unwrap_or_default()
     }
 
     pub(super) fn has_ended(&mut self) -> bool {
@@ -153,6 +149,6 @@ impl Container {
 }
 
 /// A copy of the binary that every user may run.
-pub(super) fn public_binary(folder: &Folder) -> PathBuf {
-    node::public_copy(&folder.0).expect("copy the binary")
+pub(super) fn public_binary(dir: &Folder) -> PathBuf {
+    node::public_copy(&dir.0).expect("copy the binary")
 }

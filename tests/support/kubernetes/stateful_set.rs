@@ -19,7 +19,7 @@ const ENTER: &str =
 /// The objects of a release, and the files that its pods mount.
 pub struct StatefulSet {
     objects: Vec<Value>,
-    folder: Folder,
+    dir: Folder,
 }
 
 fn text(value: &Value) -> &str {
@@ -33,19 +33,19 @@ fn items(value: &Value) -> &[Value] {
 impl StatefulSet {
     /// Prepares the volumes of the StatefulSet among the rendered `objects` of a release.
     pub fn new(objects: Vec<Value>) -> Self {
-        let set = Self { objects, folder: Folder::new() };
-        set.folder.write("corelane", "");
-        set.folder.write("hosts", "");
+        let set = Self { objects, dir: Folder::new() };
+        set.dir.write("corelane", "");
+        set.dir.write("hosts", "");
         for volume in items(&set.pod_spec()["volumes"]) {
             let name = text(&volume["name"]);
-            fs::create_dir(set.folder.path(name)).expect("a folder");
+            fs::create_dir(set.dir.path(name)).expect("a folder");
             let secret = volume["secret"]["secretName"].as_str();
             let object = match secret {
                 Some(secret) => set.object("Secret", secret),
                 None => set.object("ConfigMap", text(&volume["configMap"]["name"])),
             };
             for (key, value) in object["data"].as_object().expect("data") {
-                let file = set.folder.write(&format!("{name}/{key}"), text(value));
+                let file = set.dir.write(&format!("{name}/{key}"), text(value));
                 if secret.is_some() {
                     let mut decode = Command::new("base64");
                     let plain = tools::must(decode.arg("-d").arg(&file), LIMIT);
@@ -54,7 +54,7 @@ impl StatefulSet {
             }
         }
         // The pod's user must read the files, whatever the umask is.
-        tools::must(Command::new("chmod").args(["-R", "a+rX"]).arg(&set.folder.0), LIMIT);
+        tools::must(Command::new("chmod").args(["-R", "a+rX"]).arg(&set.dir.0), LIMIT);
         set
     }
 
@@ -82,7 +82,7 @@ impl StatefulSet {
 
     /// A file of a Secret or ConfigMap, as in `secret/password`.
     pub fn file(&self, path: &str) -> String {
-        fs::read_to_string(self.folder.path(path)).expect("a mounted file")
+        fs::read_to_string(self.dir.path(path)).expect("a mounted file")
     }
 
     /// The port and path of a probe, such as `readinessProbe`.
@@ -105,12 +105,12 @@ impl StatefulSet {
             format!("{address} {}.{name}.{namespace}.svc.cluster.local\n", self.pod_name(n))
         };
         let hosts: String = addresses.iter().enumerate().map(line).collect();
-        fs::write(self.folder.path("hosts"), hosts).expect("write");
+        fs::write(self.dir.path("hosts"), hosts).expect("write");
     }
 
     /// Deletes the persistent volume of a stopped pod.
     pub fn delete_volume(&self, ordinal: usize) {
-        fs::remove_dir_all(self.folder.path(&self.pod_name(ordinal))).expect("remove the volume");
+        fs::remove_dir_all(self.dir.path(&self.pod_name(ordinal))).expect("remove the volume");
     }
 
     /// Starts a pod in the network namespace of `machine`. Mount paths in its arguments are
@@ -118,18 +118,16 @@ impl StatefulSet {
     pub fn start(&self, ordinal: usize, machines: &Machines, machine: usize) -> Process {
         let (name, container) = (self.pod_name(ordinal), self.container());
         let user = self.pod_spec()["securityContext"]["runAsUser"].as_u64().expect("a user");
-        let volume = self.folder.path(&name);
+        let volume = self.dir.path(&name);
         fs::create_dir_all(volume.join("lost+found")).expect("a volume");
         chown(&volume, Some(user as u32), None).expect("chown");
 
         let mut command = Command::new("unshare");
-        command.args(["--mount", "sh", "-c", ENTER, "sh"]).arg(self.folder.path("hosts"));
-        command
-            .arg(fs::canonicalize(binary()).expect("the binary"))
-            .arg(self.folder.path("corelane"));
+        command.args(["--mount", "sh", "-c", ENTER, "sh"]).arg(self.dir.path("hosts"));
+        command.arg(fs::canonicalize(binary()).expect("the binary")).arg(self.dir.path("corelane"));
         command.args(["setpriv", "--clear-groups", "--no-new-privs"]);
         command.args([format!("--reuid={user}"), format!("--regid={user}")]);
-        command.args(["env", "--chdir=/"]).arg(self.folder.path(text(&container["command"][0])));
+        command.args(["env", "--chdir=/"]).arg(self.dir.path(text(&container["command"][0])));
         let mut replacements = Vec::new();
         for variable in items(&container["env"]) {
             assert_eq!(variable["valueFrom"]["fieldRef"]["fieldPath"], "metadata.name");
@@ -138,8 +136,8 @@ impl StatefulSet {
         }
         let claim = &self.manifest()["spec"]["volumeClaimTemplates"][0]["metadata"]["name"];
         for mount in items(&container["volumeMounts"]) {
-            let folder = if mount["name"] == *claim { &name } else { text(&mount["name"]) };
-            let path = self.folder.path(folder).display().to_string();
+            let dir = if mount["name"] == *claim { &name } else { text(&mount["name"]) };
+            let path = self.dir.path(dir).display().to_string();
             replacements.push((format!("={}", text(&mount["mountPath"])), format!("={path}")));
         }
         for arg in items(&container["args"]) {

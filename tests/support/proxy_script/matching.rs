@@ -83,7 +83,7 @@ fn literal(wanted: &[u8], bytes: &[u8]) -> Found {
         Found::More
     } else {
         let same = wanted.iter().zip(bytes).take_while(|(a, b)| a == b).count();
-        Found::No(same, shown(&wanted[same..]))
+        Found::No(same, displayed(&wanted[same..]))
     }
 }
 
@@ -166,11 +166,11 @@ fn until(bytes: &[u8], ends: impl Fn(u8) -> bool, what: &str) -> Found {
 }
 
 /// Escapes and truncates bytes for a failure message, breaking the line after each LF.
-pub fn shown(bytes: &[u8]) -> String {
-    const MOST: usize = 1_500;
+pub fn displayed(bytes: &[u8]) -> String {
+    const MAX_COUNT: usize = 1_500;
     let text: String = bytes
         .iter()
-        .take(MOST)
+        .take(MAX_COUNT)
         .map(|byte| match byte {
             b'\n' => "\\n\n    ".into(),
             b'\r' => "\\r".into(),
@@ -179,7 +179,8 @@ pub fn shown(bytes: &[u8]) -> String {
             other => format!("\\x{other:02x}"),
         })
         .collect();
-    let more = if bytes.len() > MOST { format!("... ({} bytes)", bytes.len()) } else { "".into() };
+    let more =
+        if bytes.len() > MAX_COUNT { format!("... ({} bytes)", bytes.len()) } else { "".into() };
     text + &more
 }
 
@@ -203,9 +204,9 @@ mod tests {
         check("{date}\\", b"Sun, 6 Nov", &Found::No(6, "a date".into()));
         check("{chunks:hello}0\\", b"2\r\nhe\r\n3\r\nllo\r\n0", &Found::All(16));
         check("{chunks:hello}\\", b"5\r\nhello\r", &Found::More);
-        let most = Found::No(0, "a chunk of at most 5 bytes".into());
-        check("{chunks:hello}\\", b"05\r\nhello\r\n", &most);
-        check("{chunks:hello}\\", b"6\r\nhello!\r\n", &most);
+        let max = Found::No(0, "a chunk of at most 5 bytes".into());
+        check("{chunks:hello}\\", b"05\r\nhello\r\n", &max);
+        check("{chunks:hello}\\", b"6\r\nhello!\r\n", &max);
         check("{chunks:hello}\\", b"5\nhello\r\n", &Found::No(1, "the size of a chunk".into()));
         check("{id}\\", &[b'a'; 32], &Found::All(32));
         check("{id}\\", b"x", &Found::No(0, "a request's id".into()));
@@ -224,7 +225,7 @@ mod tests {
 
     #[test]
     fn problem_pattern_checks_content_length_and_request_id() {
-        let answer = |length: usize, id: &str| {
+        let response = |length: usize, id: &str| {
             format!(
                 "HTTP/1.1 404 Not Found\r\nDate: Sun, 06 Nov 1994 08:49:37 GMT\r\n\
                  Content-Type: application/problem+json\r\nCache-Control: no-store\r\n\
@@ -235,7 +236,7 @@ mod tests {
         };
         let check = |length, id| {
             let pattern = expected("@problem 404 no_host");
-            compare(&pattern, answer(length, id).as_bytes(), &mut Names::default())
+            compare(&pattern, response(length, id).as_bytes(), &mut Names::default())
         };
         assert!(matches!(check(109, "mine"), Found::All(_)), "{:?}", check(109, "mine"));
         assert!(matches!(check(108, "mine"), Found::No(_, what) if what.ends_with("not 109")));

@@ -11,13 +11,13 @@ pub struct Exchange {
     pub head: bool,
     /// Whether the proxy normalizes the request target, and routes by the normalized form.
     pub odd_target: bool,
-    pub answer: Vec<u8>,
+    pub response: Vec<u8>,
     /// Whether the backend closes the connection after the response.
     pub last: bool,
 }
 
-fn word(rng: &mut Rng, least: usize, most: usize, letters: &[u8]) -> String {
-    (0..rng.between(least, most)).map(|_| char::from(*rng.pick(letters))).collect()
+fn word(rng: &mut Rng, least: usize, max: usize, letters: &[u8]) -> String {
+    (0..rng.between(least, max)).map(|_| char::from(*rng.pick(letters))).collect()
 }
 
 const PLAIN: &[u8] = b"abcdefghijklmnopqrstuvwxyz0123456789-_~";
@@ -138,12 +138,12 @@ pub fn exchange(number: usize, rng: &mut Rng) -> Exchange {
         }
     };
     let request = [head.as_bytes(), b"\r\n", &body].concat();
-    let (answer, last) = answer(method, rng);
-    Exchange { number, request, head: method == "HEAD", odd_target, answer, last }
+    let (response, last) = response(method, rng);
+    Exchange { number, request, head: method == "HEAD", odd_target, response, last }
 }
 
 /// Generates a response, and whether closing the connection delimits its body.
-fn answer(method: &str, rng: &mut Rng) -> (Vec<u8>, bool) {
+fn response(method: &str, rng: &mut Rng) -> (Vec<u8>, bool) {
     let statuses = [
         "200 OK",
         "200 OK",

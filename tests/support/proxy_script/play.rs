@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::format::{Action, Calls, Case, Step};
-use super::matching::{Found, Names, compare, shown};
+use super::matching::{Found, Names, compare, displayed};
 use super::text::Piece;
 
 /// Patterns longer than this many bytes are compared once, instead of after every read.
@@ -98,7 +98,7 @@ pub fn play<W: Transport>(
     };
     let result = player.run(&before).and_then(|()| player.end(&errors_before));
     player.leave();
-    result.map_err(|why| format!("({}, {}) {delivery:?}\n  {why}", case.title, case.source))
+    result.map_err(|reason| format!("({}, {}) {delivery:?}\n  {reason}", case.title, case.source))
 }
 
 impl<W: Transport> Player<'_, W> {
@@ -122,7 +122,7 @@ impl<W: Transport> Player<'_, W> {
                 }
                 Step::Metric { name, by } => self.metric(name, before[name] + by),
             };
-            done.map_err(|why| format!("line {line}: {why}"))?;
+            done.map_err(|reason| format!("line {line}: {reason}"))?;
         }
         Ok(())
     }
@@ -199,14 +199,14 @@ impl<W: Transport> Player<'_, W> {
                 }
                 Found::No(at, what) => {
                     let (good, bad) = inbox.split_at(at.min(inbox.len()));
-                    let told = (shown(good), shown(bad));
+                    let reported = (displayed(good), displayed(bad));
                     return Err(format!(
                         "{who} got\n    {}\n  and then\n    {}\n  instead of\n    {what}",
-                        told.0, told.1
+                        reported.0, reported.1
                     ));
                 }
                 Found::More => {
-                    let got = shown(inbox);
+                    let got = displayed(inbox);
                     if state != State::Open || !self.transport.wait() {
                         let all = self.all();
                         return Err(format!("{who} ({state:?}) got only\n    {got}\n{all}"));
@@ -224,7 +224,7 @@ impl<W: Transport> Player<'_, W> {
                 self.transport.settle();
                 let (inbox, state) = self.transport.inbox(conn);
                 let quiet = inbox.is_empty() && state == State::Open;
-                let got = shown(inbox);
+                let got = displayed(inbox);
                 return if quiet { Ok(()) } else { Err(format!("{who} ({state:?}) got {got}")) };
             }
             Action::HeldBack => return self.held_back(who, conn),
@@ -244,7 +244,7 @@ impl<W: Transport> Player<'_, W> {
         loop {
             let (inbox, state) = self.transport.inbox(conn);
             if !inbox.is_empty() {
-                return Err(format!("{who} got, instead of the end,\n    {}", shown(inbox)));
+                return Err(format!("{who} got, instead of the end,\n    {}", displayed(inbox)));
             }
             if wanted.contains(&state) {
                 return Ok(());
@@ -286,7 +286,7 @@ impl<W: Transport> Player<'_, W> {
         for (who, conn) in &self.conns {
             let (inbox, state) = self.transport.inbox(*conn);
             if !inbox.is_empty() {
-                return Err(format!("at the end {who} has got more:\n    {}", shown(inbox)));
+                return Err(format!("at the end {who} has got more:\n    {}", displayed(inbox)));
             }
             if state != State::Open && !self.over.contains(conn) {
                 return Err(format!("{who} is {state:?}, of which nothing was said"));
@@ -336,11 +336,11 @@ impl<W: Transport> Player<'_, W> {
 
     /// Describes the state and unconsumed input of every connection, for failure messages.
     fn all(&mut self) -> String {
-        let mut told = String::new();
+        let mut reported = String::new();
         for (who, conn) in &self.conns {
             let (inbox, state) = self.transport.inbox(*conn);
-            told += &format!("  {who} ({state:?}) has\n    {}\n", shown(inbox));
+            reported += &format!("  {who} ({state:?}) has\n    {}\n", displayed(inbox));
         }
-        told
+        reported
     }
 }

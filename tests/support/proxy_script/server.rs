@@ -22,7 +22,7 @@ pub enum Seen {
 }
 
 /// A request handler. Returns the response and whether to close the connection after it.
-pub type Answer = dyn Fn(&Message) -> (Vec<u8>, bool) + Send + Sync;
+pub type Response = dyn Fn(&Message) -> (Vec<u8>, bool) + Send + Sync;
 
 /// A recording backend with one thread per connection.
 pub struct Server {
@@ -34,7 +34,7 @@ pub struct Server {
 }
 
 impl Server {
-    pub fn start(from: From, answer: Arc<Answer>) -> Self {
+    pub fn start(from: From, response: Arc<Response>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let at = listener.local_addr().expect("its address");
         let (seen, stop) = (Arc::default(), Arc::new(AtomicBool::new(false)));
@@ -47,11 +47,12 @@ impl Server {
                     if stopped.load(Ordering::Acquire) {
                         return;
                     }
-                    let (seen, answer, stop, open) = (&seen_by, &*answer, &stopped, &still_open);
+                    let (seen, response, stop, open) =
+                        (&seen_by, &*response, &stopped, &still_open);
                     let stream = stream.expect("a connection");
                     open.fetch_add(1, Ordering::AcqRel);
                     scope.spawn(move || {
-                        serve(from, n, stream, seen, answer, stop);
+                        serve(from, n, stream, seen, response, stop);
                         open.fetch_sub(1, Ordering::AcqRel);
                     });
                 }
@@ -84,13 +85,13 @@ fn serve(
     n: usize,
     mut stream: TcpStream,
     seen: &Mutex<Vec<Seen>>,
-    answer: &Answer,
+    response: &Response,
     stop: &AtomicBool,
 ) {
     stream.set_nodelay(true).expect("no delay");
     stream.set_read_timeout(Some(Duration::from_millis(100))).expect("a limit");
     let (mut bytes, mut buffer) = (Vec::new(), vec![0; 64 << 10]);
-    let tell = |what| seen.lock().expect("nobody has failed").push(what);
+    let notify = |what| seen.lock().expect("nobody has failed").push(what);
     while !stop.load(Ordering::Acquire) {
         match stream.read(&mut buffer) {
             Ok(0) => break,
@@ -102,18 +103,18 @@ fn serve(
             match read_from(from, &bytes, true, false) {
                 Found::Message(message) => {
                     bytes.drain(..message.len);
-                    let (out, last) = answer(&message);
-                    tell(Seen::Request(n, message));
+                    let (out, last) = response(&message);
+                    notify(Seen::Request(n, message));
                     if stream.write_all(&out).is_err() || last {
                         return;
                     }
                 }
                 Found::More(_) => break,
-                Found::Bad(why) => return tell(Seen::Bad(why)),
+                Found::Bad(reason) => return notify(Seen::Bad(reason)),
             }
         }
     }
     if let Found::More(Some(line)) = read_from(from, &bytes, true, false) {
-        tell(Seen::Cut(line));
+        notify(Seen::Cut(line));
     }
 }

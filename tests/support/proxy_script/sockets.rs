@@ -31,11 +31,11 @@ const SILENCE: Duration = Duration::from_millis(12);
 
 /// Returns a byte count that exceeds the kernel buffers of the node's two sockets and the test's.
 pub fn long() -> usize {
-    let most = |name: &str| {
+    let max = |name: &str| {
         let text = fs::read_to_string(format!("/proc/sys/net/ipv4/{name}")).expect("a setting");
         text.split_whitespace().last().and_then(|n| n.parse::<usize>().ok()).expect("bytes")
     };
-    most("tcp_rmem") + most("tcp_wmem") + 8 * BUFFER
+    max("tcp_rmem") + max("tcp_wmem") + 8 * BUFFER
 }
 
 /// Send and receive buffer size of the test's sockets.
@@ -96,17 +96,17 @@ impl Sockets {
         self.node.signal(Signal::HUP);
         self.generations += 1;
         let end = Instant::now() + TIMEOUT;
-        let answer = loop {
-            let said = self.node.errors_after(before);
-            let told = |l: &&str| l.contains("is published") || l.contains("stays as it was");
-            if let Some(line) = said.lines().find(told) {
+        let response = loop {
+            let message = self.node.errors_after(before);
+            let reported = |l: &&str| l.contains("is published") || l.contains("stays as it was");
+            if let Some(line) = message.lines().find(reported) {
                 break line.to_owned();
             }
             assert!(Instant::now() < end, "SIGHUP was not heard:\n{}", self.node.output());
             std::thread::sleep(Duration::from_millis(1));
         };
-        let published = answer.contains(&format!("configuration {} is", self.generations + 1));
-        assert!(published, "refused: {answer}\n{text}");
+        let published = response.contains(&format!("configuration {} is", self.generations + 1));
+        assert!(published, "refused: {response}\n{text}");
     }
 
     /// Polls the sockets for up to `limit`, then reads and writes as much as possible.

@@ -5,7 +5,7 @@ use dataplane::http::write::Scheme;
 use shards::time::Nanos;
 
 use super::{Request, encode, status_verdict};
-use crate::clients::{Answer, Client, ProtocolError, Verdict, Weighted};
+use crate::clients::{Client, Completed, ProtocolError, Verdict, Weighted};
 use crate::script::ScriptError;
 use crate::target::Target;
 
@@ -50,7 +50,7 @@ impl Workload {
             }
             messages.push((weight, Message::new(&target.authority, request)?));
         }
-        let scheme = if target.is_secured { Scheme::Https } else { Scheme::Http };
+        let scheme = if target.is_tls { Scheme::Https } else { Scheme::Http };
         Ok(Self { requests: Weighted::new(messages)?, scheme, expected })
     }
 }
@@ -192,7 +192,7 @@ fn number(digits: &[u8]) -> Option<u16> {
 }
 
 impl Client for Http2 {
-    type Asked = Slot;
+    type InFlight = Slot;
     type Reader = Streams;
 
     const IS_MULTIPLEXED: bool = true;
@@ -205,7 +205,7 @@ impl Client for Http2 {
         &mut self,
         streams: &mut Streams,
         out: &mut Vec<u8>,
-        asked: &mut Vec<Slot>,
+        in_flight: &mut Vec<Slot>,
     ) -> Result<(), ScriptError> {
         let Message { head, body } = self.work.requests.pick(&mut self.rng);
         let slot = streams.free_slots.pop().unwrap_or_else(|| {
@@ -218,7 +218,7 @@ impl Client for Http2 {
             connection.send_data(out, stream, body, true);
         }
         streams.slots[slot] = Response { stream, ..Response::default() };
-        asked.push(slot);
+        in_flight.push(slot);
         Ok(())
     }
 
@@ -228,7 +228,7 @@ impl Client for Http2 {
         _oldest: Option<Slot>,
         bytes: &[u8],
         out: &mut Vec<u8>,
-    ) -> Result<(usize, Option<Answer>), ProtocolError> {
+    ) -> Result<(usize, Option<Completed>), ProtocolError> {
         let mut used = 0;
         loop {
             // The time only refills the codec's budget for a server's stream errors.

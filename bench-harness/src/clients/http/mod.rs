@@ -7,7 +7,7 @@ mod scripted;
 
 use std::cell::Cell;
 
-use super::{Answer, Client, ProtocolError, Verdict, Weighted};
+use super::{Client, Completed, ProtocolError, Verdict, Weighted};
 use crate::script::ScriptError;
 use reply::{Head, Reader};
 
@@ -110,7 +110,7 @@ pub(crate) struct Http {
 
 /// A request in flight: the data needed to check its response.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Asked {
+pub(crate) struct InFlight {
     number: usize,
     bodiless: bool,
 }
@@ -129,13 +129,13 @@ impl Http {
         Self { work, rng: fastrand::Rng::with_seed(seed), bodies }
     }
 
-    fn next_request(&mut self, out: &mut Vec<u8>) -> Asked {
+    fn next_request(&mut self, out: &mut Vec<u8>) -> InFlight {
         let request = self.work.requests.pick(&mut self.rng);
         out.extend_from_slice(&request.bytes);
-        Asked { number: request.number, bodiless: request.bodiless }
+        InFlight { number: request.number, bodiless: request.bodiless }
     }
 
-    fn check(&self, reading: &mut Reading, head: Head) -> Answer {
+    fn check(&self, reading: &mut Reading, head: Head) -> Completed {
         let fingerprint = std::mem::take(&mut reading.fingerprint);
         let verdict = match status_verdict(self.work.status, head.status) {
             Verdict::Right if self.work.verify && !self.as_before(reading.number, fingerprint) => {
@@ -143,7 +143,7 @@ impl Http {
             }
             verdict => verdict,
         };
-        Answer { verdict, closes: head.closes }
+        Completed { verdict, closes: head.closes }
     }
 
     fn as_before(&self, number: usize, fingerprint: u64) -> bool {
@@ -156,10 +156,10 @@ impl Http {
 }
 
 impl Client for Http {
-    type Asked = Asked;
+    type InFlight = InFlight;
     type Reader = Reading;
 
-    fn write_handshake(&self, _out: &mut Vec<u8>) -> Vec<Asked> {
+    fn write_handshake(&self, _out: &mut Vec<u8>) -> Vec<InFlight> {
         Vec::new()
     }
 
@@ -167,23 +167,23 @@ impl Client for Http {
         &mut self,
         _: &mut Reading,
         out: &mut Vec<u8>,
-        asked: &mut Vec<Asked>,
+        in_flight: &mut Vec<InFlight>,
     ) -> Result<(), ScriptError> {
-        asked.push(self.next_request(out));
+        in_flight.push(self.next_request(out));
         Ok(())
     }
 
     fn read(
         &mut self,
         reading: &mut Reading,
-        oldest: Option<Asked>,
+        oldest: Option<InFlight>,
         bytes: &[u8],
         _out: &mut Vec<u8>,
-    ) -> Result<(usize, Option<Answer>), ProtocolError> {
-        let asked = oldest.ok_or(ProtocolError::UNSOLICITED)?;
-        reading.number = asked.number;
+    ) -> Result<(usize, Option<Completed>), ProtocolError> {
+        let in_flight = oldest.ok_or(ProtocolError::UNSOLICITED)?;
+        reading.number = in_flight.number;
         let (verify, fingerprint) = (self.work.verify, &mut reading.fingerprint);
-        let (used, head) = reading.reader.take(bytes, asked.bodiless, |content| {
+        let (used, head) = reading.reader.take(bytes, in_flight.bodiless, |content| {
             if verify {
                 *fingerprint = digest(*fingerprint, content);
             }
@@ -191,7 +191,7 @@ impl Client for Http {
         Ok((used, head.map(|head| self.check(reading, head))))
     }
 
-    fn end(&self, reading: &mut Reading) -> Option<Answer> {
+    fn end(&self, reading: &mut Reading) -> Option<Completed> {
         let head = reading.reader.end()?;
         Some(self.check(reading, head))
     }

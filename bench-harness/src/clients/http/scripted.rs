@@ -6,7 +6,7 @@ use std::sync::MutexGuard;
 use super::chunks::Chunks;
 use super::reply::{Head, MAX_FIELDS, Reader};
 use super::status_verdict;
-use crate::clients::{Answer, Client, ProtocolError};
+use crate::clients::{Client, Completed, ProtocolError};
 use crate::script::{Interpreter, ScriptError, ScriptThread};
 
 /// Maximum size of a body that is buffered for `response()`.
@@ -68,13 +68,13 @@ impl<'a> Scripted<'a> {
         })
     }
 
-    fn judge(&self, head: Head) -> Answer {
-        Answer { verdict: status_verdict(self.status, head.status), closes: head.closes }
+    fn judge(&self, head: Head) -> Completed {
+        Completed { verdict: status_verdict(self.status, head.status), closes: head.closes }
     }
 }
 
 impl Client for Scripted<'_> {
-    type Asked = SentRequest;
+    type InFlight = SentRequest;
     type Reader = Response;
 
     fn write_handshake(&self, _out: &mut Vec<u8>) -> Vec<SentRequest> {
@@ -101,7 +101,7 @@ impl Client for Scripted<'_> {
         oldest: Option<SentRequest>,
         bytes: &[u8],
         _out: &mut Vec<u8>,
-    ) -> Result<(usize, Option<Answer>), ProtocolError> {
+    ) -> Result<(usize, Option<Completed>), ProtocolError> {
         let request = oldest.ok_or(ProtocolError::UNSOLICITED)?;
         let (used, head) = response.reader.take(bytes, request.is_head, |content| {
             if self.wants_responses {
@@ -114,7 +114,7 @@ impl Client for Scripted<'_> {
         Ok((used, head.map(|head| self.judge(head))))
     }
 
-    fn end(&self, response: &mut Response) -> Option<Answer> {
+    fn end(&self, response: &mut Response) -> Option<Completed> {
         response.reader.end().map(|head| self.judge(head))
     }
 

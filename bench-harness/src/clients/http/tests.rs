@@ -9,18 +9,19 @@ fn client(method: &str, status: Option<u16>, verify: bool) -> Http {
 
 /// Verdicts on the responses in `bytes`; see [`check`].
 fn read(client: &mut Http, bytes: &[u8], piece: usize) -> Result<String, ProtocolError> {
-    let asked = client.next_request(&mut Vec::new());
+    let in_flight = client.next_request(&mut Vec::new());
     let (mut reading, mut found) = (Reading::default(), String::new());
-    let mut note = |answer: Answer| {
-        found.push(if answer.verdict == Verdict::Right { 'r' } else { 'w' });
-        if answer.closes {
+    let mut note = |response: Completed| {
+        found.push(if response.verdict == Verdict::Right { 'r' } else { 'w' });
+        if response.closes {
             found.push('!');
         }
     };
     for mut part in bytes.chunks(piece) {
         while !part.is_empty() {
-            let (used, answer) = client.read(&mut reading, Some(asked), part, &mut Vec::new())?;
-            answer.into_iter().for_each(&mut note);
+            let (used, response) =
+                client.read(&mut reading, Some(in_flight), part, &mut Vec::new())?;
+            response.into_iter().for_each(&mut note);
             part = &part[used..];
         }
     }

@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use shards::ids::SlotId;
 
 use super::command::Expects;
-use super::{Asked, Redis, Scanner, Topology, request};
-use crate::clients::{Answer, Client, ProtocolError, Router};
+use super::{InFlight, Redis, Scanner, Topology, request};
+use crate::clients::{Client, Completed, ProtocolError, Router};
 use crate::script::ScriptError;
 
 /// Redirections of one command, after which the reply counts as an error.
@@ -21,7 +21,7 @@ pub(crate) struct Cluster {
 /// A command, with everything that is needed to send it again.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Routed {
-    asked: Asked,
+    in_flight: InFlight,
     /// Index of the command in the workload.
     command: usize,
     node: SocketAddr,
@@ -36,29 +36,33 @@ impl Cluster {
     }
 
     /// Wraps a command that prepares a connection and is never redirected.
-    fn preamble(&self, asked: Asked) -> Routed {
+    fn preamble(&self, in_flight: InFlight) -> Routed {
         let node = self.topology.nodes()[0];
-        Routed { asked, command: 0, node, redirects: MAX_REDIRECTS, needs_asking: false }
+        Routed { in_flight, command: 0, node, redirects: MAX_REDIRECTS, needs_asking: false }
     }
 }
 
 impl Client for Cluster {
-    type Asked = Routed;
+    type InFlight = Routed;
     type Reader = Scanner;
 
     fn write_handshake(&self, out: &mut Vec<u8>) -> Vec<Routed> {
-        self.redis.write_handshake(out).into_iter().map(|asked| self.preamble(asked)).collect()
+        self.redis
+            .write_handshake(out)
+            .into_iter()
+            .map(|in_flight| self.preamble(in_flight))
+            .collect()
     }
 
     fn ask(
         &mut self,
         _: &mut Scanner,
         out: &mut Vec<u8>,
-        asked: &mut Vec<Routed>,
+        in_flight: &mut Vec<Routed>,
     ) -> Result<(), ScriptError> {
         let routed = self.draw();
         self.encode(routed, out);
-        asked.push(routed);
+        in_flight.push(routed);
         Ok(())
     }
 
@@ -68,8 +72,8 @@ impl Client for Cluster {
         oldest: Option<Routed>,
         bytes: &[u8],
         out: &mut Vec<u8>,
-    ) -> Result<(usize, Option<Answer>), ProtocolError> {
-        self.redis.read(reader, oldest.map(|routed| routed.asked), bytes, out)
+    ) -> Result<(usize, Option<Completed>), ProtocolError> {
+        self.redis.read(reader, oldest.map(|routed| routed.in_flight), bytes, out)
     }
 
     fn router(&mut self) -> Option<&mut dyn Router<Routed, Scanner>> {
@@ -79,9 +83,9 @@ impl Client for Cluster {
 
 impl Router<Routed, Scanner> for Cluster {
     fn draw(&mut self) -> Routed {
-        let (command, asked) = self.redis.draw();
-        let node = self.topology.owner(self.redis.work.commands.get(command).slot(asked.key));
-        Routed { asked, command, node, redirects: 0, needs_asking: false }
+        let (command, in_flight) = self.redis.draw();
+        let node = self.topology.owner(self.redis.work.commands.get(command).slot(in_flight.key));
+        Routed { in_flight, command, node, redirects: 0, needs_asking: false }
     }
 
     fn destination(&self, routed: Routed) -> SocketAddr {
@@ -91,9 +95,9 @@ impl Router<Routed, Scanner> for Cluster {
     fn encode(&mut self, routed: Routed, out: &mut Vec<u8>) -> Option<Routed> {
         let asking = routed.needs_asking.then(|| {
             request(out, &[b"ASKING"]);
-            self.preamble(Asked { expects: Expects::Simple("OK"), key: 0 })
+            self.preamble(InFlight { expects: Expects::Simple("OK"), key: 0 })
         });
-        self.redis.encode(routed.command, routed.asked.key, out);
+        self.redis.encode(routed.command, routed.in_flight.key, out);
         asking
     }
 

@@ -164,7 +164,7 @@ impl Sizes {
 
     /// Parses `64`, `16-1024` or `9=64,1=4k`.
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
-        let wrong = |why: &str| format!("--value-bytes '{text}': {why}");
+        let wrong = |reason: &str| format!("--value-bytes '{text}': {reason}");
         let one = |part: &str| {
             let (weight, range) = units::weighted(part);
             let (from, to) = range.split_once('-').unwrap_or((range, range));
@@ -175,7 +175,7 @@ impl Sizes {
         let parts = parts.ok_or_else(|| {
             wrong("expected bytes (at most 512 MiB), such as 64, 16-1024 or 9=64,1=4k")
         })?;
-        Weighted::new(parts).map(Self).map_err(|why| wrong(&why))
+        Weighted::new(parts).map(Self).map_err(|reason| wrong(&reason))
     }
 
     pub(crate) fn pick(&self, rng: &mut fastrand::Rng) -> usize {

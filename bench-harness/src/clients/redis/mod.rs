@@ -18,7 +18,7 @@ pub(crate) use topology::Topology;
 
 use command::{DIGITS, Expects, Piece, Values, digits, key_name};
 
-use super::{Answer, Client, ProtocolError, Verdict, Weighted};
+use super::{Client, Completed, ProtocolError, Verdict, Weighted};
 use crate::script::ScriptError;
 
 /// The validated commands and data of a Redis load.
@@ -46,7 +46,7 @@ pub(crate) struct Redis {
 
 /// A request in flight: the data needed to check its reply.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Asked {
+pub(crate) struct InFlight {
     expects: Expects,
     key: u64,
 }
@@ -58,10 +58,10 @@ impl Redis {
     }
 
     /// Chooses a command, by its index in the workload, and a key.
-    fn draw(&mut self) -> (usize, Asked) {
+    fn draw(&mut self) -> (usize, InFlight) {
         let command = self.work.commands.pick_index(&mut self.rng);
         let key = self.work.keys.pick(&mut self.rng);
-        (command, Asked { expects: self.work.commands.get(command).expects, key })
+        (command, InFlight { expects: self.work.commands.get(command).expects, key })
     }
 
     fn encode(&mut self, command: usize, key: u64, out: &mut Vec<u8>) {
@@ -77,18 +77,18 @@ impl Redis {
         }
     }
 
-    fn next_request(&mut self, out: &mut Vec<u8>) -> Asked {
-        let (command, asked) = self.draw();
-        self.encode(command, asked.key, out);
-        asked
+    fn next_request(&mut self, out: &mut Vec<u8>) -> InFlight {
+        let (command, in_flight) = self.draw();
+        self.encode(command, in_flight.key, out);
+        in_flight
     }
 
-    fn check(&self, asked: Asked, reply: &resp::Reply) -> Verdict {
+    fn check(&self, in_flight: InFlight, reply: &resp::Reply) -> Verdict {
         let wrong = |what: &str| Verdict::Wrong(what.into());
         if let Some(error) = reply.error() {
             return Verdict::Wrong(format!("error {error}"));
         }
-        match asked.expects {
+        match in_flight.expects {
             Expects::Any => Verdict::Right,
             Expects::Integer if reply.kind == b':' => Verdict::Right,
             Expects::Integer => wrong("not an integer"),
@@ -97,7 +97,7 @@ impl Redis {
             Expects::Value => match (reply.kind, reply.len) {
                 (b'$' | b'_', None) if self.work.filled => wrong("a key that was set is missing"),
                 (b'$' | b'_', None) => Verdict::Missing,
-                (b'$', Some(len)) => self.check_value(asked.key, len, reply.start()),
+                (b'$', Some(len)) => self.check_value(in_flight.key, len, reply.start()),
                 _ => wrong("not a value"),
             },
         }
@@ -117,47 +117,47 @@ impl Redis {
 }
 
 impl Client for Redis {
-    type Asked = Asked;
+    type InFlight = InFlight;
     type Reader = Scanner;
 
-    fn write_handshake(&self, out: &mut Vec<u8>) -> Vec<Asked> {
-        let mut asked = Vec::new();
-        let mut say = |args: &[&[u8]]| {
+    fn write_handshake(&self, out: &mut Vec<u8>) -> Vec<InFlight> {
+        let mut in_flight = Vec::new();
+        let mut report = |args: &[&[u8]]| {
             request(out, args);
-            asked.push(Asked { expects: Expects::Simple("OK"), key: 0 });
+            in_flight.push(InFlight { expects: Expects::Simple("OK"), key: 0 });
         };
         match &self.work.login {
-            Some((user, password)) if user.is_empty() => say(&[b"AUTH", password.as_bytes()]),
-            Some((user, password)) => say(&[b"AUTH", user.as_bytes(), password.as_bytes()]),
+            Some((user, password)) if user.is_empty() => report(&[b"AUTH", password.as_bytes()]),
+            Some((user, password)) => report(&[b"AUTH", user.as_bytes(), password.as_bytes()]),
             None => {}
         }
         if self.work.database > 0 {
-            say(&[b"SELECT", self.work.database.to_string().as_bytes()]);
+            report(&[b"SELECT", self.work.database.to_string().as_bytes()]);
         }
-        asked
+        in_flight
     }
 
     fn ask(
         &mut self,
         _: &mut Scanner,
         out: &mut Vec<u8>,
-        asked: &mut Vec<Asked>,
+        in_flight: &mut Vec<InFlight>,
     ) -> Result<(), ScriptError> {
-        asked.push(self.next_request(out));
+        in_flight.push(self.next_request(out));
         Ok(())
     }
 
     fn read(
         &mut self,
         reader: &mut Scanner,
-        oldest: Option<Asked>,
+        oldest: Option<InFlight>,
         bytes: &[u8],
         _out: &mut Vec<u8>,
-    ) -> Result<(usize, Option<Answer>), ProtocolError> {
-        let asked = oldest.ok_or(ProtocolError::UNSOLICITED)?;
+    ) -> Result<(usize, Option<Completed>), ProtocolError> {
+        let in_flight = oldest.ok_or(ProtocolError::UNSOLICITED)?;
         let (used, reply) =
             reader.take(bytes).map_err(|_| ProtocolError("no answer to a RESP request"))?;
-        Ok((used, reply.map(|reply| self.check(asked, &reply).into())))
+        Ok((used, reply.map(|reply| self.check(in_flight, &reply).into())))
     }
 }
 
@@ -200,12 +200,12 @@ mod tests {
 
     /// The verdict on the only reply within `bytes`.
     fn verdict_on(client: &mut Redis, bytes: &str) -> Verdict {
-        let asked = client.next_request(&mut Vec::new());
-        let (used, answer) = client
-            .read(&mut Scanner::default(), Some(asked), bytes.as_bytes(), &mut Vec::new())
+        let in_flight = client.next_request(&mut Vec::new());
+        let (used, response) = client
+            .read(&mut Scanner::default(), Some(in_flight), bytes.as_bytes(), &mut Vec::new())
             .unwrap();
         assert_eq!(used, bytes.len());
-        answer.unwrap().verdict
+        response.unwrap().verdict
     }
 
     #[test]

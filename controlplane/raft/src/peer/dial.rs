@@ -12,7 +12,7 @@ use tokio_rustls::client::TlsStream;
 use super::certificate::expected_name;
 use super::tls::{Endpoint, Fingerprint, pinned};
 use super::token::TokenError;
-use super::{LONGEST, receive, send};
+use super::{MAX_LEN, receive, send};
 use crate::NodeId;
 
 /// An RPC client for another node, which connects on first use.
@@ -68,19 +68,19 @@ impl Peer {
         let connection = self.connection.take();
         let exchange = async {
             if let Some(mut connection) = connection
-                && let Ok(answer) = exchange(&mut connection, service, call, body).await
+                && let Ok(response) = exchange(&mut connection, service, call, body).await
             {
-                return io::Result::Ok((connection, answer));
+                return io::Result::Ok((connection, response));
             }
             // The idle connection failed: the node may have restarted.
             let mut connection = self.connect().await?;
-            let answer = exchange(&mut connection, service, call, body).await?;
-            Ok((connection, answer))
+            let response = exchange(&mut connection, service, call, body).await?;
+            Ok((connection, response))
         };
         let limit = limit + time_for(body.len());
-        let (connection, answer) = tokio::time::timeout(limit, exchange).await??;
+        let (connection, response) = tokio::time::timeout(limit, exchange).await??;
         self.connection = Some(connection);
-        answer
+        response
     }
 }
 
@@ -98,7 +98,7 @@ impl std::error::Error for Removed {}
 
 /// Whether a call was refused since this node was removed from the cluster.
 pub fn is_removed(error: &io::Error) -> bool {
-    error.get_ref().is_some_and(|why| why.is::<Removed>())
+    error.get_ref().is_some_and(|reason| reason.is::<Removed>())
 }
 
 /// Extra timeout for sending and storing `bytes` on a slow link or disk, at 1 MiB/s.
@@ -124,10 +124,10 @@ async fn exchange(
     body: &[u8],
 ) -> io::Result<io::Result<Vec<u8>>> {
     send(connection, [service, call], body).await?;
-    let answer = receive::<1>(connection, LONGEST).await?;
-    let words = || String::from_utf8_lossy(&answer.body).into_owned();
-    Ok(match answer.head {
-        [0] => Ok(answer.body),
+    let response = receive::<1>(connection, MAX_LEN).await?;
+    let words = || String::from_utf8_lossy(&response.body).into_owned();
+    Ok(match response.head {
+        [0] => Ok(response.body),
         [2] => Err(io::Error::other(Removed(words()))),
         _ => Err(io::Error::other(words())),
     })
@@ -135,8 +135,8 @@ async fn exchange(
 
 /// Whether the other end has no certificate of the authority that was expected.
 pub(super) fn has_other_authority(error: &io::Error) -> bool {
-    let why = error.get_ref().and_then(|why| why.downcast_ref());
-    matches!(why, Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)))
+    let reason = error.get_ref().and_then(|reason| reason.downcast_ref());
+    matches!(reason, Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)))
 }
 
 /// Whether the node at `address` has a certificate from the CA with this fingerprint.

@@ -21,7 +21,7 @@ pub use dial::{Peer, call_before_joining, is_cluster_at, is_removed, time_for};
 pub use light::{LightAcceptor, LightHandler, LightStream};
 pub use link::{LinkHandler, LinkTls};
 pub use probe::{PeerState, ProbeResponder, SharedSecret, probe};
-pub use serve::{CallRefusal, Caller, Service, Services, enable_keepalive, serve};
+pub use serve::{CallRejection, Caller, Service, Services, enable_keepalive, serve};
 pub use tls::{Endpoint, Fingerprint, Identity, fingerprint};
 pub use token::{JoinToken, TokenError};
 
@@ -30,7 +30,7 @@ use std::io;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 /// Maximum message size. A snapshot of a large configuration with its history fits.
-const LONGEST: u32 = 512 << 20;
+const MAX_LEN: u32 = 512 << 20;
 /// Bytes of a body that are copied to share a write with the header. Copying a whole snapshot would stall the thread.
 const MAX_COPIED_BYTES: usize = 64 << 10;
 
@@ -45,7 +45,7 @@ async fn send<const HEAD: usize>(
     head: [u8; HEAD],
     body: &[u8],
 ) -> io::Result<()> {
-    let length = u32::try_from(body.len()).ok().filter(|length| *length <= LONGEST);
+    let length = u32::try_from(body.len()).ok().filter(|length| *length <= MAX_LEN);
     let length = length.ok_or(io::ErrorKind::InvalidInput)?;
     let (first, rest) = body.split_at(body.len().min(MAX_COPIED_BYTES));
     let mut message = Vec::with_capacity(4 + HEAD + first.len());

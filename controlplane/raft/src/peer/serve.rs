@@ -14,19 +14,19 @@ use tokio_rustls::TlsAcceptor;
 use super::certificate::node_of;
 use super::link::read_preface;
 use super::tls::Endpoint;
-use super::{LONGEST, light, receive, send};
+use super::{MAX_LEN, light, receive, send};
 use crate::NodeId;
 
 const LOG_TARGET: &str = "controlplane::peer::serve";
 
 /// Timeout of the handshake, and of a request from a client without a certificate.
-const STRANGERS: Duration = Duration::from_secs(10);
+const UNAUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum request size from a client without a certificate.
-const STRANGERS_LONGEST: u32 = 4 << 10;
+const MAX_UNAUTHENTICATED_BYTES: u32 = 4 << 10;
 /// Maximum concurrent connections. Each other node opens a few.
-const MOST_CONNECTIONS: usize = 1_024;
+const MAX_CONNECTIONS: usize = 1_024;
 /// Delay after a failed `accept`.
-const REST: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The origin of an RPC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,28 +41,28 @@ pub struct Caller {
 
 /// The error response to an RPC.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum CallRefusal {
+pub enum CallRejection {
     /// The caller was removed from the cluster. Holds the message.
     Removed(String),
     /// Any other error, with its message.
     Other(String),
 }
 
-impl<T: Into<String>> From<T> for CallRefusal {
-    fn from(why: T) -> Self {
-        Self::Other(why.into())
+impl<T: Into<String>> From<T> for CallRejection {
+    fn from(reason: T) -> Self {
+        Self::Other(reason.into())
     }
 }
 
 /// Handles the RPCs of one service number.
 pub trait Service: Send + Sync + 'static {
     /// Handles one call and returns the response body.
-    fn answer(
+    fn respond(
         &self,
         caller: Caller,
         call: u8,
         body: Vec<u8>,
-    ) -> BoxFuture<'_, Result<Vec<u8>, CallRefusal>>;
+    ) -> BoxFuture<'_, Result<Vec<u8>, CallRejection>>;
 }
 
 /// The RPC services of a node, by service number.
@@ -70,14 +70,14 @@ pub type Services = HashMap<u8, Arc<dyn Service>>;
 
 /// Accepts connections for as long as the runtime lives.
 pub async fn serve(listener: TcpListener, endpoint: Arc<Endpoint>, services: Arc<Services>) {
-    let room = Arc::new(Semaphore::new(MOST_CONNECTIONS));
+    let room = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     loop {
         let Ok(place) = room.clone().acquire_owned().await else { return };
         let stream = match listener.accept().await {
             Ok((stream, _)) => stream,
             Err(error) => {
                 tracing::warn!(target: LOG_TARGET, %error, "cannot accept a connection on the peer port");
-                tokio::time::sleep(REST).await;
+                tokio::time::sleep(RETRY_DELAY).await;
                 continue;
             }
         };
@@ -97,7 +97,9 @@ async fn converse(
     services: &Services,
 ) -> io::Result<()> {
     stream.set_nodelay(true)?;
-    if let Some(preface) = tokio::time::timeout(STRANGERS, read_preface(&mut stream)).await?? {
+    if let Some(preface) =
+        tokio::time::timeout(UNAUTHENTICATED_TIMEOUT, read_preface(&mut stream)).await??
+    {
         if let Some(handler) = endpoint.light_handler.get().filter(|_| preface == light::PREFACE) {
             (handler.0)(stream.into_std()?);
             return Ok(());
@@ -114,27 +116,30 @@ async fn converse(
     enable_keepalive(&stream)?;
     let (from, reached) = (stream.peer_addr()?.ip(), stream.local_addr()?.ip());
     let acceptor = TlsAcceptor::from(endpoint.sides()?.server.clone());
-    let mut stream = tokio::time::timeout(STRANGERS, acceptor.accept(stream)).await??;
+    let mut stream =
+        tokio::time::timeout(UNAUTHENTICATED_TIMEOUT, acceptor.accept(stream)).await??;
     let certificates = stream.get_ref().1.peer_certificates();
     let node = certificates.and_then(|all| all.first()).and_then(node_of);
     let caller = Caller { node, from, reached };
     loop {
         let request = match node {
-            Some(_) => receive::<2>(&mut stream, LONGEST).await?,
+            Some(_) => receive::<2>(&mut stream, MAX_LEN).await?,
             None => {
-                let request = receive::<2>(&mut stream, STRANGERS_LONGEST);
-                tokio::time::timeout(STRANGERS, request).await??
+                let request = receive::<2>(&mut stream, MAX_UNAUTHENTICATED_BYTES);
+                tokio::time::timeout(UNAUTHENTICATED_TIMEOUT, request).await??
             }
         };
         let [service, call] = request.head;
-        let answer = match services.get(&service) {
-            Some(service) => service.answer(caller, call, request.body).await,
+        let response = match services.get(&service) {
+            Some(service) => service.respond(caller, call, request.body).await,
             None => Err(format!("there is no service {service} in this version").into()),
         };
-        match answer {
+        match response {
             Ok(body) => send(&mut stream, [0], &body).await?,
-            Err(CallRefusal::Other(why)) => send(&mut stream, [1], why.as_bytes()).await?,
-            Err(CallRefusal::Removed(why)) => send(&mut stream, [2], why.as_bytes()).await?,
+            Err(CallRejection::Other(reason)) => send(&mut stream, [1], reason.as_bytes()).await?,
+            Err(CallRejection::Removed(reason)) => {
+                send(&mut stream, [2], reason.as_bytes()).await?
+            }
         }
     }
 }

@@ -16,16 +16,16 @@ const LIMIT: Duration = Duration::from_secs(30);
 struct Echo;
 
 impl Service for Echo {
-    fn answer(
+    fn respond(
         &self,
         caller: Caller,
         call: u8,
         body: Vec<u8>,
-    ) -> BoxFuture<'_, Result<Vec<u8>, CallRefusal>> {
+    ) -> BoxFuture<'_, Result<Vec<u8>, CallRejection>> {
         async move {
             match call {
                 0 => Ok([format!("{:?} ", caller.node).into_bytes(), body].concat()),
-                2 => Err(CallRefusal::Removed("gone".into())),
+                2 => Err(CallRejection::Removed("gone".into())),
                 _ => Err("no".into()),
             }
         }
@@ -76,8 +76,8 @@ fn only_members_and_joining_nodes_get_responses() {
         assert!(Peer::new(endpoint(&other, 2), 1, &address).call(3, 0, b"", LIMIT).await.is_err());
 
         let known = JoinToken::create(&authority, 0).authority;
-        let answer = call_before_joining(&address, known, (3, 0), b"x", LIMIT).await.unwrap();
-        assert_eq!(answer, b"None x");
+        let response = call_before_joining(&address, known, (3, 0), b"x", LIMIT).await.unwrap();
+        assert_eq!(response, b"None x");
         let unknown = JoinToken::create(&other, 0).authority;
         assert!(call_before_joining(&address, unknown, (3, 0), b"x", LIMIT).await.is_err());
         let long = vec![0; 5_000];
@@ -106,12 +106,12 @@ fn tokens_hold_for_a_day_and_for_their_cluster() {
 struct Slow(tokio::sync::mpsc::UnboundedSender<Vec<u8>>);
 
 impl Service for Slow {
-    fn answer(
+    fn respond(
         &self,
         _: Caller,
         _: u8,
         body: Vec<u8>,
-    ) -> BoxFuture<'_, Result<Vec<u8>, CallRefusal>> {
+    ) -> BoxFuture<'_, Result<Vec<u8>, CallRejection>> {
         self.0.send(body).unwrap();
         tokio::time::sleep(Duration::from_millis(400)).map(|()| Ok(Vec::new())).boxed()
     }

@@ -10,7 +10,7 @@ use openraft::storage::RaftStateMachine;
 use tokio::net::TcpListener;
 
 use super::{Folder, Memory};
-use crate::compaction::MOST_BYTES;
+use crate::compaction::MAX_BYTES;
 use crate::machine::Machine;
 use crate::peer::tests::endpoint;
 use crate::peer::{Authority, Service, Services, serve};
@@ -43,20 +43,20 @@ struct Node {
     group: Arc<Group>,
     address: String,
     restored: Arc<AtomicUsize>,
-    folder: Folder,
+    dir: Folder,
 }
 
-async fn start(authority: &Authority, node: NodeId, folder: Folder) -> Node {
+async fn start(authority: &Authority, node: NodeId, dir: Folder) -> Node {
     let (endpoint, restored) = (endpoint(authority, node), Arc::default());
     let settings =
-        Settings { node, folder: folder.0.clone(), service: SERVICE, directory: node, salt: 1 };
+        Settings { node, dir: dir.0.clone(), service: SERVICE, directory: node, salt: 1 };
     let machine = Box::new(Restored(Arc::clone(&restored)));
     let group = Arc::new(Group::start(settings, endpoint.clone(), machine).await.unwrap());
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let services = Services::from([(SERVICE, group.clone() as Arc<dyn Service>)]);
     tokio::spawn(serve(listener, endpoint, Arc::new(services)));
-    Node { group, address, restored, folder }
+    Node { group, address, restored, dir }
 }
 
 async fn start_leader(authority: &Authority) -> Node {
@@ -84,7 +84,7 @@ fn a_new_member_gets_the_snapshot_of_a_purged_log() {
         let authority = Authority::create().unwrap();
         let leader = start_leader(&authority).await;
         for _ in 0..40 {
-            leader.group.propose(vec![0; MOST_BYTES / 32]).await.unwrap();
+            leader.group.propose(vec![0; MAX_BYTES / 32]).await.unwrap();
         }
         until(|| leader.group.metrics().purged.is_some()).await;
 
@@ -100,12 +100,12 @@ fn a_new_member_gets_the_snapshot_of_a_purged_log() {
 fn a_restarted_leader_does_not_resume_its_term() {
     run(async {
         let authority = Authority::create().unwrap();
-        let Node { group, folder, .. } = start_leader(&authority).await;
+        let Node { group, dir, .. } = start_leader(&authority).await;
         group.propose(Vec::new()).await.unwrap();
         let term = group.metrics().current_term;
         group.stop().await;
 
-        let restarted = start(&authority, 1, folder).await;
+        let restarted = start(&authority, 1, dir).await;
         until(|| restarted.group.metrics().state.is_leader()).await;
         assert!(restarted.group.metrics().current_term > term);
         restarted.group.stop().await;
@@ -116,10 +116,10 @@ fn a_restarted_leader_does_not_resume_its_term() {
 #[test]
 fn get_current_snapshot_does_not_read_the_file() {
     run(async {
-        let folder = Folder::new();
-        let mut machine = Machine::open(&folder.0, Box::new(Memory::default())).unwrap();
+        let dir = Folder::new();
+        let mut machine = Machine::open(&dir.0, Box::new(Memory::default())).unwrap();
         let built = machine.build_snapshot().await.unwrap();
-        std::fs::write(folder.0.join(FILE), "damaged").unwrap();
+        std::fs::write(dir.0.join(FILE), "damaged").unwrap();
         let current = machine.get_current_snapshot().now_or_never().unwrap().unwrap().unwrap();
         assert_eq!(current.meta, built.meta);
         assert!(load(current).is_err());

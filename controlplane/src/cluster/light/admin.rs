@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::MeshCommand;
 use crate::cluster::features::{Feature, FeatureError};
-use crate::cluster::machine::{Answer, Command};
+use crate::cluster::machine::{Command, Response};
 use crate::cluster::member::Member;
 use crate::cluster::{Cluster, ClusterError};
 use crate::light::{Claims, InvalidName, MemberName, Role, RoleToken};
@@ -106,9 +106,9 @@ fn failed(reason: impl Into<String>) -> RoleError {
 }
 
 impl Member {
-    async fn change_mesh(&self, command: MeshCommand) -> Result<Answer, RoleError> {
+    async fn change_mesh(&self, command: MeshCommand) -> Result<Response, RoleError> {
         self.require_feature(LIGHT_MEMBERS).await?;
-        self.decide_soon(&Command::Mesh(command)).await.map_err(RoleError::Cluster)
+        self.commit_with_retry(&Command::Mesh(command)).await.map_err(RoleError::Cluster)
     }
 
     /// The token anchor. The first call creates it, and sets the trust domain.
@@ -145,7 +145,7 @@ impl Member {
         }
         let anchor = self.anchor(trust_domain.as_deref()).await?;
         // The leader's answer has the generation, since this node may not have seen a revocation.
-        let Answer::Revision(generation) =
+        let Response::Revision(generation) =
             self.change_mesh(MeshCommand::Invite(name.clone())).await?
         else {
             return Err(failed("the leader does not know tokens with a role"));
@@ -171,7 +171,7 @@ impl Cluster {
     pub(crate) fn revoke(&self, name: &MemberName) -> Result<(), RoleError> {
         let revoke = self.member.change_mesh(MeshCommand::Revoke(name.clone()));
         match self.runtime.block_on(revoke)? {
-            Answer::Done => Ok(()),
+            Response::Done => Ok(()),
             _ => Err(RoleError::UnknownName(name.clone())),
         }
     }

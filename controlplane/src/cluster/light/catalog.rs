@@ -10,8 +10,8 @@ use super::MeshState;
 use crate::configuration::ConfigState;
 use crate::light::MemberName;
 use crate::mesh::{
-    Common, DocumentIndex, RemoteSpec, RemoteView, ServiceView, Update, Version, ViewDocument,
-    Wanted,
+    Common, DocumentIndex, RemoteSpec, RemoteView, Requested, ServiceView, Update, Version,
+    ViewDocument,
 };
 
 /// A part of a view with its checksum, which is the same on all nodes.
@@ -135,9 +135,9 @@ impl Catalog {
     fn select<'a>(
         &'a self,
         own: &'a MemberName,
-        wanted: &'a Wanted,
+        wanted: &'a Requested,
     ) -> BTreeMap<&'a MemberName, &'a Part<ServiceView>> {
-        let Wanted::Named(names) = wanted else {
+        let Requested::Named(names) = wanted else {
             return self.services.iter().map(|(name, part)| (name, &**part)).collect();
         };
         let routed = names.iter().filter_map(|name| self.documents.services.get(name));
@@ -146,10 +146,10 @@ impl Catalog {
     }
 
     /// The checksum of a sidecar's current view.
-    pub(super) fn checksum(&self, own: &MemberName, wanted: &Wanted, sent: &mut Sent) -> u64 {
+    pub(super) fn checksum(&self, own: &MemberName, wanted: &Requested, sent: &mut Sent) -> u64 {
         let services = match wanted {
-            Wanted::All => self.services_checksum,
-            Wanted::Named(_) => sum(self.select(own, wanted).values().map(|part| part.checksum)),
+            Requested::All => self.services_checksum,
+            Requested::Named(_) => sum(self.select(own, wanted).values().map(|part| part.checksum)),
         };
         sum([services, self.common.checksum, self.policies(own, sent).checksum].into_iter())
     }
@@ -164,7 +164,7 @@ impl Catalog {
     /// The update for a sidecar whose current view has the checksum `known`.
     pub(super) fn update(
         &self,
-        (own, wanted): (&MemberName, &Wanted),
+        (own, wanted): (&MemberName, &Requested),
         known: u64,
         sent: &mut Sent,
     ) -> Update {
@@ -201,8 +201,8 @@ impl Catalog {
 /// The view of each remote cluster: its last report, or else the contents of its RemoteCluster.
 fn remotes(documents: &DocumentIndex, mesh: &MeshState) -> BTreeMap<String, RemoteView> {
     let view = |(name, spec): (&String, &RemoteSpec)| {
-        let heard = mesh.remotes.get(name).filter(|it| it.trust_domain == spec.trust_domain);
-        let mut view = heard.cloned().unwrap_or_else(|| RemoteView {
+        let last_contact = mesh.remotes.get(name).filter(|it| it.trust_domain == spec.trust_domain);
+        let mut view = last_contact.cloned().unwrap_or_else(|| RemoteView {
             trust_domain: spec.trust_domain.clone(),
             authorities: spec.certificate_authorities.clone(),
             ..RemoteView::default()
@@ -240,7 +240,7 @@ mod tests {
 
     #[test]
     fn a_sidecar_gets_only_the_changes_of_its_services() {
-        let (own, wanted) = (name("web"), Wanted::Named([name("api"), name("db")].into()));
+        let (own, wanted) = (name("web"), Requested::Named([name("api"), name("db")].into()));
         let (mut view, mut sent) = (View::default(), Sent::default());
         let catalog = with_instance(&with_instance(&Catalog::default(), "api", 1), "db", 2);
         assert!(view.apply(catalog.update((&own, &wanted), 0, &mut sent)));
@@ -261,7 +261,7 @@ mod tests {
 
     #[test]
     fn callers_keep_an_expired_instance_until_a_ready_one_registers() {
-        let (own, wanted) = (name("web"), Wanted::Named([name("api")].into()));
+        let (own, wanted) = (name("web"), Requested::Named([name("api")].into()));
         let mut catalog = Catalog::default();
         let mut endpoints_after = |registration| {
             let mut mesh = MeshState::clone(&catalog.mesh);

@@ -15,7 +15,7 @@ use super::state::Registration;
 use crate::cluster::DataPlane;
 use crate::cluster::member::lock;
 use crate::light::MemberName;
-use crate::mesh::{Credentials, Instance, Snapshot, View, Wanted};
+use crate::mesh::{Credentials, Instance, Requested, Snapshot, View};
 
 /// How often the certificate is checked, and the gateway's lease renewed.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -33,7 +33,7 @@ impl LightServer {
                 continue;
             }
             has_changed |=
-                view.apply(catalog.update((&name, &Wanted::All), view.checksum, &mut sent));
+                view.apply(catalog.update((&name, &Requested::All), view.checksum, &mut sent));
             if credentials.as_ref().is_none_or(|it| it.is_due(&view.common, now_ms()))
                 && let Some(renewed) = self.certify_gateway().await
             {

@@ -9,7 +9,7 @@ use tokio::sync::Notify;
 
 use super::MeshCommand;
 use super::state::Registration;
-use crate::cluster::machine::{Answer, Command};
+use crate::cluster::machine::{Command, Response};
 use crate::cluster::member::{Member, RENEW_LEASES, SHORT, lock};
 use crate::configuration::Change;
 use crate::light::MemberName;
@@ -60,7 +60,7 @@ impl Registrar {
             // First, so that routes can refer to a Service once its instance is listed.
             create_services(member, &batch).await;
             let command = Command::Mesh(MeshCommand::Register(batch));
-            if let Err(error) = member.decide_soon(&command).await {
+            if let Err(error) = member.commit_with_retry(&command).await {
                 tracing::debug!("cannot register instances: {error}");
             }
             tokio::time::sleep(BATCH_PAUSE).await;
@@ -130,8 +130,8 @@ async fn create_services(member: &Member, batch: &[Registration]) {
             what: "register".into(),
             documents,
         };
-        match member.decide_soon(&Command::Write(change)).await {
-            Ok(Answer::Stale) => tokio::time::sleep(BATCH_PAUSE).await,
+        match member.commit_with_retry(&Command::Write(change)).await {
+            Ok(Response::Stale) => tokio::time::sleep(BATCH_PAUSE).await,
             _ => return,
         }
     }

@@ -99,8 +99,10 @@ impl LightServer {
             });
             for (name, view) in join_all(polls).await.into_iter().flatten().chain(removed) {
                 // The next poll repeats a command that has failed.
-                let _ =
-                    self.member.decide_soon(&Command::Mesh(MeshCommand::Remote(name, view))).await;
+                let _ = self
+                    .member
+                    .commit_with_retry(&Command::Mesh(MeshCommand::Remote(name, view)))
+                    .await;
             }
         }
     }

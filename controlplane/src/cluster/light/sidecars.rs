@@ -124,7 +124,7 @@ impl Member {
     ) -> Result<Signed, LightError> {
         let name = service.spiffe_id(&self.replicated.borrow().mesh.trust_domain);
         let request = CertificateRequest { name, dns_names: Vec::new(), public_key };
-        let issued = self.issue_soon(&request).await.map_err(LightError::Unavailable)?;
+        let issued = self.issue_via_signer(&request).await.map_err(LightError::Unavailable)?;
         Ok(Signed {
             certificate: issued.certificate,
             authorities: issued.authorities,

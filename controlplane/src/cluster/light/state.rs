@@ -7,7 +7,7 @@ use std::sync::Arc;
 use raft::peer::Authority;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::machine::Answer;
+use crate::cluster::machine::Response;
 use crate::light::{Claims, MemberName, Role, TokenError};
 use crate::mesh::{Instance, RemoteView};
 
@@ -146,7 +146,7 @@ impl MeshState {
         others.map(|(other, _)| *other).collect()
     }
 
-    pub(in crate::cluster) fn apply(&mut self, command: MeshCommand) -> Answer {
+    pub(in crate::cluster) fn apply(&mut self, command: MeshCommand) -> Response {
         self.version += 1;
         match command {
             MeshCommand::Begin(anchor, trust_domain) if self.is_unused() => {
@@ -156,11 +156,11 @@ impl MeshState {
             MeshCommand::Remote(name, Some(view)) => drop(self.remotes.insert(name, view)),
             MeshCommand::Remote(name, None) => drop(self.remotes.remove(&name)),
             MeshCommand::Invite(name) => {
-                return Answer::Revision(*self.generations.entry(name).or_default());
+                return Response::Revision(*self.generations.entry(name).or_default());
             }
             MeshCommand::Revoke(name) => {
                 let Some(generation) = self.generations.get_mut(&name) else {
-                    return Answer::Stale;
+                    return Response::Stale;
                 };
                 *generation += 1;
                 if let Some(service) = self.services.get_mut(&name) {
@@ -179,7 +179,7 @@ impl MeshState {
                 self.allocate(added);
             }
         }
-        Answer::Done
+        Response::Done
     }
 
     fn register(&mut self, registration: Registration) {
@@ -223,8 +223,8 @@ mod tests {
     #[test]
     fn revocation_ends_older_tokens_and_their_instances() {
         let mut state = MeshState::default();
-        assert_eq!(state.apply(MeshCommand::Revoke(name("api"))), Answer::Stale);
-        assert_eq!(state.apply(MeshCommand::Invite(name("api"))), Answer::Revision(0));
+        assert_eq!(state.apply(MeshCommand::Revoke(name("api"))), Response::Stale);
+        assert_eq!(state.apply(MeshCommand::Invite(name("api"))), Response::Revision(0));
         let address = "10.0.0.1:15006".parse().unwrap();
         let instance = Some(Instance { address, ports: BTreeMap::new(), ready: true });
         state.register(Registration::new(name("api"), 7, instance));

@@ -6,7 +6,7 @@ use super::{Imported, document, fault};
 use crate::resources::{PlainDocuments, bytes, processors};
 
 /// CronJob fields that are copied unchanged.
-const ALIKE: [&str; 7] = [
+const COPIED_FIELDS: [&str; 7] = [
     "schedule",
     "timeZone",
     "concurrencyPolicy",
@@ -37,7 +37,7 @@ pub(super) fn import(documents: &PlainDocuments) -> Imported {
         }
         match job(name, document, &mut imported.notes) {
             Ok(job) => imported.jobs.push(job),
-            Err(why) => imported.errors.push(format!("{name}: {why}")),
+            Err(reason) => imported.errors.push(format!("{name}: {reason}")),
         }
     }
     imported
@@ -93,7 +93,7 @@ fn job(name: &str, cron_job: &Value, notes: &mut Vec<String>) -> Result<Value, S
 /// Converts the schedule and the fields that are copied unchanged.
 fn schedule(of: &Value) -> Result<Value, String> {
     let mut spec = json!({});
-    for field in ALIKE {
+    for field in COPIED_FIELDS {
         let value = &of[field];
         if !value.is_null() {
             spec[field] = value.clone();
@@ -108,8 +108,8 @@ fn schedule(of: &Value) -> Result<Value, String> {
         (spec["timeZone"], spec["schedule"]) = (zone.into(), schedule.into());
     }
     let schedule = with_kubernetes_days(spec["schedule"].as_str().unwrap_or_default());
-    if let Some(why) = fault(&schedule) {
-        return Err(why);
+    if let Some(reason) = fault(&schedule) {
+        return Err(reason);
     }
     spec["schedule"] = schedule.into();
     Ok(spec)

@@ -56,11 +56,11 @@ pub(super) fn import(text: &str, options: &ImportOptions) -> Imported {
                 }
                 imported.jobs.push(job);
             }
-            Err(why) => imported.errors.push(format!("line {number}: {why}")),
+            Err(reason) => imported.errors.push(format!("line {number}: {reason}")),
         }
     }
     if !imported.jobs.is_empty() {
-        imported.hints.push(note_of_place(has_users));
+        imported.hints.push(placement_note(has_users));
     }
     imported
 }
@@ -169,7 +169,7 @@ fn fields(line: &str) -> usize {
 
 /// A note on where and as which user the jobs run. Cron uses its own machine and the crontab's
 /// owner.
-fn note_of_place(has_users: bool) -> &'static str {
+fn placement_note(has_users: bool) -> &'static str {
     match has_users {
         true => {
             "in a cluster, the commands run on any node with --worker; `nodeSelector` selects some. Only \
@@ -215,8 +215,8 @@ fn job(line: &str, settings: &Settings, has_user: bool) -> Result<Value, String>
         return Err("@reboot: a job has no such schedule; a systemd unit can run it".into());
     }
     let (schedule, rest) = split(line, fields(line)).ok_or("expected five fields and a command")?;
-    if let Some(why) = fault(schedule) {
-        return Err(why);
+    if let Some(reason) = fault(schedule) {
+        return Err(reason);
     }
     if rest.split_whitespace().next().is_some_and(is_field) {
         return Err("expected five fields, without seconds or a year; the schedule of a ScheduledJob can have seconds".into());

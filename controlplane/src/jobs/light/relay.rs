@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::gateway::BUSY_AFTER;
-use crate::jobs::job_state::{JobState, Lead, REST, call, lock};
+use crate::jobs::job_state::{JobState, Lead, RETRY_DELAY, call, lock};
 use crate::jobs::protocol::{
     Channel, Heartbeat, Order, Poll, ProtocolError, RELAY_COLLECT, RELAY_SUBMIT,
 };
@@ -205,7 +205,7 @@ async fn run_links(state: Arc<JobState>, mut queue: mpsc::UnboundedReceiver<Queu
                 let _ = queued.reply.send(Err(error.clone()));
             }
         }
-        sleep(REST).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use super::gateway::BUSY_AFTER;
 use super::{Envelope, HeartbeatResponse, checksum};
-use crate::jobs::job_state::REST;
+use crate::jobs::job_state::RETRY_DELAY;
 use crate::jobs::outbox::LIGHT_POLL_WAIT;
 use crate::jobs::protocol::{Channel, Heartbeat, Order, Poll, ProtocolError};
 use crate::jobs::scheduler::Offer;
@@ -140,7 +140,9 @@ impl Transport for LightTransport {
     async fn pause_after(&self, error: &ProtocolError) {
         match error {
             ProtocolError::WrongEpoch(epoch) if *epoch > self.epoch.get() => self.epoch.set(*epoch),
-            ProtocolError::ChannelClosed | ProtocolError::SchedulerChanged => sleep(REST).await,
+            ProtocolError::ChannelClosed | ProtocolError::SchedulerChanged => {
+                sleep(RETRY_DELAY).await
+            }
             ProtocolError::DuplicateWorker => {
                 self.warn_of_duplicate();
                 sleep(Self::HEARTBEAT_INTERVAL / 2).await;

@@ -116,7 +116,7 @@ impl Sender {
     async fn serve(self: Arc<Self>, mut queue: UnboundedReceiver<Arc<Notification>>) {
         while let Some(notification) = queue.recv().await {
             self.deliver(&notification).await;
-            self.jobs.tell(Input::Notified(notification.id));
+            self.jobs.notify(Input::Notified(notification.id));
         }
     }
 
@@ -172,7 +172,7 @@ impl Sender {
             .header("idempotency-key", notification.id)
             .body(Full::new(Bytes::from(payload(notification).to_string())))
             .map_err(|_| DeliveryError::InvalidUrl)?;
-        let roots = url.is_secured.then(&*self.jobs.options.trusted).transpose();
+        let roots = url.is_tls.then(&*self.jobs.options.trusted).transpose();
         let roots = roots.map_err(DeliveryError::Certificates)?;
         let tls = roots.map(|roots| (tls_builder(roots).with_no_client_auth().into(), url.host()));
         let connection = match &url.target {

@@ -24,7 +24,7 @@ const HAND_OVER: Duration = Duration::from_secs(2);
 const SHARE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Maximum number of new jobs in one log entry.
-const MOST_NEW: usize = 10_000;
+const MAX_NEW_JOBS: usize = 10_000;
 
 /// A Raft log entry, encoded as JSON.
 #[derive(Debug, Serialize, Deserialize)]
@@ -34,7 +34,7 @@ enum Command {
     Lead(NodeId),
     /// Changes to jobs and runs.
     Change {
-        /// The proposer's epoch, from [`Answer::Epoch`].
+        /// The proposer's epoch, from [`Response::Epoch`].
         epoch: u64,
         /// The changes, in the order in which they apply.
         changes: Vec<Change>,
@@ -53,7 +53,7 @@ enum CommandRef<'a> {
 /// The state machine's response to a [`Command`], encoded as JSON.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-enum Answer {
+enum Response {
     /// The number of the new epoch.
     Epoch(u64),
     /// The command was applied.
@@ -153,33 +153,33 @@ impl Deref for LockedState<'_> {
 }
 
 impl Agreed {
-    fn run(&mut self, command: Command) -> Answer {
+    fn run(&mut self, command: Command) -> Response {
         let changes = match command {
             Command::Lead(_) => {
                 self.epoch += 1;
-                return Answer::Epoch(self.epoch);
+                return Response::Epoch(self.epoch);
             }
-            Command::Change { epoch, .. } if epoch != self.epoch => return Answer::Stale,
+            Command::Change { epoch, .. } if epoch != self.epoch => return Response::Stale,
             Command::Change { changes, .. } => changes,
             // Adopt only once: an interrupted bootstrap proposes it again.
             Command::Adopt(_) if self.epoch > 0 || *self.state != State::default() => {
-                return Answer::Stale;
+                return Response::Stale;
             }
             Command::Adopt(changes) => changes,
         };
         let state = Arc::make_mut(&mut self.state);
         changes.into_iter().for_each(|change| state.apply(change));
-        Answer::Done
+        Response::Done
     }
 }
 
 impl StateMachine for JobsMachine {
     fn apply(&mut self, command: &[u8]) -> Vec<u8> {
-        let answer = match serde_json::from_slice(command) {
+        let response = match serde_json::from_slice(command) {
             Ok(command) => self.agreed().run(command),
-            Err(_) => Answer::Unknown,
+            Err(_) => Response::Unknown,
         };
-        serde_json::to_vec(&answer).unwrap_or_default()
+        serde_json::to_vec(&response).unwrap_or_default()
     }
 
     fn snapshot(&self) -> Box<dyn FnOnce() -> Vec<u8> + Send> {
@@ -229,7 +229,7 @@ impl GroupLog {
             jobs_shared: Instant::now(),
         };
         match log.decide(&Command::Lead(*node))? {
-            Answer::Epoch(epoch) => log.epoch = epoch,
+            Response::Epoch(epoch) => log.epoch = epoch,
             other => return Err(LogError::Lost(format!("unexpected answer {other:?}"))),
         }
         // From here on, only this scheduler changes the state.
@@ -241,7 +241,7 @@ impl GroupLog {
         self.epoch
     }
 
-    fn decide(&self, command: &impl Serialize) -> Result<Answer, LogError> {
+    fn decide(&self, command: &impl Serialize) -> Result<Response, LogError> {
         let gives_up = || self.ending.is_now();
         self.runtime.block_on(decide(&self.group, self.node, command, gives_up))
     }
@@ -252,9 +252,11 @@ impl Log for GroupLog {
         // New jobs need no atomic commit, and a million of them are too large for one message.
         let is_new = |change: &&Change| matches!(change, Change::Schedule { .. });
         let (new, others) = changes.split_at(changes.iter().take_while(is_new).count());
-        for changes in new.chunks(MOST_NEW).chain([others]).filter(|changes| !changes.is_empty()) {
+        for changes in
+            new.chunks(MAX_NEW_JOBS).chain([others]).filter(|changes| !changes.is_empty())
+        {
             match self.decide(&CommandRef::Change { epoch: self.epoch, changes })? {
-                Answer::Done => {}
+                Response::Done => {}
                 other => {
                     return Err(LogError::Lost(format!("another node schedules jobs: {other:?}")));
                 }
@@ -313,16 +315,16 @@ async fn decide(
     node: NodeId,
     command: &impl Serialize,
     gives_up: impl Fn() -> bool,
-) -> Result<Answer, LogError> {
-    let lost = |why: String| LogError::Lost(why);
+) -> Result<Response, LogError> {
+    let lost = |reason: String| LogError::Lost(reason);
     let mut bytes = serde_json::to_vec(command).map_err(|error| lost(error.to_string()))?;
     bytes.shrink_to_fit(); // the log keeps them
     let mut proposal = std::pin::pin!(group.propose(bytes));
     loop {
         tokio::select! {
-            answer = &mut proposal => {
-                let answer = answer.map_err(|error: ProposeError| lost(error.to_string()))?;
-                return serde_json::from_slice(&answer).map_err(|error| lost(error.to_string()));
+            response = &mut proposal => {
+                let response = response.map_err(|error: ProposeError| lost(error.to_string()))?;
+                return serde_json::from_slice(&response).map_err(|error| lost(error.to_string()));
             }
             () = tokio::time::sleep(LOOK) => {
                 if group.status().leader != Some(node) || gives_up() {
@@ -353,7 +355,7 @@ pub(crate) fn adopt(
         change => change,
     });
     let command = Command::Adopt(changes.collect());
-    Ok(runtime.block_on(decide(group, node, &command, || false))? == Answer::Done)
+    Ok(runtime.block_on(decide(group, node, &command, || false))? == Response::Done)
 }
 
 #[cfg(test)]
@@ -391,8 +393,8 @@ mod tests {
         for (changes, has_ended) in [(begin, false), (end, true)] {
             changes.iter().for_each(|change| scheduler.apply(change.clone()));
             let command = CommandRef::Change { epoch: 0, changes: &changes };
-            let answer = machine.apply(&serde_json::to_vec(&command).expect("JSON"));
-            assert_eq!(answer, b"\"done\"");
+            let response = machine.apply(&serde_json::to_vec(&command).expect("JSON"));
+            assert_eq!(response, b"\"done\"");
             let mut agreed = machine.agreed();
             Arc::get_mut(&mut agreed.state)
                 .expect("nobody else's")

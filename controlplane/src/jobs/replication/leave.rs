@@ -12,14 +12,14 @@ use crate::jobs::state::{Change, State, WorkerId};
 use crate::runtime::random;
 
 /// The subdirectory for jobs in the data directory.
-pub const FOLDER: &str = "jobs";
+pub const DIR: &str = "jobs";
 
 /// Writes the node's copy of the cluster's job state to its standalone log: the runs, and the IDs
 /// and tokens that must not be reused. `log` is the directory of the Raft group.
 ///
 /// # Errors
 /// If the Raft log is corrupt, or on an I/O error.
-pub(crate) fn take_jobs_along(
+pub(crate) fn export_standalone_jobs(
     data: &Path,
     log: &Path,
     (node, directory): (NodeId, u64),
@@ -29,9 +29,9 @@ pub(crate) fn take_jobs_along(
     let mut state = alone(&machine.state(), WorkerId(node));
     // The lost voters may have issued tokens that never reached this node.
     state.apply(state.skip_tokens(token_floor(raft::now_ms())));
-    let folder = data.join(FOLDER);
-    let (old, _) = LogFile::open(&folder, random()).map_err(|error| error.to_string())?;
-    let text = |error: io::Error| format!("{}: {error}", folder.display());
+    let dir = data.join(DIR);
+    let (old, _) = LogFile::open(&dir, random()).map_err(|error| error.to_string())?;
+    let text = |error: io::Error| format!("{}: {error}", dir.display());
     old.replace(&state).map_err(text)
 }
 

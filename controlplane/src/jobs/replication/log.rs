@@ -48,7 +48,7 @@ impl fmt::Display for LogError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Later(error) => write!(f, "{error}"),
-            Self::Lost(why) => f.write_str(why),
+            Self::Lost(reason) => f.write_str(reason),
             Self::Broken(error) => write!(f, "{error}; repair this and restart the node"),
         }
     }

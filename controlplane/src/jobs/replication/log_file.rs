@@ -42,9 +42,9 @@ impl fmt::Display for LogFileError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Io(path, error) => write!(f, "{}: {error}", path.display()),
-            Self::Damaged(path, why) => write!(
+            Self::Damaged(path, reason) => write!(
                 f,
-                "{}: {why}; move it away to start without a history of runs",
+                "{}: {reason}; move it away to start without a history of runs",
                 path.display()
             ),
         }
@@ -85,7 +85,7 @@ impl LogFile {
             }
             Err(error) => return Err(io(error)),
         };
-        let damaged = |why: String| LogFileError::Damaged(path.clone(), why);
+        let damaged = |reason: String| LogFileError::Damaged(path.clone(), reason);
         let (identity, mut at) = header(&bytes)
             .ok_or_else(|| damaged("it is no log of jobs that this version can read".into()))?;
         while let Some((content, end)) = record(&bytes, at) {
@@ -219,10 +219,10 @@ mod tests {
     use super::*;
     use crate::jobs::RunId;
 
-    fn folder(name: &str) -> PathBuf {
-        let folder = std::env::temp_dir().join(format!("corelane-{name}-{}", std::process::id()));
-        let _ = std::fs::remove_dir_all(&folder);
-        folder
+    fn dir(name: &str) -> PathBuf {
+        let dir = std::env::temp_dir().join(format!("corelane-{name}-{}", std::process::id()));
+        let _ = std::fs::remove_dir_all(&dir);
+        dir
     }
 
     fn batches() -> Vec<Vec<Change>> {
@@ -253,40 +253,40 @@ mod tests {
 
     #[test]
     fn whole_batches_outlive_a_crash_at_any_byte() {
-        let folder = folder("log-torn");
-        let (mut log, state) = LogFile::open(&folder, 1).unwrap();
+        let dir = dir("log-torn");
+        let (mut log, state) = LogFile::open(&dir, 1).unwrap();
         assert_eq!(state, State::default());
         let mut ends = vec![log.length as usize];
         for batch in batches() {
             log.propose(&batch).unwrap();
             ends.push(log.length as usize);
         }
-        let bytes = std::fs::read(folder.join(NAME)).unwrap();
+        let bytes = std::fs::read(dir.join(NAME)).unwrap();
         for cut in ends[0]..=bytes.len() {
-            std::fs::write(folder.join(NAME), &bytes[..cut]).unwrap();
+            std::fs::write(dir.join(NAME), &bytes[..cut]).unwrap();
             let whole = ends.iter().filter(|end| **end <= cut).count() - 1;
-            let (mut log, state) = LogFile::open(&folder, 2).unwrap();
+            let (mut log, state) = LogFile::open(&dir, 2).unwrap();
             assert_eq!((&state, log.identity()), (&states()[whole], "0000000000000001"), "{cut}");
             log.propose(&[Change::Forget(RunId(9))]).unwrap();
-            assert_eq!(LogFile::open(&folder, 2).unwrap().1, state, "it goes on after {cut}");
+            assert_eq!(LogFile::open(&dir, 2).unwrap().1, state, "it goes on after {cut}");
         }
         for wrong in ends[0]..ends[2] {
             let mut bytes = bytes.clone();
             bytes[wrong] ^= 0x10;
-            std::fs::write(folder.join(NAME), &bytes).unwrap();
-            let opened = LogFile::open(&folder, 2);
+            std::fs::write(dir.join(NAME), &bytes).unwrap();
+            let opened = LogFile::open(&dir, 2);
             assert!(
                 matches!(opened, Err(LogFileError::Damaged(..))),
                 "byte {wrong} is acknowledged"
             );
         }
-        std::fs::remove_dir_all(folder).unwrap();
+        std::fs::remove_dir_all(dir).unwrap();
     }
 
     #[test]
     fn compaction_preserves_the_state() {
-        let folder = folder("log-long");
-        let (mut log, mut state) = LogFile::open(&folder, 1).unwrap();
+        let dir = dir("log-long");
+        let (mut log, mut state) = LogFile::open(&dir, 1).unwrap();
         let text = "x".repeat(1 << 20);
         for batch in batches() {
             batch.iter().for_each(|change| state.apply(change.clone()));
@@ -299,7 +299,7 @@ mod tests {
         assert!(log.length < 2 << 20, "{} bytes", log.length);
         log.propose(&[Change::Pause("backup".into())]).unwrap();
         state.apply(Change::Pause("backup".into()));
-        assert_eq!(LogFile::open(&folder, 2).unwrap().1, state);
-        std::fs::remove_dir_all(folder).unwrap();
+        assert_eq!(LogFile::open(&dir, 2).unwrap().1, state);
+        std::fs::remove_dir_all(dir).unwrap();
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use raft::peer::{CallRefusal, Caller, Endpoint, Peer, Service};
+use raft::peer::{CallRejection, Caller, Endpoint, Peer, Service};
 use raft::{Group, GroupStatus, NodeId, ProposeError};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -55,12 +55,12 @@ impl Member {
     }
 
     /// Bootstraps the group on the founding node, and keeps its members in line with the cluster's.
-    pub(crate) async fn look_after(self: Arc<Self>, is_founder: impl Fn() -> bool + Send) {
+    pub(crate) async fn maintain(self: Arc<Self>, is_founder: impl Fn() -> bool + Send) {
         tokio::spawn(self.clone().watch_clocks());
         loop {
             let (own, cluster) = (self.group.status(), self.config.status());
-            if let Some(why) = &own.failed {
-                tracing::error!(target: LOG_TARGET, "job replication has stopped on this node: {why}");
+            if let Some(reason) = &own.failed {
+                tracing::error!(target: LOG_TARGET, "job replication has stopped on this node: {reason}");
                 return;
             }
             let done = match own.leader {
@@ -71,8 +71,8 @@ impl Member {
                 Some(leader) => self.replace(leader, &own, &cluster).await,
                 None => Ok(()),
             };
-            if let Err(why) = &done {
-                tracing::debug!(target: LOG_TARGET, "cannot update the members of the jobs group: {why}");
+            if let Err(reason) = &done {
+                tracing::debug!(target: LOG_TARGET, "cannot update the members of the jobs group: {reason}");
             }
             let is_settled = done.is_ok() && own.members.len() == cluster.members.len();
             tokio::time::sleep(if is_settled { INTERVAL } else { INTERVAL / 10 }).await;
@@ -134,8 +134,8 @@ impl Member {
         }
         let address = own.members.get(&leader).ok_or("its address is not known")?;
         let mut peer = Peer::new(self.endpoint.clone(), leader, address);
-        let asked = peer.call(JOB_CALLS, HAND_OVER, b"null", INTERVAL).await;
-        asked.map(drop).map_err(|error| error.to_string())
+        let requested = peer.call(JOB_CALLS, HAND_OVER, b"null", INTERVAL).await;
+        requested.map(drop).map_err(|error| error.to_string())
     }
 }
 
@@ -145,12 +145,12 @@ impl JobState {
         caller: Caller,
         call: u8,
         body: &[u8],
-    ) -> Result<Vec<u8>, CallRefusal> {
+    ) -> Result<Vec<u8>, CallRejection> {
         let node = caller.node.ok_or("only members of the cluster may ask for this")?;
         let member = self.member.get().ok_or("this node is in no cluster")?;
         if !member.config.status().members.contains_key(&node) {
             // The removed node then stops its attempts, which are restarted elsewhere.
-            return Err(CallRefusal::Removed(format!("node {node} is no member of the cluster")));
+            return Err(CallRejection::Removed(format!("node {node} is no member of the cluster")));
         }
         Ok(self.answer_member(member, node, call, body).await?)
     }
@@ -172,7 +172,7 @@ impl JobState {
             CLOCK => written(&jiff::Timestamp::now().as_millisecond()),
             ASK => written(&self.answer_other(read(body)?).await?),
             OUTPUT => {
-                let read = read_output(&self.output_folder(), read(body)?);
+                let read = read_output(&self.output_dir(), read(body)?);
                 read.map_err(|error| error.to_string())
             }
             HAND_OVER => member.group.transfer(node).await.map(|()| Vec::new()),
@@ -182,12 +182,12 @@ impl JobState {
 }
 
 impl Service for JobState {
-    fn answer(
+    fn respond(
         &self,
         caller: Caller,
         call: u8,
         body: Vec<u8>,
-    ) -> BoxFuture<'_, Result<Vec<u8>, CallRefusal>> {
+    ) -> BoxFuture<'_, Result<Vec<u8>, CallRejection>> {
         async move { self.answer_call(caller, call, &body).await }.boxed()
     }
 }
@@ -200,6 +200,6 @@ fn respond(response: Result<impl Serialize, ProtocolError>) -> Result<Vec<u8>, S
     written(&response.map_err(|error| error.to_string())?)
 }
 
-fn written(answer: &impl Serialize) -> Result<Vec<u8>, String> {
-    serde_json::to_vec(answer).map_err(|error| error.to_string())
+fn written(response: &impl Serialize) -> Result<Vec<u8>, String> {
+    serde_json::to_vec(response).map_err(|error| error.to_string())
 }

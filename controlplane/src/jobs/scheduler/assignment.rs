@@ -57,8 +57,8 @@ impl Scheduler {
                 // The same process would know the attempt if it had received the order.
                 (false, true) => self.never_began(run, now),
                 (false, false) => {
-                    let why = "its node ended during the run".into();
-                    self.over(run, Ending::Unknown, why, now);
+                    let reason = "its node ended during the run".into();
+                    self.over(run, Ending::Unknown, reason, now);
                 }
             }
         }
@@ -77,7 +77,7 @@ impl Scheduler {
     }
 
     /// Gives up a worker that is silent or has exited. Its runs may restart elsewhere.
-    pub fn lose(&mut self, id: WorkerId, why: &str, now: Timestamp) {
+    pub fn lose(&mut self, id: WorkerId, reason: &str, now: Timestamp) {
         self.workers.remove(id);
         let mut runs = self.attempts.remove_on(id);
         runs.extend(self.unconfirmed.remove(&id).unwrap_or_default());
@@ -85,7 +85,7 @@ impl Scheduler {
         for run in runs {
             if let Some((token, _)) = self.running_on(run, id) {
                 self.given_up.insert(token, run);
-                self.over(run, Ending::Unknown, why.to_owned(), now);
+                self.over(run, Ending::Unknown, reason.to_owned(), now);
             }
         }
     }
@@ -97,7 +97,7 @@ impl Scheduler {
 
     /// The number of connected workers.
     #[must_use]
-    pub fn heard(&self) -> usize {
+    pub fn reachable(&self) -> usize {
         self.workers.ids().len()
     }
 
@@ -206,8 +206,8 @@ impl Scheduler {
     fn never_began(&mut self, id: RunId, now: Timestamp) {
         let Some(run) = self.state.run(id) else { return };
         if run.cancelled {
-            let why = run.detail.clone();
-            return self.end(id, Ending::Cancelled, why, now);
+            let reason = run.detail.clone();
+            return self.end(id, Ending::Cancelled, reason, now);
         }
         let failures = run.failures;
         let detail = "it was not begun before another node took over, or its worker left".into();

@@ -54,7 +54,7 @@ impl Scheduler {
         let graph = self.graphs.get(&job).cloned();
         let steps = graph.as_ref().map_or(std::slice::from_ref(&job), |graph| &graph.jobs);
         let mut runs = Vec::new();
-        let (mut firsts, mut begun) = (BTreeSet::new(), BTreeSet::new());
+        let (mut firsts, mut started) = (BTreeSet::new(), BTreeSet::new());
         for id in steps.iter().flat_map(|step| self.state.runs_of(step).all()) {
             let Some(run) = self.state.run(id) else { continue };
             let first = run.graph(id);
@@ -65,14 +65,15 @@ impl Scheduler {
             }
             // A job in the middle of a graph leaves the other steps to their trigger rules.
             firsts.extend((run.open && run.job == job).then_some(first));
-            begun.extend((cause != Cause::Backfill || !is_new(run)).then_some(first));
+            started.extend((cause != Cause::Backfill || !is_new(run)).then_some(first));
             runs.extend(run.ending().is_none().then_some((id, first)));
         }
         firsts.into_iter().for_each(|first| self.record(Change::Open(first, false)));
         for (id, first) in &runs {
-            if begun.contains(first) {
-                let why = if only_backfills { BACKFILL_CANCELLED } else { "cancelled on request" };
-                self.stop(*id, why.into(), now);
+            if started.contains(first) {
+                let reason =
+                    if only_backfills { BACKFILL_CANCELLED } else { "cancelled on request" };
+                self.stop(*id, reason.into(), now);
             } else {
                 // Without a trace in the history, the next backfill starts this instant again.
                 self.record(Change::Forget(*id));

@@ -159,8 +159,9 @@ impl Scheduler {
         for StoppingAttempt { run, limits, .. } in &self.stopping {
             limits.iter().for_each(|limit| self.slots.set(limit.clone(), *run, true));
         }
-        let has_begun = |run: &Run| run.phase == Phase::Running || run.open && run.tries.is_some();
-        let runs = self.state.runs().filter(|(_, run)| has_begun(run));
+        let has_started =
+            |run: &Run| run.phase == Phase::Running || run.open && run.tries.is_some();
+        let runs = self.state.runs().filter(|(_, run)| has_started(run));
         let runs: Vec<_> = runs.map(|(id, run)| (id, run.job.clone(), run.phase)).collect();
         for (id, job, phase) in runs {
             match phase {
@@ -222,7 +223,7 @@ impl Scheduler {
     }
 
     /// Names the limit that keeps a run from starting.
-    pub(super) fn why_without_slot(&self, id: RunId, run: &Run) -> Option<String> {
+    pub(super) fn no_slot_reason(&self, id: RunId, run: &Run) -> Option<String> {
         let limit = self.reached_limit(id, run)?;
         let used = self.slots.used(&limit);
         Some(match limit {

@@ -14,7 +14,7 @@ use crate::schedule::{ConcurrencyPolicy, Decision, Dropped, JobName, JobSpec, La
 
 /// The timetable index and the time of a job's next check: `now` if it has no record, `None` if it
 /// will never be due.
-pub(in crate::jobs) fn next_look(
+pub(in crate::jobs) fn next_check(
     jobs: &Jobs,
     name: &str,
     record: Option<&JobRecord>,
@@ -82,7 +82,7 @@ impl Scheduler {
     }
 
     /// Checks a job in the next [`Scheduler::advance`].
-    pub(super) fn look_at(&mut self, name: &str) {
+    pub(super) fn recheck(&mut self, name: &str) {
         let Some(kind) = self.known(name).map(|known| kind(&known.spec)) else { return };
         self.timetables[kind].insert(self.clock, name);
     }
@@ -90,12 +90,12 @@ impl Scheduler {
     /// Rechecks a held job after the number of its active runs has changed.
     pub(super) fn has_changed(&mut self, job: &JobName) {
         if self.held.remove(job) {
-            self.look_at(job);
+            self.recheck(job);
         }
     }
 
     /// The time of the next job check, ignoring jobs that no worker can run.
-    pub(super) fn next_look(&self) -> Option<Timestamp> {
+    pub(super) fn next_check(&self) -> Option<Timestamp> {
         let open = (0..).zip(&self.timetables).filter(|(kind, _)| self.workers.can(*kind));
         open.filter_map(|(_, timetable)| timetable.first()).min()
     }
@@ -149,7 +149,7 @@ impl Scheduler {
         let Some(job) = self.state.job(&name).filter(|job| !job.paused) else { return };
         // Timetable entries may be early. Check that before the expensive parse of the document.
         if !self.known.get_mut().has(&name)
-            && let Some((kind, at)) = next_look(&self.jobs, &name, Some(&job), now)
+            && let Some((kind, at)) = next_check(&self.jobs, &name, Some(&job), now)
             && at > now
         {
             return self.timetables[kind].insert(at, &name);
@@ -167,7 +167,7 @@ impl Scheduler {
             return;
         }
         let mut launches = Launches::resume(job.decided, active);
-        let mut room = self.room_for_waiting(&name, spec.policy.missed);
+        let mut room = self.waiting_capacity(&name, spec.policy.missed);
         loop {
             match launches.decide(schedule, &spec.zone, &spec.policy, now) {
                 Decision::WaitUntil(at) => {
@@ -182,7 +182,7 @@ impl Scheduler {
                 Decision::Finished => return,
                 // Hold the job until a waiting run has started, since this instant may be too late
                 // by then.
-                Decision::Start { .. } | Decision::Drop { why: Dropped::StillActive, .. }
+                Decision::Start { .. } | Decision::Drop { reason: Dropped::StillActive, .. }
                     if room == 0 =>
                 {
                     self.held.insert(name);

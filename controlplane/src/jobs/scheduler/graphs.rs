@@ -156,9 +156,9 @@ impl Scheduler {
                 let run = self.state.next_run();
                 let (job, cause) = (job.clone(), Cause::After(first));
                 let (open, part, after) = (false, None, None);
-                let why = self.why_left_out(&job, &graph, &progress, &runs);
+                let reason = self.why_left_out(&job, &graph, &progress, &runs);
                 self.record(Change::Create { run, job, scheduled, cause, open, part, after });
-                self.finish(run, ending, why, now);
+                self.finish(run, ending, reason, now);
             }
         }
         for start in starts {
@@ -183,7 +183,7 @@ impl Scheduler {
         progress: &DagRun<'_>,
         runs: &[Vec<RunId>],
     ) -> String {
-        const MOST: usize = 3;
+        const MAX_LISTED: usize = 3;
         let Some(known) = self.known(job) else { return String::new() };
         let ending = |id: &RunId| self.state.run(*id).and_then(Run::ending);
         let endings = |on: &JobName| {
@@ -201,13 +201,16 @@ impl Scheduler {
         };
         let depends_on = known.spec.depends_on.iter();
         let all: Vec<_> = depends_on.filter_map(|on| Some((on, endings(on)?))).collect();
-        let told = |is_good: bool| {
+        let reported = |is_good: bool| {
             let ended = all.iter().flat_map(|(on, endings)| endings.iter().map(move |it| (on, it)));
             let ended = ended.filter(|(_, ending)| is_good == (**ending == Ending::Succeeded));
-            ended.take(MOST).map(|(on, ending)| format!("{on} is {ending:?}")).collect::<Vec<_>>()
+            ended
+                .take(MAX_LISTED)
+                .map(|(on, ending)| format!("{on} is {ending:?}"))
+                .collect::<Vec<_>>()
         };
-        let told = [told(false), told(true)].into_iter().find(|it| !it.is_empty());
-        format!("{} (triggerRule: {})", told.unwrap_or_default().join(", "), known.spec.rule)
+        let reported = [reported(false), reported(true)].into_iter().find(|it| !it.is_empty());
+        format!("{} (triggerRule: {})", reported.unwrap_or_default().join(", "), known.spec.rule)
     }
 
     /// The runs to repeat in a failed graph run: the failed steps, and the steps downstream of

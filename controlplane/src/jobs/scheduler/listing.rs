@@ -12,7 +12,7 @@ use crate::jobs::calls::{JobError, Reply};
 /// Jobs per chunk.
 const PART: usize = 1_000;
 /// Maximum number of listed jobs. Each takes about a kilobyte until the list is sent.
-const MOST: usize = 100_000;
+const MAX_LISTED: usize = 100_000;
 
 /// A list of all jobs that is being built, and the channel for the response.
 pub(crate) struct Listing {
@@ -32,10 +32,10 @@ impl Listing {
             return None;
         }
         let part = match scheduler.state().job_count() {
-            0..=MOST => scheduler.job_list(self.last.as_deref(), PART, now),
+            0..=MAX_LISTED => scheduler.job_list(self.last.as_deref(), PART, now),
             jobs => {
                 let message = format!(
-                    "there are {jobs} jobs, and this node's release lists at most {MOST}; ask a node of \
+                    "there are {jobs} jobs, and this node's release lists at most {MAX_LISTED}; ask a node of \
                      a newer release"
                 );
                 _ = self.reply.send(Err(JobError::unavailable(message)));
@@ -70,19 +70,19 @@ mod tests {
         let text: String = (0..jobs).map(job).collect();
         let (now, read) = (Timestamp::UNIX_EPOCH, load_text("a.yaml", &text, 1).expect("jobs"));
         let scheduler = Scheduler::new(State::default(), read.jobs, 1, now);
-        let (reply, mut answer) = oneshot::channel();
+        let (reply, mut response) = oneshot::channel();
         let (mut listing, mut steps) = (Some(Listing::new(reply)), 0);
         while let Some(open) = listing {
             (listing, steps) = (open.advance(&scheduler, now), steps + 1);
         }
-        (steps, answer.try_recv().expect("an answer"))
+        (steps, response.try_recv().expect("an answer"))
     }
 
     #[test]
     fn all_jobs_are_listed_in_parts() {
         for (jobs, expected) in [(0, 1), (PART, 2), (2 * PART + 1, 3)] {
-            let (steps, answer) = list(jobs);
-            let names: std::collections::BTreeSet<String> = answer
+            let (steps, response) = list(jobs);
+            let names: std::collections::BTreeSet<String> = response
                 .expect("a list")
                 .as_array()
                 .expect("a list")

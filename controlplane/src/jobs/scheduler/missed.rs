@@ -12,7 +12,7 @@ use crate::schedule::launch::ON_TIME;
 use crate::schedule::{Dropped, JobName, MissedRuns};
 
 /// Maximum number of waiting scheduled runs with `missedRuns: All`. Further ones are created later.
-const MOST_WAITING: usize = 100;
+const MAX_WAITING: usize = 100;
 /// The minimum distance between two instants of a schedule.
 const SHORT: SignedDuration = SignedDuration::from_secs(1);
 
@@ -23,13 +23,13 @@ pub(super) fn is_new(run: &Run) -> bool {
 
 impl Scheduler {
     /// How many more scheduled runs may be created before a waiting one starts.
-    pub(super) fn room_for_waiting(&self, job: &str, missed: MissedRuns) -> usize {
-        let most = if missed == MissedRuns::All { MOST_WAITING } else { 1 };
+    pub(super) fn waiting_capacity(&self, job: &str, missed: MissedRuns) -> usize {
+        let max = if missed == MissedRuns::All { MAX_WAITING } else { 1 };
         let waits = |run: &Run| run.cause == Cause::Schedule && is_new(run);
         // Waiting runs are the newest.
         let newest = self.state.runs_of(job).active.iter().rev();
         let waiting = newest.filter(|id| self.state.run(**id).is_some_and(waits));
-        most - waiting.take(most).count()
+        max - waiting.take(max).count()
     }
 
     /// The run to start now that `id` has a worker: `id` itself, a later run that supersedes it, or
@@ -44,15 +44,15 @@ impl Scheduler {
             return Some(id);
         }
         let job = self.state.job(&run.job)?;
-        let goes_on = spec.policy.missed != MissedRuns::All && !job.paused && !spec.suspended;
-        let next = known.schedule.filter(|_| goes_on);
+        let continues = spec.policy.missed != MissedRuns::All && !job.paused && !spec.suspended;
+        let next = known.schedule.filter(|_| continues);
         let next = next.and_then(|schedule| schedule.next(&spec.zone, job.decided));
-        let why = match spec.policy.longest_wait() {
+        let reason = match spec.policy.longest_wait() {
             Some(longest) if late > longest => Dropped::TooLate,
             _ if next.is_some_and(|next| next <= due) => Dropped::Superseded,
             _ => return Some(id),
         };
-        self.drop_waiting(id, why);
+        self.drop_waiting(id, reason);
         if spec.policy.missed == MissedRuns::All {
             // Runs that already wait go before new ones.
             self.has_changed(&spec.name);
@@ -62,7 +62,7 @@ impl Scheduler {
     }
 
     /// Drops a waiting scheduled run, with the rest of its batch, and leaves no history entry.
-    fn drop_waiting(&mut self, id: RunId, why: Dropped) {
+    fn drop_waiting(&mut self, id: RunId, reason: Dropped) {
         let Some(run) = self.state.run(id) else { return };
         // A drop covers the runs due strictly before `at`.
         let at = run.scheduled.saturating_add(SignedDuration::from_nanos(1));
@@ -71,7 +71,7 @@ impl Scheduler {
             self.record(Change::Forget(run));
         }
         self.counts.dropped += 1;
-        self.record(Change::Drop(job.clone(), DroppedRun { at, why }));
+        self.record(Change::Drop(job.clone(), DroppedRun { at, reason }));
         // Other runs may have waited for this one.
         self.ended_jobs.insert(job);
     }
@@ -115,8 +115,8 @@ impl Scheduler {
         let turns = older.iter().filter_map(|old| self.turns.get(old).copied());
         let turn = turns.min_by_key(|turn| turn.place);
         for old in older {
-            let why = format!("run {} stands for it (missedRuns)", id.0);
-            self.end(old, Ending::Skipped, why, now);
+            let reason = format!("run {} stands for it (missedRuns)", id.0);
+            self.end(old, Ending::Skipped, reason, now);
         }
         // Inherit the queue position. Under overload the newest run would otherwise starve.
         let Some(turn) = turn.filter(|_| !is_held && self.may_start(id)) else { return };

@@ -46,7 +46,7 @@ pub use self::assignment::{UnknownWorker, WorkerHello};
 use self::attempts::Attempts;
 pub use self::concurrency::PoolStatus;
 use self::concurrency::{Slots, StoppingAttempt};
-pub(super) use self::due::next_look;
+pub(super) use self::due::next_check;
 use self::fleet::Fleet;
 use self::graphs::{Graph, GraphProgress};
 use self::overdue::Deadlines;
@@ -248,7 +248,7 @@ impl Scheduler {
         let mut scheduler = Self::without_jobs(state, now);
         (scheduler.jobs, scheduler.timetables) = (jobs, timetables);
         scheduler.graphs = graphs::link(&scheduler.jobs.in_graphs());
-        scheduler.look_again();
+        scheduler.requeue_waiting();
         scheduler.expiries.restart_sweep();
         scheduler
     }
@@ -308,13 +308,13 @@ impl Scheduler {
         if has_changed || before.is_empty() {
             self.expiries.restart_sweep();
         }
-        let mut looks = [Vec::new(), Vec::new()];
+        let mut checks = [Vec::new(), Vec::new()];
         jobs.compare(&before, |name, difference| {
             has_changed = true;
             match difference {
                 JobDifference::Changed => {
                     let next = self.set_job(name, &before, now).into_iter();
-                    next.for_each(|(kind, at)| looks[kind].push((at, name)));
+                    next.for_each(|(kind, at)| checks[kind].push((at, name)));
                     if !before.is_empty() {
                         self.review_history(name);
                     }
@@ -322,8 +322,8 @@ impl Scheduler {
                 JobDifference::Removed => self.remove(name.into()),
             }
         });
-        let tables = self.timetables.iter_mut().zip(looks);
-        tables.for_each(|(table, looks)| table.insert_all(looks));
+        let tables = self.timetables.iter_mut().zip(checks);
+        tables.for_each(|(table, checks)| table.insert_all(checks));
         self.apply_pending_pauses(now);
         // Recorded last, so that a successor that sees this revision also has records of all its
         // jobs.
@@ -334,7 +334,7 @@ impl Scheduler {
         if has_changed {
             self.graphs = graphs::link(&self.jobs.in_graphs());
             self.graph_progress.followed.clear();
-            self.look_again();
+            self.requeue_waiting();
         }
     }
 
@@ -343,7 +343,7 @@ impl Scheduler {
         let is_back = now.saturating_add(BACK).is_ok_and(|later| later < self.clock);
         let before = std::mem::replace(&mut self.clock, now);
         if is_back {
-            self.look_again();
+            self.requeue_waiting();
         }
         self.settle(now);
         self.unwatch(before, now);
@@ -368,10 +368,10 @@ impl Scheduler {
                 self.counts.due += 1;
                 return Some(self.create(&job, scheduled, None, Cause::Schedule, now));
             }
-            Decision::Drop { until, why } => {
+            Decision::Drop { until, reason } => {
                 self.counts.due += 1;
                 self.counts.dropped += 1;
-                self.record(Change::Drop(job, DroppedRun { at: until, why }));
+                self.record(Change::Drop(job, DroppedRun { at: until, reason }));
             }
             Decision::WaitUntil(_) | Decision::WaitForEnd | Decision::Finished => {}
         }
@@ -395,7 +395,7 @@ impl Scheduler {
     #[must_use]
     pub fn next_wakeup(&self) -> Option<Timestamp> {
         let waiting = self.later.first().map(|(at, _)| *at);
-        waiting.into_iter().chain(self.next_look()).min()
+        waiting.into_iter().chain(self.next_check()).min()
     }
 
     /// The current state, including changes that were not taken yet.
@@ -536,13 +536,13 @@ impl Scheduler {
     }
 
     /// Cancels an active run.
-    fn stop(&mut self, id: RunId, why: String, now: Timestamp) {
+    fn stop(&mut self, id: RunId, reason: String, now: Timestamp) {
         let Some(run) = self.state.run(id) else { return };
         match (run.phase, run.token) {
-            (Phase::Waiting(_), _) => self.end(id, Ending::Cancelled, why, now),
+            (Phase::Waiting(_), _) => self.end(id, Ending::Cancelled, reason, now),
             (Phase::Running, Some(token)) if !run.cancelled => {
                 let worker = run.worker();
-                self.record(Change::Cancel(id, why));
+                self.record(Change::Cancel(id, reason));
                 self.effects.push(Effect::Stop(worker, token));
             }
             _ => {}
@@ -575,8 +575,8 @@ impl Scheduler {
         let again = match ending {
             Ending::Succeeded => None,
             _ if run.cancelled => {
-                let why = run.detail.clone();
-                return self.end(id, Ending::Cancelled, why, now);
+                let reason = run.detail.clone();
+                return self.end(id, Ending::Cancelled, reason, now);
             }
             Ending::Unknown if spec.delivery == Delivery::AtLeastOnce => Some((
                 now.saturating_add(returning::backoff(run)).unwrap_or(Timestamp::MAX),
@@ -654,7 +654,7 @@ impl Scheduler {
     }
 
     /// Rebuilds the queues, slots and deadlines of all waiting runs.
-    fn look_again(&mut self) {
+    fn requeue_waiting(&mut self) {
         (self.later, self.queue, self.turns) = Default::default();
         self.recount_slots();
         self.reset_deadlines();

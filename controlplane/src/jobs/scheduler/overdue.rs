@@ -133,7 +133,7 @@ impl Scheduler {
 
     /// Reports runs that were left out because it was too late for them.
     pub(super) fn alert_dropped(&mut self, job: &JobName, dropped: DroppedRun) {
-        if dropped.why == Dropped::TooLate && self.wants_overdue(job, None) {
+        if dropped.reason == Dropped::TooLate && self.wants_overdue(job, None) {
             self.deadlines.late.left_out.insert(job.clone());
             let cause =
                 "a run was left out: it was too late for it (missedRuns, startingDeadlineSeconds)";
@@ -194,7 +194,7 @@ impl Scheduler {
         let is_overdue = self.run_deadline(id).is_some_and(|at| at <= now);
         let Some(run) = self.state.run(id).filter(|_| is_overdue) else { return };
         let cause = match run.phase {
-            Phase::Waiting(_) => format!("the run waits: {}", self.why_waiting(id, run)),
+            Phase::Waiting(_) => format!("the run waits: {}", self.waiting_reason(id, run)),
             Phase::Running => "the run has not ended in time (overdueAfter)".into(),
             Phase::Ended(..) => "dependent jobs have not ended in time (overdueAfter)".into(),
         };

@@ -109,7 +109,7 @@ impl Scheduler {
         let (done, schedules) =
             self.state.job(&name).map(|job| (job.done, job.schedules)).unwrap_or_default();
         let (has_run_earlier, mut skipped) = (schedules.has_run(&name), 0);
-        let most = MAX_BACKFILL_RUNS / self.runs_per_instant(spec);
+        let max = MAX_BACKFILL_RUNS / self.runs_per_instant(spec);
         let mut last = from.saturating_sub(SignedDuration::from_nanos(1)).unwrap_or(Timestamp::MIN);
         // The next run also covers the skipped instants since this time, which keeps the spans few.
         let (mut due, mut covered_from) = (Vec::new(), last);
@@ -126,7 +126,7 @@ impl Scheduler {
             } else {
                 due.push((std::mem::replace(&mut covered_from, at), at));
             }
-            if due.len() > most || skipped > MAX_SKIPPED_INSTANTS {
+            if due.len() > max || skipped > MAX_SKIPPED_INSTANTS {
                 return Err(RequestError::TooManyRuns(MAX_BACKFILL_RUNS));
             }
             last = at;
@@ -152,8 +152,8 @@ impl Scheduler {
         if self.state.job(&name).is_some_and(|job| job.paused != paused) {
             let change = if paused { Change::Pause } else { Change::Resume };
             self.record(change(name.clone()));
-            self.look_at(&name);
-            self.look_again();
+            self.recheck(&name);
+            self.requeue_waiting();
         }
         Ok(())
     }

@@ -46,7 +46,7 @@ impl Scheduler {
         let jobs = paused.into_iter().filter(|job| is_applied || self.state.job(job).is_none());
         self.pending_pauses = PendingPauses { jobs: jobs.collect(), since: now };
         self.apply_pending_pauses(now);
-        self.look_again();
+        self.requeue_waiting();
     }
 
     pub(super) fn apply_pending_pauses(&mut self, now: Timestamp) {

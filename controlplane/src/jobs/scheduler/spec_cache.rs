@@ -13,7 +13,7 @@ use crate::schedule::{Expression, Job, JobName, JobSpec, Schedule};
 /// Interval between generation swaps. An entry that is unused for two of them is evicted.
 const KEPT: SignedDuration = SignedDuration::from_secs(30);
 /// Size of the recent generation that forces an early swap: about 100,000 typical jobs.
-const MOST_BYTES: usize = if cfg!(test) { 1 << 20 } else { 128 << 20 };
+const MAX_BYTES: usize = if cfg!(test) { 1 << 20 } else { 128 << 20 };
 
 /// A parsed job document and its schedule.
 #[derive(Debug)]
@@ -66,7 +66,7 @@ impl KnownJobs {
     }
 
     fn insert(&mut self, job: &Arc<KnownJob>) {
-        if self.bytes >= MOST_BYTES {
+        if self.bytes >= MAX_BYTES {
             self.turn();
         }
         self.bytes += job.bytes();
@@ -160,11 +160,11 @@ mod tests {
             let spec = JobSpec { name: n.to_string().into(), ..JobSpec::clone(&large.spec) };
             Arc::new(KnownJob::new(Arc::new(spec), None))
         };
-        let most = MOST_BYTES / large.bytes();
-        (0..3 * most).for_each(|n| known.insert(&copy(n)));
-        assert!(known.recent.len() + known.older.len() <= 2 * (most + 1), "{most}");
-        assert!(known.has(&(3 * most - 1).to_string()), "the last one is known");
-        (0..3 * most).for_each(|n| known.forget(&n.to_string()));
+        let max = MAX_BYTES / large.bytes();
+        (0..3 * max).for_each(|n| known.insert(&copy(n)));
+        assert!(known.recent.len() + known.older.len() <= 2 * (max + 1), "{max}");
+        assert!(known.has(&(3 * max - 1).to_string()), "the last one is known");
+        (0..3 * max).for_each(|n| known.forget(&n.to_string()));
         assert_eq!(known.bytes, 0);
     }
 }

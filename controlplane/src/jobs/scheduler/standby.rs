@@ -6,7 +6,7 @@ use std::ops::Deref;
 
 use jiff::{SignedDuration, Timestamp};
 
-use super::next_look;
+use super::next_check;
 use super::timetable::Timetable;
 use crate::job_index::Jobs;
 use crate::jobs::job_state::Documents;
@@ -40,16 +40,16 @@ impl Standby {
     /// Updates the timetables for new and edited jobs.
     pub(crate) fn follow_documents(&mut self, new: Documents, state: &State, now: Timestamp) {
         let Documents { jobs, revision } = new;
-        let mut looks = [Vec::new(), Vec::new()];
+        let mut checks = [Vec::new(), Vec::new()];
         jobs.compare(&self.jobs, |name, difference| {
             let next = match difference {
-                JobDifference::Changed => next_look(&jobs, name, state.job(name).as_ref(), now),
+                JobDifference::Changed => next_check(&jobs, name, state.job(name).as_ref(), now),
                 JobDifference::Removed => None,
             };
-            next.into_iter().for_each(|(kind, at)| looks[kind].push((at, name)));
+            next.into_iter().for_each(|(kind, at)| checks[kind].push((at, name)));
         });
-        let tables = self.timetables.iter_mut().zip(looks);
-        tables.for_each(|(table, looks)| table.insert_all(looks));
+        let tables = self.timetables.iter_mut().zip(checks);
+        tables.for_each(|(table, checks)| table.insert_all(checks));
         (self.jobs, self.revision) = (jobs, revision);
     }
 
@@ -69,7 +69,7 @@ impl Standby {
             *budget -= jobs.len();
             // Both tables of jobs are sorted by name, and reading them in order misses fewer caches.
             jobs.sort_unstable();
-            let mut looks = [Vec::new(), Vec::new()];
+            let mut checks = [Vec::new(), Vec::new()];
             for step in jobs.chunks(STEP) {
                 let state = lock_state();
                 let records: Vec<_> = step.iter().map(|job| state.job(job)).collect();
@@ -77,13 +77,13 @@ impl Standby {
                 drop(state);
                 for (job, record) in step.iter().zip(records) {
                     // A job that is paused or not started yet is due for the next scheduler.
-                    if let Some((kind, at)) = next_look(&self.jobs, job, record.as_ref(), now) {
-                        looks[kind].push((at.max(now), &**job));
+                    if let Some((kind, at)) = next_check(&self.jobs, job, record.as_ref(), now) {
+                        checks[kind].push((at.max(now), &**job));
                     }
                 }
             }
-            let tables = self.timetables.iter_mut().zip(looks);
-            tables.for_each(|(table, looks)| table.insert_all(looks));
+            let tables = self.timetables.iter_mut().zip(checks);
+            tables.for_each(|(table, checks)| table.insert_all(checks));
         }
     }
 }

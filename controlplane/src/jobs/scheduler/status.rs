@@ -129,11 +129,11 @@ impl Ending {
 }
 
 impl Scheduler {
-    /// Up to `most` jobs in name order, starting after the job `after`.
+    /// Up to `max` jobs in name order, starting after the job `after`.
     #[must_use]
-    pub fn job_list(&self, after: Option<&str>, most: usize, now: Timestamp) -> Vec<JobStatus> {
+    pub fn job_list(&self, after: Option<&str>, max: usize, now: Timestamp) -> Vec<JobStatus> {
         let names = self.jobs.names_after(after.unwrap_or_default());
-        names.filter_map(|name| self.job_status(name, now)).take(most).collect()
+        names.filter_map(|name| self.job_status(name, now)).take(max).collect()
     }
 
     /// Runs of a job, or of all, the newest first.
@@ -241,15 +241,15 @@ impl Scheduler {
                     "; once there is a place, only the latest due run starts (missedRuns)"
                 }
             };
-            return Some(format!("run {} waits: {}{later}", id.0, self.why_waiting(id, run)));
+            return Some(format!("run {} waits: {}{later}", id.0, self.waiting_reason(id, run)));
         }
         if let Some(active) = runs.active.first().filter(|_| self.held.contains(name)) {
-            let why = "is active (concurrencyPolicy: Forbid)";
-            return Some(format!("a run is due and waits: run {} {why}", active.0));
+            let reason = "is active (concurrencyPolicy: Forbid)";
+            return Some(format!("a run is due and waits: run {} {reason}", active.0));
         }
         if spec.schedule.is_some() && self.awaits_restart(spec, runs.active.len() as u32) {
-            let why = "the scheduling node is draining (concurrencyPolicy: Replace)";
-            return Some(format!("the active run is not replaced while {why}"));
+            let reason = "the scheduling node is draining (concurrencyPolicy: Replace)";
+            return Some(format!("the active run is not replaced while {reason}"));
         }
         if spec.schedule.is_some() && job.decided.duration_since(self.clock) > SET_BACK {
             let at = whole_seconds(job.decided);
@@ -261,14 +261,14 @@ impl Scheduler {
             let active = self.state.runs_of(on).active.first()?;
             Some(format!("run {} of {on} has not ended", active.0))
         });
-        if let Some(why) = upstream.into_iter().next() {
-            return Some(why);
+        if let Some(reason) = upstream.into_iter().next() {
+            return Some(reason);
         }
         let started = runs.all().filter_map(|id| self.state.run(id));
         let latest = started.map(|run| run.scheduled).max();
         let dropped = job.dropped.filter(|dropped| latest.is_none_or(|run| run < dropped.at))?;
         let at = whole_seconds(dropped.at);
-        Some(match dropped.why {
+        Some(match dropped.reason {
             Dropped::TooLate => format!(
                 "runs due before {at} were left out: it was too late for them (missedRuns, \
                  startingDeadlineSeconds)"
@@ -282,7 +282,7 @@ impl Scheduler {
         })
     }
 
-    pub(super) fn why_waiting(&self, id: RunId, run: &Run) -> String {
+    pub(super) fn waiting_reason(&self, id: RunId, run: &Run) -> String {
         let Some((known, job)) = self.known(&run.job).zip(self.state.job(&run.job)) else {
             return String::new();
         };
@@ -314,15 +314,15 @@ impl Scheduler {
                 format!("try {} comes at {at}: {}", run.failures + 1, run.detail)
             }
             _ => {
-                let why = self.workers.why_full(&Need::of(spec, run), spec.placement.priority);
-                self.why_without_slot(id, run).or(why).unwrap_or_else(|| "it starts now".into())
+                let reason = self.workers.why_full(&Need::of(spec, run), spec.placement.priority);
+                self.no_slot_reason(id, run).or(reason).unwrap_or_else(|| "it starts now".into())
             }
         }
     }
 
     pub(super) fn run_status(&self, id: RunId, run: &Run) -> RunStatus {
         let (ended, detail) = match run.phase {
-            Phase::Waiting(_) => (None, self.why_waiting(id, run)),
+            Phase::Waiting(_) => (None, self.waiting_reason(id, run)),
             Phase::Running if run.cancelled => (None, run.detail.clone()),
             Phase::Running => (None, String::new()),
             Phase::Ended(_, at) => (Some(at), run.detail.clone()),

@@ -33,9 +33,9 @@ impl Account {
     }
 
     /// Why this node cannot run commands as this user, if so.
-    pub(super) fn refusal(&self) -> Option<String> {
+    pub(super) fn rejection(&self) -> Option<String> {
         (!self.is_own() && !may_change_user()).then(|| {
-            let own = Self::find(None).map_or_else(|why| why, |own| own.name);
+            let own = Self::find(None).map_or_else(|reason| reason, |own| own.name);
             format!(
                 "only nodes that run as root can run commands as '{}'; this one runs as '{own}'",
                 self.name
@@ -62,7 +62,7 @@ pub(crate) fn refused_user(job: &str) -> Option<String> {
         return None;
     }
     let job: serde_json::Value = serde_json::from_str(job).ok()?;
-    Account::find(Some(job["spec"]["command"]["user"].as_str()?)).ok()?.refusal()
+    Account::find(Some(job["spec"]["command"]["user"].as_str()?)).ok()?.rejection()
 }
 
 /// Whether this process has CAP_SETUID. Root lacks it in some containers, and other users may have

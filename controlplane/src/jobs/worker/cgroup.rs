@@ -30,7 +30,7 @@ struct Setting {
 /// The cgroups of one attempt. They are removed on drop.
 #[derive(Debug)]
 pub(super) struct ControlGroup {
-    pub(super) folders: Vec<PathBuf>,
+    pub(super) dirs: Vec<PathBuf>,
 }
 
 impl ControlGroup {
@@ -39,9 +39,9 @@ impl ControlGroup {
         let settings = settings(limits);
         let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
         let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
-        let group = unified(name, &settings, &own, &mounts).or_else(|why| {
+        let group = unified(name, &settings, &own, &mounts).or_else(|reason| {
             separate(name, &settings, &own, &mounts)
-                .map_err(|error| format!("{error}; cgroup v2: {why}"))
+                .map_err(|error| format!("{error}; cgroup v2: {reason}"))
         })?;
         limits.memory.into_iter().for_each(|bytes| group.forbid_swap(bytes));
         Ok(group)
@@ -49,9 +49,9 @@ impl ControlGroup {
 
     /// A memory limit does not count swap. These files exist only where the kernel accounts for swap.
     fn forbid_swap(&self, memory: u64) {
-        for folder in &self.folders {
+        for dir in &self.dirs {
             for (file, bytes) in [("memory.swap.max", 0), ("memory.memsw.limit_in_bytes", memory)] {
-                let file = folder.join(file);
+                let file = dir.join(file);
                 if file.exists()
                     && let Err(error) = fs::write(&file, bytes.to_string())
                 {
@@ -66,9 +66,10 @@ impl ControlGroup {
 
     /// Whether the OOM killer has killed a process in the cgroup.
     pub(super) fn was_out_of_memory(&self) -> bool {
-        let files = self.folders.iter().flat_map(|folder| {
-            ["memory.events", "memory.oom_control"].map(|file| folder.join(file))
-        });
+        let files = self
+            .dirs
+            .iter()
+            .flat_map(|dir| ["memory.events", "memory.oom_control"].map(|file| dir.join(file)));
         let mut texts = files.filter_map(|file| fs::read_to_string(file).ok());
         texts.any(|text| {
             let mut counts = text.lines().filter_map(|line| line.strip_prefix("oom_kill "));
@@ -79,21 +80,21 @@ impl ControlGroup {
 
 impl Drop for ControlGroup {
     fn drop(&mut self) {
-        self.folders.iter().for_each(|folder| remove(folder, ROUNDS));
+        self.dirs.iter().for_each(|dir| remove(dir, ROUNDS));
     }
 }
 
-fn remove(folder: &Path, rounds: u32) {
-    let mut removed = fs::remove_dir(folder);
+fn remove(dir: &Path, rounds: u32) {
+    let mut removed = fs::remove_dir(dir);
     for _ in 0..rounds {
         if removed.is_ok() {
             return;
         }
         std::thread::sleep(Duration::from_millis(1));
-        removed = fs::remove_dir(folder);
+        removed = fs::remove_dir(dir);
     }
     if let Err(error) = removed {
-        tracing::warn!(target: LOG_TARGET, "{} stays: {error}", folder.display());
+        tracing::warn!(target: LOG_TARGET, "{} stays: {error}", dir.display());
     }
 }
 
@@ -140,9 +141,9 @@ pub(super) fn name_of(tree: &str) -> String {
 }
 
 /// Moves this process into a cgroup.
-pub(super) fn enter(folder: &Path) -> io::Result<()> {
+pub(super) fn enter(dir: &Path) -> io::Result<()> {
     // PID 0 means the writing process.
-    fs::write(folder.join("cgroup.procs"), "0")
+    fs::write(dir.join("cgroup.procs"), "0")
 }
 
 fn settings(limits: &Limits) -> Vec<Setting> {
@@ -194,12 +195,12 @@ fn unified(
 
 fn unified_in(parent: &Path, name: &str, settings: &[Setting]) -> io::Result<ControlGroup> {
     enable(parent, settings)?;
-    let folder = parent.join(name);
-    fs::create_dir(&folder)?;
+    let dir = parent.join(name);
+    fs::create_dir(&dir)?;
     // Dropping the group removes it if a limit cannot be set.
-    let group = ControlGroup { folders: vec![folder.clone()] };
+    let group = ControlGroup { dirs: vec![dir.clone()] };
     for Setting { unified: (file, value), .. } in settings {
-        fs::write(folder.join(file), value)?;
+        fs::write(dir.join(file), value)?;
     }
     Ok(group)
 }
@@ -267,14 +268,15 @@ fn separate(
     own: &str,
     mounts: &str,
 ) -> Result<ControlGroup, String> {
-    let mut group = ControlGroup { folders: Vec::new() };
+    let mut group = ControlGroup { dirs: Vec::new() };
     for Setting { controller, separate: (file, value), .. } in settings {
-        let failed = |why: &dyn std::fmt::Display| format!("control group of {controller}: {why}");
+        let failed =
+            |reason: &dyn std::fmt::Display| format!("control group of {controller}: {reason}");
         let parent = separate_parent(controller, own, mounts);
-        let folder = parent.ok_or_else(|| failed(&"the system has none"))?.join(name);
-        fs::create_dir_all(&folder).map_err(|error| failed(&error))?;
-        group.folders.push(folder.clone());
-        fs::write(folder.join(file), value).map_err(|error| failed(&error))?;
+        let dir = parent.ok_or_else(|| failed(&"the system has none"))?.join(name);
+        fs::create_dir_all(&dir).map_err(|error| failed(&error))?;
+        group.dirs.push(dir.clone());
+        fs::write(dir.join(file), value).map_err(|error| failed(&error))?;
     }
     Ok(group)
 }
@@ -354,7 +356,7 @@ mod tests {
             fs::write(&control, "memory").unwrap();
             let own = format!("1:cpu:/\n0::/system.slice/corelane.service{own}\n");
             let group = unified("one", &settings(&limits), &own, &mounts).unwrap();
-            assert_eq!(group.folders, [service.join("one")]);
+            assert_eq!(group.dirs, [service.join("one")]);
             let text = |file: &str| fs::read_to_string(service.join("one").join(file)).unwrap();
             assert_eq!(
                 (text("memory.max"), text("cpu.max")),

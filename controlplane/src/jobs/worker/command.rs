@@ -29,7 +29,7 @@ use crate::schedule::{CommandSpec, Limits};
 /// Time between SIGTERM and SIGKILL.
 const GRACE: Duration = Duration::from_secs(10);
 /// How long to keep reading output after the command has exited.
-const LAST_WORDS: Duration = Duration::from_secs(1);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Polling interval for exits that no pidfd reports.
 const LOOK: Duration = Duration::from_millis(20);
 /// The default `PATH`, as login(1) sets it.
@@ -89,11 +89,11 @@ impl CommandAttempt<'_> {
     ) -> Result<(Ending, String), StartError> {
         let (name, limits) = (cgroup::name_of(&self.tree()), &self.spec.limits);
         let group = (*limits != Limits::default()).then(|| ControlGroup::create(&name, limits));
-        if let Some(Err(why)) = &group {
-            output.write(format!("[corelane: without limits: {why}]\n").as_bytes());
+        if let Some(Err(reason)) = &group {
+            output.write(format!("[corelane: without limits: {reason}]\n").as_bytes());
         }
         let group = group.and_then(Result::ok);
-        let command = self.host_command(group.as_ref().map_or(&[][..], |group| &group.folders))?;
+        let command = self.host_command(group.as_ref().map_or(&[][..], |group| &group.dirs))?;
         let (ending, mut detail) = self.supervise(command, None, stopped, output).await?;
         if ending == Ending::Failed && group.is_some_and(|group| group.was_out_of_memory()) {
             detail += ", since it had no memory left (limits)";
@@ -165,8 +165,8 @@ impl CommandAttempt<'_> {
     /// The command for a process on this machine, which first enters these control groups.
     fn host_command(&self, enter: &[PathBuf]) -> Result<Command, StartError> {
         let account = Account::find(self.spec.user.as_deref()).map_err(StartError::Account)?;
-        if let Some(why) = account.refusal() {
-            return Err(StartError::Account(why));
+        if let Some(reason) = account.rejection() {
+            return Err(StartError::Account(reason));
         }
         if !account.is_own() {
             self.outputs_file.give_to(account.uid)?;
@@ -229,7 +229,7 @@ async fn attend(
         process_tree::kill_group(group);
         process_tree::kill_marked(|value| value == tree);
     };
-    let told = watch(group);
+    let reported = watch(group);
     let limit = assignment.timeout.unwrap_or(Duration::MAX);
     let mut deadline = std::pin::pin!(sleep(limit));
     let (mut buffer, mut is_open, mut early) = (vec![0; 16 << 10], true, None);
@@ -239,11 +239,11 @@ async fn attend(
                 Ok(length @ 1..) => output.write(&buffer[..length]),
                 _ => is_open = false,
             },
-            status = ended(child, told.as_ref()) => break status,
+            status = ended(child, reported.as_ref()) => break status,
             () = &mut deadline => match early {
                 None => {
                     early = Some((Ending::TimedOut, format!("longer than {limit:?}")));
-                    process_tree::ask_to_end(group);
+                    process_tree::terminate_group(group);
                     deadline.set(sleep(GRACE));
                 }
                 Some(_) => {
@@ -253,7 +253,7 @@ async fn attend(
             },
             _ = &mut stopped, if early.is_none() => {
                 early = Some((Ending::Cancelled, String::new()));
-                process_tree::ask_to_end(group);
+                process_tree::terminate_group(group);
                 deadline.set(sleep(GRACE));
             }
         }
@@ -279,7 +279,7 @@ async fn attend(
         process_tree::kill_group(group);
     }
     // A process that left the group may keep the pipe open forever.
-    let _ = timeout(LAST_WORDS, read_rest(&mut pipe, output)).await;
+    let _ = timeout(DRAIN_TIMEOUT, read_rest(&mut pipe, output)).await;
     process_tree::reap(group);
     early.unwrap_or_else(|| match status {
         Ok(status) if status.success() => (Ending::Succeeded, String::new()),
@@ -313,15 +313,15 @@ fn watch(process: Pid) -> Option<AsyncFd<OwnedFd>> {
 }
 
 /// Waits for the child to exit. Cancel safe.
-async fn ended(child: &mut Child, told: Option<&AsyncFd<OwnedFd>>) -> io::Result<ExitStatus> {
+async fn ended(child: &mut Child, reported: Option<&AsyncFd<OwnedFd>>) -> io::Result<ExitStatus> {
     loop {
         if let Some(status) = child.try_wait()? {
             return Ok(status);
         }
-        match told {
+        match reported {
             None => sleep(LOOK).await,
-            Some(told) => {
-                let mut ready = told.readable().await?;
+            Some(reported) => {
+                let mut ready = reported.readable().await?;
                 if let Some(status) = child.try_wait()? {
                     return Ok(status);
                 }
@@ -335,8 +335,8 @@ async fn ended(child: &mut Child, told: Option<&AsyncFd<OwnedFd>>) -> io::Result
 fn prepared(account: &Account, enter: &[PathBuf], program: &str) -> Command {
     let mut command = Command::new("/proc/self/exe");
     command.arg(LAUNCH);
-    for folder in enter {
-        command.arg("--enter").arg(folder);
+    for dir in enter {
+        command.arg("--enter").arg(dir);
     }
     if !account.is_own() {
         let groups: Vec<_> = account.groups().iter().map(u32::to_string).collect();

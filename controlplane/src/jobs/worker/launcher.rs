@@ -30,9 +30,9 @@ pub struct Preparation {
 /// Applies the setup and executes the program. Returns only on failure.
 #[must_use]
 pub fn become_command(preparation: &Preparation, argv: &[String]) -> io::Error {
-    for folder in &preparation.enter {
-        if let Err(error) = cgroup::enter(folder) {
-            return io::Error::other(format!("{}: {error}", folder.display()));
+    for dir in &preparation.enter {
+        if let Err(error) = cgroup::enter(dir) {
+            return io::Error::other(format!("{}: {error}", dir.display()));
         }
     }
     if let Some(user) = preparation.user

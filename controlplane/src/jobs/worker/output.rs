@@ -127,8 +127,8 @@ pub(in crate::jobs) fn left_out(last: &[u8]) -> Option<u64> {
 ///
 /// # Errors
 /// On an I/O error.
-pub(in crate::jobs) fn read(folder: &Path, wanted: OutputRequest) -> io::Result<Vec<u8>> {
-    let path = output_path(folder, wanted.run, wanted.attempt);
+pub(in crate::jobs) fn read(dir: &Path, wanted: OutputRequest) -> io::Result<Vec<u8>> {
+    let path = output_path(dir, wanted.run, wanted.attempt);
     let mut file = match File::open(path) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),

@@ -19,7 +19,7 @@ const ROUNDS: u32 = 50;
 const PAUSE: Duration = Duration::from_millis(1);
 
 /// Sends SIGTERM to a process group.
-pub(super) fn ask_to_end(group: Pid) {
+pub(super) fn terminate_group(group: Pid) {
     // The group may already be gone.
     let _ = kill_process_group(group, Signal::TERM);
 }
@@ -46,10 +46,10 @@ pub(super) fn kill_group(group: Pid) {
     let _ = kill_process_group(group, Signal::KILL);
 }
 
-/// Kills all processes whose [`VARIABLE`] satisfies `is_meant`.
-pub(super) fn kill_marked(is_meant: impl Fn(&str) -> bool) {
+/// Kills all processes whose [`VARIABLE`] satisfies `is_target`.
+pub(super) fn kill_marked(is_target: impl Fn(&str) -> bool) {
     for _ in 0..ROUNDS {
-        if !kill_found(&is_meant) {
+        if !kill_found(&is_target) {
             return;
         }
         std::thread::sleep(PAUSE);
@@ -57,7 +57,7 @@ pub(super) fn kill_marked(is_meant: impl Fn(&str) -> bool) {
 }
 
 /// Scans /proc once, and returns whether any process matched.
-fn kill_found(is_meant: &impl Fn(&str) -> bool) -> bool {
+fn kill_found(is_target: &impl Fn(&str) -> bool) -> bool {
     let Ok(processes) = fs::read_dir("/proc") else { return false };
     let mut found = false;
     for process in processes.flatten() {
@@ -70,7 +70,7 @@ fn kill_found(is_meant: &impl Fn(&str) -> bool) -> bool {
             variables.any(|variable| {
                 let variable = std::str::from_utf8(variable).unwrap_or_default();
                 let value = variable.strip_prefix(VARIABLE).and_then(|rest| rest.strip_prefix('='));
-                value.is_some_and(is_meant)
+                value.is_some_and(is_target)
             })
         };
         if !is_one() {

@@ -31,8 +31,8 @@ pub(super) async fn run(
     let limit = assignment.timeout.unwrap_or(LIMIT);
     tokio::select! {
         answered = timeout(limit, exchange(assignment, http, context, output)) => match answered {
-            Ok(Ok(answer)) => answer,
-            Ok(Err(why)) => (Ending::Failed, why),
+            Ok(Ok(response)) => response,
+            Ok(Err(reason)) => (Ending::Failed, reason),
             Err(_) => (Ending::TimedOut, format!("longer than {limit:?}")),
         },
         _ = stopped => (Ending::Cancelled, String::new()),
@@ -47,9 +47,9 @@ async fn exchange(
 ) -> Result<(Ending, String), String> {
     let connection = connect(&http.url.target, context).await?;
     let server = connection.peer().map_or_else(|error| error.to_string(), |at| at.to_string());
-    let failed = |why: &dyn Display| format!("{server}: {why}");
+    let failed = |reason: &dyn Display| format!("{server}: {reason}");
     let roots =
-        http.url.is_secured.then(&*context.trusted).transpose().map_err(|why| failed(&why))?;
+        http.url.is_tls.then(&*context.trusted).transpose().map_err(|reason| failed(&reason))?;
     let tls = roots.map(|roots| (tls_builder(roots).with_no_client_auth().into(), http.url.host()));
     let request = request(assignment, http).map_err(|error| failed(&error))?;
     let response = connection.send(tls, request).await.map_err(|error| failed(&error))?;

@@ -73,7 +73,7 @@ static REDIRECT: &[Field] = &[
     with_default(
         "statusCode",
         "302",
-        FieldType::Whole { least: 301, most: 308 },
+        FieldType::Whole { least: 301, max: 308 },
         "Status of the response: 301, 302, 303, 307 or 308.",
     ),
 ];
@@ -117,7 +117,7 @@ static CORS: &[Field] = &[
     with_default(
         "maxAge",
         "5",
-        FieldType::Whole { least: 1, most: 2_147_483_647 },
+        FieldType::Whole { least: 1, max: 2_147_483_647 },
         "Number of seconds for which a browser may store this answer.",
     ),
 ];
@@ -141,7 +141,7 @@ static MIRROR_FIELDS: &[Field] = &[
     with_default(
         "percent",
         "100",
-        FieldType::Whole { least: 0, most: 100 },
+        FieldType::Whole { least: 0, max: 100 },
         "Percentage of the requests that is copied.",
     ),
     optional(
@@ -149,13 +149,13 @@ static MIRROR_FIELDS: &[Field] = &[
         FieldType::Object(&[
             required(
                 "numerator",
-                FieldType::Whole { least: 0, most: 2_147_483_647 },
+                FieldType::Whole { least: 0, max: 2_147_483_647 },
                 "At most the denominator.",
             ),
             with_default(
                 "denominator",
                 "100",
-                FieldType::Whole { least: 1, most: 2_147_483_647 },
+                FieldType::Whole { least: 1, max: 2_147_483_647 },
                 "The whole.",
             ),
         ]),

@@ -3,7 +3,7 @@
 use super::GATEWAY_API;
 use crate::resources::formats::{ANY, HOSTNAME, NAME, SECTION};
 use crate::resources::schema::{
-    Field, FieldType, Kind, PORT, not_yet_but, one_of, optional, required, unsupported,
+    Field, FieldType, Kind, PORT, one_of, optional, required, unsupported, unsupported_except,
     with_default,
 };
 
@@ -181,9 +181,9 @@ pub(super) static KIND: Kind = Kind {
             ),
             unsupported("addresses", "use --http, which sets the host"),
             unsupported("infrastructure", "remove it"),
-            not_yet_but("allowedListeners", &["None"], "list all listeners in the Gateway"),
+            unsupported_except("allowedListeners", &["None"], "list all listeners in the Gateway"),
             optional("tls", FieldType::Object(GATEWAY_TLS), "TLS settings of all listeners."),
-            not_yet_but(
+            unsupported_except(
                 "defaultScope",
                 &["None"],
                 "name the Gateway default; routes without parentRefs use it",

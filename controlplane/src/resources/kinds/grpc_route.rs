@@ -5,7 +5,7 @@ use super::filters::{HEADERS, MIRROR};
 use super::http_route::{BACKEND, HEADER_MATCH, PARENT};
 use crate::resources::formats::{HOSTNAME, PATTERN, SECTION};
 use crate::resources::schema::{
-    FieldType, Kind, not_yet_but, one_of, optional, required, unsupported, with_default,
+    FieldType, Kind, one_of, optional, required, unsupported, unsupported_except, with_default,
 };
 
 static MATCH: FieldType = FieldType::Object(&[
@@ -95,7 +95,7 @@ pub(super) static KIND: Kind = Kind {
                 "Hostnames of the calls; by default those of the listener.",
             ),
             optional("rules", FieldType::List { of: &RULE, least: 0 }, "Rules of the route."),
-            not_yet_but(
+            unsupported_except(
                 "useDefaultGateways",
                 &["None"],
                 "remove it; a route without parentRefs uses the Gateway named default",

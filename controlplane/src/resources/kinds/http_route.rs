@@ -6,7 +6,7 @@ use crate::resources::formats::{
     ANY, DURATION, HEADER, HEADER_VALUE, HOSTNAME, NAME, PARAMETER, PATTERN, SECTION,
 };
 use crate::resources::schema::{
-    Field, FieldType, Kind, PORT, not_yet_but, one_of, optional, required, unsupported,
+    Field, FieldType, Kind, PORT, one_of, optional, required, unsupported, unsupported_except,
     with_default,
 };
 
@@ -117,7 +117,7 @@ pub(super) static BACKEND: FieldType = FieldType::Object(&[
     with_default(
         "weight",
         "1",
-        FieldType::Whole { least: 0, most: 1_000_000 },
+        FieldType::Whole { least: 0, max: 1_000_000 },
         "Share of the requests, relative to the sum of all weights in the rule. 0 is no requests.",
     ),
     unsupported("filters", "use the filters of the rule"),
@@ -192,7 +192,7 @@ pub(super) static KIND: Kind = Kind {
                 "Hostnames of the requests; by default those of the listener.",
             ),
             optional("rules", FieldType::List { of: &RULE, least: 0 }, "Rules of the route."),
-            not_yet_but(
+            unsupported_except(
                 "useDefaultGateways",
                 &["None"],
                 "remove it; a route without parentRefs uses the Gateway named default",

@@ -42,7 +42,7 @@ pub(super) static POOL: Kind = Kind {
         "spec",
         FieldType::Object(&[required(
             "slots",
-            FieldType::Whole { least: 0, most: 1_000_000 },
+            FieldType::Whole { least: 0, max: 1_000_000 },
             "Maximum number of runs at the same time. With 0, none starts.",
         )]),
         "The specification.",

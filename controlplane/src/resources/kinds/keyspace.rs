@@ -8,14 +8,14 @@ const CLUSTER: FieldType = FieldType::Object(&[
     with_default(
         "primaries",
         "1",
-        FieldType::Whole { least: 1, most: 256 },
+        FieldType::Whole { least: 1, max: 256 },
         "Nodes that share the keys among them. More than 1 needs cluster clients. Slots move by \
          themselves after a change.",
     ),
     with_default(
         "replicas",
         "2",
-        FieldType::Whole { least: 0, most: MAX_REPLICAS as u64 },
+        FieldType::Whole { least: 0, max: MAX_REPLICAS as u64 },
         "Copies of each primary's keys on other nodes. 0 needs `acknowledge: primary`.",
     ),
     with_default(

@@ -95,7 +95,7 @@ const SHORT: [(&str, &str); 8] = [
 /// Finds the kind that a command-line word names. Accepts any case, plurals and kubectl's short
 /// names.
 #[must_use]
-pub fn kind_called(word: &str) -> Option<&'static str> {
+pub fn find_kind(word: &str) -> Option<&'static str> {
     let word = word.to_lowercase();
     if let Some((_, name)) = SHORT.iter().find(|(short, _)| *short == word) {
         return Some(name);
@@ -103,7 +103,7 @@ pub fn kind_called(word: &str) -> Option<&'static str> {
     KINDS.iter().map(|kind| kind.name).find(|name| forms(name).contains(&word))
 }
 
-/// Error message for a word that [`kind_called`] does not know.
+/// Error message for a word that [`find_kind`] does not know.
 #[must_use]
 pub fn unknown_kind(word: &str) -> String {
     /// Minimum length for substring suggestions; shorter words match too many kinds.
@@ -111,13 +111,13 @@ pub fn unknown_kind(word: &str) -> String {
     let names = || KINDS.iter().map(|kind| kind.name);
     let part = word.to_lowercase();
     let has_part = |name: &&str| forms(name).iter().any(|form| form.contains(&part));
-    let mut meant: Vec<&str> = nearest(word, names()).into_iter().collect();
-    if meant.is_empty() && part.len() >= LEAST {
-        meant = names().filter(has_part).collect();
+    let mut suggestion: Vec<&str> = nearest(word, names()).into_iter().collect();
+    if suggestion.is_empty() && part.len() >= LEAST {
+        suggestion = names().filter(has_part).collect();
     }
-    let hint = match &meant[..] {
+    let hint = match &suggestion[..] {
         [] => "`corelane explain` lists them".into(),
-        _ => format!("did you mean {}?", meant.join(" or ")),
+        _ => format!("did you mean {}?", suggestion.join(" or ")),
     };
     format!("there is no kind '{}'; {hint}", word.escape_debug())
 }
@@ -138,13 +138,13 @@ mod tests {
 
     #[test]
     fn words_for_kinds() {
-        assert_eq!(kind_called("TrafficPolicies"), Some("TrafficPolicy"));
+        assert_eq!(find_kind("TrafficPolicies"), Some("TrafficPolicy"));
         for (word, hint) in [
             ("routes", "did you mean HTTPRoute or GRPCRoute or TCPRoute or TLSRoute?"),
             ("htproutes", "did you mean HTTPRoute?"),
             ("pod", "`corelane explain` lists them"),
         ] {
-            assert_eq!(kind_called(word), None);
+            assert_eq!(find_kind(word), None);
             assert_eq!(unknown_kind(word), format!("there is no kind '{word}'; {hint}"));
         }
     }

@@ -1,6 +1,6 @@
 //! The schema of RateLimitPolicy.
 
-use base::rate::MOST_TOKENS;
+use base::rate::MAX_TOKENS;
 
 use crate::resources::formats::{ANY, LIMIT, LIMIT_KEY, LIMIT_PERIOD, NAME, SECTION};
 use crate::resources::schema::{FieldType, Format, Kind, one_of, optional, required, with_default};
@@ -30,7 +30,7 @@ static TARGET: FieldType = FieldType::Object(&[
     ),
 ]);
 
-const TOKENS: FieldType = FieldType::Whole { least: 1, most: MOST_TOKENS.0 as u64 };
+const TOKENS: FieldType = FieldType::Whole { least: 1, max: MAX_TOKENS.0 as u64 };
 
 /// A value of a key. That of a missing header or query parameter is empty.
 static KEY_VALUE: Format =
@@ -104,13 +104,13 @@ static LIMIT_FIELDS: FieldType = FieldType::Object(&[
     with_default(
         "ipv4Prefix",
         "32",
-        FieldType::Whole { least: 1, most: 32 },
+        FieldType::Whole { least: 1, max: 32 },
         "Prefix length that groups IPv4 addresses in client.address.",
     ),
     with_default(
         "ipv6Prefix",
         "64",
-        FieldType::Whole { least: 1, most: 128 },
+        FieldType::Whole { least: 1, max: 128 },
         "Prefix length that groups IPv6 addresses in client.address.",
     ),
     with_default("cost", "1", TOKENS, "Tokens that a request takes, at most the burst."),

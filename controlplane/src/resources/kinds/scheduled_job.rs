@@ -80,7 +80,7 @@ static COMMAND: &[Field] = &[
             ),
             optional(
                 "processes",
-                FieldType::Whole { least: 1, most: 4_194_304 },
+                FieldType::Whole { least: 1, max: 4_194_304 },
                 "Maximum number of processes and threads.",
             ),
         ]),
@@ -123,7 +123,7 @@ static RETRIES: &[Field] = &[
     with_default(
         "limit",
         "0",
-        FieldType::Whole { least: 0, most: 20 },
+        FieldType::Whole { least: 0, max: 20 },
         "Number of further attempts after a failed one.",
     ),
     with_default(
@@ -135,7 +135,7 @@ static RETRIES: &[Field] = &[
     with_default("maxBackoff", "6m", FieldType::Text(&DURATION), "Maximum wait."),
 ];
 
-const HISTORY: FieldType = FieldType::Whole { least: 0, most: 1_000 };
+const HISTORY: FieldType = FieldType::Whole { least: 0, max: 1_000 };
 
 static SPEC: &[Field] = &[
     optional(
@@ -177,7 +177,7 @@ static SPEC: &[Field] = &[
     ),
     optional(
         "maxActiveRuns",
-        FieldType::Whole { least: 1, most: 1_000_000 },
+        FieldType::Whole { least: 1, max: 1_000_000 },
         "Maximum number of runs at the same time; each item counts. On the first job of a graph \
          it also limits the runs of the whole graph.",
     ),
@@ -210,7 +210,7 @@ static SPEC: &[Field] = &[
     ),
     optional(
         "startingDeadlineSeconds",
-        FieldType::Whole { least: 0, most: 3_153_600_000 },
+        FieldType::Whole { least: 0, max: 3_153_600_000 },
         "Maximum delay of a run in seconds; 0 counts as 1. It has no effect on jobs with `dependsOn`.",
     ),
     with_default("suspend", "false", FieldType::Bool, "Whether the schedule is paused."),
@@ -254,7 +254,7 @@ static SPEC: &[Field] = &[
     with_default(
         "priority",
         "0",
-        FieldType::Whole { least: 0, most: 1_000_000_000 },
+        FieldType::Whole { least: 0, max: 1_000_000_000 },
         "Runs with a higher priority start first if there is no capacity for all.",
     ),
     optional(

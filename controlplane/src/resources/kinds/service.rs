@@ -2,7 +2,7 @@
 
 use crate::resources::formats::{ADDRESS, PORT_NAME};
 use crate::resources::schema::{
-    FieldType, Kind, PORT, not_yet_but, one_of, optional, required, unsupported, unused,
+    FieldType, Kind, PORT, one_of, optional, required, unsupported, unsupported_except, unused,
     with_default,
 };
 
@@ -36,7 +36,7 @@ static SERVICE_PORT: FieldType = FieldType::Object(&[
          HTTP/2, which a BackendTLSPolicy puts inside TLS. Sidecars forward a port as TCP unless this \
          field or its instances declare HTTP or gRPC.",
     ),
-    not_yet_but("nodePort", &["0"], "open the port with a Gateway"),
+    unsupported_except("nodePort", &["0"], "open the port with a Gateway"),
 ]);
 
 pub(super) static KIND: Kind = Kind {
@@ -78,17 +78,17 @@ pub(super) static KIND: Kind = Kind {
             unused("ipFamilyPolicy"),
             unused("allocateLoadBalancerNodePorts"),
             unsupported("externalName", "list the name in an EndpointSlice with addressType: FQDN"),
-            not_yet_but("sessionAffinity", &["None"], "remove it"),
+            unsupported_except("sessionAffinity", &["None"], "remove it"),
             unsupported("sessionAffinityConfig", "remove it"),
             unsupported("externalIPs", "open the port with a Gateway"),
             unsupported("loadBalancerIP", "open the port with a Gateway"),
             unsupported("loadBalancerClass", "open the port with a Gateway"),
             unsupported("loadBalancerSourceRanges", "remove it"),
-            not_yet_but("healthCheckNodePort", &["0"], "remove it"),
-            not_yet_but("externalTrafficPolicy", &["Cluster"], "remove it"),
-            not_yet_but("internalTrafficPolicy", &["Cluster"], "remove it"),
+            unsupported_except("healthCheckNodePort", &["0"], "remove it"),
+            unsupported_except("externalTrafficPolicy", &["Cluster"], "remove it"),
+            unsupported_except("internalTrafficPolicy", &["Cluster"], "remove it"),
             unsupported("trafficDistribution", "remove it"),
-            not_yet_but(
+            unsupported_except(
                 "publishNotReadyAddresses",
                 &["false"],
                 "set conditions.ready of the endpoints",

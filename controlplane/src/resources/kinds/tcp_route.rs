@@ -4,7 +4,7 @@ use super::GATEWAY_API;
 use super::http_route::PARENT;
 use crate::resources::formats::{HOSTNAME, NAME, SECTION};
 use crate::resources::schema::{
-    FieldType, Kind, PORT, not_yet_but, one_of, optional, required, with_default,
+    FieldType, Kind, PORT, one_of, optional, required, unsupported_except, with_default,
 };
 
 static BACKEND: FieldType = FieldType::Object(&[
@@ -26,7 +26,7 @@ static BACKEND: FieldType = FieldType::Object(&[
     with_default(
         "weight",
         "1",
-        FieldType::Whole { least: 0, most: 1_000_000 },
+        FieldType::Whole { least: 0, max: 1_000_000 },
         "Share of the connections, relative to the sum of all weights. 0 is no connections.",
     ),
 ]);
@@ -54,7 +54,7 @@ pub(super) static KIND: Kind = Kind {
                 "Gateways whose TCP connections it handles.",
             ),
             required("rules", FieldType::List { of: &RULE, least: 1 }, "Exactly one rule."),
-            not_yet_but("useDefaultGateways", &["None"], "name a Gateway in parentRefs"),
+            unsupported_except("useDefaultGateways", &["None"], "name a Gateway in parentRefs"),
         ]),
         "The specification.",
     )],
@@ -91,7 +91,7 @@ pub(super) static TLS_KIND: Kind = Kind {
                 "Server names of the connections; by default all. The most specific one decides.",
             ),
             required("rules", FieldType::List { of: &RULE, least: 1 }, "Exactly one rule."),
-            not_yet_but("useDefaultGateways", &["None"], "name a Gateway in parentRefs"),
+            unsupported_except("useDefaultGateways", &["None"], "name a Gateway in parentRefs"),
         ]),
         "The specification.",
     )],

@@ -15,7 +15,7 @@ static TARGET: FieldType = FieldType::Object(&[
     required("name", FieldType::Text(&NAME), "Name of a Service in the policy's namespace."),
 ]);
 
-const THRESHOLD: FieldType = FieldType::Whole { least: 1, most: 1_000 };
+const THRESHOLD: FieldType = FieldType::Whole { least: 1, max: 1_000 };
 
 static HEALTH_CHECK: &[Field] = &[
     with_default(
@@ -56,14 +56,14 @@ static HEALTH_CHECK: &[Field] = &[
 static CIRCUIT_BREAKER: &[Field] = &[
     optional(
         "maxParallelRequests",
-        FieldType::Whole { least: 1, most: 1_000_000 },
+        FieldType::Whole { least: 1, max: 1_000_000 },
         "Maximum number of parallel requests of the node to a port of the Service, including \
          upgraded connections and those of TCP routes. Further requests get 503 at once, unless \
          maxPendingRequests lets them wait. By default no limit.",
     ),
     optional(
         "maxPendingRequests",
-        FieldType::Whole { least: 1, most: 1_000_000 },
+        FieldType::Whole { least: 1, max: 1_000_000 },
         "Maximum number of HTTP requests of the node that wait while maxParallelRequests is \
          reached. Further requests get 503 at once. A request that has given up counts until its \
          turn would have come. By default none waits.",
@@ -76,7 +76,7 @@ static CIRCUIT_BREAKER: &[Field] = &[
     ),
     optional(
         "errorPercent",
-        FieldType::Whole { least: 1, most: 100 },
+        FieldType::Whole { least: 1, max: 100 },
         "Percentage of failed requests within 10 s that opens the circuit breaker. A request fails \
          if its last attempt ends with a status from 500 or an error of the backend. All requests then \
          get 503 at once. After openFor one request is forwarded. If it succeeds, the circuit breaker \
@@ -85,7 +85,7 @@ static CIRCUIT_BREAKER: &[Field] = &[
     with_default(
         "minRequests",
         "20",
-        FieldType::Whole { least: 1, most: 1_000_000 },
+        FieldType::Whole { least: 1, max: 1_000_000 },
         "Minimum number of requests within 10 s for errorPercent.",
     ),
     with_default("openFor", "5s", FieldType::Text(&DURATION), "Time without requests."),
@@ -95,19 +95,19 @@ static RETRY: &[Field] = &[
     with_default(
         "attempts",
         "1",
-        FieldType::Whole { least: 1, most: 10 },
+        FieldType::Whole { least: 1, max: 10 },
         "Attempts after the first one.",
     ),
     with_default(
         "statuses",
         "[502, 503, 504]",
-        FieldType::List { of: &FieldType::Whole { least: 400, most: 599 }, least: 0 },
+        FieldType::List { of: &FieldType::Whole { least: 400, max: 599 }, least: 0 },
         "Statuses after which the request is repeated.",
     ),
     with_default(
         "budgetPercent",
         "20",
-        FieldType::Whole { least: 1, most: 100 },
+        FieldType::Whole { least: 1, max: 100 },
         "Maximum number of repeated requests for each 100 requests of the node to the port of \
          the Service, over the last 10 to 20 s. Ten more are saved for quiet times. The first retry \
          after a broken connection is free.",
@@ -117,7 +117,7 @@ static RETRY: &[Field] = &[
 const PERCENTAGE: Field = with_default(
     "percentage",
     "100",
-    FieldType::Whole { least: 0, most: 100 },
+    FieldType::Whole { least: 0, max: 100 },
     "Percentage of the requests.",
 );
 
@@ -135,7 +135,7 @@ static FAULTS: &[Field] = &[
         FieldType::Object(&[
             required(
                 "httpStatus",
-                FieldType::Whole { least: 400, most: 599 },
+                FieldType::Whole { least: 400, max: 599 },
                 "Status of the response.",
             ),
             PERCENTAGE,

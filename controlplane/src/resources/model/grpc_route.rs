@@ -17,9 +17,11 @@ pub(super) fn method_path(path: &str, node: &Node, reader: &mut Reader<'_>) -> P
     let [service, method] = ["service", "method"].map(|field| {
         let value = node.get(field)?;
         let text = value.text()?;
-        if let Some(why) = problem(text, is_pattern) {
-            reader
-                .error(value.at, format!("{path}.method.{field}: '{}' is {why}", shortened(text)));
+        if let Some(reason) = problem(text, is_pattern) {
+            reader.error(
+                value.at,
+                format!("{path}.method.{field}: '{}' is {reason}", shortened(text)),
+            );
         }
         Some(if is_pattern { unanchored(text) } else { text.trim_start_matches('.') })
     });
@@ -47,7 +49,7 @@ pub(super) fn method_path(path: &str, node: &Node, reader: &mut Reader<'_>) -> P
 
 fn problem(text: &str, is_pattern: bool) -> Option<String> {
     if is_pattern {
-        return check_pattern(text).err().map(|why| why.to_string());
+        return check_pattern(text).err().map(|reason| reason.to_string());
     }
     let is_name = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.".contains(&byte))
         && text.bytes().any(|byte| byte != b'.')

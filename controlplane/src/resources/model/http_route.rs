@@ -307,9 +307,9 @@ fn is_pattern(node: &Node) -> bool {
 fn pattern(path: &str, node: &Node, reader: &mut Reader<'_>) {
     let value = reader.text(node, "value");
     if let Some(Spanned { value, location }) = &value
-        && let Err(why) = check_pattern(value)
+        && let Err(reason) = check_pattern(value)
     {
-        let text = format!("{path}: '{}' is {why}", shortened(value));
+        let text = format!("{path}: '{}' is {reason}", shortened(value));
         reader.errors.push(super::Diagnostic::new(location, text));
     }
 }
@@ -330,18 +330,18 @@ fn a_path(path: &str, node: &Node, reader: &mut Reader<'_>) -> Path {
         }
         return value.map_or_else(Path::default, |value| Path::Pattern(value.value));
     }
-    let is_told = node.get("value").is_some_and(|value| reader.misspelt.contains(&value.at));
+    let is_reported = node.get("value").is_some_and(|value| reader.misspelt.contains(&value.at));
     if let Some(Spanned { value, location }) = &value
-        && let Err(why) = route_path(value)
-        && !is_told
+        && let Err(reason) = route_path(value)
+        && !is_reported
     {
-        let (text, meant) = match why {
+        let (text, suggestion) = match reason {
             RoutePathError::Syntax => {
                 (format!("expected {}", PATH.expect), of_format(value, &PATH))
             }
-            why => (why.to_string(), String::new()),
+            reason => (reason.to_string(), String::new()),
         };
-        let text = format!("{path}.path.value: {text}, not '{}'{meant}", shortened(value));
+        let text = format!("{path}.path.value: {text}, not '{}'{suggestion}", shortened(value));
         reader.errors.push(super::Diagnostic::new(location, text));
     }
     if let Some(Spanned { value, location }) = &value

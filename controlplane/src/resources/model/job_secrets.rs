@@ -26,8 +26,8 @@ pub(super) fn env_from(command: &Node, reader: &mut Reader<'_>) -> Vec<EnvSource
 }
 
 fn env_source(index: usize, entry: &Node, reader: &mut Reader<'_>) -> Option<EnvSource> {
-    let mut reject = |why: &str| {
-        reader.error(entry.at, format!("spec.command.envFrom[{index}]: {why}"));
+    let mut reject = |reason: &str| {
+        reader.error(entry.at, format!("spec.command.envFrom[{index}]: {reason}"));
         None
     };
     let name = text(entry, "name").or_else(|| text(entry, "prefix")).unwrap_or_default();

@@ -71,8 +71,8 @@ pub(super) fn webhooks(spec: &Node, reader: &mut Reader<'_>) -> Option<Vec<Webho
 fn webhook(index: usize, entry: &Node, reader: &mut Reader<'_>) -> Option<Webhook> {
     let url = match (entry.get("url"), entry.get("urlFrom")) {
         (Some(url), None) => {
-            if let Err(why) = Url::parse(url.text()?, true) {
-                reader.error(url.at, format!("spec.notify[{index}].url: {why}"));
+            if let Err(reason) = Url::parse(url.text()?, true) {
+                reader.error(url.at, format!("spec.notify[{index}].url: {reason}"));
             }
             WebhookUrl::Plain(url.text()?.to_owned())
         }

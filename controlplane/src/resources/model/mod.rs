@@ -346,9 +346,9 @@ pub(super) fn are_parts_valid(kind: &str, document: &Node, wrong: &HashSet<Mark>
         _ => return false,
     };
     let Some(spec) = document.get("spec") else { return false };
-    let is_sound = |node: &Node| !node.any(&mut |at| wrong.contains(&at));
+    let is_valid = |node: &Node| !node.any(&mut |at| wrong.contains(&at));
     // Only rules may be missing.
-    spec.get(field).map_or(field == "rules" && !is_misspelt(spec, field), is_sound)
+    spec.get(field).map_or(field == "rules" && !is_misspelt(spec, field), is_valid)
 }
 
 /// Whether a map lacks `field` but has a key that looks like a typo of it.

@@ -1,6 +1,6 @@
 //! RateLimitPolicy.
 
-use base::rate::{LONGEST_NAME, MOST_TOKENS, Rate, RateError, Tokens};
+use base::rate::{MAX_BUCKET_NAME_BYTES, MAX_TOKENS, Rate, RateError, Tokens};
 use base::time::Nanos;
 use routing::config::input::{Key, Limit};
 
@@ -66,10 +66,10 @@ pub(super) fn targets(items: &[Node], reader: &Reader<'_>) -> Vec<TargetRef> {
         let path = format!("spec.targetRefs[{n}]");
         let name = reader.text(node, "name")?;
         let section = reader.is_valid(reader.text(node, "sectionName"));
-        let is_sound =
+        let is_valid =
             !mesh::is_service(node) && reader.are_valid(node, &["group", "kind", "name"]);
         let kind = RouteKind::named(node.get("kind").and_then(Node::text).unwrap_or_default());
-        is_sound.then_some(TargetRef { path, kind, name, section })
+        is_valid.then_some(TargetRef { path, kind, name, section })
     });
     targets.collect()
 }
@@ -77,7 +77,7 @@ pub(super) fn targets(items: &[Node], reader: &Reader<'_>) -> Vec<TargetRef> {
 fn limit(path: &str, node: &Node, reader: &mut Reader<'_>) -> Option<Limit> {
     let number = |field: &str| reader.number(node, field).map(|number| number.value);
     let (name, tokens) = (reader.text(node, "name")?, number("rate")?);
-    let fits = |n| (1..=MOST_TOKENS.0).contains(&n);
+    let fits = |n| (1..=MAX_TOKENS.0).contains(&n);
     let wrong = |field: &&str| node.get(field).is_some() && !number(field).is_some_and(fits);
     if ["rate", "burst", "cost"].iter().any(wrong) {
         return None; // already reported; the remaining checks depend on these numbers
@@ -133,10 +133,10 @@ fn limit(path: &str, node: &Node, reader: &mut Reader<'_>) -> Option<Limit> {
 fn keys(path: &str, node: &Node, name: &str, address: &Key, reader: &mut Reader<'_>) -> Vec<Key> {
     let Some(list) = node.get("key") else { return Vec::new() };
     let keys = list.items();
-    if name.len() + keys.len() > LONGEST_NAME {
+    if name.len() + keys.len() > MAX_BUCKET_NAME_BYTES {
         let text = format!(
             "{path}.key: expected fewer: the name of a bucket, {name}:VALUE:VALUE and so on, has \
-             at most {LONGEST_NAME} bytes"
+             at most {MAX_BUCKET_NAME_BYTES} bytes"
         );
         reader.error(list.at, text);
     }

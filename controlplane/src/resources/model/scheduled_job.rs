@@ -192,7 +192,7 @@ fn length(node: &Node, field: &str) -> Option<Duration> {
 fn zone(node: &Node, reader: &mut Reader<'_>) -> Option<TimeZone> {
     let Some(name) = node.get("timeZone") else { return Some(TimeZone::UTC) };
     let read = schedule::zone(name.text()?);
-    read.map_err(|why| reader.error(name.at, format!("spec.timeZone: {why}"))).ok()
+    read.map_err(|reason| reader.error(name.at, format!("spec.timeZone: {reason}"))).ok()
 }
 
 fn schedule(
@@ -287,7 +287,7 @@ fn command_of(node: &Node, reader: &mut Reader<'_>) -> Option<CommandSpec> {
     {
         reader.error(first.at, "spec.command.argv[0]: expected a program");
     }
-    if let Some((n, word)) = for_a_shell(&argv) {
+    if let Some((n, word)) = find_shell_syntax(&argv) {
         let at = list("argv").get(n).map_or(node.at, |word| word.at);
         let what =
             if n == 0 { "is the name of the program" } else { "is an argument of the program" };
@@ -310,7 +310,7 @@ fn command_of(node: &Node, reader: &mut Reader<'_>) -> Option<CommandSpec> {
 }
 
 /// Finds an argument that only a shell would interpret, such as a pipe.
-fn for_a_shell<'a>(argv: &[&'a str]) -> Option<(usize, &'a str)> {
+fn find_shell_syntax<'a>(argv: &[&'a str]) -> Option<(usize, &'a str)> {
     const SIGNS: [&str; 8] = ["|", "||", "&", "&&", "<", ">", ">>", "2>&1"];
     if let [line] = argv
         && line.trim().contains(' ')
@@ -336,9 +336,9 @@ fn limits_of(node: &Node) -> Limits {
 fn http_of(node: &Node, reader: &mut Reader<'_>) -> Option<HttpSpec> {
     for entry in node.get("headers").map_or(&[][..], Node::entries) {
         let (name, value) = (&entry.key, entry.value.text().unwrap_or_default());
-        let shown = name.escape_debug();
+        let displayed = name.escape_debug();
         if HeaderName::try_from(name.as_str()).is_err() || HeaderValue::try_from(value).is_err() {
-            reader.error(entry.at, format!("spec.http.headers: '{shown}' cannot be sent"));
+            reader.error(entry.at, format!("spec.http.headers: '{displayed}' cannot be sent"));
         } else if RESERVED.iter().any(|own| name.eq_ignore_ascii_case(own)) {
             reader.error(entry.at, format!("spec.http.headers.{name}: the node sends its own"));
         }
@@ -346,7 +346,7 @@ fn http_of(node: &Node, reader: &mut Reader<'_>) -> Option<HttpSpec> {
     let url = node.get("url")?;
     let direct = is_true(node, "direct");
     let read = Url::parse(url.text()?, direct);
-    let read = read.map_err(|why| reader.error(url.at, format!("spec.http.url: {why}"))).ok();
+    let read = read.map_err(|reason| reader.error(url.at, format!("spec.http.url: {reason}"))).ok();
     let text = |field: &str| node.get(field).and_then(Node::text);
     Some(HttpSpec {
         method: text("method").unwrap_or("GET").into(),

@@ -104,12 +104,13 @@ fn balance(document: &Node, reader: &mut Reader<'_>) -> Balance {
     if let Some((_, balance)) = BALANCES.iter().find(|(name, _)| *name == text) {
         return *balance;
     }
-    let meant = nearest(text, BALANCES.map(|(name, _)| name));
-    let meant = meant.map_or_else(String::new, |one| format!("; did you mean {one}?"));
+    let suggestion = nearest(text, BALANCES.map(|(name, _)| name));
+    let suggestion = suggestion.map_or_else(String::new, |one| format!("; did you mean {one}?"));
     let [others @ .., last] = BALANCES.map(|(name, _)| name);
     let (others, given) = (others.join(", "), word.described());
-    let text =
-        format!("metadata.annotations.{BALANCE}: expected {others} or {last}, not {given}{meant}");
+    let text = format!(
+        "metadata.annotations.{BALANCE}: expected {others} or {last}, not {given}{suggestion}"
+    );
     reader.error(word.at, text);
     Balance::default()
 }

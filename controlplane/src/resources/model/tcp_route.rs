@@ -10,7 +10,7 @@ pub struct TcpRoute {
     /// Namespace and name.
     pub id: Id,
     /// Source location of the name.
-    pub spot: SourceLocation,
+    pub location: SourceLocation,
     /// The Gateways that the route attaches to.
     pub parents: Vec<ParentRef>,
     /// The Services whose callers apply the route.
@@ -67,5 +67,5 @@ pub(super) fn read(
     };
     let hostnames =
         spec.get("hostnames").map_or(&[][..], Node::items).iter().filter_map(hostname).collect();
-    Some(TcpRoute { id, spot: location, parents, services, is_tls, hostnames, rule, backends })
+    Some(TcpRoute { id, location, parents, services, is_tls, hostnames, rule, backends })
 }

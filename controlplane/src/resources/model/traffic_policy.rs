@@ -18,7 +18,7 @@ pub struct TrafficPolicy {
     /// Active health check of the endpoints.
     pub health_check: Option<HealthCheck>,
     /// Maximum concurrent requests from this node to one Service port.
-    pub most_requests: Option<u32>,
+    pub max_requests: Option<u32>,
     /// Queue for requests beyond the concurrency limit.
     pub queue: Option<RequestQueue>,
     /// Retry policy.
@@ -41,13 +41,13 @@ pub(super) fn read(id: Id, document: &Node, reader: &mut Reader<'_>) -> TrafficP
     let spec = document.get("spec");
     let targets = spec.and_then(|spec| spec.get("targetRefs")).map_or(&[][..], Node::items);
     let targets = targets.iter().enumerate().filter_map(|(n, node)| {
-        let is_sound = reader.are_valid(node, &["group", "kind", "name"]);
-        let name = reader.text(node, "name").filter(|_| is_sound)?;
+        let is_valid = reader.are_valid(node, &["group", "kind", "name"]);
+        let name = reader.text(node, "name").filter(|_| is_valid)?;
         Some((format!("spec.targetRefs[{n}]"), name))
     });
     let targets = targets.collect();
     let part = |name: &str| spec.and_then(|spec| spec.get(name));
-    let most = part("circuitBreaker").and_then(|it| reader.number(it, "maxParallelRequests"));
+    let max = part("circuitBreaker").and_then(|it| reader.number(it, "maxParallelRequests"));
     let cluster = |node: &Node| {
         let (value, location) = (node.text()?.to_owned(), reader.location(node.at));
         reader.is_valid(Some(Spanned { value, location }))
@@ -60,7 +60,7 @@ pub(super) fn read(id: Id, document: &Node, reader: &mut Reader<'_>) -> TrafficP
         failover,
         fault: part("faultInjection").map(|node| fault(node, reader)),
         health_check: part("healthCheck").map(|node| health_check(node, reader)),
-        most_requests: most.map(|most| most.value),
+        max_requests: max.map(|max| max.value),
         queue: part("circuitBreaker").and_then(|node| queue(node, reader)),
         trip: part("circuitBreaker").and_then(|node| trip(node, reader)),
         slow_start: part("slowStart").and_then(Node::text).and_then(duration),
@@ -88,12 +88,12 @@ fn queue(node: &Node, reader: &mut Reader<'_>) -> Option<RequestQueue> {
     if node.get("maxParallelRequests").is_none() {
         need(node, "maxParallelRequests", &["maxPendingRequests"], reader);
     }
-    let Some(most) = reader.number(node, "maxPendingRequests") else {
+    let Some(max) = reader.number(node, "maxPendingRequests") else {
         need(node, "maxPendingRequests", &["pendingTimeout"], reader);
         return None;
     };
     let timeout = node.get("pendingTimeout").and_then(Node::text).and_then(duration);
-    Some(RequestQueue { most: most.value, timeout: timeout.unwrap_or(Nanos(5 * Nanos::SECOND.0)) })
+    Some(RequestQueue { max: max.value, timeout: timeout.unwrap_or(Nanos(5 * Nanos::SECOND.0)) })
 }
 
 fn trip(node: &Node, reader: &mut Reader<'_>) -> Option<Trip> {
@@ -144,13 +144,13 @@ fn health_check(node: &Node, reader: &mut Reader<'_>) -> HealthCheck {
         }
     }
     let is_grpc = text("type") == Some("GRPC");
-    let (unused, why) = if is_grpc {
+    let (unused, reason) = if is_grpc {
         ("path", "has no path; use service")
     } else {
         ("service", "needs type: GRPC")
     };
     if let Some(there) = node.get(unused) {
-        reader.error(there.at, format!("spec.healthCheck.{unused}: this check {why}"));
+        reader.error(there.at, format!("spec.healthCheck.{unused}: this check {reason}"));
     }
     let target = if is_grpc { text("service").unwrap_or("") } else { text("path").unwrap_or("/") };
     let (interval, timeout) = (span("interval", 5), span("timeout", 1));

@@ -12,7 +12,7 @@ use crate::resources::model::Id;
 use crate::resources::tree::{Node, Value};
 
 /// Fields of `metadata` that the API server sets. They are not part of the desired state.
-const SET_BY_SERVERS: [&str; 6] =
+const SERVER_SET_FIELDS: [&str; 6] =
     ["creationTimestamp", "generation", "managedFields", "resourceVersion", "selfLink", "uid"];
 
 /// An annotation in which kubectl keeps a second copy of the document.
@@ -85,7 +85,7 @@ impl Document {
             document.remove("status");
             if let Some(Json::Object(metadata)) = document.get_mut("metadata") {
                 seen = metadata.get("resourceVersion").and_then(Json::as_str).map(str::to_owned);
-                SET_BY_SERVERS.iter().for_each(|field| drop(metadata.remove(*field)));
+                SERVER_SET_FIELDS.iter().for_each(|field| drop(metadata.remove(*field)));
                 if let Some(Json::Object(annotations)) = metadata.get_mut("annotations") {
                     annotations.remove(KUBECTL_COPY);
                     if annotations.is_empty() {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::document::Key;
 use super::serialized::SerializedDocument;
-use crate::job_compression::{lengthen, long_length, shorten};
+use crate::job_compression::{decompress, decompressed_len, shorten};
 use crate::packed_map::{PackedMap, put_number, take_number};
 use crate::resources::{ReadOnce, Stored};
 use crate::schedule::JobName;
@@ -56,7 +56,7 @@ pub(crate) fn job_key(name: &str) -> Key {
 
 fn stored(mut packed: &[u8]) -> Stored {
     let (created, changed) = (take_number(&mut packed), take_number(&mut packed));
-    Stored { text: lengthen(packed).into(), created, changed, read: ReadOnce::default() }
+    Stored { text: decompress(packed).into(), created, changed, read: ReadOnce::default() }
 }
 
 fn short_text(mut packed: &[u8]) -> &[u8] {
@@ -89,7 +89,7 @@ impl JobDocuments {
 
     /// The uncompressed text of a job.
     pub(crate) fn text(&self, name: &str) -> Option<String> {
-        self.documents.get(name).map(|packed| lengthen(short_text(packed)))
+        self.documents.get(name).map(|packed| decompress(short_text(packed)))
     }
 
     pub(crate) fn contains(&self, name: &str) -> bool {
@@ -140,7 +140,7 @@ impl JobDocuments {
 
     fn forget(&mut self, name: &str) {
         if let Some(packed) = self.documents.get(name) {
-            self.bytes -= long_length(short_text(packed));
+            self.bytes -= decompressed_len(short_text(packed));
             if self.dependent.contains(name) {
                 Arc::make_mut(&mut self.dependent).remove(name);
             }

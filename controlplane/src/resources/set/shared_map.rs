@@ -8,7 +8,7 @@ use std::cmp::Ordering;
 use std::sync::Arc;
 
 /// Maximum entries per part. A write copies one part, and a pointer to each other part.
-const MOST_ENTRIES: usize = 128;
+const MAX_ENTRIES: usize = 128;
 
 type Part<K, V> = Arc<Vec<(K, V)>>;
 
@@ -111,7 +111,7 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
         };
         part.insert(at, (key, value));
         self.len += 1;
-        if part.len() > MOST_ENTRIES {
+        if part.len() > MAX_ENTRIES {
             // For sorted inserts, split at the end so that the parts stay full.
             let is_at_end = is_last && at + 1 == part.len();
             let rest = part.split_off(if is_at_end { at } else { part.len() / 2 });
@@ -208,7 +208,7 @@ mod tests {
     fn a_change_copies_one_part() {
         let mut map = SharedMap::default();
         (0..10_000).for_each(|key| _ = map.insert(key, 0));
-        assert_eq!(map.parts.len(), 10_000_usize.div_ceil(MOST_ENTRIES), "in order they are full");
+        assert_eq!(map.parts.len(), 10_000_usize.div_ceil(MAX_ENTRIES), "in order they are full");
         let mut copy = map.clone();
         copy.insert(5_000, 1);
         let shared = copy.parts.iter().zip(&*map.parts).filter(|(one, it)| Arc::ptr_eq(one, it));

@@ -76,7 +76,7 @@ impl HeadSummary {
                 }
             }
             _ => {
-                if let Err(error) = self.note_rare(window, field) {
+                if let Err(error) = self.record_special_header(window, field) {
                     self.set_error(error);
                 }
             }
@@ -100,10 +100,10 @@ impl HeadSummary {
     }
 
     #[allow(clippy::collapsible_match, reason = "a guard that changes what it looks at")]
-    fn note_rare(&mut self, window: &[u8], field: &Field) -> Result<(), ParseError> {
+    fn record_special_header(&mut self, window: &[u8], field: &Field) -> Result<(), ParseError> {
         let value = field.value.of(window);
         if self.sender == Sender::Server {
-            return self.note_answer(value, field);
+            return self.record_response_header(value, field);
         }
         match field.known {
             KnownHeader::ContentLength => {
@@ -150,7 +150,7 @@ impl HeadSummary {
     }
 
     /// Records a response header. Request-only headers are ignored.
-    fn note_answer(&mut self, value: &[u8], field: &Field) -> Result<(), ParseError> {
+    fn record_response_header(&mut self, value: &[u8], field: &Field) -> Result<(), ParseError> {
         match field.known {
             KnownHeader::ContentLength => {
                 // RFC 9110 section 8.6: repeated identical values count as one.
@@ -256,8 +256,8 @@ impl HeadSummary {
     #[inline]
     pub(super) fn upgrade(&self, version: Version) -> Option<Span> {
         // RFC 9110 section 7.8: it MUST be ignored in a request of HTTP/1.0.
-        let asked = self.asks_upgrade && self.upgrades == 1 && version == Version::Http11;
-        self.upgrade.filter(|value| asked && !value.is_empty())
+        let requested = self.asks_upgrade && self.upgrades == 1 && version == Version::Http11;
+        self.upgrade.filter(|value| requested && !value.is_empty())
     }
 
     /// Marks the fields that Connection names.

@@ -125,7 +125,7 @@ fn conclude(
 ) -> Result<RequestHead, ParseError> {
     let version = line.version;
     let body = summary.framing(version)?;
-    let asked = match summary.host {
+    let requested = match summary.host {
         Some(span) => Some(authority::authority(window, span)?),
         // RFC 9112 section 3.2: MUST be answered 400.
         None if version == Version::Http11 => return Err(ParseError::HostMissing),
@@ -133,7 +133,7 @@ fn conclude(
     };
     // RFC 9112 section 3.2.2: the target's host takes precedence, and Host MUST be regenerated from
     // it.
-    let asked = line.authority.or(asked);
+    let requested = line.authority.or(requested);
     if !line.target.plain && !limits.is_lenient {
         target::check_percents(line.target.path.of(window))?;
     }
@@ -147,9 +147,9 @@ fn conclude(
         name: line.name,
         method: line.method,
         target: line.target,
-        host: asked.map_or(nobody, |asked| asked.host),
-        port: asked.and_then(|asked| asked.port),
-        authority: asked.map_or(nobody, |asked| asked.whole),
+        host: requested.map_or(nobody, |requested| requested.host),
+        port: requested.and_then(|requested| requested.port),
+        authority: requested.map_or(nobody, |requested| requested.whole),
         version,
         body,
         keep_alive: summary.persists(version),

@@ -29,7 +29,7 @@ thread_local! {
 }
 
 #[inline(always)]
-fn note_look(_bytes: &[u8]) {
+fn count_scanned(_bytes: &[u8]) {
     #[cfg(test)]
     LOOKED_AT.set(LOOKED_AT.get() + _bytes.len());
 }
@@ -69,7 +69,7 @@ pub(super) fn head<L>(
         return Ok(None);
     }
     fields.clear();
-    note_look(window);
+    count_scanned(window);
     let stop = match start_line(window, limits) {
         Ok((line, at)) => match field_lines(window, at, 0, limits, fields, summary) {
             Ok(len) => {
@@ -100,7 +100,7 @@ fn resume(
         return Err(ParseError::HeadTooLarge);
     }
     let in_start = scan.at == 0;
-    note_look(&window[looked..]);
+    count_scanned(&window[looked..]);
     let watched = window.len() >= limits.head_bytes
         || in_start && (looked < PREFIX || window.len() >= limits.line_bytes);
     if !watched && !window[looked.min(window.len())..].contains(&b'\n') {
@@ -112,7 +112,7 @@ fn resume(
     }
     fields.clear();
     let (at, before) = (scan.at as usize, scan.fields as usize);
-    note_look(&window[at..]);
+    count_scanned(&window[at..]);
     match field_lines(window, at, before, limits, fields, &mut HeadSummary::new(sender)) {
         Ok(_) => Ok(true),
         Err(stop) => stopped(stop, window, scan, before, limits, fields).map(|()| false),
@@ -203,7 +203,7 @@ pub(super) fn field_line(window: &[u8], at: usize, sender: Sender) -> Result<Lin
         if window.get(at..at + 2) == Some(b"\r\n") {
             return Ok(Line::End { next: at + 2 });
         }
-        return odd_line(window, at, sender);
+        return irregular_line(window, at, sender);
     }
     let mut start = colon + 1;
     while window.get(start).is_some_and(|byte| bytes::is_ows(*byte)) {
@@ -211,7 +211,7 @@ pub(super) fn field_line(window: &[u8], at: usize, sender: Sender) -> Result<Lin
     }
     let cr = bytes::value_end(window, start);
     if window.get(cr..cr + 2) != Some(b"\r\n") {
-        return odd_line(window, at, sender);
+        return irregular_line(window, at, sender);
     }
     let mut end = cr;
     while end > start && bytes::is_ows(window[end - 1]) {
@@ -220,7 +220,7 @@ pub(super) fn field_line(window: &[u8], at: usize, sender: Sender) -> Result<Lin
     let name = &window[at..colon];
     let known = KnownHeader::of(window, at, colon);
     if classes & UNDERSCORE != 0 {
-        check_twin(name, sender)?;
+        check_underscore_alias(name, sender)?;
     }
     let (name, value) = (Span::new(at, colon), Span::new(start, end));
     let field = Field { name, value, known, hop: known.is_hop(), folded: false };
@@ -230,7 +230,7 @@ pub(super) fn field_line(window: &[u8], at: usize, sender: Sender) -> Result<Lin
 /// Rejects names that CGI-style servers, which map '-' to '_', would confuse with a special header
 /// (RFC 9110 section 17.10). In responses only framing headers are checked.
 #[cold]
-fn check_twin(name: &[u8], sender: Sender) -> Result<(), ParseError> {
+fn check_underscore_alias(name: &[u8], sender: Sender) -> Result<(), ParseError> {
     let is_safe = match KnownHeader::mistaken_for(name) {
         KnownHeader::Other => true,
         KnownHeader::ContentLength | KnownHeader::TransferEncoding => false,
@@ -242,7 +242,7 @@ fn check_twin(name: &[u8], sender: Sender) -> Result<(), ParseError> {
 /// Handles a line at `at` that violates the grammar. In a response, unambiguous violations are
 /// repaired.
 #[cold]
-fn odd_line(window: &[u8], at: usize, sender: Sender) -> Result<Line, Stop> {
+fn irregular_line(window: &[u8], at: usize, sender: Sender) -> Result<Line, Stop> {
     if sender == Sender::Client {
         return Err(fault(window, at));
     }
@@ -276,7 +276,7 @@ fn odd_line(window: &[u8], at: usize, sender: Sender) -> Result<Line, Stop> {
         return Err(fault(window, at));
     }
     if name.contains(&b'_') {
-        check_twin(name, sender)?;
+        check_underscore_alias(name, sender)?;
     }
     let known = KnownHeader::of(name, 0, name.len());
     let value = span(bytes::trim(&text[colon + 1..]));

@@ -115,7 +115,7 @@ mod tests {
     #[test]
     fn no_wakeup_is_lost_under_contention() {
         const BOXES: u64 = 5_000;
-        const PATIENCE: Duration = Duration::from_secs(20);
+        const TIMEOUT: Duration = Duration::from_secs(20);
         let (mut parker, notifier) = doorbell();
         let bells = Arc::new(AtomicU64::new(0));
         let owner = std::thread::current();
@@ -146,8 +146,8 @@ mod tests {
             parker.prepare_to_park();
             if receivers.iter().all(|receiver| receiver.is_empty()) && taken < 3 * BOXES {
                 let since = Instant::now();
-                std::thread::park_timeout(PATIENCE);
-                assert!(since.elapsed() < PATIENCE, "boxes were to come, and nobody rang");
+                std::thread::park_timeout(TIMEOUT);
+                assert!(since.elapsed() < TIMEOUT, "boxes were to come, and nobody rang");
             }
             parks += 1;
             parker.unpark();

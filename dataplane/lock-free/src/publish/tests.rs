@@ -15,7 +15,7 @@ thread_local! {
 /// Records the creation and drop of values. Uses only atomics, since the sanitizer does not fully
 /// model locks.
 struct Log {
-    made: AtomicUsize,
+    created: AtomicUsize,
     /// Drop count per value ID.
     drops: Vec<AtomicUsize>,
     dropped: AtomicUsize,
@@ -25,15 +25,15 @@ struct Log {
 impl Log {
     fn new() -> Arc<Self> {
         Arc::new(Self {
-            made: AtomicUsize::new(0),
+            created: AtomicUsize::new(0),
             drops: (0..1 << 14).map(|_| AtomicUsize::new(0)).collect(),
             dropped: AtomicUsize::new(0),
             dropped_by_shards: AtomicUsize::new(0),
         })
     }
 
-    fn made(&self) -> usize {
-        self.made.load(Ordering::Relaxed)
+    fn created(&self) -> usize {
+        self.created.load(Ordering::Relaxed)
     }
 
     fn dropped(&self) -> usize {
@@ -49,8 +49,8 @@ impl Log {
     /// Every value has been dropped, once, and by no shard.
     #[track_caller]
     fn check_all_dropped(&self) {
-        let made = &self.drops[..self.made()];
-        assert!(made.iter().all(|drops| drops.load(Ordering::Relaxed) == 1), "each, and once");
+        let created = &self.drops[..self.created()];
+        assert!(created.iter().all(|drops| drops.load(Ordering::Relaxed) == 1), "each, and once");
         assert_eq!(self.dropped_by_shards.load(Ordering::Relaxed), 0, "never by a shard");
     }
 }
@@ -65,7 +65,7 @@ struct Value {
 
 impl Value {
     fn new(number: usize, log: &Arc<Log>) -> Self {
-        let id = log.made.fetch_add(1, Ordering::Relaxed);
+        let id = log.created.fetch_add(1, Ordering::Relaxed);
         Self { copies: [number; 16], id, log: Arc::clone(log) }
     }
 
@@ -137,7 +137,7 @@ fn the_ninth_generation_waits_for_a_shard() {
     assert_eq!(publisher.live(), GENERATIONS);
     let refused = publisher.update(Value::next).unwrap_err();
     assert_eq!(refused, UpdateError::TooManyLive);
-    assert!(log.made() == GENERATIONS, "the change was not even tried");
+    assert!(log.created() == GENERATIONS, "the change was not even tried");
     assert!(refused.to_string().contains("at most 8 generations"), "{refused}");
     assert!(subscribers[3].refresh());
     assert_eq!(publisher.update(Value::next), Ok(Generation(9)));
@@ -164,7 +164,7 @@ fn dropping_the_publisher_leaks_held_generations() {
     assert_eq!(subscriber.get().number(), 1);
     assert_eq!(log.dropped(), 2, "neither the one held nor the current one");
     drop(subscriber);
-    assert_eq!((log.made(), log.dropped()), (4, 2), "leaked, not freed by a subscriber");
+    assert_eq!((log.created(), log.dropped()), (4, 2), "leaked, not freed by a subscriber");
 }
 
 /// Publishes the next value, retrying while too many generations are live.

@@ -94,8 +94,8 @@ impl ByteQueue {
         !self.wire.is_empty() || self.end == CloseState::Sent
     }
 
-    fn deliver(&mut self, most: usize) {
-        let n = most.min(self.wire.len());
+    fn deliver(&mut self, max: usize) {
+        let n = max.min(self.wire.len());
         move_front(&mut self.wire, n, &mut self.arrived);
         if self.wire.is_empty() && self.end == CloseState::Sent {
             self.end = CloseState::Arrived;
@@ -135,8 +135,8 @@ impl Link {
         }
     }
 
-    /// Lets up to `most` bytes arrive, and the end if it is next.
-    pub(super) fn deliver(&mut self, direction: Direction, most: usize) {
+    /// Lets up to `max` bytes arrive, and the end if it is next.
+    pub(super) fn deliver(&mut self, direction: Direction, max: usize) {
         if direction == Direction::Up && self.server == Server::Closed {
             // Data for a closed socket causes a reset.
             let bytes = !self.up.wire.is_empty();
@@ -147,7 +147,7 @@ impl Link {
             }
             return;
         }
-        self.queue(direction).deliver(most);
+        self.queue(direction).deliver(max);
     }
 
     /// Whether the server's end can be read: bytes, the end, or a reset.
@@ -190,7 +190,7 @@ impl Link {
         let Some(fate) = self.outcome.take_if(|fate| fate.dropped.load(Ordering::Acquire)) else {
             return;
         };
-        if let Some(text) = fate.last_words.get() {
+        if let Some(text) = fate.rejection_text.get() {
             self.down.wire.extend(*text);
         }
         self.close();

@@ -194,10 +194,10 @@ impl Net {
         n
     }
 
-    /// A client reads up to `most` bytes.
-    pub fn read(&mut self, link: usize, most: usize, into: &mut Vec<u8>) -> Read {
+    /// A client reads up to `max` bytes.
+    pub fn read(&mut self, link: usize, max: usize, into: &mut Vec<u8>) -> Read {
         let link = &mut self.links[link];
-        let n = most.min(link.down.arrived.len());
+        let n = max.min(link.down.arrived.len());
         move_front(&mut link.down.arrived, n, into);
         match (link.down.arrived.is_empty(), link.broken, link.down.end) {
             (true, true, _) => Read::Reset,
@@ -249,9 +249,9 @@ impl Net {
         if direction == Direction::Up { link.up.wire.len() } else { link.down.wire.len() }
     }
 
-    /// Lets up to `most` bytes arrive, and the end behind them.
-    pub fn deliver(&mut self, link: usize, direction: Direction, most: usize) {
-        self.links[link].deliver(direction, most);
+    /// Lets up to `max` bytes arrive, and the end behind them.
+    pub fn deliver(&mut self, link: usize, direction: Direction, max: usize) {
+        self.links[link].deliver(direction, max);
     }
 
     /// Closes the connections whose sockets were dropped before a driver opened them.

@@ -27,7 +27,7 @@ pub(super) struct AcceptOutcome {
     /// Dropped: the server has closed it.
     pub(super) dropped: AtomicBool,
     /// The rejection message sent before the close.
-    pub(super) last_words: OnceLock<&'static [u8]>,
+    pub(super) rejection_text: OnceLock<&'static [u8]>,
 }
 
 impl SimSocket {
@@ -51,7 +51,7 @@ impl SimSocket {
     /// Sends `text` to the client and closes.
     pub(in crate::driver) fn refuse(self, text: &'static [u8]) {
         // Set once, since the socket is gone afterwards.
-        let _ = self.outcome.last_words.set(text);
+        let _ = self.outcome.rejection_text.set(text);
     }
 }
 

@@ -23,8 +23,8 @@ const RULES: FaultRates = FaultRates {
 /// The other side of a connection.
 trait Peer {
     fn write(&mut self, bytes: &[u8]);
-    /// Reads up to `most` bytes, and appends a note if EOF or a reset comes first.
-    fn read(&mut self, most: usize) -> String;
+    /// Reads up to `max` bytes, and appends a note if EOF or a reset comes first.
+    fn read(&mut self, max: usize) -> String;
     fn finish(&mut self);
     fn reset(&mut self);
     /// Lets everything arrive; `true` when the driver has a reason for another turn.
@@ -36,11 +36,11 @@ impl Peer for TcpStream {
         self.write_all(bytes).unwrap();
     }
 
-    fn read(&mut self, most: usize) -> String {
+    fn read(&mut self, max: usize) -> String {
         let mut seen = Vec::new();
-        let mut buffer = vec![0; most];
-        while seen.len() < most {
-            match (&*self).read(&mut buffer[..most - seen.len()]) {
+        let mut buffer = vec![0; max];
+        while seen.len() < max {
+            match (&*self).read(&mut buffer[..max - seen.len()]) {
                 Ok(0) => return show(&seen) + " end",
                 Ok(n) => seen.extend_from_slice(&buffer[..n]),
                 Err(e) if e.kind() == std::io::ErrorKind::ConnectionReset => {
@@ -78,11 +78,11 @@ impl Peer for Simulated {
         assert_eq!(n, bytes.len(), "there was room");
     }
 
-    fn read(&mut self, most: usize) -> String {
+    fn read(&mut self, max: usize) -> String {
         let mut seen = Vec::new();
-        match self.0.borrow_mut().read(self.1, most, &mut seen) {
-            Read::Ended if seen.len() < most => show(&seen) + " end",
-            Read::Reset if seen.len() < most => show(&seen) + " reset",
+        match self.0.borrow_mut().read(self.1, max, &mut seen) {
+            Read::Ended if seen.len() < max => show(&seen) + " end",
+            Read::Reset if seen.len() < max => show(&seen) + " reset",
             _ => show(&seen),
         }
     }
@@ -519,7 +519,7 @@ fn a_pause_lets_in_what_was_on_its_way() {
 fn a_rejected_client_gets_the_message() {
     let net = Net::new(1, RULES, 1);
     let mut driver = SimDriver::new(net.clone(), 0);
-    let (told, dropped) = {
+    let (reported, dropped) = {
         let mut net = net.borrow_mut();
         (net.connect().unwrap(), net.connect().unwrap())
     };
@@ -532,8 +532,8 @@ fn a_rejected_client_gets_the_message() {
         }
     }
     net.borrow_mut().apply_outcomes();
-    let mut clients =
-        [(told, "no end"), (dropped, " end")].map(|(n, seen)| (Simulated(net.clone(), n), seen));
+    let mut clients = [(reported, "no end"), (dropped, " end")]
+        .map(|(n, seen)| (Simulated(net.clone(), n), seen));
     for (client, seen) in &mut clients {
         client.settle();
         assert_eq!(client.read(10), *seen);

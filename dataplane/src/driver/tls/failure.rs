@@ -77,8 +77,8 @@ pub(super) fn described(error: &Error) -> String {
         }
         Error::NoCertificatesPresented => "the peer has no certificate, and needs one here".into(),
         // Show the verifier's own message, which rustls omits.
-        Error::InvalidCertificate(CertificateError::Other(OtherError(why))) => {
-            format!("invalid peer certificate: {why}")
+        Error::InvalidCertificate(CertificateError::Other(OtherError(reason))) => {
+            format!("invalid peer certificate: {reason}")
         }
         error => error.to_string(),
     }

@@ -45,7 +45,7 @@ const HANDSHAKE_TIMEOUT: Nanos = Nanos(10 * Nanos::SECOND.0);
 /// Handshake steps per turn: about 100 us each.
 const HANDSHAKES_PER_TURN: usize = 4;
 /// Longer buffers of sealed records are given back to the allocator.
-const LONGEST_KEPT_BUFFER: usize = session::SEAL_BYTES + (4 << 10);
+const MAX_RETAINED_BUFFER_BYTES: usize = session::SEAL_BYTES + (4 << 10);
 /// The bit in a buffer ID that marks decrypted data, as opposed to a buffer of the inner driver.
 const DECRYPTED: u16 = 1 << 15;
 
@@ -58,7 +58,7 @@ pub enum Security {
         /// The client's address, for the log.
         peer: Option<SocketAddr>,
         /// The reply to a plaintext client, if its protocol has one.
-        plain_refusal: Option<&'static [u8]>,
+        plaintext_rejection: Option<&'static [u8]>,
         /// Whether [`Event::Connected`] is reported when the handshake completes.
         is_awaited: bool,
     },
@@ -82,7 +82,7 @@ pub struct Tls<D> {
     /// Number of TLS sessions.
     count: usize,
     /// Connections with unprocessed handshake data, in arrival order.
-    shaking: VecDeque<ConnKey>,
+    handshaking: VecDeque<ConnKey>,
     /// Handshake deadlines of accepted connections, earliest first.
     deadlines: VecDeque<(Nanos, ConnKey)>,
     /// Connections that have more to send than one step seals.
@@ -96,7 +96,7 @@ pub struct Tls<D> {
     stats: Arc<TlsStats>,
     /// When a failed handshake was last logged, and how many have failed since.
     warned: Nanos,
-    unsaid: u64,
+    suppressed_warnings: u64,
 }
 
 impl<D: Driver> Tls<D> {
@@ -106,27 +106,27 @@ impl<D: Driver> Tls<D> {
             inner,
             sessions: Table::default(),
             count: 0,
-            shaking: VecDeque::new(),
+            handshaking: VecDeque::new(),
             deadlines: VecDeque::new(),
             unsent: Vec::new(),
             texts: HeapBuffers::default(),
-            pool: Pool::new(LONGEST_KEPT_BUFFER),
+            pool: Pool::new(MAX_RETAINED_BUFFER_BYTES),
             below: Vec::new(),
             pending: Vec::new(),
             stats,
             warned: Nanos(0),
-            unsaid: 0,
+            suppressed_warnings: 0,
         }
     }
 
     /// How long the inner driver may sleep.
     fn wait(&mut self, wait: Wait) -> Wait {
         while let Some((_, key)) = self.deadlines.front()
-            && self.sessions.get(*key).is_none_or(|session| !session.is_shaking())
+            && self.sessions.get(*key).is_none_or(|session| !session.is_handshaking())
         {
             self.deadlines.pop_front();
         }
-        if !(self.pending.is_empty() && self.shaking.is_empty() && self.unsent.is_empty()) {
+        if !(self.pending.is_empty() && self.handshaking.is_empty() && self.unsent.is_empty()) {
             return Wait::Poll;
         }
         match self.deadlines.front() {
@@ -136,14 +136,14 @@ impl<D: Driver> Tls<D> {
     }
 
     /// Runs a turn while TLS connections exist.
-    fn turn_secured(&mut self, wait: Wait, events: &mut Vec<Event>) -> io::Result<()> {
+    fn turn_tls(&mut self, wait: Wait, events: &mut Vec<Event>) -> io::Result<()> {
         self.texts.reclaim();
         let wait = self.wait(wait);
         events.append(&mut self.pending);
         let first = events.len();
         self.inner.turn(wait, events)?;
-        let secured = |event: &Event| event.conn().is_some_and(|key| self.sessions.has(key));
-        if events[first..].iter().any(secured) {
+        let uses_tls = |event: &Event| event.conn().is_some_and(|key| self.sessions.has(key));
+        if events[first..].iter().any(uses_tls) {
             let mut below = std::mem::take(&mut self.below);
             below.extend(events.drain(first..));
             for event in below.drain(..) {
@@ -154,8 +154,8 @@ impl<D: Driver> Tls<D> {
             }
             self.below = below;
         }
-        for _ in 0..self.shaking.len().min(HANDSHAKES_PER_TURN) {
-            let Some(key) = self.shaking.pop_front() else { break };
+        for _ in 0..self.handshaking.len().min(HANDSHAKES_PER_TURN) {
+            let Some(key) = self.handshaking.pop_front() else { break };
             self.open_records(key, None, events);
         }
         for key in std::mem::take(&mut self.unsent) {
@@ -186,14 +186,14 @@ impl<D: Driver> Tls<D> {
                 self.continue_send(key, events);
             }
             // No application data has been sent, so the protocol may retry with another peer.
-            Event::SendFailed(_, error) if session.is_shaking() => {
+            Event::SendFailed(_, error) if session.is_handshaking() => {
                 self.fail(key, HandshakeFailure::Closed, &error.to_string(), events);
             }
             Event::SendFailed(..) => {
                 session.send_failed();
                 events.push(event);
             }
-            Event::Reset(_, error) if session.is_shaking() && !session.is_connecting => {
+            Event::Reset(_, error) if session.is_handshaking() && !session.is_connecting => {
                 self.fail(key, HandshakeFailure::Closed, &error.to_string(), events);
             }
             event => events.push(event),
@@ -217,7 +217,7 @@ impl<D: Driver> Tls<D> {
             && at <= now
         {
             self.deadlines.pop_front();
-            if self.sessions.get(key).is_some_and(|session| session.is_shaking()) {
+            if self.sessions.get(key).is_some_and(|session| session.is_handshaking()) {
                 let text = "it has taken longer than 10 s";
                 self.fail(key, HandshakeFailure::Timeout, text, events);
             }
@@ -225,19 +225,25 @@ impl<D: Driver> Tls<D> {
     }
 
     /// Counts and logs a failed handshake, and reports a reset to the protocol.
-    fn fail(&mut self, key: ConnKey, why: HandshakeFailure, text: &str, events: &mut Vec<Event>) {
+    fn fail(
+        &mut self,
+        key: ConnKey,
+        reason: HandshakeFailure,
+        text: &str,
+        events: &mut Vec<Event>,
+    ) {
         let Some(session) = self.sessions.get(key) else { return };
         if std::mem::replace(&mut session.is_broken, true) {
             return;
         }
         session.has_failed = true;
         let (peer, is_client) = (session.peer, session.is_client());
-        why.counter(&self.stats).add(1);
+        reason.counter(&self.stats).add(1);
         let now = self.inner.monotonic();
         if self.warned == Nanos(0) || now.since(self.warned) >= Nanos::SECOND {
             let peer = peer.map_or_else(|| "a peer".into(), |peer| peer.to_string());
             let side = if is_client { "to server" } else { "with client" };
-            match std::mem::take(&mut self.unsaid) {
+            match std::mem::take(&mut self.suppressed_warnings) {
                 0 => tracing::warn!("TLS handshake {side} {peer} failed: {text}"),
                 more => tracing::warn!(
                     "TLS handshake {side} {peer} failed: {text}; {more} others since the last line"
@@ -245,7 +251,7 @@ impl<D: Driver> Tls<D> {
             }
             self.warned = now;
         } else {
-            self.unsaid += 1;
+            self.suppressed_warnings += 1;
         }
         events.push(Event::Reset(key, io::Error::new(io::ErrorKind::InvalidData, text)));
     }
@@ -426,7 +432,7 @@ impl<D: Driver> Driver for Tls<D> {
         if self.count == 0 && self.pending.is_empty() {
             return self.inner.turn(wait, events);
         }
-        self.turn_secured(wait, events)
+        self.turn_tls(wait, events)
     }
 
     fn recv_starved(&self) -> u64 {

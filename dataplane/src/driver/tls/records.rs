@@ -66,11 +66,11 @@ impl<D: Driver> Tls<D> {
     pub(super) fn received(&mut self, key: ConnKey, buffer: RecvBuffer, events: &mut Vec<Event>) {
         let Some(session) = self.sessions.get(key) else { return };
         let mut from = 0;
-        if session.is_shaking() {
+        if session.is_handshaking() {
             let bytes = self.inner.bytes(buffer);
             from = session.hold(bytes);
             if !std::mem::replace(&mut session.is_waiting, true) {
-                self.shaking.push_back(key);
+                self.handshaking.push_back(key);
             }
             if from == bytes.len() {
                 return;
@@ -120,13 +120,13 @@ impl<D: Driver> Tls<D> {
         self.inner.hint_sends(1); // at once, since the connection is closed next
         let Some(session) = self.sessions.get(key) else { return };
         let is_no_tls = HandshakeFailure::of(error) == HandshakeFailure::NotTls;
-        match session.plain_refusal().filter(|_| is_no_tls && session.is_shaking()) {
+        match session.plaintext_rejection().filter(|_| is_no_tls && session.is_handshaking()) {
             // Best effort: a partial send is not completed.
             Some(text) => drop(self.inner.send(key, Payload::new(text.to_vec(), Vec::new()))),
             None => self.continue_send(key, events),
         }
         let Some(session) = self.sessions.get(key) else { return };
-        if session.is_shaking() {
+        if session.is_handshaking() {
             let text = failure::described(error);
             return self.fail(key, HandshakeFailure::of(error), &text, events);
         }
@@ -139,14 +139,14 @@ impl<D: Driver> Tls<D> {
     /// Handles the peer's close_notify or TCP EOF.
     pub(super) fn peer_closed(&mut self, key: ConnKey, events: &mut Vec<Event>) {
         let Some(session) = self.sessions.get(key) else { return };
-        if session.is_waiting || session.is_broken || session.end_is_told {
+        if session.is_waiting || session.is_broken || session.is_eof_reported {
             return;
         }
-        if session.is_shaking() {
+        if session.is_handshaking() {
             let text = "the peer has closed the connection";
             return self.fail(key, HandshakeFailure::Closed, text, events);
         }
-        session.end_is_told = true;
+        session.is_eof_reported = true;
         if session.is_client() && !session.is_notified {
             // Without close_notify, a response that ends at EOF may be truncated (RFC 9112 section
             // 9.8).

@@ -47,16 +47,16 @@ pub(super) struct Session {
     /// Whether nothing is to be sent or received any more.
     pub(super) is_broken: bool,
     /// Whether a send has failed, so that nothing more can be sent.
-    is_deaf: bool,
+    has_send_failed: bool,
     /// Whether a handshake failure has been reported. Later events are dropped.
     pub(super) has_failed: bool,
     /// Whether the peer's EOF has been reported to the protocol.
-    pub(super) end_is_told: bool,
+    pub(super) is_eof_reported: bool,
     closing: Closing,
     /// Whether the end of the handshake is reported to the protocol.
     pub(super) is_awaited: bool,
     /// The reply to a plaintext client.
-    plain_refusal: Option<&'static [u8]>,
+    plaintext_rejection: Option<&'static [u8]>,
     /// Whether the first received byte looks like plaintext. `None` before it arrives.
     is_plain: Option<bool>,
 }
@@ -66,7 +66,7 @@ pub(super) struct Session {
 enum Closing {
     Open,
     /// Requested, and follows the current payload.
-    Wanted,
+    Required,
     /// `close_notify` is on its way.
     Notified,
     /// The TCP connection has been shut down.
@@ -89,10 +89,10 @@ impl Keyed for Session {
 
 impl Session {
     pub(super) fn new(key: ConnKey, security: Security) -> Result<Self, Error> {
-        let (mut plain_refusal, mut hello, mut is_awaited) = (None, None, true);
+        let (mut plaintext_rejection, mut hello, mut is_awaited) = (None, None, true);
         let (mut tls, peer, preface): (Connection, _, _) = match security {
-            Security::Server { config, peer, plain_refusal: text, is_awaited: awaited } => {
-                (plain_refusal, is_awaited) = (text, awaited);
+            Security::Server { config, peer, plaintext_rejection: text, is_awaited: awaited } => {
+                (plaintext_rejection, is_awaited) = (text, awaited);
                 let tls = ServerConnection::new(config.any().clone())?;
                 hello = Some((Acceptor::default(), config));
                 (tls.into(), peer, Vec::new())
@@ -117,12 +117,12 @@ impl Session {
             has_ended: false,
             is_open: false,
             is_broken: false,
-            is_deaf: false,
+            has_send_failed: false,
             has_failed: false,
-            end_is_told: false,
+            is_eof_reported: false,
             closing: Closing::Open,
             is_awaited,
-            plain_refusal,
+            plaintext_rejection,
             is_plain: None,
         })
     }
@@ -149,7 +149,7 @@ impl Session {
         self.tls.alpn_protocol()
     }
 
-    pub(super) fn is_shaking(&self) -> bool {
+    pub(super) fn is_handshaking(&self) -> bool {
         !self.is_open && !self.is_broken
     }
 
@@ -178,7 +178,7 @@ impl Session {
     /// Starts the handshake once the ClientHello is complete. Returns whether it is.
     fn greet(&mut self) -> Result<bool, Error> {
         let Some((acceptor, configs)) = &mut self.hello else { return Ok(true) };
-        let begun = match acceptor.accept() {
+        let started = match acceptor.accept() {
             Ok(None) => return Ok(false),
             Ok(Some(accepted)) => {
                 let config = configs.choose(&accepted.client_hello());
@@ -187,7 +187,7 @@ impl Session {
             Err(refused) => Err(refused),
         };
         self.hello = None;
-        match begun {
+        match started {
             Ok(tls) => {
                 self.tls = tls.into();
                 self.tls.set_buffer_limit(None);
@@ -245,8 +245,8 @@ impl Session {
     }
 
     /// The plaintext rejection, if the client's data looks like plaintext.
-    pub(super) fn plain_refusal(&self) -> Option<&'static [u8]> {
-        self.plain_refusal.filter(|_| self.is_plain == Some(true))
+    pub(super) fn plaintext_rejection(&self) -> Option<&'static [u8]> {
+        self.plaintext_rejection.filter(|_| self.is_plain == Some(true))
     }
 
     /// Accepts a payload for sending.
@@ -263,18 +263,18 @@ impl Session {
     /// Requests close_notify after the current payload.
     pub(super) fn finish(&mut self) {
         if self.closing == Closing::Open {
-            self.closing = Closing::Wanted;
+            self.closing = Closing::Required;
         }
     }
 
     /// Drops the payload after a failed send. The peer's data and EOF can still arrive.
     pub(super) fn send_failed(&mut self) {
-        (self.in_flight, self.payload, self.is_deaf) = (false, None, true);
+        (self.in_flight, self.payload, self.has_send_failed) = (false, None, true);
     }
 
     /// Whether sending is still possible.
     pub(super) fn can_send(&self) -> bool {
-        !self.is_broken && !self.is_deaf
+        !self.is_broken && !self.has_send_failed
     }
 
     /// Appends the next records: TLS's own messages, and part of the payload.
@@ -292,7 +292,7 @@ impl Session {
                 let sealed = self.tls.writer().write_vectored(&pieces[..n]);
                 payload.advance(sealed.unwrap_or(0)); // there is no limit, so that it takes all
             }
-        } else if self.closing == Closing::Wanted {
+        } else if self.closing == Closing::Required {
             self.tls.send_close_notify();
             self.closing = Closing::Notified;
         }

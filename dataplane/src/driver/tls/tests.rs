@@ -31,7 +31,7 @@ const KIND: FaultRates = FaultRates {
 };
 
 /// Steps after which a run counts as hung.
-const PATIENCE: usize = 100_000;
+const TIMEOUT: usize = 100_000;
 
 /// A client's end of a simulated connection.
 struct Wire(Rc<RefCell<Net>>, usize);
@@ -90,8 +90,8 @@ fn accept(net: &Rc<RefCell<Net>>, config: Arc<ServerConfigs>) -> (Echo, usize) {
     driver.turn(Wait::Poll, &mut events).unwrap();
     let Some(Event::Accepted(_, socket)) = events.pop() else { panic!("accepted") };
     let key = driver.open(socket).unwrap();
-    let plain_refusal = Some(REFUSAL);
-    let security = Security::Server { config, peer: None, plain_refusal, is_awaited: false };
+    let plaintext_rejection = Some(REFUSAL);
+    let security = Security::Server { config, peer: None, plaintext_rejection, is_awaited: false };
     driver.secure(key, security).unwrap();
     let (unsent, in_flight, ended, finished) = (Vec::new(), false, false, false);
     (Echo { driver, key, unsent, in_flight, ended, finished }, link)
@@ -102,7 +102,7 @@ fn configs() -> (Arc<ServerConfigs>, Arc<ClientConfig>) {
     let server = server_config(ServerOptions {
         certificates: Certificates::by_own_names(std::slice::from_ref(&identity)),
         clients: None,
-        clients_may_have_none: false,
+        is_client_auth_optional: false,
         within: InnerProtocol::Redis,
         tickets: Tickets::new().unwrap(),
     });
@@ -131,7 +131,7 @@ fn echo(seed: u64, server: Arc<ServerConfigs>, client: Arc<ClientConfig>) {
     let sent: Vec<u8> = (0..rng.between(1, 200_000)).map(|n| ((n * n) >> 7) as u8).collect();
     let (mut written, mut ended) = (0, false);
     let (mut got, mut arrived) = (Vec::new(), VecDeque::new());
-    for _ in 0..PATIENCE {
+    for _ in 0..TIMEOUT {
         if written < sent.len() {
             let end = sent.len().min(written + rng.between(1, 20_000));
             written += client.writer().write(&sent[written..end]).unwrap();
@@ -171,7 +171,7 @@ fn greet(server: Arc<ServerConfigs>, mut client: ClientConnection) -> (ClientCon
     let (mut echo, link) = accept(&net, server);
     client.writer().write_all(b"hello").unwrap();
     let mut got = Vec::new();
-    for _ in 0..PATIENCE {
+    for _ in 0..TIMEOUT {
         client.write_tls(&mut Wire(net.clone(), link)).unwrap();
         net.borrow_mut().deliver(link, Direction::Up, usize::MAX);
         echo.turn();
@@ -281,10 +281,10 @@ impl rustls::server::ProducesTickets for NoTickets {
 #[test]
 fn failed_handshakes_are_counted_by_cause() {
     let (server, _) = configs();
-    for (said, counted) in [(&b""[..], "timeout"), (b"GET / HTTP/1.1\r\n\r\n", "not_tls")] {
+    for (message, counted) in [(&b""[..], "timeout"), (b"GET / HTTP/1.1\r\n\r\n", "not_tls")] {
         let net = Net::new(1, KIND, 1);
         let (mut echo, link) = accept(&net, server.clone());
-        net.borrow_mut().write(link, said);
+        net.borrow_mut().write(link, message);
         net.borrow_mut().deliver(link, Direction::Up, usize::MAX);
         let mut events = Vec::new();
         echo.driver.turn(Wait::Poll, &mut events).unwrap();
@@ -295,10 +295,10 @@ fn failed_handshakes_are_counted_by_cause() {
         let counts = (stats.failed_timeout.get(), stats.failed_not_tls.get());
         assert_eq!(counts, if counted == "timeout" { (1, 0) } else { (0, 1) });
         net.borrow_mut().deliver(link, Direction::Down, usize::MAX);
-        let mut told = Vec::new();
-        net.borrow_mut().read(link, usize::MAX, &mut told);
-        let told = String::from_utf8(told).unwrap();
-        assert_eq!(told.as_bytes() == REFUSAL, counted == "not_tls", "{told}");
+        let mut reported = Vec::new();
+        net.borrow_mut().read(link, usize::MAX, &mut reported);
+        let reported = String::from_utf8(reported).unwrap();
+        assert_eq!(reported.as_bytes() == REFUSAL, counted == "not_tls", "{reported}");
     }
 }
 
@@ -306,18 +306,18 @@ fn failed_handshakes_are_counted_by_cause() {
 #[test]
 fn an_invalid_client_hello_gets_an_alert() {
     let (server, _) = configs();
-    for (said, alert) in [([14, 0, 0, 0], 10), ([1, 1, 0, 0], 50)] {
+    for (message, alert) in [([14, 0, 0, 0], 10), ([1, 1, 0, 0], 50)] {
         let net = Net::new(1, KIND, 1);
         let (mut echo, link) = accept(&net, server.clone());
-        net.borrow_mut().write(link, &[&[22, 3, 1, 0, 4][..], &said].concat());
+        net.borrow_mut().write(link, &[&[22, 3, 1, 0, 4][..], &message].concat());
         net.borrow_mut().deliver(link, Direction::Up, usize::MAX);
         let mut events = Vec::new();
         echo.driver.turn(Wait::Poll, &mut events).unwrap();
         assert!(matches!(events[..], [Event::Reset(key, _)] if key == echo.key), "{events:?}");
         net.borrow_mut().deliver(link, Direction::Down, usize::MAX);
-        let mut told = Vec::new();
-        net.borrow_mut().read(link, usize::MAX, &mut told);
-        assert_eq!(told, [21, 3, 3, 0, 2, 2, alert]);
+        let mut reported = Vec::new();
+        net.borrow_mut().read(link, usize::MAX, &mut reported);
+        assert_eq!(reported, [21, 3, 3, 0, 2, 2, alert]);
     }
 }
 
@@ -374,17 +374,17 @@ fn an_answer_comes_after_a_send_that_fails() {
     net.borrow_mut().deliver(link, Direction::Up, usize::MAX);
     net.borrow_mut().reset(link, false);
     assert!(driver.send(key, Payload::new(vec![0; 100], Vec::new())).is_none());
-    let (mut seen, mut answer) = (Vec::new(), Vec::new());
+    let (mut seen, mut response) = (Vec::new(), Vec::new());
     for _ in 0..3 {
         driver.turn(Wait::Poll, &mut events).unwrap();
         for event in events.drain(..) {
             match event {
                 Event::SendFailed(..) => seen.push("send failed"),
-                Event::Received(_, buffer) => answer.extend_from_slice(driver.bytes(buffer)),
+                Event::Received(_, buffer) => response.extend_from_slice(driver.bytes(buffer)),
                 Event::Reset(..) => seen.push("reset"),
                 other => panic!("{other:?}"),
             }
         }
     }
-    assert_eq!((&seen[..], &answer[..]), (&["send failed", "reset"][..], &b"too long"[..]));
+    assert_eq!((&seen[..], &response[..]), (&["send failed", "reset"][..], &b"too long"[..]));
 }

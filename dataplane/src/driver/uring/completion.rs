@@ -243,18 +243,18 @@ mod tests {
             "{events:?}"
         );
         driver.pause(key);
-        let mut told = Vec::new();
+        let mut reported = Vec::new();
         for _ in 0..3 {
             if and_resumed {
                 driver.resume(key); // once for each piece
             }
-            told.extend(turn(&mut driver).iter().filter_map(|event| match event {
+            reported.extend(turn(&mut driver).iter().filter_map(|event| match event {
                 Event::Received(of, buffer) if *of == key && buffer.len == 6 => Some("all of it"),
                 Event::Reset(of, _) if *of == key => Some("reset"),
                 _ => None,
             }));
         }
-        told
+        reported
     }
 
     #[test]

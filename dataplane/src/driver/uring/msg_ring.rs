@@ -54,12 +54,12 @@ mod tests {
     use super::super::Uring;
 
     /// A generous timeout, so that a failing test does not hang.
-    const PATIENCE: Duration = Duration::from_secs(5);
+    const TIMEOUT: Duration = Duration::from_secs(5);
 
     fn woken_within_patience(driver: &mut Uring) -> bool {
         let (mut events, since) = (Vec::new(), Instant::now());
-        while since.elapsed() < PATIENCE {
-            driver.turn(Wait::AtMost(PATIENCE.as_nanos() as u64), &mut events).unwrap();
+        while since.elapsed() < TIMEOUT {
+            driver.turn(Wait::AtMost(TIMEOUT.as_nanos() as u64), &mut events).unwrap();
             if events.iter().any(|event| matches!(event, Event::Woken)) {
                 return true;
             }
@@ -70,7 +70,7 @@ mod tests {
     #[test]
     fn a_sleeping_ring_is_woken_by_a_message_and_not_by_its_eventfd() {
         let (started, start) = mpsc::channel();
-        let sleeper = std::thread::spawn(move || {
+        let parker = std::thread::spawn(move || {
             let mut driver = Uring::new().unwrap();
             started.send((driver.waker(), driver.waker.clone())).unwrap();
             let woken = woken_within_patience(&mut driver);
@@ -80,7 +80,7 @@ mod tests {
         let mut driver = Uring::new().unwrap();
         driver.wake(&waker);
         driver.submit().unwrap();
-        assert_eq!(sleeper.join().unwrap(), (true, true));
+        assert_eq!(parker.join().unwrap(), (true, true));
         assert!(!eventfd.is_rung(), "the message was enough");
         driver.turn(Wait::Poll, &mut Vec::new()).unwrap();
         assert!(!driver.msg_ring.refused);
@@ -93,7 +93,7 @@ mod tests {
         let mut driver = Uring::new().unwrap();
         driver.wake(&eventfd.waker(Some(no_ring)));
         assert!(!eventfd.is_rung());
-        driver.turn(Wait::AtMost(PATIENCE.as_nanos() as u64), &mut Vec::new()).unwrap();
+        driver.turn(Wait::AtMost(TIMEOUT.as_nanos() as u64), &mut Vec::new()).unwrap();
         assert!(eventfd.is_rung());
         eventfd.clear();
         driver.wake(&eventfd.waker(Some(no_ring)));

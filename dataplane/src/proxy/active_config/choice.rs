@@ -72,8 +72,8 @@ impl ActiveConfig {
         // A Maglev table refers to positions in `first`.
         let places =
             if matches!(policy, Policy::Key(_)) { members.first } else { members.weighted };
-        let (mut place, is_sound) = of(places, policy)?;
-        if !is_sound && let Some((other, true)) = of(members.reserve, Policy::LeastLoad) {
+        let (mut place, is_healthy) = of(places, policy)?;
+        if !is_healthy && let Some((other, true)) = of(members.reserve, Policy::LeastLoad) {
             place = other;
         }
 
@@ -133,10 +133,10 @@ impl EndpointSet for EndpointList<'_> {
         load.min(u64::MAX / 2) + self.pool.error_penalty(slot, self.now)
     }
 
-    fn rests(&self, n: usize) -> bool {
+    fn is_skipped(&self, n: usize) -> bool {
         self.slow_start.is_some_and(|span| {
             let one = self.at(n);
-            one.shared.health.rests(span, self.now, self.random ^ u64::from(one.slot) << 40)
+            one.shared.health.is_skipped(span, self.now, self.random ^ u64::from(one.slot) << 40)
         })
     }
 }

@@ -219,7 +219,7 @@ impl EndpointRegistry {
         self.breakers.retain(|_, breaker| Arc::strong_count(breaker) > 1);
         let backends = (0..config.backends()).map(|n| config.backend(BackendId(n)));
         let breaker = |view: BackendView<'_>| {
-            let limits = view.most_requests().is_some()
+            let limits = view.max_requests().is_some()
                 || view.retry_attempts().is_some()
                 || view.trip().is_some();
             limits.then(|| self.breakers.entry(view.name().to_owned()).or_default().clone())
@@ -265,7 +265,7 @@ impl EndpointRegistry {
         for (endpoint, n) in endpoints.iter().zip(0..) {
             places[endpoint.slot as usize] = n;
         }
-        let patterns = Patterns::of(&config).map_err(|why| why.to_string())?;
+        let patterns = Patterns::of(&config).map_err(|reason| reason.to_string())?;
         let rule_plans = (0..config.rules()).map(|n| {
             let rule = config.rule(RuleId(n));
             let filters = rule.filters().map(|it| Arc::new(FilterPlan::of(it)));
@@ -282,7 +282,7 @@ impl EndpointRegistry {
             config,
             ports,
             sockets,
-            secured: Vec::new(),
+            uses_tls: Vec::new(),
             roles: listeners.iter().map(|port| inputs.mesh.roles.get(&(*port)?).cloned()).collect(),
             trusted: inputs.trusted.clone(),
             settings: inputs.settings,
@@ -310,11 +310,11 @@ fn limits(config: &CompiledConfig) -> Result<(Vec<Rate>, Policies), String> {
     let (mut rates, mut named) = (Vec::new(), Vec::new());
     for limit in (0..config.limits()).map(|n| config.limit(LimitId(n))) {
         let rate = Rate::new(limit.tokens(), limit.period(), Tokens(limit.burst()))
-            .map_err(|why| format!("limit {}: {}", limit.name(), why.text()))?;
+            .map_err(|reason| format!("limit {}: {}", limit.name(), reason.text()))?;
         rates.push(rate);
         named.push((limit.name().as_bytes().into(), rate));
     }
-    let policies = Policies::new(named).map_err(|why| format!("limits: {why:?}"))?;
+    let policies = Policies::new(named).map_err(|reason| format!("limits: {reason:?}"))?;
     let rules = (0..config.limits()).map(|n| super::limit_rules::rule_of(config.limit(LimitId(n))));
     Ok((rates, policies.with_rules(rules.collect())))
 }

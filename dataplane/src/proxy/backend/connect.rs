@@ -16,7 +16,7 @@ use crate::tls::UpstreamTls;
 const MAX_CONNECTS: u8 = 3;
 /// How often a request is sent again that HTTP/2 backends have refused. A backend that replaces its
 /// connections after a few requests can refuse the same one many times under load.
-const MAX_REFUSALS: u8 = 32;
+const MAX_REJECTIONS: u8 = 32;
 
 /// Why a request is sent again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -103,7 +103,7 @@ impl HttpProxy {
         self.backends.pool.end(target.slot);
         let is_served = self.served.get().find(target).is_some();
         if !is_served {
-            self.backends.pool.let_go(target.slot);
+            self.backends.pool.release(target.slot);
         }
         is_served
     }
@@ -142,7 +142,7 @@ impl HttpProxy {
         let failed = attempt.target?;
         let retries = self.served.get().policy(&failed).and_then(|(it, _)| it.retry_attempts());
         let max_attempts = MAX_CONNECTS + retries.unwrap_or(0).min(100) as u8;
-        if attempt.count - attempt.refusals >= max_attempts {
+        if attempt.count - attempt.rejections >= max_attempts {
             return None;
         }
         let next = self.balancer().choose_again(failed)?;
@@ -215,8 +215,8 @@ impl HttpProxy {
         exchange.deadlines.last_progress = self.now.mono;
         let attempt = &mut exchange.attempt;
         if reason == RetryReason::Refused {
-            let is_allowed = attempt.refusals < MAX_REFUSALS;
-            attempt.refusals += u8::from(is_allowed);
+            let is_allowed = attempt.rejections < MAX_REJECTIONS;
+            attempt.rejections += u8::from(is_allowed);
             return is_allowed;
         }
         let is_free = matches!(reason, RetryReason::ConnectionLost { .. }) && attempt.retries == 0;

@@ -27,7 +27,7 @@ pub(crate) fn dial<D: Driver>(
     let address = target.address;
     let security = match served.find(target) {
         Some(endpoint) => endpoint.tls.as_ref().and_then(|tls| security(tls, address)),
-        None if target.secured => return Err(ProxyError::ConnectFailed),
+        None if target.uses_tls => return Err(ProxyError::ConnectFailed),
         None => None,
     };
     let key = cx.connect(address, owner).map_err(|error| {

@@ -87,7 +87,7 @@ impl LastFailure {
     }
 
     /// Whether a failure may be logged now. If so, starts a new quiet interval.
-    fn may_tell(&self, now: Nanos) -> bool {
+    fn may_log(&self, now: Nanos) -> bool {
         let (until, order) = (self.silent_until.load(Ordering::Relaxed), Ordering::Relaxed);
         let next = now.after(SILENCE).0;
         until <= now.0 && self.silent_until.compare_exchange(until, next, order, order).is_ok()
@@ -100,7 +100,7 @@ impl ActiveConfig {
         let Some(endpoint) = self.find(target) else { return false };
         let (address, state) = (target.address, &endpoint.shared);
         state.failure.set(failure);
-        if state.health.failures() == 0 && state.failure.may_tell(now) {
+        if state.health.failures() == 0 && state.failure.may_log(now) {
             tracing::warn!(target: LOG_TARGET, %address, cause = %failure, "a request to a backend has failed");
         }
         let is_ejected = state.health.failed(now);
@@ -116,9 +116,9 @@ impl ActiveConfig {
     }
 
     /// Records a response or an accepted connection, for a request that started at the given time.
-    pub(crate) fn endpoint_succeeded(&self, target: &Target, asked: Nanos) {
+    pub(crate) fn endpoint_succeeded(&self, target: &Target, requested: Nanos) {
         if let Some(endpoint) = self.find(target) {
-            endpoint.shared.health.succeeded(asked);
+            endpoint.shared.health.succeeded(requested);
         }
     }
 }
@@ -140,7 +140,7 @@ mod tests {
             assert_eq!((last.get(), failure.to_string()), (Some(failure), text.into()));
         }
         let second = Nanos::SECOND.0;
-        let told = [1, 2, 10, 11, 12].map(|at| last.may_tell(Nanos(at * second)));
-        assert_eq!(told, [true, false, false, true, false]);
+        let reported = [1, 2, 10, 11, 12].map(|at| last.may_log(Nanos(at * second)));
+        assert_eq!(reported, [true, false, false, true, false]);
     }
 }

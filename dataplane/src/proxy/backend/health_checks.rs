@@ -188,19 +188,19 @@ impl HttpProxy {
         let (health, address) = (&check.shared.health, check.target.address);
         match check.streak.note(result.is_ok(), view.failures, view.passes) {
             Some(Outcome::Down) => {
-                let why = result.err().map_or_else(String::new, |failure| failure.to_string());
+                let reason = result.err().map_or_else(String::new, |failure| failure.to_string());
                 let mut others = served
                     .members(check.target.backend)
                     .map(|place| &served.endpoints[place as usize]);
                 match others.any(|it| it.slot != slot && !it.shared.health.is_down()) {
                     _ if served.is_sidecar() => {
-                        tracing::warn!(target: LOG_TARGET, %address, why, "the program fails its health check");
+                        tracing::warn!(target: LOG_TARGET, %address, why = reason, "the program fails its health check");
                     }
                     true => tracing::warn!(
-                        target: LOG_TARGET, %address, why, "an endpoint fails its health checks and gets no requests"
+                        target: LOG_TARGET, %address, why = reason, "an endpoint fails its health checks and gets no requests"
                     ),
                     false => tracing::warn!(
-                        target: LOG_TARGET, %address, why, "an endpoint fails its health checks; it still gets requests, since its \
+                        target: LOG_TARGET, %address, why = reason, "an endpoint fails its health checks; it still gets requests, since its \
                         Service has no other that passes them"
                     ),
                 }

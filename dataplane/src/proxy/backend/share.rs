@@ -88,7 +88,7 @@ struct Leaving {
 #[derive(Debug, Default)]
 pub(crate) struct PendingShares {
     /// This shard's outstanding requests: sequence number, waiting exchange and endpoint.
-    asked: Vec<(u32, ExchangeId, Target)>,
+    requested: Vec<(u32, ExchangeId, Target)>,
     /// Connections that the driver is detaching.
     leaving: Vec<(ConnKey, Leaving)>,
     /// Messages waiting to be sent to other shards.
@@ -128,7 +128,7 @@ impl HttpProxy {
         let shares = &mut self.backends.shares;
         shares.number = shares.number.wrapping_add(1);
         let number = shares.number;
-        shares.asked.push((number, id, target));
+        shares.requested.push((number, id, target));
         let request = ConnRequest { slot: target.slot, address: target.address, number };
         shares.out.push((lender, ShareMessage::Request(request)));
         self.hold_head(id, head, Wait::SharedConnection(number));
@@ -140,9 +140,9 @@ impl HttpProxy {
         &mut self,
         cx: &mut Context<'_, D>,
         from: ShardId,
-        said: ShareMessage,
+        message: ShareMessage,
     ) {
-        match said {
+        match message {
             ShareMessage::Request(wanted) => self.share_idle(cx, from, &wanted),
             ShareMessage::Reply(lent) => self.share_received(cx, lent),
         }
@@ -204,11 +204,13 @@ impl HttpProxy {
     /// Handles the reply to this shard's request, and resumes the exchange with or without a
     /// connection.
     fn share_received<D: Driver>(&mut self, cx: &mut Context<'_, D>, lent: ConnReply) {
-        let asked = &mut self.backends.shares.asked;
-        let Some(at) = asked.iter().position(|(number, ..)| *number == lent.number) else { return };
-        let (number, id, target) = asked.swap_remove(at);
+        let requested = &mut self.backends.shares.requested;
+        let Some(at) = requested.iter().position(|(number, ..)| *number == lent.number) else {
+            return;
+        };
+        let (number, id, target) = requested.swap_remove(at);
         if let Some(socket) = lent.socket {
-            self.take_in(cx, socket, target, lent.idle_timeout);
+            self.adopt_connection(cx, socket, target, lent.idle_timeout);
         }
         self.resume_request(cx, id, Wait::SharedConnection(number), Resume::Target(target));
     }
@@ -217,7 +219,7 @@ impl HttpProxy {
     /// joins the pool.
     pub(crate) fn share_timed_out<D: Driver>(&mut self, cx: &mut Context<'_, D>, number: u32) {
         if let Some(&(_, id, target)) =
-            self.backends.shares.asked.iter().find(|(asked, ..)| *asked == number)
+            self.backends.shares.requested.iter().find(|(requested, ..)| *requested == number)
         {
             self.stats.late_loans.add(1);
             self.resume_request(cx, id, Wait::SharedConnection(number), Resume::Target(target));
@@ -225,7 +227,7 @@ impl HttpProxy {
     }
 
     /// Adds a connection from another shard to the pool.
-    fn take_in<D: Driver>(
+    fn adopt_connection<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
         socket: Socket,

@@ -10,7 +10,7 @@ use routing::config::{BackendId, RuleId};
 pub(crate) struct Target {
     pub(crate) address: SocketAddr,
     /// Whether the endpoint uses TLS.
-    pub(crate) secured: bool,
+    pub(crate) uses_tls: bool,
     pub(crate) is_http2: bool,
     /// The endpoint's number on this node, the same in every generation.
     pub(crate) slot: u32,
@@ -52,19 +52,19 @@ impl FailedEndpoints {
 /// A socket address formatted as text, stored inline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct AddressText {
-    text: [u8; Self::LONGEST],
+    text: [u8; Self::MAX_LEN],
     len: u8,
 }
 
 impl AddressText {
-    const LONGEST: usize = 55;
+    const MAX_LEN: usize = 55;
 
     pub(crate) fn of(address: SocketAddr) -> Self {
-        let mut text = [0; Self::LONGEST];
+        let mut text = [0; Self::MAX_LEN];
         let mut left = &mut text[..];
         // Only an IPv6 scope ID can overflow the buffer, and is then truncated.
         let _ = write!(left, "{address}");
-        let len = (Self::LONGEST - left.len()) as u8;
+        let len = (Self::MAX_LEN - left.len()) as u8;
         Self { text, len }
     }
 

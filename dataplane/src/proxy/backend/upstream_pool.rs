@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use routing::balance::{AnswerTime, ErrorStreak};
+use routing::balance::{ErrorStreak, ResponseTimeEstimate};
 use shards::ids::ShardId;
 use shards::time::Nanos;
 
@@ -20,9 +20,9 @@ const MAX_IDLE_PER_ENDPOINT: usize = 256;
 #[derive(Debug, Default)]
 struct Entry {
     idle: Vec<ConnKey>,
-    under_way: u32,
+    in_flight: u32,
     /// Moving average of the response time, for peak EWMA balancing.
-    time: AnswerTime,
+    time: ResponseTimeEstimate,
     errors: ErrorStreak,
     /// The endpoint's shared state, and the shard whose idle counter this pool updates. Holding the
     /// state keeps the slot from being reassigned.
@@ -31,7 +31,7 @@ struct Entry {
 
 impl Entry {
     #[inline]
-    fn tell(&self) {
+    fn notify(&self) {
         if let Some((shared, Some(me))) = &self.held
             && let Some(idle) = shared.idle.get(usize::from(me.0))
         {
@@ -58,12 +58,12 @@ impl UpstreamPool {
 
     /// In-flight requests at an endpoint.
     pub(crate) fn load(&self, slot: u32) -> u32 {
-        self.entries.get(slot as usize).map_or(0, |entry| entry.under_way)
+        self.entries.get(slot as usize).map_or(0, |entry| entry.in_flight)
     }
 
     /// Estimated response time of one more request at an endpoint.
     pub(crate) fn time(&self, slot: u32, now: Nanos) -> u64 {
-        self.entries.get(slot as usize).map_or(0, |entry| entry.time.load(entry.under_way, now))
+        self.entries.get(slot as usize).map_or(0, |entry| entry.time.load(entry.in_flight, now))
     }
 
     /// Records an endpoint's response time.
@@ -84,21 +84,21 @@ impl UpstreamPool {
 
     /// Counts the start of a request at an endpoint.
     pub(crate) fn begin(&mut self, slot: u32) {
-        self.entry(slot).under_way += 1;
+        self.entry(slot).in_flight += 1;
     }
 
     /// Counts the end of a request at an endpoint.
     pub(crate) fn end(&mut self, slot: u32) {
         let entry = self.entry(slot);
-        debug_assert!(entry.under_way > 0, "end without begin");
-        entry.under_way = entry.under_way.saturating_sub(1);
+        debug_assert!(entry.in_flight > 0, "end without begin");
+        entry.in_flight = entry.in_flight.saturating_sub(1);
     }
 
     /// Takes the most recently used idle connection to an endpoint.
     pub(crate) fn take(&mut self, slot: u32) -> Option<ConnKey> {
         let entry = self.entries.get_mut(slot as usize)?;
         let key = entry.idle.pop()?;
-        entry.tell();
+        entry.notify();
         self.idle -= 1;
         Some(key)
     }
@@ -120,14 +120,14 @@ impl UpstreamPool {
         let entry = self.entry(slot);
         if entry.held.is_none() {
             entry.held = Some((shared.clone(), me));
-            entry.tell();
+            entry.notify();
         }
     }
 
     /// Releases a removed endpoint, once it has no connections or requests here.
-    pub(crate) fn let_go(&mut self, slot: u32) {
+    pub(crate) fn release(&mut self, slot: u32) {
         let entry = self.entry(slot);
-        if entry.idle.is_empty() && entry.under_way == 0 {
+        if entry.idle.is_empty() && entry.in_flight == 0 {
             *entry = Entry::default();
         }
     }
@@ -139,7 +139,7 @@ impl UpstreamPool {
             return false;
         }
         entry.idle.push(key);
-        entry.tell();
+        entry.notify();
         self.idle += 1;
         true
     }
@@ -149,7 +149,7 @@ impl UpstreamPool {
         let entry = self.entry(slot);
         if let Some(at) = entry.idle.iter().rposition(|idle| *idle == key) {
             entry.idle.remove(at);
-            entry.tell();
+            entry.notify();
             self.idle -= 1;
         }
     }

@@ -163,7 +163,7 @@ pub(super) struct Attempt {
     /// How often the request was sent again after a backend may have processed it.
     pub(super) retries: u32,
     /// How often an HTTP/2 backend refused the request without processing it.
-    pub(super) refusals: u8,
+    pub(super) rejections: u8,
     /// Whether the response is passed on even if a retry policy names its status.
     pub(super) is_final: bool,
     /// The verdict for the circuit breaker. `None` if the backend is not to blame.

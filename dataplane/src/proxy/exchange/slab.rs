@@ -121,7 +121,7 @@ impl Exchanges {
                 return None;
             }
             let id = ExchangeId { index, generation: entry.generation };
-            entry.timer.has_come(&mut self.wheel, index, now).then_some(id)
+            entry.timer.has_expired(&mut self.wheel, index, now).then_some(id)
         }))
     }
 }

@@ -60,7 +60,7 @@ struct CorsPlan {
 }
 
 /// The request attributes that redirects and CORS need.
-pub(crate) struct Asked<'a> {
+pub(crate) struct FilterRequest<'a> {
     pub(crate) bytes: &'a [u8],
     pub(crate) head: &'a RequestHead,
     pub(crate) fields: &'a Fields,
@@ -153,48 +153,48 @@ impl FilterPlan {
     }
 
     /// Appends the CORS headers for an error response to a request that the filters never saw.
-    pub(crate) fn write_cors_headers(&self, asked: &Asked<'_>, out: &mut Vec<u8>) {
+    pub(crate) fn write_cors_headers(&self, request: &FilterRequest<'_>, out: &mut Vec<u8>) {
         if let Some(cors) = &self.cors {
-            cors.answer(asked, out);
+            cors.respond(request, out);
         }
     }
 
     /// Appends CORS and redirect headers to `out`. Returns the status if the proxy responds itself.
-    pub(crate) fn answer(&self, asked: &Asked<'_>, out: &mut Vec<u8>) -> Option<u16> {
+    pub(crate) fn respond(&self, request: &FilterRequest<'_>, out: &mut Vec<u8>) -> Option<u16> {
         if let Some(cors) = &self.cors
-            && cors.answer(asked, out)
+            && cors.respond(request, out)
         {
             return Some(200);
         }
         let redirect = self.redirect.as_ref()?;
-        location(redirect, asked, out);
+        location(redirect, request, out);
         Some(redirect.status)
     }
 }
 
 /// The Location of a redirect (RFC 9110 section 10.2.2). As Gateway API has it, the port stays unless the
 /// redirect names a scheme; the scheme's own port is not written.
-fn location(redirect: &Redirect, asked: &Asked<'_>, out: &mut Vec<u8>) {
-    let was_https = asked.scheme == Scheme::Https;
+fn location(redirect: &Redirect, request: &FilterRequest<'_>, out: &mut Vec<u8>) {
+    let was_https = request.scheme == Scheme::Https;
     let is_https = redirect.https.unwrap_or(was_https);
     out.extend_from_slice(if is_https { b"Location: https://" } else { b"Location: http://" });
     match &redirect.hostname {
         Some(name) => out.extend_from_slice(name.as_bytes()),
-        None => out.extend_from_slice(asked.head.host.of(asked.bytes)),
+        None => out.extend_from_slice(request.head.host.of(request.bytes)),
     }
     let usual = if is_https { 443 } else { 80 };
-    let kept = asked.port.filter(|_| redirect.https.is_none());
+    let kept = request.port.filter(|_| redirect.https.is_none());
     if let Some(port) = redirect.port.or(kept).filter(|port| *port != usual) {
         out.push(b':');
         decimal(out, port.into());
     }
     match &redirect.path {
-        Some(change) => change.apply(asked.path, out),
-        None => out.extend_from_slice(asked.path),
+        Some(change) => change.apply(request.path, out),
+        None => out.extend_from_slice(request.path),
     }
-    if let Some(query) = asked.head.target.query {
+    if let Some(query) = request.head.target.query {
         out.push(b'?');
-        out.extend_from_slice(query.of(asked.bytes));
+        out.extend_from_slice(query.of(request.bytes));
     }
     out.extend_from_slice(b"\r\n");
 }
@@ -222,16 +222,16 @@ impl CorsPlan {
 
     /// Appends the CORS headers and returns whether the request is a preflight. A disallowed origin
     /// gets none, so the browser blocks the response.
-    fn answer(&self, asked: &Asked<'_>, out: &mut Vec<u8>) -> bool {
+    fn respond(&self, request: &FilterRequest<'_>, out: &mut Vec<u8>) -> bool {
         let value = |name: &[u8]| {
-            let mut lines = asked.fields.named(asked.bytes, name);
-            lines.next().map(|value| value.of(asked.bytes))
+            let mut lines = request.fields.named(request.bytes, name);
+            lines.next().map(|value| value.of(request.bytes))
         };
         // Caches must know that the response depends on the origin.
         out.extend_from_slice(b"Vary: Origin\r\n");
         let Some(origin) = value(b"origin") else { return false };
         let method = value(b"access-control-request-method");
-        let is_preflight = asked.head.method == Method::Options && method.is_some();
+        let is_preflight = request.head.method == Method::Options && method.is_some();
         if !self.rule.origins.iter().any(|allowed| has_origin(allowed.as_bytes(), origin)) {
             return is_preflight;
         }
@@ -282,9 +282,10 @@ mod tests {
         let head = http::request(bytes, &mut Scan::default(), &limits, &mut fields);
         let head = head.expect("a request").expect("all of it");
         let path = head.target.path(bytes);
-        let asked = Asked { bytes, head: &head, fields: &fields, path, scheme, port: head.port };
+        let requested =
+            FilterRequest { bytes, head: &head, fields: &fields, path, scheme, port: head.port };
         let mut out = Vec::new();
-        let status = FilterPlan::of(filters).answer(&asked, &mut out);
+        let status = FilterPlan::of(filters).respond(&requested, &mut out);
         (status, String::from_utf8(out).expect("text").replace("\r\n", "\n"))
     }
 

@@ -144,10 +144,10 @@ impl HttpProxy {
             {
                 self.share_failed(cx, key);
             }
-            Event::Received(key, loan) if loan.is_notification() => {
+            Event::Received(key, recv_buffer) if recv_buffer.is_notification() => {
                 self.h1_backend_readable(cx, key)
             }
-            Event::Received(key, loan) => self.h1_backend_received(cx, key, loan),
+            Event::Received(key, recv_buffer) => self.h1_backend_received(cx, key, recv_buffer),
             Event::PeerClosed(key) => self.h1_backend_ended(cx, key, ProxyError::UpstreamClosed),
             Event::Reset(key, error) => self.h1_backend_reset(cx, key, &error),
             Event::SendFailed(key, error) => self.h1_backend_send_failed(cx, key, &error),

@@ -113,15 +113,15 @@ impl HttpProxy {
             }
             Some(_) => self.response_invalid(cx, id, ProxyError::Truncated),
             None => {
-                let (has_begun, was_reused) =
+                let (has_started, was_reused) =
                     (backend.response.received_bytes > 0, backend.is_reused);
                 let reported =
                     if backend.has_send_failed { ProxyError::UpstreamReset } else { error };
                 // A backend may close a connection that it takes for idle, or whose client is slow.
-                if (!was_reused || has_begun) && !self.is_client_late(id) {
+                if (!was_reused || has_started) && !self.is_client_late(id) {
                     self.attempt_failed(id, error);
                 }
-                if has_begun || !self.retry(cx, id, RetryReason::ConnectionLost { was_reused }) {
+                if has_started || !self.retry(cx, id, RetryReason::ConnectionLost { was_reused }) {
                     self.abort_exchange(cx, id, reported);
                 }
             }
@@ -230,7 +230,7 @@ impl HttpProxy {
             if let Some(key) = self.backends.pool.oldest(slot) {
                 self.close_idle_backend(cx, key);
             } else {
-                self.backends.pool.let_go(slot);
+                self.backends.pool.release(slot);
                 self.backends.removed.pop();
             }
         }

@@ -31,10 +31,10 @@ impl HttpProxy {
         &mut self,
         cx: &mut Context<'_, D>,
         key: ConnKey,
-        loan: RecvBuffer,
+        recv_buffer: RecvBuffer,
     ) {
         let Some(backend) = self.h1.backends.get(key) else { return };
-        self.stats.upstream_bytes.add(loan.len() as u64);
+        self.stats.upstream_bytes.add(recv_buffer.len() as u64);
         let response = &mut backend.response;
         match backend.state {
             State::Busy(id) if response.is_unrequested => {
@@ -42,12 +42,12 @@ impl HttpProxy {
                 self.replace_h1_backend(cx, key, id);
             }
             State::Busy(id) | State::Connecting(id) => {
-                response.received_bytes += loan.len();
+                response.received_bytes += recv_buffer.len();
                 backend.path.note_buffer(cx.driver, key);
                 let input = if response.input.is_empty() {
-                    Input::new(cx.driver, loan, response.body.is_some())
+                    Input::new(cx.driver, recv_buffer, response.body.is_some())
                 } else {
-                    response.input.extend_from_slice(cx.driver.bytes(loan));
+                    response.input.extend_from_slice(cx.driver.bytes(recv_buffer));
                     Input::Copied(std::mem::take(&mut response.input), 0)
                 };
                 let had_head = response.body.is_some();
@@ -57,8 +57,8 @@ impl HttpProxy {
                 }
             }
             State::Tunnel(id) => {
-                self.tunnel_to_client(id, cx.driver.bytes(loan));
-                self.note_tunnel_buffer(cx, id, key, loan.len());
+                self.tunnel_to_client(id, cx.driver.bytes(recv_buffer));
+                self.note_tunnel_buffer(cx, id, key, recv_buffer.len());
                 self.throttle_backend(cx, key, id);
             }
             State::Idle => {

@@ -26,7 +26,7 @@ impl HttpProxy {
         event: Event,
     ) {
         match event {
-            Event::Received(key, loan) => self.io.arrivals.push((key, Some(loan))),
+            Event::Received(key, recv_buffer) => self.io.arrivals.push((key, Some(recv_buffer))),
             Event::PeerClosed(key) => self.io.arrivals.push((key, None)),
             Event::Sent(key, payload) => self.h1_client_sent(cx, key, payload),
             Event::Reset(key, _) | Event::SendFailed(key, _) => {
@@ -40,27 +40,28 @@ impl HttpProxy {
         &mut self,
         cx: &mut Context<'_, D>,
         key: ConnKey,
-        loan: RecvBuffer,
+        recv_buffer: RecvBuffer,
     ) {
-        if loan.is_notification() {
+        if recv_buffer.is_notification() {
             return self.h1_client_readable(cx, key);
         }
         if let Some(Stage::Tunnel(id)) = self.h1.clients.peek(key).map(|client| client.stage) {
-            self.note_tunnel_buffer(cx, id, key, loan.len());
+            self.note_tunnel_buffer(cx, id, key, recv_buffer.len());
         } else if let Some(client) = self.h1.clients.get(key) {
             client.path.note_buffer(cx.driver, key);
         }
         let Some(client) = self.h1.clients.get(key) else { return };
-        self.stats.received_bytes.add(loan.len() as u64);
+        self.stats.received_bytes.add(recv_buffer.len() as u64);
         if client.stage == Stage::Closing {
             client.close.has_sent_more = true;
         } else if !client.has_input() {
-            let input = Input::new(cx.driver, loan, matches!(client.stage, Stage::Exchange(_)));
+            let input =
+                Input::new(cx.driver, recv_buffer, matches!(client.stage, Stage::Exchange(_)));
             self.parse(cx, key, input);
         } else {
             let max_bytes = 2 * (self.limits.head_bytes + MAX_UNREAD_BYTES);
-            self.io.buffers.make_room(&mut client.input.bytes, loan.len(), max_bytes);
-            client.input.bytes.extend_from_slice(cx.driver.bytes(loan));
+            self.io.buffers.make_room(&mut client.input.bytes, recv_buffer.len(), max_bytes);
+            client.input.bytes.extend_from_slice(cx.driver.bytes(recv_buffer));
             if !client.input.is_scheduled {
                 self.parse_buffered(cx, key);
             }

@@ -12,7 +12,7 @@ use crate::proxy::dead_peers;
 use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::{Downstream, Exchange, ExchangeId, Upstream};
 use crate::proxy::state::Io;
-use crate::proxy::timers::HALF_TUNNEL;
+use crate::proxy::timers::HALF_CLOSED_TUNNEL_TIMEOUT;
 use crate::shard::Context;
 
 /// The parts of a tunnel, borrowed together.
@@ -29,7 +29,7 @@ impl Tunnel<'_> {
     /// How long the tunnel may be silent.
     fn timeout(&self) -> Nanos {
         let is_half_closed = self.client.input.has_ended || self.backend.has_ended;
-        if is_half_closed { self.timeout.min(HALF_TUNNEL) } else { self.timeout }
+        if is_half_closed { self.timeout.min(HALF_CLOSED_TUNNEL_TIMEOUT) } else { self.timeout }
     }
 
     fn restart_timer(&mut self) {

@@ -19,9 +19,11 @@ impl HttpProxy {
         let Some(conn) = event.conn().and_then(|key| self.h2.table.get(key)) else { return };
         let is_client = matches!(conn.side, Side::Client { .. });
         match event {
-            Event::Received(key, loan) if is_client => self.io.arrivals.push((key, Some(loan))),
+            Event::Received(key, recv_buffer) if is_client => {
+                self.io.arrivals.push((key, Some(recv_buffer)))
+            }
             Event::PeerClosed(key) if is_client => self.io.arrivals.push((key, None)),
-            Event::Received(key, loan) => self.h2_received(cx, key, loan),
+            Event::Received(key, recv_buffer) => self.h2_received(cx, key, recv_buffer),
             Event::PeerClosed(key) => self.close_h2(cx, key, ProxyError::UpstreamClosed),
             Event::Sent(key, payload) => self.h2_sent(key, payload),
             Event::Connected(key) => {
@@ -47,17 +49,17 @@ impl HttpProxy {
         &mut self,
         cx: &mut Context<'_, D>,
         key: ConnKey,
-        loan: RecvBuffer,
+        recv_buffer: RecvBuffer,
     ) {
         match self.h2.table.get(key).map(|conn| &mut conn.side) {
-            Some(Side::Client { .. }) => self.stats.received_bytes.add(loan.len() as u64),
+            Some(Side::Client { .. }) => self.stats.received_bytes.add(recv_buffer.len() as u64),
             Some(Side::Backend(backend)) => {
                 backend.unanswered_since = None;
-                self.stats.upstream_bytes.add(loan.len() as u64);
+                self.stats.upstream_bytes.add(recv_buffer.len() as u64);
             }
             None => return,
         }
-        self.read_frames(cx, key, Located::Driver(loan, 0));
+        self.read_frames(cx, key, Located::Driver(recv_buffer, 0));
     }
 
     pub(super) fn read_frames<D: Driver>(

@@ -151,7 +151,7 @@ impl HttpProxy {
         if !conn.codec.is_ready() {
             return backend.waiting.push(id);
         }
-        let scheme = if backend.target.secured { Scheme::Https } else { Scheme::Http };
+        let scheme = if backend.target.uses_tls { Scheme::Https } else { Scheme::Http };
         let ([head, body, trailers], is_complete) =
             (exchange.attempt.replay.parts(), exchange.request.is_complete);
         if !conn.codec.accepts_request(head, scheme) {

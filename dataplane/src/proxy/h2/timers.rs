@@ -65,7 +65,7 @@ impl HttpProxy {
     ) {
         let (now, settings) = (self.now.mono, self.settings);
         let Some(conn) = self.h2.table.get(key) else { return };
-        if !conn.timer.has_come(&mut self.io.wheel, key, now) {
+        if !conn.timer.has_expired(&mut self.io.wheel, key, now) {
             return;
         }
         let is_client = matches!(conn.side, Side::Client { .. });

@@ -31,7 +31,7 @@ pub(crate) const MAX_LINE_AGE: Nanos = Nanos(100_000_000);
 /// How long a stopping shard waits for queue space for its last batch.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum logged length of a request value. Longer values are truncated and end in `...`.
-const LONGEST_TEXT: usize = 1_024;
+const MAX_TEXT_BYTES: usize = 1_024;
 
 /// Formats one shard's log lines and batches them for the writer thread.
 #[derive(Default)]
@@ -59,28 +59,28 @@ impl AccessLog {
     }
 
     /// Writes the request part of a line.
-    pub(crate) fn begin(&mut self, line: &mut Vec<u8>, asked: &RequestFields<'_>) {
-        let second = asked.wall_us / 1_000_000;
+    pub(crate) fn begin(&mut self, line: &mut Vec<u8>, request: &RequestFields<'_>) {
+        let second = request.wall_us / 1_000_000;
         if self.second.replace(second) != Some(second) {
             self.stamp.clear();
             number(&mut self.stamp, b"{\"time\":", second);
             self.stamp.push(b'.');
         }
         line.extend_from_slice(&self.stamp);
-        padded(line, asked.wall_us % 1_000_000);
+        padded(line, request.wall_us % 1_000_000);
         put(line, b",\"id\":\"");
-        line.extend_from_slice(asked.id);
+        line.extend_from_slice(request.id);
         put(line, b"\",\"client\":\"");
-        line.extend_from_slice(asked.client);
+        line.extend_from_slice(request.client);
         put(line, b"\",\"method\":\"");
-        plain_text(line, asked.method);
+        plain_text(line, request.method);
         put(line, b"\",\"host\":\"");
-        plain_text(line, asked.host);
+        plain_text(line, request.host);
         put(line, b"\",\"path\":\"");
-        text(line, asked.path);
+        text(line, request.path);
         put(line, b"\",\"agent\":\"");
-        text(line, asked.agent);
-        match asked.version {
+        text(line, request.agent);
+        match request.version {
             Version::Http10 => put(line, b"\",\"version\":\"1.0\""),
             Version::Http11 => put(line, b"\",\"version\":\"1.1\""),
             Version::Http2 => put(line, b"\",\"version\":\"2\""),
@@ -88,9 +88,9 @@ impl AccessLog {
     }
 
     /// Adds a line that [`Self::begin`] has begun; the second part is written straight into the batch.
-    pub(crate) fn finish(&mut self, line: &[u8], became: &ResponseFields<'_>, now: Nanos) {
+    pub(crate) fn finish(&mut self, line: &[u8], outcome: &ResponseFields<'_>, now: Nanos) {
         self.add(line, now);
-        finish(&mut self.lines.bytes, became);
+        finish(&mut self.lines.bytes, outcome);
     }
 
     /// Adds a whole line.
@@ -194,19 +194,19 @@ pub(crate) fn main_identity(identities: &[Box<str>]) -> Option<&str> {
 }
 
 /// Writes the response part of a line.
-fn finish(line: &mut Vec<u8>, became: &ResponseFields<'_>) {
-    number(line, b",\"status\":", became.status.into());
-    if let Some(code) = became.grpc_status {
+fn finish(line: &mut Vec<u8>, outcome: &ResponseFields<'_>) {
+    number(line, b",\"status\":", outcome.status.into());
+    if let Some(code) = outcome.grpc_status {
         number(line, b",\"grpc_status\":", code.into());
     }
-    number(line, b",\"bytes_in\":", became.bytes_in);
-    number(line, b",\"bytes_out\":", became.bytes_out);
-    number(line, b",\"us\":", became.us);
-    number(line, b",\"tries\":", became.tries.into());
-    if let Some(first) = became.first_us {
+    number(line, b",\"bytes_in\":", outcome.bytes_in);
+    number(line, b",\"bytes_out\":", outcome.bytes_out);
+    number(line, b",\"us\":", outcome.us);
+    number(line, b",\"tries\":", outcome.tries.into());
+    if let Some(first) = outcome.first_us {
         number(line, b",\"first_us\":", first);
     }
-    finish_with(line, became.endpoint, became.cause);
+    finish_with(line, outcome.endpoint, outcome.cause);
 }
 
 /// The log fields that are known when a TCP connection is accepted.
@@ -286,9 +286,9 @@ fn padded(line: &mut Vec<u8>, n: u64) {
 
 /// Appends text that needs no escaping, truncated to the maximum length.
 fn plain_text(line: &mut Vec<u8>, bytes: &[u8]) {
-    match bytes.get(..LONGEST_TEXT) {
-        Some(shown) if shown.len() < bytes.len() => {
-            line.extend_from_slice(shown);
+    match bytes.get(..MAX_TEXT_BYTES) {
+        Some(displayed) if displayed.len() < bytes.len() => {
+            line.extend_from_slice(displayed);
             put(line, b"...");
         }
         _ => line.extend_from_slice(bytes),
@@ -298,20 +298,20 @@ fn plain_text(line: &mut Vec<u8>, bytes: &[u8]) {
 /// Appends JSON-escaped text (RFC 8259 section 7). Non-ASCII bytes are escaped as Latin-1
 /// (`\u00e9`), so that the line is valid for any input.
 pub(crate) fn text(line: &mut Vec<u8>, bytes: &[u8]) {
-    let shown = &bytes[..bytes.len().min(LONGEST_TEXT)];
+    let displayed = &bytes[..bytes.len().min(MAX_TEXT_BYTES)];
     let plain = |b: &u8| (0x20..0x7f).contains(b) && *b != b'"' && *b != b'\\';
     // The last eight bytes may be looked at twice.
-    let all_plain = match shown.last_chunk::<8>() {
+    let all_plain = match displayed.last_chunk::<8>() {
         Some(last) => {
-            let words = shown.as_chunks::<8>().0.iter().chain([last]);
+            let words = displayed.as_chunks::<8>().0.iter().chain([last]);
             words.fold(true, |all, word| all & is_plain(u64::from_le_bytes(*word)))
         }
-        None => shown.iter().all(plain),
+        None => displayed.iter().all(plain),
     };
     if all_plain {
         return plain_text(line, bytes);
     }
-    for byte in shown {
+    for byte in displayed {
         match byte {
             b if plain(b) => line.push(*b),
             b'"' | b'\\' => put(line, &[b'\\', *byte]),
@@ -319,7 +319,7 @@ pub(crate) fn text(line: &mut Vec<u8>, bytes: &[u8]) {
             _ => drop(write!(line, "\\u{byte:04x}")),
         }
     }
-    if shown.len() < bytes.len() {
+    if displayed.len() < bytes.len() {
         put(line, b"...");
     }
 }
@@ -369,12 +369,12 @@ mod tests {
             for at in 0..len {
                 let mut bytes = vec![b'x'; len];
                 bytes[at] = b'"';
-                assert_eq!(shown(&bytes).matches("\\\"").count(), 1, "at {at} of {len}");
+                assert_eq!(displayed(&bytes).matches("\\\"").count(), 1, "at {at} of {len}");
             }
         }
     }
 
-    fn shown(bytes: &[u8]) -> String {
+    fn displayed(bytes: &[u8]) -> String {
         let mut line = Vec::new();
         text(&mut line, bytes);
         String::from_utf8(line).unwrap()
@@ -382,9 +382,9 @@ mod tests {
 
     #[test]
     fn client_text_is_escaped_and_truncated() {
-        assert_eq!(shown(b"/a?b=c"), "/a?b=c");
-        assert_eq!(shown(b"a\"b\\c\x01\xff"), "a\\\"b\\\\c\\u0001\\u00ff");
-        assert_eq!(shown(&[b'x'; 1_030]), "x".repeat(1_024) + "...");
+        assert_eq!(displayed(b"/a?b=c"), "/a?b=c");
+        assert_eq!(displayed(b"a\"b\\c\x01\xff"), "a\\\"b\\\\c\\u0001\\u00ff");
+        assert_eq!(displayed(&[b'x'; 1_030]), "x".repeat(1_024) + "...");
     }
 
     #[test]

@@ -38,7 +38,7 @@ pub(crate) struct LineBatch {
 pub struct LogSender {
     to: Sender<LineBatch>,
     back: Receiver<LineBatch>,
-    ringer: Notifier,
+    notifier: Notifier,
     shared: Arc<Shared>,
     failed: Arc<AtomicU64>,
 }
@@ -61,8 +61,8 @@ impl LogSender {
     }
 
     /// Blocks until the queue has room or the timeout expires. Only for a shard that is stopping.
-    pub(crate) fn await_room(&mut self, patience: Duration) {
-        let end = Instant::now() + patience;
+    pub(crate) fn await_room(&mut self, timeout: Duration) {
+        let end = Instant::now() + timeout;
         while self.to.is_full() && Instant::now() < end {
             std::thread::sleep(Duration::from_millis(1));
         }
@@ -74,7 +74,7 @@ impl LogSender {
     /// Returns the batch if the queue is full.
     pub(crate) fn send(&mut self, lines: Box<LineBatch>) -> Result<(), Box<LineBatch>> {
         self.to.push(lines)?;
-        if self.ringer.needs_wakeup() {
+        if self.notifier.needs_wakeup() {
             self.shared.eventfd.ring();
         }
         Ok(())
@@ -142,7 +142,7 @@ struct ShardLink {
 /// Writes the batches of all shards. Runs on its own thread.
 pub struct Writer {
     shards: Vec<ShardLink>,
-    sleeper: Parker,
+    parker: Parker,
     shared: Arc<Shared>,
     /// Whether the file ends in an incomplete line.
     partial_line: bool,
@@ -155,7 +155,7 @@ pub struct Writer {
 /// # Errors
 /// If an eventfd cannot be created.
 pub fn access_log(shards: usize) -> io::Result<(Vec<LogSender>, Writer, LogHandle)> {
-    let (sleeper, ringer) = doorbell();
+    let (parker, notifier) = doorbell();
     let shared = Arc::new(Shared {
         eventfd: EventFd::new()?,
         closed: AtomicBool::new(false),
@@ -167,16 +167,16 @@ pub fn access_log(shards: usize) -> io::Result<(Vec<LogSender>, Writer, LogHandl
             // Room for every batch: the queued ones, and one at each end.
             let (give, back) = ring(MAX_QUEUED_BATCHES + 2);
             let failed: Arc<AtomicU64> = Arc::default();
-            let (ringer, shared) = (ringer.clone(), shared.clone());
+            let (notifier, shared) = (notifier.clone(), shared.clone());
             let end = ShardLink { from, back: give, failed: failed.clone() };
-            (LogSender { to, back, ringer, shared, failed }, end)
+            (LogSender { to, back, notifier, shared, failed }, end)
         })
         .unzip();
     Ok((
         senders,
         Writer {
             shards: ends,
-            sleeper,
+            parker,
             shared: shared.clone(),
             partial_line: false,
             name: "the access log",
@@ -216,14 +216,14 @@ impl Writer {
             if closed {
                 return;
             }
-            self.sleeper.prepare_to_park();
+            self.parker.prepare_to_park();
             let quiet = self.shards.iter().all(|end| end.from.is_empty());
-            let asked = self.shared.closed.load(Ordering::Acquire)
+            let request = self.shared.closed.load(Ordering::Acquire)
                 || self.shared.reopen.load(Ordering::Acquire);
-            if quiet && !asked {
+            if quiet && !request {
                 self.shared.eventfd.wait();
             }
-            self.sleeper.unpark();
+            self.parker.unpark();
             self.shared.eventfd.clear();
         }
     }

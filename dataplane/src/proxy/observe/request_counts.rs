@@ -19,7 +19,7 @@ use crate::proxy::grpc::GRPC_CODES;
 
 /// Maximum number of routes, and of Services, with their own metrics. Bounds the size of the
 /// metrics page.
-const MOST: usize = 1_000;
+const MAX_ROUTES: usize = 1_000;
 
 /// Status class labels, indexed by the first digit of the status.
 pub const CLASSES: [&str; 6] = ["none", "1xx", "2xx", "3xx", "4xx", "5xx"];
@@ -43,7 +43,7 @@ type Counts = Arc<[ShardCounts]>;
 
 /// Requests of a route or a service, for the metrics page.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct RequestFigures {
+pub struct RequestMetrics {
     /// Requests per status class, in the order of [`CLASSES`].
     pub classes: [u64; CLASSES.len()],
     /// Cumulative duration buckets, in the order of [`BOUNDS_MS`]. The last one counts all
@@ -89,7 +89,7 @@ fn find<'n>(
 ) -> Vec<Option<Counts>> {
     known.retain(|_, counts| Arc::strong_count(counts) > 1);
     let counts = |name: &str| {
-        if !known.contains_key(name) && known.len() < MOST {
+        if !known.contains_key(name) && known.len() < MAX_ROUTES {
             let new = (0..shards).map(|_| ShardCounts::default()).collect();
             known.insert(name.to_owned(), new);
         }
@@ -132,31 +132,31 @@ impl ActiveConfig {
     }
 
     /// Routes that have had requests, by name.
-    pub fn counted_routes(&self) -> impl Iterator<Item = (&str, RequestFigures)> {
+    pub fn counted_routes(&self) -> impl Iterator<Item = (&str, RequestMetrics)> {
         let names = (0..self.config.rules()).map(|n| self.config.rule(RuleId(n)).route());
-        figures(names, &self.counts.rules)
+        metrics(names, &self.counts.rules)
     }
 
     /// Service ports that have had requests, by name.
-    pub fn counted_services(&self) -> impl Iterator<Item = (&str, RequestFigures)> {
+    pub fn counted_services(&self) -> impl Iterator<Item = (&str, RequestMetrics)> {
         let names = (0..self.config.backends()).map(|n| self.config.backend(BackendId(n)).name());
-        figures(names, &self.counts.backends)
+        metrics(names, &self.counts.backends)
     }
 }
 
-fn figures<'n>(
+fn metrics<'n>(
     names: impl Iterator<Item = &'n str>,
     counts: &[Option<Counts>],
-) -> impl Iterator<Item = (&'n str, RequestFigures)> {
+) -> impl Iterator<Item = (&'n str, RequestMetrics)> {
     // The rules of one route share their counters.
     let by_name: BTreeMap<_, _> =
         names.zip(counts).filter_map(|(name, counts)| Some((name, counts.as_ref()?))).collect();
     let all = by_name.into_iter().map(|(name, counts)| (name, sum(counts)));
-    all.filter(|(_, figures)| figures.classes != [0; CLASSES.len()])
+    all.filter(|(_, metrics)| metrics.classes != [0; CLASSES.len()])
 }
 
-fn sum(shards: &[ShardCounts]) -> RequestFigures {
-    let mut all = RequestFigures::default();
+fn sum(shards: &[ShardCounts]) -> RequestMetrics {
+    let mut all = RequestMetrics::default();
     for shard in shards {
         all.classes.iter_mut().zip(&shard.classes).for_each(|(sum, one)| *sum += one.get());
         let mut within = 0;
@@ -188,7 +188,7 @@ mod tests {
         ] {
             shards[shard].add(status, took);
         }
-        let expected = RequestFigures {
+        let expected = RequestMetrics {
             classes: [1, 0, 2, 0, 1, 2],
             within: [1, 2, 2, 2, 3, 3, 3, 3, 4],
             micros: 9_103_000,
@@ -211,8 +211,8 @@ mod tests {
         drop(first);
         find(&mut known, std::iter::empty(), 2);
         assert_eq!(known.len(), 1, "route a is no longer referenced");
-        let many: Vec<String> = (0..2 * MOST).map(|n| n.to_string()).collect();
+        let many: Vec<String> = (0..2 * MAX_ROUTES).map(|n| n.to_string()).collect();
         let all = find(&mut known, many.iter().map(String::as_str), 1);
-        assert_eq!(all.iter().flatten().count(), MOST - 1, "b is still there");
+        assert_eq!(all.iter().flatten().count(), MAX_ROUTES - 1, "b is still there");
     }
 }

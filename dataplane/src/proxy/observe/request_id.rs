@@ -6,7 +6,7 @@
 #![forbid(unsafe_code)]
 
 /// Maximum length of a client's request ID.
-const LONGEST: usize = 128;
+const MAX_LEN: usize = 128;
 
 /// A generated request ID, stored as 32 hexadecimal digits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -47,7 +47,7 @@ fn hex(bits: u32) -> u64 {
 /// Whether a client's request ID is acceptable.
 pub(crate) fn is_kept(name: &[u8]) -> bool {
     let plain = |b: &u8| b.is_ascii_alphanumeric() || b"-_.".contains(b);
-    (1..=LONGEST).contains(&name.len()) && name.iter().all(plain)
+    (1..=MAX_LEN).contains(&name.len()) && name.iter().all(plain)
 }
 
 /// A shard's random number generator for request IDs and balancing. Not cryptographically secure.

@@ -98,7 +98,7 @@ impl Traces {
         out: &mut Vec<u8>,
         (id, span): (&RequestId, u64),
         received: Option<&[u8]>,
-        asked: &SpanStart<'_>,
+        request: &SpanStart<'_>,
     ) {
         let trace = received.map_or(&id.text()[..], |received| &received[TRACE]);
         for part in [b"{\"traceId\":\"", trace, b"\",\"spanId\":\"", &digits(span)[..]] {
@@ -108,16 +108,20 @@ impl Traces {
             out.extend_from_slice(b"\",\"parentSpanId\":\"");
             out.extend_from_slice(&received[SPAN]);
         }
-        out.extend_from_slice(if asked.is_outbound { b"\",\"kind\":3" } else { b"\",\"kind\":2" });
+        out.extend_from_slice(if request.is_outbound {
+            b"\",\"kind\":3"
+        } else {
+            b"\",\"kind\":2"
+        });
         out.extend_from_slice(b",\"name\":\"");
-        text(out, asked.method);
+        text(out, request.method);
         out.extend_from_slice(ATTRIBUTES);
-        attribute(out, "http.request.method", asked.method);
+        attribute(out, "http.request.method", request.method);
         for (name, value) in [
-            ("server.address", asked.host),
-            ("url.scheme", asked.scheme),
-            ("url.path", asked.path),
-            ("client.address", asked.client),
+            ("server.address", request.host),
+            ("url.scheme", request.scheme),
+            ("url.path", request.path),
+            ("client.address", request.client),
         ] {
             out.push(b',');
             attribute(out, name, value);
@@ -258,9 +262,9 @@ mod tests {
     }
 
     /// Returns the begun span and the header line for the backend.
-    fn begun(percent: u64, received: Option<&str>) -> (Vec<u8>, String) {
+    fn started(percent: u64, received: Option<&str>) -> (Vec<u8>, String) {
         let traces = Traces { spans: AccessLog::default(), share: percent * (1 << 32) / 100 };
-        let asked = SpanStart {
+        let request = SpanStart {
             is_outbound: false,
             method: b"GET",
             scheme: b"http",
@@ -273,7 +277,7 @@ mod tests {
         let (id, span, mut out) = (random.id(), random.next(), Vec::new());
         let is_sampled = traces.samples(received, &mut random);
         if is_sampled {
-            Traces::begin(&mut out, (&id, span), received, &asked);
+            Traces::begin(&mut out, (&id, span), received, &request);
         }
         let line = line((&id, span), received, is_sampled);
         (out, String::from_utf8(line.into()).unwrap())
@@ -281,7 +285,7 @@ mod tests {
 
     #[test]
     fn a_trace_continues_with_a_new_parent_id() {
-        let (mut span, line) = begun(0, Some(SAMPLED));
+        let (mut span, line) = started(0, Some(SAMPLED));
         assert!(line.starts_with("traceparent: 00-4bf92f3577b34da6a3ce929d0e0e4736-"), "{line}");
         assert!(line.ends_with("-01\r\n") && !line.contains("00f067aa0ba902b7"));
         assert!(is_parent(line["traceparent: ".len()..].trim_end().as_bytes()));
@@ -307,16 +311,16 @@ mod tests {
     #[test]
     fn only_the_sampled_and_random_flags_are_propagated() {
         for (received, expected) in [("02", "02"), ("03", "03"), ("ff", "03"), ("fc", "00")] {
-            let (_, line) = begun(0, Some(&format!("{}{received}", &SAMPLED[..53])));
+            let (_, line) = started(0, Some(&format!("{}{received}", &SAMPLED[..53])));
             assert!(line.ends_with(&format!("-{expected}\r\n")), "{received}: {line}");
         }
     }
 
     #[test]
     fn a_new_trace_is_sampled_by_its_share() {
-        let (span, line) = begun(100, None);
+        let (span, line) = started(100, None);
         assert!(line.ends_with("-01\r\n") && !span.is_empty());
-        let (span, line) = begun(0, None);
+        let (span, line) = started(0, None);
         assert!(line.ends_with("-00\r\n") && span.is_empty(), "{line}");
     }
 }

@@ -40,7 +40,7 @@ impl Ticket {
 
 /// Why a Service does not admit a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Refusal {
+pub(crate) enum Rejection {
     /// The Service has reached `maxParallelRequests`.
     Full,
     /// The circuit breaker is open.
@@ -49,13 +49,17 @@ pub(crate) enum Refusal {
 
 impl ActiveConfig {
     /// Admits a request to `backend`. Returns a permit if the backend limits parallel requests.
-    pub(crate) fn enter(&self, backend: BackendId, now: Nanos) -> Result<Option<Ticket>, Refusal> {
+    pub(crate) fn enter(
+        &self,
+        backend: BackendId,
+        now: Nanos,
+    ) -> Result<Option<Ticket>, Rejection> {
         let Some(breaker) = self.breaker(backend) else { return Ok(None) };
         if self.is_circuit_open(backend, now) {
-            return Err(Refusal::Open);
+            return Err(Rejection::Open);
         }
-        match self.config.backend(backend).most_requests() {
-            Some(most) if !breaker.enter(most) => Err(Refusal::Full),
+        match self.config.backend(backend).max_requests() {
+            Some(max) if !breaker.enter(max) => Err(Rejection::Full),
             Some(_) => Ok(Some(Ticket(breaker.clone()))),
             None => Ok(None),
         }

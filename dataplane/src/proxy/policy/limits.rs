@@ -23,7 +23,7 @@ use shards::command::Shard;
 use shards::fault;
 use shards::ids::ShardId;
 use shards::limit::managed::{Operation, Outcome};
-use shards::limit::{BucketName, Decision, LONGEST_NAME, Limiter, Tokens, Verdict};
+use shards::limit::{BucketName, Decision, Limiter, MAX_BUCKET_NAME_BYTES, Tokens, Verdict};
 use shards::partition::Partition;
 use shards::store::{Hasher, KeyHash};
 use shards::time::Nanos;
@@ -427,9 +427,9 @@ fn escaped(out: &mut Vec<u8>, value: &[u8]) {
 /// Replaces the tail of an overlong bucket name with its hash. The policy name at the start stays
 /// intact.
 fn shorten(name: &mut Vec<u8>) {
-    if name.len() > LONGEST_NAME {
+    if name.len() > MAX_BUCKET_NAME_BYTES {
         let hash = digest(name);
-        name.truncate(LONGEST_NAME / 2);
+        name.truncate(MAX_BUCKET_NAME_BYTES / 2);
         // Writing into memory does not fail.
         let _ = write!(name, "...{hash:016x}");
     }
@@ -494,7 +494,9 @@ mod tests {
             shorten(&mut name);
             name
         };
-        assert!(named(b'a').len() <= LONGEST_NAME && named(b'a').starts_with(b"policy:xxx"));
+        assert!(
+            named(b'a').len() <= MAX_BUCKET_NAME_BYTES && named(b'a').starts_with(b"policy:xxx")
+        );
         assert_ne!(named(b'a'), named(b'b'));
     }
 

@@ -27,7 +27,7 @@ use crate::proxy::phases::Resume;
 use crate::shard::Context;
 
 /// How often a shard polls for permits that other shards have released.
-const LOOK_INTERVAL: Nanos = Nanos::MILLISECOND;
+const POLL_INTERVAL: Nanos = Nanos::MILLISECOND;
 /// Maximum number of queued requests admitted or timed out per turn.
 const PER_TURN: usize = 32;
 
@@ -49,7 +49,7 @@ struct PendingRequest {
 struct ServiceQueue {
     breaker: Arc<Breaker>,
     /// The Service's `maxParallelRequests` in `generation`.
-    most: u32,
+    max: u32,
     generation: u64,
     requests: VecDeque<PendingRequest>,
     /// Number of requests at the front that have already timed out.
@@ -60,7 +60,7 @@ struct ServiceQueue {
 #[derive(Debug, Default)]
 pub(crate) struct PendingRequests {
     queues: Vec<ServiceQueue>,
-    next_look: Option<Nanos>,
+    next_poll: Option<Nanos>,
 }
 
 /// How the wait of a queued request ends.
@@ -71,9 +71,9 @@ enum Outcome {
 
 impl PendingRequests {
     /// When to poll the queues next: immediately if a permit is available, never if they are empty.
-    pub(crate) fn next_look(&self) -> Option<Nanos> {
+    pub(crate) fn next_poll(&self) -> Option<Nanos> {
         let has_turn = self.queues.iter().any(ServiceQueue::has_turn);
-        if has_turn { Some(Nanos(0)) } else { self.next_look }
+        if has_turn { Some(Nanos(0)) } else { self.next_poll }
     }
 
     /// Adds a request to its Service's queue. Returns `false` if the queue is full.
@@ -90,8 +90,8 @@ impl PendingRequests {
             return false;
         };
 
-        let most = backend.most_requests().unwrap_or(u32::MAX);
-        let Some(number) = breaker.enqueue(most, queue.most) else { return false };
+        let max = backend.max_requests().unwrap_or(u32::MAX);
+        let Some(number) = breaker.enqueue(max, queue.max) else { return false };
         let request = PendingRequest {
             number,
 
@@ -106,13 +106,13 @@ impl PendingRequests {
             Some(queue) => queue.requests.push_back(request),
             None => self.queues.push(ServiceQueue {
                 breaker: breaker.clone(),
-                most,
+                max,
                 generation: request.generation,
                 requests: VecDeque::from([request]),
                 expired: 0,
             }),
         }
-        self.next_look = Some(now);
+        self.next_poll = Some(now);
         true
     }
 
@@ -132,9 +132,9 @@ impl PendingRequests {
         self.queues.retain(|queue| !queue.requests.is_empty());
         let until =
             |queue: &ServiceQueue| queue.requests.get(queue.expired).map(|request| request.until);
-        self.next_look = match is_alone {
+        self.next_poll = match is_alone {
             true => self.queues.iter().filter_map(until).min(),
-            false => (!self.queues.is_empty()).then(|| now.after(LOOK_INTERVAL)),
+            false => (!self.queues.is_empty()).then(|| now.after(POLL_INTERVAL)),
         };
     }
 }
@@ -143,13 +143,13 @@ impl ServiceQueue {
     /// Whether the first request need not wait any longer.
     fn has_turn(&self) -> bool {
         let first = self.requests.front();
-        first.is_some_and(|first| self.breaker.has_turn(first.number, self.most))
+        first.is_some_and(|first| self.breaker.has_turn(first.number, self.max))
     }
 
     fn next(&mut self, served: &ActiveConfig, now: Nanos) -> Option<(PendingRequest, Outcome)> {
         let generation = served.config.generation();
         if self.generation != generation {
-            (self.most, self.generation) = (served.most_requests(&self.breaker), generation);
+            (self.max, self.generation) = (served.max_requests(&self.breaker), generation);
         }
         if self.has_turn() {
             let request = self.requests.pop_front()?;
@@ -169,11 +169,11 @@ impl ServiceQueue {
 impl ActiveConfig {
     /// The `maxParallelRequests` of the Service that owns `breaker`. Unlimited if its policy was
     /// removed.
-    fn most_requests(&self, breaker: &Arc<Breaker>) -> u32 {
+    fn max_requests(&self, breaker: &Arc<Breaker>) -> u32 {
         let backends = (0..self.config.backends()).map(BackendId);
         let its = |id: &BackendId| self.breaker(*id).is_some_and(|it| Arc::ptr_eq(it, breaker));
         let backend = backends.into_iter().find(its).map(|id| self.config.backend(id));
-        backend.and_then(|backend| backend.most_requests()).unwrap_or(u32::MAX)
+        backend.and_then(|backend| backend.max_requests()).unwrap_or(u32::MAX)
     }
 }
 
@@ -196,8 +196,8 @@ impl HttpProxy {
             self.end_waiting(cx, request, outcome);
         }
         self.pending_requests.plan(now, cx.node.len() == 1);
-        if left == 0 && self.pending_requests.next_look.is_some() {
-            self.pending_requests.next_look = Some(now);
+        if left == 0 && self.pending_requests.next_poll.is_some() {
+            self.pending_requests.next_poll = Some(now);
         }
         self.stats.pending_requests.set(self.pending_requests.len() as u64);
     }

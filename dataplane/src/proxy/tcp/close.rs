@@ -22,7 +22,7 @@ impl TcpProxy {
         from.ended = true;
         if from.broken {
             // All data before the reset has now been read.
-            return self.break_off(cx, relay, side);
+            return self.propagate_reset(cx, relay, side);
         }
         if to.out.pending() > 0 || side == Side::Client && !connected {
             to.finishing = true;
@@ -33,7 +33,7 @@ impl TcpProxy {
             return self.close(cx, relay, CloseReason::Done);
         }
         if connected {
-            self.await_bytes(&mut relay);
+            self.restart_idle_timer(&mut relay);
         }
         self.relays.put(relay);
     }
@@ -65,11 +65,16 @@ impl TcpProxy {
             return self.relays.put(relay);
         }
         from.ended = true;
-        self.break_off(cx, relay, side);
+        self.propagate_reset(cx, relay, side);
     }
 
     /// Propagates a reset to the other side, after the data that preceded it.
-    fn break_off<D: Driver>(&mut self, cx: &mut Context<'_, D>, mut relay: Box<Relay>, side: Side) {
+    fn propagate_reset<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        mut relay: Box<Relay>,
+        side: Side,
+    ) {
         let waits = side == Side::Client && !relay.is_connected;
         if waits
             && relay.tries == 1
@@ -95,7 +100,8 @@ impl TcpProxy {
     ) {
         let is_connected = relay.is_connected;
         let (_, to) = relay.sides(broken);
-        let is_late = to.out.send.since().after(timers::HALF_TUNNEL) <= self.now.mono;
+        let is_late =
+            to.out.send.since().after(timers::HALF_CLOSED_TUNNEL_TIMEOUT) <= self.now.mono;
         if !is_connected || is_late || to.broken || cx.driver.unacknowledged(to.key) == 0 {
             return self.reset(cx, relay, broken.reset());
         }
@@ -114,18 +120,22 @@ impl TcpProxy {
         end.out.send.settle(self.now.mono);
         end.out.account(&mut self.pending);
         if end.ended {
-            return self.break_off(cx, relay, side);
+            return self.propagate_reset(cx, relay, side);
         }
         if std::mem::take(&mut other.paused) && !other.ended {
             cx.driver.resume(other.key);
         }
-        self.await_bytes(&mut relay);
+        self.restart_idle_timer(&mut relay);
         self.relays.put(relay);
     }
 
     /// Handles a relay's timer: a pending reset, the connect timeout, the idle timeout, or the check
     /// for vanished peers.
-    pub(super) fn time_is_up<D: Driver>(&mut self, cx: &mut Context<'_, D>, mut relay: Box<Relay>) {
+    pub(super) fn timer_fired<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        mut relay: Box<Relay>,
+    ) {
         if let Some(broken) = relay.pending_reset {
             return self.reset_when_drained(cx, relay, broken);
         }
@@ -180,7 +190,7 @@ impl TcpProxy {
         relay.alarm.disarm(&mut self.wheel);
         cx.driver.close(relay.client.key);
         self.stats.connections.set(self.stats.connections.get() - 1);
-        self.count_out();
+        self.count_departure();
         if let Some(accepted) = relay.accepted.take() {
             self.begin_record(&mut relay, &accepted, None);
         }
@@ -253,7 +263,7 @@ impl TcpProxy {
         if let Some(target) = &relay.target {
             self.pool.end(target.slot);
             if self.served.get().find(target).is_none() {
-                self.pool.let_go(target.slot);
+                self.pool.release(target.slot);
             }
         }
     }

@@ -18,13 +18,13 @@ use crate::proxy::backend::balancer::Balancer;
 use crate::proxy::backend::dial::dial;
 use crate::proxy::backend::target::Target;
 use crate::proxy::observe::access_log;
-use crate::proxy::policy::circuit_breaker::Refusal;
+use crate::proxy::policy::circuit_breaker::Rejection;
 use crate::proxy::{ListenerRole, ProxyError};
 use crate::shard::{Context, Listener, Owner};
 use crate::tls::UpstreamTls;
 
 /// Maximum connection attempts for one client.
-const DIALS: u8 = 3;
+const MAX_CONNECTS: u8 = 3;
 
 /// A placeholder request that matches the only rule of a TCP listener.
 const ANYTHING: route::Request<'_> =
@@ -48,7 +48,7 @@ impl TcpProxy {
         let is_passthrough = self.served.get().role(number) == Some(&ListenerRole::TlsPassthrough);
         let peeked_name = is_passthrough.then(|| peek_server_name(&socket).unwrap_or_default());
         let opened = peer.and_then(|peer| Some((peer, cx.accept(socket, listener).ok()?)));
-        let Some((client, key)) = opened else { return self.count_out() };
+        let Some((client, key)) = opened else { return self.count_departure() };
         self.stats.connections.set(self.stats.connections.get() + 1);
         let mut relay = Box::new(Relay::new(key, number, self.now.mono));
         let wall_us = self.now.wall_us;
@@ -103,7 +103,7 @@ impl TcpProxy {
         }
         let (id, address) = (self.random.id(), Address::of(accepted.client.ip().to_canonical()));
         let served = self.served.get();
-        let begun = access_log::Connection {
+        let started = access_log::Connection {
             wall_us: accepted.wall_us,
             id: id.text(),
             client: address.text(),
@@ -111,14 +111,14 @@ impl TcpProxy {
             route: rule.map_or("", |rule| served.config.rule(rule).route()),
         };
         self.buffers.fill(&mut relay.record);
-        access_log::begin_connection(&mut relay.record, &begun);
+        access_log::begin_connection(&mut relay.record, &started);
     }
 
     /// Writes the PROXY protocol header ahead of the client's bytes, if the backend expects one.
     fn announce(&mut self, relay: &mut Relay, target: &Target, origin: ForwardedAddresses) {
         let backend = self.served.get().config.backend(target.backend);
         let Some(version) = backend.announces().map(Version::from) else { return };
-        if target.secured {
+        if target.uses_tls {
             return proxy_protocol::write(&mut relay.preface, version, origin);
         }
         self.buffers.fill(&mut relay.server.out.bytes);
@@ -143,9 +143,9 @@ impl TcpProxy {
         let (served, random) = (self.served.get(), self.random.next());
         let backend =
             route::pick(&served.config, rule, random).map_err(|_| CloseReason::NoEndpoint)?;
-        relay.ticket = served.enter(backend, self.now.mono).map_err(|why| match why {
-            Refusal::Full => CloseReason::Overloaded,
-            Refusal::Open => CloseReason::CircuitOpen,
+        relay.ticket = served.enter(backend, self.now.mono).map_err(|reason| match reason {
+            Rejection::Full => CloseReason::Overloaded,
+            Rejection::Open => CloseReason::CircuitOpen,
         })?;
         // The address is the only hash key that a TCP client has.
         let key = match served.config.backend(backend).hash_key() {
@@ -159,11 +159,11 @@ impl TcpProxy {
     /// Decides whether the relay uses TLS. An endpoint with TLS for HTTP may still get TCP bytes
     /// unchanged.
     fn as_relayed(&self, target: Target) -> Target {
-        let secured = match self.served.get().find(&target) {
+        let uses_tls = match self.served.get().find(&target) {
             Some(endpoint) => endpoint.tls.as_ref().is_some_and(UpstreamTls::secures_tcp),
-            None => target.secured,
+            None => target.uses_tls,
         };
-        Target { secured, ..target }
+        Target { uses_tls, ..target }
     }
 
     fn balancer(&mut self) -> Balancer<'_> {
@@ -226,7 +226,7 @@ impl TcpProxy {
         };
         let now = self.now.mono;
         self.endpoint_failed(&failed, failure);
-        let next = if relay.tries < DIALS && !relay.is_pinned {
+        let next = if relay.tries < MAX_CONNECTS && !relay.is_pinned {
             self.balancer().choose_again(failed)
         } else {
             None
@@ -253,7 +253,7 @@ impl TcpProxy {
             self.served.get().note_outcome(target, false, self.now.mono);
         }
         self.mark(&mut relay.server);
-        self.await_bytes(&mut relay);
+        self.restart_idle_timer(&mut relay);
         self.relays.put(relay);
     }
 
@@ -271,7 +271,7 @@ impl TcpProxy {
         let outcome = match next {
             Some(next) => {
                 self.stats.retries.add(1);
-                relay.server.begin_anew();
+                relay.server.reset_for_retry();
                 self.connect(cx, &mut relay, next)
             }
             None => Err(cause),
@@ -283,7 +283,7 @@ impl TcpProxy {
     }
 
     /// Counts the departure of a client.
-    pub(super) fn count_out(&mut self) {
+    pub(super) fn count_departure(&mut self) {
         self.stats.departed.add(1);
         self.gone += 1;
     }

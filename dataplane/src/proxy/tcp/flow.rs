@@ -30,13 +30,13 @@ impl TcpProxy {
     }
 
     /// Restarts the relay's idle timeout, and schedules a check for vanished peers.
-    pub(super) fn await_bytes(&mut self, relay: &mut Relay) {
+    pub(super) fn restart_idle_timer(&mut self, relay: &mut Relay) {
         if relay.pending_reset.is_some() {
             return;
         }
         let half = [&relay.client, &relay.server].iter().any(|end| end.ended || end.send_failed);
         let timeout = self.served.get().settings.tunnel_timeout;
-        let timeout = if half { timeout.min(timers::HALF_TUNNEL) } else { timeout };
+        let timeout = if half { timeout.min(timers::HALF_CLOSED_TUNNEL_TIMEOUT) } else { timeout };
         relay.idle_deadline = self.now.mono.after(timeout);
         let at = crate::proxy::dead_peers::next_check(relay.alarm.at(), self.now.mono);
         relay.alarm.set(&mut self.wheel, relay.client.key, at.min(relay.idle_deadline));
@@ -47,10 +47,10 @@ impl TcpProxy {
         &mut self,
         cx: &mut Context<'_, D>,
         key: ConnKey,
-        loan: RecvBuffer,
+        recv_buffer: RecvBuffer,
     ) {
         let Some((mut relay, side)) = self.relay_of(key) else { return };
-        let len = cx.driver.bytes(loan).len();
+        let len = cx.driver.bytes(recv_buffer).len();
         let counter = match side {
             Side::Client => &self.stats.client_bytes,
             Side::Server => &self.stats.upstream_bytes,
@@ -63,14 +63,14 @@ impl TcpProxy {
             return self.relays.put(relay);
         }
         from.path.note_stream(cx.driver, (from.key, to.key), len);
-        let kept = if len >= SPLICE_FROM_BYTES { cx.driver.retain(loan) } else { None };
+        let kept = if len >= SPLICE_FROM_BYTES { cx.driver.retain(recv_buffer) } else { None };
         if let Some(kept) = kept {
             self.buffers.fill_list(&mut to.out.kept);
             to.out.splice(kept);
         } else {
             self.buffers.fill(&mut to.out.bytes);
             self.buffers.make_room(&mut to.out.bytes, len, LARGE_BUFFER_BYTES);
-            to.out.bytes.extend_from_slice(cx.driver.bytes(loan));
+            to.out.bytes.extend_from_slice(cx.driver.bytes(recv_buffer));
         }
         to.out.account(&mut self.pending);
         if to.out.pending() > credit && !from.paused {
@@ -80,7 +80,7 @@ impl TcpProxy {
         }
         self.mark(to);
         if relay.is_connected {
-            self.await_bytes(&mut relay);
+            self.restart_idle_timer(&mut relay);
         }
         self.relays.put(relay);
     }

@@ -116,7 +116,7 @@ impl TcpProxy {
             // Release the slots of removed endpoints that have no connections left.
             let served = self.served.get();
             for slot in self.pool.others(|slot| served.has(slot)) {
-                self.pool.let_go(slot);
+                self.pool.release(slot);
             }
         }
     }
@@ -141,8 +141,8 @@ impl TcpProxy {
         self.wheel.expire(now.0, PER_TURN, |key| due.push(key));
         for key in due.drain(..) {
             let Some(mut relay) = self.relays.take(key) else { continue };
-            if relay.alarm.has_come(&mut self.wheel, key, now) {
-                self.time_is_up(cx, relay);
+            if relay.alarm.has_expired(&mut self.wheel, key, now) {
+                self.timer_fired(cx, relay);
             } else {
                 self.relays.put(relay);
             }
@@ -175,8 +175,8 @@ impl<D: Driver> Protocol<D> for TcpProxy {
         let first = &cx.node[0];
         // Each relay takes two descriptors, and some are reserved for other uses.
         let room = self.descriptors - self.descriptors / 16;
-        let most = room.saturating_sub(first.other_clients(Owner::Tcp)) / 2;
-        let Some(client) = first.clients(Owner::Tcp).admit(most.min(MAX_CLIENTS)) else {
+        let max = room.saturating_sub(first.other_clients(Owner::Tcp)) / 2;
+        let Some(client) = first.clients(Owner::Tcp).admit(max.min(MAX_CLIENTS)) else {
             self.stats.refused_clients.add(1);
             return None;
         };
@@ -194,8 +194,10 @@ impl<D: Driver> Protocol<D> for TcpProxy {
     fn event(&mut self, cx: &mut Context<'_, D>, event: Event) -> io::Result<()> {
         self.now = cx.now;
         match event {
-            Event::Received(key, loan) if loan.is_notification() => self.splice(cx, key),
-            Event::Received(key, loan) => self.received(cx, key, loan),
+            Event::Received(key, recv_buffer) if recv_buffer.is_notification() => {
+                self.splice(cx, key)
+            }
+            Event::Received(key, recv_buffer) => self.received(cx, key, recv_buffer),
             Event::Sent(key, payload) => self.sent(cx, key, payload),
             Event::Connected(key) => self.connected(cx, key),
             Event::PeerClosed(key) => self.ended(cx, key),

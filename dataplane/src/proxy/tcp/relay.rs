@@ -168,7 +168,7 @@ impl End {
     }
 
     /// Resets the state for another connection attempt, keeping the unsent output.
-    pub(super) fn begin_anew(&mut self) {
+    pub(super) fn reset_for_retry(&mut self) {
         let mut out = std::mem::take(&mut self.out);
         out.send.unlist(); // the list has the old key
         *self = Self { out, finishing: self.finishing, ..Self::new(self.key) };

@@ -32,7 +32,7 @@ impl TcpProxy {
             to.out.push_retained(&mut self.buffers, piece, false);
             to.out.account(&mut self.pending);
             self.mark(to);
-            self.await_bytes(&mut relay);
+            self.restart_idle_timer(&mut relay);
         }
         self.relays.put(relay);
     }

@@ -36,7 +36,7 @@ use crate::shard::message::{self, ReplyTo};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WaitEnd {
     /// The timeout has expired, or CLIENT UNBLOCK was called without ERROR.
-    TimeUp,
+    TimedOut,
     /// CLIENT UNBLOCK with ERROR.
     Unblocked,
     /// The client has closed its sending side. The connection closes without a reply.
@@ -51,7 +51,7 @@ impl WaitEnd {
         let mut reply = Reply::new(protocol);
         match self {
             Self::PeerEnded => {}
-            Self::TimeUp | Self::Gone => reply.null_array(),
+            Self::TimedOut | Self::Gone => reply.null_array(),
             Self::Unblocked => reply.error(b"UNBLOCKED client unblocked via CLIENT UNBLOCK"),
         }
         reply
@@ -67,7 +67,7 @@ enum Waiter {
         offered: bool,
         /// Whether the client's first operation has locked its keys here. Before that, it could itself
         /// wait for a reservation, so none is made for it.
-        has_looked: bool,
+        has_locked: bool,
         reservation: Option<ReservationId>,
     },
 }
@@ -117,8 +117,8 @@ impl BlockedClients {
     /// An operation of `client` has been granted its lock on this shard.
     pub(in crate::resp_server) fn note_lock(&mut self, client: RemoteConn) {
         let waiter = self.numbers.get(&client).and_then(|number| self.queue.get_mut(*number));
-        if let Some((_, Waiter::Elsewhere { has_looked, .. })) = waiter {
-            *has_looked = true;
+        if let Some((_, Waiter::Elsewhere { has_locked, .. })) = waiter {
+            *has_locked = true;
         }
     }
 
@@ -179,7 +179,7 @@ impl RespServer {
         let keys = awaited.keys.iter().map(|key| hasher.key(key).at);
         let (db, keys) = (awaited.db, keys.collect());
         let waiter =
-            Waiter::Elsewhere { awaited, offered: false, has_looked: false, reservation: None };
+            Waiter::Elsewhere { awaited, offered: false, has_locked: false, reservation: None };
         self.enqueue(cx, client, db, keys, waiter);
     }
 
@@ -215,7 +215,7 @@ impl RespServer {
         let ((_, waiter), unwanted) = self.blocked.queue.remove(number)?;
         cx.node[usize::from(cx.shard.id.0)].waiters.add(waiter.kind(), -1);
         let watches = &mut cx.shard.store.watches;
-        unwanted.iter().for_each(|key| watches.expect_no_more(*key));
+        unwanted.iter().for_each(|key| watches.stop_expecting(*key));
         if waiter.is_group_reader() {
             keys.iter().for_each(|key| watches.remove_group_reader(*key));
         }
@@ -366,12 +366,12 @@ impl RespServer {
 
     /// Offers data to a multi-shard waiter, and reserves its slots until it has retried.
     fn offer<D: Driver>(&mut self, cx: &mut Context<'_, D>, client: RemoteConn, number: u64) {
-        if let Some((_, Waiter::Elsewhere { awaited, offered, has_looked, reservation })) =
+        if let Some((_, Waiter::Elsewhere { awaited, offered, has_locked, reservation })) =
             self.blocked.queue.get_mut(number)
         {
             *offered = true;
             // A stream keeps its entries, so later commands need not wait for the reader.
-            if *has_looked
+            if *has_locked
                 && awaited.kind != Kind::Stream
                 && let Some(cross) = &mut self.cross
             {
@@ -415,7 +415,7 @@ impl RespServer {
     }
 
     /// Removes a multi-shard waiter from this shard's wait queue.
-    pub(in crate::resp_server) fn await_no_more<D: Driver>(
+    pub(in crate::resp_server) fn cancel_await<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
         client: RemoteConn,

@@ -81,7 +81,7 @@ fn is_null(reply: &Reply) -> bool {
 
 impl RespServer {
     /// Joins the wait queue of each home shard. Must precede the first attempt.
-    pub(in crate::resp_server) fn take_places<D: Driver>(
+    pub(in crate::resp_server) fn join_wait_queues<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
         conn: &Conn,
@@ -152,7 +152,7 @@ impl RespServer {
             // Slots are reserved for this operation.
             tasks.iter_mut().for_each(|(_, task)| task.yields_to_waiters = false);
         }
-        let begun = StartedOperation {
+        let started = StartedOperation {
             operation,
             client: conn.session.id,
             conn: key,
@@ -161,7 +161,7 @@ impl RespServer {
             watch: Vec::new(),
             timer: None,
         };
-        cross.operations.insert(id.number, Box::new(begun));
+        cross.operations.insert(id.number, Box::new(started));
         cross.steps.push_back((id.number, step));
         conn.gate = Gate::MultiShard;
         self.conns.put(conn);
@@ -185,7 +185,7 @@ impl RespServer {
             Some(end) => {
                 *reply = end.reply(conn.session.protocol);
                 if end == WaitEnd::PeerEnded {
-                    conn.end_amid_wait();
+                    conn.close_while_blocked();
                 }
             }
             None => {
@@ -194,7 +194,7 @@ impl RespServer {
                     cross.offers.push_back(key);
                 } else if std::mem::take(&mut wait.offered) {
                     let homes = wait.homes.clone();
-                    self.tell_homes(
+                    self.notify_homes(
                         cx,
                         key,
                         homes,
@@ -207,12 +207,12 @@ impl RespServer {
                 return false;
             }
         }
-        self.give_places_up(cx, key);
+        self.leave_wait_queues(cx, key);
         true
     }
 
     /// Removes a client from the wait queues of all home shards, and cancels its timer.
-    pub(in crate::resp_server) fn give_places_up<D: Driver>(
+    pub(in crate::resp_server) fn leave_wait_queues<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
         key: ConnKey,
@@ -223,18 +223,18 @@ impl RespServer {
         if let Some(timer) = wait.timer {
             self.wheel.cancel(timer);
         }
-        self.tell_homes(
+        self.notify_homes(
             cx,
             key,
             wait.homes,
             |server, cx, client| {
-                server.await_no_more(cx, client);
+                server.cancel_await(cx, client);
             },
-            Message::AwaitNoMore,
+            Message::CancelAwait,
         );
     }
 
-    fn tell_homes<D: Driver>(
+    fn notify_homes<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
         key: ConnKey,
@@ -262,14 +262,14 @@ impl RespServer {
         let Some(cross) = &mut self.cross else { return };
         let Some(wait) = cross.waits.get_mut(&key) else { return };
         if end == WaitEnd::Gone {
-            return self.give_places_up(cx, key);
+            return self.leave_wait_queues(cx, key);
         }
         if wait.running {
             wait.end = Some(end); // unless the attempt finds data
             return;
         }
         let silent = wait.silent;
-        self.give_places_up(cx, key);
+        self.leave_wait_queues(cx, key);
         let Some(mut conn) = self.conns.take(key) else { return };
         if conn.reply.bytes.capacity() == 0 {
             conn.reply.bytes = self.pool.take();
@@ -278,7 +278,7 @@ impl RespServer {
             conn.reply.append(end.reply(conn.session.protocol));
         }
         if end == WaitEnd::PeerEnded {
-            conn.end_amid_wait();
+            conn.close_while_blocked();
         } else {
             self.reopen(&mut conn);
         }

@@ -13,7 +13,7 @@ use shards::ids::{ClientId, DbId, ShardId, SlotId};
 
 use shards::lock_table::{LockRequest, OpId};
 use shards::multi_shard::{
-    MultiShardOp, Participant, Pipeline, ReservationId, RunningTask, ShardTask, Step, TaskAnswer,
+    MultiShardOp, Participant, Pipeline, ReservationId, RunningTask, ShardTask, Step, TaskReply,
 };
 use shards::reply::Reply;
 use shards::reply_queue::Seq;
@@ -55,7 +55,7 @@ pub(in crate::resp_server) struct CrossShard {
     /// Tasks for other shards. They are sent once no batch references their arguments.
     pub(in crate::resp_server) departing: Vec<(ShardId, ShardTask)>,
     /// Results of `own_tasks`, by operation number.
-    pub(in crate::resp_server) own_answers: VecDeque<(u64, TaskAnswer)>,
+    pub(in crate::resp_server) local_replies: VecDeque<(u64, TaskReply)>,
     /// Incremental tasks that need more steps.
     pub(in crate::resp_server) running: VecDeque<RunningTask>,
     /// Command batches from other shards that still lack replies.
@@ -73,7 +73,7 @@ pub(in crate::resp_server) struct CrossShard {
     /// Connections that wait for a free command batch.
     pub(in crate::resp_server) needs_credit: Vec<ConnKey>,
     /// When a single-shard node next checks whether it can drop this state.
-    pub(in crate::resp_server) look_again: Nanos,
+    pub(in crate::resp_server) next_unused_check: Nanos,
 }
 
 /// Interval at which a single-shard node checks whether it can drop its [`CrossShard`]. The first
@@ -98,7 +98,7 @@ impl CrossShard {
             steps: VecDeque::new(),
             own_tasks: VecDeque::new(),
             departing: Vec::new(),
-            own_answers: VecDeque::new(),
+            local_replies: VecDeque::new(),
             running: VecDeque::new(),
             remote_batches: Vec::new(),
             remote_session: Session::remote(now),
@@ -108,7 +108,7 @@ impl CrossShard {
 
             runnable: Vec::new(),
             needs_credit: Vec::new(),
-            look_again: now.mono.after(CHECK_UNUSED_EVERY),
+            next_unused_check: now.mono.after(CHECK_UNUSED_EVERY),
         }
     }
 
@@ -156,7 +156,7 @@ impl CrossShard {
                 + self.steps.len()
                 + self.own_tasks.len()
                 + self.departing.len()
-                + self.own_answers.len()
+                + self.local_replies.len()
                 + self.waits.len()
                 + self.offers.len(),
             running: self.running.len(),
@@ -306,7 +306,7 @@ pub(in crate::resp_server) fn reply_to(
     silent: bool,
 ) -> ReplyTo {
     let write = is_write(spec);
-    ReplyTo { conn, asker: Owner::Resp, seq, write, silent }
+    ReplyTo { conn, requester: Owner::Resp, seq, write, silent }
 }
 
 #[cfg(test)]

@@ -76,7 +76,7 @@ impl WaitingCommand {
 pub(in crate::resp_server) struct LockQueue {
     lines: HashMap<RemoteConn, VecDeque<WaitingCommand>>,
     /// The client of each pending lock request.
-    asked: HashMap<OpId, RemoteConn>,
+    requested: HashMap<OpId, RemoteConn>,
     count: usize,
 }
 
@@ -123,7 +123,7 @@ impl LockQueue {
             home.lock(op, slots)
         };
         debug_assert!(!granted, "one of the slots is locked");
-        self.asked.insert(op, client);
+        self.requested.insert(op, client);
     }
 
     /// Returns the client and the slots of the granted lock request `op`.
@@ -131,7 +131,7 @@ impl LockQueue {
         &mut self,
         op: OpId,
     ) -> Option<(RemoteConn, Vec<SlotId>)> {
-        let client = self.asked.remove(&op)?;
+        let client = self.requested.remove(&op)?;
         Some((client, self.lines.get(&client)?.front()?.slots.clone()))
     }
 
@@ -149,8 +149,12 @@ impl LockQueue {
             })
         };
         let client = lines.find(|(_, line)| first(line)).map(|(client, _)| *client)?;
-        let op = self.asked.iter().find(|(_, asked)| **asked == client).map(|(op, _)| *op)?;
-        self.asked.remove(&op);
+        let op = self
+            .requested
+            .iter()
+            .find(|(_, requested)| **requested == client)
+            .map(|(op, _)| *op)?;
+        self.requested.remove(&op);
         let line = self.lines.get_mut(&client)?;
         let waiting = line.pop_front()?;
         self.count -= 1;

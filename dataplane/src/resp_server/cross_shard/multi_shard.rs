@@ -10,7 +10,7 @@ use shards::ids::{ShardId, SlotId};
 
 use shards::lock_table::{OpId, SlotSet};
 use shards::multi_shard::{
-    Granted, MultiShardOp, Outcome, RunningTask, ShardTask, Step, TaskAnswer,
+    Granted, MultiShardOp, Outcome, RunningTask, ShardTask, Step, TaskReply,
 };
 use shards::reply::Reply;
 
@@ -46,9 +46,9 @@ impl RespServer {
                 self.take_step(cx, number, step);
             } else if let Some(task) = cross.own_tasks.pop_front() {
                 self.task_arrived(cx, task);
-            } else if let Some((number, answer)) = cross.own_answers.pop_front() {
+            } else if let Some((number, reply)) = cross.local_replies.pop_front() {
                 let me = cx.shard.id;
-                self.answered(me, number, answer);
+                self.answered(me, number, reply);
             } else if let Some(key) = cross.offers.pop_front() {
                 self.keys_offered(cx, key);
             } else if let Some(reservation) = cross.ended_reservations.pop() {
@@ -82,11 +82,11 @@ impl RespServer {
                 cross.departing.push((shard, task));
             }
         }
-        if done && let Some(begun) = cross.operations.remove(&number) {
+        if done && let Some(started) = cross.operations.remove(&number) {
             if let Ok(at) = cross.scripts.binary_search_by_key(&number, |(number, _)| *number) {
                 cross.scripts.remove(at);
             }
-            self.finish(cx, *begun);
+            self.finish(cx, *started);
         }
     }
 
@@ -95,11 +95,11 @@ impl RespServer {
         &mut self,
         from: ShardId,
         number: u64,
-        answer: TaskAnswer,
+        reply: TaskReply,
     ) {
         let Some(cross) = &mut self.cross else { return };
-        let Some(begun) = cross.operations.get_mut(&number) else { return };
-        let step = begun.operation.answer(from, answer);
+        let Some(started) = cross.operations.get_mut(&number) else { return };
+        let step = started.operation.task_reply(from, reply);
         cross.steps.push_back((number, step));
     }
 
@@ -152,7 +152,10 @@ impl RespServer {
                 Some(Granted::Command(op)) if self.is_script(op) => None,
                 Some(Granted::Command(op)) => {
                     let snapshot = self.cross.as_mut().map(|cross| &mut cross.snapshot);
-                    if snapshot.and_then(|asked| asked.take_if(|asked| *asked == op)).is_some() {
+                    if snapshot
+                        .and_then(|requested| requested.take_if(|requested| *requested == op))
+                        .is_some()
+                    {
                         cx.step_snapshot();
                     } else if !self.slot_lock_granted(cx, op) {
                         self.run_waiting(cx, op);
@@ -184,7 +187,7 @@ impl RespServer {
             return None;
         }
         let (op, release) = (running.op, running.release);
-        if running.wants_answer {
+        if running.wants_reply {
             self.answer_task(cx, op, running.into_answer());
         }
         release.then_some(op)
@@ -195,15 +198,18 @@ impl RespServer {
         &mut self,
         cx: &mut Context<'_, D>,
         op: OpId,
-        answer: TaskAnswer,
+        sub_reply: TaskReply,
     ) {
         let Some(cross) = &mut self.cross else { return };
         if op.shard == cx.shard.id {
-            cross.own_answers.push_back((op.number, answer));
+            cross.local_replies.push_back((op.number, sub_reply));
         } else if let Some(mesh) = &mut cx.mesh {
             let mut packer = mesh.packer();
-            let answer = resp_server::Message::Answer(op, answer.map(|reply| packer.answer(reply)));
-            mesh.post(op.shard, Message::Resp(answer));
+            let sub_reply = resp_server::Message::TaskReply(
+                op,
+                sub_reply.map(|reply| packer.task_reply(reply)),
+            );
+            mesh.post(op.shard, Message::Resp(sub_reply));
         }
     }
 
@@ -235,8 +241,9 @@ impl RespServer {
     }
 
     /// Completes a local operation and replies to its client.
-    fn finish<D: Driver>(&mut self, cx: &mut Context<'_, D>, begun: StartedOperation) {
-        let StartedOperation { operation, client, conn: key, silent, specs, watch, timer } = begun;
+    fn finish<D: Driver>(&mut self, cx: &mut Context<'_, D>, started: StartedOperation) {
+        let StartedOperation { operation, client, conn: key, silent, specs, watch, timer } =
+            started;
         if operation.parts() >= MANY_PARTS {
             self.stats.large_operations.add(1);
         }
@@ -244,7 +251,7 @@ impl RespServer {
         let mut conn = self.conns.take_if(key, |conn| conn.closing.is_none());
         let mut outcome = self.outcome(cx, operation, key, conn.as_deref_mut());
         if is_dump {
-            return self.dump_begun(cx, client, conn, outcome.reply);
+            return self.dump_started(cx, client, conn, outcome.reply);
         }
         if let (Some(pipeline), Some(cross)) = (outcome.pipeline.take(), &mut self.cross) {
             cross.keep_pipeline(*pipeline);
@@ -316,7 +323,7 @@ impl RespServer {
     }
 
     /// Forwards slow-log entries: to the client's shard for its address and name, then to shard 0.
-    fn pass_on_slow<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+    fn forward_slow_log<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         for mut slow in std::mem::take(&mut cx.shard.effects.slow) {
             let mut to = ShardId(0);
             if let Slow::Command(command) = &mut slow
@@ -345,7 +352,7 @@ impl RespServer {
     #[inline]
     pub(in crate::resp_server) fn post_messages<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         if !cx.shard.effects.slow.is_empty() {
-            self.pass_on_slow(cx);
+            self.forward_slow_log(cx);
         }
         if cx.mesh.is_some() {
             self.post_all(cx);

@@ -196,7 +196,7 @@ impl RespServer {
             scripts: None,
         };
         let (operation, step) = MultiShardOp::from_pipeline(start, &conn.session, pipeline);
-        let begun = StartedOperation {
+        let started = StartedOperation {
             operation,
             client: conn.session.id,
             conn: conn.key,
@@ -205,7 +205,7 @@ impl RespServer {
             watch: Vec::new(),
             timer: None,
         };
-        cross.operations.insert(id.number, Box::new(begun));
+        cross.operations.insert(id.number, Box::new(started));
         cross.steps.push_back((id.number, step));
         conn.gate = Gate::MultiShard;
     }

@@ -181,11 +181,11 @@ impl RespServer {
         let part = if reply_to.silent { EncodedReply::default() } else { part };
         conn.order.complete(reply_to.seq, part, &mut conn.reply);
         conn.send.enlist(reply_to.conn, &mut self.dirty);
-        let answers = |place: Place| matches!(place, Place::Home(_, seq) if seq == reply_to.seq);
+        let replies = |place: Place| matches!(place, Place::Home(_, seq) if seq == reply_to.seq);
         if is_none && conn.ended {
-            return conn.end_amid_wait();
+            return conn.close_while_blocked();
         }
-        if conn.waits_at().is_some_and(answers) {
+        if conn.waits_at().is_some_and(replies) {
             conn.gate = if conn.queued.is_empty() { Gate::Open } else { Gate::AfterRemote };
             conn.parse_later(&mut self.waiting);
         }
@@ -218,9 +218,9 @@ impl RespServer {
         from: ShardId,
         message: Message,
     ) {
-        if let Message::Publish(said) = message {
+        if let Message::Publish(publication) = message {
             self.advance(cx); // completes pending subscriptions first
-            return self.deliver(cx, &said);
+            return self.deliver(cx, &publication);
         }
         let (Some(cross), Some(mesh)) = (&mut self.cross, &cx.mesh) else { return };
         match message {
@@ -239,9 +239,9 @@ impl RespServer {
                 let task = mesh.unpacker().task(task);
                 self.task_arrived(cx, task);
             }
-            Message::Answer(op, answer) => {
+            Message::TaskReply(op, sub_reply) => {
                 let unpacker = mesh.unpacker();
-                self.answered(from, op.number, answer.map(|reply| unpacker.answer(reply)));
+                self.answered(from, op.number, sub_reply.map(|reply| unpacker.task_reply(reply)));
             }
             Message::ForgetClient(client) => cx.shard.store.watches.unwatch(client),
             Message::ReadDump(conn, client) => self.send_dump_chunk(cx, from, conn, client),
@@ -258,7 +258,7 @@ impl RespServer {
             Message::DeclineKeys(conn) => {
                 self.offer_declined(cx, RemoteConn { shard: from, conn });
             }
-            Message::AwaitNoMore(conn) => self.await_no_more(cx, RemoteConn { shard: from, conn }),
+            Message::CancelAwait(conn) => self.cancel_await(cx, RemoteConn { shard: from, conn }),
         }
     }
 
@@ -271,11 +271,11 @@ impl RespServer {
     ) {
         let Some(cross) = &mut self.cross else { return };
         let Some((client, own)) = cross.lock_queue.granted(op) else { return };
-        self.run_line(cx, client, Some(op), &own);
+        self.run_lock_queue(cx, client, Some(op), &own);
     }
 
     /// Runs a client's queued commands while they need only `own` or unlocked slots.
-    pub(in crate::resp_server) fn run_line<D: Driver>(
+    pub(in crate::resp_server) fn run_lock_queue<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
         client: RemoteConn,

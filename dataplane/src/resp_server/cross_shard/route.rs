@@ -52,7 +52,7 @@ pub(in crate::resp_server) enum Routed {
 impl Routed {
     /// Whether this outcome lets the connection's next request proceed.
     #[inline]
-    pub(in crate::resp_server) fn goes_on(&self) -> bool {
+    pub(in crate::resp_server) fn continues(&self) -> bool {
         matches!(self, Self::Remote | Self::Done(Flow::Done))
     }
 }
@@ -108,7 +108,7 @@ impl RespServer {
         }
         let own = own_traffic(entry.spec, conn, cx.driver);
         let own = ConnStats { unread: unread.len(), ..own };
-        let routed = self.carry_out(cx, conn, &request, own);
+        let routed = self.execute_request(cx, conn, &request, own);
         if let Routed::Queued = routed {
             conn.queued.push_back(request.queued());
         }
@@ -116,7 +116,7 @@ impl RespServer {
     }
 
     /// Executes or forwards a connection's next request. Returns `Queued` if it must wait.
-    fn carry_out<D: Driver>(
+    fn execute_request<D: Driver>(
         &mut self,
         cx: RequestParts<'_, D>,
         conn: &mut Conn,
@@ -134,7 +134,7 @@ impl RespServer {
         let node = self.node.view(&self.conns, driver, own);
         let migrations = &mut self.migrations;
         RequestContext { shard, mesh, cross, migrations, handles, node, conn, now, random }
-            .carry_out(request)
+            .execute_request(request)
     }
 
     /// Updates a connection's gate after a request was routed.
@@ -146,7 +146,7 @@ impl RespServer {
         spec: Option<&'static CommandSpec>,
         routed: Routed,
     ) {
-        if !routed.goes_on() || !conn.gate.is_open() {
+        if !routed.continues() || !conn.gate.is_open() {
             self.change_gate(cx, conn, spec, routed);
         }
     }
@@ -164,7 +164,7 @@ impl RespServer {
             Routed::Operation => {
                 conn.gate = Gate::MultiShard;
                 if spec.is_some_and(|spec| spec.flags.has(Flags::BLOCKING)) {
-                    self.take_places(cx, conn);
+                    self.join_wait_queues(cx, conn);
                 }
             }
             Routed::Queued => {
@@ -185,7 +185,7 @@ impl RespServer {
         let Some(mut conn) = self.conns.take_if(key, alive) else { return };
         conn.runnable = false;
         let mut looked_at = 0;
-        while !conn.gate.is_busy() && conn.may_go_on() {
+        while !conn.gate.is_busy() && conn.can_continue() {
             if looked_at == 0 {
                 match look_ahead(cx.shard, cx.node, &conn, self.pause.is_some()) {
                     Lookahead::Pipeline(homes) => {
@@ -217,7 +217,7 @@ impl RespServer {
                 QueuedRequest::Request { spec, args, first } => {
                     let request = Request { spec, args: args.as_args(), first };
                     let own = own_traffic(spec, &conn, cx.driver);
-                    let routed = self.carry_out(cx.for_request(), &mut conn, &request, own);
+                    let routed = self.execute_request(cx.for_request(), &mut conn, &request, own);
                     if let Routed::Queued = routed {
                         conn.queued.push_front(QueuedRequest::Request { spec, args, first });
                         break;
@@ -270,12 +270,12 @@ fn own_traffic<D: Driver>(
     driver: &D,
 ) -> ConnStats {
     // Only these commands read the connection's statistics.
-    let looks = spec.is_some_and(|spec| matches!(spec.group, Group::Server | Group::Connection));
-    if looks { traffic(conn, driver) } else { ConnStats::default() }
+    let checks = spec.is_some_and(|spec| matches!(spec.group, Group::Server | Group::Connection));
+    if checks { traffic(conn, driver) } else { ConnStats::default() }
 }
 
 impl<D: Driver> RequestContext<'_, D> {
-    fn carry_out(&mut self, request: &Request<'_>) -> Routed {
+    fn execute_request(&mut self, request: &Request<'_>) -> Routed {
         let Some(spec) = request.spec else { return self.here(request) };
         if let Some(routing) = &self.shard.routing {
             if !routing.held.is_empty() {
@@ -313,7 +313,7 @@ impl<D: Driver> RequestContext<'_, D> {
             }
             CommandTarget::Shard(home) if home != me => self.send(home, spec, request),
             CommandTarget::Shard(_) if self.cross.home.is_idle() => self.here(request),
-            CommandTarget::Shard(_) => self.here_unless_held(spec, request),
+            CommandTarget::Shard(_) => self.here_unless_locked(spec, request),
             CommandTarget::MultiShard if !self.conn.in_flight.is_empty() => Routed::Queued,
             CommandTarget::MultiShard if self.is_behind_busy_function() && uses_keys(spec) => {
                 self.refuse_busy()
@@ -339,7 +339,7 @@ impl<D: Driver> RequestContext<'_, D> {
     }
 
     /// Executes a local command while locks exist, or queues it if its slots are locked.
-    fn here_unless_held(&mut self, spec: &'static CommandSpec, request: &Request<'_>) -> Routed {
+    fn here_unless_locked(&mut self, spec: &'static CommandSpec, request: &Request<'_>) -> Routed {
         let whole = needs_whole_shard(self.shard, &self.conn.session, spec, &request.args);
         let client = RemoteConn { shard: self.shard.id, conn: self.conn.key };
         let overtakes = self.conn.in_flight.has_deferred() && self.cross.lock_queue.has(client);
@@ -370,7 +370,7 @@ impl<D: Driver> RequestContext<'_, D> {
         }
         let silent = self.takes_no_reply(spec, &request.args);
         let reply_to = reply_to(self.conn.key, self.conn.order.reserve(), spec, silent);
-        self.keep_others_waiting(self.shard.id, spec, reply_to.seq);
+        self.gate_if_blocking(self.shard.id, spec, reply_to.seq);
         self.conn.in_flight.sent(self.shard.id, reply_to.write);
         self.conn.in_flight.deferred();
         self.cross
@@ -410,12 +410,12 @@ impl<D: Driver> RequestContext<'_, D> {
         let reply_to = reply_to(self.conn.key, self.conn.order.reserve(), spec, silent);
         self.conn.in_flight.sent(home, reply_to.write);
         open.push(head, &request.args, reply_to);
-        self.keep_others_waiting(home, spec, reply_to.seq);
+        self.gate_if_blocking(home, spec, reply_to.seq);
         Routed::Remote
     }
 
     /// Closes the gate behind a blocking command until its reply arrives.
-    fn keep_others_waiting(&mut self, home: ShardId, spec: &'static CommandSpec, seq: Seq) {
+    fn gate_if_blocking(&mut self, home: ShardId, spec: &'static CommandSpec, seq: Seq) {
         if spec.flags.has(Flags::BLOCKING) {
             self.conn.gate = Gate::Blocked(Place::Home(home, seq));
         }
@@ -493,11 +493,11 @@ impl<D: Driver> RequestContext<'_, D> {
             true => Some(step),
             false => self.migrations.admit_operation(&self.handles[0].placement, &operation, step),
         };
-        let begun = StartedOperation { operation, client, conn, silent, specs, watch, timer };
+        let started = StartedOperation { operation, client, conn, silent, specs, watch, timer };
         if runs_scripts {
             self.cross.scripts.push((number, self.now.mono));
         }
-        self.cross.operations.insert(number, Box::new(begun));
+        self.cross.operations.insert(number, Box::new(started));
         self.cross.steps.extend(step.map(|step| (number, step)));
         Routed::Operation
     }

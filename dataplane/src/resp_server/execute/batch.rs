@@ -18,7 +18,7 @@ use crate::resp_server::conn::{Conn, Gate, Reason};
 /// Maximum requests in a batch, small enough to stay in the L1 cache.
 pub(in crate::resp_server) const BATCH_MAX: usize = 128;
 /// Replies are flushed after this many requests, even in the middle of a turn.
-pub(in crate::resp_server) const BEFORE_SENDING: u64 = 1_024;
+pub(in crate::resp_server) const REQUESTS_PER_FLUSH: u64 = 1_024;
 /// Requests prefetched at a time. Measured cost of a GET at 4 million keys, in us, by chunk size:
 /// 0: 0.52, 4: 0.30, 8: 0.25, 16: 0.235, 32: 0.228, 64: 0.230.
 pub(in crate::resp_server) const CHUNK: usize = 32;
@@ -27,7 +27,7 @@ pub(in crate::resp_server) const CHUNK: usize = 32;
 #[derive(Clone, Copy, Debug)]
 pub(in crate::resp_server) enum Source {
     /// In a receive buffer, where the kernel put them.
-    Loan(RecvBuffer),
+    Borrowed(RecvBuffer),
     /// In the connection's unread bytes.
     Unread,
     /// In [`Batch::unquoted`].
@@ -153,8 +153,8 @@ impl SpareSpans {
     /// Initial capacity of a list.
     const ARGS: usize = 16;
     /// Lists with a larger capacity are not pooled.
-    const MOST_ARGS: usize = 4_096;
-    const MOST: usize = 64;
+    const MAX_ARGS: usize = 4_096;
+    const MAX_REQUESTS: usize = 64;
 
     pub(in crate::resp_server) fn take(&mut self) -> Vec<Span> {
         self.0.pop().unwrap_or_else(|| Vec::with_capacity(Self::ARGS))
@@ -163,7 +163,7 @@ impl SpareSpans {
     /// Returns an empty list to the pool.
     pub(in crate::resp_server) fn put(&mut self, spans: Vec<Span>) {
         debug_assert!(spans.is_empty(), "no request is under way");
-        if self.0.len() < Self::MOST && spans.capacity() <= Self::MOST_ARGS {
+        if self.0.len() < Self::MAX_REQUESTS && spans.capacity() <= Self::MAX_ARGS {
             self.0.push(spans);
         }
     }
@@ -205,7 +205,7 @@ impl Batch {
         unread: &'a [u8],
     ) -> &'a [u8] {
         match source {
-            Source::Loan(loan) => driver.bytes(loan),
+            Source::Borrowed(recv_buffer) => driver.bytes(recv_buffer),
             Source::Unread => unread,
             Source::Unquoted(number) => &self.unquoted[number as usize],
             Source::Remote(_) => &[], // executed directly from the remote batch

@@ -42,7 +42,7 @@ impl RespServer {
         if self.batch.entries.is_empty() && self.batch.from_unread.is_empty() {
             return;
         }
-        self.look_for_pause(cx); // another shard may have started a pause
+        self.check_pause(cx); // another shard may have started a pause
         self.refresh_hooks(cx);
         let spare = self.spare_batch.take().unwrap_or_default();
         let mut batch = std::mem::replace(&mut self.batch, spare);
@@ -181,14 +181,14 @@ impl RespServer {
         for entry in entries.iter().take_while(|entry| entry.origin == number) {
             done += 1;
             if entry.fault != 0 {
-                self.meet_fault(&mut conn, batch, entry);
+                self.handle_fault(&mut conn, batch, entry);
                 break;
             }
             let spec = entry.spec;
             // Only these commands read the connection's statistics.
-            let looks =
+            let checks =
                 spec.is_some_and(|spec| matches!(spec.group, Group::Server | Group::Connection));
-            let own = if looks { traffic(&conn, cx.driver) } else { ConnStats::default() };
+            let own = if checks { traffic(&conn, cx.driver) } else { ConnStats::default() };
             let args = batch.args(entry, bytes);
             let mut view = self.node.view(&self.conns, &*cx.driver, own);
             let (session, reply) = (&mut conn.session, &mut conn.reply);
@@ -207,13 +207,13 @@ impl RespServer {
     }
 
     /// Executes or forwards one client's leading requests on a multi-shard node. Returns how many
-    /// were taken: at most `most`, unless they form a pipeline operation.
+    /// were taken: at most `max`, unless they form a pipeline operation.
     fn execute_anywhere<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
         batch: &Batch,
         entries: &[BatchEntry],
-        most: usize,
+        max: usize,
     ) -> usize {
         if self.execute_if_remote(cx, batch, &entries[0]) {
             return 1;
@@ -224,7 +224,7 @@ impl RespServer {
         // Moved out of the connection, since the requests may borrow from this buffer.
         let unread = std::mem::take(&mut conn.input.unread);
         let (mut done, mut last) = (0, None);
-        while done < most && entries[done].origin == number && entries[done].fault == 0 {
+        while done < max && entries[done].origin == number && entries[done].fault == 0 {
             let pipelined = self.pipeline_received(cx, &mut conn, &unread, batch, &entries[done..]);
             if pipelined > 0 {
                 done += pipelined;
@@ -233,7 +233,7 @@ impl RespServer {
             let entry = &entries[done];
             let routed = self.route(cx, &mut conn, &unread, batch, entry);
             done += 1;
-            if !routed.goes_on() || !conn.gate.is_open() || cx.shard.collect_effects() {
+            if !routed.continues() || !conn.gate.is_open() || cx.shard.collect_effects() {
                 last = Some((entry.spec, routed));
                 break;
             }
@@ -242,7 +242,7 @@ impl RespServer {
         if let Some((spec, routed)) = last {
             self.after_route(cx, &mut conn, spec, routed);
         } else if done == 0 {
-            self.meet_fault(&mut conn, batch, &entries[0]);
+            self.handle_fault(&mut conn, batch, &entries[0]);
             done = 1;
         }
         conn.send.enlist(key, &mut self.dirty);
@@ -251,7 +251,7 @@ impl RespServer {
     }
 
     /// Handles a fatal input error, after the connection's earlier requests have completed.
-    fn meet_fault(&mut self, conn: &mut Conn, batch: &Batch, entry: &BatchEntry) {
+    fn handle_fault(&mut self, conn: &mut Conn, batch: &Batch, entry: &BatchEntry) {
         let fault = &batch.faults[entry.fault as usize - 1];
         if conn.is_blocked() || !conn.in_flight.is_empty() {
             conn.queued.push_back(QueuedRequest::Fault(fault.clone()));
@@ -343,11 +343,11 @@ impl RespServer {
     #[inline]
     pub(super) fn apply_effects<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         if cx.shard.collect_effects() {
-            self.carry_out_effects(cx);
+            self.apply_collected_effects(cx);
         }
     }
 
-    fn carry_out_effects<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+    fn apply_collected_effects<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         self.close_killed(cx);
         self.unblock_some(cx);
         self.send_publications(cx);
@@ -359,7 +359,7 @@ impl RespServer {
         for (client, error) in std::mem::take(&mut cx.shard.effects.unblock) {
             let conn = self.conns.iter().find(|conn| conn.session.id == client);
             let Some((key, place)) = conn.map(|conn| (conn.key, conn.waits_at())) else { continue };
-            let end = if error { WaitEnd::Unblocked } else { WaitEnd::TimeUp };
+            let end = if error { WaitEnd::Unblocked } else { WaitEnd::TimedOut };
             self.unblock(cx, key, place, end);
         }
     }

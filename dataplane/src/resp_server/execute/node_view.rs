@@ -23,7 +23,7 @@ const LOG_TARGET: &str = "dataplane::resp_server::node_view";
 
 /// The node-wide state that commands can access, except for connections.
 pub(in crate::resp_server) struct Node {
-    facts: NodeInfo,
+    node_info: NodeInfo,
     settings: Publisher<Settings>,
     new_addresses: Arc<NewAddresses>,
     stats: Arc<LoopStats>,
@@ -40,12 +40,12 @@ pub(in crate::resp_server) struct NodeView<'a, D> {
 
 impl Node {
     pub(in crate::resp_server) fn new(
-        facts: NodeInfo,
+        node_info: NodeInfo,
         (settings, new_addresses): (Publisher<Settings>, Arc<NewAddresses>),
         stats: Arc<LoopStats>,
         shards: Vec<Arc<ShardStats>>,
     ) -> Self {
-        Self { facts, settings, new_addresses, stats, shards }
+        Self { node_info, settings, new_addresses, stats, shards }
     }
 
     /// Creates the view for a command. `own` holds the calling connection's statistics.
@@ -74,7 +74,7 @@ pub(in crate::resp_server) fn traffic(conn: &Conn, driver: &impl Driver) -> Conn
 
 impl<D: Driver> NodeApi for NodeView<'_, D> {
     fn info(&self) -> &NodeInfo {
-        &self.node.facts
+        &self.node.node_info
     }
 
     fn each_client(&self, visit: &mut dyn FnMut(&Session, ConnStats)) {
@@ -91,23 +91,23 @@ impl<D: Driver> NodeApi for NodeView<'_, D> {
         &mut self,
         change: &mut dyn FnMut(&Settings) -> Result<Settings, CommandError>,
     ) -> Result<Settings, CommandError> {
-        let (mut made, mut opened) = (None, Vec::new());
+        let (mut created, mut opened) = (None, Vec::new());
         let changed = self.node.settings.update(|old| {
             let new = change(old)?;
             if new.bind != old.bind {
-                opened = self.node.new_addresses.open(&new).map_err(|why| {
+                opened = self.node.new_addresses.open(&new).map_err(|reason| {
                     let text = "ERR CONFIG SET failed (possibly related to argument 'bind')";
-                    CommandError::Other(format!("{text} - {why}"))
+                    CommandError::Other(format!("{text} - {reason}"))
                 })?;
             }
-            made = Some(new.clone());
+            created = Some(new.clone());
             Ok(new)
         });
         if changed.is_err() {
             self.node.new_addresses.close(&opened);
         }
-        match (changed, made) {
-            (Ok(_), Some(made)) => Ok(made),
+        match (changed, created) {
+            (Ok(_), Some(created)) => Ok(created),
             (Err(UpdateError::Change(error)), _) => Err(error),
             _ => Err(CommandError::Text(
                 "ERR CONFIG SET failed - earlier changes have not reached all shards; try again",

@@ -32,7 +32,7 @@ pub(in crate::resp_server) fn waits_for_pause(
 impl RespServer {
     /// Checks whether the pause has been changed by another shard or has expired.
     #[inline]
-    pub(in crate::resp_server) fn look_for_pause<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+    pub(in crate::resp_server) fn check_pause<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         if self.pause != cx.shard.pause.at(cx.now) {
             self.follow_pause(cx);
         }

@@ -16,10 +16,10 @@ use shards::command::{ConnStats, each_slot, is_function_call, needs_whole_shard,
 use shards::ids::ClientId;
 
 use shards::lock_table::{LockRequest, OpId, SlotSet};
-use shards::multi_shard::TaskAnswer;
+use shards::multi_shard::TaskReply;
 use shards::reply::Reply;
 use shards::script::ScriptRun;
-use shards::slow_log::{ShownArgs, SlowCommand};
+use shards::slow_log::{SlowCommand, TruncatedArgs};
 use shards::time::{Nanos, Now};
 
 use crate::driver::Driver;
@@ -140,14 +140,14 @@ impl RespServer {
             let mut reply = Reply::new(waiting.protocol);
             reply.error(busy_error(busy).as_bytes());
             self.answer_blocked(cx, client, waiting.reply_to, reply);
-            self.run_line(cx, client, None, &[]);
+            self.run_lock_queue(cx, client, None, &[]);
             self.run_granted(cx, granted.into_iter().rev().collect(), None);
         }
         while let Some(CrossShard { home, busy, .. }) = &mut self.cross
             && !busy.is_empty()
             && let Some((task, granted)) = home.refuse(|slot| is_busy_with(busy, slot))
         {
-            self.answer_task(cx, task.op, TaskAnswer::busy());
+            self.answer_task(cx, task.op, TaskReply::busy());
             self.run_granted(cx, granted.into_iter().rev().collect(), None);
         }
     }
@@ -162,11 +162,11 @@ impl RespServer {
         }
         let mut late = Vec::new();
         scripts.retain(|(number, since)| {
-            let Some(begun) = operations.get(number) else { return false };
-            let held = begun.operation.held_by_script();
+            let Some(started) = operations.get(number) else { return false };
+            let held = started.operation.held_by_script();
             if is_late(*since) && !held.is_empty() {
-                let is_function = begun.operation.commands().any(is_function_call);
-                late.push((begun.operation.id(), held.to_vec(), is_function));
+                let is_function = started.operation.commands().any(is_function_call);
+                late.push((started.operation.id(), held.to_vec(), is_function));
                 return false;
             }
             true
@@ -191,7 +191,7 @@ impl RespServer {
         self.blocked.session.stands_for = Some((client.shard, number_of(client.conn)));
         let session = &self.blocked.session;
         cx.shard.end_call(command.spec, command.spent, reply.len(), || {
-            let args = ShownArgs::of(command.spec, &command.args.as_args());
+            let args = TruncatedArgs::of(command.spec, &command.args.as_args());
             SlowCommand::new(session, args, command.spent, cx.now.unix_seconds())
         });
         cx.shard.count_errors_of_scripts();

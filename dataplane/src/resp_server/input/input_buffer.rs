@@ -41,7 +41,7 @@ pub(in crate::resp_server) struct Large {
     /// Bytes of the trailing CRLF still to come.
     line_end: usize,
     /// Whether the terminator received so far matches CRLF.
-    ends_well: bool,
+    has_crlf: bool,
 }
 
 const LINE_END: &[u8] = b"\r\n";
@@ -49,7 +49,7 @@ const LINE_END: &[u8] = b"\r\n";
 impl Large {
     pub(in crate::resp_server) fn new(len: usize, source: &BlobSource) -> Option<Self> {
         let builder = source.builder(len).ok()?;
-        Some(Self { builder, len, missing: len, line_end: LINE_END.len(), ends_well: true })
+        Some(Self { builder, len, missing: len, line_end: LINE_END.len(), has_crlf: true })
     }
 
     /// Consumes the part of `bytes` that belongs to this bulk string, and returns the rest.
@@ -59,7 +59,7 @@ impl Large {
         self.missing -= own.len();
         let line_end = if self.missing == 0 { self.line_end.min(rest.len()) } else { 0 };
         let expected = &LINE_END[LINE_END.len() - self.line_end..][..line_end];
-        self.ends_well &= rest[..line_end] == *expected;
+        self.has_crlf &= rest[..line_end] == *expected;
         self.line_end -= line_end;
         &rest[line_end..]
     }
@@ -100,8 +100,8 @@ impl Large {
     }
 
     /// Whether the bulk string was terminated by CRLF.
-    pub(in crate::resp_server) fn ends_well(&self) -> bool {
-        self.ends_well
+    pub(in crate::resp_server) fn has_crlf(&self) -> bool {
+        self.has_crlf
     }
 
     pub(in crate::resp_server) fn finish(self) -> Blob {
@@ -152,10 +152,10 @@ impl Input {
     /// Appends the completed large bulk string to the current request's arguments.
     pub(in crate::resp_server) fn large_done(&mut self) {
         if let Some(large) = self.large.take() {
-            let ends_well = large.ends_well();
+            let has_crlf = large.has_crlf();
             self.blobs.push((self.spans.len() as u32, large.finish()));
             self.spans.push(Span::ELSEWHERE);
-            self.parser.large_done(self.unread.len(), ends_well);
+            self.parser.large_done(self.unread.len(), has_crlf);
         }
     }
 

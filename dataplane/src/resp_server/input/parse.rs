@@ -217,14 +217,14 @@ impl RequestParser<'_> {
         let rest = large.take(&bytes[start..]);
         let input = &mut conn.input;
         if large.is_whole() {
-            let ends_well = large.ends_well();
+            let has_crlf = large.has_crlf();
             input.blobs.push((input.spans.len() as u32, large.finish()));
             input.spans.push(Span::ELSEWHERE);
-            input.parser.large_done(bytes.len() - rest.len(), ends_well);
+            input.parser.large_done(bytes.len() - rest.len(), has_crlf);
             return true;
         }
         input.large = Some(Box::new(large));
-        if matches!(source, Source::Loan(_)) {
+        if matches!(source, Source::Borrowed(_)) {
             let from = std::mem::take(&mut conn.consumed);
             input.keep(self.pool, &bytes[from..start]);
             input.parser.rebase(from, &mut input.spans);

@@ -19,16 +19,16 @@ impl RespServer {
         &mut self,
         cx: &mut Context<'_, D>,
         key: ConnKey,
-        loan: RecvBuffer,
+        recv_buffer: RecvBuffer,
     ) -> io::Result<()> {
         self.stats.receives.add(1);
         if !cx.shard.partition.is_spread() {
             self.check_placement(cx, key);
         }
-        if loan.is_notification() {
+        if recv_buffer.is_notification() {
             return self.read_large_value(cx, key);
         }
-        self.parse_buffer(cx, key, loan)?;
+        self.parse_buffer(cx, key, recv_buffer)?;
         self.choose_receive_path(cx, key);
         Ok(())
     }
@@ -38,9 +38,9 @@ impl RespServer {
         &mut self,
         cx: &mut Context<'_, D>,
         key: ConnKey,
-        loan: RecvBuffer,
+        recv_buffer: RecvBuffer,
     ) -> io::Result<()> {
-        self.stats.received_bytes.add(loan.len() as u64);
+        self.stats.received_bytes.add(recv_buffer.len() as u64);
         let behind = cx.is_journal_behind() || self.eviction.is_behind();
         loop {
             let Some(conn) = self.conns.get(key) else { return Ok(()) };
@@ -48,7 +48,7 @@ impl RespServer {
                 return Ok(()); // nothing more is executed
             }
             conn.session.last_seen = cx.now;
-            let bytes = cx.driver.bytes(loan);
+            let bytes = cx.driver.bytes(recv_buffer);
             let fresh = conn.input.is_empty();
             if conn.input.parser.position() == 0 || !fresh {
                 conn.received += bytes.len() as u64;
@@ -57,7 +57,7 @@ impl RespServer {
             // remainder.
             let amid = conn.input.parser.position() > 0;
             if !fresh || !conn.is_open() && !amid {
-                return self.more_unread(cx, key, loan);
+                return self.more_unread(cx, key, recv_buffer);
             }
             let mut parser = RequestParser {
                 batch: &mut self.batch,
@@ -66,8 +66,8 @@ impl RespServer {
                 shard: cx.shard,
                 awaiting_journal: behind.then_some(&mut self.awaiting_journal),
             };
-            if parser.fresh(conn, bytes, Source::Loan(loan)) == Parsed::All {
-                return if conn.closing.is_none() { Ok(()) } else { self.shut_if_asked(cx, key) };
+            if parser.fresh(conn, bytes, Source::Borrowed(recv_buffer)) == Parsed::All {
+                return if conn.closing.is_none() { Ok(()) } else { self.close_if_marked(cx, key) };
             }
             self.run_full_batch(cx)?;
         }
@@ -79,15 +79,12 @@ impl RespServer {
         cx: &mut Context<'_, D>,
     ) -> io::Result<()> {
         self.run_batch(cx);
-        self.let_replies_leave(cx)
+        self.flush_if_due(cx)
     }
 
     /// Flushes replies and messages in the middle of a turn, once enough requests have run.
-    pub(crate) fn let_replies_leave<D: Driver>(
-        &mut self,
-        cx: &mut Context<'_, D>,
-    ) -> io::Result<()> {
-        if self.requests - self.requests_sent >= batch::BEFORE_SENDING {
+    pub(crate) fn flush_if_due<D: Driver>(&mut self, cx: &mut Context<'_, D>) -> io::Result<()> {
+        if self.requests - self.requests_sent >= batch::REQUESTS_PER_FLUSH {
             self.requests_sent = self.requests;
             self.flush(cx);
             self.post_messages(cx);
@@ -102,10 +99,10 @@ impl RespServer {
         &mut self,
         cx: &mut Context<'_, D>,
         key: ConnKey,
-        loan: RecvBuffer,
+        recv_buffer: RecvBuffer,
     ) -> io::Result<()> {
         let Some(conn) = self.conns.get(key) else { return Ok(()) };
-        let (bytes, input) = (cx.driver.bytes(loan), &conn.input);
+        let (bytes, input) = (cx.driver.bytes(recv_buffer), &conn.input);
         let is_full =
             !conn.is_open() && input.large.is_none() && input.unread.len() > UNREAD_CREDIT;
         if is_full || !input.backlog.is_empty() {
@@ -131,7 +128,7 @@ impl RespServer {
         if conn.is_open() && conn.input.held() as u64 > cx.shard.settings.client_query_buffer_limit
         {
             self.batch.refuse(conn, Fault::TooLong);
-            return self.shut_if_asked(cx, key);
+            return self.close_if_marked(cx, key);
         }
         if conn.is_open() {
             return self.parse_unread(cx, key);
@@ -187,7 +184,7 @@ impl RespServer {
                     self.resume_receiving(cx, key);
                     self.end_if_done(cx, key);
                 }
-                return self.shut_if_asked(cx, key);
+                return self.close_if_marked(cx, key);
             }
             self.run_full_batch(cx)?;
         }
@@ -217,7 +214,7 @@ impl RespServer {
 
     /// Closes a connection that the parser has marked as closing, after its earlier requests have
     /// run.
-    fn shut_if_asked<D: Driver>(
+    fn close_if_marked<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
         key: ConnKey,

@@ -121,7 +121,7 @@ impl RespServer {
             scripts: None,
         };
         let (operation, step) = MultiShardOp::from_dump(start, &conn.session, spec);
-        let begun = StartedOperation {
+        let started = StartedOperation {
             operation,
             client: conn.session.id,
             conn: conn.key,
@@ -130,13 +130,13 @@ impl RespServer {
             watch: Vec::new(),
             timer: None,
         };
-        cross.operations.insert(id.number, Box::new(begun));
+        cross.operations.insert(id.number, Box::new(started));
         cross.steps.push_back((id.number, step));
     }
 
     /// Continues an export after the operation that starts its dumps. `conn` is `None` if the
     /// client has disconnected.
-    pub(in crate::resp_server) fn dump_begun<D: Driver>(
+    pub(in crate::resp_server) fn dump_started<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
         client: ClientId,

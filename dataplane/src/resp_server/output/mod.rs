@@ -16,10 +16,10 @@ use crate::conn::LINGER;
 use crate::driver::{ConnKey, Driver, Payload};
 use crate::shard::Context;
 
-/// Above this total of pending output, each client's soft limit drops to `CROWDED_SOFT`.
-const CROWDED_BYTES: usize = 128 << 20;
-/// The soft output limit of a client while the total exceeds `CROWDED_BYTES`.
-const CROWDED_SOFT: usize = 256 << 10;
+/// Above this total of pending output, each client's soft limit drops to `SOFT_LIMIT_UNDER_PRESSURE`.
+const OUTPUT_PRESSURE_BYTES: usize = 128 << 20;
+/// The soft output limit of a client while the total exceeds `OUTPUT_PRESSURE_BYTES`.
+const SOFT_LIMIT_UNDER_PRESSURE: usize = 256 << 10;
 
 /// A client above its output limit counts as stalled after reading nothing for this long.
 pub(super) const STALL_TIME: Nanos = Nanos(200 * Nanos::MILLISECOND.0);
@@ -117,7 +117,11 @@ impl RespServer {
     fn soft_limit(&self, limit: OutputLimit) -> usize {
         let set = limit.soft as usize;
         let soft = if set == 0 { usize::MAX } else { set };
-        if self.pending_output > CROWDED_BYTES { soft.min(CROWDED_SOFT) } else { soft }
+        if self.pending_output > OUTPUT_PRESSURE_BYTES {
+            soft.min(SOFT_LIMIT_UNDER_PRESSURE)
+        } else {
+            soft
+        }
     }
 
     pub(super) fn output_limit<D: Driver>(&self, cx: &Context<'_, D>, key: ConnKey) -> OutputLimit {

@@ -29,12 +29,12 @@ pub(in crate::resp_server) fn key_of(number: u64) -> ConnKey {
 impl RespServer {
     /// Sends the last command's publications to the shards that have subscribers.
     pub(in crate::resp_server) fn send_publications<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
-        for (said, shards) in std::mem::take(&mut cx.shard.effects.publish) {
+        for (publication, shards) in std::mem::take(&mut cx.shard.effects.publish) {
             for shard in shards {
                 if shard == cx.shard.id {
-                    self.deliver(cx, &said);
+                    self.deliver(cx, &publication);
                 } else if let Some(mesh) = &mut cx.mesh {
-                    let message = Message::Publish(said.clone());
+                    let message = Message::Publish(publication.clone());
                     mesh.post(shard, message::Message::Resp(message));
                 }
             }
@@ -45,13 +45,13 @@ impl RespServer {
     pub(in crate::resp_server) fn deliver<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
-        said: &Publication,
+        publication: &Publication,
     ) {
         let me = cx.shard.id;
-        let is_foreign_key = said.key_owner.is_some_and(|owner| owner != me);
-        let payload = self.shared_payload(said);
+        let is_foreign_key = publication.key_owner.is_some_and(|owner| owner != me);
+        let payload = self.shared_payload(publication);
         let Self { conns, pool, dirty, .. } = self;
-        cx.shard.subscriptions.hearers(said, |pattern, subscribers| {
+        cx.shard.subscriptions.for_each_receiver(publication, |pattern, subscribers| {
             let own = |connection| Subscriber { shard: me, connection };
             let mut encoded: [Option<Reply>; 2] = [None, None];
             for subscriber in subscribers.range(own(0)..=own(u64::MAX)) {
@@ -62,8 +62,8 @@ impl RespServer {
                 }
                 let protocol = conn.session.protocol;
                 let form = &mut encoded[usize::from(protocol == Protocol::Resp3)];
-                let form =
-                    form.get_or_insert_with(|| said.encode(pattern, payload.as_ref(), protocol));
+                let form = form
+                    .get_or_insert_with(|| publication.encode(pattern, payload.as_ref(), protocol));
                 if conn.reply.bytes.capacity() == 0 {
                     conn.reply.bytes = pool.take();
                 }
@@ -76,12 +76,12 @@ impl RespServer {
     }
 
     /// Copies a large payload into a shared blob. `None` if it is small or the allocation fails.
-    fn shared_payload(&self, said: &Publication) -> Option<Blob> {
-        if said.payload.len() < SHARED_FROM {
+    fn shared_payload(&self, publication: &Publication) -> Option<Blob> {
+        if publication.payload.len() < SHARED_FROM {
             return None;
         }
-        let mut blob = self.blobs.builder(said.payload.len()).ok()?;
-        blob.extend(&said.payload);
+        let mut blob = self.blobs.builder(publication.payload.len()).ok()?;
+        blob.extend(&publication.payload);
         Some(blob.freeze())
     }
 }

@@ -34,12 +34,12 @@ async fn serve(requests: &flume::Receiver<Request>) {
                     tracing::warn!(%error, path = %path.display(), "using blocking I/O");
                 }
             },
-            Request::Work { number, work, answer } => {
+            Request::Work { number, work, response } => {
                 // If the file is not open, dropping the sender makes the caller do the I/O.
                 let Some(file) = files.get(&number).cloned() else { continue };
                 glommio::spawn_local(async move {
                     // The caller may have timed out.
-                    let _ = answer.send(carry_out(&file, work).await);
+                    let _ = response.send(execute_io(&file, work).await);
                 })
                 .detach();
             }
@@ -87,7 +87,7 @@ fn check_device(device: &Path) -> io::Result<()> {
     }
 }
 
-async fn carry_out(file: &DmaFile, work: Work) -> Outcome {
+async fn execute_io(file: &DmaFile, work: Work) -> Outcome {
     match work {
         Work::Read { at, len } => {
             let read = file.read_at_aligned(at, len).await.map_err(io::Error::from)?;

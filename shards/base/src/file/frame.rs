@@ -46,11 +46,11 @@ impl Salt {
     }
 
     /// Extends the checksum `sum` with `bytes`.
-    pub fn sum_on(sum: u32, bytes: &[u8]) -> u32 {
+    pub fn extend_sum(sum: u32, bytes: &[u8]) -> u32 {
         crc32c::crc32c_append(sum, bytes)
     }
 
-    /// The checksum of empty input, to extend with [`Salt::sum_on`].
+    /// The checksum of empty input, to extend with [`Salt::extend_sum`].
     pub fn start(self) -> u32 {
         self.0
     }

@@ -69,7 +69,7 @@ pub struct FileHeader {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HeaderError {
     /// The magic bytes are missing, or the file is too short.
-    NotOurs,
+    BadMagic,
     /// The header does not match its checksum.
     Damaged,
     /// The file has this newer format version, or unknown flags.
@@ -81,7 +81,7 @@ pub enum HeaderError {
 impl fmt::Display for HeaderError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::NotOurs => f.write_str("is not a file of corelane's"),
+            Self::BadMagic => f.write_str("is not a file of corelane's"),
             Self::Damaged => f.write_str("has a damaged header"),
             Self::Version(version) => write!(
                 f,
@@ -116,18 +116,18 @@ impl FileHeader {
     /// # Errors
     /// Fails if the header is missing, corrupt, too new or of another kind.
     pub fn decode(bytes: &[u8], kind: FileKind) -> Result<Self, HeaderError> {
-        let header = bytes.first_chunk::<HEADER_BYTES>().ok_or(HeaderError::NotOurs)?;
+        let header = bytes.first_chunk::<HEADER_BYTES>().ok_or(HeaderError::BadMagic)?;
         let mut rest = Bytes(header);
         if rest.take(MAGIC.len()) != Some(&MAGIC) {
-            return Err(HeaderError::NotOurs);
+            return Err(HeaderError::BadMagic);
         }
         let (body, sum) = header.split_at(HEADER_BYTES - 4);
         if crc32c::crc32c(body).to_le_bytes() != *sum {
             return Err(HeaderError::Damaged);
         }
-        let found = rest.take(4).ok_or(HeaderError::NotOurs)?;
-        let version = rest.u16().ok_or(HeaderError::NotOurs)?;
-        let flags = rest.u16().ok_or(HeaderError::NotOurs)?;
+        let found = rest.take(4).ok_or(HeaderError::BadMagic)?;
+        let version = rest.u16().ok_or(HeaderError::BadMagic)?;
+        let flags = rest.u16().ok_or(HeaderError::BadMagic)?;
         // A flag marks a feature that older releases must not ignore.
         if version > VERSION || flags != 0 {
             return Err(HeaderError::Version(version));
@@ -135,7 +135,7 @@ impl FileHeader {
         if !FileKind::ALL.iter().any(|kind| kind.bytes() == *found) || kind.bytes() != *found {
             return Err(HeaderError::Kind);
         }
-        let mut word = || rest.u64().ok_or(HeaderError::NotOurs);
+        let mut word = || rest.u64().ok_or(HeaderError::BadMagic);
         Ok(Self {
             kind,
             node: NodeId(word()?),
@@ -165,7 +165,7 @@ mod tests {
         let bytes = HEADER.encode();
         assert_eq!(FileHeader::decode(&bytes, FileKind::Journal), Ok(HEADER));
         assert_eq!(FileHeader::decode(&bytes, FileKind::Snapshot), Err(HeaderError::Kind));
-        assert_eq!(FileHeader::decode(&bytes[..63], FileKind::Journal), Err(HeaderError::NotOurs));
+        assert_eq!(FileHeader::decode(&bytes[..63], FileKind::Journal), Err(HeaderError::BadMagic));
     }
 
     #[test]

@@ -28,7 +28,7 @@ pub enum ScanEnd {
         /// Offset of the unreadable frame.
         at: usize,
         /// Offset of the next valid frame.
-        sound_at: usize,
+        valid_at: usize,
     },
 }
 
@@ -92,11 +92,11 @@ impl<'a> Scan<'a> {
     fn ending(&self) -> ScanEnd {
         // A segment is fully synced before the next one starts.
         let needed = |head: &FrameHead| self.end.is_some() || head.synced >= self.next;
-        if let Some((sound_at, _)) = self.later().find(|(_, head)| needed(head)) {
-            return ScanEnd::Damaged { at: self.at, sound_at };
+        if let Some((valid_at, _)) = self.later().find(|(_, head)| needed(head)) {
+            return ScanEnd::Damaged { at: self.at, valid_at };
         }
         if self.end.is_some() {
-            return ScanEnd::Damaged { at: self.at, sound_at: self.bytes.len() };
+            return ScanEnd::Damaged { at: self.at, valid_at: self.bytes.len() };
         }
         let rest = &self.bytes[self.at..];
         ScanEnd::End { at: self.at, torn: rest.iter().any(|byte| *byte != 0) }

@@ -5,7 +5,7 @@
 //! same endpoints build the same table.
 
 /// Table size, a prime. With 100 endpoints, shares differ by less than 2 %.
-const PLACES: usize = 65_537;
+const TABLE_SIZE: usize = 65_537;
 /// Maximum slots probed for a healthy endpoint.
 const TRIES: usize = 64;
 
@@ -20,19 +20,19 @@ impl Maglev {
         let mut order: Vec<u16> = (0..names.len().min(usize::from(u16::MAX)) as u16).collect();
         // Sorting makes the table independent of the input order.
         order.sort_by_key(|n| names[usize::from(*n)]);
-        let step = |name: u64| 1 + (name >> 32) as usize % (PLACES - 1);
+        let step = |name: u64| 1 + (name >> 32) as usize % (TABLE_SIZE - 1);
         let mut turns: Vec<(u16, usize, usize)> = order
             .into_iter()
             .map(|n| {
-                (n, names[usize::from(n)] as u32 as usize % PLACES, step(names[usize::from(n)]))
+                (n, names[usize::from(n)] as u32 as usize % TABLE_SIZE, step(names[usize::from(n)]))
             })
             .collect();
-        let mut table = vec![u16::MAX; PLACES].into_boxed_slice();
-        let mut left = if turns.is_empty() { 0 } else { PLACES };
+        let mut table = vec![u16::MAX; TABLE_SIZE].into_boxed_slice();
+        let mut left = if turns.is_empty() { 0 } else { TABLE_SIZE };
         while left > 0 {
             for (n, at, step) in &mut turns {
                 while table[*at] != u16::MAX {
-                    *at = (*at + *step) % PLACES;
+                    *at = (*at + *step) % TABLE_SIZE;
                 }
                 table[*at] = *n;
                 left -= 1;
@@ -47,7 +47,7 @@ impl Maglev {
     /// The endpoint that owns `key`, or the next one in probe order that `fits`. Falls back to the
     /// owner.
     pub(super) fn find(&self, key: u64, fits: impl Fn(usize) -> bool) -> usize {
-        let at = |n: usize| usize::from(self.0[(key as usize % PLACES + n) % PLACES]);
+        let at = |n: usize| usize::from(self.0[(key as usize % TABLE_SIZE + n) % TABLE_SIZE]);
         (0..TRIES).map(at).find(|n| fits(*n)).unwrap_or_else(|| at(0))
     }
 }
@@ -66,8 +66,8 @@ mod tests {
         let table = Maglev::of(&names);
         let mut shares = [0; 20];
         table.0.iter().for_each(|n| shares[usize::from(*n)] += 1);
-        let (least, most) = (shares.iter().min().unwrap(), shares.iter().max().unwrap());
-        assert!(most - least <= 1, "{shares:?}");
+        let (least, max) = (shares.iter().min().unwrap(), shares.iter().max().unwrap());
+        assert!(max - least <= 1, "{shares:?}");
     }
 
     /// Removing one of ten endpoints moves its own keys and few others.
@@ -77,7 +77,7 @@ mod tests {
         let (before, after) = (Maglev::of(&names), Maglev::of(&names[..9]));
         let moved = before.0.iter().zip(&after.0).filter(|(old, new)| **old != 9 && old != new);
         let moved = moved.count();
-        assert!(moved < PLACES / 10, "{moved}");
+        assert!(moved < TABLE_SIZE / 10, "{moved}");
     }
 
     #[test]
@@ -93,10 +93,13 @@ mod tests {
     fn keys_of_an_unhealthy_endpoint_are_spread() {
         let table = Maglev::of(&names(4));
         let mut seen = [0; 4];
-        for key in 0..PLACES as u64 {
+        for key in 0..TABLE_SIZE as u64 {
             seen[table.find(key, |n| n != 2)] += 1;
         }
-        assert!(seen[2] == 0 && seen.iter().filter(|n| **n > PLACES / 4).count() == 3, "{seen:?}");
+        assert!(
+            seen[2] == 0 && seen.iter().filter(|n| **n > TABLE_SIZE / 4).count() == 3,
+            "{seen:?}"
+        );
         assert!(table.find(7, |_| false) < 4);
     }
 }

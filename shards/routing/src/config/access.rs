@@ -84,12 +84,12 @@ impl FromStr for Network {
             None => (text, None),
         };
         let address: IpAddr = address.parse().map_err(|_| wrong())?;
-        let most = if address.is_ipv4() { 32 } else { 128 };
-        let len = len.map_or(Ok(most), |len| len.parse::<u32>().map_err(|_| wrong()))?;
-        if len > most {
+        let max = if address.is_ipv4() { 32 } else { 128 };
+        let len = len.map_or(Ok(max), |len| len.parse::<u32>().map_err(|_| wrong()))?;
+        if len > max {
             return Err(wrong());
         }
-        let mask = u128::MAX.checked_shl(most - len).unwrap_or(0);
+        let mask = u128::MAX.checked_shl(max - len).unwrap_or(0);
         // The mask also covers the IPv4-mapped prefix.
         let start = bits(address) & mask;
         if start != bits(address) {

@@ -87,7 +87,8 @@ impl ConfigInput {
         }
         places.lay_out(&mut builder);
         builder.config.text = builder.texts.into_text().into_bytes();
-        CompiledConfig::of(&builder.config).map_err(|why| BuildError::TooLarge(why.to_string()))
+        CompiledConfig::of(&builder.config)
+            .map_err(|reason| BuildError::TooLarge(reason.to_string()))
     }
 }
 
@@ -157,8 +158,8 @@ impl Builder {
             members,
             names,
             health_check,
-            most_requests: backend.most_requests,
-            most_pending: backend.queue.map_or(0, |queue| queue.most),
+            max_requests: backend.max_requests,
+            max_pending: backend.queue.map_or(0, |queue| queue.max),
             pending_timeout_ns: backend.queue.map_or(0, |queue| queue.timeout.0),
             retry_attempts: retry.map_or(0, |retry| retry.attempts),
             retry_statuses: rows(start, self.config.retry_statuses.len()),
@@ -217,7 +218,7 @@ impl Builder {
             return Err(BuildError::Twice("limit", limit.name.clone()));
         }
         Rate::new(limit.tokens, limit.period, Tokens(limit.burst))
-            .map_err(|why| BuildError::Rate(limit.name.clone(), why))?;
+            .map_err(|reason| BuildError::Rate(limit.name.clone(), reason))?;
         let start = self.config.keys.len();
         for key in &limit.keys {
             let key = self.key(key);
@@ -387,10 +388,10 @@ impl fmt::Display for BuildError {
             Self::Dangling(what) => write!(f, "a {what} is named that is not there"),
             Self::Twice(what, name) => write!(f, "there are two of {what} {name}"),
             Self::Protocols(port) => write!(f, "port {port} has listeners of two protocols"),
-            Self::Path(path, why) => write!(f, "{why}, not '{path}'"),
-            Self::Rate(limit, why) => write!(f, "limit {limit}: {}", why.text()),
+            Self::Path(path, reason) => write!(f, "{reason}, not '{path}'"),
+            Self::Rate(limit, reason) => write!(f, "limit {limit}: {}", reason.text()),
             Self::Weights(route) => write!(f, "weights of {route} add up to more than 2^32 - 1"),
-            Self::TooLarge(why) => write!(f, "the configuration is too large: {why}"),
+            Self::TooLarge(reason) => write!(f, "the configuration is too large: {reason}"),
         }
     }
 }

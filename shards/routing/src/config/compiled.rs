@@ -33,14 +33,14 @@ impl CompiledConfig {
     /// If the layout is invalid or a reference is out of range.
     pub fn from_bytes(bytes: AlignedVec) -> Result<Self, InvalidConfig> {
         let root = rkyv::access::<ArchivedConfig, rkyv::rancor::Error>(&bytes)
-            .map_err(|why| InvalidConfig::Layout(why.to_string()))?;
+            .map_err(|reason| InvalidConfig::Layout(reason.to_string()))?;
         root.check().map_err(InvalidConfig::Content)?;
         Ok(Self(bytes))
     }
 
     pub(super) fn of(config: &Config) -> Result<Self, InvalidConfig> {
         let bytes = rkyv::to_bytes::<rkyv::rancor::Error>(config)
-            .map_err(|why| InvalidConfig::Layout(why.to_string()))?;
+            .map_err(|reason| InvalidConfig::Layout(reason.to_string()))?;
         Self::from_bytes(bytes)
     }
 
@@ -82,7 +82,7 @@ impl fmt::Debug for CompiledConfig {
 impl fmt::Display for InvalidConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Layout(why) => write!(f, "the bytes are no compiled configuration: {why}"),
+            Self::Layout(reason) => write!(f, "the bytes are no compiled configuration: {reason}"),
             Self::Content(what) => write!(f, "the compiled configuration is inconsistent: {what}"),
         }
     }

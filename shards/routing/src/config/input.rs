@@ -135,7 +135,7 @@ pub struct Backend {
     /// The active health check, if any.
     pub health_check: Option<HealthCheck>,
     /// Node-wide limit of parallel requests, if any.
-    pub most_requests: Option<u32>,
+    pub max_requests: Option<u32>,
     /// The queue for requests above that limit, if any.
     pub queue: Option<RequestQueue>,
     /// The retry policy, in addition to the built-in retries.
@@ -154,7 +154,7 @@ pub struct Backend {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestQueue {
     /// Node-wide maximum of queued requests.
-    pub most: u32,
+    pub max: u32,
     /// Maximum time in the queue.
     pub timeout: Nanos,
 }

@@ -361,16 +361,16 @@ impl<'a> BackendView<'a> {
 
     /// Node-wide limit of parallel requests, if any.
     #[must_use]
-    pub fn most_requests(self) -> Option<u32> {
-        self.row.most_requests.as_ref().map(|most| most.to_native())
+    pub fn max_requests(self) -> Option<u32> {
+        self.row.max_requests.as_ref().map(|max| max.to_native())
     }
 
     /// The queue for requests above the concurrency limit, if any.
     #[must_use]
     pub fn queue(self) -> Option<RequestQueue> {
-        let most = self.row.most_pending.to_native();
+        let max = self.row.max_pending.to_native();
         let timeout = Nanos(self.row.pending_timeout_ns.to_native());
-        (most > 0).then_some(RequestQueue { most, timeout })
+        (max > 0).then_some(RequestQueue { max, timeout })
     }
 
     /// Maximum number of retries, if there is a retry policy.

@@ -233,9 +233,9 @@ pub(crate) struct Backend {
     pub(crate) names: Range,
     /// Row in `health_checks`, or [`NONE`].
     pub(crate) health_check: u32,
-    pub(crate) most_requests: Option<u32>,
+    pub(crate) max_requests: Option<u32>,
     /// Maximum number of queued requests.
-    pub(crate) most_pending: u32,
+    pub(crate) max_pending: u32,
     pub(crate) pending_timeout_ns: u64,
     /// 0 without a retry policy.
     pub(crate) retry_attempts: u32,

@@ -215,7 +215,7 @@ fn names_are_unique_references_lead_somewhere_and_limits_are_rates() {
     );
     let twice = wrong(|d| d.listeners[1] = Listener { name: "b".into(), ..d.listeners[0].clone() });
     assert_eq!(twice, BuildError::Twice("listener", "b".into()));
-    let rate = |why| BuildError::Rate("many".into(), why);
+    let rate = |reason| BuildError::Rate("many".into(), reason);
     assert_eq!(wrong(|d| d.limits[1].burst = u32::MAX), rate(RateError::TooLarge));
     assert_eq!(wrong(|d| d.limits[1].period = Nanos(0)), rate(RateError::Zero));
     assert_eq!(wrong(|d| d.routes[0].rules[0].limits[0] = 2), BuildError::Dangling("limit"));

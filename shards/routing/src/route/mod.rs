@@ -176,6 +176,6 @@ pub(crate) fn host_hash(listener: u32, exact: bool, pattern: &[u8]) -> u64 {
 }
 
 /// The hash table key of an exact path, or the seed for hashing a prefix segment by segment.
-pub(crate) fn place_hash(host: u32, kind: PathKind, path: &[u8]) -> u64 {
+pub(crate) fn path_hash(host: u32, kind: PathKind, path: &[u8]) -> u64 {
     hash_exact(u64::from(host) << 1 | u64::from(kind == PathKind::Exact), path)
 }

@@ -16,8 +16,8 @@ use super::re2;
 use crate::config::ArchivedConfig;
 
 /// Size limits of a finished DFA and of the memory used to build it.
-const MOST_BYTES: usize = 256 << 10;
-const MOST_BYTES_MEANWHILE: usize = 2 << 20;
+const MAX_BYTES: usize = 256 << 10;
+const MAX_BUILD_BYTES: usize = 2 << 20;
 
 type Dfa = dense::DFA<Vec<u32>>;
 
@@ -68,19 +68,19 @@ fn compile(text: &str) -> Result<Dfa, PatternError> {
 fn build(text: &str) -> Result<Dfa, PatternError> {
     let config = dense::Config::new()
         .start_kind(StartKind::Anchored)
-        .dfa_size_limit(Some(MOST_BYTES))
-        .determinize_size_limit(Some(MOST_BYTES_MEANWHILE));
+        .dfa_size_limit(Some(MAX_BYTES))
+        .determinize_size_limit(Some(MAX_BUILD_BYTES));
     let syntax = syntax::Config::new().unicode(false).utf8(false);
     // Parse it alone first, so that its parentheses cannot escape the enclosing group.
-    syntax::parse_with(text, &syntax).map_err(|why| {
-        let why = why.to_string();
-        let last = why.lines().last().unwrap_or_default();
+    syntax::parse_with(text, &syntax).map_err(|reason| {
+        let reason = reason.to_string();
+        let last = reason.lines().last().unwrap_or_default();
         PatternError(format!("no regular expression: {}", last.trim_start_matches("error: ")))
     })?;
     let whole = format!(r"(?:{text})\z");
     let built = dense::Builder::new().configure(config).syntax(syntax).build(&whole);
     built.map_err(|_| {
-        PatternError(format!("too complex: its automaton has more than {} KiB", MOST_BYTES >> 10))
+        PatternError(format!("too complex: its automaton has more than {} KiB", MAX_BYTES >> 10))
     })
 }
 
@@ -139,11 +139,11 @@ mod tests {
 
     #[test]
     fn invalid_and_oversized_patterns_are_rejected() {
-        for (pattern, why) in
+        for (pattern, reason) in
             [("a)|(b", "unopened group"), ("[", "unclosed"), ("(a|b)*a(a|b){30}", "too complex")]
         {
             let error = check_pattern(pattern).expect_err(pattern).to_string();
-            assert!(error.contains(why), "{pattern}: {error}");
+            assert!(error.contains(reason), "{pattern}: {error}");
         }
     }
 }

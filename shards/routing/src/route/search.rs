@@ -2,7 +2,7 @@
 
 #![forbid(unsafe_code)]
 
-use super::{Headers, NoRoute, Patterns, Request, RouteMatch, host_hash, place_hash, query};
+use super::{Headers, NoRoute, Patterns, Request, RouteMatch, host_hash, path_hash, query};
 use crate::config::hash_table::{self, hash_exact};
 use crate::config::{
     ArchivedConfig, ArchivedHost, ArchivedHostKind, ArchivedListener, ArchivedPathEntry,
@@ -11,7 +11,7 @@ use crate::config::{
 
 /// Maximum length of a DNS name without the trailing dot (RFC 1035 section 2.3.4). Longer hosts
 /// match no route.
-const LONGEST_HOST: usize = 253;
+const MAX_HOST_BYTES: usize = 253;
 
 pub(super) fn find<H: Headers + ?Sized>(
     config: &ArchivedConfig,
@@ -22,7 +22,7 @@ pub(super) fn find<H: Headers + ?Sized>(
 ) -> Result<RouteMatch, NoRoute> {
     // A trailing dot is ignored: `example.com.` is `example.com`.
     let name = request.host.strip_suffix(b".").unwrap_or(request.host);
-    if name.len() > LONGEST_HOST {
+    if name.len() > MAX_HOST_BYTES {
         return Err(NoRoute::Host);
     }
     let request = &Request { host: name, ..*request };
@@ -32,7 +32,7 @@ pub(super) fn find<H: Headers + ?Sized>(
     while let Some((number, host)) = at {
         match at_host(config, patterns, (number, host), request, headers) {
             Ok(rule) => return Ok(rule),
-            Err(why) => failed = failed.max(why),
+            Err(reason) => failed = failed.max(reason),
         }
         let wider = host.parent.to_native();
         at = config.host(wider).map(|host| (wider, host));
@@ -148,7 +148,7 @@ fn exact<'a>(
     if !host.has_exact {
         return None;
     }
-    let hash = place_hash(number, PathKind::Exact, path);
+    let hash = path_hash(number, PathKind::Exact, path);
     place(config, number, hash, PathKind::Exact, path)
 }
 
@@ -164,7 +164,7 @@ fn prefix<'a>(
     }
     let depths = host.depths.to_native();
     let mut longest = config.path(host.root.to_native());
-    let mut hash = place_hash(number, PathKind::Prefix, b"");
+    let mut hash = path_hash(number, PathKind::Prefix, b"");
     let (mut start, mut depth) = (1, 1);
     while depth < u32::BITS && depths >> depth != 0 {
         let rest = &path[start..];

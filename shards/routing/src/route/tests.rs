@@ -61,17 +61,17 @@ fn ask(config: &CompiledConfig, port: u32, text: &str) -> Result<RuleId, NoRoute
 }
 
 /// The name of the matching rule, or the error.
-fn answer(config: &CompiledConfig, port: u32, text: &str) -> String {
+fn reply(config: &CompiledConfig, port: u32, text: &str) -> String {
     match ask(config, port, text) {
         Ok(rule) => config.rule(rule).name().to_owned(),
-        Err(why) => format!("{why:?}"),
+        Err(reason) => format!("{reason:?}"),
     }
 }
 
 #[track_caller]
-fn check(routes: Vec<Route>, asked: &[(&str, &str)]) {
+fn check(routes: Vec<Route>, requested: &[(&str, &str)]) {
     let config = draft(routes).compile().expect("a configuration");
-    for (request, expect) in asked {
-        assert_eq!(answer(&config, 0, request), *expect, "{request}");
+    for (request, expect) in requested {
+        assert_eq!(reply(&config, 0, request), *expect, "{request}");
     }
 }

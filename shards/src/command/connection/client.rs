@@ -10,7 +10,7 @@ use crate::reply::Protocol;
 use crate::session::{ReplyMode, Session};
 use crate::time::Now;
 
-use super::client_filter::{ClientFilter, capabilities, flags, seconds_since, shown_address};
+use super::client_filter::{ClientFilter, capabilities, display_address, flags, seconds_since};
 use super::tracking::redirect_of;
 use crate::command::{CommandError, ConnStats, Context, Flow, Shard};
 
@@ -19,10 +19,10 @@ type Done = Result<(), CommandError>;
 /// Accepts only printable ASCII without spaces.
 pub(crate) fn valid_name<'a>(
     name: &'a [u8],
-    complaint: &'static str,
+    error_message: &'static str,
 ) -> Result<&'a [u8], CommandError> {
     let fine = name.iter().all(|byte| (b'!'..=b'~').contains(byte));
-    if fine { Ok(name) } else { Err(CommandError::Text(complaint)) }
+    if fine { Ok(name) } else { Err(CommandError::Text(error_message)) }
 }
 
 pub(crate) fn id(c: &mut Context<'_>) -> Done {
@@ -55,13 +55,14 @@ pub(crate) fn setinfo(c: &mut Context<'_>) -> Done {
         b"lib-name" => &mut c.session.labels_mut().library_name,
         b"lib-ver" => &mut c.session.labels_mut().library_version,
         _ => {
-            let shown = String::from_utf8_lossy(attribute);
-            return Err(CommandError::Other(format!("ERR Unrecognized option '{shown}'")));
+            let displayed = String::from_utf8_lossy(attribute);
+            return Err(CommandError::Other(format!("ERR Unrecognized option '{displayed}'")));
         }
     };
     if valid_name(value, "").is_err() {
-        let shown = String::from_utf8_lossy(attribute);
-        let text = format!("ERR {shown} cannot contain spaces, newlines or special characters.");
+        let displayed = String::from_utf8_lossy(attribute);
+        let text =
+            format!("ERR {displayed} cannot contain spaces, newlines or special characters.");
         return Err(CommandError::Other(text));
     }
     *target = value.into();
@@ -98,8 +99,8 @@ pub(crate) fn describe(shard: &Shard, session: &Session, stats: ConnStats, now: 
          cmd={command} user={} redir={} resp={resp} lib-name={} lib-ver={} tot-net-in={} \
          tot-net-out={} tot-cmds={}",
         session.id.0,
-        shown_address(session.labels().unix_socket.as_deref(), session.peer),
-        shown_address(session.labels().unix_socket.as_deref(), session.local),
+        display_address(session.labels().unix_socket.as_deref(), session.peer),
+        display_address(session.labels().unix_socket.as_deref(), session.local),
         stats.descriptor,
         text(&session.labels().name),
         capabilities(session),

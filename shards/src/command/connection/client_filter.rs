@@ -34,8 +34,8 @@ impl Kind {
             b"pubsub" => Ok(Self::PubSub),
             b"master" | b"primary" | b"replica" | b"slave" => Ok(Self::Replication),
             _ => {
-                let shown = String::from_utf8_lossy(word);
-                Err(CommandError::Other(format!("ERR Unknown client type '{shown}'")))
+                let displayed = String::from_utf8_lossy(word);
+                Err(CommandError::Other(format!("ERR Unknown client type '{displayed}'")))
             }
         }
     }
@@ -68,14 +68,14 @@ enum Condition<'a> {
 
 impl Condition<'_> {
     fn holds(&self, shard: &Shard, session: &Session, stats: ConnStats, now: Now) -> bool {
-        let shown = |wanted: &[u8], address| {
-            *wanted == *shown_address(session.labels().unix_socket.as_deref(), address).as_bytes()
+        let displayed = |wanted: &[u8], address| {
+            *wanted == *display_address(session.labels().unix_socket.as_deref(), address).as_bytes()
         };
         let has = |wanted: &[u8], value: &[u8]| !value.is_empty() && wanted == value;
         match *self {
             Self::Kind(kind) => Kind::of(session) == kind,
-            Self::Peer(address) => shown(address, session.peer),
-            Self::Local(address) => shown(address, session.local),
+            Self::Peer(address) => displayed(address, session.peer),
+            Self::Local(address) => displayed(address, session.local),
             Self::Ip(ip) => {
                 session.peer.is_some_and(|peer| *ip == *peer.ip().to_string().as_bytes())
             }
@@ -98,7 +98,7 @@ impl Condition<'_> {
     }
 
     /// Whether `later` replaces this condition.
-    fn gives_way_to(&self, later: &Self) -> bool {
+    fn is_replaced_by(&self, later: &Self) -> bool {
         std::mem::discriminant(self) == std::mem::discriminant(later)
     }
 }
@@ -145,7 +145,7 @@ impl<'a> ClientFilter<'a> {
             } else {
                 let condition = condition(c, name, value, wanted)?;
                 let stays = |(other, earlier): &(bool, Condition<'_>)| {
-                    *other != wanted || !earlier.gives_way_to(&condition)
+                    *other != wanted || !earlier.is_replaced_by(&condition)
                 };
                 filter.conditions.retain(stays);
                 filter.conditions.push((wanted, condition));
@@ -181,9 +181,11 @@ fn condition<'a>(
         if value.iter().all(|letter| letters.contains(letter)) {
             return Ok(value);
         }
-        let shown = String::from_utf8_lossy(value);
+        let displayed = String::from_utf8_lossy(value);
         let place = if wanted { "provided" } else { not };
-        Err(CommandError::Other(format!("ERR Unknown {kind} found in the {place} filter: {shown}")))
+        Err(CommandError::Other(format!(
+            "ERR Unknown {kind} found in the {place} filter: {displayed}"
+        )))
     };
     Ok(match name {
         b"type" => Condition::Kind(Kind::named(value)?),
@@ -192,8 +194,8 @@ fn condition<'a>(
         b"ip" => Condition::Ip(value),
         b"user" if c.shard.users.get(value).is_some() => Condition::User(value),
         b"user" => {
-            let shown = String::from_utf8_lossy(value);
-            return Err(CommandError::Other(format!("ERR No such user '{shown}'")));
+            let displayed = String::from_utf8_lossy(value);
+            return Err(CommandError::Other(format!("ERR No such user '{displayed}'")));
         }
         b"name" => Condition::Name(value),
         b"lib-name" => Condition::LibraryName(value),
@@ -248,7 +250,7 @@ fn yes_or_no(word: &[u8]) -> Result<bool, CommandError> {
 }
 
 /// An address as CLIENT LIST shows it.
-pub(crate) fn shown_address(socket: Option<&str>, address: Option<SocketAddr>) -> String {
+pub(crate) fn display_address(socket: Option<&str>, address: Option<SocketAddr>) -> String {
     let without_ip = || format!("{}:0", socket.unwrap_or("?"));
     address.map_or_else(without_ip, |address| address.to_string())
 }
@@ -277,6 +279,6 @@ pub(crate) fn flags(session: &Session, stats: ConnStats, tracker: Option<&Tracke
         (session.no_evict, 'e'),
         (session.no_touch, 'T'),
     ];
-    let shown: String = flags.into_iter().filter(|(on, _)| *on).map(|(_, flag)| flag).collect();
-    if shown.is_empty() { "N".into() } else { shown }
+    let displayed: String = flags.into_iter().filter(|(on, _)| *on).map(|(_, flag)| flag).collect();
+    if displayed.is_empty() { "N".into() } else { displayed }
 }

@@ -71,9 +71,9 @@ fn homes(shard: &Shard, topic: Topic, name: &[u8]) -> impl Iterator<Item = Shard
 pub(crate) fn forget(shard: &mut Shard, topic: Topic, name: &[u8], connection: u64) {
     let subscriber = Subscriber { shard: shard.id, connection };
     shard.subscriptions.remove(topic, name, subscriber);
-    let told: Vec<ShardId> = homes(shard, topic, name).collect();
+    let reported: Vec<ShardId> = homes(shard, topic, name).collect();
     let unsubscribed = |home| (home, Unsubscribed { topic, name: name.into(), subscriber });
-    shard.effects.unsubscribe.extend(told.into_iter().map(unsubscribed));
+    shard.effects.unsubscribe.extend(reported.into_iter().map(unsubscribed));
 }
 
 /// Removes all subscriptions of a client.
@@ -148,16 +148,21 @@ pub(crate) fn unsubscribe(c: &mut Context<'_>) -> Done {
 pub(crate) fn publish(c: &mut Context<'_>) -> Done {
     let topic = topic_of(c.spec);
     let (channel, payload) = (c.args.at(1), c.args.at(2));
-    let heard = say(c.shard, topic, channel, payload);
+    let last_contact = publish_message(c.shard, topic, channel, payload);
     if topic == Topic::Channel {
         c.shard.publish_to_cluster(channel, payload);
     }
-    c.reply.count(heard);
+    c.reply.count(last_contact);
     Ok(())
 }
 
 /// Publishes to the subscribers that this shard knows. Returns the number of receivers.
-pub(crate) fn say(shard: &mut Shard, topic: Topic, channel: &[u8], payload: &[u8]) -> usize {
+pub(crate) fn publish_message(
+    shard: &mut Shard,
+    topic: Topic,
+    channel: &[u8],
+    payload: &[u8],
+) -> usize {
     if shard.subscriptions.is_empty() {
         return 0;
     }
@@ -178,10 +183,10 @@ pub(crate) fn publish_key_event(shard: &mut Shard, key: &[u8], channel: &[u8], p
 }
 
 /// Queues a message for the shards of its subscribers. Returns the number of subscribers.
-fn queue_publication(shard: &mut Shard, said: Publication) -> usize {
-    let (mut heard, mut shards) = (0, Vec::new());
-    shard.subscriptions.hearers(&said, |_, subscribers| {
-        heard += subscribers.len();
+fn queue_publication(shard: &mut Shard, message: Publication) -> usize {
+    let (mut last_contact, mut shards) = (0, Vec::new());
+    shard.subscriptions.for_each_receiver(&message, |_, subscribers| {
+        last_contact += subscribers.len();
         let mut next = subscribers.first();
         while let Some(subscriber) = next {
             if !shards.contains(&subscriber.shard) {
@@ -191,10 +196,10 @@ fn queue_publication(shard: &mut Shard, said: Publication) -> usize {
             next = subscribers.range(last..).find(|other| other.shard != last.shard);
         }
     });
-    if heard > 0 {
-        shard.effects.publish.push((said, shards));
+    if last_contact > 0 {
+        shard.effects.publish.push((message, shards));
     }
-    heard
+    last_contact
 }
 
 /// Lists the active channels that this shard owns, like one node of a Redis Cluster.

@@ -162,8 +162,8 @@ pub(crate) fn exec(c: &mut Context<'_>) -> Done {
     }
     // The memory limit is checked once, up front. Nothing is evicted during a transaction.
     let specs = transaction.queue.iter().map(|(spec, _)| *spec);
-    if let Some(refusal) = refusal(c.shard, specs, |shard| shard.transaction_has_room) {
-        return Err(refusal);
+    if let Some(rejection) = rejection(c.shard, specs, |shard| shard.transaction_has_room) {
+        return Err(rejection);
     }
     c.reply.array(transaction.queue.len());
     for (n, (spec, args)) in transaction.queue.iter().enumerate() {
@@ -189,16 +189,16 @@ pub(crate) fn exec(c: &mut Context<'_>) -> Done {
 }
 
 /// The EXECABORT error if the shard is unavailable or out of memory for these commands.
-pub(crate) fn refusal(
+pub(crate) fn rejection(
     shard: &mut Shard,
     specs: impl Iterator<Item = &'static CommandSpec> + Clone,
     has_room: impl FnOnce(&mut Shard) -> bool,
 ) -> Option<CommandError> {
     if shard.availability != Availability::Open
-        && let Some(why) = specs.clone().find_map(|spec| shard.availability.refusal(spec))
+        && let Some(reason) = specs.clone().find_map(|spec| shard.availability.rejection(spec))
     {
         return Some(CommandError::Other(format!(
-            "EXECABORT Transaction discarded because of: {why}"
+            "EXECABORT Transaction discarded because of: {reason}"
         )));
     }
     let mut specs = specs;
@@ -206,8 +206,8 @@ pub(crate) fn refusal(
         return None;
     }
     shard.stats.refused_out_of_memory.add(1);
-    let why = CommandError::OutOfMemory.text();
-    Some(CommandError::Other(format!("EXECABORT Transaction discarded because of: {why}")))
+    let reason = CommandError::OutOfMemory.text();
+    Some(CommandError::Other(format!("EXECABORT Transaction discarded because of: {reason}")))
 }
 
 /// Releases the watches, subscriptions and tracking state of a disconnected client.

@@ -33,7 +33,7 @@ impl Client {
         Self { shard, session, node: node.with(info), now: NOW }
     }
 
-    fn say(&mut self, line: &str) -> String {
+    fn run_line(&mut self, line: &str) -> String {
         let parts: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
         let (args, spec) = (OwnedArgs::of(&parts), lookup(parts[0]));
         let mut reply = Reply::new(self.session.protocol);
@@ -51,7 +51,7 @@ const CROSSED: &str = "-CROSSSLOT Keys in request don't hash to the same slot";
 fn check(lines: &[(&str, &str)]) {
     let mut client = Client::new("127.0.0.1:7001");
     for (line, expected) in lines {
-        assert_eq!(client.say(line), *expected, "{line}");
+        assert_eq!(client.run_line(line), *expected, "{line}");
     }
 }
 
@@ -113,20 +113,20 @@ fn moved_names_the_address_that_the_client_used() {
         ("[::ffff:127.0.0.1]:7001", "-MOVED 3300 127.0.0.1:7000"),
         ("nowhere", "-MOVED 3300 :7000"),
     ] {
-        assert_eq!(Client::new(local).say("GET b"), expected, "{local}");
+        assert_eq!(Client::new(local).run_line("GET b"), expected, "{local}");
     }
 }
 
 #[test]
 fn redirects_are_counted() {
     let mut client = Client::new("127.0.0.1:7001");
-    client.say("GET a");
-    client.say("MGET c g");
-    client.say("MGET c g");
+    client.run_line("GET a");
+    client.run_line("MGET c g");
+    client.run_line("MGET c g");
     let stats = &client.shard.stats;
     let counts = [&stats.redirected, &stats.refused_cross_slot, &stats.errors, &stats.commands];
     assert_eq!(counts.map(|count| count.get()), [1, 2, 3, 0]);
-    let info = client.say("INFO errorstats");
+    let info = client.run_line("INFO errorstats");
     assert!(info.contains("errorstat_CROSSSLOT:count=2 errorstat_MOVED:count=1"), "{info}");
 }
 
@@ -134,23 +134,23 @@ fn redirects_are_counted() {
 fn the_standalone_port_never_redirects() {
     let mut client = Client::new("127.0.0.1:6379");
     client.session.mode = ServerMode::Standalone;
-    assert_eq!(client.say("GET b"), "$-1");
-    assert_eq!(client.say("MGET a b c"), "*3 $-1 $-1 $-1");
-    assert_eq!(client.say("ASKING"), "-ERR This instance has cluster support disabled");
+    assert_eq!(client.run_line("GET b"), "$-1");
+    assert_eq!(client.run_line("MGET a b c"), "*3 $-1 $-1 $-1");
+    assert_eq!(client.run_line("ASKING"), "-ERR This instance has cluster support disabled");
 }
 
 /// As in Redis, expired keys are counted and listed until an access removes them.
 #[test]
 fn expired_keys_of_a_slot() {
     let mut client = Client::new("127.0.0.1:7001");
-    client.say("SET c 1 PX 10");
-    client.say("SET {c}2 1");
+    client.run_line("SET c 1 PX 10");
+    client.run_line("SET {c}2 1");
     client.now.wall_us += 20_000;
-    assert_eq!(client.say("CLUSTER COUNTKEYSINSLOT 7365"), ":2");
-    let listed = client.say("CLUSTER GETKEYSINSLOT 7365 10");
+    assert_eq!(client.run_line("CLUSTER COUNTKEYSINSLOT 7365"), ":2");
+    let listed = client.run_line("CLUSTER GETKEYSINSLOT 7365 10");
     assert!(listed.starts_with("*2 ") && listed.contains("$1 c"), "{listed}");
-    assert_eq!(client.say("KEYS *"), "*1 $4 {c}2");
-    assert_eq!(client.say("GET c"), "$-1");
-    assert_eq!(client.say("CLUSTER GETKEYSINSLOT 7365 10"), "*1 $4 {c}2");
-    assert_eq!(client.say("CLUSTER COUNTKEYSINSLOT 7365"), ":1");
+    assert_eq!(client.run_line("KEYS *"), "*1 $4 {c}2");
+    assert_eq!(client.run_line("GET c"), "$-1");
+    assert_eq!(client.run_line("CLUSTER GETKEYSINSLOT 7365 10"), "*1 $4 {c}2");
+    assert_eq!(client.run_line("CLUSTER COUNTKEYSINSLOT 7365"), ":1");
 }

@@ -224,8 +224,8 @@ pub(crate) fn getkeysinslot(c: &mut Context<'_>) -> Done {
         (Err(CommandError::Text(_)), Err(error)) => return Err(error),
         (slot, count) => (slot?, count?),
     };
-    let most = usize::try_from(count).map_err(|_| CommandError::Text(WRONG))?;
-    let op = IncrementalOp::slot(slot, most, c.reply.protocol);
+    let max = usize::try_from(count).map_err(|_| CommandError::Text(WRONG))?;
+    let op = IncrementalOp::slot(slot, max, c.reply.protocol);
     c.go_on(op);
     Ok(())
 }

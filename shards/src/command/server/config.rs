@@ -3,7 +3,7 @@
 #![forbid(unsafe_code)]
 
 use crate::glob;
-use crate::settings::{PARAMETERS, Parameter, Refusal, Settings, parameter};
+use crate::settings::{PARAMETERS, Parameter, Rejection, Settings, parameter};
 use crate::stats::Baseline;
 
 use crate::command::connection::handshake::REDIS_VERSION;
@@ -48,7 +48,7 @@ fn changed(args: &Args<'_>, old: &Settings) -> Result<Settings, CommandError> {
                 format!("ERR Unknown option or number of arguments for CONFIG SET - '{name}'");
             return Err(CommandError::Other(text));
         };
-        let refuse = |why| not_set(&name, why);
+        let refuse = |reason| not_set(&name, reason);
         if seen.contains(&parameter.name) {
             return Err(refuse("duplicate parameter"));
         }
@@ -65,13 +65,13 @@ fn changed(args: &Args<'_>, old: &Settings) -> Result<Settings, CommandError> {
             None => {}
         }
     }
-    settings.check(&seen).map_err(|(name, why)| not_set(name, why))?;
+    settings.check(&seen).map_err(|(name, reason)| not_set(name, reason))?;
     Ok(settings)
 }
 
-fn not_set(name: &str, why: Refusal) -> CommandError {
+fn not_set(name: &str, reason: Rejection) -> CommandError {
     CommandError::Other(format!(
-        "ERR CONFIG SET failed (possibly related to argument '{name}') - {why}"
+        "ERR CONFIG SET failed (possibly related to argument '{name}') - {reason}"
     ))
 }
 

@@ -129,7 +129,7 @@ fn server(c: &Context<'_>, out: &mut String) {
 fn clients(c: &Context<'_>, out: &mut String) {
     // A session that stands in for another shard's client is not counted.
     let own = usize::from(!c.session.is_remote);
-    let (mut connected, mut watching, mut most_unread, mut most_unsent) = (own, 0, 0, 0);
+    let (mut connected, mut watching, mut max_unread, mut max_unsent) = (own, 0, 0, 0);
     let (mut blocked, mut subscribers) = (0, usize::from(c.session.is_subscriber()));
     let mut watched = c.session.watched.len();
     c.each_client(&mut |session, stats| {
@@ -138,15 +138,15 @@ fn clients(c: &Context<'_>, out: &mut String) {
         subscribers += usize::from(session.is_subscriber());
         watching += usize::from(!session.watched.is_empty());
         watched += session.watched.len();
-        most_unread = most_unread.max(stats.unread);
-        most_unsent = most_unsent.max(stats.unsent);
+        max_unread = max_unread.max(stats.unread);
+        max_unsent = max_unsent.max(stats.unsent);
     });
     watching += usize::from(!c.session.watched.is_empty());
     line(out, "connected_clients", connected);
     line(out, "cluster_connections", 0);
     line(out, "maxclients", c.shard.settings.maxclients);
-    line(out, "client_recent_max_input_buffer", most_unread);
-    line(out, "client_recent_max_output_buffer", most_unsent);
+    line(out, "client_recent_max_input_buffer", max_unread);
+    line(out, "client_recent_max_output_buffer", max_unsent);
     line(out, "blocked_clients", blocked);
     line(out, "pubsub_clients", subscribers);
     line(out, "watching_clients", watching);
@@ -245,14 +245,14 @@ fn persistence(c: &Context<'_>, out: &mut String) {
     line(out, "rdb_bgsave_in_progress", busy);
     line(out, "rdb_last_save_time", last_save(c));
     line(out, "rdb_last_bgsave_status", status(node.has_failed()));
-    line(out, "rdb_last_bgsave_time_sec", seconds(node.last_took()));
+    line(out, "rdb_last_bgsave_time_sec", seconds(node.last_duration()));
     line(out, "rdb_current_bgsave_time_sec", seconds(node.running_for(c.now.unix_ms())));
     line(out, "rdb_saves", node.saves());
     line(out, "rdb_last_cow_size", 0);
     line(out, "aof_enabled", u8::from(c.shard.settings.durability != Durability::None));
     line(out, "aof_rewrite_in_progress", busy);
     line(out, "aof_rewrite_scheduled", u8::from(node.is_scheduled()));
-    line(out, "aof_last_rewrite_time_sec", seconds(node.last_took()));
+    line(out, "aof_last_rewrite_time_sec", seconds(node.last_duration()));
     line(out, "aof_current_rewrite_time_sec", seconds(node.running_for(c.now.unix_ms())));
     line(out, "aof_last_bgrewrite_status", status(node.has_failed()));
     let refused = matches!(availability, Availability::NoWrites(_));
@@ -338,8 +338,8 @@ fn latency_stats(c: &Context<'_>, out: &mut String) {
             continue;
         }
         let one = |percent: &f64| format!("p{percent}={:.3}", histogram.percentile(*percent));
-        let shown: Vec<String> = percentiles.iter().map(one).collect();
-        line(out, &format!("latency_percentiles_usec_{}", spec.name), shown.join(","));
+        let displayed: Vec<String> = percentiles.iter().map(one).collect();
+        line(out, &format!("latency_percentiles_usec_{}", spec.name), displayed.join(","));
     }
 }
 

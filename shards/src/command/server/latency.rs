@@ -88,8 +88,8 @@ pub(crate) fn history(c: &mut Context<'_>) -> Done {
 pub(crate) fn graph(c: &mut Context<'_>) -> Done {
     let named = |event: &&str| event.as_bytes().eq_ignore_ascii_case(c.args.at(2));
     let Some((event, spikes)) = c.shard.spikes.all().iter().find(|(event, _)| named(event)) else {
-        let shown = String::from_utf8_lossy(c.args.at(2));
-        let text = format!("ERR No samples available for event '{shown}'");
+        let displayed = String::from_utf8_lossy(c.args.at(2));
+        let text = format!("ERR No samples available for event '{displayed}'");
         return Err(CommandError::Other(text));
     };
     let text = latency_graph::draw(event, spikes, c.now.unix_seconds());

@@ -50,7 +50,7 @@ pub(crate) fn save(c: &mut Context<'_>) -> Done {
 
 pub(crate) fn bgrewriteaof(c: &mut Context<'_>) -> Done {
     check_stored(c)?;
-    let started = match c.shard.persistence.ask_to_truncate() {
+    let started = match c.shard.persistence.request_truncation() {
         Truncation::Started => "Background append only file rewriting started",
         Truncation::Scheduled => "Background append only file rewriting scheduled",
         Truncation::Running => {

@@ -6,13 +6,13 @@
 use crate::number;
 use crate::slow_log::CommandLog;
 
-use crate::command::connection::client_filter::shown_address;
+use crate::command::connection::client_filter::display_address;
 use crate::command::{CommandError, Context};
 
 type Done = Result<(), CommandError>;
 
 /// Default number of entries that SLOWLOG GET returns.
-const USUAL: i64 = 10;
+const DEFAULT_COUNT: i64 = 10;
 
 /// The log that an argument names.
 fn named(name: &[u8]) -> Result<CommandLog, CommandError> {
@@ -29,7 +29,7 @@ pub(crate) fn slowlog_get(c: &mut Context<'_>) -> Done {
             "ERR unknown subcommand or wrong number of arguments for 'GET'. Try SLOWLOG HELP.",
         ));
     }
-    let wanted = c.args.get(2).map_or(Some(USUAL), number::integer);
+    let wanted = c.args.get(2).map_or(Some(DEFAULT_COUNT), number::integer);
     reply_latest(c, wanted, |_| Ok(CommandLog::Slow))
 }
 
@@ -59,7 +59,7 @@ fn reply_latest(
         });
         c.reply.array(slow.args.iter().len());
         slow.args.iter().for_each(|arg| c.reply.bulk(arg));
-        c.reply.bulk(shown_address(None, slow.peer).as_bytes());
+        c.reply.bulk(display_address(None, slow.peer).as_bytes());
         c.reply.bulk(&slow.name);
     }
     Ok(())

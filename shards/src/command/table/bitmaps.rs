@@ -23,7 +23,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .doc("6.0.0", "O(1) for each operation", "Reads integers at bit offsets."),
     command("bitop", -4, "( AND | OR | XOR | NOT ) <destination> <key> ...", bitmaps::bitop)
         .is(Group::Bitmap, &[Flags::WRITE, Flags::DENYOOM], Keys::range(2, -1, 1))
-        .request_policy(RequestPolicy::Together)
+        .request_policy(RequestPolicy::Gather)
         .key_access(&["OW update", "RO access"])
         .doc("2.6.0", "O(N) in the length of all strings", "Stores the result of a bitwise operation."),
     command("bitpos", -3, "<key> <bit> [ <start> [ <end> [ BYTE | BIT ] ] ]", bitmaps::bitpos)

@@ -28,7 +28,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .doc("3.2.0", "O(1) for each member", "Returns the positions of members."),
     command("georadius", -6, "<key> <longitude> <latitude> <radius> ( M | KM | FT | MI ) [ WITHCOORD ] [ WITHDIST ] [ WITHHASH ] [ ASC | DESC ] [ COUNT <count> [ ANY ] ] [ STORE <key> | STOREDIST <key> ]", search::georadius)
         .is(Group::Geo, &[Flags::WRITE, Flags::DENYOOM, Flags::MOVABLEKEYS], Keys::ONE.and_search(KeySearch::Store(6)))
-        .request_policy(RequestPolicy::Together)
+        .request_policy(RequestPolicy::Gather)
         .key_access(&["RO access", "OW update"])
         .doc("3.2.0", "O(N + log M) in the number of members near the area and in the set", "Returns or stores the members around a position."),
     command("georadius_ro", -6, "<key> <longitude> <latitude> <radius> ( M | KM | FT | MI ) [ WITHCOORD ] [ WITHDIST ] [ WITHHASH ] [ ASC | DESC ] [ COUNT <count> [ ANY ] ]", search::georadius)
@@ -37,7 +37,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .doc("3.2.10", "O(N + log M) in the number of members near the area and in the set", "Returns the members around a position."),
     command("georadiusbymember", -5, "<key> <member> <radius> ( M | KM | FT | MI ) [ WITHCOORD ] [ WITHDIST ] [ WITHHASH ] [ ASC | DESC ] [ COUNT <count> [ ANY ] ] [ STORE <key> | STOREDIST <key> ]", search::georadiusbymember)
         .is(Group::Geo, &[Flags::WRITE, Flags::DENYOOM, Flags::MOVABLEKEYS], Keys::ONE.and_search(KeySearch::Store(5)))
-        .request_policy(RequestPolicy::Together)
+        .request_policy(RequestPolicy::Gather)
         .key_access(&["RO access", "OW update"])
         .doc("3.2.0", "O(N + log M) in the number of members near the area and in the set", "Returns or stores the members around a member."),
     command("georadiusbymember_ro", -5, "<key> <member> <radius> ( M | KM | FT | MI ) [ WITHCOORD ] [ WITHDIST ] [ WITHHASH ] [ ASC | DESC ] [ COUNT <count> [ ANY ] ]", search::georadiusbymember)
@@ -50,7 +50,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .doc("6.2.0", "O(N + log M) in the number of members near the area and in the set", "Returns the members in a circle or box."),
     command("geosearchstore", -8, "<destination> <source> ( FROMMEMBER <member> | FROMLONLAT <longitude> <latitude> ) ( BYRADIUS <radius> | BYBOX <width> <height> ) ( M | KM | FT | MI ) [ ASC | DESC ] [ COUNT <count> [ ANY ] ] [ STOREDIST ]", search::geosearchstore)
         .is(Group::Geo, &[Flags::WRITE, Flags::DENYOOM], Keys::TWO)
-        .request_policy(RequestPolicy::Together)
+        .request_policy(RequestPolicy::Gather)
         .key_access(&["OW update", "RO access"])
         .doc("6.2.0", "O(N + log M) in the number of members near the area and in the set", "Stores the members in a circle or box."),
 ];

@@ -15,12 +15,12 @@ pub(super) const ALL: &[CommandSpec] = &[
         .doc("2.8.9", "O(1) for each element", "Adds elements to a HyperLogLog."),
     command("pfcount", -2, "<key> ...", hyperloglog::pfcount)
         .is(Group::HyperLogLog, &[Flags::READONLY], Keys::ALL)
-        .request_policy(RequestPolicy::Together)
+        .request_policy(RequestPolicy::Gather)
         .key_access(&["RW access"])
         .doc("2.8.9", "O(N) in the number of keys", "Estimates the number of distinct elements in all keys."),
     command("pfmerge", -2, "<destination> [ <source> ] ...", hyperloglog::pfmerge)
         .is(Group::HyperLogLog, &[Flags::WRITE, Flags::DENYOOM], Keys::ALL)
-        .request_policy(RequestPolicy::Together)
+        .request_policy(RequestPolicy::Gather)
         .key_access(&["RW access insert", "RO access"])
         .doc("2.8.9", "O(N) in the number of keys", "Merges HyperLogLogs into the first one."),
 ];

@@ -11,32 +11,32 @@ use crate::command::types::{blocking, lists};
 pub(super) const ALL: &[CommandSpec] = &[
     command("blmove", 6, "<source> <destination> ( LEFT | RIGHT ) ( LEFT | RIGHT ) <timeout>", blocking::blmove)
         .is(Group::List, &[Flags::WRITE, Flags::DENYOOM, Flags::BLOCKING, Flags::INCREMENTAL], Keys::TWO)
-        .request_policy(RequestPolicy::Together)
+        .request_policy(RequestPolicy::Gather)
         .key_access(&["RW access delete", "RW insert"])
         .doc("6.2.0", "O(1)", "Moves an element from an end of a list to an end of another one \
             and returns it. Waits until there is one."),
     command("blmpop", -5, "<timeout> <numkeys> <key> ... ( LEFT | RIGHT ) [ COUNT <count> ]", blocking::blmpop)
         .is(Group::List, &[Flags::WRITE, Flags::BLOCKING, Flags::MOVABLEKEYS, Flags::INCREMENTAL], Keys::COUNTED_SECOND)
-        .request_policy(RequestPolicy::Together)
+        .request_policy(RequestPolicy::Gather)
         .key_access(&["RW access delete"])
         .doc("7.0.0", "O(N + M) in the number of keys given and of elements returned", "Removes \
             and returns elements from an end of the first non-empty list. Waits until there is \
             one."),
     command("blpop", -3, "<key> ... <timeout>", blocking::blpop)
         .is(Group::List, &[Flags::WRITE, Flags::BLOCKING, Flags::INCREMENTAL], Keys::ALL_BUT_LAST)
-        .request_policy(RequestPolicy::Together)
+        .request_policy(RequestPolicy::Gather)
         .key_access(&["RW access delete"])
         .doc("2.0.0", "O(N) in the number of keys given", "Removes and returns the first element \
             of the first non-empty list. Waits until there is one."),
     command("brpop", -3, "<key> ... <timeout>", blocking::brpop)
         .is(Group::List, &[Flags::WRITE, Flags::BLOCKING, Flags::INCREMENTAL], Keys::ALL_BUT_LAST)
-        .request_policy(RequestPolicy::Together)
+        .request_policy(RequestPolicy::Gather)
         .key_access(&["RW access delete"])
         .doc("2.0.0", "O(N) in the number of keys given", "Removes and returns the last element \
             of the first non-empty list. Waits until there is one."),
     command("brpoplpush", 4, "<source> <destination> <timeout>", blocking::brpoplpush)
         .is(Group::List, &[Flags::WRITE, Flags::DENYOOM, Flags::BLOCKING, Flags::INCREMENTAL], Keys::TWO)
-        .request_policy(RequestPolicy::Together)
+        .request_policy(RequestPolicy::Gather)
         .key_access(&["RW access delete", "RW insert"])
         .doc("2.2.0", "O(1)", "Moves the last element of a list to the front of another one and \
             returns it. Waits until there is one."),
@@ -55,13 +55,13 @@ pub(super) const ALL: &[CommandSpec] = &[
         .doc("1.0.0", "O(1)", "Counts the elements."),
     command("lmove", 5, "<source> <destination> ( LEFT | RIGHT ) ( LEFT | RIGHT )", lists::lmove)
         .is(Group::List, &[Flags::WRITE, Flags::DENYOOM], Keys::TWO)
-        .request_policy(RequestPolicy::Together)
+        .request_policy(RequestPolicy::Gather)
         .key_access(&["RW access delete", "RW insert"])
         .doc("6.2.0", "O(1)", "Moves an element from an end of a list to an end of another one \
             and returns it."),
     command("lmpop", -4, "<numkeys> <key> ... ( LEFT | RIGHT ) [ COUNT <count> ]", lists::lmpop)
         .is(Group::List, &[Flags::WRITE, Flags::MOVABLEKEYS], Keys::COUNTED)
-        .request_policy(RequestPolicy::Together)
+        .request_policy(RequestPolicy::Gather)
         .key_access(&["RW access delete"])
         .doc("7.0.0", "O(N + M) in the number of keys given and of elements returned", "Removes \
             and returns elements from an end of the first non-empty list."),
@@ -111,7 +111,7 @@ pub(super) const ALL: &[CommandSpec] = &[
             elements."),
     command("rpoplpush", 3, "<source> <destination>", lists::rpoplpush)
         .is(Group::List, &[Flags::WRITE, Flags::DENYOOM], Keys::TWO)
-        .request_policy(RequestPolicy::Together)
+        .request_policy(RequestPolicy::Gather)
         .key_access(&["RW access delete", "RW insert"])
         .doc("1.2.0", "O(1)", "Moves the last element of a list to the front of another one and \
             returns it."),

@@ -19,29 +19,29 @@ pub(super) const ALL: &[CommandSpec] = &[
         .doc("1.0.0", "O(1)", "Counts the members."),
     command("sdiff", -2, "<key> ...", sets::sdiff)
         .is(Group::Set, &[Flags::READONLY], Keys::ALL)
-        .request_policy(RequestPolicy::Together)
+        .request_policy(RequestPolicy::Gather)
         .key_access(&["RO access"])
         .tips(&["nondeterministic_output_order"])
         .doc("1.0.0", "O(N) in the number of members of all sets", "Returns the members of the first set that are in no other."),
     command("sdiffstore", -3, "<destination> <key> ...", sets::sdiffstore)
         .is(Group::Set, &[Flags::WRITE, Flags::DENYOOM], Keys::ALL)
-        .request_policy(RequestPolicy::Together)
+        .request_policy(RequestPolicy::Gather)
         .key_access(&["OW update", "RO access"])
         .doc("1.0.0", "O(N) in the number of members of all sets", "Stores the members of the first set that are in no other."),
     command("sinter", -2, "<key> ...", sets::sinter)
         .is(Group::Set, &[Flags::READONLY], Keys::ALL)
-        .request_policy(RequestPolicy::Together)
+        .request_policy(RequestPolicy::Gather)
         .key_access(&["RO access"])
         .tips(&["nondeterministic_output_order"])
         .doc("1.0.0", "O(N M) in the number of members of the smallest set and of sets", "Returns the members that are in all sets."),
     command("sintercard", -3, "<numkeys> <key> ... [ LIMIT <limit> ]", sets::sintercard)
         .is(Group::Set, &[Flags::READONLY, Flags::MOVABLEKEYS], Keys::COUNTED)
-        .request_policy(RequestPolicy::Together)
+        .request_policy(RequestPolicy::Gather)
         .key_access(&["RO access"])
         .doc("7.0.0", "O(N M) in the number of members of the smallest set and of sets", "Counts the members that are in all sets, up to a limit."),
     command("sinterstore", -3, "<destination> <key> ...", sets::sinterstore)
         .is(Group::Set, &[Flags::WRITE, Flags::DENYOOM], Keys::ALL)
-        .request_policy(RequestPolicy::Together)
+        .request_policy(RequestPolicy::Gather)
         .key_access(&["OW update", "RO access"])
         .doc("1.0.0", "O(N M) in the number of members of the smallest set and of sets", "Stores the members that are in all sets."),
     command("sismember", 3, "<key> <member>", sets::sismember)
@@ -60,7 +60,7 @@ pub(super) const ALL: &[CommandSpec] = &[
             a set has them."),
     command("smove", 4, "<source> <destination> <member>", sets::smove)
         .is(Group::Set, &[Flags::WRITE, Flags::FAST], Keys::TWO)
-        .request_policy(RequestPolicy::Together)
+        .request_policy(RequestPolicy::Gather)
         .key_access(&["RW access delete", "RW insert"])
         .doc("1.0.0", "O(1)", "Moves a member from one set to another."),
     command("spop", -2, "<key> [ <count> ]", sets::spop)
@@ -88,13 +88,13 @@ pub(super) const ALL: &[CommandSpec] = &[
             of the next call."),
     command("sunion", -2, "<key> ...", sets::sunion)
         .is(Group::Set, &[Flags::READONLY], Keys::ALL)
-        .request_policy(RequestPolicy::Together)
+        .request_policy(RequestPolicy::Gather)
         .key_access(&["RO access"])
         .tips(&["nondeterministic_output_order"])
         .doc("1.0.0", "O(N) in the number of members of all sets", "Returns the members that are in any set."),
     command("sunionstore", -3, "<destination> <key> ...", sets::sunionstore)
         .is(Group::Set, &[Flags::WRITE, Flags::DENYOOM], Keys::ALL)
-        .request_policy(RequestPolicy::Together)
+        .request_policy(RequestPolicy::Gather)
         .key_access(&["OW update", "RO access"])
         .doc("1.0.0", "O(N) in the number of members of all sets", "Stores the members that are in any set."),
 ];

@@ -71,7 +71,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .doc("2.0.0", "O(N) in the size of the value", "Creates a sketch whose estimates exceed this share of the total count with this probability."),
     command("cms.merge", -4, "<destination> <numkeys> <source> ... [ WEIGHTS <weight> ... ]", count_min::merge)
         .is(Group::CountMin, &[Flags::WRITE, Flags::DENYOOM, Flags::MOVABLEKEYS], Keys::ONE_AND_COUNTED)
-        .request_policy(RequestPolicy::Together)
+        .request_policy(RequestPolicy::Gather)
         .key_access(&["RW update", "RO access"])
         .doc("2.0.0", "O(N) in the size of the value", "Replaces a sketch with the weighted sum of others."),
     command("cms.query", -3, "<key> <item> ...", count_min::query)

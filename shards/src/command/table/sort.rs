@@ -12,7 +12,7 @@ use crate::command::types::sort;
 pub(super) const ALL: &[CommandSpec] = &[
     command("sort", -2, "<key> [ BY <pattern> ] [ LIMIT <offset> <count> ] [ GET <pattern> ] ... [ ASC | DESC ] [ ALPHA ] [ STORE <destination> ]", sort::sort)
         .is(Group::Generic, &[Flags::WRITE, Flags::DENYOOM, Flags::MOVABLEKEYS, Flags::DANGEROUS], Keys::ONE.and_search(KeySearch::Store(2)))
-        .request_policy(RequestPolicy::Together)
+        .request_policy(RequestPolicy::Gather)
         .key_access(&["RO access", "OW update"])
         .doc("1.0.0", "O(N log N) in the number of elements", "Returns or stores the sorted elements of a list, set or sorted set."),
     command("sort_ro", -2, "<key> [ BY <pattern> ] [ LIMIT <offset> <count> ] [ GET <pattern> ] ... [ ASC | DESC ] [ ALPHA ]", sort::sort)

@@ -11,20 +11,20 @@ use crate::command::types::{blocking, score_ranges, sorted_combine, sorted_sets}
 pub(super) const ALL: &[CommandSpec] = &[
     command("bzmpop", -5, "<timeout> <numkeys> <key> ... ( MIN | MAX ) [ COUNT <count> ]", blocking::bzmpop)
         .is(Group::SortedSet, &[Flags::WRITE, Flags::BLOCKING, Flags::MOVABLEKEYS, Flags::INCREMENTAL], Keys::COUNTED_SECOND)
-        .request_policy(RequestPolicy::Together)
+        .request_policy(RequestPolicy::Gather)
         .key_access(&["RW access delete"])
         .doc("7.0.0", "O(K + M log N) in the number of keys given, of members returned and of all", "Removes \
             and returns the members with the lowest or highest scores of the first non-empty \
             sorted set. Waits until there is one."),
     command("bzpopmax", -3, "<key> ... <timeout>", blocking::bzpopmax)
         .is(Group::SortedSet, &[Flags::WRITE, Flags::FAST, Flags::BLOCKING, Flags::INCREMENTAL], Keys::ALL_BUT_LAST)
-        .request_policy(RequestPolicy::Together)
+        .request_policy(RequestPolicy::Gather)
         .key_access(&["RW access delete"])
         .doc("5.0.0", "O(log N) in the number of members", "Removes and returns the member with \
             the highest score of the first non-empty sorted set. Waits until there is one."),
     command("bzpopmin", -3, "<key> ... <timeout>", blocking::bzpopmin)
         .is(Group::SortedSet, &[Flags::WRITE, Flags::FAST, Flags::BLOCKING, Flags::INCREMENTAL], Keys::ALL_BUT_LAST)
-        .request_policy(RequestPolicy::Together)
+        .request_policy(RequestPolicy::Gather)
         .key_access(&["RW access delete"])
         .doc("5.0.0", "O(log N) in the number of members", "Removes and returns the member with \
             the lowest score of the first non-empty sorted set. Waits until there is one."),
@@ -43,12 +43,12 @@ pub(super) const ALL: &[CommandSpec] = &[
         .doc("2.0.0", "O(log N)", "Counts the members in a range of scores."),
     command("zdiff", -3, "<numkeys> <key> ... [ WITHSCORES ]", sorted_combine::zdiff)
         .is(Group::SortedSet, &[Flags::READONLY, Flags::MOVABLEKEYS], Keys::COUNTED)
-        .request_policy(RequestPolicy::Together)
+        .request_policy(RequestPolicy::Gather)
         .key_access(&["RO access"])
         .doc("6.2.0", "O(N log N) in the number of members of all keys", "Returns the members of the first key that are in no other."),
     command("zdiffstore", -4, "<destination> <numkeys> <key> ...", sorted_combine::zdiffstore)
         .is(Group::SortedSet, &[Flags::WRITE, Flags::DENYOOM, Flags::MOVABLEKEYS], Keys::ONE_AND_COUNTED)
-        .request_policy(RequestPolicy::Together)
+        .request_policy(RequestPolicy::Gather)
         .key_access(&["OW update", "RO access"])
         .doc("6.2.0", "O(N log N) in the number of members of all keys", "Stores the members of the first key that are in no other."),
     command("zincrby", 4, "<key> <increment> <member>", sorted_sets::zincrby)
@@ -58,17 +58,17 @@ pub(super) const ALL: &[CommandSpec] = &[
             0."),
     command("zinter", -3, "<numkeys> <key> ... [ WEIGHTS <weight> ... ] [ AGGREGATE ( SUM | MIN | MAX ) ] [ WITHSCORES ]", sorted_combine::zinter)
         .is(Group::SortedSet, &[Flags::READONLY, Flags::MOVABLEKEYS], Keys::COUNTED)
-        .request_policy(RequestPolicy::Together)
+        .request_policy(RequestPolicy::Gather)
         .key_access(&["RO access"])
         .doc("6.2.0", "O(N K + M log M) in the number of members of the smallest key, of keys, and of members found", "Returns the members that are in all keys."),
     command("zintercard", -3, "<numkeys> <key> ... [ LIMIT <limit> ]", sorted_combine::zintercard)
         .is(Group::SortedSet, &[Flags::READONLY, Flags::MOVABLEKEYS], Keys::COUNTED)
-        .request_policy(RequestPolicy::Together)
+        .request_policy(RequestPolicy::Gather)
         .key_access(&["RO access"])
         .doc("7.0.0", "O(N K) in the number of members of the smallest key and of keys", "Counts the members that are in all keys, up to a limit."),
     command("zinterstore", -4, "<destination> <numkeys> <key> ... [ WEIGHTS <weight> ... ] [ AGGREGATE ( SUM | MIN | MAX ) ]", sorted_combine::zinterstore)
         .is(Group::SortedSet, &[Flags::WRITE, Flags::DENYOOM, Flags::MOVABLEKEYS], Keys::ONE_AND_COUNTED)
-        .request_policy(RequestPolicy::Together)
+        .request_policy(RequestPolicy::Gather)
         .key_access(&["OW update", "RO access"])
         .doc("2.0.0", "O(N K + M log M) in the number of members of the smallest key, of keys, and of members found", "Stores the members that are in all keys."),
     command("zlexcount", 4, "<key> <min> <max>", score_ranges::zlexcount)
@@ -78,7 +78,7 @@ pub(super) const ALL: &[CommandSpec] = &[
             the same score."),
     command("zmpop", -4, "<numkeys> <key> ... ( MIN | MAX ) [ COUNT <count> ]", sorted_sets::zmpop)
         .is(Group::SortedSet, &[Flags::WRITE, Flags::MOVABLEKEYS], Keys::COUNTED)
-        .request_policy(RequestPolicy::Together)
+        .request_policy(RequestPolicy::Gather)
         .key_access(&["RW access delete"])
         .doc("7.0.0", "O(K + M log N) in the number of keys given, of members returned and of all", "Removes \
             and returns the members with the lowest or highest scores of the first non-empty \
@@ -119,7 +119,7 @@ pub(super) const ALL: &[CommandSpec] = &[
             the members in a range of scores."),
     command("zrangestore", -5, "<destination> <source> <min> <max> [ BYSCORE | BYLEX ] [ REV ] [ LIMIT <offset> <count> ]", score_ranges::zrangestore)
         .is(Group::SortedSet, &[Flags::WRITE, Flags::DENYOOM], Keys::TWO)
-        .request_policy(RequestPolicy::Together)
+        .request_policy(RequestPolicy::Gather)
         .key_access(&["OW update", "RO access"])
         .doc("6.2.0", "O(log N + M) in the number of members and of those stored", "Stores the members of a range of ranks, scores or names."),
     command("zrank", -3, "<key> <member> [ WITHSCORE ]", sorted_sets::zrank)
@@ -177,12 +177,12 @@ pub(super) const ALL: &[CommandSpec] = &[
         .doc("1.2.0", "O(1)", "Returns the score of a member."),
     command("zunion", -3, "<numkeys> <key> ... [ WEIGHTS <weight> ... ] [ AGGREGATE ( SUM | MIN | MAX ) ] [ WITHSCORES ]", sorted_combine::zunion)
         .is(Group::SortedSet, &[Flags::READONLY, Flags::MOVABLEKEYS], Keys::COUNTED)
-        .request_policy(RequestPolicy::Together)
+        .request_policy(RequestPolicy::Gather)
         .key_access(&["RO access"])
         .doc("6.2.0", "O(N log N) in the number of members of all keys", "Returns the members that are in any key."),
     command("zunionstore", -4, "<destination> <numkeys> <key> ... [ WEIGHTS <weight> ... ] [ AGGREGATE ( SUM | MIN | MAX ) ]", sorted_combine::zunionstore)
         .is(Group::SortedSet, &[Flags::WRITE, Flags::DENYOOM, Flags::MOVABLEKEYS], Keys::ONE_AND_COUNTED)
-        .request_policy(RequestPolicy::Together)
+        .request_policy(RequestPolicy::Gather)
         .key_access(&["OW update", "RO access"])
         .doc("2.0.0", "O(N log N) in the number of members of all keys", "Stores the members that are in any key."),
 ];

@@ -88,12 +88,12 @@ pub(super) const ALL: &[CommandSpec] = &[
         .doc("5.0.0", "O(N) in the number of entries returned", "Returns the entries in a range of IDs."),
     command("xread", -4, "[ COUNT <count> ] [ BLOCK <milliseconds> ] STREAMS <key> ... <id> ...", read::xread)
         .is(Group::Stream, &[Flags::READONLY, Flags::BLOCKING, Flags::MOVABLEKEYS], Keys::STREAMS)
-        .request_policy(RequestPolicy::Together)
+        .request_policy(RequestPolicy::Gather)
         .key_access(&["RO access"])
         .doc("5.0.0", "O(N) in the number of entries returned", "Returns the entries after an ID of each stream, or waits for some."),
     command("xreadgroup", -7, "GROUP <group> <consumer> [ COUNT <count> ] [ BLOCK <milliseconds> ] [ NOACK ] STREAMS <key> ... <id> ...", read::xread)
         .is(Group::Stream, &[Flags::WRITE, Flags::BLOCKING, Flags::MOVABLEKEYS], Keys::STREAMS)
-        .request_policy(RequestPolicy::Together)
+        .request_policy(RequestPolicy::Gather)
         .key_access(&["RO access"])
         .doc("5.0.0", "O(N) in the number of entries returned", "Delivers new or pending entries to a consumer, or waits for some."),
     command("xrevrange", -4, "<key> <end> <start> [ COUNT <count> ]", entries::xrevrange)

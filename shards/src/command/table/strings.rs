@@ -69,7 +69,7 @@ pub(super) const ALL: &[CommandSpec] = &[
             counts as 0."),
     command("lcs", -3, "<key1> <key2> [ LEN ] [ IDX ] [ MINMATCHLEN <min-match-len> ] [ WITHMATCHLEN ]", subsequence::lcs)
         .is(Group::String, &[Flags::READONLY, Flags::TIMED], Keys::TWO)
-        .request_policy(RequestPolicy::Together)
+        .request_policy(RequestPolicy::Gather)
         .key_access(&["RO access"])
         .doc("7.0.0", "O(N * M) in the lengths of the values", "Returns the longest common subsequence \
             of two values. Each may have 256 KiB at most, and the product of their lengths may be \
@@ -88,7 +88,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .doc("1.0.1", "O(N) in the number of keys", "Sets several keys at once."),
     command("msetex", -4, "<numkeys> ( <key> <value> ) ... [ NX | XX ] [ EX <seconds> | PX <milliseconds> | EXAT <unix-time-seconds> | PXAT <unix-time-milliseconds> | KEEPTTL ]", strings::msetex)
         .is(Group::String, &[Flags::WRITE, Flags::DENYOOM, Flags::MOVABLEKEYS], Keys::COUNTED_PAIRS)
-        .request_policy(RequestPolicy::Together)
+        .request_policy(RequestPolicy::Gather)
         .key_access(&["OW update"])
         .tips(&["request_policy:multi_shard", "response_policy:all_succeeded"])
         .doc("9.1.0", "O(N) in the number of keys", "Sets several keys at once, with a condition and an \

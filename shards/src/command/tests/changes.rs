@@ -12,9 +12,9 @@ fn check(before: &str, command: &str, changes: u64) {
     let unsaved = |client: &Client| {
         client.shard.store.recorder.as_ref().unwrap().unsaved(&client.shard.persistence)
     };
-    before.split_terminator(';').for_each(|command| drop(client.say(command)));
+    before.split_terminator(';').for_each(|command| drop(client.run_line(command)));
     let then = unsaved(&client);
-    let reply = client.say(command);
+    let reply = client.run_line(command);
     assert_eq!(unsaved(&client) - then, changes, "{before}; {command}: {reply}");
 }
 

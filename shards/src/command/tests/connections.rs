@@ -83,16 +83,16 @@ fn a_password_is_binary_safe_and_required_beyond_loopback() {
     assert!(whole(&reply).ends_with(b"\r\n\xff\x00\xfe secret\r\n"));
     client.session.authenticated = false;
     assert_eq!(whole(&client.run(&[b"AUTH", password], false)), b"+OK\r\n");
-    assert_eq!(client.say("CONFIG SET requirepass \\e"), "+OK");
+    assert_eq!(client.run_line("CONFIG SET requirepass \\e"), "+OK");
     for (bind, loopback) in [("127.0.0.1", true), ("::1 127.3.4.5", true), ("0.0.0.0", false)] {
         client.shard.settings.bind = bind.into();
-        client.say("CONFIG SET requirepass secret");
-        let refusal = "-ERR CONFIG SET failed (possibly related to argument 'requirepass') - a \
+        client.run_line("CONFIG SET requirepass secret");
+        let rejection = "-ERR CONFIG SET failed (possibly related to argument 'requirepass') - a \
                        node that listens beyond loopback needs a password";
-        let expect = if loopback { "+OK" } else { refusal };
-        assert_eq!(client.say("CONFIG SET timeout 5 requirepass \\e"), expect, "{bind}");
+        let expect = if loopback { "+OK" } else { rejection };
+        assert_eq!(client.run_line("CONFIG SET timeout 5 requirepass \\e"), expect, "{bind}");
         assert_eq!(client.shard.settings.requirepass.is_empty(), loopback);
-        assert_eq!(client.say("CONFIG SET timeout 0"), "+OK");
+        assert_eq!(client.run_line("CONFIG SET timeout 0"), "+OK");
     }
 }
 
@@ -100,24 +100,24 @@ fn a_password_is_binary_safe_and_required_beyond_loopback() {
 fn resetstat_resets_info_but_not_the_metrics() {
     let mut client = Client::new(Settings::default());
     let info = |client: &mut Client, name: &str| {
-        let text = client.say("INFO everything");
+        let text = client.run_line("INFO everything");
         let line = text.split(' ').find_map(|word| word.strip_prefix(name)?.strip_prefix(':'));
         line.map(str::to_owned)
     };
-    (0..5).for_each(|_| assert_eq!(client.say("GET none"), "$-1"));
-    client.say("GET");
+    (0..5).for_each(|_| assert_eq!(client.run_line("GET none"), "$-1"));
+    client.run_line("GET");
     assert_eq!(info(&mut client, "keyspace_misses").as_deref(), Some("5"));
     assert_eq!(info(&mut client, "total_connections_received").as_deref(), Some("1"));
     assert_eq!(
         info(&mut client, "cmdstat_get").as_deref(),
         Some("calls=5,usec=0,usec_per_call=0.00,rejected_calls=1,failed_calls=0")
     );
-    assert_eq!(client.say("CONFIG RESETSTAT"), "+OK");
+    assert_eq!(client.run_line("CONFIG RESETSTAT"), "+OK");
     for name in ["keyspace_misses", "total_connections_received", "total_error_replies"] {
         assert_eq!(info(&mut client, name).as_deref(), Some("0"), "{name}");
     }
     assert_eq!(info(&mut client, "cmdstat_get"), None);
-    client.say("GET none");
+    client.run_line("GET none");
     assert_eq!(info(&mut client, "keyspace_misses").as_deref(), Some("1"));
     let stats = &client.shard.stats;
     assert_eq!((stats.keyspace_misses.get(), stats.errors.get()), (6, 1));
@@ -129,6 +129,6 @@ fn resetstat_resets_info_but_not_the_metrics() {
 fn tracking_prefixes_are_limited_in_bytes() {
     let mut client = Client::new(Settings::default());
     let line = |letter: &str| format!("CLIENT TRACKING ON BCAST PREFIX {}", letter.repeat(40_000));
-    assert_eq!(client.say(&line("a")), "+OK");
-    assert_eq!(client.say(&line("b")), "-ERR The prefixes of a client are limited to 64 KiB");
+    assert_eq!(client.run_line(&line("a")), "+OK");
+    assert_eq!(client.run_line(&line("b")), "-ERR The prefixes of a client are limited to 64 KiB");
 }

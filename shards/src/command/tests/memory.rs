@@ -13,27 +13,27 @@ fn memory_limits() {
     let value = "v".repeat(1_000);
     let mut refused = 0;
     for n in 0..2_000 {
-        refused += usize::from(client.say(&format!("SET k{n} {value}")).starts_with("-OOM"));
+        refused += usize::from(client.run_line(&format!("SET k{n} {value}")).starts_with("-OOM"));
     }
     assert!(refused > 900 && client.shard.store.memory_used() < (1 << 20) + 20_000, "{refused}");
-    assert_eq!(client.say("GET k0").len(), 1_006);
-    client.say("CONFIG SET maxmemory-policy allkeys-lru");
+    assert_eq!(client.run_line("GET k0").len(), 1_006);
+    client.run_line("CONFIG SET maxmemory-policy allkeys-lru");
     for n in 0..2_000 {
-        assert_eq!(client.say(&format!("SET k{n} {value}")), "+OK");
+        assert_eq!(client.run_line(&format!("SET k{n} {value}")), "+OK");
     }
     assert!(client.shard.stats.evicted_keys.get() > 900);
     assert!(client.shard.store.memory_used() < (1 << 20) + 20_000);
-    assert_eq!(client.say("GET k1999").len(), 1_006);
+    assert_eq!(client.run_line("GET k1999").len(), 1_006);
 }
 
 /// An empty shard takes memory, too.
 #[test]
 fn nothing_fits_under_the_lowest_limit() {
     let mut client = Client::new(Settings { maxmemory: 1, ..Settings::default() });
-    assert!(client.say("SET k v").starts_with("-OOM"));
-    assert!(client.say("EVAL return(redis.call('set','k','v')) 0").starts_with("-OOM"));
-    client.say("CONFIG SET maxmemory 0");
-    assert_eq!(client.say("SET k v"), "+OK");
+    assert!(client.run_line("SET k v").starts_with("-OOM"));
+    assert!(client.run_line("EVAL return(redis.call('set','k','v')) 0").starts_with("-OOM"));
+    client.run_line("CONFIG SET maxmemory 0");
+    assert_eq!(client.run_line("SET k v"), "+OK");
 }
 
 /// After large writes or a lowered limit, the excess is evicted in steps, even without further
@@ -42,11 +42,11 @@ fn nothing_fits_under_the_lowest_limit() {
 fn excess_memory_is_evicted_in_steps() {
     let mut client = limited(16, EvictionPolicy::AllKeysLru);
     for n in 0..40_000 {
-        client.say(&format!("SET small:{n} {n:060}"));
+        client.run_line(&format!("SET small:{n} {n:060}"));
     }
     let long = "v".repeat(1 << 20);
     for n in 0..40 {
-        client.say(&format!("SET long:{n} {long}"));
+        client.run_line(&format!("SET long:{n} {long}"));
     }
     let limit = |client: &Client| client.shard.settings.maxmemory as usize;
     let used = |client: &Client| client.shard.store.memory_used();
@@ -84,7 +84,7 @@ fn two_shards(mib: u64, policy: EvictionPolicy) -> [Client; 2] {
 
 /// Runs a command on the first shard, and lets each shard that is woken evict.
 fn say_and_evict(shards: &mut [Client; 2], line: &str) -> String {
-    let reply = shards[0].say(line);
+    let reply = shards[0].run_line(line);
     let now = shards[0].now;
     for round in 0.. {
         let Some(woken) = shards.iter_mut().find_map(|client| client.shard.effects.evict.pop())
@@ -102,7 +102,7 @@ fn the_coldest_keys_of_the_node_are_evicted_whichever_shard_is_fuller() {
     let value = "v".repeat(1_000);
     for policy in [EvictionPolicy::AllKeysLru, EvictionPolicy::AllKeysLfu] {
         let mut shards = two_shards(4, policy);
-        (0..2_000).for_each(|n| drop(shards[1].say(&format!("SET idle:{n} {value}"))));
+        (0..2_000).for_each(|n| drop(shards[1].run_line(&format!("SET idle:{n} {value}"))));
         shards[0].now.mono.0 += 3_000_000_000;
         for n in 1..=2_800 {
             assert_eq!(say_and_evict(&mut shards, &format!("RPUSH hot {value}")), format!(":{n}"));
@@ -115,7 +115,7 @@ fn the_coldest_keys_of_the_node_are_evicted_whichever_shard_is_fuller() {
 fn writes_are_refused_once_no_shard_has_a_key_to_evict() {
     let value = "v".repeat(1_000);
     let mut shards = two_shards(2, EvictionPolicy::VolatileLru);
-    (0..200).for_each(|n| drop(shards[1].say(&format!("SET k{n} {value} EX 999"))));
+    (0..200).for_each(|n| drop(shards[1].run_line(&format!("SET k{n} {value} EX 999"))));
     let push = format!("RPUSH list {value}");
     let accepted =
         (0..5_000).take_while(|_| say_and_evict(&mut shards, &push).starts_with(':')).count();
@@ -128,10 +128,11 @@ fn idle_keys_with_one_hash_tag_are_evicted() {
     let value = "v".repeat(1_000);
     for policy in [EvictionPolicy::AllKeysLru, EvictionPolicy::VolatileLru] {
         let mut client = limited(6, policy);
-        (0..4_500).for_each(|n| drop(client.say(&format!("SET {{old}}{n} {value} EX 999"))));
+        (0..4_500).for_each(|n| drop(client.run_line(&format!("SET {{old}}{n} {value} EX 999"))));
         client.now.mono.0 += 3_000_000_000;
-        (0..3_000).for_each(|n| drop(client.say(&format!("SET new{n} {value} EX 999"))));
-        let kept = (0..3_000).filter(|n| client.say(&format!("EXISTS new{n}")) == ":1").count();
+        (0..3_000).for_each(|n| drop(client.run_line(&format!("SET new{n} {value} EX 999"))));
+        let kept =
+            (0..3_000).filter(|n| client.run_line(&format!("EXISTS new{n}")) == ":1").count();
         assert!(kept > 2_850, "{policy:?}: {kept}");
     }
 }
@@ -142,30 +143,33 @@ fn a_script_in_a_transaction_evicts_nothing() {
     for line in
         ["MULTI", "SETRANGE big 2000000 x", "EVAL return(redis.call('incr','n')) 0", "STRLEN big"]
     {
-        client.say(line);
+        client.run_line(line);
     }
-    assert_eq!(client.say("EXEC"), "*3 :2000001 :1 :2000001");
+    assert_eq!(client.run_line("EXEC"), "*3 :2000001 :1 :2000001");
 }
 
 #[test]
 fn the_memory_of_a_script_grows_with_the_data() {
     let mut client = Client::new(Settings { script_memory_limit: 2 << 20, ..Settings::default() });
-    let reply = client.say("EVAL return#string.rep('x',2e7) 0");
+    let reply = client.run_line("EVAL return#string.rep('x',2e7) 0");
     assert!(reply.contains("not enough memory"), "{reply}");
-    client.say("SETRANGE big 19999999 x");
-    assert_eq!(client.say("EVAL return#redis.call('get','big') 0"), ":20000000");
+    client.run_line("SETRANGE big 19999999 x");
+    assert_eq!(client.run_line("EVAL return#redis.call('get','big') 0"), ":20000000");
 }
 
 #[test]
 fn a_sorted_set_shrinks_with_its_members() {
     let mut client = Client::new(Settings::default());
-    (0..20_000).for_each(|n| drop(client.say(&format!("ZADD z {n} {n:020}"))));
-    let usage = |client: &mut Client| client.say("MEMORY USAGE z")[1..].parse::<usize>().unwrap();
+    (0..20_000).for_each(|n| drop(client.run_line(&format!("ZADD z {n} {n:020}"))));
+    let usage =
+        |client: &mut Client| client.run_line("MEMORY USAGE z")[1..].parse::<usize>().unwrap();
     let full = usage(&mut client);
-    (0..20_000).filter(|n| n % 100 != 0).for_each(|n| drop(client.say(&format!("ZREM z {n:020}"))));
+    (0..20_000)
+        .filter(|n| n % 100 != 0)
+        .for_each(|n| drop(client.run_line(&format!("ZREM z {n:020}"))));
     assert!(usage(&mut client) < full / 10, "{} of {full}", usage(&mut client));
-    (0..20_000).for_each(|n| drop(client.say(&format!("ZADD z {n} {n:020}"))));
-    assert_eq!(client.say("ZCARD z"), ":20000");
+    (0..20_000).for_each(|n| drop(client.run_line(&format!("ZADD z {n} {n:020}"))));
+    assert_eq!(client.run_line("ZCARD z"), ":20000");
     assert!(usage(&mut client) < full * 5 / 4, "the places of removed members are used again");
 }
 
@@ -176,11 +180,11 @@ fn freed_heap_memory_is_reported_for_trimming() {
         while client.shard.store.tick(client.now, 256) == NextTick::Soon {}
         client.shard.stats.heap_trim_requests.get()
     };
-    (0..400).for_each(|n| drop(client.say(&format!("SETRANGE k{n} 50000 x"))));
+    (0..400).for_each(|n| drop(client.run_line(&format!("SETRANGE k{n} 50000 x"))));
     assert_eq!(settle(&mut client), 0);
-    client.say("FLUSHALL");
+    client.run_line("FLUSHALL");
     assert_eq!(settle(&mut client), 1);
-    client.say("MEMORY PURGE");
+    client.run_line("MEMORY PURGE");
     assert_eq!(settle(&mut client), 2);
 }
 
@@ -188,34 +192,34 @@ fn freed_heap_memory_is_reported_for_trimming() {
 fn lazily_freed_memory_does_not_count_towards_the_limit() {
     let mut client = limited(8, EvictionPolicy::AllKeysLru);
     for n in 0..1_000 {
-        client.say(&format!("SET k{n} {}", "v".repeat(10_000)));
+        client.run_line(&format!("SET k{n} {}", "v".repeat(10_000)));
     }
     let evicted = client.shard.stats.evicted_keys.get();
     assert!(evicted > 0, "full");
-    assert_eq!(client.say("FLUSHALL"), "+OK");
-    assert_eq!(client.say("SET a 1"), "+OK");
-    assert_eq!(client.say("SET b 2"), "+OK");
-    assert_eq!(client.say("MGET a b"), "*2 $1 1 $1 2");
+    assert_eq!(client.run_line("FLUSHALL"), "+OK");
+    assert_eq!(client.run_line("SET a 1"), "+OK");
+    assert_eq!(client.run_line("SET b 2"), "+OK");
+    assert_eq!(client.run_line("MGET a b"), "*2 $1 1 $1 2");
     assert_eq!(client.shard.stats.evicted_keys.get(), evicted);
 
     let mut client = limited(8, EvictionPolicy::NoEviction);
-    assert_eq!(client.say(&format!("SET big {}", "v".repeat(9 << 20))), "+OK");
-    assert!(client.say("SET x 1").starts_with("-OOM"));
-    assert_eq!(client.say("DEL big"), ":1");
-    assert_eq!(client.say("SET x 1"), "+OK");
+    assert_eq!(client.run_line(&format!("SET big {}", "v".repeat(9 << 20))), "+OK");
+    assert!(client.run_line("SET x 1").starts_with("-OOM"));
+    assert_eq!(client.run_line("DEL big"), ":1");
+    assert_eq!(client.run_line("SET x 1"), "+OK");
 }
 
 #[test]
 fn evicting_a_large_value_frees_memory_at_once() {
     let mut client = limited(8, EvictionPolicy::AllKeysLru);
     for n in 0..4 {
-        client.say(&format!("SETRANGE long{n} {} x", 3 << 20));
+        client.run_line(&format!("SETRANGE long{n} {} x", 3 << 20));
         client.shard.settings.maxmemory = u64::MAX;
     }
     client.now.mono.0 += 60_000_000_000;
-    (0..70).for_each(|n| assert_eq!(client.say(&format!("SET k{n} v")), "+OK"));
+    (0..70).for_each(|n| assert_eq!(client.run_line(&format!("SET k{n} v")), "+OK"));
     (client.shard.settings.maxmemory, client.shard.settings.samples) = (8 << 20, 64);
-    assert_eq!(client.say("SET one more"), "+OK");
+    assert_eq!(client.run_line("SET one more"), "+OK");
     assert_eq!(client.shard.stats.evicted_keys.get(), 2, "of 12 MiB so many are too much");
 }
 
@@ -224,14 +228,14 @@ fn lfu_keeps_frequently_used_keys() {
     let mut client = limited(4, EvictionPolicy::AllKeysLfu);
     let value = "v".repeat(1_000);
     for n in 0..100 {
-        client.say(&format!("SET hot:{n} {value}"));
-        (0..50).for_each(|_| drop(client.say(&format!("GET hot:{n}"))));
+        client.run_line(&format!("SET hot:{n} {value}"));
+        (0..50).for_each(|_| drop(client.run_line(&format!("GET hot:{n}"))));
     }
     for n in 0..20_000 {
-        assert_eq!(client.say(&format!("SET cold:{n} {value}")), "+OK");
+        assert_eq!(client.run_line(&format!("SET cold:{n} {value}")), "+OK");
     }
     assert!(client.shard.stats.evicted_keys.get() > 10_000);
-    let left = (0..100).filter(|n| client.say(&format!("EXISTS hot:{n}")) == ":1").count();
+    let left = (0..100).filter(|n| client.run_line(&format!("EXISTS hot:{n}")) == ":1").count();
     assert_eq!(left, 100);
 }
 
@@ -239,9 +243,9 @@ fn lfu_keeps_frequently_used_keys() {
 fn an_offset_beyond_maxmemory_is_refused() {
     let mut client = limited(16, EvictionPolicy::NoEviction);
     for line in ["SETBIT k 800000000 1", "BITFIELD k SET u8 800000000 1"] {
-        assert!(client.say(line).starts_with("-OOM"), "{line}");
+        assert!(client.run_line(line).starts_with("-OOM"), "{line}");
     }
-    assert_eq!(client.say("EXISTS k"), ":0");
-    assert_eq!(client.say("BITFIELD k GET u8 800000000"), "*1 :0");
-    assert_eq!(client.say("SETBIT k 16000000 1"), ":0");
+    assert_eq!(client.run_line("EXISTS k"), ":0");
+    assert_eq!(client.run_line("BITFIELD k GET u8 800000000"), "*1 :0");
+    assert_eq!(client.run_line("SETBIT k 16000000 1"), ":0");
 }

@@ -19,10 +19,10 @@ fn scanning() {
     );
     let mut client = Client::new(Settings::default());
     for n in 0..5_000 {
-        client.say(&format!("SET key:{n} v"));
+        client.run_line(&format!("SET key:{n} v"));
     }
-    assert_eq!(client.say("KEYS *").matches("key:").count(), 5_000);
-    assert_eq!(client.say("SCAN 0 COUNT 100000").matches("key:").count(), 5_000);
+    assert_eq!(client.run_line("KEYS *").matches("key:").count(), 5_000);
+    assert_eq!(client.run_line("SCAN 0 COUNT 100000").matches("key:").count(), 5_000);
 }
 
 #[test]
@@ -30,11 +30,11 @@ fn long_keys_and_patterns_are_compared_in_steps() {
     let mut client = Client::new(Settings::default());
     let long = "a".repeat(200_000);
     for key in [&long, "short", &format!("{long}b"), &"a".repeat(3_000)] {
-        client.say(&format!("SET {key} v"));
+        client.run_line(&format!("SET {key} v"));
     }
-    assert_eq!(client.say("KEYS *a*a*a*c"), "*0");
+    assert_eq!(client.run_line("KEYS *a*a*a*c"), "*0");
     assert!(client.steps > 400_000 / (9 * 256), "{} steps for what has to be read", client.steps);
-    assert_eq!(client.say("KEYS *a*b"), format!("*1 $200001 {long}b"));
+    assert_eq!(client.run_line("KEYS *a*b"), format!("*1 $200001 {long}b"));
     let all = client.reply("SCAN 0 COUNT 100 MATCH [as]*");
     assert_eq!(all.blobs.len(), 4, "long keys are sent by reference");
     let all = String::from_utf8(whole(&all)).unwrap();
@@ -43,9 +43,9 @@ fn long_keys_and_patterns_are_compared_in_steps() {
         assert!(all.contains(&format!("\r\n${}\r\n{key}\r\n", key.len())));
     }
     let pattern = "[a]".repeat(50_000);
-    let refusal = "-ERR the pattern is too long: at most 128 KiB";
+    let rejection = "-ERR the pattern is too long: at most 128 KiB";
     for command in ["KEYS", "SCAN 0 MATCH", "CONFIG GET", "COMMAND LIST FILTERBY PATTERN"] {
-        assert_eq!(client.say(&format!("{command} {pattern}")), refusal);
+        assert_eq!(client.run_line(&format!("{command} {pattern}")), rejection);
     }
     assert_eq!(client.shard.stats.refused_pattern_size.get(), 4);
 }
@@ -53,18 +53,18 @@ fn long_keys_and_patterns_are_compared_in_steps() {
 #[test]
 fn randomkey_does_bounded_work_among_expired_keys() {
     let mut client = Client::new(Settings::default());
-    (0..20_000).for_each(|n| assert_eq!(client.say(&format!("SET k{n} v PX 5")), "+OK"));
+    (0..20_000).for_each(|n| assert_eq!(client.run_line(&format!("SET k{n} v PX 5")), "+OK"));
     client.now.wall_us += 10_000;
-    assert!(client.say("RANDOMKEY").contains(" k"));
+    assert!(client.run_line("RANDOMKEY").contains(" k"));
     let removed = client.shard.stats.expired_keys.get();
     assert!((1..2_000).contains(&removed), "only visited keys are removed: {removed}");
-    client.say("FLUSHALL");
-    assert_eq!(client.say("RANDOMKEY"), "$-1");
-    assert_eq!(client.say("SET k v PX 5"), "+OK");
-    assert_eq!(client.say("SET l v"), "+OK");
+    client.run_line("FLUSHALL");
+    assert_eq!(client.run_line("RANDOMKEY"), "$-1");
+    assert_eq!(client.run_line("SET k v PX 5"), "+OK");
+    assert_eq!(client.run_line("SET l v"), "+OK");
     client.now.wall_us += 10_000;
     for _ in 0..10 {
-        assert_eq!(client.say("RANDOMKEY"), "$1 l");
+        assert_eq!(client.run_line("RANDOMKEY"), "$1 l");
     }
 }
 
@@ -73,11 +73,11 @@ fn randomkey_does_bounded_work_among_expired_keys() {
 fn randomkey_is_uniform_over_few_keys() {
     let mut client = Client::new(Settings::default());
     for n in 0..5 {
-        client.say(&format!("SET key:{n} v"));
+        client.run_line(&format!("SET key:{n} v"));
     }
     let mut times = std::collections::BTreeMap::new();
     for _ in 0..1_000 {
-        *times.entry(client.say("RANDOMKEY")).or_insert(0) += 1;
+        *times.entry(client.run_line("RANDOMKEY")).or_insert(0) += 1;
     }
     assert!(times.len() == 5 && times.values().all(|n| (140..260).contains(n)), "{times:?}");
 }

@@ -37,7 +37,7 @@ fn every_command_is_found_in_any_case_and_refuses_wrong_numbers_of_arguments() {
                 _ => "ERR",
             };
             let expect = format!("-{code} wrong number of arguments for '{}' command", spec.name);
-            assert_eq!(client.say(&line), expect);
+            assert_eq!(client.run_line(&line), expect);
         }
     }
     assert!(lookup(b"").is_none() && lookup(&[b'x'; 300]).is_none());

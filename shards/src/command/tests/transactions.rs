@@ -58,15 +58,17 @@ fn transactions() {
 #[test]
 fn nothing_is_evicted_within_a_transaction() {
     let mut client = limited(1, EvictionPolicy::AllKeysLru);
-    (0..90).for_each(|n| assert_eq!(client.say(&format!("SET k{n} {}", "v".repeat(8_000))), "+OK"));
-    client.say("MULTI");
+    (0..90).for_each(|n| {
+        assert_eq!(client.run_line(&format!("SET k{n} {}", "v".repeat(8_000))), "+OK")
+    });
+    client.run_line("MULTI");
     for n in 0..90 {
-        assert_eq!(client.say(&format!("SET t{n} {}", "v".repeat(8_000))), "+QUEUED");
+        assert_eq!(client.run_line(&format!("SET t{n} {}", "v".repeat(8_000))), "+QUEUED");
     }
     assert_eq!(client.shard.stats.evicted_keys.get(), 0);
-    assert_eq!(client.say("EXEC").matches("+OK").count(), 90);
+    assert_eq!(client.run_line("EXEC").matches("+OK").count(), 90);
     assert_eq!(client.shard.stats.evicted_keys.get(), 0);
-    assert_eq!(client.say("SET x 1"), "+OK");
+    assert_eq!(client.run_line("SET x 1"), "+OK");
     assert!(client.shard.stats.evicted_keys.get() > 0);
 }
 
@@ -74,26 +76,26 @@ fn nothing_is_evicted_within_a_transaction() {
 fn a_transaction_that_may_need_memory_is_refused_whole() {
     let mut client = limited(1, EvictionPolicy::NoEviction);
     for line in ["MULTI", "GET a", "SET a 1", "SET b 2"] {
-        client.say(line);
+        client.run_line(line);
     }
-    client.say(&format!("other: SET big {}", "v".repeat(2 << 20)));
+    client.run_line(&format!("other: SET big {}", "v".repeat(2 << 20)));
     assert_eq!(
-        client.say("EXEC"),
+        client.run_line("EXEC"),
         "-EXECABORT Transaction discarded because of: OOM command not allowed when used memory \
          > 'maxmemory'."
     );
-    assert_eq!(client.say("EXISTS a b"), ":0");
-    assert_eq!(client.say("EXEC"), "-ERR EXEC without MULTI");
+    assert_eq!(client.run_line("EXISTS a b"), ":0");
+    assert_eq!(client.run_line("EXEC"), "-ERR EXEC without MULTI");
     client.shard.settings.maxmemory = 0;
     for line in ["WATCH a", "MULTI", "SET a 1", "other: SET a 2"] {
-        client.say(line);
+        client.run_line(line);
     }
     client.shard.settings.maxmemory = 1;
-    assert_eq!(client.say("EXEC"), "*-1", "a broken watch comes first");
+    assert_eq!(client.run_line("EXEC"), "*-1", "a broken watch comes first");
     for line in ["MULTI", "GET a"] {
-        client.say(line);
+        client.run_line(line);
     }
-    assert_eq!(client.say("EXEC"), "*1 $1 2", "reading needs none");
+    assert_eq!(client.run_line("EXEC"), "*1 $1 2", "reading needs none");
 }
 
 #[test]
@@ -101,15 +103,18 @@ fn a_transaction_counts_all_that_its_queue_takes() {
     let ping = OwnedArgs::of(&[b"PING"]);
     assert!(ping.memory() >= 64, "two allocations, not {}", ping.memory());
     let mut client = Client::new(Settings::default());
-    client.say("MULTI");
-    (0..1_000).for_each(|_| assert_eq!(client.say("PING"), "+QUEUED"));
+    client.run_line("MULTI");
+    (0..1_000).for_each(|_| assert_eq!(client.run_line("PING"), "+QUEUED"));
     let taken = client.session.transaction.as_ref().unwrap().memory();
     assert!((136_000..250_000).contains(&taken), "{taken}");
     client.session.transaction.as_mut().unwrap().bytes = transaction::MAX_QUEUED_BYTES;
     let refused = "-ERR the transaction is too large: at most 1 GiB may be queued";
-    assert_eq!(client.say("PING"), refused);
+    assert_eq!(client.run_line("PING"), refused);
     assert_eq!(client.shard.stats.refused_transaction_size.get(), 1);
-    assert_eq!(client.say("EXEC"), "-EXECABORT Transaction discarded because of previous errors.");
+    assert_eq!(
+        client.run_line("EXEC"),
+        "-EXECABORT Transaction discarded because of previous errors."
+    );
 }
 
 #[test]
@@ -135,25 +140,25 @@ fn very_many_keys_can_be_watched() {
     let mut client = Client::new(Settings::default());
     let keys: String = (0..100_000).map(|n| format!(" k{n}")).collect();
     for who in ["", "other: "] {
-        assert_eq!(client.say(&format!("{who}WATCH{keys}")), "+OK");
-        assert_eq!(client.say(&format!("{who}WATCH{keys}")), "+OK");
+        assert_eq!(client.run_line(&format!("{who}WATCH{keys}")), "+OK");
+        assert_eq!(client.run_line(&format!("{who}WATCH{keys}")), "+OK");
     }
     assert_eq!(client.session.watched.len(), 100_000);
-    assert_eq!(client.say("SET k77777 v"), "+OK");
+    assert_eq!(client.run_line("SET k77777 v"), "+OK");
     for who in ["", "other: "] {
-        client.say(&format!("{who}MULTI"));
-        assert_eq!(client.say(&format!("{who}EXEC")), "*-1");
+        client.run_line(&format!("{who}MULTI"));
+        assert_eq!(client.run_line(&format!("{who}EXEC")), "*-1");
     }
 }
 
 #[test]
 fn client_reply_suppresses_incremental_replies() {
     let mut client = Client::new(Settings::default());
-    (0..5_000).for_each(|n| assert_eq!(client.say(&format!("SET k{n} v")), "+OK"));
-    assert_eq!(client.say("CLIENT REPLY SKIP"), "");
-    assert!(client.say("KEYS *").is_empty());
-    assert_eq!(client.say("PING"), "+PONG");
-    assert_eq!(client.say("CLIENT REPLY OFF"), "");
-    assert!(client.say("SCAN 0 COUNT 100000").is_empty());
-    assert_eq!(client.say("CLIENT REPLY ON"), "+OK");
+    (0..5_000).for_each(|n| assert_eq!(client.run_line(&format!("SET k{n} v")), "+OK"));
+    assert_eq!(client.run_line("CLIENT REPLY SKIP"), "");
+    assert!(client.run_line("KEYS *").is_empty());
+    assert_eq!(client.run_line("PING"), "+PONG");
+    assert_eq!(client.run_line("CLIENT REPLY OFF"), "");
+    assert!(client.run_line("SCAN 0 COUNT 100000").is_empty());
+    assert_eq!(client.run_line("CLIENT REPLY ON"), "+OK");
 }

@@ -198,35 +198,35 @@ fn expiry() {
 #[test]
 fn renaming_and_copying_share_a_long_value() {
     let mut client = Client::new(Settings::default());
-    client.say(&format!("SET a {}", "v".repeat(2 << 20)));
-    client.say("APPEND a x");
+    client.run_line(&format!("SET a {}", "v".repeat(2 << 20)));
+    client.run_line("APPEND a x");
     let place = |client: &mut Client, key: &str| {
         let (key, now) = (client.shard.hasher.key(key.as_bytes()), client.now);
         let value = client.shard.store.get(DbId(0), key, now, false).unwrap();
         value.map(|value| value.bytes().as_ptr())
     };
     let before = place(&mut client, "a");
-    assert_eq!(client.say("RENAME a b"), "+OK");
-    assert_eq!(client.say("COPY b c"), ":1");
+    assert_eq!(client.run_line("RENAME a b"), "+OK");
+    assert_eq!(client.run_line("COPY b c"), ":1");
     assert!(before.is_some() && before == place(&mut client, "b"));
     assert_eq!(before, place(&mut client, "c"));
     for (key, len) in [("b", (2 << 20) + 1), ("c", (2 << 20) + 1)] {
-        assert_eq!(client.say(&format!("OBJECT ENCODING {key}")), "$3 raw");
-        assert_eq!(client.say(&format!("STRLEN {key}")), format!(":{len}"));
+        assert_eq!(client.run_line(&format!("OBJECT ENCODING {key}")), "$3 raw");
+        assert_eq!(client.run_line(&format!("STRLEN {key}")), format!(":{len}"));
     }
-    assert_eq!(client.say("APPEND b yy"), format!(":{}", (2 << 20) + 3));
-    assert_eq!(client.say("STRLEN c"), format!(":{}", (2 << 20) + 1), "its own value since");
-    client.say("SETRANGE s 0 12");
-    assert_eq!(client.say("OBJECT ENCODING s"), "$3 raw");
-    client.say("RENAME s t");
-    assert_eq!(client.say("OBJECT ENCODING t"), "$3 raw", "the mark goes along");
+    assert_eq!(client.run_line("APPEND b yy"), format!(":{}", (2 << 20) + 3));
+    assert_eq!(client.run_line("STRLEN c"), format!(":{}", (2 << 20) + 1), "its own value since");
+    client.run_line("SETRANGE s 0 12");
+    assert_eq!(client.run_line("OBJECT ENCODING s"), "$3 raw");
+    client.run_line("RENAME s t");
+    assert_eq!(client.run_line("OBJECT ENCODING t"), "$3 raw", "the mark goes along");
 }
 
 #[test]
 fn a_long_range_is_sent_without_copying() {
     let mut client = Client::new(Settings::default());
     let value: String = (0..1 << 18).map(|n: u32| char::from(b'a' + (n % 23) as u8)).collect();
-    client.say(&format!("SET k {value}"));
+    client.run_line(&format!("SET k {value}"));
     for (from, to) in [(0, 99_999), (7, 70_006), (-100_000, -2), (5, 9)] {
         let reply = client.reply(&format!("GETRANGE k {from} {to}"));
         let len = value.len() as i64;
@@ -246,7 +246,7 @@ fn hashes_with_the_same_fields_share_their_names() {
         for n in 0..200 {
             let line =
                 format!("HSET {name}:{n} {field}name Ada {field}country GB {field}visits {n}");
-            assert_eq!(client.say(&line), ":3");
+            assert_eq!(client.run_line(&line), ":3");
         }
         client.shard.store.memory_used()
     };
@@ -255,21 +255,21 @@ fn hashes_with_the_same_fields_share_their_names() {
     // A key that is alone in its slot has a line of 64 bytes there.
     assert!(others < 200 * (64 + 50), "{others} bytes; the names alone have 62");
     let field = "a_long_prefix_visits";
-    assert_eq!(client.say(&format!("HGET b:7 {field}")), "$1 7");
-    assert_eq!(client.say("HLEN b:7"), ":3");
-    assert_eq!(client.say("HSTRLEN b:7 a_long_prefix_country"), ":2");
-    assert_eq!(client.say("HEXISTS b:7 a_long_prefix_"), ":0");
-    assert_eq!(client.say(&format!("HINCRBY b:7 {field} 3")), ":10");
-    assert_eq!(client.say("OBJECT ENCODING b:7"), "$8 listpack");
-    assert_eq!(client.say("HVALS b:7"), "*3 $3 Ada $2 GB $2 10");
+    assert_eq!(client.run_line(&format!("HGET b:7 {field}")), "$1 7");
+    assert_eq!(client.run_line("HLEN b:7"), ":3");
+    assert_eq!(client.run_line("HSTRLEN b:7 a_long_prefix_country"), ":2");
+    assert_eq!(client.run_line("HEXISTS b:7 a_long_prefix_"), ":0");
+    assert_eq!(client.run_line(&format!("HINCRBY b:7 {field} 3")), ":10");
+    assert_eq!(client.run_line("OBJECT ENCODING b:7"), "$8 listpack");
+    assert_eq!(client.run_line("HVALS b:7"), "*3 $3 Ada $2 GB $2 10");
     // Copies in another database or under another key keep their field names.
-    assert_eq!(client.say("COPY b:7 copy DB 1"), ":1");
-    assert_eq!(client.say("RENAME b:7 renamed"), "+OK");
-    assert_eq!(client.say("EXPIRE renamed 100"), ":1");
-    assert_eq!(client.say("HVALS renamed"), "*3 $3 Ada $2 GB $2 10");
-    assert_eq!(client.say("HDEL renamed a_long_prefix_name"), ":1");
-    assert_eq!(client.say("HVALS renamed"), "*2 $2 GB $2 10");
-    assert_eq!(client.say("FLUSHDB"), "+OK");
-    assert_eq!(client.say("SELECT 1"), "+OK");
-    assert_eq!(client.say(&format!("HGET copy {field}")), "$2 10");
+    assert_eq!(client.run_line("COPY b:7 copy DB 1"), ":1");
+    assert_eq!(client.run_line("RENAME b:7 renamed"), "+OK");
+    assert_eq!(client.run_line("EXPIRE renamed 100"), ":1");
+    assert_eq!(client.run_line("HVALS renamed"), "*3 $3 Ada $2 GB $2 10");
+    assert_eq!(client.run_line("HDEL renamed a_long_prefix_name"), ":1");
+    assert_eq!(client.run_line("HVALS renamed"), "*2 $2 GB $2 10");
+    assert_eq!(client.run_line("FLUSHDB"), "+OK");
+    assert_eq!(client.run_line("SELECT 1"), "+OK");
+    assert_eq!(client.run_line(&format!("HGET copy {field}")), "$2 10");
 }

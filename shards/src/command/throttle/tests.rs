@@ -117,7 +117,7 @@ fn a_named_bucket_follows_its_policy() {
         ("CL.THROTTLE per-client x 0 0", "-Cell error: Store error: Couldn't parse as integer: x"),
         ("CL.THROTTLE per-clients 5 5 5", "*5 :0 :6 :5 :-1 :1"),
     ] {
-        assert_eq!(client.say(line), expect, "{line}");
+        assert_eq!(client.run_line(line), expect, "{line}");
     }
 }
 
@@ -167,7 +167,7 @@ proptest! {
             let line = format!("CL.THROTTLE k {burst} {count} {period} {quantity}");
             let now = client.now.mono.0 as i64;
             let [a, b, c, d, e] = cell.throttle([burst, count, period, quantity], now);
-            prop_assert_eq!(client.say(&line), format!("*5 :{a} :{b} :{c} :{d} :{e}"));
+            prop_assert_eq!(client.run_line(&line), format!("*5 :{a} :{b} :{c} :{d} :{e}"));
         }
     }
 }

@@ -21,7 +21,7 @@ pub(super) const BAD_OFFSET: CommandError =
 impl Context<'_> {
     /// The bytes of a key's string, if the key exists.
     pub(super) fn string_bytes(&mut self, key: Key<'_>) -> Result<Option<&[u8]>, CommandError> {
-        self.tell_if_missing(key);
+        self.notify_if_missing(key);
         let touch = self.touch();
         let shard = &mut *self.shard;
         let found = shard.store.get(self.session.db, key, self.now, touch)?;

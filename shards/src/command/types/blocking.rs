@@ -9,7 +9,7 @@ use crate::blocking::BlockedCommand;
 use crate::number;
 use crate::reply::Reply;
 use crate::session::{ReplyMode, Session};
-use crate::slow_log::{ShownArgs, SlowCommand};
+use crate::slow_log::{SlowCommand, TruncatedArgs};
 use crate::store::{Change, End, Kind, List, SortedSet, View};
 use crate::time::{Nanos, Now};
 
@@ -25,7 +25,7 @@ type Done = Result<(), CommandError>;
 /// Parses a timeout in seconds, rounded up to a millisecond, into a deadline; `None` means no
 /// timeout.
 fn until(text: &[u8], now: Now) -> Result<Option<Nanos>, CommandError> {
-    const MOST_MS: f64 = i64::MAX as f64;
+    const MAX_MS: f64 = i64::MAX as f64;
     let hexadecimal = || {
         let digits = text.strip_prefix(b"0x").or(text.strip_prefix(b"0X"))?;
         Some(u128::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok()? as f64)
@@ -34,7 +34,7 @@ fn until(text: &[u8], now: Now) -> Result<Option<Nanos>, CommandError> {
         .or_else(hexadecimal)
         .ok_or(CommandError::Text("ERR timeout is not a float or out of range"))?;
     let ms = (seconds * 1_000.0).ceil();
-    if ms >= MOST_MS - now.unix_ms().0 as f64 {
+    if ms >= MAX_MS - now.unix_ms().0 as f64 {
         return Err(CommandError::Text("ERR timeout is out of range"));
     }
     if seconds < 0.0 {
@@ -132,7 +132,7 @@ pub fn resume_blocked(
     let flow = context.flow;
     let took = Nanos(context.node.monotonic().since(began).0 + blocked.spent.0);
     if shard.store.has_changes() {
-        events::tell(shard, Some((session, spec, args)));
+        events::notify(shard, Some((session, spec, args)));
     }
     if let Err(error) = done {
         let text = error.text();
@@ -144,7 +144,7 @@ pub fn resume_blocked(
     let done = !matches!(flow, Flow::Blocked);
     if done {
         shard.end_call(spec, took, reply.len_since(mark), || {
-            SlowCommand::new(session, ShownArgs::of(spec, args), took, now.unix_seconds())
+            SlowCommand::new(session, TruncatedArgs::of(spec, args), took, now.unix_seconds())
         });
     }
     done

@@ -15,7 +15,7 @@ use crate::command::{CommandError, Context};
 
 /// Maximum members returned for a negative count, which allows repeats. Equals the argument limit
 /// of a request.
-const MOST_REPEATED: u64 = 1 << 20;
+const MAX_REPEATED: u64 = 1 << 20;
 
 impl Context<'_> {
     /// The key's collection, if it exists, together with the reply buffer.
@@ -23,7 +23,7 @@ impl Context<'_> {
         &mut self,
         key: Key<'_>,
     ) -> Result<(Option<View<'_, T>>, &mut Reply), CommandError> {
-        self.tell_if_missing(key);
+        self.notify_if_missing(key);
         self.read_again(key)
     }
 
@@ -204,7 +204,7 @@ impl Pick {
         match usize::try_from(count) {
             Ok(_) if with && count > i64::MAX / 2 => Err(RANGE),
             Ok(count) => Ok(Self::Different(count)),
-            Err(_) if count.unsigned_abs() > MOST_REPEATED => Err(RANGE),
+            Err(_) if count.unsigned_abs() > MAX_REPEATED => Err(RANGE),
             Err(_) => Ok(Self::Repeated(count.unsigned_abs() as usize)),
         }
     }

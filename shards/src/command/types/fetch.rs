@@ -15,7 +15,7 @@ use crate::command::{CommandError, Context};
 type Done = Result<(), CommandError>;
 
 /// Maximum of each time argument, in milliseconds: one day.
-const LONGEST: i64 = 86_400_000;
+const MAX_DURATION_MS: i64 = 86_400_000;
 
 struct Options {
     /// Time that the client gets to store a new value.
@@ -29,9 +29,9 @@ struct Options {
 fn milliseconds(c: &Context<'_>, at: usize) -> Result<u64, CommandError> {
     let number = c.args.get(at).ok_or(CommandError::Syntax)?;
     let number = number::integer(number).ok_or(CommandError::NotInteger)?;
-    let why = "ERR a time has to be between 0 and 86400000 milliseconds";
-    let valid = (0..=LONGEST).contains(&number);
-    if valid { Ok(number as u64) } else { Err(CommandError::Text(why)) }
+    let reason = "ERR a time has to be between 0 and 86400000 milliseconds";
+    let valid = (0..=MAX_DURATION_MS).contains(&number);
+    if valid { Ok(number as u64) } else { Err(CommandError::Text(reason)) }
 }
 
 fn options(c: &Context<'_>) -> Result<Options, CommandError> {

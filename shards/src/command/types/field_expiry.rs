@@ -177,9 +177,9 @@ struct FieldOptions {
     expiry: Option<ExpiryOption>,
     persist: bool,
     /// XX (`true`) or NX (`false`): whether the key must exist.
-    key_there: Option<bool>,
+    key_must_exist: Option<bool>,
     /// FXX (`true`): all fields must exist. FNX (`false`): none may.
-    fields_there: Option<bool>,
+    fields_must_exist: Option<bool>,
 }
 
 impl FieldOptions {
@@ -189,11 +189,11 @@ impl FieldOptions {
         let (there, expiry) = (word.ends_with(b"xx"), self.expiry);
         let agrees = |earlier: Option<bool>| earlier.is_none_or(|earlier| earlier == there);
         match (&word[..], ExpiryOption::of(&word)) {
-            (b"nx" | b"xx", _) if writes && agrees(self.key_there) => {
-                self.key_there = Some(there);
+            (b"nx" | b"xx", _) if writes && agrees(self.key_must_exist) => {
+                self.key_must_exist = Some(there);
             }
-            (b"fnx" | b"fxx", _) if writes && agrees(self.fields_there) => {
-                self.fields_there = Some(there);
+            (b"fnx" | b"fxx", _) if writes && agrees(self.fields_must_exist) => {
+                self.fields_must_exist = Some(there);
             }
             (b"keepttl", _) if writes && ExpiryOption::Keep.may_follow(expiry) => {
                 self.expiry = Some(ExpiryOption::Keep);
@@ -232,8 +232,8 @@ pub(crate) fn hsetex(c: &mut Context<'_>) -> Done {
     let done = c.change(key, |hash: &mut Change<'_, Hash>| {
         let has = |n: usize| hash.view().get(args.at(n)).is_some();
         let mut names = fields.clone().step_by(2);
-        let holds = options.key_there.is_none_or(|wanted| wanted == there)
-            && options.fields_there.is_none_or(|wanted| names.all(|n| has(n) == wanted));
+        let holds = options.key_must_exist.is_none_or(|wanted| wanted == there)
+            && options.fields_must_exist.is_none_or(|wanted| names.all(|n| has(n) == wanted));
         if holds {
             for n in fields.step_by(2) {
                 match expiry {

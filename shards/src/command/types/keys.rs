@@ -197,8 +197,8 @@ pub(crate) fn scan(c: &mut Context<'_>) -> Done {
             }
         } else if word.eq_ignore_ascii_case(b"type") {
             kind = Some(Kind::named(value).ok_or_else(|| {
-                let shown = String::from_utf8_lossy(value);
-                CommandError::Other(format!("ERR unknown type name '{shown}'"))
+                let displayed = String::from_utf8_lossy(value);
+                CommandError::Other(format!("ERR unknown type name '{displayed}'"))
             })?);
         } else {
             return Err(CommandError::Syntax);
@@ -209,9 +209,9 @@ pub(crate) fn scan(c: &mut Context<'_>) -> Done {
     // On a cluster port the scan ends with this shard's slots. Otherwise the next shard continues
     // it.
     let ends_here = c.session.mode == ServerMode::Cluster;
-    let asked = ScanOptions { cursor, pattern, count: count as u64, kind, ends_here };
+    let requested = ScanOptions { cursor, pattern, count: count as u64, kind, ends_here };
     let slots = c.shard.partition.slots(c.shard.id);
-    let op = IncrementalOp::scan(slots, c.session.db, asked, c.reply.protocol);
+    let op = IncrementalOp::scan(slots, c.session.db, requested, c.reply.protocol);
     c.go_on(op);
     Ok(())
 }

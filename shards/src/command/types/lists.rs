@@ -13,9 +13,9 @@ use crate::command::{CommandError, Context};
 
 type Done = Result<(), CommandError>;
 
-fn push(c: &mut Context<'_>, end: End, only_if_there: bool) -> Done {
+fn push(c: &mut Context<'_>, end: End, only_if_exists: bool) -> Done {
     let (args, key) = (c.args, c.key(1));
-    if only_if_there && c.read::<List>(key)?.0.is_none() {
+    if only_if_exists && c.read::<List>(key)?.0.is_none() {
         c.reply.integer(0);
         return Ok(());
     }
@@ -192,9 +192,9 @@ fn find(list: View<'_, List>, wanted: &[u8]) -> Option<usize> {
 
 pub(crate) fn lrem(c: &mut Context<'_>) -> Done {
     let (count, wanted) = (c.integer(2)?, c.args.at(3));
-    let (from, most) = match usize::try_from(count) {
+    let (from, max) = match usize::try_from(count) {
         Ok(0) => (End::Left, usize::MAX),
-        Ok(most) => (End::Left, most),
+        Ok(max) => (End::Left, max),
         Err(_) => (End::Right, count.unsigned_abs() as usize),
     };
     let removed = c.change(c.key(1), |list: &mut Change<'_, List>| {
@@ -204,7 +204,7 @@ pub(crate) fn lrem(c: &mut Context<'_>) -> Done {
                 found.push(if from == End::Left { seen } else { len - 1 - seen });
             }
             seen += 1;
-            found.len() < most
+            found.len() < max
         });
         // Remove from the back, so that the remaining ranks stay valid.
         found.sort_unstable();
@@ -223,11 +223,11 @@ struct Search {
     /// Maximum ranks to return (COUNT); `None` returns only the first.
     count: Option<usize>,
     /// Maximum elements to compare (MAXLEN).
-    looks: usize,
+    checks: usize,
 }
 
 fn search(c: &Context<'_>) -> Result<Search, CommandError> {
-    let mut search = Search { skip: 0, from: End::Left, count: None, looks: usize::MAX };
+    let mut search = Search { skip: 0, from: End::Left, count: None, checks: usize::MAX };
     for n in (3..c.args.len()).step_by(2) {
         if c.args.get(n + 1).is_none() {
             return Err(CommandError::Syntax);
@@ -250,7 +250,7 @@ fn search(c: &Context<'_>) -> Result<Search, CommandError> {
                 search.skip = rank.unsigned_abs() as usize - 1;
             }
             b"count" => search.count = Some(or_all("ERR COUNT can't be negative")?),
-            b"maxlen" => search.looks = or_all("ERR MAXLEN can't be negative")?,
+            b"maxlen" => search.checks = or_all("ERR MAXLEN can't be negative")?,
             _ => return Err(CommandError::Syntax),
         }
     }
@@ -258,7 +258,7 @@ fn search(c: &Context<'_>) -> Result<Search, CommandError> {
 }
 
 pub(crate) fn lpos(c: &mut Context<'_>) -> Done {
-    let (Search { mut skip, from, count, looks }, wanted) = (search(c)?, c.args.at(2));
+    let (Search { mut skip, from, count, checks }, wanted) = (search(c)?, c.args.at(2));
     let (list, reply) = c.read::<List>(c.key(1))?;
     let (mut seen, mut found) = (0, Vec::new());
     if let Some(list) = list {
@@ -270,7 +270,7 @@ pub(crate) fn lpos(c: &mut Context<'_>) -> Done {
                 found.push(if from == End::Left { seen } else { len - 1 - seen });
             }
             seen += 1;
-            seen < looks && found.len() < count.unwrap_or(1)
+            seen < checks && found.len() < count.unwrap_or(1)
         });
     }
     match (count, found.first()) {

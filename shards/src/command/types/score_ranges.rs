@@ -23,7 +23,7 @@ enum By {
 }
 
 /// The parsed bounds of a range.
-enum Asked<'a> {
+enum ScoreRangeRequest<'a> {
     Ranks(i64, i64),
     Edges(Edge<'a>, Edge<'a>),
 }
@@ -50,7 +50,7 @@ fn name_edge(text: &[u8], is_end: bool) -> Result<Edge<'_>, CommandError> {
     }
 }
 
-impl<'a> Asked<'a> {
+impl<'a> ScoreRangeRequest<'a> {
     /// Parses the bounds at the argument indexes `min` and `max`.
     fn parse(c: &Context<'a>, by: By, (min, max): (usize, usize)) -> Result<Self, CommandError> {
         let (low, high) = (c.args.at(min), c.args.at(max));
@@ -90,11 +90,11 @@ struct Words {
 
 /// A range with its REV, WITHSCORES and LIMIT options.
 struct Query<'a> {
-    range: Asked<'a>,
+    range: ScoreRangeRequest<'a>,
     reversed: bool,
     scores: bool,
     skip: usize,
-    most: usize,
+    max: usize,
 }
 
 impl<'a> Query<'a> {
@@ -117,7 +117,7 @@ impl<'a> Query<'a> {
             }
             n += 1;
         }
-        if by == By::Rank && limit.is_some_and(|(_, most)| most != -1) {
+        if by == By::Rank && limit.is_some_and(|(_, max)| max != -1) {
             return Err(CommandError::Text(
                 "ERR syntax error, LIMIT is only supported in combination with either BYSCORE or \
                  BYLEX",
@@ -130,17 +130,17 @@ impl<'a> Query<'a> {
         }
         // In a reversed score or name range, the upper bound comes first.
         let ends = if reversed && by != By::Rank { (at + 1, at) } else { (at, at + 1) };
-        let (skip, most) = limit.filter(|_| by != By::Rank).unwrap_or((0, -1));
+        let (skip, max) = limit.filter(|_| by != By::Rank).unwrap_or((0, -1));
         // A negative offset selects nothing, and a negative count everything.
-        let most = if skip < 0 { 0 } else { usize::try_from(most).unwrap_or(usize::MAX) };
+        let max = if skip < 0 { 0 } else { usize::try_from(max).unwrap_or(usize::MAX) };
         let skip = usize::try_from(skip).unwrap_or(0);
-        Ok(Self { range: Asked::parse(c, by, ends)?, reversed, scores, skip, most })
+        Ok(Self { range: ScoreRangeRequest::parse(c, by, ends)?, reversed, scores, skip, max })
     }
 
     fn ranks(&self, set: View<'_, SortedSet>) -> Range<usize> {
         let Range { start, end } = self.range.ranks(set, self.reversed);
         let skip = self.skip.min(end - start);
-        let count = (end - start - skip).min(self.most);
+        let count = (end - start - skip).min(self.max);
         if self.reversed {
             end - skip - count..end - skip
         } else {
@@ -211,9 +211,9 @@ pub(crate) fn zrangestore(c: &mut Context<'_>) -> Done {
 }
 
 fn count(c: &mut Context<'_>, by: By) -> Done {
-    let asked = Asked::parse(c, by, (2, 3))?;
+    let requested = ScoreRangeRequest::parse(c, by, (2, 3))?;
     let (set, reply) = c.read::<SortedSet>(c.key(1))?;
-    reply.count(set.map_or(0, |set| asked.ranks(set, false).len()));
+    reply.count(set.map_or(0, |set| requested.ranks(set, false).len()));
     Ok(())
 }
 
@@ -226,9 +226,9 @@ pub(crate) fn zlexcount(c: &mut Context<'_>) -> Done {
 }
 
 fn remove(c: &mut Context<'_>, by: By) -> Done {
-    let asked = Asked::parse(c, by, (2, 3))?;
+    let requested = ScoreRangeRequest::parse(c, by, (2, 3))?;
     let removed = c.change(c.key(1), |set: &mut Change<'_, SortedSet>| {
-        let ranks = asked.ranks(set.view(), false);
+        let ranks = requested.ranks(set.view(), false);
         let count = ranks.len();
         set.remove_ranks(ranks);
         count

@@ -151,7 +151,7 @@ enum Combine {
 
 impl Combine {
     /// The members of the result, up to a limit. A missing key is an empty set.
-    fn members<'a>(self, sets: &[Option<View<'a, Set>>], most: usize) -> Vec<&'a [u8]> {
+    fn members<'a>(self, sets: &[Option<View<'a, Set>>], max: usize) -> Vec<&'a [u8]> {
         let mut members = Vec::new();
         let has =
             |set: &Option<View<'a, Set>>, member: &[u8]| set.is_some_and(|set| set.has(member));
@@ -161,7 +161,7 @@ impl Combine {
                 if wants(member) {
                     members.push(member);
                 }
-                members.len() < most
+                members.len() < max
             });
         };
         match self {
@@ -263,9 +263,9 @@ pub(crate) fn sintercard(c: &mut Context<'_>) -> Done {
         CommandError::Text("ERR numkeys should be greater than 0"),
         CommandError::Text("ERR Number of keys can't be greater than number of args"),
     )?;
-    let most = limit_at(c, keys.end)?;
+    let max = limit_at(c, keys.end)?;
     c.expect::<Set>(keys.clone())?;
-    let count = Combine::Inter.members(&c.views(keys), most).len();
+    let count = Combine::Inter.members(&c.views(keys), max).len();
     c.reply.count(count);
     Ok(())
 }

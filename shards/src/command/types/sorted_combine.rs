@@ -186,9 +186,9 @@ fn unite<'a>(sources: &[Source<'a>], hasher: &Hasher, options: &Options) -> Scor
         at
     };
     for (n, source) in sources.iter().enumerate() {
-        let most = result.len() + source.len();
-        if table.len() < 2 * most {
-            table = vec![0; (4 * most).next_power_of_two()];
+        let max = result.len() + source.len();
+        if table.len() < 2 * max {
+            table = vec![0; (4 * max).next_power_of_two()];
             for (position, (_, member)) in (1..).zip(&result) {
                 let at = find(&table, &result, member);
                 table[at] = position;
@@ -288,10 +288,10 @@ pub(crate) fn zdiffstore(c: &mut Context<'_>) -> Done {
 
 pub(crate) fn zintercard(c: &mut Context<'_>) -> Done {
     let keys = keys(c, 1)?;
-    let (most, mut count) = (limit_at(c, keys.end)?, 0);
+    let (max, mut count) = (limit_at(c, keys.end)?, 0);
     intersect(&sources(&c.shard.store, c.session.db, keys.map(|n| c.key(n)), c.now), |_, _| {
         count += 1;
-        count < most
+        count < max
     });
     c.reply.count(count);
     Ok(())

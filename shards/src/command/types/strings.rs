@@ -32,7 +32,7 @@ impl<'a> Context<'a> {
     /// Looks a key up for reading and counts the hit or miss.
     #[inline]
     fn look_up(&mut self, key: Key<'_>) -> Result<Option<Value<'_>>, CommandError> {
-        self.tell_if_missing(key);
+        self.notify_if_missing(key);
         let touch = self.touch();
         let found = self.shard.store.get(self.session.db, key, self.now, touch)?;
         self.shard.stats.count_lookup(found.is_some());

@@ -90,10 +90,10 @@ fn trace(a: &[u8], b: &[u8]) -> (Vec<u8>, Vec<Match>) {
     let lengths = Lengths::of(b, a, true);
     let (mut i, mut j) = (a.len(), b.len());
     let (mut common, mut matches) = (Vec::new(), Vec::<Match>::new());
-    let mut goes_on = false;
+    let mut continues = false;
     while i > 0 && j > 0 {
         if a[i - 1] != b[j - 1] {
-            goes_on = false;
+            continues = false;
             // Break ties as Valkey does.
             if lengths.grows(j - 1, i) {
                 i -= 1
@@ -104,11 +104,11 @@ fn trace(a: &[u8], b: &[u8]) -> (Vec<u8>, Vec<Match>) {
         }
         (i, j) = (i - 1, j - 1);
         common.push(a[i]);
-        match matches.last_mut().filter(|_| goes_on) {
+        match matches.last_mut().filter(|_| continues) {
             Some(last) => (last.a, last.b) = (i..=*last.a.end(), j..=*last.b.end()),
             None => matches.push(Match { a: i..=i, b: j..=j }),
         }
-        goes_on = true;
+        continues = true;
     }
     common.reverse();
     (common, matches)
@@ -146,7 +146,7 @@ fn options(c: &Context<'_>) -> Result<Options, CommandError> {
 }
 
 pub(crate) fn lcs(c: &mut Context<'_>) -> Done {
-    (1..=2).for_each(|n| c.tell_if_missing(c.key(n)));
+    (1..=2).for_each(|n| c.notify_if_missing(c.key(n)));
     let (db, now, touch) = (c.session.db, c.now, c.touch());
     let mut read = |n: usize| {
         let found = c.shard.store.get(db, c.args.key(n, &c.shard.hasher), now, touch);

@@ -222,7 +222,7 @@ impl<T> Coordinator<T> {
                 self.output.extend(response.map(|response| Output::Send(from, response)));
             }
             Message::Response(id, outcome) => {
-                self.peers.heard(from, now.mono);
+                self.peers.record_contact(from, now.mono);
                 self.releases.acknowledge(id, from);
                 let Some(Forwarded { tag, name, operation, .. }) = self.forwarded.remove(&id)
                 else {

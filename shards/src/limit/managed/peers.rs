@@ -30,7 +30,7 @@ enum Health {
 struct Peer {
     health: Health,
     /// When the last pong or response arrived.
-    heard: Nanos,
+    last_contact: Nanos,
     round_trip: Option<Nanos>,
     has_pinged: bool,
 }
@@ -47,7 +47,7 @@ pub(super) struct Peers {
 
 impl Peer {
     fn new(health: Health, now: Nanos) -> Self {
-        Self { health, heard: now, round_trip: None, has_pinged: false }
+        Self { health, last_contact: now, round_trip: None, has_pinged: false }
     }
 }
 
@@ -143,9 +143,9 @@ impl Peers {
     }
 
     /// Notes a response. Pings do not count, since they prove only one direction.
-    pub(super) fn heard(&mut self, member: MemberId, now: Nanos) {
+    pub(super) fn record_contact(&mut self, member: MemberId, now: Nanos) {
         if let Some(peer) = self.others.get_mut(&member) {
-            peer.heard = now;
+            peer.last_contact = now;
         }
     }
 
@@ -170,7 +170,7 @@ impl Peers {
         let knows_limits = peer.has_pinged || is_guest;
         let sample = now.since(sent).min(MAX_ROUND_TRIP);
         let smoothed = peer.round_trip.map_or(sample, |old| Nanos((3 * old.0 + sample.0) / 4));
-        (peer.heard, peer.round_trip) = (now, Some(smoothed));
+        (peer.last_contact, peer.round_trip) = (now, Some(smoothed));
         let was_down = peer.health == Health::Down;
         peer.health = match peer.health {
             Health::Down => Health::Returning { until: now.after(RETURN_DELAY) },
@@ -201,11 +201,11 @@ impl Peers {
         let pause = now.since(std::mem::replace(&mut self.checked, now)).since(PING_INTERVAL);
         let mut silent = Vec::new();
         for (member, peer) in self.others.iter_mut().filter(|(_, it)| it.health != Health::Down) {
-            peer.heard = peer.heard.after(pause).min(now);
+            peer.last_contact = peer.last_contact.after(pause).min(now);
             let timeout = peer
                 .round_trip
                 .map_or(CONNECT_TIMEOUT, |trip| SILENCE_TIMEOUT.after(Nanos(2 * trip.0)));
-            if now.since(peer.heard) > timeout {
+            if now.since(peer.last_contact) > timeout {
                 silent.push(*member);
             }
         }

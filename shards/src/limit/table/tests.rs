@@ -77,15 +77,15 @@ fn a_sweep_is_bounded_and_wraps_around() {
 fn names_of_all_lengths_are_told_apart() {
     let hasher = Hasher::new(7);
     let mut table = Table::new(1_024, Hasher::new(7));
-    let long = "x".repeat(LONGEST_NAME + 1);
-    for len in 0..=LONGEST_NAME {
+    let long = "x".repeat(MAX_BUCKET_NAME_BYTES + 1);
+    for len in 0..=MAX_BUCKET_NAME_BYTES {
         let bytes = &long.as_bytes()[..len];
         let name = BucketName::new(bytes, hasher.hash(bytes)).unwrap();
         let handle = table.insert(name, owing(9), Nanos(0)).unwrap();
         assert_eq!(table.find(name), Some(handle));
     }
     assert!(BucketName::new(long.as_bytes(), hasher.hash(b"")).is_none());
-    let long_names = LONGEST_NAME - INLINE;
+    let long_names = MAX_BUCKET_NAME_BYTES - INLINE;
     assert_eq!(table.long_names.names.len(), long_names);
     table.sweep(Nanos(9), 1_024);
     assert_eq!((table.long_names.free.len(), table.len()), (long_names, 0));

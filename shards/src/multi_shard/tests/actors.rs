@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use crate::slot::slot_of;
 
-use super::looks::{self, Check, Look};
+use super::checks::{self, Check, Look};
 use super::seat::{ClientNo, LONG_ARGUMENT};
 use super::tree::Tree;
 
@@ -178,9 +178,9 @@ pub(super) struct Actor {
     stage: usize,
     /// The value chosen or read in this round.
     memo: i64,
-    /// Unsent commands of the current batch. `heard` has the replies so far.
+    /// Unsent commands of the current batch. `last_contact` has the replies so far.
     pub(super) lines: VecDeque<String>,
-    pub(super) heard: Vec<Tree>,
+    pub(super) last_contact: Vec<Tree>,
     pub(super) waits: bool,
     /// The check to apply once all replies have arrived.
     check: Option<Check>,
@@ -203,7 +203,7 @@ impl Actor {
             stage: 0,
             memo: 0,
             lines: VecDeque::new(),
-            heard: Vec::new(),
+            last_contact: Vec::new(),
             waits: false,
             check: None,
             updates: 0,
@@ -218,13 +218,13 @@ impl Actor {
                 Role::Transfers => self.transfer(names, random),
                 Role::Spoils => self.spoil(names, random),
                 Role::Pairs => self.pair(names, random),
-                Role::Looks => self.look(looks::at_once, names, random),
-                Role::Follows => self.look(looks::one_by_one, names, random),
+                Role::Looks => self.look(checks::at_once, names, random),
+                Role::Follows => self.look(checks::one_by_one, names, random),
                 Role::Renames => self.rename(names),
                 Role::Counts(copied) => self.count(names, copied),
                 Role::Locks => self.lock(names),
                 Role::Swaps => self.once(&["SWAPDB 1 2".into()]),
-                Role::LooksAtSwapped => self.look(looks::at_swapped, names, random),
+                Role::LooksAtSwapped => self.look(checks::at_swapped, names, random),
                 Role::Pushes => {
                     self.once(&exec(&names.lists.each_ref().map(|list| format!("RPUSH {list} x"))))
                 }
@@ -237,7 +237,7 @@ impl Actor {
                     ])
                 }
             };
-            self.heard.clear();
+            self.last_contact.clear();
             self.lines = batch.into();
             if self.lines.is_empty() {
                 (self.left, self.stage) = (self.left - 1, 0);
@@ -250,12 +250,12 @@ impl Actor {
 
     pub(super) fn expect(&mut self, fine: bool, wrong: Wrong) {
         if !fine {
-            self.wrongs.push((wrong, format!("{:?}", self.heard)));
+            self.wrongs.push((wrong, format!("{:?}", self.last_contact)));
         }
     }
 
     fn last(&self) -> &Tree {
-        self.heard.last().expect("something was said")
+        self.last_contact.last().expect("something was said")
     }
 
     /// A round of one batch, whose replies do not matter.
@@ -307,7 +307,7 @@ impl Actor {
         random: usize,
     ) -> Vec<String> {
         if let Some(check) = self.check.take() {
-            for (fine, wrong) in check(&self.heard) {
+            for (fine, wrong) in check(&self.last_contact) {
                 self.expect(fine, wrong);
             }
             return Vec::new();
@@ -364,8 +364,8 @@ impl Actor {
                 return vec![format!("MGET {a} {b}"), format!("DEL {b} {a}")];
             }
             2 => {
-                let both = self.heard[0].numbers() == [own as i64; 2];
-                self.expect(both && self.heard[1].number() == 2, Wrong::Lock);
+                let both = self.last_contact[0].numbers() == [own as i64; 2];
+                self.expect(both && self.last_contact[1].number() == 2, Wrong::Lock);
                 return Vec::new();
             }
             _ => self.stage = 0,

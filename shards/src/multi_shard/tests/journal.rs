@@ -185,7 +185,7 @@ fn restart(journal: &Journal, shards: u16, snapshot: bool) -> (Content, Result<(
                 let entry = store.stored_entry(DbId(db), store.hasher().key(name.as_bytes()))?;
                 Some(value(&entry))
             };
-            half = whole(&get, &names).map_err(|why| format!("behind batch {at}: {why}"));
+            half = whole(&get, &names).map_err(|reason| format!("behind batch {at}: {reason}"));
         }
     }
     (content(stores.iter()), half)

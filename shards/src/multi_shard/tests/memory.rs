@@ -66,36 +66,36 @@ impl Scene {
         let long = value(len);
         for line in ["SET * 1", "SET * 2", "DEL *"] {
             if target != Target::Cold {
-                scene.say(&line.replace('*', &beside));
+                scene.report(&line.replace('*', &beside));
             }
         }
         for line in ["SET * +", "APPEND * end", "PEXPIREAT * 1800000000000"] {
             let line = line.replace('*', &scene.from).replace('+', &long);
-            scene.say(&line);
+            scene.report(&line);
         }
         scene
     }
 
-    fn say(&mut self, line: &str) -> Vec<u8> {
-        let reply = self.node.answer(0, &words(line));
+    fn report(&mut self, line: &str) -> Vec<u8> {
+        let reply = self.node.reply(0, &words(line));
         self.node.drain();
         reply
     }
 
     fn seen(&mut self, key: &str) -> Option<Seen> {
-        (self.say(&format!("EXISTS {key}")) == b":1\r\n").then(|| Seen {
-            value: self.say(&format!("GET {key}")),
-            encoding: self.say(&format!("OBJECT ENCODING {key}")),
-            expires: self.say(&format!("PEXPIRETIME {key}")),
+        (self.report(&format!("EXISTS {key}")) == b":1\r\n").then(|| Seen {
+            value: self.report(&format!("GET {key}")),
+            encoding: self.report(&format!("OBJECT ENCODING {key}")),
+            expires: self.report(&format!("PEXPIRETIME {key}")),
         })
     }
 
     /// Sends a command while the given numbers of allocations fail on the two shards.
     fn say_refused(&mut self, line: &str, at_from: u32, at_to: u32) -> Vec<u8> {
-        for (home, refusals) in [(FROM, at_from), (TO, at_to)] {
-            self.node.seats[usize::from(home.0)].shard.store.refuse_memory(refusals);
+        for (home, rejections) in [(FROM, at_from), (TO, at_to)] {
+            self.node.seats[usize::from(home.0)].shard.store.refuse_memory(rejections);
         }
-        let reply = self.say(line);
+        let reply = self.report(line);
         for seat in &self.node.seats {
             seat.shard.store.refuse_memory(0);
         }
@@ -122,25 +122,25 @@ fn nothing_is_lost(command: &str, options: &str, copies: bool, overwrites: bool)
         let mut scene = Scene::new(u64::from(n), len, target);
         let (from, to) = (scene.from.clone(), scene.to.clone());
         if there {
-            scene.say(&format!("SET {to} old"));
+            scene.report(&format!("SET {to} old"));
         }
         let (before, old, used) = (scene.seen(&from), scene.seen(&to), scene.used(FROM));
         assert_eq!((before.is_some(), old.is_some()), (true, there));
         let line = format!("{command} {from} {to}{options}");
         let reply = scene.say_refused(&line, at_from, at_to);
-        let told = format!("{line:.60}, {len} bytes, refused {at_from} and {at_to} times");
+        let reported = format!("{line:.60}, {len} bytes, refused {at_from} and {at_to} times");
         let (source, target) = (scene.seen(&from), scene.seen(&to));
         if reply.starts_with(b"-OOM ") {
             refused += 1;
-            assert_eq!((&source, &target), (&before, &old), "{told}");
-            assert_eq!(scene.used(FROM), used, "{told}");
+            assert_eq!((&source, &target), (&before, &old), "{reported}");
+            assert_eq!(scene.used(FROM), used, "{reported}");
         } else {
             done += 1;
-            assert!(reply == b"+OK\r\n" || reply == b":1\r\n", "{told}: {reply:?}");
+            assert!(reply == b"+OK\r\n" || reply == b":1\r\n", "{reported}: {reply:?}");
             assert_eq!(
                 (&source, &target),
                 (if copies { &before } else { &None }, &before),
-                "{told}"
+                "{reported}"
             );
         }
     }
@@ -192,7 +192,7 @@ fn a_shared_value_is_copied_or_stays() {
         let mut scene = Scene::new(3, 2 << 20, Target::Warm);
         let (from, to) = (scene.from.clone(), scene.to.clone());
         let twin = format!("{from}twin");
-        scene.say(&format!("COPY {from} {twin}"));
+        scene.report(&format!("COPY {from} {twin}"));
         let before = scene.seen(&from);
         let reply = scene.say_refused(&format!("RENAME {from} {to}"), at_from, 0);
         assert_eq!(reply.starts_with(b"-OOM "), at_from == 1, "{reply:?}");
@@ -210,10 +210,10 @@ fn a_failed_move_keeps_watches_intact() {
     let (from, to) = (scene.from.clone(), scene.to.clone());
     let ClientNo(other) = scene.node.connect();
     for line in [format!("WATCH {from} {to}"), "MULTI".into(), format!("STRLEN {from}")] {
-        scene.node.answer(other, &words(&line));
+        scene.node.reply(other, &words(&line));
     }
     let reply = scene.say_refused(&format!("RENAME {from} {to}"), 0, 9);
     assert!(reply.starts_with(b"-OOM "), "{reply:?}");
     let len = format!("*1\r\n:{}\r\n", LONG_ARGUMENT + 3);
-    assert_eq!(scene.node.answer(other, &words("EXEC")), len.as_bytes());
+    assert_eq!(scene.node.reply(other, &words("EXEC")), len.as_bytes());
 }

@@ -125,7 +125,7 @@ impl Node {
         client.is_gone = true;
         let at = client.seat;
         leave(&mut self.seats[usize::from(at.0)].shard, &mut client.session);
-        self.say_farewell(at);
+        self.send_unwatches(at);
     }
 
     /// Runs one random event. Returns `false` if there is none.
@@ -236,11 +236,11 @@ impl Node {
                     self.run(at, RunningTask::from(task));
                 }
             }
-            Message::Answer(op, answer) => {
+            Message::Response(op, sub_reply) => {
                 let unpacker = seat.unpacker();
-                let answer = answer.map(|reply| unpacker.answer(reply));
-                let begun = seat.operations.get_mut(&op.number).unwrap();
-                let step = begun.operation.answer(from, answer);
+                let sub_reply = sub_reply.map(|reply| unpacker.task_reply(reply));
+                let started = seat.operations.get_mut(&op.number).unwrap();
+                let step = started.operation.task_reply(from, sub_reply);
                 self.advance(op, step);
             }
             Message::Single(single) => {
@@ -299,14 +299,14 @@ impl Node {
             Flow::Pending(op) => seat.long.push((number, op, reply)),
             Flow::Done | Flow::Close | Flow::Paused => {
                 let at = *at;
-                self.say_farewell(at);
+                self.send_unwatches(at);
                 self.finish(number, &reply);
             }
             Flow::Blocked | Flow::Export(_) => unreachable!("no script has a command that waits"),
         }
     }
 
-    fn say_farewell(&mut self, at: ShardId) {
+    fn send_unwatches(&mut self, at: ShardId) {
         for (home, client) in
             std::mem::take(&mut self.seats[usize::from(at.0)].shard.effects.unwatch)
         {
@@ -342,8 +342,8 @@ impl Node {
         let random = self.random() as u64;
         let Client { seat: at, session, .. } = &mut self.clients[number.0];
         let seat = &mut self.seats[usize::from(at.0)];
-        seat.begun += 1;
-        let id = OpId { shard: *at, number: seat.begun };
+        seat.started += 1;
+        let id = OpId { shard: *at, number: seat.started };
         let start = OpStart {
             id,
             partition: self.partition,
@@ -380,23 +380,23 @@ impl Node {
         if !done {
             return;
         }
-        let begun = self.seats[usize::from(op.shard.0)].operations.remove(&op.number).unwrap();
-        self.done(op.shard, begun);
+        let started = self.seats[usize::from(op.shard.0)].operations.remove(&op.number).unwrap();
+        self.done(op.shard, started);
     }
 
     /// Completes an operation and delivers its reply.
-    fn done(&mut self, at: ShardId, begun: Begun) {
+    fn done(&mut self, at: ShardId, started: Begun) {
         let Seat { shard, guest, .. } = &mut self.seats[usize::from(at.0)];
-        let (client, node) = (&mut self.clients[begun.client.0], &mut self.node);
+        let (client, node) = (&mut self.clients[started.client.0], &mut self.node);
         let session = if client.is_gone { guest } else { &mut client.session };
-        let outcome = begun.operation.finish(&mut |spec, args, reply| {
+        let outcome = started.operation.finish(&mut |spec, args, reply| {
             run_local(shard, session, node, spec, args, NOW, reply)
         });
         if client.is_gone {
-            shard.forget_watches(client.session.id, &begun.watch);
-            return self.say_farewell(at);
+            shard.forget_watches(client.session.id, &started.watch);
+            return self.send_unwatches(at);
         }
-        self.finish(begun.client, &outcome.reply);
+        self.finish(started.client, &outcome.reply);
     }
 
     /// Runs one step of a task.
@@ -406,10 +406,10 @@ impl Node {
             return seat.running.push(running);
         }
         let (op, release) = (running.op, running.release);
-        if running.wants_answer {
+        if running.wants_reply {
             let mut packer = seat.packer();
-            let answer = running.into_answer().map(|reply| packer.answer(reply));
-            self.send(at, op.shard, Message::Answer(op, answer));
+            let sub_reply = running.into_answer().map(|reply| packer.task_reply(reply));
+            self.send(at, op.shard, Message::Response(op, sub_reply));
         }
         if release && self.holds {
             let seat = &mut self.seats[usize::from(at.0)];

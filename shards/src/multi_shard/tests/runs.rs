@@ -37,8 +37,8 @@ impl Node {
             let first = known.then(|| hasher.hash(&words[spec.keys.first as usize]));
             pipeline.push(home, spec, &args.as_args(), first, *silent);
         }
-        seat.begun += 1;
-        let id = OpId { shard: *at, number: seat.begun };
+        seat.started += 1;
+        let id = OpId { shard: *at, number: seat.started };
         let start = OpStart {
             id,
             partition: self.partition,
@@ -96,9 +96,9 @@ proptest! {
         let mut node = Node::new(shards, seed);
         let client = node.connect();
         for run in &runs {
-            let replies = run.iter().map(|(words, silent)| (alone.answer(0, words), silent));
-            let heard = replies.filter(|(_, silent)| !**silent).flat_map(|(reply, _)| reply);
-            let expected: Vec<u8> = heard.collect();
+            let replies = run.iter().map(|(words, silent)| (alone.reply(0, words), silent));
+            let last_contact = replies.filter(|(_, silent)| !**silent).flat_map(|(reply, _)| reply);
+            let expected: Vec<u8> = last_contact.collect();
             let answered = node.answer_run(client, run);
             prop_assert!(answered == expected, "{run:?}");
             node.drain();
@@ -127,8 +127,8 @@ fn each_request_of_a_refused_run_is_answered() {
         scripts: None,
     };
     let (mut operation, _) = MultiShardOp::from_pipeline(start, &session, pipeline);
-    let asked = operation.awaits().next().unwrap();
-    let step = operation.answer(asked, crate::multi_shard::TaskAnswer::busy());
+    let requested = operation.awaits().next().unwrap();
+    let step = operation.task_reply(requested, crate::multi_shard::TaskReply::busy());
     assert!(matches!(step, Step::Done(..)));
     let reply = operation.finish(&mut |_, _, _| unreachable!("nothing runs")).reply;
     assert_eq!(reply.bytes, format!("-{BUSY}\r\n").repeat(3).into_bytes());

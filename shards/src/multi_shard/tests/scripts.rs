@@ -19,7 +19,7 @@ use super::tree::Tree;
 
 /// A server under test.
 pub(super) trait Server {
-    fn answer(&mut self, client: usize, words: &[Vec<u8>]) -> Vec<u8>;
+    fn reply(&mut self, client: usize, words: &[Vec<u8>]) -> Vec<u8>;
 }
 
 /// A standalone shard, as the reference.
@@ -29,7 +29,7 @@ pub(super) struct OneShard {
 }
 
 impl Server for OneShard {
-    fn answer(&mut self, client: usize, words: &[Vec<u8>]) -> Vec<u8> {
+    fn reply(&mut self, client: usize, words: &[Vec<u8>]) -> Vec<u8> {
         let (shard, session) = (&mut self.shard, &mut self.sessions[client]);
         let mut reply = Reply::new(session.protocol);
         let args = arguments(&shard.store.blobs(), words);
@@ -45,7 +45,7 @@ impl Server for OneShard {
 }
 
 impl Server for Node {
-    fn answer(&mut self, client: usize, words: &[Vec<u8>]) -> Vec<u8> {
+    fn reply(&mut self, client: usize, words: &[Vec<u8>]) -> Vec<u8> {
         self.ask(ClientNo(client), words);
         loop {
             if let Some(reply) = self.take_reply(ClientNo(client)) {
@@ -64,14 +64,14 @@ struct Talk {
 }
 
 impl Talk {
-    fn say(&mut self, server: &mut dyn Server, client: usize, words: &[Vec<u8>]) -> Vec<u8> {
+    fn report(&mut self, server: &mut dyn Server, client: usize, words: &[Vec<u8>]) -> Vec<u8> {
         let spec = lookup(&words[0]);
         let name = spec.map_or("", |spec| spec.name);
         let members = match (name, &self.queued) {
-            ("randomkey", None) => server.answer(client, &[b"KEYS".into(), b"*".into()]),
+            ("randomkey", None) => server.reply(client, &[b"KEYS".into(), b"*".into()]),
             _ => Vec::new(),
         };
-        let reply = server.answer(client, words);
+        let reply = server.reply(client, words);
         match (name, reply.first(), &mut self.queued) {
             (_, Some(b'-'), _) if name != "exec" => reply,
             ("multi", ..) => {
@@ -90,7 +90,7 @@ impl Talk {
                 queued.extend(spec);
                 reply
             }
-            ("keys", ..) => shown(&Tree::of(&reply).sorted()),
+            ("keys", ..) => displayed(&Tree::of(&reply).sorted()),
             ("randomkey", ..) => {
                 let (picked, members) = (Tree::of(&reply), Tree::of(&members));
                 let fits = match picked {
@@ -106,7 +106,7 @@ impl Talk {
     }
 }
 
-fn shown(tree: &Tree) -> Vec<u8> {
+fn displayed(tree: &Tree) -> Vec<u8> {
     format!("{tree:?}").into()
 }
 
@@ -119,7 +119,7 @@ fn common(items: Vec<Tree>, queued: &[&'static CommandSpec]) -> Vec<u8> {
         ("randomkey", Tree::Bulk(_)) => Tree::List(Vec::new()),
         (_, item) => item,
     });
-    shown(&Tree::List(items.collect()))
+    displayed(&Tree::List(items.collect()))
 }
 
 /// Continues a SCAN to its end, and checks that each key appears once.
@@ -136,18 +136,18 @@ fn walk(server: &mut dyn Server, client: usize, words: &[Vec<u8>], first: &[u8])
         }
         let mut words = words.to_vec();
         words[1] = cursor.to_vec();
-        page = Tree::of(&server.answer(client, &words));
+        page = Tree::of(&server.reply(client, &words));
     }
     keys.sort();
     let count = keys.len();
     keys.dedup();
     assert_eq!(keys.len(), count, "each key once");
-    shown(&Tree::List(keys))
+    displayed(&Tree::List(keys))
 }
 
 fn transcript(server: &mut dyn Server, script: &[(usize, Words)]) -> Vec<Vec<u8>> {
     let mut talks = [Talk::default(), Talk::default()];
-    script.iter().map(|(client, words)| talks[*client].say(server, *client, words)).collect()
+    script.iter().map(|(client, words)| talks[*client].report(server, *client, words)).collect()
 }
 
 fn short(bytes: &[u8]) -> String {
@@ -246,9 +246,9 @@ fn a_scan_goes_on_at_the_next_home_while_more_is_asked_for() {
         let mut node = Node::new(5, seed);
         let client = node.connect();
         for n in 0..40 {
-            node.answer(client.0, &words(&format!("SET key{n} v")));
+            node.reply(client.0, &words(&format!("SET key{n} v")));
         }
-        let mut page = |line| Tree::of(&node.answer(client.0, &words(line)));
+        let mut page = |line| Tree::of(&node.reply(client.0, &words(line)));
         let uninterrupted = page("SCAN 0 COUNT 1000");
         assert_eq!(
             (uninterrupted.list()[0].number(), uninterrupted.list()[1].list().len()),
@@ -266,13 +266,13 @@ fn a_transaction_ends_though_its_client_has_gone() {
         let mut node = Node::new(3, seed);
         let (first, second) = (node.connect(), node.connect());
         for line in ["WATCH k0 k5", "MULTI", "MSET k0 v k1 v k2 v k3 v", "SELECT 2", "GET k4"] {
-            node.answer(first.0, &words(line));
+            node.reply(first.0, &words(line));
         }
         node.ask(first, &words("EXEC"));
         node.disconnect(first);
         node.drain();
         assert_eq!(node.stray_watches(), []);
-        assert_eq!(node.answer(second.0, &words("EXISTS k0 k1 k2 k3")), b":4\r\n");
+        assert_eq!(node.reply(second.0, &words("EXISTS k0 k1 k2 k3")), b":4\r\n");
     }
 }
 
@@ -304,7 +304,7 @@ proptest! {
         seed: u64,
         resp3: bool,
     ) {
-        let script: Vec<_> = script.iter().map(|say| (say.client, say.words())).collect();
+        let script: Vec<_> = script.iter().map(|report| (report.client, report.words())).collect();
         check(&script, seed, if resp3 { Protocol::Resp3 } else { Protocol::Resp2 });
     }
 }

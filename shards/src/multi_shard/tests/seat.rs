@@ -99,7 +99,7 @@ impl<A> Single<A> {
 /// A message between simulated shards.
 pub(super) enum Message {
     Task(SendTask),
-    Answer(OpId, crate::multi_shard::TaskAnswer<SendAnswer>),
+    Response(OpId, crate::multi_shard::TaskReply<SendTaskReply>),
     Single(Box<Single<SendArgs>>),
     Reply(ClientNo, SendReply),
     Unwatch(ClientId),
@@ -115,7 +115,7 @@ pub(super) struct Seat {
     pub(super) lender: BlobExports,
     pub(super) returns: Rc<ReleaseQueue>,
     pub(super) operations: HashMap<u64, Begun>,
-    pub(super) begun: u64,
+    pub(super) started: u64,
     /// Commands that wait for a lock, in order.
     pub(super) parked: Vec<Single<OwnedArgs>>,
     /// Incremental tasks in progress.
@@ -135,7 +135,7 @@ impl Seat {
             lender: BlobExports::new(id),
             returns: Rc::default(),
             operations: HashMap::new(),
-            begun: 0,
+            started: 0,
             parked: Vec::new(),
             running: Vec::new(),
             long: Vec::new(),

@@ -308,7 +308,7 @@ impl Process {
             // The lists are small, so the walk needs no recorder that follows them.
             let (mut chunk, mut recorder) = (Chunk::default(), Recorder::new(ShardId(0)));
             walk.step(&self.store, &mut recorder, Position(0), &mut chunk).unwrap();
-            assert!(!chunk.goes_on);
+            assert!(!chunk.continues);
             let (range, records) =
                 (Some((chunk.head.from, chunk.head.to)), chunk.records.bytes().to_vec());
             self.replicator.add_chunk(ResyncChunk { resync: *resync, shard: 0, range, records });

@@ -52,9 +52,9 @@ fn unexpected(expected: &str, (token, at): &Placed) -> Failed {
         Token::Boolean(_) => "T_BOOLEAN",
         Token::Null => "T_NULL",
         Token::End => "T_END",
-        Token::Error(why) => why,
+        Token::Error(reason) => reason,
     };
-    Failed::Said(format!("Expected {expected} but found {found} at character {}", at + 1))
+    Failed::Message(format!("Expected {expected} but found {found} at character {}", at + 1))
 }
 
 struct Reader<'a> {

@@ -25,8 +25,8 @@ struct Writer {
     options: Options,
 }
 
-fn refused(value: Item<'_>, why: &str) -> Failed {
-    Failed::Said(format!("Cannot serialise {}: {why}", value.type_name()))
+fn refused(value: Item<'_>, reason: &str) -> Failed {
+    Failed::Message(format!("Cannot serialise {}: {reason}", value.type_name()))
 }
 
 impl Writer {

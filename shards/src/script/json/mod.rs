@@ -68,8 +68,8 @@ fn whole(
     }
     let value = arguments.integer_or(number, 0)?;
     let value = u32::try_from(value).ok().filter(|value| (range.0..=range.1).contains(value));
-    let why = format!("expected integer between {} and {}", range.0, range.1);
-    *option = value.ok_or_else(|| arguments.wrong(1, &why))?;
+    let reason = format!("expected integer between {} and {}", range.0, range.1);
+    *option = value.ok_or_else(|| arguments.wrong(1, &reason))?;
     Ok(())
 }
 
@@ -159,13 +159,13 @@ fn one_argument(arguments: &Arguments<'_>) -> Result<Value, Failed> {
 /// Builds the `cjson` table, whose functions share `options`.
 pub(super) fn functions(lua: &Lua, options: &Rc<Cell<Options>>) -> mlua::Result<Table> {
     let table = lua.create_table()?;
-    for (name, most, set) in SETTERS {
+    for (name, max, set) in SETTERS {
         let options = options.clone();
         let function = lua.create_function(move |lua, values: MultiValue| {
             let arguments = Arguments::new(lua, name, values);
             let mut new = options.get();
-            let done = if arguments.len() > most {
-                Err(arguments.wrong(most + 1, "found too many arguments"))
+            let done = if arguments.len() > max {
+                Err(arguments.wrong(max + 1, "found too many arguments"))
             } else {
                 set(&arguments, &mut new)
             };

@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::ops::Range;
 
 use super::tokens::{Token, tokens};
-use super::{Meaning, OBSCURE, Reach, Reader};
+use super::{Meaning, Reach, Reader, UNANALYZABLE_GLOBALS};
 
 /// Libraries whose functions times tokens exceed this are not analyzed, to bound FUNCTION LOAD.
 const MAX_WORK: usize = 4 << 20;
@@ -111,7 +111,9 @@ impl<'a> Reader<'a> {
             let is_api = self.is_any(at, &["redis", "server"]);
             let is_direct_use = self.is(at + 1, ".")
                 && (!self.is_any(at + 2, &["call", "pcall"]) || self.is(at + 3, "("));
-            !self.is(at, "function") && !self.is_any(at, &OBSCURE) && (!is_api || is_direct_use)
+            !self.is(at, "function")
+                && !self.is_any(at, &UNANALYZABLE_GLOBALS)
+                && (!is_api || is_direct_use)
         })
     }
 

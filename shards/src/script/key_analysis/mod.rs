@@ -52,7 +52,7 @@ struct Argument<'a> {
     /// The argument's value, if it is a literal.
     literal: Option<&'a [u8]>,
     /// Whether the argument may expand to several values.
-    is_several: bool,
+    is_variadic: bool,
 }
 
 struct Reader<'a> {
@@ -61,7 +61,8 @@ struct Reader<'a> {
 }
 
 /// Globals through which a script could bypass the analysis.
-const OBSCURE: [&str; 6] = ["getfenv", "setfenv", "loadstring", "load", "_G", "rawset"];
+const UNANALYZABLE_GLOBALS: [&str; 6] =
+    ["getfenv", "setfenv", "loadstring", "load", "_G", "rawset"];
 const KEYWORDS: [&str; 18] = [
     "and", "break", "do", "else", "elseif", "end", "for", "function", "if", "in", "local", "not",
     "or", "repeat", "return", "then", "until", "while",
@@ -82,7 +83,7 @@ impl<'a> Reader<'a> {
             if at > 0 && (self.is(at - 1, ".") || self.is(at - 1, ":")) {
                 continue; // a field
             }
-            if OBSCURE.iter().any(|obscure| name == obscure.as_bytes()) {
+            if UNANALYZABLE_GLOBALS.iter().any(|obscure| name == obscure.as_bytes()) {
                 return None;
             }
             let called = match name {
@@ -429,8 +430,8 @@ impl<'a> Reader<'a> {
         };
         let is_key = all_keys || named || self.meaning(from, end) == Meaning::Key;
         let calls = from != last && !matches!(self.tokens[last], Token::Name(_) | Token::Number(_));
-        let is_several = !is_key && (calls || self.is(last, "...")) || all_keys;
-        Argument { is_key, literal, is_several }
+        let is_variadic = !is_key && (calls || self.is(last, "...")) || all_keys;
+        Argument { is_key, literal, is_variadic }
     }
 }
 
@@ -464,7 +465,7 @@ fn reach_of(
     let args = OwnedArgs::of(words);
     let declared = spec.keys.of(&args.as_args()).all(|n| arguments[n].is_key);
     // The last argument may expand to several values, and some of them may be keys.
-    let several = arguments.last().is_some_and(|last| last.is_several);
+    let several = arguments.last().is_some_and(|last| last.is_variadic);
     let open = spec.keys.last < 0 || counted > 0;
     let first = usize::try_from(spec.keys.first).ok().filter(|first| *first > 0);
     let first = first.unwrap_or(counted + 1).min(arguments.len());

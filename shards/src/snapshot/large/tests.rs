@@ -192,7 +192,7 @@ impl Shard {
         self.store.recorder = Some(recorder);
         self.longest = self.longest.max(chunk.records.len());
         chunk.records.pieces(&mut |piece| self.unfinished.extend_from_slice(piece));
-        if !chunk.goes_on {
+        if !chunk.continues {
             self.chunks.push((chunk.head, std::mem::take(&mut self.unfinished)));
         }
     }

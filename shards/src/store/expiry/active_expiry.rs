@@ -131,16 +131,16 @@ impl Store {
         while *left > 0
             && let Some(walk) = expiry_index.next_walk()
         {
-            match self.walk_on(db, walk, now, left) {
+            match self.continue_walk(db, walk, now, left) {
                 (walk, true) => expiry_index.walked(walk),
-                (walk, false) => expiry_index.put_off(walk),
+                (walk, false) => expiry_index.requeue(walk),
             }
         }
         all_started && !expiry_index.is_walking()
     }
 
     /// Continues scanning a slot within the budget. Also returns whether it reached the end.
-    fn walk_on(
+    fn continue_walk(
         &mut self,
         db: DbId,
         mut walk: SlotWalk,
@@ -190,7 +190,7 @@ impl Store {
         self.note_expired(db, at, due);
         if let Some(name) = name.filter(|_| due != Due::Nothing) {
             self.note_expired_key(db, self.hasher.key(&name));
-            self.tell_expired(db, self.hasher.key(&name), due);
+            self.notify_expired(db, self.hasher.key(&name), due);
         }
         next
     }

@@ -11,13 +11,13 @@ use crate::time::{Nanos, Now};
 
 use crate::store::entry::LastUse;
 use crate::store::index::TagBound;
-use crate::store::key_changes::What;
+use crate::store::key_changes::ChangeKind;
 use crate::store::memory::slab::SlabPtr;
 use crate::store::{KeyHash, Store};
 
 /// Maximum entries that one eviction searches for keys with an expiry: about 30 us. If such keys
 /// are rarer, writes continue above the memory limit until one is found.
-const HUNT_ENTRIES: usize = 1_024;
+const MAX_VOLATILE_SEARCH: usize = 1_024;
 /// Index lines that are sampled for keys with an expiry time, before slots with timers are searched.
 const VOLATILE_DRAWS: usize = 8;
 /// Size of the candidate pool.
@@ -122,7 +122,7 @@ pub enum Eviction {
     /// A key was evicted.
     Done,
     /// Evictable keys exist, but sampling found none this time.
-    NoneMet,
+    NoneFound,
     /// No key is evictable under the policy.
     NoneLeft,
 }
@@ -137,7 +137,7 @@ impl Store {
             return Eviction::Done;
         }
         let any = (0..self.databases()).any(|db| self.evictable_keys(DbId(db), policy) > 0);
-        if any { Eviction::NoneMet } else { Eviction::NoneLeft }
+        if any { Eviction::NoneFound } else { Eviction::NoneLeft }
     }
 
     fn evictable_keys(&self, db: DbId, policy: EvictionPolicy) -> usize {
@@ -174,7 +174,7 @@ impl Store {
     /// Drops candidates from the top of the pool until one is unchanged and not pinned.
     fn drop_outdated_candidates(&mut self) {
         while let Some(best) = self.eviction_pool.kept.last()
-            && (!self.still_the_same(*best)
+            && (!self.is_unchanged(*best)
                 || self.pins.contains(best.at.slot)
                 || self.hidden.contains(best.at.slot))
         {
@@ -192,14 +192,14 @@ impl Store {
         self.dbs[usize::from(best.db.0)].remove_at(best.at, best.ptr);
         if let Some(name) = name {
             self.note_removed(best.db, self.hasher.key(&name));
-            self.tell(best.db, self.hasher.key(&name), What::Evicted);
+            self.notify(best.db, self.hasher.key(&name), ChangeKind::Evicted);
         }
         self.watches.touch(best.db, best.at);
         self.stats.evicted_keys.add(1);
         true
     }
 
-    fn still_the_same(&self, candidate: EvictionCandidate) -> bool {
+    fn is_unchanged(&self, candidate: EvictionCandidate) -> bool {
         let mut same = false;
         let db = &self.dbs[usize::from(candidate.db.0)];
         let volatile = self.eviction_pool.policy.is_volatile();
@@ -230,7 +230,7 @@ impl Store {
     /// Offers about `samples` random entries with an expiry. They may be rare, so this also
     /// searches the slots that have an expiry timer.
     fn sample_expiring(&mut self, number: DbId, samples: usize, now: Now) {
-        let (mut seen, mut left) = (0, HUNT_ENTRIES);
+        let (mut seen, mut left) = (0, MAX_VOLATILE_SEARCH);
         // Drawing by key first gives a slot with many keys, such as that of a hash tag, its due weight.
         for _ in 0..VOLATILE_DRAWS.max(samples) {
             let Some((slot, bound)) = self.random_line(number) else { return };

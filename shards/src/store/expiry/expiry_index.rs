@@ -107,7 +107,7 @@ impl ExpiryIndex {
     }
 
     /// Puts an unfinished scan back at the front of the queue.
-    pub(in crate::store) fn put_off(&mut self, walk: SlotWalk) {
+    pub(in crate::store) fn requeue(&mut self, walk: SlotWalk) {
         self.walks.push_front(walk);
     }
 

@@ -103,13 +103,13 @@ fn matching(line: &[u64; LINE_WORDS], tag: Tag) -> u32 {
     mask
 }
 
-/// Finds the word with this tag for which `is_it` holds.
+/// Finds the word with this tag for which `is_match` holds.
 #[inline]
 pub(in crate::store) fn find(
     lines: &[[u64; LINE_WORDS]],
     bits: u32,
     tag: Tag,
-    mut is_it: impl FnMut(u64) -> bool,
+    mut is_match: impl FnMut(u64) -> bool,
 ) -> Option<EntryPos> {
     let mut line = home(tag, bits, lines.len());
     for _ in 0..lines.len() {
@@ -118,7 +118,7 @@ pub(in crate::store) fn find(
         while mask != 0 {
             let word = mask.trailing_zeros() as usize;
             let place = words[word] & SLAB_PTR_MASK;
-            if place != 0 && is_it(place) {
+            if place != 0 && is_match(place) {
                 return Some(EntryPos { line, word });
             }
             mask &= mask - 1;

@@ -195,13 +195,13 @@ impl Index {
         Some(ptr)
     }
 
-    /// Looks up a key. `is_it` checks whether a candidate entry has the key.
+    /// Looks up a key. `is_match` checks whether a candidate entry has the key.
     #[inline]
     pub(super) fn find(
         &self,
         slab: &Slab,
         at: KeyHash,
-        mut is_it: impl FnMut(SlabPtr) -> bool,
+        mut is_match: impl FnMut(SlabPtr) -> bool,
     ) -> Option<Found> {
         let (head, bits) = self.head(at.slot, at.tag());
         if head.lines == 0 {
@@ -212,7 +212,7 @@ impl Index {
         let at = leaf::find(lines, bits, at.tag(), |place| {
             let candidate = SlabPtr::from_bits(place);
             ptr = Some(candidate);
-            is_it(candidate)
+            is_match(candidate)
         })?;
         Some(Found { ptr: ptr?, at })
     }

@@ -71,7 +71,7 @@ impl Store {
         for tried in 0..RANDOM_TRIES {
             let few = tried == 0 && self.hidden.is_empty() && self.db(db).len() <= FEW_KEYS;
             let (slot, bound) =
-                if few { self.line_of_few(db)? } else { self.random_visible_line(db)? };
+                if few { self.line_of_small_db(db)? } else { self.random_visible_line(db)? };
             match self.meet(db, slot, bound, now).0 {
                 Met::Key(key) => return Some(key),
                 Met::Expired(key) => expired = Some(key),
@@ -94,7 +94,7 @@ impl Store {
     }
 
     /// Picks an index line in a small database, weighting slots by their number of keys.
-    fn line_of_few(&mut self, db: DbId) -> Option<(SlotId, TagBound)> {
+    fn line_of_small_db(&mut self, db: DbId) -> Option<(SlotId, TagBound)> {
         let (keys, noise) = (self.db(db).len(), self.random());
         let mut left = if keys == 0 { return None } else { noise as u32 as usize % keys };
         let slot = (0..SLOTS).map(SlotId::of_crc).find(|slot| {

@@ -27,7 +27,7 @@ const MAPPED_FROM: usize = 1 << 20;
 const GROWS_TO: usize = 256 << 10;
 /// Length from which a growing value reserves address space for the maximum value size. Remapping
 /// takes 3 us per MiB, so it should happen only once.
-const ROOMY_FROM: usize = 16 << 20;
+const MIN_OVERALLOCATED_BYTES: usize = 16 << 20;
 
 const _: () = assert!(MAX_VALUE_BYTES <= u32::MAX as usize, "a length fits a view");
 
@@ -102,7 +102,7 @@ impl Storage {
         if len <= self.room() {
             return Ok(());
         }
-        let room = if len < ROOMY_FROM { len * 2 } else { MAX_VALUE_BYTES.max(len) };
+        let room = if len < MIN_OVERALLOCATED_BYTES { len * 2 } else { MAX_VALUE_BYTES.max(len) };
         match self {
             Self::Mapped(region) => {
                 region.memory.grow(room).or_else(|_| region.memory.grow(len))?;
@@ -159,7 +159,7 @@ impl Body {
 struct Own {
     storage: Storage,
     /// Number of database entries that hold the value. Each is charged its full size.
-    keepers: Cell<u32>,
+    entry_refs: Cell<u32>,
     memory: Rc<Memory>,
 }
 
@@ -228,18 +228,18 @@ impl Blob {
     /// from creation.
     pub(in crate::store) fn keep(&self) {
         debug_assert_eq!(self.len(), self.body.own().storage.len(), "a slice cannot be stored");
-        let keepers = self.body.own().keepers.get();
-        self.body.own().keepers.set(keepers + 1);
-        if keepers > 0 {
+        let entry_refs = self.body.own().entry_refs.get();
+        self.body.own().entry_refs.set(entry_refs + 1);
+        if entry_refs > 0 {
             self.body.own().memory.grow(self.len());
         }
     }
 
     /// Accounts for a database entry that no longer holds the blob.
-    pub(in crate::store) fn let_go(&self) {
-        let keepers = self.body.own().keepers.get() - 1;
-        self.body.own().keepers.set(keepers);
-        if keepers > 0 {
+    pub(in crate::store) fn release(&self) {
+        let entry_refs = self.body.own().entry_refs.get() - 1;
+        self.body.own().entry_refs.set(entry_refs);
+        if entry_refs > 0 {
             self.body.own().memory.shrink(self.len());
         }
     }
@@ -337,7 +337,7 @@ impl BlobSource {
         let len = detached.0.len();
         memory.grow(len);
         memory.take(len);
-        let own = Own { storage: detached.0, keepers: Cell::new(0), memory };
+        let own = Own { storage: detached.0, entry_refs: Cell::new(0), memory };
         Blob { body: Rc::new(Body::Own(own)), start: 0, len: len as u32 }
     }
 }
@@ -376,7 +376,7 @@ impl BlobBuilder {
     }
 
     fn on(storage: Storage, memory: Rc<Memory>) -> Self {
-        Self(Own { storage, keepers: Cell::new(0), memory })
+        Self(Own { storage, entry_refs: Cell::new(0), memory })
     }
 
     /// Bytes that can be appended.

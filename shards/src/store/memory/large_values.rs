@@ -78,7 +78,7 @@ impl LargeValues {
     fn leave(&mut self, value: &HeldValue) {
         self.bytes -= value.bytes();
         match value {
-            HeldValue::Blob(blob) => blob.let_go(),
+            HeldValue::Blob(blob) => blob.release(),
             HeldValue::Object(object) => {
                 self.expiring -= expires(object);
                 self.memory.shrink(object.bytes());

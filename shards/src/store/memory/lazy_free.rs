@@ -51,7 +51,7 @@ impl FreeingDb {
         }
         self.expiry_index = None;
         let Some(index) = self.index.take() else { return 0 };
-        self.memory.wait_no_more(index.memory());
+        self.memory.sub_waiting(index.memory());
         index.memory()
     }
 
@@ -70,7 +70,7 @@ impl FreeingDb {
                 break;
             }
             self.large_values.drop_any(|bytes| {
-                self.memory.wait_no_more(bytes);
+                self.memory.sub_waiting(bytes);
                 self.memory.grow(bytes);
             });
         }

@@ -45,7 +45,7 @@ pub(super) struct Memory {
     pub(super) uses: UseCounter,
     last_generation: Cell<u32>,
     /// Number of upcoming allocations to fail, for fault injection.
-    refusals: Cell<u32>,
+    rejections: Cell<u32>,
     /// See [`super::Store::set_filling`].
     filling: Cell<bool>,
 }
@@ -53,10 +53,10 @@ pub(super) struct Memory {
 impl Memory {
     /// Call before allocating from the system. Fails while allocation faults are injected.
     pub(super) fn ask(&self) -> Result<(), OutOfMemory> {
-        match self.refusals.get().checked_sub(1) {
+        match self.rejections.get().checked_sub(1) {
             None => Ok(()),
             Some(left) => {
-                self.refusals.set(left);
+                self.rejections.set(left);
                 Err(OutOfMemory)
             }
         }
@@ -72,12 +72,12 @@ impl Memory {
 
     /// Makes the next `requests` allocations fail.
     pub(super) fn refuse(&self, requests: u32) {
-        self.refusals.set(requests);
+        self.rejections.set(requests);
     }
 
     /// Number of injected allocation failures still pending.
-    pub(super) fn refusals(&self) -> u32 {
-        self.refusals.get()
+    pub(super) fn rejections(&self) -> u32 {
+        self.rejections.get()
     }
 
     /// Bytes in use.
@@ -120,7 +120,7 @@ impl Memory {
     }
 
     /// Subtracts from the bytes pending release.
-    pub(super) fn wait_no_more(&self, bytes: usize) {
+    pub(super) fn sub_waiting(&self, bytes: usize) {
         debug_assert!(self.waiting.get() >= bytes, "cannot release more than is pending");
         self.waiting.set(self.waiting.get().saturating_sub(bytes));
     }
@@ -157,7 +157,7 @@ impl Memory {
                 objects.pop();
             }
         }
-        self.wait_no_more(released);
+        self.sub_waiting(released);
         released
     }
 
@@ -180,7 +180,7 @@ impl Memory {
                 dead.pop();
             }
             if released > 0 {
-                self.wait_no_more(released);
+                self.sub_waiting(released);
                 return released;
             }
         }

@@ -90,7 +90,7 @@ pub(in crate::store) struct Slab {
     bases: Vec<Option<NonNull<u8>>>,
     segments: Vec<Segment>,
     /// Segments with a free page. The lowest is used first, so that higher ones can become empty.
-    roomy: BTreeSet<u32>,
+    non_full: BTreeSet<u32>,
     /// Numbers of unmapped segments, for reuse.
     holes: Vec<u32>,
     /// Empty segments. [`Slab::release_step`] unmaps all but one.
@@ -121,7 +121,7 @@ impl Slab {
         Self {
             bases: vec![None],
             segments: vec![Segment { pages: [page; PAGES], free: 0, is_draining: false }],
-            roomy: BTreeSet::new(),
+            non_full: BTreeSet::new(),
             holes: Vec::new(),
             empty: BTreeSet::new(),
             going: None,
@@ -265,7 +265,7 @@ impl Slab {
         }
         if empty {
             self.unlink(number);
-            self.give_page_back(number);
+            self.release_page(number);
         }
     }
 
@@ -275,7 +275,7 @@ impl Slab {
         if self.going.is_none() && self.empty.len() > 1 {
             self.going = self.empty.pop_last().and_then(|segment| self.take_segment(segment));
         }
-        self.go_on()
+        self.continue_unmapping()
     }
 
     /// Unmaps one step of any segment, to tear the slab down. Returns the bytes released, or 0 if
@@ -287,25 +287,25 @@ impl Slab {
             self.going = self.take_segment(last as u32);
             self.bases.pop();
         }
-        self.go_on()
+        self.continue_unmapping()
     }
 
     /// Unmaps one step of the segment in `going`.
-    fn go_on(&mut self) -> usize {
+    fn continue_unmapping(&mut self) -> usize {
         let Some(going) = &mut self.going else { return 0 };
         let released = going.release_step();
         if going.bytes() == 0 {
             self.going = None;
         }
         self.mapped -= released;
-        self.memory.wait_no_more(released);
+        self.memory.sub_waiting(released);
         released
     }
 
     /// Takes a segment out of use.
     fn take_segment(&mut self, segment: u32) -> Option<Mapping> {
         let base = self.bases[segment as usize].take()?;
-        self.roomy.remove(&segment);
+        self.non_full.remove(&segment);
         self.holes.push(segment);
         // SAFETY: `map_segment` leaked this whole mapping, `&mut self` rules out borrows, and its
         // base has just been cleared.
@@ -313,7 +313,7 @@ impl Slab {
     }
 
     fn take_page(&mut self, class: SizeClass) -> Result<u32, OutOfMemory> {
-        let segment = match self.roomy.first() {
+        let segment = match self.non_full.first() {
             Some(segment) => *segment,
             None => self.map_segment()?,
         };
@@ -321,13 +321,13 @@ impl Slab {
         if entry.free == ALL_PAGES {
             self.empty.remove(&segment);
             if !self.empty.is_empty() {
-                self.memory.wait_no_more(SEGMENT_BYTES);
+                self.memory.sub_waiting(SEGMENT_BYTES);
             }
         }
         let index = entry.free.trailing_zeros();
         entry.free &= !(1 << index);
         if entry.free == 0 {
-            self.roomy.remove(&segment);
+            self.non_full.remove(&segment);
         }
         let number = segment * PAGES as u32 + index;
         if self.memory.is_filling() {
@@ -342,12 +342,12 @@ impl Slab {
         Ok(number)
     }
 
-    fn give_page_back(&mut self, number: u32) {
+    fn release_page(&mut self, number: u32) {
         let segment = number / PAGES as u32;
         let entry = &mut self.segments[segment as usize];
         entry.free |= 1 << (number % PAGES as u32);
         let empty = entry.free == ALL_PAGES;
-        self.roomy.insert(segment);
+        self.non_full.insert(segment);
         if empty {
             if !self.empty.is_empty() {
                 self.memory.wait(SEGMENT_BYTES);
@@ -374,8 +374,8 @@ impl Slab {
             self.bases[number as usize] = Some(base);
             self.segments[number as usize] = segment;
         }
-        debug_assert!(self.roomy.is_empty(), "mapped when there is no room, so none is empty");
-        self.roomy.insert(number);
+        debug_assert!(self.non_full.is_empty(), "mapped when there is no room, so none is empty");
+        self.non_full.insert(number);
         self.empty.insert(number);
         Ok(number)
     }

@@ -13,7 +13,7 @@ use crate::time::{Now, UnixMs};
 use super::object::{Collection, Packing};
 use crate::store::db::Db;
 use crate::store::entry::{Entry, Header, LastUse};
-use crate::store::key_changes::What;
+use crate::store::key_changes::ChangeKind;
 use crate::store::memory::large_values::HeldValue;
 use crate::store::{Expiry, Hasher, Key, Refused, Store, WrongKind};
 
@@ -296,6 +296,6 @@ impl Store {
             self.active_expiry.expect(db, key.at.slot, at);
         }
         self.watches.touch(db, key.at);
-        self.tell_changed(db, key, What::Changed { expires: false });
+        self.notify_changed(db, key, ChangeKind::Changed { expires: false });
     }
 }

@@ -21,19 +21,19 @@ use crate::store::memory::Memory;
 use crate::store::{Hasher, Key};
 
 /// Maximum name lists per database.
-const MOST_LISTS: usize = 4_096;
+const MAX_LISTS: usize = 4_096;
 /// Maximum total size of a database's name lists.
-const MOST_BYTES: usize = 1 << 20;
+const MAX_BYTES: usize = 1 << 20;
 /// Minimum size of the names to intern. Shorter ones stay inline, since an ID takes two bytes.
-const LEAST_BYTES: usize = 10;
+const MIN_NAMES_BYTES: usize = 10;
 /// Buckets of the lookup table, which is at most half full.
-const PLACES: usize = 2 * MOST_LISTS;
+const PLACES: usize = 2 * MAX_LISTS;
 /// Size of the cache of recently seen names, the candidates for a list.
 const MET: usize = 1_024;
 /// Size of a list ID.
 const NUMBER_BYTES: usize = 2;
 /// Lists that one write examines for an unused one to evict.
-const LOOKED_AT: usize = 32;
+const MAX_EVICTION_PROBES: usize = 32;
 
 /// One interned sequence of field names.
 struct List {
@@ -138,7 +138,8 @@ impl FieldNames {
             values.extend_from_slice(&pairs[name_end..value_end]);
             at = value_end;
         }
-        let number = if names.len() < LEAST_BYTES { None } else { self.list(hasher, key, &names) };
+        let number =
+            if names.len() < MIN_NAMES_BYTES { None } else { self.list(hasher, key, &names) };
         self.names = names;
         match number {
             Some(number) => {
@@ -179,13 +180,13 @@ impl FieldNames {
     }
 
     fn has_room(&self, bytes: usize) -> bool {
-        let has_number = self.lists.len() < MOST_LISTS || !self.free.is_empty();
-        has_number && self.bytes + bytes + size_of::<List>() <= MOST_BYTES
+        let has_number = self.lists.len() < MAX_LISTS || !self.free.is_empty();
+        has_number && self.bytes + bytes + size_of::<List>() <= MAX_BYTES
     }
 
     /// Evicts unused lists until one of `bytes` bytes fits. Returns whether it does.
     fn make_room(&mut self, bytes: usize) -> bool {
-        for _ in 0..LOOKED_AT {
+        for _ in 0..MAX_EVICTION_PROBES {
             if self.has_room(bytes) {
                 return true;
             }

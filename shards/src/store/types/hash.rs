@@ -18,7 +18,7 @@ use super::sorted_set::{Edge, SortedSet};
 use crate::store::{Change, Expiry, Hasher, Packing, View};
 
 /// Maximum expired fields removed in one step.
-const MOST_EXPIRED: usize = 256;
+const MAX_EXPIRED: usize = 256;
 
 /// Inline layout of a small hash: alternating fields and values.
 #[derive(Clone, Debug)]
@@ -155,7 +155,7 @@ impl Hash {
         {
             let view = expiring.view(hasher);
             let due = view.before(Edge::Score { score: now.0 as f64, behind: true });
-            removed = due.min(MOST_EXPIRED);
+            removed = due.min(MAX_EXPIRED);
             let due = 0..removed;
             view.walk(due.clone(), false, |field, _| {
                 crate::journal::put_string(names, field);

@@ -247,8 +247,8 @@ impl Change<'_, List> {
         let share = if self.value.beyond { 2 } else { 1 };
         let fits = match self.packing.list_size {
             size if size < 0 => {
-                let most = 2048usize << size.unsigned_abs().min(5);
-                self.value.elements.content() + more_bytes <= most / share
+                let max = 2048usize << size.unsigned_abs().min(5);
+                self.value.elements.content() + more_bytes <= max / share
             }
             size => self.view().len() + more <= (size as usize).max(1) / share,
         };

@@ -17,7 +17,7 @@ use dataplane::peer::PeerDirectory;
 use dataplane::proxy::ActiveConfig;
 use dataplane::publish::Publisher;
 use shards::limit::managed::Operation;
-use shards::limit::{Algorithm, LONGEST_NAME, Verdict};
+use shards::limit::{Algorithm, MAX_BUCKET_NAME_BYTES, Verdict};
 use shards::partition::Partition;
 use shards::slot::slot_of;
 use shards::time::Nanos;
@@ -47,9 +47,10 @@ impl NodeLimits {
 
     fn bucket_of(&self, limit: &str, request: &BucketRequest) -> Result<Vec<u8>, LimitError> {
         if request.limit != limit {
-            if !request.key.is_empty() || request.limit.len() > LONGEST_NAME {
-                let text =
-                    format!("a bucket name has at most {LONGEST_NAME} bytes, and needs no key");
+            if !request.key.is_empty() || request.limit.len() > MAX_BUCKET_NAME_BYTES {
+                let text = format!(
+                    "a bucket name has at most {MAX_BUCKET_NAME_BYTES} bytes, and needs no key"
+                );
                 return Err(LimitError::Invalid(text));
             }
             return Ok(request.limit.clone().into_bytes());

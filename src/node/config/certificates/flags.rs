@@ -76,19 +76,19 @@ pub(super) fn open(
         };
         let identity = match named.identity(&contents, place) {
             Ok(identity) => Some(identity),
-            Err(why) if is_out_of_date() => {
+            Err(reason) if is_out_of_date() => {
                 watched.try_again();
-                left_out.push(why);
+                left_out.push(reason);
                 None
             }
-            Err(why) => return Err(why),
+            Err(reason) => return Err(reason),
         };
         node = Some(named.with_identity(identity, &contents, place, node.as_ref())?);
         files.push(WatchedCertificate { files: named, watched });
     }
     // An expired certificate must not take the other names down. Its file is tried again and reported.
     match left_out.first() {
-        Some(why) if left_out.len() == files.len() => Err(why.clone()),
+        Some(reason) if left_out.len() == files.len() => Err(reason.clone()),
         _ => Ok((files, node)),
     }
 }
@@ -162,7 +162,8 @@ impl Files {
         let clients = contents.clients.as_ref().map(|pem| {
             let path = self.clients.as_deref().unwrap_or(Path::new(""));
             let roots = tls::authorities(pem);
-            let roots = roots.map_err(|why| format!("--tls-client-ca {}: {why}", path.display()));
+            let roots =
+                roots.map_err(|reason| format!("--tls-client-ca {}: {reason}", path.display()));
             roots.map(|roots| (pem.clone(), roots))
         });
         clients.transpose()
@@ -203,12 +204,12 @@ impl NodeCertificate {
         &self,
         within: InnerProtocol,
         tickets: Tickets,
-        clients_may_have_none: bool,
+        is_client_auth_optional: bool,
     ) -> Result<Arc<tls::ServerConfigs>, String> {
         tls::server_config(ServerOptions {
             certificates: Certificates::by_own_names(self.identities.iter().flatten()),
             clients: self.clients.as_ref().map(|(_, roots)| roots.clone()),
-            clients_may_have_none,
+            is_client_auth_optional,
             within,
             tickets,
         })

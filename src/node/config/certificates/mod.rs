@@ -38,7 +38,7 @@ pub(crate) struct CertificateStore {
     /// verification.
     gateway_tickets: HashMap<Option<String>, Tickets>,
     /// The port of each listener that has TLS, by number.
-    secured: Vec<Option<u16>>,
+    uses_tls: Vec<Option<u16>>,
     /// When the next certificate of `documents` becomes valid, in Unix seconds.
     next_valid: Option<u64>,
     /// See [`Self::faults`].
@@ -79,7 +79,7 @@ impl CertificateStore {
             secret_files: Vec::new(),
             gateways: BTreeMap::new(),
             gateway_tickets: HashMap::new(),
-            secured: Vec::new(),
+            uses_tls: Vec::new(),
             next_valid: None,
             faults: Vec::new(),
             admin: Arc::default(),
@@ -97,7 +97,7 @@ impl CertificateStore {
         Arc::new(move || offered.lock().unwrap_or_else(PoisonError::into_inner).clone())
     }
 
-    /// Publishes the TLS configurations for a new generation. `secured` has the port of each TLS
+    /// Publishes the TLS configurations for a new generation. `uses_tls` has the port of each TLS
     /// listener, by listener number. Unusable certificates are skipped and listed in
     /// [`Self::faults`]. With `are_from_files`, the source files of `documents` are watched.
     ///
@@ -105,12 +105,12 @@ impl CertificateStore {
     /// One line for the operator.
     pub(crate) fn follow(
         &mut self,
-        secured: Vec<Option<u16>>,
+        uses_tls: Vec<Option<u16>>,
         documents: Vec<ListenerCertificate>,
         are_from_files: bool,
     ) -> Result<(), String> {
         self.secret_files = if are_from_files { SecretFile::of(&documents) } else { Vec::new() };
-        (self.secured, self.documents) = (secured, documents);
+        (self.uses_tls, self.documents) = (uses_tls, documents);
         self.offer()
     }
 
@@ -210,14 +210,14 @@ impl CertificateStore {
             let options = ServerOptions {
                 certificates,
                 clients: clients.transpose()?,
-                clients_may_have_none: false,
+                is_client_auth_optional: false,
                 within: port.within,
                 tickets,
             };
             gateways.insert(*number, tls::server_config(options)?);
         }
         let of_port = |port: &Option<u16>| gateways.get(&(*port)?).or(node.as_ref()).cloned();
-        let listeners = self.secured.iter().map(of_port).collect();
+        let listeners = self.uses_tls.iter().map(of_port).collect();
         let mut next = Some(TlsConfigs { resp, listeners });
         let published = self.published.update(|_| next.take().ok_or(()));
         published.map(drop).map_err(|_| "shards still hold earlier certificates; try again".into())
@@ -227,8 +227,8 @@ impl CertificateStore {
     pub(crate) fn renew(&mut self) -> bool {
         self.renew_own();
         let has_become_valid = self.next_valid.is_some_and(|start| start <= unix_now());
-        if has_become_valid && let Err(why) = self.offer() {
-            tracing::error!(target: LOG_TARGET, "{why}");
+        if has_become_valid && let Err(reason) = self.offer() {
+            tracing::error!(target: LOG_TARGET, "{reason}");
             self.next_valid = Some(0);
         }
         self.renew_secrets() || has_become_valid
@@ -251,8 +251,8 @@ impl CertificateStore {
                 Some(Ok(())) => {
                     tracing::info!(target: LOG_TARGET, "--tls-cert {path}: new clients get the changed certificate");
                 }
-                Some(Err(why)) => {
-                    tracing::error!(target: LOG_TARGET, "{why}; {consequence}")
+                Some(Err(reason)) => {
+                    tracing::error!(target: LOG_TARGET, "{reason}; {consequence}")
                 }
                 None => {}
             }
@@ -273,8 +273,8 @@ impl CertificateStore {
                 secrets = renewed.changed;
                 if renewed.faults.is_empty() { Ok(()) } else { Err(renewed.faults.join("; ")) }
             });
-            if let Some(Err(why)) = outcome {
-                tracing::error!(target: LOG_TARGET, "{why}; the old certificate stays in use");
+            if let Some(Err(reason)) = outcome {
+                tracing::error!(target: LOG_TARGET, "{reason}; the old certificate stays in use");
             }
             has_changed |= !secrets.is_empty();
             for secret in secrets {
@@ -303,9 +303,9 @@ pub(crate) fn faults(certificates: &[ListenerCertificate]) -> Vec<Diagnostic> {
     let mut faults: Vec<Diagnostic> = Vec::new();
     for one in certificates {
         if let Some((pem, location)) = &one.clients
-            && let Err(why) = tls::authorities(pem.as_bytes())
+            && let Err(reason) = tls::authorities(pem.as_bytes())
         {
-            let fault = Diagnostic::new(location, format!("data.ca.crt: {why}"));
+            let fault = Diagnostic::new(location, format!("data.ca.crt: {reason}"));
             if !faults.contains(&fault) {
                 faults.push(fault);
             }

@@ -11,7 +11,7 @@ use dataplane::tls::Identity;
 use crate::node::config::flag_file::WatchedFiles;
 
 /// Maximum errors logged per file.
-const SHOWN: usize = 3;
+const MAX_DISPLAYED: usize = 3;
 
 /// Identity, size and times of a file, which may be large: it is read again only if these change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,7 +71,7 @@ pub(super) struct Renewed {
 /// If the file cannot be read or parsed.
 pub(super) fn renewed(path: &Path, in_use: &[ListenerCertificate]) -> Result<Renewed, String> {
     let secrets = controlplane::read_secrets(path).map_err(|faults| {
-        let texts: Vec<_> = faults.iter().take(SHOWN).map(ToString::to_string).collect();
+        let texts: Vec<_> = faults.iter().take(MAX_DISPLAYED).map(ToString::to_string).collect();
         texts.join("; ")
     })?;
     let mut documents = in_use.to_vec();
@@ -80,7 +80,7 @@ pub(super) fn renewed(path: &Path, in_use: &[ListenerCertificate]) -> Result<Ren
         let list = match renew(one, path, &secrets) {
             Ok(false) => continue,
             Ok(true) => (&mut changed, one.secret.to_string()),
-            Err(why) => (&mut faults, why),
+            Err(reason) => (&mut faults, reason),
         };
         if !list.0.contains(&list.1) {
             list.0.push(list.1); // once, however many listeners have it

@@ -24,13 +24,13 @@ fn write(node: &Node, name: &str) {
 
 fn check(node: &Node, name: &str) {
     let mut client = node.client();
-    let mut say = |line: &str| resp::render(&client.call(&line.replace("NAME", name)));
-    assert_eq!(say("AUTH NAME secret"), "+OK");
-    assert!(say("GET other").starts_with("-NOPERM"));
-    assert_eq!(say("FCALL NAME 0 NAME:string"), "\"value\"");
-    assert!(say("FCALL NAME 0 other").starts_with("-ERR ACL failure in script"));
-    assert_eq!(say("BF.MEXISTS NAME:filter a b c"), "[:1 :1 :0]");
-    assert!(say("XPENDING NAME:stream group").contains("\"ada\""));
+    let mut report = |line: &str| resp::render(&client.call(&line.replace("NAME", name)));
+    assert_eq!(report("AUTH NAME secret"), "+OK");
+    assert!(report("GET other").starts_with("-NOPERM"));
+    assert_eq!(report("FCALL NAME 0 NAME:string"), "\"value\"");
+    assert!(report("FCALL NAME 0 other").starts_with("-ERR ACL failure in script"));
+    assert_eq!(report("BF.MEXISTS NAME:filter a b c"), "[:1 :1 :0]");
+    assert!(report("XPENDING NAME:stream group").contains("\"ada\""));
 }
 
 #[test]

@@ -65,7 +65,7 @@ fn a_partitioned_primary_acknowledges_nothing() {
     let listen = |n, options: Options| options.arg("--peer").arg(format!("{}:7900", address(n)));
     let cluster = machines.on(0, || {
         let cluster = Cluster::start_in(Folder::new(), &|n, start| machines.on(n, start), listen);
-        apply_until(cluster.node(0), "", |said| said.good);
+        apply_until(cluster.node(0), "", |message| message.good);
         cluster
     });
     let read = |n: usize, name: &str| machines.on(n, || gauge(cluster.node(n), name));
@@ -109,9 +109,9 @@ fn a_partitioned_primary_acknowledges_nothing() {
 #[test]
 fn a_primary_with_a_full_disk_hands_over() {
     isolated(|| {
-        let folder = Folder::new();
-        let disk = SmallDisk::new(&folder.path("0"), 256);
-        let cluster = Cluster::start_in(folder, &|_, start| start(), |_, options| options);
+        let dir = Folder::new();
+        let disk = SmallDisk::new(&dir.path("0"), 256);
+        let cluster = Cluster::start_in(dir, &|_, start| start(), |_, options| options);
         cluster.replicate("");
         let history = history_of(&cluster);
         disk.fill();

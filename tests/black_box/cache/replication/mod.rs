@@ -18,7 +18,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::Duration;
 
 use rustix::process::Signal;
-use support::commands::{Said, run_with};
+use support::commands::{Message, run_with};
 use support::http_node::{Folder, counter};
 use support::machines::Machines;
 use support::{Client, Node, Options, Value, comes_about, eventually, resp};
@@ -35,11 +35,11 @@ fn keyspace(cluster: &str) -> String {
 
 /// Applies `spec.cluster` until the outcome is the expected one. A busy node can miss a deadline.
 #[track_caller]
-fn apply_until(node: &Node, cluster: &str, is_expected: impl Fn(&Said) -> bool) {
+fn apply_until(node: &Node, cluster: &str, is_expected: impl Fn(&Message) -> bool) {
     eventually(&format!("`{cluster}` has its outcome"), SOON, || {
-        let said = run_with(node.admin, &["apply", "-f", "-"], &keyspace(cluster));
-        println!("{said:?}");
-        is_expected(&said)
+        let message = run_with(node.admin, &["apply", "-f", "-"], &keyspace(cluster));
+        println!("{message:?}");
+        is_expected(&message)
     });
 }
 
@@ -78,7 +78,7 @@ type Place<'a> = &'a dyn Fn(usize, &(dyn Fn() -> Node + Sync)) -> Node;
 struct Cluster {
     nodes: Vec<Option<Node>>,
     options: Vec<Options>,
-    folder: Folder,
+    dir: Folder,
 }
 
 impl Cluster {
@@ -86,14 +86,10 @@ impl Cluster {
         Self::start_in(Folder::new(), &|_, start| start(), adjust)
     }
 
-    fn start_in(
-        folder: Folder,
-        place: Place<'_>,
-        adjust: impl Fn(usize, Options) -> Options,
-    ) -> Self {
-        let mut cluster = Self { nodes: Vec::new(), options: Vec::new(), folder };
+    fn start_in(dir: Folder, place: Place<'_>, adjust: impl Fn(usize, Options) -> Options) -> Self {
+        let mut cluster = Self { nodes: Vec::new(), options: Vec::new(), dir };
         for n in 0..3 {
-            let directory = cluster.folder.path(&n.to_string()).display().to_string();
+            let directory = cluster.dir.path(&n.to_string()).display().to_string();
             let options = Options::default().arg("--data-dir").arg(directory);
             let mut options = adjust(n, options.arg("--shards").arg((n + 1).to_string()));
             if !options.args.iter().any(|arg| arg == "--peer") {
@@ -120,7 +116,7 @@ impl Cluster {
 
     /// Applies `spec.cluster` and waits until all three nodes are in sync.
     fn replicate(&self, cluster: &str) {
-        apply_until(self.node(0), cluster, |said| said.good);
+        apply_until(self.node(0), cluster, |message| message.good);
         self.wait_until_in_sync();
     }
 

@@ -16,18 +16,20 @@ use crate::control::control_plane::{start, status, token};
 
 #[track_caller]
 fn assert_refused(node: &Node, cluster: &str, reason: &str) {
-    apply_until(node, cluster, |said| !said.good && said.err.contains(reason));
+    apply_until(node, cluster, |message| !message.good && message.err.contains(reason));
 }
 
 #[test]
 fn an_impossible_topology_is_refused_with_the_reason() {
     isolated(|| {
-        let folder = Folder::new();
-        assert_refused(&start(&folder, "alone", &[]), "", "this node is alone");
-        let file = folder.write("keyspace.yaml", &keyspace(""));
+        let dir = Folder::new();
+        assert_refused(&start(&dir, "alone", &[]), "", "this node is alone");
+        let file = dir.write("keyspace.yaml", &keyspace(""));
         let from_file =
             Node::try_start(Options::default().arg("--config").arg(file.display().to_string()));
-        assert!(from_file.err().is_some_and(|said| said.contains("does not work with --config")));
+        assert!(
+            from_file.err().is_some_and(|message| message.contains("does not work with --config"))
+        );
 
         let cluster = Cluster::start(|_, options| options);
         let node = cluster.node(0);
@@ -39,7 +41,7 @@ fn an_impossible_topology_is_refused_with_the_reason() {
         }
         assert_refused(node, "", "nodes 1, 3 hold keys");
         call(node, "FLUSHALL");
-        apply_until(node, "replicas: 0, acknowledge: primary", |said| said.good);
+        apply_until(node, "replicas: 0, acknowledge: primary", |message| message.good);
         eventually("the other nodes relay to the one with keys", SOON, || {
             try_call(node.resp, "EXISTS own").is_some_and(|reply| reply.int() == 1)
         });
@@ -52,7 +54,7 @@ fn a_node_that_brings_keys_saves_them_first() {
         let cluster = Cluster::start(|_, options| options);
         cluster.replicate("");
         call(cluster.node(0), "SET shared 1");
-        let mut newcomer = start(&cluster.folder, "newcomer", &[]);
+        let mut newcomer = start(&cluster.dir, "newcomer", &[]);
         for words in [
             "SET own 1",
             "HSET hash a 1",
@@ -64,7 +66,7 @@ fn a_node_that_brings_keys_saves_them_first() {
         }
         newcomer.signal(Signal::TERM);
         newcomer.wait(SOON);
-        let newcomer = start(&cluster.folder, "newcomer", &["--join", &token(cluster.node(0))]);
+        let newcomer = start(&cluster.dir, "newcomer", &["--join", &token(cluster.node(0))]);
         assert_eq!(call(&newcomer, "EXISTS shared own").int(), 1, "it never serves its own keys");
         assert_eq!(call(&newcomer, "GET shared").text(), "1");
         let mut file = None;
@@ -97,11 +99,11 @@ fn a_node_that_brings_keys_saves_them_first() {
                 let Some(name) = name else { return false };
                 leaving.push_str(name);
             }
-            let said = run_with(newcomer.admin, &["cluster", "remove", &leaving], "");
-            if said.err.contains("is the leader") {
+            let message = run_with(newcomer.admin, &["cluster", "remove", &leaving], "");
+            if message.err.contains("is the leader") {
                 leaving.clear();
             }
-            said.good || said.err.contains("there is no node")
+            message.good || message.err.contains("there is no node")
         });
         eventually("the spare is in sync", SOON, || gauge(&newcomer, "in_sync") == 1);
         let removed = cluster.node(leaving.parse::<usize>().expect("a number") - 1);
@@ -119,7 +121,7 @@ fn a_different_password_or_an_unauthenticated_peer_gets_no_keys() {
             ..options
         });
         call(cluster.node(0), "SET kept 1");
-        apply_until(cluster.node(0), "replicas: 1, acknowledge: primary", |said| said.good);
+        apply_until(cluster.node(0), "replicas: 1, acknowledge: primary", |message| message.good);
         eventually("status names the password", SOON, || {
             must(cluster.node(0).admin, &["status"])
                 .contains("its Redis password differs from that of node 3")

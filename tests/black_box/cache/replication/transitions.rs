@@ -64,25 +64,25 @@ fn replication_does_not_end_by_accident() {
     isolated(|| {
         let mut cluster = Cluster::start(|_, options| options);
         for n in 0..3 {
-            let ca_key = cluster.folder.path(&format!("{n}/cluster/authorities"));
+            let ca_key = cluster.dir.path(&format!("{n}/cluster/authorities"));
             assert!(ca_key.exists(), "a node has the CA key before it votes");
         }
         apply_soon(cluster.node(0).admin, PLAIN_KEYSPACE);
         cluster.replicate("");
         let run = |args: &[&str]| run_with(cluster.node(0).admin, args, PLAIN_KEYSPACE);
         for args in [&["rollback", "1"][..], &["rollback", "1", "--dry-run"]] {
-            let said = run(args);
-            assert!(!said.good && said.err.contains("would end replication"), "{said:?}");
+            let message = run(args);
+            assert!(!message.good && message.err.contains("would end replication"), "{message:?}");
         }
         for args in
             [["apply", "-f", "-", "--dry-run"], ["delete", "Keyspace", "default", "--dry-run"]]
         {
-            let said = run(&args);
-            assert!(said.good && said.err.contains("no longer replicated"), "{said:?}");
+            let message = run(&args);
+            assert!(message.good && message.err.contains("no longer replicated"), "{message:?}");
         }
 
         cluster.stop(2, Signal::TERM);
-        let directory = cluster.folder.path("2").display().to_string();
+        let directory = cluster.dir.path("2").display().to_string();
         let options = Options::default().arg("--data-dir").arg(directory);
         let error = Node::try_start(options.arg("--proxy").arg("http://127.0.0.1:9")).err();
         assert!(error.is_some_and(|error| error.contains("belongs to a replicated cache")));
@@ -95,11 +95,11 @@ struct JoiningNode(Child);
 impl JoiningNode {
     const ADMIN: &str = "127.0.0.1:9911";
 
-    fn start(folder: &Folder, join: &str) -> Self {
+    fn start(dir: &Folder, join: &str) -> Self {
         let mut command = Command::new(binary());
         command.args(["serve", "--shards", "1", "--resp", "127.0.0.1:0", "--peer", "127.0.0.1:0"]);
         command.args(["--http", "off", "--cluster", "off", "--admin", Self::ADMIN, "--join", join]);
-        command.arg("--data-dir").arg(folder.path("joining"));
+        command.arg("--data-dir").arg(dir.path("joining"));
         Self(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("a process"))
     }
 
@@ -119,18 +119,18 @@ impl Drop for JoiningNode {
 #[test]
 fn a_node_is_not_ready_before_it_has_joined() {
     isolated(|| {
-        let folder = Folder::new();
-        let first = start(&folder, "first", &[]);
+        let dir = Folder::new();
+        let first = start(&dir, "first", &[]);
         let join = token(&first);
         let silent = TcpListener::bind("127.0.0.1:0").expect("a port");
         let (secret, _) = join.split_once('@').expect("a token and an address");
         let unreachable = format!("{secret}@{}", silent.local_addr().expect("an address"));
-        let mut node = JoiningNode::start(&folder, &unreachable);
+        let mut node = JoiningNode::start(&dir, &unreachable);
         for path in ["/readyz", "/readyz/cache", "/readyz/sync"] {
             eventually(&format!("{path} says what the node waits for"), SOON, || {
                 // The join times out.
                 if node.0.try_wait().expect("a status").is_some() {
-                    node = JoiningNode::start(&folder, &unreachable);
+                    node = JoiningNode::start(&dir, &unreachable);
                 }
                 let response = JoiningNode::get(path).unwrap_or_default();
                 assert!(!response.starts_with("HTTP/1.1 200"), "{path}: {response}");
@@ -139,7 +139,7 @@ fn a_node_is_not_ready_before_it_has_joined() {
         }
         drop(node);
 
-        let joined = start(&folder, "second", &["--join", &join]);
+        let joined = start(&dir, "second", &["--join", &join]);
         eventually("a node that has joined is ready", SOON, || {
             http::get(joined.admin, "/readyz/sync").0 == 200
         });

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 use support::cluster_client::ClusterClient;
-use support::commands::{Said, run_with};
+use support::commands::{Message, run_with};
 use support::http_node::{Folder, counter};
 use support::machines::Machines;
 use support::{Client, Node, Options, eventually, http};
@@ -54,15 +54,15 @@ fn unreplicated(primaries: usize) -> String {
 struct Cluster {
     nodes: Vec<Option<Node>>,
     options: Vec<Options>,
-    folder: Folder,
+    dir: Folder,
 }
 
 impl Cluster {
     /// The nodes' Redis ports begin with `first_port`.
     fn start(count: usize, first_port: usize) -> Self {
-        let mut cluster = Self { nodes: Vec::new(), options: Vec::new(), folder: Folder::new() };
+        let mut cluster = Self { nodes: Vec::new(), options: Vec::new(), dir: Folder::new() };
         for n in 0..count {
-            let directory = cluster.folder.path(&n.to_string()).display().to_string();
+            let directory = cluster.dir.path(&n.to_string()).display().to_string();
             let mut options = Options::default().arg("--data-dir").arg(directory);
             options = options.arg("--shards").arg((2 - n % 2).to_string());
             options = options.arg("--peer").arg(format!("127.0.0.1:{}", first_port + 1_500 + n));
@@ -102,21 +102,21 @@ impl Cluster {
 
     /// Runs `apply` until its outcome is the expected one. A busy node can miss a deadline.
     #[track_caller]
-    fn apply_until(&self, flags: &[&str], spec: &str, is_expected: impl Fn(&Said) -> bool) {
+    fn apply_until(&self, flags: &[&str], spec: &str, is_expected: impl Fn(&Message) -> bool) {
         eventually(&format!("`{spec}` has its outcome"), SOON, || {
-            let said = run_with(
+            let message = run_with(
                 self.any().admin,
                 &[&["apply", "-f", "-"], flags].concat(),
                 &keyspace(spec),
             );
-            println!("{said:?}");
-            is_expected(&said)
+            println!("{message:?}");
+            is_expected(&message)
         });
     }
 
     #[track_caller]
     fn apply(&self, spec: &str) {
-        self.apply_until(&[], spec, |said| said.good);
+        self.apply_until(&[], spec, |message| message.good);
     }
 
     /// Waits until all nodes agree on balanced slots, and all sets have their replicas in sync.

@@ -33,13 +33,13 @@ fn a_move_that_does_not_fit_is_refused() {
         cluster.running().for_each(|node| _ = node.client().call("CONFIG SET maxmemory 18mb"));
         cluster.wait_until_balanced(2, 0);
         assert_eq!(count(), 2_000);
-        cluster.apply_until(&["--dry-run"], &unreplicated(1), |said| {
-            !said.good && said.err.contains("would need about")
+        cluster.apply_until(&["--dry-run"], &unreplicated(1), |message| {
+            !message.good && message.err.contains("would need about")
         });
         cluster.apply_until(
             &["--dry-run"],
             &format!("maxmemory: 64mb, {}", unreplicated(1)),
-            |said| said.good,
+            |message| message.good,
         );
     });
 }
@@ -54,36 +54,37 @@ fn a_removed_node_passes_its_slots_on() {
         data::fill(&mut client);
         let (samples, load) = (data::content(&mut client), Load::start(&cluster.seeds()));
         // The leader cannot be removed.
-        let remove = |cluster: &Cluster, is_expected: &dyn Fn(&support::commands::Said) -> bool| {
-            let mut removed = None;
-            eventually("`cluster remove` has its outcome", SOON, || {
-                let candidates = (0..4).rev().filter(|n| {
-                    cluster.nodes[*n]
-                        .as_ref()
-                        .is_some_and(|node| !has_role(node, "spare") || removed == Some(*n))
-                });
-                for n in candidates.collect::<Vec<_>>() {
-                    let said = run_with(
-                        cluster.any().admin,
-                        &["cluster", "remove", &(n + 1).to_string()],
-                        "",
-                    );
-                    if !said.err.contains("is the leader") {
-                        removed = Some(n);
-                        return is_expected(&said);
+        let remove =
+            |cluster: &Cluster, is_expected: &dyn Fn(&support::commands::Message) -> bool| {
+                let mut removed = None;
+                eventually("`cluster remove` has its outcome", SOON, || {
+                    let candidates = (0..4).rev().filter(|n| {
+                        cluster.nodes[*n]
+                            .as_ref()
+                            .is_some_and(|node| !has_role(node, "spare") || removed == Some(*n))
+                    });
+                    for n in candidates.collect::<Vec<_>>() {
+                        let message = run_with(
+                            cluster.any().admin,
+                            &["cluster", "remove", &(n + 1).to_string()],
+                            "",
+                        );
+                        if !message.err.contains("is the leader") {
+                            removed = Some(n);
+                            return is_expected(&message);
+                        }
                     }
-                }
-                false
-            });
-            removed.expect("a node")
-        };
-        let removed = remove(&cluster, &|said| said.good);
+                    false
+                });
+                removed.expect("a node")
+            };
+        let removed = remove(&cluster, &|message| message.good);
         cluster.kill(removed);
         cluster.wait_until_balanced(3, 0);
         load.wait_for_writes();
         load.check(&mut client);
         data::assert_content(&mut client, &samples);
-        remove(&cluster, &|said| said.err.contains("no spare can replace it"));
+        remove(&cluster, &|message| message.err.contains("no spare can replace it"));
     });
 }
 
@@ -96,12 +97,12 @@ fn an_export_during_rebalancing_restores_into_another_cluster() {
         data::fill(&mut lost.client());
         let samples = data::content(&mut lost.client());
         let new = Cluster::start(3, 6391);
-        let file = new.folder.path("backup.rdb").display().to_string();
+        let file = new.dir.path("backup.rdb").display().to_string();
         lost.apply(&unreplicated(3));
         // A cluster port lists each shard as a node, but each key must still be exported once.
         for from in [lost.node(2).resp, lost.node(0).cluster[1]] {
-            let said = transfer::must(&["export", &file, "--from", &from.to_string()]);
-            assert!(said.starts_with(&format!("{} keys exported", samples.len())), "{said}");
+            let message = transfer::must(&["export", &file, "--from", &from.to_string()]);
+            assert!(message.starts_with(&format!("{} keys exported", samples.len())), "{message}");
         }
         drop(lost);
 

@@ -24,7 +24,7 @@ impl Cluster {
 
     /// Adds a job with the additional spec `fields`, and waits for its first run.
     pub(super) fn schedule(&self, job: &str, fields: &str) {
-        let file = self.folder.path(job).display().to_string();
+        let file = self.dir.path(job).display().to_string();
         let text = format!(
             "apiVersion: corelane.dev/v1\nkind: ScheduledJob\nmetadata: {{name: {job}}}\nspec:\n  {fields}\n  \
              schedule: '@every 5s'\n  missedRuns: all\n  command: {{argv: [sh, -c, \
@@ -41,7 +41,7 @@ impl Cluster {
 
     pub(super) fn runs_of(&self, job: &str) -> Runs {
         let mut runs = Runs::new();
-        for line in fs::read_to_string(self.folder.path(job)).unwrap_or_default().lines() {
+        for line in fs::read_to_string(self.dir.path(job)).unwrap_or_default().lines() {
             let (due, token) = line.split_once(' ').expect("two words");
             let due = due.parse().expect("an instant");
             runs.entry(due).or_default().push(token.parse().expect("a number"));

@@ -84,22 +84,24 @@ impl History {
         let (mut seen, mut after) = (Seen::new(), 0);
         while self.last_revision.get().is_none_or(|last| after < *last) {
             let path = format!("/api/v1/changes?after={after}");
-            let answer = match self.node(n).map(|node| node.get(&path)) {
-                Some(Ok(answer)) => answer,
-                Some(Err(ApiError::Refused(status, why))) => panic!("node {n}: {status} {why}"),
+            let response = match self.node(n).map(|node| node.get(&path)) {
+                Some(Ok(response)) => response,
+                Some(Err(ApiError::Refused(status, reason))) => {
+                    panic!("node {n}: {status} {reason}")
+                }
                 Some(Err(ApiError::Gone)) | None => {
                     std::thread::sleep(Duration::from_millis(100));
                     continue;
                 }
             };
-            for change in answer["changes"].as_array().expect("changes") {
+            for change in response["changes"].as_array().expect("changes") {
                 let revision = change["revision"].as_u64().expect("a revision");
                 assert_eq!(revision, after + 1, "each revision comes once, and none is left out");
                 let value = &change["document"]["metadata"]["labels"]["value"];
                 seen.insert(revision, value.as_str().map(str::to_owned));
                 after = revision;
             }
-            assert_eq!(answer["revision"], after);
+            assert_eq!(response["revision"], after);
         }
         seen
     }
@@ -114,10 +116,10 @@ impl History {
         // Track the highest revision among the writes that ended before each write started.
         let mut ended: Vec<_> = written.iter().collect();
         ended.sort_by_key(|write| write.to);
-        let mut begun: Vec<_> = written.iter().collect();
-        begun.sort_by_key(|write| write.from);
+        let mut started: Vec<_> = written.iter().collect();
+        started.sort_by_key(|write| write.from);
         let (mut latest, mut ended) = (0, ended.into_iter().peekable());
-        for write in begun {
+        for write in started {
             while let Some(before) = ended.next_if(|before| before.to < write.from) {
                 latest = latest.max(before.revision);
             }

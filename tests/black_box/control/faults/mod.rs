@@ -23,7 +23,7 @@ use support::light_worker::LightWorker;
 use support::machines::{Machines, address};
 use support::rng::Rng;
 use support::small_disk::SmallDisk;
-use support::{Node, Options, eventually, tell};
+use support::{Node, Options, eventually, notify};
 
 const SOON: Duration = Duration::from_secs(60);
 /// Number of initial voters, each on its own machine.
@@ -43,7 +43,7 @@ struct Cluster {
     light_workers: Vec<LightWorker>,
     nodes: Vec<Option<Node>>,
     disk: SmallDisk,
-    folder: Folder,
+    dir: Folder,
     machines: Machines,
 }
 
@@ -73,10 +73,10 @@ const FAULTS: [Fault; 8] = [
 
 impl Cluster {
     fn new() -> Self {
-        let (machines, folder) = (Machines::new(LIGHT + 1), Folder::new());
-        let disk = SmallDisk::new(&folder.path(&format!("node{SMALL}")), 64);
+        let (machines, dir) = (Machines::new(LIGHT + 1), Folder::new());
+        let disk = SmallDisk::new(&dir.path(&format!("node{SMALL}")), 64);
         let nodes = (0..=NODES).map(|_| None).collect();
-        let mut cluster = Self { light_workers: Vec::new(), nodes, disk, folder, machines };
+        let mut cluster = Self { light_workers: Vec::new(), nodes, disk, dir, machines };
         cluster.start(0, None);
         let join = cluster.token();
         (1..NODES).for_each(|n| cluster.start(n, Some(&join)));
@@ -94,12 +94,12 @@ impl Cluster {
     }
 
     fn data(&self, n: usize) -> PathBuf {
-        self.folder.path(&format!("node{n}"))
+        self.dir.path(&format!("node{n}"))
     }
 
     /// Returns the file that holds node `n`'s clock offset, such as `+0`.
     fn clock(&self, n: usize) -> PathBuf {
-        self.folder.path(&format!("clock{n}"))
+        self.dir.path(&format!("clock{n}"))
     }
 
     fn start(&mut self, n: usize, join: Option<&str>) {
@@ -236,7 +236,7 @@ impl Cluster {
             Fault::LightWorkers => self.lose_light_workers(history),
         }
         history.more_writes(3);
-        tell(&format!("{fault:?} took {:.1?}", began.elapsed()));
+        notify(&format!("{fault:?} took {:.1?}", began.elapsed()));
     }
 
     /// Waits until node `n` reports that its status may be stale.
@@ -282,12 +282,12 @@ impl Cluster {
 
     /// Fills a node's disk. The node must log the storage error, and writes must continue.
     fn fill_disk(&self, history: &History) {
-        let told = |cluster: &Self| {
+        let reported = |cluster: &Self| {
             cluster.node(SMALL).output().matches("cannot be stored: No space left").count()
         };
-        let before = told(self);
+        let before = reported(self);
         self.disk.fill();
-        eventually("the disk is full", SOON, || told(self) > before);
+        eventually("the disk is full", SOON, || reported(self) > before);
         history.more_writes(5);
         self.disk.free();
     }
@@ -321,7 +321,7 @@ impl Cluster {
             let nodes = status["nodes"].as_array().map_or(&[][..], Vec::as_slice);
             nodes.len() == NODES && nodes.iter().all(|node| node["serves"] == newest)
         });
-        tell(&format!("all served the same {:.1?} after the last fault", began.elapsed()));
+        notify(&format!("all served the same {:.1?} after the last fault", began.elapsed()));
         newest
     }
 }

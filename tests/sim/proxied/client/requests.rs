@@ -1,8 +1,8 @@
 //! Generates the valid and malformed requests of a simulated client.
 
-use super::super::answer::{Dice, chunked, length};
 use super::super::plan::{Event, KEYS, ROUTES};
 use super::super::request_log::{RequestInfo, RequestLog};
+use super::super::response::{Dice, chunked, length};
 use super::{Client, Place};
 use crate::trace::Trace;
 
@@ -27,7 +27,7 @@ impl Client {
         let method =
             *dice.rng.pick(&["GET", "GET", "HEAD", "PUT", "POST", "POST", "DELETE", "PATCH"]);
         let has_content = matches!(method, "PUT" | "POST" | "PATCH");
-        let mut asked = RequestInfo {
+        let mut requested = RequestInfo {
             client: self.number,
             method,
             route,
@@ -40,35 +40,37 @@ impl Client {
             expects: false,
             closes: dice.rng.chance(3),
         };
-        asked.upgrade =
-            method == "GET" && !asked.old && !asked.closes && dice.falls(Event::Upgrade, 12);
-        asked.expects = asked.len > 0 && !asked.old && dice.falls(Event::Expect, 20);
+        requested.upgrade = method == "GET"
+            && !requested.old
+            && !requested.closes
+            && dice.falls(Event::Upgrade, 12);
+        requested.expects = requested.len > 0 && !requested.old && dice.falls(Event::Expect, 20);
         let begin = self.out.len();
-        let n = log.add(asked.clone());
-        let head = self.write_down(log, dice, n, &asked);
-        if asked.expects {
+        let n = log.add(requested.clone());
+        let head = self.write_down(log, dice, n, &requested);
+        if requested.expects {
             self.hold.get_or_insert(head);
             log.note(Event::Expect);
         }
         for (event, is) in [
-            (Event::BadHead, asked.bad),
-            (Event::Old, asked.old),
-            (Event::LongContent, asked.len > 8_192),
+            (Event::BadHead, requested.bad),
+            (Event::Old, requested.old),
+            (Event::LongContent, requested.len > 8_192),
             (Event::Pipeline, !self.waiting.is_empty()),
         ] {
             if is {
                 log.note(event);
             }
         }
-        trace.tell(format_args!("client {} asks {n}: {asked:?}", self.number));
+        trace.notify(format_args!("client {} asks {n}: {requested:?}", self.number));
         self.places.push(Place { n, begin, head, end: self.out.len() });
         self.waiting.push_back(n);
         // Sometimes pipeline another request after one that closes the connection. The proxy must
         // ignore it.
-        let last = asked.bad || asked.closes || asked.old;
-        self.last |= asked.upgrade || asked.expects || last;
-        if last && !asked.upgrade && dice.falls(Event::Pipeline, 40) {
-            let dead = RequestInfo { dead: true, bad: false, method: "GET", len: 0, ..asked };
+        let last = requested.bad || requested.closes || requested.old;
+        self.last |= requested.upgrade || requested.expects || last;
+        if last && !requested.upgrade && dice.falls(Event::Pipeline, 40) {
+            let dead = RequestInfo { dead: true, bad: false, method: "GET", len: 0, ..requested };
             let n = log.add(RequestInfo { upgrade: false, expects: false, ..dead.clone() });
             let begin = self.out.len();
             let head = self.write_down(log, dice, n, &dead);
@@ -83,29 +85,29 @@ impl Client {
         log: &RequestLog,
         dice: &mut Dice<'_>,
         n: usize,
-        asked: &RequestInfo,
+        requested: &RequestInfo,
     ) -> usize {
-        let path = format!("/{}/{n}", ROUTES[asked.route]);
-        if asked.bad {
+        let path = format!("/{}/{n}", ROUTES[requested.route]);
+        if requested.bad {
             self.out.extend(dice.rng.pick(&BAD).replace('$', &path).bytes());
             return self.out.len();
         }
-        let version = if asked.old { "1.0" } else { "1.1" };
+        let version = if requested.old { "1.0" } else { "1.1" };
         let mut head = format!(
             "{} {path} HTTP/{version}\r\nHost: x.test\r\nX-Key: k{}\r\n",
-            asked.method, asked.key
+            requested.method, requested.key
         );
         for (line, is) in [
-            ("Connection: close\r\n", asked.closes),
-            ("Connection: Upgrade\r\nUpgrade: sim\r\n", asked.upgrade),
-            ("Expect: 100-continue\r\n", asked.expects),
+            ("Connection: close\r\n", requested.closes),
+            ("Connection: Upgrade\r\nUpgrade: sim\r\n", requested.upgrade),
+            ("Expect: 100-continue\r\n", requested.expects),
         ] {
             head.push_str(if is { line } else { "" });
         }
         let body = log.content_of(n);
-        let framed = if asked.len == 0 {
+        let framed = if requested.len == 0 {
             Vec::new()
-        } else if !asked.old && dice.rng.chance(40) {
+        } else if !requested.old && dice.rng.chance(40) {
             head.push_str("Transfer-Encoding: chunked\r\n");
             chunked(&body, dice.rng)
         } else {

@@ -10,7 +10,11 @@ use super::Client;
 
 impl Client {
     /// Handles the next response. Returns `false` if it is not complete yet.
-    pub(super) fn hear(&mut self, log: &mut RequestLog, now: Nanos) -> Result<bool, String> {
+    pub(super) fn record_contact(
+        &mut self,
+        log: &mut RequestLog,
+        now: Nanos,
+    ) -> Result<bool, String> {
         let Some(n) = self.waiting.front().copied() else {
             if log.drains {
                 self.reader.inbox().clear(); // a draining node may respond before any request
@@ -21,12 +25,12 @@ impl Client {
                 Err("an answer to nothing".into())
             };
         };
-        let asked = &log.entries[n].request;
-        let kind = Kind::Answer { to_head: asked.method == "HEAD" && !asked.bad };
+        let requested = &log.entries[n].request;
+        let kind = Kind::Response { to_head: requested.method == "HEAD" && !requested.bad };
         if !self.reader.advance(kind)? {
             return Ok(false);
         }
-        if self.told {
+        if self.reported {
             return Err(format!("an answer to {n} after the last one"));
         }
         let message = self.reader.take(kind)?;
@@ -75,16 +79,20 @@ impl Client {
         let unread = entry.all_at.is_none() || entry.request.len > 0;
         let until_close = message.framing == Framing::UntilClose;
         if message.closes() || until_close {
-            let asked = &entry.request;
-            let why = asked.bad || asked.closes || asked.old || unread || self.finished.is_some();
-            let why = why || message.status() == 408;
-            if !why && !until_close && !log.drains {
+            let requested = &entry.request;
+            let reason = requested.bad
+                || requested.closes
+                || requested.old
+                || unread
+                || self.finished.is_some();
+            let reason = reason || message.status() == 408;
+            if !reason && !until_close && !log.drains {
                 return Err(format!("answer to {n} closes without a reason"));
             }
-            self.told = true;
+            self.reported = true;
         }
         self.hold = None;
-        self.last &= !entry.request.expects && !entry.request.upgrade || self.told;
+        self.last &= !entry.request.expects && !entry.request.upgrade || self.reported;
         self.last |= entry.request.old || entry.request.closes;
         Ok(())
     }
@@ -103,19 +111,19 @@ impl Client {
     ) -> Result<(), String> {
         let text = String::from_utf8_lossy(&message.content).into_owned();
         let cause = text.split("urn:corelane:").nth(1).and_then(|rest| rest.split('"').next());
-        let asked = &log.entries[n].request;
+        let requested = &log.entries[n].request;
         let cause = match cause {
             Some(cause) => cause.to_owned(),
-            None if asked.method == "HEAD" => {
+            None if requested.method == "HEAD" => {
                 *log.causes.entry("head".into()).or_default() += 1;
                 return Ok(()); // its status is among the counts
             }
             None => return Err(format!("whose answer is this to {n}? {message:?}")),
         };
-        if asked.bad {
-            let told = (400..=505).contains(&message.status()) && message.closes();
+        if requested.bad {
+            let reported = (400..=505).contains(&message.status()) && message.closes();
             *log.causes.entry(cause.clone()).or_default() += 1;
-            return if told { Ok(()) } else { Err(format!("{n} is bad: {message:?}")) };
+            return if reported { Ok(()) } else { Err(format!("{n} is bad: {message:?}")) };
         }
         log.own_answer(n, &cause, now)
     }
@@ -141,7 +149,7 @@ impl Client {
                 self.waiting.pop_front();
                 log.ended(n, Outcome::Cut(message.status()), now);
                 self.may_be_cut(log, n, now, own)?;
-                self.told = true;
+                self.reported = true;
             }
         }
         if let Some(n) = self.waiting.front().copied()
@@ -161,7 +169,7 @@ impl Client {
     /// Handles a response whose body is delimited by EOF.
     fn hear_end(&mut self, log: &mut RequestLog, now: Nanos) -> Result<bool, String> {
         let whole = self.reader.message.as_ref().is_some_and(|m| m.whole);
-        if whole { self.hear(log, now) } else { Ok(false) }
+        if whole { self.record_contact(log, now) } else { Ok(false) }
     }
 
     /// Checks that the response to request `n` was truncated for a valid reason.
@@ -183,19 +191,19 @@ impl Client {
     /// Returns whether request `n` may validly end without any response.
     fn may_be_lost(&self, log: &RequestLog, n: usize, now: Nanos, state: Read) -> bool {
         let entry = &log.entries[n];
-        let asked = &entry.request;
-        let unsent = entry.head_at.is_none() || asked.len > 0 && entry.all_at.is_none();
+        let requested = &entry.request;
+        let unsent = entry.head_at.is_none() || requested.len > 0 && entry.all_at.is_none();
         let ended = self.finished.is_some_and(|at| now.since(at) >= Nanos::SECOND);
         // The proxy signals a truncated close-delimited response with a reset, which may discard
         // the whole response.
-        let torn =
-            state == Read::Reset && (asked.old || asked.bad || asked.closes || asked.len > 0);
+        let torn = state == Read::Reset
+            && (requested.old || requested.bad || requested.closes || requested.len > 0);
         // A timeout also discards a partial response.
         let timed = log.may_have_timed_out(n, now);
-        self.told
+        self.reported
             || timed
             || self.early
-            || asked.dead
+            || requested.dead
             || ended
             || torn
             || self.finished.is_some() && unsent

@@ -2,9 +2,9 @@
 
 use dataplane::driver::sim::{Net, Read};
 
-use super::super::answer::{Action, Dice};
 use super::super::plan::Event;
 use super::super::request_log::{DOWN, End, RequestLog, content};
+use super::super::response::{Action, Dice};
 use super::{Conn, tunnelled};
 
 impl Conn {
@@ -32,9 +32,9 @@ impl Conn {
         let Some((n, _)) = self.at.take() else { return };
         log.note(Event::Upgrade);
         self.tunnel = Some(n);
-        let mut answer = self.answer.take().expect("it has been given");
-        answer.bytes = content(n, DOWN, tunnelled(n));
-        (self.answer, self.written) = (Some(answer), 0);
+        let mut response = self.response.take().expect("it has been given");
+        response.bytes = content(n, DOWN, tunnelled(n));
+        (self.response, self.written) = (Some(response), 0);
     }
 
     /// Closes or resets the connection.

@@ -183,23 +183,23 @@ fn longest_decimal(out: &mut Vec<u8>, mut number: u64) {
 /// A client's IP address as text, formatted once per connection.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Address {
-    text: [u8; Self::LONGEST],
+    text: [u8; Self::MAX_LEN],
     len: u8,
     is_v6: bool,
 }
 
 impl Address {
     /// Length of the longest IPv6 address text, which embeds an IPv4 address.
-    const LONGEST: usize = 45;
+    const MAX_LEN: usize = 45;
 
     /// Formats `ip`. An IPv4-mapped IPv6 address is written as IPv4.
     pub fn of(ip: IpAddr) -> Self {
         let ip = ip.to_canonical();
-        let mut text = [0; Self::LONGEST];
+        let mut text = [0; Self::MAX_LEN];
         let mut left = &mut text[..];
         // The buffer fits every address.
         let _ = write!(left, "{ip}");
-        let len = (Self::LONGEST - left.len()) as u8;
+        let len = (Self::MAX_LEN - left.len()) as u8;
         Self { text, len, is_v6: ip.is_ipv6() }
     }
 

@@ -7,9 +7,9 @@ use std::sync::Mutex;
 
 /// An in-memory file with an optional size limit.
 #[derive(Clone, Default)]
-struct Paper(Arc<Mutex<Vec<u8>>>, Option<usize>);
+struct MemorySink(Arc<Mutex<Vec<u8>>>, Option<usize>);
 
-impl io::Write for Paper {
+impl io::Write for MemorySink {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let mut text = self.0.lock().unwrap();
         let room = self.1.map_or(usize::MAX, |all| all - text.len()).min(bytes.len());
@@ -21,7 +21,7 @@ impl io::Write for Paper {
     }
 }
 
-impl LogSink for Paper {
+impl LogSink for MemorySink {
     fn truncate_last(&mut self, bytes: u64) -> io::Result<()> {
         let mut text = self.0.lock().unwrap();
         let len = text.len() - bytes as usize;
@@ -35,7 +35,7 @@ impl LogSink for Paper {
 
 /// A sink that cannot be truncated.
 #[derive(Default)]
-struct Pipe(Paper);
+struct Pipe(MemorySink);
 
 impl io::Write for Pipe {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
@@ -58,11 +58,11 @@ impl LogSink for Pipe {
 #[test]
 fn a_full_sink_keeps_only_whole_lines() {
     let mut torn = false;
-    let mut paper = Paper(Arc::default(), Some(5));
+    let mut paper = MemorySink(Arc::default(), Some(5));
     let (whole, _) = write(&mut paper, b"a\nb\ncc\n", &mut torn).unwrap_err();
     assert_eq!((whole, torn), (2, false));
     assert_eq!(*paper.0.lock().unwrap(), b"a\nb\n");
-    let mut pipe = Pipe(Paper(Arc::default(), Some(5)));
+    let mut pipe = Pipe(MemorySink(Arc::default(), Some(5)));
     let (whole, _) = write(&mut pipe, b"a\nb\ncc\n", &mut torn).unwrap_err();
     assert_eq!((whole, torn), (2, true));
     pipe.0.1 = None;
@@ -106,26 +106,26 @@ fn after_a_torn_line(pipe: Pipe, next: Pipe) -> Vec<u8> {
 
 #[test]
 fn a_torn_line_ends_in_its_own_file_and_nowhere_else() {
-    let full = || Pipe(Paper(Arc::default(), Some(1)));
+    let full = || Pipe(MemorySink(Arc::default(), Some(1)));
     assert_eq!(after_a_torn_line(full(), Pipe::default()), b"whole\n");
     let pipe = full();
-    let emptied = Pipe(Paper(pipe.0.0.clone(), None));
+    let emptied = Pipe(MemorySink(pipe.0.0.clone(), None));
     assert_eq!(after_a_torn_line(pipe, emptied), b"t\nwhole\n", "the same file, reopened");
 }
 
 #[test]
 fn batches_arrive_whole_and_in_order_and_their_memory_comes_back() {
     let (mut senders, writer, handle) = access_log(1).unwrap();
-    let page = Paper::default();
+    let page = MemorySink::default();
     let thread = std::thread::spawn({
         let page = page.clone();
         move || writer.run(|| Ok(page.clone()))
     });
     let mut expect = Vec::new();
-    let mut made = 0;
+    let mut created = 0;
     for n in 0..2_000u32 {
         let mut lines = senders[0].empty_batch();
-        made += u32::from(lines.bytes.capacity() == 0);
+        created += u32::from(lines.bytes.capacity() == 0);
         lines.bytes.extend_from_slice(format!("{n}\n").as_bytes());
         lines.count = 1;
         expect.extend_from_slice(&lines.bytes);
@@ -140,7 +140,7 @@ fn batches_arrive_whole_and_in_order_and_their_memory_comes_back() {
     handle.close();
     thread.join().unwrap();
     assert_eq!(*page.0.lock().unwrap(), expect);
-    assert!(made <= 2 * MAX_QUEUED_BATCHES as u32 + 2, "{made} batches were allocated");
+    assert!(created <= 2 * MAX_QUEUED_BATCHES as u32 + 2, "{created} batches were allocated");
 }
 
 #[test]
@@ -151,7 +151,7 @@ fn a_full_queue_returns_the_batch() {
     }
     assert!(senders[0].send(Box::default()).is_err());
     handle.close();
-    writer.run(|| Ok(Paper::default()));
+    writer.run(|| Ok(MemorySink::default()));
     assert!(senders[0].send(Box::default()).is_ok(), "there is room again");
 }
 
@@ -161,6 +161,6 @@ fn lines_that_cannot_be_written_are_counted() {
     let lines = LineBatch { bytes: b"a\nb\n".to_vec(), count: 2 };
     senders[0].send(Box::new(lines)).unwrap();
     handle.close();
-    writer.run(|| Err::<Paper, _>(io::ErrorKind::PermissionDenied.into()));
+    writer.run(|| Err::<MemorySink, _>(io::ErrorKind::PermissionDenied.into()));
     assert_eq!(senders[0].failed(), 2);
 }

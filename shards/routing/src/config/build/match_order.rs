@@ -17,7 +17,7 @@ use crate::config::hash_table::{self, hash_exact};
 use crate::config::input::{Match, Path, Route};
 use crate::config::path::route_path;
 use crate::config::tables::{Host, HostKind, NONE, PathEntry, PathKind, Range, RouteMatch};
-use crate::route::{host_hash, place_hash};
+use crate::route::{host_hash, path_hash};
 
 /// A hostname pattern at one listener.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -142,9 +142,8 @@ impl OrderedMatches {
     pub(super) fn lay_out(mut self, builder: &mut Builder) {
         let texts = &builder.texts;
         self.candidates.sort_unstable_by(|a, b| a.compare(b, texts));
-        let most = self.candidates.len();
-        let (mut host_hashes, mut path_hashes) =
-            (Vec::with_capacity(most), Vec::with_capacity(most));
+        let max = self.candidates.len();
+        let (mut host_hashes, mut path_hashes) = (Vec::with_capacity(max), Vec::with_capacity(max));
         let listeners = 0..builder.config.listeners.len() as u32;
         let mut rest = &mut self.candidates[..];
         for listener in listeners {
@@ -233,7 +232,7 @@ fn path_key(builder: &mut Builder, path: &Path) -> Result<PathKey, BuildError> {
     };
     let normal = match written.as_str() {
         "/" => Cow::Borrowed("/"), // the common case
-        _ => route_path(written).map_err(|why| BuildError::Path(written.clone(), why))?,
+        _ => route_path(written).map_err(|reason| BuildError::Path(written.clone(), reason))?,
     };
     let (kind, text) = match path {
         Path::Prefix(_) => (PathKind::Prefix, normal.strip_suffix('/').unwrap_or(&normal)),
@@ -297,14 +296,14 @@ fn lay_out_paths(
                 if path.is_empty() {
                     entry.root = row;
                 }
-                let seed = place_hash(host, PathKind::Prefix, b"");
+                let seed = path_hash(host, PathKind::Prefix, b"");
                 let parts = path.split('/').skip(1);
                 hash = parts.fold(seed, |hash, part| hash_exact(hash, part.as_bytes()));
                 parent = shorter(&builder.config.paths, first, path, &builder.texts);
             }
         }
         if kind != PathKind::Prefix {
-            hash = place_hash(host, kind, path.as_bytes());
+            hash = path_hash(host, kind, path.as_bytes());
         }
         hashes.push(hash);
         let pattern = if kind == PathKind::Pattern { builder.pattern_at(text) } else { NONE };

@@ -7,7 +7,7 @@ use super::*;
 
 /// A request in owned parts.
 #[derive(Clone, Debug)]
-pub(super) struct Asked {
+pub(super) struct OwnedRequest {
     pub(super) host: String,
     pub(super) path: String,
     pub(super) query: Vec<(String, String)>,
@@ -30,48 +30,54 @@ fn specific(hostname: Option<&str>, name: &str) -> Option<(u8, usize)> {
     }
 }
 
-fn path_fits(path: &Path, asked: &str) -> Option<(bool, usize)> {
+fn path_fits(path: &Path, requested: &str) -> Option<(bool, usize)> {
     match path {
-        Path::Exact(path) => (path == asked).then_some((true, path.len())),
+        Path::Exact(path) => (path == requested).then_some((true, path.len())),
         Path::Prefix(path) => {
             let path = path.strip_suffix('/').unwrap_or(path);
-            let below = asked.starts_with(&format!("{path}/"));
-            (below || (asked == path && !path.is_empty())).then_some((false, path.len()))
+            let below = requested.starts_with(&format!("{path}/"));
+            (below || (requested == path && !path.is_empty())).then_some((false, path.len()))
         }
         Path::Pattern(_) | Path::FallbackPattern(_) => None, // none is made here
     }
 }
 
-fn rest_fits(one: &Match, asked: &Asked) -> bool {
+fn rest_fits(one: &Match, requested: &OwnedRequest) -> bool {
     let first = |pairs: &[(String, String)], name: &str, value: &str| {
         pairs.iter().find(|(there, _)| there == name).is_some_and(|(_, there)| there == value)
     };
-    one.method.as_ref().is_none_or(|method| *method == asked.method)
-        && one.headers.iter().all(|(name, value)| first(&asked.headers, name, value))
-        && one.params.iter().all(|(name, value)| first(&asked.query, name, value))
+    one.method.as_ref().is_none_or(|method| *method == requested.method)
+        && one.headers.iter().all(|(name, value)| first(&requested.headers, name, value))
+        && one.params.iter().all(|(name, value)| first(&requested.query, name, value))
 }
 
 /// The index of the matching rule among all rules of the input.
-pub(super) fn find(input: &ConfigInput, port: u16, asked: &Asked) -> Result<usize, NoRoute> {
+pub(super) fn find(
+    input: &ConfigInput,
+    port: u16,
+    requested: &OwnedRequest,
+) -> Result<usize, NoRoute> {
     let listener = (0..input.listeners.len())
         .filter(|n| input.listeners[*n].port == port)
-        .filter_map(|n| Some((specific(input.listeners[n].hostname.as_deref(), &asked.host)?, n)))
+        .filter_map(|n| {
+            Some((specific(input.listeners[n].hostname.as_deref(), &requested.host)?, n))
+        })
         .max();
     let (_, listener) = listener.ok_or(NoRoute::Host)?;
     let (mut best, mut failed, mut number) = (None, NoRoute::Host, 0);
     for route in &input.routes {
         let host = match &route.hostnames[..] {
             [] => Some((0, 0)),
-            names => names.iter().filter_map(|name| specific(Some(name), &asked.host)).max(),
+            names => names.iter().filter_map(|name| specific(Some(name), &requested.host)).max(),
         };
         for rule in &route.rules {
             number += 1;
             let Some(host) = host.filter(|_| route.listeners.contains(&listener)) else { continue };
             failed = failed.max(NoRoute::Path);
             for one in &rule.matches {
-                let Some(path) = path_fits(&one.path, &asked.path) else { continue };
+                let Some(path) = path_fits(&one.path, &requested.path) else { continue };
                 failed = failed.max(NoRoute::Match);
-                if rest_fits(one, asked) {
+                if rest_fits(one, requested) {
                     let demands = (one.method.is_some(), one.headers.len(), one.params.len());
                     best = best.max(Some((host, path, demands, Reverse(number))));
                 }

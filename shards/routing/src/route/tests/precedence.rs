@@ -156,7 +156,7 @@ fn method_then_headers_then_parameters_then_order() {
 /// HTTPRouteRule.matches: "the oldest Route based on creation timestamp", then the first by name.
 #[test]
 fn of_equal_matches_the_older_route_wins_where_both_have_a_date() {
-    let made = |name: &str, created_us, rule| Route {
+    let built = |name: &str, created_us, rule| Route {
         name: name.into(),
         created_us,
         ..route(&[], &[rule])
@@ -170,14 +170,14 @@ fn of_equal_matches_the_older_route_wins_where_both_have_a_date() {
         ([("b", none), ("a", old)], "/ #1"),
     ] {
         let [(first, one), (second, two)] = created;
-        check(vec![made(first, one, "/ #1"), made(second, two, "/ #2")], &[("GET h/", expect)]);
+        check(vec![built(first, one, "/ #1"), built(second, two, "/ #2")], &[("GET h/", expect)]);
     }
     // Timestamps only order equally specific matches of one path.
     let routes = vec![
-        made("c", new, "/other"),
-        made("b", none, "/ #undated"),
-        made("a", old, "/ #old"),
-        made("d", new, "x=1 / #more"),
+        built("c", new, "/other"),
+        built("b", none, "/ #undated"),
+        built("a", old, "/ #old"),
+        built("d", new, "x=1 / #more"),
     ];
     check(routes, &[("GET h/", "/ #undated"), ("GET h/ x=1", "x=1 / #more")]);
 }
@@ -269,7 +269,7 @@ fn the_most_specific_listener_decides_alone() {
         (1, "GET a.example.net/", "Host"),
         (7, "GET a.example.net/", "Host"),
     ] {
-        assert_eq!(answer(&config, port, request), expect, "{port} {request}");
+        assert_eq!(reply(&config, port, request), expect, "{port} {request}");
     }
 }
 

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 use proptest::sample::select;
 
-use super::naive::{self, Asked};
+use super::naive::{self, OwnedRequest};
 use super::*;
 
 fn pairs() -> impl Strategy<Value = Vec<(String, String)>> {
@@ -76,30 +76,26 @@ fn a_draft() -> impl Strategy<Value = ConfigInput> {
     })
 }
 
-fn asked() -> impl Strategy<Value = Asked> {
+fn requested() -> impl Strategy<Value = OwnedRequest> {
     let path = prop_oneof![8 => path(), 1 => Just("/a//b".into()), 1 => Just("*".into())];
     let method = select(vec!["GET", "PUT", "get"]);
     let host = (name(), any::<bool>())
         .prop_map(|(name, shout)| if shout { name.to_uppercase() } else { name });
-    (host, path, pairs(), method, pairs()).prop_map(|(host, path, query, method, headers)| Asked {
-        host,
-        path,
-        query,
-        method: method.into(),
-        headers,
+    (host, path, pairs(), method, pairs()).prop_map(|(host, path, query, method, headers)| {
+        OwnedRequest { host, path, query, method: method.into(), headers }
     })
 }
 
-fn ask(config: &CompiledConfig, port: u16, asked: &Asked) -> Result<usize, NoRoute> {
-    let query: Vec<String> = asked.query.iter().map(|(n, v)| format!("{n}={v}")).collect();
+fn ask(config: &CompiledConfig, port: u16, requested: &OwnedRequest) -> Result<usize, NoRoute> {
+    let query: Vec<String> = requested.query.iter().map(|(n, v)| format!("{n}={v}")).collect();
     let query = query.join("&");
     let headers: Vec<_> =
-        asked.headers.iter().map(|(name, value)| (name.as_bytes(), value.as_bytes())).collect();
+        requested.headers.iter().map(|(name, value)| (name.as_bytes(), value.as_bytes())).collect();
     let request = Request {
-        host: asked.host.as_bytes(),
-        path: asked.path.as_bytes(),
+        host: requested.host.as_bytes(),
+        path: requested.path.as_bytes(),
         query: query.as_bytes(),
-        method: asked.method.as_bytes(),
+        method: requested.method.as_bytes(),
     };
     let port = config.port(Some(port).filter(|number| *number != 0)).ok_or(NoRoute::Host)?;
     find(config, port, &request, &headers[..]).map(|RuleId(row)| row as usize)
@@ -111,11 +107,11 @@ proptest! {
     #[test]
     fn the_search_decides_as_the_naive_one(
         input in a_draft(),
-        requests in proptest::collection::vec((0..2u16, asked()), 40),
+        requests in proptest::collection::vec((0..2u16, requested()), 40),
     ) {
         let config = input.compile().expect("a configuration");
-        for (port, asked) in requests {
-            prop_assert_eq!(ask(&config, port, &asked), naive::find(&input, port, &asked), "{:?}", asked);
+        for (port, requested) in requests {
+            prop_assert_eq!(ask(&config, port, &requested), naive::find(&input, port, &requested), "{:?}", requested);
         }
     }
 }

@@ -12,7 +12,7 @@ use super::{human, percent, ratio, usec_per_call};
 enum Join {
     First,
     Sum,
-    Most,
+    Max,
     /// `a=1,b=2`: each number is summed separately.
     Fields,
     /// The human-readable form of the named field's sum.
@@ -76,7 +76,7 @@ fn join_of(name: &str) -> Join {
         | "total_error_replies"
         | "current_clients_net_input_bytes"
         | "current_clients_net_output_bytes" => Join::Sum,
-        "client_recent_max_input_buffer" | "client_recent_max_output_buffer" => Join::Most,
+        "client_recent_max_input_buffer" | "client_recent_max_output_buffer" => Join::Max,
         "used_memory_human" => Join::Human("used_memory"),
         "used_memory_peak_human" => Join::Human("used_memory_peak"),
         "used_memory_dataset_perc" => Join::DatasetPercent,
@@ -109,7 +109,7 @@ pub(crate) fn joined(texts: &[&str]) -> String {
             let value = match join_of(name) {
                 Join::First => of(name).first().map_or(String::new(), |value| value.to_string()),
                 Join::Sum => sum(&of(name)).to_string(),
-                Join::Most => of(name).iter().map(|v| number(v)).max().unwrap_or(0).to_string(),
+                Join::Max => of(name).iter().map(|v| number(v)).max().unwrap_or(0).to_string(),
                 Join::Fields => fields(&of(name)),
                 Join::Human(other) => human(sum(&of(other))),
                 Join::SumOfDecimals => {
@@ -192,8 +192,8 @@ fn fields(values: &[&str]) -> String {
         "usec_per_call" => format!("{name}={}", usec_per_call(of("usec"), of("calls"))),
         _ => format!("{name}={sum}"),
     };
-    let shown: Vec<String> = sums.iter().map(show).collect();
-    shown.join(",")
+    let displayed: Vec<String> = sums.iter().map(show).collect();
+    displayed.join(",")
 }
 
 #[cfg(test)]

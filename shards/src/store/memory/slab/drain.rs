@@ -42,7 +42,7 @@ impl Slab {
             let Some(left) = copy_budget.checked_sub(bytes) else { break };
             copy_budget = left;
             self.segments[segment].is_draining = true;
-            self.roomy.remove(&(segment as u32));
+            self.non_full.remove(&(segment as u32));
             self.partial_pages(segment).for_each(|page| self.unlink(page));
         }
         !sparse.is_empty()
@@ -56,7 +56,7 @@ impl Slab {
                 all_emptied = false;
                 self.partial_pages(segment).for_each(|page| self.link(page));
                 if self.segments[segment].free != 0 {
-                    self.roomy.insert(segment as u32);
+                    self.non_full.insert(segment as u32);
                 }
             }
         }
@@ -69,7 +69,7 @@ impl Slab {
         segment.free |= 1 << (number as usize % PAGES);
         if segment.free == ALL_PAGES {
             segment.is_draining = false;
-            self.give_page_back(number);
+            self.release_page(number);
         }
     }
 

@@ -69,23 +69,23 @@ fn lists_are_limited_and_unused_ones_are_evicted() {
     let (memory, hasher) = (Rc::new(Memory::default()), Hasher::new(3));
     let mut names = FieldNames::new(memory.clone());
     let mut used = Vec::new();
-    for n in 0..MOST_LISTS + 500 {
+    for n in 0..MAX_LISTS + 500 {
         let list = share(&mut names, &hasher, n);
         names.recount(None, list);
         used.extend(list);
     }
-    assert_eq!(used.len(), MOST_LISTS);
+    assert_eq!(used.len(), MAX_LISTS);
     assert_eq!(share(&mut names, &hasher, 9_999), None, "all are in use");
     for number in used.iter().filter(|number| **number % 2 == 1) {
         names.recount(Some(*number), None);
     }
     // New names keep replacing the unused half, and the used half is unaffected.
-    for n in 10_000..10_000 + 3 * MOST_LISTS {
+    for n in 10_000..10_000 + 3 * MAX_LISTS {
         let list = share(&mut names, &hasher, n).expect("half of them are used by nobody");
         assert!(list % 2 == 1, "{list} is in use");
-        assert!(names.bytes <= MOST_BYTES);
+        assert!(names.bytes <= MAX_BYTES);
     }
-    for n in (0..MOST_LISTS).step_by(2) {
+    for n in (0..MAX_LISTS).step_by(2) {
         assert_eq!(share(&mut names, &hasher, n), Some(used[n]), "found by its names still");
     }
     drop(names);

@@ -29,9 +29,9 @@ impl Items for Tiny {
 
 /// Numbers of which equal ones share a leaf.
 #[derive(Clone, Debug)]
-struct Together;
+struct Gather;
 
-impl Items for Together {
+impl Items for Gather {
     type Low = u8;
     const LEAF_BYTES: usize = 8;
 
@@ -157,7 +157,7 @@ proptest! {
     /// In a sorted sequence, `seek` finds the first equal item.
     #[test]
     fn seek_matches_model(numbers in prop::collection::vec((0..40u8, any::<u8>()), 1..900)) {
-        let mut sequence = Sequence::<Together>::packed(Vec::new());
+        let mut sequence = Sequence::<Gather>::packed(Vec::new());
         sequence.spread();
         let mut model: Vec<u8> = Vec::new();
         for (number, mark) in numbers {
@@ -191,7 +191,7 @@ fn sequential_inserts_fill_their_leaves() {
             insert(&mut sequence, if at_end { n } else { 0 }, b"ab");
         }
         // Six items of four bytes a leaf.
-        let most = count / 6 * (24 + 64) * 21 / 20;
-        assert!(sequence.bytes() < most, "{} of {most}", sequence.bytes());
+        let max = count / 6 * (24 + 64) * 21 / 20;
+        assert!(sequence.bytes() < max, "{} of {max}", sequence.bytes());
     }
 }

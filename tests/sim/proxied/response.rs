@@ -15,7 +15,7 @@ pub enum Action {
 
 /// See the module's text.
 #[derive(Clone, Debug)]
-pub struct Answer {
+pub struct Response {
     pub bytes: Vec<u8>,
     pub status: u16,
     pub content: Vec<u8>,
@@ -76,7 +76,7 @@ const FORGED: &[u8] = b"HTTP/1.1 200 OK\r\nX-Answer: forged\r\nContent-Length: 0
 /// The simulated kernel cuts even short reads, which makes their surplus look like a late arrival.
 const FORGED_FROM_BYTES: usize = 8 << 10;
 
-impl Answer {
+impl Response {
     /// Whether a forged response follows. Its start must arrive together with the end of this one.
     pub fn has_forgery(&self) -> bool {
         self.excess && self.len >= FORGED_FROM_BYTES
@@ -92,16 +92,21 @@ const GARBAGE: [&str; 5] = [
 ];
 
 /// The answer to a request, by its number and attempt.
-pub fn answer(dice: &mut Dice<'_>, n: usize, attempt: usize, asked: &RequestInfo) -> Answer {
+pub fn response(
+    dice: &mut Dice<'_>,
+    n: usize,
+    attempt: usize,
+    requested: &RequestInfo,
+) -> Response {
     // What answers a HEAD ends with its head, whatever is wrong with its lengths.
-    if asked.method != "HEAD" && dice.falls(Event::Garbage, 4) {
+    if requested.method != "HEAD" && dice.falls(Event::Garbage, 4) {
         let bytes = dice.rng.pick(&GARBAGE).as_bytes().to_vec();
-        return Answer { sound: false, ..plain(bytes, 0, Vec::new()) };
+        return Response { sound: false, ..plain(bytes, 0, Vec::new()) };
     }
     let named = format!("X-Answer: {n}.{attempt}\r\n");
     let mut interim = Vec::new();
     let mut interims = 0;
-    if asked.expects {
+    if requested.expects {
         interim.extend(b"HTTP/1.1 100 Continue\r\n\r\n");
         interims += 1;
     }
@@ -109,28 +114,28 @@ pub fn answer(dice: &mut Dice<'_>, n: usize, attempt: usize, asked: &RequestInfo
         interim.extend(format!("HTTP/1.1 103 Early Hints\r\n{named}\r\n").bytes());
         interims += 1;
     }
-    let switches = asked.upgrade && !dice.rng.chance(20);
-    let mut answer = if switches {
+    let switches = requested.upgrade && !dice.rng.chance(20);
+    let mut response = if switches {
         let head =
             format!("HTTP/1.1 101 Switching\r\n{named}Connection: Upgrade\r\nUpgrade: sim\r\n\r\n");
-        Answer { switches, ..plain(head.into_bytes(), 101, Vec::new()) }
+        Response { switches, ..plain(head.into_bytes(), 101, Vec::new()) }
     } else {
-        with_content(dice, n, attempt, asked, &named)
+        with_content(dice, n, attempt, requested, &named)
     };
-    if let Some((at, _)) = &mut answer.stop {
+    if let Some((at, _)) = &mut response.stop {
         *at += interim.len();
     }
-    answer.bytes.splice(..0, interim);
-    answer.interim = interims;
-    answer.len = answer.bytes.len();
-    if answer.sound && !switches {
-        stops(dice, &mut answer);
+    response.bytes.splice(..0, interim);
+    response.interim = interims;
+    response.len = response.bytes.len();
+    if response.sound && !switches {
+        stops(dice, &mut response);
     }
-    answer
+    response
 }
 
-fn plain(bytes: Vec<u8>, status: u16, content: Vec<u8>) -> Answer {
-    Answer {
+fn plain(bytes: Vec<u8>, status: u16, content: Vec<u8>) -> Response {
+    Response {
         bytes,
         status,
         content,
@@ -148,9 +153,9 @@ fn with_content(
     dice: &mut Dice<'_>,
     n: usize,
     attempt: usize,
-    asked: &RequestInfo,
+    requested: &RequestInfo,
     named: &str,
-) -> Answer {
+) -> Response {
     let mut status = *dice.rng.pick(&[200, 200, 200, 200, 201, 204, 302, 304, 404, 500]);
     if dice.falls(Event::Gateway, 8) {
         status = *dice.rng.pick(&[502, 503, 504]);
@@ -163,7 +168,7 @@ fn with_content(
     if closes {
         head.extend(b"Connection: close\r\n");
     }
-    let (head_only, shape) = (asked.method == "HEAD", dice.rng.below(2));
+    let (head_only, shape) = (requested.method == "HEAD", dice.rng.below(2));
     let mut out = head;
     let until_close = !bare && !head_only && dice.falls(Event::UntilClose, 15);
     let mut framed = Vec::new();
@@ -188,32 +193,32 @@ fn with_content(
         let last = out.len() - out.iter().rev().take_while(|b| b"0\r\n".contains(b)).count();
         out.truncate(last.max(out.len() - 5));
         out.extend(b"\r\nno chunk\r\n");
-        return Answer { sound: false, ..plain(out, status, body) };
+        return Response { sound: false, ..plain(out, status, body) };
     }
-    let mut answer = plain(out, status, body);
+    let mut response = plain(out, status, body);
     if until_close {
-        answer.stop = Some((answer.bytes.len(), Action::Close));
+        response.stop = Some((response.bytes.len(), Action::Close));
     }
-    answer.closes = closes;
-    answer
+    response.closes = closes;
+    response
 }
 
 /// Where something happens to an answer.
-fn stops(dice: &mut Dice<'_>, answer: &mut Answer) {
-    let len = answer.bytes.len();
+fn stops(dice: &mut Dice<'_>, response: &mut Response) {
+    let len = response.bytes.len();
     let at = if dice.rng.chance(40) { 0 } else { dice.rng.below(len) };
-    let ends_with_it = answer.stop.is_some();
+    let ends_with_it = response.stop.is_some();
     if dice.falls(Event::Resets, 8) {
-        answer.stop = Some((at, Action::Reset));
+        response.stop = Some((at, Action::Reset));
     } else if dice.falls(Event::Closes, 8) && !ends_with_it {
-        answer.stop = Some((at, Action::Close));
+        response.stop = Some((at, Action::Close));
     } else if dice.falls(Event::Stalls, 8) && !ends_with_it {
-        answer.stop = Some((at, Action::Stall));
+        response.stop = Some((at, Action::Stall));
     } else if dice.falls(Event::Excess, if len >= FORGED_FROM_BYTES { 60 } else { 5 })
         && !ends_with_it
-        && !answer.closes
+        && !response.closes
     {
-        (answer.excess, answer.len) = (true, len);
-        answer.bytes.extend(if len >= FORGED_FROM_BYTES { FORGED } else { b"and more" });
+        (response.excess, response.len) = (true, len);
+        response.bytes.extend(if len >= FORGED_FROM_BYTES { FORGED } else { b"and more" });
     }
 }
