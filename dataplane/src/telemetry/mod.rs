@@ -80,7 +80,7 @@ counts! {
     gauge snapshot_turn_ns: "Longest turn of the event loop during the last snapshot, in nanoseconds of CPU time.";
     gauge snapshot_step_ns: "Longest step of the last snapshot, in nanoseconds of CPU time.";
     counter starved_receives: "Receives that waited because all receive buffers were full.";
-    counter runs: "Groups of pipelined writes for several shards that ran as one operation.";
+    counter runs: "Groups of pipelined Redis writes for several shards that ran as one operation. Not about runs of jobs.";
     counter run_requests: "Requests in such groups.";
     counter long_scripts: "Scripts that took longer than their share of a turn.";
     counter large_operations: "Operations over several shards with thousands of keys.";
@@ -227,5 +227,5 @@ counts! {
     counter lost_lines ["access_log_lines", "fate" = "lost"]: "Access log lines by result: passed on to the file, lost because of a full queue, or failed to write.";
     counter failed_lines ["access_log_lines", "fate" = "failed"]: "Access log lines by result: passed on to the file, lost because of a full queue, or failed to write.";
     gauge pending ["http_pending_bytes"]: "Bytes that HTTP peers have not read yet.";
-    counter bursts ["http_bursts"]: "How often 16 MiB of buffers were wanted no more, or a burst of as many ebbed to 2 MiB, 256 and 32 KiB; memory is given back after it.";
+    counter bursts ["http_bursts"]: "Times that the proxy returned buffer memory to the system after a burst.";
 }

@@ -37,7 +37,11 @@ const QUANTILES: [(f64, &str); 5] =
 /// Name, help text and reader of a metric of the channels between shards.
 type MeshMetric = (&'static str, &'static str, fn(&MeshStats) -> u64);
 const MESH_METRICS: [MeshMetric; 5] = [
-    ("mesh_requests", "Requests forwarded to the shard of their keys.", |mesh| mesh.requests.get()),
+    (
+        "mesh_requests",
+        "Requests forwarded to the shard of their keys. These metrics are about shards, not the service mesh.",
+        |mesh| mesh.requests.get(),
+    ),
     ("mesh_messages", "Other messages to shards, such as parts of operations.", |mesh| {
         mesh.messages.get()
     }),
