@@ -34,8 +34,8 @@ const SHARDS: &[&str] = &[
     "counter fault glob lock_table notify number pause persistence simd",
     "latency",
     "stats",
-    "journal rdb sketch snapshot store watch",
-    "fetch_leases limit memory_budget reply",
+    "fetch_leases journal rdb sketch snapshot store watch",
+    "limit memory_budget reply",
     "pubsub reply_queue",
     "acl blocking command effects multi_shard replication script session settings slow_log tracking",
 ];

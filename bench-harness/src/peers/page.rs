@@ -17,7 +17,7 @@ const HEAD: &str = "## Corelane beside other servers
 `corelane-bench peers --write docs/bench/benchmarks.md` measures these tables and writes them into this page. With a name, such as
 `corelane-bench peers get --write docs/bench/benchmarks.md`, it replaces one table.
 
-The servers take turns on core 0, without logs and without storage. Each is started anew for each run. The load has the last core.
+The servers take turns on core 0, without logs and without storage. Each is restarted for each run. The load has the last core.
 Keys have 16 bytes, and values 64. Proxied responses have 128 unless the title gives a size. Their backend runs on core 0, too:
 a null server, or nginx for long bodies and HTTP/2. For long bodies HAProxy has `splice-auto`, and it and nginx have buffers of 64 KiB.
 

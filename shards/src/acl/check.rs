@@ -3,8 +3,9 @@
 use super::selector::{READ, WRITE};
 use super::{Selector, User};
 use crate::command::{Args, CommandSpec, Flags};
+use crate::glob;
 use crate::ids::DbId;
-use crate::{glob, number};
+use crate::number;
 
 /// A command to be checked. Its subcommand is resolved.
 #[derive(Clone, Copy)]
