@@ -524,6 +524,7 @@ impl Node<'_> {
         is_forming: Arc<AtomicBool>,
     ) -> NodeView {
         NodeView {
+            was_in_sync: false.into(),
             node: self.shards.handles.clone(),
             wakers: self.shards.wakers.clone(),
             driver: self.shards.driver.kind,

@@ -140,6 +140,7 @@ pub enum Action {
 /// Body of an error response.
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(rename = "Refusal")] // its name in the OpenAPI document
 pub struct Rejection {
     /// Error message; empty if `errors` has the details.
     pub message: String,

@@ -4,7 +4,7 @@
 //! So a feature may be used only once all members support it. From then on the cluster admits no
 //! older node.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -39,6 +39,11 @@ pub(crate) struct Feature {
 /// The fields of ScheduledJob that [`needs_level_1`] finds, and the requests and records that go with them.
 pub(crate) const JOB_OPTIONS: Feature = Feature { name: "this option of jobs", level: 1 };
 
+const ROUTE_SYNTAX: Feature = Feature {
+    name: "a filter for a forwarding header, a repeated header match, or RE2-only syntax",
+    level: 2,
+};
+
 /// A feature that documents of one kind can use.
 struct DocumentFeature {
     feature: Feature,
@@ -72,6 +77,8 @@ const DOCUMENT_FEATURES: &[DocumentFeature] = &[
             })
         },
     },
+    DocumentFeature { feature: ROUTE_SYNTAX, kind: "HTTPRoute", is_used: has_new_route_syntax },
+    DocumentFeature { feature: ROUTE_SYNTAX, kind: "GRPCRoute", is_used: has_new_route_syntax },
     DocumentFeature { feature: JOB_OPTIONS, kind: "JobPool", is_used: |_| true },
     DocumentFeature { feature: JOB_OPTIONS, kind: "JobDefaults", is_used: |_| true },
     mesh_feature("HTTPRoute", |route| {
@@ -115,6 +122,44 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
 
 fn has_service(references: &Value) -> bool {
     items(references).any(|reference| reference["kind"] == "Service")
+}
+
+fn has_new_route_syntax(route: &Value) -> bool {
+    items(&route["spec"]["rules"]).any(|rule| {
+        items(&rule["filters"]).any(changes_forwarding_header)
+            || items(&rule["matches"]).any(|it| repeats_header(it) || has_re2_only_pattern(it))
+    })
+}
+
+fn changes_forwarding_header(filter: &Value) -> bool {
+    const NAMES: [&str; 6] = [
+        "forwarded",
+        "via",
+        "x-forwarded-for",
+        "x-forwarded-host",
+        "x-forwarded-proto",
+        "x-request-id",
+    ];
+    let modifiers = [&filter["requestHeaderModifier"], &filter["responseHeaderModifier"]];
+    let lists = modifiers.into_iter().flat_map(|it| [&it["set"], &it["add"], &it["remove"]]);
+    let mut names = lists.flat_map(items).filter_map(|it| it.as_str().or(it["name"].as_str()));
+    names.any(|name| NAMES.iter().any(|it| it.eq_ignore_ascii_case(name)))
+}
+
+fn repeats_header(route_match: &Value) -> bool {
+    let mut seen = BTreeSet::new();
+    let mut names = items(&route_match["headers"]).filter_map(|it| it["name"].as_str());
+    names.any(|name| !seen.insert(name.to_ascii_lowercase()))
+}
+
+fn has_re2_only_pattern(route_match: &Value) -> bool {
+    let lists = items(&route_match["headers"]).chain(items(&route_match["queryParams"]));
+    lists
+        .chain([&route_match["path"], &route_match["method"]])
+        .filter(|it| it["type"] == "RegularExpression")
+        .flat_map(|it| [&it["value"], &it["service"], &it["method"]])
+        .filter_map(Value::as_str)
+        .any(routing::route::needs_re2_syntax)
 }
 
 fn has_mirror(route: &Value) -> bool {
@@ -258,6 +303,34 @@ impl Cluster {
             self.runtime.block_on(self.member.check_feature(feature))
         } else {
             self.runtime.block_on(self.member.require_feature(feature))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn route_syntax_that_older_nodes_reject_is_detected() {
+        let remove =
+            |name: &str| json!({"filters": [{"requestHeaderModifier": {"remove": [name]}}]});
+        let pattern =
+            |it: &str| json!({"matches": [{"path": {"type": "RegularExpression", "value": it}}]});
+        let headers =
+            |a: &str, b: &str| json!({"matches": [{"headers": [{"name": a}, {"name": b}]}]});
+        for (rule, is_new) in [
+            (remove("X-Request-Id"), true),
+            (remove("X-Debug"), false),
+            (pattern("/{id}"), true),
+            (pattern("/[0-9]+"), false),
+            (headers("a", "A"), true),
+            (headers("a", "b"), false),
+        ] {
+            let route = json!({"spec": {"rules": [rule]}});
+            assert_eq!(has_new_route_syntax(&route), is_new, "{route}");
         }
     }
 }

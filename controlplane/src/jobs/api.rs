@@ -161,6 +161,7 @@ impl fmt::Display for JobRequest {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 #[derive(schemars::JsonSchema)]
+#[schemars(rename = "JobAnswer")] // its name in the OpenAPI document
 pub struct JobResponse {
     /// The numbers of the affected runs.
     pub runs: Vec<u64>,

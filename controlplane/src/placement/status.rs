@@ -59,7 +59,7 @@ pub struct CacheStatus {
 }
 
 impl CacheStatus {
-    /// Why it is not safe to restart another node after this one, if it is not.
+    /// The reason why restarting another node after this one is unsafe, if any.
     pub fn sync_fault(&self) -> Option<&'static str> {
         match self.role {
             _ if self.primary.is_none() => Some("the cache has no primary"),

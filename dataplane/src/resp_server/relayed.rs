@@ -33,13 +33,13 @@ impl RespServer {
 
     /// Closes the clients of nodes that were removed from the cluster or have gone silent. A blocked
     /// client of a dead node would otherwise pop elements that nobody receives.
-    pub(crate) fn close_relayed_by_former_members<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+    pub(crate) fn close_dead_relays<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let silent = cx.shard.replication.as_ref().map_or(&[][..], |it| &it.topology.silent_nodes);
-        let is_former = |conn: &&Conn| {
+        let is_dead = |conn: &&Conn| {
             conn.session.is_relayed
                 && cx.authenticate_link(conn.key).is_none_or(|node| silent.contains(&node))
         };
-        let keys: Vec<ConnKey> = self.conns.iter().filter(is_former).map(|conn| conn.key).collect();
+        let keys: Vec<ConnKey> = self.conns.iter().filter(is_dead).map(|conn| conn.key).collect();
         keys.into_iter().for_each(|key| self.close(cx, key, Reason::Failover));
     }
 

@@ -303,7 +303,7 @@ impl Protocols {
 
     /// The cluster's members may have changed.
     pub(super) fn members_changed<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
-        self.resp.close_relayed_by_former_members(cx);
+        self.resp.close_dead_relays(cx);
     }
 
     fn relay(&mut self, now: Now) -> &mut Relay {

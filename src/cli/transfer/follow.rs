@@ -1,10 +1,11 @@
 //! `corelane import --follow`: copies a server's keys as its replica, and then repeats its writes.
 
+use std::io::{self, Write};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 use super::address::Address;
 use super::connection::SILENCE_TIMEOUT;
@@ -55,7 +56,7 @@ pub(super) fn follow(
         (Err(first), Err(second)) => return Err(format!("{first}\n{second}")),
         (followed, released) => released.and(followed)?,
     };
-    println!("all writes up to offset {offset} are applied");
+    report(&format!("all writes up to offset {offset} are applied"));
     Ok(())
 }
 
@@ -93,10 +94,10 @@ impl Source<'_> {
         left_out.result()?;
         target.load_libraries(&std::mem::take(&mut left_out.libraries))?;
         self.link.end_file().map_err(|error| link_error(self.address, error))?;
-        println!(
-            "{} copied; following {name}. Stop its writers, and then press Ctrl-C",
-            counted(target.written)
-        );
+        let keys = counted(target.written);
+        report(&format!(
+            "{keys} copied; following {name}. Stop its writers, and then press Ctrl-C"
+        ));
         Ok(db)
     }
 
@@ -133,7 +134,7 @@ impl Source<'_> {
                 end = end.or(begins_to_stop.then_some(offset));
                 let lag = offset.saturating_sub(self.link.offset);
                 if reported_lag.replace(lag) != Some(lag) {
-                    println!("lag: {lag} bytes");
+                    report(&format!("lag: {lag} bytes"));
                 }
             }
         }
@@ -159,12 +160,29 @@ impl Source<'_> {
     }
 }
 
-/// Set by the first signal. A second one ends the process.
-fn stop_flag() -> std::io::Result<Arc<AtomicBool>> {
+/// Prints progress. Unlike `println!` it survives a closed terminal or pipe, after which the expiry
+/// times still have to be released.
+fn report(line: &str) {
+    let _ = writeln!(io::stdout(), "{line}");
+}
+
+/// Whether the process was started with SIGHUP ignored, as by `nohup`.
+fn ignores_hangup() -> bool {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
+    mask.is_some_and(|mask| mask & (1 << (SIGHUP - 1)) != 0)
+}
+
+/// Set by the first signal, or when the terminal closes. A second SIGINT or SIGTERM ends the process.
+fn stop_flag() -> io::Result<Arc<AtomicBool>> {
     let flag = Arc::new(AtomicBool::new(false));
     for signal in [SIGINT, SIGTERM] {
         signal_hook::flag::register_conditional_shutdown(signal, 1, flag.clone())?;
         signal_hook::flag::register(signal, flag.clone())?;
+    }
+    if !ignores_hangup() {
+        signal_hook::flag::register(SIGHUP, flag.clone())?;
     }
     Ok(flag)
 }

@@ -1,7 +1,7 @@
 //! Serves the node's metrics page, readiness and routes to the admin port.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use controlplane::LoadedDocuments;
@@ -12,6 +12,7 @@ use controlplane::admin::{Router, Source};
 use controlplane::api::AdminToken;
 use controlplane::dns::NameStats;
 use controlplane::jobs::{Ending, JobMetrics, JobService, Lateness};
+use controlplane::placement::CacheRole;
 use dataplane::driver::{DriverKind, Waker};
 use dataplane::proxy::{ActiveConfig, BOUNDS_MS, CLASSES, RequestMetrics};
 use dataplane::publish::Publisher;
@@ -64,7 +65,9 @@ pub(crate) struct NodeView {
     pub(crate) replication: Arc<Replication>,
     pub(crate) names: Arc<NameStats>,
     /// Whether a node with `--initial-peers` still waits for its cluster.
-    pub(crate) is_forming: Arc<std::sync::atomic::AtomicBool>,
+    pub(crate) is_forming: Arc<AtomicBool>,
+    /// Whether the replicated cache has been in sync since this node started.
+    pub(crate) was_in_sync: AtomicBool,
     pub(crate) limits: Arc<crate::node::cluster::limits::NodeLimits>,
     pub(crate) served: Publisher<ActiveConfig>,
     pub(crate) jobs: Arc<JobService>,
@@ -102,7 +105,13 @@ impl Source for NodeView {
     }
 
     fn sync_fault(&self) -> Option<&'static str> {
-        replication::cache_status(self.replication.status()?).sync_fault()
+        let status = replication::cache_status(self.replication.status()?);
+        let fault = status.sync_fault();
+        let was_in_sync = self.was_in_sync.fetch_or(fault.is_none(), Ordering::Relaxed);
+        // A spare waits only for the resync that its own restart has caused. Otherwise one failed
+        // replica would take all spares out of their load balancer.
+        let is_idle_spare = status.role == CacheRole::Spare && status.primary.is_some();
+        fault.filter(|_| !(is_idle_spare && was_in_sync))
     }
 
     fn documents(&self) -> LoadedDocuments {

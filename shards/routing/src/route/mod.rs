@@ -27,7 +27,7 @@ mod search;
 #[cfg(test)]
 mod tests;
 
-pub use patterns::{PatternError, Patterns, check_pattern};
+pub use patterns::{PatternError, Patterns, check_pattern, needs_re2_syntax};
 
 use crate::config::hash_table::{hash_any_case, hash_exact};
 use crate::config::{ArchivedConfig, BackendId, NONE, PathKind, PortId, RuleId};

@@ -60,6 +60,11 @@ pub fn check_pattern(text: &str) -> Result<(), PatternError> {
     compile(text).map(drop)
 }
 
+/// Whether a pattern is valid only as RE2 reads it, so that older releases reject it.
+pub fn needs_re2_syntax(text: &str) -> bool {
+    build(text).is_err()
+}
+
 fn compile(text: &str) -> Result<Dfa, PatternError> {
     // Stored documents may use syntax that only `regex-syntax` has.
     build(&re2::translate(text)).or_else(|error| build(text).map_err(|_| error))
