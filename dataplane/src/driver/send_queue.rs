@@ -18,11 +18,15 @@ pub(super) fn unacknowledged(fd: BorrowedFd<'_>) -> usize {
     if result == 0 { bytes as usize } else { 0 }
 }
 
+/// The value of `state` while a connection is being established.
+const SYN_SENT: u8 = 2;
+
 /// The start of the kernel's `struct tcp_info`.
 #[derive(Default)]
 #[repr(C)]
 struct TcpInfo {
-    _states: [u8; 2],
+    state: u8,
+    _congestion_state: u8,
     /// Consecutive retransmission timeouts.
     retransmits: u8,
     /// Consecutive unanswered keep-alive or zero-window probes.
@@ -38,6 +42,7 @@ pub(super) fn unresponsive_for(fd: BorrowedFd<'_>) -> Nanos {
     // SAFETY: `fd` is open while it is borrowed. The kernel writes at most `len` bytes to `info`,
     // which is valid with any content. After an error it is still zero.
     unsafe { libc::getsockopt(fd, libc::IPPROTO_TCP, libc::TCP_INFO, pointer, &raw mut len) };
-    let is_ignored = info.retransmits.max(info.probes) >= 2;
+    // A connection attempt has had no acknowledgement yet, and ends by its connect timeout.
+    let is_ignored = info.state != SYN_SENT && info.retransmits.max(info.probes) >= 2;
     Nanos(if is_ignored { u64::from(info.last_ack_recv_ms) * Nanos::MILLISECOND.0 } else { 0 })
 }
