@@ -419,12 +419,13 @@ fn calls_on_kernel(mut driver: impl Driver) -> Vec<String> {
     let key = driver.connect(at).unwrap();
     lines.push(events(&mut driver, &mut Nobody));
     driver.close(key);
-    // Given up before anything can have come of it: no event names it.
-    let refused = driver.connect("192.0.2.1:9".parse().unwrap());
-    if let Ok(key) = refused {
-        driver.submit().unwrap();
-        driver.close(key);
-    }
+    // A connect that is closed while it is pending causes no event. A full backlog keeps it pending.
+    let full = TcpListener::bind("127.0.0.1:0").unwrap();
+    rustix::net::listen(&full, 0).unwrap();
+    let _queued = TcpStream::connect(full.local_addr().unwrap()).unwrap();
+    let key = driver.connect(full.local_addr().unwrap()).unwrap();
+    driver.submit().unwrap();
+    driver.close(key);
     lines.push(events(&mut driver, &mut Nobody));
     lines
 }
