@@ -72,7 +72,6 @@ macro_rules! files {
 
 files!(
     access,
-    replies,
     bodiless,
     broken_off,
     chunked,
@@ -87,6 +86,7 @@ files!(
     odd_answers,
     old,
     policies,
+    responses,
     retry,
     routing,
     targets,
