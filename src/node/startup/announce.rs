@@ -102,14 +102,10 @@ impl Addresses {
     /// Example commands that work when pasted into a shell on this machine.
     fn commands(&self, password: Option<&Path>) -> Vec<String> {
         let flags = |address| redis_flags(address, password);
-        let resp = self.resp.map(flags);
-        let on_resp = |command: &str, rest: &str| {
-            resp.as_ref().map(|resp| format!("{command} {resp} {rest}"))
-        };
         let mut commands = Vec::new();
-        commands.extend(on_resp("redis-cli", "set greeting hello"));
+        commands
+            .extend(self.resp.map(|resp| format!("redis-cli {} set greeting hello", flags(resp))));
         commands.extend(self.request.clone());
-        commands.extend(on_resp("redis-benchmark", "-t get,set -q"));
         if let Some(first) = self.cluster.first() {
             commands.push(format!("redis-cli -c {} set greeting hello", flags(*first)));
         }
@@ -120,7 +116,7 @@ impl Addresses {
     }
 }
 
-/// The host, port and password flags for `redis-cli` and `redis-benchmark`.
+/// The host, port and password flags for `redis-cli`.
 fn redis_flags(address: SocketAddr, password: Option<&Path>) -> String {
     let host = match address.ip() {
         IpAddr::V4(ip) if ip.is_loopback() || ip.is_unspecified() => String::new(),
