@@ -1,4 +1,4 @@
-//! Updates the generated part of `docs/bench/benchmarks.md`.
+//! Updates the generated part of a page, such as `docs/bench/benchmarks.md` or `commands.md`.
 //!
 //! Each benchmark has its own section, identified by its title. Sections that were not measured
 //! again are kept.
@@ -13,24 +13,8 @@ pub(crate) const COMMANDS_TITLE: &str = "Commands, pipelined on one connection";
 /// Prefix of a section title.
 const SECTION: &str = "\n### ";
 
-const HEAD: &str = "## Corelane beside other servers
-`corelane-bench peers --write docs/bench/benchmarks.md` measures these tables and writes them into this page. With a name, such as
-`corelane-bench peers get --write docs/bench/benchmarks.md`, it replaces one table.
-
-The servers take turns on core 0, without logs and without storage. Each is restarted for each run. The load has the last core.
-Keys have 16 bytes, and values 64. Proxied responses have 128 unless the title gives a size. Their backend runs on core 0, too:
-a null server, or nginx for long bodies and HTTP/2. For long bodies HAProxy has `splice-auto`, and it and nginx have buffers of 64 KiB.
-
-| column | content |
-| --- | --- |
-| CPU us | CPU time of the server for a request |
-| requests/s | responses in a second |
-| p50 us, p99 us | latency from the planned send time, if the load has a fixed rate |
-| ratio | Corelane's value divided by this server's: the median of neighbouring runs with its 95 % interval. Below 1, Corelane needs less. In its own row, Corelane is compared with itself. |
-| system calls | for each request |
-
-A *null server* does the same socket operations as the others and nothing else.
-";
+const HEAD: &str =
+    "`corelane-bench peers NAME --write FILE` measures one table and replaces it in this page.\n";
 
 /// Returns `page` with the section named `title` replaced or added.
 pub(crate) fn put(page: &str, title: &str, section: &str) -> String {
