@@ -60,7 +60,7 @@ fn the_core_behaviours_of_the_gateway_api_hold() {
         multiple_gateways(&api, &machines, gateway);
 
         let manual =
-            fs::read_to_string(root().join("docs/proxy/kubernetes.md")).expect("the manual");
+            fs::read_to_string(root().join("docs/proxy/conformance.md")).expect("the manual");
         for name in cases.iter().flat_map(|case| case.lines().next()) {
             assert!(manual.contains(&format!("`{name}`")), "the manual does not list {name}");
         }
