@@ -1,4 +1,4 @@
-//! TCP routes: connections are passed on as they are, whatever they speak.
+//! TCP routes forward connections unchanged, whatever their protocol.
 
 #![forbid(unsafe_code)]
 
@@ -23,7 +23,7 @@ use support::{BUSY, Client, Node, Options, Value, eventually};
 const TIMEOUT: Duration = Duration::from_secs(10);
 const MIB: usize = 1 << 20;
 
-/// A node that passes connections to a free port on to these servers, and that port.
+/// Starts a node that forwards a free port to these backends. Returns the node and that address.
 fn relay(driver: &str, servers: &[SocketAddr]) -> (Node, SocketAddr) {
     let at = free_address();
     let options = Options::driver(driver).arg("--shards").arg("2");
@@ -41,7 +41,7 @@ fn connect(at: SocketAddr) -> TcpStream {
     stream
 }
 
-/// Whether the other side ends a connection by a reset.
+/// Whether the peer resets the connection.
 fn is_reset(mut stream: TcpStream) -> bool {
     matches!(stream.read(&mut [0]), Err(error) if error.kind() == ErrorKind::ConnectionReset)
 }
@@ -57,7 +57,7 @@ fn is_new_connection_reset(at: SocketAddr) -> bool {
     }
 }
 
-/// Redis' own client and server, with values of all sizes both ways, and pipelines.
+/// Forwards a real Redis client and server, with pipelines and values of all sizes.
 fn a_real_client_and_its_server(driver: &str) {
     let redis = Peer::start(Kind::Redis);
     let (node, at) = relay(driver, &[redis.addr]);
@@ -85,7 +85,7 @@ fn a_real_client_and_its_server(driver: &str) {
     );
 }
 
-/// Each side may end for itself: who has sent all still gets the answer.
+/// A client that half-closes its connection still gets the response.
 fn a_side_that_has_ended_still_gets_its_answer(driver: &str) {
     let server = Server::start(|mut stream| {
         let mut all = Vec::new();
@@ -106,7 +106,7 @@ fn a_side_that_has_ended_still_gets_its_answer(driver: &str) {
     }
 }
 
-/// A client that does not read stops its server, and nobody else.
+/// A client that does not read applies backpressure to its backend, and to no other connection.
 fn a_slow_client_stops_its_server(driver: &str) {
     let server = Server::start(|mut stream| {
         let piece = vec![b'.'; MIB];
@@ -124,19 +124,19 @@ fn a_slow_client_stops_its_server(driver: &str) {
         assert!(piece == expected);
     }
     let received = counter(&node, "corelane_tcp_received_bytes_total", &["side=\"upstream\""]);
-    // The kernel's buffers take some 40 MiB of each.
+    // Kernel buffers hold about 40 MiB of each connection.
     assert!(received < 384 * MIB as u64, "{received} bytes for 256 MiB and one that reads nothing");
     drop((slow, quick));
     eventually("both are gone", TIMEOUT, || counter(&node, "corelane_tcp_connections", &[]) == 0);
 }
 
-/// What was sent before a reset arrives, and then the reset.
+/// The bytes sent before a reset arrive, followed by the reset.
 fn a_reset_is_passed_on(driver: &str) {
     let server = Server::start(|mut stream| {
         stream.write_all(b"last words").expect("send");
         let mut requested = [0; 1];
         stream.read_exact(&mut requested).expect("a byte of two");
-        // Closing over the other one is a reset.
+        // Closing with the second byte unread sends a reset.
         std::thread::sleep(Duration::from_millis(50));
     });
     let (node, at) = relay(driver, &[server.at]);
@@ -152,7 +152,7 @@ fn a_reset_is_passed_on(driver: &str) {
     });
 }
 
-/// A server may answer before it has read everything, and close: the answer arrives all the same.
+/// A response arrives even if the backend closes before it has read the whole request.
 fn an_early_answer_arrives(driver: &str) {
     let server = Server::start(|mut stream| {
         stream.read_exact(&mut [0; 1]).expect("a byte of many");
@@ -167,14 +167,14 @@ fn an_early_answer_arrives(driver: &str) {
         stream.read_exact(&mut last_contact).expect("the answer");
         assert_eq!(&last_contact, b"no more");
         drop(stream);
-        // Whether all found room on its way or not, it ends.
+        // The upload ends, whether or not all of it fit into the buffers.
         let _ = sent.join().expect("it ends");
     }
     eventually("all are gone", TIMEOUT, || counter(&node, "corelane_tcp_connections", &[]) == 0);
 }
 
-/// An endpoint that refuses costs nobody a connection, and is left alone after a while. With
-/// none left a client is reset.
+/// An endpoint that refuses connections fails no client, and is ejected after a while. Without any
+/// endpoint, clients are reset.
 fn an_endpoint_that_refuses_is_passed_over(driver: &str) {
     let (gone, redis) = (free_address(), Peer::start(Kind::Redis));
     let (node, at) = relay(driver, &[gone, redis.addr]);
@@ -212,8 +212,8 @@ fn documents(port: u16, protocol: &str, server: SocketAddr) -> String {
     )
 }
 
-/// Another configuration gives new connections another server, and leaves those that there are
-/// alone; a port may speak another protocol from then on.
+/// A reload sends new connections to another backend and keeps existing ones. It may also change
+/// the protocol of a port.
 fn sighup_changes_where_connections_go(driver: &str) {
     let (first, second, web) =
         (Peer::start(Kind::Redis), Peer::start(Kind::Redis), Upstream::start());
@@ -236,7 +236,7 @@ fn sighup_changes_where_connections_go(driver: &str) {
     assert_eq!(port(&mut old), of_first, "it stays where it is");
 }
 
-/// Requests keep the HTTP port beside a TCP route, and both have their lines in the access log.
+/// The HTTP port keeps working beside a TCP route, and both write to the access log.
 fn both_proxies_have_their_lines(driver: &str) {
     let (redis, web, dir) = (Peer::start(Kind::Redis), Upstream::start(), Folder::new());
     let (at, log) = (free_address(), dir.path("access.log"));
@@ -260,7 +260,7 @@ fn both_proxies_have_their_lines(driver: &str) {
     assert_eq!(displayed, expected, "{line}");
 }
 
-/// A connection that is in use has the time that a node gives when it ends.
+/// An active connection gets the drain timeout at shutdown.
 fn a_connection_in_use_outlives_the_first_signal(driver: &str) {
     let redis = Peer::start(Kind::Redis);
     let (mut node, at) = relay(driver, &[redis.addr]);

@@ -1,5 +1,5 @@
-//! The HTTP/1.1 codec: however the bytes are cut, the same is understood; what is accepted can
-//! be written and read again; nothing points beyond what arrived.
+//! Fuzzes the HTTP/1.1 codec: parsing is independent of how the input is split, accepted messages
+//! round-trip through the writer, and no span points beyond the received bytes.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -9,14 +9,14 @@ use dataplane::http::{
     RequestHead, RequestInfo, ResponseHead, Scan, Sender, Version, path, request, response,
 };
 
-/// Small, so that a fuzzer reaches them.
+/// Head limits that are small enough for a fuzzer to reach.
 const LIMITS: HeadLimits =
     HeadLimits { head_bytes: 512, line_bytes: 128, fields: 12, is_lenient: false };
-/// What is written has fields of ours, too.
+/// Head limits for re-parsing a written head, which also has the headers that the proxy adds.
 const ROOMY: HeadLimits =
     HeadLimits { head_bytes: 8192, line_bytes: 1024, fields: 32, is_lenient: false };
 
-/// Offsets up to which the input arrives, one after the other.
+/// Returns the increasing offsets at which the chunks of the input end.
 fn cuts(len: usize, stride: u8) -> Vec<usize> {
     let mut cuts: Vec<usize> = (0..len).step_by(usize::from(stride).max(1)).collect();
     cuts.push(len);
@@ -61,7 +61,7 @@ fn framings(fields: &Fields) -> usize {
         + fields.all(KnownHeader::TransferEncoding).count()
 }
 
-/// See the module's text. The first byte says how the others are cut.
+/// Fuzzes the request parser. The first byte selects how the remaining input is split.
 pub fn http1_request(data: &[u8]) {
     let Some((&stride, input)) = data.split_first() else { return };
     let (mut fields, mut second) = (Fields::new(&LIMITS), Fields::new(&ROOMY));
@@ -103,8 +103,8 @@ pub fn http1_request(data: &[u8]) {
     assert_eq!(second.all(KnownHeader::Host).count(), 1, "one host");
 }
 
-/// See the module's text. The first byte says how the others are cut, and by its high bits
-/// which request is answered, and to whom.
+/// Fuzzes the response parser. The first byte selects how the remaining input is split; its high
+/// bits select the kind of request and client.
 pub fn http1_response(data: &[u8]) {
     let Some((&stride, input)) = data.split_first() else { return };
     let method = if stride & 0x80 == 0 { Method::Get } else { Method::Head };
@@ -129,7 +129,7 @@ pub fn http1_response(data: &[u8]) {
     assert!(framings(&second) <= 1, "one framing");
 }
 
-/// Content, trailers and what is left of a chunked body.
+/// The data and trailers of a chunked body, and the number of unconsumed bytes.
 type Read = (Vec<u8>, Vec<u8>, usize);
 
 fn read_chunked(input: &[u8], ends: &[usize], sender: Sender) -> Result<Option<Read>, ParseError> {
@@ -156,7 +156,8 @@ fn read_chunked(input: &[u8], ends: &[usize], sender: Sender) -> Result<Option<R
     Ok(None)
 }
 
-/// See the module's text. The first byte says how the others are cut, and who has sent them.
+/// Fuzzes the chunked decoder. The first byte selects the sender, and how the remaining input is
+/// split.
 pub fn http1_chunked(data: &[u8]) {
     let Some((&stride, input)) = data.split_first() else { return };
     let sender = if stride & 0x80 == 0 { Sender::Client } else { Sender::Server };

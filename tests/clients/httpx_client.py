@@ -19,8 +19,9 @@ def pool(client):
             try:
                 return client.get(f"{url}/bytes/{n}", headers={"X-N": str(n)})
             except httpx.ReadError as error:
-                # Seen once, on a busy machine. By its code, httpcore's pool can take a connection whose answer
-                # has come for one that the server has closed, and close it under the thread that reads.
+                # Seen once, on a busy machine. httpcore's pool can mistake a connection with a
+                # pending response for one that the server has closed, and close it while another
+                # thread reads.
                 if "Bad file descriptor" not in str(error):
                     raise
 
@@ -46,7 +47,7 @@ def streams(client):
             total += len(part)
     assert total == 3_000_000, total
     assert digest.digest() == hashlib.sha256(client.get(f"{url}/chunked/3000000").content).digest()
-    # Left amid the answer: the connection is given up, the client goes on.
+    # Abandoning a response closes the connection, and the client keeps working.
     with client.stream("GET", f"{url}/bytes/50000000") as answer:
         next(answer.iter_bytes(10_000))
     assert client.get(f"{url}/bytes/5").status_code == 200

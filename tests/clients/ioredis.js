@@ -1,4 +1,4 @@
-// What applications do through ioredis. Arguments: port, driver.
+// Typical application usage of ioredis. Arguments: port, driver.
 const assert = require("node:assert/strict");
 const { Redis } = require("ioredis");
 

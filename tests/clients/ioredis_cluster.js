@@ -1,4 +1,4 @@
-// What applications do through ioredis' Cluster. Arguments: port, shards.
+// Typical application usage of ioredis' Cluster client. Arguments: port, shards.
 const assert = require("node:assert/strict");
 const { Cluster } = require("ioredis");
 
@@ -42,7 +42,7 @@ async function main() {
   }
   assert.equal(found.size, 1000);
 
-  // A client that asks the wrong node first is led on.
+  // A client that starts at the wrong node is redirected.
   const lost = new Cluster([{ host: "127.0.0.1", port }], {
     redisOptions: { commandTimeout: 10000 },
     slotsRefreshTimeout: 10000,

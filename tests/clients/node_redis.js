@@ -1,4 +1,4 @@
-// What applications do through node-redis. Arguments: port, driver, RESP version.
+// Typical application usage of node-redis. Arguments: port, driver, RESP version.
 const assert = require("node:assert/strict");
 const { createClient, WatchError } = require("redis");
 

@@ -138,7 +138,7 @@ def scripts(r):
     add(keys=["script:n"], args=[1], client=pipe)
     pipe.get("script:n")
     assert pipe.execute() == [12, "6"]
-    # Keys that nobody has declared, on whatever shards they are.
+    # Undeclared keys, on any shards.
     spread = r.eval("""
         local sum = 0
         for n = 1, 50 do

@@ -1,8 +1,8 @@
-// A server of Node's own make to stand behind the node under test.
+// A Node.js backend for the proxy under test.
 //
 // Usage: server.js PORT NAME KEEP_ALIVE_MS; prints "listening PORT", and "report TEXT" for each
-// POST to /report. Answers by path, as tests/support/http_server.rs does, and has a page for
-// browsers at / and a WebSocket that echoes at /ws.
+// POST to /report. It serves the paths of tests/support/http_server.rs, a page for browsers at /,
+// and a WebSocket echo at /ws.
 'use strict';
 const http = require('http');
 const { WebSocketServer } = require('ws');
@@ -11,7 +11,7 @@ const [port, name, keepAlive] = process.argv.slice(2);
 const MASK = (1n << 64n) - 1n;
 const known = new Map();
 
-// The content that belongs to a path (tests/support/http_client.rs).
+// The expected body of a path (tests/support/http_client.rs).
 function content(path, length) {
   if (known.has(path)) return known.get(path);
   let seed = 0xcbf29ce484222325n;
@@ -110,7 +110,7 @@ function answer(request, response) {
 
 const server = http.createServer(answer);
 server.keepAliveTimeout = Number(keepAlive);
-// Node promises a second more than it is told; the race is what is wanted here.
+// Node keeps idle connections a second longer than it announces. This test wants the race.
 server.keepAliveTimeoutBuffer = 0;
 const sockets = new WebSocketServer({ server, path: '/ws', maxPayload: 1 << 24 });
 sockets.on('connection', (socket) => {

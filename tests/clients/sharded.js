@@ -2,8 +2,8 @@
 //
 // Usage: sharded.js PORT...
 //
-// For each line of input, both clients check what they wrote before, and write anew. Errors are retried as
-// an application would, because a failover may be under way.
+// For each line of input, both clients check what they wrote before, and write again. Errors are
+// retried as an application would, because a failover may be under way.
 "use strict";
 
 const assert = require("node:assert");

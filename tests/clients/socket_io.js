@@ -1,5 +1,5 @@
-// Two Socket.IO servers whose clients hear each other through the cache. Arguments: port, adapter
-// (classic or sharded).
+// Two Socket.IO servers that broadcast to each other's clients through the cache. Arguments: port,
+// adapter (classic or sharded).
 const assert = require("node:assert/strict");
 const { createServer } = require("node:http");
 const { once } = require("node:events");
@@ -41,7 +41,7 @@ async function user(url) {
 
 const heard = (socket, event) => new Promise((resolve) => socket.once(event, resolve));
 
-// A subscription of another server may still be on its way: says it again until it is heard.
+// The other server's subscription may still be in flight, so repeat the message until it arrives.
 async function untilHeard(socket, event, say) {
   const answer = heard(socket, event);
   const timer = setInterval(say, 100);
@@ -64,7 +64,7 @@ async function main() {
   assert.equal(news.text, "for all");
   assert.ok(Buffer.from([1, 2]).equals(news.bytes));
 
-  // Requests between the servers, and their answers.
+  // Requests and responses between the servers.
   const found = await servers[0].io.in("tea").fetchSockets();
   assert.deepEqual(found.map((s) => s.id).sort(), users.map((s) => s.id).sort());
   const answers = await servers[0].io.timeout(5000).emitWithAck("question").catch(() => null);

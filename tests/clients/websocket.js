@@ -1,4 +1,4 @@
-// WebSockets by the library `ws`: text, long binary messages, pings, codes of closing.
+// WebSockets with the `ws` library: text, long binary messages, pings and close codes.
 //
 // Usage: websocket.js HOST:PORT; prints "ok".
 'use strict';
@@ -29,7 +29,7 @@ async function messages() {
   await echo(socket, 'ü'.repeat(50000));
   await echo(socket, randomBytes(1 << 20));
   for (let n = 0; n < 300; n++) await echo(socket, randomBytes(n * 13));
-  // Without waiting for each: in order.
+  // Pipelined messages arrive in order.
   const sent = [...Array(500).keys()].map((n) => `message ${n}`);
   const got = [];
   const all = new Promise((done) => {

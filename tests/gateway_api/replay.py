@@ -23,7 +23,7 @@ import time
 import urllib.parse
 
 INFRA = "gateway-conformance-infra"
-# What the suite's Services are: namespace, name, and the port of the server in their place.
+# The suite's Services: namespace, name, and the port of the backend that stands in for each.
 SERVICES = [
     (INFRA, "infra-backend-v1", 3001),
     (INFRA, "infra-backend-v2", 3002),
@@ -198,7 +198,7 @@ def difference(port, case):
         return redirected(port, case, answer.headers["Location"])
     if answer.status != 200 or not told:
         return None
-    # What is not said of it is as in the request, but for its fields.
+    # Unspecified parts of the expected request default to the sent one, except for its headers.
     expected = dict(case.get("ExpectedRequest") or {"Request": case["Request"]})
     request = {**expected.pop("Request", {}), **expected}
     headers = {name.lower(): ",".join(values) for name, values in told["headers"].items()}

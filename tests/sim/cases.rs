@@ -1,4 +1,4 @@
-//! Small scenes in which something once went wrong, told request by request.
+//! Regression tests, each a short scripted sequence of requests.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -14,7 +14,7 @@ use super::teardown;
 use super::trace::Trace;
 use super::world::World;
 
-/// Lets a client ask, on a connection by its number, without waiting for the answers.
+/// Queues requests on the client with this index, without waiting for the replies.
 pub fn ask(world: &mut World<'_>, client: usize, requests: &[&str]) -> Rc<RefCell<Vec<Value>>> {
     let mut requested = Vec::new();
     for (words, silent) in requests.iter().zip(silent(requests)) {
@@ -37,8 +37,8 @@ pub fn ask(world: &mut World<'_>, client: usize, requests: &[&str]) -> Rc<RefCel
     replies
 }
 
-/// Which of some requests get no answer, as they were silenced by others before them (CLIENT
-/// REPLY, <https://valkey.io/commands/client-reply/>). Outside of transactions.
+/// Returns which requests get no reply because of an earlier CLIENT REPLY
+/// (<https://valkey.io/commands/client-reply/>). Does not handle transactions.
 pub fn silent(requests: &[&str]) -> Vec<bool> {
     let (mut off, mut skip) = (false, false);
     let one = |words: &&str| match *words {
@@ -59,7 +59,7 @@ pub fn silent(requests: &[&str]) -> Vec<bool> {
     requests.iter().map(one).collect()
 }
 
-/// Sends requests at once and says what was answered.
+/// Sends the requests as one pipeline, and returns the rendered replies.
 pub fn report(world: &mut World<'_>, client: usize, requests: &[&str]) -> Vec<String> {
     let replies = ask(world, client, requests);
     let loud = silent(requests).into_iter().filter(|silent| !silent).count();
@@ -67,7 +67,7 @@ pub fn report(world: &mut World<'_>, client: usize, requests: &[&str]) -> Vec<St
     replies.borrow().iter().map(resp::render).collect()
 }
 
-/// A key of each shard's, several times.
+/// Returns `count` keys that `shard` owns.
 fn keys_of(shard: u16, shards: u16, count: usize) -> Vec<String> {
     let partition = Partition::new(shards).unwrap();
     let all = (0..).map(|n| format!("key:{n}"));
@@ -75,8 +75,8 @@ fn keys_of(shard: u16, shards: u16, count: usize) -> Vec<String> {
     own.take(count).collect()
 }
 
-/// A command that waits for a hold, and one behind it whose keys nobody holds: the second once
-/// went first, so that a MGET read what its own client wrote later.
+/// A command that waits for a slot lock must not be overtaken by a later one on unlocked keys.
+/// Otherwise an MGET could read its own client's later write.
 #[test]
 fn what_waits_for_a_hold_is_not_overtaken() {
     for seed in 0..20 {
@@ -102,14 +102,13 @@ fn what_waits_for_a_hold_is_not_overtaken() {
     }
 }
 
-/// A read of a slot that somebody holds at any time, since others stand in line for it without
-/// end: it once had no place in that line, and waited for ever.
+/// A read of a slot that is locked continuously must join the lock queue instead of starving.
 #[test]
 fn what_waits_for_a_hold_has_its_turn() {
     const HOLDERS: usize = 5;
     const EACH: usize = 200;
-    /// Answers to holders while one read waits: those before it in line, those that came while
-    /// it was on its way, and what a shard may have answered before it was heard of.
+    /// Bound on the replies to lock holders while one read waits: for operations ahead of the read
+    /// in the queue, that arrived while it was in flight, or whose replies were not yet delivered.
     const MAX_COUNT: usize = 20 * HOLDERS;
     for seed in 0..20 {
         let mut trace = Trace::new(false);
@@ -123,7 +122,7 @@ fn what_waits_for_a_hold_has_its_turn() {
             (2..2 + HOLDERS).map(|n| ask(&mut world, n, &[hold.as_str(); EACH])).collect();
         let done = || held.iter().map(|replies| replies.borrow().len()).sum::<usize>();
         world.run(|_| done() >= 2 * HOLDERS, false).unwrap();
-        // One reader is at home with the slot, the other is not.
+        // One reader is on the shard that owns the slot, the other is not.
         for n in 0..10 {
             let before = done();
             assert_eq!(report(&mut world, n % 2, &[&format!("GET {hot}")]), ["\"x\""]);
@@ -135,12 +134,12 @@ fn what_waits_for_a_hold_has_its_turn() {
     }
 }
 
-/// One client that asks for two held slots without end, in turn: a part of it waits there, the
-/// rest with its connection, and all is answered in order.
+/// A client pipelines reads of two locked slots. A bounded number of them is parked on the owning
+/// shard, the rest stays in the connection's input, and all replies are in order.
 #[test]
 fn few_commands_of_a_client_wait_for_a_hold() {
     const WAIT: usize = 64;
-    // The first client is served where the slots are at home, the second is not.
+    // The first client is on the shard that owns the slots, the second is not.
     let max = [0, 1].map(|client| {
         let parked = (0..10).map(|seed| {
             let mut trace = Trace::new(false);
@@ -155,7 +154,7 @@ fn few_commands_of_a_client_wait_for_a_hold() {
     assert!(max[0] == WAIT && max[1] >= WAIT, "they have come to their bound: {max:?}");
 }
 
-/// How many commands have waited at once.
+/// Pipelines reads of locked slots, and returns the peak number of parked commands.
 fn ask_for_held_slots(world: &mut World<'_>, client: usize) -> usize {
     const REQUESTED: usize = 1_500;
     const HOLDERS: usize = 4;
@@ -184,8 +183,8 @@ fn ask_for_held_slots(world: &mut World<'_>, client: usize) -> usize {
     max.get()
 }
 
-/// UNWATCH, or DISCARD, and WATCH behind it in one turn: the farewell to the key's home once
-/// overtook the new WATCH and ended it.
+/// UNWATCH or DISCARD, followed by WATCH in the same turn: the unwatch message to the key's shard
+/// must not overtake and cancel the new WATCH.
 #[test]
 fn watches_that_are_given_up_and_set_anew() {
     for key in 0..8 {
@@ -206,8 +205,8 @@ fn watches_that_are_given_up_and_set_anew() {
     }
 }
 
-/// Two writes for two other shards go together where they arrive together, from the first one
-/// on; two for one shard never do.
+/// Two pipelined writes for two other shards run as one operation if they arrive together. Two
+/// writes for a single shard never do.
 #[test]
 fn pipelined_writes_for_several_shards_go_together() {
     let mut together = 0;
@@ -228,8 +227,8 @@ fn pipelined_writes_for_several_shards_go_together() {
     assert!((5..=20).contains(&together), "{together} times");
 }
 
-/// A client that has been told that it listens no more: its channel's home once learnt it later,
-/// so that what another client published next was counted for it, and even reached it.
+/// Once an unsubscribe is confirmed, a later PUBLISH must neither count nor reach the client, even
+/// if another shard owns the channel.
 #[test]
 fn who_has_unsubscribed_hears_nothing() {
     let names = ["UNSUBSCRIBE {}", "UNSUBSCRIBE", "RESET", "SUNSUBSCRIBE", "PUNSUBSCRIBE"];
@@ -252,7 +251,7 @@ fn who_has_unsubscribed_hears_nothing() {
     }
 }
 
-/// A transaction that ends a subscription and begins it anew: the end was once told last.
+/// A transaction unsubscribes and subscribes again. The channel's shard must see that order.
 #[test]
 fn subscriptions_of_a_transaction_are_told_in_their_order() {
     for seed in 0..10 {
@@ -270,8 +269,9 @@ fn subscriptions_of_a_transaction_are_told_in_their_order() {
     }
 }
 
-/// A client that is blocked on keys of several homes needs some round trips to take its element. Commands
-/// behind the push once took it first, alone or in a pipeline with writes for other shards.
+/// A client that is blocked on keys of several shards needs some round trips to take its element.
+/// Commands after the push must not take it first, alone or in a pipeline with writes for other
+/// shards.
 #[test]
 fn a_blocked_client_is_served_before_the_next_command() {
     for seed in 0..30 {

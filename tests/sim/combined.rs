@@ -18,7 +18,7 @@ use super::{seeds, teardown};
 const SEEDS: Range<u64> = 0..40;
 const CLIENTS: usize = 7;
 const DEPTH: usize = 4;
-/// The most that one request adds, rounded up.
+/// Upper bound on the memory that one request adds.
 const REQUEST_BYTES: usize = 16 << 10;
 /// Evicted keys and refused writes after which a run ends.
 const PRESSURE: u64 = 250;
@@ -73,7 +73,7 @@ fn run(seed: u64, key_shards: u16, trace: &mut Trace) -> Result<(), String> {
     world.heal()?;
     world.settle();
 
-    // Writers wait from a sixteenth above the limit on. Requests that are under way come on top.
+    // Writers wait once memory is a sixteenth above the limit. In-flight requests add to that.
     let bound = limit + limit / 16 + CLIENTS * DEPTH * REQUEST_BYTES / 2;
     if peak.get() > bound || used(&world) > limit + REQUEST_BYTES {
         return Err(format!("maxmemory {limit}: peak {}, at rest {}", peak.get(), used(&world)));
@@ -81,7 +81,8 @@ fn run(seed: u64, key_shards: u16, trace: &mut Trace) -> Result<(), String> {
     teardown::leave_nothing(&mut world)
 }
 
-/// The bank's accounts have no expiry time, so it takes part only if such keys are never evicted.
+/// Adds the clients of a run. The bank role has no TTLs, so it takes part only if keys without a
+/// TTL are never evicted.
 fn add_clients(world: &mut World<'_>, is_volatile: bool) {
     for n in 0..CLIENTS {
         let number = world.clients.len();

@@ -1,7 +1,7 @@
-//! The conversations recorded from a real server, played in process on one to three shards.
+//! Replays the conversations recorded from a real server, in process, on one to three shards.
 //!
-//! The same files as in `tests/conversations` and `tests/conversations_extensions`, and the same code reads
-//! them; only the talking is done here, over the simulated network. None is left out.
+//! It reads all files of `tests/conversations` and `tests/conversations_extensions` with the parser
+//! of the black-box tests, and sends them over the simulated network.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use super::resp::{self, Value};
 use super::trace::Trace;
 use super::world::World;
 
-/// How often a reply is waited for, 10 ms each.
+/// Maximum number of 10 ms waits for a reply.
 const MOST_WAITS: usize = 100;
 
 /// A connection of a conversation.
@@ -29,7 +29,7 @@ impl Talk {
         Self { link, inbox: Vec::new() }
     }
 
-    /// Sends a request and lets everything happen.
+    /// Sends a request, and runs the simulation until it is idle.
     fn send(&mut self, world: &mut World<'_>, args: &[Vec<u8>]) {
         let bytes = resp::request(args);
         let mut sent = 0;
@@ -44,7 +44,7 @@ impl Talk {
         }
     }
 
-    /// Reads what has come; `false` when no more will.
+    /// Reads the available bytes. Returns `false` once the connection is closed.
     fn read(&mut self, world: &mut World<'_>) -> bool {
         loop {
             let before = self.inbox.len();
@@ -58,7 +58,7 @@ impl Talk {
 
     /// The next reply; `None` when the connection is closed.
     fn reply(&mut self, world: &mut World<'_>) -> Option<Value> {
-        // Some replies come only when a time is up.
+        // Some replies come only after a timeout.
         for _ in 0..MOST_WAITS {
             let open = self.read(world);
             if let Some((value, len)) = resp::parse(&self.inbox) {
@@ -81,7 +81,7 @@ impl Talk {
     }
 }
 
-/// Whether a reply is what was written.
+/// Whether a reply matches the expected one.
 fn fits(exchange: &Exchange, protocol: u8, reply: &str) -> bool {
     let expected = &exchange.expected;
     let third = expected.resp3.as_ref().filter(|_| protocol == 3);
@@ -140,7 +140,8 @@ fn play(world: &mut World<'_>, section: &Section, protocol: u8, wrong: &mut Vec<
     played
 }
 
-/// Sections for nodes alone: a simulated clock stands still while a command runs, so that none is slow.
+/// Sections that need a real node: the simulated clock stands still during a command, so no command
+/// is ever slow.
 const NEED_A_REAL_CLOCK: [&str; 1] = ["A slow command is a spike"];
 
 #[test]

@@ -1,4 +1,4 @@
-//! Faults as they are made: when each is due, whether it can happen now, and how often it has.
+//! Fault injection: schedules faults, injects them when possible, and counts them.
 
 use dataplane::driver::sim::Direction;
 
@@ -7,7 +7,7 @@ use super::plan::Fault;
 use super::world::World;
 
 impl World<'_> {
-    /// Each planned fault that is made here, a few times over the run.
+    /// Schedules each planned fault that this module injects, a few times per run.
     pub fn plan_faults(&mut self, from: u64) {
         for fault in self.plan.faults.clone() {
             let made_here = matches!(
@@ -30,7 +30,7 @@ impl World<'_> {
         }
     }
 
-    /// Faults that the network and the node count themselves.
+    /// Collects the counts of the faults that the network and the node inject themselves.
     pub fn count_faults(&mut self) {
         let counts = self.node.net.borrow().counts;
         let outstanding: u32 = (0..self.node.len()).map(|n| self.node.refusals_left(n)).sum();
@@ -52,7 +52,7 @@ impl World<'_> {
         }
     }
 
-    /// Lets happen what is due.
+    /// Injects the faults that are due.
     pub fn inject(&mut self) {
         if self.plan.settings.key_shards > 0 && !self.healed && self.trace.steps.is_multiple_of(150)
         {
@@ -65,19 +65,19 @@ impl World<'_> {
             for fault in entry.remove() {
                 self.trace.notify(format_args!("-- {fault:?}"));
                 if self.let_happen(fault) {
-                    // These two happen when somebody comes to it.
+                    // These two are only armed here, and are counted when they take effect.
                     if !matches!(fault, Fault::Kill | Fault::NoMemory) {
                         *self.happened.entry(fault).or_default() += 1;
                     }
                 } else {
-                    // Not now: a little later.
+                    // The fault is not possible now: retry later.
                     self.due.entry(self.trace.steps + 20).or_default().push(fault);
                 }
             }
         }
     }
 
-    /// `false` when it cannot happen now.
+    /// Injects a fault. Returns `false` if it is not possible in the current state.
     fn let_happen(&mut self, fault: Fault) -> bool {
         let until = self.trace.steps + self.rng.between(100, 1_500) as u64;
         let shard = self.rng.below(self.node.len());

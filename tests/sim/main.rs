@@ -1,9 +1,9 @@
-//! Whole shards in one thread under one seed: their mesh, connections and clocks, with faults.
+//! Deterministic simulation of whole shards in one thread, with their channels, connections, clocks
+//! and faults.
 //!
-//! A seed decides everything, so that a failure is repeated by its number:
-//! `SIM_SEEDS=7 cargo test --workspace --profile checked --test sim seeds -- --nocapture`,
-//! `SIM_SEEDS=0..5000` for many. What is looked for is said in the modules of `roles`, in
-//! `linearizability` and in `teardown`.
+//! The seed determines the whole run, so it reproduces a failure: `SIM_SEEDS=7 cargo test
+//! --workspace --profile checked --test sim seeds -- --nocapture`. `SIM_SEEDS=0..5000` runs a
+//! range. `roles`, `linearizability` and `teardown` describe the invariants.
 #![allow(clippy::unwrap_used, unreachable_pub)]
 
 mod cases;
@@ -34,7 +34,7 @@ use support::{format, proxy_script, resp, strict_http_reader as strict};
 /// Seeds that every test run tries.
 const SEEDS: Range<u64> = 0..300;
 
-/// Seeds that once found something, and what.
+/// Seeds that have found a bug, each with a description of the bug.
 const ONCE_FAILED: &[(u64, &str)] = &[
     (10, "a WATCH behind UNWATCH in one turn was lost"),
     (48, "a drain closed over received bytes that nobody had looked at"),

@@ -1,5 +1,5 @@
-//! A node of whole shards in one thread: each either works, or dozes until it has a reason to
-//! wake. Owns the servers; who runs next is decided elsewhere.
+//! A simulated node, whose shards all run in one thread. It owns the event loops; `World` decides
+//! which shard runs next.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -21,22 +21,22 @@ use shards::session::ServerMode;
 use shards::settings::Settings;
 use shards::time::Nanos;
 
-/// Where Redis clients connect.
+/// The listener for Redis clients.
 const RESP: ListenerId = ListenerId(0);
-/// Where the proxy's clients connect.
+/// The listener for the proxy's clients.
 pub const HTTP: ListenerId = ListenerId(1);
-/// The same with TLS, in a node that has certificates.
+/// The listener for Redis clients with TLS, in a node that has certificates.
 pub const RESP_TLS: ListenerId = ListenerId(2);
 pub const HTTPS: ListenerId = ListenerId(3);
 
-/// What a shard will do when it is let.
+/// The scheduling state of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// Its turn is done: it will doze.
+    /// The shard has finished a turn, and parks at its next step.
     Working,
-    /// It has parked, and wakes at this time at the latest.
+    /// The shard is parked until this deadline at the latest.
     Dozing(Until),
-    /// It has ended.
+    /// The shard's event loop has exited.
     Ended,
 }
 
@@ -55,7 +55,7 @@ struct Shard {
     mesh: Option<Arc<MeshStats>>,
 }
 
-/// See the module's text.
+/// The shards of a simulated node, and their network.
 pub struct Node {
     pub net: Rc<RefCell<Net>>,
     shards: Vec<Shard>,
@@ -77,7 +77,7 @@ fn node_info(shards: u16) -> NodeInfo {
     }
 }
 
-/// A shard's proxy.
+/// Creates the proxy of one shard.
 fn proxy_of(
     n: usize,
     served: Publisher<ActiveConfig>,
@@ -96,7 +96,7 @@ fn proxy_of(
 }
 
 impl Node {
-    /// A node with a proxy when it is told what to serve.
+    /// Creates a node. It has a proxy if it is given a configuration to serve.
     pub fn new(
         shards: u16,
         parcels: usize,
@@ -163,7 +163,7 @@ impl Node {
         self.shards.iter().map(|shard| shard.control.shard_stats.moved_connections.get()).sum()
     }
 
-    /// Gives it certificates for the clients that speak TLS.
+    /// Gives the node certificates for its TLS listeners.
     pub fn secure(&mut self, configs: &Publisher<TlsConfigs>) {
         for shard in &mut self.shards {
             shard.server.with_tls(configs, Vec::new()).expect("no socket is to be watched");
@@ -174,7 +174,7 @@ impl Node {
         self.shards.len()
     }
 
-    /// Whether a shard has a reason to run: none but work, a bell, an event or a deadline.
+    /// Whether a shard can run: it has work, a wake-up, an event or an expired deadline.
     pub fn is_runnable(&self, shard: usize) -> bool {
         match self.shards[shard].state {
             State::Working | State::Dozing(Until::Now) => true,
@@ -187,7 +187,7 @@ impl Node {
         }
     }
 
-    /// Whether it sleeps, so that waking it would be for nothing.
+    /// Whether the shard is parked, so that running it would be a spurious wake-up.
     pub fn is_dozing(&self, shard: usize) -> bool {
         matches!(self.shards[shard].state, State::Dozing(_))
     }
@@ -196,7 +196,7 @@ impl Node {
         self.shards.iter().all(|shard| shard.state == State::Ended)
     }
 
-    /// When the first sleeper wakes by itself.
+    /// The earliest deadline of all parked shards.
     pub fn next_deadline(&self) -> Option<Nanos> {
         let deadlines = self.shards.iter().filter_map(|shard| match shard.state {
             State::Dozing(Until::At(at)) => Some(at),
@@ -205,7 +205,7 @@ impl Node {
         deadlines.min()
     }
 
-    /// One step of a shard: it goes to sleep, or wakes and does a turn.
+    /// Runs one step of a shard, which either parks, or wakes and runs a turn.
     pub fn step(&mut self, shard: usize) -> &'static str {
         let now = self.net.borrow().now().mono;
         let shard = &mut self.shards[shard];
@@ -229,7 +229,7 @@ impl Node {
         }
     }
 
-    /// Tells all shards to finish and end.
+    /// Starts a graceful shutdown of all shards.
     pub fn drain(&mut self) {
         for shard in &self.shards {
             shard.control.order(RunState::Drain, &shard.waker);
@@ -244,19 +244,19 @@ impl Node {
         self.shards.iter().map(|shard| shard.server.memory_used()).collect()
     }
 
-    /// See [`EventLoop::refuse_memory`].
+    /// Makes a shard's next allocations fail; see [`EventLoop::refuse_memory`].
     pub fn refuse_memory(&self, shard: usize, requests: u32) -> u32 {
         self.shards[shard].server.refuse_memory(requests)
     }
 
-    /// Refusals that have not happened yet.
+    /// The number of injected allocation failures that are still pending.
     pub fn refusals_left(&self, shard: usize) -> u32 {
         let left = self.refuse_memory(shard, 0);
         self.refuse_memory(shard, left);
         left
     }
 
-    /// Requests that had to wait for a parcel.
+    /// The number of requests that had to wait for a free message batch.
     pub fn waits_for_parcels(&self) -> u64 {
         self.shards
             .iter()
@@ -265,20 +265,20 @@ impl Node {
             .sum()
     }
 
-    /// Clients that there was no room for.
+    /// The number of clients that were rejected at the connection limit.
     pub fn refused_clients(&self) -> u64 {
         let stats = self.shards.iter().map(|shard| &shard.control.loop_stats);
         stats.map(|stats| stats.refused_clients.get()).sum()
     }
 
-    /// How often requests of a pipeline went together as one operation, and how many did.
+    /// The number of pipelined groups that ran as one operation, and the requests in them.
     pub fn request_runs(&self) -> (u64, u64) {
         let stats = || self.shards.iter().map(|shard| &shard.control.loop_stats);
         let requests = stats().map(|stats| stats.run_requests.get()).sum();
         (stats().map(|stats| stats.runs.get()).sum(), requests)
     }
 
-    /// A count of the proxies; with a label only those that have it.
+    /// Sums a proxy counter over all shards, optionally filtered by a label.
     pub fn proxy_count(&self, name: &str, label: Option<(&str, &str)>) -> u64 {
         let fits = |labelled| label.is_none_or(|label| labelled == Some(label));
         let found = || PROXY_METRICS.iter().filter(|m| m.name == name && fits(m.label));
@@ -287,7 +287,7 @@ impl Node {
         shards.flat_map(|stats| found().map(move |metric| (metric.read)(stats))).sum()
     }
 
-    /// A count of TLS; with a label only those that have it.
+    /// Sums a TLS counter over all shards, optionally filtered by a label.
     pub fn tls_count(&self, name: &str, label: Option<(&str, &str)>) -> u64 {
         let fits = |labelled| label.is_none_or(|label| labelled == Some(label));
         let found = || TLS_METRICS.iter().filter(|m| m.name == name && fits(m.label));
@@ -296,19 +296,19 @@ impl Node {
         shards.flat_map(|stats| found().map(move |metric| (metric.read)(stats))).sum()
     }
 
-    /// How often each cause came up in the proxies.
+    /// The count of each error cause in the proxies.
     pub fn causes(&self) -> impl Iterator<Item = (&'static str, u64)> + '_ {
         let all = self.shards.iter().flat_map(|shard| shard.control.protocols.http_errors.all());
         all.map(|(cause, _, count)| (cause, count)).filter(|(_, count)| *count > 0)
     }
 
-    /// Doorbells rung.
+    /// The number of cross-shard wake-ups.
     pub fn doorbells(&self) -> u64 {
         let mesh = self.shards.iter().filter_map(|shard| shard.mesh.as_ref());
         mesh.map(|mesh| mesh.doorbells.get()).sum()
     }
 
-    /// Writes refused and keys evicted for want of memory.
+    /// The number of writes rejected and keys evicted for lack of memory.
     pub fn short_of_memory(&self) -> u64 {
         let stats = self.shards.iter().map(|shard| &shard.control.shard_stats);
         stats.map(|stats| stats.refused_out_of_memory.get() + stats.evicted_keys.get()).sum()

@@ -1,4 +1,4 @@
-//! What a seed decides before the run: the node, its clients, and which faults must happen.
+//! The parameters that a seed selects before the run: the node, its clients, and the faults.
 
 use super::roles;
 use dataplane::driver::sim::{FaultRates, Rng};
@@ -7,42 +7,42 @@ use shards::partition::Partition;
 use shards::settings::{OutputLimit, Settings};
 use shards::store::EvictionPolicy;
 
-/// What may go wrong.
+/// A fault that the simulator can inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
-    /// A receive brings part of what has arrived.
+    /// A receive returns only part of the available bytes.
     CutRead,
-    /// A send takes part of what there is.
+    /// A send accepts only part of the bytes.
     ShortSend,
     /// Bytes arrive after receiving was stopped.
     LateRead,
-    /// All receive buffers are filled.
+    /// All receive buffers are in use.
     Starved,
-    /// What is on a wire stays there for a while.
+    /// The network delays the bytes of a connection.
     Delay,
-    /// A client breaks its connection.
+    /// A client resets its connection.
     Reset,
-    /// A client says that it will send no more, amid its requests.
+    /// A client shuts down its sending side between or within requests.
     HalfClose,
     /// A shard does not run for a while.
     Stall,
-    /// All parcels are away.
+    /// All cross-shard message batches are in flight.
     FullRings,
-    /// The wall clock is set.
+    /// The wall clock jumps.
     WallJump,
-    /// The system refuses memory.
+    /// An allocation fails.
     NoMemory,
-    /// The node's own limit of memory is reached.
+    /// The node reaches `maxmemory`.
     SmallMemory,
-    /// A client closes another.
+    /// A client closes another one with CLIENT KILL.
     Kill,
-    /// A shard wakes for nothing.
+    /// A shard has a spurious wake-up.
     Spurious,
-    /// There are more clients than the node takes.
+    /// There are more clients than `maxclients`.
     Crowd,
 }
 
-/// All of them.
+/// All kinds of faults.
 pub const FAULTS: [Fault; 15] = [
     Fault::CutRead,
     Fault::ShortSend,
@@ -61,21 +61,21 @@ pub const FAULTS: [Fault; 15] = [
     Fault::Crowd,
 ];
 
-/// What a shard needs for a database with one key.
+/// The memory that a shard needs for a database with one key.
 const DATABASE_BYTES: usize = 263_000;
 
-/// See the module's text.
+/// The parameters of one run, drawn from its seed.
 pub struct Plan {
     pub shards: u16,
     pub parcels: usize,
     pub clients: usize,
-    /// Kinds of clients that there are: few, so that they get in each other's way, or all.
+    /// The client roles of this run: either a few, for more contention, or all.
     pub roles: Vec<usize>,
     pub settings: Settings,
     pub rules: FaultRates,
-    /// Each happens at least once, or the run has failed.
+    /// Faults to inject. The run fails unless each happens at least once.
     pub faults: Vec<Fault>,
-    /// Steps of all clients together before the node is healed.
+    /// Total number of client steps before fault injection ends.
     pub requests: usize,
 }
 
@@ -92,12 +92,12 @@ impl Plan {
         let late = faults.contains(&Fault::LateRead);
         let crowd = clients > 4 && alike && faults.contains(&Fault::Crowd);
         faults.retain(|fault| match fault {
-            // Clients are stopped for long replies, which then there are none of.
+            // Late reads need long replies to pause a client, and a small memory has none.
             Fault::SmallMemory => !late && !crowd,
             Fault::FullRings => shards > 1 && clients > 3,
-            // Those that others need might be kept out.
+            // The limit might keep out clients that other faults need.
             Fault::Crowd => crowd,
-            // Two of one shard have to send at a time.
+            // Two clients of one shard must send at the same time.
             Fault::Starved => clients >= 2 * usize::from(shards),
             _ => true,
         });
@@ -113,7 +113,7 @@ impl Plan {
         };
         let mut settings = Settings::default();
         if has(Fault::LateRead) || rng.chance(30) {
-            // So little that clients are stopped now and then.
+            // A limit so low that clients are paused now and then.
             let max = if has(Fault::LateRead) { 300 } else { 4_000 };
             let soft = rng.between(50, max) as u64;
             settings.output_limit = OutputLimit { hard: 0, soft, soft_seconds: 10 };
@@ -137,7 +137,7 @@ impl Plan {
         Self { shards, parcels, clients, roles, settings, rules, faults, requests }
     }
 
-    /// One for a scene: no faults, no clients, and whatever a kernel may do.
+    /// A plan for a scripted test: no faults and no clients, but any legal kernel behaviour.
     pub fn quiet(shards: u16, rng: &mut Rng) -> Self {
         let all_well = Self::of(rng);
         let rules = FaultRates {
@@ -151,7 +151,7 @@ impl Plan {
         Self { shards, clients: 0, faults: Vec::new(), rules, settings, ..all_well }
     }
 
-    /// Which kind of client the planned faults need, by the client's number.
+    /// Chooses the role of a client, so that the planned faults can happen.
     pub fn role_of(&self, client: usize, rng: &mut Rng) -> usize {
         let long = [Fault::NoMemory, Fault::SmallMemory, Fault::LateRead];
         let writes_much = long.iter().any(|fault| self.has(*fault));
@@ -163,7 +163,7 @@ impl Plan {
         }
     }
 
-    /// Whether a client has to ask for much at a time.
+    /// Whether a planned fault needs this client to send large pipelines.
     pub fn asks_much(&self, client: usize) -> bool {
         client == 0 && self.has(Fault::LateRead) || self.has(Fault::FullRings)
     }

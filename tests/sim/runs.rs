@@ -1,4 +1,4 @@
-//! Runs of seeds: what one comes to, how it is told when it has failed, and many in sum.
+//! Runs seeds, reports how to reproduce a failure, and sums up the statistics of many runs.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,7 +12,7 @@ use super::teardown;
 use super::trace::Trace;
 use super::world::World;
 
-/// A run that held.
+/// The statistics of a run that passed.
 pub struct Run {
     pub hash: u64,
     pub steps: u64,
@@ -20,13 +20,13 @@ pub struct Run {
     pub undecided: usize,
     pub doorbells: u64,
     pub moved_connections: u64,
-    /// Pipelined requests that went together, how often and how many.
+    /// The number of pipelined groups that ran as one operation, and the requests in them.
     pub request_runs: (u64, u64),
     pub shards: u16,
     pub happened: BTreeMap<Fault, u64>,
 }
 
-/// Runs a seed, or says how it is repeated.
+/// Runs a seed. On failure, panics with the command that reproduces it.
 pub fn check(seed: u64) -> Run {
     seeds::check(seed, "seeds", run)
 }
@@ -62,7 +62,7 @@ pub fn play(mut world: World<'_>) -> Result<Run, String> {
     })
 }
 
-/// Many runs.
+/// The combined statistics of many runs.
 #[derive(Default)]
 pub struct Summary {
     pub runs: u64,
@@ -72,7 +72,7 @@ pub struct Summary {
     doorbells: u64,
     request_runs: (u64, u64),
     by_shards: BTreeMap<u16, u64>,
-    /// Runs in which a fault happened, and how often it did.
+    /// For each fault, the number of runs that had it, and its total count.
     faults: BTreeMap<Fault, (u64, u64)>,
 }
 
@@ -92,7 +92,7 @@ impl Summary {
         }
     }
 
-    /// What many runs must have come across, or they prove little.
+    /// Asserts that the runs covered enough faults and code paths to be meaningful.
     pub fn is_plausible(&self) {
         assert!(self.undecided * 50 <= self.runs as usize * 6, "{} undecided", self.undecided);
         if self.runs >= 100 {

@@ -19,7 +19,7 @@ pub struct LightWorker {
     dir: Folder,
 }
 
-/// A worker token that names this node. `flags` are those of `cluster token`.
+/// Creates a worker token for this node. `flags` are passed to `cluster token`.
 #[track_caller]
 pub fn worker_token(node: &Node, flags: &[&str]) -> String {
     let args = [&["cluster", "token", "-q", "--worker"], flags].concat();

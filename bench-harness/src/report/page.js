@@ -1,9 +1,9 @@
 "use strict";
-// Draws the results that the page carries. Nothing is loaded and nothing is sent.
+// Draws the results that are embedded in the page. It makes no network request.
 const runs = JSON.parse(document.getElementById("runs").textContent);
 const DASHES = ["", "8 4", "2 3", "10 3 2 3", "5 5", "12 4"];
 const colour = (n) => `var(--s${n % DASHES.length})`;
-// The seventh line has the first one's colour, and another dash.
+// The seventh line reuses the first one's colour, with another dash pattern.
 const dash = (n) => DASHES[(n + Math.floor(n / DASHES.length)) % DASHES.length];
 const byId = (id) => document.getElementById(id);
 const number = (n, digits = 0) =>
@@ -28,7 +28,7 @@ function shape(name, attributes = {}, text = "") {
   return made;
 }
 
-// What tells the runs apart: name or URL, and rate, as far as they differ. The same again has a number.
+// Labels the runs by name or URL, and by rate, as far as these differ. Duplicates get a number.
 function names() {
   const parts = [(run) => run.name ?? run.url, (run) => (run.rate ? `${number(run.rate)}/s` : "closed loop")];
   const telling = parts.filter((of) => new Set(runs.map(of)).size > 1);
@@ -57,7 +57,7 @@ function legend(shown) {
   return box;
 }
 
-// Marks of a linear axis: at most about six, at 1, 2 or 5 times a power of ten.
+// Ticks of a linear axis: at most about six, at 1, 2 or 5 times a power of ten.
 function linearMarks(top) {
   const raw = top / 5;
   const power = 10 ** Math.floor(Math.log10(raw));
@@ -67,7 +67,7 @@ function linearMarks(top) {
   return marks;
 }
 
-// Marks of a logarithmic axis: powers of ten, and 2 and 5 times them where there are few.
+// Ticks of a logarithmic axis: powers of ten, and their multiples by 2 and 5 if there are few.
 function logMarks(low, high) {
   const steps = high / low < 100 ? [1, 2, 5] : [1];
   const all = [];
@@ -117,7 +117,7 @@ function chart(box, lines, xMarks, { log = false, dots = false, describe }) {
   box.replaceChildren(svg, readout, legend([...new Set(lines.map((line) => line.run))]));
 }
 
-// Says what is under the pointer or the finger.
+// Shows the values under the mouse pointer or finger.
 function point(svg, readout, lines, { x, width, edge, height, describe }) {
   const cursor = shape("line", { class: "cursor", y1: edge.top, y2: height - edge.bottom, visibility: "hidden" });
   svg.append(cursor);
@@ -217,7 +217,7 @@ function drawSummary() {
       element("td", { "data-name": "Requests/s" }, number(run.requests_per_second)),
       ...latencies(run.latency));
     if (!run.disturbed) return [row];
-    // The same run while the command of --disturb was under way.
+    // The part of the same run during which the command of --disturb was running.
     return [row, element("tr", {}, element("td", {}, `${name}, disturbed`), element("td"), element("td"), ...latencies(run.disturbed))];
   });
   const objections = runs.flatMap((run, n) => runs.length === 1

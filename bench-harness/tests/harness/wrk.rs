@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use super::support::{bench, run, unless_paused, web};
 
-/// A web server that keeps the heads of its requests, and answers 429 to the API key `key-1`.
+/// A web server that records request heads, and responds with 429 to the API key `key-1`.
 struct Server {
     url: String,
     heads: Arc<Mutex<Vec<String>>>,

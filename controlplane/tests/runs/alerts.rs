@@ -1,4 +1,4 @@
-//! Which notifications the scheduler creates.
+//! Tests which notifications the scheduler creates.
 
 use controlplane::jobs::Ending::{self, Failed, Succeeded};
 use controlplane::schedule::WebhookUrl;
@@ -80,7 +80,7 @@ fn a_slow_graph_is_overdue_once_and_recovers_with_its_last_step() {
     assert_eq!(deliver(&mut harness), ["http://all/ Recovered first: all steps have ended|"]);
 }
 
-/// Runs the job `a` and its steps for so many seconds. Returns the events, without a change of the leader.
+/// Runs the job `a` and its steps for `seconds`. Returns the events, without a leader change.
 fn events_of_run(harness: &mut Harness, seconds: i64, ending: Ending) -> String {
     harness.run("a");
     harness.after(seconds);

@@ -62,7 +62,7 @@ fn a_backfill_of_a_graph_obeys_its_limit_and_can_be_cancelled() {
     assert_eq!(backfill(&mut harness, "load"), 4, "all but the day that has succeeded");
 }
 
-/// Whatever ends in which order, no limit is exceeded, no slot stays unused, and all runs end.
+/// For any order of completions, no limit is exceeded, no slot stays unused, and all runs end.
 #[test]
 fn limits_hold_in_random_histories() {
     for seed in 0..20 {

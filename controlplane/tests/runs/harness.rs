@@ -1,4 +1,5 @@
-//! A scheduler with documents in YAML, one worker, and a copy of the state that takes the stored form.
+//! A test harness: a scheduler with YAML documents, one worker, and a replica of the state that
+//! goes through the stored encoding.
 
 use controlplane::jobs::{
     AttemptResult, Change, Effect, Ending, Jobs, Launch, Offer, Scheduler, State, WorkerHello,
@@ -77,7 +78,7 @@ impl Harness {
         }
     }
 
-    /// Lets time pass, and returns the jobs of the running attempts in the order of their start.
+    /// Advances the clock, and returns the jobs of the running attempts in start order.
     pub(super) fn after(&mut self, seconds: i64) -> String {
         self.now += SignedDuration::from_secs(seconds);
         self.scheduler.advance(self.now);

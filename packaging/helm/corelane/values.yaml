@@ -56,7 +56,7 @@ mesh:
   enabled: false
   replicas: 2
   trustDomain: cluster.local
-  # Of the injected containers. A namespace with a ResourceQuota may need limits, too.
+  # Resources of the injected containers. A namespace with a ResourceQuota may need limits, too.
   sidecarResources:
     requests: {cpu: 10m, memory: 32Mi}
   extraArgs: []

@@ -1,5 +1,5 @@
-//! What clients can tell by their replies, which is the same with any number of shards: `./test`
-//! runs these with one, two and three (`CORELANE_SHARDS`).
+//! Client-visible behaviour that is independent of the number of shards. `./test` runs these tests
+//! with one, two and three shards (`CORELANE_SHARDS`).
 
 mod addresses;
 mod bad_input;

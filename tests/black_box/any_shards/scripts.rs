@@ -1,5 +1,5 @@
-//! Scripts that take long, and what becomes of everybody else meanwhile. What scripts are answered is in
-//! `tests/conversations`.
+//! Long-running scripts, and their effect on other clients. `tests/conversations` covers the
+//! replies of scripts.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use support::{Client, Node, eventually};
 
 const SOON: Duration = Duration::from_secs(30);
 
-/// Sends a script and does not wait for it.
+/// Sends a script without waiting for its reply.
 fn begin(client: &mut Client, script: &str, keys: &[&str]) {
     let count = keys.len().to_string();
     client.send(&resp::request(&[&["EVAL", script, count.as_str()][..], keys].concat()));
@@ -21,21 +21,21 @@ fn error_of(reply: &Value) -> String {
     }
 }
 
-/// A node that lets everybody wait for a script, however slow the machine is.
+/// Starts a node that never replies BUSY, however slow the machine is.
 fn patient_node(driver: &str) -> Node {
     let node = Node::start(driver);
     assert_eq!(node.client().call("CONFIG SET busy-reply-threshold 600000"), Value::ok());
     node
 }
 
-/// Until a script has had its first turn.
+/// Waits until a script has started.
 fn runs(client: &mut Client) {
     eventually("a long script", SOON, || {
         client.call("INFO commandstats").text().contains("cmdstat_eval")
     });
 }
 
-/// A script that names its keys keeps them alone.
+/// A script that declares its keys locks only those.
 fn others_go_on_beside_a_long_script(driver: &str) {
     let node = patient_node(driver);
     let (mut busy, mut client, mut waits) = (node.client(), node.client(), node.client());
@@ -58,7 +58,7 @@ fn others_go_on_beside_a_long_script(driver: &str) {
     assert!(error_of(&client.call("SCRIPT KILL")).starts_with("NOTBUSY"));
 }
 
-/// Nobody sees half of a script that may touch anything, however long it takes.
+/// No client sees a partial result of a script that may touch any key, however long it runs.
 fn a_long_script_is_atomic(driver: &str) {
     let node = patient_node(driver);
     let (mut busy, mut client) = (node.client(), node.client());
@@ -82,7 +82,8 @@ fn a_long_script_is_atomic(driver: &str) {
     assert_eq!(client.call("DBSIZE").int(), 600);
 }
 
-/// Who wants what a script holds is told after a while; what has written cannot be killed.
+/// A client that needs a script's keys gets BUSY after a while. A script that has written cannot be
+/// killed.
 fn a_busy_script_is_told_of(driver: &str) {
     eventually("the script outlasts the commands", SOON, || check_busy_script(driver));
 }
@@ -148,7 +149,7 @@ fn function_locks_only_its_declared_keys(driver: &str) {
     eventually("an undeclared key", SOON, || client.call("FCALL read 1 a b").text() == "2");
 }
 
-/// A client that waits gets what a script pushes, and one that watches hears of it.
+/// A script's push wakes a blocked client, and invalidates a WATCH.
 fn a_script_wakes_those_who_wait(driver: &str) {
     let node = Node::start(driver);
     let (mut client, mut waits, mut watches) = (node.client(), node.client(), node.client());
@@ -166,7 +167,7 @@ fn a_script_wakes_those_who_wait(driver: &str) {
     assert_eq!(watches.call("EXEC"), Value::NullArray);
 }
 
-/// A script that a client sends and does not wait for ends all the same.
+/// A script runs to its end even if its client disconnects.
 fn a_client_that_has_gone_stops_no_script(driver: &str) {
     let node = patient_node(driver);
     let (mut gone, mut client) = (node.client(), node.client());

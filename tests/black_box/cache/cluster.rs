@@ -1,5 +1,5 @@
-//! Each shard is a node of a cluster on a port of its own: it serves its slots, sends clients
-//! elsewhere for the rest, and tells them where.
+//! Cluster ports: each shard acts as a Redis Cluster node that serves its slots, and redirects
+//! clients for all others.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -24,7 +24,7 @@ fn home(shards: u16, key: &str) -> usize {
     Partition::new(shards).expect("shards").home(slot_of(key.as_bytes())).0.into()
 }
 
-/// Start, end, ip, port and identity of each range of CLUSTER SLOTS.
+/// Returns the start, end, IP address, port and node ID of each range of CLUSTER SLOTS.
 fn slots(client: &mut Client) -> Vec<(i64, i64, String, u16, String)> {
     let reply = client.call("CLUSTER SLOTS");
     let range = |range: &Value| {
@@ -89,8 +89,8 @@ fn lists_the_same_nodes(client: &mut Client, ranges: &[(i64, i64, String, u16, S
     }
 }
 
-/// A key of another shard is answered MOVED to where it is served; the standalone port sees
-/// what was written there.
+/// A key of another shard gets MOVED with that shard's port. The standalone port sees writes made
+/// there.
 fn moved_leads_to_the_key(driver: &str) {
     for shards in [1, 2, 3] {
         let node = start(driver, shards);
@@ -124,7 +124,7 @@ fn node_get(node: &Node, key: &str) -> String {
     node.client().command(&["GET", key]).text()
 }
 
-/// All keys that SCAN finds, each once, until the cursor is 0.
+/// Returns the keys of a full SCAN, each once.
 fn scan(client: &mut Client) -> BTreeSet<String> {
     let (mut cursor, mut found) = ("0".to_owned(), BTreeSet::new());
     for _ in 0..1_000 {
@@ -140,7 +140,7 @@ fn scan(client: &mut Client) -> BTreeSet<String> {
     panic!("SCAN does not end: at cursor {cursor} with {} keys", found.len());
 }
 
-/// What has no key concerns the shard's own part of database 0.
+/// Keyless commands cover only the shard's own part of database 0.
 fn a_node_knows_its_own_keys_alone(driver: &str) {
     for shards in [1, 2, 3] {
         let node = start(driver, shards);
@@ -190,7 +190,7 @@ fn flushing_one_leaves_the_others(node: &Node, shards: u16, all: &mut Client) {
     assert_eq!(all.call("DBSIZE").int(), 1_000 - gone);
 }
 
-/// One slot with very many keys is counted, and listed to the number that is asked for.
+/// COUNTKEYSINSLOT and GETKEYSINSLOT work on a slot with very many keys.
 fn a_slot_with_many_keys(driver: &str) {
     const KEYS: usize = 50_000;
     for shards in [1, 3] {
@@ -207,7 +207,7 @@ fn a_slot_with_many_keys(driver: &str) {
         let count = client.command(&["CLUSTER", "COUNTKEYSINSLOT", &slot]).int();
         assert_eq!(count, KEYS as i64);
         for (requested, expected) in [("1000000", KEYS), ("7", 7), ("12345", 12_345), ("0", 0)] {
-            // A pipeline: what follows waits for the list.
+            // In a pipeline, later commands wait for the key list.
             let mut script = resp::request(&["CLUSTER", "GETKEYSINSLOT", &slot, requested]);
             script.extend(resp::request(&["PING"]));
             client.send(&script);
@@ -243,7 +243,7 @@ fn which_face_it_is(driver: &str) {
     }
 }
 
-/// Clients of a cluster are clients of the node: numbered, listed, closed and limited with all.
+/// Clients of cluster ports share IDs, CLIENT LIST, CLIENT KILL and `maxclients` with all others.
 fn its_clients_are_the_nodes(driver: &str) {
     for shards in [1, 2] {
         let node = start(driver, shards);
@@ -281,7 +281,7 @@ fn its_clients_are_the_nodes(driver: &str) {
     }
 }
 
-/// A client is told the address under which it has reached the node.
+/// Topology replies contain the address at which the client reached the node.
 fn addresses_are_those_reached(driver: &str) {
     let password = Some("secret".to_owned());
     let options = Options { password, ..Options::driver(driver) };
@@ -312,7 +312,7 @@ fn a_password_guards_it_too(driver: &str) {
     assert_eq!(node.cluster_client(0).call("CLUSTER SLOTS").items().len(), node.cluster.len());
 }
 
-/// SIGTERM closes all ports at once and answers what cluster clients have sent.
+/// SIGTERM closes all ports at once, and completes the requests that cluster clients have sent.
 fn ending_finishes_what_is_under_way(driver: &str) {
     for shards in [1, 3] {
         let mut node = start(driver, shards);
@@ -351,7 +351,7 @@ on_each_driver!(
     ending_finishes_what_is_under_way,
 );
 
-/// The ranges that tests take for the shards' are those that the node tells.
+/// The slot ranges that the tests assume match those that the node reports.
 #[test]
 fn ranges_are_the_partitions() {
     let node = start("epoll", 3);

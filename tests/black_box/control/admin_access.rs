@@ -1,4 +1,4 @@
-//! The admin port for other machines: who gets in, with what, and what each may do there.
+//! The remote admin port: authentication by token and certificate, and the rights of each role.
 
 use std::fs;
 use std::process::{Command, Output};
@@ -11,7 +11,7 @@ use support::http_node::{Folder, manifests};
 use support::node::binary;
 use support::{Node, Options, eventually, http, tools};
 
-/// A node whose `--admin-tls` is open, and where that is.
+/// Starts a node with `--admin-tls`, and returns it with that address.
 fn start(authority: &Authority, dir: &Folder, access: &str) -> (Node, String) {
     let file = dir.write("access", access).display().to_string();
     let certificate = authority.issue("node", "node.test");
@@ -32,7 +32,7 @@ fn start(authority: &Authority, dir: &Folder, access: &str) -> (Node, String) {
     (node, line.expect("it says where").to_owned())
 }
 
-/// Runs a command there; `more` are its credentials.
+/// Runs a CLI command against `server`. `more` has the credential flags.
 fn run(authority: &Authority, server: &str, args: &[&str], more: &[&str]) -> Output {
     let mut command = Command::new(binary());
     command.args(args).args(["--server", server]).args(more);
@@ -84,7 +84,7 @@ fn by_token_and_by_certificate_with_roles() {
     expect(&run(&authority, &server, &["status"], &["--token", "looks"]), true, "revision 0");
     expect(&run(&authority, &server, &apply, &["--token", "looks"]), false, "the role Read");
     expect(&run(&authority, &server, &apply, &["--token", "deploys"]), true, "revision 1");
-    // What changes nothing is for readers.
+    // Readers may run commands that change nothing.
     let changed = dir.write("changed.yaml", &service.replace("80", "81")).display().to_string();
     let diff = ["diff", "-f", &changed];
     expect(&run(&authority, &server, &diff, &["--token", "looks"]), true, "port: 81");
@@ -114,7 +114,7 @@ fn by_token_and_by_certificate_with_roles() {
         "revision 2",
     );
 
-    // Who was it? And nobody else is let in after a change of the file.
+    // The audit log names the user. A change of the access file revokes removed credentials.
     let log = run(&authority, &server, &["audit", "-o", "json"], &["--token", "looks"]);
     let log: Value = serde_json::from_slice(&log.stdout).expect("JSON");
     let by = |n: usize| log["entries"][n]["by"].as_str().expect("a name").to_owned();
@@ -125,7 +125,7 @@ fn by_token_and_by_certificate_with_roles() {
     dir.write("access", "");
     expect(&run(&authority, &server, &["status"], &["--token", "looks"]), false, "--admin-access");
 
-    // Health checks need nothing, figures do.
+    // Health checks need no credentials, but metrics do.
     let curl = |path: &str| {
         let mut command = Command::new("curl");
         command.args(["-s", "-o", "/dev/null", "-w", "%{http_code}", "--cacert"]);
@@ -137,7 +137,7 @@ fn by_token_and_by_certificate_with_roles() {
     assert_eq!(status, 200, "loopback is as it was");
 }
 
-/// What an answer lacks of what its schema calls required.
+/// Finds the fields that a response lacks although its schema requires them.
 fn missing(document: &Value, schema: &Value, response: &Value, at: &str) -> Vec<String> {
     if let Some(name) = schema["$ref"].as_str() {
         let schema =

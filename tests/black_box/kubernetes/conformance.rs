@@ -18,8 +18,8 @@ use super::{
 const CASES: &str = include_str!("conformance.txt");
 /// Each case has ten ports from here on.
 const FIRST_PORT: u16 = 10_000;
-/// Requests of a `split` step, and by how many a backend's count may miss its share. That is six standard
-/// deviations.
+/// Number of requests of a `split` step. `TOLERANCE`, the allowed deviation of a backend's count,
+/// is six standard deviations.
 const SAMPLES: usize = 800;
 const TOLERANCE: usize = 80;
 
@@ -237,7 +237,7 @@ impl Runner<'_> {
             .into()
     }
 
-    /// `shares` has the percentage of each backend.
+    /// Checks a weighted traffic split. `shares` has the percentage of each backend.
     fn split(&mut self, protocol: &str, shares: &str) {
         let shares: Vec<usize> =
             shares.split(' ').map(|it| it.parse().expect("a percentage")).collect();

@@ -1,4 +1,5 @@
-//! Instances that come and go, tokens that end, and a control plane that fails or changes its CA.
+//! Registration and removal of instances, expiry of tokens, and outages and CA rotation of the
+//! control plane.
 
 use std::time::Duration;
 
@@ -118,7 +119,7 @@ fn sidecars_outlive_their_node_and_the_whole_control_plane() {
         super::try_get(web.upstream("api"), "/head").is_some() && new.0.requests() > 0
     });
 
-    // A token knows the nodes of its time, and takes further addresses.
+    // A token contains the nodes that existed at its creation, and accepts further addresses.
     let other = service_token(&second, "web");
     let early_token = format!("{early_token},{}", other.split_once('@').expect("an address").1);
     for token in [&web_token, &early_token] {

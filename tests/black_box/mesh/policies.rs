@@ -40,7 +40,7 @@ fn is_complete(request: &[u8]) -> bool {
     }
 }
 
-/// A server that keeps and answers all requests.
+/// Starts a server that records all requests and responds to them.
 fn recorder() -> (tcp_server::Server, Arc<Mutex<Vec<String>>>) {
     let requests = Arc::<Mutex<Vec<String>>>::default();
     let kept = requests.clone();

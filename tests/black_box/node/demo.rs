@@ -114,7 +114,7 @@ fn the_demo_serves_pages_of_its_lists_and_removes_everything() {
     assert_eq!(fs::read_dir(&demo.temporary).expect("read the directory").count(), 0);
 }
 
-/// The script ends with `kill -9` of the demo.
+/// The browser script ends with `kill -9` of the demo.
 #[test]
 fn the_console_in_a_browser() {
     let demo = Demo::start();

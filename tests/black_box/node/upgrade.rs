@@ -71,7 +71,8 @@ impl Load {
         })
     }
 
-    /// Sets `key0`, `key1` and so on. A connection may be closed, but not refused.
+    /// Starts a load that sets `key0`, `key1` and so on. A connection may be closed, but not
+    /// refused.
     fn redis(address: SocketAddr) -> Self {
         let mut open = None;
         Self::start(move |n| {
@@ -223,7 +224,7 @@ fn a_binary_that_fails_does_no_harm() {
     expect_keys(&node, writer.finish());
 }
 
-/// Exits with status 3, on which the Debian package restarts the service instead.
+/// The command exits with status 3, on which the Debian package restarts the service instead.
 #[test]
 fn a_process_without_upgrades_is_left_alone() {
     let mut command = Command::new(node::binary());

@@ -1,5 +1,5 @@
-//! Filters of HTTPRoutes, regular expressions and ReferenceGrants: the semantics of Gateway API's
-//! conformance tests, with a server that says what it was asked.
+//! HTTPRoute filters, regular expressions and ReferenceGrants, with the semantics of the Gateway
+//! API's conformance tests. The backend echoes each request head.
 
 use std::net::SocketAddr;
 
@@ -9,7 +9,7 @@ use support::http_server::{Line, ScriptRequest, Upstream};
 use support::peer::free_address;
 use support::{Node, Options};
 
-/// Answers with the head that has come.
+/// Responds with the request head as the body.
 fn echo(line: &mut Line, requested: &ScriptRequest) -> std::io::Result<bool> {
     let fields = "X-Server: a\r\nX-Secret: b\r\nAccess-Control-Allow-Origin: *\r\n";
     line.head(&format!("{fields}Content-Length: {}\r\n", requested.head.len()))?;
@@ -34,7 +34,7 @@ fn documents(server: SocketAddr, rules: &str) -> String {
     )
 }
 
-/// A rule to the server; `more` are its other fields.
+/// Returns a rule that forwards to the backend. `more` has its other fields.
 fn rule(path: &str, more: &str) -> String {
     format!(
         "  - backendRefs: [{{name: a, namespace: shop, port: 80}}]\n    \
@@ -62,7 +62,7 @@ impl Stage {
     }
 }
 
-/// Asks at one of the node's listeners.
+/// Sends a request to one of the node's listeners.
 fn ask(node: &Node, listener: usize, method: &str, path: &str, fields: &str) -> Response {
     let mut client = HttpClient::connect(node.http[listener]);
     let fields = fields.replace('\n', "\r\n");
@@ -175,7 +175,7 @@ fn redirects_reach_no_server(driver: &str) {
         );
         assert!(response.body.is_empty() && !response.closes(), "{}", response.head);
     }
-    // Behind a proxy it is that one's port, by its own word or by the client's.
+    // Behind a trusted proxy, the port comes from the forwarding headers or from `Host`.
     let options = |stage: &Stage| {
         let trusted = Options::driver(driver).arg("--trusted-proxy").arg("127.0.0.1");
         configured(trusted, &stage.dir.path("a.yaml"))
@@ -189,14 +189,14 @@ fn redirects_reach_no_server(driver: &str) {
         let response = ask(&node, 0, "GET", "/host", fields);
         assert_eq!(response.field("location"), Some(location), "{fields}");
     }
-    // Its content is read, so that the connection goes on.
+    // The request body is consumed, so the connection stays usable.
     let mut client = HttpClient::connect(stage.node.http[0]);
     client.send("POST /old HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabc");
     assert_eq!(client.response().status, 308);
     assert_eq!(client.get("/host").status, 302);
 }
 
-/// A redirect that names no scheme leads to the port of its Gateway, whatever the client has named
+/// A redirect without a scheme leads to the port of its Gateway, whatever port the client sent
 /// (HTTPRouteRedirectPortAndScheme).
 fn redirects_keep_the_port_of_the_gateway(driver: &str) {
     let port = free_address().port();
@@ -235,7 +235,7 @@ fn pages_of_other_origins(driver: &str) {
     assert_eq!(allowed.field("access-control-allow-methods"), Some("GET, PUT"));
     let refused = stage.ask("OPTIONS", "/", &format!("Origin: https://foo.org\n{preflight}"));
     assert_eq!(refused.field("access-control-allow-origin"), None);
-    // What the server says of it itself does not count.
+    // The backend's own CORS headers are replaced.
     for (origin, expect) in
         [("https://a.foo.com", Some("https://a.foo.com")), ("https://b.org", None)]
     {

@@ -1,8 +1,8 @@
-//! The proxy in seeded runs: clients with pipelines on one side, servers on the other, faults at
-//! both and in between.
+//! Seeded runs of the proxy, with pipelining clients, backends, and faults in both and in the
+//! network.
 //!
-//! `SIM_SEEDS=7 cargo test --workspace --profile checked --test sim proxy_seeds -- --exact --nocapture` repeats a
-//! seed. What must not be seen is said in `request_log`, `limits` and `teardown`.
+//! `SIM_SEEDS=7 cargo test --workspace --profile checked --test sim proxy_seeds -- --exact
+//! --nocapture` repeats a seed. `request_log`, `limits` and `teardown` describe the invariants.
 
 mod client;
 mod http2;
@@ -31,7 +31,7 @@ use world::World;
 /// Seeds that every test run tries.
 const SEEDS: Range<u64> = 0..80;
 
-/// A run that held.
+/// The statistics of a run that passed.
 #[derive(Default)]
 struct Run {
     hash: u64,
@@ -78,7 +78,7 @@ fn check(seed: u64) -> Run {
     seeds::check(seed, "proxied::proxy_seeds", run)
 }
 
-/// Own answers that many runs must have come across.
+/// Causes of local error responses that a large set of runs must cover.
 const CAUSES: [&str; 9] = [
     "no_path",
     "no_endpoint",

@@ -1,11 +1,11 @@
-//! How a simulated server answers a request: bytes, where it stops, and what it does there.
+//! Generates the responses of a simulated backend, with the faults that interrupt them.
 
 use dataplane::driver::sim::Rng;
 
 use super::plan::{Event, Plan};
 use super::request_log::{ANSWERED, RequestInfo, content};
 
-/// What a server does amid an answer, or after it.
+/// A backend's fault during or after a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     Close,
@@ -13,27 +13,27 @@ pub enum Action {
     Stall,
 }
 
-/// See the module's text.
+/// A generated response, and the backend's behaviour while sending it.
 #[derive(Clone, Debug)]
 pub struct Response {
     pub bytes: Vec<u8>,
     pub status: u16,
     pub content: Vec<u8>,
-    /// Whether the proxy has to take it for an answer.
+    /// Whether the response is valid, so that the proxy must accept it.
     pub sound: bool,
-    /// Bytes that are no part of it follow, behind so many that are.
+    /// Whether surplus bytes follow the `len` bytes of the response.
     pub excess: bool,
     pub len: usize,
-    /// After how many bytes something happens.
+    /// The byte offset at which a fault interrupts the response, and that fault.
     pub stop: Option<(usize, Action)>,
-    /// Whether the connection ends after it, in order.
+    /// Whether the backend closes the connection gracefully after the response.
     pub closes: bool,
     pub interim: usize,
-    /// Whether another protocol follows.
+    /// Whether the response switches to another protocol.
     pub switches: bool,
 }
 
-/// Draws what is part of a run; nothing once all is to be well.
+/// Draws the random events of a run's plan. Draws none after fault injection has ended.
 pub struct Dice<'a> {
     pub rng: &'a mut Rng,
     pub plan: &'a Plan,
@@ -41,13 +41,13 @@ pub struct Dice<'a> {
 }
 
 impl Dice<'_> {
-    /// Whether an event happens here, in so many of a hundred cases.
+    /// Returns `true` with the given probability, if the plan includes `event`.
     pub fn falls(&mut self, event: Event, percent: usize) -> bool {
         !self.healed && self.plan.has(event) && self.rng.chance(percent)
     }
 }
 
-/// Bytes of a content: mostly few.
+/// Draws a body length, usually a small one.
 pub fn length(dice: &mut Dice<'_>) -> usize {
     if dice.falls(Event::LongContent, 8) {
         return *dice.rng.pick(&[9_000, 40_000, 70_000, 300_000, 600_000]);
@@ -55,7 +55,7 @@ pub fn length(dice: &mut Dice<'_>) -> usize {
     *dice.rng.pick(&[0, 1, 10, 100, 900, 3_000])
 }
 
-/// A content in chunks of any size, with extensions and trailers now and then.
+/// Encodes a body in chunks of random sizes, sometimes with extensions and trailers.
 pub fn chunked(content: &[u8], rng: &mut Rng) -> Vec<u8> {
     let mut out = Vec::new();
     let mut rest = content;
@@ -91,14 +91,14 @@ const GARBAGE: [&str; 5] = [
     "HTTP/1.1 200 OK\r\nContent-Length: 3\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n",
 ];
 
-/// The answer to a request, by its number and attempt.
+/// Generates the response to one attempt of a request.
 pub fn response(
     dice: &mut Dice<'_>,
     n: usize,
     attempt: usize,
     requested: &RequestInfo,
 ) -> Response {
-    // What answers a HEAD ends with its head, whatever is wrong with its lengths.
+    // A response to HEAD ends with its head, even if its framing headers are wrong.
     if requested.method != "HEAD" && dice.falls(Event::Garbage, 4) {
         let bytes = dice.rng.pick(&GARBAGE).as_bytes().to_vec();
         return Response { sound: false, ..plain(bytes, 0, Vec::new()) };
@@ -189,7 +189,7 @@ fn with_content(
         out.extend(framed);
     }
     if !bare && !head_only && shape == 1 && !until_close && dice.falls(Event::Garbage, 5) {
-        // No chunk in a place where one has to be.
+        // Corrupt the place where a chunk must start.
         let last = out.len() - out.iter().rev().take_while(|b| b"0\r\n".contains(b)).count();
         out.truncate(last.max(out.len() - 5));
         out.extend(b"\r\nno chunk\r\n");
@@ -203,7 +203,7 @@ fn with_content(
     response
 }
 
-/// Where something happens to an answer.
+/// Draws the offset at which a fault interrupts the response, if any.
 fn stops(dice: &mut Dice<'_>, response: &mut Response) {
     let len = response.bytes.len();
     let at = if dice.rng.chance(40) { 0 } else { dice.rng.below(len) };

@@ -1,6 +1,6 @@
-//! A simulated server behind the proxy: it reads requests and answers, or does worse.
+//! A simulated backend, which reads requests and sends responses or misbehaves.
 //!
-//! Owns its connections. What it may find there is judged by `request_log`.
+//! It owns its connections. `request_log` checks the requests that it receives.
 
 mod teardown;
 
@@ -18,7 +18,7 @@ pub fn tunnelled(n: usize) -> usize {
     n * 37 % 6_000
 }
 
-/// What a server does with calls.
+/// How a backend handles connection attempts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Calls {
     Taken,
@@ -26,36 +26,36 @@ pub enum Calls {
     Unanswered,
 }
 
-/// One connection of the proxy's.
+/// A connection from the proxy to a backend.
 pub struct Conn {
     pub server: usize,
     pub link: usize,
     reader: Reader,
-    /// The request at hand, and which attempt at it this is.
+    /// The number of the current request, and of its attempt.
     at: Option<(usize, usize)>,
-    /// The one before it.
+    /// The previous request and attempt on this connection.
     before: Option<(usize, usize)>,
     asked_whole: bool,
-    /// Whether the answer comes before the request is whole.
+    /// Whether the response is sent before the request is complete.
     early: bool,
     response: Option<Response>,
     written: usize,
     pub stalled: bool,
     pub gone: bool,
-    /// Whether it will do something before the next request.
+    /// Whether the backend injects a fault before the next request.
     idle_deed: bool,
-    /// Whether it has said its last word: no request may come any more.
+    /// Whether the backend has sent its last response, so that no request may follow.
     last: bool,
-    /// Whether bytes that are no answer came before: what follows them cannot be one.
+    /// Whether surplus bytes were sent, so that later bytes cannot be a valid response.
     spoiled: bool,
     tunnel: Option<usize>,
     finished: bool,
 }
 
-/// See the module's text.
+/// A simulated backend and its connections.
 pub struct Server {
     pub calls: Calls,
-    /// Calls to be answered, and those that are not.
+    /// Pending connection attempts. `ignored` has those that get no reply.
     pub called: Vec<usize>,
     pub ignored: Vec<usize>,
     pub conns: Vec<Conn>,
@@ -66,7 +66,7 @@ impl Server {
         Self { calls: Calls::Taken, called: Vec::new(), ignored: Vec::new(), conns: Vec::new() }
     }
 
-    /// Answers the next call.
+    /// Accepts, refuses or ignores the next connection attempt.
     pub fn take_call(&mut self, me: usize, net: &mut Net, log: &mut RequestLog) {
         let link = self.called.remove(0);
         match self.calls {
@@ -110,7 +110,7 @@ impl Conn {
         }
     }
 
-    /// Whose request it has.
+    /// The number of the request that the connection is serving.
     pub fn request(&self) -> Option<usize> {
         self.at.map(|(n, _)| n).or(self.tunnel)
     }
@@ -124,7 +124,7 @@ impl Conn {
         net.is_readable(self.link) || self.idle_deed || can_write
     }
 
-    /// Bytes up to which it writes before something happens.
+    /// The offset up to which the response is written before its fault.
     fn limit(&self) -> usize {
         self.response.as_ref().map_or(0, |a| a.stop.map_or(a.bytes.len(), |(at, _)| at))
     }
@@ -133,7 +133,7 @@ impl Conn {
         self.written < self.limit()
     }
 
-    /// Does what it can.
+    /// Reads and writes as far as possible.
     pub fn act(
         &mut self,
         net: &mut Net,
@@ -150,7 +150,7 @@ impl Conn {
         }
         while !self.gone {
             self.write(net, log, dice, trace);
-            // Behind the rest of a request that was answered early comes the next one.
+            // The next request follows the remaining body of one that got an early response.
             if self.gone || self.at.is_some() || self.tunnel.is_some() || self.reader.is_empty() {
                 break;
             }
@@ -193,7 +193,7 @@ impl Conn {
         Ok(())
     }
 
-    /// Goes through what has come.
+    /// Processes the received bytes.
     fn record_contact(
         &mut self,
         log: &mut RequestLog,
@@ -332,7 +332,7 @@ impl Conn {
         }
     }
 
-    /// The answer is written.
+    /// Handles the end of a completely written response.
     fn answered(&mut self, net: &mut Net, log: &mut RequestLog, dice: &mut Dice<'_>) {
         let Some(response) = &self.response else { return };
         if response.switches {
@@ -359,7 +359,7 @@ impl Conn {
     }
 }
 
-/// Whose a request is.
+/// Returns the number of a request in the request log.
 fn number_of(message: &Message, log: &RequestLog) -> Result<usize, String> {
     let path = message.line.get(1).map_or("", String::as_str);
     let n = path.rsplit('/').next().and_then(|n| n.parse().ok());

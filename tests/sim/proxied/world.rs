@@ -1,7 +1,7 @@
-//! One run: from its seed comes who does what next, and what goes wrong.
+//! One proxy run: its seed decides which actor takes the next step, and which faults occur.
 //!
-//! Owns the scheduler. When nothing can move and a client waits, a client or server that stalls on
-//! purpose must be the reason; otherwise a wake-up was lost, and the run has failed.
+//! If nothing can make progress while a client waits, the cause must be a client or backend that
+//! stalls on purpose. Otherwise a wake-up was lost, and the run fails.
 
 mod liveness;
 
@@ -21,10 +21,10 @@ use super::request_log::{Generation, RequestLog};
 use super::response::Dice;
 use super::server::{Calls, Server};
 
-/// Steps that one phase may take.
+/// Maximum number of steps in one phase of a run.
 const MOST_STEPS: u64 = 400_000;
 
-/// See the module's text.
+/// The state and scheduler of one proxy run.
 pub struct World<'a> {
     pub plan: Plan,
     pub node: Node,
@@ -35,12 +35,12 @@ pub struct World<'a> {
     pub trace: &'a mut Trace,
     served: Publisher<ActiveConfig>,
     endpoints: EndpointRegistry,
-    /// The generation that each shard has been seen to use.
+    /// The configuration generation that each shard was last seen to use.
     used: Vec<usize>,
-    /// Wires on which nothing moves before a step, and shards that do not run.
+    /// Links that are delayed, each with the step at which its delay ends.
     held: BTreeMap<(usize, bool), u64>,
     stalled: BTreeMap<usize, u64>,
-    /// When a client, a server or a wire last did anything.
+    /// The time of the last activity of a client, backend or link.
     quiet_since: Nanos,
     pub requested: usize,
     pub asks: bool,
@@ -54,7 +54,7 @@ enum Choice {
     Server(usize, usize),
 }
 
-/// The configuration that a node of the simulator serves.
+/// Builds the configuration that the simulated node serves.
 pub fn serve(endpoints: &mut EndpointRegistry, map: &Map, generation: u64) -> ActiveConfig {
     let text = map.manifests();
     let loaded = controlplane::load_text("sim", &text, generation).unwrap_or_else(|faults| {
@@ -136,7 +136,7 @@ impl<'a> World<'a> {
         }
     }
 
-    /// Lets everything happen that can without time passing.
+    /// Runs all steps that are possible without advancing the clock.
     pub fn settle(&mut self) -> Result<(), String> {
         loop {
             self.hear_calls();
@@ -145,7 +145,7 @@ impl<'a> World<'a> {
         }
     }
 
-    /// What happens to the node from outside, now and then.
+    /// Occasionally injects an external event into the node.
     fn disturb(&mut self) {
         if self.log.healed.is_some() {
             return;
@@ -202,7 +202,7 @@ impl<'a> World<'a> {
         self.log.generations.push(Generation { map, from, until: None });
     }
 
-    /// Calls find their servers.
+    /// Passes new connection attempts to their backends.
     fn hear_calls(&mut self) {
         let mut net = self.node.net.borrow_mut();
         while let Some((link, to)) = net.next_connect() {
@@ -212,7 +212,7 @@ impl<'a> World<'a> {
         }
     }
 
-    /// Something that can be done now, of all that can.
+    /// Chooses one of the currently possible steps at random.
     fn choose(&mut self) -> Option<Choice> {
         let now = self.trace.steps;
         let mut choices: Vec<Choice> = Vec::new();
@@ -303,7 +303,7 @@ impl<'a> World<'a> {
         }
     }
 
-    /// Everything is well from now on.
+    /// Ends fault injection.
     pub fn heal(&mut self) -> Result<(), String> {
         self.trace.notify(format_args!("-- healed"));
         self.asks = false;
@@ -312,7 +312,7 @@ impl<'a> World<'a> {
         self.count_network();
         let rules = &mut self.node.net.borrow_mut().rates;
         (rules.cut_reads, rules.cut_sends, rules.late_reads, rules.buffers) = (0, 0, 0, 256);
-        // What is asked from here on is served by all.
+        // From here on, all backends serve requests.
         self.log.healed = Some(Nanos(u64::MAX));
         for server in &mut self.servers {
             server.calls = Calls::Taken;

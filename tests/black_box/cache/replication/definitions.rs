@@ -4,7 +4,7 @@ use super::*;
 
 const LIBRARY: &str = "#!lua\tname=lib\nredis.register_function('peek',function(k,a)return(redis.call('get',a[1]))end)";
 
-/// Writes one of each. Every command may be repeated.
+/// Writes a user, a function, a stream and a filter. Every command is idempotent.
 fn write(node: &Node, name: &str) {
     for command in [
         "ACL SETUSER NAME on >secret ~NAME* +@all".to_owned(),

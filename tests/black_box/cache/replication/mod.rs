@@ -1,7 +1,7 @@
 //! The replicated cache on real nodes.
 //!
-//! A busy machine can delay heartbeats enough for a failover at any time. So these tests ask who
-//! the primary is when they need to know, and repeat what a failover has interrupted.
+//! A busy machine can delay heartbeats enough for a failover at any time. So these tests look up
+//! the primary whenever they need it, and repeat steps that a failover has interrupted.
 
 mod clients;
 mod definitions;
@@ -43,8 +43,8 @@ fn apply_until(node: &Node, cluster: &str, is_expected: impl Fn(&Message) -> boo
     });
 }
 
-/// Runs a test in its own network. Nodes keep dialling the ports of those that are down, and no
-/// other test may get these ports meanwhile.
+/// Runs a test in its own network. Nodes keep dialling the ports of stopped nodes, and no other
+/// test may get these ports meanwhile.
 fn isolated(test: impl FnOnce() + Send) {
     Machines::new(1).on(0, test);
 }
@@ -71,7 +71,7 @@ fn gauge(node: &Node, name: &str) -> u64 {
     counter(node, &format!("corelane_replication_{name}"), &[])
 }
 
-/// Runs a function where a node is: on its machine, if it has one.
+/// Runs a closure on the machine of a node, if the node has its own.
 type Place<'a> = &'a dyn Fn(usize, &(dyn Fn() -> Node + Sync)) -> Node;
 
 /// Three joined nodes with one, two and three shards.
@@ -139,7 +139,8 @@ impl Cluster {
         primary.expect("a primary")
     }
 
-    /// Runs a check with the current primary, again if clients were disconnected meanwhile.
+    /// Runs a check against the current primary, and repeats it if clients were disconnected
+    /// meanwhile.
     fn undisturbed<T>(&self, check: impl Fn(usize) -> T) -> T {
         // A node logs each change of its primary, and when it leaves the in-sync set.
         let changes = |node: &Node| {

@@ -22,10 +22,10 @@ use support::{Client, Node, Options, eventually, http};
 use crate::control::control_plane::{settled, token};
 
 const SOON: Duration = Duration::from_secs(20);
-/// Slows down waits that ask every node.
+/// Interval of waits that poll every node.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Runs a test in its own network, because nodes keep dialling the ports of those that are down.
+/// Runs a test in its own network, because nodes keep dialling the ports of stopped nodes.
 fn isolated(test: impl FnOnce() + Send) {
     Machines::new(1).on(0, test);
 }

@@ -27,7 +27,8 @@ const H2_DIFFERS: &[&str] = &[
     "WINDOW_UPDATE of 3 bytes",
 ];
 
-/// A name, what a client sends, and the last frame that it gets without its stream number.
+/// Returns the test cases: a name, the client's frames, and the expected last frame without its
+/// stream ID.
 fn violations() -> Vec<(&'static str, Vec<Vec<u8>>, &'static str)> {
     let (open, closed) = (|| headers(1, POST, false), || headers(1, GET, true));
     let with_length = || headers(1, &format!("{POST} content-length=2"), false);
