@@ -118,7 +118,7 @@ pub(crate) fn steps(text: &str) -> Result<Vec<Step>, String> {
             let rate = units::small_count(rate).map_err(|reason| wrong(part, reason))?;
             let duration = units::time("--steps", duration)?;
             if rate == 0 || duration.0 == 0 {
-                return Err(wrong(part, "expected more than 0 of both".into()));
+                return Err(wrong(part, "the rate and the duration must be above 0".into()));
             }
             Ok(Step { rate, duration })
         })

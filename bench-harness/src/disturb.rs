@@ -86,7 +86,7 @@ impl DisturbOptions {
         let Some(command) = &self.disturb else { return Ok(None) };
         let command: Vec<String> = command.split_whitespace().map(str::to_owned).collect();
         if command.is_empty() || self.disturb_times == 0 {
-            return Err("--disturb: expected a command, and at least one time".into());
+            return Err("--disturb: expected a command, and --disturb-times of at least 1".into());
         }
         let prepare = self.disturb_prepare.as_deref().map(prepare).transpose()?;
         if matches!(&plan.work, Work::Redis { work, .. } if work.is_cluster) {
@@ -205,7 +205,9 @@ fn give_way_to_load(plan: &Plan) {
     let aside = core_affinity::set_for_current(plan.cores[0])
         && rustix::process::setpriority_process(None, LOWEST_PRIORITY).is_ok();
     if !aside {
-        eprintln!("corelane-bench: the disturbing client could not be kept out of the way");
+        eprintln!(
+            "corelane-bench: the disturbing client could not lower its priority or change its core"
+        );
     }
 }
 

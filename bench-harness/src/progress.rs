@@ -96,7 +96,7 @@ fn line(done: Duration, whole: Duration, rate: f64, outstanding: u64, wrong: u64
     let share = done.as_secs_f64() / whole.as_secs_f64().max(1e-9);
     let full = ((share * WIDTH as f64) as usize).min(WIDTH);
     format!(
-        "[{}{}] {:.0} of {:.0} s, {rate:.0} requests/s, {outstanding} under way, {wrong} failed",
+        "[{}{}] {:.0} of {:.0} s, {rate:.0} requests/s, {outstanding} in flight, {wrong} failed",
         "#".repeat(full),
         ".".repeat(WIDTH - full),
         done.as_secs_f64(),
@@ -114,7 +114,7 @@ mod tests {
         let line = line(second(15), second(30), 20_000.4, 3, 0);
         assert_eq!(
             line,
-            "[##########..........] 15 of 30 s, 20000 requests/s, 3 under way, 0 failed"
+            "[##########..........] 15 of 30 s, 20000 requests/s, 3 in flight, 0 failed"
         );
         assert!(line.len() < 80);
     }

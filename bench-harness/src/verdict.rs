@@ -86,7 +86,7 @@ fn judge(pace: &Pace, outcome: &Outcome, errors: Vec<Warning>) -> Vec<Warning> {
         let measured = show_ns(outcome.measured.0 as f64);
         reason.push(
             Fault::Interrupted,
-            format!("interrupted: the figures are of the first {measured}"),
+            format!("interrupted: the results cover only the first {measured}"),
         );
     }
     reason.0.extend(errors);
@@ -96,7 +96,7 @@ fn judge(pace: &Pace, outcome: &Outcome, errors: Vec<Warning>) -> Vec<Warning> {
         reason.push(
             Fault::Machine,
             format!(
-                "the machine was disturbed: its host kept {} of processor time for others",
+                "the machine was disturbed: its host took {} of CPU time (steal time)",
                 show_ns(stolen.0 as f64)
             ),
         );
@@ -114,7 +114,7 @@ fn judge(pace: &Pace, outcome: &Outcome, errors: Vec<Warning>) -> Vec<Warning> {
         Pace::Closed { .. } if core_was_shared(outcome) => reason.push(
             Fault::Machine,
             format!(
-                "the machine was disturbed: other programs had the load's core for {}",
+                "the machine was disturbed: other programs used the load's core for {}",
                 show_ns(outcome.lost.waited.0 as f64)
             ),
         ),
@@ -197,7 +197,7 @@ fn plan_not_achieved(outcome: &Outcome, reason: &mut Warnings) {
     if outcome.record.stopped_at.is_some_and(|at| at <= outcome.record.measured.from) {
         reason.push(Fault::Client, "the script stopped during the warm-up; use --warmup 0".into());
     } else if outcome.record.latency().is_empty() && outcome.windows.is_none() {
-        reason.push(Fault::Server, "no request fell into the measured time".into());
+        reason.push(Fault::Server, "no request was due in the measurement window".into());
     }
 }
 
@@ -250,7 +250,7 @@ fn sent_late(outcome: &Outcome, reason: &mut Warnings) {
         reason.push(
             Fault::Machine,
             format!(
-                "the machine was disturbed: other programs had the load's core for {}, and one \
+                "the machine was disturbed: other programs used the load's core for {}, and one \
              request in a hundred left more than {late} late (limit {limit})",
                 show_ns(outcome.lost.waited.0 as f64)
             ),
@@ -308,7 +308,7 @@ mod tests {
         check(open(), |of| of.record.counts.behind = 2, "2 replies came");
         check(open(), |of| of.record.counts.note_wrong("status 500".into()), "status 500: 1");
         check(open(), |of| of.record.counts.wrong_later = 1, "1 replies after the measured time");
-        check(open(), |of| of.lost.stolen = Nanos(SECOND.0 / 50), "its host kept 20.00ms");
+        check(open(), |of| of.lost.stolen = Nanos(SECOND.0 / 50), "its host took 20.00ms");
         check(open(), |of| of.record.stopped_at = Some(Nanos(0)), "during the warm-up");
         check(open(), |of| of.record.slices.clear(), "no request");
     }

@@ -87,10 +87,10 @@ impl CurveOptions {
         let mut plan = Plan::new(&self.scenario.load()?)?;
         self.outputs.reserve_stdout(&mut plan);
         let Pace::Open(arrivals) = &plan.pace else {
-            return Err("--closed: a curve is made of open loops".into());
+            return Err("--closed: a curve needs an open loop".into());
         };
         let [step] = arrivals.steps[..] else {
-            return Err("--steps: a curve chooses its rates itself; --rate is the first".into());
+            return Err("--steps: a curve chooses its own rates; --rate sets the first".into());
         };
         let interrupt = Interrupt::catch().map_err(|error| format!("signals: {error}"))?;
         self.report(&format!(

@@ -43,14 +43,14 @@ fn read(result: &str) -> Result<Vec<Value>, String> {
     };
     let text = std::fs::read(path).map_err(|error| format!("{path}: {error}"))?;
     let document: Value = serde_json::from_slice(&text)
-        .map_err(|error| format!("{path}: expected what --json has written: {error}"))?;
+        .map_err(|error| format!("{path}: expected a result file of --json: {error}"))?;
     let mut runs = match document {
         Value::Array(runs) => runs,
         run => vec![run],
     };
     for run in &mut runs {
         if run["percentiles"].as_array().is_none() || run["latency"]["p99_us"].as_f64().is_none() {
-            return Err(format!("{path}: expected what `corelane-bench run --json` has written"));
+            return Err(format!("{path}: expected a result file of `corelane-bench run --json`"));
         }
         if let Some(name) = name {
             run["name"] = name.into();

@@ -61,7 +61,7 @@ impl ServerProcess {
         let (address, since) = (SocketAddr::from((Ipv4Addr::LOCALHOST, port)), Instant::now());
         while TcpStream::connect_timeout(&address, POLL_INTERVAL).is_err() {
             if let Ok(Some(status)) = running.child.try_wait() {
-                return Err(failed(format!("has ended before it listened: {status}")));
+                return Err(failed(format!("exited before it listened: {status}")));
             }
             if since.elapsed() > START_TIMEOUT {
                 return Err(failed(format!("does not listen on {address}")));
@@ -110,7 +110,9 @@ fn spawn_on(cores: &[usize], command: &str, log: &File) -> std::io::Result<Child
                 .stderr(err)
                 .spawn()
         });
-        spawned.join().unwrap_or_else(|_| Err(std::io::Error::other("starting it has panicked")))
+        spawned
+            .join()
+            .unwrap_or_else(|_| Err(std::io::Error::other("the thread that starts it panicked")))
     })
 }
 
@@ -185,7 +187,7 @@ mod tests {
         assert!(all.iter().all(gone));
         let error =
             ServerProcess::start("test", "sh -c 'echo no; exit 3'", port, &[0], &log).unwrap_err();
-        assert!(error.contains("ended before it listened") && error.contains("  no"), "{error}");
+        assert!(error.contains("exited before it listened") && error.contains("  no"), "{error}");
         fs::remove_dir_all(&directory).unwrap();
     }
 }

@@ -68,7 +68,7 @@ impl<'a> Session<'a> {
             if !moved || !self.may_repeat(order.len() as u32) {
                 return Ok((samples, trips));
             }
-            self.note("the machine's cores have moved: the round is repeated");
+            self.note("the hypervisor moved the cores; repeating the round");
         }
     }
 
@@ -148,7 +148,7 @@ fn disturbance(pace: &Pace, outcome: &Outcome, foreign: f64) -> Result<Option<St
     let closed = matches!(pace, Pace::Closed { .. });
     let counts = |fault| fault == Fault::Machine || (fault == Fault::Client && !closed);
     let disturbed = if foreign > MAX_FOREIGN_SHARE {
-        Some(format!("others had {:.0} % of the server's cores", foreign * 100.0))
+        Some(format!("other processes used {:.0} % of the server's cores", foreign * 100.0))
     } else {
         warnings.iter().find(|reason| counts(reason.fault)).map(|reason| reason.to_string())
     };
@@ -177,7 +177,7 @@ mod tests {
 
     #[test]
     fn a_server_is_not_blamed_for_what_others_did() {
-        let others = Some("others had 50 % of the server's cores");
+        let others = Some("other processes used 50 % of the server's cores");
         let late = |of: &mut Outcome| of.record.counts.unanswered = 1;
         let wrong = |of: &mut Outcome| of.record.counts.note_wrong("status 500".into());
         check(|_| {}, 0.0, Ok(None));

@@ -65,7 +65,7 @@ impl Results {
             return vec!["INVALID: interrupted before the first round was over".to_owned()];
         }
         if self.interrupted {
-            warnings.push("INVALID: interrupted: fewer rounds than asked for".to_owned());
+            warnings.push("INVALID: interrupted: fewer rounds than requested".to_owned());
         }
         if let Some(reason) = self.disturbed.first() {
             let count = self.disturbed.len();

@@ -68,8 +68,8 @@ pub(crate) fn record(
     let (on, off) = (ours(stacks.on), ours(stacks.off));
     if on.is_empty() && off.is_empty() {
         return Err(match thread {
-            "" => format!("process {pid} did nothing in this time"),
-            _ => format!("process {pid} has no thread '{thread}...' that did anything"),
+            "" => format!("process {pid} was idle during the recording"),
+            _ => format!("process {pid} has no active thread '{thread}...'"),
         });
     }
     Ok([("on-cpu", on), ("off-cpu", off)])

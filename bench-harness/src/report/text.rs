@@ -144,7 +144,7 @@ fn totals(out: &mut String, outcome: &Outcome) {
     }
     for (what, count) in [
         ("Wrong replies", counts.all_wrong() - statuses),
-        ("Keys that were not there", counts.missing),
+        ("Missing keys", counts.missing),
         ("Requests that waited for a free connection", counts.queued),
         ("Redirections that were followed", counts.redirected),
     ] {

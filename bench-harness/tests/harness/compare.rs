@@ -51,7 +51,7 @@ fn startup_failure_shows_server_output() {
         .unwrap();
     let message = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{message}");
-    assert!(message.contains("broken has ended") && message.contains("out of luck"), "{message}");
+    assert!(message.contains("broken exited") && message.contains("out of luck"), "{message}");
 }
 
 #[test]

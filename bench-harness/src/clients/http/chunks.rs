@@ -2,7 +2,7 @@
 
 use super::super::ProtocolError;
 
-const NO_CHUNK: ProtocolError = ProtocolError("an HTTP response whose chunks have no proper size");
+const NO_CHUNK: ProtocolError = ProtocolError("invalid chunk size in an HTTP response");
 
 /// Parser state within a chunked body.
 #[derive(Debug)]

@@ -235,7 +235,7 @@ impl Client for Http2 {
             let received =
                 streams.connection.receive(bytes, &mut used, out, &mut self.head, Nanos(0));
             let event = received.map_err(|_| match streams.connection.is_ready() {
-                true => ProtocolError("the server has broken the HTTP/2 protocol"),
+                true => ProtocolError("the server violated the HTTP/2 protocol"),
                 false => ProtocolError("the server does not speak HTTP/2"),
             })?;
             let Some(event) = event else { return Ok((used, None)) };

@@ -153,7 +153,7 @@ impl Reader {
 
 /// Parses a head. Returns `None` while it is incomplete.
 fn parse(bytes: &[u8], bodiless: bool) -> Result<Option<(usize, Head)>, ProtocolError> {
-    const NOT_HTTP: ProtocolError = ProtocolError("no answer to an HTTP/1.1 request");
+    const NOT_HTTP: ProtocolError = ProtocolError("the response is not HTTP/1.1");
     let mut fields = [httparse::EMPTY_HEADER; MAX_FIELDS];
     let mut response = httparse::Response::new(&mut fields);
     let n = match response.parse(bytes).map_err(|_| NOT_HTTP)? {
@@ -168,9 +168,7 @@ fn parse(bytes: &[u8], bodiless: bool) -> Result<Option<(usize, Head)>, Protocol
         if field.name.eq_ignore_ascii_case("content-length") {
             let number = std::str::from_utf8(value).ok().and_then(|text| text.parse::<u64>().ok());
             if number.is_none() || length.is_some_and(|other| Some(other) != number) {
-                return Err(ProtocolError(
-                    "an HTTP response with a Content-Length that is no number",
-                ));
+                return Err(ProtocolError("invalid Content-Length in an HTTP response"));
             }
             length = number;
         } else if field.name.eq_ignore_ascii_case("transfer-encoding") {
