@@ -99,10 +99,10 @@ fn a_side_that_has_ended_still_gets_its_answer(driver: &str) {
         let sent: Vec<u8> = (0..len).map(|n| (n * 31 % 251) as u8).collect();
         stream.write_all(&sent).expect("send");
         stream.shutdown(Shutdown::Write).expect("that was all");
-        let mut last_contact = Vec::new();
-        stream.read_to_end(&mut last_contact).expect("the answer");
-        last_contact.reverse();
-        assert!(last_contact == sent, "{len} bytes came back as {}", last_contact.len());
+        let mut incoming = Vec::new();
+        stream.read_to_end(&mut incoming).expect("the answer");
+        incoming.reverse();
+        assert!(incoming == sent, "{len} bytes came back as {}", incoming.len());
     }
 }
 
@@ -141,9 +141,9 @@ fn a_reset_is_passed_on(driver: &str) {
     });
     let (node, at) = relay(driver, &[server.at]);
     let mut stream = connect(at);
-    let mut last_contact = [0; 10];
-    stream.read_exact(&mut last_contact).expect("what was sent before");
-    assert_eq!(&last_contact, b"last words");
+    let mut incoming = [0; 10];
+    stream.read_exact(&mut incoming).expect("what was sent before");
+    assert_eq!(&incoming, b"last words");
     stream.write_all(b"ab").expect("send");
     assert!(is_reset(stream), "the client learns that it was no end in order");
     let by_server = ["cause=\"upstream_reset\""];
@@ -163,9 +163,9 @@ fn an_early_answer_arrives(driver: &str) {
         let mut stream = connect(at);
         let mut sending = stream.try_clone().expect("another handle");
         let sent = std::thread::spawn(move || sending.write_all(&vec![b'.'; 4 * MIB]));
-        let mut last_contact = [0; 7];
-        stream.read_exact(&mut last_contact).expect("the answer");
-        assert_eq!(&last_contact, b"no more");
+        let mut incoming = [0; 7];
+        stream.read_exact(&mut incoming).expect("the answer");
+        assert_eq!(&incoming, b"no more");
         drop(stream);
         // The upload ends, whether or not all of it fit into the buffers.
         let _ = sent.join().expect("it ends");

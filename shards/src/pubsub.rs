@@ -192,23 +192,23 @@ mod tests {
             subscriptions.add(topic, name.as_bytes(), who);
             subscriptions.add(topic, name.as_bytes(), who); // once is enough
         }
-        let last_contact = |subscriptions: &Subscriptions, publication: &Publication| {
-            let mut last_contact = Vec::new();
+        let receivers = |subscriptions: &Subscriptions, publication: &Publication| {
+            let mut receivers = Vec::new();
             subscriptions.for_each_receiver(publication, |pattern, subscribers| {
                 let pattern = pattern.map(|p| String::from_utf8_lossy(p).into_owned());
-                last_contact.extend(subscribers.iter().map(|who| (*who, pattern.clone())));
+                receivers.extend(subscribers.iter().map(|who| (*who, pattern.clone())));
             });
-            last_contact
+            receivers
         };
         let news = publication(Topic::Channel, "news");
         assert_eq!(
-            last_contact(&subscriptions, &news),
+            receivers(&subscriptions, &news),
             [(a, None), (b, None), (a, Some("n*".into()))]
         );
-        assert_eq!(last_contact(&subscriptions, &publication(Topic::Sharded, "news")), [(b, None)]);
+        assert_eq!(receivers(&subscriptions, &publication(Topic::Sharded, "news")), [(b, None)]);
         subscriptions.remove(Topic::Channel, b"news", a);
         subscriptions.remove(Topic::Channel, b"news", b);
-        assert_eq!(last_contact(&subscriptions, &news), [(a, Some("n*".into()))]);
+        assert_eq!(receivers(&subscriptions, &news), [(a, Some("n*".into()))]);
         assert_eq!(subscriptions.all(Topic::Channel).count(), 0, "nothing is left of it");
     }
 

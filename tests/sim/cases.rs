@@ -245,8 +245,8 @@ fn who_has_unsubscribed_hears_nothing() {
             };
             report(&mut world, 0, &[&format!("{subscribe} {channel}")]);
             report(&mut world, 0, &[&end.replace("{}", &channel)]);
-            let last_contact = report(&mut world, 1, &[&format!("{publish} {channel} x")]);
-            assert_eq!(last_contact, [":0"], "seed {seed}: after {end}");
+            let receivers = report(&mut world, 1, &[&format!("{publish} {channel} x")]);
+            assert_eq!(receivers, [":0"], "seed {seed}: after {end}");
         }
     }
 }

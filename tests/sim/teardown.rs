@@ -128,9 +128,9 @@ pub fn drain(world: &mut World<'_>) -> Result<(), String> {
     }
     world.run(|world| world.clients.iter().all(|client| client.link.is_none()), false)?;
     for (replies, expected) in scripts {
-        let last_contact = replies.borrow().len();
-        if last_contact != expected {
-            return Err(format!("{last_contact} of {expected} were answered while draining"));
+        let received = replies.borrow().len();
+        if received != expected {
+            return Err(format!("{received} of {expected} were answered while draining"));
         }
     }
     Ok(())

@@ -18,7 +18,7 @@ use super::roles;
 use super::trace::Trace;
 
 /// Maximum number of steps per phase.
-const MOST_STEPS: u64 = 400_000;
+const MAX_STEPS: u64 = 400_000;
 /// Maximum number of times a run is extended because a planned fault has not happened yet.
 const EXTENSIONS: usize = 8;
 
@@ -174,10 +174,10 @@ impl<'a> World<'a> {
 
     /// Takes steps until `done` returns `true`. `asks` lets clients send new requests.
     pub fn run(&mut self, done: impl Fn(&Self) -> bool, asks: bool) -> Result<(), String> {
-        let end = self.trace.steps + MOST_STEPS;
+        let end = self.trace.steps + MAX_STEPS;
         while !done(self) {
             if self.trace.steps >= end {
-                return Err(format!("no end in sight after {MOST_STEPS} steps"));
+                return Err(format!("no end in sight after {MAX_STEPS} steps"));
             }
             self.trace.steps += 1;
             self.inject();

@@ -65,11 +65,11 @@ fn reads_clock(exchange: &Exchange) -> bool {
 /// Records the server's replies in `file`. Hand-written patterns are preserved.
 pub fn record(file: &mut File, addr: SocketAddr) {
     for section in &mut file.sections {
-        let mut last_contact: BTreeMap<usize, [Option<String>; 2]> = BTreeMap::new();
+        let mut received: BTreeMap<usize, [Option<String>; 2]> = BTreeMap::new();
         for protocol in protocols(section) {
             play(section, protocol, addr, &mut |exchange, reply| {
                 let index = usize::from(protocol == 3);
-                last_contact.entry(exchange.line).or_default()[index] = Some(reply.to_owned());
+                received.entry(exchange.line).or_default()[index] = Some(reply.to_owned());
             });
         }
         for step in &mut section.steps {
@@ -77,7 +77,7 @@ pub fn record(file: &mut File, addr: SocketAddr) {
             if exchange.expected.pattern || exchange.silent {
                 continue;
             }
-            let [second, third] = last_contact.remove(&exchange.line).expect("it was played");
+            let [second, third] = received.remove(&exchange.line).expect("it was played");
             let differs = second.is_some() && third != second;
             exchange.expected.resp3 = third.clone().filter(|_| differs);
             exchange.expected.resp2 = second.or(third);
@@ -94,7 +94,7 @@ fn play(
     section: &Section,
     protocol: u8,
     addr: SocketAddr,
-    last_contact: &mut dyn FnMut(&Exchange, &str),
+    received: &mut dyn FnMut(&Exchange, &str),
 ) {
     let mut connections: BTreeMap<&str, Client> = BTreeMap::new();
     let mut first = Client::connect(addr);
@@ -136,7 +136,7 @@ fn play(
                     Ok(None) => "closed".into(),
                     Err(error) => format!("no reply: {error}"),
                 };
-                last_contact(exchange, &text);
+                received(exchange, &text);
             }
         }
     }

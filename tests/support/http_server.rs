@@ -82,14 +82,14 @@ impl Upstream {
     }
 
     pub fn with(addr: SocketAddr, answerer: Answerer) -> Self {
-        let listener = TcpListener::bind(addr).expect("bind the server behind");
+        let listener = TcpListener::bind(addr).expect("bind the backend");
         Self::on(listener, answerer)
     }
 
     /// Starts a backend with a tiny receive buffer, so that backpressure begins as soon as it stops
     /// reading.
     pub fn with_small_buffers() -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("bind the server behind");
+        let listener = TcpListener::bind("127.0.0.1:0").expect("bind the backend");
         rustix::net::sockopt::set_socket_recv_buffer_size(&listener, 4 << 10).expect("SO_RCVBUF");
         Self::on(listener, site)
     }
@@ -123,7 +123,7 @@ impl Upstream {
     #[track_caller]
     pub fn expect_no_complaints(&self) {
         let complaints = self.seen.complaints.lock().expect("complaints");
-        assert!(complaints.is_empty(), "the server behind got: {complaints:?}");
+        assert!(complaints.is_empty(), "the backend got: {complaints:?}");
     }
 }
 

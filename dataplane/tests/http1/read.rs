@@ -75,7 +75,7 @@ fn try_read(kind: Kind, bytes: &[u8], ends: &[usize]) -> Result<Option<Seen>, Pa
                 }
             },
         };
-        assert_eq!(scan, Scan::default(), "the next head begins anew");
+        assert_eq!(scan, Scan::default(), "the next head starts from a clean state");
         for field in fields.iter() {
             let (name, value) = (field.name.of(arrived), field.value.of(arrived));
             seen.push(("field", [name, b": ", value].concat()));

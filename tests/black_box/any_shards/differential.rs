@@ -15,7 +15,7 @@ use support::{Client, Node, format};
 const SCRIPTS: usize = 60;
 const COMMANDS: usize = 150;
 /// A run stops after this many differences, since further ones are likely duplicates.
-const MOST_SHOWN: usize = 8;
+const MAX_REPORTED: usize = 8;
 
 /// An intended difference, from `differences.txt`.
 struct Allowed {
@@ -243,7 +243,7 @@ fn compare(driver: &str, kind: Kind, shapes: &[&str]) {
             }
         }
         found.extend(differs);
-        if found.len() == MOST_SHOWN || node.try_wait().is_some() {
+        if found.len() == MAX_REPORTED || node.try_wait().is_some() {
             break;
         }
     }

@@ -69,16 +69,16 @@ fn a_subscriber_that_never_reads_is_cut(driver: &str) {
     deaf.call("SUBSCRIBE news");
     reader.call("SUBSCRIBE news");
     let message = "m".repeat(100_000);
-    let mut last_contact = 2;
+    let mut receivers = 2;
     // Kernel buffers absorb several megabytes first.
     for n in 0..1_000 {
-        last_contact = client.command(&["PUBLISH", "news", &message]).int();
+        receivers = client.command(&["PUBLISH", "news", &message]).int();
         assert_eq!(reader.reply().items()[2].text().len(), message.len(), "message {n}");
-        if last_contact == 1 {
+        if receivers == 1 {
             break;
         }
     }
-    assert_eq!(last_contact, 1, "one of them has been cut");
+    assert_eq!(receivers, 1, "one of them has been cut");
     assert_eq!(client.call("PUBSUB NUMSUB news").items()[1].int(), 1);
 }
 

@@ -215,10 +215,14 @@ fn gone_clients_let_their_servers_go(driver: &str) {
         }
         let start = Instant::now();
         drop(web);
-        eventually(&format!("{what}: the server is let go"), Duration::from_secs(4), || {
-            upstream.open() == counter(&node, "corelane_http_idle_upstreams", &[])
-                && counter(&node, "corelane_http_connections", &["side=\"client\""]) == 0
-        });
+        eventually(
+            &format!("{what}: the backend connection is closed"),
+            Duration::from_secs(4),
+            || {
+                upstream.open() == counter(&node, "corelane_http_idle_upstreams", &[])
+                    && counter(&node, "corelane_http_connections", &["side=\"client\""]) == 0
+            },
+        );
         println!("{driver}: {what}: {:?}", start.elapsed());
     }
     clear_stage(upstream, &node, files);

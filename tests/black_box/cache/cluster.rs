@@ -51,7 +51,7 @@ fn all_nodes_tell_the_same(driver: &str) {
                 assert_eq!(SocketAddr::new(ip.parse().expect("an ip"), *port), node.cluster[n]);
                 assert!(id.len() == 40 && id.bytes().all(|b| b.is_ascii_hexdigit()), "{id}");
             }
-            assert_eq!(next, 16384, "every slot is somebody's");
+            assert_eq!(next, 16384, "every slot has an owner");
             let me = client.call("CLUSTER MYID").text();
             assert_eq!(me, ranges[usize::from(shard)].4);
             identities.insert(me.clone());

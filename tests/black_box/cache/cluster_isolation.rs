@@ -166,7 +166,7 @@ fn watched_counters_lose_nothing(driver: &str) {
 fn increment(client: &mut Client, key: &str) {
     let end = Instant::now() + Duration::from_secs(20);
     loop {
-        assert!(Instant::now() < end, "somebody gets through");
+        assert!(Instant::now() < end, "some client makes progress");
         assert_eq!(client.command(&["WATCH", key]), Value::ok());
         let next = match client.command(&["GET", key]) {
             Value::Bulk(text) => {

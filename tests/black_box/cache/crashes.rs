@@ -23,7 +23,7 @@ use support::{Client, Value};
 const CRASHES: usize = 4;
 const CLIENTS: usize = 4;
 /// Maximum number of rounds, summed over all clients, before a crash.
-const MOST_ROUNDS: usize = 250;
+const MAX_ROUNDS: usize = 250;
 /// Maximum age of the writes that `everysec` may lose.
 const SECOND: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -169,7 +169,7 @@ fn crash(driver: &str, durability: &str, how: &mut Crash<'_>, crashes: usize, ti
             drop(node);
             return std::fs::remove_dir_all(&data).expect("remove what it has stored");
         }
-        let goal = rng.between(1, MOST_ROUNDS) as u64;
+        let goal = rng.between(1, MAX_ROUNDS) as u64;
         let rounds = Arc::new(AtomicU64::new(0));
         let players: Vec<_> = (0..CLIENTS)
             .map(|n| {

@@ -128,7 +128,7 @@ fn watched_counters_lose_nothing(driver: &str) {
 fn increment_both(client: &mut Client) {
     let end = Instant::now() + Duration::from_secs(20);
     loop {
-        assert!(Instant::now() < end, "somebody gets through");
+        assert!(Instant::now() < end, "some client makes progress");
         assert_eq!(client.call("WATCH counter:1 counter:2"), Value::ok());
         let seen = client.call("MGET counter:1 counter:2");
         let next = match &seen.items()[0] {

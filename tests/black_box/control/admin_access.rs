@@ -119,7 +119,7 @@ fn by_token_and_by_certificate_with_roles() {
     let log: Value = serde_json::from_slice(&log.stdout).expect("JSON");
     let by = |n: usize| log["entries"][n]["by"].as_str().expect("a name").to_owned();
     assert!(by(1).starts_with("alice.test") && by(2).starts_with("deploy"), "{log}");
-    assert_eq!(log["entries"][0]["what"], "cluster backup", "whoever has the secrets is known");
+    assert_eq!(log["entries"][0]["what"], "cluster backup", "access to secrets is audited");
     assert_eq!(log["entries"][0]["from"], "127.0.0.1");
     expect_logged(&node, "Service a deleted");
     dir.write("access", "");

@@ -79,7 +79,7 @@ fn documented_examples_match_the_output() {
     if std::env::var_os("CORELANE_UPDATE").is_some() {
         std::fs::write(&path, &anew).expect("write");
     } else {
-        assert!(anew == page, "CORELANE_UPDATE=1 writes it anew:\n{anew}");
+        assert!(anew == page, "CORELANE_UPDATE=1 regenerates it:\n{anew}");
     }
 }
 

@@ -17,7 +17,7 @@ fn the_page_is_up_to_date() {
     let stored = std::fs::read_to_string(&path).unwrap_or_default();
     assert!(
         stored == page,
-        "docs/reference/metrics.md is stale; the first lines say how to write it anew"
+        "docs/reference/metrics.md is stale; the first lines say how to regenerate it"
     );
 }
 

@@ -126,7 +126,7 @@ fn a_server_is_killed(driver: &str) {
         let done = load.stop();
         // A response that has already started cannot be retried, so it may be truncated.
         let broken = errors(&node, "truncated");
-        assert!(done.failed <= broken, "{:?} beside {broken} broken off", done.reported);
+        assert!(done.failed <= broken, "{:?} beside {broken} aborted", done.reported);
         assert!(done.servers["two"] > 100, "{:?}", done.servers);
         if shards == 2 {
             serves_again(&node, "again");

@@ -150,7 +150,7 @@ fn every_face_takes_from_one_bucket(driver: &str) {
                 web.send(format!("GET /bytes/1 HTTP/1.1\r\nHost: a\r\n{field}\r\n"));
                 let response = web.response();
                 let left = response.field("ratelimit").map(str::to_owned);
-                (response.status, left.expect("the limit is told"))
+                (response.status, left.expect("the limit is reported"))
             };
             for n in 0..5 {
                 let left = 9 - 2 * n;
@@ -186,7 +186,7 @@ fn keys_divide(driver: &str) {
                 |name: &&str| response.head.contains(&format!("RateLimit: \"{name}\";r=0;t="));
             if response.status == 429 {
                 let last = ["route", "net", "one"].into_iter().find(named);
-                refused_by.push((address.to_owned(), last.expect("who refuses is told")));
+                refused_by.push((address.to_owned(), last.expect("the rejecting limit is named")));
             }
             response.status
         };

@@ -211,7 +211,7 @@ fn judge(seen: &[Seen], wanted: &[String], cut: Option<&str>) -> Result<(), Stri
             Seen::Request(_, message) => requests.push(reported(message)),
             // It is unspecified how much of a request is forwarded before it is rejected.
             Seen::Cut(line) if Some(line.as_str()) == cut => {}
-            Seen::Cut(line) => return Err(format!("a request broke off: {line}")),
+            Seen::Cut(line) => return Err(format!("a request was aborted: {line}")),
             Seen::Bad(reason) => {
                 return Err(format!("the server got what is no request: {reason}"));
             }

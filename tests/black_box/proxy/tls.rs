@@ -634,7 +634,7 @@ fn tcp_routes(driver: &str) {
     let own = client.local_addr().expect("an address").port();
     let expected = format!("PROXY TCP4 127.0.0.1 127.0.0.1 {own} {}\r\nhello", at.port());
     let mut reported = vec![0; expected.len()];
-    client.read_exact(&mut reported).expect("what the server was told");
+    client.read_exact(&mut reported).expect("the bytes that the backend received");
     assert_eq!(String::from_utf8_lossy(&reported), expected);
 
     documents(&web, "", &policy("another.internal"));

@@ -124,17 +124,17 @@ fn connections_within_tls(driver: &str) {
     let node = Node::start_with(configured(options, &file));
     assert!(node.output().contains(&format!("tls listening on 127.0.0.1:{open}\n")));
 
-    let last_contact = |output: Output| {
+    let received = |output: Output| {
         assert!(output.status.success(), "{output:?} {}", node.output());
         String::from_utf8_lossy(&output.stdout).into_owned()
     };
-    assert_eq!(last_contact(client(open, &authority, "a.test", None)), "postgresql I am a\nabc\n");
-    let of_b = last_contact(client(open, &authority, "b.test", None));
+    assert_eq!(received(client(open, &authority, "a.test", None)), "postgresql I am a\nabc\n");
+    let of_b = received(client(open, &authority, "b.test", None));
     assert!(of_b.starts_with("postgresql I am b\nPROXY TCP4 127.0.0.1 127.0.0.1 "), "{of_b}");
     assert!(of_b.ends_with(&format!(" {open}\r\nabc\n")), "{of_b}");
     let own = authority.issue("client", "client.test");
     assert_eq!(
-        last_contact(client(closed, &authority, "c.test", Some(&own))),
+        received(client(closed, &authority, "c.test", Some(&own))),
         "postgresql I am b\nabc\n"
     );
 

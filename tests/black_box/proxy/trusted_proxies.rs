@@ -116,7 +116,7 @@ fn servers_are_told_who_the_client_is(driver: &str) {
             to.port()
         )
     };
-    let last_contact = |version: &str, len: usize| -> (Vec<u8>, SocketAddr) {
+    let received = |version: &str, len: usize| -> (Vec<u8>, SocketAddr) {
         let file = dir.write("a.yaml", &documents(version));
         let _node = Node::start_with(configured(Options::driver(driver), &file));
         let mut client = TcpStream::connect(at).expect("connect");
@@ -128,12 +128,12 @@ fn servers_are_told_who_the_client_is(driver: &str) {
         assert!(bytes.ends_with(b"hello"), "{}", bytes.escape_ascii());
         (bytes, client.local_addr().expect("its address"))
     };
-    let (bytes, client) = last_contact("v2", 28);
+    let (bytes, client) = received("v2", 28);
     assert_eq!(bytes[12..16], [0x21, 0x11, 0, 12]);
     assert_eq!(bytes[24..26], client.port().to_be_bytes());
     let line = |port: u16| format!("PROXY TCP4 127.0.0.1 127.0.0.1 {port} {}\r\n", at.port());
     super::listeners::await_closed(at.port());
-    let (bytes, client) = last_contact("v1", line(50_000).len());
+    let (bytes, client) = received("v1", line(50_000).len());
     assert_eq!(bytes, [line(client.port()).as_bytes(), b"hello"].concat());
 }
 

@@ -298,7 +298,7 @@ impl Client {
         let (state, came) = self.reader.read(net, link, max, trace);
         let now = net.now().mono;
         trace.notify(format_args!("client {} reads {} ({state:?})", self.number, displayed(came)));
-        while self.tunnel.is_none() && self.record_contact(log, now)? {}
+        while self.tunnel.is_none() && self.process_input(log, now)? {}
         if let Some(n) = self.tunnel {
             let down = content(n, DOWN, tunnelled(n));
             if !down.starts_with(self.reader.inbox()) {

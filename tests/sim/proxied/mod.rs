@@ -130,7 +130,7 @@ fn proxy_seeds() {
             assert!(sum.happened.contains_key(&event), "all seeds failed: no {event:?}");
         }
         for cause in CAUSES {
-            assert!(sum.causes.contains_key(cause), "all seeds failed: nobody was told {cause}");
+            assert!(sum.causes.contains_key(cause), "all seeds failed: no client got {cause}");
         }
         assert!(sum.splices > 0, "all seeds failed: nothing was spliced");
         let all = sum.refused > 0 && sum.replays > 0 && sum.truncated > 0 && sum.doorbells > 0;

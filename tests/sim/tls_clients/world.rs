@@ -18,7 +18,7 @@ use super::super::trace::Trace;
 use super::client::{Client, content};
 
 /// Maximum number of steps per phase.
-const MOST_STEPS: u64 = 400_000;
+const MAX_STEPS: u64 = 400_000;
 /// A wait that exceeds every idle timeout.
 const TIMEOUT: Nanos = Nanos(200 * Nanos::SECOND.0);
 
@@ -149,10 +149,10 @@ impl<'a> World<'a> {
     }
 
     fn run(&mut self, done: impl Fn(&Self) -> bool) -> Result<(), String> {
-        let end = self.trace.steps + MOST_STEPS;
+        let end = self.trace.steps + MAX_STEPS;
         while !done(self) {
             if self.trace.steps >= end {
-                return Err(format!("no end in sight after {MOST_STEPS} steps"));
+                return Err(format!("no end in sight after {MAX_STEPS} steps"));
             }
             self.trace.steps += 1;
             self.take_calls();

@@ -56,7 +56,7 @@ mod tests {
     /// A generous timeout, so that a failing test does not hang.
     const TIMEOUT: Duration = Duration::from_secs(5);
 
-    fn woken_within_patience(driver: &mut Uring) -> bool {
+    fn woken_within_timeout(driver: &mut Uring) -> bool {
         let (mut events, since) = (Vec::new(), Instant::now());
         while since.elapsed() < TIMEOUT {
             driver.turn(Wait::AtMost(TIMEOUT.as_nanos() as u64), &mut events).unwrap();
@@ -73,7 +73,7 @@ mod tests {
         let parker = std::thread::spawn(move || {
             let mut driver = Uring::new().unwrap();
             started.send((driver.waker(), driver.waker.clone())).unwrap();
-            let woken = woken_within_patience(&mut driver);
+            let woken = woken_within_timeout(&mut driver);
             (woken, driver.wake_armed)
         });
         let (waker, eventfd) = start.recv().unwrap();

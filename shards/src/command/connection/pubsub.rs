@@ -148,11 +148,11 @@ pub(crate) fn unsubscribe(c: &mut Context<'_>) -> Done {
 pub(crate) fn publish(c: &mut Context<'_>) -> Done {
     let topic = topic_of(c.spec);
     let (channel, payload) = (c.args.at(1), c.args.at(2));
-    let last_contact = publish_message(c.shard, topic, channel, payload);
+    let receivers = publish_message(c.shard, topic, channel, payload);
     if topic == Topic::Channel {
         c.shard.publish_to_cluster(channel, payload);
     }
-    c.reply.count(last_contact);
+    c.reply.count(receivers);
     Ok(())
 }
 
@@ -184,9 +184,9 @@ pub(crate) fn publish_key_event(shard: &mut Shard, key: &[u8], channel: &[u8], p
 
 /// Queues a message for the shards of its subscribers. Returns the number of subscribers.
 fn queue_publication(shard: &mut Shard, message: Publication) -> usize {
-    let (mut last_contact, mut shards) = (0, Vec::new());
+    let (mut receivers, mut shards) = (0, Vec::new());
     shard.subscriptions.for_each_receiver(&message, |_, subscribers| {
-        last_contact += subscribers.len();
+        receivers += subscribers.len();
         let mut next = subscribers.first();
         while let Some(subscriber) = next {
             if !shards.contains(&subscriber.shard) {
@@ -196,10 +196,10 @@ fn queue_publication(shard: &mut Shard, message: Publication) -> usize {
             next = subscribers.range(last..).find(|other| other.shard != last.shard);
         }
     });
-    if last_contact > 0 {
+    if receivers > 0 {
         shard.effects.publish.push((message, shards));
     }
-    last_contact
+    receivers
 }
 
 /// Lists the active channels that this shard owns, like one node of a Redis Cluster.

@@ -178,9 +178,9 @@ pub(super) struct Actor {
     stage: usize,
     /// The value chosen or read in this round.
     memo: i64,
-    /// Unsent commands of the current batch. `last_contact` has the replies so far.
+    /// Unsent commands of the current batch. `received` has the replies so far.
     pub(super) lines: VecDeque<String>,
-    pub(super) last_contact: Vec<Tree>,
+    pub(super) received: Vec<Tree>,
     pub(super) waits: bool,
     /// The check to apply once all replies have arrived.
     check: Option<Check>,
@@ -203,7 +203,7 @@ impl Actor {
             stage: 0,
             memo: 0,
             lines: VecDeque::new(),
-            last_contact: Vec::new(),
+            received: Vec::new(),
             waits: false,
             check: None,
             updates: 0,
@@ -237,7 +237,7 @@ impl Actor {
                     ])
                 }
             };
-            self.last_contact.clear();
+            self.received.clear();
             self.lines = batch.into();
             if self.lines.is_empty() {
                 (self.left, self.stage) = (self.left - 1, 0);
@@ -250,12 +250,12 @@ impl Actor {
 
     pub(super) fn expect(&mut self, fine: bool, wrong: Wrong) {
         if !fine {
-            self.wrongs.push((wrong, format!("{:?}", self.last_contact)));
+            self.wrongs.push((wrong, format!("{:?}", self.received)));
         }
     }
 
     fn last(&self) -> &Tree {
-        self.last_contact.last().expect("something was said")
+        self.received.last().expect("something was said")
     }
 
     /// A round of one batch, whose replies do not matter.
@@ -307,7 +307,7 @@ impl Actor {
         random: usize,
     ) -> Vec<String> {
         if let Some(check) = self.check.take() {
-            for (fine, wrong) in check(&self.last_contact) {
+            for (fine, wrong) in check(&self.received) {
                 self.expect(fine, wrong);
             }
             return Vec::new();
@@ -364,8 +364,8 @@ impl Actor {
                 return vec![format!("MGET {a} {b}"), format!("DEL {b} {a}")];
             }
             2 => {
-                let both = self.last_contact[0].numbers() == [own as i64; 2];
-                self.expect(both && self.last_contact[1].number() == 2, Wrong::Lock);
+                let both = self.received[0].numbers() == [own as i64; 2];
+                self.expect(both && self.received[1].number() == 2, Wrong::Lock);
                 return Vec::new();
             }
             _ => self.stage = 0,

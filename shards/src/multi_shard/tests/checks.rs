@@ -9,8 +9,8 @@ pub(super) type Check = fn(&[Tree]) -> Vec<(bool, Wrong)>;
 /// A probe's commands and their check.
 pub(super) type Look = (Vec<String>, Check);
 
-fn last(last_contact: &[Tree]) -> &Tree {
-    last_contact.last().expect("something was said")
+fn last(received: &[Tree]) -> &Tree {
+    received.last().expect("something was said")
 }
 
 fn are_equal(two: &Tree) -> bool {
@@ -32,27 +32,27 @@ pub(super) fn at_once(names: &Names, random: usize) -> Look {
     match random / 2 % 7 {
         0 => {
             let lines = vec![format!("MGET {}", names.accounts.join(" "))];
-            (lines, |last_contact| vec![(sum_is_kept(&last_contact[0]), Wrong::Sum)])
+            (lines, |received| vec![(sum_is_kept(&received[0]), Wrong::Sum)])
         }
         1 => {
             let gets = names.accounts.iter().map(|name| format!("GET {name}"));
             let lines = exec(&gets.collect::<Vec<_>>());
-            (lines, |last_contact| vec![(sum_is_kept(last(last_contact)), Wrong::Sum)])
+            (lines, |received| vec![(sum_is_kept(last(received)), Wrong::Sum)])
         }
-        2 => (vec![pair], |last_contact| vec![(are_equal(&last_contact[0]), Wrong::Pair)]),
-        3 => (vec![exists, "DBSIZE".into()], |last_contact| {
-            let (names, keys) = (last_contact[0].number(), last_contact[1].number());
+        2 => (vec![pair], |received| vec![(are_equal(&received[0]), Wrong::Pair)]),
+        3 => (vec![exists, "DBSIZE".into()], |received| {
+            let (names, keys) = (received[0].number(), received[1].number());
             vec![(names == 1, Wrong::Names), (keys == KEYS, Wrong::Count)]
         }),
         4 => {
             let lines = vec![format!("MGET {copy} {counter}")];
-            (lines, |last_contact| vec![(are_equal(&last_contact[0]), Wrong::Update)])
+            (lines, |received| vec![(are_equal(&received[0]), Wrong::Update)])
         }
-        5 => (exec(&["DBSIZE".into(), format!("GET {counter}")]), |last_contact| {
-            vec![(last(last_contact).list()[0].number() == KEYS, Wrong::Count)]
+        5 => (exec(&["DBSIZE".into(), format!("GET {counter}")]), |received| {
+            vec![(last(received).list()[0].number() == KEYS, Wrong::Count)]
         }),
-        _ => (exec(&[exists, pair, "DBSIZE".into()]), |last_contact| {
-            let [names, pair, keys] = last(last_contact).list() else { panic!("{last_contact:?}") };
+        _ => (exec(&[exists, pair, "DBSIZE".into()]), |received| {
+            let [names, pair, keys] = last(received).list() else { panic!("{received:?}") };
             vec![
                 (are_equal(pair), Wrong::Pair),
                 (names.number() == 1, Wrong::Names),
@@ -69,22 +69,22 @@ pub(super) fn one_by_one(names: &Names, random: usize) -> Look {
     let (first, second) = if swapped { (b, a) } else { (a, b) };
     let gets = [first, second].map(|name| format!("GET {name}"));
     match random / 2 % 3 {
-        0 => (gets.to_vec(), |last_contact| {
-            vec![(last_contact[0].number() <= last_contact[1].number(), Wrong::Order)]
+        0 => (gets.to_vec(), |received| {
+            vec![(received[0].number() <= received[1].number(), Wrong::Order)]
         }),
-        1 => ([exec(&gets[..1]), exec(&gets[1..])].concat(), |last_contact| {
-            let (earlier, later) = (&last_contact[2].list()[0], &last(last_contact).list()[0]);
+        1 => ([exec(&gets[..1]), exec(&gets[1..])].concat(), |received| {
+            let (earlier, later) = (&received[2].list()[0], &last(received).list()[0]);
             vec![(earlier.number() <= later.number(), Wrong::Order)]
         }),
         _ => {
             let near = format!("GET {}", names.near[usize::from(swapped)]);
             let watch = [format!("WATCH {first}")];
             let lines = [&watch[..], &gets, &exec(&[near])].concat();
-            (lines, |last_contact| {
+            (lines, |received| {
                 // A client that sees the second key of a later pair must have lost its watch on the
                 // first.
-                let changed = last_contact[1].number() < last_contact[2].number();
-                vec![(!changed || *last(last_contact) == Tree::Null, Wrong::Watch)]
+                let changed = received[1].number() < received[2].number();
+                vec![(!changed || *last(received) == Tree::Null, Wrong::Watch)]
             })
         }
     }
@@ -95,8 +95,8 @@ pub(super) fn at_swapped(names: &Names, random: usize) -> Look {
     let [a, b] = &names.pair;
     let mut lines = vec![format!("SELECT {}", 1 + random % 2)];
     lines.extend(exec(&[format!("MGET {a} {b}"), "DBSIZE".into()]));
-    (lines, |last_contact| {
-        let [pair, keys] = last(last_contact).list() else { panic!("{last_contact:?}") };
+    (lines, |received| {
+        let [pair, keys] = last(received).list() else { panic!("{received:?}") };
         vec![(are_equal(pair) && keys.number() == 2, Wrong::Swap)]
     })
 }

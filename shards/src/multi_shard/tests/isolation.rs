@@ -73,7 +73,7 @@ pub(super) fn play_on(node: &mut Node, roles: &[Role]) -> Vec<(Wrong, String)> {
         }
         for actor in &mut actors {
             if let Some(reply) = node.take_reply(actor.client) {
-                actor.last_contact.push(Tree::of(&reply));
+                actor.received.push(Tree::of(&reply));
                 actor.waits = false;
             }
         }

@@ -97,8 +97,8 @@ proptest! {
         let client = node.connect();
         for run in &runs {
             let replies = run.iter().map(|(words, silent)| (alone.reply(0, words), silent));
-            let last_contact = replies.filter(|(_, silent)| !**silent).flat_map(|(reply, _)| reply);
-            let expected: Vec<u8> = last_contact.collect();
+            let received = replies.filter(|(_, silent)| !**silent).flat_map(|(reply, _)| reply);
+            let expected: Vec<u8> = received.collect();
             let answered = node.answer_run(client, run);
             prop_assert!(answered == expected, "{run:?}");
             node.drain();

@@ -10,7 +10,7 @@ use super::Client;
 
 impl Client {
     /// Handles the next response. Returns `false` if it is not complete yet.
-    pub(super) fn record_contact(
+    pub(super) fn process_input(
         &mut self,
         log: &mut RequestLog,
         now: Nanos,
@@ -169,7 +169,7 @@ impl Client {
     /// Handles a response whose body is delimited by EOF.
     fn hear_end(&mut self, log: &mut RequestLog, now: Nanos) -> Result<bool, String> {
         let whole = self.reader.message.as_ref().is_some_and(|m| m.whole);
-        if whole { self.record_contact(log, now) } else { Ok(false) }
+        if whole { self.process_input(log, now) } else { Ok(false) }
     }
 
     /// Checks that the response to request `n` was truncated for a valid reason.
@@ -185,7 +185,7 @@ impl Client {
         if server && !own || timed || self.waited(now, 5) || unsent || self.finished.is_some() {
             return Ok(());
         }
-        Err(format!("the answer to {n} broke off: {:?}", last.map(brief)))
+        Err(format!("the response to {n} was truncated: {:?}", last.map(brief)))
     }
 
     /// Returns whether request `n` may validly end without any response.
