@@ -9,7 +9,7 @@ use shards::time::Nanos;
 
 use crate::units;
 
-/// How send times are spread.
+/// The distribution of send times.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Spread {
@@ -18,7 +18,7 @@ pub(crate) enum Spread {
     #[value(alias = "constant")]
     #[serde(alias = "constant")]
     Uniform,
-    /// As independent users come: exponential gaps (a Poisson process).
+    /// Exponential gaps, as from independent users (a Poisson process).
     Poisson,
 }
 
@@ -57,7 +57,7 @@ impl Arrivals {
     }
 }
 
-/// See [`Arrivals::times`].
+/// The iterator of [`Arrivals::times`].
 pub(crate) struct Times<'a> {
     plan: &'a Arrivals,
     rng: fastrand::Rng,

@@ -35,15 +35,14 @@ const MAX_REQUESTS: u64 = 20_000_000;
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Disturbance (Redis)")]
 pub(crate) struct DisturbOptions {
-    /// A command that another client sends meanwhile. Windows without and with it take
-    /// turns, and the result is the ratio of their p99.
+    /// A command that another client sends during the run. Windows without and with it alternate,
+    /// and the result is the ratio of their p99.
     #[arg(long, value_name = "COMMAND")]
     disturb: Option<String>,
-    /// How often that is done.
+    /// Number of times that the --disturb command is sent.
     #[arg(long, value_name = "N", default_value_t = 10, requires = "disturb")]
     disturb_times: u32,
-    /// What that client does before each time, unmeasured: keys:N[:BYTES] or
-    /// value:NAME:BYTES.
+    /// Unmeasured preparation before each --disturb command: keys:N[:BYTES] or value:NAME:BYTES.
     #[arg(long, value_name = "WHAT", requires = "disturb")]
     disturb_prepare: Option<String>,
 }

@@ -62,7 +62,7 @@ struct Baseline {
     connections: usize,
     valid: bool,
     partial: bool,
-    /// Missing in results of release 0.1.0.
+    /// The share of failed requests. Missing in results of release 0.1.0.
     #[serde(default)]
     error_rate: f64,
     requests_per_second: f64,
@@ -143,7 +143,7 @@ impl Thresholds {
         Ok(Self { baseline: baseline.transpose()?, options })
     }
 
-    /// Whether failed requests are judged here, and not by the verdict.
+    /// Whether a threshold judges failed requests, instead of the run's verdict.
     pub(crate) fn judges_errors(&self) -> bool {
         self.options.max_error_rate.is_some()
     }

@@ -41,7 +41,7 @@ pub(crate) struct Warning {
     pub(crate) text: String,
 }
 
-/// What made a run invalid.
+/// The cause of an invalid run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
     /// The user ended the run early.

@@ -12,7 +12,7 @@ use support::peer::free_address;
 const TYPES: &str = "type.googleapis.com/envoy.extensions";
 
 pub(crate) struct Pair {
-    /// Where clients connect.
+    /// The address that clients connect to.
     pub(crate) address: SocketAddr,
     processes: Vec<Child>,
 }

@@ -3,7 +3,7 @@
 
 const MARK: char = '\u{feff}';
 
-/// What `copy a+b c` of Windows writes at the end of a text.
+/// The end-of-file character that `copy a+b c` of Windows appends to a text.
 const DOS_END: char = '\u{1a}';
 
 /// Decodes a file and strips byte-order marks. UTF-16 and UTF-32 are detected by their mark, or by

@@ -109,7 +109,7 @@ impl Outline<'_> {
 }
 
 impl Jobs {
-    /// The same jobs with the documents that they refer to.
+    /// Returns this index with the documents that its jobs refer to.
     pub(crate) fn with_context(self, context: Arc<JobContext>) -> Self {
         Self(self.0, context)
     }

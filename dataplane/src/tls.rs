@@ -48,9 +48,9 @@ pub struct TlsConfigs {
 /// Selects one of the [`TlsConfigs`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TlsProfile {
-    /// See [`TlsConfigs::resp`].
+    /// The settings for Redis clients, [`TlsConfigs::resp`].
     Resp,
-    /// See [`TlsConfigs::listeners`].
+    /// The settings of one of the proxy's [`TlsConfigs::listeners`].
     Listener(u16),
 }
 

@@ -73,11 +73,11 @@ pub enum Notice {
 /// An entry for the first shard's logs.
 #[derive(Debug)]
 pub enum Slow {
-    /// For SLOWLOG.
+    /// An entry for SLOWLOG.
     Command(Box<SlowCommand>),
-    /// For LATENCY.
+    /// A spike for LATENCY.
     Spike(Spike),
-    /// For ACL LOG.
+    /// An entry for ACL LOG.
     Denied(Box<LogEntry>),
 }
 

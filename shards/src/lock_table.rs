@@ -84,7 +84,8 @@ impl SlotSet {
     }
 }
 
-/// The keys are internal IDs or slots, so the hasher need not resist collision attacks.
+/// A map with a fast hasher. Its keys are internal IDs or slots, so it need not resist collision
+/// attacks.
 type HashMap<K, V> = std::collections::HashMap<K, V, rapidhash::fast::RandomState>;
 
 /// The granted and waiting lock requests of one shard.

@@ -58,7 +58,7 @@ const LETTERS: [(u8, EventClass); 14] = [
 pub struct EventClasses(u16);
 
 impl EventClasses {
-    /// The classes that the letter A stands for.
+    /// The event classes that the flag `A` selects.
     const ALL: u16 = (1 << 10) - 1;
     /// The two channel kinds, `K` and `E`.
     const PLACES: u16 = 1 << EventClass::KeySpace as u16 | 1 << EventClass::KeyEvent as u16;

@@ -19,7 +19,7 @@ const RUNNING: u64 = 2;
 const TRUNCATES: u64 = 4;
 /// A snapshot that truncates the journal follows the current one.
 const SCHEDULED: u64 = 8;
-/// The low bits of the state are the flags above. The other bits count the snapshots that have ended.
+/// Number of flag bits in the state. The other bits count the snapshots that have ended.
 const FLAG_BITS: u32 = 4;
 const _: () = assert!(SCHEDULED >> FLAG_BITS == 0);
 
@@ -194,7 +194,7 @@ pub struct Changes {
     all: u64,
     /// The number of the last started snapshot, and the change count at its start.
     started: (u64, u64),
-    /// The change count at the last successful snapshot before that one.
+    /// The change count at the last successful snapshot before the one in `started`.
     stored: u64,
 }
 

@@ -46,7 +46,7 @@ impl Topic {
 pub struct Subscriber {
     /// The shard that serves the client.
     pub shard: ShardId,
-    /// See [`crate::session::Session::connection`].
+    /// The subscriber's [`crate::session::Session::connection`].
     pub connection: u64,
 }
 

@@ -22,7 +22,7 @@ pub enum Protocol {
     /// The default of a new connection.
     #[default]
     Resp2,
-    /// After `HELLO 3`.
+    /// RESP3, selected by `HELLO 3`.
     Resp3,
 }
 
@@ -75,7 +75,7 @@ impl Reply {
         bytes + self.blobs[mark.blobs..].iter().map(|(_, blob)| blob.len()).sum::<usize>()
     }
 
-    /// Forgets what has been encoded since the mark.
+    /// Discards everything that was encoded since the mark.
     pub fn rewind(&mut self, mark: Mark) {
         self.bytes.truncate(mark.bytes);
         self.blobs.truncate(mark.blobs);
@@ -111,7 +111,7 @@ impl Reply {
         self.bytes = whole;
     }
 
-    /// Whether what was encoded since the mark begins with an error.
+    /// Whether the output since the mark begins with an error.
     pub fn is_error_since(&self, mark: Mark) -> bool {
         self.bytes.get(mark.bytes) == Some(&b'-')
     }

@@ -72,7 +72,7 @@ pub struct ReplyQueue {
     first: u32,
     /// The next pending reply to be reserved; the same as `first` when there is none.
     next: u32,
-    /// Allocated with the first pending reply.
+    /// The queue's buffers, allocated with the first pending reply.
     waiting: Option<Box<Waiting>>,
 }
 
@@ -211,7 +211,7 @@ struct EncodedReplies {
     reply: Reply,
     /// Length of the prefix that has been moved to `ready`.
     moved: usize,
-    /// Where the last pending reply lies.
+    /// The extent of the last pending reply.
     last_cut: Extent,
     /// The protocol when [`ReplyQueue::buffer`] last gave it.
     last_protocol: Protocol,
@@ -262,7 +262,7 @@ impl EncodedReplies {
     }
 }
 
-/// Replies that came before their turn: taken out in any order, from one buffer.
+/// Replies that completed out of order. They share one buffer, and can be removed in any order.
 #[derive(Debug, Default)]
 struct EarlyReplies {
     bytes: Vec<u8>,

@@ -86,7 +86,7 @@ pub struct Session {
     pub db: DbId,
     /// The protocol version of the client's replies.
     pub protocol: Protocol,
-    /// Boxed, since most connections have none and idle ones should be small.
+    /// The client's labels. Boxed, since most connections have none and idle ones should be small.
     labels: Option<Box<Labels>>,
     /// Whether the client has authenticated, or needs no password.
     pub authenticated: bool,

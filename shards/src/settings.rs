@@ -209,7 +209,7 @@ impl Settings {
         named.map_or("noeviction", |(name, _)| name)
     }
 
-    /// Where Redis clients connect.
+    /// The addresses on which the node listens for Redis clients.
     pub fn addresses(&self) -> impl Iterator<Item = BindAddress> + '_ {
         self.bind.split_whitespace().filter_map(BindAddress::parse)
     }

@@ -217,7 +217,7 @@ pub const ERROR_CODES: [&str; 17] = [
 const OTHER_CODES: usize = 128 - ERROR_CODES.len();
 /// The code under which all further codes are counted.
 const OVERFLOW: &str = "ERRORSTATS_OVERFLOW";
-/// Longest code.
+/// Maximum length of an error code.
 const CODE_BYTES: usize = 32;
 
 /// The code at the beginning of an error.

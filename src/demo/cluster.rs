@@ -35,7 +35,7 @@ const JOBS: &str = include_str!("jobs.yaml");
 const KEYSPACE: &str = include_str!("keyspace.yaml");
 
 pub(super) struct Node {
-    /// Its number in the cluster. A repeated join skips one.
+    /// The node's number in the cluster. A repeated join skips one.
     pub(super) number: u64,
     pub(super) process: Process,
     pub(super) resp: SocketAddr,

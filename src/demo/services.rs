@@ -25,9 +25,9 @@ const STEP_LINE_INTERVAL: Duration = Duration::from_millis(600);
 pub(super) struct Service {
     pub(super) name: &'static str,
     pub(super) instances: u32,
-    /// Its callees, each with the percentage of requests that call it.
+    /// The service's callees, each with the percentage of requests that call it.
     pub(super) calls: &'static [(&'static str, u32)],
-    /// The mean time of its own work.
+    /// The service's mean processing time, without its callees.
     latency_ms: f64,
     error_percent: u32,
 }
@@ -121,7 +121,7 @@ pub(super) fn start_job_server(runtime: &Handle) -> io::Result<SocketAddr> {
     Ok(address)
 }
 
-/// Streams its progress, which becomes the live output of the job.
+/// Runs a job step and streams its progress, which becomes the live output of the job.
 async fn run_step(Path(name): Path<String>) -> Body {
     Body::from_stream(stream::iter(1..=STEP_LINES).then(move |batch| {
         let rows = fastrand::u32(800..1_200);

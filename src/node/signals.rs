@@ -32,7 +32,7 @@ const TRIMS: [usize; 4] = [0, 15, 27, 40];
 
 /// A request to the control thread.
 enum Order {
-    /// SIGHUP.
+    /// SIGHUP: reload the configuration.
     Reload,
     /// An upgrade needs the proxy's listeners. With `is_last`, the thread ends afterwards.
     ShareListeners { response: mpsc::SyncSender<Vec<SharedSocket>>, is_last: bool },

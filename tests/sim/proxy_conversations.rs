@@ -360,7 +360,8 @@ fn conversations_hold_with_random_fragmentation() {
     });
 }
 
-/// The shard count alternates between splits, since it rarely matters here.
+/// Replays the conversations split at every offset. The shard count alternates between splits,
+/// since it rarely matters here.
 #[test]
 fn conversations_hold_when_split_at_every_offset() {
     let played = all_hold(|case| {

@@ -42,7 +42,7 @@ pub(super) enum Role {
     Handshake,
     /// Precedes one request, as ASKING does. If it fails, that request shows the error.
     Preamble,
-    /// Counted, with its latency.
+    /// The reply is counted, and its latency is recorded.
     Timed,
     /// Counted without a latency, because the last request of its batch is timed.
     Untimed,

@@ -7,7 +7,8 @@ pub(super) struct Peer {
     /// Display name.
     pub(super) label: &'static str,
     pub(super) program: &'static str,
-    /// The roles in which it is compared, each with the text that replaces `{role}` in `arguments`.
+    /// The roles in which the server is compared, each with the text that replaces `{role}` in
+    /// `arguments`.
     roles: &'static [(Role, &'static str)],
     arguments: &'static str,
 }

@@ -35,29 +35,29 @@ enum Detail {
     Uncorrected,
 }
 
-/// Where results go besides the screen.
+/// Output options besides the text report.
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Results")]
 pub(crate) struct Outputs {
-    /// Also shows the whole distribution, as wrk2 does.
+    /// Also print the whole latency distribution, as wrk2 does.
     #[arg(short = 'L', long)]
     pub(crate) latency: bool,
     /// Like -L, and also shows the latencies from the actual send times.
     #[arg(short = 'U', long = "u_latency", alias = "u-latency")]
     uncorrected: bool,
-    /// Writes the result as JSON to this file, - for standard output.
+    /// Write the result as JSON to this file, - for standard output.
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
-    /// Writes a page to look at: one file, no network access needed.
+    /// Write a self-contained HTML report.
     #[arg(long, value_name = "FILE")]
     html: Option<PathBuf>,
-    /// Writes HdrHistogram's log: a compressed histogram for each part of the run.
+    /// Write an HdrHistogram log: a compressed histogram for each interval of the run.
     #[arg(long, value_name = "FILE")]
     hlog: Option<PathBuf>,
-    /// Writes HdrHistogram's table of percentiles, in milliseconds.
+    /// Write an HdrHistogram table of percentiles, in milliseconds.
     #[arg(long, value_name = "FILE")]
     hgrm: Option<PathBuf>,
-    /// Leaves out the line that shows how the run is going.
+    /// Do not print the progress line.
     #[arg(short, long)]
     pub(crate) quiet: bool,
 }

@@ -27,7 +27,7 @@ pub(crate) use thread::ScriptThread;
 /// A script and the values that its `wrk` table starts with.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Script {
-    /// Without a file, the default request is sent as wrk formats it.
+    /// The script file. Without one, the default request is sent as wrk formats it.
     pub(crate) file: Option<PathBuf>,
     /// The argument of `init`: the URL at index 0, then the arguments from the command line.
     pub(crate) args: Vec<String>,

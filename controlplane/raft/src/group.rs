@@ -33,7 +33,7 @@ const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(5);
 const MEMBERSHIP_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// How long a leader waits for its successor.
 const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(1);
-/// A snapshot may be hundreds of megabytes.
+/// Timeout of a snapshot transfer, which may be hundreds of megabytes.
 const SNAPSHOT_MS: u64 = 60_000;
 /// Entries between snapshots, and entries retained for followers that lag slightly.
 const SNAPSHOT_ENTRIES: u64 = 5_000;

@@ -21,7 +21,7 @@ use super::network::Raft;
 /// The heartbeat interval, well below the election timeout.
 const BEAT: Duration = Duration::from_millis(240);
 const SILENCE: Duration = Duration::from_millis(ELECTION_MS.0);
-/// In effect no deadline: a message or a state change comes first.
+/// A timeout that never expires in practice: a message or a state change comes first.
 const LONG: Duration = Duration::from_secs(3_600);
 
 const _: () = assert!(BEAT.as_millis() < SILENCE.as_millis());

@@ -156,7 +156,7 @@ fn write_orders(mut segments: Segments, from: &flume::Receiver<Order>, health: &
 struct Closed {
     number: u64,
     highest: Option<u64>,
-    /// The length of its header and its valid frames.
+    /// The length of the segment's header and valid frames.
     valid_bytes: usize,
 }
 

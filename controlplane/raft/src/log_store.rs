@@ -36,13 +36,13 @@ impl Memory {
         }
     }
 
-    /// Removes the entries from this one on.
+    /// Removes the entries from the given index on.
     fn truncate(&mut self, first: u64) {
         let gone = self.entries.split_off(&first);
         self.bytes -= gone.values().map(size).sum::<usize>();
     }
 
-    /// Removes the entries before this one.
+    /// Removes the entries before the given index.
     fn purge(&mut self, first: u64) {
         let kept = self.entries.split_off(&first);
         let gone = std::mem::replace(&mut self.entries, kept);

@@ -50,7 +50,7 @@ pub(super) struct Machine {
     /// The metadata of the snapshot in `file`.
     saved: Arc<Mutex<Option<SnapshotMeta>>>,
     is_closed: Arc<AtomicBool>,
-    /// See [`Self::allow_snapshot`].
+    /// Whether openraft may build a snapshot; see [`Self::allow_snapshot`].
     is_snapshot_allowed: Arc<AtomicBool>,
     pub(super) health: StorageHealth,
 }
@@ -205,7 +205,8 @@ impl RaftStateMachine<TypeConfig> for Machine {
         Ok(())
     }
 
-    /// openraft counts entries, and would rewrite a large state after a few small ones.
+    /// Returns a builder only if a snapshot is allowed. openraft counts entries, and would rewrite
+    /// a large state after a few small ones.
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Self> {
         let is_allowed = self.is_snapshot_allowed.swap(false, Ordering::AcqRel);
         (force || is_allowed || self.snapshot_bytes() <= MAX_BYTES).then(|| self.clone())

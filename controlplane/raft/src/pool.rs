@@ -12,7 +12,7 @@ use crate::peer::{Endpoint, Peer};
 
 /// Timeout of a call, including name resolution and the handshakes of a new connection.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
-/// One connection for replication, and one for heartbeats.
+/// Maximum number of idle connections to a peer: one for replication, and one for heartbeats.
 const MAX_IDLE: usize = 2;
 
 pub(crate) struct Pool {

@@ -32,7 +32,7 @@ const TEXT: Parameter = ("q", "Text to search for.", false);
 const OFFSET: Parameter = ("offset", "The number of matches to skip.", false);
 const LIMIT: Parameter = ("limit", "The size of the page: 50 by default, at most 200.", false);
 
-/// `GET /api/v1/routes`
+/// Response of `GET /api/v1/routes`.
 #[derive(Debug, Default, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct RoutePage {
@@ -46,10 +46,10 @@ pub struct RoutePage {
     pub circuit_breakers: BTreeMap<String, bool>,
 }
 
-/// `GET /api/v1/user`
+/// Response of `GET /api/v1/user`.
 #[derive(Debug, Serialize, JsonSchema)]
 struct User {
-    /// Empty without valid credentials.
+    /// The user's name; empty without valid credentials.
     name: String,
     /// `read`, `write` or `admin`; null without valid credentials.
     role: Option<String>,

@@ -39,7 +39,7 @@ pub(super) fn is_public(request: &Request) -> bool {
         && (matches!(path, "/" | "/ui") || path.starts_with(ROOT))
 }
 
-/// All paths but those of assets get the page, whose script selects the view.
+/// Serves an asset. All other paths get the console's page, whose script selects the view.
 async fn file(uri: Uri) -> Response {
     let (content_type, content) = match uri.path().strip_prefix(ASSET_PREFIX) {
         None => ("text/html; charset=utf-8", PAGE),

@@ -16,15 +16,15 @@ use super::routes::{QueryPairs, Refused, Routes, json_text, rejection, response}
 use super::{Role, Visitor};
 use crate::service::ControlPlane;
 
-/// Takes tokens from a bucket.
+/// Path of the route that takes tokens from a bucket.
 pub const CHECK: &str = "/api/v1/limits/check";
-/// Returns the tokens of a concurrency limit.
+/// Path of the route that returns the tokens of a concurrency limit.
 pub const RELEASE: &str = "/api/v1/limits/release";
-/// Makes a bucket full.
+/// Path of the route that refills a bucket.
 pub const RESET: &str = "/api/v1/limits/reset";
-/// Lists the most rejected buckets.
+/// Path of the route that lists the most rejected buckets.
 pub const TOP: &str = "/api/v1/limits/top";
-/// States the guarantee of a limit.
+/// Path of the route that states the guarantee of a limit.
 pub const EXPLAIN: &str = "/api/v1/limits/explain";
 
 /// Request for the most rejected buckets.
@@ -62,11 +62,11 @@ pub struct BucketStatus {
     pub limit: u32,
     /// Tokens left.
     pub remaining: u32,
-    /// When a rejected request can succeed; null if it was allowed or never can.
+    /// Milliseconds until a rejected request can succeed; null if it was allowed or never can.
     pub retry_after_ms: Option<u64>,
-    /// When the bucket is full.
+    /// Milliseconds until the bucket is full.
     pub reset_after_ms: u64,
-    /// Releases the slot of a concurrency limit.
+    /// The ticket that releases the slot of a concurrency limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ticket: Option<String>,
 }
@@ -197,7 +197,8 @@ pub(super) fn describe(routes: &mut Routes) {
     routes.describe::<(), Guarantee>(EXPLAIN, "get", "What a limit guarantees.", &name, Role::Read);
 }
 
-/// The content type is required because a web page cannot send it to another origin.
+/// Parses a JSON body. The content type is required because a web page cannot send it to another
+/// origin.
 fn parse<T: DeserializeOwned>(headers: &HeaderMap, body: &[u8]) -> Result<T, Refused> {
     let content_type = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
     if !content_type.is_some_and(|text| text.to_ascii_lowercase().starts_with("application/json")) {

@@ -74,7 +74,7 @@ pub struct AdminListeners {
     pub plain: Option<TcpListener>,
     /// TLS listener for other machines.
     pub secure: Option<(TcpListener, TlsSource)>,
-    /// For probes on other machines: only health checks and metrics.
+    /// The listener for probes from other machines. It serves only health checks and metrics.
     pub health: Option<TcpListener>,
     /// Users and their roles.
     pub access: Access,

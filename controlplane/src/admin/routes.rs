@@ -22,7 +22,7 @@ use crate::configuration::Writer;
 use crate::configuration::plan::PlanError;
 use crate::service::{ControlPlane, WriteError};
 
-/// `?name=value`
+/// The query parameters of a request.
 pub(crate) type QueryPairs = HashMap<String, String>;
 /// Status and body of an error response.
 pub(crate) type Refused = (StatusCode, Rejection);

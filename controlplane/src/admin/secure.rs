@@ -20,7 +20,7 @@ use tokio_rustls::server::TlsStream;
 
 use super::auth::Remote;
 
-/// Open connections, including unauthenticated ones.
+/// Maximum number of open connections, including unauthenticated ones.
 const MAX_CONNECTIONS: usize = 256;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for the whole head of the next request.

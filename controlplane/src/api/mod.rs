@@ -25,7 +25,7 @@ use crate::resources::{Diagnostic, Key, SourceLocation, SourceText};
 /// The header in which the command line names its user, for the audit log.
 pub(crate) const USER_HEADER: &str = "x-corelane-user";
 
-/// `POST /api/v1/apply`
+/// Body of `POST /api/v1/apply`.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ApplyRequest {
@@ -36,7 +36,7 @@ pub struct ApplyRequest {
     pub dry_run: bool,
 }
 
-/// `POST /api/v1/delete`
+/// Body of `POST /api/v1/delete`.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct DeleteRequest {
@@ -51,7 +51,7 @@ pub struct DeleteRequest {
     pub dry_run: bool,
 }
 
-/// `POST /api/v1/rollback`
+/// Body of `POST /api/v1/rollback`.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct RollbackRequest {
@@ -65,7 +65,7 @@ pub struct RollbackRequest {
     pub dry_run: bool,
 }
 
-/// `POST /api/v1/cluster/members`
+/// Body of `POST /api/v1/cluster/members`.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct MembersRequest {
@@ -73,14 +73,14 @@ pub struct MembersRequest {
     pub change: Management,
 }
 
-/// `GET /api/v1/process`
+/// Response of `GET /api/v1/process`.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Process {
     /// The process ID of the node.
     pub pid: u32,
 }
 
-/// `POST /api/v1/cluster/token`
+/// Response of `POST /api/v1/cluster/token`.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Invitation {
@@ -177,7 +177,7 @@ impl From<Fault> for Diagnostic {
     }
 }
 
-/// `GET /api/v1/documents`
+/// Response of `GET /api/v1/documents`.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct DocumentList {
@@ -207,7 +207,7 @@ pub struct Item {
     pub document: serde_json::Value,
 }
 
-/// `GET /api/v1/history`: the newest first.
+/// Response of `GET /api/v1/history`, newest revision first.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct History {
@@ -231,14 +231,14 @@ pub struct HistoryEntry {
     pub changes: Vec<Outcome>,
 }
 
-/// `GET /api/v1/audit`: the newest first.
+/// Response of `GET /api/v1/audit`, newest entry first.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct AuditLog {
     /// The retained entries.
     pub entries: Vec<AuditEntry>,
 }
 
-/// `GET /api/v1/changes`
+/// Response of `GET /api/v1/changes`.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Changes {
@@ -261,7 +261,7 @@ pub struct DocumentEvent {
     pub document: Option<serde_json::Value>,
 }
 
-/// `GET /api/v1/status`
+/// Response of `GET /api/v1/status`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Status {

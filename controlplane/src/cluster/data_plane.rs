@@ -62,7 +62,7 @@ pub struct ClusterState {
     /// The revision of the configuration that `replica_map` belongs to. After a start it rises from
     /// the last snapshot on. `None` until a new member has caught up with its own admission.
     pub revision: Option<u64>,
-    /// Where the keys are, if the cache is replicated.
+    /// The replica map, if the cache is replicated.
     pub replica_map: Option<ReplicaMap>,
     /// Proposes a change of the map, without waiting.
     pub propose: Arc<dyn Fn(Proposal) + Send + Sync>,

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 /// Number of intervals in the sliding window.
 const REMEMBERED: usize = 64;
-/// The phi threshold: the probability of a false positive is 10 to the minus this.
+/// The phi threshold: the probability of a false positive is 10^-phi.
 const PHI_THRESHOLD: f64 = 8.0;
 /// Minimum standard deviation in seconds, so that a busy machine is not declared dead.
 const MIN_DEVIATION: f64 = 0.2;

@@ -9,13 +9,14 @@ use serde::{Deserialize, Serialize};
 use crate::light::MemberName;
 use crate::mesh::{MAX_CALLEES, POLL_TIME, Traffic, TrafficByCallee};
 
-/// Edges in one response. The busiest ones are kept.
+/// Maximum number of edges in one response. The busiest ones are kept.
 const MAX_EDGES: usize = 2_000;
-/// Callees in all reports that a node stores.
+/// Maximum number of callees over all reports that a node stores.
 const MAX_STORED: usize = 65_536;
-/// A namespace, a slash and a name.
+/// Maximum length of `namespace/name`.
 const MAX_NAME_BYTES: usize = 127;
-/// A sidecar reports with each poll, so an older report is from one that has gone.
+/// Maximum age of a report. A sidecar reports with each poll, so an older report is from a
+/// disconnected one.
 const MAX_AGE: Duration = POLL_TIME.saturating_mul(2);
 
 /// The requests from one service to another one, as rates per second.
@@ -25,7 +26,7 @@ pub(crate) struct Edge {
     source: String,
     /// `namespace/name` of the callee.
     destination: String,
-    /// The rates.
+    /// The request rates and latencies of the edge.
     #[serde(flatten)]
     traffic: Traffic,
 }
@@ -60,7 +61,7 @@ impl Edge {
 #[derive(Debug, Default)]
 pub(super) struct TrafficReports {
     reports: HashMap<(MemberName, u64), (Instant, TrafficByCallee)>,
-    /// Callees in `reports`.
+    /// Total number of callees in `reports`.
     stored: usize,
     last_sweep: Option<Instant>,
 }
@@ -94,7 +95,8 @@ impl TrafficReports {
     }
 }
 
-/// Sums of valid rates stay finite, which JSON requires.
+/// Whether a callee's name and rates are within bounds. Sums of valid rates stay finite, which JSON
+/// requires.
 fn is_valid((callee, traffic): (&String, &Traffic)) -> bool {
     let mut rates = [traffic.requests, traffic.errors].into_iter().chain(traffic.latency);
     callee.len() <= MAX_NAME_BYTES && rates.all(|rate| (0.0..1e12).contains(&rate))

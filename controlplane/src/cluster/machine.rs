@@ -29,7 +29,7 @@ pub(super) enum Command {
     Record(AuditEntry),
     /// Sets the trusted CAs. Rejected unless its number is the next one.
     Trust(Trust),
-    /// Members must have at least this feature level from here on.
+    /// Raises the minimum feature level of members.
     RaiseFeatureLevel(u32),
     /// A change that adds `spec.cluster`, with the set that the replica map begins with.
     Replicate(Change, ReplicaSet),
@@ -45,7 +45,7 @@ pub(super) enum Command {
 pub(super) enum Response {
     /// The current revision.
     Revision(u64),
-    /// Another change came first.
+    /// The change conflicts with one that was committed first.
     Stale,
     /// The new node's number.
     Node(NodeId),
@@ -68,7 +68,7 @@ pub(super) struct Replicated {
     /// The lowest feature level that a member may have.
     #[serde(default)]
     pub(super) feature_level: u32,
-    /// Where the keys are, while the cache is replicated.
+    /// The replica map, while the cache is replicated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) replica_map: Option<ReplicaMap>,
     /// Tokens and instances of light members.
@@ -109,7 +109,8 @@ pub(super) struct Trust {
 #[derive(Debug)]
 pub(super) struct ConfigMachine {
     state: Replicated,
-    /// Subscribers see the newest state and may skip intermediate ones.
+    /// Publishes the replicated state. Subscribers see the newest one and may skip intermediate
+    /// ones.
     watched: watch::Sender<Replicated>,
     /// The configuration loaded at startup, whose memory the first snapshot can share.
     served: Option<LoadedConfiguration>,

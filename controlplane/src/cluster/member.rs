@@ -105,13 +105,14 @@ pub(super) struct Member {
     /// The programs that renew their certificates on this node.
     pub(super) programs: Mutex<RenewingPrograms>,
     pub(super) traffic: Mutex<super::edges::TrafficReports>,
-    /// A random number of this process.
+    /// A random ID of this process.
     pub(super) instance: u64,
     pub(super) levels: KnownLevels,
     pub(super) leases: super::light::Leases,
 }
 
-/// Ignores poisoning: guarded values are replaced whole, so a panic leaves them consistent.
+/// Locks a mutex and ignores poisoning: guarded values are replaced whole, so a panic leaves them
+/// consistent.
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -45,7 +45,7 @@ pub(crate) struct Report {
     /// A random number of the process; 0 from releases that have none.
     #[serde(default)]
     pub(crate) instance: u64,
-    /// See [`super::features::LEVEL`].
+    /// The node's feature level; see [`super::features::LEVEL`].
     #[serde(default)]
     pub(crate) feature_level: u32,
 }

@@ -17,7 +17,7 @@ pub enum PeerPort {
     Host(String, u16),
 }
 
-/// The text is no [`PeerPort`].
+/// Error for a string that is not a valid [`PeerPort`].
 #[derive(Debug, thiserror::Error)]
 #[error(
     "expected an IP address or a host name, and a port, as in 10.0.0.1:7900 or node1.example:7900"

@@ -1,6 +1,6 @@
-//! These programs follow each rotation step by polling a node for the CAs, and the cluster cannot
-//! tell when all have. A polled node therefore delays reporting a step as applied. Otherwise early
-//! programs would get certificates that the others do not trust yet.
+//! Programs that renew their certificates. They follow each rotation step by polling a node for the
+//! CAs, and the cluster cannot tell when all have. A polled node therefore delays reporting a step
+//! as applied. Otherwise early programs would get certificates that the others do not trust yet.
 
 use std::time::{Duration, Instant};
 

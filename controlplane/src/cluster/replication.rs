@@ -16,7 +16,7 @@ use super::member::{CACHE_REPORT, CACHE_STATUS, Member, SHORT};
 use super::node_status::NodeStatus;
 use crate::placement::{self, CacheReport, CacheRole, CacheStatus, TopologyError};
 
-/// After this time a proposal is abandoned. The data plane has repeated it long before.
+/// Timeout of a proposal. The data plane has repeated it long before.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long `apply` waits for votes that nodes are about to get.
 const VOTERS_TIMEOUT: Duration = Duration::from_secs(4);
@@ -29,7 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The consequences of a new or changed `spec.cluster`.
 #[derive(Debug, Default)]
 pub(crate) struct ReplicationPlan {
-    /// The set that the map begins with, if there is no map yet.
+    /// The initial replica set, if there is no replica map yet.
     pub(crate) first_set: Option<ReplicaSet>,
     /// The rebalancing steps, one line each for the user.
     pub(crate) steps: Vec<String>,

@@ -75,7 +75,7 @@ pub struct NodeStats {
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ShardLoad {
-    /// CPU time of its thread in microseconds.
+    /// CPU time of the shard's thread in microseconds.
     pub cpu_us: u64,
     /// The number of the shard's keys.
     pub keys: u64,
@@ -145,7 +145,7 @@ pub struct SlowCommand {
     pub command: String,
     /// The command's arguments, shortened. They hold user data, so they need the role `write`.
     pub arguments: Option<Vec<String>>,
-    /// The client's address, under the same condition.
+    /// The client's address. It needs the role `write`.
     pub client: Option<String>,
 }
 

@@ -17,13 +17,13 @@ const P256: [u8; 26] = [
     0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07, 0x03, 0x42, 0x00,
 ];
 
-/// `POST /api/v1/certificates`
+/// Body of `POST /api/v1/certificates`.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct CertificateRequest {
     /// A SPIFFE ID, as in `spiffe://example.org/shop`.
     pub name: String,
-    /// DNS names for clients that look for one.
+    /// DNS names for clients that do not check the SPIFFE ID.
     #[serde(default)]
     pub dns_names: Vec<String>,
     /// The public half of a P-256 key pair in PEM, as `openssl ec -pubout` writes it.
@@ -42,7 +42,7 @@ pub struct IssuedCertificate {
     pub until_ms: u64,
 }
 
-/// `GET /api/v1/certificates/authorities`
+/// Response of `GET /api/v1/certificates/authorities`.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct AuthorityList {
     /// The CA certificates that the cluster trusts, in PEM.
@@ -52,7 +52,7 @@ pub struct AuthorityList {
 /// The key of a workload.
 #[derive(Clone)]
 pub struct WorkloadKey {
-    /// PKCS #8 in PEM.
+    /// The private key as PKCS #8 in PEM.
     pub private: String,
     /// The public key in PEM.
     pub public: String,

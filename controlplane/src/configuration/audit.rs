@@ -59,7 +59,8 @@ impl AuditEntry {
     }
 }
 
-/// `apply by admin token from 127.0.0.1, revision 7: Service web created and 3 more`
+/// Formats an entry as in `apply by admin token from 127.0.0.1, revision 7: Service web created and
+/// 3 more`.
 impl fmt::Display for AuditEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { by, from, what, revision, documents, more, .. } = self;

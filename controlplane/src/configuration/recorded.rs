@@ -21,7 +21,7 @@ pub struct Recorded {
     pub present: bool,
 }
 
-/// As in `Service web created`.
+/// Formats a change as in `Service web created`.
 impl fmt::Display for Recorded {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let done = match (&self.before, self.present) {

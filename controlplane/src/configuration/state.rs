@@ -78,10 +78,10 @@ impl DocumentChange {
 pub struct Revision {
     /// Revision number, from 1.
     pub number: u64,
-    /// See [`Change::id`].
+    /// The [`Change::id`] of the change.
     #[serde(default)]
     pub id: u64,
-    /// See [`Change::at_ms`].
+    /// The time of the change; see [`Change::at_ms`].
     pub at_ms: u64,
     /// The user who made the change.
     pub by: String,

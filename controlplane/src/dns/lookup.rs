@@ -26,7 +26,7 @@ const CONCURRENT_TARGETS: usize = 16;
 pub struct NamedAddress {
     /// The IP address.
     pub ip: IpAddr,
-    /// The port of its SRV record.
+    /// The port from the SRV record, if any.
     pub port: Option<u16>,
     /// The address's share of the requests, relative to the other addresses of the name. At least 1.
     pub weight: u32,

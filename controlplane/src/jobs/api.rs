@@ -10,12 +10,12 @@ use super::state::{RunId, WorkerId};
 use super::{JobError, Submission};
 use crate::schedule::Variables;
 
-/// `GET /api/v1/jobs?job=NAME`
+/// Response of `GET /api/v1/jobs?job=NAME`.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 #[derive(schemars::JsonSchema)]
 pub struct JobList {
-    /// Where writers on the same machine find their token.
+    /// Path of the admin token file, for clients on the same machine.
     pub token_file: Option<String>,
     /// Why this response may be outdated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -27,7 +27,7 @@ pub struct JobList {
     pub jobs: Vec<JobStatus>,
 }
 
-/// `GET /api/v1/jobs/runs?job=NAME`: the newest first.
+/// Response of `GET /api/v1/jobs/runs?job=NAME`, newest run first.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 #[derive(schemars::JsonSchema)]
@@ -42,7 +42,7 @@ pub struct RunList {
     pub runs: Vec<RunStatus>,
 }
 
-/// `GET /api/v1/jobs/workers`
+/// Response of `GET /api/v1/jobs/workers`.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 #[derive(schemars::JsonSchema)]
@@ -51,14 +51,14 @@ pub struct WorkerList {
     pub workers: Vec<WorkerStatus>,
 }
 
-/// `GET /api/v1/jobs/pools`
+/// Response of `GET /api/v1/jobs/pools`.
 #[derive(Debug, Default, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct PoolList {
     /// All pools by name.
     pub pools: Vec<PoolStatus>,
 }
 
-/// `GET /api/v1/jobs/output?run=N&attempt=N&from=BYTE`
+/// Response of `GET /api/v1/jobs/output?run=N&attempt=N&from=BYTE`.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 #[derive(schemars::JsonSchema)]
@@ -67,7 +67,7 @@ pub struct OutputPart {
     pub attempt: u32,
     /// A part of the output.
     pub text: String,
-    /// Where the next part begins.
+    /// The byte offset of the next part.
     pub next: u64,
     /// Whether this is the last part of the output.
     pub is_whole: bool,
@@ -79,7 +79,7 @@ pub struct OutputPart {
     pub only_tail: Option<String>,
 }
 
-/// `POST /api/v1/jobs`
+/// Body of `POST /api/v1/jobs`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 #[derive(schemars::JsonSchema)]

@@ -10,14 +10,14 @@ use serde::Serialize;
 use super::job_state::{JobState, lock};
 use super::{JobError, JobQueries, JobService, JobStatus, Jobs, RunFilter, RunStatus};
 
-/// Steps in one graph. Those nearest to the job are kept.
+/// Maximum number of steps in a graph response. The steps nearest to the job are kept.
 const MAX_STEPS: usize = 200;
-/// Runs of one step in a graph. A job with items has several.
+/// Maximum number of listed runs of one step. A job with items has several.
 const MAX_STEP_RUNS: usize = 100;
-/// Concurrent queries to a remote scheduler. Each takes a connection.
+/// Maximum number of concurrent queries to a remote scheduler. Each takes a connection.
 const PARALLEL_QUERIES: usize = 10;
 
-/// `GET /api/v1/jobs/search`
+/// Response of `GET /api/v1/jobs/search`.
 #[derive(Debug, Serialize, JsonSchema)]
 pub(crate) struct JobPage {
     /// Why this response may be outdated.
@@ -29,7 +29,7 @@ pub(crate) struct JobPage {
     jobs: Vec<JobStatus>,
 }
 
-/// `GET /api/v1/jobs/graph`
+/// Response of `GET /api/v1/jobs/graph`.
 #[derive(Debug, Serialize, JsonSchema)]
 pub(crate) struct JobGraph {
     /// The job, and all jobs that are connected to it by `dependsOn`.

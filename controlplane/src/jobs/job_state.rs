@@ -87,9 +87,9 @@ pub(super) struct JobState {
 /// The location of the current scheduler.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Lead {
-    /// This node.
+    /// The scheduler runs on this node.
     Here,
-    /// Another node, with its ID and address.
+    /// The scheduler runs on the node with this ID and address.
     There(u64, String),
 }
 

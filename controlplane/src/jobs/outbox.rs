@@ -29,7 +29,7 @@ struct Outbox {
     /// The number of orders that were acknowledged and removed.
     acknowledged: u64,
     orders: VecDeque<Order>,
-    /// Dropping it wakes the waiting poll. A newer poll replaces an abandoned one.
+    /// The waiting poll, which wakes when this is dropped. A newer poll replaces an abandoned one.
     waiter: Option<oneshot::Sender<()>>,
     /// Clients that wait for output, by the ID of their [`Order::ReadOutput`].
     reads: HashMap<u64, oneshot::Sender<OutputChunk>>,

@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use super::state::Ending;
 use crate::schedule::JobName;
 
-/// Jobs that have their own time series.
+/// Maximum number of jobs that have their own time series.
 const MAX_JOBS: usize = 1_000;
 
 /// The results of one job's runs.

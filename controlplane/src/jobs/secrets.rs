@@ -15,7 +15,7 @@ const SCHEMES: [&str; 4] = ["Bearer", "Basic", "Token", "ApiKey"];
 /// The values that an attempt gets from Secrets. They are in no log, and workers keep them in memory.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecretValues {
-    /// Later variables override earlier ones.
+    /// Environment variables. Later ones override earlier ones.
     pub(super) env: Vec<(String, String)>,
     pub(super) headers: Vec<(String, String)>,
 }

@@ -75,7 +75,7 @@ pub struct JobService {
 /// The shutdown stages of the scheduler thread.
 #[derive(Debug, Default)]
 pub(super) struct Ending {
-    /// Start no new work.
+    /// Set when the service must start no new work.
     soon: AtomicBool,
     /// Stop waiting for other nodes.
     now: AtomicBool,

@@ -21,7 +21,7 @@ pub(super) const WATCH_SECONDS: u32 = 30;
 /// Time after which a silent connection is closed. It bounds lists and the start of watches, and
 /// evicts dead connections from the pool. An idle watch is silent for [`WATCH_SECONDS`].
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(WATCH_SECONDS as u64 + 10);
-/// An outage fails every watch each second, so failures are logged at most this often.
+/// Minimum interval between logged failures. An outage fails every watch each second.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(super) const NOT_FOUND: u16 = 404;
@@ -72,7 +72,8 @@ pub(super) struct ApiClient {
 }
 
 impl ApiClient {
-    /// Never falls back to `~/.kube/config`, whose current context may be any cluster.
+    /// Creates the client. It never falls back to `~/.kube/config`, whose current context may be
+    /// any cluster.
     pub(super) async fn new(file: Option<&Path>, stats: Arc<Stats>) -> Result<Self, StartError> {
         let config = match file {
             Some(path) => read_kubeconfig(path).await.map_err(|error| StartError::Kubeconfig {

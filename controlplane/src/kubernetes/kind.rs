@@ -73,7 +73,7 @@ impl Kind {
         Resource { name, plural, group, versions }
     }
 
-    /// The `kind` of its objects.
+    /// The value of `kind` in objects of this kind.
     pub(super) fn name(self) -> &'static str {
         self.resource().name
     }

@@ -45,7 +45,7 @@ const MAX_QUEUED_EVENTS: usize = 1_024;
 
 /// A controller's role, and the location of the API server.
 pub struct Options {
-    /// Without a file, the controller uses the service account of its pod.
+    /// The kubeconfig file. Without one, the controller uses the service account of its pod.
     pub kubeconfig: Option<PathBuf>,
     /// The Service in front of the replicas. The Lease has the same name and namespace.
     pub service: Option<Id>,

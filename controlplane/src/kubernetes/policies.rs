@@ -25,7 +25,7 @@ pub(super) struct Attachment<'s> {
 /// All active policies.
 #[derive(Default)]
 pub(super) struct Policies<'s> {
-    /// By the kind and name of the target, oldest first.
+    /// Policies by the kind and name of their target, oldest first.
     by_target: HashMap<(Kind, Id), Vec<Attachment<'s>>>,
     /// The AccessPolicies without targets.
     by_namespace: HashMap<&'s str, Vec<Attachment<'s>>>,

@@ -23,13 +23,13 @@ pub const WORKER_HEARTBEAT: u8 = 64;
 /// Workers: waits for orders.
 pub const WORKER_POLL: u8 = 65;
 
-/// The body is the response.
+/// Status code of a successful call. The body is the response.
 pub(crate) const OK: u8 = 0;
 /// This call has failed; the body says why.
 pub(crate) const FAILED: u8 = 1;
-/// The token is not accepted; the body says why.
+/// Status code for a token that is not accepted. The body has the reason.
 pub(crate) const REJECTED: u8 = 2;
-/// Another node may be able to serve the call; the body says why this one cannot.
+/// Status code of a call that another node may be able to serve. The body has the reason.
 pub(crate) const UNAVAILABLE: u8 = 3;
 
 /// The request of [`HELLO`].
@@ -38,7 +38,7 @@ pub(crate) struct Hello {
     pub(crate) token: RoleToken,
     /// A random number of the member's process.
     pub(crate) instance: u64,
-    /// In Kubernetes, this proves the sidecar's identity instead of `token`.
+    /// In Kubernetes, the token that proves the sidecar's identity instead of `token`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) service_account_token: Option<String>,
 }

@@ -274,7 +274,8 @@ pub struct Backoff {
 
 impl Backoff {
     const FIRST: Duration = Duration::from_millis(100);
-    /// With this the longest pause is 1.6 s, which leaves several attempts within a lease.
+    /// Maximum number of backoff doublings. The longest pause is 1.6 s, which leaves several
+    /// attempts within a lease.
     const MAX_DOUBLINGS: u32 = 4;
 
     /// Waits before the next attempt. Logs the second failure in a row: after the first one,

@@ -20,7 +20,7 @@ pub struct MemberName {
     name: String,
 }
 
-/// The text is no [`MemberName`].
+/// Error for a string that is not a valid [`MemberName`].
 #[derive(Debug, thiserror::Error)]
 #[error(
     "expected [NAMESPACE/]NAME, each with at most 63 lowercase letters, digits and dashes, as in shop/api"
@@ -107,7 +107,7 @@ impl From<MemberName> for String {
     }
 }
 
-/// Omits the default namespace.
+/// Formats the name, without the default namespace.
 impl fmt::Display for MemberName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.namespace != DEFAULT_NAMESPACE {

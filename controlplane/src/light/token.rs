@@ -61,7 +61,7 @@ pub(crate) struct Claims {
     pub(crate) name: MemberName,
     #[serde(rename = "gen")]
     pub(crate) generation: u64,
-    /// Unix seconds. `None` in the token that a member gets at its enrolment.
+    /// The expiry in Unix seconds; `None` in the token that a member gets at its enrolment.
     #[serde(rename = "exp")]
     pub(crate) expires: Option<u64>,
     /// Peer ports of other nodes than the issuer, so that a member can join while that is down.
@@ -190,7 +190,7 @@ pub struct LightJoin {
     pub(crate) addresses: Vec<String>,
 }
 
-/// The text is no [`LightJoin`].
+/// Error for a string that is not a valid [`LightJoin`].
 #[derive(Debug, thiserror::Error)]
 pub enum InvalidJoin {
     /// The text is truncated or is not a token.

@@ -13,7 +13,7 @@ pub struct MeshBackend {
     pub service: MemberName,
     /// The Service's port.
     pub port: u16,
-    /// See [`ServiceView::identities`].
+    /// The identities that instances may have; see [`ServiceView::identities`].
     pub identities: BTreeSet<MemberName>,
     /// The ready instances; `None` if no instance, ready or not, has this port.
     pub instances: Option<Vec<SocketAddr>>,
@@ -45,7 +45,8 @@ impl ServiceView {
 }
 
 impl View {
-    /// All ports that have an instance here, or in a cluster of their `failover`.
+    /// Returns all ports that have an instance in this cluster, or in a cluster of their
+    /// `failover`.
     pub fn backends(&self) -> Vec<MeshBackend> {
         let mut backends = Vec::new();
         for (name, service) in &self.services {

@@ -65,7 +65,7 @@ pub(super) async fn serve(
     }
 }
 
-/// The Service that a fully qualified name in lowercase letters stands for.
+/// Resolves a fully qualified lowercase name to its Service.
 fn service_of(name: &str, namespace: &str) -> Option<MemberName> {
     match name.trim_end_matches('.').split('.').collect::<Vec<_>>()[..] {
         [name] => MemberName::new(namespace, name).ok(),

@@ -14,7 +14,7 @@ use crate::resources::model::{LOCAL_WORKLOAD, Model, ServiceRef};
 /// The name of the inbound route. The backend of a port is `inbound:PORT`.
 pub const INBOUND: &str = "inbound";
 
-/// Without a TrafficPolicy, the sidecar connects to its program once a second.
+/// The health check without a TrafficPolicy: the sidecar connects to its program once a second.
 const DEFAULT_CHECK: HealthCheck = HealthCheck {
     target: None,
     is_grpc: false,

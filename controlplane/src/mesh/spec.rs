@@ -1,4 +1,4 @@
-//! What the flags of a sidecar declare: the ports of its program, and the services that it calls.
+//! The declarations in a sidecar's flags: the ports of its program, and the services that it calls.
 
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -46,10 +46,10 @@ pub struct SidecarSpec {
 /// The value of a flag is malformed.
 #[derive(Debug, thiserror::Error)]
 pub enum FlagError {
-    /// `--port`
+    /// The value of `--port` is malformed.
     #[error("expected [SERVICE_PORT:]PORT[/http|/grpc], as in 5432 or 80:9000/http")]
     Port,
-    /// `--upstream`
+    /// The value of `--upstream` is malformed.
     #[error("expected LOCAL_PORT=[NAMESPACE/]NAME[:PORT], as in 8001=api or 5432=shop/db:5432")]
     Upstream,
 }

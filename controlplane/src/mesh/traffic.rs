@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// Callees in one report. The busiest ones are kept.
+/// Maximum number of callees in one report. The busiest ones are kept.
 pub const MAX_CALLEES: usize = 64;
 /// Upper bounds of the latency buckets in milliseconds. The last bucket has no bound.
 pub const LATENCY_BOUNDS_MS: [u64; 8] = [1, 5, 10, 25, 100, 250, 1_000, 5_000];

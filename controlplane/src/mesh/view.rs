@@ -46,7 +46,7 @@ pub struct ViewDocument {
     pub created: u64,
     /// Kind, namespace and name.
     pub key: Key,
-    /// Canonical JSON.
+    /// The document as canonical JSON.
     pub text: Arc<str>,
 }
 
@@ -58,7 +58,7 @@ pub struct ServiceView {
     pub documents: Arc<Vec<ViewDocument>>,
     /// All instances, including those that are down.
     pub instances: Vec<Instance>,
-    /// The address that stands for the Service in transparent mode.
+    /// The virtual IP address of the Service in transparent mode.
     pub virtual_ip: Option<Ipv4Addr>,
     /// The failover clusters from the Service's TrafficPolicy.
     pub failover: Vec<String>,
@@ -165,13 +165,13 @@ pub struct Update {
     /// Whether `services` replaces all Services.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_complete: bool,
-    /// See [`View::common`].
+    /// The new [`View::common`], if it has changed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub common: Option<Arc<Common>>,
-    /// See [`View::policies`].
+    /// The new [`View::policies`], if they have changed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub policies: Option<Arc<Vec<ViewDocument>>>,
-    /// See [`View::pod`].
+    /// The new [`View::pod`], if it has changed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pod: Option<Arc<PodView>>,
     /// Changed Services, and `None` for removed ones.

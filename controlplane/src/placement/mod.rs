@@ -1,4 +1,4 @@
-//! Where the keys of a replicated cache live: the replica map's part in the configuration.
+//! The placement of a replicated cache's keys: the replica map's part in the configuration.
 //!
 //! The map begins with the revision that adds `spec.cluster` to the Keyspace, and ends with the one
 //! that removes it. In between, only the nodes' data planes change it.

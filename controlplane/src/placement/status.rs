@@ -22,7 +22,7 @@ pub enum CacheRole {
 pub struct CacheStatus {
     /// The node's role.
     pub role: CacheRole,
-    /// Counts the primaries so far.
+    /// The replication epoch, which increases with each new primary.
     pub epoch: u64,
     /// The node that serves this node's Redis clients; none while they wait.
     pub primary: Option<u64>,
@@ -47,10 +47,10 @@ pub struct CacheStatus {
     pub used_bytes: u64,
     /// `maxmemory`, or else the machine's memory.
     pub limit_bytes: u64,
-    /// How far the node's full resync is, during one.
+    /// Progress of a running full resync, in percent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub resync_percent: Option<u8>,
-    /// What keeps the node from replicating, or from being a good primary.
+    /// Problems that keep the node from replicating, or from serving well as the primary.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<String>,
     /// The RDB file with the keys that the node had before it became a replica.
@@ -74,15 +74,15 @@ impl CacheStatus {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct CacheShare {
-    /// The number of its replica set, from 1; none for a spare.
+    /// The number of the node's replica set, from 1; none for a spare.
     pub set: Option<usize>,
-    /// How many slots that set owns.
+    /// The number of slots that the node's replica set owns.
     pub slots: usize,
     /// Slots of the whole cache that are still to move.
     pub unbalanced_slots: usize,
-    /// `spec.cluster.primaries`.
+    /// The configured number of primaries (`spec.cluster.primaries`).
     pub primaries: usize,
-    /// The replica sets that exist.
+    /// The number of existing replica sets.
     pub sets: usize,
     /// Whether Redis clients can connect to the node.
     pub takes_clients: bool,
@@ -99,13 +99,13 @@ impl CacheShare {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct CacheMove {
-    /// The node that gets them.
+    /// The node that receives the slots.
     pub to: u64,
-    /// How many slots.
+    /// The number of slots in the move.
     pub slots: usize,
-    /// The share of their keys that has been sent.
+    /// The percentage of the slots' keys that has been sent.
     pub percent: u8,
-    /// What the move waits for before it can begin.
+    /// The condition that the move waits for before it can begin.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub waits_for: Option<String>,
 }

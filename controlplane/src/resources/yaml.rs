@@ -202,7 +202,7 @@ impl Reader {
         self.nodes > MAX_VALUES
     }
 
-    /// Whether a map's next key comes now.
+    /// Whether the next scalar is a key of a map.
     fn wants_key(&self) -> bool {
         self.open
             .last()

@@ -9,9 +9,9 @@ use jiff::civil::{Date, DateTime, Time};
 pub struct Cron {
     /// Bit n is set for second n. Never zero, like `minutes` and `hours`.
     pub(crate) seconds: u64,
-    /// Bit n: in minute n.
+    /// Bit n is set if the schedule matches minute n.
     pub(crate) minutes: u64,
-    /// Bit n: in hour n.
+    /// Bit n is set if the schedule matches hour n.
     pub(crate) hours: u32,
     /// Bit n: on day n of the month.
     pub(crate) days: u32,
@@ -19,7 +19,7 @@ pub struct Cron {
     pub(crate) days_before_last: u32,
     /// Bit n: on the day from Monday to Friday that is nearest to day n; bit 0: to the last day.
     pub(crate) nearest_workdays: u32,
-    /// Bit n: in month n.
+    /// Bit n is set if the schedule matches month n.
     pub(crate) months: u16,
     /// Bit n: on weekday n; Sunday is 0.
     pub(crate) weekdays: u8,

@@ -31,7 +31,7 @@ pub struct Expression {
     pub warnings: Vec<String>,
 }
 
-/// Nicknames, and the fields that they stand for.
+/// Schedule nicknames such as `@daily`, and their five-field expressions.
 const NICKNAMES: [(&str, &str); 7] = [
     ("@yearly", "0 0 1 1 *"),
     ("@annually", "0 0 1 1 *"),

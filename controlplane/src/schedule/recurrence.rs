@@ -35,7 +35,7 @@ const _: () = assert!(size_of::<Schedule>() == 48, "no larger than its largest k
 pub struct Interval {
     /// Seconds between two runs; at least 1.
     pub(crate) period: u64,
-    /// Seconds since 1970; the first run comes a period later.
+    /// Start of the first period, in Unix seconds. The first run is due a period later.
     pub(crate) since: i64,
 }
 
@@ -45,7 +45,7 @@ pub(crate) const MOVE: SignedDuration = SignedDuration::from_hours(3);
 const SECOND: SignedDuration = SignedDuration::from_secs(1);
 
 impl Schedule {
-    /// The first instant after this one at which the job is due.
+    /// The first due time after the given instant.
     #[must_use]
     pub fn next(&self, zone: &TimeZone, after: Timestamp) -> Option<Timestamp> {
         match self {
@@ -66,7 +66,7 @@ impl Schedule {
         }
     }
 
-    /// All instants after this one at which the job is due.
+    /// All due times after the given instant.
     pub fn runs<'a>(
         &'a self,
         zone: &'a TimeZone,

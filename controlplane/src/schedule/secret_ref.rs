@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 pub struct SecretKeyRef {
     /// The name of the Secret.
     pub name: String,
-    /// The key in its `data` or `stringData`.
+    /// The key in the Secret's `data` or `stringData`.
     pub key: String,
 }
 
@@ -28,7 +28,7 @@ pub enum EnvSource {
     Secret {
         /// The name of the Secret.
         name: String,
-        /// Text in front of each key.
+        /// Prefix of each variable name.
         prefix: String,
     },
     /// A single variable.

@@ -27,7 +27,7 @@ const KIND: &str = "backup";
 pub struct Backup {
     /// The time of the backup, in milliseconds since 1970.
     pub at_ms: u64,
-    /// Documents, history and who has changed what.
+    /// The documents, their history and the audit log.
     #[schemars(with = "serde_json::Value")]
     state: Arc<ConfigState>,
     /// The names of the paused jobs.

@@ -13,12 +13,12 @@ use crate::configuration::Revision;
 use crate::resources::listed::{mask_change, mask_document};
 use crate::resources::{JOB, Key, Stored, split_name};
 
-/// Changes that the list of revisions names for each one.
+/// Maximum number of changes that the list of revisions names for each revision.
 const LISTED_CHANGES: usize = 5;
-/// Documents in the diff of one revision.
+/// Maximum number of documents in the diff of one revision.
 const MAX_DIFF_DOCUMENTS: usize = 50;
 
-/// A part of the items that match a search.
+/// A search text, and the requested page of its matches.
 #[derive(Clone, Debug, Default)]
 pub struct Search {
     /// Lowercase text that an item must contain.
@@ -43,7 +43,7 @@ impl Search {
     }
 }
 
-/// `GET /api/v1/documents/search`
+/// Response of `GET /api/v1/documents/search`.
 #[derive(Debug, Default, Serialize, JsonSchema)]
 pub(crate) struct DocumentPage {
     /// The number of documents of each kind that match the text.
@@ -64,10 +64,10 @@ struct FoundDocument {
     document: Value,
 }
 
-/// `GET /api/v1/revisions`
+/// Response of `GET /api/v1/revisions`.
 #[derive(Debug, Serialize, JsonSchema)]
 pub(crate) struct RevisionList {
-    /// The newest first.
+    /// The revisions, newest first.
     revisions: Vec<RevisionSummary>,
 }
 
@@ -76,9 +76,9 @@ pub(crate) struct RevisionList {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct RevisionSummary {
     revision: u64,
-    /// Milliseconds since 1970.
+    /// Unix time of the revision in milliseconds.
     at_ms: u64,
-    /// The user.
+    /// The user who made the change.
     by: String,
     /// The command, such as `apply`.
     what: String,

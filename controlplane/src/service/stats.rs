@@ -10,7 +10,7 @@ use crate::mesh::LATENCY_BOUNDS_MS;
 /// The name of a node without a cluster, as in its status.
 const SINGLE_NODE: &str = "this node";
 
-/// `GET /api/v1/stats`
+/// Response of `GET /api/v1/stats`.
 #[derive(Debug, Serialize, JsonSchema)]
 pub(crate) struct ClusterStats {
     /// The name of the node that has responded.
@@ -19,20 +19,20 @@ pub(crate) struct ClusterStats {
     nodes: ByNode<NodeStats>,
 }
 
-/// `GET /api/v1/cache/slow-commands`
+/// Response of `GET /api/v1/cache/slow-commands`.
 #[derive(Debug, Serialize, JsonSchema)]
 pub(crate) struct SlowCommands {
     /// The latest entries by node; null for a node that does not respond.
     nodes: ByNode<Vec<SlowCommand>>,
 }
 
-/// `GET /api/v1/edges`
+/// Response of `GET /api/v1/edges`.
 #[derive(Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct EdgeList {
     /// The upper bounds of the latency buckets. The last bucket has none.
     latency_bounds_ms: Vec<u64>,
-    /// The busiest edges first.
+    /// The edges, busiest first.
     edges: Vec<Edge>,
     /// Nodes that do not respond. Their traffic and that of their sidecars is missing.
     missing_nodes: Vec<String>,

@@ -3,7 +3,7 @@
 use fastrand::Rng;
 use jiff::civil::{Date, DateTime};
 
-/// One item of a field's list.
+/// One item of a cron field's list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Item {
     Star,

@@ -13,7 +13,7 @@ use super::fields::Span;
 /// An authority without user information.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Authority {
-    /// Without the port; an IPv6 address with its brackets.
+    /// The host without its port. An IPv6 address keeps its brackets.
     pub(crate) host: Span,
     pub(crate) port: Option<u16>,
     /// Host and port, in the form that is forwarded.

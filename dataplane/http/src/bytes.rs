@@ -2,22 +2,22 @@
 
 use base::swar::{HIGH, ONES};
 
-/// May be in a token (RFC 9110 section 5.6.2): methods, field names, codings.
+/// Class of the bytes of a token (RFC 9110 section 5.6.2): methods, field names, codings.
 pub(crate) const TOKEN: u8 = 1;
 /// Allowed in a path: visible ASCII except `?`, `#` and `\`.
 ///
 /// RFC 3986 section 3.3 is stricter, but browsers send some other characters unencoded. Backslashes
 /// are excluded because some backends treat them as slashes.
 pub(crate) const PATH: u8 = 2;
-/// May be in a query: visible ASCII without `#`.
+/// Class of the bytes of a query: visible ASCII without `#`.
 pub(crate) const QUERY: u8 = 4;
 /// `%` and `.`: a path that contains either may need normalization.
 pub(crate) const ODD: u8 = 8;
-/// May be in a host name: the unreserved ones of RFC 3986 section 2.3.
+/// Class of the bytes of a host name: the unreserved characters of RFC 3986 section 2.3.
 pub(crate) const HOST: u8 = 16;
 /// `_`, which some servers treat as `-` in a header name.
 pub(crate) const UNDERSCORE: u8 = 32;
-/// May be in a field name of HTTP/2 (RFC 9113 section 8.2.1).
+/// Class of the bytes of an HTTP/2 field name (RFC 9113 section 8.2.1).
 pub(crate) const LOWER_CASE_TOKEN: u8 = 64;
 
 const CLASS: [u8; 256] = {

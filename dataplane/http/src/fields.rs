@@ -43,8 +43,8 @@ pub struct Field {
     pub value: Span,
     /// Identifies headers that the codec or the proxy treats specially.
     pub known: KnownHeader,
-    /// Not to be forwarded: it is hop-by-hop, named by Connection, or was left out by
-    /// [`Fields::omit`]. (RFC 9110 section 7.6.1)
+    /// Whether the header must not be forwarded: it is hop-by-hop, named by Connection, or was left
+    /// out by [`Fields::omit`] (RFC 9110 section 7.6.1).
     pub hop: bool,
     /// Whether the value continues over several lines (obs-fold). Accepted only in responses.
     pub folded: bool,
@@ -168,7 +168,8 @@ impl Fields {
     }
 }
 
-/// Also accepts underscores, which CGI-style servers cannot tell from dashes.
+/// Whether a name starts with `X-Forwarded-`. Also accepts underscores, which CGI-style servers
+/// cannot tell from dashes.
 #[inline]
 pub(crate) fn is_x_forwarded(name: &[u8]) -> bool {
     matches!(

@@ -7,8 +7,8 @@ const HOP: u8 = 1;
 /// End-to-end: forwarded even if `Connection` lists it, which RFC 9110 section 7.6.1 forbids. These
 /// headers frame, route, authenticate or date the message.
 const END_TO_END: u8 = 2;
-/// Not to be taken from a trailer (RFC 9110 section 6.5.1): framing, routing, request
-/// modifiers, authentication, response control, content format.
+/// Flag of headers that are not accepted in a trailer (RFC 9110 section 6.5.1): framing, routing,
+/// request modifiers, authentication, response control, content format.
 const NO_TRAILER: u8 = 4;
 
 macro_rules! names {

@@ -5,16 +5,16 @@ use super::authority::{self, Authority};
 use super::bytes::{self, ODD, QUERY};
 use super::fields::Span;
 
-/// Which form a target came in.
+/// The form of a request target (RFC 9112 section 3.2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Form {
-    /// `/path?query`.
+    /// Origin form: `/path?query`.
     Origin,
-    /// `http://host/path?query`. Its host overrides the `Host` header.
+    /// Absolute form: `http://host/path?query`. Its host overrides the `Host` header.
     Absolute,
-    /// `*`, for OPTIONS only.
+    /// Asterisk form: `*`, for OPTIONS only.
     Asterisk,
-    /// `host:port`, for CONNECT only.
+    /// Authority form: `host:port`, for CONNECT only.
     Authority,
 }
 

@@ -32,17 +32,17 @@ pub enum ReceiveMode {
 /// A driver's byte counts, by I/O path.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PathCounts {
-    /// Received into the driver's buffers.
+    /// Bytes received into the driver's buffers.
     pub received_buffered: u64,
-    /// Received into their final memory.
+    /// Bytes received directly into their final memory.
     pub received_direct: u64,
-    /// Received into a pipe.
+    /// Bytes received into a pipe.
     pub received_spliced: u64,
     /// Sent with a copy from user space.
     pub sent_copied: u64,
-    /// Sent from a pipe.
+    /// Bytes sent from a pipe.
     pub sent_spliced: u64,
-    /// Sent with `SEND_ZC`, and not copied.
+    /// Bytes sent with `SEND_ZC`, without a copy.
     pub sent_zero_copy: u64,
     /// Sent with `SEND_ZC`, but copied by the kernel.
     pub sent_zero_copy_fallback: u64,

@@ -52,8 +52,8 @@ impl HeapBuffers {
         &self.buffers[usize::from(buffer.id)][..buffer.len as usize]
     }
 
-    /// See [`super::Driver::retain`]. Never fails, since the connections' output limits bound
-    /// retained memory.
+    /// Implements [`super::Driver::retain`]. Never fails, since the connections' output limits
+    /// bound retained memory.
     pub(super) fn retain(&self, buffer: RecvBuffer) -> RetainedBuffer {
         let memory = self.buffers[usize::from(buffer.id)].clone();
         RetainedBuffer::of_heap(memory, buffer.len as usize)

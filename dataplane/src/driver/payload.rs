@@ -13,7 +13,7 @@ use super::pipes::Pipe;
 /// Maximum slices in one vectored send.
 pub(super) const MAX_PIECES: usize = 16;
 
-/// A reply (or many) on its way to one peer.
+/// The bytes of one send to a peer: one reply or many.
 #[derive(Debug, Default)]
 pub struct Payload {
     bytes: Vec<u8>,
@@ -63,7 +63,7 @@ impl Payload {
         Self { bytes, spliced: Spliced::Blobs(blobs), sent: 0, total }
     }
 
-    /// Bytes with received ones spliced in at ascending offsets.
+    /// Creates a payload of bytes, with received buffers spliced in at ascending offsets.
     pub fn forwarding(bytes: Vec<u8>, kept: Vec<(usize, RetainedBuffer)>) -> Self {
         debug_assert!(kept.is_sorted_by_key(|(at, _)| *at));
         debug_assert!(kept.iter().all(|(at, _)| *at <= bytes.len()));

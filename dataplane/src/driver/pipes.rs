@@ -18,7 +18,7 @@ use super::{SEND_CHUNK_BYTES, Wait, clock};
 
 const PIPE_BYTES: usize = SEND_CHUNK_BYTES;
 const MAX_PIPES: u64 = 64;
-/// A shard gets one pipe for so many allowed descriptors, so that pipes crowd out no connections.
+/// A shard gets one pipe per this many allowed descriptors, so that pipes crowd out no connections.
 const DESCRIPTORS_PER_PIPE: u64 = 512;
 const SWEEP_INTERVAL: Nanos = Nanos::SECOND;
 
@@ -77,7 +77,7 @@ fn splice(from: BorrowedFd<'_>, to: BorrowedFd<'_>, len: usize) -> Result<usize,
 pub(super) struct PipePool {
     pipes: Vec<Rc<Pipe>>,
     max_pipes: usize,
-    /// After a failure, no pipe is opened until then.
+    /// The earliest time to open a pipe again after a failure.
     retry_at: Nanos,
     sweep_at: Nanos,
 }

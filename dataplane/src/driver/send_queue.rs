@@ -35,7 +35,7 @@ struct TcpInfo {
     last_ack_recv_ms: u32,
 }
 
-/// See [`super::Driver::unresponsive_for`].
+/// Implements [`super::Driver::unresponsive_for`].
 pub(super) fn unresponsive_for(fd: BorrowedFd<'_>) -> Nanos {
     let (mut info, mut len) = (TcpInfo::default(), size_of::<TcpInfo>() as libc::socklen_t);
     let (fd, pointer) = (fd.as_raw_fd(), (&raw mut info).cast());

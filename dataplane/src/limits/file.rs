@@ -24,7 +24,7 @@ const COMPACTION_SLACK: usize = 1 << 20;
 /// Saves, about one a second, that may wait for the disk.
 const MAX_WAITING_SAVES: usize = 64;
 
-/// While the disk fails, this much is kept for the next attempt.
+/// Maximum bytes that are buffered for the next attempt while the disk fails.
 const MAX_UNWRITTEN_BYTES: usize = 64 << 20;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -8,7 +8,7 @@ use rustls::server::Acceptor;
 
 use crate::driver::Socket;
 
-/// One TLS record of the largest size, with its header.
+/// Maximum size of a ClientHello: one TLS record of the largest size, with its header.
 const MAX_HELLO_BYTES: usize = (16 << 10) + 5;
 
 /// The server name in lowercase letters; empty if the client has sent none.

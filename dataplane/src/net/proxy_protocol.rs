@@ -26,9 +26,9 @@ pub struct ForwardedAddresses {
 /// The PROXY protocol version to write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Version {
-    /// Version 1.
+    /// Version 1 of the PROXY protocol.
     Text,
-    /// Version 2.
+    /// Version 2 of the PROXY protocol.
     Binary,
 }
 

@@ -17,7 +17,7 @@ const WAITING_LINKS: usize = 1_024;
 pub struct IncomingLink {
     /// The kind and version that the peer has announced.
     pub preface: Preface,
-    /// For [`PeerDirectory::accept`].
+    /// The link's socket, to be passed to [`PeerDirectory::accept`].
     pub socket: Socket,
 }
 

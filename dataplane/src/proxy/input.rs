@@ -11,7 +11,7 @@ pub(super) const SPLICE_FROM_BYTES: usize = 8 << 10;
 /// The bytes that a parser works on.
 #[derive(Debug)]
 pub(super) enum Input {
-    /// In the driver's buffer, until the end of the turn.
+    /// The bytes are in the driver's buffer, until the end of the turn.
     Borrowed(RecvBuffer),
     /// In the driver's buffer, for as long as they are referenced.
     Retained(RetainedBuffer),

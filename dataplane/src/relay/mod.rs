@@ -63,7 +63,7 @@ enum State {
     Rejecting(&'static [u8]),
     /// A client that has been sent everything.
     Lingering,
-    /// On the primary: a link whose header has not come yet. `None` during the handshake.
+    /// On the primary: a link whose header has not arrived yet. `None` during the handshake.
     Incoming(Option<Vec<u8>>),
 }
 

@@ -10,7 +10,7 @@ const HIGH_WATER_BYTES: usize = 64 << 10;
 /// One of the two connections of a relayed client.
 pub(super) struct Pipe {
     pub(super) other: ConnKey,
-    /// Bytes from `other` that wait to be sent here.
+    /// Bytes from `other` that wait to be sent on this connection.
     output: Vec<u8>,
     spare: Vec<u8>,
     is_sending: bool,

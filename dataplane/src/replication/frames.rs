@@ -72,7 +72,7 @@ impl Hello {
     }
 }
 
-/// A complete unit that has come over a link.
+/// A complete unit that was received over a link.
 pub(super) enum Received {
     Hello(Hello),
     Message(Message),

@@ -138,7 +138,7 @@ impl Session {
         self.replicator.invalidate();
     }
 
-    /// The next mode on the way to the one that the replicator wants.
+    /// The next mode in the transition to the replicator's target mode.
     pub(super) fn next_mode(&mut self, node: &mut Resources) -> Mode {
         let (stores, end) = (&mut node.stores, node.disk.end());
         let is_drained = stores.is_settled()

@@ -22,7 +22,7 @@ const DIRECTIVE_INTERVAL: Nanos = millis(200);
 const STALL_TIMEOUT: Nanos = Nanos(8 * Nanos::SECOND.0);
 /// Chunks that each shard may send ahead.
 const CHUNK_CREDIT: u32 = 4;
-/// A buffer with more memory is freed instead of reused.
+/// Maximum capacity of a buffer that is reused. A larger one is freed.
 const KEPT_BUFFER_BYTES: usize = 256 << 10;
 
 /// Commands that may wait for a shard before messages of PUBLISH are dropped.

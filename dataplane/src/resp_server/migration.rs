@@ -33,9 +33,10 @@ const MOVES_PER_TURN: usize = 8;
 pub(super) enum Mobility {
     /// None, because the driver holds its TLS session.
     Fixed,
-    /// Any shard that serves connections.
+    /// The connection may live on any shard that serves connections.
     Free,
-    /// Only a key shard, because its transactions or scripts need several round trips from elsewhere.
+    /// The connection must live on a key shard, because its transactions or scripts need several
+    /// round trips from elsewhere.
     KeyShard,
 }
 

@@ -68,7 +68,7 @@ pub(super) struct Rejects {
 
 /// A shard's listeners, and the accepted connections that no protocol has yet.
 pub(super) struct Acceptor {
-    /// Indexed by [`ListenerId`]. `None` for a closed listener.
+    /// The listeners, indexed by [`ListenerId`]; `None` for a closed one.
     listeners: Vec<Option<Listener>>,
     arrivals: VecDeque<(Socket, Listener)>,
     /// Redis clients that wait for the keys of a node that has just started.

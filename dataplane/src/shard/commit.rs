@@ -65,7 +65,7 @@ pub struct ShardStorage {
 #[derive(Default)]
 pub(super) struct Commit {
     loading: Option<ShardStorage>,
-    /// Until when new Redis clients wait for the keys instead of being refused.
+    /// The time until which new Redis clients wait for the keys instead of being refused.
     loads_until: Nanos,
     /// Whether more records may be ready to load immediately.
     has_more_to_load: bool,
@@ -77,7 +77,7 @@ pub(super) struct Commit {
     closing: bool,
     /// Whether clients that write have to wait until the disk has caught up.
     pub(super) behind: bool,
-    /// Since when the disk has been rejecting writes.
+    /// The time since which the disk has been rejecting writes.
     refused_since: Option<Nanos>,
     /// Whether replies have stopped waiting for the failed disk.
     has_given_up: bool,
@@ -97,7 +97,7 @@ fn replies_wait(held: &VecDeque<(Position, ConnKey, Payload)>, settings: &Settin
 }
 
 impl Commit {
-    /// Until when new Redis clients wait for the keys.
+    /// The time until which new Redis clients wait for the keys.
     pub(super) fn loads_until(&self) -> Nanos {
         self.loads_until
     }

@@ -65,7 +65,7 @@ pub struct ShardHandle {
     run_state: AtomicU8,
     /// Whether the shard has stopped accepting clients.
     pub(super) closed: AtomicBool,
-    /// See [`ShardHandle::limit_drain`].
+    /// The shortened drain time; see [`ShardHandle::limit_drain`].
     drain_limit: OnceLock<Nanos>,
     /// On the first shard: the node's clients, by protocol.
     clients: [ClientCounter; Owner::COUNT],

@@ -14,7 +14,7 @@ pub struct Outstanding {
     pub paused: usize,
     /// Bytes of unsent replies.
     pub pending_output: usize,
-    /// Connections with something to parse, to send, or amid a long command.
+    /// Connections that have input to parse, output to send, or a long command in progress.
     pub busy: usize,
     /// 1 if any key is watched, otherwise 0.
     pub watches: usize,

@@ -56,7 +56,7 @@ impl<D: Driver> Context<'_, D> {
         self.peers.as_ref().map(|peers| peers.directory.get())
     }
 
-    /// See [`PeerDirectory::dial`]. The link's events go to `owner`.
+    /// Dials a link to another node ([`PeerDirectory::dial`]). The link's events go to `owner`.
     ///
     /// # Errors
     /// As for [`PeerDirectory::dial`].
@@ -72,7 +72,8 @@ impl<D: Driver> Context<'_, D> {
         Ok(key)
     }
 
-    /// See [`PeerDirectory::accept`]. The link's events go to `owner`.
+    /// Accepts a link from another node ([`PeerDirectory::accept`]). The link's events go to
+    /// `owner`.
     ///
     /// # Errors
     /// As for [`PeerDirectory::accept`].
@@ -83,7 +84,7 @@ impl<D: Driver> Context<'_, D> {
         Ok(key)
     }
 
-    /// See [`PeerDirectory::authenticate`].
+    /// Authenticates the peer of a link; see [`PeerDirectory::authenticate`].
     pub fn authenticate_link(&self, link: ConnKey) -> Option<MemberId> {
         self.peers()?.authenticate(&*self.driver, link)
     }

@@ -24,7 +24,7 @@ const SAMPLE_INTERVAL: Nanos = Nanos(5 * Nanos::MILLISECOND.0);
 
 /// One connection in transit, in the low half of [`SharedPlacement::transit`].
 const MOVE: u64 = 1;
-/// One operation that prevents moves, in the high half.
+/// One operation that prevents moves, in the high half of `SharedPlacement::transit`.
 const SEARCH: u64 = 1 << 32;
 
 /// The shard that serves `client` while connections are spread over the first `shards`. Doubling

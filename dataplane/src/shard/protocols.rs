@@ -111,9 +111,9 @@ pub enum Message {
     DeferredReply(ReplyTo, SendReply),
     /// The sender has finished reading a value that it had borrowed.
     ReleaseBlob(ExportId),
-    /// From the Redis server of one shard to that of another.
+    /// A message between the Redis servers of two shards.
     Resp(resp_server::Message),
-    /// From proxy to proxy.
+    /// A message between the proxies of two shards.
     Http(proxy::ShareMessage),
 }
 
@@ -129,7 +129,7 @@ pub(super) struct SharedSetup<'a> {
     pub(super) handle: &'a ShardHandle,
     /// The handles of all shards, in their order.
     pub(super) node: &'a [Arc<ShardHandle>],
-    /// Which shard this is, in a node of several.
+    /// The ID of this shard, in a node with several.
     pub(super) shard: Option<ShardId>,
     pub(super) settings: Publisher<Settings>,
     pub(super) node_info: NodeInfo,
@@ -160,13 +160,15 @@ pub(super) struct ConfiguredListeners {
 
 /// All protocols of one shard.
 pub(super) struct Protocols {
-    /// Also executes the commands that any protocol forwards from other shards.
+    /// The Redis server. It also executes the commands that any protocol forwards from other
+    /// shards.
     resp: RespServer,
     /// `None` if the node runs no proxy.
     http: Option<LazyProtocol<HttpProxy>>,
     /// `None` if the node runs no proxy.
     tcp: Option<LazyProtocol<TcpProxy>>,
-    /// None until a Redis client cannot be served here, or comes through another node.
+    /// The relay. It is created once a Redis client cannot be served by this node, or arrives
+    /// through another node.
     relay: Option<Box<Relay>>,
     /// The channel to the node's limit service. `None` in a simulation.
     pub(super) limits: Option<LimitPort>,
@@ -431,7 +433,7 @@ impl Protocols {
         }
     }
 
-    /// See [`Protocol::work`].
+    /// Calls [`Protocol::work`] of the protocols.
     pub(super) fn work<D: Driver>(&mut self, cx: &mut Context<'_, D>) -> io::Result<()> {
         self.receive_limit_outcomes(cx);
         if let Some(tcp) = self.tcp.as_mut().filter(|tcp| tcp.is_due(cx.now)) {
@@ -469,7 +471,7 @@ impl Protocols {
         });
     }
 
-    /// See [`Protocol::wait`].
+    /// Combines [`Protocol::wait`] of the protocols.
     pub(super) fn wait<D: Driver>(&self, now: Now) -> Wait {
         let http = self.http.as_ref().map(|http| http.wait(now));
         let tcp = self.tcp.as_ref().map(|tcp| tcp.wait(now));
@@ -482,7 +484,7 @@ impl Protocols {
         })
     }
 
-    /// See [`Protocol::drain`].
+    /// Calls [`Protocol::drain`] of the protocols.
     pub(super) fn drain<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         self.resp.drain(cx);
         self.relay.iter_mut().for_each(|relay| relay.drain(cx));

@@ -60,7 +60,7 @@ impl ShardRunner {
         self.waker.clone()
     }
 
-    /// See [`EventLoop::with_tls`].
+    /// Forwards to [`EventLoop::with_tls`].
     ///
     /// # Errors
     /// When the driver rejects a listener.
@@ -72,27 +72,27 @@ impl ShardRunner {
         with_loop!(self, event_loop => event_loop.with_tls(configs, listeners))
     }
 
-    /// See [`EventLoop::with_peers`].
+    /// Forwards to [`EventLoop::with_peers`].
     pub fn with_peers(&mut self, peers: ShardPeers) {
         with_loop!(self, event_loop => event_loop.with_peers(peers));
     }
 
-    /// See [`EventLoop::with_limits`].
+    /// Forwards to [`EventLoop::with_limits`].
     pub fn with_limits(&mut self, port: LimitPort) {
         with_loop!(self, event_loop => event_loop.with_limits(port));
     }
 
-    /// See [`EventLoop::with_replication`].
+    /// Forwards to [`EventLoop::with_replication`].
     pub fn with_replication(&mut self, port: ReplicationPort) {
         with_loop!(self, event_loop => event_loop.with_replication(port));
     }
 
-    /// See [`EventLoop::with_storage`].
+    /// Forwards to [`EventLoop::with_storage`].
     pub fn with_storage(&mut self, storage: ShardStorage) {
         with_loop!(self, event_loop => event_loop.with_storage(storage));
     }
 
-    /// See [`EventLoop::with_imported_keys`].
+    /// Forwards to [`EventLoop::with_imported_keys`].
     pub fn with_imported_keys(&mut self, port: LoadPort) {
         with_loop!(self, event_loop => event_loop.with_imported_keys(port));
     }

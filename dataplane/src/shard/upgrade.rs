@@ -33,11 +33,11 @@ const MESH_GRACE: Nanos = millis(50);
 /// Closing an idle HTTP/1 connection races with its next request. Most clients send one within this
 /// time, and get `Connection: close`.
 const KEEP_ALIVE_GRACE: Nanos = millis(2_000);
-/// The new process renews its accepts at doubling intervals, up to this one.
+/// Maximum interval at which the new process renews its accepts. The interval doubles up to it.
 const MAX_RENEWAL_INTERVAL: Nanos = millis(60_000);
 const POLL_INTERVAL: Nanos = Nanos::MILLISECOND;
 
-/// What an upgrade requires of a shard.
+/// The phase of an upgrade that a shard must follow.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum UpgradePhase {
     /// No upgrade is in progress.
@@ -53,16 +53,16 @@ pub enum UpgradePhase {
     Retire,
 }
 
-/// How far a shard has come in [`UpgradePhase::ReleaseCache`].
+/// A shard's progress in [`UpgradePhase::ReleaseCache`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
     #[default]
     Open,
-    /// It admits no Redis client.
+    /// The shard admits no Redis client.
     Closed,
     /// The node has no Redis client, and none of this shard's commands is in progress.
     Idle,
-    /// Its store no longer changes.
+    /// The shard's store no longer changes.
     Frozen,
 }
 
@@ -95,7 +95,7 @@ impl UpgradeHandle {
         }
     }
 
-    /// Has the shard write its keys to `file` when it releases the cache.
+    /// Makes the shard write its keys to `file` when it releases the cache.
     pub fn export_keys_to(&self, file: &Arc<File>) {
         self.export_file.get_or_init(|| Arc::downgrade(file));
     }

@@ -48,14 +48,14 @@ pub enum DirectoryError {
     InUse {
         /// The directory.
         path: PathBuf,
-        /// That process's ID and address, from the lock file.
+        /// The ID and address of the process that holds the lock, from the lock file.
         by: String,
     },
     /// The directory holds unrelated files.
     Foreign {
         /// The directory.
         path: PathBuf,
-        /// Name of one such file.
+        /// The name of one unrelated file.
         file: String,
     },
     /// The identity file is unreadable.
@@ -130,7 +130,7 @@ impl fmt::Display for HowToSalvage<'_> {
 pub struct DataDirectory {
     path: PathBuf,
     identity: Identity,
-    /// Closing the file releases the lock.
+    /// The lock file. Closing it releases the lock.
     _lock: File,
 }
 

@@ -78,7 +78,7 @@ pub enum LoadStep {
 }
 
 impl LoadPort {
-    /// See [`Loader::allow_gaps`].
+    /// Tolerates missing records; see [`Loader::allow_gaps`].
     pub fn allow_gaps(&mut self) {
         self.loader.allow_gaps();
     }

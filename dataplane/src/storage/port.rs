@@ -140,7 +140,7 @@ impl Shared {
         self.eventfd.ring();
     }
 
-    /// Only the log thread sets the state; shards merely add `GIVEN_UP`.
+    /// Sets the journal's state. Only the log thread does that; shards merely add `GIVEN_UP`.
     pub(super) fn set_state(&self, state: JournalState) {
         if self.state() != state {
             self.state.store(state as u8, Ordering::Release);
@@ -371,17 +371,17 @@ impl JournalCursor {
         self.shared.take_position()
     }
 
-    /// See [`JournalPort::end`].
+    /// Forwards to [`JournalPort::end`].
     pub fn end(&self) -> Position {
         self.shared.end()
     }
 
-    /// See [`JournalPort::written`].
+    /// Forwards to [`JournalPort::written`].
     pub fn written(&self) -> Position {
         self.shared.written()
     }
 
-    /// See [`JournalPort::state`].
+    /// Forwards to [`JournalPort::state`].
     pub fn state(&self) -> JournalState {
         self.shared.state()
     }
@@ -391,7 +391,7 @@ impl JournalCursor {
         self.shared.waiting_bytes.load(Ordering::Relaxed) > MAX_BACKLOG_BYTES
     }
 
-    /// See [`JournalPort::may_sleep_until`].
+    /// Forwards to [`JournalPort::may_sleep_until`].
     pub fn may_sleep_until(&self, wanted: Position) -> bool {
         self.shared.may_sleep_until(self.lane, wanted)
     }

@@ -80,7 +80,7 @@ pub enum SnapshotStep {
     More,
     /// Step again when the queued chunks have been written.
     Waiting,
-    /// Step again when no operation holds this slot.
+    /// An operation holds this slot: step again after its release.
     Held(SlotId),
 }
 

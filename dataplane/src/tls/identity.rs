@@ -160,7 +160,8 @@ impl Certificates {
         all
     }
 
-    /// Adds a certificate for a hostname, which may begin with `*.`; `None` stands for all others.
+    /// Adds a certificate for a hostname, which may begin with `*.`; `None` adds the default
+    /// certificate.
     pub fn add(&mut self, hostname: Option<&str>, identity: &Identity) {
         let candidates = match hostname.map(|name| (name, name.strip_prefix("*."))) {
             None => &mut self.default,

@@ -33,7 +33,7 @@ impl ServerConfigs {
         Ok(Self { quick: Arc::new(make(&quick)?), any: Arc::new(make(groups)?), is_relayed })
     }
 
-    /// The same settings for all clients.
+    /// Uses the same settings for all clients.
     pub(crate) fn single(config: Arc<ServerConfig>) -> Self {
         Self { quick: config.clone(), any: config, is_relayed: false }
     }

@@ -62,7 +62,8 @@ impl fmt::Display for OtherNames {
 impl std::error::Error for OtherNames {}
 
 impl KnownServers {
-    /// As [`server_verifier`], for servers that may have to have one of several names.
+    /// Like [`server_verifier`], but the server's certificate may be required to match one of
+    /// several names.
     pub(super) fn new(
         roots: Arc<RootCertStore>,
         own: Option<&[u8]>,

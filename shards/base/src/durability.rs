@@ -3,12 +3,12 @@
 /// The changes that a crash may lose.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Durability {
-    /// Everything: nothing is stored.
+    /// A crash loses all keys: nothing is stored.
     #[default]
     None,
     /// The changes of the last second.
     Everysec,
-    /// Nothing that was acknowledged.
+    /// A crash loses no acknowledged write.
     Always,
 }
 

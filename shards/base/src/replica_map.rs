@@ -41,7 +41,7 @@ pub type Incarnation = u64;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Acknowledge {
-    /// As soon as the primary has executed the command.
+    /// A write is acknowledged as soon as the primary has executed it.
     Primary,
     /// When all in-sync replicas have every change so far.
     Replicas,
@@ -106,7 +106,7 @@ impl ReplicaSet {
         }
     }
 
-    /// See [`set_id`].
+    /// The set's identifier; see [`set_id`].
     pub fn id(&self) -> u32 {
         set_id(self.epoch)
     }
@@ -169,7 +169,7 @@ pub enum MapChange {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Proposal {
-    /// See [`ReplicaMap::id`].
+    /// The [`ReplicaMap::id`] of the map that the change applies to.
     pub map_id: u64,
     /// The change.
     pub change: MapChange,
@@ -197,7 +197,7 @@ impl ReplicaMap {
         self.slots.as_ref().map_or(StripeSet::ALL, |slots| slots.owned_by(set))
     }
 
-    /// The move that is under way.
+    /// The slot move in progress, if any.
     pub fn moving(&self) -> Option<Move> {
         self.slots.as_ref()?.moving
     }

@@ -40,7 +40,7 @@ pub struct SlotMap {
     pub version: u64,
     /// The id of the latest move.
     pub last_move: u64,
-    /// The move that is under way. There is one at a time.
+    /// The slot move in progress. There is at most one.
     pub moving: Option<Move>,
     /// The id of the latest replica set.
     pub last_set: u32,

@@ -394,7 +394,7 @@ mod tests {
         assert_eq!(choose(Policy::RoundRobin, &table, 0, 0, Some(0)), Some(2), "not this one");
     }
 
-    /// Of 1,000 in-flight requests, each of ten endpoints gets within 4 % of its share.
+    /// With 1,000 in-flight requests, each of ten endpoints gets within 4 % of its share.
     #[test]
     fn least_request_levels_the_load() {
         let mut load = [0u32; 10];

@@ -55,7 +55,8 @@ pub struct User {
     /// The name for AUTH.
     pub name: Arc<[u8]>,
     is_enabled: bool,
-    /// Only reported by ACL GETUSER and ACL LIST: RESTORE validates every payload.
+    /// The `skip-sanitize-payload` flag. It is only reported by ACL GETUSER and ACL LIST: RESTORE
+    /// validates every payload.
     skips_sanitization: bool,
     pub(crate) credentials: Credentials,
     /// The root selector, then the others.

@@ -470,7 +470,7 @@ fn count_rejected(shard: &Shard, spec: &'static CommandSpec, text: &str) {
     shard.stats.rejected_calls.of(spec).add(1);
 }
 
-/// A call with more arguments is timed, since it may take long.
+/// Calls with more arguments than this are always timed, since they may take long.
 const MANY_ARGS: usize = 64;
 
 /// Executes a command that has passed the arity, authentication and ACL checks.

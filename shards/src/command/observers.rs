@@ -21,7 +21,8 @@ use crate::store::{ChangeKind, KeyChange};
 use crate::time::Now;
 use crate::tracking::Tracker;
 
-/// MONITOR truncates a line here, so that one large value does not exceed a monitor's output limit.
+/// Maximum length of a MONITOR line, so that one large value does not exceed a monitor's output
+/// limit.
 const MAX_LINE_BYTES: usize = 1 << 20;
 
 /// The node's MONITOR and CLIENT TRACKING clients, as known to this shard.
@@ -47,7 +48,7 @@ impl Shard {
         self.tracking.clients() > 0 || !self.observers.tracking_shards.is_empty()
     }
 
-    /// Must be called after the users or the observers have changed.
+    /// Recomputes the command hooks. Must be called after the users or the observers have changed.
     pub fn update_hooks(&mut self) {
         self.has_hooks =
             self.users.are_in_use() || self.tracking.clients() > 0 || self.observers.has_monitors();

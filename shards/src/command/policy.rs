@@ -48,7 +48,7 @@ pub enum RequestPolicy {
     Exec,
     /// EVAL and FCALL: routed by the keys that the script may access.
     Script,
-    /// On the first shard, which has the node's logs.
+    /// Runs on the first shard, which has the node's logs.
     FirstShard,
     /// Runs on the shard that owns the channel in the first argument.
     Channel,

@@ -327,7 +327,7 @@ pub(super) fn exists(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// There is no debugger: it can be turned off, but not on.
+/// SCRIPT DEBUG. There is no debugger: it can be turned off, but not on.
 pub(super) fn debug(c: &mut Context<'_>) -> Done {
     match c.args.at(2).to_ascii_lowercase().as_slice() {
         b"no" => c.reply.ok(),

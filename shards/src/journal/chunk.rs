@@ -19,7 +19,7 @@ use super::{Bytes, Part, PartLog, Record, put_string};
 pub(crate) enum Progress {
     /// Nothing is written yet.
     NotStarted,
-    /// Written up to this scan cursor.
+    /// The collection has been written up to this scan cursor.
     Scan(u64),
     /// This many leading list elements are written.
     Elements(usize),

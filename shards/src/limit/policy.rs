@@ -13,9 +13,9 @@ use base::rate::Rate;
 /// The rates and rules of all configured limits. `Default` has none.
 #[derive(Clone, Debug, Default)]
 pub struct Policies {
-    /// Sorted by name.
+    /// The rates of the limits, sorted by name.
     rates: Box<[(Box<[u8]>, Rate)]>,
-    /// In the order of the configuration.
+    /// The limits, in the order of the configuration.
     rules: Vec<LimitRule>,
     /// Positions of the managed rules, by name.
     managed: BTreeMap<Box<[u8]>, usize>,

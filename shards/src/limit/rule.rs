@@ -13,7 +13,7 @@ const DURABLE_PERIOD: Nanos = Nanos(60 * Nanos::SECOND.0);
 /// How a limit counts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Algorithm {
-    /// `burst` at once, refilled continuously.
+    /// A token bucket: `burst` at once, refilled continuously.
     #[default]
     TokenBucket,
     /// The current window's count plus a shrinking share of the previous one's.
@@ -55,7 +55,7 @@ pub struct Calendar {
 }
 
 impl Calendar {
-    /// `None` if there is no time zone of that name.
+    /// Creates a calendar; `None` if there is no time zone of that name.
     pub fn new(zone: &str, is_monthly: bool) -> Option<Self> {
         Some(Self { zone: TimeZoneDatabase::bundled().get(zone).ok()?, is_monthly })
     }
@@ -79,7 +79,7 @@ impl Calendar {
 /// The settings of one limit, except how requests map to buckets.
 #[derive(Clone, Debug, Default)]
 pub struct LimitRule {
-    /// The first part of its buckets' names.
+    /// The limit's name, which is the first part of its buckets' names.
     pub name: String,
     /// The counting algorithm.
     pub algorithm: Algorithm,
@@ -87,7 +87,7 @@ pub struct LimitRule {
     pub scope: Scope,
     /// The quota of buckets without an override.
     pub quota: Quota,
-    /// With a calendar, the usual length of a day or month.
+    /// The limit's period. With a calendar, the usual length of a day or month.
     pub period: Nanos,
     /// Boundaries of a fixed window, if they follow a calendar.
     pub calendar: Option<Calendar>,

@@ -13,7 +13,7 @@ use super::policy::limit_name;
 pub(super) struct Shares {
     reserve: u32,
     share: u32,
-    /// By the name of the limit. A limit that was deleted stays while it has buckets.
+    /// The number of buckets by limit name. A deleted limit stays while it has buckets.
     limits: BTreeMap<Box<[u8]>, u32>,
     unnamed: u32,
 }

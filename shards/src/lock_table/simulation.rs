@@ -42,7 +42,7 @@ enum Part {
 
 #[derive(Debug)]
 struct Operation {
-    /// In ascending order.
+    /// The shards of the operation in ascending order, each with its slots and its state.
     shards: Vec<(ShardId, Vec<SlotId>, Part)>,
     all: bool,
 }

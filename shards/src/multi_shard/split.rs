@@ -71,7 +71,7 @@ pub(super) struct Splitter<'a> {
     pub(super) partition: Partition,
     pub(super) db: DbId,
     pub(super) databases: u8,
-    /// See [`super::OpStart::only_shard`].
+    /// The value of [`super::OpStart::only_shard`].
     pub(super) only_shard: Option<ShardId>,
     /// The client's identity as a Pub/Sub subscriber.
     pub(super) subscriber: Subscriber,

@@ -181,7 +181,7 @@ fn signed_exponent(text: &[u8]) -> Option<i64> {
 }
 
 impl std::fmt::Display for X87Float {
-    /// As `%.17Lf` without trailing zeros; minus zero is zero.
+    /// Formats like `%.17Lf`, without trailing zeros. Minus zero prints as zero.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let sign = if self.negative && self.mantissa != 0 { "-" } else { "" };
         if self.exponent >= 0 {

@@ -16,7 +16,7 @@ use super::{Digest, Entry, Field, SUM, Value, kind, mark, packed};
 const ITEM_BYTES: usize = 32;
 /// The newest supported RDB version of Redis.
 pub(super) const REDIS: u32 = 14;
-/// Valkey's own versions begin here.
+/// The first RDB version that is specific to Valkey.
 pub(super) const VALKEY: u32 = 80;
 
 /// Why an RDB file cannot be read.

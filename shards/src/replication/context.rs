@@ -40,7 +40,7 @@ pub struct ClusterView {
     pub(super) spec: ClusterSpec,
     /// The node's replica set. Spares follow the first one.
     pub(super) set: ReplicaSet,
-    /// The index of that set in the map.
+    /// The index of this node's replica set in the map.
     pub(super) index: usize,
     /// All nodes of the cluster.
     pub(super) nodes: BTreeSet<MemberId>,

@@ -10,7 +10,7 @@ use crate::link::MemberId;
 use crate::store::ScanCursor;
 use crate::time::Nanos;
 
-/// Unconfirmed bytes that may be on their way to one follower.
+/// Maximum unconfirmed bytes in flight to one follower.
 pub(super) const WINDOW_BYTES: u64 = if cfg!(test) { 8 << 10 } else { 8 << 20 };
 /// Chunks that may wait for room in the window. The shards pause their walks beyond this.
 const QUEUED_CHUNK_BYTES: u64 = WINDOW_BYTES / 8;

@@ -30,7 +30,7 @@ pub struct LogPosition {
 pub struct Block {
     pub(super) epoch: Epoch,
     pub(super) first: Offset,
-    /// At least 1.
+    /// The number of batches; at least 1.
     pub(super) count: u64,
     pub(super) bytes: Arc<Vec<u8>>,
 }

@@ -166,7 +166,7 @@ pub struct Ack {
     /// [`Heartbeat::sent_at`] of the last answered heartbeat.
     pub(super) heartbeat: Nanos,
     pub(super) position: Option<LogPosition>,
-    /// See [`super::LocalState::confirmed`].
+    /// The confirmed offset; see [`super::LocalState::confirmed`].
     pub(super) confirmed: Option<Offset>,
     pub(super) resync: ResyncProgress,
     pub(super) health: Health,

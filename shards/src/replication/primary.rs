@@ -17,7 +17,7 @@ use crate::time::Nanos;
 
 /// How long a new primary waits for the next sign of a longer log at another replica.
 const FETCH_TIMEOUT: Nanos = millis(500);
-/// After this time a handover is given up, and the replicas fail over by themselves.
+/// Timeout of a handover. After it, the replicas fail over by themselves.
 const HANDOVER_TIMEOUT: Nanos = millis(3_000);
 /// How often the members are reconsidered. The in-sync set is checked more often.
 const MEMBERSHIP_INTERVAL: Nanos = millis(20);
@@ -62,7 +62,8 @@ pub(super) struct Primary {
 }
 
 impl Primary {
-    /// With `starts_empty` the set has no keys, whatever this node's stores still hold.
+    /// Creates the primary's state. With `starts_empty` the set has no keys, whatever this node's
+    /// stores still hold.
     pub(super) fn new(cx: &mut Context, starts_empty: bool) -> Self {
         let is_of_other_set = cx.log.is_complete && cx.position().is_none();
         let has_stale_copy = starts_empty || is_of_other_set;

@@ -28,8 +28,8 @@ fn flatten(bytes: &[u8], blobs: &[(usize, Blob)]) -> Vec<u8> {
     whole
 }
 
-/// Plays requests: a capital is sent elsewhere, a small letter is answered here, `=X`
-/// completes the pending reply of `X` with `X`, and `|` shows what is ready.
+/// Plays requests: an uppercase letter is forwarded, a lowercase one gets a local reply, `=X`
+/// completes the pending reply of `X` with `X`, and `|` shows the ready output.
 #[track_caller]
 fn check(script: &str, expect: &str) {
     let (mut queue, mut ready, mut seen) = (ReplyQueue::default(), Reply::default(), String::new());
@@ -110,8 +110,8 @@ fn a_change_of_protocol_reaches_ready() {
     assert_eq!(queue.buffer(&mut ready).protocol, Protocol::Resp2);
 }
 
-/// A client that always has requests under way: nothing grows, and once warm nothing is
-/// allocated, whether replies come in order or not.
+/// A client always has requests in flight. No buffer grows, and nothing is allocated after a
+/// warm-up, whether or not replies complete in order.
 #[test]
 fn buffers_stay_small_though_it_is_never_empty() {
     let (mut queue, mut ready) = (ReplyQueue::default(), Reply::default());

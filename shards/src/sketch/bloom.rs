@@ -119,7 +119,7 @@ impl<'a> Layer<'a> {
 pub struct Filter<'a> {
     buffer: &'a [u8],
     error_rate: f64,
-    /// See [`Options::expansion`].
+    /// The growth factor of layers; see [`Options::expansion`].
     pub expansion: u32,
     last: Layer<'a>,
 }

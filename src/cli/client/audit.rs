@@ -17,7 +17,7 @@ pub(crate) struct AuditOptions {
     server: Server,
 }
 
-/// `corelane audit`
+/// Runs `corelane audit`.
 pub(crate) fn audit(options: &AuditOptions) -> Result<(), String> {
     let log: AuditLog = options.server.client()?.get("/api/v1/audit").map_err(error_message)?;
     print_text(&match options.output {

@@ -52,7 +52,7 @@ struct IssueOptions {
     server: Server,
 }
 
-/// `corelane certificate`
+/// Runs `corelane certificate`.
 pub(crate) fn certificate(options: &CertificateOptions) -> Result<(), String> {
     let CertificateCommand::Issue(options) = &options.command;
     let mut issued = issue(options)?;

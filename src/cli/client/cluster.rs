@@ -75,7 +75,7 @@ struct Node {
     server: Server,
 }
 
-/// `corelane cluster`
+/// Runs `corelane cluster`.
 pub(crate) fn cluster(options: &ClusterOptions) -> Result<(), String> {
     let (change, server) = match &options.command {
         ClusterCommand::Members(options) => return status(options),

@@ -155,7 +155,7 @@ pub(crate) struct StatusOptions {
     server: Server,
 }
 
-/// `corelane apply`
+/// Runs `corelane apply`.
 pub(crate) fn apply(options: &ApplyOptions) -> Result<(), String> {
     let written = send(&options.files, options.dry_run, &options.server)?;
     report(&written, options.dry_run)
@@ -189,7 +189,7 @@ fn send(files: &Files, dry_run: bool, server: &Server) -> Result<Written, String
     Ok(written)
 }
 
-/// `corelane get`
+/// Runs `corelane get`.
 pub(crate) fn get(options: &GetOptions) -> Result<(), String> {
     let (word, name) = kind_and_name(&options.kind, options.name.as_deref());
     if ["instance", "instances"].contains(&&*word.to_lowercase()) {
@@ -223,7 +223,7 @@ pub(crate) fn get(options: &GetOptions) -> Result<(), String> {
     })
 }
 
-/// `corelane delete`
+/// Runs `corelane delete`.
 pub(crate) fn delete(options: &DeleteOptions) -> Result<(), String> {
     let Some(word) = &options.kind else { return delete_files(options) };
     let (word, name) = kind_and_name(word, options.name.as_deref());
@@ -320,14 +320,14 @@ fn kind_and_name<'a>(word: &'a str, name: Option<&'a str>) -> (&'a str, Option<&
     }
 }
 
-/// `corelane history`
+/// Runs `corelane history`.
 pub(crate) fn history(options: &HistoryOptions) -> Result<(), String> {
     let history: History =
         options.server.client()?.get("/api/v1/history").map_err(error_message)?;
     print_text(&show::history(&history))
 }
 
-/// `corelane rollback`
+/// Runs `corelane rollback`.
 pub(crate) fn rollback(options: &RollbackOptions) -> Result<(), String> {
     let request = RollbackRequest {
         revision: options.revision,
@@ -339,7 +339,7 @@ pub(crate) fn rollback(options: &RollbackOptions) -> Result<(), String> {
     report_with_warnings(&written, options.dry_run)
 }
 
-/// `corelane status`
+/// Runs `corelane status`.
 pub(crate) fn status(options: &StatusOptions) -> Result<(), String> {
     let status: Status = options.server.client()?.get("/api/v1/status").map_err(error_message)?;
     print_text(&match options.output {

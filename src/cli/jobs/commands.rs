@@ -13,7 +13,7 @@ use crate::cli::args::Output;
 pub(crate) use crate::cli::client::Server;
 use crate::stdout::print_text;
 
-/// Flags of commands that show something.
+/// Output flags of the listing commands.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Show {
     /// Output format.
@@ -23,7 +23,7 @@ pub(crate) struct Show {
     server: Server,
 }
 
-/// `corelane job ls`
+/// Runs `corelane job ls`.
 pub(crate) fn list(job: Option<&str>, show: Show) -> Result<(), String> {
     let jobs = jobs_of(job, &show.server.client()?)?;
     if show.output == Output::Json {
@@ -58,7 +58,7 @@ pub(crate) fn list(job: Option<&str>, show: Show) -> Result<(), String> {
     print_text(&table(&rows))
 }
 
-/// `corelane job runs`
+/// Runs `corelane job runs`.
 pub(crate) fn runs(job: Option<&str>, show: Show) -> Result<(), String> {
     let runs = runs_of(job, &show.server.client()?)?;
     if show.output == Output::Json {
@@ -96,7 +96,7 @@ pub(crate) fn runs(job: Option<&str>, show: Show) -> Result<(), String> {
     print_text(&table(&rows))
 }
 
-/// `corelane job workers`
+/// Runs `corelane job workers`.
 pub(crate) fn workers(show: Show) -> Result<(), String> {
     let WorkerList { workers } = client::read(&show.server.client()?, "/api/v1/jobs/workers")?;
     if show.output == Output::Json {
@@ -147,7 +147,7 @@ pub(crate) fn parameter(text: &str) -> Result<(String, String), &'static str> {
     Ok((name.into(), value.into()))
 }
 
-/// `corelane job run`, `pause`, `resume`, `cancel` and `backfill`
+/// Runs `corelane job run`, `pause`, `resume`, `cancel` or `backfill`.
 pub(crate) fn request(requested: &JobRequest, server: &Server) -> Result<(), String> {
     let JobResponse { runs, note } = client::request(&server.client()?, requested)?;
     if let Some(note) = note {
@@ -223,7 +223,7 @@ pub(super) fn failed_run(what: &str, server: &Server) -> Result<u64, String> {
     })
 }
 
-/// All jobs, or one.
+/// Fetches the status of one job, or of all.
 pub(super) fn jobs_of(job: Option<&str>, client: &Client) -> Result<Vec<JobStatus>, String> {
     let JobList { mut jobs, stale, .. } =
         client::read(client, &format!("/api/v1/jobs{}", query(job)?))?;

@@ -231,7 +231,7 @@ fn latest_run(job: &str, after: u64, waits: bool, client: &Client) -> Result<u64
     }
 }
 
-/// When the first run of a job comes, or why it does not.
+/// Explains when the first run of a job is due, or why none is.
 fn why_no_run(job: &JobStatus) -> String {
     let JobStatus { name, state, next, reason, depends_on, .. } = job;
     let cause = match (reason, next) {

@@ -18,7 +18,7 @@ type Node = (String, u16);
 
 /// Commands that run together or not at all: a single one, or a transaction.
 pub(super) struct Unit {
-    /// The slot of all its keys. A unit without keys runs on every primary.
+    /// The slot of the unit's keys. A unit without keys runs on every primary.
     slot: Option<SlotId>,
     commands: Vec<Cmd>,
 }

@@ -42,7 +42,7 @@ use target::{OnExisting, SEVERAL_DATABASES, Target};
 /// The file name that stands for standard input or output.
 const STDIO_PATH: &str = "-";
 
-/// Where the node is.
+/// Credentials for the node's Redis port.
 #[derive(Debug, Args)]
 pub(crate) struct Access {
     /// File with the password of the node. The URL of another server contains its password, as in

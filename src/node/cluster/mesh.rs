@@ -20,7 +20,8 @@ use crate::sidecar::tls::MeshTls;
 /// Log filters and JSON logs know this module by this name.
 const LOG_TARGET: &str = "corelane::node::mesh";
 
-/// The gateway cannot see whether a connection is idle, so it waits only briefly.
+/// Drain timeout of the mesh gateway. It is short, because the gateway cannot see whether a
+/// connection is idle.
 const GATEWAY_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Passes the newest snapshot from the control plane to the control thread.

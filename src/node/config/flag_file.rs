@@ -22,7 +22,7 @@ pub(crate) struct WatchedFiles<C> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outcome {
     InUse,
-    /// Failed once, and not yet reported.
+    /// The file has failed once, which is not yet reported.
     Doubtful,
     Refused {
         checks: u64,

@@ -46,7 +46,7 @@ struct Listener {
 
 #[derive(Clone, Debug)]
 enum State {
-    /// To be bound.
+    /// The listener is yet to be bound.
     Requested,
     /// Binding failed with this error.
     Refused(String),

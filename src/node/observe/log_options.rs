@@ -1,4 +1,4 @@
-//! `--log-level` and `--log-format`: which lines the log has, and their form.
+//! `--log-level` and `--log-format`: the filter and the format of the log.
 
 use std::io::{self, Write};
 

@@ -1,4 +1,4 @@
-//! With `--log-format json` the banner goes to the log, without the commands.
+//! The startup banner. With `--log-format json` the banner goes to the log, without the commands.
 
 use std::io::{self, Write};
 use std::net::{IpAddr, SocketAddr};

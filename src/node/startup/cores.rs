@@ -17,7 +17,7 @@ const MAX_SHARDS_PER_CORE: usize = 8;
 /// Measured on two cores, one shard serves 1.5 times the GETs of two.
 const FEW_CORES: usize = 2;
 
-/// Where a shard's thread runs.
+/// The CPU placement of a shard's thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Placement {
     /// Pinned to this core.

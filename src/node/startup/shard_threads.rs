@@ -55,11 +55,12 @@ pub(crate) struct ShardSetup {
     /// The Redis Cluster listeners with TLS: one per shard, or none.
     pub(crate) cluster_tls: Vec<TcpListener>,
     pub(crate) certificates: Publisher<TlsConfigs>,
-    /// One for each shard.
+    /// The cross-shard channels of each shard.
     pub(crate) peers: Vec<ShardPeers>,
-    /// One for each shard, once the limit service runs.
+    /// The rate-limit port of each shard, once the limit service runs.
     pub(crate) limits: Vec<LimitPort>,
-    /// One for each shard, once it is known whether the node must wait for its cluster.
+    /// The replication port of each shard, once it is known whether the node must wait for its
+    /// cluster.
     pub(crate) replication: Vec<ReplicationPort>,
 }
 

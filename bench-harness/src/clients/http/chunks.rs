@@ -14,14 +14,14 @@ pub(super) struct Chunks {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// In the chunk size.
+    /// Reading the chunk size.
     Size,
-    /// After the size, up to the end of the line.
+    /// Skipping the chunk extension, up to the end of the line.
     Extension,
     Data,
-    /// In the CRLF after the chunk data.
+    /// Reading the CRLF after the chunk data.
     DataEnd,
-    /// In a trailer line, with the number of bytes received so far, excluding CR.
+    /// Reading a trailer line, with the number of bytes received so far, excluding CR.
     Trailer(u32),
 }
 

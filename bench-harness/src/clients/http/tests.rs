@@ -29,8 +29,8 @@ fn read(client: &mut Http, bytes: &[u8], piece: usize) -> Result<String, Protoco
     Ok(found)
 }
 
-/// In `expected`, `r` is a correct response, `w` a wrong one, and `!` follows a response that
-/// closes the connection.
+/// Checks the verdicts on parsed responses. In `expected`, `r` is a correct response, `w` a wrong
+/// one, and `!` follows a response that closes the connection.
 #[track_caller]
 fn check(method: &str, bytes: &str, expected: &str) {
     for piece in 1..=bytes.len() {

@@ -10,7 +10,7 @@ use super::super::Client;
 use super::{Redis, Scanner, Sizes, Topology, Values, Workload, key_name, request};
 use crate::plan::Plan;
 
-/// Requests sent before their replies are read.
+/// Number of requests that are sent before their replies are read.
 const PIPELINE: u64 = 512;
 /// Timeout of one reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(120);

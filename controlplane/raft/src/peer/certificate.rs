@@ -1,5 +1,5 @@
-//! A node generates its own key pair and sends the public key. Its certificate names it
-//! `spiffe://corelane/node/N` as a client, and `node-N.corelane.internal` as a server.
+//! Node certificates. A node generates its own key pair and sends the public key. Its certificate
+//! names it `spiffe://corelane/node/N` as a client, and `node-N.corelane.internal` as a server.
 
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,

@@ -22,16 +22,17 @@ use crate::runtime::random;
 const LIGHT_MEMBERS: Feature = Feature { name: "a token with a role", level: 1 };
 /// How long this node may take to apply a command that the leader has committed.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Leaves room for a port, a name and a namespace in a TLS server name.
+/// Maximum length of a trust domain. It leaves room for a port, a name and a namespace in a TLS
+/// server name.
 const MAX_DOMAIN_BYTES: usize = 100;
 /// Maximum number of other nodes whose addresses a token carries.
 const MAX_TOKEN_NODES: usize = 4;
 
-/// `POST /api/v1/cluster/role-token`
+/// Body of `POST /api/v1/cluster/role-token`.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct RoleTokenRequest {
-    /// What the holder may do.
+    /// The role that the token grants.
     pub role: Role,
     /// The service, or the name by which worker tokens are revoked.
     pub name: MemberName,
@@ -42,24 +43,24 @@ pub struct RoleTokenRequest {
     pub trust_domain: Option<String>,
 }
 
-/// `POST /api/v1/cluster/revoke`
+/// Body of `POST /api/v1/cluster/revoke`.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct RevokeRequest {
     /// The name in the tokens.
     pub name: MemberName,
 }
 
-/// `POST /api/v1/cluster/export`
+/// Body of `POST /api/v1/cluster/export`.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct ExportRequest {
     /// The name that this cluster is to have in other clusters.
     pub name: String,
 }
 
-/// `GET /api/v1/instances`
+/// Response of `GET /api/v1/instances`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct InstanceList {
-    /// By service and address.
+    /// The instances, sorted by service and address.
     pub items: Vec<InstanceStatus>,
 }
 
@@ -68,11 +69,11 @@ pub struct InstanceList {
 pub struct InstanceStatus {
     /// The service.
     pub service: MemberName,
-    /// Its SPIFFE ID.
+    /// The instance's SPIFFE ID.
     pub identity: String,
-    /// The inbound port of its sidecar.
+    /// The inbound port of the instance's sidecar.
     pub address: SocketAddr,
-    /// The ports of the Service that it serves.
+    /// The ports of the Service that the instance serves.
     pub ports: BTreeMap<u16, AppProtocol>,
     /// Whether the instance's program passes the health check.
     pub ready: bool,
@@ -167,7 +168,7 @@ impl Cluster {
         Ok(format!("{token}@{address}"))
     }
 
-    /// Ends all tokens that exist for a name.
+    /// Revokes all existing tokens of a name.
     pub(crate) fn revoke(&self, name: &MemberName) -> Result<(), RoleError> {
         let revoke = self.member.change_mesh(MeshCommand::Revoke(name.clone()));
         match self.runtime.block_on(revoke)? {

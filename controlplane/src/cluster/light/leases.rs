@@ -16,7 +16,7 @@ use crate::light::MemberName;
 /// How long an instance stays registered after its last poll.
 const LEASE: Duration = Duration::from_secs(10);
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// After a longer pause between two checks, renewals may be waiting unread.
+/// Maximum pause between two checks. After a longer one, renewals may be waiting unread.
 const MAX_PAUSE: Duration = Duration::from_secs(3);
 /// If all members are silent for this long, the leader suspects its own network. It is longer
 /// than a poll, and the two together are shorter than a lease.

@@ -19,9 +19,11 @@ use crate::runtime::random;
 /// Time between two batches of registrations. It bounds the Raft commands of this node.
 const BATCH_PAUSE: Duration = Duration::from_millis(50);
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
-/// Without contact to a leader for so long, members should try another node. An election is shorter.
+/// Time without contact to a leader after which members should try another node. An election is
+/// shorter.
 const MAX_ISOLATION: Duration = Duration::from_secs(3);
-/// Attempts to create Services while other changes of the configuration come first.
+/// Maximum number of attempts to create Services, which can conflict with other configuration
+/// changes.
 const WRITE_ATTEMPTS: usize = 10;
 
 /// Batches this node's registrations and lease renewals for the leader.
@@ -30,7 +32,7 @@ pub(super) struct Registrar {
     pending: Mutex<HashMap<(MemberName, u64), Registration>>,
     has_pending: Notify,
     renewed: Mutex<Vec<u64>>,
-    /// Since when renewals have not reached a leader.
+    /// The time since which renewals have not reached a leader.
     isolated_since: Mutex<Option<Instant>>,
 }
 

@@ -133,7 +133,8 @@ impl Member {
     }
 }
 
-/// Mesh gateways dial what instances advertise, which must not lead into a node's own machine.
+/// Whether an instance may advertise this address. Mesh gateways dial it, so it must not lead into
+/// a node's own machine.
 fn may_advertise(from: IpAddr, advertised: IpAddr) -> bool {
     let (from, advertised) = (from.to_canonical(), advertised.to_canonical());
     let is_link_local = match advertised {

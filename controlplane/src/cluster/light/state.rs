@@ -28,7 +28,7 @@ pub(in crate::cluster) enum MeshCommand {
     Revoke(MemberName),
     /// Adds, changes and removes instances.
     Register(Vec<Registration>),
-    /// Gives virtual IPs to the first Services, and takes them from the second ones.
+    /// Assigns virtual IPs to the Services of the first list, and releases those of the second.
     Allocate(Vec<MemberName>, Vec<MemberName>),
     /// Stores a remote cluster's report, or removes it.
     Remote(String, Option<RemoteView>),

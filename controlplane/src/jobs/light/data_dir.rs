@@ -17,7 +17,7 @@ const LOCK_FILE: &str = "lock";
 /// The contents of [`STATE_FILE`].
 #[derive(Serialize, Deserialize)]
 struct SavedState {
-    /// See [`super::Envelope::key`].
+    /// The worker's key; see [`super::Envelope::key`].
     key: u64,
     /// Marks the worker's processes. Unlike the key it is visible to other users.
     mark: u64,

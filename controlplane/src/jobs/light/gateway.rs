@@ -21,7 +21,7 @@ use crate::light::{LightError, MemberName, WorkerScope};
 /// timeout, so that a slow scheduler does not make thousands of workers reconnect.
 pub(super) const BUSY_AFTER: Duration = Duration::from_millis(3_500);
 const MAX_DETAIL_BYTES: usize = 1 << 10;
-/// Each listed attempt or run can cost the scheduler an order.
+/// Maximum number of attempts or runs that a worker may list. Each can cost the scheduler an order.
 const MAX_LISTED: usize = 100_000;
 const MAX_OFFER_BYTES: usize = 8 << 10;
 

@@ -22,7 +22,8 @@ use crate::light::{Backoff, LightClient, LightError, calls};
 const HEARTBEAT_TIMEOUT: Duration = BUSY_AFTER.saturating_add(Duration::from_secs(1));
 /// The minimum `--worker-timeout`, used until a node reports the configured one.
 const MIN_WORKER_TIMEOUT: Duration = Duration::from_secs(6);
-/// After a restart, the scheduler takes a few seconds to accept the new process.
+/// Delay before warning about a duplicate worker. After a restart, the scheduler takes a few
+/// seconds to accept the new process.
 const DUPLICATE_WARNING_AFTER: Duration = Duration::from_secs(10);
 
 pub(super) struct LightTransport {

@@ -147,7 +147,8 @@ impl Sender {
         if status.is_success() { Ok(()) } else { Err(DeliveryError::Status(status)) }
     }
 
-    /// Each attempt reads the Secret again, so that a corrected URL gets the pending notifications.
+    /// Resolves the webhook's URL. Each attempt reads the Secret again, so that a corrected URL
+    /// gets the pending notifications.
     fn url(&self, notification: &Notification) -> Result<Url, DeliveryError> {
         let text = match &notification.url {
             WebhookUrl::Plain(url) => url.clone(),

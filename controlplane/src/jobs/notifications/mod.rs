@@ -17,7 +17,7 @@ use super::state::{Ending, RunId, instant};
 use crate::resources::split_name;
 use crate::schedule::{JobEvent, JobName, WebhookUrl};
 
-/// Undelivered notifications of all webhooks together.
+/// Maximum number of undelivered notifications over all webhooks.
 const MAX_PENDING: usize = 10_000;
 /// Undelivered notifications of one webhook, so that a dead one leaves room for the others.
 const MAX_BACKLOG: usize = 1_000;
@@ -77,7 +77,7 @@ pub struct Alert {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum NotificationChange {
-    /// A notification waits for its delivery.
+    /// Queues a notification for delivery.
     Add(Box<Notification>),
     /// The notification with this ID was delivered or abandoned.
     Done(u64),

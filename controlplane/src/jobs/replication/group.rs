@@ -58,7 +58,7 @@ enum Response {
     Epoch(u64),
     /// The command was applied.
     Done,
-    /// Another node schedules.
+    /// Another node has become the scheduler.
     Stale,
     /// This version cannot decode the command.
     Unknown,

@@ -121,7 +121,7 @@ impl Member {
     }
 
     /// Asks a leader that was removed from the cluster, and does not know it, to transfer the
-    /// leadership here.
+    /// leadership to this node.
     async fn replace(
         &self,
         leader: NodeId,

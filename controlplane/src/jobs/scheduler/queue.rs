@@ -18,7 +18,7 @@ type Place = (Reverse<i32>, Timestamp, RunId);
 pub(super) struct Turn {
     /// The time by which the run is ordered in the queue.
     pub(super) place: Timestamp,
-    /// Since when the run has waited only for a worker.
+    /// The time since which the run has waited only for a worker.
     pub(super) since: Timestamp,
 }
 

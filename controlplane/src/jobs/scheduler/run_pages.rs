@@ -20,7 +20,7 @@ pub(crate) struct RunFilter {
     /// The number of a run whose graph run is listed with all steps.
     pub(crate) graph: Option<u64>,
     pub(crate) state: Option<String>,
-    /// Only runs with a lower number.
+    /// Selects only runs with a lower number.
     pub(crate) before: Option<u64>,
     pub(crate) limit: usize,
 }

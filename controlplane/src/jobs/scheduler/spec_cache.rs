@@ -20,7 +20,7 @@ const MAX_BYTES: usize = if cfg!(test) { 1 << 20 } else { 128 << 20 };
 pub(super) struct KnownJob {
     pub(super) spec: Arc<JobSpec>,
     pub(super) schedule: Option<Schedule>,
-    /// The cache may drop the job before its next scheduled run.
+    /// Whether the cache may evict the job before its next scheduled run.
     is_infrequent: AtomicBool,
 }
 

@@ -1,4 +1,4 @@
-//! What workers offer, and what attempts need.
+//! The capacity that workers offer, and the resources that attempts require.
 
 use std::collections::BTreeMap;
 
@@ -44,7 +44,7 @@ pub(super) struct Demand {
     pub(super) cpu: u32,
     pub(super) memory: u64,
     pub(super) labels: Vec<(String, String)>,
-    /// `None` stands for any namespace that no worker's token names.
+    /// The job's namespace; `None` for any namespace that no worker's token names.
     pub(super) namespace: Option<String>,
     pub(super) needs_engine: bool,
 }
@@ -86,7 +86,7 @@ pub(super) struct Worker {
     pub(super) session: u64,
     pub(super) offer: Offer,
     pub(super) is_light: bool,
-    /// The worker takes no further attempts.
+    /// Whether the worker accepts no further attempts.
     pub(super) is_closed: bool,
     /// Running commands and running requests.
     pub(super) taken: [u32; 2],
@@ -147,7 +147,7 @@ impl Worker {
         [self.offer.commands, self.offer.requests][kind]
     }
 
-    /// Whether the worker could take such an attempt if it were idle.
+    /// Whether the worker, if idle, could take an attempt with this demand.
     pub(super) fn suits(&self, demand: &Demand) -> bool {
         let Offer { labels, namespaces, containers, .. } = &self.offer;
         // Loopback addresses and routes in URLs mean a node, unless the job selects workers.

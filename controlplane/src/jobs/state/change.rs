@@ -19,10 +19,10 @@ pub enum Change {
     Schedule {
         /// The job.
         job: JobName,
-        /// Only instants after this time are due.
+        /// The time at which the schedule takes effect. Only later instants are due.
         #[serde(with = "instant")]
         since: Timestamp,
-        /// See [`JobRecord::expression`].
+        /// The job's [`JobRecord::expression`].
         expression: u32,
     },
     /// Removes a job and its runs.
@@ -39,17 +39,17 @@ pub enum Change {
         run: RunId,
         /// The job.
         job: JobName,
-        /// See [`Run::scheduled`].
+        /// The scheduled time; see [`Run::scheduled`].
         #[serde(with = "instant")]
         scheduled: Timestamp,
-        /// See [`Run::cause`].
+        /// The cause of the run; see [`Run::cause`].
         cause: Cause,
-        /// See [`Run::open`].
+        /// The initial value of [`Run::open`].
         open: bool,
-        /// See [`Run::part`].
+        /// The run's position in its batch; see [`Run::part`].
         #[serde(default, skip_serializing_if = "Option::is_none")]
         part: Option<Part>,
-        /// See [`Run::after`]. For [`Cause::Schedule`] the state derives the value.
+        /// The initial value of [`Run::after`]. For [`Cause::Schedule`] the state derives it.
         #[serde(default, skip_serializing_if = "Option::is_none", with = "instant::optional")]
         after: Option<Timestamp>,
     },
@@ -89,9 +89,10 @@ pub enum Change {
         /// The end time.
         #[serde(with = "instant")]
         at: Timestamp,
-        /// See [`Run::detail`].
+        /// A message for users about the end; see [`Run::detail`].
         detail: String,
-        /// See [`Run::result`]. Earlier releases ignore it.
+        /// The run's values and the end of its output ([`Run::result`]). Earlier releases ignore
+        /// it.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         result: Option<Box<RunResult>>,
     },

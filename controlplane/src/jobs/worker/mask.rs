@@ -10,7 +10,7 @@ const MIN_BYTES: usize = 4;
 /// Masks values even if they are split between chunks or overlap.
 #[derive(Clone, Default)]
 pub(super) struct Masker {
-    /// Sorted, so that those with the same first byte are adjacent.
+    /// The byte patterns to mask, sorted so that patterns with the same first byte are adjacent.
     patterns: Arc<[Vec<u8>]>,
     /// The end of the input so far, which may be the beginning of a value.
     pending: Vec<u8>,

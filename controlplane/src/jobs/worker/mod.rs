@@ -66,7 +66,7 @@ pub(super) struct Context {
     pub(super) dry_run: Option<DryRun>,
 }
 
-/// See [`Context::dry_run`].
+/// The callback of [`Context::dry_run`], which replaces the start of an attempt.
 pub(super) type DryRun = Box<dyn Fn(&Assignment) + Send + Sync>;
 
 impl Context {
@@ -114,7 +114,7 @@ pub(super) struct Worker<T> {
 }
 
 struct RunningAttempt {
-    /// Dropping it terminates the attempt gracefully.
+    /// Dropping this sender terminates the attempt gracefully.
     stop: Option<oneshot::Sender<()>>,
     task: AbortHandle,
     needs_lease: bool,

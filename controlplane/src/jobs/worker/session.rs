@@ -13,13 +13,13 @@ use crate::jobs::protocol::{AttemptResult, Channel, Heartbeat, Order, Poll, Prot
 use crate::jobs::scheduler::Offer;
 
 const MAX_RESULTS_PER_HEARTBEAT: usize = 5_000;
-/// Size of the texts of those results. JSON can make them six times as long.
+/// Maximum total size of the result texts in one heartbeat. JSON can make them six times as long.
 const MAX_RESULT_BYTES: usize = 1 << 20;
 const MAX_CHUNKS_PER_HEARTBEAT: usize = 8;
 /// How long a worker tries to deliver its last results when it exits.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A worker's way to the scheduler, and its settings that the scheduler must know.
+/// A worker's connection to the scheduler, and the worker settings that the scheduler must know.
 pub(in crate::jobs) trait Transport {
     /// Time between heartbeats without results.
     const HEARTBEAT_INTERVAL: Duration;

@@ -101,7 +101,7 @@ pub(super) fn remove_left_over(fallback: Option<&Path>, mark: &str) {
     }
 }
 
-/// Whether values that a worker reports could have come from such a file.
+/// Whether the values that a worker reports obey the limits of an output file.
 pub(in crate::jobs) fn are_valid(outputs: &BTreeMap<String, String>) -> bool {
     outputs.iter().all(|(key, value)| is_key(key) && !value.contains('\0'))
         && outputs.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>()

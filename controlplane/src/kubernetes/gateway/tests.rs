@@ -57,7 +57,8 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// Has the Gateway `web` on port 80, and the route `shop` to the Service `shop`.
+    /// Creates a test setup with the Gateway `web` on port 80, and the route `shop` to the Service
+    /// `shop`.
     fn new() -> Self {
         let (recorded, book) =
             (Arc::<Mutex<Recorded>>::default(), StatusBook::new(StatusOwner::gateways(Vec::new())));

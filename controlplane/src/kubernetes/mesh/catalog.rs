@@ -95,8 +95,8 @@ struct Builder<'s> {
 }
 
 impl Catalog {
-    /// Also returns the status of policies, and of routes with respect to their Services.
-    /// `namespace` has the ProxySettings.
+    /// Builds the catalog. Also returns the status of policies, and of routes with respect to their
+    /// Services. `namespace` has the ProxySettings.
     pub(super) fn build(store: &Store, namespace: &str) -> (Self, Vec<Report>) {
         let resolver = Resolver::new(store);
         let mut policies = Policies::resolve(&resolver);

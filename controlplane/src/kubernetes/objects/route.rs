@@ -15,7 +15,7 @@ use crate::resources::model::{BackendRef, HttpRoute, TcpRoute};
 const UNKNOWN_BACKEND: &str = "unknown.kind";
 
 pub(in crate::kubernetes) struct Route {
-    /// With group and kind filled in, as the status lists them.
+    /// The route's `parentRefs`, with group and kind filled in as the status lists them.
     pub(in crate::kubernetes) parents: Vec<Reference>,
     pub(in crate::kubernetes) rules: RouteRules,
 }
@@ -88,8 +88,8 @@ fn items_mut<'v>(object: &'v mut Value, field: &str) -> impl Iterator<Item = &'v
     object.get_mut(field).and_then(Value::as_array_mut).into_iter().flatten()
 }
 
-/// A rule with a custom filter, such as authentication, must respond with an error. If the whole route
-/// were left out, a less specific one could serve its requests without the filter.
+/// Makes rules with a custom filter, such as authentication, respond with an error. If the whole
+/// route were left out, a less specific one could serve its requests without the filter.
 fn reject_custom_filters(rule: &mut Value) {
     let is_custom =
         |filter: &Value| matches!(text(&filter["type"]), "ExtensionRef" | "ExternalAuth");

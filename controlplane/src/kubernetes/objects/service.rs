@@ -12,7 +12,7 @@ use crate::resources::model::{self, Id};
 pub(super) const BALANCE: &str = "corelane.dev/balance";
 
 pub(in crate::kubernetes) struct Service {
-    /// Has only the TCP ports.
+    /// The Service, with only its TCP ports.
     pub(in crate::kubernetes) model: Arc<model::Service>,
     /// The `targetPort` of each port in `model`.
     pub(in crate::kubernetes) targets: Vec<TargetPort>,

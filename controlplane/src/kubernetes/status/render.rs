@@ -20,7 +20,8 @@ const OWN_CONDITIONS: [&str; 4] = ["Accepted", "Programmed", "ResolvedRefs", "Co
 /// Identifies our entries in the status of a route or policy.
 pub(in crate::kubernetes) struct StatusOwner {
     controller: &'static str,
-    /// If not empty, the entries of other Gateways belong to other Deployments.
+    /// The Gateways that this Deployment serves. If not empty, the entries of other Gateways belong
+    /// to other Deployments.
     gateways: Vec<Id>,
 }
 
@@ -106,7 +107,8 @@ impl Renderer<'_> {
         })
     }
 
-    /// Entries keep their positions. Otherwise two controllers would reorder them without end.
+    /// Merges the status entries of parents. Entries keep their positions: otherwise two
+    /// controllers would reorder them without end.
     fn parents(&self, parents: &[ParentStatus], field: &str, current: &Value) -> Vec<Value> {
         let render = |(reference, conditions): &ParentStatus, old: &Value| {
             let conditions = self.conditions(conditions, old);

@@ -3,8 +3,8 @@
 use super::{Id, Reader, Spanned};
 use crate::resources::tree::Node;
 
-/// Begins the entries of `AccessRule::identities` that stand for `workloads`. A sidecar replaces it
-/// with `spiffe://DOMAIN`; on a Gateway they match no client.
+/// Prefix of the entries of `AccessRule::identities` that represent `workloads`. A sidecar replaces
+/// it with `spiffe://DOMAIN`; on a Gateway they match no client.
 pub(crate) const LOCAL_WORKLOAD: &str = "local workload:";
 
 /// A Service as the parent of a route or as the target of a policy.

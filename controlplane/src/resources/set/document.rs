@@ -47,14 +47,14 @@ impl fmt::Display for Key {
 pub struct SourceText {
     /// The file name as the user gave it.
     pub name: String,
-    /// YAML or JSON.
+    /// The file's content, in YAML or JSON.
     pub text: String,
 }
 
 /// A stored document with its revisions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stored {
-    /// Canonical JSON.
+    /// The document as canonical JSON.
     pub text: Arc<str>,
     /// The revision that created the document.
     pub created: u64,

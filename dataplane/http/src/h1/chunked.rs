@@ -55,8 +55,8 @@ pub struct Chunked {
     budget: u32,
     /// Remaining allowance of trailer lines.
     lines: u32,
-    /// In an incomplete trailer section: the offset of the first incomplete line. `looked` counts
-    /// the bytes scanned.
+    /// Scanning an incomplete trailer section. `at` is the offset of the first incomplete line, and
+    /// `looked` counts the bytes scanned.
     at: u32,
     looked: u32,
 }
@@ -95,7 +95,7 @@ impl Chunked {
         }
     }
 
-    /// See [`crate::Body::next`].
+    /// Decodes the next part of a chunked body; see [`crate::Body::next`].
     ///
     /// # Errors
     /// If the chunked coding is malformed or exceeds the limits.

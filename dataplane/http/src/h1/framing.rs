@@ -207,7 +207,7 @@ impl HeadSummary {
         Ok(())
     }
 
-    /// Only the first error is reported.
+    /// Records an error, unless there is one already.
     fn set_error(&mut self, error: ParseError) {
         self.error.get_or_insert(error);
     }

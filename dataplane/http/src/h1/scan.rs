@@ -182,13 +182,13 @@ fn field_lines(
 pub(super) enum Line {
     Field {
         field: Field,
-        /// Offset after its LF.
+        /// Offset after the line's LF.
         next: usize,
     },
     /// A continuation of the previous value (obs-fold), in a response.
     Fold {
         value: Span,
-        /// Offset after its LF.
+        /// Offset after the line's LF.
         next: usize,
     },
     /// The empty line.

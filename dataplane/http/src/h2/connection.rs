@@ -40,7 +40,7 @@ pub enum Event<T> {
     Data { context: T, range: Range<usize>, end: bool },
     /// The message has ended with the trailers in the [`super::HeadText`].
     Trailers { context: T },
-    /// The stream is closed. Either the peer has reset it, or we have after the peer's error.
+    /// The stream was reset, by the peer or by us after the peer's error.
     Reset { context: T, code: ErrorCode, by_peer: bool },
     /// The peer's first SETTINGS have arrived.
     Ready,

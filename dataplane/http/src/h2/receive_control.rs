@@ -74,7 +74,7 @@ impl<T: Copy> Connection<T> {
         Ok(context.map(|context| Event::Reset { context, code, by_peer: true }))
     }
 
-    /// Priorities are deprecated and have no effect here, but the frame must be valid.
+    /// Validates and ignores a PRIORITY frame, since priorities are deprecated.
     fn on_priority(&mut self, id: StreamId, payload: &[u8], io: &mut Io<'_>) -> Outcome<T> {
         let error = match *payload {
             [a, b, c, d, _] if u31([a, b, c, d]) != id.0 => return Ok(None),

@@ -108,7 +108,7 @@ impl<T> Stream<T> {
 #[derive(Debug, Default)]
 pub(super) struct RecentResets {
     streams: VecDeque<StreamId>,
-    /// Any stream up to this one may have been reset.
+    /// Any stream up to this ID may have been reset.
     forgotten: StreamId,
 }
 

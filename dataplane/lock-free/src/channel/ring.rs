@@ -51,8 +51,8 @@ pub struct Receiver<T> {
     next: usize,
 }
 
-/// Non-null pointers come from `Box::into_raw` and are owned by their slot. `AtomicPtr` is `Send`
-/// for any `T`, so [`ring`], the only constructor, requires `T: Send`.
+/// The slots of a ring. Non-null pointers come from `Box::into_raw` and are owned by their slot.
+/// `AtomicPtr` is `Send` for any `T`, so [`ring`], the only constructor, requires `T: Send`.
 struct Slots<T>(Box<[AtomicPtr<T>]>);
 
 impl<T> Sender<T> {

@@ -24,7 +24,7 @@ const ROUNDS: usize = if cfg!(crossbeam_loom) { 2 } else { 16 };
 /// The state shared by publishers and subscribers. It is written only when a generation is created
 /// or freed, so it needs no cache-line padding.
 pub(super) struct Current<T> {
-    /// From a box, and non-null until `clear`.
+    /// The current generation. It comes from a `Box`, and is non-null until `clear`.
     node: Atomic<Node<T>>,
     /// Live nodes plus reservations.
     live: AtomicUsize,

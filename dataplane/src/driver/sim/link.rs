@@ -17,7 +17,7 @@ use std::sync::atomic::Ordering;
 use super::socket::AcceptOutcome;
 use crate::driver::ConnKey;
 
-/// One of the two directions.
+/// A direction of a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Direction {
     /// From the client to the server.
@@ -29,11 +29,11 @@ pub enum Direction {
 /// The connection state that a client's read observes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Read {
-    /// Bytes, or nothing yet.
+    /// The connection is open; there may be no bytes yet.
     Open,
     /// The server will send no more, and all it has sent is read.
     Ended,
-    /// The connection was reset; what had arrived is read.
+    /// The connection was reset, and all bytes that arrived before have been read.
     Reset,
 }
 
@@ -45,7 +45,7 @@ pub(super) enum CloseState {
     Arrived,
 }
 
-/// One direction.
+/// The bytes in one direction of a link.
 #[derive(Debug)]
 pub(super) struct ByteQueue {
     pub(super) wire: VecDeque<u8>,
@@ -155,7 +155,7 @@ impl Link {
         !self.up.arrived.is_empty() || self.up.end == CloseState::Arrived || self.cut
     }
 
-    /// The server resets: what has not arrived at the client is lost.
+    /// Resets the link from the server's side. Bytes that have not reached the client are lost.
     pub(super) fn reset_by_server(&mut self) {
         self.broken = true;
         self.down.lose_wire();

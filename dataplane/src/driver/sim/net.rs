@@ -72,7 +72,7 @@ pub struct Net {
     connects: VecDeque<(usize, SocketAddr)>,
 }
 
-/// One driver's side.
+/// The state of one driver in the simulated network.
 #[derive(Default)]
 pub(super) struct SimHost {
     pub(super) conns: ConnSlots<Conn>,
@@ -103,7 +103,7 @@ pub(super) struct Conn {
 }
 
 impl Net {
-    /// A network without connections, for so many drivers.
+    /// Creates a network without connections, for the given number of drivers.
     pub fn new(drivers: usize, rates: FaultRates, seed: u64) -> Rc<RefCell<Self>> {
         Rc::new(RefCell::new(Self {
             mono: Nanos::SECOND,
@@ -119,7 +119,7 @@ impl Net {
         }))
     }
 
-    /// Both clocks.
+    /// The monotonic clock and the wall clock.
     pub fn now(&self) -> Now {
         Now { mono: self.mono, wall_us: self.wall_us }
     }
@@ -131,7 +131,7 @@ impl Net {
         self.wall_us += self.mono.0 / 1_000 - before;
     }
 
-    /// The wall clock is set by so many microseconds.
+    /// Shifts the wall clock by the given microseconds.
     pub fn shift_wall_clock(&mut self, by_us: i64) {
         self.wall_us = self.wall_us.saturating_add_signed(by_us);
     }

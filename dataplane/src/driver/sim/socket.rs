@@ -11,7 +11,7 @@ use std::sync::{Arc, OnceLock};
 
 /// The port that simulated servers listen on.
 const SERVER_PORT: u16 = 6379;
-/// Ports of clients count from here.
+/// The first ephemeral port of simulated clients.
 const CLIENT_PORTS: u16 = 20_000;
 
 /// An accepted socket of the simulated network.
@@ -24,7 +24,7 @@ pub struct SimSocket {
 /// The fate of a socket that no driver has opened, for the network to apply.
 #[derive(Debug, Default)]
 pub(super) struct AcceptOutcome {
-    /// Dropped: the server has closed it.
+    /// Set once the server has dropped, and so closed, the socket.
     pub(super) dropped: AtomicBool,
     /// The rejection message sent before the close.
     pub(super) rejection_text: OnceLock<&'static [u8]>,

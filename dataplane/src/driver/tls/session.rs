@@ -65,9 +65,9 @@ pub(super) struct Session {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Closing {
     Open,
-    /// Requested, and follows the current payload.
+    /// `close_notify` is requested, and follows the current payload.
     Required,
-    /// `close_notify` is on its way.
+    /// `close_notify` is being sent.
     Notified,
     /// The TCP connection has been shut down.
     Done,

@@ -255,7 +255,7 @@ fn early_data_for_another_server_is_passed_over() {
     assert_eq!(got, b"hello");
 }
 
-/// Makes a server keep its sessions.
+/// A ticketer that issues no tickets, so that a server keeps its sessions itself.
 #[derive(Debug)]
 struct NoTickets;
 

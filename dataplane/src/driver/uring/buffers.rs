@@ -228,7 +228,7 @@ impl BufferRing {
         unsafe { std::slice::from_raw_parts(self.storage.address(id), len) }
     }
 
-    /// Keeps the memory mapped for ever, for a ring that is torn down amid receives.
+    /// Leaks the memory, for a ring that is torn down with receives in flight.
     pub(super) fn leak(&mut self) {
         self.descriptors.len = 0;
         self.storage.leaked.set(true);

@@ -29,7 +29,7 @@ pub(super) enum Op {
     Watch,
     /// Waiting for room to send from a pipe.
     Writable,
-    /// Its key names an entry of `zero_copy_sends`, not a connection.
+    /// A zero-copy send. The key names an entry of `zero_copy_sends`, not a connection.
     SendZeroCopy,
 }
 

@@ -89,12 +89,12 @@ impl Ring {
         }
     }
 
-    /// Submits what is queued without waiting.
+    /// Submits the queued entries without waiting.
     pub(super) fn submit(&mut self) -> io::Result<()> {
         tolerate(self.ring.submit())
     }
 
-    /// Submits, waits for a completion, and moves all there are to `into`.
+    /// Submits, waits for a completion, and moves all available completions to `into`.
     pub(super) fn turn(&mut self, wait: Wait, into: &mut Vec<cqueue::Entry>) -> io::Result<()> {
         if let Some(delay) = self.gather_for.take().filter(|_| wait != Wait::Poll) {
             tolerate(self.wait_for(FULL_BATCH, delay.0))?;
@@ -115,13 +115,13 @@ impl Ring {
         Ok(())
     }
 
-    /// Submits, and waits at most `ns` for so many completions.
+    /// Submits, and waits at most `ns` for the given number of completions.
     fn wait_for(&mut self, completions: usize, ns: u64) -> io::Result<usize> {
         let span = Timespec::new().sec(ns / 1_000_000_000).nsec((ns % 1_000_000_000) as u32);
         self.ring.submitter().submit_with_args(completions, &SubmitArgs::new().timespec(&span))
     }
 
-    /// Enters without waiting, and lets the kernel run what it deferred to us.
+    /// Enters the ring without waiting, so that the kernel runs its deferred task work.
     fn enter(&mut self, want: u32) -> io::Result<usize> {
         const GETEVENTS: u32 = 1;
         let queued = self.ring.submission().len() as u32;

@@ -16,7 +16,8 @@ use super::completion::error_of;
 use super::table::Conn;
 use crate::driver::{ConnKey, Event, Payload};
 
-/// For smaller values, pinning pages and the notification cost more than a copy.
+/// Minimum size of a value for `SEND_ZC`. For smaller ones, pinning pages and the notification cost
+/// more than a copy.
 const MIN_VALUE_BYTES: usize = 64 << 10;
 /// `IORING_SEND_ZC_REPORT_USAGE`: the notification reports whether the kernel copied the data.
 pub(super) const REPORT_USAGE: u16 = 1 << 3;

@@ -18,7 +18,8 @@ const LOG_TARGET: &str = "dataplane::proxy::endpoint_failure";
 /// Minimum interval between failure logs for one endpoint. Without it, intermittent failures would
 /// flood the log.
 const SILENCE: Nanos = Nanos(10 * Nanos::SECOND.0);
-/// A stored failure is an HTTP status, a gRPC status, [`NOT_SERVING`] or a [`ProxyError`].
+/// Offset of gRPC statuses in a stored failure, which is an HTTP status, a gRPC status,
+/// [`NOT_SERVING`] or a [`ProxyError`].
 const FIRST_GRPC_STATUS: u32 = 1_000;
 const NOT_SERVING: u32 = 1_999;
 const FIRST_ERROR: u32 = 2_000;

@@ -10,7 +10,7 @@ const PREFIX_BYTES: usize = 5;
 pub(super) struct RateLimitRequest {
     #[prost(message, repeated, tag = "2")]
     pub(super) descriptors: Vec<Descriptor>,
-    /// 0 stands for 1.
+    /// The number of hits; 0 means 1.
     #[prost(uint32, tag = "3")]
     pub(super) hits_addend: u32,
 }

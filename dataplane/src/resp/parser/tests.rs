@@ -143,7 +143,7 @@ proptest! {
 }
 
 proptest! {
-    /// However the bytes are cut, the same requests come out.
+    /// The parsed requests are independent of how the input is split.
     #[test]
     fn cuts_change_nothing(
         args in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..40), 1..6),

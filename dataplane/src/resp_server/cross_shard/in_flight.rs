@@ -227,8 +227,8 @@ pub(in crate::resp_server) struct RemoteBatch {
     pub(in crate::resp_server) reply: Reply,
 }
 
-/// Maximum requests of a connection that wait for locks before all further ones are queued.
-/// Requests already in a batch may exceed it.
+/// Maximum number of a connection's requests that wait for locks before all further ones are
+/// queued. Requests already in a batch may exceed it.
 const MAX_DEFERRED: i32 = 64;
 
 /// A connection's requests that other shards have not answered yet.

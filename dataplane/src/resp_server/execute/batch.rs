@@ -23,7 +23,7 @@ pub(in crate::resp_server) const REQUESTS_PER_FLUSH: u64 = 1_024;
 /// 0: 0.52, 4: 0.30, 8: 0.25, 16: 0.235, 32: 0.228, 64: 0.230.
 pub(in crate::resp_server) const CHUNK: usize = 32;
 
-/// Where a request's bytes are.
+/// The location of a request's bytes.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::resp_server) enum Source {
     /// In a receive buffer, where the kernel put them.

@@ -1,4 +1,4 @@
-//! From received bytes to requests in the batch.
+//! Parses received bytes into the requests of a batch.
 
 #![forbid(unsafe_code)]
 

@@ -32,9 +32,9 @@ pub struct Filters {
 /// A fraction of requests.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Share {
-    /// At most the denominator.
+    /// The numerator of the share; at most the denominator.
     pub numerator: u32,
-    /// At least 1.
+    /// The denominator of the share; at least 1.
     pub denominator: u32,
 }
 

@@ -16,9 +16,9 @@ use base::time::Nanos;
 pub struct ConfigInput {
     /// The generation number.
     pub generation: u64,
-    /// In any order; each pair of port and hostname once.
+    /// The listeners, in any order. Each pair of port and hostname occurs once.
     pub listeners: Vec<Listener>,
-    /// In order of precedence: of two that match alike the first wins.
+    /// The routes in order of precedence: among equal matches, the first wins.
     pub routes: Vec<Route>,
     /// Ports of services.
     pub backends: Vec<Backend>,
@@ -35,7 +35,7 @@ pub struct Listener {
     pub port: u16,
     /// `example.com`, `*.example.com`, or all names.
     pub hostname: Option<String>,
-    /// The same for all listeners of a port.
+    /// The protocol, which is the same for all listeners of a port.
     pub protocol: Protocol,
 }
 
@@ -49,9 +49,9 @@ pub struct Route {
     pub created_us: Option<i64>,
     /// Indices of the listeners that the route is attached to.
     pub listeners: Vec<usize>,
-    /// As in [`Listener::hostname`]; none for all names.
+    /// Hostname patterns as in [`Listener::hostname`]; empty for all names.
     pub hostnames: Vec<String>,
-    /// In order of precedence.
+    /// The rules, in order of precedence.
     pub rules: Vec<Rule>,
 }
 
@@ -218,11 +218,11 @@ pub enum Key {
     },
     /// The value of a header.
     Header(String),
-    /// The path.
+    /// The request path.
     Path,
     /// The route's name.
     Route,
-    /// The method.
+    /// The request method.
     Method,
     /// The value of a query parameter.
     Query(String),

@@ -7,28 +7,29 @@ use rkyv::{Archive, Deserialize, Serialize};
 /// The field `algorithm`.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Algorithm {
-    /// `tokenBucket`
+    /// The algorithm `tokenBucket`.
     #[default]
     TokenBucket,
-    /// `slidingWindow`
+    /// The algorithm `slidingWindow`.
     SlidingWindow,
-    /// `slidingLog`
+    /// The algorithm `slidingLog`.
     SlidingLog,
-    /// `fixedWindow`
+    /// The algorithm `fixedWindow`.
     FixedWindow,
-    /// `concurrency`
+    /// The algorithm `concurrency`.
     Concurrency,
 }
 
 /// The fields `scope` and `consistency`.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Scope {
-    /// `scope: node`
+    /// Each node counts separately (`scope: node`).
     #[default]
     Node,
-    /// `scope: cluster` with `consistency: strict`
+    /// One node decides for each bucket (`scope: cluster` with `consistency: strict`).
     Strict,
-    /// `scope: cluster` with `consistency: eventual`
+    /// Nodes decide locally and exchange their usage (`scope: cluster` with `consistency:
+    /// eventual`).
     Eventual,
 }
 
@@ -55,7 +56,7 @@ pub struct Override {
 pub struct LimitOptions {
     /// How the limit counts.
     pub algorithm: Algorithm,
-    /// Which nodes share its buckets.
+    /// The nodes that share the limit's buckets.
     pub scope: Scope,
     /// Boundaries of a fixed window, if they follow a calendar.
     pub calendar: Option<Calendar>,

@@ -52,7 +52,7 @@ pub struct RuleId(pub u32);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BackendId(pub u32);
 
-/// An address; equal addresses are one endpoint, whichever backends have them.
+/// Identifies an endpoint. Equal addresses are one endpoint, even in different backends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct EndpointId(pub u32);
 

@@ -110,7 +110,7 @@ pub(crate) struct Host {
     pub(crate) kind: HostKind,
     /// Whether the host has any exact path.
     pub(crate) has_exact: bool,
-    /// Bit `n`: there is a prefix of `n` segments.
+    /// Bit `n` is set if there is a path prefix with `n` segments.
     pub(crate) depths: u32,
     /// The path row of the prefix `/`, or [`NONE`].
     pub(crate) root: u32,
@@ -124,7 +124,7 @@ pub(crate) struct Host {
 #[rkyv(compare(PartialEq), derive(Clone, Copy, Debug))]
 #[repr(u8)]
 pub(crate) enum PathKind {
-    /// Without a trailing slash, so that `/` is empty.
+    /// A path prefix, stored without a trailing slash, so that `/` is empty.
     Prefix,
     Exact,
     /// A regular expression.
@@ -217,9 +217,9 @@ pub enum Balance {
 #[rkyv(derive(Clone, Copy, Debug))]
 #[repr(u8)]
 pub enum Announcement {
-    /// Version 1.
+    /// Version 1 of the PROXY protocol.
     Text,
-    /// Version 2.
+    /// Version 2 of the PROXY protocol.
     Binary,
 }
 

@@ -167,7 +167,7 @@ fn compilation_is_deterministic() {
     assert!(one.as_bytes() != changed.as_bytes());
 }
 
-/// Of equal matches the first gets all requests, whatever the order of their headers.
+/// Among equal matches the first gets all requests, whatever the order of their headers.
 #[test]
 fn shadowed_matches_are_reported() {
     let one = |path: &str, method: Option<&str>, headers: &[&str]| Match {

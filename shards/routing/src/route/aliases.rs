@@ -51,7 +51,7 @@ impl Alias {
     }
 }
 
-/// The byte that a percent escape at the start of `path` stands for.
+/// Decodes a percent escape at the start of `path`.
 pub(crate) fn escaped(path: &[u8]) -> Option<u8> {
     let [b'%', high, low, ..] = path else { return None };
     let digit = |byte: &u8| char::from(*byte).to_digit(16);

@@ -19,7 +19,7 @@ pub fn values<'a>(query: &'a [u8], name: &[u8]) -> impl Iterator<Item = &'a [u8]
     pairs.filter(move |(there, _)| is(there, name)).map(|(_, value)| value)
 }
 
-/// The bytes that an encoded value stands for.
+/// Decodes a percent-encoded query value.
 pub fn decoded(mut encoded: &[u8]) -> impl Iterator<Item = u8> {
     std::iter::from_fn(move || {
         let (byte, rest) = decode(encoded)?;

@@ -116,7 +116,8 @@ fn check_prefixes(new: &[&[u8]], existing: &BTreeSet<Box<[u8]>>) -> Done {
     Ok(())
 }
 
-/// With several shards, each one first runs this for a remote session, to search the redirect target.
+/// CLIENT TRACKING. With several shards, each one first runs this for a remote session, to search
+/// the redirect target.
 pub(crate) fn tracking(c: &mut Context<'_>) -> Done {
     let options = parse(c)?;
     let has_target = options.redirect.is_none_or(|target| find_target(c, target));

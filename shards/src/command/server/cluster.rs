@@ -206,7 +206,8 @@ fn slot_at(c: &Context<'_>, n: usize, none: &'static str) -> Result<SlotId, Comm
     slot.ok_or(CommandError::Text(none))
 }
 
-/// As in Redis, the count includes expired keys that have not been removed yet.
+/// CLUSTER COUNTKEYSINSLOT. As in Redis, the count includes expired keys that have not been removed
+/// yet.
 pub(crate) fn countkeysinslot(c: &mut Context<'_>) -> Done {
     only_in_cluster(c)?;
     let slot = slot_at(c, 2, "ERR Invalid slot")?;

@@ -96,7 +96,7 @@ pub(crate) fn config_rewrite(_: &mut Context<'_>) -> Done {
     Err(CommandError::Text("ERR The server is running without a config file"))
 }
 
-/// Roles come from `spec.cluster` of the Keyspace, never from this command.
+/// REPLICAOF. Roles come from `spec.cluster` of the Keyspace, never from this command.
 pub(crate) fn replicaof(c: &mut Context<'_>) -> Done {
     let is = |at: usize, word: &str| c.args.at(at).eq_ignore_ascii_case(word.as_bytes());
     if !(is(1, "no") && is(2, "one")) {

@@ -25,7 +25,7 @@ const ROWS: u64 = 4;
 const TOPS: [char; 3] = ['_', 'o', '#'];
 
 struct Column {
-    /// From 0 for the shortest spike to 11 for the longest.
+    /// The column's height, from 0 for the shortest spike to 11 for the longest.
     height: u64,
     age: String,
 }

@@ -63,7 +63,7 @@ pub(crate) fn parse_expiry(
     Ok(UnixMs(ms as u64))
 }
 
-/// Milliseconds since 1970, if they fit 63 bits.
+/// Converts an expiry to Unix milliseconds, if they fit 63 bits.
 pub(crate) fn absolute(c: &Context<'_>, value: i64, seconds: bool, relative: bool) -> Option<i64> {
     let ms = if seconds { value.checked_mul(1_000)? } else { value };
     if relative { ms.checked_add(c.now.unix_ms().0 as i64) } else { Some(ms) }

@@ -7,7 +7,7 @@ use crate::store::Key;
 
 /// Keys whose cache misses overlap.
 const CHUNK: usize = 32;
-/// With fewer keys, prefetching costs more than it saves. The server prefetches the first key.
+/// Minimum number of keys for prefetching to pay off. The server prefetches the first key.
 const MIN_KEYS: usize = 3;
 
 impl<'a> Context<'a> {

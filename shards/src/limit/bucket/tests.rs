@@ -80,7 +80,8 @@ impl Exact {
     }
 }
 
-/// Rates of all sizes: small ones, prime ones, faster than the clock, of years.
+/// Generates rates of all sizes: small, prime, faster than the clock's resolution, and with periods
+/// of years.
 fn rates() -> impl Strategy<Value = (u64, u64, u32)> {
     prop_oneof![
         (1..50u64, 1..5_000u64, 1..9u32),

@@ -26,7 +26,7 @@ const SAVE_INTERVAL: Nanos = Nanos::SECOND;
 const RESPONSE_TIMEOUT: Nanos = CONNECT_TIMEOUT.after(Nanos::SECOND);
 /// Buckets that are copied in each interval after the reachable members have changed.
 const RESYNC_STEP: usize = 4_096;
-/// Bytes that end such a step early, so that copies of long logs do not delay heartbeats.
+/// Byte budget of one resync step, so that copies of long logs do not delay heartbeats.
 const RESYNC_STEP_BYTES: usize = 1 << 20;
 
 /// An effect that the caller of a [`Coordinator`] has to perform.

@@ -13,7 +13,7 @@ pub const MAX_FRAME_BYTES: usize = 1 << 20;
 pub enum Operation {
     /// Takes tokens if they are available. With two zeros it only reads.
     Take {
-        /// Tokens for the request at hand.
+        /// The tokens for the current request.
         cost: u32,
         /// Further tokens wanted as a lease.
         lease: u32,
@@ -22,9 +22,9 @@ pub enum Operation {
     Charge(u32),
     /// Returns the tokens of an earlier `Take`.
     Release {
-        /// As in the `Take`.
+        /// The cost of the original `Take`.
         cost: u32,
-        /// From its outcome.
+        /// The ticket from the outcome of the `Take`.
         ticket: u64,
     },
     /// Makes the bucket full.

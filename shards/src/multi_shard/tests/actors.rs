@@ -13,9 +13,9 @@ use super::tree::Tree;
 pub(super) enum Wrong {
     /// Transfers between accounts changed the sum (MULTI, EXEC).
     Sum,
-    /// Of two keys that are always set together, one is older (MSET).
+    /// MSET sets two keys together, yet one of them is older.
     Pair,
-    /// Of two keys that are set together, the one read later is older.
+    /// Two keys are set together, yet the key that was read later is older.
     Order,
     /// A key that is renamed had two names, or none (RENAME, EXISTS).
     Names,
@@ -107,7 +107,7 @@ pub(super) const KEYS: i64 = ACCOUNTS as i64 + 12;
 /// Enough members that a set is stored outside its entry.
 const MEMBERS: usize = 150;
 
-/// A key in one of five equal parts of the slots: those of 0 and of 4 are on different shards
+/// A key in one of five equal parts of the slots: keys of the parts 0 and 4 are on different shards
 /// of any node that has several.
 fn key(stem: &str, part: u32) -> String {
     let fits = |name: &String| (u32::from(slot_of(name.as_bytes()).get()) * 5) >> 14 == part;

@@ -43,7 +43,7 @@ enum Turn {
 pub(super) struct Node {
     pub(super) seats: Vec<Seat>,
     pub(super) clients: Vec<Client>,
-    /// By sender, then receiver.
+    /// Message queues, indexed by sender and then receiver.
     queues: Vec<Vec<VecDeque<Message>>>,
     pub(super) partition: Partition,
     node: Alone,

@@ -68,7 +68,7 @@ pub(super) struct Client {
     pub(super) seat: ShardId,
     pub(super) session: Session,
     pub(super) reply: Option<Vec<u8>>,
-    /// Whether its connection has ended.
+    /// Whether the client's connection has ended.
     pub(super) is_gone: bool,
 }
 

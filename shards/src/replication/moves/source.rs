@@ -20,7 +20,7 @@ use crate::time::Nanos;
 
 /// Bytes in one message, unless a single record is longer. A shard applies a message in one step.
 const PIECE_BYTES: usize = WINDOW_BYTES as usize / 128;
-/// Bytes that may be on their way to the target.
+/// Maximum bytes in flight to the target of a move.
 const MOVE_WINDOW_BYTES: u64 = WINDOW_BYTES / 4;
 /// Queued changes from which writers are slowed down, so that the target catches up.
 const MAX_QUEUED_BYTES: u64 = WINDOW_BYTES;
@@ -165,7 +165,8 @@ impl Source {
         }
     }
 
-    /// Records without a key, such as those of users and functions, stay with their replica set.
+    /// Queues records for the target. Records without a key, such as those of users and functions,
+    /// stay with their replica set.
     fn queue(&mut self, mut rest: &[u8]) {
         while !rest.is_empty() && self.phase != Phase::Aborted {
             let before = rest;

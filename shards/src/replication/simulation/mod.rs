@@ -1,5 +1,6 @@
-//! Each node has its own clock and journal. Raft is a register whose proposals and updates can be
-//! delayed. Clients append to lists, which reveals every lost, repeated or reordered write.
+//! A deterministic simulation of replication. Each node has its own clock and journal. Raft is a
+//! register whose proposals and updates can be delayed. Clients append to lists, which reveals
+//! every lost, repeated or reordered write.
 
 mod checker;
 mod node;

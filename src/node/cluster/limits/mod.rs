@@ -29,7 +29,7 @@ pub(crate) struct NodeLimits {
     pub(crate) service: Arc<LimitService>,
     pub(crate) config: Publisher<ActiveConfig>,
     pub(crate) directory: Publisher<PeerDirectory>,
-    /// One for each shard.
+    /// The waker of each shard.
     pub(crate) wakers: Vec<Waker>,
 }
 
@@ -70,7 +70,7 @@ fn unknown(limit: &str) -> LimitError {
     LimitError::Unknown(limit.chars().take(64).flat_map(char::escape_debug).collect())
 }
 
-/// Bucket names come from clients, so control characters are escaped.
+/// Escapes the control characters of a bucket name, which comes from clients.
 fn printable(bucket: &[u8]) -> String {
     let escape =
         |c: char| if c.is_control() { c.escape_debug().to_string() } else { c.to_string() };

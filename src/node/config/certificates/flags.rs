@@ -1,5 +1,5 @@
-//! Each certificate and key pair is read separately, so that a broken pair does not block the
-//! renewal of others.
+//! Certificates from `--tls-cert` and `--tls-key`. Each pair is read separately, so that a broken
+//! pair does not block the renewal of others.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -66,7 +66,7 @@ const fn bits(list: &[KnownHeader]) -> u64 {
 
 /// Headers that the proxy always generates itself.
 const OURS: u64 = bits(&[KnownHeader::Host, KnownHeader::ContentLength, KnownHeader::Expect]);
-/// Extended by a gateway.
+/// The headers to which a gateway appends its own hop.
 const HOPS: u64 = bits(&[KnownHeader::Via, KnownHeader::XForwardedFor, KnownHeader::Forwarded]);
 /// Headers that are forwarded only from a trusted client.
 const TRUSTED_ONLY: u64 = bits(&[

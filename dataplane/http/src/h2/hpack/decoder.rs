@@ -15,7 +15,7 @@ pub struct Decoder {
 struct DynamicTable {
     /// Names and values, oldest first. Evicted ones stay until their room is needed.
     bytes: Vec<u8>,
-    /// Newest first.
+    /// The entries of the dynamic table, newest first.
     entries: VecDeque<Entry>,
     size: usize,
     max_size: usize,

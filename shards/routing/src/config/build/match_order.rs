@@ -53,7 +53,7 @@ struct Candidate {
     host: HostKey,
     path: PathKey,
     specificity: Specificity,
-    /// Positions of its route, rule and match.
+    /// The indexes of the match's route, rule and match entry.
     position: [u32; 3],
     /// Rank of the route by creation time, oldest first, if it has one.
     seniority: Option<u32>,

@@ -1,6 +1,7 @@
-//! What Gateway API's text and conformance tests say of precedence (v1.2, HTTPRouteMatching,
-//! HTTPRouteMatchingAcrossRoutes, HTTPRouteHostnameIntersection, HTTPRouteListenerHostnameMatching,
-//! HTTPExactPathMatching, HTTPRouteHeaderMatching, HTTPRouteMethodMatching, HTTPRouteQueryParamMatching).
+//! Route precedence, as the Gateway API's specification and conformance tests define it (v1.2,
+//! HTTPRouteMatching, HTTPRouteMatchingAcrossRoutes, HTTPRouteHostnameIntersection,
+//! HTTPRouteListenerHostnameMatching, HTTPExactPathMatching, HTTPRouteHeaderMatching,
+//! HTTPRouteMethodMatching, HTTPRouteQueryParamMatching).
 
 use super::*;
 

@@ -48,7 +48,7 @@ struct Query<'a> {
 struct Match<'a> {
     member: &'a [u8],
     score: f64,
-    /// In the unit of the query.
+    /// The distance from the centre, in the unit of the query.
     distance: f64,
 }
 

@@ -13,7 +13,7 @@ use crate::time::{Nanos, Now};
 
 /// Rerouted reservations whose late response is still expected. The oldest ones are forgotten.
 const MAX_ABANDONED: usize = 4_096;
-/// Unacknowledged releases, counted for each member. The oldest ones are left to expire.
+/// Maximum number of unacknowledged releases for each member. The oldest ones are left to expire.
 const MAX_PENDING: usize = 65_536;
 const REPEAT_INTERVAL: Nanos = Nanos(500 * Nanos::MILLISECOND.0);
 

@@ -21,7 +21,7 @@ const STEP: usize = 20;
 const FAULTS_END: usize = 20_000;
 const RECOVERY_END: usize = 100_000;
 
-/// Each `*_until` is the end of a fault.
+/// A simulated machine. Each `*_until` field is the end time of a fault.
 #[derive(Default)]
 struct Machine {
     process: Option<Process>,

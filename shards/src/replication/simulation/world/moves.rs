@@ -43,7 +43,7 @@ pub(super) struct Sharding {
 }
 
 impl World {
-    /// Nodes for three primaries, of which there is one at first.
+    /// Creates nodes for three primaries, starting with one primary.
     pub(in crate::replication::simulation) fn sharded(
         seed: u64,
         planned: Option<(&'static str, MoveFault)>,

@@ -27,7 +27,7 @@ impl Items for Tiny {
     }
 }
 
-/// Numbers of which equal ones share a leaf.
+/// Numbers for which equal values share a leaf.
 #[derive(Clone, Debug)]
 struct Gather;
 
