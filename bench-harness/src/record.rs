@@ -159,7 +159,8 @@ pub(crate) struct Record {
     pub(crate) uncorrected: Histogram<u64>,
     /// For each thread, the number of replies that arrived in each slice.
     replies: Vec<Vec<u64>>,
-    /// When the script stopped the thread; of several threads the latest, if all were stopped.
+    /// The time at which the script stopped the thread. For several threads, the latest one, if all
+    /// were stopped.
     pub(crate) stopped_at: Option<Nanos>,
     /// Per-request samples, if requested.
     pub(crate) samples: Option<Vec<Sample>>,

@@ -15,7 +15,7 @@ use tokio::runtime::Handle;
 
 use crate::runtime::{random, start_runtime};
 
-/// Log filters and JSON logs know this module by this name.
+/// The log target of this module, which log filters and JSON logs depend on.
 const LOG_TARGET: &str = "controlplane::measure";
 
 /// Service ID on peer connections.

@@ -15,7 +15,7 @@ pub(crate) fn part_of<'a>(
     word: &str,
     candidates: impl IntoIterator<Item = &'a str>,
 ) -> Option<&'a str> {
-    /// Shorter words match too many candidates.
+    /// Minimum length of a word for suggestions. Shorter ones match too many candidates.
     const MIN_LEN: usize = 4;
     let word = word.to_lowercase();
     let is_near = |one: &&str| {

@@ -198,7 +198,8 @@ struct UpstreamSettings {
     name: Option<ServerName<'static>>,
     http: Arc<ClientConfig>,
     http2: Arc<ClientConfig>,
-    /// Offers no ALPN protocol, since the relayed protocol is unknown.
+    /// The configuration for TCP routes. It offers no ALPN protocol, since the relayed protocol is
+    /// unknown.
     tcp: Arc<ClientConfig>,
 }
 

@@ -18,7 +18,7 @@ pub fn trim_heap() {
 /// up to 64 MiB per heap after a large buffer is freed, which [`trim_heap`] cannot release. Call
 /// this before other threads start.
 pub fn limit_free_memory() {
-    /// Larger allocations use `mmap` and are released when freed.
+    /// Size above which allocations use `mmap`, and so are released when freed.
     const LARGE: i32 = 4 << 20;
     // SAFETY: no other thread uses the allocator yet.
     #[cfg(target_env = "gnu")]

@@ -1,3 +1,4 @@
+//! libFuzzer entry point of the target `commands`. Run it with
 //! `cargo fuzz run --features libfuzzer -s none commands`
 #![no_main]
 

@@ -1,3 +1,4 @@
+//! libFuzzer entry point of the target `hpack`. Run it with
 //! `cargo fuzz run --features libfuzzer -s none hpack`
 #![no_main]
 

@@ -1,3 +1,4 @@
+//! libFuzzer entry point of the target `http1_response`. Run it with
 //! `cargo fuzz run --features libfuzzer -s none http1_response`
 #![no_main]
 

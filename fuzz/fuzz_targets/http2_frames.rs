@@ -1,3 +1,4 @@
+//! libFuzzer entry point of the target `http2_frames`. Run it with
 //! `cargo fuzz run --features libfuzzer -s none http2_frames`
 #![no_main]
 

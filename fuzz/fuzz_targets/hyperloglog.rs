@@ -1,3 +1,4 @@
+//! libFuzzer entry point of the target `hyperloglog`. Run it with
 //! `cargo fuzz run --features libfuzzer -s none hyperloglog`
 #![no_main]
 

@@ -1,3 +1,4 @@
+//! libFuzzer entry point of the target `manifests`. Run it with
 //! `cargo fuzz run --features libfuzzer -s none manifests`
 #![no_main]
 

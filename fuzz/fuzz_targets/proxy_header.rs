@@ -1,3 +1,4 @@
+//! libFuzzer entry point of the target `proxy_header`. Run it with
 //! `cargo fuzz run --features libfuzzer -s none proxy_header`
 #![no_main]
 

@@ -1,3 +1,4 @@
+//! libFuzzer entry point of the target `raft_wire`. Run it with
 //! `cargo fuzz run --features libfuzzer -s none raft_wire`
 #![no_main]
 

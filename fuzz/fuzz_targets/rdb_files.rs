@@ -1,3 +1,4 @@
+//! libFuzzer entry point of the target `rdb_files`. Run it with
 //! `cargo fuzz run --features libfuzzer -s none rdb_files`
 #![no_main]
 

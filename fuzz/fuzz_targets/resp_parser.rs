@@ -1,3 +1,4 @@
+//! libFuzzer entry point of the target `resp_parser`. Run it with
 //! `cargo fuzz run --features libfuzzer -s none resp_parser`
 #![no_main]
 

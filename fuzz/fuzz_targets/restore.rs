@@ -1,3 +1,4 @@
+//! libFuzzer entry point of the target `restore`. Run it with
 //! `cargo fuzz run --features libfuzzer -s none restore`
 #![no_main]
 

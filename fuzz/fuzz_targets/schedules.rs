@@ -1,3 +1,4 @@
+//! libFuzzer entry point of the target `schedules`. Run it with
 //! `cargo fuzz run --features libfuzzer -s none schedules`
 #![no_main]
 

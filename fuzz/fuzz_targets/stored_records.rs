@@ -1,3 +1,4 @@
+//! libFuzzer entry point of the target `stored_records`. Run it with
 //! `cargo fuzz run --features libfuzzer -s none stored_records`
 #![no_main]
 

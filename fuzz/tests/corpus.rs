@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-/// Mutations tried for each file of the corpus.
+/// Number of mutations tried for each file of the corpus.
 const MUTATIONS: usize = 300;
 
 /// Bytes that are syntax for at least one parser.

@@ -36,7 +36,7 @@ pub struct BlockedCommand {
     pub db: DbId,
     /// The protocol version of the reply.
     pub protocol: Protocol,
-    /// CLIENT NO-TOUCH.
+    /// Whether the client has set CLIENT NO-TOUCH.
     pub no_touch: bool,
     /// Whether the client uses the standalone or a cluster port.
     pub mode: ServerMode,

@@ -12,7 +12,7 @@ use crate::counter::{CommandId, Counter, MAX_COMMANDS};
 use crate::time::Nanos;
 
 const PART_BITS: u32 = 4;
-/// Longer durations are clamped to this value: 137 s.
+/// Maximum recorded duration, 137 s. Longer ones are clamped.
 const MAX_NS: u64 = (1 << 37) - 1;
 const BUCKETS: usize = part_of(MAX_NS) + 1;
 
@@ -139,7 +139,7 @@ pub(crate) struct SpikesOfEvent {
 pub(crate) struct Spikes(BTreeMap<&'static str, SpikesOfEvent>);
 
 impl Spikes {
-    /// Samples kept per event, as in Valkey.
+    /// Number of samples kept per event, as in Valkey.
     const KEPT: usize = 160;
 
     pub(crate) fn add(&mut self, Spike { event, at, ms }: Spike) {

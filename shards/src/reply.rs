@@ -19,7 +19,7 @@ const SPLICED_FROM: usize = 64 << 10;
 /// The RESP version of a client.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Protocol {
-    /// The default of a new connection.
+    /// RESP2, the default of a new connection.
     #[default]
     Resp2,
     /// RESP3, selected by `HELLO 3`.

@@ -65,11 +65,11 @@ impl Transaction {
 /// Texts that describe a client in CLIENT LIST. Each is empty until it is set.
 #[derive(Debug, Default)]
 pub struct Labels {
-    /// `CLIENT SETNAME`.
+    /// The name from `CLIENT SETNAME`.
     pub name: Vec<u8>,
-    /// `CLIENT SETINFO LIB-NAME`.
+    /// The library name from `CLIENT SETINFO LIB-NAME`.
     pub library_name: Vec<u8>,
-    /// `CLIENT SETINFO LIB-VER`.
+    /// The library version from `CLIENT SETINFO LIB-VER`.
     pub library_version: Vec<u8>,
     /// The path of the Unix socket that the client has connected to.
     pub unix_socket: Option<Box<str>>,
@@ -78,7 +78,7 @@ pub struct Labels {
 /// The protocol state of a Redis client.
 #[derive(Debug)]
 pub struct Session {
-    /// `CLIENT ID`.
+    /// The ID that `CLIENT ID` returns.
     pub id: ClientId,
     /// Whether the client uses the standalone or a cluster port.
     pub mode: ServerMode,
@@ -100,13 +100,13 @@ pub struct Session {
     pub watched: Vec<(DbId, Box<[u8]>)>,
     /// Whether replies are sent.
     pub replies: ReplyMode,
-    /// `CLIENT NO-EVICT`.
+    /// Whether `CLIENT NO-EVICT` is on.
     pub no_evict: bool,
-    /// `CLIENT NO-TOUCH`.
+    /// Whether `CLIENT NO-TOUCH` is on.
     pub no_touch: bool,
-    /// `READONLY`.
+    /// Whether the client has sent `READONLY`.
     pub readonly: bool,
-    /// `CLIENT CAPA redirect`.
+    /// Whether the client has sent `CLIENT CAPA redirect`.
     pub follows_redirects: bool,
     /// The client's address. `None` on a Unix socket.
     pub peer: Option<SocketAddr>,

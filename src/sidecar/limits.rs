@@ -7,7 +7,7 @@ use controlplane::mesh::{LimitCall, LimitLink};
 use dataplane::limits::Delegate;
 use shards::limit::managed::Message;
 
-/// Operations in one call.
+/// Maximum number of operations in one call.
 const MAX_BATCH: usize = 64;
 /// After a failed call the sidecar decides by itself for this long, so that requests do not wait.
 const PAUSE: Duration = Duration::from_secs(5);

@@ -15,7 +15,7 @@ use crate::run::{self, Outcome};
 use crate::units::{self, show_ns};
 use crate::verdict::{self, Fault, Verdict, Warning};
 
-/// Attempts per rate while the machine is disturbed.
+/// Number of attempts per rate while the machine is disturbed.
 const ATTEMPTS: u32 = 3;
 /// Upper bound of the search.
 const MAX_RATE: u32 = 10_000_000;

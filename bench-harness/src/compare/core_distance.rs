@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use core_affinity::CoreId;
 use shards::time::Nanos;
 
-/// Round trips per timed batch.
+/// Number of round trips per timed batch.
 const TRIPS: u32 = 100;
 const BATCHES: usize = 200;
 /// Time limit of the measurement, which is slow on a shared core.

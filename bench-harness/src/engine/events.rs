@@ -10,7 +10,7 @@ use crate::record::Record;
 
 /// Delay before reconnecting after a connection was refused or closed unused.
 const RETRY_AFTER: Nanos = Nanos(100_000_000);
-/// A script's `response()` that takes longer is recorded as lateness.
+/// Duration of a script's `response()` above which it is recorded as lateness.
 const SLOW_CALLBACK: Nanos = Nanos(50_000);
 
 impl<D: Driver, C: Client> Engine<'_, D, C> {

@@ -38,13 +38,14 @@ pub(super) struct Waiting<A> {
 /// How the reply to a request is recorded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Role {
-    /// Sets up the connection, and is no request of the plan.
+    /// The request sets up the connection, and is not part of the plan.
     Handshake,
-    /// Precedes one request, as ASKING does. If it fails, that request shows the error.
+    /// The request precedes a planned one, as ASKING does. If it fails, the planned request shows
+    /// the error.
     Preamble,
     /// The reply is counted, and its latency is recorded.
     Timed,
-    /// Counted without a latency, because the last request of its batch is timed.
+    /// The reply is counted without a latency, because the last request of its batch is timed.
     Untimed,
 }
 

@@ -31,7 +31,7 @@ pub(crate) const QUANTILES: [(&str, f64); 6] =
 enum Detail {
     Summary,
     Distribution,
-    /// The distribution, and also that of the uncorrected latencies.
+    /// Prints the latency distribution, and also that of the uncorrected latencies.
     Uncorrected,
 }
 

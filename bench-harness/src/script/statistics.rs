@@ -5,7 +5,7 @@ use mlua::{Lua, MetaMethod, Table, UserData, UserDataFields, UserDataMethods, Va
 
 use crate::run::Outcome;
 
-/// wrk reports times in microseconds.
+/// Nanoseconds per microsecond, the unit in which wrk reports times.
 const NANOS_PER_MICRO: u64 = 1_000;
 
 /// A distribution, with the fields and methods of wrk2's statistics object.

@@ -42,7 +42,7 @@ const KEPT_ENTRIES: u64 = 500;
 /// The settings of a Raft group on one node.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// This node.
+    /// The ID of this node.
     pub node: NodeId,
     /// The directory of the log and snapshot, which only this group writes to.
     pub dir: PathBuf,

@@ -44,7 +44,7 @@ impl Connected<IncomingStream<'_, TcpListener>> for Remote {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Visitor {
     pub(crate) writer: Writer,
-    /// `None` without valid credentials.
+    /// The client's role; `None` without valid credentials.
     pub(crate) role: Option<Role>,
     /// Whether the request has a bearer token, valid or not.
     has_token: bool,

@@ -18,7 +18,8 @@ const ASSETS: [(&str, &str, &str); 4] = [
     ("licenses.txt", "text/plain; charset=utf-8", include_str!("../../console/dist/licenses.txt")),
 ];
 
-/// Allows only the console's own files. Trusted Types make the browser reject strings as HTML.
+/// The console's Content-Security-Policy. It allows only the console's own files, and Trusted Types
+/// make the browser reject strings as HTML.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
     img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; \
     frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'";

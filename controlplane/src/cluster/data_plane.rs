@@ -44,14 +44,14 @@ pub trait DataPlane: LinkHandler {
 pub struct PeerAddress {
     /// An IP address or a host name.
     pub host: String,
-    /// `None` until the host name has been resolved.
+    /// The resolved address; `None` until the host name has been resolved.
     pub socket: Option<SocketAddr>,
 }
 
 /// The cluster as this node knows it.
 #[derive(Clone)]
 pub struct ClusterState {
-    /// This node.
+    /// The ID of this node.
     pub me: NodeId,
     /// All current members, including this node.
     pub members: BTreeMap<NodeId, PeerAddress>,

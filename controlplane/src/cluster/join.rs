@@ -83,7 +83,7 @@ pub(super) struct JoinRequest {
     /// The name that others are to use instead of an IP address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     host: Option<String>,
-    /// Absent, and so 0, for releases from before feature levels.
+    /// The joining node's feature level. Absent, and so 0, for releases from before feature levels.
     #[serde(default)]
     feature_level: u32,
     /// Replaces the token: a MAC of this request under the cluster's shared secret.

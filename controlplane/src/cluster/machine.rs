@@ -101,7 +101,7 @@ pub(super) struct Trust {
     pub(super) number: u64,
     /// The index of the signing CA in `authorities`.
     pub(super) signer: usize,
-    /// Certificates, DER; none before the first change.
+    /// The trusted CA certificates in DER; empty before the first change.
     pub(super) authorities: Vec<Vec<u8>>,
 }
 

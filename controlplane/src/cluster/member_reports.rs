@@ -186,7 +186,8 @@ pub(super) fn voters_wanted(
     group: &GroupStatus,
     is_here: impl Fn(NodeId) -> bool,
 ) -> Option<std::collections::BTreeSet<NodeId>> {
-    /// Three voters tolerate one failure. More need `cluster promote`.
+    /// Number of nodes that become voters automatically. Three tolerate one failure; more need
+    /// `cluster promote`.
     const WANTED: usize = 3;
     /// Maximum log entries that a new voter may lack, since it would delay commits.
     const BEHIND: u64 = 100;

@@ -260,7 +260,8 @@ impl Cluster {
         rest: Duration,
         act: impl Fn(&T) + Send + 'static,
     ) -> io::Result<()> {
-        /// Lower priority than the thread that compiles configurations.
+        /// Nice value of the thread: a lower priority than that of the thread that compiles
+        /// configurations.
         const NICE: i32 = 10;
         let runtime = self.runtime.clone();
         let run = move || {

@@ -32,7 +32,7 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 /// The request of `LOCATE`: the caller's peer address.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Location {
-    /// `None` for the source address of the connection.
+    /// The node's IP address; `None` for the source address of the connection.
     ip: Option<IpAddr>,
     port: u16,
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -54,7 +54,7 @@ pub struct Change {
 pub struct DocumentChange {
     /// The document to change.
     pub key: Key,
-    /// Canonical JSON; none to delete it.
+    /// The document as canonical JSON; `None` to delete it.
     pub text: Option<Arc<str>>,
     /// Cached parse result of `text`.
     #[serde(skip)]

@@ -16,9 +16,9 @@ use super::system::{ResolvConf, static_addresses};
 
 /// TTL of addresses that do not come from DNS.
 const STATIC_TTL: Duration = Duration::from_secs(30);
-/// Addresses of one name that are used, and SRV records that are resolved.
+/// Maximum number of addresses that are used for one name, and of SRV records that are resolved.
 const MAX_ADDRESSES: usize = 1_000;
-/// SRV targets that are resolved at once. Each takes two sockets.
+/// Maximum number of SRV targets that are resolved at once. Each takes two sockets.
 const CONCURRENT_TARGETS: usize = 16;
 
 /// An address of a backend.

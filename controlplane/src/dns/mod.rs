@@ -30,7 +30,7 @@ use lookup::Lookup;
 pub use lookup::{Answer, NamedAddress, is_service};
 pub(crate) use system::ResolvConf;
 
-/// Log filters and JSON logs know this module by this name.
+/// The log target of this module, which log filters and JSON logs depend on.
 const LOG_TARGET: &str = "controlplane::names";
 
 /// Lower bound of the refresh interval, whatever the TTL.

@@ -25,7 +25,7 @@ pub(crate) struct ResolvConf {
     ndots: usize,
     /// Timeout of one query to one server.
     pub(super) timeout: Duration,
-    /// Rounds over all servers.
+    /// Number of rounds over all servers.
     pub(super) attempts: usize,
 }
 

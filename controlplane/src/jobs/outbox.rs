@@ -17,9 +17,9 @@ pub(super) const POLL_WAIT: Duration = Duration::from_secs(5);
 /// How long a light worker's poll waits. Thousands of them are idle at a time.
 pub(super) const LIGHT_POLL_WAIT: Duration = Duration::from_secs(20);
 const MAX_ORDERS_PER_POLL: usize = 1_000;
-/// A poll's response ends with the order that exceeds this size.
+/// Size budget of a poll's response, which ends with the order that exceeds it.
 const MAX_BYTES_PER_POLL: usize = 4 << 20;
-/// A light worker with more unacknowledged orders loses its channel.
+/// Maximum number of unacknowledged orders. A light worker with more loses its channel.
 const MAX_LIGHT_BACKLOG: usize = 250_000;
 const MAX_PENDING_READS: usize = 64;
 

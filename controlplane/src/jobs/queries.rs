@@ -13,7 +13,7 @@ use super::service::JobService;
 use super::state::RunId;
 use super::worker::{self, OUTPUT_PART};
 
-/// Jobs per query. The scheduler does nothing else while it builds a page.
+/// Number of jobs per query. The scheduler does nothing else while it builds a page.
 const PAGE: usize = 1_000;
 
 /// The admin port's handle on the jobs of a node.

@@ -8,7 +8,7 @@ use super::finished_spans::{FinishedSpans, Span};
 use super::state::instant;
 use crate::schedule::{self, Expression, Job, Schedule};
 
-/// Earlier schedules that are remembered for one job.
+/// Maximum number of earlier schedules that are remembered for one job.
 const MAX_EARLIER: usize = 4;
 /// The minimum distance between two instants of a schedule.
 const RESOLUTION: SignedDuration = SignedDuration::from_secs(1);

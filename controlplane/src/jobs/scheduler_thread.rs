@@ -20,7 +20,7 @@ use super::scheduler::{Effect, EndedRun, RequestError, Scheduler};
 use super::sessions::Sessions;
 use super::state::{Ending, Phase, RunId, WorkerId};
 
-/// Log filters and JSON logs know this module by this name.
+/// The log target of this module, which log filters and JSON logs depend on.
 const LOG_TARGET: &str = "controlplane::jobs::conductor";
 
 /// Maximum sleep, which bounds how late a clock step or a shutdown is noticed.

@@ -77,7 +77,7 @@ pub struct JobService {
 pub(super) struct Ending {
     /// Set when the service must start no new work.
     soon: AtomicBool,
-    /// Stop waiting for other nodes.
+    /// Set when the service must stop waiting for other nodes.
     now: AtomicBool,
 }
 

@@ -14,8 +14,8 @@ use crate::instance_guard::{InstanceGuard, Verdict};
 
 const LOG_TARGET: &str = "controlplane::jobs::conductor";
 
-/// A longer gap between two ticks means that this thread was stalled. It does not count against the
-/// workers.
+/// Maximum gap between two ticks. A longer one means that this thread was stalled, and does not
+/// count against the workers.
 const MAX_TICK: Duration = Duration::from_millis(1_100);
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
 /// A new scheduler waits for workers for `--worker-timeout`, but at most this long: requests wait too.
@@ -23,7 +23,7 @@ const MAX_RECONNECT_TIME: Duration = Duration::from_secs(15);
 /// Absence after which the cordon of a light worker is forgotten.
 const CORDON_EXPIRY: Duration = Duration::from_secs(7 * 86_400);
 const CORDON_CHECK_INTERVAL: Duration = Duration::from_secs(3_600);
-/// Expired workers that are logged one by one at a time.
+/// Maximum number of expired workers that are logged one by one at a time.
 const MAX_LOGGED: usize = 10;
 
 /// The sessions of all workers with one scheduler.

@@ -24,7 +24,7 @@ pub(super) struct Lease {
     identity: String,
     held_until: Mutex<Option<Instant>>,
     is_released: AtomicBool,
-    /// Held during each attempt, so that a renewal cannot undo the release.
+    /// A lock that is held during each attempt, so that a renewal cannot undo the release.
     attempt: tokio::sync::Mutex<()>,
 }
 

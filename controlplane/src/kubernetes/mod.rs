@@ -40,7 +40,8 @@ use store::{Changes, Event, Store};
 
 /// Pause before a step that has failed is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// Watch events that may wait for the store. At the limit, the watches stop reading.
+/// Maximum number of watch events that may wait for the store. At the limit, the watches stop
+/// reading.
 const MAX_QUEUED_EVENTS: usize = 1_024;
 
 /// A controller's role, and the location of the API server.

@@ -25,7 +25,7 @@ pub const WORKER_POLL: u8 = 65;
 
 /// Status code of a successful call. The body is the response.
 pub(crate) const OK: u8 = 0;
-/// This call has failed; the body says why.
+/// Status code of a failed call. The body has the reason.
 pub(crate) const FAILED: u8 = 1;
 /// Status code for a token that is not accepted. The body has the reason.
 pub(crate) const REJECTED: u8 = 2;

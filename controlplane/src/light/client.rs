@@ -17,7 +17,8 @@ use crate::runtime::random;
 /// Timeout of connecting, the handshake and the first call together.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 const MAX_RESPONSE_BYTES: u32 = 64 << 20;
-/// A node that has just started may not know the token anchor yet, so one mismatch proves nothing.
+/// Number of attempts before an anchor mismatch counts. A node that has just started may not know
+/// the token anchor yet.
 const ANCHOR_ATTEMPTS: u32 = 5;
 
 /// Why a call has no response.

@@ -16,7 +16,7 @@ use crate::light::MemberName;
 
 const TTL_SECONDS: u32 = 30;
 const MAX_MESSAGE_BYTES: usize = 4_096;
-/// Queries that wait for another server. Further ones get SERVFAIL.
+/// Maximum number of queries that wait for another server. Further ones get SERVFAIL.
 const MAX_FORWARDED: usize = 256;
 /// Timeout for one server. It is shorter than that of clients, so that they go on with their search list.
 const FORWARD_TIMEOUT: Duration = Duration::from_millis(1_500);

@@ -7,7 +7,7 @@ use raft::{GroupStatus, NodeId};
 
 use super::CacheReport;
 
-/// Voters without which no failover can be committed when a node fails.
+/// Minimum number of voters with which a failover can be committed when a node fails.
 const MIN_VOTERS: usize = 3;
 
 /// Why `spec.cluster` cannot be applied.

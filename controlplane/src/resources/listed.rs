@@ -29,7 +29,7 @@ const KUBECTL_COPY: &str = "kubectl.kubernetes.io/last-applied-configuration";
 pub struct ListedDocument {
     /// Location of the document's first line.
     pub source: SourceLocation,
-    /// JSON takes a fraction of the memory that a tree does.
+    /// The document as JSON text, which takes a fraction of the memory of a tree.
     text: Arc<str>,
 }
 

@@ -13,15 +13,16 @@ pub struct Cron {
     pub(crate) minutes: u64,
     /// Bit n is set if the schedule matches hour n.
     pub(crate) hours: u32,
-    /// Bit n: on day n of the month.
+    /// Bit n is set if the schedule matches day n of the month.
     pub(crate) days: u32,
-    /// Bit n: n days before the last of the month.
+    /// Bit n is set if the schedule matches n days before the last day of the month.
     pub(crate) days_before_last: u32,
-    /// Bit n: on the day from Monday to Friday that is nearest to day n; bit 0: to the last day.
+    /// Bit n is set if the schedule matches the workday nearest to day n; bit 0 is for the last
+    /// day.
     pub(crate) nearest_workdays: u32,
     /// Bit n is set if the schedule matches month n.
     pub(crate) months: u16,
-    /// Bit n: on weekday n; Sunday is 0.
+    /// Bit n is set if the schedule matches weekday n. Sunday is 0.
     pub(crate) weekdays: u8,
     /// Weekday masks for the first to fifth occurrence in the month, and for the last.
     pub(crate) nth_weekdays: [u8; 6],

@@ -31,7 +31,7 @@ pub enum ConcurrencyPolicy {
 /// Which runs start late, after an outage or a jump of the clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum MissedRuns {
-    /// None: a run starts within a minute, or never.
+    /// No missed run starts: a run starts within a minute, or never.
     Skip,
     /// Only the latest missed run.
     #[default]

@@ -115,9 +115,9 @@ pub struct ControlPlane {
     to_keep: watch::Sender<Arc<ConfigState>>,
     /// The revision in the configuration file.
     kept: Mutex<u64>,
-    /// Held from the check of a change until it is written.
+    /// A lock that is held from the validation of a change until it is written.
     writing: Mutex<()>,
-    /// Held while a committed configuration is published to the data path.
+    /// A lock that is held while a committed configuration is published to the data path.
     following: Mutex<()>,
     cluster: OnceLock<Cluster>,
     /// Whether this node belongs to a cluster whose Raft group it has not started yet.

@@ -30,19 +30,19 @@ const KEEP: Duration = Duration::from_secs(2);
 /// The command-line options for joining or forming a cluster.
 #[derive(Clone, Debug, Default)]
 pub struct PeerOptions {
-    /// `--peer`
+    /// The peer address (`--peer`).
     pub address: Option<PeerPort>,
-    /// `--join`
+    /// The join token (`--join`).
     pub join: Option<Join>,
-    /// `--initial-peers` and `--cluster-secret-file`
+    /// The settings of peer discovery (`--initial-peers` and `--cluster-secret-file`).
     pub discovery: Option<Discovery>,
-    /// `--initial-config`
+    /// The files of `--initial-config`.
     pub initial_config: Vec<SourceText>,
-    /// `--trust-domain`
+    /// The mesh's trust domain (`--trust-domain`).
     pub trust_domain: Option<String>,
     /// The peer port of the process that this one replaces.
     pub inherited: Option<Arc<TcpListener>>,
-    /// Gets the member list and the data links.
+    /// The data plane, which gets the member list and the data links.
     pub data_plane: Option<Arc<dyn cluster::DataPlane>>,
 }
 

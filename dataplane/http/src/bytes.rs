@@ -4,7 +4,7 @@ use base::swar::{HIGH, ONES};
 
 /// Class of the bytes of a token (RFC 9110 section 5.6.2): methods, field names, codings.
 pub(crate) const TOKEN: u8 = 1;
-/// Allowed in a path: visible ASCII except `?`, `#` and `\`.
+/// Class of the bytes of a path: visible ASCII except `?`, `#` and `\`.
 ///
 /// RFC 3986 section 3.3 is stricter, but browsers send some other characters unencoded. Backslashes
 /// are excluded because some backends treat them as slashes.

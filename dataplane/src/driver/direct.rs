@@ -38,13 +38,13 @@ pub struct PathCounts {
     pub received_direct: u64,
     /// Bytes received into a pipe.
     pub received_spliced: u64,
-    /// Sent with a copy from user space.
+    /// Bytes sent with a copy from user space.
     pub sent_copied: u64,
     /// Bytes sent from a pipe.
     pub sent_spliced: u64,
     /// Bytes sent with `SEND_ZC`, without a copy.
     pub sent_zero_copy: u64,
-    /// Sent with `SEND_ZC`, but copied by the kernel.
+    /// Bytes sent with `SEND_ZC`, but copied by the kernel.
     pub sent_zero_copy_fallback: u64,
 }
 

@@ -15,7 +15,7 @@ pub enum DriverKind {
     Uring,
     /// `epoll`, anywhere.
     Epoll,
-    /// A simulated network; in tests only, the command line does not know it.
+    /// A simulated network. It exists only in tests, not on the command line.
     Sim,
 }
 

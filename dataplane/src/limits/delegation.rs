@@ -9,7 +9,7 @@ use shards::limit::managed::{Caller, Outcome};
 use super::PolicySource;
 use crate::driver::Waker;
 
-/// Operations that wait for the node. Further ones are decided locally.
+/// Maximum number of operations that wait for the node. Further ones are decided locally.
 const MAX_WAITING: usize = 4_096;
 
 /// An operation on a bucket, on its way to a node.

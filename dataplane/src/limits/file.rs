@@ -21,7 +21,7 @@ const MAGIC: &[u8] = b"CLQUOTA1";
 const CHECKSUM: crc::Crc<u32> = crc::Crc::<u32>::new(&crc::CRC_32_ISCSI);
 /// The file is compacted when it exceeds twice its last compacted size by this much.
 const COMPACTION_SLACK: usize = 1 << 20;
-/// Saves, about one a second, that may wait for the disk.
+/// Maximum number of saves, about one a second, that may wait for the disk.
 const MAX_WAITING_SAVES: usize = 64;
 
 /// Maximum bytes that are buffered for the next attempt while the disk fails.

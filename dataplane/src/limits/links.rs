@@ -24,7 +24,7 @@ const IDLE_TIMEOUT: Nanos = Nanos(3 * Nanos::SECOND.0);
 const REDIAL_INTERVAL: Nanos = Nanos(100 * Nanos::MILLISECOND.0);
 /// Messages for a node are dropped while this much is waiting to be sent to it.
 const MAX_UNSENT_BYTES: usize = 16 << 20;
-/// Incoming links beyond one for each member.
+/// Maximum number of incoming links beyond one for each member.
 const MAX_EXTRA_LINKS: usize = 64;
 
 pub(super) enum LinkEvent {
@@ -86,7 +86,7 @@ struct Outgoing {
 }
 
 struct Incoming {
-    /// `None` during the handshake.
+    /// The peer's ID; `None` during the handshake.
     member: Option<MemberId>,
     is_guest: bool,
     stream: Stream,

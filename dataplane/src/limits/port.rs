@@ -9,7 +9,7 @@ use crate::channel::ring::{Receiver, Sender};
 use crate::driver::{Driver, Waker};
 use crate::shard::Context;
 
-/// Batches that a shard takes from the service in one turn.
+/// Maximum number of batches that a shard takes from the service in one turn.
 const BATCHES_PER_TURN: usize = 8;
 
 /// The batch that a shard sends to the service at the end of a turn.

@@ -23,7 +23,7 @@ use crate::publish::{Publisher, Subscriber};
 
 /// Batches or commands in each ring.
 const RING_CAPACITY: usize = 1_024;
-/// Incoming links that may wait for the thread.
+/// Maximum number of incoming links that may wait for the thread.
 const WAITING_LINKS: usize = 256;
 const UPGRADE_STEP_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 /// How long operations on other nodes may take to complete before the links close.
@@ -39,7 +39,7 @@ pub trait PolicySource: Send {
 pub struct LimitServiceSetup {
     /// The number of shards.
     pub shards: usize,
-    /// `--limit-buckets`.
+    /// Maximum number of buckets (`--limit-buckets`).
     pub max_buckets: u32,
     /// The configuration, for its limits.
     pub config: Box<dyn PolicySource>,
@@ -180,7 +180,7 @@ struct Lane {
 }
 
 struct Worker {
-    /// Tags are the number of the shard and its caller.
+    /// The coordinator of cluster-wide limits. Tags are the number of the shard and its caller.
     coordinator: Coordinator<(usize, Caller)>,
     lanes: Vec<Lane>,
     links: Links,

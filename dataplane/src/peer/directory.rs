@@ -43,11 +43,11 @@ impl PartialEq for LinkSecurity {
 /// The current members. It is empty on a node that is in no cluster.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct PeerDirectory {
-    /// This node.
+    /// The ID of this node.
     pub me: MemberId,
     /// All members, including this node.
     pub members: BTreeMap<MemberId, Member>,
-    /// `None` outside a cluster.
+    /// The TLS settings of links; `None` outside a cluster.
     pub security: Option<LinkSecurity>,
 }
 

@@ -9,7 +9,8 @@ use crate::channel::ring::{Receiver, Sender, ring};
 use crate::driver::{Socket, Waker};
 use crate::publish::{Publisher, publication};
 
-/// Links that may wait for one shard. Further ones are closed, and their peers dial again.
+/// Maximum number of links that may wait for one shard. Further ones are closed, and their peers
+/// dial again.
 const WAITING_LINKS: usize = 1_024;
 
 /// A data link before its TLS handshake. Dropping it closes the link.

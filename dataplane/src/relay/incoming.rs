@@ -10,7 +10,7 @@ use crate::peer::IncomingLink;
 use crate::replication::port::Route;
 use crate::shard::{Context, Owner};
 
-/// Longer than any two socket addresses.
+/// Maximum length of a relay header, which is longer than any two socket addresses.
 const MAX_HEADER_BYTES: usize = 256;
 
 type Addresses = (Option<SocketAddr>, Option<SocketAddr>);

@@ -20,7 +20,7 @@ use crate::storage::port::{JournalCursor, JournalPort, JournalState};
 /// The checkpoint's name in the data directory. A node that has this file waits for its cluster
 /// before it serves keys.
 pub const CHECKPOINT_FILE: &str = "replication";
-/// Jobs that may wait before the replica slows its primary down.
+/// Maximum number of jobs that may wait before the replica slows its primary down.
 const MAX_JOBS: usize = 64;
 const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
@@ -40,7 +40,7 @@ enum Job {
 
 pub(super) struct Disk {
     shared: Arc<Shared>,
-    /// `None` with `durability: none`.
+    /// The journal; `None` with `durability: none`.
     journal: Option<JournalCursor>,
     gathered: Box<Batches>,
     jobs: flume::Sender<Job>,

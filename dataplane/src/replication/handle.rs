@@ -19,7 +19,7 @@ use crate::publish::Publisher;
 use crate::shard::ShardHandle;
 use crate::storage::port::{JournalPort, Wake};
 
-/// Incoming links that may wait for the thread.
+/// Maximum number of incoming links that may wait for the thread.
 const WAITING_LINKS: usize = 64;
 
 /// The inputs of the replication thread.
@@ -45,9 +45,9 @@ pub struct ReplicationSetup {
 /// The committed replica map and membership, from the control plane.
 #[derive(Clone)]
 pub struct ClusterUpdate {
-    /// `None` if the cache is not replicated.
+    /// The replica map; `None` if the cache is not replicated.
     pub map: Option<Arc<ReplicaMap>>,
-    /// This node.
+    /// The ID of this node.
     pub me: MemberId,
     /// All nodes of the cluster.
     pub nodes: BTreeSet<MemberId>,
@@ -87,7 +87,7 @@ pub struct ShareStatus {
     pub slots: usize,
     /// Slots of the whole cache that are still to move.
     pub unbalanced_slots: usize,
-    /// `spec.cluster.primaries`.
+    /// The configured number of primaries (`spec.cluster.primaries`).
     pub primaries: usize,
     /// The replica sets that exist.
     pub sets: usize,

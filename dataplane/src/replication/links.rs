@@ -20,7 +20,7 @@ const SILENCE_TIMEOUT: Nanos = Nanos(2 * Nanos::SECOND.0);
 const REDIAL_INTERVAL: Nanos = millis(100);
 /// How long a node with another password is not dialled. It is reported for three times as long.
 const REJECTION_INTERVAL: Nanos = Nanos::SECOND;
-/// Links that may be in their handshake at once, beyond one for each member.
+/// Maximum number of links that may be in their handshake at once, beyond one for each member.
 const MAX_PENDING_LINKS: usize = 64;
 
 /// An event from the links for the replicator.
@@ -52,7 +52,7 @@ pub(super) struct Links {
     next_dial: BTreeMap<MemberId, Nanos>,
     /// The time of each member's last message, on any link.
     last_message: BTreeMap<MemberId, Nanos>,
-    /// When a node last showed another password.
+    /// The time at which each node last presented a different password.
     rejected: BTreeMap<MemberId, Nanos>,
     /// This node's hello; `None` while the cache is not replicated.
     hello: Option<Hello>,

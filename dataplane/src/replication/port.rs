@@ -13,7 +13,8 @@ use shards::stripes::StripeSet;
 use crate::channel::ring::{Receiver, Sender, ring};
 use crate::driver::Waker;
 
-/// Commands that may wait for one shard, and buffers that may wait for the thread.
+/// Maximum number of commands that may wait for one shard, and buffers that may wait for the
+/// thread.
 const RING_SLOTS: usize = 64;
 
 /// The source of changes to a shard's store.
@@ -53,7 +54,7 @@ impl Route {
 /// The slot plan and routing for the shards of a sharded cache.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SlotDirective {
-    /// Rises with each change of the plan or the route.
+    /// A counter that rises with each change of the plan or the route.
     pub(crate) generation: u64,
     pub(crate) plan: SlotPlan,
     /// Slots whose new commands run.

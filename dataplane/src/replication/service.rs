@@ -52,7 +52,7 @@ pub(super) struct Service {
     seed: u64,
     /// The incarnation that each session begins with.
     incarnation: Incarnation,
-    /// Empty for the host of the peer address.
+    /// The host that is announced to clients; empty for the host of the peer address.
     announced_host: String,
     hello: Hello,
     domain: FailureDomain,

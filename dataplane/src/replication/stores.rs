@@ -18,14 +18,15 @@ use crate::driver::Waker;
 
 /// How often the directive is repeated.
 const DIRECTIVE_INTERVAL: Nanos = millis(200);
-/// A shard that has read no directive for this long hangs. A script in a transaction may take 5 s.
+/// Time without reading a directive after which a shard counts as hung. A script in a transaction
+/// may take 5 s.
 const STALL_TIMEOUT: Nanos = Nanos(8 * Nanos::SECOND.0);
-/// Chunks that each shard may send ahead.
+/// Number of chunks that each shard may send ahead.
 const CHUNK_CREDIT: u32 = 4;
 /// Maximum capacity of a buffer that is reused. A larger one is freed.
 const KEPT_BUFFER_BYTES: usize = 256 << 10;
 
-/// Commands that may wait for a shard before messages of PUBLISH are dropped.
+/// Maximum number of commands that may wait for a shard before messages of PUBLISH are dropped.
 const MAX_WAITING_PUBLISHES: usize = 4_096;
 
 /// Output of the shards, in stream order.

@@ -25,13 +25,13 @@ use super::output::pubsub::number_of;
 use crate::driver::{ConnKey, Driver, Socket};
 use crate::shard::{Context, Owner, SharedPlacement, TransitGuard, shard_of_client};
 
-/// Connections that may begin to move in one turn. Each costs a few system calls.
+/// Maximum number of connections that may begin to move in one turn. Each costs a few system calls.
 const MOVES_PER_TURN: usize = 8;
 
 /// The shards to which a connection may move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Mobility {
-    /// None, because the driver holds its TLS session.
+    /// The connection cannot move, because the driver holds its TLS session.
     Fixed,
     /// The connection may live on any shard that serves connections.
     Free,

@@ -65,7 +65,7 @@ use migration::Migrations;
 pub(crate) use migration::MovedClient;
 use timers::Timer;
 
-/// Longer buffers are given back to the allocator.
+/// Maximum size of a buffer that is kept for reuse. Larger ones are freed.
 const MAX_RETAINED_BUFFER_BYTES: usize = 64 << 10;
 
 /// The reply to a plaintext client on a TLS port.

@@ -31,7 +31,7 @@ use crate::tls::TlsProfile;
 /// The plaintext, standalone Redis listener.
 const RESP: Listener = Listener { service: Service::Resp(ServerMode::Standalone), tls: None };
 
-/// Connections admitted per turn: about 150 us.
+/// Maximum number of connections admitted per turn: about 150 us.
 const ACCEPTS_PER_TURN: usize = 64;
 
 /// The properties shared by all connections of a listener. Sent with each connection to the shard

@@ -35,7 +35,7 @@ use crate::storage::loading::{LoadPort, LoadStep};
 use crate::storage::port::{JournalPort, JournalState};
 use crate::storage::snapshots::{SnapshotPort, SnapshotStep};
 
-/// Chunks of records loaded per turn: about 0.6 ms.
+/// Maximum number of chunks of records loaded per turn: about 0.6 ms.
 const PORTIONS_PER_TURN: usize = 2;
 /// Polling interval while the shard waits for other shards, the disk or a snapshot.
 const POLL_INTERVAL_NS: u64 = 1_000_000;

@@ -103,7 +103,7 @@ pub struct Mesh {
     me: ShardId,
     /// Number of batches per link.
     batches: usize,
-    /// Indexed by shard ID. `None` for this shard.
+    /// The links, indexed by shard ID; `None` for this shard.
     links: Vec<Option<Link>>,
     parker: Parker,
     waker: Arc<OnceLock<Waker>>,

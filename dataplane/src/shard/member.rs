@@ -21,7 +21,8 @@ use crate::replication::{ReplicationPort, lease_clock};
 /// Retry interval while a ring is full, a slot is locked or local work is unfinished.
 const RETRY_NS: u64 = Nanos::MILLISECOND.0;
 
-/// Smaller chunks use no credit, so that a walk through nearly empty slots waits for no other thread.
+/// Chunks below this size use no credit, so that a walk through nearly empty slots waits for no
+/// other thread.
 const FREE_CHUNK_BYTES: usize = 512;
 
 /// The client ID of the backup's dump. Real clients are numbered from 1.

@@ -60,7 +60,7 @@ pub struct CommandHeader {
     pub db: DbId,
     /// How the reply is encoded.
     pub protocol: Protocol,
-    /// CLIENT NO-TOUCH.
+    /// Whether the client has set CLIENT NO-TOUCH.
     pub no_touch: bool,
     /// Whether the request has large arguments in [`CommandBatch::long`].
     pub long: bool,

@@ -163,9 +163,9 @@ pub(super) struct Protocols {
     /// The Redis server. It also executes the commands that any protocol forwards from other
     /// shards.
     resp: RespServer,
-    /// `None` if the node runs no proxy.
+    /// The HTTP proxy; `None` if the node runs no proxy.
     http: Option<LazyProtocol<HttpProxy>>,
-    /// `None` if the node runs no proxy.
+    /// The TCP proxy; `None` if the node runs no proxy.
     tcp: Option<LazyProtocol<TcpProxy>>,
     /// The relay. It is created once a Redis client cannot be served by this node, or arrives
     /// through another node.

@@ -12,7 +12,7 @@ use crate::driver::Driver;
 use crate::replication::ReplicationPort;
 use crate::replication::port::{Command, Mode, Route};
 
-/// Commands of the replication thread in one turn: about 0.6 ms of applying.
+/// Maximum number of commands of the replication thread in one turn: about 0.6 ms of applying.
 const COMMANDS_PER_TURN: usize = 2;
 /// How long fencing waits for batches between shards. Rate-limit batches of the proxy never stop, so
 /// it cannot wait for zero.

@@ -13,7 +13,7 @@ const SATURATED: f64 = 0.85;
 const LIGHT: f64 = 0.6;
 /// The factor by which more shards must raise the throughput.
 const MIN_GAIN: f64 = 1.1;
-/// Windows in a row without that gain after which a successful trial is undone.
+/// Number of windows in a row without that gain after which a successful trial is undone.
 const MAX_MISSES: u8 = 4;
 /// The delay after the first failed trial. It doubles with each further one.
 const MIN_RETRY_DELAY: Nanos = Nanos(4 * Nanos::SECOND.0);

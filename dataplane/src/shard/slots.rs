@@ -15,7 +15,7 @@ use super::member::ShardMember;
 use crate::driver::{Driver, Wait};
 use crate::replication::port::{Mode, Route, SlotDirective};
 
-/// Keys removed, or empty slots visited, per turn: about 50 us.
+/// Maximum number of keys removed, or empty slots visited, per turn: about 50 us.
 const DISCARD_BUDGET: usize = 256;
 /// Polling interval while the shard waits for a lock, an export or the disk.
 const RETRY_NS: u64 = 1_000_000;

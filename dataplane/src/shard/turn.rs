@@ -14,7 +14,7 @@ use super::protocols::Protocols;
 use super::{Context, EventLoop, UpgradePhase};
 use crate::driver::{Driver, Event, Tls, Wait};
 
-/// Entries of SLOWLOG that a shard copies for the admin API.
+/// Maximum number of entries of SLOWLOG that a shard copies for the admin API.
 const MAX_SLOW_COMMANDS: usize = 32;
 
 impl<D: Driver> EventLoop<D> {

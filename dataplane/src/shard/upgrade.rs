@@ -28,10 +28,11 @@ const ACCEPT_GRACE: Nanos = millis(20);
 const REDIS_GRACE: Nanos = millis(100);
 /// Time after which busy Redis clients are closed, since new ones are waiting.
 const REDIS_TIMEOUT: Nanos = millis(2_000);
-/// Batches of the proxy's rate limits never stop, so the links need not become empty.
+/// Time limit for the cross-shard links to drain. Batches of the proxy's rate limits never stop, so
+/// the links may never become empty.
 const MESH_GRACE: Nanos = millis(50);
-/// Closing an idle HTTP/1 connection races with its next request. Most clients send one within this
-/// time, and get `Connection: close`.
+/// Grace period for idle HTTP/1 connections. Closing an idle HTTP/1 connection races with its next
+/// request. Most clients send one within this time, and get `Connection: close`.
 const KEEP_ALIVE_GRACE: Nanos = millis(2_000);
 /// Maximum interval at which the new process renews its accepts. The interval doubles up to it.
 const MAX_RENEWAL_INTERVAL: Nanos = millis(60_000);
@@ -119,7 +120,7 @@ pub(super) struct Upgrade {
     empty_since: Option<Nanos>,
     import: Option<LoadPort>,
     export: Option<Box<KeyExport>>,
-    /// Kept alive for the values that it has lent to storage threads.
+    /// The detached recorder, kept alive for the values that it has lent to storage threads.
     detached_recorder: Option<Box<Recorder>>,
 }
 

@@ -26,7 +26,8 @@ use crate::channel::ring::{Receiver, Sender, ring};
 
 /// Target size of one chunk: about a thousand keys, which a shard loads in 0.3 ms.
 const CHUNK_BYTES: usize = 128 << 10;
-/// Chunks queued per shard: 8 MB, which keeps the shard busy while a file is read.
+/// Maximum number of chunks queued per shard: 8 MB, which keeps the shard busy while a file is
+/// read.
 const PORTIONS: usize = 64;
 /// Interval at which the recovery thread polls a full ring.
 const FULL_RING_POLL: Duration = Duration::from_micros(100);

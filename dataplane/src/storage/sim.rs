@@ -25,7 +25,7 @@ pub struct Faults {
     pub failing_write: Option<u32>,
     /// Maximum total size of all files.
     pub capacity: Option<u64>,
-    /// Writes may be cut short.
+    /// Whether writes may be cut short.
     pub short_writes: bool,
     /// File syncs that succeed before one reports success but loses its data.
     pub lying_sync: Option<u32>,

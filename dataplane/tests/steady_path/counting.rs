@@ -16,7 +16,7 @@ use seccompiler::{
 };
 use shards::command::NodeInfo;
 
-/// Held by the running test, because all tests share the counters.
+/// A lock that the running test holds, because all tests share the counters.
 static TURN: Mutex<()> = Mutex::new(());
 
 /// Waits until no other test uses the counters.

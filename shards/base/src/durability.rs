@@ -6,7 +6,7 @@ pub enum Durability {
     /// A crash loses all keys: nothing is stored.
     #[default]
     None,
-    /// The changes of the last second.
+    /// A crash loses the changes of the last second.
     Everysec,
     /// A crash loses no acknowledged write.
     Always,

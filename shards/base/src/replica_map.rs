@@ -43,7 +43,7 @@ pub type Incarnation = u64;
 pub enum Acknowledge {
     /// A write is acknowledged as soon as the primary has executed it.
     Primary,
-    /// When all in-sync replicas have every change so far.
+    /// A write is acknowledged once all in-sync replicas have every change so far.
     Replicas,
 }
 
@@ -53,7 +53,7 @@ pub enum Acknowledge {
 pub struct ClusterSpec {
     /// Number of replica sets.
     pub primaries: usize,
-    /// Replicas of each primary.
+    /// Number of replicas of each primary.
     pub replicas: usize,
     /// The point at which the primary replies.
     pub acknowledge: Acknowledge,
@@ -81,7 +81,7 @@ impl ClusterSpec {
 pub struct ReplicaSet {
     /// Counts the changes of this set, for compare-and-swap.
     pub version: u64,
-    /// Rises with each new primary.
+    /// The epoch, which rises with each new primary.
     pub epoch: Epoch,
     /// The primary of the epoch.
     pub primary: MemberId,

@@ -22,7 +22,7 @@ pub struct Transfer {
 /// One attempt at a transfer. A new primary on either side cancels it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Move {
-    /// Counts the attempts of the map.
+    /// The move's ID, which increases with each attempt in the map.
     pub id: u64,
     /// The stripes to move, with their source and target.
     pub transfer: Transfer,

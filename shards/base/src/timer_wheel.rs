@@ -28,7 +28,7 @@ pub struct TimerId {
 
 struct Node<T> {
     generation: u32,
-    /// `None` while the node is free.
+    /// The timer's payload; `None` while the node is free.
     what: Option<T>,
     deadline: u64,
     slot: u16,

@@ -24,8 +24,8 @@ use base::time::Nanos;
 
 pub use maglev::Maglev;
 
-/// Consecutive failures that eject an endpoint. Envoy's `consecutive_gateway_failure` has the same
-/// default.
+/// Number of consecutive failures that eject an endpoint. Envoy's `consecutive_gateway_failure` has
+/// the same default.
 pub const FAILURES: u32 = 5;
 /// Duration of the first ejection. The n-th consecutive one lasts n times as long.
 pub const EJECTION: Nanos = Nanos(10_000_000_000);

@@ -10,7 +10,7 @@ use base::time::Nanos;
 const RETRY_COST: u64 = 100;
 /// The initial balance, which never expires, so that a quiet Service can retry.
 const RESERVE: u64 = 10 * RETRY_COST;
-/// Deposits expire after one to two windows.
+/// Length of a budget window. Deposits expire after one to two windows.
 const WINDOW: Nanos = Nanos(10 * Nanos::SECOND.0);
 
 /// Retries that all shards together may still send to one Service.

@@ -42,7 +42,7 @@ pub enum Reason {
 pub struct Denial {
     /// Why the request is denied.
     pub reason: Reason,
-    /// 0 if the denial is about the command as a whole.
+    /// The index of the denied argument; 0 if the command as a whole is denied.
     pub argument: usize,
 }
 

@@ -8,16 +8,16 @@ use crate::time::UnixMs;
 
 /// Equal denials within this time share one entry.
 const GROUPING_MS: u64 = 60_000;
-/// Recent entries that are searched for an equal one.
+/// Number of recent entries that are searched for an equal one.
 const GROUPING_ENTRIES: usize = 10;
-/// Longer keys, channels and user names are truncated.
+/// Maximum length of a logged key, channel or user name. Longer ones are truncated.
 const MAX_NAME_BYTES: usize = 1_024;
 
 /// One denial.
 #[derive(Debug)]
 pub struct LogEntry {
     pub(crate) reason: Reason,
-    /// `toplevel`, `multi` or `lua`.
+    /// The context of the denial: `toplevel`, `multi` or `lua`.
     context: &'static str,
     object: Box<[u8]>,
     username: Box<[u8]>,

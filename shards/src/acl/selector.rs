@@ -94,7 +94,7 @@ pub(crate) struct Selector {
     pub(super) keys: Option<Vec<(Box<[u8]>, u8)>>,
     /// Channel patterns; `None` is all channels.
     pub(super) channels: Option<Vec<Box<[u8]>>>,
-    /// `None` is all databases.
+    /// The allowed databases; `None` for all.
     pub(super) databases: Option<BTreeSet<i64>>,
 }
 

@@ -14,7 +14,8 @@ use crate::ids::ShardId;
 use crate::session::ServerMode;
 use crate::store::Section;
 
-/// Changes that are remembered. A client may pipeline this many to one port before the next.
+/// Maximum number of changes that are remembered. A client may pipeline this many to one port
+/// before the next.
 const MAX_CHANGES: usize = 1_024;
 
 /// A command that succeeded on a cluster port, and whose result has not been changed since.

@@ -355,7 +355,8 @@ impl Walk {
     }
 }
 
-/// Valkey abandons a glob match at this many stars (util.c, stringmatchlen).
+/// Maximum number of stars in a pattern. Valkey abandons a glob match at this many (util.c,
+/// stringmatchlen).
 const MAX_STARS: usize = 1_000;
 
 /// Whether a pattern has too many stars to match any key. Consecutive stars count as one.

@@ -183,13 +183,13 @@ pub struct Traffic {
 pub struct NodeInfo {
     /// Corelane's version.
     pub version: String,
-    /// `uring` or `epoll`.
+    /// The I/O driver: `uring` or `epoll`.
     pub driver: &'static str,
     /// Port of the standalone RESP listener.
     pub port: u16,
     /// The process ID.
     pub pid: u32,
-    /// Forty hexadecimal digits, new with each start.
+    /// The run ID: forty hexadecimal digits, new with each start.
     pub run_id: String,
     /// Start time, in seconds since the Unix epoch.
     pub started: u64,
@@ -197,7 +197,7 @@ pub struct NodeInfo {
     pub executable: String,
     /// Operating system name, release and architecture.
     pub os: String,
-    /// Shards of this node.
+    /// Number of shards of this node.
     pub shards: u16,
     /// Each shard as a Redis Cluster node, in shard order; empty without cluster ports.
     pub cluster: Arc<[ClusterNode]>,

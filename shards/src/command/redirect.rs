@@ -19,7 +19,7 @@ use super::{Args, CommandSpec, Flags, NodeApi, Shard, count_rejected, sharded};
 /// One shard as a node of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterNode {
-    /// Forty hexadecimal digits, new with each start.
+    /// The node ID: forty hexadecimal digits, new with each start.
     pub id: String,
     /// The ID of this node's Redis Cluster shard, which has no replicas. Same format as `id`.
     pub shard_id: String,

@@ -27,7 +27,7 @@ use super::{
 type Done = Result<(), CommandError>;
 
 const NO_SCRIPT: CommandError = CommandError::Text("NOSCRIPT No matching script.");
-/// Pauses after which a script yields the shard: about 200 us of work.
+/// Number of pauses after which a script yields the shard: about 200 us of work.
 const TURN: u32 = 4;
 /// Number of commands that count as one pause.
 const COMMANDS: u32 = 64;
@@ -138,7 +138,7 @@ fn no_writes(shard: &Shard) -> Option<&'static str> {
 /// Bytes that a script may allocate if its shards store `data_bytes`. The limit grows with the data,
 /// because running out of memory between taking elements and storing them would lose them.
 fn max_memory(shard: &Shard, data_bytes: u64) -> usize {
-    /// Short strings take several times as much memory in Lua as in the store.
+    /// Factor by which short strings take more memory in Lua than in the store.
     const LUA_OVERHEAD: u64 = 4;
     let limit = match shard.settings.script_memory_limit {
         0 => u64::MAX,

@@ -193,26 +193,26 @@ pub struct Keys {
 }
 
 impl Keys {
-    /// No keys.
+    /// The command has no keys.
     pub const NONE: Self = Self::range(0, 0, 0);
     /// The first argument.
     pub const ONE: Self = Self::range(1, 1, 1);
     /// The first two arguments.
     pub const TWO: Self = Self::range(1, 2, 1);
-    /// All arguments.
+    /// All arguments are keys.
     pub const ALL: Self = Self::range(1, -1, 1);
-    /// Every second argument.
+    /// Every second argument is a key.
     pub const PAIRS: Self = Self::range(1, -1, 2);
 
-    /// `numkeys key ...`
+    /// Keys in the form `numkeys key ...`.
     pub const COUNTED: Self = Self::NONE.and_counted(1);
-    /// `arg numkeys key ...`
+    /// Keys in the form `arg numkeys key ...`.
     pub const COUNTED_SECOND: Self = Self::NONE.and_counted(2);
-    /// `numkeys key value ...`
+    /// Keys in the form `numkeys key value ...`.
     pub const COUNTED_PAIRS: Self = Self::range(0, 0, 2).and_counted(1);
-    /// All arguments but the last.
+    /// All arguments but the last are keys.
     pub const ALL_BUT_LAST: Self = Self::range(1, -2, 1);
-    /// `key numkeys key ...`
+    /// Keys in the form `key numkeys key ...`.
     pub const ONE_AND_COUNTED: Self = Self::ONE.and_counted(2);
     /// The keys of XREAD and XREADGROUP.
     pub const STREAMS: Self = Self::NONE.and_search(KeySearch::Streams);

@@ -14,7 +14,8 @@ use crate::time::{Nanos, Now};
 
 use super::{Args, CommandSpec, Context, Flags, Flow, Shard};
 
-/// Calls that are all timed after CONFIG RESETSTAT, so that a short test gets exact statistics.
+/// Number of calls that are all timed after CONFIG RESETSTAT, so that a short test gets exact
+/// statistics.
 const TIMED_AFTER_RESET: u32 = 10_000;
 /// With a SLOWLOG threshold below this many microseconds, any call may be slow, so all are timed.
 const ANY_MAY_BE_SLOW: i64 = 1_000;

@@ -21,8 +21,8 @@ use super::part::{self, ApplyError, Fit};
 use super::record::{RENAMED, SlotRange, SlotRuns, WRITTEN};
 use super::{Part, Position, Record, RecordError};
 
-/// Records decoded and prefetched together: about the number of cache misses that a CPU can
-/// overlap.
+/// Number of records decoded and prefetched together: about the number of cache misses that a CPU
+/// can overlap.
 const AHEAD: usize = 16;
 
 /// Error from applying records to a store.

@@ -114,7 +114,7 @@ pub enum Record<'a> {
         db: DbId,
         /// The slot of both keys.
         slot: SlotId,
-        /// The new name.
+        /// The key's new name.
         key: &'a [u8],
         /// The old name.
         from: &'a [u8],

@@ -9,7 +9,8 @@ use crate::time::Nanos;
 const SLOTS: usize = 1_024;
 /// Rejections per second that are recorded exactly.
 const EXACT_PER_SECOND: u32 = 1_000;
-/// Beyond that, one of this many is recorded. A prime, so that periodic traffic is sampled evenly.
+/// Beyond `EXACT_PER_SECOND`, one in this many rejections is recorded. A prime, so that periodic
+/// traffic is sampled evenly.
 const SAMPLE_STRIDE: u32 = 61;
 /// A bucket without rejections for this long is forgotten.
 const MAX_IDLE: Nanos = Nanos(300 * Nanos::SECOND.0);

@@ -10,13 +10,14 @@ use crate::command::Shard;
 use crate::lock_table::{LockRequest, OpId};
 use crate::time::Now;
 
-/// Keys evicted before an operation pins its slots.
+/// Maximum number of keys evicted before an operation pins its slots.
 const MAX_EVICTIONS: usize = 64;
 
 /// The state that all tasks of one operation share.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Isolation {
-    /// False for pipelines, whose requests are independent, and for operations without locks.
+    /// Whether the operation is atomic. False for pipelines, whose requests are independent, and
+    /// for operations without locks.
     pub(super) is_atomic: bool,
     /// The operation's wall clock, in microseconds since 1970.
     pub(super) wall_us: u64,

@@ -224,7 +224,7 @@ pub struct OpStart<'a> {
     pub only_shard: Option<ShardId>,
     /// Whether changes are journaled.
     pub journaled: bool,
-    /// `None` if the operation cannot contain a script.
+    /// The context for scripts; `None` if the operation cannot contain one.
     pub scripts: Option<ScriptContext<'a>>,
 }
 

@@ -19,7 +19,7 @@ use super::request_list::{ListedRequest, RequestList};
 use super::split::Parts;
 use super::sub_command::{SubCommand, SubReply, Work, missing_reply};
 
-/// Requests whose keys are prefetched together.
+/// Number of requests whose keys are prefetched together.
 const CHUNK: usize = 32;
 
 /// One connection's requests, grouped by home shard, and the order of their replies.

@@ -15,7 +15,7 @@ use crate::store::{Blob, KeyHash};
 const SHORT_REQUEST: usize = 128;
 /// Bytes of replies such as `+OK` and small numbers.
 const SHORT_REPLY: usize = 8;
-/// Lists with larger buffers are freed instead of reused.
+/// Maximum buffer size of a pooled list. Larger ones are freed.
 const MAX_POOLED_BYTES: usize = 64 << 10;
 
 /// Requests for one shard, with the buffer for their replies.

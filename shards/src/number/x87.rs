@@ -13,7 +13,7 @@ const MANTISSA: i64 = 64;
 const MAX_EXPONENT: i64 = 16_383 - 63;
 /// The exponent of the smallest denormal number. Such numbers print as 0 with 17 decimals.
 const MIN_EXPONENT: i64 = -16_445;
-/// Redis rejects numbers of this length or more.
+/// The length from which Redis rejects a number.
 const MAX_TEXT: usize = 5 << 10;
 /// Digits after the point that Redis prints.
 const DECIMALS: usize = 17;

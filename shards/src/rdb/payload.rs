@@ -13,8 +13,9 @@ use super::{SUM, Value, kind, mark, put_stream, put_string};
 
 /// The RDB version of Redis 7.2, which Valkey reads as well.
 const VERSION: u16 = 11;
-/// Leaves room for a listpack around a value of the maximum size. Without a limit, a compressed
-/// element could overflow the 32-bit length of its journal record.
+/// Maximum size of a decompressed string. It leaves room for a listpack around a value of the
+/// maximum size. Without a limit, a compressed element could overflow the 32-bit length of its
+/// journal record.
 const MAX_DECOMPRESSED_BYTES: usize = 2 * MAX_VALUE_BYTES;
 
 /// Why a payload cannot be restored. The texts are Valkey's.

@@ -95,7 +95,7 @@ pub struct Reader<R> {
     libraries: Vec<Vec<u8>>,
     /// Memory that the decoded strings may still take.
     pub(super) budget: usize,
-    /// A compressed string that claims to be longer counts as damaged.
+    /// Maximum decompressed length. A string that claims to be longer counts as corrupt.
     pub(super) max_decompressed_bytes: usize,
 }
 

@@ -35,7 +35,7 @@ impl Anchor {
 pub struct Checkpoint {
     /// The replica map that the node has followed last.
     pub map_id: u64,
-    /// `None` while the node has no complete copy.
+    /// The anchor and history of the node's copy; `None` while it has no complete one.
     pub copy: Option<(Anchor, History)>,
 }
 

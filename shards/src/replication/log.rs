@@ -10,7 +10,7 @@ use crate::replica_map::Epoch;
 pub const BACKLOG_BYTES: u64 = if cfg!(test) { 32 << 10 } else { 64 << 20 };
 /// Memory of a block beside its batches.
 const BLOCK_OVERHEAD: u64 = 128;
-/// Epochs that a history remembers. They must fit into a checkpoint.
+/// Maximum number of epochs that a history remembers. They must fit into a checkpoint.
 pub(super) const MAX_EPOCHS: usize = 24;
 
 /// The number of a batch in the stream of a replica set. It is the same on all members.

@@ -10,7 +10,7 @@ use crate::time::{Nanos, UnixMs};
 pub(super) const STATUS_INTERVAL: Nanos = millis(250);
 /// A node without a status for this long counts as unreachable.
 const STATUS_TIMEOUT: Nanos = millis(1_000);
-/// A wall clock that is further from the median of all nodes is skewed.
+/// Maximum distance of a wall clock from the median of all nodes. Beyond it, the clock is skewed.
 const MAX_CLOCK_SKEW_MS: i64 = 2_000;
 /// Clock samples kept per node: more than a link buffers while this node is paused.
 const CLOCK_SAMPLES: usize = 20;

@@ -25,7 +25,7 @@ pub struct KnownNode {
 pub struct ClusterTopology {
     /// The sets and the owners of the slots.
     pub map: Arc<ReplicaMap>,
-    /// This node.
+    /// The ID of this node.
     pub me: MemberId,
     /// The nodes, including this one.
     pub nodes: BTreeMap<MemberId, KnownNode>,

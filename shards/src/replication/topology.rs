@@ -40,7 +40,7 @@ pub struct Topology {
     pub primary: Endpoint,
     /// The primary's state.
     pub progress: Progress,
-    /// `spec.cluster.acknowledge`.
+    /// The acknowledgement mode (`spec.cluster.acknowledge`).
     pub acknowledge: Acknowledge,
     /// The other members of the set.
     pub replicas: Vec<ReplicaInfo>,

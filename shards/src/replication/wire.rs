@@ -24,7 +24,7 @@ const PUBLISH: u64 = 10;
 
 /// Encodes an absent offset, epoch or cursor.
 const NONE: u64 = u64::MAX;
-/// Larger offsets are rejected, so that arithmetic on them cannot overflow.
+/// Maximum accepted offset, so that arithmetic on offsets cannot overflow.
 const MAX_OFFSET: u64 = 1 << 62;
 
 /// A message that is truncated, inconsistent or of an unknown kind.

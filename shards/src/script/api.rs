@@ -19,7 +19,7 @@ use crate::command::lookup;
 use crate::number;
 use crate::reply::Protocol;
 
-/// Lua instructions between two pauses of a script: about 50 us.
+/// Number of lua instructions between two pauses of a script: about 50 us.
 const INSTRUCTIONS: c_int = 10_000;
 
 /// Pushes `bytes` as a Lua string.
@@ -197,7 +197,7 @@ unsafe extern "C-unwind" fn sha1hex(lua: *mut lua_State) -> c_int {
 
 /// Longest line that a script may write into the log.
 const LOG_BYTES: usize = 1_024;
-/// Log lines that a script may write between two pauses.
+/// Maximum number of log lines that a script may write between two pauses.
 const LOG_LINES: usize = 100;
 
 unsafe extern "C-unwind" fn log(lua: *mut lua_State) -> c_int {

@@ -39,8 +39,8 @@ pub(super) const MAX_RESULT_BYTES: usize = 128 << 20;
 /// encoding a table recurses once per level.
 const STACK_BYTES: usize = 16 << 20;
 
-/// Pauses after which the code of a library must have ended: about half a second. Counting them
-/// gives the same result on every shard.
+/// Maximum number of pauses after which the code of a library must have ended: about half a second.
+/// Counting them gives the same result on every shard.
 const MAX_LOAD_PAUSES: u32 = 10_000;
 
 /// The reason why a script has yielded to its host.
@@ -159,7 +159,7 @@ pub(super) fn pause() -> Result<(), Failure> {
 pub(super) struct Engine {
     stack: Coroutine<(), Event, (), DefaultStack>,
     exchange: *mut Exchange,
-    /// False while a script is in progress.
+    /// Whether no script is in progress.
     idle: bool,
 }
 

@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use super::engine::Engine;
 use crate::time::Nanos;
 
-/// States that are kept however long they have been idle.
+/// Number of states that are kept however long they have been idle.
 const MIN_KEPT: usize = 4;
 /// Time after which further idle states are freed.
 const IDLE_TIMEOUT: Nanos = Nanos(10 * Nanos::SECOND.0);

@@ -11,9 +11,9 @@ use crate::store::MAX_SKETCH_BYTES;
 
 const HEADER_BYTES: usize = 12;
 const LAYER_HEADER_BYTES: usize = 24;
-/// Layers of a filter. A lookup visits all of them.
+/// Maximum number of layers of a filter. A lookup visits all of them.
 const MAX_LAYERS: usize = 128;
-/// Enough for the smallest error rate that an `f64` holds.
+/// Maximum number of hash functions: enough for the smallest error rate that an `f64` holds.
 const MAX_HASHES: u32 = 1_100;
 
 /// Bytes to write, with their offsets.

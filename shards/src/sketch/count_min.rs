@@ -3,11 +3,11 @@
 use super::Probes;
 use crate::journal::Bytes;
 
-/// Width, depth and total count precede the counters.
+/// Size of the header before the counters: width, depth and total count.
 pub const HEADER_BYTES: usize = 16;
 /// The offset of the total count.
 pub const COUNT_OFFSET: usize = 8;
-/// Rows of a sketch. Each update visits all of them.
+/// Maximum number of rows of a sketch. Each update visits all of them.
 pub const MAX_DEPTH: u32 = 1_100;
 
 /// The shape of a sketch.

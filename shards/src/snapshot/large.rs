@@ -16,11 +16,11 @@ use crate::store::{Kind, ScanCursor, Store};
 
 use super::walk::STEP_BYTES;
 
-/// Items in the first step, before their average size is known.
+/// Number of items in the first step, before their average size is known.
 const FIRST_ITEMS: usize = 16;
 /// Maximum items per step: about 30 us.
 const MAX_ITEMS: usize = 512;
-/// Attempts after which everything is written in one step, to guarantee progress.
+/// Maximum number of attempts after which everything is written in one step, to guarantee progress.
 const MAX_ATTEMPTS: u32 = 8;
 
 /// Progress of writing the large collections at one scan cursor.

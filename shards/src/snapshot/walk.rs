@@ -38,7 +38,7 @@ pub struct Walk {
     weights: Vec<(ScanCursor, usize, bool)>,
     /// Large collections that are being written in several steps.
     large: Option<LargeCollectionWriter>,
-    /// Held while only a part of a slot has been taken.
+    /// A guard that is held while only a part of a slot has been taken.
     within_slot: Option<WholeValues>,
     has_catalog: bool,
 }

@@ -28,7 +28,7 @@ struct FollowOptions<'a> {
     job: Option<&'a str>,
     /// The first attempt; by default the latest.
     attempt: Option<u32>,
-    /// Show only that attempt.
+    /// Whether only one selected attempt is shown.
     is_alone: bool,
     /// Keep waiting for new output.
     follow: bool,

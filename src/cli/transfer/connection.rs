@@ -13,7 +13,7 @@ use redis::{Parser, RedisError, Value};
 /// How long a peer may accept and send nothing before the transfer fails.
 pub(super) const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Well below one second, the shortest `timeout` of a Redis server.
+/// Interval of keepalive pings, well below one second, the shortest `timeout` of a Redis server.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Debug, thiserror::Error)]

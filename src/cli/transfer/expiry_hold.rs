@@ -18,7 +18,7 @@ use super::words::{Words, is_any, number, text, words};
 
 /// Added to held expiry times: about 1,600 years, within the range that Redis allows for fields.
 const OFFSET_MS: u64 = 50_000_000_000_000;
-/// Larger times and TTLs are not held. They are after the year 2096.
+/// Maximum time or TTL that is held. Larger ones are after the year 2096.
 const MAX_HELD_MS: u64 = 4_000_000_000_000;
 /// Maximum fields in one HPEXPIRETIME.
 const COMMAND_FIELDS: usize = 1_000;

@@ -12,7 +12,7 @@ use shards::time::UnixMs;
 use super::server::{Server, string, strings};
 use crate::node::startup::storage::now;
 
-/// Fields in one HPTTL. Servers may limit the number of arguments.
+/// Maximum number of fields in one HPTTL. Servers may limit the number of arguments.
 const FIELDS_AT_ONCE: usize = 10_000;
 /// How often a key that keeps changing its type is read.
 const MAX_READS: usize = 5;

@@ -10,7 +10,7 @@ use super::words::Words;
 
 /// Length of the mark that ends a diskless transfer.
 const EOF_MARK_BYTES: usize = 40;
-/// Longer than any line of the protocol.
+/// Maximum line length, which exceeds any line of the replication protocol.
 const MAX_LINE_BYTES: u64 = 4_096;
 /// Interval of the newlines that keep the source's `repl-timeout` from expiring during the copy.
 const NEWLINE_INTERVAL: Duration = Duration::from_millis(500);

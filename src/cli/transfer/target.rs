@@ -19,7 +19,8 @@ use crate::node::startup::storage::now;
 
 /// The default `proto-max-bulk-len`.
 const DEFAULT_MAX_ARGUMENT_BYTES: usize = 512 << 20;
-/// Keys that need more are written without MULTI. A server queues at most 1 GiB.
+/// Maximum size of a transaction, since a server queues at most 1 GiB. Larger keys are written
+/// without MULTI.
 const MAX_TRANSACTION_BYTES: usize = 512 << 20;
 /// Size of each pipeline of a key that is written without MULTI.
 const PIPELINE_BYTES: usize = 1 << 20;

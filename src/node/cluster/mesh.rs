@@ -17,7 +17,7 @@ use crate::node::startup::sockets::address_of;
 use crate::sidecar::proxy::{ListenerKey, ListenerTable, MeshProxy, ProxyOptions};
 use crate::sidecar::tls::MeshTls;
 
-/// Log filters and JSON logs know this module by this name.
+/// The log target of this module, which log filters and JSON logs depend on.
 const LOG_TARGET: &str = "corelane::node::mesh";
 
 /// Drain timeout of the mesh gateway. It is short, because the gateway cannot see whether a
@@ -28,7 +28,7 @@ const GATEWAY_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Default)]
 pub(crate) struct MeshInbox {
     snapshot: Mutex<Option<Arc<Snapshot>>>,
-    /// Runs on a thread of its own, since it serves other routes than the node.
+    /// The mesh gateway. It has its own thread, since it serves other routes than the node.
     gateway: Option<(SocketAddr, Mutex<MeshProxy>)>,
 }
 

@@ -18,7 +18,7 @@ use crate::node::cluster::replication;
 use crate::node::observe::metrics;
 use crate::node::signals::Orders;
 
-/// Attempts to get the key count of a busy shard. Each waits for half a second.
+/// Number of attempts to get the key count of a busy shard. Each waits for half a second.
 const ASK_ATTEMPTS: usize = 6;
 
 /// The data plane, as the cluster sees it.
@@ -30,9 +30,9 @@ pub(crate) struct ClusterBridge {
     pub(crate) mesh: (Arc<MeshInbox>, Orders),
     pub(crate) replication: Arc<Replication>,
     pub(crate) stats: Arc<crate::node::observe::stats::NodeStatsSource>,
-    /// Older revisions are history that Raft replays after a start.
+    /// The first revision that is current. Older ones are history that Raft replays after a start.
     pub(crate) first_revision: u64,
-    /// Cleared once a node with `--initial-peers` has reached that revision.
+    /// Set until a node with `--initial-peers` has reached `first_revision`.
     pub(crate) is_forming: Arc<AtomicBool>,
     pub(crate) shards: (Arc<[Arc<ShardHandle>]>, Vec<Waker>),
 }

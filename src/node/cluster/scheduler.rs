@@ -14,7 +14,7 @@ use crate::node::options::ServeOptions;
 use crate::node::serve::{random, random_hex};
 use crate::node::startup::data_dir;
 
-/// Log filters and JSON logs know this module by this name.
+/// The log target of this module, which log filters and JSON logs depend on.
 const LOG_TARGET: &str = "corelane::node::scheduler";
 
 /// Maximum concurrent command jobs.

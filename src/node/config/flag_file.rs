@@ -29,7 +29,8 @@ enum Outcome {
     },
 }
 
-/// Refused files are tried again silently, because a certificate can become valid without a change.
+/// Number of polls after which rejected files are silently tried again, because a certificate can
+/// become valid without a change.
 const RETRY_AFTER_POLLS: u64 = 2;
 
 impl<C: PartialEq> WatchedFiles<C> {

@@ -20,7 +20,7 @@ pub(crate) type UpstreamsByName = HashMap<String, UpstreamTls>;
 /// Loads and watches the CAs and the client certificate for TLS backends.
 pub(crate) struct UpstreamCertificates {
     files: Files,
-    /// None until a backend has TLS.
+    /// The loaded TLS files; `None` until a backend has TLS.
     loaded: Option<(WatchedFiles<FileContents>, Trust)>,
     /// The active backends that use TLS.
     backends: Vec<BackendTls>,

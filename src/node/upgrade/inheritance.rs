@@ -27,7 +27,7 @@ use crate::node::startup::storage::NodeStorage;
 
 /// How long the new process waits for the instances of the mesh.
 const MESH_TIMEOUT: Duration = Duration::from_secs(10);
-/// Characters of an error that fit into one message.
+/// Maximum number of characters of an error that fit into one message.
 const MAX_REASON_CHARS: usize = 8_000;
 
 /// Sockets and keys inherited from the previous process. Empty unless an upgrade started this one.

@@ -23,9 +23,9 @@ pub(crate) struct Workload {
 /// The condition for a correct response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Expected {
-    /// This HTTP status, or any from 200 to 399.
+    /// Expects this HTTP status, or any from 200 to 399.
     Status(Option<u16>),
-    /// HTTP status 200 and this `grpc-status`.
+    /// Expects HTTP status 200 and this `grpc-status`.
     Grpc(u16),
 }
 

@@ -19,7 +19,7 @@ pub(crate) struct Request {
     pub(crate) method: String,
     /// Path and query.
     pub(crate) path: String,
-    /// `Name: value`.
+    /// Headers, each as `Name: value`.
     pub(crate) headers: Vec<String>,
     pub(crate) body: Vec<u8>,
 }

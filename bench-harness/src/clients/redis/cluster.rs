@@ -9,7 +9,7 @@ use super::{InFlight, Redis, Scanner, Topology, request};
 use crate::clients::{Client, Completed, ProtocolError, Router};
 use crate::script::ScriptError;
 
-/// Redirections of one command, after which the reply counts as an error.
+/// Maximum number of redirections of one command, after which the reply counts as an error.
 const MAX_REDIRECTS: u8 = 5;
 
 /// The client of one load thread.

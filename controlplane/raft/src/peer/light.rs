@@ -20,7 +20,8 @@ use super::link::read_preface;
 use super::tls::{Fingerprint, pinned};
 use super::{receive, send};
 
-/// Kinds from 128 on are served by the control plane, not by the data plane.
+/// The preface of light members' connections. Kinds from 128 on are served by the control plane,
+/// not by the data plane.
 pub(super) const PREFACE: Preface = Preface { kind: LinkKind(128), version: 1 };
 
 /// Takes over the connection of a light member after its preface. Must not block.

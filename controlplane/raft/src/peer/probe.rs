@@ -43,7 +43,7 @@ pub enum PeerState {
 
 /// Responds to probes.
 pub struct ProbeResponder {
-    /// Authenticates the responses.
+    /// The secret that authenticates the responses.
     pub secret: SharedSecret,
     /// The `HOST:PORT` by which other nodes know this one.
     pub name: String,

@@ -20,9 +20,10 @@ use crate::jobs::WorkerGateway;
 use crate::mesh::Common;
 use crate::runtime::start_runtime;
 
-/// Connections of light members to one node. They get at most half of its descriptors.
+/// Maximum number of connections of light members to one node. They get at most half of its
+/// descriptors.
 const MAX_CONNECTIONS: u64 = 16_384;
-/// Below the priority of Raft and of the shards.
+/// Nice value of the thread for light members, below the priority of Raft and of the shards.
 const NICE: i32 = 5;
 /// Time between two catalogs. Each one wakes all polls.
 const CATALOG_PAUSE: Duration = Duration::from_millis(50);
@@ -39,7 +40,8 @@ pub(super) struct LightServer {
     pub(super) workers: WorkerGateway,
     connections: Arc<Semaphore>,
     acceptor: Mutex<Option<CachedAcceptor>>,
-    /// Started on first use, so that a cluster without light members has no further thread.
+    /// The runtime for light members. It starts on first use, so that a cluster without them has no
+    /// further thread.
     runtime: OnceLock<Option<Handle>>,
 }
 

@@ -12,7 +12,7 @@ use crate::cluster::member::{Member, lock};
 use crate::light::{LightError, MemberName};
 use crate::mesh::{Instance, LimitCall, POLL_TIME, Poll, Signed, Update};
 
-/// Ports of one instance.
+/// Maximum number of ports of one instance.
 const MAX_PORTS: usize = 64;
 const DEREGISTER_TIMEOUT: Duration = Duration::from_secs(1);
 

@@ -11,7 +11,7 @@ use crate::cluster::machine::Response;
 use crate::light::{Claims, MemberName, Role, TokenError};
 use crate::mesh::{Instance, RemoteView};
 
-/// Virtual IPs are 240.240.0.1 to 240.240.255.254.
+/// The network of virtual IPs, which are 240.240.0.1 to 240.240.255.254.
 const VIRTUAL_NETWORK: u32 = Ipv4Addr::new(240, 240, 0, 0).to_bits();
 const MAX_VIRTUAL_IPS: u16 = 65_534;
 const MAX_INSTANCES_PER_SERVICE: usize = 10_000;
@@ -39,7 +39,7 @@ pub(in crate::cluster) enum MeshCommand {
 pub(in crate::cluster) struct Registration {
     pub(super) service: MemberName,
     pub(super) id: u64,
-    /// `None` removes the instance.
+    /// The instance's new state; `None` removes it.
     pub(super) instance: Option<Instance>,
     /// Whether the removal is the end of a lease, so that the instance may still be running.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -106,7 +106,8 @@ impl ServiceState {
 pub(in crate::cluster) struct MeshState {
     /// The number of commands so far.
     pub(super) version: u64,
-    /// Signs role tokens, and the certificates that nodes show to light members.
+    /// The token anchor, which signs role tokens and the certificates that nodes show to light
+    /// members.
     pub(super) anchor: Option<Authority>,
     pub(super) trust_domain: String,
     /// The oldest valid generation of the tokens of each name.

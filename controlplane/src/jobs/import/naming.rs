@@ -8,7 +8,7 @@ pub(super) const STARTERS: [&str; 8] =
 /// Programs that run the script among their arguments.
 pub(super) const INTERPRETERS: [&str; 8] =
     ["bash", "node", "perl", "php", "python", "python3", "ruby", "sh"];
-/// Words of the shell that precede a command.
+/// Shell keywords that precede a command.
 const KEYWORDS: [&str; 4] = ["do", "else", "then", "!"];
 
 /// The program that a simple command runs, skipping wrappers as in `nice -n 10 backup`.

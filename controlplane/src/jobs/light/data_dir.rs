@@ -19,7 +19,8 @@ const LOCK_FILE: &str = "lock";
 struct SavedState {
     /// The worker's key; see [`super::Envelope::key`].
     key: u64,
-    /// Marks the worker's processes. Unlike the key it is visible to other users.
+    /// A random number that marks the worker's processes. Unlike the key it is visible to other
+    /// users.
     mark: u64,
     /// The token in `--join`, and the enrolment that a node gave for it.
     enrolment: Option<(RoleToken, Enrolment)>,

@@ -25,7 +25,7 @@ const DRAIN_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 pub struct LightWorkerOptions {
     /// The token, and the first node to dial.
     pub join: LightJoin,
-    /// Keeps the worker's number and output across restarts.
+    /// The directory that keeps the worker's number and output across restarts.
     pub data_dir: Option<PathBuf>,
     /// Capacity, labels and name.
     pub offer: Offer,

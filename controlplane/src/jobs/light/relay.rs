@@ -73,7 +73,7 @@ struct Queued {
 /// The scheduler's end of a link.
 struct InboundLink {
     completions: mpsc::UnboundedSender<Completion>,
-    /// `None` during a collect call.
+    /// The receiver of completed requests; `None` during a collect call.
     receiver: Option<mpsc::UnboundedReceiver<Completion>>,
     sequence: u64,
     used: Instant,

@@ -18,7 +18,8 @@ use crate::jobs::state::WorkerId;
 use crate::jobs::worker::Transport;
 use crate::light::{Backoff, LightClient, LightError, calls};
 
-/// A node responds within [`BUSY_AFTER`], so a longer silence means that the node has failed.
+/// Timeout of a heartbeat. A node responds within [`BUSY_AFTER`], so a longer silence means that
+/// the node has failed.
 const HEARTBEAT_TIMEOUT: Duration = BUSY_AFTER.saturating_add(Duration::from_secs(1));
 /// The minimum `--worker-timeout`, used until a node reports the configured one.
 const MIN_WORKER_TIMEOUT: Duration = Duration::from_secs(6);

@@ -30,7 +30,8 @@ const FIRST_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 /// The age after which a notification is abandoned at its next failure.
 const MAX_AGE: Duration = Duration::from_secs(24 * 3_600);
-/// Rejections of the request itself after which a notification is abandoned, since it blocks its queue.
+/// Maximum number of rejections of the request itself after which a notification is abandoned,
+/// since it blocks its queue.
 const MAX_REJECTIONS: u32 = 5;
 const MAX_CONNECTIONS: usize = 64;
 

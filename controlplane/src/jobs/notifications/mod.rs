@@ -19,7 +19,8 @@ use crate::schedule::{JobEvent, JobName, WebhookUrl};
 
 /// Maximum number of undelivered notifications over all webhooks.
 const MAX_PENDING: usize = 10_000;
-/// Undelivered notifications of one webhook, so that a dead one leaves room for the others.
+/// Maximum number of undelivered notifications of one webhook, so that a dead one leaves room for
+/// the others.
 const MAX_BACKLOG: usize = 1_000;
 
 /// A job event that webhooks are notified of.
@@ -47,7 +48,7 @@ pub struct Incident {
 /// An incident that one webhook has yet to receive.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Notification {
-    /// Unique and ascending: the time of creation in microseconds since 1970, or a little later.
+    /// A unique, ascending ID: the time of creation in microseconds since 1970, or a little later.
     pub id: u64,
     /// The receiver.
     pub url: WebhookUrl,

@@ -29,7 +29,7 @@ const READ_INTERVAL: Duration = Duration::from_secs(30);
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The time that the successor gets for its election.
 const TRANSFER_WAIT: Duration = Duration::from_millis(500);
-/// A step of the own clock that makes the scheduler compare it at once.
+/// Size of a step of the local clock from which the scheduler compares the clocks at once.
 const MAX_JUMP: SignedDuration = SignedDuration::from_secs(1);
 
 /// The time of a clock at a monotonic instant.

@@ -24,7 +24,7 @@ const NAME: &str = "log";
 const MAGIC: &str = "corelane jobs 1 ";
 /// Size of a record's header: length and checksum.
 const HEAD: usize = 8;
-/// Changes per record in a compacted log.
+/// Number of changes per record in a compacted log.
 const PART: usize = 1_000;
 /// The log is compacted once it has this many bytes more than twice its last compacted size.
 const GROWTH: u64 = 16 << 20;

@@ -16,7 +16,8 @@ pub(super) struct Attempt {
 #[derive(Default)]
 pub(super) struct Attempts {
     by_token: FastMap<FencingToken, Attempt>,
-    /// Thousands of workers can expire at once, so none of them may cost a scan of all attempts.
+    /// Attempts by worker. Thousands of workers can expire at once, so none of them may cost a scan
+    /// of all attempts.
     by_worker: BTreeSet<(WorkerId, FencingToken)>,
 }
 

@@ -12,7 +12,7 @@ use crate::schedule::Strategy;
 
 /// Up to this number of workers with a label, comparing them is cheaper than a ranking.
 const FEW_WORKERS: usize = 16;
-/// Workers that an explanation names.
+/// Maximum number of workers that an explanation names.
 const MAX_NAMED: usize = 5;
 
 #[derive(Debug, Default)]

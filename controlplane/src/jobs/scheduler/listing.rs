@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use super::Scheduler;
 use crate::jobs::calls::{JobError, Reply};
 
-/// Jobs per chunk.
+/// Number of jobs per chunk.
 const PART: usize = 1_000;
 /// Maximum number of listed jobs. Each takes about a kilobyte until the list is sent.
 const MAX_LISTED: usize = 100_000;

@@ -15,7 +15,7 @@ use crate::schedule::{Dropped, JobEvent, JobName, JobSpec};
 const MAX_START_DELAY: SignedDuration = SignedDuration::from_mins(1);
 /// The time that workers get to report to a new scheduler before their absence makes a job overdue.
 const WORKER_GRACE: SignedDuration = SignedDuration::from_secs(5);
-/// Due jobs without a worker that are read in one call.
+/// Maximum number of due jobs without a worker that are read in one call.
 const MAX_SCANNED: usize = 1_000;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -11,7 +11,7 @@ use crate::jobs::state::WorkerId;
 
 /// Changes that are remembered beyond the number of workers. An older ranking is rebuilt.
 const MIN_LOG_LENGTH: usize = 64;
-/// Bounds the memory of all rankings. Beyond it they are dropped, and rebuilt on use.
+/// Maximum number of entries in all rankings. Beyond it they are dropped, and rebuilt on use.
 const MAX_ENTRIES: usize = 2_000_000;
 
 /// The workers that have room for one demand, the emptiest first.

@@ -8,7 +8,7 @@ use super::status::state_name;
 use crate::jobs::api::RunList;
 use crate::jobs::state::{Run, RunId};
 
-/// Runs that are compared with the filter for one page.
+/// Maximum number of runs that are compared with the filter for one page.
 const MAX_SCANNED: usize = 100_000;
 
 /// The runs that a page lists.

@@ -16,7 +16,7 @@ use crate::schedule::JobName;
 
 /// Time allowed for the scheduler to decide on a due job.
 const DECIDED: SignedDuration = SignedDuration::from_secs(2);
-/// Jobs that are read while the log's state is locked.
+/// Number of jobs that are read while the log's state is locked.
 const STEP: usize = 250;
 /// Reads of each round beyond one for each new run. Paused jobs stay due, so unlimited rounds would read them all.
 const EXTRA_READS: usize = 2_000;

@@ -8,14 +8,14 @@ use std::{fs, io};
 
 use crate::schedule::spec::Limits;
 
-/// Log filters and JSON logs know this module by this name.
+/// The log target of this module, which log filters and JSON logs depend on.
 const LOG_TARGET: &str = "controlplane::jobs::worker::control_group";
 
 /// The CPU quota period, in microseconds.
 const PERIOD: u64 = 100_000;
-/// Attempts to remove a cgroup, whose processes may still be exiting.
+/// Number of attempts to remove a cgroup, whose processes may still be exiting.
 const ROUNDS: u32 = 50;
-/// Attempts to move the node's processes, which may fork meanwhile.
+/// Number of attempts to move the node's processes, which may fork meanwhile.
 const MOVES: u32 = 10;
 /// The v2 leaf cgroup that the node moves into, so that its parent can have child cgroups.
 const NODE: &str = "corelane-node";

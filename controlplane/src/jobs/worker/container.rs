@@ -19,7 +19,7 @@ use crate::schedule::CommandSpec;
 const ENGINE_VARIABLE: &str = "CORELANE_CONTAINER_ENGINE";
 /// The path of the file in `CORELANE_OUTPUT` inside the container.
 const OUTPUTS_PATH: &str = "/corelane-output";
-/// Engines refuse longer lines in a file of variables.
+/// Maximum length of a line in an environment file. Container engines reject longer ones.
 const MAX_LINE_BYTES: usize = 60_000;
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(30);
 

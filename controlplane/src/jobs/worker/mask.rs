@@ -4,7 +4,8 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 const MASK: &[u8] = b"***";
-/// Masking shorter values would garble the output, and reveal them by the gaps.
+/// Minimum length of a masked value. Masking shorter ones would garble the output, and reveal them
+/// by the gaps.
 const MIN_BYTES: usize = 4;
 
 /// Masks values even if they are split between chunks or overlap.

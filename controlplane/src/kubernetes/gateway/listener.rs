@@ -58,7 +58,7 @@ pub(super) struct ServerTls<'s> {
 /// A listener and everything that its status reports.
 pub(super) struct ListenerState<'s> {
     pub(super) spec: &'s Listener,
-    /// `None` for an unsupported protocol.
+    /// The listener's transport; `None` for an unsupported protocol.
     pub(super) transport: Option<Transport>,
     pub(super) route_kinds: Vec<Kind>,
     pub(super) tls: Option<ServerTls<'s>>,

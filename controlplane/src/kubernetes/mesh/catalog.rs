@@ -20,9 +20,9 @@ use crate::mesh::{AppProtocol, Instance, PodPort, PodView, ServiceView, ViewDocu
 use crate::resources::Key;
 use crate::resources::model::Id;
 
-/// Ports of Services that sidecars serve.
+/// Maximum number of ports of Services that sidecars serve.
 const MAX_PORTS: usize = 30_000;
-/// Matches of routes, each counted for every port of its Service.
+/// Maximum number of matches of routes, each counted for every port of its Service.
 const MAX_MATCHES: usize = 500_000;
 
 /// A share of each sidecar's tables, which cannot be compiled if they overflow. One namespace gets at

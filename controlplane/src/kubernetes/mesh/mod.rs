@@ -73,9 +73,9 @@ struct MeshServer {
     image: String,
     resources: serde_json::Value,
     trust_domain: String,
-    /// `None` until the CA is read.
+    /// The current certificates; `None` until the CA is read.
     certificates: watch::Sender<Option<Arc<Certificates>>>,
-    /// `None` until all kinds are listed.
+    /// The current catalog; `None` until all kinds are listed.
     catalog: watch::Sender<Option<Arc<Catalog>>>,
 }
 

@@ -12,9 +12,10 @@ use crate::resources::formats::{NAME, SECTION};
 use crate::resources::model::{BackendTlsPolicy, Model, TrafficPolicy};
 
 pub(in crate::kubernetes) struct Policy {
-    /// Empty for an AccessPolicy of a whole namespace.
+    /// The policy's targets; empty for an AccessPolicy of a whole namespace.
     pub(in crate::kubernetes) targets: Vec<Target>,
-    /// `None` if the policy is invalid. An invalid AccessPolicy has rules that deny everything.
+    /// The policy's rules; `None` if it is invalid. An invalid AccessPolicy has rules that deny
+    /// everything.
     pub(in crate::kubernetes) rules: Option<PolicyRules>,
     pub(in crate::kubernetes) error: Option<String>,
 }

@@ -17,10 +17,10 @@ use crate::kubernetes::lease::Lease;
 use crate::resources::model::Id;
 
 const MAX_CONCURRENT_WRITES: usize = 8;
-/// Attempts to write the same status, after which each one waits. Two controllers that disagree about
-/// an object would otherwise overwrite each other at full speed.
+/// Maximum number of attempts to write the same status, after which each one waits. Two controllers
+/// that disagree about an object would otherwise overwrite each other at full speed.
 const MAX_IMMEDIATE_ATTEMPTS: u32 = 3;
-/// Objects that are compared before the watches get their turn again.
+/// Maximum number of objects that are compared before the watches get their turn again.
 const MAX_COMPARISONS: usize = 64;
 /// How often a standby replica checks whether it has acquired the Lease.
 const STANDBY_INTERVAL: Duration = Duration::from_millis(200);
@@ -35,7 +35,7 @@ pub(in crate::kubernetes) struct Observed {
     pub(in crate::kubernetes) version: &'static str,
     pub(in crate::kubernetes) generation: i64,
     pub(in crate::kubernetes) resource_version: String,
-    /// JSON, which takes far less memory than a tree.
+    /// The status as JSON text, which takes far less memory than a tree.
     pub(in crate::kubernetes) status: Box<str>,
 }
 
@@ -43,7 +43,7 @@ struct Entry {
     observed: Observed,
     /// The desired status, with the generation that it was computed for.
     desired: Option<(i64, Status)>,
-    /// Attempts to write `desired`.
+    /// Number of attempts to write `desired`.
     attempts: u32,
 }
 

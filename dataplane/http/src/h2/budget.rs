@@ -4,7 +4,7 @@ use base::time::Nanos;
 
 use super::ConnectionError;
 
-/// Frames of one class that a peer may send in a burst.
+/// Number of frames of one class that a peer may send in a burst.
 const BURST: u32 = 1_000;
 /// Interval at which a bucket regains one token.
 const REFILL_INTERVAL: Nanos = Nanos(10 * Nanos::MILLISECOND.0);

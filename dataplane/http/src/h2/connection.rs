@@ -11,7 +11,7 @@ use super::receive::Reader;
 use super::stream::{DEFAULT_WINDOW, RecentResets, Stream};
 use super::{ConnectionError, ErrorCode, PREFACE, StreamId};
 
-/// Streams that a client may have open on one connection.
+/// Maximum number of streams that a client may have open on one connection.
 pub const MAX_STREAMS: u32 = 128;
 /// The receive window of a connection. It is refilled on receipt, so that the data of a stalled
 /// stream never blocks the other streams. Only the streams' windows bound memory.

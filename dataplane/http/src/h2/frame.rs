@@ -19,7 +19,7 @@ pub const GOAWAY: u8 = 7;
 pub const WINDOW_UPDATE: u8 = 8;
 pub const CONTINUATION: u8 = 9;
 
-/// Flags.
+/// Frame flags (RFC 9113 section 6).
 pub mod flag {
     pub const END_STREAM: u8 = 0x01;
     pub const ACK: u8 = 0x01;
@@ -28,7 +28,7 @@ pub mod flag {
     pub const PRIORITY: u8 = 0x20;
 }
 
-/// Identifiers of settings.
+/// Identifiers of SETTINGS parameters (RFC 9113 section 6.5.2).
 pub mod setting {
     pub const HEADER_TABLE_SIZE: u16 = 1;
     pub const ENABLE_PUSH: u16 = 2;

@@ -6,7 +6,7 @@ use super::hpack::{FIELD_OVERHEAD, encode};
 use crate::bytes;
 use crate::write::Scheme;
 
-/// Names up to this length are put into lower case on the stack.
+/// Maximum length of a header name that is lowercased on the stack.
 const SHORT_NAME: usize = 128;
 
 /// Splits off the first line, without its CRLF.

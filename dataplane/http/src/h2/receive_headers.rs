@@ -10,7 +10,7 @@ use super::stream::{RecvState, Stream};
 use super::to_text::{BlockKind, Summary};
 use super::{Connection, ConnectionError, ErrorCode, Event, MAX_STREAMS, Role, StreamId};
 
-/// CONTINUATION frames of one header block.
+/// Maximum number of CONTINUATION frames of one header block.
 const MAX_CONTINUATIONS: u32 = 128;
 
 #[derive(Debug)]

@@ -23,7 +23,8 @@ impl StreamId {
 #[derive(Debug)]
 pub(super) struct Stream<T> {
     pub(super) id: StreamId,
-    /// `None` once the stream is detached. It then only sends its queued data.
+    /// The caller's context; `None` once the stream is detached. It then only sends its queued
+    /// data.
     pub(super) context: Option<T>,
     pub(super) recv: RecvHalf,
     pub(super) send: SendHalf,
@@ -67,7 +68,7 @@ pub(super) enum SendState {
 #[derive(Debug)]
 pub(super) struct SendHalf {
     pub(super) state: SendState,
-    /// Negative if the peer has lowered SETTINGS_INITIAL_WINDOW_SIZE.
+    /// The send window. Negative if the peer has lowered SETTINGS_INITIAL_WINDOW_SIZE.
     pub(super) window: i64,
     /// Data that waits for a window or for room in the output.
     pub(super) queue: VecDeque<u8>,

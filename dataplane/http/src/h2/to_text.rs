@@ -29,7 +29,7 @@ pub(super) enum BlockKind {
 /// The status and declared length of a well-formed header list.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Summary {
-    /// 0 in requests and trailers.
+    /// The response status; 0 in requests and trailers.
     pub(super) status: u16,
     pub(super) content_length: Option<u64>,
 }

@@ -47,7 +47,7 @@ pub struct Counts {
     pub short_sends: u64,
     /// Receives after a pause.
     pub late_reads: u64,
-    /// Receives put off for want of buffers.
+    /// Receives that were deferred for lack of buffers.
     pub starved: u64,
     /// Pieces that were spliced.
     pub splices: u64,
@@ -78,7 +78,7 @@ pub(super) struct SimHost {
     pub(super) conns: ConnSlots<Conn>,
     pub(super) backlog: VecDeque<(ListenerId, SimSocket)>,
     pub(super) unreachable: bool,
-    /// Events made outside of a turn.
+    /// Events that were produced outside a turn.
     pub(super) pending: Vec<Event>,
     pub(super) woken: Arc<AtomicBool>,
     pub(super) starved: u64,

@@ -25,7 +25,7 @@ pub(super) const REPORT_USAGE: u16 = 1 << 3;
 /// The zero-copy sends of one payload.
 pub(super) struct ZeroCopySend {
     conn: ConnKey,
-    /// `None` while the connection still sends it.
+    /// The payload; `None` while the connection is still sending it.
     payload: Option<Payload>,
     awaited_notifications: u32,
     bytes: u64,

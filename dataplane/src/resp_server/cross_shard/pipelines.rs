@@ -29,7 +29,7 @@ use crate::shard::{Context, ShardHandle};
 pub(in crate::resp_server) enum Lookahead {
     /// As one pipeline operation. Holds the home shard of each request.
     Pipeline(Vec<ShardId>),
-    /// Individually, for at least this many requests.
+    /// Execute at least this many requests individually.
     Single(usize),
 }
 

@@ -74,7 +74,7 @@ impl Request<'_> {
 /// The state needed to route one request. The connection is out of the table meanwhile.
 struct RequestContext<'a, D> {
     shard: &'a mut Shard,
-    /// `None` on a single-shard node.
+    /// The channels to other shards; `None` on a single-shard node.
     mesh: Option<&'a mut Mesh>,
     cross: &'a mut CrossShard,
     migrations: &'a mut Migrations,

@@ -152,7 +152,7 @@ pub(in crate::resp_server) struct SpareSpans(Vec<Vec<Span>>);
 impl SpareSpans {
     /// Initial capacity of a list.
     const ARGS: usize = 16;
-    /// Lists with a larger capacity are not pooled.
+    /// Maximum capacity of a pooled argument list.
     const MAX_ARGS: usize = 4_096;
     const MAX_REQUESTS: usize = 64;
 

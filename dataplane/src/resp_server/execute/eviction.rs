@@ -6,7 +6,7 @@ use crate::driver::Driver;
 use crate::resp_server::RespServer;
 use crate::shard::Context;
 
-/// Keys evicted in one turn while the node is above `maxmemory`: about 100 us.
+/// Maximum number of keys evicted in one turn while the node is above `maxmemory`: about 100 us.
 const EVICTIONS_PER_TURN: usize = 128;
 
 /// The progress of eviction, as of the last turn.

@@ -33,7 +33,7 @@ fn is_here(shard: &Shard, entry: &BatchEntry) -> bool {
     entry.home(shard.partition) == shard.id
 }
 
-/// Steps of incremental operations per turn: about 200 us.
+/// Maximum number of steps of incremental operations per turn: about 200 us.
 const LONG_STEPS: usize = 8;
 
 impl RespServer {

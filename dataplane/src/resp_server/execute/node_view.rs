@@ -18,7 +18,7 @@ use crate::resp_server::conn::Conn;
 use crate::shard::NewAddresses;
 use crate::telemetry::LoopStats;
 
-/// Log filters and JSON logs know this module by this name.
+/// The log target of this module, which log filters and JSON logs depend on.
 const LOG_TARGET: &str = "dataplane::resp_server::node_view";
 
 /// The node-wide state that commands can access, except for connections.

@@ -15,7 +15,8 @@ use crate::resp_server::execute::batch::{Batch, BatchEntry, Fault, Source};
 
 /// Arguments from this length on are collected in the memory that will hold the value.
 const LARGE_BULK: u32 = 32 << 10;
-/// Most arguments of a request, as in Redis. `client-query-buffer-limit` bounds their memory.
+/// Maximum number of arguments of a request, as in Redis. `client-query-buffer-limit` bounds their
+/// memory.
 const MAX_ARGS: u32 = i32::MAX as u32;
 
 /// Parses the input of connections into the batch.

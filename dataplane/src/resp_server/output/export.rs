@@ -21,7 +21,7 @@ use crate::resp_server::{Message, RespServer};
 use crate::shard::{Context, message};
 use shards::rdb::Envelope;
 
-/// Log filters and JSON logs know this module by this name.
+/// The log target of this module, which log filters and JSON logs depend on.
 const LOG_TARGET: &str = "dataplane::resp_server::export";
 
 /// Bytes that are collected before they are sent.
@@ -34,7 +34,8 @@ pub(in crate::resp_server) struct Export {
     framing: ExportFraming,
     /// Shards whose dumps have more chunks. The first one is read next.
     shards: VecDeque<ShardId>,
-    /// `None` before the dumps have begun, and after their last chunk.
+    /// The envelope of the RDB file; `None` before the dumps have begun, and after their last
+    /// chunk.
     envelope: Option<Envelope>,
     unsent: Vec<u8>,
     /// The random EOF mark of a SYNC transfer: 40 characters.

@@ -85,7 +85,7 @@ pub struct Redirect {
     pub port: Option<u16>,
     /// The change to the path in `Location`.
     pub path: Option<PathChange>,
-    /// 301, 302, 303, 307 or 308.
+    /// The redirect status: 301, 302, 303, 307 or 308.
     pub status: u16,
 }
 

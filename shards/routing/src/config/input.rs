@@ -31,9 +31,9 @@ pub struct ConfigInput {
 pub struct Listener {
     /// Display name: `gateway/listener`.
     pub name: String,
-    /// 0 is the node's default HTTP port.
+    /// The port number; 0 is the node's default HTTP port.
     pub port: u16,
-    /// `example.com`, `*.example.com`, or all names.
+    /// The hostname: `example.com`, `*.example.com`, or `None` for all names.
     pub hostname: Option<String>,
     /// The protocol, which is the same for all listeners of a port.
     pub protocol: Protocol,
@@ -42,7 +42,7 @@ pub struct Listener {
 /// A list of rules with their listeners and hostnames.
 #[derive(Clone, Debug, Default)]
 pub struct Route {
-    /// `namespace/name`.
+    /// The route's `namespace/name`.
     pub name: String,
     /// Creation time in Unix microseconds, if known. Of two equally specific routes with a
     /// timestamp, the older wins, then the first by name.
@@ -122,7 +122,7 @@ impl Default for Path {
 /// A port of a service.
 #[derive(Clone, Debug, Default)]
 pub struct Backend {
-    /// `namespace/name:port`.
+    /// The backend's `namespace/name:port`.
     pub name: String,
     /// Whether the backend speaks HTTP/2.
     pub is_http2: bool,

@@ -36,9 +36,9 @@ pub enum Scope {
 /// `period: day` or `period: month`.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct Calendar {
-    /// An IANA name.
+    /// The IANA name of the time zone.
     pub zone: String,
-    /// Months instead of days.
+    /// Whether windows are months instead of days.
     pub is_monthly: bool,
 }
 

@@ -24,7 +24,7 @@ pub enum RoutePathError {
     /// The path has a `.` or `..` segment, possibly encoded. Holds the resolved path, if there is
     /// one.
     DotSegment(Option<String>),
-    /// `.` or `..` that only some servers would see.
+    /// The path has a `.` or `..` segment that only some servers would recognize.
     HiddenDots,
     /// An encoded NUL.
     Nul,

@@ -17,7 +17,7 @@ use super::{PortId, RuleId};
 pub struct RouteRow<'a> {
     /// The listener's port.
     pub port: PortId,
-    /// `example.com`, `*.example.com`, or `*` for all names.
+    /// The host pattern: `example.com`, `*.example.com`, or `*` for all names.
     pub host: String,
     /// The path.
     pub path: &'a str,

@@ -75,7 +75,7 @@ pub enum Protocol {
 /// A socket, with its listeners from the most specific hostname to the least.
 #[derive(Archive, Serialize, Clone, Copy, Debug)]
 pub(crate) struct Port {
-    /// 0 is the node's default HTTP port.
+    /// The port number; 0 is the node's default HTTP port.
     pub(crate) number: u32,
     pub(crate) protocol: Protocol,
     pub(crate) listeners: Range,
@@ -150,7 +150,7 @@ pub(crate) struct PathEntry {
 /// The conditions of a match besides host and path.
 #[derive(Archive, Serialize, Clone, Copy, Debug)]
 pub(crate) struct RouteMatch {
-    /// Empty for any method.
+    /// The method to match; empty for any.
     pub(crate) method: Range,
     pub(crate) headers: Range,
     pub(crate) header_patterns: Range,
@@ -226,7 +226,7 @@ pub enum Announcement {
 #[derive(Archive, Serialize, Clone, Copy, Debug)]
 pub(crate) struct Backend {
     pub(crate) is_http2: bool,
-    /// `namespace/name:port`.
+    /// The backend's `namespace/name:port`.
     pub(crate) name: Range,
     pub(crate) balance: Balance,
     pub(crate) members: Range,
@@ -237,7 +237,7 @@ pub(crate) struct Backend {
     /// Maximum number of queued requests.
     pub(crate) max_pending: u32,
     pub(crate) pending_timeout_ns: u64,
-    /// 0 without a retry policy.
+    /// The attempts of the retry policy; 0 without one.
     pub(crate) retry_attempts: u32,
     pub(crate) retry_statuses: Range,
     pub(crate) retry_budget_percent: u32,
@@ -246,7 +246,7 @@ pub(crate) struct Backend {
     pub(crate) trip_percent: u32,
     pub(crate) trip_least: u32,
     pub(crate) trip_open_ns: u64,
-    /// 0 disables slow start.
+    /// The slow-start duration; 0 disables it.
     pub(crate) slow_start_ns: u64,
     /// Row in `keys` for consistent hashing, or [`NONE`].
     pub(crate) hash_key: u32,
@@ -275,7 +275,7 @@ pub(crate) struct Endpoint {
 #[derive(Archive, Serialize, Clone, Copy, Debug)]
 pub(crate) struct EndpointName {
     pub(crate) name: Range,
-    /// 0 if the port is resolved too.
+    /// The port; 0 if it is resolved too.
     pub(crate) port: u16,
 }
 

@@ -16,9 +16,9 @@
 /// Why a path cannot be normalized.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PathError {
-    /// More `..` than segments before them.
+    /// The path has more `..` segments than segments before them.
     AboveRoot,
-    /// `.` or `..` beside an encoded slash or backslash, or with a parameter.
+    /// The path has `.` or `..` beside an encoded slash or backslash, or with a parameter.
     HiddenDots,
 }
 

@@ -13,7 +13,7 @@ use crate::replication::{ClusterTopology, port_index};
 
 /// One address of the cluster.
 pub(super) struct Instance {
-    /// Forty hexadecimal digits.
+    /// The node ID: forty hexadecimal digits.
     pub(super) id: String,
     pub(super) host: String,
     pub(super) port: u16,

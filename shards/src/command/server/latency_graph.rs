@@ -18,7 +18,7 @@
 
 use crate::latency::SpikesOfEvent;
 
-/// Columns after which the chart wraps.
+/// Number of columns after which the chart wraps.
 const COLUMNS: usize = 80;
 const ROWS: u64 = 4;
 /// The top character of a column that fills one, two or three thirds of its last row.

@@ -126,7 +126,7 @@ pub(crate) struct ScanOptions<'a> {
     pub(crate) cursor: u64,
     pattern: Option<&'a [u8]>,
     pub(crate) count: usize,
-    /// NOVALUES or NOSCORES.
+    /// Whether NOVALUES or NOSCORES was given.
     pub(crate) names_only: bool,
 }
 

@@ -5,7 +5,7 @@
 use crate::command::{CommandError, Context};
 use crate::store::Key;
 
-/// Keys whose cache misses overlap.
+/// Number of keys whose cache misses overlap.
 const CHUNK: usize = 32;
 /// Minimum number of keys for prefetching to pay off. The server prefetches the first key.
 const MIN_KEYS: usize = 3;

@@ -16,8 +16,8 @@ use crate::store::{Change, End, Hash, Key, Kind, List, MAX_VALUE_BYTES, Set, Sor
 
 use super::options::{is, require};
 
-/// Memory for the values that BY and GET fetch. A few patterns could otherwise copy one large value
-/// for each element.
+/// Maximum memory for the values that BY and GET fetch. A few patterns could otherwise copy one
+/// large value for each element.
 const MAX_FETCHED_BYTES: usize = 2 * MAX_VALUE_BYTES;
 
 /// One step of a SORT across shards. It replaces the command's name, so no client can request it.

@@ -24,7 +24,7 @@ pub const REPORT_INTERVAL: Nanos = Nanos(50 * Nanos::MILLISECOND.0);
 const SAVE_INTERVAL: Nanos = Nanos::SECOND;
 /// A forwarded operation whose response was lost is decided locally after this time.
 const RESPONSE_TIMEOUT: Nanos = CONNECT_TIMEOUT.after(Nanos::SECOND);
-/// Buckets that are copied in each interval after the reachable members have changed.
+/// Number of buckets that are copied in each interval after the reachable members have changed.
 const RESYNC_STEP: usize = 4_096;
 /// Byte budget of one resync step, so that copies of long logs do not delay heartbeats.
 const RESYNC_STEP_BYTES: usize = 1 << 20;

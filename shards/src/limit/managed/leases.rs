@@ -97,7 +97,7 @@ impl Slot {
 /// The result of [`LeaseCache::decide`].
 #[derive(Debug, Default)]
 pub(super) struct LocalDecision {
-    /// `None` if the request has to be submitted.
+    /// The local decision; `None` if the request has to be submitted.
     pub(super) outcome: Option<Outcome>,
     /// Tokens to lease in the background.
     pub(super) prefetch: u32,

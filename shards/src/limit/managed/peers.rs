@@ -12,7 +12,7 @@ const SILENCE_TIMEOUT: Nanos = Nanos(250 * Nanos::MILLISECOND.0);
 pub(super) const CONNECT_TIMEOUT: Nanos = Nanos(2 * Nanos::SECOND.0);
 /// How long a member that is back receives copies before it receives requests.
 const RETURN_DELAY: Nanos = Nanos(300 * Nanos::MILLISECOND.0);
-/// Longer round trips are the result of an outage, not of distance.
+/// Maximum plausible round trip. Longer ones are the result of an outage, not of distance.
 const MAX_ROUND_TRIP: Nanos = Nanos::SECOND;
 
 /// The ID of a draining process, whose member ID has passed to its successor.

@@ -44,7 +44,7 @@ pub struct Outcome {
     pub leased: u32,
     /// Whether the lease was cut short for lack of tokens.
     pub is_exhausted: bool,
-    /// False for an exempt bucket and in a dry run.
+    /// Whether the outcome is enforced; false for an exempt bucket and in a dry run.
     pub is_enforced: bool,
     /// Time until there is one more token.
     pub more_after: Nanos,
@@ -80,7 +80,7 @@ pub enum Message {
     Pong(Nanos),
     /// An operation on the named bucket. With the ID 0 it gets no response.
     Request(u64, Box<[u8]>, Operation),
-    /// `None` if the node does not know the limit yet.
+    /// The response to a request. The outcome is `None` if the node does not know the limit yet.
     Response(u64, Option<Outcome>),
     /// The name and the encoded state of a durable bucket.
     Copy(Box<[u8]>, Vec<u8>),

@@ -21,7 +21,8 @@ pub(super) enum Wrong {
     Names,
     /// The number of keys changed (RENAME, DBSIZE).
     Count,
-    /// A counter was written by two who had read the same (WATCH), or not with its copy.
+    /// Two clients wrote a counter after reading the same value (WATCH), or the counter and its
+    /// copy differ.
     Update,
     /// EXEC succeeded although a watched key had changed.
     Watch,
@@ -45,9 +46,9 @@ pub(super) const ALL_WRONGS: [Wrong; 9] = [
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Role {
-    /// Takes from an account and adds to another.
+    /// Transfers an amount between two accounts.
     Transfers,
-    /// Takes from an account in a transaction that is refused.
+    /// Debits an account in a transaction that is rejected.
     Spoils,
     /// Sets two keys to the same number, the next each time.
     Pairs,
@@ -101,8 +102,8 @@ pub(super) const FOLLOWERS: [Role; 4] = [Role::Pairs, Role::Follows, Role::Follo
 
 pub(super) const ACCOUNTS: usize = 4;
 pub(super) const TOTAL: i64 = 4_000;
-/// Accounts, a pair, one key of two names, a counter with its copy and one without, two lists, two
-/// sets, two queues.
+/// Number of keys: the accounts, a pair, one renamed key, a counter with its copy and one without,
+/// two lists, two sets and two queues.
 pub(super) const KEYS: i64 = ACCOUNTS as i64 + 12;
 /// Enough members that a set is stored outside its entry.
 const MEMBERS: usize = 150;

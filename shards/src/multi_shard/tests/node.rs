@@ -26,7 +26,7 @@ use super::seat::{
 /// Average number of steps for which a queue stays stalled.
 const SLOW_STEPS: usize = 64;
 
-/// Far more than any test takes.
+/// Turn limit of a run, far more than any test takes.
 const MOST_TURNS: usize = 300_000;
 
 const NONE_SLOW: (usize, usize) = (usize::MAX, usize::MAX);

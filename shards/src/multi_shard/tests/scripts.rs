@@ -124,7 +124,7 @@ fn common(items: Vec<Tree>, queued: &[&'static CommandSpec]) -> Vec<u8> {
 
 /// Continues a SCAN to its end, and checks that each key appears once.
 fn walk(server: &mut dyn Server, client: usize, words: &[Vec<u8>], first: &[u8]) -> Vec<u8> {
-    /// A slot that is empty may be a page of its own.
+    /// Maximum number of SCAN pages. An empty slot may be a page of its own.
     const MOST_PAGES: usize = 20_000;
     let (mut page, mut keys) = (Tree::of(first), Vec::new());
     for n in 0.. {

@@ -25,7 +25,7 @@ pub(super) const DATABASES: u8 = 4;
 
 pub(super) const NOW: Now = Now { mono: Nanos(5_000_000_000), wall_us: 1_700_000_000_000_000 };
 
-/// Shared by all nodes, so that they hash keys alike.
+/// The hash seed, shared by all nodes so that they hash keys alike.
 const HASH_SEED: u64 = 42;
 
 pub(super) fn shard() -> Shard {

@@ -25,7 +25,8 @@ use crate::time::Nanos;
 use source::Source;
 use target::Target;
 
-/// Stripes in one move. A failure repeats one move, and both sides hold its keys for a while.
+/// Maximum number of stripes in one move. A failure repeats one move, and both sides hold its keys
+/// for a while.
 const MAX_STRIPES: usize = 32;
 /// The pause after a cancelled move.
 const RETRY_DELAY: Nanos = millis(500);

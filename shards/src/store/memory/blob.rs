@@ -400,8 +400,8 @@ impl BlobBuilder {
         self.0.memory.take(bytes.len());
     }
 
-    /// Lets `fill` write up to `max` more bytes in place, and appends the first part of that memory,
-    /// which it returns. Returns the length of that part.
+    /// Lets `fill` write up to `max` bytes into the spare capacity. `fill` returns the prefix that
+    /// it has initialized, which is appended. Returns the length of that prefix.
     pub fn extend_with(
         &mut self,
         max: usize,

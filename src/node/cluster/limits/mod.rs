@@ -22,7 +22,7 @@ use shards::partition::Partition;
 use shards::slot::slot_of;
 use shards::time::Nanos;
 
-/// Longer than the limit service waits for another node.
+/// Timeout of a call. It is longer than the limit service waits for another node.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) struct NodeLimits {

@@ -91,7 +91,7 @@ impl NewId {
 /// The options of XADD and XTRIM.
 struct Options {
     trim: Option<Trim>,
-    /// False with NOMKSTREAM.
+    /// Whether a missing stream is created; false with NOMKSTREAM.
     creates: bool,
     id: NewId,
     /// Index of XADD's first field.

@@ -123,7 +123,7 @@ struct Claim<'a> {
 
 enum Outcome {
     Claimed,
-    /// The entry was pending but no longer exists, so it is pending no more.
+    /// The entry was pending but no longer exists, so it has left the pending list.
     Deleted,
     Skipped,
 }

@@ -11,7 +11,8 @@ use crate::limit::{Algorithm, LimitRule, Scope, Verdict};
 use crate::link::MemberId;
 use crate::time::{Nanos, Now};
 
-/// Rerouted reservations whose late response is still expected. The oldest ones are forgotten.
+/// Maximum number of rerouted reservations whose late response is still expected. The oldest ones
+/// are forgotten.
 const MAX_ABANDONED: usize = 4_096;
 /// Maximum number of unacknowledged releases for each member. The oldest ones are left to expire.
 const MAX_PENDING: usize = 65_536;

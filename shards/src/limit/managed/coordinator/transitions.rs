@@ -20,11 +20,11 @@ const RESCOPE_TIME: Nanos = Nanos(5 * Nanos::SECOND.0);
 
 #[derive(Debug, Default)]
 pub(super) struct Transitions {
-    /// Strict quotas wait until then, after a restart.
+    /// The time until which strict quotas wait after a restart.
     startup_until: Nanos,
     /// Whether the first request restarts that wait. Loading the keys can take much longer.
     is_starting: bool,
-    /// All cluster-wide quotas wait until then, after this node has met the other members.
+    /// The time until which all cluster-wide quotas wait after this node has met the other members.
     join_until: Nanos,
     /// Whether this node shares limits as a member, so that further members are new to the cluster.
     is_member: bool,
