@@ -13,7 +13,7 @@ use dataplane::http::{
 const LIMITS: HeadLimits =
     HeadLimits { head_bytes: 512, line_bytes: 128, fields: 12, is_lenient: false };
 /// Head limits for re-parsing a written head, which also has the headers that the proxy adds.
-const ROOMY: HeadLimits =
+const WIDE_LIMITS: HeadLimits =
     HeadLimits { head_bytes: 8192, line_bytes: 1024, fields: 32, is_lenient: false };
 
 /// Returns the increasing offsets at which the chunks of the input end.
@@ -64,7 +64,7 @@ fn framings(fields: &Fields) -> usize {
 /// Fuzzes the request parser. The first byte selects how the remaining input is split.
 pub fn http1_request(data: &[u8]) {
     let Some((&stride, input)) = data.split_first() else { return };
-    let (mut fields, mut second) = (Fields::new(&LIMITS), Fields::new(&ROOMY));
+    let (mut fields, mut second) = (Fields::new(&LIMITS), Fields::new(&WIDE_LIMITS));
     let cut = read_request(input, &cuts(input.len(), stride), &LIMITS, &mut fields);
     let whole = read_request(input, &[input.len()], &LIMITS, &mut fields);
     assert_eq!(cut, whole, "cut every {stride} bytes");
@@ -95,7 +95,7 @@ pub fn http1_request(data: &[u8]) {
     };
     let mut out = Vec::new();
     write::request(&mut out, input, &head, &fields, &forward);
-    let written = read_request(&out, &[out.len()], &ROOMY, &mut second)
+    let written = read_request(&out, &[out.len()], &WIDE_LIMITS, &mut second)
         .expect("what is written is accepted")
         .expect("and has an end");
     assert_eq!((written.len, written.body), (out.len(), head.body), "the same framing");
@@ -110,7 +110,7 @@ pub fn http1_response(data: &[u8]) {
     let method = if stride & 0x80 == 0 { Method::Get } else { Method::Head };
     let version = if stride & 0x40 == 0 { Version::Http11 } else { Version::Http10 };
     let (stride, to) = (stride & 0x3f, RequestInfo { method, upgrade: stride & 1 == 0 });
-    let (mut fields, mut second) = (Fields::new(&LIMITS), Fields::new(&ROOMY));
+    let (mut fields, mut second) = (Fields::new(&LIMITS), Fields::new(&WIDE_LIMITS));
     let cut = read_response(input, &cuts(input.len(), stride), &LIMITS, &mut fields, to);
     let whole = read_response(input, &[input.len()], &LIMITS, &mut fields, to);
     assert_eq!(cut, whole, "cut every {stride} bytes");
@@ -121,7 +121,7 @@ pub fn http1_response(data: &[u8]) {
     let mut out = Vec::new();
     let back = ResponseRewrite { version, keep_alive: true, extra: b"" };
     let sent = write::response(&mut out, input, &head, &fields, &back);
-    let written = read_response(&out, &[out.len()], &ROOMY, &mut second, to)
+    let written = read_response(&out, &[out.len()], &WIDE_LIMITS, &mut second, to)
         .expect("what is written is accepted")
         .expect("and has an end");
     assert_eq!((written.len, written.status), (out.len(), head.status), "the same status");

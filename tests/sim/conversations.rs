@@ -15,7 +15,7 @@ use super::trace::Trace;
 use super::world::World;
 
 /// Maximum number of 10 ms waits for a reply.
-const MOST_WAITS: usize = 100;
+const MAX_WAITS: usize = 100;
 
 /// A connection of a conversation.
 struct Talk {
@@ -59,7 +59,7 @@ impl Talk {
     /// The next reply; `None` when the connection is closed.
     fn reply(&mut self, world: &mut World<'_>) -> Option<Value> {
         // Some replies come only after a timeout.
-        for _ in 0..MOST_WAITS {
+        for _ in 0..MAX_WAITS {
             let open = self.read(world);
             if let Some((value, len)) = resp::parse(&self.inbox) {
                 self.inbox.drain(..len);

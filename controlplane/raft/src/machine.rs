@@ -205,8 +205,8 @@ impl RaftStateMachine<TypeConfig> for Machine {
         Ok(())
     }
 
-    /// Returns a builder only if a snapshot is allowed. openraft counts entries, and would rewrite
-    /// a large state after a few small ones.
+    /// Returns a builder if the snapshot is small, forced or allowed. openraft counts entries, and
+    /// would rewrite a large state after a few small ones.
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Self> {
         let is_allowed = self.is_snapshot_allowed.swap(false, Ordering::AcqRel);
         (force || is_allowed || self.snapshot_bytes() <= MAX_BYTES).then(|| self.clone())

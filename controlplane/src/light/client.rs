@@ -215,7 +215,7 @@ impl State {
         Ok(Some(text.trim().into()))
     }
 
-    /// Moves on from a node that has failed.
+    /// Switches to the next node after `failed` has failed.
     fn skip(&mut self, failed: &str) {
         if self.current != failed {
             return; // another connection has done so

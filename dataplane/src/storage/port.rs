@@ -371,17 +371,17 @@ impl JournalCursor {
         self.shared.take_position()
     }
 
-    /// Forwards to [`JournalPort::end`].
+    /// Same as [`JournalPort::end`].
     pub fn end(&self) -> Position {
         self.shared.end()
     }
 
-    /// Forwards to [`JournalPort::written`].
+    /// Same as [`JournalPort::written`].
     pub fn written(&self) -> Position {
         self.shared.written()
     }
 
-    /// Forwards to [`JournalPort::state`].
+    /// Same as [`JournalPort::state`].
     pub fn state(&self) -> JournalState {
         self.shared.state()
     }
@@ -391,7 +391,7 @@ impl JournalCursor {
         self.shared.waiting_bytes.load(Ordering::Relaxed) > MAX_BACKLOG_BYTES
     }
 
-    /// Forwards to [`JournalPort::may_sleep_until`].
+    /// Same as [`JournalPort::may_sleep_until`].
     pub fn may_sleep_until(&self, wanted: Position) -> bool {
         self.shared.may_sleep_until(self.lane, wanted)
     }

@@ -22,7 +22,7 @@ fn error_of(reply: &Value) -> String {
 }
 
 /// Starts a node that never replies BUSY, however slow the machine is.
-fn patient_node(driver: &str) -> Node {
+fn node_without_busy_replies(driver: &str) -> Node {
     let node = Node::start(driver);
     assert_eq!(node.client().call("CONFIG SET busy-reply-threshold 600000"), Value::ok());
     node
@@ -37,7 +37,7 @@ fn runs(client: &mut Client) {
 
 /// A script that declares its keys locks only those.
 fn others_go_on_beside_a_long_script(driver: &str) {
-    let node = patient_node(driver);
+    let node = node_without_busy_replies(driver);
     let (mut busy, mut client, mut waits) = (node.client(), node.client(), node.client());
     begin(&mut busy, "redis.call('get', KEYS[1]) while true do end", &["locked"]);
     runs(&mut client);
@@ -60,7 +60,7 @@ fn others_go_on_beside_a_long_script(driver: &str) {
 
 /// No client sees a partial result of a script that may touch any key, however long it runs.
 fn a_long_script_is_atomic(driver: &str) {
-    let node = patient_node(driver);
+    let node = node_without_busy_replies(driver);
     let (mut busy, mut client) = (node.client(), node.client());
     let script = "for n = 1, 300 do
                       redis.call('incr', 'a:' .. n)
@@ -169,7 +169,7 @@ fn a_script_wakes_those_who_wait(driver: &str) {
 
 /// A script runs to its end even if its client disconnects.
 fn a_client_that_has_gone_stops_no_script(driver: &str) {
-    let node = patient_node(driver);
+    let node = node_without_busy_replies(driver);
     let (mut gone, mut client) = (node.client(), node.client());
     begin(&mut gone, "for n = 1, 2e7 do end redis.call('set', KEYS[1], 1)", &["after"]);
     runs(&mut client);

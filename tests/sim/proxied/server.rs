@@ -155,7 +155,7 @@ impl Conn {
                 break;
             }
             let now = net.now().mono;
-            self.record_contact(log, dice, now, trace)?;
+            self.process_input(log, dice, now, trace)?;
             if self.at.is_none() {
                 break;
             }
@@ -185,7 +185,7 @@ impl Conn {
                 return Err(format!("tunnel {n}: other bytes at the server"));
             }
         } else {
-            self.record_contact(log, dice, now, trace)?;
+            self.process_input(log, dice, now, trace)?;
         }
         if state != Read::Open {
             self.proxy_left(net, log, state);
@@ -194,7 +194,7 @@ impl Conn {
     }
 
     /// Processes the received bytes.
-    fn record_contact(
+    fn process_input(
         &mut self,
         log: &mut RequestLog,
         dice: &mut Dice<'_>,

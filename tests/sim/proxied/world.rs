@@ -22,7 +22,7 @@ use super::response::Dice;
 use super::server::{Calls, Server};
 
 /// Maximum number of steps in one phase of a run.
-const MOST_STEPS: u64 = 400_000;
+const MAX_STEPS: u64 = 400_000;
 
 /// The state and scheduler of one proxy run.
 pub struct World<'a> {
@@ -116,10 +116,10 @@ impl<'a> World<'a> {
 
     /// Takes steps until `done`.
     pub fn run(&mut self, done: impl Fn(&Self) -> bool) -> Result<(), String> {
-        let end = self.trace.steps + MOST_STEPS;
+        let end = self.trace.steps + MAX_STEPS;
         while !done(self) {
             if self.trace.steps >= end {
-                return Err(format!("no end in sight after {MOST_STEPS} steps"));
+                return Err(format!("no end in sight after {MAX_STEPS} steps"));
             }
             self.step()?;
         }

@@ -54,7 +54,7 @@ pub enum LightWorkerError {
     DataDir {
         /// The directory.
         path: PathBuf,
-        /// The cause.
+        /// The underlying I/O error.
         source: io::Error,
     },
     /// Another process holds the lock of the data directory.

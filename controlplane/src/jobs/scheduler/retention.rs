@@ -12,7 +12,7 @@ use crate::schedule::{JobName, JobSpec};
 
 /// The runs of one job that `keepRunsFor` keeps.
 pub(super) const MAX_RETAINED_RUNS: usize = 10_000;
-/// Number of runs that one step of the sweep visits.
+/// Number of runs that one step of the sweep visits. `SWEEP_PAUSE` separates two steps.
 const SWEEP_RUNS: usize = 500;
 const SWEEP_PAUSE: SignedDuration = SignedDuration::from_millis(100);
 

@@ -15,7 +15,7 @@ const MAX_SCANNED: usize = 100_000;
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct RunFilter {
     pub(crate) job: Option<String>,
-    /// The number of the only run.
+    /// Selects only the run with this number.
     pub(crate) run: Option<u64>,
     /// The number of a run whose graph run is listed with all steps.
     pub(crate) graph: Option<u64>,

@@ -55,7 +55,7 @@ pub struct Chunked {
     budget: u32,
     /// Remaining allowance of trailer lines.
     lines: u32,
-    /// Scanning an incomplete trailer section. `at` is the offset of the first incomplete line, and
+    /// Offset of the first incomplete line of an incomplete trailer section.
     /// `looked` counts the bytes scanned.
     at: u32,
     looked: u32,

@@ -27,7 +27,7 @@ use super::seat::{
 const SLOW_STEPS: usize = 64;
 
 /// Turn limit of a run, far more than any test takes.
-const MOST_TURNS: usize = 300_000;
+const MAX_TURNS: usize = 300_000;
 
 const NONE_SLOW: (usize, usize) = (usize::MAX, usize::MAX);
 
@@ -147,7 +147,7 @@ impl Node {
 
     fn take_turn(&mut self) -> bool {
         self.turns += 1;
-        assert!(self.turns < MOST_TURNS, "it goes on for ever");
+        assert!(self.turns < MAX_TURNS, "it goes on for ever");
         let mut turns = Vec::new();
         for (n, seat) in self.seats.iter().enumerate() {
             let to = self.queues[n].iter().enumerate().filter(|(_, queue)| !queue.is_empty());

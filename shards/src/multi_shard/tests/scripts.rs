@@ -125,10 +125,10 @@ fn common(items: Vec<Tree>, queued: &[&'static CommandSpec]) -> Vec<u8> {
 /// Continues a SCAN to its end, and checks that each key appears once.
 fn walk(server: &mut dyn Server, client: usize, words: &[Vec<u8>], first: &[u8]) -> Vec<u8> {
     /// Maximum number of SCAN pages. An empty slot may be a page of its own.
-    const MOST_PAGES: usize = 20_000;
+    const MAX_PAGES: usize = 20_000;
     let (mut page, mut keys) = (Tree::of(first), Vec::new());
     for n in 0.. {
-        assert!(n < MOST_PAGES, "a walk without an end");
+        assert!(n < MAX_PAGES, "a walk without an end");
         let (cursor, found) = (page.list()[0].bytes(), page.list()[1].list());
         keys.extend_from_slice(found);
         if cursor == b"0" {
