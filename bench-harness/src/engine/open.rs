@@ -91,7 +91,8 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
             let count = self.write(index, Some(due), now)?;
             times.nth(count.saturating_sub(1));
             self.last_sent = clock::monotonic();
-            // Waiting for a connection is the server's time, not ours.
+            // Time spent waiting for a connection counts as the server's latency, not as our
+            // lateness.
             let free = self.ready_since.max(due);
             self.record.counts.queued += u64::from(free > due);
             self.record.note_lateness(self.since_start(due), self.last_sent.since(free));

@@ -300,7 +300,7 @@ impl Documents {
             self.known.add(kind.name, id.clone(), place.clone());
         }
         let before = self.errors.len();
-        // Read in any case, since that finds further faults.
+        // Read the document in any case, since that finds further errors.
         let mut reader = Reader {
             file,
             errors: &mut self.errors,

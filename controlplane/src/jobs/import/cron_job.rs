@@ -148,7 +148,7 @@ fn attempts(name: &str, job: &Value, spec: &mut Value, notes: &mut Vec<String>) 
     if let Some(seconds) = [of_job, of_pod].into_iter().filter_map(Value::as_u64).min() {
         spec["timeout"] =
             format!("{}h{}m{}s", seconds / 3_600, seconds / 60 % 60, seconds % 60).into();
-        // Each attempt has a pod of its own, unless that one restarts its container.
+        // Each attempt has its own pod, unless the pod restarts its container.
         let is_of_attempt = of_job.is_null() && pod["restartPolicy"] == "Never";
         if tries > 0 && !is_of_attempt {
             notes.push(format!(

@@ -89,7 +89,8 @@ impl<T> Retired<T> {
             top = unsafe { &node.as_ref().next }.load(Ordering::Relaxed);
             // Acquire: the last user's reads happen before the drop.
             if users.load(Ordering::Acquire) == 0 {
-                // SAFETY: from Box::into_raw; ours, and without users, who cannot come back.
+                // SAFETY: the node comes from Box::into_raw, we own it, and it has no users and can
+                // gain none.
                 drop(unsafe { Box::from_raw(node.as_ptr()) });
                 freed += 1;
             } else {

@@ -125,7 +125,8 @@ impl Ring {
     fn enter(&mut self, want: u32) -> io::Result<usize> {
         const GETEVENTS: u32 = 1;
         let queued = self.ring.submission().len() as u32;
-        // SAFETY: no signal mask or argument is passed; the queued entries were vouched for.
+        // SAFETY: no signal mask or argument is passed; the callers that queued the entries
+        // guarantee their validity.
         unsafe { self.ring.submitter().enter::<u8>(queued, want, GETEVENTS, None) }
     }
 }

@@ -142,7 +142,7 @@ impl RespServer {
                 self.serve_under_lock(cx, ended);
             }
             if let (Some(op), Some(cross)) = (ended, &mut self.cross) {
-                // The first in line is popped first.
+                // The first waiter in the queue is popped first.
                 ready.extend(cross.home.release(op).into_iter().rev());
                 cross.busy.retain(|script| script.op != op);
             }

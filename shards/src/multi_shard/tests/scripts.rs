@@ -286,7 +286,7 @@ fn scripts_have_every_command_on_keys_and_transactions() {
     let named: Vec<String> = LINES.iter().flat_map(names).collect();
     let about_keys = |spec: &&CommandSpec| {
         let data = [Flags::READONLY, Flags::WRITE, Flags::KEYSPACE];
-        // Those that may wait have clients of their own in the simulator.
+        // Blocking commands have their own clients in the simulator.
         let waits = spec.flags.has(Flags::BLOCKING);
         let is_data = data.iter().any(|flag| spec.flags.has(*flag));
         let always = matches!(spec.group, Group::Generic | Group::String | Group::Transactions);
