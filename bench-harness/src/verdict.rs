@@ -60,7 +60,7 @@ impl fmt::Display for Warning {
     }
 }
 
-/// Collects objections.
+/// Collects the warnings about a run.
 #[derive(Default)]
 struct Warnings(Vec<Warning>);
 

@@ -20,7 +20,7 @@ pub struct Alerts {
 pub struct Webhook {
     /// The events that are posted.
     pub events: Vec<JobEvent>,
-    /// The receiver.
+    /// The URL of the receiving webhook.
     pub url: WebhookUrl,
 }
 

@@ -171,7 +171,7 @@ pub enum MapChange {
 pub struct Proposal {
     /// The [`ReplicaMap::id`] of the map that the change applies to.
     pub map_id: u64,
-    /// The change.
+    /// The proposed change of the replica map.
     pub change: MapChange,
 }
 

@@ -50,7 +50,7 @@ pub struct Incident {
 pub struct Notification {
     /// A unique, ascending ID: the time of creation in microseconds since 1970, or a little later.
     pub id: u64,
-    /// The receiver.
+    /// The URL of the receiving webhook.
     pub url: WebhookUrl,
     /// The event to deliver.
     pub incident: Incident,

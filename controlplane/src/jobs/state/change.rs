@@ -55,7 +55,7 @@ pub enum Change {
     },
     /// Records the intent to start an attempt. The attempt may start only after this change is committed.
     Launch {
-        /// The run.
+        /// The ID of the run.
         run: RunId,
         /// The attempt's token, higher than all earlier ones.
         token: FencingToken,
@@ -68,7 +68,7 @@ pub enum Change {
     },
     /// Makes a run wait for another attempt.
     Retry {
-        /// The run.
+        /// The ID of the run.
         run: RunId,
         /// The earliest start of the next attempt.
         #[serde(with = "instant")]
@@ -82,7 +82,7 @@ pub enum Change {
     Cancel(RunId, String),
     /// Ends a run.
     End {
-        /// The run.
+        /// The ID of the run.
         run: RunId,
         /// How the run ended.
         ending: Ending,

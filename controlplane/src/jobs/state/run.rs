@@ -43,7 +43,7 @@ impl std::fmt::Display for WorkerId {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Destination {
-    /// The worker.
+    /// The worker that runs the attempt.
     pub worker: WorkerId,
     /// A random number of the worker's process. A different number means that the worker has restarted.
     pub session: u64,
