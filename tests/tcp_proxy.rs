@@ -86,7 +86,7 @@ fn a_real_client_and_its_server(driver: &str) {
 }
 
 /// A client that half-closes its connection still gets the response.
-fn a_side_that_has_ended_still_gets_its_answer(driver: &str) {
+fn a_half_closed_client_gets_its_response(driver: &str) {
     let server = Server::start(|mut stream| {
         let mut all = Vec::new();
         stream.read_to_end(&mut all).expect("all of it");
@@ -107,7 +107,7 @@ fn a_side_that_has_ended_still_gets_its_answer(driver: &str) {
 }
 
 /// A client that does not read applies backpressure to its backend, and to no other connection.
-fn a_slow_client_stops_its_server(driver: &str) {
+fn a_slow_client_applies_backpressure(driver: &str) {
     let server = Server::start(|mut stream| {
         let piece = vec![b'.'; MIB];
         while stream.write_all(&piece).is_ok() {}
@@ -131,7 +131,7 @@ fn a_slow_client_stops_its_server(driver: &str) {
 }
 
 /// The bytes sent before a reset arrive, followed by the reset.
-fn a_reset_is_passed_on(driver: &str) {
+fn a_reset_is_forwarded(driver: &str) {
     let server = Server::start(|mut stream| {
         stream.write_all(b"last words").expect("send");
         let mut requested = [0; 1];
@@ -153,7 +153,7 @@ fn a_reset_is_passed_on(driver: &str) {
 }
 
 /// A response arrives even if the backend closes before it has read the whole request.
-fn an_early_answer_arrives(driver: &str) {
+fn an_early_response_arrives(driver: &str) {
     let server = Server::start(|mut stream| {
         stream.read_exact(&mut [0; 1]).expect("a byte of many");
         stream.write_all(b"no more").expect("send");
@@ -175,7 +175,7 @@ fn an_early_answer_arrives(driver: &str) {
 
 /// An endpoint that refuses connections fails no client, and is ejected after a while. Without any
 /// endpoint, clients are reset.
-fn an_endpoint_that_refuses_is_passed_over(driver: &str) {
+fn an_endpoint_that_refuses_is_skipped(driver: &str) {
     let (gone, redis) = (free_address(), Peer::start(Kind::Redis));
     let (node, at) = relay(driver, &[gone, redis.addr]);
     for _ in 0..60 {
@@ -237,7 +237,7 @@ fn sighup_changes_where_connections_go(driver: &str) {
 }
 
 /// The HTTP port keeps working beside a TCP route, and both write to the access log.
-fn both_proxies_have_their_lines(driver: &str) {
+fn http_and_tcp_share_the_access_log(driver: &str) {
     let (redis, web, dir) = (Peer::start(Kind::Redis), Upstream::start(), Folder::new());
     let (at, log) = (free_address(), dir.path("access.log"));
     let options = Options::driver(driver).arg("--access-log").arg(log.display().to_string());
@@ -275,12 +275,12 @@ fn a_connection_in_use_outlives_the_first_signal(driver: &str) {
 
 on_each_driver!(
     a_real_client_and_its_server,
-    a_side_that_has_ended_still_gets_its_answer,
-    a_slow_client_stops_its_server,
-    a_reset_is_passed_on,
-    an_early_answer_arrives,
-    an_endpoint_that_refuses_is_passed_over,
+    a_half_closed_client_gets_its_response,
+    a_slow_client_applies_backpressure,
+    a_reset_is_forwarded,
+    an_early_response_arrives,
+    an_endpoint_that_refuses_is_skipped,
     sighup_changes_where_connections_go,
-    both_proxies_have_their_lines,
+    http_and_tcp_share_the_access_log,
     a_connection_in_use_outlives_the_first_signal,
 );

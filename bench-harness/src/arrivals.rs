@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn uniform_times_keep_the_rate_to_the_last() {
+    fn uniform_arrivals_do_not_drift() {
         let times: Vec<Nanos> = plan(Spread::Uniform, &[(3, 10)], 1).times().collect();
         assert_eq!(times.len(), 30);
         assert_eq!(times[29], Nanos(9_666_666_666));
@@ -173,14 +173,14 @@ mod tests {
     }
 
     #[test]
-    fn a_seed_gives_the_same_times_again() {
+    fn arrivals_are_deterministic_for_a_seed() {
         let make = |seed| plan(Spread::Poisson, &[(1_000, 1)], seed).times().collect::<Vec<_>>();
         assert_eq!(make(5), make(5));
         assert_ne!(make(5), make(6));
     }
 
     #[test]
-    fn steps_are_read() {
+    fn parses_steps() {
         let step = |rate, ms| Step { rate, duration: Nanos(ms * Nanos::MILLISECOND.0) };
         assert_eq!(steps("1k:5s,50:200ms"), Ok(vec![step(1_000, 5_000), step(50, 200)]));
         for bad in ["", "1k", "0:5s", "5:0", "x:1s", "1:1s,"] {

@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waiting_for_a_core_is_seen() {
+    fn run_queue_delay_is_detected() {
         let before = LostTime::so_far();
         let core = core_affinity::get_core_ids().unwrap()[0];
         // Two busy threads on one core: each waits for the other.

@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn each_fault_is_an_objection() {
+    fn each_fault_causes_a_warning() {
         check(open(), |of| of.interrupted = true, "interrupted");
         check(open(), |of| of.record.counts.unanswered = 1, "1 requests were never answered");
         check(open(), |of| of.record.counts.unsent = 1, "1 requests were never sent");

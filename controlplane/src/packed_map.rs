@@ -434,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn copies_share_what_is_equal() {
+    fn clones_share_unchanged_data() {
         let mut map = PackedMap::default();
         (0..10_000).for_each(|n| map.insert(&format!("{n:05}"), b"value"));
         assert!(map.parts.len() <= 10_000 / MAX_ENTRIES + 1, "names in order fill the parts");

@@ -185,7 +185,7 @@ fn a_limit_with_too_many_keys_is_an_error() {
 
 /// Each match is stored once per hostname, so without a limit a small file could exhaust memory.
 #[test]
-fn more_matches_than_the_tables_take_are_an_error() {
+fn too_many_matches_are_an_error() {
     let names: Vec<String> = (0..1_001).map(|n| format!("h{n}.com")).collect();
     let matches: Vec<String> = (0..1_000).map(|n| format!("{{path: {{value: /p{n}}}}}")).collect();
     let text = format!(

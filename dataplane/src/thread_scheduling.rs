@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slices_become_short_and_nothing_else_changes() {
+    fn only_the_time_slice_changes() {
         let before = attributes().expect("sched_getattr");
         request();
         let now = attributes().expect("sched_getattr");

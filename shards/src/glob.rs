@@ -163,7 +163,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn agrees_with_the_recursion(
+        fn agrees_with_a_recursive_matcher(
             pattern in prop::collection::vec(prop::sample::select(b"ab*?[]^-\\".to_vec()), 0..9),
             text in prop::collection::vec(prop::sample::select(b"ab]-".to_vec()), 0..9),
         ) {

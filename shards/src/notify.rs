@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn letters_stand_for_classes() {
+    fn flags_select_event_classes() {
         for (set, displayed, any) in [
             ("", "", false),
             ("KEA", "AKE", true),

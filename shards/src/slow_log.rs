@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_go_on_after_a_reset() {
+    fn ids_continue_after_a_reset() {
         let slow = SlowCommand {
             log: CommandLog::Slow,
             bytes: 0,

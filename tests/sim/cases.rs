@@ -78,7 +78,7 @@ fn keys_of(shard: u16, shards: u16, count: usize) -> Vec<String> {
 /// A command that waits for a slot lock must not be overtaken by a later one on unlocked keys.
 /// Otherwise an MGET could read its own client's later write.
 #[test]
-fn what_waits_for_a_hold_is_not_overtaken() {
+fn a_command_waiting_for_a_lock_is_not_overtaken() {
     for seed in 0..20 {
         let mut trace = Trace::new(false);
         let mut world = World::quiet(2, seed, &mut trace);
@@ -104,7 +104,7 @@ fn what_waits_for_a_hold_is_not_overtaken() {
 
 /// A read of a slot that is locked continuously must join the lock queue instead of starving.
 #[test]
-fn what_waits_for_a_hold_has_its_turn() {
+fn a_read_of_a_contended_slot_does_not_starve() {
     const HOLDERS: usize = 5;
     const EACH: usize = 200;
     /// Bound on the replies to lock holders while one read waits: for operations ahead of the read
@@ -137,7 +137,7 @@ fn what_waits_for_a_hold_has_its_turn() {
 /// A client pipelines reads of two locked slots. A bounded number of them is parked on the owning
 /// shard, the rest stays in the connection's input, and all replies are in order.
 #[test]
-fn few_commands_of_a_client_wait_for_a_hold() {
+fn parked_commands_per_client_are_bounded() {
     const WAIT: usize = 64;
     // The first client is on the shard that owns the slots, the second is not.
     let max = [0, 1].map(|client| {
@@ -186,7 +186,7 @@ fn ask_for_held_slots(world: &mut World<'_>, client: usize) -> usize {
 /// UNWATCH or DISCARD, followed by WATCH in the same turn: the unwatch message to the key's shard
 /// must not overtake and cancel the new WATCH.
 #[test]
-fn watches_that_are_given_up_and_set_anew() {
+fn watch_right_after_unwatch_stays_active() {
     for key in 0..8 {
         let mut trace = Trace::new(false);
         let mut world = World::quiet(2, key, &mut trace);
@@ -208,7 +208,7 @@ fn watches_that_are_given_up_and_set_anew() {
 /// Two pipelined writes for two other shards run as one operation if they arrive together. Two
 /// writes for a single shard never do.
 #[test]
-fn pipelined_writes_for_several_shards_go_together() {
+fn pipelined_writes_for_several_shards_are_batched() {
     let mut together = 0;
     for seed in 0..20 {
         let mut trace = Trace::new(false);
@@ -230,7 +230,7 @@ fn pipelined_writes_for_several_shards_go_together() {
 /// Once an unsubscribe is confirmed, a later PUBLISH must neither count nor reach the client, even
 /// if another shard owns the channel.
 #[test]
-fn who_has_unsubscribed_hears_nothing() {
+fn an_unsubscribed_client_gets_no_message() {
     let names = ["UNSUBSCRIBE {}", "UNSUBSCRIBE", "RESET", "SUNSUBSCRIBE", "PUNSUBSCRIBE"];
     for seed in 0..40 {
         let mut trace = Trace::new(false);
@@ -253,7 +253,7 @@ fn who_has_unsubscribed_hears_nothing() {
 
 /// A transaction unsubscribes and subscribes again. The channel's shard must see that order.
 #[test]
-fn subscriptions_of_a_transaction_are_told_in_their_order() {
+fn subscription_changes_of_a_transaction_keep_their_order() {
     for seed in 0..10 {
         let mut trace = Trace::new(false);
         let mut world = World::quiet(2, seed, &mut trace);

@@ -233,7 +233,7 @@ fn reported(script: &[(u64, Vec<String>)], replies: &[String], last: usize) -> S
 }
 
 #[test]
-fn several_shards_answer_as_one() {
+fn several_shards_reply_like_one() {
     let (mut nils, mut errors, mut all) = (0, 0, 0);
     for seed in wanted(SCRIPTS) {
         let script = script(seed);

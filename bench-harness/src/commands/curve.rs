@@ -222,7 +222,7 @@ mod tests {
         check(u32::MAX, MAX_RATE / 2, &[MAX_RATE / 2, MAX_RATE], Some(MAX_RATE));
     }
     #[test]
-    fn only_the_server_decides_whether_a_rate_holds() {
+    fn only_server_faults_make_a_rate_unsustainable() {
         let judge = |faults: &[Fault], within| {
             let objection = |fault: &Fault| Warning { fault: *fault, text: format!("{fault:?}") };
             judge(&faults.iter().map(objection).collect::<Vec<_>>(), within)

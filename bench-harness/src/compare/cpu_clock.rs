@@ -22,7 +22,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn threads_that_have_ended_count() {
+    fn exited_threads_are_counted() {
         let pid = std::process::id();
         let before = of_process(pid).unwrap();
         let work = || {

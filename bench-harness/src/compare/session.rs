@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_is_not_blamed_for_what_others_did() {
+    fn a_server_is_not_blamed_for_other_processes() {
         let others = Some("other processes used 50 % of the server's cores");
         let late = |of: &mut Outcome| of.record.counts.unanswered = 1;
         let wrong = |of: &mut Outcome| of.record.counts.note_wrong("status 500".into());

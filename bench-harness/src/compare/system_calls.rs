@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_count_is_read() {
+    fn parses_the_count() {
         assert_eq!(count("note\n1234,,raw_syscalls:sys_enter,5,100.00,,\n"), Some(1234));
         assert_eq!(count("<not counted>,,raw_syscalls:sys_enter,0,0.00,,\n"), None);
         assert_eq!(count("no permission"), None);

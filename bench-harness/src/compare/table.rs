@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_differs_from_itself_decides_nothing() {
+    fn an_inconsistent_baseline_is_inconclusive() {
         assert_eq!(results(4.0).warnings(&METRICS), [""; 0]);
         let message = "INCONCLUSIVE: a differs from itself in CPU a request";
         assert_eq!(results(4.5).warnings(&METRICS), [message]);

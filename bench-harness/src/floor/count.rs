@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_are_counted_however_they_are_cut() {
+    fn request_count_is_independent_of_chunking() {
         let heads = b"GET / HTTP/1.1\r\nHost: x\r\n\r\n".repeat(5);
         let http = b"HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\n0000000000".repeat(5);
         for piece in 1..80 {

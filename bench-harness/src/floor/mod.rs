@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn servers_and_a_relay_before_them() {
+    fn null_servers_respond_directly_and_through_a_relay() {
         let server = start(Kind::Http { body_bytes: 4 });
         let relay = start(Kind::Relay { to: server });
         let reply = b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\n0000";

@@ -69,7 +69,7 @@ impl StoreBuilder<TypeConfig, LogStore, Machine, Folder> for Stores {
 }
 
 #[test]
-fn openraft_finds_nothing_wrong_with_the_store() {
+fn the_store_passes_the_openraft_suite() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(Suite::test_store(&Stores)).unwrap();
 }
@@ -118,7 +118,7 @@ fn after(harm: impl Fn(&File)) -> std::io::Result<usize> {
 }
 
 #[test]
-fn a_torn_end_is_left_out_and_damage_before_it_is_refused() {
+fn a_torn_tail_is_dropped_and_earlier_corruption_is_rejected() {
     assert_eq!(after(|_| ()).unwrap(), 3);
     assert_eq!(after(|file| file.write_all_at(&[9; 100], 20_480 + 4_200).unwrap()).unwrap(), 2);
     assert_eq!(after(|file| file.write_all_at(&[0; 100], 20_480).unwrap()).unwrap(), 2);
@@ -140,7 +140,7 @@ fn long_entries() {
 }
 
 #[test]
-fn old_segments_go_and_the_newest_vote_stays() {
+fn purging_segments_keeps_the_latest_vote() {
     let dir = Folder::new();
     let vote = Record { kind: Kind::Vote, index: 0, body: vec![1, 2, 3] };
     let large = |index| Record { body: vec![1; 3 << 20], ..entry(index) };

@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn programs_have_time_for_each_step() {
+    fn rotation_waits_for_programs_at_each_step() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let mut programs = RenewingPrograms::default();

@@ -180,7 +180,7 @@ fn the_file_round_trips_and_damage_is_detected() {
 
 /// The warning appears only when one of the two routes is applied.
 #[test]
-fn routes_with_the_same_match_are_warned_of() {
+fn duplicate_matches_cause_a_warning() {
     let mut state = ConfigState::default();
     let warnings = |state: &ConfigState, text: &str| {
         let plan = plan_apply(&Compiler::default(), state, &source(text)).expect("it is right");

@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn spans_hold_what_was_added_and_not_removed() {
+    fn spans_track_insertions_and_removals() {
         let at = |second: i64| Timestamp::from_second(second).expect("an instant");
         let mut rng = fastrand::Rng::with_seed(5);
         for _ in 0..300 {

@@ -406,7 +406,7 @@ mod tests {
 
     /// Both sets of jobs have revision 0, as when they come from files.
     #[test]
-    fn a_reload_before_the_node_is_ready_counts() {
+    fn a_reload_before_readiness_takes_effect() {
         let directory =
             std::env::temp_dir().join(format!("corelane-jobs-{}", crate::runtime::random()));
         std::fs::create_dir_all(&directory).expect("a folder");

@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn secrets_that_differ_are_told_apart() {
+    fn different_secrets_stay_distinguishable() {
         let secret = |one: &str, two: &str| serde_json::json!({"kind": "Secret", "data": {"one": one, "two": two}});
         let (mut before, mut after) = (secret("a", "b"), secret("a", "c"));
         mask_change(&mut before, &mut after);

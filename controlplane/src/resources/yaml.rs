@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_document_does_not_hide_the_next() {
+    fn an_invalid_document_does_not_hide_the_next() {
         let text = "a: [1\n---\nb: 2\n---\nc: 1\nc: 2\n---\nd: !x 1\n---\n[a, b]: 1\n---\ne: 3\n";
         let Documents { whole, broken, errors, .. } = documents(text);
         let displayed = |nodes: &[Node]| nodes.iter().map(displayed).collect::<Vec<_>>();
@@ -385,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn aliases_cannot_blow_up() {
+    fn alias_expansion_is_bounded() {
         check("a: &x [1]\nb: *x\n", &["{a:[the number 1@1:8]@1:7 b:[the number 1@1:8]@2:4}@1:1"]);
         let mut text = "a0: &a0 [x, x, x, x, x, x, x, x, x, x]\n".to_owned();
         for n in 1..12 {

@@ -325,7 +325,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn where_requests_go() {
+    fn urls_resolve_to_targets() {
         let address = |text: &str| Target::Address(text.parse().unwrap());
         let name = |text: &str, port| Target::Name(text.into(), port);
         for (url, expect) in [
@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn waits_double_up_to_the_longest() {
+    fn backoff_doubles_up_to_the_maximum() {
         let retries = Retries { limit: 9, ..Retries::default() };
         let waits = [1, 2, 3, 6, 7, 40].map(|failures| retries.wait_after(failures, "a#1"));
         for (wait, least) in waits.into_iter().zip([10, 20, 40, 320, 360, 360]) {

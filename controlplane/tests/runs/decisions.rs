@@ -142,7 +142,7 @@ fn runs_that_overlap_wait_or_replace() {
 }
 
 #[test]
-fn delivery_decides_after_a_crash() {
+fn delivery_mode_applies_after_a_crash() {
     let mut once = minutely("once");
     once.delivery = Delivery::AtMostOnce;
     let mut script = Script::new(vec![once, minutely("often")]);

@@ -46,7 +46,7 @@ fn duplicate_and_unknown_names_are_rejected() {
 }
 
 #[test]
-fn a_failure_ends_what_depends_on_it() {
+fn a_failure_ends_its_dependents() {
     let dag = dag("extract:; load: extract; report: load; clean:").expect("a graph");
     let (mut run, starts) = DagRun::new(&dag);
     assert_eq!(starts, [NodeId(0), NodeId(3)]);

@@ -148,7 +148,7 @@ fn a_clock_that_jumps_starts_nothing_twice() {
 }
 
 #[test]
-fn a_delay_moves_each_run() {
+fn a_delay_shifts_each_run() {
     let delayed = LaunchPolicy { delay: SignedDuration::from_mins(3), ..LaunchPolicy::default() };
     check(delayed, &[("00:12:59", "until 00:13"), ("00:13:00", "00:10, until 00:23")]);
     let window = SignedDuration::from_mins(10);

@@ -151,7 +151,7 @@ fn higher_priorities_come_first_and_large_runs_do_not_block_others() {
 }
 
 #[test]
-fn delivery_decides_when_a_worker_is_lost_or_drained() {
+fn delivery_mode_applies_when_a_worker_is_lost_or_drained() {
     let mut once = job("once", 0, 0);
     once.delivery = Delivery::AtMostOnce;
     let jobs = vec![job("often", 0, 0), once];

@@ -22,7 +22,7 @@ fn check(expression: &str, expect: &str) {
 }
 
 #[test]
-fn errors_name_the_place_and_what_was_expected() {
+fn errors_have_a_position_and_an_expectation() {
     for (expression, place, words) in [
         ("", "1+1", "expected 5 fields"),
         ("* * * *", "1+7", "not 4"),

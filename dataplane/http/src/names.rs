@@ -231,7 +231,7 @@ mod tests {
     /// Each name is found in both cases, with or without following bytes. Changing any byte gives
     /// `Other`.
     #[test]
-    fn names_are_found_and_no_others() {
+    fn only_known_names_are_recognized() {
         for (known, name) in KnownHeader::ALL {
             for mut text in [name.to_string(), name.to_uppercase()] {
                 let len = text.len();

@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn networks_have_addresses() {
+    fn networks_match_their_addresses() {
         let all = trusted(&["10.0.0.0/8", "192.0.2.7", "fd00::/16"]);
         for (ip, expect) in [
             ("10.255.0.1", true),

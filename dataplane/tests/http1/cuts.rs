@@ -45,7 +45,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(3000))]
 
     #[test]
-    fn cuts_change_nothing(
+    fn parsing_is_independent_of_chunking(
         which in any::<prop::sample::Index>(),
         changes in prop::collection::vec((any::<usize>(), any::<u8>()), 0..4),
         cuts in prop::collection::vec(any::<prop::sample::Index>(), 0..12),

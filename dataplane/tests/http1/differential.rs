@@ -58,7 +58,7 @@ pub(crate) fn agree(kind: Kind, bytes: &[u8]) -> bool {
 }
 
 #[test]
-fn accepted_cases_are_understood_the_same() {
+fn accepted_cases_parse_like_httparse() {
     let accepted = cases::all().iter().filter(|(kind, case)| agree(*kind, &case.bytes)).count();
     assert!(accepted > 100, "{accepted} cases were accepted");
 }

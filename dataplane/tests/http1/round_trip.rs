@@ -140,7 +140,7 @@ fn response_again(bytes: &[u8], to: RequestInfo, version: Version) -> bool {
 }
 
 #[test]
-fn accepted_cases_are_written_and_read_again() {
+fn accepted_cases_round_trip() {
     let (mut requests, mut responses) = (0, 0);
     for (kind, case) in cases::all() {
         match *kind {

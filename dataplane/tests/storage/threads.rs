@@ -193,7 +193,7 @@ fn put(port: &mut JournalPort, recorder: &mut Recorder, len: usize) {
 }
 
 #[test]
-fn a_failed_sync_ends_the_journal_for_good() {
+fn a_failed_sync_stops_the_journal_permanently() {
     let disk = SimDisk::new(1);
     let (mut port, handle, thread) = simulated(&disk);
     let mut recorder = Recorder::new(ShardId(0));

@@ -38,7 +38,7 @@ mod tests {
         }
 
         #[test]
-        fn the_first_mark_is_the_first_byte(bytes in any::<[u8; 8]>(), wanted in 0..4u8) {
+        fn the_lowest_mark_is_the_first_matching_byte(bytes in any::<[u8; 8]>(), wanted in 0..4u8) {
             let bytes = bytes.map(|byte| byte % 5);
             let marks = mark(u64::from_le_bytes(bytes), wanted);
             let first = (marks != 0).then(|| marks.trailing_zeros() as usize / 8);

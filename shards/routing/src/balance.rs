@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn round_robin_goes_round_and_skips_the_ejected() {
+    fn round_robin_skips_ejected_endpoints() {
         let table = Table { out: &[false, true, false], load: &[9, 0, 0] };
         let chosen: Vec<_> =
             (0..6).map(|turn| choose(Policy::RoundRobin, &table, turn, 0, None).unwrap()).collect();
@@ -491,7 +491,7 @@ mod tests {
     /// `+` is a passed check and `-` a failed one. `d` and `u` mark verdict changes, with
     /// thresholds of three failures and two passes.
     #[test]
-    fn checks_in_a_row() {
+    fn consecutive_checks_change_the_verdict() {
         for text in ["-d++u--+---d", "+--+---d-+-++u", "-d---++u", "++---d", "-d+-+-++u"] {
             let (mut streak, mut seen) = (CheckStreak::default(), String::new());
             for check in text.chars().filter(|c| "+-".contains(*c)) {
@@ -510,7 +510,7 @@ mod tests {
         /// A healthy endpoint is chosen if there is one. The endpoint that has just failed is
         /// chosen only if it is the only one.
         #[test]
-        fn the_chosen_fits(
+        fn a_healthy_endpoint_is_preferred(
             out in prop::collection::vec(any::<bool>(), 1..9), bits: u64, turn: u64, not in 0..9usize,
         ) {
             let load = vec![0; out.len()];

@@ -176,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_more_than_allowed_are_in() {
+    fn concurrency_is_limited() {
         let breaker = Breaker::default();
         assert!(breaker.enter(2) && breaker.enter(2) && !breaker.enter(2));
         assert!(breaker.enter(3), "another policy has come meanwhile");
@@ -186,7 +186,7 @@ mod tests {
 
     /// Waiters proceed in arrival order, and a new request does not overtake them.
     #[test]
-    fn requests_wait_in_line() {
+    fn waiters_proceed_in_arrival_order() {
         let breaker = Breaker::default();
         assert!(breaker.enter(2) && breaker.enter(2) && !breaker.enter(2));
         let line: Vec<_> = (0..4).map(|_| breaker.enqueue(2, 3)).collect();
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn failures_of_long_ago_do_not_count() {
+    fn old_failures_do_not_count() {
         let trip = Trip { percent: 50, least: 4, open: Nanos(5) };
         let breaker = Breaker::default();
         (0..3).for_each(|_| assert_eq!(breaker.note(&trip, true, Nanos(1)), None));

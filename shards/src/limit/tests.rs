@@ -23,7 +23,7 @@ fn reported(decision: &Decision<'_>) -> (Verdict, Tokens, Nanos) {
 proptest! {
     /// Against unbounded memory, with clients that retry at the first allowed nanosecond.
     #[test]
-    fn forgetting_changes_nothing(
+    fn dropping_full_buckets_changes_no_decision(
         capacity in 1..12u32,
         steps in prop::collection::vec((0..40u8, 0..60u64, 0..5u32, any::<bool>()), 1..400),
     ) {
@@ -73,7 +73,7 @@ proptest! {
 
     /// A hit gets `TableFull` only if every stored bucket has a debt.
     #[test]
-    fn there_is_no_room_only_when_all_owe(
+    fn the_table_is_full_only_if_no_bucket_has_refilled(
         capacity in 1..9u32, steps in prop::collection::vec((0..30u8, 0..40u64), 1..200),
     ) {
         let rate = Rate::new(1, Nanos(90), Tokens(1)).unwrap();

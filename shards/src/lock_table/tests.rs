@@ -101,7 +101,7 @@ fn only_granted_slots_are_locked() {
 }
 
 #[test]
-fn sets_are_sorted_without_doubles_and_not_empty() {
+fn sets_are_sorted_deduplicated_and_non_empty() {
     assert_eq!(SlotSet::new(Vec::new()), None);
     let set = SlotSet::new([5, 1, 5, 3].map(slot).into()).unwrap();
     assert_eq!(set.as_slice(), [1, 3, 5].map(slot));

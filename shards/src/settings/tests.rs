@@ -22,7 +22,7 @@ fn bytes_have_units() {
 
 /// Existing deployment scripts set save points.
 #[test]
-fn save_points_are_taken_and_shown() {
+fn save_points_are_parsed_and_displayed() {
     let save = parameter("save").unwrap();
     let set = |settings: &mut Settings, value: &str| {
         save.set.unwrap()(settings, value.as_bytes()).map(|()| (save.get)(settings))
@@ -72,7 +72,7 @@ fn set_values_read_back() {
 
 /// Remote clients may still be connected, or reach other ports.
 #[test]
-fn a_node_that_was_reachable_keeps_its_password() {
+fn a_once_exposed_node_keeps_its_password() {
     let mut settings = Settings::default();
     let mut set = |name: &'static str, value: &str| {
         parameter(name).unwrap().set.unwrap()(&mut settings, value.as_bytes()).unwrap();

@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn commands_name_what_a_client_needs() {
+    fn example_commands_have_the_required_flags() {
         for (address, password, flags) in [
             ("127.0.0.1:6379", None, "-p 6379"),
             ("0.0.0.0:6379", None, "-p 6379"),

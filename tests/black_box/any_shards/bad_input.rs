@@ -13,7 +13,7 @@ fn until_closed(node: &Node, bytes: &[u8]) -> String {
     String::from_utf8_lossy(&client.until_closed()).into_owned()
 }
 
-fn senseless_bytes_are_named_and_the_connection_closed(driver: &str) {
+fn malformed_input_gets_an_error_and_a_close(driver: &str) {
     let node = Node::start(driver);
     let mut witness = node.client();
     let cases: &[(&[u8], &str)] = &[
@@ -47,7 +47,7 @@ fn senseless_bytes_are_named_and_the_connection_closed(driver: &str) {
 }
 
 /// Requests that precede a protocol error still get their replies.
-fn what_came_before_is_answered(driver: &str) {
+fn requests_before_malformed_input_get_replies(driver: &str) {
     let node = Node::start(driver);
     let mut bytes = resp::request(&["SET", "k", "v"]);
     bytes.extend(resp::request(&["GET", "k"]));
@@ -67,7 +67,7 @@ fn empty_requests_get_no_reply(driver: &str) {
     assert_eq!(client.reply().text(), "PONG");
 }
 
-fn lines_that_never_end_are_cut(driver: &str) {
+fn unterminated_lines_are_limited(driver: &str) {
     let node = Node::start(driver);
     let endless = vec![b'a'; 70 << 10];
     let got = until_closed(&node, &endless);
@@ -84,7 +84,7 @@ fn lines_that_never_end_are_cut(driver: &str) {
 
 /// Hundreds of connections declare 512 MB arguments or a million arguments, and memory does not
 /// grow.
-fn claims_reserve_nothing(driver: &str) {
+fn declared_lengths_reserve_no_memory(driver: &str) {
     let node = Node::start(driver);
     let mut warm: Vec<_> = (0..400).map(|_| node.client()).collect();
     for client in &mut warm {
@@ -124,7 +124,7 @@ fn with_password(driver: &str) -> Node {
     Node::start_with(Options { password, ..Options::driver(driver) })
 }
 
-fn without_a_password_little_is_taken(driver: &str) {
+fn unauthenticated_clients_are_restricted(driver: &str) {
     let node = with_password(driver);
     let mut client = Client::connect(node.resp);
     let refused = "NOAUTH Authentication required.";
@@ -179,7 +179,7 @@ fn authentication_within_a_pipeline(driver: &str) {
 }
 
 /// Seeded random bytes on some connections do not affect other clients.
-fn noise_harms_nobody_else(driver: &str) {
+fn random_input_does_not_affect_other_clients(driver: &str) {
     let node = Node::start(driver);
     let mut witness = node.client();
     let mut rng = support::rng::Rng::new(0x5eed);
@@ -213,7 +213,7 @@ fn noise_harms_nobody_else(driver: &str) {
     });
 }
 
-fn more_clients_than_allowed_are_told(driver: &str) {
+fn clients_above_maxclients_get_an_error(driver: &str) {
     let node = Node::start(driver);
     let mut first = node.client();
     eventually("nobody else is there", Duration::from_secs(5), || {
@@ -260,15 +260,15 @@ fn memory_limit_refuses_writes_only(driver: &str) {
 }
 
 on_each_driver!(
-    senseless_bytes_are_named_and_the_connection_closed,
-    what_came_before_is_answered,
+    malformed_input_gets_an_error_and_a_close,
+    requests_before_malformed_input_get_replies,
     empty_requests_get_no_reply,
-    lines_that_never_end_are_cut,
-    claims_reserve_nothing,
+    unterminated_lines_are_limited,
+    declared_lengths_reserve_no_memory,
     cross_protocol_attacks_are_closed,
-    without_a_password_little_is_taken,
+    unauthenticated_clients_are_restricted,
     authentication_within_a_pipeline,
-    noise_harms_nobody_else,
-    more_clients_than_allowed_are_told,
+    random_input_does_not_affect_other_clients,
+    clients_above_maxclients_get_an_error,
     memory_limit_refuses_writes_only,
 );

@@ -54,7 +54,7 @@ fn same_replies_as_a_real_server(driver: &str) {
 }
 
 /// Extension commands reply as specified by the sources that the files name.
-fn same_replies_as_is_written(driver: &str) {
+fn same_replies_as_specified(driver: &str) {
     let node = Node::start(driver);
     all_hold(OWN, node.resp);
 }
@@ -69,7 +69,7 @@ fn same_replies_as_a_real_cluster(driver: &str) {
 on_each_driver!(
     same_replies_as_a_real_server,
     same_replies_as_a_real_cluster,
-    same_replies_as_is_written,
+    same_replies_as_specified,
 );
 
 /// Checks the files against the reference server, so that a hand-edited reply cannot pass as

@@ -9,7 +9,7 @@ use support::{Client, Node, eventually};
 
 /// A client that never reads uses bounded memory. Covers small values, large values, and
 /// overwritten large values that only unsent replies keep alive.
-fn who_never_reads_costs_little(driver: &str) {
+fn a_client_that_never_reads_costs_little(driver: &str) {
     let large = "v".repeat(1 << 20);
     let small = resp::request(&["GET", "small"]).repeat(60_000);
     let same = resp::request(&["GET", "large"]).repeat(600);
@@ -180,7 +180,7 @@ fn scan_finds_what_stays(driver: &str) {
 }
 
 on_each_driver!(
-    who_never_reads_costs_little,
+    a_client_that_never_reads_costs_little,
     a_slow_but_steady_reader_is_served,
     the_largest_value,
     long_commands_yield,

@@ -120,7 +120,7 @@ fn cut(node: &Node, script: &[Request], rng: &mut Rng) -> Vec<u8> {
     got
 }
 
-fn cuts_and_ends_change_nothing(driver: &str) {
+fn replies_are_independent_of_chunking_and_half_close(driver: &str) {
     let node = Node::start(driver);
     for seed in 0..SCRIPTS {
         let mut rng = Rng::new(seed + 1);
@@ -145,4 +145,4 @@ fn cuts_and_ends_change_nothing(driver: &str) {
     }
 }
 
-on_each_driver!(cuts_and_ends_change_nothing);
+on_each_driver!(replies_are_independent_of_chunking_and_half_close);

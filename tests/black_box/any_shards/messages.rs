@@ -18,7 +18,7 @@ fn waiting_clients(client: &mut Client, expected: &str) {
 }
 
 /// CLIENT UNBLOCK releases a client that is blocked on one shard or on several.
-fn who_waits_can_be_sent_away(driver: &str) {
+fn client_unblock_releases_a_blocked_client(driver: &str) {
     let node = Node::start(driver);
     let mut client = node.client();
     for keys in ["jobs", KEYS] {
@@ -41,7 +41,7 @@ fn who_waits_can_be_sent_away(driver: &str) {
 }
 
 /// No element is popped for a blocked client that has closed or half-closed its connection.
-fn who_has_gone_takes_nothing(driver: &str) {
+fn a_disconnected_client_pops_nothing(driver: &str) {
     let node = Node::start(driver);
     let mut client = node.client();
     for keys in ["jobs", KEYS] {
@@ -60,7 +60,7 @@ fn who_has_gone_takes_nothing(driver: &str) {
 }
 
 /// A subscriber that never reads is disconnected at the output buffer limit.
-fn a_subscriber_that_never_reads_is_cut(driver: &str) {
+fn a_subscriber_that_never_reads_is_closed(driver: &str) {
     let node = Node::start(driver);
     let mut client = node.client();
     let limit = ["CONFIG", "SET", "client-output-buffer-limit", "pubsub 4mb 0 0"];
@@ -83,7 +83,7 @@ fn a_subscriber_that_never_reads_is_cut(driver: &str) {
 }
 
 on_each_driver!(
-    who_waits_can_be_sent_away,
-    who_has_gone_takes_nothing,
-    a_subscriber_that_never_reads_is_cut
+    client_unblock_releases_a_blocked_client,
+    a_disconnected_client_pops_nothing,
+    a_subscriber_that_never_reads_is_closed
 );

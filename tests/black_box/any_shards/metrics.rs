@@ -69,7 +69,7 @@ fn the_page_is_prometheus_text(driver: &str) {
     assert!(!drivers.is_empty(), "the page names the driver");
 }
 
-fn counters_move(driver: &str) {
+fn counters_increase(driver: &str) {
     let node = Node::start(driver);
     let mut client = node.client();
     let hits = node.info("keyspace_hits").parse::<u64>().expect("a number");
@@ -109,7 +109,7 @@ fn metric_names(node: &Node) -> BTreeSet<String> {
 }
 
 /// Rejected commands and connections are counted by reason.
-fn refusals_are_counted(driver: &str) {
+fn rejections_are_counted(driver: &str) {
     let password = Some("secret".to_owned());
     let node = Node::start_with(Options { password, ..Options::driver(driver) });
     let counted = |node: &Node, part: &str| {
@@ -139,7 +139,7 @@ fn refusals_are_counted(driver: &str) {
 }
 
 /// `/metrics` responds while the shard is busy, and concurrent scrapes do not disturb clients.
-fn the_page_costs_clients_nothing(driver: &str) {
+fn scrapes_do_not_disturb_clients(driver: &str) {
     let node = Node::start(driver);
     let mut client = node.client();
     std::thread::scope(|scope| {
@@ -159,7 +159,7 @@ fn the_page_costs_clients_nothing(driver: &str) {
 on_each_driver!(
     health_and_readiness,
     the_page_is_prometheus_text,
-    counters_move,
-    refusals_are_counted,
-    the_page_costs_clients_nothing,
+    counters_increase,
+    rejections_are_counted,
+    scrapes_do_not_disturb_clients,
 );

@@ -32,7 +32,7 @@ fn mixed() -> (Vec<u8>, Vec<Value>) {
     (bytes, replies)
 }
 
-fn cut_at_every_byte(driver: &str) {
+fn split_at_every_byte(driver: &str) {
     let node = Node::start(driver);
     let (bytes, expected) = mixed();
     for cut in 0..=bytes.len() {
@@ -144,7 +144,7 @@ fn half_closed_clients_wait_for_no_key(driver: &str) {
 }
 
 on_each_driver!(
-    cut_at_every_byte,
+    split_at_every_byte,
     byte_after_byte,
     ten_thousand_at_once,
     a_client_that_reads_late_gets_everything,

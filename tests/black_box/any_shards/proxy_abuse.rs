@@ -37,7 +37,7 @@ fn heads_and_chunks() -> Vec<(&'static str, Vec<u8>, u16)> {
     ]
 }
 
-fn too_much_is_refused(driver: &str) {
+fn oversized_requests_are_rejected(driver: &str) {
     let (upstream, node, files) = stage(driver);
     for (what, bytes, status) in heads_and_chunks() {
         let refused = || -> u64 {
@@ -79,7 +79,7 @@ fn too_much_is_refused(driver: &str) {
 /// A trickled head gets 408 ten seconds after its first byte, regardless of earlier idle time. So
 /// does a body below 500 bytes per second, while a slow but steady body succeeds. All cases run
 /// concurrently.
-fn who_is_slow_is_told(driver: &str) {
+fn slow_clients_get_408(driver: &str) {
     let (upstream, node, files) = stage(driver);
     let mut head = HttpClient::connect(node.http[0]);
     let mut body = HttpClient::connect(node.http[0]);
@@ -164,7 +164,7 @@ fn a_pipeline_without_a_reader(driver: &str) {
 }
 
 /// Whenever a client disconnects during an exchange, the proxy closes the backend connection.
-fn gone_clients_let_their_servers_go(driver: &str) {
+fn a_disconnect_closes_the_backend_connection(driver: &str) {
     let (upstream, node, files) = stage(driver);
     let large = "/bytes/100000000";
     for (what, request, read, reset) in [
@@ -256,7 +256,7 @@ fn half_closed_clients_are_answered(driver: &str) {
 }
 
 /// Clients that disconnect before or during a request head are not counted as errors.
-fn come_and_gone(driver: &str) {
+fn early_disconnects_are_not_errors(driver: &str) {
     let (upstream, node, files) = stage(driver);
     for round in 0..300 {
         let mut web = HttpClient::connect(node.http[0]);
@@ -286,10 +286,10 @@ fn come_and_gone(driver: &str) {
 }
 
 on_each_driver!(
-    too_much_is_refused,
-    who_is_slow_is_told,
+    oversized_requests_are_rejected,
+    slow_clients_get_408,
     a_pipeline_without_a_reader,
-    gone_clients_let_their_servers_go,
+    a_disconnect_closes_the_backend_connection,
     half_closed_clients_are_answered,
-    come_and_gone,
+    early_disconnects_are_not_errors,
 );

@@ -158,7 +158,7 @@ fn node_js(driver: &str) {
 
 /// An early response reaches the client, even one that reads only after sending its whole body (RFC
 /// 9112 section 9.6).
-fn early_answers(driver: &str) {
+fn early_responses(driver: &str) {
     let server = http_peers::node("early", 0, Duration::from_secs(5));
     let behind = Upstream::start();
     for addr in [server.addr, behind.addr] {
@@ -207,4 +207,4 @@ fn borrows_in_time(driver: &str) -> bool {
     counter(&node, "corelane_http_borrowed_connections_total", &[]) > late
 }
 
-on_each_driver!(nginx, haproxy, python, node_js, early_answers, idle_connections_are_borrowed);
+on_each_driver!(nginx, haproxy, python, node_js, early_responses, idle_connections_are_borrowed);

@@ -36,7 +36,7 @@ fn runs(client: &mut Client) {
 }
 
 /// A script that declares its keys locks only those.
-fn others_go_on_beside_a_long_script(driver: &str) {
+fn a_long_script_locks_only_its_keys(driver: &str) {
     let node = node_without_busy_replies(driver);
     let (mut busy, mut client, mut waits) = (node.client(), node.client(), node.client());
     begin(&mut busy, "redis.call('get', KEYS[1]) while true do end", &["locked"]);
@@ -84,7 +84,7 @@ fn a_long_script_is_atomic(driver: &str) {
 
 /// A client that needs a script's keys gets BUSY after a while. A script that has written cannot be
 /// killed.
-fn a_busy_script_is_told_of(driver: &str) {
+fn waiting_clients_get_busy(driver: &str) {
     eventually("the script outlasts the commands", SOON, || check_busy_script(driver));
 }
 
@@ -150,7 +150,7 @@ fn function_locks_only_its_declared_keys(driver: &str) {
 }
 
 /// A script's push wakes a blocked client, and invalidates a WATCH.
-fn a_script_wakes_those_who_wait(driver: &str) {
+fn a_script_wakes_blocked_clients(driver: &str) {
     let node = Node::start(driver);
     let (mut client, mut waits, mut watches) = (node.client(), node.client(), node.client());
     watches.call("SET watched 1");
@@ -168,7 +168,7 @@ fn a_script_wakes_those_who_wait(driver: &str) {
 }
 
 /// A script runs to its end even if its client disconnects.
-fn a_client_that_has_gone_stops_no_script(driver: &str) {
+fn a_disconnect_does_not_stop_a_script(driver: &str) {
     let node = node_without_busy_replies(driver);
     let (mut gone, mut client) = (node.client(), node.client());
     begin(&mut gone, "for n = 1, 2e7 do end redis.call('set', KEYS[1], 1)", &["after"]);
@@ -178,11 +178,11 @@ fn a_client_that_has_gone_stops_no_script(driver: &str) {
 }
 
 on_each_driver!(
-    others_go_on_beside_a_long_script,
+    a_long_script_locks_only_its_keys,
     a_long_script_is_atomic,
-    a_busy_script_is_told_of,
+    waiting_clients_get_busy,
     a_busy_function_refuses_ping_and_names_function_kill,
     function_locks_only_its_declared_keys,
-    a_script_wakes_those_who_wait,
-    a_client_that_has_gone_stops_no_script,
+    a_script_wakes_blocked_clients,
+    a_disconnect_does_not_stop_a_script,
 );

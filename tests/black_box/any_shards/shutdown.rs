@@ -12,7 +12,7 @@ use support::{Client, Node, Options, eventually};
 /// Timeout for a prompt exit, well below the 30 s drain timeout.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-fn idle_clients_do_not_hold_it_up(driver: &str) {
+fn idle_clients_do_not_delay_shutdown(driver: &str) {
     for signal in [Signal::TERM, Signal::INT] {
         let mut node = Node::start(driver);
         let mut idle: Vec<_> = (0..50).map(|_| node.client()).collect();
@@ -30,7 +30,7 @@ fn idle_clients_do_not_hold_it_up(driver: &str) {
 
 /// SHUTDOWN closes the connection without a reply. Clients blocked by CLIENT PAUSE do not delay the
 /// exit.
-fn a_client_can_end_it(driver: &str) {
+fn the_shutdown_command_stops_the_node(driver: &str) {
     for words in ["SHUTDOWN", "SHUTDOWN NOSAVE NOW FORCE"] {
         let mut node = Node::start(driver);
         let (mut client, mut postponed) = (node.client(), node.client());
@@ -58,7 +58,7 @@ fn slow_reader(node: &Node, bytes: usize, requests: usize) -> Client {
 }
 
 /// Pending replies are sent completely before the node exits.
-fn what_is_in_flight_is_finished(driver: &str) {
+fn in_flight_requests_finish(driver: &str) {
     const COUNT: usize = 64;
     const BYTES: usize = 1 << 20;
     let mut node = Node::start(driver);
@@ -75,7 +75,7 @@ fn what_is_in_flight_is_finished(driver: &str) {
 
 /// Requests that the kernel received before the signal are executed, even if reading them takes
 /// many turns without any output.
-fn what_has_been_received_is_answered(driver: &str) {
+fn received_requests_get_replies(driver: &str) {
     // About 200 ms of work in 90 KB of requests, none of which involves another shard.
     const REQUEST: &[u8] = b"CONFIG GET *\r\n";
     const COUNT: usize = 6_500;
@@ -94,7 +94,7 @@ fn what_has_been_received_is_answered(driver: &str) {
 
 /// A client that never reads delays the exit until the drain timeout, but a second signal exits at
 /// once.
-fn a_second_signal_ends_it_at_once(driver: &str) {
+fn a_second_signal_exits_immediately(driver: &str) {
     let mut node = Node::start(driver);
     let stuck = slow_reader(&node, 8 << 20, 16); // and never reads
     node.signal(Signal::TERM);
@@ -108,7 +108,7 @@ fn a_second_signal_ends_it_at_once(driver: &str) {
 }
 
 /// The node exits after the default drain timeout of 30 s.
-fn it_waits_thirty_seconds_at_most(driver: &str) {
+fn the_default_drain_timeout_is_thirty_seconds(driver: &str) {
     let mut node = Node::start(driver);
     // This client never reads, but its pending replies stay below the output buffer limit.
     let stuck = slow_reader(&node, 8 << 20, 3);
@@ -122,7 +122,7 @@ fn it_waits_thirty_seconds_at_most(driver: &str) {
 }
 
 /// `--drain-timeout` shortens the drain, as needed for `docker stop`.
-fn it_waits_as_long_as_it_is_told(driver: &str) {
+fn the_drain_timeout_is_configurable(driver: &str) {
     let options = Options::driver(driver).arg("--drain-timeout").arg("1");
     let mut node = Node::start_with(options);
     let stuck = slow_reader(&node, 8 << 20, 3);
@@ -133,7 +133,7 @@ fn it_waits_as_long_as_it_is_told(driver: &str) {
 }
 
 /// A draining node rejects new clients.
-fn new_clients_are_refused_while_it_drains(driver: &str) {
+fn new_clients_are_refused_during_the_drain(driver: &str) {
     let mut node = Node::start(driver);
     let mut reader = slow_reader(&node, 8 << 20, 8);
     node.signal(Signal::TERM);
@@ -151,7 +151,7 @@ fn new_clients_are_refused_while_it_drains(driver: &str) {
 
 /// During a shutdown under load, all replies are complete, in order and not duplicated, and the
 /// node exits in time.
-fn amid_load(driver: &str) {
+fn shutdown_under_load(driver: &str) {
     let mut node = Node::start(driver);
     let replies = [const { AtomicU64::new(0) }; 8];
     let status = std::thread::scope(|scope| {
@@ -197,13 +197,13 @@ fn load(client: &mut Client, worker: usize, replies: &AtomicU64) {
 }
 
 on_each_driver!(
-    idle_clients_do_not_hold_it_up,
-    a_client_can_end_it,
-    what_is_in_flight_is_finished,
-    what_has_been_received_is_answered,
-    a_second_signal_ends_it_at_once,
-    it_waits_thirty_seconds_at_most,
-    it_waits_as_long_as_it_is_told,
-    new_clients_are_refused_while_it_drains,
-    amid_load,
+    idle_clients_do_not_delay_shutdown,
+    the_shutdown_command_stops_the_node,
+    in_flight_requests_finish,
+    received_requests_get_replies,
+    a_second_signal_exits_immediately,
+    the_default_drain_timeout_is_thirty_seconds,
+    the_drain_timeout_is_configurable,
+    new_clients_are_refused_during_the_drain,
+    shutdown_under_load,
 );

@@ -35,7 +35,7 @@ fn slots(client: &mut Client) -> Vec<(i64, i64, String, u16, String)> {
     reply.items().iter().map(range).collect()
 }
 
-fn all_nodes_tell_the_same(driver: &str) {
+fn all_nodes_report_the_same_topology(driver: &str) {
     for shards in [1, 2, 3] {
         let node = start(driver, shards);
         let mut reported = BTreeSet::new();
@@ -141,7 +141,7 @@ fn scan(client: &mut Client) -> BTreeSet<String> {
 }
 
 /// Keyless commands cover only the shard's own part of database 0.
-fn a_node_knows_its_own_keys_alone(driver: &str) {
+fn keyless_commands_see_only_local_keys(driver: &str) {
     for shards in [1, 2, 3] {
         let node = start(driver, shards);
         let mut all = node.client();
@@ -220,7 +220,7 @@ fn a_slot_with_many_keys(driver: &str) {
     }
 }
 
-fn which_face_it_is(driver: &str) {
+fn each_port_reports_its_mode(driver: &str) {
     let node = start(driver, 2);
     for (mut client, mode, enabled, port) in [
         (node.client(), "standalone", "0", node.resp.port()),
@@ -244,7 +244,7 @@ fn which_face_it_is(driver: &str) {
 }
 
 /// Clients of cluster ports share IDs, CLIENT LIST, CLIENT KILL and `maxclients` with all others.
-fn its_clients_are_the_nodes(driver: &str) {
+fn cluster_clients_count_as_clients_of_the_node(driver: &str) {
     for shards in [1, 2] {
         let node = start(driver, shards);
         let mut first = node.client();
@@ -282,7 +282,7 @@ fn its_clients_are_the_nodes(driver: &str) {
 }
 
 /// Topology replies contain the address at which the client reached the node.
-fn addresses_are_those_reached(driver: &str) {
+fn topology_uses_the_dialled_address(driver: &str) {
     let password = Some("secret".to_owned());
     let options = Options { password, ..Options::driver(driver) };
     let options = options.arg("--shards").arg("2").arg("--cluster").arg("0.0.0.0:0");
@@ -302,7 +302,7 @@ fn addresses_are_those_reached(driver: &str) {
     }
 }
 
-fn a_password_guards_it_too(driver: &str) {
+fn the_password_protects_cluster_ports(driver: &str) {
     let password = Some("secret".to_owned());
     let node = Node::start_with(Options { password, ..Options::driver(driver) });
     let mut stranger = Client::connect(node.cluster[0]);
@@ -313,7 +313,7 @@ fn a_password_guards_it_too(driver: &str) {
 }
 
 /// SIGTERM closes all ports at once, and completes the requests that cluster clients have sent.
-fn ending_finishes_what_is_under_way(driver: &str) {
+fn shutdown_finishes_in_flight_requests(driver: &str) {
     for shards in [1, 3] {
         let mut node = start(driver, shards);
         let mut idle: Vec<Client> =
@@ -340,15 +340,15 @@ fn ending_finishes_what_is_under_way(driver: &str) {
 }
 
 on_each_driver!(
-    all_nodes_tell_the_same,
+    all_nodes_report_the_same_topology,
     moved_leads_to_the_key,
-    a_node_knows_its_own_keys_alone,
+    keyless_commands_see_only_local_keys,
     a_slot_with_many_keys,
-    which_face_it_is,
-    its_clients_are_the_nodes,
-    addresses_are_those_reached,
-    a_password_guards_it_too,
-    ending_finishes_what_is_under_way,
+    each_port_reports_its_mode,
+    cluster_clients_count_as_clients_of_the_node,
+    topology_uses_the_dialled_address,
+    the_password_protects_cluster_ports,
+    shutdown_finishes_in_flight_requests,
 );
 
 /// The slot ranges that the tests assume match those that the node reports.

@@ -79,7 +79,7 @@ fn together(work: Vec<Box<dyn FnMut(u64) + Send + '_>>) {
 
 /// A multi-stage transaction transfers between two accounts in one slot. Neither MGET nor another
 /// transaction sees a wrong sum.
-fn sums_are_whole(driver: &str) {
+fn transfers_are_atomic(driver: &str) {
     let node = start(driver);
     let (a, b) = (format!("{{{}}}a", tag(0, 0)), format!("{{{}}}b", tag(0, 0)));
     assert_eq!(node.cluster_client(0).command(&["MSET", &a, "100", &b, "100"]), Value::ok());
@@ -107,7 +107,7 @@ fn sums_are_whole(driver: &str) {
 }
 
 /// DBSIZE and FLUSHALL on a cluster port see either all of a transaction or none of it.
-fn whole_shards_wait_their_turn(driver: &str) {
+fn whole_shard_commands_see_no_partial_transaction(driver: &str) {
     let node = start(driver);
     let (a, b) = (format!("{{{}}}a", tag(0, 0)), format!("{{{}}}b", tag(0, 1)));
     let mut clients: Vec<Client> = (0..2).map(|_| node.cluster_client(0)).collect();
@@ -223,7 +223,7 @@ fn kind(reply: &Value) -> char {
 
 /// Cluster-port semantics hold during cross-shard transactions: only database 0, the usual errors,
 /// and only the shard's own keys.
-fn its_own_rules_hold_amid_others(driver: &str) {
+fn cluster_semantics_hold_during_cross_shard_transactions(driver: &str) {
     let node = start(driver);
     let key = format!("{{{}}}k", tag(0, 0));
     let copy = format!("{key}2");
@@ -263,9 +263,9 @@ fn its_own_rules_hold_amid_others(driver: &str) {
 }
 
 on_each_driver!(
-    sums_are_whole,
-    whole_shards_wait_their_turn,
+    transfers_are_atomic,
+    whole_shard_commands_see_no_partial_transaction,
     watched_counters_lose_nothing,
     replies_keep_their_order,
-    its_own_rules_hold_amid_others,
+    cluster_semantics_hold_during_cross_shard_transactions,
 );

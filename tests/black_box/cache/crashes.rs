@@ -219,16 +219,16 @@ fn requested() -> Option<usize> {
     std::env::var("CORELANE_CRASHES").ok().map(|count| count.parse().expect("a number"))
 }
 
-fn nothing_acknowledged_is_lost_nor_half_there(driver: &str) {
+fn acknowledged_writes_survive_whole(driver: &str) {
     crash(driver, "always", &mut Crash::Kill, requested().unwrap_or(CRASHES), false);
 }
 
-fn no_operation_is_half_there(driver: &str) {
+fn no_operation_is_partially_recovered(driver: &str) {
     let requested = requested();
     crash(driver, "everysec", &mut Crash::Kill, requested.unwrap_or(CRASHES), requested.is_some());
 }
 
-on_each_driver!(nothing_acknowledged_is_lost_nor_half_there, no_operation_is_half_there);
+on_each_driver!(acknowledged_writes_survive_whole, no_operation_is_partially_recovered);
 
 #[test]
 #[ignore = "takes long: see the module's text"]

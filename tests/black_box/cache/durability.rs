@@ -117,7 +117,7 @@ fn half_a_script_is_not_kept(driver: &str) {
     }
 }
 
-fn what_is_older_than_a_second_stays(driver: &str) {
+fn writes_older_than_a_second_survive(driver: &str) {
     let data = fresh_dir().join("data").display().to_string();
     let node = start(driver, &data, "everysec", 2);
     let mut client = node.client();
@@ -338,7 +338,7 @@ fn large_collections_change_while_they_are_saved(driver: &str) {
     assert!(client.call("LRANGE list 0 -1") == list, "{} elements", list.items().len());
 }
 
-fn config_says_what_holds(driver: &str) {
+fn config_reports_the_effective_durability(driver: &str) {
     let dir = fresh_dir();
     fs::create_dir_all(&dir).expect("a folder");
     let (data, file) = (dir.join("data"), dir.join("keyspace.yaml"));
@@ -388,7 +388,7 @@ fn a_disk_fails(driver: &str) {
 }
 
 /// A shard that learns of a disk failure late still serves its clients afterwards.
-fn a_shard_stands_still_while_a_disk_fails(driver: &str) {
+fn a_shard_stalls_while_a_disk_fails(driver: &str) {
     let disk = Disk::new(&fresh_dir());
     let node = start(driver, &disk.at.join("data").display().to_string(), "always", 2);
     let (mut writer, mut late) = (node.cluster_client(0), node.cluster_client(1));
@@ -472,15 +472,15 @@ on_each_driver!(
     deleted_values_make_room,
     clients_that_come_early_are_served,
     a_disk_fails,
-    a_shard_stands_still_while_a_disk_fails,
+    a_shard_stalls_while_a_disk_fails,
     a_disk_is_full,
     snapshots_are_taken_when_asked_for,
     large_collections_change_while_they_are_saved,
     appendfsync_changes_while_the_node_runs,
-    config_says_what_holds,
+    config_reports_the_effective_durability,
     a_slow_disk_slows_writers_down,
     nothing_acknowledged_is_lost,
     half_a_script_is_not_kept,
-    what_is_older_than_a_second_stays,
+    writes_older_than_a_second_survive,
     a_directory_belongs_to_one_node,
 );

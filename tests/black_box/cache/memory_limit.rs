@@ -48,11 +48,11 @@ fn what_is_too_much_goes(driver: &str, shards: u16) {
     assert!(node.metric("corelane_evicted_keys_total") > 1_000.0);
 }
 
-fn on_one_shard(driver: &str) {
+fn maxmemory_on_one_shard(driver: &str) {
     what_is_too_much_goes(driver, 1);
 }
 
-fn on_several(driver: &str) {
+fn maxmemory_on_several_shards(driver: &str) {
     what_is_too_much_goes(driver, 3);
 }
 
@@ -71,7 +71,7 @@ fn keyspace(maxmemory: &str, eviction: &str) -> String {
 }
 
 /// SIGHUP applies only the fields that changed in the documents, and flags always take precedence.
-fn what_sighup_changes(driver: &str) {
+fn sighup_applies_only_changed_fields(driver: &str) {
     let dir = Folder::new();
     let file = dir.write("config.yaml", &keyspace("1gb", "noeviction"));
     let options = || configured(Options::driver(driver).arg("--shards").arg("2"), &file);
@@ -102,4 +102,8 @@ fn what_sighup_changes(driver: &str) {
     assert_eq!(apply(&node, "2gb", "noeviction"), ["2147483648", "noeviction"]);
 }
 
-on_each_driver!(on_one_shard, on_several, what_sighup_changes);
+on_each_driver!(
+    maxmemory_on_one_shard,
+    maxmemory_on_several_shards,
+    sighup_applies_only_changed_fields
+);

@@ -74,7 +74,7 @@ fn twins(client: &mut Client, other: &mut Client, stop: &AtomicBool, done: &Atom
     }
 }
 
-fn what_spans_shards_is_atomic(driver: &str) {
+fn cross_shard_commands_are_atomic(driver: &str) {
     for shards in [2, 3] {
         let node = start(driver, shards);
         let mut first = node.client();
@@ -144,7 +144,7 @@ fn increment_both(client: &mut Client) {
 }
 
 /// Single commands are not starved on a key that cross-shard transactions keep locked continuously.
-fn single_commands_have_their_turn(driver: &str) {
+fn single_commands_are_not_starved(driver: &str) {
     const HOLDERS: usize = 6;
     const PIPELINED: usize = 32;
     /// Maximum pipelines per lock holder, so that even a starved command eventually gets its reply.
@@ -205,7 +205,7 @@ fn single_commands_have_their_turn(driver: &str) {
 }
 
 /// CLIENT LIST, INFO and CLIENT KILL cover the clients of all shards.
-fn clients_of_other_shards_are_known(driver: &str) {
+fn client_commands_cover_all_shards(driver: &str) {
     let node = start(driver, 2);
     let mut clients: Vec<Client> = (0..6).map(|_| node.client()).collect();
     let ids: Vec<i64> = clients.iter_mut().map(|client| client.call("CLIENT ID").int()).collect();
@@ -222,7 +222,7 @@ fn clients_of_other_shards_are_known(driver: &str) {
 }
 
 /// Settings apply to all shards at once, and `maxmemory` limits the whole node.
-fn settings_and_memory_are_the_nodes(driver: &str) {
+fn settings_and_memory_are_node_wide(driver: &str) {
     let node = start(driver, 2);
     let (mut one, mut two) = (node.client(), node.client());
     one.call("CONFIG SET maxmemory-policy allkeys-lru");
@@ -241,7 +241,7 @@ fn settings_and_memory_are_the_nodes(driver: &str) {
 }
 
 /// `timeout` closes idle clients even if nothing else wakes their shards.
-fn silent_clients_are_closed(driver: &str) {
+fn idle_clients_are_closed(driver: &str) {
     for shards in [1, 2] {
         let node = start(driver, shards);
         let mut clients: Vec<Client> = (0..6).map(|_| node.client()).collect();
@@ -255,7 +255,7 @@ fn silent_clients_are_closed(driver: &str) {
 }
 
 /// Large values pass between shards intact.
-fn long_values_cross(driver: &str) {
+fn large_values_cross_shards(driver: &str) {
     let node = start(driver, 3);
     let mut client = node.client();
     for n in 0..12 {
@@ -273,7 +273,7 @@ fn long_values_cross(driver: &str) {
 }
 
 /// Pipelined writes to keys of several shards are batched, and their replies keep their order.
-fn pipelined_writes_go_together(driver: &str) {
+fn pipelined_writes_are_batched(driver: &str) {
     for shards in [2, 3] {
         let node = start(driver, shards);
         let mut client = node.client();
@@ -292,7 +292,7 @@ fn pipelined_writes_go_together(driver: &str) {
 }
 
 /// Replies that exceed one cross-shard batch are sent separately, and keep their order.
-fn many_bytes_of_replies_cross(driver: &str) {
+fn large_replies_cross_shards(driver: &str) {
     const KEYS: usize = 64;
     for shards in [2, 3] {
         let node = start(driver, shards);
@@ -322,13 +322,13 @@ fn many_bytes_of_replies_cross(driver: &str) {
 }
 
 on_each_driver!(
-    pipelined_writes_go_together,
-    many_bytes_of_replies_cross,
-    what_spans_shards_is_atomic,
+    pipelined_writes_are_batched,
+    large_replies_cross_shards,
+    cross_shard_commands_are_atomic,
     watched_counters_lose_nothing,
-    single_commands_have_their_turn,
-    clients_of_other_shards_are_known,
-    settings_and_memory_are_the_nodes,
-    silent_clients_are_closed,
-    long_values_cross,
+    single_commands_are_not_starved,
+    client_commands_cover_all_shards,
+    settings_and_memory_are_node_wide,
+    idle_clients_are_closed,
+    large_values_cross_shards,
 );

@@ -50,7 +50,7 @@ fn served_by_the_first(node: &Node) -> (Stall, Vec<Client>) {
     (stall, clients)
 }
 
-fn only_what_is_at_home_there_waits(driver: &str) {
+fn only_keys_of_the_stalled_shard_wait(driver: &str) {
     let node = start(driver);
     let (mine, theirs) = (key_of(0, 0), key_of(1, 0));
     assert_eq!(node.client().command(&["SET", &theirs, "before"]), Value::ok());
@@ -81,7 +81,7 @@ fn only_what_is_at_home_there_waits(driver: &str) {
 
 /// The node stops reading from a client that floods a stalled shard. Memory stays bounded, others
 /// are served, and all requests are answered eventually.
-fn a_flood_waits_outside(driver: &str) {
+fn a_flood_gets_backpressure(driver: &str) {
     const REQUESTS: usize = 1_000_000;
     let node = start(driver);
     let theirs = key_of(1, 0);
@@ -118,4 +118,4 @@ fn a_flood_waits_outside(driver: &str) {
     sending.join().expect("the sender");
 }
 
-on_each_driver!(only_what_is_at_home_there_waits, a_flood_waits_outside);
+on_each_driver!(only_keys_of_the_stalled_shard_wait, a_flood_gets_backpressure);

@@ -73,7 +73,7 @@ fn expect_buckets(node: &Node, count: u64) {
 }
 
 /// Clients on all shards drain one bucket. It refills, and admits no more than burst plus refill.
-fn one_bucket_is_one_bucket(driver: &str) {
+fn all_shards_share_one_bucket(driver: &str) {
     (1..=3).for_each(|shards| hammered(driver, shards));
 }
 
@@ -99,7 +99,7 @@ fn hammered(driver: &str, shards: u16) {
 }
 
 /// On the cluster ports, only the owner of a bucket's slot serves it, and other shards reply MOVED.
-fn a_cluster_client_goes_to_the_buckets_home(driver: &str) {
+fn a_cluster_client_is_redirected_to_the_buckets_shard(driver: &str) {
     let node = start(driver, 3);
     let mut admitted = 0;
     for n in 0..30 {
@@ -148,7 +148,7 @@ fn a_transaction_over_shards_takes_all_at_once(driver: &str) {
 
 /// A full bucket table rejects new buckets and retains the existing ones. Buckets that have
 /// refilled are reclaimed.
-fn a_full_table_says_so_and_keeps_what_owes(driver: &str) {
+fn a_full_table_gives_an_error_and_keeps_used_buckets(driver: &str) {
     let options = Options::driver(driver).arg("--shards").arg("2");
     let node = Node::start_with(options.arg("--limit-buckets").arg("200"));
     let mut client = node.client();
@@ -189,8 +189,8 @@ fn a_full_table_says_so_and_keeps_what_owes(driver: &str) {
 }
 
 on_each_driver!(
-    one_bucket_is_one_bucket,
-    a_cluster_client_goes_to_the_buckets_home,
+    all_shards_share_one_bucket,
+    a_cluster_client_is_redirected_to_the_buckets_shard,
     a_transaction_over_shards_takes_all_at_once,
-    a_full_table_says_so_and_keeps_what_owes,
+    a_full_table_gives_an_error_and_keeps_used_buckets,
 );

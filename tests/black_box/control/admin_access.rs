@@ -164,7 +164,7 @@ fn missing(document: &Value, schema: &Value, response: &Value, at: &str) -> Vec<
 }
 
 #[test]
-fn the_api_is_as_its_document_says() {
+fn the_api_matches_its_openapi_document() {
     let dir = Folder::new();
     let data = dir.path("data").display().to_string();
     let node = Node::start_with(Options::default().arg("--data-dir").arg(data));

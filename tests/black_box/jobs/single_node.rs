@@ -388,7 +388,7 @@ fn processes_of(site: &Site) -> usize {
 }
 
 #[test]
-fn delivery_holds_through_kill() {
+fn delivery_holds_after_sigkill() {
     let yearly = "  schedule: \"@yearly\"";
     let once = format!("{yearly}\n  delivery: atMostOnce");
     let script = |file: &str| format!("echo $CORELANE_FENCING_TOKEN >> DIR/{file}; sleep 1000");
@@ -587,7 +587,7 @@ fn https_jobs_verify_certificates() {
 /// `direct: true` bypasses the node's routes. The test needs a second name for 127.0.0.1 in
 /// /etc/hosts.
 #[test]
-fn a_name_is_called_directly() {
+fn direct_requests_bypass_the_routes() {
     let hosts = fs::read_to_string("/etc/hosts").unwrap_or_default();
     let names = hosts.lines().filter_map(|line| line.strip_prefix("127.0.0.1"));
     let Some(name) = names.flat_map(str::split_whitespace).find(|name| *name != "localhost") else {

@@ -20,7 +20,7 @@ use support::{Client, Node, Options, eventually, tools};
 /// An unprivileged user and group: Debian's `nobody`.
 const NOBODY: u32 = 65_534;
 
-fn says_what_listens_where(driver: &str) {
+fn the_banner_lists_the_listeners(driver: &str) {
     let node = Node::start(driver);
     let output = node.output();
     let lines: Vec<_> = output.lines().take_while(|line| *line != "ready").collect();
@@ -186,7 +186,7 @@ fn no_redis_on_request(driver: &str) {
 }
 
 /// Startup fails if explicitly requested cluster ports are unavailable.
-fn cluster_ports_by_name(driver: &str) {
+fn explicit_cluster_ports_must_be_available(driver: &str) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("bind");
     let addr = listener.local_addr().expect("an address");
     let below = SocketAddr::new(addr.ip(), addr.port() - 1).to_string();
@@ -202,7 +202,7 @@ fn an_address_of_another_machine(driver: &str) {
 }
 
 /// Listening beyond loopback without a password is refused with a hint.
-fn open_to_the_world_without_a_password(driver: &str) {
+fn a_public_address_without_a_password(driver: &str) {
     let line = refused(&mut serve(driver, &["--resp", "0.0.0.0:0"]));
     assert!(line.contains("--requirepass-file"), "{line}");
     let line = refused(&mut serve(driver, &["--cluster", "0.0.0.0:0"]));
@@ -219,7 +219,7 @@ fn as_nobody(program: &PathBuf, driver: &str, args: &[&str]) -> Command {
     command
 }
 
-fn no_permission(driver: &str) {
+fn a_privileged_port_without_permission(driver: &str) {
     let first = fs::read_to_string("/proc/sys/net/ipv4/ip_unprivileged_port_start");
     let first: u32 = first.expect("the setting").trim().parse().expect("a port");
     assert!(first > 999, "ports below 1000 are open to all here: run where they are not");
@@ -243,7 +243,7 @@ fn no_permission(driver: &str) {
     fs::remove_dir_all(program.parent().expect("a folder")).expect("clean up");
 }
 
-fn files_that_are_not_there(driver: &str) {
+fn missing_files(driver: &str) {
     let line = refused(&mut serve(driver, &["--requirepass-file", "/nonexistent/password"]));
     assert!(line.contains("/nonexistent/password"), "{line}");
     let dir = fresh_dir();
@@ -260,7 +260,7 @@ fn files_that_are_not_there(driver: &str) {
 
 /// Password files may contain a BOM, CRLF or trailing spaces. IPv4 clients of an IPv6 listener
 /// appear with their plain IPv4 address.
-fn passwords_with_marks_and_clients_by_address(driver: &str) {
+fn password_file_formats_and_mapped_ipv4_addresses(driver: &str) {
     let dir = fresh_dir();
     let file = dir.join("password");
     for (text, password, warns) in
@@ -282,7 +282,7 @@ fn passwords_with_marks_and_clients_by_address(driver: &str) {
 }
 
 /// Paths of the wrong file type, or that cannot be written, are reported with their flag.
-fn paths_that_lead_nowhere(driver: &str) {
+fn unusable_paths_are_reported_with_their_flag(driver: &str) {
     let dir = fresh_dir();
     let path = |name: &str| dir.join(name).display().to_string();
     fs::create_dir(dir.join("empty")).expect("a folder");
@@ -309,7 +309,7 @@ fn paths_that_lead_nowhere(driver: &str) {
 }
 
 /// The node sends `READY=1` to `NOTIFY_SOCKET`, for systemd and similar service managers.
-fn the_service_manager_is_told(driver: &str) {
+fn the_service_manager_is_notified(driver: &str) {
     let dir = fresh_dir();
     let path = dir.join("notify");
     let socket = UnixDatagram::bind(&path).expect("a socket");
@@ -323,7 +323,7 @@ fn the_service_manager_is_told(driver: &str) {
 }
 
 /// A SIGHUP during startup does not kill the node, and triggers a reload afterwards.
-fn sighup_amid_the_start(driver: &str) {
+fn sighup_during_startup(driver: &str) {
     let dir = fresh_dir();
     let config = dir.join("config.yaml");
     fs::write(&config, manifests(&["127.0.0.1:9".parse().expect("an address")], "", ""))
@@ -353,7 +353,7 @@ fn sighup_amid_the_start(driver: &str) {
 }
 
 /// If SIGHUP cannot reopen the access log, the error names the file.
-fn an_access_log_that_cannot_be_opened_anew(driver: &str) {
+fn an_access_log_that_cannot_be_reopened(driver: &str) {
     let dir = fresh_dir();
     let (directory, file) = (dir.join("folder"), dir.join("folder/log").display().to_string());
     fs::create_dir(&directory).expect("a folder");
@@ -407,7 +407,7 @@ fn few_files(options: Options, fewest: usize) {
     assert_eq!(held[0].call("PING").text(), "PONG");
 }
 
-fn flags_that_make_no_sense(driver: &str) {
+fn invalid_flags(driver: &str) {
     for (args, named) in [
         (["--resp", "nonsense"], "nonsense"),
         (["--admin", "127.0.0.1:99999"], "127.0.0.1:99999"),
@@ -432,7 +432,7 @@ fn flags_that_make_no_sense(driver: &str) {
 }
 
 /// The shard count is limited per core, because every pair of shards reserves memory.
-fn more_shards_than_cores_have_room_for(driver: &str) {
+fn too_many_shards_for_the_cores(driver: &str) {
     let core = first_core();
     let line = refused(&mut serve(driver, &["--cpus", &core, "--shards", "9"]));
     assert!(line.contains("--shards 9: expected 1 to 8") && line.contains("core"), "{line}");
@@ -486,26 +486,26 @@ fn files_without_routes(driver: &str) {
 on_each_driver!(
     commands_with_a_password,
     files_without_routes,
-    says_what_listens_where,
+    the_banner_lists_the_listeners,
     one_shard_on_one_core,
     a_port_that_is_taken,
     the_clusters_default_ports,
     no_cluster_on_request,
     no_http_and_no_admin_on_request,
     no_redis_on_request,
-    cluster_ports_by_name,
+    explicit_cluster_ports_must_be_available,
     an_address_of_another_machine,
-    open_to_the_world_without_a_password,
-    no_permission,
-    files_that_are_not_there,
-    passwords_with_marks_and_clients_by_address,
-    paths_that_lead_nowhere,
-    an_access_log_that_cannot_be_opened_anew,
-    the_service_manager_is_told,
-    sighup_amid_the_start,
+    a_public_address_without_a_password,
+    a_privileged_port_without_permission,
+    missing_files,
+    password_file_formats_and_mapped_ipv4_addresses,
+    unusable_paths_are_reported_with_their_flag,
+    an_access_log_that_cannot_be_reopened,
+    the_service_manager_is_notified,
+    sighup_during_startup,
     far_too_few_open_files,
     few_open_files,
-    flags_that_make_no_sense,
-    more_shards_than_cores_have_room_for,
+    invalid_flags,
+    too_many_shards_for_the_cores,
     the_same_port_again_after_a_kill,
 );

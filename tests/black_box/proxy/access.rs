@@ -67,7 +67,7 @@ fn curl(authority: &Authority, certificate: Option<&Certificate>, url: &str) -> 
 }
 
 /// A Gateway requires client certificates, and policies match the identities in them.
-fn clients_have_names(driver: &str) {
+fn policies_match_certificate_identities(driver: &str) {
     const LIMIT: &str = "---\napiVersion: corelane.dev/v1\nkind: RateLimitPolicy\nmetadata: {name: a}\n\
         spec: {targetRefs: [{name: test}], limits: [{name: a, rate: 1, period: 1h, key: [client.identity]}]}\n";
     let (authority, others, server) = (Authority::new(), Authority::new(), Upstream::start());
@@ -106,4 +106,4 @@ fn clients_have_names(driver: &str) {
     assert_eq!(status(Some(&others.issue("ops", "ops.example"))), "000", "nobody vouches for it");
 }
 
-on_each_driver!(requests_are_refused, clients_have_names);
+on_each_driver!(requests_are_refused, policies_match_certificate_identities);

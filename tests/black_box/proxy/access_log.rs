@@ -79,7 +79,7 @@ fn ask(web: &mut HttpClient, n: usize) -> (String, Saw) {
 }
 
 /// Under load, each request is logged exactly once, with the values that its client saw.
-fn every_request_once(driver: &str) {
+fn every_request_is_logged_once(driver: &str) {
     let (upstream, dir) = (Upstream::start(), Folder::new());
     let log = dir.path("access.log");
     let mut node = logging(driver, &log, upstream.addr);
@@ -128,7 +128,7 @@ fn every_request_once(driver: &str) {
 }
 
 /// Proxy-generated errors, malformed requests, aborted requests and tunnels are logged, too.
-fn what_goes_wrong_is_there(driver: &str) {
+fn failed_requests_are_logged(driver: &str) {
     let (upstream, dir) = (Upstream::start(), Folder::new());
     let log = dir.path("access.log");
     let node = logging(driver, &log, upstream.addr);
@@ -177,7 +177,7 @@ fn expect_unique_ids(lines: &[Value]) {
 }
 
 /// Rotating the log under load, by renaming it and sending SIGHUP, loses no line.
-fn a_moved_log_goes_on(driver: &str) {
+fn logging_continues_after_rotation(driver: &str) {
     let (upstream, dir) = (Upstream::start(), Folder::new());
     let log = dir.path("access.log");
     let node = logging(driver, &log, upstream.addr);
@@ -402,9 +402,9 @@ fn a_request_that_the_drain_cuts_off_is_logged(driver: &str) {
 
 on_each_driver!(
     a_request_that_the_drain_cuts_off_is_logged,
-    every_request_once,
-    what_goes_wrong_is_there,
-    a_moved_log_goes_on,
+    every_request_is_logged_once,
+    failed_requests_are_logged,
+    logging_continues_after_rotation,
     a_full_disk_stalls_nobody,
     a_stuck_log_stalls_nobody,
     standard_output_has_the_log_alone,

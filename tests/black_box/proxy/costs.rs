@@ -75,7 +75,7 @@ const DRIVERS: u64 = 16 << 20;
 
 /// Data that a backend does not read is buffered only up to each client's credit, and freed when
 /// the client leaves. Three rounds would reveal a leak of 20 KB per client.
-fn a_server_that_does_not_read_costs_the_credit(driver: &str) {
+fn a_backend_that_does_not_read_costs_bounded_memory(driver: &str) {
     let upstream = Upstream::with_small_buffers();
     let node = proxy(driver, &[upstream.addr]);
     let files = open_files(&node);
@@ -218,7 +218,7 @@ fn read_slowly(web: &HttpClient, bytes: usize) {
 }
 
 /// A late reader receives a large response intact, while the node buffers little of it.
-fn a_slow_reader_has_all(driver: &str) {
+fn a_slow_reader_gets_the_whole_response(driver: &str) {
     let (upstream, node, files) = staged(driver);
     for kind in ["bytes", "chunked"] {
         let path = format!("/{kind}/20000000");
@@ -315,7 +315,7 @@ fn few_open_files(driver: &str) {
 
 /// The node survives running out of file descriptors: it closes idle backend connections, and the
 /// admin port recovers.
-fn no_file_is_left(driver: &str) {
+fn survives_descriptor_exhaustion(driver: &str) {
     let (upstream, node, files) = with_few_files(driver);
     let askers: Vec<TcpStream> =
         (0..150).map(|_| TcpStream::connect(node.admin).expect("the kernel takes it")).collect();
@@ -346,9 +346,9 @@ fn no_file_is_left(driver: &str) {
 on_each_driver!(
     nothing_is_leaked,
     few_open_files,
-    no_file_is_left,
+    survives_descriptor_exhaustion,
     stalled_uploads_cost_little,
-    a_server_that_does_not_read_costs_the_credit,
+    a_backend_that_does_not_read_costs_bounded_memory,
     slow_sides_cost_little,
-    a_slow_reader_has_all,
+    a_slow_reader_gets_the_whole_response,
 );

@@ -48,7 +48,7 @@ fn the_only_working_endpoint_is_found() {
 
 /// `/routes` shows a backend's error response by its status.
 #[test]
-fn a_backend_that_answers_503() {
+fn a_backend_that_returns_503() {
     let server = Upstream::start();
     let node = proxy("epoll", &[server.addr]);
     assert_eq!(http::get(node.http[0], "/status/503").0, 503);

@@ -59,7 +59,7 @@ fn a_hundred_reloads(driver: &str) {
 }
 
 /// An invalid file changes nothing, and the error gives its position and the expected value.
-fn a_wrong_configuration_is_refused_whole(driver: &str) {
+fn an_invalid_configuration_is_rejected_entirely(driver: &str) {
     let upstream = Upstream::start();
     let dir = Folder::new();
     let good = manifests(&[upstream.addr], "", "");
@@ -172,7 +172,7 @@ fn all_servers_are_down(driver: &str) {
 
 /// A reload closes the connections to removed backends: idle ones at once, and busy ones after
 /// their response.
-fn gone_servers_are_let_go(driver: &str) {
+fn connections_to_removed_backends_are_closed(driver: &str) {
     let (old, new) = (Upstream::start(), Upstream::start());
     let dir = Folder::new();
     let node = of_file(driver, 2, &dir, &manifests(&[old.addr], "", ""));
@@ -253,7 +253,7 @@ fn clients_cannot_eject(driver: &str) {
 }
 
 /// A backend that fails five times in a row is ejected for ten seconds, and then tried again.
-fn a_failing_server_is_left_alone(driver: &str) {
+fn a_failing_backend_is_ejected(driver: &str) {
     let bad = Upstream::with("127.0.0.1:0".parse().expect("an address"), |line, requested| {
         if requested.target == "/well" {
             return site(line, requested);
@@ -302,7 +302,7 @@ fn holding(line: &mut Line, requested: &ScriptRequest) -> std::io::Result<bool> 
 
 /// On SIGTERM under load, accepted requests complete, new connections are refused, and the exit
 /// status is 0.
-fn an_end_amid_load(driver: &str) {
+fn shutdown_under_load(driver: &str) {
     for shards in [1, 2] {
         let upstream = Upstream::with(SocketAddr::from(([127, 0, 0, 1], 0)), holding);
         let dir = Folder::new();
@@ -336,7 +336,7 @@ fn an_end_amid_load(driver: &str) {
 }
 
 /// On SIGTERM, an upload and a tunnel run to completion while idle clients are closed.
-fn an_end_amid_uploads(driver: &str) {
+fn shutdown_during_uploads(driver: &str) {
     let upstream = Upstream::start();
     let mut node = proxy_on(driver, 2, &[upstream.addr]);
     let addr = node.http[0];
@@ -382,7 +382,7 @@ fn is_refusal(reason: &str) -> bool {
 }
 
 /// Up to a hundred 1xx responses are forwarded. More than that result in a 502.
-fn a_flood_of_interim_answers(driver: &str) {
+fn a_flood_of_interim_responses(driver: &str) {
     let server = Upstream::with("127.0.0.1:0".parse().expect("an address"), |line, requested| {
         let count = requested.target[1..].parse().expect("a number");
         for _ in 0..count {
@@ -418,14 +418,14 @@ fn a_route_without_endpoints(driver: &str) {
 
 on_each_driver!(
     a_hundred_reloads,
-    a_wrong_configuration_is_refused_whole,
+    an_invalid_configuration_is_rejected_entirely,
     a_server_is_killed,
     all_servers_are_down,
-    gone_servers_are_let_go,
+    connections_to_removed_backends_are_closed,
     clients_cannot_eject,
-    a_failing_server_is_left_alone,
-    an_end_amid_load,
-    an_end_amid_uploads,
+    a_failing_backend_is_ejected,
+    shutdown_under_load,
+    shutdown_during_uploads,
     a_route_without_endpoints,
-    a_flood_of_interim_answers,
+    a_flood_of_interim_responses,
 );

@@ -224,7 +224,7 @@ fn redirects_keep_the_port_of_the_gateway(driver: &str) {
     }
 }
 
-fn pages_of_other_origins(driver: &str) {
+fn cors_requests(driver: &str) {
     let cors = "filters: [{type: CORS, cors: {allowOrigins: ['https://*.foo.com'], allowMethods: [GET, PUT], \
                 allowCredentials: true, maxAge: 60}}]";
     let stage = Stage::new(driver, &[rule("/", cors)]);
@@ -280,6 +280,6 @@ on_each_driver!(
     paths_and_hosts_are_rewritten,
     redirects_reach_no_server,
     redirects_keep_the_port_of_the_gateway,
-    pages_of_other_origins,
+    cors_requests,
     regular_expressions,
 );

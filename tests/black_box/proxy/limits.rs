@@ -136,7 +136,7 @@ fn every_interval_holds(admitted: &mut [Admitted]) {
 }
 
 /// HTTP and RESP share a bucket, whose name consists of the limit's name and the key value.
-fn every_face_takes_from_one_bucket(driver: &str) {
+fn http_and_resp_share_a_bucket(driver: &str) {
     let upstream = Upstream::start();
     for shards in [1, 3] {
         let limits = "  - {name: slow, rate: 1, period: 1h, burst: 10, key: ['header:X-Key']}\n";
@@ -170,7 +170,7 @@ fn every_face_takes_from_one_bucket(driver: &str) {
 }
 
 /// Buckets are keyed by address, network prefix, path or route, and all limits of a route apply.
-fn keys_divide(driver: &str) {
+fn keys_select_separate_buckets(driver: &str) {
     let upstream = Upstream::start();
     let limits = "  - {name: one, rate: 1, period: 1h, burst: 4, key: [client.address, path]}\n  \
                   - {name: net, rate: 1, period: 1h, burst: 6, key: [client.address], ipv4Prefix: 24}\n  \
@@ -285,7 +285,7 @@ fn throttle_all(node: &Node, limit: &str, from: usize, count: usize) -> (usize, 
 
 on_each_driver!(
     one_bucket_for_the_node,
-    every_face_takes_from_one_bucket,
-    keys_divide,
+    http_and_resp_share_a_bucket,
+    keys_select_separate_buckets,
     a_million_keys,
 );

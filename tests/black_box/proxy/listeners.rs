@@ -65,7 +65,7 @@ fn a_gateway_on_another_port(driver: &str) {
 }
 
 /// If two flags, or a flag and a Gateway, use the same port, the error names both.
-fn one_port_for_two(driver: &str) {
+fn a_port_conflict_names_both_users(driver: &str) {
     let dir = Folder::new();
     let [port, other] = [free_port(), free_port()];
     let at = format!("127.0.0.1:{port}");
@@ -98,7 +98,7 @@ fn one_port_for_two(driver: &str) {
 }
 
 /// A backend address that belongs to the node itself is rejected, since requests would loop.
-fn its_own_listener_as_a_backend(driver: &str) {
+fn a_backend_that_loops_to_the_node(driver: &str) {
     let port = free_port();
     let at = format!("127.0.0.1:{port}");
     let backend = format!("http://{at}");
@@ -122,7 +122,7 @@ fn its_own_listener_as_a_backend(driver: &str) {
 
 /// A looping backend in a file is reported with its position, also for a Gateway's port and on
 /// SIGHUP.
-fn its_own_listener_in_a_file(driver: &str) {
+fn a_looping_backend_in_a_file(driver: &str) {
     let (upstream, dir) = (Upstream::start(), Folder::new());
     let [port, web] = [free_port(), free_port()];
     let at = |port: u16| SocketAddr::from(([127, 0, 0, 1], port));
@@ -331,9 +331,9 @@ fn on_default_ports(driver: &str) {
 on_each_driver!(
     a_gateway_on_the_port_of_the_flag,
     a_gateway_on_another_port,
-    one_port_for_two,
-    its_own_listener_as_a_backend,
-    its_own_listener_in_a_file,
+    a_port_conflict_names_both_users,
+    a_backend_that_loops_to_the_node,
+    a_looping_backend_in_a_file,
     gateways_come_and_go,
     default_ports,
 );

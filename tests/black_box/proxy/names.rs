@@ -29,7 +29,7 @@ fn status(node: &Node) -> u16 {
 }
 
 /// Requests follow a DNS change, and keep the last addresses while lookups fail.
-fn a_name_that_moves(driver: &str) {
+fn a_name_whose_address_changes(driver: &str) {
     let (dns, (first, second)) = (DnsServer::start(), pair());
     dns.point("shop.test", &["127.0.0.1"]);
     let node = proxy(driver, &dns, &format!("http://shop.test:{}", first.addr.port()));
@@ -124,7 +124,7 @@ fn names_in_documents(driver: &str) {
 }
 
 on_each_driver!(
-    a_name_that_moves,
+    a_name_whose_address_changes,
     a_name_that_is_not_known_yet,
     services_and_tcp_routes,
     localhost_has_two_addresses,

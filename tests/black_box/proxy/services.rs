@@ -36,7 +36,7 @@ fn requests(servers: &[Upstream]) -> Vec<u64> {
 }
 
 /// Consistent hashing keeps each user on one backend, even after another backend goes down.
-fn a_key_belongs_to_a_server(driver: &str) {
+fn consistent_hashing_pins_a_key_to_a_backend(driver: &str) {
     let mut servers: Vec<Upstream> = (0..4).map(|_| Upstream::start()).collect();
     let addresses: Vec<SocketAddr> = servers.iter().map(|server| server.addr).collect();
     let hashed = policy("hashKey: header:X-User");
@@ -64,7 +64,7 @@ fn slow(line: &mut Line, _: &ScriptRequest) -> std::io::Result<bool> {
     line.head("Content-Length: 0\r\n").map(|()| true)
 }
 
-fn who_answers_sooner_gets_more(driver: &str) {
+fn faster_backends_get_more_requests(driver: &str) {
     let any = || "127.0.0.1:0".parse().expect("an address");
     let servers = [Upstream::start(), Upstream::with(any(), slow)];
     let addresses = servers.each_ref().map(|server| server.addr);
@@ -80,7 +80,7 @@ fn who_answers_sooner_gets_more(driver: &str) {
 }
 
 /// A failing service opens its circuit breaker, which closes again after a successful probe.
-fn a_service_that_fails_is_left_alone(driver: &str) {
+fn a_failing_service_opens_the_circuit_breaker(driver: &str) {
     let server = Upstream::start();
     let breaker = policy("circuitBreaker: {errorPercent: 50, minRequests: 4, openFor: 4s}");
     let (node, _folder) = node(driver, &[server.addr], "round-robin", &breaker);
@@ -175,9 +175,9 @@ fn connections_are_limited(driver: &str) {
 }
 
 on_each_driver!(
-    a_key_belongs_to_a_server,
-    who_answers_sooner_gets_more,
-    a_service_that_fails_is_left_alone,
+    consistent_hashing_pins_a_key_to_a_backend,
+    faster_backends_get_more_requests,
+    a_failing_service_opens_the_circuit_breaker,
     requests_wait_for_a_busy_service,
     connections_are_limited,
 );

@@ -313,7 +313,7 @@ fn play_answer(case: &Case, node: &Node, server: &Server) -> Result<(), String> 
     }
 }
 
-fn no_answer_is_smuggled(driver: &str) {
+fn no_response_is_smuggled(driver: &str) {
     let short = [
         ("{O}", "HTTP/1.1 200 OK\\r\\n"),
         ("{A}", "HTTP/1.1 200 OK\\r\\nContent-Length: 4\\r\\n\\r\\nevil"),
@@ -340,7 +340,7 @@ fn no_answer_is_smuggled(driver: &str) {
     assert!(cases.len() > 40, "{} cases", cases.len());
 }
 
-on_each_driver!(no_request_is_smuggled, no_answer_is_smuggled);
+on_each_driver!(no_request_is_smuggled, no_response_is_smuggled);
 
 #[test]
 fn the_backend_check_rejects_unexpected_requests() {

@@ -233,7 +233,7 @@ fn a_changed_certificate(driver: &str) {
     assert_eq!(client.ask("INCR n"), ":1", "its connection has lived through all of that");
 }
 
-fn files_that_do_not_do(driver: &str) {
+fn unusable_certificate_files(driver: &str) {
     let authority = Authority::new();
     let (good, other) =
         (authority.issue("good", "localhost"), authority.issue("other", "localhost"));
@@ -450,7 +450,7 @@ impl Drop for SecureServer {
 
 /// A backend with an untrusted, expired or mismatched certificate gets no request, and the log
 /// gives the reason.
-fn servers_behind(driver: &str) {
+fn tls_to_backends(driver: &str) {
     let (authority, stranger) = (Authority::new(), Authority::new());
     let good = authority.issue("good", "localhost");
     let other_name = authority.issue("name", "other.test");
@@ -490,7 +490,7 @@ fn servers_behind(driver: &str) {
 }
 
 /// A backend's self-signed certificate can be used as `--upstream-ca`.
-fn a_server_that_vouches_for_itself(driver: &str) {
+fn a_self_signed_backend(driver: &str) {
     let authority = Authority::new();
     let files = authority.issue_alone("alone");
     let server = SecureServer::start(&files);
@@ -658,12 +658,12 @@ on_each_driver!(
     cluster_clients,
     sessions,
     a_changed_certificate,
-    files_that_do_not_do,
+    unusable_certificate_files,
     handshakes_that_fail,
     clients_need_a_certificate,
     gateways,
-    servers_behind,
-    a_server_that_vouches_for_itself,
+    tls_to_backends,
+    a_self_signed_backend,
     a_policy_for_a_service,
     mutual_tls,
     tcp_routes,

@@ -97,7 +97,7 @@ fn spans_follow_requests(driver: &str) {
 }
 
 /// Without a collector, no trace is started, and a client's `traceparent` is forwarded unchanged.
-fn others_are_left_alone(driver: &str) {
+fn without_a_collector_traceparent_is_unchanged(driver: &str) {
     let server = Upstream::with("127.0.0.1:0".parse().expect("an address"), reported);
     let node = Node::start_with(flags(Options::driver(driver), &[server.addr]));
     let mut client = HttpClient::connect(node.http[0]);
@@ -107,4 +107,4 @@ fn others_are_left_alone(driver: &str) {
     assert_eq!(client.response().text(), format!("{parent} none"));
 }
 
-on_each_driver!(spans_follow_requests, others_are_left_alone);
+on_each_driver!(spans_follow_requests, without_a_collector_traceparent_is_unchanged);

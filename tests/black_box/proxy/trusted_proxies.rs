@@ -96,7 +96,7 @@ fn headers_of_the_proxy_protocol(driver: &str) {
 }
 
 /// The backend of a TCP route receives the client address in a PROXY header.
-fn servers_are_told_who_the_client_is(driver: &str) {
+fn backends_get_the_client_address(driver: &str) {
     let server = TcpListener::bind("127.0.0.1:0").expect("listen");
     let (to, at, dir) = (server.local_addr().expect("an address"), free_address(), Folder::new());
     let documents = |version: &str| {
@@ -140,5 +140,5 @@ fn servers_are_told_who_the_client_is(driver: &str) {
 on_each_driver!(
     clients_of_a_trusted_proxy,
     headers_of_the_proxy_protocol,
-    servers_are_told_who_the_client_is,
+    backends_get_the_client_address,
 );

@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn one_key_is_enough_for_all() {
+    fn every_distribution_works_with_one_key() {
         for popularity in ["uniform", "zipf", "zipf:1", "hot:1%:50%"] {
             assert_eq!(counts(popularity, 1, 100), [100.0], "{popularity}");
         }

@@ -274,7 +274,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn pieces_make_no_difference(cuts in proptest::collection::vec(0usize..80, 0..8)) {
+        fn parsing_is_independent_of_chunking(cuts in proptest::collection::vec(0usize..80, 0..8)) {
             let whole: &[u8] = b"*2\r\n$4\r\nab\r\n\r\n%1\r\n+k\r\n*2\r\n:1\r\n*0\r\n-ERR x\r\n$-1\r\n$3\r\nabc\r\n+OK\r\n";
             let mut cuts: Vec<usize> = cuts.into_iter().map(|c| c.min(whole.len())).collect();
             cuts.extend([0, whole.len()]);

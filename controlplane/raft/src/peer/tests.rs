@@ -86,7 +86,7 @@ fn only_members_and_joining_nodes_get_responses() {
 }
 
 #[test]
-fn tokens_hold_for_a_day_and_for_their_cluster() {
+fn tokens_are_valid_for_one_day_and_one_cluster() {
     const HOUR: u64 = 3_600_000;
     let authority = Authority::create().unwrap();
     let token = JoinToken::create(&authority, 100 * HOUR);

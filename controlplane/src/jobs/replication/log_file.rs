@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn whole_batches_outlive_a_crash_at_any_byte() {
+    fn complete_batches_survive_a_crash_at_any_byte() {
         let dir = dir("log-torn");
         let (mut log, state) = LogFile::open(&dir, 1).unwrap();
         assert_eq!(state, State::default());

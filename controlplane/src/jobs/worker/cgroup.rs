@@ -344,7 +344,7 @@ mod tests {
 
     /// Uses the file layout of a node that systemd has started.
     #[test]
-    fn groups_of_version_2() {
+    fn cgroup_v2() {
         let name = format!("corelane-groups-{}", crate::runtime::random());
         let root = Folder(std::env::temp_dir().join(name));
         let service = root.0.join("system.slice/corelane.service");

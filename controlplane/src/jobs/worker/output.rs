@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn beginning_and_end_are_kept() {
+    fn head_and_tail_are_kept() {
         for size in [0, 10, END, END + 1, LIMIT + END] {
             let written = vec![b'a'; size];
             assert_eq!(kept(&[&written]), (written, None));
@@ -179,7 +179,7 @@ mod tests {
 
     /// Bytes that the disk rejects count as omitted.
     #[test]
-    fn a_full_disk_is_a_limit() {
+    fn a_full_disk_truncates_the_output() {
         let mut output =
             Output::create(Path::new("/dev/full"), LIMIT as u64, Masker::default()).unwrap();
         output.write(b"first");

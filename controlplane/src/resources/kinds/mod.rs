@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_for_kinds() {
+    fn kind_names_are_resolved_or_suggested() {
         assert_eq!(find_kind("TrafficPolicies"), Some("TrafficPolicy"));
         for (word, hint) in [
             ("routes", "did you mean HTTPRoute or GRPCRoute or TCPRoute or TLSRoute?"),

@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dripping_head_costs_linear_time() {
+    fn a_trickled_head_costs_linear_time() {
         let long = format!("X: {}\r\n", "a".repeat(100_000));
         for (line, times) in [(long.as_bytes(), 1), (b"X: aaaaaaaaaaaaaaaaaaaaaaaa\r\n", 4_000)] {
             let (looked_at, len) = drip(line, times);

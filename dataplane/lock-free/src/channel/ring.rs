@@ -135,7 +135,7 @@ mod tests {
     use std::collections::VecDeque;
 
     #[test]
-    fn full_gives_the_box_back() {
+    fn a_full_ring_returns_the_item() {
         let (mut sender, mut receiver) = ring(2);
         assert!(receiver.is_empty());
         sender.push(Box::new(1)).unwrap();

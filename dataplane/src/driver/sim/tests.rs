@@ -291,7 +291,7 @@ fn on_sim(rules: FaultRates, seed: u64, script: Script) -> Vec<String> {
 }
 
 #[test]
-fn the_same_script_brings_the_same_events() {
+fn simulated_and_kernel_drivers_emit_the_same_events() {
     let scripts: [Script; 6] = [
         play,
         play_breaks,
@@ -456,7 +456,7 @@ fn calls_on_sim(seed: u64) -> Vec<String> {
 }
 
 #[test]
-fn calls_bring_the_same_events() {
+fn outbound_connections_emit_the_same_events() {
     let expect = ["connected", "sent", "question", "answer", "ended", " end", "failed", ""];
     assert_eq!(calls_on_kernel(Epoll::new().unwrap()), expect, "epoll");
     assert_eq!(calls_on_kernel(Uring::new().unwrap()), expect, "uring");
@@ -492,7 +492,7 @@ fn a_full_window_stops_a_send() {
 
 /// Data that arrived before a pause may be delivered once more, and later data is not.
 #[test]
-fn a_pause_lets_in_what_was_on_its_way() {
+fn in_flight_data_may_arrive_after_a_pause() {
     let mut late = 0;
     for seed in 0..50 {
         let net = Net::new(1, FaultRates { late_reads: 50, ..RULES }, seed);

@@ -160,7 +160,7 @@ fn echo(seed: u64, server: Arc<ServerConfigs>, client: Arc<ClientConfig>) {
 }
 
 #[test]
-fn everything_comes_back_whatever_a_kernel_does() {
+fn data_round_trips_under_any_kernel_behaviour() {
     let (server, client) = configs();
     (0..60).for_each(|seed| echo(seed, server.clone(), client.clone()));
 }
@@ -220,7 +220,7 @@ fn a_client_is_not_asked_for_another_group() {
 /// Early data from a session with another server of the same name is skipped, and data after the
 /// handshake is accepted.
 #[test]
-fn early_data_for_another_server_is_passed_over() {
+fn early_data_for_another_server_is_skipped() {
     let (server, client) = configs();
     let mut client = (*client).clone();
     client.enable_early_data = true;
@@ -344,7 +344,7 @@ fn a_send_that_fails_in_a_handshake_is_a_reset() {
 /// A server may respond and close before reading everything. Its response and its reset are still
 /// delivered.
 #[test]
-fn an_answer_comes_after_a_send_that_fails() {
+fn a_response_is_delivered_after_a_failed_send() {
     let (server, config) = configs();
     let net = Net::new(1, KIND, 1);
     let mut driver = Tls::new(SimDriver::new(net.clone(), 0), Arc::default());

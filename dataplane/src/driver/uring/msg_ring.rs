@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn where_the_kernel_refuses_the_eventfd_is_rung() {
+    fn falls_back_to_the_eventfd_if_the_kernel_refuses() {
         let eventfd = EventFd::new().unwrap();
         let no_ring = eventfd.fd().as_raw_fd();
         let mut driver = Uring::new().unwrap();

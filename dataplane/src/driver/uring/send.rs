@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn one_small_send_leaves_at_once_and_others_through_the_ring() {
+    fn only_a_single_small_send_bypasses_the_ring() {
         let mut driver = Uring::new().unwrap();
         let (key, mut peer) = pair(&mut driver);
         driver.hint_sends(FEW_SENDS);

@@ -145,7 +145,7 @@ proptest! {
 proptest! {
     /// The parsed requests are independent of how the input is split.
     #[test]
-    fn cuts_change_nothing(
+    fn parsing_is_independent_of_chunking(
         args in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..40), 1..6),
         cuts in prop::collection::vec(any::<usize>(), 0..8),
     ) {

@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn shares_are_alike() {
+    fn shares_are_even() {
         let names = names(20);
         let table = Maglev::of(&names);
         let mut shares = [0; 20];

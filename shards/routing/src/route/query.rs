@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_of_a_name_counts_and_is_decoded() {
+    fn the_first_parameter_of_a_name_is_used_and_decoded() {
         for (query, expect) in [
             ("", false),
             ("a=1", true),

@@ -180,7 +180,7 @@ proptest! {
 }
 
 #[test]
-fn a_raised_limit_pays_at_its_own_speed() {
+fn a_raised_limit_refills_at_the_new_rate() {
     let (slow, fast) = (rate(1, 3_600 * Nanos::SECOND.0, 10), rate(100, Nanos::SECOND.0, 20));
     let mut bucket = Bucket::default();
     assert_eq!(bucket.hit(&slow, Nanos(0), Tokens(10)).verdict, Verdict::Admit);

@@ -187,7 +187,7 @@ fn a_large_value_moves_without_a_copy() {
 
 /// A value that two keys share is copied, which can be refused.
 #[test]
-fn a_shared_value_is_copied_or_stays() {
+fn copying_a_shared_value_can_be_rejected() {
     for at_from in [0, 1] {
         let mut scene = Scene::new(3, 2 << 20, Target::Warm);
         let (from, to) = (scene.from.clone(), scene.to.clone());

@@ -84,7 +84,7 @@ fn request() -> impl Strategy<Value = Words> {
 
 proptest! {
     #[test]
-    fn a_run_answers_as_its_requests_one_by_one(
+    fn a_run_replies_like_its_requests_in_sequence(
         shards in 1..6u16,
         seed: u64,
         runs in prop::collection::vec(prop::collection::vec((request(), any::<bool>()), 1..40), 1..6),

@@ -221,7 +221,7 @@ fn a_key_renamed_to_itself_within_a_transaction_has_not_changed() {
 }
 
 #[test]
-fn expiries_and_marks_go_along_with_a_key() {
+fn expiry_and_encoding_move_with_a_key() {
     check_lines(
         "SET a 12 EX 1000
          APPEND a 3
@@ -241,7 +241,7 @@ fn expiries_and_marks_go_along_with_a_key() {
 }
 
 #[test]
-fn a_scan_goes_on_at_the_next_home_while_more_is_asked_for() {
+fn scan_continues_on_the_next_shard_until_count() {
     for seed in 0..8 {
         let mut node = Node::new(5, seed);
         let client = node.connect();
@@ -299,7 +299,7 @@ fn scripts_have_every_command_on_keys_and_transactions() {
 
 proptest! {
     #[test]
-    fn any_number_of_shards_answers_as_one(
+    fn replies_are_independent_of_the_shard_count(
         script in script(),
         seed: u64,
         resp3: bool,

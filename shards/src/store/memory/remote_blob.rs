@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_is_read_on_another_thread_and_freed_at_home() {
+    fn a_value_is_read_on_another_thread_and_freed_by_its_owner() {
         for len in LENGTHS {
             let (source, mut exports) = (source(), exports());
             let exported = exports.export(blob(&source, &value(len, 0)));

@@ -146,7 +146,7 @@ fn a_truncated_response_never_ends_with_ok() {
 }
 
 #[test]
-fn a_long_upload_is_sent_again_after_a_refusal() {
+fn a_long_upload_is_resent_after_a_refused_stream() {
     const BYTES: usize = 400_000;
     let mut scene = scene("grpc", WINDOW, 1);
     let client = scene.connect();

@@ -123,30 +123,30 @@ fn check(ringers: usize, boxes: usize, switches: Option<usize>, without: Without
 }
 
 #[test]
-fn no_wake_up_is_lost_with_one_ringer() {
+fn no_wake_up_is_lost_with_one_waker() {
     check(1, 2, None, Without::Nothing);
 }
 
 #[test]
-fn no_wake_up_is_lost_with_two_ringers() {
+fn no_wake_up_is_lost_with_two_wakers() {
     check(2, 1, Some(4), Without::Nothing); // 119,268 interleavings; five switches: 662,514
 }
 
 #[test]
 #[should_panic(expected = "asleep for ever")]
-fn without_the_owners_fence_one_is_lost() {
+fn a_wake_up_is_lost_without_the_owners_fence() {
     check(1, 1, None, Without::OwnersFence);
 }
 
 #[test]
 #[should_panic(expected = "asleep for ever")]
-fn without_the_ringers_fence_one_is_lost() {
+fn a_wake_up_is_lost_without_the_wakers_fence() {
     check(1, 1, None, Without::NotifiersFence);
 }
 
 #[test]
 #[should_panic(expected = "asleep for ever")]
-fn without_the_second_look_one_is_lost() {
+fn a_wake_up_is_lost_without_the_recheck() {
     check(1, 1, None, Without::SecondLook);
 }
 

@@ -15,7 +15,7 @@ fn picks(backends: &[(u32, Option<usize>)], randoms: &[u64]) -> Vec<Result<u32, 
 }
 
 #[test]
-fn each_has_its_weights_share() {
+fn backends_get_their_weighted_share() {
     const TURNS: u64 = 1_000;
     let randoms: Vec<u64> = (0..TURNS).map(|n| n * (u64::MAX / TURNS)).collect();
     let got = picks(&[(1, Some(0)), (0, Some(1)), (3, Some(2))], &randoms);
