@@ -23,6 +23,7 @@ mod progress;
 mod record;
 mod report;
 mod run;
+mod scaling;
 mod script;
 mod target;
 mod thresholds;
@@ -40,7 +41,7 @@ use verdict::Verdict;
 const WRK_HELP: &str = "Without a command, the options and Lua scripts of wrk2 work:
   corelane-bench -t2 -c100 -d30s -R2000 [-s SCRIPT] [-H HEADER] [-L] [-U] [-B] URL [-- ARGS]";
 
-/// Measures the latency and throughput of any HTTP or Redis server.
+/// Measures the latency and throughput of any HTTP, Redis or memcached server.
 #[derive(Debug, Parser)]
 #[command(name = "corelane-bench", version, after_help = WRK_HELP)]
 struct Cli {
@@ -60,6 +61,8 @@ enum Command {
     Floor(commands::floor::FloorOptions),
     /// Compare Corelane with the installed ones of Redis, Valkey, nginx, HAProxy and Envoy.
     Peers(commands::peers::PeersOptions),
+    /// Measure Corelane at 1 to N shards beside Valkey and memcached, and draw the curves.
+    Scaling(commands::scaling::ScalingOptions),
     /// Check the accuracy on this machine with servers of known delay.
     Accuracy,
     /// Draw flame graphs of the CPU time and the waiting time of a process.
@@ -76,6 +79,7 @@ impl Command {
             Command::Compare(options) => options.run(),
             Command::Floor(options) => options.run().map(|never| match never {}),
             Command::Peers(options) => options.run(),
+            Command::Scaling(options) => options.run(),
             Command::Accuracy => commands::accuracy::run(),
             Command::Profile(options) => options.run(),
             Command::Report(options) => options.run(),

@@ -17,7 +17,7 @@ use crate::arrivals::Spread;
 #[command(arg(mistaken_rate()))]
 pub(crate) struct LoadOptions {
     /// The server: http://[USER:PASSWORD@]HOST[:PORT]/PATH or
-    /// redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE];
+    /// redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE] or memcached://HOST[:PORT];
     /// https:// and rediss:// are within TLS.
     #[arg(value_name = "URL")]
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -154,6 +154,10 @@ pub(crate) struct LoadOptions {
     #[arg(long, value_name = "[WEIGHT=]COMMAND", help_heading = "Redis")]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) command: Vec<String>,
+    /// Send this number of commands at a time between MULTI and EXEC. These two count as requests.
+    #[arg(long, value_name = "N", help_heading = "Redis")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) transaction: Option<String>,
     /// Number of keys. Their names have 16 bytes, from key:000000000000 on [default: 100000].
     #[arg(long, value_name = "N", help_heading = "Redis")]
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -7,7 +7,7 @@ use dataplane::driver::{DriverChoice, select};
 use shards::time::Nanos;
 
 use crate::arrivals::{Arrivals, Spread, Step, steps};
-use crate::clients::{http, redis};
+use crate::clients::{http, memcached, redis};
 use crate::options::{Dialect, Driver, LoadOptions};
 use crate::record::Window;
 use crate::script::Script;
@@ -63,6 +63,7 @@ pub(crate) enum Work {
     Http(http::Workload),
     Http2(http::h2::Workload),
     Script(Script),
+    Memcached(memcached::Workload),
     Redis {
         work: redis::Workload,
         /// Number of keys to set before the run.
@@ -95,12 +96,13 @@ impl Plan {
         let work = match target.scheme {
             Scheme::Http => work::http(options, &target, &url)?,
             Scheme::Redis => work::redis(options, &target)?,
+            Scheme::Memcached => work::memcached(options, &target)?,
         };
         let connections = count("--connections", &options.connections, 50, 1..=MAX_CONNECTIONS)?;
         let threads = count("--threads", &options.threads, 1, 1..=1024)?.min(connections);
         let depth = match (&options.pipeline, &pace, target.scheme) {
             // A batch is sent all at once, regardless of depth.
-            (_, Pace::Closed { .. }, _) | (None, _, Scheme::Redis) => None,
+            (_, Pace::Closed { .. }, _) | (None, _, Scheme::Redis | Scheme::Memcached) => None,
             (depth, _, _) => Some(count("--pipeline", depth, 1, 1..=100_000)? as usize),
         };
         // Scripts divide their data by the number of threads, so they need all of them.
@@ -290,6 +292,10 @@ mod tests {
             ("{url: 'http://127.0.0.1', path: [a]}", "'a': expected a path"),
             ("{url: 'http://127.0.0.1', body: '@/no/such'}", "--body @/no/such"),
             ("url: redis://127.0.0.1/x", "number of a database"),
+            ("{url: 'memcached://127.0.0.1', mix: incr}", "memcached takes GET"),
+            ("{url: 'memcached://a:b@127.0.0.1'}", "a password: only for redis://"),
+            ("{cluster: true, transaction: 2}", "not with --cluster"),
+            ("{cluster: true, command: ['MGET {key} {other}']}", "not with --cluster"),
             ("grpc: true", "--grpc: only for http://"),
             ("{url: 'http://127.0.0.1', http2: true, script: a}", "--script: only for HTTP/1.1"),
             ("script: a.lua", "--script: only for http://"),

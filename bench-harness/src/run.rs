@@ -78,6 +78,8 @@ struct Shared<'a> {
 pub(crate) fn prepare(plan: &Plan) -> Result<(), String> {
     match &plan.work {
         Work::Redis { fill: 0, .. } | Work::Http(_) | Work::Http2(_) | Work::Script(_) => Ok(()),
+        Work::Memcached(work) if work.fill == 0 => Ok(()),
+        Work::Memcached(work) => work.fill(plan.target.address, plan.seed),
         Work::Redis { work, fill } if work.is_cluster => {
             BlockingClient::fill_cluster(plan, work, *fill)
         }
@@ -114,7 +116,7 @@ pub(crate) fn run(
             let topology = BlockingClient::discover(plan, work);
             cluster = Some(topology.map_err(|error| format!("--cluster: {}: {error}", plan.url))?);
         }
-        Work::Redis { .. } | Work::Http(_) | Work::Http2(_) => {}
+        Work::Redis { .. } | Work::Memcached(_) | Work::Http(_) | Work::Http2(_) => {}
     }
     let shared = Shared {
         plan,

@@ -21,6 +21,8 @@ pub(crate) enum Scheme {
     Http,
     /// The Redis protocol.
     Redis,
+    /// The text protocol of memcached.
+    Memcached,
 }
 
 /// A target server with resolved addresses.
@@ -62,7 +64,12 @@ impl Target {
             "https" => (Scheme::Http, true, 443),
             "redis" => (Scheme::Redis, false, 6379),
             "rediss" => (Scheme::Redis, true, 6379),
-            _ => return Err(wrong("expected http://, https://, redis:// or rediss://")),
+            "memcached" => (Scheme::Memcached, false, 11211),
+            _ => {
+                return Err(wrong(
+                    "expected http://, https://, redis://, rediss:// or memcached://",
+                ));
+            }
         };
         let rest = rest.split('#').next().unwrap_or_default();
         let (authority, path) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));

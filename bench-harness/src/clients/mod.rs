@@ -4,6 +4,7 @@
 //! clocks and the schedule belong to the engine.
 
 pub(crate) mod http;
+pub(crate) mod memcached;
 pub(crate) mod redis;
 
 use std::net::SocketAddr;

@@ -8,4 +8,5 @@ pub(crate) mod peers;
 pub(crate) mod profile;
 pub(crate) mod report;
 pub(crate) mod run;
+pub(crate) mod scaling;
 pub(crate) mod wrk;

@@ -53,7 +53,7 @@ fn benchmark(name: &str) -> Result<&'static str, String> {
     found.ok_or_else(|| format!("expected one of {}", names.collect::<Vec<_>>().join(", ")))
 }
 
-fn program(text: &str) -> Result<(String, PathBuf), String> {
+pub(super) fn program(text: &str) -> Result<(String, PathBuf), String> {
     let (name, path) = text.split_once('=').ok_or("expected NAME=PATH")?;
     if !is_peer(name) {
         return Err("expected one of the programs that are compared, such as valkey-server".into());

@@ -19,9 +19,10 @@ use shards::time::Nanos;
 use crate::interrupt::Interrupt;
 use crate::options::LoadOptions;
 use session::Session;
-use statistics::{median, round_order};
 
-pub(crate) use statistics::Ratio;
+pub(crate) use process::{cpu_time, free_port};
+pub(crate) use setup::Setup;
+pub(crate) use statistics::{Ratio, median, round_order};
 pub(crate) use sweep::sweep;
 pub(crate) use system_calls::check_counting;
 pub(crate) use table::{CONFIDENCE, CPU, METRICS, Metric, P50, P99, markdown, show};

@@ -13,7 +13,7 @@ use super::process::{ServerProcess, cpu_time, free_port};
 static NEXT: AtomicU32 = AtomicU32::new(0);
 
 /// A temporary directory and the helper processes, both cleaned up on drop.
-pub(super) struct Setup {
+pub(crate) struct Setup {
     directory: PathBuf,
     /// Names and ports of the helpers.
     ports: Vec<(String, u16)>,
@@ -21,7 +21,7 @@ pub(super) struct Setup {
 }
 
 impl Setup {
-    pub(super) fn new(helpers: &[Program], cores: &[usize]) -> Result<Self, String> {
+    pub(crate) fn new(helpers: &[Program], cores: &[usize]) -> Result<Self, String> {
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         let name = format!("corelane-bench-{}-{number}", std::process::id());
         let directory = std::env::temp_dir().join(name);
@@ -37,7 +37,7 @@ impl Setup {
     }
 
     /// Starts a program on a free port.
-    pub(super) fn start(
+    pub(crate) fn start(
         &self,
         program: &Program,
         cores: &[usize],
@@ -48,6 +48,12 @@ impl Setup {
         Ok((ServerProcess::start(&program.name, &command, port, cores, &log)?, port))
     }
 
+    /// Writes a file into the temporary directory, where commands find it as `{dir}/NAME`.
+    pub(crate) fn write(&self, name: &str, content: &str) -> Result<(), String> {
+        let path = self.directory.join(name);
+        fs::write(&path, content).map_err(|error| format!("{}: {error}", path.display()))
+    }
+
     /// Processor time of the helpers so far.
     pub(super) fn cpu_time(&self) -> Nanos {
         Nanos(self.helpers.iter().map(|helper| cpu_time(helper.pid()).0).sum())
@@ -56,7 +62,7 @@ impl Setup {
     /// Expands `{port}`, `{dir}`, `{bench}` (this program), `{HELPER}` (its port), and
     /// `{file:PATH}` (a copy of the file, expanded likewise).
     fn fill_in(&self, template: &str, port: u16) -> Result<String, String> {
-        let mut text = template.to_owned();
+        let mut text = self.replace(template, port)?;
         while let Some((before, rest)) = text.split_once("{file:") {
             let (path, after) = rest
                 .split_once('}')
@@ -68,7 +74,7 @@ impl Setup {
                 .map_err(|error| format!("{}: {error}", copy.display()))?;
             text = format!("{before}{}{after}", copy.display());
         }
-        self.replace(&text, port)
+        Ok(text)
     }
 
     fn replace(&self, text: &str, port: u16) -> Result<String, String> {

@@ -78,7 +78,7 @@ fn student_quantile(degrees: usize, confidence: f64) -> f64 {
 ///
 /// Every second round reverses the one before, which cancels drift. The order also rotates, so
 /// that no server always runs in the middle, or always directly after itself.
-pub(super) fn round_order(count: usize, round: usize) -> Vec<usize> {
+pub(crate) fn round_order(count: usize, round: usize) -> Vec<usize> {
     let mut order: Vec<usize> = (0..count).collect();
     order.rotate_left(round / 2 % count);
     if round % 2 == 1 {

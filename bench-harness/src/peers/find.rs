@@ -30,7 +30,7 @@ impl Installed {
         self.configs.display().to_string()
     }
 
-    pub(super) fn path(&self, program: &str) -> Option<PathBuf> {
+    pub(crate) fn path(&self, program: &str) -> Option<PathBuf> {
         if let Some((_, path)) = self.named.iter().find(|(name, _)| name == program) {
             return Some(path.clone());
         }
@@ -44,7 +44,7 @@ impl Installed {
 }
 
 /// Runs `program` to get its version, such as `7.0.15`.
-pub(super) fn version(program: &Path) -> Option<String> {
+pub(crate) fn version(program: &Path) -> Option<String> {
     // nginx and HAProxy only support the short flag.
     ["--version", "-v"].iter().find_map(|flag| {
         let output = Command::new(program).arg(flag).stdin(Stdio::null()).output().ok()?;

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use crate::compare::{CPU, Metric, P50, P99, Program};
 use crate::options::LoadOptions;
 
-pub(crate) use find::Installed;
+pub(crate) use find::{Installed, version};
 pub(crate) use page::{COMMANDS_TITLE, put};
 use servers::{CORELANE, PEERS, Peer};
 pub(crate) use table::table;
@@ -146,7 +146,7 @@ pub(crate) const BENCHMARKS: [Benchmark; 16] = [
 
 /// Whether `program` is one of the compared servers.
 pub(crate) fn is_peer(program: &str) -> bool {
-    PEERS.iter().any(|peer| peer.program == program)
+    program == "memcached" || PEERS.iter().any(|peer| peer.program == program)
 }
 
 /// Returns the peer programs that are not installed.
@@ -190,7 +190,7 @@ impl Benchmark {
 
     /// Returns display names with versions, in the order of [`Self::servers`].
     pub(crate) fn labels(&self, installed: &Installed) -> Vec<String> {
-        let label = |(peer, path): (&Peer, PathBuf)| match find::version(&path) {
+        let label = |(peer, path): (&Peer, PathBuf)| match version(&path) {
             Some(version) => format!("{} {version}", peer.label),
             None => peer.label.to_owned(),
         };
@@ -252,7 +252,7 @@ impl Benchmark {
 }
 
 /// Quotes `path` for the shell.
-fn quote(path: &Path) -> String {
+pub(crate) fn quote(path: &Path) -> String {
     format!("'{}'", path.display().to_string().replace('\'', r"'\''"))
 }
 

@@ -2,7 +2,7 @@
 
 use super::{Work, count};
 use crate::clients::http::h2;
-use crate::clients::{Weighted, http, redis};
+use crate::clients::{Weighted, http, memcached, redis};
 use crate::options::{Dialect, LoadOptions, RequestOptions};
 use crate::script::Script;
 use crate::target::Target;
@@ -12,6 +12,7 @@ pub(super) fn http(options: &LoadOptions, target: &Target, url: &str) -> Result<
     let redis = [
         ("--mix", options.mix.is_some()),
         ("--command", !options.command.is_empty()),
+        ("--transaction", options.transaction.is_some()),
         ("--keys", options.keys.is_some()),
         ("--popularity", options.popularity.is_some()),
         ("--value-bytes", options.value_bytes.is_some()),
@@ -106,6 +107,77 @@ fn request(
 }
 
 pub(super) fn redis(options: &LoadOptions, target: &Target) -> Result<Work, String> {
+    reject_http(options)?;
+    if options.cluster && options.pipeline.is_some() && !options.closed {
+        return Err("--pipeline: with --cluster only in a closed loop".into());
+    }
+    let has_other_keys = options.command.iter().any(|command| command.contains("{other}"));
+    if options.cluster && (has_other_keys || options.transaction.is_some()) {
+        return Err(
+            "--transaction and {other}: not with --cluster, since slots would differ".into()
+        );
+    }
+    let number = target.path.trim_start_matches('/');
+    let database = if number.is_empty() { Ok(0) } else { number.parse() };
+    let database =
+        database.map_err(|_| format!("redis://.../{number}: expected the number of a database"))?;
+    let (keys, sizes, fill) = data(options)?;
+    let work = redis::Workload {
+        commands: commands(options, redis::Command::parse)?,
+        keys,
+        sizes,
+        filled: options.fill,
+        verify: options.verify,
+        transaction: count("--transaction", &options.transaction, 0, 1..=10_000)?,
+        login: target.login.clone(),
+        database,
+        is_cluster: options.cluster,
+    };
+    Ok(Work::Redis { work, fill })
+}
+
+pub(super) fn memcached(options: &LoadOptions, target: &Target) -> Result<Work, String> {
+    reject_http(options)?;
+    let redis = [
+        ("--cluster", options.cluster),
+        ("--transaction", options.transaction.is_some()),
+        ("--verify", options.verify),
+        ("a password", target.login.is_some()),
+        ("a database", target.path != "/"),
+    ];
+    reject(&redis, "redis://")?;
+    let (keys, sizes, fill) = data(options)?;
+    let operations = commands(options, memcached::Operation::parse)?;
+    Ok(Work::Memcached(memcached::Workload { operations, keys, sizes, fill }))
+}
+
+/// The keys and value sizes of a cache load, and the number of keys to set before the run.
+fn data(options: &LoadOptions) -> Result<(redis::Keys, redis::Sizes, u64), String> {
+    let keys = count("--keys", &options.keys, 100_000, 1..=1_000_000_000_000)?;
+    let popularity = redis::Popularity::parse(options.popularity.as_deref().unwrap_or("uniform"))?;
+    let sizes = redis::Sizes::parse(options.value_bytes.as_deref().unwrap_or("64"))?;
+    Ok((redis::Keys::new(keys, popularity), sizes, if options.fill { keys } else { 0 }))
+}
+
+/// The commands of `--mix` and `--command`.
+fn commands<T>(
+    options: &LoadOptions,
+    parse: fn(&str) -> Result<T, String>,
+) -> Result<Weighted<T>, String> {
+    let mut commands = Vec::new();
+    if options.mix.is_some() || options.command.is_empty() {
+        for (weight, text) in mix(options.mix.as_deref().unwrap_or("get"))? {
+            commands.push((weight, parse(text).map_err(|reason| format!("--mix: {reason}"))?));
+        }
+    }
+    for typed in &options.command {
+        let (weight, text) = units::weighted(typed);
+        commands.push((weight, parse(text).map_err(|reason| format!("--command: {reason}"))?));
+    }
+    Weighted::new(commands)
+}
+
+fn reject_http(options: &LoadOptions) -> Result<(), String> {
     let http = [
         ("--header", !options.header.is_empty()),
         ("--method", options.method.is_some()),
@@ -119,37 +191,7 @@ pub(super) fn redis(options: &LoadOptions, target: &Target) -> Result<Work, Stri
         ("--batch-latency", options.batch_latency),
     ];
     reject(&http, "http://")?;
-    reject_script_args(options)?;
-    if options.cluster && options.pipeline.is_some() && !options.closed {
-        return Err("--pipeline: with --cluster only in a closed loop".into());
-    }
-    let number = target.path.trim_start_matches('/');
-    let database = if number.is_empty() { Ok(0) } else { number.parse() };
-    let database =
-        database.map_err(|_| format!("redis://.../{number}: expected the number of a database"))?;
-    let mut commands = Vec::new();
-    if options.mix.is_some() || options.command.is_empty() {
-        commands.extend(mix(options.mix.as_deref().unwrap_or("get"))?);
-    }
-    for typed in &options.command {
-        let (weight, text) = units::weighted(typed);
-        let command =
-            redis::Command::parse(text).map_err(|reason| format!("--command: {reason}"))?;
-        commands.push((weight, command));
-    }
-    let keys = count("--keys", &options.keys, 100_000, 1..=1_000_000_000_000)?;
-    let popularity = redis::Popularity::parse(options.popularity.as_deref().unwrap_or("uniform"))?;
-    let work = redis::Workload {
-        commands: Weighted::new(commands)?,
-        keys: redis::Keys::new(keys, popularity),
-        sizes: redis::Sizes::parse(options.value_bytes.as_deref().unwrap_or("64"))?,
-        filled: options.fill,
-        verify: options.verify,
-        login: target.login.clone(),
-        database,
-        is_cluster: options.cluster,
-    };
-    Ok(Work::Redis { work, fill: if options.fill { keys } else { 0 } })
+    reject_script_args(options)
 }
 
 fn reject(options: &[(&str, bool)], scheme: &str) -> Result<(), String> {
@@ -159,7 +201,7 @@ fn reject(options: &[(&str, bool)], scheme: &str) -> Result<(), String> {
     }
 }
 
-fn mix(text: &str) -> Result<Vec<(u32, redis::Command)>, String> {
+fn mix(text: &str) -> Result<Vec<(u32, &'static str)>, String> {
     let wrong = |part: &str| {
         format!(
             "--mix '{part}': expected OP=WEIGHT with OP of get, set, incr, ping, as in get=9,set=1"
@@ -176,7 +218,7 @@ fn mix(text: &str) -> Result<Vec<(u32, redis::Command)>, String> {
                 _ => return Err(wrong(part)),
             };
             let weight = weight.parse().ok().filter(|w| (1..=1_000_000).contains(w));
-            Ok((weight.ok_or_else(|| wrong(part))?, redis::Command::parse(command)?))
+            Ok((weight.ok_or_else(|| wrong(part))?, command))
         })
         .collect()
 }

@@ -13,6 +13,7 @@ use super::{Message, Shared, ThreadResult};
 use crate::clients::Client;
 use crate::clients::http::h2::Http2;
 use crate::clients::http::{Http, Scripted};
+use crate::clients::memcached::Memcached;
 use crate::clients::redis::{Cluster, Redis};
 use crate::engine::{Engine, ThreadLoad};
 use crate::machine::LostTime;
@@ -61,6 +62,7 @@ impl LoadThread<'_> {
                 let thread = &self.shared.scripts[self.number];
                 self.with_client(driver, Scripted::new(thread, script.status))
             }
+            Work::Memcached(work) => self.with_client(driver, Memcached::new(work.clone(), seed)),
             Work::Redis { work, .. } => {
                 let redis = Redis::new(work.clone(), seed);
                 match self.shared.cluster.clone() {

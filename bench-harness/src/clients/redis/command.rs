@@ -30,6 +30,8 @@ enum FirstKey {
 pub(super) enum Piece {
     Bytes(Vec<u8>),
     KeyDigits,
+    /// The digits of another random key.
+    OtherKeyDigits,
     Value,
 }
 
@@ -94,7 +96,7 @@ struct Pieces {
 impl Pieces {
     fn word(&mut self, word: &str) -> Result<(), String> {
         let prefix = match word {
-            "{key}" => b"key:",
+            "{key}" | "{other}" => b"key:",
             "{counter}" => b"num:", // separate keys, so that their values stay numeric
             "{value}" => {
                 self.put(Piece::Value);
@@ -102,7 +104,7 @@ impl Pieces {
             }
             _ if word.contains(['{', '}']) => {
                 return Err(format!(
-                    "'{word}': expected {{key}}, {{counter}} or {{value}} as a word of its own"
+                    "'{word}': expected {{key}}, {{other}}, {{counter}} or {{value}} as a word of its own"
                 ));
             }
             _ => {
@@ -112,7 +114,7 @@ impl Pieces {
         };
         resp::head(&mut self.bytes, b'$', prefix.len() + DIGITS);
         self.bytes.extend_from_slice(prefix);
-        self.put(Piece::KeyDigits);
+        self.put(if word == "{other}" { Piece::OtherKeyDigits } else { Piece::KeyDigits });
         self.bytes.extend_from_slice(b"\r\n");
         Ok(())
     }
@@ -133,7 +135,7 @@ impl Pieces {
 }
 
 /// The key name that `{key}` expands to for `number`.
-pub(super) fn key_name(number: u64) -> [u8; 4 + DIGITS] {
+pub(crate) fn key_name(number: u64) -> [u8; 4 + DIGITS] {
     let mut name = *b"key:000000000000";
     name[4..].copy_from_slice(&digits(number));
     name
@@ -150,14 +152,14 @@ pub(super) fn digits(mut number: u64) -> [u8; DIGITS] {
 
 /// Generates values that start with their key's number, followed by filler.
 #[derive(Clone, Debug)]
-pub(super) struct Values(Vec<u8>);
+pub(crate) struct Values(Vec<u8>);
 
 impl Values {
-    pub(super) fn new(sizes: &Sizes) -> Self {
+    pub(crate) fn new(sizes: &Sizes) -> Self {
         Self(vec![b'v'; sizes.longest()])
     }
 
-    pub(super) fn value(&mut self, key: u64, len: usize) -> &[u8] {
+    pub(crate) fn value(&mut self, key: u64, len: usize) -> &[u8] {
         let named = len.min(DIGITS);
         self.0[..named].copy_from_slice(&digits(key)[..named]);
         &self.0[..len]

@@ -11,12 +11,12 @@ mod topology;
 
 pub(crate) use blocking::BlockingClient;
 pub(crate) use cluster::Cluster;
-pub(crate) use command::Command;
+pub(crate) use command::{Command, Values, key_name};
 pub(crate) use keys::{Keys, Popularity, Sizes};
 pub(crate) use resp::{Scanner, request};
 pub(crate) use topology::Topology;
 
-use command::{DIGITS, Expects, Piece, Values, digits, key_name};
+use command::{DIGITS, Expects, Piece, digits};
 
 use super::{Client, Completed, ProtocolError, Verdict, Weighted};
 use crate::script::ScriptError;
@@ -31,6 +31,8 @@ pub(crate) struct Workload {
     pub(crate) filled: bool,
     /// Whether values must begin with the number of their key.
     pub(crate) verify: bool,
+    /// Number of commands between MULTI and EXEC, or 0 without transactions.
+    pub(crate) transaction: u64,
     pub(crate) login: Option<(String, String)>,
     pub(crate) database: u32,
     /// Whether the server is a node of a Redis Cluster.
@@ -69,6 +71,9 @@ impl Redis {
             match piece {
                 Piece::Bytes(bytes) => out.extend_from_slice(bytes),
                 Piece::KeyDigits => out.extend_from_slice(&digits(key)),
+                Piece::OtherKeyDigits => {
+                    out.extend_from_slice(&digits(self.work.keys.pick(&mut self.rng)));
+                }
                 Piece::Value => {
                     let len = self.work.sizes.pick(&mut self.rng);
                     resp::bulk(out, self.values.value(key, len));
@@ -143,7 +148,18 @@ impl Client for Redis {
         out: &mut Vec<u8>,
         in_flight: &mut Vec<InFlight>,
     ) -> Result<(), ScriptError> {
-        in_flight.push(self.next_request(out));
+        if self.work.transaction == 0 {
+            in_flight.push(self.next_request(out));
+            return Ok(());
+        }
+        request(out, &[b"MULTI"]);
+        in_flight.push(InFlight { expects: Expects::Simple("OK"), key: 0 });
+        for _ in 0..self.work.transaction {
+            in_flight
+                .push(InFlight { expects: Expects::Simple("QUEUED"), ..self.next_request(out) });
+        }
+        request(out, &[b"EXEC"]);
+        in_flight.push(InFlight { expects: Expects::Any, key: 0 });
         Ok(())
     }
 
@@ -172,6 +188,7 @@ mod tests {
             sizes: Sizes::parse("14").unwrap(),
             filled,
             verify,
+            transaction: 0,
             login: None,
             database: 0,
             is_cluster: false,
@@ -196,6 +213,19 @@ mod tests {
         }
         assert!(Command::parse(" ").is_err());
         assert!(Command::parse("GET x{key}").unwrap_err().contains("{key}"));
+    }
+
+    #[test]
+    fn a_transaction_has_commands_with_independent_keys() {
+        let mut client = client("MGET {key} {other}", false, false);
+        (client.work.transaction, client.work.keys) = (2, Keys::new(1 << 30, Popularity::Uniform));
+        let (mut out, mut in_flight) = (Vec::new(), Vec::new());
+        client.ask(&mut Scanner::default(), &mut out, &mut in_flight).unwrap();
+        let text = String::from_utf8(out).unwrap();
+        assert!(text.starts_with("*1\r\n$5\r\nMULTI\r\n") && text.ends_with("EXEC\r\n"), "{text}");
+        let keys: std::collections::BTreeSet<_> =
+            text.lines().filter(|line| line.starts_with("key:")).collect();
+        assert_eq!((keys.len(), in_flight.len()), (4, 4));
     }
 
     /// The verdict on the only reply within `bytes`.

@@ -1,0 +1,161 @@
+//! `corelane-bench scaling`: throughput and CPU time at 1 to N shards, beside other servers.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use clap::builder::PossibleValuesParser;
+
+use super::peers::program;
+use crate::interrupt::Interrupt;
+use crate::machine;
+use crate::options::LoadOptions;
+use crate::peers::{Installed, missing};
+use crate::plan::Plan;
+use crate::scaling::{Experiment, ScalingError, Server, WORKLOADS, chart, table};
+use crate::verdict::Verdict;
+
+/// The default shard counts reach at least this number, even on a smaller machine.
+const MIN_SHARDS: usize = 4;
+const CONNECTIONS_PER_THREAD: usize = 50;
+
+/// Flags of `corelane-bench scaling`.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct ScalingOptions {
+    /// Workloads [default: all].
+    #[arg(value_name = "NAME", value_parser = PossibleValuesParser::new(WORKLOADS.map(|it| it.name)))]
+    workloads: Vec<String>,
+    /// Numbers of shards, and of the other servers' threads [default: 1, 2, 4 and so on, up to the
+    /// servers' cores].
+    #[arg(long, value_name = "N,...", value_delimiter = ',', value_parser = clap::value_parser!(u16).range(1..))]
+    shards: Vec<u16>,
+    /// Also measure Corelane with keys on all shards, which shows the bounds for a larger machine.
+    #[arg(long)]
+    spread: bool,
+    /// Number of runs for each server and thread count.
+    #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
+    rounds: u32,
+    /// Duration of each run.
+    #[arg(short, long, value_name = "TIME", default_value = "2s")]
+    duration: String,
+    /// Time before each run, in which a server can adapt to the load.
+    #[arg(long, value_name = "TIME", default_value = "1s")]
+    warmup: String,
+    /// Threads of the load, each on its own core [default: half of the cores].
+    #[arg(short, long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
+    threads: Option<u16>,
+    /// Number of connections [default: 50 for each thread of the load].
+    #[arg(short, long, value_name = "N")]
+    connections: Option<String>,
+    /// Path of a program that is not in PATH: valkey-server=/opt/valkey/bin/valkey-server.
+    #[arg(long = "program", value_name = "NAME=PATH", value_parser = program)]
+    programs: Vec<(String, PathBuf)>,
+    /// SVG file for the curves.
+    #[arg(short, long, value_name = "FILE", default_value = "scaling.svg")]
+    output: PathBuf,
+}
+
+impl ScalingOptions {
+    /// Prints a table for each workload, and draws the curves.
+    ///
+    /// # Errors
+    /// Returns a one-line message if an option is invalid, Corelane is not found or the image cannot
+    /// be written.
+    pub(crate) fn run(self) -> Result<Verdict, String> {
+        let installed = Installed::new(self.programs.clone())?;
+        missing(&installed)?;
+        let (servers, absent) = Server::find(&installed, self.spread);
+        for program in absent {
+            eprintln!("# not installed, so left out: {program} (or use --program {program}=PATH)");
+        }
+        let experiment = self.experiment(servers)?;
+        let interrupt = Interrupt::catch().map_err(|error| format!("signals: {error}"))?;
+        let machine = machine::name();
+        let draw = |all: &[_]| {
+            std::fs::write(&self.output, chart(all, &machine))
+                .map_err(|error| format!("--output {}: {error}", self.output.display()))
+        };
+        draw(&[])?;
+        println!(
+            "{machine}\nCores of the servers: {}. Cores of the load: {}.",
+            experiment.server_cores.len(),
+            experiment.load_cores.len()
+        );
+        let (mut all, mut verdict) = (Vec::new(), Verdict::Valid);
+        let is_named = |name: &str| self.workloads.iter().any(|named| named == name);
+        for workload in WORKLOADS.iter().filter(|it| self.workloads.is_empty() || is_named(it.name))
+        {
+            println!("\n### {}", workload.title);
+            match experiment.run(workload, &interrupt) {
+                Ok(curves) => {
+                    print!("{}", table(&curves));
+                    all.push(curves);
+                    draw(&all)?;
+                }
+                Err(error @ ScalingError::NoBullMq) if !is_named(workload.name) => {
+                    println!("Left out. {error}");
+                }
+                Err(error) => {
+                    println!("INVALID: {error}");
+                    verdict = Verdict::Invalid;
+                }
+            }
+            if interrupt.is_set() {
+                return Ok(Verdict::Invalid);
+            }
+        }
+        println!("\nThe curves are in {}", self.output.display());
+        Ok(verdict)
+    }
+
+    fn experiment(&self, servers: Vec<Server>) -> Result<Experiment, String> {
+        let cores = core_affinity::get_core_ids().unwrap_or_default();
+        let cores: Vec<usize> = cores.iter().map(|core| core.id).collect();
+        let (server_cores, load_cores) = split_cores(&cores, self.threads.map(usize::from));
+        let mut threads: Vec<usize> = self.shards.iter().map(|count| usize::from(*count)).collect();
+        if threads.is_empty() {
+            threads = doubling(server_cores.len().max(MIN_SHARDS));
+        }
+        threads.sort_unstable();
+        threads.dedup();
+        let connections = || (CONNECTIONS_PER_THREAD * load_cores.len()).to_string();
+        let load = LoadOptions {
+            closed: true,
+            duration: Some(self.duration.clone()),
+            warmup: Some(self.warmup.clone()),
+            threads: Some(load_cores.len().to_string()),
+            connections: Some(self.connections.clone().unwrap_or_else(connections)),
+            ..LoadOptions::default()
+        };
+        Plan::new(&load)?;
+        Ok(Experiment { servers, threads, rounds: self.rounds, server_cores, load_cores, load })
+    }
+}
+
+/// Divides the cores between the servers and the load, which gets the last ones. If that would
+/// leave the servers only one core, they may use all.
+fn split_cores(cores: &[usize], load_threads: Option<usize>) -> (Vec<usize>, Vec<usize>) {
+    let load_threads = load_threads.unwrap_or(cores.len() / 2).max(1);
+    let (own, load) = cores.split_at(cores.len().saturating_sub(load_threads));
+    (if own.len() < 2 { cores } else { own }.to_vec(), load.to_vec())
+}
+
+/// The powers of two below `max`, and `max`.
+fn doubling(max: usize) -> Vec<usize> {
+    (0..).map(|power| 1 << power).take_while(|count| *count < max).chain([max]).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn defaults_fit_small_and_large_machines() {
+        assert_eq!(split_cores(&[3], None), (vec![3], vec![3]));
+        assert_eq!(split_cores(&[0, 1], None), (vec![0, 1], vec![1]));
+        assert_eq!(split_cores(&[0, 1, 2, 3], Some(1)), (vec![0, 1, 2], vec![3]));
+        let (servers, load) = split_cores(&(0..64).collect::<Vec<_>>(), None);
+        assert_eq!((servers.last(), load.first(), load.len()), (Some(&31), Some(&32), 32));
+        assert_eq!(doubling(32), [1, 2, 4, 8, 16, 32]);
+        assert_eq!(doubling(6), [1, 2, 4, 6]);
+    }
+}
