@@ -74,12 +74,14 @@ pub enum CallError {
     Connection(String),
     /// The node rejected the request.
     Refused(Rejection),
+    /// The server has no such route: it is an older node, or another program.
+    NoRoute(String),
 }
 
 impl fmt::Display for CallError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Connection(reason) => f.write_str(reason),
+            Self::Connection(reason) | Self::NoRoute(reason) => f.write_str(reason),
             Self::Refused(rejection) => f.write_str(&rejection.message),
         }
     }
@@ -163,13 +165,12 @@ impl Client {
             Err(_) => return Err(self.failed(&format!("no answer within {TIMEOUT:?}"))),
         };
         if !status.is_success() {
-            let plain = || Rejection {
-                message: format!("{} answers {status}: is it a corelane node?", self.server),
-                errors: Vec::new(),
-            };
-            return Err(CallError::Refused(
-                serde_json::from_slice(&body).unwrap_or_else(|_| plain()),
-            ));
+            let message = format!("{} answers {status}: is it a corelane node?", self.server);
+            return Err(match serde_json::from_slice(&body) {
+                Ok(rejection) => CallError::Refused(rejection),
+                Err(_) if status == StatusCode::NOT_FOUND => CallError::NoRoute(message),
+                Err(_) => refused(message),
+            });
         }
         serde_json::from_slice(&body).map_err(|error| self.failed(&error))
     }

@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 use super::calls::{JobError, Reply, SchedulerCall};
 use super::light::Relay;
 use super::outbox::Outboxes;
-use super::protocol::{ASK, OUTPUT, OutputRequest};
+use super::protocol::{ASK, OUTPUT, OutputRequest, ProtocolError};
 use super::replication::member::Member;
 use super::results::JobResults;
 use super::scheduler::Counts;
@@ -34,8 +34,6 @@ use crate::schedule::JobName;
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of a call to another node that has to commit.
 pub(super) const LONG: Duration = Duration::from_secs(20);
-/// The error text with which an older node rejects an unknown request.
-pub(super) const UNKNOWN: &str = "the request does not decode";
 /// Delay between attempts to find the scheduler.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Heartbeats in the scheduler's queue: two of its batches. Workers keep sending while it is stalled.
@@ -291,13 +289,16 @@ impl JobState {
                     Ok(Some(reply)) => return reply,
                     // The new scheduler needs a moment to start.
                     Ok(None) => end = latest_end.min(Instant::now() + TIMEOUT),
-                    Err(error) if error.to_string().contains(UNKNOWN) => {
-                        return Err(JobError::unknown(error.to_string()));
+                    Err(error) => {
+                        let may_retry = is_unapplied(&error) || call.is_idempotent();
+                        match ProtocolError::from(error) {
+                            error @ ProtocolError::UnknownRequest(_) => {
+                                return Err(JobError::unknown(error.to_string()));
+                            }
+                            _ if may_retry => {}
+                            _ => return Err(uncertain()),
+                        }
                     }
-                    // The request did not arrive, or the node is no longer the leader.
-                    Err(error) if is_unapplied(&error) => {}
-                    Err(_) if call.is_idempotent() => {}
-                    Err(_) => return Err(uncertain()),
                 },
                 None if self.member.get().is_none() => {
                     return Err(JobError::missing("this node has no jobs: give it a ScheduledJob"));

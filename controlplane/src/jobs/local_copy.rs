@@ -3,17 +3,15 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
-use serde_json::Value;
 
 use super::calls::{Reply, SchedulerCall};
 use super::job_state::JobState;
-use super::scheduler::{NO_WORKER, Scheduler};
+use super::scheduler::{NO_SCHEDULER, Scheduler};
 use super::scheduler_thread::response;
 use super::state::State;
 
 /// Time without a working leader after which reads stop waiting for an election.
 const ELECTION_WAIT: Duration = Duration::from_millis(4_500);
-const NO_SCHEDULER: &str = "no node schedules jobs just now";
 
 impl JobState {
     /// Why responses may be outdated, if they come from the local copy.
@@ -43,26 +41,11 @@ impl JobState {
         let (state, now) = (State::clone(&self.member.get()?.machine.state()), Timestamp::now());
         let mut scheduler = Scheduler::for_reading(state, self.documents().jobs, now);
         Some(match response(&mut scheduler, call.clone(), now) {
-            Ok(mut value) => {
-                correct_reasons(&mut value);
-                Ok(value)
-            }
+            Ok(value) => Ok(value),
             // The job or the run may be newer than this copy.
             Err(refused) => {
                 Err(super::JobError::unavailable(format!("{}; {stale}", refused.message)))
             }
         })
-    }
-}
-
-/// The copy knows no workers, but they are not the reason why runs wait.
-fn correct_reasons(value: &mut Value) {
-    match value {
-        Value::String(text) if text.contains(NO_WORKER) => {
-            *text = text.replace(NO_WORKER, NO_SCHEDULER)
-        }
-        Value::Array(items) => items.iter_mut().for_each(correct_reasons),
-        Value::Object(fields) => fields.values_mut().for_each(correct_reasons),
-        _ => {}
     }
 }

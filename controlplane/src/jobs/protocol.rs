@@ -11,11 +11,13 @@
 //! and new fields are optional.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use raft::peer::{is_removed, rejection_message};
 use serde::{Deserialize, Serialize};
 
 use super::scheduler::{Launch, Offer};
@@ -67,7 +69,9 @@ pub(super) enum ProtocolError {
     ChannelClosed,
     #[error("the scheduler has epoch {0}")]
     WrongEpoch(u64),
-    /// Nodes recognise this error by its text.
+    /// The scheduler's node is of an older release.
+    #[error("the request does not decode: {0}")]
+    UnknownRequest(String),
     #[error("another process uses this node number")]
     DuplicateWorker,
     #[error("this node was removed from its cluster")]
@@ -77,6 +81,22 @@ pub(super) enum ProtocolError {
     Rejected(String),
     #[error("{0}")]
     Transport(String),
+}
+
+/// Decodes the error of a call to another node. Errors cross the peer port as their messages, so the
+/// messages of `DuplicateWorker` and `UnknownRequest` are part of the protocol.
+impl From<io::Error> for ProtocolError {
+    fn from(error: io::Error) -> Self {
+        let unknown_prefix = Self::UnknownRequest(String::new()).to_string();
+        match rejection_message(&error) {
+            _ if is_removed(&error) => Self::Removed,
+            Some(text) if text == Self::DuplicateWorker.to_string() => Self::DuplicateWorker,
+            Some(text) if text.starts_with(&unknown_prefix) => {
+                Self::UnknownRequest(text[unknown_prefix.len()..].to_owned())
+            }
+            _ => Self::Transport(error.to_string()),
+        }
+    }
 }
 
 /// Identifies the sequence of orders from one scheduler to one worker process.

@@ -1,11 +1,10 @@
 //! How the worker of a node reaches the scheduler: directly, or through the leader's peer port.
 
 use std::cell::RefCell;
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft::peer::{Peer, is_removed};
+use raft::peer::Peer;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::{Mutex, oneshot};
@@ -47,16 +46,6 @@ impl JobState {
     pub(super) async fn lead_changed(&self, lead: &Lead) {
         while self.lead().is_none_or(|current| current == *lead) {
             sleep(2 * RETRY_DELAY).await;
-        }
-    }
-}
-
-impl From<io::Error> for ProtocolError {
-    fn from(error: io::Error) -> Self {
-        match error.to_string() {
-            _ if is_removed(&error) => Self::Removed,
-            text if text == Self::DuplicateWorker.to_string() => Self::DuplicateWorker,
-            text => Self::Transport(text),
         }
     }
 }

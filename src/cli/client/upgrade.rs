@@ -68,9 +68,7 @@ fn run(options: &UpgradeOptions) -> Result<(), RequestError> {
 fn pid_of(server: &Server) -> Result<u32, RequestError> {
     match server.client().map_err(RequestError::Failed)?.get::<Process>("/api/v1/process") {
         Ok(process) => Ok(process.pid),
-        Err(CallError::Refused(rejection)) if rejection.message.contains("404 Not Found") => {
-            Err(RequestError::OldNode(rejection.message))
-        }
+        Err(CallError::NoRoute(message)) => Err(RequestError::OldNode(message)),
         Err(error) => Err(RequestError::Failed(error.to_string())),
     }
 }

@@ -31,8 +31,14 @@ fn open(address: SocketAddr) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
+/// An error reply, by its first word.
+#[derive(Debug, thiserror::Error)]
+#[error("the server answered {0}")]
+struct ErrorReply(String);
+
 fn is_loading(error: &io::Error) -> bool {
-    error.to_string().ends_with(" LOADING")
+    let reply = error.get_ref().and_then(|error| error.downcast_ref::<ErrorReply>());
+    reply.is_some_and(|reply| reply.0 == "LOADING")
 }
 
 /// A blocking Redis connection.
@@ -193,7 +199,7 @@ impl BlockingClient {
                 bytes = &bytes[used..];
                 let Some(reply) = reply else { continue };
                 if let Some(error) = reply.error() {
-                    return Err(io::Error::other(format!("the server answered {error}")));
+                    return Err(io::Error::other(ErrorReply(error)));
                 }
                 left = left.saturating_sub(1);
             }

@@ -52,7 +52,7 @@ impl Peer {
     ///
     /// # Errors
     /// `TimedOut` after the timeout, `Other` with the node's message if it rejects the call (see
-    /// [`is_removed`]), or the connection's error.
+    /// [`rejection_message`] and [`is_removed`]), or the connection's error.
     pub async fn call(
         &mut self,
         service: u8,
@@ -84,6 +84,18 @@ impl Peer {
     }
 }
 
+/// The rejection of a call by the other node's service.
+#[derive(Debug)]
+struct Rejected(String);
+
+impl fmt::Display for Rejected {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for Rejected {}
+
 /// The rejection of a call from a node that was removed from the cluster.
 #[derive(Debug)]
 struct Removed(String);
@@ -99,6 +111,12 @@ impl std::error::Error for Removed {}
 /// Whether a call was refused since this node was removed from the cluster.
 pub fn is_removed(error: &io::Error) -> bool {
     error.get_ref().is_some_and(|reason| reason.is::<Removed>())
+}
+
+/// The message with which the other node rejected a call, if that is the error. The peer protocol has
+/// no error codes, so each service turns these messages into its own error type.
+pub fn rejection_message(error: &io::Error) -> Option<&str> {
+    error.get_ref()?.downcast_ref::<Rejected>().map(|rejected| rejected.0.as_str())
 }
 
 /// Extra timeout for sending and storing `bytes` on a slow link or disk, at 1 MiB/s.
@@ -129,7 +147,7 @@ async fn exchange(
     Ok(match response.head {
         [0] => Ok(response.body),
         [2] => Err(io::Error::other(Removed(words()))),
-        _ => Err(io::Error::other(words())),
+        _ => Err(io::Error::other(Rejected(words()))),
     })
 }
 

@@ -17,7 +17,7 @@ mod tls;
 mod token;
 
 pub use certificate::{ANY_NODE, Authority, NodeKey, SPIFFE, VALID};
-pub use dial::{Peer, call_before_joining, is_cluster_at, is_removed, time_for};
+pub use dial::{Peer, call_before_joining, is_cluster_at, is_removed, rejection_message, time_for};
 pub use light::{LightAcceptor, LightHandler, LightStream};
 pub use link::{LinkHandler, LinkTls};
 pub use probe::{PeerState, ProbeResponder, SharedSecret, probe};

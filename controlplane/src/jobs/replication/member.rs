@@ -16,7 +16,7 @@ use tokio::runtime::Handle;
 
 use super::clocks::{CLOCK, VoterClocks};
 use super::group::JobsMachine;
-use crate::jobs::job_state::{JobState, Lead, UNKNOWN};
+use crate::jobs::job_state::{JobState, Lead};
 use crate::jobs::protocol::{
     ASK, HAND_OVER, HEARTBEAT, LIGHT_OUTPUT, OUTPUT, POLL, ProtocolError, RELAY_COLLECT,
     RELAY_SUBMIT,
@@ -193,7 +193,8 @@ impl Service for JobState {
 }
 
 fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
-    serde_json::from_slice(body).map_err(|error| format!("{UNKNOWN}: {error}"))
+    serde_json::from_slice(body)
+        .map_err(|error| ProtocolError::UnknownRequest(error.to_string()).to_string())
 }
 
 fn respond(response: Result<impl Serialize, ProtocolError>) -> Result<Vec<u8>, String> {

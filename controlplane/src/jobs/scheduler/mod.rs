@@ -59,7 +59,7 @@ use self::retention::Expiries;
 use self::returning::GivenUp;
 pub(crate) use self::run_pages::RunFilter;
 use self::spec_cache::SharedKnownJobs;
-pub(super) use self::status::NO_WORKER;
+pub(super) use self::status::NO_SCHEDULER;
 pub use self::status::{JobStatus, RunStatus, WorkerStatus};
 use self::watched::Watched;
 pub use self::workers::Offer;
@@ -183,6 +183,8 @@ pub struct Scheduler {
     /// Jobs that are due and wait for the end of a run.
     held: HashSet<JobName>,
     workers: Fleet,
+    /// Whether this only answers reads from a follower's state, and so knows no workers.
+    is_copy: bool,
     given_up: GivenUp,
     /// Runs that wait for a point in time, such as a retry.
     later: BTreeSet<(Timestamp, RunId)>,
@@ -255,7 +257,7 @@ impl Scheduler {
 
     /// A scheduler that only answers calls about a copy of the state.
     pub(super) fn for_reading(state: State, jobs: Jobs, now: Timestamp) -> Self {
-        Self { jobs, ..Self::without_jobs(state, now) }
+        Self { jobs, is_copy: true, ..Self::without_jobs(state, now) }
     }
 
     fn without_jobs(state: State, now: Timestamp) -> Self {
@@ -269,6 +271,7 @@ impl Scheduler {
         Self {
             state,
             jobs: Jobs::default(),
+            is_copy: false,
             known: SharedKnownJobs::default(),
             graphs: HashMap::new(),
             timetables: Default::default(),

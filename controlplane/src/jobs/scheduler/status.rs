@@ -17,8 +17,9 @@ use crate::schedule::{ConcurrencyPolicy, Dropped, JobSpec, MissedRuns, Variables
 /// A backward clock step above this size is reported in a job's status.
 const SET_BACK: SignedDuration = SignedDuration::from_secs(60);
 
+pub(in crate::jobs) const NO_SCHEDULER: &str = "no node schedules jobs just now";
 /// The reason given when no worker can run commands.
-pub(in crate::jobs) const NO_WORKER: &str = "no node runs commands: start one with --worker (`corelane serve --worker`), or add a `corelane worker`";
+pub(super) const NO_WORKER: &str = "no node runs commands: start one with --worker (`corelane serve --worker`), or add a `corelane worker`";
 
 /// The status of a job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -217,11 +218,15 @@ impl Scheduler {
         })
     }
 
+    fn no_worker_reason(&self) -> &'static str {
+        if self.is_copy { NO_SCHEDULER } else { NO_WORKER }
+    }
+
     /// Explains why the job's runs do not start, or why the latest one was dropped.
     pub(super) fn reason(&self, spec: &JobSpec, job: &JobRecord) -> Option<String> {
         let (name, runs) = (&spec.name, self.state.runs_of(&spec.name));
         if !self.workers.can(kind(spec)) {
-            return Some(NO_WORKER.into());
+            return Some(self.no_worker_reason().into());
         }
         if job.paused {
             return Some(format!("paused; `corelane job resume {name}` continues it"));
@@ -303,7 +308,7 @@ impl Scheduler {
             return "the job is paused or suspended".into();
         }
         if !self.workers.can(kind(spec)) {
-            return NO_WORKER.into();
+            return self.no_worker_reason().into();
         }
         match run.phase {
             Phase::Waiting(at) if at > self.clock && run.failures == 0 && run.tries.is_some() => {
