@@ -16,3 +16,4 @@ mod kubernetes;
 mod mesh;
 mod node;
 mod proxy;
+mod soak;

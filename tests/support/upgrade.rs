@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::symlink;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
@@ -30,8 +30,13 @@ impl Installation {
     }
 
     pub fn install_binary(&self) {
+        self.install(&binary());
+    }
+
+    /// Installs another binary, such as an earlier release.
+    pub fn install(&self, program: &Path) {
         let link = self.0.path("link");
-        symlink(fs::canonicalize(binary()).expect("the binary"), &link).expect("a link");
+        symlink(fs::canonicalize(program).expect("the binary"), &link).expect("a link");
         fs::rename(link, self.program()).expect("rename");
     }
 

@@ -38,14 +38,14 @@ impl Shared {
 }
 
 #[derive(Default)]
-pub(super) struct History {
+pub(crate) struct History {
     shared: Arc<Shared>,
     clients: Vec<JoinHandle<()>>,
 }
 
 impl History {
     /// Adds a client of one node, on that node's machine if it has one.
-    pub(super) fn add_client(&mut self, address: SocketAddr, network: Option<Network>) {
+    pub(crate) fn add_client(&mut self, address: SocketAddr, network: Option<Network>) {
         let (shared, name) = (self.shared.clone(), self.clients.len());
         self.clients.push(std::thread::spawn(move || {
             network.iter().for_each(Network::enter);
@@ -59,7 +59,7 @@ impl History {
 
     /// Waits until further writes have been acknowledged.
     #[track_caller]
-    pub(super) fn wait_for_progress(&self) {
+    pub(crate) fn wait_for_progress(&self) {
         let before = self.shared.longest();
         eventually("writes are acknowledged", SOON, || self.shared.longest() >= before + 10);
     }
@@ -73,7 +73,7 @@ impl History {
 
     /// Checks the final list against all acknowledgements. Each RPUSH reply gives its element's
     /// position.
-    pub(super) fn check(self, node: &Node) {
+    pub(crate) fn check(self, node: &Node) {
         let shared = self.without_clients().shared.clone();
         let list: Vec<String> =
             call(node, "LRANGE log 0 -1").items().iter().map(Value::text).collect();

@@ -6,7 +6,7 @@
 mod clients;
 mod definitions;
 mod failover;
-mod history;
+pub(crate) mod history;
 mod set_up;
 mod shared_keys;
 mod transitions;
@@ -50,7 +50,7 @@ fn isolated(test: impl FnOnce() + Send) {
 }
 
 /// Sends one command on a new connection; `None` if its outcome is unknown.
-pub(super) fn try_call(address: SocketAddr, words: &str) -> Option<Value> {
+pub(crate) fn try_call(address: SocketAddr, words: &str) -> Option<Value> {
     let mut client = Client::try_connect(address).ok()?;
     client.stream.write_all(&resp::request(&words.split(' ').collect::<Vec<_>>())).ok()?;
     client.try_reply().ok()?.filter(|reply| !reply.is_error())

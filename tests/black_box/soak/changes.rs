@@ -1,0 +1,102 @@
+//! The faults and changes that a soak run draws from.
+
+use std::time::Duration;
+
+use rustix::process::Signal;
+
+use super::cluster::{Cluster, MAX_NODES, MIN_NODES};
+use super::model::Model;
+use super::traffic::Traffic;
+
+/// Quota usage is saved and copied once a second, and a crash may forget what is newer.
+const QUOTA_SAVED: Duration = Duration::from_millis(2_500);
+/// Longer than the silence after which the other nodes take over.
+const OUTAGE: Duration = Duration::from_secs(3);
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Change {
+    Join,
+    Remove,
+    /// Kills a node for good, and removes it.
+    Lose,
+    Crash,
+    Restart,
+    Upgrade,
+    Pause,
+    Partition,
+    /// Turns a spare into a replica, or a replica into a spare.
+    Replicas,
+    EditPolicy,
+    Rollback,
+}
+
+pub(super) const CHANGES: [Change; 12] = {
+    use Change::*;
+    // Two changes remove a node, so joining has twice the weight.
+    [
+        Join, Join, Remove, Lose, Crash, Restart, Upgrade, Pause, Partition, Replicas, EditPolicy,
+        Rollback,
+    ]
+};
+
+impl Change {
+    pub(super) fn is_possible(self, cluster: &Cluster, model: &Model) -> bool {
+        match self {
+            Change::Join => cluster.size() < MAX_NODES,
+            Change::Remove | Change::Lose => cluster.size() > 1 + model.replicas,
+            Change::Replicas => cluster.size() > MIN_NODES,
+            _ => true,
+        }
+    }
+
+    pub(super) fn perform(
+        self,
+        machine: usize,
+        cluster: &mut Cluster,
+        model: &mut Model,
+        traffic: &Traffic,
+    ) {
+        if matches!(self, Change::Lose | Change::Crash | Change::Pause | Change::Partition) {
+            std::thread::sleep(QUOTA_SAVED);
+        }
+        let outage = || {
+            std::thread::sleep(OUTAGE);
+            traffic.wait_for_progress();
+        };
+        match self {
+            Change::Join => cluster.join(),
+            Change::Remove => cluster.remove(machine, false),
+            Change::Lose => cluster.remove(machine, true),
+            Change::Crash => cluster.restart(machine, Signal::KILL, outage),
+            Change::Restart => {
+                cluster.restart(machine, Signal::TERM, || traffic.wait_for_progress())
+            }
+            Change::Upgrade => cluster.upgrade(machine),
+            Change::Pause => {
+                cluster.signal(machine, Signal::STOP);
+                outage();
+                cluster.signal(machine, Signal::CONT);
+            }
+            Change::Partition => {
+                cluster.machines.cut(machine);
+                outage();
+                cluster.machines.heal(machine);
+            }
+            Change::Replicas => {
+                model.replicas = if model.replicas == 2 { 3 } else { 2 };
+                model.apply(cluster);
+            }
+            Change::EditPolicy => {
+                model.edition += 1;
+                model.apply(cluster);
+            }
+            Change::Rollback => {
+                let revision = cluster.json(machine, &["status"])["revision"].to_string();
+                model.edition += 1;
+                model.apply(cluster);
+                model.edition -= 1;
+                cluster.command_until(machine, &["rollback", &revision], "", |_| false);
+            }
+        }
+    }
+}
