@@ -20,7 +20,7 @@ use crate::interrupt::Interrupt;
 use crate::options::LoadOptions;
 use session::Session;
 
-pub(crate) use process::{cpu_time, free_port};
+pub(crate) use process::cpu_time;
 pub(crate) use setup::Setup;
 pub(crate) use statistics::{Ratio, median, round_order};
 pub(crate) use sweep::sweep;

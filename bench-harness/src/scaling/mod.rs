@@ -14,7 +14,7 @@ mod workloads;
 use std::io;
 use std::time::Instant;
 
-use crate::compare::{Setup, cpu_time, free_port, median, round_order};
+use crate::compare::{Setup, cpu_time, median, round_order};
 use crate::interrupt::Interrupt;
 use crate::options::LoadOptions;
 use crate::plan::Plan;
@@ -167,15 +167,13 @@ impl Experiment {
         interrupt: &Interrupt,
     ) -> Result<Sample, String> {
         let failed = |error: io::Error| error.to_string();
-        let admin = free_port()?;
-        let (process, port) =
-            setup.start(&server.program(kind, threads, admin), &self.server_cores)?;
+        let (process, port) = setup.start(&server.program(kind, threads), &self.server_cores)?;
         let url = Some(format!("{}://127.0.0.1:{port}", server.scheme(kind)));
         let plan = Plan::new(&LoadOptions { url, ..kind.load(&self.load) })?;
         run::prepare(&plan)?;
         let subscribers = (kind == Kind::Publish).then(|| Subscribers::start(port));
         let _subscribers = subscribers.transpose().map_err(failed)?;
-        let counters = || server.product.is_corelane().then(|| Counters::scrape(admin)).transpose();
+        let counters = || server.product.is_corelane().then(|| Counters::scrape(port)).transpose();
 
         let (pid, counters_before) = (process.pid(), counters().map_err(failed)?);
         let (cpu, times, start) = (cpu_time(pid), ThreadTimes::read(pid), Instant::now());

@@ -3,6 +3,7 @@
 use std::fmt::Write;
 use std::path::PathBuf;
 
+use super::usage::ADMIN_IP;
 use super::workloads::Kind;
 use crate::compare::Program;
 use crate::peers::{Installed, quote, version};
@@ -69,15 +70,15 @@ impl Server {
         }
     }
 
-    /// The command that starts the server, without storage. Corelane serves its metrics on the port
-    /// `admin`.
-    pub(super) fn program(&self, kind: Kind, threads: usize, admin: u16) -> Program {
+    /// The command that starts the server, without storage. Corelane serves its metrics on the same
+    /// port of [`ADMIN_IP`].
+    pub(super) fn program(&self, kind: Kind, threads: usize) -> Program {
         let ports = match kind {
             Kind::Proxy => "--resp off --http 127.0.0.1:{port} --config {file:{dir}/proxy.yaml}",
             _ => "--resp 127.0.0.1:{port} --http off",
         };
         let corelane = format!(
-            "serve {ports} --admin 127.0.0.1:{admin} --cluster off --durability none \
+            "serve {ports} --admin {ADMIN_IP}:{{port}} --cluster off --durability none \
              --data-dir {{dir}}/data-{{port}} --shards {threads}"
         );
         let arguments = match self.product {

@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use shards::time::Nanos;
 
+/// Another loopback address, so that the admin port needs no port number of its own.
+pub(super) const ADMIN_IP: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// CPU time of each living thread of a process, by thread ID.
@@ -42,7 +44,7 @@ pub(super) struct Counters {
 impl Counters {
     /// Reads `/metrics` from the admin port.
     pub(super) fn scrape(port: u16) -> io::Result<Self> {
-        let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port))?;
+        let mut stream = TcpStream::connect((ADMIN_IP, port))?;
         stream.set_read_timeout(Some(SCRAPE_TIMEOUT))?;
         stream.write_all(b"GET /metrics HTTP/1.0\r\nHost: 127.0.0.1\r\n\r\n")?;
         let mut page = String::new();

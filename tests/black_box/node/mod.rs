@@ -9,5 +9,6 @@ pub(crate) mod metrics_page;
 pub(crate) mod released;
 pub(crate) mod released_additions;
 pub(crate) mod released_catalog;
+pub(crate) mod scaling;
 pub(crate) mod startup;
 pub(crate) mod upgrade;
