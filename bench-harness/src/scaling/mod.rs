@@ -21,6 +21,7 @@ use crate::plan::Plan;
 use crate::run;
 use crate::verdict::{self, Fault};
 use clients::Subscribers;
+use servers::Product;
 use usage::{Counters, ThreadTimes};
 use workloads::Kind;
 
@@ -126,11 +127,11 @@ impl Experiment {
         let setup = self.setup(kind).map_err(ScalingError::Setup)?;
         let mut points = Vec::new();
         for (series, server) in self.servers.iter().enumerate().filter(|it| it.1.supports(kind)) {
-            points.extend(self.threads.iter().map(|&threads| Point {
-                server: server.label.clone(),
-                series,
-                threads,
-                samples: Vec::new(),
+            // Valkey's I/O threads spin, so more of them than cores would be no fair comparison.
+            let max =
+                if server.product == Product::Redis { self.server_cores.len() } else { usize::MAX };
+            points.extend(self.threads.iter().filter(|threads| **threads <= max).map(|&threads| {
+                Point { server: server.label.clone(), series, threads, samples: Vec::new() }
             }));
         }
         let count = points.len();
