@@ -53,7 +53,8 @@ impl ControlApi {
         let length = body.len();
         let request = format!(
             "{method} {path} HTTP/1.1\r\nHost: {admin}\r\nConnection: close\r\n\
-             Authorization: Bearer {token}\r\nContent-Length: {length}\r\n\r\n{body}"
+             Authorization: Bearer {token}\r\nContent-Type: application/json\r\n\
+             Content-Length: {length}\r\n\r\n{body}"
         );
         let exchange = || {
             let mut stream = TcpStream::connect_timeout(admin, Duration::from_secs(2))?;

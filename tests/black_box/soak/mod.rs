@@ -31,10 +31,11 @@ fn random_changes() {
     let (minutes, seed) = (variable("CORELANE_MINUTES", 10), variable("CORELANE_SEED", 1));
     let mut rng = Rng::new(seed);
     let mut cluster = Cluster::start();
-    let traffic = Traffic::start(&cluster);
-    let mut model = Model::new(traffic.backend());
+    let backend = traffic::backend(&cluster);
+    let mut model = Model::new(backend.addr);
     model.apply(&cluster);
     cluster.wait_until_settled(model.replicas);
+    let traffic = Traffic::start(&cluster);
 
     let (end, mut count) = (Instant::now() + Duration::from_secs(60 * minutes), 0);
     while count == 0 || Instant::now() < end {

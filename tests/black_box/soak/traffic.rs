@@ -1,6 +1,6 @@
 //! Redis and HTTP clients on every machine, which run throughout and check their responses.
 
-use std::net::{SocketAddr, TcpListener};
+use std::net::TcpListener;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
@@ -20,7 +20,6 @@ const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) struct Traffic {
     history: History,
-    backend: Upstream,
     is_stopped: Arc<AtomicBool>,
     /// Each client returns its number of complete responses.
     http_clients: Vec<JoinHandle<usize>>,
@@ -28,9 +27,6 @@ pub(super) struct Traffic {
 
 impl Traffic {
     pub(super) fn start(cluster: &Cluster) -> Self {
-        let backend = cluster.machines.on(BACKEND, || {
-            Upstream::on(TcpListener::bind((address(BACKEND), 80)).expect("a port"), site)
-        });
         let (mut history, is_stopped) = (History::default(), Arc::<AtomicBool>::default());
         let mut http_clients = Vec::new();
         for machine in 0..MAX_NODES {
@@ -38,11 +34,7 @@ impl Traffic {
             let (network, is_stopped) = (cluster.machines.network(machine), is_stopped.clone());
             http_clients.push(std::thread::spawn(move || download(&network, machine, &is_stopped)));
         }
-        Self { history, backend, is_stopped, http_clients }
-    }
-
-    pub(super) fn backend(&self) -> SocketAddr {
-        self.backend.addr
+        Self { history, is_stopped, http_clients }
     }
 
     /// Waits until the cache has acknowledged further writes.
@@ -60,6 +52,13 @@ impl Traffic {
         let first = cluster.members().next().expect("a member");
         cluster.on(first, |node| self.history.check(node));
     }
+}
+
+/// Starts the backend, and moves this thread to its machine for good: dropping the backend connects
+/// to it, and that must not happen outside the test's network.
+pub(super) fn backend(cluster: &Cluster) -> Upstream {
+    cluster.machines.enter(BACKEND);
+    Upstream::on(TcpListener::bind((address(BACKEND), 80)).expect("a port"), site)
 }
 
 /// Requests may fail while a node is away, but a complete response must be the requested one.
