@@ -18,7 +18,7 @@ use crate::arrivals::Spread;
 pub(crate) struct LoadOptions {
     /// The server: http://[USER:PASSWORD@]HOST[:PORT]/PATH or
     /// redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE] or memcached://HOST[:PORT];
-    /// https:// and rediss:// are within TLS.
+    /// https:// and rediss:// use TLS.
     #[arg(value_name = "URL")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) url: Option<String>,
@@ -91,11 +91,11 @@ pub(crate) struct LoadOptions {
     #[arg(long)]
     #[serde(skip_serializing_if = "is_off")]
     pub(crate) verify: bool,
-    /// Certificates that may vouch for the server's, besides those that the system trusts.
+    /// CA certificates to trust, in addition to those of the system.
     #[arg(long, value_name = "FILE", conflicts_with = "insecure", help_heading = "TLS")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) cacert: Option<PathBuf>,
-    /// Take any certificate.
+    /// Do not verify the server's certificate.
     #[arg(short = 'k', long, help_heading = "TLS")]
     #[serde(skip_serializing_if = "is_off")]
     pub(crate) insecure: bool,

@@ -5,23 +5,23 @@
 /// A class of keyspace events, or a kind of channel on which they are published.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EventClass {
-    /// Commands that apply to any type, such as DEL and EXPIRE.
+    /// Events of commands that apply to any type, such as DEL and EXPIRE.
     Generic,
-    /// String commands.
+    /// Events of string commands.
     String,
-    /// List commands.
+    /// Events of list commands.
     List,
-    /// Set commands.
+    /// Events of set commands.
     Set,
-    /// Hash commands.
+    /// Events of hash commands.
     Hash,
-    /// Sorted set commands.
+    /// Events of sorted set commands.
     SortedSet,
     /// Key expiry.
     Expired,
     /// Eviction under `maxmemory`.
     Evicted,
-    /// Stream commands.
+    /// Events of stream commands.
     Stream,
     /// Bloom filters and Count-Min sketches, which are modules in Redis.
     Module,

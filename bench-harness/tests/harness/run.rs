@@ -132,8 +132,8 @@ fn the_report_reads_like_wrk2s() {
         assert!(text.lines().any(|seen| seen.starts_with(line)), "{line} in\n{text}");
     }
     assert!(!text.contains("Socket errors"), "{text}");
-    let message = if output.status.success() { "\nVALID\n" } else { "\nINVALID: " };
-    assert!(text.contains(message), "{text}");
+    let expected_verdict = if output.status.success() { "\nVALID\n" } else { "\nINVALID: " };
+    assert!(text.contains(expected_verdict), "{text}");
 }
 
 #[test]
@@ -231,7 +231,7 @@ fn fatal_errors_are_one_line() {
     let closed = client.local_addr().unwrap();
     for (target, args, expected) in [
         (closed, &["--duration", "1"][..], "refused"),
-        (text, &["--duration", "1"], "no answer to a RESP request"),
+        (text, &["--duration", "1"], "not a RESP reply"),
         (closed, &["--duration", "-1"], "--duration"),
         (closed, &["--rate", "0"], "--rate"),
         (closed, &["--mix", "flushall=1"], "--mix"),
@@ -241,10 +241,10 @@ fn fatal_errors_are_one_line() {
     ] {
         let output =
             bench().args(["run", "--target", &target.to_string()]).args(args).output().unwrap();
-        let message = String::from_utf8_lossy(&output.stderr);
-        assert_eq!(output.status.code(), Some(1), "{args:?}: {message}");
-        assert!(message.contains(expected), "{args:?}: {message}");
-        assert_eq!(message.lines().count(), 1, "{args:?}: {message}");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(1), "{args:?}: {stderr}");
+        assert!(stderr.contains(expected), "{args:?}: {stderr}");
+        assert_eq!(stderr.lines().count(), 1, "{args:?}: {stderr}");
     }
 }
 

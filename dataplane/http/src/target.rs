@@ -67,7 +67,7 @@ pub(crate) fn lenient_origin(window: &[u8], span: Span) -> Option<Target> {
     })
 }
 
-/// A whole target in any form. CONNECT takes authority form only, and OPTIONS alone takes `*`.
+/// Parses a request target of any form. CONNECT requires authority form, and only OPTIONS may use `*`.
 pub(crate) fn any(
     window: &[u8],
     span: Span,

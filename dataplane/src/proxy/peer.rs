@@ -22,7 +22,7 @@ pub(super) struct Peer {
     pub(super) scheme: Scheme,
     /// Whether the peer is a `--trusted-proxy`.
     pub(super) is_trusted: bool,
-    /// Set if the listener is a sidecar's.
+    /// The traffic direction of a sidecar's listener. `None` on other listeners.
     pub(super) direction: Option<Direction>,
     /// Saves the lookup if all requests of the connection take from the same bucket.
     pub(super) bucket: Cell<Option<KnownBucket>>,

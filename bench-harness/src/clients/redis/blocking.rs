@@ -192,10 +192,8 @@ impl BlockingClient {
             }
             let mut bytes = &self.buffer[..n];
             while !bytes.is_empty() {
-                let (used, reply) = self
-                    .scanner
-                    .take(bytes)
-                    .map_err(|_| io::Error::other("no answer to a RESP request"))?;
+                let (used, reply) =
+                    self.scanner.take(bytes).map_err(|_| io::Error::other("not a RESP reply"))?;
                 bytes = &bytes[used..];
                 let Some(reply) = reply else { continue };
                 if let Some(error) = reply.error() {

@@ -127,17 +127,21 @@ impl Client for Redis {
 
     fn write_handshake(&self, out: &mut Vec<u8>) -> Vec<InFlight> {
         let mut in_flight = Vec::new();
-        let mut report = |args: &[&[u8]]| {
+        let mut write_command = |args: &[&[u8]]| {
             request(out, args);
             in_flight.push(InFlight { expects: Expects::Simple("OK"), key: 0 });
         };
         match &self.work.login {
-            Some((user, password)) if user.is_empty() => report(&[b"AUTH", password.as_bytes()]),
-            Some((user, password)) => report(&[b"AUTH", user.as_bytes(), password.as_bytes()]),
+            Some((user, password)) if user.is_empty() => {
+                write_command(&[b"AUTH", password.as_bytes()])
+            }
+            Some((user, password)) => {
+                write_command(&[b"AUTH", user.as_bytes(), password.as_bytes()])
+            }
             None => {}
         }
         if self.work.database > 0 {
-            report(&[b"SELECT", self.work.database.to_string().as_bytes()]);
+            write_command(&[b"SELECT", self.work.database.to_string().as_bytes()]);
         }
         in_flight
     }
@@ -171,8 +175,7 @@ impl Client for Redis {
         _out: &mut Vec<u8>,
     ) -> Result<(usize, Option<Completed>), ProtocolError> {
         let in_flight = oldest.ok_or(ProtocolError::UNSOLICITED)?;
-        let (used, reply) =
-            reader.take(bytes).map_err(|_| ProtocolError("no answer to a RESP request"))?;
+        let (used, reply) = reader.take(bytes).map_err(|_| ProtocolError("not a RESP reply"))?;
         Ok((used, reply.map(|reply| self.check(in_flight, &reply).into())))
     }
 }

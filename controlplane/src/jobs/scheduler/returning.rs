@@ -11,7 +11,7 @@ use crate::schedule::ConcurrencyPolicy;
 
 /// The detail of a run whose worker was given up. It is stored, and marks the attempts that may still count.
 const SILENT: &str = "its node was silent for too long";
-/// Number of lost attempts of a run that are repeated at once.
+/// Number of lost attempts of a run that are retried without backoff.
 const IMMEDIATE_REPEATS: u32 = 2;
 /// The backoff doubles from one second to 32.
 const MAX_BACKOFF_EXPONENT: u32 = 5;

@@ -44,7 +44,7 @@ impl RlsCall {
         self.request.descriptors.get(self.response.statuses.len())
     }
 
-    /// As on a route, the limits after a rejection lose no tokens.
+    /// The tokens to take for `descriptor`. As on a route, none once an earlier limit has rejected.
     fn hits(&self, descriptor: &Descriptor) -> u64 {
         if self.response.overall_code == OVER_LIMIT { 0 } else { self.requested_hits(descriptor) }
     }

@@ -175,7 +175,8 @@ fn intersect<'a>(sources: &[Source<'a>], mut visit: impl FnMut(&'a [u8], &[f64])
     });
 }
 
-/// Merges duplicates in an open-addressing table of positions in the result, plus one.
+/// Computes the union of `sources`. Duplicates are found through an open-addressing table, whose
+/// entries are result indexes plus one, or 0 if empty.
 fn unite<'a>(sources: &[Source<'a>], hasher: &Hasher, options: &Options) -> Scored<'a> {
     let (mut result, mut table) = (Scored::new(), Vec::<u32>::new());
     let find = |table: &[u32], result: &Scored<'_>, member: &[u8]| {
