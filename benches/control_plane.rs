@@ -69,7 +69,7 @@ fn main() {
 }
 
 /// Formats the median, p99 and maximum of `times`.
-fn displayed(times: &mut [Duration]) -> String {
+fn format_times(times: &mut [Duration]) -> String {
     let [median, p99, longest] = [0.5, 0.99, 1.0].map(|part| quantile(times, part));
     format!("{median:.1?}, p99 {p99:.1?}, longest {longest:.1?} of {}", times.len())
 }
@@ -229,9 +229,9 @@ fn change() {
     });
     println!(
         "one change among {ROUTES} routes, until three nodes act on it: {}",
-        displayed(&mut acted)
+        format_times(&mut acted)
     );
-    println!("... until {WATCHERS} watchers have it: {}", displayed(&mut watched));
+    println!("... until {WATCHERS} watchers have it: {}", format_times(&mut watched));
     for (n, (before, after)) in before.into_iter().zip(cluster.cpu()).enumerate() {
         let each = (after - before) / CHANGES as u32;
         println!("... processor time of node {}: {each:.1?} for each change", n + 1);
@@ -272,7 +272,7 @@ fn failover() {
         cluster.nodes[leader] = cluster.start(leader, &[]);
         cluster.settle();
     }
-    println!("leader killed, until the next acknowledged change: {}", displayed(&mut times));
+    println!("leader killed, until the next acknowledged change: {}", format_times(&mut times));
 }
 
 /// Measures the CPU usage of idle nodes.
@@ -329,7 +329,7 @@ fn commits() {
     let its = times.len() as f64 / COMMITS.as_secs_f64();
     println!(
         "... etcd {version}: {its:.0} a second, {}; ratio {:.1}",
-        displayed(&mut times),
+        format_times(&mut times),
         own / its
     );
 }
@@ -350,7 +350,7 @@ fn log_member(args: &[String]) {
         let each_second = times.len() as f64 / COMMITS.as_secs_f64();
         println!(
             "{each_second} entries of 256 bytes from {WRITERS} writers: {each_second:.0} a second, {}",
-            displayed(&mut times)
+            format_times(&mut times)
         );
     } else {
         println!("ready");

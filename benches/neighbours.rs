@@ -55,11 +55,15 @@ fn compare<T>(
     let going_on = begin();
     let meanwhile = others();
     drop(going_on);
-    let displayed = |mut times: Vec<Duration>| {
+    let format_times = |mut times: Vec<Duration>| {
         let (p99, longest) = (quantile(&mut times, 0.99), quantile(&mut times, 1.0));
         format!("{} {}", p99.as_micros(), longest.as_micros())
     };
-    println!("{driver:6} {what:44} {:>12} {:>12} us", displayed(before), displayed(meanwhile));
+    println!(
+        "{driver:6} {what:44} {:>12} {:>12} us",
+        format_times(before),
+        format_times(meanwhile)
+    );
 }
 
 /// Returns the round-trip times of PINGs sent about 1,000 times per second.
@@ -208,13 +212,13 @@ fn blocked_access_log(driver: &str) {
     let plain = proxy(driver, &[upstream.addr]);
     let options = Options::driver(driver).arg("--access-log").arg(pipe.display().to_string());
     let logging = Node::start_with(flags(options, &[upstream.addr]));
-    let requested = std::cell::Cell::new(plain.http[0]);
+    let target_address = std::cell::Cell::new(plain.http[0]);
     compare(
         driver,
         "the access log is stuck",
-        || gets(requested.get()),
+        || gets(target_address.get()),
         || {
-            requested.set(logging.http[0]);
+            target_address.set(logging.http[0]);
             let load = http_load::Load::start(logging.http[0], 4, &["/bytes/100"], Duration::ZERO);
             load.wait_for(5_000);
             load.stop()

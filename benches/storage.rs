@@ -48,14 +48,14 @@ fn sets_per_second(server: SocketAddr, clients: usize, pipeline: usize, requests
     load.args(["-h", &server.ip().to_string(), "-p", &server.port().to_string()]);
     load.args(["-t", "set", "-r", "100000", "-d", "64", "--csv", "-c", &clients.to_string()]);
     load.args(["-P", &pipeline.to_string(), "-n", &requests.to_string()]);
-    let message = tools::must(&mut load, SOON);
-    let line = message.lines().find(|line| line.starts_with("\"SET\"")).expect("a line for SET");
+    let output = tools::must(&mut load, SOON);
+    let line = output.lines().find(|line| line.starts_with("\"SET\"")).expect("a line for SET");
     let rate = line.split(',').nth(1).expect("a rate").trim_matches('"');
     rate.parse().expect("a number")
 }
 
 /// Formats the median and range of `ratios`.
-fn displayed(mut ratios: Vec<f64>) -> String {
+fn format_ratios(mut ratios: Vec<f64>) -> String {
     ratios.sort_by(f64::total_cmp);
     let (least, max) = (ratios[0], ratios[ratios.len() - 1]);
     format!("{:.2} ({least:.2} to {max:.2})", ratios[ratios.len() / 2])
@@ -74,7 +74,7 @@ fn always() {
         println!("always: {ours:.0} SETs a second, {} {theirs:.0}", peer.version);
         ours / theirs
     };
-    println!("always: {} times the peer's rate", displayed((0..ROUNDS).map(round).collect()));
+    println!("always: {} times the peer's rate", format_ratios((0..ROUNDS).map(round).collect()));
 }
 
 /// Compares the CPU time per SET under `everysec` durability with that under `none`.
@@ -92,7 +92,10 @@ fn everysec() {
         println!("everysec: {with:.3} us of processor time a SET, none: {without:.3} us");
         with / without
     };
-    println!("everysec: {} times the cost of none", displayed((0..ROUNDS).map(round).collect()));
+    println!(
+        "everysec: {} times the cost of none",
+        format_ratios((0..ROUNDS).map(round).collect())
+    );
 }
 
 fn fill(node: &Node) {

@@ -70,8 +70,8 @@ fn a_real_client_and_its_server(driver: &str) {
         }
     }
     let port = at.port().to_string();
-    let reported = Command::new("redis-cli").args(["-p", &port, "GET", "key:0"]).output();
-    assert_eq!(reported.expect("redis-cli").stdout.len(), 3 * MIB + 1);
+    let output = Command::new("redis-cli").args(["-p", &port, "GET", "key:0"]).output();
+    assert_eq!(output.expect("redis-cli").stdout.len(), 3 * MIB + 1);
     let load = ["-p", &port, "-t", "get,set", "-n", "20000", "-P", "16", "-c", "20", "-q"];
     let load = Command::new("redis-benchmark").args(load).output().expect("redis-benchmark");
     assert!(load.status.success(), "{}", String::from_utf8_lossy(&load.stderr));
@@ -134,8 +134,8 @@ fn a_slow_client_applies_backpressure(driver: &str) {
 fn a_reset_is_forwarded(driver: &str) {
     let server = Server::start(|mut stream| {
         stream.write_all(b"last words").expect("send");
-        let mut requested = [0; 1];
-        stream.read_exact(&mut requested).expect("a byte of two");
+        let mut first_byte = [0; 1];
+        stream.read_exact(&mut first_byte).expect("a byte of two");
         // Closing with the second byte unread sends a reset.
         std::thread::sleep(Duration::from_millis(50));
     });

@@ -11,7 +11,7 @@ use serde_json::json;
 use support::eventually;
 use support::machines::address;
 
-use super::{Cluster, SOON, displayed, jobs_wanted};
+use super::{Cluster, SOON, format_times, jobs_wanted};
 
 /// Number of parallel chains. They fork at the first step and join at the last.
 const CHAINS: usize = 10;
@@ -52,7 +52,7 @@ pub(super) fn measure() {
     let mut delays: Vec<Duration> = (0..steps).filter_map(delay).collect();
     println!(
         "graph of {steps} steps, from a step's end to its dependent's start: {}",
-        displayed(&mut delays)
+        format_times(&mut delays)
     );
     println!("... the whole graph: {:.1?}", seen[steps - 1] - seen[0]);
 }

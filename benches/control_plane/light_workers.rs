@@ -15,7 +15,7 @@ use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
 use support::eventually;
 use support::light_worker::{LightWorker, worker_token};
 
-use super::{Cluster, NODES, SOON, displayed, job};
+use super::{Cluster, NODES, SOON, format_times, job};
 
 const BATCH: usize = 50_000;
 const WARM_UP: Duration = Duration::from_secs(5);
@@ -163,7 +163,10 @@ fn report_times(starts: &[Start], period: SignedDuration, began: Timestamp, kill
     let late = measured.map(|it| it.received.duration_since(due(it.job, it.scheduled)));
     let mut lateness: Vec<_> = late.map(|it| it.max(SignedDuration::ZERO).unsigned_abs()).collect();
     let rate = lateness.len() as f64 / killed.duration_since(began).as_secs_f64();
-    println!("... {rate:.0} starts a second; lateness at the worker: {}", displayed(&mut lateness));
+    println!(
+        "... {rate:.0} starts a second; lateness at the worker: {}",
+        format_times(&mut lateness)
+    );
 
     let next = starts.iter().map(|start| start.received).find(|at| *at > killed + IN_FLIGHT);
     let next = next.expect("a start after the kill").duration_since(killed).unsigned_abs();

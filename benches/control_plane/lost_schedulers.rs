@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
-use super::{Cluster, IDLE_WORKERS, NODES, SOON, displayed, job};
+use super::{Cluster, IDLE_WORKERS, NODES, SOON, format_times, job};
 use support::eventually;
 
 const JOBS: usize = 10_000;
@@ -48,7 +48,7 @@ pub(super) fn measure() {
         cluster.nodes[scheduler] = cluster.start(scheduler, &IDLE_WORKERS);
         cluster.settle();
     }
-    println!("scheduler killed, until another node starts a run: {}", displayed(&mut times));
+    println!("scheduler killed, until another node starts a run: {}", format_times(&mut times));
     sleep(AT_WORK);
     let runs = (0..CHECKED).map(|n| Runs::of(&cluster, &format!("j{n}")));
     let all = runs.fold(Runs::default(), Runs::with);

@@ -38,7 +38,7 @@ fn read(path: &Path) -> (String, String) {
 }
 
 /// Renders a loaded configuration as text, through its public accessors.
-fn displayed(loaded: &Loaded) -> String {
+fn render_diagnostics(loaded: &Loaded) -> String {
     let config = &loaded.config;
     let mut text = format!("{}\n{:?}\n", loaded.summary, loaded.keyspace);
     for warning in &loaded.warnings {
@@ -97,7 +97,7 @@ fn valid_documents_compile() {
             load_text(&name, &text, 1).unwrap_or_else(|faults| panic!("{name}: {faults:?}"));
         let again = load_text(&name, &text, 1).expect("as before");
         assert!(loaded.config.as_bytes() == again.config.as_bytes(), "{name}: the same bytes");
-        check(&path, &displayed(&loaded), &mut wrong);
+        check(&path, &render_diagnostics(&loaded), &mut wrong);
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }

@@ -15,7 +15,7 @@ use fastrand::Rng;
 use routing::config::RuleId;
 
 /// Renders the parts of a loaded configuration other than its routing tables.
-fn displayed(loaded: &Loaded) -> String {
+fn render_diagnostics(loaded: &Loaded) -> String {
     let Loaded { example, keyspace, jobs, summary, warnings, certificates, backend_tls, .. } =
         loaded;
     let listed: Vec<_> = loaded.listed.iter().map(|it| (&it.source, it.document())).collect();
@@ -26,7 +26,7 @@ fn displayed(loaded: &Loaded) -> String {
 
 #[track_caller]
 fn check_same(kept: &Loaded, whole: &Loaded) {
-    assert_eq!(displayed(kept), displayed(whole));
+    assert_eq!(render_diagnostics(kept), render_diagnostics(whole));
     assert!(kept.config.as_bytes() == whole.config.as_bytes(), "the same tables");
 }
 

@@ -109,7 +109,7 @@ fn a_read_of_a_contended_slot_does_not_starve() {
     const EACH: usize = 200;
     /// Bound on the replies to lock holders while one read waits: for operations ahead of the read
     /// in the queue, that arrived while it was in flight, or whose replies were not yet delivered.
-    const MAX_COUNT: usize = 20 * HOLDERS;
+    const MAX_HOLDER_REPLIES: usize = 20 * HOLDERS;
     for seed in 0..20 {
         let mut trace = Trace::new(false);
         let mut world = World::quiet(2, seed, &mut trace);
@@ -127,7 +127,10 @@ fn a_read_of_a_contended_slot_does_not_starve() {
             let before = done();
             assert_eq!(report(&mut world, n % 2, &[&format!("GET {hot}")]), ["\"x\""]);
             let took = done() - before;
-            assert!(took <= MAX_COUNT, "seed {seed}, read {n}: {took} operations went before it");
+            assert!(
+                took <= MAX_HOLDER_REPLIES,
+                "seed {seed}, read {n}: {took} operations went before it"
+            );
             assert!(done() < HOLDERS * (EACH - 1), "seed {seed}: the slot was held all along");
         }
         world.run(|_| done() == HOLDERS * EACH, false).unwrap();

@@ -126,8 +126,8 @@ impl Checks {
                 Verdict::Undecided => self.undecided += 1,
                 Verdict::Impossible => {
                     let key = String::from_utf8_lossy(&key);
-                    let reported = linearizability::explain(&ops, BUDGET);
-                    return Err(format!("{key}: no order explains this\n{reported}"));
+                    let explanation = linearizability::explain(&ops, BUDGET);
+                    return Err(format!("{key}: no order explains this\n{explanation}"));
                 }
             }
         }

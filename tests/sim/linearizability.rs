@@ -106,11 +106,11 @@ pub fn explain(ops: &[Op], budget: usize) -> String {
     let first = replies.partition_point(|end| !fails(end));
     let mut history = until(replies.get(first).copied().unwrap_or(u64::MAX));
     history.sort_by_key(|op| op.done.as_ref().map_or(u64::MAX, |(at, _)| *at));
-    let lines: Vec<String> = history.iter().rev().take(40).map(reported).collect();
+    let lines: Vec<String> = history.iter().rev().take(40).map(describe_op).collect();
     lines.into_iter().rev().collect::<Vec<_>>().join("\n")
 }
 
-fn reported(op: &Op) -> String {
+fn describe_op(op: &Op) -> String {
     let short = |text: String| text.chars().take(70).collect::<String>();
     let text = |bytes: &[u8]| displayed(&bytes[..bytes.len().min(20)]);
     let kind = match &op.kind {

@@ -220,7 +220,7 @@ fn sort(list: &str) -> String {
 }
 
 /// Formats the requests and replies leading up to index `last`, for a failure message.
-fn reported(script: &[(u64, Vec<String>)], replies: &[String], last: usize) -> String {
+fn transcript(script: &[(u64, Vec<String>)], replies: &[String], last: usize) -> String {
     let waits = script.iter().flat_map(|(wait, all)| {
         let all: Vec<&str> = all.iter().map(String::as_str).collect();
         loud(&all).into_iter().map(move |words| (wait, words))
@@ -241,8 +241,8 @@ fn several_shards_reply_like_one() {
         for shards in 2..=4 {
             let replies = play(&script, shards, seed);
             for (n, (response, expected)) in replies.iter().zip(&expected).enumerate() {
-                let reported = || reported(&script, &replies, n);
-                assert_eq!(response, expected, "script {seed}, {shards} shards:\n{}", reported());
+                let transcript = || transcript(&script, &replies, n);
+                assert_eq!(response, expected, "script {seed}, {shards} shards:\n{}", transcript());
             }
             assert_eq!(replies.len(), expected.len());
         }

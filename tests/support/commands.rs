@@ -38,38 +38,38 @@ pub fn run_with(admin: SocketAddr, args: &[&str], input: &str) -> Message {
 /// Runs a CLI command that must succeed without warnings, and returns its stdout.
 #[track_caller]
 pub fn must(admin: SocketAddr, args: &[&str]) -> String {
-    let message = run_with(admin, args, "");
-    assert!(message.good && message.err.is_empty(), "{args:?}: {}{}", message.out, message.err);
-    message.out
+    let output = run_with(admin, args, "");
+    assert!(output.good && output.err.is_empty(), "{args:?}: {}{}", output.out, output.err);
+    output.out
 }
 
 /// Runs a CLI command that must fail, and returns its stderr.
 #[track_caller]
 pub fn refused(admin: SocketAddr, args: &[&str]) -> String {
-    let message = run_with(admin, args, "");
-    assert!(!message.good && message.out.is_empty(), "{args:?}: {}{}", message.out, message.err);
-    message.err
+    let output = run_with(admin, args, "");
+    assert!(!output.good && output.out.is_empty(), "{args:?}: {}{}", output.out, output.err);
+    output.err
 }
 
 /// Runs `corelane apply` on the documents in `text` and returns its stdout.
 #[track_caller]
 pub fn apply(admin: SocketAddr, text: &str) -> String {
-    let message = run_with(admin, &["apply", "-f", "-"], text);
-    assert!(message.good, "{}{}", message.out, message.err);
-    message.out
+    let output = run_with(admin, &["apply", "-f", "-"], text);
+    assert!(output.good, "{}{}", output.out, output.err);
+    output.out
 }
 
 /// Like [`must`], but retries, so the command must be idempotent. On a busy machine, a leader
 /// election can make any command fail or warn.
 #[track_caller]
 pub fn must_soon(admin: SocketAddr, args: &[&str]) -> String {
-    repeat_until(admin, args, "", |message| message.good && message.err.is_empty())
+    repeat_until(admin, args, "", |output| output.good && output.err.is_empty())
 }
 
 /// Like [`apply`], but retries during elections. Reapplying a change creates no second revision.
 #[track_caller]
 pub fn apply_soon(admin: SocketAddr, text: &str) {
-    repeat_until(admin, &["apply", "-f", "-"], text, |message| message.good);
+    repeat_until(admin, &["apply", "-f", "-"], text, |output| output.good);
 }
 
 #[track_caller]
@@ -81,11 +81,11 @@ fn repeat_until(
 ) -> String {
     let mut done = None;
     eventually(&format!("{args:?} succeeds"), ELECTIONS, || {
-        let message = run_with(admin, args, input);
-        if is_done(&message) {
-            done = Some(message.out);
+        let output = run_with(admin, args, input);
+        if is_done(&output) {
+            done = Some(output.out);
         } else {
-            println!("{args:?}: {}", message.err);
+            println!("{args:?}: {}", output.err);
         }
         done.is_some()
     });

@@ -10,7 +10,7 @@ use super::eventually;
 use super::http_client::{HttpClient, content, difference};
 
 /// Maximum number of failure messages retained per client.
-const COMPARED_BYTES: usize = 5;
+const MAX_FAILURE_MESSAGES: usize = 5;
 
 /// Clients that cycle through a list of paths, each on its own connection, until stopped.
 pub struct Load {
@@ -45,7 +45,7 @@ impl Done {
 
     fn fail(&mut self, reason: String) {
         self.failed += 1;
-        if self.reported.len() < COMPARED_BYTES {
+        if self.reported.len() < MAX_FAILURE_MESSAGES {
             self.reported.push(reason);
         }
     }

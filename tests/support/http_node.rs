@@ -106,11 +106,11 @@ pub fn reload(node: &Node) -> bool {
         counter(node, "corelane_config_reloads_total", &[&format!("outcome=\"{outcome}\"")])
     };
     let (good, bad) = (count("published"), count("refused"));
-    let reported = || {
-        let message = node.output();
-        message.matches("is published: ").count() + message.matches("SIGHUP: ").count()
+    let logged_count = || {
+        let log = node.output();
+        log.matches("is published: ").count() + log.matches("SIGHUP: ").count()
     };
-    let before = reported();
+    let before = logged_count();
     node.signal(Signal::HUP);
     let mut outcome = None;
     eventually("SIGHUP is heeded", Duration::from_secs(10), || {
@@ -123,7 +123,7 @@ pub fn reload(node: &Node) -> bool {
         outcome.is_some()
     });
     eventually("it is said", Duration::from_secs(10), || {
-        reported() > before && node.output().ends_with('\n')
+        logged_count() > before && node.output().ends_with('\n')
     });
     outcome.expect("heeded")
 }

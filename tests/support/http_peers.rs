@@ -84,7 +84,7 @@ fn telling(command: &mut Command) -> Process {
 }
 
 /// Starts a server on a free port, using the command that `configure` builds for that address.
-fn reported(name: &str, configure: impl Fn(SocketAddr, &Folder) -> Command) -> Process {
+fn start_peer(name: &str, configure: impl Fn(SocketAddr, &Folder) -> Command) -> Process {
     // Retry with a new port if another process takes this one first.
     for _ in 0..5 {
         let addr = free_address();
@@ -137,7 +137,7 @@ pub fn python(version: &str) -> Process {
 
 /// Serves the directory `files` with Python's `http.server`.
 pub fn python_files(files: &Path) -> Process {
-    reported("http.server", |addr, _| {
+    start_peer("http.server", |addr, _| {
         let mut command = Command::new(tools::python());
         command.args(["-m", "http.server", &addr.port().to_string(), "--bind", "127.0.0.1"]);
         command.arg("--directory").arg(files).stderr(Stdio::null());
@@ -149,7 +149,7 @@ pub fn python_files(files: &Path) -> Process {
 /// /gzip (compressed) and /sub (chunked), closes without a response on /drop, and proxies all other
 /// paths to `behind`.
 pub fn nginx(files: &Path, behind: SocketAddr) -> Process {
-    reported("nginx", |addr, dir| {
+    start_peer("nginx", |addr, dir| {
         let here = dir.0.display();
         let files = files.display();
         let config = format!(
@@ -177,7 +177,7 @@ pub fn nginx(files: &Path, behind: SocketAddr) -> Process {
 
 /// Starts HAProxy in front of the backend `behind`, with the idle timeout `keep_alive`.
 pub fn haproxy(behind: SocketAddr, keep_alive: Duration) -> Process {
-    reported("haproxy", |addr, dir| {
+    start_peer("haproxy", |addr, dir| {
         let config = format!(
             "global\n  maxconn 1000\ndefaults\n  mode http\n  timeout connect 2s\n  timeout client 5s\n  \
              timeout server 5s\n  timeout http-keep-alive {}ms\nfrontend front\n  bind {addr}\n  \
@@ -195,7 +195,7 @@ pub fn haproxy(behind: SocketAddr, keep_alive: Duration) -> Process {
 /// after 50 requests. With `rls`, it asks that rate-limit service about the limit `per-user` and the
 /// header `x-user`.
 pub fn envoy(backend: SocketAddr, rls: Option<SocketAddr>) -> Process {
-    reported("envoy", |addr, dir| {
+    start_peer("envoy", |addr, dir| {
         let config = include_str!("envoy.yaml")
             .replace("LISTEN_PORT", &addr.port().to_string())
             .replace("BACKEND_PORT", &backend.port().to_string())

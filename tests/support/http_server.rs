@@ -333,16 +333,16 @@ pub fn resume(number: usize) {
 }
 
 /// The default request handler. The module documentation lists its paths.
-pub fn site(line: &mut Line, requested: &ScriptRequest) -> io::Result<bool> {
-    let path = requested.target.split('?').next().unwrap_or_default();
+pub fn site(line: &mut Line, request: &ScriptRequest) -> io::Result<bool> {
+    let path = request.target.split('?').next().unwrap_or_default();
     let words: Vec<&str> = path.trim_start_matches('/').split('/').collect();
     let number = |n: usize| words.get(n).and_then(|word| word.parse::<usize>().ok()).unwrap_or(0);
-    if requested.field("expect").is_some_and(|v| v.eq_ignore_ascii_case("100-continue")) {
+    if request.field("expect").is_some_and(|v| v.eq_ignore_ascii_case("100-continue")) {
         line.write("HTTP/1.1 100 Continue\r\n\r\n")?;
     }
     let len = number(1);
     match words[0] {
-        "bytes" if requested.method == "HEAD" => {
+        "bytes" if request.method == "HEAD" => {
             line.head(&format!("Content-Length: {len}\r\n")).map(|()| true)
         }
         "bytes" if len < 16 << 10 => line.whole(&content(path, len)),

@@ -18,10 +18,10 @@ impl Server {
         let listener = TcpListener::bind("127.0.0.1:0").expect("listen");
         let at = listener.local_addr().expect("an address");
         let (ends, handle): (Arc<AtomicBool>, _) = (Arc::default(), Arc::new(handle));
-        let reported = ends.clone();
+        let ends_flag = ends.clone();
         let serving = std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
-                if reported.load(Ordering::Relaxed) {
+                if ends_flag.load(Ordering::Relaxed) {
                     return;
                 }
                 let handle = handle.clone();

@@ -50,8 +50,8 @@ impl ServerProcess {
         log: &Path,
     ) -> Result<Self, String> {
         let failed = |reason: String| {
-            let message = fs::read_to_string(log).unwrap_or_default();
-            let lines: Vec<&str> = message.lines().collect();
+            let log_text = fs::read_to_string(log).unwrap_or_default();
+            let lines: Vec<&str> = log_text.lines().collect();
             let last = lines[lines.len().saturating_sub(10)..].join("\n  ");
             format!("{name} {reason}\n  command: {command}\n  {last}")
         };

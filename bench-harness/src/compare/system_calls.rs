@@ -22,17 +22,17 @@ pub(crate) fn check_counting() -> Result<(), String> {
         .stdin(Stdio::null())
         .output()
         .map_err(|error| format!("perf: {error} (apt-get install linux-perf)"))?;
-    let message = String::from_utf8_lossy(&output.stderr);
-    let counted = output.status.success() && count(&message).is_some();
+    let perf_output = String::from_utf8_lossy(&output.stderr);
+    let counted = output.status.success() && count(&perf_output).is_some();
     counted.then_some(()).ok_or_else(|| {
-        let first = message.lines().find(|line| !line.trim().is_empty()).unwrap_or_default();
+        let first = perf_output.lines().find(|line| !line.trim().is_empty()).unwrap_or_default();
         format!("perf: {first} (it needs root)")
     })
 }
 
 /// Extracts the count from perf's output.
-fn count(message: &str) -> Option<u64> {
-    message.lines().find(|line| line.contains(EVENT))?.split(',').next()?.parse().ok()
+fn count(perf_output: &str) -> Option<u64> {
+    perf_output.lines().find(|line| line.contains(EVENT))?.split(',').next()?.parse().ok()
 }
 
 /// A running `perf stat`, stopped by [`Self::finish`].
@@ -57,12 +57,12 @@ impl SystemCalls {
         let failed = |reason: &str| format!("perf: {reason}");
         // An error means that perf has already exited, which its output explains.
         let _ = kill_process(Pid::from_child(&self.0), Signal::INT);
-        let mut message = String::new();
+        let mut perf_output = String::new();
         if let Some(mut output) = self.0.stderr.take() {
-            output.read_to_string(&mut message).map_err(|error| failed(&error.to_string()))?;
+            output.read_to_string(&mut perf_output).map_err(|error| failed(&error.to_string()))?;
         }
         self.0.wait().map_err(|error| failed(&error.to_string()))?;
-        count(&message).ok_or_else(|| failed(message.trim()))
+        count(&perf_output).ok_or_else(|| failed(perf_output.trim()))
     }
 }
 

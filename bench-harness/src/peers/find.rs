@@ -48,8 +48,8 @@ pub(crate) fn version(program: &Path) -> Option<String> {
     // nginx and HAProxy only support the short flag.
     ["--version", "-v"].iter().find_map(|flag| {
         let output = Command::new(program).arg(flag).stdin(Stdio::null()).output().ok()?;
-        let message = [output.stdout, output.stderr].concat();
-        output.status.success().then(|| version_in(&String::from_utf8_lossy(&message)))?
+        let printed = [output.stdout, output.stderr].concat();
+        output.status.success().then(|| version_in(&String::from_utf8_lossy(&printed)))?
     })
 }
 
@@ -84,7 +84,7 @@ mod tests {
     }
     #[test]
     fn versions() {
-        for (message, version) in [
+        for (printed, version) in [
             ("Redis server v=7.0.15 sha=00000000:0 malloc=jemalloc-5.3.0", Some("7.0.15")),
             ("nginx version: nginx/1.22.1", Some("1.22.1")),
             ("HAProxy version 2.6.12-1+deb12u2 2023/12/16", Some("2.6.12")),
@@ -94,7 +94,7 @@ mod tests {
             ),
             ("unknown option.", None),
         ] {
-            assert_eq!(version_in(message).as_deref(), version, "{message}");
+            assert_eq!(version_in(printed).as_deref(), version, "{printed}");
         }
     }
 }

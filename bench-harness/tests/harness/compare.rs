@@ -49,9 +49,9 @@ fn startup_failure_shows_server_output() {
         .arg("redis://127.0.0.1:{port}")
         .output()
         .unwrap();
-    let message = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(1), "{message}");
-    assert!(message.contains("broken exited") && message.contains("out of luck"), "{message}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(1), "{stderr}");
+    assert!(stderr.contains("broken exited") && stderr.contains("out of luck"), "{stderr}");
 }
 
 #[test]
@@ -63,11 +63,11 @@ fn peers_fails_fast_without_corelane() {
     let output = Command::new(&program).arg("peers").env("PATH", "").output();
     std::fs::remove_file(&program).unwrap();
     let output = output.unwrap();
-    let message = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(1), "{message}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(1), "{stderr}");
     assert!(
-        message.contains("cargo build --release") && message.contains("--program corelane="),
-        "{message}"
+        stderr.contains("cargo build --release") && stderr.contains("--program corelane="),
+        "{stderr}"
     );
     assert_eq!(output.stdout, b"", "nothing is measured");
 }

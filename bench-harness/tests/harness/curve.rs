@@ -8,16 +8,16 @@ fn stdout_contains_only_json() {
     // Every rate fails, so the search ends at the lowest one.
     let args = ["curve", "--json", "-", "-R", "1", "-c", "1", "-d", "2s", "--warmup", "0"];
     let output = bench().args(args).arg(format!("http://{server}/")).output().unwrap();
-    let message = String::from_utf8_lossy(&output.stderr);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     let runs: Vec<serde_json::Value> = serde_json::from_slice(&output.stdout).unwrap();
     assert!(!runs.is_empty() && runs.iter().all(|run| run["rate"] == 1.0), "{runs:?}");
-    assert!(message.contains("No rate "), "{message}");
+    assert!(stderr.contains("No rate "), "{stderr}");
 }
 
 #[test]
 fn rejects_hlog_before_running() {
     let output = bench().args(["curve", "http://127.0.0.1:1/", "--hlog", "a"]).output().unwrap();
-    let message = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(1), "{message}");
-    assert!(message.contains("--hlog: only for `run`"), "{message}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(1), "{stderr}");
+    assert!(stderr.contains("--hlog: only for `run`"), "{stderr}");
 }

@@ -97,9 +97,9 @@ fn reports_wrong_password() {
     let redis = Redis::start();
     let url = format!("redis://:no@127.0.0.1:{}", redis.port);
     let output = bench().args(["run", &url, "-d", "1"]).output().unwrap();
-    let message = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(1), "{message}");
-    assert!(message.contains("refuses the login or database: error WRONGPASS"), "{message}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(1), "{stderr}");
+    assert!(stderr.contains("refuses the login or database: error WRONGPASS"), "{stderr}");
 }
 
 #[test]

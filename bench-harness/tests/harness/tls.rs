@@ -13,7 +13,7 @@ use super::support::{run, serve};
 
 /// Starts a TLS server for localhost that answers each read with `reply`. Returns its address and
 /// the CA certificate.
-fn uses_tls(reply: &'static [u8]) -> (SocketAddr, String) {
+fn tls_server(reply: &'static [u8]) -> (SocketAddr, String) {
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let authority = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
@@ -67,7 +67,7 @@ fn self_signed_certificate() {
 
 #[test]
 fn http_over_tls() {
-    let (address, authority) = uses_tls(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok");
+    let (address, authority) = tls_server(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok");
     let url = format!("https://localhost:{}/", address.port());
     let file = std::env::temp_dir().join(format!("authority-{}.pem", std::process::id()));
     std::fs::write(&file, authority).unwrap();
@@ -84,7 +84,7 @@ fn http_over_tls() {
 
 #[test]
 fn redis_over_tls() {
-    let (address, _) = uses_tls(b"+PONG\r\n");
+    let (address, _) = tls_server(b"+PONG\r\n");
     let url = format!("rediss://localhost:{}", address.port());
     let load = [&url, "--mix", "ping", "-R", "50", "-d", "0.5s", "--warmup", "0", "-P", "1"];
     let (_, document) = run(&[&load[..], &["-c", "5", "-k"]].concat());
@@ -93,7 +93,7 @@ fn redis_over_tls() {
 
 #[test]
 fn an_unknown_certificate_is_refused() {
-    let (address, _) = uses_tls(b"");
+    let (address, _) = tls_server(b"");
     let url = format!("https://localhost:{}/", address.port());
     let output = super::support::bench().args(["run", &url, "-d", "0.1s"]).output().unwrap();
     let text = String::from_utf8_lossy(&output.stderr);

@@ -21,7 +21,7 @@ const IDLE: Duration = Duration::from_secs(20);
 /// keep 100 MB in memory, and cause a snapshot at most every ten minutes.
 const IDLE_GROWTH: usize = 64;
 /// Poll interval while waiting for a snapshot.
-const RETRY_DELAY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Timeout of building a snapshot.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -37,7 +37,7 @@ pub(super) async fn compact_log(raft: Raft, log: LogStore, machine: Machine) {
         }
         let covered = async {
             while snapshot_index(&raft) < Some(last) {
-                tokio::time::sleep(RETRY_DELAY).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
                 // openraft ignores a trigger while it is busy with an earlier one.
                 if machine.is_snapshot_allowed() {
                     let _ = raft.trigger().snapshot().await;
@@ -49,7 +49,7 @@ pub(super) async fn compact_log(raft: Raft, log: LogStore, machine: Machine) {
         if covered.is_ok() && raft.trigger().purge_log(last).await.is_err() {
             return;
         }
-        tokio::time::sleep(RETRY_DELAY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

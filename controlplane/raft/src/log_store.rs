@@ -183,10 +183,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        let (notify, reported) = tokio::sync::oneshot::channel();
+        let (notify, flushed) = tokio::sync::oneshot::channel();
         let done: Done = Box::new(move |written| drop(notify.send(written)));
         self.record(Kind::Vote, 0, vote.to_bytes(), Some(done));
-        reported.await.map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe))??;
+        flushed.await.map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe))??;
         self.memory().vote = Some(*vote);
         Ok(())
     }

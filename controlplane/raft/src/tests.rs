@@ -86,10 +86,10 @@ fn entry(index: u64) -> Record {
 fn append(dir: &Path, records: Vec<Record>) {
     let (journal, _, thread) = log_file::open(place(dir)).unwrap();
     for record in records {
-        let (notify, reported) = std::sync::mpsc::channel();
+        let (notify, flushed) = std::sync::mpsc::channel();
         let done = Box::new(move |written| notify.send(written).unwrap());
         log_file::Journal::append(&journal, vec![record], Some(done));
-        reported.recv().unwrap().unwrap();
+        flushed.recv().unwrap().unwrap();
     }
     drop(journal);
     thread.join().unwrap();
@@ -178,15 +178,15 @@ fn a_failed_write_is_reported_and_retried() {
     let obstacle = dir.0.join("0000000001.new");
     std::fs::create_dir(&obstacle).unwrap();
     let large = Record { body: vec![1; 9 << 20], ..entry(1) };
-    let (notify, reported) = std::sync::mpsc::channel();
+    let (notify, flushed) = std::sync::mpsc::channel();
     let done = Box::new(move |written| notify.send(written).unwrap());
     log_file::Journal::append(&journal, vec![large.clone()], Some(done));
     while journal.1.error().is_none() {
-        assert!(reported.try_recv().is_err(), "the entry is not acknowledged");
+        assert!(flushed.try_recv().is_err(), "the entry is not acknowledged");
         std::thread::sleep(std::time::Duration::from_millis(5));
     }
     std::fs::remove_dir(obstacle).unwrap();
-    reported.recv().unwrap().unwrap();
+    flushed.recv().unwrap().unwrap();
     assert_eq!(journal.1.error(), None);
     drop(journal);
     thread.join().unwrap();

@@ -75,11 +75,11 @@ impl Access {
     }
 
     /// Returns the name and role of the user with this token.
-    pub(super) fn by_token(&self, displayed: &str) -> Option<(String, Role)> {
-        if self.own.as_ref().is_some_and(|token| token.admits(displayed)) {
+    pub(super) fn by_token(&self, presented: &str) -> Option<(String, Role)> {
+        if self.own.as_ref().is_some_and(|token| token.admits(presented)) {
             return Some((OWN.into(), Role::Admin));
         }
-        let sum = sum(displayed);
+        let sum = sum(presented);
         self.find(|entry| entry.sum.as_ref() == Some(&sum))
     }
 

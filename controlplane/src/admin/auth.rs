@@ -146,8 +146,8 @@ fn axum_json(rejection: &Rejection) -> ([(header::HeaderName, &'static str); 1],
 
 fn identify(access: &Access, remote: &Remote, headers: &HeaderMap) -> Visitor {
     let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
-    let displayed = text("authorization").and_then(|value| value.strip_prefix("Bearer "));
-    let known = displayed.and_then(|token| access.by_token(token));
+    let presented = text("authorization").and_then(|value| value.strip_prefix("Bearer "));
+    let known = presented.and_then(|token| access.by_token(token));
     let known = known.or_else(|| access.by_certificate(remote.names.as_deref()?));
     let (mut name, role) = known.map_or((String::new(), None), |(name, role)| (name, Some(role)));
     if let Some(user) = text(USER_HEADER).filter(|user| !user.is_empty()) {
@@ -155,7 +155,7 @@ fn identify(access: &Access, remote: &Remote, headers: &HeaderMap) -> Visitor {
         name += &format!(" ({user})");
     }
     let writer = Writer { name, from: remote.address.ip().to_string() };
-    Visitor { writer, role, has_token: displayed.is_some() }
+    Visitor { writer, role, has_token: presented.is_some() }
 }
 
 #[cfg(test)]

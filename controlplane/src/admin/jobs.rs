@@ -187,12 +187,12 @@ async fn write(
     headers: HeaderMap,
     body: Bytes,
 ) -> Response {
-    let displayed = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
-    let displayed = displayed.and_then(|value| value.strip_prefix("Bearer ")).unwrap_or_default();
+    let presented = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
+    let presented = presented.and_then(|value| value.strip_prefix("Bearer ")).unwrap_or_default();
     if let Some(role) = visitor.role.filter(|role| *role < Role::Write) {
         return rejection(StatusCode::FORBIDDEN, visitor.lacks(role, Role::Write));
     }
-    if !api.token.as_ref().is_some_and(|token| token.admits(displayed)) {
+    if !api.token.as_ref().is_some_and(|token| token.admits(presented)) {
         let text = "changes need the header `Authorization: Bearer TOKEN` with the token in the \
             file admin.token of the node's data directory";
         return rejection(StatusCode::UNAUTHORIZED, visitor.unauthenticated(text).into());

@@ -235,10 +235,10 @@ impl Client {
 /// The client certificate or its key is invalid.
 pub fn tls_config(
     trusted: Arc<RootCertStore>,
-    displayed: Option<&[u8]>,
+    client_pem: Option<&[u8]>,
 ) -> Result<Arc<ClientConfig>, String> {
     let builder = tls_builder(trusted);
-    let Some(pem) = displayed else { return Ok(Arc::new(builder.with_no_client_auth())) };
+    let Some(pem) = client_pem else { return Ok(Arc::new(builder.with_no_client_auth())) };
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     let chain = chain.map_err(|error| format!("--cert: {error}"))?;
     let key = PrivateKeyDer::from_pem_slice(pem).map_err(|error| format!("--cert: {error}"))?;

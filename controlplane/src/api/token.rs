@@ -57,10 +57,10 @@ impl AdminToken {
 
     /// Whether the presented token matches.
     #[must_use]
-    pub fn admits(&self, displayed: &str) -> bool {
+    pub fn admits(&self, presented: &str) -> bool {
         // Constant-time comparison.
-        let differ = self.token.bytes().zip(displayed.bytes()).fold(0, |sum, (a, b)| sum | (a ^ b));
-        self.token.len() == displayed.len() && differ == 0
+        let differ = self.token.bytes().zip(presented.bytes()).fold(0, |sum, (a, b)| sum | (a ^ b));
+        self.token.len() == presented.len() && differ == 0
     }
 }
 

@@ -93,9 +93,9 @@ impl MemberReports {
         let now = self.began.elapsed();
         let offset_ms = report.clock_ms as i64 - clock_ms as i64;
         match self.last_contact.get_mut(&node) {
-            Some(last_contact) => {
-                last_contact.detector.record_contact(now);
-                (last_contact.report, last_contact.offset_ms) = (report, offset_ms);
+            Some(contact) => {
+                contact.detector.record_contact(now);
+                (contact.report, contact.offset_ms) = (report, offset_ms);
             }
             None => {
                 let detector = Detector::new(now, INTERVAL);
@@ -125,12 +125,12 @@ impl MemberReports {
     /// Whether a member has reported recently enough to count as alive.
     pub(super) fn is_here(&self, node: NodeId) -> bool {
         let now = self.began.elapsed();
-        self.last_contact.get(&node).is_some_and(|last_contact| !last_contact.detector.is_gone(now))
+        self.last_contact.get(&node).is_some_and(|contact| !contact.detector.is_gone(now))
     }
 
     /// The number of the last CA rotation step that a member has applied.
     pub(super) fn trust_of(&self, node: NodeId) -> u64 {
-        self.last_contact.get(&node).map_or(0, |last_contact| last_contact.report.trust)
+        self.last_contact.get(&node).map_or(0, |contact| contact.report.trust)
     }
 
     /// The status of all members, for `corelane status`.
@@ -138,26 +138,26 @@ impl MemberReports {
         let now = self.began.elapsed();
         let describe = |(node, address): (&NodeId, &String)| {
             let mut status = plain(*node, address, group);
-            let Some(last_contact) = self.last_contact.get(node) else {
+            let Some(contact) = self.last_contact.get(node) else {
                 status.silent = Some("not heard yet".into());
                 return status;
             };
-            status.serves = last_contact.report.serves;
-            status.refused = last_contact.report.refused.clone();
-            status.faults = last_contact.report.faults.clone();
-            status.failures = last_contact.report.failures.clone();
+            status.serves = contact.report.serves;
+            status.refused = contact.report.refused.clone();
+            status.faults = contact.report.faults.clone();
+            status.failures = contact.report.failures.clone();
             let duplicate = self.instances.get(node).and_then(|instances| instances.duplicate);
             status.failures.extend(duplicate.map(|from| {
                 format!("a second process at {from} uses a copy of its data directory")
             }));
-            if last_contact.report.feature_level < feature_level {
+            if contact.report.feature_level < feature_level {
                 status.faults.push("its version lacks features that the cluster uses".into());
             }
             status.clock_offset_ms =
-                Some(last_contact.offset_ms).filter(|offset| offset.abs() >= NOTABLE_OFFSET_MS);
-            status.certified_until_ms = Some(last_contact.report.certified_until_ms);
-            if last_contact.detector.is_gone(now) {
-                let seconds = last_contact.detector.silent(now).as_secs();
+                Some(contact.offset_ms).filter(|offset| offset.abs() >= NOTABLE_OFFSET_MS);
+            status.certified_until_ms = Some(contact.report.certified_until_ms);
+            if contact.detector.is_gone(now) {
+                let seconds = contact.detector.silent(now).as_secs();
                 status.silent = Some(format!("silent for {seconds} s"));
             }
             status

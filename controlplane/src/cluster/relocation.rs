@@ -44,7 +44,7 @@ pub(super) struct Location {
 
 /// Exchanges addresses with silent members until they respond again.
 pub(super) async fn locate_silent_members(member: Arc<Member>, seed: Option<String>) {
-    let mut reported = None;
+    let mut logged_reason = None;
     loop {
         tokio::time::sleep(INTERVAL).await;
         let status = member.group.status();
@@ -58,11 +58,13 @@ pub(super) async fn locate_silent_members(member: Arc<Member>, seed: Option<Stri
         }
         let calls = silent.iter().map(|(node, address)| member.exchange_addresses(*node, address));
         let reason = join_all(calls).await.into_iter().find_map(Result::err);
-        if let Some(reason) = reason.as_ref().filter(|reason| reported.as_ref() != Some(*reason)) {
+        if let Some(reason) =
+            reason.as_ref().filter(|reason| logged_reason.as_ref() != Some(*reason))
+        {
             tracing::warn!("this node gets no changes of its cluster: {reason}");
         }
         if reason.is_some() || silent.is_empty() {
-            reported = reason;
+            logged_reason = reason;
         }
     }
 }
@@ -89,13 +91,13 @@ impl Member {
         };
         let ip = Some(listen.ip()).filter(|ip| !ip.is_unspecified());
         let location = Location { ip, port: listen.port(), host, instance: Some(self.instance) };
-        let requested = self.ask::<Result<BTreeMap<NodeId, String>, String>>(
+        let pending_response = self.ask::<Result<BTreeMap<NodeId, String>, String>>(
             (node, address),
             LOCATE,
             &location,
             TIMEOUT,
         );
-        let Ok(response) = requested.await else { return Ok(()) };
+        let Ok(response) = pending_response.await else { return Ok(()) };
         let own = self.id();
         for (node, address) in response? {
             if node == own {

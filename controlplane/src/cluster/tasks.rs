@@ -50,9 +50,9 @@ async fn report(member: Arc<Member>) {
                     leader = Some((node, address.clone(), peer));
                 }
                 if let Some((_, _, peer)) = leader.as_mut().filter(|(known, ..)| *known == node) {
-                    let reported = peer.call(NODES, REPORT, &body, SHORT).await;
-                    member.record_contact(&reported);
-                    let error = reported
+                    let report_result = peer.call(NODES, REPORT, &body, SHORT).await;
+                    member.record_contact(&report_result);
+                    let error = report_result
                         .err()
                         .filter(|error| error.kind() == ErrorKind::Other && !is_removed(error));
                     if let Some(error) = &error

@@ -186,13 +186,13 @@ fn duplicate_matches_cause_a_warning() {
         let plan = plan_apply(&Compiler::default(), state, &source(text)).expect("it is right");
         (plan.warnings.iter().map(ToString::to_string).collect::<Vec<_>>(), plan)
     };
-    let (message, plan) = warnings(&state, &format!("{SERVICE}---\n{}", route("shop", "web")));
-    assert_eq!(message, [""; 0]);
+    let (messages, plan) = warnings(&state, &format!("{SERVICE}---\n{}", route("shop", "web")));
+    assert_eq!(messages, [""; 0]);
     write(&mut state, plan);
     let expected = "HTTPRoute default/late gets no requests for /, since HTTPRoute default/shop has \
                     the same match and comes first";
-    let (message, plan) = warnings(&state, &route("late", "web"));
-    assert_eq!(message, [format!("a.yaml:3:18: {expected}")]);
+    let (messages, plan) = warnings(&state, &route("late", "web"));
+    assert_eq!(messages, [format!("a.yaml:3:18: {expected}")]);
     write(&mut state, plan);
     assert_eq!(warnings(&state, &route("shop", "web")).0, [format!("a.yaml:3:18: {expected}")]);
     assert_eq!(warnings(&state, SERVICE).0, [""; 0]);

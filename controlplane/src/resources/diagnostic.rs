@@ -49,11 +49,11 @@ impl Diagnostic {
     pub fn new(location: &SourceLocation, text: impl Into<String>) -> Self {
         let mut text = text.into();
         if text.contains(char::is_control) {
-            let displayed = |c: char| match c.is_control() {
+            let escape_control = |c: char| match c.is_control() {
                 true => c.escape_default().to_string(),
                 false => c.into(),
             };
-            text = text.chars().map(displayed).collect();
+            text = text.chars().map(escape_control).collect();
         }
         Self { location: location.clone(), text }
     }

@@ -82,10 +82,10 @@ pub(crate) fn masked<'a>(name: &str, value: &'a str) -> &'a str {
 
 /// Masks the secrets among a job's parameters or values.
 pub(crate) fn masked_variables(variables: &Variables) -> Variables {
-    let displayed = |(name, value): (&String, &String)| {
+    let mask_secret = |(name, value): (&String, &String)| {
         (name.clone(), if is_job_secret(name) { MASK.into() } else { mask_url(value) })
     };
-    variables.iter().map(displayed).collect()
+    variables.iter().map(mask_secret).collect()
 }
 
 /// Replaces each secret in a document with [`MASK`].

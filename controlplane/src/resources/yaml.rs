@@ -325,14 +325,14 @@ fn is_number(text: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn displayed(node: &Node) -> String {
+    fn render_node(node: &Node) -> String {
         let Mark { line, column } = node.at;
         let value = match &node.value {
             Value::List(items) => {
-                format!("[{}]", items.iter().map(displayed).collect::<Vec<_>>().join(" "))
+                format!("[{}]", items.iter().map(render_node).collect::<Vec<_>>().join(" "))
             }
             Value::Map(entries) => {
-                let pair = |e: &Entry| format!("{}:{}", e.key, displayed(&e.value));
+                let pair = |e: &Entry| format!("{}:{}", e.key, render_node(&e.value));
                 format!("{{{}}}", entries.iter().map(pair).collect::<Vec<_>>().join(" "))
             }
             _ => node.described(),
@@ -343,7 +343,7 @@ mod tests {
     #[track_caller]
     fn check(text: &str, expect: &[&str]) {
         let Documents { whole, errors, .. } = documents(text);
-        let documents = whole.iter().map(displayed);
+        let documents = whole.iter().map(render_node);
         let wrong = errors.iter().map(|w| format!("{}:{} {}", w.at.line, w.at.column, w.text));
         let seen: Vec<String> = documents.chain(wrong).collect();
         assert_eq!(seen, expect, "{text}");
@@ -373,10 +373,10 @@ mod tests {
     fn an_invalid_document_does_not_hide_the_next() {
         let text = "a: [1\n---\nb: 2\n---\nc: 1\nc: 2\n---\nd: !x 1\n---\n[a, b]: 1\n---\ne: 3\n";
         let Documents { whole, broken, errors, .. } = documents(text);
-        let displayed = |nodes: &[Node]| nodes.iter().map(displayed).collect::<Vec<_>>();
-        assert_eq!(displayed(&whole), ["{b:the number 2@3:4}@3:1", "{e:the number 3@12:4}@12:1"]);
+        let render_node = |nodes: &[Node]| nodes.iter().map(render_node).collect::<Vec<_>>();
+        assert_eq!(render_node(&whole), ["{b:the number 2@3:4}@3:1", "{e:the number 3@12:4}@12:1"]);
         assert_eq!(
-            displayed(&broken),
+            render_node(&broken),
             ["{a:[]@1:4}@1:1", "{c:the number 1@5:4}@5:1", "{}@8:1", "{}@10:1"],
             "what there was before"
         );

@@ -80,11 +80,11 @@ impl Tidy {
         let last = fault.at + fault.len.max(1) - 1;
         let width = self.columns[last.min(self.text.len())].saturating_sub(column) + 1;
         // Escape control characters, so that the message stays one printable line.
-        let displayed = |c: char| match c.is_control() {
+        let escape_control = |c: char| match c.is_control() {
             true => c.escape_default().to_string(),
             false => c.to_string(),
         };
-        ExpressionError { column, width, text: fault.text.chars().map(displayed).collect() }
+        ExpressionError { column, width, text: fault.text.chars().map(escape_control).collect() }
     }
 }
 

@@ -92,12 +92,12 @@ impl ControlPlane {
                 written.warnings.push(super::not_served(text.into()));
                 return Ok(written);
             }
-            reported => reported.map_err(unavailable)?,
+            notified => notified.map_err(unavailable)?,
         }
         let restored = self.restore_unreplicated(writer, backup);
         let paused = if restored.is_ok() { backup.paused.clone() } else { BTreeSet::new() };
-        let reported = notify_scheduler(paused, true);
-        restored.and_then(|written| reported.map(|()| written).map_err(unavailable))
+        let notified = notify_scheduler(paused, true);
+        restored.and_then(|written| notified.map(|()| written).map_err(unavailable))
     }
 
     /// Drops `spec.cluster`, because the replica map is not in a backup and its nodes may be gone.

@@ -33,7 +33,7 @@ impl ControlPlane {
                 changed_at_ms: times.get(&stored.changed).copied(),
                 revision: stored.changed,
                 programmed: (serving, nodes.len()),
-                document: displayed(&stored, &nodes, serving),
+                document: document_with_status(&stored, &nodes, serving),
             })
         };
         let items = state.documents().keys().filter(|key| wanted(key)).filter_map(item);
@@ -177,7 +177,7 @@ fn value(text: &str) -> Value {
 }
 
 /// The document with its `resourceVersion` and Gateway API status conditions.
-fn displayed(stored: &Stored, nodes: &[NodeStatus], serving: usize) -> Value {
+fn document_with_status(stored: &Stored, nodes: &[NodeStatus], serving: usize) -> Value {
     let mut document = value(&stored.text);
     document["metadata"]["resourceVersion"] = stored.changed.to_string().into();
     let refused = nodes.iter().find_map(|node| {
@@ -186,10 +186,10 @@ fn displayed(stored: &Stored, nodes: &[NodeStatus], serving: usize) -> Value {
     });
     let mut message = format!("{serving} of {} nodes{}", nodes.len(), refused.unwrap_or_default());
     if document["kind"] == "Gateway" {
-        let reported = |node: &NodeStatus| {
+        let faults_of = |node: &NodeStatus| {
             node.faults.iter().map(|fault| format!("; node {}: {fault}", node.name)).collect()
         };
-        message.extend(nodes.iter().map(reported).collect::<Vec<String>>());
+        message.extend(nodes.iter().map(faults_of).collect::<Vec<String>>());
     }
     let is = |holds: bool| if holds { "True" } else { "False" };
     document["status"] = json!({"conditions": [

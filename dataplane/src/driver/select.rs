@@ -84,9 +84,9 @@ pub fn open(preference: DriverPreference) -> Result<(OpenDriver, DriverChoice), 
     }
     match (Uring::new(), preference) {
         (Ok(driver), _) => {
-            let requested = preference != DriverPreference::Auto;
+            let is_explicit = preference != DriverPreference::Auto;
             let reason =
-                if requested { "asked for" } else { "the kernel offers all that the ring needs" };
+                if is_explicit { "asked for" } else { "the kernel offers all that the ring needs" };
             let choice = DriverChoice { kind: DriverKind::Uring, reason: reason.into() };
             Ok((OpenDriver::Uring(Box::new(driver)), choice))
         }

@@ -82,9 +82,9 @@ fn request_again(bytes: &[u8], trusted: bool) -> bool {
         return false;
     }
     let displayed = String::from_utf8_lossy(&out).into_owned();
-    let non_full = HeadLimits { fields: 120, line_bytes: 1 << 14, ..limits };
-    let mut second = Fields::new(&non_full);
-    let again = request(&out, &mut Scan::default(), &non_full, &mut second)
+    let larger_limits = HeadLimits { fields: 120, line_bytes: 1 << 14, ..limits };
+    let mut second = Fields::new(&larger_limits);
+    let again = request(&out, &mut Scan::default(), &larger_limits, &mut second)
         .unwrap_or_else(|rejection| panic!("{rejection}: {displayed}"))
         .unwrap_or_else(|| panic!("no end: {displayed}"));
     assert_eq!(again.len, out.len(), "{displayed}");
@@ -123,9 +123,9 @@ fn response_again(bytes: &[u8], to: RequestInfo, version: Version) -> bool {
     let back = ResponseRewrite { version, keep_alive: true, extra: b"" };
     let sent = write::response(&mut out, bytes, &head, &fields, &back);
     let displayed = String::from_utf8_lossy(&out).into_owned();
-    let non_full = HeadLimits { fields: 120, ..limits };
-    let mut second = Fields::new(&non_full);
-    let again = response(&out, &mut Scan::default(), &non_full, &mut second, to)
+    let larger_limits = HeadLimits { fields: 120, ..limits };
+    let mut second = Fields::new(&larger_limits);
+    let again = response(&out, &mut Scan::default(), &larger_limits, &mut second, to)
         .unwrap_or_else(|rejection| panic!("{rejection}: {displayed}"))
         .unwrap_or_else(|| panic!("no end: {displayed}"));
     assert_eq!((again.len, again.status), (out.len(), head.status), "{displayed}");

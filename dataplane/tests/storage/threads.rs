@@ -266,14 +266,14 @@ fn the_next_segment_is_waited_for() {
         let times = std::fs::read_to_string(&times).expect("the thread runs");
         times.split(' ').next().and_then(|used| used.parse::<u64>().ok()).expect("a number")
     };
-    let is_skipped = || {
+    let is_idle = || {
         let before = used_ns();
         std::thread::sleep(Duration::from_millis(200));
         used_ns() - before < 5_000_000
     };
-    wait_for("rest", is_skipped);
+    wait_for("rest", is_idle);
     handle.close();
-    wait_for("rest", is_skipped);
+    wait_for("rest", is_idle);
     assert!(port.written() < port.end(), "it has no room yet");
     disk.set_faults(Faults::default());
     thread.join().expect("the log thread");

@@ -118,16 +118,16 @@ impl Health {
 
     /// Records the success of a request that started at the given time. Ends an ejection that began
     /// before it.
-    pub fn succeeded(&self, requested: Nanos) {
+    pub fn succeeded(&self, sent_at: Nanos) {
         // Load first, so that the cache line stays shared while the endpoint is healthy.
-        if self.failures() == 0 || requested.0 < self.ejected_at.load(Ordering::Relaxed) {
+        if self.failures() == 0 || sent_at.0 < self.ejected_at.load(Ordering::Relaxed) {
             return; // ignore requests that started before the ejection
         }
         self.failures.store(0, Ordering::Relaxed);
         self.ejections.store(0, Ordering::Relaxed);
-        if self.is_ejected(requested) {
+        if self.is_ejected(sent_at) {
             self.ejected_until.store(0, Ordering::Relaxed);
-            self.begins(requested);
+            self.begins(sent_at);
         }
     }
 

@@ -44,9 +44,9 @@ pub fn reference_markdown() -> String {
             page,
             "\n## {title}\n\n| command | effect | cost | since Redis or Valkey |\n| --- | --- | --- | --- |\n"
         );
-        let displayed =
+        let is_listed =
             |spec: &&CommandSpec| spec.group == group && !spec.flags.has(Flags::CONTAINER);
-        for spec in COMMANDS.iter().filter(displayed) {
+        for spec in COMMANDS.iter().filter(is_listed) {
             let name = spec.name.to_uppercase().replace('|', " ");
             let syntax = spec.syntax.replace('|', "\\|");
             let usage = format!("{name} {syntax}");

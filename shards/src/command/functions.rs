@@ -17,7 +17,7 @@ type Done = Result<(), CommandError>;
 /// Maximum total size of all libraries' code. Every shard compiles them.
 const MAX_CODE_BYTES: usize = 64 << 20;
 
-fn displayed(bytes: &[u8]) -> std::borrow::Cow<'_, str> {
+fn lossy_text(bytes: &[u8]) -> std::borrow::Cow<'_, str> {
     String::from_utf8_lossy(bytes)
 }
 
@@ -53,7 +53,7 @@ fn add(c: &mut Context<'_>, codes: &[&[u8]], policy: Policy, quote: &str) -> Don
     }
     for (name, code) in names.iter().zip(codes) {
         if result.contains(name) {
-            let name = displayed(name);
+            let name = lossy_text(name);
             return Err(CommandError::Other(format!(
                 "ERR Library {quote}{name}{quote} already exists"
             )));
@@ -63,7 +63,7 @@ fn add(c: &mut Context<'_>, codes: &[&[u8]], policy: Policy, quote: &str) -> Don
         if let Some(taken) = functions.find(|name| result.function(name).is_some()) {
             return Err(CommandError::Other(format!(
                 "ERR Function {} already exists",
-                displayed(taken)
+                lossy_text(taken)
             )));
         }
         result.insert(library);
@@ -87,7 +87,7 @@ fn load_library(c: &mut Context<'_>) -> Done {
     if let Some(option) = c.args.from(2).take(last - 2).find(|option| !is(option, "replace")) {
         return Err(CommandError::Other(format!(
             "ERR Unknown option given: {}",
-            displayed(option)
+            lossy_text(option)
         )));
     }
     let code = c.args.at(last);
@@ -155,7 +155,7 @@ pub(super) fn list(c: &mut Context<'_>) -> Done {
         if !with_code && is(word, "withcode") {
             with_code = true;
         } else if pattern.is_some() || !is(word, "libraryname") {
-            return Err(CommandError::Other(format!("ERR Unknown argument {}", displayed(word))));
+            return Err(CommandError::Other(format!("ERR Unknown argument {}", lossy_text(word))));
         } else if n < c.args.len() {
             (pattern, n) = (Some(c.pattern(n)?), n + 1);
         } else {

@@ -44,10 +44,10 @@ pub(super) fn throttle(c: &mut Context<'_>) -> Done {
     let rate = match c.shard.limiter.rate_of(name) {
         Some(rate) => rate,
         None => {
-            let requested = [max_burst, count, period];
-            match c.shard.limiter.recent_rate(requested) {
+            let rate_args = [max_burst, count, period];
+            match c.shard.limiter.recent_rate(rate_args) {
                 Some(rate) => rate,
-                None => c.shard.limiter.cache_rate(requested, own_rate(max_burst, count, period)?),
+                None => c.shard.limiter.cache_rate(rate_args, own_rate(max_burst, count, period)?),
             }
         }
     };

@@ -125,10 +125,10 @@ impl Shard {
         spec: &'static CommandSpec,
         took: Nanos,
         bytes: usize,
-        displayed: impl FnOnce() -> SlowCommand,
+        slow_entry: impl FnOnce() -> SlowCommand,
     ) {
         self.stats.record_call(spec, took, self.settings.latency_tracking);
-        self.note_end(spec, took, bytes, displayed);
+        self.note_end(spec, took, bytes, slow_entry);
     }
 
     fn note_end(
@@ -136,11 +136,11 @@ impl Shard {
         spec: &'static CommandSpec,
         took: Nanos,
         bytes: usize,
-        displayed: impl FnOnce() -> SlowCommand,
+        slow_entry: impl FnOnce() -> SlowCommand,
     ) {
         let (is_slow, is_large) = (self.is_slow(took), bytes >= self.large[1]);
         if is_slow || is_large {
-            let slow = SlowCommand { took, ..displayed() };
+            let slow = SlowCommand { took, ..slow_entry() };
             if is_large {
                 self.note_large_reply(spec, slow.clone(), bytes);
             }
@@ -191,18 +191,18 @@ pub(super) fn note_reply(c: &mut Context<'_>, bytes: usize) {
 pub(super) fn note_call(c: &mut Context<'_>, began: Nanos) {
     let spent = c.node.monotonic().since(began);
     let (spec, shard) = (c.spec, &mut *c.shard);
-    let displayed = |c: &Context<'_>| {
+    let slow_entry = |c: &Context<'_>| {
         SlowCommand::new(c.session, TruncatedArgs::of(c.spec, c.args), spent, c.now.unix_seconds())
     };
     match c.flow {
         Flow::Done | Flow::Close | Flow::Paused | Flow::Export(_) => {
             shard.stats.record_call(spec, spent, shard.settings.latency_tracking);
             if shard.is_slow(spent) {
-                let slow = displayed(c);
+                let slow = slow_entry(c);
                 c.shard.note_slow(spec, slow);
             }
         }
-        Flow::Pending(_) => c.session.underway = Some(Box::new(displayed(c))),
+        Flow::Pending(_) => c.session.underway = Some(Box::new(slow_entry(c))),
         Flow::Blocked => {
             if let Some(blocked) = &mut shard.effects.blocked {
                 blocked.spent = spent;

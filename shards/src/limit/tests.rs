@@ -16,7 +16,7 @@ fn name<'a>(hasher: &Hasher, bytes: &'a [u8]) -> BucketName<'a> {
 }
 
 /// The observable fields of a decision.
-fn reported(decision: &Decision<'_>) -> (Verdict, Tokens, Nanos) {
+fn summary(decision: &Decision<'_>) -> (Verdict, Tokens, Nanos) {
     (decision.verdict, decision.remaining(), decision.reset_after())
 }
 
@@ -55,7 +55,7 @@ proptest! {
                     prop_assert!(remembered.is_full(now) && model.verdict == Verdict::Admit);
                     break;
                 }
-                prop_assert_eq!(reported(&seen), reported(&model));
+                prop_assert_eq!(summary(&seen), summary(&model));
                 if cost > 0 {
                     *remembered = copy;
                 }
@@ -107,13 +107,13 @@ fn reads_and_oversized_hits_store_no_bucket() {
         [(0, Verdict::Admit), (4, Verdict::ExceedsBurst), (u32::MAX, Verdict::ExceedsBurst)]
     {
         let decision = limiter.hit(name(&hasher, b"a"), &rate, Tokens(cost), Nanos(5));
-        assert_eq!(reported(&decision), (expect, Tokens(3), Nanos(0)));
+        assert_eq!(summary(&decision), (expect, Tokens(3), Nanos(0)));
         assert_eq!((decision.place, limiter.len()), (None, 0));
     }
     let taken = limiter.hit(name(&hasher, b"a"), &rate, Tokens(2), Nanos(5)).place.unwrap();
     for _ in 0..3 {
         let look = limiter.hit_at(taken, &rate, Tokens(0), Nanos(5)).unwrap();
-        assert_eq!(reported(&look), (Verdict::Admit, Tokens(1), Nanos(2 * Nanos::SECOND.0)));
+        assert_eq!(summary(&look), (Verdict::Admit, Tokens(1), Nanos(2 * Nanos::SECOND.0)));
     }
     let stats = &limiter.stats;
     let counted = [&stats.limit_looks, &stats.limit_never, &stats.limit_admitted];

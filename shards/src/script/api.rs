@@ -475,7 +475,7 @@ unsafe extern "C-unwind" fn protected_call(lua: *mut lua_State) -> c_int {
 
 /// Replaces Lua's `unpack`, whose 32-bit count overflows (CVE-2025-46817).
 unsafe extern "C-unwind" fn unpack(lua: *mut lua_State) -> c_int {
-    const MAX_VALUE: i64 = 7_999;
+    const MAX_UNPACKED: i64 = 7_999;
     // SAFETY: as above.
     unsafe {
         ffi::luaL_checktype(lua, 1, ffi::LUA_TTABLE);
@@ -486,7 +486,7 @@ unsafe extern "C-unwind" fn unpack(lua: *mut lua_State) -> c_int {
             return 0;
         }
         let count = to.saturating_sub(from).saturating_add(1);
-        if count > MAX_VALUE || ffi::lua_checkstack(lua, count as c_int) == 0 {
+        if count > MAX_UNPACKED || ffi::lua_checkstack(lua, count as c_int) == 0 {
             ffi::luaL_where(lua, 1);
             push_bytes(lua, b"too many results to unpack");
             ffi::lua_concat(lua, 2);

@@ -192,7 +192,7 @@ fn compile(lua: &Lua, code: &[u8], name: &str, environment: &Table) -> Result<Fu
 
 /// Returns the next number in `[0, 1)`, from the portable generator of POSIX `lrand48`.
 fn random() -> f64 {
-    const MAX_VALUE: u64 = (1 << 31) - 1;
+    const RAND_MAX: u64 = (1 << 31) - 1;
     let exchange = current();
     if exchange.is_null() {
         return 0.0;
@@ -200,7 +200,7 @@ fn random() -> f64 {
     // SAFETY: a script is running, and its host is suspended.
     let state = unsafe { &mut (*exchange).random };
     *state = (state.wrapping_mul(0x5_DEEC_E66D) + 0xB) & ((1 << 48) - 1);
-    ((*state >> 17) % MAX_VALUE) as f64 / MAX_VALUE as f64
+    ((*state >> 17) % RAND_MAX) as f64 / RAND_MAX as f64
 }
 
 /// Implements `math.random`.

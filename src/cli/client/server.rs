@@ -35,9 +35,9 @@ impl Server {
         let tls = match &self.server {
             ServerAddress::Plain(_) => None,
             ServerAddress::Secure(..) => {
-                let displayed =
+                let client_pem =
                     self.cert.as_deref().map(|file| read("--cert", file)).transpose()?;
-                Some(tls_config(self.trusted()?, displayed.as_deref())?)
+                Some(tls_config(self.trusted()?, client_pem.as_deref())?)
             }
         };
         Client::new(self.server.clone(), token, tls).map_err(|error| error.to_string())

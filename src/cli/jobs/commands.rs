@@ -148,12 +148,12 @@ pub(crate) fn parameter(text: &str) -> Result<(String, String), &'static str> {
 }
 
 /// Runs `corelane job run`, `pause`, `resume`, `cancel` or `backfill`.
-pub(crate) fn request(requested: &JobRequest, server: &Server) -> Result<(), String> {
-    let JobResponse { runs, note } = client::request(&server.client()?, requested)?;
+pub(crate) fn request(job_request: &JobRequest, server: &Server) -> Result<(), String> {
+    let JobResponse { runs, note } = client::request(&server.client()?, job_request)?;
     if let Some(note) = note {
         return print_text(&(note + "\n"));
     }
-    print_text(&match (requested, &runs[..]) {
+    print_text(&match (job_request, &runs[..]) {
         (JobRequest::Pause(job), _) => format!("{job} is paused\n"),
         (JobRequest::Resume(job), _) => format!("{job} goes on\n"),
         (JobRequest::Drain(node), _) => format!("nothing more begins on {}\n", WorkerId(*node)),

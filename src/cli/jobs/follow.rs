@@ -54,8 +54,8 @@ pub(crate) fn logs(
 }
 
 /// `corelane job run --wait`: an error unless all runs succeed.
-pub(crate) fn run_to_end(requested: &JobRequest, server: &Server) -> Result<(), Failure> {
-    let (client, runs) = start(requested, server).map_err(Failure::without_result)?;
+pub(crate) fn run_to_end(job_request: &JobRequest, server: &Server) -> Result<(), Failure> {
+    let (client, runs) = start(job_request, server).map_err(Failure::without_result)?;
     let mut failures = Vec::new();
     for (run, attempt) in runs {
         report(&format!("run {run}"));
@@ -74,14 +74,14 @@ pub(crate) fn run_to_end(requested: &JobRequest, server: &Server) -> Result<(), 
 
 /// Starts runs, and returns each with the number of its first new attempt. Earlier output of a
 /// repeated run is not shown again.
-fn start(requested: &JobRequest, server: &Server) -> Result<(Client, Vec<(u64, u32)>), String> {
+fn start(job_request: &JobRequest, server: &Server) -> Result<(Client, Vec<(u64, u32)>), String> {
     let client = server.client()?;
-    let before = match requested {
+    let before = match job_request {
         JobRequest::Again(_) => runs_of(None, &client)?,
         _ => Vec::new(),
     };
     let before: HashMap<u64, u32> = before.iter().map(|run| (run.run, run.tries)).collect();
-    let JobResponse { runs, .. } = client::request(&client, requested)?;
+    let JobResponse { runs, .. } = client::request(&client, job_request)?;
     let first = |run| (run, before.get(&run).map_or(1, |tries| tries + 1));
     let runs = runs.into_iter().map(first).collect();
     Ok((client, runs))
@@ -161,9 +161,11 @@ fn show(mut run: u64, wanted: &FollowOptions<'_>, client: &Client) -> Result<(),
             let status = with_retries(awaits_end, || status_of(run, client))?;
             let tries = status.as_ref().map_or(0, |status| status.tries);
             let only = first.filter(|_| is_alone);
-            if let Some(requested) = only.filter(|only| is_last && !(1..=tries).contains(only)) {
+            if let Some(missing_attempt) =
+                only.filter(|only| is_last && !(1..=tries).contains(only))
+            {
                 return Err(format!(
-                    "run {run} has no attempt {requested}; attempts so far: {tries}"
+                    "run {run} has no attempt {missing_attempt}; attempts so far: {tries}"
                 ));
             }
             let has_next = follow && !is_alone && part.attempt < tries;

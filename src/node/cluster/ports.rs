@@ -78,14 +78,14 @@ impl Cluster {
 /// One Redis Cluster node with random IDs per shard. Either address list may be empty.
 pub(crate) fn nodes(
     plain: &[SocketAddr],
-    uses_tls: &[SocketAddr],
+    tls_addresses: &[SocketAddr],
 ) -> Result<Vec<ClusterNode>, String> {
     let node = |n: usize| {
-        let tls_port = uses_tls.get(n).map(SocketAddr::port);
+        let tls_port = tls_addresses.get(n).map(SocketAddr::port);
         let port = plain.get(n).map(SocketAddr::port).or(tls_port).unwrap_or_default();
         Ok(ClusterNode { id: random_hex()?, shard_id: random_hex()?, port, tls_port })
     };
-    (0..plain.len().max(uses_tls.len())).map(node).collect()
+    (0..plain.len().max(tls_addresses.len())).map(node).collect()
 }
 
 fn listen(

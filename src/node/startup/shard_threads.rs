@@ -159,7 +159,7 @@ impl ShardSetup {
         let mut limits = self.limits.into_iter();
         let mut imports = std::mem::take(&mut storage.imports).into_iter();
         let mut storage = std::mem::take(&mut storage.shards).into_iter();
-        let uses_tls =
+        let tls_listener =
             |mode| Listener { service: Service::Resp(mode), tls: Some(TlsProfile::Resp) };
         let setup = |handle: &Arc<ShardHandle>| {
             let standalone = resp.take().map(|socket| (socket, ServerMode::Standalone));
@@ -188,7 +188,7 @@ impl ShardSetup {
                 shard,
                 certificates: self.certificates.clone(),
                 tls_listeners: sockets_tls
-                    .map(|(socket, mode)| (socket.into(), uses_tls(mode)))
+                    .map(|(socket, mode)| (socket.into(), tls_listener(mode)))
                     .collect(),
                 storage: storage.next(),
                 import: imports.next(),

@@ -49,9 +49,9 @@ fn wrong_addresses_are_refused(driver: &str) {
     // An optional address that cannot be bound is skipped.
     let optional = "127.0.0.1 -127.0.0.2";
     assert_eq!(client.command(&["CONFIG", "SET", "bind", optional]), Value::ok());
-    let mut displayed = |name| client.call(&format!("CONFIG GET {name}")).items()[1].text();
-    assert_eq!(displayed("bind"), optional);
-    assert_ne!(displayed("maxclients"), "99");
+    let mut config_get = |name| client.call(&format!("CONFIG GET {name}")).items()[1].text();
+    assert_eq!(config_get("bind"), optional);
+    assert_ne!(config_get("maxclients"), "99");
     assert_eq!(Client::connect(node.resp).call("PING").text(), "PONG");
     drop(taken);
 }

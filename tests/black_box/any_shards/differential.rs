@@ -117,7 +117,7 @@ impl Side {
 
     /// Sends a command and returns normalized `(command, reply)` pairs: one, or one per queued
     /// command for EXEC.
-    fn report(&mut self, words: &[String]) -> Vec<(Vec<String>, String)> {
+    fn send_command(&mut self, words: &[String]) -> Vec<(Vec<String>, String)> {
         self.client.send(&resp::request(words));
         let reply = match self.client.try_reply() {
             Ok(Some(value)) => value,
@@ -167,7 +167,7 @@ fn difference(
     let mut writer = Writer::new(seed);
     let protocol = 2 + seed % 2;
     let (mut ours, mut theirs) = (Side::new(node.resp, protocol), Side::new(peer.addr, protocol));
-    let mut message = Vec::new();
+    let mut transcript = Vec::new();
     for _ in 0..COMMANDS {
         let words = if shapes.is_empty() {
             writer.command()
@@ -178,13 +178,13 @@ fn difference(
         if kind == Kind::Redis && !collections::redis_has(&words) {
             continue;
         }
-        let (our, their) = (ours.report(&words), theirs.report(&words));
+        let (our, their) = (ours.send_command(&words), theirs.send_command(&words));
         *compared += 1;
-        message.push(format!("  {words:?} -> {}", texts(&their)));
+        transcript.push(format!("  {words:?} -> {}", texts(&their)));
         if our.len() != their.len() {
             match find(&rules, kind, &words, &texts(&their), &texts(&our)) {
                 Some(_) => return None,
-                None => return Some(reported(&message, &texts(&our), seed, protocol)),
+                None => return Some(divergence(&transcript, &texts(&our), seed, protocol)),
             }
         }
         for ((words, our), (_, their)) in
@@ -194,8 +194,8 @@ fn difference(
                 Some(rule) if rule.continues => {}
                 Some(_) => return None,
                 None => {
-                    return Some(reported(
-                        &message,
+                    return Some(divergence(
+                        &transcript,
                         &format!("{our} to {words:?}"),
                         seed,
                         protocol,
@@ -206,7 +206,7 @@ fn difference(
     }
     let (our, their) = (ours.keyspace(), theirs.keyspace());
     let keyspaces = format!("at the end ours holds\n  {our:?}\n  and not\n  {their:?}");
-    (our != their).then(|| reported(&message, &keyspaces, seed, protocol))
+    (our != their).then(|| divergence(&transcript, &keyspaces, seed, protocol))
 }
 
 fn texts(replies: &[(Vec<String>, String)]) -> String {
@@ -214,15 +214,15 @@ fn texts(replies: &[(Vec<String>, String)]) -> String {
     texts.join(" ")
 }
 
-fn reported(message: &[String], ours: &str, seed: u64, protocol: u64) -> String {
-    let tail = message[message.len().saturating_sub(30)..].join("\n");
+fn divergence(transcript: &[String], ours: &str, seed: u64, protocol: u64) -> String {
+    let tail = transcript[transcript.len().saturating_sub(30)..].join("\n");
     format!("{tail}\n  ours: {ours}\n  seed {seed}, RESP{protocol}")
 }
 
 /// Returns whether timing may explain a difference: expiry times that are compared with each other,
 /// or that straddle a rounding boundary.
-fn is_a_race(reported: &str) -> bool {
-    let ours = reported.lines().rev().find(|line| line.starts_with("  ours: "));
+fn is_a_race(divergence: &str) -> bool {
+    let ours = divergence.lines().rev().find(|line| line.starts_with("  ours: "));
     ours.map(str::to_uppercase).is_some_and(|line| {
         line.contains("EXPIRE") && ["GT", "LT", "EXPIRETIME"].iter().any(|word| line.contains(word))
     })

@@ -43,9 +43,9 @@ impl Stage {
         let mut command = Command::new("curl");
         command.args(["-sS", "-v", "--max-time", "40"]).args(args).arg(self.url(path));
         let output = tools::run(&mut command, LIMIT);
-        let message = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(output.status.success(), "curl {args:?} {path}: {}\n{message}", output.status);
-        (output.stdout, message)
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert!(output.status.success(), "curl {args:?} {path}: {}\n{stderr}", output.status);
+        (output.stdout, stderr)
     }
 
     /// Asserts that no proxy errors occurred and no file descriptors leaked.
@@ -118,9 +118,9 @@ fn curl_upgrades(driver: &str) {
     // curl runs until the server closes or `--max-time` expires (exit code 28).
     command.arg("-sS").args(args).arg(stage.url("/upgrade"));
     let output = tools::run(&mut command, LIMIT);
-    let message = String::from_utf8_lossy(&output.stdout).into_owned();
-    assert!(message.starts_with("HTTP/1.1 101 "), "{output:?}");
-    assert!(message.to_lowercase().contains("upgrade: echo"), "{message}");
+    let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+    assert!(stdout.starts_with("HTTP/1.1 101 "), "{output:?}");
+    assert!(stdout.to_lowercase().contains("upgrade: echo"), "{stdout}");
     assert_eq!(counter(&stage.node, "corelane_http_tunnels_total", &[]), 1);
     stage.end();
 }

@@ -141,8 +141,8 @@ fn new_clients_are_refused_during_the_drain(driver: &str) {
         Err(_) => true,
         Ok(mut late) => {
             late.stream.set_read_timeout(Some(Duration::from_millis(200))).expect("a limit");
-            let requested = io::Write::write_all(&mut late.stream, b"PING\r\n");
-            requested.is_err() || !matches!(late.try_reply(), Ok(Some(_)))
+            let written = io::Write::write_all(&mut late.stream, b"PING\r\n");
+            written.is_err() || !matches!(late.try_reply(), Ok(Some(_)))
         }
     });
     reader.replies(8);

@@ -82,7 +82,7 @@ fn command(writer: &mut Writer, keys: &[String]) -> Vec<String> {
 }
 
 /// Normalizes a reply: sorts key lists, and replaces node addresses by node numbers.
-fn displayed(words: &[String], reply: Option<Value>, nodes: &[SocketAddr]) -> String {
+fn normalize_reply(words: &[String], reply: Option<Value>, nodes: &[SocketAddr]) -> String {
     let Some(reply) = reply else { return "closed".into() };
     let text = match reply {
         Value::Array(mut items) if items.iter().all(|item| matches!(item, Value::Bulk(_))) => {
@@ -93,7 +93,7 @@ fn displayed(words: &[String], reply: Option<Value>, nodes: &[SocketAddr]) -> St
         Value::Array(items) => {
             let name = |item: &Value| match item {
                 Value::Int(n) if *n > 50_000 => format!(":{} or so", (*n as f64 / 1e6).round()),
-                Value::Array(_) => displayed(words, Some(item.clone()), nodes),
+                Value::Array(_) => normalize_reply(words, Some(item.clone()), nodes),
                 item => resp::render(item),
             };
             items.iter().map(name).collect::<Vec<_>>().join(" ")
@@ -123,7 +123,7 @@ fn fresh(nodes: &[SocketAddr], node: usize, protocol: u64) -> Client {
 
 fn ask(client: &mut Client, words: &[String], nodes: &[SocketAddr]) -> String {
     client.send(&resp::request(words));
-    displayed(words, client.try_reply().expect("a reply in time"), nodes)
+    normalize_reply(words, client.try_reply().expect("a reply in time"), nodes)
 }
 
 /// All keys of each node with their values.
@@ -152,7 +152,7 @@ fn difference(
     let mut writer = Writer::over(seed, keys.clone());
     let protocol = 2 + seed / u64::from(SHARDS) % 2;
     let (mut our, mut their) = (fresh(ours, node, protocol), fresh(theirs, node, protocol));
-    let mut message = Vec::new();
+    let mut transcript = Vec::new();
     let mut script = std::collections::VecDeque::new();
     for _ in 0..COMMANDS {
         while script.is_empty() {
@@ -161,9 +161,9 @@ fn difference(
         let words = script.pop_front().expect("just filled");
         let (a, b) = (ask(&mut our, &words, ours), ask(&mut their, &words, theirs));
         counts.note(&words, &b);
-        message.push(format!("  {words:?} -> {b}"));
+        transcript.push(format!("  {words:?} -> {b}"));
         if a != b {
-            let tail = message[message.len().saturating_sub(25)..].join("\n");
+            let tail = transcript[transcript.len().saturating_sub(25)..].join("\n");
             return Some(format!("{tail}\n  ours: {a}\n  seed {seed}, RESP{protocol}"));
         }
     }

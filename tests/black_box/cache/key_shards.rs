@@ -19,7 +19,7 @@ fn placed(options: Options, key_shards: u16) -> Options {
     options.arg("--shards").arg("3").arg(format!("--key-shards={key_shards}"))
 }
 
-fn report(client: &mut Client, words: &str) -> String {
+fn call(client: &mut Client, words: &str) -> String {
     resp::render(&client.call(words))
 }
 
@@ -28,10 +28,7 @@ fn per_shard(node: &Node, metric: &str) -> [u64; 3] {
 }
 
 fn spread_connections(node: &Node, shards: u16) {
-    assert_eq!(
-        report(&mut node.client(), &format!("CONFIG SET connection-shards {shards}")),
-        "+OK"
-    );
+    assert_eq!(call(&mut node.client(), &format!("CONFIG SET connection-shards {shards}")), "+OK");
     eventually("the placement changes", SOON, || {
         node.metric("corelane_connection_shards") == f64::from(shards)
     });
@@ -65,7 +62,7 @@ fn connections_move_with_their_state(driver: &str) {
     eventually("clients with transactions return to the key shard", SOON, || {
         for client in &mut clients {
             count += 1;
-            let replies = ["MULTI", INCREMENT, "EXEC"].map(|words| report(client, words));
+            let replies = ["MULTI", INCREMENT, "EXEC"].map(|words| call(client, words));
             assert_eq!(replies[2], format!("[:{count}]"));
         }
         per_shard(&node, "corelane_connections") == [6, 0, 0]
@@ -80,8 +77,8 @@ fn connections_move_with_their_state(driver: &str) {
 
 fn write_data(node: &Node, name: &str) {
     let mut client = node.client();
-    (0..50).for_each(|n| assert_eq!(report(&mut client, &format!("SET {name}:{n} {n}")), "+OK"));
-    assert_eq!(report(&mut client, &format!("ACL SETUSER {name} on >secret ~* +@all")), "+OK");
+    (0..50).for_each(|n| assert_eq!(call(&mut client, &format!("SET {name}:{n} {n}")), "+OK"));
+    assert_eq!(call(&mut client, &format!("ACL SETUSER {name} on >secret ~* +@all")), "+OK");
     assert_eq!(client.command(&["FUNCTION", "LOAD", "REPLACE", LIBRARY]).text(), "lib");
 }
 
@@ -90,9 +87,9 @@ fn check_data(node: &Node, names: &[String]) {
     for mut client in [(); 3].map(|()| node.client()) {
         assert_eq!(client.call("DBSIZE").int(), 50 * names.len() as i64);
         for name in names {
-            assert_eq!(report(&mut client, &format!("AUTH {name} secret")), "+OK");
-            assert_eq!(report(&mut client, &format!("MGET {name}:0 {name}:49")), r#"["0" "49"]"#);
-            assert_eq!(report(&mut client, "FCALL one 0"), ":1");
+            assert_eq!(call(&mut client, &format!("AUTH {name} secret")), "+OK");
+            assert_eq!(call(&mut client, &format!("MGET {name}:0 {name}:49")), r#"["0" "49"]"#);
+            assert_eq!(call(&mut client, "FCALL one 0"), ":1");
         }
     }
 }
@@ -107,7 +104,7 @@ fn data_survives_restarts_with_other_placements() {
         check_data(&node, &names);
         names.extend([format!("saved{round}"), format!("journaled{round}")]);
         write_data(&node, &names[2 * round]);
-        assert_eq!(report(&mut node.client(), "SAVE"), "+OK");
+        assert_eq!(call(&mut node.client(), "SAVE"), "+OK");
         write_data(&node, &names[2 * round + 1]);
         eventually("only the key shards have keys", SOON, || {
             per_shard(&node, "corelane_keys").map(|keys| keys > 0)
@@ -135,8 +132,8 @@ fn only_key_shards_are_cluster_nodes() {
     assert_eq!(node.cluster.len(), 2);
     let mut client = node.cluster_client(0);
     assert_eq!(client.call("CLUSTER SLOTS").items().len(), 2);
-    assert_eq!(report(&mut client, "SET b 1"), "+OK");
-    assert_eq!(report(&mut client, "GET a"), format!("-MOVED 15495 {}", node.cluster[1]));
+    assert_eq!(call(&mut client, "SET b 1"), "+OK");
+    assert_eq!(call(&mut client, "GET a"), format!("-MOVED 15495 {}", node.cluster[1]));
 }
 
 #[test]

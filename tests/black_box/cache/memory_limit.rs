@@ -84,11 +84,8 @@ fn sighup_applies_only_changed_fields(driver: &str) {
     assert_eq!(rules(&flagged), ["104857600", "noeviction"]);
     assert_eq!(apply(&flagged, "1gb", "allkeys-lru"), ["104857600", "allkeys-lru"]);
     assert_eq!(apply(&flagged, "2gb", "allkeys-lru"), ["104857600", "allkeys-lru"]);
-    let message = flagged.output();
-    assert!(
-        message.contains("--maxmemory") && message.contains("Keyspace"),
-        "it says so: {message}"
-    );
+    let log = flagged.output();
+    assert!(log.contains("--maxmemory") && log.contains("Keyspace"), "it says so: {log}");
 
     dir.write("config.yaml", &keyspace("1gb", "noeviction"));
     let node = Node::start_with(options());

@@ -151,7 +151,7 @@ fn single_commands_are_not_starved(driver: &str) {
     const EACH: usize = 1_000;
     /// Maximum number of transactions that may run during two consecutive commands. One per holder
     /// is typical.
-    const MAX_COUNT: i64 = 10 * HOLDERS as i64;
+    const MAX_TRANSACTIONS: i64 = 10 * HOLDERS as i64;
     let node = start(driver, 2);
     let mut script = Vec::new();
     for _ in 0..PIPELINED {
@@ -196,7 +196,7 @@ fn single_commands_are_not_starved(driver: &str) {
         });
         let longest = waits.max().unwrap_or(0);
         stop.store(true, Ordering::Relaxed);
-        assert!(longest <= MAX_COUNT, "{longest} transactions went before two commands");
+        assert!(longest <= MAX_TRANSACTIONS, "{longest} transactions went before two commands");
     });
     let at_rest = || node.metric("corelane_parked_commands") == 0.0;
     eventually("nothing is parked", Duration::from_secs(2), at_rest);

@@ -119,8 +119,8 @@ fn content(client: &mut Client) -> Vec<String> {
 pub(super) fn alike(one: &mut Client, two: &mut Client) {
     let (one, two) = (content(one), content(two));
     for (one, two) in one.iter().zip(&two) {
-        let displayed = |line: &str| line.chars().take(300).collect::<String>();
-        assert!(one == two, "{}\nis not\n{}", displayed(one), displayed(two));
+        let truncate = |line: &str| line.chars().take(300).collect::<String>();
+        assert!(one == two, "{}\nis not\n{}", truncate(one), truncate(two));
     }
     assert_eq!(one.len(), two.len());
 }
@@ -189,8 +189,8 @@ fn streams_are_imported_with_their_groups() {
     for from in [file, format!("redis://{}", peer.addr)] {
         let node = Node::start_with(Options::default());
         let output = corelane(&["import", &from, "--to", &node.resp.to_string()]);
-        let message = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(output.status.success(), "{message}");
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert!(output.status.success(), "{stderr}");
         for query in ["XRANGE stream - +", "XPENDING stream group"] {
             assert_eq!(node.client().call(query), theirs.call(query));
         }
@@ -213,8 +213,8 @@ fn export_pipes_into_import() {
     alike(&mut one.client(), &mut two.client());
     assert!(field_expires(&mut two.client()), "which only the first bytes of the file tell");
     let none = corelane(&["import", "-", "--to", &two.resp.to_string()]);
-    let message = String::from_utf8_lossy(&none.stderr).into_owned();
-    assert!(message.starts_with("corelane: standard input: this is no RDB file"), "{message}");
+    let stderr = String::from_utf8_lossy(&none.stderr).into_owned();
+    assert!(stderr.starts_with("corelane: standard input: this is no RDB file"), "{stderr}");
     remove(&dir);
 }
 
@@ -235,13 +235,10 @@ fn a_key_that_exists_ends_an_import() {
 
     let import = ["import", &file[..], "--to", &url];
     let refused = corelane(&import);
-    let message = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert_eq!(refused.status.code(), Some(1), "{message}");
-    assert!(
-        message.contains("a exists in database 0") && message.contains("--replace"),
-        "{message}"
-    );
-    assert!(message.contains("imported before this error"), "{message}");
+    let stderr = String::from_utf8_lossy(&refused.stderr).into_owned();
+    assert_eq!(refused.status.code(), Some(1), "{stderr}");
+    assert!(stderr.contains("a exists in database 0") && stderr.contains("--replace"), "{stderr}");
+    assert!(stderr.contains("imported before this error"), "{stderr}");
 
     must(&[&import[..], &["--skip"]].concat());
     assert_eq!(client.call("MGET a b"), Value::Array(["new", "old"].map(bulk).into()));
@@ -251,8 +248,8 @@ fn a_key_that_exists_ends_an_import() {
     let letter = dir.join("letter.txt").display().to_string();
     for (from, reason) in [("nowhere.rdb", "No such file"), (&letter, "this is no RDB file")] {
         let output = corelane(&["import", from, "--to", &url]);
-        let message = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(output.status.code() == Some(1) && message.contains(reason), "{message}");
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert!(output.status.code() == Some(1) && stderr.contains(reason), "{stderr}");
     }
     remove(&dir);
 }

@@ -23,8 +23,8 @@ fn url(node: &Node, path: &str) -> String {
 #[track_caller]
 fn must_fail(args: &[&str], reason: &str) {
     let output = corelane(args);
-    let message = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.code() == Some(1) && message.contains(reason), "{args:?}: {message}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.code() == Some(1) && stderr.contains(reason), "{args:?}: {stderr}");
 }
 
 fn add_strings(node: &Node, count: usize) {

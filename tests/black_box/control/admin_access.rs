@@ -105,11 +105,11 @@ fn by_token_and_by_certificate_with_roles() {
     let both = dir.path("alice.pem");
     let pem = [&alice.certificate, &alice.key].map(|file| fs::read(file).expect("read"));
     fs::write(&both, pem.concat()).expect("write");
-    let displayed = ["--cert", &both.display().to_string()].map(str::to_owned);
-    let displayed = displayed.each_ref().map(String::as_str);
-    expect(&run(&authority, &server, &["delete", "service", "a"], &displayed), true, "deleted");
+    let cert_args = ["--cert", &both.display().to_string()].map(str::to_owned);
+    let cert_args = cert_args.each_ref().map(String::as_str);
+    expect(&run(&authority, &server, &["delete", "service", "a"], &cert_args), true, "deleted");
     expect(
-        &run(&authority, &server, &["cluster", "backup", &file], &displayed),
+        &run(&authority, &server, &["cluster", "backup", &file], &cert_args),
         true,
         "revision 2",
     );

@@ -26,17 +26,17 @@ fn apply_fails_no_request_and_survives_a_restart() {
     let texts = [&one, &two].map(|server| manifests(&[server.addr], "", ""));
     let dir = Folder::new();
     let mut node = Node::start_with(options(&dir));
-    let message = apply(node.admin, &texts[0]);
+    let output = apply(node.admin, &texts[0]);
     assert!(
-        message.contains("HTTPRoute test created\n") && message.ends_with("revision 1\n"),
-        "{message}"
+        output.contains("HTTPRoute test created\n") && output.ends_with("revision 1\n"),
+        "{output}"
     );
     let load = Load::start(node.http[0], 4, &["/bytes/100", "/bytes/20000"], Duration::ZERO);
     load.wait_for(20);
     for n in 2..=20 {
-        let message = apply(node.admin, &texts[(n + 1) % 2]);
-        assert!(message.contains("EndpointSlice test-0 configured\n"), "{message}");
-        assert!(message.ends_with(&format!("revision {n}\n")), "{message}");
+        let output = apply(node.admin, &texts[(n + 1) % 2]);
+        assert!(output.contains("EndpointSlice test-0 configured\n"), "{output}");
+        assert!(output.ends_with(&format!("revision {n}\n")), "{output}");
     }
     load.wait_for(20);
     let done = load.stop();
@@ -136,8 +136,8 @@ fn errors_have_line_and_column() {
         "apiVersion: v1\nkind: Service\nmetadata: {name: a}\nspec: {prots: []}\n",
     );
     let file = file.display().to_string();
-    let message = refused(node.admin, &["apply", "-f", &file]);
-    assert!(message.contains(&format!("{file}:4:8: ")), "{message}");
+    let output = refused(node.admin, &["apply", "-f", &file]);
+    assert!(output.contains(&format!("{file}:4:8: ")), "{output}");
     assert!(must(node.admin, &["status"]).starts_with("revision 0\n"));
 }
 
@@ -151,20 +151,20 @@ fn writers_need_the_token() {
     let (status, _, _) = http::get(node.admin, "/api/v1/status");
     assert_eq!(status, 200, "reading needs none");
     fs::write(&token, "corelane-admin-wrong\n").expect("write");
-    let message = run_with(node.admin, &["apply", "-f", "-"], "");
-    assert!(!message.good && message.err.contains("admin.token"), "{message:?}");
+    let output = run_with(node.admin, &["apply", "-f", "-"], "");
+    assert!(!output.good && output.err.contains("admin.token"), "{output:?}");
 }
 
 #[test]
 fn apply_on_a_statically_configured_node_explains_the_migration() {
     let dir = Folder::new();
     let node = Node::start_with(options(&dir).arg("--proxy").arg("http://127.0.0.1:9"));
-    let message = run_with(node.admin, &["apply", "-f", "-"], "");
+    let output = run_with(node.admin, &["apply", "-f", "-"], "");
     let expected = "corelane serve --print --proxy ... | corelane apply -f -";
-    assert!(!message.good && message.err.contains(expected), "{message:?}");
+    assert!(!output.good && output.err.contains(expected), "{output:?}");
     let node = Node::start_with(Options::default());
-    let message = run_with(node.admin, &["apply", "-f", "-"], "");
-    assert!(!message.good && message.err.contains("--data-dir"), "{message:?}");
+    let output = run_with(node.admin, &["apply", "-f", "-"], "");
+    assert!(!output.good && output.err.contains("--data-dir"), "{output:?}");
 }
 
 /// Flags override an applied configuration. The node logs this, and retains that configuration.
@@ -179,10 +179,10 @@ fn flags_that_override_an_applied_configuration_are_logged() {
     assert!(node.wait(Duration::from_secs(40)).success());
     drop(node);
     let mut node = Node::start_with(options(&dir).arg("--proxy").arg("http://127.0.0.1:9"));
-    let message = node.output();
+    let log = node.output();
     let expected = "3 documents from `corelane apply`. It is not served, since the node was started \
                     with --proxy. Restart it without --proxy to serve it";
-    assert!(message.contains(expected), "{message}");
+    assert!(log.contains(expected), "{log}");
     node.signal(Signal::TERM);
     assert!(node.wait(Duration::from_secs(40)).success());
     drop(node);
@@ -196,11 +196,8 @@ fn flags_that_override_an_applied_configuration_are_logged() {
 fn error_responses_do_not_mention_flags() {
     let node = Node::start_with(Options::default());
     let response = HttpClient::connect(node.http[0]).get("/");
-    let reported = response.text();
-    assert!(
-        reported.contains("urn:corelane:not_configured") && !reported.contains("--"),
-        "{reported}"
-    );
+    let body = response.text();
+    assert!(body.contains("urn:corelane:not_configured") && !body.contains("--"), "{body}");
     eventually("the log tells the operator", Duration::from_secs(10), || {
         let log = node.output();
         log.lines().any(|line| line.contains("requests get 404") && line.contains("--proxy"))

@@ -24,21 +24,21 @@ fn text(bytes: Vec<u8>) -> String {
 #[track_caller]
 fn good(args: &[&str]) -> String {
     let output = corelane(args);
-    let (message, error_message) = (text(output.stdout), text(output.stderr));
+    let (stdout, error_message) = (text(output.stdout), text(output.stderr));
     assert!(
         output.status.success() && error_message.is_empty(),
-        "{args:?}: {message}{error_message}"
+        "{args:?}: {stdout}{error_message}"
     );
-    message
+    stdout
 }
 
 /// Runs a command that must exit with `status`, and returns its stderr.
 #[track_caller]
 fn bad(args: &[&str], status: i32) -> String {
     let output = corelane(args);
-    let (message, error_message) = (text(output.stdout), text(output.stderr));
-    assert_eq!(output.status.code(), Some(status), "{args:?}: {message}{error_message}");
-    assert!(message.is_empty(), "errors go to stderr: {message}");
+    let (stdout, error_message) = (text(output.stdout), text(output.stderr));
+    assert_eq!(output.status.code(), Some(status), "{args:?}: {stdout}{error_message}");
+    assert!(stdout.is_empty(), "errors go to stderr: {stdout}");
     error_message
 }
 
@@ -50,22 +50,22 @@ fn manifests(dir: &str) -> PathBuf {
 #[test]
 fn a_valid_configuration_prints_one_line() {
     let file = manifests("good/shop.yaml").display().to_string();
-    let message = good(&["validate", "-f", &file]);
-    assert!(message.starts_with("valid: 1 file, 10 documents: 3 rules"), "{message}");
-    assert_eq!(message.lines().count(), 1, "{message}");
+    let stdout = good(&["validate", "-f", &file]);
+    assert!(stdout.starts_with("valid: 1 file, 10 documents: 3 rules"), "{stdout}");
+    assert_eq!(stdout.lines().count(), 1, "{stdout}");
 }
 
 #[test]
 fn validate_accepts_paths_flags_and_stdin() {
     let file = manifests("good/shop.yaml").display().to_string();
-    let message = good(&["validate", "-f", &file]);
+    let stdout = good(&["validate", "-f", &file]);
     for args in [&["validate", &file][..], &["validate", "--config", &file]] {
-        assert_eq!(good(args), message, "{args:?}");
+        assert_eq!(good(args), stdout, "{args:?}");
     }
     for args in [&["validate", "-"][..], &["validate", "-f", "-"]] {
         let input = fs::File::open(&file).expect("a file");
         let output = Command::new(binary()).args(args).stdin(input).output().expect("it runs");
-        assert_eq!(text(output.stdout), message, "{args:?}");
+        assert_eq!(text(output.stdout), stdout, "{args:?}");
     }
 }
 
@@ -108,8 +108,8 @@ fn printed_flags_combine_with_more_flags() {
     let printed = good(&[&["--print", "--config", &file][..], &more].concat());
     let both = dir.join("more.yaml");
     fs::write(&both, printed).expect("write");
-    let message = good(&["validate", &file, &both.display().to_string()]);
-    assert!(message.contains(": 4 rules, 4 backends with 1 endpoint"), "{message}");
+    let stdout = good(&["validate", &file, &both.display().to_string()]);
+    assert!(stdout.contains(": 4 rules, 4 backends with 1 endpoint"), "{stdout}");
     fs::remove_dir_all(dir).expect("remove");
 }
 
@@ -188,9 +188,9 @@ fn the_examples_of_the_documentation_are_one_configuration() {
     let text = text.replace(&shortened("CERTIFICATE", "MIIB"), &pem(&own.certificate));
     let text = text.replace(&shortened("PRIVATE KEY", "MIGH"), &pem(&own.key));
     fs::write(&file, text).expect("write");
-    let message = good(&["validate", "-f", &file.display().to_string()]);
+    let stdout = good(&["validate", "-f", &file.display().to_string()]);
     let expected = format!("valid: 1 file, {} documents: 4 rules, 1 backend with 2", blocks.len());
-    assert!(message.starts_with(&expected), "{message}");
+    assert!(stdout.starts_with(&expected), "{stdout}");
     fs::remove_dir_all(dir).expect("remove");
 }
 
@@ -279,9 +279,9 @@ fn print_turns_flags_into_valid_documents() {
     let dir = fresh_dir();
     let file = dir.join("printed.yaml");
     fs::write(&file, &printed).expect("write");
-    let message = good(&["validate", "-f", &file.display().to_string()]);
+    let stdout = good(&["validate", "-f", &file.display().to_string()]);
     assert_eq!(
-        message,
+        stdout,
         "valid: 1 file, 7 documents: 2 rules, 2 backends with 3 endpoints, 0 limits\n"
     );
     fs::remove_dir_all(dir).expect("remove");
@@ -304,8 +304,8 @@ fn flags_before_a_subcommand_are_a_usage_error() {
             &["schema"],
         ] {
             let error_message = bad(&[flags, subcommand].concat(), 2);
-            let reported = format!("'{}' cannot be used with", subcommand[0]);
-            for part in [&*reported, flags[0], "<COMMAND>"] {
+            let expected = format!("'{}' cannot be used with", subcommand[0]);
+            for part in [&*expected, flags[0], "<COMMAND>"] {
                 assert!(error_message.contains(part), "{part}: {error_message}");
             }
         }

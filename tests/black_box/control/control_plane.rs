@@ -67,10 +67,10 @@ pub(crate) fn join_three(dir: &Folder, first: &Node, token: &str) -> [Node; 3] {
 
 /// Makes the node with this number the leader. On a busy machine any voter can have won an election.
 #[track_caller]
-pub(crate) fn make_leader(requested: &Node, number: &str) {
+pub(crate) fn make_leader(via_node: &Node, number: &str) {
     eventually(&format!("node {number} leads"), SOON, || {
-        run_with(requested.admin, &["cluster", "transfer", number], "").good
-            && in_role(&status(requested), &["leader"]) == [number]
+        run_with(via_node.admin, &["cluster", "transfer", number], "").good
+            && in_role(&status(via_node), &["leader"]) == [number]
     });
 }
 
@@ -130,14 +130,11 @@ fn three_nodes_lose_their_leader_and_then_their_majority() {
         node.signal(Signal::KILL);
         node.wait(SOON);
     }
-    let message = run_with(third.admin, &["apply", "-f", "-"], &texts[1]);
-    assert!(!message.good && message.err.contains("no quorum: 2 of 3 voters"), "{message:?}");
-    assert!(
-        message.err.contains("node 1 at ") && message.err.contains("node 2 at "),
-        "{message:?}"
-    );
-    let message = run_with(third.admin, &["get", "all"], "");
-    assert!(message.good && message.err.contains("may be old"), "{message:?}");
+    let output = run_with(third.admin, &["apply", "-f", "-"], &texts[1]);
+    assert!(!output.good && output.err.contains("no quorum: 2 of 3 voters"), "{output:?}");
+    assert!(output.err.contains("node 1 at ") && output.err.contains("node 2 at "), "{output:?}");
+    let output = run_with(third.admin, &["get", "all"], "");
+    assert!(output.good && output.err.contains("may be old"), "{output:?}");
     let status = status(&third);
     assert!(in_role(&status, &["leader"]).is_empty(), "{status}");
     load.wait_for(20);

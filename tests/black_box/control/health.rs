@@ -136,8 +136,8 @@ fn a_member_without_quorum_warns_and_reads_its_local_copy() {
         has_metric(&second, "corelane_raft_has_quorum{group=\"jobs\"} 0")
     });
     for command in ["ls", "runs"] {
-        let message = run_with(second.admin, &["job", command], "");
-        assert!(message.good && message.err.contains("may be old"), "{command}: {}", message.err);
+        let output = run_with(second.admin, &["job", command], "");
+        assert!(output.good && output.err.contains("may be old"), "{command}: {}", output.err);
     }
 }
 
@@ -171,7 +171,7 @@ fn deleting_a_file_makes_one_revision() {
     let jobs: String =
         (0..120).map(|n| job(&format!("j{n}"), "command: {argv: ['true']}")).collect();
     apply(node.admin, &jobs);
-    let message = run_with(node.admin, &["delete", "-f", "-"], &jobs);
-    assert!(message.good && message.out.ends_with("revision 2\n"), "{}", message.err);
+    let output = run_with(node.admin, &["delete", "-f", "-"], &jobs);
+    assert!(output.good && output.out.ends_with("revision 2\n"), "{}", output.err);
     assert_eq!(must(node.admin, &["rollback", "1"]).matches("created").count(), 120);
 }

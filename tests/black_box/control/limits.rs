@@ -262,7 +262,7 @@ fn routes_return_tokens_and_slots_and_dry_runs_only_count() {
         ("key: [client.address], overrides: [{values: [me], exempt: true}]", "an IP address"),
     ] {
         let text = policy("bad", &format!("limits: [{{name: bad, rate: 1, {limit}}}]"));
-        let message = run_with(node.admin, &["apply", "-f", "-"], &text);
-        assert!(!message.good && message.err.contains(problem), "{limit}: {}", message.err);
+        let output = run_with(node.admin, &["apply", "-f", "-"], &text);
+        assert!(!output.good && output.err.contains(problem), "{limit}: {}", output.err);
     }
 }

@@ -101,8 +101,8 @@ fn pages_show_the_active_configuration() {
     let saved = dir.0.join("saved.yaml");
     fs::write(&saved, page(&node, "/config")).expect("save it");
     let mut validate = std::process::Command::new(support::node::binary());
-    let message = tools::run(validate.arg("validate").arg(&saved), Duration::from_secs(10));
-    assert!(message.status.success(), "{}", String::from_utf8_lossy(&message.stderr));
+    let output = tools::run(validate.arg("validate").arg(&saved), Duration::from_secs(10));
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 
     fs::write(&file, DOCUMENTS.replace("/cart", "/basket")).expect("change the documents");
     node.signal(Signal::HUP);
@@ -122,7 +122,7 @@ fn format_is_chosen_by_query_or_accept_header() {
     let mut curl = std::process::Command::new("curl");
     curl.args(["-s", "-H", "Accept: application/json"])
         .arg(format!("http://{}/config", node.admin));
-    let message = tools::run(&mut curl, Duration::from_secs(10)).stdout;
-    let loaded: Value = serde_json::from_slice(&message).expect("JSON");
+    let output = tools::run(&mut curl, Duration::from_secs(10)).stdout;
+    let loaded: Value = serde_json::from_slice(&output).expect("JSON");
     assert_eq!(loaded["documents"], json!([]));
 }

@@ -39,8 +39,8 @@ fn a_backup_restores_a_cluster_that_lost_all_nodes() {
     let others = ["b", "c"].map(|name| start(&dir, name, &["--join", &join]));
     settled(&first, 3);
     let backup = dir.path("backup").display().to_string();
-    let message = must(others[0].admin, &["cluster", "backup", &backup]);
-    assert!(message.starts_with("revision 2 with 4 documents is in "), "{message}");
+    let output = must(others[0].admin, &["cluster", "backup", &backup]);
+    assert!(output.starts_with("revision 2 with 4 documents is in "), "{output}");
     assert!(fs::read_to_string(&backup).expect("read").contains("hidden"), "secrets are in it");
     eventually("whoever has taken them is known", SOON, || {
         must_soon(first.admin, &["audit"]).contains("cluster backup")
@@ -52,8 +52,8 @@ fn a_backup_restores_a_cluster_that_lost_all_nodes() {
 
     let first = start(&dir, "a", &[]);
     assert!(refused(first.admin, &["cluster", "restore", "/dev/null"]).contains("damaged"));
-    let message = must(first.admin, &["cluster", "restore", &backup]);
-    assert!(message.ends_with("revision 2\n"), "{message}");
+    let output = must(first.admin, &["cluster", "restore", &backup]);
+    assert!(output.ends_with("revision 2\n"), "{output}");
     assert_eq!(server(first.http[0]).as_deref(), Some("one"));
     let join = token(&first);
     let second = start(&dir, "b", &["--join", &join]);
@@ -64,8 +64,8 @@ fn a_backup_restores_a_cluster_that_lost_all_nodes() {
 
     // Restoring over a newer configuration creates a new revision.
     must(second.admin, &["delete", "secret", "s"]);
-    let message = must(second.admin, &["cluster", "restore", &backup]);
-    assert_eq!(message, "Secret s created\nrevision 4\n");
+    let output = must(second.admin, &["cluster", "restore", &backup]);
+    assert_eq!(output, "Secret s created\nrevision 4\n");
 }
 
 const JOB: &str = "apiVersion: corelane.dev/v1\nkind: ScheduledJob\nmetadata: {name: note}\nspec:\n  \
@@ -74,9 +74,9 @@ const JOB: &str = "apiVersion: corelane.dev/v1\nkind: ScheduledJob\nmetadata: {n
 /// Starts run `number` of [`JOB`] and returns its fencing token.
 fn token_of_run(node: &Node, number: &str) -> u64 {
     eventually("it starts", SOON, || {
-        let message = run_with(node.admin, &["job", "run", "note"], "");
-        assert!(!message.good || message.out == format!("run {number}\n"), "{message:?}");
-        message.good
+        let printed = run_with(node.admin, &["job", "run", "note"], "");
+        assert!(!printed.good || printed.out == format!("run {number}\n"), "{printed:?}");
+        printed.good
     });
     let output = must(node.admin, &["job", "logs", "-f", number]);
     let token = output.trim_end().strip_prefix("token ").expect("a token");
@@ -110,14 +110,14 @@ fn a_survivor_recovers_from_a_lost_majority() {
         let text = [output.stdout, output.stderr].concat();
         (output.status.success(), String::from_utf8(text).expect("text"))
     };
-    let (good, message) = leave("c", &["--keep-configuration"]);
-    assert!(!good && message.contains("use"), "it runs: {message}");
+    let (good, printed) = leave("c", &["--keep-configuration"]);
+    assert!(!good && printed.contains("use"), "it runs: {printed}");
     kill(third);
     // Simulate a service's directory, which belongs to another user than the one running the
     // command.
     chown(data("c"), Some(SERVICE), Some(SERVICE)).expect("give it away");
-    let (good, message) = leave("c", &["--keep-configuration"]);
-    assert!(good && message.contains("begins with revision 2"), "{message}");
+    let (good, printed) = leave("c", &["--keep-configuration"]);
+    assert!(good && printed.contains("begins with revision 2"), "{printed}");
     let file = fs::metadata(dir.path("c").join("configuration")).expect("a file");
     assert_eq!((file.uid(), file.gid()), (SERVICE, SERVICE));
     let log = fs::metadata(dir.path("c").join("jobs/log")).expect("a file");
@@ -130,8 +130,8 @@ fn a_survivor_recovers_from_a_lost_majority() {
     eventually("it runs jobs as a cluster of one", SOON, || {
         run_with(third.admin, &["job", "run", "note"], "").good
     });
-    let (good, message) = leave("b", &[]);
-    assert!(good && message.contains("no configuration"), "{message}");
+    let (good, printed) = leave("b", &[]);
+    assert!(good && printed.contains("no configuration"), "{printed}");
     let second = start(&dir, "b", &["--join", &join]);
     let _fourth = start(&dir, "d", &["--join", &join]);
     settled(&third, 3);
@@ -295,8 +295,8 @@ fn a_refused_change_is_not_made_later() {
     apply_soon(first.admin, &service("accepted"));
     make_leader(&first, "1");
     others.into_iter().for_each(kill);
-    let message = run_with(first.admin, &["apply", "-f", "-"], &service("refused"));
-    assert!(!message.good && message.err.contains("no quorum"), "{}{}", message.out, message.err);
+    let output = run_with(first.admin, &["apply", "-f", "-"], &service("refused"));
+    assert!(!output.good && output.err.contains("no quorum"), "{}{}", output.out, output.err);
     let _others = ["b", "c"].map(|name| start(&dir, name, &[]));
     settled(&first, 3);
     // If the rejected change were in the log, committing a later one would commit it too.
@@ -312,14 +312,14 @@ fn the_cluster_ca_is_rotated() {
     let first = start(&dir, "a", &[]);
     let old = token(&first);
     let others = join_three(&dir, &first, &old);
-    let message =
+    let has_logged =
         |nodes: &[&Node], text: &str| nodes.iter().any(|node| node.output().contains(text));
     let all = [&first, &others[0], &others[1], &others[2]];
     // The rotation waits for a stopped node.
     others[2].signal(Signal::STOP);
     eventually("the rotation begins", SOON, || {
-        let message = run_with(others[0].admin, &["cluster", "rotate"], "");
-        message.good || message.err.contains("the last rotation is not done")
+        let output = run_with(others[0].admin, &["cluster", "rotate"], "");
+        output.good || output.err.contains("the last rotation is not done")
     });
     eventually("it waits for who is off", SOON, || {
         let again = run_with(first.admin, &["cluster", "rotate"], "");
@@ -327,7 +327,7 @@ fn the_cluster_ca_is_rotated() {
     });
     others[2].signal(Signal::CONT);
     eventually("the old one is gone", SOON, || {
-        message(&all, "the cluster's old authority is no longer trusted")
+        has_logged(&all, "the cluster's old authority is no longer trusted")
     });
     for node in all {
         eventually("each has a new certificate", SOON, || {
@@ -419,9 +419,9 @@ fn a_listener_whose_port_is_in_use_opens_once_it_is_free() {
         at.port()
     );
     let text = manifests(&[one.addr], "", &gateway);
-    let message = run_with(node.admin, &["apply", "-f", "-"], &text);
+    let output = run_with(node.admin, &["apply", "-f", "-"], &text);
     let fault = format!("a Gateway's listener on port {}", at.port());
-    assert!(message.good && message.err.contains(&fault), "{message:?}");
+    assert!(output.good && output.err.contains(&fault), "{output:?}");
     assert_eq!(server(node.http[0]).as_deref(), Some("one"), "the rest is served");
     assert!(must(node.admin, &["status"]).contains(&fault));
     assert!(must(node.admin, &["get", "gateway", "default", "-o", "yaml"]).contains(&fault));
@@ -479,8 +479,8 @@ fn an_expired_certificate_does_not_prevent_startup() {
     };
     check(&Node::start_with(configured(Options::default(), &file)));
     let node = start(&dir, "a", &[]);
-    let message = run_with(node.admin, &["apply", "-f", "-"], &text);
-    assert!(message.good && message.err.contains("the certificate has expired"), "{message:?}");
+    let output = run_with(node.admin, &["apply", "-f", "-"], &text);
+    assert!(output.good && output.err.contains("the certificate has expired"), "{output:?}");
     kill(node);
     check(&start(&dir, "a", &[]));
 }

@@ -32,10 +32,10 @@ fn a_workload_certificate_is_issued_with_its_names() {
     let others = join_three(&dir, &first, &join);
     // The fourth node is not a voter, so it does not have the CA key.
     for node in [&first, &others[2]] {
-        let message = must_soon(node.admin, &issue(name));
+        let output = must_soon(node.admin, &issue(name));
         assert!(
-            message.starts_with("spiffe://example.org/shop in ") && message.contains("valid"),
-            "{message}"
+            output.starts_with("spiffe://example.org/shop in ") && output.contains("valid"),
+            "{output}"
         );
         let verified = openssl(&out, "verify -x509_strict -CAfile ca.crt tls.crt");
         assert_eq!(verified, "tls.crt: OK\n");

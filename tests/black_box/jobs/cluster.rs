@@ -45,9 +45,9 @@ pub(super) fn cluster(dir: &Folder, first: Node) -> [Node; 3] {
 }
 
 fn json(node: &Node, args: &[&str]) -> Vec<Value> {
-    let message = run_with(node.admin, &[&["job"], args, &["-o", "json"]].concat(), "");
+    let output = run_with(node.admin, &[&["job"], args, &["-o", "json"]].concat(), "");
     // There may be no scheduler at the moment.
-    serde_json::from_str(&message.out).unwrap_or_default()
+    serde_json::from_str(&output.out).unwrap_or_default()
 }
 
 /// Returns the numbers of the workers that are ready.
@@ -136,11 +136,11 @@ fn a_read_does_not_wait_for_a_frozen_scheduler() {
     let frozen = scheduler(&nodes);
     nodes[frozen].signal(Signal::STOP);
     let sent_at = Instant::now();
-    let message = run_with(nodes[(frozen + 1) % 3].admin, &["job", "ls"], "");
+    let output = run_with(nodes[(frozen + 1) % 3].admin, &["job", "ls"], "");
     // A slow election may fail the read, but not the 20 s timeout of the call to the frozen node.
     let failed_early =
-        message.err.contains("no node schedules") && sent_at.elapsed() < Duration::from_secs(20);
-    assert!(message.out.contains("rare") || failed_early, "{}", message.err);
+        output.err.contains("no node schedules") && sent_at.elapsed() < Duration::from_secs(20);
+    assert!(output.out.contains("rare") || failed_early, "{}", output.err);
 }
 
 #[test]
@@ -276,8 +276,8 @@ fn delivery_holds_when_a_worker_is_lost_or_drained() {
     let tokens: Vec<u64> = tokens.iter().map(|token| token.parse().expect("a number")).collect();
     assert!(tokens.is_sorted(), "{tokens:?}");
     eventually("the cancellation is accepted", SOON, || {
-        let message = run_with(first.admin, &["job", "cancel", "1"], "");
-        message.good || message.err.contains("has ended already")
+        let output = run_with(first.admin, &["job", "cancel", "1"], "");
+        output.good || output.err.contains("has ended already")
     });
     eventually("it ends", SOON, || states(&first, "often") == ["Cancelled"]);
 }
@@ -300,11 +300,11 @@ fn a_removed_node_ends_its_runs() {
     let process = format!("/proc/{}", lines(&dir, "processes")[0]);
     assert!(std::path::Path::new(&process).exists());
     eventually("it is removed", SOON, || {
-        let message = run_with(first.admin, &["cluster", "remove", &node], "");
-        if message.err.contains("transfer") {
+        let output = run_with(first.admin, &["cluster", "remove", &node], "");
+        if output.err.contains("transfer") {
             make_leader(&first, "1");
         }
-        message.good || message.err.contains("there is no node")
+        output.good || output.err.contains("there is no node")
     });
     eventually("its run ends there", SOON, || !std::path::Path::new(&process).exists());
     eventually("it runs elsewhere", SOON, || lines(&dir, "processes").len() == 2);

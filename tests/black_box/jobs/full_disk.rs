@@ -23,7 +23,7 @@ fn the_request_that_fills_the_disk_gets_an_error() {
     disk.fill();
     let padding = format!("PADDING={}", "x".repeat(3_000));
     let submit = || run_with(node.admin, &["job", "run", "waits", "--param", &padding], "");
-    let failed = std::iter::repeat_with(submit).take(100).find(|message| !message.good);
+    let failed = std::iter::repeat_with(submit).take(100).find(|output| !output.good);
     let error = failed.expect("the log cannot grow").err;
     assert!(error.contains("No space left") && error.contains("may still be"), "{error}");
     disk.free();

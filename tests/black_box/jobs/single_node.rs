@@ -362,10 +362,10 @@ fn resume_reports_that_a_suspended_job_stays_suspended() {
     let node = site.start(&["--worker"]);
     assert_eq!(job(&node, &["resume", "a"]), "a goes on\n");
     for name in ["b", "default/b"] {
-        let message = job(&node, &["resume", name]);
+        let output = job(&node, &["resume", name]);
         assert!(
-            message.starts_with("b stays suspended: ") && message.contains("suspend: true"),
-            "{message}"
+            output.starts_with("b stays suspended: ") && output.contains("suspend: true"),
+            "{output}"
         );
     }
 }
@@ -526,8 +526,8 @@ fn a_job_with_items_has_the_results_of_all() {
     eventually("both end", LIMIT, || runs(&node) == ["a Failed", "a Succeeded"]);
     let table = job(&node, &["ls"]);
     assert!(table.contains("1 Failed, 1 Succeeded"), "{table}");
-    let message = run_with(node.admin, &["job", "logs", "a"], "");
-    assert!(message.good && message.err.contains("run 2 is that of y"), "{message:?}");
+    let output = run_with(node.admin, &["job", "logs", "a"], "");
+    assert!(output.good && output.err.contains("run 2 is that of y"), "{output:?}");
 }
 
 /// Child processes get time to clean up, even though their parent shell exits on the first signal.
@@ -542,8 +542,8 @@ fn a_cancelled_command_can_clean_up() {
     eventually("it runs", LIMIT, || job(&node, &["logs", "a"]) == "begun\n");
     job(&node, &["cancel", "1"]);
     eventually("it ends", LIMIT, || runs(&node) == ["a Cancelled"]);
-    let message = job(&node, &["logs", "a"]);
-    assert!(message.ends_with("tidy\n"), "{message}");
+    let output = job(&node, &["logs", "a"]);
+    assert!(output.ends_with("tidy\n"), "{output}");
     assert_eq!(processes_of(&site), 0);
 }
 
@@ -627,9 +627,9 @@ fn cgroups_of_a_killed_node_are_removed_on_restart() {
     let mut node = site.start(&["--worker"]);
     job(&node, &["run", "a"]);
     eventually("it runs", LIMIT, || job(&node, &["logs", "a"]).contains("begun"));
-    let message = job(&node, &["logs", "a"]);
-    let is_limited = !message.contains("[corelane: without limits: ");
-    assert_eq!(control_groups(&site) > 0, is_limited, "{message}");
+    let output = job(&node, &["logs", "a"]);
+    let is_limited = !output.contains("[corelane: without limits: ");
+    assert_eq!(control_groups(&site) > 0, is_limited, "{output}");
     job(&node, &["pause", "a"]);
     node.signal(Signal::KILL);
     node.wait(LIMIT);
@@ -678,13 +678,10 @@ fn running_a_command_as_root_needs_a_root_node() {
     let node = Node::start_with(options);
     let text = "apiVersion: corelane.dev/v1\nkind: ScheduledJob\nmetadata: {name: a}\nspec:\n  schedule: \
         '@yearly'\n  command: {argv: [id], user: root}\n";
-    let message = run_with(node.admin, &["apply", "-f", "-"], text);
+    let output = run_with(node.admin, &["apply", "-f", "-"], text);
     let reason =
         "only nodes that run as root can run commands as 'root'; this one runs as 'nobody'";
-    assert!(
-        message.good && message.err.contains(&format!("ScheduledJob a: {reason}")),
-        "{message:?}"
-    );
+    assert!(output.good && output.err.contains(&format!("ScheduledJob a: {reason}")), "{output:?}");
     must(node.admin, &["job", "run", "a"]);
     eventually("it ends", LIMIT, || must(node.admin, &["job", "runs"]).contains(reason));
 }

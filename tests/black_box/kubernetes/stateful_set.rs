@@ -65,8 +65,8 @@ impl Release {
     fn wait_until_formed(&self) -> BTreeSet<String> {
         let mut nodes = Vec::new();
         eventually("all pods are ready, vote and are in sync", SOON, || {
-            let message = self.on(0, 0, |_| run_with(ADMIN, &["status", "-o", "json"], ""));
-            let status: Value = serde_json::from_str(&message.out).unwrap_or_default();
+            let output = self.on(0, 0, |_| run_with(ADMIN, &["status", "-o", "json"], ""));
+            let status: Value = serde_json::from_str(&output.out).unwrap_or_default();
             nodes = status["nodes"].as_array().cloned().unwrap_or_default();
             let is_settled =
                 |node: &Value| node["role"] != "member" && node["cache"]["inSync"] == true;

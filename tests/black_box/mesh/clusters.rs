@@ -52,8 +52,8 @@ fn a_service_fails_over_to_another_cluster() {
     apply(west.admin, &of_east);
     apply(east.admin, &of_west);
     for duplicate in [of_west, of_east.replace("name: east", "name: again")] {
-        let message = run_with(west.admin, &["apply", "-f", "-"], &duplicate);
-        assert!(!message.good && message.err.contains("trust domain"), "{message:?}");
+        let output = run_with(west.admin, &["apply", "-f", "-"], &duplicate);
+        assert!(!output.good && output.err.contains("trust domain"), "{output:?}");
     }
 
     let (local, remote) = (instance(&west, "api", ""), instance(&east, "api", ""));

@@ -25,12 +25,12 @@ fn cluster(dir: &Folder, name: &str, flags: &[&str]) -> Node {
 /// Starts a backend that echoes the request head on `/head`, and uses the default handler
 /// otherwise.
 fn program() -> Upstream {
-    fn response(line: &mut Line, requested: &ScriptRequest) -> io::Result<bool> {
-        if !requested.target.starts_with("/head") {
-            return site(line, requested);
+    fn response(line: &mut Line, request: &ScriptRequest) -> io::Result<bool> {
+        if !request.target.starts_with("/head") {
+            return site(line, request);
         }
-        line.head(&format!("Content-Length: {}\r\n", requested.head.len()))?;
-        line.write(&requested.head).map(|()| true)
+        line.head(&format!("Content-Length: {}\r\n", request.head.len()))?;
+        line.write(&request.head).map(|()| true)
     }
     Upstream::with(([127, 0, 0, 1], 0).into(), response)
 }

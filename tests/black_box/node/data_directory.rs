@@ -64,9 +64,9 @@ fn keys_of_another_port_are_named() {
     assert_eq!(node.client().call("SET greeting hello"), Value::ok());
     drop(node);
     let node = start(new);
-    let message = node.output();
+    let log = node.output();
     let way = format!("--data-dir corelane-data/{} selects them", full.port());
-    assert!(message.contains(&way) && message.matches("has stored keys").count() == 1, "{message}");
+    assert!(log.contains(&way) && log.matches("has stored keys").count() == 1, "{log}");
     drop(node);
     fs::remove_dir_all(dir).expect("clean up");
 }
@@ -86,10 +86,10 @@ fn a_node_without_keys_needs_no_directory() {
     );
     // The same port on another address maps to the same directory.
     let second = start(&format!("127.0.0.2:{}", resp.port()));
-    let message = second.output();
+    let log = second.output();
     assert!(
-        message.contains("the configuration are not stored") && message.contains("is in use by"),
-        "{message}"
+        log.contains("the configuration are not stored") && log.contains("is in use by"),
+        "{log}"
     );
     assert_eq!(setting(&second, "appendfsync"), "no");
     drop((first, second));

@@ -66,10 +66,10 @@ fn paste(script: &str) -> Output {
 
 #[track_caller]
 fn check(output: &Output, expect: &[&str]) {
-    let message = String::from_utf8_lossy(&output.stdout);
+    let stdout = String::from_utf8_lossy(&output.stdout);
     for text in expect {
         let errors = String::from_utf8_lossy(&output.stderr);
-        assert!(message.contains(text), "no {text:?} in:\n{message}\n{errors}");
+        assert!(stdout.contains(text), "no {text:?} in:\n{stdout}\n{errors}");
     }
 }
 
@@ -183,9 +183,9 @@ fn two_sites_with_a_limit_for_each_client() {
     let example = patient(&example).replace("period: 1s", "period: 1h");
     let more =
         "for n in 1 2 3 4 5; do curl -s -H 'Host: api.example.com' http://127.0.0.1:8080/; done\n";
-    let message = paste(&example.replace("kill $(jobs -p)", &format!("{more}kill $(jobs -p)")));
+    let output = paste(&example.replace("kill $(jobs -p)", &format!("{more}kill $(jobs -p)")));
     check(
-        &message,
+        &output,
         &["RateLimit: \"per-client\";r=4", "hello from the backend", "urn:corelane:limited"],
     );
 }

@@ -214,8 +214,8 @@ fn run_jobs(node: &Node) {
 /// Returns the state of a run, or an empty string if the run is unknown or there is no scheduler
 /// yet.
 fn run_state(node: &Node, run: u64) -> String {
-    let message = run_with(node.admin, &["job", "runs", "-o", "json"], "");
-    let runs: Vec<Value> = serde_json::from_str(&message.out).unwrap_or_default();
+    let output = run_with(node.admin, &["job", "runs", "-o", "json"], "");
+    let runs: Vec<Value> = serde_json::from_str(&output.out).unwrap_or_default();
     let run = runs.into_iter().find(|known| known["run"] == run);
     run.map_or_else(String::new, |run| run["state"].as_str().expect("a state").to_owned())
 }

@@ -38,15 +38,14 @@ fn the_catalog_opens() {
         // Clients that are connected at the same time are on different shards.
         for mut client in [(); 3].map(|()| node.client()) {
             for name in ["snapshot", "journal"] {
-                let mut report =
-                    |line: &str| resp::render(&client.call(&line.replace("NAME", name)));
-                assert_eq!(report("AUTH NAME secret"), "+OK");
-                assert_eq!(report("ACL USERS"), r#"["default" "journal" "snapshot"]"#);
-                assert_eq!(report("GET shared"), "$-1");
-                assert!(report("SET shared 1").starts_with("-NOPERM"));
-                assert_eq!(report("FCALL NAME 0"), ":7");
-                assert_eq!(report("BF.MEXISTS NAME:filter a b c d"), "[:1 :1 :1 :0]");
-                assert_eq!(report("CMS.QUERY NAME:sketch a b"), "[:5 :0]");
+                let mut call = |line: &str| resp::render(&client.call(&line.replace("NAME", name)));
+                assert_eq!(call("AUTH NAME secret"), "+OK");
+                assert_eq!(call("ACL USERS"), r#"["default" "journal" "snapshot"]"#);
+                assert_eq!(call("GET shared"), "$-1");
+                assert!(call("SET shared 1").starts_with("-NOPERM"));
+                assert_eq!(call("FCALL NAME 0"), ":7");
+                assert_eq!(call("BF.MEXISTS NAME:filter a b c d"), "[:1 :1 :1 :0]");
+                assert_eq!(call("CMS.QUERY NAME:sketch a b"), "[:5 :0]");
             }
         }
     }

@@ -46,11 +46,11 @@ fn one_shard_on_one_core(driver: &str) {
     let first = first_core();
     let cores = Some(first.clone());
     let node = Node::start_with(Options { cores, ..Options::driver(driver) });
-    let message = node.output();
-    assert!(message.contains("one shard on any core"), "{message}");
+    let log = node.output();
+    assert!(log.contains("one shard on any core"), "{log}");
     let online = fs::read_to_string("/sys/devices/system/cpu/online").expect("cores");
-    let explained = message.contains("this process may use 1");
-    assert_eq!(explained, online.trim() != first, "{message}");
+    let explained = log.contains("this process may use 1");
+    assert_eq!(explained, online.trim() != first, "{log}");
 }
 
 fn a_port_that_is_taken(driver: &str) {

@@ -278,14 +278,14 @@ fn few_open_files(driver: &str) {
     let (upstream, node, files) = with_few_files(driver);
     let mut clients: Vec<HttpClient> =
         (0..100).map(|_| HttpClient::connect(node.http[0])).collect();
-    let (mut served, mut refused, mut reported) = (0, 0, None);
+    let (mut served, mut refused, mut rejection) = (0, 0, None);
     for web in &mut clients {
         // The rejection may precede the request, in which case a reset discards the response.
         match web.try_get("/slow/1/100") {
             Ok(response) if response.status == 200 => served += 1,
             Ok(response) if response.status == 503 => {
                 refused += 1;
-                reported = Some(response);
+                rejection = Some(response);
             }
             Ok(response) => panic!("{}", response.head),
             Err(_) => refused += 1,
@@ -293,17 +293,17 @@ fn few_open_files(driver: &str) {
     }
     assert!(served >= 40 && refused > 0 && served + refused == 100, "{served} {refused}");
     assert_eq!(errors(&node, "too_many_clients"), refused);
-    let reported = reported.expect("an answer to one of those that were refused");
+    let rejection = rejection.expect("an answer to one of those that were refused");
     assert!(
-        reported.text().contains("urn:corelane:too_many_clients"),
+        rejection.text().contains("urn:corelane:too_many_clients"),
         "{}{}",
-        reported.head,
-        reported.text()
+        rejection.head,
+        rejection.text()
     );
     assert!(
-        reported.text().contains("Try again"),
+        rejection.text().contains("Try again"),
         "there is no request to report: {}",
-        reported.text()
+        rejection.text()
     );
     drop(clients);
     all_but(&node, 0, Duration::from_secs(5));

@@ -24,15 +24,17 @@ fn a_backend_that_is_down_and_comes_back() {
     let page = routes(&node);
     let failed = format!("{backend}: the last 1 request failed (connect_failed)\n");
     assert!(page.contains(&format!("{backend} ready\n")) && page.ends_with(&failed), "{page}");
-    let reported =
+    let expected_line =
         format!("a request to a backend has failed address={backend} cause=connect_failed");
-    eventually("the log has it", Duration::from_secs(10), || node.output().contains(&reported));
+    eventually("the log has it", Duration::from_secs(10), || {
+        node.output().contains(&expected_line)
+    });
     (1..5).for_each(|_| assert_eq!(ask(), 502));
     assert!(routes(&node).contains(&format!("{backend} ejected\n")), "{}", routes(&node));
     let _server = Upstream::with(backend, site);
     assert_eq!(ask(), 200, "an only endpoint gets all requests");
     assert!(routes(&node).ends_with(&format!("{backend} ready\n")), "{}", routes(&node));
-    assert_eq!(node.output().matches(&reported).count(), 1, "{}", node.output());
+    assert_eq!(node.output().matches(&expected_line).count(), 1, "{}", node.output());
 }
 
 /// Each of the three connection attempts goes to an endpoint that has not failed this request yet.

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 use support::http_client::{HttpClient, content, difference};
-use support::http_load::{Done, Load, requested};
+use support::http_load::{Done, Load, request};
 use support::http_node::{
     Folder, configured, counter, errors, expect_files_back, manifests, open_files, proxy, proxy_on,
     reload,
@@ -49,7 +49,7 @@ fn a_hundred_reloads(driver: &str) {
     assert!(done.servers["one"] > 20 && done.servers["two"] > 20, "{:?}", done.servers);
     let mut after = Done::default();
     for _ in 0..50 {
-        requested(&mut HttpClient::connect(node.http[0]), "/bytes/10", &mut after)
+        request(&mut HttpClient::connect(node.http[0]), "/bytes/10", &mut after)
             .expect("an answer");
     }
     assert_eq!(after.servers.keys().collect::<Vec<_>>(), ["two"], "the last one rules");
@@ -75,19 +75,19 @@ fn an_invalid_configuration_is_rejected_entirely(driver: &str) {
     ] {
         assert_ne!(wrong, good, "{parts:?}");
         dir.write("config.yaml", &wrong);
-        let message = node.output().len();
+        let log = node.output().len();
         assert!(!reload(&node), "{parts:?} is refused");
-        let message = node.output()[message..].to_owned();
+        let log = node.output()[log..].to_owned();
         for part in parts {
-            assert!(message.contains(part), "{part}: {message}");
+            assert!(log.contains(part), "{part}: {log}");
         }
         if line > 0 {
             let place = format!("{file}:{line}:");
-            let at = message.find(&place).unwrap_or_else(|| panic!("{place} is not in: {message}"));
+            let at = log.find(&place).unwrap_or_else(|| panic!("{place} is not in: {log}"));
             let found: String =
-                message[at + place.len()..].chars().take_while(char::is_ascii_digit).collect();
-            assert!(column == 0 || found == column.to_string(), "column {found}: {message}");
-            assert!(!found.is_empty(), "a column: {message}");
+                log[at + place.len()..].chars().take_while(char::is_ascii_digit).collect();
+            assert!(column == 0 || found == column.to_string(), "column {found}: {log}");
+            assert!(!found.is_empty(), "a column: {log}");
         }
     }
     // A pipe without a writer reads as an empty file, and does not block the reload.
@@ -116,7 +116,7 @@ fn a_server_is_killed(driver: &str) {
         let mut probes = Done::default();
         eventually("the first server gets requests", Duration::from_secs(10), || {
             let mut web = HttpClient::connect(node.http[0]);
-            requested(&mut web, "/bytes/10", &mut probes).expect("a response");
+            request(&mut web, "/bytes/10", &mut probes).expect("a response");
             probes.servers.get("one").is_some_and(|count| *count > 10)
         });
         one.kill();
@@ -140,8 +140,7 @@ fn a_server_is_killed(driver: &str) {
 fn serves_again(node: &Node, name: &str) {
     let mut done = Done::default();
     eventually(&format!("{name} serves again"), Duration::from_secs(15), || {
-        requested(&mut HttpClient::connect(node.http[0]), "/bytes/10", &mut done)
-            .expect("an answer");
+        request(&mut HttpClient::connect(node.http[0]), "/bytes/10", &mut done).expect("an answer");
         done.servers.contains_key(name)
     });
 }
@@ -199,8 +198,8 @@ fn connections_to_removed_backends_are_closed(driver: &str) {
 
 /// Slow or misbehaving clients cannot cause a backend to be ejected.
 fn clients_cannot_eject(driver: &str) {
-    let server = Upstream::with("127.0.0.1:0".parse().expect("an address"), |line, requested| {
-        match requested.target.as_str() {
+    let server = Upstream::with("127.0.0.1:0".parse().expect("an address"), |line, request| {
+        match request.target.as_str() {
             // The backend gives up on a slow client, or switches protocols before the body is
             // complete.
             "/gives-up" => {
@@ -219,7 +218,7 @@ fn clients_cannot_eject(driver: &str) {
                 line.head("Content-Length: 30000000\r\n")?;
                 (0..300).try_for_each(|_| line.write(&part)).map(|()| true)
             }
-            _ => site(line, requested),
+            _ => site(line, request),
         }
     });
     let dir = Folder::new();
@@ -254,9 +253,9 @@ fn clients_cannot_eject(driver: &str) {
 
 /// A backend that fails five times in a row is ejected for ten seconds, and then tried again.
 fn a_failing_backend_is_ejected(driver: &str) {
-    let bad = Upstream::with("127.0.0.1:0".parse().expect("an address"), |line, requested| {
-        if requested.target == "/well" {
-            return site(line, requested);
+    let bad = Upstream::with("127.0.0.1:0".parse().expect("an address"), |line, request| {
+        if request.target == "/well" {
+            return site(line, request);
         }
         line.write("HTTP/1.1 503 No\r\nContent-Length: 0\r\nX-Server: bad\r\n\r\n").map(|()| true)
     });
@@ -290,13 +289,13 @@ fn a_failing_backend_is_ejected(driver: &str) {
 }
 
 /// A handler that responds to `/held/PATH` once the file `PATH` exists.
-fn holding(line: &mut Line, requested: &ScriptRequest) -> std::io::Result<bool> {
-    let Some(file) = requested.target.strip_prefix("/held") else { return site(line, requested) };
+fn holding(line: &mut Line, request: &ScriptRequest) -> std::io::Result<bool> {
+    let Some(file) = request.target.strip_prefix("/held") else { return site(line, request) };
     comes_about(Duration::from_secs(30), || Path::new(file).exists());
     let target = "/slow/500/70000".to_owned();
     site(
         line,
-        &ScriptRequest { method: requested.method.clone(), target, head: requested.head.clone() },
+        &ScriptRequest { method: request.method.clone(), target, head: request.head.clone() },
     )
 }
 
@@ -376,15 +375,15 @@ fn shutdown_during_uploads(driver: &str) {
 fn is_refusal(reason: &str) -> bool {
     let gone = ["Connection refused", "unexpected end of file", "reset by peer", "Broken pipe"];
     // A request that arrives while the listener is closing gets a 503.
-    let reported = ["HTTP/1.1 503 ", "Connection: close", "Retry-After: "];
+    let expected_parts = ["HTTP/1.1 503 ", "Connection: close", "Retry-After: "];
     gone.iter().any(|part| reason.contains(part))
-        || reported.iter().all(|part| reason.contains(part))
+        || expected_parts.iter().all(|part| reason.contains(part))
 }
 
 /// Up to a hundred 1xx responses are forwarded. More than that result in a 502.
 fn a_flood_of_interim_responses(driver: &str) {
-    let server = Upstream::with("127.0.0.1:0".parse().expect("an address"), |line, requested| {
-        let count = requested.target[1..].parse().expect("a number");
+    let server = Upstream::with("127.0.0.1:0".parse().expect("an address"), |line, request| {
+        let count = request.target[1..].parse().expect("a number");
         for _ in 0..count {
             line.write("HTTP/1.1 103 Early Hints\r\nLink: </x.css>\r\n\r\n")?;
         }

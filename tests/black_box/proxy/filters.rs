@@ -10,10 +10,10 @@ use support::peer::free_address;
 use support::{Node, Options};
 
 /// Responds with the request head as the body.
-fn echo(line: &mut Line, requested: &ScriptRequest) -> std::io::Result<bool> {
+fn echo(line: &mut Line, request: &ScriptRequest) -> std::io::Result<bool> {
     let fields = "X-Server: a\r\nX-Secret: b\r\nAccess-Control-Allow-Origin: *\r\n";
-    line.head(&format!("{fields}Content-Length: {}\r\n", requested.head.len()))?;
-    line.write(&requested.head).map(|()| true)
+    line.head(&format!("{fields}Content-Length: {}\r\n", request.head.len()))?;
+    line.write(&request.head).map(|()| true)
 }
 
 fn documents(server: SocketAddr, rules: &str) -> String {

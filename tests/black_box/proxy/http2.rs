@@ -21,19 +21,19 @@ fn run(program: &str, args: &[&str]) -> String {
 /// Clients reach an HTTP/1.1 backend through two nodes that speak HTTP/2 to each other over TLS.
 fn clients_in_all_combinations(driver: &str) {
     let (authority, server) = (Authority::new(), Upstream::start());
-    let uses_tls = || {
+    let tls_options = || {
         let options =
             Options::driver(driver).arg("--https=127.0.0.1:0").arg("--resp-tls=127.0.0.1:0");
         authority.issue("node", "localhost").flags().into_iter().fold(options, Options::arg)
     };
-    let inner = Node::start_with(flags(uses_tls(), &[server.addr]));
+    let inner = Node::start_with(flags(tls_options(), &[server.addr]));
     let policy = "apiVersion: gateway.networking.k8s.io/v1\nkind: BackendTLSPolicy\nmetadata: {name: p}\n\
                   spec: {targetRefs: [{group: '', kind: Service, name: test}], \
                   validation: {hostname: localhost, wellKnownCACertificates: System}}\n";
     let text = manifests(&[([127, 0, 0, 1], port(&inner, "https")).into()], "", policy)
         .replace("[{port: 80}]", "[{port: 80, appProtocol: kubernetes.io/h2c}]");
     let ca = authority.file();
-    let options = uses_tls().arg("--upstream-ca").arg(path(&ca));
+    let options = tls_options().arg("--upstream-ca").arg(path(&ca));
     let outer = Node::start_with(configured(options, &authority.dir.write("a.yaml", &text)));
     let plain = format!("http://{}/bytes/300000", outer.http[0]);
     let secure = format!("https://localhost:{}/bytes/300000", port(&outer, "https"));

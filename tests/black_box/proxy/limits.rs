@@ -224,17 +224,17 @@ fn a_million_keys(driver: &str) {
     println!("{driver}: {held} bytes for {taken} buckets");
     assert!(held <= taken as u64 * 160 + (24 << 20), "{held} bytes for {taken} buckets");
     let mut web = HttpClient::connect(node.http[0]);
-    let mut requested = |key: usize| {
+    let mut send_request = |key: usize| {
         let field = format!("X-Key: {key}\r\nX-Soon: {key}\r\n");
         web.send(format!("GET /bytes/1 HTTP/1.1\r\nHost: a\r\n{field}\r\n"));
         web.response().status
     };
     for n in 0..2_000 {
         let key = n * (ROOM / 2_000) / 2; // from the first half, which all got buckets
-        assert_eq!(requested(key), 429, "key {key} is remembered");
+        assert_eq!(send_request(key), 429, "key {key} is remembered");
     }
     for key in [ROOM * 8, ROOM * 8 + 1] {
-        assert_eq!(requested(key), 503, "there is no room for another one");
+        assert_eq!(send_request(key), 503, "there is no room for another one");
     }
     assert_eq!(errors(&node, "no_bucket"), 2);
     // Buckets that refill within a millisecond are reclaimed fast enough to exceed the table's

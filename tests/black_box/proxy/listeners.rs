@@ -135,25 +135,22 @@ fn a_looping_backend_in_a_file(driver: &str) {
     for own in [port, web] {
         let bad = manifests(&[at(own)], "", &gateway);
         dir.write("config.yaml", &bad);
-        let message = node.output().len();
+        let log = node.output().len();
         assert!(!reload(&node), "it is refused");
-        let message = node.output()[message..].to_owned();
+        let log = node.output()[log..].to_owned();
         let place = format!("{}:{line}:", file.display());
-        assert!(message.contains(&place), "{place} is not in: {message}");
+        assert!(log.contains(&place), "{place} is not in: {log}");
         assert!(
-            message.contains(&at(own).to_string())
-                && message.contains("is an address of this node"),
-            "{message}"
+            log.contains(&at(own).to_string()) && log.contains("is an address of this node"),
+            "{log}"
         );
         assert_eq!(status(&node, 1), 200, "what there was goes on");
     }
     drop(node);
     await_closed(port);
     await_closed(web);
-    let Err(message) = Node::try_start(configured(options, &file)) else {
-        panic!("it must not start")
-    };
-    assert!(message.contains(&format!("{}:{line}:", file.display())), "{message}");
+    let Err(log) = Node::try_start(configured(options, &file)) else { panic!("it must not start") };
+    assert!(log.contains(&format!("{}:{line}:", file.display())), "{log}");
 }
 
 /// Returns manifests with a Gateway on each of `ports`, and a route from them to `upstream`.
@@ -192,9 +189,9 @@ fn gateways_come_and_go(driver: &str) {
     let node = Node::start_with(configured(options, &file));
     let serve_on = |ports: &[u16]| {
         dir.write("config.yaml", &on_ports(upstream.addr, ports));
-        let message = node.output().len();
+        let log = node.output().len();
         let outcome = reload(&node);
-        (outcome, node.output()[message..].to_owned())
+        (outcome, node.output()[log..].to_owned())
     };
     assert_eq!((answered(at_a), is_refused(at_b)), (200, true));
     // Count descriptors other than client and backend connections. The gauge may briefly be ahead.
@@ -207,47 +204,41 @@ fn gateways_come_and_go(driver: &str) {
     let steady = std::sync::atomic::AtomicBool::new(true);
     std::thread::scope(|scope| {
         let others = scope.spawn(|| {
-            let (mut kept, mut requested) = (HttpClient::connect(at_a), 0);
+            let (mut kept, mut request_count) = (HttpClient::connect(at_a), 0);
             while steady.load(Ordering::Relaxed) {
                 assert_eq!((kept.get("/bytes/10").status, answered(at_a)), (200, 200));
-                requested += 1;
+                request_count += 1;
             }
-            requested
+            request_count
         });
         let _end = OnDrop(|| steady.store(false, Ordering::Relaxed));
         for _ in 0..3 {
-            let (taken, message) = serve_on(&[a, b]);
-            assert!(
-                taken && message.contains(&format!("http listening on http://{at_b}")),
-                "{message}"
-            );
+            let (taken, log) = serve_on(&[a, b]);
+            assert!(taken && log.contains(&format!("http listening on http://{at_b}")), "{log}");
             let mut client = HttpClient::connect(at_b);
             assert_eq!(client.get("/bytes/10").status, 200);
 
             let mut late = HttpClient::connect(at_b);
             assert_eq!(late.get("/bytes/10").status, 200);
 
-            let (taken, message) = serve_on(&[a]);
-            assert!(taken && message.contains(&format!("no more on http://{at_b}")), "{message}");
+            let (taken, log) = serve_on(&[a]);
+            assert!(taken && log.contains(&format!("no more on http://{at_b}")), "{log}");
             assert!(is_refused(at_b));
             let response = client.get("/bytes/10");
             assert!(response.status == 404 && response.closes(), "it is let go: {}", response.head);
 
-            let (taken, message) = serve_on(&[a, b, node.resp.port()]);
-            assert!(!taken && message.contains("--resp listens on"), "{message}");
+            let (taken, log) = serve_on(&[a, b, node.resp.port()]);
+            assert!(!taken && log.contains("--resp listens on"), "{log}");
             assert_eq!((answered(at_a), is_refused(at_b)), (200, true), "as it was");
 
             let other = TcpListener::bind(at_b).expect("the port is free");
-            let (taken, message) = serve_on(&[a, b]);
-            assert!(
-                !taken && message.contains("Gateway") && message.contains("stop the program"),
-                "{message}"
-            );
+            let (taken, log) = serve_on(&[a, b]);
+            assert!(!taken && log.contains("Gateway") && log.contains("stop the program"), "{log}");
             stop_listening(&other);
             drop(other);
 
-            let (taken, message) = serve_on(&[a, b]);
-            assert!(taken, "{message}");
+            let (taken, log) = serve_on(&[a, b]);
+            assert!(taken, "{log}");
             assert_eq!(late.get("/bytes/10").status, 200, "who has waited is served again");
             assert!(serve_on(&[a]).0);
         }

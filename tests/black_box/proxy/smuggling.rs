@@ -47,7 +47,7 @@ fn requests() -> Vec<Case> {
 }
 
 /// Summarizes a request as method, target and body.
-fn reported(message: &Message) -> String {
+fn request_summary(message: &Message) -> String {
     let content = match message.content.as_slice() {
         [] => "-".to_owned(),
         content => content.iter().map(|byte| char::from(*byte)).collect(),
@@ -138,7 +138,7 @@ impl Asker {
 }
 
 /// Summarizes a response: the body of a 200, otherwise the status and cause.
-fn displayed(message: &Message) -> String {
+fn response_summary(message: &Message) -> String {
     let content: String = message.content.iter().map(|byte| char::from(*byte)).collect();
     match message.word(1) {
         "200" => content,
@@ -179,8 +179,8 @@ fn play_request(case: &Case, node: &Node, server: &Server, one_by_one: bool) -> 
     }
     for wanted in &replies {
         let Some(got) = requester.response()? else { return Err(format!("the end, not {wanted}")) };
-        if displayed(&got) != *wanted {
-            return Err(format!("the client got {:?}, not {wanted:?}", displayed(&got)));
+        if response_summary(&got) != *wanted {
+            return Err(format!("the client got {:?}, not {wanted:?}", response_summary(&got)));
         }
     }
     if refused || open || closed {
@@ -190,8 +190,8 @@ fn play_request(case: &Case, node: &Node, server: &Server, one_by_one: bool) -> 
     let mut probe = Asker::connect(node.http[0]);
     probe.send(b"GET /probe HTTP/1.1\r\nHost: x.test\r\n\r\n", false);
     let got = probe.response()?.ok_or("the probe is not answered")?;
-    if displayed(&got) != "GET /probe -" {
-        return Err(format!("the probe got {:?}", displayed(&got)));
+    if response_summary(&got) != "GET /probe -" {
+        return Err(format!("the probe got {:?}", response_summary(&got)));
     }
     seen.push("GET /probe -".into());
     if cut.is_some() {
@@ -208,7 +208,7 @@ fn judge(seen: &[Seen], wanted: &[String], cut: Option<&str>) -> Result<(), Stri
     let mut requests = Vec::new();
     for one in seen {
         match one {
-            Seen::Request(_, message) => requests.push(reported(message)),
+            Seen::Request(_, message) => requests.push(request_summary(message)),
             // It is unspecified how much of a request is forwarded before it is rejected.
             Seen::Cut(line) if Some(line.as_str()) == cut => {}
             Seen::Cut(line) => return Err(format!("a request was aborted: {line}")),
@@ -257,7 +257,7 @@ fn counted(
 fn no_request_is_smuggled(driver: &str) {
     let server = Server::start(
         From::Node,
-        Arc::new(|message| (response(reported(message).as_bytes()), false)),
+        Arc::new(|message| (response(request_summary(message).as_bytes()), false)),
     );
     let node = node(driver, server.at);
     let (mut wrong, cases) = (Vec::new(), requests());
@@ -297,8 +297,8 @@ fn play_answer(case: &Case, node: &Node, server: &Server) -> Result<(), String> 
     }
     requester.send(b"GET /second HTTP/1.1\r\nHost: x.test\r\n\r\n", false);
     let next = requester.response()?.ok_or("the end instead of the second answer")?;
-    if displayed(&next) != "GET /second -" {
-        return Err(format!("the second answer is {:?}", displayed(&next)));
+    if response_summary(&next) != "GET /second -" {
+        return Err(format!("the second answer is {:?}", response_summary(&next)));
     }
     let seen = server.take();
     let wanted = ["GET /first -", "GET /second -"].map(str::to_owned);
@@ -325,7 +325,7 @@ fn no_response_is_smuggled(driver: &str) {
         From::Node,
         Arc::new(move |message| match message.word(1) {
             "/first" => (first.lock().expect("nobody has failed").clone(), false),
-            _ => (response(reported(message).as_bytes()), false),
+            _ => (response(request_summary(message).as_bytes()), false),
         }),
     );
     let node = node(driver, server.at);

@@ -53,8 +53,8 @@ pub(crate) fn subject(port: u16, name: &str) -> String {
 }
 
 /// A handler that responds with the value of `X-Forwarded-Proto`.
-fn scheme(line: &mut Line, requested: &ScriptRequest) -> std::io::Result<bool> {
-    let scheme = requested.field("x-forwarded-proto").unwrap_or("none").to_owned();
+fn scheme(line: &mut Line, request: &ScriptRequest) -> std::io::Result<bool> {
+    let scheme = request.field("x-forwarded-proto").unwrap_or("none").to_owned();
     line.head(&format!("Content-Length: {}\r\n", scheme.len()))?;
     line.write(scheme).map(|()| true)
 }
@@ -612,7 +612,7 @@ fn tcp_routes(driver: &str) {
         assert_eq!((response.status, response.body.len()), (200, 10_000), "{}", node.output());
     };
     both_pass();
-    let uses_tls = format!(
+    let tls_documents = format!(
         "---\napiVersion: v1\nkind: Service\nmetadata: {{name: web}}\n\
          spec: {{ports: [{{port: 1, appProtocol: https}}]}}\n---\n\
          apiVersion: discovery.k8s.io/v1\nkind: EndpointSlice\nmetadata:\n  name: web\n  \
@@ -620,7 +620,7 @@ fn tcp_routes(driver: &str) {
          endpoints: [{{addresses: [127.0.0.1]}}]\nports: [{{port: {}}}]\n",
         web.port
     );
-    documents(&web, "", &format!("{}{uses_tls}", requests("web")));
+    documents(&web, "", &format!("{}{tls_documents}", requests("web")));
     assert!(reload(&node), "{}", node.output());
     both_pass();
 
@@ -633,9 +633,9 @@ fn tcp_routes(driver: &str) {
     client.write_all(b"hello").expect("send");
     let own = client.local_addr().expect("an address").port();
     let expected = format!("PROXY TCP4 127.0.0.1 127.0.0.1 {own} {}\r\nhello", at.port());
-    let mut reported = vec![0; expected.len()];
-    client.read_exact(&mut reported).expect("the bytes that the backend received");
-    assert_eq!(String::from_utf8_lossy(&reported), expected);
+    let mut received = vec![0; expected.len()];
+    client.read_exact(&mut received).expect("the bytes that the backend received");
+    assert_eq!(String::from_utf8_lossy(&received), expected);
 
     documents(&web, "", &policy("another.internal"));
     assert!(reload(&node), "{}", node.output());

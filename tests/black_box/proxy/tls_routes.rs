@@ -65,9 +65,8 @@ fn telling(name: &'static str, connections: &Arc<AtomicUsize>) -> Server {
     Server::start(move |mut stream| {
         connections.fetch_add(1, Ordering::Relaxed);
         let mut all = Vec::new();
-        let reported =
-            stream.write_all(name.as_bytes()).and_then(|()| stream.read_to_end(&mut all));
-        let _ = reported.and_then(|_| stream.write_all(&all));
+        let result = stream.write_all(name.as_bytes()).and_then(|()| stream.read_to_end(&mut all));
+        let _ = result.and_then(|_| stream.write_all(&all));
     })
 }
 

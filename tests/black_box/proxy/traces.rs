@@ -15,8 +15,8 @@ use support::{Node, Options};
 const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
 
 /// A handler that responds with the request's `traceparent` and `tracestate`.
-fn reported(line: &mut Line, requested: &ScriptRequest) -> std::io::Result<bool> {
-    let field = |name| requested.field(name).unwrap_or("none").to_owned();
+fn echo_trace_headers(line: &mut Line, request: &ScriptRequest) -> std::io::Result<bool> {
+    let field = |name| request.field(name).unwrap_or("none").to_owned();
     let text = format!("{} {}", field("traceparent"), field("tracestate"));
     line.head(&format!("Content-Length: {}\r\n", text.len()))?;
     line.write(text).map(|()| true)
@@ -56,7 +56,7 @@ fn collector() -> (SocketAddr, Receiver<Value>) {
 }
 
 fn spans_follow_requests(driver: &str) {
-    let server = Upstream::with("127.0.0.1:0".parse().expect("an address"), reported);
+    let server = Upstream::with("127.0.0.1:0".parse().expect("an address"), echo_trace_headers);
     let (address, spans) = collector();
     let options = Options::driver(driver).arg("--otlp").arg(format!("http://{address}"));
     let node = Node::start_with(flags(options, &[server.addr]));
@@ -98,7 +98,7 @@ fn spans_follow_requests(driver: &str) {
 
 /// Without a collector, no trace is started, and a client's `traceparent` is forwarded unchanged.
 fn without_a_collector_traceparent_is_unchanged(driver: &str) {
-    let server = Upstream::with("127.0.0.1:0".parse().expect("an address"), reported);
+    let server = Upstream::with("127.0.0.1:0".parse().expect("an address"), echo_trace_headers);
     let node = Node::start_with(flags(Options::driver(driver), &[server.addr]));
     let mut client = HttpClient::connect(node.http[0]);
     assert_eq!(client.get("/").text(), "none none");

@@ -13,15 +13,15 @@ use support::{BUSY, Node, Options, eventually};
 const SOON: Duration = Duration::from_secs(10);
 
 /// A handler that echoes the `X-Forwarded-For` and `Forwarded` headers.
-fn reported(line: &mut Line, requested: &ScriptRequest) -> std::io::Result<bool> {
-    let text = requested.field("x-forwarded-for").unwrap_or("nothing").to_owned();
-    let forwarded = requested.field("forwarded").unwrap_or("nothing");
+fn echo_forwarding_headers(line: &mut Line, request: &ScriptRequest) -> std::io::Result<bool> {
+    let text = request.field("x-forwarded-for").unwrap_or("nothing").to_owned();
+    let forwarded = request.field("forwarded").unwrap_or("nothing");
     line.head(&format!("Content-Length: {}\r\nForwarded: {forwarded}\r\n", text.len()))?;
     line.write(text).map(|()| true)
 }
 
 fn server() -> Upstream {
-    Upstream::with("127.0.0.1:0".parse().expect("an address"), reported)
+    Upstream::with("127.0.0.1:0".parse().expect("an address"), echo_forwarding_headers)
 }
 
 fn ask(client: &mut HttpClient, fields: &str) -> String {

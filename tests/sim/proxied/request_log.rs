@@ -208,9 +208,9 @@ impl RequestLog {
     ) -> Result<usize, String> {
         let allowed = self.servers_of(n, at);
         let entry = self.entries.get(n).ok_or("a request that nobody has sent")?;
-        let requested = &entry.request;
-        if requested.bad || requested.dead {
-            return Err(format!("request {n} must not be looked at: {requested:?}"));
+        let request = &entry.request;
+        if request.bad || request.dead {
+            return Err(format!("request {n} must not be looked at: {request:?}"));
         }
         if entry.head_at.is_none() {
             return Err(format!("request {n} is here before its head was sent"));
@@ -219,7 +219,7 @@ impl RequestLog {
             return Err(format!("request {n} is none for server {server}: {allowed:?}"));
         }
         if let Some(last) = entry.attempts.last() {
-            may_repeat(n, requested, last, entry.attempts.len())?;
+            may_repeat(n, request, last, entry.attempts.len())?;
             self.replays += 1;
         }
         let attempts = &mut self.entries[n].attempts;
@@ -254,7 +254,7 @@ impl RequestLog {
     pub fn own_answer(&mut self, n: usize, cause: &str, now: Nanos) -> Result<(), String> {
         *self.causes.entry(cause.to_owned()).or_default() += 1;
         let entry = &self.entries[n];
-        let (requested, since) = (&entry.request, entry.head_at.or(entry.first_at).unwrap_or(now));
+        let (request, since) = (&entry.request, entry.head_at.or(entry.first_at).unwrap_or(now));
         let took = Nanos(now.since(since).0 + TICK.0);
         let from = entry.first_at.unwrap_or(now);
         let at_servers = |counts: &BTreeMap<usize, u64>| {
@@ -265,13 +265,13 @@ impl RequestLog {
             .last()
             .is_some_and(|last| last.said_all && last.sound && last.end != End::Reset);
         let fails = self.healed.is_none_or(|healed| from < healed) && !answered;
-        let timed = requested.route == TIMED;
+        let timed = request.route == TIMED;
         let possible = match cause {
             "no_path" => self.leads(n, from, now, |_, to| to.is_none()),
             "no_endpoint" => {
                 self.leads(n, from, now, |map, to| to.is_some_and(|s| map.members[s].is_empty()))
             }
-            "limited" => matches!(requested.route, KEYED | TWICE),
+            "limited" => matches!(request.route, KEYED | TWICE),
             "connect_failed" => fails && at_servers(&self.refused),
             "connect_timeout" => took >= CONNECT && at_servers(&self.silent),
             "upstream_closed" | "upstream_reset" => fails && at_servers(&self.broken),
@@ -283,13 +283,13 @@ impl RequestLog {
             "request_timeout" => timed && took >= ms(REQUEST_MS),
             "draining" => self.drains,
             "slow_head" => entry.first_at.is_some_and(|first| now.since(first) >= HEAD),
-            "slow_body" => requested.len > 0 && (took >= HEAD || timed && took >= ms(REQUEST_MS)),
+            "slow_body" => request.len > 0 && (took >= HEAD || timed && took >= ms(REQUEST_MS)),
             _ => false,
         };
-        if possible && !requested.bad && !requested.dead {
+        if possible && !request.bad && !request.dead {
             return Ok(());
         }
-        Err(format!("request {n} cannot end so: {cause} after {took:?}; {requested:?}, {:?}", {
+        Err(format!("request {n} cannot end so: {cause} after {took:?}; {request:?}, {:?}", {
             entry.attempts.iter().map(brief).collect::<Vec<_>>()
         }))
     }
@@ -324,21 +324,23 @@ impl RequestLog {
             return Err(format!("client {client} got the answer {named} to request {n}"));
         }
         let attempt = attempt.parse().ok().and_then(|a: usize| self.entries[n].attempts.get(a));
-        let message = attempt.ok_or_else(|| format!("nobody has said {named}"))?;
-        let requested = &self.entries[n].request;
-        if message.status != status {
-            return Err(format!("{named} was {}, and is {status}", message.status));
+        let attempt_made = attempt.ok_or_else(|| format!("nobody has said {named}"))?;
+        let request = &self.entries[n].request;
+        if attempt_made.status != status {
+            return Err(format!("{named} was {}, and is {status}", attempt_made.status));
         }
-        let expected: &[u8] = if requested.method == "HEAD" { b"" } else { &message.content };
+        let expected: &[u8] = if request.method == "HEAD" { b"" } else { &attempt_made.content };
         if !expected.starts_with(content) {
             return Err(format!("{named}: other bytes among {}", content.len()));
         }
-        if whole && (content.len() != expected.len() || !message.said_all || !message.sound) {
+        if whole
+            && (content.len() != expected.len() || !attempt_made.said_all || !attempt_made.sound)
+        {
             return Err(format!(
                 "{named} is taken for whole with {} of {} bytes; {}",
                 content.len(),
                 expected.len(),
-                brief(message)
+                brief(attempt_made)
             ));
         }
         Ok(())
@@ -346,20 +348,15 @@ impl RequestLog {
 }
 
 /// Checks that a request may be retried after the attempt `last`.
-fn may_repeat(
-    n: usize,
-    requested: &RequestInfo,
-    last: &Attempt,
-    times: usize,
-) -> Result<(), String> {
-    let idempotent = ["GET", "HEAD", "PUT", "DELETE", "OPTIONS"].contains(&requested.method);
+fn may_repeat(n: usize, request: &RequestInfo, last: &Attempt, times: usize) -> Result<(), String> {
+    let idempotent = ["GET", "HEAD", "PUT", "DELETE", "OPTIONS"].contains(&request.method);
     // RFC 9112 section 9.3.1: retry only if the connection died before any response byte. A reset
     // may have discarded bytes that were sent.
     let died = last.end == End::Reset || last.end == End::Closed && last.message == 0;
     if idempotent && died && times < 2 {
         return Ok(());
     }
-    Err(format!("request {n} came {} times: {requested:?} after {}", times + 1, brief(last)))
+    Err(format!("request {n} came {} times: {request:?} after {}", times + 1, brief(last)))
 }
 
 /// Describes an attempt, without its body.

@@ -92,21 +92,16 @@ const GARBAGE: [&str; 5] = [
 ];
 
 /// Generates the response to one attempt of a request.
-pub fn response(
-    dice: &mut Dice<'_>,
-    n: usize,
-    attempt: usize,
-    requested: &RequestInfo,
-) -> Response {
+pub fn response(dice: &mut Dice<'_>, n: usize, attempt: usize, request: &RequestInfo) -> Response {
     // A response to HEAD ends with its head, even if its framing headers are wrong.
-    if requested.method != "HEAD" && dice.falls(Event::Garbage, 4) {
+    if request.method != "HEAD" && dice.falls(Event::Garbage, 4) {
         let bytes = dice.rng.pick(&GARBAGE).as_bytes().to_vec();
         return Response { sound: false, ..plain(bytes, 0, Vec::new()) };
     }
     let named = format!("X-Answer: {n}.{attempt}\r\n");
     let mut interim = Vec::new();
     let mut interims = 0;
-    if requested.expects {
+    if request.expects {
         interim.extend(b"HTTP/1.1 100 Continue\r\n\r\n");
         interims += 1;
     }
@@ -114,13 +109,13 @@ pub fn response(
         interim.extend(format!("HTTP/1.1 103 Early Hints\r\n{named}\r\n").bytes());
         interims += 1;
     }
-    let switches = requested.upgrade && !dice.rng.chance(20);
+    let switches = request.upgrade && !dice.rng.chance(20);
     let mut response = if switches {
         let head =
             format!("HTTP/1.1 101 Switching\r\n{named}Connection: Upgrade\r\nUpgrade: sim\r\n\r\n");
         Response { switches, ..plain(head.into_bytes(), 101, Vec::new()) }
     } else {
-        with_content(dice, n, attempt, requested, &named)
+        with_content(dice, n, attempt, request, &named)
     };
     if let Some((at, _)) = &mut response.stop {
         *at += interim.len();
@@ -153,7 +148,7 @@ fn with_content(
     dice: &mut Dice<'_>,
     n: usize,
     attempt: usize,
-    requested: &RequestInfo,
+    request: &RequestInfo,
     named: &str,
 ) -> Response {
     let mut status = *dice.rng.pick(&[200, 200, 200, 200, 201, 204, 302, 304, 404, 500]);
@@ -168,7 +163,7 @@ fn with_content(
     if closes {
         head.extend(b"Connection: close\r\n");
     }
-    let (head_only, shape) = (requested.method == "HEAD", dice.rng.below(2));
+    let (head_only, shape) = (request.method == "HEAD", dice.rng.below(2));
     let mut out = head;
     let until_close = !bare && !head_only && dice.falls(Event::UntilClose, 15);
     let mut framed = Vec::new();

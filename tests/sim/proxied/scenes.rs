@@ -14,8 +14,8 @@ impl Scene {
         let (server, _) = self.0.net.borrow_mut().next_connect().expect("its server is called");
         self.0.net.borrow_mut().answer_connect(server, true);
         self.settle();
-        let requested = self.read(server);
-        assert!(requested.0.starts_with(b"GET /a HTTP/1.1\r\n"), "{requested:?}");
+        let request = self.read(server);
+        assert!(request.0.starts_with(b"GET /a HTTP/1.1\r\n"), "{request:?}");
         let response = "HTTP/1.1 101 Switching\r\nConnection: Upgrade\r\nUpgrade: x\r\n\r\n";
         self.write(server, response.as_bytes());
         let answered = self.read(client);

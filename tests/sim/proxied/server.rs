@@ -248,8 +248,8 @@ impl Conn {
             self.asked_whole = true;
             log.entries[n].attempts[a].asked_whole = true;
         }
-        let requested = log.entries[n].request.clone();
-        if self.response.is_none() && (whole || self.early || requested.expects) {
+        let request = log.entries[n].request.clone();
+        if self.response.is_none() && (whole || self.early || request.expects) {
             self.compose(log, dice, n, a);
         }
         Ok(())

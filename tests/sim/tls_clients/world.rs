@@ -141,10 +141,10 @@ impl<'a> World<'a> {
             net.served() == 0 || net.now().mono > end
         })?;
         let open = self.node.net.borrow().served();
-        let uses_tls = self.node.tls_count("tls_connections", None);
-        match (open, uses_tls) {
+        let tls_connections = self.node.tls_count("tls_connections", None);
+        match (open, tls_connections) {
             (0, 0) => Ok(()),
-            _ => Err(format!("all are gone; {open} are open, and {uses_tls} have TLS")),
+            _ => Err(format!("all are gone; {open} are open, and {tls_connections} have TLS")),
         }
     }
 
@@ -246,9 +246,9 @@ impl Upstream {
     fn act(&mut self, net: &mut Net) {
         let end = net.read(self.link, usize::MAX, &mut self.inbox);
         while let Some(head) = self.inbox.windows(4).position(|part| part == b"\r\n\r\n") {
-            let requested: Vec<u8> = self.inbox.drain(..head + 4).collect();
+            let request_head: Vec<u8> = self.inbox.drain(..head + 4).collect();
             let digits =
-                requested.iter().skip("GET /".len()).take_while(|byte| byte.is_ascii_digit());
+                request_head.iter().skip("GET /".len()).take_while(|byte| byte.is_ascii_digit());
             let length = digits.fold(0, |sum, digit| 10 * sum + usize::from(digit - b'0'));
             let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n");
             self.unsent.extend_from_slice(head.as_bytes());

@@ -143,20 +143,20 @@ impl ApiServer {
         let mut object = Value::Null;
         let is_reached = comes_about(LIMIT, || {
             object = self.get(kind, name);
-            let node_info = node_info(&object);
-            expected.split_whitespace().all(|wanted| node_info.iter().any(|fact| fact == wanted))
+            let properties = properties_of(&object);
+            expected.split_whitespace().all(|wanted| properties.iter().any(|fact| fact == wanted))
         });
         assert!(is_reached, "{kind} {name} lacks one of {expected}: {}", object["status"]);
     }
 }
 
-fn node_info(object: &Value) -> Vec<String> {
+fn properties_of(object: &Value) -> Vec<String> {
     let items = |list: &Value| list.as_array().cloned().unwrap_or_default();
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let status = &object["status"];
     let parts = ["listeners", "parents", "ancestors"].map(|field| items(&status[field])).concat();
-    let mut node_info = vec![format!("parts={}", parts.len())];
-    node_info.extend(
+    let mut properties = vec![format!("parts={}", parts.len())];
+    properties.extend(
         items(&status["addresses"]).iter().map(|it| format!("address={}", text(&it["value"]))),
     );
     for part in parts.iter().chain([status]) {
@@ -170,13 +170,13 @@ fn node_info(object: &Value) -> Vec<String> {
             if is_current || object["kind"] == "CustomResourceDefinition" {
                 let fact =
                     format!("{prefix}{}={}", text(&condition["type"]), text(&condition["status"]));
-                node_info.extend([format!("{fact}:{}", text(&condition["reason"])), fact]);
+                properties.extend([format!("{fact}:{}", text(&condition["reason"])), fact]);
             }
         }
         let kinds: Vec<_> =
             items(&part["supportedKinds"]).iter().map(|it| text(&it["kind"])).collect();
-        node_info.push(format!("{prefix}kinds={}", kinds.join(",")));
-        node_info.push(format!("{prefix}routes={}", part["attachedRoutes"]));
+        properties.push(format!("{prefix}kinds={}", kinds.join(",")));
+        properties.push(format!("{prefix}routes={}", part["attachedRoutes"]));
     }
-    node_info
+    properties
 }

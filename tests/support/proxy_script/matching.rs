@@ -167,10 +167,10 @@ fn until(bytes: &[u8], ends: impl Fn(u8) -> bool, what: &str) -> Found {
 
 /// Escapes and truncates bytes for a failure message, breaking the line after each LF.
 pub fn displayed(bytes: &[u8]) -> String {
-    const MAX_COUNT: usize = 1_500;
+    const MAX_DISPLAYED_BYTES: usize = 1_500;
     let text: String = bytes
         .iter()
-        .take(MAX_COUNT)
+        .take(MAX_DISPLAYED_BYTES)
         .map(|byte| match byte {
             b'\n' => "\\n\n    ".into(),
             b'\r' => "\\r".into(),
@@ -179,8 +179,11 @@ pub fn displayed(bytes: &[u8]) -> String {
             other => format!("\\x{other:02x}"),
         })
         .collect();
-    let more =
-        if bytes.len() > MAX_COUNT { format!("... ({} bytes)", bytes.len()) } else { "".into() };
+    let more = if bytes.len() > MAX_DISPLAYED_BYTES {
+        format!("... ({} bytes)", bytes.len())
+    } else {
+        "".into()
+    };
     text + &more
 }
 

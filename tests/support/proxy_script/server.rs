@@ -91,7 +91,7 @@ fn serve(
     stream.set_nodelay(true).expect("no delay");
     stream.set_read_timeout(Some(Duration::from_millis(100))).expect("a limit");
     let (mut bytes, mut buffer) = (Vec::new(), vec![0; 64 << 10]);
-    let notify = |what| seen.lock().expect("nobody has failed").push(what);
+    let record = |what| seen.lock().expect("nobody has failed").push(what);
     while !stop.load(Ordering::Acquire) {
         match stream.read(&mut buffer) {
             Ok(0) => break,
@@ -104,17 +104,17 @@ fn serve(
                 Found::Message(message) => {
                     bytes.drain(..message.len);
                     let (out, last) = response(&message);
-                    notify(Seen::Request(n, message));
+                    record(Seen::Request(n, message));
                     if stream.write_all(&out).is_err() || last {
                         return;
                     }
                 }
                 Found::More(_) => break,
-                Found::Bad(reason) => return notify(Seen::Bad(reason)),
+                Found::Bad(reason) => return record(Seen::Bad(reason)),
             }
         }
     }
     if let Found::More(Some(line)) = read_from(from, &bytes, true, false) {
-        notify(Seen::Cut(line));
+        record(Seen::Cut(line));
     }
 }

@@ -97,9 +97,10 @@ impl Sockets {
         self.generations += 1;
         let end = Instant::now() + TIMEOUT;
         let response = loop {
-            let message = self.node.errors_after(before);
-            let reported = |l: &&str| l.contains("is published") || l.contains("stays as it was");
-            if let Some(line) = message.lines().find(reported) {
+            let log = self.node.errors_after(before);
+            let is_reload_result =
+                |l: &&str| l.contains("is published") || l.contains("stays as it was");
+            if let Some(line) = log.lines().find(is_reload_result) {
                 break line.to_owned();
             }
             assert!(Instant::now() < end, "SIGHUP was not heard:\n{}", self.node.output());

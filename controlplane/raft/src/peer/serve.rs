@@ -26,7 +26,7 @@ const MAX_UNAUTHENTICATED_BYTES: u32 = 4 << 10;
 /// Maximum concurrent connections. Each other node opens a few.
 const MAX_CONNECTIONS: usize = 1_024;
 /// Delay after a failed `accept`.
-const RETRY_DELAY: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The origin of an RPC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,7 +77,7 @@ pub async fn serve(listener: TcpListener, endpoint: Arc<Endpoint>, services: Arc
             Ok((stream, _)) => stream,
             Err(error) => {
                 tracing::warn!(target: LOG_TARGET, %error, "cannot accept a connection on the peer port");
-                tokio::time::sleep(RETRY_DELAY).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             }
         };

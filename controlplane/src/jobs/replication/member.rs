@@ -134,8 +134,8 @@ impl Member {
         }
         let address = own.members.get(&leader).ok_or("its address is not known")?;
         let mut peer = Peer::new(self.endpoint.clone(), leader, address);
-        let requested = peer.call(JOB_CALLS, HAND_OVER, b"null", INTERVAL).await;
-        requested.map(drop).map_err(|error| error.to_string())
+        let hand_over_result = peer.call(JOB_CALLS, HAND_OVER, b"null", INTERVAL).await;
+        hand_over_result.map(drop).map_err(|error| error.to_string())
     }
 }
 

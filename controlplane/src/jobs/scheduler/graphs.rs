@@ -201,7 +201,7 @@ impl Scheduler {
         };
         let depends_on = known.spec.depends_on.iter();
         let all: Vec<_> = depends_on.filter_map(|on| Some((on, endings(on)?))).collect();
-        let reported = |is_good: bool| {
+        let describe = |is_good: bool| {
             let ended = all.iter().flat_map(|(on, endings)| endings.iter().map(move |it| (on, it)));
             let ended = ended.filter(|(_, ending)| is_good == (**ending == Ending::Succeeded));
             ended
@@ -209,8 +209,8 @@ impl Scheduler {
                 .map(|(on, ending)| format!("{on} is {ending:?}"))
                 .collect::<Vec<_>>()
         };
-        let reported = [reported(false), reported(true)].into_iter().find(|it| !it.is_empty());
-        format!("{} (triggerRule: {})", reported.unwrap_or_default().join(", "), known.spec.rule)
+        let endings = [describe(false), describe(true)].into_iter().find(|it| !it.is_empty());
+        format!("{} (triggerRule: {})", endings.unwrap_or_default().join(", "), known.spec.rule)
     }
 
     /// The runs to repeat in a failed graph run: the failed steps, and the steps downstream of

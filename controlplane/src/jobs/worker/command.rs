@@ -229,7 +229,7 @@ async fn attend(
         process_tree::kill_group(group);
         process_tree::kill_marked(|value| value == tree);
     };
-    let reported = watch(group);
+    let exit_fd = watch(group);
     let limit = assignment.timeout.unwrap_or(Duration::MAX);
     let mut deadline = std::pin::pin!(sleep(limit));
     let (mut buffer, mut is_open, mut early) = (vec![0; 16 << 10], true, None);
@@ -239,7 +239,7 @@ async fn attend(
                 Ok(length @ 1..) => output.write(&buffer[..length]),
                 _ => is_open = false,
             },
-            status = ended(child, reported.as_ref()) => break status,
+            status = ended(child, exit_fd.as_ref()) => break status,
             () = &mut deadline => match early {
                 None => {
                     early = Some((Ending::TimedOut, format!("longer than {limit:?}")));
@@ -313,15 +313,15 @@ fn watch(process: Pid) -> Option<AsyncFd<OwnedFd>> {
 }
 
 /// Waits for the child to exit. Cancel safe.
-async fn ended(child: &mut Child, reported: Option<&AsyncFd<OwnedFd>>) -> io::Result<ExitStatus> {
+async fn ended(child: &mut Child, exit_fd: Option<&AsyncFd<OwnedFd>>) -> io::Result<ExitStatus> {
     loop {
         if let Some(status) = child.try_wait()? {
             return Ok(status);
         }
-        match reported {
+        match exit_fd {
             None => sleep(LOOK).await,
-            Some(reported) => {
-                let mut ready = reported.readable().await?;
+            Some(exit_fd) => {
+                let mut ready = exit_fd.readable().await?;
                 if let Some(status) = child.try_wait()? {
                     return Ok(status);
                 }

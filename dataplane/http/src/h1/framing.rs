@@ -256,8 +256,8 @@ impl HeadSummary {
     #[inline]
     pub(super) fn upgrade(&self, version: Version) -> Option<Span> {
         // RFC 9110 section 7.8: it MUST be ignored in a request of HTTP/1.0.
-        let requested = self.asks_upgrade && self.upgrades == 1 && version == Version::Http11;
-        self.upgrade.filter(|value| requested && !value.is_empty())
+        let wants_upgrade = self.asks_upgrade && self.upgrades == 1 && version == Version::Http11;
+        self.upgrade.filter(|value| wants_upgrade && !value.is_empty())
     }
 
     /// Marks the fields that Connection names.

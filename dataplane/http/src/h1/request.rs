@@ -125,7 +125,7 @@ fn conclude(
 ) -> Result<RequestHead, ParseError> {
     let version = line.version;
     let body = summary.framing(version)?;
-    let requested = match summary.host {
+    let target_host = match summary.host {
         Some(span) => Some(authority::authority(window, span)?),
         // RFC 9112 section 3.2: MUST be answered 400.
         None if version == Version::Http11 => return Err(ParseError::HostMissing),
@@ -133,7 +133,7 @@ fn conclude(
     };
     // RFC 9112 section 3.2.2: the target's host takes precedence, and Host MUST be regenerated from
     // it.
-    let requested = line.authority.or(requested);
+    let target_host = line.authority.or(target_host);
     if !line.target.plain && !limits.is_lenient {
         target::check_percents(line.target.path.of(window))?;
     }
@@ -147,9 +147,9 @@ fn conclude(
         name: line.name,
         method: line.method,
         target: line.target,
-        host: requested.map_or(nobody, |requested| requested.host),
-        port: requested.and_then(|requested| requested.port),
-        authority: requested.map_or(nobody, |requested| requested.whole),
+        host: target_host.map_or(nobody, |it| it.host),
+        port: target_host.and_then(|it| it.port),
+        authority: target_host.map_or(nobody, |it| it.whole),
         version,
         body,
         keep_alive: summary.persists(version),

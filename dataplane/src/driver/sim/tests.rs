@@ -520,7 +520,7 @@ fn in_flight_data_may_arrive_after_a_pause() {
 fn a_rejected_client_gets_the_message() {
     let net = Net::new(1, RULES, 1);
     let mut driver = SimDriver::new(net.clone(), 0);
-    let (reported, dropped) = {
+    let (rejected, dropped) = {
         let mut net = net.borrow_mut();
         (net.connect().unwrap(), net.connect().unwrap())
     };
@@ -533,7 +533,7 @@ fn a_rejected_client_gets_the_message() {
         }
     }
     net.borrow_mut().apply_outcomes();
-    let mut clients = [(reported, "no end"), (dropped, " end")]
+    let mut clients = [(rejected, "no end"), (dropped, " end")]
         .map(|(n, seen)| (Simulated(net.clone(), n), seen));
     for (client, seen) in &mut clients {
         client.settle();

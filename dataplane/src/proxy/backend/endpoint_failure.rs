@@ -117,9 +117,9 @@ impl ActiveConfig {
     }
 
     /// Records a response or an accepted connection, for a request that started at the given time.
-    pub(crate) fn endpoint_succeeded(&self, target: &Target, requested: Nanos) {
+    pub(crate) fn endpoint_succeeded(&self, target: &Target, sent_at: Nanos) {
         if let Some(endpoint) = self.find(target) {
-            endpoint.shared.health.succeeded(requested);
+            endpoint.shared.health.succeeded(sent_at);
         }
     }
 }
@@ -141,7 +141,7 @@ mod tests {
             assert_eq!((last.get(), failure.to_string()), (Some(failure), text.into()));
         }
         let second = Nanos::SECOND.0;
-        let reported = [1, 2, 10, 11, 12].map(|at| last.may_log(Nanos(at * second)));
-        assert_eq!(reported, [true, false, false, true, false]);
+        let logged = [1, 2, 10, 11, 12].map(|at| last.may_log(Nanos(at * second)));
+        assert_eq!(logged, [true, false, false, true, false]);
     }
 }

@@ -218,9 +218,9 @@ impl Writer {
             }
             self.parker.prepare_to_park();
             let quiet = self.shards.iter().all(|end| end.from.is_empty());
-            let request = self.shared.closed.load(Ordering::Acquire)
+            let is_signalled = self.shared.closed.load(Ordering::Acquire)
                 || self.shared.reopen.load(Ordering::Acquire);
-            if quiet && !request {
+            if quiet && !is_signalled {
                 self.shared.eventfd.wait();
             }
             self.parker.unpark();

@@ -88,15 +88,15 @@ pub(crate) fn write_constant(out: &mut Vec<u8>, name: &str, (quota, window): (u6
 
 /// Appends the headers for one limit. `t` is the time until the next token, not until the bucket is
 /// full.
-pub(crate) fn write_fields(out: &mut Vec<u8>, constant: &[u8], message: LimitStatus) {
-    let reset = if message.limited { message.retry_after } else { Some(message.more_after) };
+pub(crate) fn write_fields(out: &mut Vec<u8>, constant: &[u8], status: LimitStatus) {
+    let reset = if status.limited { status.retry_after } else { Some(status.more_after) };
     out.extend_from_slice(constant);
-    decimal(out, message.remaining);
+    decimal(out, status.remaining);
     if let Some(reset) = reset {
         pair(out, b";t=", reset);
     }
     out.extend_from_slice(b"\r\n");
-    if let (true, Some(seconds)) = (message.limited, message.retry_after) {
+    if let (true, Some(seconds)) = (status.limited, status.retry_after) {
         pair(out, b"Retry-After: ", seconds);
         out.extend_from_slice(b"\r\n");
     }
@@ -143,15 +143,15 @@ mod tests {
     #[test]
     fn headers_report_the_decision() {
         let mut out = Vec::new();
-        let message =
+        let status =
             LimitStatus { limited: false, remaining: 19, retry_after: None, more_after: 1 };
-        write_fields(&mut out, &constant_fields("per-client", (100, 1)), message);
+        write_fields(&mut out, &constant_fields("per-client", (100, 1)), status);
         let expect = "RateLimit-Policy: \"per-client\";q=100;w=1\r\n\
                       RateLimit: \"per-client\";r=19;t=1\r\n";
         assert_eq!(String::from_utf8(std::mem::take(&mut out)).unwrap(), expect);
-        let message =
+        let status =
             LimitStatus { limited: true, remaining: 0, retry_after: Some(3), more_after: 9 };
-        write_fields(&mut out, &constant_fields("x", (1, 9)), message);
+        write_fields(&mut out, &constant_fields("x", (1, 9)), status);
         let expect = "RateLimit-Policy: \"x\";q=1;w=9\r\nRateLimit: \"x\";r=0;t=3\r\n\
                       Retry-After: 3\r\n";
         assert_eq!(String::from_utf8(out).unwrap(), expect);
@@ -159,12 +159,12 @@ mod tests {
 
     #[test]
     fn parses_throttle_replies() {
-        let message = parse_throttle_reply(b"*5\r\n:0\r\n:20\r\n:19\r\n:-1\r\n:1\r\n");
+        let status = parse_throttle_reply(b"*5\r\n:0\r\n:20\r\n:19\r\n:-1\r\n:1\r\n");
         let expect =
             ThrottleReply { limited: false, remaining: 19, retry_after: None, reset_after: 1 };
-        assert_eq!(message, Some(expect));
-        let message = parse_throttle_reply(b"*5\r\n:1\r\n:20\r\n:0\r\n:0\r\n:1\r\n").unwrap();
-        assert_eq!((message.limited, message.retry_after), (true, Some(1)));
+        assert_eq!(status, Some(expect));
+        let status = parse_throttle_reply(b"*5\r\n:1\r\n:20\r\n:0\r\n:0\r\n:1\r\n").unwrap();
+        assert_eq!((status.limited, status.retry_after), (true, Some(1)));
         assert_eq!(parse_throttle_reply(b"-ERR no room\r\n"), None);
     }
 }

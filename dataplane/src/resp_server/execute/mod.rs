@@ -186,9 +186,9 @@ impl RespServer {
             }
             let spec = entry.spec;
             // Only these commands read the connection's statistics.
-            let checks =
+            let needs_stats =
                 spec.is_some_and(|spec| matches!(spec.group, Group::Server | Group::Connection));
-            let own = if checks { traffic(&conn, cx.driver) } else { ConnStats::default() };
+            let own = if needs_stats { traffic(&conn, cx.driver) } else { ConnStats::default() };
             let args = batch.args(entry, bytes);
             let mut view = self.node.view(&self.conns, &*cx.driver, own);
             let (session, reply) = (&mut conn.session, &mut conn.reply);

@@ -156,7 +156,7 @@ mod tests {
     }
 
     /// Matches `request` against a single route with this path.
-    fn requested(path: Path, request: &str) -> Result<RuleId, NoRoute> {
+    fn route_for(path: Path, request: &str) -> Result<RuleId, NoRoute> {
         let one = Match { path, ..Match::default() };
         let rule = Rule { matches: vec![one], ..Rule::default() };
         let route = Route { listeners: vec![0], rules: vec![rule], ..Route::default() };
@@ -182,11 +182,11 @@ mod tests {
         fn every_valid_route_path_can_be_matched(path in pieces()) {
             if let Ok(normal) = route_path(&path) {
                 prop_assert_eq!(route_path(&normal), Ok(normal.clone()), "it stays as it is");
-                prop_assert_eq!(requested(Path::Exact(path.clone()), &path), Ok(RuleId(0)));
-                prop_assert_eq!(requested(Path::Exact(path.clone()), &normal), Ok(RuleId(0)));
-                prop_assert_eq!(requested(Path::Prefix(path.clone()), &path), Ok(RuleId(0)));
+                prop_assert_eq!(route_for(Path::Exact(path.clone()), &path), Ok(RuleId(0)));
+                prop_assert_eq!(route_for(Path::Exact(path.clone()), &normal), Ok(RuleId(0)));
+                prop_assert_eq!(route_for(Path::Prefix(path.clone()), &path), Ok(RuleId(0)));
                 let below = format!("{}/x", normal.trim_end_matches('/'));
-                prop_assert_eq!(requested(Path::Prefix(path.clone()), &below), Ok(RuleId(0)));
+                prop_assert_eq!(route_for(Path::Prefix(path.clone()), &below), Ok(RuleId(0)));
             }
         }
     }

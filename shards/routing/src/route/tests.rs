@@ -69,9 +69,9 @@ fn reply(config: &CompiledConfig, port: u32, text: &str) -> String {
 }
 
 #[track_caller]
-fn check(routes: Vec<Route>, requested: &[(&str, &str)]) {
+fn check(routes: Vec<Route>, requests: &[(&str, &str)]) {
     let config = draft(routes).compile().expect("a configuration");
-    for (request, expect) in requested {
+    for (request, expect) in requests {
         assert_eq!(reply(&config, 0, request), *expect, "{request}");
     }
 }

@@ -68,14 +68,14 @@ enum Condition<'a> {
 
 impl Condition<'_> {
     fn holds(&self, shard: &Shard, session: &Session, stats: ConnStats, now: Now) -> bool {
-        let displayed = |wanted: &[u8], address| {
+        let is_address = |wanted: &[u8], address| {
             *wanted == *display_address(session.labels().unix_socket.as_deref(), address).as_bytes()
         };
         let has = |wanted: &[u8], value: &[u8]| !value.is_empty() && wanted == value;
         match *self {
             Self::Kind(kind) => Kind::of(session) == kind,
-            Self::Peer(address) => displayed(address, session.peer),
-            Self::Local(address) => displayed(address, session.local),
+            Self::Peer(address) => is_address(address, session.peer),
+            Self::Local(address) => is_address(address, session.local),
             Self::Ip(ip) => {
                 session.peer.is_some_and(|peer| *ip == *peer.ip().to_string().as_bytes())
             }

@@ -17,7 +17,7 @@ use crate::store::Section;
 
 type Done = Result<(), CommandError>;
 
-fn displayed(bytes: &[u8]) -> std::borrow::Cow<'_, str> {
+fn lossy_text(bytes: &[u8]) -> std::borrow::Cow<'_, str> {
     String::from_utf8_lossy(&bytes[..bytes.len().min(1_024)])
 }
 
@@ -36,7 +36,7 @@ fn join_selectors<'a>(args: impl Iterator<Item = &'a [u8]>) -> Result<Vec<Vec<u8
     }
     open.map_or(Ok(rules), |start| {
         let text = "ERR Unmatched parenthesis in acl selector starting at";
-        Err(CommandError::Other(format!("{text} '{}'.", displayed(start))))
+        Err(CommandError::Other(format!("{text} '{}'.", lossy_text(start))))
     })
 }
 
@@ -87,7 +87,7 @@ fn change_user(c: &mut Context<'_>) -> Done {
     let old_credentials = user.credentials.clone();
     for rule in join_selectors(c.args.from(3))? {
         user.apply(&rule, settings.acl.all_channels).map_err(|error| {
-            let rule = displayed(&rule);
+            let rule = lossy_text(&rule);
             CommandError::Other(format!("ERR Error in ACL SETUSER modifier '{rule}': {error}"))
         })?;
     }
@@ -188,7 +188,7 @@ pub(crate) fn cat(c: &mut Context<'_>) -> Done {
         None => categories().to_vec(),
         Some(name) => {
             let unknown =
-                || CommandError::Other(format!("ERR Unknown category '{}'", displayed(name)));
+                || CommandError::Other(format!("ERR Unknown category '{}'", lossy_text(name)));
             let is_member = is_in_category(name).ok_or_else(unknown)?;
             COMMANDS.iter().filter(|spec| is_member(spec)).map(|spec| spec.name).collect()
         }
@@ -231,7 +231,7 @@ pub(crate) fn log(c: &mut Context<'_>) -> Done {
 
 pub(crate) fn dryrun(c: &mut Context<'_>) -> Done {
     let not_found = |kind, n| {
-        CommandError::Other(format!("ERR {kind} '{}' not found", displayed(c.args.at(n))))
+        CommandError::Other(format!("ERR {kind} '{}' not found", lossy_text(c.args.at(n))))
     };
     let user = c.shard.users.get(c.args.at(2)).ok_or_else(|| not_found("User", 2))?;
     let line = c.args.pick(&Vec::from_iter(3..c.args.len()));

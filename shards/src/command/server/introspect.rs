@@ -281,7 +281,7 @@ pub(crate) fn list(c: &mut Context<'_>) -> Done {
 }
 
 /// The command given to COMMAND GETKEYS, and the indexes of its keys.
-fn requested(c: &Context<'_>) -> Result<(&'static CommandSpec, Vec<usize>), CommandError> {
+fn command_and_keys(c: &Context<'_>) -> Result<(&'static CommandSpec, Vec<usize>), CommandError> {
     let mut spec =
         lookup(c.args.at(2)).ok_or(CommandError::Text("ERR Invalid command specified"))?;
     if spec.flags.has(Flags::CONTAINER)
@@ -311,14 +311,14 @@ fn requested(c: &Context<'_>) -> Result<(&'static CommandSpec, Vec<usize>), Comm
 }
 
 pub(crate) fn getkeys(c: &mut Context<'_>) -> Done {
-    let (_, numbers) = requested(c)?;
+    let (_, numbers) = command_and_keys(c)?;
     c.reply.array(numbers.len());
     numbers.into_iter().for_each(|n| c.reply.bulk(c.args.at(n)));
     Ok(())
 }
 
 pub(crate) fn getkeysandflags(c: &mut Context<'_>) -> Done {
-    let (spec, numbers) = requested(c)?;
+    let (spec, numbers) = command_and_keys(c)?;
     c.reply.array(numbers.len());
     for (n, number) in numbers.into_iter().enumerate() {
         c.reply.array(2);

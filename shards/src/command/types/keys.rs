@@ -209,9 +209,9 @@ pub(crate) fn scan(c: &mut Context<'_>) -> Done {
     // On a cluster port the scan ends with this shard's slots. Otherwise the next shard continues
     // it.
     let ends_here = c.session.mode == ServerMode::Cluster;
-    let requested = ScanOptions { cursor, pattern, count: count as u64, kind, ends_here };
+    let options = ScanOptions { cursor, pattern, count: count as u64, kind, ends_here };
     let slots = c.shard.partition.slots(c.shard.id);
-    let op = IncrementalOp::scan(slots, c.session.db, requested, c.reply.protocol);
+    let op = IncrementalOp::scan(slots, c.session.db, options, c.reply.protocol);
     c.go_on(op);
     Ok(())
 }

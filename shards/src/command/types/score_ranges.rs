@@ -211,9 +211,9 @@ pub(crate) fn zrangestore(c: &mut Context<'_>) -> Done {
 }
 
 fn count(c: &mut Context<'_>, by: By) -> Done {
-    let requested = ScoreRangeRequest::parse(c, by, (2, 3))?;
+    let request = ScoreRangeRequest::parse(c, by, (2, 3))?;
     let (set, reply) = c.read::<SortedSet>(c.key(1))?;
-    reply.count(set.map_or(0, |set| requested.ranks(set, false).len()));
+    reply.count(set.map_or(0, |set| request.ranks(set, false).len()));
     Ok(())
 }
 
@@ -226,9 +226,9 @@ pub(crate) fn zlexcount(c: &mut Context<'_>) -> Done {
 }
 
 fn remove(c: &mut Context<'_>, by: By) -> Done {
-    let requested = ScoreRangeRequest::parse(c, by, (2, 3))?;
+    let request = ScoreRangeRequest::parse(c, by, (2, 3))?;
     let removed = c.change(c.key(1), |set: &mut Change<'_, SortedSet>| {
-        let ranks = requested.ranks(set.view(), false);
+        let ranks = request.ranks(set.view(), false);
         let count = ranks.len();
         set.remove_ranks(ranks);
         count

@@ -17,7 +17,7 @@ fn words(line: &str) -> Vec<Vec<u8>> {
 }
 
 /// Sends a command and waits for the reply.
-fn report(node: &mut Node, client: ClientNo, line: &str) -> Tree {
+fn call(node: &mut Node, client: ClientNo, line: &str) -> Tree {
     node.ask(client, &words(line));
     loop {
         if let Some(reply) = node.take_reply(client) {
@@ -47,7 +47,7 @@ pub(super) fn play_on(node: &mut Node, roles: &[Role]) -> Vec<(Wrong, String)> {
     let rounds = if roles.len() < ROLES.len() { ROUNDS_OF_FEW } else { ROUNDS };
     let host = node.connect();
     for line in names.setup() {
-        report(node, host, &line);
+        call(node, host, &line);
     }
     let mut actors: Vec<Actor> =
         roles.iter().map(|role| Actor::new(node.connect(), *role, rounds)).collect();
@@ -97,10 +97,10 @@ fn finish(node: &mut Node, host: ClientNo, names: &Names, actors: &mut [Actor]) 
     }
     for (copied, updates) in updates {
         let name = if copied { &names.counter[0] } else { &names.solo };
-        let lost = report(node, host, &format!("GET {name}")).number() != updates;
+        let lost = call(node, host, &format!("GET {name}")).number() != updates;
         actors[0].expect(!lost, Wrong::Update);
     }
-    let sum = report(node, host, &format!("MGET {}", names.accounts.join(" ")));
+    let sum = call(node, host, &format!("MGET {}", names.accounts.join(" ")));
     actors[0].expect(sum.numbers().iter().sum::<i64>() == TOTAL, Wrong::Sum);
     node.drain();
 }

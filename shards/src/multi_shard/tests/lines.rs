@@ -315,7 +315,7 @@ pub(super) struct Say {
     picks: [u16; 6],
 }
 
-fn report(client: usize, line: impl Strategy<Value = usize>) -> impl Strategy<Value = Say> {
+fn command(client: usize, line: impl Strategy<Value = usize>) -> impl Strategy<Value = Say> {
     (line, any::<[u16; 6]>()).prop_map(move |(line, picks)| Say { client, line, picks })
 }
 
@@ -329,8 +329,8 @@ fn number_of(line: &str) -> usize {
 
 /// MULTI and EXEC with a few commands between.
 fn transaction(client: usize) -> impl Strategy<Value = Vec<Say>> {
-    let fixed = move |line| report(client, Just(number_of(line)));
-    let body = prop::collection::vec(report(client, 0..LINES.len()), 0..6);
+    let fixed = move |line| command(client, Just(number_of(line)));
+    let body = prop::collection::vec(command(client, 0..LINES.len()), 0..6);
     (fixed("MULTI"), body, fixed("EXEC")).prop_map(|(first, mut body, last)| {
         body.insert(0, first);
         body.push(last);
@@ -341,14 +341,14 @@ fn transaction(client: usize) -> impl Strategy<Value = Vec<Say>> {
 /// A transaction with watched keys, and the other client's interleaved commands.
 fn watched() -> impl Strategy<Value = Vec<Say>> {
     let meanwhile =
-        prop_oneof![report(1, any_line()).prop_map(|report| vec![report]), transaction(1)];
-    (report(0, Just(number_of("WATCH <k> <k>"))), meanwhile, transaction(0)).prop_map(
+        prop_oneof![command(1, any_line()).prop_map(|command| vec![command]), transaction(1)];
+    (command(0, Just(number_of("WATCH <k> <k>"))), meanwhile, transaction(0)).prop_map(
         |(watch, meanwhile, own)| [watch].into_iter().chain(meanwhile).chain(own).collect(),
     )
 }
 
 pub(super) fn script() -> impl Strategy<Value = Vec<Say>> {
-    let one = |client| report(client, any_line()).prop_map(|report| vec![report]);
+    let one = |client| command(client, any_line()).prop_map(|command| vec![command]);
     let phrase = prop_oneof![8 => one(0), 2 => one(1), 1 => transaction(0), 1 => watched()];
     prop::collection::vec(phrase, 1..40).prop_map(|phrases| phrases.concat())
 }

@@ -66,27 +66,27 @@ impl Scene {
         let long = value(len);
         for line in ["SET * 1", "SET * 2", "DEL *"] {
             if target != Target::Cold {
-                scene.report(&line.replace('*', &beside));
+                scene.call(&line.replace('*', &beside));
             }
         }
         for line in ["SET * +", "APPEND * end", "PEXPIREAT * 1800000000000"] {
             let line = line.replace('*', &scene.from).replace('+', &long);
-            scene.report(&line);
+            scene.call(&line);
         }
         scene
     }
 
-    fn report(&mut self, line: &str) -> Vec<u8> {
+    fn call(&mut self, line: &str) -> Vec<u8> {
         let reply = self.node.reply(0, &words(line));
         self.node.drain();
         reply
     }
 
     fn seen(&mut self, key: &str) -> Option<Seen> {
-        (self.report(&format!("EXISTS {key}")) == b":1\r\n").then(|| Seen {
-            value: self.report(&format!("GET {key}")),
-            encoding: self.report(&format!("OBJECT ENCODING {key}")),
-            expires: self.report(&format!("PEXPIRETIME {key}")),
+        (self.call(&format!("EXISTS {key}")) == b":1\r\n").then(|| Seen {
+            value: self.call(&format!("GET {key}")),
+            encoding: self.call(&format!("OBJECT ENCODING {key}")),
+            expires: self.call(&format!("PEXPIRETIME {key}")),
         })
     }
 
@@ -95,7 +95,7 @@ impl Scene {
         for (home, rejections) in [(FROM, at_from), (TO, at_to)] {
             self.node.seats[usize::from(home.0)].shard.store.refuse_memory(rejections);
         }
-        let reply = self.report(line);
+        let reply = self.call(line);
         for seat in &self.node.seats {
             seat.shard.store.refuse_memory(0);
         }
@@ -122,25 +122,25 @@ fn nothing_is_lost(command: &str, options: &str, copies: bool, overwrites: bool)
         let mut scene = Scene::new(u64::from(n), len, target);
         let (from, to) = (scene.from.clone(), scene.to.clone());
         if there {
-            scene.report(&format!("SET {to} old"));
+            scene.call(&format!("SET {to} old"));
         }
         let (before, old, used) = (scene.seen(&from), scene.seen(&to), scene.used(FROM));
         assert_eq!((before.is_some(), old.is_some()), (true, there));
         let line = format!("{command} {from} {to}{options}");
         let reply = scene.say_refused(&line, at_from, at_to);
-        let reported = format!("{line:.60}, {len} bytes, refused {at_from} and {at_to} times");
+        let context = format!("{line:.60}, {len} bytes, refused {at_from} and {at_to} times");
         let (source, target) = (scene.seen(&from), scene.seen(&to));
         if reply.starts_with(b"-OOM ") {
             refused += 1;
-            assert_eq!((&source, &target), (&before, &old), "{reported}");
-            assert_eq!(scene.used(FROM), used, "{reported}");
+            assert_eq!((&source, &target), (&before, &old), "{context}");
+            assert_eq!(scene.used(FROM), used, "{context}");
         } else {
             done += 1;
-            assert!(reply == b"+OK\r\n" || reply == b":1\r\n", "{reported}: {reply:?}");
+            assert!(reply == b"+OK\r\n" || reply == b":1\r\n", "{context}: {reply:?}");
             assert_eq!(
                 (&source, &target),
                 (if copies { &before } else { &None }, &before),
-                "{reported}"
+                "{context}"
             );
         }
     }
@@ -192,7 +192,7 @@ fn copying_a_shared_value_can_be_rejected() {
         let mut scene = Scene::new(3, 2 << 20, Target::Warm);
         let (from, to) = (scene.from.clone(), scene.to.clone());
         let twin = format!("{from}twin");
-        scene.report(&format!("COPY {from} {twin}"));
+        scene.call(&format!("COPY {from} {twin}"));
         let before = scene.seen(&from);
         let reply = scene.say_refused(&format!("RENAME {from} {to}"), at_from, 0);
         assert_eq!(reply.starts_with(b"-OOM "), at_from == 1, "{reply:?}");

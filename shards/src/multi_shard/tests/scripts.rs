@@ -64,7 +64,12 @@ struct Talk {
 }
 
 impl Talk {
-    fn report(&mut self, server: &mut dyn Server, client: usize, words: &[Vec<u8>]) -> Vec<u8> {
+    fn send_command(
+        &mut self,
+        server: &mut dyn Server,
+        client: usize,
+        words: &[Vec<u8>],
+    ) -> Vec<u8> {
         let spec = lookup(&words[0]);
         let name = spec.map_or("", |spec| spec.name);
         let members = match (name, &self.queued) {
@@ -147,7 +152,10 @@ fn walk(server: &mut dyn Server, client: usize, words: &[Vec<u8>], first: &[u8])
 
 fn transcript(server: &mut dyn Server, script: &[(usize, Words)]) -> Vec<Vec<u8>> {
     let mut talks = [Talk::default(), Talk::default()];
-    script.iter().map(|(client, words)| talks[*client].report(server, *client, words)).collect()
+    script
+        .iter()
+        .map(|(client, words)| talks[*client].send_command(server, *client, words))
+        .collect()
 }
 
 fn short(bytes: &[u8]) -> String {
@@ -304,7 +312,7 @@ proptest! {
         seed: u64,
         resp3: bool,
     ) {
-        let script: Vec<_> = script.iter().map(|report| (report.client, report.words())).collect();
+        let script: Vec<_> = script.iter().map(|step| (step.client, step.words())).collect();
         check(&script, seed, if resp3 { Protocol::Resp3 } else { Protocol::Resp2 });
     }
 }

@@ -65,7 +65,7 @@ fn a_partitioned_primary_acknowledges_nothing() {
     let listen = |n, options: Options| options.arg("--peer").arg(format!("{}:7900", address(n)));
     let cluster = machines.on(0, || {
         let cluster = Cluster::start_in(Folder::new(), &|n, start| machines.on(n, start), listen);
-        apply_until(cluster.node(0), "", |message| message.good);
+        apply_until(cluster.node(0), "", |output| output.good);
         cluster
     });
     let read = |n: usize, name: &str| machines.on(n, || gauge(cluster.node(n), name));

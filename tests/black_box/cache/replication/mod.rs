@@ -37,9 +37,9 @@ fn keyspace(cluster: &str) -> String {
 #[track_caller]
 fn apply_until(node: &Node, cluster: &str, is_expected: impl Fn(&Message) -> bool) {
     eventually(&format!("`{cluster}` has its outcome"), SOON, || {
-        let message = run_with(node.admin, &["apply", "-f", "-"], &keyspace(cluster));
-        println!("{message:?}");
-        is_expected(&message)
+        let output = run_with(node.admin, &["apply", "-f", "-"], &keyspace(cluster));
+        println!("{output:?}");
+        is_expected(&output)
     });
 }
 
@@ -116,7 +116,7 @@ impl Cluster {
 
     /// Applies `spec.cluster` and waits until all three nodes are in sync.
     fn replicate(&self, cluster: &str) {
-        apply_until(self.node(0), cluster, |message| message.good);
+        apply_until(self.node(0), cluster, |output| output.good);
         self.wait_until_in_sync();
     }
 

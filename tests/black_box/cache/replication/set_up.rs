@@ -16,7 +16,7 @@ use crate::control::control_plane::{start, status, token};
 
 #[track_caller]
 fn assert_refused(node: &Node, cluster: &str, reason: &str) {
-    apply_until(node, cluster, |message| !message.good && message.err.contains(reason));
+    apply_until(node, cluster, |output| !output.good && output.err.contains(reason));
 }
 
 #[test]
@@ -28,7 +28,7 @@ fn an_impossible_topology_is_refused_with_the_reason() {
         let from_file =
             Node::try_start(Options::default().arg("--config").arg(file.display().to_string()));
         assert!(
-            from_file.err().is_some_and(|message| message.contains("does not work with --config"))
+            from_file.err().is_some_and(|output| output.contains("does not work with --config"))
         );
 
         let cluster = Cluster::start(|_, options| options);
@@ -41,7 +41,7 @@ fn an_impossible_topology_is_refused_with_the_reason() {
         }
         assert_refused(node, "", "nodes 1, 3 hold keys");
         call(node, "FLUSHALL");
-        apply_until(node, "replicas: 0, acknowledge: primary", |message| message.good);
+        apply_until(node, "replicas: 0, acknowledge: primary", |output| output.good);
         eventually("the other nodes relay to the one with keys", SOON, || {
             try_call(node.resp, "EXISTS own").is_some_and(|reply| reply.int() == 1)
         });
@@ -99,11 +99,11 @@ fn a_node_that_brings_keys_saves_them_first() {
                 let Some(name) = name else { return false };
                 leaving.push_str(name);
             }
-            let message = run_with(newcomer.admin, &["cluster", "remove", &leaving], "");
-            if message.err.contains("is the leader") {
+            let output = run_with(newcomer.admin, &["cluster", "remove", &leaving], "");
+            if output.err.contains("is the leader") {
                 leaving.clear();
             }
-            message.good || message.err.contains("there is no node")
+            output.good || output.err.contains("there is no node")
         });
         eventually("the spare is in sync", SOON, || gauge(&newcomer, "in_sync") == 1);
         let removed = cluster.node(leaving.parse::<usize>().expect("a number") - 1);
@@ -121,7 +121,7 @@ fn a_different_password_or_an_unauthenticated_peer_gets_no_keys() {
             ..options
         });
         call(cluster.node(0), "SET kept 1");
-        apply_until(cluster.node(0), "replicas: 1, acknowledge: primary", |message| message.good);
+        apply_until(cluster.node(0), "replicas: 1, acknowledge: primary", |output| output.good);
         eventually("status names the password", SOON, || {
             must(cluster.node(0).admin, &["status"])
                 .contains("its Redis password differs from that of node 3")

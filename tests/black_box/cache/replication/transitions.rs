@@ -71,14 +71,14 @@ fn replication_does_not_end_by_accident() {
         cluster.replicate("");
         let run = |args: &[&str]| run_with(cluster.node(0).admin, args, PLAIN_KEYSPACE);
         for args in [&["rollback", "1"][..], &["rollback", "1", "--dry-run"]] {
-            let message = run(args);
-            assert!(!message.good && message.err.contains("would end replication"), "{message:?}");
+            let output = run(args);
+            assert!(!output.good && output.err.contains("would end replication"), "{output:?}");
         }
         for args in
             [["apply", "-f", "-", "--dry-run"], ["delete", "Keyspace", "default", "--dry-run"]]
         {
-            let message = run(&args);
-            assert!(message.good && message.err.contains("no longer replicated"), "{message:?}");
+            let output = run(&args);
+            assert!(output.good && output.err.contains("no longer replicated"), "{output:?}");
         }
 
         cluster.stop(2, Signal::TERM);

@@ -104,19 +104,19 @@ impl Cluster {
     #[track_caller]
     fn apply_until(&self, flags: &[&str], spec: &str, is_expected: impl Fn(&Message) -> bool) {
         eventually(&format!("`{spec}` has its outcome"), SOON, || {
-            let message = run_with(
+            let output = run_with(
                 self.any().admin,
                 &[&["apply", "-f", "-"], flags].concat(),
                 &keyspace(spec),
             );
-            println!("{message:?}");
-            is_expected(&message)
+            println!("{output:?}");
+            is_expected(&output)
         });
     }
 
     #[track_caller]
     fn apply(&self, spec: &str) {
-        self.apply_until(&[], spec, |message| message.good);
+        self.apply_until(&[], spec, |output| output.good);
     }
 
     /// Waits until all nodes agree on balanced slots, and all sets have their replicas in sync.

@@ -33,13 +33,13 @@ fn a_move_that_does_not_fit_is_refused() {
         cluster.running().for_each(|node| _ = node.client().call("CONFIG SET maxmemory 18mb"));
         cluster.wait_until_balanced(2, 0);
         assert_eq!(count(), 2_000);
-        cluster.apply_until(&["--dry-run"], &unreplicated(1), |message| {
-            !message.good && message.err.contains("would need about")
+        cluster.apply_until(&["--dry-run"], &unreplicated(1), |output| {
+            !output.good && output.err.contains("would need about")
         });
         cluster.apply_until(
             &["--dry-run"],
             &format!("maxmemory: 64mb, {}", unreplicated(1)),
-            |message| message.good,
+            |output| output.good,
         );
     });
 }
@@ -64,27 +64,27 @@ fn a_removed_node_passes_its_slots_on() {
                             .is_some_and(|node| !has_role(node, "spare") || removed == Some(*n))
                     });
                     for n in candidates.collect::<Vec<_>>() {
-                        let message = run_with(
+                        let output = run_with(
                             cluster.any().admin,
                             &["cluster", "remove", &(n + 1).to_string()],
                             "",
                         );
-                        if !message.err.contains("is the leader") {
+                        if !output.err.contains("is the leader") {
                             removed = Some(n);
-                            return is_expected(&message);
+                            return is_expected(&output);
                         }
                     }
                     false
                 });
                 removed.expect("a node")
             };
-        let removed = remove(&cluster, &|message| message.good);
+        let removed = remove(&cluster, &|output| output.good);
         cluster.kill(removed);
         cluster.wait_until_balanced(3, 0);
         load.wait_for_writes();
         load.check(&mut client);
         data::assert_content(&mut client, &samples);
-        remove(&cluster, &|message| message.err.contains("no spare can replace it"));
+        remove(&cluster, &|output| output.err.contains("no spare can replace it"));
     });
 }
 
@@ -101,8 +101,8 @@ fn an_export_during_rebalancing_restores_into_another_cluster() {
         lost.apply(&unreplicated(3));
         // A cluster port lists each shard as a node, but each key must still be exported once.
         for from in [lost.node(2).resp, lost.node(0).cluster[1]] {
-            let message = transfer::must(&["export", &file, "--from", &from.to_string()]);
-            assert!(message.starts_with(&format!("{} keys exported", samples.len())), "{message}");
+            let output = transfer::must(&["export", &file, "--from", &from.to_string()]);
+            assert!(output.starts_with(&format!("{} keys exported", samples.len())), "{output}");
         }
         drop(lost);
 

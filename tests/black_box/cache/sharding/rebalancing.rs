@@ -21,9 +21,9 @@ fn six_nodes_go_from_two_primaries_to_three_and_back_and_lose_a_primary() {
         data::fill(&mut client);
         let (samples, load) = (data::content(&mut client), Load::start(&cluster.seeds()));
 
-        cluster.apply_until(&["--dry-run"], &spec(3), |message| {
-            message.out.contains("add replica set 3")
-                && message.out.matches("slots from replica set").count() == 2
+        cluster.apply_until(&["--dry-run"], &spec(3), |output| {
+            output.out.contains("add replica set 3")
+                && output.out.matches("slots from replica set").count() == 2
         });
         // An export blocks one source, so the rebalancing is still in progress when that node is
         // killed.
@@ -78,8 +78,8 @@ fn clients_are_redirected_and_see_each_key_once() {
         let mut first = cluster.node(0).client();
         first.call("SELECT 1");
         first.call("SET other 1");
-        cluster.apply_until(&[], &unreplicated(2), |message| {
-            message.err.contains("keys outside database 0")
+        cluster.apply_until(&[], &unreplicated(2), |output| {
+            output.err.contains("keys outside database 0")
         });
         first.call("FLUSHDB");
         first.call("SELECT 0");
@@ -134,8 +134,8 @@ fn clients_are_redirected_and_see_each_key_once() {
                 == keys.len()
         });
 
-        cluster.apply_until(&[], "maxmemory: 0", |message| {
-            message.err.contains("apply `primaries: 1` first")
+        cluster.apply_until(&[], "maxmemory: 0", |output| {
+            output.err.contains("apply `primaries: 1` first")
         });
         cluster.apply(&unreplicated(1));
         cluster.wait_until_balanced(1, 0);

@@ -37,8 +37,8 @@ fn a_former_replica_brings_back_no_key_user_or_function() {
         cluster.kill(lost);
         eventually("the lost primary is removed", SOON, || {
             let args = ["cluster", "remove", &(lost + 1).to_string()];
-            let message = run_with(cluster.any().admin, &args, "");
-            message.good || message.err.contains("there is no node")
+            let output = run_with(cluster.any().admin, &args, "");
+            output.good || output.err.contains("there is no node")
         });
         cluster.wait_until_balanced(2, 0);
         let spare = cluster.node(spare);

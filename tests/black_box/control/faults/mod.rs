@@ -282,12 +282,12 @@ impl Cluster {
 
     /// Fills a node's disk. The node must log the storage error, and writes must continue.
     fn fill_disk(&self, history: &History) {
-        let reported = |cluster: &Self| {
+        let disk_full_count = |cluster: &Self| {
             cluster.node(SMALL).output().matches("cannot be stored: No space left").count()
         };
-        let before = reported(self);
+        let before = disk_full_count(self);
         self.disk.fill();
-        eventually("the disk is full", SOON, || reported(self) > before);
+        eventually("the disk is full", SOON, || disk_full_count(self) > before);
         history.more_writes(5);
         self.disk.free();
     }

@@ -27,7 +27,7 @@ impl Client {
         let method =
             *dice.rng.pick(&["GET", "GET", "HEAD", "PUT", "POST", "POST", "DELETE", "PATCH"]);
         let has_content = matches!(method, "PUT" | "POST" | "PATCH");
-        let mut requested = RequestInfo {
+        let mut request = RequestInfo {
             client: self.number,
             method,
             route,
@@ -40,37 +40,35 @@ impl Client {
             expects: false,
             closes: dice.rng.chance(3),
         };
-        requested.upgrade = method == "GET"
-            && !requested.old
-            && !requested.closes
-            && dice.falls(Event::Upgrade, 12);
-        requested.expects = requested.len > 0 && !requested.old && dice.falls(Event::Expect, 20);
+        request.upgrade =
+            method == "GET" && !request.old && !request.closes && dice.falls(Event::Upgrade, 12);
+        request.expects = request.len > 0 && !request.old && dice.falls(Event::Expect, 20);
         let begin = self.out.len();
-        let n = log.add(requested.clone());
-        let head = self.write_down(log, dice, n, &requested);
-        if requested.expects {
+        let n = log.add(request.clone());
+        let head = self.write_down(log, dice, n, &request);
+        if request.expects {
             self.hold.get_or_insert(head);
             log.note(Event::Expect);
         }
         for (event, is) in [
-            (Event::BadHead, requested.bad),
-            (Event::Old, requested.old),
-            (Event::LongContent, requested.len > 8_192),
+            (Event::BadHead, request.bad),
+            (Event::Old, request.old),
+            (Event::LongContent, request.len > 8_192),
             (Event::Pipeline, !self.waiting.is_empty()),
         ] {
             if is {
                 log.note(event);
             }
         }
-        trace.notify(format_args!("client {} asks {n}: {requested:?}", self.number));
+        trace.notify(format_args!("client {} asks {n}: {request:?}", self.number));
         self.places.push(Place { n, begin, head, end: self.out.len() });
         self.waiting.push_back(n);
         // Sometimes pipeline another request after one that closes the connection. The proxy must
         // ignore it.
-        let last = requested.bad || requested.closes || requested.old;
-        self.last |= requested.upgrade || requested.expects || last;
-        if last && !requested.upgrade && dice.falls(Event::Pipeline, 40) {
-            let dead = RequestInfo { dead: true, bad: false, method: "GET", len: 0, ..requested };
+        let last = request.bad || request.closes || request.old;
+        self.last |= request.upgrade || request.expects || last;
+        if last && !request.upgrade && dice.falls(Event::Pipeline, 40) {
+            let dead = RequestInfo { dead: true, bad: false, method: "GET", len: 0, ..request };
             let n = log.add(RequestInfo { upgrade: false, expects: false, ..dead.clone() });
             let begin = self.out.len();
             let head = self.write_down(log, dice, n, &dead);
@@ -85,29 +83,29 @@ impl Client {
         log: &RequestLog,
         dice: &mut Dice<'_>,
         n: usize,
-        requested: &RequestInfo,
+        request: &RequestInfo,
     ) -> usize {
-        let path = format!("/{}/{n}", ROUTES[requested.route]);
-        if requested.bad {
+        let path = format!("/{}/{n}", ROUTES[request.route]);
+        if request.bad {
             self.out.extend(dice.rng.pick(&BAD).replace('$', &path).bytes());
             return self.out.len();
         }
-        let version = if requested.old { "1.0" } else { "1.1" };
+        let version = if request.old { "1.0" } else { "1.1" };
         let mut head = format!(
             "{} {path} HTTP/{version}\r\nHost: x.test\r\nX-Key: k{}\r\n",
-            requested.method, requested.key
+            request.method, request.key
         );
         for (line, is) in [
-            ("Connection: close\r\n", requested.closes),
-            ("Connection: Upgrade\r\nUpgrade: sim\r\n", requested.upgrade),
-            ("Expect: 100-continue\r\n", requested.expects),
+            ("Connection: close\r\n", request.closes),
+            ("Connection: Upgrade\r\nUpgrade: sim\r\n", request.upgrade),
+            ("Expect: 100-continue\r\n", request.expects),
         ] {
             head.push_str(if is { line } else { "" });
         }
         let body = log.content_of(n);
-        let framed = if requested.len == 0 {
+        let framed = if request.len == 0 {
             Vec::new()
-        } else if !requested.old && dice.rng.chance(40) {
+        } else if !request.old && dice.rng.chance(40) {
             head.push_str("Transfer-Encoding: chunked\r\n");
             chunked(&body, dice.rng)
         } else {

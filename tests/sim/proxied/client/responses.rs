@@ -25,8 +25,8 @@ impl Client {
                 Err("an answer to nothing".into())
             };
         };
-        let requested = &log.entries[n].request;
-        let kind = Kind::Response { to_head: requested.method == "HEAD" && !requested.bad };
+        let request = &log.entries[n].request;
+        let kind = Kind::Response { to_head: request.method == "HEAD" && !request.bad };
         if !self.reader.advance(kind)? {
             return Ok(false);
         }
@@ -79,12 +79,9 @@ impl Client {
         let unread = entry.all_at.is_none() || entry.request.len > 0;
         let until_close = message.framing == Framing::UntilClose;
         if message.closes() || until_close {
-            let requested = &entry.request;
-            let reason = requested.bad
-                || requested.closes
-                || requested.old
-                || unread
-                || self.finished.is_some();
+            let request = &entry.request;
+            let reason =
+                request.bad || request.closes || request.old || unread || self.finished.is_some();
             let reason = reason || message.status() == 408;
             if !reason && !until_close && !log.drains {
                 return Err(format!("answer to {n} closes without a reason"));
@@ -111,19 +108,23 @@ impl Client {
     ) -> Result<(), String> {
         let text = String::from_utf8_lossy(&message.content).into_owned();
         let cause = text.split("urn:corelane:").nth(1).and_then(|rest| rest.split('"').next());
-        let requested = &log.entries[n].request;
+        let request = &log.entries[n].request;
         let cause = match cause {
             Some(cause) => cause.to_owned(),
-            None if requested.method == "HEAD" => {
+            None if request.method == "HEAD" => {
                 *log.causes.entry("head".into()).or_default() += 1;
                 return Ok(()); // its status is among the counts
             }
             None => return Err(format!("whose answer is this to {n}? {message:?}")),
         };
-        if requested.bad {
-            let reported = (400..=505).contains(&message.status()) && message.closes();
+        if request.bad {
+            let is_error_and_closes = (400..=505).contains(&message.status()) && message.closes();
             *log.causes.entry(cause.clone()).or_default() += 1;
-            return if reported { Ok(()) } else { Err(format!("{n} is bad: {message:?}")) };
+            return if is_error_and_closes {
+                Ok(())
+            } else {
+                Err(format!("{n} is bad: {message:?}"))
+            };
         }
         log.own_answer(n, &cause, now)
     }
@@ -191,19 +192,19 @@ impl Client {
     /// Returns whether request `n` may validly end without any response.
     fn may_be_lost(&self, log: &RequestLog, n: usize, now: Nanos, state: Read) -> bool {
         let entry = &log.entries[n];
-        let requested = &entry.request;
-        let unsent = entry.head_at.is_none() || requested.len > 0 && entry.all_at.is_none();
+        let request = &entry.request;
+        let unsent = entry.head_at.is_none() || request.len > 0 && entry.all_at.is_none();
         let ended = self.finished.is_some_and(|at| now.since(at) >= Nanos::SECOND);
         // The proxy signals a truncated close-delimited response with a reset, which may discard
         // the whole response.
         let torn = state == Read::Reset
-            && (requested.old || requested.bad || requested.closes || requested.len > 0);
+            && (request.old || request.bad || request.closes || request.len > 0);
         // A timeout also discards a partial response.
         let timed = log.may_have_timed_out(n, now);
         self.reported
             || timed
             || self.early
-            || requested.dead
+            || request.dead
             || ended
             || torn
             || self.finished.is_some() && unsent

@@ -10,7 +10,7 @@ use super::World;
 
 /// The longest timeout of an exchange, plus a margin. A client that stops reading has 60 s, counted
 /// from a first check that comes up to 60 s after the response.
-const MAX_LEN: Nanos = Nanos(125 * Nanos::SECOND.0);
+const MAX_EXCHANGE_TIME: Nanos = Nanos(125 * Nanos::SECOND.0);
 
 /// A stalling peer that can be resumed.
 enum Staller {
@@ -57,7 +57,7 @@ impl World<'_> {
         self.clients.iter_mut().for_each(|client| client.rest(&self.log, now));
         for client in &self.clients {
             let due = client.due(&self.log).is_some_and(|due| due < now);
-            let quiet = now.since(self.quiet_since) > MAX_LEN;
+            let quiet = now.since(self.quiet_since) > MAX_EXCHANGE_TIME;
             if client.waits_for_answer() && (due || quiet) {
                 let span = client.due(&self.log).map(|due| now.since(due));
                 return Err(format!(

@@ -86,14 +86,14 @@ fn connection(
     let offered = fields.all(KnownHeader::Upgrade).next().filter(|_| head.status == 426);
     let upgrade = head.upgrade.or(offered);
     let close = !keep_alive && head.status >= 200;
-    let report: &[u8] = match (upgrade.is_some(), close) {
+    let connection_header: &[u8] = match (upgrade.is_some(), close) {
         (true, false) => b"Connection: Upgrade\r\n",
         (true, true) => b"Connection: close, Upgrade\r\n",
         (false, true) => b"Connection: close\r\n",
         (false, false) if version == Version::Http10 => b"Connection: keep-alive\r\n",
         (false, false) => b"",
     };
-    out.extend_from_slice(report);
+    out.extend_from_slice(connection_header);
     if let Some(upgrade) = upgrade {
         field(out, b"Upgrade", upgrade.of(bytes));
     }

@@ -271,7 +271,7 @@ fn overflow<I: Items>(
 
 /// Keeps about the first `keep` bytes in `leaf`, and returns the remaining items as new leaves. The
 /// flag preallocates those to the full leaf size.
-fn divide<I: Items>(leaf: &mut Vec<u8>, keep: usize, non_full: bool) -> Vec<Branch<I::Low>> {
+fn divide<I: Items>(leaf: &mut Vec<u8>, keep: usize, overallocate: bool) -> Vec<Branch<I::Low>> {
     let (mut starts, mut wanted) = (vec![0], keep.max(1));
     let (mut at, mut last) = (0, None);
     while at < leaf.len() {
@@ -288,7 +288,7 @@ fn divide<I: Items>(leaf: &mut Vec<u8>, keep: usize, non_full: bool) -> Vec<Bran
     starts.push(leaf.len());
     let more = starts[1..].windows(2).map(|part| {
         let part = &leaf[part[0]..part[1]];
-        let len = if non_full { part.len().max(I::LEAF_BYTES) } else { part.len() };
+        let len = if overallocate { part.len().max(I::LEAF_BYTES) } else { part.len() };
         let mut moved = Vec::with_capacity(packed::room(len));
         moved.extend_from_slice(part);
         Branch { low: I::low(part), count: count::<I>(part), below: Below::Leaf(moved) }
