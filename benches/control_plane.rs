@@ -407,7 +407,7 @@ fn jobs_wanted() -> Option<usize> {
 /// `--jobs` is set.
 fn registered() {
     const BATCH: usize = 50_000;
-    /// The log is compacted after it has stopped growing for a while.
+    /// Time allowed for the Raft log to be compacted, which happens once it has stopped growing.
     const SETTLED: Duration = Duration::from_secs(60);
     const LONG: Duration = Duration::from_secs(1_200);
     let wanted = jobs_wanted().unwrap_or(100_000);

@@ -111,7 +111,8 @@ fn name(route: usize) -> String {
     format!("app-{route:06}")
 }
 
-/// Only the first route gets requests, and only its endpoint exists.
+/// Points the first route's endpoint at `port`. Only that route gets requests, and only its
+/// endpoint exists.
 fn set_live_port(api: &ApiServer, port: u16) {
     let slice = endpoint_slice(&name(0), &[machines::address(0)], &format!("[{{port: {port}}}]"));
     api.apply("EndpointSlice", &format!("shop/{}", name(0)), &slice);

@@ -48,7 +48,7 @@ fn set_limit(nodes: &[Node], backend: &Upstream, fields: &str) {
     std::thread::sleep(Duration::from_secs(2));
 }
 
-/// Ten nodes are offered ten times the limit of one key.
+/// Measures the accuracy of a limit when ten nodes are offered ten times its rate for one key.
 fn accuracy() {
     const RATE: u32 = 1_000;
     const BURST: u32 = 200;

@@ -50,9 +50,9 @@ pub(crate) struct DisturbOptions {
 /// Data that the disturbing client creates before each command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Prepare {
-    /// This many keys with these value sizes, by default those of the load.
+    /// Creates this many keys with these value sizes, by default those of the load.
     Keys(u64, Option<Sizes>),
-    /// One key with a value of this many bytes.
+    /// Creates one key with a value of this many bytes.
     Value(String, u64),
 }
 

@@ -38,7 +38,7 @@ pub(crate) struct Plan {
     pub(crate) timeout: Nanos,
     pub(crate) work: Work,
     pub(crate) seed: u64,
-    /// One for each thread. Cores repeat if there are more threads than cores.
+    /// The core of each load thread. Cores repeat if there are more threads than cores.
     pub(crate) cores: Vec<CoreId>,
     /// Whether the threads share their cores. Such threads are not pinned and never spin.
     pub(crate) shares_cores: bool,

@@ -320,7 +320,7 @@ mod tests {
         }
     }
 
-    /// This ensures that wrong replies never outnumber replies.
+    /// Replies are counted by arrival time, so that wrong replies never outnumber replies.
     #[test]
     fn replies_count_by_arrival_time() {
         let mut record = Record::new(window(10, 20), false);

@@ -179,7 +179,8 @@ impl Thresholds {
 mod tests {
     use super::*;
 
-    /// A run with 100 responses of 50 us in a second, two of them errors.
+    /// Returns the threshold failures of a one-second run with 100 responses of 50 us, two of them
+    /// errors.
     fn failures(options: ThresholdOptions, baseline: Option<Baseline>) -> String {
         let mut outcome = Outcome::without_fault();
         outcome.record.counts.answered = 100;

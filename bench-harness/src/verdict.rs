@@ -75,7 +75,8 @@ pub(crate) fn warnings(pace: &Pace, outcome: &Outcome) -> Vec<Warning> {
     judge(pace, outcome, failed_requests(outcome))
 }
 
-/// The objections to a run whose failed requests are judged by a threshold.
+/// Returns the warnings of a run, except those about failed requests, which a threshold judges
+/// instead.
 pub(crate) fn warnings_except_errors(pace: &Pace, outcome: &Outcome) -> Vec<Warning> {
     judge(pace, outcome, Vec::new())
 }
@@ -140,7 +141,7 @@ fn judge(pace: &Pace, outcome: &Outcome, errors: Vec<Warning>) -> Vec<Warning> {
     reason.0
 }
 
-/// The objections about requests that got a wrong reply or none.
+/// Returns the warnings about requests that got a wrong reply or none.
 fn failed_requests(outcome: &Outcome) -> Vec<Warning> {
     let (counts, mut reason) = (&outcome.record.counts, Warnings::default());
     // Report errors first: they may be unrealistically fast, or be the cause of a slow server.
@@ -171,7 +172,7 @@ fn failed_requests(outcome: &Outcome) -> Vec<Warning> {
     reason.0
 }
 
-/// Signs that the server could not keep the planned rate.
+/// Adds warnings if the server could not sustain the planned rate.
 fn plan_not_achieved(outcome: &Outcome, reason: &mut Warnings) {
     let counts = &outcome.record.counts;
     if counts.unsent > 0 {
@@ -234,12 +235,12 @@ fn script_was_slow(pace: &Pace, outcome: &Outcome) -> bool {
         || (is_slow && (has_backlog && share > NEGLIGIBLE_FRACTION || lateness_matters(outcome)))
 }
 
-/// Adds more threads to a remedy, if there are cores for them.
+/// Extends `remedy` with the advice to use more threads, if there are spare cores.
 fn advice(remedy: &str, outcome: &Outcome) -> String {
     format!("{remedy}{}", if outcome.has_spare_cores { ", or use more --threads" } else { "" })
 }
 
-/// Adds an objection if requests were sent late, attributing it to the machine or the client.
+/// Adds a warning if requests were sent late, attributing it to the machine or the client.
 fn sent_late(outcome: &Outcome, reason: &mut Warnings) {
     if !lateness_matters(outcome) {
         return;
@@ -285,7 +286,7 @@ mod tests {
         Pace::Open(Arrivals { spread: Spread::Uniform, steps: Vec::new(), seed: 1 })
     }
 
-    /// Applies `change` to a valid outcome and asserts that the only objection contains `message`.
+    /// Applies `change` to a valid outcome and asserts that the only warning contains `message`.
     #[track_caller]
     fn check(pace: Pace, change: impl Fn(&mut Outcome), message: &str) {
         let mut outcome = Outcome::without_fault();

@@ -122,7 +122,7 @@ struct Grpc {
     read: u32,
 }
 
-/// HTTP/2 frame types and flags (RFC 9113 section 6).
+/// The HTTP/2 DATA frame type (RFC 9113 section 6.1).
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const SETTINGS: u8 = 4;

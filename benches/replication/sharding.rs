@@ -106,7 +106,8 @@ fn migrate(nodes: &[SocketAddr], moves: [(usize, usize, [u16; 2]); 2]) {
     }
 }
 
-/// A million keys from two primaries to three, without replicas and storage on either side.
+/// Measures rebalancing a million keys from two primaries to three, without replicas or
+/// persistence.
 pub(super) fn rebalance() {
     for _ in 0..3 {
         let cluster = Cluster::start("none");

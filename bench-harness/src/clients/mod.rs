@@ -49,7 +49,8 @@ pub(crate) trait Client {
         None
     }
 
-    /// Whether the latest reply can belong to this request. It belongs to the oldest such one.
+    /// Whether the latest reply can belong to this request. The engine matches it to the oldest
+    /// request for which this holds.
     fn is_answered(_reader: &Self::Reader, _asked: Self::InFlight) -> bool {
         true
     }
@@ -155,7 +156,7 @@ pub(crate) struct Weighted<T> {
 }
 
 impl<T> Weighted<T> {
-    /// A single choice.
+    /// Creates a distribution with a single choice.
     pub(crate) fn only(choice: T) -> Self {
         Self { choices: vec![(1, choice)] }
     }

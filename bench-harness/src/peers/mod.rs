@@ -37,7 +37,7 @@ enum Role {
     /// HTTP/1.1 proxy tuned for large bodies.
     BulkProxy,
     TcpProxy,
-    /// HTTP/2 to the backend.
+    /// Proxy that speaks HTTP/2 to the backend.
     Http2Proxy,
 }
 

@@ -60,7 +60,8 @@ mod tests {
         assert_eq!(put(&both, TITLES[1], "three"), both.replace("two", "three"));
     }
 
-    /// Otherwise the next measurement would change more than the numbers.
+    /// The committed page has the generated layout, so that the next measurement changes only the
+    /// numbers.
     #[test]
     fn docs_page_matches_generated_layout() {
         let page = include_str!("../../../docs/bench/benchmarks.md");

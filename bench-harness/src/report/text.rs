@@ -49,7 +49,7 @@ pub(super) fn text(plan: &Plan, outcome: &Outcome, warnings: &[Warning], detail:
     out
 }
 
-/// Appends `VALID`, or an `INVALID` line for each objection.
+/// Appends `VALID`, or an `INVALID` line for each warning.
 pub(super) fn verdict(out: &mut String, warnings: &[Warning]) {
     if warnings.is_empty() {
         *out += "VALID\n";

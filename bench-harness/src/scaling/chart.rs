@@ -10,7 +10,7 @@ const STYLES: [(&str, &str); 4] =
 const HEADER_HEIGHT: usize = 64;
 const PANEL_WIDTH: usize = 420;
 const PANEL_HEIGHT: usize = 200;
-/// The plot area within a panel.
+/// Left edge of the plot area within a panel.
 const LEFT: f64 = 60.0;
 const RIGHT: f64 = 395.0;
 const TOP: f64 = 30.0;

@@ -185,7 +185,7 @@ fn wrk_table(lua: &Lua, script: &Script, target: &Target) -> mlua::Result<Table>
     Ok(wrk)
 }
 
-/// `wrk.lookup(host, service)`.
+/// Implements `wrk.lookup(host, service)`, which resolves a host to its addresses.
 fn lookup(_: &Lua, (host, service): (String, String)) -> mlua::Result<Vec<Address>> {
     let failed = |reason: &dyn std::fmt::Display| {
         mlua::Error::runtime(format!("cannot resolve {host}:{service}: {reason}"))

@@ -25,7 +25,8 @@ pub(super) fn install(lua: &Lua, script: &Script, seed: u64) -> mlua::Result<()>
     lua.load(include_str!("luajit.lua")).set_name("=luajit").call(host)
 }
 
-/// Lua 5.1 uses C's `rand`, whose state and lock all threads share, and whose range is 31 bits.
+/// Replaces `math.random` with a per-state generator. Lua 5.1 uses C's `rand`, whose state and lock
+/// all threads share, and whose range is 31 bits.
 fn add_random(lua: &Lua, host: &Table, seed: u64) -> mlua::Result<()> {
     let rng = Rc::new(RefCell::new(fastrand::Rng::with_seed(seed)));
     let seeded = rng.clone();

@@ -33,7 +33,7 @@ pub(crate) struct Script {
     pub(crate) args: Vec<String>,
     /// The default request.
     pub(crate) request: Request,
-    /// The only correct status, if not every status from 200 to 399 is correct.
+    /// The expected status, or `None` for any from 200 to 399.
     pub(crate) status: Option<u16>,
     /// Whether the script's output goes to standard error, because a document is printed.
     pub(crate) prints_to_stderr: bool,

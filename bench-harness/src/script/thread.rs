@@ -72,12 +72,12 @@ pub(super) struct ThreadHandle {
 }
 
 impl ThreadHandle {
-    /// The handle in `wrk.thread`.
+    /// Creates the handle that a script sees as `wrk.thread`.
     pub(super) fn for_own_script(thread: &ScriptThread) -> Self {
         Self { control: thread.control.clone(), interpreter: None }
     }
 
-    /// The argument of `setup`.
+    /// Creates the handle that is passed to the script's `setup`.
     pub(super) fn for_setup(thread: &ScriptThread) -> Self {
         Self { control: thread.control.clone(), interpreter: Some(thread.interpreter.clone()) }
     }

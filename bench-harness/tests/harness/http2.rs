@@ -9,7 +9,8 @@ use serde_json::Value;
 
 use super::support::{bench, run, web};
 
-/// Ends each connection with GOAWAY after 7 requests, and allows 3 streams.
+/// An nginx configuration that ends each connection with GOAWAY after 7 requests, and allows 3
+/// concurrent streams.
 const CONFIG: &str = "daemon off; master_process off; pid pid; error_log errors; events {}
 http {
     client_body_temp_path body; proxy_temp_path proxy; fastcgi_temp_path fastcgi;

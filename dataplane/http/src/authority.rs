@@ -20,7 +20,7 @@ pub(crate) struct Authority {
     pub(crate) whole: Span,
 }
 
-/// Reads `host [":" port]`. An empty host is refused (RFC 9110 section 4.2.1).
+/// Parses `host [":" port]`. An empty host is rejected (RFC 9110 section 4.2.1).
 #[inline]
 pub(crate) fn authority(window: &[u8], span: Span) -> Result<Authority, ParseError> {
     let text = span.of(window);

@@ -11,11 +11,11 @@ pub(crate) const TOKEN: u8 = 1;
 pub(crate) const PATH: u8 = 2;
 /// Class of the bytes of a query: visible ASCII without `#`.
 pub(crate) const QUERY: u8 = 4;
-/// `%` and `.`: a path that contains either may need normalization.
+/// Class of `%` and `.`. A path that contains either may need normalization.
 pub(crate) const ODD: u8 = 8;
 /// Class of the bytes of a host name: the unreserved characters of RFC 3986 section 2.3.
 pub(crate) const HOST: u8 = 16;
-/// `_`, which some servers treat as `-` in a header name.
+/// Class of `_`, which some servers treat as `-` in a header name.
 pub(crate) const UNDERSCORE: u8 = 32;
 /// Class of the bytes of an HTTP/2 field name (RFC 9113 section 8.2.1).
 pub(crate) const LOWER_CASE_TOKEN: u8 = 64;

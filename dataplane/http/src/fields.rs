@@ -125,7 +125,7 @@ impl Fields {
         count
     }
 
-    /// Omits the lines whose name passes a test.
+    /// Excludes from forwarding the headers whose name matches `is_omitted`.
     pub fn omit_where(&mut self, bytes: &[u8], is_omitted: impl Fn(&[u8]) -> bool) {
         self.list.iter_mut().for_each(|field| field.hop |= is_omitted(field.name.of(bytes)));
     }

@@ -18,13 +18,13 @@ macro_rules! names {
         #[repr(u8)]
         #[allow(missing_docs, reason = "each is the name it stands for")]
         pub enum KnownHeader {
-            /// Any other name.
+            /// Any header name that has no variant of its own.
             Other,
             $($variant,)*
         }
 
         impl KnownHeader {
-            /// All but `Other`, with their names in lower case.
+            /// All variants except `Other`, with their lowercase header names.
             pub(super) const ALL: &[(KnownHeader, &'static str)] = &[$((KnownHeader::$variant, $name),)*];
 
             const fn traits(self) -> u8 {
@@ -85,7 +85,7 @@ names! {
 
 const _: () = assert!(KnownHeader::ALL.len() < 64, "one bit each, and one for the others");
 
-/// Length of the longest name.
+/// Length of the longest known header name.
 const MAX_LEN: usize = 19;
 /// Table size. Much larger than the number of names, so that a collision-free multiplier is found
 /// quickly.
@@ -132,7 +132,7 @@ const fn table(multiplier: u64) -> Option<[Entry; TABLE_SIZE]> {
     Some(table)
 }
 
-/// Up to eight bytes from `at` on, with bit 5 set: letters in lower case.
+/// Loads up to eight bytes at `at` as a word, with bit 5 set in each to lowercase letters.
 const fn lower_word(name: &[u8], at: usize) -> u64 {
     let (mut word, mut nth) = (0, 0);
     while nth < 8 && at + nth < name.len() {

@@ -28,7 +28,8 @@ impl ReceivePath {
         self.mode == ReceiveMode::Buffers
     }
 
-    /// Begins or ends a long body. The next message is likely to be long, too.
+    /// Switches to direct receives when a long body begins, and out of them when it ends. The next
+    /// message is likely to be long, too.
     #[inline]
     pub(crate) fn set_direct(&mut self, driver: &mut impl Driver, key: ConnKey, is_direct: bool) {
         if is_direct != self.is_direct() {
@@ -40,7 +41,7 @@ impl ReceivePath {
         }
     }
 
-    /// Counts a buffer of a protocol with messages.
+    /// Records a received buffer of a message-based protocol, to choose the receive mode.
     #[inline]
     pub(crate) fn note_buffer(&mut self, driver: &mut impl Driver, key: ConnKey) {
         if self.mode == ReceiveMode::Stepwise {
@@ -51,8 +52,8 @@ impl ReceivePath {
         }
     }
 
-    /// Counts `len` bytes of a stream without messages, which goes to the connection `to`. Short
-    /// pieces are copied, since that takes fewer system calls.
+    /// Records `len` received bytes of a raw stream that is forwarded to the connection `to`, to
+    /// choose the receive mode. Short reads are copied, since that takes fewer system calls.
     #[inline]
     pub(crate) fn note_stream(
         &mut self,

@@ -18,7 +18,7 @@ pub(super) const MAX_PIECES: usize = 16;
 pub struct Payload {
     bytes: Vec<u8>,
     spliced: Spliced,
-    /// Bytes that have left from memory. Those that leave from a pipe reduce `total` instead.
+    /// Bytes sent from memory. Bytes sent from a pipe reduce `total` instead.
     sent: usize,
     total: usize,
 }
@@ -55,7 +55,7 @@ impl Spliced {
 }
 
 impl Payload {
-    /// Bytes with values spliced in at ascending offsets.
+    /// Creates a payload of bytes, with stored values spliced in at ascending offsets.
     pub fn new(bytes: Vec<u8>, blobs: Vec<(usize, Blob)>) -> Self {
         debug_assert!(blobs.is_sorted_by_key(|(at, _)| *at));
         debug_assert!(blobs.iter().all(|(at, _)| *at <= bytes.len()));
@@ -71,7 +71,7 @@ impl Payload {
         Self { bytes, spliced: Spliced::Received(kept), sent: 0, total }
     }
 
-    /// Bytes that have not left yet.
+    /// Number of unsent bytes.
     pub fn left(&self) -> usize {
         self.total - self.sent
     }
@@ -81,13 +81,13 @@ impl Payload {
         (self.spliced.len() == 0).then(|| &self.bytes[self.sent..])
     }
 
-    /// Notes that `n` more bytes have left.
+    /// Records that `n` more bytes have been sent from memory.
     pub(crate) fn advance(&mut self, n: usize) {
         self.sent += n;
         assert!(self.sent <= self.total, "the kernel sent more than it was given");
     }
 
-    /// The first pipe that still has bytes, and how many bytes from memory must leave before it.
+    /// The first pipe that still has bytes, and the number of in-memory bytes to send before it.
     #[inline]
     pub(super) fn next_pipe(&self) -> Option<(usize, &Pipe)> {
         let Spliced::Received(kept) = &self.spliced else { return None };
@@ -99,7 +99,7 @@ impl Payload {
         })
     }
 
-    /// Notes that `n` bytes have left from a pipe.
+    /// Records that `n` bytes have been sent from a pipe.
     pub(super) fn advance_pipe(&mut self, n: usize) {
         self.total -= n;
     }

@@ -95,7 +95,7 @@ pub fn open(preference: DriverPreference) -> Result<(OpenDriver, DriverChoice), 
     }
 }
 
-/// Tries the ring once, as a shard would use it, and falls back to epoll.
+/// Probes io_uring once, as a shard would use it, and falls back to epoll.
 pub fn auto() -> DriverChoice {
     match Uring::new() {
         Ok(_) => DriverChoice {

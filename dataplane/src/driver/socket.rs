@@ -17,14 +17,14 @@ use crate::net;
 /// An accepted socket that no driver has opened yet. Dropping it closes the connection.
 #[derive(Debug)]
 pub enum Socket {
-    /// A descriptor of the kernel.
+    /// The file descriptor of a real socket.
     Kernel(OwnedFd),
     /// One end of a connection of the simulated network.
     Simulated(SimSocket),
 }
 
 impl Socket {
-    /// Sets how soon a silent peer is probed, in seconds; 0 for never.
+    /// Sets the idle time in seconds before TCP keep-alive probes start. 0 disables them.
     pub fn keep_alive(&self, seconds: u32) {
         match self {
             Self::Kernel(fd) => net::keep_alive(fd.as_fd(), seconds),
@@ -55,7 +55,7 @@ impl Socket {
     /// Copies available bytes without consuming them. Returns their number, which is 0 at EOF.
     ///
     /// # Errors
-    /// `WouldBlock` while nothing has come, and when the connection is broken.
+    /// `WouldBlock` if no data has arrived, or the error of a broken connection.
     pub(crate) fn peek(&self, bytes: &mut [u8]) -> io::Result<usize> {
         self.read(bytes, RecvFlags::PEEK)
     }

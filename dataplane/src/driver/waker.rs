@@ -25,7 +25,7 @@ enum Target {
 }
 
 impl Waker {
-    /// Wakes the driver now, or keeps it from its next sleep. Any thread.
+    /// Wakes the driver, or prevents its next sleep. May be called from any thread.
     pub fn wake(&self) {
         match &self.0 {
             Target::Kernel { eventfd, .. } => eventfd.ring(),
@@ -33,7 +33,7 @@ impl Waker {
         }
     }
 
-    /// The descriptor of the ring that is to be woken, for a message from another.
+    /// The descriptor of the driver's io_uring, as the target of a `MSG_RING` wake-up.
     pub(super) fn ring(&self) -> Option<i32> {
         match &self.0 {
             Target::Kernel { ring, .. } => *ring,

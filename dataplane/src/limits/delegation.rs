@@ -45,7 +45,7 @@ impl Delegation {
         Delegate { waiting, delegation: self.clone(), service }
     }
 
-    /// Returns whether the delegate has taken the operation.
+    /// Offers an operation to the delegate, and returns whether it was taken.
     pub(super) fn offer(
         &self,
         config: &dyn PolicySource,
@@ -71,7 +71,7 @@ impl Delegate {
         self.waiting.recv().into_iter().chain(self.waiting.try_iter()).take(max).collect()
     }
 
-    /// Gives operations back, each with or without an outcome.
+    /// Returns a batch of operations to the limit service, each with or without an outcome.
     pub fn complete(&self, batch: Vec<Delegated>) {
         self.delegation.returned.lock().unwrap_or_else(PoisonError::into_inner).extend(batch);
         self.service.wake();

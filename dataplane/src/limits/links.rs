@@ -98,7 +98,7 @@ pub(super) struct Links {
     outgoing: BTreeMap<MemberId, Outgoing>,
     incoming: HashMap<ConnKey, Incoming>,
     pub(super) events: Vec<LinkEvent>,
-    /// The kind of the links that this process dials.
+    /// The preface sent on the links that this process dials.
     preface: Preface,
 }
 
@@ -245,7 +245,7 @@ impl Links {
         }
     }
 
-    /// `None` closes the link.
+    /// Handles an event of an incoming link. Returns `None` if the link must be closed.
     fn incoming_event(
         &mut self,
         key: ConnKey,

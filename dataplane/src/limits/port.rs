@@ -42,7 +42,7 @@ pub struct LimitPort {
 
 #[derive(Default)]
 pub(super) struct PortState {
-    /// Batches that have found the ring full.
+    /// Batches that wait because the ring was full.
     backlog: VecDeque<Box<Requests>>,
     is_config_new: bool,
     api_callers: HashMap<u64, SyncSender<Outcome>>,

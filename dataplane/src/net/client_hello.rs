@@ -11,10 +11,12 @@ use crate::driver::Socket;
 /// Maximum size of a ClientHello: one TLS record of the largest size, with its header.
 const MAX_HELLO_BYTES: usize = (16 << 10) + 5;
 
-/// The server name in lowercase letters; empty if the client has sent none.
+/// Peeks at the ClientHello and returns its SNI name in lowercase, or an empty string if it has
+/// none.
 ///
 /// # Errors
-/// `WouldBlock` while the ClientHello is incomplete, and others if there will be none.
+/// `WouldBlock` while the ClientHello is incomplete. Any other error means that no valid one will
+/// arrive.
 pub(crate) fn peek_server_name(socket: &Socket) -> io::Result<String> {
     let mut bytes = [0; MAX_HELLO_BYTES];
     let len = socket.peek(&mut bytes)?;

@@ -141,7 +141,7 @@ pub(crate) fn write_local(out: &mut Vec<u8>, version: Version) {
     }
 }
 
-/// Appends the header for a client.
+/// Appends a PROXY protocol header with the addresses in `origin`.
 pub fn write(out: &mut Vec<u8>, version: Version, origin: ForwardedAddresses) {
     let client = (origin.client.ip().to_canonical(), origin.client.port());
     let server = (origin.server.ip().to_canonical(), origin.server.port());

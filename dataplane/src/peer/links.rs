@@ -38,7 +38,8 @@ struct Routes {
     claimed: Vec<(LinkKind, LinkConsumer)>,
 }
 
-/// The control plane's end. Shards never take its lock.
+/// The control plane's handle for passing incoming links and the member list to the shards. Shards
+/// never take its lock.
 pub struct PeerLinks {
     directory: Publisher<PeerDirectory>,
     routes: Mutex<Routes>,

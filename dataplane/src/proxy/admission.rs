@@ -16,7 +16,7 @@ const MAX_REJECTED: u64 = 256;
 /// Counts of client connections.
 #[derive(Debug, Default)]
 pub(super) struct Admission {
-    /// The node's descriptors for connections of all kinds.
+    /// Number of file descriptors that the node may use for connections of all kinds.
     pub(super) descriptors: u64,
     /// Clients that have left in this turn and are still in the node's count.
     pub(super) departed: u64,
@@ -89,7 +89,7 @@ impl HttpProxy {
         self.h1.clients.put(client);
     }
 
-    /// Counts the end of a connection that was served.
+    /// Records that an admitted client has disconnected.
     pub(super) fn count_departure(&mut self) {
         self.stats.departed.add(1);
         self.stats.connections.set(self.stats.connections.get() - 1);

@@ -6,14 +6,14 @@
 
 use shards::time::Nanos;
 
-/// The traffic of one such period sets the delay for the next one.
+/// Length of a measurement period. The traffic of one period sets the batching delay for the next.
 const PERIOD: Nanos = Nanos(10 * Nanos::MILLISECOND.0);
 const MAX_DELAY: Nanos = Nanos(100_000);
-/// The delay is at most this fraction of the mean response time.
+/// The batching delay is at most the mean response time divided by this number.
 const RESPONSE_TIME_DIVISOR: u64 = 8;
-/// Longer response times count as this one, so that a few slow requests cannot delay many fast ones.
+/// Cap on response time samples, so that a few slow requests cannot delay many fast ones.
 const MAX_SAMPLE: Nanos = Nanos(2 * Nanos::MILLISECOND.0);
-/// A delay in which fewer responses are expected saves no send.
+/// Minimum number of responses expected during a batching delay. With fewer, it saves no send.
 const MIN_RESPONSES_PER_DELAY: u64 = 2;
 
 /// The recent responses of a shard's backends, and the delay that follows from them.
@@ -26,7 +26,7 @@ pub(crate) struct Batching {
 #[derive(Debug, Default)]
 struct Period {
     start: Nanos,
-    /// The shard's count of Redis commands at the start.
+    /// The shard's count of Redis commands at the start of the period.
     commands: u64,
     responses: u64,
     http2_responses: u64,

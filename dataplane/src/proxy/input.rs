@@ -4,8 +4,8 @@ use std::ops::Range;
 
 use crate::driver::{Driver, RecvBuffer, RetainedBuffer};
 
-/// Body data of this length is sent from the buffer that received it. Measured: for less, a copy
-/// into the single send of a turn is cheaper.
+/// Minimum length of body data that is sent straight from its receive buffer. For less, a copy into
+/// the turn's single send measured cheaper.
 pub(super) const SPLICE_FROM_BYTES: usize = 8 << 10;
 
 /// The bytes that a parser works on.
@@ -13,16 +13,16 @@ pub(super) const SPLICE_FROM_BYTES: usize = 8 << 10;
 pub(super) enum Input {
     /// The bytes are in the driver's buffer, until the end of the turn.
     Borrowed(RecvBuffer),
-    /// In the driver's buffer, for as long as they are referenced.
+    /// The bytes are in a driver buffer that is retained for as long as they are referenced.
     Retained(RetainedBuffer),
-    /// A copy, and the length of its consumed part.
+    /// A copy of the bytes, and the length of its consumed prefix.
     Copied(Vec<u8>, usize),
 }
 
 /// A reference to received bytes that does not borrow the driver, which connecting needs mutably.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Located<'a> {
-    /// From this offset of a receive buffer.
+    /// A receive buffer of the driver, and the offset at which the bytes start.
     Driver(RecvBuffer, usize),
     Memory(&'a [u8]),
 }

@@ -29,7 +29,7 @@ pub(crate) struct Output {
 }
 
 impl Output {
-    /// Bytes that the peer has not taken.
+    /// Number of unsent bytes, both queued and in flight.
     pub(crate) fn pending(&self) -> usize {
         self.encoded() + self.send.in_flight()
     }
@@ -39,7 +39,7 @@ impl Output {
         self.bytes.len() + self.kept_bytes
     }
 
-    /// The buffer to append to. It is sent at the end of the turn.
+    /// Returns the output buffer, which is flushed at the end of the turn.
     #[inline]
     pub(super) fn prepare(&mut self, key: ConnKey, io: &mut Io) -> &mut Vec<u8> {
         io.buffers.fill(&mut self.bytes);

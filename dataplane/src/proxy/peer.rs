@@ -17,14 +17,15 @@ pub(super) struct Peer {
     /// The number of the listener that accepted the connection.
     pub(super) listener: u16,
     pub(super) ip: IpAddr,
-    /// `ip` as text.
+    /// The peer's IP address as text.
     pub(super) address: Address,
     pub(super) scheme: Scheme,
     /// Whether the peer is a `--trusted-proxy`.
     pub(super) is_trusted: bool,
     /// The traffic direction of a sidecar's listener. `None` on other listeners.
     pub(super) direction: Option<Direction>,
-    /// Saves the lookup if all requests of the connection take from the same bucket.
+    /// Cache of the last rate-limit bucket, which saves the lookup if all requests of the
+    /// connection use the same one.
     pub(super) bucket: Cell<Option<KnownBucket>>,
     tls: OnceCell<Box<Handshake>>,
 }

@@ -61,7 +61,7 @@ enum State {
     Piping(Pipe),
     /// A client that gets this error for its first request.
     Rejecting(&'static [u8]),
-    /// A client that has been sent everything.
+    /// A client whose output is flushed, and whose close is awaited.
     Lingering,
     /// On the primary: a link whose header has not arrived yet. `None` during the handshake.
     Incoming(Option<Vec<u8>>),

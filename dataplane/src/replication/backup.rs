@@ -1,4 +1,4 @@
-//! Saves the keys that a node brings along as an RDB file, before a full resync replaces them.
+//! Saves a node's pre-existing keys as an RDB file, before a full resync replaces them.
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};

@@ -24,7 +24,8 @@ pub const CHECKPOINT_FILE: &str = "replication";
 const MAX_JOBS: usize = 64;
 const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
-/// The checkpoint of a data directory, if it has one. A damaged one describes no copy.
+/// Reads the checkpoint of a data directory, if it has one. A damaged checkpoint is treated as
+/// describing no replica data.
 pub fn read_checkpoint(directory: &Path) -> Option<Checkpoint> {
     match std::fs::read(directory.join(CHECKPOINT_FILE)) {
         Err(error) if error.kind() == ErrorKind::NotFound => None,
@@ -79,7 +80,7 @@ impl Disk {
         self.journal.is_some()
     }
 
-    /// The node's last batch.
+    /// Position of the last batch appended on this node.
     pub(super) fn end(&self) -> Position {
         let counted = || Position(self.shared.last_batch.load(Ordering::Acquire));
         self.journal.as_ref().map_or_else(counted, JournalCursor::end)
@@ -95,7 +96,7 @@ impl Disk {
         self.journal.as_ref().is_none_or(|journal| journal.may_sleep_until(written.next()))
     }
 
-    /// Why the disk takes no changes.
+    /// The disk fault that blocks writes, if there is one.
     pub(super) fn fault(&self) -> Option<&'static str> {
         match self.journal.as_ref().map(JournalCursor::state) {
             Some(JournalState::Full) => Some("its disk is full"),
@@ -108,7 +109,7 @@ impl Disk {
         self.jobs.len() > MAX_JOBS || self.journal.as_ref().is_some_and(JournalCursor::is_behind)
     }
 
-    /// Numbers a batch and gathers it for the journal.
+    /// Assigns the next position to a batch and buffers it for the journal.
     pub(super) fn append(&mut self, records: &[u8]) -> Position {
         let Some(journal) = &self.journal else {
             return Position(self.shared.last_batch.fetch_add(1, Ordering::AcqRel) + 1);
@@ -119,7 +120,7 @@ impl Disk {
         position
     }
 
-    /// Passes the gathered batches on.
+    /// Passes the buffered batches to the helper thread that writes the journal.
     pub(super) fn flush(&mut self) {
         if !self.gathered.is_empty() {
             // Cannot fail: the thread runs until this value is dropped.

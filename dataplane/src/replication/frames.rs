@@ -19,7 +19,7 @@ const HEAD_BYTES: usize = 5;
 /// Bulk bytes in one send.
 const PIECE_BYTES: usize = 256 << 10;
 const MAX_FRAME_BYTES: usize = 1 << 20;
-/// Queued bulk bytes from which messages of PUBLISH are dropped.
+/// Size of the bulk queue above which PUBLISH messages are dropped.
 const MAX_BULK_BYTES: usize = 32 << 20;
 
 /// The greeting that a node sends when a link opens, and again whenever it changes.
@@ -117,7 +117,7 @@ impl Outbox {
         self.control.is_empty() && self.bulk.is_empty()
     }
 
-    /// Whether the peer has stopped reading for long.
+    /// Whether the send queue is over its limit, because the peer has stopped reading.
     pub(super) fn is_overfull(&self) -> bool {
         self.control.len() > MAX_FRAME_BYTES
     }

@@ -36,7 +36,7 @@ pub struct ReplicationSetup {
     pub data_dir: PathBuf,
     /// The hash seed of the stores.
     pub seed: u64,
-    /// A random number for this process.
+    /// A random number that distinguishes this process from the node's earlier runs.
     pub incarnation: Incarnation,
     /// The address announced to clients. An empty host means the host of the peer address.
     pub announced: Endpoint,
@@ -57,16 +57,16 @@ pub struct ClusterUpdate {
     pub propose: Arc<dyn Fn(Proposal) + Send + Sync>,
 }
 
-/// A node's part in the replicated cache.
+/// The replication status of this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicationStatus {
     /// The protocol's state.
     pub progress: Progress,
     /// The node that serves this node's clients.
     pub primary: Option<MemberId>,
-    /// Copies that are in sync, including the primary's.
+    /// Number of in-sync copies of the data, including the primary's.
     pub in_sync: usize,
-    /// Copies that all replica sets together lack to match `spec.cluster`.
+    /// Number of copies, summed over all replica sets, that are missing to match `spec.cluster`.
     pub missing_copies: usize,
     /// The replica set's share of a cache that is sharded, or has been.
     pub share: Option<ShareStatus>,
@@ -89,7 +89,7 @@ pub struct ShareStatus {
     pub unbalanced_slots: usize,
     /// The configured number of primaries (`spec.cluster.primaries`).
     pub primaries: usize,
-    /// The replica sets that exist.
+    /// The current number of replica sets.
     pub sets: usize,
     /// Whether Redis clients can connect to this node.
     pub takes_clients: bool,
@@ -193,7 +193,7 @@ impl Replication {
         self.shared.holds_clients.load(Ordering::Relaxed)
     }
 
-    /// `None` while the cache is not replicated.
+    /// The node's replication status; `None` while the cache is not replicated.
     pub fn status(&self) -> Option<ReplicationStatus> {
         lock(&self.mailbox).status.clone()
     }

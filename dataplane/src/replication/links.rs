@@ -200,7 +200,7 @@ impl Links {
         Ok(())
     }
 
-    /// `None` closes the link.
+    /// Handles a driver event of a link. Returns `None` if the link must be closed.
     fn handle(
         &mut self,
         key: ConnKey,

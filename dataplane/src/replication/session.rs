@@ -57,7 +57,8 @@ pub(super) struct Session {
     confirmed: Option<Offset>,
 }
 
-/// The names for the keys that a node had before it followed this map. No such file is ever replaced.
+/// Candidate paths for the backup of the keys that a node had before it joined this replica map. An
+/// existing file is never replaced.
 fn backup_paths(data_dir: &Path, map_id: u64) -> impl Iterator<Item = PathBuf> {
     let suffixes = std::iter::once(String::new()).chain((2_u64..).map(|n| format!("-{n}")));
     suffixes.map(move |suffix| data_dir.join(format!("before-replication-{map_id}{suffix}.rdb")))
@@ -79,7 +80,7 @@ pub(super) struct Fault {
 }
 
 impl Session {
-    /// `stored` is the node's checkpoint, if it belongs to this map.
+    /// Creates a session. `stored` is the node's checkpoint, if it belongs to this replica map.
     pub(super) fn new(
         replicator: Replicator,
         cluster: ClusterUpdate,

@@ -1,4 +1,4 @@
-//! The replication thread's control of the slots: it takes the shards from one plan to the next.
+//! Drives the shards from one slot plan to the next, on the replication thread.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -75,7 +75,8 @@ impl SlotControl {
         })
     }
 
-    /// Follows the map and the links. The address of a node outlasts its link.
+    /// Updates the cluster topology from the replica map and the links. A node's address is kept
+    /// after its link closes.
     pub(super) fn update_topology(
         &mut self,
         map: &Arc<ReplicaMap>,

@@ -46,19 +46,19 @@ pub enum Step {
     /// A request ended; its arguments are in the span list, and the next one begins at
     /// `end`. An empty request (`*0` or a blank line) has no spans and no reply.
     Request {
-        /// Offset of the first byte after it.
+        /// Offset of the first byte after the request.
         end: usize,
     },
     /// An inline request whose arguments had to be unquoted into a new buffer.
     Unquoted {
-        /// Offset of the first byte after it.
+        /// Offset of the first byte after the request.
         end: usize,
         /// The arguments, one after the other.
         bytes: Vec<u8>,
         /// Position of each argument in `bytes`.
         spans: Vec<Span>,
     },
-    /// A long bulk begins at `start`; the caller collects `len` bytes and the CRLF, then
+    /// A large bulk string begins at `start`. The caller collects `len` bytes and the CRLF, then
     /// calls [`Parser::large_done`].
     Large {
         /// Offset of the bulk's first byte.
@@ -114,7 +114,7 @@ impl ProtocolError {
 }
 
 impl fmt::Display for ProtocolError {
-    /// Valkey's texts (networking.c), since clients match on them.
+    /// Uses Valkey's error messages (networking.c), since clients match on them.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Protocol error: ")?;
         match self {

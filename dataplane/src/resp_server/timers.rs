@@ -28,7 +28,7 @@ pub(super) enum Timer {
     Idle,
     /// Wakes an idle shard to free surplus Lua states.
     LuaStates,
-    /// A pause is over (CLIENT PAUSE).
+    /// Ends a CLIENT PAUSE.
     Pause,
     /// Times out a command that is blocked on this shard.
     Blocked(RemoteConn),

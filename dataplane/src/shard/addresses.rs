@@ -81,8 +81,8 @@ impl NewAddresses {
         Some(sockets.new.swap_remove(place).1)
     }
 
-    /// Whether the command has given up on this optional address. Its reply is final, so the address
-    /// must not be tried again.
+    /// Whether the last `CONFIG SET bind` skipped this optional address. Its reply is final, so the
+    /// address must not be retried.
     pub(super) fn is_skipped(&self, ip: IpAddr) -> bool {
         self.sockets().skipped.contains(&ip)
     }

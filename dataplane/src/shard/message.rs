@@ -29,7 +29,7 @@ const MAX_REQUESTS: usize = 256;
 const MAX_BYTES: usize = 64 << 10;
 /// Once a batch has this many reply bytes, further replies are sent as separate messages.
 pub const REPLY_BYTES_MAX: usize = 1 << 20;
-/// Buffers longer than this are given back to the allocator after a trip.
+/// Buffers with a larger capacity are freed instead of reused when a batch returns.
 const KEPT_BYTES: usize = 256 << 10;
 
 /// The return address of a forwarded or deferred command.
@@ -94,7 +94,7 @@ pub struct CommandBatch {
     pub ends: Vec<ReplyEnd>,
     /// Large reply values, with the offsets in `replies` at which they are inserted.
     pub lent: Vec<(usize, ExportedBlob)>,
-    /// Messages that ride along, in either direction.
+    /// Protocol messages piggybacked on the batch, in either direction.
     pub messages: Vec<Message>,
 }
 

@@ -28,11 +28,11 @@ pub struct Outstanding {
     pub waiting: usize,
     /// Unanswered batches from other shards.
     pub remote_batches: usize,
-    /// Batches that have not come back.
+    /// Batches sent to other shards that have not returned yet.
     pub batches: usize,
     /// Unsent messages to other shards.
     pub messages: usize,
-    /// Long values that other shards read.
+    /// Large values that other shards are still reading.
     pub exported: usize,
 }
 

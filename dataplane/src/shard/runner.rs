@@ -55,12 +55,12 @@ impl ShardRunner {
         Ok(Self { event_loop, waker })
     }
 
-    /// Wakes the shard from another thread.
+    /// Returns a waker with which other threads wake the shard.
     pub fn waker(&self) -> Waker {
         self.waker.clone()
     }
 
-    /// Forwards to [`EventLoop::with_tls`].
+    /// Enables TLS on the shard; see [`EventLoop::with_tls`].
     ///
     /// # Errors
     /// When the driver rejects a listener.
@@ -72,27 +72,27 @@ impl ShardRunner {
         with_loop!(self, event_loop => event_loop.with_tls(configs, listeners))
     }
 
-    /// Forwards to [`EventLoop::with_peers`].
+    /// Connects the shard to the peer port; see [`EventLoop::with_peers`].
     pub fn with_peers(&mut self, peers: ShardPeers) {
         with_loop!(self, event_loop => event_loop.with_peers(peers));
     }
 
-    /// Forwards to [`EventLoop::with_limits`].
+    /// Connects the shard to the limit service; see [`EventLoop::with_limits`].
     pub fn with_limits(&mut self, port: LimitPort) {
         with_loop!(self, event_loop => event_loop.with_limits(port));
     }
 
-    /// Forwards to [`EventLoop::with_replication`].
+    /// Connects the shard to the replication thread; see [`EventLoop::with_replication`].
     pub fn with_replication(&mut self, port: ReplicationPort) {
         with_loop!(self, event_loop => event_loop.with_replication(port));
     }
 
-    /// Forwards to [`EventLoop::with_storage`].
+    /// Connects the shard to persistent storage; see [`EventLoop::with_storage`].
     pub fn with_storage(&mut self, storage: ShardStorage) {
         with_loop!(self, event_loop => event_loop.with_storage(storage));
     }
 
-    /// Forwards to [`EventLoop::with_imported_keys`].
+    /// Makes the shard load imported keys from `port`; see [`EventLoop::with_imported_keys`].
     pub fn with_imported_keys(&mut self, port: LoadPort) {
         with_loop!(self, event_loop => event_loop.with_imported_keys(port));
     }

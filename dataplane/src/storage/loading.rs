@@ -40,7 +40,7 @@ enum LoadItem {
     Known(Arc<Positions>),
     /// Batches from the journal.
     Batches(Batches),
-    /// Everything has been sent.
+    /// All records have been sent.
     End,
 }
 

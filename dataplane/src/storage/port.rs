@@ -371,17 +371,17 @@ impl JournalCursor {
         self.shared.take_position()
     }
 
-    /// Same as [`JournalPort::end`].
+    /// The last position assigned to a batch, like [`JournalPort::end`].
     pub fn end(&self) -> Position {
         self.shared.end()
     }
 
-    /// Same as [`JournalPort::written`].
+    /// The position up to which all batches are durable, like [`JournalPort::written`].
     pub fn written(&self) -> Position {
         self.shared.written()
     }
 
-    /// Same as [`JournalPort::state`].
+    /// Whether the journal accepts writes, like [`JournalPort::state`].
     pub fn state(&self) -> JournalState {
         self.shared.state()
     }
@@ -391,7 +391,8 @@ impl JournalCursor {
         self.shared.waiting_bytes.load(Ordering::Relaxed) > MAX_BACKLOG_BYTES
     }
 
-    /// Same as [`JournalPort::may_sleep_until`].
+    /// Requests a wakeup when `wanted` is durable. Returns `false` if it already is, in which case
+    /// the thread must not sleep.
     pub fn may_sleep_until(&self, wanted: Position) -> bool {
         self.shared.may_sleep_until(self.lane, wanted)
     }

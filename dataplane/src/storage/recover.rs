@@ -43,26 +43,26 @@ pub enum OnDamage {
 pub enum RecoverError {
     /// An I/O operation failed.
     Io {
-        /// The file.
+        /// The file that could not be accessed.
         path: PathBuf,
         /// The underlying error.
         error: io::Error,
     },
     /// A file has a header that this release cannot read.
     Header {
-        /// The file.
+        /// The file with the unreadable header.
         path: PathBuf,
         /// The defect of the header.
         error: HeaderError,
     },
     /// A file belongs to another data directory.
     Foreign {
-        /// The file.
+        /// The file that belongs to another data directory.
         path: PathBuf,
     },
     /// Data that had been durable is corrupt or missing.
     Damaged {
-        /// The file.
+        /// The damaged file.
         path: PathBuf,
         /// Byte offset of the corruption.
         at: u64,

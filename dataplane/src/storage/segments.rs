@@ -176,7 +176,7 @@ pub struct Segments<D: Disk> {
     next_len: u64,
     /// Sequence number of the last durable frame.
     synced: u64,
-    /// Bytes of all frames since the start.
+    /// Total bytes of the frames written by this process.
     written_bytes: u64,
     /// Generator state for the salts of new segments.
     random: u64,

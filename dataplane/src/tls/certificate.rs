@@ -1,4 +1,5 @@
-//! Reads certificates: PEM files as people save them, and the validity period.
+//! Reads certificates from PEM files, tolerating editor artifacts, and parses their validity
+//! period.
 
 #![forbid(unsafe_code)]
 

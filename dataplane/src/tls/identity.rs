@@ -40,7 +40,7 @@ pub enum IdentityError {
 }
 
 impl IdentityError {
-    /// Whether the key is to blame, not the certificate.
+    /// Whether the error is in the key rather than the certificate.
     pub fn in_key(&self) -> bool {
         matches!(self, Self::Key(_))
     }

@@ -6,7 +6,8 @@
 
 use x509_parser::extensions::GeneralName;
 
-/// All names. A certificate that does not parse has none.
+/// Iterates over a certificate's subject alternative names. A certificate that does not parse has
+/// none.
 fn names(certificate: &[u8]) -> impl Iterator<Item = GeneralName<'_>> {
     let parse = || {
         let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;

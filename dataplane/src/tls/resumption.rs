@@ -18,7 +18,7 @@ use rustls::server::ProducesTickets;
 
 use super::certificate::Validity;
 
-/// Tickets of a listener that asks for client certificates.
+/// A ticketer that rejects session tickets whose client certificate has expired.
 #[derive(Debug)]
 pub(super) struct ExpiringTickets(pub(super) Arc<dyn ProducesTickets>);
 
@@ -41,8 +41,8 @@ impl ProducesTickets for ExpiringTickets {
     }
 }
 
-/// The encoding of a session is private to rustls, but it contains the client's chain in DER. A false
-/// match only costs a full handshake.
+/// Whether a serialized session contains an expired certificate. The encoding is private to rustls,
+/// but it contains the client's chain in DER. A false match only costs a full handshake.
 fn has_expired_certificate(session: &[u8], now: u64) -> bool {
     const DER_SEQUENCE: u8 = 0x30;
     let starts = (0..session.len()).filter(|at| session[*at] == DER_SEQUENCE);
@@ -63,9 +63,10 @@ struct SessionCache {
     expiries: BTreeSet<u64>,
 }
 
-/// The default of rustls.
+/// Capacity of the session cache; the same as the default of rustls.
 const CACHED_SESSIONS: usize = 256;
-/// Seconds after an expiry without resumption. Handshakes that began before it may still bring tickets.
+/// Seconds for which resumption stays disabled after a certificate expires. Handshakes that began
+/// earlier may still deliver tickets.
 const QUARANTINE_SECONDS: u64 = 60;
 
 impl BackendSessions {

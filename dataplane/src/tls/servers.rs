@@ -37,7 +37,7 @@ pub(super) struct KnownServers {
     /// If not empty, the certificate must match one of these names instead of the server name.
     alternatives: Vec<Alternative>,
     provider: Arc<CryptoProvider>,
-    /// Learns the expiry of each accepted certificate.
+    /// The session cache, which is told the expiry of each accepted certificate.
     pub(super) sessions: Arc<BackendSessions>,
 }
 

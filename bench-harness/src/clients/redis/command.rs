@@ -20,7 +20,7 @@ pub(crate) struct Command {
 /// The key that decides which node of a cluster gets a command.
 #[derive(Clone, Copy, Debug)]
 enum FirstKey {
-    /// This prefix and the number of the request's key.
+    /// A key made of this prefix and the request's key number.
     Numbered(&'static [u8; 4]),
     /// A literal key in this slot.
     Literal(SlotId),
@@ -40,7 +40,7 @@ pub(super) enum Piece {
 pub(super) enum Expects {
     /// A bulk string or null.
     Value,
-    /// This simple string.
+    /// Expects exactly this simple string.
     Simple(&'static str),
     Integer,
     /// Any reply except an error.

@@ -104,7 +104,7 @@ impl Keys {
 struct Zipf {
     count: u64,
     exponent: f64,
-    /// The integral at both ends.
+    /// The density's integral at the lower end of the sampled range.
     first: f64,
     last: f64,
     /// Distance below which a sample is accepted without the full test.

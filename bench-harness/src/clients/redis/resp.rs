@@ -147,7 +147,7 @@ impl Scanner {
         ended
     }
 
-    /// Whether the reply ends with this line.
+    /// Consumes one complete line. Returns whether it ends the reply.
     fn whole_line(&mut self, line: &[u8]) -> Result<bool, NotResp> {
         let line = line.strip_suffix(b"\r\n").ok_or(NotResp)?;
         let (&kind, rest) = line.split_first().ok_or(NotResp)?;
@@ -234,7 +234,7 @@ mod tests {
         Ok(found)
     }
 
-    /// `kinds` has the first byte of each reply that is found.
+    /// Scans `bytes` and asserts that the replies found have the type bytes in `kinds`.
     #[track_caller]
     fn check(bytes: &[u8], kinds: &str) {
         let found: String = scan(&[bytes]).unwrap().iter().map(|r| char::from(r.kind)).collect();

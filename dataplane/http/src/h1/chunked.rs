@@ -28,7 +28,8 @@ enum State {
     Done,
 }
 
-/// Within `*( BWS ";" BWS name [ BWS "=" BWS ( token / quoted-string ) ] )`.
+/// Parser state within the chunk extensions,
+/// `*( BWS ";" BWS name [ BWS "=" BWS ( token / quoted-string ) ] )`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Extension {
     /// White space after the size or a value that cannot end the line.
@@ -76,7 +77,7 @@ impl Chunked {
         }
     }
 
-    /// Whether the end has been read.
+    /// Whether the chunked body is complete, including its trailers.
     pub fn is_done(&self) -> bool {
         self.state == State::Done
     }
@@ -86,7 +87,8 @@ impl Chunked {
         if self.state == State::Data { self.left } else { 0 }
     }
 
-    /// Consumes from 1 to [`Self::data_left`] bytes.
+    /// Consumes `len` bytes of chunk data without reading them. `len` must be between 1 and
+    /// [`Self::data_left`].
     #[inline]
     pub fn skip(&mut self, len: u64) {
         self.left -= len;

@@ -184,7 +184,7 @@ impl HeadSummary {
         Ok(())
     }
 
-    /// Options of one Connection field (RFC 9110 section 7.6.1).
+    /// Records the options of one `Connection` header (RFC 9110 section 7.6.1).
     fn note_connection(&mut self, value: &[u8]) -> Result<(), ParseError> {
         for option in bytes::members(value) {
             self.options += 1;
@@ -260,7 +260,7 @@ impl HeadSummary {
         self.upgrade.filter(|value| wants_upgrade && !value.is_empty())
     }
 
-    /// Marks the fields that Connection names.
+    /// Marks the headers listed in `Connection` as hop-by-hop.
     #[inline]
     pub(super) fn drop_connection_fields(&self, window: &[u8], fields: &mut Fields) {
         if self.names_fields {
@@ -290,7 +290,7 @@ fn drop_connection_fields(window: &[u8], fields: &mut Fields) {
     }
 }
 
-/// A Content-Length (RFC 9110 section 8.6): digits, nothing else.
+/// Parses a `Content-Length`, which may contain only digits (RFC 9110 section 8.6).
 fn length(value: &[u8]) -> Result<u64, ParseError> {
     match decimal(value) {
         Some(Some(number)) => Ok(number),

@@ -73,7 +73,7 @@ pub struct RequestHead {
     pub keep_alive: bool,
     /// The client waits for status 100 before it sends the body.
     pub expects_continue: bool,
-    /// The client takes trailers (`TE: trailers`).
+    /// Whether the client accepts trailers (`TE: trailers`).
     pub accepts_trailers: bool,
     /// The protocols offered in `Upgrade`.
     pub upgrade: Option<Span>,
@@ -162,8 +162,8 @@ fn conclude(
     })
 }
 
-/// `method SP target SP version CRLF`, and one empty line before it at most (RFC 9112
-/// sections 3 and 2.2).
+/// Parses `method SP target SP version CRLF`, preceded by at most one empty line (RFC 9112 sections
+/// 3 and 2.2).
 #[inline(always)]
 fn request_line(window: &[u8], limits: &HeadLimits) -> Result<(Line, usize), Stop> {
     let start = if window.starts_with(b"\r\n") { 2 } else { 0 };

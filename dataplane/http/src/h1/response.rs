@@ -114,7 +114,7 @@ fn conclude(
     })
 }
 
-/// `version SP status SP reason CRLF` (RFC 9112 section 4).
+/// Parses `version SP status SP reason CRLF` (RFC 9112 section 4).
 #[inline(always)]
 fn status_line(window: &[u8], limits: &HeadLimits) -> Result<(Line, usize), Stop> {
     let Some(

@@ -16,9 +16,9 @@ use crate::{HeadLimits, ParseError, Sender};
 pub struct Scan {
     /// Offset of the first incomplete line.
     at: u32,
-    /// There is no LF between `at` and this offset.
+    /// Offset up to which the incomplete line has been searched for its LF.
     looked: u32,
-    /// Field lines before `at`.
+    /// Number of complete header lines scanned so far.
     fields: u32,
 }
 
@@ -142,8 +142,8 @@ fn stopped(
     Err(error)
 }
 
-/// Field lines from `at` to the empty line; returns the offset after that. `before` lines were
-/// read earlier.
+/// Parses the header lines from `at` through the empty line, and returns the offset after it.
+/// `before` is the number of lines parsed earlier.
 #[inline(always)]
 fn field_lines(
     window: &[u8],
@@ -191,11 +191,11 @@ pub(super) enum Line {
         /// Offset after the line's LF.
         next: usize,
     },
-    /// The empty line.
+    /// The empty line that ends the head or the trailers.
     End { next: usize },
 }
 
-/// The line that begins at `at`.
+/// Parses the header line that starts at offset `at`.
 #[inline(always)]
 pub(super) fn field_line(window: &[u8], at: usize, sender: Sender) -> Result<Line, Stop> {
     let (colon, classes) = bytes::token_run(window, at);

@@ -37,7 +37,7 @@ impl Bucket {
 pub(super) struct FloodBudget {
     resets: Bucket,
     control: Bucket,
-    /// WINDOW_UPDATE frames that the data we have sent justifies.
+    /// Remaining allowance of WINDOW_UPDATE frames, earned by the data we have sent.
     window_updates: u32,
 }
 

@@ -84,7 +84,7 @@ pub(super) struct Windows {
     pub(super) send: i64,
     /// Bytes received and not yet granted again. Negative after a grant in advance.
     pub(super) received: i64,
-    /// The sum by which the receive windows of open streams have grown.
+    /// Total growth of the receive windows of open streams, in bytes.
     pub(super) growth: u32,
     /// When the latest DATA frame arrived.
     pub(super) last_data_at: Nanos,
@@ -101,7 +101,7 @@ pub struct Connection<T> {
     pub(super) shutdown: Shutdown,
     /// Open streams by ascending identifier.
     pub(super) streams: VecDeque<Stream<T>>,
-    /// The highest identifier that has been used.
+    /// The highest stream ID used so far.
     pub(super) last_stream: StreamId,
     pub(super) recent_resets: RecentResets,
     /// Bytes in the queues of all streams.
@@ -175,7 +175,7 @@ impl<T: Copy> Connection<T> {
             || self.last_stream.0 >= StreamId::MAX.0 - 1
     }
 
-    /// Attaches the context by which later events name a request's stream.
+    /// Attaches a context to a request's stream. Later events of the stream carry that context.
     #[inline]
     pub fn attach(&mut self, id: StreamId, context: T) {
         if let Some(index) = self.position(id) {

@@ -23,7 +23,7 @@ impl ErrorCode {
 /// An error that ends the whole connection. Its text is sent as the debug data of GOAWAY.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConnectionError {
-    /// The peer broke the rule that the text names.
+    /// The peer violated the protocol. The string describes the violation.
     #[error("protocol error: {0}")]
     Protocol(&'static str),
     /// A frame is too long, or has the wrong length for its type.
@@ -38,7 +38,7 @@ pub enum ConnectionError {
     /// A header block cannot be decoded.
     #[error("HPACK: {0}")]
     Compression(HpackError),
-    /// The peer exceeded the limit that the text names.
+    /// The peer exceeded one of our limits. The string names the limit.
     #[error("limit exceeded: {0}")]
     Limit(&'static str),
 }

@@ -25,7 +25,7 @@ enum State {
         matched: usize,
     },
     FrameHeader,
-    /// The payload of any frame but DATA.
+    /// Reading the payload of a frame other than DATA.
     Payload(FrameHeader),
     PadLength(FrameHeader),
     Data {
@@ -107,7 +107,7 @@ impl<T: Copy> Connection<T> {
         }
     }
 
-    /// Whether the peer owes the rest of its preface or of a header block.
+    /// Whether the peer's preface or a header block is still incomplete.
     pub fn awaits_head(&self) -> bool {
         !self.peer.has_arrived
             || self.reader.headers.is_incomplete()

@@ -183,7 +183,7 @@ impl<T: Copy> Connection<T> {
         Ok(context.map(|context| Event::Reset { context, code, by_peer: false }))
     }
 
-    /// The peer has sent END_STREAM.
+    /// Closes the receiving half of a stream, after the peer has sent END_STREAM.
     #[inline]
     pub(super) fn close_recv(&mut self, index: usize) {
         let stream = &mut self.streams[index];
@@ -193,7 +193,8 @@ impl<T: Copy> Connection<T> {
         }
     }
 
-    /// Fails for a stream that has never been opened. Without push, all even ones are idle.
+    /// Fails if the stream is idle, that is, was never opened. Without server push, all even IDs
+    /// are idle.
     #[inline]
     pub(super) fn reject_idle(&self, id: StreamId) -> Result<(), ConnectionError> {
         let is_idle = id.0.is_multiple_of(2) || id > self.last_stream;
@@ -207,7 +208,8 @@ impl<T: Copy> Connection<T> {
             || matches!(self.shutdown, Shutdown::Final(last) if id > last)
     }
 
-    /// Backends are exempt, since gRPC servers answer a busy client with many PINGs.
+    /// Charges a control frame to the flood budget. Backends are exempt, since gRPC servers answer
+    /// a busy client with many PINGs.
     pub(super) fn charge_control(
         &mut self,
         tokens: u32,

@@ -16,12 +16,12 @@ const MAX_CONTINUATIONS: u32 = 128;
 #[derive(Debug)]
 pub(super) struct HeaderReader {
     decoder: Decoder,
-    /// The limit of a block, both encoded and decoded.
+    /// Maximum size of a header block, both encoded and decoded.
     max_size: usize,
     /// The block that awaits CONTINUATION frames, and its fragments so far.
     incomplete: Option<Block>,
     fragments: Vec<u8>,
-    /// The identifiers that the client has skipped most recently.
+    /// The most recent range of stream IDs that the client skipped.
     skipped: Range<u32>,
 }
 
@@ -107,7 +107,8 @@ impl<T: Copy> Connection<T> {
         self.on_block(block, &fragments, io)
     }
 
-    /// Every block is decoded, also on a closed stream, since it may change the HPACK table.
+    /// Handles a complete header block. Decodes it even on a closed stream, since it may change the
+    /// HPACK table.
     fn on_block(&mut self, block: Block, bytes: &[u8], io: &mut Io<'_>) -> Outcome<T> {
         let id = block.stream;
         let is_new = self.role == Role::Server && id > self.last_stream && !id.0.is_multiple_of(2);

@@ -203,7 +203,7 @@ impl<T: Copy> Connection<T> {
         }
     }
 
-    /// We have sent END_STREAM.
+    /// Closes the sending half of a stream, after we have sent END_STREAM.
     #[inline]
     fn close_send(&mut self, out: &mut Vec<u8>, index: usize) {
         let stream = &mut self.streams[index];

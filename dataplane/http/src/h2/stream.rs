@@ -51,7 +51,7 @@ pub(super) struct RecvHalf {
     pub(super) refilled_at: Nanos,
     /// Bytes delivered since the user last reported the stream's data as consumed.
     pub(super) unconsumed: u32,
-    /// Bytes that Content-Length still announces.
+    /// Body bytes still expected according to `Content-Length`.
     pub(super) remaining: Option<u64>,
     /// Whether the response is complete, and the rest of the request is thrown away.
     pub(super) is_discarded: bool,
@@ -74,7 +74,8 @@ pub(super) struct SendHalf {
     pub(super) queue: VecDeque<u8>,
     /// Trailers, as text, that follow the queued data.
     pub(super) trailers: Vec<u8>,
-    /// When a periodic check first found the queue unmoved, or the request discarded.
+    /// When a periodic check first saw that the send queue made no progress, or that the request
+    /// was being discarded.
     pub(super) stalled_since: Option<Nanos>,
 }
 

@@ -44,7 +44,7 @@ struct PseudoHeaders {
     status: Option<Range<usize>>,
 }
 
-/// Translates one list. Its methods return `None` if the list is malformed.
+/// Translates one header list to HTTP/1.1 text. Its methods return `None` if the list is malformed.
 struct Translator<'a> {
     kind: BlockKind,
     text: &'a mut Vec<u8>,
@@ -211,7 +211,8 @@ fn is_token(text: &[u8]) -> bool {
     !text.is_empty() && bytes::all(text, bytes::TOKEN)
 }
 
-/// Checks all bytes without a branch, which is faster for the names that are valid.
+/// Whether `name` is a lowercase token. Checks all bytes without branching, which is faster for
+/// valid names.
 #[inline]
 fn is_lower_case_token(name: &[u8]) -> bool {
     let classes = name.iter().fold(u8::MAX, |classes, byte| classes & bytes::class(*byte));

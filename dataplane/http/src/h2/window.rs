@@ -11,7 +11,7 @@ use super::{Connection, Role, StreamId, frame};
 
 /// The size to which a stream's receive window can grow.
 const MAX_STREAM_WINDOW: u32 = 1 << 20;
-/// The sum by which the receive windows of one connection's busy streams can grow.
+/// Maximum total growth of the receive windows of one connection's busy streams.
 const MAX_WINDOW_GROWTH: u32 = 8 << 20;
 /// A stream that has not needed a refill for this long, and has no buffered data, is quiet.
 const QUIET_AFTER: Nanos = Nanos(500 * Nanos::MILLISECOND.0);

@@ -44,8 +44,8 @@ pub struct Parker(Arc<Bell>);
 #[derive(Clone, Debug)]
 pub struct Notifier(Arc<Bell>);
 
-/// Aligned to two cache lines, against false sharing with the adjacent-line prefetcher. Senders
-/// read it after every push, and it is written twice per park.
+/// The shared state of a doorbell. Aligned to two cache lines, against false sharing with the
+/// adjacent-line prefetcher. Senders read it after every push, and it is written twice per park.
 #[derive(Debug)]
 #[repr(align(128))]
 struct Bell {

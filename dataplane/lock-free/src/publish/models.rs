@@ -23,7 +23,7 @@ struct Value {
     number: u64,
     /// Written on creation and drop, so that loom reports a racing reader.
     content: UnsafeCell<()>,
-    /// Alive as long as the value is: loom reports a value that was leaked.
+    /// Leak detector: loom reports this `Arc` if the value is never dropped.
     _held: Arc<()>,
 }
 

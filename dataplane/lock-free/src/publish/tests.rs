@@ -46,7 +46,7 @@ impl Log {
         self.dropped_by_shards.fetch_add(IS_SHARD.get().into(), Ordering::Relaxed);
     }
 
-    /// Every value has been dropped, once, and by no shard.
+    /// Asserts that every value was dropped exactly once, and never on a shard.
     #[track_caller]
     fn check_all_dropped(&self) {
         let created = &self.drops[..self.created()];

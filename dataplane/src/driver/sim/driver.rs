@@ -34,7 +34,7 @@ pub struct SimDriver {
 }
 
 impl SimDriver {
-    /// Creates the driver number `me` of a network.
+    /// Creates the driver with index `me` on a simulated network.
     pub fn new(net: Rc<RefCell<Net>>, me: usize) -> Self {
         Self { net, me, buffers: Vec::new(), buffers_in_use: 0 }
     }
@@ -178,7 +178,7 @@ impl Driver for SimDriver {
         host.backlog.clear(); // closes them
     }
 
-    /// The listener of a simulated network stays.
+    /// Does nothing: the listener of a simulated network is never closed.
     fn close_listener(&mut self, _: ListenerId) {}
 
     fn set_accepting(&mut self, _: ListenerId, _: bool) {}
@@ -197,7 +197,7 @@ impl Driver for SimDriver {
         Ok(key)
     }
 
-    /// The test gets the attempt from [`Net::next_connect`].
+    /// Starts a simulated connect, which the test receives from [`Net::next_connect`].
     fn connect(&mut self, to: SocketAddr) -> io::Result<ConnKey> {
         let (socket, link) = self.net.borrow_mut().start_connect(to);
         let key = self.open(Socket::Simulated(socket))?;

@@ -31,7 +31,7 @@ pub enum Direction {
 pub enum Read {
     /// The connection is open; there may be no bytes yet.
     Open,
-    /// The server will send no more, and all it has sent is read.
+    /// The server has sent FIN, and all its data has been read.
     Ended,
     /// The connection was reset, and all bytes that arrived before have been read.
     Reset,
@@ -70,9 +70,9 @@ pub(super) struct Link {
     pub(super) up: ByteQueue,
     pub(super) down: ByteQueue,
     pub(super) server: Server,
-    /// The fate of the server's socket while no driver has opened it.
+    /// What happened to the server's socket before a driver opened it.
     pub(super) outcome: Option<Arc<AcceptOutcome>>,
-    /// Whether the client has reset it.
+    /// Whether the client has reset the connection.
     pub(super) cut: bool,
     /// Whether the server has reset the connection.
     pub(super) broken: bool,
@@ -83,7 +83,7 @@ impl ByteQueue {
         Self { wire: VecDeque::new(), arrived: VecDeque::new(), end: CloseState::Open }
     }
 
-    /// Bytes that may be sent.
+    /// Free space in the send window, in bytes.
     pub(super) fn room(&self, window: usize) -> usize {
         let open = self.end == CloseState::Open;
         if open { window.saturating_sub(self.wire.len() + self.arrived.len()) } else { 0 }
@@ -135,7 +135,7 @@ impl Link {
         }
     }
 
-    /// Lets up to `max` bytes arrive, and the end if it is next.
+    /// Delivers up to `max` bytes, and the FIN if no bytes precede it.
     pub(super) fn deliver(&mut self, direction: Direction, max: usize) {
         if direction == Direction::Up && self.server == Server::Closed {
             // Data for a closed socket causes a reset.
@@ -150,7 +150,7 @@ impl Link {
         self.queue(direction).deliver(max);
     }
 
-    /// Whether the server's end can be read: bytes, the end, or a reset.
+    /// Whether the server's end has bytes, a FIN or a reset to read.
     pub(super) fn is_readable(&self) -> bool {
         !self.up.arrived.is_empty() || self.up.end == CloseState::Arrived || self.cut
     }
@@ -173,8 +173,8 @@ impl Link {
         }
     }
 
-    /// The server closes: in order when it has read all that came, else by a reset (RFC 9293
-    /// section 3.6.1).
+    /// Closes the server's end: with a FIN if all received data was read, otherwise with a reset
+    /// (RFC 9293 section 3.6.1).
     pub(super) fn close(&mut self) {
         self.server = Server::Closed;
         if self.up.arrived.is_empty() {

@@ -26,7 +26,7 @@ use crate::driver::{ConnKey, Event, ListenerId, Payload};
 pub struct FaultRates {
     /// Bytes of one direction that may be on the wire or unread.
     pub window: usize,
-    /// Receive buffers of a driver.
+    /// Number of receive buffers per driver.
     pub buffers: u16,
     /// Percent chance that a receive returns only part of the arrived bytes.
     pub cut_reads: usize,
@@ -34,7 +34,7 @@ pub struct FaultRates {
     pub cut_sends: usize,
     /// Percent chance that bytes are still delivered after a pause.
     pub late_reads: usize,
-    /// Whether sends leave as they are made (epoll), or with the next turn (the ring).
+    /// Whether sends happen immediately, as with epoll, or in the next turn, as with io_uring.
     pub sends_at_once: bool,
 }
 
@@ -84,7 +84,7 @@ pub(super) struct SimHost {
     pub(super) starved: u64,
 }
 
-/// Whether a connection receives.
+/// The receive state of a simulated connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Receive {
     On,
@@ -124,7 +124,7 @@ impl Net {
         Now { mono: self.mono, wall_us: self.wall_us }
     }
 
-    /// Time passes, on both clocks.
+    /// Advances the monotonic clock and the wall clock by `span`.
     pub fn advance(&mut self, span: Nanos) {
         let before = self.mono.0 / 1_000;
         self.mono = self.mono.after(span);
@@ -194,7 +194,7 @@ impl Net {
         n
     }
 
-    /// A client reads up to `max` bytes.
+    /// Reads up to `max` bytes from the client's side.
     pub fn read(&mut self, link: usize, max: usize, into: &mut Vec<u8>) -> Read {
         let link = &mut self.links[link];
         let n = max.min(link.down.arrived.len());
@@ -243,13 +243,13 @@ impl Net {
         })
     }
 
-    /// Bytes on the wire.
+    /// Number of bytes sent in `direction` and not yet delivered.
     pub fn on_the_wire(&self, link: usize, direction: Direction) -> usize {
         let link = &self.links[link];
         if direction == Direction::Up { link.up.wire.len() } else { link.down.wire.len() }
     }
 
-    /// Lets up to `max` bytes arrive, and the end behind them.
+    /// Delivers up to `max` bytes, and the FIN if no bytes precede it.
     pub fn deliver(&mut self, link: usize, direction: Direction, max: usize) {
         self.links[link].deliver(direction, max);
     }
@@ -277,7 +277,7 @@ impl Net {
             })
     }
 
-    /// Connections whose server's end is not closed.
+    /// Number of connections that the server has not closed.
     pub fn served(&self) -> usize {
         self.links.iter().filter(|link| link.server != Server::Closed).count()
     }

@@ -21,7 +21,7 @@ pub struct SimSocket {
     outcome: Arc<AcceptOutcome>,
 }
 
-/// The fate of a socket that no driver has opened, for the network to apply.
+/// What happened to a socket that no driver has opened. The network applies it to the link.
 #[derive(Debug, Default)]
 pub(super) struct AcceptOutcome {
     /// Set once the server has dropped, and so closed, the socket.

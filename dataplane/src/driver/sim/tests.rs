@@ -27,7 +27,7 @@ trait Peer {
     fn read(&mut self, max: usize) -> String;
     fn finish(&mut self);
     fn reset(&mut self);
-    /// Lets everything arrive; `true` when the driver has a reason for another turn.
+    /// Delivers all in-flight data. Returns `true` if the driver needs another turn.
     fn settle(&mut self) -> bool;
 }
 
@@ -104,7 +104,7 @@ impl Peer for Simulated {
     }
 }
 
-/// Long runs of one byte are counted.
+/// Formats bytes for a transcript, abbreviating long runs of one byte.
 fn show(bytes: &[u8]) -> String {
     match bytes.first() {
         Some(first) if bytes.len() > 100 && bytes.iter().all(|b| b == first) => {
@@ -274,7 +274,7 @@ fn on_kernel(mut driver: impl Driver, script: Script) -> Vec<String> {
     script(&mut driver, key, &mut peer)
 }
 
-/// A client, and the connection that the driver has taken over.
+/// Connects a client, and returns its link and the driver's key for the connection.
 fn connect(net: &Rc<RefCell<Net>>, driver: &mut SimDriver) -> (usize, ConnKey) {
     let client = net.borrow_mut().connect().unwrap();
     let mut accepted = Vec::new();
@@ -465,7 +465,7 @@ fn outbound_connections_emit_the_same_events() {
     }
 }
 
-/// A payload longer than the window leaves in parts, as the peer reads.
+/// A payload longer than the window is sent in parts, as the peer reads.
 #[test]
 fn a_full_window_stops_a_send() {
     for sends_at_once in [true, false] {

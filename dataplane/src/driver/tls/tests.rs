@@ -46,7 +46,7 @@ impl io::Write for Wire {
     }
 }
 
-/// A server that sends everything back, and ends once its client has.
+/// An echo server that closes after its client's EOF.
 struct Echo {
     driver: Tls<SimDriver>,
     key: ConnKey,

@@ -130,14 +130,14 @@ impl Drop for RingShare {
     }
 }
 
-/// The ring and the storage behind it.
+/// An io_uring provided-buffer ring and the memory of its buffers.
 pub(super) struct BufferRing {
     descriptors: Mapping,
     storage: Rc<Storage>,
     count: u16,
     size: usize,
     tail: u16,
-    /// Buffers that are in use.
+    /// For each buffer, whether we hold it instead of the kernel.
     in_use: Box<[bool]>,
 }
 
@@ -183,12 +183,12 @@ impl BufferRing {
         Ok(ring)
     }
 
-    /// A completion has handed a buffer to us.
+    /// Marks a buffer as in use, after a completion has handed it to us.
     pub(super) fn take(&mut self, id: u16) {
         self.in_use[self.storage.place(id)] = true;
     }
 
-    /// A share of a buffer that is in use; none when too many are retained.
+    /// Returns a shared reference to a buffer that is in use, or `None` if too many are retained.
     pub(super) fn retain(&mut self, id: u16) -> Option<RingShare> {
         let storage = &self.storage;
         let shares = &storage.shares[storage.place(id)];

@@ -25,9 +25,9 @@ pub(super) enum Op {
     /// A message from another ring.
     Notified,
     Connect,
-    /// Watching for a reset.
+    /// A poll that detects a connection reset.
     Watch,
-    /// Waiting for room to send from a pipe.
+    /// A poll for writability, before sending from a pipe.
     Writable,
     /// A zero-copy send. The key names an entry of `zero_copy_sends`, not a connection.
     SendZeroCopy,

@@ -27,7 +27,7 @@ impl Uring {
         }
     }
 
-    /// The poll that stands in for a receive has ended.
+    /// Handles the completion of the readability poll that replaces the receive in direct mode.
     pub(super) fn readable(&mut self, key: ConnKey, error: Option<Errno>, events: &mut Vec<Event>) {
         let Some(conn) = self.conn(key) else { return };
         if conn.closing || conn.detaching {
@@ -40,7 +40,7 @@ impl Uring {
         self.to_rearm.push(key);
     }
 
-    /// A direct transfer has found the connection broken.
+    /// Handles a connection error found by a direct transfer.
     pub(super) fn receive_failed<T: Default>(&mut self, key: ConnKey, errno: Errno) -> T {
         if let Some(conn) = self.conn(key) {
             conn.wanted = false;

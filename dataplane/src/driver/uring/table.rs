@@ -36,7 +36,8 @@ pub(super) struct Conn {
     pub(super) direct: DirectState,
     /// Whether the connection receives in bulk mode, one large buffer at a time.
     pub(super) pieces: bool,
-    /// Whether the caller wants to receive; differs from `receive` while that settles.
+    /// Whether the caller wants to receive. May disagree with `receive` while arming or cancelling
+    /// is in progress.
     pub(super) wanted: bool,
     pub(super) sending: Option<Payload>,
     pub(super) message: Option<Box<Message>>,
@@ -74,7 +75,7 @@ impl Uring {
         self.conns.get_mut(key)
     }
 
-    /// Takes a descriptor into the table.
+    /// Adds a socket's descriptor to the connection table.
     pub(super) fn admit(
         &mut self,
         fd: OwnedFd,

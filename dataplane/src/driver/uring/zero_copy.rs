@@ -40,8 +40,8 @@ pub(super) struct ZeroCopyState {
     is_off: bool,
 }
 
-/// Pinned pages count against RLIMIT_MEMLOCK. Under a limit, slow clients could use up the memory
-/// that new rings need.
+/// Whether zero-copy sends may pin memory. Pinned pages count against RLIMIT_MEMLOCK, so under a
+/// limit slow clients could use up the memory that new rings need.
 pub(super) fn may_pin_memory() -> bool {
     getrlimit(Resource::Memlock).current.is_none() || geteuid().is_root()
 }
@@ -114,7 +114,8 @@ impl Uring {
         }
     }
 
-    /// The connection is done with a payload. Returns it, or an empty one if it has to be held.
+    /// Releases a payload that the connection has finished with. Returns it, or an empty one if the
+    /// kernel may still read it.
     #[inline]
     pub(super) fn release_payload(&mut self, key: ConnKey, payload: Payload) -> Payload {
         let entry = self.conn(key).and_then(|conn| conn.message.as_mut()?.zero_copy.current.take());

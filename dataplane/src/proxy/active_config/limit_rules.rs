@@ -19,7 +19,7 @@ impl PolicySource for Publisher<ActiveConfig> {
 }
 
 impl ActiveConfig {
-    /// All limits.
+    /// The policies of all configured limits.
     pub fn limit_policies(&self) -> Arc<Policies> {
         self.policies.clone()
     }

@@ -43,7 +43,7 @@ impl From<ProxyError> for Failure {
     }
 }
 
-/// As short as in the access log: `connect_failed`, `status 503`.
+/// Formats the failure as in the access log: `connect_failed`, `status 503`.
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -58,7 +58,7 @@ impl fmt::Display for Failure {
 /// The last failure of an endpoint.
 #[derive(Debug, Default)]
 pub(crate) struct LastFailure {
-    /// 0 before the first one.
+    /// The encoded [`Failure`]; 0 before the first failure.
     number: AtomicU32,
     silent_until: AtomicU64,
 }

@@ -21,7 +21,7 @@ use crate::shard::Context;
 
 const LOG_TARGET: &str = "dataplane::proxy::health_checks";
 
-/// Checks that begin in one turn. Each takes about 20 us.
+/// Maximum number of health checks started per turn. Each takes about 20 us.
 const PER_TURN: usize = 8;
 /// How often a sidecar connects to a program that does not listen yet.
 const PROGRAM_START_INTERVAL: Nanos = Nanos(100 * Nanos::MILLISECOND.0);
@@ -37,9 +37,9 @@ struct Check {
 
 #[derive(Debug)]
 pub(in crate::proxy) struct HealthChecks {
-    /// Sorted by slot.
+    /// The endpoints that this shard checks, sorted by slot.
     list: Vec<Check>,
-    /// Indices into `list`.
+    /// Timers of the next health checks, keyed by index into `list`.
     due: TimerWheel<usize>,
     fired: Vec<usize>,
     /// Results that have not been applied yet. The first one of an exchange counts.

@@ -29,11 +29,12 @@ pub(in crate::proxy) struct Deadlines {
     /// How long after `last_progress` the backend counts as stalled.
     pub(in crate::proxy) idle_timeout: Nanos,
     pub(in crate::proxy) last_progress: Nanos,
-    /// Since when the backend has taken the whole body so far and waits for more.
+    /// When the proxy began to wait for more of the request body, having forwarded all of it so
+    /// far.
     pub(in crate::proxy) awaiting_client_since: Option<Nanos>,
-    /// Since when the response is held back because the client reads slowly.
+    /// When the response was paused because the client reads slowly.
     pub(in crate::proxy) paused_since: Option<Nanos>,
-    /// The start of the interval in which the body's speed is measured, and its length then.
+    /// Start of the interval over which the request body's transfer rate is measured.
     pub(in crate::proxy) body_checked_at: Nanos,
     pub(in crate::proxy) body_checked_bytes: u64,
 }
@@ -80,12 +81,13 @@ impl Deadlines {
         (self.awaiting_client_since, self.paused_since) = (None, None);
     }
 
-    /// The duration of the current attempt, without the time that the client has caused.
+    /// The duration of the current attempt, excluding time spent waiting for the client.
     pub(in crate::proxy) fn attempt_duration(&self, now: Nanos) -> Nanos {
         now.since(self.attempt.since(self.attempt_timeout))
     }
 
-    /// The client has sent more. Returns whether an attempt's timeout runs again.
+    /// Records that the client has sent more of the body. Returns whether the attempt's timeout
+    /// resumes.
     #[inline]
     pub(in crate::proxy) fn client_has_sent(&mut self, now: Nanos) -> bool {
         self.last_progress = now;
@@ -94,7 +96,7 @@ impl Deadlines {
         self.attempt_timeout < FOREVER
     }
 
-    /// The client has read enough for the response to continue.
+    /// Records that the client has read enough for the response to resume.
     pub(in crate::proxy) fn client_has_read(&mut self, now: Nanos) {
         self.last_progress = now;
         if let Some(since) = self.paused_since.take() {

@@ -22,7 +22,7 @@ impl Replay {
         self.is_kept
     }
 
-    /// Starts the copy with the head that `write` appends.
+    /// Starts the replay buffer with the request head that `write` appends.
     #[inline]
     pub(in crate::proxy) fn start(
         &mut self,
@@ -34,7 +34,7 @@ impl Replay {
         (self.is_kept, self.head_len) = (true, self.bytes.len());
     }
 
-    /// Adds body bytes, or gives the copy up if it would become too long.
+    /// Appends body bytes, or discards the replay buffer if it would exceed its limit.
     #[inline]
     pub(in crate::proxy) fn push_body(&mut self, buffers: &mut Buffers, bytes: &[u8]) {
         self.push_queued_body(buffers, bytes, 0);
@@ -75,7 +75,7 @@ impl Replay {
         &self.bytes
     }
 
-    /// The head, the body and the trailers of a copy that is kept.
+    /// The head, body and trailers of the buffered request.
     pub(in crate::proxy) fn parts(&self) -> [&[u8]; 3] {
         let (head, rest) = self.bytes.split_at(self.head_len);
         let (body, trailers) = rest.split_at(rest.len() - self.trailers_len);

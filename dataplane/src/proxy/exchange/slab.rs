@@ -25,7 +25,7 @@ pub(in crate::proxy) struct ExchangeId {
 pub(in crate::proxy) struct Exchanges {
     entries: Vec<Entry>,
     free: Vec<u32>,
-    /// Indices of entries.
+    /// Exchange timers, keyed by slab index.
     wheel: TimerWheel<u32>,
 }
 

@@ -41,13 +41,13 @@ pub(in crate::proxy) struct BackendConn {
     /// Whether a long body is being received in large pieces, with a pause after each.
     pub(in crate::proxy) is_bulk: bool,
     pub(super) path: ReceivePath,
-    /// Whether the backend takes no more bytes.
+    /// Whether a send to the backend has failed, so that it accepts no more bytes.
     pub(in crate::proxy) has_send_failed: bool,
     /// Whether the backend has reset the connection. Its earlier bytes can still be read.
     pub(super) is_reset: bool,
     /// Whether the backend of a tunnel has sent EOF.
     pub(super) has_ended: bool,
-    /// A tunnel's EOF is passed on once the output has been sent.
+    /// Whether to forward a tunnel's EOF once the output has been sent.
     pub(super) shutdown_pending: bool,
 }
 
@@ -61,9 +61,9 @@ pub(super) struct ResponseState {
     /// Received bytes that could not be parsed yet.
     pub(super) input: Vec<u8>,
     pub(super) scan: Scan,
-    /// The rest of the body, once the final head has arrived.
+    /// Parser state of the response body, once the final head has arrived.
     pub(super) body: Option<Body>,
-    /// How long the connection may be idle afterwards. `None` if it cannot be reused.
+    /// How long the connection may be idle after this response. `None` if it cannot be reused.
     pub(super) keep_alive: Option<Nanos>,
 }
 

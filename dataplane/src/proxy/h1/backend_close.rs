@@ -14,9 +14,9 @@ use crate::proxy::exchange::{ExchangeId, Upstream};
 use crate::proxy::output::UnsentOutput;
 use crate::shard::Context;
 
-/// Idle connections to removed endpoints that are closed in one turn. Each takes about 10 us.
+/// Maximum number of idle connections to removed endpoints closed per turn. Each takes about 10 us.
 const CLOSED_PER_TURN: usize = 16;
-/// Idle connections that are closed when no descriptor is left.
+/// Number of idle connections to close when file descriptors run out.
 const CLOSED_FOR_ROOM: usize = 8;
 
 impl HttpProxy {
@@ -46,7 +46,8 @@ impl HttpProxy {
         }
     }
 
-    /// Nothing of the request has been sent, so its output can move to another connection.
+    /// Handles a failed connect. Nothing of the request has been sent, so its output can move to
+    /// another connection.
     fn h1_connect_failed<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -88,7 +89,7 @@ impl HttpProxy {
         }
     }
 
-    /// The connection has ended, by EOF (`UpstreamClosed`) or by a reset.
+    /// Handles the end of a backend connection, by EOF (`UpstreamClosed`) or by a reset.
     pub(in crate::proxy) fn h1_backend_ended<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -128,7 +129,7 @@ impl HttpProxy {
         }
     }
 
-    /// The backend takes no more of the request. It may have responded already, so its bytes and
+    /// Handles a failed send to a backend. The backend may have responded already, so its bytes and
     /// its EOF are still awaited.
     pub(super) fn h1_backend_send_failed<D: Driver>(
         &mut self,
@@ -161,7 +162,7 @@ impl HttpProxy {
         }
     }
 
-    /// Ends the connection's attempt. If that `is_clean`, the connection may go to the pool.
+    /// Releases a backend connection after an attempt. If `is_clean`, it may return to the pool.
     pub(in crate::proxy) fn release_h1_backend<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,

@@ -12,10 +12,11 @@ use crate::proxy::input::{BodyData, Input};
 use crate::proxy::response::Rejection;
 use crate::shard::Context;
 
-/// A body of this length is received in large pieces, one at a time.
+/// Minimum length of a body that is received in bulk mode: in large buffers, one at a time.
 const BULK_FROM_BYTES: u64 = 128 << 10;
-/// A response of this length may end exactly where a receive buffer or a splice ends, which leaves
-/// surplus bytes in the socket. Half a buffer leaves room for the overhead of TLS.
+/// Minimum response length at which the socket is checked for surplus bytes. Such a response may
+/// end exactly where a receive buffer or a splice ends, which hides them. Half a buffer leaves room
+/// for the overhead of TLS.
 const SURPLUS_CHECK_FROM_BYTES: usize = RECEIVE_BUFFER_BYTES / 2;
 
 /// The result of parsing the available bytes of a response.

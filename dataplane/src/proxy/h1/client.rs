@@ -25,10 +25,10 @@ use crate::proxy::timers::{HALF_CLOSED_SEND_TIMEOUT, MAX_CHECK_INTERVAL};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
-    /// Between two requests, or within a head.
+    /// Waiting for a request head, or for the rest of one.
     Head,
     Exchange(ExchangeId),
-    /// After `101 Switching Protocols`.
+    /// Tunnelling bytes after `101 Switching Protocols`.
     Tunnel(ExchangeId),
     /// The last response is being sent, and further input is dropped.
     Closing,
@@ -37,7 +37,7 @@ pub(super) enum Stage {
 /// A client that is not served, and only gets an error.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::proxy) struct Rejected {
-    /// Whether the node counts it among its clients, and so waits for it when it shuts down.
+    /// Whether the rejected client is in the node's client count, so that shutdown waits for it.
     pub(in crate::proxy) is_counted: bool,
 }
 
@@ -48,13 +48,13 @@ pub(in crate::proxy) struct ClientConn {
     pub(in crate::proxy) rejected: Option<Rejected>,
     pub(super) stage: Stage,
     pub(super) input: ClientInput,
-    /// The rest of the current request's body.
+    /// Parser state of the current request's body.
     pub(super) body: Body,
     /// The framing of the latest response, and whether the connection is reused after it.
     pub(in crate::proxy) response: ResponseFraming,
     pub(in crate::proxy) out: Output,
     pub(in crate::proxy) timer: Deadline,
-    /// Since when the connection is idle, or lingers.
+    /// When the connection became idle or began to linger.
     pub(super) since: Nanos,
     /// Whether receiving is stopped.
     pub(in crate::proxy) is_paused: bool,
@@ -65,7 +65,8 @@ pub(in crate::proxy) struct ClientConn {
 /// Buffered input of a client, and the parser's state.
 #[derive(Debug, Default)]
 pub(super) struct ClientInput {
-    /// Empty when nothing is left. The first `consumed` bytes have been used.
+    /// Buffered input, of which the first `consumed` bytes are already parsed. Empty when nothing
+    /// is left.
     pub(super) bytes: Vec<u8>,
     pub(super) consumed: usize,
     pub(super) scan: Scan,
@@ -75,19 +76,19 @@ pub(super) struct ClientInput {
     pub(super) has_more: bool,
     /// Whether a head has begun, and `headTimeout` runs.
     pub(super) is_within_head: bool,
-    /// Whether the connection is in the list of those to be parsed again.
+    /// Whether the connection is scheduled to have its buffered input parsed again.
     pub(super) is_scheduled: bool,
     /// Whether the connection has had a request, and so cannot become HTTP/2 any more.
     pub(super) has_had_request: bool,
 }
 
-/// How the connection is to end.
+/// The shutdown state of an HTTP/1 client connection.
 #[derive(Debug, Default)]
 pub(super) struct CloseState {
     /// The last response is truncated, which only a reset can tell the client.
     pub(super) needs_reset: bool,
     pub(super) was_tunnel: bool,
-    /// A tunnel's EOF is passed on once the output has been sent.
+    /// Whether to forward a tunnel's EOF once the output has been sent.
     pub(super) shutdown_pending: bool,
     /// Whether the client has sent more since the linger timer was set.
     pub(super) has_sent_more: bool,
@@ -153,8 +154,9 @@ impl ClientConn {
         }
     }
 
-    /// Decides, before the final head is written, whether the connection is reused (RFC 9112
-    /// section 9.3). It is not if the rest of the request is too long to drop, or may never come.
+    /// Decides, before the final head is written, whether to keep the connection alive (RFC 9112
+    /// section 9.3). It is closed if the rest of the request is too long to discard, or may never
+    /// come.
     #[inline]
     pub(in crate::proxy) fn decide_reuse(&mut self, exchange: &Exchange, must_close: bool) {
         let unread = match self.body {
@@ -167,7 +169,7 @@ impl ClientConn {
         self.response.keep_alive &= !(must_close || stays_unread || self.is_last());
     }
 
-    /// The buffer to append to. It is sent at the end of the turn.
+    /// Returns the output buffer, which is flushed at the end of the turn.
     #[inline]
     pub(in crate::proxy) fn output(&mut self, io: &mut Io) -> &mut Vec<u8> {
         self.out.prepare(self.key, io)
@@ -213,7 +215,7 @@ impl ClientConn {
         self.await_reading(io, now);
     }
 
-    /// Sets the timer for a client that only has to read its output.
+    /// Arms the timer that checks the read progress of a client that only has output left.
     pub(super) fn await_reading(&mut self, io: &mut Io, now: Nanos) {
         let timeout =
             if self.input.has_ended { HALF_CLOSED_SEND_TIMEOUT } else { MAX_CHECK_INTERVAL };

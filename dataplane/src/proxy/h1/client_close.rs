@@ -18,7 +18,7 @@ const MAX_LINGER: Nanos = Nanos(30 * Nanos::SECOND.0);
 const DRAIN_IDLE_TIMEOUT: Nanos = Nanos(100 * Nanos::MILLISECOND.0);
 
 impl HttpProxy {
-    /// The client has sent EOF.
+    /// Handles EOF from an HTTP/1 client.
     pub(in crate::proxy) fn h1_client_ended<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -83,8 +83,8 @@ impl HttpProxy {
         }
     }
 
-    /// The last response is out. Sends EOF and waits a moment for the client's, since closing over
-    /// unread bytes would discard the response (RFC 9112 section 9.6).
+    /// Starts a lingering close after the last response: sends EOF and briefly waits for the
+    /// client's, since closing with unread input would discard the response (RFC 9112 section 9.6).
     pub(super) fn linger<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
         let Some(client) = self.h1.clients.get(key) else { return };
         if client.close.needs_reset {
@@ -174,14 +174,14 @@ impl HttpProxy {
 }
 
 impl ClientConn {
-    /// Whether the client still sends after its last response, and may go on.
+    /// Whether to keep lingering, because the client is still sending and has time left.
     fn lingers_on(&self, now: Nanos) -> bool {
         self.close.has_sent_more
             && self.out.send.is_lingering()
             && self.since.after(MAX_LINGER) > now
     }
 
-    /// Whether an EOF would make the client take incomplete data for complete.
+    /// Whether a clean EOF would make the client mistake truncated data for complete.
     fn is_cut_off(&self) -> bool {
         let ends_with_connection = self.response.body == Framing::UntilClose;
         self.close.needs_reset

@@ -11,7 +11,7 @@ use crate::proxy::input::{BodyData, Input, Located};
 use crate::proxy::phases::Resume;
 use crate::shard::Context;
 
-/// Requests of one client that begin before other clients get their turn.
+/// Maximum number of one client's pipelined requests started before other clients get their turn.
 const MAX_PIPELINED_PER_TURN: usize = 32;
 /// Bytes that may wait behind the current request, beyond a head of the maximum size.
 const MAX_UNREAD_BYTES: usize = 8 << 10;
@@ -90,7 +90,7 @@ impl HttpProxy {
         self.parse(cx, key, input);
     }
 
-    /// Uses as much of the input as is possible now, and keeps the rest.
+    /// Parses as much of a client's input as is possible now, and buffers the rest.
     fn parse<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey, input: Input) {
         let (mut at, mut requests, credit) = (0, 0, self.credit());
         let len = input.bytes(cx.driver).len();

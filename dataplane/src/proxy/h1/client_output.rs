@@ -38,7 +38,8 @@ impl HttpProxy {
         self.client_caught_up(cx, key);
     }
 
-    /// If the client has read enough, its backend or its pipeline continues, or the connection ends.
+    /// Resumes a client's backend or pipeline, or closes the connection, once the client has read
+    /// enough output.
     fn client_caught_up<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
         let (now, credit) = (self.now.mono, self.credit());
         let Some(client) = self.h1.clients.get(key) else { return };
@@ -67,7 +68,8 @@ impl HttpProxy {
         }
     }
 
-    /// The client's exchange is over. The connection waits for the next request, or closes.
+    /// Handles the end of a client's exchange: the connection waits for the next request, or
+    /// closes.
     #[inline]
     pub(in crate::proxy) fn h1_exchange_finished(
         &mut self,

@@ -26,7 +26,7 @@ struct Tunnel<'a> {
 }
 
 impl Tunnel<'_> {
-    /// How long the tunnel may be silent.
+    /// The idle timeout of the tunnel.
     fn timeout(&self) -> Nanos {
         let is_half_closed = self.client.input.has_ended || self.backend.has_ended;
         if is_half_closed { self.timeout.min(HALF_CLOSED_TUNNEL_TIMEOUT) } else { self.timeout }
@@ -166,7 +166,8 @@ impl HttpProxy {
         }
     }
 
-    /// Closes a silent tunnel. It is not silent while one side still reads earlier data.
+    /// Closes a tunnel whose idle timeout has expired. It is not idle while one side still reads
+    /// earlier data.
     pub(super) fn tunnel_due<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,

@@ -159,7 +159,8 @@ impl HttpProxy {
         }
     }
 
-    /// The connection has ended with `streams` open. That counts as one failure of the endpoint.
+    /// Handles the loss of a backend connection with `streams` open, which counts as one failure of
+    /// the endpoint.
     pub(super) fn h2_backend_lost<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,

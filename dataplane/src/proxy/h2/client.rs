@@ -102,7 +102,8 @@ impl HttpProxy {
         self.route_request(cx, id, Located::Memory(text), &head, Resume::Start);
     }
 
-    /// Responds to a request that is well-formed HTTP/2, but that the checks of all versions reject.
+    /// Responds with an error to a request that is well-formed HTTP/2 but fails the
+    /// version-independent validation.
     #[cold]
     fn reject_h2_request(
         &mut self,

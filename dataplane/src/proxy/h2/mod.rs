@@ -48,9 +48,9 @@ struct Conn {
     side: Side,
     out: Output,
     timer: Deadline,
-    /// Since when the connection has no streams.
+    /// When the connection's last stream closed; `None` while it has streams.
     idle_since: Option<Nanos>,
-    /// Since when the peer owes the rest of its preface or of a header block.
+    /// When we began to wait for the rest of the peer's preface or header block.
     head_since: Option<Nanos>,
     closing: Option<Closing>,
 }

@@ -19,11 +19,12 @@ use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::{ExchangeId, Upstream};
 use crate::shard::Context;
 
-/// Streams on one connection, even if the backend allows more.
+/// Maximum concurrent streams on one backend connection, even if the backend allows more.
 const MAX_BACKEND_STREAMS: usize = 1_024;
 /// Unsent bytes above which a connection gets no new stream. Headers have no flow control.
 const MAX_UNSENT_BYTES: usize = 1 << 20;
-/// The limit that is assumed for an endpoint before its first SETTINGS (RFC 9113 section 6.5.2).
+/// The concurrent stream limit assumed for an endpoint before its first SETTINGS (RFC 9113 section
+/// 6.5.2).
 const ASSUMED_STREAMS: usize = 100;
 /// A connection is replaced after this many cancelled requests within [`RESET_WINDOW`]. Backends
 /// close connections with many resets, which would hit the requests of other clients.
@@ -55,7 +56,7 @@ pub(super) struct BackendSide {
     pub(super) is_retired: bool,
     /// Exchanges that wait for the backend's SETTINGS.
     pub(super) waiting: Vec<ExchangeId>,
-    /// When the first request was sent after which nothing has been received.
+    /// Send time of the first request since the backend last sent anything.
     pub(super) unanswered_since: Option<Nanos>,
     resets: u32,
     resets_since: Nanos,
@@ -142,7 +143,8 @@ impl HttpProxy {
         Ok(key)
     }
 
-    /// Sends the kept request of an exchange on a new stream, or has it wait for the SETTINGS.
+    /// Sends an exchange's buffered request on a new stream, or queues it until the backend's
+    /// SETTINGS arrive.
     pub(in crate::proxy) fn open_h2_stream(&mut self, id: ExchangeId) {
         let Some(exchange) = self.exchanges.get(id) else { return };
         let Some(Upstream::Http2Pending(key)) = exchange.attempt.upstream else { return };
@@ -173,7 +175,8 @@ impl HttpProxy {
         exchange.await_client(self.now.mono);
     }
 
-    /// Rejects a request over whose headers the backend might close a connection that others share.
+    /// Rejects a request whose headers exceed the backend's limit, since the backend might close
+    /// the shared connection in response.
     #[cold]
     fn reject_large_head(&mut self, id: ExchangeId, key: ConnKey) {
         let error = ProxyError::BackendHeaderLimit;
@@ -186,7 +189,8 @@ impl HttpProxy {
         self.respond_with_error(id, error);
     }
 
-    /// The backend's SETTINGS have arrived. Requests beyond its limit move to other connections.
+    /// Handles the backend's first SETTINGS. Requests beyond its stream limit move to other
+    /// connections.
     pub(super) fn h2_backend_ready<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
         let Some(conn) = self.h2.table.get(key) else { return };
         let max_streams = conn.max_streams();

@@ -28,7 +28,8 @@ impl Conn {
         Some(self.head_since?.after(timeout))
     }
 
-    /// When the final GOAWAY is sent: the connection is idle, or has not answered the first one.
+    /// When to send the final GOAWAY, because the connection is idle or the client has not
+    /// acknowledged the shutdown PING.
     fn goaway_deadline(&self, settings: &ProxySettings) -> Option<Nanos> {
         let (timeout, announced) = match self.side {
             Side::Client { goaway_deadline, .. } => (settings.idle_timeout, goaway_deadline),
@@ -38,8 +39,8 @@ impl Conn {
         idle.into_iter().chain(announced).min().filter(|_| !self.codec.is_exhausted())
     }
 
-    /// Moves the timer forward if necessary. It never moves back, so that constant activity cannot
-    /// delay the check for stalled streams.
+    /// Arms the connection's timer, or makes it fire earlier. Never postpones it, so that constant
+    /// activity cannot delay the check for stalled streams.
     pub(super) fn arm(&mut self, io: &mut Io, settings: &ProxySettings, now: Nanos) {
         let needs_polling = self.closing.is_some()
             || self.codec.queued() > 0

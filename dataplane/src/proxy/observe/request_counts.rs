@@ -62,7 +62,7 @@ pub(crate) struct CountRegistry {
     services: HashMap<String, Counts>,
 }
 
-/// The counts of a generation.
+/// The request counters of one configuration generation.
 #[derive(Debug, Default)]
 pub(crate) struct RequestCounts {
     /// The counters of each rule's route.

@@ -22,7 +22,7 @@ use crate::http::write::decimal;
 use crate::http::{Fields, KnownHeader};
 use crate::proxy::grpc::GrpcStatus;
 
-/// Bytes of a traceparent.
+/// Length of a `traceparent` value in bytes.
 const PARENT: usize = 55;
 const TRACE: std::ops::Range<usize> = 3..35;
 const SPAN: std::ops::Range<usize> = 36..52;

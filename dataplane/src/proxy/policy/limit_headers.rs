@@ -76,7 +76,7 @@ pub(crate) fn constant_fields(name: &str, window: (u64, u64)) -> Box<[u8]> {
     out.into()
 }
 
-/// Appends what [`constant_fields`] returns.
+/// Appends the constant prefix of a limit's response headers. See [`constant_fields`].
 pub(crate) fn write_constant(out: &mut Vec<u8>, name: &str, (quota, window): (u64, u64)) {
     quoted(out, b"RateLimit-Policy: ", name);
     pair(out, b";q=", quota);
@@ -102,7 +102,8 @@ pub(crate) fn write_fields(out: &mut Vec<u8>, constant: &[u8], status: LimitStat
     }
 }
 
-/// A string of structured fields (RFC 9651 section 3.3.3); names of limits have no quotes.
+/// Appends `field` and `name` as a structured-field string (RFC 9651 section 3.3.3). Limit names
+/// need no escaping.
 fn quoted(out: &mut Vec<u8>, field: &[u8], name: &str) {
     out.extend_from_slice(field);
     out.push(b'"');

@@ -17,7 +17,7 @@ use crate::proxy::exchange::ExchangeId;
 /// A bucket's name, and the operation that releases its slot.
 type Release = (Vec<u8>, Operation);
 
-/// Releases for the limit service.
+/// Token and slot releases that wait to be sent to the limit service.
 #[derive(Clone, Debug, Default)]
 pub(in crate::proxy) struct Releases(Rc<RefCell<Vec<Release>>>);
 
@@ -34,16 +34,17 @@ impl Releases {
 #[derive(Debug)]
 pub(in crate::proxy) struct Reservation {
     bucket: Vec<u8>,
-    /// `None` once the tokens are spent for good.
+    /// The operation that returns the tokens; `None` once they are spent for good.
     release: Option<Operation>,
-    /// A concurrency slot is returned even after the request was admitted.
+    /// Whether this reserves a concurrency slot, which is returned even after the request was
+    /// admitted.
     is_slot: bool,
     releases: Releases,
     earlier: Option<Box<Reservation>>,
 }
 
 impl Reservation {
-    /// The request has passed all its limits.
+    /// Marks the tokens as spent, once the request has passed all its limits.
     pub(in crate::proxy) fn commit(&mut self) {
         self.release = self.release.filter(|_| self.is_slot);
         self.earlier.iter_mut().for_each(|earlier| earlier.commit());
@@ -71,7 +72,7 @@ impl ExchangeId {
 }
 
 impl HttpProxy {
-    /// The limit service has decided on a request, which may be gone by now.
+    /// Handles the limit service's decision on a request, which may have ended meanwhile.
     pub(crate) fn limit_decided(&mut self, bucket: &[u8], caller: Caller, outcome: Outcome) {
         let (Waiter::Http(number), Operation::Take { cost, .. }) =
             (caller.waiter, caller.operation)
@@ -97,7 +98,7 @@ impl HttpProxy {
     }
 }
 
-/// Adds the headers for an outcome, and rejects the request if the outcome does.
+/// Adds the rate-limit headers for an outcome, and rejects the request if it is over the limit.
 pub(super) fn note_outcome(
     headers: &mut Vec<u8>,
     rule: &LimitRule,

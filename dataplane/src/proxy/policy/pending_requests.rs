@@ -121,7 +121,7 @@ impl PendingRequests {
         self.queues.iter().map(|queue| queue.requests.len() - queue.expired).sum()
     }
 
-    /// The next request that need not wait any longer.
+    /// Takes the next queued request that has been admitted or has timed out.
     fn next(&mut self, served: &ActiveConfig, now: Nanos) -> Option<(PendingRequest, Outcome)> {
         self.queues.iter_mut().find_map(|queue| queue.next(served, now))
     }

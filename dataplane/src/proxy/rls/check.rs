@@ -44,7 +44,8 @@ impl RlsCall {
         self.request.descriptors.get(self.response.statuses.len())
     }
 
-    /// The tokens to take for `descriptor`. As on a route, none once an earlier limit has rejected.
+    /// Number of tokens to take for `descriptor`. As on a route, it is 0 once an earlier limit has
+    /// rejected the call.
     fn hits(&self, descriptor: &Descriptor) -> u64 {
         if self.response.overall_code == OVER_LIMIT { 0 } else { self.requested_hits(descriptor) }
     }

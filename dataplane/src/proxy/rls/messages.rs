@@ -29,12 +29,12 @@ pub(super) struct Descriptor {
 
 #[derive(Message)]
 pub(super) struct Entry {
-    /// Declared as a string, but it can be any header value.
+    /// The entry's value. The protobuf declares a string, but it can be any header value.
     #[prost(bytes = "vec", tag = "2")]
     pub(super) value: Vec<u8>,
 }
 
-/// Values of `RateLimitResponse.Code`.
+/// `RateLimitResponse.Code` for a request within its limit.
 pub(super) const OK: i32 = 1;
 pub(super) const OVER_LIMIT: i32 = 2;
 
@@ -87,7 +87,7 @@ pub(super) struct Header {
 /// The request of `grpc.health.v1.Health/Check`.
 #[derive(Message)]
 pub(super) struct HealthCheckRequest {
-    /// Empty for the whole server.
+    /// The service to check; empty for the whole server.
     #[prost(string, tag = "1")]
     pub(super) service: String,
 }
@@ -95,7 +95,7 @@ pub(super) struct HealthCheckRequest {
 /// The response of `grpc.health.v1.Health/Check`.
 #[derive(Message)]
 pub(super) struct HealthCheckResponse {
-    /// The enum value SERVING is encoded like `true`.
+    /// Whether the status is SERVING, an enum value that is encoded like `true`.
     #[prost(bool, tag = "1")]
     pub(super) is_serving: bool,
 }
@@ -108,7 +108,8 @@ pub(super) fn from_body<M: Message + Default>(body: &[u8]) -> Option<M> {
 }
 
 impl RateLimit {
-    /// `rate` in each `period`, converted to the next longer unit of time that Envoy knows.
+    /// Creates a limit of `rate` per `period`, converted to the next longer time unit that Envoy
+    /// knows.
     pub(super) fn new(name: &str, rate: u64, period: Nanos) -> Self {
         const DAY: u64 = 86_400 * Nanos::SECOND.0;
         let (month, year) = ((5, period.0.clamp(28 * DAY, 31 * DAY)), (6, 365 * DAY));

@@ -24,13 +24,15 @@ pub(super) const RLS_LISTENER: u16 = 60_000;
 
 const SHOULD_RATE_LIMIT: &[u8] = b"/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
 const HEALTH_CHECK: &[u8] = b"/grpc.health.v1.Health/Check";
-/// The names that a health check may ask about. `ratelimit` is that of Envoy's own rate-limit server.
+/// The service names accepted in gRPC health checks. `ratelimit` is the name that Envoy's own
+/// rate-limit server uses.
 const SERVICES: [&str; 3] = ["", "envoy.service.ratelimit.v3.RateLimitService", "ratelimit"];
 const NOT_FOUND_HEAD: &[u8] = b"HTTP/1.1 200 OK\r\ncontent-type: application/grpc\r\n\
     grpc-status: 5\r\ngrpc-message: unknown service\r\n\r\n";
 const RESPONSE_HEAD: &[u8] = b"HTTP/1.1 200 OK\r\ncontent-type: application/grpc\r\n\r\n";
 
-/// Below the initial window of a stream, which is never refilled for a call.
+/// Maximum size of an `--rls` request body. Below a stream's initial window, which is never
+/// refilled for these calls.
 const MAX_REQUEST_BYTES: usize = 60 << 10;
 const MAX_DESCRIPTORS: usize = 64;
 const CALL_TIMEOUT: Nanos = Nanos(10 * Nanos::SECOND.0);
@@ -54,7 +56,8 @@ impl HttpProxy {
         self.arm_exchange(id);
     }
 
-    /// A part of a request's body has arrived. Continues if it completes a call to `--rls`.
+    /// Handles a piece of a request body, and processes the call if that completes an `--rls`
+    /// request.
     #[inline]
     pub(super) fn continue_rls_request<D: Driver>(
         &mut self,

@@ -39,7 +39,8 @@ use crate::shard::{Context, Listener, Owner, Protocol, RemoteReply, Service};
 use crate::telemetry::TcpStats;
 use relay::{Link, Relay};
 
-/// Timers fired in one turn. Each may close two connections, which takes about 20 us.
+/// Maximum number of timers fired per turn. Each may close two connections, which takes about 20
+/// us.
 const PER_TURN: usize = 16;
 
 /// The inputs for creating a [`TcpProxy`].
@@ -48,7 +49,7 @@ pub(crate) struct Setup {
     pub(crate) stats: Arc<TcpStats>,
     /// Whether there is an access log.
     pub(crate) logs: bool,
-    /// Descriptors of the node for connections of all kinds.
+    /// Number of file descriptors that the node may use for connections of all kinds.
     pub(crate) descriptors: u64,
     /// Seed of connection IDs and of the balancer.
     pub(crate) seed: u64,

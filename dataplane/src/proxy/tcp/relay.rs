@@ -59,7 +59,7 @@ pub(super) struct Relay {
     pub(super) alarm: Deadline,
     /// When the connected relay is reset unless more data arrives.
     pub(super) idle_deadline: Nanos,
-    /// The line of the access log so far, if there is one.
+    /// The relay's unfinished access log line; empty without an access log.
     pub(super) record: Vec<u8>,
 }
 
@@ -176,7 +176,7 @@ impl End {
 }
 
 impl Relay {
-    /// A client without an endpoint.
+    /// Creates a relay for a client that has no endpoint yet.
     pub(super) fn new(client: ConnKey, listener: u16, now: Nanos) -> Self {
         Self {
             client: End::new(client),

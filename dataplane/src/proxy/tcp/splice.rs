@@ -8,7 +8,7 @@ use crate::driver::{ConnKey, Driver};
 use crate::shard::Context;
 
 impl TcpProxy {
-    /// One side has bytes that are still in the kernel. They are taken once the other side has no
+    /// Splices the readable bytes of one side to the other. Waits until the other side has no
     /// output left, so each direction holds at most one pipe.
     pub(super) fn splice<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
         let Some((mut relay, side)) = self.relay_of(key) else { return };

@@ -65,7 +65,7 @@ impl RespServer {
         }
     }
 
-    /// Ends a reservation, after the next blocked client has had its chance to make its own.
+    /// Ends a reservation, after letting the next blocked client make its own.
     pub(in crate::resp_server) fn end_reservation<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,

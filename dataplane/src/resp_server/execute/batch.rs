@@ -26,13 +26,13 @@ pub(in crate::resp_server) const CHUNK: usize = 32;
 /// The location of a request's bytes.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::resp_server) enum Source {
-    /// In a receive buffer, where the kernel put them.
+    /// The request is in a receive buffer of the driver.
     Borrowed(RecvBuffer),
-    /// In the connection's unread bytes.
+    /// The request is in the connection's buffered input.
     Unread,
-    /// In [`Batch::unquoted`].
+    /// The request is at this index of [`Batch::unquoted`].
     Unquoted(u32),
-    /// In a batch that has come from another shard.
+    /// The request is in a batch from another shard.
     Remote(u32),
 }
 
@@ -60,7 +60,7 @@ pub(in crate::resp_server) struct BatchEntry {
 }
 
 impl BatchEntry {
-    /// The home of the request's first key, if it has one.
+    /// The shard that owns the request's first key, if it has one.
     #[inline]
     pub(in crate::resp_server) fn home(&self, partition: Partition) -> ShardId {
         self.spec.map_or(partition, |spec| spec.partition(partition)).home(self.at.slot)

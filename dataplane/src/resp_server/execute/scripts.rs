@@ -83,7 +83,7 @@ impl RespServer {
         self.scripts.push_back(script);
     }
 
-    /// Whether a script continues in later turns.
+    /// Whether any script continues in a later turn.
     pub(crate) fn runs_script(&self) -> bool {
         !self.scripts.is_empty()
             || self.cross.as_ref().is_some_and(|it| !it.scripts.is_empty() || !it.busy.is_empty())

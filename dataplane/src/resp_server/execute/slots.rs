@@ -28,15 +28,15 @@ pub(in crate::resp_server) struct SlotChange {
     plan: SlotPlan,
     /// Operations with lower numbers began before the plan.
     first_new_operation: u64,
-    /// The request for the plan's lock, while it waits.
+    /// The pending lock request for the current slot plan.
     lock: Option<OpId>,
-    /// Requests of earlier plans, which are released when they are granted.
+    /// Lock requests of earlier slot plans, which are released as soon as they are granted.
     outdated_locks: Vec<OpId>,
     is_reached: bool,
 }
 
 impl RespServer {
-    /// The shard's routing has changed.
+    /// Handles a change of the shard's slot routing.
     pub(crate) fn routing_changed<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let routing = cx.shard.routing.as_ref();
         self.slots.topology = routing.map(|routing| routing.topology.clone());
@@ -114,7 +114,7 @@ impl RespServer {
         }
     }
 
-    /// Handles a granted lock, if it is that of a plan. The caller releases it.
+    /// Handles a granted lock if it belongs to a slot plan. The caller releases it.
     pub(in crate::resp_server) fn slot_lock_granted<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,

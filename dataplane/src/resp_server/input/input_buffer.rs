@@ -36,7 +36,7 @@ pub(in crate::resp_server) struct Input {
 pub(in crate::resp_server) struct Large {
     builder: BlobBuilder,
     len: usize,
-    /// Bytes of the bulk still to come.
+    /// Bytes of the bulk string not yet received.
     missing: usize,
     /// Bytes of the trailing CRLF still to come.
     line_end: usize,
@@ -85,7 +85,7 @@ impl Large {
         len
     }
 
-    /// Bytes of the bulk that are still to come.
+    /// Bytes of the bulk string not yet received.
     pub(in crate::resp_server) fn missing(&self) -> usize {
         self.missing
     }
@@ -115,12 +115,12 @@ impl Input {
         self.unread.is_empty() && self.large.is_none() && self.backlog.is_empty()
     }
 
-    /// Bytes that wait to be parsed or executed, without long bulks.
+    /// Bytes that wait to be parsed or executed, excluding large bulk strings.
     pub(in crate::resp_server) fn buffered(&self) -> usize {
         self.unread.len() + self.backlog.len()
     }
 
-    /// Adds the next bytes of the stream. Returns `false` if all of them belong to a long bulk that is
+    /// Appends received bytes. Returns `false` if all of them belong to a large bulk string that is
     /// still incomplete.
     pub(in crate::resp_server) fn append(&mut self, pool: &mut Pool, mut bytes: &[u8]) -> bool {
         if let Some(large) = &mut self.large {

@@ -42,7 +42,7 @@ pub(in crate::resp_server) struct Export {
     eof_mark: String,
 }
 
-/// Whether an operation with this command begins dumps.
+/// Whether `spec` is a command that starts an RDB export.
 pub(in crate::resp_server) fn is_export(spec: &CommandSpec) -> bool {
     matches!(spec.name, "sync" | "cl.export")
 }
@@ -255,7 +255,7 @@ impl RespServer {
 }
 
 impl Export {
-    /// Adds a chunk of the first of the remaining shards.
+    /// Appends a dump chunk from the shard that is currently being read.
     fn add(&mut self, chunk: &DumpChunk) {
         let shard = self.shards.pop_front();
         self.shards.extend(shard.filter(|_| !chunk.is_last));

@@ -17,7 +17,8 @@ use crate::resp_server::{Message, RespServer};
 use crate::shard::{Context, message};
 
 impl RespServer {
-    /// Catches up with other shards' observers and with loaded users. Runs before any command does.
+    /// Picks up MONITOR and tracking changes from other shards, and closes all clients if loaded
+    /// users have changed the default user's login. Runs before any command does.
     #[inline]
     pub(in crate::resp_server) fn refresh_hooks<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let version = cx.node[0].observers_version.load(Ordering::Acquire);
@@ -30,7 +31,7 @@ impl RespServer {
         }
     }
 
-    /// Delivers the notices of the last commands.
+    /// Delivers the MONITOR lines and invalidations that the last commands produced.
     pub(in crate::resp_server) fn send_notices<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         for notice in std::mem::take(&mut cx.shard.effects.notices) {
             let observers = &cx.shard.observers;
@@ -88,7 +89,7 @@ impl RespServer {
         caused.into_iter().for_each(|notice| self.handle_notice(cx, notice));
     }
 
-    /// Sends the invalidations of the broadcast mode, once a turn.
+    /// Sends the invalidations of `CLIENT TRACKING BCAST`, once per turn.
     pub(in crate::resp_server) fn send_broadcasts<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         if cx.shard.has_hooks {
             cx.shard.tracking.end_turn(&mut cx.shard.effects.notices);

@@ -6,7 +6,7 @@ use crate::bytes;
 use crate::fields::is_x_forwarded;
 use crate::h1::scan::{self, Line};
 
-/// Appends one chunk. No data writes nothing, since a chunk of size 0 ends the body.
+/// Appends one chunk. Writes nothing for empty `data`, since a chunk of size 0 ends the body.
 pub fn chunk(out: &mut Vec<u8>, data: &[u8]) {
     if data.is_empty() {
         return;

@@ -159,8 +159,8 @@ fn eight_digits(number: u64) -> (u64, usize) {
     (digits | 0x3030_3030_3030_3030, digits.trailing_zeros() as usize / 8)
 }
 
-/// Writes two digits at a time, from the end. Copies all 20 bytes, since a fixed-size copy is
-/// faster.
+/// Appends a large number in decimal, two digits at a time from the end. Copies all 20 bytes, since
+/// a fixed-size copy is faster.
 fn longest_decimal(out: &mut Vec<u8>, mut number: u64) {
     let mut digits = [0; 20];
     let len = number.ilog10() as usize + 1;

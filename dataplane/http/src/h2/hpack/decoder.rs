@@ -90,7 +90,7 @@ impl Default for DynamicTable {
 }
 
 impl DynamicTable {
-    /// Looks an index up in the static table and then in this one.
+    /// Returns the name and value at `index` in the static or the dynamic table.
     #[inline]
     fn get(&self, index: usize) -> Result<(&[u8], &[u8]), HpackError> {
         let index = index.checked_sub(1).ok_or(HpackError::Index)?;
@@ -111,7 +111,7 @@ impl DynamicTable {
         }
     }
 
-    /// `field` is the name followed by the value.
+    /// Adds an entry to the dynamic table. `field` is the name followed by the value.
     fn insert(&mut self, field: &[u8], name_len: usize) {
         let size = field.len() + FIELD_OVERHEAD;
         self.evict(size);

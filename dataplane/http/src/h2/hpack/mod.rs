@@ -13,7 +13,7 @@ mod tests;
 
 pub use decoder::Decoder;
 
-/// Size of the dynamic table unless SETTINGS say otherwise. Ours never do.
+/// Size of the HPACK dynamic table unless SETTINGS change it. Our SETTINGS never do.
 pub const DEFAULT_TABLE_SIZE: usize = 4_096;
 /// Size that HPACK counts per header in addition to its name and value.
 pub(super) const FIELD_OVERHEAD: usize = 32;

@@ -1,6 +1,6 @@
 //! HPACK's static table (RFC 7541 appendix A).
 
-/// Names and values. The first entry has index 1.
+/// Header names and values of the HPACK static table. The first entry has index 1.
 pub(super) const STATIC_TABLE: [(&str, &str); 61] = [
     (":authority", ""),
     (":method", "GET"),
