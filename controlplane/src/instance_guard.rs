@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 
 /// Silence after which another instance takes over. Nodes send a message every second.
 const TAKEOVER: Duration = Duration::from_millis(2_500);
-/// Messages of the first instance that prove it alive. One may have been in flight during a restart.
+/// Number of messages from the current instance that prove it alive. One may have been in flight
+/// during a restart.
 const PROOF: u32 = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,7 +39,8 @@ impl InstanceGuard {
         Self { holder, last_contact: now, rival: None }
     }
 
-    /// Judges a message from `instance`.
+    /// Records a message from `instance`, and decides whether it is the holder, a restart or a
+    /// duplicate.
     pub(crate) fn check(&mut self, instance: u64, now: Instant) -> Verdict {
         self.rival.take_if(|rival| now - rival.last_contact > 2 * TAKEOVER);
         if instance == self.holder {

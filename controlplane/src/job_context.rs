@@ -68,7 +68,7 @@ impl JobContext {
         self.defaults.get(split_name(job).0).map(|defaults| &**defaults)
     }
 
-    /// Whether both have the same pools and defaults.
+    /// Whether `self` and `other` have the same pools and defaults.
     pub(crate) fn has_settings_of(&self, other: &Self) -> bool {
         self.pools == other.pools && self.defaults == other.defaults
     }

@@ -15,7 +15,7 @@ fn checked(read: Result<Loaded, Rejected>) -> Result<Loaded, String> {
     read.map_err(|rejected| described(&rejected.errors))
 }
 
-/// `corelane validate`
+/// Runs `corelane validate`.
 pub(crate) fn validate(files: Vec<PathBuf>) -> Result<(), String> {
     let sources = Sources { paths: files, ..Sources::default() };
     let loaded = checked(controlplane::load(&sources, 1).and_then(with_certificates))?;
@@ -26,19 +26,19 @@ pub(crate) fn validate(files: Vec<PathBuf>) -> Result<(), String> {
     print_text(&format!("valid: {}\n", loaded.summary))
 }
 
-/// `corelane serve --print`
+/// Runs `corelane serve --print`.
 pub(crate) fn print(options: &ServeOptions) -> Result<(), String> {
     let read = sources(options).and_then(|sources| controlplane::load(&sources, 1));
     let loaded = checked(read.and_then(with_certificates))?;
     print_text(&loaded.proxy)
 }
 
-/// `corelane explain`
+/// Runs `corelane explain`.
 pub(crate) fn explain(what: Option<&str>) -> Result<(), String> {
     print_text(&what.map_or_else(|| Ok(resources::kinds()), resources::explain)?)
 }
 
-/// `corelane schema`
+/// Runs `corelane schema`.
 pub(crate) fn schema(kind: Option<&str>) -> Result<(), String> {
     print_text(&match kind {
         Some(kind) => resources::json_schema_of(kind)?,

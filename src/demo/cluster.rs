@@ -35,7 +35,7 @@ const JOBS: &str = include_str!("jobs.yaml");
 const KEYSPACE: &str = include_str!("keyspace.yaml");
 
 pub(super) struct Node {
-    /// The node's number in the cluster. A repeated join skips one.
+    /// The node's number in the cluster. A retried join skips a number.
     pub(super) number: u64,
     pub(super) process: Process,
     pub(super) resp: SocketAddr,
@@ -150,7 +150,8 @@ struct Api<'a> {
 }
 
 impl Api<'_> {
-    /// Retries, since on a busy machine the young cluster may lack a leader or its voters.
+    /// Sends a POST request. Retries, since on a busy machine the new cluster may lack a leader or
+    /// its voters.
     fn post<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<T, DemoError> {
         let deadline = Instant::now() + RETRY_TIMEOUT;
         while !self.launcher.is_interrupted() {

@@ -133,7 +133,8 @@ async fn run_step(Path(name): Path<String>) -> Body {
     }))
 }
 
-/// Fails the first time, so that the console has a run to retry.
+/// The handler of the sample job that syncs rates. Its first call fails, so that the console has a
+/// run to retry.
 async fn sync_rates(State(calls): State<Arc<AtomicU32>>) -> (StatusCode, &'static str) {
     match calls.fetch_add(1, Ordering::Relaxed) {
         0 => {

@@ -40,7 +40,7 @@ enum Order {
     Serve(Arc<ConfigState>, mpsc::SyncSender<Result<(), String>>),
     /// The addresses of backends' host names, or the instances of services, have changed.
     FollowNames,
-    /// A change of the Kubernetes controller.
+    /// Run a task of the Kubernetes controller on the control thread.
     Run(Box<dyn FnOnce(&mut Reload) + Send>),
 }
 
@@ -80,7 +80,7 @@ impl Orders {
         self.share_listeners(false)
     }
 
-    /// Like [`Self::listeners`], and the configuration of this process stays as it is from then on.
+    /// Like [`Self::listeners`], but also freezes the configuration of this process.
     pub(crate) fn stop_reloading(&self) -> Vec<SharedSocket> {
         self.share_listeners(true)
     }

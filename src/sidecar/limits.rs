@@ -9,7 +9,7 @@ use shards::limit::managed::Message;
 
 /// Maximum number of operations in one call.
 const MAX_BATCH: usize = 64;
-/// After a failed call the sidecar decides by itself for this long, so that requests do not wait.
+/// How long the sidecar decides limits locally after a failed call, so that requests do not wait.
 const PAUSE: Duration = Duration::from_secs(5);
 
 /// Forwards batches until the process ends.

@@ -69,7 +69,8 @@ impl ListenerTable {
         u16::MAX - dispatcher
     }
 
-    /// The port of each listener. Those that the plan lacks get one that has no routes.
+    /// The configured port of each listener. A listener that the plan lacks gets a port without
+    /// routes.
     fn ports(&self, plan: &Plan) -> Vec<Option<u16>> {
         let planned: HashMap<_, _> = plan.ports.iter().map(|(key, port)| (key, *port)).collect();
         let mut ports = vec![None; self.sockets.len()];
@@ -107,8 +108,10 @@ pub(crate) struct MeshProxy {
 }
 
 impl MeshProxy {
+    /// Starts the proxy's shard and its limit service.
+    ///
     /// # Errors
-    /// The shard or its limit service cannot be started.
+    /// If either cannot be started.
     pub(crate) fn start(options: ProxyOptions, log: &Log) -> Result<Self, String> {
         let config = ConfigInput::default().compile().map_err(|error| error.to_string())?;
         let mut endpoints = EndpointRegistry::new(1);

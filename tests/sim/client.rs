@@ -48,8 +48,9 @@ impl Request {
 pub struct RoleContext<'a> {
     pub rng: &'a mut Rng,
     pub checks: &'a mut Checks,
-    /// Index of the client. `connection` identifies its current connection within the run.
+    /// Index of the client within the run.
     pub client: usize,
+    /// ID of the client's current connection within the run.
     pub connection: usize,
     /// Logical time in steps, which orders calls and replies.
     pub at: u64,
@@ -80,7 +81,7 @@ pub trait Role {
     }
 }
 
-/// Tags of the requests that the client sends independently of its role.
+/// Tag of the ECHO requests that the client sends independently of its role.
 const ECHO: u32 = u32::MAX;
 const HELLO: u32 = u32::MAX - 1;
 const ID: u32 = u32::MAX - 2;

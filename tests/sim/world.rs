@@ -34,9 +34,9 @@ pub struct World<'a> {
     pub happened: BTreeMap<Fault, u64>,
     /// Faults that the scheduler injects, keyed by the step at which they are due.
     pub due: BTreeMap<u64, Vec<Fault>>,
-    /// Delayed link directions, with the step at which each resumes. `stalled` does the same for
-    /// shards.
+    /// Delayed link directions, with the step at which each resumes.
     pub held: BTreeMap<(usize, bool), u64>,
+    /// Stalled shards, with the step at which each resumes.
     pub stalled: BTreeMap<usize, u64>,
     pub healed: bool,
     /// Whether time advances only explicitly.

@@ -34,7 +34,7 @@ pub struct Expected {
 #[derive(Clone, Debug)]
 pub struct Exchange {
     pub connection: String,
-    /// Empty if the step only waits for a reply.
+    /// The request's arguments; empty if the step only waits for a reply.
     pub args: Vec<Vec<u8>>,
     /// The request as written in the file.
     pub words: String,

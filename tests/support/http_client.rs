@@ -11,9 +11,10 @@ use std::time::Duration;
 /// Timeout for connecting, reading and writing.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Limits of the cache of generated bodies: bytes per body, and number of bodies. Tests are built
-/// without optimization, and load tests request the same few bodies thousands of times.
+/// Maximum size of a generated body that is cached. Tests are built without optimization, and load
+/// tests request the same few bodies thousands of times.
 const KEPT_BYTES: usize = 1 << 20;
+/// Maximum number of generated bodies that are cached.
 const KEPT_NAMES: usize = 200;
 
 /// Returns a cached prefix of at least `len` bytes of the body for `name`.

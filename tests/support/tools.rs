@@ -18,12 +18,12 @@ pub fn python() -> PathBuf {
     installed(cache().join("venv/bin/python"))
 }
 
-/// Envoy, from its Python package: neither Debian nor conda-forge has it.
+/// Returns the path of Envoy, from its Python package: neither Debian nor conda-forge has it.
 pub fn envoy() -> PathBuf {
     installed(cache().join("venv/bin/envoy"))
 }
 
-/// `kube-apiserver`, `etcd`, `kubectl` or `helm`.
+/// Returns the path of `kube-apiserver`, `etcd`, `kubectl` or `helm`.
 pub fn kubernetes(program: &str) -> PathBuf {
     installed(cache().join("kubernetes/bin").join(program))
 }

@@ -72,7 +72,7 @@ pub type IsRemoved = Arc<dyn Fn(NodeId) -> bool + Send + Sync>;
 /// Why a proposal has no result.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProposeError {
-    /// Another node is the leader: its number and address.
+    /// Another node is the leader. Holds its ID and address.
     Elsewhere(NodeId, String),
     /// There is no leader. If leadership changed during the call, the command may still have
     /// committed.
@@ -164,7 +164,8 @@ impl Group {
         self.is_removed.get_or_init(|| is_removed);
     }
 
-    /// Why this node cannot take its full part: the group has stopped, or a write is being retried.
+    /// Why this node cannot fully participate in Raft: the group has stopped, or a write is being
+    /// retried.
     pub fn failure(&self) -> Option<String> {
         let stopped = self.status().failed.map(|reason| format!("{reason}; restart the node"));
         stopped.or_else(|| self.write_error())

@@ -31,11 +31,11 @@ const LOG_TARGET: &str = "controlplane::raft::log_file";
 const SEGMENT_BYTES: usize = 8 << 20;
 /// The smallest segment: 15 small writes, enough for an election and the first entries after a start.
 const MIN_SEGMENT_BYTES: usize = 64 << 10;
-/// Bytes that are joined into one write.
+/// Maximum number of bytes that are batched into one write.
 const WRITE_BYTES: usize = 1 << 20;
 /// Maximum payload of one frame.
 const PAYLOAD_BYTES: usize = MAX_FRAME_BYTES - FRAME_HEAD_BYTES;
-/// Length, kind and index.
+/// Size of a record's header: length, kind and index.
 const BATCH_HEAD_BYTES: usize = 8 + 1 + 8;
 
 /// The type of a log record. The numbers are stored on disk.
@@ -259,7 +259,8 @@ impl Segments {
         Ok(())
     }
 
-    /// The bytes of records, and where each begins. The first write of a segment repeats the latest vote.
+    /// Encodes records, and returns the bytes with the offset of each record. The first write of a
+    /// segment repeats the latest vote.
     fn batches(&self, records: &[Record], is_first: bool) -> (Vec<u8>, Vec<usize>) {
         let latest = self.latest.values().filter(|_| is_first);
         let others = records.iter().filter(|record| !is_first || !record.kind.is_latest_only());
@@ -324,7 +325,7 @@ fn written_bytes((bytes, _): &(Vec<u8>, Vec<usize>)) -> usize {
 struct Found {
     records: Vec<Record>,
     closed: VecDeque<Closed>,
-    /// The next frame and batch.
+    /// The number of the next frame.
     frame: u64,
     position: Position,
 }

@@ -56,7 +56,7 @@ pub(super) struct Machine {
 }
 
 impl Machine {
-    /// A machine in the state of the last snapshot, if there is one.
+    /// Opens the state machine and restores the last snapshot, if there is one.
     ///
     /// # Errors
     /// When the snapshot cannot be read.

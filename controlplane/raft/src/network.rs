@@ -50,7 +50,7 @@ impl RaftNetworkFactory<TypeConfig> for Dialer {
     }
 }
 
-/// Another member of the group.
+/// The RPC client for another member of the Raft group.
 pub(super) struct Member(Arc<Pool>);
 
 fn decode_response<A: Wire>(response: io::Result<Vec<u8>>) -> io::Result<A> {

@@ -150,7 +150,7 @@ pub fn body(path: &Path) -> io::Result<impl Read> {
     Ok(file)
 }
 
-/// The bytes of a file, and where its content begins.
+/// Reads and verifies a file. Returns its bytes and the offset at which its content begins.
 fn read_checked(path: &Path, kind: &str) -> Result<Option<(Vec<u8>, usize)>, FileError> {
     let bytes = match std::fs::read(path) {
         Ok(bytes) => bytes,

@@ -129,7 +129,7 @@ fn a_torn_tail_is_dropped_and_earlier_corruption_is_rejected() {
     assert!(after(|file| file.write_all_at(&[9], 30).unwrap()).is_err());
 }
 
-/// Entries that are longer than a frame, and longer than a segment.
+/// Tests entries that are longer than a frame, and longer than a segment.
 #[test]
 fn long_entries() {
     let dir = Folder::new();

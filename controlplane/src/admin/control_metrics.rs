@@ -3,7 +3,7 @@
 use super::exposition::Page;
 use crate::service::{ControlPlane, GroupHealth};
 
-/// The name of a gauge, its help text, and its value.
+/// The name, help text and value function of a per-group gauge.
 type GroupGauge = (&'static str, &'static str, fn(&GroupHealth) -> u64);
 
 const GROUP_GAUGES: [GroupGauge; 5] = [

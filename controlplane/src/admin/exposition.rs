@@ -28,7 +28,7 @@ impl Page {
         let _ = write!(self.text, "# HELP {name} {help}\n# TYPE {name} {kind}\n");
     }
 
-    /// One sample of the family, whose name may have a suffix.
+    /// Writes one sample of the current metric family, with `suffix` appended to its name.
     pub fn sample(&mut self, suffix: &str, labels: &[(&str, &str)], value: impl Display) {
         let _ = write!(self.text, "{}{suffix}", self.family);
         for (n, (name, value)) in labels.iter().enumerate() {

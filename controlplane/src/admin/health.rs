@@ -25,7 +25,8 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 #[derive(Clone, Copy)]
 struct Limits {
     max_connections: usize,
-    /// Time for all headers of a request, from the accept or the previous response.
+    /// Timeout for reading all headers of a request, counted from the accept or the previous
+    /// response.
     header_timeout: Duration,
 }
 

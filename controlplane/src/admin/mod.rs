@@ -42,7 +42,7 @@ use crate::service::{ControlPlane, LoadedDocuments};
 
 /// The node state that the admin port exposes. The binary implements it over the data path.
 pub trait Source: Send + Sync + 'static {
-    /// Whether clients are served.
+    /// Whether the node is ready to serve clients.
     fn ready(&self) -> bool;
     /// Whether the node waits for its first configuration from Kubernetes.
     fn is_waiting(&self) -> bool {

@@ -23,7 +23,7 @@ use super::auth::Remote;
 /// Maximum number of open connections, including unauthenticated ones.
 const MAX_CONNECTIONS: usize = 256;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time for the whole head of the next request.
+/// Timeout for reading the whole head of the next request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 

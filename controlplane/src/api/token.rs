@@ -50,7 +50,7 @@ impl AdminToken {
         &self.file
     }
 
-    /// The value of `Authorization`.
+    /// The value of the `Authorization` header that presents this token.
     pub(crate) fn header(&self) -> String {
         format!("Bearer {}", self.token)
     }

@@ -16,7 +16,7 @@ use crate::mesh::{AppProtocol, Instance, POLL_TIME, Poll, Requested, Update, Vie
 pub struct MemberCounts {
     /// Members whose registration the cluster has stored.
     pub registered: AtomicUsize,
-    /// Views in which the documents of the watched Service were new.
+    /// Number of received views in which the watched Service's documents had changed.
     pub changes: AtomicUsize,
     /// Failed polls.
     pub failures: AtomicUsize,

@@ -24,7 +24,7 @@ pub trait DataPlane: LinkHandler {
     /// Called after each Raft command, and once a second.
     fn update(&self, cluster: &ClusterState);
 
-    /// This node's part in the cache, if that is replicated.
+    /// The replication status of this node's cache; `None` if the cache is not replicated.
     fn cache_status(&self) -> Option<CacheStatus>;
 
     /// Asks the shards whether they hold keys; `None` if one does not answer. This method may block.
@@ -100,7 +100,8 @@ async fn resolve(member: Arc<Member>, resolved: watch::Sender<Resolved>) {
     }
 }
 
-/// A node without a vote holds no election, so it keeps naming a leader that it cannot reach.
+/// Whether this node is in contact with a Raft leader. A known leader is not enough: a non-voter
+/// holds no election, so it keeps naming a leader that it cannot reach.
 fn has_leader(member: &Member) -> bool {
     member.group.status().leader.is_some() && member.group.leaderless_for() < LEADER_TIMEOUT
 }

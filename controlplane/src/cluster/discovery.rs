@@ -55,8 +55,8 @@ enum Decision {
     Wait(String),
 }
 
-/// Decides by the states of all other peers. A node with a configuration has left a lost cluster,
-/// and bootstraps the next one in place of the first peer.
+/// Decides from the states of all other peers whether to join, bootstrap or wait. A node with a
+/// configuration has left a lost cluster, and bootstraps the next one in place of the first peer.
 fn decide(may_bootstrap: bool, others: &[(&str, io::Result<PeerState>)]) -> Decision {
     let member = |(name, state): &(&str, io::Result<PeerState>)| match state {
         Ok(PeerState::Member(authority)) => Some(((*name).to_owned(), *authority)),
@@ -78,7 +78,8 @@ fn decide(may_bootstrap: bool, others: &[(&str, io::Result<PeerState>)]) -> Deci
 }
 
 impl Discovery {
-    /// `name` is the `HOST:PORT` of this node. `is_cancelled` says whether the node is shutting down.
+    /// Creates the discovery settings. `name` is the `HOST:PORT` of this node, and `is_cancelled`
+    /// reports whether the node is shutting down.
     pub fn new(
         name: String,
         peers: Vec<String>,

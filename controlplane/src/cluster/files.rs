@@ -63,7 +63,7 @@ impl Files {
         stored_file::prepare(&self.0.join(NODE), NODE, saved)?.commit()
     }
 
-    /// The keys of authorities that this node has.
+    /// Reads the CAs whose private keys this node holds.
     pub(crate) fn authorities(&self) -> Result<Vec<Authority>, FileError> {
         Ok(stored_file::read(&self.0.join(AUTHORITIES), AUTHORITIES)?.unwrap_or_default())
     }

@@ -30,7 +30,7 @@ const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum nodes contacted while following redirections to the leader.
 const HOPS: usize = 4;
 
-/// `TOKEN@HOST:PORT`, as `corelane cluster token` prints it.
+/// A join token with a member's address: `TOKEN@HOST:PORT`, as `corelane cluster token` prints it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Join {
     token: JoinToken,

@@ -37,7 +37,7 @@ pub(super) struct Location {
     port: u16,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     host: Option<String>,
-    /// The random number of the calling process; none from older releases.
+    /// The random instance ID of the calling process; `None` from older releases.
     #[serde(default)]
     instance: Option<u64>,
 }
@@ -217,7 +217,7 @@ impl Member {
     }
 }
 
-/// Whether this machine has the address.
+/// Whether `ip` is one of this machine's addresses.
 fn is_own(ip: IpAddr) -> bool {
     std::net::UdpSocket::bind((ip, 0)).is_ok()
 }

@@ -16,9 +16,9 @@ use super::member::{CACHE_REPORT, CACHE_STATUS, Member, SHORT};
 use super::node_status::NodeStatus;
 use crate::placement::{self, CacheReport, CacheRole, CacheStatus, TopologyError};
 
-/// Timeout of a proposal. The data plane has repeated it long before.
+/// Timeout of a replica map proposal. The data plane retries the proposal long before it expires.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long `apply` waits for votes that nodes are about to get.
+/// How long `apply` waits for nodes that are about to be promoted to voters.
 const VOTERS_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long `apply` waits for the replicas' first sync.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(8);
@@ -114,7 +114,8 @@ impl Member {
         tokio::task::spawn_blocking(move || data_plane.cache_report()).await.ok()?
     }
 
-    /// The response of each member to `call`, or `None` if it fails. `own` is this node's.
+    /// Sends `call` to all members and returns each response, or `None` for a failed call. `own` is
+    /// this node's response.
     pub(super) async fn query_all<A: DeserializeOwned>(
         &self,
         call: u8,
@@ -207,7 +208,7 @@ impl Cluster {
         })
     }
 
-    /// Whether several primaries hold the keys, or are about to.
+    /// Whether the cache's keys are spread over several primaries, or are about to be.
     pub(crate) fn is_sharded(&self) -> bool {
         self.member.replica_map().is_some_and(|map| map.is_sharded())
     }

@@ -18,7 +18,7 @@ use super::member::{HOLD, Member, RENEW, SHORT, lock};
 use super::member_reports::named;
 
 impl Trust {
-    /// The next step; none when there is nothing to do.
+    /// The next step of the CA rotation; `None` if no rotation is in progress.
     fn next(&self) -> Option<Self> {
         let [_, new] = &self.authorities[..] else { return None };
         let number = self.number + 1;
@@ -96,14 +96,15 @@ impl Member {
         }
     }
 
-    /// Members that have not followed the last step.
+    /// The members that have not yet applied the last CA rotation step.
     fn behind(&self, trust: &Trust, status: &GroupStatus) -> Vec<String> {
         let reports = lock(&self.reports);
         let behind = |node: &&NodeId| reports.trust_of(**node) < trust.number;
         status.members.keys().filter(behind).map(|node| named(&status.members, *node)).collect()
     }
 
-    /// Takes the next step, if this node leads and all have followed the last one.
+    /// Takes the next CA rotation step, if this node leads and all members have applied the last
+    /// one.
     pub(super) async fn advance_rotation(&self, status: &GroupStatus) {
         let trust = self.replicated.borrow().trust.clone();
         let Some(next) = trust.next().filter(|_| self.behind(&trust, status).is_empty()) else {
@@ -153,7 +154,8 @@ impl Member {
         Ok(())
     }
 
-    /// Gets a certificate for a new key. Open connections are not affected.
+    /// Generates a new node key and obtains a certificate for it. Open connections are not
+    /// affected.
     async fn certify_again(&self, saved: &mut Saved, status: &GroupStatus) -> Result<(), String> {
         let (own, key) = (saved.identity.node, NodeKey::create()?);
         let signed = self.certify(own, &key.public());

@@ -14,7 +14,7 @@ use super::member::{Member, lock};
 use crate::light::MemberName;
 use crate::mesh::TrafficByCallee;
 
-/// Calls between nodes. Their numbers are part of the protocol.
+/// RPC number of the statistics call, which is part of the protocol between nodes.
 pub(super) const STATS: u8 = 50;
 pub(super) const SLOW_COMMANDS: u8 = 51;
 pub(super) const EDGES: u8 = 52;
@@ -149,7 +149,7 @@ pub struct SlowCommand {
     pub client: Option<String>,
 }
 
-/// The edges from the routes of this node.
+/// The service graph edges for the traffic that this node's routes send.
 pub(crate) fn gateway_edges(source: &dyn StatsSource) -> Vec<Edge> {
     Edge::all_from(&MemberName::gateway(), &source.gateway_traffic())
 }
@@ -175,7 +175,8 @@ impl Member {
     }
 }
 
-/// A value of each node, by its name in the cluster's status; none for a node that does not respond.
+/// One value per node, keyed by its name in the cluster's status; `None` for a node that does not
+/// respond.
 pub(crate) type ByNode<T> = BTreeMap<String, Option<T>>;
 
 impl Cluster {

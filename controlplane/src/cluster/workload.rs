@@ -1,5 +1,5 @@
-//! A workload generates its own key pair and sends the public key. Its name is a SPIFFE ID
-//! (github.com/spiffe/spiffe, standards/SPIFFE-ID.md section 2).
+//! Workload certificates. A workload generates its own key pair and sends the public key. Its name
+//! is a SPIFFE ID (github.com/spiffe/spiffe, standards/SPIFFE-ID.md section 2).
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -132,7 +132,7 @@ fn pem(label: &str, der: &[u8]) -> String {
     format!("-----BEGIN {label}-----\n{}-----END {label}-----\n", lines.collect::<String>())
 }
 
-/// The point of a P-256 key, from its PEM.
+/// Extracts the uncompressed point from a P-256 public key in PEM.
 fn public_key_of(pem: &str) -> Option<Vec<u8>> {
     let text = pem.trim().strip_prefix("-----BEGIN PUBLIC KEY-----")?;
     let text = text.strip_suffix("-----END PUBLIC KEY-----")?;

@@ -11,7 +11,7 @@ use crate::suggest::hint;
 /// The name of one rule or `None` for all, and the index of a limit that applies there.
 type RuleLimit = (Option<String>, usize);
 
-/// Limits in the order of the files.
+/// The limits of all RateLimitPolicies, in file order.
 pub(super) struct Limits {
     pub(super) inputs: Vec<Limit>,
     /// Limits by target route.

@@ -55,14 +55,14 @@ impl<'a> From<&'a TcpRoute> for Attaching<'a> {
     }
 }
 
-/// Listeners in the order of the files.
+/// The listeners of all Gateways, in file order.
 pub(super) struct Listeners {
     pub(super) inputs: Vec<Listener>,
     infos: Vec<ListenerInfo>,
     /// Whether the implicit default Gateway exists.
     pub(super) implicit: bool,
     gateways: Vec<Id>,
-    /// Positions by port and hostname.
+    /// Listener indexes by port and hostname.
     places: HashMap<(u16, Option<String>), usize>,
 }
 
@@ -149,7 +149,7 @@ impl Listeners {
         self.infos.push(listener_info);
     }
 
-    /// Positions of the listeners that a route attaches to.
+    /// Indexes of the listeners that a route attaches to.
     pub(super) fn for_route<'r>(
         &self,
         route: impl Into<Attaching<'r>>,

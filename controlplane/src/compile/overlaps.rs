@@ -50,7 +50,7 @@ impl Overlap {
         }
     }
 
-    /// The warning, if one of the two routes is among the `known` documents.
+    /// The warning about the shadowed rule, if one of the two routes is in `known`.
     pub(crate) fn warning(&self, known: &Known) -> Option<Diagnostic> {
         let [kind, first_kind] = self.kinds;
         let (own, first) = (known.place(kind, &self.route), known.place(first_kind, &self.first));

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use crate::resources::model::{Id, Model, TrafficPolicy};
 use crate::resources::{Diagnostic, Known, SourceLocation};
 
-/// The policy of each Service that has one.
+/// Maps each Service that has a TrafficPolicy to that policy.
 pub(super) fn by_service<'m>(
     model: &'m Model,
     partial: &'m Model,

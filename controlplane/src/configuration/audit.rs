@@ -15,7 +15,7 @@ const NAMED: usize = 10;
 /// The author of a change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Writer {
-    /// The name of a token or a certificate.
+    /// The user name, from a token or a client certificate.
     pub name: String,
     /// IP address of the client.
     pub from: String,

@@ -101,7 +101,7 @@ impl RecordedList {
         self.packed.shrink_to_fit();
     }
 
-    /// Bytes of the former documents.
+    /// Total size of the previous document versions, in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }

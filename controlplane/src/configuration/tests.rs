@@ -178,7 +178,7 @@ fn the_file_round_trips_and_damage_is_detected() {
     std::fs::remove_dir_all(dir).unwrap();
 }
 
-/// The warning appears only when one of the two routes is applied.
+/// The duplicate-match warning appears only when one of the two routes is applied.
 #[test]
 fn duplicate_matches_cause_a_warning() {
     let mut state = ConfigState::default();

@@ -172,7 +172,7 @@ impl Lookup {
 }
 
 impl Answer {
-    /// Makes the result independent of the order of the records.
+    /// Sorts the addresses, so that the result does not depend on the order of the DNS records.
     fn sorted(mut self) -> Self {
         let endpoint = |address: &NamedAddress| (address.ip, address.port);
         for list in [&mut self.first, &mut self.reserve] {

@@ -54,7 +54,7 @@ type Neighbours = HashMap<String, Vec<String>>;
 pub(crate) struct JobBrowser {
     state: Arc<JobState>,
     queries: JobQueries,
-    /// The links of all graphs, and the revision that they belong to.
+    /// The dependency edges of all job graphs, with the configuration revision that they belong to.
     neighbours: Mutex<Option<(u64, Arc<Neighbours>)>>,
 }
 

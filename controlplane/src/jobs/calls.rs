@@ -13,7 +13,7 @@ use super::state::{RunId, WorkerId};
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) enum SchedulerCall {
-    /// All jobs, for releases that lack [`SchedulerCall::JobsAfter`].
+    /// Lists all jobs, for releases that lack [`SchedulerCall::JobsAfter`].
     Jobs,
     /// A page of jobs: the name after which it begins, and its size.
     JobsAfter(Option<String>, usize),
@@ -78,7 +78,7 @@ impl JobError {
         Self { status: 409, message: cause.to_string() }
     }
 
-    /// The scheduler is of a release that does not know the request.
+    /// The error for a request that the scheduler's release does not know.
     pub(super) fn unknown(message: String) -> Self {
         Self { status: 501, message }
     }

@@ -62,7 +62,8 @@ pub(super) enum ProtocolError {
     NoQuorum,
     #[error("the scheduler has changed")]
     SchedulerChanged,
-    /// The request may still take effect, and the session continues.
+    /// The scheduler did not respond in time. The request may still take effect, and the session
+    /// continues.
     #[error("the scheduler is slow to respond")]
     Busy,
     #[error("the channel is closed")]
@@ -104,7 +105,7 @@ impl From<io::Error> for ProtocolError {
 pub(super) struct Channel {
     /// The scheduler's epoch.
     pub(super) epoch: u64,
-    /// Random, so that only the channel's worker can poll it.
+    /// A random channel number, so that only the channel's worker can poll it.
     pub(super) number: u64,
 }
 
@@ -112,9 +113,10 @@ pub(super) struct Channel {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Heartbeat {
-    /// A random number of the worker's process.
+    /// The random session ID of the worker's process.
     pub(super) session: u64,
-    /// `None` opens a channel. The worker has no poll in flight then.
+    /// The worker's current channel; `None` to open a new one, in which case the worker has no poll
+    /// in flight.
     pub(super) channel: Option<Channel>,
     /// The epoch that a light worker addresses. A relay could otherwise deliver an outdated list of
     /// attempts to the next scheduler, which would start the missing ones again.
@@ -138,7 +140,7 @@ pub(super) struct Heartbeat {
     /// Responses to [`Order::ReadOutput`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) output: Vec<OutputChunk>,
-    /// Silence after which the scheduler gives up the worker; `None` from older releases.
+    /// Silence after which the scheduler considers the worker lost; `None` from older releases.
     #[serde(default)]
     pub(super) timeout: Option<Duration>,
 }
@@ -185,7 +187,7 @@ impl AttemptResult {
     }
 }
 
-/// Acknowledges orders, and waits for further ones.
+/// A worker's long poll, which acknowledges the received orders and waits for further ones.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct Poll {
     pub(super) channel: Channel,
@@ -239,10 +241,11 @@ pub(super) struct Assignment {
     #[serde(with = "instant")]
     pub(super) scheduled: Timestamp,
     pub(super) part: Option<Part>,
-    /// Includes the parameters and the values of upstream steps, as variables or headers.
+    /// The command or HTTP request to run. Includes the parameters and the values of upstream
+    /// steps, as variables or headers.
     pub(super) action: Action,
     pub(super) timeout: Option<Duration>,
-    /// Whether the worker must kill the attempt before the scheduler can give it up.
+    /// Whether the worker must kill the attempt before its lease can expire on the scheduler.
     #[serde(default)]
     pub(super) needs_lease: bool,
     #[serde(default, skip_serializing_if = "SecretValues::is_empty")]

@@ -30,7 +30,7 @@ impl JobQueries {
         serde_json::from_value(value).map_err(|error| JobError::unavailable(error.to_string()))
     }
 
-    /// Why responses may be outdated.
+    /// Why responses may be stale: the cluster has no quorum, so they come from the local copy.
     pub(crate) fn staleness(&self) -> Option<String> {
         self.0.staleness()
     }

@@ -1,4 +1,4 @@
-//! The result of a run beside its ending, and the budget for output in the replicated state.
+//! A run's output and values, and the size budget for output in the replicated state.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use crate::schedule::Variables;
 
 /// Bytes of output that the state keeps for all runs together.
 const MAX_OUTPUT_BYTES: usize = 64 << 20;
-/// The memory of an entry in addition to its text.
+/// Memory overhead of one stored output, in addition to its text.
 const ENTRY_BYTES: usize = 128;
 
 /// The output and the values of a run's last attempt.

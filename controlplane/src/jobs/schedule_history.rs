@@ -65,7 +65,8 @@ impl ScheduleHistory {
         self.earlier.iter_mut().for_each(|earlier| earlier.done.remove(Span { after, until }));
     }
 
-    /// A test of whether an instant of the job `name` has run under an earlier schedule.
+    /// Returns a predicate for whether an instant of the job `name` has run under an earlier
+    /// schedule.
     pub(super) fn has_run(&self, name: &str) -> impl Fn(Timestamp) -> bool + use<'_> {
         let parsed = self.earlier.iter().filter_map(|it| Some((&it.done, it.parse(name)?)));
         let parsed: Vec<_> = parsed.collect();

@@ -32,7 +32,8 @@ const BATCH: usize = 10_000;
 /// Commit delay per change in the previous batch. See [`batch_interval`].
 const INTERVAL_PER_CHANGE: Duration = Duration::from_micros(100);
 const MAX_BATCH_INTERVAL: Duration = Duration::from_millis(10);
-/// The sleep on a node that is shutting down. Jobs can stay due there, and would wake this thread at once.
+/// Sleep interval of the scheduler thread while the node shuts down. Jobs can stay due then, and
+/// would otherwise wake the thread at once.
 const DRAIN_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a new scheduler waits for heartbeats before it treats workers as absent.
 const SETTLED: Duration = Duration::from_secs(3);

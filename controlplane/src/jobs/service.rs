@@ -50,7 +50,7 @@ pub struct ServiceOptions {
     pub directory: Option<PathBuf>,
     /// The capacity and labels of this node's worker.
     pub offer: Offer,
-    /// Silence after which the scheduler gives up this node's attempts.
+    /// Silence after which the scheduler considers this node's attempts lost.
     pub worker_timeout: Duration,
     /// The CAs for HTTPS requests.
     pub trusted: Trusted,
@@ -404,7 +404,8 @@ mod tests {
         load_text("a.yaml", &text, 1).expect("a job").jobs
     }
 
-    /// Both sets of jobs have revision 0, as when they come from files.
+    /// A reload before readiness takes effect although both sets of jobs have revision 0, as when
+    /// they come from files.
     #[test]
     fn a_reload_before_readiness_takes_effect() {
         let directory =

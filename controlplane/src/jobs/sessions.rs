@@ -36,7 +36,7 @@ pub(super) struct Sessions {
     uptime: Duration,
     last_tick: Instant,
     next_expiry: Duration,
-    /// The time since which each closed light worker is known to be absent.
+    /// The time since which each cordoned or drained light worker is known to be absent.
     absent: FastMap<WorkerId, Duration>,
     next_cordon_check: Duration,
 }

@@ -10,7 +10,8 @@ use super::state::{RunId, instant};
 
 /// How long a key is remembered.
 const RETENTION: SignedDuration = SignedDuration::from_hours(24);
-/// The run numbers that are remembered for all keys together. A request without runs counts as one.
+/// Maximum number of run IDs that are remembered over all idempotency keys. A request without runs
+/// counts as one.
 const MAX_RUNS: usize = 100_000;
 
 /// A successful request and its response.

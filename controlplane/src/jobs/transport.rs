@@ -55,7 +55,7 @@ pub(super) struct NodeTransport {
     shared: Arc<JobState>,
     /// The scheduler of the current session.
     lead: RefCell<Lead>,
-    /// The connections are `None` while this node schedules.
+    /// The connection to the scheduler for heartbeats; `None` while this node schedules.
     heartbeats: Mutex<Option<Peer>>,
     polls: Mutex<Option<Peer>>,
 }

@@ -55,7 +55,7 @@ impl From<kube::Error> for ApiError {
     }
 }
 
-/// The outer layers of kube's errors only name its middleware.
+/// The message of the innermost error. The outer layers of kube's errors only name its middleware.
 fn root_cause(mut error: &dyn std::error::Error) -> String {
     while let Some(source) = error.source() {
         error = source;

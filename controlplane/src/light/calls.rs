@@ -36,7 +36,7 @@ pub(crate) const UNAVAILABLE: u8 = 3;
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Hello {
     pub(crate) token: RoleToken,
-    /// A random number of the member's process.
+    /// The random instance ID of the member's process.
     pub(crate) instance: u64,
     /// In Kubernetes, the token that proves the sidecar's identity instead of `token`.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -69,7 +69,7 @@ pub struct LightClient {
 }
 
 impl LightClient {
-    /// A client that has not connected yet.
+    /// Creates a client without connecting it.
     pub fn new(join: &LightJoin) -> Self {
         let state = State {
             enrolment: Enrolment { token: join.token.clone(), nodes: join.token.nodes().into() },
@@ -93,7 +93,7 @@ impl LightClient {
         self.state().token_file = file;
     }
 
-    /// A further connection of the same member.
+    /// Creates a client with a separate connection for the same member.
     #[must_use]
     pub fn another(&self) -> Self {
         Self { state: self.state.clone(), instance: self.instance, connection: None }
@@ -227,7 +227,8 @@ impl State {
         self.current = next.unwrap_or(&candidates[0]).to_string();
     }
 
-    /// An enrolled member never gives up: another cluster may have taken one node's address.
+    /// The error for a node whose token anchor does not match. It is never fatal for an enrolled
+    /// member, since another cluster may have taken one node's address.
     fn anchor_mismatch(&mut self, address: &str) -> LightError {
         self.anchor_mismatches = self.anchor_mismatches.saturating_add(1);
         if !self.is_enrolled && self.anchor_mismatches >= ANCHOR_ATTEMPTS {
@@ -290,7 +291,7 @@ impl Backoff {
         tokio::time::sleep(limit / 2 + limit / 2_000 * (random() % 1_000) as u32).await;
     }
 
-    /// Notes that a call has succeeded.
+    /// Resets the backoff after a successful call.
     pub fn reset(&mut self) {
         if std::mem::take(&mut self.failures) > 1 {
             tracing::info!("the control plane answers again");

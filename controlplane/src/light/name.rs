@@ -28,7 +28,7 @@ pub struct MemberName {
 pub struct InvalidName;
 
 impl MemberName {
-    /// Checks both parts.
+    /// Creates a member name after validating the namespace and the name.
     ///
     /// # Errors
     /// If one of them is no DNS label.
@@ -59,7 +59,7 @@ impl MemberName {
         Self { namespace: "corelane".into(), name: "gateway".into() }
     }
 
-    /// The namespace.
+    /// The namespace of the service or worker group.
     pub fn namespace(&self) -> &str {
         &self.namespace
     }

@@ -9,7 +9,7 @@ use crate::light::MemberName;
 /// One port of a service in the mesh.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MeshBackend {
-    /// The service.
+    /// The name of the service that the port belongs to.
     pub service: MemberName,
     /// The Service's port.
     pub port: u16,

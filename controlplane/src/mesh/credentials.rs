@@ -57,7 +57,7 @@ impl Credentials {
         Self { certificate: signed.certificate, key, signer, renew_at_ms }
     }
 
-    /// Whether the certificate is old, or another CA signs by now.
+    /// Whether the certificate is due for renewal: it is old, or the signing CA has changed.
     pub(crate) fn is_due(&self, common: &Common, now_ms: u64) -> bool {
         now_ms >= self.renew_at_ms || self.signer != first_certificate(&common.authorities)
     }

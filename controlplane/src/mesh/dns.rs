@@ -76,7 +76,8 @@ fn service_of(name: &str, namespace: &str) -> Option<MemberName> {
     }
 }
 
-/// The response for the name of a Service. Other types than A get one without records.
+/// Builds the response to a query for a Service's name. Record types other than A get an empty
+/// response.
 fn answer(query: &Message, view: &View, namespace: &str) -> Option<Message> {
     let [question] = &query.queries[..] else { return None };
     let service = service_of(&question.name.to_ascii().to_ascii_lowercase(), namespace)?;

@@ -6,7 +6,7 @@ use std::str::FromStr;
 use super::{AppProtocol, Requested};
 use crate::light::MemberName;
 
-/// `--port [SERVICE_PORT:]PORT[/http|/grpc]`
+/// A port of the sidecar's program: `--port [SERVICE_PORT:]PORT[/http|/grpc]`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LocalPort {
     /// The port that callers name.
@@ -17,7 +17,7 @@ pub struct LocalPort {
     pub protocol: AppProtocol,
 }
 
-/// `--upstream LOCAL_PORT=[NAMESPACE/]NAME[:PORT]`
+/// A Service that the sidecar's program calls: `--upstream LOCAL_PORT=[NAMESPACE/]NAME[:PORT]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Upstream {
     /// The sidecar's port on 127.0.0.1.
@@ -31,7 +31,7 @@ pub struct Upstream {
 /// A sidecar's service and flags.
 #[derive(Clone, Debug)]
 pub struct SidecarSpec {
-    /// The name in the token.
+    /// The service name from the sidecar's token.
     pub name: MemberName,
     /// The program's ports (`--port`).
     pub ports: Vec<LocalPort>,

@@ -54,7 +54,8 @@ pub(crate) fn removes_spec(changes: &[DocumentChange]) -> bool {
     keyspaces.any(|change| change.text.as_ref().and_then(|text| parse_spec(text)).is_none())
 }
 
-/// Brings the map into line with a new revision. `first` is the set that a new map begins with.
+/// Updates the replica map for a new configuration revision. `first` is the replica set that a new
+/// map begins with.
 pub(crate) fn follow_spec(
     map: &mut Option<ReplicaMap>,
     state: &ConfigState,

@@ -61,7 +61,8 @@ pub(crate) fn check_topology(spec: ClusterSpec, group: &GroupStatus) -> Result<(
     }
 }
 
-/// The first set: its primary is the node that holds keys, or else the one with the lowest number.
+/// Chooses the initial replica set. Its primary is the node that holds keys, or else the one with
+/// the lowest ID.
 pub(crate) fn first_set(
     reports: &BTreeMap<NodeId, Option<CacheReport>>,
 ) -> Result<ReplicaSet, TopologyError> {

@@ -20,7 +20,7 @@ pub struct SourceLocation {
 /// A value with its source location.
 #[derive(Clone, Debug)]
 pub struct Spanned<T> {
-    /// The value.
+    /// The parsed value, without its location.
     pub value: T,
     /// Source location of the value.
     pub location: SourceLocation,
@@ -36,7 +36,7 @@ pub struct Diagnostic {
 }
 
 impl SourceLocation {
-    /// A file as a whole.
+    /// The location that denotes a whole file.
     #[must_use]
     pub fn file(name: &str) -> Self {
         Self { file: name.into(), line: 0, column: 0 }

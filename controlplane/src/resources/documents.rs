@@ -92,7 +92,7 @@ const MAX_HINTS: usize = 10;
 const MAX_COMPARED: usize = 100_000;
 
 impl Known {
-    /// Whether there is such a document.
+    /// Whether a document with this kind and name exists.
     pub(crate) fn has(&self, kind: &'static str, id: &Id) -> bool {
         self.place(kind, id).is_some()
             || kind == JOB && self.jobs.contains(&job_name(&id.namespace, &id.name))

@@ -22,7 +22,7 @@ pub(crate) struct Node {
     pub(crate) value: Value,
 }
 
-/// YAML 1.2's core schema; numbers as they were written.
+/// A YAML 1.2 core schema value. Numbers keep the form in which they were written.
 #[derive(Clone, Debug)]
 pub(crate) enum Value {
     Null,

@@ -171,7 +171,7 @@ impl Reader {
         Ok(())
     }
 
-    /// Begins a document.
+    /// Resets the reader for a new document.
     fn clear(&mut self) {
         self.open.clear();
         self.anchors.clear();

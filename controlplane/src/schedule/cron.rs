@@ -7,7 +7,7 @@ use jiff::civil::{Date, DateTime, Time};
 /// A parsed cron expression, in 48 bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cron {
-    /// Bit n is set for second n. Never zero, like `minutes` and `hours`.
+    /// Bit n is set if the schedule matches second n. Never zero, like `minutes` and `hours`.
     pub(crate) seconds: u64,
     /// Bit n is set if the schedule matches minute n.
     pub(crate) minutes: u64,

@@ -135,7 +135,7 @@ impl Reader<'_> {
     }
 }
 
-/// `L`, `L-3`, `15W` and `LW`; `false` when the item is none of them.
+/// Parses the day-of-month items `L`, `L-3`, `15W` and `LW`. Returns `false` for any other item.
 fn day_item(item: Piece<'_>, cron: &mut Cron) -> Result<bool, Fault> {
     if item.is("L") {
         cron.days_before_last |= 1;
@@ -153,7 +153,7 @@ fn day_item(item: Piece<'_>, cron: &mut Cron) -> Result<bool, Fault> {
     Ok(true)
 }
 
-/// `FRI#2`, `FRI#L` and `FRIL`; `false` when the item is none of them.
+/// Parses the weekday items `FRI#2`, `FRI#L` and `FRIL`. Returns `false` for any other item.
 fn weekday_item(item: Piece<'_>, cron: &mut Cron) -> Result<bool, Fault> {
     let (weekday, nth) = if let Some((weekday, nth)) = item.split_once('#') {
         let which = number(nth).filter(|nth| (1..=5).contains(nth));

@@ -42,7 +42,7 @@ pub enum DagError {
     Duplicate(String),
     /// A job depends on one that does not exist.
     Unknown {
-        /// The job.
+        /// The job that declares the dependency.
         job: String,
         /// The missing dependency.
         depends_on: String,

@@ -143,7 +143,7 @@ pub struct Limits {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct HttpSpec {
-    /// The method.
+    /// The HTTP method.
     pub method: String,
     /// The request URL.
     pub url: Url,
@@ -186,10 +186,10 @@ pub enum Target {
 /// Whether a run is repeated if its worker is lost.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Delivery {
-    /// The run is repeated.
+    /// A run whose worker is lost is repeated.
     #[default]
     AtLeastOnce,
-    /// The run is not repeated, and ends as `Unknown`.
+    /// A run whose worker is lost is not repeated, and ends as `Unknown`.
     AtMostOnce,
 }
 
@@ -207,9 +207,9 @@ pub struct Retries {
 /// How many ended runs are remembered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HistoryLimits {
-    /// The limit for successful runs.
+    /// The number of successful runs that are kept.
     pub succeeded: usize,
-    /// The limit for all other runs.
+    /// The number of unsuccessful runs that are kept.
     pub failed: usize,
 }
 

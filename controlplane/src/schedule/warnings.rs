@@ -107,7 +107,7 @@ pub(crate) fn fields(cron: &Cron, day: Piece<'_>, weekday: Piece<'_>, warnings: 
     }
 }
 
-/// Days 29 to 31 are not in every month.
+/// Warns of schedules on days 29 to 31, which not every month has.
 fn warn_of_short_months(cron: &Cron, warnings: &mut Vec<String>) {
     let day = cron.days.trailing_zeros();
     let days_of = |month: u8| match month {

@@ -60,7 +60,8 @@ impl ControlPlane {
     }
 }
 
-/// Retries on the leader, since replication needs enough nodes and voters first.
+/// Applies `--initial-config` on the leader. Retries, since replication needs enough nodes and
+/// voters first.
 fn apply_initial_config(plane: &Weak<ControlPlane>) {
     let writer = Writer { name: AUTHOR.into(), from: "the leader".into() };
     let mut logged = String::new();

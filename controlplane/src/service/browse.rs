@@ -23,9 +23,9 @@ const MAX_DIFF_DOCUMENTS: usize = 50;
 pub struct Search {
     /// Lowercase text that an item must contain.
     pub text: String,
-    /// Matching items to skip.
+    /// Number of matching items to skip.
     pub offset: usize,
-    /// Items to return.
+    /// Maximum number of items to return.
     pub limit: usize,
 }
 

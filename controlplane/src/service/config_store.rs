@@ -48,9 +48,10 @@ pub enum LeaveOutcome {
     With(u64),
     /// The node keeps this revision, which removed `spec.cluster` from the Keyspace.
     WithoutReplication(u64),
-    /// No configuration: the other nodes have it.
+    /// The node keeps no configuration, since the other nodes have it.
     Empty,
-    /// No configuration. The node was in no cluster, so its only copy was renamed to this path.
+    /// The node keeps no configuration. It was in no cluster, so its only copy was renamed to this
+    /// path.
     Renamed(PathBuf),
 }
 

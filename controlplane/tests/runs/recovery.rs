@@ -7,7 +7,7 @@ use super::decisions::{Script, minutely};
 use super::places::{job, placed, script};
 use super::{at, offer};
 
-/// Worker 1 returns with these attempts.
+/// Reconnects worker 1, which reports the attempts with these tokens.
 fn come_back(script: &mut Script, tokens: &[u64]) {
     let tries = tokens.iter().copied().map(FencingToken).collect();
     let hello =

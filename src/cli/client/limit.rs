@@ -97,7 +97,7 @@ impl Bucket {
     }
 }
 
-/// `corelane limit`
+/// Runs `corelane limit`.
 pub(crate) fn limit(options: &LimitOptions) -> Result<(), String> {
     match &options.command {
         LimitCommand::Explain { name, common } => {

@@ -37,7 +37,7 @@ pub(super) fn action(action: Action) -> &'static str {
     }
 }
 
-/// `get -o table`
+/// Formats documents as the table of `get -o table`.
 pub(super) fn documents(items: &[Item]) -> String {
     if items.is_empty() {
         return "no documents\n".into();
@@ -57,13 +57,13 @@ pub(super) fn documents(items: &[Item]) -> String {
     table(&rows)
 }
 
-/// `get -o yaml`: documents that `apply` takes.
+/// Formats documents for `get -o yaml`, in a form that `apply` accepts.
 pub(super) fn yaml(items: &[Item]) -> Result<String, String> {
     let documents = items.iter().map(|item| yaml_of(&item.document));
     Ok(documents.collect::<Result<Vec<_>, _>>()?.join("---\n"))
 }
 
-/// `get -o json`: a single document, or a `List`.
+/// Formats documents for `get -o json`: a single document, or a `List`.
 pub(super) fn json(items: Vec<Item>, is_one: bool) -> String {
     let mut documents: Vec<Value> = items.into_iter().map(|item| item.document).collect();
     let value = match documents.pop() {
@@ -76,18 +76,18 @@ pub(super) fn json(items: Vec<Item>, is_one: bool) -> String {
     format!("{value:#}\n")
 }
 
-/// Any value as YAML.
+/// Serializes a value as YAML.
 pub(super) fn yaml_of(value: &impl Serialize) -> Result<String, String> {
     let text = serde_saphyr::to_string(value).map_err(|error| error.to_string())?;
     Ok(if text.ends_with('\n') { text } else { text + "\n" })
 }
 
-/// Any value as JSON.
+/// Serializes a value as JSON.
 pub(super) fn json_of(value: &impl Serialize) -> Result<String, String> {
     serde_json::to_string_pretty(value).map(|text| text + "\n").map_err(|error| error.to_string())
 }
 
-/// `diff`: a unified diff of each changed document.
+/// Formats the output of `corelane diff`: a unified diff of each changed document.
 pub(super) fn differences(written: &Written) -> Result<String, String> {
     let mut text = String::new();
     for Outcome { key, action: done, before, after } in &written.documents {
@@ -102,7 +102,7 @@ pub(super) fn differences(written: &Written) -> Result<String, String> {
     Ok(text)
 }
 
-/// `history`
+/// Formats the output of `corelane history`.
 pub(super) fn history(history: &History) -> String {
     if history.revisions.is_empty() {
         return "no changes\n".into();
@@ -122,7 +122,7 @@ pub(super) fn history(history: &History) -> String {
     table(&rows)
 }
 
-/// `status`
+/// Formats the output of `corelane status`.
 pub(super) fn status(status: &Status) -> String {
     let mut text = format!("revision {}\n", status.revision);
     if let Some(reason) = status.read_only.as_ref().or(status.stale.as_ref()) {

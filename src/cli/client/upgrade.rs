@@ -73,7 +73,8 @@ fn pid_of(server: &Server) -> Result<u32, RequestError> {
     }
 }
 
-/// Any process can bind an abstract socket, so its owner is verified.
+/// Connects to a node's upgrade socket. Any process can bind an abstract socket, so its owner is
+/// verified.
 fn connect(pid: u32) -> io::Result<UnixStream> {
     let stream = UnixStream::connect_addr(&socket_address(pid)?)?;
     let owner = socket_peercred(&stream)?.pid.as_raw_nonzero().get();

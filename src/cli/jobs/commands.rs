@@ -127,7 +127,7 @@ pub(crate) fn workers(show: Show) -> Result<(), String> {
     print_text(&table(&rows))
 }
 
-/// `corelane job pools`
+/// Runs `corelane job pools`.
 pub(crate) fn pools(show: Show) -> Result<(), String> {
     let PoolList { pools } = client::read(&show.server.client()?, "/api/v1/jobs/pools")?;
     if show.output == Output::Json {

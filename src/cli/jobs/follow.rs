@@ -36,7 +36,7 @@ struct FollowOptions<'a> {
     awaits_end: bool,
 }
 
-/// `corelane job logs`: of a run, or of the latest one of a job.
+/// Runs `corelane job logs` for a run, or for the latest run of a job.
 pub(crate) fn logs(
     what: &str,
     attempt: Option<u32>,
@@ -53,7 +53,7 @@ pub(crate) fn logs(
     show(run, &FollowOptions { job, attempt, is_alone, follow, awaits_end: false }, &client)
 }
 
-/// `corelane job run --wait`: an error unless all runs succeed.
+/// Runs `corelane job run --wait`. Fails unless all runs succeed.
 pub(crate) fn run_to_end(job_request: &JobRequest, server: &Server) -> Result<(), Failure> {
     let (client, runs) = start(job_request, server).map_err(Failure::without_result)?;
     let mut failures = Vec::new();

@@ -46,7 +46,7 @@ impl From<String> for Failure {
     }
 }
 
-/// `corelane job ...`
+/// Runs a subcommand of `corelane job`.
 pub(crate) fn run(command: JobCommand) -> ExitCode {
     match dispatch(command) {
         Ok(()) => ExitCode::SUCCESS,
@@ -96,7 +96,7 @@ fn dispatch(command: JobCommand) -> Result<(), Failure> {
     .map_err(Failure::from)
 }
 
-/// `corelane job run`
+/// Runs `corelane job run`.
 fn start(
     job: Option<String>,
     again: Option<String>,

@@ -11,7 +11,7 @@ use jiff::tz::TimeZone;
 
 use crate::cli::args::{NextOptions, Output};
 
-/// `corelane job next`
+/// Runs `corelane job next`.
 pub(crate) fn next(options: &NextOptions) -> Result<(), String> {
     let zone = schedule::zone(&options.tz).map_err(|error| format!("--tz: {error}"))?;
     let from = match &options.from {

@@ -14,7 +14,7 @@ use crate::node::startup::storage::now;
 
 /// Maximum number of fields in one HPTTL. Servers may limit the number of arguments.
 const FIELDS_AT_ONCE: usize = 10_000;
-/// How often a key that keeps changing its type is read.
+/// Maximum number of reads of a key that keeps changing its type.
 const MAX_READS: usize = 5;
 
 /// A scan over the keys and values of one server.

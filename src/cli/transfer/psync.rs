@@ -105,7 +105,8 @@ impl Link {
         SnapshotReader { input: &mut self.input, last_newline: Instant::now(), reads: 0 }
     }
 
-    /// The source sends commands only after the first acknowledgement.
+    /// Finishes the RDB transfer with an acknowledgement, since the source sends commands only
+    /// after the first one.
     pub(super) fn end_file(&mut self) -> Result<(), PsyncError> {
         if self.has_eof_mark {
             self.input.read_exact(&mut [0; EOF_MARK_BYTES])?;

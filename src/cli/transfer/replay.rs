@@ -34,7 +34,7 @@ pub(super) struct Replay<'a> {
 }
 
 impl<'a> Replay<'a> {
-    /// `db` is the database in which the stream starts.
+    /// Creates a replay of a stream that starts in database `db`.
     pub(super) fn new(destination: &'a mut Destination, hold: &'a mut ExpiryHold, db: u32) -> Self {
         destination.needs_order = true;
         Self {

@@ -27,7 +27,8 @@ fn is_housekeeping(command: &Words) -> bool {
         || is(command, "CLUSTER") && is_any(first, &["SETSLOT"])
 }
 
-/// Redis replicates an XADD that its idempotency check has ignored, but leaves its ID as `*`.
+/// Whether the command is an XADD that Redis's idempotency check has ignored. Redis still
+/// replicates it, but leaves its ID as `*`.
 fn is_duplicate_xadd(command: &Words) -> bool {
     if !is(command, "XADD") {
         return false;
@@ -57,7 +58,8 @@ fn drop_options(command: &mut Words) {
     }
 }
 
-/// An approximate trim is replicated as an exact one, but still with its LIMIT.
+/// Decides how to treat an option of a stream command. An approximate trim is replicated as an
+/// exact one, but still with its LIMIT.
 fn stream_option(option: &[u8], next: Option<&[u8]>) -> Step {
     match option {
         b"MAXLEN" | b"MINID" if matches!(next, Some(b"=" | b"~")) => Step::Keep(3),

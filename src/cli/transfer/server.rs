@@ -190,7 +190,7 @@ fn rejection(reply: &Value) -> Option<String> {
     }
 }
 
-/// The bytes of a string.
+/// The bytes of a string reply.
 pub(super) fn string(reply: Value) -> Option<Vec<u8>> {
     match reply {
         Value::BulkString(bytes) => Some(bytes),
@@ -200,7 +200,7 @@ pub(super) fn string(reply: Value) -> Option<Vec<u8>> {
     }
 }
 
-/// The strings of an array.
+/// The strings of an array reply.
 pub(super) fn strings(reply: Value) -> Option<Vec<Vec<u8>>> {
     match reply {
         Value::Array(items) => items.into_iter().map(string).collect(),

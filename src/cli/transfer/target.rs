@@ -50,13 +50,13 @@ pub(super) struct Target {
     db: Option<u32>,
     /// The source database of the first key.
     source_db: Option<u32>,
-    /// The evicted keys of each server at the start, by its run id.
+    /// Each server's count of evicted keys at the start of the import, by its run ID.
     evicted_before: BTreeMap<String, u64>,
-    /// Keys written.
+    /// Number of keys written to the target.
     pub(super) written: u64,
-    /// Existing keys that were kept.
+    /// Number of keys skipped because they exist on the target.
     pub(super) skipped: u64,
-    /// Keys skipped because they had expired.
+    /// Number of keys skipped because they had expired.
     pub(super) expired: u64,
 }
 

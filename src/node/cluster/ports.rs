@@ -1,4 +1,4 @@
-//! Either all ports are bound or none.
+//! Binds the shards' Redis Cluster ports: either all of them or none.
 
 use std::fmt::Write;
 use std::net::{SocketAddr, TcpListener};

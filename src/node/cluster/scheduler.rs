@@ -130,7 +130,7 @@ impl Jobs {
         Ok(Self { service: Arc::new(service), token, node: node.clone(), timeout, ending })
     }
 
-    /// Starts no further run, and gives running ones as long as a shutdown would.
+    /// Starts no further job run, and gives running ones as long to finish as a shutdown would.
     pub(crate) fn close_for_upgrade(&self) {
         let since = *self.ending.get_or_init(Instant::now);
         let is_forced = || self.node.iter().any(|shard| shard.run_state() == RunState::Stop);

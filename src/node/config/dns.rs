@@ -1,4 +1,5 @@
-//! Addresses that lead back to this node are dropped, whatever DNS returns.
+//! Maps the host names of backends to their resolved addresses. Addresses that lead back to this
+//! node are dropped, whatever DNS returns.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;

@@ -1,4 +1,5 @@
-//! Opening never blocks. `dataplane` formats and orders the lines.
+//! Opens the access log, without ever blocking, and starts its writer thread. `dataplane` formats
+//! and orders the lines.
 
 use std::fs::{File, Metadata, OpenOptions};
 use std::io;

@@ -1,5 +1,6 @@
-//! The channel to that thread is bounded. Lines are dropped when it is full, and their count is
-//! logged later. Shards use `dataplane::offload` instead, because the channel takes a lock.
+//! Writes the node's log on a dedicated thread. The channel to that thread is bounded. Lines are
+//! dropped when it is full, and their count is logged later. Shards use `dataplane::offload`
+//! instead, because the channel takes a lock.
 
 use std::cell::RefCell;
 use std::io::{self, IsTerminal, Write};

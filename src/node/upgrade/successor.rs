@@ -17,9 +17,10 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 use super::channel::{Channel, Message, Offer, PARENT_VARIABLE, Purpose, SharedSocket};
 use super::{StartError, program};
 
-/// Time for reading flags and configuration.
+/// Timeout of the check in which the new binary reads the flags and the configuration.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time for the whole start, including the keys. A rollback has no limit, since nothing follows it.
+/// Timeout of the new process's whole start, including loading the keys. A rollback has no timeout,
+/// since nothing follows it.
 const START_TIMEOUT: Duration = Duration::from_secs(1_800);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Bytes of a failed check's standard error that the error message quotes.

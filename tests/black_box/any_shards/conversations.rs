@@ -59,7 +59,8 @@ fn same_replies_as_specified(driver: &str) {
     all_hold(OWN, node.resp);
 }
 
-/// Uses a single shard, so that one cluster node owns all slots.
+/// Cluster commands reply as on a real cluster. Uses a single shard, so that one cluster node owns
+/// all slots.
 fn same_replies_as_a_real_cluster(driver: &str) {
     let options = Options::driver(driver).arg("--shards").arg("1");
     let node = Node::start_with(options);

@@ -115,7 +115,8 @@ fn http_bodies_splice(driver: &str) {
     upstream.expect_no_complaints();
 }
 
-/// Splice stops at TCP's urgent byte, which an ordinary receive skips.
+/// Urgent data does not stall a relay, although splice stops at TCP's urgent byte, which an
+/// ordinary receive skips.
 fn urgent_data_does_not_stall_a_splice(driver: &str) {
     let server = Server::start(|stream| drop(io::copy(&mut &stream, &mut io::sink())));
     let at = free_address();

@@ -7,7 +7,8 @@ use support::{Node, Value, eventually};
 
 const SOON: Duration = Duration::from_secs(60);
 
-/// redis-py sends a whole pipeline before it reads. The requests exceed all socket buffers.
+/// The node receives a pipeline that exceeds all socket buffers while its replies wait. redis-py
+/// sends a whole pipeline before it reads.
 fn a_pipeline_is_received_while_its_replies_wait(driver: &str) {
     const REQUESTS: usize = 6_000;
     let node = Node::start(driver);

@@ -22,7 +22,7 @@ pub(super) struct Follower {
 }
 
 impl Follower {
-    /// Returns when the keys have been copied.
+    /// Starts `import --follow`, and returns once the keys have been copied.
     pub(super) fn start(from: SocketAddr, to: SocketAddr) -> Self {
         let mut command = Command::new(binary());
         command.args(["import", "--follow", &format!("redis://{from}"), "--to", &to.to_string()]);

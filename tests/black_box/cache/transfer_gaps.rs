@@ -1,4 +1,4 @@
-//! Imports and exports that once lost keys without saying so.
+//! Regression tests for imports and exports that silently lost keys.
 
 use std::process::Command;
 use std::time::Duration;

@@ -194,7 +194,8 @@ fn the_examples_of_the_documentation_are_one_configuration() {
     fs::remove_dir_all(dir).expect("remove");
 }
 
-/// Skipping a dangling link would silently remove its documents from a node.
+/// A manifest path that is not a regular file is an error. Skipping a dangling link would silently
+/// remove its documents from a node.
 #[test]
 fn manifest_paths_that_are_not_regular_files_are_errors() {
     let dir = fresh_dir();
@@ -287,7 +288,8 @@ fn print_turns_flags_into_valid_documents() {
     fs::remove_dir_all(dir).expect("remove");
 }
 
-/// Silently ignoring a flag would be worse than an error, since it might be the password flag.
+/// A flag before the subcommand is a usage error. Silently ignoring it would be worse, since it
+/// might be the password flag.
 #[test]
 fn flags_before_a_subcommand_are_a_usage_error() {
     for flags in [

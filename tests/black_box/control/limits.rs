@@ -52,7 +52,8 @@ fn post(node: &Node, action: &str, body: &Value) -> (u16, Value) {
     (response.status, serde_json::from_str(&response.text()).expect("JSON"))
 }
 
-/// Repeats a check with fresh keys. A busy machine can delay heartbeats enough to change a home.
+/// Repeats a check with fresh keys. A busy machine can delay heartbeats enough to change a bucket's
+/// home node.
 fn with_fresh_keys(what: &str, check: impl Fn(&str) -> bool) {
     let mut round = 0;
     eventually(what, SOON, || {

@@ -16,7 +16,7 @@ use super::{
 };
 
 const CASES: &str = include_str!("conformance.txt");
-/// Each case has ten ports from here on.
+/// The first port of the test cases, each of which gets ten consecutive ports.
 const FIRST_PORT: u16 = 10_000;
 /// Number of requests of a `split` step. `TOLERANCE`, the allowed deviation of a backend's count,
 /// is six standard deviations.

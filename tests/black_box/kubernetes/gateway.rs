@@ -145,7 +145,8 @@ fn applies_policies(api: &ApiServer) {
     assert_eq!(outcome(&get(proxy(), "cart.test/", &[])), "b");
 }
 
-/// The CRD of the route is installed while the controller runs.
+/// A Gateway's port is opened once it is free. The CRD of the route is installed while the
+/// controller runs.
 fn opens_a_port_once_it_is_free(api: &ApiServer) {
     let other_program = TcpListener::bind(on_machine(0, 5_432)).expect("a free port");
     api.install_gateway_api(&["TCPRoute"]);

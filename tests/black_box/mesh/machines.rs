@@ -11,14 +11,14 @@ use support::node::{binary, public_copy};
 use support::sidecar::{LIMIT, Sidecar, service_token};
 use support::{Node, Options, eventually, root, tools};
 
-/// Machine indices: the caller, which also runs the node, and the three services.
+/// Index of the caller's machine, which also runs the node.
 const WEB: usize = 0;
 const API: usize = 1;
 const RPC: usize = 2;
 const DB: usize = 3;
 const SIDECAR_USER: &str = "1337";
 
-/// Appends all frames of the machine's network card to a file.
+/// A Python script that appends all frames of the machine's network interface to a file.
 const CAPTURE: &str = "import socket, sys\n\
     card = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3))\n\
     card.bind(('card', 0))\n\

@@ -15,7 +15,7 @@ use support::{eventually, http, root, tools};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// A demo has ten busy processes, so only one runs at a time.
+/// Serializes the demo tests, since each demo has ten busy processes.
 static RUNNING: Mutex<()> = Mutex::new(());
 
 /// A running demo. Its children die with it.
@@ -114,7 +114,7 @@ fn the_demo_serves_pages_of_its_lists_and_removes_everything() {
     assert_eq!(fs::read_dir(&demo.temporary).expect("read the directory").count(), 0);
 }
 
-/// The browser script ends with `kill -9` of the demo.
+/// Drives the web console in Chromium. The browser script ends with `kill -9` of the demo.
 #[test]
 fn the_console_in_a_browser() {
     let demo = Demo::start();

@@ -307,7 +307,8 @@ fn data_of_several_shards_opens() {
     }
 }
 
-/// Cluster members reuse their stored peer ports, so this runs in a private network namespace.
+/// Opens the archived clusters. Their members reuse stored peer ports, so this runs in a private
+/// network namespace.
 #[test]
 fn clusters() {
     tools::alone(module_path!(), "clusters");

@@ -172,7 +172,8 @@ fn a_warning_names_tcp_routes_that_a_policy_leaves_open() {
     );
 }
 
-/// Sends a megabyte over TLS and closes without close_notify, as Python's `ssl` module does.
+/// A Python backend that sends a megabyte over TLS and closes without close_notify, as Python's
+/// `ssl` module does.
 const ABRUPT_BACKEND: &str = "
 import socket, ssl, sys
 context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)

@@ -21,7 +21,7 @@ const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) struct Traffic {
     history: History,
     is_stopped: Arc<AtomicBool>,
-    /// Each client returns its number of complete responses.
+    /// The HTTP client threads, each of which returns its number of complete responses.
     http_clients: Vec<JoinHandle<usize>>,
 }
 
@@ -61,7 +61,8 @@ pub(super) fn backend(cluster: &Cluster) -> Upstream {
     Upstream::on(TcpListener::bind((address(BACKEND), 80)).expect("a port"), site)
 }
 
-/// Requests may fail while a node is away, but a complete response must be the requested one.
+/// Downloads bodies until it is stopped. Requests may fail while a node is down, but a complete
+/// response must be the requested one.
 fn download(network: &Network, machine: usize, is_stopped: &AtomicBool) -> usize {
     network.enter();
     let (mut connection, mut complete) = (None, 0);

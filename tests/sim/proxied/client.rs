@@ -45,11 +45,13 @@ pub struct Client {
     pub reads_not: bool,
     pub writes_not: bool,
     finished: Option<Nanos>,
-    /// Time of the last read. `gap` is the longest interval between reads.
+    /// Time of the client's last read.
     took: Nanos,
+    /// The longest interval between the client's reads.
     gap: Nanos,
-    /// Whether no further request may be sent. `reported` is whether the proxy has announced the close.
+    /// Whether no further request may be sent on this connection.
     last: bool,
+    /// Whether the proxy has announced that it closes the connection.
     reported: bool,
     /// Whether a response arrived before its request was complete.
     early: bool,

@@ -55,8 +55,9 @@ pub struct Conn {
 /// A simulated backend and its connections.
 pub struct Server {
     pub calls: Calls,
-    /// Pending connection attempts. `ignored` has those that get no reply.
+    /// Connection attempts that the backend has not handled yet.
     pub called: Vec<usize>,
+    /// Connection attempts that get no reply.
     pub ignored: Vec<usize>,
     pub conns: Vec<Conn>,
 }

@@ -12,7 +12,8 @@ use crate::machines::Machines;
 use crate::node::binary;
 use crate::tools;
 
-/// Mounts the hosts file and the binary, which the pod's user may not reach at its own path.
+/// A shell script that mounts the hosts file and the binary, which the pod's user may not reach at
+/// its own path.
 const ENTER: &str =
     r#"mount --bind "$1" /etc/hosts && mount --bind "$2" "$3" && shift 3 && exec "$@""#;
 

@@ -79,7 +79,7 @@ impl Authority {
         self.sign_names((&format!("{SPIFFE}{node}"), &names), &title, public_key)
     }
 
-    /// A certificate for a SPIFFE name and these DNS names.
+    /// Issues a certificate for a SPIFFE ID and the given DNS names.
     ///
     /// # Errors
     /// If `public_key` is not a P-256 key, or a name is invalid.
@@ -173,7 +173,7 @@ pub(super) fn expected_name(node: Option<NodeId>) -> ServerName<'static> {
     ServerName::try_from(name).unwrap_or_else(|_| unreachable!("a valid name"))
 }
 
-/// The node that a certificate names. Its signature has been checked by TLS.
+/// Returns the node ID in a certificate, whose signature TLS must have verified.
 pub(super) fn node_of(certificate: &CertificateDer<'_>) -> Option<NodeId> {
     let certificate = webpki::EndEntityCert::try_from(certificate).ok()?;
     certificate.valid_uri_names().find_map(|uri| uri.strip_prefix(SPIFFE)?.parse().ok())

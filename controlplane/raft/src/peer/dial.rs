@@ -27,7 +27,8 @@ pub struct Peer {
 }
 
 impl Peer {
-    /// A node that is dialled at `address`, unless the endpoint knows a newer one.
+    /// Creates a client that dials `address`, unless the endpoint knows a newer address of the
+    /// node.
     pub fn new(endpoint: Arc<Endpoint>, node: NodeId, address: &str) -> Self {
         Self { endpoint, node, address: address.into(), is_fixed: false, connection: None }
     }
@@ -151,7 +152,7 @@ async fn exchange(
     })
 }
 
-/// Whether the other end has no certificate of the authority that was expected.
+/// Whether the error means that the peer's certificate is not from the expected CA.
 pub(super) fn has_other_authority(error: &io::Error) -> bool {
     let reason = error.get_ref().and_then(|reason| reason.downcast_ref());
     matches!(reason, Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)))

@@ -38,7 +38,7 @@ impl std::fmt::Debug for LightHandler {
 pub struct LightAcceptor(Arc<ServerConfig>);
 
 impl LightAcceptor {
-    /// Creates a key, and has the anchor sign it.
+    /// Generates a key, and issues its certificate from the token anchor (the light members' CA).
     ///
     /// # Errors
     /// When the system has no random numbers.

@@ -10,7 +10,7 @@ use super::tls::{Fingerprint, fingerprint};
 
 /// Lifetime of a token.
 const VALID_HOURS: u32 = 24;
-/// Bytes of the signature.
+/// Length of a token's signature, in bytes.
 const SIGNATURE: usize = 16;
 /// Length of an encoded token, in bytes.
 const LENGTH: usize = 4 + SIGNATURE + 32;

@@ -112,7 +112,8 @@ fn a_restarted_leader_does_not_resume_its_term() {
     });
 }
 
-/// openraft asks for the snapshot again and again while a member is down, on the thread of the heartbeats.
+/// openraft requests the snapshot repeatedly while a member is down, on the heartbeat thread, so
+/// that call must not read the file.
 #[test]
 fn get_current_snapshot_does_not_read_the_file() {
     run(async {

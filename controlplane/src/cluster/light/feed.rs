@@ -17,11 +17,11 @@ use crate::cluster::member::lock;
 use crate::light::MemberName;
 use crate::mesh::{Credentials, Instance, Requested, Snapshot, View};
 
-/// How often the certificate is checked, and the gateway's lease renewed.
+/// How often the node's mesh certificate is checked, and its gateway's lease renewed.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 impl LightServer {
-    /// Gives the data plane each new view and certificate.
+    /// Passes each new mesh view and certificate to the data plane.
     pub(super) async fn feed(&self, data_plane: &dyn DataPlane) {
         let (name, mut catalogs) = (MemberName::gateway(), self.catalog.subscribe());
         let (mut view, mut sent) = (View::default(), Sent::default());
@@ -68,7 +68,8 @@ impl LightServer {
         }
     }
 
-    /// A gateway on all interfaces is announced with the host of the node's peer address.
+    /// The advertised address of the mesh gateway. A gateway that listens on all interfaces is
+    /// advertised with the host of the node's peer address.
     async fn gateway_address(&self, listen: SocketAddr) -> Option<SocketAddr> {
         if !listen.ip().is_unspecified() {
             return Some(listen);

@@ -23,7 +23,8 @@ const MAX_PAUSE: Duration = Duration::from_secs(3);
 const MAX_SILENCE: Duration = Duration::from_secs(5);
 /// Time after which leases end although all members are still silent.
 const MAX_OUTAGE: Duration = Duration::from_secs(600);
-/// How long an expired instance stays a last resort. After that its certificate is invalid.
+/// How long an instance with an expired lease remains a fallback endpoint. After that its
+/// certificate is invalid.
 const LAST_RESORT: Duration = Duration::from_secs(72 * 3_600);
 
 /// The leases of all instances.
@@ -55,8 +56,8 @@ impl Leases {
         silence.is_some_and(|silence| (MAX_SILENCE..MAX_OUTAGE).contains(&silence))
     }
 
-    /// Removals of the instances whose lease, or whose time as a last resort, has ended. Unknown
-    /// instances get a full lease.
+    /// Returns removals for the instances whose lease, or whose time as a fallback endpoint, has
+    /// ended. Unknown instances get a full lease.
     fn expired(&self, mesh: &MeshState, now: Instant) -> Vec<Registration> {
         let mut renewed = lock(&self.renewed);
         let known = std::mem::take(&mut *renewed);
@@ -82,7 +83,8 @@ impl Leases {
     }
 }
 
-/// Runs on every node, and acts while the node leads.
+/// Removes instances whose lease has expired. Runs on every node, and acts only while the node
+/// leads.
 pub(super) async fn expire_leases(member: &Member) {
     let (mut last_check, mut allocated) = (Instant::now(), None);
     loop {
@@ -112,7 +114,7 @@ pub(super) async fn expire_leases(member: &Member) {
     }
 }
 
-/// The command after which exactly the existing Services have a virtual IP.
+/// Returns the command that gives each existing Service a virtual IP and releases all others.
 fn allocation(mesh: &MeshState, configuration: &ConfigState) -> Option<MeshCommand> {
     let keys = configuration.documents().others().filter(|(key, _)| key.kind == "Service");
     let names: BTreeSet<_> =

@@ -47,7 +47,7 @@ impl Registrar {
         lock(&self.renewed).push(instance);
     }
 
-    /// Whether this node cannot renew leases, so that its view may be old, too.
+    /// Whether this node cannot renew leases, in which case its mesh view may be stale, too.
     pub(super) fn is_isolated(&self) -> bool {
         lock(&self.isolated_since).is_some_and(|since| since.elapsed() > MAX_ISOLATION)
     }

@@ -41,7 +41,7 @@ impl Remote {
         Some(Self { spec: spec.clone(), client, error: None })
     }
 
-    /// The cluster's new state, or `None` to keep the last one.
+    /// Polls the remote cluster. Returns its new state, or `None` to keep the last one.
     async fn poll(&mut self, name: &str, last: Option<&RemoteView>) -> Option<RemoteView> {
         let response = self.client.call(calls::EXPORTS, b"null", CALL_TIMEOUT).await;
         let response = response.and_then(|body| decode_view(&body, &self.spec.trust_domain));
@@ -74,7 +74,7 @@ fn decode_view(body: &[u8], trust_domain: &str) -> Result<RemoteView, LightError
 }
 
 impl LightServer {
-    /// Runs on every node, and polls while the node leads.
+    /// Polls the remote clusters. Runs on every node, and acts only while the node leads.
     pub(super) async fn poll_remotes(&self) {
         let mut remotes = BTreeMap::<String, Remote>::new();
         loop {

@@ -25,7 +25,7 @@ use crate::runtime::start_runtime;
 const MAX_CONNECTIONS: u64 = 16_384;
 /// Nice value of the thread for light members, below the priority of Raft and of the shards.
 const NICE: i32 = 5;
-/// Time between two catalogs. Each one wakes all polls.
+/// Minimum interval between two catalog updates, each of which wakes all long polls.
 const CATALOG_PAUSE: Duration = Duration::from_millis(50);
 /// How often the catalog polls the inputs outside the Raft state: trusted CAs and isolation.
 const CATALOG_INTERVAL: Duration = Duration::from_secs(1);

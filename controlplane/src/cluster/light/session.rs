@@ -30,16 +30,16 @@ const MAX_WORKER_REQUEST_BYTES: u32 = 16 << 20;
 pub(super) struct Session<'a> {
     pub(super) server: &'a LightServer,
     pub(super) claims: Claims,
-    /// The random number of the member's process.
+    /// The random instance ID of the member's process.
     pub(super) instance: u64,
     pub(super) from: IpAddr,
     pub(super) sent: Sent,
-    /// The number of a worker, after its first call.
+    /// The member's worker ID, assigned at its first call as a worker.
     worker: OnceLock<WorkerId>,
 }
 
 impl Session<'_> {
-    /// All calls of light members. A call without a line for the caller's role is refused.
+    /// Dispatches a light member's call. A call that the member's role does not permit is rejected.
     async fn dispatch(&mut self, call: u8, body: &[u8]) -> Result<Vec<u8>, LightError> {
         self.server.member.replicated.borrow().mesh.check_revocation(&self.claims)?;
         match (&self.claims.role, call) {

@@ -52,7 +52,8 @@ impl Session<'_> {
         }
     }
 
-    /// Returns whether the cluster has yet to store this state of the instance.
+    /// Queues the instance's registration if needed. Returns whether the cluster has yet to store
+    /// this state of the instance.
     fn register(&self, instance: &mut Instance) -> Result<bool, LightError> {
         if !(1..=MAX_PORTS).contains(&instance.ports.len())
             || instance.ports.contains_key(&0)

@@ -1,4 +1,5 @@
-//! The part of the Raft state that concerns light members. Its changes make no revision.
+//! The part of the Raft state that concerns light members. Changing it creates no configuration
+//! revision.
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::Ipv4Addr;
@@ -20,11 +21,11 @@ const MAX_INSTANCES_PER_SERVICE: usize = 10_000;
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(in crate::cluster) enum MeshCommand {
-    /// Sets the anchor and the trust domain, unless they are set.
+    /// Sets the token anchor and the trust domain, unless they are already set.
     Begin(Authority, String),
-    /// Records that a name has tokens. The response is its generation.
+    /// Records that tokens were issued for a name. The response is the name's token generation.
     Invite(MemberName),
-    /// Raises a name's generation, and removes its instances.
+    /// Revokes a name's tokens by raising its generation, and removes its instances.
     Revoke(MemberName),
     /// Adds, changes and removes instances.
     Register(Vec<Registration>),
@@ -104,7 +105,7 @@ impl ServiceState {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(in crate::cluster) struct MeshState {
-    /// The number of commands so far.
+    /// The number of mesh commands applied so far.
     pub(super) version: u64,
     /// The token anchor, which signs role tokens and the certificates that nodes show to light
     /// members.
@@ -115,7 +116,8 @@ pub(in crate::cluster) struct MeshState {
     pub(super) services: BTreeMap<MemberName, Arc<ServiceState>>,
     /// The reports of remote clusters, by the name of their RemoteCluster.
     pub(super) remotes: BTreeMap<String, RemoteView>,
-    /// The host part of the last virtual IP. Counting on delays the reuse of a released address.
+    /// The host part of the last assigned virtual IP. Allocation continues from here, which delays
+    /// the reuse of a released address.
     last_virtual_ip: u16,
 }
 

@@ -210,7 +210,7 @@ fn command(name: &str, container: &Value, notes: &mut Vec<String>) -> Result<Val
     Ok(command)
 }
 
-/// The fields `env` and `envFrom` of a command.
+/// Converts a container's `env` and `envFrom` to the fields of a command.
 fn environment(name: &str, container: &Value, notes: &mut Vec<String>) -> Value {
     let (mut command, mut sources) = (json!({}), Vec::new());
     for source in items(&container["envFrom"]) {

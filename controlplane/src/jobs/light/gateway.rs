@@ -17,8 +17,8 @@ use crate::jobs::state::WorkerId;
 use crate::jobs::worker::are_valid_outputs;
 use crate::light::{LightError, MemberName, WorkerScope};
 
-/// Time after which a heartbeat gets [`ProtocolError::Busy`]. It is shorter than the worker's
-/// timeout, so that a slow scheduler does not make thousands of workers reconnect.
+/// Time after which a pending heartbeat fails with [`ProtocolError::Busy`]. It is shorter than the
+/// worker's timeout, so that a slow scheduler does not make thousands of workers reconnect.
 pub(super) const BUSY_AFTER: Duration = Duration::from_millis(3_500);
 const MAX_DETAIL_BYTES: usize = 1 << 10;
 /// Maximum number of attempts or runs that a worker may list. Each can cost the scheduler an order.
@@ -31,7 +31,8 @@ pub(crate) struct WorkerToken<'a> {
     pub(crate) anchor_key: &'a [u8],
     pub(crate) name: &'a MemberName,
     pub(crate) scope: &'a WorkerScope,
-    /// The worker of this connection. It is fixed, so that trying other keys needs a handshake each.
+    /// The worker ID bound to this connection. It cannot change, so that trying another key costs a
+    /// new handshake.
     pub(crate) worker: &'a OnceLock<WorkerId>,
 }
 
@@ -40,7 +41,7 @@ impl WorkerToken<'_> {
         *self.worker.get_or_init(|| self.number(key))
     }
 
-    /// The number of the worker with this key. Workers cannot compute it.
+    /// Derives the worker ID from a worker's key. Workers cannot compute it themselves.
     fn number(&self, key: u64) -> WorkerId {
         let input = serde_json::to_vec(&("worker", self.name, self.scope, key)).unwrap_or_default();
         let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, self.anchor_key), &input);
@@ -101,7 +102,8 @@ fn failure(response: Result<Response, ProtocolError>) -> ProtocolError {
     response.err().unwrap_or_else(|| ProtocolError::Transport("unexpected response".into()))
 }
 
-/// A node without a scheduler sends its workers to another node. Other errors keep the connection.
+/// Encodes a response for a light worker. A node without a scheduler sends the worker to another
+/// node; other errors keep the connection.
 fn encode<T: Serialize>(response: Result<T, ProtocolError>) -> Result<Vec<u8>, LightError> {
     match response {
         Err(error @ (ProtocolError::NoScheduler | ProtocolError::NoQuorum)) => {

@@ -31,7 +31,7 @@ pub struct LightWorkerOptions {
     pub offer: Offer,
     /// The CAs for HTTPS requests.
     pub trusted: Trusted,
-    /// Bytes that are stored of the beginning of each attempt's output.
+    /// Maximum number of bytes stored from the start of each attempt's output.
     pub output_limit: u64,
     /// How long attempts may continue after the first stop request.
     pub drain_timeout: Duration,
@@ -52,7 +52,7 @@ pub enum LightWorkerError {
     /// The data directory cannot be used.
     #[error("{}: {source}", path.display())]
     DataDir {
-        /// The directory.
+        /// The path of the data directory.
         path: PathBuf,
         /// The underlying I/O error.
         source: io::Error,
@@ -63,9 +63,9 @@ pub enum LightWorkerError {
     /// The state file does not decode.
     #[error("{}: {source}; remove the file to join as a new worker", path.display())]
     DamagedState {
-        /// The file.
+        /// The path of the state file.
         path: PathBuf,
-        /// The cause.
+        /// The JSON decoding error.
         source: serde_json::Error,
     },
     /// The async runtime could not be created.
@@ -78,7 +78,7 @@ pub enum LightWorkerError {
 pub struct StopHandle(watch::Sender<u32>);
 
 impl StopHandle {
-    /// The first call lets running attempts finish. The second one kills them.
+    /// Requests a stop. The first call lets running attempts finish, and the second one kills them.
     pub fn stop(&self) {
         self.0.send_modify(|requests| *requests = requests.saturating_add(1));
     }

@@ -82,7 +82,7 @@ struct InboundLink {
 /// Both ends of a node's links.
 #[derive(Default)]
 pub(in crate::jobs) struct Relay {
-    /// Leads to the task that runs the outbound link. The first request starts that task.
+    /// The queue of the task that runs the outbound link. The first request starts that task.
     outbound: OnceLock<mpsc::UnboundedSender<Queued>>,
     inbound: Mutex<HashMap<u64, InboundLink>>,
     /// This node's own state, for the tasks that serve inbound requests.

@@ -114,7 +114,8 @@ impl Transport for LightTransport {
         Ok(())
     }
 
-    /// The node fails the pending poll instead.
+    /// Never completes for a light worker: when the scheduler changes, the node fails the pending
+    /// poll instead.
     async fn scheduler_changed(&self) {
         std::future::pending().await
     }

@@ -28,9 +28,9 @@ const MAX_BACKLOG: usize = 1_000;
 pub struct Incident {
     /// The kind of incident.
     pub event: JobEvent,
-    /// The job.
+    /// The name of the affected job.
     pub job: JobName,
-    /// The run; none if it is overdue before it was created.
+    /// The affected run; `None` if the job is overdue before its run was created.
     pub run: Option<RunId>,
     /// The item of the run.
     pub item: Option<String>,
@@ -65,7 +65,7 @@ impl Notification {
     }
 }
 
-/// The events of a job that no success has followed yet.
+/// The alert state of a job: the events since its last success.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Alert {
     /// Whether a run has failed.

@@ -20,14 +20,14 @@ use crate::peer_services::JOB_CALLS;
 /// The call that returns a node's time in milliseconds since 1970. Earlier releases refuse it.
 pub(super) const CLOCK: u8 = 20;
 
-/// The difference up to which two clocks agree.
+/// Maximum difference at which two clocks still count as agreeing.
 const MAX_SKEW: SignedDuration = SignedDuration::from_secs(5);
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often each voter reads the other clocks.
 const READ_INTERVAL: Duration = Duration::from_secs(30);
 /// How long the scheduler relies on a comparison while its clock runs evenly.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// The time that the successor gets for its election.
+/// How long to wait for the successor's election after a leadership transfer.
 const TRANSFER_WAIT: Duration = Duration::from_millis(500);
 /// Size of a step of the local clock from which the scheduler compares the clocks at once.
 const MAX_JUMP: SignedDuration = SignedDuration::from_secs(1);
@@ -37,7 +37,7 @@ const MAX_JUMP: SignedDuration = SignedDuration::from_secs(1);
 struct Reading(Timestamp, Instant);
 
 impl Reading {
-    /// How far `now` is ahead of the clock that was read.
+    /// How far `now` is ahead of the clock that this reading was taken from.
     fn offset(self, now: Timestamp) -> SignedDuration {
         now.duration_since(self.0.saturating_add(self.1.elapsed()).unwrap_or(self.0))
     }
@@ -47,7 +47,7 @@ impl Reading {
 #[derive(Debug, Default)]
 pub(crate) struct VoterClocks {
     readings: Mutex<BTreeMap<NodeId, Reading>>,
-    /// The own clock at the last comparison that found no skew.
+    /// The local clock's reading at the last comparison that found no skew.
     checked: Mutex<Option<Reading>>,
 }
 
@@ -71,8 +71,8 @@ enum Comparison {
     Undecided,
 }
 
-/// Judges the own clock by its offsets from other voters. After a `jump`, the own clock's earlier
-/// time votes against it, which decides the case in which a voter cannot be read.
+/// Judges the local clock by its offsets from other voters. After a `jump`, the local clock's
+/// earlier time votes against it, which decides the case in which a voter cannot be read.
 fn compare(mut offsets: Vec<SignedDuration>, jump: SignedDuration, voters: usize) -> Comparison {
     let majority = voters / 2 + 1;
     if 1 + offsets.iter().filter(|offset| offset.abs() <= MAX_SKEW).count() >= majority {
@@ -89,7 +89,8 @@ fn compare(mut offsets: Vec<SignedDuration>, jump: SignedDuration, voters: usize
 }
 
 impl Member {
-    /// Keeps the readings fresh, so that they exist when this node becomes the leader.
+    /// Reads the other voters' clocks periodically, so that fresh readings exist when this node
+    /// becomes the leader.
     pub(super) async fn watch_clocks(self: Arc<Self>) {
         loop {
             let voters = self.group.status().voters;
@@ -136,8 +137,8 @@ impl Member {
         compare(offsets, jump.unwrap_or_default(), voters.len())
     }
 
-    /// Checks a time that was just read from the own clock. If it is wrong, another voter becomes the leader.
-    /// Blocks only while the time is in doubt.
+    /// Checks a time that was just read from the local clock. If it is wrong, another voter becomes
+    /// the leader. Blocks only while the time is in doubt.
     pub(crate) fn check_clock(&self, now: Timestamp) -> Result<(), ClockSkew> {
         let is_recent =
             |it: Reading| it.1.elapsed() < CHECK_INTERVAL && it.offset(now).abs() < MAX_JUMP;
@@ -158,7 +159,8 @@ impl Member {
         Ok(())
     }
 
-    /// Transfers the lead to a voter with about the median clock: the one that has responded last.
+    /// Transfers the leadership to the most recently responding voter whose clock is near the
+    /// median.
     async fn hand_over_from(&self, skew: ClockSkew) {
         let (now, voters) = (Timestamp::now(), self.group.status().voters);
         let readings = lock(&self.clocks.readings).clone().into_iter();

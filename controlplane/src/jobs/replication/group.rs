@@ -20,7 +20,8 @@ use crate::jobs::state::{Change, State, WorkerId};
 const LOOK: Duration = Duration::from_millis(100);
 /// Timeout of a leadership transfer.
 const HAND_OVER: Duration = Duration::from_secs(2);
-/// How often the table of jobs is shared. Afterwards, the first change of each part copies that part twice.
+/// How often the Raft group and the scheduler share the memory of their job tables. Afterwards, the
+/// first change of each part copies that part twice.
 const SHARE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Maximum number of new jobs in one log entry.

@@ -22,7 +22,7 @@ use crate::schedule::Delivery;
 /// The state that a worker reports when it opens a channel.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WorkerHello {
-    /// A random number of the worker's process.
+    /// The random session ID of the worker's process.
     pub session: u64,
     /// The worker's capacity and labels.
     pub offer: Offer,
@@ -76,7 +76,7 @@ impl Scheduler {
         self.workers.set_offer(id, offer);
     }
 
-    /// Gives up a worker that is silent or has exited. Its runs may restart elsewhere.
+    /// Marks a worker that is silent or has exited as lost. Its runs may restart elsewhere.
     pub fn lose(&mut self, id: WorkerId, reason: &str, now: Timestamp) {
         self.workers.remove(id);
         let mut runs = self.attempts.remove_on(id);
@@ -163,7 +163,7 @@ impl Scheduler {
         is_known.then_some(()).ok_or(UnknownWorker(id))
     }
 
-    /// Closes a worker and moves its `atLeastOnce` runs to others, or opens a closed one again.
+    /// Drains a worker, moving its `atLeastOnce` runs to others, or lets it accept attempts again.
     ///
     /// # Errors
     /// When there is no such worker.

@@ -16,7 +16,7 @@ use crate::schedule::JobName;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum Limit {
-    /// `maxActiveRuns` for the running attempts of a job.
+    /// The `maxActiveRuns` limit on the running attempts of a job.
     Job(JobName),
     /// `maxActiveRuns` for the unfinished runs of the graph that begins with this job.
     Graph(JobName),

@@ -125,7 +125,8 @@ impl Scheduler {
         (decisions, left > 0)
     }
 
-    /// Closes the worker of this node, which is shutting down but has no successor as the scheduler yet.
+    /// Drains the worker of this node, which is shutting down but has no successor as the scheduler
+    /// yet.
     pub fn drain_own_worker(&mut self, id: WorkerId) {
         self.workers.set_closed(id, true);
         self.workers.draining_node = Some(id);

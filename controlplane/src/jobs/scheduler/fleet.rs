@@ -21,13 +21,13 @@ pub(super) struct Fleet {
     by_label: HashMap<(String, String), BTreeSet<WorkerId>>,
     /// The number of workers whose token names each namespace.
     namespaces: HashMap<String, usize>,
-    /// The number of workers that run commands, and of those that send requests.
+    /// The number of workers that can run commands, and the number that can send HTTP requests.
     capable: [usize; 2],
     reservations: HashMap<WorkerId, Reservation>,
     rankings: RefCell<Rankings>,
     /// The largest CPU and memory among the suitable workers. Cleared when an offer changes.
     largest: RefCell<HashMap<Demand, (u32, u64)>>,
-    /// Explanations of [`Self::why_full`]. Cleared with each change, since they read all workers.
+    /// Cached results of [`Self::why_full`], which reads all workers. Cleared with each change.
     reasons: RefCell<HashMap<Demand, String>>,
     /// Whether some workers may not have connected to this new scheduler yet.
     pub(super) is_incomplete: bool,
@@ -112,7 +112,8 @@ impl Fleet {
         self.reasons.get_mut().clear();
     }
 
-    /// Whether the scheduler's own node is shutting down, and could take such an attempt after its restart.
+    /// Whether the scheduler's own node is shutting down, and could take an attempt with this
+    /// demand after its restart.
     pub(super) fn suits_draining_node(&self, demand: &Demand) -> bool {
         self.draining_node.and_then(|id| self.get(id)).is_some_and(|node| node.suits(demand))
     }
@@ -122,7 +123,7 @@ impl Fleet {
         self.capable[kind] > 0
     }
 
-    /// The worker for an attempt, if one has room.
+    /// Chooses the worker for an attempt; `None` if no worker has capacity.
     pub(super) fn place(&self, need: &Need, priority: i32) -> Option<WorkerId> {
         let demand = &self.effective(need);
         let is_free = |id: &WorkerId| self.blocking(*id, demand, priority).is_none();
@@ -166,7 +167,7 @@ impl Fleet {
         sets.min_by_key(|ids| ids.len())
     }
 
-    /// The workers that could take such an attempt if they were idle, by number.
+    /// The workers that could take an attempt with this demand if they were idle, ordered by ID.
     pub(super) fn suitable(&self, demand: &Demand, target: Target) -> Vec<(WorkerId, &Worker)> {
         let mut ids: Vec<WorkerId> = match (target, self.with_rarest_label(demand)) {
             (Target::Only(id), _) => vec![id],
@@ -178,7 +179,8 @@ impl Fleet {
         workers.filter(|(_, worker)| worker.suits(demand)).collect()
     }
 
-    /// The demand as placement sees it. One that exceeds all workers gets the largest one alone.
+    /// The demand to use for placement. A demand that exceeds every worker's capacity gets the
+    /// largest worker to itself.
     fn effective(&self, need: &Need) -> Demand {
         let mut demand = need.demand.clone();
         // Jobs of all other namespaces can share their rankings.

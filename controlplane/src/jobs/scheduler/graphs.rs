@@ -73,7 +73,8 @@ pub(super) fn link(specs: &[Arc<JobSpec>]) -> HashMap<JobName, Arc<Graph>> {
 }
 
 impl Scheduler {
-    /// Continues the open graph runs once more. The step that one waits for may have been deleted.
+    /// Re-evaluates all open graph runs, since a step that one of them waits for may have been
+    /// deleted.
     pub(super) fn review_open_graphs(&mut self) {
         for (first, _) in self.state.runs().filter(|(_, run)| run.open && run.ending().is_some()) {
             self.graph_progress.ended.entry(first).or_default();

@@ -183,7 +183,7 @@ pub struct Scheduler {
     /// Jobs that are due and wait for the end of a run.
     held: HashSet<JobName>,
     workers: Fleet,
-    /// Whether this only answers reads from a follower's state, and so knows no workers.
+    /// Whether this scheduler only serves reads from a follower's state, and so knows no workers.
     is_copy: bool,
     given_up: GivenUp,
     /// Runs that wait for a point in time, such as a retry.
@@ -213,7 +213,7 @@ pub struct Scheduler {
     last_notification: u64,
     watched: Watched,
     pending_pauses: PendingPauses,
-    /// The latest time that was passed in.
+    /// The latest time that the caller has passed to the scheduler.
     clock: Timestamp,
     changes: Vec<Change>,
     effects: Vec<Effect>,
@@ -703,7 +703,7 @@ impl Scheduler {
     }
 }
 
-/// Spreads the retries of runs that fail together.
+/// The seed for a run's retry jitter, which spreads the retries of runs that fail together.
 fn salt(job: &str, run: RunId) -> String {
     format!("{job}#{}", run.0)
 }

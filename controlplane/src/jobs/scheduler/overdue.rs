@@ -176,7 +176,7 @@ impl Scheduler {
         }
     }
 
-    /// The scheduler leaves jobs in their timetable while no worker can run them.
+    /// Sets the deadlines of due jobs that stay in their timetable because no worker can run them.
     fn watch_jobs_without_worker(&mut self, now: Timestamp) {
         let earliest = now.saturating_add(WORKER_GRACE).unwrap_or(now);
         for kind in 0..self.timetables.len() {

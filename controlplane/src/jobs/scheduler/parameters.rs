@@ -13,7 +13,7 @@ use crate::schedule::{
 };
 use crate::suggest::hint;
 
-/// Size of the names and values in one request.
+/// Maximum total size of the parameter names and values in one request.
 const MAX_REQUEST_BYTES: usize = 16 << 10;
 
 /// Why the parameters of a request are refused.

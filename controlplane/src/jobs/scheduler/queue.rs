@@ -31,7 +31,7 @@ impl Queue {
         self.0.entry(need).or_default().insert((Reverse(priority), since, run));
     }
 
-    /// The first run of each need. The heap yields the next one to start.
+    /// The first queued run of each [`Need`], in a heap that yields the next run to start.
     pub(super) fn heads(&self) -> BinaryHeap<Reverse<(Place, Need)>> {
         self.0
             .iter()

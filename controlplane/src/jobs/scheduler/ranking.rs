@@ -19,7 +19,7 @@ const MAX_ENTRIES: usize = 2_000_000;
 pub(super) struct Ranking {
     pub(super) open: BTreeSet<(Load, WorkerId)>,
     loads: FastMap<WorkerId, Load>,
-    /// The number of changes that are applied.
+    /// The number of worker changes that this ranking includes.
     version: u64,
 }
 
@@ -42,7 +42,7 @@ pub(super) struct Rankings {
     by_demand: FastMap<Demand, Ranking>,
     /// The workers of the latest changes, the newest last.
     log: VecDeque<WorkerId>,
-    /// The number of all changes so far.
+    /// The total number of worker changes so far.
     version: u64,
 }
 

@@ -10,7 +10,7 @@ use crate::jobs::run_result::RunResult;
 use crate::jobs::state::{Phase, Run, RunId};
 use crate::schedule::{JobName, JobSpec};
 
-/// The runs of one job that `keepRunsFor` keeps.
+/// Maximum number of runs per job that `keepRunsFor` retains.
 pub(super) const MAX_RETAINED_RUNS: usize = 10_000;
 /// Number of runs that one step of the sweep visits. `SWEEP_PAUSE` separates two steps.
 const SWEEP_RUNS: usize = 500;

@@ -1,4 +1,5 @@
-//! Attempts of a worker that was given up and returns. They count unless a newer attempt has started.
+//! Handles a worker that returns after it was declared lost. Its attempts still count unless a
+//! newer attempt has started.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::time::Duration;
@@ -13,7 +14,7 @@ use crate::schedule::ConcurrencyPolicy;
 const SILENT: &str = "its node was silent for too long";
 /// Number of lost attempts of a run that are retried without backoff.
 const IMMEDIATE_REPEATS: u32 = 2;
-/// The backoff doubles from one second to 32.
+/// Maximum exponent of the backoff, which doubles from 1 to 32 seconds.
 const MAX_BACKOFF_EXPONENT: u32 = 5;
 
 /// Size at which [`GivenUp`] drops its outdated entries, by reading the state again.
@@ -53,7 +54,8 @@ pub(super) fn backoff(run: &Run) -> Duration {
 }
 
 impl Scheduler {
-    /// Gives up a silent worker. Its attempts count again if it returns before they are repeated.
+    /// Declares a silent worker lost. Its attempts count again if it returns before they are
+    /// retried.
     pub fn give_up(&mut self, worker: WorkerId, now: Timestamp) {
         self.lose(worker, SILENT, now);
     }

@@ -11,7 +11,7 @@ use crate::jobs::state::{Run, RunId};
 /// Maximum number of runs that are compared with the filter for one page.
 const MAX_SCANNED: usize = 100_000;
 
-/// The runs that a page lists.
+/// Selects the runs that a page lists.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct RunFilter {
     pub(crate) job: Option<String>,

@@ -369,7 +369,7 @@ impl Scheduler {
     }
 }
 
-/// See [`RunStatus::state`].
+/// The name of a run's state, for [`RunStatus::state`].
 pub(super) fn state_name(run: &Run) -> String {
     match run.phase {
         Phase::Waiting(_) => "Waiting".into(),

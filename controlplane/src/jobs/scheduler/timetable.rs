@@ -71,12 +71,12 @@ fn entry(at_ms: u64, job: &str) -> String {
     entry + job
 }
 
-/// Milliseconds since 1970.
+/// Converts a timestamp to milliseconds since 1970.
 fn ms(at: Timestamp) -> u64 {
     u64::try_from(at.as_millisecond()).unwrap_or(0)
 }
 
-/// Milliseconds since 1970, rounded up.
+/// Converts a timestamp to milliseconds since 1970, rounding up.
 fn ms_after(at: Timestamp) -> u64 {
     ms(at.saturating_add(SignedDuration::from_nanos(999_999)).unwrap_or(Timestamp::MAX))
 }

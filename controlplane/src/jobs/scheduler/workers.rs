@@ -88,7 +88,7 @@ pub(super) struct Worker {
     pub(super) is_light: bool,
     /// Whether the worker accepts no further attempts.
     pub(super) is_closed: bool,
-    /// Running commands and running requests.
+    /// The number of running commands, and the number of running HTTP requests.
     pub(super) taken: [u32; 2],
     pub(super) cpu: u32,
     pub(super) memory: u64,

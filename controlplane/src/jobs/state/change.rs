@@ -17,7 +17,7 @@ use crate::schedule::{JobName, Variables};
 pub enum Change {
     /// Adds a job, or records that its schedule has changed.
     Schedule {
-        /// The job.
+        /// The name of the added or rescheduled job.
         job: JobName,
         /// The time at which the schedule takes effect. Only later instants are due.
         #[serde(with = "instant")]
@@ -37,7 +37,7 @@ pub enum Change {
     Create {
         /// The run's ID, higher than all earlier ones.
         run: RunId,
-        /// The job.
+        /// The name of the run's job.
         job: JobName,
         /// The scheduled time; see [`Run::scheduled`].
         #[serde(with = "instant")]
@@ -108,9 +108,10 @@ pub enum Change {
     Forget(RunId),
     /// Sets the revision of the configuration that the jobs come from.
     Documents(u64),
-    /// Closes a worker for new attempts (true), or opens it again (false).
+    /// Stops assigning new attempts to a worker (true), or resumes it (false).
     Drain(WorkerId, bool),
-    /// Closes a worker like `Drain`, but its attempts were left to finish. Needs feature level 1.
+    /// Stops assigning new attempts to a worker like `Drain`, but lets its running attempts finish.
+    /// Needs feature level 1.
     Cordon(WorkerId),
     /// Sets the highest run ID and token so far. A snapshot begins with this change.
     Counters(RunId, FencingToken),

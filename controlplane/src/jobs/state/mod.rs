@@ -127,7 +127,7 @@ impl State {
         FencingToken(self.last_token.0 + 1)
     }
 
-    /// The change after which all new tokens are above `floor`.
+    /// Returns the change that raises all future fencing tokens above `floor`.
     pub(super) fn skip_tokens(&self, floor: FencingToken) -> Change {
         Change::Counters(self.last_run, self.last_token.max(floor))
     }
@@ -153,7 +153,7 @@ impl State {
         &self.drained
     }
 
-    /// Whether a closed worker is cordoned, and not drained.
+    /// Whether a worker that gets no new attempts is cordoned rather than drained.
     #[must_use]
     pub fn is_cordoned(&self, worker: WorkerId) -> bool {
         self.cordoned.contains(&worker)

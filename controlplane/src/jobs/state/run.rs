@@ -45,7 +45,8 @@ impl std::fmt::Display for WorkerId {
 pub struct Destination {
     /// The worker that runs the attempt.
     pub worker: WorkerId,
-    /// A random number of the worker's process. A different number means that the worker has restarted.
+    /// The random session ID of the worker's process. A different ID means that the worker has
+    /// restarted.
     pub session: u64,
 }
 
@@ -110,7 +111,7 @@ pub enum Phase {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Run {
-    /// The job.
+    /// The name of the job that this run belongs to.
     pub job: JobName,
     /// The scheduled time, or the time of the request.
     #[serde(with = "instant")]

@@ -34,7 +34,7 @@ pub(super) struct ControlGroup {
 }
 
 impl ControlGroup {
-    /// Creates cgroups with this name and these limits.
+    /// Creates the cgroups of an attempt with the given name and limits.
     pub(super) fn create(name: &str, limits: &Limits) -> Result<Self, String> {
         let settings = settings(limits);
         let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
@@ -47,7 +47,8 @@ impl ControlGroup {
         Ok(group)
     }
 
-    /// A memory limit does not count swap. These files exist only where the kernel accounts for swap.
+    /// Disables swap for the cgroup, since a memory limit does not count it. The control files
+    /// exist only where the kernel accounts for swap.
     fn forbid_swap(&self, memory: u64) {
         for dir in &self.dirs {
             for (file, bytes) in [("memory.swap.max", 0), ("memory.memsw.limit_in_bytes", memory)] {
@@ -342,7 +343,7 @@ mod tests {
         }
     }
 
-    /// Uses the file layout of a node that systemd has started.
+    /// Tests cgroup v2 with the file layout of a node that systemd has started.
     #[test]
     fn cgroup_v2() {
         let name = format!("corelane-groups-{}", crate::runtime::random());

@@ -15,7 +15,8 @@ use super::step_outputs;
 use crate::light::JOIN_VARIABLE;
 use crate::schedule::CommandSpec;
 
-/// The variable that names the engine. Without it Podman is preferred to Docker.
+/// The environment variable that selects the container engine. Without it, Podman is preferred to
+/// Docker.
 const ENGINE_VARIABLE: &str = "CORELANE_CONTAINER_ENGINE";
 /// The path of the file in `CORELANE_OUTPUT` inside the container.
 const OUTPUTS_PATH: &str = "/corelane-output";
@@ -37,7 +38,7 @@ pub fn find_container_engine() -> Option<PathBuf> {
 /// The container of one attempt. Dropping it removes the container, unless it has exited by itself.
 pub(super) struct Container<'a> {
     engine: &'a Path,
-    /// The mark of the attempt.
+    /// The marker that identifies the attempt's processes and container.
     tree: String,
     has_exited: bool,
 }
@@ -115,7 +116,8 @@ pub(super) fn start_removal(engine: &Path, tree: &str) -> Option<Child> {
     child.inspect_err(|error| tracing::warn!("cannot remove a container: {error}")).ok()
 }
 
-/// The engine keeps the worker's environment, which has its settings.
+/// Builds a command for the container engine. It keeps the worker's environment, which holds the
+/// engine's settings.
 fn engine_command(engine: &Path) -> Command {
     let mut command = Command::new(engine);
     command.env_remove(JOIN_VARIABLE).env_remove("NOTIFY_SOCKET");

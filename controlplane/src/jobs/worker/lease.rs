@@ -11,12 +11,12 @@ use tokio::time::{Instant, sleep_until};
 use super::{Transport, Worker};
 use crate::jobs::protocol::MAX_UNCONFIRMED;
 
-/// Time for killing the processes.
+/// The part of the lease that is reserved for killing the attempts' processes.
 const KILL_MARGIN: Duration = Duration::from_secs(1);
 /// How often an expired lease is checked for attempts that began since.
 const RECHECK: Duration = Duration::from_millis(250);
 
-/// Runs for as long as the worker.
+/// Kills the attempts that need a lease whenever the worker's lease has expired. Never returns.
 pub(super) async fn enforce(worker: &Worker<impl Transport>) -> Infallible {
     // A light worker learns its timeout from the nodes.
     let lease = || worker.transport.timeout().saturating_sub(MAX_UNCONFIRMED + KILL_MARGIN);

@@ -36,7 +36,7 @@ impl Masker {
         Self { patterns: patterns.into(), ..Self::default() }
     }
 
-    /// Takes a chunk, and returns the output that is certain now.
+    /// Takes a chunk, and returns the masked output that later chunks can no longer affect.
     pub(super) fn push<'a>(&mut self, chunk: &'a [u8]) -> Cow<'a, [u8]> {
         if self.patterns.is_empty() {
             return Cow::Borrowed(chunk);

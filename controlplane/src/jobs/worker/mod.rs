@@ -51,14 +51,14 @@ pub use reaper::{REAP, reap};
 pub(super) struct Context {
     /// The directory for output.
     pub(super) directory: PathBuf,
-    /// Bytes that are stored of the beginning of each attempt's output.
+    /// Maximum number of bytes stored from the start of each attempt's output.
     pub(super) output_limit: u64,
     /// Distinguishes this worker's processes from those of others on the machine.
     pub(super) identity: String,
     /// The destination of HTTP requests for host names.
     pub(super) own_listeners: Arc<Mutex<OwnListeners>>,
     pub(super) reaper: Reaper,
-    /// The program of Podman or Docker.
+    /// The path of the Podman or Docker executable.
     pub(super) engine: Option<PathBuf>,
     /// The CAs for HTTPS requests.
     pub(super) trusted: Trusted,
@@ -70,7 +70,7 @@ pub(super) struct Context {
 pub(super) type DryRun = Box<dyn Fn(&Assignment) + Send + Sync>;
 
 impl Context {
-    /// The mark of an attempt's processes.
+    /// The marker that identifies an attempt's processes in their environment.
     fn tree(&self, token: FencingToken) -> String {
         format!("{}-{}", self.identity, token.0)
     }
@@ -93,7 +93,7 @@ fn output_path(directory: &Path, run: RunId, attempt: u32) -> PathBuf {
 pub(super) struct Worker<T> {
     pub(super) transport: T,
     context: Arc<Context>,
-    /// A random number of this process.
+    /// The random session ID of this worker process.
     session: u64,
     attempts: RefCell<HashMap<FencingToken, RunningAttempt>>,
     /// The size of `attempts`, for other threads.
@@ -102,7 +102,7 @@ pub(super) struct Worker<T> {
     results: RefCell<Vec<AttemptResult>>,
     /// Requested output for the next heartbeat.
     chunks: RefCell<Vec<OutputChunk>>,
-    /// Signals that a heartbeat has news to carry.
+    /// Signals that there is something new to send with a heartbeat.
     pub(super) changed: Notify,
     finished: mpsc::UnboundedSender<AttemptResult>,
     /// Run and attempt of each output file.

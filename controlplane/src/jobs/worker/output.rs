@@ -65,7 +65,8 @@ impl Output {
         )
     }
 
-    /// A full disk is like a lower limit, and the attempt continues.
+    /// Appends bytes to the output file. A full disk acts like a lower limit, and the attempt
+    /// continues.
     fn append(&mut self, bytes: &[u8]) {
         self.tail.extend(&bytes[bytes.len().saturating_sub(MAX_TAIL_BYTES)..]);
         self.tail.drain(..self.tail.len().saturating_sub(MAX_TAIL_BYTES));

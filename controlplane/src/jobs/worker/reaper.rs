@@ -22,7 +22,8 @@ use crate::jobs::job_state::lock;
 /// The hidden command of the binary that runs [`reap`].
 pub const REAP: &str = "reap-commands";
 
-/// The node's side. The helper starts with the first command.
+/// The node's handle to the helper process that kills orphaned commands. The helper starts with the
+/// first command.
 #[derive(Default)]
 pub(in crate::jobs) struct Reaper(Mutex<Registry>);
 

@@ -27,7 +27,7 @@ pub(in crate::jobs) trait Transport {
     const IS_LIGHT: bool;
 
     fn offer(&self) -> Offer;
-    /// Silence after which the scheduler gives up this worker.
+    /// Silence after which the scheduler considers this worker lost.
     fn timeout(&self) -> Duration;
     fn is_draining(&self) -> bool;
     /// Whether another worker could repeat this worker's attempts.

@@ -32,7 +32,7 @@ pub(super) enum OutputsError {
     InvalidLine(usize),
 }
 
-/// The contents of the file.
+/// The parsed contents of an attempt's `CORELANE_OUTPUT` file.
 #[derive(Debug, Default)]
 pub(super) struct StepOutputs {
     /// The values by key, with Secrets masked.

@@ -32,7 +32,8 @@ static TARGET: FieldType = FieldType::Object(&[
 
 const TOKENS: FieldType = FieldType::Whole { least: 1, max: MAX_TOKENS.0 as u64 };
 
-/// A value of a key. That of a missing header or query parameter is empty.
+/// The format of one value of a rate limit key. A missing header or query parameter has the empty
+/// value.
 static KEY_VALUE: Format =
     Format { expect: ANY.expect, accepts: |text| text.is_empty() || (ANY.accepts)(text) };
 

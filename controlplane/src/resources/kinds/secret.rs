@@ -1,4 +1,4 @@
-//! Secret: certificates with their keys.
+//! The schema of Secret: certificates with their keys.
 
 use crate::resources::schema::{FieldType, Kind, optional, unused, with_default};
 

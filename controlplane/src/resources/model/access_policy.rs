@@ -1,4 +1,4 @@
-//! AccessPolicy.
+//! The parsed form of an AccessPolicy document.
 
 use routing::config::access::{Access, AccessRule};
 use routing::config::route_path;

@@ -1,4 +1,4 @@
-//! BackendTLSPolicy and ConfigMap.
+//! The parsed forms of BackendTLSPolicy and ConfigMap documents.
 
 use super::{Id, Reader, SourceLocation, Spanned};
 use crate::resources::tree::Node;

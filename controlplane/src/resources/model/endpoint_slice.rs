@@ -1,4 +1,4 @@
-//! EndpointSlice.
+//! The parsed form of an EndpointSlice document.
 
 use std::net::IpAddr;
 

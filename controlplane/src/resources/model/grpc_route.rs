@@ -57,7 +57,8 @@ fn problem(text: &str, is_pattern: bool) -> Option<String> {
     (!is_name).then(|| "no name of letters, digits, _ and dots, as in shop.v1.Cart".into())
 }
 
-/// Anchors would never match inside the path, and a pattern matches the complete name anyway.
+/// Strips the anchors from a pattern. They would never match inside the path, and a pattern matches
+/// the complete name anyway.
 fn unanchored(pattern: &str) -> &str {
     let pattern = pattern.strip_prefix('^').unwrap_or(pattern);
     pattern.strip_suffix('$').filter(|rest| !rest.ends_with('\\')).unwrap_or(pattern)

@@ -22,7 +22,7 @@ pub struct JobPool {
 /// Settings for the jobs of a namespace that lack their own.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JobDefaults {
-    /// The namespace.
+    /// The namespace whose jobs get these defaults.
     pub namespace: String,
     /// The default of `notify`.
     pub notify: Vec<Webhook>,

@@ -1,4 +1,4 @@
-//! Keyspace.
+//! The parsed form of a Keyspace document.
 
 use base::durability::Durability;
 use base::replica_map::{Acknowledge, ClusterSpec};

@@ -35,12 +35,13 @@ impl ServiceRef {
     }
 }
 
-/// Another cluster. Nodes read its other fields from the stored document.
+/// A parsed RemoteCluster: another cluster of the mesh. Nodes read its other fields from the stored
+/// document.
 #[derive(Clone, Debug)]
 pub struct RemoteCluster {
     /// The name that `failover` refers to.
     pub id: Id,
-    /// The only trust domain for which its CAs count.
+    /// The only trust domain for which the remote cluster's CAs are trusted.
     pub trust_domain: Spanned<String>,
 }
 

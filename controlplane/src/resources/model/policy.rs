@@ -1,4 +1,4 @@
-//! RateLimitPolicy.
+//! The parsed form of a RateLimitPolicy document.
 
 use base::rate::{MAX_BUCKET_NAME_BYTES, MAX_TOKENS, Rate, RateError, Tokens};
 use base::time::Nanos;

@@ -1,4 +1,4 @@
-//! ProxySettings.
+//! The parsed form of a ProxySettings document.
 
 use base::time::Nanos;
 use routing::config::ProxySettings;

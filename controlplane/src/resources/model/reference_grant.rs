@@ -1,4 +1,4 @@
-//! ReferenceGrant.
+//! The parsed form of a ReferenceGrant document.
 
 use super::{Id, Reader};
 use crate::resources::tree::Node;

@@ -1,4 +1,4 @@
-//! ScheduledJob.
+//! The parsed form of a ScheduledJob document.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Secret.
+//! The parsed form of a Secret document.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Service.
+//! The parsed form of a Service document.
 
 use routing::config::input::Balance;
 

@@ -1,4 +1,4 @@
-//! TrafficPolicy.
+//! The parsed form of a TrafficPolicy document.
 
 use base::time::Nanos;
 use routing::config::filters::{Fault, Share};

@@ -43,7 +43,7 @@ impl DocumentSet {
         }
     }
 
-    /// Whether there is such a document.
+    /// Whether the set has a document with this key.
     #[must_use]
     pub fn contains(&self, key: &Key) -> bool {
         match &*key.kind {

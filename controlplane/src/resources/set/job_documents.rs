@@ -147,7 +147,7 @@ impl JobDocuments {
         }
     }
 
-    /// Whether both have the same job texts, regardless of revisions.
+    /// Whether `self` and `other` have the same job texts, regardless of revisions.
     pub(crate) fn has_texts_of(&self, other: &Self) -> bool {
         let mut is_equal = true;
         self.compare(other, |_, _| is_equal = false);

@@ -58,7 +58,7 @@ struct Cluster {
 }
 
 impl Cluster {
-    /// The nodes' Redis ports begin with `first_port`.
+    /// Starts `count` joined nodes, whose Redis ports begin at `first_port`.
     fn start(count: usize, first_port: usize) -> Self {
         let mut cluster = Self { nodes: Vec::new(), options: Vec::new(), dir: Folder::new() };
         for n in 0..count {
