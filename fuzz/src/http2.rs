@@ -1,4 +1,4 @@
-//! HTTP/2 frames and HPACK blocks.
+//! Fuzzes the HTTP/2 frame parser and the HPACK codec.
 
 use dataplane::http::h2::hpack::{Decoder, encode};
 use dataplane::http::h2::{Connection, Event, HeadText, PREFACE, Role, frame};

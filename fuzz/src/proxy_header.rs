@@ -1,8 +1,9 @@
-//! Headers of the PROXY protocol, versions 1 and 2.
+//! Fuzzes the parser of PROXY protocol headers, versions 1 and 2.
 
 use dataplane::net::proxy_protocol::{Version, parse, write};
 
-/// A header is parsed the same however its bytes arrive, and its addresses survive a round trip.
+/// Checks that a PROXY header parses the same however the input is split, and that its addresses
+/// round-trip.
 pub fn proxy_header(data: &[u8]) {
     let Ok(Some((len, addresses))) = parse(data) else { return };
     assert_eq!(parse(&data[..len]), Ok(Some((len, addresses))), "later bytes change nothing");

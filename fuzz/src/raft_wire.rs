@@ -1,6 +1,6 @@
-//! Messages and records of Raft: decoding never panics, and what decodes survives a round trip.
+//! Fuzzes Raft messages and records: decoding never panics, and decoded values round-trip.
 
-/// Decodes the bytes as every message and record.
+/// Tries to decode `data` as each type of Raft message and record.
 pub fn raft_wire(data: &[u8]) {
     raft::check_round_trips(data);
 }

@@ -1,4 +1,4 @@
-//! Values whose bytes come from clients: payloads of RESTORE, and HyperLogLog strings.
+//! Fuzzes client-supplied value encodings: RESTORE payloads and HyperLogLog strings.
 
 use std::sync::Arc;
 
@@ -23,7 +23,8 @@ fn run(store: &[&[u8]], lines: &[&str]) {
     }
 }
 
-/// Restores a type and value under a correct checksum, and uses the result as every type.
+/// Runs RESTORE on `data` with a valid checksum appended, then runs commands of every type on the
+/// key.
 pub fn restore(data: &[u8]) {
     #[rustfmt::skip]
     const USES: &[&str] = &[

@@ -43,7 +43,7 @@ pub struct Effects {
     pub evict: Vec<ShardId>,
     /// Newly loaded scripts, to be sent to all other shards.
     pub learnt: Vec<Arc<Script>>,
-    /// Log entries on their way to shard 0.
+    /// Log entries to be sent to shard 0, which keeps the node's logs.
     pub slow: Vec<Slow>,
     /// The levels and lines of `redis.log` calls.
     pub log: Vec<(u8, Vec<u8>)>,
@@ -58,19 +58,19 @@ pub enum Notice {
     ObserversChanged,
     /// An encoded line for all monitors.
     Monitor(Arc<[u8]>),
-    /// A key has changed, through this client's command or by itself.
+    /// A key has changed. Holds the client that wrote it, if any.
     KeyChanged(Arc<[u8]>, Option<Subscriber>),
-    /// The sender has flushed its keys.
+    /// The sending shard has flushed its keys.
     Flushed,
     /// An invalidation for a tracking connection of this shard.
     Invalidate(u64, Invalidation),
-    /// An invalidation for the target of a redirect.
+    /// An invalidation for the client that CLIENT TRACKING REDIRECT names.
     Redirected(ClientId, Invalidation),
-    /// The target of a redirect has disconnected.
+    /// The client that CLIENT TRACKING REDIRECT names has disconnected.
     RedirectTargetGone(ClientId),
 }
 
-/// An entry for the first shard's logs.
+/// An entry for SLOWLOG, LATENCY or ACL LOG, which the first shard keeps for the node.
 #[derive(Debug)]
 pub enum Slow {
     /// An entry for SLOWLOG.

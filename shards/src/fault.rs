@@ -5,14 +5,14 @@
 
 #![forbid(unsafe_code)]
 
-/// Whether this fault is the active one.
+/// Whether the named fault is injected. Always `false` in a build without `corelane_faults`.
 #[cfg(not(corelane_faults))]
 #[inline(always)]
 pub const fn is_active(_: &str) -> bool {
     false
 }
 
-/// Whether this fault is the active one.
+/// Whether `CORELANE_FAULT` names this fault.
 #[cfg(corelane_faults)]
 pub fn is_active(name: &str) -> bool {
     static ACTIVE: std::sync::OnceLock<String> = std::sync::OnceLock::new();

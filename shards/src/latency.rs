@@ -52,7 +52,7 @@ impl Latencies {
         parts[part_of(time.0.min(MAX_NS))].add(calls);
     }
 
-    /// Forgets all calls. Only the owning thread may call this.
+    /// Clears all histograms. Only the owning thread may call this.
     pub(crate) fn reset(&self) {
         self.0.iter().filter_map(OnceLock::get).flatten().for_each(|part| part.set(0));
     }

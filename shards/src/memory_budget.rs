@@ -34,7 +34,8 @@ impl Usage {
         }
     }
 
-    /// An outdated score ranks highest, because the shard may have colder keys by now.
+    /// The candidate's eviction score. An outdated one ranks highest, because the shard may have
+    /// colder keys by now.
     fn score(&self, now: Now) -> u64 {
         if now.mono.0 < self.score_valid_until.get() { self.score.get() } else { u64::MAX }
     }

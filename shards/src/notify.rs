@@ -23,7 +23,7 @@ pub enum EventClass {
     Evicted,
     /// Events of stream commands.
     Stream,
-    /// Bloom filters and Count-Min sketches, which are modules in Redis.
+    /// Events of Bloom filter and Count-Min sketch commands, which are module commands in Redis.
     Module,
     /// Publish on `__keyspace@<db>__:<key>`.
     KeySpace,

@@ -11,7 +11,7 @@ use crate::time::UnixMs;
 
 pub use base::durability::Durability;
 
-/// No snapshot is requested or running. The following constants are flags.
+/// The state without any flag: no snapshot is requested or running.
 const IDLE: u64 = 0;
 const REQUESTED: u64 = 1;
 const RUNNING: u64 = 2;

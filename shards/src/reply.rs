@@ -33,7 +33,7 @@ pub struct Reply {
     pub bytes: Vec<u8>,
     /// Long values, and the offset in `bytes` before which each belongs.
     pub blobs: Vec<(usize, Blob)>,
-    /// How the next reply is encoded.
+    /// The RESP version in which the next reply is encoded.
     pub protocol: Protocol,
 }
 
@@ -81,7 +81,7 @@ impl Reply {
         self.blobs.truncate(mark.blobs);
     }
 
-    /// Inserts a head at the mark, for elements whose number was not known in advance.
+    /// Inserts an aggregate header at `mark`, for elements whose number was not known in advance.
     pub(crate) fn insert_at(&mut self, mark: Mark, encode: impl FnOnce(&mut Self)) {
         let end = self.bytes.len();
         encode(self);
@@ -126,7 +126,7 @@ impl Reply {
         self.bytes.extend_from_slice(&text[..len]);
     }
 
-    /// An array of at most five integers, appended at once.
+    /// Appends an array of at most five integers in one write.
     pub fn integers<const N: usize>(&mut self, values: [i64; N]) {
         const { assert!(N <= 5, "they fit the text") };
         let mut text = [0; 6 * MAX_NUMBER_BYTES];
@@ -137,12 +137,12 @@ impl Reply {
         self.bytes.extend_from_slice(&text[..end]);
     }
 
-    /// `+OK`.
+    /// Appends `+OK`.
     pub fn ok(&mut self) {
         self.bytes.extend_from_slice(b"+OK\r\n");
     }
 
-    /// A simple string, which holds no line end.
+    /// Appends a simple string. `text` must not contain a line break.
     pub fn simple(&mut self, text: &str) {
         debug_assert!(!text.contains(['\r', '\n']), "a simple string is one line");
         self.bytes.push(b'+');
@@ -150,8 +150,8 @@ impl Reply {
         self.bytes.extend_from_slice(b"\r\n");
     }
 
-    /// An error whose first word is its code. Leading and trailing line breaks are removed, and
-    /// others become spaces.
+    /// Appends an error whose first word is its code. Leading and trailing line breaks are removed,
+    /// and others become spaces.
     pub fn error(&mut self, text: &[u8]) {
         let line_end = |byte: &u8| matches!(byte, b'\r' | b'\n');
         let start = text.iter().position(|byte| !line_end(byte)).unwrap_or(text.len());
@@ -163,24 +163,24 @@ impl Reply {
         self.bytes.extend_from_slice(b"\r\n");
     }
 
-    /// An integer.
+    /// Appends an integer.
     pub fn integer(&mut self, n: i64) {
         self.number(b':', n);
     }
 
-    /// A count as an integer. It must be below 2^63.
+    /// Appends a count as an integer. It must be below 2^63.
     pub fn count(&mut self, n: usize) {
         self.number(b':', n as i64);
     }
 
-    /// A string of bytes.
+    /// Appends a bulk string.
     pub fn bulk(&mut self, bytes: &[u8]) {
         self.number(b'$', bytes.len() as i64);
         self.bytes.extend_from_slice(bytes);
         self.bytes.extend_from_slice(b"\r\n");
     }
 
-    /// A stored value as a bulk string. A large one is referenced, not copied.
+    /// Appends a stored value as a bulk string. A large one is referenced, not copied.
     pub fn value(&mut self, value: Value<'_>) {
         match value {
             Value::Inline(bytes) => self.bulk(bytes),
@@ -192,7 +192,7 @@ impl Reply {
         }
     }
 
-    /// A slice of a stored value as a bulk string. A large one is referenced, not copied.
+    /// Appends a slice of a stored value as a bulk string. A large one is referenced, not copied.
     pub fn part(&mut self, value: Value<'_>, range: Range<usize>) {
         match value {
             Value::Blob(blob) if range.len() > SPLICED_FROM => {
@@ -202,7 +202,7 @@ impl Reply {
         }
     }
 
-    /// A stored value, or null.
+    /// Appends a stored value, or null.
     pub fn value_or_null(&mut self, value: Option<Value<'_>>) {
         match value {
             Some(value) => self.value(value),
@@ -210,7 +210,7 @@ impl Reply {
         }
     }
 
-    /// A bulk string with the `Display` output of `text`.
+    /// Appends a bulk string with the `Display` output of `text`.
     pub fn text(&mut self, text: impl Display) {
         let start = self.bytes.len();
         // Writing to a vector cannot fail.
@@ -219,12 +219,12 @@ impl Reply {
         self.bulk(&body);
     }
 
-    /// A floating-point number, which is not NaN.
+    /// Appends a floating-point number, which must not be NaN.
     pub fn double(&mut self, value: f64) {
         self.double_text(crate::number::double(value).as_bytes());
     }
 
-    /// A floating-point number that is already formatted.
+    /// Appends a floating-point number that is already formatted.
     pub(crate) fn double_text(&mut self, text: &[u8]) {
         if self.resp3() {
             self.bytes.push(b',');
@@ -235,22 +235,22 @@ impl Reply {
         }
     }
 
-    /// Null, where RESP2 has a null bulk.
+    /// Appends a null, which is a null bulk string in RESP2.
     pub fn null(&mut self) {
         self.bytes.extend_from_slice(if self.resp3() { b"_\r\n" } else { b"$-1\r\n" });
     }
 
-    /// Null, where RESP2 has a null array.
+    /// Appends a null, which is a null array in RESP2.
     pub fn null_array(&mut self) {
         self.bytes.extend_from_slice(if self.resp3() { b"_\r\n" } else { b"*-1\r\n" });
     }
 
-    /// The head of an array.
+    /// Appends the header of an array of `len` elements.
     pub fn array(&mut self, len: usize) {
         self.number(b'*', len as i64);
     }
 
-    /// The head of a map of `len` pairs.
+    /// Appends the header of a map of `len` pairs.
     pub fn map(&mut self, len: usize) {
         if self.resp3() { self.number(b'%', len as i64) } else { self.array(len * 2) }
     }
@@ -268,7 +268,7 @@ impl Reply {
         }
     }
 
-    /// The head of a set.
+    /// Appends the header of a set of `len` members.
     pub fn set(&mut self, len: usize) {
         self.number(if self.resp3() { b'~' } else { b'*' }, len as i64);
     }

@@ -70,7 +70,7 @@ impl EncodedReply<'_> {
 pub struct ReplyQueue {
     /// Sequence number of the oldest pending reply.
     first: u32,
-    /// The next pending reply to be reserved; the same as `first` when there is none.
+    /// Sequence number of the next pending reply to reserve. Equals `first` when none is pending.
     next: u32,
     /// The queue's buffers, allocated with the first pending reply.
     waiting: Option<Box<Waiting>>,
@@ -165,7 +165,7 @@ struct Extent {
     blobs: usize,
 }
 
-/// A reply kept aside.
+/// A reply that completed before its turn and is kept aside.
 #[derive(Debug)]
 struct EarlyReply {
     at: usize,
@@ -213,7 +213,7 @@ struct EncodedReplies {
     moved: usize,
     /// The extent of the last pending reply.
     last_cut: Extent,
-    /// The protocol when [`ReplyQueue::buffer`] last gave it.
+    /// The protocol of the buffer when [`ReplyQueue::buffer`] last returned it.
     last_protocol: Protocol,
 }
 
@@ -242,7 +242,7 @@ impl EncodedReplies {
         }
     }
 
-    /// The last pending reply has been completed.
+    /// Moves all held replies to `ready`, once the last pending reply has completed.
     fn move_all(&mut self, ready: &mut Reply) {
         self.agree_on_protocol(ready);
         let blobs = self.reply.blobs.drain(..).map(|(at, blob)| (at - self.moved, blob));

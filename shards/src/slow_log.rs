@@ -18,15 +18,15 @@ use crate::time::Nanos;
 const MAX_ARGS: usize = 32;
 const MAX_ARG_BYTES: usize = 128;
 
-/// One of the logs that COMMANDLOG shows. The first is that of SLOWLOG, too.
+/// One of the logs that COMMANDLOG shows. SLOWLOG shows the log of slow commands too.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum CommandLog {
-    /// Commands that took long.
+    /// The log of slow commands.
     #[default]
     Slow,
-    /// Requests of many bytes.
+    /// The log of large requests.
     LargeRequest,
-    /// Replies of many bytes.
+    /// The log of large replies.
     LargeReply,
 }
 
@@ -44,7 +44,7 @@ impl CommandLog {
 pub struct SlowCommand {
     /// The log that the entry belongs to.
     pub log: CommandLog,
-    /// Size of the request or reply, in the logs of large ones.
+    /// Size of the request or reply, for an entry in the log of large requests or replies.
     pub bytes: usize,
     /// When the command ended, in Unix seconds.
     pub at: u64,
@@ -146,7 +146,7 @@ pub(crate) fn is_secret(spec: &CommandSpec, args: &Args<'_>, n: usize) -> bool {
     }
 }
 
-/// The latest commands of one of the node's logs, the latest first.
+/// The recent entries of SLOWLOG or one COMMANDLOG, newest first.
 #[derive(Debug, Default)]
 pub(crate) struct SlowLog {
     entries: VecDeque<(u64, SlowCommand)>,

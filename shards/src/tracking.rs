@@ -17,12 +17,12 @@ const MAX_TABLE_BYTES: usize = 256 << 20;
 /// Which reads of a client are tracked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum TrackingMode {
-    /// All reads.
+    /// All reads are tracked.
     #[default]
     Default,
-    /// Reads after `CLIENT CACHING YES`.
+    /// Only reads after `CLIENT CACHING YES` are tracked.
     OptIn,
-    /// All reads except those after `CLIENT CACHING NO`.
+    /// All reads are tracked, except those after `CLIENT CACHING NO`.
     OptOut,
     /// No reads: the client is notified of all keys with its prefixes.
     Broadcast,
@@ -33,9 +33,9 @@ pub enum TrackingMode {
 pub struct Tracker {
     /// Which reads are tracked.
     pub mode: TrackingMode,
-    /// The client that gets the invalidations instead.
+    /// The client that receives the invalidations instead of this one (REDIRECT).
     pub redirect: Option<ClientId>,
-    /// Whether that client has disconnected.
+    /// Whether the REDIRECT target has disconnected.
     pub is_redirect_broken: bool,
     /// Whether the client's own writes cause no invalidation.
     pub noloop: bool,
@@ -143,7 +143,7 @@ impl Tracking {
         }
     }
 
-    /// A client has read a key.
+    /// Records that the client on `connection` has read `key`.
     pub(crate) fn remember(&mut self, connection: u64, key: &[u8]) {
         let Some(readers) = self.readers.get_mut(key) else {
             self.key_bytes += key.len();
@@ -167,7 +167,8 @@ impl Tracking {
         }
     }
 
-    /// A key has changed. `writer` is the connection that changed it, if that is on this shard.
+    /// Invalidates a changed key. `writer` is the connection that changed it, if that is on this
+    /// shard.
     pub fn key_changed(&mut self, key: &[u8], writer: Option<u64>, notices: &mut Vec<Notice>) {
         for (_, broadcast) in
             self.broadcasts.iter_mut().filter(|(prefix, _)| key.starts_with(prefix))
@@ -209,7 +210,7 @@ impl Tracking {
         }
     }
 
-    /// A database was flushed, which invalidates all keys of all clients.
+    /// Invalidates all keys of all clients, after a database was flushed.
     pub fn flushed(&mut self, notices: &mut Vec<Notice>) {
         (self.readers, self.key_bytes) = (BTreeMap::new(), 0);
         let all = self.trackers.keys();
@@ -232,7 +233,7 @@ impl Tracking {
         }
     }
 
-    /// A client to which others may redirect has disconnected.
+    /// Marks the redirects to `target` as broken, after that client has disconnected.
     pub fn break_redirects(&mut self, target: ClientId) {
         for tracker in self.trackers.values_mut().filter(|it| it.redirect == Some(target)) {
             tracker.is_redirect_broken = true;

@@ -1,6 +1,6 @@
 //! Durability modes of the cache.
 
-/// The changes that a crash may lose.
+/// Durability mode of the cache, which determines the changes that a crash may lose.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Durability {
     /// A crash loses all keys: nothing is stored.

@@ -2,7 +2,7 @@
 
 #![forbid(unsafe_code)]
 
-/// Slots of a cluster: CRC16(key) mod 16384, as in Redis Cluster.
+/// Number of hash slots. A key's slot is CRC16(key) mod 16384, as in Redis Cluster.
 pub const SLOTS: u16 = 16_384;
 
 /// A shard of this node, counted from 0.
@@ -19,12 +19,12 @@ impl SlotId {
     /// Slot 16383.
     pub const LAST: Self = Self(SLOTS - 1);
 
-    /// The slot of that number, if there is one.
+    /// Returns the slot with this number, or `None` if it is out of range.
     pub const fn new(number: u16) -> Option<Self> {
         if number < SLOTS { Some(Self(number)) } else { None }
     }
 
-    /// The slot that a CRC16 falls into.
+    /// The slot for a key's CRC16.
     pub const fn of_crc(crc: u16) -> Self {
         Self(crc % SLOTS)
     }

@@ -62,7 +62,7 @@ impl Debt {
 /// Refill rate and burst size of a token bucket. Shared by all buckets of a policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rate {
-    /// `tokens / period` in lowest terms.
+    /// Numerator of the refill rate `tokens / period`, reduced to lowest terms.
     tokens: u64,
     period: u64,
     burst: Tokens,
@@ -73,7 +73,7 @@ pub struct Rate {
 }
 
 impl Rate {
-    /// `tokens` every `period`, and at most `burst` at once.
+    /// Creates a rate that refills `tokens` every `period`, up to a capacity of `burst`.
     ///
     /// # Errors
     /// See [`RateError`].

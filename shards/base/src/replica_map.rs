@@ -16,9 +16,10 @@ use crate::stripes::StripeSet;
 /// Maximum replicas per primary.
 pub const MAX_REPLICAS: usize = 8;
 
-/// Counts the primaries of a replica set. Each epoch has exactly one.
+/// A replica set's epoch, which increases with each new primary. Each epoch has exactly one
+/// primary.
 ///
-/// The upper half is the id of the set, so that the logs of two sets are never taken for each other.
+/// The upper 32 bits are the ID of the set, so that the logs of two sets are never confused.
 pub type Epoch = u64;
 
 const EPOCH_BITS: u32 = 32;
@@ -79,7 +80,7 @@ impl ClusterSpec {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ReplicaSet {
-    /// Counts the changes of this set, for compare-and-swap.
+    /// Version of this replica set, incremented on each change, for compare-and-swap.
     pub version: u64,
     /// The epoch, which rises with each new primary.
     pub epoch: Epoch,
@@ -94,7 +95,8 @@ pub struct ReplicaSet {
 }
 
 impl ReplicaSet {
-    /// A new set around the node that holds the keys so far. The primary adds the replicas.
+    /// Creates a replica set with only its primary, the node that currently holds the keys. The
+    /// primary adds the replicas later.
     pub fn new(primary: MemberId, incarnation: Incarnation) -> Self {
         Self {
             version: 1,
@@ -111,7 +113,7 @@ impl ReplicaSet {
         set_id(self.epoch)
     }
 
-    /// The members, and former members that are still listed as in sync. A node may come twice.
+    /// The members, and former members that are still listed as in sync. May yield duplicates.
     pub fn nodes(&self) -> impl Iterator<Item = MemberId> {
         self.members.iter().chain(self.in_sync.keys()).copied()
     }
@@ -140,7 +142,8 @@ pub struct ReplicaMap {
     /// The owners of the slots. `None` until the cache is first sharded: the only set owns all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub slots: Option<SlotMap>,
-    /// Nodes that give up their roles, because they are about to be removed or have been.
+    /// Nodes that are giving up their roles, because they are being removed from the cluster or
+    /// have been.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub draining: BTreeSet<MemberId>,
 }
@@ -149,23 +152,24 @@ pub struct ReplicaMap {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum MapChange {
-    /// Replaces a set, if this is its next version and it takes no node of another set.
+    /// Replaces a replica set, if the new value has the next version and uses no node of another
+    /// set.
     Set(ReplicaSet),
     /// Makes a spare the primary of a new set, if there are too few sets.
     AddSet(MemberId, Incarnation),
     /// Removes the last set, if it has this epoch, is not needed and owns no slots.
     RemoveSet(Epoch),
-    /// Starts a move, if no other has started since its source read the map.
+    /// Starts a slot move, if no other move has started since its source read the map.
     BeginMove(Move),
     /// Gives the slots of the move with this id to its target, if it is still under way.
     FinishMove(u64),
     /// Cancels the move with this id, if it is still under way.
     CancelMove(u64),
-    /// Marks a node as draining, or takes the mark away.
+    /// Sets or clears a node's draining flag.
     Drain(MemberId, bool),
 }
 
-/// A change of one map.
+/// A proposed [`MapChange`], with the ID of the replica map that it applies to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Proposal {
@@ -207,7 +211,7 @@ impl ReplicaMap {
         self.slots.as_ref().map(|slots| slots.plan(self.spec.primaries)).unwrap_or_default()
     }
 
-    /// Whether the sets and their slots are as `spec.primaries` says.
+    /// Whether the number of replica sets and their slot shares match `spec.primaries`.
     pub fn is_balanced(&self) -> bool {
         self.sets.len() == self.spec.primaries && self.plan().is_empty()
     }

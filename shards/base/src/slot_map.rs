@@ -8,18 +8,18 @@ use crate::ids::SlotId;
 use crate::replica_map::Epoch;
 use crate::stripes::{STRIPES, StripeSet, stripe_of};
 
-/// Stripes that go from one replica set to another. Both are indexes into the map's sets.
+/// A transfer of stripes between two replica sets, which are identified by their index in the map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Transfer {
     /// The set that owns the stripes.
     pub from: usize,
     /// The set that receives the stripes.
     pub to: usize,
-    /// The stripes.
+    /// The stripes to transfer.
     pub stripes: StripeSet,
 }
 
-/// One attempt at a transfer. A new primary on either side cancels it.
+/// One attempt at a [`Transfer`] of slots. A new primary on either side cancels the move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Move {
     /// The move's ID, which increases with each attempt in the map.
@@ -30,13 +30,13 @@ pub struct Move {
     pub epochs: [Epoch; 2],
 }
 
-/// The owners of the slots.
+/// The assignment of slots to replica sets, and the slot move in progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct SlotMap {
     /// The index of the owning set for each stripe.
     owners: Vec<u8>,
-    /// Counts the changes of the owners.
+    /// Version of the slot assignment, incremented on each change of ownership.
     pub version: u64,
     /// The id of the latest move.
     pub last_move: u64,
@@ -47,7 +47,7 @@ pub struct SlotMap {
 }
 
 impl Default for SlotMap {
-    /// The first set owns everything.
+    /// Assigns all slots to the first replica set.
     fn default() -> Self {
         Self { owners: vec![0; STRIPES], version: 0, last_move: 0, moving: None, last_set: 0 }
     }

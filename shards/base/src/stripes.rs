@@ -27,9 +27,9 @@ pub const fn stripe_of(slot: SlotId) -> u8 {
 pub struct StripeSet([u64; 4]);
 
 impl StripeSet {
-    /// No slot.
+    /// The empty stripe set.
     pub const EMPTY: Self = Self([0; 4]);
-    /// Every slot.
+    /// The set of all stripes, which covers every slot.
     pub const ALL: Self = Self([u64::MAX; 4]);
 
     /// Whether the set has no slot.

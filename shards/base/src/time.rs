@@ -11,7 +11,8 @@ pub struct Nanos(pub u64);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct UnixMs(pub u64);
 
-/// The moment a turn began, on both clocks. Every command of a turn sees the same one.
+/// The start of an event loop turn on the monotonic and wall clocks. All commands of a turn see the
+/// same time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Now {
     /// Monotonic clock, for rate limits, timers and durations.

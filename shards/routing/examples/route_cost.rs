@@ -17,7 +17,8 @@ const REQUESTS: usize = 1 << 16;
 /// Number of rounds. The median is reported.
 const ROUNDS: usize = 21;
 
-/// A shape of table: its name, the host and the path prefix of route `n`.
+/// A routing table shape: its name, and functions that return the host and path prefix of route
+/// `n`.
 type Shape = (&'static str, fn(usize) -> String, fn(usize) -> String);
 
 const SHAPES: [Shape; 3] = [

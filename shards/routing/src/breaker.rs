@@ -27,9 +27,9 @@ const FAILURE: u64 = 1 << 32;
 /// The conditions that open a circuit breaker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Trip {
-    /// Error rate in percent.
+    /// Error rate in percent at which the circuit opens.
     pub percent: u32,
-    /// Minimum number of requests in the ten-second window.
+    /// Minimum number of requests in the ten-second window before the circuit can open.
     pub least: u32,
     /// How long the circuit stays open.
     pub open: Nanos,
@@ -57,7 +57,7 @@ pub struct Breaker {
     left: AtomicU64,
     /// Queued requests that have not been cancelled.
     pending: AtomicU32,
-    /// Retries that the Service may still get.
+    /// The Service's node-wide retry budget.
     pub retry_budget: RetryBudget,
     /// Start of the current window. `outcomes` counts its requests and failures.
     counted_since: AtomicU64,
@@ -100,8 +100,8 @@ impl Breaker {
         number.0 < self.left.load(Ordering::Relaxed) + u64::from(max)
     }
 
-    /// Takes the next number if the given limit of outstanding numbers allows. A stale `left` only
-    /// errs toward rejecting.
+    /// Takes the next ticket number, unless `max` tickets are outstanding. A stale read of `left`
+    /// only errs toward rejecting.
     fn take_number(&self, max: u64) -> Option<u64> {
         let left = self.left.load(Ordering::Relaxed);
         let one_more = |entered: u64| (entered.saturating_sub(left) < max).then_some(entered + 1);

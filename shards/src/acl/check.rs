@@ -16,7 +16,8 @@ pub struct Request<'a> {
     pub args: &'a Args<'a>,
     /// The selected database.
     pub db: DbId,
-    /// The number of databases. Commands reject other numbers themselves.
+    /// The number of databases. Out-of-range database numbers are left for the command itself to
+    /// reject.
     pub databases: u8,
 }
 

@@ -13,7 +13,7 @@ const GROUPING_ENTRIES: usize = 10;
 /// Maximum length of a logged key, channel or user name. Longer ones are truncated.
 const MAX_NAME_BYTES: usize = 1_024;
 
-/// One denial.
+/// An ACL LOG entry for a denied request.
 #[derive(Debug)]
 pub struct LogEntry {
     pub(crate) reason: Reason,
@@ -49,7 +49,7 @@ struct Group {
     latest: LogEntry,
 }
 
-/// The entries, newest first.
+/// The ACL LOG entries, newest first.
 #[derive(Debug, Default)]
 pub(crate) struct AclLog {
     groups: VecDeque<Group>,

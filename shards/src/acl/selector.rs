@@ -249,7 +249,7 @@ impl Selector {
         patterns.iter().map(|pattern| [b"&", &**pattern].concat()).collect()
     }
 
-    /// `None` if no database is allowed.
+    /// The selector's ACL rule for databases; `None` if no database is allowed.
     pub(crate) fn database_rule(&self) -> Option<Vec<u8>> {
         let Some(databases) = &self.databases else { return Some(b"alldbs".to_vec()) };
         let numbers: Vec<String> = databases.iter().map(i64::to_string).collect();

@@ -1,4 +1,4 @@
-//! The stored form of users, and the default user's password.
+//! Tests of the stored form of ACL users, and of the default user's password.
 
 use proptest::prelude::*;
 

@@ -14,7 +14,7 @@ fn hash(password: &[u8]) -> PasswordHash {
     Sha256::digest(password).into()
 }
 
-/// Lowercase hexadecimal digits.
+/// Encodes `bytes` as lowercase hexadecimal.
 pub(crate) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
@@ -59,7 +59,7 @@ pub struct User {
     /// validates every payload.
     skips_sanitization: bool,
     pub(crate) credentials: Credentials,
-    /// The root selector, then the others.
+    /// The user's selectors, starting with the root selector.
     pub(crate) selectors: Vec<Selector>,
     /// For the default user: the hash of the `requirepass` that `credentials` have replaced.
     /// `None` while `requirepass` is the password.

@@ -117,7 +117,7 @@ impl<'a> Args<'a> {
         hasher.key(bytes)
     }
 
-    /// The slot of a key that was hashed beforehand.
+    /// The slot of the key at index `number`, if its hash was precomputed.
     #[inline]
     pub(super) fn known_slot(&self, number: usize) -> Option<SlotId> {
         (self.hashed as usize == number && number != 0).then_some(self.at.slot)
@@ -226,7 +226,7 @@ impl OwnedArgs {
         Args::new(&self.bytes, &self.spans, &self.blobs)
     }
 
-    /// Arguments from parts, for tests and tools.
+    /// Builds an argument list from byte strings, for tests and tools.
     pub fn of(parts: &[&[u8]]) -> Self {
         let mut bytes = Vec::new();
         let mut spans = Vec::new();

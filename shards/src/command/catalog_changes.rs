@@ -30,7 +30,7 @@ struct CatalogChange {
     ports: Vec<ShardId>,
 }
 
-/// The recent changes from cluster ports, oldest first.
+/// Recent user and library changes that arrived on cluster ports, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct CatalogChanges(VecDeque<CatalogChange>);
 

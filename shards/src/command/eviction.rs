@@ -17,12 +17,12 @@ const OVERSHOOT_DIVISOR: u64 = 16;
 /// The outcome of one attempt to evict a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
-    /// The node is within its limit.
+    /// The node is within `maxmemory`.
     Fits,
     Evicted,
     /// Sampling found no key that may be evicted now.
     Missed,
-    /// Another shard has been asked, or all slots are pinned.
+    /// Another shard has been asked to evict, or all slots are pinned.
     Postponed,
     /// The node has no key that the policy may evict.
     Exhausted,

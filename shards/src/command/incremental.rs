@@ -66,7 +66,7 @@ pub(super) struct ScanOptions<'a> {
     pub(super) ends_here: bool,
 }
 
-/// A walk over the keys of a database.
+/// An incremental scan over the keys of a database, for KEYS, SCAN or GETKEYSINSLOT.
 #[derive(Debug)]
 struct Walk {
     db: DbId,
@@ -162,7 +162,7 @@ impl Found {
 }
 
 impl IncrementalOp {
-    /// KEYS: all keys of these slots that match.
+    /// Starts a KEYS command, which collects all matching keys in the given slots.
     pub(super) fn keys(
         slots: RangeInclusive<SlotId>,
         db: DbId,
@@ -184,7 +184,7 @@ impl IncrementalOp {
         Self(Work::Walk(Box::new(Walk { wanted: None, max, expired: true, ..walk })))
     }
 
-    /// SCAN over these slots.
+    /// Starts a SCAN command over the given slots.
     pub(super) fn scan(
         slots: RangeInclusive<SlotId>,
         db: DbId,
@@ -306,7 +306,7 @@ impl Walk {
         true
     }
 
-    /// Visits some more entries.
+    /// Visits the next entries of the scan, within the step's budget.
     fn continue_visiting(&mut self, store: &Store, now: Now, left: &mut StepBudget) {
         let wanted = self.wanted.map_or(usize::MAX, |n| usize::try_from(n).unwrap_or(usize::MAX));
         let piece = left.entries.min(PIECE);
@@ -368,6 +368,6 @@ fn has_many_stars(pattern: &[u8]) -> bool {
 /// The remaining budget of a step.
 struct StepBudget {
     entries: usize,
-    /// Byte comparisons.
+    /// Byte comparisons left for pattern matching.
     work: usize,
 }

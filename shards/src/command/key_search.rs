@@ -13,7 +13,7 @@ use super::types::options::is;
 /// How to find the keys that follow a keyword.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeySearch {
-    /// The first half of the arguments after STREAMS.
+    /// The keys are the first half of the arguments after STREAMS.
     Streams,
     /// The key after the last STORE or STOREDIST among the options, which begin at this argument.
     Store(u8),

@@ -183,7 +183,8 @@ pub(super) fn track_reads(
     }
 }
 
-/// CLIENT CACHING holds for the next command other than CLIENT, or for a transaction.
+/// Resets CLIENT CACHING after a command. It applies to the next command other than CLIENT, or to a
+/// whole transaction.
 pub(super) fn end_command(shard: &mut Shard, session: &Session, spec: &CommandSpec) {
     let is_within_transaction = session.transaction.is_some() && spec.name != "exec";
     if let Some(tracker) = shard.tracking.get_mut(session.connection) {

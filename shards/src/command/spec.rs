@@ -28,7 +28,7 @@ impl Flags {
     pub const FAST: Self = Self(1 << 4);
     /// Allowed before authentication.
     pub const NO_AUTH: Self = Self(1 << 5);
-    /// Allowed while a node loads.
+    /// Allowed while the node is loading its keys.
     pub const LOADING: Self = Self(1 << 6);
     /// Allowed on a stale replica.
     pub const STALE: Self = Self(1 << 7);
@@ -110,41 +110,41 @@ impl Flags {
 pub enum Group {
     /// Commands on keys of any type.
     Generic,
-    /// Strings.
+    /// String commands.
     String,
-    /// Hashes.
+    /// Hash commands.
     Hash,
-    /// Lists.
+    /// List commands.
     List,
-    /// Sets.
+    /// Set commands.
     Set,
-    /// Sorted sets.
+    /// Sorted set commands.
     SortedSet,
-    /// Streams.
+    /// Stream commands.
     Stream,
-    /// Bits of strings.
+    /// Bitmap commands.
     Bitmap,
-    /// Estimated counts of distinct elements.
+    /// HyperLogLog commands.
     HyperLogLog,
-    /// Positions in sorted sets.
+    /// Geospatial commands.
     Geo,
-    /// Bloom filters.
+    /// Bloom filter commands (BF.*).
     Bloom,
-    /// Count-Min sketches.
+    /// Count-Min sketch commands (CMS.*).
     CountMin,
     /// Connection management.
     Connection,
     /// Server administration.
     Server,
-    /// Pub/sub.
+    /// Pub/sub commands.
     PubSub,
     /// Scripts and functions.
     Scripting,
     /// MULTI, EXEC, WATCH and related commands.
     Transactions,
-    /// A cluster's nodes and slots.
+    /// Cluster commands.
     Cluster,
-    /// Rate limits.
+    /// Rate limit commands.
     Limits,
 }
 
@@ -195,9 +195,9 @@ pub struct Keys {
 impl Keys {
     /// The command has no keys.
     pub const NONE: Self = Self::range(0, 0, 0);
-    /// The first argument.
+    /// The first argument is the only key.
     pub const ONE: Self = Self::range(1, 1, 1);
-    /// The first two arguments.
+    /// The first two arguments are keys.
     pub const TWO: Self = Self::range(1, 2, 1);
     /// All arguments are keys.
     pub const ALL: Self = Self::range(1, -1, 1);
@@ -235,7 +235,7 @@ impl Keys {
         self.first == self.last && self.counted == 0 && self.search.is_none()
     }
 
-    /// Whether no call has a key.
+    /// Whether the command never takes a key.
     pub const fn is_none(self) -> bool {
         self.first == 0 && self.is_single()
     }
@@ -335,7 +335,7 @@ impl CommandSpec {
         (std::ptr::from_ref(self) as usize - start) / size_of::<Self>()
     }
 
-    /// Whether a call may have that many arguments.
+    /// Whether the command's arity allows `args` arguments, including its name.
     pub const fn takes(&self, args: usize) -> bool {
         if self.arity >= 0 { args == self.arity as usize } else { args >= -self.arity as usize }
     }

@@ -179,7 +179,7 @@ pub(super) fn client(settings: Settings) -> Client {
     Client::new(settings)
 }
 
-/// A cache with a limit in MiB.
+/// A test client whose shard has a `maxmemory` of `mib` MiB.
 fn limited(mib: u64, policy: EvictionPolicy) -> Client {
     Client::new(Settings { maxmemory: mib << 20, policy, ..Settings::default() })
 }

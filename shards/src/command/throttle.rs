@@ -123,7 +123,7 @@ fn number(c: &Context<'_>, number: usize) -> Result<u64, CommandError> {
     let canonical = crate::number::unsigned(bytes).and_then(|n| i64::try_from(n).ok());
     let parsed = canonical.or_else(|| std::str::from_utf8(bytes).ok()?.parse().ok());
     let Some(n) = parsed else {
-        /// Bytes of the argument that the message repeats.
+        /// Maximum bytes of an invalid argument that the error message quotes.
         const MAX_DISPLAYED: usize = 128;
         let displayed = String::from_utf8_lossy(&bytes[..bytes.len().min(MAX_DISPLAYED)]);
         let text = format!("Cell error: Store error: Couldn't parse as integer: {displayed}");
@@ -133,7 +133,7 @@ fn number(c: &Context<'_>, number: usize) -> Result<u64, CommandError> {
     u64::try_from(n).map_err(|_| negative)
 }
 
-/// The rate that the arguments ask for.
+/// Builds the rate from CL.THROTTLE's `max_burst`, `count` and `period` arguments.
 fn own_rate(max_burst: u64, count: u64, period: u64) -> Result<Rate, CommandError> {
     let too_large = || {
         let reason = RateError::TooLarge.text();

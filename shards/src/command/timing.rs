@@ -44,7 +44,7 @@ impl Shard {
         });
     }
 
-    /// The size from which a request enters the COMMANDLOG.
+    /// The minimum size of a request that is logged in the COMMANDLOG.
     #[inline]
     pub fn large_request(&self) -> usize {
         self.large[0]

@@ -51,7 +51,7 @@ impl BatchHead {
 pub struct LentPart {
     /// Offset in the encoded records at which the value belongs.
     pub at: usize,
-    /// The value.
+    /// The borrowed value.
     pub value: ExportedBlob,
 }
 
@@ -220,12 +220,12 @@ pub struct Mark {
     len: usize,
 }
 
-/// A sequence of one shard's batches, on their way to or from the journal.
+/// A sequence of one shard's batches, to be written to the journal or read from it.
 #[derive(Debug, Default)]
 pub struct Batches {
     records: Records,
     marks: Vec<Mark>,
-    /// Length of all batches that have ended.
+    /// Total bytes of the batches that have ended.
     ended_bytes: usize,
     /// Borrowed values that are no longer read, to be released by their shard.
     pub returned: Vec<ExportId>,
@@ -244,7 +244,7 @@ impl Batches {
         self.records.len() > self.ended_bytes
     }
 
-    /// Whether there is no batch that has ended.
+    /// Whether no batch has ended yet.
     pub fn is_empty(&self) -> bool {
         self.marks.is_empty()
     }

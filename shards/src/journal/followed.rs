@@ -25,7 +25,7 @@ pub(super) struct FollowedKeys {
 }
 
 impl FollowedKeys {
-    /// Follows these keys of a slot.
+    /// Starts capturing changes to these keys, which are all in `slot`.
     pub(super) fn new(slot: SlotId, keys: Vec<(DbId, Box<[u8]>)>) -> Self {
         Self { slot, keys, changes: Vec::new(), is_invalidated: false }
     }

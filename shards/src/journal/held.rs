@@ -52,7 +52,8 @@ impl HeldSlots {
         !self.numbers.is_empty() && self.holder(slot).is_some()
     }
 
-    /// Whether an operation names this very slot. A lock of all slots means only the shard's own.
+    /// Whether an operation has locked this slot explicitly. A lock of all slots does not count,
+    /// because it covers only the shard's own.
     pub(super) fn is_named(&self, slot: SlotId) -> bool {
         self.of_slot.get(usize::from(slot.get())).is_some_and(|holder| *holder != 0)
     }

@@ -44,7 +44,8 @@ pub enum Record<'a> {
         /// The affected slots.
         slots: SlotRange,
     },
-    /// A user or library has this definition. It concerns every shard and belongs to no slot.
+    /// An ACL user or function library was defined or removed. Applies to every shard and has no
+    /// slot.
     Defined {
         /// The kind of definition.
         section: Section,
@@ -61,7 +62,7 @@ pub enum Record<'a> {
         db: DbId,
         /// The key's slot.
         slot: SlotId,
-        /// The key.
+        /// The key that was set.
         key: &'a [u8],
         /// The new value.
         value: &'a [u8],
@@ -77,7 +78,7 @@ pub enum Record<'a> {
         db: DbId,
         /// The key's slot.
         slot: SlotId,
-        /// The key.
+        /// The key that was set.
         key: &'a [u8],
         /// The collection's type.
         kind: Kind,
@@ -92,7 +93,7 @@ pub enum Record<'a> {
         db: DbId,
         /// The key's slot.
         slot: SlotId,
-        /// The key.
+        /// The key of the changed collection.
         key: &'a [u8],
         /// The kind of change.
         part: Part,
@@ -105,7 +106,7 @@ pub enum Record<'a> {
         db: DbId,
         /// The key's slot.
         slot: SlotId,
-        /// The key.
+        /// The removed key.
         key: &'a [u8],
     },
     /// A key was renamed within its slot, keeping its value and expiry.
@@ -125,7 +126,7 @@ pub enum Record<'a> {
         db: DbId,
         /// The key's slot.
         slot: SlotId,
-        /// The key.
+        /// The key whose expiry changed.
         key: &'a [u8],
         /// The new expiry time, or `None` to persist the key.
         expires: Option<UnixMs>,
@@ -136,7 +137,7 @@ pub enum Record<'a> {
         db: DbId,
         /// The key's slot.
         slot: SlotId,
-        /// The key.
+        /// The key of the changed string.
         key: &'a [u8],
         /// Offset in the value.
         offset: u32,
@@ -148,7 +149,7 @@ pub enum Record<'a> {
 /// Error from decoding or applying a record whose checksum is valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RecordError {
-    /// A kind, a type or a flag that this release does not know.
+    /// The record has a kind, type or flag that this release does not know.
     Unknown {
         /// The record's kind.
         kind: u8,

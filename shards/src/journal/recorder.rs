@@ -41,8 +41,9 @@ pub struct Recorder {
 
 /// While this guard exists, RENAME journals the whole value instead of a [`Record::Renamed`].
 ///
-/// That record can only be loaded if the snapshot has both keys from the same side of it. A guard is
-/// therefore needed whenever a snapshot of any node that loads these records may be within a slot.
+/// That record can only be loaded if the snapshot captured both keys before the rename, or both
+/// after it. A guard is therefore needed whenever a snapshot of any node that loads these records
+/// may be partway through a slot.
 #[derive(Clone, Debug, Default)]
 pub struct WholeValues(Arc<()>);
 
@@ -255,7 +256,7 @@ impl Recorder {
         self.batches.records().append(records);
     }
 
-    /// Whether something has changed since the last batch ended.
+    /// Whether any change was recorded since the last batch ended.
     #[inline]
     pub fn is_open(&self) -> bool {
         self.batches.is_open()

@@ -55,7 +55,7 @@ pub enum Verdict {
 /// A verdict, and the bucket's state after it.
 #[derive(Clone, Copy, Debug)]
 pub struct Decision<'r> {
-    /// The verdict.
+    /// Whether the hit is admitted, or why not.
     pub verdict: Verdict,
     /// The bucket's handle. `None` if it is full and therefore not stored.
     pub place: Option<BucketHandle>,

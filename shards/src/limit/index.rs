@@ -62,7 +62,7 @@ impl Index {
         Self { segments: vec![Segment::default(); 1 << SEGMENT_BITS].into() }
     }
 
-    /// Bytes in use.
+    /// Bytes of memory that the index uses.
     pub(super) fn memory(&self) -> usize {
         let entries = self.segments.iter().map(|segment| segment.entries.len()).sum::<usize>();
         entries * size_of::<u64>() + self.segments.len() * size_of::<Segment>()

@@ -22,7 +22,7 @@ pub struct Policies {
     has_cluster_limits: bool,
 }
 
-/// The limit that a bucket belongs to by its name.
+/// Extracts the limit's name from a bucket name: the part before the first colon.
 #[inline]
 pub(super) fn limit_name(bucket: &[u8]) -> &[u8] {
     &bucket[..bucket.iter().position(|byte| *byte == b':').unwrap_or(bucket.len())]

@@ -10,19 +10,19 @@ use crate::time::Nanos;
 /// Limits with at least this period are saved to disk and copied to a second node.
 const DURABLE_PERIOD: Nanos = Nanos(60 * Nanos::SECOND.0);
 
-/// How a limit counts.
+/// The algorithm of a rate limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Algorithm {
     /// A token bucket: `burst` at once, refilled continuously.
     #[default]
     TokenBucket,
-    /// The current window's count plus a shrinking share of the previous one's.
+    /// A sliding window: the current window's count plus a shrinking share of the previous one's.
     SlidingWindow,
-    /// The exact count of the last period.
+    /// A sliding log: the exact count of the last period.
     SlidingLog,
-    /// A count that restarts at multiples of the period, or at calendar boundaries.
+    /// A fixed window, whose count restarts at multiples of the period or at calendar boundaries.
     FixedWindow,
-    /// Requests in progress. The period is the lifetime of a reservation.
+    /// A limit on concurrent requests. The period is the lifetime of a reservation.
     Concurrency,
 }
 
@@ -47,7 +47,7 @@ pub struct Quota {
     pub burst: u32,
 }
 
-/// Days or months in a time zone.
+/// Calendar boundaries of a fixed window: days or months in a time zone.
 #[derive(Clone, Debug)]
 pub struct Calendar {
     zone: TimeZone,
@@ -131,7 +131,7 @@ impl LimitRule {
         self.overrides.get(bucket).copied().unwrap_or(Some(self.quota))
     }
 
-    /// Time until the fixed window ends that contains this wall clock time.
+    /// Time left in the fixed window that contains the wall clock time `unix_us`.
     pub(super) fn window_left(&self, unix_us: u64) -> Nanos {
         // The previous window was timed by the monotonic clock and may have ended marginally early.
         // Without this slack, the remainder would count as a window of its own.

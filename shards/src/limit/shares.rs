@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use super::policy::limit_name;
 
-/// The number of buckets that each party holds.
+/// Bucket counts per limit, for dividing the table's reserve fairly.
 #[derive(Debug)]
 pub(super) struct Shares {
     reserve: u32,
@@ -37,7 +37,7 @@ impl Shares {
         self.share = self.reserve.div_ceil(self.limits.len() as u32 + 1);
     }
 
-    /// Whether the party of this bucket holds less than its share.
+    /// Whether this bucket's limit holds fewer buckets than its share of the reserve.
     pub(super) fn has_room(&self, bucket: &[u8]) -> bool {
         *self.limits.get(limit_name(bucket)).unwrap_or(&self.unnamed) < self.share
     }

@@ -27,7 +27,7 @@ struct Slot {
 #[derive(Debug, Default)]
 pub(super) struct RejectionSketch {
     slots: Vec<Slot>,
-    /// `MAX_BUCKET_NAME_BYTES` bytes for each slot.
+    /// The bucket names, with `MAX_BUCKET_NAME_BYTES` bytes for each slot.
     names: Vec<u8>,
     /// Rejections since the last recorded one; the weight of the next sample.
     skipped: u32,

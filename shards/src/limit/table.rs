@@ -50,7 +50,7 @@ impl<'a> BucketName<'a> {
         (bytes.len() <= MAX_BUCKET_NAME_BYTES).then_some(Self { bytes, at })
     }
 
-    /// The name.
+    /// The bytes of the bucket name.
     pub fn bytes(&self) -> &'a [u8] {
         self.bytes
     }
@@ -107,7 +107,7 @@ impl BucketEntry {
 struct LongNames {
     names: Vec<Vec<u8>>,
     free: Vec<u32>,
-    /// The capacity of all names.
+    /// Total allocated bytes of all names.
     bytes: usize,
 }
 
@@ -147,11 +147,13 @@ fn are_same(a: &[u8], b: &[u8]) -> bool {
 #[derive(Debug)]
 pub(super) struct Table {
     capacity: u32,
-    /// Finds the index entry of a bucket that is removed. Entries have no room for their hash.
+    /// Rehashes a removed bucket's name to find its index entry. Entries have no room for their
+    /// hash.
     hasher: Hasher,
     index: Index,
     places: Vec<BucketEntry>,
-    /// The entry that was freed last, plus one; 0 for none.
+    /// Head of the free list: the index of the last freed entry plus one, or 0 if the list is
+    /// empty.
     free: u32,
     live: usize,
     /// The clock hand: the next entry that the sweep visits.
@@ -188,7 +190,7 @@ impl Table {
         self.capacity
     }
 
-    /// Bytes in use.
+    /// Bytes of memory that the table uses.
     pub(super) fn memory(&self) -> usize {
         self.index.memory() + size_of_val(&*self.places) + self.long_names.memory()
     }

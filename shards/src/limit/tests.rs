@@ -21,7 +21,8 @@ fn summary(decision: &Decision<'_>) -> (Verdict, Tokens, Nanos) {
 }
 
 proptest! {
-    /// Against unbounded memory, with clients that retry at the first allowed nanosecond.
+    /// Decisions equal those of an unbounded table, for clients that retry at the first allowed
+    /// nanosecond.
     #[test]
     fn dropping_full_buckets_changes_no_decision(
         capacity in 1..12u32,

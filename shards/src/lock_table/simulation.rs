@@ -126,7 +126,7 @@ impl Node {
         true
     }
 
-    /// A command of one key runs at once, unless its slot is locked.
+    /// Simulates a single-key command, which runs at once unless its slot is locked.
     fn touch_one_key(&mut self) {
         let slot = spread(self.random() as u16 % SLOTS_USED);
         let locks = &self.locks[usize::from(self.partition.home(slot).0)];

@@ -24,11 +24,11 @@ pub(super) struct Gather {
     args: OwnedArgs,
     home: ShardId,
     db: DbId,
-    /// The keys of other shards, with their homes.
+    /// The keys that other shards own, each with its shard.
     remote_keys: Vec<(ShardId, Box<[u8]>)>,
     /// The command's reply, once it has run.
     reply: Option<Reply>,
-    /// Keys that are being returned to their homes.
+    /// Keys that are being returned to their owning shards.
     returning: Vec<(ShardId, Box<[u8]>)>,
 }
 
@@ -53,7 +53,7 @@ impl Gather {
         self.remote_keys.iter().map(lift).collect()
     }
 
-    /// Advances to the next stage with the answers to the last one.
+    /// Advances to the next stage with the replies to the previous one.
     pub(super) fn resume(&mut self, replies: Vec<SubReply>, protocol: Protocol) -> Next {
         if self.reply.is_none() {
             return match &replies[..] {

@@ -130,7 +130,7 @@ fn text(reply: &Reply) -> &[u8] {
     text.strip_prefix(b"txt:").unwrap_or(text)
 }
 
-/// INFO of all shards.
+/// Merges the INFO replies of all shards.
 pub(super) fn info(mut replies: Vec<Reply>, protocol: Protocol) -> Reply {
     if let Some(error) = first_error(&mut replies) {
         return error;
@@ -143,7 +143,7 @@ pub(super) fn info(mut replies: Vec<Reply>, protocol: Protocol) -> Reply {
     uninterrupted
 }
 
-/// MEMORY STATS of all shards.
+/// Merges the MEMORY STATS replies of all shards.
 pub(super) fn memory(mut replies: Vec<Reply>, protocol: Protocol) -> Reply {
     if let Some(error) = first_error(&mut replies) {
         return error;

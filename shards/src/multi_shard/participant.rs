@@ -1,6 +1,6 @@
 //! A shard's side of multi-shard operations: acquiring locks and running tasks.
 //!
-//! This module does no I/O. The caller delivers tasks and sends their answers.
+//! This module does no I/O. The caller delivers tasks and sends their replies.
 
 #![forbid(unsafe_code)]
 
@@ -157,7 +157,7 @@ pub struct RunningTask {
     pub op: OpId,
     /// Whether to release the lock when the task ends.
     pub release: bool,
-    /// Whether the coordinator expects an answer.
+    /// Whether the coordinator expects a reply.
     pub wants_reply: bool,
     /// The replies so far.
     replies: Vec<SubReply>,
@@ -264,7 +264,7 @@ impl RunningTask {
         done
     }
 
-    /// The answer of a task that is done.
+    /// Converts a finished task into its reply to the coordinator.
     pub fn into_answer(self) -> TaskReply {
         TaskReply { replies: self.replies, changes: self.changes, wall_us: self.isolation.wall_us }
     }

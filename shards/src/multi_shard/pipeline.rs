@@ -35,7 +35,7 @@ pub struct Pipeline {
     has_buckets: bool,
     /// Expected number of requests per shard.
     for_each_home: usize,
-    /// The replies in request order, once all shards have answered.
+    /// The replies in request order, once all shards have replied.
     merged: Option<Reply>,
     /// Empty lists, kept for reuse.
     spare: Vec<RequestList>,
@@ -136,7 +136,7 @@ impl Pipeline {
         std::mem::take(&mut self.homes).into_iter().map(part).collect()
     }
 
-    /// Merges the shards' answers, given in the order of their sub-commands, into request order.
+    /// Merges the shards' replies, given in the order of their sub-commands, into request order.
     pub(super) fn merge(&mut self, replies: Vec<SubReply>, protocol: Protocol) {
         let mut homes: Vec<Replies> = replies.into_iter().map(Replies::new).collect();
         let mut merged = Reply::new(protocol);
@@ -148,7 +148,7 @@ impl Pipeline {
         self.merged = Some(merged);
     }
 
-    /// Takes the merged replies. `None` until all shards have answered.
+    /// Takes the merged replies. `None` until all shards have replied.
     pub(super) fn take_merged(&mut self) -> Option<Reply> {
         self.merged.take()
     }

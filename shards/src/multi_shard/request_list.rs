@@ -13,7 +13,7 @@ use crate::store::{Blob, KeyHash};
 
 /// Estimated size of a request with a short value.
 const SHORT_REQUEST: usize = 128;
-/// Bytes of replies such as `+OK` and small numbers.
+/// Estimated size of a short reply, such as `+OK` or a small number.
 const SHORT_REPLY: usize = 8;
 /// Maximum buffer size of a pooled list. Larger ones are freed.
 const MAX_POOLED_BYTES: usize = 64 << 10;

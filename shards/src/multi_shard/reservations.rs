@@ -1,4 +1,4 @@
-//! Slots reserved for a blocked client whose keys have several homes.
+//! Slots reserved for a blocked client whose keys belong to several shards.
 //!
 //! Such a client takes its element with an operation, which needs a few round trips. Requests that
 //! arrive meanwhile wait here, outside of the lock table. Only requests that hold no lock anywhere are

@@ -34,7 +34,7 @@ pub(super) struct Scan {
 }
 
 impl Scan {
-    /// Returns `None` if the cursor is not a number.
+    /// Starts a SCAN across shards. Returns `None` if the cursor is not a number.
     pub(super) fn new(
         partition: Partition,
         db: DbId,

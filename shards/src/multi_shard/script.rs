@@ -48,7 +48,7 @@ impl ScriptOp {
         self.go_on().unwrap_or_else(|| self.pause(false))
     }
 
-    /// Continues the current call, or the script, with the answers to the last sub-commands.
+    /// Continues the current call, or the script, with the replies to the last sub-commands.
     pub(super) fn resume(&mut self, replies: Vec<SubReply>, random: u64) -> Next {
         if let Some(mut call) = self.call.take() {
             let protocol = self.protocol();

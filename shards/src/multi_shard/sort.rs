@@ -63,7 +63,7 @@ impl Target {
     }
 
     /// Requests the values of `pattern` from their shards, once for each distinct element. Also
-    /// returns where each element's value will be in the answers.
+    /// returns where each element's value will be in the replies.
     fn fetch(self, pattern: &[u8], elements: &[Vec<u8>]) -> (Parts, Vec<(usize, usize)>) {
         let mut requests: Vec<(ShardId, OwnedArgs)> = Vec::new();
         let mut known = std::collections::BTreeMap::new();
@@ -107,7 +107,7 @@ impl Sort {
         vec![self.target.part(self.target.home(args.at(1)), request)]
     }
 
-    /// Advances to the next stage with the answers to the last one.
+    /// Advances to the next stage with the replies to the previous one.
     pub(super) fn resume(&mut self, sub_replies: Vec<SubReply>, protocol: Protocol) -> Next {
         let mut replies: Vec<_> =
             sub_replies.into_iter().map(|it| it.into_reply(protocol)).collect();

@@ -1,5 +1,5 @@
-//! Commands whose sub-commands depend on earlier answers: RENAME, RENAMENX, COPY, MSETNX, SCAN,
-//! SORT, scripts, and those that gather their keys on one shard.
+//! Commands whose sub-commands depend on earlier replies: RENAME, RENAMENX, COPY, MSETNX, SCAN,
+//! SORT, scripts, and commands that gather their keys on one shard.
 //!
 //! All stages run under the same locks:
 //!
@@ -29,7 +29,7 @@ use super::sort::Sort;
 use super::split::Parts;
 use super::sub_command::{SubCommand, SubReply, Work};
 
-/// A key, its home and its database.
+/// A key with its owning shard and its database.
 #[derive(Clone, Debug)]
 pub(super) struct KeyLocation {
     home: ShardId,
@@ -74,7 +74,7 @@ pub(super) enum StagedCommand {
     Script(ScriptOp),
 }
 
-/// Which command moves or copies.
+/// The command behind a cross-shard key move or copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum MoveKind {
     Rename,
@@ -105,7 +105,8 @@ impl StagedCommand {
         Self::Move { from, to, kind: MoveKind::Copy { replace }, stage: MoveStage::Looking }
     }
 
-    /// Returns `None` for an invalid cursor, so that the SCAN handler reports the error.
+    /// Starts a staged SCAN. Returns `None` for an invalid cursor, so that the SCAN handler reports
+    /// the error.
     pub(super) fn scan(
         partition: Partition,
         db: DbId,

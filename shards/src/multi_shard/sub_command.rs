@@ -1,4 +1,4 @@
-//! The sub-commands of an operation, their execution on a shard, and their answers.
+//! The sub-commands of an operation, their execution on a shard, and their replies.
 
 #![forbid(unsafe_code)]
 
@@ -56,7 +56,7 @@ pub enum Work {
     Pipeline(RequestList),
     /// Runs a command with keys temporarily moved here from other shards.
     Gather {
-        /// The command.
+        /// The command to run.
         spec: &'static CommandSpec,
         /// The command's arguments.
         args: OwnedArgs,
@@ -68,14 +68,14 @@ pub enum Work {
     /// Reads a key's entry. The key remains until `Remove`. Handing over a large value leaves it
     /// empty, which the lock hides.
     Take {
-        /// The key.
+        /// The key whose entry is read.
         key: Box<[u8]>,
         /// Whether a long value is handed over, rather than copied.
         hand_over: bool,
     },
     /// Undoes a `Take`, without allocating.
     Restore {
-        /// The key.
+        /// The key that gets its entry back.
         key: Box<[u8]>,
         /// The entry that was taken.
         entry: Box<MovedEntry>,
@@ -84,7 +84,7 @@ pub enum Work {
     Remove(Box<[u8]>, Option<&'static str>),
     /// Stores an entry that was taken from another key.
     Put {
-        /// The key.
+        /// The destination key.
         key: Box<[u8]>,
         /// The entry to store.
         entry: Box<MovedEntry>,
@@ -93,7 +93,7 @@ pub enum Work {
     },
     /// Stores an entry that was modified on another shard, which has already journaled the change.
     Return {
-        /// The key.
+        /// The key of the modified entry.
         key: Box<[u8]>,
         /// The modified entry.
         entry: Box<MovedEntry>,
@@ -120,13 +120,13 @@ pub enum Work {
 /// A key that is moved to another shard for the duration of one command.
 #[derive(Debug)]
 pub struct Visitor {
-    /// The key.
+    /// The name of the moved key.
     pub key: Box<[u8]>,
     /// The key's entry, or `None` if it does not exist.
     pub entry: Option<Box<MovedEntry>>,
 }
 
-/// The answer to a [`SubCommand`].
+/// The result of a [`SubCommand`].
 #[derive(Debug)]
 pub enum SubReply {
     /// A command's reply.
@@ -310,8 +310,8 @@ fn run_gathered(
 }
 
 impl SubReply {
-    /// The command's reply. Any other answer is a bug and becomes an error reply, which keeps later
-    /// replies aligned.
+    /// Extracts the command's reply. Any other variant is a bug and becomes an error reply, which
+    /// keeps later replies aligned.
     pub(super) fn into_reply(self, protocol: Protocol) -> Reply {
         match self {
             Self::Reply(reply) | Self::Closing(reply) => reply,

@@ -1,4 +1,4 @@
-//! `Send` forms of tasks, answers and replies, for passing them between shards.
+//! `Send` forms of tasks, their results and client replies, for passing them between shards.
 //!
 //! Blobs are reference-counted per thread. Those in arguments and moved entries are handed over,
 //! and those in replies are lent.
@@ -192,7 +192,7 @@ impl ToThread<'_> {
         SendReply { bytes: reply.bytes, blobs, protocol: reply.protocol }
     }
 
-    /// Packs a sub-command's answer.
+    /// Packs a sub-command's result.
     pub fn task_reply(&mut self, sub_reply: SubReply) -> SendTaskReply {
         match sub_reply {
             SubReply::Reply(reply) => SendTaskReply::Reply(self.reply(reply)),
@@ -287,7 +287,7 @@ impl FromThread<'_> {
         Reply { bytes: reply.bytes, blobs, protocol: reply.protocol }
     }
 
-    /// Unpacks a sub-command's answer.
+    /// Unpacks a sub-command's result.
     pub fn task_reply(self, sub_reply: SendTaskReply) -> SubReply {
         match sub_reply {
             SendTaskReply::Reply(reply) => SubReply::Reply(self.reply(reply)),

@@ -40,12 +40,12 @@ impl BigUint {
         self.0.is_empty()
     }
 
-    /// Bits without leading zeros.
+    /// The bit length of the number, without leading zeros.
     pub(super) fn bits(&self) -> i64 {
         self.0.last().map_or(0, |top| self.0.len() as i64 * 64 - i64::from(top.leading_zeros()))
     }
 
-    /// 64 bits from bit `at` on.
+    /// Extracts the 64 bits that start at bit `at`.
     pub(super) fn window(&self, at: i64) -> u64 {
         let (limb, shift) = ((at / 64) as usize, at % 64);
         let low = self.0.get(limb).map_or(0, |limb| limb >> shift);
@@ -59,7 +59,7 @@ impl BigUint {
         whole || at % 64 != 0 && self.window(at / 64 * 64) << (64 - at % 64) != 0
     }
 
-    /// self * factor + carry
+    /// Sets `self` to `self * factor + carry`.
     pub(super) fn scale(&mut self, factor: u64, carry: u64) {
         let mut carry = carry;
         for limb in &mut self.0 {
@@ -149,7 +149,8 @@ impl BigUint {
         }
     }
 
-    /// The quotient, which must be below 2^127, and whether anything remains.
+    /// Divides by `divisor`. Returns the quotient, which must be below 2^127, and whether there is
+    /// a remainder.
     pub(super) fn divided_by(mut self, divisor: &Self) -> (u128, bool) {
         let steps = self.bits() - divisor.bits();
         debug_assert!(steps < 126, "the quotient fits");
@@ -193,8 +194,9 @@ impl BigUint {
     }
 }
 
-/// `high * 2^64 + low` by [`CHUNK`], for `high` below it: two multiplications instead of a
-/// division (Möller and Granlund, Improved division by invariant integers, algorithm 4).
+/// Divides `high * 2^64 + low` by [`CHUNK`], which must exceed `high`. Uses two multiplications
+/// instead of a division (Möller and Granlund, Improved division by invariant integers, algorithm
+/// 4).
 fn by_chunk(high: u64, low: u64) -> (u64, u64) {
     const RECIPROCAL: u64 = (u128::MAX / CHUNK as u128 - (1 << 64)) as u64;
     let estimate = u128::from(RECIPROCAL) * u128::from(high);

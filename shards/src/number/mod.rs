@@ -33,7 +33,7 @@ pub fn decimal(n: i64, into: &mut [u8; 20]) -> &[u8] {
     &into[at..]
 }
 
-/// An integer in its one canonical spelling: no plus, no spaces, no leading zeros, no `-0`.
+/// Parses an integer in canonical form only: no plus sign, spaces, leading zeros or `-0`.
 pub fn integer(text: &[u8]) -> Option<i64> {
     let (negative, digits) = match text {
         [b'-', digits @ ..] => (true, digits),
@@ -54,7 +54,7 @@ pub fn integer(text: &[u8]) -> Option<i64> {
     if negative { 0i64.checked_sub_unsigned(value) } else { i64::try_from(value).ok() }
 }
 
-/// An integer without a sign, in its canonical spelling.
+/// Parses an unsigned integer in canonical form only.
 pub fn unsigned(text: &[u8]) -> Option<u64> {
     if text.is_empty() || text.len() > 20 || (text.len() > 1 && text[0] == b'0') {
         return None;

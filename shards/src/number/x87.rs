@@ -13,7 +13,7 @@ const MANTISSA: i64 = 64;
 const MAX_EXPONENT: i64 = 16_383 - 63;
 /// The exponent of the smallest denormal number. Such numbers print as 0 with 17 decimals.
 const MIN_EXPONENT: i64 = -16_445;
-/// The length from which Redis rejects a number.
+/// The text length at which Redis rejects a floating-point argument as too long.
 const MAX_TEXT: usize = 5 << 10;
 /// Digits after the point that Redis prints.
 const DECIMALS: usize = 17;
@@ -82,7 +82,7 @@ impl X87Float {
         Self::scaled(negative, digits.finish(), scale)
     }
 
-    /// `digits * 10^scale`
+    /// Converts `digits * 10^scale` to the nearest float.
     fn scaled(negative: bool, digits: BigUint, scale: i64) -> Option<Self> {
         let zero = Self { negative, mantissa: 0, exponent: 0 };
         if digits.is_zero() {
@@ -140,7 +140,7 @@ pub fn is_infinity(text: &[u8]) -> bool {
     unsigned.eq_ignore_ascii_case(b"inf") || unsigned.eq_ignore_ascii_case(b"infinity")
 }
 
-/// A hexadecimal number with an optional point and power of two: `1.8p3`.
+/// Parses a hexadecimal float with an optional point and binary exponent, such as `1.8p3`.
 fn hexadecimal(negative: bool, text: &[u8]) -> Option<X87Float> {
     let (digits, mut exponent) = match text.iter().position(|b| matches!(b, b'p' | b'P')) {
         Some(at) => (&text[..at], signed_exponent(&text[at + 1..])?),
@@ -198,7 +198,7 @@ impl std::fmt::Display for X87Float {
     }
 }
 
-/// `n / 2^by` to nearest, ties to even.
+/// Computes `n / 2^by`, rounded to nearest, ties to even.
 fn round_shift(n: u128, by: i64) -> u128 {
     if by >= 128 {
         return 0; // n is below 2^127

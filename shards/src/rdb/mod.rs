@@ -60,11 +60,11 @@ pub enum Value {
     List(Vec<Vec<u8>>),
     /// Set members.
     Set(Vec<Vec<u8>>),
-    /// Members with their scores.
+    /// Sorted set members with their scores.
     SortedSet(Vec<(f64, Vec<u8>)>),
     /// Hash fields.
     Hash(Vec<Field>),
-    /// Entries and consumer groups.
+    /// A stream's entries and consumer groups.
     Stream(Box<Stream>),
     /// The buffer of a Bloom filter or Count-Min sketch of Corelane.
     Sketch(Kind, Vec<u8>),

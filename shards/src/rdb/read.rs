@@ -422,7 +422,7 @@ impl<R: Read> Reader<R> {
         }
     }
 
-    /// The settings, recent message IDs and counters of a stream's idempotent producers.
+    /// Skips the settings, recent message IDs and counters of a stream's idempotent producers.
     pub(super) fn skip_producers(&mut self) -> Outcome<()> {
         self.skip_lengths(2)?;
         for _ in 0..self.length()? {
@@ -435,7 +435,7 @@ impl<R: Read> Reader<R> {
         self.skip_lengths(2)
     }
 
-    /// An optional insert position, and elements with their indexes.
+    /// Skips an array value: an optional insert position, and elements with their indexes.
     fn skip_array(&mut self) -> Outcome<()> {
         let (count, has_insert_position) = (self.length()?, self.length()? != 0);
         self.skip_lengths(has_insert_position.into())?;

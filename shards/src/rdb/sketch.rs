@@ -12,7 +12,7 @@ use crate::store::{Kind, MAX_SKETCH_BYTES};
 const OPCODE_END: u64 = 0;
 const OPCODE_STRING: u64 = 5;
 
-/// Nine characters of six bits each, and a version of ten bits.
+/// The RDB module ID of a sketch type: a name of nine 6-bit characters, and a 10-bit version.
 fn module_id(sketch: Kind) -> u64 {
     let name = if sketch == Kind::Bloom { b"CorelanBF" } else { b"CorelanCM" };
     let digit =

@@ -237,7 +237,7 @@ mod tests {
     /// A stream with one LZF-compressed node, whose entries share a long field name.
     fn compressed_stream(entries: i64) -> Vec<u8> {
         const REPEATS: usize = 100;
-        /// Repeats the previous byte 264 times.
+        /// An LZF back reference that repeats the previous byte 264 times.
         const REPEAT: [u8; 3] = [0xE0, 0xFF, 0];
         fn put_literals(out: &mut Vec<u8>, bytes: &[u8]) {
             for run in bytes.chunks(32) {

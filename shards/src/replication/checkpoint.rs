@@ -9,12 +9,13 @@ const MAGIC: &[u8; 8] = b"CLREPL01";
 
 const _: () = assert!(MAGIC.len() + 4 * 8 + MAX_EPOCHS * 16 + 4 <= CHECKPOINT_BYTES);
 
-/// A journal position with its offset. The journal holds a complete copy from here on.
+/// Ties a journal position to its replication offset. The journal holds a complete copy from here
+/// on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Anchor {
     /// The position in the node's journal.
     pub position: Position,
-    /// The offset in the stream.
+    /// The corresponding offset in the replication stream.
     pub offset: Offset,
 }
 
@@ -33,7 +34,7 @@ impl Anchor {
 /// The content of the file `replication`. It must be on disk before the batches that follow it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Checkpoint {
-    /// The replica map that the node has followed last.
+    /// The ID of the replica map that the node last followed.
     pub map_id: u64,
     /// The anchor and history of the node's copy; `None` while it has no complete one.
     pub copy: Option<(Anchor, History)>,
@@ -54,7 +55,7 @@ impl Checkpoint {
         self.copy.as_ref().map(|(anchor, _)| *anchor)
     }
 
-    /// The bytes of the file.
+    /// Encodes the checkpoint as the bytes of its file.
     pub fn encode(&self) -> Vec<u8> {
         let mut words = vec![self.map_id];
         if let Some((anchor, History { starts, .. })) = &self.copy {
@@ -68,7 +69,7 @@ impl Checkpoint {
         bytes
     }
 
-    /// Reads the file; `None` if it is damaged. Call [`Checkpoint::recover`] next.
+    /// Decodes the checkpoint file; `None` if it is corrupt. Call [`Checkpoint::recover`] next.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (body, sum) = bytes.split_last_chunk()?;
         if crc32c::crc32c(body) != u32::from_le_bytes(*sum) {

@@ -25,7 +25,7 @@ pub(super) const PROPOSAL_RETRY: Nanos = millis(100);
 pub struct NodeIdentity {
     /// The node's number in the cluster.
     pub id: MemberId,
-    /// A random number of this process.
+    /// A random number that identifies this process's copy of the keys.
     pub incarnation: Incarnation,
     /// The hash seed of the stores.
     pub seed: u64,
@@ -60,7 +60,7 @@ impl ClusterView {
         Self { spec: map.spec, set: map.sets[index].clone(), index, map, nodes, has_leader }
     }
 
-    /// Whether a node belongs to another set.
+    /// Whether `node` belongs to another replica set.
     pub(super) fn is_taken(&self, node: MemberId) -> bool {
         self.map.set_of(node).is_some_and(|set| set != self.index)
     }
@@ -86,7 +86,7 @@ pub struct LocalState {
     /// The mode that all shards have reached; `None` while they change it.
     pub mode: Option<StoreMode>,
     /// The last batch that the node confirms: on disk with `durability: always`, otherwise in
-    /// memory. The host holds it back to slow the primary down.
+    /// memory. The host holds this offset back to apply backpressure to the primary.
     pub confirmed: Option<Offset>,
     /// The last batch that a restart would find. A node without a journal reports its end.
     pub durable: Option<Offset>,
@@ -98,9 +98,9 @@ pub struct LocalState {
     pub domain: FailureDomain,
     /// The node's memory.
     pub capacity: Capacity,
-    /// The plan that all shards have reached; `None` while they follow a new one.
+    /// The slot plan that all shards have reached; `None` while they are switching to a new one.
     pub slots: Option<SlotPlan>,
-    /// Whether the stores have no key in the slots that this plan discards.
+    /// Whether the stores have no key in the slots that the current slot plan discards.
     pub is_clean: bool,
 }
 
@@ -120,13 +120,14 @@ pub enum Action {
     Apply(Block),
     /// Journal and apply records of a full resync, in batches of any size.
     Load(Vec<u8>),
-    /// Store a checkpoint without a copy.
+    /// Store a checkpoint which records that the node has no complete copy.
     Invalidate,
     /// Store a checkpoint that ties the journal's current end to this offset.
     Anchor(Offset, History),
     /// Store a checkpoint with the same anchor and this history.
     SaveHistory(History),
-    /// Walk through these slots for the full resync or move with this id, or stop walking.
+    /// Start scanning these slots for the full resync or slot move with this ID; `None` stops the
+    /// scan.
     Walk(Option<(u64, StripeSet)>),
 }
 
@@ -195,7 +196,8 @@ impl Context {
             .push(Action::Propose(MapChange::Set(ReplicaSet { version: version + 1, ..next })));
     }
 
-    /// The set of the next epoch. The old primary leaves the in-sync set unless too few would remain.
+    /// The replica set for the next epoch, with a new primary. The old primary leaves the in-sync
+    /// set unless too few would remain.
     pub(super) fn next_epoch(&self, primary: MemberId, incarnation: Incarnation) -> ReplicaSet {
         let mut next = self.view.set.clone();
         next.in_sync.insert(primary, incarnation);

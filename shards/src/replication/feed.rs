@@ -12,10 +12,11 @@ use crate::time::Nanos;
 
 /// Maximum unconfirmed bytes in flight to one follower.
 pub(super) const WINDOW_BYTES: u64 = if cfg!(test) { 8 << 10 } else { 8 << 20 };
-/// Chunks that may wait for room in the window. The shards pause their walks beyond this.
+/// Maximum bytes of resync chunks queued for the flow control window. Beyond this, the shards pause
+/// their scans.
 const QUEUED_CHUNK_BYTES: u64 = WINDOW_BYTES / 8;
-/// Silence after which a replica leaves the in-sync set. It is shorter than the failover timeout,
-/// so that the primary usually wins when only the link between the two is broken.
+/// How long a replica may be silent before it leaves the in-sync set. Shorter than the failover
+/// timeout, so that the primary usually wins when only the link between the two is broken.
 const SILENCE_TIMEOUT: Nanos = millis(900);
 /// Time without progress after which a replica is stuck.
 const PROGRESS_TIMEOUT: Nanos = millis(3_000);
@@ -27,7 +28,7 @@ const RESYNC_TIMEOUT: Nanos = millis(30_000);
 #[derive(Debug)]
 struct OutgoingResync {
     id: u64,
-    /// Chunks, each with the offset of the last batch before it.
+    /// Queued resync chunks, each with the offset of the last batch before it.
     queue: VecDeque<(Offset, ResyncChunk)>,
     queued_bytes: u64,
     sent_bytes: u64,

@@ -148,7 +148,7 @@ impl Follower {
         }
     }
 
-    /// The primary that takes clients.
+    /// The primary that currently serves clients, if any.
     pub(super) fn serving_primary(&self, now: Nanos) -> Option<MemberId> {
         let (primary, heartbeat) = self.primary?;
         (heartbeat.is_serving && now.since(self.silent_since) < CLIENT_TIMEOUT).then_some(primary)
@@ -176,7 +176,8 @@ fn send_tail(cx: &mut Context, to: MemberId, after: LogPosition) {
     }
 }
 
-/// The set with this node as its primary, if no in-sync process is left and this log is the longest.
+/// The replica set with this node as its primary, if no in-sync process is left and this node's log
+/// is the longest.
 ///
 /// Every in-sync node must report, because any of them may be the only one that kept its tail.
 fn elect_after_total_loss(cx: &Context) -> Option<ReplicaSet> {

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use crate::journal::BatchHead;
 use crate::replica_map::Epoch;
 
-/// Memory of the backlog. A replica that is further behind needs a full resync.
+/// Maximum memory of the replication backlog. A replica that is further behind needs a full resync.
 pub const BACKLOG_BYTES: u64 = if cfg!(test) { 32 << 10 } else { 64 << 20 };
-/// Memory of a block beside its batches.
+/// Memory overhead of a block, in addition to its batches.
 const BLOCK_OVERHEAD: u64 = 128;
 /// Maximum number of epochs that a history remembers. They must fit into a checkpoint.
 pub(super) const MAX_EPOCHS: usize = 24;
@@ -69,7 +69,7 @@ impl Block {
     }
 }
 
-/// Which epoch wrote which offsets of a log.
+/// The epoch history of a log: the offset at which each epoch starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct History {
     /// The first known position of each epoch, oldest first. Never empty.
@@ -123,7 +123,7 @@ impl Log {
         self.history.end
     }
 
-    /// The last batch, whether or not the log is complete.
+    /// The position of the last batch, whether or not the log is complete.
     pub(super) fn tail(&self) -> LogPosition {
         let epoch = self.history.starts.last().map_or(0, |start| start.epoch);
         LogPosition { epoch, offset: self.end() }

@@ -8,7 +8,8 @@ use super::millis;
 use crate::link::MemberId;
 use crate::time::Nanos;
 
-/// Absence after which a spare replaces a member. A restart should not cause a full resync.
+/// How long a member may be absent before a spare replaces it. Long enough that a restart does not
+/// cause a full resync.
 const REPLACE_AFTER: Nanos = millis(30_000);
 /// How long a new primary waits for the status of all spares before it chooses among those it has.
 const DISCOVERY: Nanos = millis(1_000);

@@ -43,7 +43,7 @@ impl FailureDomain {
     }
 }
 
-/// Whether a node can take more keys.
+/// A node's memory use and limit, which decide whether it can take more keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Capacity {
     /// Bytes that the node's keys use.
@@ -72,7 +72,7 @@ pub struct Message {
     pub(super) body: Body,
 }
 
-/// The kinds of messages.
+/// The payload of a replication message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Body {
     /// A node's periodic status, sent to all other nodes.
@@ -88,7 +88,7 @@ pub enum Body {
     /// Starts a full resync: the follower drops its keys. Chunks and batches follow in a single
     /// order.
     Resync(ResyncStart),
-    /// Keys of a full resync.
+    /// A chunk of keys in a full resync.
     Chunk(ResyncChunk),
     /// Records of a slot move, sent from its source to its target.
     MoveData(MoveData),
@@ -109,7 +109,7 @@ pub(super) enum MoveStage {
     Sealed,
 }
 
-/// A piece of the stream of a move.
+/// One message of a slot move's record stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MoveData {
     pub(super) id: u64,
@@ -120,7 +120,8 @@ pub struct MoveData {
     pub(super) records: Vec<u8>,
 }
 
-/// The progress of a move's target. The first one confirms that the target's slots are empty.
+/// The target's acknowledgement of its progress in a slot move. The first one confirms that the
+/// target's slots are empty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MoveAck {
     pub(super) id: u64,
@@ -155,11 +156,11 @@ pub struct Heartbeat {
     /// Send time on the primary's clock.
     pub(super) sent_at: Nanos,
     pub(super) end: Offset,
-    /// Whether the primary takes clients.
+    /// Whether the primary is serving clients.
     pub(super) is_serving: bool,
 }
 
-/// Grants a lease and confirms batches.
+/// A follower's acknowledgement, which grants the primary a lease and confirms batches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ack {
     pub(super) incarnation: Incarnation,
@@ -185,7 +186,7 @@ pub struct ResyncStart {
     pub(super) id: u64,
     /// The primary's hash seed, which decides which chunk a key belongs to.
     pub(super) seed: u64,
-    /// The batches after this position follow.
+    /// The log position at which the resync starts. The primary streams the batches after it.
     pub(super) position: LogPosition,
 }
 
@@ -194,11 +195,11 @@ pub struct ResyncStart {
 pub struct ResyncChunk {
     /// The ID of the resync.
     pub resync: u64,
-    /// The primary's shard.
+    /// Index of the primary's shard that produced the chunk.
     pub shard: u16,
     /// The range of keys that is complete with this chunk. `None` if the chunk continues.
     pub range: Option<(ScanCursor, ScanCursor)>,
-    /// Journal records.
+    /// The chunk's keys, as journal records.
     pub records: Vec<u8>,
 }
 
@@ -208,14 +209,15 @@ impl ResyncChunk {
         self.records.len() as u64 + 64
     }
 
-    /// The chunk's share of [`ScanCursor::END`].
+    /// The width of the chunk's cursor range, out of [`ScanCursor::END`].
     pub(super) fn width(&self) -> u64 {
         self.range.map_or(0, |(from, to)| to.0.saturating_sub(from.0))
     }
 }
 
 impl Message {
-    /// Whether the message can be long. A link keeps these in order, and lets all others overtake them.
+    /// Whether the message can be large. A link keeps bulk messages in order, and lets all others
+    /// overtake them.
     pub fn is_bulk(&self) -> bool {
         use Body::{Batches, Chunk, MoveData, Publish, Resync};
         matches!(self.body, Batches(..) | Resync(_) | Chunk(_) | MoveData(_) | Publish(_))

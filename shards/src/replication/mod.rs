@@ -54,7 +54,8 @@ pub const fn millis(count: u64) -> Nanos {
 const HEARTBEAT_INTERVAL: Nanos = millis(100);
 /// How long an acknowledged heartbeat lets the primary reply, counted from its send time.
 const LEASE: Nanos = millis(800);
-/// Silence after which a replica takes over. The margin over [`LEASE`] covers clock drift.
+/// How long the primary may be silent before a replica takes over. The margin over [`LEASE`] covers
+/// clock drift.
 const FAILOVER_TIMEOUT: Nanos = millis(1_000);
 /// Time without a working primary after which clients are disconnected, so that they try elsewhere.
 const CLIENT_TIMEOUT: Nanos = millis(2_000);

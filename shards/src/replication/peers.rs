@@ -19,7 +19,8 @@ const CLOCK_SAMPLES: usize = 20;
 struct Peer {
     status: Status,
     last_contact: Nanos,
-    /// How far the peer's clock seemed ahead. Delays lower a sample, so the largest is the best.
+    /// Samples of how far the peer's clock is ahead. Network delay lowers a sample, so the largest
+    /// is the most accurate.
     clock_samples: VecDeque<i64>,
 }
 

@@ -15,7 +15,7 @@ use crate::replica_map::{Acknowledge, Epoch, Incarnation, ReplicaSet};
 use crate::stripes::StripeSet;
 use crate::time::Nanos;
 
-/// How long a new primary waits for the next sign of a longer log at another replica.
+/// How long a new primary waits for progress while it fetches a longer log from another replica.
 const FETCH_TIMEOUT: Nanos = millis(500);
 /// Timeout of a handover. After it, the replicas fail over by themselves.
 const HANDOVER_TIMEOUT: Nanos = millis(3_000);
@@ -37,7 +37,7 @@ pub struct Gate {
 enum Phase {
     /// Waits for older leases to expire, and fetches batches that only other replicas have.
     Recovering { leases_expire: Nanos, fetch_until: Nanos },
-    /// The epoch begins at this offset.
+    /// The primary is serving. Holds the offset at which its epoch begins.
     Active(Offset),
     /// The primary has stopped serving this epoch and proposes a successor.
     HandingOver { deadline: Nanos },
@@ -108,12 +108,12 @@ impl Primary {
         self.last_served.is_some_and(|at| now.since(at) < CLIENT_TIMEOUT)
     }
 
-    /// Whether the epoch has begun, and the shards take writes.
+    /// Whether the epoch has begun, and the shards accept writes.
     pub(super) fn is_active(&self, cx: &Context) -> bool {
         matches!(self.phase, Phase::Active(_)) && cx.local.mode == Some(StoreMode::Primary)
     }
 
-    /// Whether the shards walk through their stores for a full resync.
+    /// Whether the shards are scanning their stores for a full resync.
     pub(super) fn is_resyncing(&self) -> bool {
         self.walk.is_some()
     }
@@ -266,7 +266,8 @@ impl Primary {
         }
     }
 
-    /// The feed of a listed copy, if the node still acknowledges under this incarnation.
+    /// The feed of a replica that the map lists, if the node still acknowledges under this
+    /// incarnation.
     fn feed_of(&self, node: MemberId, incarnation: Incarnation) -> Option<&Feed> {
         let feed = self.feeds.get(&node);
         let listed = feed.filter(|feed| feed.ack.incarnation == incarnation);
@@ -282,7 +283,8 @@ impl Primary {
         replicas.map(|(node, incarnation)| (*node, self.feed_of(*node, *incarnation)))
     }
 
-    /// All replicas that are in sync or may become so. `None` is a copy that is gone.
+    /// The feeds of all replicas that are in sync or may become so. Yields `None` for a copy that
+    /// no longer exists.
     fn awaited<'a>(&'a self, cx: &'a Context) -> impl Iterator<Item = Option<&'a Feed>> {
         let listed = self.in_sync(cx).map(|(_, feed)| feed);
         let is_responsive = |feed: &Option<&Feed>| feed.is_none_or(|feed| !feed.is_silent(cx.now));
@@ -412,7 +414,8 @@ impl Primary {
         }
     }
 
-    /// Proposes a replica that has the whole log. It need not wait, since this node has stopped.
+    /// Proposes a replica that has the whole log as the next primary. It need not wait for a lease
+    /// to expire, since this node has stopped serving.
     fn name_successor(&self, cx: &mut Context) {
         let is_final = cx.local.mode == Some(StoreMode::Replica);
         let is_final = Mutant::ServesDuringHandover.replace(is_final, true);

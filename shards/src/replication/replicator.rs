@@ -19,7 +19,7 @@ use crate::time::{Nanos, Now};
 /// others.
 const PAUSE: Nanos = super::millis(200);
 
-/// A node's part in the replica set.
+/// A node's role in its replica set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     /// Executes all commands.
@@ -30,7 +30,7 @@ pub enum Role {
     Spare,
 }
 
-/// Events since the node began to replicate.
+/// Counters of replication events since the node began to replicate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
     /// Times that this node became the primary.
@@ -71,7 +71,7 @@ pub struct Progress {
     pub offset: Option<Offset>,
     /// Batches that this node lacked at the primary's last heartbeat.
     pub lag: u64,
-    /// Progress of this node's full resync, during one.
+    /// Progress of this node's full resync in percent, if one is running.
     pub resync_percent: Option<u8>,
     /// Memory of the backlog.
     pub backlog_bytes: u64,
@@ -218,7 +218,7 @@ impl Replicator {
         }
     }
 
-    /// The link to a node has broken or is new, so messages may have been lost.
+    /// Reports that the link to `peer` has broken or is new, so messages may have been lost.
     pub fn link_reset(&mut self, peer: MemberId) {
         self.next_status = self.cx.now;
         self.mover.link_reset(peer);
@@ -242,7 +242,8 @@ impl Replicator {
         self.cx.broadcast(&Body::Publish(Arc::new(messages)));
     }
 
-    /// A shard could not apply an [`Action::Import`]. Call this before a later plan is reported as reached.
+    /// Reports that a shard could not apply an [`Action::Import`]. Call this before a later plan is
+    /// reported as reached.
     pub fn import_failed(&mut self, is_full: bool) {
         self.mover.import_failed(is_full);
     }
@@ -254,13 +255,14 @@ impl Replicator {
         Some(if is_primary { self.mover.plan(&self.cx) } else { SlotPlan::default() })
     }
 
-    /// Whether the shards should continue their walk.
+    /// Whether the shards should produce more chunks for the current full resync or slot move.
     pub fn wants_chunks(&self) -> bool {
         self.mover.wants_chunks()
             || matches!(&self.state, State::Primary(primary) if primary.feeds.values().any(Feed::wants_chunks))
     }
 
-    /// Adds a chunk of a walk, after all batches that it contains and before all others on its keys.
+    /// Adds a chunk of a resync or slot move. Call this after appending all batches that the chunk
+    /// reflects, and before any later batch that changes its keys.
     pub fn add_chunk(&mut self, chunk: ResyncChunk) {
         if let (State::Primary(primary), Some(chunk)) =
             (&mut self.state, self.mover.add_chunk(chunk))
@@ -269,7 +271,8 @@ impl Replicator {
         }
     }
 
-    /// The stores no longer match the log, for example because a batch could not be applied.
+    /// Reports that the stores no longer match the log, for example because a batch could not be
+    /// applied.
     pub fn invalidate(&mut self) {
         self.cx.invalidate_log();
         if let State::Follower(follower) = &mut self.state {
@@ -343,7 +346,7 @@ impl Replicator {
         }
     }
 
-    /// The node that takes clients, with its epoch. Clients are disconnected when this changes.
+    /// The primary that serves clients, with its epoch. Clients are disconnected when this changes.
     pub fn serving_primary(&self) -> Option<(MemberId, Epoch)> {
         let node = match &self.state {
             State::Follower(follower) => follower.serving_primary(self.cx.now),
@@ -392,7 +395,7 @@ impl Replicator {
         })
     }
 
-    /// The node's part in its replica set.
+    /// The node's role in its replica set.
     pub fn role(&self) -> Role {
         match &self.state {
             State::Primary(_) => Role::Primary,

@@ -15,7 +15,8 @@ use crate::store::{Hasher, ScanCursor};
 #[derive(Debug, Default)]
 struct ShardProgress {
     loaded: Option<(ScanCursor, ScanCursor)>,
-    /// The parts of a chunk that continues. They wait, since a SWAPDB between them would move half a key.
+    /// The parts received so far of a multi-part chunk. They are buffered, since a SWAPDB between
+    /// them would move half a key.
     unfinished: Vec<u8>,
 }
 

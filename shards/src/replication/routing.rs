@@ -16,7 +16,7 @@ use crate::stripes::StripeSet;
 pub struct KnownNode {
     /// The node's announced address.
     pub endpoint: Endpoint,
-    /// Whether this node has a link to it.
+    /// Whether this node has a link to the known node.
     pub is_connected: bool,
 }
 
@@ -76,7 +76,7 @@ impl ClusterTopology {
         self.nodes.get(&primary).filter(|_| primary != self.me)
     }
 
-    /// The error that sends a client to another shard of this node.
+    /// The MOVED error that redirects a client to another shard of this node.
     pub(crate) fn moved_here(&self, slot: SlotId, session: &Session) -> Option<String> {
         let own = &self.nodes.get(&self.me)?.endpoint;
         (!own.shard_ports.is_empty()).then(|| own.moved(slot, self.port_kind(session)))
@@ -98,7 +98,8 @@ impl ClusterTopology {
         }
     }
 
-    /// Rewrites an encoded MOVED for the client's kind of port. The shard that made it knew no client.
+    /// Rewrites an encoded MOVED error for the client's kind of port, which the shard that produced
+    /// it did not know.
     pub fn readdress(&self, reply: &[u8], session: &Session) -> Option<Vec<u8>> {
         let text = std::str::from_utf8(reply.strip_prefix(b"-MOVED ")?).ok()?;
         let (slot, address) = text.strip_suffix("\r\n")?.split_once(' ')?;
@@ -109,10 +110,10 @@ impl ClusterTopology {
     }
 }
 
-/// One shard's part in a cache that is sharded, or has been.
+/// One shard's slot routing state in a cache that is sharded, or has been.
 ///
-/// A command is *admitted* by the shard of its client, and *executed* by the home of its keys. A slot
-/// is admitted only while all shards of the node execute it.
+/// A command is *admitted* by the shard of its client, and *executed* by the shard that owns its
+/// keys. A slot is admitted only while all shards of the node execute it.
 #[derive(Debug)]
 pub struct SlotRouting {
     /// The owners of the slots and their addresses.
@@ -125,6 +126,6 @@ pub struct SlotRouting {
     pub executed: StripeSet,
     /// Whether this node serves clients as a primary.
     pub is_primary: bool,
-    /// Encoded messages of PUBLISH that the other nodes are to get.
+    /// Encoded PUBLISH messages to be forwarded to the other nodes.
     pub published: Vec<u8>,
 }

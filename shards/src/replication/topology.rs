@@ -70,7 +70,7 @@ impl Topology {
     }
 }
 
-/// For each in-sync replica, one more than the journal position that it has confirmed.
+/// The journal position that each in-sync replica has confirmed, stored plus one.
 #[derive(Debug, Default)]
 pub struct ConfirmedPositions([AtomicU64; MAX_REPLICAS]);
 
@@ -93,11 +93,11 @@ impl ConfirmedPositions {
 /// One shard's view of replication, while its node is the primary.
 #[derive(Debug)]
 pub struct ShardReplication {
-    /// The replica set.
+    /// The topology of the node's replica set.
     pub topology: Arc<Topology>,
     /// The progress of the in-sync replicas.
     pub confirmed: Arc<ConfirmedPositions>,
-    /// Counts how often the shard has numbered its changes.
+    /// Number of times that the shard has ended a batch.
     pub batch_ends: u64,
     /// The node's journal position when the shard last ended a batch.
     pub end: Position,

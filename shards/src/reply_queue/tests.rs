@@ -163,7 +163,8 @@ enum Op {
     Hello(bool),
 }
 
-/// Lengths of plain bytes, each with a long value behind it or not.
+/// The shape of a test reply: lengths of plain byte runs, each optionally followed by a large
+/// value.
 type Body = Vec<(usize, Option<usize>)>;
 
 fn bodies() -> impl Strategy<Value = Body> {
@@ -182,7 +183,7 @@ fn ops() -> impl Strategy<Value = Op> {
     ]
 }
 
-/// A reply of that shape whose bytes differ from those of any other.
+/// Encodes a reply with the shape `body`, whose bytes differ from those of any other reply.
 fn encode(reply: &mut Reply, body: &Body, tag: &mut u8, store: &Store) {
     for (len, long) in body {
         *tag = tag.wrapping_add(1);

@@ -246,7 +246,8 @@ unsafe extern "C-unwind" fn setresp(lua: *mut lua_State) -> c_int {
     }
 }
 
-/// Validates and ignores the flags: every change is journaled and replicated.
+/// `redis.set_repl`: validates and ignores the flags, because every change is journaled and
+/// replicated.
 unsafe extern "C-unwind" fn set_repl(lua: *mut lua_State) -> c_int {
     // SAFETY: as above.
     unsafe {

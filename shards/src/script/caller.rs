@@ -1,4 +1,5 @@
-//! The client of a script, where ACL rules restrict it or MONITOR and tracking observe it.
+//! The client context of a script, needed when ACL rules restrict the client or MONITOR and
+//! tracking observe it.
 
 #![forbid(unsafe_code)]
 

@@ -121,7 +121,7 @@ thread_local! {
     static CURRENT: Cell<*mut Exchange> = const { Cell::new(ptr::null_mut()) };
 }
 
-/// The exchange of the script that runs; never kept across [`suspend`].
+/// The [`Exchange`] of the running script. The pointer must not be kept across [`suspend`].
 #[inline]
 pub(super) fn current() -> *mut Exchange {
     CURRENT.get()

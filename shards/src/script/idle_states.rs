@@ -21,7 +21,7 @@ pub(super) struct IdleStates {
     /// Each state with the time since which it is idle, oldest first.
     states: VecDeque<(Engine, Nanos)>,
     now: Nanos,
-    /// The last time that [`Self::expire`] has returned.
+    /// The timer deadline that [`Self::expire`] last returned.
     timer: Nanos,
 }
 

@@ -34,7 +34,10 @@ pub(super) enum Item<'a> {
 }
 
 impl Item<'_> {
+    /// Reads the value at a stack index.
+    ///
     /// # Safety
+    ///
     /// `index` is a positive index of the stack, and the value stays there for the item's lifetime.
     unsafe fn at(state: *mut lua_State, index: c_int) -> Self {
         // SAFETY: each accessor matches the type, so none converts the value or raises an error.
@@ -138,7 +141,7 @@ fn reserve_level(state: *mut lua_State) -> Result<c_int, Failed> {
     }
 }
 
-/// Lets `visit` read a value.
+/// Pushes a Lua value on the stack, and passes it to `visit` as an [`Item`].
 pub(super) fn read(
     lua: &Lua,
     value: &Value,

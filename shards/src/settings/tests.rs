@@ -1,4 +1,4 @@
-//! Setting parameters and reading them back.
+//! Tests of setting CONFIG parameters and reading them back.
 
 use super::*;
 
@@ -20,7 +20,7 @@ fn bytes_have_units() {
     }
 }
 
-/// Existing deployment scripts set save points.
+/// The `save` parameter must be accepted, because existing deployment scripts set it.
 #[test]
 fn save_points_are_parsed_and_displayed() {
     let save = parameter("save").unwrap();
@@ -70,7 +70,8 @@ fn set_values_read_back() {
     }
 }
 
-/// Remote clients may still be connected, or reach other ports.
+/// A node that was once exposed keeps its password, because remote clients may still be connected
+/// or reach other ports.
 #[test]
 fn a_once_exposed_node_keeps_its_password() {
     let mut settings = Settings::default();

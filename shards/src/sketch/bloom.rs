@@ -35,7 +35,7 @@ pub enum BloomError {
 pub struct Options {
     /// The greatest probability of a false positive.
     pub error_rate: f64,
-    /// Items of the first layer.
+    /// Capacity of the first layer, in items.
     pub capacity: u64,
     /// The growth of the capacity from layer to layer; 0 if the filter does not scale.
     pub expansion: u32,
@@ -125,7 +125,7 @@ pub struct Filter<'a> {
 }
 
 impl<'a> Filter<'a> {
-    /// Opens a buffer; `None` if it is not a whole filter.
+    /// Validates a buffer as a Bloom filter; `None` if it is malformed or incomplete.
     pub fn open(buffer: &'a [u8]) -> Option<Self> {
         let mut header = Bytes(buffer);
         let (error_rate, expansion) = (f64::from_bits(header.u64()?), header.u32()?);

@@ -20,18 +20,18 @@ pub struct Dimensions {
 }
 
 impl Dimensions {
-    /// An estimate exceeds the true count by more than `error` times the total count with at most
-    /// this probability.
+    /// The dimensions for which an estimate exceeds the true count by more than `error` times the
+    /// total count with at most this `probability`.
     pub fn for_error(error: f64, probability: f64) -> Self {
         Self { width: (2.0 / error).ceil() as u32, depth: (-probability.log2()).ceil() as u32 }
     }
 
-    /// The length of the buffer.
+    /// Size in bytes of a sketch with these dimensions.
     pub fn bytes(self) -> usize {
         (self.width as usize * self.depth as usize).saturating_mul(4).saturating_add(HEADER_BYTES)
     }
 
-    /// The first bytes of the buffer.
+    /// Encodes the dimensions as the first bytes of a sketch's buffer.
     pub fn encode(self) -> Vec<u8> {
         [self.width, self.depth].map(u32::to_le_bytes).concat()
     }
@@ -49,7 +49,7 @@ pub struct Counters<'a> {
 }
 
 impl<'a> Counters<'a> {
-    /// Opens a buffer; `None` if it is not a whole sketch.
+    /// Validates a buffer as a Count-Min sketch; `None` if it is malformed or incomplete.
     pub fn open(buffer: &'a [u8]) -> Option<Self> {
         let mut rest = Bytes(buffer);
         let dimensions = Dimensions { width: rest.u32()?, depth: rest.u32()? };

@@ -13,7 +13,7 @@ use super::memory::slab::{SLAB_PTR_BITS, SlabPtr};
 /// A key's slot, and the hash bits that locate it within the slot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KeyHash {
-    /// The slot.
+    /// The key's hash slot.
     pub slot: SlotId,
     tag: Tag,
 }
@@ -32,7 +32,7 @@ impl KeyHash {
     /// Bits of [`KeyHash::short`].
     pub const SHORT_BITS: u32 = TAG_BITS + 14;
 
-    /// Slot and tag in one word, for tables beside the store.
+    /// Packs the slot and tag into one word, for hash tables outside the store.
     pub fn short(self) -> u64 {
         u64::from(self.slot.get()) << TAG_BITS | u64::from(self.tag().0)
     }
@@ -74,7 +74,7 @@ impl DbGeneration {
 /// A key with its hash.
 #[derive(Clone, Copy, Debug)]
 pub struct Key<'a> {
-    /// The key.
+    /// The key's bytes.
     pub bytes: &'a [u8],
     /// The key's slot and hash.
     pub at: KeyHash,
@@ -119,7 +119,7 @@ impl Hasher {
         (hash >> 32) as u32
     }
 
-    /// A key with its hash.
+    /// Hashes `bytes` into a [`Key`].
     pub fn key<'a>(&self, bytes: &'a [u8]) -> Key<'a> {
         Key { bytes, at: self.hash(bytes), hint: EntryHint::default() }
     }

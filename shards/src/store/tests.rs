@@ -64,7 +64,8 @@ fn ops() -> impl Strategy<Value = Op> {
     ]
 }
 
-/// Short keys, keys past 255 bytes, keys past 4 KiB, and a third with one hash tag.
+/// The `n`th test key. Keys are short, longer than 255 bytes or longer than 4 KiB, and a third of
+/// them share one hash tag.
 fn key_of(n: u16) -> Vec<u8> {
     match n % 8 {
         0 => format!("{n}{}", "k".repeat(300)).into_bytes(),

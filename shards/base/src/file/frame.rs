@@ -63,11 +63,12 @@ pub struct FrameHead {
     pub len: u32,
     /// The frame's number, counted from 1 over all segments.
     pub sequence: u64,
-    /// The last frame known to be durable when this one was written.
+    /// Sequence number of the last frame known to be durable when this frame was written.
     pub synced: u64,
     /// Position of the first batch that starts in the payload, or of the next batch if none does.
     pub position: Position,
-    /// Payload offset of that batch, or the payload length if no batch starts here.
+    /// Payload offset of the batch at `position`, or the payload length if no batch starts in this
+    /// frame.
     pub batch_at: u32,
 }
 

@@ -72,7 +72,7 @@ pub enum HeaderError {
     BadMagic,
     /// The header does not match its checksum.
     Damaged,
-    /// The file has this newer format version, or unknown flags.
+    /// The file has a newer format version (the given one), or unknown flags.
     Version(u16),
     /// The file kind is not the expected one.
     Kind,
@@ -111,7 +111,7 @@ impl FileHeader {
         bytes.try_into().expect("8 + 4 + 2 + 2 + 5 * 8 + 4 + 4 bytes")
     }
 
-    /// Reads the header of a file that should be of this kind.
+    /// Decodes a file header and checks that its file kind is `kind`.
     ///
     /// # Errors
     /// Fails if the header is missing, corrupt, too new or of another kind.

@@ -33,7 +33,7 @@ impl Position {
     }
 }
 
-/// Reads little-endian numbers off the front of some bytes.
+/// A cursor that reads little-endian numbers from a byte slice.
 pub struct Bytes<'a>(pub &'a [u8]);
 
 impl<'a> Bytes<'a> {

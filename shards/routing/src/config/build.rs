@@ -38,13 +38,13 @@ pub enum BuildError {
     Dangling(&'static str),
     /// Two items of one kind have the same name.
     Twice(&'static str, String),
-    /// Listeners of one port that speak different protocols.
+    /// Listeners on this port use different protocols.
     Protocols(u16),
     /// An invalid route path.
     Path(String, RoutePathError),
     /// An invalid rate limit.
     Rate(String, RateError),
-    /// Weights of one rule that add up to more than 32 bits.
+    /// The backend weights of a rule sum to more than `u32::MAX`.
     Weights(String),
     /// The configuration exceeds the size limits of the archive.
     TooLarge(String),

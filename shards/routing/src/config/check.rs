@@ -10,7 +10,10 @@ use super::tables::{ArchivedConfig, ArchivedHashEntry, ArchivedRange, HostKind, 
 type Check = Result<(), &'static str>;
 
 impl ArchivedConfig {
+    /// Checks that every index in the archive is in range.
+    ///
     /// # Errors
+    ///
     /// Names the table with an invalid reference.
     pub(super) fn check(&self) -> Check {
         ensure(std::str::from_utf8(&self.text).is_ok(), "text")?;

@@ -55,7 +55,7 @@ pub(crate) fn build(hashes: &[u64]) -> Vec<HashEntry> {
     table
 }
 
-/// The row with that hash for which `is` holds.
+/// Looks up `hash`, and returns the row that satisfies the predicate `is`.
 pub(crate) fn find(
     table: &[ArchivedHashEntry],
     hash: u64,

@@ -20,7 +20,7 @@ pub struct ConfigInput {
     pub listeners: Vec<Listener>,
     /// The routes in order of precedence: among equal matches, the first wins.
     pub routes: Vec<Route>,
-    /// Ports of services.
+    /// The backends, one per Service port.
     pub backends: Vec<Backend>,
     /// Rate limits, with unique names.
     pub limits: Vec<Limit>,
@@ -119,7 +119,7 @@ impl Default for Path {
     }
 }
 
-/// A port of a service.
+/// A backend: one port of a Service, with its endpoints and policies.
 #[derive(Clone, Debug, Default)]
 pub struct Backend {
     /// The backend's `namespace/name:port`.
@@ -136,7 +136,7 @@ pub struct Backend {
     pub health_check: Option<HealthCheck>,
     /// Node-wide limit of parallel requests, if any.
     pub max_requests: Option<u32>,
-    /// The queue for requests above that limit, if any.
+    /// The queue for requests above `max_requests`, if any.
     pub queue: Option<RequestQueue>,
     /// The retry policy, in addition to the built-in retries.
     pub retry: Option<Retry>,
@@ -144,7 +144,7 @@ pub struct Backend {
     pub announces: Option<Announcement>,
     /// The circuit breaker's settings, if any.
     pub trip: Option<Trip>,
-    /// How long a new endpoint gets fewer requests than the others.
+    /// The slow-start duration, during which a new endpoint gets fewer requests than the others.
     pub slow_start: Option<Nanos>,
     /// The key for [`Balance::ConsistentHash`]. Defaults to the client's address.
     pub hash_key: Option<Key>,
@@ -192,7 +192,7 @@ pub struct HealthCheck {
 pub struct Limit {
     /// The limit's name, unique on the node.
     pub name: String,
-    /// Tokens each period.
+    /// Tokens added per period.
     pub tokens: u64,
     /// The refill period.
     pub period: Nanos,
@@ -206,10 +206,10 @@ pub struct Limit {
     pub options: super::limits::LimitOptions,
 }
 
-/// A part of a bucket's name.
+/// A request attribute that is part of a rate limit's bucket key, or of a consistent hash key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Key {
-    /// The client's network, with these prefix lengths.
+    /// The client's IP address, truncated to these prefix lengths.
     ClientAddress {
         /// IPv4 prefix length, 1 to 32.
         v4: u8,

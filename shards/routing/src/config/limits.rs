@@ -4,7 +4,7 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// The field `algorithm`.
+/// The algorithm of a rate limit (`algorithm` in the manifest).
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Algorithm {
     /// The algorithm `tokenBucket`.
@@ -20,7 +20,7 @@ pub enum Algorithm {
     Concurrency,
 }
 
-/// The fields `scope` and `consistency`.
+/// The nodes that share a rate limit's buckets (`scope` and `consistency` in the manifest).
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Scope {
     /// Each node counts separately (`scope: node`).
@@ -33,7 +33,7 @@ pub enum Scope {
     Eventual,
 }
 
-/// `period: day` or `period: month`.
+/// Calendar alignment of a fixed window (`period: day` or `period: month`).
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct Calendar {
     /// The IANA name of the time zone.
@@ -54,7 +54,7 @@ pub struct Override {
 /// Options of a rate limit. The default is a plain token bucket on each node.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct LimitOptions {
-    /// How the limit counts.
+    /// The rate limiting algorithm.
     pub algorithm: Algorithm,
     /// The nodes that share the limit's buckets.
     pub scope: Scope,

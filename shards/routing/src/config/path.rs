@@ -26,7 +26,7 @@ pub enum RoutePathError {
     DotSegment(Option<String>),
     /// The path has a `.` or `..` segment that only some servers would recognize.
     HiddenDots,
-    /// An encoded NUL.
+    /// The path contains a percent-encoded NUL.
     Nul,
 }
 
@@ -65,7 +65,7 @@ fn is_path(text: &str) -> bool {
         && has_path_characters(text)
 }
 
-/// Characters of a path and whole escapes (RFC 3986 section 3.3).
+/// Whether `text` has only path characters and complete percent-encodings (RFC 3986 section 3.3).
 fn has_path_characters(text: &str) -> bool {
     let mut parts = text.split('%');
     let plain = |c: char| c.is_ascii_alphanumeric() || "/-._~!$&'()*+,;=:@".contains(c);

@@ -19,15 +19,15 @@ pub struct RouteRow<'a> {
     pub port: PortId,
     /// The host pattern: `example.com`, `*.example.com`, or `*` for all names.
     pub host: String,
-    /// The path.
+    /// The path, prefix or regular expression to match.
     pub path: &'a str,
     /// Gateway API's path type: `Exact`, `PathPrefix` or `RegularExpression`.
     pub path_type: &'static str,
     /// The required method, if any.
     pub method: Option<&'a str>,
-    /// Headers by name and value, or regular expression.
+    /// Required headers: name, and exact value or regular expression.
     pub headers: Vec<(&'a str, &'a str)>,
-    /// Parameters of the query by name and value.
+    /// Required query parameters: name and value.
     pub params: Vec<(&'a str, &'a str)>,
     /// The rule that handles matching requests.
     pub rule: RuleId,

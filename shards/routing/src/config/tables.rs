@@ -11,7 +11,7 @@ use super::filters::Filters;
 /// The null row index.
 pub(crate) const NONE: u32 = u32::MAX;
 
-/// Rows `start..start + len` of a table, or that piece of the text.
+/// The range `start..start + len`: rows of a table, or bytes of the archive's string buffer.
 #[derive(Archive, Serialize, Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Range {
     pub(crate) start: u32,
@@ -27,7 +27,7 @@ pub struct Config {
     pub(crate) text: Vec<u8>,
     pub(crate) ports: Vec<Port>,
     pub(crate) listeners: Vec<Listener>,
-    /// Lengths of wildcard patterns, of each listener in descending order.
+    /// Lengths of the wildcard hostname patterns, in descending order for each listener.
     pub(crate) lengths: Vec<u32>,
     pub(crate) hosts: Vec<Host>,
     pub(crate) host_table: Vec<HashEntry>,
@@ -36,7 +36,7 @@ pub struct Config {
     pub(crate) matches: Vec<RouteMatch>,
     pub(crate) field_matches: Vec<FieldMatch>,
     pub(crate) field_patterns: Vec<FieldPattern>,
-    /// Regular expressions, each once.
+    /// The distinct regular expressions, as ranges of `text`.
     pub(crate) patterns: Vec<Range>,
     pub(crate) rules: Vec<Rule>,
     pub(crate) filters: Vec<Filters>,
@@ -97,7 +97,7 @@ pub(crate) struct Listener {
     pub(crate) name: Range,
     pub(crate) hostname: Range,
     pub(crate) kind: HostKind,
-    /// The host for all other names, or [`NONE`].
+    /// Row of the catch-all host, or [`NONE`].
     pub(crate) any: u32,
     pub(crate) wildcard_lengths: Range,
 }
@@ -237,7 +237,7 @@ pub(crate) struct Backend {
     /// Maximum number of queued requests.
     pub(crate) max_pending: u32,
     pub(crate) pending_timeout_ns: u64,
-    /// The attempts of the retry policy; 0 without one.
+    /// Maximum retries of the retry policy; 0 if the backend has none.
     pub(crate) retry_attempts: u32,
     pub(crate) retry_statuses: Range,
     pub(crate) retry_budget_percent: u32,
@@ -264,7 +264,7 @@ pub(crate) struct HealthCheck {
     pub(crate) passes: u32,
 }
 
-/// IPv4 as an IPv6-mapped address.
+/// The address of a backend endpoint. IPv4 is stored as an IPv4-mapped IPv6 address.
 #[derive(Archive, Serialize, Clone, Copy, Debug)]
 pub(crate) struct Endpoint {
     pub(crate) address: [u8; 16],
@@ -292,7 +292,7 @@ pub(crate) struct Limit {
 
 #[derive(Archive, Serialize, Clone, Copy, Debug)]
 pub(crate) enum Key {
-    /// The client's network, with these prefix lengths.
+    /// The client's IP address, truncated to these prefix lengths.
     ClientAddress {
         v4: u8,
         v6: u8,

@@ -38,7 +38,7 @@ pub fn normalize<'a>(path: &'a [u8], scratch: &'a mut Vec<u8>) -> Result<&'a [u8
     Ok(scratch)
 }
 
-/// Whether there is a percent sign, or a segment that begins with a dot.
+/// Whether `path` may need normalizing: it has a percent sign, or a segment that begins with a dot.
 fn needs_work(path: &[u8]) -> bool {
     let mut after_slash = false;
     path.iter().any(|byte| {
@@ -48,7 +48,8 @@ fn needs_work(path: &[u8]) -> bool {
     })
 }
 
-/// RFC 3986 sections 6.2.2.1 and 6.2.2.2.
+/// Decodes percent-encoded unreserved characters and upper-cases other encodings (RFC 3986 sections
+/// 6.2.2.1 and 6.2.2.2).
 pub(crate) fn decode(path: &[u8], out: &mut Vec<u8>) {
     let mut rest = path;
     while let [first, tail @ ..] = rest {
@@ -73,7 +74,7 @@ fn digit(byte: u8) -> Option<u8> {
     (byte as char).to_digit(16).map(|digit| digit as u8)
 }
 
-/// RFC 3986 section 2.3.
+/// Whether `byte` is an unreserved URI character (RFC 3986 section 2.3).
 fn is_unreserved(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || b"-._~".contains(&byte)
 }

@@ -5,12 +5,12 @@
 
 #![forbid(unsafe_code)]
 
-/// Whether the first parameter of that name has that value. Nothing is copied.
+/// Whether the first query parameter called `name` has `value`. Does not allocate.
 pub(super) fn has(query: &[u8], name: &[u8], value: &[u8]) -> bool {
     values(query, name).next().is_some_and(|there| is(there, value))
 }
 
-/// The values of all parameters of that name, still encoded.
+/// The values of all query parameters called `name`, still percent-encoded.
 pub fn values<'a>(query: &'a [u8], name: &[u8]) -> impl Iterator<Item = &'a [u8]> {
     let pairs = query.split(|byte| *byte == b'&').map(|pair| {
         let at = pair.iter().position(|byte| *byte == b'=').unwrap_or(pair.len());

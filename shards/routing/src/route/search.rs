@@ -152,7 +152,8 @@ fn exact<'a>(
     place(config, number, hash, PathKind::Exact, path)
 }
 
-/// The longest prefix. Walks the path once, as deep as this host's prefixes go.
+/// Finds the host's longest matching path prefix. Scans the path once, only as deep as the host's
+/// prefixes go.
 fn prefix<'a>(
     config: &'a ArchivedConfig,
     number: u32,

@@ -15,7 +15,7 @@ fn draft(routes: Vec<Route>) -> ConfigInput {
     ConfigInput { listeners, routes, ..ConfigInput::default() }
 }
 
-/// A route whose rules have one match each; rules are called by their text:
+/// Builds a route with one match per rule. Each rule is named by its text,
 /// `METHOD PATH name=value ?name=value`, where a path is `=/exact` or `/prefix`.
 fn route(hostnames: &[&str], rules: &[&str]) -> Route {
     Route {
@@ -45,7 +45,7 @@ fn rule(text: &str) -> Rule {
     Rule { name: Some(text.into()), matches: vec![one], ..Rule::default() }
 }
 
-/// A request as text: `METHOD host/path?query name=value`.
+/// Routes a request given as text: `METHOD host/path?query name=value`.
 fn ask(config: &CompiledConfig, port: u32, text: &str) -> Result<RuleId, NoRoute> {
     let mut words = text.split(' ');
     let (method, target) = (words.next().expect("a method"), words.next().expect("a target"));

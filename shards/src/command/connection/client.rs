@@ -16,7 +16,7 @@ use crate::command::{CommandError, ConnStats, Context, Flow, Shard};
 
 type Done = Result<(), CommandError>;
 
-/// Accepts only printable ASCII without spaces.
+/// Validates a client name or attribute: only printable ASCII without spaces is accepted.
 pub(crate) fn valid_name<'a>(
     name: &'a [u8],
     error_message: &'static str,

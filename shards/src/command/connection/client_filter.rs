@@ -16,7 +16,7 @@ use crate::tracking::{Tracker, TrackingMode};
 
 /// Valkey's letters in the `flags` field, a superset of ours.
 const FLAGS: &[u8] = b"ABEIMNOPRSTUbcdeirtux";
-/// Letters of the field `capa`.
+/// Valid letters of the `capa` field in CLIENT LIST.
 const CAPABILITIES: &[u8] = b"r";
 
 /// Values of the TYPE filter. No client has the type `Replication` here.

@@ -12,7 +12,7 @@ use crate::tracking::{Tracker, TrackingMode};
 
 type Done = Result<(), CommandError>;
 
-/// The reply if no shard has the client of REDIRECT.
+/// The error for a CLIENT TRACKING REDIRECT target that no shard has.
 pub(crate) const NO_REDIRECT_TARGET: CommandError =
     CommandError::Text("ERR The client ID you want redirect to does not exist");
 /// Maximum prefixes per client. Each changed key is compared with all of them.

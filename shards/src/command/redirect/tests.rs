@@ -19,7 +19,7 @@ struct Client {
 }
 
 impl Client {
-    /// A client of shard 1 of 3, which owns slots 5462 to 10922.
+    /// Creates a client of shard 1 of 3, which owns slots 5462 to 10922.
     fn new(local: &str) -> Self {
         let shard = Shard::new(Settings::default(), 42, Default::default());
         let shard = shard.in_node(ShardId(1), Partition::new(3).unwrap());

@@ -231,7 +231,7 @@ pub(crate) fn getkeysinslot(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// There is no cluster bus.
+/// CLUSTER LINKS. The list is always empty, because there is no cluster bus.
 pub(crate) fn links(c: &mut Context<'_>) -> Done {
     only_in_cluster(c)?;
     c.reply.array(0);
@@ -255,7 +255,8 @@ pub(crate) fn replicas(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// Slots move atomically, so no client is ever sent an ASK.
+/// ASKING, accepted for compatibility. Slots move atomically, so no client is ever sent an ASK
+/// redirect.
 pub(crate) fn asking(c: &mut Context<'_>) -> Done {
     only_in_cluster(c)?;
     c.reply.ok();

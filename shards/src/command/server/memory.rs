@@ -127,7 +127,7 @@ pub(crate) fn malloc_stats(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// Asks the control thread to trim the heap. Slab memory returns by itself.
+/// MEMORY PURGE: asks the control thread to trim the heap. Slab memory is released automatically.
 pub(crate) fn purge(c: &mut Context<'_>) -> Done {
     c.shard.stats.heap_trim_requests.add(1);
     c.reply.ok();

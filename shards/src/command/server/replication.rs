@@ -1,6 +1,7 @@
 //! ROLE, WAIT, SENTINEL and the replication section of INFO.
 //!
-//! With one primary, clients always reach it, directly or through a relay, so these describe it.
+//! With one primary, clients always reach it, directly or through a relay, so these commands
+//! describe the primary.
 
 #![forbid(unsafe_code)]
 
@@ -98,8 +99,8 @@ pub(super) fn info(c: &Context<'_>, out: &mut String) {
 pub(crate) struct ReplicaWait {
     replicas: i64,
     pub(crate) deadline: Option<Nanos>,
-    /// The shard's count of batch ends when the command ran. The client's writes have a position
-    /// only after the next one.
+    /// Number of batches that the shard had ended when WAIT ran. The client's writes get a journal
+    /// position only when the next batch ends.
     batch_ends: u64,
     position: Option<Position>,
 }

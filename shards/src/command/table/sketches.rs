@@ -1,4 +1,4 @@
-//! Bloom filters and Count-Min sketches. The versions are those of RedisBloom.
+//! Table entries of the Bloom filter and Count-Min sketch commands. The versions are RedisBloom's.
 
 #![forbid(unsafe_code)]
 

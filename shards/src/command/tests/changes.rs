@@ -1,4 +1,4 @@
-//! Changes since the last snapshot, as Valkey counts them.
+//! Tests that changes since the last snapshot are counted as in Valkey.
 
 use super::*;
 use crate::ids::{ShardId, SlotId};

@@ -1,4 +1,4 @@
-//! Connection commands, authentication and CONFIG.
+//! Tests of connection commands, authentication and CONFIG.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! `maxmemory` and eviction.
+//! Tests of `maxmemory` and eviction.
 
 use super::*;
 use crate::ids::ShardId;
@@ -26,7 +26,7 @@ fn memory_limits() {
     assert_eq!(client.run_line("GET k1999").len(), 1_006);
 }
 
-/// An empty shard takes memory, too.
+/// Even an empty shard uses memory, so the lowest `maxmemory` leaves room for no key.
 #[test]
 fn nothing_fits_under_the_lowest_limit() {
     let mut client = Client::new(Settings { maxmemory: 1, ..Settings::default() });

@@ -1,4 +1,4 @@
-//! SCAN, KEYS and RANDOMKEY.
+//! Tests of SCAN, KEYS and RANDOMKEY.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! The error bounds of Bloom filters and Count-Min sketches, and their journal records.
+//! Tests of the error bounds and journal records of Bloom filters and Count-Min sketches.
 
 use super::*;
 use crate::ids::{ShardId, SlotId};

@@ -1,4 +1,4 @@
-//! The command table and COMMAND.
+//! Tests of the command table and COMMAND.
 
 use super::*;
 

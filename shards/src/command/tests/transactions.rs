@@ -1,4 +1,4 @@
-//! MULTI, EXEC and WATCH.
+//! Tests of MULTI, EXEC and WATCH.
 
 use super::*;
 
@@ -134,7 +134,7 @@ fn persist_without_a_ttl_breaks_no_watch() {
     );
 }
 
-/// A quadratic implementation would take hours.
+/// WATCH must scale to very many keys: a quadratic implementation would take hours here.
 #[test]
 fn very_many_keys_can_be_watched() {
     let mut client = Client::new(Settings::default());

@@ -1,4 +1,4 @@
-//! Commands on strings, keys and expiry.
+//! Tests of commands on strings, keys and expiry.
 
 use super::*;
 

@@ -24,7 +24,7 @@ enum Action {
     Increment(i64, Overflow),
 }
 
-/// An integer within a string.
+/// A BITFIELD field: an integer of some width at a bit offset of a string.
 #[derive(Clone, Copy)]
 struct Field {
     offset: usize,

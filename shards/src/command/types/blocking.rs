@@ -50,7 +50,7 @@ fn timeout_at(spec: &CommandSpec, args: &Args<'_>) -> usize {
 }
 
 /// The deadline of a blocking command, if it has one. The outer `None` means that the call does not
-/// wait: it has no BLOCK option, or its own code rejects its timeout.
+/// block: it has no BLOCK option, or its handler will reject the timeout.
 pub fn waits_until(spec: &'static CommandSpec, args: &Args<'_>, now: Now) -> Option<Option<Nanos>> {
     if spec.group == Group::Stream {
         return super::streams::read::deadline(spec, args, now);

@@ -15,7 +15,7 @@ type Done = Result<(), CommandError>;
 
 const NOT_FOUND: CommandError = CommandError::Text("ERR not found");
 const INCOMPLETE: CommandError = CommandError::Text("ERR the filter is incomplete or damaged");
-/// Bytes of one reply of BF.SCANDUMP.
+/// Maximum data bytes in one BF.SCANDUMP reply.
 const CHUNK_BYTES: usize = 1 << 20;
 
 impl From<BloomError> for CommandError {
@@ -24,7 +24,8 @@ impl From<BloomError> for CommandError {
     }
 }
 
-/// The size of the largest filter or sketch: one that exceeds `maxmemory` would evict all keys.
+/// Maximum size of a Bloom filter or Count-Min sketch. One that exceeds `maxmemory` would evict all
+/// keys.
 pub(super) fn max_bytes(c: &Context<'_>) -> usize {
     match c.shard.settings.maxmemory {
         0 => MAX_SKETCH_BYTES,
@@ -220,7 +221,7 @@ pub(crate) fn info(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// The iterator is the offset at which a chunk ends.
+/// BF.SCANDUMP. Its iterator is the byte offset at which a chunk ends.
 pub(crate) fn scandump(c: &mut Context<'_>) -> Done {
     let from = usize::try_from(c.integer(2)?).map_err(|_| CommandError::NotInteger)?;
     let (found, reply) = c.read::<Bloom>(c.key(1))?;

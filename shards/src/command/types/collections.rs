@@ -109,7 +109,7 @@ impl Context<'_> {
         count.and_then(|n| usize::try_from(n).ok()).ok_or(CommandError::NotPositive)
     }
 
-    /// Random numbers for this command.
+    /// A random number generator for this command.
     pub(crate) fn rng(&mut self) -> Rng {
         Rng::new(self.shard.store.random())
     }

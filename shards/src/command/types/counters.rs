@@ -10,7 +10,7 @@ use crate::command::{CommandError, Context};
 type Done = Result<(), CommandError>;
 
 impl Context<'_> {
-    /// An argument as an integer.
+    /// Parses the argument at index `number` as an integer.
     pub(crate) fn integer(&self, number: usize) -> Result<i64, CommandError> {
         number::integer(self.args.at(number)).ok_or(CommandError::NotInteger)
     }

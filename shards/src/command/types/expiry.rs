@@ -21,7 +21,7 @@ pub(crate) enum ExpiryOption {
 }
 
 impl ExpiryOption {
-    /// EX, PX, EXAT or PXAT.
+    /// Returns the constructor for `word` if it is EX, PX, EXAT or PXAT.
     pub(crate) fn of(word: &[u8]) -> Option<fn(usize) -> Self> {
         type Named = (&'static [u8], fn(usize) -> ExpiryOption);
         let options: [Named; 4] = [
@@ -69,7 +69,7 @@ pub(crate) fn absolute(c: &Context<'_>, value: i64, seconds: bool, relative: boo
     if relative { ms.checked_add(c.now.unix_ms().0 as i64) } else { Some(ms) }
 }
 
-/// The conditions of EXPIRE.
+/// The NX, XX, GT and LT options of EXPIRE.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Conditions {
     missing: bool,

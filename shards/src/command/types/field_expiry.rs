@@ -294,7 +294,7 @@ pub(crate) fn hgetdel(c: &mut Context<'_>) -> Done {
     })
 }
 
-/// Encodes the values of some fields, and null for those that are not `there`.
+/// Encodes the values of the requested hash fields, with null for missing ones.
 fn reply_fields<'a>(
     c: &mut Context<'a>,
     fields: Range<usize>,

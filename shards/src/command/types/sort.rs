@@ -23,11 +23,12 @@ const MAX_FETCHED_BYTES: usize = 2 * MAX_VALUE_BYTES;
 /// One step of a SORT across shards. It replaces the command's name, so no client can request it.
 #[derive(Clone, Copy)]
 pub(crate) enum Phase {
-    /// With the client's arguments: returns all elements if BY has weights, or else the sorted page.
+    /// Takes the client's arguments. Returns all elements if BY has weights, or else the sorted
+    /// page.
     Elements,
-    /// With a pattern and elements: returns the value for each element.
+    /// Takes a pattern and elements, and returns the pattern's value for each element.
     Fetch,
-    /// With a key and values: stores them as a list.
+    /// Takes a key and values, and stores the values as a list.
     Store,
 }
 

@@ -160,7 +160,7 @@ fn sources<'a, 'k>(
     keys.map(|key| set(key).or_else(|| sorted(key)).unwrap_or(Source::Nothing)).collect()
 }
 
-/// Scores with their members, each member once.
+/// Pairs of score and member, without duplicate members.
 type Scored<'a> = Vec<(f64, &'a [u8])>;
 
 /// Visits the members that are in all sources, with their score in each. The smallest source leads.
@@ -209,7 +209,7 @@ fn unite<'a>(sources: &[Source<'a>], hasher: &Hasher, options: &Options) -> Scor
     result
 }
 
-/// The result in no particular order.
+/// Computes the union, intersection or difference, in no particular order.
 fn combined<'a>(
     sources: &[Source<'a>],
     hasher: &Hasher,

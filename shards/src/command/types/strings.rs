@@ -150,7 +150,7 @@ pub(crate) fn set(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// MSET with the options of SET.
+/// MSETEX: like MSET, with the options of SET.
 pub(crate) fn msetex(c: &mut Context<'_>) -> Done {
     let number = number::integer(c.args.at(1)).filter(|n| (1..=i64::from(i32::MAX)).contains(n));
     let number = number.map(|number| number as usize);

@@ -8,7 +8,8 @@ fn rate(tokens: u64, period: u64, burst: u32) -> Rate {
     Rate::new(tokens, Nanos(period), Tokens(burst)).unwrap()
 }
 
-/// Plays hits of one token at the given milliseconds; `A` admitted, `r` refused.
+/// Sends one-token hits at the given milliseconds. In `expect`, `A` is admitted and `r` is
+/// rejected.
 #[track_caller]
 fn check(tokens: u64, burst: u32, at_ms: &[u64], expect: &str) {
     let rate = rate(tokens, Nanos::SECOND.0, burst);
@@ -59,7 +60,8 @@ struct Exact {
 }
 
 impl Exact {
-    /// Verdict, whole tokens left, nanoseconds until it is full.
+    /// Applies a hit. Returns the verdict, the whole tokens left and the nanoseconds until the
+    /// bucket is full.
     fn hit(&mut self, (t, p, burst): (u64, u64, u32), now: u64, cost: u32) -> (Verdict, u32, u64) {
         let (tokens, period, now) = (u128::from(t), u128::from(p), u128::from(now));
         let capacity = period * u128::from(burst);

@@ -21,7 +21,7 @@ struct Lease {
     expires: Nanos,
 }
 
-/// Requests and their tokens in the current and the previous window of [`LEASE_TIME`].
+/// A bucket's request and token counts in the current and the previous window of [`LEASE_TIME`].
 #[derive(Clone, Copy, Debug, Default)]
 struct Demand {
     window_ends: Nanos,
@@ -45,8 +45,8 @@ impl Demand {
         self.requests[0].max(self.requests[1]) > HOT_REQUESTS
     }
 
-    /// Half a lease time's demand, and no more than the bucket refills meanwhile. Slow limits
-    /// therefore get no leases, and lose no tokens to their expiry.
+    /// Tokens to lease: the demand of half a [`LEASE_TIME`], capped at what the bucket refills
+    /// meanwhile. Slow limits therefore get no leases, and lose no tokens to their expiry.
     fn lease_size(&self, rule: &LimitRule, quota: Quota) -> u32 {
         if !self.is_hot() || rule.algorithm != Algorithm::TokenBucket || rule.reserves() {
             return 0;
@@ -57,7 +57,8 @@ impl Demand {
     }
 }
 
-/// Requests of at least this cost are rejected without asking.
+/// A cached rejection: requests of at least this cost are rejected without asking the limit
+/// service.
 #[derive(Clone, Copy, Debug)]
 struct Rejection {
     cost: u32,
@@ -69,7 +70,7 @@ struct Rejection {
 struct Slot {
     name: Vec<u8>,
     demand: Demand,
-    /// The older lease, and the one that was fetched ahead.
+    /// The current lease and the prefetched one.
     leases: [Lease; 2],
     /// The next lease is fetched when this many tokens are left.
     low_water: u32,
@@ -117,7 +118,8 @@ impl LeaseCache {
         self.slots.get_mut(index_of(name)).filter(|slot| slot.name == name)
     }
 
-    /// The bucket's slot, which is taken over unless a hot bucket has it.
+    /// Returns the cache slot for a bucket, evicting the slot's current bucket unless that one is
+    /// hot.
     fn claim(&mut self, name: &[u8], now: Nanos) -> Option<&mut Slot> {
         if self.slots.is_empty() {
             self.slots.resize_with(SLOTS, Slot::default);

@@ -1,4 +1,5 @@
-//! Which members are reachable, and which of them is the home of a bucket.
+//! Tracks which members are reachable, and picks each bucket's home: the member that decides for
+//! it.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,7 @@ pub(super) const PING_INTERVAL: Nanos = Nanos(100 * Nanos::MILLISECOND.0);
 const SILENCE_TIMEOUT: Nanos = Nanos(250 * Nanos::MILLISECOND.0);
 /// How long requests wait for the first link to a member, which may be far away.
 pub(super) const CONNECT_TIMEOUT: Nanos = Nanos(2 * Nanos::SECOND.0);
-/// How long a member that is back receives copies before it receives requests.
+/// How long a recovered member receives bucket copies before it receives requests.
 const RETURN_DELAY: Nanos = Nanos(300 * Nanos::MILLISECOND.0);
 /// Maximum plausible round trip. Longer ones are the result of an outage, not of distance.
 const MAX_ROUND_TRIP: Nanos = Nanos::SECOND;
@@ -52,8 +53,8 @@ impl Peer {
 }
 
 impl Peers {
-    /// Returns whether the members have changed. With `are_joining`, new members lack the usage so
-    /// far, and get copies before they become the home of a bucket.
+    /// Sets the members, and returns whether they have changed. With `are_joining`, new members
+    /// lack the usage so far, and get copies before they become the home of a bucket.
     pub(super) fn set_members(
         &mut self,
         me: MemberId,
@@ -97,12 +98,12 @@ impl Peers {
         self.changed.is_some_and(|changed| changed >= since)
     }
 
-    /// This node, unless it is a guest.
+    /// This node's member ID as a candidate home for buckets; `None` while it is a draining guest.
     fn own_candidacy(&self) -> Option<MemberId> {
         (!self.is_guest()).then_some(self.me)
     }
 
-    /// Members, including this node.
+    /// The number of members, including this node.
     pub(super) fn count(&self) -> usize {
         self.others.len() + 1
     }
@@ -123,7 +124,7 @@ impl Peers {
         self.others.values().filter_map(|peer| peer.round_trip).max().unwrap_or_default()
     }
 
-    /// The first usable member in the bucket's rendezvous order.
+    /// The member that decides for `bucket`: the first usable one in its rendezvous hash order.
     pub(super) fn home(&self, bucket: &[u8]) -> MemberId {
         let hash = rapidhash::v3::rapidhash_v3(bucket);
         let is_usable = |peer: &Peer| matches!(peer.health, Health::Connecting | Health::Up);
@@ -134,7 +135,8 @@ impl Peers {
             .unwrap_or(self.me)
     }
 
-    /// The other members among the first two reachable ones in the bucket's order.
+    /// The members that get copies of `bucket`: the first two reachable ones in its rendezvous hash
+    /// order, except this node.
     pub(super) fn replicas(&self, bucket: &[u8]) -> Vec<MemberId> {
         let hash = rapidhash::v3::rapidhash_v3(bucket);
         let mut members: Vec<_> = self.reachable().chain(self.own_candidacy()).collect();
@@ -142,7 +144,7 @@ impl Peers {
         members.into_iter().take(2).filter(|member| *member != self.me).collect()
     }
 
-    /// Notes a response. Pings do not count, since they prove only one direction.
+    /// Records a response from `member`. Pings do not count, since they prove only one direction.
     pub(super) fn record_contact(&mut self, member: MemberId, now: Nanos) {
         if let Some(peer) = self.others.get_mut(&member) {
             peer.last_contact = now;
@@ -184,7 +186,7 @@ impl Peers {
         was_down
     }
 
-    /// Returns whether the member was reachable until now.
+    /// Marks `member` as down, and returns whether it was reachable until now.
     pub(super) fn mark_down(&mut self, member: MemberId, now: Nanos) -> bool {
         let Some(peer) = self.others.get_mut(&member) else { return false };
         peer.has_pinged = false;
@@ -213,7 +215,7 @@ impl Peers {
     }
 }
 
-/// A member's weight for a bucket. All releases must agree on it.
+/// A member's rendezvous hash weight for a bucket. All releases must agree on it.
 fn rank(bucket_hash: u64, member: MemberId) -> u64 {
     let pair = u128::from(bucket_hash) << 64 | u128::from(member);
     rapidhash::v3::rapidhash_v3(&pair.to_le_bytes())

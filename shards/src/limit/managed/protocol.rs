@@ -5,13 +5,14 @@
 use crate::limit::{Quota, Verdict};
 use crate::time::Nanos;
 
-/// Upper limit of a frame. The largest is the copy of a full sliding log.
+/// Maximum size of a frame. The largest message is the copy of a full sliding log.
 pub const MAX_FRAME_BYTES: usize = 1 << 20;
 
 /// An operation on one bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Operation {
-    /// Takes tokens if they are available. With two zeros it only reads.
+    /// Takes tokens if they are available. If `cost` and `lease` are both 0, it only reads the
+    /// bucket.
     Take {
         /// The tokens for the current request.
         cost: u32,
@@ -27,7 +28,7 @@ pub enum Operation {
         /// The ticket from the outcome of the `Take`.
         ticket: u64,
     },
-    /// Makes the bucket full.
+    /// Refills the bucket completely.
     Reset,
 }
 

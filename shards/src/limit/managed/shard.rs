@@ -18,7 +18,8 @@ pub enum Waiter {
     Api(u64),
 }
 
-/// An operation of a shard. It returns to the shard with its outcome.
+/// An operation that a shard submits to the limit service, with its waiter. It is sent back with
+/// the outcome.
 #[derive(Clone, Copy, Debug)]
 pub struct Caller {
     /// The waiter that gets the outcome.
@@ -41,7 +42,7 @@ impl<T> Default for Batch<T> {
 }
 
 impl<T: Copy> Batch<T> {
-    /// Adds an item.
+    /// Appends an item for the bucket `name`.
     pub fn push(&mut self, name: &[u8], item: T) {
         self.names.extend_from_slice(name);
         self.items.push((name.len(), item));
@@ -52,7 +53,7 @@ impl<T: Copy> Batch<T> {
         self.items.is_empty()
     }
 
-    /// The items in their order.
+    /// Iterates over the bucket names and items in insertion order.
     pub fn iter(&self) -> impl Iterator<Item = (&[u8], T)> {
         self.items.iter().scan(0, |end, &(len, item)| {
             *end += len;

@@ -29,17 +29,17 @@ impl Terms<'_> {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum State {
-    /// A token adds `period` to the debt, and each nanosecond pays back `rate`. `burst` is the
-    /// size to which the debt refers, or 0 if that is unknown.
+    /// A token bucket. A token adds `period` to the debt, and each nanosecond pays back `rate`.
+    /// `burst` is the size to which the debt refers, or 0 if that is unknown.
     Bucket { debt: u128, period: u64, updated: i64, burst: u32 },
-    /// A fixed window never has a previous count.
+    /// A fixed or sliding window. A fixed window never has a `previous` count.
     Window { ends: i64, current: u64, previous: u64 },
-    /// Expiry time and cost of each admitted request, the oldest first.
+    /// A log of the expiry time and cost of each admitted request, oldest first.
     Log { entries: VecDeque<(i64, u32)>, total: u64 },
 }
 
 impl State {
-    /// A full bucket.
+    /// Creates the state of a full bucket for `algorithm`.
     pub(super) fn new(algorithm: Algorithm) -> Self {
         match algorithm {
             Algorithm::TokenBucket => Self::Bucket { debt: 0, period: 1, updated: 0, burst: 0 },
@@ -177,7 +177,7 @@ impl State {
         }
     }
 
-    /// Takes a charge back, unless it has expired.
+    /// Refunds the charge with this ticket, unless it has expired.
     pub(super) fn release(&mut self, cost: u32, ticket: u64) {
         match self {
             Self::Bucket { debt, period, .. } => {
@@ -220,7 +220,7 @@ impl State {
         }
     }
 
-    /// `encoded_at` is the time of the encoding by this node's clock.
+    /// Decodes a bucket state. `encoded_at` is the time of the encoding by this node's clock.
     pub(super) fn decode(reader: &mut Reader<'_>, encoded_at: i64) -> Option<Self> {
         let absolute = |time: u64| encoded_at.saturating_add(time as i64);
         Some(match reader.number()? {

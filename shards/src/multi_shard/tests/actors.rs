@@ -56,7 +56,7 @@ pub(super) enum Role {
     Looks,
     /// Reads keys that are set together, one after the other.
     Follows,
-    /// Renames a key there and back.
+    /// Renames a key back and forth.
     Renames,
     /// Adds one to a counter, and to its copy on another shard (`true`).
     Counts(bool),
@@ -70,7 +70,7 @@ pub(super) enum Role {
     Pushes,
     /// Intersects two large sets, which temporarily moves one to the other's shard.
     Intersects,
-    /// Moves elements between two lists, there and back.
+    /// Moves elements back and forth between two lists.
     Moves,
 }
 
@@ -169,7 +169,7 @@ impl Names {
     }
 }
 
-/// A client who plays a role.
+/// A simulated client that acts out one [`Role`].
 pub(super) struct Actor {
     pub(super) client: ClientNo,
     pub(super) role: Role,
@@ -212,7 +212,7 @@ impl Actor {
         }
     }
 
-    /// The next command; none when it has played all rounds.
+    /// The actor's next command; `None` once it has finished all rounds.
     pub(super) fn next(&mut self, names: &Names, random: usize) -> Option<String> {
         while self.lines.is_empty() && self.left > 0 {
             let batch = match self.role {

@@ -69,7 +69,7 @@ impl Journal {
         }
     }
 
-    /// Each shard takes its next chunk now and then.
+    /// Takes the next snapshot chunk from each shard that has not finished.
     fn take_chunk(&mut self, seats: &mut [Seat], lent: &mut Vec<crate::store::ExportId>) {
         if self.walks.is_empty() {
             let walk = |seat: &Seat| Walk::new(seat.shard.partition.slots(seat.shard.id));

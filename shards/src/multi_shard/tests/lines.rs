@@ -410,7 +410,7 @@ pub(super) fn inventory(script: &[(usize, Words)]) -> Vec<Words> {
     lines
 }
 
-/// Numbers, words, and values of each kind of storage.
+/// Picks a test value: a number, a word, or a value of one of the storage size classes.
 fn value(pick: u16) -> Vec<u8> {
     let byte = b'a' + (pick >> 8) as u8 % 26;
     match pick % 16 {

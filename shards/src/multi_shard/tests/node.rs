@@ -75,7 +75,7 @@ impl Node {
         }
     }
 
-    /// A client on some shard.
+    /// Connects a new client to one of the shards.
     pub(super) fn connect(&mut self) -> ClientNo {
         let number = self.clients.len();
         let seat = ShardId((self.random() % self.seats.len()) as u16);

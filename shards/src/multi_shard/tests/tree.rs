@@ -1,6 +1,6 @@
 //! Parses replies into trees for assertions. Panics on malformed input.
 
-/// A reply.
+/// A parsed RESP reply.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Tree {
     Null,
@@ -36,7 +36,7 @@ impl Tree {
         }
     }
 
-    /// A number, whichever way it is written; -1 for null.
+    /// The reply as a number, whether it is an integer or a string; -1 for null.
     pub(super) fn number(&self) -> i64 {
         let text = match self {
             Self::Null => return -1,

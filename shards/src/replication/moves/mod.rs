@@ -43,7 +43,7 @@ pub struct SlotPlan {
     pub held: StripeSet,
     /// Slots whose keys are removed.
     pub discarded: StripeSet,
-    /// Whether the plan is reached only once those batches are on disk.
+    /// Whether the plan counts as reached only once the batches written before it are on disk.
     pub needs_sync: bool,
     /// The move that the plan belongs to, so that the plans of two attempts differ.
     pub move_id: u64,
@@ -66,7 +66,7 @@ pub enum MoveObstacle {
 pub struct MoveProgress {
     /// The primary that gets the slots.
     pub to: MemberId,
-    /// The number of slots.
+    /// The number of slots in the move.
     pub slots: usize,
     /// The percentage of the keys that have been sent, or why the move has not begun.
     pub state: Result<u8, MoveObstacle>,
@@ -77,7 +77,7 @@ pub struct MoveProgress {
 struct Overflow {
     transfer: Transfer,
     needed: u64,
-    /// The source's memory at that time. `needed` shrinks with it.
+    /// The source's memory use when the target ran out of memory. `needed` shrinks along with it.
     used: u64,
 }
 
@@ -154,7 +154,7 @@ impl Mover {
         }
     }
 
-    /// The next step of this set towards `spec.primaries`.
+    /// The next map change that this replica set should propose to match `spec.primaries`.
     fn next_change(&mut self, cx: &Context, primary: &Primary) -> Option<MapChange> {
         let (map, from) = (&cx.view.map, cx.view.index);
         let slots = map.slots.as_ref().filter(|slots| slots.moving.is_none())?;
@@ -228,7 +228,7 @@ impl Mover {
         self.target.iter_mut().for_each(|target| target.observe(block));
     }
 
-    /// Takes a chunk of the move's walk, and returns any other.
+    /// Consumes a chunk that belongs to the slot move's scan. Any other chunk is returned.
     pub(super) fn add_chunk(&mut self, chunk: ResyncChunk) -> Option<ResyncChunk> {
         let Some(source) = self.source.as_mut().filter(|it| it.walk_id() == chunk.resync) else {
             return Some(chunk);

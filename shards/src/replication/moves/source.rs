@@ -22,7 +22,7 @@ use crate::time::Nanos;
 const PIECE_BYTES: usize = WINDOW_BYTES as usize / 128;
 /// Maximum bytes in flight to the target of a move.
 const MOVE_WINDOW_BYTES: u64 = WINDOW_BYTES / 4;
-/// Queued changes from which writers are slowed down, so that the target catches up.
+/// Bytes of queued changes above which writers are throttled, so that the target catches up.
 const MAX_QUEUED_BYTES: u64 = WINDOW_BYTES;
 /// Time without progress after which a move is cancelled.
 const PROGRESS_TIMEOUT: Nanos = millis(30_000);
@@ -36,9 +36,9 @@ enum Phase {
     /// Waits until the target has emptied the slots.
     Starting,
     Copying,
-    /// The walk is done, and the target stores the copy.
+    /// All keys have been scanned, and the target is storing the copy.
     CatchingUp,
-    /// New commands wait, while earlier ones end.
+    /// New commands on the moving slots wait, while earlier ones finish.
     Holding,
     /// The shards stop using the keys.
     Sealing,
@@ -60,7 +60,8 @@ pub(super) struct Source {
     /// How much memory the keys need, if the target has run out of it.
     pub(super) needed_bytes: Option<u64>,
     phase: Phase,
-    /// Start of the phase. The phases that hold commands share the start of the first one.
+    /// Start time of the current phase. The phases that hold commands share the start of the first
+    /// one.
     since: Nanos,
     is_walking: bool,
     /// Tracks which keys the walk has passed.
@@ -218,7 +219,8 @@ impl Source {
         MoveProgress { to: self.peer, slots, state: Ok(self.percent()) }
     }
 
-    /// Returns the change that is to be proposed until the move has left the map.
+    /// Advances the slot move. Returns the map change to keep proposing until the move has left the
+    /// map.
     pub(super) fn tick(
         &mut self,
         cx: &mut Context,

@@ -90,7 +90,8 @@ impl Target {
         }
     }
 
-    /// Returns the change that is to be proposed until the move has left the map.
+    /// Advances the slot move. Returns the map change to keep proposing until the move has left the
+    /// map.
     pub(super) fn tick(
         &mut self,
         cx: &mut Context,

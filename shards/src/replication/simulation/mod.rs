@@ -18,7 +18,7 @@ thread_local! {
     pub(super) static MUTANT: Cell<Option<Mutant>> = const { Cell::new(None) };
 }
 
-/// `SIM_SEEDS=0..1000` selects other seeds.
+/// The seeds to run: `default`, unless a range such as `SIM_SEEDS=0..1000` is set.
 fn seeds(default: std::ops::Range<u64>) -> std::ops::Range<u64> {
     let Ok(text) = std::env::var("SIM_SEEDS") else { return default };
     let (first, end) = text.split_once("..").expect("SIM_SEEDS=FIRST..END");

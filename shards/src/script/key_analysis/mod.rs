@@ -276,7 +276,8 @@ impl<'a> Reader<'a> {
         Some(end + 1)
     }
 
-    /// Returns where the values begin, since there may be functions in them.
+    /// Records the variables of a `local` declaration. Returns the index at which its values begin,
+    /// since they may contain functions to analyze.
     fn bind_locals(&mut self, at: usize) -> Option<usize> {
         let (names, end) = self.name_list(at);
         let mut names = names.into_iter();

@@ -21,7 +21,7 @@ const MINUTE: u64 = 60;
 /// Settings of the LFU counters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UseCounting {
-    /// `lfu-log-factor`.
+    /// How slowly the LFU counter grows (`lfu-log-factor`).
     pub log_factor: u32,
     /// `lfu-decay-time`, in minutes; 0 for never.
     pub decay_minutes: u32,
@@ -94,7 +94,7 @@ mod tests {
         Now { mono: Nanos(seconds * Nanos::SECOND.0), ..Now::default() }
     }
 
-    /// The table in Valkey's documentation of `lfu-log-factor`, within a fifth.
+    /// Counters match the table in Valkey's documentation of `lfu-log-factor` within 20 %.
     #[test]
     fn counts_grow_as_documented() {
         for (log_factor, uses, expect) in

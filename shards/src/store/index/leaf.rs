@@ -79,7 +79,8 @@ pub(in crate::store) fn home(tag: Tag, bits: u32, lines: usize) -> usize {
     ((low * lines as u64) >> bits) as usize
 }
 
-/// The smallest low part of a tag whose home is `line`, or the first beyond all tags.
+/// The smallest value of the low tag bits whose home line is `line`. Past the last line, one more
+/// than any tag.
 pub(in crate::store) fn first_of_line(line: usize, bits: u32, lines: usize) -> u64 {
     ((line as u64) << bits).div_ceil(lines as u64)
 }

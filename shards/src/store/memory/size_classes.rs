@@ -10,7 +10,7 @@
 pub(in crate::store) const MAX_BYTES: usize = 16 << 10;
 /// Smallest slab allocation.
 const MIN_BYTES: usize = 16;
-/// Up to here every multiple of 8 is a class.
+/// Sizes up to this limit have a class for every multiple of 8.
 const FINE_BYTES: usize = 256;
 /// Classes per doubling above `FINE_BYTES`.
 const STEPS: usize = 8;

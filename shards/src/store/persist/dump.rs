@@ -29,10 +29,10 @@ const SKIP_ENTRY_BYTES: usize = 48;
 /// Error from starting or reading a dump.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DumpError {
-    /// The store has its maximum number of dumps.
+    /// The store already runs its maximum number of concurrent dumps.
     #[error("{MAX_DUMPS} exports are running already")]
     TooMany,
-    /// The dump has exceeded its memory, or has ended.
+    /// The dump has exceeded its memory limit, or has ended.
     #[error("the export was aborted because keys changed faster than it was read")]
     Aborted,
 }
@@ -172,7 +172,8 @@ impl Store {
         self.dumps.retain(|dump| dump.client != client);
     }
 
-    /// Must be called before a key is created, changed or removed, except by expiry.
+    /// Saves a key's old value for running dumps. Must be called before a key is created, changed
+    /// or removed, except by expiry.
     #[inline]
     pub(in crate::store) fn save_for_dumps(&mut self, db: DbId, key: Key<'_>) {
         if !self.dumps.is_empty() {
@@ -180,7 +181,8 @@ impl Store {
         }
     }
 
-    /// Must be called before a database is flushed. Encodes all its remaining keys at once.
+    /// Encodes all remaining keys of a database for running dumps at once. Must be called before
+    /// the database is flushed.
     pub(in crate::store) fn save_database_for_dumps(&mut self, db: DbId) {
         self.update_dumps(|dump, store| {
             if store.len(db) > 0 && dump.origins[usize::from(db.0)].is_some() {

@@ -222,27 +222,28 @@ pub(in crate::store) use in_object;
 /// Size limits of the compact encodings, as set by CONFIG.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Packing {
-    /// `hash-max-listpack-entries`.
+    /// Maximum fields of a compact hash (`hash-max-listpack-entries`).
     pub hash_entries: u64,
-    /// `hash-max-listpack-value`.
+    /// Maximum field or value length in a compact hash (`hash-max-listpack-value`).
     pub hash_value: u64,
-    /// `set-max-intset-entries`.
+    /// Maximum members of an intset (`set-max-intset-entries`).
     pub set_integers: u64,
-    /// `set-max-listpack-entries`.
+    /// Maximum members of a compact set (`set-max-listpack-entries`).
     pub set_entries: u64,
-    /// `set-max-listpack-value`.
+    /// Maximum member length in a compact set (`set-max-listpack-value`).
     pub set_value: u64,
-    /// `zset-max-listpack-entries`.
+    /// Maximum members of a compact sorted set (`zset-max-listpack-entries`).
     pub sorted_set_entries: u64,
-    /// `zset-max-listpack-value`.
+    /// Maximum member length in a compact sorted set (`zset-max-listpack-value`).
     pub sorted_set_value: u64,
-    /// `list-max-listpack-size`: elements, or, negative, -1 for 4 KiB to -5 for 64 KiB.
+    /// Size limit of a compact list (`list-max-listpack-size`): a number of elements or, if
+    /// negative, -1 for 4 KiB to -5 for 64 KiB.
     pub list_size: i32,
     /// `stream-node-max-entries`; 0 for no limit.
     pub stream_node_entries: u64,
     /// `stream-node-max-bytes`; 0 for no limit.
     pub stream_node_bytes: u64,
-    /// `hll-sparse-max-bytes`.
+    /// Maximum size of a sparse HyperLogLog (`hll-sparse-max-bytes`).
     pub hll_sparse_bytes: u64,
 }
 

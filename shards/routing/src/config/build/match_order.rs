@@ -44,7 +44,7 @@ struct PathKey {
     is_fallback: bool,
 }
 
-/// How specific a match is beside its path; the smallest is tried first.
+/// Specificity of a match's method, header and query conditions. The smallest value is tried first.
 type Specificity = (bool, Reverse<u32>, Reverse<u32>);
 
 /// A match at a host and path.
@@ -265,7 +265,7 @@ fn lay_out_host(builder: &mut Builder, host: HostKey, parent: u32) -> u32 {
     builder.config.hosts.len() as u32 - 1
 }
 
-/// Writes the paths of a host, whose matches are in order.
+/// Writes the path rows of one host. Its matches must already be sorted.
 fn lay_out_paths(
     builder: &mut Builder,
     host: u32,

@@ -16,7 +16,7 @@ struct Slot {
 #[derive(Default)]
 pub(super) struct Texts {
     all: String,
-    /// An open hash table, at most half full.
+    /// An open-addressing hash table, at most half full.
     slots: Vec<Slot>,
     used: usize,
 }
@@ -59,7 +59,8 @@ impl Texts {
         self.all
     }
 
-    /// The slot of the text for which `is` holds, or a free one for it.
+    /// Returns the slot whose string satisfies the predicate `is`, or the free slot to insert it
+    /// into.
     fn place(&self, hash: u64, is: impl Fn(Range) -> bool) -> usize {
         let mask = self.slots.len() - 1;
         let mut at = hash as usize & mask;

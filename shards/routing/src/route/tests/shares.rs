@@ -1,4 +1,4 @@
-//! Weighted backends.
+//! Tests of weighted backend selection.
 
 use super::*;
 use crate::config::BackendId;

@@ -19,11 +19,11 @@ enum Join {
     Human(&'static str),
     /// Sum of decimal numbers.
     SumOfDecimals,
-    /// The sum of one line as a percentage of the sum of another.
+    /// The sum of the first named field as a percentage of the sum of the second.
     Percent(&'static str, &'static str),
     /// The dataset as a percentage of the memory allocated since startup.
     DatasetPercent,
-    /// A node-wide field divided by the sum of another.
+    /// The first named field, which is node-wide, divided by the sum of the second.
     Ratio(&'static str, &'static str),
 }
 
@@ -146,7 +146,7 @@ fn sections<'a>(texts: &[&'a str]) -> Vec<&'a str> {
     first.split("\r\n").filter_map(|line| line.strip_prefix("# ")).collect()
 }
 
-/// The lines of one section.
+/// The name and value of each field in one section of an INFO text.
 fn lines<'a>(text: &'a str, section: &str) -> Vec<(&'a str, &'a str)> {
     let mut inside = false;
     let mut found = Vec::new();

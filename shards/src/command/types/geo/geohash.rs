@@ -5,7 +5,7 @@
 use std::ops::Range;
 
 const MAX_LONGITUDE: f64 = 180.0;
-/// The limit of the Web Mercator projection.
+/// The maximum latitude in degrees: the limit of the Web Mercator projection.
 const MAX_LATITUDE: f64 = 85.051_128_78;
 const EARTH_RADIUS_METERS: f64 = 6_372_797.560_856;
 const HALF_EQUATOR_METERS: f64 = 20_037_726.37;
@@ -77,7 +77,7 @@ impl Point {
         Cell::of(self, MAX_LATITUDE, MAX_STEP).hash() as f64
     }
 
-    /// The center of the cell that a score names.
+    /// Decodes a geohash score into the center of its cell.
     pub(super) fn from_score(score: f64) -> Self {
         let hash = score as u64;
         let cell = Cell { column: even_bits(hash >> 1), row: even_bits(hash), step: MAX_STEP };

@@ -33,7 +33,7 @@ impl Columns {
 #[derive(Default)]
 struct Query<'a> {
     center: Option<Center<'a>>,
-    /// The area, and the meters of its unit.
+    /// The search area, and the length of its unit in meters.
     shape: Option<(Shape, f64)>,
     columns: Columns,
     is_descending: Option<bool>,

@@ -13,7 +13,7 @@ pub(super) const REGISTERS: usize = 1 << INDEX_BITS;
 const HEADER_BYTES: usize = 16;
 const DENSE_BYTES: usize = HEADER_BYTES + REGISTERS * 6 / 8;
 const MAX_SPARSE_VALUE: u8 = 32;
-/// The byte and the bit that mark the cached count as stale.
+/// Offset of the header byte whose top bit marks the cached count as stale.
 pub(super) const STALE_AT: usize = 15;
 pub(super) const STALE: u8 = 0x80;
 
@@ -28,7 +28,7 @@ pub(crate) enum HllError {
     Corrupted,
 }
 
-/// A string with a valid header.
+/// A string with a valid HyperLogLog header.
 #[derive(Clone, Copy)]
 pub(super) struct Hll<'a>(&'a [u8]);
 
@@ -93,7 +93,7 @@ impl<'a> Hll<'a> {
         Ok(())
     }
 
-    /// Visits the registers of a sparse value that are not 0, in their order.
+    /// Visits the non-zero registers of a sparse HyperLogLog in index order.
     pub(super) fn walk_sparse(self, mut visit: impl FnMut(usize, u8)) -> Result<(), HllError> {
         let mut rest = &self.0[HEADER_BYTES..];
         let mut index = 0;

@@ -79,7 +79,7 @@ fn no_group(key: &[u8], group: &[u8]) -> CommandError {
     CommandError::Other(format!("NOGROUP No such consumer group '{group}' for key name '{key}'"))
 }
 
-/// The error of a subcommand with wrong options.
+/// The error for a stream subcommand with invalid options.
 fn subcommand_syntax(c: &Context<'_>) -> CommandError {
     let name = String::from_utf8_lossy(c.args.at(1));
     let parent = c.spec.parent().unwrap_or_default().to_uppercase();
@@ -88,7 +88,7 @@ fn subcommand_syntax(c: &Context<'_>) -> CommandError {
     ))
 }
 
-/// A consumer that makes a request.
+/// The stream consumer that issues the current command.
 #[derive(Clone, Copy)]
 struct Caller<'a> {
     group: &'a [u8],
@@ -101,7 +101,8 @@ impl Caller<'_> {
         stream.groups.get(self.group)
     }
 
-    /// Records the request, and whether it returns entries. Returns whether the consumer is new.
+    /// Updates the consumer's seen time and, if `is_active`, its active time. Returns whether the
+    /// consumer is new.
     fn check_in(self, change: &mut StreamChange<'_>, is_active: bool) -> bool {
         let known = self.group_of(change.stream()).and_then(|it| it.consumers.get(self.consumer));
         let before = known.map(|consumer| consumer.activity);
@@ -115,7 +116,7 @@ impl Caller<'_> {
 }
 
 impl Context<'_> {
-    /// The stream of a key, if it exists, and the reply.
+    /// The key's stream, if it exists, together with the reply buffer.
     fn stream(&mut self, key: Key<'_>) -> Result<(Option<&Stream>, &mut Reply), CommandError> {
         let (view, reply) = self.read::<Stream>(key)?;
         Ok((view.map(|view| view.stream()), reply))

@@ -35,7 +35,7 @@ struct Request<'a> {
 #[derive(Clone, Copy)]
 enum Start {
     After(StreamId),
-    /// `>`: at the position of the group.
+    /// The ID `>`: start after the group's last delivered entry.
     Undelivered,
 }
 

@@ -1,4 +1,5 @@
-//! Frees the slots of strict concurrency limits whose home has moved since they were taken.
+//! Releases the slots of strict concurrency limits whose home (the member that decides for the
+//! bucket) has changed since they were taken.
 //!
 //! Only the member that has granted a slot holds it. Other members ignore its ticket, so a release
 //! can go to all of them, any number of times.
@@ -22,11 +23,11 @@ const REPEAT_INTERVAL: Nanos = Nanos(500 * Nanos::MILLISECOND.0);
 struct PendingRelease {
     name: Box<[u8]>,
     operation: Operation,
-    /// When the slot has expired by itself.
+    /// When the concurrency slot expires without a release.
     expires: Nanos,
 }
 
-/// Releases that are repeated until their member responds.
+/// Concurrency slot releases that are retried until their member acknowledges them.
 #[derive(Debug, Default)]
 pub(super) struct PendingReleases {
     by_id: BTreeMap<(u64, MemberId), PendingRelease>,
@@ -83,7 +84,8 @@ impl<T> Coordinator<T> {
         }
     }
 
-    /// Remembers a rerouted reservation, which its silent home may still grant.
+    /// Remembers a rerouted reservation, which the unresponsive member that got it first may still
+    /// grant.
     pub(super) fn abandon(&mut self, id: u64, name: &[u8], operation: Operation) {
         if let Operation::Take { cost, .. } = operation
             && self.strict_concurrency(name).is_some()
@@ -95,7 +97,8 @@ impl<T> Coordinator<T> {
         }
     }
 
-    /// Frees the slot that a silent home has granted after its request went to another member.
+    /// Releases a slot that an unresponsive member granted late, after the request had been
+    /// rerouted.
     pub(super) fn release_abandoned(&mut self, home: MemberId, id: u64, outcome: Option<Outcome>) {
         if let Some((name, cost)) = self.abandoned.remove(&id)
             && let Some(Outcome { verdict: Verdict::Admit, ticket, .. }) = outcome

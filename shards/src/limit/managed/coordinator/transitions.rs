@@ -22,7 +22,8 @@ const RESCOPE_TIME: Nanos = Nanos(5 * Nanos::SECOND.0);
 pub(super) struct Transitions {
     /// The time until which strict quotas wait after a restart.
     startup_until: Nanos,
-    /// Whether the first request restarts that wait. Loading the keys can take much longer.
+    /// Whether the first request resets `startup_until`, because loading the keys can take much
+    /// longer than that wait.
     is_starting: bool,
     /// The time until which all cluster-wide quotas wait after this node has met the other members.
     join_until: Nanos,
@@ -35,7 +36,8 @@ pub(super) struct Transitions {
 }
 
 impl Transitions {
-    /// Whether operations on this limit have to wait for copies.
+    /// Whether operations on this limit must wait until other members have sent their bucket
+    /// copies.
     pub(super) fn holds(&mut self, rule: &LimitRule, now: Nanos) -> bool {
         if std::mem::take(&mut self.is_starting) {
             self.startup_until = now.after(STARTUP_TIMEOUT);

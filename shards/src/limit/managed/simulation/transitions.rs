@@ -15,7 +15,7 @@ fn quota(algorithm: Algorithm, scope: Scope) -> LimitRule {
 }
 
 impl World {
-    /// The nodes get the new rule one after the other.
+    /// Applies a new rule to the nodes, one after the other.
     fn edit(&mut self, rule: LimitRule, load: &[usize]) {
         self.policies = Arc::new(Policies::default().with_rules(vec![rule]));
         let first = self.rng.below(self.nodes.len());

@@ -16,7 +16,7 @@ use crate::time::{Nanos, Now};
 pub(super) use moves::MoveFault;
 use moves::Sharding;
 
-/// Times are milliseconds on the world's true clock.
+/// Length of one simulation step, in milliseconds of the world's true clock.
 const STEP: usize = 20;
 const FAULTS_END: usize = 20_000;
 const RECOVERY_END: usize = 100_000;
@@ -33,7 +33,7 @@ struct Machine {
     knows: usize,
     down_until: usize,
     paused_until: usize,
-    /// The node hears nothing from Raft, and its proposals commit only afterwards.
+    /// Until this time the node hears nothing from Raft, and its proposals do not commit.
     raft_cut_until: usize,
     unhealthy_until: usize,
 }

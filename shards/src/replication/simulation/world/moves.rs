@@ -79,7 +79,7 @@ impl World {
         self.maps.push(Arc::new(map));
     }
 
-    /// The operator's changes, and faults that aim at a move.
+    /// Applies the simulated operator's changes, and injects faults that target a slot move.
     pub(super) fn steer(&mut self) -> Result<(), Violation> {
         let Some(sharding) = &self.sharding else { return Ok(()) };
         let (is_random, is_faulty) = (sharding.has_random_faults, self.time < self.faults_end);

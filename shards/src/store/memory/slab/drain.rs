@@ -4,11 +4,12 @@
 
 use super::{ALL_PAGES, GRANULE, PAGE_PLACES, PAGES, Page, SEGMENT_BYTES, Slab, SlabPtr};
 
-/// Wasted memory below which no pass starts. Each size class can have one nearly empty page.
+/// Wasted memory below which no compaction pass starts. Each size class can have one nearly empty
+/// page.
 const MIN_WASTE_BYTES: usize = 8 << 20;
 /// Only segments with less live data than this are drained.
 const SPARSE_BYTES: usize = SEGMENT_BYTES / 4 * 3;
-/// Bounds the time that the start of a pass takes.
+/// Maximum segments in one compaction pass, which bounds the time to start the pass.
 const MAX_SEGMENTS_PER_PASS: usize = 4_096;
 
 impl Page {
@@ -18,7 +19,7 @@ impl Page {
 }
 
 impl Slab {
-    /// Whether a piece should move because its segment is being drained.
+    /// Whether the allocation at `ptr` should move because its segment is being drained.
     #[inline]
     pub(in crate::store) fn is_draining(&self, ptr: SlabPtr) -> bool {
         self.segments[ptr.segment()].is_draining
@@ -48,7 +49,8 @@ impl Slab {
         !sparse.is_empty()
     }
 
-    /// Returns segments that still hold pieces to normal use. Returns `true` if there were none.
+    /// Returns draining segments that still hold allocations to normal use. Returns `true` if there
+    /// were none.
     pub(in crate::store) fn end_draining(&mut self) -> bool {
         let mut all_emptied = true;
         for segment in 0..self.segments.len() {
@@ -63,7 +65,8 @@ impl Slab {
         all_emptied
     }
 
-    /// Notes an empty page of a draining segment. The last one ends the draining.
+    /// Records that a page of a draining segment is empty. The segment's last page ends its
+    /// draining.
     pub(super) fn free_draining_page(&mut self, number: u32) {
         let segment = &mut self.segments[number as usize / PAGES];
         segment.free |= 1 << (number as usize % PAGES);

@@ -38,7 +38,7 @@ impl<I: Items> Sequence<I> {
         Self { content: leaf.len(), bytes: cost(&leaf), root: Below::Leaf(leaf) }
     }
 
-    /// The bytes of a sequence that has never been spread.
+    /// Returns the bytes of the single leaf, or `self` if [`Sequence::spread`] has made it a tree.
     pub(in crate::store) fn into_packed(self) -> Result<Vec<u8>, Self> {
         match self.root {
             Below::Leaf(leaf) => Ok(leaf),
@@ -46,7 +46,7 @@ impl<I: Items> Sequence<I> {
         }
     }
 
-    /// Size of the single leaf, if the sequence has never been spread.
+    /// Size of the single leaf; `None` if [`Sequence::spread`] has made the sequence a tree.
     pub(in crate::store) fn packed_bytes(&self) -> Option<usize> {
         if let Below::Leaf(leaf) = &self.root { Some(leaf.len()) } else { None }
     }

@@ -47,7 +47,7 @@ struct Block {
     /// ID of the last entry that the block still has.
     last: StreamId,
     len: usize,
-    /// Entries ever appended. Deletions make no room, as in Valkey.
+    /// Number of entries ever appended to the block. Deletions make no room, as in Valkey.
     appended: u64,
     names_end: usize,
     data: Vec<u8>,

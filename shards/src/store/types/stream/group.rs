@@ -13,7 +13,8 @@ const PENDING_BYTES: usize = 112;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct GroupPosition {
     pub(crate) last_delivered: StreamId,
-    /// Entries of the stream's whole history up to `last_delivered`, if that is known.
+    /// Number of entries ever added to the stream up to `last_delivered`, if known
+    /// (`entries-read`).
     pub(crate) entries_read: Option<u64>,
 }
 

@@ -27,7 +27,7 @@ use crate::store::{Change, Packing, View};
 /// Stream metadata that outlives deleted entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Counters {
-    /// New entries must have a greater ID.
+    /// The last generated ID. New entries must have a greater one.
     pub(crate) last_id: StreamId,
     /// The greatest ID that XDEL has removed.
     pub(crate) max_deleted: StreamId,
@@ -87,7 +87,7 @@ impl Stream {
         true
     }
 
-    /// Applies a change; `false` if its subject does not exist.
+    /// Applies a change; `false` if the entry, group or consumer that it targets does not exist.
     pub(crate) fn apply(&mut self, op: StreamOp<'_>, packing: &Packing) -> bool {
         let applied = match op {
             StreamOp::Append(entry) => self.append(entry.id, entry.strings(), packing),
@@ -222,7 +222,7 @@ impl Stream {
 pub(crate) const MAX_NAME_BYTES: usize = 1_024;
 
 impl Stream {
-    /// Whether a name exceeds [`MAX_NAME_BYTES`].
+    /// Whether any group or consumer name exceeds [`MAX_NAME_BYTES`].
     pub(crate) fn has_long_names(&self) -> bool {
         self.groups.iter().any(|(name, group)| {
             name.len() > MAX_NAME_BYTES
@@ -300,7 +300,8 @@ impl Change<'_, Stream> {
         }
     }
 
-    /// Applies and journals a change; `false` if its subject does not exist.
+    /// Applies and journals a change; `false` if the entry, group or consumer that it targets does
+    /// not exist.
     pub(crate) fn apply(&mut self, op: StreamOp<'_>) -> bool {
         let existed = self.value.exists;
         let applied = self.value.apply(op, self.packing);

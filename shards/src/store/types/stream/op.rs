@@ -9,7 +9,7 @@ use super::{Activity, Counters, Delivery, GroupPosition, StreamEntry, StreamId};
 /// Encodes a number that is unknown or not set.
 const NONE: u64 = u64::MAX;
 
-/// One change of a stream. It states a result, so a snapshot may repeat it.
+/// One change of a stream. It states a result and is idempotent, so a snapshot may repeat it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum StreamOp<'a> {
     Append(StreamEntry<'a>),
@@ -24,10 +24,10 @@ pub(crate) enum StreamOp<'a> {
 /// One change of a consumer group.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum GroupOp<'a> {
-    /// Creates the group if necessary.
+    /// Sets the group's read position, and creates the group if necessary.
     SetPosition(GroupPosition),
     Destroy,
-    /// Creates the consumer if necessary.
+    /// Sets a consumer's activity times, and creates the consumer if necessary.
     SetConsumer(&'a [u8], Activity),
     RemoveConsumer(&'a [u8]),
     /// Makes an entry pending for a consumer.
