@@ -177,6 +177,7 @@ const REMEDIES: [(&str, &str); 35] = [
     ("limited", "wait as `Retry-After` says, or raise the [limit](../proxy/rate-limits.md)"),
     ("no_bucket", "raise `--limit-buckets`"),
     ("no_backend", "add the Service that the route names, or give it a weight above 0"),
+    ("path_not_allowed", "start the node with --allow-path for the directory, or use another path"),
     ("unresolved", "read the log, and check the name with `getent hosts NAME`"),
     ("circuit_open", "check the backends of the Service"),
     ("no_endpoint", "check `endpoints` and `conditions.ready` in the EndpointSlice"),

@@ -42,7 +42,7 @@ const SHARDS: &[&str] = &[
 
 /// `shard` appears twice: the protocols use its `Context`, and it assembles them.
 const DATA_PLANE: &[&str] = &[
-    "channel http publish resp thread_scheduling trim",
+    "channel http path_policy publish resp thread_scheduling trim",
     "conn driver net telemetry tls",
     "offload peer",
     "storage",

@@ -37,16 +37,17 @@ pub mod suggest;
 pub mod table;
 
 pub use cluster::{ClusterState, DataPlane, Discovery, Join, PeerAddress, PeerPort, stats};
-pub use compile::{BackendTls, ListenerCertificate};
+pub use compile::{BackendTls, CertificateSource, ListenerCertificate};
 pub use configuration::compiler::Compiler;
 pub use configuration::load::{
-    EndpointLocations, Loaded, Rejected, STDIN, Sources, Summary, load, load_text, read_secrets,
-    read_text, read_texts,
+    EndpointLocations, Loaded, Rejected, STDIN, Sources, Summary, is_manifest, load, load_text,
+    read_secrets, read_text, read_texts,
 };
-pub use configuration::proxy_flag::{GRAMMAR, ProxyFlag};
+pub use configuration::proxy_flag::ProxyFlag;
 pub use example::Example;
 pub use raft::peer::{LinkHandler, LinkTls};
 pub use raft::stored_file::FileError;
+pub use resources::backend_url::GRAMMAR;
 pub use resources::listed::ListedDocument;
 pub use resources::{PROXY_FLAG, bytes, processors};
 pub use service::{

@@ -8,6 +8,7 @@ pub mod driver;
 pub mod limits;
 pub mod net;
 pub mod offload;
+pub mod path_policy;
 pub mod peer;
 pub mod proxy;
 mod relay;

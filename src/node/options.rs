@@ -76,11 +76,16 @@ pub(crate) struct ServeOptions {
     #[arg(long, help_heading = PROXY, value_name = "FILE_OR_DIR")]
     pub(crate) config: Vec<PathBuf>,
     /// Forward requests to a backend: http://127.0.0.1:9000 gets all of them, and
-    /// example.com/api=http://127.0.0.1:9000 those for a host and path. h2c:// is for HTTP/2 and gRPC backends.
+    /// example.com/api=http://127.0.0.1:9000 those for a host and path. h2c:// is for HTTP/2 and gRPC backends,
+    /// and unix:/run/app.sock for a Unix socket.
     /// :5432=tcp://127.0.0.1:5433 forwards the TCP connections of port 5432. Can be repeated; flags for
     /// the same place share the load.
     #[arg(long, help_heading = PROXY, value_name = "[HOST/PATH=]URL")]
     pub(crate) proxy: Vec<ProxyFlag>,
+    /// Directory whose files and Unix sockets may be named by documents from `corelane apply` or Kubernetes.
+    /// Can be repeated. Default: none. --config and --proxy do not need it.
+    #[arg(long, help_heading = PROXY, value_name = "DIR")]
+    pub(crate) allow_path: Vec<PathBuf>,
     /// PEM file with CA certificates for TLS backends, in addition to the CAs of the system. The node reloads
     /// a changed file within seconds.
     #[arg(long, help_heading = TLS, value_name = "FILE")]
@@ -130,7 +135,7 @@ pub(crate) struct ServeOptions {
     pub(crate) join: Option<Join>,
     /// File with the output of `corelane cluster token`. Unlike --join, it hides the token from other users.
     #[arg(long, help_heading = CONTROL, value_name = "FILE", conflicts_with = "join", value_parser = join_file)]
-    pub(crate) join_file: Option<Join>,
+    pub(crate) join_file: Option<(Join, PathBuf)>,
     #[command(flatten)]
     pub(crate) bootstrap: crate::node::cluster::bootstrap::BootstrapOptions,
     /// SPIFFE trust domain of the service mesh. The first token with a role stores it in the cluster.
@@ -338,9 +343,10 @@ pub(crate) fn address_as_in(
     }
 }
 
-fn join_file(path: &str) -> Result<Join, String> {
+fn join_file(path: &str) -> Result<(Join, PathBuf), String> {
     let text = std::fs::read_to_string(path).map_err(|error| error.to_string())?;
-    text.trim_start_matches('\u{feff}').split_whitespace().last().unwrap_or_default().parse()
+    let token = text.trim_start_matches('\u{feff}').split_whitespace().last().unwrap_or_default();
+    Ok((token.parse()?, path.into()))
 }
 
 fn dns_server(text: &str) -> Result<SocketAddr, String> {

@@ -34,11 +34,12 @@ use crate::node::cluster::peers::ClusterBridge;
 use crate::node::cluster::ports;
 use crate::node::cluster::replication;
 use crate::node::cluster::scheduler::Jobs;
-use crate::node::config::certificates::CertificateStore;
+use crate::node::config::certificates::{CertificateStore, read_files};
 use crate::node::config::control;
 use crate::node::config::dns;
 use crate::node::config::listeners::{Listeners, OnFault};
 use crate::node::config::load;
+use crate::node::config::paths;
 use crate::node::config::reload::{self, ConfigStats, Reload};
 use crate::node::config::upstream_tls::UpstreamCertificates;
 use crate::node::observe::access_log::{self, LogThread};
@@ -268,7 +269,9 @@ struct ControlSetup {
 impl Prepared {
     fn new(options: &ServeOptions, inherited: &Inheritance) -> Result<Self, String> {
         let compiler = Arc::<Compiler>::default();
-        let (applied, loaded) = load(options, &compiler)?;
+        let (applied, mut loaded) = load(options, &compiler)?;
+        let paths = paths::policy(options, &loaded);
+        read_files(&mut loaded.certificates, &paths);
         replication::refuse_in_files(options, &loaded.keyspace)?;
         let mut settings = node_settings::settings(options, &loaded.keyspace)?;
         sockets::require_password(options, &settings)?;
@@ -295,7 +298,8 @@ impl Prepared {
         let resolved = dns::resolved(&loaded.config, &names.answers(), &sockets.http);
         let trusted = options.trusted();
         let mesh = mesh::passthrough_inputs(&loaded.passthrough_ports);
-        let inputs = ActiveInputs { tls, resolved, trusted, settings: loaded.proxy_settings, mesh };
+        let inputs =
+            ActiveInputs { tls, resolved, trusted, settings: loaded.proxy_settings, mesh, paths };
         let cluster = ports::nodes(&addresses.cluster, &addresses.cluster_tls)?.into();
         // As in Valkey, port 0 means that the listener is off.
         settings.port = addresses.resp.map_or(0, |resp| resp.port());
@@ -418,7 +422,7 @@ impl ControlSetup {
         });
         let stats = self.stats;
         stats.load(1, reload::source(self.listed, self.applied.as_ref()));
-        stats.set_faults(&self.listeners, &self.certificates);
+        stats.set_faults(&self.listeners, &self.certificates, served);
         stats.set_certificate_expiries(&self.certificates, &self.upstream_certificates);
         let (orders, queue) = self.orders;
         let kubernetes = crate::node::config::kubernetes::start(
@@ -427,7 +431,7 @@ impl ControlSetup {
             &orders,
             &stats.kubernetes,
         )?;
-        let join = options.join.clone().or_else(|| options.join_file.clone());
+        let join = options.join.clone().or_else(|| Some(options.join_file.clone()?.0));
         self.links.wake_by(shards.wakers.clone());
         let claimant = replication.clone();
         self.links.claim(LinkKind::REPLICATION, move |link| claimant.accept(link));

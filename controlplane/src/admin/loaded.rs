@@ -93,8 +93,8 @@ pub struct Backend {
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Endpoint {
-    /// IP address and port.
-    pub address: SocketAddr,
+    /// IP address and port, or `unix:PATH`.
+    pub address: String,
     /// Whether the endpoint receives requests.
     pub state: EndpointState,
     /// Number of consecutive failed requests.
@@ -249,7 +249,7 @@ fn routes_text(list: &RouteList) -> String {
     let endpoints = backends.flat_map(|backend| &backend.endpoints);
     // Deduplicate: an endpoint may belong to many routes.
     let failing = endpoints.filter(|it| it.failure.is_some() || it.failed_check.is_some());
-    let endpoints: BTreeMap<_, _> = failing.map(|it| (it.address, it)).collect();
+    let endpoints: BTreeMap<_, _> = failing.map(|it| (&it.address, it)).collect();
     for (address, endpoint) in endpoints {
         if let Some(failure) = &endpoint.failed_check {
             let _ = writeln!(text, "{address}: its health checks fail ({failure})");

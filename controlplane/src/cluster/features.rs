@@ -22,7 +22,7 @@ use crate::resources::JOB;
 
 /// The level of this release. Each release with new features raises it by one. Releases from before
 /// feature levels have 0.
-pub(crate) const LEVEL: u32 = 2;
+pub(crate) const LEVEL: u32 = 3;
 
 /// How often members are asked whose level is unknown or lower than this node's.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
@@ -43,6 +43,8 @@ const ROUTE_SYNTAX: Feature = Feature {
     name: "a filter for a forwarding header, a repeated header match, or RE2-only syntax",
     level: 2,
 };
+
+const BACKEND_URL: Feature = Feature { name: "the url of a backend", level: 3 };
 
 /// A feature that documents of one kind can use.
 struct DocumentFeature {
@@ -79,6 +81,19 @@ const DOCUMENT_FEATURES: &[DocumentFeature] = &[
     },
     DocumentFeature { feature: ROUTE_SYNTAX, kind: "HTTPRoute", is_used: has_new_route_syntax },
     DocumentFeature { feature: ROUTE_SYNTAX, kind: "GRPCRoute", is_used: has_new_route_syntax },
+    DocumentFeature { feature: BACKEND_URL, kind: "HTTPRoute", is_used: has_backend_url },
+    DocumentFeature { feature: BACKEND_URL, kind: "GRPCRoute", is_used: has_backend_url },
+    DocumentFeature { feature: BACKEND_URL, kind: "TCPRoute", is_used: has_backend_url },
+    DocumentFeature { feature: BACKEND_URL, kind: "TLSRoute", is_used: has_backend_url },
+    DocumentFeature {
+        feature: Feature { name: "certFile in a Gateway", level: 3 },
+        kind: "Gateway",
+        is_used: |gateway| {
+            let listeners = items(&gateway["spec"]["listeners"]);
+            let mut references = listeners.flat_map(|it| items(&it["tls"]["certificateRefs"]));
+            references.any(|reference| reference.get("certFile").is_some())
+        },
+    },
     DocumentFeature { feature: JOB_OPTIONS, kind: "JobPool", is_used: |_| true },
     DocumentFeature { feature: JOB_OPTIONS, kind: "JobDefaults", is_used: |_| true },
     mesh_feature("HTTPRoute", |route| {
@@ -160,6 +175,13 @@ fn has_re2_only_pattern(route_match: &Value) -> bool {
         .flat_map(|it| [&it["value"], &it["service"], &it["method"]])
         .filter_map(Value::as_str)
         .any(routing::route::needs_re2_syntax)
+}
+
+fn has_backend_url(route: &Value) -> bool {
+    items(&route["spec"]["rules"]).any(|rule| {
+        let mirrors = items(&rule["filters"]).map(|it| &it["requestMirror"]["backendRef"]);
+        items(&rule["backendRefs"]).chain(mirrors).any(|backend| backend.get("url").is_some())
+    })
 }
 
 fn has_mirror(route: &Value) -> bool {

@@ -5,6 +5,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use super::url_backends;
 use crate::resources::model::{BackendTlsPolicy, Id, Model, Service};
 use crate::resources::{Diagnostic, Known, SourceLocation};
 
@@ -73,7 +74,8 @@ pub(crate) fn backend_tls(
         let ports = service.ports.iter().map(|port| (port.port, port.is_https));
         ports.filter_map(of_port).collect::<Vec<_>>()
     };
-    let all = model.services.iter().flat_map(ports).collect();
+    let of_urls = url_backends::distinct(model).filter_map(url_backends::tls);
+    let all = model.services.iter().flat_map(ports).chain(of_urls).collect();
     for policy in &model.backend_tls_policies {
         check_authorities(policy, model, known, faults);
     }

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use routing::config::filters::Fault;
 use routing::config::input::Backend;
 
+use super::url_backends;
 use crate::resources::model::{
     BackendRef, EndpointSlice, Id, Model, ReferenceGrant, Service, TrafficPolicy,
 };
@@ -59,6 +60,8 @@ pub(super) struct Backends<'m> {
     pub(super) faults: Vec<Option<Fault>>,
     /// Each Service, and the position of its first port.
     services: HashMap<&'m Id, (&'m Service, usize)>,
+    /// The position of each URL, after those of the Services.
+    pub(super) urls: HashMap<String, usize>,
     grants: Vec<&'m ReferenceGrant>,
     /// Whether all ReferenceGrants parsed. Otherwise a missing grant is not reported.
     knows_grants: bool,
@@ -76,6 +79,7 @@ impl<'m> Backends<'m> {
             inputs: Vec::new(),
             faults: Vec::new(),
             services: HashMap::new(),
+            urls: HashMap::new(),
             grants: model.grants.iter().map(|grant| &**grant).collect(),
             knows_grants: model.grants.len() == known.count("ReferenceGrant"),
         };
@@ -89,6 +93,11 @@ impl<'m> Backends<'m> {
                 ..backend(format!("{}:{}", service.id, port.port), policy.copied())
             }));
             all.faults.resize(all.inputs.len(), policy.and_then(|policy| policy.fault));
+        }
+        for url in url_backends::distinct(model) {
+            all.urls.insert(url.name.clone(), all.inputs.len());
+            all.inputs.push(url_backends::backend(url));
+            all.faults.push(None);
         }
         for slice in model.slices.iter().chain(&partial.slices) {
             all.fill(slice, known, faults);
@@ -147,6 +156,9 @@ impl<'m> Backends<'m> {
         known: &Known,
         faults: &mut Vec<Diagnostic>,
     ) -> Option<usize> {
+        if let Some(url) = &reference.url {
+            return self.urls.get(&url.name).copied();
+        }
         let path = &reference.path;
         let its = reference.namespace.as_ref().filter(|its| its.value != namespace);
         let within = its.map_or(namespace, |its| &its.value).to_owned();

@@ -9,7 +9,9 @@ use std::sync::Arc;
 
 use routing::config::Protocol;
 
-use crate::resources::model::{Gateway, GatewayListener, Id, Model, ReferenceGrant, Secret};
+use crate::resources::model::{
+    CertificateFiles, Gateway, GatewayListener, Id, Model, ReferenceGrant, Secret,
+};
 use crate::resources::{Diagnostic, Known, SourceLocation};
 
 /// Server certificate and client CAs of a TLS listener.
@@ -25,12 +27,36 @@ pub struct ListenerCertificate {
     pub certificate: Vec<u8>,
     /// Private key in PEM.
     pub key: Vec<u8>,
-    /// The Secret that holds the certificate and key.
-    pub secret: Id,
-    /// Source location of the Secret.
+    /// Where the certificate and key come from.
+    pub source: CertificateSource,
+    /// Source location of the Secret, or of `certFile`.
     pub location: SourceLocation,
     /// Client CAs in PEM and their source location, if clients need a certificate.
     pub clients: Option<(String, SourceLocation)>,
+}
+
+/// Where the certificate and key of a listener come from.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CertificateSource {
+    /// The Secret with this name.
+    Secret(Id),
+    /// Files. The certificate and key are empty until the node has read them.
+    Files {
+        /// The paths in the Gateway.
+        paths: CertificateFiles,
+        /// Why the node could not read the files.
+        error: Option<String>,
+    },
+}
+
+/// The name of the Secret, or the path of the certificate.
+impl fmt::Display for CertificateSource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Secret(id) => id.fmt(f),
+            Self::Files { paths, .. } => paths.certificate.display().fmt(f),
+        }
+    }
 }
 
 impl fmt::Debug for ListenerCertificate {
@@ -88,6 +114,19 @@ pub(crate) fn certificates(
                 let path = &reference.path;
                 faults.push(Diagnostic::new(&reference.name.location, format!("{path}: {text}")));
             };
+            if let Some(paths) = reference.files.clone() {
+                all.push(ListenerCertificate {
+                    port: listener.port.value,
+                    protocol: listener.protocol,
+                    hostname: listener.hostname.clone(),
+                    certificate: Vec::new(),
+                    key: Vec::new(),
+                    source: CertificateSource::Files { paths, error: None },
+                    location: reference.name.location.clone(),
+                    clients,
+                });
+                continue;
+            }
             match secret {
                 Some(Secret { pair: Some((certificate, key)), location, .. }) => {
                     all.push(ListenerCertificate {
@@ -96,7 +135,7 @@ pub(crate) fn certificates(
                         hostname: listener.hostname.clone(),
                         certificate: certificate.clone(),
                         key: key.clone(),
-                        secret: id,
+                        source: CertificateSource::Secret(id),
                         location: location.clone(),
                         clients,
                     });

@@ -18,6 +18,7 @@ mod overlaps;
 mod resolved;
 mod routes;
 mod traffic;
+mod url_backends;
 mod warnings;
 
 use std::collections::{HashMap, HashSet};
@@ -25,11 +26,12 @@ use std::collections::{HashMap, HashSet};
 pub use backend_tls::BackendTls;
 pub(crate) use backend_tls::backend_tls;
 pub(crate) use backends::backend;
-pub use certificates::ListenerCertificate;
 pub(crate) use certificates::certificates;
+pub use certificates::{CertificateSource, ListenerCertificate};
 pub(crate) use listeners::common as common_hostname;
 pub(crate) use resolved::ResolvedRoutes;
 pub(crate) use routes::lay_out_rule;
+pub(crate) use url_backends::urls;
 pub(crate) use warnings::{Conflict, conflicts};
 
 use routing::config::input::{Backend, ConfigInput, Route};
@@ -63,6 +65,7 @@ pub(crate) fn compile(
         routes::Context { known, listeners: &listeners, backends: &backends, access: &access };
     let mut own = ResolvedRoutes::default();
     let resolved = resolved.unwrap_or(&mut own);
+    resolved.follow_urls(&backends.urls);
     let all = resolved.follow(model, listeners.implicit, |route| {
         routes::resolve(route, &context, limits.for_route(route), &mut faults)
     });
@@ -72,6 +75,7 @@ pub(crate) fn compile(
     }
     check_size(model, &routes, &mut faults);
     mesh::check(model, known, &mut faults);
+    url_backends::check_mesh(model, &mut faults);
     // Routes of Services are checked here, and applied by sidecars.
     let mut documents = model.routes.iter();
     routes.retain(|_| documents.next().is_some_and(|route| !route.is_mesh_only()));

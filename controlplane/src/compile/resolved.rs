@@ -39,6 +39,8 @@ pub(crate) struct ResolvedRoutes {
     references: Option<References>,
     /// In the order of their documents.
     routes: Vec<Resolved>,
+    /// The backend index of each URL.
+    urls: HashMap<String, usize>,
 }
 
 impl References {
@@ -59,6 +61,14 @@ fn are_same<T>(some: &[Arc<T>], others: &[Arc<T>]) -> bool {
 }
 
 impl ResolvedRoutes {
+    /// Clears the cache if a URL that is still in use has another backend index now.
+    pub(super) fn follow_urls(&mut self, urls: &HashMap<String, usize>) {
+        if self.urls.iter().any(|(url, old)| urls.get(url).is_some_and(|new| new != old)) {
+            self.routes.clear();
+        }
+        self.urls.clone_from(urls);
+    }
+
     /// Returns the routes of `model` in order. Calls `resolve` for new routes, or for all routes if
     /// a referenced document changed.
     pub(super) fn follow(

@@ -19,13 +19,14 @@ use rustix::io::Errno;
 
 use crate::compile::{
     BackendTls, Conflict, ListenerCertificate, ResolvedRoutes, backend_tls, certificates, compile,
-    conflicts, jobs,
+    conflicts, jobs, urls,
 };
 use crate::configuration::proxy_flag::{ProxyFlag, manifests};
 use crate::encoding::decode;
 use crate::example::Example;
 use crate::job_context::JobContext;
 use crate::job_index::Jobs;
+use crate::resources::backend_url::Upstream;
 use crate::resources::listed::ListedDocument;
 use crate::resources::model::{EndpointSlice, Id, Keyspace, Secret};
 use crate::resources::{Diagnostic, Documents, MAX_FILE, PROXY_FLAG, SourceLocation, SourceText};
@@ -88,7 +89,7 @@ impl Loaded {
             keyspace: Keyspace::default(),
             jobs: Jobs::default(),
             summary: Summary::default(),
-            locations: EndpointLocations(Vec::new()),
+            locations: EndpointLocations::default(),
             warnings: Vec::new(),
             conflicts: Vec::new(),
             proxy: String::new(),
@@ -101,27 +102,37 @@ impl Loaded {
 }
 
 /// Finds the source locations of endpoints.
-#[derive(Debug)]
-pub struct EndpointLocations(Vec<Arc<EndpointSlice>>);
+#[derive(Debug, Default)]
+pub struct EndpointLocations {
+    slices: Vec<Arc<EndpointSlice>>,
+    urls: Vec<(Upstream, SourceLocation)>,
+}
 
 impl EndpointLocations {
-    /// Locations of the EndpointSlice ports that define this endpoint, in file order.
-    pub fn of(&self, endpoint: SocketAddr) -> impl Iterator<Item = &SourceLocation> {
+    /// The fields that define this endpoint, with their locations: `ports` of an EndpointSlice, or `url`.
+    pub fn of(&self, endpoint: SocketAddr) -> impl Iterator<Item = (&str, &SourceLocation)> {
         let has_it = move |slice: &&Arc<EndpointSlice>| {
             slice.addresses.iter().any(|address| address.to_canonical() == endpoint.ip())
         };
-        let ports = self.0.iter().filter(has_it).flat_map(|slice| &slice.ports);
+        let ports = self.slices.iter().filter(has_it).flat_map(|slice| &slice.ports);
         ports
             .map(|port| &port.port)
             .filter(move |at| at.value == endpoint.port())
-            .map(|at| &at.location)
+            .map(|at| ("ports", &at.location))
+            .chain(self.of_url(Upstream::Address(endpoint)))
     }
 
     /// Like [`Self::of`], for an endpoint given by DNS name.
-    pub fn of_name(&self, name: &str, port: u16) -> impl Iterator<Item = &SourceLocation> {
+    pub fn of_name(&self, name: &str, port: u16) -> impl Iterator<Item = (&str, &SourceLocation)> {
         let has_it = move |slice: &&Arc<EndpointSlice>| slice.names.iter().any(|one| one == name);
-        let ports = self.0.iter().filter(has_it).flat_map(|slice| &slice.ports);
-        ports.map(|port| &port.port).filter(move |at| at.value == port).map(|at| &at.location)
+        let ports = self.slices.iter().filter(has_it).flat_map(|slice| &slice.ports);
+        let ports = ports.map(|port| &port.port).filter(move |at| at.value == port);
+        let urls = self.of_url(Upstream::Name(name.into(), Some(port)));
+        ports.map(|at| ("ports", &at.location)).chain(urls)
+    }
+
+    fn of_url(&self, upstream: Upstream) -> impl Iterator<Item = (&str, &SourceLocation)> {
+        self.urls.iter().filter(move |(its, _)| *its == upstream).map(|(_, at)| ("url", at))
     }
 }
 
@@ -256,7 +267,8 @@ pub(crate) fn finish(
     match compile((model, partial), known, generation, resolved) {
         Ok((config, example)) if errors.is_empty() => {
             let backends = (0..config.backends()).map(|n| config.backend(BackendId(n)));
-            let names = backends.map(|backend| backend.names().len()).sum::<usize>();
+            let names =
+                backends.map(|it| it.names().len() + it.socket().iter().len()).sum::<usize>();
             let summary = Summary {
                 files,
                 documents: *count,
@@ -269,7 +281,9 @@ pub(crate) fn finish(
             };
             let proxy_settings = model.proxy_settings.unwrap_or_default();
             let keyspace = model.keyspace.clone().unwrap_or_default();
-            let (locations, proxy) = (EndpointLocations(model.slices.clone()), String::new());
+            let urls = urls(model).map(|(url, at)| (url.upstream.clone(), at.clone())).collect();
+            let locations = EndpointLocations { slices: model.slices.clone(), urls };
+            let proxy = String::new();
             let conflicts = conflicts(model, &config);
             warnings.extend(conflicts.iter().filter_map(|conflict| conflict.warning(known)));
             let listeners = model.gateways.iter().flat_map(|gateway| &gateway.listeners);
@@ -367,7 +381,9 @@ fn without_location(path: &Path, reason: String) -> Diagnostic {
     Diagnostic::new(&SourceLocation::file(&path.display().to_string()), reason)
 }
 
-fn is_manifest(path: &Path) -> bool {
+/// Whether a file in a configuration directory is read.
+#[must_use]
+pub fn is_manifest(path: &Path) -> bool {
     let hidden = path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."));
     let ending = path.extension().and_then(|ending| ending.to_str());
     !hidden && matches!(ending, Some("yaml" | "yml" | "json"))

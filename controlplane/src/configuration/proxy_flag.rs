@@ -4,14 +4,8 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::net::{IpAddr, SocketAddr};
 
-use crate::dns::is_service;
-use crate::resources::is_server_name;
-
-/// Syntax of `--proxy`, for errors and help.
-pub const GRAMMAR: &str = "a backend as in http://127.0.0.1:9000, \
-    example.com/api=http://service.internal:8080 or :5432=tcp://127.0.0.1:5433";
+use crate::resources::backend_url::{GRAMMAR, Security, UNIX, Upstream, upstream};
 
 /// A parsed `--proxy` flag.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,25 +13,6 @@ pub struct ProxyFlag {
     place: Place,
     upstream: Upstream,
     security: Security,
-}
-
-/// Address or DNS name of a backend.
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum Upstream {
-    Address(SocketAddr),
-    /// A DNS name and a port; SRV names have no port.
-    Name(String, Option<u16>),
-}
-
-/// Transport to a backend, and for TLS the name that its certificate must match.
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum Security {
-    Plain,
-    /// HTTP/2 without TLS.
-    H2c,
-    /// TLS, verified against the backend's IP address.
-    Address,
-    Name(String),
 }
 
 /// The requests or connections that a flag matches.
@@ -58,14 +33,16 @@ impl std::str::FromStr for ProxyFlag {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let (place, url) = match text.split_once('=') {
-            Some((place, url)) if !place.contains("://") => (place, url),
+            Some((place, url)) if !place.contains("://") && !place.starts_with(UNIX) => {
+                (place, url)
+            }
             _ => ("/", text),
         };
         if place.is_empty() {
             return Err(format!("expected {GRAMMAR}, not '{text}'"));
         }
         let is_tcp = url.starts_with("tcp://");
-        if let (true, Some(port)) = (is_tcp, place.strip_prefix(':')) {
+        if let (true, Some(port)) = (is_tcp || url.starts_with(UNIX), place.strip_prefix(':')) {
             let port = port.parse().ok().filter(|port| *port > 0);
             let port = port.ok_or_else(|| {
                 format!("expected a port from 1 to 65535, as in :5432, not '{place}'")
@@ -101,68 +78,6 @@ impl ProxyFlag {
                 .into()
         })
     }
-}
-
-/// Parses `http://SERVER[:PORT]`, `https://...`, `h2c://...` or `tcp://SERVER:PORT`.
-fn upstream(url: &str) -> Result<(Upstream, Security), String> {
-    let (rest, default) = match url.split_once("://") {
-        Some(("http" | "h2c", rest)) => (rest, Some(80)),
-        Some(("tcp", rest)) => (rest, None),
-        Some(("https", rest)) => (rest, Some(443)),
-        Some((scheme, _)) => {
-            return Err(format!(
-                "expected http://, https://, h2c:// or tcp://, not {scheme}:// in '{url}'"
-            ));
-        }
-        None => return Err(format!("expected {GRAMMAR}, not '{url}'")),
-    };
-    let authority = rest.strip_suffix('/').unwrap_or(rest);
-    if authority.contains(['/', '?', '#']) {
-        return Err(format!("a path in the URL of a backend is not supported yet: '{url}'"));
-    }
-    if authority.contains('@') {
-        return Err(format!("credentials in the URL of a backend are not supported: '{url}'"));
-    }
-    let wrong = || format!("expected a port from 1 to 65535 in '{url}'");
-    let (host, port) = match authority.rsplit_once(':') {
-        Some((host, port)) if !port.ends_with(']') => {
-            let port = port.parse().ok().filter(|port| *port > 0);
-            (host, Some(port.ok_or_else(wrong)?))
-        }
-        _ => (authority, None),
-    };
-    let ip = match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
-        Some(v6) => v6.parse().map(IpAddr::V6).ok(),
-        None => host.parse().map(IpAddr::V4).ok(),
-    };
-    let is_tls = url.starts_with("https://");
-    let plain = if url.starts_with("h2c://") { Security::H2c } else { Security::Plain };
-    if let Some(ip) = ip {
-        let port = port.or(default).ok_or_else(wrong)?;
-        let security = if is_tls { Security::Address } else { plain };
-        return Ok((Upstream::Address(SocketAddr::new(ip, port)), security));
-    }
-    let name = host.to_ascii_lowercase();
-    if !is_server_name(&name) {
-        return Err(format!("expected an IP address or the name of a server in '{url}'"));
-    }
-    if is_service(&name) && port.is_some() {
-        return Err(format!("a name of SRV records has its own ports: leave that out of '{url}'"));
-    }
-    let port = match is_service(&name) {
-        true => None,
-        false => Some(port.or(default).ok_or_else(wrong)?),
-    };
-    let security = if is_tls { Security::Name(certified(&name)) } else { plain };
-    Ok((Upstream::Name(name, port), security))
-}
-
-/// The name that a backend's certificate must match. For an SRV name, this is its domain part (RFC
-/// 6125 section 6.2.1).
-fn certified(name: &str) -> String {
-    let name = name.strip_suffix('.').unwrap_or(name);
-    let domain = name.splitn(3, '.').nth(2).filter(|_| is_service(name));
-    domain.unwrap_or(name).to_owned()
 }
 
 /// Generates the documents for the flags, in the order in which their matches first appear. A name
@@ -207,7 +122,12 @@ pub(crate) fn manifests(
             Place::Http { host, path } => http_route(&mut text, &name, host, path),
             Place::Tcp(port) => tcp_route(&mut text, &name, &gateway_name, *port),
         }
-        service(&mut text, &name, security, upstreams);
+        let (sockets, servers): (Vec<_>, Vec<_>) =
+            upstreams.iter().partition(|upstream| matches!(upstream, Upstream::Socket(_)));
+        backend_refs(&mut text, &name, &sockets, servers.len());
+        if !servers.is_empty() {
+            service(&mut text, &name, security, &servers);
+        }
     }
     text
 }
@@ -250,7 +170,6 @@ spec:
   - {{name: {gateway}, sectionName: port-{port}}}
   rules:
   - backendRefs:
-    - {{name: {name}, port: 80}}
 "
     );
 }
@@ -270,9 +189,22 @@ spec:
   - matches:
     - path: {{type: PathPrefix, value: {path}}}
     backendRefs:
-    - {{name: {name}, port: 80}}
 "
     );
+}
+
+/// Ends a route with its backends: each Unix socket, and the Service `name` with its `servers`.
+fn backend_refs(text: &mut String, name: &str, sockets: &[&Upstream], servers: usize) {
+    for socket in sockets {
+        if let Upstream::Socket(path) = socket {
+            let _ = writeln!(text, "    - {{url: {}}}", quoted(&format!("{UNIX}{path}")));
+        }
+    }
+    let _ = match (servers, sockets) {
+        (0, _) => Ok(()),
+        (_, []) => writeln!(text, "    - {{name: {name}, port: 80}}"),
+        _ => writeln!(text, "    - {{name: {name}, port: 80, weight: {servers}}}"),
+    };
 }
 
 /// A Service, and a slice for each family and port of its endpoints.
@@ -313,6 +245,7 @@ spec:
             Upstream::Address(at) if at.is_ipv4() => ("IPv4", Some(at.port()), at.ip().to_string()),
             Upstream::Address(at) => ("IPv6", Some(at.port()), at.ip().to_string()),
             Upstream::Name(name, port) => ("FQDN", *port, name.clone()),
+            Upstream::Socket(_) => continue,
         };
         slices.entry((family, port)).or_default().push(address);
     }
@@ -358,7 +291,7 @@ mod tests {
                 let displayed = match &got.upstream {
                     Upstream::Address(at) => at.to_string(),
                     Upstream::Name(name, Some(port)) => format!("{name}:{port}"),
-                    Upstream::Name(name, None) => name.clone(),
+                    Upstream::Name(name, None) | Upstream::Socket(name) => name.clone(),
                 };
                 assert_eq!((&got.place, displayed.as_str()), (&place, upstream));
             }
@@ -400,6 +333,9 @@ mod tests {
         check("/api=http://[fd00::1]:81", Ok(("", "/api", "[fd00::1]:81")));
         check("*.a.com/b=c=http://1.2.3.4", Err("https://, h2c:// or tcp://, not c=http://"));
         check("*.example.com/api=http://1.2.3.4", Ok(("*.example.com", "/api", "1.2.3.4:80")));
+        check("unix:/run/a=b.sock", Ok(("", "/", "/run/a=b.sock")));
+        check("a.com/api=unix:/run/a.sock", Ok(("a.com", "/api", "/run/a.sock")));
+        check(":5432=unix:/run/pg.sock", Ok((":5432", "", "/run/pg.sock")));
         check("http://127.0.0.1/x", Err("a path in the URL"));
         check("http://127.0.0.1/?a=b", Err("a path in the URL"));
         check("https://127.0.0.1", Ok(("", "/", "127.0.0.1:443")));

@@ -172,7 +172,19 @@ fn object(
             }
         }
     }
-    for field in fields.iter().filter(|field| field.presence == Presence::Required) {
+    for field in fields {
+        match field.presence {
+            Presence::RequiredWithout(other) if node.get(other).is_some() => {
+                if let Some(both) = node.get(field.name) {
+                    let text =
+                        format!("{}: not together with {other}", Path::Field(path, field.name));
+                    errors.push(FieldError { at: both.at, text });
+                }
+                continue;
+            }
+            Presence::Required | Presence::RequiredWithout(_) => {}
+            Presence::Optional | Presence::Default(_) => continue,
+        }
         let is_null = || node.entries().iter().any(|entry| entry.key == field.name);
         let may_miss = match field.field_type {
             // apiVersion and kind are checked where the kind is determined.

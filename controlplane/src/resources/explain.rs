@@ -59,6 +59,7 @@ pub(super) fn needed(field: &Field) -> String {
     match (&field.field_type, field.presence) {
         (FieldType::Unsupported { .. }, _) => "an error today".into(),
         (_, Presence::Required) => "required".into(),
+        (_, Presence::RequiredWithout(other)) => format!("required without {other}"),
         (_, Presence::Optional) => "optional".into(),
         (_, Presence::Default("")) => "default \"\"".into(),
         (_, Presence::Default(value)) => format!("default {value}"),

@@ -108,6 +108,12 @@ pub(crate) static DIRECTORY: Format = Format {
     accepts: |text| text.starts_with('/') && text.len() < 4_096 && !text.contains('\0'),
 };
 
+/// The path of a file on the node.
+pub(crate) static FILE: Format = Format {
+    expect: "the path of a file, as in /etc/ssl/shop.pem",
+    accepts: |text| (1..4_096).contains(&text.len()) && !text.contains(char::is_control),
+};
+
 /// Parses a CPU count (`2`, `0.5` or `500m`) into millicores, at least 10.
 #[must_use]
 pub fn processors(text: &str) -> Option<u32> {

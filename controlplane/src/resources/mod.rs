@@ -12,6 +12,7 @@
 //! it cause no further errors.
 
 mod advice;
+pub mod backend_url;
 mod canonical;
 mod check;
 mod diagnostic;

@@ -35,6 +35,8 @@ pub struct Field {
 pub enum Presence {
     /// The field must be present.
     Required,
+    /// Either this field or the named one must be present, but not both.
+    RequiredWithout(&'static str),
     /// The field may be absent, and has no default.
     Optional,
     /// The field may be absent, and then has this value.
@@ -204,6 +206,16 @@ pub(crate) const fn required(
     description: &'static str,
 ) -> Field {
     Field { name, presence: Presence::Required, field_type, description }
+}
+
+/// A field that is required unless the field `alternative` replaces it.
+pub(crate) const fn required_without(
+    alternative: &'static str,
+    name: &'static str,
+    field_type: FieldType,
+    description: &'static str,
+) -> Field {
+    Field { name, presence: Presence::RequiredWithout(alternative), field_type, description }
 }
 
 /// An optional field without a default.

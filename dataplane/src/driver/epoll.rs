@@ -364,6 +364,12 @@ impl Driver for Epoll {
         }
     }
 
+    fn connect_unix(&mut self, to: &rustix::net::SocketAddrUnix) -> io::Result<ConnKey> {
+        let fd = net::endpoint::unix_socket(false)?;
+        rustix::net::connect(&fd, to)?; // never in progress
+        self.admit(fd, true)
+    }
+
     fn pause(&mut self, key: ConnKey) {
         if let Some(conn) = self.conns.get_mut(key) {
             (conn.receiving, conn.direct.is_declined) = (false, false);

@@ -239,6 +239,14 @@ pub trait Driver {
     /// cannot.
     fn connect(&mut self, to: SocketAddr) -> io::Result<ConnKey>;
 
+    /// Like [`Self::connect`], to a Unix socket.
+    ///
+    /// # Errors
+    /// As for [`Self::connect`], and if the driver has no Unix sockets.
+    fn connect_unix(&mut self, _to: &rustix::net::SocketAddrUnix) -> io::Result<ConnKey> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
     /// Stops receiving. Data that was already received, and a reset, are still reported, but EOF is
     /// not. A reset is also reported after EOF.
     fn pause(&mut self, conn: ConnKey);

@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 
 pub(crate) mod client_hello;
+pub mod endpoint;
 pub mod proxy_protocol;
 pub mod trusted;
 
@@ -89,7 +90,10 @@ pub fn client_socket(to: SocketAddr, waits: bool) -> io::Result<OwnedFd> {
 pub fn reset(fd: impl AsFd) {
     // Disconnecting sends the RST immediately. Closing with a zero linger would send it after the
     // FIN of an earlier shutdown. An error means that the connection has already ended.
-    let _ = rustix::net::connect_unspec(fd);
+    if rustix::net::connect_unspec(&fd) == Err(rustix::io::Errno::INVAL) {
+        // A Unix socket has no reset.
+        let _ = rustix::net::shutdown(&fd, rustix::net::Shutdown::Both);
+    }
 }
 
 fn explain(address: SocketAddr, error: &io::Error) -> String {

@@ -8,6 +8,7 @@
 mod choice;
 mod limit_rules;
 mod registry;
+mod unix_sockets;
 
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
@@ -30,6 +31,7 @@ use super::observe::request_counts::RequestCounts;
 use super::policy::rule_plan::RulePlan;
 use crate::driver::clock;
 use crate::net;
+use crate::net::endpoint::EndpointAddress;
 use crate::net::trusted::TrustedProxies;
 use crate::shard::{Listener, Service};
 use crate::tls::{TlsProfile, UpstreamTls};
@@ -42,7 +44,7 @@ const NOT_LISTED: u32 = u32::MAX;
 /// An endpoint of this generation.
 #[derive(Debug)]
 pub(super) struct Endpoint {
-    pub(super) address: SocketAddr,
+    pub(super) address: EndpointAddress,
     pub(super) text: AddressText,
     /// Node-wide endpoint number, stable across generations.
     pub(super) slot: u32,
@@ -67,7 +69,7 @@ pub(crate) struct EndpointState {
 #[derive(Clone, Copy, Debug)]
 pub struct EndpointView {
     /// The endpoint's address.
-    pub address: SocketAddr,
+    pub address: EndpointAddress,
     /// Whether the endpoint is ejected, and gets requests only as a last resort.
     pub is_ejected: bool,
     /// Consecutive failed requests.
@@ -111,6 +113,7 @@ pub struct ActiveConfig {
     pub(super) constant_fields: Vec<Box<[u8]>>,
     /// The limits by name, for clients that address a bucket directly.
     pub(super) policies: Arc<Policies>,
+    path_errors: Vec<String>,
     /// Whether the warning about missing routes has been logged.
     has_reported: AtomicBool,
 }
@@ -180,9 +183,19 @@ impl ActiveConfig {
         members.first.iter().chain(members.reserve).copied()
     }
 
-    /// Whether a backend has no endpoints because its DNS names have not been resolved yet.
-    pub(super) fn is_unresolved(&self, backend: BackendId) -> bool {
-        self.members.of(backend).first.is_empty() && self.config.backend(backend).names().len() > 0
+    /// The error for a backend without endpoints.
+    pub(super) fn missing_endpoint(&self, backend: BackendId) -> super::ProxyError {
+        let view = self.config.backend(backend);
+        match self.members.of(backend).first {
+            [] if view.socket().is_some() => super::ProxyError::PathNotAllowed,
+            [] if view.names().len() > 0 => super::ProxyError::Unresolved,
+            _ => super::ProxyError::NoEndpoint,
+        }
+    }
+
+    /// A message for each path that the [`PathPolicy`](crate::path_policy::PathPolicy) has rejected.
+    pub fn path_errors(&self) -> &[String] {
+        &self.path_errors
     }
 
     /// The proxies whose forwarding headers are trusted.
@@ -252,6 +265,11 @@ impl ActiveConfig {
             Some(endpoint) => endpoint.text,
             None => AddressText::of(target.address),
         }
+    }
+
+    /// An endpoint's address as the value of a `Host` header.
+    pub(super) fn host_text(&self, target: &Target) -> AddressText {
+        AddressText::of(target.address.ip_or_loopback().into())
     }
 
     /// The index of a backend's endpoint, if it has exactly one.

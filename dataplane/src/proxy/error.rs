@@ -73,6 +73,7 @@ causes! {
     RlsMethod 404 "rls_method": "This port serves only gRPC calls of envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit.";
     RlsMessage 400 "rls_message": "The call does not have one uncompressed RateLimitRequest with at most 64 descriptors.";
     NoBackend 500 "no_backend": "The route names no existing Service, or all its backends have the weight 0.";
+    PathNotAllowed 500 "path_not_allowed": "The route names a file or a socket that the node does not allow. The log has the reason.";
     NoEndpoint 503 "no_endpoint": "The Service has no ready endpoint.";
     Unresolved 503 "unresolved": "The host name of the backend has no address yet. The log has the reason.";
     Overloaded 503 "overloaded": "The Service has reached the limit of parallel requests in its TrafficPolicy.";

@@ -327,12 +327,8 @@ impl HttpProxy {
         backend: BackendId,
         key: u64,
     ) -> Result<Target, ProxyError> {
-        self.balancer().choose((rule, backend), key).ok_or_else(|| {
-            match self.served.get().is_unresolved(backend) {
-                true => ProxyError::Unresolved,
-                false => ProxyError::NoEndpoint,
-            }
-        })
+        let target = self.balancer().choose((rule, backend), key);
+        target.ok_or_else(|| self.served.get().missing_endpoint(backend))
     }
 
     /// Admits a request at a backend with a TrafficPolicy. Returns `false` if it has been queued.

@@ -183,7 +183,7 @@ impl HttpProxy {
         let mut path = if destination.is_path_normalized { path } else { head.target.path(bytes) };
         // RFC 9112 section 3.2: an HTTP/1.0 client may omit Host, but we must send one.
         let lacks_host = head.authority.is_empty() && head.version == Version::Http10;
-        let address = lacks_host.then(|| self.served.get().address_text(&destination.target));
+        let address = lacks_host.then(|| self.served.get().host_text(&destination.target));
         let mut authority = address.as_ref().map(AddressText::get);
         if let Some(filters) = &exchange.routing.filters {
             filters.request.omit(fields, bytes);

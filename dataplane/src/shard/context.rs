@@ -3,7 +3,6 @@
 #![forbid(unsafe_code)]
 
 use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use shards::command::Shard;
@@ -16,6 +15,7 @@ use super::departures::Departures;
 use super::links::Mesh;
 use super::{Listener, Owner, ShardHandle};
 use crate::driver::{ConnKey, Driver, Security, Socket, make_room};
+use crate::net::endpoint::EndpointAddress;
 use crate::publish::Subscriber;
 use crate::telemetry::LoopStats;
 use crate::tls::TlsConfigs;
@@ -80,8 +80,11 @@ impl<D: Driver> Context<'_, D> {
     ///
     /// # Errors
     /// As for [`Driver::connect`].
-    pub(crate) fn connect(&mut self, to: SocketAddr, owner: Owner) -> io::Result<ConnKey> {
-        let key = self.driver.connect(to)?;
+    pub(crate) fn connect(&mut self, to: EndpointAddress, owner: Owner) -> io::Result<ConnKey> {
+        let key = match to {
+            EndpointAddress::Ip(to) => self.driver.connect(to)?,
+            EndpointAddress::Unix(to) => self.driver.connect_unix(to)?,
+        };
         self.owners.set(key, owner);
         Ok(key)
     }

@@ -25,11 +25,11 @@ pub(crate) struct BootstrapOptions {
     initial_peers: Vec<PeerPort>,
     /// File with the secret that admits a node with --initial-peers: at least 16 random characters.
     #[arg(long, help_heading = CONTROL, value_name = "FILE", requires = "initial_peers")]
-    cluster_secret_file: Option<PathBuf>,
+    pub(crate) cluster_secret_file: Option<PathBuf>,
     /// File with the documents that become the first revision of the cluster of --initial-peers. Redis
     /// clients wait until then.
     #[arg(long, help_heading = CONTROL, value_name = "FILE", requires = "initial_peers")]
-    initial_config: Option<PathBuf>,
+    pub(crate) initial_config: Option<PathBuf>,
 }
 
 #[derive(Debug, thiserror::Error)]

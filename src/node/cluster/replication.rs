@@ -114,7 +114,7 @@ pub(crate) fn awaited_revision(
 ) -> Option<u64> {
     let directory = directory.filter(|_| follows_cluster(options))?;
     if !data_dir::is_of_cluster(directory) {
-        return options.join.as_ref().or(options.join_file.as_ref()).map(|_| 0);
+        return (options.join.is_some() || options.join_file.is_some()).then_some(0);
     }
     let replicated = applied.filter(|state| placement::spec_of(state).is_some());
     read_checkpoint(directory)

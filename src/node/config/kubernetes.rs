@@ -33,7 +33,7 @@ pub(crate) struct KubernetesOptions {
     /// File with the API server's address and the credentials. Default: the variable KUBECONFIG, or else the
     /// service account of the pod.
     #[arg(long, help_heading = HEADING, value_name = "FILE", requires = "kubernetes")]
-    kubeconfig: Option<PathBuf>,
+    pub(crate) kubeconfig: Option<PathBuf>,
     /// Service in front of this node and its replicas. Gateways get its addresses, and the replicas share a
     /// Lease with its name. Default: none.
     #[arg(long, help_heading = HEADING, value_name = "NAMESPACE/NAME", requires = "kubernetes", value_parser = object_id)]

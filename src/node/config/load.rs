@@ -5,7 +5,10 @@ use std::path::PathBuf;
 
 use controlplane::configuration::ConfigState;
 use controlplane::resources::{Diagnostic, SourceLocation};
-use controlplane::{Compiler, Loaded, PROXY_FLAG, Rejected, STDIN, Sources};
+use controlplane::{
+    CertificateSource, Compiler, ListenerCertificate, Loaded, PROXY_FLAG, Rejected, STDIN, Sources,
+};
+use dataplane::path_policy::PathPolicy;
 use routing::config::{BackendId, EndpointId};
 
 use crate::counts::grouped;
@@ -69,8 +72,15 @@ pub(crate) fn sources(options: &ServeOptions) -> Result<Sources, Rejected> {
     Ok(sources)
 }
 
-/// Rejects listener certificates that TLS cannot use.
-pub(crate) fn with_certificates(loaded: Loaded) -> Result<Loaded, Rejected> {
+/// Rejects listener certificates that TLS cannot use. An unreadable file only gets a warning, since
+/// the node may run on another machine or as another user.
+pub(crate) fn with_certificates(mut loaded: Loaded) -> Result<Loaded, Rejected> {
+    certificates::read_files(&mut loaded.certificates, &PathPolicy::unrestricted());
+    let is_unreadable = |one: &mut ListenerCertificate| {
+        matches!(one.source, CertificateSource::Files { error: Some(_), .. })
+    };
+    let unreadable: Vec<_> = loaded.certificates.extract_if(.., is_unreadable).collect();
+    loaded.warnings.extend(certificates::faults(&unreadable));
     let errors = certificates::faults(&loaded.certificates);
     if errors.is_empty() { Ok(loaded) } else { Err(Rejected { errors, warnings: loaded.warnings }) }
 }
@@ -85,7 +95,7 @@ pub(crate) fn refuse_own(loaded: &Loaded, listeners: &Listeners) -> Result<(), S
     for endpoint in (0..loaded.config.endpoints()).map(EndpointId) {
         let endpoint = loaded.config.endpoint(endpoint);
         let Some(own) = listeners.reached_by(endpoint) else { continue };
-        for location in loaded.locations.of(endpoint) {
+        for (field, location) in loaded.locations.of(endpoint) {
             let text = format!(
                 "{endpoint} is an address of this node, which listens on {own}; requests would \
                  loop. Use another backend"
@@ -95,7 +105,7 @@ pub(crate) fn refuse_own(loaded: &Loaded, listeners: &Listeners) -> Result<(), S
                     &SourceLocation::file(&format!("{PROXY_FLAG} http://{endpoint}")),
                     text,
                 ),
-                _ => Diagnostic::new(location, format!("ports: {text}")),
+                _ => Diagnostic::new(location, format!("{field}: {text}")),
             });
         }
     }
@@ -104,7 +114,7 @@ pub(crate) fn refuse_own(loaded: &Loaded, listeners: &Listeners) -> Result<(), S
     for (name, port) in backends.flat_map(|it| it.names()).filter(|(name, _)| *name == "localhost")
     {
         let Some(own) = listeners.reached_by((Ipv4Addr::LOCALHOST, port).into()) else { continue };
-        for location in loaded.locations.of_name(name, port) {
+        for (field, location) in loaded.locations.of_name(name, port) {
             let text = format!(
                 "{name}:{port} leads back to this node, which listens on {own}: requests would go \
                  round; name another server"
@@ -114,7 +124,7 @@ pub(crate) fn refuse_own(loaded: &Loaded, listeners: &Listeners) -> Result<(), S
                     &SourceLocation::file(&format!("{PROXY_FLAG} http://{name}:{port}")),
                     text,
                 ),
-                _ => Diagnostic::new(location, format!("ports: {text}")),
+                _ => Diagnostic::new(location, format!("{field}: {text}")),
             });
         }
     }

@@ -7,5 +7,6 @@ pub(crate) mod flag_file;
 pub(crate) mod kubernetes;
 pub(crate) mod listeners;
 pub(crate) mod load;
+pub(crate) mod paths;
 pub(crate) mod reload;
 pub(crate) mod upstream_tls;

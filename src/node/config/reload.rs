@@ -21,10 +21,11 @@ use routing::config::CompiledConfig;
 use shards::settings::Settings;
 
 use crate::node::cluster::replication;
-use crate::node::config::certificates::CertificateStore;
+use crate::node::config::certificates::{self, CertificateStore};
 use crate::node::config::dns;
 use crate::node::config::listeners::{Listeners, OnFault};
 use crate::node::config::load;
+use crate::node::config::paths;
 use crate::node::config::upstream_tls::UpstreamCertificates;
 use crate::node::options::ServeOptions;
 use crate::node::startup::node_settings::apply_keyspace;
@@ -76,9 +77,15 @@ impl ConfigStats {
         *self.expiries.lock().unwrap_or_else(PoisonError::into_inner) = all;
     }
 
-    /// Records the listener and certificate errors, and logs the new ones.
-    pub(crate) fn set_faults(&self, listeners: &Listeners, certificates: &CertificateStore) {
-        let now = [listeners.faults(), certificates.faults().to_vec()].concat();
+    /// Records the listener, certificate and path errors, and logs the new ones.
+    pub(crate) fn set_faults(
+        &self,
+        listeners: &Listeners,
+        certificates: &CertificateStore,
+        served: &Publisher<ActiveConfig>,
+    ) {
+        let paths = served.subscribe().get().path_errors().to_vec();
+        let now = [listeners.faults(), certificates.faults().to_vec(), paths].concat();
         let mut faults = self.faults.lock().unwrap_or_else(PoisonError::into_inner);
         for new in now.iter().filter(|fault| !faults.contains(fault)) {
             tracing::error!(target: LOG_TARGET, "{new}; the rest of the configuration is served");
@@ -208,7 +215,8 @@ impl Reload {
             return self.check(loaded, OnFault::LeaveOut, Some(&state));
         }
         let loaded = load::load(&self.compiler, &self.options, generation);
-        let loaded = loaded.map_err(|faults| load::described(&faults))?;
+        let mut loaded = loaded.map_err(|faults| load::described(&faults))?;
+        certificates::read_files(&mut loaded.certificates, &self.inputs.paths);
         let faults = self.certificates.reload_faults(&loaded.certificates);
         if !faults.is_empty() {
             return Err(load::described(&faults));
@@ -232,7 +240,7 @@ impl Reload {
 
     fn check_with(
         &mut self,
-        loaded: Loaded,
+        mut loaded: Loaded,
         on_fault: OnFault,
         applied: Option<&Arc<ConfigState>>,
         complete: impl FnOnce(&Self, &Listeners, &mut ActiveInputs),
@@ -253,8 +261,10 @@ impl Reload {
         let resolved = dns::resolved(&loaded.config, &self.names.answers(), &listeners);
         let trusted = self.inputs.trusted.clone();
         let mesh = self.mesh.inputs(&loaded.config, &loaded.passthrough_ports);
+        let paths = paths::policy(&self.options, &loaded);
+        certificates::read_files(&mut loaded.certificates, &paths);
         let mut inputs =
-            ActiveInputs { tls, resolved, trusted, settings: loaded.proxy_settings, mesh };
+            ActiveInputs { tls, resolved, trusted, settings: loaded.proxy_settings, mesh, paths };
         complete(self, &listeners, &mut inputs);
         let served = listeners.serve(loaded.config, &mut self.endpoints, &inputs)?;
         let Loaded { keyspace, certificates, backend_tls, jobs, summary, listed, .. } = loaded;
@@ -288,7 +298,7 @@ impl Reload {
         self.inputs = read.inputs;
         (self.taken, self.documents) = (read.taken, read.summary.documents);
         self.change_listeners(read.listeners);
-        self.stats.set_faults(&self.listeners, &self.certificates);
+        self.stats.set_faults(&self.listeners, &self.certificates, &self.served);
         self.jobs.set_listeners(crate::node::cluster::scheduler::own_listeners(&self.listeners));
         let (jobs, revision) = (read.jobs, read.revision);
         let applied = self.apply_keyspace(read.keyspace);
@@ -331,8 +341,8 @@ impl Reload {
 
     /// Reloads certificate files that have changed.
     pub(crate) fn renew_certificates(&mut self) {
-        if self.certificates.renew() {
-            self.stats.set_faults(&self.listeners, &self.certificates);
+        if self.certificates.renew(&self.inputs.paths) {
+            self.stats.set_faults(&self.listeners, &self.certificates, &self.served);
         }
         self.stats.set_certificate_expiries(&self.certificates, &self.upstream_certificates);
         let Some(tls) = self.upstream_certificates.renewed() else { return };

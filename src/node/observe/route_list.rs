@@ -116,7 +116,7 @@ fn backend(served: &ActiveConfig, weight: u32, id: Option<BackendId>) -> Backend
         return Backend { name: None, weight, endpoints: Vec::new() };
     };
     let endpoint = |it: EndpointView| Endpoint {
-        address: it.address,
+        address: it.address.to_string(),
         state: if it.is_ejected { EndpointState::Ejected } else { EndpointState::Ready },
         failures: it.failures,
         failure: it.failure.map(|failure| failure.to_string()),

@@ -11,7 +11,7 @@ use rustix::io::Errno;
 use crate::node::options::{Listen, ServeOptions};
 
 /// Parent of the default data directories, which are named after the Redis port.
-const DEFAULT: &str = "corelane-data";
+pub(crate) const DEFAULT: &str = "corelane-data";
 
 /// The subdirectory that marks a cluster member.
 const CLUSTER: &str = "cluster";

@@ -18,6 +18,7 @@ pub(crate) mod policies;
 mod rls;
 mod services;
 pub(crate) mod settings;
+mod short_configurations;
 pub(crate) mod smuggling;
 pub(crate) mod tls;
 pub(crate) mod tls_routes;

@@ -148,7 +148,7 @@ impl<'s> Listeners<'s> {
                 hostname: hostname.clone(),
                 certificate: tls.certificate.into(),
                 key: tls.key.into(),
-                secret: tls.secret.clone(),
+                source: crate::compile::CertificateSource::Secret(tls.secret.clone()),
                 clients: clients.map(|pem| (pem, location.clone())),
                 location,
             });

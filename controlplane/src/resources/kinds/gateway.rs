@@ -1,10 +1,10 @@
 //! The schema of Gateway.
 
 use super::GATEWAY_API;
-use crate::resources::formats::{ANY, HOSTNAME, NAME, SECTION};
+use crate::resources::formats::{ANY, FILE, HOSTNAME, NAME, SECTION};
 use crate::resources::schema::{
-    Field, FieldType, Kind, PORT, one_of, optional, required, unsupported, unsupported_except,
-    with_default,
+    Field, FieldType, Kind, PORT, one_of, optional, required, required_without, unsupported,
+    unsupported_except, with_default,
 };
 
 pub(super) static LISTENERS: FieldType = FieldType::Object(&[
@@ -47,7 +47,7 @@ static TLS: &[Field] = &[
     optional(
         "certificateRefs",
         FieldType::List { of: &CERTIFICATE_REF, least: 1 },
-        "One Secret with the certificate. Required for Terminate. The server name (SNI) of the client selects the \
+        "One Secret or pair of files with the certificate. Required for Terminate. The server name (SNI) of the client selects the \
          listener.",
     ),
     optional(
@@ -119,11 +119,22 @@ static CERTIFICATE_REF: FieldType = FieldType::Object(&[
         "API group of the object. The core group has an empty name.",
     ),
     with_default("kind", "Secret", one_of(&["Secret"]), "Kind of the object."),
-    required("name", FieldType::Text(&NAME), "Name of the Secret."),
+    required_without("certFile", "name", FieldType::Text(&NAME), "Name of the Secret."),
     optional(
         "namespace",
         FieldType::Text(&NAME),
         "Namespace of the Secret; by default that of the Gateway. Others need a ReferenceGrant.",
+    ),
+    optional(
+        "certFile",
+        FieldType::Text(&FILE),
+        "PEM file on each node with the certificate and its intermediate certificates, in place of a \
+         Secret. The node reloads a changed file within seconds. Applied documents need --allow-path.",
+    ),
+    optional(
+        "keyFile",
+        FieldType::Text(&FILE),
+        "PEM file with the private key. Required with certFile.",
     ),
 ]);
 

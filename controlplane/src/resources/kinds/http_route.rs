@@ -6,8 +6,8 @@ use crate::resources::formats::{
     ANY, DURATION, HEADER, HEADER_VALUE, HOSTNAME, NAME, PARAMETER, PATTERN, SECTION,
 };
 use crate::resources::schema::{
-    Field, FieldType, Kind, PORT, one_of, optional, required, unsupported, unsupported_except,
-    with_default,
+    Field, FieldType, Kind, PORT, one_of, optional, required, required_without, unsupported,
+    unsupported_except, with_default,
 };
 
 pub(super) static PARENT: FieldType = FieldType::Object(&[
@@ -107,13 +107,24 @@ pub(super) static BACKEND: FieldType = FieldType::Object(&[
         empty name.",
     ),
     with_default("kind", "Service", one_of(&["Service"]), "Kind of the object."),
-    required("name", FieldType::Text(&NAME), "Name of the object."),
+    required_without("url", "name", FieldType::Text(&NAME), "Name of the object."),
     optional(
         "namespace",
         FieldType::Text(&NAME),
         "Namespace of the Service; by default that of the route. Others need a ReferenceGrant.",
     ),
-    required("port", PORT, "Port of the Service. The port of its endpoints can differ."),
+    required_without(
+        "url",
+        "port",
+        PORT,
+        "Port of the Service. The port of its endpoints can differ.",
+    ),
+    optional(
+        "url",
+        FieldType::Text(&ANY),
+        "Backend in place of a Service, as in --proxy: http://api:8000, https://..., h2c://... or unix:/run/app.sock. Applied documents \
+         need --allow-path for a socket.",
+    ),
     with_default(
         "weight",
         "1",

@@ -2,9 +2,10 @@
 
 use super::GATEWAY_API;
 use super::http_route::PARENT;
-use crate::resources::formats::{HOSTNAME, NAME, SECTION};
+use crate::resources::formats::{ANY, HOSTNAME, NAME, SECTION};
 use crate::resources::schema::{
-    FieldType, Kind, PORT, one_of, optional, required, unsupported_except, with_default,
+    FieldType, Kind, PORT, one_of, optional, required, required_without, unsupported_except,
+    with_default,
 };
 
 static BACKEND: FieldType = FieldType::Object(&[
@@ -16,13 +17,24 @@ static BACKEND: FieldType = FieldType::Object(&[
         empty name.",
     ),
     with_default("kind", "Service", one_of(&["Service"]), "Kind of the object."),
-    required("name", FieldType::Text(&NAME), "Name of the object."),
+    required_without("url", "name", FieldType::Text(&NAME), "Name of the object."),
     optional(
         "namespace",
         FieldType::Text(&NAME),
         "Namespace of the Service; by default that of the route. Others need a ReferenceGrant.",
     ),
-    required("port", PORT, "Port of the Service. The port of its endpoints can differ."),
+    required_without(
+        "url",
+        "port",
+        PORT,
+        "Port of the Service. The port of its endpoints can differ.",
+    ),
+    optional(
+        "url",
+        FieldType::Text(&ANY),
+        "Backend in place of a Service, as in --proxy: tcp://db.internal:5432 or unix:/run/app.sock. Applied documents \
+         need --allow-path for a socket.",
+    ),
     with_default(
         "weight",
         "1",

@@ -1,5 +1,7 @@
 //! Gateway.
 
+use std::path::PathBuf;
+
 use routing::config::Protocol;
 
 use super::{Id, Reader, Spanned, named};
@@ -37,15 +39,26 @@ pub struct GatewayListener {
     pub all_namespaces: bool,
 }
 
-/// A listener's reference to a TLS Secret.
+/// A listener's reference to a TLS Secret, or to files in its place.
 #[derive(Clone, Debug)]
 pub struct CertificateRef {
     /// Field path for errors.
     pub path: String,
     /// Namespace of the Secret; `None` for the Gateway's own.
     pub namespace: Option<String>,
-    /// Name of the Secret.
+    /// Name of the Secret, or `certFile`.
     pub name: Spanned<String>,
+    /// The files, if the reference has a `certFile`.
+    pub files: Option<CertificateFiles>,
+}
+
+/// The `certFile` and `keyFile` of a listener. Each node reads them itself.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CertificateFiles {
+    /// The certificate chain in PEM.
+    pub certificate: PathBuf,
+    /// The private key in PEM.
+    pub key: PathBuf,
 }
 
 fn is_passthrough(listener: &Node) -> bool {
@@ -95,9 +108,19 @@ fn certificate(n: usize, listener: &Node, reader: &mut Reader<'_>) -> Option<Cer
         reader.error(second.at, text + " listener with its hostname");
     }
     let first = references.first()?;
+    let path = format!("{path}.certificateRefs[0]");
+    match (first.get("certFile"), first.get("keyFile")) {
+        (None, None) => {}
+        (Some(_), Some(key)) => {
+            let (name, key) = (reader.text(first, "certFile")?, key.text()?.into());
+            let files = Some(CertificateFiles { certificate: (&name.value).into(), key });
+            return Some(CertificateRef { path, namespace: None, name, files });
+        }
+        _ => reader.error(first.at, format!("{path}: expected both certFile and keyFile")),
+    }
     let name = reader.text(first, "name")?;
     let namespace = reader.text(first, "namespace").map(|namespace| namespace.value);
-    Some(CertificateRef { path: format!("{path}.certificateRefs[0].name"), namespace, name })
+    Some(CertificateRef { path: format!("{path}.name"), namespace, name, files: None })
 }
 
 /// The name of the ConfigMap with the clients' CAs. `path` is the path of `validation`.

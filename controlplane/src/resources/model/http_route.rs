@@ -12,6 +12,7 @@ use super::{
     Id, Reader, ServiceRef, SourceLocation, Spanned, filters, grpc_route, is_misspelt, mesh, named,
 };
 use crate::resources::advice::{of_format, pattern_of};
+use crate::resources::backend_url::BackendUrl;
 use crate::resources::formats::{PATH, duration};
 use crate::resources::tree::{Node, Value, shortened};
 
@@ -105,19 +106,21 @@ pub struct RouteRule {
     pub mirror: Option<(BackendRef, Share)>,
 }
 
-/// A weighted reference to a Service port.
+/// A weighted reference to a Service port, or a URL in its place.
 #[derive(Clone, Debug)]
 pub struct BackendRef {
     /// Field path for errors, such as `spec.rules[0].backendRefs[0]`.
     pub path: String,
     /// Namespace of the Service; `None` for the route's own.
     pub namespace: Option<Spanned<String>>,
-    /// The Service's name.
+    /// The Service's name, or the URL.
     pub name: Spanned<String>,
     /// The Service's port; `None` if it is invalid.
     pub port: Option<Spanned<u16>>,
     /// Relative weight; 0 for no requests.
     pub weight: u32,
+    /// The backend, if the reference has a `url`.
+    pub url: Option<Box<BackendUrl>>,
 }
 
 pub(super) fn read(
@@ -375,7 +378,32 @@ fn ordinary(path: &str) -> Option<String> {
     ))
 }
 
-pub(super) fn backend(path: String, node: &Node, reader: &Reader<'_>) -> Option<BackendRef> {
+pub(super) fn backend(path: String, node: &Node, reader: &mut Reader<'_>) -> Option<BackendRef> {
+    backend_of(false, path, node, reader)
+}
+
+/// Reads the `backendRef` of a TCP route if `is_tcp`, otherwise that of an HTTP route.
+pub(super) fn backend_of(
+    is_tcp: bool,
+    path: String,
+    node: &Node,
+    reader: &mut Reader<'_>,
+) -> Option<BackendRef> {
+    let weight = reader.number(node, "weight").map_or(1, |weight| weight.value);
+    if let Some(given) = node.get("url") {
+        let name = reader.is_valid(reader.text(node, "url"))?;
+        let url = BackendUrl::parse(&name.value, is_tcp);
+        let url =
+            url.map_err(|reason| reader.error(given.at, format!("{path}.url: {reason}"))).ok()?;
+        return Some(BackendRef {
+            path,
+            namespace: None,
+            name,
+            port: None,
+            weight,
+            url: Some(url.into()),
+        });
+    }
     if !reader.are_valid(node, &["group", "kind", "namespace", "name"]) {
         return None;
     }
@@ -384,6 +412,7 @@ pub(super) fn backend(path: String, node: &Node, reader: &Reader<'_>) -> Option<
         namespace: reader.text(node, "namespace"),
         name: reader.text(node, "name")?,
         port: reader.is_valid(reader.port(node, "port")),
-        weight: reader.number(node, "weight").map_or(1, |weight| weight.value),
+        weight,
+        url: None,
     })
 }

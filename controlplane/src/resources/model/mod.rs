@@ -31,7 +31,7 @@ use std::sync::Arc;
 pub use access_policy::AccessPolicy;
 pub use backend_tls_policy::{BackendTlsPolicy, ConfigMap};
 pub use endpoint_slice::{EndpointSlice, SlicePort};
-pub use gateway::{CertificateRef, Gateway, GatewayListener};
+pub use gateway::{CertificateFiles, CertificateRef, Gateway, GatewayListener};
 pub use http_route::{BackendRef, HttpRoute, ParentRef, RouteKind, RouteRule};
 pub use job_settings::{JobDefaults, JobPool};
 pub use keyspace::Keyspace;

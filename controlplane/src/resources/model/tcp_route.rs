@@ -1,6 +1,6 @@
 //! TCPRoute, and TLSRoute, which adds server names.
 
-use super::http_route::{backend, check_weights, parent};
+use super::http_route::{backend_of, check_weights, parent};
 use super::{BackendRef, Id, ParentRef, Reader, ServiceRef, SourceLocation, Spanned, mesh};
 use crate::resources::tree::Node;
 
@@ -51,7 +51,7 @@ pub(super) fn read(
     let references = rule.get("backendRefs").map_or(&[][..], Node::items);
     let mut backends = Vec::new();
     for (n, one) in references.iter().enumerate() {
-        backends.extend(backend(format!("spec.rules[0].backendRefs[{n}]"), one, reader));
+        backends.extend(backend_of(true, format!("spec.rules[0].backendRefs[{n}]"), one, reader));
     }
     check_weights("spec.rules[0]", references, reader);
     let rule = reader.text(rule, "name").map(|name| name.value);

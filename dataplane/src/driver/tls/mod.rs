@@ -294,6 +294,10 @@ impl<D: Driver> Driver for Tls<D> {
         self.inner.connect(to)
     }
 
+    fn connect_unix(&mut self, to: &rustix::net::SocketAddrUnix) -> io::Result<ConnKey> {
+        self.inner.connect_unix(to)
+    }
+
     fn secure(&mut self, conn: ConnKey, security: Security) -> io::Result<()> {
         let session = Session::new(conn, security).map_err(io::Error::other)?;
         if !session.is_client() {

@@ -204,7 +204,11 @@ impl Driver for Uring {
     }
 
     fn connect(&mut self, to: SocketAddr) -> io::Result<ConnKey> {
-        self.start_connect(to)
+        self.start_connect(net::client_socket(to, true)?, &to)
+    }
+
+    fn connect_unix(&mut self, to: &rustix::net::SocketAddrUnix) -> io::Result<ConnKey> {
+        self.start_connect(net::endpoint::unix_socket(true)?, to)
     }
 
     fn pause(&mut self, key: ConnKey) {

@@ -6,7 +6,6 @@
 #![forbid(unsafe_code)]
 
 use std::collections::HashMap;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -16,8 +15,10 @@ use routing::config::{BackendId, BackendView, Balance, CompiledConfig, LimitId, 
 use routing::route::Patterns;
 use shards::limit::{Policies, Rate, Tokens};
 
+use super::unix_sockets::UnixSockets;
 use super::{ActiveConfig, Endpoint, EndpointState, NOT_LISTED};
 use crate::driver::clock;
+use crate::net::endpoint::EndpointAddress;
 use crate::proxy::backend::endpoint_failure::LastFailure;
 use crate::proxy::backend::members::{ActiveInputs, Members};
 use crate::proxy::backend::share::IdleCount;
@@ -35,7 +36,8 @@ use crate::tls::{ServerIdentity, UpstreamTls};
 #[derive(Debug, Default)]
 pub struct EndpointRegistry {
     /// Endpoints by address and transport variant.
-    known: HashMap<(SocketAddr, Variant), KnownEndpoint>,
+    known: HashMap<(EndpointAddress, Variant), KnownEndpoint>,
+    unix_sockets: UnixSockets,
     /// Circuit breakers by backend name.
     breakers: HashMap<String, Arc<Breaker>>,
     counts: CountRegistry,
@@ -110,7 +112,11 @@ impl EndpointRegistry {
         known.shrink_to(2 * known.len());
     }
 
-    fn register(&mut self, address: SocketAddr, variant: &Variant) -> (u32, Arc<EndpointState>) {
+    fn register(
+        &mut self,
+        address: EndpointAddress,
+        variant: &Variant,
+    ) -> (u32, Arc<EndpointState>) {
         let (count, shards, free) =
             (self.known.len() + self.free.len(), self.shards, &mut self.free);
         let shards = if variant.tls.is_some() { 0 } else { shards };
@@ -142,12 +148,15 @@ impl EndpointRegistry {
         config: &CompiledConfig,
         inputs: &ActiveInputs,
         endpoints: &mut Vec<Endpoint>,
+        path_errors: &mut Vec<String>,
     ) -> Members {
         let mut members = Members::default();
         let mut places: HashMap<u32, u32> = HashMap::with_capacity(config.endpoints() as usize);
         for view in (0..config.backends()).map(|n| config.backend(BackendId(n))) {
             let transport = Transport::of(view, inputs);
-            let mut place_with = |address: SocketAddr, transport: &Transport<'_>| {
+            let socket = view.socket().map(|path| self.unix_sockets.address(path, &inputs.paths));
+            let socket = socket.and_then(|it| it.map_err(|error| path_errors.push(error)).ok());
+            let mut place_with = |address: EndpointAddress, transport: &Transport<'_>| {
                 let (slot, shared) = self.register(address, &transport.variant);
                 *places.entry(slot).or_insert_with(|| {
                     let (text, tls) = (AddressText::of(address), transport.tls.cloned());
@@ -159,16 +168,19 @@ impl EndpointRegistry {
             let (mut instances, mut gateways) = (Vec::new(), Vec::new());
             for group in groups {
                 let transport = Transport::with_tls(view, group.tls.as_ref().or(transport.tls));
-                let places = group.addresses.iter().map(|it| (place_with(*it, &transport), 1.0));
+                let places =
+                    group.addresses.iter().map(|it| (place_with((*it).into(), &transport), 1.0));
                 if group.is_reserve { &mut gateways } else { &mut instances }.extend(places);
             }
             if groups.iter().any(|group| !group.is_reserve) {
                 members.push_with_failover(&instances, Vec::new(), &gateways);
                 continue;
             }
-            let mut place = |address| place_with(address, &transport);
+            let socket = socket.map(|address| (place_with(address, &transport), 1.0));
+            let mut place = |address| place_with(EndpointAddress::Ip(address), &transport);
             let own = view.endpoints().map(|endpoint| (place(config.endpoint(endpoint)), 1.0));
-            let (mut first, mut reserve): (Vec<(u32, f64)>, Vec<u32>) = (own.collect(), Vec::new());
+            let (mut first, mut reserve): (Vec<(u32, f64)>, Vec<u32>) =
+                (own.chain(socket).collect(), Vec::new());
             let resolved = view
                 .names()
                 .filter_map(|(name, port)| inputs.resolved.get(&(name.to_owned(), port)));
@@ -257,7 +269,8 @@ impl EndpointRegistry {
         let ports = listeners.iter().map(|number| config.port(*number)).collect();
         self.forget_unused();
         let mut endpoints = Vec::with_capacity(config.endpoints() as usize);
-        let members = self.members(&config, inputs, &mut endpoints);
+        let mut path_errors = Vec::new();
+        let members = self.members(&config, inputs, &mut endpoints, &mut path_errors);
         self.is_warm = true;
         let key_tables = self.key_tables(&config, &members, &endpoints);
         let slots = endpoints.iter().map(|endpoint| endpoint.slot as usize + 1).max();
@@ -299,6 +312,7 @@ impl EndpointRegistry {
             rates,
             constant_fields,
             policies: Arc::new(policies),
+            path_errors,
             has_reported: AtomicBool::new(false),
         };
         Ok(active.with_shortcuts())
@@ -324,7 +338,7 @@ mod tests {
     use super::*;
 
     fn know(endpoints: &mut EndpointRegistry, port: u16) -> (u32, Arc<EndpointState>) {
-        endpoints.register(SocketAddr::from(([127, 0, 0, 1], port)), &Variant::default())
+        endpoints.register(EndpointAddress::Ip(([127, 0, 0, 1], port).into()), &Variant::default())
     }
 
     /// A slot keeps its address for as long as its state is referenced.

@@ -26,7 +26,9 @@ pub(crate) fn dial<D: Driver>(
 ) -> Result<ConnKey, ProxyError> {
     let address = target.address;
     let security = match served.find(target) {
-        Some(endpoint) => endpoint.tls.as_ref().and_then(|tls| security(tls, address)),
+        Some(endpoint) => {
+            endpoint.tls.as_ref().and_then(|tls| security(tls, address.ip_or_loopback()))
+        }
         None if target.uses_tls => return Err(ProxyError::ConnectFailed),
         None => None,
     };

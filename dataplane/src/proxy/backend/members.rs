@@ -35,6 +35,8 @@ pub struct ActiveInputs {
     pub settings: ProxySettings,
     /// Roles of listeners, and the instances of services.
     pub mesh: crate::proxy::MeshInputs,
+    /// The files and Unix sockets that the configuration may use.
+    pub paths: Arc<crate::path_policy::PathPolicy>,
 }
 
 /// The endpoints of one backend, as indices into the generation's endpoint list.

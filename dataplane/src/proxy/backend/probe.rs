@@ -54,7 +54,7 @@ impl HttpProxy {
         exchange.request.is_complete = true;
         (exchange.request.head.method, exchange.request.head.is_grpc) =
             (Method::Get, check.is_grpc);
-        let (replay, address) = (&mut exchange.attempt.replay, served.address_text(&target));
+        let (replay, address) = (&mut exchange.attempt.replay, served.host_text(&target));
         replay.start(&mut self.io.buffers, |out| write_head(out, &check, address.get()));
         if check.is_grpc {
             replay.push_body(&mut self.io.buffers, &grpc_request(check.target));

@@ -11,7 +11,6 @@
 
 #![forbid(unsafe_code)]
 
-use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use shards::ids::ShardId;
@@ -19,6 +18,7 @@ use shards::time::Nanos;
 
 use super::target::Target;
 use crate::driver::{ConnKey, Driver, Socket};
+use crate::net::endpoint::EndpointAddress;
 use crate::proxy::HttpProxy;
 use crate::proxy::exchange::{ExchangeId, Wait};
 use crate::proxy::h1::backend::{BackendConn, State};
@@ -35,7 +35,7 @@ pub struct ConnRequest {
     /// Node-wide number of the endpoint.
     pub(crate) slot: u32,
     /// The endpoint's address, checked because the slot may have been reassigned.
-    address: SocketAddr,
+    address: EndpointAddress,
     /// Sequence number that matches the reply to this request.
     pub(crate) number: u32,
 }

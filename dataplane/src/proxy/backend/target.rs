@@ -1,14 +1,15 @@
 //! The endpoint that a request or a connection goes to.
 
 use std::io::Write;
-use std::net::SocketAddr;
 
 use routing::config::{BackendId, RuleId};
+
+use crate::net::endpoint::EndpointAddress;
 
 /// The endpoint of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Target {
-    pub(crate) address: SocketAddr,
+    pub(crate) address: EndpointAddress,
     /// Whether the endpoint uses TLS.
     pub(crate) uses_tls: bool,
     pub(crate) is_http2: bool,
@@ -59,12 +60,14 @@ pub(crate) struct AddressText {
 impl AddressText {
     const MAX_LEN: usize = 55;
 
-    pub(crate) fn of(address: SocketAddr) -> Self {
+    pub(crate) fn of(address: EndpointAddress) -> Self {
         let mut text = [0; Self::MAX_LEN];
         let mut left = &mut text[..];
-        // Only an IPv6 scope ID can overflow the buffer, and is then truncated.
+        // Only an IPv6 scope ID or a path can overflow the buffer, and is then truncated.
         let _ = write!(left, "{address}");
-        let len = (Self::MAX_LEN - left.len()) as u8;
+        let len = Self::MAX_LEN - left.len();
+        let len =
+            std::str::from_utf8(&text[..len]).map_or_else(|cut| cut.valid_up_to(), str::len) as u8;
         Self { text, len }
     }
 

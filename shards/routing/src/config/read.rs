@@ -407,6 +407,11 @@ impl<'a> BackendView<'a> {
         names.map(|one| (self.config.name(&one.name), one.port.to_native()))
     }
 
+    /// The path of the backend's Unix socket. Such a backend is named by its URL, `unix:PATH`.
+    pub fn socket(self) -> Option<&'a str> {
+        self.name().strip_prefix("unix:")
+    }
+
     /// The static endpoints, without duplicates.
     pub fn endpoints(self) -> impl ExactSizeIterator<Item = EndpointId> + Clone + 'a {
         self.row.members.of(&self.config.members).iter().map(|row| EndpointId(row.to_native()))

@@ -2,15 +2,18 @@
 //! current certificate in use.
 
 mod flags;
+mod gateway_files;
 mod secret_files;
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use controlplane::ListenerCertificate;
 use controlplane::admin::TlsSource;
+use controlplane::resources::model::CertificateFiles;
 use controlplane::resources::{Diagnostic, SourceLocation};
+use controlplane::{CertificateSource, ListenerCertificate};
+use dataplane::path_policy::PathPolicy;
 use dataplane::publish::{Publisher, publication};
 use dataplane::tls::{
     self, Certificates, Identity, IdentityError, InnerProtocol, ServerOptions, Tickets, TlsConfigs,
@@ -19,6 +22,8 @@ use routing::config::Protocol;
 
 use crate::node::options::ServeOptions;
 use flags::{NodeCertificate, WatchedCertificate};
+use gateway_files::WatchedPair;
+pub(crate) use gateway_files::read_files;
 use secret_files::SecretFile;
 
 const LOG_TARGET: &str = "corelane::certificates";
@@ -32,6 +37,7 @@ pub(crate) struct CertificateStore {
     /// The Gateways' certificates as the documents define them.
     documents: Vec<ListenerCertificate>,
     secret_files: Vec<SecretFile>,
+    gateway_files: Vec<WatchedPair>,
     /// The parsed Gateway certificates by port.
     gateways: BTreeMap<u16, GatewayPort>,
     /// Session ticket keys by client CA bundle. The key is `None` for ports without client
@@ -77,6 +83,7 @@ impl CertificateStore {
             node,
             documents: Vec::new(),
             secret_files: Vec::new(),
+            gateway_files: Vec::new(),
             gateways: BTreeMap::new(),
             gateway_tickets: HashMap::new(),
             uses_tls: Vec::new(),
@@ -106,10 +113,12 @@ impl CertificateStore {
     pub(crate) fn follow(
         &mut self,
         uses_tls: Vec<Option<u16>>,
-        documents: Vec<ListenerCertificate>,
+        mut documents: Vec<ListenerCertificate>,
         are_from_files: bool,
     ) -> Result<(), String> {
         self.secret_files = if are_from_files { SecretFile::of(&documents) } else { Vec::new() };
+        self.gateway_files = WatchedPair::of(&documents);
+        gateway_files::keep_valid(&mut documents, &self.documents);
         (self.uses_tls, self.documents) = (uses_tls, documents);
         self.offer()
     }
@@ -126,9 +135,9 @@ impl CertificateStore {
             let new = || GatewayPort { within, identities: Vec::new(), clients: None };
             let port = self.gateways.entry(one.port).or_insert_with(new);
             port.clients = one.clients.as_ref().map(|(pem, _)| pem.clone());
-            match Identity::from_pem(&one.certificate, &one.key) {
+            match identity(one) {
                 Ok(identity) => {
-                    let (hostname, secret) = (one.hostname.clone(), one.secret.to_string());
+                    let (hostname, secret) = (one.hostname.clone(), one.source.to_string());
                     port.identities.push(OfferedIdentity { hostname, secret, identity });
                 }
                 // The CA's clock is ahead of ours. The old certificate serves until the new one is valid.
@@ -161,14 +170,13 @@ impl CertificateStore {
                     == (&one.certificate, &one.key, &one.clients)
             })
         };
-        let blocks =
-            |one: &&ListenerCertificate| match Identity::from_pem(&one.certificate, &one.key) {
-                _ if is_unchanged(one) => false,
-                Err(IdentityError::NotYetValid(_)) => false,
-                Err(IdentityError::Expired(_)) => offered(&self.gateways, one)
-                    .is_some_and(|old| old.identity.validity().not_after >= unix_now()),
-                _ => true,
-            };
+        let blocks = |one: &&ListenerCertificate| match identity(one) {
+            _ if is_unchanged(one) => false,
+            Err(IdentityError::NotYetValid(_)) => false,
+            Err(IdentityError::Expired(_)) => offered(&self.gateways, one)
+                .is_some_and(|old| old.identity.validity().not_after >= unix_now()),
+            _ => true,
+        };
         faults(&new.iter().filter(blocks).cloned().collect::<Vec<_>>())
     }
 
@@ -177,7 +185,7 @@ impl CertificateStore {
         let flags = self.files.iter().enumerate().filter_map(|(place, watched)| {
             Some((watched.files.path().display().to_string(), self.node.as_ref()?.expiry(place)))
         });
-        let configured = self.documents.iter().map(|one| (one.secret.to_string(), 0));
+        let configured = self.documents.iter().map(|one| (one.source.to_string(), 0));
         let in_use = self.gateways.values().flat_map(|port| &port.identities);
         let in_use = in_use.map(|one| (one.secret.clone(), one.identity.validity().not_after));
         let mut expiries = BTreeMap::new();
@@ -224,14 +232,15 @@ impl CertificateStore {
     }
 
     /// Publishes changed certificate files. Returns whether [`Self::faults`] may have changed.
-    pub(crate) fn renew(&mut self) -> bool {
+    pub(crate) fn renew(&mut self, policy: &PathPolicy) -> bool {
         self.renew_own();
+        let has_new_files = self.renew_gateway_files(policy);
         let has_become_valid = self.next_valid.is_some_and(|start| start <= unix_now());
         if has_become_valid && let Err(reason) = self.offer() {
             tracing::error!(target: LOG_TARGET, "{reason}");
             self.next_valid = Some(0);
         }
-        self.renew_secrets() || has_become_valid
+        self.renew_secrets() || has_new_files || has_become_valid
     }
 
     fn renew_own(&mut self) {
@@ -258,6 +267,31 @@ impl CertificateStore {
             }
         }
         self.files = all;
+    }
+
+    fn renew_gateway_files(&mut self, policy: &PathPolicy) -> bool {
+        let (mut files, mut has_changed) = (std::mem::take(&mut self.gateway_files), false);
+        for WatchedPair { paths, watched } in &mut files {
+            let outcome = watched.look(gateway_files::read(paths, policy), |contents| {
+                Identity::from_pem(&contents.0, &contents.1)
+                    .map_err(|error| file_error(paths, &error))?;
+                gateway_files::replace(&mut self.documents, paths, contents);
+                has_changed = true;
+                self.offer()
+            });
+            let path = paths.certificate.display();
+            match outcome {
+                Some(Ok(())) => {
+                    tracing::info!(target: LOG_TARGET, "certFile {path}: new clients get the changed certificate")
+                }
+                Some(Err(reason)) => {
+                    tracing::error!(target: LOG_TARGET, "{reason}; the old certificate stays in use")
+                }
+                None => {}
+            }
+        }
+        self.gateway_files = files;
+        has_changed
     }
 
     fn renew_secrets(&mut self) -> bool {
@@ -294,6 +328,17 @@ fn offered<'a>(
     gateways.get(&one.port)?.identities.iter().find(|offered| offered.hostname == one.hostname)
 }
 
+fn identity(one: &ListenerCertificate) -> Result<Identity, IdentityError> {
+    Identity::from_pem(&one.certificate, &one.key)
+}
+
+fn file_error(paths: &CertificateFiles, error: &IdentityError) -> String {
+    match error.in_key() {
+        true => format!("keyFile {}: {error}", paths.key.display()),
+        false => format!("certFile {}: {error}", paths.certificate.display()),
+    }
+}
+
 fn unix_now() -> u64 {
     std::time::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs())
 }
@@ -310,8 +355,16 @@ pub(crate) fn faults(certificates: &[ListenerCertificate]) -> Vec<Diagnostic> {
                 faults.push(fault);
             }
         }
-        let Err(error) = Identity::from_pem(&one.certificate, &one.key) else { continue };
-        let fault = fault(&one.location, &error);
+        let Err(error) = identity(one) else { continue };
+        let fault = match &one.source {
+            CertificateSource::Secret(_) => fault(&one.location, &error),
+            CertificateSource::Files { error: Some(reason), .. } => {
+                Diagnostic::new(&one.location, reason)
+            }
+            CertificateSource::Files { paths, .. } => {
+                Diagnostic::new(&one.location, file_error(paths, &error))
+            }
+        };
         if !faults.contains(&fault) {
             faults.push(fault); // once, however many listeners have it
         }

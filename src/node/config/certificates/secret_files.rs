@@ -4,8 +4,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use controlplane::ListenerCertificate;
 use controlplane::resources::model::Secret;
+use controlplane::{CertificateSource, ListenerCertificate};
 use dataplane::tls::Identity;
 
 use crate::node::config::flag_file::WatchedFiles;
@@ -32,7 +32,9 @@ impl SecretFile {
     /// Watchers for the source files of `certificates`, except pipes. The first poll rereads each
     /// file, since it may have changed after loading.
     pub(super) fn of(certificates: &[ListenerCertificate]) -> Vec<Self> {
-        let mut paths: Vec<_> = certificates.iter().map(|it| it.location.file.clone()).collect();
+        let secrets =
+            certificates.iter().filter(|it| matches!(it.source, CertificateSource::Secret(_)));
+        let mut paths: Vec<_> = secrets.map(|it| it.location.file.clone()).collect();
         paths.sort_unstable();
         paths.dedup();
         paths.retain(|path| std::fs::metadata(&**path).map_or(true, |about| about.is_file()));
@@ -79,7 +81,7 @@ pub(super) fn renewed(path: &Path, in_use: &[ListenerCertificate]) -> Result<Ren
     for one in documents.iter_mut().filter(|one| Path::new(&*one.location.file) == path) {
         let list = match renew(one, path, &secrets) {
             Ok(false) => continue,
-            Ok(true) => (&mut changed, one.secret.to_string()),
+            Ok(true) => (&mut changed, one.source.to_string()),
             Err(reason) => (&mut faults, reason),
         };
         if !list.0.contains(&list.1) {
@@ -95,7 +97,7 @@ fn renew(
     path: &Path,
     secrets: &[Arc<Secret>],
 ) -> Result<bool, String> {
-    let id = &one.secret;
+    let CertificateSource::Secret(id) = &one.source else { return Ok(false) };
     let secret = secrets.iter().find(|secret| secret.id == *id);
     let secret = secret.ok_or_else(|| format!("{}: there is no Secret {id}", path.display()))?;
     let pair = secret.pair.as_ref().ok_or_else(|| {

@@ -1,0 +1,65 @@
+//! Builds the backends that routes name by `url` instead of by a Service.
+
+use std::collections::HashSet;
+
+use routing::config::input::Backend;
+
+use super::BackendTls;
+use crate::resources::backend_url::{BackendUrl, Security, Upstream};
+use crate::resources::model::{BackendRef, HttpRoute, Model};
+use crate::resources::{Diagnostic, SourceLocation};
+
+fn references(route: &HttpRoute) -> impl Iterator<Item = &BackendRef> {
+    let mirrors = route.rules.iter().filter_map(|rule| Some(&rule.mirror.as_ref()?.0));
+    route.rules.iter().flat_map(|rule| &rule.backends).chain(mirrors)
+}
+
+/// Each `url` in the routes with its source location, in the order of the files.
+pub(crate) fn urls(model: &Model) -> impl Iterator<Item = (&BackendUrl, &SourceLocation)> {
+    let http = model.routes.iter().flat_map(|route| references(route));
+    let all = http.chain(model.tcp_routes.iter().flat_map(|route| &route.backends));
+    all.filter_map(|reference| Some((reference.url.as_deref()?, &reference.name.location)))
+}
+
+/// The URLs of the routes, each once.
+pub(super) fn distinct(model: &Model) -> impl Iterator<Item = &BackendUrl> {
+    let mut seen = HashSet::new();
+    urls(model).map(|(url, _)| url).filter(move |url| seen.insert(&url.name))
+}
+
+/// Reports URLs in the routes of Services, since sidecars only call Services.
+pub(super) fn check_mesh(model: &Model, faults: &mut Vec<Diagnostic>) {
+    let http = model.routes.iter().filter(|route| !route.services.is_empty());
+    let tcp = model.tcp_routes.iter().filter(|route| !route.services.is_empty());
+    let all = http.flat_map(|route| references(route)).chain(tcp.flat_map(|route| &route.backends));
+    for reference in all.filter(|reference| reference.url.is_some()) {
+        let text =
+            format!("{}.url: a route of a Service needs a Service as its backend", reference.path);
+        faults.push(Diagnostic::new(&reference.name.location, text));
+    }
+}
+
+pub(super) fn backend(url: &BackendUrl) -> Backend {
+    let is_http2 = url.security == Security::H2c;
+    let mut backend = Backend { name: url.name.clone(), is_http2, ..Backend::default() };
+    match &url.upstream {
+        Upstream::Address(address) => backend.endpoints.push(*address),
+        Upstream::Name(name, port) => backend.names.push((name.clone(), port.unwrap_or(0))),
+        Upstream::Socket(_) => {} // the backend's name has the path
+    }
+    backend
+}
+
+pub(super) fn tls(url: &BackendUrl) -> Option<BackendTls> {
+    let hostname = match &url.security {
+        Security::Plain | Security::H2c => return None,
+        Security::Address => None,
+        Security::Name(name) => Some(name.clone()),
+    };
+    Some(BackendTls {
+        backend: url.name.clone(),
+        hostname,
+        alternatives: Vec::new(),
+        authorities: None,
+    })
+}

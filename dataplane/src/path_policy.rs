@@ -1,0 +1,153 @@
+//! Decides which files and Unix sockets a configuration may name, and which files are never served.
+//!
+//! All checks access the file system, so they must not run on a shard.
+
+#![forbid(unsafe_code)]
+
+use std::fs::{self, Metadata};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Component, Path, PathBuf};
+
+/// Symbolic links that one path may pass, as in Linux.
+const MAX_LINKS: usize = 40;
+
+/// The paths that the documents of one configuration may use. The default allows none.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PathPolicy {
+    /// Whether the documents come from the operator's own files and flags, and may name any path.
+    pub is_unrestricted: bool,
+    /// The directories of `--allow-path`.
+    pub allowed: Vec<PathBuf>,
+    /// The node's data directory, keys, passwords, sockets and configuration files.
+    pub protected: Vec<PathBuf>,
+}
+
+/// Why a path must not be used.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PathError {
+    /// The path, with its links resolved, is outside all allowed directories.
+    #[error("it is not below a directory of --allow-path")]
+    NotAllowed,
+    /// The path is, or is below, one of the protected paths.
+    #[error("it belongs to the node's data, keys, passwords, sockets or configuration")]
+    Protected,
+}
+
+impl PathPolicy {
+    /// A policy that allows any path and protects none.
+    #[must_use]
+    pub fn unrestricted() -> Self {
+        Self { is_unrestricted: true, ..Self::default() }
+    }
+
+    /// Checks a socket, file or root directory that a document names. It need not exist yet.
+    ///
+    /// # Errors
+    /// See [`PathError`].
+    pub fn check(&self, path: &Path) -> Result<(), PathError> {
+        self.check_private(path)?;
+        let path = resolve(path).ok_or(PathError::NotAllowed)?;
+        if is_below_any(&path, &self.protected) { Err(PathError::Protected) } else { Ok(()) }
+    }
+
+    /// Like [`Self::check`], for a file whose contents no client receives, such as a private key.
+    ///
+    /// # Errors
+    /// [`PathError::NotAllowed`].
+    pub fn check_private(&self, path: &Path) -> Result<(), PathError> {
+        let is_allowed = || resolve(path).is_some_and(|path| is_below_any(&path, &self.allowed));
+        if self.is_unrestricted || is_allowed() { Ok(()) } else { Err(PathError::NotAllowed) }
+    }
+
+    /// Checks an open file before it is served. Unlike [`Self::check`], this cannot be outdated by
+    /// a replaced link, and it recognizes hard links to protected files. `opened_as` is only used
+    /// if /proc is not mounted.
+    ///
+    /// # Errors
+    /// See [`PathError`].
+    pub fn check_open(&self, file: &fs::File, opened_as: &Path) -> Result<(), PathError> {
+        let actual = fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()));
+        let actual = actual.as_deref().unwrap_or(opened_as);
+        // A key that was replaced after it was opened is only recognized by its former name.
+        let former = actual.to_str().and_then(|path| path.strip_suffix(" (deleted)"));
+        self.check(former.map_or(actual, Path::new))?;
+        let inode = |about: Metadata| (about.dev(), about.ino());
+        let own = inode(file.metadata().map_err(|_| PathError::Protected)?);
+        let is_same = |path: &PathBuf| fs::metadata(path).is_ok_and(|about| inode(about) == own);
+        if self.protected.iter().any(is_same) { Err(PathError::Protected) } else { Ok(()) }
+    }
+}
+
+/// The roots are resolved for each check, since links to keys and releases change at run time.
+fn is_below_any(resolved: &Path, roots: &[PathBuf]) -> bool {
+    roots.iter().filter_map(|root| resolve(root)).any(|root| resolved.starts_with(root))
+}
+
+/// The absolute path without links and dot segments. Unlike `fs::canonicalize`, this accepts
+/// missing files, and follows links to them. `None` for a loop of links.
+fn resolve(path: &Path) -> Option<PathBuf> {
+    let mut path = std::path::absolute(path).ok()?;
+    'restart: for _ in 0..MAX_LINKS {
+        let (mut resolved, mut components) = (PathBuf::new(), path.components());
+        while let Some(component) = components.next() {
+            if component == Component::ParentDir {
+                resolved.pop();
+                continue;
+            }
+            resolved.push(component);
+            if let Ok(target) = fs::read_link(&resolved) {
+                resolved.pop();
+                path = resolved.join(target).join(components.as_path());
+                continue 'restart;
+            }
+        }
+        return Some(resolved);
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    #[test]
+    fn links_and_dot_segments_do_not_leave_the_allowed_directory() {
+        let dir = std::env::temp_dir().join(format!("corelane-paths-{}", std::process::id()));
+        let at = |name: &str| dir.join(name);
+        fs::create_dir_all(at("srv/data")).unwrap();
+        fs::write(at("key.pem"), "key").unwrap();
+        fs::write(at("srv/index.html"), "page").unwrap();
+        fs::hard_link(at("key.pem"), at("srv/copy")).unwrap();
+        for (link, target) in [("out", "../missing"), ("in", "new"), ("loop", "loop"), ("up", "..")]
+        {
+            symlink(target, at("srv").join(link)).unwrap();
+        }
+        let (allowed, protected) = (vec![at("srv")], vec![at("srv/data"), at("key.pem")]);
+        let policy = PathPolicy { is_unrestricted: false, allowed, protected };
+        for (path, expected) in [
+            ("srv", Ok(())),
+            ("srv/not/yet.sock", Ok(())),
+            ("srv/in", Ok(())),
+            ("srv/up/srv/a", Ok(())),
+            ("srv2", Err(PathError::NotAllowed)),
+            ("srv/../key.pem", Err(PathError::NotAllowed)),
+            ("srv/missing/../../a", Err(PathError::NotAllowed)),
+            ("srv/out", Err(PathError::NotAllowed)),
+            ("srv/up/a", Err(PathError::NotAllowed)),
+            ("srv/loop", Err(PathError::NotAllowed)),
+            ("srv/data/admin.token", Err(PathError::Protected)),
+        ] {
+            assert_eq!(policy.check(&at(path)), expected, "{path}");
+        }
+        let open = |name: &str| policy.check_open(&fs::File::open(at(name)).unwrap(), &at(name));
+        assert_eq!((open("srv/index.html"), open("srv/copy")), (Ok(()), Err(PathError::Protected)));
+        let unrestricted = PathPolicy { is_unrestricted: true, ..policy.clone() };
+        assert_eq!(unrestricted.check(&at("srv2")), Ok(()));
+        assert_eq!(unrestricted.check(&at("key.pem")), Err(PathError::Protected));
+        assert_eq!(PathPolicy::default().check(&at("srv")), Err(PathError::NotAllowed));
+        fs::remove_dir_all(dir).unwrap();
+    }
+}

@@ -1,0 +1,109 @@
+//! Reads and watches the `certFile` and `keyFile` of Gateway listeners.
+
+use std::io::{self, Read};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+use controlplane::resources::model::CertificateFiles;
+use controlplane::{CertificateSource, ListenerCertificate};
+use dataplane::path_policy::PathPolicy;
+use rustix::fs::OFlags;
+
+use crate::node::config::flag_file::WatchedFiles;
+
+const MAX_FILE_BYTES: u64 = 1 << 20;
+
+/// A certificate chain and its key, in PEM.
+pub(super) type Contents = (Vec<u8>, Vec<u8>);
+
+/// The files of one or more listeners, and their contents at the last poll.
+pub(super) struct WatchedPair {
+    pub(super) paths: CertificateFiles,
+    pub(super) watched: WatchedFiles<Contents>,
+}
+
+impl WatchedPair {
+    /// Watchers for all files of `certificates`, which have been read.
+    pub(super) fn of(certificates: &[ListenerCertificate]) -> Vec<Self> {
+        let mut all: Vec<Self> = Vec::new();
+        for one in certificates {
+            if let CertificateSource::Files { paths, error } = &one.source
+                && all.iter().all(|other| other.paths != *paths)
+            {
+                let contents = error
+                    .clone()
+                    .map_or_else(|| Ok((one.certificate.clone(), one.key.clone())), Err);
+                all.push(Self { paths: paths.clone(), watched: WatchedFiles::new(contents) });
+            }
+        }
+        all
+    }
+}
+
+/// Fills in the certificate and key of each listener that names files, or the error.
+pub(crate) fn read_files(certificates: &mut [ListenerCertificate], policy: &PathPolicy) {
+    for one in certificates {
+        if let CertificateSource::Files { paths, error } = &mut one.source {
+            match read(paths, policy) {
+                Ok(contents) => (one.certificate, one.key) = contents,
+                Err(reason) => *error = Some(reason),
+            }
+        }
+    }
+}
+
+/// Replaces invalid files with their valid contents in `in_use`, since a renewal may be half done at
+/// this moment. Their watcher takes them when they are valid again.
+pub(super) fn keep_valid(new: &mut [ListenerCertificate], in_use: &[ListenerCertificate]) {
+    for old in in_use {
+        if let CertificateSource::Files { paths, .. } = &old.source
+            && super::identity(old).is_ok()
+        {
+            for one in new.iter_mut().filter(|one| super::identity(one).is_err()) {
+                replace(
+                    std::slice::from_mut(one),
+                    paths,
+                    &(old.certificate.clone(), old.key.clone()),
+                );
+            }
+        }
+    }
+}
+
+/// Gives `contents` to all listeners that name the files `paths`.
+pub(super) fn replace(
+    certificates: &mut [ListenerCertificate],
+    paths: &CertificateFiles,
+    contents: &Contents,
+) {
+    for one in certificates {
+        if let CertificateSource::Files { paths: own, error } = &mut one.source
+            && own == paths
+        {
+            ((one.certificate, one.key), *error) = (contents.clone(), None);
+        }
+    }
+}
+
+pub(super) fn read(paths: &CertificateFiles, policy: &PathPolicy) -> Result<Contents, String> {
+    let read = |field: &str, path: &Path| {
+        let checked = policy.check_private(path).map_err(io::Error::other);
+        checked
+            .and_then(|()| read_file(path))
+            .map_err(|error| format!("{field} {}: {error}", path.display()))
+    };
+    Ok((read("certFile", &paths.certificate)?, read("keyFile", &paths.key)?))
+}
+
+/// Reads a regular file. A pipe or a device would block the control thread.
+fn read_file(path: &Path) -> io::Result<Vec<u8>> {
+    let flags = OFlags::NONBLOCK.bits() as i32;
+    let file = std::fs::OpenOptions::new().read(true).custom_flags(flags).open(path)?;
+    let about = file.metadata()?;
+    if !about.is_file() || about.len() > MAX_FILE_BYTES {
+        return Err(io::Error::other("expected a file of at most 1 MiB"));
+    }
+    let mut bytes = Vec::new();
+    file.take(MAX_FILE_BYTES).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}

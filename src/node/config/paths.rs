@@ -1,0 +1,55 @@
+//! Builds the path policy of a configuration from the node's flags.
+
+use std::fs;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use controlplane::{CertificateSource, Loaded};
+use dataplane::path_policy::PathPolicy;
+
+use crate::node::options::ServeOptions;
+use crate::node::startup::data_dir;
+
+/// Where Kubernetes mounts the token of a pod's service account.
+const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io";
+
+/// The paths that `loaded` may name, and the files that must never be served.
+pub(crate) fn policy(options: &ServeOptions, loaded: &Loaded) -> Arc<PathPolicy> {
+    let files = [
+        &options.upstream_key,
+        &options.requirepass_file,
+        &options.admin_access,
+        &options.resp_socket,
+        &options.bootstrap.cluster_secret_file,
+        &options.kubernetes.kubeconfig,
+    ];
+    let mut protected: Vec<PathBuf> = files.into_iter().flatten().cloned().collect();
+    protected.extend(options.tls_key.iter().cloned());
+    protected.extend(options.join_file.iter().map(|(_, path)| path.clone()));
+    protected.extend(data_dir::path(options));
+    // Nodes on other ports keep their tokens beside ours.
+    protected.extend([data_dir::DEFAULT, SERVICE_ACCOUNT].map(PathBuf::from));
+    protected.extend(std::env::var_os("KUBECONFIG").iter().flat_map(std::env::split_paths));
+    for path in options.config.iter().chain(&options.bootstrap.initial_config) {
+        // A directory may also hold the files of a site.
+        match fs::read_dir(path) {
+            Ok(entries) => {
+                let files = entries.flatten().map(|entry| entry.path());
+                protected.extend(files.filter(|file| controlplane::is_manifest(file)));
+            }
+            Err(_) => protected.push(path.clone()),
+        }
+    }
+    let is_unrestricted = !options.config.is_empty() || !options.proxy.is_empty();
+    let mut policy = PathPolicy { is_unrestricted, allowed: options.allow_path.clone(), protected };
+    for certificate in &loaded.certificates {
+        // A Gateway must not be able to hide the directories of other routes.
+        if let CertificateSource::Files { paths, .. } = &certificate.source
+            && !paths.key.is_dir()
+            && policy.check(&paths.key).is_ok()
+        {
+            policy.protected.push(paths.key.clone());
+        }
+    }
+    Arc::new(policy)
+}
