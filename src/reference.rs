@@ -156,7 +156,7 @@ fn settings() -> String {
 const ERRORS_HEAD: &str = include_str!("reference/errors.md");
 
 /// The remedy for each error that the proxy generates.
-const REMEDIES: [(&str, &str); 35] = [
+const REMEDIES: &[(&str, &str)] = &[
     ("slow_head", "check the client and the network"),
     ("slow_body", "check the client and the network"),
     (

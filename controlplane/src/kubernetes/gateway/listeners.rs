@@ -6,7 +6,7 @@ use routing::config::input;
 
 use super::listener::{ListenerState, Transport};
 use super::{ProxyError, Settings, UnavailablePorts};
-use crate::compile::ListenerCertificate;
+use crate::compile::{CertificateSource, ListenerCertificate};
 use crate::kubernetes::kind::Kind;
 use crate::kubernetes::objects::{Content, Gateway, Object, Service};
 use crate::kubernetes::status::{
@@ -148,7 +148,7 @@ impl<'s> Listeners<'s> {
                 hostname: hostname.clone(),
                 certificate: tls.certificate.into(),
                 key: tls.key.into(),
-                source: crate::compile::CertificateSource::Secret(tls.secret.clone()),
+                source: CertificateSource::Secret(tls.secret.clone()),
                 clients: clients.map(|pem| (pem, location.clone())),
                 location,
             });
@@ -255,7 +255,9 @@ impl<'s> Listeners<'s> {
             it.port == port && it.hostname.as_deref() == listener.hostname()
         };
         match (&listener.tls, self.certificates.iter().find(is_offered)) {
-            (Some(own), Some(offered)) if own.secret != offered.secret => {
+            (Some(own), Some(offered))
+                if offered.source != CertificateSource::Secret(own.secret.clone()) =>
+            {
                 "clients get the certificate of an older Gateway with the same port and hostname"
                     .into()
             }

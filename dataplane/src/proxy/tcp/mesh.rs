@@ -82,7 +82,7 @@ impl TcpProxy {
         match (self.served.get().role(accepted.listener), accepted.server) {
             (Some(ListenerRole::OriginalDestination), Some(address)) => {
                 relay.is_pinned = true;
-                Target { address, list: target.list.wrapping_sub(1), ..target }
+                Target { address: address.into(), list: target.list.wrapping_sub(1), ..target }
             }
             _ => target,
         }
