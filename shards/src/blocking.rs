@@ -16,8 +16,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::command::{Args, CommandSpec, OwnedArgs, Shard};
-use crate::ids::DbId;
+use crate::ids::{DbId, ShardId};
 use crate::journal::RecordsMark;
+use crate::partition::MAX_SHARDS;
 use crate::reply::Protocol;
 use crate::script::ScriptRun;
 use crate::session::ServerMode;
@@ -96,12 +97,13 @@ impl Shard {
 pub struct WaitQueue<W> {
     waiters: BTreeMap<u64, (W, Vec<AwaitedKey>)>,
     keys: BTreeMap<AwaitedKey, BTreeSet<u64>>,
-    next: u64,
+    /// The time in the last ticket that was issued or seen, in microseconds.
+    last_us: u64,
 }
 
 impl<W> Default for WaitQueue<W> {
     fn default() -> Self {
-        Self { waiters: BTreeMap::new(), keys: BTreeMap::new(), next: 0 }
+        Self { waiters: BTreeMap::new(), keys: BTreeMap::new(), last_us: 0 }
     }
 }
 
@@ -116,16 +118,26 @@ impl<W> WaitQueue<W> {
         self.waiters.is_empty()
     }
 
-    /// Appends a waiter to the queues of `keys`, and returns its number.
-    pub fn push(&mut self, db: DbId, keys: &[KeyHash], waiter: W) -> u64 {
-        let number = self.next;
-        self.next += 1;
+    /// Issues a waiter's number. Numbers are unique within the node and rise with the time, so a waiter
+    /// keeps its place when its keys move to another shard.
+    pub fn ticket(&mut self, shard: ShardId, now: Nanos) -> u64 {
+        self.last_us = (now.0 / 1_000).max(self.last_us + 1);
+        self.last_us * u64::from(MAX_SHARDS) + u64::from(shard.0)
+    }
+
+    /// Adds a waiter to the queues of `keys`, at the place that its number gives it.
+    pub fn insert(&mut self, number: u64, db: DbId, keys: &[KeyHash], waiter: W) {
+        self.last_us = self.last_us.max(number / u64::from(MAX_SHARDS));
         let keys: Vec<AwaitedKey> = keys.iter().map(|at| (db, at.short())).collect();
         for key in &keys {
             self.keys.entry(*key).or_default().insert(number);
         }
         self.waiters.insert(number, (waiter, keys));
-        number
+    }
+
+    /// All waiters with their numbers, in arrival order.
+    pub fn iter(&self) -> impl Iterator<Item = (u64, &W)> {
+        self.waiters.iter().map(|(number, (waiter, _))| (*number, waiter))
     }
 
     /// The numbers of the waiters for `key`, in arrival order.
@@ -180,9 +192,10 @@ mod tests {
         let key = |name: &str| hasher.hash(name.as_bytes());
         let short = |name| (DbId(0), key(name).short());
         let mut queue = WaitQueue::default();
-        let first = queue.push(DbId(0), &[key("a"), key("b")], "first");
-        let second = queue.push(DbId(0), &[key("b")], "second");
-        let other = queue.push(DbId(1), &[key("b")], "in another database");
+        let [first, second, other] = [2, 1, 0].map(|shard| queue.ticket(ShardId(shard), Nanos(5)));
+        queue.insert(second, DbId(0), &[key("b")], "second");
+        queue.insert(first, DbId(0), &[key("a"), key("b")], "first");
+        queue.insert(other, DbId(1), &[key("b")], "in another database");
         assert_eq!(queue.of(short("b")), [first, second]);
         assert!(queue.of(short("c")).is_empty());
         assert_eq!(queue.find(|waiter| *waiter == "second"), Some(second));

@@ -6,6 +6,7 @@
 #![forbid(unsafe_code)]
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use crate::ids::DbId;
 use crate::store::Key;
@@ -25,6 +26,10 @@ struct Lease {
     /// The lease's key in `by_age`.
     number: u64,
 }
+
+/// The lease of a key that moves to another shard.
+#[derive(Debug)]
+pub(crate) struct MovedLease(LeaseId, Lease);
 
 /// The open refresh leases of a shard.
 #[derive(Debug, Default)]
@@ -58,11 +63,31 @@ impl Refreshes {
                 self.remove(oldest);
             }
         }
+        self.insert(id, key.bytes.into(), now.after(duration));
+        Ok(())
+    }
+
+    fn insert(&mut self, id: LeaseId, key: Box<[u8]>, deadline: Nanos) {
         let number = self.by_age.last_key_value().map_or(0, |(newest, _)| newest + 1);
         self.by_age.insert(number, id);
-        self.leases
-            .insert(id, Lease { key: key.bytes.into(), deadline: now.after(duration), number });
-        Ok(())
+        self.leases.insert(id, Lease { key, deadline, number });
+    }
+
+    /// Removes the leases of the keys whose short hashes are in `hashes`, the oldest first.
+    pub(crate) fn hand_over(&mut self, hashes: &Range<u64>) -> Vec<MovedLease> {
+        let mut moved = Vec::new();
+        self.by_age.retain(|_, id| {
+            let lease = hashes.contains(&id.1).then(|| self.leases.remove(id)).flatten();
+            moved.extend(lease.map(|lease| MovedLease(*id, lease)));
+            !hashes.contains(&id.1)
+        });
+        moved
+    }
+
+    /// Adds a lease that another shard has given up.
+    pub(crate) fn take_over(&mut self, MovedLease(id, lease): MovedLease) {
+        self.remove(id);
+        self.insert(id, lease.key, lease.deadline);
     }
 
     /// Ends the lease of a key that has got a new value.

@@ -67,36 +67,61 @@ type Audience = BTreeMap<Box<[u8]>, BTreeSet<Subscriber>>;
 
 /// The subscribers of each channel and pattern that a shard knows.
 #[derive(Debug, Default)]
-pub struct Subscriptions([Audience; 3]);
+pub struct Subscriptions {
+    audiences: [Audience; 3],
+    len: usize,
+}
 
 impl Subscriptions {
     /// Whether there are no subscriptions.
     pub fn is_empty(&self) -> bool {
-        self.0.iter().all(BTreeMap::is_empty)
+        self.len == 0
+    }
+
+    /// The number of subscriptions.
+    #[inline]
+    pub fn len(&self) -> usize {
+        self.len
     }
 
     /// All channels or patterns of one kind, with their subscribers.
     pub fn all(&self, topic: Topic) -> impl Iterator<Item = (&[u8], &BTreeSet<Subscriber>)> {
-        self.0[topic as usize].iter().map(|(name, subscribers)| (&**name, subscribers))
+        self.audiences[topic as usize].iter().map(|(name, subscribers)| (&**name, subscribers))
     }
 
     /// Adds a subscription.
     pub fn add(&mut self, topic: Topic, name: &[u8], subscriber: Subscriber) {
-        let audience = &mut self.0[topic as usize];
-        match audience.get_mut(name) {
-            Some(subscribers) => _ = subscribers.insert(subscriber),
-            None => _ = audience.insert(name.into(), BTreeSet::from([subscriber])),
-        }
+        let audience = &mut self.audiences[topic as usize];
+        let is_new = match audience.get_mut(name) {
+            Some(subscribers) => subscribers.insert(subscriber),
+            None => audience.insert(name.into(), BTreeSet::from([subscriber])).is_none(),
+        };
+        self.len += usize::from(is_new);
     }
 
     /// Removes a subscription.
     pub fn remove(&mut self, topic: Topic, name: &[u8], subscriber: Subscriber) {
-        let audience = &mut self.0[topic as usize];
+        let audience = &mut self.audiences[topic as usize];
         if let Some(subscribers) = audience.get_mut(name) {
-            subscribers.remove(&subscriber);
+            self.len -= usize::from(subscribers.remove(&subscriber));
             if subscribers.is_empty() {
                 audience.remove(name);
             }
+        }
+    }
+
+    /// Lets `filter` remove subscribers of each channel and pattern.
+    pub(crate) fn retain(
+        &mut self,
+        mut filter: impl FnMut(Topic, &[u8], &mut BTreeSet<Subscriber>),
+    ) {
+        for topic in Topic::ALL {
+            self.audiences[topic as usize].retain(|name, subscribers| {
+                self.len -= subscribers.len();
+                filter(topic, name, subscribers);
+                self.len += subscribers.len();
+                !subscribers.is_empty()
+            });
         }
     }
 
@@ -116,7 +141,7 @@ impl Subscriptions {
 
     /// The subscribers of a channel or pattern.
     pub fn of(&self, topic: Topic, name: &[u8]) -> impl Iterator<Item = Subscriber> + '_ {
-        self.0[topic as usize].get(name).into_iter().flatten().copied()
+        self.audiences[topic as usize].get(name).into_iter().flatten().copied()
     }
 
     /// Visits the subscribers of a message's channel and of each matching pattern. A client may be
@@ -126,7 +151,9 @@ impl Subscriptions {
         publication: &Publication,
         mut visit: impl FnMut(Option<&[u8]>, &BTreeSet<Subscriber>),
     ) {
-        if let Some(subscribers) = self.0[publication.topic as usize].get(&*publication.channel) {
+        if let Some(subscribers) =
+            self.audiences[publication.topic as usize].get(&*publication.channel)
+        {
             visit(None, subscribers);
         }
         if publication.topic == Topic::Channel {

@@ -248,6 +248,7 @@ pub struct PortableSession {
     no_touch: bool,
     readonly: bool,
     follows_redirects: bool,
+    is_relayed: bool,
     peer: Option<SocketAddr>,
     local: Option<SocketAddr>,
     created: Now,
@@ -264,7 +265,6 @@ impl Session {
             && self.watched.is_empty()
             && self.underway.is_none()
             && !self.is_listening()
-            && !self.is_relayed
             && !self.is_remote
     }
 }
@@ -285,6 +285,7 @@ impl From<Session> for PortableSession {
             no_touch,
             readonly,
             follows_redirects,
+            is_relayed,
             peer,
             local,
             created,
@@ -295,7 +296,7 @@ impl From<Session> for PortableSession {
             is_monitor: _,
             transaction: _,
             watched: _,
-            is_relayed: _,
+
             is_remote: _,
             topics: _,
             connection: _,
@@ -314,6 +315,7 @@ impl From<Session> for PortableSession {
             no_touch,
             readonly,
             follows_redirects,
+            is_relayed,
             peer,
             local,
             created,
@@ -338,6 +340,7 @@ impl From<PortableSession> for Session {
             no_touch,
             readonly,
             follows_redirects,
+            is_relayed,
             peer,
             local,
             created,
@@ -355,6 +358,7 @@ impl From<PortableSession> for Session {
             no_touch,
             readonly,
             follows_redirects,
+            is_relayed,
             peer,
             local,
             last_seen,

@@ -127,6 +127,9 @@ shard_stats! {
     gauge connection_shards: "1 if the shard gets Redis connections, otherwise 0.";
     counter moved_connections: "Redis connections that the shard has passed to another shard.";
     counter all_slots_locked_ns: "Nanoseconds for which a script or command had locked all slots of the shard.";
+    counter all_slots_scripts: "Scripts that may use any key and ran on one shard. With several key shards, each would lock all slots.";
+    counter key_shard_changes: "Changes of the number of key shards in which the shard took part.";
+    counter key_shard_pause_ns: "Nanoseconds for which the shard held Redis commands to change the key shards, including aborted attempts.";
     gauge expiring_keys: "Keys in memory with an expiry time.";
     gauge memory_used_bytes: "Memory of keys, values and their index, including long values that are being received or sent.";
     gauge memory_waiting_bytes: "Memory of removed keys and values that is not yet returned to the system.";

@@ -8,6 +8,7 @@
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use crate::ids::{ClientId, DbId};
 use crate::store::{Key, KeyHash};
@@ -31,6 +32,14 @@ pub struct WatchTable {
     group_readers: BTreeMap<AwaitedKey, usize>,
     /// Awaited keys that have changed since.
     ready: ReadyKeys,
+}
+
+/// A client's watch of a key that moves to another shard.
+#[derive(Debug)]
+pub(crate) struct MovedWatch {
+    client: ClientId,
+    key: WatchedKey,
+    is_broken: bool,
 }
 
 /// Changed keys with waiters, in the order of their changes. Serving one may change another.
@@ -99,6 +108,31 @@ impl WatchTable {
                 }
             }
         }
+    }
+
+    /// Removes the watches of the keys whose short hashes are in `hashes`.
+    pub(crate) fn take(&mut self, hashes: &Range<u64>) -> Vec<MovedWatch> {
+        let mut moved = Vec::new();
+        self.watchers.retain(|(_, short), _| !hashes.contains(short));
+        self.watched.retain(|&client, keys| {
+            let is_broken = self.broken.contains(&client);
+            let (leaving, staying): (BTreeSet<_>, _) =
+                std::mem::take(keys).into_iter().partition(|(_, short, _)| hashes.contains(short));
+            moved.extend(leaving.into_iter().map(|key| MovedWatch { client, key, is_broken }));
+            *keys = staying;
+            if keys.is_empty() {
+                self.broken.remove(&client);
+            }
+            !keys.is_empty()
+        });
+        moved
+    }
+
+    /// Adds a watch that another shard has given up.
+    pub(crate) fn insert(&mut self, MovedWatch { client, key, is_broken }: MovedWatch) {
+        self.watchers.entry((key.0, key.1)).or_default().insert(client);
+        self.watched.entry(client).or_default().insert(key);
+        self.broken.extend(is_broken.then_some(client));
     }
 
     /// Whether no key is watched.

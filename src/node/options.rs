@@ -156,13 +156,15 @@ pub(crate) struct ServeOptions {
     /// otherwise one for each core. Maximum: eight for each core.
     #[arg(long, help_heading = CPU, value_name = "N")]
     pub(crate) shards: Option<u16>,
-    /// Maximum number of shards that own keys. With 1, scripts and commands with several keys never
-    /// cross cores. Default: all shards.
-    #[arg(long, help_heading = CPU, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
-    pub(crate) key_shards: Option<u16>,
+    /// Number of shards that own keys, at most `--shards`. `auto` uses as few as the load needs.
+    #[arg(long, help_heading = CPU, value_name = "N", default_value = "auto", value_parser = key_shards)]
+    pub(crate) key_shards: KeyShards,
+    /// Changes the number of key shards every 30 ms, for tests.
+    #[arg(long, hide = true)]
+    pub(crate) debug_cycle_key_shards: bool,
     /// Number of shards that serve Redis connections, at least the key shards. Default: as few as the
     /// load needs.
-    #[arg(long, help_heading = CPU, value_name = "N", requires = "key_shards", value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(long, help_heading = CPU, value_name = "N",  value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) connection_shards: Option<u16>,
     /// Cores for the shards, such as 0,2-3. Each shard stays on its core. By default the kernel places
     /// the shards, unless all allowed cores are isolated.
@@ -242,6 +244,30 @@ pub(crate) enum Durability {
     Everysec,
     /// No acknowledged write. Each reply to a write waits for the disk.
     Always,
+}
+
+/// The value of `--key-shards`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum KeyShards {
+    Auto,
+    Fixed(u16),
+}
+
+impl KeyShards {
+    pub(crate) fn fixed(self) -> Option<u16> {
+        match self {
+            Self::Auto => None,
+            Self::Fixed(count) => Some(count),
+        }
+    }
+}
+
+fn key_shards(text: &str) -> Result<KeyShards, &'static str> {
+    match text.parse() {
+        Ok(count @ 1..) => Ok(KeyShards::Fixed(count)),
+        _ if text == "auto" => Ok(KeyShards::Auto),
+        _ => Err("expected `auto` or a number from 1 to 65535"),
+    }
 }
 
 impl ServeOptions {

@@ -35,7 +35,7 @@ const POLICIES: [EvictionPolicy; 6] = [
 #[test]
 fn combined_seeds() {
     for seed in seeds::wanted(SEEDS) {
-        seeds::check(seed, "combined::combined_seeds", |seed, trace| run(seed, 0, trace));
+        seeds::check(seed, "combined::combined_seeds", |seed, trace| run(seed, Some(0), trace));
     }
 }
 
@@ -43,16 +43,28 @@ fn combined_seeds() {
 fn combined_seeds_with_fewer_key_shards() {
     for seed in seeds::wanted(SEEDS) {
         let name = "combined::combined_seeds_with_fewer_key_shards";
-        seeds::check(seed, name, |seed, trace| run(seed, if seed % 4 == 0 { 2 } else { 1 }, trace));
+        seeds::check(seed, name, |seed, trace| {
+            run(seed, Some(if seed % 4 == 0 { 2 } else { 1 }), trace)
+        });
     }
 }
 
-fn run(seed: u64, key_shards: u16, trace: &mut Trace) -> Result<(), String> {
+#[test]
+fn combined_seeds_with_moving_keys() {
+    for seed in seeds::wanted(SEEDS) {
+        let name = "combined::combined_seeds_with_moving_keys";
+        seeds::check(seed, name, |seed, trace| run(seed, None, trace));
+    }
+}
+
+/// Without `key_shards`, their number keeps changing.
+fn run(seed: u64, key_shards: Option<u16>, trace: &mut Trace) -> Result<(), String> {
     let mut rng = Rng::new(seed);
     let shards = *rng.pick(&[1, 2, 3, 3, 4]);
     let mut plan = Plan::quiet(shards, &mut rng);
     let policy = rng.below(POLICIES.len());
-    plan.settings.key_shards = key_shards;
+    plan.settings.key_shards = key_shards.unwrap_or(0);
+    plan.settings.moves_keys = key_shards.is_none() && shards > 1;
     let limit = plan.empty_bytes() + rng.between(50_000, 200_000);
     (plan.settings.policy, plan.settings.maxmemory) = (POLICIES[policy], limit as u64);
     plan.faults = vec![Fault::Stall, Fault::Delay, Fault::Reset];

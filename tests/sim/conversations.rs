@@ -110,8 +110,8 @@ fn play(world: &mut World<'_>, section: &Section, protocol: u8, wrong: &mut Vec<
             }
             talk
         });
-        if world.plan.settings.key_shards > 0 {
-            world.change_connection_shards();
+        if world.plan.has_placement() {
+            world.change_placement();
             world.settle();
         }
         if !exchange.args.is_empty() {
@@ -155,11 +155,15 @@ fn conversations_hold_in_process() {
     for path in &files {
         let file = format::parse(&std::fs::read_to_string(path).unwrap());
         let name = path.file_name().unwrap().to_string_lossy();
-        for (shards, key_shards) in [(1, 0), (2, 0), (3, 0), (3, 1)] {
+        // `None` lets the keys move before each request.
+        for (shards, key_shards) in
+            [(1, Some(0)), (2, Some(0)), (3, Some(0)), (3, Some(1)), (4, None)]
+        {
             let mut trace = Trace::new(false);
             let mut rng = Rng::new(shards.into());
             let mut plan = Plan::quiet(shards, &mut rng);
-            plan.settings.key_shards = key_shards;
+            (plan.settings.key_shards, plan.settings.moves_keys) =
+                (key_shards.unwrap_or(0), key_shards.is_none());
             let mut world = World::with(plan, rng, None, &mut trace);
             let sections = file.sections.iter();
             for section in sections.filter(|one| !NEED_A_REAL_CLOCK.contains(&&*one.title)) {
@@ -168,7 +172,7 @@ fn conversations_hold_in_process() {
                         let mut here = Vec::new();
                         played += play(&mut world, section, protocol, &mut here);
                         wrong.extend(here.iter().map(|text| {
-                            format!("{name}, {shards} shards, key-shards {key_shards}, {text}")
+                            format!("{name}, {shards} shards, key-shards {key_shards:?}, {text}")
                         }));
                     }
                 }

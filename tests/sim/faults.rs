@@ -1,6 +1,7 @@
 //! Fault injection: schedules faults, injects them when possible, and counts them.
 
 use dataplane::driver::sim::Direction;
+use shards::settings::Settings;
 
 use super::client::RoleContext;
 use super::plan::Fault;
@@ -54,9 +55,8 @@ impl World<'_> {
 
     /// Injects the faults that are due.
     pub fn inject(&mut self) {
-        if self.plan.settings.key_shards > 0 && !self.healed && self.trace.steps.is_multiple_of(150)
-        {
-            self.change_connection_shards();
+        if self.plan.has_placement() && !self.healed && self.trace.steps.is_multiple_of(150) {
+            self.change_placement();
         }
         while let Some(entry) = self.due.first_entry() {
             if *entry.key() > self.trace.steps {
@@ -119,11 +119,16 @@ impl World<'_> {
         true
     }
 
-    /// Spreads the connections over a random number of shards, so that they move.
-    pub fn change_connection_shards(&mut self) {
-        let shards = self.rng.between(1, self.node.len()) as u16;
-        self.trace.notify(format_args!("-- connections on {shards} shards"));
-        self.node.set_connection_shards(shards);
+    /// Spreads the connections over a random number of shards, and the keys too if they can move.
+    pub fn change_placement(&mut self) {
+        let mut count = || self.rng.between(1, self.node.len()) as u16;
+        let connection_shards = count();
+        let key_shards =
+            if self.plan.settings.moves_keys { count() } else { self.plan.settings.key_shards };
+        self.trace.notify(format_args!(
+            "-- keys on {key_shards}, connections on {connection_shards} shards"
+        ));
+        self.node.change_settings(|old| Settings { key_shards, connection_shards, ..old });
     }
 
     fn let_client_go(&mut self, fault: Fault) -> bool {

@@ -55,7 +55,7 @@ fn forwarded_scripts_are_atomic() {
         let requests = [SLOW_INCREMENT, "INCR count", SLOW_INCREMENT, SLOW_INCREMENT];
         let mut counts = Vec::new();
         for _ in 0..4 {
-            world.change_connection_shards();
+            world.change_placement();
             let replies: Vec<_> = (0..5).map(|client| ask(&mut world, client, &requests)).collect();
             let is_done =
                 |_: &World<'_>| replies.iter().all(|it| it.borrow().len() == requests.len());
@@ -78,7 +78,7 @@ fn client_list_finds_connections_in_transit() {
     let mut world = one_key_shard(1, &mut trace);
     (0..CLIENTS).for_each(|client| drop(report(&mut world, client, &["PING"])));
     for round in 0..200 {
-        world.change_connection_shards();
+        world.change_placement();
         let pongs: Vec<_> = (1..CLIENTS).map(|client| ask(&mut world, client, &["PING"])).collect();
         let list = report(&mut world, 0, &["CLIENT LIST"]).concat();
         assert_eq!(list.matches(" laddr=").count(), CLIENTS, "round {round}: {list}");
@@ -120,11 +120,11 @@ fn connections_return_when_a_second_shard_brings_no_gain() {
     let mut world = one_key_shard(1, &mut trace);
     world.healed = true; // leaves the placement to the node
     let mut shards = Vec::new();
-    for _ in 0..5 {
+    for _ in 0..6 {
         world.node.net.borrow_mut().advance(Nanos::SECOND);
         (0..40).for_each(|n| drop(report(&mut world, n % 4, &["INCR count"])));
         shards.push(world.node.connection_shards());
     }
-    assert_eq!(shards, [1, 2, 1, 1, 1]);
+    assert_eq!(shards, [1, 1, 2, 1, 1, 1]);
     assert_eq!(world.node.moved_connections(), 4, "two connections, there and back");
 }

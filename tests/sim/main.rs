@@ -18,6 +18,7 @@ mod node;
 mod plan;
 mod proxied;
 mod proxy_conversations;
+mod rebalance;
 mod roles;
 mod runs;
 mod seeds;

@@ -145,12 +145,21 @@ impl Node {
         Self { net, shards, settings: published }
     }
 
-    /// Changes `connection-shards`, unless earlier settings have not reached all shards yet.
-    pub fn set_connection_shards(&self, connection_shards: u16) {
-        let change = |old: &Settings| Ok::<_, ()>(Settings { connection_shards, ..old.clone() });
-        if self.settings.update(change).is_ok() {
+    /// Changes the settings, unless earlier ones have not reached all shards yet.
+    pub fn change_settings(&self, change: impl Fn(Settings) -> Settings) {
+        if self.settings.update(|old: &Settings| Ok::<_, ()>(change(old.clone()))).is_ok() {
             self.shards[0].waker.wake();
         }
+    }
+
+    /// The number of shards that currently own keys.
+    pub fn key_shards(&self) -> u64 {
+        self.shards.iter().map(|shard| shard.control.shard_stats.key_shards.get()).sum()
+    }
+
+    /// Completed changes of the number of key shards.
+    pub fn key_shard_changes(&self) -> u64 {
+        self.shards[0].control.shard_stats.key_shard_changes.get()
     }
 
     /// The number of shards that currently get Redis connections.

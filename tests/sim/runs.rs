@@ -20,6 +20,7 @@ pub struct Run {
     pub undecided: usize,
     pub doorbells: u64,
     pub moved_connections: u64,
+    pub key_shard_changes: u64,
     /// The number of pipelined groups that ran as one operation, and the requests in them.
     pub request_runs: (u64, u64),
     pub shards: u16,
@@ -56,6 +57,7 @@ pub fn play(mut world: World<'_>) -> Result<Run, String> {
         undecided: world.checks.undecided,
         doorbells: world.node.doorbells(),
         moved_connections: world.node.moved_connections(),
+        key_shard_changes: world.node.key_shard_changes(),
         request_runs: world.node.request_runs(),
         shards: world.plan.shards,
         happened: world.happened,

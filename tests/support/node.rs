@@ -358,6 +358,20 @@ pub fn public_copy(dir: &Path) -> io::Result<PathBuf> {
     Ok(copy)
 }
 
+/// Tests that ask for several shards mean several owners of keys, unless `CORELANE_KEY_SHARDS` is `auto`,
+/// a number, or `cycle` for a number that keeps changing.
+fn key_shards_flag(options: &Options) -> Option<String> {
+    let count = options.args.iter().skip_while(|arg| *arg != "--shards").nth(1).cloned();
+    match std::env::var("CORELANE_KEY_SHARDS").as_deref() {
+        Ok("cycle") => Some("--debug-cycle-key-shards".into()),
+        Ok(value) => Some(format!("--key-shards={value}")),
+        Err(_) => {
+            let count = count.unwrap_or_else(shards).parse().ok().filter(|count: &u16| *count > 1);
+            count.map(|count| format!("--key-shards={count}"))
+        }
+    }
+}
+
 fn spawn(options: &Options, dir: &Path) -> io::Result<Child> {
     let program = if options.user.is_some() { public_copy(dir)? } else { binary() };
     let program = options.program.clone().unwrap_or(program);
@@ -397,6 +411,9 @@ fn spawn(options: &Options, dir: &Path) -> io::Result<Child> {
     }
     if options.cores.is_none() && !options.args.iter().any(|arg| arg == "--shards") {
         command.args(["--shards", &shards()]);
+    }
+    if !options.args.iter().any(|arg| arg.starts_with("--key-shards")) {
+        command.args(key_shards_flag(options));
     }
     if let Some(driver) = &options.driver {
         command.args(["--driver", driver]);

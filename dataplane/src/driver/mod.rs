@@ -39,7 +39,7 @@ pub use payload::Payload;
 pub use retained::RetainedBuffer;
 pub use select::{DriverChoice, DriverKind};
 pub use socket::Socket;
-pub use tls::{Security, Tls};
+pub use tls::{MovedTls, Security, Tls};
 pub(crate) use waker::EventFd;
 pub use waker::Waker;
 
@@ -321,6 +321,23 @@ pub trait Driver {
 
     /// Shuts down the sending side. Receiving continues.
     fn shutdown_write(&mut self, conn: ConnKey);
+
+    /// Whether the connection has no TLS session, or one that is open and has nothing in flight.
+    fn can_take_tls(&self, _conn: ConnKey) -> bool {
+        true
+    }
+
+    /// Takes the TLS session out of a connection that is about to be detached, if it has one. Data that
+    /// is reported from now on is encrypted.
+    fn take_tls(&mut self, _conn: ConnKey) -> Option<MovedTls> {
+        None
+    }
+
+    /// Continues a session of [`Driver::take_tls`], before the first turn after `open`. Appends the
+    /// plaintext of its pending records to `text`. A driver without TLS support resets the connection.
+    fn resume_tls(&mut self, conn: ConnKey, _session: MovedTls, _text: &mut Vec<u8>) {
+        self.reset(conn);
+    }
 
     /// Detaches a connection with no payload in flight, so that another driver can open it. Data
     /// that was already received is reported first, and then `Detached`, unless it is closed

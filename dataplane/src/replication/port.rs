@@ -12,6 +12,7 @@ use shards::stripes::StripeSet;
 
 use crate::channel::ring::{Receiver, Sender, ring};
 use crate::driver::Waker;
+use crate::shard::KeyShardPin;
 
 /// Maximum number of commands that may wait for one shard, and buffers that may wait for the
 /// thread.
@@ -90,6 +91,14 @@ pub(crate) enum Command {
     Walk(Option<(u64, StripeSet)>),
     /// Begin a dump of the store for a backup, or stop it.
     Dump(bool),
+}
+
+/// A command on its way to a shard.
+#[derive(Debug)]
+pub(crate) struct Order {
+    pub(crate) command: Command,
+    /// Keeps the key shards as they were when the command was sent, until all shards have executed it.
+    pub(crate) _pin: Option<Arc<KeyShardPin>>,
 }
 
 /// A shard's output for the replication thread: batches, or one chunk of a walk or dump.
@@ -179,7 +188,7 @@ pub struct ReplicationPort {
     pub(crate) shard: usize,
     /// Whether the shard must wait for its first directive before it serves or changes keys.
     pub(crate) starts_as_replica: bool,
-    pub(crate) commands: Receiver<Command>,
+    pub(crate) commands: Receiver<Order>,
     pub(crate) buffers: Sender<StreamBuffer>,
     pub(crate) empty_buffers: Receiver<StreamBuffer>,
 }
@@ -199,7 +208,7 @@ impl Drop for ReplicationPort {
 
 /// The thread's end towards one shard.
 pub(super) struct ShardRings {
-    pub(super) commands: Sender<Command>,
+    pub(super) commands: Sender<Order>,
     pub(super) buffers: Receiver<StreamBuffer>,
     pub(super) empty_buffers: Sender<StreamBuffer>,
 }

@@ -86,12 +86,12 @@ impl Service {
         let links = Links::new()?;
         let _ = ports.shared.thread.set(links.waker()); // only this thread sets it
         let disk = Disk::start(setup.data_dir.clone(), journal, ports.shared.clone())?;
-        let key_shards = setup.settings.subscribe().get().key_shards;
+        let key_shards = setup.settings.subscribe().get().initial_key_shards();
         let stores = Stores::new(
             ports.shared,
             ports.rings,
             wakers,
-            key_shards,
+            (key_shards, shards[0].rebalance.clone()),
             ports.starts_as_replica,
             lease_clock(),
         );

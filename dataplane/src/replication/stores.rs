@@ -12,9 +12,11 @@ use shards::stripes::StripeSet;
 use shards::time::Nanos;
 
 use super::port::{
-    Command, Directive, Mode, Route, ShardFlags, ShardRings, Shared, SlotDirective, StreamBuffer,
+    Command, Directive, Mode, Order, Route, ShardFlags, ShardRings, Shared, SlotDirective,
+    StreamBuffer,
 };
 use crate::driver::Waker;
+use crate::shard::{KeyShardPin, SharedRebalance};
 
 /// How often the directive is repeated.
 const DIRECTIVE_INTERVAL: Nanos = millis(200);
@@ -43,7 +45,7 @@ struct ShardChannel {
     rings: ShardRings,
     waker: Waker,
     /// Commands for which the ring had no room.
-    overflow: VecDeque<Box<Command>>,
+    overflow: VecDeque<Box<Order>>,
     /// Buffers, each with the index of its next batch.
     received: VecDeque<(Box<StreamBuffer>, usize)>,
     to_apply: Batches,
@@ -52,8 +54,8 @@ struct ShardChannel {
 }
 
 impl ShardChannel {
-    fn send(&mut self, command: Command) {
-        self.overflow.push_back(Box::new(command));
+    fn send(&mut self, command: Command, pin: Option<&Arc<KeyShardPin>>) {
+        self.overflow.push_back(Box::new(Order { command, _pin: pin.cloned() }));
     }
 
     fn positions(&self) -> impl Iterator<Item = Position> {
@@ -122,6 +124,9 @@ pub(super) struct Stores {
     pub(super) shared: Arc<Shared>,
     channels: Vec<ShardChannel>,
     partition: Partition,
+    rebalance: Arc<SharedRebalance>,
+    /// Held while batches are gathered for the shards.
+    apply_pin: Option<Arc<KeyShardPin>>,
     directive: Directive,
     directed_at: Nanos,
     /// The generation of the directive that set the current mode.
@@ -135,7 +140,7 @@ impl Stores {
         shared: Arc<Shared>,
         rings: Vec<ShardRings>,
         wakers: Vec<Waker>,
-        key_shards: u16,
+        (key_shards, rebalance): (u16, Arc<SharedRebalance>),
         is_held: bool,
         now: Nanos,
     ) -> Self {
@@ -156,7 +161,31 @@ impl Stores {
         let directive =
             Directive { generation: 0, mode, route, end: Position(0), topology: None, slots: None };
         let (directed_at, mode_generation, next_batch) = (Nanos(0), 1, None);
-        Self { shared, channels, partition, directive, directed_at, mode_generation, next_batch }
+        Self {
+            shared,
+            channels,
+            partition,
+            rebalance,
+            apply_pin: None,
+            directive,
+            directed_at,
+            mode_generation,
+            next_batch,
+        }
+    }
+
+    /// Freezes the key shards, and routes by their current number.
+    fn pin(&mut self) -> Arc<KeyShardPin> {
+        let pin = self.rebalance.pin();
+        if pin.key_shards > 0 {
+            self.partition = self.partition.with_key_shards(pin.key_shards);
+        }
+        Arc::new(pin)
+    }
+
+    fn broadcast(&mut self, command: impl Fn() -> Command) {
+        let pin = self.pin();
+        self.channels.iter_mut().for_each(|channel| channel.send(command(), Some(&pin)));
     }
 
     pub(super) fn mode(&self) -> Mode {
@@ -270,9 +299,8 @@ impl Stores {
         }
         (self.directive, self.directed_at) =
             (Directive { generation, mode, route, end, topology, slots }, now);
-        self.channels
-            .iter_mut()
-            .for_each(|channel| channel.send(Command::Direct(self.directive.clone())));
+        let directive = self.directive.clone();
+        self.broadcast(|| Command::Direct(directive.clone()));
     }
 
     /// Divides a batch among the shards that own its slots.
@@ -281,6 +309,9 @@ impl Stores {
         position: Position,
         mut records: &[u8],
     ) -> Result<(), RecordError> {
+        if self.apply_pin.is_none() {
+            self.apply_pin = Some(self.pin());
+        }
         if self.partition.is_single() {
             self.channels[0].to_apply.records().push_encoded(std::mem::take(&mut records));
         }
@@ -299,18 +330,20 @@ impl Stores {
 
     /// Queues the batches that [`Stores::apply`] has gathered.
     pub(super) fn flush_batches(&mut self) {
+        let pin = self.apply_pin.take();
         for channel in self.channels.iter_mut().filter(|channel| !channel.to_apply.is_empty()) {
             let batches = std::mem::take(&mut channel.to_apply);
-            channel.send(Command::Apply(batches));
+            channel.send(Command::Apply(batches), pin.as_ref());
         }
     }
 
     /// Divides records of slots that move to this node among the shards.
     pub(super) fn import(&mut self, records: Vec<u8>) -> Result<(), RecordError> {
         if self.partition.is_single() {
-            self.channels[0].send(Command::Import(records));
+            self.channels[0].send(Command::Import(records), None);
             return Ok(());
         }
+        let pin = self.pin();
         let mut parts = vec![Vec::new(); self.channels.len()];
         let (mut rest, mut before) = (&records[..], &records[..]);
         while let Some(record) = Record::next(&mut rest)? {
@@ -321,7 +354,7 @@ impl Stores {
         for (channel, part) in
             self.channels.iter_mut().zip(parts).filter(|(_, part)| !part.is_empty())
         {
-            channel.send(Command::Import(part));
+            channel.send(Command::Import(part), Some(&pin));
         }
         Ok(())
     }
@@ -329,15 +362,15 @@ impl Stores {
     pub(super) fn publish(&mut self, messages: &Arc<Vec<u8>>) {
         let with_room =
             self.channels.iter_mut().filter(|it| it.overflow.len() < MAX_WAITING_PUBLISHES);
-        with_room.for_each(|channel| channel.send(Command::Publish(messages.clone())));
+        with_room.for_each(|channel| channel.send(Command::Publish(messages.clone()), None));
     }
 
     pub(super) fn walk(&mut self, walk: Option<(u64, StripeSet)>) {
-        self.channels.iter_mut().for_each(|channel| channel.send(Command::Walk(walk)));
+        self.broadcast(|| Command::Walk(walk));
     }
 
     pub(super) fn dump(&mut self, is_on: bool) {
-        self.channels.iter_mut().for_each(|channel| channel.send(Command::Dump(is_on)));
+        self.broadcast(|| Command::Dump(is_on));
     }
 
     /// Lets the shards continue their walks or dumps.

@@ -22,22 +22,27 @@ use shards::session::{PortableSession, Session};
 use super::RespServer;
 use super::conn::{Conn, Gate, Reason};
 use super::output::pubsub::number_of;
-use crate::driver::{ConnKey, Driver, Socket};
+use super::relayed::is_dead_relay;
+use crate::driver::{ConnKey, Driver, MovedTls, RecvBuffer, Socket};
 use crate::shard::{Context, Owner, SharedPlacement, TransitGuard, shard_of_client};
 
 /// Maximum number of connections that may begin to move in one turn. Each costs a few system calls.
 const MOVES_PER_TURN: usize = 8;
+/// Subscriptions on a shard from which new subscribers are spread, so that a large fan-out uses all cores.
+const MANY_SUBSCRIPTIONS: usize = 256;
 
 /// The shards to which a connection may move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Mobility {
-    /// The connection cannot move, because the driver holds its TLS session.
+    /// The connection cannot move, because it uses its shard's cluster port.
     Fixed,
     /// The connection may live on any shard that serves connections.
     Free,
     /// The connection must live on a key shard, because its transactions or scripts need several
     /// round trips from elsewhere.
     KeyShard,
+    /// The connection may live on any shard, whatever the load, since it cannot move after subscribing.
+    Subscriber,
 }
 
 impl Mobility {
@@ -52,9 +57,11 @@ impl Mobility {
 #[derive(Debug)]
 pub struct MovedClient {
     session: PortableSession,
+    tls: Option<MovedTls>,
     mobility: Mobility,
     /// Received bytes that no shard has parsed.
     unread: Vec<u8>,
+    /// Bytes received before those in `unread`.
     received: u64,
     sent: u64,
     _guard: TransitGuard,
@@ -63,8 +70,10 @@ pub struct MovedClient {
 impl MovedClient {
     /// Keeps bytes that the previous shard has received after the move began.
     pub(crate) fn receive(&mut self, bytes: &[u8]) {
-        self.unread.extend_from_slice(bytes);
-        self.received += bytes.len() as u64;
+        match &mut self.tls {
+            Some(tls) => tls.records.extend_from_slice(bytes),
+            None => self.unread.extend_from_slice(bytes),
+        }
     }
 }
 
@@ -121,8 +130,16 @@ fn destination<D>(cx: &Context<'_, D>, conn: &Conn) -> Option<ShardId> {
         Mobility::Fixed => return None,
         Mobility::Free => cx.node[0].placement.connection_shards(),
         Mobility::KeyShard => cx.shard.partition.key_shards(),
+        Mobility::Subscriber => cx.shard.partition.shards(),
     };
     Some(shard_of_client(conn.session.id, shards)).filter(|to| *to != cx.shard.id)
+}
+
+/// Whether received bytes seem to begin with SUBSCRIBE or one of its variants.
+fn starts_subscription(bytes: &[u8]) -> bool {
+    const NAME: &[u8] = b"subscribe\r\n";
+    let head = &bytes[..bytes.len().min(b"*100\r\n$10\r\np".len() + NAME.len())];
+    head.windows(NAME.len()).any(|word| word.eq_ignore_ascii_case(NAME))
 }
 
 fn searches_clients(spec: &CommandSpec) -> bool {
@@ -155,7 +172,19 @@ fn is_self_contained(shard: &Shard, conn: &Conn) -> bool {
 impl RespServer {
     /// Marks a connection that is about to receive bytes, if it belongs to another shard.
     #[inline]
-    pub(super) fn check_placement<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+    pub(super) fn check_placement<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+        received: RecvBuffer,
+    ) {
+        if cx.shard.subscriptions.len() >= MANY_SUBSCRIPTIONS
+            && let Some(conn) = self.conns.get(key).filter(|conn| conn.mobility == Mobility::Free)
+            && !received.is_notification()
+            && starts_subscription(cx.driver.bytes(received))
+        {
+            conn.mobility = Mobility::Subscriber;
+        }
         if self.conns.peek(key).is_some_and(|conn| destination(cx, conn).is_some())
             && self.migrations.marked.len() < MOVES_PER_TURN
         {
@@ -193,7 +222,8 @@ impl RespServer {
         else {
             return;
         };
-        let destination = destination(cx, &conn).filter(|_| is_self_contained(cx.shard, &conn));
+        let destination = destination(cx, &conn)
+            .filter(|_| is_self_contained(cx.shard, &conn) && cx.driver.can_take_tls(key));
         let Some((destination, guard)) =
             destination.and_then(|to| Some((to, cx.node[0].placement.begin_move()?)))
         else {
@@ -203,7 +233,9 @@ impl RespServer {
         conn.send.account(0, &mut self.pending_output);
         let Conn { session, mobility, input, received, sent, .. } = *conn;
         let (session, unread) = (session.into(), input.unread);
-        let client = MovedClient { session, mobility, unread, received, sent, _guard: guard };
+        let received = received.saturating_sub(unread.len() as u64);
+        let tls = cx.driver.take_tls(key);
+        let client = MovedClient { session, tls, mobility, unread, received, sent, _guard: guard };
         self.clients -= 1;
         cx.send_client(key, destination, client);
     }
@@ -224,16 +256,19 @@ impl RespServer {
             }
         };
         cx.refresh_settings(); // the client may just have changed them on its previous shard
-        let MovedClient { session, mobility, unread, received, sent, .. } = client;
+        let MovedClient { session, tls, mobility, mut unread, received, sent, .. } = client;
+        tls.into_iter().for_each(|tls| cx.driver.resume_tls(key, tls, &mut unread));
+        let received = received + unread.len() as u64;
         let mut session = Session::from(session);
         session.connection = number_of(key);
         let mut conn = Box::new(Conn { mobility, received, sent, ..Conn::new(key, session) });
         conn.input.unread = unread;
         conn.reply.protocol = conn.session.protocol;
         self.parse_later(&mut conn);
+        let is_cut_off = !cx.route().is_here() || is_dead_relay(cx, &conn);
         self.conns.put(conn);
         self.clients += 1;
-        if !cx.route().is_here() {
+        if is_cut_off {
             self.close(cx, key, Reason::Failover);
         }
     }

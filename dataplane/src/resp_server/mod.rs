@@ -22,6 +22,7 @@ mod lifecycle;
 mod lock_timer;
 mod migration;
 mod output;
+mod rebalance;
 mod relayed;
 mod timers;
 mod work;
@@ -63,6 +64,7 @@ use execute::scripts::RunningScript;
 use lock_timer::LockTimer;
 use migration::Migrations;
 pub(crate) use migration::MovedClient;
+use rebalance::{Moved, Rebalance};
 use timers::Timer;
 
 /// Maximum size of a buffer that is kept for reuse. Larger ones are freed.
@@ -136,6 +138,7 @@ pub(crate) struct RespServer {
     /// Cross-shard state. A single-shard node has it only while needed, as for a long script.
     cross: Option<CrossShard>,
     migrations: Migrations,
+    rebalance: Rebalance,
     lock_timer: LockTimer,
     descriptors: u64,
     rng: u64,
@@ -189,6 +192,8 @@ pub enum Message {
     Notice(Notice),
     /// A connection that the receiver serves from now on.
     Client(Socket, Box<MovedClient>),
+    /// State that the receiver takes over in a change of the key shards.
+    Moved(Box<Moved>),
 }
 
 impl RespServer {
@@ -227,6 +232,7 @@ impl RespServer {
             observers_version: 0,
             cross: setup.shard.map(|me| CrossShard::new(me, now)),
             migrations: Migrations::default(),
+            rebalance: Rebalance::default(),
             lock_timer: LockTimer::default(),
             descriptors: setup.descriptors,
             rng: setup.seed | 1,

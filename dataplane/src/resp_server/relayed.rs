@@ -7,10 +7,18 @@ use shards::session::Session;
 
 use super::RespServer;
 use super::conn::{Conn, Reason};
+use super::migration::Mobility;
 use super::output::pubsub::number_of;
 use crate::driver::{ConnKey, Driver};
 use crate::relay::{ACCEPTED, RelayedClient};
 use crate::shard::Context;
+
+/// Whether a client is relayed by a node that was removed from the cluster or has gone silent.
+pub(super) fn is_dead_relay<D: Driver>(cx: &Context<'_, D>, conn: &Conn) -> bool {
+    let silent = cx.shard.replication.as_ref().map_or(&[][..], |it| &it.topology.silent_nodes);
+    conn.session.is_relayed
+        && cx.authenticate_link(conn.key).is_none_or(|node| silent.contains(&node))
+}
 
 impl RespServer {
     /// Serves a relay link as a client. The link's first byte passes the gate like any reply.
@@ -24,7 +32,7 @@ impl RespServer {
         let mut session = Session::new(id, cx.shard.users.default_user().is_open(), cx.now);
         (session.peer, session.local) = addresses;
         (session.is_relayed, session.connection) = (true, number_of(key));
-        let mut conn = Box::new(Conn::new(key, session));
+        let mut conn = Box::new(Conn { mobility: Mobility::Free, ..Conn::new(key, session) });
         conn.reply.bytes.push(ACCEPTED);
         conn.send.enlist(key, &mut self.dirty);
         self.conns.put(conn);
@@ -34,12 +42,8 @@ impl RespServer {
     /// Closes the clients of nodes that were removed from the cluster or have gone silent. A blocked
     /// client of a dead node would otherwise pop elements that nobody receives.
     pub(crate) fn close_dead_relays<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
-        let silent = cx.shard.replication.as_ref().map_or(&[][..], |it| &it.topology.silent_nodes);
-        let is_dead = |conn: &&Conn| {
-            conn.session.is_relayed
-                && cx.authenticate_link(conn.key).is_none_or(|node| silent.contains(&node))
-        };
-        let keys: Vec<ConnKey> = self.conns.iter().filter(is_dead).map(|conn| conn.key).collect();
+        let dead = self.conns.iter().filter(|conn| is_dead_relay(cx, conn));
+        let keys: Vec<ConnKey> = dead.map(|conn| conn.key).collect();
         keys.into_iter().for_each(|key| self.close(cx, key, Reason::Failover));
     }
 

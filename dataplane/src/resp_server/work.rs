@@ -59,6 +59,9 @@ impl<D: Driver> Protocol<D> for RespServer {
 
     #[inline]
     fn reply(&mut self, _: &mut Context<'_, D>, to: ReplyTo, reply: RemoteReply<'_>) {
+        if let Some(cross) = &mut self.cross {
+            cross.forwarded -= usize::from(!matches!(reply, RemoteReply::Late(_)));
+        }
         match reply {
             RemoteReply::Ready(part) => self.fill(to, part),
             RemoteReply::Deferred => self.reply_deferred(to.conn),
@@ -84,7 +87,9 @@ impl<D: Driver> Protocol<D> for RespServer {
         self.start_held_operations(cx);
         self.advance_cross_shard(cx);
         self.stage_ends = [parsed, self.stage_end(cx, parsed)];
-        self.evict(cx);
+        if !self.is_rebalancing() {
+            self.evict(cx);
+        }
         // Must precede the flush: closing a connection may post messages to other shards.
         self.fire_timers(cx);
         self.end_waits(cx);
@@ -118,6 +123,7 @@ impl<D: Driver> Protocol<D> for RespServer {
             Some(next) => Wait::AtMost(next.saturating_sub(now.mono.0)),
             None => Wait::Forever,
         };
+        let wait = self.rebalance.wait(wait, now);
         let awaits_eviction = self.eviction.is_behind() && !self.awaiting_journal.is_empty();
         if self.long.is_empty() && !awaits_eviction { wait } else { wait.at_most(POLL_INTERVAL_NS) }
     }
@@ -148,7 +154,7 @@ fn write_log<D: Driver>(cx: &mut Context<'_, D>) {
 
 impl RespServer {
     /// Whether a connection's incremental operation is only waiting, with no work of its own.
-    fn only_waits(&self, key: ConnKey) -> bool {
+    pub(super) fn only_waits(&self, key: ConnKey) -> bool {
         self.conns
             .peek(key)
             .is_some_and(|conn| matches!(&conn.gate, Gate::Long(op) if op.only_waits()))

@@ -337,11 +337,15 @@ impl Acceptor {
         conn: AcceptedConn,
     ) {
         let owner = conn.listener.service.owner();
-        let follows_load = owner == Owner::Resp && !cx.shard.partition.is_spread();
+        let follows_load = owner == Owner::Resp && cx.shard.moves_connections();
         let open = |shard: &usize| {
             Protocols::clients_of(owner, &cx.node[*shard], self.assigned[*shard][owner as usize])
         };
-        let shard = if follows_load {
+        // Handshakes use all cores, and the connection moves afterwards. A relayed one never moves.
+        let starts_anywhere = conn.listener.tls.is_some() || !cx.route().is_here();
+        let shard = if follows_load && starts_anywhere {
+            shard_of_client(conn.client, cx.shard.partition.shards())
+        } else if follows_load {
             shard_of_client(conn.client, cx.node[0].placement.connection_shards())
         } else {
             ShardId((0..self.assigned.len()).min_by_key(open).unwrap_or(0) as u16)

@@ -121,6 +121,10 @@ impl Commit {
         (self.snapshots, self.snapshot) = (None, None);
     }
 
+    pub(super) fn is_loading(&self) -> bool {
+        self.loading.is_some()
+    }
+
     pub(super) fn has_journal(&self) -> bool {
         self.port.is_some()
     }
@@ -381,7 +385,7 @@ impl<D: Driver> EventLoop<D> {
     /// Whether keys are being loaded. None may expire meanwhile, since a later record may extend
     /// its TTL.
     pub(super) fn is_loading(&self) -> bool {
-        self.commit.loading.is_some()
+        self.commit.is_loading()
     }
 
     /// Flushes the last changes before the shard stops.

@@ -11,7 +11,7 @@ use shards::stats::ShardStats;
 use shards::time::Nanos;
 
 use super::addresses::NewAddresses;
-use super::{Owner, ProtocolStats, SharedPlacement, UpgradeHandle, UpgradePhase};
+use super::{Owner, ProtocolStats, SharedPlacement, SharedRebalance, UpgradeHandle, UpgradePhase};
 use crate::driver::Waker;
 use crate::telemetry::{LoopStats, Mailbox, Stages, TlsStats};
 
@@ -73,6 +73,8 @@ pub struct ShardHandle {
     pub(super) pause: Arc<SharedPause>,
     /// On the first shard: the node's placement of Redis connections.
     pub(crate) placement: Arc<SharedPlacement>,
+    /// On the first shard: the state of changes of the key shards.
+    pub(crate) rebalance: Arc<SharedRebalance>,
     /// On the first shard: incremented when any shard's number of monitors or tracking clients changes.
     pub(crate) observers_version: AtomicU64,
     /// On the first shard: listeners opened by `CONFIG SET bind`.

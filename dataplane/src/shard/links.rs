@@ -117,6 +117,8 @@ pub struct Mesh {
     /// them.
     releases: Rc<ReleaseQueue>,
     released: Vec<ExportId>,
+    /// Messages of Redis servers that this shard has posted, less those that it has received. Wraps.
+    redis_balance: u32,
     /// Traffic counters.
     pub stats: Arc<MeshStats>,
 }
@@ -196,7 +198,20 @@ impl Mesh {
         let links = rings.into_iter().map(|ring| ring.map(|ends| Link::new(me, batches, ends)));
         let links = links.collect();
         let (next, released) = (0, Vec::new());
-        Self { me, batches, links, parker, waker, next, blobs, exports, releases, released, stats }
+        Self {
+            me,
+            batches,
+            links,
+            parker,
+            waker,
+            next,
+            blobs,
+            exports,
+            releases,
+            released,
+            redis_balance: 0,
+            stats,
+        }
     }
 
     /// This shard's ID.
@@ -233,6 +248,7 @@ impl Mesh {
     /// Queues a message for `shard`, to be sent at the next flush.
     pub fn post(&mut self, shard: ShardId, message: Message) {
         self.stats.messages.add(1);
+        self.redis_balance = self.redis_balance.wrapping_add(message.is_for_redis().into());
         self.link(shard).outbox.push(message);
     }
 
@@ -241,11 +257,18 @@ impl Mesh {
         for _ in 0..self.links.len() {
             let shard = self.next;
             if let Some(batch) = self.links[shard].as_mut().and_then(|link| link.from.pop()) {
+                let received = batch.messages.iter().filter(|it| it.is_for_redis()).count();
+                self.redis_balance = self.redis_balance.wrapping_sub(received as u32);
                 return Some((ShardId(shard as u16), batch));
             }
             self.next = (self.next + 1) % self.links.len();
         }
         None
+    }
+
+    /// Summed over all shards with wrapping, the number of Redis messages in flight.
+    pub(crate) fn redis_balance(&self) -> u32 {
+        self.redis_balance
     }
 
     /// Returns a local batch to the spares after its replies have been delivered.

@@ -254,6 +254,15 @@ impl ShardMember {
         }
     }
 
+    /// Whether replication has unfinished work on the shard's range of slots.
+    pub(super) fn depends_on_slots(&self) -> bool {
+        matches!(self.mode, Mode::Fencing | Mode::Replica)
+            || self.unsettled.is_some()
+            || self.walk.is_some()
+            || self.is_dumping
+            || !self.slots.is_idle()
+    }
+
     /// Whether the walk uses the recorder, so that a snapshot must wait.
     pub(super) fn is_following(&self) -> bool {
         self.walk.as_ref().is_some_and(|walk| walk.is_following)

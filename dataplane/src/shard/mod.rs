@@ -19,8 +19,10 @@ mod context;
 mod departures;
 mod dispatch;
 mod handle;
+mod key_shards;
 mod lazy_protocol;
 pub mod links;
+mod load_monitor;
 mod member;
 pub mod message;
 mod outstanding;
@@ -30,6 +32,7 @@ mod placement;
 mod protocol;
 mod protocols;
 mod proxy_headers;
+mod rebalance;
 mod roles;
 mod runner;
 mod scaler;
@@ -60,6 +63,7 @@ pub use outstanding::Outstanding;
 pub(crate) use placement::{SharedPlacement, TransitGuard, shard_of_client};
 pub(crate) use protocol::{Protocol, RemoteReply};
 pub use protocols::{Owner, ProtocolSetup, ProtocolStats, Service};
+pub(crate) use rebalance::{KeyShardPin, Phase, Progress, SharedRebalance};
 pub use runner::ShardRunner;
 pub use upgrade::{UpgradeHandle, UpgradePhase};
 
@@ -71,7 +75,7 @@ use accept::Acceptor;
 use commit::Commit;
 use departures::Departures;
 use links::{Mesh, MeshEndpoint};
-use placement::LoadMonitor;
+use load_monitor::LoadMonitor;
 use protocols::{Protocols, SharedSetup};
 use spin::Spin;
 
@@ -112,7 +116,7 @@ pub struct EventLoop<D> {
     node: Arc<[Arc<ShardHandle>]>,
     protocols: Protocols,
     acceptor: Acceptor,
-    /// `None` if every shard owns keys.
+    /// `None` if keys and connections never move.
     load_monitor: Option<Box<LoadMonitor>>,
     commit: Commit,
     peers: Option<peers::Peers>,
@@ -152,7 +156,7 @@ impl<D: Driver> EventLoop<D> {
             let partition = Partition::new(setup.node.len() as u16);
             let partition = partition
                 .ok_or(io::ErrorKind::InvalidInput)?
-                .with_key_shards(shard.settings.key_shards);
+                .with_key_shards(shard.settings.initial_key_shards());
             shard = shard.in_node(mesh.me(), partition);
             shard = shard.within(setup.budget);
             mesh.wake_by(driver.waker());

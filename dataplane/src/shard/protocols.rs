@@ -117,6 +117,13 @@ pub enum Message {
     Http(proxy::ShareMessage),
 }
 
+impl Message {
+    /// Whether the message is from one Redis server to another.
+    pub(super) fn is_for_redis(&self) -> bool {
+        matches!(self, Self::Resp(_) | Self::DeferredReply(..))
+    }
+}
+
 /// Setup that is specific to individual protocols.
 #[derive(Default)]
 pub struct ProtocolSetup {
@@ -528,6 +535,24 @@ impl Protocols {
     /// Closes some idle backend connections, because file descriptors have run out.
     pub(super) fn free_descriptors<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         with(&mut self.http, (), |http| http.make_room(cx));
+    }
+
+    /// Follows a change of the key shards, at the start of a turn.
+    #[inline]
+    pub(super) fn follow_rebalance<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        self.resp.follow_rebalance(cx);
+    }
+
+    /// Whether the shard takes part in a change of the key shards, so that its keys must not change.
+    #[inline]
+    pub(super) fn is_rebalancing(&self) -> bool {
+        self.resp.is_rebalancing()
+    }
+
+    /// Reports the shard's progress in a change of the key shards. Must precede the flush of messages.
+    #[inline]
+    pub(super) fn report_rebalance<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        self.resp.report_rebalance(cx);
     }
 
     /// Requests the lock of `slot` for a snapshot.

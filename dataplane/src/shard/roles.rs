@@ -10,7 +10,7 @@ use super::member::ShardMember;
 use super::{Context, EventLoop, Outstanding};
 use crate::driver::Driver;
 use crate::replication::ReplicationPort;
-use crate::replication::port::{Command, Mode, Route};
+use crate::replication::port::{Command, Mode, Order, Route};
 
 /// Maximum number of commands of the replication thread in one turn: about 0.6 ms of applying.
 const COMMANDS_PER_TURN: usize = 2;
@@ -37,11 +37,16 @@ impl<D: Driver> EventLoop<D> {
 
     fn follow_replication(&mut self) {
         let has_journal = self.commit.has_journal();
-        for _ in 0..COMMANDS_PER_TURN {
+        // During a change of the key shards, a command may be meant for the new ones.
+        for _ in 0..if self.protocols.is_rebalancing() { 0 } else { COMMANDS_PER_TURN } {
             let Some(member) = &mut self.commit.member else { return };
             let (route, mut keeps_clients, mut has_lost_node) = (member.route, None, false);
-            match member.port.commands.pop().map(|command| *command) {
-                Some(Command::Direct(directive)) => {
+            let Some(Order { command, _pin }) = member.port.commands.pop().map(|order| *order)
+            else {
+                break;
+            };
+            match command {
+                Command::Direct(directive) => {
                     let before =
                         self.shard.replication.as_ref().map(|it| &it.topology.silent_nodes);
                     let mut silent = directive.topology.iter().flat_map(|it| &it.silent_nodes);
@@ -49,14 +54,11 @@ impl<D: Driver> EventLoop<D> {
                     keeps_clients =
                         Some(member.direct(directive, &mut self.shard, has_journal, self.now));
                 }
-                Some(Command::Apply(batches)) => member.apply(&batches, &mut self.shard, self.now),
-                Some(Command::Import(records)) => {
-                    member.import(&records, &mut self.shard, self.now)
-                }
-                Some(Command::Publish(messages)) => self.shard.deliver_published(&messages),
-                Some(Command::Walk(walk)) => member.set_walk(walk, &mut self.shard),
-                Some(Command::Dump(is_on)) => member.set_dump(is_on, &mut self.shard, self.now),
-                None => break,
+                Command::Apply(batches) => member.apply(&batches, &mut self.shard, self.now),
+                Command::Import(records) => member.import(&records, &mut self.shard, self.now),
+                Command::Publish(messages) => self.shard.deliver_published(&messages),
+                Command::Walk(walk) => member.set_walk(walk, &mut self.shard),
+                Command::Dump(is_on) => member.set_dump(is_on, &mut self.shard, self.now),
             }
             let (Some(keeps_clients), is_rerouted) = (keeps_clients, member.route != route) else {
                 continue;

@@ -1,7 +1,7 @@
-//! Decides how many shards serve Redis connections. It does no I/O and reads no clock.
+//! Decides how many shards own keys and serve Redis connections. It does no I/O and reads no clock.
 //!
-//! A saturated shard doubles the number. That is a trial, because more shards do not help if the
-//! clients or the commands are the bottleneck: it is undone unless the throughput rises, and stays up.
+//! A saturated shard starts a trial with more shards. They do not help if the clients are the bottleneck
+//! or the commands span many keys, so a trial is undone unless the throughput rises, and stays up.
 
 #![forbid(unsafe_code)]
 
@@ -11,11 +11,17 @@ use shards::time::Nanos;
 const SATURATED: f64 = 0.85;
 /// The share of a core that a shard carries with ease.
 const LIGHT: f64 = 0.6;
+/// Commands per second below which a saturated shard is busy with something else, such as the proxy.
+const MIN_RATE: f64 = 10.0;
 /// The factor by which more shards must raise the throughput.
 const MIN_GAIN: f64 = 1.1;
 /// Number of windows in a row without that gain after which a successful trial is undone.
 const MAX_MISSES: u8 = 4;
-/// The delay after the first failed trial. It doubles with each further one.
+/// A change of the CPU time per command by this factor means another workload, which needs a new trial.
+const WORKLOAD_CHANGE: f64 = 2.0;
+/// The share of the time under locks of all slots above which one key shard is faster.
+const MAX_SERIAL: f64 = 0.1;
+/// The delay after all kinds of trials have failed. It doubles with each further round.
 const MIN_RETRY_DELAY: Nanos = Nanos(4 * Nanos::SECOND.0);
 const MAX_RETRY_DELAY: Nanos = Nanos(64 * Nanos::SECOND.0);
 
@@ -28,164 +34,182 @@ pub(super) struct Load {
     pub(super) busiest: f64,
     /// CPU use of all shards, in cores.
     pub(super) total: f64,
+    /// The share of the time for which all slots were locked, or would be with several key shards.
+    pub(super) serial: f64,
 }
 
-/// One doubling of the number of shards.
+/// The numbers of shards that work for Redis clients.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Level {
+    pub(super) key_shards: u16,
+    /// At least `key_shards`.
+    pub(super) connection_shards: u16,
+}
+
+/// The range of levels that the settings allow.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Bounds {
+    pub(super) min: Level,
+    /// Its key shards are a multiple of those of every other level.
+    pub(super) max: Level,
+}
+
+/// The ways to use more shards, in the order in which they are tried.
+#[derive(Clone, Copy, Debug)]
+enum Trial {
+    MoreKeys,
+    MoreConnections,
+    /// For workloads that gain too little from a small step to pay for the hops between shards.
+    FullSpread,
+}
+
+const TRIALS: [Trial; 3] = [Trial::MoreKeys, Trial::MoreConnections, Trial::FullSpread];
+
+/// One step to a higher level.
 #[derive(Debug)]
 struct Expansion {
-    previous_shards: u16,
-    /// Commands per second that the previous shards reached when they were saturated.
+    previous: Level,
+    /// Commands per second that the previous level reached when it was saturated.
     previous_rate: f64,
-    /// Further windows without a gain that are tolerated.
-    misses_left: u8,
+    /// CPU seconds per command when the trial succeeded; `None` until then.
+    cost: Option<f64>,
+    misses: u8,
 }
 
-/// The controller of the number of shards that serve Redis connections.
+/// The controller of the node's [`Level`].
 #[derive(Debug)]
 pub(super) struct Scaler {
-    shards: u16,
-    max_shards: u16,
+    bounds: Bounds,
+    level: Level,
     expansions: Vec<Expansion>,
     /// The rate of the last window, if a shard was saturated in it.
     saturated_rate: Option<f64>,
+    /// The index of the next trial in [`TRIALS`]. A kind that has succeeded is tried again first.
+    trial: usize,
+    /// Kinds of trials that have failed in a row.
+    failures: usize,
     next_trial: Nanos,
     retry_delay: Nanos,
 }
 
 impl Scaler {
-    pub(super) fn new(min_shards: u16, max_shards: u16) -> Self {
+    pub(super) fn new(bounds: Bounds) -> Self {
         Self {
-            shards: min_shards,
-            max_shards,
+            bounds,
+            level: bounds.min,
             expansions: Vec::new(),
             saturated_rate: None,
+            trial: 0,
+            failures: 0,
             next_trial: Nanos(0),
             retry_delay: MIN_RETRY_DELAY,
         }
     }
 
-    /// The number of shards that should serve connections.
-    pub(super) fn shards(&self) -> u16 {
-        self.shards
+    pub(super) fn bounds(&self) -> Bounds {
+        self.bounds
     }
 
-    /// Returns to the minimum number of shards.
-    pub(super) fn reset(&mut self) {
-        let min_shards = self.expansions.first().map_or(self.shards, |it| it.previous_shards);
-        *self = Self::new(min_shards, self.max_shards);
+    /// The level that the node should have.
+    pub(super) fn level(&self) -> Level {
+        self.level
     }
 
     /// Takes the load of the window that ended at `now` into account.
     pub(super) fn observe(&mut self, load: Load, now: Nanos) {
         let previous_rate = self.saturated_rate.take();
-        if let Some(last) = self.expansions.last_mut() {
-            if load.rate > last.previous_rate * MIN_GAIN {
-                last.misses_left = MAX_MISSES - 1;
-            } else if last.misses_left > 0 {
-                last.misses_left -= 1;
-            } else {
-                self.shards = last.previous_shards;
-                self.expansions.pop();
-                self.next_trial = now.after(self.retry_delay);
-                self.retry_delay = Nanos(2 * self.retry_delay.0).min(MAX_RETRY_DELAY);
-                return;
-            }
-        }
-        if load.busiest < LIGHT {
+        if !self.keeps_last_expansion(load, now) {
+            self.undo_while(|it| load.total < LIGHT * f64::from(it.previous.connection_shards));
+        } else if load.busiest < LIGHT {
             (self.next_trial, self.retry_delay) = (now, MIN_RETRY_DELAY);
-            while let Some(last) =
-                self.expansions.pop_if(|it| load.total < LIGHT * f64::from(it.previous_shards))
-            {
-                self.shards = last.previous_shards;
-            }
-        } else if load.busiest >= SATURATED
-            && self.shards < self.max_shards
-            && now >= self.next_trial
-        {
+            (self.trial, self.failures) = (0, 0);
+            self.undo_while(|it| load.total < LIGHT * f64::from(it.previous.connection_shards));
+        } else if load.busiest >= SATURATED && load.rate >= MIN_RATE && now >= self.next_trial {
             match previous_rate {
-                Some(rate) => self.expand(load.rate.max(rate)),
+                Some(rate) => self.expand(load.rate.max(rate), load.serial <= MAX_SERIAL, now),
                 None => self.saturated_rate = Some(load.rate),
             }
         }
     }
 
-    fn expand(&mut self, previous_rate: f64) {
-        self.expansions.push(Expansion {
-            previous_shards: self.shards,
-            previous_rate,
-            misses_left: 0,
-        });
-        self.shards = (2 * self.shards).min(self.max_shards);
+    /// Undoes the last expansion if it does not pay.
+    fn keeps_last_expansion(&mut self, load: Load, now: Nanos) -> bool {
+        let Some(last) = self.expansions.last_mut() else { return true };
+        let (has_gain, cost) = (load.rate > last.previous_rate * MIN_GAIN, load.total / load.rate);
+        let Some(known_cost) = last.cost.or(has_gain.then_some(cost)) else {
+            self.undo();
+            self.fail(now);
+            return false;
+        };
+        if last.cost.replace(known_cost).is_none() {
+            self.failures = 0;
+        }
+        let is_same_workload = (cost / known_cost).max(known_cost / cost) < WORKLOAD_CHANGE;
+        last.misses = if has_gain && is_same_workload { 0 } else { last.misses + 1 };
+        if last.misses < MAX_MISSES {
+            return true;
+        }
+        self.undo();
+        if is_same_workload {
+            self.fail(now);
+        }
+        // The levels below have the same problem.
+        while load.serial > MAX_SERIAL && self.level.key_shards > self.bounds.min.key_shards {
+            self.undo();
+        }
+        false
+    }
+
+    fn undo(&mut self) {
+        self.level = self.expansions.pop().map_or(self.bounds.min, |last| last.previous);
+    }
+
+    fn undo_while(&mut self, is_needless: impl Fn(&Expansion) -> bool) {
+        while self.expansions.last().is_some_and(&is_needless) {
+            self.undo();
+        }
+    }
+
+    /// Moves on to the next kind of trial, after a delay if all have failed.
+    fn fail(&mut self, now: Nanos) {
+        (self.trial, self.failures) = ((self.trial + 1) % TRIALS.len(), self.failures + 1);
+        if self.failures == TRIALS.len() {
+            (self.failures, self.next_trial) = (0, now.after(self.retry_delay));
+            self.retry_delay = Nanos(2 * self.retry_delay.0).min(MAX_RETRY_DELAY);
+        }
+    }
+
+    fn expand(&mut self, previous_rate: f64, may_spread_keys: bool, now: Nanos) {
+        while now >= self.next_trial {
+            let next = self.level_after(TRIALS[self.trial]);
+            if next != self.level && (may_spread_keys || next.key_shards == self.level.key_shards) {
+                let previous = std::mem::replace(&mut self.level, next);
+                return self.expansions.push(Expansion {
+                    previous,
+                    previous_rate,
+                    cost: None,
+                    misses: 0,
+                });
+            }
+            self.fail(now);
+        }
+    }
+
+    fn level_after(&self, trial: Trial) -> Level {
+        let (Level { key_shards, connection_shards }, max) = (self.level, self.bounds.max);
+        let mut larger =
+            (2 * key_shards..max.key_shards).filter(|n| max.key_shards.is_multiple_of(*n));
+        let (key_shards, connection_shards) = match (trial, larger.next()) {
+            (Trial::MoreKeys, next) => (next.unwrap_or(max.key_shards), connection_shards),
+            (Trial::MoreConnections, _) => {
+                (key_shards, (2 * connection_shards).min(max.connection_shards))
+            }
+            (Trial::FullSpread, Some(_)) => (max.key_shards, connection_shards),
+            (Trial::FullSpread, None) => (key_shards, connection_shards),
+        };
+        Level { key_shards, connection_shards: connection_shards.max(key_shards) }
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    const WINDOW: Nanos = Nanos(Nanos::SECOND.0 / 4);
-
-    /// A node of eight shards, one of which owns the keys.
-    struct Node {
-        scaler: Scaler,
-        now: Nanos,
-    }
-
-    impl Node {
-        fn new() -> Self {
-            Self { scaler: Scaler::new(1, 8), now: Nanos(0) }
-        }
-
-        /// Offers `demand` to shards that can carry `capacity(shards)`. Returns the number of shards
-        /// after each window.
-        fn run(&mut self, windows: usize, demand: f64, capacity: fn(f64) -> f64) -> Vec<u16> {
-            let window = |_| {
-                let shards = f64::from(self.scaler.shards());
-                let rate = demand.min(capacity(shards));
-                let busiest = rate / capacity(shards);
-                self.now = self.now.after(WINDOW);
-                self.scaler.observe(Load { rate, busiest, total: busiest * shards }, self.now);
-                self.scaler.shards()
-            };
-            (0..windows).map(window).collect()
-        }
-    }
-
-    fn linear(shards: f64) -> f64 {
-        100.0 * shards
-    }
-
-    #[test]
-    fn one_shard_serves_while_it_keeps_up() {
-        let mut node = Node::new();
-        for _ in 0..10 {
-            assert_eq!(node.run(1, 1e6, linear), [1], "a burst of one window");
-            assert_eq!(node.run(3, 80.0, linear), [1; 3]);
-        }
-    }
-
-    #[test]
-    fn shards_follow_the_load_up_and_down() {
-        let mut node = Node::new();
-        assert_eq!(node.run(8, 1e6, linear), [1, 2, 2, 4, 4, 8, 8, 8]);
-        assert_eq!(node.run(100, 300.0, linear)[4..], [4; 96]);
-        assert_eq!(node.run(1, 10.0, linear), [1]);
-    }
-
-    #[test]
-    fn trials_without_a_gain_are_undone_and_become_rare() {
-        let mut node = Node::new();
-        let shards = node.run(2_400, 1e6, |shards| 100.0 - shards);
-        assert_eq!(shards[..4], [1, 2, 1, 1]);
-        assert!(shards.iter().filter(|count| **count > 1).count() <= 14, "in ten minutes");
-        node.run(1, 10.0, linear);
-        assert_eq!(node.run(2, 1e6, linear), [1, 2], "a quiet window ends the delay");
-    }
-
-    #[test]
-    fn a_gain_that_does_not_last_is_undone() {
-        let mut node = Node::new();
-        assert_eq!(node.run(4, 150.0, linear), [1, 2, 2, 2]);
-        assert_eq!(node.run(5, 80.0, |_| 100.0), [2, 2, 2, 1, 1]);
-    }
-}
+mod tests;

@@ -78,6 +78,11 @@ impl ShardSlots {
         self.directive.as_ref().is_some_and(|directive| directive.plan.needs_sync)
     }
 
+    /// Whether the shard has reached the plan, and removed the keys that it discards.
+    pub(super) fn is_idle(&self) -> bool {
+        self.is_settled() && self.dirty.is_empty()
+    }
+
     fn is_settled(&self) -> bool {
         self.directive.as_ref().is_none_or(|directive| directive.generation == self.settled)
     }

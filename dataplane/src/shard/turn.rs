@@ -66,6 +66,7 @@ impl<D: Driver> EventLoop<D> {
         };
         let mut events = std::mem::take(&mut self.events);
         self.begin_commit();
+        self.begin_placement();
         self.begin_replication();
         self.take_links();
         let (loading, follows) =
@@ -101,8 +102,10 @@ impl<D: Driver> EventLoop<D> {
         // A command may have changed the settings, and the next turn may be far off.
         cx.refresh_settings();
         acceptor.follow_addresses(&mut cx);
+        protocols.report_rebalance(&mut cx);
         cx.flush_mesh();
-        let tick = match (loading, follows) {
+        let is_rebalancing = protocols.is_rebalancing();
+        let tick = match (loading, follows || is_rebalancing) {
             (true, _) => NextTick::Idle,
             (_, true) => cx.release_memory(),
             _ => cx.tick(),
@@ -114,7 +117,7 @@ impl<D: Driver> EventLoop<D> {
         cx.shard.measure(cx.now, traffic);
         // The snapshot step follows expiry, so that it sees those deletions.
         let step = snapshot.map(|_| cx.driver.cpu_time());
-        if let Some(slot) = cx.step_snapshot() {
+        if !is_rebalancing && let Some(slot) = cx.step_snapshot() {
             protocols.wait_for_slot(slot);
         }
         let step = step.map(|before| cx.driver.cpu_time().since(before));
@@ -133,6 +136,17 @@ impl<D: Driver> EventLoop<D> {
         }
         self.report();
         Ok(self.next_wait(tick))
+    }
+
+    /// Begins and follows changes of the key shards.
+    #[inline]
+    fn begin_placement(&mut self) {
+        let Some(mut monitor) = self.load_monitor.take() else { return };
+        let (mut cx, protocols, _) = self.split();
+        cx.refresh_settings();
+        monitor.begin_turn(&cx);
+        protocols.follow_rebalance(&mut cx);
+        self.load_monitor = Some(monitor);
     }
 
     /// Records the longest snapshot step and the longest turn with one. Uses thread CPU time, so
@@ -160,6 +174,9 @@ impl<D: Driver> EventLoop<D> {
         }
         if let Some(at) = self.acceptor.next_poll() {
             wait = wait.at_most(at.since(self.now.mono).0);
+        }
+        if let Some(monitor) = &self.load_monitor {
+            wait = monitor.wait(&self.shard, wait, self.now.mono);
         }
         if self.draining.is_some() {
             wait = wait.at_most(10 * Nanos::MILLISECOND.0);

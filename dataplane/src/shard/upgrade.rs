@@ -244,7 +244,7 @@ impl<D: Driver> EventLoop<D> {
     }
 
     fn has_finished_commands(&mut self) -> bool {
-        if !self.node[0].clients(Owner::Resp).is_empty() {
+        if !self.node[0].clients(Owner::Resp).is_empty() || self.protocols.is_rebalancing() {
             return false;
         }
         let since = *self.upgrade.empty_since.get_or_insert(self.now.mono);

@@ -18,9 +18,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use shards::ids::{ShardId, SlotId};
+use shards::ids::SlotId;
 use shards::journal::{NodeId, Position};
-use shards::partition::Partition;
+
 use shards::persistence::Persistence;
 use shards::snapshot::{Chunk, Walk};
 use shards::store::{ExportId, Store};
@@ -57,8 +57,6 @@ struct Part {
 
 /// Produces one shard's snapshot chunks. Owned by the shard's thread.
 pub struct SnapshotPort {
-    shard: ShardId,
-    partition: Partition,
     /// Number of snapshots started on the node.
     started: Arc<AtomicU64>,
     /// Number of the last snapshot that this shard has joined.
@@ -115,7 +113,7 @@ impl SnapshotPort {
             if let Some(recorder) = &mut store.recorder {
                 recorder.snapshot_begins(started, &self.persistence);
             }
-            self.walk = Some(Walk::new(self.partition.slots(self.shard)).with_catalog());
+            self.walk = Some(Walk::new(store.own_slots()).with_catalog());
         }
         self.take_chunk(store, end)
     }
@@ -165,18 +163,15 @@ pub struct Snapshots {
 }
 
 impl Snapshots {
-    /// Creates the rings, and one port for each shard of `partition`.
-    pub fn new(partition: Partition) -> (Self, Vec<SnapshotPort>) {
+    /// Creates the rings, and one port for each of `shards` shards.
+    pub fn new(shards: u16) -> (Self, Vec<SnapshotPort>) {
         let (started, persistence) = (Arc::<AtomicU64>::default(), Arc::<Persistence>::default());
-        let shards = (0..partition.shards()).map(ShardId);
-        let (lanes, ports) = shards
-            .map(|shard| {
+        let (lanes, ports) = (0..shards)
+            .map(|_| {
                 let (to, from) = ring(CHUNKS);
                 // Room for every buffer: the queued ones, and one at each end.
                 let (give, back) = ring(CHUNKS + 2);
                 let port = SnapshotPort {
-                    shard,
-                    partition,
                     started: started.clone(),
                     seen: 0,
                     persistence: persistence.clone(),

@@ -1,8 +1,8 @@
 //! Maps slots to the shards of a node.
 //!
-//! The first shards, by default all, are *key shards*. They own contiguous ranges of slots whose
+//! The first shards are *key shards*. They own contiguous ranges of slots whose
 //! sizes differ by at most one, so the home of a slot is a multiplication and a shift. The partition
-//! never changes while a node runs.
+//! changes only while no command runs.
 //!
 //! ```text
 //! 3 key shards:  0 ------- 5461 | 5462 ------- 10922 | 10923 ------- 16383

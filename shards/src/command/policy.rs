@@ -196,7 +196,7 @@ pub fn command_target(
     if spec.name == "reset" && session.is_subscriber() && shard.partition.shards() > 1 {
         return CommandTarget::MultiShard;
     }
-    if session.mode == ServerMode::Cluster {
+    if session.mode == ServerMode::Cluster && !is_forwarded_from_port(shard, session, spec, args) {
         return target_in_cluster(shard, session, spec, args);
     }
     if session.transaction.is_some() {
@@ -240,7 +240,7 @@ fn target_of_script(shard: &Shard, spec: &'static CommandSpec, args: &Args<'_>) 
     }
     let has_keys = spec.keys.of(args).next().is_some();
     match home_of_keys(shard.partition, spec, args) {
-        _ if spec.has_separate_buckets(args, shard.partition, &shard.scripts) => {
+        _ if spec.needs_shards_without_keys(args, shard.partition, &shard.scripts) => {
             CommandTarget::MultiShard
         }
         _ if script.reach != Reach::Keys && shard.partition.key_shards() == 1 => {
@@ -260,6 +260,27 @@ fn may_touch_more(shard: &Shard, spec: &CommandSpec, args: &Args<'_>) -> bool {
 }
 
 impl CommandSpec {
+    /// Whether a shard that owns all keys can run any call of this command without other shards.
+    #[inline]
+    pub fn stays_on_only_key_shard(&self) -> bool {
+        use RequestPolicy::{
+            All, Channel, Copy, Gather, Home, Rename, RenameIfFree, SetAllIfNone, Sum, Values,
+        };
+        matches!(
+            self.request_policy,
+            Home | Sum
+                | All
+                | Values
+                | SetAllIfNone
+                | Rename
+                | RenameIfFree
+                | Copy
+                | Gather
+                | Channel
+        ) && self.group != Group::Limits
+            && !self.flags.has(Flags::CONTAINER)
+    }
+
     /// The partition that places the command's keys. The "key" of a rate limit names a token bucket,
     /// and those are spread over all shards.
     #[inline]
@@ -267,8 +288,8 @@ impl CommandSpec {
         if self.group == Group::Limits { of_keys.spread() } else { of_keys }
     }
 
-    /// Whether a call may use token buckets whose homes differ from those of keys with the same names.
-    pub(crate) fn has_separate_buckets(
+    /// Whether a call may need shards without keys: for token buckets, or for INFO in a script.
+    pub(crate) fn needs_shards_without_keys(
         &self,
         args: &Args<'_>,
         partition: Partition,
@@ -277,8 +298,25 @@ impl CommandSpec {
         !partition.is_spread()
             && (self.group == Group::Limits
                 || self.request_policy == RequestPolicy::Script
-                    && script_of(scripts, self, args).is_some_and(|script| script.may_throttle()))
+                    && script_of(scripts, self, args)
+                        .is_some_and(|script| script.may_use_other_shards(args)))
     }
+}
+
+/// Whether a command is for the slots of its cluster port, but other shards may own them.
+fn is_forwarded_from_port(
+    shard: &Shard,
+    session: &Session,
+    spec: &'static CommandSpec,
+    args: &Args<'_>,
+) -> bool {
+    let may_use_keys = || {
+        !spec.keys.is_none()
+            || matches!(spec.request_policy, RequestPolicy::Script | RequestPolicy::Exec)
+    };
+    shard.is_displaced(session)
+        && may_use_keys()
+        && redirect_for(shard, session, spec, args).is_none()
 }
 
 /// [`command_target`] for a client of a cluster port. Commands on keys are never forwarded; only
@@ -293,7 +331,7 @@ fn target_in_cluster(
         return CommandTarget::Local;
     }
     let needs_other_shards = |spec: &CommandSpec, args: &Args<'_>| match spec.request_policy {
-        _ if spec.has_separate_buckets(args, shard.partition, &shard.scripts) => true,
+        _ if spec.needs_shards_without_keys(args, shard.partition, &shard.scripts) => true,
         RequestPolicy::AllShards(_) => !spec.request_policy.is_per_shard_in_cluster(),
         RequestPolicy::Channel | RequestPolicy::Subscribe | RequestPolicy::FirstShard => true,
         RequestPolicy::Script => reach_of(&shard.scripts, spec, args) == Reach::KeysAndChannels,
@@ -378,7 +416,7 @@ fn target_of_exec(shard: &Shard, session: &Session) -> CommandTarget {
         | RequestPolicy::EachChannel => false,
         RequestPolicy::Channel => here(slot_of(args.at(1))),
         RequestPolicy::FirstShard => shard.id == ShardId(0),
-        _ if spec.has_separate_buckets(args, shard.partition, &shard.scripts) => false,
+        _ if spec.needs_shards_without_keys(args, shard.partition, &shard.scripts) => false,
         _ if shard.partition.owns_all_keys(shard.id) => true,
         _ if may_touch_more(shard, spec, args) || sort::reads_any_slot(spec, args) => false,
         _ => spec.keys.of(args).all(|n| here(slot_of(args.at(n)))),

@@ -49,7 +49,7 @@ fn served(shard: &Shard, mut slots: impl Iterator<Item = SlotId>) -> Result<(), 
     if slots.any(|slot| slot != first) {
         return Err(Redirect::CrossSlot);
     }
-    let home = shard.partition.home(first);
+    let home = shard.port_partition().home(first);
     if home == shard.id { Ok(()) } else { Err(Redirect::Moved(first, home)) }
 }
 
@@ -75,7 +75,7 @@ fn are_in_one_slot(transaction: &Transaction) -> Result<(), Redirect> {
 pub(super) fn serves(shard: &Shard, spec: &CommandSpec, args: &Args<'_>) -> bool {
     let one = spec.keys.is_single();
     match args.known_slot(spec.keys.first as usize).filter(|_| one) {
-        Some(slot) => shard.partition.home(slot) == shard.id,
+        Some(slot) => shard.port_partition().home(slot) == shard.id,
         None => served(shard, slots_of(spec, args)).is_ok(),
     }
 }

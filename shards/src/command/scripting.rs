@@ -183,6 +183,7 @@ pub(super) fn eval(c: &mut Context<'_>) -> Done {
     };
     first.iter().for_each(|key| c.shard.store.prefetch_line(db, key.at));
     c.shard.scripts.touch(&script.sha);
+    c.shard.stats.all_slots_scripts.add((script.reach == Reach::Anything).into());
     // Nothing is evicted between the commands of a transaction.
     let has_room = if c.in_exec { c.shard.transaction_has_room } else { c.shard.has_room(c.now) };
     let limits = limits_of(c.shard, c.session, c.spec, !has_room);

@@ -142,7 +142,11 @@ impl Shard {
     }
 
     /// Makes this shard one of several. All shards of a node must use the same hash seed.
-    pub fn in_node(self, id: ShardId, partition: Partition) -> Self {
+    pub fn in_node(mut self, id: ShardId, partition: Partition) -> Self {
+        if self.settings.moves_keys {
+            assert!(partition.is_spread(), "each shard begins with its own partition");
+            self.store.divide(partition, id);
+        }
         let buckets = self.settings.limit_buckets.div_ceil(partition.shards().into());
         let limiter = Limiter::new(buckets, self.hasher, self.stats.clone());
         Self { id, partition, limiter, ..self }

@@ -4,13 +4,12 @@
 
 use std::ops::ControlFlow;
 
-use super::connection::pubsub::publish_message;
 use super::policy::{RequestPolicy, ResponsePolicy};
 use super::redirect::{Redirect, slots_of};
 use super::{Args, CommandSpec, Flags, Group, Shard, reach_of, resolve};
 use crate::ids::SlotId;
 use crate::journal::{Bytes, LoadError, Loader, Position, put_string, take_string};
-use crate::pubsub::Topic;
+use crate::pubsub::{Publication, Topic};
 use crate::replication::SlotRouting;
 use crate::reply::Reply;
 use crate::script::Reach;
@@ -235,12 +234,15 @@ impl Shard {
         }
     }
 
-    /// Delivers another node's messages on the channels that this shard owns.
+    /// Delivers another node's messages to this shard's own subscribers.
     pub fn deliver_published(&mut self, messages: &[u8]) {
         let mut rest = Bytes(messages);
         while let Some((channel, payload)) = take_string(&mut rest).zip(take_string(&mut rest)) {
-            if self.partition.home(slot_of(channel)) == self.id {
-                publish_message(self, Topic::Channel, channel, payload);
+            if !self.subscriptions.is_empty() {
+                let (channel, payload) = (channel.into(), payload.into());
+                let message =
+                    Publication { topic: Topic::Channel, channel, payload, key_owner: None };
+                self.effects.publish.push((message, vec![self.id]));
             }
         }
     }

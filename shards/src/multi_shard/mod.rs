@@ -240,7 +240,7 @@ impl MultiShardOp {
         let spec = resolve(spec, args);
         let splitter = splitter(start, session, session.topics.as_deref());
         let mut slots = Vec::new();
-        let has_buckets = splitter.has_separate_buckets(spec, args);
+        let has_buckets = splitter.needs_shards_without_keys(spec, args);
         let mut every = false;
         let item = if spec.request_policy == RequestPolicy::Watch {
             let parts = splitter.by_home(spec, args);
@@ -289,7 +289,7 @@ impl MultiShardOp {
             }
             let args = args.as_args();
             every |= !splitter.slots(spec, &args, &mut slots);
-            has_buckets |= splitter.has_separate_buckets(spec, &args);
+            has_buckets |= splitter.needs_shards_without_keys(spec, &args);
             items.push(splitter.split(spec, &args));
             if let Some(db) = select_of(spec, &args, start.databases) {
                 splitter.db = db;

@@ -102,7 +102,7 @@ impl<'a> Splitter<'a> {
         };
         let keys = spec.keys.of(args).count();
         let has_home = (keys == 0 || home_of_keys(self.partition, spec, args).is_some())
-            && !self.has_separate_buckets(spec, args);
+            && !self.needs_shards_without_keys(spec, args);
         if script.reach == Reach::Keys && has_home && context.caller.is_none() {
             return None;
         }
@@ -123,9 +123,11 @@ impl<'a> Splitter<'a> {
     }
 
     /// Whether a command may use token buckets that are placed differently from keys.
-    pub(super) fn has_separate_buckets(&self, spec: &CommandSpec, args: &Args<'_>) -> bool {
+    pub(super) fn needs_shards_without_keys(&self, spec: &CommandSpec, args: &Args<'_>) -> bool {
         match &self.scripts {
-            Some((context, _)) => spec.has_separate_buckets(args, self.partition, context.scripts),
+            Some((context, _)) => {
+                spec.needs_shards_without_keys(args, self.partition, context.scripts)
+            }
             None => spec.group == Group::Limits && !self.partition.is_spread(),
         }
     }

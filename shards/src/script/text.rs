@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::key_analysis::Reach;
 use super::sha1::{Sha, digest};
-use crate::command::CommandError;
+use crate::command::{Args, CommandError};
 
 /// The flags that a script declares in its shebang line.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -40,14 +40,20 @@ pub struct Script {
     pub reach: Reach,
     /// For a function: the code of its library. `text` is then the function's name.
     pub library: Option<Arc<Script>>,
-    /// Whether `text` contains the name of CL.THROTTLE.
-    pub(super) names_throttle: bool,
+    /// Whether `text` names a command that needs shards without keys.
+    pub(super) names_node_command: bool,
 }
 
-/// Whether Lua code contains the name of CL.THROTTLE, in any case.
-pub(super) fn names_throttle(code: &[u8]) -> bool {
-    const NAME: &[u8] = b"cl.throttle";
-    code.windows(NAME.len()).any(|word| word.eq_ignore_ascii_case(NAME))
+const THROTTLE: &[u8] = b"cl.throttle";
+
+/// Whether Lua code contains the name of CL.THROTTLE, or a call of INFO, in any case.
+pub(super) fn names_node_command(code: &[u8]) -> bool {
+    let has = |code: &[u8], name: &[u8]| {
+        code.windows(name.len()).any(|word| word.eq_ignore_ascii_case(name))
+    };
+    let compact: Vec<u8> =
+        code.iter().copied().filter(|byte| !byte.is_ascii_whitespace()).collect();
+    has(code, THROTTLE) || has(&compact, b"('info'") || has(&compact, b"(\"info\"")
 }
 
 impl Script {
@@ -64,13 +70,14 @@ impl Script {
             reach: Reach::of(&text[shebang..]),
             text: text.into(),
             library: None,
-            names_throttle: names_throttle(text),
+            names_node_command: names_node_command(text),
         })
     }
 
-    /// Whether the script, or the library of a function, may call CL.THROTTLE.
-    pub(crate) fn may_throttle(&self) -> bool {
-        self.library.as_deref().unwrap_or(self).names_throttle
+    /// Whether a call may run CL.THROTTLE or INFO, judging by the code and the arguments.
+    pub(crate) fn may_use_other_shards(&self, args: &Args<'_>) -> bool {
+        self.library.as_deref().unwrap_or(self).names_node_command
+            || args.from(3).any(|arg| arg.eq_ignore_ascii_case(THROTTLE))
     }
 
     /// The Lua code after the shebang. The newline is kept, so that line numbers stay correct.

@@ -340,7 +340,7 @@ pub const PARAMETERS: &[Parameter] = &[
                 whole(value, 0, "argument must be between 0 and 65535 inclusive")?;
             Ok(())
         },
-        "Number of shards that serve Redis connections, if `key-shards` leaves some without keys. 0 follows the load.",
+        "Number of shards that serve Redis connections, at least the key shards. 0 follows the load.",
     ),
     fixed("daemonize", |_| "no".into(), "Always `no`."),
     fixed("databases", |s| s.databases.to_string().into(), "Number of databases."),
@@ -377,10 +377,21 @@ pub const PARAMETERS: &[Parameter] = &[
     ),
     unused!("hz"),
     fixed("io-threads", |_| "1".into(), "Always 1. `--shards` sets the number of shards."),
-    fixed(
+    settable(
         "key-shards",
         |s| s.key_shards.to_string().into(),
-        "Maximum number of shards that own keys. 0 means all.",
+        |s, value| {
+            let count = match value.eq_ignore_ascii_case(b"auto") {
+                true => 0,
+                false => whole(value, 0, "argument must be between 0 and 65535 inclusive")?,
+            };
+            if !s.moves_keys && count != s.key_shards {
+                return Err("the node has one shard, or was started with a fixed --key-shards");
+            }
+            s.key_shards = count;
+            Ok(())
+        },
+        "Maximum number of shards that own keys, rounded down to a divisor of `--shards`. 0 or `auto` follows the load. A number after `--key-shards` cannot be changed.",
     ),
     settable(
         "latency-monitor-threshold",

@@ -1,4 +1,5 @@
-//! One logical database: its index, the slab that holds index and entries, and its large values.
+//! A range of slots of one logical database: the index, the slab that holds index and entries, and
+//! the large values.
 //!
 //! It knows nothing of other databases, watches or timers.
 
@@ -9,6 +10,7 @@ use std::rc::Rc;
 use crate::ids::SlotId;
 use crate::time::{Now, UnixMs};
 
+use super::database::KeyCounts;
 use super::entry::{
     Entry, Header, INLINE_KEY, LastUse, NewEntry, NewEntryValue, has_key, inline_room, plain_value,
 };
@@ -28,7 +30,7 @@ use super::{
     EntryHint, EntryInfo, Expiry, Hasher, Key, KeyHash, NewValue, OutOfMemory, ScanCursor, Value,
 };
 
-/// The keys and values of one logical database on one shard.
+/// The keys and values of one logical database in a range of slots.
 pub(super) struct Db {
     generation: DbGeneration,
     pub(super) index: Index,
@@ -37,6 +39,8 @@ pub(super) struct Db {
     pub(super) memory: Rc<Memory>,
     len: usize,
     expires: usize,
+    /// The counts of the whole database, which include `len` and `expires`.
+    totals: Rc<KeyCounts>,
     /// Whether any hash field has ever had an expiry.
     pub(super) parts_expire: bool,
     /// The names of the most recently expired hash fields, encoded as in the journal.
@@ -52,22 +56,58 @@ pub(super) struct Db {
 }
 
 impl Db {
-    pub(super) fn new(memory: Rc<Memory>) -> Self {
+    pub(super) fn new(index: Index, memory: Rc<Memory>, totals: Rc<KeyCounts>) -> Self {
         Self {
             generation: memory.next_generation(),
-            index: Index::new(memory.clone()),
+            index,
             slab: Slab::new(memory.clone()),
             large_values: LargeValues::new(memory.clone()),
             names: FieldNames::new(memory.clone()),
             memory,
             len: 0,
             expires: 0,
+            totals,
             parts_expire: false,
             expired_parts: Vec::new(),
             created: false,
             scratch: Vec::new(),
             compaction: None,
         }
+    }
+
+    /// Moves the memory and the key counts to other counters. No reference to the previous ones
+    /// remains, which makes it safe to send the value to another thread together with the new ones.
+    pub(super) fn rebind(&mut self, new_memory: &Rc<Memory>, new_totals: &Rc<KeyCounts>) {
+        let Self {
+            generation,
+            index,
+            slab,
+            large_values,
+            memory,
+            len,
+            expires,
+            totals,
+            names,
+            parts_expire: _,
+            expired_parts: _,
+            created,
+            scratch: _,
+            compaction: _,
+        } = self;
+        index.rebind(new_memory);
+        slab.rebind(new_memory);
+        large_values.rebind(new_memory);
+        names.rebind(new_memory);
+        totals.add(-(*len as isize), -(*expires as isize));
+        new_totals.add(*len as isize, *expires as isize);
+        (*memory, *totals) = (new_memory.clone(), new_totals.clone());
+        (*generation, *created) = (memory.next_generation(), false);
+    }
+
+    fn count(&mut self, keys: isize, expiring: isize) {
+        self.len = self.len.wrapping_add_signed(keys);
+        self.expires = self.expires.wrapping_add_signed(expiring);
+        self.totals.add(keys, expiring);
     }
 
     pub(super) fn len(&self) -> usize {
@@ -324,7 +364,7 @@ impl Db {
         };
         draft.write(&mut self.slab, target);
         self.names.recount(old_names, draft.shared_names());
-        self.expires = self.expires + usize::from(at.is_some()) - usize::from(old_expiry.is_some());
+        self.count(0, isize::from(at.is_some()) - isize::from(old_expiry.is_some()));
         Ok(if expiry == Expiry::Keep { None } else { at })
     }
 
@@ -409,7 +449,7 @@ impl Db {
                 .inspect_err(|_| self.slab.free(ptr, class))
                 .map(|()| ptr)
         });
-        self.len += usize::from(created.is_ok());
+        self.count(created.is_ok().into(), 0);
         self.created |= created.is_ok();
         if created.is_err()
             && let Some(number) = key_blob
@@ -455,8 +495,7 @@ impl Db {
         for number in blobs.into_iter().flatten() {
             self.large_values.discard(number);
         }
-        self.len -= 1;
-        self.expires -= usize::from(expiring);
+        self.count(-1, -isize::from(expiring));
     }
 
     /// Removes a key if it has expired, or else its expired hash fields.

@@ -47,7 +47,7 @@ impl Store {
     pub(crate) fn note_changes(&mut self, on: bool) {
         if on != self.changes.is_some() {
             self.changes = on.then(Vec::new);
-            self.dbs.iter_mut().for_each(|db| db.created = false);
+            self.parts_mut().for_each(|db| db.created = false);
         }
     }
 
@@ -75,7 +75,7 @@ impl Store {
 
     fn note_for_others(&mut self, db: DbId, key: Key<'_>, what: ChangeKind) {
         if let Some(changes) = &mut self.changes {
-            let created = &mut self.dbs[usize::from(db.0)].created;
+            let created = &mut self.dbs[usize::from(db.0)].part_mut(key.at.slot).created;
             if matches!(what, ChangeKind::Changed { .. }) && std::mem::take(created) {
                 changes.push(KeyChange { db, key: key.bytes.into(), what: ChangeKind::Created });
             }
@@ -87,7 +87,7 @@ impl Store {
     pub(super) fn notify_changed(&mut self, db: DbId, key: Key<'_>, what: ChangeKind) {
         if self.changes.is_some() {
             self.notify(db, key, what);
-            if !self.db(db).contains(key) {
+            if !self.db(db, key.at.slot).contains(key) {
                 self.notify(db, key, ChangeKind::Emptied);
             }
         }

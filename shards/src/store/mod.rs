@@ -5,9 +5,11 @@
 //! freeing or expiry; [`Store::tick`] does long work in steps. docs/internals/store.md describes
 //! the memory layout.
 
+mod database;
 mod db;
 mod entry;
 mod expiry;
+mod handover;
 mod hidden;
 mod index;
 mod key;
@@ -28,6 +30,7 @@ use std::sync::Arc;
 pub use expiry::evict::{Eviction, EvictionPolicy};
 pub use expiry::pins::PinnedSlots;
 pub use expiry::use_count::UseCounting;
+pub use handover::MovedSlots;
 pub use key::{EntryHint, Hasher, Key, KeyHash};
 pub(crate) use key_changes::{ChangeKind, KeyChange};
 pub use memory::blob::{Blob, BlobBuilder, SendBlob};
@@ -60,6 +63,7 @@ use crate::stats::ShardStats;
 use crate::stripes::StripeSet;
 use crate::time::{Now, UnixMs};
 use crate::watch::WatchTable;
+use database::Database;
 use db::{Db, Due};
 use expiry::active_expiry::ActiveExpiry;
 use expiry::evict::EvictionPool;
@@ -157,7 +161,7 @@ pub struct StoreConfig {
 
 /// The keyspace of one shard: its databases, with expiry, eviction and memory accounting.
 pub struct Store {
-    dbs: Vec<Db>,
+    dbs: Vec<Database>,
     hasher: Hasher,
     memory: Rc<Memory>,
     /// Databases swapped out by a flush, released step by step.
@@ -200,7 +204,7 @@ impl Store {
         let memory = Rc::new(Memory::default());
         let databases = usize::from(config.databases);
         Self {
-            dbs: (0..databases).map(|_| Db::new(memory.clone())).collect(),
+            dbs: (0..databases).map(|_| Database::new(&memory)).collect(),
             hasher: Hasher::new(config.seed),
             memory,
             freeing: Vec::new(),
@@ -232,29 +236,39 @@ impl Store {
         self.dbs.len() as u8
     }
 
-    fn db(&self, db: DbId) -> &Db {
+    fn database(&self, db: DbId) -> &Database {
         &self.dbs[usize::from(db.0)]
     }
 
-    fn db_mut(&mut self, db: DbId) -> &mut Db {
-        &mut self.dbs[usize::from(db.0)]
+    #[inline]
+    fn db(&self, db: DbId, slot: SlotId) -> &Db {
+        self.database(db).part(slot)
+    }
+
+    #[inline]
+    fn db_mut(&mut self, db: DbId, slot: SlotId) -> &mut Db {
+        self.dbs[usize::from(db.0)].part_mut(slot)
+    }
+
+    fn parts_mut(&mut self) -> impl Iterator<Item = &mut Db> {
+        self.dbs.iter_mut().flat_map(Database::parts_mut)
     }
 
     /// Prefetches the index head of a key's slot. Call as soon as the key is parsed.
     #[inline]
     pub fn prefetch_head(&self, db: DbId, at: KeyHash) {
-        self.db(db).prefetch_head(at);
+        self.db(db, at.slot).prefetch_head(at);
     }
 
     /// First prefetch phase of a batch: fetches a key's index line.
     pub fn prefetch_line(&self, db: DbId, at: KeyHash) {
-        self.db(db).prefetch_line(at);
+        self.db(db, at.slot).prefetch_line(at);
     }
 
     /// Second prefetch phase: fetches the entry that the index line points to, and returns a hint
     /// to it.
     pub fn prefetch_entry(&self, db: DbId, at: KeyHash) -> EntryHint {
-        self.db(db).prefetch_entry(at)
+        self.db(db, at.slot).prefetch_entry(at)
     }
 
     /// Returns the string at `key`. `touch` updates its LRU and LFU state.
@@ -269,7 +283,7 @@ impl Store {
         touch: bool,
     ) -> Result<Option<Value<'_>>, WrongKind> {
         self.expire_if_due(db, key, now);
-        self.db_mut(db).get(key, now, touch)
+        self.db_mut(db, key.at.slot).get(key, now, touch)
     }
 
     /// Enables the LFU counters with these settings, or disables them.
@@ -286,12 +300,12 @@ impl Store {
     /// Returns a key's metadata, without counting as a use.
     pub fn entry(&mut self, db: DbId, key: Key<'_>, now: Now) -> Option<EntryInfo> {
         self.expire_if_due(db, key, now);
-        self.db(db).info(key, now)
+        self.db(db, key.at.slot).info(key, now)
     }
 
     /// Reserves index space for `keys` new keys in a slot.
     pub(crate) fn expect_keys(&mut self, db: DbId, slot: SlotId, keys: usize) {
-        self.db_mut(db).expect_keys(slot, keys);
+        self.db_mut(db, slot).expect_keys(slot, keys);
     }
 
     /// Enables bulk-load mode, in which slab pages are prefaulted whole although parts may stay
@@ -317,7 +331,7 @@ impl Store {
             self.expire_if_due(db, key, now);
         }
         if let (NewValue::Bytes(bytes), Expiry::Never | Expiry::Keep) = (&value, expiry)
-            && self.dbs[usize::from(db.0)].overwrite(key, (Kind::String, false), bytes, now)
+            && self.db_mut(db, key.at.slot).overwrite(key, (Kind::String, false), bytes, now)
         {
             self.record_overwrite(db, key, bytes);
             return Ok(());
@@ -327,7 +341,7 @@ impl Store {
             (NewValue::Bytes(bytes), Expiry::At(at)) => Some((*bytes, Some(at))),
             _ => None,
         };
-        let expires = self.dbs[usize::from(db.0)].set(key, value, expiry, now)?;
+        let expires = self.db_mut(db, key.at.slot).set(key, value, expiry, now)?;
         if let Some(at) = expires {
             self.active_expiry.expect(db, key.at.slot, at);
         }
@@ -362,7 +376,7 @@ impl Store {
     ) -> Result<usize, Refused> {
         self.expire_if_due(db, key, now);
         self.save_for_dumps(db, key);
-        let len = self.db_mut(db).write_at(key, offset, bytes, now)?;
+        let len = self.db_mut(db, key.at.slot).write_at(key, offset, bytes, now)?;
         self.watches.touch(db, key.at);
         self.note_written(db, key, offset, bytes);
         self.notify(db, key, ChangeKind::Changed { expires: false });
@@ -371,7 +385,7 @@ impl Store {
 
     /// Restores the flag that APPEND or SETRANGE have modified a string, when a record is loaded.
     pub(crate) fn mark_modified(&mut self, db: DbId, key: Key<'_>) {
-        self.db_mut(db).mark_modified(key);
+        self.db_mut(db, key.at.slot).mark_modified(key);
         // Replaying an empty write sets the same flag.
         self.note_written(db, key, 0, b"");
     }
@@ -395,7 +409,9 @@ impl Store {
             self.stats.expired_keys.add(u64::from(removed));
             return Ok(removed);
         }
-        let Some(old) = self.db_mut(db).set_expiry(key, expiry, now)? else { return Ok(false) };
+        let Some(old) = self.db_mut(db, key.at.slot).set_expiry(key, expiry, now)? else {
+            return Ok(false);
+        };
         if let Some(at) = expiry {
             self.active_expiry.expect(db, key.at.slot, at);
         }
@@ -412,7 +428,7 @@ impl Store {
     pub fn remove(&mut self, db: DbId, key: Key<'_>, now: Now) -> bool {
         self.expire_if_due(db, key, now);
         self.save_for_dumps(db, key);
-        let removed = self.db_mut(db).remove(key);
+        let removed = self.db_mut(db, key.at.slot).remove(key);
         if removed {
             self.watches.touch(db, key.at);
             self.note_removed(db, key);
@@ -423,7 +439,7 @@ impl Store {
 
     /// Lazy expiry: removes the key if it has expired, or else its expired hash fields.
     fn expire_if_due(&mut self, db: DbId, key: Key<'_>, now: Now) {
-        let expiring = &mut self.dbs[usize::from(db.0)];
+        let expiring = self.dbs[usize::from(db.0)].part_mut(key.at.slot);
         if (expiring.expires() != 0 || expiring.parts_expire) && !self.hidden.contains(key.at.slot)
         {
             let due = expiring.remove_if_due(key, &self.hasher, now.unix_ms());
@@ -466,14 +482,16 @@ impl Store {
     pub fn flush(&mut self, db: DbId) {
         self.save_database_for_dumps(db);
         let (old, hasher) = (&self.dbs[usize::from(db.0)], &self.hasher);
-        if old.is_untouched() {
+        if old.parts().all(Db::is_untouched) {
             return;
         }
         self.watches.touch_db(db, |key| old.contains(hasher.key(key)));
-        let (keys, fresh) = (old.len(), Db::new(self.memory.clone()));
+        let (keys, fresh) = (old.len(), old.emptied());
         self.memory.note_move();
-        let old = std::mem::replace(self.db_mut(db), fresh);
-        self.freeing.push(old.into_freeing(self.active_expiry.forget(db)));
+        let old = std::mem::replace(&mut self.dbs[usize::from(db.0)], fresh);
+        let mut expiry_index = self.active_expiry.forget(db);
+        let used = old.into_parts().filter(|part| !part.is_untouched());
+        self.freeing.extend(used.map(|part| part.into_freeing(expiry_index.take())));
         self.note_emptied(db, keys);
         // Release memory now, so that alternating fills and flushes within one tick cannot pile up.
         self.release(0);
@@ -488,27 +506,27 @@ impl Store {
 
     /// Number of keys in a database, including expired ones not yet removed.
     pub fn len(&self, db: DbId) -> usize {
-        self.db(db).len()
+        self.database(db).len()
     }
 
     /// Number of keys with an expiry in a database.
     pub fn expires(&self, db: DbId) -> usize {
-        self.db(db).expires()
+        self.database(db).expires()
     }
 
     /// Number of hashes in a database that have fields with an expiry.
     pub fn with_expiring_fields(&self, db: DbId) -> usize {
-        self.db(db).with_expiring_parts()
+        self.database(db).parts().map(Db::with_expiring_parts).sum()
     }
 
     /// Number of keys in a slot, over all databases.
     pub fn slot_len(&self, slot: SlotId) -> usize {
-        self.dbs.iter().map(|db| db.slot_len(slot)).sum()
+        self.dbs.iter().map(|db| db.part(slot).slot_len(slot)).sum()
     }
 
     /// Number of keys in a slot of one database, including expired ones not yet removed.
     pub fn keys_in_slot(&self, db: DbId, slot: SlotId) -> usize {
-        self.db(db).slot_len(slot)
+        self.db(db, slot).slot_len(slot)
     }
 
     /// Removes up to `budget` keys of a slot; `true` when none is left.
@@ -518,7 +536,8 @@ impl Store {
         let mut left = budget;
         for (number, db) in self.dbs.iter_mut().enumerate() {
             let watches = &mut self.watches;
-            db.drop_slot(slot, &mut left, |at| watches.touch(DbId(number as u8), at));
+            db.part_mut(slot)
+                .drop_slot(slot, &mut left, |at| watches.touch(DbId(number as u8), at));
         }
         self.slot_len(slot) == 0
     }
@@ -554,7 +573,11 @@ impl Store {
 
     /// Bytes of index heads and interned field names, which remain after all keys are deleted.
     pub(crate) fn memory_of_index(&self) -> usize {
-        self.dbs.iter().map(|db| db.index.memory() + db.names.memory()).sum()
+        self.dbs
+            .iter()
+            .flat_map(Database::parts)
+            .map(|db| db.index.memory() + db.names.memory())
+            .sum()
     }
 
     /// Bytes that are unused but not yet returned to the system.

@@ -102,7 +102,7 @@ impl Store {
         if lift == Lift::Take {
             self.save_for_dumps(db, key);
         }
-        let content = self.db_mut(db);
+        let content = self.db_mut(db, key.at.slot);
         let Some(ptr) = content.locate(key) else { return Ok(None) };
         let entry = Entry::read(&content.slab, ptr);
         let (kind, expiry) = (entry.header.kind(), entry.expiry());
@@ -143,7 +143,7 @@ impl Store {
         if let MovedValue::Blob(blob) = lifted.value {
             // The entry and `blob` are two holders. Any more are other keys or pending replies.
             let alone = blob.holders() == 2 && lift == Lift::Take;
-            let taken = if alone { self.db_mut(db).take_held(key) } else { None };
+            let taken = if alone { self.db_mut(db, key.at.slot).take_held(key) } else { None };
             lifted.value = MovedValue::Blob(match taken {
                 Some(_) => blob,
                 None => BlobSource(self.memory.clone()).copy(&blob)?,
@@ -200,7 +200,7 @@ impl Store {
             MovedValue::Blob(blob) => HeldValue::Blob(blob),
             MovedValue::Object(object) => HeldValue::Object(object),
         };
-        self.db_mut(db).put_back_held(key, held);
+        self.db_mut(db, key.at.slot).put_back_held(key, held);
     }
 
     /// Stores a moved or copied value under `key`.
@@ -217,7 +217,7 @@ impl Store {
         self.save_for_dumps(db, key);
         let MovedEntry { value, expiry, kind, marked } = lifted;
         let at = expiry.map_or(Expiry::Never, Expiry::At);
-        let content = &mut self.dbs[usize::from(db.0)];
+        let content = self.dbs[usize::from(db.0)].part_mut(key.at.slot);
         let (outcome, parts) = match value {
             MovedValue::Bytes(bytes) => {
                 let outcome =

@@ -56,7 +56,9 @@ pub(crate) fn apply_keyspace(
 pub(crate) fn settings(options: &ServeOptions, keyspace: &Keyspace) -> Result<Settings, String> {
     let mut settings = Settings { limit_buckets: options.limit_buckets, ..Settings::default() };
     settings.durability = Durability::Everysec;
-    settings.key_shards = options.key_shards.unwrap_or(0);
+    settings.key_shards = options.key_shards.fixed().unwrap_or(0);
+
+    settings.cycles_key_shards = options.debug_cycle_key_shards;
     settings.connection_shards = options.connection_shards.unwrap_or(0);
     apply_keyspace(keyspace, &mut settings)
         .map_err(|reason| format!("Keyspace default: {reason}"))?;

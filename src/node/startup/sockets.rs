@@ -105,7 +105,7 @@ pub(crate) fn open(
     let admin_tls = taken.listen_for_flag("--admin-tls", options.admin_tls)?;
     let health = taken.listen_for_flag("--health", options.health)?;
     let mesh_gateway = taken.listen_for_flag("--mesh-gateway", options.mesh_gateway)?;
-    let key_shards = shards.min(options.key_shards.unwrap_or(shards));
+    let key_shards = shards.min(options.key_shards.fixed().unwrap_or(shards));
     let cluster_tls = Cluster::open_tls(options.cluster_tls, key_shards, &mut taken)?;
     // Last, so that the default cluster ports cannot take a port that the user has named.
     let cluster = Cluster::open(options.cluster_flag(), key_shards, &mut taken)?;

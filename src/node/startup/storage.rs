@@ -140,7 +140,7 @@ impl NodeStorage {
         shards: usize,
     ) -> Result<Self, String> {
         let partition = Partition::new(shards as u16).ok_or("too many shards")?;
-        let partition = partition.with_key_shards(options.key_shards.unwrap_or(0));
+        let partition = partition.with_key_shards(options.key_shards.fixed().unwrap_or(0));
         let StorageOptions { durability, is_explicit, has_configuration } = wanted;
         let stores_keys = durability != Durability::None;
         let has_directory = stores_keys || has_configuration;
@@ -258,7 +258,7 @@ impl StoredKeys {
         let wakers: Wakers = (0..partition.shards()).map(|_| OnceLock::new()).collect();
         let (homes, ports) = LoadRouter::new(partition, wakes(&wakers));
         let attached: Arc<AtomicU16> = Arc::default();
-        let (snapshots, snapshot_ports) = Snapshots::new(partition);
+        let (snapshots, snapshot_ports) = Snapshots::new(partition.shards());
         let (journals, shards) = ports
             .into_iter()
             .zip(snapshot_ports)

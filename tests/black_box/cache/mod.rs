@@ -10,6 +10,7 @@ pub(crate) mod durability;
 pub(crate) mod follow;
 mod key_shards;
 mod memory_limit;
+mod rebalance;
 pub(crate) mod replication;
 pub(crate) mod sharding;
 mod shards;

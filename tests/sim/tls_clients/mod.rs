@@ -37,7 +37,7 @@ struct Run {
 }
 
 fn run(seed: u64, trace: &mut Trace) -> Result<Run, String> {
-    let mut world = World::new(seed, trace);
+    let mut world = World::new(seed, false, trace);
     world.talk()?;
     world.leave_nothing()?;
     let counts = world.node.net.borrow().counts;
@@ -77,6 +77,19 @@ fn tls_seeds() {
         assert!(faults.iter().all(|count| *count > 0), "a fault never happened: {sum:?}");
         assert!(sum.full > 0 && sum.resumed > 0 && sum.replies > 1_000, "{sum:?}");
     }
+}
+
+#[test]
+fn tls_seeds_with_moving_connections() {
+    let run = |seed, trace: &mut Trace| {
+        let mut world = World::new(seed, true, trace);
+        world.talk()?;
+        world.leave_nothing()?;
+        Ok(world.node.moved_connections())
+    };
+    let name = "tls_clients::tls_seeds_with_moving_connections";
+    let moves: Vec<u64> = wanted(0..30).map(|seed| seeds::check(seed, name, run)).collect();
+    assert!(moves.iter().sum::<u64>() >= moves.len() as u64, "moved connections: {moves:?}");
 }
 
 #[test]

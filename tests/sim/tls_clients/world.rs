@@ -44,6 +44,7 @@ pub struct World<'a> {
     config: Arc<ClientConfig>,
     /// Number of clients that have not connected yet.
     absent: usize,
+    moves: bool,
 }
 
 enum Choice {
@@ -102,9 +103,10 @@ fn configs(is_old: bool) -> (TlsConfigs, Arc<ClientConfig>) {
 }
 
 impl<'a> World<'a> {
-    pub fn new(seed: u64, trace: &'a mut Trace) -> Self {
+    /// With `moves`, the connections keep moving between three shards.
+    pub fn new(seed: u64, moves: bool, trace: &'a mut Trace) -> Self {
         let mut rng = Rng::new(seed ^ 0x746c_7300);
-        let shards = *rng.pick(&[1, 2, 3]);
+        let shards = if moves { 3 } else { *rng.pick(&[1, 2, 3]) };
         let rates = FaultRates {
             window: *rng.pick(&[2 << 10, 16 << 10, 128 << 10]),
             buffers: *rng.pick(&[2, 256]),
@@ -116,13 +118,13 @@ impl<'a> World<'a> {
         let loaded = controlplane::load_text("sim", MANIFESTS, 1).expect("sound documents");
         let served = EndpointRegistry::new(shards.into()).activate(loaded.config, &[None]);
         let served = publication(served.expect("it is served"));
-        let settings = Settings::default();
+        let settings = Settings { moves_keys: moves, ..Settings::default() };
         let mut node = Node::new(shards, 8, settings, rates, rng.draw(), Some(served));
         let (servers, config) = configs(rng.chance(30));
         node.secure(&publication(servers));
         let absent = rng.between(4, 16);
         let (clients, upstreams) = (Vec::new(), Vec::new());
-        Self { node, clients, trace, upstreams, rng, config, absent }
+        Self { node, clients, trace, upstreams, rng, config, absent, moves }
     }
 
     /// Runs until all clients have connected, received their responses and left.
@@ -155,6 +157,13 @@ impl<'a> World<'a> {
                 return Err(format!("no end in sight after {MAX_STEPS} steps"));
             }
             self.trace.steps += 1;
+            if self.moves
+                && self.trace.steps.is_multiple_of(40)
+                && self.clients.iter().any(|it| !it.is_gone())
+            {
+                let connection_shards = self.rng.between(1, 3) as u16;
+                self.node.change_settings(|old| Settings { connection_shards, ..old });
+            }
             self.take_calls();
             match self.choose() {
                 Some(choice) => self.take(choice)?,

@@ -13,6 +13,7 @@
 #![forbid(unsafe_code)]
 
 mod failure;
+mod moved;
 mod records;
 mod session;
 #[cfg(test)]
@@ -38,6 +39,7 @@ use crate::conn::{Pool, Table};
 use crate::telemetry::TlsStats;
 use crate::tls::ServerConfigs;
 use failure::HandshakeFailure;
+pub use moved::MovedTls;
 use session::Session;
 
 /// Timeout of an accepted connection's handshake.
@@ -256,6 +258,12 @@ impl<D: Driver> Tls<D> {
         events.push(Event::Reset(key, io::Error::new(io::ErrorKind::InvalidData, text)));
     }
 
+    fn remember(&mut self, session: Box<Session>) {
+        self.sessions.put(session);
+        self.count += 1;
+        self.stats.connections.set(self.count as u64);
+    }
+
     /// Takes a connection's TLS state out.
     fn forget(&mut self, key: ConnKey) -> Option<Box<Session>> {
         let session = self.sessions.take(key)?;
@@ -304,9 +312,7 @@ impl<D: Driver> Driver for Tls<D> {
             let late = self.inner.monotonic().after(HANDSHAKE_TIMEOUT);
             self.deadlines.push_back((late, conn));
         }
-        self.sessions.put(Box::new(session));
-        self.count += 1;
-        self.stats.connections.set(self.count as u64);
+        self.remember(Box::new(session));
         Ok(())
     }
 
@@ -395,8 +401,20 @@ impl<D: Driver> Driver for Tls<D> {
         }
     }
 
+    fn can_take_tls(&self, conn: ConnKey) -> bool {
+        self.is_movable(conn)
+    }
+
+    fn take_tls(&mut self, conn: ConnKey) -> Option<MovedTls> {
+        self.move_out(conn)
+    }
+
+    fn resume_tls(&mut self, conn: ConnKey, session: MovedTls, text: &mut Vec<u8>) {
+        self.move_in(conn, session, text);
+    }
+
     fn detach(&mut self, conn: ConnKey) {
-        assert!(!self.sessions.has(conn), "another shard does not know the keys");
+        assert!(!self.sessions.has(conn), "the session has been taken out");
         self.inner.detach(conn);
     }
 

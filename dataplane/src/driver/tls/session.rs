@@ -13,7 +13,7 @@ use rustls::{
     AlertDescription, ClientConnection, Connection, Error, HandshakeKind, ServerConnection,
 };
 
-use super::Security;
+use super::{MovedTls, Security};
 use crate::conn::Keyed;
 use crate::driver::payload::MAX_PIECES;
 use crate::driver::{ConnKey, Payload};
@@ -103,28 +103,48 @@ impl Session {
         };
         // Bounded by `SEAL_BYTES`: all that is written is taken at once.
         tls.set_buffer_limit(None);
+        let is_connecting = matches!(tls, Connection::Client(_));
+        let open = Self::established(key, tls, peer);
         Ok(Self {
-            key,
             hello,
-            is_connecting: matches!(tls, Connection::Client(_)),
+            preface,
+            is_connecting,
+            is_open: false,
+            is_awaited,
+            plaintext_rejection,
+            ..open
+        })
+    }
+
+    /// Continues a session whose handshake is complete.
+    pub(super) fn established(key: ConnKey, tls: Connection, peer: Option<SocketAddr>) -> Self {
+        Self {
+            key,
+            hello: None,
             tls,
             peer,
             payload: None,
-            preface,
+            preface: Vec::new(),
+            is_connecting: false,
             in_flight: false,
             is_waiting: false,
             is_notified: false,
             has_ended: false,
-            is_open: false,
+            is_open: true,
             is_broken: false,
             has_send_failed: false,
             has_failed: false,
             is_eof_reported: false,
             closing: Closing::Open,
-            is_awaited,
-            plaintext_rejection,
+            is_awaited: false,
+            plaintext_rejection: None,
             is_plain: None,
-        })
+        }
+    }
+
+    /// Gives up an open session that has nothing in flight.
+    pub(super) fn into_moved(self) -> MovedTls {
+        MovedTls { tls: self.tls, peer: self.peer, records: Vec::new() }
     }
 
     /// Whether we are the client.

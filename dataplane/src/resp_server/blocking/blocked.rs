@@ -58,7 +58,7 @@ impl WaitEnd {
     }
 }
 
-enum Waiter {
+pub(super) enum Waiter {
     /// A command that executes on this shard.
     Command { reply_to: ReplyTo, command: Box<BlockedCommand>, timer: Option<TimerId> },
     /// A multi-shard command. Its client's shard gets an offer when a key may have data.
@@ -87,7 +87,7 @@ impl Waiter {
 
 /// The clients that are blocked on keys of this shard.
 pub(in crate::resp_server) struct BlockedClients {
-    queue: WaitQueue<(RemoteConn, Waiter)>,
+    pub(super) queue: WaitQueue<(RemoteConn, Waiter)>,
     numbers: HashMap<RemoteConn, u64>,
     /// Proxy session in which blocked commands are retried.
     pub(in crate::resp_server) session: Session,
@@ -159,41 +159,60 @@ impl RespServer {
         if command.spec.group == Group::Limits {
             return self.submit_throttle(cx, client, reply_to, &command);
         }
+        let number = self.blocked.queue.ticket(cx.shard.id, cx.now.mono);
+        self.enqueue_command(cx, client, reply_to, command, number);
+    }
+
+    pub(super) fn enqueue_command<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        client: RemoteConn,
+        reply_to: ReplyTo,
+        command: Box<BlockedCommand>,
+        number: u64,
+    ) {
         let until = command.until;
         let timer = until.map(|at| self.wheel.insert(at.0, Timer::Blocked(client)));
         let hasher = *cx.shard.hasher();
         let args = command.args.as_args();
         let keys = awaited_keys(command.spec, &args).map(|n| hasher.key(args.at(n)).at);
         let (db, keys) = (command.db, keys.collect());
-        self.enqueue(cx, client, db, keys, Waiter::Command { reply_to, command, timer });
+        self.enqueue(cx, (client, number), db, keys, Waiter::Command { reply_to, command, timer });
     }
 
-    /// Queues a multi-shard blocking command for those of its keys that belong to this shard.
+    /// Queues a multi-shard blocking command for those of its keys that belong to this shard. It has a
+    /// `number` if it was already waiting before the key shards changed.
     pub(in crate::resp_server) fn await_keys<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
         client: RemoteConn,
         awaited: AwaitedKeys,
+        number: Option<u64>,
     ) {
         let hasher = *cx.shard.hasher();
         let keys = awaited.keys.iter().map(|key| hasher.key(key).at);
         let (db, keys) = (awaited.db, keys.collect());
-        let waiter =
-            Waiter::Elsewhere { awaited, offered: false, has_locked: false, reservation: None };
-        self.enqueue(cx, client, db, keys, waiter);
+        let waiter = Waiter::Elsewhere {
+            awaited,
+            offered: false,
+            has_locked: number.is_some(),
+            reservation: None,
+        };
+        let number = number.unwrap_or_else(|| self.blocked.queue.ticket(cx.shard.id, cx.now.mono));
+        self.enqueue(cx, (client, number), db, keys, waiter);
     }
 
     fn enqueue<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
-        client: RemoteConn,
+        (client, number): (RemoteConn, u64),
         db: DbId,
         keys: Vec<KeyHash>,
         waiter: Waiter,
     ) {
         cx.node[usize::from(cx.shard.id.0)].waiters.add(waiter.kind(), 1);
         let is_group_reader = waiter.is_group_reader();
-        let number = self.blocked.queue.push(db, &keys, (client, waiter));
+        self.blocked.queue.insert(number, db, &keys, (client, waiter));
         for key in self.blocked.queue.keys_of(number) {
             cx.shard.store.watches.expect(*key);
             if is_group_reader {
@@ -205,7 +224,7 @@ impl RespServer {
     }
 
     /// Removes a client from the wait queue. An outstanding offer passes to the next waiter.
-    fn dequeue<D: Driver>(
+    pub(super) fn dequeue<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
         client: RemoteConn,

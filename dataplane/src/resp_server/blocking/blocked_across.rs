@@ -13,11 +13,12 @@
 
 #![forbid(unsafe_code)]
 
-use shards::blocking::{AwaitedKeys, consumer_group};
+use shards::blocking::{AwaitedKeys, BlockedCommand, consumer_group};
 use shards::command::{self, CommandSpec, OwnedArgs, awaited_keys, awaited_kind};
-use shards::ids::ShardId;
+use shards::ids::{DbId, ShardId};
 use shards::lock_table::OpId;
 use shards::multi_shard::{MultiShardOp, OpStart, Step};
+use shards::partition::Partition;
 use shards::reply::Reply;
 use shards::slot::slot_of;
 use shards::time::Nanos;
@@ -28,6 +29,7 @@ use crate::driver::{ConnKey, Driver};
 use crate::resp_server::conn::{Conn, Gate, Place};
 use crate::resp_server::cross_shard::in_flight::StartedOperation;
 use crate::resp_server::cross_shard::lock_queue::RemoteConn;
+use crate::resp_server::rebalance::Moved;
 use crate::resp_server::timers::Timer;
 use crate::resp_server::{Message, RespServer};
 use crate::shard::Context;
@@ -37,6 +39,9 @@ use crate::shard::message;
 pub(in crate::resp_server) struct WaitAcross {
     spec: &'static CommandSpec,
     args: OwnedArgs,
+    db: DbId,
+    /// The place that the command takes in the wait queues after a change of the key shards.
+    number: u64,
     silent: bool,
     until: Option<Nanos>,
     timer: Option<TimerId>,
@@ -56,12 +61,15 @@ impl WaitAcross {
     pub(in crate::resp_server) fn new(
         spec: &'static CommandSpec,
         args: OwnedArgs,
+        db: DbId,
         until: Option<Nanos>,
         silent: bool,
     ) -> Self {
         Self {
             spec,
             args,
+            db,
+            number: 0,
             silent,
             until,
             timer: None,
@@ -71,6 +79,32 @@ impl WaitAcross {
             offered: false,
             end: None,
         }
+    }
+
+    /// Creates the state of a command that was blocked on one shard until its keys were separated.
+    pub(super) fn resumed(command: BlockedCommand, number: u64) -> Self {
+        let BlockedCommand { spec, args, db, until, silent, .. } = command;
+        Self { number, running: false, ..Self::new(spec, args, db, until, silent) }
+    }
+
+    /// Groups the awaited keys by their homes, and remembers these.
+    fn find_homes(&mut self, partition: Partition) -> Vec<(ShardId, AwaitedKeys)> {
+        let args = self.args.as_args();
+        let mut places: Vec<(ShardId, AwaitedKeys)> = Vec::new();
+        for name in awaited_keys(self.spec, &args).map(|n| args.at(n)) {
+            let home = partition.home(slot_of(name));
+            match places.iter_mut().find(|(known, _)| *known == home) {
+                Some((_, awaited)) if awaited.keys.iter().any(|known| **known == *name) => {}
+                Some((_, awaited)) => awaited.keys.push(name.into()),
+                None => {
+                    let (db, kind) = (self.db, awaited_kind(self.spec));
+                    let group = consumer_group(self.spec, &args).map(Box::from);
+                    places.push((home, AwaitedKeys { db, keys: vec![name.into()], kind, group }));
+                }
+            }
+        }
+        self.homes = places.iter().map(|(home, _)| *home).collect();
+        places
     }
 }
 
@@ -86,34 +120,34 @@ impl RespServer {
         cx: &mut Context<'_, D>,
         conn: &Conn,
     ) {
-        let (key, db) = (conn.key, conn.session.db);
+        let key = conn.key;
         let Some(wait) = self.cross.as_mut().and_then(|cross| cross.waits.get_mut(&key)) else {
             return;
         };
-        let args = wait.args.as_args();
-        let mut places: Vec<(ShardId, AwaitedKeys)> = Vec::new();
-        for name in awaited_keys(wait.spec, &args).map(|n| args.at(n)) {
-            let home = cx.shard.partition.home(slot_of(name));
-            match places.iter_mut().find(|(known, _)| *known == home) {
-                Some((_, awaited)) if awaited.keys.iter().any(|known| **known == *name) => {}
-                Some((_, awaited)) => awaited.keys.push(name.into()),
-                None => {
-                    let kind = awaited_kind(wait.spec);
-                    let group = consumer_group(wait.spec, &args).map(Box::from);
-                    places.push((home, AwaitedKeys { db, keys: vec![name.into()], kind, group }));
-                }
-            }
-        }
-        wait.homes = places.iter().map(|(home, _)| *home).collect();
+        let places = wait.find_homes(cx.shard.partition);
+        wait.number = self.blocked.queue.ticket(cx.shard.id, cx.now.mono);
         wait.timer = wait.until.map(|at| self.wheel.insert(at.0, Timer::BlockedAcross(key)));
         let me = cx.shard.id;
         for (home, awaited) in places {
             if home == me {
-                self.await_keys(cx, RemoteConn { shard: me, conn: key }, awaited);
+                self.await_keys(cx, RemoteConn { shard: me, conn: key }, awaited, None);
             } else if let Some(mesh) = &mut cx.mesh {
                 let message = Message::AwaitKeys(key, awaited);
                 mesh.post(home, message::Message::Resp(message));
             }
+        }
+    }
+
+    /// Joins the wait queues of the new homes, after a change of the key shards.
+    pub(super) fn rejoin_wait_queues<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+        let Some(wait) = self.cross.as_mut().and_then(|cross| cross.waits.get_mut(&key)) else {
+            return;
+        };
+        let arm = |at: Nanos| self.wheel.insert(at.0, Timer::BlockedAcross(key));
+        wait.timer = wait.timer.or_else(|| wait.until.map(arm));
+        let number = wait.number;
+        for (home, awaited) in wait.find_homes(cx.shard.partition) {
+            self.send_moved(cx, home, Moved::Await(key, awaited, number));
         }
     }
 

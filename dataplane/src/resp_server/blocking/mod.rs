@@ -2,4 +2,5 @@
 
 pub(super) mod blocked;
 pub(super) mod blocked_across;
+pub(super) mod moved;
 pub(super) mod reservations;

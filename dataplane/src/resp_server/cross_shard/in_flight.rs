@@ -60,6 +60,8 @@ pub(in crate::resp_server) struct CrossShard {
     pub(in crate::resp_server) running: VecDeque<RunningTask>,
     /// Command batches from other shards that still lack replies.
     pub(in crate::resp_server) remote_batches: Vec<RemoteBatch>,
+    /// Requests of local clients in batches that have not returned.
+    pub(in crate::resp_server) forwarded: usize,
     /// Proxy session for the clients of other shards.
     pub(in crate::resp_server) remote_session: Session,
     /// Local operations that may run scripts and are not yet busy, by ascending start time.
@@ -101,6 +103,7 @@ impl CrossShard {
             local_replies: VecDeque::new(),
             running: VecDeque::new(),
             remote_batches: Vec::new(),
+            forwarded: 0,
             remote_session: Session::remote(now),
             scripts: Vec::new(),
             busy: Vec::new(),
@@ -115,6 +118,14 @@ impl CrossShard {
     /// Whether there is work that can proceed without a message from another shard.
     pub(in crate::resp_server) fn is_busy(&self) -> bool {
         !self.running.is_empty() || !self.runnable.is_empty() || !self.ended_reservations.is_empty()
+    }
+
+    /// Whether a request, operation or lock is unfinished. Blocked commands do not count.
+    pub(in crate::resp_server) fn is_using_keys(&self) -> bool {
+        let Outstanding { operations, running, locks, waiting, remote_batches, .. } =
+            self.outstanding(Outstanding::default());
+        let unfinished = operations - self.waits.len() + running + locks + waiting + remote_batches;
+        unfinished + self.forwarded + self.ended_reservations.len() > 0 || !self.home.is_idle()
     }
 
     /// Whether there is no lock, queued command or running operation.

@@ -113,6 +113,11 @@ pub(in crate::resp_server) fn look_ahead(
 }
 
 impl RespServer {
+    /// Whether the connection's requests may have to wait, so that they must run individually.
+    pub(in crate::resp_server) fn may_hold(&self, shard: &Shard, conn: &Conn) -> bool {
+        self.pause.is_some() || self.is_rebalancing() || shard.is_displaced(&conn.session)
+    }
+
     /// Starts a pipeline operation with the leading `entries` if they need one, and returns how
     /// many it took. `unread` is the connection's unread input.
     pub(in crate::resp_server) fn pipeline_received<D: Driver>(
@@ -123,7 +128,7 @@ impl RespServer {
         batch: &Batch,
         entries: &[BatchEntry],
     ) -> usize {
-        if self.pause.is_some() || !starts_pipeline(cx.shard, conn, entries) {
+        if !starts_pipeline(cx.shard, conn, entries) || self.may_hold(cx.shard, conn) {
             return 0;
         }
         let origin = entries[0].origin;

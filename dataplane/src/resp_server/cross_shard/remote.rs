@@ -227,6 +227,10 @@ impl RespServer {
             Message::Publish(_) => {}
             Message::Notice(notice) => self.handle_notice(cx, notice),
             Message::Client(socket, client) => self.adopt_moved(cx, socket, *client),
+            Message::Moved(moved) => {
+                self.follow_rebalance(cx); // the sender may have switched first
+                self.take_moved(cx, from, *moved);
+            }
             Message::Learn(script) => cx.shard.scripts.add(script, false),
             Message::Slow(slow) => cx.shard.log_slow(slow),
             Message::Busy { op, slots, is_function } => {
@@ -252,7 +256,7 @@ impl RespServer {
                 self.blocked.ended(RemoteConn { shard: from, conn }, seq, end);
             }
             Message::AwaitKeys(conn, awaited) => {
-                self.await_keys(cx, RemoteConn { shard: from, conn }, awaited);
+                self.await_keys(cx, RemoteConn { shard: from, conn }, awaited, None);
             }
             Message::OfferKeys(conn) => cross.offers.push_back(conn),
             Message::DeclineKeys(conn) => {

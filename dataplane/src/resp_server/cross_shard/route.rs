@@ -131,6 +131,9 @@ impl RespServer {
         if conn.postponed {
             return Routed::Queued;
         }
+        if self.rebalance.holds(shard, conn, request) {
+            return Routed::Queued;
+        }
         let node = self.node.view(&self.conns, driver, own);
         let migrations = &mut self.migrations;
         RequestContext { shard, mesh, cross, migrations, handles, node, conn, now, random }
@@ -187,7 +190,7 @@ impl RespServer {
         let mut looked_at = 0;
         while !conn.gate.is_busy() && conn.can_continue() {
             if looked_at == 0 {
-                match look_ahead(cx.shard, cx.node, &conn, self.pause.is_some()) {
+                match look_ahead(cx.shard, cx.node, &conn, self.may_hold(cx.shard, &conn)) {
                     Lookahead::Pipeline(homes) => {
                         self.pipeline_waiting(cx, &mut conn, &homes);
                         break;
@@ -410,6 +413,7 @@ impl<D: Driver> RequestContext<'_, D> {
         let reply_to = reply_to(self.conn.key, self.conn.order.reserve(), spec, silent);
         self.conn.in_flight.sent(home, reply_to.write);
         open.push(head, &request.args, reply_to);
+        self.cross.forwarded += 1;
         self.gate_if_blocking(home, spec, reply_to.seq);
         Routed::Remote
     }
@@ -450,7 +454,9 @@ impl<D: Driver> RequestContext<'_, D> {
             partition: self.shard.partition,
             databases: command::databases(self.shard, &self.conn.session),
             random: self.random,
-            only_shard: (self.conn.session.mode == ServerMode::Cluster).then_some(self.shard.id),
+            only_shard: (self.conn.session.mode == ServerMode::Cluster
+                && !self.shard.is_displaced(&self.conn.session))
+            .then_some(self.shard.id),
             journaled: self.shard.store.recorder.is_some(),
             scripts: if runs_scripts {
                 Some(ScriptContext {
@@ -482,16 +488,16 @@ impl<D: Driver> RequestContext<'_, D> {
         let watch: Vec<(DbId, Box<[u8]>)> = keys.map(|n| (db, args.at(n).into())).collect();
         let client = self.conn.session.id;
         if let Some(until) = deadline {
-            let wait = WaitAcross::new(spec, args.to_owned(), until, silent);
+            let wait = WaitAcross::new(spec, args.to_owned(), db, until, silent);
             self.cross.waits.insert(self.conn.key, wait);
         }
         let conn = self.conn.key;
         if runs_scripts || watches {
             self.conn.mobility.bind_to_key_shard();
         }
-        let step = match self.shard.partition.is_spread() {
-            true => Some(step),
-            false => self.migrations.admit_operation(&self.handles[0].placement, &operation, step),
+        let step = match self.shard.moves_connections() {
+            false => Some(step),
+            true => self.migrations.admit_operation(&self.handles[0].placement, &operation, step),
         };
         let started = StartedOperation { operation, client, conn, silent, specs, watch, timer };
         if runs_scripts {

@@ -106,15 +106,43 @@ impl RespServer {
             at += match self.cross {
                 None => self.execute_here(cx, batch, &queue[at..end]),
                 // May run past `end`: remote requests need no prefetch.
-                Some(_) => self.execute_anywhere(cx, batch, &queue[at..], end - at),
+                Some(_) => match self.direct_requests(cx.shard, batch, &queue[at..end]) {
+                    0 => self.execute_anywhere(cx, batch, &queue[at..], end - at),
+                    count => self.execute_here(cx, batch, &queue[at..at + count]),
+                },
             };
             self.apply_effects(cx);
         }
         at
     }
 
+    /// Counts the leading requests of one local client that need no routing, because this shard owns all
+    /// keys and nothing is locked, held or in flight.
+    #[inline]
+    fn direct_requests(&self, shard: &Shard, batch: &Batch, entries: &[BatchEntry]) -> usize {
+        let is_undisturbed = shard.partition.owns_all_keys(shard.id)
+            && self.cross.as_ref().is_some_and(|cross| cross.home.is_idle())
+            && shard.routing.as_ref().is_none_or(|routing| routing.held.is_empty());
+        let origin = entries[0].origin;
+        let is_ready = |conn: &Conn| {
+            !conn.is_blocked()
+                && conn.in_flight.is_empty()
+                && conn.order.is_empty()
+                && !self.may_hold(shard, conn)
+        };
+        if !is_undisturbed
+            || !self.conns.peek(batch.origins[origin as usize].conn).is_some_and(is_ready)
+        {
+            return 0;
+        }
+        let is_direct = |entry: &&BatchEntry| {
+            entry.origin == origin && entry.spec.is_some_and(CommandSpec::stays_on_only_key_shard)
+        };
+        entries.iter().take_while(is_direct).count()
+    }
+
     fn prefetch_index<D: Driver>(&self, cx: &Context<'_, D>, chunk: &[BatchEntry]) {
-        let alone = self.cross.is_none();
+        let alone = cx.shard.partition.owns_all_keys(cx.shard.id);
         for entry in chunk.iter().filter(|q| q.key != 0 && (alone || is_here(cx.shard, q))) {
             if self.is_limit(entry) {
                 cx.shard.limiter.prefetch_entry(entry.at);
@@ -125,7 +153,7 @@ impl RespServer {
     }
 
     fn prefetch_entries<D: Driver>(&self, cx: &Context<'_, D>, chunk: &mut [BatchEntry]) {
-        let alone = self.cross.is_none();
+        let alone = cx.shard.partition.owns_all_keys(cx.shard.id);
         for entry in chunk.iter_mut().filter(|q| q.key != 0 && (alone || is_here(cx.shard, q))) {
             if self.is_limit(entry) {
                 cx.shard.limiter.prefetch_bucket(entry.at);
@@ -165,8 +193,8 @@ impl RespServer {
         Some(conn)
     }
 
-    /// Executes one client's leading requests on a single-shard node, stopping after any that
-    /// affects other clients. Returns how many were executed.
+    /// Executes one client's leading requests without routing them, stopping after any that affects
+    /// other clients. Returns how many were executed.
     fn execute_here<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,

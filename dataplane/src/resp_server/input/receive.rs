@@ -22,8 +22,8 @@ impl RespServer {
         recv_buffer: RecvBuffer,
     ) -> io::Result<()> {
         self.stats.receives.add(1);
-        if !cx.shard.partition.is_spread() {
-            self.check_placement(cx, key);
+        if cx.shard.moves_connections() && !self.is_rebalancing() {
+            self.check_placement(cx, key, recv_buffer);
         }
         if recv_buffer.is_notification() {
             return self.read_large_value(cx, key);
@@ -84,7 +84,9 @@ impl RespServer {
 
     /// Flushes replies and messages in the middle of a turn, once enough requests have run.
     pub(crate) fn flush_if_due<D: Driver>(&mut self, cx: &mut Context<'_, D>) -> io::Result<()> {
-        if self.requests - self.requests_sent >= batch::REQUESTS_PER_FLUSH {
+        // During a change of the key shards, messages must be reported before they leave.
+        if self.requests - self.requests_sent >= batch::REQUESTS_PER_FLUSH && !self.is_rebalancing()
+        {
             self.requests_sent = self.requests;
             self.flush(cx);
             self.post_messages(cx);

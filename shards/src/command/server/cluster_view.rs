@@ -38,7 +38,7 @@ impl Group {
 
 /// Each shard of this node as a primary.
 pub(super) fn of_shards(c: &Context<'_>) -> Vec<Group> {
-    let (partition, all) = (c.shard.partition, &c.node.info().cluster);
+    let (partition, all) = (c.shard.port_partition(), &c.node.info().cluster);
     let groups = all.iter().zip((0..partition.shards()).map(ShardId)).map(|(node, shard)| {
         let (first, last) = partition.slots(shard).into_inner();
         let (host, port) = (reached_address(c.session), reached_port(c.session, all, node));

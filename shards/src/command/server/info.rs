@@ -108,6 +108,8 @@ fn server(c: &Context<'_>, out: &mut String) {
     );
     let locked_ns = all().map(|it| it.all_slots_locked_ns.get()).max().unwrap_or(0);
     line(out, "corelane_all_slots_locked_usec", locked_ns / 1_000);
+    line(out, "corelane_key_shard_changes", c.shard.stats.key_shard_changes.get());
+    line(out, "corelane_key_shard_pause_usec", c.shard.stats.key_shard_pause_ns.get() / 1_000);
     line(out, "server_mode", if in_cluster(c) { "cluster" } else { "standalone" });
     line(out, "redis_mode", if in_cluster(c) { "cluster" } else { "standalone" });
     line(out, "os", &info.os);

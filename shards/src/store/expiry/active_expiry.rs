@@ -10,6 +10,7 @@
 #![forbid(unsafe_code)]
 
 use crate::ids::{DbId, SlotId};
+use crate::journal::SlotRange;
 use crate::time::{Now, UnixMs};
 
 use super::expiry_index::{ExpiryIndex, SlotWalk};
@@ -64,6 +65,18 @@ impl ActiveExpiry {
         if let Some(expiry_index) = self.of(db) {
             expiry_index.disarm(slot);
         }
+    }
+
+    /// Cancels the timers of `slots`, and returns them.
+    pub(in crate::store) fn take(&mut self, slots: &SlotRange) -> Vec<(DbId, SlotId, UnixMs)> {
+        let mut timers = Vec::new();
+        for (index, db) in self.indexes.iter_mut().zip((0..).map(DbId)) {
+            if let Some(index) = index {
+                index.take(slots, |slot, at| timers.push((db, slot, at)));
+            }
+        }
+        self.quiet = None;
+        timers
     }
 
     /// Swaps the indexes of two databases.
@@ -154,7 +167,7 @@ impl Store {
         let mut due = std::mem::take(&mut self.active_expiry.due);
         while !walk.from.is_end() && *left > 0 {
             let (mut visited, mut earliest) = (1, walk.earliest);
-            let content = &mut self.dbs[usize::from(db.0)];
+            let content = self.db(db, walk.slot);
             walk.from = content.walk(walk.slot, walk.from, |seen| {
                 visited += 1;
                 let expiry = seen.entry.expiry().into_iter().chain(seen.next_part_expiry()).min();
@@ -185,8 +198,12 @@ impl Store {
         now: Now,
     ) -> Option<UnixMs> {
         let name = self.name_at(db, at, ptr);
-        let (due, next) =
-            self.dbs[usize::from(db.0)].expire_at(at, ptr, &self.hasher, now.unix_ms());
+        let (due, next) = self.dbs[usize::from(db.0)].part_mut(at.slot).expire_at(
+            at,
+            ptr,
+            &self.hasher,
+            now.unix_ms(),
+        );
         self.note_expired(db, at, due);
         if let Some(name) = name.filter(|_| due != Due::Nothing) {
             self.note_expired_key(db, self.hasher.key(&name));
@@ -230,6 +247,6 @@ impl Store {
                 return released;
             }
         }
-        self.dbs.iter_mut().map(|db| db.release_step()).find(|released| *released > 0).unwrap_or(0)
+        self.parts_mut().map(|db| db.release_step()).find(|released| *released > 0).unwrap_or(0)
     }
 }

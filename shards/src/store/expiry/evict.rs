@@ -189,7 +189,7 @@ impl Store {
         if let Some(name) = &name {
             self.save_for_dumps(best.db, self.hasher.key(name));
         }
-        self.dbs[usize::from(best.db.0)].remove_at(best.at, best.ptr);
+        self.db_mut(best.db, best.at.slot).remove_at(best.at, best.ptr);
         if let Some(name) = name {
             self.note_removed(best.db, self.hasher.key(&name));
             self.notify(best.db, self.hasher.key(&name), ChangeKind::Evicted);
@@ -201,7 +201,7 @@ impl Store {
 
     fn is_unchanged(&self, candidate: EvictionCandidate) -> bool {
         let mut same = false;
-        let db = &self.dbs[usize::from(candidate.db.0)];
+        let db = self.db(candidate.db, candidate.at.slot);
         let volatile = self.eviction_pool.policy.is_volatile();
         db.look(candidate.at, candidate.ptr, |entry| {
             same = entry.header.last_use() == candidate.last_use
@@ -259,7 +259,7 @@ impl Store {
                     (from, around) = (TagBound::default(), true);
                 }
             }
-            if seen == before && left > 0 && !self.db(number).parts_expire {
+            if seen == before && left > 0 && !self.db(number, slot).parts_expire {
                 self.active_expiry.disarm(number, slot); // the whole slot has no expiry
             }
         }
@@ -276,7 +276,8 @@ impl Store {
         mut takes: impl FnMut(bool) -> bool,
     ) -> TagBound {
         let noise = self.random();
-        let (db, candidates) = (&self.dbs[usize::from(number.0)], &mut self.eviction_pool);
+        let (db, candidates) =
+            (self.dbs[usize::from(number.0)].part(slot), &mut self.eviction_pool);
         let (counter, is_pinned) =
             (&self.memory.uses, self.pins.contains(slot) || self.hidden.contains(slot));
         db.walk(slot, bound, |found| {
@@ -304,7 +305,7 @@ impl Store {
     /// A random home line. Slots are weighted by their number of keys.
     pub(in crate::store) fn random_line(&mut self, number: DbId) -> Option<(SlotId, TagBound)> {
         let rank = (self.random() as usize).checked_rem(self.len(number))?;
-        let slot = self.db(number).index.slot_at_rank(rank)?;
+        let slot = self.database(number).slot_at_rank(rank)?;
         let noise = self.random();
         Some(self.line_in(number, slot, noise))
     }
@@ -318,6 +319,6 @@ impl Store {
         noise: u64,
     ) -> (SlotId, TagBound) {
         let anywhere = TagBound((noise >> 32) as u32 % TagBound::END.0);
-        (slot, self.db(db).index.line_start(slot, anywhere))
+        (slot, self.db(db, slot).index.line_start(slot, anywhere))
     }
 }

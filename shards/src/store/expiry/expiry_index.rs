@@ -13,6 +13,7 @@
 use std::collections::VecDeque;
 
 use crate::ids::{SLOTS, SlotId};
+use crate::journal::SlotRange;
 use crate::time::UnixMs;
 use crate::timer_wheel::{TimerId, TimerWheel};
 
@@ -138,6 +139,25 @@ impl ExpiryIndex {
         self.expecting.swap_remove(place);
         if let Some(moved) = self.expecting.get(place) {
             self.slots[usize::from(moved.get())].place = place as u16 + 1;
+        }
+    }
+
+    /// Cancels the timers and scans of `slots`, and visits each with the time of its next scan.
+    pub(in crate::store) fn take(
+        &mut self,
+        slots: &SlotRange,
+        mut visit: impl FnMut(SlotId, UnixMs),
+    ) {
+        self.walks.retain(|walk| !slots.contains(&walk.slot));
+        for place in (0..self.expecting.len()).rev() {
+            let slot = self.expecting[place];
+            if slots.contains(&slot) {
+                let expiry = &mut self.slots[usize::from(slot.get())];
+                let was_walking = std::mem::take(&mut expiry.walking);
+                let due = if was_walking { 0 } else { expiry.earliest.max(expiry.not_before) };
+                visit(slot, UnixMs(due));
+                self.disarm(slot);
+            }
         }
     }
 

@@ -17,9 +17,10 @@ pub(super) mod leaf;
 pub(super) mod scan;
 pub(super) mod slot_counts;
 
+use std::ops::Range;
 use std::rc::Rc;
 
-use crate::ids::{SLOTS, SlotId};
+use crate::ids::SlotId;
 
 use super::memory::Memory;
 use super::memory::size_classes::SizeClass;
@@ -78,7 +79,12 @@ impl Table {
 
 /// Maps key hashes to entries in the slab.
 pub(super) struct Index {
-    heads: Option<Box<[LeafHead]>>,
+    /// The slots that the index covers.
+    slots: Range<u16>,
+    /// 0 if all slots share one head, and otherwise all bits.
+    slot_mask: u16,
+    /// One head for each of `slots`, or none before the first key.
+    heads: Box<[LeafHead]>,
     tables: Vec<Option<Table>>,
     counts: SlotCounts,
     /// Bytes of heads and tables. Leaves are counted by the slab.
@@ -106,8 +112,30 @@ impl TagBound {
 }
 
 impl Index {
-    pub(super) fn new(memory: Rc<Memory>) -> Self {
-        Self { heads: None, tables: Vec::new(), counts: SlotCounts::new(), bytes: 0, memory }
+    pub(super) fn new(slots: Range<u16>, memory: Rc<Memory>) -> Self {
+        let (heads, counts) = (Box::default(), SlotCounts::new());
+        Self { slots, slot_mask: u16::MAX, heads, tables: Vec::new(), counts, bytes: 0, memory }
+    }
+
+    /// Creates an index that takes keys of any slot in one leaf. It cannot count or walk a slot.
+    pub(super) fn unordered(memory: Rc<Memory>) -> Self {
+        Self { slot_mask: 0, ..Self::new(0..1, memory) }
+    }
+
+    /// The numbers of the slots that the index covers.
+    pub(super) fn slots(&self) -> Range<u16> {
+        self.slots.clone()
+    }
+
+    /// Charges the index to `memory` from now on.
+    pub(super) fn rebind(&mut self, memory: &Rc<Memory>) {
+        std::mem::replace(&mut self.memory, memory.clone()).transfer(memory, self.bytes, 0);
+    }
+
+    /// The position of a slot in `heads`. It is out of bounds if the index does not cover the slot.
+    #[inline]
+    fn position(&self, slot: SlotId) -> usize {
+        usize::from(slot.get().wrapping_sub(self.slots.start) & self.slot_mask)
     }
 
     fn charge(&mut self, before: usize, after: usize) {
@@ -127,8 +155,9 @@ impl Index {
     /// Returns a tag's leaf, and the number of low tag bits used within it.
     #[inline]
     fn head(&self, slot: SlotId, tag: Tag) -> (LeafHead, u32) {
-        let Some(heads) = &self.heads else { return (LeafHead::default(), TAG_BITS) };
-        let head = heads[usize::from(slot.get())];
+        let Some(&head) = self.heads.get(self.position(slot)) else {
+            return (LeafHead::default(), TAG_BITS);
+        };
         if head.table == 0 {
             return (head, TAG_BITS);
         }
@@ -137,11 +166,10 @@ impl Index {
     }
 
     fn head_mut(&mut self, slot: SlotId, tag: Tag) -> (&mut LeafHead, u32) {
-        if self.heads.is_none() {
+        if self.heads.is_empty() {
             self.make_heads();
         }
-        let heads = self.heads.as_mut().expect("allocated above");
-        let head = &mut heads[usize::from(slot.get())];
+        let head = &mut self.heads[self.position(slot)];
         if head.table == 0 {
             return (head, TAG_BITS);
         }
@@ -154,17 +182,17 @@ impl Index {
 
     #[cold]
     fn make_heads(&mut self) {
-        let heads: Box<[LeafHead]> = vec![LeafHead::default(); SLOTS.into()].into();
+        let heads: Box<[LeafHead]> = vec![LeafHead::default(); self.slots.len()].into();
         self.memory.take(size_of_val(&*heads));
         self.charge(0, size_of_val(&*heads));
-        self.heads = Some(heads);
+        self.heads = heads;
     }
 
     /// Prefetches the head of a slot.
     #[inline]
     pub(super) fn prefetch_head(&self, slot: SlotId) {
-        if let Some(heads) = &self.heads {
-            slab::prefetch((&raw const heads[usize::from(slot.get())]).cast());
+        if let Some(head) = self.heads.get(self.position(slot)) {
+            slab::prefetch(std::ptr::from_ref(head).cast());
         }
     }
 
@@ -271,8 +299,7 @@ impl Index {
 
     fn count(&mut self, slot: SlotId, change: isize) {
         self.counts.add(slot, change);
-        let Some(heads) = &self.heads else { return };
-        let number = heads[usize::from(slot.get())].table;
+        let number = self.heads[self.position(slot)].table;
         if number == 0 {
             return;
         }
@@ -287,10 +314,10 @@ impl Index {
     }
 
     fn slot_head(&mut self, slot: SlotId) -> &mut LeafHead {
-        if self.heads.is_none() {
+        if self.heads.is_empty() {
             self.make_heads();
         }
-        &mut self.heads.as_mut().expect("allocated above")[usize::from(slot.get())]
+        &mut self.heads[self.position(slot)]
     }
 
     /// Grows or splits the leaf of a tag so that one more word fits.
@@ -374,14 +401,14 @@ impl Index {
         self.counts.slot_at_rank(rank, |slot| self.slot_len(slot))
     }
 
-    /// The first slot from `from` on that has keys, or [`SLOTS`].
+    /// The first slot from `from` on that has keys, or the number of all slots.
     #[inline]
     pub(super) fn next_occupied(&self, from: u16) -> u16 {
-        let Some(heads) = &self.heads else { return SLOTS };
-        self.counts.next_occupied(from, |slot| {
-            let head = &heads[usize::from(slot)];
-            head.words | head.table != 0
-        })
+        let has_keys = |slot: u16| {
+            let head = self.heads.get(usize::from(slot - self.slots.start));
+            head.is_some_and(|head| head.words | head.table != 0)
+        };
+        self.counts.next_occupied(from.max(self.slots.start), has_keys)
     }
 
     /// Moves the leaf that holds `from` if its segment is being drained.
@@ -395,8 +422,7 @@ impl Index {
 
     /// Number of keys in a slot.
     pub(super) fn slot_len(&self, slot: SlotId) -> usize {
-        let Some(heads) = &self.heads else { return 0 };
-        let head = heads[usize::from(slot.get())];
+        let Some(head) = self.heads.get(self.position(slot)) else { return 0 };
         if head.table == 0 { head.words.into() } else { self.table(head.table).words }
     }
 
@@ -409,8 +435,7 @@ impl Index {
         from: TagBound,
         mut visit: impl FnMut(Tag, SlabPtr),
     ) -> TagBound {
-        let Some(heads) = &self.heads else { return TagBound::END };
-        if heads[usize::from(slot.get())].words == 0 && self.slot_len(slot) == 0 {
+        if self.slot_len(slot) == 0 {
             return TagBound::END;
         }
         let (head, bits) = self.head(slot, Tag(from.0));

@@ -45,7 +45,7 @@ impl Store {
                 (slot, bound) = (slot + 1, TagBound::default());
                 continue;
             }
-            bound = self.db(db).walk(id, bound, |seen| {
+            bound = self.db(db, id).walk(id, bound, |seen| {
                 left = left.saturating_sub(SLOTS_PER_UNIT);
                 visited += 1;
                 if expired || seen.entry.expiry().is_none_or(|at| at > unix) {
@@ -54,7 +54,7 @@ impl Store {
             });
             if bound >= TagBound::END {
                 // Callers rely on the cursor stopping right after `last`.
-                let next = self.db(db).next_occupied(id.get() + 1).min(last.get() + 1);
+                let next = self.database(db).next_occupied(id.get() + 1).min(last.get() + 1);
                 (slot, bound) = (next.into(), TagBound::default());
             }
         }
@@ -69,7 +69,7 @@ impl Store {
     pub fn random_key(&mut self, db: DbId, now: Now) -> Option<OwnedValue> {
         let mut expired = None;
         for tried in 0..RANDOM_TRIES {
-            let few = tried == 0 && self.hidden.is_empty() && self.db(db).len() <= FEW_KEYS;
+            let few = tried == 0 && self.hidden.is_empty() && self.len(db) <= FEW_KEYS;
             let (slot, bound) =
                 if few { self.line_of_small_db(db)? } else { self.random_visible_line(db)? };
             match self.meet(db, slot, bound, now).0 {
@@ -95,10 +95,10 @@ impl Store {
 
     /// Picks an index line in a small database, weighting slots by their number of keys.
     fn line_of_small_db(&mut self, db: DbId) -> Option<(SlotId, TagBound)> {
-        let (keys, noise) = (self.db(db).len(), self.random());
+        let (keys, noise) = (self.len(db), self.random());
         let mut left = if keys == 0 { return None } else { noise as u32 as usize % keys };
         let slot = (0..SLOTS).map(SlotId::of_crc).find(|slot| {
-            let here = self.db(db).slot_len(*slot);
+            let here = self.keys_in_slot(db, *slot);
             let found = left < here;
             left = left.saturating_sub(here);
             found
@@ -110,7 +110,7 @@ impl Store {
     fn meet(&mut self, db: DbId, slot: SlotId, bound: TagBound, now: Now) -> (Met, TagBound) {
         let (unix, noise) = (now.unix_ms(), self.random());
         let (mut met, mut alive, mut due) = (Met::Nothing, 0, Vec::new());
-        let next = self.db(db).walk(slot, bound, |seen| {
+        let next = self.db(db, slot).walk(slot, bound, |seen| {
             if seen.entry.expiry().is_some_and(|at| at <= unix) {
                 due.push((seen.at, seen.ptr));
                 if alive == 0 {

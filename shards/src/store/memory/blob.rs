@@ -1,20 +1,23 @@
 //! Blobs: large contiguous values, shared by the store and the replies that carry them.
 //!
-//! A blob is reference-counted within its shard's thread (`Rc`). Only written bytes count as used
-//! memory, not reserved capacity. Dropping the last reference may happen during a request, so the
-//! mapping goes to the store's [`Memory`], which unmaps it in small steps. Another shard either
-//! takes over a value ([`Blob::detach`]) or borrows it in place ([`crate::store::BlobExports`]).
+//! A blob is reference-counted. Only written bytes count as used memory, not reserved capacity. They
+//! are charged to the database of each key that holds the blob, and otherwise to a [`BlobAccount`].
+//! Dropping the last reference may happen during a request, so the mapping goes to the store, which
+//! unmaps it in small steps. Another shard either takes over a value ([`Blob::detach`]) or borrows it
+//! in place ([`crate::store::BlobExports`]).
 //!
 //! Unsafe because large blobs are raw mappings that are read as slices and move between threads.
 #![allow(unsafe_code)]
 
-use std::cell::Cell;
 use std::fmt;
 use std::mem::MaybeUninit;
 use std::ops::Range;
 use std::rc::Rc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use super::Memory;
+use super::blob_account::BlobAccount;
 use super::mmap::Mapping;
 use super::remote_blob::{ExportedBlob, ImportedBlob, ReleaseQueue};
 use crate::store::{BlobSource, MAX_VALUE_BYTES, OutOfMemory};
@@ -133,9 +136,10 @@ impl Storage {
 }
 
 /// The allocation shared by all clones of a blob.
+#[derive(Clone)]
 enum Body {
-    Own(Own),
-    Imported(Box<ImportedBlob>),
+    Own(Arc<Own>),
+    Imported(Rc<ImportedBlob>),
 }
 
 impl Body {
@@ -143,6 +147,14 @@ impl Body {
         match self {
             Self::Own(own) => own.storage.bytes(),
             Self::Imported(imported) => imported.bytes(),
+        }
+    }
+
+    /// The value, unless it is shared or imported.
+    fn exclusive(&mut self) -> Option<&mut Own> {
+        match self {
+            Self::Own(own) => Arc::get_mut(own),
+            Self::Imported(_) => None,
         }
     }
 
@@ -155,20 +167,42 @@ impl Body {
     }
 }
 
-/// A value that this store owns.
+/// A value that is not borrowed. It moves to another thread with its key.
 struct Own {
     storage: Storage,
     /// Number of database entries that hold the value. Each is charged its full size.
-    entry_refs: Cell<u32>,
-    memory: Rc<Memory>,
+    entry_refs: AtomicU32,
+    creator: Arc<BlobAccount>,
+    /// Replaces `creator` if another store has removed the value's last key.
+    heir: OnceLock<Arc<BlobAccount>>,
+}
+
+const _: () = {
+    const fn travels<T: Send>() {}
+    travels::<Arc<Own>>();
+};
+
+impl Own {
+    fn new(storage: Storage, memory: &Memory) -> Self {
+        let creator = memory.loose_blobs.account.clone();
+        Self { storage, entry_refs: AtomicU32::new(0), creator, heir: OnceLock::new() }
+    }
+
+    /// The account that is charged while no entry holds the value.
+    fn account(&self) -> &Arc<BlobAccount> {
+        self.heir.get().unwrap_or(&self.creator)
+    }
 }
 
 impl Drop for Own {
     fn drop(&mut self) {
-        self.memory.shrink(self.storage.len());
+        if *self.entry_refs.get_mut() == 0 {
+            self.account().shrink(self.storage.len());
+        }
         let storage = std::mem::replace(&mut self.storage, Storage::Heap(Vec::new()));
-        if let Storage::Mapped(region) = storage {
-            self.memory.unmap_later(region.memory, region.len);
+        if let Storage::Mapped(Region { mut memory, len }) = storage {
+            memory.trim(len);
+            self.account().unmap_later(memory);
         }
     }
 }
@@ -176,20 +210,18 @@ impl Drop for Own {
 /// A reference-counted large value, or a slice of one.
 #[derive(Clone)]
 pub struct Blob {
-    body: Rc<Body>,
+    body: Body,
     start: u32,
     len: u32,
 }
-
-const _: () = assert!(size_of::<Body>() <= 48, "the imported variant must not enlarge a blob");
 
 impl Blob {
     /// Wraps a value borrowed from another shard, for use in replies only. The exporter is charged
     /// for it, and keeps it alive until the last clone here is dropped.
     pub fn imported(exported: ExportedBlob, returns: &Rc<ReleaseQueue>) -> Self {
         let len = exported.len() as u32;
-        let imported = Box::new(ImportedBlob::new(exported, returns.clone()));
-        Self { body: Rc::new(Body::Imported(imported)), start: 0, len }
+        let imported = Rc::new(ImportedBlob::new(exported, returns.clone()));
+        Self { body: Body::Imported(imported), start: 0, len }
     }
 
     /// The value's bytes.
@@ -221,31 +253,36 @@ impl Blob {
 
     /// The reference count. A shared blob cannot be detached.
     pub(in crate::store) fn holders(&self) -> usize {
-        Rc::strong_count(&self.body)
-    }
-
-    /// Accounts for one more database entry that holds the blob. Its memory already counts once
-    /// from creation.
-    pub(in crate::store) fn keep(&self) {
-        debug_assert_eq!(self.len(), self.body.own().storage.len(), "a slice cannot be stored");
-        let entry_refs = self.body.own().entry_refs.get();
-        self.body.own().entry_refs.set(entry_refs + 1);
-        if entry_refs > 0 {
-            self.body.own().memory.grow(self.len());
+        match &self.body {
+            Body::Own(own) => Arc::strong_count(own),
+            Body::Imported(imported) => Rc::strong_count(imported),
         }
     }
 
-    /// Accounts for a database entry that no longer holds the blob.
-    pub(in crate::store) fn release(&self) {
-        let entry_refs = self.body.own().entry_refs.get() - 1;
-        self.body.own().entry_refs.set(entry_refs);
-        if entry_refs > 0 {
-            self.body.own().memory.shrink(self.len());
+    /// Charges the blob to `memory`, for one more database entry that holds it.
+    pub(in crate::store) fn keep(&self, memory: &Memory) {
+        let own = self.body.own();
+        debug_assert_eq!(self.len(), own.storage.len(), "a slice cannot be stored");
+        if own.entry_refs.fetch_add(1, Ordering::AcqRel) == 0 {
+            own.account().shrink(self.len());
+        }
+        memory.grow(self.len());
+    }
+
+    /// Undoes [`Blob::keep`]. After its last entry, the blob is charged to the store's account.
+    pub(in crate::store) fn release(&self, memory: &Memory) {
+        let (own, account) = (self.body.own(), &memory.loose_blobs.account);
+        memory.shrink(self.len());
+        if own.entry_refs.fetch_sub(1, Ordering::AcqRel) == 1 {
+            if !Arc::ptr_eq(own.account(), account) {
+                own.heir.get_or_init(|| account.clone());
+            }
+            own.account().grow(self.len());
         }
     }
 
-    /// Writes at `offset` in place, zero-filling any gap. Returns the new length, or `None` if the
-    /// blob is shared.
+    /// Writes at `offset` of a stored blob, zero-filling any gap. Returns the new length, or `None` if
+    /// the blob is shared.
     ///
     /// # Errors
     /// Fails without a change if memory is exhausted.
@@ -253,17 +290,18 @@ impl Blob {
         &mut self,
         offset: usize,
         bytes: &[u8],
+        memory: &Memory,
     ) -> Result<Option<usize>, OutOfMemory> {
-        let Some(Body::Own(body)) = Rc::get_mut(&mut self.body) else { return Ok(None) };
+        let Some(body) = self.body.exclusive() else { return Ok(None) };
         let old = body.storage.len();
         let len = old.max(offset + bytes.len());
         if len > body.storage.room() {
-            body.memory.ask()?;
+            memory.ask()?;
             body.storage.make_room(len)?;
         }
         body.storage.resize(len)[offset..offset + bytes.len()].copy_from_slice(bytes);
-        body.memory.grow(len - old);
-        body.memory.take(bytes.len());
+        memory.grow(len - old);
+        memory.take(bytes.len());
         self.len = len as u32;
         Ok(Some(len))
     }
@@ -274,11 +312,11 @@ impl Blob {
     /// Returns the blob if it is shared, a slice, or imported.
     pub fn detach(mut self) -> Result<SendBlob, Self> {
         let (whole, len) = (self.start == 0, self.len());
-        let own = match Rc::get_mut(&mut self.body) {
-            Some(Body::Own(own)) if whole && own.storage.len() == len => own,
+        let own = match self.body.exclusive() {
+            Some(own) if whole && own.storage.len() == len => own,
             _ => return Err(self),
         };
-        own.memory.shrink(len);
+        own.account().shrink(len);
         Ok(SendBlob(std::mem::replace(&mut own.storage, Storage::Heap(Vec::new()))))
     }
 }
@@ -295,10 +333,6 @@ impl fmt::Debug for Blob {
 /// connection closes or the node stops, but not on the request path.
 #[must_use = "dropping a long value stalls its thread"]
 pub struct SendBlob(Storage);
-
-// SAFETY: it is the sole owner of its memory, and neither a `Vec` nor a mapping is tied to the
-// thread that created it.
-unsafe impl Send for SendBlob {}
 
 impl SendBlob {
     /// The value's bytes.
@@ -333,12 +367,9 @@ impl BlobSource {
 
     /// Takes ownership of a value from another shard without copying, and charges it to this store.
     pub fn adopt(&self, detached: SendBlob) -> Blob {
-        let memory = self.0.clone();
-        let len = detached.0.len();
-        memory.grow(len);
-        memory.take(len);
-        let own = Own { storage: detached.0, entry_refs: Cell::new(0), memory };
-        Blob { body: Rc::new(Body::Own(own)), start: 0, len: len as u32 }
+        let own = Own::new(detached.0, &self.0);
+        own.account().fill(own.storage.len());
+        BlobBuilder(own).freeze()
     }
 }
 
@@ -376,7 +407,7 @@ impl BlobBuilder {
     }
 
     fn on(storage: Storage, memory: Rc<Memory>) -> Self {
-        Self(Own { storage, entry_refs: Cell::new(0), memory })
+        Self(Own::new(storage, &memory))
     }
 
     /// Bytes that can be appended.
@@ -396,8 +427,7 @@ impl BlobBuilder {
                 region.resize(old + bytes.len())[old..].copy_from_slice(bytes);
             }
         }
-        self.0.memory.grow(bytes.len());
-        self.0.memory.take(bytes.len());
+        self.0.account().fill(bytes.len());
     }
 
     /// Lets `fill` write up to `max` bytes into the spare capacity. `fill` returns the prefix that
@@ -426,8 +456,7 @@ impl BlobBuilder {
             Storage::Heap(vec) => unsafe { vec.set_len(old + len) },
             Storage::Mapped(region) => region.len = old + len,
         }
-        self.0.memory.grow(len);
-        self.0.memory.take(len);
+        self.0.account().fill(len);
         len
     }
 
@@ -435,12 +464,12 @@ impl BlobBuilder {
     pub(in crate::store) fn extend_zero(&mut self, n: usize) {
         let len = self.0.storage.len() + n;
         self.0.storage.resize(len);
-        self.0.memory.grow(n);
+        self.0.account().grow(n);
     }
 
     /// The finished value.
     pub fn freeze(self) -> Blob {
         let len = self.0.storage.len() as u32;
-        Blob { body: Rc::new(Body::Own(self.0)), start: 0, len }
+        Blob { body: Body::Own(Arc::new(self.0)), start: 0, len }
     }
 }

@@ -8,6 +8,7 @@
 use crate::time::{Nanos, Now};
 
 use super::slab::SlabPtr;
+use crate::store::database::Database;
 use crate::store::db::Db;
 use crate::store::entry::Entry;
 use crate::store::index::TagBound;
@@ -43,13 +44,15 @@ impl Store {
         // The next check is due as soon as waiting memory has been released.
         state.next_check = if waiting > 0 { now.mono } else { now.mono.after(Nanos::SECOND) };
         state.used_at_check = used + waiting;
-        let heap: usize = self.dbs.iter().map(|db| db.large_values.bytes()).sum();
+        let heap: usize =
+            self.dbs.iter().flat_map(Database::parts).map(|db| db.large_values.bytes()).sum();
         state.peak = state.peak.max(heap);
         if waiting == 0 && state.peak - heap >= MIN_TRIM_BYTES.max(state.peak / 8) {
             state.peak = heap;
             self.stats.heap_trim_requests.add(1);
         }
-        state.is_compacting = self.dbs.iter_mut().any(|db| db.compact_step(budget));
+        state.is_compacting =
+            self.dbs.iter_mut().flat_map(Database::parts_mut).any(|db| db.compact_step(budget));
         state.is_compacting
     }
 }
@@ -57,11 +60,14 @@ impl Store {
 impl Db {
     /// Starts or continues a pass. Returns `false` if there is nothing to do.
     fn compact_step(&mut self, budget: usize) -> bool {
-        let start = || self.slab.begin_draining().then(ScanCursor::default);
+        let slots = self.index.slots();
+        let first = ScanCursor(u64::from(slots.start) << TAG_BITS);
+        let slot_of = |cursor: ScanCursor| cursor.slot().filter(|slot| slot.get() < slots.end);
+        let start = || self.slab.begin_draining().then_some(first);
         let Some(mut cursor) = self.compaction.or_else(start) else { return false };
         let (mut left, mut to_move) = (budget, Vec::new());
         while left > 0
-            && let Some(slot) = cursor.slot()
+            && let Some(slot) = slot_of(cursor)
         {
             let from = TagBound((cursor.0 & ((1 << TAG_BITS) - 1)) as u32);
             self.index.relocate_leaf(&mut self.slab, slot, from);
@@ -78,7 +84,7 @@ impl Db {
             left = left.saturating_sub(1);
             cursor = ScanCursor(ScanCursor::of_slot(slot).0 + u64::from(next.min(TagBound::END).0));
         }
-        self.compaction = cursor.slot().map(|_| cursor);
+        self.compaction = slot_of(cursor).map(|_| cursor);
         // An allocation has failed if a segment is left. Another pass at once would fail, too.
         self.compaction.is_some() || self.slab.end_draining()
     }

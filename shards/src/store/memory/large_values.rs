@@ -1,8 +1,7 @@
 //! Values that do not fit in an entry, which refers to them by index.
 //!
 //! Holds one database's large strings and keys (blobs) and large collections (objects), and
-//! accounts for their memory. Blobs are charged from their creation, objects while they are stored
-//! here.
+//! accounts for their memory.
 
 #![forbid(unsafe_code)]
 
@@ -48,6 +47,11 @@ impl LargeValues {
         Self { values: Vec::new(), free: Vec::new(), bytes: 0, expiring: 0, memory }
     }
 
+    /// Charges the values to `memory` from now on.
+    pub(in crate::store) fn rebind(&mut self, memory: &Rc<Memory>) {
+        std::mem::replace(&mut self.memory, memory.clone()).transfer(memory, self.bytes, 0);
+    }
+
     /// Total size of the values. A shared blob counts once per reference.
     pub(in crate::store) fn bytes(&self) -> usize {
         self.bytes
@@ -66,7 +70,7 @@ impl LargeValues {
     fn arrive(&mut self, value: &HeldValue) {
         self.bytes += value.bytes();
         match value {
-            HeldValue::Blob(blob) => blob.keep(),
+            HeldValue::Blob(blob) => blob.keep(&self.memory),
             HeldValue::Object(object) => {
                 self.expiring += expires(object);
                 self.memory.grow(object.bytes());
@@ -78,7 +82,7 @@ impl LargeValues {
     fn leave(&mut self, value: &HeldValue) {
         self.bytes -= value.bytes();
         match value {
-            HeldValue::Blob(blob) => blob.release(),
+            HeldValue::Blob(blob) => blob.release(&self.memory),
             HeldValue::Object(object) => {
                 self.expiring -= expires(object);
                 self.memory.shrink(object.bytes());
@@ -181,7 +185,7 @@ impl LargeValues {
         let value = self.values[number as usize].as_mut().expect("an entry refers to this index");
         let HeldValue::Blob(blob) = value else { return Ok(None) };
         let old = blob.len();
-        let written = blob.write_in_place(offset, bytes)?;
+        let written = blob.write_in_place(offset, bytes, &self.memory)?;
         self.bytes += blob.len() - old;
         Ok(written)
     }

@@ -25,6 +25,11 @@ pub(in crate::store) struct Mapping {
     bytes: usize,
 }
 
+// SAFETY: a mapping is the sole owner of its pages, which are not tied to a thread.
+unsafe impl Send for Mapping {}
+// SAFETY: no method that takes `&self` accesses the pages.
+unsafe impl Sync for Mapping {}
+
 impl Mapping {
     /// Maps at least `bytes` bytes of address space.
     pub(in crate::store) fn new(bytes: usize) -> Result<Self, OutOfMemory> {

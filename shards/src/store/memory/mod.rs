@@ -9,6 +9,7 @@
 //! ```
 
 pub(super) mod blob;
+mod blob_account;
 pub(super) mod defrag;
 pub(super) mod large_values;
 pub(super) mod lazy_free;
@@ -23,13 +24,15 @@ use super::OutOfMemory;
 use super::expiry::use_count::UseCounter;
 use super::key::DbGeneration;
 use super::types::object::Object;
+use blob_account::LooseBlobs;
 use mmap::{Mapping, STEP_BYTES};
 
 /// A store's memory counters, and its freed values pending release.
 #[derive(Debug, Default)]
 pub(super) struct Memory {
-    /// Bytes in use by entries, the index and large values.
+    /// Bytes in use by entries, the index and the large values of keys.
     living: Cell<usize>,
+    loose_blobs: LooseBlobs,
     /// Bytes that are unused but not yet returned to the system.
     waiting: Cell<usize>,
     /// Bytes obtained from the system since the last release.
@@ -83,11 +86,12 @@ impl Memory {
     /// Bytes in use.
     #[inline]
     pub(super) fn living(&self) -> usize {
-        self.living.get()
+        self.living.get() + self.loose_blobs.living()
     }
 
     /// Bytes pending release.
     pub(super) fn waiting(&self) -> usize {
+        self.collect_dead();
         self.waiting.get()
     }
 
@@ -111,7 +115,7 @@ impl Memory {
 
     /// Returns and resets the count of bytes obtained from the system.
     pub(super) fn taken(&self) -> usize {
-        self.taken.take()
+        self.taken.take() + self.loose_blobs.taken()
     }
 
     /// Adds to the bytes pending release.
@@ -125,12 +129,22 @@ impl Memory {
         self.waiting.set(self.waiting.get().saturating_sub(bytes));
     }
 
-    /// Queues the mapping of a dropped value, of which `len` bytes were written, for unmapping.
-    pub(super) fn unmap_later(&self, mut mapping: Mapping, len: usize) {
-        self.freed_later.set(self.freed_later.get() + 1);
-        mapping.trim(len);
-        self.wait(mapping.bytes());
-        self.dead.borrow_mut().push(mapping);
+    /// Queues the mappings of dropped values for unmapping.
+    #[inline]
+    fn collect_dead(&self) {
+        while let Some(mapping) = self.loose_blobs.next_dead() {
+            self.freed_later.set(self.freed_later.get() + 1);
+            self.wait(mapping.bytes());
+            self.dead.borrow_mut().push(mapping);
+        }
+    }
+
+    /// Moves bytes in use and bytes pending release to the counters of `other`.
+    pub(super) fn transfer(&self, other: &Self, living: usize, waiting: usize) {
+        self.shrink(living);
+        other.grow(living);
+        self.sub_waiting(waiting);
+        other.wait(waiting);
     }
 
     /// Queues a dropped collection for incremental freeing. One smaller than a step is freed at
@@ -163,6 +177,7 @@ impl Memory {
 
     /// Returns the number of values queued for freeing now, and in total.
     pub(super) fn freed_later(&self) -> (usize, u64) {
+        self.collect_dead();
         (self.dead.borrow().len() + self.dead_objects.borrow().len(), self.freed_later.get())
     }
 
@@ -172,6 +187,7 @@ impl Memory {
         if released > 0 {
             return released;
         }
+        self.collect_dead();
         let mut dead = self.dead.borrow_mut();
         loop {
             let Some(mapping) = dead.last_mut() else { return 0 };

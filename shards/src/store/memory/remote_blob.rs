@@ -277,12 +277,16 @@ mod tests {
                 (source(), exports(), Rc::new(ReleaseQueue::default()));
             let mut stored = blob(&source, &value(len, 0));
             let reader = Blob::imported(exports.export(stored.clone()), &releases);
-            assert_eq!(stored.write_in_place(0, b"changed"), Ok(None));
+            assert_eq!(stored.write_in_place(0, b"changed", &source.0), Ok(None));
             assert_eq!(reader.bytes(), value(len, 0));
             drop(reader);
-            assert_eq!(stored.write_in_place(0, b"changed"), Ok(None), "it is not home yet");
+            assert_eq!(
+                stored.write_in_place(0, b"changed", &source.0),
+                Ok(None),
+                "it is not home yet"
+            );
             taken(&releases).into_iter().for_each(|id| exports.release(id));
-            assert_eq!(stored.write_in_place(0, b"changed"), Ok(Some(len)));
+            assert_eq!(stored.write_in_place(0, b"changed", &source.0), Ok(Some(len)));
         }
     }
 
@@ -291,7 +295,7 @@ mod tests {
         let (source, mut exports, releases) =
             (source(), exports(), Rc::new(ReleaseQueue::default()));
         let mut reader = Blob::imported(exports.export(blob(&source, b"abc")), &releases);
-        assert_eq!(reader.write_in_place(0, b"x"), Ok(None));
+        assert_eq!(reader.write_in_place(0, b"x", &source.0), Ok(None));
         let reader = reader.detach().unwrap_err();
         assert_eq!(reader.bytes(), b"abc");
         assert!(releases.is_empty());
@@ -352,7 +356,7 @@ mod tests {
             let mut blob = to.adopt(detached.join().unwrap());
             assert_eq!((blob.bytes().as_ptr().addr(), memory(&to)), (place, charged));
             assert_eq!(blob.bytes(), value(len, 0));
-            assert_eq!(blob.write_in_place(0, b"changed"), Ok(Some(len)));
+            assert_eq!(blob.write_in_place(0, b"changed", &to.0), Ok(Some(len)));
             drop(blob);
             assert_eq!((memory(&from), memory(&to)), (0, 0));
         }

@@ -138,6 +138,12 @@ impl Slab {
         self.mapped
     }
 
+    /// Charges the slab to `memory` from now on.
+    pub(in crate::store) fn rebind(&mut self, memory: &Rc<Memory>) {
+        let previous = std::mem::replace(&mut self.memory, memory.clone());
+        previous.transfer(memory, self.allocated, self.waiting());
+    }
+
     /// Bytes of this slab pending release.
     fn waiting(&self) -> usize {
         let going = self.going.as_ref().map_or(0, Mapping::bytes);

@@ -8,6 +8,7 @@ use crate::ids::{DbId, SlotId};
 use crate::journal::LEND_FROM_BYTES;
 use crate::time::UnixMs;
 
+use crate::store::database::Database;
 use crate::store::db::{Db, ScannedEntry};
 use crate::store::entry::Entry;
 use crate::store::index::TagBound;
@@ -87,7 +88,7 @@ impl Store {
     /// not yet removed.
     pub fn export(&self, from: ScanCursor, to: ScanCursor, visit: &mut dyn FnMut(StoredEntry<'_>)) {
         for (db, number) in self.dbs.iter().zip(0..).filter(|(db, _)| db.len() > 0) {
-            walk_between(db, from, to, &mut |seen| visit(self.stored(db, DbId(number), &seen)));
+            walk_between(db, from, to, &mut |db, seen| visit(self.stored(db, DbId(number), &seen)));
         }
     }
 
@@ -100,7 +101,7 @@ impl Store {
         visit: &mut dyn FnMut(ScanCursor, usize, bool),
     ) {
         for db in self.dbs.iter().filter(|db| db.len() > 0) {
-            walk_between(db, from, to, &mut |seen| {
+            walk_between(db, from, to, &mut |db, seen| {
                 let elsewhere = seen.entry.value().err().map(|number| db.large_values.get(number));
                 let (bytes, is_large) = match elsewhere {
                     None => (0, false),
@@ -121,7 +122,7 @@ impl Store {
         visit: &mut dyn FnMut(StoredEntry<'_>),
     ) {
         for (db, number) in self.dbs.iter().zip(0..).filter(|(db, _)| db.len() > 0) {
-            walk_between(db, from, to, &mut |seen| {
+            walk_between(db, from, to, &mut |db, seen| {
                 let object = seen.entry.value().err().and_then(|it| db.large_values.object(it));
                 if object.is_some_and(is_large) {
                     visit(self.stored(db, DbId(number), &seen));
@@ -167,7 +168,7 @@ impl Store {
 
     /// Returns the entry at `key`, even if it has expired. Used to journal a write.
     pub fn stored_entry(&self, db: DbId, key: Key<'_>) -> Option<StoredEntry<'_>> {
-        let content = self.db(db);
+        let content = self.db(db, key.at.slot);
         let entry = Entry::read(&content.slab, content.find(key)?.ptr);
         let stored_key = match entry.key() {
             Ok(key) => Value::Inline(key),
@@ -198,22 +199,23 @@ fn is_large(object: &Object) -> bool {
 
 /// Visits a database's entries in the cursor range `from..to`.
 fn walk_between(
-    db: &Db,
+    database: &Database,
     from: ScanCursor,
     to: ScanCursor,
-    visit: &mut dyn FnMut(ScannedEntry<'_>),
+    visit: &mut dyn FnMut(&Db, ScannedEntry<'_>),
 ) {
     let mut at = from;
     while at < to
         && let Some(slot) = at.slot()
     {
+        let db = database.part(slot);
         let mut bound = TagBound((at.0 & ((1 << TAG_BITS) - 1)) as u32);
         let end = ScanCursor::within(slot, 1, 1).min(to).0 - (at.0 - u64::from(bound.0));
         while u64::from(bound.0) < end {
             bound = db.walk(slot, bound, |seen| {
                 // The last line may reach beyond the end.
                 if u64::from(seen.at.tag().0) < end {
-                    visit(seen);
+                    visit(db, seen);
                 }
             });
         }

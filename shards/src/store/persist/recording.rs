@@ -88,10 +88,11 @@ impl Store {
         if self.recorder.is_none() {
             return;
         }
-        if !self.db(db).contains(key) {
+        if !self.db(db, key.at.slot).contains(key) {
             return self.note_removed(db, key);
         }
-        let (items, mut record) = (std::mem::take(&mut self.db_mut(db).expired_parts), Vec::new());
+        let (items, mut record) =
+            (std::mem::take(&mut self.db_mut(db, key.at.slot).expired_parts), Vec::new());
         let (slot, part) = (key.at.slot, Part::FieldsRemoved);
         Record::Part { db, slot, key: key.bytes, part, items: &items }.encode(&mut record);
         if let Some(recorder) = self.recorder_of(slot) {
@@ -110,7 +111,7 @@ impl Store {
         if self.recorder.is_none() && self.changes.is_none() && self.dumps.is_empty() {
             return None;
         }
-        let (content, mut name) = (self.db(db), None);
+        let (content, mut name) = (self.db(db, at.slot), None);
         content.look(at, ptr, |entry| {
             let key = match entry.key() {
                 Ok(key) => Some(Value::Inline(key)),

@@ -73,7 +73,7 @@ impl Store {
         touch: bool,
     ) -> Result<Option<View<'_, T>>, WrongKind> {
         self.expire_if_due(db, key, now);
-        let content = &mut self.dbs[usize::from(db.0)];
+        let content = self.dbs[usize::from(db.0)].part_mut(key.at.slot);
         let Some(ptr) = content.locate(key) else { return Ok(None) };
         let header = Header::read(&content.slab, ptr);
         if touch && (header.last_use() != LastUse::at(now) || content.memory.uses.is_on()) {
@@ -138,7 +138,7 @@ impl Store {
         log: Option<PartLog<'_>>,
         work: impl FnOnce(&mut Change<'_, T>) -> R,
     ) -> Result<R, Refused> {
-        let content = &mut self.dbs[usize::from(db.0)];
+        let content = self.dbs[usize::from(db.0)].part_mut(key.at.slot);
         let (hasher, unix) = (&self.hasher, now.unix_ms());
         let mut packed = std::mem::take(&mut content.scratch);
         packed.clear();
@@ -192,7 +192,7 @@ impl Store {
         changed: bool,
         now: Now,
     ) -> Result<(), Refused> {
-        let content = &mut self.dbs[usize::from(db.0)];
+        let content = self.dbs[usize::from(db.0)].part_mut(key.at.slot);
         let (is_empty, next) = (value.is_empty(), value.next_expiry());
         match value.pack() {
             Ok((packed, marked)) => {
@@ -233,7 +233,7 @@ impl Store {
         key: Key<'_>,
         now: Now,
     ) -> Option<View<'_, T>> {
-        let content = &self.dbs[usize::from(db.0)];
+        let content = self.db(db, key.at.slot);
         let view = self.view_of(content, Entry::read(&content.slab, content.locate(key)?))?;
         Some(View { now: now.unix_ms(), ..view })
     }
@@ -292,7 +292,7 @@ impl Store {
     /// expiry.
     fn note_change(&mut self, db: DbId, key: Key<'_>, next_expiry: Option<UnixMs>) {
         if let Some(at) = next_expiry {
-            self.db_mut(db).parts_expire = true;
+            self.db_mut(db, key.at.slot).parts_expire = true;
             self.active_expiry.expect(db, key.at.slot, at);
         }
         self.watches.touch(db, key.at);

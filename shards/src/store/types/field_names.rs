@@ -87,6 +87,11 @@ impl FieldNames {
         Self { lists, free, hand: 0, tables: None, bytes: 0, names, values, memory }
     }
 
+    /// Charges the lists to `memory` from now on.
+    pub(in crate::store) fn rebind(&mut self, memory: &Rc<Memory>) {
+        std::mem::replace(&mut self.memory, memory.clone()).transfer(memory, self.bytes, 0);
+    }
+
     /// Memory used, in bytes.
     pub(in crate::store) fn memory(&self) -> usize {
         self.bytes

@@ -43,6 +43,11 @@ fn definitions_reach_shards_without_keys() {
     fail_over(|options| options.arg("--key-shards=1").arg("--connection-shards=3"));
 }
 
+#[test]
+fn definitions_survive_a_failover_while_the_key_shards_change() {
+    fail_over(|options| options.arg("--key-shards=auto").arg("--debug-cycle-key-shards"));
+}
+
 fn fail_over(adjust: fn(Options) -> Options) {
     isolated(|| {
         let mut cluster = Cluster::start(|_, options| adjust(options));

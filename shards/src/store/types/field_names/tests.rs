@@ -176,7 +176,7 @@ fn apply(store: &mut Store, number: u8, op: Op, time: &mut u64) {
 
 /// Counts the references to each list by scanning the entries.
 fn users(store: &Store) -> Vec<u32> {
-    let db = &store.dbs[0];
+    let db = store.dbs[0].part(crate::ids::SlotId::FIRST);
     let mut users = vec![0; db.names.lists.len()];
     for slot in (0..KEYS).map(|key| slot_of(name(key).as_bytes())).collect::<BTreeSet<_>>() {
         let mut bound = TagBound::default();
@@ -199,7 +199,7 @@ proptest! {
         let mut time = 1_000;
         for (key, op) in ops {
             apply(&mut store, key, op, &mut time);
-            let lists = &store.dbs[0].names.lists;
+            let lists = &store.dbs[0].part(crate::ids::SlotId::FIRST).names.lists;
             let counted: Vec<_> = lists.iter().map(|list| list.users).collect();
             prop_assert_eq!(counted, users(&store), "after {:?} of {}", op, key);
         }

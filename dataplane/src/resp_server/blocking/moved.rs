@@ -1,0 +1,159 @@
+//! Moves blocked commands when the key shards change. They keep their order and their deadlines.
+//!
+//! A waiter travels through the shard of its client, which alone knows whether the client is still there.
+//!
+//! ```text
+//! old home --Recalled--> client's shard --+-- one home: Waiter --> new home
+//!                                         +-- several: Await ----> each of them
+//! ```
+
+#![forbid(unsafe_code)]
+
+use shards::blocking::BlockedCommand;
+use shards::command::{Args, CommandSpec, SendArgs};
+use shards::fault;
+use shards::ids::{DbId, ShardId};
+use shards::partition::Partition;
+use shards::reply::Protocol;
+use shards::reply_queue::EncodedReply;
+use shards::session::ServerMode;
+use shards::slot::slot_of;
+use shards::store::BlobSource;
+use shards::time::Nanos;
+
+use super::blocked::Waiter;
+use super::blocked_across::WaitAcross;
+use crate::driver::Driver;
+use crate::resp_server::RespServer;
+use crate::resp_server::conn::{Gate, Place};
+use crate::resp_server::cross_shard::lock_queue::RemoteConn;
+use crate::resp_server::rebalance::Moved;
+use crate::shard::Context;
+use crate::shard::message::ReplyTo;
+
+/// A [`BlockedCommand`] between two shards.
+#[derive(Debug)]
+pub struct MovedWaiter {
+    /// The command's place in the wait queues.
+    number: u64,
+    reply_to: ReplyTo,
+    /// The new home of all its keys; `None` if they have several.
+    home: Option<ShardId>,
+    spec: &'static CommandSpec,
+    args: SendArgs,
+    db: DbId,
+    protocol: Protocol,
+    no_touch: bool,
+    mode: ServerMode,
+    until: Option<Nanos>,
+    spent: Nanos,
+}
+
+impl MovedWaiter {
+    fn into_command(self, blobs: &BlobSource) -> BlockedCommand {
+        let Self { reply_to, spec, args, db, protocol, no_touch, mode, until, spent, .. } = self;
+        let (args, silent) = (args.unpack(|blob| blobs.adopt(blob)), reply_to.silent);
+        BlockedCommand {
+            spec,
+            args,
+            db,
+            protocol,
+            no_touch,
+            mode,
+            until,
+            silent,
+            spent,
+            script: None,
+        }
+    }
+}
+
+fn only_home(partition: Partition, spec: &CommandSpec, args: &Args<'_>) -> Option<ShardId> {
+    let mut homes = spec.keys.of(args).map(|n| partition.home(slot_of(args.at(n))));
+    homes.next().filter(|first| homes.all(|home| home == *first))
+}
+
+impl RespServer {
+    /// Gives up the waiters that belong to other shards now. Those with several homes queue anew.
+    pub(in crate::resp_server) fn move_waiters<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        let (me, partition) = (cx.shard.id, cx.shard.partition);
+        let home_of =
+            |command: &BlockedCommand| only_home(partition, command.spec, &command.args.as_args());
+        let leaves = |waiter: &Waiter| match waiter {
+            Waiter::Command { command, .. } => home_of(command) != Some(me),
+            Waiter::Elsewhere { .. } => true,
+        };
+        let waiters = self.blocked.queue.iter().filter(|(_, (_, waiter))| leaves(waiter));
+        let leaving: Vec<_> = waiters.map(|(number, (client, _))| (number, *client)).collect();
+        let leaving =
+            leaving.into_iter().map(|(number, client)| (number, client, self.dequeue(cx, client)));
+        let leaving: Vec<_> = leaving.collect();
+
+        let mut across: Vec<_> =
+            self.cross.iter().flat_map(|cross| cross.waits.keys().copied()).collect();
+        across.sort_unstable_by_key(|key| key.index);
+        across.into_iter().for_each(|key| self.rejoin_wait_queues(cx, key));
+
+        for (number, client, waiter) in leaving {
+            let Some(Waiter::Command { reply_to, command, .. }) = waiter else { continue };
+            let home = home_of(&command);
+            let BlockedCommand { spec, args, db, protocol, no_touch, mode, until, spent, .. } =
+                *command;
+            let args = args.pack(|blob| self.blobs.detach(blob));
+            let waiter = MovedWaiter {
+                number,
+                reply_to,
+                home,
+                spec,
+                args,
+                db,
+                protocol,
+                no_touch,
+                mode,
+                until,
+                spent,
+            };
+            if !fault::is_active("rebalance_loses_waiter") {
+                self.send_moved(cx, client.shard, Moved::Recalled(waiter));
+            }
+        }
+    }
+
+    /// Lets the recalled command of a local client wait at the new homes of its keys.
+    pub(in crate::resp_server) fn place_waiter<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        waiter: MovedWaiter,
+    ) {
+        let (reply_to, number, key) = (waiter.reply_to, waiter.number, waiter.reply_to.conn);
+        let Some(mut conn) = self.conns.take(key) else { return };
+        if let Some(home) = waiter.home {
+            conn.gate = Gate::Blocked(Place::Home(home, reply_to.seq));
+            self.send_moved(cx, home, Moved::Waiter(waiter));
+        } else if let Some(cross) = &mut self.cross {
+            // An operation appends its reply, so the place that was kept for it stays empty.
+            conn.in_flight.deferred_done();
+            conn.in_flight.completed(reply_to.write);
+            conn.order.complete(reply_to.seq, EncodedReply::default(), &mut conn.reply);
+            conn.send.enlist(key, &mut self.dirty);
+            conn.gate = Gate::Blocked(Place::Across);
+            cross.waits.insert(key, WaitAcross::resumed(waiter.into_command(&self.blobs), number));
+            self.rejoin_wait_queues(cx, key);
+        }
+        // This repeats the end of the wait, if the client's EOF has missed the command at its old home.
+        self.put_back(cx, conn);
+    }
+
+    /// Queues a command that a client of the shard `from` has blocked on this shard's new keys.
+    pub(in crate::resp_server) fn adopt_waiter<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        from: ShardId,
+        waiter: MovedWaiter,
+    ) {
+        let (reply_to, number) = (waiter.reply_to, waiter.number);
+        let client = RemoteConn { shard: from, conn: reply_to.conn };
+        let command = Box::new(waiter.into_command(&self.blobs));
+        self.enqueue_command(cx, client, reply_to, command, number);
+    }
+}

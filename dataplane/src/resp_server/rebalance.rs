@@ -1,0 +1,270 @@
+//! A shard's part in a change of the key shards. `shard::rebalance` has the state of the node.
+//!
+//! ```text
+//! Open -> Draining: hold new commands, finish earlier ones -> Switched: send and receive keys -> Open
+//! ```
+//!
+//! No thread waits: the proxies keep running, and held commands stay in their connection's queue.
+
+#![forbid(unsafe_code)]
+
+use std::sync::atomic::Ordering;
+
+use shards::blocking::AwaitedKeys;
+use shards::command::{Handover, Shard, needs_port_slots};
+use shards::fault;
+use shards::ids::{ClientId, ShardId};
+use shards::session::ServerMode;
+use shards::time::{Nanos, Now};
+
+use super::blocking::moved::MovedWaiter;
+use super::conn::Conn;
+use super::cross_shard::lock_queue::RemoteConn;
+use super::cross_shard::route::Request;
+use super::{Message, RespServer};
+use crate::driver::{ConnKey, Driver, Wait};
+use crate::shard::{Context, Phase, Progress, message};
+
+/// State that changes its shard together with the keys.
+#[derive(Debug)]
+pub enum Moved {
+    /// Keys and subscriptions, for their new home.
+    Keys(Handover),
+    /// A blocked command, from its old home to the shard of its client.
+    Recalled(MovedWaiter),
+    /// A blocked command, from the shard of its client to its new home.
+    Waiter(MovedWaiter),
+    /// A place with this number in the wait queues, for a command that is blocked on several shards.
+    Await(ConnKey, AwaitedKeys, u64),
+}
+
+/// A shard's state in one attempt to change the key shards.
+#[derive(Clone, Copy, Debug)]
+struct Attempt {
+    number: u32,
+    since: Nanos,
+    /// When the attempt is aborted; `None` once the shard has switched.
+    deadline: Option<Nanos>,
+    /// Whether the shard has reported in the current phase.
+    has_joined: bool,
+    /// The pending work that the shard has reported so far.
+    reported: u32,
+    /// Whether the shard's own report has ended the phase, so that no other shard wakes it.
+    has_ended_phase: bool,
+}
+
+/// The connections that wait for a change of the key shards, and the shard's progress in it.
+#[derive(Default)]
+pub(super) struct Rebalance {
+    attempt: Option<Attempt>,
+    held: Vec<ConnKey>,
+    /// Clients with watches that disconnected during the attempt. Their watches may have been in transit.
+    departed_watchers: Vec<ClientId>,
+    /// The last value of `SharedRebalance::is_overdue`.
+    is_overdue: bool,
+}
+
+impl Rebalance {
+    #[inline]
+    pub(super) fn is_active(&self) -> bool {
+        self.attempt.is_some()
+    }
+
+    /// Whether a request has to wait for a change. If so, its connection resumes afterwards.
+    #[inline]
+    pub(super) fn holds(&mut self, shard: &Shard, conn: &Conn, request: &Request<'_>) -> bool {
+        let holds = self.is_active()
+            || shard.is_displaced(&conn.session) && self.waits_for_port_slots(shard, conn, request);
+        if holds && self.held.last() != Some(&conn.key) {
+            self.held.push(conn.key);
+        }
+        holds
+    }
+
+    #[cold]
+    fn waits_for_port_slots(&self, shard: &Shard, conn: &Conn, request: &Request<'_>) -> bool {
+        let serves_keys = shard.routing.as_ref().is_none_or(|routing| routing.is_primary);
+        let needs_slots = |spec| needs_port_slots(&conn.session, spec, &request.args);
+        serves_keys && (!self.is_overdue || request.spec.is_some_and(needs_slots))
+    }
+
+    #[inline]
+    pub(super) fn wait(&self, wait: Wait, now: Now) -> Wait {
+        match self.attempt {
+            Some(Attempt { has_ended_phase: true, .. }) => Wait::Poll,
+            Some(Attempt { deadline: Some(at), .. }) => wait.at_most(at.since(now.mono).0),
+            _ => wait,
+        }
+    }
+
+    /// Counts a new client of a cluster port. The first shard then spreads the keys.
+    pub(super) fn port_client_arrived<D: Driver>(cx: &Context<'_, D>) {
+        let is_first = cx.rebalance().port_clients.fetch_add(1, Ordering::AcqRel) == 0;
+        if is_first && cx.shard.settings.moves_keys {
+            cx.wake_other_shards();
+            cx.driver.waker().wake();
+        }
+    }
+
+    /// Must be called before a client's session ends.
+    pub(super) fn client_left<D: Driver>(&mut self, cx: &Context<'_, D>, conn: &Conn) {
+        if conn.session.mode == ServerMode::Cluster {
+            cx.rebalance().port_clients.fetch_sub(1, Ordering::AcqRel);
+        }
+        if self.is_active() && !conn.session.watched.is_empty() {
+            self.departed_watchers.push(conn.session.id);
+        }
+    }
+}
+
+impl RespServer {
+    /// Whether the shard takes part in a change of the key shards.
+    #[inline]
+    pub(crate) fn is_rebalancing(&self) -> bool {
+        self.rebalance.is_active()
+    }
+
+    /// Catches up with the node's phase.
+    #[inline]
+    pub(crate) fn follow_rebalance<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        let shared = cx.rebalance();
+        if self.rebalance.is_active()
+            || shared.state().phase != Phase::Stable
+            || shared.is_overdue.load(Ordering::Acquire) != self.rebalance.is_overdue
+        {
+            self.follow_phase(cx);
+        }
+    }
+
+    #[cold]
+    fn follow_phase<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        let (shared, now) = (cx.rebalance(), cx.now.mono);
+        let state = shared.state();
+        let is_overdue = shared.is_overdue.load(Ordering::Acquire);
+        let is_over = |it: &mut Attempt| state.phase == Phase::Stable || it.number != state.attempt;
+        if let Some(ended) = self.rebalance.attempt.take_if(is_over) {
+            cx.shard.stats.key_shard_pause_ns.add(now.since(ended.since).0);
+            self.resume_held(cx);
+        }
+        if std::mem::replace(&mut self.rebalance.is_overdue, is_overdue) != is_overdue
+            && !self.is_rebalancing()
+        {
+            self.resume_held(cx);
+        }
+        if state.phase == Phase::Stable {
+            return;
+        }
+        let attempt = self.rebalance.attempt.get_or_insert(Attempt {
+            number: state.attempt,
+            since: now,
+            deadline: Some(now.after(shared.drain_timeout())),
+            has_joined: false,
+            reported: 0,
+            has_ended_phase: false,
+        });
+        attempt.has_ended_phase = false;
+        if state.phase == Phase::Switching && attempt.deadline.take().is_some() {
+            attempt.has_joined = false;
+            self.switch(cx, state.key_shards);
+        }
+    }
+
+    fn resume_held<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        let Some(cross) = &mut self.cross else { return };
+        for key in self.rebalance.held.drain(..) {
+            self.conns
+                .get(key)
+                .into_iter()
+                .for_each(|conn| conn.make_runnable(&mut cross.runnable));
+        }
+        for client in self.rebalance.departed_watchers.drain(..) {
+            cx.shard.store.watches.unwatch(client);
+            let homes = (0..cx.shard.partition.key_shards()).map(ShardId);
+            let me = cx.shard.id;
+            cx.shard.effects.unwatch.extend(homes.filter(|it| *it != me).map(|it| (it, client)));
+        }
+    }
+
+    /// Adopts the new number of key shards, and sends what belongs to other shards now.
+    fn switch<D: Driver>(&mut self, cx: &mut Context<'_, D>, key_shards: u16) {
+        // The changes of these keys must precede those of their next owner in the journal.
+        cx.end_batch();
+
+        for (home, handover) in cx.shard.change_key_shards(key_shards) {
+            self.send_moved(cx, home, Moved::Keys(handover));
+        }
+        self.move_waiters(cx);
+        cx.shard.stats.key_shard_changes.add(1);
+    }
+
+    pub(super) fn send_moved<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        to: ShardId,
+        moved: Moved,
+    ) {
+        match &mut cx.mesh {
+            Some(mesh) if to != cx.shard.id => {
+                mesh.post(to, message::Message::Resp(Message::Moved(Box::new(moved))));
+            }
+            _ => self.take_moved(cx, to, moved),
+        }
+    }
+
+    /// Takes state from the shard `from`. This shard must have switched.
+    pub(super) fn take_moved<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        from: ShardId,
+        moved: Moved,
+    ) {
+        match moved {
+            Moved::Keys(handover) => cx.shard.take_over(handover),
+            Moved::Recalled(waiter) => self.place_waiter(cx, waiter),
+            Moved::Waiter(waiter) => self.adopt_waiter(cx, from, waiter),
+            Moved::Await(conn, awaited, number) => {
+                self.await_keys(cx, RemoteConn { shard: from, conn }, awaited, Some(number));
+            }
+        }
+    }
+
+    /// Reports the shard's pending work, or aborts the attempt.
+    #[inline]
+    pub(crate) fn report_rebalance<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        if let Some(attempt) = self.rebalance.attempt {
+            self.rebalance.attempt = Some(self.report_progress(cx, attempt));
+        }
+    }
+
+    #[cold]
+    fn report_progress<D: Driver>(&self, cx: &Context<'_, D>, attempt: Attempt) -> Attempt {
+        let shared = cx.rebalance();
+        let must_abort = |deadline| cx.now.mono >= deadline || cx.are_key_shards_frozen();
+        let in_flight = cx.mesh.as_ref().map_or(0, |mesh| mesh.redis_balance());
+        let is_busy = self.is_using_keys(cx) && !fault::is_active("rebalance_without_drain");
+        let pending = in_flight.wrapping_add(is_busy.into());
+        let progress = Progress {
+            attempt: attempt.number,
+            joins: !attempt.has_joined,
+            pending: pending.wrapping_sub(attempt.reported),
+        };
+        let has_ended_phase = attempt.deadline.is_some_and(must_abort)
+            && shared.abort(attempt.number)
+            || shared.report(progress, cx.shard.partition.shards());
+        if has_ended_phase {
+            cx.wake_other_shards();
+        }
+        Attempt { has_joined: true, reported: pending, has_ended_phase, ..attempt }
+    }
+
+    /// Whether any work was routed by the current key shards and is unfinished, except blocked commands.
+    fn is_using_keys<D: Driver>(&self, cx: &Context<'_, D>) -> bool {
+        cx.is_loading()
+            || !self.batch.entries.is_empty()
+            || !self.scripts.is_empty()
+            || self.long.iter().any(|key| !self.only_waits(*key))
+            || self.blocked.has_ended()
+            || cx.shard.effects.concern_clients()
+            || self.cross.as_ref().is_some_and(|cross| cross.is_using_keys())
+    }
+}

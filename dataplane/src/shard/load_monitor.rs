@@ -1,0 +1,197 @@
+//! Measures the load of the shards, and places keys and Redis connections accordingly.
+//!
+//! Waking a second core costs more than most commands, so both stay on as few shards as keep up. Each
+//! shard publishes its CPU time, and the first one feeds the [`Scaler`] and applies its decisions.
+
+#![forbid(unsafe_code)]
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use shards::command::Shard;
+use shards::ids::ShardId;
+use shards::stats::ShardStats;
+use shards::time::Nanos;
+
+use super::key_shards::PendingChange;
+use super::scaler::{Bounds, Level, Load, Scaler};
+use super::{Context, ShardHandle};
+use crate::driver::{Driver, Wait};
+
+/// The period over which the load is averaged.
+const WINDOW: Nanos = Nanos(250 * Nanos::MILLISECOND.0);
+/// How often a busy shard publishes its CPU time, which takes a system call.
+const SAMPLE_INTERVAL: Nanos = Nanos(5 * Nanos::MILLISECOND.0);
+/// How long all shards keep their keys after the last client of a cluster port has left.
+const PORT_LINGER: Nanos = Nanos(60 * Nanos::SECOND.0);
+/// The interval of changes with `Settings::cycles_key_shards`.
+const CYCLE: Nanos = Nanos(30 * Nanos::MILLISECOND.0);
+/// The least time for which a script locks all slots of several key shards.
+const ALL_SLOTS_SCRIPT_NS: u64 = 100_000;
+
+/// Publishes a shard's CPU time. On the first shard, it also decides the placement.
+pub(super) struct LoadMonitor {
+    next_sample: Nanos,
+    window: Window,
+    scaler: Scaler,
+    change: Option<PendingChange>,
+    spread_until: Nanos,
+}
+
+impl LoadMonitor {
+    /// Publishes the initial placement. Returns `None` if it can never change.
+    pub(super) fn start(shard: &Shard, node: &[Arc<ShardHandle>], now: Nanos) -> Option<Box<Self>> {
+        shard.stats.key_shards.set((shard.id.0 < shard.partition.key_shards()).into());
+        let scaler = Scaler::new(bounds(shard, false, now));
+        let is_first = shard.id == ShardId(0);
+        let change = is_first.then(|| PendingChange::at_startup(scaler.level().key_shards, now));
+        let window = Window { start: now, counts: Counts::default(), cpu_ns: vec![0; node.len()] };
+        let monitor = Self { next_sample: now, window, scaler, change, spread_until: Nanos(0) };
+        if is_first {
+            monitor.place_connections(node);
+        }
+        shard.moves_connections().then(|| Box::new(monitor))
+    }
+
+    /// Applies the settings and the scaler's decision, before the turn's commands run.
+    #[inline]
+    pub(super) fn begin_turn<D: Driver>(&mut self, cx: &Context<'_, D>) {
+        if cx.shard.id != ShardId(0) || cx.is_loading() {
+            return;
+        }
+        let now = cx.now.mono;
+        if cx.rebalance().port_clients.load(Ordering::Acquire) > 0 {
+            self.spread_until = now.after(PORT_LINGER);
+        }
+        let bounds = bounds(cx.shard, now < self.spread_until, now);
+        if bounds != self.scaler.bounds() {
+            self.scaler = Scaler::new(bounds);
+        }
+        let target = self.scaler.level().key_shards;
+        if target != cx.shard.partition.key_shards() {
+            self.change.take_if(|change| change.target != target);
+            self.change.get_or_insert_with(|| PendingChange::new(target, now)).attempt(cx);
+        } else if self.change.take().is_some() {
+            cx.set_overdue(false);
+            self.window.finish(cx.node, now); // a trial is judged from the change on
+        }
+        self.place_connections(cx.node);
+    }
+
+    #[inline]
+    pub(super) fn end_turn(
+        &mut self,
+        shard: &Shard,
+        node: &[Arc<ShardHandle>],
+        driver: &impl Driver,
+        now: Nanos,
+    ) {
+        if now >= self.next_sample {
+            self.next_sample = now.after(SAMPLE_INTERVAL);
+            node[usize::from(shard.id.0)].loop_stats.cpu_ns.set(driver.cpu_time().0);
+            if shard.id == ShardId(0) && now.since(self.window.start) >= WINDOW {
+                self.scaler.observe(self.window.finish(node, now), now);
+                self.place_connections(node);
+            }
+        }
+    }
+
+    /// Limits the sleep of the first shard while it has a decision to make or to apply.
+    #[inline]
+    pub(super) fn wait(&self, shard: &Shard, wait: Wait, now: Nanos) -> Wait {
+        let (level, key_shards) = (self.scaler.level(), shard.partition.key_shards());
+        if shard.id != ShardId(0) {
+            return wait;
+        }
+        let wait = match &self.change {
+            Some(change) if change.target != key_shards => {
+                wait.at_most(change.next_attempt.since(now).max(Nanos::MILLISECOND).0)
+            }
+            None if level.key_shards != key_shards => Wait::Poll,
+            _ => wait,
+        };
+        match level != self.scaler.bounds().min {
+            _ if shard.settings.cycles_key_shards => wait.at_most(CYCLE.0),
+            true => wait.at_most(WINDOW.0),
+            false => wait,
+        }
+    }
+
+    #[inline]
+    fn place_connections(&self, node: &[Arc<ShardHandle>]) {
+        let count = self.scaler.level().connection_shards;
+        if node[0].placement.connection_shards() != count {
+            node[0].placement.connection_shards.store(count, Ordering::Relaxed);
+            for (number, handle) in (0..).zip(node) {
+                handle.shard_stats.connection_shards.set((count > number).into());
+            }
+        }
+    }
+}
+
+/// The levels that the settings and the clients of cluster ports allow.
+#[inline]
+fn bounds(shard: &Shard, has_port_clients: bool, now: Nanos) -> Bounds {
+    let (settings, shards) = (&shard.settings, shard.partition.shards());
+    let divisor = |max: u16| (1..=max.min(shards)).rev().find(|n| shards.is_multiple_of(*n));
+    let fixed = match settings.key_shards {
+        _ if !settings.moves_keys => Some(shard.partition.key_shards()),
+        _ if has_port_clients => Some(shards),
+        0 if settings.cycles_key_shards => {
+            divisor(1 + (now.0 / CYCLE.0 % u64::from(shards)) as u16)
+        }
+        max => divisor(max),
+    };
+    let level = |key_shards: u16, automatic: u16| {
+        let wanted = Some(settings.connection_shards).filter(|count| *count > 0);
+        Level {
+            key_shards,
+            connection_shards: wanted.unwrap_or(automatic).clamp(key_shards, shards),
+        }
+    };
+    let max = Level { key_shards: fixed.unwrap_or(shards), ..level(fixed.unwrap_or(1), shards) };
+    Bounds { min: level(fixed.unwrap_or(1), 1), max }
+}
+
+#[derive(Clone, Copy, Default)]
+struct Counts {
+    commands: u64,
+    /// The time for which all slots were locked, or would have been with several key shards.
+    serial_ns: u64,
+}
+
+/// The node's counters at the start of the current window.
+struct Window {
+    start: Nanos,
+    counts: Counts,
+    cpu_ns: Vec<u64>,
+}
+
+impl Window {
+    /// Returns the load since the window began, and begins the next one.
+    fn finish(&mut self, node: &[Arc<ShardHandle>], now: Nanos) -> Load {
+        let elapsed_ns = now.since(std::mem::replace(&mut self.start, now)).0.max(1) as f64;
+        let sum = |count: fn(&ShardStats) -> u64| {
+            node.iter().map(|it| count(&it.shard_stats)).sum::<u64>()
+        };
+        let counts = Counts {
+            commands: sum(|stats| stats.commands.get()),
+            serial_ns: node[0].shard_stats.all_slots_locked_ns.get()
+                + sum(|stats| stats.all_slots_scripts.get()) * ALL_SLOTS_SCRIPT_NS,
+        };
+        let before = std::mem::replace(&mut self.counts, counts);
+        let mut load = Load {
+            rate: counts.commands.saturating_sub(before.commands) as f64 * 1e9 / elapsed_ns,
+            serial: counts.serial_ns.saturating_sub(before.serial_ns) as f64 / elapsed_ns,
+            ..Load::default()
+        };
+        for (shard, before) in node.iter().zip(&mut self.cpu_ns) {
+            let cpu_ns = shard.loop_stats.cpu_ns.get();
+            let cores =
+                cpu_ns.saturating_sub(std::mem::replace(before, cpu_ns)) as f64 / elapsed_ns;
+            load.total += cores;
+            load.busiest = load.busiest.max(cores);
+        }
+        load
+    }
+}

@@ -1,0 +1,252 @@
+//! The node-wide state of a change of the key shards, in one atomic word.
+//!
+//! ```text
+//! Stable --begin--> Draining --all joined, nothing pending--> Switching --the same again--> Stable
+//!    ^------ abort -----+
+//! ```
+//!
+//! Each shard joins a phase once, and adds the changes of its pending work to a common sum: Redis
+//! messages that it has sent, less those that it has received, plus one while it is busy. It reports
+//! messages before they leave, so the sum is only 0 when the whole node is at rest.
+//! `resp_server::rebalance` has a shard's side.
+
+#![forbid(unsafe_code)]
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::SeqCst};
+
+use shards::partition::MAX_SHARDS;
+use shards::time::Nanos;
+
+const SHARD_BITS: u32 = MAX_SHARDS.ilog2() + 1;
+const ATTEMPT_BITS: u32 = 9;
+/// The sum of pending work wraps at about a million, far above what the rings can hold.
+const PENDING_BITS: u32 = u64::BITS - 2 - ATTEMPT_BITS - 3 * SHARD_BITS;
+
+/// The phase of a change of the key shards.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Phase {
+    /// Commands run.
+    Stable,
+    /// New commands are held while earlier ones finish. The change can still be aborted.
+    Draining,
+    /// Keys and waiters travel to their new homes.
+    Switching,
+}
+
+/// A snapshot of [`SharedRebalance`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct RebalanceState {
+    pub(crate) phase: Phase,
+    /// Numbers the attempts, so that late reports about an aborted one are ignored.
+    pub(crate) attempt: u32,
+    /// The number of key shards for the next command. 0 until the first change.
+    pub(crate) key_shards: u16,
+    target: u16,
+    joined: u16,
+    pending: u32,
+}
+
+impl RebalanceState {
+    #[inline]
+    fn decode(mut word: u64) -> Self {
+        let mut take = |bits: u32| {
+            let field = word & ((1 << bits) - 1);
+            word >>= bits;
+            field as u32
+        };
+        Self {
+            phase: match take(2) {
+                0 => Phase::Stable,
+                1 => Phase::Draining,
+                _ => Phase::Switching,
+            },
+            attempt: take(ATTEMPT_BITS),
+            key_shards: take(SHARD_BITS) as u16,
+            target: take(SHARD_BITS) as u16,
+            joined: take(SHARD_BITS) as u16,
+            pending: take(PENDING_BITS),
+        }
+    }
+
+    fn encode(self) -> u64 {
+        let fields = [
+            (self.pending, PENDING_BITS),
+            (self.joined.into(), SHARD_BITS),
+            (self.target.into(), SHARD_BITS),
+            (self.key_shards.into(), SHARD_BITS),
+            (self.attempt, ATTEMPT_BITS),
+            (self.phase as u32, 2),
+        ];
+        fields.iter().fold(0, |word, (field, bits)| word << bits | u64::from(field % (1 << bits)))
+    }
+}
+
+/// A shard's progress in the current phase.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Progress {
+    pub(crate) attempt: u32,
+    /// Whether this is the shard's first report in the phase.
+    pub(crate) joins: bool,
+    /// The wrapping difference to the pending work of its last report in this attempt.
+    pub(crate) pending: u32,
+}
+
+/// Coordinates changes of the key shards between the threads of a node.
+#[derive(Debug, Default)]
+#[repr(align(128))] // read in each turn, and rarely written
+pub(crate) struct SharedRebalance {
+    state: AtomicU64,
+    drain_timeout_ns: AtomicU64,
+    pins: AtomicU32,
+    /// Open connections of cluster ports, which need every shard to own keys.
+    pub(crate) port_clients: AtomicU32,
+    /// Whether a wanted change has failed for so long that clients of cluster ports stop waiting for it.
+    pub(crate) is_overdue: AtomicBool,
+}
+
+impl SharedRebalance {
+    #[inline]
+    pub(crate) fn state(&self) -> RebalanceState {
+        RebalanceState::decode(self.state.load(SeqCst))
+    }
+
+    /// Applies `change` atomically. Returns whether the phase has changed.
+    fn update(&self, change: impl Fn(RebalanceState) -> Option<RebalanceState>) -> bool {
+        let mut phase = Phase::Stable;
+        let before = self.state.fetch_update(SeqCst, SeqCst, |word| {
+            change(RebalanceState::decode(word))
+                .inspect(|new| phase = new.phase)
+                .map(RebalanceState::encode)
+        });
+        before.is_ok_and(|word| RebalanceState::decode(word).phase != phase)
+    }
+
+    /// Begins a change, unless one is in progress. The caller wakes all shards.
+    pub(crate) fn begin(&self, target: u16, drain_timeout: Nanos) {
+        self.drain_timeout_ns.store(drain_timeout.0, SeqCst);
+        self.update(|state| {
+            let (phase, attempt) = (Phase::Draining, state.attempt + 1);
+            let draining =
+                RebalanceState { phase, attempt, target, joined: 0, pending: 0, ..state };
+            (state.phase == Phase::Stable).then_some(draining)
+        });
+    }
+
+    /// How long a shard holds commands before it aborts the current attempt.
+    pub(crate) fn drain_timeout(&self) -> Nanos {
+        Nanos(self.drain_timeout_ns.load(SeqCst))
+    }
+
+    /// Aborts `attempt` if it is still draining. If so, returns `true` and the caller wakes all shards.
+    pub(crate) fn abort(&self, attempt: u32) -> bool {
+        self.update(|state| {
+            let is_draining = (state.phase, state.attempt) == (Phase::Draining, attempt);
+            is_draining.then_some(RebalanceState { phase: Phase::Stable, ..state })
+        })
+    }
+
+    /// Adds the progress of one of `shards` shards. If that ends the phase, returns `true` and the caller
+    /// wakes all shards.
+    pub(crate) fn report(&self, progress: Progress, shards: u16) -> bool {
+        self.update(|mut state| {
+            if state.attempt != progress.attempt || state.phase == Phase::Stable {
+                return None;
+            }
+            state.joined += u16::from(progress.joins);
+            state.pending = state.pending.wrapping_add(progress.pending) % (1 << PENDING_BITS);
+            if state.joined == shards && state.pending == 0 {
+                (state.key_shards, state.joined) = (state.target, 0);
+                state.phase = match state.phase {
+                    Phase::Draining => Phase::Switching,
+                    _ => Phase::Stable,
+                };
+            }
+            Some(state)
+        })
+    }
+
+    /// Whether a [`KeyShardPin`] exists. A shard that sees one while draining aborts the change.
+    pub(crate) fn is_pinned(&self) -> bool {
+        self.pins.load(SeqCst) > 0
+    }
+
+    /// Prevents changes without waiting: aborts one that drains, and adopts the result of one that switches.
+    pub(crate) fn pin(self: &Arc<Self>) -> KeyShardPin {
+        self.pins.fetch_add(1, SeqCst);
+        // Shards notice the abort when they are woken for the pinned work, or at their deadline.
+        self.abort(self.state().attempt);
+        KeyShardPin { key_shards: self.state().key_shards, shared: self.clone() }
+    }
+}
+
+/// Keeps the number of key shards constant while another thread has work for specific shards.
+#[derive(Debug)]
+pub(crate) struct KeyShardPin {
+    /// See [`RebalanceState::key_shards`].
+    pub(crate) key_shards: u16,
+    shared: Arc<SharedRebalance>,
+}
+
+impl Drop for KeyShardPin {
+    fn drop(&mut self) {
+        self.shared.pins.fetch_sub(1, SeqCst);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn report(shared: &SharedRebalance, joins: bool, pending: i32) -> Phase {
+        let progress = Progress { attempt: shared.state().attempt, joins, pending: pending as u32 };
+        let before = shared.state().phase;
+        assert_eq!(shared.report(progress, 2), shared.state().phase != before);
+        shared.state().phase
+    }
+
+    fn draining(target: u16) -> Arc<SharedRebalance> {
+        let shared = Arc::<SharedRebalance>::default();
+        shared.begin(target, Nanos::MILLISECOND);
+        shared
+    }
+
+    #[test]
+    fn a_phase_ends_when_all_have_joined_and_nothing_is_pending() {
+        let shared = draining(MAX_SHARDS);
+        assert_eq!(report(&shared, true, -7), Phase::Draining);
+        assert_eq!(report(&shared, true, 9), Phase::Draining, "two messages are in flight");
+        assert_eq!(shared.state().key_shards, 0);
+        assert_eq!(report(&shared, false, -2), Phase::Switching);
+        assert_eq!(report(&shared, true, 0), Phase::Switching, "one shard has not switched");
+        assert_eq!(report(&shared, true, 1), Phase::Switching);
+        assert_eq!(report(&shared, false, -1), Phase::Stable);
+        assert_eq!(shared.state().key_shards, MAX_SHARDS);
+    }
+
+    #[test]
+    fn reports_about_an_aborted_attempt_are_ignored() {
+        let shared = draining(2);
+        for _ in 0..1_000 {
+            let attempt = shared.state().attempt;
+            report(&shared, true, 0);
+            assert!(shared.abort(attempt));
+            shared.begin(2, Nanos::MILLISECOND);
+            assert!(!shared.report(Progress { attempt, joins: true, pending: 0 }, 1));
+            assert!(!shared.abort(attempt));
+        }
+    }
+
+    #[test]
+    fn a_pin_aborts_a_drain_and_adopts_a_switch() {
+        let shared = draining(2);
+        assert_eq!((shared.pin().key_shards, shared.state().phase), (0, Phase::Stable));
+        assert!(!shared.is_pinned());
+        shared.begin(2, Nanos::MILLISECOND);
+        report(&shared, true, 0);
+        report(&shared, true, 0);
+        let pin = shared.pin();
+        assert_eq!((pin.key_shards, shared.state().phase), (2, Phase::Switching));
+        assert!(shared.is_pinned());
+    }
+}

@@ -1,0 +1,148 @@
+//! The scaler against modelled workloads.
+
+use super::*;
+
+const WINDOW: Nanos = Nanos(Nanos::SECOND.0 / 4);
+const MINUTE: usize = 240;
+const FLOOD: f64 = 1e9;
+
+/// Commands per second that a node carries with these numbers of key and connection shards.
+type Capacity = fn(f64, f64) -> f64;
+
+/// Commands with one key in deep pipelines: only key shards help.
+const PIPELINES: Capacity = |keys, _| 100.0 * keys;
+/// Commands with many keys: sockets take most of the time, and several key shards add round trips.
+const MULTI_KEY: Capacity =
+    |keys, connections| if keys > 1.0 { 60.0 } else { 100.0 * connections.min(4.0) };
+/// The clients are the bottleneck.
+const NO_GAIN: Capacity = |_, connections| 101.0 - connections;
+
+struct Node {
+    scaler: Scaler,
+    now: Nanos,
+    serial: f64,
+}
+
+impl Node {
+    /// A node whose key shards range from 1 to `max_key_shards`.
+    fn new(max_key_shards: u16, shards: u16) -> Self {
+        let min = Level { key_shards: 1, connection_shards: 1 };
+        let max = Level { key_shards: max_key_shards, connection_shards: shards };
+        Self { scaler: Scaler::new(Bounds { min, max }), now: Nanos(0), serial: 0.0 }
+    }
+
+    /// Offers `demand`, and returns the key and connection shards after each window.
+    fn run(&mut self, windows: usize, demand: f64, capacity: Capacity) -> Vec<(u16, u16)> {
+        let window = |_| {
+            let Level { key_shards, connection_shards } = self.scaler.level();
+            let capacity = capacity(key_shards.into(), connection_shards.into());
+            let rate = demand.min(capacity);
+            let busiest = rate / capacity;
+            let total = busiest * f64::from(connection_shards);
+            self.now = self.now.after(WINDOW);
+            self.scaler.observe(Load { rate, busiest, total, serial: self.serial }, self.now);
+            (self.scaler.level().key_shards, self.scaler.level().connection_shards)
+        };
+        (0..windows).map(window).collect()
+    }
+}
+
+fn steps(mut levels: Vec<(u16, u16)>) -> Vec<(u16, u16)> {
+    levels.dedup();
+    levels
+}
+
+#[test]
+fn one_shard_serves_while_it_keeps_up() {
+    let mut node = Node::new(8, 8);
+    for _ in 0..10 {
+        assert_eq!(node.run(1, FLOOD, PIPELINES), [(1, 1)], "a burst of one window");
+        assert_eq!(node.run(3, 80.0, PIPELINES), [(1, 1); 3]);
+    }
+}
+
+#[test]
+fn key_shards_follow_the_load_up_and_down() {
+    let mut node = Node::new(8, 8);
+    assert_eq!(steps(node.run(6, FLOOD, PIPELINES)), [(1, 1), (2, 2), (4, 4), (8, 8)]);
+    assert_eq!(steps(node.run(10 * MINUTE, FLOOD, PIPELINES)), [(8, 8)]);
+    assert_eq!(steps(node.run(MINUTE, 300.0, PIPELINES)), [(8, 8), (4, 4)]);
+    assert_eq!(node.run(1, 10.0, PIPELINES), [(1, 1)]);
+}
+
+#[test]
+fn key_shards_divide_the_shards() {
+    for (shards, expected) in [(7, &[1, 7][..]), (12, &[1, 2, 4, 12]), (18, &[1, 2, 6, 18])] {
+        let levels = steps(Node::new(shards, shards).run(20, FLOOD, PIPELINES));
+        assert_eq!(levels.iter().map(|level| level.0).collect::<Vec<_>>(), expected);
+    }
+}
+
+#[test]
+fn connections_spread_alone_if_more_key_shards_are_slower() {
+    let levels = Node::new(8, 8).run(10 * MINUTE, FLOOD, MULTI_KEY);
+    assert_eq!(steps(levels.clone())[..5], [(1, 1), (2, 2), (1, 1), (1, 2), (1, 4)]);
+    assert!(levels.iter().filter(|level| **level != (1, 4)).count() <= 50, "2 % of the time");
+}
+
+#[test]
+fn fixed_key_shards_stay() {
+    let levels = Node::new(1, 8).run(MINUTE, FLOOD, |_, connections| 100.0 * connections);
+    assert_eq!(steps(levels), [(1, 1), (1, 2), (1, 4), (1, 8)]);
+}
+
+#[test]
+fn all_shards_are_tried_if_two_gain_too_little() {
+    let levels = Node::new(16, 16).run(MINUTE, FLOOD, |keys, _| (50.0 * keys).max(100.0));
+    assert_eq!(steps(levels), [(1, 1), (2, 2), (1, 1), (1, 2), (1, 1), (16, 16)]);
+}
+
+#[test]
+fn trials_without_a_gain_are_undone_and_become_rare() {
+    let mut node = Node::new(8, 8);
+    let levels = node.run(10 * MINUTE, FLOOD, NO_GAIN);
+    assert!(levels.iter().filter(|level| **level != (1, 1)).count() <= 42, "in ten minutes");
+    node.run(1, 10.0, PIPELINES);
+    assert_eq!(node.run(2, FLOOD, PIPELINES), [(1, 1), (2, 2)], "a quiet window ends the delay");
+}
+
+#[test]
+fn a_gain_that_does_not_last_is_undone() {
+    let mut node = Node::new(8, 8);
+    assert_eq!(steps(node.run(4, 150.0, PIPELINES)), [(1, 1), (2, 2)]);
+    assert_eq!(steps(node.run(MINUTE, 80.0, |_, _| 100.0)), [(2, 2), (1, 1)]);
+}
+
+#[test]
+fn scripts_for_all_slots_keep_the_keys_together() {
+    let mut node = Node::new(8, 8);
+    node.run(MINUTE, FLOOD, PIPELINES);
+    node.serial = 0.5;
+    let levels = node.run(10 * MINUTE, FLOOD, |keys, _| if keys > 1.0 { 20.0 } else { 100.0 });
+    assert!(levels[4..].iter().all(|level| level.0 == 1), "{:?}", steps(levels));
+}
+
+#[test]
+fn another_workload_gets_its_own_trial() {
+    let mut node = Node::new(2, 2);
+    assert_eq!(node.run(MINUTE, FLOOD, PIPELINES).last(), Some(&(2, 2)));
+    // Much faster than the earlier workload at any level, but fastest on one shard.
+    let levels = node.run(MINUTE, FLOOD, |_, connections| 2_000.0 / connections);
+    assert!(levels.iter().filter(|level| **level != (1, 1)).count() <= 15);
+}
+
+#[test]
+fn a_proxy_that_saturates_a_shard_causes_no_trial() {
+    assert_eq!(steps(Node::new(8, 8).run(MINUTE, FLOOD, |_, _| 1.0)), [(1, 1)]);
+}
+
+#[test]
+fn alternating_loads_cause_a_bounded_number_of_changes() {
+    let mut node = Node::new(8, 8);
+    let mut levels = Vec::new();
+    for workload in [PIPELINES, MULTI_KEY, NO_GAIN].into_iter().cycle().take(30) {
+        levels.extend(node.run(MINUTE / 3, FLOOD, workload));
+    }
+    let changes = steps(levels).len();
+    assert!(changes <= 300, "{changes} changes in ten minutes");
+}

@@ -1,0 +1,106 @@
+//! What a shard gives up and receives when the number of key shards changes.
+//!
+//! Keys, watches and leases go from their old home to the new one. Subscriptions are announced again
+//! by the subscriber's shard, so that a later unsubscribe cannot overtake them.
+
+#![forbid(unsafe_code)]
+
+use std::collections::BTreeMap;
+
+use super::{Args, CommandSpec, Group, RequestPolicy, Shard, resolve};
+use crate::ids::ShardId;
+use crate::partition::Partition;
+use crate::pubsub::{Subscriber, Topic};
+use crate::session::{ServerMode, Session};
+use crate::slot::slot_of;
+use crate::store::MovedSlots;
+
+/// The state that one shard sends to another during a change of the key shards.
+#[derive(Debug, Default)]
+pub struct Handover {
+    slots: Option<MovedSlots>,
+    subscriptions: Vec<(Topic, Box<[u8]>, Subscriber)>,
+}
+
+impl Shard {
+    /// Routes by a new number of key shards, which must divide the number of shards. Returns the state
+    /// for other shards. No command may run until all shards have done this and taken over their part.
+    pub fn change_key_shards(&mut self, key_shards: u16) -> BTreeMap<ShardId, Handover> {
+        let (old, new) = (self.partition, self.partition.with_key_shards(key_shards));
+        assert!(new.shards().is_multiple_of(new.key_shards()), "homes own whole partitions");
+        self.partition = new;
+        let (own, mut handovers) = (old.slots(self.id), BTreeMap::<_, Handover>::new());
+        for home in (0..new.key_shards()).map(ShardId).filter(|home| *home != self.id) {
+            let theirs = new.slots(home);
+            let slots = *own.start().max(theirs.start())..=*own.end().min(theirs.end());
+            if !slots.is_empty() {
+                handovers.entry(home).or_default().slots = Some(self.store.hand_over(&slots));
+            }
+        }
+        self.store.set_own_slots(new.slots(self.id));
+        self.move_subscriptions(old, &mut handovers);
+        self.stats.key_shards.set((self.id.0 < new.key_shards()).into());
+        // Before the receivers count the same memory, which would make them evict.
+        self.publish_memory_usage();
+        handovers
+    }
+
+    fn move_subscriptions(&mut self, old: Partition, handovers: &mut BTreeMap<ShardId, Handover>) {
+        let (me, new) = (self.id, self.partition);
+        self.subscriptions.retain(|topic, name, subscribers| {
+            let slot = slot_of(name);
+            let home = new.home(slot);
+            if home == old.home(slot) || home == me || topic.is_known_everywhere(name) {
+                return;
+            }
+            subscribers.retain(|subscriber| subscriber.shard == me);
+            let own = subscribers.iter().map(|subscriber| (topic, name.into(), *subscriber));
+            handovers.entry(home).or_default().subscriptions.extend(own);
+        });
+    }
+
+    /// Takes the state that another shard has given up.
+    pub fn take_over(&mut self, Handover { slots, subscriptions }: Handover) {
+        slots.into_iter().for_each(|slots| self.store.take_over(slots));
+        for (topic, name, subscriber) in subscriptions {
+            self.subscriptions.add(topic, &name, subscriber);
+        }
+        self.publish_memory_usage();
+    }
+
+    /// Whether Redis connections may move between the shards.
+    #[inline]
+    pub fn moves_connections(&self) -> bool {
+        self.settings.moves_keys || !self.partition.is_spread()
+    }
+
+    /// The assignment of slots to cluster ports. It never changes, since clients cache it.
+    #[inline]
+    pub fn port_partition(&self) -> Partition {
+        if self.settings.moves_keys { self.partition.spread() } else { self.partition }
+    }
+
+    /// Whether a client uses a cluster port while the shards do not own the slots of their ports. Its
+    /// commands with keys are then forwarded like those of the standalone port.
+    #[inline]
+    pub fn is_displaced(&self, session: &Session) -> bool {
+        session.mode == ServerMode::Cluster && self.partition != self.port_partition()
+    }
+}
+
+/// Whether a command on a cluster port concerns all keys of the port, so that it cannot be forwarded.
+pub fn needs_port_slots(session: &Session, spec: &'static CommandSpec, args: &Args<'_>) -> bool {
+    let covers_port = |spec: &CommandSpec| match spec.request_policy {
+        RequestPolicy::Cursor => true,
+        RequestPolicy::AllShards(response) => {
+            response.is_for_key_shards() && spec.group != Group::PubSub
+        }
+        _ => matches!(
+            spec.name,
+            "sync" | "cl.export" | "cluster|countkeysinslot" | "cluster|getkeysinslot"
+        ),
+    };
+    let mut queue = session.transaction.iter().flat_map(|transaction| &transaction.queue);
+    covers_port(resolve(spec, args))
+        || spec.request_policy == RequestPolicy::Exec && queue.any(|(spec, _)| covers_port(spec))
+}

@@ -1,0 +1,158 @@
+//! One logical database of a store, divided into the partitions that can move between shards.
+
+#![forbid(unsafe_code)]
+
+use std::cell::Cell;
+use std::ops::Range;
+use std::rc::Rc;
+
+use crate::ids::{SLOTS, ShardId, SlotId};
+use crate::partition::Partition;
+
+use super::Key;
+use super::db::Db;
+use super::index::Index;
+use super::memory::Memory;
+
+/// The numbers of keys of a database.
+#[derive(Debug, Default)]
+pub(super) struct KeyCounts {
+    keys: Cell<usize>,
+    expiring: Cell<usize>,
+}
+
+impl KeyCounts {
+    #[inline]
+    pub(super) fn add(&self, keys: isize, expiring: isize) {
+        self.keys.set(self.keys.get().wrapping_add_signed(keys));
+        self.expiring.set(self.expiring.get().wrapping_add_signed(expiring));
+    }
+}
+
+/// The keys and values of one logical database on one shard.
+pub(super) struct Database {
+    /// Maps slots to the indexes of `partitions`.
+    layout: Partition,
+    /// `None` for the partitions of other shards. Empty if the store's slots never move.
+    partitions: Vec<Option<Box<Db>>>,
+    /// Without partitions, all keys. Otherwise only those that one command has borrowed from other shards.
+    other: Db,
+    totals: Rc<KeyCounts>,
+}
+
+impl Database {
+    /// Creates a database without partitions.
+    pub(super) fn new(memory: &Rc<Memory>) -> Self {
+        let totals = Rc::<KeyCounts>::default();
+        let other = Db::new(Index::new(0..SLOTS, memory.clone()), memory.clone(), totals.clone());
+        Self { layout: Partition::SINGLE, partitions: Vec::new(), other, totals }
+    }
+
+    /// Creates a database with one partition for each shard of `layout`. It has those that `owns` accepts.
+    pub(super) fn partitioned(
+        memory: &Rc<Memory>,
+        layout: Partition,
+        owns: impl Fn(u16) -> bool,
+    ) -> Self {
+        let totals = Rc::<KeyCounts>::default();
+        let db = |index| Db::new(index, memory.clone(), totals.clone());
+        let partition = |number| {
+            let slots = layout.slots(ShardId(number));
+            let slots = slots.start().get()..slots.end().get() + 1;
+            Box::new(db(Index::new(slots, memory.clone())))
+        };
+        let partitions = (0..layout.shards()).map(|n| owns(n).then(|| partition(n))).collect();
+        Self { layout, partitions, other: db(Index::unordered(memory.clone())), totals }
+    }
+
+    /// Creates an empty database with the same partitions.
+    pub(super) fn emptied(&self) -> Self {
+        match self.partitions.is_empty() {
+            true => Self::new(&self.other.memory),
+            false => Self::partitioned(&self.other.memory, self.layout, |number| {
+                self.partitions[usize::from(number)].is_some()
+            }),
+        }
+    }
+
+    /// The part that has the keys of `slot`.
+    #[inline]
+    pub(super) fn part(&self, slot: SlotId) -> &Db {
+        match self.partitions.get(usize::from(self.layout.home(slot).0)) {
+            Some(Some(partition)) => partition,
+            _ => &self.other,
+        }
+    }
+
+    /// See [`Database::part`].
+    #[inline]
+    pub(super) fn part_mut(&mut self, slot: SlotId) -> &mut Db {
+        match self.partitions.get_mut(usize::from(self.layout.home(slot).0)) {
+            Some(Some(partition)) => partition,
+            _ => &mut self.other,
+        }
+    }
+
+    pub(super) fn parts(&self) -> impl Iterator<Item = &Db> {
+        self.partitions.iter().flatten().map(|it| &**it).chain([&self.other])
+    }
+
+    pub(super) fn parts_mut(&mut self) -> impl Iterator<Item = &mut Db> {
+        self.partitions.iter_mut().flatten().map(|it| &mut **it).chain([&mut self.other])
+    }
+
+    pub(super) fn into_parts(self) -> impl Iterator<Item = Db> {
+        self.partitions.into_iter().flatten().map(|it| *it).chain([self.other])
+    }
+
+    /// Whether there is such a key, expired or not.
+    pub(super) fn contains(&self, key: Key<'_>) -> bool {
+        self.part(key.at.slot).contains(key)
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.totals.keys.get()
+    }
+
+    pub(super) fn expires(&self) -> usize {
+        self.totals.expiring.get()
+    }
+
+    /// The first slot from `from` on that has keys, or the number of slots.
+    pub(super) fn next_occupied(&self, from: u16) -> u16 {
+        let next = |db: &Db| if db.len() == 0 { SLOTS } else { db.next_occupied(from) };
+        let first = self.layout.home(SlotId::new(from).unwrap_or(SlotId::LAST));
+        let mut parts = self.partitions.iter().skip(first.0.into()).flatten().map(|it| next(it));
+        parts.find(|slot| *slot < SLOTS).unwrap_or_else(|| next(&self.other))
+    }
+
+    /// The slot of the key at `rank`, in an order that is stable while no key changes.
+    pub(super) fn slot_at_rank(&self, mut rank: usize) -> Option<SlotId> {
+        for part in self.parts() {
+            match rank.checked_sub(part.len()) {
+                Some(rest) => rank = rest,
+                None => return part.index.slot_at_rank(rank),
+            }
+        }
+        None
+    }
+
+    /// Removes the partitions that lie within `slots`, and charges them to `memory`.
+    #[expect(clippy::vec_box, reason = "a partition travels as the box that it is kept in")]
+    pub(super) fn take(&mut self, slots: &Range<u16>, memory: &Rc<Memory>) -> Vec<Box<Db>> {
+        let totals = Rc::default();
+        let is_within = |db: &mut Box<Db>| slots.contains(&db.index.slots().start);
+        let mut taken: Vec<_> =
+            self.partitions.iter_mut().filter_map(|it| it.take_if(is_within)).collect();
+        taken.iter_mut().for_each(|db| db.rebind(memory, &totals));
+        taken
+    }
+
+    /// Adds a partition that another store has given up.
+    pub(super) fn insert(&mut self, mut partition: Box<Db>) {
+        let first = SlotId::new(partition.index.slots().start).expect("a partition has slots");
+        partition.rebind(&self.other.memory, &self.totals);
+        let previous = self.partitions[usize::from(self.layout.home(first).0)].replace(partition);
+        assert!(previous.is_none(), "a partition has one owner");
+    }
+}

@@ -1,0 +1,102 @@
+//! Passes ranges of slots from one store to another, without copying keys or values.
+//!
+//! Unsafe because a partition refers to its memory counters through `Rc`, and changes its thread.
+
+#![allow(unsafe_code)]
+
+use std::fmt;
+use std::rc::Rc;
+
+use crate::fetch_leases::MovedLease;
+use crate::ids::{DbId, ShardId, SlotId};
+use crate::journal::SlotRange;
+use crate::partition::Partition;
+use crate::time::UnixMs;
+use crate::watch::MovedWatch;
+
+use super::database::Database;
+use super::db::Db;
+use super::expiry::evict::EvictionPool;
+use super::{Object, ScanCursor, Store};
+
+/// The partitions of each database, between two stores.
+#[expect(clippy::vec_box, reason = "a partition travels as the box that it is kept in")]
+struct Partitions(Vec<Vec<Box<Db>>>);
+
+// SAFETY: `Db::rebind` has replaced every `Rc` in the partitions with counters that only these
+// partitions refer to. A slab is the sole owner of its mappings. Stored blobs are never imported ones,
+// so they are counted atomically, and collections are `Send`.
+unsafe impl Send for Partitions {}
+
+const _: () = {
+    const fn travels<T: Send>() {}
+    travels::<Object>();
+    travels::<MovedSlots>();
+};
+
+/// The keys of a range of slots with their expiry timers, watches and leases, owned by no store.
+pub struct MovedSlots {
+    partitions: Partitions,
+    expiries: Vec<(DbId, SlotId, UnixMs)>,
+    watches: Vec<MovedWatch>,
+    leases: Vec<MovedLease>,
+}
+
+impl fmt::Debug for MovedSlots {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("MovedSlots")
+    }
+}
+
+impl Store {
+    /// Divides an empty store into one partition for each shard of `layout`. It owns that of `shard`.
+    pub fn divide(&mut self, layout: Partition, shard: ShardId) {
+        assert!(self.dbs.iter().all(|db| db.len() == 0), "the store is empty");
+        let empty = || Database::partitioned(&self.memory, layout, |number| number == shard.0);
+        self.dbs.fill_with(empty);
+        self.own_slots = layout.slots(shard);
+    }
+
+    /// The slots whose changes the store records.
+    pub fn own_slots(&self) -> SlotRange {
+        self.own_slots.clone()
+    }
+
+    /// See [`Store::own_slots`].
+    pub(crate) fn set_own_slots(&mut self, slots: SlotRange) {
+        self.own_slots = slots;
+    }
+
+    /// Gives up `slots`, which consist of whole partitions. No command or dump may be using them.
+    pub fn hand_over(&mut self, slots: &SlotRange) -> MovedSlots {
+        debug_assert!(self.dumps.is_empty() && self.pins.is_empty(), "the slots are unused");
+        let numbers = slots.start().get()..slots.end().get() + 1;
+        let hashes =
+            ScanCursor::of_slot(*slots.start()).0..ScanCursor::within(*slots.end(), 1, 1).0;
+        let memory = Rc::default();
+        let partitions = self.dbs.iter_mut().map(|db| db.take(&numbers, &memory)).collect();
+        self.eviction_pool = EvictionPool::default();
+        self.memory.note_move();
+        MovedSlots {
+            partitions: Partitions(partitions),
+            expiries: self.active_expiry.take(slots),
+            watches: self.watches.take(&hashes),
+            leases: self.refreshes.hand_over(&hashes),
+        }
+    }
+
+    /// Takes the slots that another store has given up.
+    pub fn take_over(&mut self, moved: MovedSlots) {
+        let MovedSlots { partitions, expiries, watches, leases } = moved;
+        for (db, partitions) in self.dbs.iter_mut().zip(partitions.0) {
+            partitions.into_iter().for_each(|partition| db.insert(partition));
+        }
+        self.memory.note_move();
+        expiries.into_iter().for_each(|(db, slot, at)| self.active_expiry.expect(db, slot, at));
+        watches.into_iter().for_each(|watch| self.watches.insert(watch));
+        leases.into_iter().for_each(|lease| self.refreshes.take_over(lease));
+    }
+}
+
+#[cfg(test)]
+mod tests;
