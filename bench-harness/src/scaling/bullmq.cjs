@@ -1,5 +1,6 @@
-// Adds and processes jobs on four queues without hash tags, and prints how many were completed and
-// in how many seconds. Usage: node bullmq.cjs PORT MILLISECONDS
+// Adds and processes jobs on four queues without hash tags, and prints how many were completed, in
+// how many seconds, and the CPU seconds of this process.
+// Usage: node bullmq.cjs PORT MILLISECONDS
 const { Queue, Worker } = require("bullmq");
 
 const QUEUES = 4;
@@ -25,6 +26,7 @@ async function main(port, duration) {
   }
   await Promise.all(workers.map((worker) => worker.waitUntilReady()));
   const start = performance.now();
+  const cpuAtStart = process.cpuUsage();
   const unfinished = () => added - completed;
   const producers = Array.from({ length: PRODUCERS }, async (_, n) => {
     while (performance.now() - start < duration) {
@@ -39,7 +41,8 @@ async function main(port, duration) {
   while (unfinished() > 0) {
     await sleep(1);
   }
-  console.log(completed, (performance.now() - start) / 1000);
+  const cpu = process.cpuUsage(cpuAtStart);
+  console.log(`${completed} ${(performance.now() - start) / 1e3} ${(cpu.user + cpu.system) / 1e6}`);
   process.exit(0);
 }
 

@@ -54,8 +54,9 @@ pub(super) fn has_bullmq() -> bool {
     node.status().is_ok_and(|status| status.success())
 }
 
-/// Runs BullMQ for `duration`, and returns the number of completed jobs and the seconds they took.
-pub(super) fn run_bullmq(port: u16, duration: Nanos) -> io::Result<(f64, f64)> {
+/// Runs BullMQ for `duration`, and returns the number of completed jobs, the seconds they took, and
+/// the seconds for which the client was busy.
+pub(super) fn run_bullmq(port: u16, duration: Nanos) -> io::Result<[f64; 3]> {
     // With `-e`, modules are resolved from the current directory. The script reads its arguments
     // from where they would be after a file name.
     let output = Command::new("node")
@@ -64,8 +65,9 @@ pub(super) fn run_bullmq(port: u16, duration: Nanos) -> io::Result<(f64, f64)> {
         .stdin(Stdio::null())
         .output()?;
     let text = String::from_utf8_lossy(&output.stdout);
-    let mut numbers = text.split_whitespace().map(|number| number.parse().ok());
-    let result = numbers.next().flatten().zip(numbers.next().flatten());
+    let numbers: Option<Vec<f64>> =
+        text.split_whitespace().map(|number| number.parse().ok()).collect();
+    let result = numbers.and_then(|numbers| numbers.try_into().ok());
     result
         .ok_or_else(|| io::Error::other(String::from_utf8_lossy(&output.stderr).trim().to_owned()))
 }

@@ -130,9 +130,16 @@ impl Experiment {
             // Valkey's I/O threads spin, so more of them than cores would be no fair comparison.
             let max =
                 if server.product == Product::Redis { self.server_cores.len() } else { usize::MAX };
-            points.extend(self.threads.iter().filter(|threads| **threads <= max).map(|&threads| {
-                Point { server: server.label.clone(), series, threads, samples: Vec::new() }
-            }));
+            points.extend(
+                self.threads.iter().filter(|threads| **threads <= max.max(self.threads[0])).map(
+                    |&threads| Point {
+                        server: server.label.clone(),
+                        series,
+                        threads,
+                        samples: Vec::new(),
+                    },
+                ),
+            );
         }
         let count = points.len();
         for n in (0..self.rounds as usize).flat_map(|round| round_order(count, round)) {
@@ -200,9 +207,9 @@ impl Experiment {
 fn run_load(plan: &Plan, kind: Kind, interrupt: &Interrupt) -> Result<Completed, String> {
     let done = if kind == Kind::BullMq {
         let (port, duration) = (plan.target.address.port(), plan.warmup.after(plan.duration));
-        let (jobs, seconds) =
+        let [jobs, seconds, cpu_seconds] =
             clients::run_bullmq(port, duration).map_err(|error| format!("BullMQ: {error}"))?;
-        Completed { requests: jobs, rate: jobs / seconds, load_busy: 0.0 }
+        Completed { requests: jobs, rate: jobs / seconds, load_busy: cpu_seconds / seconds }
     } else {
         let outcome = run::run(plan, None, interrupt, true)?;
         let warnings = verdict::warnings(&plan.pace, &outcome);

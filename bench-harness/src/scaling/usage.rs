@@ -60,7 +60,11 @@ impl Counters {
         };
         let sum = |name| fold(name, |a, b| a + b);
         Some(Self {
-            messages: sum("corelane_mesh_requests_total")? + sum("corelane_mesh_messages_total")?,
+            // A node with one shard lacks these two.
+            messages: ["corelane_mesh_requests_total", "corelane_mesh_messages_total"]
+                .into_iter()
+                .filter_map(sum)
+                .sum(),
             locked_ns: fold("corelane_all_slots_locked_ns_total", f64::max)?,
             key_shards: sum("corelane_key_shards")?,
         })
