@@ -87,14 +87,14 @@ impl Change {
                 model.apply(cluster);
             }
             Change::EditPolicy => {
-                model.edition += 1;
+                model.edits += 1;
                 model.apply(cluster);
             }
             Change::Rollback => {
                 let revision = cluster.json(machine, &["status"])["revision"].to_string();
-                model.edition += 1;
+                model.edits += 1;
                 model.apply(cluster);
-                model.edition -= 1;
+                model.edits -= 1;
                 cluster.command_until(machine, &["rollback", &revision], "", |_| false);
             }
         }

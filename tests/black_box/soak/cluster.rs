@@ -13,7 +13,7 @@ use support::upgrade::Installation;
 use support::{Client, Node, Options, eventually, http};
 
 use super::TIMEOUT;
-use crate::control::control_plane::{in_role, token};
+use crate::control::control_plane::in_role;
 
 pub(super) const MIN_NODES: usize = 3;
 pub(super) const MAX_NODES: usize = 5;
@@ -118,7 +118,12 @@ impl Cluster {
             ("--http", HTTP.to_string()),
             ("--admin", ADMIN.to_string()),
         ];
-        flags.extend(self.members().next().map(|other| ("--join", self.on(other, token))));
+        // Only voters create tokens.
+        let invite = |other| self.machines.on(other, || run_with(ADMIN, &["cluster", "token"], ""));
+        let invitation = self.members().map(invite).find(|message| message.good);
+        assert_eq!(invitation.is_some(), self.size() > 0, "a member creates a token");
+        let token = invitation.and_then(|it| it.out.split_whitespace().last().map(str::to_owned));
+        flags.extend(token.map(|token| ("--join", token)));
         let options = installation.options(Options::default().arg("--worker"));
         let options =
             flags.into_iter().fold(options, |all, (flag, value)| all.arg(flag).arg(value));
@@ -168,9 +173,12 @@ impl Cluster {
         let peer = format!("{}:7900", address(machine));
         let mut nodes = status["nodes"].as_array().expect("nodes").iter();
         let name = nodes.find(|node| node["address"] == *peer).expect("the node")["name"].as_str();
-        let member = self.members[machine].take().filter(|_| !is_lost);
+        let mut member = self.members[machine].take();
+        if is_lost {
+            drop(member.take()); // kills the node
+        }
         let other = self.members().next().expect("another member");
-        let args = ["cluster", "remove", name.expect("a number")];
+        let args = ["cluster", "remove", name.expect("a name")];
         self.command_until(other, &args, "", |message| message.err.contains("there is no node"));
         drop(member);
     }
@@ -181,14 +189,17 @@ impl Cluster {
         eventually("all nodes serve the newest revision", TIMEOUT, || {
             let status = self.json(first, &["status"]);
             let nodes = status["nodes"].as_array().expect("nodes");
-            in_role(&status, &["leader", "voter"]).len() == MIN_NODES
+            let (voters, job_voters) =
+                (in_role(&status, &["leader", "voter"]), &status["scheduler"]["voters"]);
+            voters.len() == MIN_NODES
+                && *job_voters.to_string() == format!("[{}]", voters.join(","))
                 && nodes.len() == self.size()
                 && nodes
                     .iter()
                     .all(|it| it["serves"] == status["revision"] && it["silent"].is_null())
         });
         let is_in_sync = |node: &Node| {
-            http::get(ADMIN, "/readyz/cache").0 == 200
+            http::get(ADMIN, "/readyz/sync").0 == 200
                 && counter(node, "corelane_replication_in_sync_copies", &[]) == 1 + replicas as u64
         };
         eventually("all copies are in sync", TIMEOUT, || {

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use serde_json::{Value, json};
-use support::http_client::HttpClient;
+use support::http_client::{HttpClient, content};
 use support::http_node::manifests;
 use support::{Client, Node, eventually};
 
@@ -13,12 +13,13 @@ use crate::cache::replication::try_call;
 
 /// The keys and users of this many steps exist. Older ones have been deleted.
 const LIVE_STEPS: usize = 2;
+const SPLICED_PATH: &str = "/bytes/600000";
 
 pub(super) struct Model {
     backend: SocketAddr,
     pub(super) replicas: usize,
     /// Number of policy edits. It decides the quota's rate and a response header.
-    pub(super) edition: u64,
+    pub(super) edits: u64,
     steps: usize,
     quota_used: u64,
     /// The IDs of the runs that have succeeded.
@@ -27,20 +28,20 @@ pub(super) struct Model {
 
 impl Model {
     pub(super) fn new(backend: SocketAddr) -> Self {
-        Self { backend, replicas: 2, edition: 0, steps: 0, quota_used: 0, runs: Vec::new() }
+        Self { backend, replicas: 2, edits: 0, steps: 0, quota_used: 0, runs: Vec::new() }
     }
 
     fn rate(&self) -> u64 {
-        1_000_000 + self.edition % 3 * 1_000
+        1_000_000 + self.edits % 3 * 1_000
     }
 
     /// Applies the model's configuration.
     pub(super) fn apply(&self, cluster: &Cluster) {
-        let Self { edition, replicas, .. } = self;
+        let Self { edits, replicas, .. } = self;
         let rate = self.rate();
         let rule = format!(
             "    filters: [{{type: ResponseHeaderModifier, responseHeaderModifier: \
-             {{set: [{{name: X-Edition, value: '{edition}'}}]}}}}]\n"
+             {{set: [{{name: X-Edits, value: '{edits}'}}]}}}}]\n"
         );
         let more = format!(
             "apiVersion: corelane.dev/v1\nkind: Keyspace\nmetadata: {{name: default}}\n\
@@ -81,13 +82,9 @@ impl Model {
 
     pub(super) fn check(&mut self, cluster: &Cluster, machine: usize) {
         cluster.on(machine, |_| self.check_cache());
-        let response = cluster.on(machine, |_| HttpClient::connect(HTTP).get("/bytes/1"));
-        assert_eq!(
-            response.field("x-edition"),
-            Some(&*self.edition.to_string()),
-            "{}",
-            response.head
-        );
+        let response = cluster.on(machine, |_| HttpClient::connect(HTTP).get(SPLICED_PATH));
+        assert!(response.body == content(SPLICED_PATH, 600_000), "{}", response.head);
+        assert_eq!(response.field("x-edits"), Some(&*self.edits.to_string()), "{}", response.head);
         let runs = succeeded_runs(cluster, machine);
         assert!(
             self.runs.iter().all(|run| runs.contains(run)),
