@@ -48,4 +48,5 @@ fn sync_fault(source: &dyn Source, control: &ControlPlane) -> Option<&'static st
     cache_fault(source, control)
         .or_else(|| node_fault(source, control))
         .or_else(|| source.sync_fault())
+        .or_else(|| control.awaits_voters().then_some("waiting until all voters are present"))
 }

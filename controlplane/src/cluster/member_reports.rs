@@ -9,6 +9,7 @@ use raft::{GroupStatus, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
+use super::AUTOMATIC_VOTERS;
 use super::NodeStatus;
 use super::detector::Detector;
 use crate::instance_guard::{InstanceGuard, Verdict};
@@ -186,19 +187,16 @@ pub(super) fn voters_wanted(
     group: &GroupStatus,
     is_here: impl Fn(NodeId) -> bool,
 ) -> Option<std::collections::BTreeSet<NodeId>> {
-    /// Number of nodes that become voters automatically. Three tolerate one failure; more need
-    /// `cluster promote`.
-    const WANTED: usize = 3;
     /// Maximum log entries that a new voter may lack, since it would delay commits.
     const BEHIND: u64 = 100;
     let is_ready = |node: &NodeId| {
         let behind = group.behind.get(node).copied().unwrap_or(u64::MAX);
         !group.voters.contains(node) && is_here(*node) && behind <= BEHIND
     };
-    let missing = WANTED.saturating_sub(group.voters.len());
+    let missing = AUTOMATIC_VOTERS.saturating_sub(group.voters.len());
     let new: Vec<NodeId> = group.members.keys().copied().filter(is_ready).take(missing).collect();
     // Two voters are worse than one: the failure of either loses the quorum.
-    let is_better = !new.is_empty() && group.voters.len() + new.len() >= WANTED;
+    let is_better = !new.is_empty() && group.voters.len() + new.len() >= AUTOMATIC_VOTERS;
     is_better.then(|| group.voters.iter().copied().chain(new).collect())
 }
 

@@ -75,6 +75,9 @@ pub(crate) use stats::{ByNode, NodeStats, SlowCommand, StatsSource, gateway_edge
 pub(crate) use workload::authorities as authorities_pem;
 pub use workload::{AuthorityList, CertificateRequest, IssuedCertificate, WorkloadKey};
 
+/// Number of nodes that become voters automatically. Three tolerate one failure; more need
+/// `cluster promote`.
+pub(crate) const AUTOMATIC_VOTERS: usize = 3;
 /// The node number of the member that bootstraps the cluster.
 const FIRST_NODE: NodeId = 1;
 /// The Raft groups' subdirectories in the data directory.

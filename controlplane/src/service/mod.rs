@@ -21,6 +21,7 @@ mod replication;
 mod stats;
 mod upgrade;
 mod views;
+mod voters;
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -124,6 +125,7 @@ pub struct ControlPlane {
     is_starting: AtomicBool,
     /// Whether this node joins for the first time, and lacks the cluster's configuration.
     is_joining: AtomicBool,
+    awaits_voters: AtomicBool,
     /// Whether an upgrade has given the data directory to a new process.
     is_released: AtomicBool,
     peer: PeerOptions,
@@ -171,6 +173,7 @@ impl ControlPlane {
             cluster: OnceLock::new(),
             is_starting: is_starting.into(),
             is_joining: is_joining.into(),
+            awaits_voters: is_joining.into(),
             is_released: false.into(),
             peer,
             tasks: health::Tasks { jobs: jobs.clone(), journal: Arc::new(|| None) },

@@ -64,6 +64,9 @@ impl ControlPlane {
     pub fn start(self: &Arc<Self>) -> Result<(), String> {
         self.start_membership()?;
         self.is_starting.store(false, Ordering::Release);
+        if self.awaits_voters() {
+            self.watch_voters().map_err(|error| format!("cannot start a thread: {error}"))?;
+        }
         self.follow_discovery()
     }
 

@@ -145,7 +145,8 @@ pub(crate) struct StatusOptions {
     /// Exit with status 1 if there is no quorum, or if a node is not ready.
     #[arg(long)]
     exit_code: bool,
-    /// Like --exit-code, and also exit with status 1 until all copies of a replicated cache are in sync.
+    /// Like --exit-code, and also exit with status 1 until all copies of a replicated cache are in sync, and
+    /// new nodes have their votes.
     #[arg(long)]
     strict: bool,
     /// Output format.
@@ -354,7 +355,7 @@ pub(crate) fn status(options: &StatusOptions) -> Result<(), String> {
     if let Some((name, fault)) = unsynced.filter(|_| options.strict) {
         return Err(format!("node {name}: {fault}"));
     }
-    Ok(())
+    status.voter_fault().filter(|_| options.strict).map_or(Ok(()), |fault| Err(fault.into()))
 }
 
 fn kind(word: &str) -> Result<&'static str, String> {
