@@ -8,8 +8,8 @@
 //! ```
 
 use std::net::TcpListener;
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex};
 
 use controlplane::admin::{self, Access, AdminHandle, AdminListeners};
 use controlplane::configuration::ConfigState;
@@ -25,6 +25,7 @@ use dataplane::publish::Publisher;
 use dataplane::replication::{Replication, ThreadPorts};
 use routing::config::CompiledConfig;
 use shards::link::LinkKind;
+use shards::settings::Settings;
 use shards::time::Nanos;
 
 use crate::node::cluster::bootstrap::Bootstrap;
@@ -91,7 +92,7 @@ fn serve(
     if inherited.is_check() {
         return Ok(());
     }
-    let configured = shards.settings.clone();
+    let configured = Arc::new(Mutex::new(shards.settings.clone()));
     inherited.carry_settings(&mut shards.settings);
     let (cores, clients) = (shards.cores.clone(), shards.settings.maxclients);
     let (access_log, log_senders) = access_log::start(options.access_log.as_deref(), cores.len())?;
@@ -141,6 +142,7 @@ fn serve(
         options,
         shards: &shards,
         served: &served,
+        configured: &configured,
         jobs: &jobs,
         storage: &storage,
         replication: &replication,
@@ -166,7 +168,7 @@ fn serve(
     // Before the jobs start, because in a cluster the leader decides where they run.
     control.plane.start()?;
     jobs.service.begin(control.jobs, control.revision)?;
-    inherited.take_over(&shards, &mesh, &control.orders, &limits);
+    inherited.take_over(&shards, &mesh, &control.orders, &limits, &served);
     // Flush so that all startup messages precede `ready`.
     log.flush();
     addresses.announce(&Announcement {
@@ -181,6 +183,7 @@ fn serve(
     let Control { plane, admin, orders, kubernetes, .. } = control;
     let node = RunningNode {
         configured,
+        served,
         shards,
         storage,
         journal,
@@ -385,6 +388,7 @@ struct Node<'a> {
     shards: &'a ShardThreads,
     /// The configuration that the shards' proxies serve.
     served: &'a Publisher<ActiveConfig>,
+    configured: &'a Arc<Mutex<Settings>>,
     jobs: &'a Jobs,
     storage: &'a NodeStorage,
     replication: &'a Arc<Replication>,
@@ -413,8 +417,18 @@ impl ControlSetup {
         access_log: Option<&LogThread>,
         early: &EarlyHangup,
     ) -> Result<Control, String> {
-        let Node { options, shards, served, jobs, storage, replication, limits, mesh, upgrades } =
-            *node;
+        let Node {
+            options,
+            shards,
+            served,
+            jobs,
+            storage,
+            replication,
+            limits,
+            mesh,
+            upgrades,
+            ..
+        } = *node;
         let limits = Arc::new(NodeLimits {
             service: limits.clone(),
             config: served.clone(),
@@ -490,6 +504,7 @@ impl ControlSetup {
             endpoints: self.endpoints,
             served: served.clone(),
             settings: shards.settings.clone(),
+            configured: node.configured.clone(),
             listeners: self.listeners,
             mesh: NodeMesh::new(mesh.clone()),
             names: self.names,

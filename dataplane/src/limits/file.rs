@@ -6,9 +6,8 @@
 use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io::{self, Write};
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, mpsc};
+use std::sync::mpsc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -25,25 +24,25 @@ const COMPACTION_SLACK: usize = 1 << 20;
 const MAX_WAITING_SAVES: usize = 64;
 
 /// Maximum bytes that are buffered for the next attempt while the disk fails.
-const MAX_UNWRITTEN_BYTES: usize = 64 << 20;
+pub(super) const MAX_UNWRITTEN_BYTES: usize = 64 << 20;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Unix time of the save in microseconds, and the encoded records.
 type Save = (u64, Vec<u8>);
 
-struct Record<'a> {
-    saved_us: u64,
-    expires_us: u64,
-    name: &'a [u8],
-    state: &'a [u8],
+pub(super) struct Record<'a> {
+    pub(super) saved_us: u64,
+    pub(super) expires_us: u64,
+    pub(super) name: &'a [u8],
+    pub(super) state: &'a [u8],
 }
 
 impl<'a> Record<'a> {
-    fn age(&self, now_us: u64) -> Nanos {
+    pub(super) fn age(&self, now_us: u64) -> Nanos {
         Nanos(now_us.saturating_sub(self.saved_us).saturating_mul(1_000))
     }
 
-    fn encode(&self, out: &mut Vec<u8>) {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
         let (saved, expires) = (self.saved_us.to_le_bytes(), self.expires_us.to_le_bytes());
         let name_len = (self.name.len() as u16).to_le_bytes();
         let body = [&saved[..], &expires[..], &name_len[..], self.name, self.state].concat();
@@ -53,7 +52,7 @@ impl<'a> Record<'a> {
     }
 
     /// The first record and the bytes after it; `None` if it is incomplete or damaged.
-    fn decode(bytes: &'a [u8]) -> Option<(Self, &'a [u8])> {
+    pub(super) fn decode(bytes: &'a [u8]) -> Option<(Self, &'a [u8])> {
         let (len, rest) = bytes.split_first_chunk()?;
         let (checksum, rest) = rest.split_first_chunk()?;
         let (body, after) = rest.split_at_checked(u32::from_le_bytes(*len) as usize)?;
@@ -83,7 +82,7 @@ fn read(path: &Path, now_us: u64, visit: impl FnMut(Record<'_>)) -> io::Result<(
 }
 
 /// Visits the last record of each used bucket. Returns the number of bytes that do not decode.
-fn visit_latest(mut rest: &[u8], now_us: u64, visit: impl FnMut(Record<'_>)) -> usize {
+pub(super) fn visit_latest(mut rest: &[u8], now_us: u64, visit: impl FnMut(Record<'_>)) -> usize {
     let mut latest = HashMap::new();
     while let Some((record, after)) = Record::decode(rest) {
         latest.insert(record.name, record);
@@ -96,40 +95,13 @@ fn visit_latest(mut rest: &[u8], now_us: u64, visit: impl FnMut(Record<'_>)) -> 
     rest.len()
 }
 
-fn encode_all(buckets: &[SavedBucket], saved_us: u64) -> Vec<u8> {
+pub(super) fn encode_all(buckets: &[SavedBucket], saved_us: u64) -> Vec<u8> {
     let mut records = Vec::new();
     for SavedBucket { name, lifetime, state } in buckets {
         let expires_us = saved_us.saturating_add(lifetime.0 / 1_000);
         Record { saved_us, expires_us, name, state }.encode(&mut records);
     }
     records
-}
-
-/// A memory file with the usage that the old process of an upgrade counts while the new one starts.
-pub(super) struct Handover(pub(super) Arc<File>);
-
-impl Handover {
-    pub(super) fn save(&self, buckets: &[SavedBucket], saved_us: u64) -> io::Result<()> {
-        let len = self.0.metadata()?.len();
-        if len > MAX_UNWRITTEN_BYTES as u64 {
-            return Err(io::ErrorKind::FileTooLarge.into());
-        }
-        self.0.write_all_at(&encode_all(buckets, saved_us), len)
-    }
-
-    /// Passes the name, state and age of each bucket to `restore`.
-    pub(super) fn load(
-        &self,
-        now_us: u64,
-        mut restore: impl FnMut(&[u8], &[u8], Nanos),
-    ) -> io::Result<()> {
-        let mut bytes = vec![0; self.0.metadata()?.len() as usize];
-        self.0.read_exact_at(&mut bytes, 0)?;
-        visit_latest(&bytes, now_us, |record| {
-            restore(record.name, record.state, record.age(now_us))
-        });
-        Ok(())
-    }
 }
 
 pub(super) struct QuotaFile {

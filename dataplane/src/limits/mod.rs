@@ -12,6 +12,7 @@
 
 mod delegation;
 mod file;
+mod handover;
 mod links;
 mod port;
 mod service;

@@ -13,7 +13,8 @@ use shards::link::MemberId;
 use shards::time::{Nanos, Now};
 
 use super::delegation::{Delegate, Delegated, Delegation};
-use super::file::{Handover, QuotaFile};
+use super::file::QuotaFile;
+use super::handover::{Handover, Predecessor};
 use super::links::{LinkEvent, Links};
 use super::port::{Command, LimitPort, PortState, Requests, Responses};
 use crate::channel::ring::{Receiver, Sender, ring};
@@ -54,7 +55,7 @@ pub struct LimitServiceSetup {
 /// The part of an upgrade that the service's thread carries out.
 enum UpgradeStep {
     Detach(Handover),
-    Inherit(Handover),
+    Inherit(Arc<File>),
 }
 
 #[derive(Default)]
@@ -146,12 +147,13 @@ impl LimitService {
     /// The members then decide cluster limits for this process. The usage of its other quotas goes
     /// to the memory file `handover`, for [`Self::inherit`].
     pub fn detach(&self, handover: Arc<File>) {
-        self.perform(UpgradeStep::Detach(Handover(handover)));
+        self.perform(UpgradeStep::Detach(Handover::new(handover)));
     }
 
-    /// Adds the usage that the previous process has counted since its [`Self::detach`].
+    /// Adds the usage that the previous process has counted since its [`Self::detach`], and goes on
+    /// doing so until that process ends.
     pub fn inherit(&self, handover: Arc<File>) {
-        self.perform(UpgradeStep::Inherit(Handover(handover)));
+        self.perform(UpgradeStep::Inherit(handover));
     }
 
     fn perform(&self, step: UpgradeStep) {
@@ -169,6 +171,10 @@ impl LimitService {
         let thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner).take();
         let _ = thread.map(JoinHandle::join); // a panic has been reported already
     }
+}
+
+fn warn_of_loss(error: &io::Error) {
+    tracing::warn!(%error, "the usage of quotas during the upgrade is lost");
 }
 
 /// The service's end of one shard's rings.
@@ -191,6 +197,8 @@ struct Worker {
     file: Option<QuotaFile>,
     /// Replaces `file` after [`LimitService::detach`].
     handover: Option<Handover>,
+    /// The previous process, while it drains.
+    predecessor: Option<Predecessor>,
     shared: Arc<Shared>,
 }
 
@@ -222,6 +230,7 @@ impl Worker {
             members,
             file,
             handover: None,
+            predecessor: None,
             shared,
         })
     }
@@ -264,11 +273,17 @@ impl Worker {
                 let inherit = |name: &[u8], state: &[u8], age| {
                     self.coordinator.inherit(name, state, age, now)
                 };
-                if let Err(error) = handover.load(now.wall_us, inherit) {
-                    tracing::warn!(%error, "the usage of quotas during the upgrade is lost");
-                }
+                self.predecessor = Predecessor::load(handover, now.wall_us, inherit)
+                    .inspect_err(warn_of_loss)
+                    .ok();
             }
         }
+    }
+
+    /// Counts the requests that the previous process has admitted since the last call.
+    fn follow_predecessor(&mut self, now: Now) {
+        let charge = |bucket: &[u8], tokens| self.coordinator.inherit_charge(bucket, tokens, now);
+        self.predecessor.take_if(|it| !it.poll(charge).inspect_err(warn_of_loss).unwrap_or(false));
     }
 
     /// Completes the operations in flight, and takes no new ones. A lost response would leak a slot.
@@ -313,6 +328,7 @@ impl Worker {
             self.links.accept(self.directory.get(), link, now.mono);
         }
         self.handle_link_events(now);
+        self.follow_predecessor(now);
         for shard in 0..self.lanes.len() {
             for _ in 0..RING_CAPACITY {
                 let Some(requests) = self.lanes[shard].requests.pop() else { break };
@@ -347,7 +363,9 @@ impl Worker {
         self.shared.round_trip_ns.store(self.coordinator.max_round_trip().0, Ordering::Relaxed);
         let is_behind = self.lanes.iter().any(|lane| lane.unsent.is_some());
         let retry = is_behind.then_some(now.mono.after(Nanos::MILLISECOND));
-        let deadlines = [self.coordinator.next_tick(), self.links.next_deadline(now.mono), retry];
+        let poll = self.predecessor.as_ref().map(|_| now.mono.after(Predecessor::POLL_INTERVAL));
+        let deadlines =
+            [self.coordinator.next_tick(), self.links.next_deadline(now.mono), retry, poll];
         let next = deadlines.into_iter().flatten().min();
         next.map_or(Wait::Forever, |at| Wait::AtMost(at.since(now.mono).0))
     }
@@ -359,11 +377,14 @@ impl Worker {
                 Output::Done((shard, caller), name, outcome) => {
                     self.lanes[shard].unsent.get_or_insert_default().push(&name, (caller, outcome));
                 }
+                Output::Admitted(bucket, tokens) => {
+                    self.handover.iter_mut().for_each(|handover| handover.charge(&bucket, tokens));
+                }
                 Output::Save(buckets) => {
                     if let Some(file) = &mut self.file {
                         file.save(&buckets, now.wall_us);
                     } else if let Some(Err(error)) =
-                        self.handover.as_ref().map(|it| it.save(&buckets, now.wall_us))
+                        self.handover.as_mut().map(|it| it.save(&buckets, now.wall_us))
                     {
                         tracing::warn!(%error, "further usage of quotas is not passed to the new process");
                         self.handover = None;

@@ -6,6 +6,7 @@
 #![forbid(unsafe_code)]
 
 mod choice;
+mod health_handover;
 mod limit_rules;
 mod registry;
 mod unix_sockets;

@@ -105,6 +105,11 @@ impl Health {
         self.is_down.load(Ordering::Relaxed)
     }
 
+    /// Lets the endpoint serve without its first check. A verdict that has arrived stays.
+    pub fn presume_healthy(&self) {
+        self.is_unchecked.store(false, Ordering::Relaxed);
+    }
+
     /// Publishes the verdict of the health checks.
     pub fn set_down(&self, is_down: bool) {
         self.is_down.store(is_down, Ordering::Relaxed);

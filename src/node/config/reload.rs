@@ -108,6 +108,8 @@ pub(crate) struct Reload {
     pub(crate) endpoints: EndpointRegistry,
     pub(crate) served: Publisher<ActiveConfig>,
     pub(crate) settings: Publisher<Settings>,
+    /// The settings without the values of CONFIG SET.
+    pub(crate) configured: Arc<Mutex<Settings>>,
     pub(crate) listeners: Listeners,
     pub(crate) names: Names,
     pub(crate) mesh: crate::node::cluster::mesh::NodeMesh,
@@ -448,7 +450,8 @@ impl Reload {
             }
         }
         self.wakers.iter().for_each(Waker::wake);
-        Ok(())
+        let mut configured = self.configured.lock().unwrap_or_else(PoisonError::into_inner);
+        apply_keyspace(changes, &mut configured).map_err(str::to_owned)
     }
 }
 
@@ -463,13 +466,14 @@ pub(crate) fn source(
     }
 }
 
-/// A Keyspace with only the fields that differ from `before`.
+/// A Keyspace with only the fields that differ from `before`. A removed field has its default.
 fn changes(before: &Keyspace, now: &Keyspace) -> Keyspace {
     let Keyspace { maxmemory, eviction, durability, .. } = now.clone();
     Keyspace {
         cluster: None,
-        maxmemory: maxmemory.filter(|_| now.maxmemory != before.maxmemory),
-        eviction: eviction.filter(|_| now.eviction != before.eviction),
+        maxmemory: (now.maxmemory != before.maxmemory).then(|| maxmemory.unwrap_or(0)),
+        eviction: (now.eviction != before.eviction)
+            .then(|| eviction.unwrap_or_else(|| "noeviction".into())),
         durability: durability.filter(|_| now.durability != before.durability),
     }
 }

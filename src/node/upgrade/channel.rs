@@ -56,7 +56,13 @@ pub(super) struct Offer {
     pub(super) has_mesh: bool,
     /// The values of CONFIG SET.
     #[serde(default)]
-    pub(super) settings: super::settings::Changes,
+    pub(super) settings: super::settings::Values,
+    /// The values from flags and files that `settings` have replaced.
+    #[serde(default)]
+    pub(super) replaced_settings: super::settings::Values,
+    /// The endpoints that do not pass their health checks; `None` if they are too many for a message.
+    #[serde(default)]
+    pub(super) failing_endpoints: Option<Vec<String>>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -2,14 +2,16 @@
 
 use std::fs::File;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use controlplane::ControlPlane;
 use controlplane::admin::AdminHandle;
 use controlplane::kubernetes::Controller;
 use dataplane::limits::LimitService;
+use dataplane::proxy::ActiveConfig;
+use dataplane::publish::Publisher;
 use dataplane::replication::Replication;
 use dataplane::shard::{RunState, UpgradePhase};
 use rustix::process::{Pid, Signal, kill_process};
@@ -27,6 +29,8 @@ use crate::node::startup::shard_threads::ShardThreads;
 use crate::node::startup::storage::{Journal, NodeStorage};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// Maximum number of endpoint addresses in the message to the new process.
+const MAX_FAILING_ENDPOINTS: usize = 256;
 
 /// The parts of a node that is ready.
 pub(crate) struct RunningNode {
@@ -44,7 +48,8 @@ pub(crate) struct RunningNode {
     /// The listeners that flags have opened. The control thread has those of the proxy.
     pub(crate) sockets: Vec<SharedSocket>,
     /// The settings from flags and files, without the values of CONFIG SET.
-    pub(crate) configured: Settings,
+    pub(crate) configured: Arc<Mutex<Settings>>,
+    pub(crate) served: Publisher<ActiveConfig>,
     /// The binary that an upgrade starts.
     pub(crate) program: PathBuf,
 }
@@ -146,16 +151,18 @@ impl RunningNode {
     }
 
     fn offer(&self, purpose: Purpose) -> Offer {
+        let configured = self.configured.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let current = self.shards.settings.subscribe().get().clone();
+        let failing: Vec<_> = self.served.subscribe().get().failing_endpoints().collect();
         Offer {
             purpose,
             program: self.program.clone(),
             has_journal: self.journal.is_some(),
             seed: self.storage.seed,
             has_mesh: self.mesh.latest().is_some(),
-            settings: super::settings::changes(
-                &self.configured,
-                self.shards.settings.subscribe().get(),
-            ),
+            settings: super::settings::changes(&configured, &current),
+            replaced_settings: super::settings::changes(&current, &configured),
+            failing_endpoints: (failing.len() <= MAX_FAILING_ENDPOINTS).then_some(failing),
         }
     }
 

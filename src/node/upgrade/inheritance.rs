@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use dataplane::limits::LimitService;
+use dataplane::proxy::ActiveConfig;
+use dataplane::publish::Publisher;
 use dataplane::shard::{ShardHandle, UpgradePhase};
 use dataplane::storage::loading::LoadRouter;
 use dataplane::storage::transfer;
@@ -84,7 +86,7 @@ impl Inheritance {
     /// Applies the values that CONFIG SET has changed in the old process.
     pub(crate) fn carry_settings(&self, settings: &mut Settings) {
         if let Some(offer) = self.offer() {
-            super::settings::apply(&offer.settings, settings);
+            super::settings::apply(&offer.settings, &offer.replaced_settings, settings);
         }
     }
 
@@ -131,6 +133,7 @@ impl Inheritance {
         mesh: &MeshInbox,
         orders: &Orders,
         limits: &LimitService,
+        served: &Publisher<ActiveConfig>,
     ) {
         let Some(offer) = self.offer() else { return };
         mesh.set_upgrade_phase(UpgradePhase::Standby);
@@ -141,6 +144,9 @@ impl Inheritance {
             }
             orders.follow_names();
             orders.listeners(); // returns when the control thread serves the instances
+        }
+        if let Some(failing) = &offer.failing_endpoints {
+            served.subscribe().get().presume_healthy(failing);
         }
         self.quotas.iter().for_each(|quotas| limits.inherit(quotas.clone()));
         set_phase(shards, UpgradePhase::Serve);

@@ -5,23 +5,47 @@ use std::collections::BTreeMap;
 use shards::settings::{PARAMETERS, Settings, parameter};
 
 /// Values of CONFIG parameters by name.
-pub(super) type Changes = BTreeMap<String, Vec<u8>>;
+pub(super) type Values = BTreeMap<String, Vec<u8>>;
 
 /// The new process gets only the sockets that flags name.
 const NOT_CARRIED: &str = "bind";
 
-/// The parameters whose value is no longer the one from flags and files.
-pub(super) fn changes(configured: &Settings, current: &Settings) -> Changes {
+/// The values in `new` that differ from those in `old`.
+pub(super) fn changes(old: &Settings, new: &Settings) -> Values {
     let settable = PARAMETERS.iter().filter(|it| it.set.is_some() && it.name != NOT_CARRIED);
-    let changed = settable.filter(|it| (it.get)(configured) != (it.get)(current));
-    changed.map(|it| (it.name.to_owned(), (it.get)(current))).collect()
+    let changed = settable.filter(|it| (it.get)(old) != (it.get)(new));
+    changed.map(|it| (it.name.to_owned(), (it.get)(new))).collect()
 }
 
-pub(super) fn apply(changes: &Changes, settings: &mut Settings) {
+/// Applies the `changes` of CONFIG SET to the settings from flags and files. `replaced` has the values
+/// that they replaced in the old process: a file that differs from those is newer, and wins.
+pub(super) fn apply(changes: &Values, replaced: &Values, settings: &mut Settings) {
+    let configured = settings.clone();
     for (name, value) in changes {
-        let set = parameter(name).and_then(|parameter| parameter.set);
+        let parameter = parameter(name);
+        if parameter.zip(replaced.get(name)).is_some_and(|(it, old)| (it.get)(&configured) != *old)
+        {
+            continue;
+        }
+        let set = parameter.and_then(|parameter| parameter.set);
         if let Err(reason) = set.map_or(Err("unknown parameter"), |set| set(settings, value)) {
             tracing::warn!("the value of CONFIG SET {name} is dropped: {reason}");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn config_set_survives_unless_the_file_has_changed_since() {
+        let with = |maxmemory| Settings { maxmemory, ..Settings::default() };
+        let (configured, current) = (with(100), with(50));
+        for (file, expected) in [(100, 50), (200, 200)] {
+            let mut settings = with(file);
+            apply(&changes(&configured, &current), &changes(&current, &configured), &mut settings);
+            assert_eq!(settings.maxmemory, expected);
         }
     }
 }

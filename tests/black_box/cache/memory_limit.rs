@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use support::http_node::{Folder, configured, reload};
+use support::http_node::{Folder, configured, manifests, reload};
 use support::resp::{self, Value};
 use support::{Node, Options, eventually};
 
@@ -97,6 +97,11 @@ fn sighup_applies_only_changed_fields(driver: &str) {
     assert_eq!(apply(&node, "1gb", "allkeys-lru"), ["209715200", "volatile-ttl"]);
     assert_eq!(apply(&node, "2gb", "allkeys-lru"), ["2147483648", "volatile-ttl"]);
     assert_eq!(apply(&node, "2gb", "noeviction"), ["2147483648", "noeviction"]);
+
+    assert_eq!(apply(&node, "2gb", "allkeys-lru"), ["2147483648", "allkeys-lru"]);
+    dir.write("config.yaml", &manifests(&[], "", ""));
+    assert!(reload(&node), "{}", node.output());
+    assert_eq!(rules(&node), ["0", "noeviction"], "removed fields have their defaults");
 }
 
 on_each_driver!(

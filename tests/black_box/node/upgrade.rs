@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 use support::commands::{apply, must, refused};
 use support::http_client::HttpClient;
-use support::http_node::{Folder, flags, manifests};
-use support::http_server::Upstream;
+use support::http_node::{Folder, configured, counter, flags, manifests};
+use support::http_server::{Line, ScriptRequest, Upstream};
 use support::peer::free_address;
 use support::upgrade::Installation;
 use support::{Client, Node, Options, eventually, node, on_each_driver, resp, tools};
@@ -252,5 +252,52 @@ fn a_busy_script_delays_the_upgrade_and_settings_survive_it() {
         let mut client = Client::connect(node.resp);
         assert!(client.call("GET key").text().starts_with("NOAUTH"));
         assert_eq!(client.call("AUTH secret").text(), "OK");
+    }
+}
+
+#[test]
+fn requests_that_the_old_process_serves_while_it_drains_use_the_quota() {
+    let (installation, dir, backend) = (Installation::new(), Folder::new(), Upstream::start());
+    let policy = "apiVersion: corelane.dev/v1\nkind: RateLimitPolicy\nmetadata: {name: quota}\nspec:\n  \
+        targetRefs: [{kind: HTTPRoute, name: test}]\n  \
+        limits: [{name: quota, algorithm: slidingLog, rate: 100, period: 1h, key: [method]}]\n";
+    let file = dir.write("config.yaml", &manifests(&[backend.addr], "", policy));
+    let node = Node::start_with(installation.options(configured(Options::default(), &file)));
+    let mut clients: Vec<_> = (0..10).map(|_| HttpClient::connect(node.http[0])).collect();
+    clients.iter_mut().for_each(|client| assert_eq!(client.get("/bytes/1").status, 200));
+    must(node.admin, &["upgrade"]);
+    // On a busy machine, the old process may have closed some of these connections.
+    let drained = clients.iter_mut().filter_map(|client| client.try_get("/bytes/1").ok()).count();
+    assert_eq!(HttpClient::connect(node.http[0]).get("/bytes/1").status, 200);
+    let remaining = || node.client().call("CL.THROTTLE quota:GET 0 1 1 0").items()[2].int();
+    eventually("all requests are counted", SOON, || remaining() == 89 - drained as i64);
+}
+
+#[test]
+fn a_failing_endpoint_gets_no_request_before_the_new_process_has_checked_it() {
+    static HOLDS_CHECKS: AtomicBool = AtomicBool::new(false);
+    /// Passes its checks, until they are held. Then they have no result for the rest of the test.
+    fn healthy(line: &mut Line, request: &ScriptRequest) -> std::io::Result<bool> {
+        let is_held = request.target == "/healthz" && HOLDS_CHECKS.load(Ordering::Relaxed);
+        if is_held { line.until_closed() } else { line.whole(b"healthy") }
+    }
+    fn failing(line: &mut Line, request: &ScriptRequest) -> std::io::Result<bool> {
+        if request.target == "/healthz" { line.until_closed() } else { line.whole(b"failing") }
+    }
+    let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
+    let backends = [Upstream::with(any_port, healthy), Upstream::with(any_port, failing)];
+    let policy = "apiVersion: corelane.dev/v1\nkind: TrafficPolicy\nmetadata: {name: checks}\nspec:\n  \
+        targetRefs: [{kind: Service, name: test}]\n  \
+        healthCheck: {path: /healthz, interval: 10m, timeout: 5m}\n";
+    let (installation, dir) = (Installation::new(), Folder::new());
+    let addresses = backends.each_ref().map(|backend| backend.addr);
+    let file = dir.write("config.yaml", &manifests(&addresses, "", policy));
+    let node = Node::start_with(installation.options(configured(Options::default(), &file)));
+    let checks = || counter(&node, "corelane_http_health_checks_total", &[]);
+    eventually("one endpoint has passed its check", SOON, || checks() == 1);
+    HOLDS_CHECKS.store(true, Ordering::Relaxed);
+    must(node.admin, &["upgrade"]);
+    for _ in 0..20 {
+        assert_eq!(HttpClient::connect(node.http[0]).get("/").text(), "healthy");
     }
 }

@@ -36,6 +36,8 @@ pub enum Output<T> {
     Send(MemberId, Message),
     /// A submitted operation on the named bucket is complete.
     Done(T, Box<[u8]>, Outcome),
+    /// A guest has taken these tokens from its own copy of a bucket. Its successor has to count them.
+    Admitted(Box<[u8]>, u32),
     /// Write buckets to the disk.
     Save(Vec<SavedBucket>),
     /// A member has become reachable (`true`) or unreachable.
@@ -117,6 +119,11 @@ impl<T> Coordinator<T> {
         }
     }
 
+    /// Counts tokens that the previous process has taken while this one was already serving.
+    pub fn inherit_charge(&mut self, name: &[u8], tokens: u32, now: Now) {
+        self.execute(name, Operation::Charge(tokens), now);
+    }
+
     /// Whether no operation is on its way to a reachable member.
     pub fn is_quiet(&self) -> bool {
         self.forwarded.is_empty() && !self.releases.awaits(|it| self.peers.is_reachable(it))
@@ -166,6 +173,13 @@ impl<T> Coordinator<T> {
         // Without a rule, the limit has just been deleted.
         let outcome = self.execute(&name, operation, now);
         let outcome = outcome.unwrap_or(Outcome::unlimited(Quota::default()));
+        if self.peers.is_guest()
+            && let Operation::Take { cost, .. } = operation
+            && outcome.verdict == Verdict::Admit
+            && self.policies.managed(&name).is_some_and(|rule| rule.is_durable())
+        {
+            self.output.push(Output::Admitted(name.clone(), cost.saturating_add(outcome.leased)));
+        }
         self.output.push(Output::Done(tag, name, outcome));
     }
 

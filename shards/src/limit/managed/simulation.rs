@@ -164,7 +164,7 @@ impl World {
                     node.disk
                         .extend(buckets.into_iter().map(|it| (it.name, (it.state, self.time_ms))));
                 }
-                Output::Reachable(..) => {}
+                Output::Reachable(..) | Output::Admitted(..) => {}
             }
         }
         self.decisions += verdicts.len() as u64;

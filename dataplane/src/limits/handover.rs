@@ -1,0 +1,127 @@
+//! The memory file through which the old process of an upgrade passes on the usage of its quotas.
+//!
+//! It has the records of the file `quotas`. The new process reads the buckets once, before it serves.
+//! From then on both processes count, so it adds the old one's *charges* instead: records of the tokens
+//! that one request has taken. They are marked as expired, so that earlier releases skip them.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+
+use rustix::process::{Pid, getppid};
+use shards::limit::managed::SavedBucket;
+use shards::time::Nanos;
+
+use super::file::{MAX_UNWRITTEN_BYTES, Record, encode_all, visit_latest};
+
+/// Begins the name in a charge, so that the record does not replace that of its bucket.
+const CHARGE_PREFIX: &[u8] = b"\0";
+
+/// The old process's end of the file.
+pub(super) struct Handover {
+    file: Arc<File>,
+    /// Charges that are written with the next buckets, which include them.
+    charges: Vec<u8>,
+}
+
+impl Handover {
+    pub(super) fn new(file: Arc<File>) -> Self {
+        Self { file, charges: Vec::new() }
+    }
+
+    pub(super) fn charge(&mut self, bucket: &[u8], tokens: u32) {
+        let (name, state) = (&[CHARGE_PREFIX, bucket].concat(), &tokens.to_le_bytes());
+        Record { saved_us: 0, expires_us: 0, name, state }.encode(&mut self.charges);
+    }
+
+    pub(super) fn save(&mut self, buckets: &[SavedBucket], saved_us: u64) -> io::Result<()> {
+        let len = self.file.metadata()?.len();
+        if len > MAX_UNWRITTEN_BYTES as u64 {
+            return Err(io::ErrorKind::FileTooLarge.into());
+        }
+        let mut records = encode_all(buckets, saved_us);
+        records.append(&mut self.charges);
+        self.file.write_all_at(&records, len)
+    }
+}
+
+/// The new process's end of the file.
+pub(super) struct Predecessor {
+    file: Arc<File>,
+    /// The end of the records that have been read.
+    offset: u64,
+    /// The old process, which has started this one.
+    parent: Option<Pid>,
+}
+
+impl Predecessor {
+    pub(super) const POLL_INTERVAL: Nanos = Nanos(20 * Nanos::MILLISECOND.0);
+
+    /// Passes the name, state and age of each bucket to `restore`.
+    pub(super) fn load(
+        file: Arc<File>,
+        now_us: u64,
+        mut restore: impl FnMut(&[u8], &[u8], Nanos),
+    ) -> io::Result<Self> {
+        let mut predecessor = Self { file, offset: 0, parent: getppid() };
+        let bytes = predecessor.unread()?;
+        let incomplete = visit_latest(&bytes, now_us, |record| {
+            restore(record.name, record.state, record.age(now_us));
+        });
+        predecessor.offset = (bytes.len() - incomplete) as u64;
+        Ok(predecessor)
+    }
+
+    /// Passes the bucket and tokens of each new charge to `charge`. Returns whether more can follow.
+    pub(super) fn poll(&mut self, mut charge: impl FnMut(&[u8], u32)) -> io::Result<bool> {
+        // First, so that the last charges of a process that has ended are still read.
+        let is_running = getppid() == self.parent;
+        let bytes = self.unread()?;
+        let mut rest = &bytes[..];
+        while let Some((record, after)) = Record::decode(rest) {
+            let bucket = record.name.strip_prefix(CHARGE_PREFIX);
+            if let Some((bucket, tokens)) = bucket.zip(record.state.try_into().ok()) {
+                charge(bucket, u32::from_le_bytes(tokens));
+            }
+            rest = after;
+        }
+        self.offset += (bytes.len() - rest.len()) as u64;
+        Ok(is_running)
+    }
+
+    fn unread(&self) -> io::Result<Vec<u8>> {
+        let mut bytes = vec![0; self.file.metadata()?.len().saturating_sub(self.offset) as usize];
+        self.file.read_exact_at(&mut bytes, self.offset)?;
+        Ok(bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::fs::{MemfdFlags, memfd_create};
+
+    use super::*;
+
+    #[test]
+    fn only_charges_after_the_loaded_buckets_count_and_each_once() {
+        let file = Arc::new(File::from(memfd_create("quotas", MemfdFlags::CLOEXEC).unwrap()));
+        let mut old = Handover::new(file.clone());
+        let mut take = |tokens: u32| {
+            old.charge(b"q", tokens);
+            let (name, state) = (b"q"[..].into(), tokens.to_le_bytes()[..].into());
+            old.save(&[SavedBucket { name, lifetime: Nanos::SECOND, state }], 0).unwrap();
+        };
+        take(1);
+        let mut loaded = Vec::new();
+        let restore = |name: &[u8], state: &[u8], _| loaded.push((name.to_vec(), state[0]));
+        let mut new = Predecessor::load(file, 0, restore).unwrap();
+        assert_eq!(loaded, [(b"q".to_vec(), 1)]);
+        let mut charges = Vec::new();
+        for tokens in [2, 3] {
+            take(tokens);
+            assert!(new.poll(|name, tokens| charges.push((name.to_vec(), tokens))).unwrap());
+        }
+        assert_eq!(charges, [(b"q".to_vec(), 2), (b"q".to_vec(), 3)]);
+    }
+}
