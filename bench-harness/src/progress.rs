@@ -40,7 +40,7 @@ pub(crate) struct Progress {
     start: Instant,
     written: Instant,
     sent: u64,
-    displayed: bool,
+    is_displayed: bool,
 }
 
 impl Progress {
@@ -53,7 +53,7 @@ impl Progress {
             start: now,
             written: now,
             sent: 0,
-            displayed: false,
+            is_displayed: false,
         })
     }
 
@@ -77,7 +77,7 @@ impl Progress {
             sum(|live| &live.wrong),
         );
         self.sent = sent;
-        self.displayed = true;
+        self.is_displayed = true;
         // A failed terminal write must not abort the run.
         let _ = write!(std::io::stderr(), "\r\x1b[K{line}");
     }
@@ -85,7 +85,7 @@ impl Progress {
 
 impl Drop for Progress {
     fn drop(&mut self) {
-        if self.displayed {
+        if self.is_displayed {
             let _ = write!(std::io::stderr(), "\r\x1b[K");
         }
     }

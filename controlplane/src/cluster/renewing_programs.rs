@@ -15,7 +15,7 @@ const GONE: Duration = Duration::from_secs(6 * POLL_INTERVAL.as_secs());
 #[derive(Debug, Default)]
 pub(super) struct RenewingPrograms {
     /// The time of the last request from a program.
-    requested: Option<Instant>,
+    last_request: Option<Instant>,
     /// The last step that the node itself has followed, and when it was seen first.
     step: Option<(u64, Instant)>,
 }
@@ -23,7 +23,7 @@ pub(super) struct RenewingPrograms {
 impl RenewingPrograms {
     /// Records a program's request for a certificate or the CAs.
     pub(super) fn note_request(&mut self, now: Instant) {
-        self.requested = Some(now);
+        self.last_request = Some(now);
     }
 
     /// The last rotation step that both the node and its programs have applied. `own` is the node's
@@ -34,7 +34,7 @@ impl RenewingPrograms {
             _ => now,
         };
         self.step = Some((own, since));
-        let are_there = self.requested.is_some_and(|requested| now - requested < GONE);
+        let are_there = self.last_request.is_some_and(|last_request| now - last_request < GONE);
         if are_there && now - since < STEP { own.saturating_sub(1) } else { own }
     }
 }

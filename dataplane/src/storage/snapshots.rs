@@ -224,7 +224,7 @@ struct SnapshotThread<D: Disk> {
     place: SnapshotLocation,
     journal: JournalHandle<D>,
     wakes: Vec<Wake>,
-    requested: flume::Receiver<Ask>,
+    requests: flume::Receiver<Ask>,
     now: fn() -> UnixMs,
 }
 
@@ -240,12 +240,12 @@ pub fn start<D: Disk + Sync>(
     wakes: Vec<Wake>,
     now: fn() -> UnixMs,
 ) -> io::Result<(SnapshotHandle, JoinHandle<()>)> {
-    let (ask, requested) = flume::unbounded();
+    let (ask, requests) = flume::unbounded();
     let look = ask.clone();
     // Only an operator's command sends on this channel, so it is off the data path.
     let wake = move || drop(look.send(Ask::Look));
     snapshots.persistence.wake_by(Box::new(wake));
-    let snapshots = SnapshotThread { snapshots, bulk, place, journal, wakes, requested, now };
+    let snapshots = SnapshotThread { snapshots, bulk, place, journal, wakes, requests, now };
     let thread =
         std::thread::Builder::new().name("storage-snap".into()).spawn(|| snapshots.run())?;
     Ok((SnapshotHandle(ask), thread))
@@ -255,7 +255,7 @@ impl<D: Disk> SnapshotThread<D> {
     fn run(mut self) {
         let (mut known, mut last_bytes) = (0, 0);
         loop {
-            match self.requested.recv_timeout(LOOK) {
+            match self.requests.recv_timeout(LOOK) {
                 Ok(Ask::Look) | Err(flume::RecvTimeoutError::Timeout) => {}
                 Ok(Ask::End) | Err(flume::RecvTimeoutError::Disconnected) => return,
             }
@@ -326,7 +326,7 @@ impl<D: Disk> SnapshotThread<D> {
                 }
             }
             if !some {
-                if let Ok(Ask::End) = self.requested.try_recv() {
+                if let Ok(Ask::End) = self.requests.try_recv() {
                     return Ok(None);
                 }
                 std::thread::sleep(POLL);

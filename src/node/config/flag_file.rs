@@ -25,7 +25,7 @@ enum Outcome {
     /// The file has failed once, which is not yet reported.
     Doubtful,
     Refused {
-        checks: u64,
+        polls: u64,
     },
 }
 
@@ -46,9 +46,9 @@ impl<C: PartialEq> WatchedFiles<C> {
         take: impl FnOnce(&C) -> Result<(), String>,
     ) -> Option<Result<(), String>> {
         let has_changed = now != self.seen;
-        if !has_changed && let Outcome::Refused { checks } = &mut self.outcome {
-            *checks += 1;
-            if *checks % RETRY_AFTER_POLLS != 0 {
+        if !has_changed && let Outcome::Refused { polls } = &mut self.outcome {
+            *polls += 1;
+            if *polls % RETRY_AFTER_POLLS != 0 {
                 return None;
             }
             take(now.as_ref().ok()?).ok()?;
@@ -63,7 +63,7 @@ impl<C: PartialEq> WatchedFiles<C> {
         self.outcome = match &taken {
             Ok(()) => Outcome::InUse,
             Err(_) if has_changed => Outcome::Doubtful,
-            Err(_) => Outcome::Refused { checks: 0 },
+            Err(_) => Outcome::Refused { polls: 0 },
         };
         Some(taken).filter(|_| self.outcome != Outcome::Doubtful)
     }
@@ -109,10 +109,10 @@ mod tests {
     #[test]
     fn refused_files_are_taken_once_they_are_acceptable() {
         let mut files = WatchedFiles::new(Ok(1));
-        let mut checks = |result: Result<(), String>| -> Vec<_> {
+        let mut polls = |result: Result<(), String>| -> Vec<_> {
             (0..8).filter_map(|_| files.look(Ok(2), |_| result.clone())).collect()
         };
-        assert_eq!(checks(Err("too early".into())), [Err("too early".into())]);
-        assert_eq!(checks(Ok(())), [Ok(())]);
+        assert_eq!(polls(Err("too early".into())), [Err("too early".into())]);
+        assert_eq!(polls(Ok(())), [Ok(())]);
     }
 }

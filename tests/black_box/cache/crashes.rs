@@ -61,7 +61,7 @@ fn round(client: usize, n: i64) -> Vec<Vec<String>> {
 #[derive(Default)]
 struct Progress {
     /// The last acknowledged round. `requested` is the last round started.
-    reported: i64,
+    acknowledged: i64,
     requested: i64,
     /// The round at which the client started.
     began: i64,
@@ -79,19 +79,19 @@ impl Progress {
 /// Plays the rounds after `from` until the node dies.
 fn play(node: SocketAddr, client: usize, from: i64, rounds: &AtomicU64) -> Progress {
     let mut progress =
-        Progress { reported: from, requested: from, began: from, ..Progress::default() };
+        Progress { acknowledged: from, requested: from, began: from, ..Progress::default() };
     let Ok(mut connection) = Client::try_connect(node) else { return progress };
     let mut replies = |words: &[String]| {
         connection.stream.write_all(&request(words)).is_ok()
             && matches!(connection.try_reply(), Ok(Some(reply)) if !reply.is_error())
     };
     loop {
-        progress.requested = progress.reported + 1;
+        progress.requested = progress.acknowledged + 1;
         if !round(client, progress.requested).iter().all(|words| replies(words)) {
             return progress;
         }
-        progress.reported = progress.requested;
-        progress.lately.push_back((Instant::now(), progress.reported));
+        progress.acknowledged = progress.requested;
+        progress.lately.push_back((Instant::now(), progress.acknowledged));
         if progress.lately.len() > 100_000 {
             progress.lately.pop_front();
         }
@@ -155,7 +155,7 @@ fn crash(driver: &str, durability: &str, how: &mut Crash<'_>, crashes: usize, ti
         let found: Vec<i64> = (0..CLIENTS).map(|n| look(&mut client, n)).collect();
         for (n, (found, before)) in found.iter().zip(&before).enumerate() {
             let least = match durability {
-                "always" => before.reported,
+                "always" => before.acknowledged,
                 _ if times => before.told_before(ended - SECOND),
                 _ => 0,
             };
@@ -215,7 +215,7 @@ fn wait_for(rounds: &AtomicU64, goal: u64) {
 }
 
 /// Returns `CORELANE_CRASHES`, the number of crashes for a manual run on an idle machine.
-fn requested() -> Option<usize> {
+fn crash_count() -> Option<usize> {
     std::env::var("CORELANE_CRASHES").ok().map(|count| count.parse().expect("a number"))
 }
 
@@ -224,8 +224,14 @@ fn acknowledged_writes_survive_whole(driver: &str) {
 }
 
 fn no_operation_is_partially_recovered(driver: &str) {
-    let requested = requested();
-    crash(driver, "everysec", &mut Crash::Kill, requested.unwrap_or(CRASHES), requested.is_some());
+    let crash_count = crash_count();
+    crash(
+        driver,
+        "everysec",
+        &mut Crash::Kill,
+        crash_count.unwrap_or(CRASHES),
+        crash_count.is_some(),
+    );
 }
 
 on_each_driver!(acknowledged_writes_survive_whole, no_operation_is_partially_recovered);

@@ -11,7 +11,7 @@ const ACCOUNTS: usize = 5;
 const EACH: i64 = 100;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum ScriptRequest {
+enum Pending {
     Anything,
     Sum,
     SumInExec,
@@ -25,7 +25,7 @@ pub struct Bank {
     client: usize,
     tag: u32,
     writes: u64,
-    requested: BTreeMap<u32, ScriptRequest>,
+    pending: BTreeMap<u32, Pending>,
 }
 
 /// Returns the requests that initialize the keys.
@@ -38,12 +38,12 @@ pub fn preface() -> Vec<Request> {
 
 impl Bank {
     pub fn new(client: usize) -> Self {
-        Self { client, tag: 0, writes: 0, requested: BTreeMap::new() }
+        Self { client, tag: 0, writes: 0, pending: BTreeMap::new() }
     }
 
-    fn ask(&mut self, words: &str, requested: ScriptRequest) -> Request {
+    fn ask(&mut self, words: &str, pending: Pending) -> Request {
         self.tag += 1;
-        self.requested.insert(self.tag, requested);
+        self.pending.insert(self.tag, pending);
         Request::of(self.tag, words)
     }
 
@@ -51,28 +51,28 @@ impl Bank {
         let (from, to) = (cx.rng.below(ACCOUNTS), cx.rng.below(ACCOUNTS));
         let amount = cx.rng.between(1, 50);
         vec![
-            self.ask("MULTI", ScriptRequest::Anything),
-            self.ask(&format!("DECRBY b:{from} {amount}"), ScriptRequest::Anything),
-            self.ask(&format!("INCRBY b:{to} {amount}"), ScriptRequest::Anything),
-            self.ask("EXEC", ScriptRequest::Anything),
+            self.ask("MULTI", Pending::Anything),
+            self.ask(&format!("DECRBY b:{from} {amount}"), Pending::Anything),
+            self.ask(&format!("INCRBY b:{to} {amount}"), Pending::Anything),
+            self.ask("EXEC", Pending::Anything),
         ]
     }
 
-    fn checks(&mut self, cx: &mut RoleContext<'_>) -> Vec<Request> {
+    fn audit_requests(&mut self, cx: &mut RoleContext<'_>) -> Vec<Request> {
         let accounts: Vec<String> = (0..ACCOUNTS).map(|n| format!("b:{n}")).collect();
         match cx.rng.below(5) {
-            0 => vec![self.ask("MGET t:0 t:1 t:2", ScriptRequest::Twins)],
-            1 => vec![self.ask("EXISTS tok:0 tok:1 tok:2", ScriptRequest::Token)],
-            2 => vec![self.ask("MGET p:0 p:1", ScriptRequest::Pair)],
+            0 => vec![self.ask("MGET t:0 t:1 t:2", Pending::Twins)],
+            1 => vec![self.ask("EXISTS tok:0 tok:1 tok:2", Pending::Token)],
+            2 => vec![self.ask("MGET p:0 p:1", Pending::Pair)],
             3 => {
-                let mut requests = vec![self.ask("MULTI", ScriptRequest::Anything)];
+                let mut requests = vec![self.ask("MULTI", Pending::Anything)];
                 for account in &accounts {
-                    requests.push(self.ask(&format!("GET {account}"), ScriptRequest::Anything));
+                    requests.push(self.ask(&format!("GET {account}"), Pending::Anything));
                 }
-                requests.push(self.ask("EXEC", ScriptRequest::SumInExec));
+                requests.push(self.ask("EXEC", Pending::SumInExec));
                 requests
             }
-            _ => vec![self.ask(&format!("MGET {}", accounts.join(" ")), ScriptRequest::Sum)],
+            _ => vec![self.ask(&format!("MGET {}", accounts.join(" ")), Pending::Sum)],
         }
     }
 }
@@ -89,18 +89,18 @@ impl Role for Bank {
             0..=3 => self.transfer(cx),
             4 => {
                 let words = format!("MSET t:0 {value} t:1 {value} t:2 {value}");
-                vec![self.ask(&words, ScriptRequest::Anything)]
+                vec![self.ask(&words, Pending::Anything)]
             }
             5 => {
                 let (from, to) = (cx.rng.below(3), cx.rng.below(3));
                 let name = *cx.rng.pick(&["RENAME", "RENAMENX"]);
-                vec![self.ask(&format!("{name} tok:{from} tok:{to}"), ScriptRequest::Anything)]
+                vec![self.ask(&format!("{name} tok:{from} tok:{to}"), Pending::Anything)]
             }
             6 => {
-                vec![self.ask(&format!("MSETNX p:0 {value} p:1 {value}"), ScriptRequest::Anything)]
+                vec![self.ask(&format!("MSETNX p:0 {value} p:1 {value}"), Pending::Anything)]
             }
-            7 => vec![self.ask("DEL p:0 p:1", ScriptRequest::Anything)],
-            _ => self.checks(cx),
+            7 => vec![self.ask("DEL p:0 p:1", Pending::Anything)],
+            _ => self.audit_requests(cx),
         }
     }
 
@@ -110,29 +110,25 @@ impl Role for Bank {
         tag: u32,
         value: &Value,
     ) -> Result<(), String> {
-        let Some(requested) = self.requested.remove(&tag) else { return Err(format!("tag {tag}")) };
-        if is_refused(value) || cx.checks.memory_is_refused {
+        let Some(pending) = self.pending.remove(&tag) else { return Err(format!("tag {tag}")) };
+        if is_refused(value) || cx.audit_requests.memory_is_refused {
             return Ok(());
         }
         let items = || match value {
             Value::Array(items) => Ok(items.as_slice()),
             other => Err(format!("no array: {}", resp::render(other))),
         };
-        let holds = match requested {
-            ScriptRequest::Anything => true,
-            ScriptRequest::Sum | ScriptRequest::SumInExec => {
-                sum(items()?) == Some(EACH * ACCOUNTS as i64)
-            }
-            ScriptRequest::Twins | ScriptRequest::Pair => {
-                items()?.windows(2).all(|pair| pair[0] == pair[1])
-            }
-            ScriptRequest::Token => *value == Value::Int(1),
+        let holds = match pending {
+            Pending::Anything => true,
+            Pending::Sum | Pending::SumInExec => sum(items()?) == Some(EACH * ACCOUNTS as i64),
+            Pending::Twins | Pending::Pair => items()?.windows(2).all(|pair| pair[0] == pair[1]),
+            Pending::Token => *value == Value::Int(1),
         };
         if holds { Ok(()) } else { Err(format!("seen in part: {}", resp::render(value))) }
     }
 
     fn lost(&mut self, _: &mut RoleContext<'_>, tag: u32) {
-        self.requested.remove(&tag);
+        self.pending.remove(&tag);
     }
 }
 

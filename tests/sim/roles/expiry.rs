@@ -17,7 +17,7 @@ struct Set {
 }
 
 #[derive(Clone, Copy)]
-enum ScriptRequest {
+enum Pending {
     Set { ms: u64, number: u64 },
     Get,
 }
@@ -27,7 +27,7 @@ pub struct Expiry {
     client: usize,
     keys: u64,
     number: u64,
-    requested: Option<ScriptRequest>,
+    pending: Option<Pending>,
     set: Option<Set>,
     /// Mark for finding the lowest wall clock value since the last request.
     lowest: u64,
@@ -35,7 +35,7 @@ pub struct Expiry {
 
 impl Expiry {
     pub fn new(client: usize) -> Self {
-        Self { client, keys: 0, number: 0, requested: None, set: None, lowest: 0 }
+        Self { client, keys: 0, number: 0, pending: None, set: None, lowest: 0 }
     }
 
     fn key(&self) -> String {
@@ -49,17 +49,17 @@ impl Role for Expiry {
     }
 
     fn next(&mut self, cx: &mut RoleContext<'_>) -> Vec<Request> {
-        if self.requested.is_some() {
+        if self.pending.is_some() {
             return Vec::new();
         }
         if self.set.is_some() && cx.rng.chance(80) {
-            self.requested = Some(ScriptRequest::Get);
+            self.pending = Some(Pending::Get);
             self.lowest = cx.checks.start_of_low(cx.wall_us);
             return vec![Request::of(1, &format!("GET {}", self.key()))];
         }
         self.number += 1;
         let ms = cx.rng.between(1, 40) as u64;
-        self.requested = Some(ScriptRequest::Set { ms, number: self.number });
+        self.pending = Some(Pending::Set { ms, number: self.number });
         self.lowest = cx.checks.start_of_low(cx.wall_us);
         vec![Request::of(1, &format!("SET {} {} PX {ms}", self.key(), self.number))]
     }
@@ -67,14 +67,14 @@ impl Role for Expiry {
     fn answered(&mut self, cx: &mut RoleContext<'_>, _: u32, value: &Value) -> Result<(), String> {
         let highest = cx.checks.wall_max.max(cx.wall_us);
         let lowest = cx.checks.lowest_since(self.lowest).min(cx.wall_us);
-        match (self.requested.take(), seen(value)) {
+        match (self.pending.take(), seen(value)) {
             _ if is_refused(value) => {}
-            (Some(ScriptRequest::Set { ms, number }), Seen::Ok) => {
+            (Some(Pending::Set { ms, number }), Seen::Ok) => {
                 let earliest = (lowest / 1_000 + ms) * 1_000;
                 let latest = Some((highest / 1_000 + ms) * 1_000);
                 self.set = Some(Set { earliest, latest, number });
             }
-            (Some(ScriptRequest::Get), Seen::Nil) => {
+            (Some(Pending::Get), Seen::Nil) => {
                 // Fail if the clock has never reached the earliest expiry time.
                 if let Some(set) = self.set.take()
                     && highest < set.earliest
@@ -83,7 +83,7 @@ impl Role for Expiry {
                     return Err(format!("gone at {highest}, before its time {}", set.earliest));
                 }
             }
-            (Some(ScriptRequest::Get), Seen::Bytes(text)) => {
+            (Some(Pending::Get), Seen::Bytes(text)) => {
                 let set = self.set.ok_or("a value that was never set")?;
                 if text != set.number.to_string().into_bytes() {
                     return Err(format!("not what was set: {}", resp::render(value)));
@@ -99,7 +99,7 @@ impl Role for Expiry {
 
     /// Switches to a new key, because the state of the current one is unknown.
     fn lost(&mut self, _: &mut RoleContext<'_>, _: u32) {
-        (self.requested, self.set) = (None, None);
+        (self.pending, self.set) = (None, None);
         self.keys += 1;
     }
 }

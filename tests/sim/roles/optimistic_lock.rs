@@ -11,7 +11,7 @@ use crate::linearizability::Seen;
 const COUNTERS: usize = 3;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum ScriptRequest {
+enum Pending {
     Step,
     Read,
     Exec,
@@ -27,7 +27,7 @@ enum Phase {
 /// A role that increments counters with WATCH and EXEC.
 pub struct OptimisticLock {
     tag: u32,
-    requested: BTreeMap<u32, ScriptRequest>,
+    pending: BTreeMap<u32, Pending>,
     phase: Phase,
     counter: usize,
     read: Option<i64>,
@@ -35,13 +35,13 @@ pub struct OptimisticLock {
 
 impl OptimisticLock {
     pub fn new(_: usize) -> Self {
-        let requested = BTreeMap::new();
-        Self { tag: 0, requested, phase: Phase::Idle, counter: 0, read: None }
+        let pending = BTreeMap::new();
+        Self { tag: 0, pending, phase: Phase::Idle, counter: 0, read: None }
     }
 
-    fn ask(&mut self, words: &str, requested: ScriptRequest) -> Request {
+    fn ask(&mut self, words: &str, pending: Pending) -> Request {
         self.tag += 1;
-        self.requested.insert(self.tag, requested);
+        self.pending.insert(self.tag, pending);
         Request::of(self.tag, words)
     }
 
@@ -50,21 +50,21 @@ impl OptimisticLock {
         self.counter = cx.rng.below(COUNTERS);
         let mut requests = Vec::new();
         match cx.rng.below(4) {
-            0 => requests.push(self.ask("UNWATCH", ScriptRequest::Step)),
+            0 => requests.push(self.ask("UNWATCH", Pending::Step)),
             1 => {
-                requests.push(self.ask("WATCH w:0 w:1 w:2", ScriptRequest::Step));
-                requests.push(self.ask("UNWATCH", ScriptRequest::Step));
+                requests.push(self.ask("WATCH w:0 w:1 w:2", Pending::Step));
+                requests.push(self.ask("UNWATCH", Pending::Step));
             }
             2 => {
-                requests.push(self.ask("WATCH w:1 w:2", ScriptRequest::Step));
-                requests.push(self.ask("MULTI", ScriptRequest::Step));
-                requests.push(self.ask("DISCARD", ScriptRequest::Step));
+                requests.push(self.ask("WATCH w:1 w:2", Pending::Step));
+                requests.push(self.ask("MULTI", Pending::Step));
+                requests.push(self.ask("DISCARD", Pending::Step));
             }
             _ => {}
         }
         let both = if cx.rng.chance(30) { " w:other" } else { "" };
-        requests.push(self.ask(&format!("WATCH w:{}{both}", self.counter), ScriptRequest::Step));
-        requests.push(self.ask(&format!("GET w:{}", self.counter), ScriptRequest::Read));
+        requests.push(self.ask(&format!("WATCH w:{}{both}", self.counter), Pending::Step));
+        requests.push(self.ask(&format!("GET w:{}", self.counter), Pending::Read));
         self.phase = Phase::Reading;
         requests
     }
@@ -82,9 +82,9 @@ impl Role for OptimisticLock {
                 self.phase = Phase::Writing;
                 let set = format!("SET w:{} {}", self.counter, read + 1);
                 vec![
-                    self.ask("MULTI", ScriptRequest::Step),
-                    self.ask(&set, ScriptRequest::Step),
-                    self.ask("EXEC", ScriptRequest::Exec),
+                    self.ask("MULTI", Pending::Step),
+                    self.ask(&set, Pending::Step),
+                    self.ask("EXEC", Pending::Exec),
                 ]
             }
             _ => Vec::new(),
@@ -97,15 +97,15 @@ impl Role for OptimisticLock {
         tag: u32,
         value: &Value,
     ) -> Result<(), String> {
-        let Some(requested) = self.requested.remove(&tag) else { return Err(format!("tag {tag}")) };
-        match (requested, seen(value)) {
-            (ScriptRequest::Step, _) => {}
-            (ScriptRequest::Read, Seen::Nil) => self.read = Some(0),
-            (ScriptRequest::Read, Seen::Bytes(text)) => {
+        let Some(pending) = self.pending.remove(&tag) else { return Err(format!("tag {tag}")) };
+        match (pending, seen(value)) {
+            (Pending::Step, _) => {}
+            (Pending::Read, Seen::Nil) => self.read = Some(0),
+            (Pending::Read, Seen::Bytes(text)) => {
                 self.read = std::str::from_utf8(&text).ok().and_then(|text| text.parse().ok());
             }
-            (ScriptRequest::Read, _) => return Err(format!("GET: {}", resp::render(value))),
-            (ScriptRequest::Exec, seen) => {
+            (Pending::Read, _) => return Err(format!("GET: {}", resp::render(value))),
+            (Pending::Exec, seen) => {
                 let wrote = self.read.take().unwrap_or(0) + 1;
                 self.phase = Phase::Idle;
                 match (value, seen) {
@@ -122,7 +122,7 @@ impl Role for OptimisticLock {
     }
 
     fn lost(&mut self, _: &mut RoleContext<'_>, tag: u32) {
-        self.requested.remove(&tag);
+        self.pending.remove(&tag);
     }
 
     fn departed(&mut self) {

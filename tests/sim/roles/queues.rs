@@ -9,7 +9,7 @@ use super::is_refused;
 const QUEUES: usize = 4;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum ScriptRequest {
+enum Pending {
     Anything,
     Element,
 }
@@ -19,17 +19,17 @@ pub struct Queues {
     client: usize,
     tag: u32,
     put: u64,
-    requested: BTreeMap<u32, ScriptRequest>,
+    pending: BTreeMap<u32, Pending>,
 }
 
 impl Queues {
     pub fn new(client: usize) -> Self {
-        Self { client, tag: 0, put: 0, requested: BTreeMap::new() }
+        Self { client, tag: 0, put: 0, pending: BTreeMap::new() }
     }
 
-    fn ask(&mut self, words: &str, requested: ScriptRequest) -> Request {
+    fn ask(&mut self, words: &str, pending: Pending) -> Request {
         self.tag += 1;
-        self.requested.insert(self.tag, requested);
+        self.pending.insert(self.tag, pending);
         Request::of(self.tag, words)
     }
 
@@ -39,7 +39,7 @@ impl Queues {
             self.put += 1;
             words += &format!(" {}.{}", self.client, self.put);
         }
-        self.ask(&words, ScriptRequest::Anything)
+        self.ask(&words, Pending::Anything)
     }
 
     fn take(&mut self, cx: &mut RoleContext<'_>) -> Request {
@@ -54,12 +54,9 @@ impl Queues {
             _ => format!("BLPOP {keys} {seconds}"),
         };
         // BLMOVE leaves its element in a queue, so it does not count as a pop.
-        let requested = if words.starts_with("BLMOVE") {
-            ScriptRequest::Anything
-        } else {
-            ScriptRequest::Element
-        };
-        self.ask(&words, requested)
+        let pending =
+            if words.starts_with("BLMOVE") { Pending::Anything } else { Pending::Element };
+        self.ask(&words, pending)
     }
 }
 
@@ -82,8 +79,8 @@ impl Role for Queues {
         tag: u32,
         value: &Value,
     ) -> Result<(), String> {
-        let requested = self.requested.remove(&tag).ok_or_else(|| format!("tag {tag}"))?;
-        if requested == ScriptRequest::Anything || is_refused(value) {
+        let pending = self.pending.remove(&tag).ok_or_else(|| format!("tag {tag}"))?;
+        if pending == Pending::Anything || is_refused(value) {
             return Ok(());
         }
         let element = match value {
@@ -107,7 +104,7 @@ impl Role for Queues {
     }
 
     fn lost(&mut self, _: &mut RoleContext<'_>, tag: u32) {
-        self.requested.remove(&tag);
+        self.pending.remove(&tag);
     }
 
     fn is_patient(&self) -> bool {

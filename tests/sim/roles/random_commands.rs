@@ -22,19 +22,19 @@ enum Shape {
 pub struct RandomCommands {
     client: usize,
     tag: u32,
-    requested: BTreeMap<u32, Shape>,
+    pending: BTreeMap<u32, Shape>,
     cursor: String,
     number: usize,
 }
 
 impl RandomCommands {
     pub fn new(client: usize) -> Self {
-        Self { client, tag: 0, requested: BTreeMap::new(), cursor: "0".into(), number: 0 }
+        Self { client, tag: 0, pending: BTreeMap::new(), cursor: "0".into(), number: 0 }
     }
 
     fn ask(&mut self, words: &str, shape: Shape) -> Request {
         self.tag += 1;
-        self.requested.insert(self.tag, shape);
+        self.pending.insert(self.tag, shape);
         Request::of(self.tag, words)
     }
 
@@ -174,7 +174,7 @@ impl Role for RandomCommands {
     }
 
     fn answered(&mut self, _: &mut RoleContext<'_>, tag: u32, value: &Value) -> Result<(), String> {
-        let Some(shape) = self.requested.remove(&tag) else { return Err(format!("tag {tag}")) };
+        let Some(shape) = self.pending.remove(&tag) else { return Err(format!("tag {tag}")) };
         let fits = match (shape, value) {
             (Shape::Any, _) => true,
             (Shape::Ok, value) => *value == Value::ok(),
@@ -191,7 +191,7 @@ impl Role for RandomCommands {
 
     /// Forgets the request and restarts the SCAN.
     fn lost(&mut self, _: &mut RoleContext<'_>, tag: u32) {
-        self.requested.remove(&tag);
+        self.pending.remove(&tag);
         self.cursor = "0".into();
     }
 }

@@ -13,7 +13,7 @@ use super::{is_refused, seen};
 const KEYS: usize = 6;
 
 /// Maps the reply to a request onto recorded operations.
-enum ScriptRequest {
+enum Pending {
     /// A single operation with its own reply.
     One(Noted),
     /// MSET: one reply for all.
@@ -29,12 +29,12 @@ pub struct Registers {
     client: usize,
     writes: u64,
     tag: u32,
-    requested: BTreeMap<u32, ScriptRequest>,
+    pending: BTreeMap<u32, Pending>,
 }
 
 impl Registers {
     pub fn new(client: usize) -> Self {
-        Self { client, writes: 0, tag: 0, requested: BTreeMap::new() }
+        Self { client, writes: 0, tag: 0, pending: BTreeMap::new() }
     }
 
     fn value(&mut self, cx: &mut RoleContext<'_>) -> Vec<u8> {
@@ -70,9 +70,9 @@ impl Registers {
         (key, kind, words)
     }
 
-    fn ask(&mut self, args: Vec<Vec<u8>>, requested: ScriptRequest) -> Request {
+    fn ask(&mut self, args: Vec<Vec<u8>>, pending: Pending) -> Request {
         self.tag += 1;
-        self.requested.insert(self.tag, requested);
+        self.pending.insert(self.tag, pending);
         Request { args, tag: self.tag, silent: false, last: false }
     }
 
@@ -94,20 +94,19 @@ impl Registers {
             };
             noted.push(cx.checks.called(&key, cx.connection, kind, cx.at));
         }
-        let requested =
-            if reads { ScriptRequest::Each(noted) } else { ScriptRequest::Gather(noted) };
-        self.ask(args, requested)
+        let pending = if reads { Pending::Each(noted) } else { Pending::Gather(noted) };
+        self.ask(args, pending)
     }
 
     fn transaction(&mut self, cx: &mut RoleContext<'_>) -> Vec<Request> {
-        let mut requests = vec![self.ask(vec![b"MULTI".to_vec()], ScriptRequest::Step(b"OK"))];
+        let mut requests = vec![self.ask(vec![b"MULTI".to_vec()], Pending::Step(b"OK"))];
         let mut noted = Vec::new();
         for _ in 0..cx.rng.between(1, 4) {
             let (key, kind, words) = self.choose(cx);
             noted.push(cx.checks.called(&key, cx.connection, kind, cx.at));
-            requests.push(self.ask(words, ScriptRequest::Step(b"QUEUED")));
+            requests.push(self.ask(words, Pending::Step(b"QUEUED")));
         }
-        requests.push(self.ask(vec![b"EXEC".to_vec()], ScriptRequest::Each(noted)));
+        requests.push(self.ask(vec![b"EXEC".to_vec()], Pending::Each(noted)));
         requests
     }
 }
@@ -124,7 +123,7 @@ impl Role for Registers {
             _ => {
                 let (key, kind, words) = self.choose(cx);
                 let noted = cx.checks.called(&key, cx.connection, kind, cx.at);
-                vec![self.ask(words, ScriptRequest::One(noted))]
+                vec![self.ask(words, Pending::One(noted))]
             }
         }
     }
@@ -135,7 +134,7 @@ impl Role for Registers {
         tag: u32,
         value: &Value,
     ) -> Result<(), String> {
-        let Some(requested) = self.requested.remove(&tag) else { return Err(format!("tag {tag}")) };
+        let Some(pending) = self.pending.remove(&tag) else { return Err(format!("tag {tag}")) };
         let in_part = cx.checks.memory_is_refused;
         let mut settle = |noted: &Noted, value: &Value| {
             if is_refused(value) {
@@ -144,17 +143,17 @@ impl Role for Registers {
                 cx.checks.done(noted, cx.at, seen(value));
             }
         };
-        match requested {
-            ScriptRequest::One(noted) => settle(&noted, value),
-            ScriptRequest::Step(expected) => match value {
+        match pending {
+            Pending::One(noted) => settle(&noted, value),
+            Pending::Step(expected) => match value {
                 Value::Simple(text) if text == expected => {}
                 value if is_refused(value) => {}
                 other => return Err(format!("in a transaction: {}", resp::render(other))),
             },
             // If allocations can fail, a rejected MSET may have written some of its keys.
-            ScriptRequest::Gather(_) if is_refused(value) && in_part => {}
-            ScriptRequest::Gather(noted) => noted.iter().for_each(|noted| settle(noted, value)),
-            ScriptRequest::Each(noted) => match value {
+            Pending::Gather(_) if is_refused(value) && in_part => {}
+            Pending::Gather(noted) => noted.iter().for_each(|noted| settle(noted, value)),
+            Pending::Each(noted) => match value {
                 Value::Array(items) if items.len() == noted.len() => {
                     noted.iter().zip(items).for_each(|(noted, item)| settle(noted, item));
                 }
@@ -166,6 +165,6 @@ impl Role for Registers {
     }
 
     fn lost(&mut self, _: &mut RoleContext<'_>, tag: u32) {
-        self.requested.remove(&tag);
+        self.pending.remove(&tag);
     }
 }

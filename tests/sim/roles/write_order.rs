@@ -9,7 +9,7 @@ use super::seen;
 use crate::linearizability::Seen;
 
 #[derive(Clone, Copy)]
-enum ScriptRequest {
+enum Pending {
     Write,
     /// A read of the ready key of this pair.
     Ready(usize),
@@ -25,7 +25,7 @@ const PARTS: usize = 3;
 /// A role that writes and reads data/ready pairs.
 pub struct WriteOrder {
     tag: u32,
-    requested: BTreeMap<u32, ScriptRequest>,
+    pending: BTreeMap<u32, Pending>,
     pair: Option<usize>,
     written: i64,
     /// The pair whose ready key was just read, and the minimum value of its data keys.
@@ -34,12 +34,12 @@ pub struct WriteOrder {
 
 impl WriteOrder {
     pub fn new(_: usize) -> Self {
-        Self { tag: 0, requested: BTreeMap::new(), pair: None, written: 0, found: None }
+        Self { tag: 0, pending: BTreeMap::new(), pair: None, written: 0, found: None }
     }
 
-    fn ask(&mut self, words: &str, requested: ScriptRequest) -> Request {
+    fn ask(&mut self, words: &str, pending: Pending) -> Request {
         self.tag += 1;
-        self.requested.insert(self.tag, requested);
+        self.pending.insert(self.tag, pending);
         Request::of(self.tag, words)
     }
 
@@ -50,13 +50,12 @@ impl WriteOrder {
             self.written += 1;
             let n = self.written;
             for part in 0..PARTS {
-                requests
-                    .push(self.ask(&format!("SET data{part}:{pair} {n}"), ScriptRequest::Write));
+                requests.push(self.ask(&format!("SET data{part}:{pair} {n}"), Pending::Write));
             }
             if cx.rng.chance(30) {
-                requests.push(self.ask(&format!("GET other:{pair}"), ScriptRequest::Write));
+                requests.push(self.ask(&format!("GET other:{pair}"), Pending::Write));
             }
-            requests.push(self.ask(&format!("SET ready:{pair} {n}"), ScriptRequest::Write));
+            requests.push(self.ask(&format!("SET ready:{pair} {n}"), Pending::Write));
         }
         requests
     }
@@ -70,7 +69,7 @@ impl Role for WriteOrder {
     fn next(&mut self, cx: &mut RoleContext<'_>) -> Vec<Request> {
         if let Some((pair, least)) = self.found.take() {
             let part = cx.rng.below(PARTS);
-            return vec![self.ask(&format!("GET data{part}:{pair}"), ScriptRequest::Data(least))];
+            return vec![self.ask(&format!("GET data{part}:{pair}"), Pending::Data(least))];
         }
         let pairs = cx.checks.pairs;
         if pairs == 0 || cx.rng.chance(50) {
@@ -79,9 +78,9 @@ impl Role for WriteOrder {
         let pair = pairs - 1 - cx.rng.below(pairs.min(3));
         if cx.rng.chance(60) {
             let all = format!("MGET ready:{pair} data0:{pair} data1:{pair} data2:{pair}");
-            return vec![self.ask(&all, ScriptRequest::All)];
+            return vec![self.ask(&all, Pending::All)];
         }
-        vec![self.ask(&format!("GET ready:{pair}"), ScriptRequest::Ready(pair))]
+        vec![self.ask(&format!("GET ready:{pair}"), Pending::Ready(pair))]
     }
 
     fn answered(&mut self, _: &mut RoleContext<'_>, tag: u32, value: &Value) -> Result<(), String> {
@@ -91,16 +90,16 @@ impl Role for WriteOrder {
             _ => None,
         };
         let bad = || format!("what is {}?", resp::render(value));
-        match self.requested.remove(&tag).ok_or_else(bad)? {
-            ScriptRequest::Write => {}
-            ScriptRequest::Ready(pair) => self.found = Some((pair, number(value).ok_or_else(bad)?)),
-            ScriptRequest::Data(least) => {
+        match self.pending.remove(&tag).ok_or_else(bad)? {
+            Pending::Write => {}
+            Pending::Ready(pair) => self.found = Some((pair, number(value).ok_or_else(bad)?)),
+            Pending::Data(least) => {
                 let data = number(value).ok_or_else(bad)?;
                 if data < least {
                     return Err(format!("ready said {least}, and the data are of {data}"));
                 }
             }
-            ScriptRequest::All => {
+            Pending::All => {
                 let Value::Array(items) = value else { return Err(bad()) };
                 let all: Option<Vec<i64>> = items.iter().map(number).collect();
                 let all = all.ok_or_else(bad)?;
@@ -114,7 +113,7 @@ impl Role for WriteOrder {
 
     /// Switches to a new pair, because lost writes may still take effect later.
     fn lost(&mut self, _: &mut RoleContext<'_>, tag: u32) {
-        self.requested.remove(&tag);
+        self.pending.remove(&tag);
         (self.pair, self.found) = (None, None);
     }
 }

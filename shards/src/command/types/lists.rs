@@ -223,11 +223,11 @@ struct Search {
     /// Maximum ranks to return (COUNT); `None` returns only the first.
     count: Option<usize>,
     /// Maximum elements to compare (MAXLEN).
-    checks: usize,
+    max_len: usize,
 }
 
 fn search(c: &Context<'_>) -> Result<Search, CommandError> {
-    let mut search = Search { skip: 0, from: End::Left, count: None, checks: usize::MAX };
+    let mut search = Search { skip: 0, from: End::Left, count: None, max_len: usize::MAX };
     for n in (3..c.args.len()).step_by(2) {
         if c.args.get(n + 1).is_none() {
             return Err(CommandError::Syntax);
@@ -250,7 +250,7 @@ fn search(c: &Context<'_>) -> Result<Search, CommandError> {
                 search.skip = rank.unsigned_abs() as usize - 1;
             }
             b"count" => search.count = Some(or_all("ERR COUNT can't be negative")?),
-            b"maxlen" => search.checks = or_all("ERR MAXLEN can't be negative")?,
+            b"maxlen" => search.max_len = or_all("ERR MAXLEN can't be negative")?,
             _ => return Err(CommandError::Syntax),
         }
     }
@@ -258,7 +258,7 @@ fn search(c: &Context<'_>) -> Result<Search, CommandError> {
 }
 
 pub(crate) fn lpos(c: &mut Context<'_>) -> Done {
-    let (Search { mut skip, from, count, checks }, wanted) = (search(c)?, c.args.at(2));
+    let (Search { mut skip, from, count, max_len }, wanted) = (search(c)?, c.args.at(2));
     let (list, reply) = c.read::<List>(c.key(1))?;
     let (mut seen, mut found) = (0, Vec::new());
     if let Some(list) = list {
@@ -270,7 +270,7 @@ pub(crate) fn lpos(c: &mut Context<'_>) -> Done {
                 found.push(if from == End::Left { seen } else { len - 1 - seen });
             }
             seen += 1;
-            seen < checks && found.len() < count.unwrap_or(1)
+            seen < max_len && found.len() < count.unwrap_or(1)
         });
     }
     match (count, found.first()) {
