@@ -3,11 +3,11 @@
 //! The target lags behind the source, so a key could expire there before the write that renews it
 //! arrives. Like a replica, it must wait for the source's DEL instead. Every expiry time is
 //! therefore written with a large offset, which is removed when the import ends. Held times are
-//! recognizable by their range, so they survive RENAME and the import keeps no list of keys.
+//! recognized by their key and their range.
 
-use std::collections::BTreeSet;
+use std::collections::HashSet;
+use std::hash::BuildHasher;
 
-use base::ids::SlotId;
 use base::slot::slot_of;
 use redis::Value;
 
@@ -57,18 +57,20 @@ fn expiry_argument(command: &Words) -> Option<(usize, u64)> {
 pub(super) struct ExpiryHold {
     has_keys: bool,
     has_fields: bool,
-    /// The slots with held times, if the source is one primary of a cluster. The other slots
-    /// belong to the imports of the other primaries.
-    slots: Option<BTreeSet<SlotId>>,
+    /// Hashes of the names of keys that have had a held time. Other keys on the target may be held
+    /// by another import, or may really expire that late.
+    keys: HashSet<u64>,
 }
 
 impl ExpiryHold {
-    pub(super) fn new(is_source_in_cluster: bool) -> Self {
-        Self { slots: is_source_in_cluster.then(BTreeSet::new), ..Self::default() }
-    }
-
     /// Adds the offset to the expiry time of `command`, if it has one.
     pub(super) fn apply(&mut self, command: &mut Words) {
+        if let [name, from, to, ..] = &command[..]
+            && is_any(name, &["RENAME", "RENAMENX", "COPY"])
+            && self.holds(from)
+        {
+            self.record(to);
+        }
         let Some((at, unit)) = expiry_argument(command) else { return };
         let value = command.get(at).and_then(|value| number(value));
         let Some(value) = value.filter(|value| *value < MAX_HELD_MS / unit) else { return };
@@ -77,10 +79,20 @@ impl ExpiryHold {
             b'H' => self.has_fields = true,
             _ => self.has_keys = true,
         }
-        if let Some(slots) = &mut self.slots {
-            let first_key = if is_any(&command[0], &["MSETEX"]) { 2 } else { 1 };
-            slots.insert(slot_of(&command[first_key]));
+        if is_any(&command[0], &["MSETEX"]) {
+            let count = number(&command[1]).unwrap_or(0) as usize;
+            command[2..].iter().step_by(2).take(count).for_each(|key| self.record(key));
+        } else {
+            self.record(&command[1]);
         }
+    }
+
+    fn record(&mut self, key: &[u8]) {
+        self.keys.insert(self.keys.hasher().hash_one(key));
+    }
+
+    fn holds(&self, key: &[u8]) -> bool {
+        self.keys.contains(&self.keys.hasher().hash_one(key))
     }
 
     /// Gives all held keys and fields on the server or cluster at `address` their real expiry times.
@@ -113,7 +125,7 @@ impl ExpiryHold {
             let mut cursor = b"0".to_vec();
             loop {
                 let mut keys = server.scan(&mut cursor)?;
-                keys.retain(|key| self.slots.as_ref().is_none_or(|it| it.contains(&slot_of(key))));
+                keys.retain(|key| self.holds(key));
                 if self.has_keys {
                     release_keys(destination, &keys)?;
                 }
@@ -198,6 +210,24 @@ mod tests {
         ] {
             assert_eq!(changed_line(line, |it| ExpiryHold::default().apply(it)), line);
         }
+    }
+
+    #[test]
+    fn only_keys_that_this_import_has_held_are_released() {
+        let mut hold = ExpiryHold::default();
+        for line in [
+            "SET a 1 EX 7",
+            "RENAME a b",
+            "COPY b c DB 1",
+            "MSETEX 2 d x e y PX 7",
+            "HPEXPIREAT f 7 FIELDS 1 x",
+            "SET far 1 EX 50000000000",
+            "RENAME far other",
+        ] {
+            changed_line(line, |it| hold.apply(it));
+        }
+        assert!(["a", "b", "c", "d", "e", "f"].iter().all(|key| hold.holds(key.as_bytes())));
+        assert!(!["far", "other", "x", "PX"].iter().any(|key| hold.holds(key.as_bytes())));
     }
 
     #[test]

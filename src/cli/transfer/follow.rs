@@ -34,8 +34,7 @@ pub(super) fn follow(
         return Err("--follow copies all databases; remove the number from the URL".into());
     }
     let mut server = Server::connect(address)?;
-    let is_in_cluster = server.is_in_cluster()?;
-    if is_in_cluster {
+    if server.is_in_cluster()? {
         eprintln!(
             "warning: {} is part of a cluster; run one import for each of its primaries",
             address.name()
@@ -44,7 +43,7 @@ pub(super) fn follow(
     let (link, len) = Link::open(address).map_err(|error| link_error(address, error))?;
     let is_stopping = stop_flag().map_err(|error| format!("cannot handle signals: {error}"))?;
     let mut source = Source { address, server, link, is_stopping };
-    let mut hold = ExpiryHold::new(is_in_cluster);
+    let mut hold = ExpiryHold::default();
     let followed = source
         .copy_keys(len, target, &mut hold, left_out)
         .and_then(|db| source.repeat_writes(Replay::new(target.destination(), &mut hold, db)));
