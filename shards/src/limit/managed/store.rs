@@ -9,7 +9,7 @@ use std::ops::Bound;
 use super::protocol::{Operation, Outcome, Reader, put};
 use super::state::{State, Terms};
 use crate::limit::policy::limit_name;
-use crate::limit::{LimitRule, Verdict};
+use crate::limit::{Algorithm, LimitRule, Verdict};
 use crate::time::{Nanos, Now};
 
 /// Memory of a bucket without its name and log, including its share of the tree.
@@ -107,7 +107,9 @@ impl Store {
         let bytes_before = stored.as_ref().map_or(0, |entry| entry.bytes(name));
         let entry = stored.unwrap_or(&mut fresh);
         let is_period_new = entry.period.replace(rule.period).is_some_and(|old| old != rule.period);
-        if is_period_new && !matches!(entry.state, State::Bucket { .. }) {
+        if is_period_new
+            && !matches!(rule.algorithm, Algorithm::TokenBucket | Algorithm::Concurrency)
+        {
             entry.state = State::new(rule.algorithm); // its deadlines belong to the old period
         }
         entry.state.advance(terms);

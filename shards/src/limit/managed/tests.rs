@@ -97,6 +97,14 @@ fn a_shorter_period_ends_the_old_deadlines() {
 }
 
 #[test]
+fn a_longer_period_keeps_the_slots_of_a_concurrency_limit() {
+    let (short, mut store) = (rule(Concurrency, 3, 3), Store::new(16));
+    take(&mut store, &short, 3, at(HOUR));
+    let long = LimitRule { period: Nanos(HOUR), ..short };
+    assert_ne!(take(&mut store, &long, 1, at(HOUR + 1)).verdict, Verdict::Admit);
+}
+
+#[test]
 fn calendar_windows_follow_the_time_zone() {
     let left = |is_monthly, time: &str| {
         let calendar = Calendar::new("Europe/Berlin", is_monthly);
