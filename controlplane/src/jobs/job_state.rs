@@ -232,20 +232,23 @@ impl JobState {
         self.notify(Input::Ask(call, reply)).then_some(())?;
         Some(tokio::select! {
             response = response => response.map_err(|_| ()),
-            cause = self.storage_failure() => Ok(Err(JobError::unavailable(format!(
+            cause = self.stall() => Ok(Err(JobError::unavailable(format!(
                 "{cause}; a request to change something may still be carried out"
             )))),
         })
     }
 
-    /// Returns the cause if this node cannot store the state of jobs, which can stall its scheduler. The first check
+    /// Returns the cause if this node cannot store the state of jobs or has no quorum, which stalls its scheduler. The first check
     /// comes after a delay, since the other voters may commit without this node.
-    async fn storage_failure(&self) -> String {
+    async fn stall(&self) -> String {
         loop {
             sleep(TIMEOUT).await;
             let own = lock(&self.failure).clone();
             if let Some(cause) = own.or_else(|| self.member.get()?.group.failure()) {
                 return cause;
+            }
+            if self.member.get().is_some_and(|member| member.group.leaderless_for() > TIMEOUT) {
+                return "the Raft group of the jobs has no quorum; `corelane status` shows its voters".into();
             }
         }
     }

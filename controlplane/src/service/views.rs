@@ -124,7 +124,7 @@ impl ControlPlane {
     }
 
     /// The status of all nodes, and the reason why it may be stale.
-    fn nodes(&self) -> (Vec<NodeStatus>, Option<String>) {
+    pub(super) fn nodes(&self) -> (Vec<NodeStatus>, Option<String>) {
         if let Some(cluster) = self.cluster.get() {
             return cluster.nodes();
         }
