@@ -60,7 +60,7 @@ impl Done {
 }
 
 /// Requests `path` and verifies the response. Returns whether the connection can be reused.
-pub fn requested(web: &mut HttpClient, path: &str, done: &mut Done) -> Result<bool, String> {
+pub fn request(web: &mut HttpClient, path: &str, done: &mut Done) -> Result<bool, String> {
     let response = web.try_get(path).map_err(|error| format!("GET {path}: {error}"))?;
     let id = response.field("x-request-id").unwrap_or_default().to_owned();
     done.seen.push((id, response.status, response.body.len() as u64));
@@ -133,7 +133,7 @@ fn client(
                 continue;
             }
         };
-        match requested(&mut web, &paths[n % paths.len()], &mut done) {
+        match request(&mut web, &paths[n % paths.len()], &mut done) {
             Ok(continues) => {
                 line = continues.then_some(web);
                 done.good += 1;

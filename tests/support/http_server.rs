@@ -289,7 +289,7 @@ impl Line {
         Ok(())
     }
 
-    fn whole(&mut self, body: &[u8]) -> io::Result<bool> {
+    pub fn whole(&mut self, body: &[u8]) -> io::Result<bool> {
         let mut all = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n", body.len());
         if body.len() < 16 << 10 {
             let mut all = std::mem::take(&mut all).into_bytes();

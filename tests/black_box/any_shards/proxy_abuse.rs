@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use support::eventually;
 use support::http_client::{HttpClient, content, difference};
-use support::http_load::requested;
+use support::http_load::request;
 use support::http_node::{clear_stage, counter, errors, stage};
 
 /// Returns oversized or malformed requests as `(description, bytes, status)`. Status 0 accepts
@@ -266,7 +266,7 @@ fn early_disconnects_are_not_errors(driver: &str) {
             2 => web.reset_on_drop(),
             _ => {
                 let mut done = support::http_load::Done::default();
-                requested(&mut web, "/bytes/10", &mut done).expect("an answer");
+                request(&mut web, "/bytes/10", &mut done).expect("an answer");
                 web.send("\r\n"); // RFC 9112 section 2.2
             }
         }

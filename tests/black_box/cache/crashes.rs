@@ -220,7 +220,7 @@ fn crash_count() -> Option<usize> {
 }
 
 fn acknowledged_writes_survive_whole(driver: &str) {
-    crash(driver, "always", &mut Crash::Kill, requested().unwrap_or(CRASHES), false);
+    crash(driver, "always", &mut Crash::Kill, crash_count().unwrap_or(CRASHES), false);
 }
 
 fn no_operation_is_partially_recovered(driver: &str) {
@@ -241,7 +241,7 @@ on_each_driver!(acknowledged_writes_survive_whole, no_operation_is_partially_rec
 fn power_cuts() {
     for durability in ["always", "everysec"] {
         let mut disk = Disk::new(&fresh_dir());
-        let crashes = requested().unwrap_or(CRASHES);
+        let crashes = crash_count().unwrap_or(CRASHES);
         crash("uring", durability, &mut Crash::PowerCut(&mut disk), crashes, true);
     }
 }
