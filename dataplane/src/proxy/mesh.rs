@@ -17,6 +17,7 @@ use super::active_config::ActiveConfig;
 use super::error::ProxyError;
 use super::exchange::{Exchange, ExchangeId};
 use super::peer::Peer;
+use super::tunnels::{TunnelListener, Tunnels};
 use crate::http::Fields;
 use crate::tls::UpstreamTls;
 
@@ -43,6 +44,8 @@ pub enum ListenerRole {
     TlsPassthrough,
     /// Connects each client to the address that it has dialled.
     OriginalDestination,
+    /// Like `OriginalDestination`, with mutual TLS to the pods that have a sidecar.
+    Tunnel(Arc<Tunnels>),
     /// Passes each connection on to another listener.
     Dispatcher(Arc<DispatchTable>),
 }
@@ -58,6 +61,8 @@ pub struct DispatchTable {
     pub other_destinations: Option<u16>,
     /// For the rest, by the server name in their ClientHello.
     pub by_server_name: HashMap<String, u16>,
+    /// For all other server names that name a port of the pod.
+    pub other_ports: Option<TunnelListener>,
 }
 
 /// Endpoints of a backend that are reached with the same TLS settings.
@@ -149,7 +154,11 @@ impl Exchange {
     /// instance can get it. Removes that header, which a program might pass on to its own caller.
     #[inline]
     pub(super) fn take_unreached(&mut self, fields: &mut Fields, bytes: &[u8]) -> bool {
-        self.attempt.is_unreached = self.peer.direction == Some(Direction::Outbound)
+        let may_call_sidecar = match self.peer.direction {
+            Some(direction) => direction == Direction::Outbound,
+            None => self.attempt.target.as_ref().is_some_and(|target| target.uses_tls),
+        };
+        self.attempt.is_unreached = may_call_sidecar
             && fields.named(bytes, UNREACHED.0).any(|value| value.of(bytes) == UNREACHED.1)
             && fields.omit(bytes, UNREACHED.0) > 0
             && self.attempt.count < MAX_UNREACHED_ATTEMPTS

@@ -43,6 +43,7 @@ mod rls;
 mod state;
 mod tcp;
 mod timers;
+mod tunnels;
 mod upstream;
 
 use std::sync::Arc;
@@ -64,6 +65,7 @@ pub use observe::access_writer::{LogHandle, LogSender, LogSink, Writer, access_l
 pub use observe::request_counts::{BOUNDS_MS, CLASSES, RequestMetrics};
 pub use observe::traces::TraceSetup;
 pub(crate) use tcp::{Setup as TcpSetup, TcpProxy};
+pub use tunnels::{TunnelListener, TunnelPeer, Tunnels, pod_server_name};
 
 use crate::driver::{Driver, Event};
 use crate::http::HeadLimits;

@@ -7,6 +7,7 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::net::SocketAddr;
 
 use shards::time::Nanos;
 
@@ -60,7 +61,7 @@ impl Dispatcher {
         if let Some((listener, origin)) = redirected {
             return Some((arrival.0, listener, Some(Box::new(origin))));
         }
-        if matches!(self.role(arrival.1), Some(ListenerRole::Dispatcher(it)) if it.by_server_name.is_empty())
+        if matches!(self.role(arrival.1), Some(ListenerRole::Dispatcher(it)) if it.by_server_name.is_empty() && it.other_ports.is_none())
         {
             self.refused += 1;
             return None;
@@ -89,12 +90,9 @@ impl Dispatcher {
                 self.awaited.push_back(awaited);
                 continue;
             }
-            let (socket, listener, _) = &mut awaited.arrival;
-            match peek_server_name(socket).map(|name| self.by_server_name(*listener, &name)) {
-                Ok(Some(chosen)) => {
-                    *listener = chosen;
-                    ready.push(awaited.arrival);
-                }
+            let name = peek_server_name(&awaited.arrival.0);
+            match name.map(|name| self.by_server_name(&mut awaited.arrival, &name)) {
+                Ok(Some(())) => ready.push(awaited.arrival),
                 Err(error)
                     if error.kind() == io::ErrorKind::WouldBlock && awaited.deadline > now =>
                 {
@@ -131,10 +129,17 @@ impl Dispatcher {
         Some((listener, ForwardedAddresses { client, server }))
     }
 
-    fn by_server_name(&self, listener: Listener, name: &str) -> Option<Listener> {
-        match self.role(listener)? {
-            ListenerRole::Dispatcher(table) => self.listener(*table.by_server_name.get(name)?),
-            _ => Some(listener),
+    /// Moves a connection to the listener of its server name; `None` if there is none.
+    fn by_server_name(&self, (socket, listener, origin): &mut Arrival, name: &str) -> Option<()> {
+        let ListenerRole::Dispatcher(table) = self.role(*listener)? else { return Some(()) };
+        if let Some(number) = table.by_server_name.get(name) {
+            *listener = self.listener(*number)?;
+            return Some(());
         }
+        let (other_ports, (client, own)) = (table.other_ports.as_ref()?, socket.addresses());
+        let server = SocketAddr::new(own?.ip(), other_ports.port(name)?);
+        *origin = Some(Box::new(ForwardedAddresses { client: client?, server }));
+        *listener = self.listener(other_ports.number)?;
+        Some(())
     }
 }

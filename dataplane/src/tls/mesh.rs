@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 
 use std::collections::HashMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use rustls::client::danger::HandshakeSignatureValid;
@@ -22,6 +23,7 @@ use super::{
     Identity, InnerProtocol, ServerConfigs, ServerIdentity, Tickets, UpstreamTls, authorities,
     identities, provider,
 };
+use crate::driver::Security;
 
 /// A trust domain and its CA certificates in PEM.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -57,6 +59,15 @@ impl TrustBundle {
         let identity =
             ServerIdentity { name: Some(server_name), alternatives: spiffe_ids, authorities: None };
         UpstreamTls::new(identity, roots, Some(own)).map_err(failed)
+    }
+}
+
+impl UpstreamTls {
+    /// The TLS parameters of a relayed connection with its own server name; `None` if the name is
+    /// malformed.
+    pub(crate) fn for_tunnel(&self, peer: SocketAddr, server_name: String) -> Option<Security> {
+        let (config, name) = (self.0.tcp.clone(), server_name.try_into().ok()?);
+        Some(Security::Client { config, name, peer, preface: Vec::new() })
     }
 }
 

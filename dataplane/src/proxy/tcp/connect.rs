@@ -189,7 +189,10 @@ impl TcpProxy {
             relay.target = Some(target);
             let preface = &relay.preface;
             let security = |tls: &UpstreamTls, to| tls.for_tcp(to, preface.clone());
-            match dial(cx, self.served.get(), &target, Owner::Tcp, security) {
+            let tunnel = self.dial_tunnel(cx, relay.listener, &target);
+            match tunnel
+                .unwrap_or_else(|| dial(cx, self.served.get(), &target, Owner::Tcp, security))
+            {
                 Ok(key) => {
                     self.stats.upstreams.set(self.stats.upstreams.get() + 1);
                     self.pool.begin(target.slot);

@@ -7,11 +7,11 @@ use routing::config::access::Caller;
 
 use super::TcpProxy;
 use super::relay::{AcceptedClient, CloseReason, Relay};
-use crate::driver::Driver;
+use crate::driver::{ConnKey, Driver};
 use crate::proxy::backend::target::Target;
 use crate::proxy::observe::access_log;
-use crate::proxy::{Direction, ListenerRole};
-use crate::shard::{Context, Service};
+use crate::proxy::{Direction, ListenerRole, ProxyError};
+use crate::shard::{Context, Owner, Service};
 
 impl TcpProxy {
     /// Resets the connections of a sidecar's inbound ports that have changed from TCP to HTTP. A caller
@@ -79,12 +79,37 @@ impl TcpProxy {
         accepted: &AcceptedClient,
         target: Target,
     ) -> Target {
-        match (self.served.get().role(accepted.listener), accepted.server) {
-            (Some(ListenerRole::OriginalDestination), Some(address)) => {
-                relay.is_pinned = true;
-                Target { address: address.into(), list: target.list.wrapping_sub(1), ..target }
+        let Some(address) = accepted.server else { return target };
+        let uses_tls = match self.served.get().role(accepted.listener) {
+            Some(ListenerRole::OriginalDestination) => false,
+            Some(ListenerRole::Tunnel(tunnels)) => tunnels.tls(address).is_some(),
+            _ => return target,
+        };
+        relay.is_pinned = true;
+        Target { address: address.into(), uses_tls, list: target.list.wrapping_sub(1), ..target }
+    }
+
+    /// Connects to the sidecar of the pod that a client has dialled. `None` if the destination has
+    /// no sidecar.
+    pub(super) fn dial_tunnel<D: Driver>(
+        &self,
+        cx: &mut Context<'_, D>,
+        listener: u16,
+        target: &Target,
+    ) -> Option<Result<ConnKey, ProxyError>> {
+        let ListenerRole::Tunnel(tunnels) = self.served.get().role(listener)? else { return None };
+        let (address, security) = tunnels.route(target.address.ip_or_loopback())?;
+        let opened =
+            cx.connect(address.into(), Owner::Tcp).map_err(|error| match error.raw_os_error() {
+                Some(libc::EMFILE | libc::ENFILE) => ProxyError::NoDescriptor,
+                _ => ProxyError::ConnectFailed,
+            });
+        Some(opened.and_then(|key| match cx.driver.secure(key, security) {
+            Ok(()) => Ok(key),
+            Err(_) => {
+                cx.driver.close(key);
+                Err(ProxyError::ConnectFailed)
             }
-            _ => target,
-        }
+        }))
     }
 }
