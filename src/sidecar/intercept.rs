@@ -5,8 +5,9 @@ use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::process::{Command, Stdio};
 
 use clap::Args;
+use controlplane::mesh::{ADMIN_PORT, INBOUND_PORT, OUTBOUND_PORT, PortRanges};
 
-use super::sockets::{DNS_PORT, INBOUND_PORT, OUTBOUND_PORT};
+use super::sockets::DNS_PORT;
 use crate::stdout::print_text;
 
 const TABLE: &str = "inet corelane";
@@ -24,6 +25,15 @@ pub(crate) struct InterceptOptions {
     /// Port of the program whose inbound connections go through the sidecar. Can be repeated.
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     port: Vec<u16>,
+    /// Redirect inbound connections to all TCP ports. Only a sidecar in Kubernetes serves them.
+    #[arg(long, conflicts_with = "port")]
+    all_ports: bool,
+    /// Inbound ports that bypass the sidecar, such as 25,8000-8100.
+    #[arg(long, value_name = "PORTS", requires = "all_ports")]
+    skip_inbound_ports: Option<PortRanges>,
+    /// Destination ports of outbound connections that bypass the sidecar.
+    #[arg(long, value_name = "PORTS", requires = "all")]
+    skip_outbound_ports: Option<PortRanges>,
     /// Redirect all outbound TCP connections, not only those to Services. The sidecar passes them through.
     #[arg(long)]
     all: bool,
@@ -91,6 +101,7 @@ fn script(options: &InterceptOptions, name_servers: &[IpAddr]) -> String {
         "ip daddr {VIRTUAL_NETWORK}/16 meta l4proto tcp redirect to :{OUTBOUND_PORT}"
     ));
     if options.all {
+        output.extend(skip(&options.skip_outbound_ports));
         output
             .push(format!("fib daddr type != local meta l4proto tcp redirect to :{OUTBOUND_PORT}"));
     }
@@ -102,8 +113,23 @@ fn script(options: &InterceptOptions, name_servers: &[IpAddr]) -> String {
             "  chain {hook} {{\n    type nat hook {hook} priority -100; policy accept;\n{rules}  }}\n"
         )
     };
-    let prerouting = chain("prerouting", options.port.iter().map(inbound).collect());
+    let mut input: Vec<_> = options.port.iter().map(inbound).collect();
+    if options.all_ports {
+        input.push(format!("tcp dport {{ {INBOUND_PORT}, {ADMIN_PORT} }} return"));
+        input.extend(skip(&options.skip_inbound_ports));
+        input.push(format!("fib daddr type local meta l4proto tcp redirect to :{INBOUND_PORT}"));
+    }
+    let prerouting = chain("prerouting", input);
     format!("{removal}table {TABLE} {{\n{}{prerouting}}}\n", chain("output", output))
+}
+
+/// One rule for each range, since nft rejects a set whose ranges overlap.
+fn skip(ports: &Option<PortRanges>) -> impl Iterator<Item = String> {
+    let ranges = ports.iter().flat_map(PortRanges::ranges);
+    ranges.map(|range| match range.into_inner() {
+        (first, last) if first == last => format!("tcp dport {first} return"),
+        (first, last) => format!("tcp dport {first}-{last} return"),
+    })
 }
 
 fn run_nft(script: &str) -> Result<(), NftError> {

@@ -7,6 +7,7 @@ pub(crate) mod intercept;
 mod limits;
 mod metrics;
 pub(crate) mod options;
+mod pod;
 pub(crate) mod proxy;
 mod routing;
 mod run;

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use controlplane::light::{LightJoin, Role};
-use controlplane::mesh::{LocalPort, SidecarSpec, Upstream};
+use controlplane::mesh::{LocalPort, PROBES_VARIABLE, ProbeTable, SidecarSpec, Upstream};
 use controlplane::otlp::Collector;
 
 use crate::node::observe::log_options::LogOptions;
@@ -90,6 +90,8 @@ pub(super) enum OptionsError {
     DuplicatePort(u16),
     #[error("--upstream: port {0} is given twice, or is a port of the program")]
     DuplicateUpstream(u16),
+    #[error("{PROBES_VARIABLE}: {0}")]
+    Probes(#[from] serde_json::Error),
 }
 
 impl SidecarOptions {
@@ -120,6 +122,12 @@ impl SidecarOptions {
         };
         Ok((join, spec))
     }
+}
+
+/// The probes that the webhook has pointed at the sidecar.
+pub(super) fn probes_from_environment() -> Result<ProbeTable, OptionsError> {
+    let Ok(json) = std::env::var(PROBES_VARIABLE) else { return Ok(ProbeTable::new()) };
+    Ok(serde_json::from_str(&json)?)
 }
 
 /// Parses `--advertise`. Port 0 means the port of `--inbound`.

@@ -3,20 +3,24 @@
 use std::sync::Arc;
 
 use controlplane::dns::Names;
-use controlplane::mesh::{Plan, PortKey, SidecarSpec, Snapshot, View};
-use dataplane::proxy::{ActiveInputs, Direction, DispatchTable, ListenerRole, MeshInputs};
+use controlplane::mesh::{Affinities, Plan, PortKey, SIDECAR_PORTS, SidecarSpec, Snapshot, View};
+use dataplane::proxy::{
+    ActiveInputs, Direction, DispatchTable, ListenerRole, MeshInputs, TunnelListener,
+    pod_server_name,
+};
 use dataplane::tls::TlsConfigs;
 use routing::config::ProxySettings;
 use shards::time::Nanos;
 
+use super::pod;
 use super::proxy::{ListenerKey, ListenerTable, MeshProxy};
 use super::sockets::ProxySockets;
 use super::tls::MeshTls;
 use crate::node::config::dns;
 use crate::node::config::listeners::Listeners;
 
-/// Numbers of the dispatching sockets: the inbound one, and those for intercepted IPv4 and IPv6.
-const INBOUND: u16 = 0;
+/// Numbers of the dispatching sockets for inbound and for outbound connections, over IPv4 and IPv6.
+const INBOUND: [u16; 2] = [0, 3];
 const INTERCEPTED: [u16; 2] = [1, 2];
 
 const DAY: Nanos = Nanos(86_400 * Nanos::SECOND.0);
@@ -40,10 +44,21 @@ fn server_names(spec: &SidecarSpec, view: &View, key: &PortKey) -> Vec<String> {
         (PortKey::Inbound(service_port), _) => vec![spec.name.server_name(*service_port, domain)],
         (PortKey::Pod(port), Some(pod)) => {
             let services = pod.ports.get(port).into_iter().flat_map(|port| &port.services);
-            services.map(|(name, service_port)| name.server_name(*service_port, domain)).collect()
+            let names = services.map(|(name, port)| name.server_name(*port, domain));
+            names.chain([pod_server_name(*port, domain)]).collect()
         }
         _ => Vec::new(),
     }
+}
+
+/// The listener for tunnels to the ports of the pod that no Service leads to.
+fn tunnel_listener(number: u16, plan: &Plan, view: &View) -> TunnelListener {
+    let served = plan.ports.iter().filter_map(|(key, _)| match key {
+        PortKey::Pod(port) => Some(*port),
+        _ => None,
+    });
+    let excluded_ports = served.chain(SIDECAR_PORTS).collect();
+    TunnelListener { number, trust_domain: view.common.trust_domain.clone(), excluded_ports }
 }
 
 /// Applies each view of the mesh to the sidecar's proxy.
@@ -53,6 +68,7 @@ pub(super) struct Routing {
     pub(super) tls: Option<MeshTls>,
     /// Resolves the host names in EndpointSlices.
     names: Names,
+    affinities: Affinities,
 }
 
 impl Routing {
@@ -63,8 +79,10 @@ impl Routing {
         names: Names,
     ) -> Self {
         let table = &mut proxy.listeners;
-        if let Some(socket) = sockets.inbound {
-            table.listen(ListenerKey::Dispatcher(INBOUND), socket);
+        for (number, socket) in INBOUND.into_iter().zip([sockets.inbound, sockets.inbound_v6]) {
+            if let Some(socket) = socket {
+                table.listen(ListenerKey::Dispatcher(number), socket);
+            }
         }
         for (position, socket) in sockets.upstreams.into_iter().enumerate() {
             table.listen(ListenerKey::Planned(PortKey::Upstream(position)), socket);
@@ -72,7 +90,7 @@ impl Routing {
         for (number, socket) in INTERCEPTED.into_iter().zip(sockets.intercepted) {
             table.listen(ListenerKey::Dispatcher(number), socket);
         }
-        Self { spec, proxy, tls: None, names }
+        Self { spec, proxy, tls: None, names, affinities: Affinities::default() }
     }
 
     /// # Errors
@@ -81,7 +99,11 @@ impl Routing {
         let mut plan = Plan::of_sidecar(&self.spec, &snapshot.view)?;
         let (tls, _) =
             MeshTls::follow(&mut self.tls, snapshot).map_err(|error| error.to_string())?;
-        let endpoints = tls.endpoints(&snapshot.view.backends());
+        let view = &snapshot.view;
+        let mut endpoints = tls.endpoints(&view.backends());
+        if let Some(own) = &view.pod {
+            pod::complete_endpoints(&mut endpoints, &plan, (view, own), &mut self.affinities);
+        }
         let mut mesh = MeshInputs { endpoints, ..MeshInputs::default() };
         let (mut inbound, mut outbound) = (DispatchTable::default(), DispatchTable::default());
         let mut certificates = TlsConfigs::default();
@@ -90,15 +112,25 @@ impl Routing {
         for (key, port) in &plan.ports {
             let table = &mut self.proxy.listeners;
             let Some(number) = table.number(ListenerKey::Planned(key.clone())) else { continue };
+            if matches!(key, PortKey::Inbound(_) | PortKey::Pod(_) | PortKey::OtherPodPorts) {
+                let config = tls.server(plan.is_http(*port), is_exported);
+                let (configs, at) = (&mut certificates.listeners, usize::from(number));
+                configs.resize(configs.len().max(at + 1), None);
+                configs[at] = Some(config.map_err(|error| error.to_string())?);
+            }
             let role = match key {
                 PortKey::Inbound(_) | PortKey::Pod(_) => {
                     let names = server_names(&self.spec, &snapshot.view, key).into_iter();
                     inbound.by_server_name.extend(names.map(|name| (name, number)));
-                    let config = tls.server(plan.is_http(*port), is_exported);
-                    let (configs, at) = (&mut certificates.listeners, usize::from(number));
-                    configs.resize(configs.len().max(at + 1), None);
-                    configs[at] = Some(config.map_err(|error| error.to_string())?);
                     ListenerRole::Sidecar(Direction::Inbound)
+                }
+                PortKey::OtherPodPorts => {
+                    inbound.other_ports = Some(tunnel_listener(number, &plan, view));
+                    ListenerRole::OriginalDestination
+                }
+                PortKey::OtherRedirected => {
+                    inbound.other_destinations = Some(number);
+                    ListenerRole::OriginalDestination
                 }
                 PortKey::Redirected(program_port) => {
                     inbound.by_port.insert(*program_port, number);
@@ -110,7 +142,8 @@ impl Routing {
                 }
                 PortKey::OtherDestinations => {
                     outbound.other_destinations = Some(number);
-                    ListenerRole::OriginalDestination
+                    let tunnels = pod::tunnels(view, tls).map_err(|error| error.to_string())?;
+                    ListenerRole::Tunnel(Arc::new(tunnels))
                 }
                 PortKey::Upstream(_) | PortKey::Export(_) => {
                     ListenerRole::Sidecar(Direction::Outbound)
@@ -120,7 +153,7 @@ impl Routing {
         }
         let (inbound, outbound) = (Arc::new(inbound), Arc::new(outbound));
         let tables = INTERCEPTED.map(|number| (number, outbound.clone())).into_iter();
-        for (number, table) in tables.chain([(INBOUND, inbound)]) {
+        for (number, table) in tables.chain(INBOUND.map(|number| (number, inbound.clone()))) {
             mesh.roles
                 .insert(ListenerTable::dispatcher_port(number), ListenerRole::Dispatcher(table));
         }

@@ -13,7 +13,7 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
 use super::metrics::Status;
-use super::options::SidecarOptions;
+use super::options::{SidecarOptions, probes_from_environment};
 use super::proxy::{MeshProxy, ProxyOptions};
 use super::routing::Routing;
 use super::sockets::{self, Sockets};
@@ -63,6 +63,7 @@ struct Sidecar {
 /// Startup fails, the proxy fails, or the token is rejected.
 pub(crate) fn run(options: &SidecarOptions, log: &Log) -> Result<(), String> {
     let (join, spec) = options.check().map_err(|error| error.to_string())?;
+    let probes = probes_from_environment().map_err(|error| error.to_string())?;
     let (sender, events) = mpsc::channel();
     forward_signals(sender.clone()).map_err(|error| format!("cannot catch signals: {error}"))?;
     let sockets = Sockets::open(options, &spec)?;
@@ -83,7 +84,7 @@ pub(crate) fn run(options: &SidecarOptions, log: &Log) -> Result<(), String> {
     let start_agent = || {
         let agent =
             Agent::start(&join, &spec, options.data_dir.as_deref(), status.clone(), report)?;
-        sockets.admin.map_or(Ok(()), |socket| agent.serve_admin(socket, status.clone()))?;
+        sockets.admin.map_or(Ok(()), |socket| agent.serve_admin(socket, status.clone(), probes))?;
         sockets.dns.into_iter().try_for_each(|it| agent.serve_dns(it, spec.name.namespace()))?;
         let (delegate, link) = (proxy.limits.delegate(), agent.limit_link());
         let forward = move || super::limits::forward(&delegate, link);

@@ -2,23 +2,21 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 
-use controlplane::mesh::SidecarSpec;
+use controlplane::mesh::{ADMIN_PORT, INBOUND_PORT, OUTBOUND_PORT, SidecarSpec};
 use dataplane::net::{listen_on, listen_once};
 
 use super::options::SidecarOptions;
 use crate::node::options::Listen;
 use crate::node::startup::sockets::address_of;
 
-/// Target port of `corelane intercept` for outbound connections.
-pub(super) const OUTBOUND_PORT: u16 = 15_001;
-pub(super) const INBOUND_PORT: u16 = 15_006;
 pub(super) const DNS_PORT: u16 = 15_053;
-const ADMIN_PORT: u16 = 15_020;
 
 /// The listening sockets of the proxy.
 pub(super) struct ProxySockets {
     /// `None` without `--port`.
     pub(super) inbound: Option<TcpListener>,
+    /// In a pod: for intercepted inbound IPv6.
+    pub(super) inbound_v6: Option<TcpListener>,
     /// One for each `--upstream`.
     pub(super) upstreams: Vec<TcpListener>,
     /// For intercepted outbound connections.
@@ -89,7 +87,9 @@ impl Sockets {
                 Some(address) if address.port() == 0 => SocketAddr::new(address.ip(), bound.port()),
                 address => address.unwrap_or(bound),
             });
-        let proxy = ProxySockets { inbound, upstreams, intercepted };
+        let inbound_v6 = (spec.token_file.as_ref())
+            .and_then(|_| listen_once((Ipv6Addr::UNSPECIFIED, INBOUND_PORT).into()).ok());
+        let proxy = ProxySockets { inbound, inbound_v6, upstreams, intercepted };
         Ok(Self { proxy, admin, dns, advertised, described })
     }
 }

@@ -3,8 +3,9 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use controlplane::light::MemberName;
 use controlplane::mesh::{Credentials, MeshBackend, Snapshot};
-use dataplane::proxy::EndpointGroup;
+use dataplane::proxy::{EndpointGroup, pod_server_name};
 use dataplane::tls::{
     Identity, IdentityError, InnerProtocol, MeshTlsError, ServerConfigs, TrustBundle, UpstreamTls,
     mesh_server_config,
@@ -27,6 +28,8 @@ pub(crate) struct MeshTls {
     bundles: Vec<TrustBundle>,
     /// By server name and expected SPIFFE IDs.
     clients: HashMap<(String, Vec<String>), UpstreamTls>,
+    /// For calls to the address of a pod, by its identity and port.
+    pod_clients: HashMap<(MemberName, u16), UpstreamTls>,
     /// By whether the port speaks HTTP, and whether it is exported.
     servers: HashMap<(bool, bool), Arc<ServerConfigs>>,
 }
@@ -51,8 +54,12 @@ impl MeshTls {
         }
         let identity =
             Identity::from_pem(credentials.certificate.as_bytes(), credentials.key.as_bytes())?;
-        let (credentials, (clients, servers)) = (credentials.clone(), Default::default());
-        Ok((current.insert(Self { credentials, identity, bundles, clients, servers }), true))
+        let (credentials, (clients, pod_clients, servers)) =
+            (credentials.clone(), Default::default());
+        Ok((
+            current.insert(Self { credentials, identity, bundles, clients, pod_clients, servers }),
+            true,
+        ))
     }
 
     /// When the certificate expires, in Unix seconds.
@@ -74,6 +81,22 @@ impl MeshTls {
         let config = mesh_server_config(&self.identity, (&self.bundles[0], remotes), within)?;
         self.servers.insert((is_http, is_exported), config.clone());
         Ok(config)
+    }
+
+    /// The settings to call a port of a pod that must prove `identity`.
+    pub(crate) fn pod_client(
+        &mut self,
+        identity: &MemberName,
+        port: u16,
+    ) -> Result<UpstreamTls, TlsError> {
+        let (key, local) = ((identity.clone(), port), &self.bundles[0]);
+        if let Some(known) = self.pod_clients.get(&key) {
+            return Ok(known.clone());
+        }
+        let (name, id) = (pod_server_name(port, &local.domain), identity.spiffe_id(&local.domain));
+        let tls = local.client(&self.identity, name, vec![id])?;
+        self.pod_clients.insert(key, tls.clone());
+        Ok(tls)
     }
 
     /// The endpoints of these backends, each with the identity that it must prove.

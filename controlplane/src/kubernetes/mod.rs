@@ -27,8 +27,10 @@ use std::time::Duration;
 
 use tokio::runtime::Handle;
 
-pub use gateway::{Endpoints, GatewayOptions, Proxy, ProxyError, UnavailablePorts};
-pub use mesh::MeshOptions;
+pub use gateway::{
+    Endpoint, Endpoints, GatewayOptions, MeshAccess, Proxy, ProxyError, UnavailablePorts,
+};
+pub use mesh::{MeshOptions, SidecarTemplate};
 
 use crate::resources::model::Id;
 use crate::runtime::start_runtime;
@@ -134,10 +136,15 @@ impl Controller {
             namespace: client.default_namespace().into(),
             name: "corelane".into(),
         });
+        let (sender, events) = flume::bounded(MAX_QUEUED_EVENTS);
+        let infers_protocols = matches!(&options.role, Role::Mesh(it) if it.infers_protocols);
         let (kinds, book, reconciler): (&[Kind], _, Box<dyn Reconciler>) = match options.role {
             Role::Gateway(gateway) => {
                 let book = StatusBook::new(StatusOwner::gateways(gateway.only.clone()));
                 let namespace = own.namespace.clone();
+                if let Some(access) = gateway.mesh.clone() {
+                    runtime.spawn(gateway::join_mesh(client.clone(), access, sender.clone()));
+                }
                 let reconciler =
                     gateway::Gateways::new(gateway, options.service, namespace, book.clone());
                 (&gateway::KINDS, book, Box::new(reconciler))
@@ -149,9 +156,10 @@ impl Controller {
                 (&mesh::KINDS, book, Box::new(reconciler))
             }
         };
-        let (sender, events) = flume::bounded(MAX_QUEUED_EVENTS);
         for kind in kinds {
-            runtime.spawn(watch::follow(client.clone(), *kind, sender.clone()));
+            let prepare = (infers_protocols && *kind == Kind::Service)
+                .then_some(objects::infer_protocols as watch::Prepare);
+            runtime.spawn(watch::follow(client.clone(), *kind, prepare, sender.clone()));
         }
         let lease = Arc::new(Lease::new(client.clone(), own));
         runtime.spawn(lease.clone().campaign());
@@ -175,16 +183,19 @@ fn follow_events(
     mut reconciler: Box<dyn Reconciler>,
     stats: &Stats,
 ) {
+    // A snapshot of the mesh is not in the store, so it is kept until the store is complete.
+    let mut changes = Changes::default();
     loop {
         let first = match events.recv_timeout(RETRY_INTERVAL) {
             Err(flume::RecvTimeoutError::Disconnected) => return,
             event => event.ok(),
         };
-        let mut changes = Changes::default();
         for event in first.into_iter().chain(events.drain()) {
             store.apply(event, &mut changes);
         }
-        if store.is_complete() && reconciler.reconcile(&store, &changes) {
+        if !store.is_complete() {
+            changes = Changes { mesh: changes.mesh, ..Changes::default() };
+        } else if reconciler.reconcile(&store, &std::mem::take(&mut changes)) {
             stats.is_waiting.store(false, Ordering::Release);
         }
     }

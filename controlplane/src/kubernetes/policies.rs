@@ -6,7 +6,7 @@ use base::rate::MAX_BUCKET_NAME_BYTES;
 use routing::config::input::{Limit, Rule};
 
 use super::kind::Kind;
-use super::objects::{Content, Object, Policy, PolicyRules, RouteRules, Target};
+use super::objects::{Content, Object, Policy, PolicyRules, RouteRules, Scope, Target};
 use super::status::{Problem, Report};
 use super::store::Resolver;
 use crate::resources::model::Id;
@@ -126,8 +126,9 @@ impl<'s> Policies<'s> {
 
     /// Adds the AccessPolicies and limits of a route to one of its rules.
     pub(super) fn apply(&self, route: &Object, rule: &mut Rule) {
+        let shared = self.of_namespace(&route.id.namespace).iter();
         let all =
-            self.of_namespace(&route.id.namespace).iter().chain(self.of(route.kind, &route.id));
+            shared.filter(|it| it.policy.scope == Scope::All).chain(self.of(route.kind, &route.id));
         for attachment in all {
             if attachment.section.is_some() && attachment.section != rule.name.as_deref() {
                 continue;

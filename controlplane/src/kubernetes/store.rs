@@ -7,6 +7,7 @@ use std::sync::Arc;
 use super::kind::Kind;
 use super::objects::{Content, EndpointSlice, Object, Service};
 use super::status::{Problem, StatusBook};
+use crate::mesh::Snapshot;
 use crate::resources::model::Id;
 
 /// An event of a watch.
@@ -15,6 +16,8 @@ pub(super) enum Event {
     Listed(Kind, Vec<Object>),
     Applied(Box<Object>),
     Deleted(Kind, Id),
+    /// A gateway has a new view of the mesh, or a new certificate.
+    Mesh(Arc<Snapshot>),
 }
 
 /// The effect of a batch of events. Status-only changes are omitted.
@@ -24,6 +27,8 @@ pub(super) struct Changes {
     pub(super) objects: Vec<(Kind, Id)>,
     /// The Services whose EndpointSlices have changed.
     pub(super) endpoints: HashSet<Id>,
+    /// The latest snapshot of the mesh, if there is a new one.
+    pub(super) mesh: Option<Arc<Snapshot>>,
 }
 
 /// All objects by kind and name.
@@ -50,6 +55,7 @@ impl Store {
         match event {
             Event::Applied(object) => self.insert(*object, changes),
             Event::Deleted(kind, id) => self.remove(kind, &id, changes),
+            Event::Mesh(snapshot) => changes.mesh = Some(snapshot),
             Event::Listed(kind, objects) => {
                 self.unlisted.remove(&kind);
                 let listed: HashSet<_> = objects.iter().map(|object| &object.id).collect();

@@ -18,9 +18,17 @@ use crate::runtime::random;
 /// can deny a CRD that exists, and that must not remove routes.
 const MISSING_ROUNDS: u32 = 30;
 
+/// Changes the fields of an object before it is read.
+pub(super) type Prepare = fn(&mut serde_json::Value);
+
 /// Sends the changes of all objects of a kind. A kind whose CRD is not installed has no objects.
-pub(super) async fn follow(client: ApiClient, kind: Kind, events: flume::Sender<Event>) {
-    let mut watch = Watch { client, kind, events, is_listed: false, missing_rounds: 0 };
+pub(super) async fn follow(
+    client: ApiClient,
+    kind: Kind,
+    prepare: Option<Prepare>,
+    events: flume::Sender<Event>,
+) {
+    let mut watch = Watch { client, kind, prepare, events, is_listed: false, missing_rounds: 0 };
     loop {
         for version in kind.resource().versions {
             // Discovery can lag behind, so only a list proves at the start that there are no policies.
@@ -46,6 +54,7 @@ pub(super) async fn follow(client: ApiClient, kind: Kind, events: flume::Sender<
 struct Watch {
     client: ApiClient,
     kind: Kind,
+    prepare: Option<Prepare>,
     events: flume::Sender<Event>,
     is_listed: bool,
     missing_rounds: u32,
@@ -82,18 +91,23 @@ impl Watch {
         };
         let api = Api::<DynamicObject>::all_with(self.client.kube.clone(), &resource);
         let mut stream = Box::pin(watcher(api, selection(kind)));
+        let prepare = self.prepare;
+        let read = |mut raw: DynamicObject| {
+            prepare.into_iter().for_each(|prepare| prepare(&mut raw.data));
+            Object::read(kind, version, raw)
+        };
         // A new list replaces the old one only when it is complete.
         let mut list = Vec::new();
         while let Some(event) = stream.next().await {
             match event {
                 Ok(watcher::Event::Init) => list.clear(),
-                Ok(watcher::Event::InitApply(raw)) => list.push(Object::read(kind, version, raw)),
+                Ok(watcher::Event::InitApply(raw)) => list.push(read(raw)),
                 Ok(watcher::Event::InitDone) => {
                     self.missing_rounds = 0;
                     self.send_list(std::mem::take(&mut list)).await;
                 }
                 Ok(watcher::Event::Apply(raw)) => {
-                    self.send(Event::Applied(Box::new(Object::read(kind, version, raw)))).await;
+                    self.send(Event::Applied(Box::new(read(raw)))).await;
                 }
                 Ok(watcher::Event::Delete(raw)) => {
                     self.send(Event::Deleted(kind, id_of(&raw))).await
@@ -193,7 +207,7 @@ mod tests {
         runtime.block_on(async {
             let (config, timeout) = (kube::Config::new(url), Duration::from_millis(300));
             let client = ApiClient::with_config(config, timeout, stats.clone()).unwrap();
-            tokio::spawn(follow(client, Kind::Namespace, sender));
+            tokio::spawn(follow(client, Kind::Namespace, None, sender));
             let next = async || {
                 let event = tokio::time::timeout(Duration::from_secs(120), events.recv_async());
                 event.await.expect("the watch recovers").unwrap()

@@ -107,6 +107,19 @@ impl RoleToken {
         Self { anchor: fingerprint(&anchor.certificate()), signature, signed, claims }
     }
 
+    /// A token that only tells a client in Kubernetes its name and the anchor's certificate.
+    pub(crate) fn unsigned(anchor: &[u8], name: MemberName) -> Self {
+        let claims = Claims {
+            role: Role::Service,
+            name,
+            generation: 0,
+            expires: Some(0),
+            nodes: Vec::new(),
+        };
+        let signed = serde_json::to_vec(&claims).unwrap_or_default();
+        Self { anchor: fingerprint(anchor), signature: [0; SIGNATURE_BYTES], signed, claims }
+    }
+
     /// Checks signature and expiry, but not revocation.
     pub(crate) fn verify(&self, anchor: &Authority, now_ms: u64) -> Result<&Claims, TokenError> {
         constant_time::verify_slices_are_equal(&signature(anchor, &self.signed), &self.signature)

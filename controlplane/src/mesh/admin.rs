@@ -1,4 +1,4 @@
-//! The admin port of a sidecar. It changes nothing, so it needs no token.
+//! The admin port of a sidecar. It changes nothing in the sidecar, so it needs no token.
 
 use std::sync::Arc;
 
@@ -6,6 +6,8 @@ use axum::Router;
 use axum::http::{StatusCode, header};
 use axum::routing::get;
 use tokio::net::TcpListener;
+
+use super::probes::{self, LocalAddress, ProbeTable};
 
 /// The sidecar state that the admin port exposes.
 pub trait SidecarStatus: Send + Sync + 'static {
@@ -17,7 +19,11 @@ pub trait SidecarStatus: Send + Sync + 'static {
     fn traffic(&self) -> super::TrafficByCallee;
 }
 
-pub(super) async fn serve(listener: TcpListener, status: Arc<dyn SidecarStatus>) {
+pub(super) async fn serve(
+    listener: TcpListener,
+    status: Arc<dyn SidecarStatus>,
+    table: ProbeTable,
+) {
     let metrics = status.clone();
     let readiness = async move || match status.unready() {
         None => (StatusCode::OK, "ready\n".into()),
@@ -28,10 +34,12 @@ pub(super) async fn serve(listener: TcpListener, status: Arc<dyn SidecarStatus>)
         .route("/healthz", get(async || "ok\n"))
         .route("/readyz", get(readiness))
         .route("/metrics", get(async move || (kind, metrics.metrics())))
+        .route("/probes/{id}", get(probes::respond).with_state(Arc::new(table)))
         .fallback(async || {
             (StatusCode::NOT_FOUND, "not found; here are /healthz, /readyz and /metrics\n")
         });
-    if let Err(error) = axum::serve(listener, router).await {
+    let service = router.into_make_service_with_connect_info::<LocalAddress>();
+    if let Err(error) = axum::serve(listener, service).await {
         tracing::error!(%error, "the admin port has failed");
     }
 }

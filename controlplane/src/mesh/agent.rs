@@ -138,7 +138,7 @@ impl Agent {
         super::LimitLink { runtime: self.runtime.clone(), client: self.client.another() }
     }
 
-    /// Serves `/healthz`, `/readyz` and `/metrics`.
+    /// Serves `/healthz`, `/readyz`, `/metrics` and the probes of the pod.
     ///
     /// # Errors
     /// If the socket cannot be registered.
@@ -146,10 +146,15 @@ impl Agent {
         &self,
         listener: TcpListener,
         status: Arc<dyn SidecarStatus>,
+        probes: super::ProbeTable,
     ) -> io::Result<()> {
         listener.set_nonblocking(true)?;
         let _context = self.runtime.enter();
-        self.runtime.spawn(admin::serve(tokio::net::TcpListener::from_std(listener)?, status));
+        self.runtime.spawn(admin::serve(
+            tokio::net::TcpListener::from_std(listener)?,
+            status,
+            probes,
+        ));
         Ok(())
     }
 

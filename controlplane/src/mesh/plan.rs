@@ -26,6 +26,10 @@ pub enum PortKey {
     Pod(u16),
     /// Intercepted inbound connections to this port of the program. They are plain.
     Redirected(u16),
+    /// In Kubernetes: intercepted inbound connections to all other ports. They are plain.
+    OtherRedirected,
+    /// In Kubernetes: mutual TLS to a port of the pod that no Service leads to.
+    OtherPodPorts,
     /// The `--upstream` flag at this position.
     Upstream(usize),
     /// Intercepted connections to this virtual IP and port.
@@ -128,10 +132,7 @@ impl Plan {
                     outbound.add(&mut plan, PortKey::Virtual((ip, port.number).into()), &id, port);
                 }
             }
-            // The proxy replaces this placeholder with each connection's own destination.
-            let endpoints = vec![(Ipv4Addr::UNSPECIFIED, 0).into()];
-            let backend = Backend { name: "passthrough".into(), endpoints, ..Backend::default() };
-            plan.add_tcp_port(PortKey::OtherDestinations, backend);
+            plan.add_tcp_port(PortKey::OtherDestinations, placeholder("passthrough"));
         }
         Ok(plan)
     }
@@ -220,6 +221,12 @@ impl Plan {
         };
         numbers.into_iter().map(add).collect()
     }
+}
+
+/// A backend whose endpoint the proxy replaces with the original destination of each connection.
+pub(super) fn placeholder(name: &str) -> Backend {
+    let endpoints = vec![(Ipv4Addr::UNSPECIFIED, 0).into()];
+    Backend { name: name.into(), endpoints, ..Backend::default() }
 }
 
 /// The endpoints of EndpointSlices, which have no sidecar and get plain connections.

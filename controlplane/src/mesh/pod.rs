@@ -7,14 +7,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use routing::config::input::{Backend, Match, Path, Rule};
+use routing::config::input::{Backend, Match, Path, Protocol, Rule};
 use routing::config::route_path;
 use serde::{Deserialize, Serialize};
 
 use super::inbound::in_domain;
-use super::plan::{id_of, policy_of};
+use super::plan::{id_of, placeholder, policy_of};
 use super::protocol::protocol_of;
-use super::{AppProtocol, INBOUND, Plan, PortKey};
+use super::{AppProtocol, INBOUND, Plan, PortKey, PortRanges};
 use crate::light::MemberName;
 use crate::resources::model::{Id, Model, ServicePort, ServiceRef};
 
@@ -25,6 +25,50 @@ pub struct PodView {
     pub ip: Option<IpAddr>,
     /// The pod's ports, by the number on which the program listens.
     pub ports: BTreeMap<u16, PodPort>,
+    /// The name of the pod's node.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub node: String,
+    /// The zone of the pod's node; empty if it is unknown.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub zone: String,
+    /// Names of the namespace's AccessPolicies that cover only ports without a policy of their own.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub fallbacks: BTreeSet<String>,
+}
+
+/// The pods of one namespace that accept mutual TLS at their own address.
+pub type Peers = BTreeMap<IpAddr, Peer>;
+
+/// Another pod with a sidecar.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Peer {
+    /// The pod's service account.
+    pub identity: MemberName,
+    /// Inbound ports that bypass the pod's sidecar.
+    #[serde(default, skip_serializing_if = "PortRanges::is_empty")]
+    pub skipped_ports: PortRanges,
+}
+
+impl PodView {
+    /// A rule with the AccessPolicies of a port. `applies` tells whether the targets of a policy
+    /// include the port.
+    fn guarded_rule(
+        &self,
+        (model, trust_domain): (&Model, &str),
+        applies: impl Fn(&[ServiceRef]) -> bool,
+    ) -> Rule {
+        let has_own = model.access.iter().any(|it| !it.access.is_dry_run && applies(&it.services));
+        let mut rule = Rule::default();
+        for policy in &model.access {
+            let is_replaced = has_own && self.fallbacks.contains(&policy.id.name);
+            if policy.targets.is_none() && !is_replaced || applies(&policy.services) {
+                let access = in_domain(&policy.access, trust_domain);
+                rule.filters.get_or_insert_default().access.push(access);
+            }
+        }
+        rule
+    }
 }
 
 /// One port of a pod.
@@ -77,13 +121,19 @@ impl Plan {
             };
             let services: Vec<_> = port.services.iter().filter_map(documented).collect();
             let address = SocketAddr::new(pod.ip.unwrap_or(Ipv4Addr::LOCALHOST.into()), *number);
-            self.add_pod_port((address, port), &services, trust_domain, model);
+            self.add_pod_port((pod, address, port), &services, trust_domain, model);
+        }
+        let backends = vec![(1, Some(self.add_backend(placeholder(INBOUND))))];
+        let rule = Rule { backends, ..pod.guarded_rule((model, trust_domain), |_| false) };
+        for key in [PortKey::OtherRedirected, PortKey::OtherPodPorts] {
+            let listener = self.add_listener(key, Protocol::Tcp);
+            self.add_route(INBOUND.into(), listener, vec![rule.clone()]);
         }
     }
 
     fn add_pod_port(
         &mut self,
-        (address, port): (SocketAddr, &PodPort),
+        (pod, address, port): (&PodView, SocketAddr, &PodPort),
         services: &[(&Id, &ServicePort)],
         trust_domain: &str,
         model: &Model,
@@ -98,14 +148,7 @@ impl Plan {
                     .any(|(id, port)| it.id() == **id && it.selects(port.port, &port.name))
             })
         };
-        let mut rule = Rule::default();
-        for policy in model.access.iter().filter(|it| it.targets.is_none() || applies(&it.services))
-        {
-            rule.filters
-                .get_or_insert_default()
-                .access
-                .push(in_domain(&policy.access, trust_domain));
-        }
+        let mut rule = pod.guarded_rule((model, trust_domain), applies);
         let has_access_policy = rule.filters.is_some();
         let limits =
             model.policies.iter().flat_map(|it| it.limits.iter().map(|_| applies(&it.services)));

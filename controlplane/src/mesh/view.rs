@@ -8,7 +8,7 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::PodView;
+use super::{Peers, Placement, PodView};
 use crate::light::MemberName;
 use crate::resources::Key;
 
@@ -67,6 +67,9 @@ pub struct ServiceView {
     /// In Kubernetes: the service accounts of its pods. Without any, instances have the Service's name.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub identities: BTreeSet<MemberName>,
+    /// In Kubernetes: session affinity, traffic policy and topology hints, if the Service has any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub placement: Option<Placement>,
 }
 
 /// Another cluster.
@@ -122,6 +125,9 @@ pub struct View {
     /// In Kubernetes: the ports of the sidecar's pod.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod: Option<Arc<PodView>>,
+    /// In Kubernetes: the pods that accept mutual TLS at their own address, by namespace.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub peers: BTreeMap<String, Arc<Peers>>,
 }
 
 /// The Services that a sidecar calls.
@@ -162,7 +168,7 @@ pub struct Update {
     /// The instance's address, once the cluster has stored the registration of this poll.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub registered: Option<SocketAddr>,
-    /// Whether `services` replaces all Services.
+    /// Whether `services` and `peers` replace all earlier ones.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_complete: bool,
     /// The new [`View::common`], if it has changed.
@@ -177,20 +183,16 @@ pub struct Update {
     /// Changed Services, and `None` for removed ones.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub services: BTreeMap<MemberName, Option<Arc<ServiceView>>>,
+    /// The peers of namespaces in which they have changed, and `None` for namespaces without any.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub peers: BTreeMap<String, Option<Arc<Peers>>>,
 }
 
 impl View {
     /// Applies an update. Returns whether the content has changed.
     pub fn apply(&mut self, update: Update) -> bool {
-        if update.is_complete {
-            self.services.clear();
-        }
-        for (name, service) in update.services {
-            match service {
-                Some(service) => self.services.insert(name, service),
-                None => self.services.remove(&name),
-            };
-        }
+        apply_parts(&mut self.services, update.services, update.is_complete);
+        apply_parts(&mut self.peers, update.peers, update.is_complete);
         if let Some(common) = update.common {
             self.common = common;
         }
@@ -200,5 +202,21 @@ impl View {
         self.pod = update.pod.or(self.pod.take());
         self.version = update.version;
         std::mem::replace(&mut self.checksum, update.checksum) != update.checksum
+    }
+}
+
+fn apply_parts<K: Ord, V>(
+    parts: &mut BTreeMap<K, V>,
+    changes: BTreeMap<K, Option<V>>,
+    is_complete: bool,
+) {
+    if is_complete {
+        parts.clear();
+    }
+    for (key, part) in changes {
+        match part {
+            Some(part) => parts.insert(key, part),
+            None => parts.remove(&key),
+        };
     }
 }

@@ -22,6 +22,15 @@ securityContext:
   capabilities:
     drop: [ALL]
 
+# Traces of the gateway and of the sidecars.
+tracing:
+  # An OpenTelemetry collector for OTLP over HTTP, such as http://collector.monitoring:4318.
+  otlp: ""
+  # The share of the requests without a traceparent header that are sampled.
+  percent: 100
+# The gateway and the sidecars write a JSON line for each request and connection to standard output.
+accessLog: false
+
 # The Gateway API controller and its proxy.
 gateway:
   enabled: true
@@ -34,7 +43,9 @@ gateway:
   listen: 0.0.0.0:8080
   # Threads of the proxy in each pod.
   shards: 2
-  # Further flags of `corelane serve`, such as --access-log=-.
+  # With mesh.enabled, calls pods that have a sidecar with mutual TLS, on their port 15006.
+  joinMesh: true
+  # Further flags of `corelane serve`, such as --log-format=json.
   extraArgs: []
   service:
     type: LoadBalancer
@@ -56,7 +67,12 @@ mesh:
   enabled: false
   replicas: 2
   trustDomain: cluster.local
-  # Resources of the injected containers. A namespace with a ResourceQuota may need limits, too.
+  # Ports without appProtocol take their protocol from their name, such as http-web or grpc.
+  protocolFromPortNames: false
+  # Sidecars run plain HTTP probes, too. Otherwise any pod may request the path of such a probe.
+  rewriteHTTPProbes: false
+  # Resources of the injected containers. A namespace with a ResourceQuota may need limits, too. In a Guaranteed
+  # pod the containers request their limits, which default to 250m and 128Mi.
   sidecarResources:
     requests: {cpu: 10m, memory: 32Mi}
   extraArgs: []

@@ -1,4 +1,6 @@
-//! `serve --kubernetes`: its flags, and the adapter between the controller and the node's proxy.
+//! `serve --kubernetes`: its flags, and the start of the controller.
+
+mod node_proxy;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -6,18 +8,16 @@ use std::sync::Arc;
 
 use clap::Args;
 use controlplane::kubernetes::{
-    Controller, Endpoints, GatewayOptions, MeshOptions, Options, Proxy, ProxyError, Role, Stats,
-    UnavailablePorts,
+    Controller, GatewayOptions, MeshAccess, MeshOptions, Options, Role, SidecarTemplate, Stats,
 };
+use controlplane::light::MemberName;
+use controlplane::otlp::Collector;
 use controlplane::resources::model::Id;
-use controlplane::{DocumentSource, Loaded};
-use dataplane::proxy::{ActiveInputs, EndpointGroup};
-use dataplane::tls::{self, Identity, IdentityError};
 
 use crate::node::config::listeners::Listeners;
-use crate::node::config::reload::Reload;
 use crate::node::options::{ServeOptions, address_as_in};
 use crate::node::signals::Orders;
+use node_proxy::NodeProxy;
 
 const HEADING: &str = "Kubernetes";
 /// The default port of `--http`.
@@ -42,6 +42,13 @@ pub(crate) struct KubernetesOptions {
     /// Gateways whose class has the controller corelane.dev/gateway.
     #[arg(long, help_heading = HEADING, value_name = "NAMESPACE/NAME", requires = "kubernetes", conflicts_with = "mesh", value_parser = object_id)]
     gateway: Vec<Id>,
+    /// Control plane of the mesh, as SERVICE.NAMESPACE.svc:PORT. The gateway then calls pods that have a
+    /// sidecar with mutual TLS, as its service account. It must run in the control plane's namespace.
+    #[arg(long, help_heading = HEADING, value_name = "HOST:PORT", requires_all = ["kubernetes", "mesh_token"], conflicts_with = "mesh", value_parser = mesh_address)]
+    join_mesh: Option<(MemberName, String)>,
+    /// File with a token of the pod's service account, for the audience corelane.dev/mesh.
+    #[arg(long, help_heading = HEADING, value_name = "FILE", requires = "join_mesh")]
+    mesh_token: Option<PathBuf>,
     /// Inject sidecars and be their control plane, instead of serving Gateways.
     #[arg(long, help_heading = HEADING, requires_all = ["kubernetes", "publish_service"])]
     mesh: bool,
@@ -57,12 +64,40 @@ pub(crate) struct KubernetesOptions {
     /// Requests and limits of injected containers, as the field `resources` of a container.
     #[arg(long, help_heading = HEADING, value_name = "JSON", requires = "mesh", default_value = "{}", value_parser = json_object)]
     sidecar_resources: JsonObject,
+    /// OpenTelemetry collector for the traces of injected sidecars.
+    #[arg(long, help_heading = HEADING, value_name = "URL", requires = "mesh")]
+    sidecar_otlp: Option<Collector>,
+    /// Percentage of the requests without a traceparent header that injected sidecars sample.
+    #[arg(long, help_heading = HEADING, value_name = "N", requires = "sidecar_otlp", default_value_t = 100, value_parser = clap::value_parser!(u8).range(0..=100))]
+    sidecar_trace_percent: u8,
+    /// Let injected sidecars write an access log to standard output.
+    #[arg(long, help_heading = HEADING, requires = "mesh")]
+    sidecar_access_log: bool,
+    /// Let injected sidecars run plain HTTP probes, too, so that no path bypasses the AccessPolicies.
+    #[arg(long, help_heading = HEADING, requires = "mesh")]
+    rewrite_http_probes: bool,
+    /// Take the protocol of a Service's port without appProtocol from its name, such as http-web or grpc.
+    #[arg(long, help_heading = HEADING, requires = "mesh")]
+    protocol_from_port_names: bool,
 }
 
 type JsonObject = serde_json::Map<String, serde_json::Value>;
 
 fn json_object(text: &str) -> Result<JsonObject, serde_json::Error> {
     serde_json::from_str(text)
+}
+
+fn mesh_address(text: &str) -> Result<(MemberName, String), &'static str> {
+    let parse = || {
+        let (host, port) = text.rsplit_once(':')?;
+        let [name, namespace, "svc", ..] = host.split('.').collect::<Vec<_>>()[..] else {
+            return None;
+        };
+        port.parse::<u16>().ok().and(MemberName::new(namespace, name).ok())
+    };
+    let expected =
+        "expected SERVICE.NAMESPACE.svc:PORT, as in corelane-mesh.corelane-system.svc:15012";
+    Ok((parse().ok_or(expected)?, text.into()))
 }
 
 fn object_id(text: &str) -> Result<Id, &'static str> {
@@ -98,86 +133,31 @@ pub(crate) fn start(
         Role::Mesh(MeshOptions {
             sidecar_listener: listen("--mesh-listen", flags.mesh_listen)?,
             webhook_listener: listen("--webhook-listen", flags.webhook_listen)?,
-            image: flags.sidecar_image.clone(),
-            resources: flags.sidecar_resources.clone().into(),
+            template: SidecarTemplate {
+                image: flags.sidecar_image.clone(),
+                resources: flags.sidecar_resources.clone().into(),
+                traces: (flags.sidecar_otlp.as_ref())
+                    .map(|collector| (collector.to_string(), flags.sidecar_trace_percent)),
+                has_access_log: flags.sidecar_access_log,
+                rewrites_http_probes: flags.rewrite_http_probes,
+            },
+            infers_protocols: flags.protocol_from_port_names,
             trust_domain: options.trust_domain.clone().unwrap_or_else(|| "cluster.local".into()),
         })
     } else {
         let bound = listeners.bound().map(|address| (address.port(), listeners.is_tls(address)));
         let default = options.http.is_none().then_some((DEFAULT_HTTP_PORT, false));
         Role::Gateway(GatewayOptions {
-            proxy: Box::new(NodeProxy(orders.clone())),
+            proxy: Box::new(NodeProxy::new(orders.clone())),
             only: flags.gateway.clone(),
             fixed_ports: bound.chain(default).collect(),
+            mesh: (flags.join_mesh.clone().zip(flags.mesh_token.clone())).map(
+                |((service, address), token_file)| MeshAccess { service, address, token_file },
+            ),
         })
     };
     let from_environment = std::env::var_os("KUBECONFIG").filter(|path| !path.is_empty());
     let kubeconfig = flags.kubeconfig.clone().or(from_environment.map(PathBuf::from));
     let options = Options { kubeconfig, service: flags.publish_service.clone(), role };
     Controller::start(options, stats.clone()).map(Some).map_err(|error| error.to_string())
-}
-
-/// Passes the controller's changes to the control thread, and waits for them.
-struct NodeProxy(Orders);
-
-impl Proxy for NodeProxy {
-    fn check_key_pair(&self, certificate: &[u8], key: &[u8]) -> Result<(), ProxyError> {
-        match Identity::from_pem(certificate, key) {
-            // The certificate store offers the old certificate until the new one is valid.
-            Ok(_) | Err(IdentityError::NotYetValid(_)) => Ok(()),
-            Err(error) => Err(ProxyError(error.to_string())),
-        }
-    }
-
-    fn check_authorities(&self, pem: &str) -> Result<(), ProxyError> {
-        tls::authorities(pem.as_bytes()).map(drop).map_err(ProxyError)
-    }
-
-    fn serve(
-        &self,
-        loaded: Loaded,
-        source: DocumentSource,
-        endpoints: Endpoints,
-    ) -> Result<UnavailablePorts, ProxyError> {
-        let task = move |reload: &mut Reload| {
-            reload.serve_loaded(loaded, source, |old, next, inputs| {
-                // Looking for loops takes system calls, so endpoints that were checked are kept.
-                let has_same_ports = old.listeners.addresses().eq(next.addresses());
-                for (backend, addresses) in endpoints {
-                    let known = old.inputs.mesh.endpoints.get(&backend).filter(|_| has_same_ports);
-                    let known =
-                        known.filter(|groups| groups.iter().all(|it| it.addresses == addresses));
-                    let groups = known.cloned().unwrap_or_else(|| endpoint_groups(addresses, next));
-                    inputs.mesh.endpoints.insert(backend, groups);
-                }
-            })?;
-            Ok(reload.listeners.refused().map(|(port, reason)| (port, reason.into())).collect())
-        };
-        self.0.run(task).flatten().map_err(ProxyError)
-    }
-
-    fn serve_endpoints(&self, endpoints: Endpoints) -> Result<(), ProxyError> {
-        let task = move |reload: &mut Reload| {
-            let mut inputs: ActiveInputs = reload.inputs.clone();
-            for (backend, addresses) in endpoints {
-                inputs
-                    .mesh
-                    .endpoints
-                    .insert(backend, endpoint_groups(addresses, &reload.listeners));
-            }
-            let config = reload.served.subscribe().get().config().clone();
-            reload.serve_with(config, inputs)
-        };
-        self.0.run(task).flatten().map_err(ProxyError)
-    }
-
-    fn can_open_more_ports(&self) -> bool {
-        self.0.run(|reload| reload.listeners.could_open_more()).unwrap_or(false)
-    }
-}
-
-/// Leaves out the node's own listeners, where requests would loop.
-fn endpoint_groups(mut addresses: Vec<SocketAddr>, listeners: &Listeners) -> Vec<EndpointGroup> {
-    addresses.retain(|address| listeners.reached_by(*address).is_none());
-    vec![EndpointGroup { addresses, tls: None, is_reserve: false }]
 }

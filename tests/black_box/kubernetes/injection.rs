@@ -5,7 +5,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 use support::http_server::Upstream;
-use support::kubernetes::{ApiServer, Container, LIMIT, Process, SYSTEM};
+use support::kubernetes::{ApiServer, Container, LIMIT, Process, SYSTEM, endpoint_slice};
 use support::machines::{self, Machines};
 use support::{eventually, tools};
 
@@ -75,13 +75,16 @@ fn injected_sidecars_call_each_other_as_their_service_accounts() {
         let _server = start_sidecar(&api, &server, &machines, SERVER);
         let impostor = sidecar(&api, &client, &json!("https://kubernetes.default.svc"));
         machines.on(CLIENT, || refuses_the_token_of_another_audience(&api.run(&impostor)));
-        let _client = start_sidecar(&api, &client, &machines, CLIENT);
+        let client_sidecar = start_sidecar(&api, &client, &machines, CLIENT);
         let cart = cluster_address(&api, "shop/cart", 80);
         let from_client =
             |address, expected| machines.on(CLIENT, || await_outcome(address, "cart/", expected));
         machines.on(CLIENT, || has_identity(cart));
         from_client(cluster_address(&api, "shop/plain", 80), "b");
         from_client(on_machine(0, FIRST_BACKEND_PORT + 2), "c");
+
+        let mixed = add_mixed_service(&api);
+        ["a", "b", "a"].into_iter().for_each(|backend| from_client(mixed, backend));
 
         allow(&api, "frontend");
         let program = on_machine(SERVER, FIRST_BACKEND_PORT);
@@ -93,11 +96,14 @@ fn injected_sidecars_call_each_other_as_their_service_accounts() {
             "403"
         );
         from_client(cart, "a");
+        machines.on(CLIENT, || has_identity(program));
         allow(&api, "other");
         from_client(cart, "403");
 
-        // The sidecars keep serving without a control plane, and its replacement has the same CA.
-        drop(control_plane);
+        // A sidecar restarts without a control plane, whose replacement has the same CA.
+        drop((control_plane, client_sidecar));
+        let restarted = sidecar(&api, &client, &json!("corelane.dev/mesh"));
+        let _client = machines.on(CLIENT, || api.run(&restarted).started());
         from_client(cart, "403");
         let _control_plane = api.run(&container).started();
         let parent = "parentRefs: [{group: '', kind: Service, name: cart}]";
@@ -158,8 +164,17 @@ fn create_pods(api: &ApiServer) -> [Value; 2] {
     [server, create("shop/web-1", "frontend", "", "")]
 }
 
+/// Creates a Service with the server's pod, and with the backend `b`, which has no sidecar.
+fn add_mixed_service(api: &ApiServer) -> SocketAddr {
+    add_service(api, "shop", "mixed", "b");
+    let ports = format!("[{{name: http, port: {FIRST_BACKEND_PORT}}}]");
+    let slice = endpoint_slice("mixed", &[machines::address(SERVER)], &ports);
+    api.apply("EndpointSlice", "shop/mixed-pods", &slice);
+    cluster_address(api, "shop/mixed", 80)
+}
+
 /// The sidecar of a pod, with what the kubelet and the cluster's DNS would provide: a file with a token
-/// that is bound to the pod, and the address of the control plane.
+/// that is bound to the pod, a volume, and the address of the control plane.
 fn sidecar(api: &ApiServer, pod: &Value, audience: &Value) -> Container {
     let name = pod["metadata"]["name"].as_str().expect("a name");
     let account =
@@ -167,9 +182,11 @@ fn sidecar(api: &ApiServer, pod: &Value, audience: &Value) -> Container {
     let bound = json!({"apiVersion": "v1", "kind": "Pod", "name": name});
     let token = api.token(&account, &json!({"audiences": [audience], "boundObjectRef": bound}));
     let file = api.publish(name, &token).display().to_string();
+    let state = api.empty_dir(name).display().to_string();
     let mut container = Container::of(&pod["spec"], "corelane-sidecar");
     for arg in &mut container.args {
         *arg = arg.replace("/var/run/secrets/corelane.dev/token", &file);
+        *arg = arg.replace("/var/run/corelane.dev", &state);
     }
     for (_, value) in &mut container.env {
         *value = value.replace(&format!("corelane-mesh.{SYSTEM}.svc"), &machines::address(0));

@@ -80,6 +80,7 @@ impl Catalog {
                 instances.extend(state.into_iter().flat_map(|it| it.last_resort()));
             }
             let view = ServiceView {
+                placement: None,
                 documents: own.map(|it| it.for_callers.clone()).unwrap_or_default(),
                 instances,
                 virtual_ip: state.and_then(|it| it.virtual_ip),

@@ -6,19 +6,28 @@ use std::net::SocketAddr;
 use routing::config::filters::Fault;
 use routing::config::input::Backend;
 
-use super::{Endpoints, Proxy};
+use super::{Endpoint, Endpoints, Proxy};
 use crate::compile::{BackendTls, backend};
 use crate::kubernetes::kind::{GATEWAY_GROUP, Kind};
 use crate::kubernetes::objects::{Content, Object, Policy, PolicyRules, Reference, Route, Service};
 use crate::kubernetes::policies::{Attachment, Policies};
 use crate::kubernetes::status::{Condition, Problem, Report, Status};
 use crate::kubernetes::store::{Resolver, Store};
+use crate::mesh::View;
 use crate::resources::SourceLocation;
 use crate::resources::model::{BackendRef, Id, ServicePort};
 
-/// The backends of each Service: their names, and the names of the Service's ports.
+/// The backend of one port of a Service.
+struct BackendPort {
+    backend: String,
+    port_name: String,
+    /// Whether the backend has neither TLS nor a PROXY header of its own, so that mutual TLS can carry it.
+    is_plain: bool,
+}
+
+/// The backends of each Service.
 #[derive(Default)]
-pub(super) struct BackendPorts(HashMap<Id, Vec<(String, String)>>);
+pub(super) struct BackendPorts(HashMap<Id, Vec<BackendPort>>);
 
 impl BackendPorts {
     pub(super) fn services(&self) -> impl Iterator<Item = &Id> {
@@ -28,13 +37,22 @@ impl BackendPorts {
     /// The endpoints of the given Services, skipping any that no route uses.
     pub(super) fn endpoints<'a>(
         &self,
-        store: &Store,
+        (store, mesh): (&Store, Option<&View>),
         services: impl Iterator<Item = &'a Id>,
     ) -> Endpoints {
         let mut all = Endpoints::new();
         for service in services {
-            for (backend, port) in self.0.get(service).into_iter().flatten() {
-                all.insert(backend.clone(), addresses(store, service, port));
+            // Only pods of the Service's namespace: the author of an EndpointSlice must not reach
+            // other pods with the gateway's identity.
+            let peers = mesh.and_then(|view| view.peers.get(&service.namespace));
+            for port in self.0.get(service).into_iter().flatten() {
+                let endpoint = |address: SocketAddr| {
+                    let peer = peers.filter(|_| port.is_plain).and_then(|it| it.get(&address.ip()));
+                    let peer = peer.filter(|it| !it.skipped_ports.contains(address.port()));
+                    Endpoint { address, identity: peer.map(|it| it.identity.clone()) }
+                };
+                let addresses = addresses(store, service, &port.port_name).into_iter();
+                all.insert(port.backend.clone(), addresses.map(endpoint).collect());
             }
         }
         all
@@ -174,7 +192,9 @@ impl<'a, 's> Backends<'a, 's> {
             _ => None,
         });
         let ports = self.ports.0.entry(service.model.id.clone()).or_default();
-        ports.push((name.clone(), port.name.clone()));
+        let is_plain = self.tls.last().is_none_or(|tls| tls.backend != name)
+            && traffic.is_none_or(|policy| policy.announces.is_none());
+        ports.push(BackendPort { backend: name.clone(), port_name: port.name.clone(), is_plain });
         let (is_http2, balance) = (port.is_http2, service.model.balance);
         self.inputs.push(Backend { is_http2, balance, ..backend(name, traffic) });
         Some((self.inputs.len() - 1, traffic.and_then(|policy| policy.fault)))

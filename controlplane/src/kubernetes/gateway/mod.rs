@@ -8,6 +8,7 @@ mod backends;
 mod layout;
 mod listener;
 mod listeners;
+mod mesh_link;
 mod routes;
 #[cfg(test)]
 mod tests;
@@ -15,19 +16,27 @@ mod tests;
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::kind::Kind;
 use super::status::StatusBook;
 use super::store::{Changes, Resolver, Store};
 use super::{RETRY_INTERVAL, Reconciler};
 use crate::configuration::load::Loaded;
+use crate::light::MemberName;
+use crate::mesh::{Snapshot, View};
 use crate::resources::model::Id;
 use crate::service::DocumentSource;
 use backends::BackendPorts;
 use layout::Layout;
 
 pub(super) use backends::resolve_service;
+pub use mesh_link::MeshAccess;
+pub(super) use mesh_link::join_mesh;
+
+/// Time after which a new replica becomes ready without a certificate of the mesh, so that an outage
+/// of the mesh's control plane does not take the gateway down.
+const MESH_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The kinds that a gateway watches.
 pub(super) const KINDS: [Kind; 17] = [
@@ -50,8 +59,17 @@ pub(super) const KINDS: [Kind; 17] = [
     Kind::ConfigMap,
 ];
 
-/// The addresses of backends, by the backend's name.
-pub type Endpoints = HashMap<String, Vec<SocketAddr>>;
+/// One endpoint of a backend.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Endpoint {
+    /// The address of the program.
+    pub address: SocketAddr,
+    /// The service account of a pod that is called through its sidecar, with mutual TLS.
+    pub identity: Option<MemberName>,
+}
+
+/// The endpoints of backends, by the backend's name.
+pub type Endpoints = HashMap<String, Vec<Endpoint>>;
 
 /// The ports that the node cannot listen on, each with the reason.
 pub type UnavailablePorts = HashMap<u16, String>;
@@ -92,6 +110,13 @@ pub trait Proxy: Send {
     /// The proxy rejects the endpoints and keeps the previous ones.
     fn serve_endpoints(&self, endpoints: Endpoints) -> Result<(), ProxyError>;
 
+    /// Sets the certificate and the CAs for endpoints with an identity. Returns whether they have
+    /// changed, so that all endpoints must be served again.
+    ///
+    /// # Errors
+    /// The certificate cannot be used.
+    fn set_mesh_credentials(&self, snapshot: &Snapshot) -> Result<bool, ProxyError>;
+
     /// Whether one of the [`UnavailablePorts`] has become free.
     fn can_open_more_ports(&self) -> bool;
 }
@@ -104,6 +129,8 @@ pub struct GatewayOptions {
     pub only: Vec<Id>,
     /// The ports of `--http` and `--https`, each with whether it has TLS.
     pub fixed_ports: Vec<(u16, bool)>,
+    /// The mesh whose pods are called with mutual TLS.
+    pub mesh: Option<MeshAccess>,
 }
 
 /// Everything that a layout depends on besides the store.
@@ -133,6 +160,9 @@ pub(super) struct Gateways {
     /// Whether the proxy has rejected the last change.
     is_behind: bool,
     last_attempt: Option<Instant>,
+    /// The latest view of the mesh; `None` until the proxy has a certificate.
+    mesh: Option<View>,
+    started: Instant,
 }
 
 impl Gateways {
@@ -143,7 +173,15 @@ impl Gateways {
         book: Arc<StatusBook>,
     ) -> Self {
         let settings = Settings { options, service, namespace, used_ports: HashSet::new() };
-        Self { settings, book, served: None, is_behind: false, last_attempt: None }
+        Self {
+            settings,
+            book,
+            served: None,
+            is_behind: false,
+            last_attempt: None,
+            mesh: None,
+            started: Instant::now(),
+        }
     }
 
     fn needs_layout(&mut self, changes: &Changes) -> bool {
@@ -171,7 +209,7 @@ impl Gateways {
         let mut layout = Layout::new(&resolver, &self.settings);
         let backends = std::mem::take(&mut layout.backend_ports);
         self.settings.used_ports = std::mem::take(&mut layout.listeners.used_ports);
-        let endpoints = backends.endpoints(store, backends.services());
+        let endpoints = backends.endpoints((store, self.mesh.as_ref()), backends.services());
         let proxy = &self.settings.options.proxy;
         let outcome =
             layout.compile().and_then(|(loaded, source)| proxy.serve(loaded, source, endpoints));
@@ -187,9 +225,19 @@ impl Gateways {
         }
     }
 
+    /// Takes over a snapshot of the mesh. Returns the Services whose endpoints depend on the changes.
+    fn follow_mesh(&mut self, snapshot: &Snapshot) -> Result<Vec<Id>, ProxyError> {
+        let is_renewed = self.settings.options.proxy.set_mesh_credentials(snapshot)?;
+        let old = self.mesh.replace(snapshot.view.clone()).unwrap_or_default();
+        let has_changed =
+            |id: &&Id| old.peers.get(&id.namespace) != snapshot.view.peers.get(&id.namespace);
+        let services = self.served.iter().flat_map(|served| served.backends.services());
+        Ok(services.filter(|id| is_renewed || has_changed(id)).cloned().collect())
+    }
+
     fn serve_endpoints(&mut self, store: &Store, services: &HashSet<Id>) {
         let Some(served) = &self.served else { return };
-        let endpoints = served.backends.endpoints(store, services.iter());
+        let endpoints = served.backends.endpoints((store, self.mesh.as_ref()), services.iter());
         if !endpoints.is_empty()
             && let Err(error) = self.settings.options.proxy.serve_endpoints(endpoints)
         {
@@ -201,11 +249,18 @@ impl Gateways {
 
 impl Reconciler for Gateways {
     fn reconcile(&mut self, store: &Store, changes: &Changes) -> bool {
+        let mut services = changes.endpoints.clone();
+        match changes.mesh.as_ref().map(|snapshot| self.follow_mesh(snapshot)) {
+            Some(Ok(affected)) => services.extend(affected),
+            Some(Err(error)) => tracing::error!("cannot use the view of the mesh: {error}"),
+            None => {}
+        }
         // Endpoints first: they need not wait for a compilation, and still change if that fails.
-        self.serve_endpoints(store, &changes.endpoints);
+        self.serve_endpoints(store, &services);
         if self.needs_layout(changes) {
             self.serve_all(store);
         }
-        self.served.is_some()
+        let awaits_mesh = self.settings.options.mesh.is_some() && self.mesh.is_none();
+        self.served.is_some() && (!awaits_mesh || self.started.elapsed() > MESH_TIMEOUT)
     }
 }

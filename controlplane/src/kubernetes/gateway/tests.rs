@@ -43,6 +43,10 @@ impl Proxy for Arc<Mutex<Recorded>> {
         Ok(())
     }
 
+    fn set_mesh_credentials(&self, _: &Snapshot) -> Result<bool, ProxyError> {
+        Ok(false)
+    }
+
     fn can_open_more_ports(&self) -> bool {
         false
     }
@@ -66,6 +70,7 @@ impl Fixture {
             proxy: Box::new(recorded.clone()),
             only: Vec::new(),
             fixed_ports: vec![(8080, false)],
+            mesh: None,
         };
         let gateways = Gateways::new(options, None, "ns".into(), book.clone());
         let mut new =
@@ -133,7 +138,10 @@ impl Fixture {
     fn endpoints(&self) -> Vec<String> {
         self.recorded.lock().unwrap().endpoints["ns/shop:80"]
             .iter()
-            .map(ToString::to_string)
+            .map(|it| match &it.identity {
+                Some(identity) => format!("{} as {identity}", it.address),
+                None => it.address.to_string(),
+            })
             .collect()
     }
 }
@@ -306,4 +314,38 @@ fn a_gateway_is_programmed_once_its_service_has_an_address() {
     service["status"] = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}});
     fixture.apply(Kind::Service, "edge", service);
     assert_eq!(programmed(&fixture), "Programmed");
+}
+
+#[test]
+fn pods_of_the_same_namespace_are_called_through_their_sidecars() {
+    let mut fixture = Fixture::new();
+    fixture.slice((1..=4).map(|host| json!({"addresses": [format!("10.0.0.{host}")]})).collect());
+    let peers = json!({
+        "ns": {
+            "10.0.0.1": {"identity": "ns/shop"},
+            "10.0.0.2": {"identity": "ns/shop", "skippedPorts": [[9000, 9000]]},
+        },
+        "other": {"10.0.0.3": {"identity": "other/vault"}},
+    });
+    let view = View { peers: serde_json::from_value(peers).unwrap(), ..View::default() };
+    let credentials = json!({"certificate": "", "key": "", "signer": "", "renewAtMs": 0});
+    let snapshot = Snapshot { view, credentials: serde_json::from_value(credentials).unwrap() };
+    let changes = Changes { mesh: Some(Arc::new(snapshot)), ..Changes::default() };
+    fixture.gateways.reconcile(&fixture.store, &changes);
+    let expected = ["10.0.0.1:9000 as ns/shop", "10.0.0.2:9000", "10.0.0.3:9000", "10.0.0.4:9000"];
+    assert_eq!(fixture.endpoints(), expected);
+    let ports = json!([{"port": 80, "appProtocol": "https"}]);
+    fixture.apply(Kind::Service, "shop", json!({"spec": {"ports": ports}}));
+    assert_eq!(fixture.endpoints()[0], "10.0.0.1:9000");
+}
+
+#[test]
+fn a_policy_for_the_sidecars_of_a_namespace_leaves_its_routes_open() {
+    let mut fixture = Fixture::new();
+    let mut has_policy = |namespace: &str| {
+        let spec = json!({"targetRefs": [{"kind": "Namespace", "name": namespace}]});
+        fixture.apply(Kind::AccessPolicy, "strict", json!({"spec": spec}));
+        fixture.config().rule(RuleId(0)).filters().is_some()
+    };
+    assert_eq!([has_policy("ns"), has_policy("misspelt")], [false, true]);
 }

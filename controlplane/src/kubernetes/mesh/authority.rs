@@ -136,10 +136,14 @@ async fn load_or_store(
     Ok(authority)
 }
 
+/// The API path of the MutatingWebhookConfiguration with this name.
+pub(in crate::kubernetes) fn webhook_path(name: &str) -> String {
+    format!("/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations/{name}")
+}
+
 async fn publish_bundle(server: &MeshServer, bundle: &str) -> Result<(), AuthorityError> {
     let name = &server.service.name;
-    let path =
-        format!("/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations/{name}");
+    let path = webhook_path(name);
     let configuration = server.client.get(&path).await?;
     let current = configuration.ok_or_else(|| AuthorityError::NoWebhook(name.clone()))?;
     let mut webhooks = current["webhooks"].clone();

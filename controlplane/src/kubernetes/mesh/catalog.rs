@@ -6,18 +6,18 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde::Serialize;
-use serde_json::{Value, json};
 
-use super::INBOUND_PORT;
+use super::endpoints::EndpointIndex;
 use crate::kubernetes::gateway::resolve_service;
 use crate::kubernetes::kind::Kind;
-use crate::kubernetes::objects::{Content, Object, Pod, Reference, Route, RouteRules, Service};
-use crate::kubernetes::policies::Policies;
+use crate::kubernetes::objects::{
+    Content, Object, Pod, PolicyRules, Reference, Route, RouteRules, Scope, Service,
+};
+use crate::kubernetes::policies::{Attachment, Policies};
 use crate::kubernetes::status::{Condition, Problem, Report, Status};
 use crate::kubernetes::store::{Resolver, Store};
 use crate::light::MemberName;
-use crate::mesh::{AppProtocol, Instance, PodPort, PodView, ServiceView, ViewDocument};
-use crate::resources::Key;
+use crate::mesh::{Peer, Peers, PodPort, PodView, ServiceView, ViewDocument};
 use crate::resources::model::Id;
 
 /// Maximum number of ports of Services that sidecars serve.
@@ -64,9 +64,32 @@ impl<T: Serialize> Part<T> {
     }
 }
 
+/// Parts of a view that are sent only when they change.
+pub(super) struct Parts<K, T> {
+    pub(super) all: BTreeMap<K, Part<T>>,
+    /// The sum of the checksums in `all`.
+    pub(super) checksum: u64,
+}
+
+impl<K, T> Default for Parts<K, T> {
+    fn default() -> Self {
+        Self { all: BTreeMap::new(), checksum: 0 }
+    }
+}
+
+impl<K: Ord, T: Serialize> Parts<K, T> {
+    fn insert(&mut self, key: K, content: T) {
+        let part = Part::new(content);
+        self.checksum = self.checksum.wrapping_add(part.checksum);
+        self.all.insert(key, part);
+    }
+}
+
 /// The part of the view that is specific to one pod.
 pub(super) struct PodEntry {
     pub(super) service_account: String,
+    /// Whether the sidecar opens tunnels to other pods. Those of earlier releases do not.
+    pub(super) has_tunnels: bool,
     pub(super) ports: Part<PodView>,
     pub(super) policies: Part<Vec<ViewDocument>>,
 }
@@ -74,25 +97,16 @@ pub(super) struct PodEntry {
 /// Everything that sidecars and the webhook need of the store.
 #[derive(Default)]
 pub(super) struct Catalog {
-    pub(super) services: BTreeMap<MemberName, Part<ServiceView>>,
-    /// The sum of the checksums in `services`.
-    pub(super) services_checksum: u64,
+    pub(super) services: Parts<MemberName, ServiceView>,
+    /// The pods that accept tunnels, by namespace.
+    pub(super) peers: Parts<String, Peers>,
     pub(super) pods: HashMap<Id, PodEntry>,
     /// The Services of each namespace.
     namespaces: HashMap<String, Vec<Arc<Object>>>,
 }
 
 /// A port of a pod, and the port of a Service that leads there.
-type Exposure = (u16, MemberName, u16);
-
-/// The state of one [`Catalog::build`].
-struct Builder<'s> {
-    store: &'s Store,
-    /// The pods with a sidecar by IP address, for endpoints without `targetRef`.
-    pods_by_ip: HashMap<IpAddr, &'s Object>,
-    /// The exposed ports of each pod, according to EndpointSlices.
-    exposures: HashMap<&'s Id, BTreeSet<Exposure>>,
-}
+pub(super) type Exposure = (u16, MemberName, u16);
 
 impl Catalog {
     /// Builds the catalog. Also returns the status of policies, and of routes with respect to their
@@ -108,9 +122,7 @@ impl Catalog {
         reports.extend(
             all_routes.filter_map(|it| attach_route(&resolver, it, &mut routes, &mut matches)),
         );
-        let pods_by_ip = store.all(Kind::Pod).filter_map(|it| Some((as_pod(it)?.ip?, &**it)));
-        let mut builder =
-            Builder { store, pods_by_ip: pods_by_ip.collect(), exposures: HashMap::new() };
+        let mut endpoints = EndpointIndex::new(store);
         let (mut catalog, mut ports) = (Self::default(), Budget::new(MAX_PORTS));
         for object in store.all(Kind::Service) {
             let Some((name, service)) = as_service(object) else { continue };
@@ -119,21 +131,22 @@ impl Catalog {
             let traffic = attached.filter(|policy| policy.kind == Kind::TrafficPolicy);
             let routes = routes.remove(&object.id).unwrap_or_default();
             let own = documents([&**object].into_iter().chain(traffic).chain(routes));
-            let mut view = builder.service_view(&name, service, own);
+            let mut view = endpoints.service_view(&name, service, own);
             // Beyond the budget, sidecars pass the connections through to kube-proxy.
             view.virtual_ip
                 .take_if(|_| !ports.take(&object.id.namespace, service.model.ports.len()));
-            let part = Part::new(view);
-            catalog.services_checksum = catalog.services_checksum.wrapping_add(part.checksum);
-            catalog.services.insert(name, part);
+            catalog.services.insert(name, view);
         }
+        catalog.peers = peers(&endpoints.pods_by_ip);
         let head_limit = head_limit(store, namespace);
         for object in store.all(Kind::Pod) {
             let Some(pod) = as_pod(object) else { continue };
-            let mut exposures = builder.exposures.remove(&object.id).unwrap_or_default();
+            let mut exposures = endpoints.exposures.remove(&object.id).unwrap_or_default();
             // Selectors know the Services before the pod runs, so its policies apply from the start.
             exposures.extend(catalog.exposures(&object.id.namespace, pod));
-            let entry = PodEntry::new(&object.id, pod, &exposures, &policies, head_limit.clone());
+            let zone = endpoints.zones.get(&*pod.node).copied().unwrap_or_default();
+            let entry =
+                PodEntry::new((&object.id, pod), zone, &exposures, &policies, head_limit.clone());
             catalog.pods.insert(object.id.clone(), entry);
         }
         (catalog, reports)
@@ -155,79 +168,17 @@ impl Catalog {
     }
 }
 
-impl<'s> Builder<'s> {
-    /// Pods with a sidecar become instances. The other endpoints get plain connections.
-    fn service_view(
-        &mut self,
-        name: &MemberName,
-        service: &Service,
-        mut documents: Vec<ViewDocument>,
-    ) -> ServiceView {
-        let (id, mut view) = (&service.model.id, ServiceView::default());
-        for (n, slice) in self.store.slices_of(id).enumerate() {
-            let ports =
-                service.model.ports.iter().filter_map(|it| Some((it, slice.port(&it.name)?)));
-            let mut plain = Vec::new();
-            for endpoint in slice.endpoints.iter().filter(|endpoint| endpoint.ip.is_ipv4()) {
-                let Some((pod, identity)) =
-                    self.find_pod(&id.namespace, endpoint.pod.as_deref(), endpoint.ip)
-                else {
-                    plain.extend(endpoint.is_ready.then(|| json!({"addresses": [endpoint.ip]})));
-                    continue;
-                };
-                let exposures =
-                    ports.clone().map(|(port, target)| (target, name.clone(), port.port));
-                self.exposures.entry(pod).or_default().extend(exposures);
-                view.identities.insert(identity);
-                if endpoint.is_ready {
-                    let ports =
-                        ports.clone().map(|(port, _)| (port.port, AppProtocol::Tcp)).collect();
-                    view.instances.push(Instance {
-                        address: (endpoint.ip, INBOUND_PORT).into(),
-                        ports,
-                        ready: true,
-                    });
-                }
-            }
-            let ports: Vec<_> =
-                ports.map(|(port, target)| json!({"name": port.name, "port": target})).collect();
-            if !plain.is_empty() && !ports.is_empty() {
-                documents.push(slice_document(id, n, &plain, &ports));
-            }
-        }
-        view.instances.sort_by_key(|instance| instance.address);
-        view.instances.dedup();
-        ServiceView { documents: Arc::new(documents), virtual_ip: service.cluster_ip, ..view }
-    }
-
-    /// The name and identity of an endpoint's pod, if that has a sidecar.
-    fn find_pod(
-        &self,
-        namespace: &str,
-        name: Option<&str>,
-        ip: IpAddr,
-    ) -> Option<(&'s Id, MemberName)> {
-        let object: &'s Object = match name {
-            Some(name) => {
-                self.store.get(Kind::Pod, &Id { namespace: namespace.into(), name: name.into() })?
-            }
-            None => self.pods_by_ip.get(&ip).filter(|pod| pod.id.namespace == namespace)?,
-        };
-        Some((&object.id, MemberName::new(namespace, &as_pod(object)?.service_account).ok()?))
-    }
-}
-
 impl PodEntry {
     fn new(
-        id: &Id,
-        pod: &Pod,
+        (id, pod): (&Id, &Pod),
+        zone: &str,
         exposures: &BTreeSet<Exposure>,
         policies: &Policies<'_>,
         head_limit: Option<ViewDocument>,
     ) -> Self {
         let mut ports: BTreeMap<_, _> =
             pod.ports.iter().map(|(_, port)| (*port, PodPort::default())).collect();
-        let mut attached: Vec<_> = policies.of_namespace(&id.namespace).iter().collect();
+        let mut attached: Vec<&Attachment<'_>> = Vec::new();
         for (port, service, service_port) in exposures {
             ports.entry(*port).or_default().services.push((service.clone(), *service_port));
             let service = Id { namespace: id.namespace.clone(), name: service.name().into() };
@@ -236,14 +187,49 @@ impl PodEntry {
         for (port, probe) in &pod.probes {
             ports.entry(*port).or_default().probes.insert(probe.clone());
         }
+        // The sidecar of an earlier release would apply a fallback policy to all its ports.
+        let omits_fallbacks = pod.skipped_ports.is_none()
+            && attached.iter().any(
+                |it| matches!(&it.policy.rules, Some(PolicyRules::Access(it)) if !it.is_dry_run),
+            );
+        let is_fallback = |it: &&Attachment<'_>| it.policy.scope == Scope::Fallback;
+        let shared = policies.of_namespace(&id.namespace).iter();
+        attached.extend(shared.filter(|it| !(omits_fallbacks && is_fallback(it))));
+        let fallbacks = attached.iter().copied().filter(is_fallback);
+        let view = PodView {
+            ip: pod.ip.filter(IpAddr::is_ipv4),
+            ports,
+            node: pod.node.clone(),
+            zone: zone.into(),
+            fallbacks: fallbacks.map(|it| it.object.id.name.clone()).collect(),
+        };
         let inbound =
             attached.into_iter().map(|it| it.object).filter(|it| it.kind != Kind::TrafficPolicy);
         Self {
             service_account: pod.service_account.clone(),
-            ports: Part::new(PodView { ip: pod.ip.filter(IpAddr::is_ipv4), ports }),
+            has_tunnels: pod.skipped_ports.is_some(),
+            ports: Part::new(view),
             policies: Part::new(documents(inbound).into_iter().chain(head_limit).collect()),
         }
     }
+}
+
+/// The pods that accept tunnels, by namespace.
+fn peers(pods_by_ip: &HashMap<IpAddr, &Object>) -> Parts<String, Peers> {
+    let peer = |object: &Object| {
+        let pod = as_pod(object)?;
+        let identity = MemberName::new(&object.id.namespace, &pod.service_account).ok()?;
+        Some(Peer { identity, skipped_ports: pod.skipped_ports.clone()? })
+    };
+    let mut by_namespace: HashMap<&str, Peers> = HashMap::new();
+    for (ip, object) in pods_by_ip.iter().filter(|(ip, _)| ip.is_ipv4()) {
+        if let Some(peer) = peer(object) {
+            by_namespace.entry(&object.id.namespace).or_default().insert(*ip, peer);
+        }
+    }
+    let mut parts = Parts::default();
+    by_namespace.into_iter().for_each(|(namespace, peers)| parts.insert(namespace.into(), peers));
+    parts
 }
 
 fn head_limit(store: &Store, namespace: &str) -> Option<ViewDocument> {
@@ -254,9 +240,10 @@ fn head_limit(store: &Store, namespace: &str) -> Option<ViewDocument> {
     Some(crate::mesh::head_limit_document(&settings.max_head_bytes.into()))
 }
 
-fn as_pod(object: &Object) -> Option<&Pod> {
+/// The pod in an object, if it has a sidecar.
+pub(super) fn as_pod(object: &Object) -> Option<&Pod> {
     match &object.content {
-        Content::Pod(pod) => Some(pod),
+        Content::Pod(pod) if pod.has_sidecar => Some(pod),
         _ => None,
     }
 }
@@ -273,26 +260,6 @@ fn as_service(object: &Object) -> Option<(MemberName, &Service)> {
 fn documents<'s>(objects: impl Iterator<Item = &'s Object>) -> Vec<ViewDocument> {
     let distinct: BTreeSet<_> = objects.filter_map(|object| object.document.as_deref()).collect();
     distinct.into_iter().cloned().collect()
-}
-
-fn slice_document(
-    service: &Id,
-    number: usize,
-    endpoints: &[Value],
-    ports: &[Value],
-) -> ViewDocument {
-    let (namespace, name) = (service.namespace.clone(), format!("{number}.{}", service.name));
-    let labels = json!({"kubernetes.io/service-name": service.name});
-    let document = json!({
-        "apiVersion": "discovery.k8s.io/v1",
-        "kind": "EndpointSlice",
-        "metadata": {"name": name, "namespace": namespace, "labels": labels},
-        "addressType": "IPv4",
-        "endpoints": endpoints,
-        "ports": ports,
-    });
-    let key = Key { kind: "EndpointSlice".into(), namespace, name };
-    ViewDocument { created: 0, key, text: document.to_string().into() }
 }
 
 /// Adds a route to the Services among its parents, and returns its status.

@@ -1,20 +1,40 @@
-//! The containers and the volume that are added to a pod.
+//! The containers and volumes that are added to a pod.
 
 use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
-use super::{INBOUND_PORT, INJECTED_LABEL, SIDECAR_CONTAINER, TOKEN_AUDIENCE};
-use crate::kubernetes::objects::{items, text};
+use super::annotations::Annotations;
+use super::probes::ProbeRewriter;
+use super::resources::sidecar_resources;
+use super::{INJECTED_LABEL, INTERCEPT_CONTAINER, SIDECAR_CONTAINER, TOKEN_AUDIENCE};
+use crate::kubernetes::objects::{has_sidecar, items, text};
 use crate::light::JOIN_VARIABLE;
+use crate::mesh::{ADMIN_PORT, PROBES_VARIABLE, ProbeTable, SIDECAR_PORTS};
 
 /// The user of the sidecar, whose connections are not intercepted.
 const SIDECAR_USER: u32 = 1_337;
-const ADMIN_PORT: u16 = 15_020;
-const SIDECAR_PORTS: [u16; 3] = [15_001, INBOUND_PORT, ADMIN_PORT];
 const TOKEN_VOLUME: &str = "corelane-token";
 const TOKEN_DIRECTORY: &str = "/var/run/secrets/corelane.dev";
 const TOKEN_SECONDS: u32 = 12 * 3_600;
+/// Keeps the last view and the private key across restarts of the container, in memory.
+const STATE_VOLUME: &str = "corelane-state";
+const STATE_DIRECTORY: &str = "/var/run/corelane.dev";
+
+/// The settings of all injected sidecars. The annotations of a pod override them.
+#[derive(Clone, Debug, Default)]
+pub struct SidecarTemplate {
+    /// The container image.
+    pub image: String,
+    /// The `resources` of the injected containers.
+    pub resources: Value,
+    /// The URL of the OpenTelemetry collector, and the percentage of requests that are sampled.
+    pub traces: Option<(String, u8)>,
+    /// Whether sidecars write an access log to standard output.
+    pub has_access_log: bool,
+    /// Whether plain HTTP probes go through the admin port, so that no path bypasses the policies.
+    pub rewrites_http_probes: bool,
+}
 
 /// Why a pod is rejected.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -29,23 +49,37 @@ pub(super) enum InjectError {
     User(String),
     #[error("the sidecar needs port {0}; choose another port")]
     Port(u16),
+    #[error("the annotation {name} is invalid: expected {expected}")]
+    Annotation { name: String, expected: &'static str },
+    #[error("the control plane has no random numbers")]
+    Random,
 }
 
 /// Whether a pod gets a sidecar. Host-network pods do not, since the rules would intercept the
 /// whole machine.
 pub(super) fn needs_sidecar(pod: &Value) -> bool {
-    pod["spec"]["hostNetwork"] != true
+    let spec = &pod["spec"];
+    spec["hostNetwork"] != true
+        && spec["os"]["name"] != "windows"
+        && spec["nodeSelector"]["kubernetes.io/os"] != "windows"
         && pod["metadata"]["labels"]["corelane.dev/inject"] != "false"
-        && items(&pod["spec"]["initContainers"]).all(|it| it["name"] != SIDECAR_CONTAINER)
+        && !has_sidecar(spec)
+}
+
+/// The patch operation that labels a pod with a sidecar, so that the control plane watches it.
+pub(super) fn add_label(pod: &Value) -> Value {
+    let mut labels = pod["metadata"]["labels"].as_object().cloned().unwrap_or_default();
+    labels.insert(INJECTED_LABEL.into(), "true".into());
+    json!({"op": "add", "path": "/metadata/labels", "value": labels})
 }
 
 /// The sidecar of one pod.
 pub(super) struct Injection<'a> {
-    pub(super) image: &'a str,
-    pub(super) resources: &'a Value,
+    pub(super) template: &'a SidecarTemplate,
+    pub(super) annotations: &'a Annotations<'a>,
     /// The value of `CORELANE_JOIN`.
     pub(super) join: String,
-    /// The ports whose inbound connections are intercepted.
+    /// The ports that the pod declares, or that Services lead to.
     pub(super) ports: BTreeSet<u16>,
 }
 
@@ -56,52 +90,84 @@ impl Injection<'_> {
         if let Some(port) = SIDECAR_PORTS.into_iter().find(|port| self.ports.contains(port)) {
             return Err(InjectError::Port(port));
         }
-        for container in items(&spec["containers"]).chain(items(&spec["initContainers"])) {
-            let user =
-                [container, spec].iter().find_map(|it| it["securityContext"]["runAsUser"].as_u64());
-            if user == Some(SIDECAR_USER.into()) {
+        let Annotations { skip_inbound_ports, rewrite_http_probes, .. } = self.annotations;
+        let mut probes = ProbeRewriter {
+            includes_http: rewrite_http_probes.unwrap_or(self.template.rewrites_http_probes),
+            skipped_ports: skip_inbound_ports,
+            table: ProbeTable::new(),
+        };
+        let [mut own_init, mut own] = ["initContainers", "containers"].map(|list| {
+            let own = items(&spec[list]).filter(|it| it["name"] != INTERCEPT_CONTAINER);
+            own.cloned().collect::<Vec<_>>()
+        });
+        for container in own.iter_mut().chain(&mut own_init) {
+            let users = [&*container, spec].map(|it| it["securityContext"]["runAsUser"].as_u64());
+            if users[0].or(users[1]) == Some(SIDECAR_USER.into()) {
                 return Err(InjectError::User(text(&container["name"]).into()));
             }
+            probes.rewrite(container)?;
         }
-        let mut labels = pod["metadata"]["labels"].as_object().cloned().unwrap_or_default();
-        labels.insert(INJECTED_LABEL.into(), "true".into());
         // A native sidecar before the pod's own init containers: those can already use the mesh,
         // and a Job ends when its containers do.
-        let first = [self.intercept_container(), self.sidecar_container()];
-        let containers: Vec<_> = first.iter().chain(items(&spec["initContainers"])).collect();
-        let token = json!({"audience": TOKEN_AUDIENCE, "expirationSeconds": TOKEN_SECONDS, "path": "token"});
-        let volume = json!({"name": TOKEN_VOLUME, "projected": {"sources": [{"serviceAccountToken": token}]}});
-        let volumes: Vec<_> = items(&spec["volumes"]).chain([&volume]).collect();
+        let mut init = vec![self.intercept_container(), self.sidecar_container(&probes.table)];
+        let resources =
+            sidecar_resources(&self.template.resources, spec, &self.annotations.resources);
+        init.iter_mut().for_each(|container| container["resources"] = resources.clone());
+        init.extend(own_init);
         Ok(json!([
-            {"op": "add", "path": "/metadata/labels", "value": labels},
-            {"op": "add", "path": "/spec/initContainers", "value": containers},
-            {"op": "add", "path": "/spec/volumes", "value": volumes},
+            add_label(pod),
+            {"op": "add", "path": "/spec/initContainers", "value": init},
+            {"op": "add", "path": "/spec/containers", "value": own},
+            {"op": "add", "path": "/spec/volumes", "value": volumes(spec)},
         ]))
     }
 
     fn intercept_container(&self) -> Value {
-        let mut args = vec![
-            "intercept".into(),
-            format!("--user={SIDECAR_USER}"),
-            "--all".into(),
-            "--no-dns".into(),
-        ];
-        args.extend(self.ports.iter().map(|port| format!("--port={port}")));
-        self.container("corelane-intercept", &args, 0, &["NET_ADMIN"])
+        let user = format!("--user={SIDECAR_USER}");
+        let mut args =
+            Vec::from(["intercept", &user, "--all", "--all-ports", "--no-dns"].map(String::from));
+        let Annotations { skip_inbound_ports, skip_outbound_ports, .. } = self.annotations;
+        for (direction, ports) in
+            [("inbound", skip_inbound_ports), ("outbound", skip_outbound_ports)]
+        {
+            args.extend((!ports.is_empty()).then(|| format!("--skip-{direction}-ports={ports}")));
+        }
+        self.container(INTERCEPT_CONTAINER, &args, 0, &["NET_ADMIN"])
     }
 
-    fn sidecar_container(&self) -> Value {
-        let args = [
+    fn sidecar_args(&self) -> Vec<String> {
+        let mut args = vec![
             "sidecar".into(),
             "--transparent".into(),
             format!("--service-account-token={TOKEN_DIRECTORY}/token"),
             format!("--admin=0.0.0.0:{ADMIN_PORT}"),
+            format!("--data-dir={STATE_DIRECTORY}"),
         ];
-        let mut container = self.container(SIDECAR_CONTAINER, &args, SIDECAR_USER, &[]);
+        if let Some((collector, percent)) = &self.template.traces {
+            args.extend([format!("--otlp={collector}"), format!("--trace-percent={percent}")]);
+        }
+        if self.annotations.access_log.unwrap_or(self.template.has_access_log) {
+            args.push("--access-log=-".into());
+        }
+        args.extend(self.annotations.log_level.map(|level| format!("--log-level={level}")));
+        args
+    }
+
+    fn sidecar_container(&self, probes: &ProbeTable) -> Value {
+        let mut container =
+            self.container(SIDECAR_CONTAINER, &self.sidecar_args(), SIDECAR_USER, &[]);
         container["restartPolicy"] = "Always".into();
-        container["env"] = json!([{"name": JOIN_VARIABLE, "value": self.join}]);
-        container["volumeMounts"] =
-            json!([{"name": TOKEN_VOLUME, "mountPath": TOKEN_DIRECTORY, "readOnly": true}]);
+        let mut env = vec![json!({"name": JOIN_VARIABLE, "value": self.join})];
+        if !probes.is_empty() {
+            // The kubelet expands `$(NAME)` and `$$` in a variable.
+            let table = json!(probes).to_string().replace('$', "\\u0024");
+            env.push(json!({"name": PROBES_VARIABLE, "value": table}));
+        }
+        container["env"] = env.into();
+        container["volumeMounts"] = json!([
+            {"name": TOKEN_VOLUME, "mountPath": TOKEN_DIRECTORY, "readOnly": true},
+            {"name": STATE_VOLUME, "mountPath": STATE_DIRECTORY},
+        ]);
         let request = json!({"path": "/readyz", "port": ADMIN_PORT});
         container["startupProbe"] =
             json!({"httpGet": request, "periodSeconds": 1, "failureThreshold": 300});
@@ -112,12 +178,11 @@ impl Injection<'_> {
     fn container(&self, name: &str, args: &[String], user: u32, capabilities: &[&str]) -> Value {
         json!({
             "name": name,
-            "image": self.image,
+            "image": self.template.image,
             "command": ["corelane"],
             "args": args,
             // The image's own directory belongs to another user.
             "workingDir": "/",
-            "resources": self.resources,
             "securityContext": {
                 "runAsUser": user,
                 "runAsGroup": user,
@@ -130,34 +195,15 @@ impl Injection<'_> {
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn patch(spec: &Value, port: u16) -> Result<Value, InjectError> {
-        Injection {
-            image: "image",
-            resources: &Value::Null,
-            join: "join".into(),
-            ports: [port].into(),
-        }
-        .patch(&json!({"spec": spec}))
-    }
-
-    #[test]
-    fn the_sidecar_starts_before_the_init_containers_and_is_added_once() {
-        let patch = patch(&json!({"initContainers": [{"name": "migrate"}]}), 80).unwrap();
-        let names: Vec<_> = items(&patch[1]["value"]).map(|it| text(&it["name"])).collect();
-        assert_eq!(names, ["corelane-intercept", SIDECAR_CONTAINER, "migrate"]);
-        assert!(!needs_sidecar(&json!({"spec": {"initContainers": patch[1]["value"]}})));
-        assert!(!needs_sidecar(&json!({"spec": {"hostNetwork": true}})));
-        assert!(needs_sidecar(&json!({"spec": {}})));
-    }
-
-    #[test]
-    fn a_pod_cannot_have_the_user_or_a_port_of_the_sidecar() {
-        let spec = json!({"securityContext": {"runAsUser": 1337}, "containers": [{"name": "web"}]});
-        assert_eq!(patch(&spec, 80), Err(InjectError::User("web".into())));
-        assert_eq!(patch(&json!({}), 15_020), Err(InjectError::Port(15_020)));
-    }
+/// The volumes of the pod and of its sidecar. A copy of an injected pod may have the latter already.
+fn volumes(spec: &Value) -> Vec<Value> {
+    let token =
+        json!({"audience": TOKEN_AUDIENCE, "expirationSeconds": TOKEN_SECONDS, "path": "token"});
+    let added = [
+        json!({"name": TOKEN_VOLUME, "projected": {"sources": [{"serviceAccountToken": token}]}}),
+        json!({"name": STATE_VOLUME, "emptyDir": {"medium": "Memory"}}),
+    ];
+    let own =
+        items(&spec["volumes"]).filter(|it| added.iter().all(|new| new["name"] != it["name"]));
+    own.chain(&added).cloned().collect()
 }

@@ -3,10 +3,16 @@
 //! A sidecar proves its service account with a projected token, and gets a certificate for it.
 //! EndpointSlices take the place of registrations, so the replicas share only the CA's Secret.
 
+mod annotations;
 mod authority;
 mod catalog;
+mod endpoints;
 mod inject;
+mod probes;
+mod resources;
 mod session;
+#[cfg(test)]
+mod tests;
 mod webhook;
 
 use std::io;
@@ -23,15 +29,16 @@ use super::status::StatusBook;
 use super::store::{Changes, Store};
 use crate::resources::model::Id;
 use authority::Certificates;
+pub(super) use authority::webhook_path;
 use catalog::Catalog;
+pub use inject::SidecarTemplate;
 
 /// The label of pods that have a sidecar. Only those are watched.
 pub(super) const INJECTED_LABEL: &str = "corelane.dev/injected";
 pub(super) const SIDECAR_CONTAINER: &str = "corelane-sidecar";
+pub(super) const INTERCEPT_CONTAINER: &str = "corelane-intercept";
 /// The audience of the sidecars' tokens. The API server itself does not accept such a token.
 const TOKEN_AUDIENCE: &str = "corelane.dev/mesh";
-/// The inbound port of a transparent sidecar.
-const INBOUND_PORT: u16 = 15_006;
 /// Time between two catalogs. Each one wakes all polls.
 const CATALOG_PAUSE: Duration = Duration::from_millis(50);
 
@@ -55,10 +62,10 @@ pub struct MeshOptions {
     pub sidecar_listener: TcpListener,
     /// Listener for the API server's admission requests.
     pub webhook_listener: TcpListener,
-    /// The container image of sidecars.
-    pub image: String,
-    /// The `resources` of the injected containers.
-    pub resources: serde_json::Value,
+    /// The settings of injected containers.
+    pub template: SidecarTemplate,
+    /// Whether the name of a Service's port stands in for a missing `appProtocol`.
+    pub infers_protocols: bool,
     /// The SPIFFE trust domain.
     pub trust_domain: String,
 }
@@ -68,10 +75,9 @@ struct MeshServer {
     client: ApiClient,
     /// The published Service. The CA's Secret and the webhook configuration have the same name.
     service: Id,
-    /// The `HOST:PORT` that sidecars connect to.
-    address: String,
-    image: String,
-    resources: serde_json::Value,
+    /// The port that sidecars connect to.
+    port: u16,
+    template: SidecarTemplate,
     trust_domain: String,
     /// The current certificates; `None` until the CA is read.
     certificates: watch::Sender<Option<Arc<Certificates>>>,
@@ -93,15 +99,14 @@ impl Mesh {
         client: &ApiClient,
         book: Arc<StatusBook>,
     ) -> io::Result<Self> {
-        let MeshOptions { sidecar_listener, webhook_listener, image, resources, trust_domain } =
+        let MeshOptions { sidecar_listener, webhook_listener, template, trust_domain, .. } =
             options;
         let port = sidecar_listener.local_addr()?.port();
         let server = Arc::new(MeshServer {
             client: client.clone(),
-            address: format!("{}.{}.svc:{port}", service.name, service.namespace),
+            port,
             service,
-            image,
-            resources,
+            template,
             trust_domain,
             certificates: watch::Sender::default(),
             catalog: watch::Sender::default(),

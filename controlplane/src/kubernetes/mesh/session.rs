@@ -11,13 +11,13 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::catalog::{Catalog, Part, PodEntry};
+use super::catalog::{Catalog, Part, Parts, PodEntry};
 use super::{MeshServer, TOKEN_AUDIENCE};
 use crate::cluster::CertificateRequest;
 use crate::kubernetes::objects::{items, text};
 use crate::light::calls::{self, Hello};
 use crate::light::{Enrolment, LightError, MemberName};
-use crate::mesh::{Common, POLL_TIME, Poll, Signed, Update};
+use crate::mesh::{Common, POLL_TIME, Poll, Requested, Signed, Update};
 use crate::resources::model::Id;
 
 const MAX_CONNECTIONS: usize = 16_384;
@@ -95,9 +95,59 @@ async fn respond(
 
 /// The checksums of the view that a connection has been sent.
 #[derive(Default)]
-struct Sent {
+pub(super) struct Sent {
     total: u64,
     services: BTreeMap<MemberName, u64>,
+    peers: BTreeMap<String, u64>,
+}
+
+impl Sent {
+    /// The update for a client whose view has the checksum `known`. `pod` is `None` for a gateway,
+    /// which has its own Services.
+    pub(super) fn update(
+        &mut self,
+        known: u64,
+        (common, catalog): (Part<Common>, &Catalog),
+        pod: Option<&PodEntry>,
+    ) -> Update {
+        let (no_services, no_peers) = (Parts::default(), Parts::default());
+        let services = if pod.is_some() { &catalog.services } else { &no_services };
+        let peers = if pod.is_none_or(|it| it.has_tunnels) { &catalog.peers } else { &no_peers };
+        let own = pod.into_iter().flat_map(|it| [it.ports.checksum, it.policies.checksum]);
+        let shared = [services.checksum, peers.checksum, common.checksum];
+        let checksum = own.chain(shared).fold(0, u64::wrapping_add);
+        let mut update = Update { checksum, ..Update::default() };
+        if checksum != known {
+            update.is_complete = known != self.total || known == 0;
+            update.common = Some(common.content);
+            update.pod = pod.map(|it| it.ports.content.clone());
+            update.policies = pod.map(|it| it.policies.content.clone());
+            update.services = changes(services, &self.services, update.is_complete);
+            update.peers = changes(peers, &self.peers, update.is_complete);
+        }
+        if self.total != checksum {
+            *self =
+                Self { total: checksum, services: checksums(services), peers: checksums(peers) };
+        }
+        update
+    }
+}
+
+fn checksums<K: Ord + Clone, T>(parts: &Parts<K, T>) -> BTreeMap<K, u64> {
+    parts.all.iter().map(|(key, part)| (key.clone(), part.checksum)).collect()
+}
+
+/// The parts that differ from the `sent` ones, and `None` for removed ones.
+fn changes<K: Ord + Clone, T>(
+    parts: &Parts<K, T>,
+    sent: &BTreeMap<K, u64>,
+    is_complete: bool,
+) -> BTreeMap<K, Option<Arc<T>>> {
+    let changed =
+        parts.all.iter().filter(|(key, part)| is_complete || sent.get(key) != Some(&part.checksum));
+    let removed = sent.keys().filter(|key| !parts.all.contains_key(key));
+    let changed = changed.map(|(key, part)| (key.clone(), Some(part.content.clone())));
+    changed.chain(removed.map(|key| (key.clone(), None))).collect()
 }
 
 /// A sidecar whose token the API server has verified.
@@ -163,9 +213,17 @@ impl<'a> Session<'a> {
         })
     }
 
+    /// Whether the client may be a gateway, which has no sidecar. Only the pods of the control
+    /// plane's own namespace qualify.
+    fn may_be_gateway(&self) -> bool {
+        self.pod.namespace == self.server.service.namespace
+    }
+
     fn certify(&self, public_key: String) -> Result<Signed, LightError> {
         let (certificates, catalog) = self.server.state().ok_or_else(not_ready)?;
-        self.own_pod(&catalog)?;
+        if !self.may_be_gateway() {
+            self.own_pod(&catalog)?;
+        }
         let name = self.identity.spiffe_id(&self.server.trust_domain);
         let request = CertificateRequest { name, dns_names: Vec::new(), public_key };
         let authority = &certificates.authority;
@@ -184,7 +242,7 @@ impl<'a> Session<'a> {
         let (deadline, mut catalogs) =
             (Instant::now() + POLL_TIME, self.server.catalog.subscribe());
         loop {
-            let update = self.update(poll.checksum)?;
+            let update = self.update(poll)?;
             if update.checksum != poll.checksum
                 || timeout_at(deadline, catalogs.changed()).await.is_err()
             {
@@ -193,38 +251,16 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// The update for a sidecar whose view has the checksum `known`.
-    fn update(&mut self, known: u64) -> Result<Update, LightError> {
+    fn update(&mut self, poll: &Poll) -> Result<Update, LightError> {
         let (certificates, catalog) = self.server.state().ok_or_else(not_ready)?;
-        let PodEntry { ports, policies, .. } = self.own_pod(&catalog)?;
+        let is_gateway = self.may_be_gateway() && poll.wanted != Requested::All;
+        let pod = if is_gateway { None } else { Some(self.own_pod(&catalog)?) };
         let common = Part::new(Common {
             trust_domain: self.server.trust_domain.clone(),
             authorities: certificates.bundle.clone(),
             ..Common::default()
         });
-        let parts = [catalog.services_checksum, common.checksum, ports.checksum, policies.checksum];
-        let checksum = parts.into_iter().fold(0, u64::wrapping_add);
-        let mut update = Update { checksum, ..Update::default() };
-        if checksum != known {
-            update.is_complete = known != self.sent.total || known == 0;
-            update.common = Some(common.content);
-            (update.pod, update.policies) =
-                (Some(ports.content.clone()), Some(policies.content.clone()));
-            for (name, part) in &catalog.services {
-                if update.is_complete || self.sent.services.get(name) != Some(&part.checksum) {
-                    update.services.insert(name.clone(), Some(part.content.clone()));
-                }
-            }
-            let removed =
-                self.sent.services.keys().filter(|name| !catalog.services.contains_key(name));
-            update.services.extend(removed.map(|name| (name.clone(), None)));
-        }
-        if self.sent.total != checksum {
-            let services =
-                catalog.services.iter().map(|(name, part)| (name.clone(), part.checksum));
-            self.sent = Sent { total: checksum, services: services.collect() };
-        }
-        Ok(update)
+        Ok(self.sent.update(poll.checksum, (common, &catalog), pod))
     }
 }
 

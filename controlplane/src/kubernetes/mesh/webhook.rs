@@ -1,6 +1,5 @@
 //! The mutating admission webhook for pods.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use axum::Router;
@@ -10,17 +9,18 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use raft::peer::Authority;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
 use super::MeshServer;
+use super::annotations::Annotations;
 use super::catalog::Catalog;
-use super::inject::{self, InjectError, Injection};
+use super::inject::{self, InjectError, Injection, SidecarTemplate};
 use crate::admin::serve_tls;
-use crate::kubernetes::objects::{Pod, text};
-use crate::light::{Claims, MemberName, Role, RoleToken};
+use crate::kubernetes::objects::{Pod, has_sidecar, text};
+use crate::light::{MemberName, RoleToken};
+use crate::resources::model::Id;
 
 /// Serves `POST /inject` for as long as the runtime lives.
 pub(super) async fn serve(server: Arc<MeshServer>, listener: TcpListener) {
@@ -41,10 +41,17 @@ fn review(server: &MeshServer, body: &[u8]) -> Response {
         return (StatusCode::SERVICE_UNAVAILABLE, "the control plane is starting\n")
             .into_response();
     };
-    let mut response = match patch(server, &certificates.authority, &catalog, request) {
+    let injector = Injector {
+        template: &server.template,
+        catalog: &catalog,
+        anchor: &certificates.authority.certificate(),
+        control_plane: (&server.service, server.port),
+    };
+    let mut response = match injector.mutate(text(&request["namespace"]), &request["object"]) {
         Ok(None) => json!({"allowed": true}),
-        Ok(Some(patch)) => {
-            json!({"allowed": true, "patchType": "JSONPatch", "patch": STANDARD.encode(patch.to_string())})
+        Ok(Some(Mutation { patch, warnings })) => {
+            let patch = STANDARD.encode(patch.to_string());
+            json!({"allowed": true, "patchType": "JSONPatch", "patch": patch, "warnings": warnings})
         }
         Err(error) => {
             json!({"allowed": false, "status": {"code": 400, "message": error.to_string()}})
@@ -55,35 +62,62 @@ fn review(server: &MeshServer, body: &[u8]) -> Response {
     ([(header::CONTENT_TYPE, "application/json")], review.to_string()).into_response()
 }
 
-/// The JSON patch for the pod in an admission request; `None` if it gets no sidecar.
-fn patch(
-    server: &MeshServer,
-    authority: &Authority,
-    catalog: &Catalog,
-    request: &Value,
-) -> Result<Option<Value>, InjectError> {
-    let (object, namespace) = (&request["object"], text(&request["namespace"]));
-    if !inject::needs_sidecar(object) {
-        return Ok(None);
+/// The changes to an admitted pod.
+pub(super) struct Mutation {
+    /// A JSON patch.
+    pub(super) patch: Value,
+    /// Messages that `kubectl` shows.
+    pub(super) warnings: Vec<String>,
+}
+
+/// Everything besides a pod that its sidecar depends on.
+pub(super) struct Injector<'a> {
+    pub(super) template: &'a SidecarTemplate,
+    pub(super) catalog: &'a Catalog,
+    /// The certificate by which sidecars know the control plane.
+    pub(super) anchor: &'a [u8],
+    /// The Service and the port of the control plane.
+    pub(super) control_plane: (&'a Id, u16),
+}
+
+impl Injector<'_> {
+    /// `None` if the pod gets no sidecar.
+    pub(super) fn mutate(
+        &self,
+        namespace: &str,
+        object: &Value,
+    ) -> Result<Option<Mutation>, InjectError> {
+        // `kubectl debug --copy-to` keeps the containers of a pod, but drops its labels.
+        if has_sidecar(&object["spec"]) {
+            let patch = json!([inject::add_label(object)]);
+            return Ok(Some(Mutation { patch, warnings: Vec::new() }));
+        }
+        if !inject::needs_sidecar(object) {
+            return Ok(None);
+        }
+        let labels = Deserialize::deserialize(&object["metadata"]["labels"]).unwrap_or_default();
+        let (pod, annotations) = (Pod::read(labels, object), Annotations::read(object)?);
+        let name = MemberName::new(namespace, &pod.service_account)
+            .map_err(|_| InjectError::ServiceAccount(pod.service_account.clone()))?;
+        let token = RoleToken::unsigned(self.anchor, name);
+        let selected = self.catalog.exposures(namespace, &pod).into_iter().map(|(port, ..)| port);
+        let injection = Injection {
+            template: self.template,
+            annotations: &annotations,
+            join: format!("{token}@{}", self.addresses(&object["spec"])),
+            ports: pod.ports.iter().map(|(_, port)| *port).chain(selected).collect(),
+        };
+        Ok(Some(Mutation { patch: injection.patch(object)?, warnings: annotations.warnings }))
     }
-    let pod = Pod::read(
-        Deserialize::deserialize(&object["metadata"]["labels"]).unwrap_or_default(),
-        object,
-    );
-    let name = MemberName::new(namespace, &pod.service_account)
-        .map_err(|_| InjectError::ServiceAccount(pod.service_account.clone()))?;
-    // The token only tells the sidecar its name and the CA. It has expired, so it proves nothing.
-    let token = RoleToken::sign(
-        authority,
-        Claims { role: Role::Service, name, generation: 0, expires: Some(0), nodes: Vec::new() },
-    );
-    let selected = catalog.exposures(namespace, &pod).into_iter().map(|(port, ..)| port);
-    let ports: BTreeSet<_> = pod.ports.iter().map(|(_, port)| *port).chain(selected).collect();
-    let injection = Injection {
-        image: &server.image,
-        resources: &server.resources,
-        join: format!("{token}@{}", server.address),
-        ports,
-    };
-    injection.patch(object).map(Some)
+
+    /// The name of the control plane. A pod without the cluster's DNS tries its cluster IP first.
+    fn addresses(&self, spec: &Value) -> String {
+        let (Id { namespace, name }, port) = self.control_plane;
+        let own = MemberName::new(namespace, name).ok();
+        let ip = own.and_then(|it| self.catalog.services.all.get(&it)?.content.virtual_ip);
+        match (ip, text(&spec["dnsPolicy"])) {
+            (Some(ip), "Default" | "None") => format!("{ip}:{port},{name}.{namespace}.svc:{port}"),
+            _ => format!("{name}.{namespace}.svc:{port}"),
+        }
+    }
 }

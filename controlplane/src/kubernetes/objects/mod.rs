@@ -21,10 +21,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 pub(super) use gateway::{Gateway, GatewayClass, Listener, NamespaceScope};
-pub(super) use pod::Pod;
-pub(super) use policy::{Policy, PolicyRules, Target};
+pub(super) use pod::{Pod, has_sidecar};
+pub(super) use policy::{Policy, PolicyRules, Scope, Target};
 pub(super) use route::{Route, RouteRules};
-pub(super) use service::{EndpointSlice, Service};
+pub(super) use service::{Endpoint, EndpointSlice, Service, infer_protocols};
 
 use super::kind::{GATEWAY_GROUP, Kind};
 use super::status::Observed;
@@ -130,7 +130,9 @@ impl Object {
             status: data["status"].take().to_string().into(),
         });
         if kind == Kind::Pod {
-            data["status"] = json!({"podIP": data["status"]["podIP"]});
+            // A pod that has ended keeps its address in the status, although another one may have it.
+            let has_ended = matches!(text(&data["status"]["phase"]), "Succeeded" | "Failed");
+            data["status"] = json!({"podIP": (!has_ended).then(|| &data["status"]["podIP"])});
         }
         let labels = metadata.labels.unwrap_or_default();
         let balance = metadata.annotations.and_then(|mut all| all.remove(service::BALANCE));
@@ -254,7 +256,7 @@ pub(super) fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-fn port_number(value: &Value) -> Option<u16> {
+pub(super) fn port_number(value: &Value) -> Option<u16> {
     u16::try_from(value.as_u64()?).ok().filter(|port| *port != 0)
 }
 

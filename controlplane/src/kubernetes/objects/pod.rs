@@ -6,13 +6,18 @@ use serde_json::Value;
 
 use super::service::TargetPort;
 use super::{Labels, is_tcp, items, port_number, text};
-use crate::kubernetes::mesh::SIDECAR_CONTAINER;
-use crate::mesh::Probe;
+use crate::kubernetes::mesh::{INTERCEPT_CONTAINER, SIDECAR_CONTAINER};
+use crate::mesh::{ADMIN_PORT, PortRanges, Probe};
 
 pub(in crate::kubernetes) struct Pod {
     pub(in crate::kubernetes) labels: Labels,
     pub(in crate::kubernetes) service_account: String,
     pub(in crate::kubernetes) ip: Option<IpAddr>,
+    pub(in crate::kubernetes) node: String,
+    pub(in crate::kubernetes) has_sidecar: bool,
+    /// The inbound ports that bypass the sidecar. `None` for a pod from an earlier release, whose
+    /// sidecar serves only declared ports and accepts no tunnels.
+    pub(in crate::kubernetes) skipped_ports: Option<PortRanges>,
     /// The names and numbers of the containers' TCP ports.
     pub(in crate::kubernetes) ports: Vec<(String, u16)>,
     /// The kubelet's requests, each with its port.
@@ -33,13 +38,17 @@ impl Pod {
             labels,
             service_account: spec["serviceAccountName"].as_str().unwrap_or("default").into(),
             ip: text(&object["status"]["podIP"]).parse().ok(),
+            node: text(&spec["nodeName"]).into(),
+            has_sidecar: has_sidecar(spec),
+            skipped_ports: skipped_ports(spec),
             ports: ports.filter_map(port).collect(),
             probes: Vec::new(),
         };
         let probes = containers().flat_map(|it| {
             ["startupProbe", "readinessProbe", "livenessProbe"].map(|name| &it[name])
         });
-        pod.probes = probes.filter_map(|probe| pod.read_probe(probe)).collect();
+        let probes = probes.filter_map(|probe| pod.read_probe(probe));
+        pod.probes = probes.filter(|(port, _)| *port != ADMIN_PORT).collect();
         pod
     }
 
@@ -54,6 +63,11 @@ impl Pod {
         Some((port, Probe::Http(format!("/{}", path.trim_start_matches('/')))))
     }
 
+    /// Whether inbound connections to this port bypass the sidecar.
+    pub(in crate::kubernetes) fn skips(&self, port: u16) -> bool {
+        self.skipped_ports.as_ref().is_some_and(|ports| ports.contains(port))
+    }
+
     fn named_port(&self, name: &str) -> Option<u16> {
         self.ports.iter().find(|(own, _)| own == name).map(|(_, port)| *port)
     }
@@ -65,4 +79,18 @@ impl Pod {
             TargetPort::Name(name) => self.named_port(name),
         }
     }
+}
+
+/// Whether a pod's `spec` has a sidecar. The label alone may have been copied from another pod.
+pub(in crate::kubernetes) fn has_sidecar(spec: &Value) -> bool {
+    spec["hostNetwork"] != true
+        && items(&spec["initContainers"]).any(|it| it["name"] == SIDECAR_CONTAINER)
+}
+
+/// Reads the flags of `corelane intercept`, since annotations can change after the injection.
+fn skipped_ports(spec: &Value) -> Option<PortRanges> {
+    let container = items(&spec["initContainers"]).find(|it| it["name"] == INTERCEPT_CONTAINER)?;
+    let args = || items(&container["args"]).map(text);
+    let skipped = args().find_map(|arg| arg.strip_prefix("--skip-inbound-ports="));
+    skipped.unwrap_or_default().parse().ok().filter(|_| args().any(|arg| arg == "--all-ports"))
 }

@@ -18,6 +18,18 @@ pub(in crate::kubernetes) struct Policy {
     /// everything.
     pub(in crate::kubernetes) rules: Option<PolicyRules>,
     pub(in crate::kubernetes) error: Option<String>,
+    pub(in crate::kubernetes) scope: Scope,
+}
+
+/// Where an AccessPolicy without `targets` applies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::kubernetes) enum Scope {
+    /// The routes and the sidecars of the namespace.
+    All,
+    /// The sidecars of the namespace.
+    Sidecars,
+    /// The ports of the namespace's pods that have no AccessPolicy of their own.
+    Fallback,
 }
 
 /// An object in the policy's namespace.
@@ -37,6 +49,24 @@ pub(in crate::kubernetes) enum PolicyRules {
 
 impl Policy {
     pub(super) fn read(spec: &Value, reader: &mut DocumentReader<'_>) -> Self {
+        let is_own_namespace = |target: &Value| {
+            target["kind"] == "Namespace" && target["name"] == *reader.id.namespace
+        };
+        let targets = spec["targetRefs"].as_array().map(Vec::as_slice);
+        let is_for_sidecars = reader.kind == Kind::AccessPolicy
+            && matches!(targets, Some([target]) if is_own_namespace(target));
+        let Some(mut fields) = spec.as_object().filter(|_| is_for_sidecars).cloned() else {
+            return Self::read_document(spec, reader, Scope::All);
+        };
+        // Sidecars know such a policy as one without targets.
+        fields.remove("targetRefs");
+        let is_fallback = fields.get("fallback").and_then(Value::as_bool);
+        is_fallback.and_then(|_| fields.remove("fallback"));
+        let scope = if is_fallback == Some(true) { Scope::Fallback } else { Scope::Sidecars };
+        Self::read_document(&fields.into(), reader, scope)
+    }
+
+    fn read_document(spec: &Value, reader: &mut DocumentReader<'_>, scope: Scope) -> Self {
         let default_kind = match reader.kind {
             Kind::AccessPolicy | Kind::RateLimitPolicy => Kind::HttpRoute,
             _ => Kind::Service,
@@ -45,11 +75,13 @@ impl Policy {
         let mut targets: Vec<_> =
             references().filter_map(|it| Target::read(it, default_kind)).collect();
         let error = match reader.read(spec) {
-            Ok(model) => return Self { targets, rules: PolicyRules::of(model), error: None },
+            Ok(model) => {
+                return Self { targets, rules: PolicyRules::of(model), error: None, scope };
+            }
             Err(Invalid(reason)) => reason,
         };
         if reader.kind != Kind::AccessPolicy {
-            return Self { targets, rules: None, error: Some(error) };
+            return Self { targets, rules: None, error: Some(error), scope };
         }
         // If one target is unreadable, anything in the namespace may have been meant.
         if targets.len() < references().count() {
@@ -63,7 +95,7 @@ impl Policy {
         let rules = reader.read(&deny).ok().and_then(PolicyRules::of);
         let effect =
             if is_dry_run { "counts all requests as denied" } else { "denies all requests" };
-        Self { targets, rules, error: Some(format!("{error}; the policy {effect}")) }
+        Self { targets, rules, error: Some(format!("{error}; the policy {effect}")), scope }
     }
 }
 

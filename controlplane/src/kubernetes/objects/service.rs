@@ -1,4 +1,4 @@
-//! Services and EndpointSlices, without the fields that only concern kube-proxy.
+//! Services and EndpointSlices.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -7,6 +7,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{Content, DocumentReader, Invalid, Labels, is_tcp, items, port_number, text};
+use crate::mesh::{Placement, Site};
 use crate::resources::model::{self, Id};
 
 pub(super) const BALANCE: &str = "corelane.dev/balance";
@@ -18,6 +19,8 @@ pub(in crate::kubernetes) struct Service {
     pub(in crate::kubernetes) targets: Vec<TargetPort>,
     selector: Labels,
     pub(in crate::kubernetes) cluster_ip: Option<Ipv4Addr>,
+    /// Session affinity and traffic policy, without the endpoints' sites.
+    pub(in crate::kubernetes) placement: Placement,
     /// IP addresses and host names under which clients reach the Service.
     pub(in crate::kubernetes) addresses: Vec<String>,
 }
@@ -69,6 +72,11 @@ impl Service {
             targets: ports.iter().map(target).collect(),
             selector: Labels::deserialize(&spec["selector"]).unwrap_or_default(),
             cluster_ip: cluster_ips.find_map(|ip| text(ip).parse().ok()),
+            placement: Placement {
+                is_sticky: spec["sessionAffinity"] == "ClientIP",
+                is_node_local: spec["internalTrafficPolicy"] == "Local",
+                ..Placement::default()
+            },
             addresses: addresses(object),
         }))
     }
@@ -77,6 +85,19 @@ impl Service {
     pub(in crate::kubernetes) fn selects(&self, labels: &Labels) -> bool {
         !self.selector.is_empty()
             && self.selector.iter().all(|(key, value)| labels.get(key) == Some(value))
+    }
+}
+
+/// Gives the ports of a Service that lack `appProtocol` the protocol in their name, which has the
+/// form `PROTOCOL[-SUFFIX]`.
+pub(in crate::kubernetes) fn infer_protocols(service: &mut Value) {
+    let ports = service.pointer_mut("/spec/ports").and_then(Value::as_array_mut);
+    for port in ports.into_iter().flatten().filter(|port| port["appProtocol"].is_null()) {
+        port["appProtocol"] = match text(&port["name"]).split('-').collect::<Vec<_>>()[..] {
+            ["http", ..] | ["grpc", "web", ..] => "http".into(),
+            ["grpc" | "http2" | "h2c", ..] => "grpc".into(),
+            _ => continue,
+        };
     }
 }
 
@@ -116,6 +137,8 @@ pub(in crate::kubernetes) struct Endpoint {
     /// Whether the endpoint is terminating, but still passes its readiness probe.
     pub(in crate::kubernetes) is_draining: bool,
     pub(in crate::kubernetes) pod: Option<Box<str>>,
+    pub(in crate::kubernetes) site: Site,
+    pub(in crate::kubernetes) zone: Box<str>,
 }
 
 impl EndpointSlice {
@@ -124,7 +147,13 @@ impl EndpointSlice {
         let port = |port: &Value| Some((text(&port["name"]).into(), port_number(&port["port"])?));
         let endpoint = |endpoint: &Value| {
             let (conditions, target) = (&endpoint["conditions"], &endpoint["targetRef"]);
+            let hints = |field: &str| {
+                items(&endpoint["hints"][field]).map(|it| text(&it["name"]).into()).collect()
+            };
+            let node = text(&endpoint["nodeName"]).into();
             Some(Endpoint {
+                site: Site { node, for_nodes: hints("forNodes"), for_zones: hints("forZones") },
+                zone: text(&endpoint["zone"]).into(),
                 // Further addresses have no defined meaning.
                 ip: text(&endpoint["addresses"][0]).parse().ok()?,
                 is_ready: conditions["ready"] != false,

@@ -35,7 +35,10 @@ tolerations: {{ toJson $values.tolerations }}
 imagePullSecrets: {{ toJson (first .).Values.imagePullSecrets }}
 {{- end }}
 
-{{/* What the containers of both controllers have in common. The argument is (list $ "gateway"). */}}
+{{/*
+What the containers of both controllers have in common. It ends with the list of volume mounts. The
+argument is (list $ "gateway").
+*/}}
 {{- define "corelane.controllerContainer" -}}
 {{- $root := first . -}}
 name: corelane
@@ -98,4 +101,25 @@ spec:
   maxUnavailable: 1
   selector:
     matchLabels: {{- include "corelane.selectorLabels" (list $root (last .)) | nindent 6 }}
+{{- end }}
+
+{{/*
+The flags for traces and access logs. The argument is (list $ PREFIX ACCESS_LOG_FLAG). After
+`helm upgrade --reuse-values`, values that an earlier chart lacked are missing.
+*/}}
+{{- define "corelane.telemetryFlags" -}}
+{{- $values := (first .).Values -}}
+{{- $tracing := $values.tracing | default dict -}}
+{{- if $tracing.otlp }}
+- {{ printf "--%sotlp=%s" (index . 1) $tracing.otlp | quote }}
+- --{{ index . 1 }}trace-percent={{ dig "percent" 100 $tracing }}
+{{- end }}
+{{- if $values.accessLog }}
+- {{ last . }}
+{{- end }}
+{{- end }}
+
+{{/* "true" if the gateway calls the pods of the mesh with mutual TLS. */}}
+{{- define "corelane.gatewayJoinsMesh" -}}
+{{- if and .Values.mesh.enabled (dig "joinMesh" true .Values.gateway) }}true{{ end }}
 {{- end }}

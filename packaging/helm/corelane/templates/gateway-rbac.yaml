@@ -29,6 +29,13 @@ rules:
 - apiGroups: [corelane.dev]
   resources: [accesspolicies/status, ratelimitpolicies/status, trafficpolicies/status, proxysettings/status]
   verbs: [patch]
+{{- if include "corelane.gatewayJoinsMesh" . }}
+# The caBundle identifies the control plane of the mesh.
+- apiGroups: [admissionregistration.k8s.io]
+  resources: [mutatingwebhookconfigurations]
+  resourceNames: [{{ $name }}-mesh]
+  verbs: [get]
+{{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role

@@ -2,6 +2,7 @@
 {{- $name := include "corelane.name" . }}
 {{- $component := list $ "gateway" }}
 {{- $gateway := .Values.gateway }}
+{{- $joinsMesh := include "corelane.gatewayJoinsMesh" . }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -29,6 +30,9 @@ spec:
       {{- include "corelane.scheduling" $component | nindent 6 }}
       containers:
       - {{- include "corelane.controllerContainer" $component | nindent 8 }}
+        {{- if $joinsMesh }}
+        - {name: mesh-token, mountPath: /var/run/secrets/corelane.dev, readOnly: true}
+        {{- end }}
         args:
         - serve
         - --kubernetes
@@ -37,6 +41,11 @@ spec:
         - --health={{ regexReplaceAll ":[0-9]+$" $gateway.listen "" }}:9903
         - --resp=off
         - --shards={{ $gateway.shards }}
+        {{- include "corelane.telemetryFlags" (list $ "" "--access-log=-") | nindent 8 }}
+        {{- if $joinsMesh }}
+        - --join-mesh={{ $name }}-mesh.{{ .Release.Namespace }}.svc:15012
+        - --mesh-token=/var/run/secrets/corelane.dev/token
+        {{- end }}
         {{- range $gateway.only }}
         - --gateway={{ . }}
         {{- end }}
@@ -50,6 +59,12 @@ spec:
         {{- end }}
       volumes:
       - {name: data, emptyDir: {}}
+      {{- if $joinsMesh }}
+      - name: mesh-token
+        projected:
+          sources:
+          - serviceAccountToken: {audience: corelane.dev/mesh, expirationSeconds: 43200, path: token}
+      {{- end }}
 ---
 apiVersion: v1
 kind: Service

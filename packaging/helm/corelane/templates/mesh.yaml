@@ -38,6 +38,13 @@ spec:
         - --http=off
         - --resp=off
         - --shards=1
+        {{- include "corelane.telemetryFlags" (list $ "sidecar-" "--sidecar-access-log") | nindent 8 }}
+        {{- if $mesh.protocolFromPortNames }}
+        - --protocol-from-port-names
+        {{- end }}
+        {{- if $mesh.rewriteHTTPProbes }}
+        - --rewrite-http-probes
+        {{- end }}
         {{- range $mesh.extraArgs }}
         - {{ quote . }}
         {{- end }}

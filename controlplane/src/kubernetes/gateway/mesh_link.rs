@@ -1,0 +1,92 @@
+//! The gateway as a client of the mesh. It gets a certificate for its service account, and learns
+//! which pods have a sidecar. Its endpoints still come from its own EndpointSlices.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+use serde_json::Value;
+
+use crate::kubernetes::RETRY_INTERVAL;
+use crate::kubernetes::client::ApiClient;
+use crate::kubernetes::mesh::webhook_path;
+use crate::kubernetes::objects::text;
+use crate::kubernetes::store::Event;
+use crate::light::{LightJoin, MemberName, RoleToken};
+use crate::mesh::{Agent, AgentEvent, SidecarSpec, SidecarStatus, TrafficByCallee};
+
+/// How a gateway reaches the control plane of the mesh.
+#[derive(Clone, Debug)]
+pub struct MeshAccess {
+    /// The control plane's Service, which has the name of its webhook configuration.
+    pub service: MemberName,
+    /// The `HOST:PORT` of that Service.
+    pub address: String,
+    /// The file with a token of the pod's service account.
+    pub token_file: PathBuf,
+}
+
+/// A gateway has its own probes and metrics.
+struct NoStatus;
+
+impl SidecarStatus for NoStatus {
+    fn unready(&self) -> Option<&'static str> {
+        None
+    }
+
+    fn metrics(&self) -> String {
+        String::new()
+    }
+
+    fn traffic(&self) -> TrafficByCallee {
+        TrafficByCallee::new()
+    }
+}
+
+/// Sends each snapshot of the mesh to the store.
+pub(in crate::kubernetes) async fn join_mesh(
+    client: ApiClient,
+    MeshAccess { service, address, token_file }: MeshAccess,
+    events: flume::Sender<Event>,
+) {
+    let anchor = loop {
+        match client.get(&webhook_path(service.name())).await {
+            Ok(configuration) => match configuration.as_ref().and_then(anchor) {
+                Some(anchor) => break anchor,
+                None => tracing::debug!("the mesh {service} has published no CA yet"),
+            },
+            Err(error) => client.report("read the mesh's CA", &error),
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    };
+    // The control plane takes our name from the token of the service account.
+    let join = LightJoin {
+        token: RoleToken::unsigned(&anchor, service.clone()),
+        addresses: vec![address],
+    };
+    let spec = SidecarSpec {
+        name: service,
+        ports: Vec::new(),
+        upstreams: Vec::new(),
+        is_transparent: false,
+        token_file: Some(token_file),
+    };
+    let report = move |event| match event {
+        AgentEvent::Changed(snapshot) => drop(events.send(Event::Mesh(snapshot))),
+        AgentEvent::Rejected(reason) => tracing::error!("cannot join the mesh: {reason}"),
+        AgentEvent::Registered(..) => {}
+    };
+    match Agent::start(&join, &spec, None, Arc::new(NoStatus), Box::new(report)) {
+        Ok(_agent) => std::future::pending().await,
+        Err(error) => tracing::error!("cannot join the mesh: {error}"),
+    }
+}
+
+/// The certificate in the `caBundle` of a webhook configuration.
+fn anchor(configuration: &Value) -> Option<CertificateDer<'static>> {
+    let pem = STANDARD.decode(text(&configuration["webhooks"][0]["clientConfig"]["caBundle"]));
+    CertificateDer::from_pem_slice(&pem.ok()?).ok()
+}

@@ -1,0 +1,133 @@
+//! The adapter between the gateway controller and the node's proxy.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, HashMap};
+use std::net::SocketAddr;
+
+use controlplane::kubernetes::{Endpoint, Endpoints, Proxy, ProxyError, UnavailablePorts};
+use controlplane::mesh::{INBOUND_PORT, Snapshot};
+use controlplane::{DocumentSource, Loaded};
+use dataplane::proxy::{ActiveInputs, EndpointGroup};
+use dataplane::tls::{self, Identity, IdentityError};
+
+use crate::node::config::listeners::Listeners;
+use crate::node::config::reload::Reload;
+use crate::node::signals::Orders;
+use crate::sidecar::tls::MeshTls;
+
+/// The endpoints of each backend. The first group has those without a sidecar.
+type Groups = HashMap<String, Vec<EndpointGroup>>;
+
+/// Passes the controller's changes to the control thread, and waits for them.
+pub(super) struct NodeProxy {
+    orders: Orders,
+    mesh_tls: RefCell<Option<MeshTls>>,
+}
+
+impl NodeProxy {
+    pub(super) fn new(orders: Orders) -> Self {
+        Self { orders, mesh_tls: RefCell::default() }
+    }
+
+    fn groups(&self, endpoints: Endpoints) -> Result<Groups, ProxyError> {
+        let of_backend = |(backend, endpoints)| Ok((backend, self.group_by_identity(endpoints)?));
+        endpoints.into_iter().map(of_backend).collect()
+    }
+
+    fn group_by_identity(
+        &self,
+        endpoints: Vec<Endpoint>,
+    ) -> Result<Vec<EndpointGroup>, ProxyError> {
+        let (mut plain, mut meshed) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
+        for Endpoint { address, identity } in endpoints {
+            let sidecar = SocketAddr::new(address.ip(), INBOUND_PORT);
+            match identity {
+                Some(identity) => {
+                    meshed.entry((identity, address.port())).or_default().push(sidecar)
+                }
+                None => plain.push(address),
+            }
+        }
+        let mut groups = vec![EndpointGroup { addresses: plain, tls: None, is_reserve: false }];
+        let mut mesh_tls = self.mesh_tls.borrow_mut();
+        for ((identity, port), addresses) in meshed {
+            let own = mesh_tls.as_mut().ok_or_else(|| failed("the gateway has no certificate"))?;
+            let tls = Some(own.pod_client(&identity, port).map_err(failed)?);
+            groups.push(EndpointGroup { addresses, tls, is_reserve: false });
+        }
+        Ok(groups)
+    }
+}
+
+fn failed(error: impl ToString) -> ProxyError {
+    ProxyError(error.to_string())
+}
+
+impl Proxy for NodeProxy {
+    fn check_key_pair(&self, certificate: &[u8], key: &[u8]) -> Result<(), ProxyError> {
+        match Identity::from_pem(certificate, key) {
+            // The certificate store offers the old certificate until the new one is valid.
+            Ok(_) | Err(IdentityError::NotYetValid(_)) => Ok(()),
+            Err(error) => Err(failed(error)),
+        }
+    }
+
+    fn check_authorities(&self, pem: &str) -> Result<(), ProxyError> {
+        tls::authorities(pem.as_bytes()).map(drop).map_err(ProxyError)
+    }
+
+    fn serve(
+        &self,
+        loaded: Loaded,
+        source: DocumentSource,
+        endpoints: Endpoints,
+    ) -> Result<UnavailablePorts, ProxyError> {
+        let groups = self.groups(endpoints)?;
+        let task = move |reload: &mut Reload| {
+            reload.serve_loaded(loaded, source, |old, next, inputs| {
+                let has_same_ports = old.listeners.addresses().eq(next.addresses());
+                add_endpoints(inputs, groups, next, has_same_ports.then_some(&old.inputs));
+            })?;
+            Ok(reload.listeners.refused().map(|(port, reason)| (port, reason.into())).collect())
+        };
+        self.orders.run(task).flatten().map_err(ProxyError)
+    }
+
+    fn serve_endpoints(&self, endpoints: Endpoints) -> Result<(), ProxyError> {
+        let groups = self.groups(endpoints)?;
+        let task = move |reload: &mut Reload| {
+            let mut inputs = reload.inputs.clone();
+            add_endpoints(&mut inputs, groups, &reload.listeners, Some(&reload.inputs));
+            let config = reload.served.subscribe().get().config().clone();
+            reload.serve_with(config, inputs)
+        };
+        self.orders.run(task).flatten().map_err(ProxyError)
+    }
+
+    fn set_mesh_credentials(&self, snapshot: &Snapshot) -> Result<bool, ProxyError> {
+        let mut current = self.mesh_tls.borrow_mut();
+        MeshTls::follow(&mut current, snapshot).map(|(_, is_new)| is_new).map_err(failed)
+    }
+
+    fn can_open_more_ports(&self) -> bool {
+        self.orders.run(|reload| reload.listeners.could_open_more()).unwrap_or(false)
+    }
+}
+
+/// Leaves out the node's own listeners, where requests would loop. That check takes system calls, so
+/// it is skipped for endpoints that are the same in `checked`.
+fn add_endpoints(
+    inputs: &mut ActiveInputs,
+    all: Groups,
+    listeners: &Listeners,
+    checked: Option<&ActiveInputs>,
+) {
+    for (backend, mut groups) in all {
+        let known = checked.and_then(|it| it.mesh.endpoints.get(&backend)?.first());
+        let plain = &mut groups[0].addresses;
+        if known.is_none_or(|known| known.addresses != *plain) {
+            plain.retain(|address| listeners.reached_by(*address).is_none());
+        }
+        inputs.mesh.endpoints.insert(backend, groups);
+    }
+}
