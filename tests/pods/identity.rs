@@ -1,0 +1,83 @@
+//! Every way to a pod leads through its sidecar, and callers with an identity show it on each.
+
+use serde_json::json;
+
+use crate::namespace::{
+    GATEWAY, Namespace, access_policy, await_result, client, ingress, pod, pod_without_sidecar,
+    service,
+};
+
+/// The first line of the server on port 7000.
+fn greeting(namespace: &Namespace, from: &str, ip: &str) -> String {
+    namespace.exec(from, &["bash", "-c", &format!("timeout 20 head -1 </dev/tcp/{ip}/7000")])
+}
+
+#[test]
+fn policies_hold_on_every_way_to_a_pod() {
+    Namespace::shared("ways", |namespace| {
+        namespace.start(&[client(), pod("db"), pod_without_sidecar("plain")]);
+        let ip = namespace.field("pod/db", ".status.podIP");
+        // The Services come after the pod, as with `kubectl expose`.
+        let mut headless = service("peers", "db");
+        headless["spec"]["clusterIP"] = "None".into();
+        namespace.apply(&[service("db", "db"), headless, ingress("ways.test", "db")]);
+        let urls = ["db", "peers:8080", &format!("{ip}:8080")];
+        let through_gateway = format!("{GATEWAY} --header Host:ways.test");
+        for url in urls {
+            namespace.await_get("web", url, "db web");
+            namespace.await_get("plain", url, "db anonymous");
+        }
+        namespace.await_get("plain", &through_gateway, "db corelane");
+
+        let rules = json!([{"action": "Deny", "workloads": ["web"]}]);
+        let deny = json!({"rules": rules, "defaultAction": "Allow"});
+        namespace.apply(&[access_policy("db", ("Service", "db"), deny)]);
+        urls.iter().for_each(|url| namespace.await_get("web", url, "403"));
+        assert_eq!(greeting(namespace, "plain", &ip), "hello");
+
+        namespace.kubectl("delete accesspolicy db");
+        let strict = json!({"rules": [{"workloads": ["*/*"]}]});
+        namespace.apply(&[access_policy("strict", ("Namespace", "ways"), strict)]);
+        for url in urls {
+            namespace.await_get("plain", url, "403");
+            namespace.await_get("web", url, "db web");
+        }
+        assert_eq!(greeting(namespace, "plain", &ip), "");
+        assert_eq!(greeting(namespace, "web", &ip), "hello");
+        assert_eq!(namespace.get("plain", &through_gateway), "db corelane");
+        let log = || namespace.kubectl("logs db --container corelane-sidecar");
+        await_result("the access log", "true", || log().contains("ways/strict").to_string());
+
+        let fallback = access_policy("default", ("Namespace", "ways"), json!({"fallback": true}));
+        namespace.apply(&[fallback]);
+        namespace.await_get("web", "db", "403");
+        let allow = json!({"rules": [{"workloads": ["web"]}]});
+        namespace.apply(&[access_policy("db", ("Service", "db"), allow)]);
+        namespace.await_get("web", "db", "db web");
+        assert_eq!(namespace.get("plain", &through_gateway), "403");
+        assert_eq!(greeting(namespace, "web", &ip), "");
+    });
+}
+
+#[test]
+fn probes_and_skipped_ports_pass_a_policy_that_denies_everything() {
+    Namespace::shared("closed", |namespace| {
+        let mut db = pod("db");
+        db["metadata"]["annotations"] = json!({
+            "corelane.dev/skip-inbound-ports": "7000",
+            "corelane.dev/rewrite-http-probes": "true",
+        });
+        db["spec"]["dnsPolicy"] = "Default".into();
+        db["spec"]["containers"][0]["startupProbe"] =
+            json!({"httpGet": {"port": 8080}, "periodSeconds": 1, "failureThreshold": 170});
+        let deny = access_policy("all", ("Namespace", "closed"), json!({}));
+        namespace.start(&[deny, client(), db]);
+        let ip = namespace.field("pod/db", ".status.podIP");
+        namespace.await_get("web", &format!("{ip}:8080"), "000");
+        assert_eq!(greeting(namespace, "web", &ip), "hello");
+
+        // The copy has the containers of the pod, but not its labels.
+        namespace.kubectl("debug db --copy-to=copy --set-image=app=localhost/corelane:test");
+        namespace.kubectl("wait --for=condition=Ready --timeout=170s pod/copy");
+    });
+}

@@ -1,0 +1,12 @@
+//! The image and the chart on a Kubernetes node with real pods.
+//!
+//! `./test pods` starts the node with the script `cluster`. All tests share it, each in a namespace
+//! of its own.
+
+#![forbid(unsafe_code)]
+
+mod identity;
+mod namespace;
+mod promises;
+mod rollouts;
+mod stateful_set;

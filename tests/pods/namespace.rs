@@ -1,0 +1,198 @@
+//! A test's namespace in the shared cluster, and the objects that tests create in it.
+
+use std::collections::BTreeSet;
+use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
+use std::process::Command;
+use std::sync::{PoisonError, RwLock};
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use support::{comes_about, tools};
+
+/// Timeout of each wait, before scaling by [`support::BUSY`].
+const LIMIT: Duration = Duration::from_secs(30);
+/// The namespace of the chart's release.
+pub(crate) const SYSTEM: &str = "corelane-system";
+/// The host name of the gateway's Service.
+pub(crate) const GATEWAY: &str = "corelane.corelane-system";
+
+/// Held for writing by the test that stops the control plane.
+static CONTROL_PLANE: RwLock<()> = RwLock::new(());
+
+/// The directory of the cluster, which has a copy of the chart.
+pub(crate) fn directory() -> PathBuf {
+    std::env::var_os("CORELANE_CLUSTER").expect("run `./test pods`").into()
+}
+
+/// A program on the node.
+pub(crate) fn on_node(words: &str) -> Command {
+    let mut command = Command::new(directory().join("cluster"));
+    command.arg("in").arg(directory()).args(words.split_whitespace());
+    command
+}
+
+#[track_caller]
+pub(crate) fn must(command: &mut Command) -> String {
+    tools::must(command, LIMIT)
+}
+
+/// Repeats `attempt` until it gives `expected`.
+#[track_caller]
+pub(crate) fn await_result(what: &str, expected: &str, mut attempt: impl FnMut() -> String) {
+    let mut last = String::new();
+    let is_reached = comes_about(LIMIT, || {
+        last = attempt();
+        last == expected || {
+            std::thread::sleep(Duration::from_millis(500));
+            false
+        }
+    });
+    assert!(is_reached, "{what}: expected {expected:?}, got {last:?}");
+}
+
+/// A namespace with injection. Its pods are deleted on drop.
+pub(crate) struct Namespace(&'static str);
+
+impl Namespace {
+    /// Runs a test beside others.
+    pub(crate) fn shared(name: &'static str, test: impl FnOnce(&Self)) {
+        let _guard = CONTROL_PLANE.read().unwrap_or_else(PoisonError::into_inner);
+        test(&Self::create(name));
+    }
+
+    /// Runs a test while no other one needs the control plane.
+    pub(crate) fn exclusive(name: &'static str, test: impl FnOnce(&Self)) {
+        let _guard = CONTROL_PLANE.write().unwrap_or_else(PoisonError::into_inner);
+        test(&Self::create(name));
+    }
+
+    fn create(name: &'static str) -> Self {
+        let mut object = object("v1", "Namespace", name, json!({}));
+        object["metadata"]["labels"] = json!({"corelane.dev/inject": "true"});
+        let account = |name| json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": name}});
+        let namespace = Self(name);
+        namespace.apply(&[object, account("app"), account("web")]);
+        namespace
+    }
+
+    fn command(&self, words: &str) -> Command {
+        on_node(&format!("kubectl --namespace {} {words}", self.0))
+    }
+
+    #[track_caller]
+    pub(crate) fn kubectl(&self, words: &str) -> String {
+        must(&mut self.command(words))
+    }
+
+    #[track_caller]
+    pub(crate) fn apply(&self, objects: &[Value]) {
+        let file = directory().join(format!("{}.json", self.0));
+        let list = json!({"apiVersion": "v1", "kind": "List", "items": objects});
+        std::fs::write(&file, list.to_string()).expect("write the objects");
+        std::fs::set_permissions(&file, PermissionsExt::from_mode(0o644)).expect("chmod");
+        must(self.command("apply --validate=false --filename").arg(file));
+    }
+
+    /// Creates objects, and waits until all pods of the namespace are ready.
+    #[track_caller]
+    pub(crate) fn start(&self, objects: &[Value]) {
+        self.apply(objects);
+        self.kubectl("wait --for=condition=Ready --timeout=170s pod --all");
+    }
+
+    /// The value of a JSONPath expression, such as `.status.podIP`.
+    #[track_caller]
+    pub(crate) fn field(&self, object: &str, path: &str) -> String {
+        self.kubectl(&format!("get {object} --output=jsonpath={{{path}}}"))
+    }
+
+    /// The standard output of a command in a pod, even if the command fails.
+    pub(crate) fn exec(&self, pod: &str, command: &[&str]) -> String {
+        let mut kubectl = self.command(&format!("exec {pod} --container app --"));
+        let output = tools::run(kubectl.args(command), LIMIT);
+        String::from_utf8_lossy(&output.stdout).trim().into()
+    }
+
+    /// The distinct outcomes of the GET requests for a URL with curl's globbing, each on a new
+    /// connection. An outcome is `POD CALLER`, or else the status, which is 000 without a response.
+    pub(crate) fn get(&self, pod: &str, url: &str) -> String {
+        let curl = "curl --silent --fail --max-time 20 --header Connection:close --write-out";
+        let words: Vec<_> =
+            curl.split(' ').chain(["%{http_code}\\n"]).chain(url.split(' ')).collect();
+        let output = self.exec(pod, &words);
+        let outcomes: BTreeSet<_> = output.lines().filter(|line| *line != "200").collect();
+        Vec::from_iter(outcomes).join(", ")
+    }
+
+    #[track_caller]
+    pub(crate) fn await_get(&self, pod: &str, url: &str, expected: &str) {
+        await_result(&format!("{url} from {pod}"), expected, || self.get(pod, url));
+    }
+}
+
+impl Drop for Namespace {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            for words in ["get pods --output=wide", "get events --field-selector=type=Warning"] {
+                let output = tools::run(&mut self.command(words), LIMIT);
+                eprintln!("{}", String::from_utf8_lossy(&output.stdout));
+            }
+        }
+        let all = "delete deployments,statefulsets,pods --all --wait=false --grace-period=1";
+        tools::run(&mut self.command(all), LIMIT);
+    }
+}
+
+pub(crate) fn object(api_version: &str, kind: &str, name: &str, spec: Value) -> Value {
+    json!({"apiVersion": api_version, "kind": kind, "metadata": {"name": name}, "spec": spec})
+}
+
+/// A pod of the service account `app` that runs app.py with the node's Python. Its label `app` is its
+/// name up to the first dash. It declares no port.
+pub(crate) fn pod(name: &str) -> Value {
+    let container = json!({
+        "name": "app",
+        "image": "localhost/corelane:test",
+        "command": ["python3", "-c", include_str!("app.py")],
+        "volumeMounts": [{"name": "usr", "mountPath": "/usr", "readOnly": true}],
+        "readinessProbe": {"tcpSocket": {"port": 8080}, "periodSeconds": 1, "timeoutSeconds": 20},
+    });
+    let volume = json!({"name": "usr", "hostPath": {"path": "/usr"}});
+    let spec = json!({"serviceAccountName": "app", "containers": [container], "volumes": [volume]});
+    let mut pod = object("v1", "Pod", name, spec);
+    pod["metadata"]["labels"] = json!({"app": name.split('-').next()});
+    pod
+}
+
+/// The pod `web`, which has the service account of that name.
+pub(crate) fn client() -> Value {
+    let mut pod = pod("web");
+    pod["spec"]["serviceAccountName"] = "web".into();
+    pod
+}
+
+pub(crate) fn pod_without_sidecar(name: &str) -> Value {
+    let mut pod = pod(name);
+    pod["metadata"]["labels"]["corelane.dev/inject"] = "false".into();
+    pod
+}
+
+/// A Service for the HTTP port of an app. Only the port's name tells its protocol.
+pub(crate) fn service(name: &str, app: &str) -> Value {
+    let ports = json!([{"name": "http-web", "port": 80, "targetPort": 8080}]);
+    object("v1", "Service", name, json!({"selector": {"app": app}, "ports": ports}))
+}
+
+pub(crate) fn access_policy(name: &str, (kind, target): (&str, &str), mut spec: Value) -> Value {
+    spec["targetRefs"] = json!([{"group": "", "kind": kind, "name": target}]);
+    object("corelane.dev/v1", "AccessPolicy", name, spec)
+}
+
+/// An Ingress that sends all requests for a host to a Service.
+pub(crate) fn ingress(host: &str, service: &str) -> Value {
+    let backend = json!({"service": {"name": service, "port": {"number": 80}}});
+    let paths = json!([{"path": "/", "pathType": "Prefix", "backend": backend}]);
+    let spec = json!({"ingressClassName": "corelane", "rules": [{"host": host, "http": {"paths": paths}}]});
+    object("networking.k8s.io/v1", "Ingress", service, spec)
+}

@@ -1,0 +1,67 @@
+//! What Kubernetes promises a pod still holds after its injection.
+
+use serde_json::json;
+
+use crate::namespace::{Namespace, await_result, client, pod, pod_without_sidecar, service};
+
+#[test]
+fn sidecars_choose_endpoints_as_kube_proxy_does() {
+    Namespace::shared("endpoints", |namespace| {
+        let mut sticky = service("sticky", "cart");
+        sticky["spec"]["sessionAffinity"] = "ClientIP".into();
+        let mut local = service("local", "cart");
+        local["spec"]["internalTrafficPolicy"] = "Local".into();
+        let mut pods = [pod("cart-new"), pod_without_sidecar("cart-old")];
+        for pod in &mut pods {
+            pod["spec"]["terminationGracePeriodSeconds"] = 600.into();
+            pod["spec"]["containers"][0]["lifecycle"] =
+                json!({"preStop": {"sleep": {"seconds": 600}}});
+        }
+        let [new, old] = pods;
+        namespace.start(&[service("cart", "cart"), sticky, local, client(), new, old]);
+        let both = "cart-new web, cart-old anonymous";
+        namespace.await_get("web", "cart/[1-20]", both);
+        namespace.await_get("web", "local/[1-20]", both);
+        await_result("the pods of one client", "1", || {
+            let outcomes = namespace.get("web", "sticky/[1-30]");
+            outcomes.matches("cart-").count().to_string()
+        });
+
+        namespace.kubectl("delete pod cart-new --wait=false");
+        namespace.await_get("web", "cart/[1-20]", "cart-old anonymous");
+        namespace.kubectl("delete pod cart-old --wait=false");
+        namespace.await_get("web", "cart/[1-20]", both);
+    });
+}
+
+#[test]
+fn a_tcp_probe_fails_without_a_listener_and_the_qos_class_stays() {
+    Namespace::shared("probes", |namespace| {
+        let mut silent = pod("silent");
+        silent["spec"]["containers"][0]["command"] = json!(["sleep", "600"]);
+        let limits = json!({"limits": {"cpu": "50m", "memory": "64Mi"}});
+        silent["spec"]["containers"][0]["resources"] = limits.clone();
+        namespace.apply(&[service("silent", "silent"), silent.clone()]);
+        await_result("the probe has failed", "true", || {
+            let events = namespace.kubectl("get events --field-selector=reason=Unhealthy");
+            events
+                .contains("Readiness probe failed: HTTP probe failed with statuscode: 503")
+                .to_string()
+        });
+        assert_eq!(namespace.field("pod/silent", ".status.containerStatuses[0].ready"), "false");
+        assert_eq!(namespace.field("pod/silent", ".status.qosClass"), "Guaranteed");
+
+        // These pods are only admitted: no node runs them.
+        let [mut budget, mut windows, mut best_effort] = ["budget", "windows", "none"].map(pod);
+        budget["spec"]["resources"] = limits.clone();
+        budget["spec"]["containers"][0]["resources"] = limits;
+        windows["spec"]["os"] = json!({"name": "windows"});
+        for pod in [&mut budget, &mut windows, &mut best_effort] {
+            pod["spec"]["schedulerName"] = "none".into();
+        }
+        namespace.apply(&[budget, windows, best_effort]);
+        assert_eq!(namespace.field("pod/budget", ".status.qosClass"), "Guaranteed");
+        assert_eq!(namespace.field("pod/none", ".status.qosClass"), "BestEffort");
+        assert_eq!(namespace.field("pod/windows", ".spec.initContainers"), "");
+    });
+}

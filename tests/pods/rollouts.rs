@@ -1,0 +1,94 @@
+//! Restarts of the application, the gateway, the control plane and a sidecar.
+
+use std::collections::BTreeMap;
+
+use serde_json::json;
+
+use crate::namespace::{
+    Namespace, SYSTEM, access_policy, await_result, client, ingress, must, object, on_node, pod,
+    service,
+};
+
+/// The host under which the gateway serves the application. It resolves to the gateway's Service.
+const HOST: &str = "corelane.corelane-system.svc";
+
+fn in_system(words: &str) -> String {
+    must(&mut on_node(&format!("kubectl --namespace {SYSTEM} {words}")))
+}
+
+#[test]
+fn rolling_updates_fail_no_request() {
+    Namespace::shared("rolling", |namespace| {
+        let mut template = pod("shop");
+        template["spec"]["containers"][0]["lifecycle"] =
+            json!({"preStop": {"sleep": {"seconds": 5}}});
+        let labels = &template["metadata"]["labels"];
+        let spec = json!({
+            "replicas": 2,
+            "selector": {"matchLabels": labels},
+            "template": {"metadata": {"labels": labels}, "spec": template["spec"]},
+        });
+        let strict = json!({"rules": [{"workloads": ["*/*"]}]});
+        namespace.apply(&[
+            access_policy("strict", ("Namespace", "rolling"), strict),
+            object("apps/v1", "Deployment", "shop", spec),
+            service("shop", "shop"),
+            ingress(HOST, "shop"),
+        ]);
+        namespace.kubectl("rollout status deployment/shop");
+        await_result("the gateway", "200", || {
+            let ip = in_system("get service corelane --output=jsonpath={.spec.clusterIP}");
+            must(on_node("curl --silent --output /dev/null --write-out %{http_code}").args([
+                &ip,
+                "--header",
+                &format!("Host:{HOST}"),
+            ]))
+        });
+        let mut load = client();
+        load["spec"]["containers"][0]["args"] = json!(["http://shop/", format!("http://{HOST}/")]);
+        namespace.start(&[load]);
+
+        namespace.kubectl("rollout restart deployment/shop");
+        in_system("rollout restart deployment/corelane deployment/corelane-mesh");
+        namespace.kubectl("rollout status deployment/shop");
+        await_result("the old pods have ended", "2 2", || {
+            let (own, system) =
+                (namespace.kubectl("get pods -l app=shop -o name"), in_system("get pods -o name"));
+            format!("{} {}", own.lines().count(), system.lines().count())
+        });
+        in_system("rollout status deployment/corelane deployment/corelane-mesh");
+        let outcomes = namespace.exec("web", &["curl", "--silent", "localhost:8080/load"]);
+        let outcomes: BTreeMap<String, u64> = serde_json::from_str(&outcomes).expect("JSON");
+        eprintln!("{outcomes:#?}");
+        assert!(outcomes.keys().all(|outcome| outcome.starts_with("ok ")));
+        for caller in [" web", " corelane"] {
+            let pods = outcomes.keys().filter(|outcome| outcome.ends_with(caller));
+            assert!(pods.count() > 2, "old and new pods have served{caller}");
+        }
+    });
+}
+
+#[test]
+fn a_sidecar_restarts_while_the_control_plane_is_down() {
+    Namespace::exclusive("outage", |namespace| {
+        namespace.start(&[service("cart", "cart"), pod("cart"), client()]);
+        namespace.await_get("web", "cart", "cart web");
+        in_system("scale deployment/corelane-mesh --replicas=0");
+        in_system("delete pod --grace-period=1 --selector=app.kubernetes.io/component=mesh");
+        let status = ".status.initContainerStatuses[1]";
+        let container = namespace.field("pod/web", &format!("{status}.containerID"));
+        let id = container.rsplit('/').next().expect("an ID");
+        must(&mut on_node(&format!("ctr --namespace k8s.io task kill --signal KILL {id}")));
+        await_result("restarts", "1", || {
+            namespace.field("pod/web", &format!("{status}.restartCount"))
+        });
+        namespace.await_get("web", "cart", "cart web");
+        in_system("scale deployment/corelane-mesh --replicas=1");
+        in_system("rollout status deployment/corelane-mesh");
+        await_result("the webhook", "true", || {
+            let mut trial =
+                on_node("kubectl --namespace outage run trial --image=none --dry-run=server");
+            trial.output().is_ok_and(|output| output.status.success()).to_string()
+        });
+    });
+}

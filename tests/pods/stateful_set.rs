@@ -1,0 +1,43 @@
+//! The chart's StatefulSet keeps its keys through a rolling restart.
+
+use serde_json::json;
+
+use crate::namespace::{Namespace, await_result, directory, must, object, on_node};
+
+#[test]
+fn the_cache_survives_a_rolling_restart() {
+    Namespace::shared("cache", |namespace| {
+        let volume = |n: u8| {
+            let (name, path) = (format!("volume-{n}"), format!("/var/lib/volume-{n}"));
+            must(&mut on_node(&format!("mkdir -p {path}")));
+            let node = json!({"key": "kubernetes.io/hostname", "operator": "Exists"});
+            let spec = json!({
+                "capacity": {"storage": "8Gi"},
+                "accessModes": ["ReadWriteOnce"],
+                "local": {"path": path},
+                "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [node]}]}},
+            });
+            object("v1", "PersistentVolume", &name, spec)
+        };
+        namespace.apply(&[0, 1, 2].map(volume));
+        let mut helm = on_node(
+            "helm install cache --namespace cache --set name=cache,cluster.enabled=true,gateway.enabled=false \
+             --set image.repository=localhost/corelane,image.tag=test \
+             --set cluster.resources.requests.cpu=10m,cluster.resources.requests.memory=64Mi",
+        );
+        must(helm.arg(directory().join("corelane")));
+        let ready = || namespace.field("statefulset/cache-cluster", ".status.readyReplicas");
+        await_result("ready pods", "3", ready);
+        let password =
+            namespace.kubectl("exec cache-cluster-0 -- cat /etc/corelane/secret/password");
+        let host = namespace.field("service/cache-cluster", ".spec.clusterIP");
+        let redis = |command: &str| {
+            let output = on_node(&format!("redis-cli -h {host} -a {password} {command}")).output();
+            String::from_utf8_lossy(&output.expect("redis-cli").stdout).trim().to_owned()
+        };
+        await_result("SET", "OK", || redis("SET key kept"));
+        namespace.kubectl("rollout restart statefulset/cache-cluster");
+        namespace.kubectl("rollout status statefulset/cache-cluster");
+        await_result("GET", "kept", || redis("GET key"));
+    });
+}
