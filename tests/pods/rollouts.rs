@@ -1,4 +1,4 @@
-//! Restarts of the application, the gateway, the control plane and a sidecar.
+//! A rotation of the CA, and restarts of the application, the gateway, the control plane and a sidecar.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ fn in_system(words: &str) -> String {
 }
 
 #[test]
-fn rolling_updates_fail_no_request() {
+fn a_new_ca_and_rolling_updates_fail_no_request() {
     Namespace::shared("rolling", |namespace| {
         let mut template = pod("shop");
         template["spec"]["containers"][0]["lifecycle"] =
@@ -47,6 +47,12 @@ fn rolling_updates_fail_no_request() {
         let mut load = client();
         load["spec"]["containers"][0]["args"] = json!(["http://shop/", format!("http://{HOST}/")]);
         namespace.start(&[load]);
+
+        in_system("annotate secret corelane-mesh corelane.dev/rotate=true");
+        await_result("the old CA is gone", "true", || {
+            in_system("logs deployment/corelane-mesh").contains("no longer trusted").to_string()
+        });
+        assert!(namespace.kubectl("logs web --container corelane-sidecar").contains("is renewed"));
 
         namespace.kubectl("rollout restart deployment/shop");
         in_system("rollout restart deployment/corelane deployment/corelane-mesh");

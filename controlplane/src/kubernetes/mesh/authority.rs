@@ -8,9 +8,11 @@ use base64::engine::general_purpose::STANDARD;
 use raft::peer::{Authority, LightAcceptor, NodeKey};
 use rustls::ServerConfig;
 use rustls::pki_types::PrivateKeyDer;
-use serde_json::json;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
 
 use super::MeshServer;
+use super::rotation::Signers;
 use crate::cluster::authorities_pem;
 use crate::kubernetes::RETRY_INTERVAL;
 use crate::kubernetes::client::{ApiError, CONFLICT};
@@ -18,15 +20,19 @@ use crate::kubernetes::objects::text;
 
 /// Age at which our certificates are replaced. They are valid for 72 hours.
 const RENEWAL_AGE: Duration = Duration::from_secs(3_600);
-/// The entry of the Secret that has the CA's certificate and key.
-const SECRET_KEY: &str = "authority.json";
+/// The entry of the Secret that has the first CA's certificate and key.
+const ANCHOR_KEY: &str = "authority.json";
+/// The entry of the Secret that has the CAs of pods, from the first rotation on.
+const SIGNERS_KEY: &str = "signers.json";
+/// The annotation of the Secret that starts a rotation.
+const ROTATE_ANNOTATION: &str = "corelane.dev/rotate";
 
 #[derive(Debug, thiserror::Error)]
 enum AuthorityError {
     #[error(transparent)]
     Api(#[from] ApiError),
-    #[error("{SECRET_KEY} in the Secret is damaged; restore it, or remove it to get a new CA")]
-    Damaged,
+    #[error("{0} in the Secret is damaged; restore it, or remove it to get a new CA")]
+    Damaged(&'static str),
     #[error("there is no MutatingWebhookConfiguration {0}")]
     NoWebhook(String),
     #[error("{0}")]
@@ -37,10 +43,32 @@ fn failed(error: impl ToString) -> AuthorityError {
     AuthorityError::Certificate(error.to_string())
 }
 
-/// The CA, and the TLS settings of both ports.
+/// The content of the Secret.
+#[derive(Clone)]
+pub(super) struct Keys {
+    /// The CA of the control plane's own certificates. Pods have its fingerprint.
+    pub(super) anchor: Authority,
+    pub(super) signers: Signers,
+}
+
+impl Keys {
+    /// Until the first rotation, the anchor signs for pods, too.
+    fn new(anchor: Authority, signers: Option<Signers>) -> Self {
+        Self { signers: signers.unwrap_or_else(|| Signers::only(anchor.clone())), anchor }
+    }
+}
+
+impl PartialEq for Keys {
+    fn eq(&self, other: &Self) -> bool {
+        self.anchor.certificate() == other.anchor.certificate()
+            && self.signers.certificates() == other.signers.certificates()
+    }
+}
+
+/// The CAs, and the TLS settings of both ports.
 pub(super) struct Certificates {
-    pub(super) authority: Authority,
-    /// The CA's certificate in PEM.
+    pub(super) keys: Keys,
+    /// The certificates of the signers in PEM.
     pub(super) bundle: String,
     pub(super) for_sidecars: LightAcceptor,
     pub(super) for_webhook: Arc<ServerConfig>,
@@ -48,7 +76,8 @@ pub(super) struct Certificates {
 }
 
 impl Certificates {
-    fn issue(authority: Authority, server: &MeshServer) -> Result<Self, AuthorityError> {
+    fn issue(keys: Keys, server: &MeshServer) -> Result<Self, AuthorityError> {
+        let authority = &keys.anchor;
         let key = NodeKey::create().map_err(failed)?;
         let host = format!("{}.{}.svc", server.service.name, server.service.namespace);
         // Loopback is for a webhook configuration with a `url`, beside the API server.
@@ -65,10 +94,10 @@ impl Certificates {
             .with_single_cert(vec![certificate.into()], PrivateKeyDer::Pkcs8(key.to_der().into()))
             .map_err(failed)?;
         Ok(Self {
-            for_sidecars: LightAcceptor::new(&authority).map_err(failed)?,
+            for_sidecars: LightAcceptor::new(authority).map_err(failed)?,
             for_webhook: Arc::new(for_webhook),
-            bundle: authorities_pem(&[authority.certificate().to_vec()]),
-            authority,
+            bundle: authorities_pem(&keys.signers.certificates()),
+            keys,
             created: Instant::now(),
         })
     }
@@ -81,24 +110,29 @@ pub(super) async fn maintain(server: Arc<MeshServer>) {
             server.client.report(action, &error);
         }
     };
+    // A step of a rotation counts only from when this replica serves it.
+    let mut step_start = Instant::now();
     loop {
         let current = server.certificates.borrow().clone();
-        let known = current.as_ref().map(|it| it.authority.clone());
-        let stored = load_or_store(&server, known.clone()).await;
+        let known = current.as_ref().map(|it| it.keys.clone());
+        let is_step_over = current.is_some() && step_start.elapsed() >= server.rotation_step;
+        let stored = load_or_store(&server, known.clone(), is_step_over).await;
+        if !matches!((&stored, &known), (Ok(stored), Some(known)) if stored == known) {
+            step_start = Instant::now();
+        }
         // Certificates are renewed even while the API server is down.
-        let authority = stored.map_err(|error| report("read the mesh's CA", error)).ok().or(known);
-        let is_current = |authority: &Authority| {
-            current.as_ref().is_some_and(|it| {
-                it.authority.certificate() == authority.certificate()
-                    && it.created.elapsed() < RENEWAL_AGE
-            })
+        let keys = stored.map_err(|error| report("read the mesh's CA", error)).ok().or(known);
+        let is_current = |keys: &Keys| {
+            current
+                .as_ref()
+                .is_some_and(|it| it.keys == *keys && it.created.elapsed() < RENEWAL_AGE)
         };
-        let renewed =
-            authority.filter(|it| !is_current(it)).map(|it| Certificates::issue(it, &server));
+        let renewed = keys.filter(|it| !is_current(it)).map(|it| Certificates::issue(it, &server));
         let renewed =
             renewed.and_then(|it| it.map_err(|error| report("issue certificates", error)).ok());
         if let Some(certificates) = renewed.map(Arc::new).or(current) {
-            if let Err(error) = publish_bundle(&server, &certificates.bundle).await {
+            let anchor = authorities_pem(&[certificates.keys.anchor.certificate().to_vec()]);
+            if let Err(error) = publish_bundle(&server, &anchor).await {
                 report("update the webhook's caBundle", error);
             }
             server.certificates.send_replace(Some(certificates));
@@ -107,33 +141,58 @@ pub(super) async fn maintain(server: Arc<MeshServer>) {
     }
 }
 
-/// The CA in the Secret. If that has none, stores `known`, which running sidecars trust, or a new one.
+/// An entry of the Secret.
+fn entry<T: DeserializeOwned>(
+    secret: &Value,
+    name: &'static str,
+) -> Result<Option<T>, AuthorityError> {
+    let decode = |encoded| serde_json::from_slice(&STANDARD.decode(text(encoded)).ok()?).ok();
+    secret["data"].get(name).map(|it| decode(it).ok_or(AuthorityError::Damaged(name))).transpose()
+}
+
+/// The keys in the Secret, after the next step of a rotation if one is due. If the Secret has none,
+/// stores `known`, which running sidecars trust, or new ones.
 async fn load_or_store(
     server: &MeshServer,
-    known: Option<Authority>,
-) -> Result<Authority, AuthorityError> {
+    known: Option<Keys>,
+    is_step_over: bool,
+) -> Result<Keys, AuthorityError> {
     let collection = format!("/api/v1/namespaces/{}/secrets", server.service.namespace);
     let path = format!("{collection}/{}", server.service.name);
-    let secret = server.client.get(&path).await?;
-    if let Some(encoded) = secret.as_ref().and_then(|secret| secret["data"].get(SECRET_KEY)) {
-        let stored = STANDARD.decode(text(encoded)).map_err(|_| AuthorityError::Damaged)?;
-        return serde_json::from_slice(&stored).map_err(|_| AuthorityError::Damaged);
-    }
-    let authority = known.map_or_else(Authority::create, Ok).map_err(failed)?;
-    let data = json!({SECRET_KEY: STANDARD.encode(json!(authority).to_string())});
-    // If another replica is faster, both requests fail with a conflict.
-    match secret {
-        Some(secret) => {
-            let metadata = json!({"resourceVersion": secret["metadata"]["resourceVersion"]});
-            server.client.patch(&path, &json!({"metadata": metadata, "data": data})).await?
+    let secret = server.client.get(&path).await?.unwrap_or_default();
+    let mut metadata = json!({"resourceVersion": secret["metadata"]["resourceVersion"]});
+    let (keys, change) = match (entry(&secret, ANCHOR_KEY)?, known) {
+        (Some(anchor), known) => {
+            let mut keys = Keys::new(anchor, entry(&secret, SIGNERS_KEY)?);
+            let is_requested = secret["metadata"]["annotations"][ROTATE_ANNOTATION] == "true";
+            match keys.signers.is_rotating() {
+                true if is_step_over && known.as_ref() == Some(&keys) => {}
+                false if is_requested => metadata["annotations"] = json!({ROTATE_ANNOTATION: null}),
+                _ => return Ok(keys),
+            }
+            keys.signers = keys.signers.step().map_err(failed)?;
+            let phase = keys.signers.phase();
+            (keys, phase)
         }
-        None => {
-            let secret = json!({"metadata": {"name": server.service.name}, "data": data});
-            server.client.create(&collection, &secret).await?
+        (None, Some(known)) => (known, "the mesh's CA is stored"),
+        (None, None) => {
+            (Keys::new(Authority::create().map_err(failed)?, None), "the mesh's CA is stored")
         }
     };
-    tracing::info!("the mesh's CA is stored in the Secret {}", server.service);
-    Ok(authority)
+    let encode = |value: Value| STANDARD.encode(value.to_string());
+    let signers =
+        (keys != Keys::new(keys.anchor.clone(), None)).then(|| encode(json!(keys.signers)));
+    let mut data = json!({ANCHOR_KEY: encode(json!(keys.anchor)), SIGNERS_KEY: signers});
+    // If another replica is faster, both requests fail with a conflict.
+    if secret.is_null() {
+        data.as_object_mut().into_iter().for_each(|data| data.retain(|_, it| !it.is_null()));
+        let secret = json!({"metadata": {"name": server.service.name}, "data": data});
+        server.client.create(&collection, &secret).await?;
+    } else {
+        server.client.patch(&path, &json!({"metadata": metadata, "data": data})).await?;
+    }
+    tracing::info!("Secret {}: {change}", server.service);
+    Ok(keys)
 }
 
 /// The API path of the MutatingWebhookConfiguration with this name.

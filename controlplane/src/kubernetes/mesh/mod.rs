@@ -10,6 +10,7 @@ mod endpoints;
 mod inject;
 mod probes;
 mod resources;
+mod rotation;
 mod session;
 #[cfg(test)]
 mod tests;
@@ -68,6 +69,8 @@ pub struct MeshOptions {
     pub infers_protocols: bool,
     /// The SPIFFE trust domain.
     pub trust_domain: String,
+    /// The time that sidecars have to follow each step of a rotation of the CA.
+    pub rotation_step: Duration,
 }
 
 /// State shared by the mesh's tasks.
@@ -79,6 +82,7 @@ struct MeshServer {
     port: u16,
     template: SidecarTemplate,
     trust_domain: String,
+    rotation_step: Duration,
     /// The current certificates; `None` until the CA is read.
     certificates: watch::Sender<Option<Arc<Certificates>>>,
     /// The current catalog; `None` until all kinds are listed.
@@ -99,8 +103,14 @@ impl Mesh {
         client: &ApiClient,
         book: Arc<StatusBook>,
     ) -> io::Result<Self> {
-        let MeshOptions { sidecar_listener, webhook_listener, template, trust_domain, .. } =
-            options;
+        let MeshOptions {
+            sidecar_listener,
+            webhook_listener,
+            template,
+            trust_domain,
+            rotation_step,
+            ..
+        } = options;
         let port = sidecar_listener.local_addr()?.port();
         let server = Arc::new(MeshServer {
             client: client.clone(),
@@ -108,6 +118,7 @@ impl Mesh {
             service,
             template,
             trust_domain,
+            rotation_step,
             certificates: watch::Sender::default(),
             catalog: watch::Sender::default(),
         });

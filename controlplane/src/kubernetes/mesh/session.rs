@@ -226,10 +226,9 @@ impl<'a> Session<'a> {
         }
         let name = self.identity.spiffe_id(&self.server.trust_domain);
         let request = CertificateRequest { name, dns_names: Vec::new(), public_key };
-        let authority = &certificates.authority;
-        let issued = request
-            .sign(authority, &[authority.certificate().to_vec()])
-            .map_err(LightError::Failed)?;
+        let signers = &certificates.keys.signers;
+        let issued =
+            request.sign(&signers.current, &signers.certificates()).map_err(LightError::Failed)?;
         Ok(Signed {
             certificate: issued.certificate,
             authorities: issued.authorities,

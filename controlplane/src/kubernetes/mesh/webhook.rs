@@ -44,7 +44,7 @@ fn review(server: &MeshServer, body: &[u8]) -> Response {
     let injector = Injector {
         template: &server.template,
         catalog: &catalog,
-        anchor: &certificates.authority.certificate(),
+        anchor: &certificates.keys.anchor.certificate(),
         control_plane: (&server.service, server.port),
     };
     let mut response = match injector.mutate(text(&request["namespace"]), &request["object"]) {

@@ -1,0 +1,74 @@
+//! Replaces the CA that signs the certificates of pods, with an overlap in which both are trusted.
+//!
+//! ```text
+//! [old] --> [old, new] --> [new, old] --> [new]        the first CA signs
+//! ```
+//! Sidecars renew their certificate when the first CA changes. The anchor, by which they know the
+//! control plane, stays the same.
+
+use raft::peer::Authority;
+use serde::{Deserialize, Serialize};
+
+/// The CAs that sidecars trust.
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Signers {
+    /// The CA that signs.
+    pub(super) current: Authority,
+    /// The CA that will sign after the next step.
+    next: Option<Authority>,
+    /// The CA that has signed until the last step.
+    previous: Option<Authority>,
+}
+
+impl Signers {
+    pub(super) fn only(current: Authority) -> Self {
+        Self { current, next: None, previous: None }
+    }
+
+    /// The certificates of all trusted CAs in DER, with the signer first.
+    pub(super) fn certificates(&self) -> Vec<Vec<u8>> {
+        let all = [&self.current].into_iter().chain(&self.next).chain(&self.previous);
+        all.map(|authority| authority.certificate().to_vec()).collect()
+    }
+
+    pub(super) fn is_rotating(&self) -> bool {
+        self.next.is_some() || self.previous.is_some()
+    }
+
+    /// The next step of a rotation, or else the first step of a new one.
+    pub(super) fn step(&self) -> Result<Self, String> {
+        let current = self.current.clone();
+        Ok(match (&self.next, &self.previous) {
+            (Some(next), _) => Self { previous: Some(current), ..Self::only(next.clone()) },
+            (None, Some(_)) => Self::only(current),
+            (None, None) => Self { next: Some(Authority::create()?), ..Self::only(current) },
+        })
+    }
+
+    /// The state as the log describes it.
+    pub(super) fn phase(&self) -> &'static str {
+        match (&self.next, &self.previous) {
+            (Some(_), _) => "sidecars learn of the new CA",
+            (None, Some(_)) => "the new CA signs",
+            (None, None) => "the old CA is no longer trusted",
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn neighbouring_steps_trust_each_other() {
+        let mut steps = vec![Signers::only(Authority::create().unwrap())];
+        (0..3).for_each(|n| steps.push(steps[n].step().unwrap()));
+        assert!(steps.iter().map(Signers::is_rotating).eq([false, true, true, false]));
+        let trusted: Vec<_> = steps.iter().map(Signers::certificates).collect();
+        for pair in trusted.windows(2) {
+            assert!(pair[0].contains(&pair[1][0]) && pair[1].contains(&pair[0][0]));
+        }
+        assert!(!trusted[3].contains(&trusted[0][0]));
+    }
+}
