@@ -12,6 +12,7 @@ mod mesh;
 mod names;
 mod resumption;
 mod servers;
+mod unverified;
 
 use std::fmt;
 use std::net::SocketAddr;

@@ -11,6 +11,7 @@ const OWN_GROUP: &str = "corelane.dev";
 pub(super) enum Kind {
     GatewayClass,
     Gateway,
+    Ingress,
     AccessPolicy,
     RateLimitPolicy,
     TrafficPolicy,
@@ -47,6 +48,7 @@ impl Kind {
         let (name, plural, group, versions): (_, _, _, &[&str]) = match self {
             Self::GatewayClass => ("GatewayClass", "gatewayclasses", GATEWAY_GROUP, V1),
             Self::Gateway => ("Gateway", "gateways", GATEWAY_GROUP, V1),
+            Self::Ingress => ("Ingress", "ingresses", "networking.k8s.io", V1),
             Self::HttpRoute => ("HTTPRoute", "httproutes", GATEWAY_GROUP, V1),
             Self::GrpcRoute => ("GRPCRoute", "grpcroutes", GATEWAY_GROUP, &["v1", "v1alpha2"]),
             Self::TcpRoute => ("TCPRoute", "tcproutes", GATEWAY_GROUP, &["v1", "v1alpha2"]),
@@ -89,7 +91,7 @@ impl Resource {
         if self.group.is_empty() { version.into() } else { format!("{}/{version}", self.group) }
     }
 
-    /// The URL path of the status of a custom resource.
+    /// The URL path of the status of an object.
     pub(super) fn status_path(&self, version: &str, id: &Id) -> String {
         let Self { group, plural, .. } = self;
         match id.namespace.as_str() {

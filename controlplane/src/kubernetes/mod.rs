@@ -1,4 +1,4 @@
-//! `serve --kubernetes`: the Gateway API controller, and the control plane of injected sidecars.
+//! `serve --kubernetes`: the controller of Gateways and Ingresses, and the control plane of injected sidecars.
 //!
 //! ```text
 //! API server --watch--> objects --> store --> gateway --> the node's proxy
@@ -28,7 +28,8 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 
 pub use gateway::{
-    Endpoint, Endpoints, GatewayOptions, MeshAccess, Proxy, ProxyError, UnavailablePorts,
+    Endpoint, EndpointSecurity, Endpoints, GatewayOptions, MeshAccess, Proxy, ProxyError,
+    UnavailablePorts,
 };
 pub use mesh::{MeshOptions, SidecarTemplate};
 
@@ -138,33 +139,37 @@ impl Controller {
         });
         let (sender, events) = flume::bounded(MAX_QUEUED_EVENTS);
         let infers_protocols = matches!(&options.role, Role::Mesh(it) if it.infers_protocols);
-        let (kinds, book, reconciler): (&[Kind], _, Box<dyn Reconciler>) = match options.role {
+        let (kinds, book, reconciler): (Vec<Kind>, _, Box<dyn Reconciler>) = match options.role {
             Role::Gateway(gateway) => {
                 let book = StatusBook::new(StatusOwner::gateways(gateway.only.clone()));
                 let namespace = own.namespace.clone();
                 if let Some(access) = gateway.mesh.clone() {
                     runtime.spawn(gateway::join_mesh(client.clone(), access, sender.clone()));
                 }
+                let ingress = (!gateway.ingress_classes.is_empty()).then_some(Kind::Ingress);
                 let reconciler =
                     gateway::Gateways::new(gateway, options.service, namespace, book.clone());
-                (&gateway::KINDS, book, Box::new(reconciler))
+                (gateway::KINDS.into_iter().chain(ingress).collect(), book, Box::new(reconciler))
             }
             Role::Mesh(mesh) => {
                 let service = options.service.ok_or(StartError::NoService)?;
                 let book = StatusBook::new(StatusOwner::mesh());
                 let reconciler = mesh::Mesh::start(mesh, service, &client, book.clone())?;
-                (&mesh::KINDS, book, Box::new(reconciler))
+                (mesh::KINDS.into(), book, Box::new(reconciler))
             }
         };
-        for kind in kinds {
+        for kind in &kinds {
             let prepare = (infers_protocols && *kind == Kind::Service)
                 .then_some(objects::infer_protocols as watch::Prepare);
             runtime.spawn(watch::follow(client.clone(), *kind, prepare, sender.clone()));
         }
         let lease = Arc::new(Lease::new(client.clone(), own));
         runtime.spawn(lease.clone().campaign());
+        if kinds.contains(&Kind::Ingress) {
+            runtime.spawn(status::write_events(client.clone(), book.clone(), lease.clone()));
+        }
         runtime.spawn(status::write_changes(client, book.clone(), lease.clone()));
-        let store = Store::new(kinds, book);
+        let store = Store::new(&kinds, book);
         let run = move || follow_events(&events, store, reconciler, &stats);
         std::thread::Builder::new().name("kubernetes".into()).spawn(run)?;
         Ok(Self { runtime: runtime.clone(), lease })

@@ -39,6 +39,13 @@ gateway:
   createClass: true
   # The Gateways to serve, as NAMESPACE/NAME. The default is all of our classes.
   only: []
+  ingress:
+    # Serves the Ingresses whose class has the release's `name`, unless `only` is set.
+    enabled: true
+    # Makes that the class of new Ingresses without one.
+    default: false
+    # Further classes to serve, such as nginx once its own controller is gone.
+    extraClasses: []
   # Listeners use this host. The port itself is for HTTP. '[::]:8080' adds IPv6.
   listen: 0.0.0.0:8080
   # Threads of the proxy in each pod.

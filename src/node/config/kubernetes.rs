@@ -5,6 +5,7 @@ mod node_proxy;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use clap::Args;
 use controlplane::kubernetes::{
@@ -42,6 +43,9 @@ pub(crate) struct KubernetesOptions {
     /// Gateways whose class has the controller corelane.dev/gateway.
     #[arg(long, help_heading = HEADING, value_name = "NAMESPACE/NAME", requires = "kubernetes", conflicts_with = "mesh", value_parser = object_id)]
     gateway: Vec<Id>,
+    /// Serve the Ingresses of this class on the ports 80 and 443. Can be repeated. Default: none.
+    #[arg(long, help_heading = HEADING, value_name = "NAME", requires = "kubernetes", conflicts_with = "mesh")]
+    ingress_class: Vec<String>,
     /// Control plane of the mesh, as SERVICE.NAMESPACE.svc:PORT. The gateway then calls pods that have a
     /// sidecar with mutual TLS, as its service account. It must run in the control plane's namespace.
     #[arg(long, help_heading = HEADING, value_name = "HOST:PORT", requires_all = ["kubernetes", "mesh_token"], conflicts_with = "mesh", value_parser = mesh_address)]
@@ -58,6 +62,9 @@ pub(crate) struct KubernetesOptions {
     /// Address of the admission webhook, with TLS.
     #[arg(long, help_heading = HEADING, value_name = "ADDRESS", requires = "mesh", default_value = "0.0.0.0:9443", value_parser = address_as_in("0.0.0.0:9443"))]
     webhook_listen: SocketAddr,
+    /// Seconds that sidecars have to follow each of the two steps of a rotation of the mesh's CA.
+    #[arg(long, help_heading = HEADING, value_name = "SECONDS", requires = "mesh", default_value_t = 300, value_parser = clap::value_parser!(u32).range(5..))]
+    rotation_step: u32,
     /// Container image of injected sidecars.
     #[arg(long, help_heading = HEADING, value_name = "IMAGE", requires = "mesh", default_value = "corelane")]
     sidecar_image: String,
@@ -141,6 +148,7 @@ pub(crate) fn start(
                 has_access_log: flags.sidecar_access_log,
                 rewrites_http_probes: flags.rewrite_http_probes,
             },
+            rotation_step: Duration::from_secs(flags.rotation_step.into()),
             infers_protocols: flags.protocol_from_port_names,
             trust_domain: options.trust_domain.clone().unwrap_or_else(|| "cluster.local".into()),
         })
@@ -148,8 +156,9 @@ pub(crate) fn start(
         let bound = listeners.bound().map(|address| (address.port(), listeners.is_tls(address)));
         let default = options.http.is_none().then_some((DEFAULT_HTTP_PORT, false));
         Role::Gateway(GatewayOptions {
-            proxy: Box::new(NodeProxy::new(orders.clone())),
+            proxy: Box::new(NodeProxy::new(orders.clone())?),
             only: flags.gateway.clone(),
+            ingress_classes: flags.ingress_class.clone(),
             fixed_ports: bound.chain(default).collect(),
             mesh: (flags.join_mesh.clone().zip(flags.mesh_token.clone())).map(
                 |((service, address), token_file)| MeshAccess { service, address, token_file },

@@ -3,6 +3,7 @@
 
 mod conformance;
 mod gateway;
+mod ingress;
 mod injection;
 mod stateful_set;
 

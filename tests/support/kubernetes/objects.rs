@@ -12,7 +12,7 @@ use crate::http_client::HttpClient;
 
 pub(super) fn plural(kind: &str) -> String {
     let kind = kind.to_lowercase();
-    match (kind.strip_suffix("policy"), kind.ends_with("class")) {
+    match (kind.strip_suffix("policy"), kind.ends_with("ss")) {
         (Some(stem), _) => format!("{stem}policies"),
         (None, true) => format!("{kind}es"),
         (None, false) => format!("{}s", kind.trim_end_matches('s')),
@@ -23,6 +23,7 @@ fn api_version(kind: &str) -> &'static str {
     match kind {
         "Namespace" | "Service" | "ServiceAccount" | "Secret" | "ConfigMap" | "Pod" => "v1",
         "Deployment" => "apps/v1",
+        "Ingress" => "networking.k8s.io/v1",
         "EndpointSlice" => "discovery.k8s.io/v1",
         "CustomResourceDefinition" => "apiextensions.k8s.io/v1",
         "MutatingWebhookConfiguration" => "admissionregistration.k8s.io/v1",

@@ -6,10 +6,12 @@ use std::net::SocketAddr;
 use routing::config::filters::Fault;
 use routing::config::input::Backend;
 
-use super::{Endpoint, Endpoints, Proxy};
+use super::{Endpoint, EndpointSecurity, Endpoints, Proxy};
 use crate::compile::{BackendTls, backend};
 use crate::kubernetes::kind::{GATEWAY_GROUP, Kind};
-use crate::kubernetes::objects::{Content, Object, Policy, PolicyRules, Reference, Route, Service};
+use crate::kubernetes::objects::{
+    BackendTransport, Content, Object, Policy, PolicyRules, Reference, Route, Service,
+};
 use crate::kubernetes::policies::{Attachment, Policies};
 use crate::kubernetes::status::{Condition, Problem, Report, Status};
 use crate::kubernetes::store::{Resolver, Store};
@@ -23,6 +25,7 @@ struct BackendPort {
     port_name: String,
     /// Whether the backend has neither TLS nor a PROXY header of its own, so that mutual TLS can carry it.
     is_plain: bool,
+    is_unverified_tls: bool,
 }
 
 /// The backends of each Service.
@@ -49,7 +52,12 @@ impl BackendPorts {
                 let endpoint = |address: SocketAddr| {
                     let peer = peers.filter(|_| port.is_plain).and_then(|it| it.get(&address.ip()));
                     let peer = peer.filter(|it| !it.skipped_ports.contains(address.port()));
-                    Endpoint { address, identity: peer.map(|it| it.identity.clone()) }
+                    let security = match peer {
+                        Some(peer) => EndpointSecurity::Mesh(peer.identity.clone()),
+                        None if port.is_unverified_tls => EndpointSecurity::UnverifiedTls,
+                        None => EndpointSecurity::OfBackend,
+                    };
+                    Endpoint { address, security }
                 };
                 let addresses = addresses(store, service, &port.port_name).into_iter();
                 all.insert(port.backend.clone(), addresses.map(endpoint).collect());
@@ -118,7 +126,8 @@ pub(super) struct Backends<'a, 's> {
     resolver: &'a Resolver<'s>,
     policies: &'a Policies<'s>,
     proxy: &'a dyn Proxy,
-    positions: HashMap<(&'s Id, u16), Position>,
+    /// By Service, port, and whether TLS is unverified.
+    positions: HashMap<(&'s Id, u16, bool), Position>,
     /// The Gateways whose routes use the Service of a BackendTLSPolicy, by the policy's name.
     ancestors: HashMap<&'s Id, BTreeSet<&'s Id>>,
     pub(super) inputs: Vec<Backend>,
@@ -149,33 +158,45 @@ impl<'a, 's> Backends<'a, 's> {
         for policy in attached.iter().filter(|it| it.object.kind == Kind::BackendTlsPolicy) {
             self.ancestors.entry(&policy.object.id).or_default().extend(gateways);
         }
-        if let Some(known) = self.positions.get(&(id, port.port)) {
+        self.add_port(service, port, BackendTransport::default())
+    }
+
+    /// Adds the backend for a port of a Service. A BackendTLSPolicy overrides `transport`.
+    pub(super) fn add_port(
+        &mut self,
+        service: &'s Service,
+        port: &ServicePort,
+        transport: BackendTransport,
+    ) -> Position {
+        let attached = self.policies.of(Kind::Service, &service.model.id);
+        let is_unverified_tls = transport.uses_tls && tls_policy(attached, port).is_none();
+        if is_unverified_tls && transport.verifies {
+            return None;
+        }
+        let key = (&service.model.id, port.port, is_unverified_tls);
+        if let Some(known) = self.positions.get(&key) {
             return *known;
         }
-        let position = self.create(service, port, attached);
-        self.positions.insert((id, port.port), position);
+        let position = self.create((service, port), attached, is_unverified_tls);
+        self.positions.insert(key, position);
         position
     }
 
     fn create(
         &mut self,
-        service: &Service,
-        port: &ServicePort,
+        (service, port): (&Service, &ServicePort),
         attached: &[Attachment<'s>],
+        is_unverified_tls: bool,
     ) -> Position {
-        let name = format!("{}:{}", service.model.id, port.port);
-        let tls_policy = |section: Option<&str>| {
-            attached
-                .iter()
-                .find(|it| it.object.kind == Kind::BackendTlsPolicy && it.section == section)
-        };
+        let suffix = if is_unverified_tls { "+tls" } else { "" };
+        let name = format!("{}:{}{suffix}", service.model.id, port.port);
         let plain = BackendTls {
             backend: name.clone(),
             hostname: None,
             alternatives: Vec::new(),
             authorities: None,
         };
-        match tls_policy(Some(&port.name)).or(tls_policy(None)) {
+        match tls_policy(attached, port) {
             Some(Attachment { object, policy, .. }) => {
                 let Some(PolicyRules::BackendTls(rules)) = &policy.rules else { return None };
                 self.tls.push(BackendTls {
@@ -192,9 +213,15 @@ impl<'a, 's> Backends<'a, 's> {
             _ => None,
         });
         let ports = self.ports.0.entry(service.model.id.clone()).or_default();
-        let is_plain = self.tls.last().is_none_or(|tls| tls.backend != name)
+        let is_plain = !is_unverified_tls
+            && self.tls.last().is_none_or(|tls| tls.backend != name)
             && traffic.is_none_or(|policy| policy.announces.is_none());
-        ports.push(BackendPort { backend: name.clone(), port_name: port.name.clone(), is_plain });
+        ports.push(BackendPort {
+            backend: name.clone(),
+            port_name: port.name.clone(),
+            is_plain,
+            is_unverified_tls,
+        });
         let (is_http2, balance) = (port.is_http2, service.model.balance);
         self.inputs.push(Backend { is_http2, balance, ..backend(name, traffic) });
         Some((self.inputs.len() - 1, traffic.and_then(|policy| policy.fault)))
@@ -252,6 +279,17 @@ impl<'a, 's> Backends<'a, 's> {
             (oldest.object.id != object.id).then(|| Problem::new("Conflicted", message))
         })
     }
+}
+
+/// The BackendTLSPolicy of a port, or else that of its whole Service.
+fn tls_policy<'a, 's>(
+    attached: &'a [Attachment<'s>],
+    port: &ServicePort,
+) -> Option<&'a Attachment<'s>> {
+    let find = |section: Option<&str>| {
+        attached.iter().find(|it| it.object.kind == Kind::BackendTlsPolicy && it.section == section)
+    };
+    find(Some(&port.name)).or(find(None))
 }
 
 fn gateway_reference(id: &Id) -> Reference {

@@ -6,6 +6,7 @@ use routing::config::ProxySettings;
 use routing::config::input::ConfigInput;
 
 use super::backends::{BackendPorts, Backends};
+use super::ingresses::add_ingresses;
 use super::listeners::Listeners;
 use super::routes::Routes;
 use super::{ProxyError, Settings, UnavailablePorts};
@@ -44,6 +45,7 @@ impl<'s> Layout<'s> {
         for route in store.oldest_first(&Kind::ROUTES) {
             reports.extend(routes.add(route, &mut listeners));
         }
+        reports.extend(add_ingresses(&mut routes, &mut listeners, settings));
         reports.extend(routes.backends.reports());
         let Routes { mut backends, inputs, served, tcp_backends, .. } = routes;
         // Only TCP connections get a PROXY header, so the health checks of other backends send none.

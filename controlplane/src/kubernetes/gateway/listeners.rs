@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 
 use routing::config::input;
 
-use super::listener::{ListenerState, Transport};
+use super::listener::{ListenerState, ServerTls, Transport};
 use super::{ProxyError, Settings, UnavailablePorts};
 use crate::compile::{CertificateSource, ListenerCertificate};
 use crate::kubernetes::kind::Kind;
@@ -140,7 +140,20 @@ impl<'s> Listeners<'s> {
             return;
         }
         let (hostname, protocol) = (listener.hostname().map(String::from), transport.protocol());
-        if let Some(tls) = &listener.tls {
+        self.add_certificate((port, protocol), &hostname, listener.tls.as_ref());
+        self.passthrough_ports.extend((transport == Transport::TlsPassthrough).then_some(port));
+        self.inputs.push(input::Listener { name, port, hostname, protocol });
+    }
+
+    /// Offers the certificate, if there is one, to clients that ask for `hostname`.
+    pub(super) fn add_certificate(
+        &mut self,
+        (port, protocol): (u16, input::Protocol),
+        hostname: &Option<String>,
+        tls: Option<&ServerTls<'_>>,
+    ) {
+        if let Some(tls) = tls {
+            let clients = tls.clients.clone();
             let location = SourceLocation::file(&format!("Secret {}", tls.secret));
             self.certificates.push(ListenerCertificate {
                 port,
@@ -153,8 +166,41 @@ impl<'s> Listeners<'s> {
                 location,
             });
         }
-        self.passthrough_ports.extend((transport == Transport::TlsPassthrough).then_some(port));
-        self.inputs.push(input::Listener { name, port, hostname, protocol });
+    }
+
+    /// The position of the listener without a hostname on a port of Ingresses. A Gateway may have it, too.
+    pub(super) fn share(
+        &mut self,
+        port: u16,
+        transport: Transport,
+        fixed_ports: &[(u16, bool)],
+    ) -> Result<usize, Problem> {
+        let taken = |owner: &str| {
+            let message =
+                format!("{owner} uses port {port} with another protocol or with client CAs");
+            Err(Problem::new("PortUnavailable", message))
+        };
+        if fixed_ports.contains(&(port, transport != Transport::Https)) {
+            return taken("--http or --https");
+        }
+        let name = format!("ingress/{port}");
+        let first_use = || PortUse { transport, clients: None, owner: name.clone() };
+        let used = self.ports.entry(port).or_insert_with(first_use);
+        if used.transport != transport || used.clients.is_some() {
+            return taken(&format!("the listener {}", used.owner));
+        }
+        self.used_ports.insert(port);
+        let position = *self.positions.entry((port, None)).or_insert(self.inputs.len());
+        if position == self.inputs.len() {
+            let protocol = transport.protocol();
+            self.inputs.push(input::Listener { name, port, hostname: None, protocol });
+        }
+        Ok(position)
+    }
+
+    /// The addresses of the Service in front of the node.
+    pub(super) fn addresses(&self) -> Vec<String> {
+        self.service.map(|service| service.addresses.clone()).unwrap_or_default()
     }
 
     /// The status of all Gateways, after the proxy has taken or rejected the configuration.
@@ -182,7 +228,7 @@ impl<'s> Listeners<'s> {
             accepted.reason = "ListenersNotValid";
             accepted.message = format!("invalid listeners: {}", invalid.join(", "));
         }
-        let addresses = self.service.map(|it| it.addresses.clone()).unwrap_or_default();
+        let addresses = self.addresses();
         let mut wanted = gateway.spec.addresses.iter().map(|it| &it.value);
         let foreign = wanted.find(|value| !value.is_empty() && !addresses.contains(value));
         let problem = match (outcome, foreign) {

@@ -5,6 +5,10 @@
 //! become one.
 
 mod backends;
+mod ingress_hosts;
+#[cfg(test)]
+mod ingress_tests;
+mod ingresses;
 mod layout;
 mod listener;
 mod listeners;
@@ -64,8 +68,19 @@ pub(super) const KINDS: [Kind; 17] = [
 pub struct Endpoint {
     /// The address of the program.
     pub address: SocketAddr,
-    /// The service account of a pod that is called through its sidecar, with mutual TLS.
-    pub identity: Option<MemberName>,
+    /// The protection of connections to it.
+    pub security: EndpointSecurity,
+}
+
+/// The protection of connections to an endpoint.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum EndpointSecurity {
+    /// The TLS settings of the backend, if it has any.
+    OfBackend,
+    /// TLS with any certificate, as the annotation `backend-protocol` of an Ingress means it.
+    UnverifiedTls,
+    /// Mutual TLS with the sidecar of a pod that has this service account.
+    Mesh(MemberName),
 }
 
 /// The endpoints of backends, by the backend's name.
@@ -127,6 +142,8 @@ pub struct GatewayOptions {
     pub proxy: Box<dyn Proxy>,
     /// The Gateways to serve; empty for all of our GatewayClasses.
     pub only: Vec<Id>,
+    /// The classes of the Ingresses to serve. Without any, Ingresses are not watched.
+    pub ingress_classes: Vec<String>,
     /// The ports of `--http` and `--https`, each with whether it has TLS.
     pub fixed_ports: Vec<(u16, bool)>,
     /// The mesh whose pods are called with mutual TLS.

@@ -20,8 +20,8 @@ const MAX_NAMESPACE_CANDIDATES: usize = MAX_CANDIDATES / 10;
 
 /// The routes of the proxy, oldest first.
 pub(super) struct Routes<'a, 's> {
-    resolver: &'a Resolver<'s>,
-    policies: &'a Policies<'s>,
+    pub(super) resolver: &'a Resolver<'s>,
+    pub(super) policies: &'a Policies<'s>,
     pub(super) backends: Backends<'a, 's>,
     pub(super) inputs: Vec<input::Route>,
     /// The objects behind `inputs`.
@@ -160,6 +160,11 @@ impl<'a, 's> Routes<'a, 's> {
             hostnames: route.hostnames().iter().map(|name| name.value.clone()).collect(),
             rules: self.rules((object, route), gateways),
         };
+        self.push(object, input)
+    }
+
+    /// Adds a route, if the routing table has room for it.
+    pub(super) fn push(&mut self, object: &'s Object, input: input::Route) -> Result<(), Problem> {
         let candidates = self.candidates.saturating_add(input.candidates());
         if candidates > MAX_CANDIDATES {
             let message =

@@ -52,7 +52,7 @@ impl Proxy for Arc<Mutex<Recorded>> {
     }
 }
 
-struct Fixture {
+pub(super) struct Fixture {
     store: Store,
     gateways: Gateways,
     recorded: Arc<Mutex<Recorded>>,
@@ -63,7 +63,7 @@ struct Fixture {
 impl Fixture {
     /// Creates a test setup with the Gateway `web` on port 80, and the route `shop` to the Service
     /// `shop`.
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         let (recorded, book) =
             (Arc::<Mutex<Recorded>>::default(), StatusBook::new(StatusOwner::gateways(Vec::new())));
         let options = GatewayOptions {
@@ -71,6 +71,7 @@ impl Fixture {
             only: Vec::new(),
             fixed_ports: vec![(8080, false)],
             mesh: None,
+            ingress_classes: vec!["corelane".into()],
         };
         let gateways = Gateways::new(options, None, "ns".into(), book.clone());
         let mut new =
@@ -86,7 +87,7 @@ impl Fixture {
         new
     }
 
-    fn apply(&mut self, kind: Kind, name: &str, mut object: Value) {
+    pub(super) fn apply(&mut self, kind: Kind, name: &str, mut object: Value) {
         let count = self.created.len();
         let seconds = *self.created.entry((kind, name.into())).or_insert(count);
         object["metadata"]["creationTimestamp"] = format!("2026-01-01T00:00:{seconds:02}Z").into();
@@ -99,7 +100,7 @@ impl Fixture {
         assert!(self.gateways.reconcile(&self.store, &changes) && !self.gateways.is_behind);
     }
 
-    fn gateway(&mut self, name: &str, listeners: Value) {
+    pub(super) fn gateway(&mut self, name: &str, listeners: Value) {
         self.apply(
             Kind::Gateway,
             name,
@@ -113,8 +114,9 @@ impl Fixture {
         self.apply(Kind::EndpointSlice, "shop-1", slice);
     }
 
-    /// The reasons of the condition `Accepted`, for a Gateway those of its listeners.
-    fn accepted(&self, kind: Kind, name: &str) -> Vec<&'static str> {
+    /// The reasons of the condition `Accepted`, for a Gateway those of its listeners, and for an
+    /// Ingress those of its Events.
+    pub(super) fn accepted(&self, kind: Kind, name: &str) -> Vec<&'static str> {
         let resolver = Resolver::new(&self.store);
         let reports = Layout::new(&resolver, &self.gateways.settings)
             .into_reports(&Ok(UnavailablePorts::new()));
@@ -127,20 +129,23 @@ impl Fixture {
             Status::Parents(all) | Status::Ancestors(all) => {
                 all.into_iter().flat_map(|it| it.1).collect()
             }
+            Status::Ingress { warnings, .. } => {
+                return warnings.iter().map(|it| it.reason).collect();
+            }
         };
         conditions.iter().filter(|it| it.name == "Accepted").map(|it| it.reason).collect()
     }
 
-    fn config(&self) -> CompiledConfig {
+    pub(super) fn config(&self) -> CompiledConfig {
         self.recorded.lock().unwrap().config.clone().unwrap()
     }
 
     fn endpoints(&self) -> Vec<String> {
         self.recorded.lock().unwrap().endpoints["ns/shop:80"]
             .iter()
-            .map(|it| match &it.identity {
-                Some(identity) => format!("{} as {identity}", it.address),
-                None => it.address.to_string(),
+            .map(|it| match &it.security {
+                EndpointSecurity::Mesh(identity) => format!("{} as {identity}", it.address),
+                _ => it.address.to_string(),
             })
             .collect()
     }

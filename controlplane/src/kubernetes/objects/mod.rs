@@ -4,6 +4,7 @@
 //! object is kept with its error, which becomes a condition.
 
 mod gateway;
+mod ingress;
 mod pod;
 mod policy;
 mod route;
@@ -21,10 +22,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 pub(super) use gateway::{Gateway, GatewayClass, Listener, NamespaceScope};
+pub(super) use ingress::{BackendTransport, HttpsRedirect, Ingress, IngressPath};
 pub(super) use pod::{Pod, has_sidecar};
 pub(super) use policy::{Policy, PolicyRules, Scope, Target};
 pub(super) use route::{Route, RouteRules};
-pub(super) use service::{Endpoint, EndpointSlice, Service, infer_protocols};
+pub(super) use service::{Endpoint, EndpointSlice, Service, TargetPort, infer_protocols};
 
 use super::kind::{GATEWAY_GROUP, Kind};
 use super::status::Observed;
@@ -59,6 +61,7 @@ pub(super) enum Content {
     GatewayClass(GatewayClass),
     Gateway(Box<Gateway>),
     Route(Route),
+    Ingress(Box<Ingress>),
     Policy(Box<Policy>),
     ProxySettings(Box<ProxySettings>),
     Grant(ReferenceGrant),
@@ -135,9 +138,10 @@ impl Object {
             data["status"] = json!({"podIP": (!has_ended).then(|| &data["status"]["podIP"])});
         }
         let labels = metadata.labels.unwrap_or_default();
-        let balance = metadata.annotations.and_then(|mut all| all.remove(service::BALANCE));
+        let mut annotations = metadata.annotations.unwrap_or_default();
+        annotations.retain(|key, _| kind == Kind::Ingress || key == service::BALANCE);
         let mut hasher = DefaultHasher::new();
-        (&metadata.uid, generation, &labels, &balance, &data).hash(&mut hasher);
+        (&metadata.uid, generation, &labels, &annotations, &data).hash(&mut hasher);
         let mut reader = DocumentReader { kind, id: &id, created_us, document: None };
         let content = match kind {
             Kind::GatewayClass => Content::GatewayClass(GatewayClass::read(&data["spec"])),
@@ -151,10 +155,16 @@ impl Object {
             | Kind::BackendTlsPolicy => {
                 Content::Policy(Box::new(Policy::read(&data["spec"], &mut reader)))
             }
+            Kind::Ingress => {
+                let uid = metadata.uid.unwrap_or_default();
+                Content::Ingress(Box::new(Ingress::read(&id, uid, &annotations, &data["spec"])))
+            }
             Kind::ProxySettings => read_settings(&data["spec"]),
             Kind::ReferenceGrant => Content::Grant(read_grant(id.clone(), &data["spec"])),
             Kind::Namespace => Content::Namespace(labels),
-            Kind::Service => Service::read(&data, balance, &mut reader),
+            Kind::Service => {
+                Service::read(&data, annotations.remove(service::BALANCE), &mut reader)
+            }
             Kind::EndpointSlice => Content::EndpointSlice(EndpointSlice::read(&id, &labels, &data)),
             Kind::Secret => {
                 let field =

@@ -1,8 +1,10 @@
 //! The status of objects: its types, its JSON, and the task that writes it.
 
+mod events;
 mod render;
 mod writer;
 
+pub(super) use events::write_events;
 pub(super) use render::StatusOwner;
 pub(super) use writer::{Observed, StatusBook, write_changes};
 
@@ -68,6 +70,12 @@ pub(super) enum Status {
     Parents(Vec<ParentStatus>),
     /// Status of a BackendTLSPolicy.
     Ancestors(Vec<ParentStatus>),
+    /// An Ingress has no conditions, so its warnings become Events.
+    Ingress {
+        uid: String,
+        addresses: Vec<String>,
+        warnings: Vec<Problem>,
+    },
 }
 
 /// The status that one generation of an object should have.

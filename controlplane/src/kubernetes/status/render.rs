@@ -11,7 +11,7 @@ use crate::kubernetes::objects::{Reference, items};
 use crate::resources::model::Id;
 
 /// Maximum length of a condition's message, far below the 32,768 that the CRDs allow.
-const MAX_MESSAGE_CHARS: usize = 2_000;
+pub(super) const MAX_MESSAGE_CHARS: usize = 2_000;
 /// The CRDs' limit on the addresses of a Gateway and on the ancestors of a policy.
 const MAX_ENTRIES: usize = 16;
 /// The condition types that we write. Others belong to other programs.
@@ -70,6 +70,7 @@ impl Renderer<'_> {
                 entries.truncate(MAX_ENTRIES);
                 vec![("ancestors", entries)]
             }
+            Status::Ingress { addresses, .. } => return load_balancer(addresses, current),
         };
         let is_current = fields.iter().all(|(name, list)| items(&current[name]).eq(list));
         (!is_current).then(|| fields.into_iter().collect())
@@ -126,6 +127,16 @@ impl Renderer<'_> {
         entries.extend(missing.into_iter().map(|parent| render(parent, &Value::Null)));
         entries
     }
+}
+
+fn load_balancer(addresses: &[String], current: &Value) -> Option<Value> {
+    let entry = |address: &String| match address.parse::<IpAddr>() {
+        Ok(_) => json!({"ip": address}),
+        Err(_) => json!({"hostname": address}),
+    };
+    let entries: Vec<_> = addresses.iter().map(entry).collect();
+    let is_current = items(&current["loadBalancer"]["ingress"]).eq(&entries);
+    (!is_current).then(|| json!({"loadBalancer": {"ingress": entries}}))
 }
 
 fn address(value: &str) -> Value {

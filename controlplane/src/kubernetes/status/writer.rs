@@ -9,7 +9,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
 use super::render::Renderer;
-use super::{Report, Status, StatusOwner};
+use super::{Problem, Report, Status, StatusOwner};
 use crate::kubernetes::RETRY_INTERVAL;
 use crate::kubernetes::client::{ApiClient, CONFLICT, NOT_FOUND};
 use crate::kubernetes::kind::Kind;
@@ -108,6 +108,17 @@ impl StatusBook {
             }
         }
         self.changed.notify_one();
+    }
+
+    /// The name, UID and warnings of each Ingress that has any.
+    pub(super) fn warnings(&self) -> Vec<(Id, String, Vec<Problem>)> {
+        let of_entry = |((_, id), entry): (&ObjectKey, &Entry)| match &entry.desired {
+            Some((_, Status::Ingress { uid, warnings, .. })) if !warnings.is_empty() => {
+                Some((id.clone(), uid.clone(), warnings.clone()))
+            }
+            _ => None,
+        };
+        self.entries().all.iter().filter_map(of_entry).collect()
     }
 
     /// The next writes, or `None` if no object is dirty.

@@ -123,3 +123,8 @@ The flags for traces and access logs. The argument is (list $ PREFIX ACCESS_LOG_
 {{- define "corelane.gatewayJoinsMesh" -}}
 {{- if and .Values.mesh.enabled (dig "joinMesh" true .Values.gateway) }}true{{ end }}
 {{- end }}
+
+{{/* "true" if the gateway serves Ingresses. */}}
+{{- define "corelane.servesIngresses" -}}
+{{- if and (dig "ingress" "enabled" true .Values.gateway) (not .Values.gateway.only) }}true{{ end }}
+{{- end }}

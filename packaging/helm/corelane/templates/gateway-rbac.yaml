@@ -29,6 +29,17 @@ rules:
 - apiGroups: [corelane.dev]
   resources: [accesspolicies/status, ratelimitpolicies/status, trafficpolicies/status, proxysettings/status]
   verbs: [patch]
+{{- if include "corelane.servesIngresses" . }}
+- apiGroups: [networking.k8s.io]
+  resources: [ingresses]
+  verbs: [list, watch]
+- apiGroups: [networking.k8s.io]
+  resources: [ingresses/status]
+  verbs: [patch]
+- apiGroups: [""]
+  resources: [events]
+  verbs: [create]
+{{- end }}
 {{- if include "corelane.gatewayJoinsMesh" . }}
 # The caBundle identifies the control plane of the mesh.
 - apiGroups: [admissionregistration.k8s.io]

@@ -42,6 +42,11 @@ spec:
         - --resp=off
         - --shards={{ $gateway.shards }}
         {{- include "corelane.telemetryFlags" (list $ "" "--access-log=-") | nindent 8 }}
+        {{- if include "corelane.servesIngresses" . }}
+        {{- range prepend (dig "ingress" "extraClasses" list $gateway) $name }}
+        - --ingress-class={{ . }}
+        {{- end }}
+        {{- end }}
         {{- if $joinsMesh }}
         - --join-mesh={{ $name }}-mesh.{{ .Release.Namespace }}.svc:15012
         - --mesh-token=/var/run/secrets/corelane.dev/token
@@ -80,6 +85,18 @@ spec:
   {{- end }}
   selector: {{- include "corelane.selectorLabels" $component | nindent 4 }}
   ports: {{ toJson $gateway.service.ports }}
+{{- if include "corelane.servesIngresses" . }}
+---
+apiVersion: networking.k8s.io/v1
+kind: IngressClass
+metadata:
+  name: {{ $name }}
+  labels: {{- include "corelane.labels" $component | nindent 4 }}
+  annotations:
+    ingressclass.kubernetes.io/is-default-class: {{ dig "ingress" "default" false $gateway | quote }}
+spec:
+  controller: corelane.dev/gateway
+{{- end }}
 {{- /* `helm template` knows no API of the cluster, not even that of Deployments. */}}
 {{- $apis := .Capabilities.APIVersions }}
 {{- $hasGatewayApi := or ($apis.Has "gateway.networking.k8s.io/v1") (not ($apis.Has "apps/v1/Deployment")) }}

@@ -4,11 +4,13 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
 
-use controlplane::kubernetes::{Endpoint, Endpoints, Proxy, ProxyError, UnavailablePorts};
+use controlplane::kubernetes::{
+    Endpoint, EndpointSecurity, Endpoints, Proxy, ProxyError, UnavailablePorts,
+};
 use controlplane::mesh::{INBOUND_PORT, Snapshot};
 use controlplane::{DocumentSource, Loaded};
 use dataplane::proxy::{ActiveInputs, EndpointGroup};
-use dataplane::tls::{self, Identity, IdentityError};
+use dataplane::tls::{self, Identity, IdentityError, UpstreamTls};
 
 use crate::node::config::listeners::Listeners;
 use crate::node::config::reload::Reload;
@@ -22,33 +24,39 @@ type Groups = HashMap<String, Vec<EndpointGroup>>;
 pub(super) struct NodeProxy {
     orders: Orders,
     mesh_tls: RefCell<Option<MeshTls>>,
+    unverified_tls: UpstreamTls,
 }
 
 impl NodeProxy {
-    pub(super) fn new(orders: Orders) -> Self {
-        Self { orders, mesh_tls: RefCell::default() }
+    pub(super) fn new(orders: Orders) -> Result<Self, String> {
+        Ok(Self {
+            orders,
+            mesh_tls: RefCell::default(),
+            unverified_tls: UpstreamTls::unverified()?,
+        })
     }
 
     fn groups(&self, endpoints: Endpoints) -> Result<Groups, ProxyError> {
-        let of_backend = |(backend, endpoints)| Ok((backend, self.group_by_identity(endpoints)?));
+        let of_backend = |(backend, endpoints)| Ok((backend, self.group_by_security(endpoints)?));
         endpoints.into_iter().map(of_backend).collect()
     }
 
-    fn group_by_identity(
+    fn group_by_security(
         &self,
         endpoints: Vec<Endpoint>,
     ) -> Result<Vec<EndpointGroup>, ProxyError> {
-        let (mut plain, mut meshed) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
-        for Endpoint { address, identity } in endpoints {
-            let sidecar = SocketAddr::new(address.ip(), INBOUND_PORT);
-            match identity {
-                Some(identity) => {
-                    meshed.entry((identity, address.port())).or_default().push(sidecar)
-                }
-                None => plain.push(address),
+        let direct = EndpointGroup { addresses: Vec::new(), tls: None, is_reserve: false };
+        let (mut groups, mut meshed) = (vec![direct], BTreeMap::<_, Vec<_>>::new());
+        for Endpoint { address, security } in endpoints {
+            if let EndpointSecurity::Mesh(identity) = security {
+                let sidecar = SocketAddr::new(address.ip(), INBOUND_PORT);
+                meshed.entry((identity, address.port())).or_default().push(sidecar);
+                continue;
             }
+            groups[0].addresses.push(address);
+            groups[0].tls =
+                (security == EndpointSecurity::UnverifiedTls).then(|| self.unverified_tls.clone());
         }
-        let mut groups = vec![EndpointGroup { addresses: plain, tls: None, is_reserve: false }];
         let mut mesh_tls = self.mesh_tls.borrow_mut();
         for ((identity, port), addresses) in meshed {
             let own = mesh_tls.as_mut().ok_or_else(|| failed("the gateway has no certificate"))?;

@@ -1,0 +1,242 @@
+//! Ingresses, from their objects to the rules that requests find.
+
+use routing::config::access::Caller;
+use routing::route::{self, Patterns, Request};
+use serde_json::{Value, json};
+
+use super::tests::Fixture;
+use crate::kubernetes::kind::Kind;
+
+/// Has the Services `a`, `b` and `c`, the Secret `tls`, and no route.
+fn fixture() -> Fixture {
+    let mut fixture = Fixture::new();
+    fixture.apply(Kind::HttpRoute, "shop", json!({"spec": {}}));
+    for name in ["a", "b", "c", "other/a"] {
+        let ports = json!([{"name": "web", "port": 80}]);
+        fixture.apply(Kind::Service, name, json!({"spec": {"ports": ports}}));
+    }
+    fixture.apply(Kind::Secret, "tls", json!({}));
+    fixture
+}
+
+fn backend(service: &str) -> Value {
+    json!({"service": {"name": service, "port": {"name": "web"}}})
+}
+
+/// The `spec` for one host. Each path is `PATH SERVICE`, and `=PATH` is exact.
+fn spec(host: &str, paths: &[&str]) -> Value {
+    let entry = |text: &&str| {
+        let (path, service) = text.split_once(' ').unwrap();
+        let kind = if path.starts_with('=') { "Exact" } else { "ImplementationSpecific" };
+        json!({"path": path.trim_start_matches('='), "pathType": kind, "backend": backend(service)})
+    };
+    let paths: Value = paths.iter().map(entry).collect();
+    json!({"ingressClassName": "corelane", "rules": [{"host": host, "http": {"paths": paths}}]})
+}
+
+impl Fixture {
+    /// Applies an Ingress with annotations of ingress-nginx. Returns the reasons of its Events.
+    fn ingress(&mut self, name: &str, annotations: &[(&str, &str)], spec: Value) -> Vec<&str> {
+        let key = |name: &str| match name.contains('/') {
+            true => name.into(),
+            false => format!("nginx.ingress.kubernetes.io/{name}"),
+        };
+        let annotations: Value =
+            annotations.iter().map(|(name, value)| (key(name), *value)).collect();
+        let object = json!({"metadata": {"annotations": annotations}, "spec": spec});
+        self.apply(Kind::Ingress, name, object);
+        self.accepted(Kind::Ingress, name.rsplit('/').next().unwrap())
+    }
+
+    /// The backends of a request from 10.0.0.1, or else its status.
+    fn request(&self, url: &str, headers: &[(&[u8], &[u8])]) -> String {
+        let (scheme, rest) = url.split_once("://").unwrap();
+        let (host, path) = rest.split_at(rest.find('/').unwrap());
+        let config = self.config();
+        let Some(port) = config.port(Some(if scheme == "https" { 443 } else { 80 })) else {
+            return "refused".into();
+        };
+        let (host, path) = (host.as_bytes(), path.as_bytes());
+        let request = Request { host, path, query: b"", method: b"GET" };
+        let patterns = Patterns::of(&config).unwrap();
+        let Ok(rule) = route::find_with(&config, &patterns, port, &request, headers) else {
+            return "404".into();
+        };
+        let filters = config.rule(rule).filters().unwrap_or_default();
+        let ip = [10, 0, 0, 1].into();
+        let caller = Caller { ip, identities: &[], method: b"GET", path, original_path: path };
+        if filters.access.iter().any(|access| !access.allows(&caller)) {
+            return "403".into();
+        }
+        let weighted = config.rule(rule).weights().filter(|(weight, _)| *weight > 0);
+        let names: Vec<_> = weighted.filter_map(|it| Some(config.backend(it.1?).name())).collect();
+        match filters.redirect {
+            Some(redirect) => redirect.status.to_string(),
+            None if names.is_empty() => "500".into(),
+            None => names.join(" ").replace("ns/", "").replace(":80", ""),
+        }
+    }
+
+    #[track_caller]
+    fn expect(&self, cases: &[(&str, &str)]) {
+        for (url, expected) in cases {
+            assert_eq!(self.request(url, &[]), *expected, "{url}");
+        }
+    }
+}
+
+#[test]
+fn paths_and_default_backends() {
+    let mut fixture = fixture();
+    let mut shop = spec("shop.test", &["/api a", "=/api/v1 b", "/gone missing"]);
+    shop["defaultBackend"] = backend("b");
+    assert_eq!(fixture.ingress("shop", &[], shop), ["BackendNotFound"]);
+    fixture.ingress(
+        "all",
+        &[],
+        json!({"ingressClassName": "corelane", "defaultBackend": backend("c")}),
+    );
+    let mut foreign = spec("shop.test", &["/x a"]);
+    foreign["ingressClassName"] = "nginx".into();
+    fixture.apply(Kind::Ingress, "foreign", json!({"spec": foreign}));
+    fixture.expect(&[
+        ("http://shop.test/api/v2", "a"),
+        ("http://shop.test/api/v1", "b"),
+        ("http://shop.test/gone", "500"),
+        ("http://shop.test/x", "b"),
+        ("http://else.test/api", "c"),
+        ("https://shop.test/", "refused"),
+    ]);
+    fixture.ingress("root", &[], spec("shop.test", &["/ c"]));
+    fixture.expect(&[("http://shop.test/x", "c")]);
+}
+
+#[test]
+fn hosts_with_tls_are_redirected_except_for_acme_challenges() {
+    let mut fixture = fixture();
+    let mut shop = spec("shop.test", &["/ a"]);
+    shop["tls"] = json!([{"hosts": ["shop.test"], "secretName": "pending"}]);
+    assert_eq!(fixture.ingress("shop", &[], shop.clone()), ["InvalidCertificateRef"]);
+    let mut solver = spec("shop.test", &["=/.well-known/acme-challenge/x b"]);
+    solver.as_object_mut().unwrap().remove("ingressClassName");
+    let annotations =
+        [("kubernetes.io/ingress.class", "corelane"), ("whitelist-source-range", "0.0.0.0/0,::/0")];
+    assert!(fixture.ingress("solver", &annotations, solver).is_empty());
+    fixture.expect(&[
+        ("http://shop.test/", "308"),
+        ("http://shop.test/.well-known/acme-challenge/x", "b"),
+    ]);
+    assert_eq!(fixture.request("http://shop.test/", &[(b"x-forwarded-proto", b"https")]), "a");
+
+    fixture.apply(Kind::Secret, "pending", json!({}));
+    fixture.ingress("plain", &[], spec("plain.test", &["/ c"]));
+    fixture.expect(&[
+        ("https://shop.test/", "a"),
+        ("https://plain.test/", "404"),
+        ("http://plain.test/", "c"),
+    ]);
+    fixture.ingress("shop", &[("ssl-redirect", "false"), ("app-root", "/app")], shop);
+    fixture.ingress("plain", &[("force-ssl-redirect", "true")], spec("plain.test", &["/ c"]));
+    fixture.expect(&[
+        ("http://shop.test/x", "a"),
+        ("http://shop.test/", "302"),
+        ("http://plain.test/", "308"),
+    ]);
+}
+
+#[test]
+fn the_longest_path_of_a_host_with_expressions_wins() {
+    let mut fixture = fixture();
+    let paths = ["/api(/|$)(.*) a", "/bad/(?!x) a"];
+    let events = fixture.ingress("api", &[("use-regex", "true")], spec("shop.test", &paths));
+    assert_eq!(events, ["InvalidPath"]);
+    fixture.ingress("rest", &[], spec("shop.test", &["/ b", "/api/v1/internal c"]));
+    fixture.expect(&[
+        ("http://shop.test/API/x", "a"),
+        ("http://shop.test/apix", "b"),
+        ("http://shop.test/api/v1/internal/x", "c"),
+        ("http://shop.test/bad/y", "500"),
+    ]);
+}
+
+#[test]
+fn an_unsupported_access_restriction_denies() {
+    let mut fixture = fixture();
+    for (annotation, expected, event) in [
+        (("whitelist-source-range", "10.1.2.3/8, ::1"), "a", None),
+        (("allowlist-source-range", "192.0.2.0/24"), "403", None),
+        (("denylist-source-range", "10.0.0.1"), "403", None),
+        (("denylist-source-range", "192.0.2.1"), "a", None),
+        (("denylist-source-range", "office"), "403", Some("AccessDenied")),
+        (("auth-url", "http://auth"), "403", Some("AccessDenied")),
+        (("auth-type", "basic"), "403", Some("AccessDenied")),
+        (("auth-tls-secret", "ns/ca"), "403", Some("AccessDenied")),
+        (("server-snippet", "location /x {deny all;}"), "403", Some("AccessDenied")),
+        (("traefik.ingress.kubernetes.io/router.middlewares", "x"), "403", Some("AccessDenied")),
+        (("enable-modsecurity", "false"), "a", Some("UnsupportedAnnotation")),
+        (("configuration-snippet", "expires 1h;"), "a", Some("UnsupportedAnnotation")),
+        (("cert-manager.io/cluster-issuer", "acme"), "a", None),
+        (("proxy-read-timeout", "long"), "a", Some("InvalidAnnotation")),
+        (("permanent-redirect", "https://new.test$request_uri"), "301", None),
+        (("temporal-redirect", "https://$host/x"), "500", Some("InvalidAnnotation")),
+        (("backend-protocol", "HTTPS"), "a+tls", None),
+        (("enable-cors", "true"), "a", None),
+        (("rewrite-target", "/v1/"), "a", None),
+        (("rewrite-target", "/v1/$3"), "500", Some("InvalidAnnotation")),
+        (("proxy-buffering", "off"), "a", Some("UnsupportedAnnotation")),
+        (("upstream-vhost", "internal"), "a", None),
+    ] {
+        let events = fixture.ingress("shop", &[annotation], spec("shop.test", &["/ a"]));
+        assert_eq!(events, event.as_slice(), "{annotation:?}");
+        assert_eq!(fixture.request("http://shop.test/", &[]), expected, "{annotation:?}");
+    }
+    let verified = [("backend-protocol", "HTTPS"), ("proxy-ssl-verify", "on")];
+    assert_eq!(
+        fixture.ingress("shop", &verified, spec("shop.test", &["/ a"])),
+        ["InvalidBackendTLS"]
+    );
+}
+
+#[test]
+fn a_canary_is_chosen_by_header_then_by_cookie_then_by_weight() {
+    let mut fixture = fixture();
+    let annotations = [
+        ("canary", "true"),
+        ("canary-weight", "10"),
+        ("canary-by-header", "X-Canary"),
+        ("canary-by-cookie", "beta"),
+    ];
+    assert_eq!(
+        fixture.ingress("next", &annotations, spec("shop.test", &["/ b"])),
+        ["NoMainIngress"]
+    );
+    fixture.ingress("other/next", &annotations, spec("shop.test", &["/ a"]));
+    fixture.expect(&[("http://shop.test/", "404")]);
+    fixture.ingress("shop", &[], spec("shop.test", &["/ a"]));
+    let with = |headers: &[(&[u8], &[u8])]| fixture.request("http://shop.test/", headers);
+    assert_eq!(with(&[]), "a b");
+    assert_eq!(with(&[(b"x-canary", b"always")]), "b");
+    assert_eq!(with(&[(b"x-canary", b"never"), (b"cookie", b"beta=always")]), "a");
+    assert_eq!(with(&[(b"x-canary", b"other"), (b"cookie", b"id=1; beta=always")]), "b");
+    assert_eq!(with(&[(b"cookie", b"nobeta=always")]), "a b");
+}
+
+#[test]
+fn an_ingress_takes_no_host_of_a_gateway_or_of_a_foreign_route() {
+    let mut fixture = fixture();
+    let rules = json!([{"backendRefs": [{"name": "b", "port": 80}]}]);
+    let route =
+        json!({"parentRefs": [{"name": "web"}], "hostnames": ["shop.test"], "rules": rules});
+    fixture.apply(Kind::HttpRoute, "shop", json!({"spec": route}));
+    for host in ["shop.test", "*.test"] {
+        assert_eq!(fixture.ingress("other/x", &[], spec(host, &["/login a"])), ["HostConflict"]);
+        fixture.expect(&[("http://shop.test/login", "b")]);
+    }
+    assert!(fixture.ingress("own", &[], spec("shop.test", &["/login c"])).is_empty());
+    fixture.expect(&[("http://shop.test/login", "c")]);
+    fixture.gateway(
+        "named",
+        json!([{"name": "x", "port": 80, "protocol": "HTTP", "hostname": "*.x.test"}]),
+    );
+    assert_eq!(fixture.ingress("own", &[], spec("a.x.test", &["/ c"])), ["HostConflict"]);
+}

@@ -1,0 +1,96 @@
+//! The source ranges of an Ingress. Any other access restriction denies all requests, since ignoring
+//! it would publish what its owner has protected.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use routing::config::access::{Access, AccessRule, Network};
+
+use super::annotations::{Annotations, NGINX};
+use crate::resources::model::Id;
+
+const ALLOW_LISTS: [&str; 2] = ["allowlist-source-range", "whitelist-source-range"];
+const DENY_LIST: &str = "denylist-source-range";
+/// Parts of the names of annotations that restrict access, in any controller.
+const RESTRICTIONS: [&str; 16] = [
+    "auth",
+    "jwt",
+    "whitelist",
+    "allowlist",
+    "allow-list",
+    "blacklist",
+    "denylist",
+    "deny-list",
+    "inbound-cidrs",
+    "security-groups",
+    "middlewares",
+    "plugins",
+    "modsecurity",
+    "owasp",
+    "waf",
+    "ssl-passthrough",
+];
+/// Words with which a snippet of configuration can reject requests.
+const SNIPPET_RESTRICTIONS: [&str; 10] = [
+    "allow",
+    "deny",
+    "auth",
+    "return",
+    "internal",
+    "limit_except",
+    "access",
+    "ssl",
+    "secure",
+    "reject",
+];
+
+/// The access policy of a path. `is_challenge` exempts it from restrictions that are not supported.
+pub(super) fn of_path(id: &Id, all: &Annotations<'_>, is_challenge: bool) -> Option<Access> {
+    let closed = Access { policy: id.to_string(), ..Access::default() };
+    let deny_all = |reason: String| {
+        all.warn("AccessDenied", format!("{reason}; all requests get 403"));
+        Some(closed.clone())
+    };
+    let mut denied = None;
+    for (key, _) in all.of_controllers().filter(|(key, value)| is_unsupported(key, value)) {
+        all.mark_used(key);
+        denied = deny_all(format!("{key} restricts access, and is not supported"));
+    }
+    let allow_list = ALLOW_LISTS.map(|name| all.list(name)).into_iter().flatten().next();
+    let mut access = Access { allows_others: allow_list.is_none(), ..closed.clone() };
+    for (list, allows) in [(all.list(DENY_LIST), false), (allow_list, true)] {
+        let Some(list) = list.filter(|list| !list.is_empty()) else { continue };
+        let Some(addresses) = list.iter().map(|it| network(it)).collect() else {
+            return deny_all(format!("the source ranges {} are malformed", list.join(",")));
+        };
+        access.rules.push(AccessRule { allows, addresses, ..AccessRule::default() });
+    }
+    let has_effect = !access.rules.is_empty() || !access.allows_others;
+    denied.filter(|_| !is_challenge).or(has_effect.then_some(access))
+}
+
+fn is_unsupported(key: &str, value: &str) -> bool {
+    let name = key.rsplit('/').next().unwrap_or_default();
+    let is_supported = key.starts_with(NGINX) && (ALLOW_LISTS.contains(&name) || name == DENY_LIST);
+    if is_supported || matches!(value.trim(), "" | "false" | "off" | "none") {
+        return false;
+    }
+    let words = value.split(|it: char| it.is_whitespace() || ";{}".contains(it));
+    let mut directives = words.filter(|_| name.contains("snippet"));
+    RESTRICTIONS.iter().any(|it| name.contains(it))
+        || directives.any(|word| SNIPPET_RESTRICTIONS.iter().any(|it| word.starts_with(it)))
+}
+
+/// Parses a network. Like nginx, it ignores the address's bits beyond the prefix.
+fn network(text: &str) -> Option<Network> {
+    let Some((address, length)) = text.split_once('/') else { return text.parse().ok() };
+    let length: u32 = length.parse().ok()?;
+    let start: IpAddr = match address.parse().ok()? {
+        IpAddr::V4(ip) => {
+            Ipv4Addr::from(ip.to_bits() & !u32::MAX.checked_shr(length).unwrap_or(0)).into()
+        }
+        IpAddr::V6(ip) => {
+            Ipv6Addr::from(ip.to_bits() & !u128::MAX.checked_shr(length).unwrap_or(0)).into()
+        }
+    };
+    format!("{start}/{length}").parse().ok()
+}

@@ -1,0 +1,177 @@
+//! Ingress objects, with the annotations of ingress-nginx that routes can express.
+//!
+//! Each path becomes the rule of an HTTPRoute, and passes through the same validation. A path whose
+//! rule is invalid responds with 500, so that no less specific path serves its requests.
+
+mod access;
+mod annotations;
+mod rule;
+
+use routing::config::access::Access;
+use routing::config::input::{Match, Path};
+use routing::config::route_path;
+use routing::route::check_pattern;
+use serde_json::{Value, json};
+
+use super::service::TargetPort;
+use super::{DocumentReader, Invalid, Labels, items, port_number, text};
+use crate::kubernetes::kind::Kind;
+use crate::kubernetes::status::Problem;
+use crate::resources::formats::HOSTNAME;
+use crate::resources::model::{Id, RouteRule};
+use annotations::Annotations;
+pub(in crate::kubernetes) use annotations::{BackendTransport, Canary, HttpsRedirect};
+
+/// Challenges of ACME's HTTP-01 are neither redirected, rewritten nor authenticated.
+const ACME_PATH: &str = "/.well-known/acme-challenge/";
+const REGEX_SYMBOLS: &str = r"\.+*?()|[]{}^$";
+
+pub(in crate::kubernetes) struct Ingress {
+    pub(in crate::kubernetes) uid: String,
+    pub(in crate::kubernetes) class: String,
+    pub(in crate::kubernetes) paths: Vec<IngressPath>,
+    pub(in crate::kubernetes) default_backend: Option<IngressPath>,
+    pub(in crate::kubernetes) tls: Vec<IngressTls>,
+    pub(in crate::kubernetes) transport: BackendTransport,
+    pub(in crate::kubernetes) canary: Option<Canary>,
+    /// The path to which requests for `/` are redirected.
+    pub(in crate::kubernetes) app_root: Option<String>,
+    /// The problems that become Events.
+    pub(in crate::kubernetes) warnings: Vec<Problem>,
+}
+
+/// One entry of `spec.tls`.
+pub(in crate::kubernetes) struct IngressTls {
+    /// `None` stands for all host names.
+    pub(in crate::kubernetes) hosts: Vec<Option<String>>,
+    pub(in crate::kubernetes) secret: Option<String>,
+}
+
+/// One path of one host, or the default backend.
+pub(in crate::kubernetes) struct IngressPath {
+    pub(in crate::kubernetes) host: Option<String>,
+    /// The path as it is written; empty for the default backend.
+    pub(in crate::kubernetes) text: String,
+    /// An exact path, a prefix or a regular expression.
+    pub(in crate::kubernetes) path: Path,
+    /// The name and port of the Service; `None` for another kind of backend.
+    pub(in crate::kubernetes) service: Option<(String, TargetPort)>,
+    /// Filters and timeouts; `None` if an annotation is invalid.
+    pub(in crate::kubernetes) rule: Option<RouteRule>,
+    pub(in crate::kubernetes) access: Option<Access>,
+    pub(in crate::kubernetes) https_redirect: HttpsRedirect,
+}
+
+impl IngressPath {
+    /// The match of the path. As in ingress-nginx, all prefixes of a host with a regular expression
+    /// become expressions, too, so that the longest one wins.
+    pub(in crate::kubernetes) fn to_match(&self, host_has_patterns: bool) -> Match {
+        let path = match &self.path {
+            Path::Prefix(prefix) if host_has_patterns => Path::Pattern(pattern(&escape(prefix))),
+            path => path.clone(),
+        };
+        Match { path, ..Match::default() }
+    }
+}
+
+/// The expression for all paths that begin with a match of `start`, in any case.
+fn pattern(start: &str) -> String {
+    format!("(?is)(?:{start}).*")
+}
+
+fn escape(literal: &str) -> String {
+    let escaped =
+        |symbol| REGEX_SYMBOLS.contains(symbol).then_some('\\').into_iter().chain([symbol]);
+    literal.chars().flat_map(escaped).collect()
+}
+
+impl Ingress {
+    pub(super) fn read(id: &Id, uid: String, annotations: &Labels, spec: &Value) -> Self {
+        let legacy_class = annotations.get("kubernetes.io/ingress.class").map(String::as_str);
+        let class = spec["ingressClassName"].as_str().or(legacy_class).unwrap_or_default().into();
+        let annotations = Annotations::new(annotations);
+        let mut paths = Vec::new();
+        for rule in items(&spec["rules"]) {
+            let host = rule["host"].as_str().filter(|host| !host.is_empty());
+            if host.is_some_and(|host| !(HOSTNAME.accepts)(host)) {
+                annotations.warn("InvalidHost", format!("expected {}", HOSTNAME.expect));
+                continue;
+            }
+            let entries = items(&rule["http"]["paths"]);
+            paths.extend(entries.map(|entry| read_path(id, host, entry, &annotations)));
+        }
+        let default_backend = (spec.get("defaultBackend"))
+            .map(|backend| read_path(id, None, &json!({"backend": backend}), &annotations));
+        let mut own_hosts: Vec<_> = paths.iter().map(|it| it.host.clone()).collect();
+        own_hosts.extend(own_hosts.is_empty().then_some(None));
+        let tls = |entry: &Value| {
+            let named: Vec<_> = items(&entry["hosts"]).map(|it| Some(text(it).into())).collect();
+            let secret = entry["secretName"].as_str().filter(|it| !it.is_empty()).map(String::from);
+            IngressTls { hosts: if named.is_empty() { own_hosts.clone() } else { named }, secret }
+        };
+        Self {
+            uid,
+            class,
+            tls: items(&spec["tls"]).map(tls).collect(),
+            paths,
+            default_backend,
+            transport: annotations.transport(),
+            canary: annotations.canary(),
+            app_root: annotations.app_root(),
+            warnings: annotations.into_warnings(),
+        }
+    }
+}
+
+fn read_path(id: &Id, host: Option<&str>, entry: &Value, all: &Annotations<'_>) -> IngressPath {
+    let given = Some(text(&entry["path"])).filter(|path| !path.is_empty()).unwrap_or("/");
+    let (is_challenge, is_exact) = (given.starts_with(ACME_PATH), entry["pathType"] == "Exact");
+    // The default backend has no path, and is never an expression.
+    let is_regex = all.uses_regex() && !is_exact && !is_challenge && entry["pathType"].is_string();
+    let path = match (is_regex, route_path(given)) {
+        (true, _) => (check_pattern(given).and_then(|()| check_pattern(&pattern(given))))
+            .map(|()| Path::Pattern(pattern(given)))
+            .map_err(|error| error.to_string()),
+        (false, Ok(path)) if is_exact => Ok(Path::Exact(path.into())),
+        (false, Ok(path)) => Ok(Path::Prefix(path.into())),
+        (false, Err(_)) => {
+            Err("no valid path; an expression needs the annotation use-regex".into())
+        }
+    };
+    let path = path.inspect_err(|error| all.warn("InvalidPath", format!("{given}: {error}")));
+    let start = if is_regex { given.into() } else { escape(given) };
+    let rule =
+        rule::of_path(all, entry["pathType"].is_string().then_some(&*start)).and_then(|rule| {
+            let rule = if is_challenge { json!({}) } else { rule };
+            let mut reader =
+                DocumentReader { kind: Kind::HttpRoute, id, created_us: 0, document: None };
+            let mut model = reader.read(&json!({"rules": [rule]}))?;
+            Ok(model.routes.pop().and_then(|route| route.rules.first().cloned()))
+        });
+    let rule = rule.unwrap_or_else(|Invalid(reason)| {
+        all.warn("InvalidAnnotation", format!("{reason}; requests get 500"));
+        None
+    });
+    let service = &entry["backend"]["service"];
+    let port = port_number(&service["port"]["number"]).map_or_else(
+        || TargetPort::Name(text(&service["port"]["name"]).into()),
+        TargetPort::Number,
+    );
+    let https_redirect = all.https_redirect();
+    IngressPath {
+        host: host.map(String::from),
+        text: text(&entry["path"]).into(),
+        rule: rule.filter(|_| path.is_ok()),
+        path: path.unwrap_or_else(|_| literal_start(given)),
+        service: service["name"].as_str().map(|name| (name.into(), port)),
+        access: access::of_path(id, all, is_challenge),
+        https_redirect: if is_challenge { HttpsRedirect::Never } else { https_redirect },
+    }
+}
+
+/// The prefix that covers all requests that an invalid path may have been meant for.
+fn literal_start(path: &str) -> Path {
+    let is_plain = |it: char| it.is_ascii_alphanumeric() || "/-_~".contains(it);
+    let start = path.split(|it| !is_plain(it)).next().unwrap_or_default();
+    Path::Prefix(route_path(start).map_or_else(|_| "/".into(), Into::into))
+}

@@ -1,0 +1,139 @@
+//! Translates the annotations of an Ingress into the filters and timeouts of an HTTPRoute's rule.
+
+use hyper::Uri;
+use serde_json::{Map, Value, json};
+
+use super::REGEX_SYMBOLS;
+use super::annotations::{Annotations, NGINX};
+use crate::kubernetes::objects::Invalid;
+
+/// The defaults of ingress-nginx.
+const CORS_METHODS: [&str; 6] = ["GET", "PUT", "POST", "DELETE", "PATCH", "OPTIONS"];
+const CORS_HEADERS: [&str; 9] = [
+    "DNT",
+    "Keep-Alive",
+    "User-Agent",
+    "X-Requested-With",
+    "If-Modified-Since",
+    "Cache-Control",
+    "Content-Type",
+    "Range",
+    "Authorization",
+];
+const CORS_MAX_AGE_SECONDS: u32 = 1_728_000;
+/// The ends of expressions that capture the rest of a path, each with the target's reference to it.
+const CAPTURED_RESTS: [(&str, &str); 3] =
+    [("(/|$)(.*)", "/$2"), ("/(.*)", "/$1"), ("/(.+)", "/$1")];
+
+/// The rule for a path that begins with a match of the expression `start`. The default backend has
+/// none, and is not rewritten.
+pub(super) fn of_path(all: &Annotations<'_>, start: Option<&str>) -> Result<Value, Invalid> {
+    let mut filters = Vec::from_iter(cors(all));
+    if let Some(redirect) = redirect(all)? {
+        filters.push(filter("RequestRedirect", "requestRedirect", redirect));
+        return Ok(json!({"filters": filters}));
+    }
+    let (mut rewrite, mut rule) = (Map::new(), json!({}));
+    if let Some((target, start)) = all.get("rewrite-target").zip(start) {
+        let (prefix, change) = path_change(start, target)?;
+        rule["matches"] = json!([{"path": {"value": prefix}}]);
+        rewrite.insert("path".into(), change);
+    }
+    if let Some(host) = all.get("upstream-vhost") {
+        rewrite.insert("hostname".into(), host.into());
+    }
+    if !rewrite.is_empty() {
+        filters.push(filter("URLRewrite", "urlRewrite", rewrite.into()));
+    }
+    if let Some(prefix) = all.get("x-forwarded-prefix") {
+        let value = literal("x-forwarded-prefix", prefix)?;
+        let set = json!({"set": [{"name": "X-Forwarded-Prefix", "value": value}]});
+        filters.push(filter("RequestHeaderModifier", "requestHeaderModifier", set));
+    }
+    rule["filters"] = filters.into();
+    let timeouts = ["proxy-read-timeout", "proxy-send-timeout"].map(|name| seconds(all, name));
+    if let [Some(timeout), _] | [None, Some(timeout)] = timeouts {
+        rule["timeouts"] = json!({"backendRequest": duration(timeout)});
+    }
+    Ok(rule)
+}
+
+/// The literal prefix of an expression, and the change of a URLRewrite filter for a `rewrite-target`.
+fn path_change<'a>(expression: &'a str, target: &str) -> Result<(&'a str, Value), Invalid> {
+    if !target.contains('$') {
+        return Ok(("/", json!({"type": "ReplaceFullPath", "replaceFullPath": target})));
+    }
+    // Every path begins with a slash.
+    let expression = if expression == "/?(.*)" { "/(.*)" } else { expression };
+    let split = |(rest, reference): (&str, &str)| {
+        let from = expression.trim_end_matches('$').strip_suffix(rest)?;
+        let to = target.strip_suffix(reference).filter(|to| !to.contains('$'))?;
+        let is_literal = !from.contains(|it| it != '.' && REGEX_SYMBOLS.contains(it));
+        (is_literal && !from.ends_with('/')).then_some((from, to))
+    };
+    let (from, to) = CAPTURED_RESTS.into_iter().find_map(split).ok_or_else(|| {
+        Invalid(format!(
+            "{NGINX}rewrite-target: only a prefix can be replaced, as in /api(/|$)(.*) and /$2"
+        ))
+    })?;
+    let change = json!({"type": "ReplacePrefixMatch", "replacePrefixMatch": to});
+    Ok((if from.is_empty() { "/" } else { from }, change))
+}
+
+fn filter(kind: &str, field: &str, settings: Value) -> Value {
+    json!({"type": kind, field: settings})
+}
+
+/// Rejects a value with a variable of nginx.
+fn literal<'a>(name: &str, value: &'a str) -> Result<&'a str, Invalid> {
+    let error = || Invalid(format!("{NGINX}{name}: variables are not supported"));
+    Some(value).filter(|value| !value.contains('$')).ok_or_else(error)
+}
+
+fn cors(all: &Annotations<'_>) -> Option<Value> {
+    all.flag("enable-cors").filter(|is_enabled| *is_enabled)?;
+    let origins = all.list("cors-allow-origin").unwrap_or_else(|| vec!["*"]);
+    // With `*`, nginx sends a response that browsers never use for a request with credentials.
+    let credentials = all.flag("cors-allow-credentials") != Some(false) && !origins.contains(&"*");
+    let settings = json!({
+        "allowOrigins": origins,
+        "allowCredentials": credentials,
+        "allowMethods": all.list("cors-allow-methods").unwrap_or_else(|| CORS_METHODS.into()),
+        "allowHeaders": all.list("cors-allow-headers").unwrap_or_else(|| CORS_HEADERS.into()),
+        "exposeHeaders": all.list("cors-expose-headers").unwrap_or_default(),
+        "maxAge": all.number("cors-max-age").unwrap_or(CORS_MAX_AGE_SECONDS).max(1),
+    });
+    Some(filter("CORS", "cors", settings))
+}
+
+fn redirect(all: &Annotations<'_>) -> Result<Option<Value>, Invalid> {
+    let given = |(name, status): (&'static str, u32)| {
+        Some((name, all.get(name)?, all.number(&format!("{name}-code")).unwrap_or(status)))
+    };
+    let kinds = [("temporal-redirect", 302), ("permanent-redirect", 301)];
+    let Some((name, url, status)) = kinds.into_iter().find_map(given) else { return Ok(None) };
+    let origin = url.strip_suffix("$request_uri");
+    let uri = literal(name, origin.unwrap_or(url))?.parse::<Uri>().ok();
+    let is_supported = |uri: &Uri| uri.query().is_none() && (origin.is_none() || uri.path() == "/");
+    let error = || Invalid(format!("{NGINX}{name}: expected a URL without a query"));
+    let uri = uri.filter(is_supported).ok_or_else(error)?;
+    let path =
+        origin.is_none().then(|| json!({"type": "ReplaceFullPath", "replaceFullPath": uri.path()}));
+    Ok(Some(json!({
+        "scheme": uri.scheme_str(),
+        "hostname": uri.host(),
+        "port": uri.port_u16(),
+        "path": path,
+        "statusCode": status,
+    })))
+}
+
+fn seconds(all: &Annotations<'_>, name: &str) -> Option<u32> {
+    let parse = |text: &str| text.trim_end_matches('s').parse().ok().filter(|it| *it > 0);
+    all.parse(name, "a number of seconds", parse)
+}
+
+/// A duration of the Gateway API, whose parts have at most five digits.
+fn duration(seconds: u32) -> String {
+    format!("{}h{}s", (seconds / 3_600).min(99_999), seconds % 3_600)
+}

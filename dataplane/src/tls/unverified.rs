@@ -1,0 +1,73 @@
+//! TLS to a backend whose certificate is not checked. It hides the traffic only from passive observers.
+
+#![forbid(unsafe_code)]
+
+use std::sync::Arc;
+
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+
+use super::{ServerIdentity, UpstreamSettings, UpstreamTls, provider};
+
+impl UpstreamTls {
+    /// Creates a configuration that accepts any certificate.
+    ///
+    /// # Errors
+    /// A one-line message for the operator, if rustls rejects the settings.
+    pub fn unverified() -> Result<Self, String> {
+        // No verifying configuration has an empty CA bundle, so they share no connections with this one.
+        let identity =
+            ServerIdentity { name: None, alternatives: Vec::new(), authorities: Some(Vec::new()) };
+        let roots = Arc::new(RootCertStore::empty());
+        let strict =
+            Self::new(ServerIdentity { authorities: None, ..identity.clone() }, roots, None)?;
+        let verifier = Arc::new(AnyCertificate(provider().signature_verification_algorithms));
+        let [http, http2, tcp] = [&strict.0.http, &strict.0.http2, &strict.0.tcp].map(|config| {
+            let mut config = ClientConfig::clone(config);
+            config.dangerous().set_certificate_verifier(verifier.clone());
+            config.resumption = rustls::client::Resumption::default();
+            Arc::new(config)
+        });
+        Ok(Self(Arc::new(UpstreamSettings { identity, name: None, http, http2, tcp })))
+    }
+}
+
+#[derive(Debug)]
+struct AnyCertificate(WebPkiSupportedAlgorithms);
+
+impl ServerCertVerifier for AnyCertificate {
+    fn verify_server_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls12_signature(message, certificate, signature, &self.0)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls13_signature(message, certificate, signature, &self.0)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.0.supported_schemes()
+    }
+}

@@ -1,0 +1,132 @@
+//! Ingresses with the chart's gateway, in a cluster without the Gateway API.
+
+use std::fs;
+use std::process::Command;
+
+use serde_json::{Value, json};
+use support::certificates::Authority;
+use support::kubernetes::{ApiServer, LIMIT, Process, SYSTEM, endpoint_slice};
+use support::machines::{self, Machines};
+use support::{http, tools};
+
+use super::{add_service, await_outcome, await_result, get, on_machine, start_backends};
+
+/// Applies an Ingress for the host `NAME.test`, with annotations of ingress-nginx.
+fn add_ingress(api: &ApiServer, name: &str, (path, service): (&str, &str), annotations: &[&str]) {
+    let annotation = |text: &&str| {
+        let (name, value) = text.split_once('=').expect("NAME=VALUE");
+        (format!("nginx.ingress.kubernetes.io/{name}"), value.to_owned())
+    };
+    let backend = json!({"service": {"name": service, "port": {"number": 80}}});
+    let paths = json!([{"path": path, "pathType": "ImplementationSpecific", "backend": backend}]);
+    let mut spec = json!({
+        "ingressClassName": "corelane",
+        "rules": [{"host": format!("{name}.test"), "http": {"paths": paths}}],
+    });
+    if name == "secure" {
+        spec["tls"] = json!([{"secretName": "secure"}]);
+    }
+    let annotations: Value = annotations.iter().map(annotation).collect();
+    api.apply(
+        "Ingress",
+        &format!("shop/{name}"),
+        &format!("  annotations: {annotations}\nspec: {spec}"),
+    );
+}
+
+/// A header of the response to a GET.
+fn response_header(url: &str, headers: &[&str], name: &str) -> String {
+    let response = get(on_machine(0, 80), url, headers).unwrap_or_default();
+    response.field(name).unwrap_or_default().into()
+}
+
+#[test]
+fn ingresses_are_served_with_their_annotations() {
+    let machines = Machines::new(1);
+    machines.on(0, || {
+        let (api, _backends) = (ApiServer::start(), start_backends());
+        api.install_chart("corelane", &[]);
+        let balancer = json!({"loadBalancer": {"ingress": [{"hostname": "lb.test"}]}});
+        api.set_status("Service", &format!("{SYSTEM}/corelane"), &balancer);
+        let _gateway = api.run(&api.container_of("corelane")).started();
+        api.apply("Namespace", "shop", "");
+        add_service(&api, "shop", "a", "a");
+        rewrites_requests(&api);
+        denies_and_reports_authentication(&api);
+        uses_tls_on_both_sides(&api);
+    });
+}
+
+fn rewrites_requests(api: &ApiServer) {
+    let annotations = [
+        "rewrite-target=/v1/$2",
+        "upstream-vhost=internal",
+        "x-forwarded-prefix=/api",
+        "proxy-read-timeout=120",
+        "enable-cors=true",
+    ];
+    add_ingress(api, "api", ("/api(/|$)(.*)", "a"), &annotations);
+    await_outcome(on_machine(0, 80), "api.test/api", "a");
+    let head = get(on_machine(0, 80), "api.test/API/items?page=2", &[]).expect("a response").text();
+    assert!(head.starts_with("GET /v1/items?page=2 "), "{head}");
+    assert_eq!(http::header(&head, "host"), Some("internal"));
+    assert_eq!(http::header(&head, "x-forwarded-prefix"), Some("/api"));
+    let from_page = |name| response_header("api.test/api", &["Origin:https://page.test"], name);
+    assert_ne!(from_page("access-control-allow-origin"), "");
+    assert_eq!(from_page("access-control-allow-credentials"), "");
+    await_result("the status", r#"[{"hostname":"lb.test"}]"#, || {
+        api.get("Ingress", "shop/api")["status"]["loadBalancer"]["ingress"].to_string()
+    });
+}
+
+fn denies_and_reports_authentication(api: &ApiServer) {
+    add_ingress(api, "admin", ("/", "a"), &["auth-url=http://auth", "proxy-buffering=off"]);
+    await_outcome(on_machine(0, 80), "admin.test/", "403");
+    await_result("the Events", "admin AccessDenied, admin UnsupportedAnnotation", || {
+        let (_, list) = api.send("GET", "/api/v1/namespaces/shop/events", "");
+        let list: Value = serde_json::from_str(&list).expect("JSON");
+        let describe = |it: &Value| format!("{} {}", it["involvedObject"]["name"], it["reason"]);
+        let mut events: Vec<_> =
+            list["items"].as_array().into_iter().flatten().map(describe).collect();
+        // The gateway may have seen the first Ingress before its Service.
+        events.retain(|event| event.contains("admin") && !event.contains("BackendNotFound"));
+        events.sort();
+        events.join(", ").replace('"', "")
+    });
+    add_ingress(
+        api,
+        "admin",
+        ("/", "a"),
+        &[&format!("whitelist-source-range={}/24", machines::address(0))],
+    );
+    await_outcome(on_machine(0, 80), "admin.test/", "a");
+}
+
+fn uses_tls_on_both_sides(api: &ApiServer) {
+    let (authority, unknown) = (Authority::new(), Authority::new());
+    let own = unknown.issue("backend", "backend.test");
+    let mut server = Command::new("openssl");
+    server.args(["s_server", "-www", "-accept", "8443", "-cert"]).arg(own.certificate);
+    let _backend = Process::start(server.arg("-key").arg(own.key));
+    api.apply("Service", "shop/tls", "spec: {ports: [{port: 80}]}");
+    let slice = endpoint_slice("tls", &[machines::address(0)], "[{name: '', port: 8443}]");
+    api.apply("EndpointSlice", "shop/tls", &slice);
+    add_ingress(api, "secure", ("/", "tls"), &["backend-protocol=HTTPS"]);
+    await_result("the redirect", "https://secure.test/x", || {
+        response_header("secure.test/x", &["X-Forwarded-Proto:https"], "location")
+    });
+
+    let issued = authority.issue("secure", "secure.test");
+    let [certificate, key] =
+        [issued.certificate, issued.key].map(|it| fs::read_to_string(it).expect("PEM"));
+    let data = json!({"tls.crt": certificate, "tls.key": key});
+    api.apply("Secret", "shop/secure", &format!("type: kubernetes.io/tls\nstringData: {data}"));
+    await_result("the page of openssl", "true", || {
+        let mut curl = Command::new("curl");
+        curl.args(["--silent", "--noproxy", "*", "--cacert"]).arg(authority.file());
+        curl.args(["--connect-to", &format!("::{}", on_machine(0, 443)), "https://secure.test/"]);
+        String::from_utf8_lossy(&tools::run(&mut curl, LIMIT).stdout)
+            .contains("s_server")
+            .to_string()
+    });
+}
