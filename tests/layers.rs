@@ -64,6 +64,7 @@ const CONTROL_PLANE: &[&str] = &[
     "light",
     "instance_guard",
     "http_client",
+    "acme",
     "otlp",
     "dns",
     "schedule",

@@ -6,6 +6,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod acme;
 pub mod admin;
 pub mod api;
 #[doc(hidden)]
@@ -51,6 +52,6 @@ pub use resources::backend_url::GRAMMAR;
 pub use resources::listed::ListedDocument;
 pub use resources::{PROXY_FLAG, bytes, processors};
 pub use service::{
-    Backup, ControlPlane, DataPath, DocumentSource, Home, LeaveOutcome, LoadedDocuments,
-    PeerOptions, last_served, leave_cluster,
+    AcmeNames, Backup, ControlPlane, DataPath, DocumentSource, Home, LeaveOutcome, LoadedDocuments,
+    PeerOptions, ServeState, last_served, leave_cluster,
 };

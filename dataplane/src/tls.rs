@@ -5,6 +5,7 @@
 
 #![forbid(unsafe_code)]
 
+mod acme;
 mod certificate;
 mod identity;
 mod key_exchange;
@@ -27,6 +28,8 @@ use rustls::sign::SingleCertAndKey;
 pub use rustls::{RootCertStore, ServerConfig};
 
 use crate::driver::Security;
+pub(crate) use acme::ACME_PROTOCOL;
+pub use acme::AlpnChallenges;
 use certificate::certificates;
 pub use certificate::{Validity, normalize_pem};
 pub use identity::{Certificates, Identity, IdentityError};
@@ -138,7 +141,10 @@ pub struct ServerOptions {
 /// A one-line message for the operator, if rustls rejects the options.
 pub fn server_config(options: ServerOptions) -> Result<Arc<ServerConfigs>, String> {
     let wrong = |error: &dyn fmt::Display| format!("TLS cannot be set up: {error}");
-    let ServerOptions { certificates, clients, is_client_auth_optional, within, tickets } = options;
+    let ServerOptions { mut certificates, clients, is_client_auth_optional, within, tickets } =
+        options;
+    let challenges = std::mem::take(&mut certificates.challenges).server_config();
+    let challenges = challenges.map_err(|error| wrong(&error))?;
     let certificates = Arc::new(certificates);
     let groups: Vec<_> = provider().kx_groups.iter().map(|group| group.name()).collect();
     let configs = ServerConfigs::new(&groups, within == InnerProtocol::Relayed, |groups| {
@@ -175,7 +181,7 @@ pub fn server_config(options: ServerOptions) -> Result<Arc<ServerConfigs>, Strin
         config.max_early_data_size = MAX_SKIPPED_BYTES;
         Ok(config)
     });
-    configs.map(Arc::new)
+    Ok(Arc::new(configs?.with_challenges(challenges)))
 }
 
 /// The requirements on a backend's certificate.

@@ -5,18 +5,20 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use clap::error::ErrorKind;
-use clap::{Args, ValueEnum};
+use clap::{ArgGroup, Args, ValueEnum};
 use controlplane::light::JOIN_VARIABLE;
 use controlplane::{Join, ProxyFlag};
 use dataplane::net::trusted::{Network, TrustedProxies};
 use shards::limit;
 use shards::persistence;
 
+use crate::node::config::acme;
 use crate::node::observe::log_options::LogOptions;
 use controlplane::otlp::Collector;
 
 /// Flags of `corelane serve`.
 #[derive(Clone, Debug, Args)]
+#[command(group(ArgGroup::new("https_certificate").args(["tls_cert", "acme"]).multiple(true)))]
 pub(crate) struct ServeOptions {
     /// Address for Redis clients. Port 0 takes a free one. `off`: none. This also closes the ports of
     /// --cluster and --resp-tls unless you set them.
@@ -50,9 +52,12 @@ pub(crate) struct ServeOptions {
     /// certificate that one of these CAs has signed.
     #[arg(long, help_heading = TLS, value_name = "FILE", requires = "tls_cert")]
     pub(crate) tls_client_ca: Option<PathBuf>,
-    /// Address for HTTPS clients. Default with --tls-cert: 127.0.0.1:8443. `off`: none.
-    #[arg(long, help_heading = TLS, value_name = "ADDRESS", requires = "tls_cert", value_parser = listen_as_in("127.0.0.1:8443"))]
+    /// Address for HTTPS clients. Default with --tls-cert: 127.0.0.1:8443. With --acme: the host of --http,
+    /// and port 443 if that has port 80, or else 8443. `off`: none.
+    #[arg(long, help_heading = TLS, value_name = "ADDRESS", requires = "https_certificate", value_parser = listen_as_in("127.0.0.1:8443"))]
     pub(crate) https: Option<Listen>,
+    #[command(flatten)]
+    pub(crate) acme: acme::AcmeOptions,
     /// Address for Redis clients with TLS. Default with --tls-cert: 127.0.0.1:6380. `off`: none.
     #[arg(long, help_heading = TLS, value_name = "ADDRESS", requires = "tls_cert", value_parser = listen_as_in("127.0.0.1:6380"))]
     pub(crate) resp_tls: Option<Listen>,
@@ -225,7 +230,7 @@ pub(crate) struct ServeOptions {
 /// Headings of `corelane serve --help`.
 const PROXY: &str = "Proxy";
 
-const TLS: &str = "TLS";
+pub(crate) const TLS: &str = "TLS";
 
 const CACHE: &str = "Cache";
 
@@ -279,7 +284,10 @@ impl ServeOptions {
 
     /// Address for HTTPS clients, if there is a certificate.
     pub(crate) fn https_address(&self) -> Option<SocketAddr> {
-        self.tls_address(self.https, 8443)
+        match self.acme.email {
+            Some(_) => self.https.unwrap_or(Listen::At(acme::https_default(self.http))).address(),
+            None => self.tls_address(self.https, 8443),
+        }
     }
 
     /// Address for Redis clients with TLS, if there is a certificate.

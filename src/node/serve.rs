@@ -35,6 +35,7 @@ use crate::node::cluster::peers::ClusterBridge;
 use crate::node::cluster::ports;
 use crate::node::cluster::replication;
 use crate::node::cluster::scheduler::Jobs;
+use crate::node::config::acme;
 use crate::node::config::certificates::{CertificateStore, read_files};
 use crate::node::config::control;
 use crate::node::config::dns;
@@ -102,7 +103,7 @@ fn serve(
     let wanted = StorageOptions {
         durability: inherited.durability(shards.settings.durability),
         is_explicit: options.durability.is_some() || control.keyspace.durability.is_some(),
-        has_configuration: control.applied.is_some(),
+        has_configuration: control.applied.is_some() || options.acme.email.is_some(),
     };
     let mut storage = NodeStorage::open(options, wanted, addresses.resp, cores.len())?;
     let import = inherited.stand_by(&shards.handles, &mut storage);
@@ -169,6 +170,7 @@ fn serve(
     control.plane.start()?;
     jobs.service.begin(control.jobs, control.revision)?;
     inherited.take_over(&shards, &mesh, &control.orders, &limits, &served);
+    acme::start(options, &control.plane, storage.path.clone(), &control.orders)?;
     // Flush so that all startup messages precede `ready`.
     log.flush();
     addresses.announce(&Announcement {
@@ -302,8 +304,15 @@ impl Prepared {
         let resolved = dns::resolved(&loaded.config, &names.answers(), &sockets.http);
         let trusted = options.trusted();
         let mesh = mesh::passthrough_inputs(&loaded.passthrough_ports);
-        let inputs =
-            ActiveInputs { tls, resolved, trusted, settings: loaded.proxy_settings, mesh, paths };
+        let inputs = ActiveInputs {
+            tls,
+            resolved,
+            trusted,
+            settings: loaded.proxy_settings,
+            mesh,
+            paths,
+            acme: certificates.plan_acme(&loaded.config, &sockets.http),
+        };
         let cluster = ports::nodes(&addresses.cluster, &addresses.cluster_tls)?.into();
         // As in Valkey, port 0 means that the listener is off.
         settings.port = addresses.resp.map_or(0, |resp| resp.port());

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::light::{MeshCommand, MeshState};
+use crate::acme::{AcmeChange, AcmeState};
 use crate::configuration::{AuditEntry, Change, ConfigState, LoadedConfiguration, Stale};
 use crate::placement;
 
@@ -37,6 +38,8 @@ pub(super) enum Command {
     Place(Proposal),
     /// A change of tokens or instances of light members.
     Mesh(MeshCommand),
+    /// A change of the certificates and challenges of `--acme`.
+    Acme(AcmeChange),
 }
 
 /// The result of a [`Command`], encoded as JSON.
@@ -74,6 +77,9 @@ pub(super) struct Replicated {
     /// Tokens and instances of light members.
     #[serde(default, skip_serializing_if = "MeshState::is_unused")]
     pub(super) mesh: Arc<MeshState>,
+    /// The accounts, certificates and challenges of `--acme`.
+    #[serde(default, skip_serializing_if = "AcmeState::is_unused")]
+    pub(super) acme: Arc<AcmeState>,
 }
 
 impl Replicated {
@@ -141,6 +147,10 @@ impl ConfigMachine {
             Command::Write(change) => state.write(change, None),
             Command::Replicate(change, first_set) => state.write(change, Some(first_set)),
             Command::Mesh(command) => Arc::make_mut(&mut state.mesh).apply(command),
+            Command::Acme(change) => {
+                Arc::make_mut(&mut state.acme).apply(change);
+                Response::Done
+            }
             Command::Place(proposal) => {
                 let is_done = state.replica_map.as_mut().is_some_and(|map| map.commit(proposal));
                 if is_done { Response::Done } else { Response::Stale }

@@ -43,6 +43,7 @@ pub(super) const FEATURE_LEVEL: u8 = 32;
 pub(super) const CACHE_REPORT: u8 = 33;
 pub(super) const CACHE_STATUS: u8 = 34;
 pub(super) const RENEW_LEASES: u8 = 40;
+pub(super) const ACME_VERSION: u8 = 56;
 
 /// How long a write waits for a leader: an election takes about a second.
 const TIMEOUT: Duration = Duration::from_secs(4);
@@ -109,6 +110,7 @@ pub(super) struct Member {
     pub(super) instance: u64,
     pub(super) levels: KnownLevels,
     pub(super) leases: super::light::Leases,
+    pub(super) served_acme: super::acme::ServedVersion,
 }
 
 /// Locks a mutex and ignores poisoning: guarded values are replaced whole, so a panic leaves them
@@ -486,6 +488,7 @@ impl Member {
             stats::SLOW_COMMANDS => written(&self.slow_commands().await),
             stats::EDGES => written(&self.edges().await),
             FEATURE_LEVEL => written(&LEVEL),
+            ACME_VERSION => written(&self.served_acme.get()),
             CACHE_REPORT => written(&self.cache_report().await),
             CACHE_STATUS => written(&self.cache_status()),
             RENEW_LEASES => written(&self.renew_leases(&read::<Vec<u64>>(body)?)?),

@@ -8,6 +8,7 @@
 //! Up to three members become voters automatically; the others only receive committed entries. The
 //! data path of a node never waits for any of this.
 
+mod acme;
 mod address;
 mod data_plane;
 mod detector;
@@ -197,6 +198,7 @@ impl Cluster {
             instance: random().max(1),
             levels: features::KnownLevels::default(),
             leases: light::Leases::default(),
+            served_acme: acme::ServedVersion::default(),
         });
         let (own, state) = (saved.identity.node, replicated.clone());
         let is_removed: raft::IsRemoved =

@@ -7,6 +7,7 @@
 //! An acknowledged change is on disk, in the file or in the Raft log. The data path never
 //! waits for anything here.
 
+mod acme;
 mod backup;
 mod bootstrap;
 mod browse;
@@ -44,6 +45,7 @@ use crate::jobs::{self, JobService};
 use crate::placement;
 use crate::resources::JOB;
 use crate::runtime::random;
+pub use acme::{AcmeNames, ServeState};
 pub use backup::Backup;
 pub use browse::Search;
 pub use config_store::{Home, LeaveOutcome, last_served, leave_cluster};

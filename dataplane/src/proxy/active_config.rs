@@ -92,6 +92,7 @@ pub struct ActiveConfig {
     uses_tls: Vec<bool>,
     pub(super) roles: Vec<Option<super::ListenerRole>>,
     trusted: Arc<TrustedProxies>,
+    pub(super) acme: Option<Arc<super::AcmeResponses>>,
     pub(super) settings: ProxySettings,
     pub(super) endpoints: Vec<Endpoint>,
     /// Version of the endpoint list, which can change without a configuration change.

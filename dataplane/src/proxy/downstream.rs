@@ -134,6 +134,16 @@ impl HttpProxy {
         id: ExchangeId,
         outcome: Result<u16, ProxyError>,
     ) {
+        self.write_local_text(id, outcome, b"");
+    }
+
+    /// Like [`Self::write_local_response`], with a short `body` for the status.
+    pub(super) fn write_local_text(
+        &mut self,
+        id: ExchangeId,
+        outcome: Result<u16, ProxyError>,
+        body: &[u8],
+    ) {
         let Some(exchange) = self.exchanges.get(id) else { return };
         let mut context = ResponseContext {
             id: exchange.request.id_text(),
@@ -155,7 +165,7 @@ impl HttpProxy {
             exchange.response.grpc_status,
         ) {
             (Ok(_), Some(status)) => error_response::write_grpc_abort(out, status, context),
-            (Ok(status), None) => error_response::write_empty(out, status, context),
+            (Ok(status), None) => error_response::write_text(out, status, body, context),
             (Err(error), Some(status)) => error_response::write_grpc(out, status, error, context),
             (Err(error), None) => error_response::write(out, text, error, context),
         };

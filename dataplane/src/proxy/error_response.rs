@@ -67,11 +67,25 @@ pub(super) fn write(
     sent
 }
 
-/// Writes a response without a body. Returns the length of its body, 0.
-pub(super) fn write_empty(out: &mut Vec<u8>, status: u16, request: &ResponseContext<'_>) -> u64 {
-    start(out, status, b"", request);
-    put(out, b"Content-Length: 0\r\n\r\n");
-    0
+/// Writes a response whose body is plain text, or empty. Returns the length of the body that is sent.
+pub(super) fn write_text(
+    out: &mut Vec<u8>,
+    status: u16,
+    body: &[u8],
+    request: &ResponseContext<'_>,
+) -> u64 {
+    start(
+        out,
+        status,
+        if body.is_empty() { b"" } else { b"Content-Type: text/plain\r\n" },
+        request,
+    );
+    put(out, b"Content-Length: ");
+    decimal(out, body.len() as u64);
+    put(out, b"\r\n\r\n");
+    let sent = if request.is_head { b"" } else { body };
+    put(out, sent);
+    sent.len() as u64
 }
 
 /// Writes an error as gRPC's "Trailers-Only" response. Returns the length of its body, which is 0.

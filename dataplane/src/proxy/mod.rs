@@ -13,6 +13,7 @@
 
 #![forbid(unsafe_code)]
 
+mod acme;
 mod active_config;
 mod admission;
 mod backend;
@@ -53,6 +54,7 @@ use shards::ids::ShardId;
 use shards::limit::Limiter;
 use shards::time::{Nanos, Now};
 
+pub use acme::AcmeResponses;
 pub use active_config::{ActiveConfig, EndpointRegistry, EndpointView};
 pub use backend::endpoint_failure::Failure;
 pub use backend::members::{ActiveInputs, ResolvedName};

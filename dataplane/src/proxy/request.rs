@@ -93,6 +93,11 @@ impl HttpProxy {
         if peer.listener == RLS_LISTENER {
             return self.begin_rls_call(id, bytes, head);
         }
+        if matches!(resume, Resume::Start)
+            && self.respond_for_acme(&Incoming { id, peer: &peer, bytes, head })
+        {
+            return;
+        }
         let mut path = std::mem::take(&mut self.scratch.path);
         let next = self.run_phases(
             cx.shard,

@@ -135,6 +135,8 @@ pub struct Certificates {
     by_suffix: HashMap<String, Candidates>,
     /// The default certificates: for all other names, and for clients without SNI.
     default: Candidates,
+    /// The open challenges of an ACME CA.
+    pub challenges: super::AlpnChallenges,
 }
 
 impl Certificates {
@@ -146,18 +148,26 @@ impl Certificates {
         let mut default_names = None;
         for identity in identities {
             let names = identity.dns_names();
-            for name in &names {
-                let candidates = match name.strip_prefix("*.") {
-                    Some(parent) => all.by_parent.entry(parent.to_owned()),
-                    None => all.by_name.entry(name.clone()),
-                };
-                candidates.or_default().push(identity.clone());
-            }
+            names.iter().for_each(|name| all.add_for_name(name, identity));
             if *default_names.get_or_insert_with(|| names.clone()) == names {
                 all.default.push(identity.clone());
             }
         }
         all
+    }
+
+    /// Adds a certificate for one of its own DNS names, in lowercase.
+    pub fn add_for_name(&mut self, name: &str, identity: &Identity) {
+        let candidates = match name.strip_prefix("*.") {
+            Some(parent) => self.by_parent.entry(parent.to_owned()),
+            None => self.by_name.entry(name.to_owned()),
+        };
+        candidates.or_default().push(identity.clone());
+    }
+
+    /// Whether a certificate is meant for `name`: by its hostname, or as a default one that is valid for it.
+    pub fn covers(&self, name: &str) -> bool {
+        self.find(name).is_some() || Self::by_own_names(&self.default).find(name).is_some()
     }
 
     /// Adds a certificate for a hostname, which may begin with `*.`; `None` adds the default

@@ -19,6 +19,8 @@ pub struct ServerConfigs {
     any: Arc<ServerConfig>,
     /// Whether the inner protocol is relayed to a backend instead of being served here.
     is_relayed: bool,
+    /// The settings for a CA that validates a TLS-ALPN-01 challenge.
+    challenges: Option<Arc<ServerConfig>>,
 }
 
 impl ServerConfigs {
@@ -30,16 +32,30 @@ impl ServerConfigs {
     ) -> Result<Self, String> {
         let quick: Vec<_> =
             groups.iter().copied().filter(|group| *group != NamedGroup::secp384r1).collect();
-        Ok(Self { quick: Arc::new(make(&quick)?), any: Arc::new(make(groups)?), is_relayed })
+        Ok(Self {
+            quick: Arc::new(make(&quick)?),
+            any: Arc::new(make(groups)?),
+            is_relayed,
+            challenges: None,
+        })
+    }
+
+    pub(super) fn with_challenges(self, challenges: Option<Arc<ServerConfig>>) -> Self {
+        Self { challenges, ..self }
     }
 
     /// Uses the same settings for all clients.
     pub(crate) fn single(config: Arc<ServerConfig>) -> Self {
-        Self { quick: config.clone(), any: config, is_relayed: false }
+        Self { quick: config.clone(), any: config, is_relayed: false, challenges: None }
     }
 
     /// The settings for the client that sent `hello`.
     pub(crate) fn choose(&self, hello: &ClientHello<'_>) -> Arc<ServerConfig> {
+        if let Some(challenges) = &self.challenges
+            && only_protocol(hello) == Some(super::ACME_PROTOCOL)
+        {
+            return challenges.clone();
+        }
         let offered = hello.named_groups().unwrap_or_default();
         let quick = &self.quick.crypto_provider().kx_groups;
         let is_quick = quick.iter().any(|group| offered.contains(&group.name()));

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use controlplane::Loaded;
 use dataplane::proxy::{ActiveConfig, ActiveInputs, EndpointRegistry};
-use routing::config::{CompiledConfig, Protocol};
+use routing::config::{CompiledConfig, PortId, Protocol};
 
 use crate::node::options::Listen;
 use crate::node::startup::sockets::{PortRegistry, address_of};
@@ -75,6 +75,13 @@ impl Listener {
             (false, _) => format!("a Gateway's listener on port {}", self.address.port()),
         }
     }
+}
+
+/// An open listener for HTTPS.
+pub(crate) struct HttpsListener {
+    pub(crate) port: u16,
+    /// The configured port whose routes the listener serves.
+    pub(crate) routes: PortId,
 }
 
 /// All current and former listeners, indexed by listener number.
@@ -319,14 +326,48 @@ impl Listeners {
         endpoints: &mut EndpointRegistry,
         inputs: &ActiveInputs,
     ) -> Result<ActiveConfig, String> {
-        let port_in = |listener: &Listener| {
-            let number = Some(listener.address.port());
-            if listener.is_default && config.port(number).is_none() { None } else { number }
-        };
+        let port_in = |listener| self.configured_port(listener, &config, inputs.acme.is_some());
         let ports: Vec<Option<u16>> = self.0.iter().map(port_in).collect();
         let sockets = self.0.iter().map(|listener| listener.socket().cloned()).collect();
         let served = endpoints.activate_with(config, &ports, inputs)?;
         Ok(served.listening(sockets).securing(self.uses_tls()))
+    }
+
+    /// The port of `config` whose routes a listener serves; `None` for the default one. With
+    /// `has_acme`, `--https` also shares the routes that a Gateway has on the port of `--http`.
+    fn configured_port(
+        &self,
+        listener: &Listener,
+        config: &CompiledConfig,
+        has_acme: bool,
+    ) -> Option<u16> {
+        let own = Some(listener.address.port());
+        if !listener.is_default || config.port(own).is_some() {
+            return own;
+        }
+        let http =
+            self.0.iter().find(|one| one.is_default && !one.is_tls).map(|one| one.address.port());
+        http.filter(|_| {
+            has_acme && config.port(http).is_some_and(|id| config.protocol(id) == Protocol::Http)
+        })
+    }
+
+    /// The number of the `--http` listener.
+    pub(crate) fn default_number(&self) -> Option<u16> {
+        self.0.iter().position(|one| one.is_default && !one.is_tls).map(|number| number as u16)
+    }
+
+    /// The open HTTPS listeners of a node with `--acme`.
+    pub(crate) fn https_listeners(&self, config: &CompiledConfig) -> Vec<HttpsListener> {
+        let open = self
+            .0
+            .iter()
+            .filter(|one| one.is_tls && one.protocol == Protocol::Http && one.socket().is_some());
+        let described = |one: &Listener| {
+            let routes = config.port(self.configured_port(one, config, true))?;
+            Some(HttpsListener { port: one.address.port(), routes })
+        };
+        open.filter_map(described).collect()
     }
 
     /// Whether each listener terminates TLS, by listener number.
@@ -345,7 +386,7 @@ impl Listeners {
     }
 }
 
-fn default_of(http: Option<Listen>) -> SocketAddr {
+pub(crate) fn default_of(http: Option<Listen>) -> SocketAddr {
     match http {
         Some(Listen::At(address)) => address,
         Some(Listen::Off) | None => DEFAULT,

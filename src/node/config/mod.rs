@@ -1,5 +1,6 @@
 //! Applies configuration to a running node: reloads, listeners, certificates and DNS names.
 
+pub(crate) mod acme;
 pub(crate) mod certificates;
 pub(crate) mod control;
 pub(crate) mod dns;

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use controlplane::acme::AcmeState;
 use controlplane::configuration::ConfigState;
 use controlplane::dns::Names;
 use controlplane::jobs::{JobService, Jobs};
@@ -85,7 +86,7 @@ impl ConfigStats {
         served: &Publisher<ActiveConfig>,
     ) {
         let paths = served.subscribe().get().path_errors().to_vec();
-        let now = [listeners.faults(), certificates.faults().to_vec(), paths].concat();
+        let now = [listeners.faults(), certificates.faults(), paths].concat();
         let mut faults = self.faults.lock().unwrap_or_else(PoisonError::into_inner);
         for new in now.iter().filter(|fault| !faults.contains(fault)) {
             tracing::error!(target: LOG_TARGET, "{new}; the rest of the configuration is served");
@@ -265,8 +266,15 @@ impl Reload {
         let mesh = self.mesh.inputs(&loaded.config, &loaded.passthrough_ports);
         let paths = paths::policy(&self.options, &loaded);
         certificates::read_files(&mut loaded.certificates, &paths);
-        let mut inputs =
-            ActiveInputs { tls, resolved, trusted, settings: loaded.proxy_settings, mesh, paths };
+        let mut inputs = ActiveInputs {
+            tls,
+            resolved,
+            trusted,
+            settings: loaded.proxy_settings,
+            mesh,
+            paths,
+            acme: self.inputs.acme.clone(),
+        };
         complete(self, &listeners, &mut inputs);
         let served = listeners.serve(loaded.config, &mut self.endpoints, &inputs)?;
         let Loaded { keyspace, certificates, backend_tls, jobs, summary, listed, .. } = loaded;
@@ -300,6 +308,9 @@ impl Reload {
         self.inputs = read.inputs;
         (self.taken, self.documents) = (read.taken, read.summary.documents);
         self.change_listeners(read.listeners);
+        if let Err(reason) = self.follow_acme_names() {
+            tracing::error!(target: LOG_TARGET, "--acme: {reason}");
+        }
         self.stats.set_faults(&self.listeners, &self.certificates, &self.served);
         self.jobs.set_listeners(crate::node::cluster::scheduler::own_listeners(&self.listeners));
         let (jobs, revision) = (read.jobs, read.revision);
@@ -341,8 +352,32 @@ impl Reload {
         }
     }
 
+    /// Serves a new state of `--acme`, or the current one again. Returns whether that has worked.
+    pub(crate) fn serve_acme(&mut self, state: Option<Arc<AcmeState>>) -> bool {
+        let served = self.certificates.follow_acme(state).and_then(|()| self.follow_acme_names());
+        self.stats.set_faults(&self.listeners, &self.certificates, &self.served);
+        self.stats.set_certificate_expiries(&self.certificates, &self.upstream_certificates);
+        served.inspect_err(|reason| tracing::debug!(target: LOG_TARGET, "--acme: {reason}")).is_ok()
+    }
+
+    /// Updates the names that `--acme` orders, and its challenges and redirects on plain HTTP.
+    fn follow_acme_names(&mut self) -> Result<(), String> {
+        let served = self.served.subscribe();
+        let config = served.get().config();
+        let acme = self.certificates.plan_acme(config, &self.listeners);
+        if acme == self.inputs.acme {
+            return Ok(());
+        }
+        let config = config.clone();
+        drop(served);
+        self.serve_with(config, ActiveInputs { acme, ..self.inputs.clone() })
+    }
+
     /// Reloads certificate files that have changed.
     pub(crate) fn renew_certificates(&mut self) {
+        if self.certificates.awaits_validity() {
+            self.serve_acme(None);
+        }
         if self.certificates.renew(&self.inputs.paths) {
             self.stats.set_faults(&self.listeners, &self.certificates, &self.served);
         }

@@ -63,7 +63,7 @@ impl Files {
 
     fn understand(&self, contents: &FileContents) -> Result<Trust, String> {
         let authorities = self.authorities.as_deref().zip(contents.authorities.as_deref());
-        let roots = with_system(authorities)?;
+        let roots = with_system("--upstream-ca", authorities)?;
         let own = self.own.as_ref().zip(contents.own.as_ref());
         let own = own.map(|(paths, (certificate, key))| {
             Identity::from_pem(certificate, key).map_err(|error| match error.in_key() {
@@ -159,9 +159,14 @@ impl Trust {
 /// Trust roots for the HTTPS requests of jobs, the same as the proxy's. The file is read for each
 /// new connection. If it becomes invalid, its last valid contents stay in use.
 pub(crate) fn trusted(file: Option<PathBuf>) -> Trusted {
+    trusted_for("--upstream-ca", file)
+}
+
+/// Like [`trusted`], for the file of another flag.
+pub(crate) fn trusted_for(flag: &'static str, file: Option<PathBuf>) -> Trusted {
     let known = Mutex::new(None);
     Arc::new(move || {
-        let pem = file.as_ref().map(|path| flag_file::read("--upstream-ca", path)).transpose();
+        let pem = file.as_ref().map(|path| flag_file::read(flag, path)).transpose();
         let mut known = known.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((of, roots)) = &*known
             && pem.as_ref().map_or(true, |pem| pem == of)
@@ -169,7 +174,7 @@ pub(crate) fn trusted(file: Option<PathBuf>) -> Trusted {
             return Ok(Arc::clone(roots));
         }
         let pem = pem?;
-        match (with_system(file.as_deref().zip(pem.as_deref())), &*known) {
+        match (with_system(flag, file.as_deref().zip(pem.as_deref())), &*known) {
             (Ok(roots), _) => {
                 *known = Some((pem, Arc::clone(&roots)));
                 Ok(roots)
@@ -181,12 +186,12 @@ pub(crate) fn trusted(file: Option<PathBuf>) -> Trusted {
 }
 
 /// The system's CAs plus those in `file`.
-fn with_system(file: Option<(&Path, &[u8])>) -> Result<Arc<RootCertStore>, String> {
+fn with_system(flag: &str, file: Option<(&Path, &[u8])>) -> Result<Arc<RootCertStore>, String> {
     let mut roots = RootCertStore::empty();
     // Unreadable system certificates are skipped. A handshake that needs one reports the error.
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     if let Some((path, pem)) = file {
-        let wrong = |reason: String| format!("--upstream-ca {}: {reason}", path.display());
+        let wrong = |reason: String| format!("{flag} {}: {reason}", path.display());
         roots.extend(tls::authorities(pem).map_err(wrong)?.roots.iter().cloned());
     }
     Ok(Arc::new(roots))

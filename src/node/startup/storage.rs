@@ -122,7 +122,7 @@ pub(crate) struct StorageOptions {
     pub(crate) durability: Durability,
     /// Whether the user chose the durability, so that a missing directory is an error.
     pub(crate) is_explicit: bool,
-    /// Whether the configuration was applied through the admin API. It then needs the directory
+    /// Whether the configuration was applied through the admin API, or has `--acme`. It then needs the directory
     /// even if keys are not persisted.
     pub(crate) has_configuration: bool,
 }

@@ -2,6 +2,7 @@
 
 pub(crate) mod access;
 pub(crate) mod access_log;
+mod acme;
 pub(crate) mod certificate_lifetime;
 pub(crate) mod conversations;
 pub(crate) mod costs;

@@ -17,7 +17,7 @@ use super::{MovedTls, Security};
 use crate::conn::Keyed;
 use crate::driver::payload::MAX_PIECES;
 use crate::driver::{ConnKey, Payload};
-use crate::tls::ServerConfigs;
+use crate::tls::{ACME_PROTOCOL, ServerConfigs};
 
 /// Bytes encrypted per step: four full records, about 40 us.
 pub(super) const SEAL_BYTES: usize = 64 << 10;
@@ -249,6 +249,10 @@ impl Session {
                 out.opened();
             }
             let mut left = state.plaintext_bytes_to_read();
+            // The session of an ACME challenge has skipped the check of the client's certificate.
+            if left > 0 && self.tls.alpn_protocol() == Some(ACME_PROTOCOL) {
+                return Err(Error::NoApplicationProtocol);
+            }
             while left > 0 {
                 let mut reader = self.tls.reader();
                 let Ok(text) = reader.fill_buf() else { break };

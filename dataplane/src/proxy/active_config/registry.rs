@@ -298,6 +298,7 @@ impl EndpointRegistry {
             uses_tls: Vec::new(),
             roles: listeners.iter().map(|port| inputs.mesh.roles.get(&(*port)?).cloned()).collect(),
             trusted: inputs.trusted.clone(),
+            acme: inputs.acme.clone(),
             settings: inputs.settings,
             endpoints,
             list: self.lists,

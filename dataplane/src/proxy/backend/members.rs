@@ -31,6 +31,8 @@ pub struct ActiveInputs {
     pub trusted: Arc<TrustedProxies>,
     /// Resolved addresses by name and port. Names that have not been resolved yet are absent.
     pub resolved: HashMap<(String, u16), ResolvedName>,
+    /// The challenges and redirects of `--acme`, if the node has that flag.
+    pub acme: Option<Arc<crate::proxy::AcmeResponses>>,
     /// Timeouts and size limits.
     pub settings: ProxySettings,
     /// Roles of listeners, and the instances of services.

@@ -180,20 +180,28 @@ impl NodeCertificate {
         self.clients.as_ref().map(|(pem, _)| pem) == contents.clients.as_ref()
     }
 
-    /// The TLS configuration for HTTP clients.
-    pub(super) fn http(&self) -> Result<Arc<tls::ServerConfigs>, String> {
-        self.config(InnerProtocol::Http, self.http.clone(), false)
+    pub(super) fn certificates(&self) -> Certificates {
+        Certificates::by_own_names(self.identities.iter().flatten())
+    }
+
+    /// The TLS configuration for HTTP clients, who are offered `certificates`.
+    pub(super) fn http(
+        &self,
+        certificates: Certificates,
+    ) -> Result<Arc<tls::ServerConfigs>, String> {
+        self.config(certificates, InnerProtocol::Http, self.http.clone(), false)
     }
 
     /// The TLS configuration for Redis clients.
     pub(super) fn resp(&self) -> Result<Arc<tls::ServerConfigs>, String> {
-        self.config(InnerProtocol::Redis, self.resp.clone(), false)
+        self.config(self.certificates(), InnerProtocol::Redis, self.resp.clone(), false)
     }
 
     /// The TLS configuration of the admin port. Client certificates are optional, since a token
     /// also authenticates.
     pub(super) fn admin(&self) -> Result<Arc<tls::ServerConfig>, String> {
-        let configs = self.config(InnerProtocol::Http, Tickets::new()?, true)?;
+        let configs =
+            self.config(self.certificates(), InnerProtocol::Http, Tickets::new()?, true)?;
         // The admin server speaks no HTTP/2.
         let mut config = tls::ServerConfig::clone(configs.any());
         config.alpn_protocols.retain(|protocol| protocol != b"h2");
@@ -202,12 +210,13 @@ impl NodeCertificate {
 
     fn config(
         &self,
+        certificates: Certificates,
         within: InnerProtocol,
         tickets: Tickets,
         is_client_auth_optional: bool,
     ) -> Result<Arc<tls::ServerConfigs>, String> {
         tls::server_config(ServerOptions {
-            certificates: Certificates::by_own_names(self.identities.iter().flatten()),
+            certificates,
             clients: self.clients.as_ref().map(|(_, roots)| roots.clone()),
             is_client_auth_optional,
             within,

@@ -3,6 +3,7 @@
 
 mod flags;
 mod gateway_files;
+mod issued;
 mod secret_files;
 
 use std::collections::hash_map::Entry;
@@ -24,6 +25,7 @@ use crate::node::options::ServeOptions;
 use flags::{NodeCertificate, WatchedCertificate};
 use gateway_files::WatchedPair;
 pub(crate) use gateway_files::read_files;
+use issued::IssuedCertificates;
 use secret_files::SecretFile;
 
 const LOG_TARGET: &str = "corelane::certificates";
@@ -34,6 +36,8 @@ pub(crate) struct CertificateStore {
     /// The files of the `--tls-cert` flags, in flag order.
     files: Vec<WatchedCertificate>,
     node: Option<NodeCertificate>,
+    /// `None` without `--acme`.
+    issued: Option<IssuedCertificates>,
     /// The Gateways' certificates as the documents define them.
     documents: Vec<ListenerCertificate>,
     secret_files: Vec<SecretFile>,
@@ -81,6 +85,7 @@ impl CertificateStore {
             published: publication(TlsConfigs::default()),
             files,
             node,
+            issued: IssuedCertificates::open(options)?,
             documents: Vec::new(),
             secret_files: Vec::new(),
             gateway_files: Vec::new(),
@@ -190,27 +195,67 @@ impl CertificateStore {
         let in_use = in_use.map(|one| (one.secret.clone(), one.identity.validity().not_after));
         let mut expiries = BTreeMap::new();
         expiries.extend(flags.chain(configured).chain(in_use));
+        expiries.extend(self.issued.iter().flat_map(IssuedCertificates::expiries));
         expiries
     }
 
     /// Which certificates are not offered, and why.
-    pub(crate) fn faults(&self) -> &[String] {
-        &self.faults
+    pub(crate) fn faults(&self) -> Vec<String> {
+        self.faults
+            .iter()
+            .cloned()
+            .chain(self.issued.iter().flat_map(IssuedCertificates::errors))
+            .collect()
+    }
+
+    /// The certificates of the Gateway listeners on `port`, or else those of `--tls-cert`.
+    fn own_certificates(&self, port: Option<u16>) -> Certificates {
+        let Some(gateway) = port.and_then(|port| self.gateways.get(&port)) else {
+            return self.node.as_ref().map(NodeCertificate::certificates).unwrap_or_default();
+        };
+        let mut certificates = Certificates::default();
+        for OfferedIdentity { hostname, identity, .. } in &gateway.identities {
+            certificates.add(hostname.as_deref(), identity);
+        }
+        certificates
+    }
+
+    /// The TLS configuration of `--https`.
+    fn default_config(&self) -> Result<Option<Arc<tls::ServerConfigs>>, String> {
+        let mut certificates = self.own_certificates(None);
+        self.issued.iter().for_each(|issued| issued.complete(&mut certificates));
+        match (&self.node, &self.issued) {
+            (Some(node), _) => node.http(certificates).map(Some),
+            (None, Some(issued)) => {
+                let (within, tickets) = (InnerProtocol::Http, issued.tickets.clone());
+                tls::server_config(ServerOptions {
+                    certificates,
+                    clients: None,
+                    is_client_auth_optional: false,
+                    within,
+                    tickets,
+                })
+                .map(Some)
+            }
+            (None, None) => Ok(None),
+        }
     }
 
     fn publish(&self) -> Result<(), String> {
-        if self.node.is_none() && self.gateways.is_empty() {
+        if self.node.is_none() && self.issued.is_none() && self.gateways.is_empty() {
             return Ok(());
         }
-        let node = self.node.as_ref().map(|node| node.http()).transpose()?;
+        let node = self.default_config()?;
         let resp = self.node.as_ref().map(|node| node.resp()).transpose()?;
         let admin = self.node.as_ref().map(NodeCertificate::admin).transpose()?;
         *self.admin.lock().unwrap_or_else(PoisonError::into_inner) = admin;
         let mut gateways = BTreeMap::new();
         for (number, port) in &self.gateways {
-            let mut certificates = Certificates::default();
-            for OfferedIdentity { hostname, identity, .. } in &port.identities {
-                certificates.add(hostname.as_deref(), identity);
+            let mut certificates = self.own_certificates(Some(*number));
+            if let Some(issued) =
+                self.issued.as_ref().filter(|_| port.within == InnerProtocol::Http)
+            {
+                issued.complete(&mut certificates);
             }
             let tickets = self.gateway_tickets.get(&port.clients).cloned();
             let tickets = tickets.map_or_else(Tickets::new, Ok)?;

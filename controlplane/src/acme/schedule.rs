@@ -1,0 +1,102 @@
+//! Decides when a name is ordered: renewals, and the back-off after failures. Times are Unix seconds.
+
+use super::{AcmeState, Certificate, Failure, OrderError};
+
+const MINUTE: u64 = 60;
+const HOUR: u64 = 60 * MINUTE;
+
+/// Let's Encrypt allows five failed validations of a name in an hour, and then one in twelve minutes.
+const VALIDATION_BURST: u32 = 5;
+const VALIDATION_INTERVAL: u64 = 12 * MINUTE;
+/// The delay after each rejected order; the last one repeats.
+const REJECTION_DELAYS: [u64; 8] =
+    [1, 15, 2 * MINUTE, 15 * MINUTE, HOUR, 2 * HOUR, 4 * HOUR, 6 * HOUR];
+/// The limit of the doubling delay after other errors.
+const MAX_ERROR_DELAY: u64 = 15 * MINUTE;
+/// The limit of a delay that the CA asks for, as long as its longest rate limit.
+const MAX_RETRY_AFTER: u64 = 7 * 24 * HOUR;
+
+/// When a certificate is renewed: at the time that the CA has `suggested`, if that leaves time for
+/// retries, or else after two thirds of its lifetime.
+pub(crate) fn renewal_time(certificate: &Certificate, suggested: Option<u64>) -> u64 {
+    let lifetime = certificate.not_after.saturating_sub(certificate.received);
+    match suggested {
+        Some(suggested) => suggested.min(certificate.not_after - lifetime / 10),
+        None => certificate.not_after - lifetime / 3,
+    }
+}
+
+/// The failures of `name` at the CA with this directory URL.
+pub(crate) fn failure<'s>(
+    state: &'s AcmeState,
+    name: &str,
+    directory: &str,
+) -> Option<&'s Failure> {
+    state.failures.get(name).filter(|failure| failure.directory == directory)
+}
+
+impl Failure {
+    /// The time of the next order for a process that has `started` at the given time.
+    pub(crate) fn next_attempt(&self, started: u64) -> u64 {
+        if self.failed_at < started { self.retry_after_restart } else { self.retry_at }
+    }
+
+    /// The record after one more failed order.
+    pub(crate) fn followed_by(mut self, error: &OrderError, now: u64) -> Self {
+        let (delay, delay_after_restart) = match error {
+            OrderError::Rejected(_) => {
+                let delay =
+                    REJECTION_DELAYS[(self.rejections as usize).min(REJECTION_DELAYS.len() - 1)];
+                (self.rejections, self.errors) = (self.rejections + 1, 0);
+                (delay, if self.rejections < VALIDATION_BURST { 0 } else { VALIDATION_INTERVAL })
+            }
+            OrderError::Unavailable { retry_after, .. } => {
+                self.errors += 1;
+                let requested = retry_after.unwrap_or(0).min(MAX_RETRY_AFTER);
+                (2_u64.saturating_pow(self.errors).min(MAX_ERROR_DELAY).max(requested), requested)
+            }
+        };
+        let (retry_at, retry_after_restart) = (now + delay, now + delay_after_restart);
+        Self { retry_at, retry_after_restart, failed_at: now, reason: error.to_string(), ..self }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::acme::state::tests::certificate;
+
+    #[test]
+    fn renewal_follows_the_suggestion_within_the_lifetime() {
+        let times =
+            [None, Some(5), Some(2_000)].map(|it| renewal_time(&certificate(100, 1_000), it));
+        assert_eq!(times, [700, 5, 910]);
+    }
+
+    /// The attempts of the first day, of a node that runs on and of one that restarts every second.
+    #[test]
+    fn rejected_orders_stay_within_the_limits() {
+        for started in [0, u64::MAX] {
+            let (mut failure, mut now) = (Failure::default(), 1);
+            while now < 24 * HOUR {
+                failure = failure.followed_by(&OrderError::Rejected(String::new()), now);
+                let allowed = u64::from(VALIDATION_BURST) + now / VALIDATION_INTERVAL;
+                assert!(u64::from(failure.rejections) <= allowed, "{failure:?}");
+                now = failure.next_attempt(started);
+            }
+        }
+    }
+
+    #[test]
+    fn outages_back_off_and_obey_retry_after() {
+        let outage = |retry_after| OrderError::Unavailable { reason: String::new(), retry_after };
+        let mut failure = Failure::default();
+        let delays = [(); 11].map(|()| {
+            failure = failure.clone().followed_by(&outage(None), 0);
+            failure.retry_at
+        });
+        assert_eq!(delays, [2, 4, 8, 16, 32, 64, 128, 256, 512, 900, 900]);
+        assert_eq!(failure.next_attempt(1), 0);
+        assert_eq!(failure.followed_by(&outage(Some(HOUR)), 0).next_attempt(1), HOUR);
+    }
+}

@@ -1,0 +1,256 @@
+//! The accounts, certificates, open challenges and failures that all nodes of a cluster share.
+//!
+//! They are kept apart from the documents, so that a rollback does not touch them.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::{fmt, io};
+
+use aws_lc_rs::digest::{SHA256, digest};
+use raft::stored_file::{self, FileError};
+use serde::{Deserialize, Serialize};
+
+/// The name of the state's file in the data directory.
+const FILE: &str = "acme";
+
+/// Everything that ACME has produced for a node or a cluster. The maps but `accounts` are by host name.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct AcmeState {
+    /// The number of changes so far.
+    pub(crate) version: u64,
+    /// The credentials of the account at each directory URL, in JSON.
+    pub(crate) accounts: BTreeMap<String, String>,
+    /// The newest certificate of each name.
+    pub certificates: BTreeMap<String, Arc<Certificate>>,
+    /// The challenges that the CA is about to validate.
+    pub challenges: BTreeMap<String, Challenge>,
+    /// The names whose last order has failed.
+    pub(crate) failures: BTreeMap<String, Failure>,
+}
+
+/// A certificate for one name. Times are Unix seconds.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Certificate {
+    /// The certificate and its intermediates, in PEM.
+    pub chain: String,
+    /// The private key, in PEM.
+    pub key: String,
+    /// The directory URL of the CA.
+    pub(crate) directory: String,
+    pub(crate) received: u64,
+    pub(crate) not_after: u64,
+}
+
+/// A way to prove control of a name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ChallengeKind {
+    /// RFC 8555 section 8.3.
+    #[serde(rename = "http-01")]
+    Http,
+    /// RFC 8737.
+    #[serde(rename = "tls-alpn-01")]
+    TlsAlpn,
+    /// RFC 8555 section 8.4.
+    #[serde(rename = "dns-01")]
+    Dns,
+}
+
+/// A challenge that each node answers.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Challenge {
+    /// How the CA will ask.
+    pub kind: ChallengeKind,
+    /// The token, a dot, and the thumbprint of the account's key (RFC 8555 section 8.1).
+    pub key_authorization: String,
+}
+
+/// The failed orders of a name since its last certificate. Times are Unix seconds.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Failure {
+    /// The directory URL of the CA.
+    pub(crate) directory: String,
+    /// Orders that the CA has rejected, or whose validation has failed. CAs limit these.
+    pub(crate) rejections: u32,
+    /// Consecutive orders that have failed for other reasons, such as an outage.
+    pub(crate) errors: u32,
+    pub(crate) retry_at: u64,
+    /// The earliest retry after a restart, with which operators ask for one.
+    pub(crate) retry_after_restart: u64,
+    pub(crate) failed_at: u64,
+    pub(crate) reason: String,
+}
+
+/// A change of the [`AcmeState`].
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) enum AcmeChange {
+    Account {
+        directory: String,
+        credentials: String,
+    },
+    /// Opens or closes the challenge of a name.
+    Challenge(String, Option<Challenge>),
+    Issued(String, Arc<Certificate>),
+    Failed(String, Failure),
+    /// Forgets the failures of a name that no route has, and its certificate if that has expired by `now`.
+    Unused {
+        name: String,
+        now: u64,
+    },
+}
+
+impl AcmeState {
+    /// Reads the state of a data directory, which is empty if the file is missing.
+    ///
+    /// # Errors
+    /// If the file is damaged or unreadable.
+    pub fn read(directory: &Path) -> Result<Self, FileError> {
+        Ok(stored_file::read(&directory.join(FILE), FILE)?.unwrap_or_default())
+    }
+
+    pub(crate) fn write(&self, directory: &Path) -> io::Result<()> {
+        stored_file::prepare(&directory.join(FILE), FILE, self)?.commit()
+    }
+
+    pub(crate) fn is_unused(&self) -> bool {
+        self.version == 0
+    }
+
+    /// A message for each name whose last order has failed.
+    pub fn errors(&self) -> impl Iterator<Item = (&str, String)> {
+        self.failures.iter().map(|(name, failure)| {
+            let retry = jiff::Timestamp::from_second(failure.retry_at as i64).unwrap_or_default();
+            let reason = &failure.reason;
+            (&**name, format!("--acme: no new certificate for {name}: {reason}; the next attempt is at {retry}"))
+        })
+    }
+
+    pub(crate) fn apply(&mut self, change: AcmeChange) {
+        self.version += 1;
+        match change {
+            AcmeChange::Account { directory, credentials } => {
+                self.accounts.insert(directory, credentials);
+            }
+            AcmeChange::Challenge(name, Some(challenge)) => {
+                self.challenges.insert(name, challenge);
+            }
+            AcmeChange::Challenge(name, None) => {
+                self.challenges.remove(&name);
+            }
+            AcmeChange::Issued(name, certificate) => {
+                self.challenges.remove(&name);
+                self.failures.remove(&name);
+                self.certificates.insert(name, certificate);
+            }
+            AcmeChange::Failed(name, failure) => {
+                self.challenges.remove(&name);
+                self.failures.insert(name, failure);
+            }
+            AcmeChange::Unused { name, now } => {
+                self.challenges.remove(&name);
+                self.failures.remove(&name);
+                self.certificates.retain(|its, it| *its != name || it.not_after >= now);
+            }
+        }
+    }
+
+    /// The accounts and valid certificates that `cluster` lacks: from before the node was in a
+    /// cluster, or from the part of the Raft log that a restarted node has not replayed yet.
+    pub(crate) fn missing_in(&self, cluster: &Self, now: u64) -> Vec<AcmeChange> {
+        let accounts = self.accounts.iter().filter(|(url, _)| !cluster.accounts.contains_key(*url));
+        let accounts = accounts.map(|(directory, credentials)| AcmeChange::Account {
+            directory: directory.clone(),
+            credentials: credentials.clone(),
+        });
+        let certificates = self.certificates.iter().filter(|(name, own)| {
+            own.not_after >= now
+                && cluster.certificates.get(*name).is_none_or(|it| it.received < own.received)
+        });
+        let certificates =
+            certificates.map(|(name, own)| AcmeChange::Issued(name.clone(), own.clone()));
+        accounts.chain(certificates).collect()
+    }
+
+    /// The state of the cluster, with the accounts and certificates that only this state has.
+    pub(crate) fn merged_into(&self, cluster: &Self, now: u64) -> Self {
+        let mut merged = cluster.clone();
+        self.missing_in(cluster, now).into_iter().for_each(|change| merged.apply(change));
+        Self { version: cluster.version, challenges: cluster.challenges.clone(), ..merged }
+    }
+}
+
+impl Challenge {
+    /// The last segment of the path that the CA requests for HTTP-01.
+    #[must_use]
+    pub fn token(&self) -> &str {
+        self.key_authorization.split('.').next().unwrap_or_default()
+    }
+
+    /// The self-signed certificate for TLS-ALPN-01 and its PKCS #8 key, in DER (RFC 8737 section 3).
+    ///
+    /// # Errors
+    /// If no key can be generated, or `name` is not ASCII.
+    pub fn certificate(&self, name: &str) -> Result<(Vec<u8>, Vec<u8>), rcgen::Error> {
+        let hash = digest(&SHA256, self.key_authorization.as_bytes());
+        let mut parameters = rcgen::CertificateParams::new([name.to_owned()])?;
+        parameters.custom_extensions =
+            vec![rcgen::CustomExtension::new_acme_identifier(hash.as_ref())];
+        let key = rcgen::KeyPair::generate()?;
+        Ok((parameters.self_signed(&key)?.der().to_vec(), key.serialize_der()))
+    }
+}
+
+impl fmt::Display for ChallengeKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Http => "HTTP-01",
+            Self::TlsAlpn => "TLS-ALPN-01",
+            Self::Dns => "DNS-01",
+        })
+    }
+}
+
+// These types hold private keys.
+
+impl fmt::Debug for AcmeState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "AcmeState({}, ***)", self.version)
+    }
+}
+
+impl fmt::Debug for AcmeChange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("AcmeChange(***)")
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    pub(in crate::acme) fn certificate(received: u64, not_after: u64) -> Arc<Certificate> {
+        let (chain, key, directory) = Default::default();
+        Arc::new(Certificate { chain, key, directory, received, not_after })
+    }
+
+    #[test]
+    fn an_older_cluster_state_loses_no_valid_certificate() {
+        let state = |all: &[(&str, u64, u64)]| {
+            let mut state = AcmeState::default();
+            for (name, received, not_after) in all {
+                state.apply(AcmeChange::Issued((*name).into(), certificate(*received, *not_after)));
+            }
+            state
+        };
+        let own = state(&[("newer", 5, 50), ("older", 1, 50), ("only", 1, 50), ("expired", 1, 9)]);
+        let merged = own.merged_into(&state(&[("newer", 1, 50), ("older", 5, 50)]), 10);
+        let received: Vec<_> =
+            merged.certificates.iter().map(|(name, it)| (&**name, it.received)).collect();
+        assert_eq!((received, merged.version), (vec![("newer", 5), ("older", 5), ("only", 1)], 2));
+    }
+}

@@ -1,0 +1,70 @@
+//! Replicates the ACME state, and tells the leader when all nodes can answer a challenge.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use raft::NodeId;
+
+use super::Cluster;
+use super::features::{Feature, FeatureError};
+use super::machine::Command;
+use super::member::{ACME_VERSION, SHORT};
+use crate::acme::{AcmeChange, AcmeState};
+
+const FEATURE: Feature = Feature { name: "--acme", level: 3 };
+
+/// How long a change waits for a node that responds, but does not serve the change yet.
+const SERVE_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The version of the ACME state that this node serves, plus one. 0 on a node without `--acme`.
+#[derive(Debug, Default)]
+pub(super) struct ServedVersion(AtomicU64);
+
+impl ServedVersion {
+    pub(super) fn get(&self) -> Option<u64> {
+        self.0.load(Ordering::Acquire).checked_sub(1)
+    }
+}
+
+impl Cluster {
+    /// The newest ACME state that this node knows.
+    pub(crate) fn acme_state(&self) -> Arc<AcmeState> {
+        self.member.replicated.borrow().acme.clone()
+    }
+
+    /// Whether this node is the leader, as far as it knows.
+    pub(crate) fn is_leader(&self) -> bool {
+        self.member.group.status().leader == Some(self.member.id())
+    }
+
+    pub(crate) fn commit_acme(&self, change: AcmeChange) -> Result<(), FeatureError> {
+        self.require_feature(FEATURE, false)?;
+        let committed =
+            self.runtime.block_on(self.member.commit_with_retry(&Command::Acme(change)));
+        committed.map(drop).map_err(FeatureError::Cluster)
+    }
+
+    pub(crate) fn set_served_acme(&self, version: u64) {
+        self.member.served_acme.0.store(version + 1, Ordering::Release);
+    }
+
+    /// Waits until all reachable nodes with `--acme` serve `version` of the state.
+    pub(crate) fn wait_for_acme(&self, version: u64) {
+        let member = &self.member;
+        let wait_for = async |(node, address): (NodeId, String)| {
+            while let Ok(Some(served)) =
+                member.ask::<Option<u64>>((node, &address), ACME_VERSION, &(), SHORT).await
+                && served < version
+            {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        let others =
+            member.group.status().members.into_iter().filter(|(node, _)| *node != member.id());
+        let all = join_all(others.map(wait_for));
+        let _ = self.runtime.block_on(async { tokio::time::timeout(SERVE_TIMEOUT, all).await });
+    }
+}

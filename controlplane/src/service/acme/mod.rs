@@ -1,0 +1,222 @@
+//! Keeps a certificate for each host name of the routes. A single node or the leader orders.
+//!
+//! Each order has its own thread, so that a slow or failing name does not delay the others.
+
+mod store;
+
+use std::collections::{BTreeSet, HashMap};
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+use std::{fmt, io};
+
+use super::{ControlPlane, lock};
+use crate::acme::schedule::{failure, renewal_time};
+use crate::acme::{AcmeChange, AcmeSettings, AcmeState, Failure, Issuer, Ledger, unix_now};
+use crate::runtime::start_runtime;
+use store::Store;
+
+const TICK: Duration = Duration::from_millis(200);
+const MAX_PARALLEL_ORDERS: usize = 16;
+/// Seconds between two requests for a certificate's renewal window: the default, and the limits for
+/// the CA's `Retry-After`.
+const RENEWAL_INFO_INTERVAL: u64 = 6 * 3_600;
+const MIN_RENEWAL_INFO_INTERVAL: u64 = 60;
+const MAX_RENEWAL_INFO_INTERVAL: u64 = 24 * 3_600;
+/// Seconds before the renewal window of a replacement is requested, so that a CA which always
+/// suggests the past causes no loop.
+const REPLACEMENT_GRACE: u64 = 3_600;
+
+/// Gives a state to the data path. Returns whether it is served.
+pub type ServeState = Box<dyn Fn(Arc<AcmeState>) -> bool + Send + Sync>;
+
+/// The host names that need a certificate. Clones share them.
+#[derive(Clone, Default)]
+pub struct AcmeNames(Arc<Mutex<Arc<BTreeSet<String>>>>);
+
+impl AcmeNames {
+    /// Replaces the names.
+    pub fn set(&self, names: BTreeSet<String>) {
+        *lock(&self.0) = Arc::new(names);
+    }
+
+    /// The current names.
+    #[must_use]
+    pub fn get(&self) -> Arc<BTreeSet<String>> {
+        lock(&self.0).clone()
+    }
+}
+
+impl fmt::Debug for AcmeNames {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.get().fmt(f)
+    }
+}
+
+impl ControlPlane {
+    /// Starts the thread that gets certificates for `names`, and stores them in `directory`.
+    ///
+    /// # Errors
+    /// If the stored state is unreadable, or a thread cannot start.
+    pub fn start_acme(
+        self: &Arc<Self>,
+        settings: AcmeSettings,
+        directory: Option<PathBuf>,
+        names: AcmeNames,
+        serve: ServeState,
+    ) -> io::Result<()> {
+        let stored =
+            directory.as_deref().map(AcmeState::read).transpose().map_err(io::Error::other)?;
+        let mut stored = stored.unwrap_or_default();
+        stored.challenges.clear();
+        let manager = Arc::new(Manager {
+            store: Store::new(self.clone(), directory, stored, serve),
+            issuer: Issuer::new(settings, start_runtime("acme-io")?),
+            names,
+            started: unix_now(),
+            advice: Mutex::default(),
+        });
+        thread::Builder::new().name("acme".into()).spawn(move || manager.run()).map(drop)
+    }
+}
+
+struct Manager {
+    store: Store,
+    issuer: Issuer,
+    names: AcmeNames,
+    /// Unix seconds.
+    started: u64,
+    advice: Mutex<HashMap<String, RenewalAdvice>>,
+}
+
+/// The CA's advice for the certificate that was `received` at a given time. Times are Unix seconds.
+#[derive(Clone, Copy)]
+struct RenewalAdvice {
+    received: u64,
+    renew_at: Option<u64>,
+    next_check: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Task {
+    Order,
+    CheckRenewalWindow,
+}
+
+impl Manager {
+    fn run(self: Arc<Self>) {
+        // By name without a wildcard, since `*.a.com` and `a.com` have the same TXT record.
+        let mut running: HashMap<String, JoinHandle<()>> = HashMap::new();
+        loop {
+            self.store.refresh();
+            running.retain(|_, thread| !thread.is_finished());
+            if self.store.is_in_charge() {
+                let names = self.names.get();
+                self.tidy(&names);
+                for name in names.iter() {
+                    let domain = name.trim_start_matches("*.");
+                    if running.len() < MAX_PARALLEL_ORDERS
+                        && !running.contains_key(domain)
+                        && let Some(task) = self.due(name)
+                    {
+                        running
+                            .extend(self.spawn(task, name.clone()).map(|it| (domain.into(), it)));
+                    }
+                }
+            }
+            thread::sleep(TICK);
+        }
+    }
+
+    fn spawn(self: &Arc<Self>, task: Task, name: String) -> Option<JoinHandle<()>> {
+        let manager = self.clone();
+        let run = move || match task {
+            Task::Order => manager.order(&name),
+            Task::CheckRenewalWindow => manager.check_renewal_window(&name),
+        };
+        thread::Builder::new().name("acme-order".into()).spawn(run).ok()
+    }
+
+    /// Shares this node's own certificates with its cluster, and forgets names without routes. A valid
+    /// certificate stays, since its route may come back.
+    fn tidy(&self, names: &BTreeSet<String>) {
+        let (state, now) = (self.store.state(), unix_now());
+        let expired =
+            state.certificates.iter().filter(|(_, it)| it.not_after < now).map(|(name, _)| name);
+        let unused = expired.chain(state.failures.keys()).filter(|name| !names.contains(*name));
+        let unused = unused.map(|name| AcmeChange::Unused { name: name.clone(), now });
+        // After an error, the next tick tries again.
+        let mut changes = self.store.missing_in_cluster().into_iter().chain(unused);
+        let _ = changes.try_for_each(|change| self.store.commit(change));
+    }
+
+    fn advice(&self, name: &str, received: u64) -> Option<RenewalAdvice> {
+        lock(&self.advice).get(name).copied().filter(|advice| advice.received == received)
+    }
+
+    fn due(&self, name: &str) -> Option<Task> {
+        let (state, now, directory) =
+            (self.store.state(), unix_now(), &self.issuer.settings.directory);
+        if failure(&state, name, directory).is_some_and(|it| now < it.next_attempt(self.started)) {
+            return None;
+        }
+        let Some(certificate) =
+            state.certificates.get(name).filter(|it| it.directory == *directory)
+        else {
+            return Some(Task::Order);
+        };
+        match self.advice(name, certificate.received) {
+            advice if now >= renewal_time(certificate, advice.and_then(|it| it.renew_at)) => {
+                Some(Task::Order)
+            }
+            Some(advice) if now < advice.next_check => None,
+            _ => Some(Task::CheckRenewalWindow),
+        }
+    }
+
+    fn check_renewal_window(&self, name: &str) {
+        let Some(certificate) = self.store.state().certificates.get(name).cloned() else { return };
+        let (renew_at, retry_after) = self.issuer.suggested_renewal(&certificate);
+        let interval = retry_after.unwrap_or(RENEWAL_INFO_INTERVAL);
+        let next_check =
+            unix_now() + interval.clamp(MIN_RENEWAL_INFO_INTERVAL, MAX_RENEWAL_INFO_INTERVAL);
+        let received = certificate.received;
+        let renew_at = renew_at.or_else(|| self.advice(name, received)?.renew_at);
+        lock(&self.advice).insert(name.into(), RenewalAdvice { received, renew_at, next_check });
+    }
+
+    fn order(&self, name: &str) {
+        // A new leader knows all earlier changes only after its own first one.
+        let caught_up = self.store.commit(AcmeChange::Challenge(name.into(), None));
+        if self.due(name) != Some(Task::Order) {
+            return;
+        }
+        let (settings, state) = (&self.issuer.settings, self.store.state());
+        let first = || Failure { directory: settings.directory.clone(), ..Failure::default() };
+        let earlier = failure(&state, name, &settings.directory).cloned().unwrap_or_else(first);
+        let kind = settings.challenge_kind(name, earlier.rejections);
+        let change = match caught_up.and_then(|()| self.issuer.order(name, kind, &self.store)) {
+            Ok(certificate) => {
+                tracing::info!("--acme: got a certificate for {name}");
+                let received = certificate.received;
+                if let Some(advice) =
+                    lock(&self.advice).get_mut(name).filter(|it| it.renew_at.is_some())
+                {
+                    *advice = RenewalAdvice {
+                        received,
+                        renew_at: None,
+                        next_check: received + REPLACEMENT_GRACE,
+                    };
+                }
+                AcmeChange::Issued(name.into(), certificate.into())
+            }
+            Err(_) if !self.store.is_in_charge() => return,
+            Err(error) => AcmeChange::Failed(name.into(), earlier.followed_by(&error, unix_now())),
+        };
+        // Without a quorum, this node still serves the certificate or backs off.
+        if self.store.commit(change.clone()).is_err() {
+            self.store.apply_locally(change);
+        }
+    }
+}
