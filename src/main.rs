@@ -33,6 +33,7 @@ fn main() -> ExitCode {
         args::Command::Worker(options) => return run_worker(&options),
         args::Command::Intercept(options) => sidecar::intercept::run(&options),
         args::Command::Validate { files, flagged } => config::validate([flagged, files].concat()),
+        args::Command::Convert(options) => cli::convert::run(&options),
         args::Command::Explain { what } => config::explain(what.as_deref()),
         args::Command::Apply(options) => client::apply(&options),
         args::Command::Diff(options) => return diff(&options),

@@ -86,6 +86,8 @@ pub(crate) enum Command {
         #[arg(short = 'f', long = "file", visible_alias = "config", value_name = "FILE_OR_DIR", num_args = 1..)]
         flagged: Vec<PathBuf>,
     },
+    /// Print the documents that replace a configuration of nginx or Caddy. Needs no node.
+    Convert(super::convert::ConvertOptions),
     /// Describe a kind of document, or one of its fields.
     Explain {
         /// A kind or field, such as HTTPRoute or HTTPRoute.spec.rules. Without it, all kinds are listed.

@@ -3,6 +3,7 @@
 pub(crate) mod args;
 pub(crate) mod client;
 pub(crate) mod config;
+pub(crate) mod convert;
 pub(crate) mod jobs;
 pub(crate) mod salvage;
 pub(crate) mod transfer;

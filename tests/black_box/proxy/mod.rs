@@ -5,6 +5,7 @@ pub(crate) mod access_log;
 mod acme;
 pub(crate) mod certificate_lifetime;
 pub(crate) mod conversations;
+mod convert;
 pub(crate) mod costs;
 pub(crate) mod failing_backend;
 pub(crate) mod faults;

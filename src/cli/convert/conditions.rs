@@ -1,0 +1,285 @@
+//! Turns conditional directives into ordered rules.
+//!
+//! Each branch yields rules for all requests of its matcher. So the rules of the narrower branch
+//! only have to come first, and no matcher needs a negation.
+
+use super::model::{Action, Handler, Matcher, PathChange, Rule};
+use super::path_set::PathSet;
+use super::report::{Directive, Report, Unsupported, unsupported};
+
+/// The methods that a route can match.
+pub(super) const METHODS: [&str; 8] =
+    ["GET", "HEAD", "POST", "PUT", "DELETE", "OPTIONS", "TRACE", "PATCH"];
+
+/// A condition of the source.
+#[derive(Clone, Debug)]
+pub(super) enum Condition {
+    Constant(bool),
+    Request(Matcher),
+    /// The client is in one of these networks.
+    Client(Vec<String>),
+    /// The request's file exists.
+    FileExists,
+    Not(Box<Condition>),
+    All(Vec<Condition>),
+}
+
+type Rules = Result<Vec<Rule>, Unsupported>;
+type Branch<'a> = &'a dyn Fn(&Matcher) -> Rules;
+
+impl Matcher {
+    pub(super) fn all() -> Self {
+        Self::path(PathSet::all())
+    }
+
+    pub(super) fn path(path: PathSet) -> Self {
+        Self { path, methods: Vec::new(), headers: Vec::new(), query: Vec::new() }
+    }
+
+    pub(super) fn is_unconditional(&self) -> bool {
+        self.methods.is_empty() && self.headers.is_empty() && self.query.is_empty()
+    }
+
+    /// Whether a request can match both. Headers are assumed to overlap.
+    pub(super) fn overlaps(&self, other: &Self) -> bool {
+        let has_all = self.methods.is_empty() || other.methods.is_empty();
+        (has_all || self.methods.iter().any(|it| other.methods.contains(it)))
+            && self.path.overlaps(&other.path)
+    }
+
+    pub(super) fn is_subset(&self, other: &Self) -> bool {
+        let has_methods =
+            !self.methods.is_empty() && self.methods.iter().all(|it| other.methods.contains(it));
+        (other.methods.is_empty() || has_methods)
+            && other.headers.iter().all(|it| self.headers.contains(it))
+            && other.query.iter().all(|it| self.query.contains(it))
+            && self.path.is_subset(&other.path)
+    }
+
+    /// The requests that match both; `None` if there are none.
+    pub(super) fn and(&self, other: &Self) -> Result<Option<Self>, Unsupported> {
+        if !self.overlaps(other) {
+            return Ok(None);
+        }
+        let Some(path) = self.path.intersection(&other.path)? else { return Ok(None) };
+        let mut both = Self { path, ..self.clone() };
+        match &self.methods[..] {
+            [] => both.methods.clone_from(&other.methods),
+            _ => both.methods.retain(|it| other.methods.is_empty() || other.methods.contains(it)),
+        }
+        for (own, added) in [(&mut both.headers, &other.headers), (&mut both.query, &other.query)] {
+            for pair in added {
+                match own.iter().find(|(name, _)| *name == pair.0) {
+                    Some(same) if same == pair => {}
+                    Some(_) => {
+                        return unsupported(format!("a match has one condition for {}", pair.0));
+                    }
+                    None => own.push(pair.clone()),
+                }
+            }
+        }
+        Ok(Some(both))
+    }
+
+    /// The only rule for these requests.
+    pub(super) fn rule(&self, action: Action) -> Vec<Rule> {
+        vec![Rule { matcher: self.clone(), action }]
+    }
+
+    /// A rule that responds to these requests with `status`.
+    pub(super) fn reject(&self, status: u16) -> Vec<Rule> {
+        self.rule(Action { handler: Handler::status(status), ..Action::default() })
+    }
+}
+
+impl Condition {
+    pub(super) fn path(path: PathSet) -> Self {
+        Self::Request(Matcher::path(path))
+    }
+
+    /// The path, after `change`, matches `regex`.
+    pub(super) fn path_after(change: &PathChange, regex: &str) -> Result<Self, Unsupported> {
+        let (paths, after) = (PathSet::pattern(regex.into())?, change.results()?);
+        match change {
+            PathChange::Unchanged => Ok(Self::path(paths)),
+            _ if !after.overlaps(&paths) => Ok(Self::Constant(false)),
+            _ if after.is_subset(&paths) => Ok(Self::Constant(true)),
+            _ => unsupported("it tests a path that is already rewritten"),
+        }
+    }
+
+    /// Whether no matcher can express the condition, so that it merges the rules of both branches.
+    pub(super) fn compares_branches(&self) -> bool {
+        match self {
+            Self::Constant(_) | Self::Request(_) => false,
+            Self::Client(_) | Self::FileExists => true,
+            Self::Not(inner) => inner.compares_branches(),
+            Self::All(all) => all.iter().any(Self::compares_branches),
+        }
+    }
+
+    /// The request has one of the methods for which `is_matched` holds.
+    pub(super) fn method(is_matched: impl Fn(&str) -> bool) -> Self {
+        // Routes cannot name other methods, such as PROPFIND, so those get the result of a made-up one.
+        let is_negated = is_matched("OTHER");
+        let methods = METHODS.into_iter().filter(|it| is_matched(it) != is_negated);
+        let methods: Vec<String> = methods.map(String::from).collect();
+        let listed = match methods.is_empty() {
+            true => Self::Constant(false),
+            false => Self::Request(Matcher { methods, ..Matcher::all() }),
+        };
+        listed.negated_if(is_negated)
+    }
+
+    /// The header's whole value matches `regex`. A missing header counts as empty.
+    pub(super) fn header(name: &str, regex: String) -> Result<Self, Unsupported> {
+        let matches_empty = PathSet::pattern(regex.clone())?.contains("");
+        let has = |regex| {
+            Self::Request(Matcher {
+                headers: vec![(name.to_ascii_lowercase(), regex)],
+                ..Matcher::all()
+            })
+        };
+        Ok(match regex.as_str() {
+            "" => has(".+".into()).negated_if(true),
+            _ if matches_empty => Self::any(vec![has(regex), has(".+".into()).negated_if(true)]),
+            _ => has(regex),
+        })
+    }
+
+    pub(super) fn query(name: &str, value: &str) -> Result<Self, Unsupported> {
+        if value.is_empty() || value == "*" {
+            return unsupported("a query parameter can only be compared with a value");
+        }
+        Ok(Self::Request(Matcher { query: vec![(name.into(), value.into())], ..Matcher::all() }))
+    }
+
+    pub(super) fn any(all: Vec<Self>) -> Self {
+        Self::All(all.into_iter().map(|one| one.negated_if(true)).collect()).negated_if(true)
+    }
+
+    pub(super) fn negated_if(self, is_negated: bool) -> Self {
+        if is_negated { Self::Not(self.into()) } else { self }
+    }
+
+    fn branch(&self, within: &Matcher, then: Branch<'_>, otherwise: Branch<'_>) -> Rules {
+        match self {
+            Self::Constant(true) => then(within),
+            Self::Constant(false) => otherwise(within),
+            Self::Not(inner) => inner.branch(within, otherwise, then),
+            Self::All(all) => match &all[..] {
+                [] => then(within),
+                [first, rest @ ..] => {
+                    let rest = Self::All(rest.into());
+                    first.branch(
+                        within,
+                        &|narrower| rest.branch(narrower, then, otherwise),
+                        otherwise,
+                    )
+                }
+            },
+            Self::Request(matcher) if within.is_subset(matcher) => then(within),
+            Self::Request(matcher) => match within.and(matcher)? {
+                Some(both) => Ok([then(&both)?, otherwise(within)?].concat()),
+                None => otherwise(within),
+            },
+            Self::Client(networks) => by_client(networks, then(within)?, otherwise(within)?),
+            Self::FileExists => by_file(then(within)?, &otherwise(within)?),
+        }
+    }
+}
+
+/// The rules for a directive with a condition. If that cannot be converted, the directive is left out,
+/// unless it rejects or redirects requests: it may guard something, so that all requests are denied.
+pub(super) fn branch(
+    (report, directive): (&Report, &Directive),
+    condition: Result<Condition, Unsupported>,
+    within: &Matcher,
+    then: &dyn Fn(&Matcher) -> Vec<Rule>,
+    otherwise: &dyn Fn(&Matcher) -> Vec<Rule>,
+) -> Vec<Rule> {
+    let rules =
+        condition.and_then(|it| it.branch(within, &|it| Ok(then(it)), &|it| Ok(otherwise(it))));
+    rules.unwrap_or_else(|reason| {
+        let is_guard = |rule: &&Rule| {
+            let Action { handler, access, .. } = &rule.action;
+            handler.is_rejection()
+                || matches!(handler, Handler::Redirect { .. })
+                || !access.is_empty()
+        };
+        let (with, without) = (then(within), otherwise(within));
+        if with.iter().filter(is_guard).any(|rule| !without.contains(rule)) {
+            report.error(
+                directive,
+                format!("{reason}; all requests that it could apply to are denied"),
+            );
+            return within.reject(403);
+        }
+        report.error(directive, reason);
+        without
+    })
+}
+
+fn by_client(networks: &[String], inside: Vec<Rule>, outside: Vec<Rule>) -> Rules {
+    let rejects = |rules: &[Rule]| rules.iter().all(|rule| rule.action.handler.is_rejection());
+    let (allows, mut rules) = match (rejects(&inside), rejects(&outside)) {
+        _ if inside == outside => return Ok(inside),
+        (true, _) => (false, outside),
+        (_, true) => (true, inside),
+        _ => return unsupported("the client's address can only allow or deny a request"),
+    };
+    let listed = networks.iter().map(|network| (allows, Some(network.clone())));
+    let list: Vec<_> = listed.chain(allows.then_some((false, None))).collect();
+    rules.iter_mut().for_each(|rule| rule.action.access.push(list.clone()));
+    Ok(rules)
+}
+
+fn by_file(mut existing: Vec<Rule>, missing: &[Rule]) -> Rules {
+    if existing.len() != missing.len() {
+        return unsupported("a test for a file cannot be combined with these matches");
+    }
+    for (rule, other) in existing.iter_mut().zip(missing).filter(|(rule, other)| **rule != **other)
+    {
+        if rule.matcher != other.matcher {
+            return unsupported("a test for a file cannot be combined with these matches");
+        }
+        rule.action = or_else(rule.action.clone(), &other.action)?;
+    }
+    Ok(existing)
+}
+
+/// Serves the files of `action`, and lets `missing` handle the requests without a file.
+pub(super) fn or_else(mut action: Action, missing: &Action) -> Result<Action, Unsupported> {
+    let Handler::Files(files) = &mut action.handler else {
+        return unsupported("a test for a file must lead to that file");
+    };
+    match (&missing.handler, &missing.path) {
+        (Handler::Respond { status: 404, .. }, _) => {}
+        (Handler::Files(other), PathChange::Constant(path)) if other.root == files.root => {
+            files.fallback = Some(path.clone());
+        }
+        (Handler::Proxy(backend), path) if *path == action.path => {
+            files.next = Some(backend.clone());
+            action.request_headers.clone_from(&missing.request_headers);
+            (action.max_body_bytes, action.intercepts_errors) =
+                (missing.max_body_bytes, missing.intercepts_errors);
+            action.limits.extend(
+                missing
+                    .limits
+                    .iter()
+                    .filter(|it| !action.limits.contains(it))
+                    .cloned()
+                    .collect::<Vec<_>>(),
+            );
+        }
+        _ => {
+            return unsupported(
+                "a missing file can lead to another file of the root, or to a backend with the same path",
+            );
+        }
+    }
+    let added: Vec<_> =
+        missing.access.iter().filter(|it| !action.access.contains(it)).cloned().collect();
+    action.access.extend(added);
+    Ok(action)
+}

@@ -1,0 +1,52 @@
+//! Finds and reads the files that a configuration includes.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use super::path_set::PathSet;
+
+/// Limits the nesting of blocks and includes, and so ends a file that includes itself.
+pub(super) const MAX_DEPTH: usize = 40;
+/// Limits the directives of a configuration with all its includes.
+pub(super) const MAX_DIRECTIVES: usize = 200_000;
+
+/// The text of a file with LF line ends. Comments are often not UTF-8, so such bytes are replaced.
+pub(super) fn read(path: &Path) -> Result<String, String> {
+    let lossy = |error: String| match fs::metadata(path) {
+        Ok(about) if about.is_file() && about.len() < 16 << 20 => {
+            let bytes = fs::read(path).map_err(|_| error)?;
+            Ok(String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}').into())
+        }
+        _ => Err(error),
+    };
+    Ok(controlplane::read_text(path).or_else(lossy)?.replace("\r\n", "\n"))
+}
+
+pub(super) fn is_pattern(text: &str) -> bool {
+    text.contains(['*', '?', '['])
+}
+
+/// The files that match a shell pattern, in alphabetical order.
+pub(super) fn expand(pattern: &Path) -> Vec<PathBuf> {
+    let mut paths = vec![PathBuf::new()];
+    for component in pattern.components() {
+        let name = component.as_os_str().to_string_lossy();
+        if !is_pattern(&name) {
+            paths.iter_mut().for_each(|path| path.push(component));
+            continue;
+        }
+        let regex =
+            name.replace('.', r"\.").replace('+', r"\+").replace('*', ".*").replace('?', ".");
+        let Ok(names) = PathSet::pattern(regex) else { return Vec::new() };
+        let entries = |dir: &PathBuf| {
+            let entries = fs::read_dir(Path::new(".").join(dir)).into_iter().flatten().flatten();
+            let found = entries.filter_map(|entry| entry.file_name().into_string().ok());
+            let found = found.filter(|name| !name.starts_with('.') && names.contains(name));
+            found.map(|name| dir.join(name)).collect::<Vec<_>>()
+        };
+        paths = paths.iter().flat_map(entries).collect();
+    }
+    paths.retain(|path| path.is_file());
+    paths.sort();
+    paths
+}

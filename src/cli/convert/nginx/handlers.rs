@@ -1,0 +1,286 @@
+//! Converts what a location does with a request in the end: a backend, files, or `try_files`.
+
+use super::locations::{Kind, kind_of};
+use super::scope::Scope;
+use super::{Converter, audit};
+use crate::cli::convert::absolute;
+use crate::cli::convert::conditions::{Condition, METHODS, branch, or_else};
+use crate::cli::convert::model::{Action, Files, Handler, Matcher, PathChange, Piece, Rule};
+use crate::cli::convert::path_set::encode;
+use crate::cli::convert::report::{Directive, Unsupported, unsupported};
+
+impl Converter<'_> {
+    /// The rules for the requests that no `return` or redirect has answered.
+    pub(super) fn handle(
+        &self,
+        scope: &Scope<'_>,
+        within: &Matcher,
+        path: &PathChange,
+    ) -> Vec<Rule> {
+        let all = || scope.levels.iter().flat_map(|level| &level.block);
+        // `auth_basic off` in an inner block ends the check.
+        let applies = |it: &Directive| {
+            it.name == "include"
+                || scope.setting(&it.name).is_some_and(|last| audit::is_guard(last, false))
+        };
+        if all().any(|it| audit::is_guard(it, false) && applies(it)) {
+            return within.reject(403);
+        }
+        let allowed = |scope: &Scope<'_>, access: &Scope<'_>, matcher: &Matcher| match self
+            .access(access)
+        {
+            Some(list) if list.first() != Some(&(false, None)) => {
+                let mut rules = self.content(scope, matcher, path);
+                let list = Some(list).filter(|list| list.iter().any(|(allows, _)| !allows));
+                for Rule { action, .. } in &mut rules {
+                    action.access.extend(list.clone().filter(|list| !action.access.contains(list)));
+                }
+                rules
+            }
+            _ => matcher.reject(403),
+        };
+        let Some(limit) = scope.own(|name| name == "limit_except") else {
+            return allowed(scope, scope, within);
+        };
+        let lists = |method: &str| limit.args.iter().any(|it| it.eq_ignore_ascii_case(method));
+        let condition =
+            Condition::method(|method| lists(method) || method == "HEAD" && lists("GET"));
+        let others = |matcher: &Matcher| match limit
+            .block
+            .iter()
+            .all(|it| matches!(&*it.name, "allow" | "deny"))
+        {
+            true => allowed(scope, &scope.enter(limit), matcher),
+            false => matcher.reject(403),
+        };
+        if limit.args.iter().any(|it| !METHODS.contains(&&*it.to_ascii_uppercase())) {
+            self.report.error(
+                limit,
+                "routes only match the common methods; the others count as not listed",
+            );
+        }
+        branch(
+            (self.report, limit),
+            Ok(condition),
+            within,
+            &|it| allowed(scope, scope, it),
+            &others,
+        )
+    }
+
+    fn content(&self, scope: &Scope<'_>, within: &Matcher, path: &PathChange) -> Vec<Rule> {
+        let own = scope.levels[scope.levels.len() - 1];
+        let (cause, rules) = match (
+            scope.own(|name| name.ends_with("_pass")),
+            scope.own(|name| name == "try_files"),
+        ) {
+            (Some(pass), tries) => {
+                if let Some(tries) = tries {
+                    self.report.error(tries, "the backend gets all requests of this location");
+                }
+                (pass, self.proxy(scope, pass, path).map(|action| within.rule(action)))
+            }
+            // A condition that holds turns `try_files` off.
+            (None, Some(tries)) if own.name != "if" => {
+                (tries, self.try_files(scope, tries, within, path))
+            }
+            (None, _) if scope.own(|name| name == "empty_gif").is_some() => {
+                self.report.note(own, "empty_gif becomes the status 204");
+                (own, Ok(within.reject(204)))
+            }
+            (None, _) => (
+                own,
+                self.files(scope, path)
+                    .map(|action| self.with_missing_page(scope, within, action, path)),
+            ),
+        };
+        self.report.check(cause, rules).unwrap_or_else(|| within.reject(501))
+    }
+
+    /// The directory of `root` or `alias`, and the path below it. `None` without these directives.
+    fn root(
+        &self,
+        scope: &Scope<'_>,
+        path: &PathChange,
+    ) -> Result<Option<(String, PathChange)>, Unsupported> {
+        let Some(directive) = scope.inherited(&["root", "alias"]).pop() else { return Ok(None) };
+        let (root, path) = match directive.name.as_str() {
+            "root" => (scope.constant(directive.first())?, path.clone()),
+            _ => alias(scope, directive, path)?,
+        };
+        if !root.starts_with('/') {
+            self.report
+                .note(directive, "the path is taken as relative to the configuration's directory");
+        }
+        Ok(Some((absolute(self.dir, &root), path)))
+    }
+
+    /// The file that a location serves for a constant path.
+    pub(super) fn file_of(
+        &self,
+        scope: &Scope<'_>,
+        path: &PathChange,
+    ) -> Result<Option<String>, Unsupported> {
+        Ok(match self.root(scope, path)? {
+            Some((root, PathChange::Constant(path))) => {
+                Some(format!("{}{path}", root.trim_end_matches('/')))
+            }
+            _ => None,
+        })
+    }
+
+    fn files(&self, scope: &Scope<'_>, path: &PathChange) -> Result<Action, Unsupported> {
+        let Some((root, path)) = self.root(scope, path)? else {
+            return Ok(self.responding(scope, Handler::status(404)));
+        };
+        let index = scope.inherited(&["index"]).iter().flat_map(|it| it.args.clone()).collect();
+        let files = Files { root, index, ..Files::default() };
+        Ok(Action { path, ..self.responding(scope, Handler::Files(files)) })
+    }
+
+    fn try_files(
+        &self,
+        scope: &Scope<'_>,
+        tries: &Directive,
+        within: &Matcher,
+        path: &PathChange,
+    ) -> Result<Vec<Rule>, Unsupported> {
+        let args = tries.args();
+        let Some((last, candidates)) = args.split_last() else {
+            return unsupported("wrong number of arguments");
+        };
+        let (mut has_own_file, mut constant) = (false, None);
+        for candidate in candidates {
+            match candidate.trim_end_matches('/') {
+                "$uri" | "${uri}" => has_own_file |= constant.is_none(),
+                "$uri/index.html" | "$uri/index.htm" => has_own_file |= constant.is_none(),
+                // The idiom for going to a named location, and pages for maintenance.
+                name if !name.contains('$') && (last.starts_with('@') || name == "/dev/null") => {
+                    if !["null", "exist", "dummy"].iter().any(|it| name.contains(it))
+                        && name.contains('.')
+                    {
+                        self.report.error(tries, format!("{name} is not tried"));
+                    }
+                }
+                name if !name.contains('$') => {
+                    constant = constant.or(Some(format!("/{}", name.trim_start_matches('/'))))
+                }
+                name => self.report.error(tries, format!("{name} is not tried")),
+            }
+        }
+        let missing = match (constant, last.strip_prefix('=')) {
+            (Some(file), _) => within.rule(self.files(scope, &PathChange::Constant(file))?),
+            (None, Some(status)) => {
+                let status = status.parse().ok().filter(|it| (200..600).contains(it));
+                let status = status.ok_or_else(|| Unsupported(format!("{last} is no status")))?;
+                if status == 404 && has_own_file {
+                    return Ok(self.with_missing_page(
+                        scope,
+                        within,
+                        self.files(scope, path)?,
+                        path,
+                    ));
+                }
+                within.rule(self.responding(scope, Handler::status(status)))
+            }
+            (None, None) => self.fallback(scope, tries, last, within, path)?,
+        };
+        if !has_own_file {
+            return Ok(missing);
+        }
+        let files = self.files(scope, path)?;
+        Ok(self.files_before(tries, &files, missing))
+    }
+
+    /// The rules of the named location or the path `target`.
+    fn fallback(
+        &self,
+        scope: &Scope<'_>,
+        cause: &Directive,
+        target: &str,
+        within: &Matcher,
+        path: &PathChange,
+    ) -> Result<Vec<Rule>, Unsupported> {
+        if target.starts_with('@') {
+            return Ok(self.redirect_internally(
+                cause,
+                Self::named_location(scope, target),
+                within,
+                path,
+            ));
+        }
+        let change = path.then(PathChange::to(scope.captures.as_deref(), &scope.text(target)?)?)?;
+        let location = self.location_after(scope, &change)?;
+        // The file is expected to exist, so the location's own `try_files` has no effect.
+        match location.own(|name| name.ends_with("_pass") || name == "return") {
+            None => Ok(within.rule(self.files(&location, &change)?)),
+            Some(_) => Ok(self.redirect_internally(cause, Ok(location), within, &change)),
+        }
+    }
+
+    fn files_before(&self, cause: &Directive, files: &Action, mut missing: Vec<Rule>) -> Vec<Rule> {
+        if !matches!(files.handler, Handler::Files(_)) {
+            return missing; // without a root, no file exists
+        }
+        for rule in &mut missing {
+            rule.action = self
+                .report
+                .check(cause, or_else(files.clone(), &rule.action))
+                .unwrap_or_else(|| files.clone());
+        }
+        missing
+    }
+
+    /// Applies an `error_page 404` that replaces the status, as sites with one page have it.
+    fn with_missing_page(
+        &self,
+        scope: &Scope<'_>,
+        within: &Matcher,
+        files: Action,
+        path: &PathChange,
+    ) -> Vec<Rule> {
+        let pages = scope.inherited(&["error_page"]);
+        let page = pages.iter().find_map(|it| match it.args()[..] {
+            ["404", "=" | "=200", target] => Some((*it, target)),
+            _ => None,
+        });
+        let rules = page.and_then(|(page, target)| {
+            let missing =
+                self.report.check(page, self.fallback(scope, page, target, within, path))?;
+            Some(self.files_before(page, &files, missing))
+        });
+        rules.unwrap_or_else(|| within.rule(files))
+    }
+}
+
+/// The root and the path of the files of a location with `alias`.
+fn alias(
+    scope: &Scope<'_>,
+    alias: &Directive,
+    path: &PathChange,
+) -> Result<(String, PathChange), Unsupported> {
+    let owner = scope
+        .levels
+        .iter()
+        .rev()
+        .find(|level| level.block.iter().any(|it| std::ptr::eq(it, alias)));
+    let (kind, prefix) = owner.map_or((Kind::Named, ""), |owner| kind_of(owner));
+    let target = scope.text(alias.first())?;
+    let Some(Piece::Literal(start)) = target.0.first() else {
+        return unsupported("it must begin with a directory");
+    };
+    let is_file = !start.ends_with('/')
+        && start.rsplit('/').next().is_some_and(|name| name.contains('.'))
+        && prefix.contains('.');
+    if matches!(kind, Kind::Prefix | Kind::PrefixBeforeRegex) && !is_file {
+        let strip =
+            PathChange::Prefix { from: encode(prefix.trim_end_matches('/')), to: String::new() };
+        return Ok((scope.constant(alias.first())?, path.then(strip)?));
+    }
+    let (root, name) = start.rsplit_once('/').unwrap_or((".", start));
+    let below = [Piece::Literal(format!("/{name}"))]
+        .into_iter()
+        .chain(target.0[1..].iter().cloned())
+        .collect();
+    Ok((format!("{root}/"), path.then(PathChange::to(scope.captures.as_deref(), &below)?)?))
+}

@@ -1,0 +1,240 @@
+//! Converts an nginx configuration: its servers, with their ports, names and certificates.
+
+mod audit;
+mod backends;
+mod handlers;
+mod locations;
+mod parse;
+mod scope;
+mod script;
+mod settings;
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, HashMap};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::path::Path;
+
+use super::model::{Conversion, Matcher, Site};
+use super::report::{Directive, Line, Report, SyntaxError, Unsupported, unsupported};
+use super::{absolute, is_hostname, restrict_to_address};
+use scope::Scope;
+
+/// The state of one conversion.
+struct Converter<'a> {
+    report: &'a Report,
+    /// The directory that relative paths refer to.
+    dir: &'a Path,
+    output: RefCell<Conversion>,
+    /// The steps that the current site has taken, which conditions multiply.
+    steps: Cell<usize>,
+}
+
+/// A `listen` directive of a server.
+#[derive(Clone, Copy)]
+struct Listen<'a> {
+    server: &'a Directive,
+    address: IpAddr,
+    is_tls: bool,
+    is_default: bool,
+}
+
+pub(super) fn convert(path: &Path, text: &str, report: &Report) -> Result<Conversion, SyntaxError> {
+    let http = http_block(Line { file: path.into(), number: 1 }, parse::parse(path, text)?);
+    audit::audit(&http, report);
+    let dir = path.parent().unwrap_or(Path::new(""));
+    let converter = Converter { report, dir, output: RefCell::default(), steps: Cell::new(0) };
+    let ports = converter.ports(&http);
+    let addresses: Vec<IpAddr> = ports.values().flatten().map(|it| it.address).collect();
+    converter.output.borrow_mut().bind = super::common_address(&addresses);
+    for (port, listens) in &ports {
+        converter.convert_port(&http, *port, listens);
+    }
+    Ok(converter.output.into_inner())
+}
+
+/// The `http` block of a whole configuration, or one around the servers or locations of a fragment.
+fn http_block(line: Line, all: Vec<Directive>) -> Directive {
+    let wrap = |name: &str, block| Directive {
+        line: line.clone(),
+        name: name.into(),
+        args: Vec::new(),
+        block,
+    };
+    let all: Vec<_> = all
+        .into_iter()
+        .flat_map(|it| if it.name == "http" { it.block } else { vec![it] })
+        .collect();
+    let has = |name: &str| all.iter().any(|it| it.name == name);
+    if has("server") || !has("location") {
+        return wrap("http", all);
+    }
+    let is_outer =
+        |it: &Directive| matches!(&*it.name, "upstream" | "map" | "geo" | "limit_req_zone");
+    let (mut outer, inner): (Vec<_>, Vec<_>) = all.into_iter().partition(is_outer);
+    outer.push(wrap("server", inner));
+    wrap("http", outer)
+}
+
+fn listen_address(text: &str) -> Result<(IpAddr, u16), Unsupported> {
+    let (host, port) = match text.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')) {
+        Some(both) => both,
+        None if text.parse::<u32>().is_ok() => ("*", text),
+        None => (text, "80"),
+    };
+    let address = match host.trim_matches(['[', ']']) {
+        "*" => Some(Ipv4Addr::UNSPECIFIED.into()),
+        "localhost" => Some(Ipv4Addr::LOCALHOST.into()),
+        other => other.parse().ok(),
+    };
+    let port = port.parse().ok().filter(|port| *port > 0);
+    address
+        .zip(port)
+        .ok_or_else(|| Unsupported(format!("expected an IP address and a port, not {text}")))
+}
+
+impl Converter<'_> {
+    fn ports<'a>(&self, http: &'a Directive) -> BTreeMap<u16, Vec<Listen<'a>>> {
+        let mut ports: BTreeMap<u16, Vec<Listen<'a>>> = BTreeMap::new();
+        for server in http.children("server") {
+            let is_tls = server.children("ssl").any(|it| it.first() == "on");
+            let plain =
+                Listen { server, address: Ipv4Addr::UNSPECIFIED.into(), is_tls, is_default: false };
+            if server.children("listen").next().is_none() {
+                ports.entry(80).or_default().push(plain);
+            }
+            for listen in server.children("listen") {
+                let has = |option: &str| listen.args().contains(&option);
+                if has("quic") || has("http3") {
+                    self.report.note(listen, "left out; clients fall back from HTTP/3");
+                    continue;
+                }
+                if has("proxy_protocol") {
+                    self.report.note(
+                        listen,
+                        "only the networks of --trusted-proxy send a PROXY header, on all ports",
+                    );
+                    self.output.borrow_mut().flags.insert(("--proxy-protocol", String::new()));
+                }
+                if let Some((address, port)) =
+                    self.report.check(listen, listen_address(listen.first()))
+                {
+                    let (is_tls, is_default) =
+                        (is_tls || has("ssl"), has("default_server") || has("default"));
+                    ports.entry(port).or_default().push(Listen {
+                        server,
+                        address,
+                        is_tls,
+                        is_default,
+                    });
+                }
+            }
+        }
+        ports
+    }
+
+    fn convert_port(&self, http: &Directive, port: u16, listens: &[Listen<'_>]) {
+        let is_tls = listens.iter().any(|it| it.is_tls);
+        let is_public = |it: &&Listen<'_>| it.address.is_unspecified();
+        let default = listens
+            .iter()
+            .find(|it| it.is_default)
+            .or(listens.iter().find(is_public))
+            .unwrap_or(&listens[0])
+            .server;
+        let mut hosts: Vec<(Option<String>, &Directive)> = Vec::new();
+        for Listen { server, .. } in listens {
+            for name in self.names(server, std::ptr::eq(*server, default)) {
+                // As in nginx, the first server with a name gets it.
+                if hosts.iter().all(|(host, _)| host.as_ref() != Some(&name)) {
+                    hosts.push((Some(name), server));
+                }
+            }
+        }
+        hosts.push((None, default));
+        for (host, server) in &hosts {
+            let host = host.as_deref();
+            let scope = Scope {
+                levels: vec![http, server],
+                port,
+                is_tls,
+                host,
+                variables: HashMap::new(),
+                captures: None,
+                redirects: 0,
+            };
+            let certificate = is_tls.then(|| {
+                self.certificate(&scope).or_else(|_| {
+                    self.certificate(&Scope { levels: vec![http, default], ..scope.clone() })
+                })
+            });
+            let Some(certificate) = self.report.check(server, certificate.transpose()) else {
+                continue;
+            };
+            self.steps.set(0);
+            let mut rules = self.server_rules(&scope);
+            if self.steps.get() > script::MAX_STEPS {
+                self.report.error(
+                    server,
+                    "its conditions have too many combinations; all its requests are denied",
+                );
+                rules = Matcher::all().reject(403);
+            }
+            let own: Vec<_> = listens
+                .iter()
+                .filter(|it| std::ptr::eq(it.server, *server))
+                .map(|it| it.address)
+                .collect();
+            let output = &mut *self.output.borrow_mut();
+            self.report.check(
+                server,
+                restrict_to_address(
+                    &mut rules,
+                    &own,
+                    output.bind.unwrap_or(Ipv6Addr::UNSPECIFIED.into()),
+                ),
+            );
+            output.sites.push(Site {
+                port,
+                certificate,
+                host: host.map(String::from),
+                is_automatic: false,
+                rules,
+            });
+        }
+    }
+
+    /// The names of a server that a route can have. The default server gets the others anyway.
+    fn names(&self, server: &Directive, is_default: bool) -> Vec<String> {
+        let mut names = Vec::new();
+        for directive in server.children("server_name") {
+            for name in directive.args.iter().map(|name| name.to_ascii_lowercase()) {
+                match name.strip_prefix('.') {
+                    Some(domain) if is_hostname(domain) => {
+                        names.extend([domain.into(), format!("*{name}")])
+                    }
+                    _ if is_hostname(&name) => names.push(name),
+                    _ if is_default || matches!(&*name, "_" | "") => {}
+                    _ => self.report.error(
+                        directive,
+                        format!("{name} is no DNS name, with or without *. in front"),
+                    ),
+                }
+            }
+        }
+        names
+    }
+
+    fn certificate(&self, scope: &Scope<'_>) -> Result<(String, String), Unsupported> {
+        let [certificates, keys] =
+            ["ssl_certificate", "ssl_certificate_key"].map(|name| scope.inherited(&[name]));
+        let ([certificate, others @ ..], [key, ..]) = (&certificates[..], &keys[..]) else {
+            return unsupported(format!(
+                "port {} has TLS, but ssl_certificate or its key is missing; --acme gets certificates",
+                scope.port
+            ));
+        };
+        others.iter().for_each(|it| self.report.note(it, "only the first certificate is used"));
+        let path = |it: &Directive| Ok(absolute(self.dir, &scope.constant(it.first())?));
+        Ok((path(certificate)?, path(key)?))
+    }
+}

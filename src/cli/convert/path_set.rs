@@ -1,0 +1,194 @@
+//! Sets of request paths, as regular expressions that can be compared exactly.
+
+use std::cell::RefCell;
+use std::collections::{HashMap, HashSet};
+use std::fmt::Write as _;
+use std::rc::Rc;
+
+use regex_automata::Anchored;
+use regex_automata::dfa::{Automaton, StartKind, dense};
+use regex_automata::util::{start, syntax};
+
+use super::report::{Unsupported, unsupported};
+
+type Dfa = dense::DFA<Vec<u32>>;
+
+/// The limit of a regular expression in a route, less some room for padding.
+const MAX_PATTERN_BYTES: usize = 900;
+
+/// The paths that a regular expression matches completely.
+#[derive(Clone, Debug)]
+pub(super) struct PathSet {
+    pub(super) regex: String,
+    pub(super) shape: Shape,
+    dfa: Rc<Dfa>,
+}
+
+/// The simple forms of a [`PathSet`], which routes can express without a regular expression.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Shape {
+    Exact(String),
+    /// All paths that begin with these bytes, even in the middle of a segment.
+    Prefix(String),
+    Other,
+}
+
+impl PartialEq for PathSet {
+    fn eq(&self, other: &Self) -> bool {
+        self.regex == other.regex
+    }
+}
+
+impl PathSet {
+    pub(super) fn all() -> Self {
+        Self::prefix("/").expect("a valid expression")
+    }
+
+    pub(super) fn exact(path: &str) -> Result<Self, Unsupported> {
+        Ok(Self { shape: Shape::Exact(encode(path)), ..Self::pattern(escape(&encode(path)))? })
+    }
+
+    pub(super) fn prefix(path: &str) -> Result<Self, Unsupported> {
+        Ok(Self {
+            shape: Shape::Prefix(encode(path)),
+            ..Self::pattern(escape(&encode(path)) + ".*")?
+        })
+    }
+
+    /// The paths that `regex` matches from their first byte to their last.
+    pub(super) fn pattern(regex: String) -> Result<Self, Unsupported> {
+        thread_local!(static COMPILED: RefCell<HashMap<String, Rc<Dfa>>> = RefCell::default());
+        let dfa = match COMPILED.with_borrow(|compiled| compiled.get(&regex).cloned()) {
+            Some(known) => known,
+            None => Rc::new(compile(&regex)?),
+        };
+        COMPILED.with_borrow_mut(|compiled| compiled.insert(regex.clone(), dfa.clone()));
+        Ok(Self { regex, shape: Shape::Other, dfa })
+    }
+
+    pub(super) fn contains(&self, path: &str) -> bool {
+        let state =
+            path.bytes().fold(start_of(&self.dfa), |state, byte| self.dfa.next_state(state, byte));
+        self.dfa.is_match_state(self.dfa.next_eoi_state(state))
+    }
+
+    pub(super) fn overlaps(&self, other: &Self) -> bool {
+        self.has_path(other, true)
+    }
+
+    pub(super) fn is_subset(&self, other: &Self) -> bool {
+        !self.has_path(other, false)
+    }
+
+    /// Whether one of our paths is in `other` (or, without `is_in_other`, is not): a search of the
+    /// product automaton.
+    fn has_path(&self, other: &Self, is_in_other: bool) -> bool {
+        let (a, b) = (&*self.dfa, &*other.dfa);
+        let first = (a.next_state(start_of(a), b'/'), b.next_state(start_of(b), b'/'));
+        let (mut open, mut seen) = (vec![first], HashSet::from([first]));
+        while let Some((x, y)) = open.pop() {
+            if a.is_match_state(a.next_eoi_state(x))
+                && b.is_match_state(b.next_eoi_state(y)) == is_in_other
+            {
+                return true;
+            }
+            let next = (b'!'..=b'~').map(|byte| (a.next_state(x, byte), b.next_state(y, byte)));
+            let alive =
+                next.filter(|(x, y)| !(a.is_dead_state(*x) || is_in_other && b.is_dead_state(*y)));
+            open.extend(alive.filter(|pair| seen.insert(*pair)));
+        }
+        false
+    }
+
+    /// The common paths; `None` if there are none.
+    pub(super) fn intersection(&self, other: &Self) -> Result<Option<Self>, Unsupported> {
+        if !self.overlaps(other) {
+            return Ok(None);
+        }
+        for (a, b) in [(other, self), (self, other)] {
+            if a.is_subset(b) {
+                return Ok(Some(a.clone()));
+            }
+        }
+        // A prefix and an ending, such as /assets/ and .css.
+        for (a, b) in [(self, other), (other, self)] {
+            let prefix = a.regex.strip_suffix(".*").or_else(|| a.regex.strip_suffix(".*)"));
+            let Some(prefix) = prefix else { continue };
+            let close = if a.regex.ends_with(')') { ")" } else { "" };
+            // The ending may begin with the last slash of the prefix.
+            let shorter = prefix.strip_suffix('/').map(|it| format!("{it}(?:/.*)?{close}"));
+            let rest = b.regex.strip_prefix(".*?").filter(|rest| rest.starts_with('/'));
+            let joined = match shorter.zip(rest) {
+                Some((shorter, rest)) => format!("{shorter}{rest}"),
+                None => format!("{prefix}{close}(?:{})", b.regex),
+            };
+            if let Ok(both) = Self::pattern(joined)
+                && both.overlaps(a)
+                && both.is_subset(a)
+                && both.is_subset(b)
+            {
+                return Ok(Some(both));
+            }
+        }
+        unsupported(format!(
+            "no single match has the paths of both {} and {}",
+            self.regex, other.regex
+        ))
+    }
+}
+
+fn start_of(dfa: &Dfa) -> regex_automata::util::primitives::StateID {
+    dfa.start_state(&start::Config::new().anchored(Anchored::Yes)).expect("it has anchored starts")
+}
+
+fn compile(regex: &str) -> Result<Dfa, Unsupported> {
+    if regex.len() > MAX_PATTERN_BYTES {
+        return unsupported(format!(
+            "a regular expression has more than {MAX_PATTERN_BYTES} bytes"
+        ));
+    }
+    routing::route::check_pattern(regex)
+        .or_else(|error| unsupported(format!("{regex} is {error}")))?;
+    let built = dense::Builder::new()
+        .configure(dense::Config::new().start_kind(StartKind::Anchored))
+        .syntax(syntax::Config::new().unicode(false).utf8(false))
+        .build(&format!(r"(?:{regex})\z"));
+    built.or_else(|_| unsupported(format!("the syntax of {regex} is not supported")))
+}
+
+/// A path as requests have it. Both servers match the decoded path, and routes the encoded one.
+pub(super) fn encode(path: &str) -> String {
+    let mut encoded = String::new();
+    for byte in path.bytes() {
+        match byte.is_ascii_graphic() && !b"\"#<>?\\^`{|}".contains(&byte) {
+            true => encoded.push(byte.into()),
+            false => drop(write!(encoded, "%{byte:02X}")),
+        }
+    }
+    encoded
+}
+
+/// A regular expression that matches only `text`.
+pub(super) fn escape(text: &str) -> String {
+    let escaped = text
+        .chars()
+        .flat_map(|c| r"\.+*?()|[]{}^$".contains(c).then_some('\\').into_iter().chain([c]));
+    escaped.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sets_are_compared_and_intersected() {
+        let set = |regex: &str| PathSet::pattern(regex.into()).unwrap();
+        let common = |a, b| set(a).intersection(&set(b)).map(|it| it.map(|it| it.regex));
+        assert_eq!(common("/a/.*", "/b/.*"), Ok(None));
+        assert_eq!(common("/a.*", "/a/[0-9]+"), Ok(Some("/a/[0-9]+".into())));
+        assert_eq!(common("/a/.*", r".*?\.css"), Ok(Some(r"/a/(?:.*?\.css)".into())));
+        assert_eq!(common("/a/.*", r".*?/\..*"), Ok(Some(r"/a(?:/.*)?/\..*".into())));
+        assert!(common("/[ab]/x", "/[bc]/.").is_err());
+        assert!(PathSet::exact("/a b.c").unwrap().contains("/a%20b.c"));
+    }
+}

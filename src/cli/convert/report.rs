@@ -1,0 +1,89 @@
+//! Collects what a conversion could not carry over, each with its file and line.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::fmt;
+use std::path::Path;
+use std::rc::Rc;
+
+/// A line of a source file.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Line {
+    pub(super) file: Rc<Path>,
+    pub(super) number: usize,
+}
+
+impl fmt::Display for Line {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", self.file.display(), self.number)
+    }
+}
+
+/// Why a directive cannot be converted.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub(super) struct Unsupported(pub(super) String);
+
+/// Shorthand for a failed conversion.
+pub(super) fn unsupported<T>(reason: impl Into<String>) -> Result<T, Unsupported> {
+    Err(Unsupported(reason.into()))
+}
+
+/// A source file that its own server would not load.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}: {1}")]
+pub(super) struct SyntaxError(pub(super) Line, pub(super) String);
+
+/// A directive with its arguments and its block, in either syntax.
+#[derive(Clone, Debug)]
+pub(super) struct Directive {
+    pub(super) line: Line,
+    pub(super) name: String,
+    pub(super) args: Vec<String>,
+    pub(super) block: Vec<Directive>,
+}
+
+impl Directive {
+    pub(super) fn args(&self) -> Vec<&str> {
+        self.args.iter().map(String::as_str).collect()
+    }
+
+    /// The first argument, or an empty string.
+    pub(super) fn first(&self) -> &str {
+        self.args.first().map_or("", String::as_str)
+    }
+
+    /// The directives of the block that have this name.
+    pub(super) fn children<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a Self> {
+        self.block.iter().filter(move |child| child.name == name)
+    }
+}
+
+/// The messages of one conversion. A directive that is visited twice is reported once.
+#[derive(Debug, Default)]
+pub(super) struct Report {
+    /// Directives that change behaviour and are not converted.
+    pub(super) errors: RefCell<BTreeSet<(Line, String)>>,
+    /// Tuning directives, and small differences.
+    pub(super) notes: RefCell<BTreeSet<(Line, String)>>,
+}
+
+impl Report {
+    pub(super) fn error(&self, at: &Directive, reason: impl fmt::Display) {
+        let text = format!("{}: not converted: {reason}", at.name.escape_debug());
+        self.errors.borrow_mut().insert((at.line.clone(), text));
+    }
+
+    pub(super) fn note(&self, at: &Directive, text: impl fmt::Display) {
+        self.notes.borrow_mut().insert((at.line.clone(), format!("note: {}: {text}", at.name)));
+    }
+
+    pub(super) fn tuning(&self, at: &Directive) {
+        self.note(at, "left out, since it only tunes the server");
+    }
+
+    /// Reports the error of a result.
+    pub(super) fn check<T>(&self, at: &Directive, result: Result<T, Unsupported>) -> Option<T> {
+        result.map_err(|reason| self.error(at, reason)).ok()
+    }
+}

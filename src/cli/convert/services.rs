@@ -1,0 +1,106 @@
+//! Writes the backends of rules: a URL where that is enough, or else a Service with its endpoints.
+
+use std::fmt::Write as _;
+use std::net::IpAddr;
+
+use super::filters::{list, map, quoted};
+use super::model::Backend;
+use super::report::{Directive, Report};
+
+/// The backends that have a Service, which is named by its position.
+#[derive(Default)]
+pub(super) struct Services(Vec<Backend>);
+
+/// The host and port of a plain HTTP server.
+fn endpoint(url: &str) -> Option<(&str, &str)> {
+    let authority = url.strip_prefix("http://")?.trim_end_matches('/');
+    let (host, port) = authority
+        .rsplit_once(':')
+        .filter(|(_, port)| !port.ends_with(']'))
+        .unwrap_or((authority, "80"));
+    Some((host.trim_matches(['[', ']']), port))
+}
+
+impl Backend {
+    /// Whether the servers can be the endpoints of one Service, which cannot have weights.
+    fn is_uniform(&self) -> bool {
+        self.servers
+            .iter()
+            .all(|(url, weight)| endpoint(url).is_some() && *weight == self.servers[0].1)
+    }
+
+    /// Reports what several servers lose if they cannot form a Service.
+    pub(super) fn report_losses(&self, report: &Report, directive: &Directive) {
+        match self.hash_key.as_ref().or(self.health_path.as_ref()) {
+            _ if self.servers.len() < 2 || self.is_uniform() => {}
+            Some(_) => report.error(
+                directive,
+                "hashing and health checks need plain HTTP servers of equal weight",
+            ),
+            None => report.note(
+                directive,
+                "these servers share the requests, but do not replace one that fails",
+            ),
+        }
+    }
+}
+
+impl Services {
+    /// The `backendRefs` for a backend. Only the endpoints of a Service replace one that fails.
+    pub(super) fn references(&mut self, backend: &Backend) -> String {
+        if backend.servers.len() == 1 || !backend.is_uniform() {
+            let reference = |(url, weight): &(String, u32)| {
+                map([
+                    ("url", Some(quoted(url))),
+                    ("weight", (*weight != 1).then(|| weight.to_string())),
+                ])
+            };
+            return list(backend.servers.iter().map(reference));
+        }
+        let known = self.0.iter().position(|it| it == backend).unwrap_or_else(|| {
+            self.0.push(backend.clone());
+            self.0.len() - 1
+        });
+        format!("[{{name: upstream-{}, port: 80}}]", known + 1)
+    }
+
+    pub(super) fn write(&self, out: &mut String) {
+        for (backend, name) in self.0.iter().zip((1..).map(|n| format!("upstream-{n}"))) {
+            let balance =
+                if backend.hash_key.is_some() { "consistent-hash" } else { "round-robin" };
+            let _ = write!(
+                out,
+                "---\napiVersion: v1\nkind: Service\nmetadata: {{name: {name}, annotations: \
+                 {{corelane.dev/balance: {balance}}}}}\nspec: {{ports: [{{port: 80}}]}}\n"
+            );
+            for ((host, port), n) in
+                backend.servers.iter().filter_map(|(url, _)| endpoint(url)).zip(1..)
+            {
+                let family = host
+                    .parse()
+                    .map_or("FQDN", |ip: IpAddr| if ip.is_ipv4() { "IPv4" } else { "IPv6" });
+                let _ = write!(
+                    out,
+                    "---\napiVersion: discovery.k8s.io/v1\nkind: EndpointSlice\nmetadata: {{name: {name}-{n}, \
+                     labels: {{kubernetes.io/service-name: {name}}}}}\naddressType: {family}\n\
+                     endpoints: [{{addresses: [{}]}}]\nports: [{{port: {port}}}]\n",
+                    quoted(&host.to_ascii_lowercase())
+                );
+            }
+            if backend.hash_key.is_some() || backend.health_path.is_some() {
+                let spec = map([
+                    ("targetRefs", Some(format!("[{{name: {name}}}]"))),
+                    ("hashKey", backend.hash_key.as_deref().map(quoted)),
+                    (
+                        "healthCheck",
+                        backend.health_path.as_deref().map(|it| map([("path", Some(quoted(it)))])),
+                    ),
+                ]);
+                let _ = write!(
+                    out,
+                    "---\napiVersion: corelane.dev/v1\nkind: TrafficPolicy\nmetadata: {{name: {name}}}\nspec: {spec}\n"
+                );
+            }
+        }
+    }
+}

@@ -1,0 +1,181 @@
+//! `corelane convert`: the real nginx or Caddy and a node with the converted configuration get the
+//! same requests. The configurations in `tests/convert` list those in comments.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::process::{Command, Output};
+use std::{fs, io};
+
+use support::daemon::Daemon;
+use support::http_client::HttpClient;
+use support::http_node::{Folder, configured};
+use support::http_server::{Line, ScriptRequest, Upstream};
+use support::node::binary;
+use support::peer::free_address;
+use support::{Node, Options, tools};
+
+use super::tls::LIMIT;
+
+const COMPARED_HEADERS: [&str; 7] = [
+    "location",
+    "cache-control",
+    "content-encoding",
+    "x-frame-options",
+    "x-test-allow",
+    "x-test-backend",
+    "x-test-channel",
+];
+
+const NGINX_MAIN: &str = "daemon off; master_process off; pid nginx.pid; error_log stderr; events {}
+http {
+    types { text/html html; text/css css; text/plain txt; }
+    access_log off;
+    client_body_temp_path tmp; proxy_temp_path tmp; fastcgi_temp_path tmp; uwsgi_temp_path tmp; scgi_temp_path tmp;
+    include site*.conf;
+}";
+const CADDY_MAIN: &str =
+    "{\n\tadmin off\n\tauto_https off\n\tdefault_bind 127.0.0.1\n}\nimport site.caddy\n";
+
+/// Responds with the parts of the request that the configurations change.
+fn echo(line: &mut Line, request: &ScriptRequest) -> io::Result<bool> {
+    while line.piece()?.is_some() {}
+    let headers =
+        ["host", "x-test-client", "x-test-scheme", "x-test-secret"].map(|name| request.field(name));
+    let body = format!("{} {} {headers:?}", request.method, request.target);
+    line.head(&format!("X-Test-Backend: yes\r\nContent-Length: {}\r\n", body.len()))?;
+    line.write(body).map(|()| true)
+}
+
+/// The parts of a response that must be the same. Each server has its own default error pages.
+fn observe(server: SocketAddr, request: &str) -> String {
+    let words: Vec<_> = request.splitn(4, ' ').collect();
+    let (host, method, target, header) =
+        (words[0], words[1], words[2], words.get(3).unwrap_or(&"Accept: */*"));
+    let mut client = HttpClient::connect(server);
+    client.send(format!(
+        "{method} {target} HTTP/1.1\r\nHost: {host}\r\nContent-Length: 0\r\n{header}\r\n\r\n"
+    ));
+    let response = client.try_answer(method == "HEAD").expect("a response");
+    let headers = COMPARED_HEADERS.iter().filter_map(|name| Some((name, response.field(name)?)));
+    let text = String::from_utf8_lossy(&response.body);
+    let is_compared = response.status < 300 && response.field("content-encoding").is_none()
+        || text.starts_with("error.html");
+    let body = if is_compared { &*text } else { "" };
+    format!("{} {:?} {body:.200}", response.status, headers.collect::<Vec<_>>())
+}
+
+fn convert(server: &str, file: &Path) -> Output {
+    tools::run(Command::new(binary()).args(["convert", server]).arg(file), LIMIT)
+}
+
+fn start_converted(dir: &Folder, converted: &Output) -> Node {
+    let file = dir.write("converted.yaml", &String::from_utf8_lossy(&converted.stdout));
+    Node::start_with(configured(Options::default(), &file))
+}
+
+fn compare(server: &str, name: &str) {
+    let (dir, address) = (Folder::new(), free_address());
+    let upstream = Upstream::with(([127, 0, 0, 1], 0).into(), echo);
+    for file in
+        ["index.html", "error.html", "notes.txt", ".env", "docs/index.html", "assets/app.css"]
+    {
+        let path = dir.path("root").join(file);
+        fs::create_dir_all(path.parent().expect("a parent")).expect("a directory");
+        fs::write(path, format!("{file} ").repeat(100)).expect("write");
+    }
+    let source = fs::read_to_string(support::root().join("tests/convert").join(name))
+        .expect("the configuration");
+    let site = source
+        .replace("PORT", &address.port().to_string())
+        .replace("BACKEND", &upstream.addr.port().to_string());
+    let site = site.replace("ROOT", &dir.path("root").display().to_string());
+    let mut command = Command::new(server);
+    let (main, site_name) = if server == "nginx" {
+        command.args(["-e", "stderr", "-c", "main", "-p"]).arg(&dir.0);
+        (NGINX_MAIN, "site.conf")
+    } else {
+        command.args(["run", "--adapter", "caddyfile", "--config", "main"]).current_dir(&dir.0);
+        command.envs(["HOME", "XDG_CONFIG_HOME", "XDG_DATA_HOME"].map(|name| (name, &dir.0)));
+        (CADDY_MAIN, "site.caddy")
+    };
+    let (main, _) = (dir.write("main", main), dir.write(site_name, &site));
+    let requests: Vec<_> =
+        site.lines().filter_map(|line| line.trim().strip_prefix("# > ")).collect();
+    let original = Daemon::start(&mut command, dir.path("log"), &[address]);
+    let expected: Vec<_> = requests.iter().map(|request| observe(address, request)).collect();
+    drop(original);
+
+    let converted = convert(server, &main);
+    assert!(converted.status.success(), "{}", String::from_utf8_lossy(&converted.stderr));
+    let _node = start_converted(&dir, &converted);
+    let results = requests
+        .iter()
+        .zip(expected)
+        .map(|(request, expected)| (request, expected, observe(address, request)));
+    let differences: Vec<_> = results.filter(|(_, expected, got)| expected != got).collect();
+    assert!(
+        requests.len() > 10 && differences.is_empty(),
+        "{differences:#?}\n{}",
+        String::from_utf8_lossy(&converted.stdout)
+    );
+
+    dir.write(site_name, &format!("\u{feff}{}", site.replace("    ", "\t").replace('\n', "\r\n")));
+    assert_eq!(convert(server, &main).stdout, converted.stdout, "with BOM, CRLF and tabs");
+}
+
+#[test]
+fn nginx_application() {
+    compare("nginx", "application.conf");
+}
+
+#[test]
+fn nginx_rewrites() {
+    compare("nginx", "rewrites.conf");
+}
+
+#[test]
+fn caddy_application() {
+    compare("caddy", "application.caddy");
+}
+
+#[test]
+fn caddy_rewrites() {
+    compare("caddy", "rewrites.caddy");
+}
+
+#[test]
+fn unconverted_access_rules_deny_and_fail_the_command() {
+    let nginx = "server { listen 127.0.0.1:PORT; location / { return 200; }\nlocation /private { auth_request /check; root /srv; } }";
+    let caddy = "http://:PORT {\n\tforward_auth /private* 127.0.0.1:9\n\trespond 200\n}";
+    for (server, text) in [("nginx", nginx), ("caddy", caddy)] {
+        let (dir, address) = (Folder::new(), free_address());
+        let converted =
+            convert(server, &dir.write("site", &text.replace("PORT", &address.port().to_string())));
+        let errors = String::from_utf8_lossy(&converted.stderr);
+        assert!(converted.status.code() == Some(1) && errors.contains("site:2: "), "{errors}");
+        let _node = start_converted(&dir, &converted);
+        assert_eq!(
+            ["/", "/private/a"].map(|path| HttpClient::connect(address).get(path).status),
+            [200, 403]
+        );
+    }
+}
+
+#[test]
+fn invalid_files_give_an_error_and_no_documents() {
+    let dir = Folder::new();
+    for server in ["nginx", "caddy"] {
+        for (text, expected) in
+            [("", "no site"), ("a.test {\n", "site:"), ("a \"b {\n}\n", "site:1")]
+        {
+            let converted = convert(server, &dir.write("site", text));
+            let errors = String::from_utf8_lossy(&converted.stderr);
+            assert!(
+                converted.status.code() == Some(1)
+                    && converted.stdout.is_empty()
+                    && errors.contains(expected),
+                "{errors}"
+            );
+        }
+    }
+}
