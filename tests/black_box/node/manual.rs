@@ -195,6 +195,7 @@ fn two_sites_with_a_limit_for_each_client() {
 fn documents_are_valid() {
     for pages in [
         &["docs/proxy/proxy.md", "docs/proxy/rate-limits.md"][..],
+        &["docs/proxy/site.md"],
         &["docs/proxy/tcp-proxy.md"],
         &["docs/proxy/mesh.md"],
     ] {
