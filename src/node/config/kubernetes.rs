@@ -52,7 +52,7 @@ pub(crate) struct KubernetesOptions {
     join_mesh: Option<(MemberName, String)>,
     /// File with a token of the pod's service account, for the audience corelane.dev/mesh.
     #[arg(long, help_heading = HEADING, value_name = "FILE", requires = "join_mesh")]
-    mesh_token: Option<PathBuf>,
+    pub(crate) mesh_token: Option<PathBuf>,
     /// Inject sidecars and be their control plane, instead of serving Gateways.
     #[arg(long, help_heading = HEADING, requires_all = ["kubernetes", "publish_service"])]
     mesh: bool,

@@ -22,6 +22,7 @@ pub(crate) fn policy(options: &ServeOptions, loaded: &Loaded) -> Arc<PathPolicy>
         &options.resp_socket,
         &options.bootstrap.cluster_secret_file,
         &options.kubernetes.kubeconfig,
+        &options.kubernetes.mesh_token,
     ];
     let mut protected: Vec<PathBuf> = files.into_iter().flatten().cloned().collect();
     protected.extend(options.tls_key.iter().cloned());
