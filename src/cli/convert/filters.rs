@@ -160,7 +160,7 @@ fn header_changes(changes: &[HeaderChange]) -> (String, String) {
     )
 }
 
-fn static_files(files: &Files) -> Option<String> {
+fn static_files(files: &Files, cache_control: &[String]) -> Option<String> {
     let index = files.index.iter().filter(|it| {
         !it.contains(['/', '$']) && !it.starts_with('.') && files.index != ["index.html"]
     });
@@ -169,6 +169,7 @@ fn static_files(files: &Files) -> Option<String> {
         ("index", Some(list(index.map(|it| quoted(it))))),
         ("fallback", files.fallback.as_deref().map(quoted)),
         ("next", files.next.as_ref().map(|_| "true".into())),
+        ("cacheControl", (!cache_control.is_empty()).then(|| quoted(&cache_control.join(", ")))),
     ]);
     filter("StaticFiles", settings)
 }
@@ -186,6 +187,18 @@ pub(super) fn filters(action: &Action) -> Vec<String> {
             }
         }
     }
+    // Clients must not keep the error for a missing file.
+    let mut cache_control: Vec<String> = Vec::new();
+    response_headers.retain(|change| {
+        let (HeaderChange::Set(name, value) | HeaderChange::Add(name, value)) = change else {
+            return true;
+        };
+        let is_moved = matches!(action.handler, Handler::Files(_))
+            && name.eq_ignore_ascii_case("cache-control");
+        let moved = value.constant().map(str::trim).filter(|it| is_moved && !it.is_empty());
+        cache_control.extend(moved.map(header_text));
+        moved.is_none()
+    });
     let has_backend =
         matches!(&action.handler, Handler::Proxy(_) | Handler::Files(Files { next: Some(_), .. }));
     let (request, request_templates) =
@@ -223,7 +236,9 @@ pub(super) fn filters(action: &Action) -> Vec<String> {
     ];
     match &action.handler {
         Handler::Proxy(_) => all.push(path_change(&action.path)),
-        Handler::Files(files) => all.extend([path_change(&action.path), static_files(files)]),
+        Handler::Files(files) => {
+            all.extend([path_change(&action.path), static_files(files, &cache_control)])
+        }
         Handler::Redirect { status, target, pattern } => {
             all.push(redirect(*status, target, pattern.as_deref()))
         }

@@ -7,8 +7,10 @@ use std::rc::Rc;
 
 use regex_automata::Anchored;
 use regex_automata::dfa::{Automaton, StartKind, dense};
+use regex_automata::util::primitives::StateID;
 use regex_automata::util::{start, syntax};
 
+use super::regex::alternatives;
 use super::report::{Unsupported, unsupported};
 
 type Dfa = dense::DFA<Vec<u32>>;
@@ -73,31 +75,11 @@ impl PathSet {
     }
 
     pub(super) fn overlaps(&self, other: &Self) -> bool {
-        self.has_path(other, true)
+        has_path([(self, true), (other, true)])
     }
 
     pub(super) fn is_subset(&self, other: &Self) -> bool {
-        !self.has_path(other, false)
-    }
-
-    /// Whether one of our paths is in `other` (or, without `is_in_other`, is not): a search of the
-    /// product automaton.
-    fn has_path(&self, other: &Self, is_in_other: bool) -> bool {
-        let (a, b) = (&*self.dfa, &*other.dfa);
-        let first = (a.next_state(start_of(a), b'/'), b.next_state(start_of(b), b'/'));
-        let (mut open, mut seen) = (vec![first], HashSet::from([first]));
-        while let Some((x, y)) = open.pop() {
-            if a.is_match_state(a.next_eoi_state(x))
-                && b.is_match_state(b.next_eoi_state(y)) == is_in_other
-            {
-                return true;
-            }
-            let next = (b'!'..=b'~').map(|byte| (a.next_state(x, byte), b.next_state(y, byte)));
-            let alive =
-                next.filter(|(x, y)| !(a.is_dead_state(*x) || is_in_other && b.is_dead_state(*y)));
-            open.extend(alive.filter(|pair| seen.insert(*pair)));
-        }
-        false
+        !has_path([(self, true), (other, false)])
     }
 
     /// The common paths; `None` if there are none.
@@ -123,11 +105,20 @@ impl PathSet {
                 None => format!("{prefix}{close}(?:{})", b.regex),
             };
             if let Ok(both) = Self::pattern(joined)
-                && both.overlaps(a)
+                && !has_path([(a, true), (b, true), (&both, false)])
                 && both.is_subset(a)
                 && both.is_subset(b)
             {
                 return Ok(Some(both));
+            }
+        }
+        for (a, b) in [(self, other), (other, self)] {
+            if let parts @ [_, _, ..] = &alternatives(&a.regex)[..] {
+                let mut common = Vec::new();
+                for part in parts {
+                    common.extend(Self::pattern(part.clone())?.intersection(b)?.map(|it| it.regex));
+                }
+                return Self::pattern(format!("(?:{})", common.join("|"))).map(Some);
             }
         }
         unsupported(format!(
@@ -137,7 +128,30 @@ impl PathSet {
     }
 }
 
-fn start_of(dfa: &Dfa) -> regex_automata::util::primitives::StateID {
+/// Whether some path is in each set that has `true`, and in none of the others: a search of the
+/// product automaton.
+fn has_path<const N: usize>(sets: [(&PathSet, bool); N]) -> bool {
+    let dfas = sets.map(|(set, _)| &*set.dfa);
+    let step = |states: [StateID; N], byte: u8| -> [StateID; N] {
+        std::array::from_fn(|n| dfas[n].next_state(states[n], byte))
+    };
+    let first = step(dfas.map(start_of), b'/');
+    let (mut open, mut seen) = (vec![first], HashSet::from([first]));
+    while let Some(states) = open.pop() {
+        if (0..N).all(|n| dfas[n].is_match_state(dfas[n].next_eoi_state(states[n])) == sets[n].1) {
+            return true;
+        }
+        for next in (b'!'..=b'~').map(|byte| step(states, byte)) {
+            let is_dead = (0..N).any(|n| sets[n].1 && dfas[n].is_dead_state(next[n]));
+            if !is_dead && seen.insert(next) {
+                open.push(next);
+            }
+        }
+    }
+    false
+}
+
+fn start_of(dfa: &Dfa) -> StateID {
     dfa.start_state(&start::Config::new().anchored(Anchored::Yes)).expect("it has anchored starts")
 }
 
@@ -188,6 +202,11 @@ mod tests {
         assert_eq!(common("/a.*", "/a/[0-9]+"), Ok(Some("/a/[0-9]+".into())));
         assert_eq!(common("/a/.*", r".*?\.css"), Ok(Some(r"/a/(?:.*?\.css)".into())));
         assert_eq!(common("/a/.*", r".*?/\..*"), Ok(Some(r"/a(?:/.*)?/\..*".into())));
+        assert_eq!(
+            common("(?i:/a|/a/.*)", r".*\.css"),
+            Ok(Some(r"(?:(?i:/a/)(?:.*\.css))".into()))
+        );
+        assert!(common("/se.*", ".*secret").is_err(), "the joined expression lacks /secret");
         assert!(common("/[ab]/x", "/[bc]/.").is_err());
         assert!(PathSet::exact("/a b.c").unwrap().contains("/a%20b.c"));
     }

@@ -46,6 +46,24 @@ fn has_alternatives(regex: &str) -> bool {
     structure(regex).iter().any(|(_, c, depth)| (*c, *depth) == ('|', 0))
 }
 
+/// The alternatives of `a|b`, `(?:a|b)` or `(?i:a|b)`, each as an expression of its own.
+pub(super) fn alternatives(regex: &str) -> Vec<String> {
+    let outermost = structure(regex).into_iter().filter(|(_, _, depth)| *depth == 0).count();
+    let wrapped = ["(?:", "(?i:"]
+        .into_iter()
+        .filter(|_| outermost == 2)
+        .find_map(|open| Some((open, regex.strip_prefix(open)?.strip_suffix(')')?)));
+    let (open, inner) = wrapped.unwrap_or(("", regex));
+    let bars = structure(inner).into_iter().filter(|(_, c, depth)| (*c, *depth) == ('|', 0));
+    let (mut parts, mut start) = (Vec::new(), 0);
+    for end in bars.map(|(at, ..)| at).chain([inner.len()]) {
+        let part = &inner[start..end];
+        parts.push(if open == "(?i:" { format!("{open}{part})") } else { part.into() });
+        start = end + 1;
+    }
+    parts
+}
+
 /// Removes escapes that only PCRE allows, and encodes characters that paths have only in that form.
 fn simplified(regex: &str) -> String {
     let (mut out, mut chars) = (String::new(), regex.chars());

@@ -37,7 +37,7 @@ impl Converter<'_> {
                 }
                 rules
             }
-            _ => matcher.reject(403),
+            _ => matcher.rule(self.responding(scope, Handler::status(403))),
         };
         let Some(limit) = scope.own(|name| name == "limit_except") else {
             return allowed(scope, scope, within);

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use super::scope::Scope;
 use super::{Converter, audit};
-use crate::cli::convert::model::{Matcher, PathChange, Piece, Rule};
+use crate::cli::convert::model::{Handler, Matcher, PathChange, Piece, Rule};
 use crate::cli::convert::path_set::{PathSet, encode};
 use crate::cli::convert::regex::{anchored, without_lookarounds};
 use crate::cli::convert::report::{Directive, Unsupported, unsupported};
@@ -75,7 +75,7 @@ impl Converter<'_> {
             let Some(matcher) = matcher.filter(is_reached) else { continue };
             rules.extend(match location.scope.setting("internal") {
                 _ if location.is_approximate => matcher.reject(403),
-                Some(_) => matcher.reject(404),
+                Some(_) => matcher.rule(self.responding(&location.scope, Handler::status(404))),
                 None => self.run_location(&location.scope, &matcher, &PathChange::Unchanged),
             });
         }
