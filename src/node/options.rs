@@ -82,11 +82,14 @@ pub(crate) struct ServeOptions {
     pub(crate) config: Vec<PathBuf>,
     /// Forward requests to a backend: http://127.0.0.1:9000 gets all of them, and
     /// example.com/api=http://127.0.0.1:9000 those for a host and path. h2c:// is for HTTP/2 and gRPC backends,
-    /// and unix:/run/app.sock for a Unix socket.
+    /// unix:/run/app.sock for a Unix socket, and file:///srv/site for a directory with static files.
     /// :5432=tcp://127.0.0.1:5433 forwards the TCP connections of port 5432. Can be repeated; flags for
     /// the same place share the load.
     #[arg(long, help_heading = PROXY, value_name = "[HOST/PATH=]URL")]
     pub(crate) proxy: Vec<ProxyFlag>,
+    /// Compress the responses of all HTTP routes that have no Compression filter of their own.
+    #[arg(long, help_heading = PROXY)]
+    pub(crate) compress: bool,
     /// Directory whose files and Unix sockets may be named by documents from `corelane apply` or Kubernetes.
     /// Can be repeated. Default: none. --config and --proxy do not need it.
     #[arg(long, help_heading = PROXY, value_name = "DIR")]

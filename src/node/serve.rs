@@ -312,6 +312,7 @@ impl Prepared {
             mesh,
             paths,
             acme: certificates.plan_acme(&loaded.config, &sockets.http),
+            compresses: options.compress,
         };
         let cluster = ports::nodes(&addresses.cluster, &addresses.cluster_tls)?.into();
         // As in Valkey, port 0 means that the listener is off.

@@ -46,6 +46,9 @@ const ROUTE_SYNTAX: Feature = Feature {
 
 const BACKEND_URL: Feature = Feature { name: "the url of a backend", level: 3 };
 
+const RULE_EXTENSIONS: Feature =
+    Feature { name: "this filter, or the retry or sessionPersistence of a rule,", level: 3 };
+
 /// A feature that documents of one kind can use.
 struct DocumentFeature {
     feature: Feature,
@@ -94,6 +97,9 @@ const DOCUMENT_FEATURES: &[DocumentFeature] = &[
             references.any(|reference| reference.get("certFile").is_some())
         },
     },
+    DocumentFeature { feature: RULE_EXTENSIONS, kind: "HTTPRoute", is_used: has_rule_extensions },
+    DocumentFeature { feature: RULE_EXTENSIONS, kind: "GRPCRoute", is_used: has_rule_extensions },
+    DocumentFeature { feature: RULE_EXTENSIONS, kind: "HTTPFilter", is_used: |_| true },
     DocumentFeature { feature: JOB_OPTIONS, kind: "JobPool", is_used: |_| true },
     DocumentFeature { feature: JOB_OPTIONS, kind: "JobDefaults", is_used: |_| true },
     mesh_feature("HTTPRoute", |route| {
@@ -187,6 +193,22 @@ fn has_backend_url(route: &Value) -> bool {
 fn has_mirror(route: &Value) -> bool {
     let mut filters = items(&route["spec"]["rules"]).flat_map(|rule| items(&rule["filters"]));
     filters.any(|filter| filter["type"] == "RequestMirror")
+}
+
+fn has_rule_extensions(route: &Value) -> bool {
+    const OLDER_FILTERS: [&str; 6] = [
+        "RequestHeaderModifier",
+        "ResponseHeaderModifier",
+        "RequestRedirect",
+        "URLRewrite",
+        "CORS",
+        "RequestMirror",
+    ];
+    items(&route["spec"]["rules"]).any(|rule| {
+        items(&rule["filters"]).any(|it| OLDER_FILTERS.iter().all(|older| it["type"] != *older))
+            || items(&rule["backendRefs"]).any(|it| items(&it["filters"]).next().is_some())
+            || !(rule["retry"].is_null() && rule["sessionPersistence"].is_null())
+    })
 }
 
 fn has_limit_options(policy: &Value) -> bool {

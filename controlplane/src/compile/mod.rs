@@ -9,6 +9,7 @@ mod access;
 mod backend_tls;
 mod backends;
 mod certificates;
+mod extensions;
 pub(crate) mod jobs;
 mod limits;
 mod listeners;
@@ -16,6 +17,7 @@ mod mesh;
 mod mesh_warnings;
 mod overlaps;
 mod resolved;
+mod rewrite_warnings;
 mod routes;
 mod traffic;
 mod url_backends;
@@ -28,6 +30,7 @@ pub(crate) use backend_tls::backend_tls;
 pub(crate) use backends::backend;
 pub(crate) use certificates::certificates;
 pub use certificates::{CertificateSource, ListenerCertificate};
+pub(crate) use extensions::{Extensions, resolve_extensions};
 pub(crate) use listeners::common as common_hostname;
 pub(crate) use resolved::ResolvedRoutes;
 pub(crate) use routes::lay_out_rule;
@@ -61,8 +64,14 @@ pub(crate) fn compile(
     let backends = backends::Backends::of(model, partial, known, &policies, &mut faults);
     let limits = limits::Limits::of(model, partial, known, &mut faults);
     let access = access::AccessRules::of(model, partial, known, &mut faults);
-    let context =
-        routes::Context { known, listeners: &listeners, backends: &backends, access: &access };
+    let extensions = Extensions::of(model);
+    let context = routes::Context {
+        known,
+        listeners: &listeners,
+        backends: &backends,
+        access: &access,
+        extensions: &extensions,
+    };
     let mut own = ResolvedRoutes::default();
     let resolved = resolved.unwrap_or(&mut own);
     resolved.follow_urls(&backends.urls);

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use routing::config::input::Route;
 
 use crate::resources::model::{
-    AccessPolicy, Gateway, HttpRoute, Model, RateLimitPolicy, ReferenceGrant, Service,
+    AccessPolicy, Gateway, HttpFilter, HttpRoute, Model, RateLimitPolicy, ReferenceGrant, Service,
     TrafficPolicy,
 };
 
@@ -24,6 +24,7 @@ struct References {
     limits: Vec<Arc<RateLimitPolicy>>,
     access: Vec<Arc<AccessPolicy>>,
     traffic: Vec<Arc<TrafficPolicy>>,
+    filters: Vec<Arc<HttpFilter>>,
 }
 
 /// A resolved route. Holding its document keeps the pointer from being reused.
@@ -53,6 +54,7 @@ impl References {
             && are_same(limits, &model.policies)
             && are_same(access, &model.access)
             && are_same(&self.traffic, &model.traffic)
+            && are_same(&self.filters, &model.filters)
     }
 }
 
@@ -87,6 +89,7 @@ impl ResolvedRoutes {
                 limits: model.policies.clone(),
                 access: model.access.clone(),
                 traffic: model.traffic.clone(),
+                filters: model.filters.clone(),
             });
         }
         // Skip the unchanged prefix and suffix, which usually hold most routes.

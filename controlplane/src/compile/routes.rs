@@ -2,11 +2,12 @@
 
 use std::collections::HashMap;
 
-use routing::config::filters::Fault;
+use routing::config::filters::{Fault, Filter, Share};
 use routing::config::input::{Route, Rule};
 
 use super::access::AccessRules;
 use super::backends::Backends;
+use super::extensions::{Extensions, resolve_extensions};
 use super::listeners::Listeners;
 use crate::resources::model::{BackendRef, HttpRoute, RouteKind, RouteRule, TcpRoute};
 use crate::resources::{Diagnostic, Known};
@@ -17,6 +18,7 @@ pub(super) struct Context<'a> {
     pub(super) listeners: &'a Listeners,
     pub(super) backends: &'a Backends<'a>,
     pub(super) access: &'a AccessRules<'a>,
+    pub(super) extensions: &'a Extensions<'a>,
 }
 
 pub(super) fn resolve(
@@ -42,7 +44,7 @@ fn resolve_rule(
     limits: &[(Option<String>, usize)],
     faults: &mut Vec<Diagnostic>,
 ) -> Rule {
-    let laid_out = lay_out_rule(route.kind, rule, |reference| {
+    let mut laid_out = lay_out_rule(route.kind, rule, |reference| {
         // A caller's own route needs no grant for the namespace of the Services that it is attached to.
         let is_of_parents = |namespace: &&String| {
             route.is_mesh_only()
@@ -53,6 +55,8 @@ fn resolve_rule(
         let backend = context.backends.resolve(from, reference, context.known, faults)?;
         Some((backend, context.backends.faults[backend]))
     });
+    context.extensions.check((route, rule), context.known, faults);
+    resolve_extensions(&mut laid_out, |name| context.extensions.find(&route.id.namespace, name));
     let mut taken: Vec<usize> = limits
         .iter()
         .filter(|(section, _)| section.is_none() || *section == rule.name)
@@ -68,8 +72,8 @@ fn resolve_rule(
     Rule { limits: taken, filters, ..laid_out }
 }
 
-/// Builds a rule without limits and AccessPolicies. `resolve` returns the index and injected faults
-/// of a backend.
+/// Builds a rule without limits, AccessPolicies and HTTPFilters. `resolve` returns the index and
+/// injected faults of a backend.
 pub(crate) fn lay_out_rule(
     kind: RouteKind,
     rule: &RouteRule,
@@ -83,9 +87,21 @@ pub(crate) fn lay_out_rule(
             filters.get_or_insert_default().faults.push((backend as u32, fault));
         }
     }
-    if let Some((reference, share)) = &rule.mirror {
-        let mirror = resolve(reference).map(|(backend, _)| (backend as u32, *share));
-        filters.get_or_insert_default().mirror = mirror;
+    let mut mirror = |mirror: &Option<(BackendRef, Share)>| {
+        let (reference, share) = mirror.as_ref()?;
+        Some(Filter::Mirror(resolve(reference)?.0 as u32, *share))
+    };
+    if let Some(mirror) = mirror(&rule.mirror) {
+        filters.get_or_insert_default().list.push(mirror);
+    }
+    if rule.backends.iter().any(|reference| reference.filters.is_some()) {
+        let lists = rule.backends.iter().map(|reference| {
+            let own = reference.filters.as_ref();
+            let list = own.map(|it| it.list.iter().cloned().chain(mirror(&it.mirror)).collect());
+            (reference.weight, list.unwrap_or_default())
+        });
+        let lists = lists.filter_map(|(weight, list)| (weight > 0).then_some(list));
+        filters.get_or_insert_default().backends = lists.collect();
     }
     Rule {
         name: rule.name.clone(),

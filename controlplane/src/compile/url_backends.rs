@@ -6,12 +6,11 @@ use routing::config::input::Backend;
 
 use super::BackendTls;
 use crate::resources::backend_url::{BackendUrl, Security, Upstream};
-use crate::resources::model::{BackendRef, HttpRoute, Model};
+use crate::resources::model::{BackendRef, HttpRoute, Model, RouteRule};
 use crate::resources::{Diagnostic, SourceLocation};
 
 fn references(route: &HttpRoute) -> impl Iterator<Item = &BackendRef> {
-    let mirrors = route.rules.iter().filter_map(|rule| Some(&rule.mirror.as_ref()?.0));
-    route.rules.iter().flat_map(|rule| &rule.backends).chain(mirrors)
+    route.rules.iter().flat_map(RouteRule::references)
 }
 
 /// Each `url` in the routes with its source location, in the order of the files.
@@ -24,7 +23,9 @@ pub(crate) fn urls(model: &Model) -> impl Iterator<Item = (&BackendUrl, &SourceL
 /// The URLs of the routes, each once.
 pub(super) fn distinct(model: &Model) -> impl Iterator<Item = &BackendUrl> {
     let mut seen = HashSet::new();
-    urls(model).map(|(url, _)| url).filter(move |url| seen.insert(&url.name))
+    urls(model)
+        .map(|(url, _)| url)
+        .filter(move |url| url.directory().is_none() && seen.insert(&url.name))
 }
 
 /// Reports URLs in the routes of Services, since sidecars only call Services.
@@ -45,7 +46,7 @@ pub(super) fn backend(url: &BackendUrl) -> Backend {
     match &url.upstream {
         Upstream::Address(address) => backend.endpoints.push(*address),
         Upstream::Name(name, port) => backend.names.push((name.clone(), port.unwrap_or(0))),
-        Upstream::Socket(_) => {} // the backend's name has the path
+        Upstream::Socket(_) | Upstream::Directory(_) => {} // the backend's name has the path
     }
     backend
 }

@@ -4,6 +4,7 @@ use routing::config::CompiledConfig;
 
 use super::mesh_warnings::{Ineffective, ineffective};
 use super::overlaps::{Overlap, overlaps};
+use super::rewrite_warnings::{Bypass, bypasses};
 use crate::resources::model::{Id, Model};
 use crate::resources::{Diagnostic, Known};
 
@@ -11,6 +12,7 @@ use crate::resources::{Diagnostic, Known};
 pub(crate) enum Conflict {
     Overlap(Overlap),
     Ineffective(Ineffective),
+    Bypass(Bypass),
     /// An AccessPolicy for a whole namespace does not apply to a TCPRoute of that namespace.
     UnprotectedTcpRoute {
         policy: Id,
@@ -30,7 +32,13 @@ pub(crate) fn conflicts(model: &Model, config: &CompiledConfig) -> Vec<Conflict>
         })
     });
     let mesh = ineffective(model).into_iter().map(Conflict::Ineffective);
-    overlaps(config).into_iter().map(Conflict::Overlap).chain(unprotected).chain(mesh).collect()
+    let rewrites = if model.access.is_empty() { Vec::new() } else { bypasses(config) };
+    let overlaps = overlaps(config).into_iter().map(Conflict::Overlap);
+    overlaps
+        .chain(unprotected)
+        .chain(mesh)
+        .chain(rewrites.into_iter().map(Conflict::Bypass))
+        .collect()
 }
 
 impl Conflict {
@@ -39,6 +47,7 @@ impl Conflict {
         match self {
             Self::Overlap(overlap) => overlap.warning(known),
             Self::Ineffective(ineffective) => ineffective.warning(known),
+            Self::Bypass(bypass) => bypass.warning(known),
             Self::UnprotectedTcpRoute { policy, route } => {
                 let location =
                     known.place("AccessPolicy", policy).or(known.place("TCPRoute", route))?;

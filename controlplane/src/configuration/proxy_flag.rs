@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use crate::resources::backend_url::{GRAMMAR, Security, UNIX, Upstream, upstream};
+use crate::resources::backend_url::{FILE, GRAMMAR, Security, UNIX, Upstream, upstream};
 
 /// A parsed `--proxy` flag.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,6 +69,12 @@ impl ProxyFlag {
     /// one Service, which has only one.
     #[must_use]
     pub fn conflict(flags: &[Self]) -> Option<String> {
+        let is_directory = |flag: &Self| matches!(flag.upstream, Upstream::Directory(_));
+        let is_shared =
+            |flag: &Self| flags.iter().any(|one| one.place == flag.place && one != flag);
+        if flags.iter().any(|flag| is_directory(flag) && is_shared(flag)) {
+            return Some("--proxy: a directory cannot share its host and path with a backend or another directory".into());
+        }
         let differs = |(n, flag): (usize, &Self)| {
             flags[..n].iter().any(|one| one.place == flag.place && one.security != flag.security)
         };
@@ -122,8 +128,9 @@ pub(crate) fn manifests(
             Place::Http { host, path } => http_route(&mut text, &name, host, path),
             Place::Tcp(port) => tcp_route(&mut text, &name, &gateway_name, *port),
         }
-        let (sockets, servers): (Vec<_>, Vec<_>) =
-            upstreams.iter().partition(|upstream| matches!(upstream, Upstream::Socket(_)));
+        let (sockets, servers): (Vec<_>, Vec<_>) = upstreams
+            .iter()
+            .partition(|upstream| matches!(upstream, Upstream::Socket(_) | Upstream::Directory(_)));
         backend_refs(&mut text, &name, &sockets, servers.len());
         if !servers.is_empty() {
             service(&mut text, &name, security, &servers);
@@ -193,12 +200,15 @@ spec:
     );
 }
 
-/// Ends a route with its backends: each Unix socket, and the Service `name` with its `servers`.
+/// Ends a route with its backends: each Unix socket or directory, and the Service `name` with its `servers`.
 fn backend_refs(text: &mut String, name: &str, sockets: &[&Upstream], servers: usize) {
     for socket in sockets {
-        if let Upstream::Socket(path) = socket {
-            let _ = writeln!(text, "    - {{url: {}}}", quoted(&format!("{UNIX}{path}")));
-        }
+        let url = match socket {
+            Upstream::Socket(path) => format!("{UNIX}{path}"),
+            Upstream::Directory(path) => format!("{FILE}{path}"),
+            Upstream::Address(_) | Upstream::Name(..) => continue,
+        };
+        let _ = writeln!(text, "    - {{url: {}}}", quoted(&url));
     }
     let _ = match (servers, sockets) {
         (0, _) => Ok(()),
@@ -245,7 +255,7 @@ spec:
             Upstream::Address(at) if at.is_ipv4() => ("IPv4", Some(at.port()), at.ip().to_string()),
             Upstream::Address(at) => ("IPv6", Some(at.port()), at.ip().to_string()),
             Upstream::Name(name, port) => ("FQDN", *port, name.clone()),
-            Upstream::Socket(_) => continue,
+            Upstream::Socket(_) | Upstream::Directory(_) => continue,
         };
         slices.entry((family, port)).or_default().push(address);
     }
@@ -291,7 +301,9 @@ mod tests {
                 let displayed = match &got.upstream {
                     Upstream::Address(at) => at.to_string(),
                     Upstream::Name(name, Some(port)) => format!("{name}:{port}"),
-                    Upstream::Name(name, None) | Upstream::Socket(name) => name.clone(),
+                    Upstream::Name(name, None)
+                    | Upstream::Socket(name)
+                    | Upstream::Directory(name) => name.clone(),
                 };
                 assert_eq!((&got.place, displayed.as_str()), (&place, upstream));
             }

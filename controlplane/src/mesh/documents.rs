@@ -71,6 +71,8 @@ pub(crate) struct DocumentIndex {
     /// AccessPolicies without `targetRefs`.
     namespace_policies: Vec<ViewDocument>,
     head_limit: Option<ViewDocument>,
+    /// HTTPFilters, which go to the callers whose routes name them.
+    filters: BTreeMap<Key, ViewDocument>,
 }
 
 /// The ProxySettings that sidecars get. Only `maxHeadSize` applies to them.
@@ -89,6 +91,10 @@ pub(crate) fn head_limit_document(size: &Value) -> ViewDocument {
 impl DocumentIndex {
     pub(crate) fn of(documents: &DocumentSet) -> Self {
         let mut index = Self::default();
+        for (key, stored) in documents.others().filter(|(key, _)| key.kind == "HTTPFilter") {
+            let (created, text) = (stored.created, stored.text.clone());
+            index.filters.insert(key.clone(), ViewDocument { created, key: key.clone(), text });
+        }
         for (key, stored) in documents.others() {
             let is_relevant = OTHER_KINDS.contains(&&*key.kind)
                 || ROUTE_KINDS.contains(&&*key.kind) && stored.text.contains(r#""kind":"Service""#);
@@ -163,17 +169,24 @@ impl DocumentIndex {
             }
             _ => services(&spec["parentRefs"], "Gateway"),
         };
+        let backends = || items(&spec["rules"]).flat_map(|rule| items(&rule["backendRefs"]));
+        let filters =
+            || items(&spec["rules"]).chain(backends()).flat_map(|it| items(&it["filters"]));
+        let extensions = filters().filter_map(|filter| {
+            let name = filter["extensionRef"]["name"].as_str()?.into();
+            self.filters.get(&Key { kind: "HTTPFilter".into(), namespace: namespace.clone(), name })
+        });
+        let extensions: Vec<_> = extensions.cloned().collect();
         for target in targets {
             let service = self.service(target);
             service
                 .failover
                 .extend(items(&spec["failover"]).filter_map(Value::as_str).map(String::from));
             Arc::make_mut(&mut service.for_callers).push(document.clone());
-            for rule in items(&spec["rules"]) {
-                let mirrors = items(&rule["filters"]).map(|it| &it["requestMirror"]["backendRef"]);
-                let backends = items(&rule["backendRefs"]).chain(mirrors);
-                service.backends.extend(backends.filter_map(|it| reference(namespace, it)));
-            }
+            Arc::make_mut(&mut service.for_callers).extend_from_slice(&extensions);
+            let mirrors = filters().map(|it| &it["requestMirror"]["backendRef"]);
+            let backends = backends().chain(mirrors);
+            service.backends.extend(backends.filter_map(|it| reference(namespace, it)));
         }
     }
 }

@@ -12,7 +12,7 @@ use routing::config::input::{Backend, ConfigInput, Listener, Protocol, Route, Ru
 
 use super::protocol::{declared_protocols, protocol_of};
 use super::{AppProtocol, SidecarSpec, View, ViewDocument};
-use crate::compile::{backend, lay_out_rule};
+use crate::compile::{Extensions, backend, lay_out_rule, resolve_extensions};
 use crate::light::MemberName;
 use crate::resources::model::{BackendRef, Id, Model, Service, ServiceRef, TrafficPolicy};
 use crate::resources::{Documents, ReadOnce};
@@ -268,7 +268,14 @@ impl Outbound<'_> {
         } else {
             let attached = self.model.routes.iter().filter(|it| is_attached(&it.services));
             for route in self.visible(attached, service, |it| &it.id) {
-                let rule = |rule| lay_out_rule(route.kind, rule, |it| self.resolve(&route.id, it));
+                let extensions = Extensions::of(self.model);
+                let rule = |rule| {
+                    let mut rule = lay_out_rule(route.kind, rule, |it| self.resolve(&route.id, it));
+                    resolve_extensions(&mut rule, |name| {
+                        extensions.find(&route.id.namespace, name)
+                    });
+                    rule
+                };
                 routes.push((route.id.to_string(), route.rules.iter().map(rule).collect()));
             }
         }

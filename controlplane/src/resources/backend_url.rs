@@ -12,6 +12,9 @@ pub const GRAMMAR: &str = "a backend as in http://127.0.0.1:9000, \
 /// The scheme of a Unix socket.
 pub(crate) const UNIX: &str = "unix:";
 
+/// The scheme of a directory with static files.
+pub(crate) const FILE: &str = "file://";
+
 /// The size of `sun_path`, without its NUL.
 const MAX_SOCKET_PATH: usize = 107;
 
@@ -23,6 +26,8 @@ pub(crate) enum Upstream {
     Name(String, Option<u16>),
     /// The path of a Unix socket.
     Socket(String),
+    /// The root of static files.
+    Directory(String),
 }
 
 /// Transport to a backend, and for TLS the name that its certificate must match.
@@ -64,6 +69,11 @@ impl BackendUrl {
         };
         Ok(Self { name, upstream, security })
     }
+
+    /// The root of a `file://` URL, which stands for a StaticFiles filter and not for a backend.
+    pub(crate) fn directory(&self) -> Option<&str> {
+        if let Upstream::Directory(root) = &self.upstream { Some(root) } else { None }
+    }
 }
 
 /// The path in `unix:PATH` or `unix://PATH`.
@@ -85,13 +95,20 @@ pub(crate) fn upstream(url: &str) -> Result<(Upstream, Security), String> {
     if let Some(path) = url.strip_prefix(UNIX) {
         return Ok((Upstream::Socket(socket_path(path)?), Security::Plain));
     }
+    if let Some(path) = url.strip_prefix(FILE) {
+        if !path.starts_with(['/', '.']) || path.contains(char::is_control) {
+            let url = url.escape_debug();
+            return Err(format!("expected a directory as in file:///srv/site, not '{url}'"));
+        }
+        return Ok((Upstream::Directory(path.into()), Security::Plain));
+    }
     let (rest, default) = match url.split_once("://") {
         Some(("http" | "h2c", rest)) => (rest, Some(80)),
         Some(("tcp", rest)) => (rest, None),
         Some(("https", rest)) => (rest, Some(443)),
         Some((scheme, _)) => {
             return Err(format!(
-                "expected unix:, http://, https://, h2c:// or tcp://, not {scheme}:// in '{url}'"
+                "expected unix:, file://, http://, https://, h2c:// or tcp://, not {scheme}:// in '{url}'"
             ));
         }
         None => return Err(format!("expected {GRAMMAR}, not '{url}'")),

@@ -10,6 +10,9 @@ use super::schema::{Field, FieldType};
 const HEAD: &str = include_str!("reference/head.md");
 const TAIL: &str = include_str!("reference/tail.md");
 
+/// Its fields are those of a rule's filters, and are not listed again.
+const BACKEND_FILTERS: &str = "backendRefs[].filters";
+
 /// Renders the configuration reference as Markdown.
 #[must_use]
 pub fn reference_markdown() -> String {
@@ -71,7 +74,9 @@ fn rows(page: &mut String, parent: &str, fields: &[Field]) {
             field_type.type_name(),
             needed(field)
         );
-        rows(page, &within(&path, &field_type), field_type.fields());
+        if !path.ends_with(BACKEND_FILTERS) {
+            rows(page, &within(&path, &field_type), field_type.fields());
+        }
     }
 }
 
@@ -80,6 +85,7 @@ fn unsupported(missing: &mut Vec<String>, parent: &str, fields: &[Field]) {
     for field in fields {
         let path = format!("{parent}{}", field.name);
         match field.field_type {
+            _ if path.ends_with(BACKEND_FILTERS) => {}
             FieldType::Unsupported { neutral: [], instead } => {
                 missing.push(format!("| `{path}` | {instead} |\n"));
             }

@@ -94,6 +94,16 @@ impl DirectIo {
         Ok((len > 0).then(|| RetainedBuffer::of_pipe(pipe)))
     }
 
+    pub(super) fn splice_file(
+        &mut self,
+        file: BorrowedFd<'_>,
+        offset: u64,
+        max: usize,
+    ) -> Option<RetainedBuffer> {
+        let pipe = self.pipes.take()?;
+        (pipe.fill_from_file(file, offset, max).ok()? > 0).then(|| RetainedBuffer::of_pipe(pipe))
+    }
+
     pub(super) fn read_into<'a>(
         &mut self,
         (socket, state): (BorrowedFd<'_>, &mut DirectState),

@@ -406,6 +406,19 @@ impl Driver for Epoll {
         piece.unwrap_or_else(|errno| self.receive_failed(from, errno))
     }
 
+    fn splice_file(
+        &mut self,
+        file: std::os::fd::BorrowedFd<'_>,
+        offset: u64,
+        to: ConnKey,
+        max: usize,
+    ) -> Option<RetainedBuffer> {
+        let to = self.conns.get_mut(to)?;
+        to.direct
+            .set_nonblocking(to.fd.as_fd())
+            .then(|| self.direct.splice_file(file, offset, max))?
+    }
+
     fn read_into<'a>(&mut self, key: ConnKey, memory: &'a mut [MaybeUninit<u8>]) -> &'a [u8] {
         let Some(conn) = self.conns.get_mut(key) else { return &[] };
         let bytes = self.direct.read_into((conn.fd.as_fd(), &mut conn.direct), memory);

@@ -28,7 +28,7 @@ mod waker;
 use std::io;
 use std::mem::MaybeUninit;
 use std::net::SocketAddr;
-use std::os::fd::OwnedFd;
+use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
 use shards::time::{Nanos, Now};
@@ -279,6 +279,18 @@ pub trait Driver {
     /// After a notification, moves up to `max` bytes into a pipe, to be sent to `to`. With `None`,
     /// they come in a buffer next, unless the connection is paused first.
     fn splice(&mut self, _from: ConnKey, _to: ConnKey, _max: usize) -> Option<RetainedBuffer> {
+        None
+    }
+
+    /// Moves up to `max` bytes of a file into a pipe, to be sent to `to`. This blocks unless they are
+    /// in the page cache. With `None`, the caller must copy them.
+    fn splice_file(
+        &mut self,
+        _file: BorrowedFd<'_>,
+        _offset: u64,
+        _to: ConnKey,
+        _max: usize,
+    ) -> Option<RetainedBuffer> {
         None
     }
 

@@ -50,24 +50,43 @@ impl Pipe {
 
     /// Moves up to `max` bytes from a non-blocking socket into the empty pipe.
     pub(super) fn fill(&self, socket: BorrowedFd<'_>, max: usize) -> Result<usize, Errno> {
-        let len = splice(socket, self.writer.as_fd(), max.min(PIPE_BYTES))?;
+        let len = splice(socket, None, self.writer.as_fd(), max.min(PIPE_BYTES))?;
+        self.len.set(len);
+        Ok(len)
+    }
+
+    /// Moves up to `max` bytes from a position of a file into the empty pipe.
+    pub(super) fn fill_from_file(
+        &self,
+        file: BorrowedFd<'_>,
+        offset: u64,
+        max: usize,
+    ) -> Result<usize, Errno> {
+        let offset = Some(offset.try_into().map_err(|_| Errno::INVAL)?);
+        let len = splice(file, offset, self.writer.as_fd(), max.min(PIPE_BYTES))?;
         self.len.set(len);
         Ok(len)
     }
 
     /// Moves as many bytes to a non-blocking socket as it takes.
     pub(super) fn drain(&self, socket: BorrowedFd<'_>) -> Result<usize, Errno> {
-        let len = splice(self.reader.as_fd(), socket, self.len())?;
+        let len = splice(self.reader.as_fd(), None, socket, self.len())?;
         self.len.set(self.len() - len);
         Ok(len)
     }
 }
 
-fn splice(from: BorrowedFd<'_>, to: BorrowedFd<'_>, len: usize) -> Result<usize, Errno> {
+fn splice(
+    from: BorrowedFd<'_>,
+    mut offset: Option<libc::loff_t>,
+    to: BorrowedFd<'_>,
+    len: usize,
+) -> Result<usize, Errno> {
     let (from, to) = (from.as_raw_fd(), to.as_raw_fd());
-    // SAFETY: both descriptors are open while they are borrowed, and no memory is passed.
-    let moved =
-        unsafe { libc::splice(from, null_mut(), to, null_mut(), len, libc::SPLICE_F_NONBLOCK) };
+    let offset = offset.as_mut().map_or(null_mut(), std::ptr::from_mut);
+    // SAFETY: both descriptors are open while they are borrowed, and `offset` is null or points to
+    // our argument.
+    let moved = unsafe { libc::splice(from, offset, to, null_mut(), len, libc::SPLICE_F_NONBLOCK) };
     usize::try_from(moved)
         .map_err(|_| Errno::from_io_error(&std::io::Error::last_os_error()).unwrap_or(Errno::IO))
 }

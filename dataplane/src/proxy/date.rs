@@ -31,7 +31,22 @@ impl Date {
     }
 }
 
-fn imf_fixdate(second: u64) -> [u8; 29] {
+/// The Unix timestamp of an HTTP date. `None` for the obsolete formats, and for dates before 1970.
+pub(super) fn parse(text: &[u8]) -> Option<u64> {
+    let text: &[u8; 29] = text.try_into().ok()?;
+    let number =
+        |at: usize, len: usize| std::str::from_utf8(&text[at..at + len]).ok()?.parse::<u64>().ok();
+    let month = MONTHS.iter().position(|name| text[8..11] == **name)? as u64;
+    // The inverse of `civil`, with years that begin in March.
+    let year = number(12, 4)?.checked_sub((month < 2).into())?;
+    let of_year = (153 * ((month + 10) % 12) + 2) / 5 + number(5, 2)?;
+    let days = (year * 365 + year / 4 - year / 100 + year / 400 + of_year).checked_sub(719_469)?;
+    let second = days * 86_400 + number(17, 2)? * 3_600 + number(20, 2)? * 60 + number(23, 2)?;
+    (imf_fixdate(second)[3..] == text[3..]).then_some(second)
+}
+
+/// Formats a Unix timestamp as an HTTP date.
+pub(super) fn imf_fixdate(second: u64) -> [u8; 29] {
     let (days, rest) = (second / 86_400, second % 86_400);
     let (year, month, day) = civil(days);
     let mut text = *b"Thu, 01 Jan 1970 00:00:00 GMT";
@@ -66,6 +81,16 @@ fn civil(days: u64) -> (u64, u64, u64) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn formatted_dates_are_parsed_again() {
+        for second in (0..5_000_000_000).step_by(999_983) {
+            assert_eq!(parse(&imf_fixdate(second)), Some(second));
+        }
+        for wrong in ["", "Sun, 31 Feb 1994 08:49:37 GMT", "Sun, 06 Nov 0000 08:49:37 GMT"] {
+            assert_eq!(parse(wrong.as_bytes()), None, "{wrong}");
+        }
+    }
 
     #[test]
     fn dates_of_the_specification_and_of_leap_years() {

@@ -151,7 +151,7 @@ impl HttpProxy {
             close: false,
             old: exchange.request.head.version == Version::Http10,
             extra: &exchange.response.extra_headers,
-            changes: exchange.routing.filters.as_ref().map(|filters| &filters.response),
+            changes: exchange.routing.filters.as_ref().map(|filters| &filters.state.response),
             rejection: exchange
                 .response
                 .parse_error
@@ -189,9 +189,16 @@ impl HttpProxy {
         };
     }
 
-    /// The part of the response that the client has not taken.
+    /// The part of the backend's response that its receiver, a filter or the client, has not taken.
     #[inline]
     pub(super) fn response_backlog(&self, id: ExchangeId) -> Backlog {
+        let stream = self.exchanges.peek(id).and_then(|exchange| exchange.stream());
+        stream.map_or_else(|| self.client_backlog(id), |stream| stream.backlog())
+    }
+
+    /// The part of the response that the client has not taken.
+    #[inline]
+    pub(super) fn client_backlog(&self, id: ExchangeId) -> Backlog {
         let (bytes, limit) = match self.exchanges.peek(id).map(|exchange| exchange.downstream) {
             Some(Downstream::Http1(key)) => {
                 (self.h1.clients.peek(key).map_or(0, |it| it.out.pending()), self.credit())

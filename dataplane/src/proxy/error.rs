@@ -74,6 +74,13 @@ causes! {
     RlsMessage 400 "rls_message": "The call does not have one uncompressed RateLimitRequest with at most 64 descriptors.";
     NoBackend 500 "no_backend": "The route names no existing Service, or all its backends have the weight 0.";
     PathNotAllowed 500 "path_not_allowed": "The route names a file or a socket that the node does not allow. The log has the reason.";
+    NoFilter 500 "no_filter": "The route names a filter that does not exist or is invalid.";
+    BadRewrite 400 "bad_rewrite": "The path is not valid after the rewrite of its route.";
+    NoFile 404 "no_file": "No file has this path.";
+    FileMethod 405 "file_method": "Files can only be requested with GET and HEAD.";
+    FileForbidden 403 "file_forbidden": "The server has no permission to read this file.";
+    FileUnreadable 500 "file_unreadable": "The server could not read this file.";
+    FilesBusy 503 "files_busy": "The server has too many open files or waiting requests for files.";
     NoEndpoint 503 "no_endpoint": "The Service has no ready endpoint.";
     Unresolved 503 "unresolved": "The host name of the backend has no address yet. The log has the reason.";
     Overloaded 503 "overloaded": "The Service has reached the limit of parallel requests in its TrafficPolicy.";
@@ -93,6 +100,8 @@ causes! {
     Draining 503 "draining": "The node is shutting down.";
     Truncated 0 "truncated": "The backend ended its response too early.";
     Stalled 0 "stalled": "The backend stopped sending in the middle of its response.";
+    FileChanged 0 "file_changed": "The file was overwritten or could not be read while it was being sent.";
+    EncodingFailed 0 "encoding_failed": "The response could not be compressed.";
     StreamError 0 "stream_error": "The client broke a rule of HTTP/2 on this stream.";
     ClientGone 0 "client_gone": "The client disconnected before the response.";
     SlowReader 0 "slow_reader": "The client read the response too slowly.";

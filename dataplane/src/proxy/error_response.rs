@@ -13,7 +13,7 @@
 use std::sync::LazyLock;
 
 use super::error::ProxyError;
-use super::filter::HeadChanges;
+use super::filter::HeaderEdits;
 use super::grpc::GrpcStatus;
 use super::observe::access_log::text;
 use crate::http::write::decimal;
@@ -37,8 +37,8 @@ pub(super) struct ResponseContext<'a> {
     pub(super) old: bool,
     /// Additional header lines, each with its CRLF.
     pub(super) extra: &'a [u8],
-    /// The ResponseHeaderModifier of the request's rule.
-    pub(super) changes: Option<&'a HeadChanges>,
+    /// The header changes of the request's filters.
+    pub(super) changes: Option<&'a HeaderEdits>,
     /// Why the backend's response could not be parsed.
     pub(super) rejection: Option<ParseError>,
     pub(super) has_grpc_deadline_passed: bool,
@@ -115,7 +115,7 @@ pub(super) fn write_grpc_abort(
 }
 
 /// Writes the status line and the headers common to all local responses.
-fn start(out: &mut Vec<u8>, status: u16, kind: &[u8], request: &ResponseContext<'_>) {
+pub(super) fn start(out: &mut Vec<u8>, status: u16, kind: &[u8], request: &ResponseContext<'_>) {
     put(out, b"HTTP/1.1 ");
     decimal(out, status.into());
     out.push(b' ');
@@ -130,7 +130,7 @@ fn start(out: &mut Vec<u8>, status: u16, kind: &[u8], request: &ResponseContext<
     put(out, b"\r\n");
     if let Some(changes) = request.changes {
         changes.remove_lines(out, start);
-        put(out, &changes.added);
+        put(out, changes.added());
     }
     put(out, request.extra);
     if request.close {

@@ -29,18 +29,21 @@ impl HttpProxy {
             Err(error) => error.status(),
         };
         (exchange.routing.ticket, exchange.routing.wait) = (None, None);
-        self.write_local_response(id, outcome);
+        if !self.filter_local_response(id, outcome.is_err()) {
+            self.write_local_response(id, outcome);
+        }
         self.response_sent(id);
     }
 
     /// The whole response is in the client's output. An HTTP/1 connection can only be reused after
-    /// the rest of the request has been read, so its exchange may have to wait for that.
+    /// the rest of the request has been read, so its exchange may have to wait for that. For a body
+    /// stream, this is called again at its end.
     pub(super) fn response_sent(&mut self, id: ExchangeId) {
         let Some(exchange) = self.exchanges.peek(id) else { return };
-        if !exchange.request.is_complete
-            && let Downstream::Http1(key) = exchange.downstream
-            && self.h1.clients.peek(key).is_some_and(|client| client.response.keep_alive)
-        {
+        let awaits_request = !exchange.request.is_complete
+            && matches!(exchange.downstream, Downstream::Http1(key)
+                if self.h1.clients.peek(key).is_some_and(|client| client.response.keep_alive));
+        if awaits_request || exchange.stream().is_some() {
             self.resume_downstream(id);
             return self.arm_exchange(id);
         }
@@ -155,6 +158,7 @@ impl HttpProxy {
             self.drop_mirror(copy);
         }
         self.finish_record(id);
+        self.end_filters(id);
         self.exchanges.close(id, &mut self.io.buffers);
     }
 }

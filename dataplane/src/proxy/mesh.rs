@@ -119,7 +119,7 @@ impl ActiveConfig {
         let filters = &self.rule_plans[found.rule.0 as usize].filters;
         let has_path_filter = filters.as_ref().is_some_and(|filters| {
             let mut rules = filters.access.iter().flat_map(|access| &access.rules);
-            filters.rewrite.path.is_some() || rules.any(|rule| !rule.paths.is_empty())
+            filters.uses_path() || rules.any(|rule| !rule.paths.is_empty())
         });
         let limits = self.config.rule(found.rule).limits();
         let mut keys = limits.flat_map(|limit| self.config.limit(limit).keys());

@@ -18,6 +18,7 @@ mod active_config;
 mod admission;
 mod backend;
 mod batching;
+mod body_stream;
 mod buffers;
 mod date;
 mod dead_peers;
@@ -25,13 +26,16 @@ mod downstream;
 mod error;
 mod error_response;
 mod exchange;
+mod files;
 mod filter;
+mod filtering;
 mod finish;
 mod grpc;
 mod h1;
 mod h2;
 mod input;
 mod mesh;
+mod mirrored_requests;
 mod observe;
 mod output;
 mod peer;
@@ -124,7 +128,9 @@ pub struct HttpProxy {
     pub(crate) batching: Batching,
     limit_checks: PendingLimitChecks,
     pending_requests: PendingRequests,
-    mirrors: filter::mirror::Mirrors,
+    filters: filtering::FilterRuntime,
+    streams: body_stream::BodyStreams,
+    mirrors: mirrored_requests::Mirrors,
     scratch: Scratch,
     served: Subscriber<ActiveConfig>,
     settings: ProxySettings,
@@ -162,7 +168,9 @@ impl HttpProxy {
             batching: Batching::default(),
             limit_checks: PendingLimitChecks::default(),
             pending_requests: PendingRequests::default(),
-            mirrors: filter::mirror::Mirrors::default(),
+            filters: filtering::FilterRuntime::new(setup.descriptors),
+            streams: body_stream::BodyStreams::default(),
+            mirrors: mirrored_requests::Mirrors::default(),
             scratch: Scratch::new(&limits),
             served: setup.served.subscribe(),
             settings: ProxySettings::default(),
@@ -224,11 +232,13 @@ impl HttpProxy {
             self.backends.removed = self.backends.pool.others(|slot| served.has(slot));
             self.retire_removed_h2_backends();
             self.follow_checks(cx);
+            self.filters.config_changed();
             self.shard = cx.shard.id;
         }
         self.close_removed_backends(cx);
         self.conclude_checks(cx);
         self.resume_limited_requests(cx);
+        self.complete_file_jobs(cx);
         let mut arrivals = std::mem::take(&mut self.io.arrivals);
         for (key, recv_buffer) in arrivals.drain(..) {
             match recv_buffer {
@@ -243,9 +253,11 @@ impl HttpProxy {
         self.fire_timers(cx);
         self.resume_h1_clients(cx);
         self.resume_h2_requests(cx);
+        self.advance_streams(cx);
         self.send_mirrors(cx);
         self.begin_checks(cx);
         self.flush(cx);
+        self.maintain_filter_services(cx.driver);
         self.stats.lost_lines.add(self.observers.log.send_batch(self.now.mono));
         self.stats.lost_spans.add(self.observers.traces.spans.send_batch(self.now.mono));
         self.io.track_burst(&self.stats);
@@ -276,6 +288,8 @@ impl HttpProxy {
         !self.io.dirty.is_empty()
             || !self.h1.resumed.is_empty()
             || !self.h2.resumed.is_empty()
+            || self.streams.has_ready()
+            || self.has_file_completions()
             || !self.backends.removed.is_empty()
             || self.backends.checks.has_results()
     }
@@ -302,6 +316,7 @@ impl HttpProxy {
         .flatten()
         .map(Nanos)
         .chain(self.pending_requests.next_poll())
+        .chain(self.filters.next_sweep)
         .chain(self.observers.log.due())
         .chain(self.observers.traces.spans.due())
         .min()

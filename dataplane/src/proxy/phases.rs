@@ -3,7 +3,7 @@
 //! ```text
 //! admit --> match --> access --> limits --> filters --> balance --> endpoint
 //!   ^                              |           |           \--the Service is full--> waits
-//!   |                              |           \--redirect, preflight--> local response
+//!   |                              |           \--a filter responds, or waits
 //!   \----------- waits <--another shard decides
 //! ```
 
@@ -15,13 +15,10 @@ use super::HttpProxy;
 use super::backend::target::Target;
 use super::error::ProxyError;
 use super::exchange::{Downstream, ExchangeId, Wait};
-use super::filter::FilterRequest;
-use super::filter::faults::Injected;
 use super::peer::Peer;
 use super::policy::circuit_breaker::Rejection;
 use super::policy::limits::{self, Buckets, KeySource, LimitReply};
 use super::policy::rule_plan::Shortcut;
-use crate::http::write::Scheme;
 use crate::http::{self, Fields, Framing, KnownHeader, Method, RequestHead};
 
 /// How often a request may have passed a Corelane proxy (RFC 9110 section 7.6).
@@ -73,8 +70,8 @@ pub(super) enum Resume {
     LimitChecked(Result<LimitReply, ProxyError>),
     /// All phases are passed, and this endpoint is chosen.
     Target(Target),
-    /// An injected delay for this backend is over.
-    Delayed(BackendId),
+    /// A filter's delay is over.
+    Delayed,
 }
 
 /// A request's headers as routes see them.
@@ -104,7 +101,8 @@ impl HttpProxy {
     ) -> Result<Next, ProxyError> {
         self.admit(incoming)?;
         let routed = self.match_rule(incoming, path)?;
-        self.apply_rule(shard, &routed, resume).inspect_err(|_| self.add_rule_headers(&routed))
+        // An error also gets the headers and the error pages of its rule.
+        self.apply_rule(shard, &routed, resume).inspect_err(|_| self.begin_filters(&routed))
     }
 
     /// Rejects the requests that no route can take, and drops headers that the peer may not send.
@@ -165,8 +163,11 @@ impl HttpProxy {
             NoRoute::Match => ProxyError::NoMatch,
         })?;
         let is_irregular = normalized.is_err() || path.as_ptr() != received.as_ptr();
-        let is_path_normalized = is_irregular && !served.forwards_path_unchanged(peer, found);
-        self.record_route(id, found);
+        let is_preserved =
+            || normalized.is_ok() && served.options(found.rule).is_some_and(|it| it.preserves_path);
+        let is_path_normalized =
+            is_irregular && !served.forwards_path_unchanged(peer, found) && !is_preserved();
+        self.record_route(id, found, bytes, head);
         if is_path_normalized {
             normalized.map_err(ProxyError::Malformed)?;
         }
@@ -223,36 +224,31 @@ impl HttpProxy {
         if self.served.get().has_access_policies {
             self.check_access(routed)?;
         }
-        if matches!(head.body, Framing::Length(len) if len > self.settings.max_body_bytes) {
-            return Err(ProxyError::BodyTooLarge);
-        }
         let served = self.served.get();
+        if let Framing::Length(len) = head.body {
+            let own = served.options(rule).and_then(|options| options.max_body_bytes);
+            if len > own.unwrap_or(self.settings.max_body_bytes) {
+                return Err(ProxyError::BodyTooLarge);
+            }
+        }
         let target = match (served.rule_plans[rule.0 as usize].shortcut, resume) {
             (Some(Shortcut::Endpoint(target)), _) => target,
             (_, Resume::Target(target))
                 if (target.rule, target.generation) == (rule, served.config.generation()) =>
             {
-                target
+                self.session_target(routed.incoming.id).unwrap_or(target)
             }
             (Some(Shortcut::Backend(backend)), _) => self.choose_endpoint(rule, backend, 0)?,
             (None, _) => {
                 let reply =
                     if let Resume::LimitChecked(reply) = resume { Some(reply) } else { None };
-                let delayed =
-                    if let Resume::Delayed(backend) = resume { Some(backend) } else { None };
-                if delayed.is_none() {
-                    if !self.check_limits(Buckets::of(shard), routed, reply)? {
-                        return Ok(Next::Wait(Wait::LimitCheck));
-                    }
-                    if let Some(status) = self.filter(routed) {
-                        return Ok(Next::Respond(status));
-                    }
+                if !self.check_limits(Buckets::of(shard), routed, reply)? {
+                    return Ok(Next::Wait(Wait::LimitCheck));
                 }
-                let chosen = match self.inject_fault(routed, delayed) {
-                    Injected::Nothing(backend) => backend,
-                    Injected::Fault(next) => return Ok(next),
-                };
-                let Some(target) = self.balance(routed, chosen)? else {
+                if let Some(next) = self.run_filters(routed, matches!(resume, Resume::Delayed))? {
+                    return Ok(next);
+                }
+                let Some(target) = self.balance(routed)? else {
                     return Ok(Next::Wait(Wait::ServiceQueue));
                 };
                 target
@@ -261,56 +257,36 @@ impl HttpProxy {
         Ok(Next::Forward(Destination { target, is_path_normalized: routed.is_path_normalized }))
     }
 
-    /// The `filters` phase. Returns the status if a filter responds itself.
-    fn filter(&mut self, routed: &Routed<'_>) -> Option<u16> {
-        let filters = &self.served.get().rule_plans[routed.rule.0 as usize].filters;
-        let plan = filters.as_ref().filter(|it| it.acts)?.clone();
-        let key = plan.mirror.map_or(0, |(backend, _)| self.hash_key(routed, BackendId(backend)));
-        let exchange = self.exchanges.get(routed.incoming.id)?;
-        exchange.routing.mirror_key = key;
-        exchange.routing.filters.insert(plan).respond(
-            &routed.for_filters(self.served.get(), &self.scratch.fields),
-            &mut exchange.response.extra_headers,
-        )
-    }
-
-    /// Gives an error response the CORS headers and header changes of its rule.
-    #[cold]
-    fn add_rule_headers(&mut self, routed: &Routed<'_>) {
-        let served = self.served.get();
-        if let Some(plan) = &served.rule_plans[routed.rule.0 as usize].filters
-            && let Some(exchange) = self.exchanges.get(routed.incoming.id)
-            && exchange.routing.filters.replace(plan.clone()).is_none()
-        {
-            let request = routed.for_filters(served, &self.scratch.fields);
-            plan.write_cors_headers(&request, &mut exchange.response.extra_headers);
-        }
+    /// The endpoint of the request's session, if it has one that is still configured.
+    fn session_target(&self, id: ExchangeId) -> Option<Target> {
+        let target = self.exchanges.peek(id)?.routing.filters.as_ref()?.state.session.target()?;
+        self.served.get().find(&target).map(|_| target)
     }
 
     /// The `balance` phase: a backend of the rule by weight, and one of its endpoints. Returns
     /// `None` if the request has to wait for its Service.
-    fn balance(
-        &mut self,
-        routed: &Routed<'_>,
-        chosen: Option<BackendId>,
-    ) -> Result<Option<Target>, ProxyError> {
+    fn balance(&mut self, routed: &Routed<'_>) -> Result<Option<Target>, ProxyError> {
         let (id, rule, served) = (routed.incoming.id, routed.rule, self.served.get());
         if let Some(target) = served.rule_plans[rule.0 as usize].only {
             return Ok(self.enter(id, (rule, target.backend), 0)?.then_some(target));
         }
+        let filters = self.exchanges.peek(id).and_then(|it| it.routing.filters.as_ref());
+        let chosen = filters.map_or(Ok(None), |filters| filters.chosen_backend())?;
         let config = &served.config;
         let backend = chosen
             .or_else(|| route::pick(config, rule, self.random.next()).ok())
             .ok_or(ProxyError::NoBackend)?;
         let key = self.hash_key(routed, backend);
         self.enter(id, (rule, backend), key)?
-            .then(|| self.choose_endpoint(rule, backend, key))
+            .then(|| {
+                self.session_target(id).map_or_else(|| self.choose_endpoint(rule, backend, key), Ok)
+            })
             .transpose()
     }
 
     /// The request's key for a backend with consistent hashing. 0 for any other backend.
     #[inline]
-    fn hash_key(&mut self, routed: &Routed<'_>, backend: BackendId) -> u64 {
+    pub(super) fn hash_key(&mut self, routed: &Routed<'_>, backend: BackendId) -> u64 {
         let (config, exchange) =
             (&self.served.get().config, self.exchanges.peek(routed.incoming.id));
         let Some((part, exchange)) = config.backend(backend).hash_key().zip(exchange) else {
@@ -360,24 +336,5 @@ impl HttpProxy {
             Err(Rejection::Full) => return Err(ProxyError::Overloaded),
         }
         Ok(true)
-    }
-}
-
-impl<'a> Routed<'a> {
-    /// The request with the scheme and port that its client has used, as a trusted proxy reports
-    /// them. A Gateway knows its port. That of `--http` may be mapped, so the client's Host counts.
-    fn for_filters(&self, served: &super::ActiveConfig, fields: &'a Fields) -> FilterRequest<'a> {
-        let Incoming { peer, bytes, head, .. } = self.incoming;
-        let reported =
-            |name| fields.all(name).next().filter(|_| peer.is_trusted).map(|it| it.of(bytes));
-        let reported_port =
-            || std::str::from_utf8(reported(KnownHeader::XForwardedPort)?).ok()?.parse().ok();
-        let (scheme, port) = match reported(KnownHeader::XForwardedProto) {
-            Some(b"https") => (Scheme::Https, reported_port()),
-            Some(b"http") => (Scheme::Http, reported_port()),
-            _ if peer.direction.is_some() => (Scheme::Http, None),
-            _ => (peer.scheme, served.config.number(self.port)),
-        };
-        FilterRequest { bytes, head, fields, path: self.path, scheme, port: port.or(head.port) }
     }
 }

@@ -17,7 +17,7 @@ use super::state::Scratch;
 use super::{HttpProxy, grpc};
 use crate::driver::Driver;
 use crate::http::write::{Address, RequestRewrite};
-use crate::http::{self, Framing, KnownHeader, Method, RequestHead, Scan, Version};
+use crate::http::{self, Form, Framing, KnownHeader, Method, RequestHead, Scan, Version};
 use crate::shard::Context;
 
 /// Body bytes that are read and dropped after an early response, so that an HTTP/1 connection can
@@ -160,6 +160,12 @@ impl HttpProxy {
         exchange.restart_body_check(self.now.mono);
         let mut held = std::mem::take(&mut exchange.routing.held_head);
         let version = exchange.request.head.version;
+        let generation = self.served.get().config.generation();
+        if exchange.routing.matched.is_some_and(|(own, _)| own != generation) {
+            // The request begins again with the rule of the new configuration.
+            exchange.response.extra_headers.clear();
+            self.end_filters(id);
+        }
         match http::request(&held, &mut Scan::default(), &self.limits, &mut self.scratch.fields) {
             Ok(Some(head)) => self.route_request(
                 cx,
@@ -184,20 +190,25 @@ impl HttpProxy {
         destination: &Destination,
     ) {
         let Some(exchange) = self.exchanges.get(id) else { return };
-        let Scratch { fields, path, rewritten_path, text, .. } = &mut self.scratch;
-        let mut path = if destination.is_path_normalized { path } else { head.target.path(bytes) };
+        let Scratch { fields, path, text, .. } = &mut self.scratch;
+        let mut path: &[u8] =
+            if destination.is_path_normalized { path } else { head.target.path(bytes) };
         // RFC 9112 section 3.2: an HTTP/1.0 client may omit Host, but we must send one.
         let lacks_host = head.authority.is_empty() && head.version == Version::Http10;
         let address = lacks_host.then(|| self.served.get().host_text(&destination.target));
         let mut authority = address.as_ref().map(AddressText::get);
-        if let Some(filters) = &exchange.routing.filters {
-            filters.request.omit(fields, bytes);
-            text.extend_from_slice(&filters.request.added);
-            authority = filters.rewrite.hostname.as_ref().map(|name| name.as_bytes()).or(authority);
-            if let Some(change) = filters.rewrite.path.as_ref().filter(|_| path.starts_with(b"/")) {
-                rewritten_path.clear();
-                change.apply(path, rewritten_path);
-                path = rewritten_path;
+        let filters = exchange.routing.filters.as_ref().map(|filters| &filters.state);
+        let mut head = head;
+        let rewritten;
+        if let Some(edits) = filters.map(|filters| &filters.request) {
+            edits.headers.omit(fields, bytes);
+            text.extend_from_slice(edits.headers.added());
+            authority = Some(&edits.authority[..]).filter(|it| !it.is_empty()).or(authority);
+            if !edits.target.is_empty() {
+                // The new target includes the query.
+                let target = http::Target { form: Form::Origin, query: None, ..head.target };
+                rewritten = RequestHead { target, ..*head };
+                (path, head) = (&edits.target, &rewritten);
             }
         }
         if exchange.peer.direction == Some(Direction::Inbound) {
@@ -230,7 +241,6 @@ impl HttpProxy {
         } else {
             head
         };
-        let filters = exchange.routing.filters.as_ref();
         let write = |out: &mut Vec<u8>| {
             let start = out.len();
             match peer.direction {
@@ -238,7 +248,7 @@ impl HttpProxy {
                 Some(_) => http::write::sidecar_request(out, bytes, head, fields, &rewrite),
             }
             if let Some(filters) = filters {
-                filters.request.remove_generated(out, start, rewrite.extra);
+                filters.request.headers.remove_generated(out, start, rewrite.extra);
             }
         };
         if filters.is_some_and(|filters| filters.mirror.is_some()) {
@@ -271,18 +281,20 @@ impl HttpProxy {
             self.mirror_data(copy, data.bytes);
         }
         let Some(exchange) = self.exchanges.get(id) else { return Ok(()) };
+        let (max_body_bytes, is_responding) =
+            (exchange.max_body_bytes(&self.settings), exchange.stream().is_some());
         let (request, len) = (&mut exchange.request, data.bytes.len() as u64);
         request.body_bytes += len;
         if exchange.attempt.upstream.is_none() {
             request.discarded_bytes += len;
             exchange.deadlines.last_progress = self.now.mono;
-            return if request.discarded_bytes > MAX_DISCARD_BYTES {
+            return if request.discarded_bytes > MAX_DISCARD_BYTES && !is_responding {
                 Err(ProxyError::ClientGone)
             } else {
                 Ok(())
             };
         }
-        if request.body_bytes > self.settings.max_body_bytes {
+        if request.body_bytes > max_body_bytes {
             return Err(ProxyError::BodyTooLarge);
         }
         if exchange.deadlines.client_has_sent(self.now.mono) {
@@ -301,7 +313,7 @@ impl HttpProxy {
         exchange.request.is_complete = true;
         exchange.deadlines.client_has_sent(self.now.mono);
         if exchange.attempt.upstream.is_none() {
-            return self.finish_exchange(id);
+            return self.response_sent(id);
         }
         self.write_request_end(id, trailers);
         self.arm_exchange(id);

@@ -64,13 +64,15 @@ impl HttpProxy {
         }
         let may_retry =
             head.status >= 400 && !exchange.attempt.is_final && exchange.attempt.replay.is_kept();
-        if may_retry
-            && self
+        let is_listed = || match exchange.rule_retry() {
+            Some(retry) => retry.statuses.contains(&head.status),
+            None => self
                 .served
                 .get()
                 .policy(&target)
-                .is_some_and(|(it, _)| it.retries_status(head.status))
-        {
+                .is_some_and(|(it, _)| it.retries_status(head.status)),
+        };
+        if may_retry && is_listed() {
             return Err(Rejection::Retry(head.status));
         }
         Ok(Some(head))
@@ -126,7 +128,7 @@ impl HttpProxy {
             }
             return self.write_response_head(id, bytes, head, false);
         }
-        let (response, Scratch { fields, text, .. }) = (&mut exchange.response, &mut self.scratch);
+        let (response, fields) = (&mut exchange.response, &self.scratch.fields);
         (response.status, response.head_received) = (head.status, Some(now));
         exchange.attempt.has_failed = Some(head.status >= 500);
         let is_http2 = head.version == Version::Http2;
@@ -147,10 +149,28 @@ impl HttpProxy {
         if head.names_fields && head.body == Framing::Chunked {
             fields.connection_options(bytes, &mut response.hop_headers);
         }
-        text.extend_from_slice(&response.extra_headers);
+        if exchange.routing.filters.is_none() {
+            self.write_final_head(id, bytes, head, is_last);
+        } else if let Some(head) = self.filter_backend_response(id, bytes, *head) {
+            self.write_final_head(id, bytes, &head, is_last);
+        }
+    }
+
+    /// Writes a backend's final head with the headers of the proxy and of the filters.
+    #[inline]
+    fn write_final_head(
+        &mut self,
+        id: ExchangeId,
+        bytes: &[u8],
+        head: &ResponseHead,
+        is_last: bool,
+    ) {
+        let Some(exchange) = self.exchanges.peek(id) else { return };
+        let Scratch { fields, text, .. } = &mut self.scratch;
+        text.extend_from_slice(&exchange.response.extra_headers);
         if let Some(filters) = &exchange.routing.filters {
-            filters.response.omit(fields, bytes);
-            text.extend_from_slice(&filters.response.added);
+            filters.state.response.omit(fields, bytes);
+            text.extend_from_slice(filters.state.response.added());
         }
         if head.status != 101 && !fields.has(KnownHeader::Date) {
             // RFC 9110 section 6.6.1
@@ -171,8 +191,11 @@ impl HttpProxy {
         is_last: bool,
     ) {
         let Some(exchange) = self.exchanges.get(id) else { return };
-        exchange.response.body_bytes += data.bytes.len() as u64;
         exchange.deadlines.last_progress = self.now.mono;
+        if exchange.stream().is_some() {
+            return self.queue_backend_data(id, data.bytes);
+        }
+        exchange.response.body_bytes += data.bytes.len() as u64;
         self.write_response_data(id, data, is_last);
     }
 
@@ -180,6 +203,9 @@ impl HttpProxy {
     #[inline]
     pub(super) fn forward_response_end(&mut self, id: ExchangeId, trailers: &[u8]) {
         let Some(exchange) = self.exchanges.get(id) else { return };
+        if exchange.stream().is_some() {
+            return self.queue_backend_end(id, trailers);
+        }
         if exchange.request.head.is_grpc {
             let response = &mut exchange.response;
             response.grpc_status = GrpcStatus::in_trailers(trailers).or(response.grpc_status);

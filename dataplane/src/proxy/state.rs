@@ -99,8 +99,6 @@ pub(super) struct Scratch {
     pub(super) fields: Fields,
     /// The normalized path, if it differs from the received one.
     pub(super) path: Vec<u8>,
-    /// The path after a URLRewrite.
-    pub(super) rewritten_path: Vec<u8>,
     /// Short-lived text. Empty between uses.
     pub(super) text: Vec<u8>,
     /// A head or trailers on their way to an HTTP/2 connection.
@@ -111,8 +109,8 @@ pub(super) struct Scratch {
 
 impl Scratch {
     pub(super) fn new(limits: &HeadLimits) -> Self {
-        let (path, rewritten_path, text, outgoing, incoming) = Default::default();
-        Self { fields: Fields::new(limits), path, rewritten_path, text, outgoing, incoming }
+        let (path, text, outgoing, incoming) = Default::default();
+        Self { fields: Fields::new(limits), path, text, outgoing, incoming }
     }
 }
 

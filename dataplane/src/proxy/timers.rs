@@ -109,7 +109,7 @@ impl HttpProxy {
         if !client.is_blocked && client.is_half_closed {
             at = at.min(deadlines.last_progress.max(client.last_read).after(HALF_CLOSED_TIMEOUT));
         }
-        if let Some(Wait::Delay(until, _)) = exchange.routing.wait {
+        if let Some(Wait::Delay(until) | Wait::Backoff(until)) = exchange.routing.wait {
             at = at.min(until);
         }
         self.exchanges.set_timer(id, at.min(deadlines.request));
@@ -128,10 +128,14 @@ impl HttpProxy {
         if let Some(Wait::SharedConnection(number)) = exchange.routing.wait {
             return self.share_timed_out(cx, number);
         }
-        if let Some(wait @ Wait::Delay(until, backend)) = exchange.routing.wait
-            && until <= self.now.mono
-        {
-            return self.resume_request(cx, id, wait, Resume::Delayed(backend));
+        match exchange.routing.wait {
+            Some(wait @ Wait::Delay(until)) if until <= self.now.mono => {
+                return self.resume_request(cx, id, wait, Resume::Delayed);
+            }
+            Some(Wait::Backoff(until)) if until <= self.now.mono => {
+                return self.backoff_ended(cx, id);
+            }
+            _ => {}
         }
         let is_tunnel = exchange.response.status == 101;
         if self.close_dead_peer(cx, id) {

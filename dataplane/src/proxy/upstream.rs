@@ -107,6 +107,19 @@ impl HttpProxy {
         id: ExchangeId,
         backlog: usize,
     ) {
+        match self.exchanges.peek(id).and_then(|exchange| exchange.stream()) {
+            Some(_) => self.schedule_stream(id),
+            None => self.resume_backend(cx, id, backlog),
+        }
+    }
+
+    /// Lets a paused backend continue, whose receiver has `backlog` bytes left.
+    pub(super) fn resume_backend<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        id: ExchangeId,
+        backlog: usize,
+    ) {
         let Some(exchange) = self.exchanges.get(id) else { return };
         match exchange.attempt.upstream {
             Some(Upstream::Http1(key)) => {

@@ -454,7 +454,9 @@ impl Protocols {
             }
             tcp.rest::<D>(cx.now);
         }
-        if let Some(http) = self.http.as_mut().filter(|http| http.is_due(cx.now)) {
+        if let Some(http) = &mut self.http
+            && (http.is_due(cx.now) || http.get().has_file_completions())
+        {
             http.get_mut().work(cx)?;
             http.rest::<D>(cx.now);
         }

@@ -216,6 +216,8 @@ counts! {
     counter http2_limits ["http2_closed_connections", "cause" = "limit"]: "HTTP/2 connections that the node closed with an error, by cause.";
     counter mirrors_sent ["http_mirrored_requests", "outcome" = "sent"]: "Copies of requests for a RequestMirror filter, by outcome.";
     counter mirrors_dropped ["http_mirrored_requests", "outcome" = "dropped"]: "Copies of requests for a RequestMirror filter, by outcome.";
+    counter compressed ["http_compressed_responses", "outcome" = "compressed"]: "Responses that a Compression filter has selected, by outcome. They are skipped while all encoders of the shard are in use.";
+    counter not_compressed ["http_compressed_responses", "outcome" = "skipped"]: "Responses that a Compression filter has selected, by outcome. They are skipped while all encoders of the shard are in use.";
     counter rls_ok ["rls_descriptors", "result" = "ok"]: "Descriptors that Envoy has sent to --rls, by result. An unknown one matches no limit and is admitted.";
     counter rls_over_limit ["rls_descriptors", "result" = "over_limit"]: "Descriptors that Envoy has sent to --rls, by result. An unknown one matches no limit and is admitted.";
     counter rls_unknown ["rls_descriptors", "result" = "unknown"]: "Descriptors that Envoy has sent to --rls, by result. An unknown one matches no limit and is admitted.";

@@ -24,7 +24,8 @@ static PLAIN: LazyLock<RequestRewrite<'static>> = LazyLock::new(|| RequestRewrit
 
 /// The headers that end every request forwarded with `PLAIN` to the host `a`.
 const TAIL: &str = "X-Forwarded-For: 192.0.2.7\nX-Forwarded-Proto: http\nX-Forwarded-Host: a\n\
-                    Forwarded: for=192.0.2.7;proto=http;host=a\nX-Request-Id: 0af7\n\n";
+                    Forwarded: for=192.0.2.7;proto=http;host=a\nX-Real-IP: 192.0.2.7\n\
+                    X-Request-Id: 0af7\n\n";
 
 /// Converts LF to CRLF. The tests are written with LF for readability.
 fn crlf(text: &str) -> Vec<u8> {
@@ -132,7 +133,8 @@ fn ipv6_addresses_are_quoted_in_forwarded() {
         },
         "GET / HTTP/1.1\nHost: [::1]:80\nVia: 1.1 corelane\nX-Forwarded-For: 2001:db8::1\n\
          X-Forwarded-Proto: https\nX-Forwarded-Host: [::1]:80\n\
-         Forwarded: for=\"[2001:db8::1]\";proto=https;host=\"[::1]:80\"\nX-Request-Id: 0af7\n\n",
+         Forwarded: for=\"[2001:db8::1]\";proto=https;host=\"[::1]:80\"\nX-Real-IP: 2001:db8::1\n\
+         X-Request-Id: 0af7\n\n",
     );
     check(
         "GET / HTTP/1.1\nHost: a\n\n",
@@ -185,8 +187,8 @@ fn the_host_can_be_rewritten_and_fields_added() {
         "GET / HTTP/1.0\n\n",
         RequestRewrite { authority: Some(b"backend:81"), extra: b"X-Own: 1\r\n", ..*PLAIN },
         "GET / HTTP/1.1\nHost: backend:81\nVia: 1.0 corelane\nX-Forwarded-For: 192.0.2.7\n\
-         X-Forwarded-Proto: http\nForwarded: for=192.0.2.7;proto=http\nX-Request-Id: 0af7\n\
-         X-Own: 1\n\n",
+         X-Forwarded-Proto: http\nForwarded: for=192.0.2.7;proto=http\nX-Real-IP: 192.0.2.7\n\
+         X-Request-Id: 0af7\nX-Own: 1\n\n",
     );
 }
 

@@ -164,7 +164,8 @@ impl NodeMesh {
         }
         let mut routed = HashSet::new();
         for rule in (0..config.rules()).map(|n| config.rule(RuleId(n))) {
-            let mirror = rule.filters().and_then(|filters| Some(BackendId(filters.mirror?.0)));
+            let filters = rule.filters().unwrap_or_default();
+            let mirror = filters.mirrors().map(BackendId);
             let ids = rule.weights().filter_map(|(_, backend)| backend).chain(mirror);
             routed.extend(ids.map(|id| config.backend(id).name()));
         }

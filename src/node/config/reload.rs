@@ -274,6 +274,7 @@ impl Reload {
             mesh,
             paths,
             acme: self.inputs.acme.clone(),
+            compresses: self.options.compress,
         };
         complete(self, &listeners, &mut inputs);
         let served = listeners.serve(loaded.config, &mut self.endpoints, &inputs)?;

@@ -109,6 +109,7 @@ fn documented_commands_work() {
         ("docs/cluster/sharding.md", &["move 2688 slots", "hello\n"]),
         ("docs/cache/scripts.md", &["5\n"]),
         ("docs/cache/sketches.md", &["OK\n1\n0\nOK\n3\n3\n"]),
+        ("docs/proxy/static-files.md", &["Content-Encoding: "]),
         ("docs/proxy/tcp-proxy.md", &["hello from the backend"]),
         ("docs/proxy/tls.md", &["hello from the backend\nOK"]),
         ("docs/cache/users.md", &["OK\nOK\nUser shop has no permissions"]),

@@ -76,6 +76,7 @@ files!(
     broken_off,
     chunked,
     client_gone,
+    filters,
     forwarded,
     framing,
     hops,

@@ -37,6 +37,7 @@ const DIFFERENCES: &[(Side, &str, &str)] = &[
     (Side::Request, "x-forwarded-proto", "the same"),
     (Side::Request, "x-forwarded-host", "the same"),
     (Side::Request, "forwarded", "the same"),
+    (Side::Request, "x-real-ip", "the same"),
     (Side::Request, "x-request-id", "every request has an id; nginx gives none unless told to"),
     (Side::Request, "expect", "we ask the server; nginx answers 100 itself and drops the field"),
     (

@@ -128,7 +128,8 @@ fn via(host: &str, version: &str) -> Vec<Piece> {
     }
     let mut all = pieces(&format!(
         "Via: {version} corelane\r\nX-Forwarded-For: 127.0.0.1\r\nX-Forwarded-Proto: http\r\n\
-         {named}Forwarded: for=127.0.0.1;proto=http{forwarded}\r\nX-Request-Id: "
+         {named}Forwarded: for=127.0.0.1;proto=http{forwarded}\r\nX-Real-IP: 127.0.0.1\r\n\
+         X-Request-Id: "
     ));
     all.extend([Piece::Id(None), Piece::Bytes(b"\r\n".to_vec())]);
     all

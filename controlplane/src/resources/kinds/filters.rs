@@ -1,5 +1,9 @@
 //! The schema of HTTPRoute filters.
 
+use super::extension_filters::{
+    COMPRESSION, DIRECT_RESPONSE, ERROR_PAGES, HEADER_TEMPLATE, REGEX_REWRITE, REQUEST_OPTIONS,
+    STATIC_FILES,
+};
 use crate::resources::formats::{
     HEADER, HEADER_VALUE, HOSTNAME, NAME, ORIGIN, REPLACED_PATH, REPLACED_PREFIX,
 };
@@ -170,6 +174,18 @@ pub(super) const MIRROR: Field = optional(
      than 64 KiB are not copied.",
 );
 
+static EXTENSION_REF_FIELDS: &[Field] = &[
+    with_default("group", "corelane.dev", one_of(&["corelane.dev"]), "API group of the object."),
+    with_default("kind", "HTTPFilter", one_of(&["HTTPFilter"]), "Kind of the object."),
+    required("name", FieldType::Text(&NAME), "Name of the object."),
+];
+
+pub(super) const EXTENSION_REF: Field = optional(
+    "extensionRef",
+    FieldType::Object(EXTENSION_REF_FIELDS),
+    "Applies the filter of an HTTPFilter in the route's namespace.",
+);
+
 pub(super) static FILTER: FieldType = FieldType::Object(&[
     required(
         "type",
@@ -181,10 +197,18 @@ pub(super) static FILTER: FieldType = FieldType::Object(&[
                 "URLRewrite",
                 "CORS",
                 "RequestMirror",
+                "ExtensionRef",
+                "Compression",
+                "DirectResponse",
+                "ErrorPages",
+                "HeaderTemplate",
+                "RegexRewrite",
+                "RequestOptions",
+                "StaticFiles",
             ],
-            unsupported: &["ExtensionRef", "ExternalAuth"],
+            unsupported: &["ExternalAuth"],
         },
-        "Type of the filter. A rule can have each type once.",
+        "Type of the filter. A list can have each type once, except for ExtensionRef and RegexRewrite.",
     ),
     optional(
         "requestHeaderModifier",
@@ -212,6 +236,13 @@ pub(super) static FILTER: FieldType = FieldType::Object(&[
         "Allows pages of other origins to read responses. Corelane answers preflight requests itself.",
     ),
     MIRROR,
-    unsupported("extensionRef", "remove it"),
+    EXTENSION_REF,
+    COMPRESSION,
+    DIRECT_RESPONSE,
+    ERROR_PAGES,
+    HEADER_TEMPLATE,
+    REGEX_REWRITE,
+    REQUEST_OPTIONS,
+    STATIC_FILES,
     unsupported("externalAuth", "remove it"),
 ]);

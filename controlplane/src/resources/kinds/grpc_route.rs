@@ -1,11 +1,12 @@
 //! The schema of GRPCRoute.
 
 use super::GATEWAY_API;
-use super::filters::{HEADERS, MIRROR};
+use super::filters::{EXTENSION_REF, HEADERS, MIRROR};
 use super::http_route::{BACKEND, HEADER_MATCH, PARENT};
+use super::rule_options::SESSION_PERSISTENCE;
 use crate::resources::formats::{HOSTNAME, PATTERN, SECTION};
 use crate::resources::schema::{
-    FieldType, Kind, one_of, optional, required, unsupported, unsupported_except, with_default,
+    FieldType, Kind, one_of, optional, required, unsupported_except, with_default,
 };
 
 static MATCH: FieldType = FieldType::Object(&[
@@ -37,11 +38,13 @@ static MATCH: FieldType = FieldType::Object(&[
 static FILTER: FieldType = FieldType::Object(&[
     required(
         "type",
-        FieldType::OneOf {
-            supported: &["RequestHeaderModifier", "ResponseHeaderModifier", "RequestMirror"],
-            unsupported: &["ExtensionRef"],
-        },
-        "Type of the filter. A rule can have each type once.",
+        one_of(&[
+            "RequestHeaderModifier",
+            "ResponseHeaderModifier",
+            "RequestMirror",
+            "ExtensionRef",
+        ]),
+        "Type of the filter. A rule can have each type once, except for ExtensionRef.",
     ),
     optional("requestHeaderModifier", FieldType::Object(HEADERS), "Changes the metadata of calls."),
     optional(
@@ -50,7 +53,7 @@ static FILTER: FieldType = FieldType::Object(&[
         "Changes the initial metadata of responses.",
     ),
     MIRROR,
-    unsupported("extensionRef", "remove it"),
+    EXTENSION_REF,
 ]);
 
 static RULE: FieldType = FieldType::Object(&[
@@ -72,7 +75,7 @@ static RULE: FieldType = FieldType::Object(&[
         "Services that get the calls, always over HTTP/2. Without any, calls end with UNAVAILABLE.",
     ),
     optional("filters", FieldType::List { of: &FILTER, least: 0 }, "Changes to the metadata."),
-    unsupported("sessionPersistence", "remove it"),
+    SESSION_PERSISTENCE,
 ]);
 
 pub(super) static KIND: Kind = Kind {

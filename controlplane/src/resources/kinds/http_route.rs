@@ -2,12 +2,13 @@
 
 use super::GATEWAY_API;
 use super::filters::FILTER;
+use super::rule_options::{RETRY, SESSION_PERSISTENCE};
 use crate::resources::formats::{
     ANY, DURATION, HEADER, HEADER_VALUE, HOSTNAME, NAME, PARAMETER, PATTERN, SECTION,
 };
 use crate::resources::schema::{
-    Field, FieldType, Kind, PORT, one_of, optional, required, required_without, unsupported,
-    unsupported_except, with_default,
+    Field, FieldType, Kind, PORT, one_of, optional, required, required_without, unsupported_except,
+    with_default,
 };
 
 pub(super) static PARENT: FieldType = FieldType::Object(&[
@@ -122,8 +123,8 @@ pub(super) static BACKEND: FieldType = FieldType::Object(&[
     optional(
         "url",
         FieldType::Text(&ANY),
-        "Backend in place of a Service, as in --proxy: http://api:8000, https://..., h2c://... or unix:/run/app.sock. Applied documents \
-         need --allow-path for a socket.",
+        "Backend in place of a Service, as in --proxy: http://api:8000, https://..., h2c://..., unix:/run/app.sock or file:///srv/site. Applied documents \
+         need --allow-path for a socket or a directory.",
     ),
     with_default(
         "weight",
@@ -131,7 +132,11 @@ pub(super) static BACKEND: FieldType = FieldType::Object(&[
         FieldType::Whole { least: 0, max: 1_000_000 },
         "Share of the requests, relative to the sum of all weights in the rule. 0 is no requests.",
     ),
-    unsupported("filters", "use the filters of the rule"),
+    optional(
+        "filters",
+        FieldType::List { of: &FILTER, least: 0 },
+        "Filters for the requests to this backend, with the fields of the rule's filters. They apply after those.",
+    ),
 ]);
 
 static RULE: FieldType = FieldType::Object(&[
@@ -163,10 +168,10 @@ static RULE: FieldType = FieldType::Object(&[
     optional(
         "filters",
         FieldType::List { of: &FILTER, least: 0 },
-        "Changes to requests and responses. They apply after the rate limits.",
+        "Changes to requests and responses. They apply after the rate limits, in this order, but CORS first.",
     ),
-    unsupported("retry", "use retry in a TrafficPolicy"),
-    unsupported("sessionPersistence", "remove it"),
+    RETRY,
+    SESSION_PERSISTENCE,
 ]);
 
 static TIMEOUTS: &[Field] = &[

@@ -2,6 +2,7 @@
 
 mod access_policy;
 mod backend_tls_policy;
+mod extension_filters;
 mod filters;
 mod gateway;
 mod grpc_route;
@@ -12,6 +13,7 @@ mod multi_cluster;
 mod proxy_settings;
 mod rate_limit_policy;
 mod reference_grant;
+mod rule_options;
 mod scheduled_job;
 mod secret;
 mod service;
@@ -23,9 +25,10 @@ use super::schema::{Field, FieldType, Kind, optional, required, with_default};
 use crate::suggest::nearest;
 
 /// All kinds, in the order in which they are explained.
-pub static KINDS: [&Kind; 21] = [
+pub static KINDS: [&Kind; 22] = [
     &gateway::KIND,
     &http_route::KIND,
+    &extension_filters::KIND,
     &grpc_route::KIND,
     &tcp_route::KIND,
     &tcp_route::TLS_KIND,

@@ -1,24 +1,42 @@
 //! Filters of HTTPRoutes.
 
-use routing::config::filters::{Cors, Filters, HeaderChange, PathChange, Redirect, Rewrite, Share};
+use routing::config::extension_filters::StaticFiles;
+use routing::config::filters::{Cors, Filter, HeaderChange, PathChange, Redirect, Rewrite, Share};
 use routing::config::input::{Match, Path};
 use routing::config::route_path;
 
-use super::{BackendRef, Reader, http_route};
+use super::extension_filters::{self, nginx_variable, normal_prefix};
+use super::{BackendRef, Reader, RouteKind, Spanned, Value, http_route};
 use crate::resources::tree::Node;
 
 /// Each filter type, and the field that holds its settings.
-const FIELDS: [(&str, &str); 6] = [
+const FIELDS: [(&str, &str); 14] = [
     ("RequestMirror", "requestMirror"),
     ("RequestHeaderModifier", "requestHeaderModifier"),
     ("ResponseHeaderModifier", "responseHeaderModifier"),
     ("RequestRedirect", "requestRedirect"),
     ("URLRewrite", "urlRewrite"),
     ("CORS", "cors"),
+    ("ExtensionRef", "extensionRef"),
+    ("Compression", "compression"),
+    ("DirectResponse", "directResponse"),
+    ("ErrorPages", "errorPages"),
+    ("HeaderTemplate", "headerTemplate"),
+    ("RegexRewrite", "regexRewrite"),
+    ("RequestOptions", "requestOptions"),
+    ("StaticFiles", "staticFiles"),
 ];
 
+/// The types that a list can have more than once.
+const REPEATABLE: [&str; 2] = ["ExtensionRef", "RegexRewrite"];
+/// The types whose settings all have defaults, and may be left out.
+const WITH_DEFAULTS: [&str; 2] = ["Compression", "DirectResponse"];
+/// The types of a GRPCRoute.
+const FOR_GRPC: [&str; 4] =
+    ["RequestHeaderModifier", "ResponseHeaderModifier", "RequestMirror", "ExtensionRef"];
+
 /// Headers that frame or route a message, and that no filter may change.
-const OWN_HEADERS: [&str; 11] = [
+pub(super) const OWN_HEADERS: [&str; 11] = [
     "connection",
     "content-length",
     "expect",
@@ -32,58 +50,137 @@ const OWN_HEADERS: [&str; 11] = [
     "upgrade",
 ];
 
-/// Reads the filters of a rule with these matches; `None` if it has none.
+/// The filters of one `backendRef`.
+#[derive(Clone, Debug)]
+pub struct BackendFilters {
+    /// All filters but the mirror.
+    pub list: Vec<Filter>,
+    /// The mirror backend, and the share of requests that is copied to it.
+    pub mirror: Option<(BackendRef, Share)>,
+}
+
+/// A rule's reference to an HTTPFilter.
+#[derive(Clone, Debug)]
+pub struct ExtensionRef {
+    /// Field path for errors, such as `spec.rules[0].filters[0].extensionRef`.
+    pub path: String,
+    /// The HTTPFilter's name.
+    pub name: Spanned<String>,
+    /// Whether the reference is among the filters of a `backendRef`.
+    pub is_of_backend: bool,
+}
+
+/// Reads the filters of a rule or backend, except for its mirror. `matches` are those of the rule.
 pub(super) fn read(
     path: &str,
     list: &[Node],
     matches: &[Match],
     reader: &mut Reader<'_>,
-) -> Option<Filters> {
-    let mut filters = Filters::default();
-    let mut seen = Vec::new();
+) -> Vec<Filter> {
+    let (mut filters, mut seen) = (Vec::new(), Vec::new());
     for (n, node) in list.iter().enumerate() {
         let path = format!("{path}.filters[{n}]");
         let Some(kind) = node.get("type").and_then(Node::text) else { continue };
-        let Some((_, field)) = FIELDS.iter().find(|(its, _)| *its == kind) else { continue };
-        if seen.contains(field) {
+        if seen.contains(&kind) && !REPEATABLE.contains(&kind) {
             reader.error(node.at, format!("{path}.type: there is a {kind} already"));
             continue;
         }
-        seen.push(field);
-        for (other, unwanted) in FIELDS.iter().filter(|(_, its)| its != field) {
-            if let Some(there) = node.get(unwanted) {
-                reader.error(there.at, format!("{path}.{unwanted}: only type: {other} has it"));
-            }
-        }
-        let path = format!("{path}.{field}");
-        let Some(node) = node.get(field) else {
-            reader.error(node.at, format!("{path} is required with type: {kind}"));
-            continue;
-        };
-        match *field {
-            "requestHeaderModifier" => filters.request_headers = headers(&path, node, reader),
-            "responseHeaderModifier" => filters.response_headers = headers(&path, node, reader),
-            "requestRedirect" => filters.redirect = Some(redirect(&path, node, matches, reader)),
-            "urlRewrite" => {
-                let hostname = text(node, "hostname");
-                let changed = a_path(&path, node, matches, reader);
-                filters.rewrite = Some(Rewrite { hostname, path: changed });
-            }
-            "requestMirror" => {} // see `mirror`
-            _ => filters.cors = Some(cors(node)),
-        }
+        seen.extend(FIELDS.iter().map(|(its, _)| *its).find(|its| *its == kind));
+        filters.extend(filter(&path, node, matches, reader));
     }
-    if let (Some(first), true, true) =
-        (list.first(), filters.redirect.is_some(), filters.rewrite.is_some())
+    if let Some(first) = list.first()
+        && filters.iter().any(|filter| matches!(filter, Filter::Redirect(_)))
+        && filters.iter().any(|filter| matches!(filter, Filter::Rewrite(_)))
     {
         let text =
             "RequestRedirect and URLRewrite exclude each other: a redirect reaches no server";
         reader.error(first.at, format!("{path}.filters: {text}"));
     }
-    (!list.is_empty()).then_some(filters)
+    filters
 }
 
-/// Reads the rule's RequestMirror, which is kept apart from the other filters because it refers to
+/// Reads a `type` with its settings. Returns `None` for a mirror, and for an invalid filter.
+pub(super) fn filter(
+    path: &str,
+    node: &Node,
+    matches: &[Match],
+    reader: &mut Reader<'_>,
+) -> Option<Filter> {
+    let kind = node.get("type")?.text()?;
+    let (_, field) = FIELDS.iter().find(|(its, _)| *its == kind)?;
+    for (other, unwanted) in FIELDS.iter().filter(|(_, its)| its != field) {
+        if let Some(there) = node.get(unwanted) {
+            reader.error(there.at, format!("{path}.{unwanted}: only type: {other} has it"));
+        }
+    }
+    let (path, defaults) = (format!("{path}.{field}"), Node { at: node.at, value: Value::Null });
+    let Some(node) = node.get(field).or(WITH_DEFAULTS.contains(&kind).then_some(&defaults)) else {
+        reader.error(node.at, format!("{path} is required with type: {kind}"));
+        return None;
+    };
+    Some(match *field {
+        "requestHeaderModifier" => Filter::RequestHeaders(headers(&path, node, reader)),
+        "responseHeaderModifier" => Filter::ResponseHeaders(headers(&path, node, reader)),
+        "requestRedirect" => Filter::Redirect(redirect(&path, node, matches, reader)),
+        "urlRewrite" => Filter::Rewrite(Rewrite {
+            hostname: text(node, "hostname"),
+            path: a_path(&path, node, matches, reader),
+        }),
+        "cors" => Filter::Cors(cors(node)),
+        "requestMirror" => return None, // see `mirror`
+        "extensionRef" => Filter::Extension(text(node, "name")?),
+        _ => extension_filters::read(field, &path, node, reader)?,
+    })
+}
+
+/// Reads the filters of a backend. A `file://` URL becomes a StaticFiles filter for the paths below
+/// the rule's prefix.
+pub(super) fn of_backend(
+    (kind, matches): (RouteKind, &[Match]),
+    backend: &BackendRef,
+    node: &Node,
+    reader: &mut Reader<'_>,
+) -> Option<Box<BackendFilters>> {
+    let (path, nodes) = (&backend.path, node.get("filters").map_or(&[][..], Node::items));
+    for (n, node) in nodes.iter().enumerate() {
+        let Some(name) = node.get("type").and_then(Node::text) else { continue };
+        if name == "RequestOptions" || kind == RouteKind::Grpc && !FOR_GRPC.contains(&name) {
+            let text = format!("{path}.filters[{n}].type: this backend cannot have {name}");
+            reader.error(node.at, text);
+        }
+    }
+    let (mut list, mirror) = (read(path, nodes, matches, reader), mirror(path, nodes, reader));
+    if let Some(root) = backend.url.as_ref().and_then(|url| url.directory()) {
+        let strip_prefix = match matches {
+            [Match { path: Path::Prefix(prefix), .. }] => normal_prefix(prefix).unwrap_or_default(),
+            _ => String::new(),
+        };
+        list.push(Filter::StaticFiles(StaticFiles {
+            strip_prefix,
+            ..StaticFiles::new(root.into())
+        }));
+    }
+    (!list.is_empty() || mirror.is_some()).then(|| BackendFilters { list, mirror }.into())
+}
+
+/// Finds the ExtensionRefs of a rule and of its backends.
+pub(super) fn extension_refs(path: &str, rule: &Node, reader: &Reader<'_>) -> Vec<ExtensionRef> {
+    let backends = rule.get("backendRefs").map_or(&[][..], Node::items).iter().enumerate();
+    let owners = [(None, rule)].into_iter().chain(backends.map(|(n, node)| (Some(n), node)));
+    let mut references = Vec::new();
+    for (backend, owner) in owners {
+        for (n, filter) in owner.get("filters").map_or(&[][..], Node::items).iter().enumerate() {
+            let name = filter.get("extensionRef").and_then(|it| reader.text(it, "name"));
+            let Some(name) = reader.is_valid(name) else { continue };
+            let owner = backend.map_or_else(String::new, |n| format!(".backendRefs[{n}]"));
+            let path = format!("{path}{owner}.filters[{n}].extensionRef");
+            references.push(ExtensionRef { path, name, is_of_backend: backend.is_some() });
+        }
+    }
+    references
+}
+
+/// Reads the RequestMirror of a list, which is kept apart from the other filters because it refers to
 /// a Service.
 pub(super) fn mirror(
     path: &str,
@@ -110,17 +207,28 @@ pub(super) fn mirror(
             );
         }
     }
-    Some((
-        http_route::backend(format!("{path}.backendRef"), node.get("backendRef")?, reader)?,
-        share,
-    ))
+    let (path, node) = (format!("{path}.backendRef"), node.get("backendRef")?);
+    let backend = http_route::backend(path.clone(), node, reader)?;
+    if backend.url.as_ref().is_some_and(|url| url.directory().is_some()) {
+        reader.error(node.at, format!("{path}.url: a mirror cannot be a directory"));
+    }
+    Some((backend, share))
 }
 
-fn text(node: &Node, field: &str) -> Option<String> {
+pub(super) fn text(node: &Node, field: &str) -> Option<String> {
     node.get(field).and_then(Node::text).map(str::to_owned)
 }
 
-fn texts(node: &Node, field: &str) -> Vec<String> {
+pub(super) fn is_true(node: &Node, field: &str) -> bool {
+    matches!(node.get(field).map(|it| &it.value), Some(Value::Bool(true)))
+}
+
+pub(super) fn statuses(node: &Node, field: &str) -> Vec<u16> {
+    let items = node.get(field).map_or(&[][..], Node::items);
+    items.iter().filter_map(|item| u16::try_from(item.whole()?).ok()).collect()
+}
+
+pub(super) fn texts(node: &Node, field: &str) -> Vec<String> {
     let items = node.get(field).map_or(&[][..], Node::items);
     items.iter().filter_map(Node::text).map(str::to_owned).collect()
 }
@@ -136,6 +244,14 @@ fn headers(path: &str, node: &Node, reader: &mut Reader<'_>) -> Vec<HeaderChange
                 continue;
             };
             check_name(&format!("{path}.{field}[{n}].name"), one, &name, reader);
+            let variable = value.find("${").map(|at| &value[at..]).or(nginx_variable(&value));
+            if let Some(variable) = variable {
+                let text = format!(
+                    "{path}.{field}[{n}].value: {variable} is sent as it is; a HeaderTemplate \
+                     filter replaces variables such as ${{client.address}}"
+                );
+                reader.warning(one.get("value").unwrap_or(one).at, text);
+            }
             changes.push(change(name, value));
         }
     }
@@ -148,8 +264,8 @@ fn headers(path: &str, node: &Node, reader: &mut Reader<'_>) -> Vec<HeaderChange
     changes
 }
 
-fn check_name(path: &str, node: &Node, name: &str, reader: &mut Reader<'_>) {
-    let is_response_via = name.eq_ignore_ascii_case("via") && path.contains(".responseHeader");
+pub(super) fn check_name(path: &str, node: &Node, name: &str, reader: &mut Reader<'_>) {
+    let is_response_via = name.eq_ignore_ascii_case("via") && path.contains(".response");
     if !is_response_via && !OWN_HEADERS.contains(&name.to_ascii_lowercase().as_str()) {
         return;
     }
@@ -157,14 +273,23 @@ fn check_name(path: &str, node: &Node, name: &str, reader: &mut Reader<'_>) {
     reader.error(node.at, format!("{path}: the proxy itself writes {name}{instead}"));
 }
 
-fn redirect(path: &str, node: &Node, matches: &[Match], reader: &mut Reader<'_>) -> Redirect {
-    let status = reader.number(node, "statusCode").map_or(302, |status| status.value as u16);
-    if let (false, Some(there)) =
-        (matches!(status, 301 | 302 | 303 | 307 | 308), node.get("statusCode"))
-    {
-        let text = format!("{path}.statusCode: expected 301, 302, 303, 307 or 308, not {status}");
-        reader.error(there.at, text);
+/// Reads the status of a redirect.
+pub(super) fn redirect_status(
+    path: &str,
+    node: &Node,
+    field: &str,
+    reader: &mut Reader<'_>,
+) -> Option<u16> {
+    let (at, status) = (node.get(field)?.at, reader.number(node, field)?.value as u16);
+    if !matches!(status, 301 | 302 | 303 | 307 | 308) {
+        reader
+            .error(at, format!("{path}.{field}: expected 301, 302, 303, 307 or 308, not {status}"));
     }
+    Some(status)
+}
+
+fn redirect(path: &str, node: &Node, matches: &[Match], reader: &mut Reader<'_>) -> Redirect {
+    let status = redirect_status(path, node, "statusCode", reader).unwrap_or(302);
     Redirect {
         https: text(node, "scheme").map(|scheme| scheme == "https"),
         hostname: text(node, "hostname"),
@@ -214,12 +339,10 @@ fn a_path(
 }
 
 fn cors(node: &Node) -> Cors {
-    let is =
-        |field: &str| matches!(node.get(field).map(|it| &it.value), Some(super::Value::Bool(true)));
     let age = node.get("maxAge").and_then(Node::whole);
     Cors {
         origins: texts(node, "allowOrigins"),
-        credentials: is("allowCredentials"),
+        credentials: is_true(node, "allowCredentials"),
         methods: texts(node, "allowMethods"),
         headers: texts(node, "allowHeaders"),
         exposed: texts(node, "exposeHeaders"),

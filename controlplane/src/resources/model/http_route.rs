@@ -9,7 +9,8 @@ use routing::config::{RoutePathError, route_path};
 use routing::route::check_pattern;
 
 use super::{
-    Id, Reader, ServiceRef, SourceLocation, Spanned, filters, grpc_route, is_misspelt, mesh, named,
+    BackendFilters, ExtensionRef, Id, Reader, ServiceRef, SourceLocation, Spanned, filters,
+    grpc_route, is_misspelt, mesh, named, rule_options,
 };
 use crate::resources::advice::{of_format, pattern_of};
 use crate::resources::backend_url::BackendUrl;
@@ -104,6 +105,17 @@ pub struct RouteRule {
     pub filters: Option<Filters>,
     /// The mirror backend, and the share of requests that is copied to it.
     pub mirror: Option<(BackendRef, Share)>,
+    /// The ExtensionRefs among the filters of the rule and of its backends.
+    pub extensions: Vec<ExtensionRef>,
+}
+
+impl RouteRule {
+    /// The backends of the rule, and all its mirrors.
+    pub(crate) fn references(&self) -> impl Iterator<Item = &BackendRef> {
+        let of_backends =
+            self.backends.iter().filter_map(|it| it.filters.as_ref()?.mirror.as_ref());
+        self.backends.iter().chain(self.mirror.iter().chain(of_backends).map(|(it, _)| it))
+    }
 }
 
 /// A weighted reference to a Service port, or a URL in its place.
@@ -121,6 +133,8 @@ pub struct BackendRef {
     pub weight: u32,
     /// The backend, if the reference has a `url`.
     pub url: Option<Box<BackendUrl>>,
+    /// The filters for the requests to this backend, if any.
+    pub filters: Option<Box<BackendFilters>>,
 }
 
 pub(super) fn read(
@@ -160,6 +174,7 @@ pub(super) fn read(
             backend_timeout: None,
             filters: None,
             mirror: None,
+            extensions: Vec::new(),
         });
     }
     Some(HttpRoute {
@@ -214,7 +229,11 @@ fn rule(kind: RouteKind, path: &str, node: &Node, reader: &mut Reader<'_>) -> Ro
     }
     let mut backends = Vec::new();
     for (n, one) in list("backendRefs").iter().enumerate() {
-        backends.extend(backend(format!("{path}.backendRefs[{n}]"), one, reader));
+        let Some(backend) = backend(format!("{path}.backendRefs[{n}]"), one, reader) else {
+            continue;
+        };
+        let filters = filters::of_backend((kind, &matches), &backend, one, reader);
+        backends.push(BackendRef { filters, ..backend });
     }
     check_weights(path, list("backendRefs"), reader);
     let timeouts = node.get("timeouts");
@@ -228,15 +247,21 @@ fn rule(kind: RouteKind, path: &str, node: &Node, reader: &mut Reader<'_>) -> Ro
         let text = format!("{path}.timeouts.backendRequest: expected at most request");
         reader.error(node.at, text);
     }
-    let filters = filters::read(path, list("filters"), &matches, reader);
+    let filters = Filters {
+        list: filters::read(path, list("filters"), &matches, reader),
+        retry: node.get("retry").map(|it| rule_options::retry(it, reader)),
+        session: node.get("sessionPersistence").map(|it| rule_options::session(path, it, reader)),
+        ..Filters::default()
+    };
     RouteRule {
         name: reader.text(node, "name").map(|name| name.value),
         matches,
         backends,
         request_timeout: request,
         backend_timeout: backend,
-        filters,
+        filters: Some(filters).filter(|filters| *filters != Filters::default()),
         mirror: filters::mirror(path, list("filters"), reader),
+        extensions: filters::extension_refs(path, node, reader),
     }
 }
 
@@ -402,6 +427,7 @@ pub(super) fn backend_of(
             port: None,
             weight,
             url: Some(url.into()),
+            filters: None,
         });
     }
     if !reader.are_valid(node, &["group", "kind", "namespace", "name"]) {
@@ -414,5 +440,6 @@ pub(super) fn backend_of(
         port: reader.is_valid(reader.port(node, "port")),
         weight,
         url: None,
+        filters: None,
     })
 }

@@ -6,6 +6,7 @@
 mod access_policy;
 mod backend_tls_policy;
 mod endpoint_slice;
+mod extension_filters;
 mod filters;
 mod gateway;
 mod grpc_route;
@@ -18,6 +19,7 @@ mod mesh;
 mod policy;
 mod proxy_settings;
 mod reference_grant;
+mod rule_options;
 mod scheduled_job;
 mod secret;
 mod service;
@@ -31,6 +33,8 @@ use std::sync::Arc;
 pub use access_policy::AccessPolicy;
 pub use backend_tls_policy::{BackendTlsPolicy, ConfigMap};
 pub use endpoint_slice::{EndpointSlice, SlicePort};
+pub use extension_filters::HttpFilter;
+pub use filters::{BackendFilters, ExtensionRef};
 pub use gateway::{CertificateFiles, CertificateRef, Gateway, GatewayListener};
 pub use http_route::{BackendRef, HttpRoute, ParentRef, RouteKind, RouteRule};
 pub use job_settings::{JobDefaults, JobPool};
@@ -76,6 +80,8 @@ pub struct Model {
     pub gateways: Vec<Arc<Gateway>>,
     /// HTTPRoutes and GRPCRoutes.
     pub routes: Vec<Arc<HttpRoute>>,
+    /// HTTPFilters.
+    pub filters: Vec<Arc<HttpFilter>>,
     /// TCPRoutes and TLSRoutes.
     pub tcp_routes: Vec<Arc<TcpRoute>>,
     /// Services.
@@ -117,6 +123,7 @@ pub struct Model {
 pub(super) enum Document {
     Gateway(Arc<Gateway>),
     Route(Arc<HttpRoute>),
+    Filter(Arc<HttpFilter>),
     TcpRoute(Arc<TcpRoute>),
     Service(Arc<Service>),
     Slice(Arc<EndpointSlice>),
@@ -181,7 +188,7 @@ macro_rules! lists {
 lists! {
     Gateway gateways, Route routes, TcpRoute tcp_routes, Service services, Slice slices,
     BackendTlsPolicy backend_tls_policies, ConfigMap config_maps, Secret secrets, Grant grants,
-    Policy policies, Access access, Traffic traffic, Export exports,
+    Policy policies, Access access, Traffic traffic, Export exports, Filter filters,
     Remote remote_clusters, Job jobs, JobPool job_pools, JobDefaults job_defaults;
     ProxySettings proxy_settings, Keyspace keyspace
 }
@@ -209,6 +216,9 @@ pub(super) fn read(
         "HTTPRoute" | "GRPCRoute" => Document::Route(
             http_route::read(RouteKind::named(kind), id, location, document, reader)?.into(),
         ),
+        "HTTPFilter" => {
+            Document::Filter(extension_filters::read_document(id, document, reader)?.into())
+        }
         "TCPRoute" | "TLSRoute" => Document::TcpRoute(
             tcp_route::read(kind == "TLSRoute", id, location, document, reader)?.into(),
         ),

@@ -359,6 +359,16 @@ impl<D: Driver> Driver for Tls<D> {
             .then(|| self.inner.splice(from, to, max))?
     }
 
+    fn splice_file(
+        &mut self,
+        file: std::os::fd::BorrowedFd<'_>,
+        offset: u64,
+        to: ConnKey,
+        max: usize,
+    ) -> Option<RetainedBuffer> {
+        self.is_plain_socket(to).then(|| self.inner.splice_file(file, offset, to, max))?
+    }
+
     fn read_into<'a>(&mut self, conn: ConnKey, memory: &'a mut [MaybeUninit<u8>]) -> &'a [u8] {
         if self.sessions.has(conn) { &[] } else { self.inner.read_into(conn, memory) }
     }

@@ -23,7 +23,7 @@ use crate::proxy::backend::endpoint_failure::LastFailure;
 use crate::proxy::backend::members::{ActiveInputs, Members};
 use crate::proxy::backend::share::IdleCount;
 use crate::proxy::backend::target::AddressText;
-use crate::proxy::filter::FilterPlan;
+use crate::proxy::filter::{FilterPlan, PlanInputs};
 use crate::proxy::observe::request_counts::CountRegistry;
 use crate::proxy::policy::limit_headers::{self, QuotaWindow};
 use crate::proxy::policy::rule_plan::RulePlan;
@@ -281,7 +281,14 @@ impl EndpointRegistry {
         let patterns = Patterns::of(&config).map_err(|reason| reason.to_string())?;
         let rule_plans = (0..config.rules()).map(|n| {
             let rule = config.rule(RuleId(n));
-            let filters = rule.filters().map(|it| Arc::new(FilterPlan::of(it)));
+            let mut filters = rule.filters();
+            if inputs.compresses && !rule.is_grpc() {
+                filters.get_or_insert_default().add_default_compression();
+            }
+            let (members, endpoints, paths) = (&members, &endpoints[..], &inputs.paths);
+            let mut plan_inputs =
+                PlanInputs { rule, members, endpoints, paths, path_errors: &mut path_errors };
+            let filters = filters.map(|it| Arc::new(FilterPlan::new(it, &mut plan_inputs)));
             RulePlan::new(rule.timeouts(), inputs.settings.response_timeout, filters)
         });
         let rule_plans: Vec<RulePlan> = rule_plans.collect();

@@ -1,5 +1,7 @@
 //! Gets a request a connection to its endpoint, and another one after a failure.
 
+use shards::time::Nanos;
+
 use super::balancer::Balancer;
 use super::dial::dial;
 use super::endpoint_failure::Failure;
@@ -25,6 +27,8 @@ pub(in crate::proxy) enum RetryReason {
     ConnectionLost { was_reused: bool },
     /// The response had a status that the retry policy names.
     Status,
+    /// No endpoint has accepted a connection, and the rule has a retry policy.
+    Unreachable,
     /// `timeouts.backendRequest` has expired.
     Timeout,
     /// An HTTP/2 backend says that it has not processed the request (RFC 9113 section 8.7).
@@ -151,7 +155,7 @@ impl HttpProxy {
     }
 
     /// A connection could not be opened. Nothing has been sent, so any request can go to another
-    /// endpoint. Returns its new upstream, or aborts the exchange.
+    /// endpoint. Returns its new upstream, unless the exchange is aborted or retried later.
     pub(in crate::proxy) fn fail_over<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -159,6 +163,16 @@ impl HttpProxy {
         error: ProxyError,
     ) -> Option<Upstream> {
         let next = self.next_endpoint(id, error).ok_or(error);
+        if next.is_err()
+            && let Some(exchange) = self.exchanges.peek(id)
+            && let (Some(retry), Some(failed)) = (exchange.rule_retry(), exchange.attempt.target)
+            && let backoff = Nanos(retry.backoff_ns)
+            && self.take_retry(id, &failed, RetryReason::Unreachable)
+        {
+            self.stats.retries_connect.add(1);
+            self.back_off(cx, id, failed, backoff);
+            return None;
+        }
         let upstream = next.and_then(|next| self.connect(cx, id, next, true));
         match upstream {
             Ok(_) => self.arm_exchange(id),
@@ -180,29 +194,44 @@ impl HttpProxy {
         let (Some(failed), Some(old)) = (exchange.attempt.target, exchange.attempt.upstream) else {
             return false;
         };
-        let has_policy =
-            self.served.get().policy(&failed).is_some_and(|(it, _)| it.retry_attempts().is_some());
+        let backoff = exchange.rule_retry().map(|retry| Nanos(retry.backoff_ns));
+        let has_policy = backoff.is_some()
+            || self
+                .served
+                .get()
+                .policy(&failed)
+                .is_some_and(|(it, _)| it.retry_attempts().is_some());
         if !self.take_retry(id, &failed, reason) {
             return false;
         }
         let may_stay = has_policy || reason != RetryReason::ConnectionLost { was_reused: false };
         let other = self.balancer().choose_again(failed).filter(|other| other.slot != failed.slot);
         let Some(target) = other.or(may_stay.then_some(failed)) else { return false };
-        if self.connect(cx, id, target, false).is_err() {
+        if let Some(backoff) = backoff.filter(|it| *it > Nanos(0) && reason != RetryReason::Refused)
+        {
+            self.back_off(cx, id, target, backoff);
+        } else if self.connect(cx, id, target, false).is_ok() {
+            self.cancel_upstream(cx, id, old);
+            self.send_again(id);
+        } else {
             return false;
         }
-        self.cancel_upstream(cx, id, old);
         let counter = match reason {
             RetryReason::ConnectionLost { .. } => &self.stats.retries_died,
             RetryReason::Status => &self.stats.retries_status,
+            RetryReason::Unreachable => &self.stats.retries_connect,
             RetryReason::Timeout => &self.stats.retries_timeout,
             RetryReason::Refused => &self.stats.retries_refused,
         };
         counter.add(1);
+        true
+    }
+
+    /// Sends the request over the upstream of a new attempt.
+    pub(super) fn send_again(&mut self, id: ExchangeId) {
         self.replay_request(id);
         self.resume_downstream(id);
         self.arm_exchange(id);
-        true
     }
 
     /// Checks and counts a retry. Without a policy, an idempotent request gets one after a lost
@@ -213,6 +242,7 @@ impl HttpProxy {
             return false;
         }
         exchange.deadlines.last_progress = self.now.mono;
+        let of_rule = exchange.rule_retry().map(|retry| retry.attempts);
         let attempt = &mut exchange.attempt;
         if reason == RetryReason::Refused {
             let is_allowed = attempt.rejections < MAX_REJECTIONS;
@@ -220,18 +250,17 @@ impl HttpProxy {
             return is_allowed;
         }
         let is_free = matches!(reason, RetryReason::ConnectionLost { .. }) && attempt.retries == 0;
-        let is_allowed = match self.served.get().policy(failed) {
-            _ if !exchange.request.head.is_idempotent => false,
-            _ if is_free => true,
-            Some((backend, breaker))
-                if backend.retry_attempts().is_some_and(|max| attempt.retries < max) =>
-            {
-                let has_budget = breaker.retry_budget.withdraw();
-                self.stats.retries_denied.add((!has_budget).into());
-                has_budget
-            }
-            _ => false,
+        let policy = self.served.get().policy(failed);
+        let policy =
+            policy.and_then(|(backend, breaker)| Some((backend.retry_attempts()?, breaker)));
+        let max_retries = of_rule.or(policy.map(|(max, _)| max)).unwrap_or(0);
+        let has_budget = || {
+            let has_budget = policy.is_none_or(|(_, breaker)| breaker.retry_budget.withdraw());
+            self.stats.retries_denied.add((!has_budget).into());
+            has_budget
         };
+        let is_allowed = exchange.request.head.is_idempotent
+            && (is_free || attempt.retries < max_retries && has_budget());
         attempt.retries += u32::from(is_allowed);
         is_allowed
     }

@@ -39,6 +39,8 @@ pub struct ActiveInputs {
     pub mesh: crate::proxy::MeshInputs,
     /// The files and Unix sockets that the configuration may use.
     pub paths: Arc<crate::path_policy::PathPolicy>,
+    /// Whether rules without a Compression filter get the default one.
+    pub compresses: bool,
 }
 
 /// The endpoints of one backend, as indices into the generation's endpoint list.

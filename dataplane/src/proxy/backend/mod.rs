@@ -1,5 +1,6 @@
 //! Backend endpoints: membership, balancing, connecting, pooling and health checks.
 
+mod backoff;
 pub(super) mod balancer;
 pub(super) mod connect;
 pub(super) mod dial;

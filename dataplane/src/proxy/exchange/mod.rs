@@ -9,9 +9,9 @@ mod slab;
 
 use std::net::IpAddr;
 use std::rc::Rc;
-use std::sync::Arc;
 
-use routing::config::{BackendId, RuleId};
+use routing::config::filters::RuleRetry;
+use routing::config::{ProxySettings, RuleId};
 use shards::time::Nanos;
 
 pub(super) use deadlines::{Deadlines, FOREVER, RuleTimeouts};
@@ -22,7 +22,7 @@ use super::backend::probe::CheckKind;
 use super::backend::target::Target;
 use super::buffers::Buffers;
 use super::error::ProxyError;
-use super::filter::FilterPlan;
+use super::filter::Filtering;
 use super::grpc::GrpcStatus;
 use super::observe::record::Record;
 use super::observe::request_id::RequestId;
@@ -118,7 +118,7 @@ pub(super) struct EarlyBody {
 pub(super) struct Routing {
     /// The generation of the configuration, and the matching rule in it.
     pub(super) matched: Option<(u64, RuleId)>,
-    pub(super) filters: Option<Arc<FilterPlan>>,
+    pub(super) filters: Option<Box<Filtering>>,
     /// The request's permit under its Service's `maxParallelRequests`.
     pub(super) ticket: Option<Ticket>,
     /// How many rate limits of the rule have been checked, and in which generation.
@@ -133,8 +133,6 @@ pub(super) struct Routing {
     pub(super) has_borrowed: bool,
     /// The mirrored copy, while it collects the body.
     pub(super) mirror: Option<ExchangeId>,
-    /// The request's hash key for the mirror's Service.
-    pub(super) mirror_key: u64,
     /// A call to `--rls` that waits for a limit check.
     pub(super) rls_call: Option<Box<RlsCall>>,
 }
@@ -147,8 +145,12 @@ pub(super) enum Wait {
     ServiceQueue,
     /// An idle connection of another shard, by the number of the request for it.
     SharedConnection(u32),
-    /// The end of an injected delay for a backend.
-    Delay(Nanos, BackendId),
+    /// The end of a filter's delay.
+    Delay(Nanos),
+    /// A job or subrequest that a filter has started.
+    Filter,
+    /// The time of the next attempt. Its request is in the replay buffer, not in `held_head`.
+    Backoff(Nanos),
     /// The rest of the message of a call to `--rls`.
     RlsRequest { is_health_check: bool },
 }
@@ -232,6 +234,18 @@ impl Exchange {
         buffers.put(&mut self.request.early_body.data);
         buffers.put(&mut self.request.early_body.trailers);
         (self.routing.ticket, self.routing.filters, self.routing.reservation) = (None, None, None);
+    }
+
+    /// The retry policy of the request's rule.
+    #[inline]
+    pub(super) fn rule_retry(&self) -> Option<&RuleRetry> {
+        self.routing.filters.as_ref()?.plan.retry.as_ref()
+    }
+
+    #[inline]
+    pub(super) fn max_body_bytes(&self, settings: &ProxySettings) -> u64 {
+        let own = self.routing.filters.as_ref().and_then(|it| it.plan.options.max_body_bytes);
+        own.unwrap_or(settings.max_body_bytes)
     }
 
     pub(super) fn is_health_check(&self) -> bool {

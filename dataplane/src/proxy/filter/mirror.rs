@@ -1,159 +1,22 @@
-//! Request mirroring: a copy of a request goes to another backend, and its response is dropped.
-//!
-//! The copy is an exchange without a client. It collects the request in its replay buffer and is
-//! sent once that is complete, so a slow mirror never holds the original back.
+//! RequestMirror. The filter selects the requests, and `mirrored_requests` sends their copies.
 
-#![forbid(unsafe_code)]
+use routing::config::BackendId;
+use routing::config::filters::Share;
 
-use std::io::Write;
+use super::{RequestContext, Verdict};
 
-use routing::config::{BackendId, RuleId};
-use shards::time::Nanos;
-
-use crate::driver::Driver;
-use crate::http;
-use crate::proxy::HttpProxy;
-use crate::proxy::backend::target::Target;
-use crate::proxy::exchange::{Deadlines, Downstream, ExchangeId, FOREVER, HeadInfo};
-use crate::proxy::peer::Peer;
-use crate::proxy::policy::circuit_breaker::Ticket;
-use crate::shard::Context;
-
-/// Maximum number of in-flight mirrored requests per shard. A Service gets at most as many as stay
-/// free, so that a stalled one leaves room for the others.
-const MAX_OPEN_COPIES: usize = 512;
-/// Timeout of a copy, from sending it to the end of its response.
-const TIMEOUT: Nanos = Nanos(10 * Nanos::SECOND.0);
-
-/// The mirrored requests of a shard.
-#[derive(Debug, Default)]
-pub(in crate::proxy) struct Mirrors {
-    /// The head that was written last for a rule with a mirror.
-    pub(in crate::proxy) head: Vec<u8>,
-    /// Whether that head announces chunks.
-    pub(in crate::proxy) is_chunked: bool,
-    /// Copies that are sent at the end of the turn.
-    complete: Vec<ExchangeId>,
-    /// All in-flight copies, each with its Service.
-    open: Vec<(ExchangeId, BackendId)>,
-    /// The placeholder peer shared by all copies.
-    peer: Option<std::rc::Rc<Peer>>,
+/// Asks for a copy of a share of the requests.
+#[derive(Debug)]
+pub(in crate::proxy) struct Mirror {
+    pub(super) backend: u32,
+    pub(super) share: Share,
 }
 
-impl Mirrors {
-    fn has_room(&self, backend: BackendId) -> bool {
-        let own = self.open.iter().filter(|(_, other)| *other == backend).count();
-        own + self.open.len() < MAX_OPEN_COPIES
-    }
-}
-
-impl HttpProxy {
-    /// Starts the copy of a request whose head has just been written, if its rule asks for one.
-    #[inline]
-    pub(in crate::proxy) fn begin_mirror(&mut self, id: ExchangeId, original: &Target) {
-        if !self.mirrors.head.is_empty() {
-            self.open_copy(id, original);
-            self.mirrors.head.clear();
+impl Mirror {
+    pub(super) fn on_request(&self, cx: &mut RequestContext<'_>) -> Verdict {
+        if self.share.includes(cx.random.next()) {
+            cx.state.mirror = Some((BackendId(self.backend), 0));
         }
-    }
-
-    fn open_copy(&mut self, id: ExchangeId, original: &Target) {
-        let Some(exchange) = self.exchanges.peek(id) else { return };
-        let (head, is_complete) = (exchange.request.head, exchange.request.is_complete);
-        let mirror = exchange.routing.filters.as_ref().and_then(|filters| filters.mirror);
-        // The filters of a request that has waited may have the backend numbers of an older generation.
-        let current = &self.served.get().rule_plans[original.rule.0 as usize].filters;
-        let Some((backend, share)) = mirror.and(current.as_ref().and_then(|it| it.mirror)) else {
-            return;
-        };
-        if head.wants_upgrade || !share.includes(self.random.next()) {
-            return;
-        }
-        let (backend, key) = (BackendId(backend), exchange.routing.mirror_key);
-        let Some((target, ticket)) = self.admit_copy((original.rule, backend), key) else {
-            return self.stats.mirrors_dropped.add(1);
-        };
-        let peer = self.mirrors.peer.get_or_insert_with(Peer::none).clone();
-        let (copy_id, copy) = self.exchanges.open(Downstream::Mirror, peer);
-        copy.request.head = HeadInfo { is_chunked: self.mirrors.is_chunked, ..head };
-        (copy.attempt.target, copy.routing.ticket) = (Some(target), ticket);
-        let write = |out: &mut Vec<u8>| out.extend_from_slice(&self.mirrors.head);
-        copy.attempt.replay.start(&mut self.io.buffers, write);
-        self.mirrors.open.push((copy_id, backend));
-        if is_complete {
-            self.mirrors.complete.push(copy_id);
-        } else if let Some(exchange) = self.exchanges.get(id) {
-            exchange.routing.mirror = Some(copy_id);
-        }
-    }
-
-    /// Selects the endpoint of a copy, and takes its permit. Returns `None` if it must be dropped.
-    fn admit_copy(
-        &mut self,
-        to: (RuleId, BackendId),
-        key: u64,
-    ) -> Option<(Target, Option<Ticket>)> {
-        let served = self.served.get();
-        // The outcome of a copy is ignored, so it must not become the probe of an open circuit.
-        if !self.mirrors.has_room(to.1) || served.breaker(to.1).is_some_and(|it| it.is_open()) {
-            return None;
-        }
-        let ticket = served.enter(to.1, self.now.mono).ok()?;
-        Some((self.balancer().choose(to, key)?, ticket))
-    }
-
-    /// Adds a piece of the original's body to its copy.
-    pub(in crate::proxy) fn mirror_data(&mut self, copy: ExchangeId, data: &[u8]) {
-        let Some(copy) = self.exchanges.get(copy).filter(|_| !data.is_empty()) else { return };
-        let (replay, buffers) = (&mut copy.attempt.replay, &mut self.io.buffers);
-        if !copy.request.head.is_chunked || copy.attempt.target.is_some_and(|it| it.is_http2) {
-            return replay.push_body(buffers, data);
-        }
-        let size = &mut self.scratch.outgoing;
-        size.clear();
-        let _ = write!(size, "{:x}\r\n", data.len());
-        [&size[..], data, b"\r\n"].into_iter().for_each(|part| replay.push_body(buffers, part));
-    }
-
-    /// The original's body has ended. The copy gets no trailers.
-    pub(in crate::proxy) fn mirror_end(&mut self, id: ExchangeId) {
-        let Some(copy) = self.exchanges.get(id) else { return };
-        if copy.request.head.is_chunked && copy.attempt.target.is_some_and(|it| !it.is_http2) {
-            let end = &mut self.scratch.outgoing;
-            end.clear();
-            _ = http::write::last_chunk(end, &[], &[]);
-            copy.attempt.replay.push_body(&mut self.io.buffers, end);
-        }
-        self.mirrors.complete.push(id);
-    }
-
-    pub(in crate::proxy) fn send_mirrors<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
-        while let Some(id) = self.mirrors.complete.pop() {
-            let Some(copy) = self.exchanges.get(id) else { continue };
-            copy.request.is_complete = true;
-            copy.deadlines = Deadlines::new(self.now.mono, TIMEOUT, FOREVER);
-            let (is_kept, served) = (copy.attempt.replay.is_kept(), self.served.get());
-            let target = copy.attempt.target.filter(|it| is_kept && served.find(it).is_some());
-            if target.is_none_or(|target| self.connect(cx, id, target, true).is_err()) {
-                self.drop_mirror(id);
-                continue;
-            }
-            self.stats.mirrors_sent.add(1);
-            self.replay_request(id);
-            self.arm_exchange(id);
-        }
-    }
-
-    /// Gives up a copy that has not been sent.
-    pub(in crate::proxy) fn drop_mirror(&mut self, id: ExchangeId) {
-        self.stats.mirrors_dropped.add(1);
-        self.close_mirror(id);
-    }
-
-    pub(in crate::proxy) fn close_mirror(&mut self, id: ExchangeId) {
-        if let Some(index) = self.mirrors.open.iter().position(|(copy, _)| *copy == id) {
-            self.mirrors.open.swap_remove(index);
-            self.exchanges.close(id, &mut self.io.buffers);
-        }
+        Verdict::Continue
     }
 }

@@ -54,6 +54,7 @@ impl HttpProxy {
         let Some(backend) = self.h1.backends.peek(key) else { return };
         let is_direct = backend.response.body.as_ref().is_some_and(|it| is_long(it, backend.path))
             && self.splice_ends(cx.driver, id).is_some()
+            && self.exchanges.peek(id).is_some_and(|exchange| exchange.stream().is_none())
             && cx.driver.has_free_pipe();
         if let Some(backend) = self.h1.backends.get(key) {
             backend.path.set_direct(cx.driver, key, is_direct);
@@ -166,8 +167,10 @@ impl HttpProxy {
             return Some((id, self.splice_ends(driver, id)?.1, usize::MAX));
         }
         // The bytes beyond `maxBodySize` come in a buffer, and are rejected there.
-        let sent = self.exchanges.peek(id)?.request.body_bytes;
-        let max = client.body.opaque_bytes().min(self.settings.max_body_bytes.saturating_sub(sent));
+        let exchange = self.exchanges.peek(id)?;
+        let allowed = exchange.max_body_bytes(&self.settings);
+        let max =
+            client.body.opaque_bytes().min(allowed.saturating_sub(exchange.request.body_bytes));
         Some((id, self.upload_target(driver, id).filter(|_| max > 0)?, max as usize))
     }
 

@@ -188,6 +188,20 @@ pub(crate) fn text_field<const N: usize>(line: &mut Vec<u8>, opening: &[u8; N], 
     line.push(b'"');
 }
 
+/// Replaces the path in a line that [`AccessLog::begin`] has begun.
+pub(crate) fn replace_path(line: &mut Vec<u8>, path: &[u8]) {
+    // Quotes in values are escaped, so no value contains one of these texts.
+    const BEFORE: &[u8] = b"\",\"path\":\"";
+    const AFTER: &[u8] = b"\",\"agent\":\"";
+    let find = |text: &[u8]| line.windows(text.len()).position(|window| window == text);
+    let (Some(start), Some(end)) = (find(BEFORE), find(AFTER)) else { return };
+    line.drain(start + BEFORE.len()..end);
+    let old_len = line.len();
+    text(line, path);
+    let added = line.len() - old_len;
+    line[start + BEFORE.len()..].rotate_right(added);
+}
+
 /// The name by which a client is logged: the first URI in its certificate, or else the first name.
 pub(crate) fn main_identity(identities: &[Box<str>]) -> Option<&str> {
     identities.iter().find(|name| name.contains(':')).or(identities.first()).map(|name| &**name)

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use routing::route::RouteMatch;
+use routing::route::{RouteMatch, query};
 
 use super::access_log::{self, RequestFields, ResponseFields};
 use super::request_id::RequestId;
@@ -109,7 +109,13 @@ impl HttpProxy {
     }
 
     #[inline]
-    pub(in crate::proxy) fn record_route(&mut self, id: ExchangeId, found: RouteMatch) {
+    pub(in crate::proxy) fn record_route(
+        &mut self,
+        id: ExchangeId,
+        found: RouteMatch,
+        bytes: &[u8],
+        head: &RequestHead,
+    ) {
         let Some(exchange) = self.exchanges.get(id) else { return };
         let (config, record) = (&self.served.get().config, &mut exchange.record);
         exchange.routing.matched = Some((config.generation(), found.rule));
@@ -117,6 +123,16 @@ impl HttpProxy {
             return; // the request has waited and is routed again
         }
         if !record.line.is_empty() {
+            if let Some(options) = self.served.get().options(found.rule)
+                && !options.redacted_query.is_empty()
+                && let Some(query) = head.target.query
+            {
+                let text = &mut self.scratch.text;
+                text.extend_from_slice(head.target.path(bytes));
+                push_redacted_query(text, query.of(bytes), &options.redacted_query);
+                access_log::replace_path(&mut record.line, text);
+                text.clear();
+            }
             access_log::text_field(
                 &mut record.line,
                 b",\"route\":\"",
@@ -243,6 +259,21 @@ fn path_and_query<'a>(target: &Target, bytes: &'a [u8]) -> &'a [u8] {
             &bytes[target.path.start as usize..(query.start + query.len) as usize]
         }
         _ => target.path(bytes),
+    }
+}
+
+/// Appends a query with its question mark, without the values of the parameters in `names`.
+fn push_redacted_query(out: &mut Vec<u8>, query: &[u8], names: &[String]) {
+    for (n, parameter) in query.split(|byte| *byte == b'&').enumerate() {
+        out.push(if n == 0 { b'?' } else { b'&' });
+        let mut values = names.iter().flat_map(|name| query::values(parameter, name.as_bytes()));
+        match values.find(|value| !value.is_empty()) {
+            Some(value) => {
+                out.extend_from_slice(&parameter[..parameter.len() - value.len()]);
+                out.extend_from_slice(b"REDACTED");
+            }
+            None => out.extend_from_slice(parameter),
+        }
     }
 }
 

@@ -9,39 +9,88 @@ use routing::config::RuleId;
 use routing::config::access::Caller;
 use routing::route::{self, aliases::Alias};
 
-use crate::proxy::HttpProxy;
 use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::ExchangeId;
 use crate::proxy::phases::Routed;
+use crate::proxy::{ActiveConfig, HttpProxy};
 
 const LOG_TARGET: &str = "dataplane::proxy::access";
+
+/// Which policies of a rule a path must pass.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Scope {
+    All,
+    /// Only the policies that name the path. The others are written for the paths of clients.
+    NamingPath,
+}
 
 impl HttpProxy {
     /// Rejects a request that a policy denies.
     pub(in crate::proxy) fn check_access(&mut self, routed: &Routed<'_>) -> Result<(), ProxyError> {
-        let (id, rule) = (routed.incoming.id, routed.rule);
-        self.enforce(id, rule, &routed.query, routed.query.path)?;
-        let mut path = std::mem::take(&mut self.scratch.text);
-        let verdict = Alias::of(routed.query.path).iter().try_for_each(|alias| {
-            alias.write(routed.query.path, &mut path);
-            let query = route::Request { path: &path, ..routed.query };
-            self.enforce(id, rule, &query, routed.query.path)?;
-            match self.find_rule(routed.port, &query, routed.incoming.bytes) {
+        let (id, rule, original) = (routed.incoming.id, routed.rule, routed.query.path);
+        self.enforce(id, (rule, Scope::All), &routed.query, original)?;
+        self.each_alias(original, |proxy, path| {
+            let query = route::Request { path, ..routed.query };
+            proxy.enforce(id, (rule, Scope::All), &query, original)?;
+            match proxy.find_rule(routed.port, &query, routed.incoming.bytes) {
                 Ok(other) if other.rule != rule => {
-                    self.enforce(id, other.rule, &query, routed.query.path)
+                    proxy.enforce(id, (other.rule, Scope::All), &query, original)
                 }
                 _ => Ok(()),
             }
+        })?;
+        let received = routed.incoming.head.target.path(routed.incoming.bytes);
+        let is_preserved = !routed.is_path_normalized && routed.incoming.peer.direction.is_none();
+        if is_preserved && received != routed.path {
+            return self.check_other_path(routed, received);
+        }
+        Ok(())
+    }
+
+    /// Rejects a request whose backend gets `path` instead of the routed one, if the client could not
+    /// have requested that path from the same backend itself.
+    pub(in crate::proxy) fn check_other_path(
+        &mut self,
+        routed: &Routed<'_>,
+        original: &[u8],
+    ) -> Result<(), ProxyError> {
+        if !self.served.get().has_access_policies {
+            return Ok(());
+        }
+        let (id, rule) = (routed.incoming.id, routed.rule);
+        let check = |proxy: &mut Self, path: &[u8]| {
+            let query = route::Request { path, ..routed.query };
+            proxy.enforce(id, (rule, Scope::NamingPath), &query, original)?;
+            match proxy.find_rule(routed.port, &query, routed.incoming.bytes).map(|it| it.rule) {
+                Ok(other) if other != rule && proxy.served.get().share_backend(rule, other) => {
+                    proxy.enforce(id, (other, Scope::All), &query, original)
+                }
+                _ => Ok(()),
+            }
+        };
+        check(self, original)?;
+        self.each_alias(original, check)
+    }
+
+    fn each_alias(
+        &mut self,
+        path: &[u8],
+        check: impl Fn(&mut Self, &[u8]) -> Result<(), ProxyError>,
+    ) -> Result<(), ProxyError> {
+        let mut text = std::mem::take(&mut self.scratch.text);
+        let verdict = Alias::of(path).iter().try_for_each(|alias| {
+            alias.write(path, &mut text);
+            check(self, &text)
         });
-        path.clear();
-        self.scratch.text = path;
+        text.clear();
+        self.scratch.text = text;
         verdict
     }
 
     fn enforce(
         &mut self,
         id: ExchangeId,
-        rule: RuleId,
+        (rule, scope): (RuleId, Scope),
         &route::Request { method, path, .. }: &route::Request<'_>,
         original_path: &[u8],
     ) -> Result<(), ProxyError> {
@@ -57,7 +106,7 @@ impl HttpProxy {
             original_path,
         };
         for (index, access) in plan.access.iter().enumerate() {
-            if access.allows(&caller) {
+            if scope == Scope::NamingPath && !access.names_path(path) || access.allows(&caller) {
                 continue;
             }
             if !access.is_dry_run {
@@ -77,5 +126,21 @@ impl HttpProxy {
             }
         }
         Ok(())
+    }
+}
+
+impl ActiveConfig {
+    /// Whether two rules may serve the same resources: they have a backend or the first endpoint of
+    /// one in common, or both serve files.
+    fn share_backend(&self, one: RuleId, other: RuleId) -> bool {
+        let backends = |rule| self.config.rule(rule).backends().flatten();
+        let addresses = |id| self.members(id).map(|place| self.endpoints[place as usize].address);
+        let are_same =
+            |a, b| a == b || addresses(a).take(1).any(|it| addresses(b).any(|own| own == it));
+        let serves_files = |rule: RuleId| {
+            self.rule_plans[rule.0 as usize].filters.as_ref().is_some_and(|it| it.serves_files())
+        };
+        backends(one).any(|a| backends(other).any(|b| are_same(a, b)))
+            || serves_files(one) && serves_files(other)
     }
 }

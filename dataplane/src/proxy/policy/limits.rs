@@ -110,8 +110,7 @@ impl HttpProxy {
         let (progress, headers) = (&mut exchange.routing, &mut exchange.response.extra_headers);
         if progress.limits_generation != generation {
             // The limits of a new configuration are checked from the first one.
-            (progress.limits_generation, progress.limits_checked, progress.filters) =
-                (generation, 0, None);
+            (progress.limits_generation, progress.limits_checked) = (generation, 0);
             progress.reservation = None;
             headers.clear();
         } else if let Some(reply) = reply.transpose()?

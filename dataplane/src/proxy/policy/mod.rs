@@ -7,3 +7,4 @@ pub(super) mod limits;
 pub(super) mod managed_limits;
 pub(super) mod pending_requests;
 pub(super) mod rule_plan;
+pub(super) mod session;

@@ -7,6 +7,7 @@
 
 use std::sync::Arc;
 
+use routing::config::extension_filters::RequestOptions;
 use routing::config::{BackendId, RuleId, Timeouts};
 use shards::time::Nanos;
 
@@ -53,6 +54,12 @@ impl RulePlan {
 }
 
 impl ActiveConfig {
+    /// The RequestOptions of a rule that has filters.
+    #[inline]
+    pub(in crate::proxy) fn options(&self, rule: RuleId) -> Option<&RequestOptions> {
+        self.rule_plans[rule.0 as usize].filters.as_ref().map(|filters| &filters.options)
+    }
+
     /// Computes the shortcuts of all rules. The rest of the configuration must be complete.
     pub(crate) fn with_shortcuts(mut self) -> Self {
         let shortcuts = (0..self.config.rules()).map(|n| self.shortcut(RuleId(n)));

@@ -106,6 +106,12 @@ impl Access {
         let rule = self.rules.iter().find(|rule| rule.fits(caller));
         rule.map_or(self.allows_others, |rule| rule.allows)
     }
+
+    /// Whether `path` is below one of the paths that the policy's rules name.
+    pub fn names_path(&self, path: &[u8]) -> bool {
+        let mut prefixes = self.rules.iter().flat_map(|rule| &rule.paths);
+        prefixes.any(|prefix| is_below(path, prefix.as_bytes()))
+    }
 }
 
 impl AccessRule {

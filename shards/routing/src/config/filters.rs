@@ -7,26 +7,113 @@
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::access::Access;
+use super::extension_filters::{
+    Compression, DirectResponse, ErrorPages, HeaderTemplate, RegexRewrite, RequestOptions,
+    StaticFiles,
+};
 
 /// The filters and policies of one rule.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Filters {
-    /// Changes to request headers.
-    pub request_headers: Vec<HeaderChange>,
-    /// Changes to response headers.
-    pub response_headers: Vec<HeaderChange>,
-    /// Responds with a redirect instead of forwarding.
-    pub redirect: Option<Redirect>,
-    /// Rewrites the forwarded host and path.
-    pub rewrite: Option<Rewrite>,
-    /// The CORS policy.
-    pub cors: Option<Cors>,
+    /// The filters for all requests of the rule, in the order of the document.
+    pub list: Vec<Filter>,
+    /// The filters of each backend with a nonzero weight. Empty if no backend has any.
+    pub backends: Vec<Vec<Filter>>,
     /// AccessPolicies, all of which must allow the request.
     pub access: Vec<Access>,
-    /// The index of the mirror backend, and the share of requests that is mirrored.
-    pub mirror: Option<(u32, Share)>,
     /// Injected faults, by backend index.
     pub faults: Vec<(u32, Fault)>,
+    /// The rule's `retry`, which takes precedence over that of a TrafficPolicy.
+    pub retry: Option<RuleRetry>,
+    /// The rule's `sessionPersistence`.
+    pub session: Option<SessionPersistence>,
+}
+
+/// One entry of a `filters` list.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub enum Filter {
+    /// RequestHeaderModifier.
+    RequestHeaders(Vec<HeaderChange>),
+    /// ResponseHeaderModifier.
+    ResponseHeaders(Vec<HeaderChange>),
+    /// RequestRedirect.
+    Redirect(Redirect),
+    /// URLRewrite.
+    Rewrite(Rewrite),
+    /// CORS.
+    Cors(Cors),
+    /// RequestMirror: the index of the backend, and the share of requests that is copied.
+    Mirror(u32, Share),
+    /// An ExtensionRef to the HTTPFilter with this name. Unless the compiler replaces it with that
+    /// filter, requests get 500.
+    Extension(String),
+    /// Compression.
+    Compression(Compression),
+    /// DirectResponse.
+    DirectResponse(DirectResponse),
+    /// ErrorPages.
+    ErrorPages(ErrorPages),
+    /// HeaderTemplate.
+    HeaderTemplate(HeaderTemplate),
+    /// RegexRewrite.
+    RegexRewrite(RegexRewrite),
+    /// RequestOptions.
+    RequestOptions(RequestOptions),
+    /// StaticFiles.
+    StaticFiles(StaticFiles),
+}
+
+impl Filters {
+    /// The filters of the rule and of its backends.
+    pub fn all(&self) -> impl Iterator<Item = &Filter> {
+        self.list.iter().chain(self.backends.iter().flatten())
+    }
+
+    /// Like [`Self::all`], with mutable access.
+    pub fn all_mut(&mut self) -> impl Iterator<Item = &mut Filter> {
+        self.list.iter_mut().chain(self.backends.iter_mut().flatten())
+    }
+
+    /// Adds a Compression filter with the default settings, unless there is one.
+    pub fn add_default_compression(&mut self) {
+        if !self.all().any(|filter| matches!(filter, Filter::Compression(_))) {
+            self.list.push(Filter::Compression(Compression::default()));
+        }
+    }
+
+    /// The indices of the backends that get mirrored requests.
+    pub fn mirrors(&self) -> impl Iterator<Item = u32> {
+        self.all().filter_map(|filter| match filter {
+            Filter::Mirror(backend, _) => Some(*backend),
+            _ => None,
+        })
+    }
+}
+
+/// The retry policy of a rule, for idempotent requests.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct RuleRetry {
+    /// Maximum number of retries.
+    pub attempts: u32,
+    /// Response statuses that cause a retry.
+    pub statuses: Vec<u16>,
+    /// Time between two attempts, in nanoseconds.
+    pub backoff_ns: u64,
+}
+
+/// Sends all requests of a client to the same endpoint.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+pub struct SessionPersistence {
+    /// The name of the cookie or header. By default it is derived from the rule.
+    pub name: Option<String>,
+    /// Whether a header carries the session instead of a cookie.
+    pub is_header: bool,
+    /// Whether the cookie has a `Max-Age`, and so outlives the browser's session.
+    pub is_permanent: bool,
+    /// Maximum age of a session in milliseconds.
+    pub absolute_timeout_ms: Option<u64>,
+    /// Maximum time between two requests of a session, in milliseconds.
+    pub idle_timeout_ms: Option<u64>,
 }
 
 /// A fraction of requests.
@@ -121,7 +208,10 @@ impl PathChange {
         match self {
             Self::Full(whole) => out.extend_from_slice(whole.as_bytes()),
             Self::Prefix(from, to) => {
-                let rest = path.get(from.trim_end_matches('/').len()..).unwrap_or_default();
+                // An earlier filter may have removed the prefix.
+                let Some(rest) = path.strip_prefix(from.trim_end_matches('/').as_bytes()) else {
+                    return out.extend_from_slice(path);
+                };
                 let start = out.len();
                 out.extend_from_slice(to.trim_end_matches('/').as_bytes());
                 out.extend_from_slice(rest);

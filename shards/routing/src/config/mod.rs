@@ -16,6 +16,7 @@ pub mod access;
 mod build;
 mod check;
 mod compiled;
+pub mod extension_filters;
 pub mod filters;
 pub(crate) mod hash_table;
 pub mod input;
@@ -25,6 +26,7 @@ mod proxy_settings;
 mod read;
 mod route_rows;
 mod tables;
+pub mod template;
 #[cfg(test)]
 mod tests;
 

@@ -291,10 +291,16 @@ impl<'a> RuleView<'a> {
     /// no backend has a weight.
     pub(crate) fn pick_backend(self, random: u64) -> Option<u32> {
         let backends = self.row.weighted_backends.of(&self.config.weighted_backends);
+        backends.get(self.pick_position(random)?).map(|share| share.backend.to_native())
+    }
+
+    /// Picks a position in [`Self::backends`] by weight. Returns `None` if no backend has a weight.
+    #[must_use]
+    pub fn pick_position(self, random: u64) -> Option<usize> {
+        let backends = self.row.weighted_backends.of(&self.config.weighted_backends);
         let total = u64::from(backends.last()?.upto.to_native());
         let at = (u128::from(random) * u128::from(total)) >> 64;
-        let n = backends.partition_point(|share| u128::from(share.upto.to_native()) <= at);
-        backends.get(n).map(|share| share.backend.to_native())
+        Some(backends.partition_point(|share| u128::from(share.upto.to_native()) <= at))
     }
 }
 

@@ -2,7 +2,7 @@
 
 use rkyv::util::AlignedVec;
 
-use super::filters::{Filters, HeaderChange, Rewrite};
+use super::filters::{Filter, Filters, HeaderChange, Rewrite};
 use super::input::{Backend, Balance, ConfigInput, Key, Limit, Listener, Match, Path, Route, Rule};
 use super::*;
 use crate::route::{self, Patterns, Request};
@@ -11,8 +11,10 @@ use base::time::Nanos;
 
 fn filters() -> Filters {
     Filters {
-        request_headers: vec![HeaderChange::Set("a".into(), "b".into())],
-        rewrite: Some(Rewrite { hostname: Some("c".into()), path: None }),
+        list: vec![
+            Filter::RequestHeaders(vec![HeaderChange::Set("a".into(), "b".into())]),
+            Filter::Rewrite(Rewrite { hostname: Some("c".into()), path: None }),
+        ],
         ..Filters::default()
     }
 }

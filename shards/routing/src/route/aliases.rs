@@ -52,7 +52,7 @@ impl Alias {
 }
 
 /// Decodes a percent escape at the start of `path`.
-pub(crate) fn escaped(path: &[u8]) -> Option<u8> {
+pub fn escaped(path: &[u8]) -> Option<u8> {
     let [b'%', high, low, ..] = path else { return None };
     let digit = |byte: &u8| char::from(*byte).to_digit(16);
     u8::try_from(digit(high)? << 4 | digit(low)?).ok()

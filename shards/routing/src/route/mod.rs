@@ -23,6 +23,7 @@ pub mod path;
 mod patterns;
 pub mod query;
 mod re2;
+pub mod rewrite;
 mod search;
 #[cfg(test)]
 mod tests;

@@ -27,7 +27,7 @@ pub struct Patterns(Vec<Dfa>);
 
 /// A regular expression is invalid or too complex.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PatternError(String);
+pub struct PatternError(pub(super) String);
 
 impl fmt::Display for PatternError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -70,18 +70,24 @@ fn compile(text: &str) -> Result<Dfa, PatternError> {
     build(&re2::translate(text)).or_else(|error| build(text).map_err(|_| error))
 }
 
-fn build(text: &str) -> Result<Dfa, PatternError> {
-    let config = dense::Config::new()
-        .start_kind(StartKind::Anchored)
-        .dfa_size_limit(Some(MAX_BYTES))
-        .determinize_size_limit(Some(MAX_BUILD_BYTES));
+/// Parses an expression, and returns the syntax options to compile it with.
+pub(super) fn check_syntax(text: &str) -> Result<syntax::Config, PatternError> {
     let syntax = syntax::Config::new().unicode(false).utf8(false);
-    // Parse it alone first, so that its parentheses cannot escape the enclosing group.
     syntax::parse_with(text, &syntax).map_err(|reason| {
         let reason = reason.to_string();
         let last = reason.lines().last().unwrap_or_default();
         PatternError(format!("no regular expression: {}", last.trim_start_matches("error: ")))
     })?;
+    Ok(syntax)
+}
+
+fn build(text: &str) -> Result<Dfa, PatternError> {
+    let config = dense::Config::new()
+        .start_kind(StartKind::Anchored)
+        .dfa_size_limit(Some(MAX_BYTES))
+        .determinize_size_limit(Some(MAX_BUILD_BYTES));
+    // Parse it alone first, so that its parentheses cannot escape the enclosing group.
+    let syntax = check_syntax(text)?;
     let whole = format!(r"(?:{text})\z");
     let built = dense::Builder::new().configure(config).syntax(syntax).build(&whole);
     built.map_err(|_| {

@@ -81,8 +81,8 @@ const TRUSTED_ONLY: u64 = bits(&[
 /// `head`. `bytes` and `fields` are the parser's input and output. CONNECT is not supported.
 ///
 /// The order is: Host, the client's end-to-end headers as received, one framing header, Via,
-/// X-Forwarded-For, -Proto, -Host, Forwarded, X-Request-Id. X-Forwarded-Port is not sent, since
-/// X-Forwarded-Host includes the client's port.
+/// X-Forwarded-For, -Proto, -Host, Forwarded, X-Real-IP, X-Request-Id. X-Forwarded-Port is not sent,
+/// since X-Forwarded-Host includes the client's port.
 pub fn request(
     out: &mut Vec<u8>,
     bytes: &[u8],
@@ -187,7 +187,7 @@ fn connection(out: &mut Vec<u8>, bytes: &[u8], head: &RequestHead, rewrite: &Req
     }
 }
 
-/// Appends the X-Forwarded-*, Forwarded and X-Request-Id headers.
+/// Appends the X-Forwarded-*, Forwarded, X-Real-IP and X-Request-Id headers.
 fn forwarded(
     out: &mut Vec<u8>,
     bytes: &[u8],
@@ -217,6 +217,9 @@ fn forwarded(
         out.extend_from_slice(b", ");
     }
     element(out, authority, rewrite);
+    if !has(KnownHeader::XRealIp) {
+        field(out, b"X-Real-IP", rewrite.origin.unwrap_or(&rewrite.client).text());
+    }
     if !has(KnownHeader::XRequestId) {
         field(out, b"X-Request-Id", rewrite.request_id);
     }

@@ -1,0 +1,265 @@
+//! The schemas of the filters that Corelane adds to those of the Gateway API, and of HTTPFilter.
+
+use crate::resources::formats::{ANY, BODY, HEADER, HEADER_VALUE, ROUTED_PATH};
+use crate::resources::schema::{
+    Field, FieldType, Format, Kind, one_of, optional, required, with_default,
+};
+
+static FILE_PATH: Format = Format {
+    expect: "a path of the file system, as in /srv/shop",
+    accepts: |text| (1..4_096).contains(&text.len()) && !text.contains(char::is_control),
+};
+
+static FALLBACK: Format = Format {
+    expect: "the path of a file below the root, as in /index.html",
+    accepts: |text| (FILE_PATH.accepts)(text) && !text.split('/').any(|name| name == ".."),
+};
+
+static MEDIA_TYPE: Format = Format {
+    expect: "a media type with at most one *, as in application/json or text/*",
+    accepts: |text| {
+        let is_part = |byte: u8| byte.is_ascii_alphanumeric() || b"/*+-._".contains(&byte);
+        text.contains(['/', '*']) && text.bytes().all(is_part) && text.matches('*').count() <= 1
+    },
+};
+
+static REPLACEMENT: Format = Format {
+    expect: "a path or a URL of at most 1024 visible ASCII characters, as in /items/$1",
+    accepts: |text| {
+        text.len() <= 1_024 && text.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'\\')
+    },
+};
+
+static TEMPLATE: Format = Format {
+    expect: "a text of at most 4096 bytes without control characters, as in ${scheme}://${host}",
+    accepts: |text| text.len() <= 4_096 && !text.contains(char::is_control),
+};
+
+static TEMPLATES: FieldType = FieldType::Object(&[
+    required("name", FieldType::Text(&HEADER), "Name of the header."),
+    required(
+        "value",
+        FieldType::Text(&TEMPLATE),
+        "Value of the header. If it turns out empty, the header is removed.",
+    ),
+]);
+
+static PAGE: FieldType = FieldType::Object(&[
+    required(
+        "statuses",
+        FieldType::List { of: &FieldType::Whole { least: 400, max: 599 }, least: 1 },
+        "Statuses that get this page.",
+    ),
+    optional("body", FieldType::Text(&BODY), "The page itself."),
+    optional(
+        "file",
+        FieldType::Text(&FILE_PATH),
+        "File of at most 1 MiB with the page, instead of body. It is read with the configuration.",
+    ),
+    optional(
+        "contentType",
+        FieldType::Text(&HEADER_VALUE),
+        "Content-Type of the page; by default HTML, or the type of the file.",
+    ),
+]);
+
+static COMPRESSION_FIELDS: &[Field] = &[
+    optional(
+        "encodings",
+        FieldType::List { of: &one_of(&["zstd", "br", "gzip"]), least: 1 },
+        "Encodings in order of preference; by default zstd, br and gzip.",
+    ),
+    with_default("minSize", "512", FieldType::Bytes, "Shorter bodies are not compressed."),
+    optional(
+        "types",
+        FieldType::List { of: &FieldType::Text(&MEDIA_TYPE), least: 1 },
+        "Media types to compress; by default text, JSON, XML, JavaScript, WebAssembly and uncompressed fonts.",
+    ),
+];
+
+pub(super) const COMPRESSION: Field =
+    optional("compression", FieldType::Object(COMPRESSION_FIELDS), "Compresses response bodies.");
+
+static DIRECT_RESPONSE_FIELDS: &[Field] = &[
+    with_default(
+        "status",
+        "200",
+        FieldType::Whole { least: 200, max: 599 },
+        "Status of the response.",
+    ),
+    optional("body", FieldType::Text(&BODY), "Body of the response."),
+    optional(
+        "contentType",
+        FieldType::Text(&HEADER_VALUE),
+        "Content-Type of the response; by default plain text.",
+    ),
+];
+
+pub(super) const DIRECT_RESPONSE: Field = optional(
+    "directResponse",
+    FieldType::Object(DIRECT_RESPONSE_FIELDS),
+    "Sends a fixed response. The rule needs no backend.",
+);
+
+static ERROR_PAGES_FIELDS: &[Field] = &[
+    required(
+        "pages",
+        FieldType::List { of: &PAGE, least: 1 },
+        "The first page that lists a status is used.",
+    ),
+    with_default(
+        "backendErrors",
+        "false",
+        FieldType::Bool,
+        "Whether the pages also replace the responses of backends.",
+    ),
+];
+
+pub(super) const ERROR_PAGES: Field = optional(
+    "errorPages",
+    FieldType::Object(ERROR_PAGES_FIELDS),
+    "Replaces the bodies of the errors that Corelane sends for the rule. The status stays.",
+);
+
+static HEADER_TEMPLATE_FIELDS: &[Field] = &[
+    optional(
+        "request",
+        FieldType::List { of: &TEMPLATES, least: 0 },
+        "Request headers to set, which may include Host.",
+    ),
+    optional("response", FieldType::List { of: &TEMPLATES, least: 0 }, "Response headers to set."),
+];
+
+pub(super) const HEADER_TEMPLATE: Field = optional(
+    "headerTemplate",
+    FieldType::Object(HEADER_TEMPLATE_FIELDS),
+    "Sets headers to texts with variables, such as ${client.address} or ${header:NAME}.",
+);
+
+static REGEX_REWRITE_FIELDS: &[Field] = &[
+    required(
+        "pattern",
+        FieldType::Text(&ANY),
+        "Regular expression (RE2 syntax) that is searched for in the path. Without a match, the filter does nothing.",
+    ),
+    required(
+        "replacement",
+        FieldType::Text(&REPLACEMENT),
+        "Text for the first match, with $1 for the first group. Parameters after a ? precede those of the request.",
+    ),
+    optional(
+        "redirect",
+        FieldType::Whole { least: 301, max: 308 },
+        "Redirects the client to the result instead, with the status 301, 302, 303, 307 or 308.",
+    ),
+];
+
+pub(super) const REGEX_REWRITE: Field = optional(
+    "regexRewrite",
+    FieldType::Object(REGEX_REWRITE_FIELDS),
+    "Changes the path with a regular expression. The request keeps its rule.",
+);
+
+static REQUEST_OPTIONS_FIELDS: &[Field] = &[
+    optional(
+        "maxBodySize",
+        FieldType::Bytes,
+        "Replaces maxBodySize of the ProxySettings. 0 is no limit.",
+    ),
+    with_default(
+        "preservePath",
+        "false",
+        FieldType::Bool,
+        "Whether backends get the path as the client sent it. Routes and policies still use its normal form.",
+    ),
+    optional(
+        "redactQuery",
+        FieldType::List { of: &FieldType::Text(&ANY), least: 0 },
+        "Query parameters whose values are not logged.",
+    ),
+];
+
+pub(super) const REQUEST_OPTIONS: Field = optional(
+    "requestOptions",
+    FieldType::Object(REQUEST_OPTIONS_FIELDS),
+    "Settings for the requests of a rule. A backendRef cannot have them.",
+);
+
+static STATIC_FILES_FIELDS: &[Field] = &[
+    required(
+        "root",
+        FieldType::Text(&FILE_PATH),
+        "Directory with the files. Applied documents need --allow-path for it.",
+    ),
+    optional(
+        "stripPrefix",
+        FieldType::Text(&ROUTED_PATH),
+        "Beginning of the request's path that is not part of the file's name.",
+    ),
+    with_default(
+        "index",
+        "index.html",
+        FieldType::Anything,
+        "Name of the file that stands for a directory, or a list of names.",
+    ),
+    optional(
+        "fallback",
+        FieldType::Text(&FALLBACK),
+        "File that is served with status 200 in place of a missing one.",
+    ),
+    with_default(
+        "next",
+        "false",
+        FieldType::Bool,
+        "Whether the rule's backends get the requests for missing files, upgrades, and methods other than GET and HEAD.",
+    ),
+    optional("cacheControl", FieldType::Text(&HEADER_VALUE), "Value of Cache-Control."),
+];
+
+pub(super) const STATIC_FILES: Field = optional(
+    "staticFiles",
+    FieldType::Object(STATIC_FILES_FIELDS),
+    "Serves the files of a directory.",
+);
+
+pub(super) static KIND: Kind = Kind {
+    name: "HTTPFilter",
+    api: "corelane.dev/v1",
+    older: &[],
+    description: "A filter that routes of its namespace name in an ExtensionRef. Kubernetes accepts \
+        Corelane's own filters only in this form.",
+    fields: &[required(
+        "spec",
+        FieldType::Object(&[
+            required(
+                "type",
+                one_of(&[
+                    "Compression",
+                    "DirectResponse",
+                    "ErrorPages",
+                    "HeaderTemplate",
+                    "RegexRewrite",
+                    "RequestOptions",
+                    "StaticFiles",
+                ]),
+                "Type of the filter.",
+            ),
+            COMPRESSION,
+            DIRECT_RESPONSE,
+            ERROR_PAGES,
+            HEADER_TEMPLATE,
+            REGEX_REWRITE,
+            REQUEST_OPTIONS,
+            STATIC_FILES,
+        ]),
+        "The specification.",
+    )],
+    example: "\
+apiVersion: corelane.dev/v1
+kind: HTTPFilter
+metadata: {name: compress}
+spec:
+  type: Compression
+  compression: {encodings: [zstd, gzip], minSize: 1kb}
+",
+};

@@ -1,0 +1,195 @@
+//! The filters that Corelane adds to those of the Gateway API, and HTTPFilter.
+
+use routing::config::extension_filters::{
+    Compression, DirectResponse, Encoding, ErrorPage, ErrorPages, HeaderTemplate, PageSource,
+    RegexRewrite, RequestOptions, StaticFiles,
+};
+use routing::config::filters::Filter;
+use routing::config::route_path;
+use routing::config::template::Template;
+use routing::route::rewrite::CapturePattern;
+
+use super::filters::{self, check_name, is_true, redirect_status, statuses, text, texts};
+use super::{Id, Reader};
+use crate::resources::formats::bytes;
+use crate::resources::tree::{Node, shortened};
+
+/// A filter that routes name in an ExtensionRef.
+#[derive(Clone, Debug)]
+pub struct HttpFilter {
+    /// Namespace and name.
+    pub id: Id,
+    /// The filter in its `spec`.
+    pub filter: Filter,
+}
+
+pub(super) fn read_document(
+    id: Id,
+    document: &Node,
+    reader: &mut Reader<'_>,
+) -> Option<HttpFilter> {
+    let filter = filters::filter("spec", document.get("spec")?, &[], reader)?;
+    Some(HttpFilter { id, filter })
+}
+
+/// Reads the settings in `field` of a filter. Returns `None` if they are invalid.
+pub(super) fn read(
+    field: &str,
+    path: &str,
+    node: &Node,
+    reader: &mut Reader<'_>,
+) -> Option<Filter> {
+    Some(match field {
+        "compression" => Filter::Compression(compression(node)),
+        "directResponse" => Filter::DirectResponse(direct_response(path, node, reader)),
+        "errorPages" => Filter::ErrorPages(error_pages(path, node, reader)),
+        "headerTemplate" => Filter::HeaderTemplate(HeaderTemplate {
+            request: templates(path, node, "request", reader),
+            response: templates(path, node, "response", reader),
+        }),
+        "regexRewrite" => Filter::RegexRewrite(regex_rewrite(path, node, reader)?),
+        "requestOptions" => Filter::RequestOptions(RequestOptions {
+            max_body_bytes: size(node, "maxBodySize").map(|it| if it == 0 { u64::MAX } else { it }),
+            preserves_path: is_true(node, "preservePath"),
+            redacted_query: texts(node, "redactQuery"),
+        }),
+        "staticFiles" => Filter::StaticFiles(static_files(path, node, reader)?),
+        other => unreachable!("{other} has a schema and no reader"),
+    })
+}
+
+fn size(node: &Node, field: &str) -> Option<u64> {
+    let node = node.get(field)?;
+    node.text().map_or_else(|| node.whole(), bytes)
+}
+
+fn compression(node: &Node) -> Compression {
+    let default = Compression::default();
+    let named = |name: &String| Encoding::ALL.into_iter().find(|it| it.name() == name);
+    let encodings: Vec<_> = texts(node, "encodings").iter().filter_map(named).collect();
+    Compression {
+        encodings: if encodings.is_empty() { default.encodings } else { encodings },
+        min_bytes: size(node, "minSize").unwrap_or(default.min_bytes),
+        types: texts(node, "types"),
+    }
+}
+
+fn direct_response(path: &str, node: &Node, reader: &mut Reader<'_>) -> DirectResponse {
+    let status = reader.number(node, "status").map_or(200, |status| status.value as u16);
+    let body = text(node, "body").unwrap_or_default();
+    if matches!(status, 204 | 205 | 304) && !body.is_empty() {
+        reader.error(node.at, format!("{path}.body: a response with status {status} has none"));
+    }
+    DirectResponse { status, body, content_type: text(node, "contentType") }
+}
+
+fn error_pages(path: &str, node: &Node, reader: &mut Reader<'_>) -> ErrorPages {
+    let mut pages = Vec::new();
+    for (n, page) in node.get("pages").map_or(&[][..], Node::items).iter().enumerate() {
+        let source = match (page.get("body"), page.get("file")) {
+            (Some(_), None) => text(page, "body").map(PageSource::Text),
+            (None, Some(_)) => text(page, "file").map(PageSource::File),
+            _ => {
+                reader.error(page.at, format!("{path}.pages[{n}]: expected either body or file"));
+                None
+            }
+        };
+        let (statuses, content_type) = (statuses(page, "statuses"), text(page, "contentType"));
+        pages.extend(source.map(|source| ErrorPage { statuses, source, content_type }));
+    }
+    ErrorPages { pages, replaces_backend_errors: is_true(node, "backendErrors") }
+}
+
+fn templates(
+    path: &str,
+    node: &Node,
+    field: &str,
+    reader: &mut Reader<'_>,
+) -> Vec<(String, Template)> {
+    let mut headers = Vec::new();
+    for (n, header) in node.get(field).map_or(&[][..], Node::items).iter().enumerate() {
+        let path = format!("{path}.{field}[{n}]");
+        let (Some(name), Some(value)) = (text(header, "name"), header.get("value")) else {
+            continue;
+        };
+        if !(field == "request" && name.eq_ignore_ascii_case("host")) {
+            check_name(&format!("{path}.name"), header, &name, reader);
+        }
+        let source = value.text().unwrap_or_default();
+        if let Some(variable) = nginx_variable(&source.replace("$$", "")) {
+            let text = format!("{path}.value: {variable} stays as it is; a variable needs braces");
+            reader.warning(value.at, text);
+        }
+        match Template::parse(source, None) {
+            Ok(template) => headers.push((name, template)),
+            Err(error) => reader.error(value.at, format!("{path}.value: {error}")),
+        }
+    }
+    headers
+}
+
+/// The first word of `text` that looks like a variable of nginx, such as `$remote_addr`.
+pub(super) fn nginx_variable(text: &str) -> Option<&str> {
+    text.match_indices('$').find_map(|(at, _)| {
+        let name = text[at + 1..].bytes().take_while(|it| it.is_ascii_lowercase() || *it == b'_');
+        let len = name.count();
+        (len >= 3).then(|| &text[at..=at + len])
+    })
+}
+
+fn regex_rewrite(path: &str, node: &Node, reader: &mut Reader<'_>) -> Option<RegexRewrite> {
+    let redirect = redirect_status(path, node, "redirect", reader);
+    let (pattern, source) = (node.get("pattern")?, node.get("replacement")?);
+    let compiled = CapturePattern::new(pattern.text()?).inspect_err(|reason| {
+        let text = shortened(pattern.text().unwrap_or_default());
+        reader.error(pattern.at, format!("{path}.pattern: '{text}' is {reason}"));
+    });
+    let (compiled, whole) = (compiled.ok()?, source.text()?);
+    let mut fail =
+        |problem: String| reader.error(source.at, format!("{path}.replacement: {problem}"));
+    if let Some(variable) = nginx_variable(&whole.replace("$$", "")) {
+        fail(format!("expected $1, ${{name}} or $$, not {variable}"));
+    }
+    // As in nginx, a ? at the end drops the query of the request.
+    let kept = whole.strip_suffix('?').unwrap_or(whole);
+    let (new_path, query) = kept.split_once('?').map_or((kept, None), |(a, b)| (a, Some(b)));
+    let mut parse =
+        |text| Template::parse(text, Some(&compiled)).map_err(|it| fail(it.to_string()));
+    let (replacement, query) = (parse(new_path).ok()?, query.map(parse).transpose().ok()?);
+    if redirect.is_none() && (replacement.is_url() || whole.contains('#')) {
+        fail("a URL or a fragment needs redirect".into());
+    }
+    let (pattern, keeps_query) = (pattern.text()?.to_owned(), kept.len() == whole.len());
+    Some(RegexRewrite { pattern, replacement, query, keeps_query, redirect })
+}
+
+fn static_files(path: &str, node: &Node, reader: &mut Reader<'_>) -> Option<StaticFiles> {
+    let mut files = StaticFiles::new(text(node, "root")?);
+    if let Some(index) = node.get("index") {
+        let is_list = matches!(index.value, super::Value::List(_));
+        let items = if is_list { index.items() } else { std::slice::from_ref(index) };
+        let is_name = |name: &&str| !name.contains(['/', '\0']) && !name.starts_with('.');
+        let names = items.iter().map(|item| item.text().filter(is_name).map(str::to_owned));
+        match names.collect::<Option<Vec<_>>>() {
+            Some(names) => files.index = names.into_iter().filter(|it| !it.is_empty()).collect(),
+            None => reader.error(
+                index.at,
+                format!("{path}.index: expected a name as in index.html, or a list of names"),
+            ),
+        }
+    }
+    Some(StaticFiles {
+        strip_prefix: text(node, "stripPrefix")
+            .and_then(|it| normal_prefix(&it))
+            .unwrap_or_default(),
+        fallback: text(node, "fallback"),
+        continues: is_true(node, "next"),
+        cache_control: text(node, "cacheControl"),
+        ..files
+    })
+}
+
+/// A path prefix in the form of [`StaticFiles::strip_prefix`].
+pub(super) fn normal_prefix(prefix: &str) -> Option<String> {
+    Some(route_path(prefix).ok()?.trim_end_matches('/').to_owned())
+}

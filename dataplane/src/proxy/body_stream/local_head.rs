@@ -1,0 +1,84 @@
+//! Writes the head of a response whose body comes from a filter.
+
+use super::{BodyStream, Source};
+use crate::http::write::decimal;
+use crate::http::{Framing, Method, Version};
+use crate::proxy::HttpProxy;
+use crate::proxy::error_response;
+use crate::proxy::exchange::{Downstream, ExchangeId};
+use crate::proxy::filter::{Filtering, Origin, ResponseContext};
+
+impl HttpProxy {
+    /// Writes the head for the exchange's status and the filters' headers, and begins the body.
+    pub(in crate::proxy) fn write_filter_response(&mut self, id: ExchangeId, body: Option<Source>) {
+        let Some(exchange) = self.exchanges.get(id) else { return };
+        let keep_alive = match exchange.downstream {
+            Downstream::Http1(key) => self.h1.clients.get(key).is_some_and(|client| {
+                let loses_framing = exchange.response.error.is_some_and(|it| it.loses_framing());
+                client.decide_reuse(exchange, self.draining || loses_framing);
+                client.response.keep_alive
+            }),
+            _ => true,
+        };
+        let Some(filtering) = exchange.routing.filters.as_deref_mut() else { return };
+        let Filtering { plan, backend, state, stream, .. } = filtering;
+        let (status, request) = (exchange.response.status, &exchange.request);
+        let length = body.as_ref().and_then(Source::remaining).unwrap_or(0);
+        let (origin, services) = (Origin::Filter, &mut self.filters.services);
+        let mut cx = ResponseContext { status, origin, length: Some(length), state, services };
+        let filter = plan.on_response(*backend, &mut cx);
+        let framing = if filter.is_some() { Framing::Chunked } else { Framing::Length(length) };
+        let context = error_response::ResponseContext {
+            id: request.id_text(),
+            close: !keep_alive,
+            old: request.head.version == Version::Http10,
+            extra: &exchange.response.extra_headers,
+            changes: Some(&state.response),
+            date: self.date.at(self.now.unix_seconds()),
+            ..Default::default()
+        };
+        let write = |out: &mut Vec<u8>| {
+            error_response::start(out, status, b"", &context);
+            write_framing(out, status, framing);
+        };
+        let body = body.filter(|_| length > 0 && request.head.method != Method::Head);
+        // The rest of a backend's replaced body is dropped only while there is a stream.
+        let body = body.or_else(|| exchange.attempt.upstream.map(|_| Source::whole([].into())));
+        match exchange.downstream {
+            Downstream::Http1(key) => {
+                if let Some(client) = self.h1.clients.get(key) {
+                    write(client.output(&mut self.io));
+                    client.response.body = framing;
+                }
+            }
+            Downstream::Http2(key, stream) => {
+                let text = &mut self.scratch.outgoing;
+                text.clear();
+                write(text);
+                if let Some((codec, out)) = self.h2.writer(&mut self.io, key, text.len()) {
+                    codec.send_response(out, stream, text, body.is_none());
+                }
+            }
+            Downstream::HealthCheck(_) | Downstream::Mirror => {}
+        }
+        *stream = body.map(|body| BodyStream::new(body).with_filter(filter));
+        match exchange.attempt.upstream {
+            Some(_) => self.schedule_stream(id),
+            None => self.start_stream(id),
+        }
+    }
+}
+
+/// Ends a head. 204 and 304 have no body and no length (RFC 9110 section 8.6).
+fn write_framing(out: &mut Vec<u8>, status: u16, framing: Framing) {
+    match framing {
+        _ if matches!(status, 204 | 304) => {}
+        Framing::Length(length) => {
+            out.extend_from_slice(b"Content-Length: ");
+            decimal(out, length);
+            out.extend_from_slice(b"\r\n");
+        }
+        _ => out.extend_from_slice(b"Transfer-Encoding: chunked\r\n"),
+    }
+    out.extend_from_slice(b"\r\n");
+}

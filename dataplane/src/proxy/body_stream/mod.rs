@@ -1,0 +1,172 @@
+//! Response bodies that come from a filter, or that pass one.
+//!
+//! Such a body is sent in short steps, one per turn, and only while its client keeps up. So neither
+//! a slow reader nor an expensive encoding holds memory or time that other clients need.
+//!
+//! ```text
+//! backend, file thread --> queue --+
+//! memory, page cache --------------+--> BodyFilter --> client
+//! page cache --> pipe -------------------------------> client (HTTP/1.1 without TLS)
+//! ```
+
+mod local_head;
+mod step;
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::HttpProxy;
+use super::buffers::Buffers;
+use super::downstream::Backlog;
+use super::exchange::{Exchange, ExchangeId};
+use super::files::Content;
+use super::filter::{BodyFilter, Services};
+
+/// Queued bytes of a backend at which it is paused.
+const MAX_QUEUED_BYTES: usize = 64 << 10;
+
+/// Where the rest of a body comes from.
+#[derive(Debug)]
+pub(super) enum Source {
+    /// The part of a file, or of bytes in memory, that has not been read.
+    Local(Content, Range<u64>),
+    /// A backend. Its trailers are known once its body has ended.
+    Backend { trailers: Option<Vec<u8>> },
+}
+
+/// A response body on its way to the client.
+#[derive(Debug)]
+pub(super) struct BodyStream {
+    source: Source,
+    /// Bytes that the source has delivered. The first `consumed` of them have been sent.
+    queue: Vec<u8>,
+    consumed: usize,
+    filter: Option<BodyFilter>,
+    /// Whether the stream is in [`BodyStreams::ready`].
+    is_scheduled: bool,
+    /// Whether a file thread is reading the next piece.
+    is_reading: bool,
+}
+
+/// The body streams of a shard.
+#[derive(Debug, Default)]
+pub(super) struct BodyStreams {
+    /// The exchanges that can take a step, in the order in which they get one.
+    ready: VecDeque<ExchangeId>,
+    /// Scratch space for a piece of a file, and for the output of a filter.
+    piece: Vec<u8>,
+    output: Vec<u8>,
+}
+
+impl Source {
+    pub(super) fn whole(bytes: Arc<[u8]>) -> Self {
+        let len = bytes.len() as u64;
+        Self::Local(Content::Memory(bytes), 0..len)
+    }
+
+    pub(super) fn backend() -> Self {
+        Self::Backend { trailers: None }
+    }
+
+    /// The number of bytes that are left, if it is known.
+    pub(super) fn remaining(&self) -> Option<u64> {
+        match self {
+            Self::Local(_, range) => Some(range.end - range.start),
+            Self::Backend { trailers } => trailers.as_ref().map(|_| 0),
+        }
+    }
+}
+
+impl BodyStream {
+    pub(super) fn new(source: Source) -> Self {
+        let (queue, filter) = (Vec::new(), None);
+        Self { source, queue, consumed: 0, filter, is_scheduled: false, is_reading: false }
+    }
+
+    pub(super) fn with_filter(self, filter: Option<BodyFilter>) -> Self {
+        Self { filter, ..self }
+    }
+
+    pub(super) fn into_source(self) -> Source {
+        self.source
+    }
+
+    pub(super) fn release(mut self, services: &mut Services, buffers: &mut Buffers) {
+        buffers.put(&mut self.queue);
+        if let Some(filter) = self.filter {
+            filter.release(services);
+        }
+    }
+
+    fn queued(&self) -> usize {
+        self.queue.len() - self.consumed
+    }
+
+    /// The bytes of a backend that have not been sent.
+    pub(super) fn backlog(&self) -> Backlog {
+        Backlog { bytes: self.queued(), is_full: self.queued() > MAX_QUEUED_BYTES }
+    }
+}
+
+impl BodyStreams {
+    pub(super) fn has_ready(&self) -> bool {
+        !self.ready.is_empty()
+    }
+}
+
+impl Exchange {
+    /// The response's body, while it comes from a filter or passes one.
+    #[inline]
+    pub(super) fn stream(&self) -> Option<&BodyStream> {
+        self.routing.filters.as_ref()?.stream.as_ref()
+    }
+
+    fn stream_mut(&mut self) -> Option<&mut BodyStream> {
+        self.routing.filters.as_mut()?.stream.as_mut()
+    }
+}
+
+impl HttpProxy {
+    /// Lets a stream take a step, at the end of this turn or in the next one.
+    pub(super) fn schedule_stream(&mut self, id: ExchangeId) {
+        if let Some(stream) = self.exchanges.get(id).and_then(Exchange::stream_mut)
+            && !std::mem::replace(&mut stream.is_scheduled, true)
+        {
+            self.streams.ready.push_back(id);
+        }
+    }
+
+    /// Takes a piece of a backend's body. It is dropped if a filter has replaced that body.
+    pub(super) fn queue_backend_data(&mut self, id: ExchangeId, data: &[u8]) {
+        let Some(stream) = self.exchanges.get(id).and_then(Exchange::stream_mut) else { return };
+        if let Source::Backend { .. } = stream.source {
+            if stream.consumed > stream.queued() {
+                stream.queue.drain(..std::mem::take(&mut stream.consumed));
+            }
+            self.io.buffers.fill(&mut stream.queue);
+            self.io.buffers.make_room(&mut stream.queue, data.len(), 2 * MAX_QUEUED_BYTES);
+            stream.queue.extend_from_slice(data);
+            self.schedule_stream(id);
+        }
+    }
+
+    /// Notes the end of a backend's body.
+    pub(super) fn queue_backend_end(&mut self, id: ExchangeId, trailers: &[u8]) {
+        let Some(stream) = self.exchanges.get(id).and_then(Exchange::stream_mut) else { return };
+        if let Source::Backend { trailers: own } = &mut stream.source {
+            *own = Some(trailers.to_vec());
+            self.start_stream(id);
+        }
+    }
+
+    /// Takes the piece that a file thread has read.
+    pub(super) fn file_piece_read(&mut self, id: ExchangeId, bytes: Vec<u8>) {
+        let Some(stream) = self.exchanges.get(id).and_then(Exchange::stream_mut) else { return };
+        if let Source::Local(_, range) = &mut stream.source {
+            range.start += bytes.len() as u64;
+        }
+        (stream.queue, stream.consumed, stream.is_reading) = (bytes, 0, false);
+        self.schedule_stream(id);
+    }
+}

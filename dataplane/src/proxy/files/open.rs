@@ -1,0 +1,155 @@
+//! Finds and opens the files below a root. Everything here blocks, and must not run on a shard.
+//!
+//! The kernel resolves each name with `RESOLVE_BENEATH`, so no link or race can leave the root.
+
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use routing::config::extension_filters::Encoding;
+use rustix::fs::{Mode, OFlags, ResolveFlags};
+use rustix::io::Errno;
+
+use super::{Asset, Content, Lookup, OpenFile, Representation, media_type};
+use crate::path_policy::{PathError, PathPolicy};
+use crate::proxy::date::imf_fixdate;
+use crate::proxy::error::ProxyError;
+
+/// Files up to this size are read into memory. For larger ones, the descriptor is kept.
+const MAX_MEMORY_BYTES: u64 = 64 << 10;
+/// Maximum size of an error page.
+const MAX_PAGE_BYTES: u64 = 1 << 20;
+/// `NONBLOCK`, since opening a FIFO would wait for a writer.
+const READ_FLAGS: OFlags =
+    OFlags::RDONLY.union(OFlags::CLOEXEC).union(OFlags::NONBLOCK).union(OFlags::NOCTTY);
+/// Attempts to resolve a name while other processes rename directories.
+const MAX_RESOLVE_ATTEMPTS: usize = 8;
+
+/// The directory of a StaticFiles filter.
+#[derive(Debug)]
+pub(in crate::proxy) struct Root {
+    /// Unique in the process, so that no cache entry outlives the settings that it depends on.
+    pub(super) id: u64,
+    path: PathBuf,
+    index: Vec<String>,
+    policy: Arc<PathPolicy>,
+}
+
+impl Root {
+    pub(in crate::proxy) fn new(
+        path: PathBuf,
+        index: Vec<String>,
+        policy: Arc<PathPolicy>,
+    ) -> Self {
+        static NEXT_ID: AtomicU64 = AtomicU64::new(0);
+        Self { id: NEXT_ID.fetch_add(1, Ordering::Relaxed), path, index, policy }
+    }
+
+    /// Finds a file, or the index file of a directory. The root is opened each time, since it may be
+    /// a link to the current release.
+    pub(super) fn look_up(&self, name: &[u8]) -> Result<Asset, Lookup> {
+        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let root = rustix::fs::open(&self.path, flags, Mode::empty()).map_err(failure)?;
+        match self.open_asset(&root, name, false) {
+            Err(Lookup::Directory) => {}
+            other => return other,
+        }
+        let separator: &[u8] = if matches!(name, [] | [.., b'/']) { b"" } else { b"/" };
+        for index in &self.index {
+            match self.open_asset(&root, &[name, separator, index.as_bytes()].concat(), true) {
+                Err(Lookup::Directory | Lookup::Missing) => {}
+                other => return other,
+            }
+        }
+        Err(Lookup::Directory)
+    }
+
+    fn open_asset(&self, root: &OwnedFd, name: &[u8], is_index: bool) -> Result<Asset, Lookup> {
+        let identity = self.open_file(root, name, None)?;
+        let sibling = |encoding: Encoding| {
+            let extension: &[u8] = match encoding {
+                Encoding::Zstd => b".zst",
+                Encoding::Brotli => b".br",
+                Encoding::Gzip => b".gz",
+            };
+            self.open_file(root, &[name, extension].concat(), Some(encoding)).ok()
+        };
+        let encoded = Encoding::ALL.into_iter().filter_map(sibling).collect();
+        Ok(Asset { media_type: media_type(name), is_index, identity, encoded })
+    }
+
+    fn open_file(
+        &self,
+        root: &OwnedFd,
+        name: &[u8],
+        encoding: Option<Encoding>,
+    ) -> Result<Representation, Lookup> {
+        let name = Path::new(OsStr::from_bytes(if name.is_empty() { b"." } else { name }));
+        let file = open_beneath(root, name).map_err(failure)?;
+        self.policy.check_open(&file, &self.path.join(name)).map_err(|reason| match reason {
+            PathError::NotAllowed => Lookup::Failed(ProxyError::PathNotAllowed),
+            PathError::Protected => Lookup::Hidden,
+        })?;
+        let unreadable = |_| Lookup::Failed(ProxyError::FileUnreadable);
+        let metadata = file.metadata().map_err(unreadable)?;
+        if !metadata.is_file() {
+            return Err(if metadata.is_dir() { Lookup::Directory } else { Lookup::Hidden });
+        }
+        let (len, content) = if metadata.len() <= MAX_MEMORY_BYTES {
+            let mut bytes = Vec::with_capacity(metadata.len() as usize);
+            file.take(metadata.len()).read_to_end(&mut bytes).map_err(unreadable)?;
+            (bytes.len() as u64, Content::Memory(bytes.into()))
+        } else {
+            (metadata.len(), Content::File(OpenFile::new(file, &metadata).into()))
+        };
+        let modified_seconds = metadata.mtime().max(0) as u64;
+        let suffix = encoding.map_or_else(String::new, |it| format!("-{}", it.name()));
+        Ok(Representation {
+            encoding,
+            len,
+            etag: format!("\"{modified_seconds:x}.{:x}-{len:x}{suffix}\"", metadata.mtime_nsec()),
+            modified_seconds,
+            last_modified: imf_fixdate(modified_seconds),
+            content,
+        })
+    }
+}
+
+fn open_beneath(root: &OwnedFd, name: &Path) -> Result<File, Errno> {
+    let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
+    let attempts = std::iter::repeat_with(|| {
+        rustix::fs::openat2(root, name, READ_FLAGS, Mode::empty(), resolve).map(File::from)
+    });
+    let mut attempts = attempts.take(MAX_RESOLVE_ATTEMPTS);
+    attempts.find(|result| !matches!(result, Err(Errno::AGAIN))).unwrap_or(Err(Errno::AGAIN))
+}
+
+fn failure(errno: Errno) -> Lookup {
+    match errno {
+        Errno::NOENT | Errno::NOTDIR | Errno::NAMETOOLONG | Errno::ILSEQ => Lookup::Missing,
+        // A link that leaves the root or never ends, or a socket.
+        Errno::XDEV | Errno::LOOP | Errno::NXIO => Lookup::Hidden,
+        Errno::ACCESS => Lookup::Failed(ProxyError::FileForbidden),
+        Errno::MFILE | Errno::NFILE => Lookup::Failed(ProxyError::FilesBusy),
+        _ => Lookup::Failed(ProxyError::FileUnreadable),
+    }
+}
+
+/// Reads the file of an error page.
+pub(in crate::proxy) fn read_page(path: &str, policy: &PathPolicy) -> io::Result<Arc<[u8]>> {
+    let file = File::from(rustix::fs::open(path, READ_FLAGS, Mode::empty())?);
+    policy.check_open(&file, Path::new(path)).map_err(io::Error::other)?;
+    let metadata = file.metadata()?;
+    if !metadata.is_file() || metadata.len() > MAX_PAGE_BYTES {
+        return Err(io::Error::other("expected a regular file of at most 1 MiB"));
+    }
+    let mut bytes = Vec::new();
+    file.take(MAX_PAGE_BYTES).read_to_end(&mut bytes)?;
+    Ok(bytes.into())
+}

@@ -1,0 +1,149 @@
+//! What filters see of a request, of a response and of their shard.
+
+use routing::config::BackendId;
+use routing::route::rewrite::SearchCache;
+use shards::time::Now;
+
+use super::compression::{self, EncoderPool};
+use super::edits::{HeaderEdits, RequestEdits};
+use super::static_files;
+use crate::http::write::Scheme;
+use crate::http::{Fields, RequestHead};
+use crate::proxy::exchange::ExchangeId;
+use crate::proxy::files::Files;
+use crate::proxy::observe::request_id::Random;
+use crate::proxy::policy::session::Session;
+
+/// A request as it was received.
+pub(in crate::proxy) struct Request<'a> {
+    pub(in crate::proxy) bytes: &'a [u8],
+    pub(in crate::proxy) head: &'a RequestHead,
+    pub(in crate::proxy) fields: &'a Fields,
+    /// The normalized path.
+    pub(in crate::proxy) path: &'a [u8],
+    /// The scheme and port that the client has used, as a trusted proxy reports them.
+    pub(in crate::proxy) scheme: Scheme,
+    pub(in crate::proxy) port: Option<u16>,
+    pub(in crate::proxy) client_address: &'a [u8],
+    /// The names in the client's certificate.
+    pub(in crate::proxy) identities: &'a [Box<str>],
+    /// The route's `namespace/name`.
+    pub(in crate::proxy) route: &'a [u8],
+    /// The value of `X-Request-Id`.
+    pub(in crate::proxy) id: &'a [u8],
+}
+
+/// The argument of the request hooks.
+pub(in crate::proxy) struct RequestContext<'a> {
+    pub(in crate::proxy) request: Request<'a>,
+    pub(in crate::proxy) state: &'a mut FilterState,
+    /// Header lines for the response that no filter can remove.
+    pub(in crate::proxy) extra_headers: &'a mut Vec<u8>,
+    pub(in crate::proxy) services: &'a mut Services,
+    pub(in crate::proxy) random: &'a mut Random,
+    /// Names the request in the jobs that it waits for.
+    pub(in crate::proxy) exchange: ExchangeId,
+    pub(in crate::proxy) now: Now,
+    /// Whether the request has just waited for a [`super::Verdict::Delay`].
+    pub(in crate::proxy) is_delayed: bool,
+}
+
+/// Who has produced a response.
+#[derive(Clone, Copy)]
+pub(in crate::proxy) enum Origin<'a> {
+    /// A backend, with its headers and the bytes of its head.
+    Backend(&'a Fields, &'a [u8]),
+    Filter,
+    /// The proxy, for an error.
+    Proxy,
+}
+
+/// The argument of the response hooks.
+pub(in crate::proxy) struct ResponseContext<'a> {
+    pub(in crate::proxy) status: u16,
+    pub(in crate::proxy) origin: Origin<'a>,
+    /// The length of the body, if it is known. For HEAD, that of the body of a GET.
+    pub(in crate::proxy) length: Option<u64>,
+    pub(in crate::proxy) state: &'a mut FilterState,
+    pub(in crate::proxy) services: &'a mut Services,
+}
+
+/// The results of the filters for one request. Its buffers are reused.
+#[derive(Debug, Default)]
+pub(in crate::proxy) struct FilterState {
+    pub(in crate::proxy) request: RequestEdits,
+    /// The changes to a backend's headers, or the headers of a local response.
+    pub(in crate::proxy) response: HeaderEdits,
+    /// The backend that gets a copy of the request, and the request's hash key for it.
+    pub(in crate::proxy) mirror: Option<(BackendId, u64)>,
+    pub(in crate::proxy) session: Session,
+    pub(in crate::proxy) files: static_files::State,
+    pub(super) compression: compression::State,
+}
+
+/// The resources of a shard that its filters share.
+#[derive(Debug)]
+pub(in crate::proxy) struct Services {
+    pub(in crate::proxy) files: Files,
+    pub(in crate::proxy) encoders: EncoderPool,
+    pub(super) search: SearchCache,
+    /// Short-lived texts. Each user clears them first.
+    pub(super) scratch: [Vec<u8>; 2],
+}
+
+impl<'a> Request<'a> {
+    /// The values of a header, except for lines that the proxy does not forward.
+    pub(in crate::proxy) fn headers(&self, name: &[u8]) -> impl Iterator<Item = &'a [u8]> {
+        let bytes = self.bytes;
+        self.fields.forwarded(bytes, name).map(move |value| value.of(bytes))
+    }
+
+    /// The first value of a header.
+    pub(super) fn header(&self, name: &[u8]) -> Option<&'a [u8]> {
+        self.headers(name).next()
+    }
+
+    pub(super) fn query(&self) -> Option<&'a [u8]> {
+        self.head.target.query.map(|query| query.of(self.bytes))
+    }
+}
+
+impl ResponseContext<'_> {
+    /// The values of a header, as the client will get them.
+    pub(super) fn headers<'s>(&'s self, name: &'s [u8]) -> impl Iterator<Item = &'s [u8]> {
+        let edits = &self.state.response;
+        let own = match self.origin {
+            Origin::Backend(fields, bytes) if !edits.removes(name) => Some((fields, bytes)),
+            _ => None,
+        };
+        let own = own.into_iter().flat_map(move |(fields, bytes)| {
+            fields.forwarded(bytes, name).map(move |value| value.of(bytes))
+        });
+        own.chain(edits.added_values(name))
+    }
+}
+
+impl FilterState {
+    /// Prepares the state for another request.
+    pub(in crate::proxy) fn reset(&mut self) {
+        let Self { mut request, mut response, .. } = std::mem::take(self);
+        request.clear();
+        response.clear();
+        (self.request, self.response) = (request, response);
+    }
+}
+
+impl Services {
+    /// `descriptors` is the node's limit of file descriptors.
+    pub(in crate::proxy) fn new(descriptors: u64) -> Self {
+        let (encoders, search, scratch) = Default::default();
+        Self { files: Files::new(descriptors), encoders, search, scratch }
+    }
+}
+
+/// The members of comma-separated header values (RFC 9110 section 5.6.1).
+pub(super) fn list_members<'a>(
+    values: impl Iterator<Item = &'a [u8]>,
+) -> impl Iterator<Item = &'a [u8]> {
+    values.flat_map(|value| value.split(|byte| *byte == b',')).map(<[u8]>::trim_ascii)
+}

@@ -1,0 +1,175 @@
+//! The changes that filters have made to a message. They are applied when its head is written.
+
+use super::Request;
+use crate::http::Fields;
+
+/// Request headers that the proxy generates, and that a filter may replace or remove.
+const GENERATED: [&str; 7] = [
+    "forwarded",
+    "via",
+    "x-forwarded-for",
+    "x-forwarded-host",
+    "x-forwarded-proto",
+    "x-real-ip",
+    "x-request-id",
+];
+
+/// Changes to the headers of a request or a response.
+#[derive(Debug, Default)]
+pub(in crate::proxy) struct HeaderEdits {
+    /// The names of the removed headers, each followed by a colon.
+    removed: Vec<u8>,
+    /// Complete header lines to append.
+    added: Vec<u8>,
+}
+
+/// Changes to the head of a request.
+#[derive(Debug, Default)]
+pub(in crate::proxy) struct RequestEdits {
+    pub(in crate::proxy) headers: HeaderEdits,
+    /// The new `Host`. Empty if it is unchanged.
+    pub(in crate::proxy) authority: Vec<u8>,
+    /// The new path with its query. Empty if both are unchanged.
+    pub(in crate::proxy) target: Vec<u8>,
+}
+
+/// Appends a header line.
+pub(in crate::proxy) fn push_line(out: &mut Vec<u8>, name: &str, value: &[u8]) {
+    out.extend_from_slice(name.as_bytes());
+    out.extend_from_slice(b": ");
+    out.extend_from_slice(value);
+    out.extend_from_slice(b"\r\n");
+}
+
+impl HeaderEdits {
+    /// The header lines to append.
+    pub(in crate::proxy) fn added(&self) -> &[u8] {
+        &self.added
+    }
+
+    /// Appends a header, and keeps those with the same name.
+    pub(super) fn add(&mut self, name: &str, value: &[u8]) {
+        push_line(&mut self.added, name, value);
+    }
+
+    /// Adds a header of a local response, unless a filter has set or removed that header.
+    pub(super) fn add_default(&mut self, name: &str, value: &[u8]) {
+        if !self.removes(name.as_bytes()) {
+            self.add(name, value);
+        }
+    }
+
+    pub(super) fn set(&mut self, name: &str, value: &[u8]) {
+        self.remove(name);
+        self.add(name, value);
+    }
+
+    /// Removes a header from the message, and from the headers that earlier filters have added.
+    pub(super) fn remove(&mut self, name: &str) {
+        remove_lines(&mut self.added, 0, 0, |other| other.eq_ignore_ascii_case(name.as_bytes()));
+        self.remove_original(name);
+    }
+
+    /// Removes a header from the message, but keeps the values that filters add.
+    pub(super) fn remove_original(&mut self, name: &str) {
+        self.removed.extend_from_slice(name.as_bytes());
+        self.removed.push(b':');
+    }
+
+    /// Applies the changes of a later filter.
+    pub(super) fn extend(&mut self, later: &Self) {
+        remove_lines(&mut self.added, 0, 0, |name| later.removes(name));
+        self.removed.extend_from_slice(&later.removed);
+        self.added.extend_from_slice(&later.added);
+    }
+
+    pub(super) fn removes(&self, name: &[u8]) -> bool {
+        self.removed_names().any(|removed| removed.eq_ignore_ascii_case(name))
+    }
+
+    fn removed_names(&self) -> impl Iterator<Item = &[u8]> {
+        self.removed.split(|byte| *byte == b':').filter(|name| !name.is_empty())
+    }
+
+    pub(super) fn added_values(&self, name: &[u8]) -> impl Iterator<Item = &[u8]> {
+        self.added.split(|byte| *byte == b'\n').filter_map(move |line| {
+            let (own, rest) = line.split_at_checked(name.len())?;
+            let value = rest.strip_prefix(b":").filter(|_| own.eq_ignore_ascii_case(name));
+            value.map(<[u8]>::trim_ascii)
+        })
+    }
+
+    /// Excludes the removed headers from forwarding.
+    pub(in crate::proxy) fn omit(&self, fields: &mut Fields, bytes: &[u8]) {
+        self.removed_names().for_each(|name| _ = fields.omit(bytes, name));
+    }
+
+    /// Removes the removed headers from the header lines in `out[start..]`.
+    pub(in crate::proxy) fn remove_lines(&self, out: &mut Vec<u8>, start: usize) {
+        remove_lines(out, start, 0, |name| self.removes(name));
+    }
+
+    /// Removes the removed headers that the proxy has generated from the request head in
+    /// `out[start..]`. `extra` are its last header lines, which include those of the filters.
+    pub(in crate::proxy) fn remove_generated(&self, out: &mut Vec<u8>, start: usize, extra: &[u8]) {
+        let is_generated =
+            |name: &[u8]| GENERATED.iter().any(|it| it.as_bytes().eq_ignore_ascii_case(name));
+        if self.removed_names().any(is_generated) {
+            remove_lines(out, start, extra.len() + b"\r\n".len(), |name| self.removes(name));
+        }
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.removed.clear();
+        self.added.clear();
+    }
+}
+
+/// Removes header lines by name from `lines[start..]`, except from its last `tail` bytes.
+fn remove_lines(
+    lines: &mut Vec<u8>,
+    mut start: usize,
+    tail: usize,
+    is_removed: impl Fn(&[u8]) -> bool,
+) {
+    while let Some(end) = lines[start..lines.len() - tail].iter().position(|byte| *byte == b'\n') {
+        if is_removed(lines[start..].split(|byte| *byte == b':').next().unwrap_or_default()) {
+            lines.drain(start..=start + end);
+        } else {
+            start += end + 1;
+        }
+    }
+}
+
+impl RequestEdits {
+    /// The path and the query after the rewrites so far.
+    pub(super) fn path_and_query<'a>(
+        &'a self,
+        request: &Request<'a>,
+    ) -> (&'a [u8], Option<&'a [u8]>) {
+        if self.target.is_empty() {
+            return (request.path, request.query());
+        }
+        let path = self.rewritten_path();
+        (path, self.target.get(path.len() + 1..))
+    }
+
+    /// The new path. Empty if it is unchanged.
+    pub(in crate::proxy) fn rewritten_path(&self) -> &[u8] {
+        self.target.split(|byte| *byte == b'?').next().unwrap_or_default()
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.headers.clear();
+        self.authority.clear();
+        self.target.clear();
+    }
+}
+
+/// Appends a query with its question mark.
+pub(super) fn push_query(out: &mut Vec<u8>, query: Option<&[u8]>) {
+    if let Some(query) = query {
+        out.push(b'?');
+        out.extend_from_slice(query);
+    }
+}

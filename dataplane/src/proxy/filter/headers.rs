@@ -1,0 +1,82 @@
+//! RequestHeaderModifier, ResponseHeaderModifier and HeaderTemplate.
+
+use routing::config::extension_filters as config;
+use routing::config::filters::HeaderChange;
+use routing::config::template::Template;
+
+use super::template::{Syntax, render};
+use super::{HeaderEdits, Request, RequestContext, Verdict};
+
+/// Changes headers to literal values.
+#[derive(Debug)]
+pub(in crate::proxy) struct HeaderModifier(HeaderEdits);
+
+/// Sets headers to values that depend on the request.
+#[derive(Debug)]
+pub(in crate::proxy) struct HeaderTemplate(pub(super) config::HeaderTemplate);
+
+impl From<Vec<HeaderChange>> for HeaderModifier {
+    fn from(changes: Vec<HeaderChange>) -> Self {
+        let mut edits = HeaderEdits::default();
+        for change in &changes {
+            match change {
+                // A request has only one X-Real-IP, so adding one replaces that of the proxy.
+                HeaderChange::Add(name, _) if !name.eq_ignore_ascii_case("x-real-ip") => {}
+                HeaderChange::Add(name, _)
+                | HeaderChange::Set(name, _)
+                | HeaderChange::Remove(name) => edits.remove_original(name),
+            }
+            if let HeaderChange::Set(name, value) | HeaderChange::Add(name, value) = change {
+                edits.add(name, value.as_bytes());
+            }
+        }
+        Self(edits)
+    }
+}
+
+impl HeaderModifier {
+    pub(super) fn apply(&self, edits: &mut HeaderEdits) {
+        edits.extend(&self.0);
+    }
+
+    pub(super) fn on_request(&self, cx: &mut RequestContext<'_>) -> Verdict {
+        self.apply(&mut cx.state.request.headers);
+        Verdict::Continue
+    }
+}
+
+impl HeaderTemplate {
+    pub(super) fn prepare(&self, cx: &mut RequestContext<'_>) {
+        for header in &self.0.response {
+            set(&mut cx.state.response, header, &cx.request, &mut cx.services.scratch[0]);
+        }
+    }
+
+    pub(super) fn on_request(&self, cx: &mut RequestContext<'_>) -> Verdict {
+        let edits = &mut cx.state.request;
+        for header @ (name, template) in &self.0.request {
+            if name.eq_ignore_ascii_case("host") {
+                edits.authority.clear();
+                render(template, (&cx.request, Syntax::Authority), |_| b"", &mut edits.authority);
+            } else {
+                set(&mut edits.headers, header, &cx.request, &mut cx.services.scratch[0]);
+            }
+        }
+        Verdict::Continue
+    }
+}
+
+/// Sets a header, or removes it if its value turns out empty.
+fn set(
+    edits: &mut HeaderEdits,
+    (name, template): &(String, Template),
+    request: &Request<'_>,
+    scratch: &mut Vec<u8>,
+) {
+    scratch.clear();
+    render(template, (request, Syntax::HeaderValue), |_| b"", scratch);
+    match scratch.trim_ascii() {
+        [] => edits.remove(name),
+        value => edits.set(name, value),
+    }
+}

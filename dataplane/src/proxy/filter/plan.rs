@@ -1,0 +1,170 @@
+//! The filters and policies of one rule, precomputed off the shards, and a request's way through
+//! them.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use routing::config::access::Access;
+use routing::config::extension_filters::RequestOptions;
+use routing::config::filters::{self as config, Filters, RuleRetry};
+use routing::config::{BackendId, RuleView};
+
+use super::{BodyFilter, Filter, FilterState, ResponseContext, faults};
+use crate::path_policy::PathPolicy;
+use crate::proxy::active_config::Endpoint;
+use crate::proxy::backend::members::Members;
+use crate::proxy::body_stream::BodyStream;
+use crate::proxy::error::ProxyError;
+use crate::proxy::policy::session::SessionPlan;
+
+/// The precomputed filters and policies of one rule.
+#[derive(Debug)]
+pub(crate) struct FilterPlan {
+    pub(crate) access: Vec<Access>,
+    /// Whether the plan has anything besides access policies.
+    pub(in crate::proxy) acts: bool,
+    pub(in crate::proxy) options: RequestOptions,
+    pub(in crate::proxy) retry: Option<RuleRetry>,
+    pub(in crate::proxy) session: Option<SessionPlan>,
+    filters: Vec<Filter>,
+    /// The backends with a nonzero weight. Empty if the backend can be chosen after the filters.
+    backends: Vec<BackendPlan>,
+}
+
+#[derive(Debug)]
+struct BackendPlan {
+    /// `None` for an unresolved reference.
+    id: Option<BackendId>,
+    filters: Vec<Filter>,
+}
+
+/// The parts of a generation that its filters are built from.
+pub(in crate::proxy) struct PlanInputs<'a> {
+    pub(in crate::proxy) rule: RuleView<'a>,
+    pub(in crate::proxy) members: &'a Members,
+    pub(in crate::proxy) endpoints: &'a [Endpoint],
+    pub(in crate::proxy) paths: &'a Arc<PathPolicy>,
+    /// Receives a message for each file that cannot be used.
+    pub(in crate::proxy) path_errors: &'a mut Vec<String>,
+}
+
+/// The filters of one request, and its progress through them.
+#[derive(Debug)]
+pub(in crate::proxy) struct Filtering {
+    pub(in crate::proxy) plan: Arc<FilterPlan>,
+    /// The position of the chosen backend in its rule, if the plan needed it early.
+    pub(in crate::proxy) backend: Option<usize>,
+    /// How many filters the request has passed.
+    pub(in crate::proxy) passed: usize,
+    pub(in crate::proxy) state: FilterState,
+    /// The body of the response, while it comes from a filter or passes one.
+    pub(in crate::proxy) stream: Option<BodyStream>,
+}
+
+impl PlanInputs<'_> {
+    /// Checks a file or directory that a filter names.
+    pub(super) fn check_path(&mut self, path: &str) -> Result<(), ProxyError> {
+        self.paths.check(Path::new(path)).map_err(|reason| {
+            self.report(format_args!("cannot serve {path}: {reason}"));
+            ProxyError::PathNotAllowed
+        })
+    }
+
+    pub(super) fn report(&mut self, problem: std::fmt::Arguments<'_>) {
+        self.path_errors.push(format!("route {} {problem}", self.rule.route()));
+    }
+}
+
+impl FilterPlan {
+    pub(in crate::proxy) fn new(filters: Filters, inputs: &mut PlanInputs<'_>) -> Self {
+        let Filters { list, backends: mut own_lists, access, faults, retry, session } = filters;
+        let options = list.iter().find_map(|filter| match filter {
+            config::Filter::RequestOptions(options) => Some(options.clone()),
+            _ => None,
+        });
+        let mut backends = Vec::new();
+        if !own_lists.is_empty() || !faults.is_empty() || session.is_some() {
+            own_lists.resize(inputs.rule.backends().len(), Vec::new());
+            for (id, list) in inputs.rule.backends().zip(own_lists) {
+                let mut filters = build(list, inputs);
+                let fault = faults.iter().find(|(backend, _)| Some(BackendId(*backend)) == id);
+                filters.extend(fault.map(|(_, fault)| Filter::Fault(faults::Fault(*fault))));
+                backends.push(BackendPlan { id, filters });
+            }
+        }
+        Self {
+            access,
+            acts: !list.is_empty() || !backends.is_empty() || retry.is_some(),
+            options: options.unwrap_or_default(),
+            retry,
+            session: session.map(|session| SessionPlan::new(session, inputs)),
+            filters: build(list, inputs),
+            backends,
+        }
+    }
+
+    /// Whether the backend must be chosen before the filters run.
+    pub(in crate::proxy) fn needs_backend(&self) -> bool {
+        !self.backends.is_empty()
+    }
+
+    /// The filters of the rule, followed by those of the backend at this position.
+    pub(in crate::proxy) fn chain(&self, backend: Option<usize>) -> impl Iterator<Item = &Filter> {
+        let own = backend.and_then(|position| self.backends.get(position));
+        self.filters.iter().chain(own.map_or(&[][..], |backend| &backend.filters))
+    }
+
+    /// Whether the result of any filter depends on the normalized path.
+    pub(in crate::proxy) fn uses_path(&self) -> bool {
+        self.all_filters().any(Filter::uses_path)
+    }
+
+    pub(in crate::proxy) fn serves_files(&self) -> bool {
+        self.all_filters().any(|filter| matches!(filter, Filter::StaticFiles(_)))
+    }
+
+    fn all_filters(&self) -> impl Iterator<Item = &Filter> {
+        self.filters.iter().chain(self.backends.iter().flat_map(|backend| &backend.filters))
+    }
+
+    /// The body for a response from the first filter that replaces it.
+    pub(in crate::proxy) fn replace_response(
+        &self,
+        backend: Option<usize>,
+        cx: &mut ResponseContext<'_>,
+    ) -> Option<Arc<[u8]>> {
+        self.chain(backend).find_map(|filter| filter.replace_response(cx))
+    }
+
+    /// Shows a response head to the filters, until one of them claims the body.
+    pub(in crate::proxy) fn on_response(
+        &self,
+        backend: Option<usize>,
+        cx: &mut ResponseContext<'_>,
+    ) -> Option<BodyFilter> {
+        self.chain(backend).find_map(|filter| filter.on_response(cx))
+    }
+}
+
+fn build(list: Vec<config::Filter>, inputs: &mut PlanInputs<'_>) -> Vec<Filter> {
+    let mut filters: Vec<_> = list.into_iter().filter_map(|it| Filter::new(it, inputs)).collect();
+    // No filter may respond in place of a broken one, and browsers do not follow a redirect of a
+    // preflight request.
+    filters.sort_by_key(|filter| match filter {
+        Filter::Invalid(_) => 0,
+        Filter::Cors(_) => 1,
+        _ => 2,
+    });
+    filters
+}
+
+impl Filtering {
+    /// The backend that was chosen before the filters, if any.
+    ///
+    /// # Errors
+    /// If the chosen reference is unresolved.
+    pub(in crate::proxy) fn chosen_backend(&self) -> Result<Option<BackendId>, ProxyError> {
+        let chosen = self.backend.and_then(|position| self.plan.backends.get(position));
+        chosen.map(|backend| backend.id.ok_or(ProxyError::NoBackend)).transpose()
+    }
+}

@@ -1,0 +1,100 @@
+//! URLRewrite and RegexRewrite. A rewritten request keeps its rule.
+
+use routing::config::{extension_filters, filters};
+use routing::route::rewrite::CapturePattern;
+
+use super::edits::push_query;
+use super::redirect::local_path;
+use super::template::{Syntax, render};
+use super::{RequestContext, Verdict, push_line};
+use crate::http;
+use crate::proxy::error::ProxyError;
+
+/// Replaces the host, the path or its prefix.
+#[derive(Debug)]
+pub(in crate::proxy) struct UrlRewrite(pub(super) filters::Rewrite);
+
+/// Replaces the first match of a regular expression in the path, or redirects to the result.
+#[derive(Debug)]
+pub(in crate::proxy) struct RegexRewrite {
+    pattern: CapturePattern,
+    config: extension_filters::RegexRewrite,
+}
+
+impl UrlRewrite {
+    pub(super) fn on_request(&self, cx: &mut RequestContext<'_>) -> Verdict {
+        let (edits, target) = (&mut cx.state.request, &mut cx.services.scratch[0]);
+        if let Some(hostname) = &self.0.hostname {
+            edits.authority.clear();
+            edits.authority.extend_from_slice(hostname.as_bytes());
+        }
+        let (path, query) = edits.path_and_query(&cx.request);
+        if let Some(change) = self.0.path.as_ref().filter(|_| path.starts_with(b"/")) {
+            target.clear();
+            change.apply(path, target);
+            push_query(target, query);
+            edits.target.clone_from(target);
+        }
+        Verdict::Continue
+    }
+}
+
+impl RegexRewrite {
+    pub(super) fn new(config: extension_filters::RegexRewrite) -> Result<Self, ProxyError> {
+        let pattern = CapturePattern::new(&config.pattern).map_err(|_| ProxyError::NoFilter)?;
+        Ok(Self { pattern, config })
+    }
+
+    pub(super) fn on_request(&self, cx: &mut RequestContext<'_>) -> Verdict {
+        let (request, config) = (&cx.request, &self.config);
+        let (path, own_query) = cx.state.request.path_and_query(request);
+        let found = self.pattern.find(path, &mut cx.services.search);
+        let Some(captures) = found.filter(|_| path.starts_with(b"/")) else {
+            return Verdict::Continue;
+        };
+        let (matched, group) = (captures.range(0), |number| &path[captures.range(number)]);
+        let ([target, normalized], is_url) =
+            (&mut cx.services.scratch, config.replacement.is_url());
+        target.clear();
+        target.extend_from_slice(if is_url { b"" } else { &path[..matched.start] });
+        render(&config.replacement, (request, Syntax::Path), group, target);
+        target.extend_from_slice(&path[matched.end..]);
+        if !is_url && !target.starts_with(b"/") {
+            target.insert(0, b'/');
+        }
+        if config.redirect.is_none() && !normalize(target, normalized) {
+            return Verdict::Fail(ProxyError::BadRewrite);
+        }
+        let mut own_query = own_query.filter(|_| config.keeps_query);
+        if let Some(query) = &config.query {
+            target.push(b'?');
+            render(query, (request, Syntax::Query), group, target);
+            if let Some(own_query) = own_query.take().filter(|it| !it.is_empty()) {
+                target.push(b'&');
+                target.extend_from_slice(own_query);
+            }
+        }
+        push_query(target, own_query);
+        let Some(status) = config.redirect else {
+            cx.state.request.target.clone_from(target);
+            return Verdict::CheckPath;
+        };
+        push_line(cx.extra_headers, "Location", local_path(target));
+        Verdict::Respond(status, None)
+    }
+}
+
+/// Normalizes a rewritten path in place. Returns `false` if it is invalid, or if its pieces have
+/// formed a dot segment, which would leave the directory that the replacement names.
+fn normalize(path: &mut Vec<u8>, scratch: &mut Vec<u8>) -> bool {
+    let segments = |path: &[u8]| path.iter().filter(|byte| **byte == b'/').count();
+    let normalized = http::path::validate(path).and_then(|()| http::path::routable(path, scratch));
+    match normalized {
+        Ok(normal) if normal == &path[..] => true,
+        Ok(normal) if segments(normal) == segments(path) => {
+            path.clone_from(scratch);
+            true
+        }
+        _ => false,
+    }
+}

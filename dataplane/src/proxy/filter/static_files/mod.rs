@@ -1,0 +1,209 @@
+//! StaticFiles: maps a request to a file, and builds the response. `files` does all I/O.
+
+mod conditions;
+
+use std::sync::Arc;
+
+use routing::config::extension_filters as config;
+use routing::route::aliases::escaped;
+
+use super::compression::AcceptEncoding;
+use super::edits::push_query;
+use super::redirect::local_path;
+use super::{PlanInputs, RequestContext, Verdict, push_line};
+use crate::http::Method;
+use crate::http::write::decimal;
+use crate::proxy::body_stream::Source;
+use crate::proxy::error::ProxyError;
+use crate::proxy::files::{Asset, Lookup, Root};
+use conditions::Selection;
+
+/// Serves the files of a directory.
+#[derive(Debug)]
+pub(in crate::proxy) struct StaticFiles {
+    root: Arc<Root>,
+    config: config::StaticFiles,
+}
+
+/// The progress of a request that waits for a file thread.
+#[derive(Debug, Default)]
+pub(in crate::proxy) struct State {
+    /// The result of the lookup that the request has waited for.
+    pub(in crate::proxy) lookup: Option<Lookup>,
+    /// Whether the requested file is missing, and the lookup is that of the fallback.
+    is_fallback: bool,
+}
+
+impl StaticFiles {
+    pub(super) fn new(
+        config: config::StaticFiles,
+        inputs: &mut PlanInputs<'_>,
+    ) -> Result<Self, ProxyError> {
+        inputs.check_path(&config.root)?;
+        let root =
+            Root::new(config.root.clone().into(), config.index.clone(), inputs.paths.clone());
+        Ok(Self { root: root.into(), config })
+    }
+
+    pub(super) fn on_request(&self, cx: &mut RequestContext<'_>) -> Verdict {
+        let head = cx.request.head;
+        let is_read = matches!(head.method, Method::Get | Method::Head);
+        if self.config.continues && (!is_read || head.upgrade.is_some()) {
+            return Verdict::Continue;
+        }
+        if !is_read {
+            push_line(cx.extra_headers, "Allow", b"GET, HEAD");
+            return Verdict::Fail(ProxyError::FileMethod);
+        }
+        let State { lookup, is_fallback } = std::mem::take(&mut cx.state.files);
+        let Some(lookup) = lookup.or_else(|| self.look_up(cx, is_fallback)) else {
+            cx.state.files.is_fallback = is_fallback;
+            return Verdict::Wait;
+        };
+        // Relative links in an index file only work below the directory's URL.
+        let lacks_slash = !is_fallback && !cx.request.path.ends_with(b"/");
+        let has_alternative = self.config.continues || self.config.fallback.is_some();
+        match lookup {
+            Lookup::File(asset) if asset.is_index && lacks_slash => redirect_to_directory(cx),
+            Lookup::File(asset) => self.respond(cx, &asset),
+            Lookup::Directory if lacks_slash && !has_alternative => redirect_to_directory(cx),
+            Lookup::Directory | Lookup::Missing
+                if self.config.fallback.is_some() && !is_fallback =>
+            {
+                cx.state.files.is_fallback = true;
+                self.on_request(cx)
+            }
+            Lookup::Failed(error) => Verdict::Fail(error),
+            _ if self.config.continues => Verdict::Continue,
+            _ => Verdict::Fail(ProxyError::NoFile),
+        }
+    }
+
+    /// Returns `None` if the request has to wait for the result.
+    fn look_up(&self, cx: &mut RequestContext<'_>, is_fallback: bool) -> Option<Lookup> {
+        let name = &mut cx.services.scratch[0];
+        name.clear();
+        if let Some(fallback) = self.config.fallback.as_ref().filter(|_| is_fallback) {
+            name.extend_from_slice(fallback.trim_start_matches('/').as_bytes());
+        } else {
+            let (path, _) = cx.state.request.path_and_query(&cx.request);
+            if let Err(lookup) = file_name(path, self.config.strip_prefix.as_bytes(), name) {
+                return Some(lookup);
+            }
+        }
+        cx.services.files.look_up(&self.root, name, cx.exchange, cx.now.mono)
+    }
+
+    fn respond(&self, cx: &mut RequestContext<'_>, asset: &Asset) -> Verdict {
+        let (request, headers) = (&cx.request, &mut cx.state.response);
+        let mut file = &asset.identity;
+        if !asset.encoded.is_empty() {
+            headers.add_default("Vary", b"Accept-Encoding");
+            let accepted = AcceptEncoding::parse(request.headers(b"accept-encoding"));
+            let best = accepted.best(asset.encoded.iter().filter_map(|it| it.encoding));
+            let best = best.filter(|_| request.header(b"range").is_none());
+            file = asset.encoded.iter().find(|it| it.encoding == best).unwrap_or(file);
+        }
+        let (status, range) = match conditions::select(request, file) {
+            Selection::Whole => (200, Some(0..file.len)),
+            Selection::Partial(range) => (206, Some(range)),
+            Selection::NotModified => (304, None),
+            Selection::PreconditionFailed => return Verdict::Respond(412, None),
+            Selection::Unsatisfiable => {
+                push_content_range(cx.extra_headers, None, file.len);
+                return Verdict::Respond(416, None);
+            }
+        };
+        headers.add_default("ETag", file.etag.as_bytes());
+        headers.add_default("Last-Modified", &file.last_modified);
+        if let Some(value) = &self.config.cache_control {
+            headers.add_default("Cache-Control", value.as_bytes());
+        }
+        let Some(range) = range else { return Verdict::Respond(status, None) };
+        headers.add_default("Content-Type", asset.media_type.as_bytes());
+        match file.encoding {
+            Some(encoding) => headers.set("Content-Encoding", encoding.name().as_bytes()),
+            None => headers.add_default("Accept-Ranges", b"bytes"),
+        }
+        if status == 206 {
+            push_content_range(cx.extra_headers, Some(&range), file.len);
+        }
+        Verdict::Respond(status, Some(Source::Local(file.content.clone(), range)))
+    }
+}
+
+/// Writes the name below the root that a normalized path stands for, or returns why no file can
+/// have that path. A trailing slash stays.
+fn file_name(path: &[u8], prefix: &[u8], name: &mut Vec<u8>) -> Result<(), Lookup> {
+    let below = path.strip_prefix(prefix).filter(|rest| matches!(rest, [] | [b'/', ..]));
+    let mut rest = below.ok_or(Lookup::Missing)?;
+    while let [first, ..] = rest {
+        let (byte, len) = escaped(rest).map_or((*first, 1), |byte| (byte, 3));
+        rest = &rest[len..];
+        match byte {
+            // Routes and policies have not seen these as delimiters.
+            b'/' | b'\\' | 0 if len == 3 => return Err(Lookup::Missing),
+            b'/' if matches!(name.last(), None | Some(b'/')) => {}
+            _ => name.push(byte),
+        }
+    }
+    let is_hidden = |segment: &[u8]| segment.starts_with(b".") && segment != b".well-known";
+    if name.split(|byte| *byte == b'/').any(is_hidden) { Err(Lookup::Hidden) } else { Ok(()) }
+}
+
+fn redirect_to_directory(cx: &mut RequestContext<'_>) -> Verdict {
+    let out = &mut *cx.extra_headers;
+    out.extend_from_slice(b"Location: ");
+    out.extend_from_slice(local_path(cx.request.path));
+    out.push(b'/');
+    push_query(out, cx.request.query());
+    out.extend_from_slice(b"\r\n");
+    Verdict::Respond(301, None)
+}
+
+/// RFC 9110 section 14.4.
+fn push_content_range(out: &mut Vec<u8>, range: Option<&std::ops::Range<u64>>, len: u64) {
+    out.extend_from_slice(b"Content-Range: bytes ");
+    if let Some(range) = range {
+        decimal(out, range.start);
+        out.push(b'-');
+        decimal(out, range.end - 1);
+    } else {
+        out.push(b'*');
+    }
+    out.push(b'/');
+    decimal(out, len);
+    out.extend_from_slice(b"\r\n");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paths_become_names_below_the_root() {
+        for (path, prefix, expected) in [
+            ("/", "", ""),
+            ("//etc//passwd", "", "etc/passwd"),
+            ("/caf%C3%A9/a%20b+c/", "", "café/a b+c/"),
+            ("/%252e%252e/x", "", "%2e%2e/x"),
+            ("/static", "/static", ""),
+            ("/static/a", "/static", "a"),
+            ("/statics/a", "/static", "Missing"),
+            ("/a%2Fb", "", "Missing"),
+            ("/a%5Cb", "", "Missing"),
+            ("*", "", "Missing"),
+            ("/a/../b", "", "Hidden"),
+            ("/a/%2Egit/config", "", "Hidden"),
+            ("/.well-known/a", "", ".well-known/a"),
+            ("/.well-known/.a", "", "Hidden"),
+        ] {
+            let mut name = Vec::new();
+            let found = match file_name(path.as_bytes(), prefix.as_bytes(), &mut name) {
+                Ok(()) => String::from_utf8(name).unwrap(),
+                Err(lookup) => format!("{lookup:?}"),
+            };
+            assert_eq!(found, expected, "{path}");
+        }
+    }
+}

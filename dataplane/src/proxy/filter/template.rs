@@ -1,0 +1,108 @@
+//! Replaces the variables of templates. Their values come from clients, so each byte that has a
+//! meaning in the surrounding text is percent-encoded.
+
+use routing::config::template::{Part, Template, Variable};
+use routing::route::query;
+
+use super::Request;
+use crate::http::write::{Scheme, decimal};
+
+/// The kind of text that a template produces.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Syntax {
+    HeaderValue,
+    Authority,
+    Path,
+    Query,
+}
+
+/// Appends a template with the values of a request. `group` returns the text of a capture group,
+/// which is a part of the path.
+pub(super) fn render<'g>(
+    template: &Template,
+    (request, syntax): (&Request<'_>, Syntax),
+    group: impl Fn(u8) -> &'g [u8],
+    out: &mut Vec<u8>,
+) {
+    for part in &template.0 {
+        let mut writer = Writer { out, syntax, is_encoded: true };
+        match part {
+            Part::Text(text) => writer.out.extend_from_slice(text.as_bytes()),
+            Part::Group(number) => writer.write(group(*number)),
+            Part::Variable(variable) => writer.variable(variable, request),
+        }
+    }
+}
+
+struct Writer<'a> {
+    out: &'a mut Vec<u8>,
+    syntax: Syntax,
+    /// Whether the value is a part of a URL, whose percent signs are escapes already.
+    is_encoded: bool,
+}
+
+impl Writer<'_> {
+    fn variable(&mut self, variable: &Variable, request: &Request<'_>) {
+        self.is_encoded = matches!(variable, Variable::Path | Variable::Query);
+        match variable {
+            Variable::ClientAddress => self.write(request.client_address),
+            Variable::ClientIdentity => {
+                self.write(request.identities.first().map_or(b"", |name| name.as_bytes()));
+            }
+            Variable::Header(name) => {
+                let is_cookie = name.eq_ignore_ascii_case("cookie");
+                for (n, value) in request.headers(name.as_bytes()).enumerate() {
+                    if n > 0 {
+                        self.write(if is_cookie { b"; " } else { b", " });
+                    }
+                    self.write(value);
+                }
+            }
+            Variable::QueryParameter(name) => {
+                let mut values =
+                    query::values(request.query().unwrap_or_default(), name.as_bytes());
+                query::decoded(values.next().unwrap_or_default()).for_each(|byte| self.push(byte));
+            }
+            Variable::Query if self.syntax == Syntax::Query => {
+                self.out.extend_from_slice(request.query().unwrap_or_default());
+            }
+            Variable::Query => self.write(request.query().unwrap_or_default()),
+            Variable::Method => self.write(request.head.name.of(request.bytes)),
+            Variable::Path => self.write(request.path),
+            Variable::Route => self.write(request.route),
+            Variable::Host => {
+                let host = request.head.host.of(request.bytes);
+                host.iter().for_each(|byte| self.push(byte.to_ascii_lowercase()));
+            }
+            Variable::Port => {
+                let default = if request.scheme == Scheme::Https { 443 } else { 80 };
+                decimal(self.out, request.port.unwrap_or(default).into());
+            }
+            Variable::Scheme => self.write(request.scheme.name()),
+            Variable::RequestId => self.write(request.id),
+        }
+    }
+
+    fn write(&mut self, value: &[u8]) {
+        value.iter().for_each(|byte| self.push(*byte));
+    }
+
+    fn push(&mut self, byte: u8) {
+        let is_url_byte = |delimiters: &[u8]| {
+            byte.is_ascii_graphic()
+                && !delimiters.contains(&byte)
+                && (byte != b'%' || self.is_encoded)
+        };
+        let is_literal = match self.syntax {
+            Syntax::HeaderValue => byte == b'\t' || !byte.is_ascii_control(),
+            Syntax::Authority => byte.is_ascii_alphanumeric() || b"-._~:[]".contains(&byte),
+            Syntax::Path => is_url_byte(b"?#\\"),
+            Syntax::Query => is_url_byte(b"&+;#\\"),
+        };
+        if is_literal {
+            return self.out.push(byte);
+        }
+        let digit = |value: u8| b"0123456789ABCDEF"[usize::from(value)];
+        self.out.extend_from_slice(&[b'%', digit(byte >> 4), digit(byte & 15)]);
+    }
+}

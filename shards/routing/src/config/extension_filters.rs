@@ -1,0 +1,158 @@
+//! The settings of the filters that Corelane adds to those of the Gateway API. The types are stored
+//! unchanged in the archive.
+
+#![forbid(unsafe_code)]
+
+use rkyv::{Archive, Deserialize, Serialize};
+
+use super::template::Template;
+
+/// A content coding (RFC 9110 section 8.4.1).
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Encoding {
+    /// RFC 8878.
+    Zstd,
+    /// RFC 7932.
+    Brotli,
+    /// RFC 1952.
+    Gzip,
+}
+
+impl Encoding {
+    /// All encodings, in the default order of preference.
+    pub const ALL: [Self; 3] = [Self::Zstd, Self::Brotli, Self::Gzip];
+
+    /// The name in `Content-Encoding`.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Zstd => "zstd",
+            Self::Brotli => "br",
+            Self::Gzip => "gzip",
+        }
+    }
+}
+
+/// Compresses response bodies.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct Compression {
+    /// The offered encodings, in order of preference.
+    pub encodings: Vec<Encoding>,
+    /// Bodies with a smaller `Content-Length` stay as they are.
+    pub min_bytes: u64,
+    /// Media types, each with at most one `*`. Empty for the built-in list.
+    pub types: Vec<String>,
+}
+
+impl Default for Compression {
+    fn default() -> Self {
+        Self { encodings: Encoding::ALL.into(), min_bytes: 512, types: Vec::new() }
+    }
+}
+
+/// A fixed response in place of a backend's.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct DirectResponse {
+    /// From 200 to 599.
+    pub status: u16,
+    /// Empty for a response without a body.
+    pub body: String,
+    /// The `Content-Type`. Defaults to plain text if there is a body.
+    pub content_type: Option<String>,
+}
+
+/// Replaces the bodies of error responses.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct ErrorPages {
+    /// The first page that lists a status is used.
+    pub pages: Vec<ErrorPage>,
+    /// Whether the responses of backends are replaced, too.
+    pub replaces_backend_errors: bool,
+}
+
+/// The body for some error statuses.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct ErrorPage {
+    /// From 400 to 599.
+    pub statuses: Vec<u16>,
+    /// Where the body comes from.
+    pub source: PageSource,
+    /// The `Content-Type`. Defaults to HTML, or to the type of the file's extension.
+    pub content_type: Option<String>,
+}
+
+/// Where the body of an [`ErrorPage`] comes from.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub enum PageSource {
+    /// The body itself.
+    Text(String),
+    /// The path of a file.
+    File(String),
+}
+
+/// Sets headers to values that depend on the request.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+pub struct HeaderTemplate {
+    /// Names and values of request headers.
+    pub request: Vec<(String, Template)>,
+    /// Names and values of response headers.
+    pub response: Vec<(String, Template)>,
+}
+
+/// Replaces the first match of a regular expression in the path.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct RegexRewrite {
+    /// The expression, in RE2 syntax.
+    pub pattern: String,
+    /// The text for the matched part of the path. With `redirect`, it may be a URL.
+    pub replacement: Template,
+    /// The query parameters that the replacement has after its `?`.
+    pub query: Option<Template>,
+    /// Whether the request's own query parameters follow those of `query`.
+    pub keeps_query: bool,
+    /// The status with which the client is redirected to the result.
+    pub redirect: Option<u16>,
+}
+
+/// Settings of a rule that apply before its other filters.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+pub struct RequestOptions {
+    /// Replaces `maxBodySize` of the ProxySettings. `u64::MAX` means no limit.
+    pub max_body_bytes: Option<u64>,
+    /// Whether the backend gets the path as it was received, instead of its normal form.
+    pub preserves_path: bool,
+    /// The query parameters whose values are not logged.
+    pub redacted_query: Vec<String>,
+}
+
+/// Serves the files of a directory.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct StaticFiles {
+    /// The directory.
+    pub root: String,
+    /// A normalized path prefix that is not part of file names, without a trailing slash.
+    pub strip_prefix: String,
+    /// The names of the files that stand for a directory, in order of preference.
+    pub index: Vec<String>,
+    /// The path of the file that is served in place of a missing one, relative to `root`.
+    pub fallback: Option<String>,
+    /// Whether a request for a missing file continues to the rule's backends.
+    pub continues: bool,
+    /// The value of `Cache-Control`.
+    pub cache_control: Option<String>,
+}
+
+impl StaticFiles {
+    /// Serves `root` with the default settings.
+    #[must_use]
+    pub fn new(root: String) -> Self {
+        Self {
+            root,
+            strip_prefix: String::new(),
+            index: vec!["index.html".into()],
+            fallback: None,
+            continues: false,
+            cache_control: None,
+        }
+    }
+}

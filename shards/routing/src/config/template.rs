@@ -1,0 +1,185 @@
+//! Texts with variables such as `${client.address}`, in their parsed form.
+
+#![forbid(unsafe_code)]
+
+use std::fmt;
+
+use rkyv::{Archive, Deserialize, Serialize};
+
+use crate::route::rewrite::CapturePattern;
+
+/// The names of all variables, for errors and the reference.
+pub const VARIABLES: &str = "client.address, client.identity, header:NAME, query:NAME, query, \
+    method, path, route, host, port, scheme or request.id";
+
+/// A text whose variables are replaced for each request.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+pub struct Template(pub Vec<Part>);
+
+/// A piece of a [`Template`].
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub enum Part {
+    /// Literal text.
+    Text(String),
+    /// A capture group of a regular expression. 0 is the whole match.
+    Group(u8),
+    /// An attribute of the request.
+    Variable(Variable),
+}
+
+/// An attribute of a request.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub enum Variable {
+    /// The client's IP address.
+    ClientAddress,
+    /// The first name in the client's certificate.
+    ClientIdentity,
+    /// The values of a request header.
+    Header(String),
+    /// The first value of a query parameter, decoded.
+    QueryParameter(String),
+    /// The whole query, without its question mark.
+    Query,
+    /// The method.
+    Method,
+    /// The normalized path, before any rewrite.
+    Path,
+    /// The route's `namespace/name`.
+    Route,
+    /// The host in lower case, without a port.
+    Host,
+    /// The port that the client has used.
+    Port,
+    /// `http` or `https`.
+    Scheme,
+    /// The value of `X-Request-Id`.
+    RequestId,
+}
+
+/// Why a text is not a valid template.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TemplateError {
+    /// A `${` has no `}`.
+    Unclosed,
+    /// No variable has this name.
+    UnknownVariable(String),
+    /// The regular expression has no group with this number.
+    UnknownGroup(String),
+}
+
+impl Template {
+    /// Parses a template. With a `pattern`, `$1`, `${1}` and `${name}` refer to its groups. `$$` is
+    /// a dollar sign, and so is a `$` that begins no reference.
+    ///
+    /// # Errors
+    /// See [`TemplateError`].
+    pub fn parse(mut text: &str, pattern: Option<&CapturePattern>) -> Result<Self, TemplateError> {
+        let mut template = Self::default();
+        while let Some((literal, rest)) = text.split_once('$') {
+            template.push_text(literal);
+            let (name, rest) = match rest.as_bytes() {
+                [b'{', ..] => rest[1..].split_once('}').ok_or(TemplateError::Unclosed)?,
+                [b'0'..=b'9', ..] if pattern.is_some() => rest.split_at(1),
+                _ => {
+                    template.push_text("$");
+                    text = rest.strip_prefix('$').unwrap_or(rest);
+                    continue;
+                }
+            };
+            template.0.push(reference(name, pattern)?);
+            text = rest;
+        }
+        template.push_text(text);
+        Ok(template)
+    }
+
+    /// Whether the template begins with the scheme of a URL.
+    #[must_use]
+    pub fn is_url(&self) -> bool {
+        match &self.0[..] {
+            [Part::Variable(Variable::Scheme), Part::Text(text), ..] => text.starts_with("://"),
+            [Part::Text(text), ..] => text.starts_with("http://") || text.starts_with("https://"),
+            _ => false,
+        }
+    }
+
+    fn push_text(&mut self, text: &str) {
+        match self.0.last_mut() {
+            Some(Part::Text(last)) => last.push_str(text),
+            _ if text.is_empty() => {}
+            _ => self.0.push(Part::Text(text.into())),
+        }
+    }
+}
+
+fn reference(name: &str, pattern: Option<&CapturePattern>) -> Result<Part, TemplateError> {
+    if let Some(group) = pattern.and_then(|pattern| pattern.group(name)) {
+        return Ok(Part::Group(group));
+    }
+    let is_name = |name: &str| !name.is_empty() && name.bytes().all(|it| it.is_ascii_graphic());
+    Ok(Part::Variable(match (name, name.split_once(':')) {
+        (_, Some(("header", name))) if is_name(name) => Variable::Header(name.into()),
+        (_, Some(("query", name))) if !name.is_empty() => Variable::QueryParameter(name.into()),
+        ("client.address", _) => Variable::ClientAddress,
+        ("client.identity", _) => Variable::ClientIdentity,
+        ("query", _) => Variable::Query,
+        ("method", _) => Variable::Method,
+        ("path", _) => Variable::Path,
+        ("route", _) => Variable::Route,
+        ("host", _) => Variable::Host,
+        ("port", _) => Variable::Port,
+        ("scheme", _) => Variable::Scheme,
+        ("request.id", _) => Variable::RequestId,
+        _ if pattern.is_some() && name.parse::<u32>().is_ok() => {
+            return Err(TemplateError::UnknownGroup(name.into()));
+        }
+        _ => return Err(TemplateError::UnknownVariable(name.into())),
+    }))
+}
+
+impl fmt::Display for TemplateError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Unclosed => f.write_str("a ${ has no }; write $$ for a dollar sign"),
+            Self::UnknownVariable(name) => {
+                write!(f, "unknown variable '{}'; expected {VARIABLES}", name.escape_debug())
+            }
+            Self::UnknownGroup(number) => write!(f, "the pattern has no group {number}"),
+        }
+    }
+}
+
+impl std::error::Error for TemplateError {}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn references_and_dollar_signs_are_told_apart() {
+        let pattern = CapturePattern::new("/(a)/(?P<id>b)").unwrap();
+        let text = |text: &str| Part::Text(text.into());
+        let host = Part::Variable(Variable::Host);
+        assert_eq!(
+            Template::parse("$1 $$x $${host}${host}$", None),
+            Ok(Template(vec![text("$1 $x ${host}"), host, text("$")]))
+        );
+        assert_eq!(
+            Template::parse("/$12${id}${0}", Some(&pattern)),
+            Ok(Template(vec![
+                text("/"),
+                Part::Group(1),
+                text("2"),
+                Part::Group(2),
+                Part::Group(0)
+            ]))
+        );
+        for (wrong, error) in [
+            ("${host", TemplateError::Unclosed),
+            ("$3", TemplateError::UnknownGroup("3".into())),
+            ("${header:}", TemplateError::UnknownVariable("header:".into())),
+        ] {
+            assert_eq!(Template::parse(wrong, Some(&pattern)), Err(error));
+        }
+    }
+}
