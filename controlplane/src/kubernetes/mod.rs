@@ -9,6 +9,7 @@
 //! thread. The store and everything that is computed from it belong to a second thread.
 
 mod client;
+mod filters;
 mod gateway;
 mod kind;
 mod lease;

@@ -37,6 +37,7 @@ fn the_chart_serves_gateways_through_faults() {
         has_few_rights(&api);
         follows_endpoints_without_compiling(&api);
         isolates_invalid_objects(&api);
+        applies_filters(&api);
         applies_policies(&api);
         opens_a_port_once_it_is_free(&api);
 
@@ -128,6 +129,21 @@ fn isolates_invalid_objects(api: &ApiServer) {
     }
     add_service(api, "shop", "later", "a");
     await_outcome(proxy(), "dangling.test/", "a");
+}
+
+fn applies_filters(api: &ApiServer) {
+    let reference = "{group: corelane.dev, kind: HTTPFilter, name: teapot}";
+    add_route(api, "tea", &format!("filters: [{{type: ExtensionRef, extensionRef: {reference}}}]"));
+    api.wait_for("HTTPRoute", "shop/tea", "web.ResolvedRefs=False:FilterNotFound");
+    await_outcome(proxy(), "tea.test/", "500");
+    let filter = |status| format!("spec: {{type: DirectResponse, directResponse: {{{status}}}}}");
+    api.apply("HTTPFilter", "shop/teapot", &filter("status: 418"));
+    api.wait_for("HTTPRoute", "shop/tea", "web.ResolvedRefs=True");
+    await_outcome(proxy(), "tea.test/", "418");
+    api.apply("HTTPFilter", "shop/teapot", &filter("status: tea"));
+    api.wait_for("HTTPRoute", "shop/tea", "web.ResolvedRefs=False:InvalidFilter");
+    await_outcome(proxy(), "tea.test/", "500");
+    api.delete("HTTPRoute", "shop/tea");
 }
 
 fn applies_policies(api: &ApiServer) {

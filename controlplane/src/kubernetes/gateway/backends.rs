@@ -102,7 +102,7 @@ pub(in crate::kubernetes) fn resolve_service<'s>(
     if Route::is_unknown_kind(reference) {
         return Err(at(Problem::new(
             "InvalidKind",
-            "expected a Service, and no ExtensionRef or ExternalAuth filter",
+            "expected a Service, no ExternalAuth, and no ExtensionRef except to an HTTPFilter",
         )));
     }
     let namespace = reference.namespace.as_ref().map_or(&route.id.namespace, |it| &it.value);

@@ -28,7 +28,7 @@ pub(super) struct Layout<'s> {
     backend_tls: Vec<BackendTls>,
     pub(super) backend_ports: BackendPorts,
     proxy_settings: ProxySettings,
-    /// The served routes and all valid policies.
+    /// The served routes and all valid policies and filters.
     documents: Arc<[Arc<ViewDocument>]>,
     /// The status of everything except Gateways.
     reports: Vec<Report>,
@@ -52,7 +52,8 @@ impl<'s> Layout<'s> {
         for (position, backend) in backends.inputs.iter_mut().enumerate() {
             backend.announces.take_if(|_| !tcp_backends.contains(&position));
         }
-        let kinds = [Kind::AccessPolicy, Kind::RateLimitPolicy, Kind::TrafficPolicy];
+        let kinds =
+            [Kind::AccessPolicy, Kind::RateLimitPolicy, Kind::TrafficPolicy, Kind::HttpFilter];
         let listed = served.into_iter().chain(store.oldest_first(&kinds));
         Self {
             input: ConfigInput {

@@ -43,7 +43,7 @@ pub(super) use mesh_link::join_mesh;
 const MESH_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The kinds that a gateway watches.
-pub(super) const KINDS: [Kind; 17] = [
+pub(super) const KINDS: [Kind; 18] = [
     Kind::GatewayClass,
     Kind::Gateway,
     Kind::HttpRoute,
@@ -51,6 +51,7 @@ pub(super) const KINDS: [Kind; 17] = [
     Kind::TcpRoute,
     Kind::TlsRoute,
     Kind::ReferenceGrant,
+    Kind::HttpFilter,
     Kind::BackendTlsPolicy,
     Kind::AccessPolicy,
     Kind::RateLimitPolicy,

@@ -7,7 +7,8 @@ use routing::config::input::{self, Rule};
 
 use super::backends::{Backends, resolve_service};
 use super::listeners::{GatewayState, Listeners};
-use crate::compile::{common_hostname, lay_out_rule};
+use crate::compile::{common_hostname, lay_out_rule, resolve_extensions};
+use crate::kubernetes::filters;
 use crate::kubernetes::kind::Kind;
 use crate::kubernetes::objects::{Content, Object, Reference, Route, RouteRules};
 use crate::kubernetes::policies::Policies;
@@ -87,6 +88,7 @@ impl<'a, 's> Routes<'a, 's> {
         let backends = if parents.is_empty() { Vec::new() } else { route.backends() };
         let unresolved =
             backends.iter().find_map(|it| resolve_service(self.resolver, object, it, true).err());
+        let unresolved = unresolved.or_else(|| filters::unresolved(self.resolver.store, object));
         let status = |(parent, rejected)| {
             let resolved = Condition::new("ResolvedRefs", unresolved.clone());
             (parent, vec![Condition::new("Accepted", rejected), resolved])
@@ -190,7 +192,11 @@ impl<'a, 's> Routes<'a, 's> {
             RouteRules::Http(route) => {
                 let rules = route.rules.iter().map(|it| lay_out_rule(route.kind, it, &mut resolve));
                 let mut rules: Vec<_> = rules.collect();
-                rules.iter_mut().for_each(|rule| self.policies.apply(object, rule));
+                let store = self.resolver.store;
+                for rule in &mut rules {
+                    resolve_extensions(rule, |name| filters::find(store, object, name));
+                    self.policies.apply(object, rule);
+                }
                 rules
             }
             RouteRules::Tcp(route) => {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use serde::Serialize;
 
 use super::endpoints::EndpointIndex;
+use crate::kubernetes::filters;
 use crate::kubernetes::gateway::resolve_service;
 use crate::kubernetes::kind::Kind;
 use crate::kubernetes::objects::{
@@ -130,6 +131,7 @@ impl Catalog {
             let attached = policies.of(Kind::Service, &object.id).iter().map(|it| it.object);
             let traffic = attached.filter(|policy| policy.kind == Kind::TrafficPolicy);
             let routes = routes.remove(&object.id).unwrap_or_default();
+            let routes = routes.into_iter().flat_map(|it| filters::named_by(store, it).chain([it]));
             let own = documents([&**object].into_iter().chain(traffic).chain(routes));
             let mut view = endpoints.service_view(&name, service, own);
             // Beyond the budget, sidecars pass the connections through to kube-proxy.
@@ -292,7 +294,8 @@ fn attach_route<'s>(
         let unresolved = route
             .backends()
             .iter()
-            .find_map(|it| resolve_service(resolver, object, it, false).err());
+            .find_map(|it| resolve_service(resolver, object, it, false).err())
+            .or_else(|| filters::unresolved(resolver.store, object));
         let conditions =
             vec![Condition::new("Accepted", rejected), Condition::new("ResolvedRefs", unresolved)];
         parents.push((parent.clone(), conditions));

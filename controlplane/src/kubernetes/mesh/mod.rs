@@ -44,10 +44,11 @@ const TOKEN_AUDIENCE: &str = "corelane.dev/mesh";
 const CATALOG_PAUSE: Duration = Duration::from_millis(50);
 
 /// The kinds that the mesh watches.
-pub(super) const KINDS: [Kind; 10] = [
+pub(super) const KINDS: [Kind; 11] = [
     Kind::HttpRoute,
     Kind::GrpcRoute,
     Kind::TcpRoute,
+    Kind::HttpFilter,
     Kind::AccessPolicy,
     Kind::RateLimitPolicy,
     Kind::TrafficPolicy,

@@ -18,6 +18,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use kube::api::DynamicObject;
 use routing::config::ProxySettings;
+use routing::config::filters::Filter;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -65,6 +66,7 @@ pub(super) enum Content {
     Policy(Box<Policy>),
     ProxySettings(Box<ProxySettings>),
     Grant(ReferenceGrant),
+    Filter(Box<Filter>),
     Namespace(Labels),
     Service(Box<Service>),
     EndpointSlice(EndpointSlice),
@@ -166,6 +168,7 @@ impl Object {
                 Service::read(&data, annotations.remove(service::BALANCE), &mut reader)
             }
             Kind::EndpointSlice => Content::EndpointSlice(EndpointSlice::read(&id, &labels, &data)),
+            Kind::HttpFilter => read_filter(&data["spec"], &mut reader),
             Kind::Secret => {
                 let field =
                     |name: &str| STANDARD.decode(text(&data["data"][name])).unwrap_or_default();
@@ -242,6 +245,14 @@ fn read_settings(spec: &Value) -> Content {
         DocumentReader { kind: Kind::ProxySettings, id: &id, created_us: 0, document: None };
     match reader.read(spec) {
         Ok(model) => Content::ProxySettings(Box::new(model.proxy_settings.unwrap_or_default())),
+        Err(Invalid(reason)) => Content::Invalid(reason),
+    }
+}
+
+fn read_filter(spec: &Value, reader: &mut DocumentReader<'_>) -> Content {
+    match reader.read(spec).map(|mut model| model.filters.pop()) {
+        Ok(Some(document)) => Content::Filter(Box::new(document.filter.clone())),
+        Ok(None) => Content::Invalid("spec.type is required".into()),
         Err(Invalid(reason)) => Content::Invalid(reason),
     }
 }

@@ -45,10 +45,11 @@ impl Route {
         }
         for rule in items_mut(&mut spec, "rules") {
             reject_custom_filters(rule);
-            items_mut(rule, "backendRefs").for_each(replace_unknown_backend);
-            items_mut(rule, "filters")
-                .filter_map(|filter| filter.pointer_mut("/requestMirror/backendRef"))
-                .for_each(replace_unknown_backend);
+            replace_unknown_mirrors(rule);
+            for backend in items_mut(rule, "backendRefs") {
+                replace_unknown_backend(backend);
+                replace_unknown_mirrors(backend);
+            }
         }
         let rules = match reader.read(&spec) {
             Ok(mut model) => (model.routes.pop().map(RouteRules::Http))
@@ -70,9 +71,7 @@ impl Route {
     /// The backends and mirrors of all rules.
     pub(in crate::kubernetes) fn backends(&self) -> Vec<&BackendRef> {
         match &self.rules {
-            RouteRules::Http(route) => (route.rules.iter())
-                .flat_map(|rule| rule.backends.iter().chain(rule.mirror.as_ref().map(|it| &it.0)))
-                .collect(),
+            RouteRules::Http(route) => route.rules.iter().flat_map(|it| it.references()).collect(),
             RouteRules::Tcp(route) => route.backends.iter().collect(),
             RouteRules::Invalid(_) => Vec::new(),
         }
@@ -88,16 +87,27 @@ fn items_mut<'v>(object: &'v mut Value, field: &str) -> impl Iterator<Item = &'v
     object.get_mut(field).and_then(Value::as_array_mut).into_iter().flatten()
 }
 
-/// Makes rules with a custom filter, such as authentication, respond with an error. If the whole
+/// Makes rules with an unknown filter, such as authentication, respond with an error. If the whole
 /// route were left out, a less specific one could serve its requests without the filter.
 fn reject_custom_filters(rule: &mut Value) {
-    let is_custom =
-        |filter: &Value| matches!(text(&filter["type"]), "ExtensionRef" | "ExternalAuth");
+    let known = Kind::HttpFilter.resource();
+    let is_known = |target: &Value| target["group"] == known.group && target["kind"] == known.name;
+    let is_custom = |filter: &Value| match text(&filter["type"]) {
+        "ExtensionRef" => !is_known(&filter["extensionRef"]),
+        other => other == "ExternalAuth",
+    };
     let of_backends = items(&rule["backendRefs"]).flat_map(|backend| items(&backend["filters"]));
     if items(&rule["filters"]).chain(of_backends).any(is_custom) {
         rule["filters"] = json!([]);
         rule["backendRefs"] = json!([{"name": UNKNOWN_BACKEND, "port": 1}]);
     }
+}
+
+/// Handles the mirrors among the filters of a rule or backend.
+fn replace_unknown_mirrors(owner: &mut Value) {
+    items_mut(owner, "filters")
+        .filter_map(|filter| filter.pointer_mut("/requestMirror/backendRef"))
+        .for_each(replace_unknown_backend);
 }
 
 fn replace_unknown_backend(backend: &mut Value) {

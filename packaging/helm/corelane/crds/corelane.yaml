@@ -103,3 +103,26 @@ spec:
         properties:
           spec: {type: object, x-kubernetes-preserve-unknown-fields: true}
           status: {type: object, x-kubernetes-preserve-unknown-fields: true}
+---
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  name: httpfilters.corelane.dev
+spec:
+  group: corelane.dev
+  scope: Namespaced
+  names: {kind: HTTPFilter, plural: httpfilters, categories: [corelane]}
+  versions:
+  - name: v1
+    served: true
+    storage: true
+    additionalPrinterColumns:
+    - {name: Type, type: string, jsonPath: .spec.type}
+    - {name: Age, type: date, jsonPath: .metadata.creationTimestamp}
+    schema:
+      openAPIV3Schema:
+        description: '`corelane explain HTTPFilter` describes the fields.'
+        type: object
+        required: [spec]
+        properties:
+          spec: {type: object, x-kubernetes-preserve-unknown-fields: true}

@@ -24,7 +24,7 @@ rules:
     tlsroutes/status, backendtlspolicies/status]
   verbs: [patch]
 - apiGroups: [corelane.dev]
-  resources: [accesspolicies, ratelimitpolicies, trafficpolicies, proxysettings]
+  resources: [accesspolicies, ratelimitpolicies, trafficpolicies, proxysettings, httpfilters]
   verbs: [list, watch]
 - apiGroups: [corelane.dev]
   resources: [accesspolicies/status, ratelimitpolicies/status, trafficpolicies/status, proxysettings/status]

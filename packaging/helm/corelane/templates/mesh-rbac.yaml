@@ -22,7 +22,7 @@ rules:
   resources: [httproutes/status, grpcroutes/status, tcproutes/status]
   verbs: [patch]
 - apiGroups: [corelane.dev]
-  resources: [accesspolicies, ratelimitpolicies, trafficpolicies, proxysettings]
+  resources: [accesspolicies, ratelimitpolicies, trafficpolicies, proxysettings, httpfilters]
   verbs: [list, watch]
 - apiGroups: [corelane.dev]
   resources: [accesspolicies/status, ratelimitpolicies/status, trafficpolicies/status]
