@@ -1,6 +1,7 @@
 //! Ingresses, from their objects to the rules that requests find.
 
 use routing::config::access::Caller;
+use routing::config::filters::Filter;
 use routing::route::{self, Patterns, Request};
 use serde_json::{Value, json};
 
@@ -70,10 +71,10 @@ impl Fixture {
         }
         let weighted = config.rule(rule).weights().filter(|(weight, _)| *weight > 0);
         let names: Vec<_> = weighted.filter_map(|it| Some(config.backend(it.1?).name())).collect();
-        match filters.redirect {
-            Some(redirect) => redirect.status.to_string(),
-            None if names.is_empty() => "500".into(),
-            None => names.join(" ").replace("ns/", "").replace(":80", ""),
+        match filters.list.first() {
+            Some(Filter::Redirect(redirect)) => redirect.status.to_string(),
+            _ if names.is_empty() => "500".into(),
+            _ => names.join(" ").replace("ns/", "").replace(":80", ""),
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use routing::config::filters::{Filters, PathChange, Redirect};
+use routing::config::filters::{Filter, Filters, PathChange, Redirect};
 use routing::config::input::{self, Match, Path, Rule};
 
 use super::Settings;
@@ -257,6 +257,6 @@ fn to_https() -> Redirect {
 }
 
 fn redirect(matched: Match, redirect: Redirect) -> Rule {
-    let filters = Some(Filters { redirect: Some(redirect), ..Filters::default() });
+    let filters = Some(Filters { list: vec![Filter::Redirect(redirect)], ..Filters::default() });
     Rule { matches: vec![matched], filters, ..Rule::default() }
 }
