@@ -5,6 +5,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 use support::certificates::Authority;
+use support::http_client::HttpClient;
 use support::kubernetes::{ApiServer, LIMIT, Process, SYSTEM, endpoint_slice};
 use support::machines::{self, Machines};
 use support::{http, tools};
@@ -51,18 +52,21 @@ fn ingresses_are_served_with_their_annotations() {
         let _gateway = api.run(&api.container_of("corelane")).started();
         api.apply("Namespace", "shop", "");
         add_service(&api, "shop", "a", "a");
-        rewrites_requests(&api);
+        rewrites_and_limits_requests(&api);
         denies_and_reports_authentication(&api);
         uses_tls_on_both_sides(&api);
     });
 }
 
-fn rewrites_requests(api: &ApiServer) {
+fn rewrites_and_limits_requests(api: &ApiServer) {
     let annotations = [
         "rewrite-target=/v1/$2",
         "upstream-vhost=internal",
         "x-forwarded-prefix=/api",
+        "proxy-body-size=1k",
         "proxy-read-timeout=120",
+        "affinity=cookie",
+        "session-cookie-name=route",
         "enable-cors=true",
     ];
     add_ingress(api, "api", ("/api(/|$)(.*)", "a"), &annotations);
@@ -71,9 +75,14 @@ fn rewrites_requests(api: &ApiServer) {
     assert!(head.starts_with("GET /v1/items?page=2 "), "{head}");
     assert_eq!(http::header(&head, "host"), Some("internal"));
     assert_eq!(http::header(&head, "x-forwarded-prefix"), Some("/api"));
+    assert!(response_header("api.test/api", &[], "set-cookie").starts_with("route="));
     let from_page = |name| response_header("api.test/api", &["Origin:https://page.test"], name);
     assert_ne!(from_page("access-control-allow-origin"), "");
     assert_eq!(from_page("access-control-allow-credentials"), "");
+    let mut client = HttpClient::try_connect(on_machine(0, 80)).expect("a connection");
+    let upload = "POST /api HTTP/1.1\r\nHost: api.test\r\nContent-Length: 1025\r\n\r\n";
+    client.try_send(upload).expect("send");
+    assert_eq!(client.try_answer(false).expect("a response").status, 413);
     await_result("the status", r#"[{"hostname":"lb.test"}]"#, || {
         api.get("Ingress", "shop/api")["status"]["loadBalancer"]["ingress"].to_string()
     });

@@ -183,7 +183,8 @@ fn an_unsupported_access_restriction_denies() {
         (("backend-protocol", "HTTPS"), "a+tls", None),
         (("enable-cors", "true"), "a", None),
         (("rewrite-target", "/v1/"), "a", None),
-        (("rewrite-target", "/v1/$3"), "500", Some("InvalidAnnotation")),
+        (("proxy-body-size", "8m"), "a", None),
+        (("affinity", "cookie"), "a", None),
         (("proxy-buffering", "off"), "a", Some("UnsupportedAnnotation")),
         (("upstream-vhost", "internal"), "a", None),
     ] {

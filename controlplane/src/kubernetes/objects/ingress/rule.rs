@@ -1,9 +1,8 @@
 //! Translates the annotations of an Ingress into the filters and timeouts of an HTTPRoute's rule.
 
 use hyper::Uri;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
-use super::REGEX_SYMBOLS;
 use super::annotations::{Annotations, NGINX};
 use crate::kubernetes::objects::Invalid;
 
@@ -21,9 +20,7 @@ const CORS_HEADERS: [&str; 9] = [
     "Authorization",
 ];
 const CORS_MAX_AGE_SECONDS: u32 = 1_728_000;
-/// The ends of expressions that capture the rest of a path, each with the target's reference to it.
-const CAPTURED_RESTS: [(&str, &str); 3] =
-    [("(/|$)(.*)", "/$2"), ("/(.*)", "/$1"), ("/(.+)", "/$1")];
+const SESSION_COOKIE: &str = "INGRESSCOOKIE";
 
 /// The rule for a path that begins with a match of the expression `start`. The default backend has
 /// none, and is not rewritten.
@@ -33,51 +30,34 @@ pub(super) fn of_path(all: &Annotations<'_>, start: Option<&str>) -> Result<Valu
         filters.push(filter("RequestRedirect", "requestRedirect", redirect));
         return Ok(json!({"filters": filters}));
     }
-    let (mut rewrite, mut rule) = (Map::new(), json!({}));
     if let Some((target, start)) = all.get("rewrite-target").zip(start) {
-        let (prefix, change) = path_change(start, target)?;
-        rule["matches"] = json!([{"path": {"value": prefix}}]);
-        rewrite.insert("path".into(), change);
+        let mut rewrite = json!({"pattern": format!("(?is)^(?:{start}).*"), "replacement": target});
+        if target.contains("://") {
+            rewrite["redirect"] = 302.into();
+        }
+        filters.push(filter("RegexRewrite", "regexRewrite", rewrite));
     }
     if let Some(host) = all.get("upstream-vhost") {
-        rewrite.insert("hostname".into(), host.into());
-    }
-    if !rewrite.is_empty() {
-        filters.push(filter("URLRewrite", "urlRewrite", rewrite.into()));
+        let set = json!({"request": [{"name": "Host", "value": literal("upstream-vhost", host)?}]});
+        filters.push(filter("HeaderTemplate", "headerTemplate", set));
     }
     if let Some(prefix) = all.get("x-forwarded-prefix") {
         let value = literal("x-forwarded-prefix", prefix)?;
         let set = json!({"set": [{"name": "X-Forwarded-Prefix", "value": value}]});
         filters.push(filter("RequestHeaderModifier", "requestHeaderModifier", set));
     }
-    rule["filters"] = filters.into();
+    if let Some(bytes) = all.parse("proxy-body-size", "a size, as in 8m", size) {
+        filters.push(filter("RequestOptions", "requestOptions", json!({"maxBodySize": bytes})));
+    }
+    let mut rule = json!({"filters": filters});
     let timeouts = ["proxy-read-timeout", "proxy-send-timeout"].map(|name| seconds(all, name));
     if let [Some(timeout), _] | [None, Some(timeout)] = timeouts {
         rule["timeouts"] = json!({"backendRequest": duration(timeout)});
     }
-    Ok(rule)
-}
-
-/// The literal prefix of an expression, and the change of a URLRewrite filter for a `rewrite-target`.
-fn path_change<'a>(expression: &'a str, target: &str) -> Result<(&'a str, Value), Invalid> {
-    if !target.contains('$') {
-        return Ok(("/", json!({"type": "ReplaceFullPath", "replaceFullPath": target})));
+    if all.parse("affinity", "cookie", |kind| (kind == "cookie").then_some(())).is_some() {
+        rule["sessionPersistence"] = session(all);
     }
-    // Every path begins with a slash.
-    let expression = if expression == "/?(.*)" { "/(.*)" } else { expression };
-    let split = |(rest, reference): (&str, &str)| {
-        let from = expression.trim_end_matches('$').strip_suffix(rest)?;
-        let to = target.strip_suffix(reference).filter(|to| !to.contains('$'))?;
-        let is_literal = !from.contains(|it| it != '.' && REGEX_SYMBOLS.contains(it));
-        (is_literal && !from.ends_with('/')).then_some((from, to))
-    };
-    let (from, to) = CAPTURED_RESTS.into_iter().find_map(split).ok_or_else(|| {
-        Invalid(format!(
-            "{NGINX}rewrite-target: only a prefix can be replaced, as in /api(/|$)(.*) and /$2"
-        ))
-    })?;
-    let change = json!({"type": "ReplacePrefixMatch", "replacePrefixMatch": to});
-    Ok((if from.is_empty() { "/" } else { from }, change))
+    Ok(rule)
 }
 
 fn filter(kind: &str, field: &str, settings: Value) -> Value {
@@ -128,6 +108,19 @@ fn redirect(all: &Annotations<'_>) -> Result<Option<Value>, Invalid> {
     })))
 }
 
+fn session(all: &Annotations<'_>) -> Value {
+    let name = all.get("session-cookie-name").unwrap_or(SESSION_COOKIE);
+    let lifetimes = ["session-cookie-max-age", "session-cookie-expires"].map(|it| seconds(all, it));
+    match lifetimes.into_iter().flatten().next() {
+        Some(lifetime) => json!({
+            "sessionName": name,
+            "absoluteTimeout": duration(lifetime),
+            "cookieConfig": {"lifetimeType": "Permanent"},
+        }),
+        None => json!({"sessionName": name}),
+    }
+}
+
 fn seconds(all: &Annotations<'_>, name: &str) -> Option<u32> {
     let parse = |text: &str| text.trim_end_matches('s').parse().ok().filter(|it| *it > 0);
     all.parse(name, "a number of seconds", parse)
@@ -136,4 +129,17 @@ fn seconds(all: &Annotations<'_>, name: &str) -> Option<u32> {
 /// A duration of the Gateway API, whose parts have at most five digits.
 fn duration(seconds: u32) -> String {
     format!("{}h{}s", (seconds / 3_600).min(99_999), seconds % 3_600)
+}
+
+/// Parses a size of nginx into bytes.
+fn size(text: &str) -> Option<u64> {
+    let digits = text.trim_end_matches(char::is_alphabetic);
+    let shift = match &*text[digits.len()..].to_ascii_lowercase() {
+        "" => 0,
+        "k" => 10,
+        "m" => 20,
+        "g" => 30,
+        _ => return None,
+    };
+    digits.parse::<u64>().ok()?.checked_mul(1 << shift)
 }
