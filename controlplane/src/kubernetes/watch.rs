@@ -117,6 +117,16 @@ impl Watch {
                     match error.code() {
                         Some(NOT_FOUND) => return,
                         Some(GONE) => {}
+                        // The roles of an earlier chart lack this kind. Rules that name a filter get 500.
+                        Some(FORBIDDEN) if kind == Kind::HttpFilter => {
+                            if !self.is_listed {
+                                tracing::warn!(
+                                    "HTTPFilters are ignored; upgrade the chart: {error}"
+                                );
+                                self.send_list(Vec::new()).await;
+                            }
+                            tokio::time::sleep(RETRY_INTERVAL).await;
+                        }
                         _ => self.client.report(&format!("watch {}", resource.plural), &error),
                     }
                     // Random, so that the replicas do not all return at once.
@@ -139,6 +149,7 @@ impl Watch {
 
 /// The status of a watch whose resource version is too old. The watcher then lists again.
 const GONE: u16 = 410;
+const FORBIDDEN: u16 = 403;
 
 fn selection(kind: Kind) -> watcher::Config {
     let all = watcher::Config::default().timeout(WATCH_SECONDS);
