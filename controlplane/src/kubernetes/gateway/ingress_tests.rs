@@ -182,7 +182,7 @@ fn an_unsupported_access_restriction_denies() {
         (("temporal-redirect", "https://$host/x"), "500", Some("InvalidAnnotation")),
         (("backend-protocol", "HTTPS"), "a+tls", None),
         (("enable-cors", "true"), "a", None),
-        (("rewrite-target", "/v1/"), "a", None),
+        (("rewrite-target", "/v1/$2"), "a", None),
         (("proxy-body-size", "8m"), "a", None),
         (("affinity", "cookie"), "a", None),
         (("proxy-buffering", "off"), "a", Some("UnsupportedAnnotation")),

@@ -31,6 +31,10 @@ pub(super) fn of_path(all: &Annotations<'_>, start: Option<&str>) -> Result<Valu
         return Ok(json!({"filters": filters}));
     }
     if let Some((target, start)) = all.get("rewrite-target").zip(start) {
+        // One target serves all paths of an Ingress. In nginx, a group that a path lacks is empty.
+        let groups = start.matches('(').count();
+        let target =
+            (groups + 1..=9).fold(target.to_owned(), |it, n| it.replace(&format!("${n}"), ""));
         let mut rewrite = json!({"pattern": format!("(?is)^(?:{start}).*"), "replacement": target});
         if target.contains("://") {
             rewrite["redirect"] = 302.into();
