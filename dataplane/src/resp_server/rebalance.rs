@@ -187,8 +187,7 @@ impl RespServer {
 
     /// Adopts the new number of key shards, and sends what belongs to other shards now.
     fn switch<D: Driver>(&mut self, cx: &mut Context<'_, D>, key_shards: u16) {
-        // The changes of these keys must precede those of their next owner in the journal.
-        cx.end_batch();
+        // No message leaves before the journal batch has ended, so the next owner's changes follow ours.
 
         for (home, handover) in cx.shard.change_key_shards(key_shards) {
             self.send_moved(cx, home, Moved::Keys(handover));

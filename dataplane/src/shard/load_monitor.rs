@@ -20,6 +20,8 @@ use crate::driver::{Driver, Wait};
 
 /// The period over which the load is averaged.
 const WINDOW: Nanos = Nanos(250 * Nanos::MILLISECOND.0);
+/// The shortest window, for a trial that does harm.
+const MIN_WINDOW: Nanos = Nanos(50 * Nanos::MILLISECOND.0);
 /// How often a busy shard publishes its CPU time, which takes a system call.
 const SAMPLE_INTERVAL: Nanos = Nanos(5 * Nanos::MILLISECOND.0);
 /// How long all shards keep their keys after the last client of a cluster port has left.
@@ -89,11 +91,21 @@ impl LoadMonitor {
         if now >= self.next_sample {
             self.next_sample = now.after(SAMPLE_INTERVAL);
             node[usize::from(shard.id.0)].loop_stats.cpu_ns.set(driver.cpu_time().0);
-            if shard.id == ShardId(0) && now.since(self.window.start) >= WINDOW {
+            if shard.id == ShardId(0) && self.is_window_over(node, now) {
                 self.scaler.observe(self.window.finish(node, now), now);
                 self.place_connections(node);
             }
         }
+    }
+
+    fn is_window_over(&self, node: &[Arc<ShardHandle>], now: Nanos) -> bool {
+        let elapsed = now.since(self.window.start);
+        let is_below = |rate: f64| {
+            let commands = Counts::read(node).commands.saturating_sub(self.window.counts.commands);
+            commands as f64 * 1e9 < rate * elapsed.0 as f64
+        };
+        elapsed >= WINDOW
+            || elapsed >= MIN_WINDOW && self.scaler.harmful_rate().is_some_and(is_below)
     }
 
     /// Limits the sleep of the first shard while it has a decision to make or to apply.
@@ -160,6 +172,19 @@ struct Counts {
     serial_ns: u64,
 }
 
+impl Counts {
+    fn read(node: &[Arc<ShardHandle>]) -> Self {
+        let sum = |count: fn(&ShardStats) -> u64| {
+            node.iter().map(|it| count(&it.shard_stats)).sum::<u64>()
+        };
+        Self {
+            commands: sum(|stats| stats.commands.get()),
+            serial_ns: node[0].shard_stats.all_slots_locked_ns.get()
+                + sum(|stats| stats.all_slots_scripts.get()) * ALL_SLOTS_SCRIPT_NS,
+        }
+    }
+}
+
 /// The node's counters at the start of the current window.
 struct Window {
     start: Nanos,
@@ -171,14 +196,7 @@ impl Window {
     /// Returns the load since the window began, and begins the next one.
     fn finish(&mut self, node: &[Arc<ShardHandle>], now: Nanos) -> Load {
         let elapsed_ns = now.since(std::mem::replace(&mut self.start, now)).0.max(1) as f64;
-        let sum = |count: fn(&ShardStats) -> u64| {
-            node.iter().map(|it| count(&it.shard_stats)).sum::<u64>()
-        };
-        let counts = Counts {
-            commands: sum(|stats| stats.commands.get()),
-            serial_ns: node[0].shard_stats.all_slots_locked_ns.get()
-                + sum(|stats| stats.all_slots_scripts.get()) * ALL_SLOTS_SCRIPT_NS,
-        };
+        let counts = Counts::read(node);
         let before = std::mem::replace(&mut self.counts, counts);
         let mut load = Load {
             rate: counts.commands.saturating_sub(before.commands) as f64 * 1e9 / elapsed_ns,

@@ -15,6 +15,8 @@ const LIGHT: f64 = 0.6;
 const MIN_RATE: f64 = 10.0;
 /// The factor by which more shards must raise the throughput.
 const MIN_GAIN: f64 = 1.1;
+/// The share of the previous throughput below which a trial is not worth a whole window.
+const HARMFUL: f64 = 0.8;
 /// Number of windows in a row without that gain after which a successful trial is undone.
 const MAX_MISSES: u8 = 4;
 /// A change of the CPU time per command by this factor means another workload, which needs a new trial.
@@ -113,6 +115,12 @@ impl Scaler {
     /// The level that the node should have.
     pub(super) fn level(&self) -> Level {
         self.level
+    }
+
+    /// During a trial, the rate of commands below which the window should end early.
+    pub(super) fn harmful_rate(&self) -> Option<f64> {
+        let trial = self.expansions.last().filter(|last| last.cost.is_none())?;
+        Some(trial.previous_rate * HARMFUL)
     }
 
     /// Takes the load of the window that ended at `now` into account.

@@ -107,6 +107,13 @@ fn trials_without_a_gain_are_undone_and_become_rare() {
 }
 
 #[test]
+fn only_a_trial_can_end_early() {
+    let mut node = Node::new(2, 2);
+    let mut next = || (node.run(1, FLOOD, PIPELINES)[0], node.scaler.harmful_rate());
+    assert_eq!([next(), next(), next()], [((1, 1), None), ((2, 2), Some(80.0)), ((2, 2), None)]);
+}
+
+#[test]
 fn a_gain_that_does_not_last_is_undone() {
     let mut node = Node::new(8, 8);
     assert_eq!(steps(node.run(4, 150.0, PIPELINES)), [(1, 1), (2, 2)]);
