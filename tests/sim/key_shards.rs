@@ -113,6 +113,26 @@ fn clients_of_the_only_key_shard_wake_no_other_shard() {
     assert_eq!(world.node.doorbells(), before);
 }
 
+#[test]
+fn subscribers_spread_once_there_are_many_subscriptions() {
+    let mut trace = Trace::new(false);
+    let mut world = one_key_shard(1, &mut trace);
+    world.healed = true; // keeps the placement as it is
+    for client in 0..3 {
+        report(&mut world, client, &["SUBSCRIBE news"]);
+    }
+    (0..256).for_each(|n| drop(report(&mut world, 0, &[&format!("SUBSCRIBE {n}")])));
+    assert_eq!(world.node.moved_connections(), 0);
+    for client in 3..9 {
+        report(&mut world, client, &["PING"]);
+        let replies = ask(&mut world, client, &[if client < 6 { "psubscribe n*" } else { "PING" }]);
+        world.clients[client].write_all(&mut world.node.net.borrow_mut()); // in one piece
+        world.run(|_| replies.borrow().len() == 1, false).unwrap();
+    }
+    assert_eq!(world.node.moved_connections(), 2, "two of the three new subscribers");
+    assert_eq!(report(&mut world, 8, &["PUBSUB NUMPAT"]), [":1"]);
+}
+
 /// The CPU time of a simulated shard is the elapsed time, so it always appears to be saturated.
 #[test]
 fn connections_return_when_a_second_shard_brings_no_gain() {

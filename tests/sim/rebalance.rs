@@ -85,6 +85,24 @@ fn a_node_starts_with_one_key_shard() {
     assert_eq!(world.node.doorbells(), before);
 }
 
+/// The CPU time of a simulated shard is the elapsed time, so it always appears to be saturated.
+#[test]
+fn key_shards_stay_only_while_they_bring_a_gain() {
+    let (mut trace, mut rng) = (Trace::new(false), Rng::new(1));
+    let mut plan = Plan::quiet(2, &mut rng);
+    plan.settings.moves_keys = true;
+    let mut world = World::with(plan, rng, None, &mut trace);
+    world.healed = true;
+    let key_shards = [20, 20, 40, 40, 40, 15, 15, 15, 15].map(|requests| {
+        (0..requests).for_each(|n| drop(report(&mut world, n % 2, &["INCR count"])));
+        world.node.net.borrow_mut().advance(Nanos::SECOND);
+        report(&mut world, 1, &["PING"]);
+        world.settle();
+        world.node.key_shards()
+    });
+    assert_eq!(key_shards, [1, 2, 2, 2, 2, 2, 2, 2, 1]);
+}
+
 #[test]
 fn waiters_keep_their_order() {
     on_four_shards(|world| {
