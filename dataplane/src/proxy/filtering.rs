@@ -319,6 +319,8 @@ impl<'a> Routed<'a> {
             Some(b"https") => (Scheme::Https, reported_port()),
             Some(b"http") => (Scheme::Http, reported_port()),
             _ if peer.direction.is_some() => (Scheme::Http, None),
+            // With --acme, HTTPS may share the routes of a Gateway's HTTP port.
+            _ if served.acme.is_some() && peer.scheme == Scheme::Https => (Scheme::Https, None),
             _ => (peer.scheme, served.config.number(self.port)),
         };
         Request {

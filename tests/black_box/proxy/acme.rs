@@ -121,6 +121,33 @@ fn wildcards_use_the_dns_hook() {
 }
 
 #[test]
+fn https_shares_the_routes_of_a_gateway_on_the_http_port() {
+    let (ca, upstream, dir) = (Pebble::new(), Upstream::start(), Folder::new());
+    let gateway = format!(
+        "apiVersion: gateway.networking.k8s.io/v1\nkind: Gateway\nmetadata: {{name: default}}\n\
+         spec: {{listeners: [{{name: http, port: {}, protocol: HTTP}}]}}\n---\n",
+        ca.http.port()
+    );
+    let redirect = "parentRefs: [{name: default}]\n  rules: [{matches: [{path: {value: /old}}], \
+                    filters: [{type: RequestRedirect, requestRedirect: {hostname: b.test}}]}, ";
+    let file = dir
+        .write("a.yaml", &(gateway + &route(&["a.test"], &upstream).replace("rules: [", redirect)));
+    let _node = Node::start_with(reachable(&ca, configured(Options::default(), &file)));
+    wait_for(&ca, ca.https, "a.test");
+    let mut curl = Command::new("curl");
+    curl.args([
+        "-skI",
+        "--noproxy",
+        "*",
+        "--connect-to",
+        &format!("::{}", ca.https),
+        "https://a.test/old",
+    ]);
+    let head = tools::must(&mut curl, LIMIT);
+    assert!(head.contains(" https://b.test/old"), "{head}");
+}
+
+#[test]
 fn a_failing_ca_is_retried_and_certificates_are_renewed() {
     let (mut ca, upstream) = (Pebble::stopped(), Upstream::start());
     let node =
