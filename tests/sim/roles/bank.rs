@@ -111,7 +111,7 @@ impl Role for Bank {
         value: &Value,
     ) -> Result<(), String> {
         let Some(pending) = self.pending.remove(&tag) else { return Err(format!("tag {tag}")) };
-        if is_refused(value) || cx.audit_requests.memory_is_refused {
+        if is_refused(value) || cx.checks.memory_is_refused {
             return Ok(());
         }
         let items = || match value {
