@@ -269,6 +269,8 @@ impl Worker {
                 self.coordinator.become_guest(self.links.now());
             }
             UpgradeStep::Inherit(handover) => {
+                // Otherwise the first request would bring the limits, and earlier charges would be lost.
+                self.coordinator.set_policies(self.config.policies());
                 let now = self.links.now();
                 let inherit = |name: &[u8], state: &[u8], age| {
                     self.coordinator.inherit(name, state, age, now)
