@@ -138,10 +138,10 @@ pub struct Settings {
     pub databases: u8,
     /// Buckets of rate limits of the node; fixed while the node runs.
     pub limit_buckets: u32,
-    /// Maximum number of shards that own keys. 0 follows the load with `moves_keys`, and otherwise means all.
+    /// Maximum number of shards that own keys. 0 follows the load with `has_dynamic_key_shards`, and otherwise means all.
     pub key_shards: u16,
     /// Whether the number of key shards can change; fixed while the node runs.
-    pub moves_keys: bool,
+    pub has_dynamic_key_shards: bool,
     /// Whether the number of key shards changes all the time, for tests; fixed while the node runs.
     pub cycles_key_shards: bool,
     /// Number of shards that serve Redis connections if some own no keys; 0 follows the load.
@@ -195,7 +195,7 @@ impl Default for Settings {
             databases: 16,
             limit_buckets: limit::DEFAULT_BUCKETS,
             key_shards: 0,
-            moves_keys: false,
+            has_dynamic_key_shards: false,
             cycles_key_shards: false,
             connection_shards: 0,
             durability: Durability::None,
@@ -211,7 +211,7 @@ impl Default for Settings {
 impl Settings {
     /// The argument of `Partition::with_key_shards` at startup. If keys move, all shards load them.
     pub fn initial_key_shards(&self) -> u16 {
-        if self.moves_keys { 0 } else { self.key_shards }
+        if self.has_dynamic_key_shards { 0 } else { self.key_shards }
     }
 
     /// The policy as `maxmemory-policy` names it.

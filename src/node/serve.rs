@@ -288,7 +288,7 @@ impl Prepared {
         let renamed = orders.0.clone();
         let mut names = Names::new(options.dns.clone(), Box::new(move || renamed.follow_names()));
         let cores = cores::choose(options)?;
-        settings.moves_keys = cores.len() > 1 && options.key_shards.fixed().is_none();
+        settings.has_dynamic_key_shards = cores.len() > 1 && options.key_shards.fixed().is_none();
         let max_connections = node_settings::limit_clients(&mut settings, cores.len())?;
         // Serve as much of an applied configuration as possible: a restart may be unattended.
         let on_fault = if applied.is_some() { OnFault::LeaveOut } else { OnFault::Refuse };

@@ -64,7 +64,7 @@ fn run(seed: u64, key_shards: Option<u16>, trace: &mut Trace) -> Result<(), Stri
     let mut plan = Plan::quiet(shards, &mut rng);
     let policy = rng.below(POLICIES.len());
     plan.settings.key_shards = key_shards.unwrap_or(0);
-    plan.settings.moves_keys = key_shards.is_none() && shards > 1;
+    plan.settings.has_dynamic_key_shards = key_shards.is_none() && shards > 1;
     let limit = plan.empty_bytes() + rng.between(50_000, 200_000);
     (plan.settings.policy, plan.settings.maxmemory) = (POLICIES[policy], limit as u64);
     plan.faults = vec![Fault::Stall, Fault::Delay, Fault::Reset];

@@ -162,7 +162,7 @@ fn conversations_hold_in_process() {
             let mut trace = Trace::new(false);
             let mut rng = Rng::new(shards.into());
             let mut plan = Plan::quiet(shards, &mut rng);
-            (plan.settings.key_shards, plan.settings.moves_keys) =
+            (plan.settings.key_shards, plan.settings.has_dynamic_key_shards) =
                 (key_shards.unwrap_or(0), key_shards.is_none());
             let mut world = World::with(plan, rng, None, &mut trace);
             let sections = file.sections.iter();

@@ -123,8 +123,11 @@ impl World<'_> {
     pub fn change_placement(&mut self) {
         let mut count = || self.rng.between(1, self.node.len()) as u16;
         let connection_shards = count();
-        let key_shards =
-            if self.plan.settings.moves_keys { count() } else { self.plan.settings.key_shards };
+        let key_shards = if self.plan.settings.has_dynamic_key_shards {
+            count()
+        } else {
+            self.plan.settings.key_shards
+        };
         self.trace.notify(format_args!(
             "-- keys on {key_shards}, connections on {connection_shards} shards"
         ));

@@ -173,13 +173,13 @@ impl Plan {
         let partition =
             Partition::new(self.shards).unwrap().with_key_shards(self.settings.key_shards);
         // Partitions divide the index among them.
-        let indexes = if self.settings.moves_keys { 1 } else { partition.key_shards() };
+        let indexes = if self.settings.has_dynamic_key_shards { 1 } else { partition.key_shards() };
         usize::from(self.shards) * STARTUP_BYTES + usize::from(indexes) * DATABASE_BYTES
     }
 
     /// Whether connections or keys move between the shards.
     pub fn has_placement(&self) -> bool {
-        self.settings.key_shards > 0 || self.settings.moves_keys
+        self.settings.key_shards > 0 || self.settings.has_dynamic_key_shards
     }
 
     pub fn has(&self, fault: Fault) -> bool {

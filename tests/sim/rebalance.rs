@@ -31,7 +31,7 @@ fn run(seed: u64, trace: &mut Trace) -> Result<runs::Run, String> {
     let mut rng = Rng::new(seed);
     let mut plan = Plan::of(&mut rng);
     let spare_bytes = plan.settings.maxmemory.checked_sub(plan.empty_bytes() as u64);
-    (plan.shards, plan.settings.moves_keys) = (*rng.pick(&[2, 3, 4, 4, 6]), true);
+    (plan.shards, plan.settings.has_dynamic_key_shards) = (*rng.pick(&[2, 3, 4, 4, 6]), true);
     plan.settings.maxmemory = spare_bytes.map_or(0, |bytes| bytes + plan.empty_bytes() as u64);
     // These still occur, but some placements may avoid them, so the run must not wait for them.
     plan.faults.retain(|fault| !matches!(fault, Fault::FullRings | Fault::Starved));
@@ -44,7 +44,7 @@ fn on_four_shards(scene: fn(&mut World<'_>)) {
     for seed in 0..8 {
         let (mut trace, mut rng) = (Trace::new(false), Rng::new(seed));
         let mut plan = Plan::quiet(4, &mut rng);
-        (plan.settings.moves_keys, plan.settings.connection_shards) = (true, 4);
+        (plan.settings.has_dynamic_key_shards, plan.settings.connection_shards) = (true, 4);
         let mut world = World::with(plan, rng, None, &mut trace);
         world.healed = true; // leaves the changes to the scene
         set_key_shards(&mut world, 1);
@@ -75,7 +75,7 @@ fn rendered(replies: &RefCell<Vec<Value>>) -> String {
 fn a_node_starts_with_one_key_shard() {
     let (mut trace, mut rng) = (Trace::new(false), Rng::new(1));
     let mut plan = Plan::quiet(4, &mut rng);
-    plan.settings.moves_keys = true;
+    plan.settings.has_dynamic_key_shards = true;
     let mut world = World::with(plan, rng, None, &mut trace);
     world.healed = true;
     assert!(report(&mut world, 0, &["INFO server"])[0].contains("corelane_key_shards:1"));
@@ -90,7 +90,7 @@ fn a_node_starts_with_one_key_shard() {
 fn key_shards_stay_only_while_they_bring_a_gain() {
     let (mut trace, mut rng) = (Trace::new(false), Rng::new(1));
     let mut plan = Plan::quiet(2, &mut rng);
-    plan.settings.moves_keys = true;
+    plan.settings.has_dynamic_key_shards = true;
     let mut world = World::with(plan, rng, None, &mut trace);
     world.healed = true;
     let key_shards = [20, 20, 40, 40, 40, 15, 15, 15, 15].map(|requests| {
@@ -202,6 +202,7 @@ fn info_and_token_buckets_in_scripts_cover_all_shards() {
         let info = report(world, 0, &["EVAL return(redis.call('INFO','clients')) 0"]).concat();
         assert!(info.contains("connected_clients:4"), "{info}");
         let throttle = "EVAL return(redis.call(ARGV[1],KEYS[1],9,1,3600)[3]) 1 a cl.throttle";
-        assert_eq!(report(world, 0, &[throttle, throttle]), [":9", ":8"]);
+        let from_json = r#"EVAL return(redis.call(unpack(cjson.decode(ARGV[1])))[3]) 0 ["CL.THROTTLE","a",9,1,3600]"#;
+        assert_eq!(report(world, 0, &[throttle, throttle, from_json]), [":9", ":8", ":7"]);
     });
 }

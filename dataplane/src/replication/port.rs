@@ -95,7 +95,7 @@ pub(crate) enum Command {
 
 /// A command on its way to a shard.
 #[derive(Debug)]
-pub(crate) struct Order {
+pub(crate) struct PinnedCommand {
     pub(crate) command: Command,
     /// Keeps the key shards as they were when the command was sent, until all shards have executed it.
     pub(crate) _pin: Option<Arc<KeyShardPin>>,
@@ -188,7 +188,7 @@ pub struct ReplicationPort {
     pub(crate) shard: usize,
     /// Whether the shard must wait for its first directive before it serves or changes keys.
     pub(crate) starts_as_replica: bool,
-    pub(crate) commands: Receiver<Order>,
+    pub(crate) commands: Receiver<PinnedCommand>,
     pub(crate) buffers: Sender<StreamBuffer>,
     pub(crate) empty_buffers: Receiver<StreamBuffer>,
 }
@@ -208,7 +208,7 @@ impl Drop for ReplicationPort {
 
 /// The thread's end towards one shard.
 pub(super) struct ShardRings {
-    pub(super) commands: Sender<Order>,
+    pub(super) commands: Sender<PinnedCommand>,
     pub(super) buffers: Receiver<StreamBuffer>,
     pub(super) empty_buffers: Sender<StreamBuffer>,
 }

@@ -12,7 +12,7 @@ use shards::stripes::StripeSet;
 use shards::time::Nanos;
 
 use super::port::{
-    Command, Directive, Mode, Order, Route, ShardFlags, ShardRings, Shared, SlotDirective,
+    Command, Directive, Mode, PinnedCommand, Route, ShardFlags, ShardRings, Shared, SlotDirective,
     StreamBuffer,
 };
 use crate::driver::Waker;
@@ -45,7 +45,7 @@ struct ShardChannel {
     rings: ShardRings,
     waker: Waker,
     /// Commands for which the ring had no room.
-    overflow: VecDeque<Box<Order>>,
+    overflow: VecDeque<Box<PinnedCommand>>,
     /// Buffers, each with the index of its next batch.
     received: VecDeque<(Box<StreamBuffer>, usize)>,
     to_apply: Batches,
@@ -55,7 +55,7 @@ struct ShardChannel {
 
 impl ShardChannel {
     fn send(&mut self, command: Command, pin: Option<&Arc<KeyShardPin>>) {
-        self.overflow.push_back(Box::new(Order { command, _pin: pin.cloned() }));
+        self.overflow.push_back(Box::new(PinnedCommand { command, _pin: pin.cloned() }));
     }
 
     fn positions(&self) -> impl Iterator<Item = Position> {

@@ -11,7 +11,7 @@ use super::conn::{Conn, Gate, Reason};
 use super::migration::Mobility;
 use super::output::export::end_dumps;
 use super::output::pubsub::number_of;
-use super::rebalance::Rebalance;
+
 use crate::driver::{ConnKey, Driver, Socket};
 use crate::shard::message::AcceptedConn;
 use crate::shard::{Context, Listener, Owner, Service};
@@ -67,9 +67,7 @@ impl RespServer {
             session.labels_mut().unix_socket = Some(socket.as_str().into());
         }
         session.connection = number_of(key);
-        if mode == ServerMode::Cluster {
-            Rebalance::port_client_arrived(cx);
-        }
+
         let mobility =
             if mode == ServerMode::Standalone { Mobility::Free } else { Mobility::Fixed };
         self.conns.put(Box::new(Conn { mobility, ..Conn::new(key, session) }));
@@ -145,7 +143,7 @@ impl RespServer {
             end_dumps(cx, conn.session.id);
         }
         log_exceeded_limit(&conn, reason);
-        self.rebalance.client_left(cx, &conn);
+        self.rebalance.client_left(&conn);
         shards::command::leave(cx.shard, &mut conn.session);
         self.pool.put(std::mem::take(&mut conn.input.unread));
         self.pool.put(std::mem::take(&mut conn.reply.bytes));

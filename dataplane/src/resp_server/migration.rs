@@ -47,7 +47,7 @@ pub(super) enum Mobility {
 
 impl Mobility {
     pub(super) fn bind_to_key_shard(&mut self) {
-        if *self == Self::Free {
+        if *self != Self::Fixed {
             *self = Self::KeyShard;
         }
     }
@@ -137,9 +137,9 @@ fn destination<D>(cx: &Context<'_, D>, conn: &Conn) -> Option<ShardId> {
 
 /// Whether received bytes seem to begin with SUBSCRIBE or one of its variants.
 fn starts_subscription(bytes: &[u8]) -> bool {
-    const NAME: &[u8] = b"subscribe\r\n";
-    let head = &bytes[..bytes.len().min(b"*100\r\n$10\r\np".len() + NAME.len())];
-    head.windows(NAME.len()).any(|word| word.eq_ignore_ascii_case(NAME))
+    let name = bytes[..bytes.len().min(32)].split(|byte| *byte == b'\n').nth(2).unwrap_or_default();
+    let names: [&[u8]; 3] = [b"subscribe\r", b"psubscribe\r", b"ssubscribe\r"];
+    names.iter().any(|known| name.eq_ignore_ascii_case(known))
 }
 
 fn searches_clients(spec: &CommandSpec) -> bool {
@@ -178,6 +178,13 @@ impl RespServer {
         key: ConnKey,
         received: RecvBuffer,
     ) {
+        if let Some(conn) = self.conns.get(key)
+            && conn.mobility == Mobility::Subscriber
+            && conn.input.is_empty()
+            && !conn.session.is_subscriber()
+        {
+            conn.mobility = Mobility::Free;
+        }
         if cx.shard.subscriptions.len() >= MANY_SUBSCRIPTIONS
             && let Some(conn) = self.conns.get(key).filter(|conn| conn.mobility == Mobility::Free)
             && !received.is_notification()

@@ -11,7 +11,7 @@
 use std::sync::atomic::Ordering;
 
 use shards::blocking::AwaitedKeys;
-use shards::command::{Handover, Shard, needs_port_slots};
+use shards::command::{Flow, Handover, may_use_keys, needs_port_slots};
 use shards::fault;
 use shards::ids::{ClientId, ShardId};
 use shards::session::ServerMode;
@@ -20,10 +20,10 @@ use shards::time::{Nanos, Now};
 use super::blocking::moved::MovedWaiter;
 use super::conn::Conn;
 use super::cross_shard::lock_queue::RemoteConn;
-use super::cross_shard::route::Request;
+use super::cross_shard::route::{Request, Routed, takes_no_reply};
 use super::{Message, RespServer};
 use crate::driver::{ConnKey, Driver, Wait};
-use crate::shard::{Context, Phase, Progress, message};
+use crate::shard::{Context, Phase, PortFallback, Progress, RequestParts, message};
 
 /// State that changes its shard together with the keys.
 #[derive(Debug)]
@@ -34,7 +34,7 @@ pub enum Moved {
     Recalled(MovedWaiter),
     /// A blocked command, from the shard of its client to its new home.
     Waiter(MovedWaiter),
-    /// A place with this number in the wait queues, for a command that is blocked on several shards.
+    /// The connection, keys and queue number of a command that is blocked on several shards.
     Await(ConnKey, AwaitedKeys, u64),
 }
 
@@ -60,8 +60,8 @@ pub(super) struct Rebalance {
     held: Vec<ConnKey>,
     /// Clients with watches that disconnected during the attempt. Their watches may have been in transit.
     departed_watchers: Vec<ClientId>,
-    /// The last value of `SharedRebalance::is_overdue`.
-    is_overdue: bool,
+    /// The last value that the shard has read.
+    port_fallback: PortFallback,
 }
 
 impl Rebalance {
@@ -70,22 +70,57 @@ impl Rebalance {
         self.attempt.is_some()
     }
 
-    /// Whether a request has to wait for a change. If so, its connection resumes afterwards.
+    /// Holds or rejects a request that depends on a change. `None` lets it run.
     #[inline]
-    pub(super) fn holds(&mut self, shard: &Shard, conn: &Conn, request: &Request<'_>) -> bool {
-        let holds = self.is_active()
-            || shard.is_displaced(&conn.session) && self.waits_for_port_slots(shard, conn, request);
-        if holds && self.held.last() != Some(&conn.key) {
-            self.held.push(conn.key);
+    pub(super) fn intercept<D: Driver>(
+        &mut self,
+        cx: &RequestParts<'_, D>,
+        conn: &mut Conn,
+        request: &Request<'_>,
+    ) -> Option<Routed> {
+        if self.is_active() {
+            return Some(self.hold(conn));
         }
-        holds
+        if conn.session.mode != ServerMode::Cluster || !cx.shard.settings.has_dynamic_key_shards {
+            return None;
+        }
+        self.intercept_on_port(cx, conn, request)
     }
 
-    #[cold]
-    fn waits_for_port_slots(&self, shard: &Shard, conn: &Conn, request: &Request<'_>) -> bool {
-        let serves_keys = shard.routing.as_ref().is_none_or(|routing| routing.is_primary);
-        let needs_slots = |spec| needs_port_slots(&conn.session, spec, &request.args);
-        serves_keys && (!self.is_overdue || request.spec.is_some_and(needs_slots))
+    fn hold(&mut self, conn: &Conn) -> Routed {
+        if self.held.last() != Some(&conn.key) {
+            self.held.push(conn.key);
+        }
+        Routed::Queued
+    }
+
+    /// Asks the first shard to spread the keys if a request on a cluster port uses any.
+    fn intercept_on_port<D: Driver>(
+        &mut self,
+        cx: &RequestParts<'_, D>,
+        conn: &mut Conn,
+        request: &Request<'_>,
+    ) -> Option<Routed> {
+        let spec = request.spec.filter(|_| conn.session.authenticated)?;
+        let needs_slots = || needs_port_slots(cx.shard, &conn.session, spec, &request.args);
+        if !may_use_keys(spec) && !needs_slots() {
+            return None;
+        }
+        let in_use = &cx.node[0].rebalance.are_ports_in_use;
+        let is_news = !in_use.load(Ordering::Acquire) && !in_use.swap(true, Ordering::AcqRel);
+        let serves_keys = cx.shard.routing.as_ref().is_none_or(|routing| routing.is_primary);
+        if !serves_keys || !cx.shard.lacks_port_slots(&conn.session) {
+            return None;
+        }
+        if is_news {
+            cx.mesh.iter().for_each(|mesh| mesh.wake_all());
+            cx.driver.waker().wake(); // this may be the first shard
+        }
+        match (self.port_fallback, needs_slots()) {
+            (PortFallback::Wait, _) | (PortFallback::Forward, true) => Some(self.hold(conn)),
+            (PortFallback::Forward | PortFallback::Reject, false) => None,
+            (PortFallback::Reject, true) => reject(conn),
+        }
     }
 
     #[inline]
@@ -97,24 +132,26 @@ impl Rebalance {
         }
     }
 
-    /// Counts a new client of a cluster port. The first shard then spreads the keys.
-    pub(super) fn port_client_arrived<D: Driver>(cx: &Context<'_, D>) {
-        let is_first = cx.rebalance().port_clients.fetch_add(1, Ordering::AcqRel) == 0;
-        if is_first && cx.shard.settings.moves_keys {
-            cx.wake_other_shards();
-            cx.driver.waker().wake();
-        }
-    }
-
     /// Must be called before a client's session ends.
-    pub(super) fn client_left<D: Driver>(&mut self, cx: &Context<'_, D>, conn: &Conn) {
-        if conn.session.mode == ServerMode::Cluster {
-            cx.rebalance().port_clients.fetch_sub(1, Ordering::AcqRel);
-        }
+    pub(super) fn client_left(&mut self, conn: &Conn) {
         if self.is_active() && !conn.session.watched.is_empty() {
             self.departed_watchers.push(conn.session.id);
         }
     }
+}
+
+/// Replies TRYAGAIN, or lets EXEC fail its transaction.
+fn reject(conn: &mut Conn) -> Option<Routed> {
+    if let Some(transaction) = &mut conn.session.transaction {
+        transaction.refused = true;
+        return None;
+    }
+    if !takes_no_reply(&mut conn.session) {
+        let error =
+            b"TRYAGAIN This shard gets its keys after the running snapshot, export or resync";
+        conn.order.buffer(&mut conn.reply).error(error);
+    }
+    Some(Routed::Done(Flow::Done))
 }
 
 impl RespServer {
@@ -130,7 +167,7 @@ impl RespServer {
         let shared = cx.rebalance();
         if self.rebalance.is_active()
             || shared.state().phase != Phase::Stable
-            || shared.is_overdue.load(Ordering::Acquire) != self.rebalance.is_overdue
+            || shared.port_fallback() != self.rebalance.port_fallback
         {
             self.follow_phase(cx);
         }
@@ -140,13 +177,13 @@ impl RespServer {
     fn follow_phase<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let (shared, now) = (cx.rebalance(), cx.now.mono);
         let state = shared.state();
-        let is_overdue = shared.is_overdue.load(Ordering::Acquire);
+        let fallback = shared.port_fallback();
         let is_over = |it: &mut Attempt| state.phase == Phase::Stable || it.number != state.attempt;
         if let Some(ended) = self.rebalance.attempt.take_if(is_over) {
             cx.shard.stats.key_shard_pause_ns.add(now.since(ended.since).0);
             self.resume_held(cx);
         }
-        if std::mem::replace(&mut self.rebalance.is_overdue, is_overdue) != is_overdue
+        if std::mem::replace(&mut self.rebalance.port_fallback, fallback) != fallback
             && !self.is_rebalancing()
         {
             self.resume_held(cx);
@@ -188,7 +225,6 @@ impl RespServer {
     /// Adopts the new number of key shards, and sends what belongs to other shards now.
     fn switch<D: Driver>(&mut self, cx: &mut Context<'_, D>, key_shards: u16) {
         // No message leaves before the journal batch has ended, so the next owner's changes follow ours.
-
         for (home, handover) in cx.shard.change_key_shards(key_shards) {
             self.send_moved(cx, home, Moved::Keys(handover));
         }

@@ -341,7 +341,8 @@ impl Acceptor {
         let open = |shard: &usize| {
             Protocols::clients_of(owner, &cx.node[*shard], self.assigned[*shard][owner as usize])
         };
-        // Handshakes use all cores, and the connection moves afterwards. A relayed one never moves.
+        // Handshakes use all cores, and the connection moves afterwards. One that this node relays to the
+        // primary never moves.
         let starts_anywhere = conn.listener.tls.is_some() || !cx.route().is_here();
         let shard = if follows_load && starts_anywhere {
             shard_of_client(conn.client, cx.shard.partition.shards())

@@ -2,11 +2,9 @@
 
 #![forbid(unsafe_code)]
 
-use std::sync::atomic::Ordering;
-
 use shards::time::Nanos;
 
-use super::rebalance::{Phase, SharedRebalance};
+use super::rebalance::{Phase, PortFallback, SharedRebalance};
 use super::{Context, RunState, UpgradePhase};
 use crate::driver::Driver;
 
@@ -15,11 +13,15 @@ const MIN_DRAIN_TIMEOUT: Nanos = Nanos(4 * Nanos::MILLISECOND.0);
 const MAX_DRAIN_TIMEOUT: Nanos = Nanos(128 * Nanos::MILLISECOND.0);
 /// The delay before a retry, in drain timeouts. It bounds the share of time lost to failing attempts.
 const RETRY_FACTOR: u64 = 8;
-/// How long clients of cluster ports wait for the keys to spread, before their commands are forwarded.
-const OVERDUE_AFTER: Nanos = Nanos::SECOND;
-/// Polling intervals while the key shards are frozen, before and after the change is overdue.
-const FROZEN_POLLS: [Nanos; 2] =
-    [Nanos(5 * Nanos::MILLISECOND.0), Nanos(250 * Nanos::MILLISECOND.0)];
+/// How long clients of cluster ports wait for a change whose drains fail, before their commands are forwarded.
+const FORWARD_AFTER: Nanos = Nanos::SECOND;
+/// The same while the key shards are frozen. It outlasts the pin of one replication command.
+const FORWARD_AFTER_IF_FROZEN: Nanos = Nanos(20 * Nanos::MILLISECOND.0);
+/// How long commands for all keys of a cluster port wait for the change.
+const REJECT_AFTER: Nanos = Nanos(3 * Nanos::SECOND.0);
+/// Polling interval while the key shards are frozen, until `REJECT_AFTER`.
+const FAST_POLL: Nanos = Nanos(5 * Nanos::MILLISECOND.0);
+const SLOW_POLL: Nanos = Nanos(250 * Nanos::MILLISECOND.0);
 
 /// A change of the key shards that is wanted and has not happened yet.
 pub(super) struct PendingChange {
@@ -34,7 +36,7 @@ impl PendingChange {
         Self { target, since: now, next_attempt: now, drain_timeout: MIN_DRAIN_TIMEOUT }
     }
 
-    /// The change after startup. No client is waiting yet, but other threads may still be starting.
+    /// The change after startup, which may have to wait for threads that are still starting.
     pub(super) fn at_startup(target: u16, now: Nanos) -> Self {
         Self { drain_timeout: MAX_DRAIN_TIMEOUT, ..Self::new(target, now) }
     }
@@ -42,13 +44,25 @@ impl PendingChange {
     /// Makes the next attempt, if it is due.
     pub(super) fn attempt<D: Driver>(&mut self, cx: &Context<'_, D>) {
         let (shared, now) = (cx.rebalance(), cx.now.mono);
-        let is_overdue = now.since(self.since) >= OVERDUE_AFTER;
-        cx.set_overdue(is_overdue);
         if now < self.next_attempt {
             return;
         }
-        if shared.state().phase != Phase::Stable || cx.are_key_shards_frozen() {
-            self.next_attempt = now.after(FROZEN_POLLS[usize::from(is_overdue)]);
+        let (age, is_frozen) = (now.since(self.since), cx.are_key_shards_frozen());
+        let forward_after = if is_frozen { FORWARD_AFTER_IF_FROZEN } else { FORWARD_AFTER };
+        cx.set_port_fallback(if self.target < cx.shard.partition.shards() {
+            PortFallback::Wait
+        } else if age >= REJECT_AFTER {
+            PortFallback::Reject
+        } else if age >= forward_after {
+            PortFallback::Forward
+        } else {
+            PortFallback::Wait
+        });
+        if is_frozen {
+            self.drain_timeout = MIN_DRAIN_TIMEOUT;
+        }
+        if is_frozen || shared.state().phase != Phase::Stable {
+            self.next_attempt = now.after(if age < REJECT_AFTER { FAST_POLL } else { SLOW_POLL });
             return;
         }
         shared.begin(self.target, self.drain_timeout);
@@ -81,9 +95,9 @@ impl<'a, D: Driver> Context<'a, D> {
             || self.commit.member.as_ref().is_some_and(|member| member.depends_on_slots())
     }
 
-    pub(super) fn set_overdue(&self, is_overdue: bool) {
-        if self.rebalance().is_overdue.load(Ordering::Relaxed) != is_overdue {
-            self.rebalance().is_overdue.store(is_overdue, Ordering::Release);
+    pub(super) fn set_port_fallback(&self, fallback: PortFallback) {
+        if self.rebalance().port_fallback() != fallback {
+            self.rebalance().set_port_fallback(fallback);
             self.wake_other_shards();
         }
     }

@@ -15,7 +15,7 @@ use shards::time::Nanos;
 
 use super::key_shards::PendingChange;
 use super::scaler::{Bounds, Level, Load, Scaler};
-use super::{Context, ShardHandle};
+use super::{Context, PortFallback, ShardHandle};
 use crate::driver::{Driver, Wait};
 
 /// The period over which the load is averaged.
@@ -24,7 +24,7 @@ const WINDOW: Nanos = Nanos(250 * Nanos::MILLISECOND.0);
 const MIN_WINDOW: Nanos = Nanos(50 * Nanos::MILLISECOND.0);
 /// How often a busy shard publishes its CPU time, which takes a system call.
 const SAMPLE_INTERVAL: Nanos = Nanos(5 * Nanos::MILLISECOND.0);
-/// How long all shards keep their keys after the last client of a cluster port has left.
+/// How long all shards keep their keys after a client of a cluster port has last used keys.
 const PORT_LINGER: Nanos = Nanos(60 * Nanos::SECOND.0);
 /// The interval of changes with `Settings::cycles_key_shards`.
 const CYCLE: Nanos = Nanos(30 * Nanos::MILLISECOND.0);
@@ -62,7 +62,12 @@ impl LoadMonitor {
             return;
         }
         let now = cx.now.mono;
-        if cx.rebalance().port_clients.load(Ordering::Acquire) > 0 {
+        // Cleared at most once in a window, since each command on a cluster port reads the flag.
+        let in_use = &cx.rebalance().are_ports_in_use;
+        if now.after(PORT_LINGER) >= self.spread_until.after(WINDOW)
+            && in_use.load(Ordering::Acquire)
+        {
+            in_use.store(false, Ordering::Release);
             self.spread_until = now.after(PORT_LINGER);
         }
         let bounds = bounds(cx.shard, now < self.spread_until, now);
@@ -74,7 +79,7 @@ impl LoadMonitor {
             self.change.take_if(|change| change.target != target);
             self.change.get_or_insert_with(|| PendingChange::new(target, now)).attempt(cx);
         } else if self.change.take().is_some() {
-            cx.set_overdue(false);
+            cx.set_port_fallback(PortFallback::Wait);
             self.window.finish(cx.node, now); // a trial is judged from the change on
         }
         self.place_connections(cx.node);
@@ -92,7 +97,15 @@ impl LoadMonitor {
             self.next_sample = now.after(SAMPLE_INTERVAL);
             node[usize::from(shard.id.0)].loop_stats.cpu_ns.set(driver.cpu_time().0);
             if shard.id == ShardId(0) && self.is_window_over(node, now) {
-                self.scaler.observe(self.window.finish(node, now), now);
+                let load = self.window.finish(node, now);
+                // A trial cannot be judged before its keys have moved.
+                if self.change.is_none() || self.scaler.harmful_rate().is_none() {
+                    self.scaler.observe(load, now);
+                }
+                // Keys that were spread for cluster ports stay so while other clients need the cores.
+                if now < self.spread_until && load.needs_several_cores() {
+                    self.spread_until = self.spread_until.max(now.after(Nanos(4 * WINDOW.0)));
+                }
                 self.place_connections(node);
             }
         }
@@ -147,7 +160,7 @@ fn bounds(shard: &Shard, has_port_clients: bool, now: Nanos) -> Bounds {
     let (settings, shards) = (&shard.settings, shard.partition.shards());
     let divisor = |max: u16| (1..=max.min(shards)).rev().find(|n| shards.is_multiple_of(*n));
     let fixed = match settings.key_shards {
-        _ if !settings.moves_keys => Some(shard.partition.key_shards()),
+        _ if !settings.has_dynamic_key_shards => Some(shard.partition.key_shards()),
         _ if has_port_clients => Some(shards),
         0 if settings.cycles_key_shards => {
             divisor(1 + (now.0 / CYCLE.0 % u64::from(shards)) as u16)

@@ -63,7 +63,7 @@ pub use outstanding::Outstanding;
 pub(crate) use placement::{SharedPlacement, TransitGuard, shard_of_client};
 pub(crate) use protocol::{Protocol, RemoteReply};
 pub use protocols::{Owner, ProtocolSetup, ProtocolStats, Service};
-pub(crate) use rebalance::{KeyShardPin, Phase, Progress, SharedRebalance};
+pub(crate) use rebalance::{KeyShardPin, Phase, PortFallback, Progress, SharedRebalance};
 pub use runner::ShardRunner;
 pub use upgrade::{UpgradeHandle, UpgradePhase};
 

@@ -13,7 +13,7 @@
 #![forbid(unsafe_code)]
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering::SeqCst};
 
 use shards::partition::MAX_SHARDS;
 use shards::time::Nanos;
@@ -99,16 +99,40 @@ pub(crate) struct SharedRebalance {
     state: AtomicU64,
     drain_timeout_ns: AtomicU64,
     pins: AtomicU32,
-    /// Open connections of cluster ports, which need every shard to own keys.
-    pub(crate) port_clients: AtomicU32,
-    /// Whether a wanted change has failed for so long that clients of cluster ports stop waiting for it.
-    pub(crate) is_overdue: AtomicBool,
+    /// Set when a client of a cluster port uses keys, and cleared by the first shard.
+    pub(crate) are_ports_in_use: AtomicBool,
+    port_fallback: AtomicU8,
+}
+
+/// The treatment of commands on cluster ports while the shards do not own the slots of their ports.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum PortFallback {
+    /// Commands that use keys wait for the change.
+    #[default]
+    Wait,
+    /// Commands with named keys are forwarded. Those for all keys of a port wait.
+    Forward,
+    /// Like `Forward`, but commands for all keys of a port get TRYAGAIN.
+    Reject,
 }
 
 impl SharedRebalance {
     #[inline]
     pub(crate) fn state(&self) -> RebalanceState {
         RebalanceState::decode(self.state.load(SeqCst))
+    }
+
+    #[inline]
+    pub(crate) fn port_fallback(&self) -> PortFallback {
+        match self.port_fallback.load(SeqCst) {
+            0 => PortFallback::Wait,
+            1 => PortFallback::Forward,
+            _ => PortFallback::Reject,
+        }
+    }
+
+    pub(super) fn set_port_fallback(&self, fallback: PortFallback) {
+        self.port_fallback.store(fallback as u8, SeqCst);
     }
 
     /// Applies `change` atomically. Returns whether the phase has changed.

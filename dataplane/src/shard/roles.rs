@@ -10,7 +10,7 @@ use super::member::ShardMember;
 use super::{Context, EventLoop, Outstanding};
 use crate::driver::Driver;
 use crate::replication::ReplicationPort;
-use crate::replication::port::{Command, Mode, Order, Route};
+use crate::replication::port::{Command, Mode, PinnedCommand, Route};
 
 /// Maximum number of commands of the replication thread in one turn: about 0.6 ms of applying.
 const COMMANDS_PER_TURN: usize = 2;
@@ -38,10 +38,12 @@ impl<D: Driver> EventLoop<D> {
     fn follow_replication(&mut self) {
         let has_journal = self.commit.has_journal();
         // During a change of the key shards, a command may be meant for the new ones.
-        for _ in 0..if self.protocols.is_rebalancing() { 0 } else { COMMANDS_PER_TURN } {
+        let budget = if self.protocols.is_rebalancing() { 0 } else { COMMANDS_PER_TURN };
+        for _ in 0..budget {
             let Some(member) = &mut self.commit.member else { return };
             let (route, mut keeps_clients, mut has_lost_node) = (member.route, None, false);
-            let Some(Order { command, _pin }) = member.port.commands.pop().map(|order| *order)
+            let Some(PinnedCommand { command, _pin }) =
+                member.port.commands.pop().map(|pinned| *pinned)
             else {
                 break;
             };

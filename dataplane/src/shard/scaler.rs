@@ -40,6 +40,13 @@ pub(super) struct Load {
     pub(super) serial: f64,
 }
 
+impl Load {
+    /// Whether one shard would probably be slower.
+    pub(super) fn needs_several_cores(&self) -> bool {
+        self.total > 2.0 * SATURATED && self.serial <= MAX_SERIAL && self.rate >= MIN_RATE
+    }
+}
+
 /// The numbers of shards that work for Redis clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Level {
@@ -127,11 +134,15 @@ impl Scaler {
     pub(super) fn observe(&mut self, load: Load, now: Nanos) {
         let previous_rate = self.saturated_rate.take();
         if !self.keeps_last_expansion(load, now) {
-            self.undo_while(|it| load.total < LIGHT * f64::from(it.previous.connection_shards));
-        } else if load.busiest < LIGHT {
+            return;
+        }
+        if load.busiest < LIGHT {
             (self.next_trial, self.retry_delay) = (now, MIN_RETRY_DELAY);
             (self.trial, self.failures) = (0, 0);
-            self.undo_while(|it| load.total < LIGHT * f64::from(it.previous.connection_shards));
+            self.undo_while(|it| {
+                load.rate < it.previous_rate
+                    && load.total < LIGHT * f64::from(it.previous.connection_shards)
+            });
         } else if load.busiest >= SATURATED && load.rate >= MIN_RATE && now >= self.next_trial {
             match previous_rate {
                 Some(rate) => self.expand(load.rate.max(rate), load.serial <= MAX_SERIAL, now),

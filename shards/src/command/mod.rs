@@ -53,7 +53,7 @@ use connection::{pubsub, transaction};
 pub use docs::reference_markdown;
 pub use error::CommandError;
 pub(crate) use events::notify_as;
-pub use handover::{Handover, needs_port_slots};
+pub use handover::{Handover, may_use_keys, needs_port_slots};
 pub use incremental::{IncrementalOp, STEP_ENTRIES};
 pub use key_search::KeySearch;
 pub(crate) use lookup::find as find_command;

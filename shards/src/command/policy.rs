@@ -310,12 +310,8 @@ fn is_forwarded_from_port(
     spec: &'static CommandSpec,
     args: &Args<'_>,
 ) -> bool {
-    let may_use_keys = || {
-        !spec.keys.is_none()
-            || matches!(spec.request_policy, RequestPolicy::Script | RequestPolicy::Exec)
-    };
-    shard.is_displaced(session)
-        && may_use_keys()
+    shard.lacks_port_slots(session)
+        && super::may_use_keys(spec)
         && redirect_for(shard, session, spec, args).is_none()
 }
 

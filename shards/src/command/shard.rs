@@ -143,7 +143,7 @@ impl Shard {
 
     /// Makes this shard one of several. All shards of a node must use the same hash seed.
     pub fn in_node(mut self, id: ShardId, partition: Partition) -> Self {
-        if self.settings.moves_keys {
+        if self.settings.has_dynamic_key_shards {
             assert!(partition.is_spread(), "each shard begins with its own partition");
             self.store.divide(partition, id);
         }

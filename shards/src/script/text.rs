@@ -45,15 +45,18 @@ pub struct Script {
 }
 
 const THROTTLE: &[u8] = b"cl.throttle";
+/// Longer arguments are not searched for a command name, since each call would pay for that.
+const MAX_SEARCHED_BYTES: usize = 256;
+
+fn contains(text: &[u8], name: &[u8]) -> bool {
+    text.windows(name.len()).any(|word| word.eq_ignore_ascii_case(name))
+}
 
 /// Whether Lua code contains the name of CL.THROTTLE, or a call of INFO, in any case.
 pub(super) fn names_node_command(code: &[u8]) -> bool {
-    let has = |code: &[u8], name: &[u8]| {
-        code.windows(name.len()).any(|word| word.eq_ignore_ascii_case(name))
-    };
     let compact: Vec<u8> =
         code.iter().copied().filter(|byte| !byte.is_ascii_whitespace()).collect();
-    has(code, THROTTLE) || has(&compact, b"('info'") || has(&compact, b"(\"info\"")
+    contains(code, THROTTLE) || contains(&compact, b"('info'") || contains(&compact, b"(\"info\"")
 }
 
 impl Script {
@@ -74,10 +77,10 @@ impl Script {
         })
     }
 
-    /// Whether a call may run CL.THROTTLE or INFO, judging by the code and the arguments.
+    /// Whether the code names CL.THROTTLE or INFO, or a short argument contains the name of CL.THROTTLE.
     pub(crate) fn may_use_other_shards(&self, args: &Args<'_>) -> bool {
         self.library.as_deref().unwrap_or(self).names_node_command
-            || args.from(3).any(|arg| arg.eq_ignore_ascii_case(THROTTLE))
+            || args.from(3).any(|arg| arg.len() <= MAX_SEARCHED_BYTES && contains(arg, THROTTLE))
     }
 
     /// The Lua code after the shebang. The newline is kept, so that line numbers stay correct.

@@ -60,6 +60,14 @@ fn whole<T: TryFrom<i64>>(
     T::try_from(n).map_err(|_| error_message)
 }
 
+/// Parses a number of shards. `auto` is 0.
+fn shard_count(value: &[u8]) -> Result<u16, Rejection> {
+    if value.eq_ignore_ascii_case(b"auto") {
+        return Ok(0);
+    }
+    whole(value, 0, "argument must be between 0 and 65535 inclusive")
+}
+
 const fn fixed(name: &'static str, get: Get, summary: &'static str) -> Parameter {
     Parameter { name, get, set: None, summary }
 }
@@ -336,11 +344,10 @@ pub const PARAMETERS: &[Parameter] = &[
         "connection-shards",
         |s| s.connection_shards.to_string().into(),
         |s, value| {
-            s.connection_shards =
-                whole(value, 0, "argument must be between 0 and 65535 inclusive")?;
+            s.connection_shards = shard_count(value)?;
             Ok(())
         },
-        "Number of shards that serve Redis connections, at least the key shards. 0 follows the load.",
+        "Number of shards that serve Redis connections, at least the key shards. 0 or `auto` follows the load.",
     ),
     fixed("daemonize", |_| "no".into(), "Always `no`."),
     fixed("databases", |s| s.databases.to_string().into(), "Number of databases."),
@@ -381,11 +388,8 @@ pub const PARAMETERS: &[Parameter] = &[
         "key-shards",
         |s| s.key_shards.to_string().into(),
         |s, value| {
-            let count = match value.eq_ignore_ascii_case(b"auto") {
-                true => 0,
-                false => whole(value, 0, "argument must be between 0 and 65535 inclusive")?,
-            };
-            if !s.moves_keys && count != s.key_shards {
+            let count = shard_count(value)?;
+            if !s.has_dynamic_key_shards && count != s.key_shards {
                 return Err("the node has one shard, or was started with a fixed --key-shards");
             }
             s.key_shards = count;

@@ -159,6 +159,9 @@ fn a_client_of_a_cluster_port_spreads_the_keys() {
     node.client().call("MSET a 1 b 2");
     await_key_shards(&node, 1);
     let mut client = node.cluster_client(1);
+    assert_eq!(report(&mut client, "PING"), "+PONG");
+    assert_eq!(node.info("corelane_key_shards"), "1", "a health check uses no keys");
+    eventually("the port has its keys", SOON, || !client.call("DBSIZE").is_error());
     assert_eq!(report(&mut client, "KEYS *"), r#"["a"]"#);
     assert_eq!(report(&mut client, "GET b"), format!("-MOVED 3300 {}", node.cluster[0]));
     assert_eq!(node.info("corelane_key_shards"), "2");
@@ -182,8 +185,13 @@ fn cluster_ports_serve_while_an_export_freezes_the_key_shards() {
     let replies = ["WATCH a", "MULTI", "INCR a", "EXEC"].map(|words| report(&mut client, words));
     assert_eq!(replies[3], "[:2]");
     assert!(report(&mut client, "MGET a d").starts_with("-CROSSSLOT"));
-    client.send(&resp::request(&["DBSIZE"]));
+    for flush in ["FLUSHALL", "EVAL return(redis.call('flushall')) 0"] {
+        assert!(report(&mut client, flush).starts_with("-TRYAGAIN"), "{flush}");
+    }
+    let replies = ["MULTI", "FLUSHALL", "EXEC"].map(|words| report(&mut client, words));
+    assert!(replies[2].starts_with("-EXECABORT"), "{replies:?}");
     assert_eq!(node.info("corelane_key_shards"), "1");
     exporter.close();
-    assert_eq!(client.reply().int(), 2, "only the keys of this port");
+    await_key_shards(&node, 2);
+    assert_eq!(client.call("DBSIZE").int(), 2, "only the keys of this port");
 }

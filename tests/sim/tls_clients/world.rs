@@ -118,7 +118,7 @@ impl<'a> World<'a> {
         let loaded = controlplane::load_text("sim", MANIFESTS, 1).expect("sound documents");
         let served = EndpointRegistry::new(shards.into()).activate(loaded.config, &[None]);
         let served = publication(served.expect("it is served"));
-        let settings = Settings { moves_keys: moves, ..Settings::default() };
+        let settings = Settings { has_dynamic_key_shards: moves, ..Settings::default() };
         let mut node = Node::new(shards, 8, settings, rates, rng.draw(), Some(served));
         let (servers, config) = configs(rng.chance(30));
         node.secure(&publication(servers));

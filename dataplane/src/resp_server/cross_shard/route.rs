@@ -124,6 +124,9 @@ impl RespServer {
         own: ConnStats,
     ) -> Routed {
         let random = self.random();
+        if let Some(routed) = self.rebalance.intercept(&cx, conn, request) {
+            return routed;
+        }
         let RequestParts { driver, shard, mesh, node: handles, now } = cx;
         let Some(cross) = &mut self.cross else { return Routed::Queued };
         conn.postponed =
@@ -131,9 +134,7 @@ impl RespServer {
         if conn.postponed {
             return Routed::Queued;
         }
-        if self.rebalance.holds(shard, conn, request) {
-            return Routed::Queued;
-        }
+
         let node = self.node.view(&self.conns, driver, own);
         let migrations = &mut self.migrations;
         RequestContext { shard, mesh, cross, migrations, handles, node, conn, now, random }
@@ -455,7 +456,7 @@ impl<D: Driver> RequestContext<'_, D> {
             databases: command::databases(self.shard, &self.conn.session),
             random: self.random,
             only_shard: (self.conn.session.mode == ServerMode::Cluster
-                && !self.shard.is_displaced(&self.conn.session))
+                && !self.shard.lacks_port_slots(&self.conn.session))
             .then_some(self.shard.id),
             journaled: self.shard.store.recorder.is_some(),
             scripts: if runs_scripts {

@@ -107,6 +107,19 @@ fn trials_without_a_gain_are_undone_and_become_rare() {
 }
 
 #[test]
+fn idle_connection_shards_do_not_undo_key_shards_that_are_needed() {
+    let [min, max] = [1, 8].map(|key_shards| Level { key_shards, connection_shards: 8 });
+    let (mut scaler, mut now) = (Scaler::new(Bounds { min, max }), Nanos(0));
+    let mut observe = |rate, busiest| {
+        now = now.after(WINDOW);
+        scaler.observe(Load { rate, busiest, total: 3.0, serial: 0.0 }, now);
+        scaler.level().key_shards
+    };
+    assert_eq!([100.0, 100.0, 200.0, 200.0, 200.0].map(|rate| observe(rate, 1.0)), [1, 2, 2, 4, 2]);
+    assert_eq!([observe(120.0, 0.55), observe(90.0, 0.4)], [2, 1]);
+}
+
+#[test]
 fn only_a_trial_can_end_early() {
     let mut node = Node::new(2, 2);
     let mut next = || (node.run(1, FLOOD, PIPELINES)[0], node.scaler.harmful_rate());

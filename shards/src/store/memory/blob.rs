@@ -174,7 +174,7 @@ struct Own {
     entry_refs: AtomicU32,
     creator: Arc<BlobAccount>,
     /// Replaces `creator` if another store has removed the value's last key.
-    heir: OnceLock<Arc<BlobAccount>>,
+    last_store: OnceLock<Arc<BlobAccount>>,
 }
 
 const _: () = {
@@ -185,12 +185,12 @@ const _: () = {
 impl Own {
     fn new(storage: Storage, memory: &Memory) -> Self {
         let creator = memory.loose_blobs.account.clone();
-        Self { storage, entry_refs: AtomicU32::new(0), creator, heir: OnceLock::new() }
+        Self { storage, entry_refs: AtomicU32::new(0), creator, last_store: OnceLock::new() }
     }
 
     /// The account that is charged while no entry holds the value.
     fn account(&self) -> &Arc<BlobAccount> {
-        self.heir.get().unwrap_or(&self.creator)
+        self.last_store.get().unwrap_or(&self.creator)
     }
 }
 
@@ -275,7 +275,7 @@ impl Blob {
         memory.shrink(self.len());
         if own.entry_refs.fetch_sub(1, Ordering::AcqRel) == 1 {
             if !Arc::ptr_eq(own.account(), account) {
-                own.heir.get_or_init(|| account.clone());
+                own.last_store.get_or_init(|| account.clone());
             }
             own.account().grow(self.len());
         }
