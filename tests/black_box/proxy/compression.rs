@@ -127,6 +127,7 @@ fn headers_decide_what_is_compressed() {
         ("HEAD", 100, all, "", ["", vary, "\"v\"", "bytes"]),
         ("GET", 99, all, "", ["", "", "\"v\"", "bytes"]),
         ("GET", 100, all, "Cache-Control: no-transform\n", ["", vary, "\"v\"", "bytes"]),
+        ("GET", 9, all, "X-Status: 206\n", ["", vary, "\"v\"", "bytes"]),
         ("GET", 100, all, "X-Status: 206\n", ["", vary, "\"v\"", "bytes"]),
         (
             "GET",
@@ -162,7 +163,7 @@ fn static_files_are_compressed() {
 }
 
 fn slow_readers_hold_their_backends_back(driver: &str) {
-    let (server, node) = start(Options::driver(driver).arg("--shards=1"));
+    let (server, node) = start(Options::driver(driver));
     let before = node.anonymous_bytes();
     let begin = |_| {
         let mut client = HttpClient::connect(node.http[0]);

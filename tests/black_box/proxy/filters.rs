@@ -105,6 +105,7 @@ fn forwarding_headers_are_changed(driver: &str) {
             "GET / HTTP/1.1",
             "Host: shop.test:81",
             "Via: 1.1 corelane",
+            "X-Real-IP: 127.0.0.1",
             "X-Forwarded-Proto: https",
             "x-forwarded-host: b.test",
             "Via: 1.1 edge",

@@ -52,7 +52,7 @@ fn paths_map_to_files_below_the_root(driver: &str) {
         ("/", "index.html"),
         ("/a/", "a/index.html"),
         ("/a?x=1", "301/a/?x=1"),
-        ("//a", "301/a/"),
+        ("//a//index.html?x", "301/a/index.html?x"),
         ("/b/", "404"),
         ("/b/%C3%A9%20+.txt", "b/é +.txt"),
         ("/index.html/", "404"),
@@ -171,7 +171,7 @@ fn large_files_arrive_whole(driver: &str) {
 fn a_response_never_mixes_two_versions_of_a_file(driver: &str) {
     const LEN: usize = 32 << 20;
     let dir = Folder::new();
-    let node = serve(Options::driver(driver).arg("--shards=1"), &dir);
+    let node = serve(Options::driver(driver), &dir);
     let begin = |name: &str| {
         File::create(dir.path(name)).and_then(|file| file.set_len(LEN as u64)).expect("create");
         let mut client = HttpClient::connect(node.http[0]);
@@ -192,7 +192,7 @@ fn a_response_never_mixes_two_versions_of_a_file(driver: &str) {
 fn slow_readers_hold_little_memory() {
     let dir = site(&["small"]);
     File::create(dir.path("large")).and_then(|file| file.set_len(64 << 20)).expect("create");
-    let node = serve(Options::default().arg("--shards=1"), &dir);
+    let node = serve(Options::default(), &dir);
     assert_eq!(summary(&node, "/small"), "small");
     let (memory, files) = (node.anonymous_bytes(), open_files(&node));
     let begin = |_| {
@@ -206,8 +206,9 @@ fn slow_readers_hold_little_memory() {
     let grown = node.anonymous_bytes().saturating_sub(memory);
     assert!(grown < 32 << 20, "{grown} bytes");
     drop(clients);
-    // Each further file thread keeps an eventfd.
-    eventually("the file is closed", LIMIT, || open_files(&node) <= files + 3);
+    // Each file thread keeps an eventfd.
+    let shards: usize = support::node::shards().parse().expect("a number");
+    eventually("the file is closed", LIMIT, || open_files(&node) <= files + 4 * shards);
 }
 
 #[test]
@@ -224,7 +225,8 @@ fn the_configuration_of_the_node_is_never_served() {
 fn applied_documents_serve_only_allowed_directories() {
     let dir = site(&["allowed/v1/a", "other/a"]);
     symlink("v1", dir.path("allowed/current")).expect("link");
-    let options = Options::default().arg("--allow-path");
+    let options =
+        Options::default().arg("--data-dir").arg(path(&dir.path("data"))).arg("--allow-path");
     let node = Node::start_with(options.arg(path(&dir.path("allowed"))));
     let rule = |(prefix, root): (&str, &str)| {
         let url = format!("file://{}", dir.path(root).display());

@@ -193,6 +193,7 @@ fn reason(status: &str) -> &'static str {
         "400" => "Bad Request",
         "404" => "Not Found",
         "408" => "Request Timeout",
+        "413" => "Content Too Large",
         "414" => "URI Too Long",
         "417" => "Expectation Failed",
         "429" => "Too Many Requests",
