@@ -48,7 +48,8 @@ impl HttpProxy {
     pub(super) fn begin_filters(&mut self, routed: &Routed<'_>) {
         let (served, id) = (self.served.get(), routed.incoming.id);
         let plan = served.rule_plans[routed.rule.0 as usize].filters.as_ref();
-        let (Some(plan), Some(exchange)) = (plan.filter(|plan| plan.acts), self.exchanges.get(id))
+        let (Some(plan), Some(exchange)) =
+            (plan.filter(|plan| plan.has_filters), self.exchanges.get(id))
         else {
             return;
         };
@@ -218,6 +219,12 @@ impl HttpProxy {
         else {
             return false;
         };
+        if let Some(session) = &plan.session
+            && let Some(ProxyError::ConnectFailed | ProxyError::ConnectTimeout) =
+                exchange.response.error
+        {
+            session.write_expiry(&state.session, &mut exchange.response.extra_headers);
+        }
         let body = stream.take().map(BodyStream::into_source);
         let mut cx = ResponseContext {
             status: exchange.response.status,

@@ -134,9 +134,9 @@ pub(super) fn filter(
 }
 
 /// Reads the filters of a backend. A `file://` URL becomes a StaticFiles filter for the paths below
-/// the rule's prefix.
+/// the rule's prefix, or for the whole path if a filter rewrites it.
 pub(super) fn of_backend(
-    (kind, matches): (RouteKind, &[Match]),
+    (kind, matches, rule_filters): (RouteKind, &[Match], &[Node]),
     backend: &BackendRef,
     node: &Node,
     reader: &mut Reader<'_>,
@@ -151,16 +151,28 @@ pub(super) fn of_backend(
     }
     let (mut list, mirror) = (read(path, nodes, matches, reader), mirror(path, nodes, reader));
     if let Some(root) = backend.url.as_ref().and_then(|url| url.directory()) {
-        let strip_prefix = match matches {
-            [Match { path: Path::Prefix(prefix), .. }] => normal_prefix(prefix).unwrap_or_default(),
+        let prefix = |one: &Match| match &one.path {
+            Path::Prefix(prefix) => normal_prefix(prefix).unwrap_or_default(),
             _ => String::new(),
         };
+        let is_rewritten = rule_filters.iter().chain(nodes).any(rewrites_path);
+        let mut prefixes = matches.iter().filter(|_| !is_rewritten).map(prefix);
+        let strip_prefix = prefixes.next().unwrap_or_default();
+        if prefixes.any(|other| other != strip_prefix) {
+            let text = "all matches of a directory's rule need the same path prefix";
+            reader.error(node.at, format!("{path}.url: {text}; or use a StaticFiles filter"));
+        }
         list.push(Filter::StaticFiles(StaticFiles {
             strip_prefix,
             ..StaticFiles::new(root.into())
         }));
     }
     (!list.is_empty() || mirror.is_some()).then(|| BackendFilters { list, mirror }.into())
+}
+
+fn rewrites_path(filter: &Node) -> bool {
+    filter.get("urlRewrite").is_some_and(|it| it.get("path").is_some())
+        || filter.get("regexRewrite").is_some_and(|it| it.get("redirect").is_none())
 }
 
 /// Finds the ExtensionRefs of a rule and of its backends.

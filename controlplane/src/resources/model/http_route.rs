@@ -232,7 +232,7 @@ fn rule(kind: RouteKind, path: &str, node: &Node, reader: &mut Reader<'_>) -> Ro
         let Some(backend) = backend(format!("{path}.backendRefs[{n}]"), one, reader) else {
             continue;
         };
-        let filters = filters::of_backend((kind, &matches), &backend, one, reader);
+        let filters = filters::of_backend((kind, &matches, list("filters")), &backend, one, reader);
         backends.push(BackendRef { filters, ..backend });
     }
     check_weights(path, list("backendRefs"), reader);

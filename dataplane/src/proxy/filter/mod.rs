@@ -119,7 +119,9 @@ impl Filter {
             Config::RegexRewrite(it) => rewrite::RegexRewrite::new(it).map(Self::RegexRewrite),
             Config::RequestHeaders(it) => Ok(Self::RequestHeaders(it.into())),
             Config::ResponseHeaders(it) => Ok(Self::ResponseHeaders(it.into())),
-            Config::Rewrite(it) => Ok(Self::UrlRewrite(rewrite::UrlRewrite(it))),
+            Config::Rewrite(config) => {
+                Ok(Self::UrlRewrite(rewrite::UrlRewrite { config, is_checked: false }))
+            }
             Config::StaticFiles(it) => {
                 static_files::StaticFiles::new(it, inputs).map(Self::StaticFiles)
             }
@@ -176,7 +178,7 @@ impl Filter {
     /// Whether the filter's result depends on the normalized path.
     fn uses_path(&self) -> bool {
         match self {
-            Self::UrlRewrite(rewrite) => rewrite.0.path.is_some(),
+            Self::UrlRewrite(rewrite) => rewrite.config.path.is_some(),
             other => matches!(other, Self::RegexRewrite(_) | Self::StaticFiles(_)),
         }
     }

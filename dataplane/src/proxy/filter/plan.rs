@@ -22,7 +22,7 @@ use crate::proxy::policy::session::SessionPlan;
 pub(crate) struct FilterPlan {
     pub(crate) access: Vec<Access>,
     /// Whether the plan has anything besides access policies.
-    pub(in crate::proxy) acts: bool,
+    pub(in crate::proxy) has_filters: bool,
     pub(in crate::proxy) options: RequestOptions,
     pub(in crate::proxy) retry: Option<RuleRetry>,
     pub(in crate::proxy) session: Option<SessionPlan>,
@@ -92,15 +92,24 @@ impl FilterPlan {
                 backends.push(BackendPlan { id, filters });
             }
         }
-        Self {
+        let mut plan = Self {
             access,
-            acts: !list.is_empty() || !backends.is_empty() || retry.is_some(),
+            has_filters: !list.is_empty() || !backends.is_empty() || retry.is_some(),
             options: options.unwrap_or_default(),
             retry,
             session: session.map(|session| SessionPlan::new(session, inputs)),
             filters: build(list, inputs),
             backends,
+        };
+        if plan.serves_files() {
+            let of_backends = plan.backends.iter_mut().flat_map(|backend| &mut backend.filters);
+            for filter in plan.filters.iter_mut().chain(of_backends) {
+                if let Filter::UrlRewrite(rewrite) = filter {
+                    rewrite.is_checked = true;
+                }
+            }
         }
+        plan
     }
 
     /// Whether the backend must be chosen before the filters run.

@@ -5,14 +5,18 @@ use routing::route::rewrite::CapturePattern;
 
 use super::edits::push_query;
 use super::redirect::local_path;
-use super::template::{Syntax, render};
+use super::template::{Syntax, end_authority, render};
 use super::{RequestContext, Verdict, push_line};
 use crate::http;
 use crate::proxy::error::ProxyError;
 
 /// Replaces the host, the path or its prefix.
 #[derive(Debug)]
-pub(in crate::proxy) struct UrlRewrite(pub(super) filters::Rewrite);
+pub(in crate::proxy) struct UrlRewrite {
+    pub(super) config: filters::Rewrite,
+    /// Whether the new path must pass the AccessPolicies too.
+    pub(super) is_checked: bool,
+}
 
 /// Replaces the first match of a regular expression in the path, or redirects to the result.
 #[derive(Debug)]
@@ -24,16 +28,19 @@ pub(in crate::proxy) struct RegexRewrite {
 impl UrlRewrite {
     pub(super) fn on_request(&self, cx: &mut RequestContext<'_>) -> Verdict {
         let (edits, target) = (&mut cx.state.request, &mut cx.services.scratch[0]);
-        if let Some(hostname) = &self.0.hostname {
+        if let Some(hostname) = &self.config.hostname {
             edits.authority.clear();
             edits.authority.extend_from_slice(hostname.as_bytes());
         }
         let (path, query) = edits.path_and_query(&cx.request);
-        if let Some(change) = self.0.path.as_ref().filter(|_| path.starts_with(b"/")) {
+        if let Some(change) = self.config.path.as_ref().filter(|_| path.starts_with(b"/")) {
             target.clear();
             change.apply(path, target);
             push_query(target, query);
             edits.target.clone_from(target);
+            if self.is_checked {
+                return Verdict::CheckPath;
+            }
         }
         Verdict::Continue
     }
@@ -58,6 +65,9 @@ impl RegexRewrite {
         target.clear();
         target.extend_from_slice(if is_url { b"" } else { &path[..matched.start] });
         render(&config.replacement, (request, Syntax::Path), group, target);
+        if is_url {
+            end_authority(target, &path[matched.end..]);
+        }
         target.extend_from_slice(&path[matched.end..]);
         if !is_url && !target.starts_with(b"/") {
             target.insert(0, b'/');

@@ -28,9 +28,23 @@ pub(super) fn render<'g>(
         let mut writer = Writer { out, syntax, is_encoded: true };
         match part {
             Part::Text(text) => writer.out.extend_from_slice(text.as_bytes()),
-            Part::Group(number) => writer.write(group(*number)),
+            Part::Group(number) => {
+                if template.is_url() {
+                    end_authority(writer.out, group(*number));
+                }
+                writer.write(group(*number));
+            }
             Part::Variable(variable) => writer.variable(variable, request),
         }
+    }
+}
+
+/// Adds a slash to a URL that ends with its host, so that `next` cannot extend that host.
+pub(super) fn end_authority(url: &mut Vec<u8>, next: &[u8]) {
+    let ends_with_host = url.iter().filter(|byte| **byte == b'/').count() == 2
+        && url.last().is_some_and(|byte| byte.is_ascii_alphanumeric() || *byte == b']');
+    if ends_with_host && next.first().is_some_and(|byte| *byte != b'/') {
+        url.push(b'/');
     }
 }
 

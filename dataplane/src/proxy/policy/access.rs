@@ -7,7 +7,7 @@
 
 use routing::config::RuleId;
 use routing::config::access::Caller;
-use routing::route::{self, aliases::Alias};
+use routing::route::{self, aliases::Alias, aliases::escaped};
 
 use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::ExchangeId;
@@ -42,7 +42,9 @@ impl HttpProxy {
         let received = routed.incoming.head.target.path(routed.incoming.bytes);
         let is_preserved = !routed.is_path_normalized && routed.incoming.peer.direction.is_none();
         if is_preserved && received != routed.path {
-            return self.check_other_path(routed, received);
+            let path = &decode_unreserved(received)[..];
+            self.enforce(id, (rule, Scope::All), &route::Request { path, ..routed.query }, path)?;
+            return self.check_other_path(routed, path);
         }
         Ok(())
     }
@@ -127,6 +129,18 @@ impl HttpProxy {
         }
         Ok(())
     }
+}
+
+/// The path as a backend sees it that decodes escapes, but keeps dot segments.
+fn decode_unreserved(mut path: &[u8]) -> Vec<u8> {
+    let is_unreserved = |byte: &u8| byte.is_ascii_alphanumeric() || b"-._~".contains(byte);
+    let mut decoded = Vec::with_capacity(path.len());
+    while let [first, ..] = path {
+        let (byte, len) = escaped(path).filter(is_unreserved).map_or((*first, 1), |it| (it, 3));
+        decoded.push(byte);
+        path = &path[len..];
+    }
+    decoded
 }
 
 impl ActiveConfig {

@@ -1,6 +1,6 @@
 //! Session persistence: a signed token sends all requests of a client to the same endpoint.
 //!
-//! A token is 80 hexadecimal digits, and reveals no address. It depends on no state of a node, so
+//! A token is 80 hexadecimal digits, and contains no address. It depends on no state of a node, so
 //! every node with the same route accepts it.
 //!
 //! ```text
@@ -15,6 +15,7 @@ use sha2::{Digest, Sha256};
 use shards::time::Now;
 
 use crate::http::write::{Scheme, decimal};
+use crate::net::endpoint::EndpointAddress;
 use crate::proxy::active_config::ActiveConfig;
 use crate::proxy::backend::target::{AddressText, Target};
 use crate::proxy::filter::{PlanInputs, Request};
@@ -79,7 +80,7 @@ impl SessionPlan {
             let Some(backend) = backend else { continue };
             let members = inputs.members.of(backend);
             for &place in members.first.iter().chain(members.reserve) {
-                let id = plan.endpoint_id(&inputs.endpoints[place as usize].text);
+                let id = plan.endpoint_id(inputs.endpoints[place as usize].address);
                 plan.endpoints.push(SessionEndpoint { id, position, backend, place });
             }
         }
@@ -135,7 +136,7 @@ impl SessionPlan {
                 Token { used_ms: now_ms, ..token }
             }
             None => {
-                let endpoint = self.endpoint_id(&AddressText::of(target.address));
+                let endpoint = self.endpoint_id(target.address);
                 Token { endpoint, created_ms: now_ms, used_ms: now_ms }
             }
         };
@@ -159,6 +160,16 @@ impl SessionPlan {
         out.extend_from_slice(b"\r\n");
     }
 
+    /// Appends a header that deletes the request's cookie, so that its client gets another backend.
+    pub(in crate::proxy) fn write_expiry(&self, session: &Session, out: &mut Vec<u8>) {
+        if session.resumed.is_some() && !self.config.is_header {
+            out.extend_from_slice(b"Set-Cookie: ");
+            out.extend_from_slice(self.name.as_bytes());
+            out.extend_from_slice(b"=; Path=/; Max-Age=0");
+            out.extend_from_slice(if session.is_https { b"; Secure\r\n" } else { b"\r\n" });
+        }
+    }
+
     fn is_live(&self, token: &Token, now: Now) -> bool {
         let is_within = |since: u64, timeout: Option<u64>| {
             timeout.is_none_or(|timeout| (now.wall_us / 1_000).saturating_sub(since) < timeout)
@@ -167,8 +178,11 @@ impl SessionPlan {
             && is_within(token.used_ms, self.config.idle_timeout_ms)
     }
 
-    fn endpoint_id(&self, address: &AddressText) -> u64 {
-        self.mac(b'e', address.get())[0]
+    fn endpoint_id(&self, address: EndpointAddress) -> u64 {
+        match address {
+            EndpointAddress::Ip(_) => self.mac(b'e', AddressText::of(address).get())[0],
+            EndpointAddress::Unix(it) => self.mac(b'u', it.path_bytes().unwrap_or_default())[0],
+        }
     }
 
     fn sign(&self, token: Token) -> [u64; 5] {

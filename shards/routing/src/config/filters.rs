@@ -209,7 +209,8 @@ impl PathChange {
             Self::Full(whole) => out.extend_from_slice(whole.as_bytes()),
             Self::Prefix(from, to) => {
                 // An earlier filter may have removed the prefix.
-                let Some(rest) = path.strip_prefix(from.trim_end_matches('/').as_bytes()) else {
+                let rest = path.strip_prefix(from.trim_end_matches('/').as_bytes());
+                let Some(rest) = rest.filter(|rest| matches!(rest, [] | [b'/', ..])) else {
                     return out.extend_from_slice(path);
                 };
                 let start = out.len();

@@ -11,7 +11,7 @@ pub(in crate::proxy::filter) struct AcceptEncoding([u16; Encoding::ALL.len()]);
 impl AcceptEncoding {
     /// Without the header, no encoding is accepted: such clients rarely decode any.
     pub(in crate::proxy::filter) fn parse<'a>(values: impl Iterator<Item = &'a [u8]>) -> Self {
-        let (mut named, mut others) = ([None; Encoding::ALL.len()], 0);
+        let (mut named, mut others, mut identity) = ([None; Encoding::ALL.len()], 0, 0);
         for member in list_members(values) {
             let mut parts = member.split(|byte| *byte == b';').map(<[u8]>::trim_ascii);
             let name = parts.next().unwrap_or_default();
@@ -20,10 +20,12 @@ impl AcceptEncoding {
             match Encoding::ALL.into_iter().find(is_named) {
                 Some(encoding) => named[encoding as usize] = Some(weight),
                 None if name == b"*" => others = weight,
+                None if name.eq_ignore_ascii_case(b"identity") => identity = weight,
                 None => {}
             }
         }
-        Self(named.map(|weight| weight.unwrap_or(others)))
+        let weights = named.map(|weight| weight.unwrap_or(others));
+        Self(weights.map(|weight| if weight < identity { 0 } else { weight }))
     }
 
     /// The offered encoding with the highest weight. Of equal ones, the first wins.
@@ -56,6 +58,7 @@ mod tests {
             ("gzip;q=0.000, br;q=0.001", Some("br")),
             ("*", Some("zstd")),
             ("*;q=0.5, zstd;q=0", Some("br")),
+            ("identity, gzip;q=0.1", None),
             ("identity, *;q=0", None),
             ("gzip;q=nan, br;q=7, zstd;x", None),
             (",;,", None),

@@ -105,7 +105,7 @@ impl Compression {
         let is_of_type =
             |pattern: &str| matches_wildcard(pattern.as_bytes(), media_type.trim_ascii());
         !matches!(cx.status, 204 | 205)
-            && cx.length.is_none_or(|length| length >= self.0.min_bytes.max(1))
+            && (cx.status == 206 || cx.length.is_none_or(|it| it >= self.0.min_bytes.max(1)))
             && self.0.types.iter().any(|pattern| is_of_type(pattern))
             && !is_of_type("application/grpc")
             && !is_of_type("application/grpc*")

@@ -55,6 +55,9 @@ impl StaticFiles {
             push_line(cx.extra_headers, "Allow", b"GET, HEAD");
             return Verdict::Fail(ProxyError::FileMethod);
         }
+        if cx.request.path.windows(2).any(|pair| pair == b"//") {
+            return if self.config.continues { Verdict::Continue } else { merge_slashes(cx) };
+        }
         let State { lookup, is_fallback } = std::mem::take(&mut cx.state.files);
         let Some(lookup) = lookup.or_else(|| self.look_up(cx, is_fallback)) else {
             cx.state.files.is_fallback = is_fallback;
@@ -149,6 +152,17 @@ fn file_name(path: &[u8], prefix: &[u8], name: &mut Vec<u8>) -> Result<(), Looku
     }
     let is_hidden = |segment: &[u8]| segment.starts_with(b".") && segment != b".well-known";
     if name.split(|byte| *byte == b'/').any(is_hidden) { Err(Lookup::Hidden) } else { Ok(()) }
+}
+
+/// Redirects to the path without repeated slashes, which may belong to another rule.
+fn merge_slashes(cx: &mut RequestContext<'_>) -> Verdict {
+    let target = &mut cx.services.scratch[0];
+    target.clear();
+    target.extend_from_slice(cx.request.path);
+    target.dedup_by(|byte, previous| *byte == b'/' && *previous == b'/');
+    push_query(target, cx.request.query());
+    push_line(cx.extra_headers, "Location", local_path(target));
+    Verdict::Respond(301, None)
 }
 
 fn redirect_to_directory(cx: &mut RequestContext<'_>) -> Verdict {
