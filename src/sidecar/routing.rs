@@ -44,17 +44,17 @@ fn server_names(spec: &SidecarSpec, view: &View, key: &PortKey) -> Vec<String> {
         (PortKey::Inbound(service_port), _) => vec![spec.name.server_name(*service_port, domain)],
         (PortKey::Pod(port), Some(pod)) => {
             let services = pod.ports.get(port).into_iter().flat_map(|port| &port.services);
-            let names = services.map(|(name, port)| name.server_name(*port, domain));
-            names.chain([pod_server_name(*port, domain)]).collect()
+            services.map(|(name, port)| name.server_name(*port, domain)).collect()
         }
+        (PortKey::Tunnel(port), _) => vec![pod_server_name(*port, domain)],
         _ => Vec::new(),
     }
 }
 
-/// The listener for tunnels to the ports of the pod that no Service leads to.
+/// The listener for tunnels to the ports of the pod that have no listener of their own.
 fn tunnel_listener(number: u16, plan: &Plan, view: &View) -> TunnelListener {
     let served = plan.ports.iter().filter_map(|(key, _)| match key {
-        PortKey::Pod(port) => Some(*port),
+        PortKey::Tunnel(port) => Some(*port),
         _ => None,
     });
     let excluded_ports = served.chain(SIDECAR_PORTS).collect();
@@ -112,14 +112,17 @@ impl Routing {
         for (key, port) in &plan.ports {
             let table = &mut self.proxy.listeners;
             let Some(number) = table.number(ListenerKey::Planned(key.clone())) else { continue };
-            if matches!(key, PortKey::Inbound(_) | PortKey::Pod(_) | PortKey::OtherPodPorts) {
+            if matches!(
+                key,
+                PortKey::Inbound(_) | PortKey::Pod(_) | PortKey::Tunnel(_) | PortKey::OtherPodPorts
+            ) {
                 let config = tls.server(plan.is_http(*port), is_exported);
                 let (configs, at) = (&mut certificates.listeners, usize::from(number));
                 configs.resize(configs.len().max(at + 1), None);
                 configs[at] = Some(config.map_err(|error| error.to_string())?);
             }
             let role = match key {
-                PortKey::Inbound(_) | PortKey::Pod(_) => {
+                PortKey::Inbound(_) | PortKey::Pod(_) | PortKey::Tunnel(_) => {
                     let names = server_names(&self.spec, &snapshot.view, key).into_iter();
                     inbound.by_server_name.extend(names.map(|name| (name, number)));
                     ListenerRole::Sidecar(Direction::Inbound)

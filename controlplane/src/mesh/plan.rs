@@ -26,9 +26,11 @@ pub enum PortKey {
     Pod(u16),
     /// Intercepted inbound connections to this port of the program. They are plain.
     Redirected(u16),
+    /// In Kubernetes: mutual TLS to this port at the address of the pod.
+    Tunnel(u16),
     /// In Kubernetes: intercepted inbound connections to all other ports. They are plain.
     OtherRedirected,
-    /// In Kubernetes: mutual TLS to a port of the pod that no Service leads to.
+    /// In Kubernetes: mutual TLS to all other ports at the address of the pod.
     OtherPodPorts,
     /// The `--upstream` flag at this position.
     Upstream(usize),

@@ -182,6 +182,9 @@ impl Plan {
         }
         let listener = self.add_listener(PortKey::Redirected(number), plain_protocol.into());
         self.add_route(INBOUND.into(), listener, plain_rules);
+        // Callers by address get the rules for paths and methods that plain ones get.
+        let listener = self.add_listener(PortKey::Tunnel(number), plain_protocol.into());
+        self.add_route(INBOUND.into(), listener, vec![rule.clone()]);
         if !services.is_empty() {
             let listener = self.add_listener(PortKey::Pod(number), protocol.into());
             self.add_route(INBOUND.into(), listener, vec![rule]);

@@ -293,3 +293,18 @@ fn the_name_of_a_port_stands_in_for_its_protocol() {
     let protocols = items(&service["spec"]["ports"]).map(|it| text(&it["appProtocol"]));
     assert!(protocols.eq(["http", "http", "grpc", "http", "grpc", "", "", "", "tcp"]));
 }
+
+#[test]
+fn tunnels_to_a_probed_port_get_the_rules_for_paths() {
+    let mut cluster = Cluster::new();
+    let mut pod = cluster.add_pod(1, json!({}));
+    pod["spec"]["containers"] = json!([{"readinessProbe": {"httpGet": {"port": 8080}}}]);
+    cluster.apply(Kind::Pod, "pod-1", pod);
+    let spec =
+        json!({"rules": [{"action": "Deny", "paths": ["/admin"]}], "defaultAction": "Allow"});
+    cluster.apply(Kind::AccessPolicy, "admin", json!({"spec": spec}));
+    let plan = cluster.plan("pod-1");
+    assert!(
+        plan.ports.iter().any(|(key, port)| *key == PortKey::Tunnel(8080) && plan.is_http(*port))
+    );
+}

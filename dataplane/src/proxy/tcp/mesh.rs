@@ -26,7 +26,21 @@ impl TcpProxy {
         if http_ports.is_empty() {
             return;
         }
-        let outdated = self.relays.iter().filter(|relay| http_ports.contains(&relay.listener));
+        let pod_table = served.roles.iter().find_map(|role| match role {
+            Some(ListenerRole::Dispatcher(table)) if table.other_ports.is_some() => Some(table),
+            _ => None,
+        });
+        // A connection to an undeclared port of a pod counts for the listener that the port has now.
+        let port_listener = |relay: &Relay| {
+            let (table, port) = (pod_table?, relay.target?.address.ip_or_loopback().port());
+            let is_undeclared = table.other_destinations == Some(relay.listener)
+                || table.other_ports.as_ref()?.number == relay.listener;
+            table.by_port.get(&port).copied().filter(|_| is_undeclared)
+        };
+        let outdated = self
+            .relays
+            .iter()
+            .filter(|relay| http_ports.contains(&port_listener(relay).unwrap_or(relay.listener)));
         let keys: Vec<_> = outdated.map(|relay| relay.client.key).collect();
         self.now = cx.now;
         for key in keys {
