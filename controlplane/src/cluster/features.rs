@@ -132,6 +132,13 @@ const DOCUMENT_FEATURES: &[DocumentFeature] = &[
     mesh_feature("RemoteCluster", |_| true),
 ];
 
+/// Whether a document of this kind uses a feature above `level`.
+pub(crate) fn exceeds_level(kind: &str, document: &Value, level: u32) -> bool {
+    DOCUMENT_FEATURES
+        .iter()
+        .any(|it| it.kind == kind && it.feature.level > level && (it.is_used)(document))
+}
+
 const fn mesh_feature(kind: &'static str, is_used: fn(&Value) -> bool) -> DocumentFeature {
     let name = "the service mesh, TLS passthrough, mirroring or fault injection";
     DocumentFeature { feature: Feature { name, level: 1 }, kind, is_used }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use serde::Serialize;
 
 use super::endpoints::EndpointIndex;
+use super::older_sidecars;
 use crate::kubernetes::filters;
 use crate::kubernetes::gateway::resolve_service;
 use crate::kubernetes::kind::Kind;
@@ -99,6 +100,8 @@ pub(super) struct PodEntry {
 #[derive(Default)]
 pub(super) struct Catalog {
     pub(super) services: Parts<MemberName, ServiceView>,
+    /// The Services for sidecars without tunnels; empty if there are no such sidecars.
+    pub(super) older_services: Parts<MemberName, ServiceView>,
     /// The pods that accept tunnels, by namespace.
     pub(super) peers: Parts<String, Peers>,
     pub(super) pods: HashMap<Id, PodEntry>,
@@ -150,6 +153,13 @@ impl Catalog {
             let entry =
                 PodEntry::new((&object.id, pod), zone, &exposures, &policies, head_limit.clone());
             catalog.pods.insert(object.id.clone(), entry);
+        }
+        if catalog.pods.values().any(|pod| !pod.has_tunnels) {
+            for (name, part) in &catalog.services.all {
+                catalog
+                    .older_services
+                    .insert(name.clone(), older_sidecars::service_view(&part.content));
+            }
         }
         (catalog, reports)
     }

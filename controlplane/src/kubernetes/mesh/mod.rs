@@ -8,6 +8,7 @@ mod authority;
 mod catalog;
 mod endpoints;
 mod inject;
+mod older_sidecars;
 mod probes;
 mod resources;
 mod rotation;

@@ -111,7 +111,11 @@ impl Sent {
         pod: Option<&PodEntry>,
     ) -> Update {
         let (no_services, no_peers) = (Parts::default(), Parts::default());
-        let services = if pod.is_some() { &catalog.services } else { &no_services };
+        let services = match pod {
+            Some(pod) if pod.has_tunnels => &catalog.services,
+            Some(_) => &catalog.older_services,
+            None => &no_services,
+        };
         let peers = if pod.is_none_or(|it| it.has_tunnels) { &catalog.peers } else { &no_peers };
         let own = pod.into_iter().flat_map(|it| [it.ports.checksum, it.policies.checksum]);
         let shared = [services.checksum, peers.checksum, common.checksum];

@@ -308,3 +308,35 @@ fn tunnels_to_a_probed_port_get_the_rules_for_paths() {
         plan.ports.iter().any(|(key, port)| *key == PortKey::Tunnel(8080) && plan.is_http(*port))
     );
 }
+
+#[test]
+fn older_sidecars_get_no_document_that_they_would_reject() {
+    let mut cluster = Cluster::new();
+    cluster.add_pod(1, json!({}));
+    cluster.add_old_pod(2);
+    let ports = json!([{"port": 80, "appProtocol": "http"}]);
+    cluster.apply(
+        Kind::Service,
+        "cart",
+        json!({"spec": {"clusterIP": "10.96.0.1", "ports": ports}}),
+    );
+    cluster.apply(Kind::HttpFilter, "zip", json!({"spec": {"type": "Compression"}}));
+    let reference = json!({"group": "corelane.dev", "kind": "HTTPFilter", "name": "zip"});
+    let filtered = json!({"filters": [{"type": "ExtensionRef", "extensionRef": reference}]});
+    for (name, mut rule) in [("filtered", filtered), ("retried", json!({"retry": {"attempts": 2}}))]
+    {
+        rule["backendRefs"] = json!([{"name": "cart", "port": 80}]);
+        let parents = json!([{"group": "", "kind": "Service", "name": "cart"}]);
+        cluster.apply(
+            Kind::HttpRoute,
+            name,
+            json!({"spec": {"parentRefs": parents, "rules": [rule]}}),
+        );
+    }
+    let documents = |pod| cluster.view(pod).services.values().next().unwrap().documents.clone();
+    assert_eq!(documents("pod-1").len(), 4);
+    let older = documents("pod-2");
+    assert!(older.iter().map(|it| it.key.name.as_str()).eq(["cart", "filtered"]));
+    assert!(!older[1].text.contains("ExtensionRef"));
+    cluster.plan("pod-2");
+}

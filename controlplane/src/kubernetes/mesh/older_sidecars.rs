@@ -1,0 +1,40 @@
+//! Services as the sidecars from before tunnels can read them.
+//!
+//! A sidecar rejects a whole view if one document has a field that it does not know. These sidecars
+//! therefore get routes as the control plane of their own release would have sent them.
+
+use std::sync::Arc;
+
+use serde_json::{Value, json};
+
+use crate::cluster::features::exceeds_level;
+use crate::kubernetes::objects::{items, text};
+use crate::mesh::{ServiceView, ViewDocument};
+
+/// The feature level of those sidecars.
+const LEVEL: u32 = 2;
+
+pub(super) fn service_view(view: &ServiceView) -> ServiceView {
+    let documents = Arc::new(view.documents.iter().filter_map(downgrade).collect());
+    ServiceView { documents, ..view.clone() }
+}
+
+/// A rule with an HTTPFilter responds with 500. A document with any other new field is left out.
+fn downgrade(document: &ViewDocument) -> Option<ViewDocument> {
+    let mut parsed: Value = serde_json::from_str(&document.text).ok()?;
+    if !exceeds_level(&document.key.kind, &parsed, LEVEL) {
+        return Some(document.clone());
+    }
+    for rule in parsed.pointer_mut("/spec/rules")?.as_array_mut()? {
+        if has_extension(rule) {
+            (rule["filters"], rule["backendRefs"]) = (json!([]), json!([]));
+        }
+    }
+    let is_readable = !exceeds_level(&document.key.kind, &parsed, LEVEL);
+    is_readable.then(|| ViewDocument { text: parsed.to_string().into(), ..document.clone() })
+}
+
+fn has_extension(rule: &Value) -> bool {
+    let of_backends = items(&rule["backendRefs"]).flat_map(|it| items(&it["filters"]));
+    items(&rule["filters"]).chain(of_backends).any(|it| text(&it["type"]) == "ExtensionRef")
+}
