@@ -6,7 +6,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use routing::config::Protocol;
+use routing::config::{Protocol, input};
 
 use super::Settings;
 use super::listener::{ServerTls, Transport};
@@ -40,12 +40,29 @@ impl IngressState<'_> {
 pub(super) struct Claims<'s> {
     /// The routes that name a host, including wildcards.
     routes: HashMap<&'s str, Vec<&'s Object>>,
+    /// The routes without hostnames on a listener that Ingresses share, unless all namespaces may use it.
+    catch_all_routes: Vec<&'s Object>,
     /// The port, hostname and name of each listener with a hostname on one of our ports.
     listeners: Vec<(u16, String, String)>,
 }
 
 impl<'s> Claims<'s> {
-    pub(super) fn new(served: &[&'s Object], listeners: &Listeners<'_>) -> Self {
+    /// `inputs` are the laid-out routes of the `served` objects.
+    pub(super) fn new(
+        served: &[&'s Object],
+        inputs: &[input::Route],
+        listeners: &Listeners<'_>,
+    ) -> Self {
+        let of_gateways = listeners.gateways.values().flat_map(|gateway| &gateway.listeners);
+        let restricted: HashSet<usize> = of_gateways
+            .filter(|it| [HTTP_PORT, HTTPS_PORT].contains(&it.spec.port) && it.hostname().is_none())
+            .filter(|it| it.spec.allowed_routes.namespaces.from != "All")
+            .filter_map(|it| it.position)
+            .collect();
+        let catch_all = served.iter().zip(inputs).filter(|(_, route)| {
+            route.hostnames.is_empty() && route.listeners.iter().any(|it| restricted.contains(it))
+        });
+        let catch_all_routes = catch_all.map(|(object, _)| *object).collect();
         let mut routes: HashMap<_, Vec<_>> = HashMap::new();
         for object in served {
             let Content::Route(route) = &object.content else { continue };
@@ -56,12 +73,13 @@ impl<'s> Claims<'s> {
         let shared =
             listeners.inputs.iter().filter(|it| [HTTP_PORT, HTTPS_PORT].contains(&it.port));
         let named = shared.filter_map(|it| Some((it.port, it.hostname.clone()?, it.name.clone())));
-        Self { routes, listeners: named.collect() }
+        Self { routes, catch_all_routes, listeners: named.collect() }
     }
 
-    /// Checks that no route of another namespace has the host.
-    pub(super) fn check_routes(&self, namespace: &str, host: Option<&str>) -> Result<(), Problem> {
-        let Some(host) = host else { return Ok(()) };
+    /// The routes that get requests for a host.
+    pub(super) fn routes_of(&self, host: Option<&str>) -> Vec<&'s Object> {
+        let mut all = self.catch_all_routes.clone();
+        let Some(host) = host else { return all };
         let mut names: Vec<_> =
             host.match_indices('.').map(|(at, _)| format!("*{}", &host[at..])).collect();
         names.push(host.into());
@@ -70,17 +88,20 @@ impl<'s> Claims<'s> {
                 self.routes.keys().filter(|name| common_hostname(name, Some(host)).is_some());
             names.extend(covered.map(|name| (*name).into()));
         }
-        let routes = names.iter().filter_map(|name| self.routes.get(name.as_str())).flatten();
-        match routes.filter(|it| it.id.namespace != namespace).min_by_key(|it| &it.id) {
-            Some(route) => {
-                let (kind, id) = (route.kind.name(), &route.id);
-                Err(Problem::new(
-                    "HostConflict",
-                    format!("{host} is not served: {kind} {id} has it"),
-                ))
-            }
-            None => Ok(()),
-        }
+        all.extend(
+            names.iter().filter_map(|name| self.routes.get(name.as_str())).flatten().copied(),
+        );
+        all
+    }
+
+    /// Checks that no route of another namespace has the host.
+    pub(super) fn check_routes(&self, namespace: &str, host: Option<&str>) -> Result<(), Problem> {
+        let routes = self.routes_of(host);
+        let Some(route) = routes.iter().find(|it| it.id.namespace != namespace) else {
+            return Ok(());
+        };
+        let (host, kind, id) = (host.unwrap_or("*"), route.kind.name(), &route.id);
+        Err(Problem::new("HostConflict", format!("{host} is not served: {kind} {id} has it")))
     }
 
     /// Checks that no listener of a Gateway gets the requests for the host on this port.
@@ -103,8 +124,10 @@ impl<'s> Claims<'s> {
 pub(super) struct SharedListeners<'s> {
     pub(super) http: Option<usize>,
     https: Option<usize>,
-    /// The hosts in `spec.tls`, even if their certificate is missing.
-    declared: HashSet<Option<&'s str>>,
+    /// Whether a Gateway has the HTTPS listener, and its default certificate.
+    is_https_of_gateway: bool,
+    /// The hosts in `spec.tls` by namespace, even if their certificate is missing.
+    declared: HashMap<&'s str, HashSet<Option<&'s str>>>,
     certified: HashSet<Option<&'s str>>,
 }
 
@@ -115,10 +138,17 @@ impl<'s> SharedListeners<'s> {
         listeners: &mut Listeners<'s>,
     ) -> Self {
         let (mut shared, fixed) = (Self::default(), &settings.options.fixed_ports);
-        let of_gateway = listeners.certificates.iter().filter(|it| it.port == HTTPS_PORT);
-        let has_default_certificate = of_gateway.into_iter().any(|it| it.hostname.is_none());
+        let has_default_certificate =
+            listeners.certificates.iter().any(|it| it.port == HTTPS_PORT && it.hostname.is_none());
+        shared.is_https_of_gateway = has_default_certificate;
+        // The oldest Ingress with rules for each host.
+        let mut owners: HashMap<&str, &Id> = HashMap::new();
         for ingress in ingresses {
-            let (id, spec) = (&ingress.object.id, ingress.spec);
+            let IngressState { object, spec, .. } = *ingress;
+            let id = &object.id;
+            for host in spec.paths.iter().filter_map(|path| path.host.as_deref()) {
+                owners.entry(host).or_insert(id);
+            }
             let http = listeners.share(HTTP_PORT, Transport::Http, fixed);
             shared.http = http.map_err(|problem| ingress.warn(problem)).ok();
             for host in spec.paths.iter().map(|path| path.host.as_deref()) {
@@ -128,7 +158,13 @@ impl<'s> SharedListeners<'s> {
             for (tls, host) in entries.map(|(tls, host)| (tls, host.as_deref())) {
                 let mut add = || {
                     claims.check_routes(&id.namespace, host)?;
-                    shared.declared.insert(host);
+                    let owner = host.and_then(|host| owners.get(host));
+                    if let Some(owner) = owner.filter(|it| it.namespace != id.namespace) {
+                        let message =
+                            format!("a TLS host is ignored: the older Ingress {owner} has it");
+                        return Err(Problem::new("HostConflict", message));
+                    }
+                    shared.declared.entry(&id.namespace).or_default().insert(host);
                     claims.check_listeners(HTTPS_PORT, host)?;
                     let Some(name) = &tls.secret else { return Ok(()) };
                     if shared.certified.contains(&host) || host.is_none() && has_default_certificate
@@ -149,16 +185,17 @@ impl<'s> SharedListeners<'s> {
         shared
     }
 
-    /// Whether an Ingress asks for TLS for this host.
-    pub(super) fn wants_tls(&self, host: Option<&str>) -> bool {
-        host.is_some() && covers(&self.declared, host) || self.declared.contains(&host)
+    /// Whether an Ingress of the namespace asks for TLS for this host.
+    pub(super) fn wants_tls(&self, namespace: &str, host: Option<&str>) -> bool {
+        self.declared.get(namespace).is_some_and(|hosts| covers(hosts, host))
     }
 
     /// The HTTPS listener for a host, if an Ingress has a certificate for it. Rules without a host
-    /// serve all that have one.
+    /// serve all that have one, but never under the certificate of a Gateway.
     pub(super) fn https(&self, host: Option<&str>) -> Option<usize> {
-        let has_certificate =
-            host.is_none() || covers(&self.certified, host) || self.certified.contains(&None);
+        let has_certificate = host.is_none() && !self.is_https_of_gateway
+            || covers(&self.certified, host)
+            || self.certified.contains(&None);
         self.https.filter(|_| has_certificate)
     }
 }

@@ -242,3 +242,29 @@ fn an_ingress_takes_no_host_of_a_gateway_or_of_a_foreign_route() {
     );
     assert_eq!(fixture.ingress("own", &[], spec("a.x.test", &["/ c"])), ["HostConflict"]);
 }
+
+#[test]
+fn a_route_without_hostnames_keeps_its_requests() {
+    let mut fixture = fixture();
+    let rules = json!([{"matches": [{"path": {"value": "/admin"}}], "backendRefs": [{"name": "b", "port": 80}]}]);
+    let route = json!({"parentRefs": [{"name": "web"}], "rules": rules});
+    fixture.apply(Kind::HttpRoute, "shop", json!({"spec": route}));
+    for host in ["", "shop.test"] {
+        assert_eq!(fixture.ingress("other/x", &[], spec(host, &["/admin/x a"])), ["HostConflict"]);
+        fixture.expect(&[("http://shop.test/admin/x", "b")]);
+    }
+    fixture.ingress("own", &[("use-regex", "true")], spec("", &["/.* c"]));
+    fixture.expect(&[("http://shop.test/admin/x", "b"), ("http://shop.test/x", "c")]);
+}
+
+#[test]
+fn an_ingress_cannot_harm_the_host_of_another_one() {
+    let mut fixture = fixture();
+    fixture.ingress("shop", &[("use-regex", "true")], spec("shop.test", &["/ a"]));
+    fixture.ingress("admin", &[("auth-type", "basic")], spec("shop.test", &["/admin/.* a"]));
+    let long = format!("/{} a", "abcdefghijklmnopqrstuvwxyz0123456789".repeat(28));
+    let mut foreign = spec("shop.test", &[long.as_str()]);
+    foreign["tls"] = json!([{"hosts": ["shop.test"]}]);
+    assert_eq!(fixture.ingress("other/x", &[], foreign), ["HostConflict"]);
+    fixture.expect(&[("http://shop.test/", "a"), ("http://shop.test/admin/x", "403")]);
+}

@@ -44,10 +44,10 @@ pub(super) fn add_ingresses<'s>(
     if ingresses.is_empty() {
         return Vec::new();
     }
-    let claims = Claims::new(&routes.served, listeners);
+    let claims = Claims::new(&routes.served, &routes.inputs, listeners);
     let shared =
         SharedListeners::open(&mut ingresses, (&claims, routes.resolver, settings), listeners);
-    let mut layout = IngressLayout::new(routes, shared, &ingresses);
+    let mut layout = IngressLayout::new(routes, shared, &ingresses, &claims);
     for ingress in &mut ingresses {
         match ingress.spec.canary {
             Some(_) => layout.check_canary(ingress),
@@ -65,6 +65,7 @@ pub(super) fn add_ingresses<'s>(
 struct IngressLayout<'r, 'a, 's> {
     routes: &'r mut Routes<'a, 's>,
     listeners: SharedListeners<'s>,
+    /// The hosts with a regular expression, except for those that share their requests with routes.
     hosts_with_patterns: HashSet<Option<&'s str>>,
     main_paths: HashSet<PathKey<'s>>,
     /// The oldest canary of each path.
@@ -83,6 +84,7 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
         routes: &'r mut Routes<'a, 's>,
         listeners: SharedListeners<'s>,
         ingresses: &[IngressState<'s>],
+        claims: &Claims<'_>,
     ) -> Self {
         let (hosts_with_patterns, main_paths, canaries) = Default::default();
         let mut layout = Self { routes, listeners, hosts_with_patterns, main_paths, canaries };
@@ -93,7 +95,9 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
                     continue;
                 }
                 layout.main_paths.insert(path_key(object, path));
-                if matches!(path.path, Path::Pattern(_)) {
+                if matches!(path.path, Path::Pattern(_))
+                    && claims.routes_of(path.host.as_deref()).is_empty()
+                {
                     layout.hosts_with_patterns.insert(path.host.as_deref());
                 }
             }
@@ -180,7 +184,7 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
         all.https.extend(rules.iter().cloned());
         let is_redirected = match path.https_redirect {
             HttpsRedirect::Never => false,
-            HttpsRedirect::WithTls => self.listeners.wants_tls(host),
+            HttpsRedirect::WithTls => self.listeners.wants_tls(&ingress.object.id.namespace, host),
             HttpsRedirect::Always => true,
         };
         if !is_redirected {

@@ -43,17 +43,22 @@ const SNIPPET_RESTRICTIONS: [&str; 10] = [
     "reject",
 ];
 
-/// The access policy of a path. `is_challenge` exempts it from restrictions that are not supported.
+/// The access policy of a path. An ACME challenge is exempt from restrictions that are not supported.
 pub(super) fn of_path(id: &Id, all: &Annotations<'_>, is_challenge: bool) -> Option<Access> {
     let closed = Access { policy: id.to_string(), ..Access::default() };
+    let is_canary = all.flag("canary") == Some(true);
     let deny_all = |reason: String| {
-        all.warn("AccessDenied", format!("{reason}; all requests get 403"));
+        if !is_canary {
+            all.warn("AccessDenied", format!("{reason}; all requests get 403"));
+        }
         Some(closed.clone())
     };
     let mut denied = None;
     for (key, _) in all.of_controllers().filter(|(key, value)| is_unsupported(key, value)) {
         all.mark_used(key);
-        denied = deny_all(format!("{key} restricts access, and is not supported"));
+        if !is_challenge {
+            denied = deny_all(format!("{key} restricts access, and is not supported"));
+        }
     }
     let allow_list = ALLOW_LISTS.map(|name| all.list(name)).into_iter().flatten().next();
     let mut access = Access { allows_others: allow_list.is_none(), ..closed.clone() };
@@ -65,7 +70,12 @@ pub(super) fn of_path(id: &Id, all: &Annotations<'_>, is_challenge: bool) -> Opt
         access.rules.push(AccessRule { allows, addresses, ..AccessRule::default() });
     }
     let has_effect = !access.rules.is_empty() || !access.allows_others;
-    denied.filter(|_| !is_challenge).or(has_effect.then_some(access))
+    let access = denied.or(has_effect.then_some(access));
+    if is_canary && access.is_some() {
+        let message = "a canary has only the access restrictions of its main Ingress";
+        all.warn("UnsupportedAnnotation", message.into());
+    }
+    access
 }
 
 fn is_unsupported(key: &str, value: &str) -> bool {

@@ -13,7 +13,8 @@ use crate::resources::formats::{HEADER, HEADER_VALUE, REPLACED_PATH};
 
 pub(super) const NGINX: &str = "nginx.ingress.kubernetes.io/";
 /// Parts of the prefixes that ingress controllers use for their annotations.
-const CONTROLLERS: [&str; 4] = ["ingress.", "nginx.", "haproxy", "konghq.com"];
+const CONTROLLERS: [&str; 7] =
+    ["ingress.", "nginx.", "haproxy", "konghq.com", "apisix.", "higress.", "projectcontour."];
 
 /// When a request without TLS is redirected to HTTPS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

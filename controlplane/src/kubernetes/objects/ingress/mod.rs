@@ -63,11 +63,21 @@ pub(in crate::kubernetes) struct IngressPath {
 }
 
 impl IngressPath {
-    /// The match of the path. As in ingress-nginx, all prefixes of a host with a regular expression
-    /// become expressions, too, so that the longest one wins.
+    /// The match of the path. As in ingress-nginx, all prefixes of a host with regular expressions
+    /// become expressions, too, so that the longest one wins. On a host that routes have as well, an
+    /// expression comes after their prefixes instead.
     pub(in crate::kubernetes) fn to_match(&self, host_has_patterns: bool) -> Match {
         let path = match &self.path {
-            Path::Prefix(prefix) if host_has_patterns => Path::Pattern(pattern(&escape(prefix))),
+            Path::Prefix(prefix) if host_has_patterns => {
+                let written = (!self.text.is_empty()).then(|| self.text.clone());
+                let starts = written.into_iter().chain([escape(prefix)]);
+                let mut patterns =
+                    starts.filter(|it| check_pattern(it).is_ok()).map(|it| pattern(&it));
+                patterns
+                    .find(|it| check_pattern(it).is_ok())
+                    .map_or_else(|| self.path.clone(), Path::Pattern)
+            }
+            Path::Pattern(pattern) if !host_has_patterns => Path::FallbackPattern(pattern.clone()),
             path => path.clone(),
         };
         Match { path, ..Match::default() }
@@ -173,5 +183,6 @@ fn read_path(id: &Id, host: Option<&str>, entry: &Value, all: &Annotations<'_>) 
 fn literal_start(path: &str) -> Path {
     let is_plain = |it: char| it.is_ascii_alphanumeric() || "/-_~".contains(it);
     let start = path.split(|it| !is_plain(it)).next().unwrap_or_default();
+    let start = &start[..start.rfind('/').map_or(0, |slash| slash + 1)];
     Path::Prefix(route_path(start).map_or_else(|_| "/".into(), Into::into))
 }
