@@ -243,7 +243,7 @@ impl Gateways {
         }
     }
 
-    /// Takes over a snapshot of the mesh. Returns the Services whose endpoints depend on the changes.
+    /// Applies a snapshot of the mesh. Returns the Services whose endpoints depend on the changes.
     fn follow_mesh(&mut self, snapshot: &Snapshot) -> Result<Vec<Id>, ProxyError> {
         let is_renewed = self.settings.options.proxy.set_mesh_credentials(snapshot)?;
         let old = self.mesh.replace(snapshot.view.clone()).unwrap_or_default();

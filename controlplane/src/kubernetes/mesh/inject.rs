@@ -8,7 +8,7 @@ use super::annotations::Annotations;
 use super::probes::ProbeRewriter;
 use super::resources::sidecar_resources;
 use super::{INJECTED_LABEL, INTERCEPT_CONTAINER, SIDECAR_CONTAINER, TOKEN_AUDIENCE};
-use crate::kubernetes::objects::{has_sidecar, items, text};
+use crate::kubernetes::objects::{items, text};
 use crate::light::JOIN_VARIABLE;
 use crate::mesh::{ADMIN_PORT, PROBES_VARIABLE, ProbeTable, SIDECAR_PORTS};
 
@@ -63,7 +63,6 @@ pub(super) fn needs_sidecar(pod: &Value) -> bool {
         && spec["os"]["name"] != "windows"
         && spec["nodeSelector"]["kubernetes.io/os"] != "windows"
         && pod["metadata"]["labels"]["corelane.dev/inject"] != "false"
-        && !has_sidecar(spec)
 }
 
 /// The patch operation that labels a pod with a sidecar, so that the control plane watches it.

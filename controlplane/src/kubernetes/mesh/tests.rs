@@ -336,7 +336,9 @@ fn older_sidecars_get_no_document_that_they_would_reject() {
     let documents = |pod| cluster.view(pod).services.values().next().unwrap().documents.clone();
     assert_eq!(documents("pod-1").len(), 4);
     let older = documents("pod-2");
-    assert!(older.iter().map(|it| it.key.name.as_str()).eq(["cart", "filtered"]));
-    assert!(!older[1].text.contains("ExtensionRef"));
+    let mut names: Vec<_> = older.iter().map(|it| it.key.name.as_str()).collect();
+    names.sort_unstable();
+    assert_eq!(names, ["cart", "filtered"]);
+    assert!(older.iter().all(|it| !it.text.contains("ExtensionRef")));
     cluster.plan("pod-2");
 }

@@ -16,7 +16,7 @@ use crate::resources::model::Id;
 
 /// Time after which an Event is created again, since the API server deletes it after an hour.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(600);
-/// Events of one Ingress. Its access restrictions come first.
+/// Maximum number of Events of one Ingress. Its access restrictions come first.
 const MAX_EVENTS: usize = 20;
 
 /// Creates Events while this replica holds the Lease.

@@ -122,8 +122,8 @@ impl Proxy for NodeProxy {
     }
 }
 
-/// Leaves out the node's own listeners, where requests would loop. That check takes system calls, so
-/// it is skipped for endpoints that are the same in `checked`.
+/// Adds endpoints to `inputs`, except for the node's own listeners, where requests would loop. That
+/// check takes system calls, so it is skipped for endpoints that are the same in `checked`.
 fn add_endpoints(
     inputs: &mut ActiveInputs,
     all: Groups,
