@@ -184,7 +184,7 @@ impl Condition {
                 None => otherwise(within),
             },
             Self::Client(networks) => by_client(networks, then(within)?, otherwise(within)?),
-            Self::FileExists => by_file(then(within)?, &otherwise(within)?),
+            Self::FileExists => by_file(&then(within)?, &otherwise(within)?),
         }
     }
 }
@@ -234,18 +234,23 @@ fn by_client(networks: &[String], inside: Vec<Rule>, outside: Vec<Rule>) -> Rule
     Ok(rules)
 }
 
-fn by_file(mut existing: Vec<Rule>, missing: &[Rule]) -> Rules {
-    if existing.len() != missing.len() {
-        return unsupported("a test for a file cannot be combined with these matches");
-    }
-    for (rule, other) in existing.iter_mut().zip(missing).filter(|(rule, other)| **rule != **other)
-    {
-        if rule.matcher != other.matcher {
-            return unsupported("a test for a file cannot be combined with these matches");
+/// Combines each rule for existing files with each rule for missing ones that it overlaps.
+fn by_file(existing: &[Rule], missing: &[Rule]) -> Rules {
+    let mut rules: Vec<Rule> = Vec::new();
+    for other in missing {
+        for rule in existing {
+            let Some(matcher) = other.matcher.and(&rule.matcher)? else { continue };
+            if rules.iter().any(|earlier| matcher.is_subset(&earlier.matcher)) {
+                continue;
+            }
+            let action = match rule.action == other.action {
+                true => rule.action.clone(),
+                false => or_else(rule.action.clone(), &other.action)?,
+            };
+            rules.push(Rule { matcher, action });
         }
-        rule.action = or_else(rule.action.clone(), &other.action)?;
     }
-    Ok(existing)
+    Ok(rules)
 }
 
 /// Serves the files of `action`, and lets `missing` handle the requests without a file.

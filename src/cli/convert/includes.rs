@@ -26,8 +26,8 @@ pub(super) fn is_pattern(text: &str) -> bool {
     text.contains(['*', '?', '['])
 }
 
-/// The files that match a shell pattern, in alphabetical order.
-pub(super) fn expand(pattern: &Path) -> Vec<PathBuf> {
+/// The files that match a shell pattern, in alphabetical order. `None` if a directory cannot be read.
+pub(super) fn expand(pattern: &Path) -> Option<Vec<PathBuf>> {
     let mut paths = vec![PathBuf::new()];
     for component in pattern.components() {
         let name = component.as_os_str().to_string_lossy();
@@ -37,16 +37,15 @@ pub(super) fn expand(pattern: &Path) -> Vec<PathBuf> {
         }
         let regex =
             name.replace('.', r"\.").replace('+', r"\+").replace('*', ".*").replace('?', ".");
-        let Ok(names) = PathSet::pattern(regex) else { return Vec::new() };
-        let entries = |dir: &PathBuf| {
-            let entries = fs::read_dir(Path::new(".").join(dir)).into_iter().flatten().flatten();
+        let names = PathSet::pattern(regex).ok()?;
+        for dir in std::mem::take(&mut paths).into_iter().filter(|path| !path.is_file()) {
+            let entries = fs::read_dir(Path::new(".").join(&dir)).ok()?.flatten();
             let found = entries.filter_map(|entry| entry.file_name().into_string().ok());
             let found = found.filter(|name| !name.starts_with('.') && names.contains(name));
-            found.map(|name| dir.join(name)).collect::<Vec<_>>()
-        };
-        paths = paths.iter().flat_map(entries).collect();
+            paths.extend(found.map(|name| dir.join(name)));
+        }
     }
     paths.retain(|path| path.is_file());
     paths.sort();
-    paths
+    Some(paths)
 }

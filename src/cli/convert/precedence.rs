@@ -8,6 +8,7 @@ use routing::config::route_path;
 
 use super::model::{Handler, Rule};
 use super::path_set::{PathSet, Shape, escape};
+use super::regex::with_slash_aliases;
 
 /// Matches the empty text.
 pub(super) const PADDING: &str = "(?:)";
@@ -44,15 +45,12 @@ pub(super) fn simplified(all: Vec<Rule>) -> Vec<Rule> {
 /// Makes a rejection also match `//admin` and `/a%2Fadmin`, as the source's server does. For the
 /// status 403, an AccessPolicy sees to that.
 fn with_aliases(mut rule: Rule) -> Rule {
-    let (handler, path) = (&rule.action.handler, &mut rule.matcher.path);
-    let is_literal = path.shape != Shape::Other || !path.regex.contains(['[', '\\']);
-    if handler.is_rejection()
-        && *handler != Handler::status(403)
-        && is_literal
-        && *path != PathSet::all()
-    {
-        *path = PathSet::pattern(path.regex.replace('/', "(?:/|%2F)+"))
-            .unwrap_or_else(|_| path.clone());
+    let (handler, path) = (&mut rule.action.handler, &mut rule.matcher.path);
+    if handler.is_rejection() && *handler != Handler::status(403) && *path != PathSet::all() {
+        match PathSet::pattern(with_slash_aliases(&path.regex)) {
+            Ok(widened) => *path = widened,
+            Err(_) => *handler = Handler::status(403),
+        }
     }
     rule
 }

@@ -87,25 +87,41 @@ fn without_final_lookahead(regex: &str) -> String {
         let is_literal = !words.contains(|c| r"\.+*?([{^$".contains(c));
         let words = words.replace('\0', ".");
         let words: Vec<&str> = words.split('|').collect();
-        (is_literal && matches!(after, "" | ".*" | ".*$") && !words.contains(&""))
-            .then(|| format!("{before}{}$", not_beginning_with(&words)))
+        (is_literal && matches!(after, "" | ".*" | ".*$") && !words.contains(&"")).then(|| {
+            let (diverging, shorter) = not_beginning_with(&words);
+            format!("{before}(?:{diverging}.*|{shorter})$")
+        })
     };
     expanded().unwrap_or_else(|| regex.into())
 }
 
-/// An expression for the texts that begin with none of `words`, which are ASCII and not empty.
-fn not_beginning_with(words: &[&str]) -> String {
+/// The two ways in which a text can begin with none of `words`, which are ASCII and not empty: an
+/// expression for the beginnings that diverge from all words, and one for the texts that end earlier.
+fn not_beginning_with(words: &[&str]) -> (String, String) {
     let mut firsts: Vec<&str> = words.iter().map(|word| &word[..1]).collect();
     firsts.sort_unstable();
     firsts.dedup();
-    let mut alternatives = format!("[^{}].*", escape(&firsts.concat()).replace('-', r"\-"));
+    let mut diverging = format!("[^{}]", escape(&firsts.concat()).replace('-', r"\-"));
+    let mut shorter = String::new();
     for first in firsts {
         let rests: Vec<&str> = words.iter().filter_map(|word| word.strip_prefix(first)).collect();
         if !rests.contains(&"") {
-            alternatives += &format!("|{}{}", escape(first), not_beginning_with(&rests));
+            let (first, rest) = (escape(first), not_beginning_with(&rests));
+            diverging += &format!("|{first}{}", rest.0);
+            shorter += &format!("{first}{}|", rest.1);
         }
     }
-    format!("(?:{alternatives})?")
+    (format!("(?:{diverging})"), format!("(?:{shorter})"))
+}
+
+/// Makes each slash outside a class also match `//` and `%2F`.
+pub(super) fn with_slash_aliases(regex: &str) -> String {
+    let mut widened = regex.to_owned();
+    for (at, ..) in structure(regex).into_iter().rev().filter(|(_, c, _)| *c == '/') {
+        let is_repeated = regex[at + 1..].starts_with(['?', '*', '+', '{']);
+        widened.replace_range(at..=at, if is_repeated { "(?:(?:/|%2F)+)" } else { "(?:/|%2F)+" });
+    }
+    widened
 }
 
 /// The expression without its lookarounds, which then matches more.

@@ -57,6 +57,7 @@ fn observe(server: SocketAddr, request: &str) -> String {
     ));
     let response = client.try_answer(method == "HEAD").expect("a response");
     let headers = COMPARED_HEADERS.iter().filter_map(|name| Some((name, response.field(name)?)));
+    let headers = headers.filter(|(_, value)| response.status < 400 || *value != "no-store");
     let text = String::from_utf8_lossy(&response.body);
     let is_compared = response.status < 300 && response.field("content-encoding").is_none()
         || text.starts_with("error.html");
@@ -157,6 +158,29 @@ fn unconverted_access_rules_deny_and_fail_the_command() {
         assert_eq!(
             ["/", "/private/a"].map(|path| HttpClient::connect(address).get(path).status),
             [200, 403]
+        );
+    }
+}
+
+#[test]
+fn directives_that_protect_files_are_not_dropped() {
+    let dir = Folder::new();
+    for (directives, reported, expected) in [
+        (
+            r"index index.php; location ~ \.php$ { fastcgi_pass a:1; }",
+            "index.php belongs",
+            "[no-index-file]",
+        ),
+        ("include missing/*.conf;", "missing/*.conf cannot be read", "status: 403"),
+        ("disable_symlinks on;", "disable_symlinks: not converted", "StaticFiles"),
+    ] {
+        let converted =
+            convert("nginx", &dir.write("site", &format!("server {{ root /srv; {directives} }}")));
+        let [out, errors] =
+            [&converted.stdout, &converted.stderr].map(|it| String::from_utf8_lossy(it));
+        assert!(
+            !converted.status.success() && errors.contains(reported) && out.contains(expected),
+            "{errors}{out}"
         );
     }
 }

@@ -85,7 +85,7 @@ impl PageSearch<'_> {
                         self.site.constant(&text.replace("{http.error.status_text}", &phrase))?,
                     ));
                 }
-                ("file_server", []) if self.path.is_some() => {
+                ("file_server", []) => {
                     let root = self.site.constant(self.root.as_deref().unwrap_or("."))?;
                     self.content = self.path.as_ref().map(|path| {
                         Page::File(format!(

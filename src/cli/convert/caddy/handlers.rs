@@ -279,7 +279,7 @@ impl Converter<'_> {
             self.report.error(directive, "directories are not listed");
         }
         if let Some(hide) =
-            directive.children("hide").find(|it| it.args.iter().any(|name| !name.starts_with('.')))
+            directive.children("hide").find(|it| !it.args.iter().all(|name| is_dot_file(name)))
         {
             self.report.error(
                 hide,
@@ -337,6 +337,11 @@ impl Converter<'_> {
             ..state.responding(Handler::Respond { status, body, content_type })
         })
     }
+}
+
+fn is_dot_file(path: &str) -> bool {
+    let name = path.rsplit('/').next().unwrap_or(path);
+    name.starts_with('.') && !matches!(name, "." | "..")
 }
 
 fn unknown<T>() -> Result<T, Unsupported> {

@@ -185,7 +185,10 @@ impl Importer {
         }
         let path = directive.line.file.parent().unwrap_or(Path::new("")).join(name);
         let mut all = Vec::new();
-        for file in if includes::is_pattern(name) { includes::expand(&path) } else { vec![path] } {
+        let files =
+            if includes::is_pattern(name) { includes::expand(&path) } else { Some(vec![path]) };
+        let Some(files) = files else { return Ok(None) };
+        for file in files {
             let Ok(text) = includes::read(&file) else { return Ok(None) };
             all.extend(directives(&file, &text)?);
         }

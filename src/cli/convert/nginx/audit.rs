@@ -21,7 +21,7 @@ const TUNING: &str = "user pid daemon env load_module worker_* events master_pro
     charset* source_charset override_charset types etag if_modified_since max_ranges msie_* zone least_conn \
     random limit_req_status limit_req_log_level limit_conn_zone limit_conn_status limit_conn_log_level \
     real_ip_recursive uninitialized_variable_warn server_name_in_redirect recursive_error_pages satisfy \
-    fastcgi_* uwsgi_* scgi_* auth_basic_user_file auth_request_set autoindex_* disable_symlinks";
+    fastcgi_* uwsgi_* scgi_* auth_basic_user_file auth_request_set autoindex_*";
 
 /// Directives that are only converted in the blocks with these names.
 const PLACED: [(&str, &str); 5] = [
@@ -102,11 +102,12 @@ pub(super) fn audit(block: &Directive, report: &Report) {
                 if block.name != "http" || directive.name != "server" => {}
             (name, _) if is_in(placed, name) => audit(directive, report),
             (name, _) if is_in(INHERITED, name) => {}
-            (
-                "merge_slashes" | "proxy_pass_request_headers" | "proxy_pass_request_body",
-                ["on" | "off"],
-            ) if directive.name == "merge_slashes" || directive.first() == "on" => {
+            ("merge_slashes", _)
+            | ("proxy_pass_request_headers" | "proxy_pass_request_body", ["on"]) => {
                 report.tuning(directive)
+            }
+            ("proxy_pass_request_headers" | "proxy_pass_request_body", _) => {
+                report.error(directive, "backends get the whole request")
             }
             ("real_ip_header", [name]) if name.eq_ignore_ascii_case("x-forwarded-for") => {}
             ("real_ip_header", ["proxy_protocol"]) | ("proxy_redirect", ["default"]) => {}

@@ -74,6 +74,19 @@ impl Converter<'_> {
             server.strip_suffix(":80").unwrap_or(server)
         };
         self.proxy_headers(scope, pass, own_host, &mut action);
+        let keeps_redirects = scope.setting("proxy_redirect").is_some_and(|it| it.first() == "off");
+        if !keeps_redirects
+            && action
+                .request_headers
+                .contains(&HeaderChange::Set("Host".into(), Text::literal(own_host)))
+        {
+            self.report
+                .note(pass, format!("redirects of the backend to {own_host} are not rewritten"));
+        }
+        if scheme == "https" {
+            self.report
+                .note(pass, "the backend's certificate is verified; --upstream-ca adds its CA");
+        }
         if let Some(timeout) = scope.setting("proxy_read_timeout") {
             let longest = &mut self.output.borrow_mut().response_timeout;
             *longest =

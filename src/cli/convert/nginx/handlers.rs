@@ -17,13 +17,7 @@ impl Converter<'_> {
         within: &Matcher,
         path: &PathChange,
     ) -> Vec<Rule> {
-        let all = || scope.levels.iter().flat_map(|level| &level.block);
-        // `auth_basic off` in an inner block ends the check.
-        let applies = |it: &Directive| {
-            it.name == "include"
-                || scope.setting(&it.name).is_some_and(|last| audit::is_guard(last, false))
-        };
-        if all().any(|it| audit::is_guard(it, false) && applies(it)) {
+        if is_guarded(scope) {
             return within.reject(403);
         }
         let allowed = |scope: &Scope<'_>, access: &Scope<'_>, matcher: &Matcher| match self
@@ -133,7 +127,20 @@ impl Converter<'_> {
         let Some((root, path)) = self.root(scope, path)? else {
             return Ok(self.responding(scope, Handler::status(404)));
         };
-        let index = scope.inherited(&["index"]).iter().flat_map(|it| it.args.clone()).collect();
+        let mut index: Vec<String> =
+            scope.inherited(&["index"]).iter().flat_map(|it| it.args.clone()).collect();
+        if index.is_empty() {
+            index.push("index.html".into());
+        }
+        for name in index.extract_if(.., |name| self.is_index_diverted(scope, name)) {
+            let cause = scope.setting("index").unwrap_or(scope.server());
+            self.report
+                .error(cause, format!("{name} belongs to another location, and is no index file"));
+        }
+        // Without any name, the filter would use its default.
+        if index.is_empty() {
+            index.push("no-index-file".into());
+        }
         let files = Files { root, index, ..Files::default() };
         Ok(Action { path, ..self.responding(scope, Handler::Files(files)) })
     }
@@ -156,11 +163,7 @@ impl Converter<'_> {
                 "$uri/index.html" | "$uri/index.htm" => has_own_file |= constant.is_none(),
                 // The idiom for going to a named location, and pages for maintenance.
                 name if !name.contains('$') && (last.starts_with('@') || name == "/dev/null") => {
-                    if !["null", "exist", "dummy"].iter().any(|it| name.contains(it))
-                        && name.contains('.')
-                    {
-                        self.report.error(tries, format!("{name} is not tried"));
-                    }
+                    self.report.note(tries, format!("{name} is assumed not to exist"));
                 }
                 name if !name.contains('$') => {
                     constant = constant.or(Some(format!("/{}", name.trim_start_matches('/'))))
@@ -213,7 +216,16 @@ impl Converter<'_> {
         let location = self.location_after(scope, &change)?;
         // The file is expected to exist, so the location's own `try_files` has no effect.
         match location.own(|name| name.ends_with("_pass") || name == "return") {
-            None => Ok(within.rule(self.files(&location, &change)?)),
+            None => {
+                let Some(list) = self.access(&location).filter(|_| !is_guarded(&location)) else {
+                    return Ok(within.reject(403));
+                };
+                let mut action = self.files(&location, &change)?;
+                action
+                    .access
+                    .extend(Some(list).filter(|list| list.iter().any(|(allows, _)| !allows)));
+                Ok(within.rule(action))
+            }
             Some(_) => Ok(self.redirect_internally(cause, Ok(location), within, &change)),
         }
     }
@@ -251,6 +263,19 @@ impl Converter<'_> {
         });
         rules.unwrap_or_else(|| within.rule(files))
     }
+}
+
+/// Whether a check that cannot be converted applies. `auth_basic off` in an inner block ends it.
+fn is_guarded(scope: &Scope<'_>) -> bool {
+    let applies = |it: &Directive| {
+        it.name == "include"
+            || scope.setting(&it.name).is_some_and(|last| audit::is_guard(last, false))
+    };
+    scope
+        .levels
+        .iter()
+        .flat_map(|level| &level.block)
+        .any(|it| audit::is_guard(it, false) && applies(it))
 }
 
 /// The root and the path of the files of a location with `alias`.

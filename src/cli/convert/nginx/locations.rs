@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use super::scope::Scope;
 use super::{Converter, audit};
 use crate::cli::convert::model::{Handler, Matcher, PathChange, Piece, Rule};
-use crate::cli::convert::path_set::{PathSet, encode};
+use crate::cli::convert::path_set::{PathSet, encode, escape};
 use crate::cli::convert::regex::{anchored, without_lookarounds};
 use crate::cli::convert::report::{Directive, Unsupported, unsupported};
 
@@ -186,6 +186,25 @@ impl Converter<'_> {
                 None
             }
         }
+    }
+
+    /// Whether nginx would not serve an index file with this name as it is: its internal redirect
+    /// leads to another location than the directory's, which has a backend or restricts access.
+    pub(super) fn is_index_diverted(&self, scope: &Scope<'_>, name: &str) -> bool {
+        let files = PathSet::pattern(format!(".*/{}", escape(&encode(name))));
+        let (Ok(files), Ok(directories)) = (files, PathSet::pattern(".*/".into())) else {
+            return true;
+        };
+        let server = Scope { levels: scope.levels[..2].into(), ..scope.clone() };
+        self.locations(&server).iter().any(|Location { scope, paths, .. }| {
+            let own = scope.levels[scope.levels.len() - 1];
+            let takes_only_file =
+                |dir: &str| paths.contains(&format!("{dir}{name}")) && !paths.contains(dir);
+            own.name == "location"
+                && (restricts_access(own) || scope.own(|it| it.ends_with("_pass")).is_some())
+                && paths.overlaps(&files)
+                && (!paths.overlaps(&directories) || takes_only_file("/") || takes_only_file("/a/"))
+        })
     }
 
     /// The location that all requests reach after `change`.

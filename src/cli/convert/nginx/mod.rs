@@ -16,7 +16,7 @@ use std::path::Path;
 
 use super::model::{Conversion, Matcher, Site};
 use super::report::{Directive, Line, Report, SyntaxError, Unsupported, unsupported};
-use super::{absolute, is_hostname, restrict_to_address};
+use super::{absolute, includes, is_hostname, restrict_to_address};
 use scope::Scope;
 
 /// The state of one conversion.
@@ -39,7 +39,16 @@ struct Listen<'a> {
 }
 
 pub(super) fn convert(path: &Path, text: &str, report: &Report) -> Result<Conversion, SyntaxError> {
-    let http = http_block(Line { file: path.into(), number: 1 }, parse::parse(path, text)?);
+    let mut http = http_block(Line { file: path.into(), number: 1 }, parse::parse(path, text)?);
+    // At this level, a directory has further sites or modules, and no rules for these sites.
+    let is_directory =
+        |it: &mut Directive| it.name == "include" && includes::is_pattern(it.first());
+    for missing in http.block.extract_if(.., is_directory) {
+        match missing.first() {
+            pattern if pattern.contains("modules") => report.tuning(&missing),
+            pattern => report.error(&missing, format!("{pattern} cannot be read")),
+        }
+    }
     audit::audit(&http, report);
     let dir = path.parent().unwrap_or(Path::new(""));
     let converter = Converter { report, dir, output: RefCell::default(), steps: Cell::new(0) };

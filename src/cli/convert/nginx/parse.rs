@@ -88,10 +88,10 @@ impl Includer<'_> {
             false => {
                 let dirs = [self.dir.to_owned(), self.dir.join(".."), PathBuf::from("/etc/nginx")];
                 let found = dirs.iter().map(|dir| dir.join(name)).find(|path| path.is_file());
-                let Some(found) = found else { return Ok(None) };
-                vec![found]
+                found.map(|path| vec![path])
             }
         };
+        let Some(files) = files else { return Ok(None) };
         let mut all = Vec::new();
         for file in files {
             let Ok(text) = includes::read(&file) else { return Ok(None) };
