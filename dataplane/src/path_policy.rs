@@ -21,6 +21,10 @@ pub struct PathPolicy {
     pub allowed: Vec<PathBuf>,
     /// The node's data directory, keys, passwords, sockets and configuration files.
     pub protected: Vec<PathBuf>,
+    /// The `keyFile` of each Gateway listener, which only listeners may use.
+    pub listener_keys: Vec<PathBuf>,
+    /// The directories of `--config`, whose documents are protected as soon as they exist.
+    pub config_directories: Vec<PathBuf>,
 }
 
 /// Why a path must not be used.
@@ -46,18 +50,30 @@ impl PathPolicy {
     /// # Errors
     /// See [`PathError`].
     pub fn check(&self, path: &Path) -> Result<(), PathError> {
-        self.check_private(path)?;
-        let path = resolve(path).ok_or(PathError::NotAllowed)?;
-        if is_below_any(&path, &self.protected) { Err(PathError::Protected) } else { Ok(()) }
+        let path = self.resolve_allowed(path)?;
+        let is_parent = |dir: &PathBuf| resolve(dir).as_deref() == path.parent();
+        let is_document =
+            path.extension().is_some_and(|it| it == "yaml" || it == "yml" || it == "json");
+        let is_protected = is_below_any(&path, &self.protected)
+            || is_below_any(&path, &self.listener_keys)
+            || is_document && self.config_directories.iter().any(is_parent);
+        if is_protected { Err(PathError::Protected) } else { Ok(()) }
     }
 
-    /// Like [`Self::check`], for a file whose contents no client receives, such as a private key.
+    /// Checks the `certFile` or `keyFile` of a listener. Only the operator's own documents may name
+    /// the node's keys.
     ///
     /// # Errors
-    /// [`PathError::NotAllowed`].
-    pub fn check_private(&self, path: &Path) -> Result<(), PathError> {
-        let is_allowed = || resolve(path).is_some_and(|path| is_below_any(&path, &self.allowed));
-        if self.is_unrestricted || is_allowed() { Ok(()) } else { Err(PathError::NotAllowed) }
+    /// See [`PathError`].
+    pub fn check_listener_file(&self, path: &Path) -> Result<(), PathError> {
+        let path = self.resolve_allowed(path)?;
+        let is_protected = !self.is_unrestricted && is_below_any(&path, &self.protected);
+        if is_protected { Err(PathError::Protected) } else { Ok(()) }
+    }
+
+    fn resolve_allowed(&self, path: &Path) -> Result<PathBuf, PathError> {
+        let is_allowed = |path: &PathBuf| self.is_unrestricted || is_below_any(path, &self.allowed);
+        resolve(path).filter(is_allowed).ok_or(PathError::NotAllowed)
     }
 
     /// Checks an open file before it is served. Unlike [`Self::check`], this cannot be outdated by
@@ -75,7 +91,11 @@ impl PathPolicy {
         let inode = |about: Metadata| (about.dev(), about.ino());
         let own = inode(file.metadata().map_err(|_| PathError::Protected)?);
         let is_same = |path: &PathBuf| fs::metadata(path).is_ok_and(|about| inode(about) == own);
-        if self.protected.iter().any(is_same) { Err(PathError::Protected) } else { Ok(()) }
+        if self.protected.iter().chain(&self.listener_keys).any(is_same) {
+            Err(PathError::Protected)
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -126,7 +146,16 @@ mod tests {
             symlink(target, at("srv").join(link)).unwrap();
         }
         let (allowed, protected) = (vec![at("srv")], vec![at("srv/data"), at("key.pem")]);
-        let policy = PathPolicy { is_unrestricted: false, allowed, protected };
+        let (listener_keys, config_directories) = (vec![at("srv/site.key")], vec![at("srv")]);
+        let policy = PathPolicy {
+            is_unrestricted: false,
+            allowed,
+            protected,
+            listener_keys,
+            config_directories,
+        };
+        assert_eq!(policy.check_listener_file(&at("srv/site.key")), Ok(()));
+        assert_eq!(policy.check_listener_file(&at("srv/data/key")), Err(PathError::Protected));
         for (path, expected) in [
             ("srv", Ok(())),
             ("srv/not/yet.sock", Ok(())),
@@ -138,6 +167,9 @@ mod tests {
             ("srv/out", Err(PathError::NotAllowed)),
             ("srv/up/a", Err(PathError::NotAllowed)),
             ("srv/loop", Err(PathError::NotAllowed)),
+            ("srv/site.key", Err(PathError::Protected)),
+            ("srv/new.yaml", Err(PathError::Protected)),
+            ("srv/a/new.yaml", Ok(())),
             ("srv/data/admin.token", Err(PathError::Protected)),
         ] {
             assert_eq!(policy.check(&at(path)), expected, "{path}");

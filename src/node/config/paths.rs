@@ -7,6 +7,7 @@ use std::sync::Arc;
 use controlplane::{CertificateSource, Loaded};
 use dataplane::path_policy::PathPolicy;
 
+use crate::node::config::certificates::may_hold_key;
 use crate::node::options::ServeOptions;
 use crate::node::startup::data_dir;
 
@@ -20,6 +21,7 @@ pub(crate) fn policy(options: &ServeOptions, loaded: &Loaded) -> Arc<PathPolicy>
         &options.requirepass_file,
         &options.admin_access,
         &options.resp_socket,
+        &options.access_log,
         &options.bootstrap.cluster_secret_file,
         &options.kubernetes.kubeconfig,
         &options.kubernetes.mesh_token,
@@ -31,10 +33,12 @@ pub(crate) fn policy(options: &ServeOptions, loaded: &Loaded) -> Arc<PathPolicy>
     // Nodes on other ports keep their tokens beside ours.
     protected.extend([data_dir::DEFAULT, SERVICE_ACCOUNT].map(PathBuf::from));
     protected.extend(std::env::var_os("KUBECONFIG").iter().flat_map(std::env::split_paths));
+    let mut config_directories = Vec::new();
     for path in options.config.iter().chain(&options.bootstrap.initial_config) {
         // A directory may also hold the files of a site.
         match fs::read_dir(path) {
             Ok(entries) => {
+                config_directories.push(path.clone());
                 let files = entries.flatten().map(|entry| entry.path());
                 protected.extend(files.filter(|file| controlplane::is_manifest(file)));
             }
@@ -42,14 +46,20 @@ pub(crate) fn policy(options: &ServeOptions, loaded: &Loaded) -> Arc<PathPolicy>
         }
     }
     let is_unrestricted = !options.config.is_empty() || !options.proxy.is_empty();
-    let mut policy = PathPolicy { is_unrestricted, allowed: options.allow_path.clone(), protected };
+    let mut policy = PathPolicy {
+        is_unrestricted,
+        allowed: options.allow_path.clone(),
+        protected,
+        listener_keys: Vec::new(),
+        config_directories,
+    };
     for certificate in &loaded.certificates {
-        // A Gateway must not be able to hide the directories of other routes.
+        // A Gateway must not be able to hide the files of other routes.
         if let CertificateSource::Files { paths, .. } = &certificate.source
-            && !paths.key.is_dir()
             && policy.check(&paths.key).is_ok()
+            && may_hold_key(&paths.key)
         {
-            policy.protected.push(paths.key.clone());
+            policy.listener_keys.push(paths.key.clone());
         }
     }
     Arc::new(policy)

@@ -53,7 +53,7 @@ pub(crate) fn read_files(certificates: &mut [ListenerCertificate], policy: &Path
 }
 
 /// Replaces invalid files with their valid contents in `in_use`, since a renewal may be half done at
-/// this moment. Their watcher takes them when they are valid again.
+/// this moment. The watcher reloads the files once they are valid.
 pub(super) fn keep_valid(new: &mut [ListenerCertificate], in_use: &[ListenerCertificate]) {
     for old in in_use {
         if let CertificateSource::Files { paths, .. } = &old.source
@@ -87,12 +87,20 @@ pub(super) fn replace(
 
 pub(super) fn read(paths: &CertificateFiles, policy: &PathPolicy) -> Result<Contents, String> {
     let read = |field: &str, path: &Path| {
-        let checked = policy.check_private(path).map_err(io::Error::other);
+        let checked = policy.check_listener_file(path).map_err(io::Error::other);
         checked
             .and_then(|()| read_file(path))
             .map_err(|error| format!("{field} {}: {error}", path.display()))
     };
     Ok((read("certFile", &paths.certificate)?, read("keyFile", &paths.key)?))
+}
+
+/// Whether a `keyFile` holds a key, or may yet get one.
+pub(crate) fn may_hold_key(path: &Path) -> bool {
+    match read_file(path) {
+        Ok(bytes) => bytes.is_empty() || String::from_utf8_lossy(&bytes).contains("PRIVATE KEY"),
+        Err(_) => !path.exists(),
+    }
 }
 
 /// Reads a regular file. A pipe or a device would block the control thread.

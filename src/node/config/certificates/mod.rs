@@ -24,7 +24,7 @@ use routing::config::Protocol;
 use crate::node::options::ServeOptions;
 use flags::{NodeCertificate, WatchedCertificate};
 use gateway_files::WatchedPair;
-pub(crate) use gateway_files::read_files;
+pub(crate) use gateway_files::{may_hold_key, read_files};
 use issued::IssuedCertificates;
 use secret_files::SecretFile;
 
