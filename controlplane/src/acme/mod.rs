@@ -15,7 +15,7 @@ mod state;
 
 use std::net::IpAddr;
 
-pub(crate) use order::{Issuer, Ledger, OrderError};
+pub(crate) use order::{AcmeStore, Issuer, OrderError};
 pub(crate) use state::{AcmeChange, Failure};
 pub use state::{AcmeState, Certificate, Challenge, ChallengeKind};
 

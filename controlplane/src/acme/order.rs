@@ -41,7 +41,7 @@ impl OrderError {
 }
 
 /// The shared state, as an order uses it.
-pub(crate) trait Ledger {
+pub(crate) trait AcmeStore {
     /// The newest state that this node knows.
     fn state(&self) -> Arc<AcmeState>;
 
@@ -49,7 +49,7 @@ pub(crate) trait Ledger {
     fn commit(&self, change: AcmeChange) -> Result<(), OrderError>;
 
     /// Whether this node is still the one that orders.
-    fn is_in_charge(&self) -> bool;
+    fn is_leader(&self) -> bool;
 }
 
 /// Orders certificates from one CA.
@@ -79,16 +79,16 @@ impl Issuer {
         &self,
         name: &str,
         kind: ChallengeKind,
-        ledger: &dyn Ledger,
+        store: &dyn AcmeStore,
     ) -> Result<Certificate, OrderError> {
         let client = CaClient::new(self.settings.trusted.clone());
-        let attempt = Attempt { issuer: self, client, name, ledger };
+        let attempt = Attempt { issuer: self, client, name, store };
         let mut order = attempt.create()?;
         attempt.validate(&mut order, kind).map_err(|error| match error {
             OrderError::Rejected(reason) => OrderError::Rejected(format!("{kind}: {reason}")),
             other => other,
         })?;
-        if !ledger.is_in_charge() {
+        if !store.is_leader() {
             return Err(OrderError::unavailable("another node has taken over"));
         }
         let key = attempt.call(order.finalize())?;
@@ -114,7 +114,7 @@ struct Attempt<'a> {
     issuer: &'a Issuer,
     client: CaClient,
     name: &'a str,
-    ledger: &'a dyn Ledger,
+    store: &'a dyn AcmeStore,
 }
 
 impl Attempt<'_> {
@@ -148,7 +148,7 @@ impl Attempt<'_> {
         let AcmeSettings { directory, email, .. } = &self.issuer.settings;
         let builder = Account::builder_with_http(Box::new(self.client.clone()));
         let registration = self.issuer.registration.lock().unwrap_or_else(PoisonError::into_inner);
-        let stored = self.ledger.state().accounts.get(directory).cloned();
+        let stored = self.store.state().accounts.get(directory).cloned();
         if let Some(stored) = stored.filter(|stored| Some(&**stored) != unknown)
             && let Ok(credentials) = serde_json::from_str(&stored)
         {
@@ -165,13 +165,13 @@ impl Attempt<'_> {
         let credentials = serde_json::to_string(&credentials).map_err(OrderError::unavailable)?;
         let change =
             AcmeChange::Account { directory: directory.clone(), credentials: credentials.clone() };
-        self.ledger.commit(change).map(|()| (account, credentials))
+        self.store.commit(change).map(|()| (account, credentials))
     }
 
     fn create(&self) -> Result<Order, OrderError> {
         let (runtime, names) = (&self.issuer.runtime, [Identifier::Dns(self.name.into())]);
         let (account, credentials) = self.account(None)?;
-        let state = self.ledger.state();
+        let state = self.store.state();
         let old = state
             .certificates
             .get(self.name)
@@ -196,7 +196,7 @@ impl Attempt<'_> {
 
     /// Answers the challenge of the order's only authorization, and waits for the result.
     fn validate(&self, order: &mut Order, kind: ChallengeKind) -> Result<(), OrderError> {
-        let _record = self.answer(order, kind)?;
+        let _record = self.start_challenge(order, kind)?;
         if self.call(order.poll_ready(&POLLING))? == OrderStatus::Ready {
             return Ok(());
         }
@@ -211,7 +211,7 @@ impl Attempt<'_> {
         })
     }
 
-    fn answer(
+    fn start_challenge(
         &self,
         order: &mut Order,
         kind: ChallengeKind,
@@ -239,7 +239,7 @@ impl Attempt<'_> {
             }
             _ => {
                 let open = Challenge { kind, key_authorization: proof.as_str().into() };
-                self.ledger.commit(AcmeChange::Challenge(self.name.into(), Some(open)))?;
+                self.store.commit(AcmeChange::Challenge(self.name.into(), Some(open)))?;
                 None
             }
         };

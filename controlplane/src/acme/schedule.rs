@@ -42,7 +42,7 @@ impl Failure {
     }
 
     /// The record after one more failed order.
-    pub(crate) fn followed_by(mut self, error: &OrderError, now: u64) -> Self {
+    pub(crate) fn record(mut self, error: &OrderError, now: u64) -> Self {
         let (delay, delay_after_restart) = match error {
             OrderError::Rejected(_) => {
                 let delay =
@@ -79,7 +79,7 @@ mod tests {
         for started in [0, u64::MAX] {
             let (mut failure, mut now) = (Failure::default(), 1);
             while now < 24 * HOUR {
-                failure = failure.followed_by(&OrderError::Rejected(String::new()), now);
+                failure = failure.record(&OrderError::Rejected(String::new()), now);
                 let allowed = u64::from(VALIDATION_BURST) + now / VALIDATION_INTERVAL;
                 assert!(u64::from(failure.rejections) <= allowed, "{failure:?}");
                 now = failure.next_attempt(started);
@@ -92,11 +92,11 @@ mod tests {
         let outage = |retry_after| OrderError::Unavailable { reason: String::new(), retry_after };
         let mut failure = Failure::default();
         let delays = [(); 11].map(|()| {
-            failure = failure.clone().followed_by(&outage(None), 0);
+            failure = failure.clone().record(&outage(None), 0);
             failure.retry_at
         });
         assert_eq!(delays, [2, 4, 8, 16, 32, 64, 128, 256, 512, 900, 900]);
         assert_eq!(failure.next_attempt(1), 0);
-        assert_eq!(failure.followed_by(&outage(Some(HOUR)), 0).next_attempt(1), HOUR);
+        assert_eq!(failure.record(&outage(Some(HOUR)), 0).next_attempt(1), HOUR);
     }
 }

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 /// The name of the state's file in the data directory.
 const FILE: &str = "acme";
 
-/// Everything that ACME has produced for a node or a cluster. The maps but `accounts` are by host name.
+/// Everything that ACME has produced for a node or a cluster. All maps except `accounts` are keyed by host name.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct AcmeState {
@@ -62,7 +62,7 @@ pub enum ChallengeKind {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Challenge {
-    /// How the CA will ask.
+    /// The challenge type.
     pub kind: ChallengeKind,
     /// The token, a dot, and the thumbprint of the account's key (RFC 8555 section 8.1).
     pub key_authorization: String,

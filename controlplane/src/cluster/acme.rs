@@ -51,6 +51,22 @@ impl Cluster {
         self.member.served_acme.0.store(version + 1, Ordering::Release);
     }
 
+    /// Whether the leader responds that it runs without `--acme`.
+    pub(crate) fn leader_lacks_acme(&self) -> bool {
+        let status = self.member.group.status();
+        let leader = status.leader;
+        let found = status.members.into_iter().find(|(node, _)| Some(*node) == leader);
+        found.is_some_and(|(node, address): (NodeId, String)| {
+            let served = self.runtime.block_on(self.member.ask::<Option<u64>>(
+                (node, &address),
+                ACME_VERSION,
+                &(),
+                SHORT,
+            ));
+            matches!(served, Ok(None))
+        })
+    }
+
     /// Waits until all reachable nodes with `--acme` serve `version` of the state.
     pub(crate) fn wait_for_acme(&self, version: u64) {
         let member = &self.member;

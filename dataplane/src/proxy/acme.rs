@@ -81,6 +81,7 @@ impl HttpProxy {
         for part in [b"Location: https://", host, path, query[0], query[1], b"\r\n"] {
             exchange.response.extra_headers.extend_from_slice(part);
         }
+        self.record_without_query(id, path);
         self.respond_locally(id, Ok(308));
         true
     }

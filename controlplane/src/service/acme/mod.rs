@@ -8,16 +8,18 @@ use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use std::{fmt, io};
 
 use super::{ControlPlane, lock};
 use crate::acme::schedule::{failure, renewal_time};
-use crate::acme::{AcmeChange, AcmeSettings, AcmeState, Failure, Issuer, Ledger, unix_now};
+use crate::acme::{AcmeChange, AcmeSettings, AcmeState, AcmeStore, Failure, Issuer, unix_now};
 use crate::runtime::start_runtime;
 use store::Store;
 
 const TICK: Duration = Duration::from_millis(200);
+/// How often a follower checks that the leader can order.
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const MAX_PARALLEL_ORDERS: usize = 16;
 /// Seconds between two requests for a certificate's renewal window: the default, and the limits for
 /// the CA's `Retry-After`.
@@ -87,12 +89,12 @@ struct Manager {
     names: AcmeNames,
     /// Unix seconds.
     started: u64,
-    advice: Mutex<HashMap<String, RenewalAdvice>>,
+    advice: Mutex<HashMap<String, RenewalInfo>>,
 }
 
 /// The CA's advice for the certificate that was `received` at a given time. Times are Unix seconds.
 #[derive(Clone, Copy)]
-struct RenewalAdvice {
+struct RenewalInfo {
     received: u64,
     renew_at: Option<u64>,
     next_check: u64,
@@ -108,12 +110,13 @@ impl Manager {
     fn run(self: Arc<Self>) {
         // By name without a wildcard, since `*.a.com` and `a.com` have the same TXT record.
         let mut running: HashMap<String, JoinHandle<()>> = HashMap::new();
+        let mut leader_checked = Instant::now();
         loop {
             self.store.refresh();
             running.retain(|_, thread| !thread.is_finished());
-            if self.store.is_in_charge() {
+            if self.store.is_leader() {
                 let names = self.names.get();
-                self.tidy(&names);
+                self.remove_unused(&names);
                 for name in names.iter() {
                     let domain = name.trim_start_matches("*.");
                     if running.len() < MAX_PARALLEL_ORDERS
@@ -123,6 +126,15 @@ impl Manager {
                         running
                             .extend(self.spawn(task, name.clone()).map(|it| (domain.into(), it)));
                     }
+                }
+            } else if leader_checked.elapsed() >= LEADER_CHECK_INTERVAL {
+                leader_checked = Instant::now();
+                let is_due =
+                    self.names.get().iter().any(|name| self.due(name) == Some(Task::Order));
+                if is_due && self.store.leader_lacks_acme() {
+                    tracing::error!(
+                        "--acme: certificates are due, but the leader runs without --acme; add it on all nodes"
+                    );
                 }
             }
             thread::sleep(TICK);
@@ -140,7 +152,7 @@ impl Manager {
 
     /// Shares this node's own certificates with its cluster, and forgets names without routes. A valid
     /// certificate stays, since its route may come back.
-    fn tidy(&self, names: &BTreeSet<String>) {
+    fn remove_unused(&self, names: &BTreeSet<String>) {
         let (state, now) = (self.store.state(), unix_now());
         let expired =
             state.certificates.iter().filter(|(_, it)| it.not_after < now).map(|(name, _)| name);
@@ -151,7 +163,7 @@ impl Manager {
         let _ = changes.try_for_each(|change| self.store.commit(change));
     }
 
-    fn advice(&self, name: &str, received: u64) -> Option<RenewalAdvice> {
+    fn advice(&self, name: &str, received: u64) -> Option<RenewalInfo> {
         lock(&self.advice).get(name).copied().filter(|advice| advice.received == received)
     }
 
@@ -183,7 +195,7 @@ impl Manager {
             unix_now() + interval.clamp(MIN_RENEWAL_INFO_INTERVAL, MAX_RENEWAL_INFO_INTERVAL);
         let received = certificate.received;
         let renew_at = renew_at.or_else(|| self.advice(name, received)?.renew_at);
-        lock(&self.advice).insert(name.into(), RenewalAdvice { received, renew_at, next_check });
+        lock(&self.advice).insert(name.into(), RenewalInfo { received, renew_at, next_check });
     }
 
     fn order(&self, name: &str) {
@@ -203,7 +215,7 @@ impl Manager {
                 if let Some(advice) =
                     lock(&self.advice).get_mut(name).filter(|it| it.renew_at.is_some())
                 {
-                    *advice = RenewalAdvice {
+                    *advice = RenewalInfo {
                         received,
                         renew_at: None,
                         next_check: received + REPLACEMENT_GRACE,
@@ -211,8 +223,8 @@ impl Manager {
                 }
                 AcmeChange::Issued(name.into(), certificate.into())
             }
-            Err(_) if !self.store.is_in_charge() => return,
-            Err(error) => AcmeChange::Failed(name.into(), earlier.followed_by(&error, unix_now())),
+            Err(_) if !self.store.is_leader() => return,
+            Err(error) => AcmeChange::Failed(name.into(), earlier.record(&error, unix_now())),
         };
         // Without a quorum, this node still serves the certificate or backs off.
         if self.store.commit(change.clone()).is_err() {

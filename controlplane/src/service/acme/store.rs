@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
 use super::ServeState;
-use crate::acme::{AcmeChange, AcmeState, Ledger, OrderError, unix_now};
+use crate::acme::{AcmeChange, AcmeState, AcmeStore, OrderError, unix_now};
 use crate::service::{ControlPlane, lock};
 
 pub(super) struct Store {
@@ -89,6 +89,10 @@ impl Store {
         self.state().missing_in(&cluster.acme_state(), unix_now())
     }
 
+    pub(super) fn leader_lacks_acme(&self) -> bool {
+        self.plane.cluster.get().is_some_and(|cluster| cluster.leader_lacks_acme())
+    }
+
     /// Applies a change to this node's copy alone.
     pub(super) fn apply_locally(&self, change: AcmeChange) {
         Arc::make_mut(&mut lock(&self.copy).state).apply(change);
@@ -96,7 +100,7 @@ impl Store {
     }
 }
 
-impl Ledger for Store {
+impl AcmeStore for Store {
     fn state(&self) -> Arc<AcmeState> {
         lock(&self.copy).state.clone()
     }
@@ -115,7 +119,7 @@ impl Ledger for Store {
         Ok(())
     }
 
-    fn is_in_charge(&self) -> bool {
+    fn is_leader(&self) -> bool {
         self.plane.cluster().is_ok_and(|cluster| cluster.is_none_or(|cluster| cluster.is_leader()))
     }
 }

@@ -108,6 +108,13 @@ impl HttpProxy {
         }
     }
 
+    /// Logs a request without its query, since no rule has said which parameters are secret.
+    pub(in crate::proxy) fn record_without_query(&mut self, id: ExchangeId, path: &[u8]) {
+        if let Some(exchange) = self.exchanges.get(id) {
+            access_log::replace_path(&mut exchange.record.line, path);
+        }
+    }
+
     #[inline]
     pub(in crate::proxy) fn record_route(
         &mut self,
