@@ -103,6 +103,26 @@ fn key_shards_stay_only_while_they_bring_a_gain() {
     assert_eq!(key_shards, [1, 2, 2, 2, 2, 2, 2, 2, 1]);
 }
 
+/// Both nodes execute these requests without routing them.
+#[test]
+fn a_waiting_fetch_is_not_overtaken_by_its_pipeline() {
+    for shards in [1, 2] {
+        let (mut trace, mut rng) = (Trace::new(false), Rng::new(1));
+        let mut plan = Plan::quiet(shards, &mut rng);
+        plan.settings.has_dynamic_key_shards = shards > 1;
+        let mut world = World::with(plan, rng, None, &mut trace);
+        world.healed = true;
+        report(&mut world, 0, &["CL.FETCH a 9999"]);
+        let replies = ask(&mut world, 0, &["CL.FETCH a 9999 WAIT 100", "INCR b"]);
+        world.clients[0].write_all(&mut world.node.net.borrow_mut());
+        world.settle();
+        assert_eq!(report(&mut world, 1, &["EXISTS b"]), [":0"]);
+        world.node.net.borrow_mut().advance(Nanos::SECOND);
+        world.settle();
+        assert_eq!(replies.borrow()[1], Value::Int(1));
+    }
+}
+
 #[test]
 fn waiters_keep_their_order() {
     on_four_shards(|world| {

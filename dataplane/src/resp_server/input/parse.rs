@@ -170,8 +170,9 @@ impl RequestParser<'_> {
             self.batch.blobs.push(std::mem::take(&mut input.blobs));
             self.batch.blobs.len() as u32
         };
-        if spec.is_some_and(|spec| spec.flags.has(Flags::INCREMENTAL))
-            || may_wait_for_limit
+        if spec.is_some_and(|spec| {
+            spec.flags.has(Flags::INCREMENTAL) || spec.flags.has(Flags::BLOCKING)
+        }) || may_wait_for_limit
             || !conn.session.authenticated
         {
             conn.gate = Gate::Barrier;
