@@ -127,8 +127,10 @@ impl Lane {
     /// Returns an empty buffer to the shard.
     fn give_back(&mut self, mut buffer: Box<Batches>) {
         buffer.returned.append(&mut self.returned);
-        // The ring fits all buffers in circulation; an extra one is freed.
-        let _ = self.back.push(buffer);
+        // A buffer for which the ring has no room is freed. Its values go with the next one.
+        if let Err(mut extra) = self.back.push(buffer) {
+            self.returned = std::mem::take(&mut extra.returned);
+        }
     }
 }
 
@@ -301,7 +303,19 @@ impl<D: Disk> LogThread<D> {
         for id in buffer.returned.drain(..) {
             self.lanes[usize::from(id.home().0)].returned.push(id);
         }
-        self.lanes[number].give_back(buffer);
+        // The lender of a value may own no keys by now, and then never sends or awaits another buffer.
+        let mut own = Some(buffer);
+        for (index, lane) in self.lanes.iter_mut().enumerate() {
+            let has_returns = !lane.returned.is_empty();
+            if let Some(buffer) =
+                own.take_if(|_| index == number).or_else(|| has_returns.then(Box::default))
+            {
+                lane.give_back(buffer);
+            }
+            if has_returns {
+                self.shared.wake(index);
+            }
+        }
     }
 
     /// Updates the journal state from a turn's outcome, and completes sync requests.

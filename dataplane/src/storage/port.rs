@@ -99,6 +99,12 @@ impl Shared {
         }
     }
 
+    pub(super) fn wake(&self, lane: usize) {
+        if let Some(shard) = self.sleepers.get(lane) {
+            (shard.wake)();
+        }
+    }
+
     /// Publishes the durable position, and wakes the shards that wait for it.
     pub(super) fn publish(&self, written: Position) {
         self.written.store(written.0, Ordering::Release);
@@ -237,7 +243,9 @@ impl JournalPort {
             && let Some(mut blank) = self.back.pop()
         {
             recorder.take_returned(&mut blank);
-            self.blanks.push(blank);
+            if self.blanks.len() < BUFFERS {
+                self.blanks.push(blank);
+            }
         }
     }
 

@@ -125,6 +125,29 @@ fn a_node_starts_with_one_key_shard_and_keeps_its_keys_in_an_upgrade() {
 }
 
 #[test]
+fn journaled_values_are_freed_after_their_shard_has_given_up_its_keys() {
+    let dir = Folder::new();
+    let options = automatic(Options::default(), 2).arg("--data-dir");
+    let node = Node::start_with(options.arg(dir.path("data").display().to_string()));
+    let mut client = node.client();
+    eventually("the keys are loaded", SOON, || !client.call("DBSIZE").is_error());
+    set_key_shards(&node, 2);
+    // One shard journals the operation, and the other lends it a value.
+    let value = "x".repeat(4 << 20);
+    for _ in 0..2 {
+        assert_eq!(
+            resp::render(&node.client().command(&["MSET", "a", &value, "b", &value])),
+            "+OK"
+        );
+    }
+    set_key_shards(&node, 1);
+    client.call("FLUSHALL");
+    eventually("the memory is freed", SOON, || {
+        node.info("used_memory").parse::<usize>().unwrap() < value.len()
+    });
+}
+
+#[test]
 fn a_fixed_number_of_key_shards_cannot_be_changed() {
     let node = Node::start_with(Options::default().arg("--shards").arg("2").arg("--key-shards=2"));
     assert!(report(&mut node.client(), "CONFIG SET key-shards 1").contains("fixed --key-shards"));
