@@ -11,6 +11,9 @@ use crate::driver::Driver;
 /// How long the first attempt may hold commands. The timeout doubles with each further one.
 const MIN_DRAIN_TIMEOUT: Nanos = Nanos(4 * Nanos::MILLISECOND.0);
 const MAX_DRAIN_TIMEOUT: Nanos = Nanos(128 * Nanos::MILLISECOND.0);
+/// The maximum for a change to fewer key shards. It must outlast a long queue of scripts that lock all
+/// slots, whose clients wait as long anyway.
+const MAX_SHRINK_TIMEOUT: Nanos = Nanos(512 * Nanos::MILLISECOND.0);
 /// The delay before a retry, in drain timeouts. It bounds the share of time lost to failing attempts.
 const RETRY_FACTOR: u64 = 8;
 /// How long clients of cluster ports wait for a change whose drains fail, before their commands are forwarded.
@@ -68,7 +71,9 @@ impl PendingChange {
         shared.begin(self.target, self.drain_timeout);
         cx.wake_other_shards();
         self.next_attempt = now.after(Nanos(RETRY_FACTOR * self.drain_timeout.0));
-        self.drain_timeout = Nanos(2 * self.drain_timeout.0).min(MAX_DRAIN_TIMEOUT);
+        let shrinks = self.target < cx.shard.partition.key_shards();
+        let max = if shrinks { MAX_SHRINK_TIMEOUT } else { MAX_DRAIN_TIMEOUT };
+        self.drain_timeout = Nanos(2 * self.drain_timeout.0).min(max);
     }
 }
 
