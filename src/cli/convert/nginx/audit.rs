@@ -111,6 +111,8 @@ pub(super) fn audit(block: &Directive, report: &Report) {
             }
             ("real_ip_header", [name]) if name.eq_ignore_ascii_case("x-forwarded-for") => {}
             ("real_ip_header", ["proxy_protocol"]) | ("proxy_redirect", ["default"]) => {}
+            ("real_ip_header", _) => report.error(directive, "--trusted-proxy reads X-Forwarded-For; unless the proxy sets that, clients can pass allow lists"),
+            ("types", _) if block.name == "location" => report.error(directive, "the type of a file follows its extension"),
             (name, _) if is_in(TUNING, name) => report.tuning(directive),
             // Turning off what Corelane does not do.
             (_, ["off"]) => {}

@@ -235,10 +235,19 @@ impl Converter<'_> {
             return missing; // without a root, no file exists
         }
         for rule in &mut missing {
-            rule.action = self
-                .report
-                .check(cause, or_else(files.clone(), &rule.action))
-                .unwrap_or_else(|| files.clone());
+            let mut files = files.clone();
+            let of_fallback = &rule.action.response_headers;
+            if matches!(rule.action.handler, Handler::Files(_))
+                && *of_fallback != files.response_headers
+            {
+                self.report.error(
+                    cause,
+                    "the fallback file has other headers, which all files of this location now get",
+                );
+                files.response_headers.clone_from(of_fallback);
+            }
+            rule.action =
+                self.report.check(cause, or_else(files.clone(), &rule.action)).unwrap_or(files);
         }
         missing
     }

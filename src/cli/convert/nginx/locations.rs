@@ -160,6 +160,13 @@ impl Converter<'_> {
         within: &PathSet,
     ) -> Option<Location<'a>> {
         let (mut scope, (kind, text)) = (outer.enter(own), kind_of(own));
+        let has_reserved = match kind {
+            Kind::Regex { .. } => [r"\?", r"\+", "#"].iter().any(|it| text.contains(it)),
+            _ => text.contains(['+', ',', ';', '=', '@', ':', '&']),
+        };
+        if has_reserved && restricts_access(own) {
+            self.report.error(own, "routes match the encoded path; add the percent-encoded form of its special characters");
+        }
         let (paths, wider) = match kind {
             Kind::Regex { ignores_case } => {
                 scope.captures = Some(anchored(text, ignores_case));
