@@ -108,7 +108,7 @@ impl Db {
 
 #[cfg(test)]
 mod tests {
-    use crate::ids::DbId;
+    use crate::ids::{DbId, SlotId};
     use crate::store::{Expiry, NewValue, NextTick, Store, StoreConfig};
     use crate::time::Now;
 
@@ -136,7 +136,7 @@ mod tests {
         for n in (0..KEYS).filter(|n| n % 29 != 0) {
             store.remove(db, hasher.key(name(n).as_bytes()), now);
         }
-        assert!(store.db(db).slab.mapped() > 28 << 20);
+        assert!(store.db(db, SlotId::FIRST).slab.mapped() > 28 << 20);
         // Keys are rewritten between the steps.
         for n in (0..KEYS).step_by(29).cycle() {
             if store.tick(now, 256) != NextTick::Soon {
@@ -153,7 +153,11 @@ mod tests {
                 )
                 .unwrap();
         }
-        assert!(store.db(db).slab.mapped() < 12 << 20, "{}", store.db(db).slab.mapped());
+        assert!(
+            store.db(db, SlotId::FIRST).slab.mapped() < 12 << 20,
+            "{}",
+            store.db(db, SlotId::FIRST).slab.mapped()
+        );
         for n in (0..KEYS).step_by(29) {
             let stored = store.get(db, hasher.key(name(n).as_bytes()), now, false).unwrap();
             assert_eq!(stored.unwrap().bytes(), value(n));
