@@ -69,7 +69,8 @@ pub(in crate::proxy) struct EncoderPool {
 /// An upper bound of an encoder's memory.
 fn memory_bytes(encoding: Encoding) -> usize {
     match encoding {
-        Encoding::Zstd | Encoding::Brotli => 1 << 20,
+        Encoding::Zstd => 1_280 << 10,
+        Encoding::Brotli => 1 << 20,
         Encoding::Gzip => 384 << 10,
     }
 }
@@ -302,7 +303,7 @@ mod tests {
     fn the_pool_is_bounded_and_shrinks() {
         let mut pool = EncoderPool::default();
         let taken: Vec<_> = std::iter::from_fn(|| pool.take(Encoding::Zstd)).collect();
-        assert_eq!((taken.len(), pool.denied), (MAX_POOL_BYTES >> 20, 1));
+        assert_eq!((taken.len(), pool.denied), (MAX_POOL_BYTES / memory_bytes(Encoding::Zstd), 1));
         taken.into_iter().for_each(|encoder| pool.put(encoder));
         let other = pool.take(Encoding::Gzip).expect("idle encoders make room");
         pool.put(other);
