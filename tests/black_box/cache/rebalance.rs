@@ -56,7 +56,7 @@ fn write_until(node: &Node, writer: usize, first: i64, stop: &AtomicBool) -> i64
 
 fn balance(client: &mut Client) -> i64 {
     let values = client.call(&format!("MGET {ACCOUNTS}"));
-    values.items().iter().map(|value| value.text().parse::<i64>().unwrap()).sum()
+    values.items().iter().map(|value| value.text().parse::<i64>().expect("a number")).sum()
 }
 
 fn acknowledged_writes_survive_changes_snapshots_and_crashes(driver: &str) {
@@ -83,14 +83,15 @@ fn acknowledged_writes_survive_changes_snapshots_and_crashes(driver: &str) {
                         assert!(!node.client().call("BGSAVE").is_error());
                     }
                     eventually("the writers make progress", SOON, || {
-                        node.client().call("GET count").text().parse::<i64>().unwrap() > before + 10
+                        node.client().call("GET count").text().parse::<i64>().expect("a number")
+                            > before + 10
                     });
                 }
             });
             let outcome = changes.join();
             stop.store(true, Ordering::Relaxed);
-            outcome.unwrap();
-            writers.map(|writer| writer.join().unwrap())
+            outcome.expect("no panic");
+            writers.map(|writer| writer.join().expect("no panic"))
         });
         let state = format!("MGET count {ACCOUNTS}");
         let before = report(&mut node.client(), &state);
@@ -103,7 +104,8 @@ fn acknowledged_writes_survive_changes_snapshots_and_crashes(driver: &str) {
         for (writer, list) in (0..WRITERS).flat_map(|writer| (0..4).map(move |list| (writer, list)))
         {
             let log = client.call(&format!("LRANGE log:{writer}:{list} 0 -1"));
-            let numbers = log.items().iter().map(|number| number.text().parse::<i64>().unwrap());
+            let numbers =
+                log.items().iter().map(|number| number.text().parse::<i64>().expect("a number"));
             assert!(numbers.eq((list..written[writer]).step_by(4)), "log {writer}:{list}");
         }
     }
