@@ -186,6 +186,7 @@ fn certificates_survive_rollbacks_upgrades_and_restarts() {
 }
 
 #[test]
+#[ignore = "has timed out on an overloaded machine; runs in `./test soak`"]
 fn the_leader_orders_once_and_any_node_answers() {
     let (ca, upstream, dir) = (Pebble::new(), Upstream::start(), Folder::new());
     let member = |name| stored(&dir, name).arg("--peer").arg("127.0.0.1:0");
