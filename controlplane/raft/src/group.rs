@@ -13,6 +13,7 @@ use openraft::{BasicNode, ChangeMembers, Config, Instant, ReadPolicy, SnapshotPo
 
 use super::compaction::compact_log;
 use super::heartbeat::{self, LastContact};
+use super::joint_consensus::complete_changes;
 use super::log_file::{self, FileJournal, Journal, Place};
 use super::log_store::LogStore;
 use super::machine::{Machine, StateMachine};
@@ -149,6 +150,7 @@ impl Group {
         tokio::spawn(compact_log(raft.clone(), log, machine));
         let last_contact: Arc<LastContact> = Arc::default();
         tokio::spawn(heartbeat::keep(raft.clone(), last_contact.clone()));
+        tokio::spawn(complete_changes(raft.clone()));
         Ok(Self {
             raft,
             last_contact,

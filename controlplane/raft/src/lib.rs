@@ -13,6 +13,7 @@
 mod compaction;
 mod group;
 mod heartbeat;
+mod joint_consensus;
 mod log_file;
 mod log_store;
 mod machine;

@@ -97,6 +97,22 @@ fn a_new_member_gets_the_snapshot_of_a_purged_log() {
 }
 
 #[test]
+fn an_abandoned_change_of_voters_is_completed() {
+    run(async {
+        let authority = Authority::create().unwrap();
+        let leader = start_leader(&authority).await;
+        let member = start(&authority, 2, Folder::new()).await;
+        leader.group.add(2, &member.address).await.unwrap();
+        // One poll sends the first step, and dropping the future leaves out the second.
+        assert!(leader.group.set_voters([1, 2].into()).now_or_never().is_none());
+        let voters =
+            || member.group.metrics().membership_config.membership().get_joint_config().clone();
+        until(|| voters().len() == 1 && voters()[0].len() == 2).await;
+        tokio::join!(leader.group.stop(), member.group.stop());
+    });
+}
+
+#[test]
 fn a_restarted_leader_does_not_resume_its_term() {
     run(async {
         let authority = Authority::create().unwrap();
