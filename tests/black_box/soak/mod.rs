@@ -20,6 +20,8 @@ use self::traffic::Traffic;
 
 /// Timeout of each wait. Some include an election, a failover and a resync.
 const TIMEOUT: Duration = Duration::from_secs(90);
+/// A node that joins or returns takes its buckets over within this time, and may count alone before.
+const QUOTA_HANDOVER: Duration = Duration::from_millis(1_500);
 
 fn variable(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |text| text.parse().expect("a whole number"))
@@ -50,6 +52,7 @@ fn random_changes() {
         change.perform(machine, &mut cluster, &mut model, &traffic);
         cluster.wait_until_settled(model.replicas);
         traffic.wait_for_progress();
+        std::thread::sleep(QUOTA_HANDOVER);
         cluster.members().for_each(|machine| model.check(&cluster, machine));
     }
     traffic.check(&cluster);
