@@ -34,7 +34,7 @@ fn kept(bytes: &[u8], fields: &Fields) -> Vec<(Vec<u8>, Vec<u8>)> {
     fields
         .iter()
         .filter(|field| !field.hop && !MADE.contains(&field.known))
-        .filter(|field| !matches!(field.known, KnownHeader::Expect))
+        .filter(|field| !matches!(field.known, KnownHeader::Expect | KnownHeader::XRealIp))
         .map(|field| {
             let value = field.value.of(bytes);
             let value = if field.folded { unfolded(value) } else { value.to_vec() };

@@ -262,7 +262,8 @@ fn requests_that_the_old_process_serves_while_it_drains_use_the_quota() {
         targetRefs: [{kind: HTTPRoute, name: test}]\n  \
         limits: [{name: quota, algorithm: slidingLog, rate: 100, period: 1h, key: [method]}]\n";
     let file = dir.write("config.yaml", &manifests(&[backend.addr], "", policy));
-    let node = Node::start_with(installation.options(configured(Options::default(), &file)));
+    let options = Options::default().arg("--data-dir").arg(dir.path("data").display().to_string());
+    let node = Node::start_with(installation.options(configured(options, &file)));
     let mut clients: Vec<_> = (0..10).map(|_| HttpClient::connect(node.http[0])).collect();
     clients.iter_mut().for_each(|client| assert_eq!(client.get("/bytes/1").status, 200));
     must(node.admin, &["upgrade"]);
