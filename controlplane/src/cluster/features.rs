@@ -22,7 +22,7 @@ use crate::resources::JOB;
 
 /// The level of this release. Each release with new features raises it by one. Releases from before
 /// feature levels have 0.
-pub(crate) const LEVEL: u32 = 3;
+pub(crate) const LEVEL: u32 = 4;
 
 /// How often members are asked whose level is unknown or lower than this node's.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
