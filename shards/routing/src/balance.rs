@@ -54,7 +54,7 @@ pub struct Health {
     failures: AtomicU32,
     /// Ejections since the last success.
     ejections: AtomicU32,
-    /// Start and end of the ejection on the monotonic clock. 0 if there was none.
+    /// Start of the ejection on the monotonic clock. 0 if the endpoint was never ejected.
     ejected_at: AtomicU64,
     ejected_until: AtomicU64,
     /// Whether health checks mark the endpoint as down. Written only by the shard that checks it.
@@ -66,7 +66,8 @@ pub struct Health {
 }
 
 impl Health {
-    /// The health of a new endpoint, which has to pass a check before it gets its share.
+    /// Creates the health state of a new endpoint, which must pass a health check before it gets
+    /// traffic.
     pub fn unchecked() -> Self {
         Self { is_unchecked: true.into(), ..Self::default() }
     }
@@ -105,7 +106,8 @@ impl Health {
         self.is_down.load(Ordering::Relaxed)
     }
 
-    /// Lets the endpoint serve without its first check. A verdict that has arrived stays.
+    /// Lets the endpoint serve before its first health check. Keeps the result of a check that has
+    /// already completed.
     pub fn presume_healthy(&self) {
         self.is_unchecked.store(false, Ordering::Relaxed);
     }
@@ -116,7 +118,7 @@ impl Health {
         self.is_unchecked.store(false, Ordering::Relaxed);
     }
 
-    /// Failures since the last success.
+    /// Number of the endpoint's failures since its last success.
     pub fn failures(&self) -> u32 {
         self.failures.load(Ordering::Relaxed)
     }
@@ -211,7 +213,8 @@ impl ErrorStreak {
         self.latest = now;
     }
 
-    /// Load to add to the endpoint's own, which must be at most half of `u64::MAX`.
+    /// The load penalty for recent errors. It is added to the endpoint's load, which must be at
+    /// most half of `u64::MAX`.
     pub fn penalty(&self, now: Nanos) -> u64 {
         let applies =
             self.count >= Self::THRESHOLD && now.since(self.latest) < Self::PENALTY_DURATION;
@@ -317,7 +320,8 @@ pub fn choose(
     ring().find(|n| fits(*n)).or_else(sound).or_else(fallback)
 }
 
-/// Round robin. The turns of skipped endpoints go round among the others, too.
+/// Picks an endpoint by round robin. The turns of endpoints that `fits` rejects are spread evenly
+/// over the others.
 fn in_turn(len: usize, turn: u64, fits: impl Fn(usize) -> bool) -> usize {
     let (round, own) = (turn / len as u64, (turn % len as u64) as usize);
     if fits(own) {
@@ -348,8 +352,8 @@ fn of_two(all: &impl EndpointSet, random: u64, fits: impl Fn(usize) -> bool) -> 
     }
 }
 
-/// A uniform choice among the endpoints that fit. The next one in the ring would inherit the
-/// whole share of the ejected endpoints before it.
+/// Picks uniformly among the endpoints that `fits` accepts. Taking the next one in the ring instead
+/// would give it the whole share of the ejected endpoints before it.
 #[cold]
 fn any_fitting(len: usize, random: u64, fits: &impl Fn(usize) -> bool) -> Option<usize> {
     let fitting = || (0..len).filter(|n| fits(*n));
@@ -357,7 +361,7 @@ fn any_fitting(len: usize, random: u64, fits: &impl Fn(usize) -> bool) -> Option
     fitting().nth(scaled(bits, fitting().count()))
 }
 
-/// 32 random bits, as a number below `len` (Lemire's multiplication).
+/// Maps 32 random bits to a number below `len` (Lemire's multiplication).
 fn scaled(bits: u64, len: usize) -> usize {
     ((bits * len as u64) >> 32) as usize
 }

@@ -171,7 +171,7 @@ fn is_denied_to_monitor(session: &Session, spec: &CommandSpec) -> bool {
     session.is_monitor && (touches_keys || !spec.keys.is_none())
 }
 
-/// Whether [`rejection`] will refuse the command.
+/// Whether the client's ACL rules deny the command, so that [`rejection`] returns an error.
 pub(super) fn is_denied(
     shard: &Shard,
     session: &Session,

@@ -1,4 +1,5 @@
-//! Lets a cluster client send one change of users or libraries to every cluster port.
+//! Lets a cluster client send the same change of ACL users or function libraries to every cluster
+//! port.
 //!
 //! Redis Cluster nodes each have their own users and libraries, so clients send such commands to
 //! all primaries. The shards of a node share theirs. The first port therefore applies the change,
@@ -14,8 +15,8 @@ use crate::ids::ShardId;
 use crate::session::ServerMode;
 use crate::store::Section;
 
-/// Maximum number of changes that are remembered. A client may pipeline this many to one port
-/// before the next.
+/// Maximum number of remembered user and library changes. A client may pipeline this many to one
+/// cluster port before it sends them to the next.
 const MAX_CHANGES: usize = 1_024;
 
 /// A command that succeeded on a cluster port, and whose result has not been changed since.

@@ -22,7 +22,7 @@ pub struct Network {
 pub struct Access {
     /// `namespace/name` of the policy.
     pub policy: String,
-    /// The first matching rule decides.
+    /// The policy's rules. The first matching rule decides.
     pub rules: Vec<AccessRule>,
     /// Whether requests that match no rule are allowed.
     pub allows_others: bool,
@@ -35,13 +35,13 @@ pub struct Access {
 pub struct AccessRule {
     /// Whether matching requests are allowed.
     pub allows: bool,
-    /// Client networks.
+    /// The client networks that the rule matches.
     pub addresses: Vec<Network>,
     /// Names in the client's certificate, in which `*` is a wildcard.
     pub identities: Vec<String>,
-    /// Method names, case-sensitive.
+    /// The HTTP methods that the rule matches, case-sensitive.
     pub methods: Vec<String>,
-    /// Normalized path prefixes.
+    /// The normalized path prefixes that the rule matches.
     pub paths: Vec<String>,
 }
 
@@ -51,9 +51,9 @@ pub struct Caller<'a> {
     pub ip: IpAddr,
     /// The DNS names, URIs and mail addresses in the client's certificate.
     pub identities: &'a [Box<str>],
-    /// The method.
+    /// The request method.
     pub method: &'a [u8],
-    /// The path in normal form, or one of its aliases.
+    /// The normalized request path, or an alternative interpretation of it that a backend may use.
     pub path: &'a [u8],
     /// The path in normal form, as the backend gets it.
     pub original_path: &'a [u8],

@@ -59,10 +59,11 @@ impl ConfigInput {
         self.compile_with(&self.routes.iter().collect::<Vec<_>>())
     }
 
-    /// Like [`Self::compile`], but with `routes` in place of [`Self::routes`].
+    /// Compiles the configuration with `routes` in place of [`Self::routes`].
     ///
     /// # Errors
-    /// As for [`Self::compile`].
+    ///
+    /// If the input is inconsistent or too large.
     pub fn compile_with(&self, routes: &[&input::Route]) -> Result<CompiledConfig, BuildError> {
         let matches = routes.iter().map(|route| route.candidates());
         let matches = matches.fold(0, usize::saturating_add);
@@ -346,7 +347,7 @@ impl Builder {
         self.pattern_at(text)
     }
 
-    /// Like [`Self::pattern`], for an already interned string.
+    /// Returns the index of the regular expression whose text is already interned at `text`.
     fn pattern_at(&mut self, text: Range) -> u32 {
         let patterns = &mut self.config.patterns;
         *self.patterns.entry(text).or_insert_with(|| {

@@ -10,11 +10,11 @@ use super::template::Template;
 /// A content coding (RFC 9110 section 8.4.1).
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Encoding {
-    /// RFC 8878.
+    /// Zstandard (RFC 8878).
     Zstd,
-    /// RFC 7932.
+    /// Brotli (RFC 7932).
     Brotli,
-    /// RFC 1952.
+    /// Gzip (RFC 1952).
     Gzip,
 }
 
@@ -22,7 +22,7 @@ impl Encoding {
     /// All encodings, in the default order of preference.
     pub const ALL: [Self; 3] = [Self::Zstd, Self::Brotli, Self::Gzip];
 
-    /// The name in `Content-Encoding`.
+    /// The encoding's name in the `Content-Encoding` header.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -38,9 +38,9 @@ impl Encoding {
 pub struct Compression {
     /// The offered encodings, in order of preference.
     pub encodings: Vec<Encoding>,
-    /// Bodies with a smaller `Content-Length` stay as they are.
+    /// Minimum `Content-Length` of a response that is compressed.
     pub min_bytes: u64,
-    /// Media types, each with at most one `*`. Empty for the built-in list.
+    /// The media types to compress, each with at most one `*`. Empty for the built-in list.
     pub types: Vec<String>,
 }
 
@@ -53,9 +53,9 @@ impl Default for Compression {
 /// A fixed response in place of a backend's.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct DirectResponse {
-    /// From 200 to 599.
+    /// The response status, from 200 to 599.
     pub status: u16,
-    /// Empty for a response without a body.
+    /// The response body. Empty for a response without one.
     pub body: String,
     /// The `Content-Type`. Defaults to plain text if there is a body.
     pub content_type: Option<String>,
@@ -64,16 +64,16 @@ pub struct DirectResponse {
 /// Replaces the bodies of error responses.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct ErrorPages {
-    /// The first page that lists a status is used.
+    /// The error pages. The first one that lists the response's status is used.
     pub pages: Vec<ErrorPage>,
-    /// Whether the responses of backends are replaced, too.
+    /// Whether error responses from backends are replaced as well as the proxy's own.
     pub replaces_backend_errors: bool,
 }
 
 /// The body for some error statuses.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct ErrorPage {
-    /// From 400 to 599.
+    /// The statuses that the page is served for, from 400 to 599.
     pub statuses: Vec<u16>,
     /// Where the body comes from.
     pub source: PageSource,
@@ -84,9 +84,9 @@ pub struct ErrorPage {
 /// Where the body of an [`ErrorPage`] comes from.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum PageSource {
-    /// The body itself.
+    /// A body given as inline text.
     Text(String),
-    /// The path of a file.
+    /// The path of a file that contains the body.
     File(String),
 }
 
@@ -102,9 +102,9 @@ pub struct HeaderTemplate {
 /// Replaces the first match of a regular expression in the path.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct RegexRewrite {
-    /// The expression, in RE2 syntax.
+    /// The regular expression to search the path for, in RE2 syntax.
     pub pattern: String,
-    /// The text for the matched part of the path. With `redirect`, it may be a URL.
+    /// The replacement for the matched part of the path. With `redirect`, it may be a URL.
     pub replacement: Template,
     /// The query parameters that the replacement has after its `?`.
     pub query: Option<Template>,
@@ -128,11 +128,11 @@ pub struct RequestOptions {
 /// Serves the files of a directory.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct StaticFiles {
-    /// The directory.
+    /// The directory whose files are served.
     pub root: String,
     /// A normalized path prefix that is not part of file names, without a trailing slash.
     pub strip_prefix: String,
-    /// The names of the files that stand for a directory, in order of preference.
+    /// The index file names to try when a directory is requested, in order of preference.
     pub index: Vec<String>,
     /// The path of the file that is served in place of a missing one, relative to `root`.
     pub fallback: Option<String>,

@@ -32,34 +32,34 @@ pub struct Filters {
 /// One entry of a `filters` list.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum Filter {
-    /// RequestHeaderModifier.
+    /// The RequestHeaderModifier filter, which changes request headers.
     RequestHeaders(Vec<HeaderChange>),
-    /// ResponseHeaderModifier.
+    /// The ResponseHeaderModifier filter, which changes response headers.
     ResponseHeaders(Vec<HeaderChange>),
-    /// RequestRedirect.
+    /// The RequestRedirect filter, which responds with a redirect.
     Redirect(Redirect),
-    /// URLRewrite.
+    /// The URLRewrite filter, which changes the host or path of the forwarded request.
     Rewrite(Rewrite),
-    /// CORS.
+    /// The CORS filter, which handles cross-origin requests.
     Cors(Cors),
     /// RequestMirror: the index of the backend, and the share of requests that is copied.
     Mirror(u32, Share),
     /// An ExtensionRef to the HTTPFilter with this name. Unless the compiler replaces it with that
     /// filter, requests get 500.
     Extension(String),
-    /// Compression.
+    /// Compresses response bodies.
     Compression(Compression),
-    /// DirectResponse.
+    /// Sends a fixed response without contacting a backend.
     DirectResponse(DirectResponse),
-    /// ErrorPages.
+    /// Replaces the bodies of error responses.
     ErrorPages(ErrorPages),
-    /// HeaderTemplate.
+    /// Sets headers to values that depend on the request.
     HeaderTemplate(HeaderTemplate),
-    /// RegexRewrite.
+    /// Rewrites the path with a regular expression.
     RegexRewrite(RegexRewrite),
-    /// RequestOptions.
+    /// Settings of a rule that apply before its other filters.
     RequestOptions(RequestOptions),
-    /// StaticFiles.
+    /// Serves the files of a directory.
     StaticFiles(StaticFiles),
 }
 
@@ -69,7 +69,7 @@ impl Filters {
         self.list.iter().chain(self.backends.iter().flatten())
     }
 
-    /// Like [`Self::all`], with mutable access.
+    /// Iterates mutably over the filters of the rule and of its backends.
     pub fn all_mut(&mut self) -> impl Iterator<Item = &mut Filter> {
         self.list.iter_mut().chain(self.backends.iter_mut().flatten())
     }
@@ -137,7 +137,7 @@ impl Share {
 pub struct Fault {
     /// The delay in nanoseconds, and the share of requests that get it.
     pub delay: Option<(u64, Share)>,
-    /// The status with which the proxy responds itself.
+    /// The status of an injected error response, and the share of requests that get it.
     pub abort: Option<(u16, Share)>,
 }
 
@@ -228,7 +228,7 @@ impl PathChange {
 mod tests {
     use super::*;
 
-    /// The table of HTTPPathModifier in Gateway API.
+    /// Checks the examples in Gateway API's documentation of HTTPPathModifier.
     #[test]
     fn prefixes_are_replaced_in_whole_segments() {
         for (path, from, to, expect) in [

@@ -66,6 +66,6 @@ pub struct LimitOptions {
     pub is_dry_run: bool,
     /// Whether a rejected request returns its tokens.
     pub is_all_or_nothing: bool,
-    /// Whether one token left admits a request of any cost.
+    /// Whether a request of any cost is admitted as long as the bucket has at least one token.
     pub has_overdraft: bool,
 }

@@ -42,7 +42,8 @@ pub(crate) use tables::{
     HostKind, NONE, PathKind,
 };
 
-/// A socket of the configuration: a port number, or the node's default HTTP port.
+/// Identifies a listening port of the configuration: a numbered port, or the node's default HTTP
+/// port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PortId(pub u32);
 
@@ -50,7 +51,7 @@ pub struct PortId(pub u32);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RuleId(pub u32);
 
-/// A port of a service.
+/// Identifies a backend, which is one port of a Service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BackendId(pub u32);
 
@@ -58,6 +59,6 @@ pub struct BackendId(pub u32);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct EndpointId(pub u32);
 
-/// A limit of a policy.
+/// Identifies a rate limit in the compiled configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LimitId(pub u32);

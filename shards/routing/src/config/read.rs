@@ -18,14 +18,14 @@ use super::{BackendId, EndpointId, LimitId, PortId, RuleId, hash_table};
 use crate::breaker::Trip;
 use base::time::Nanos;
 
-/// A rule of a route.
+/// A read-only view of one rule of a route.
 #[derive(Clone, Copy)]
 pub struct RuleView<'a> {
     config: &'a ArchivedConfig,
     row: &'a ArchivedRule,
 }
 
-/// A port of a service.
+/// A read-only view of a backend, which is one port of a Service.
 #[derive(Clone, Copy)]
 pub struct BackendView<'a> {
     config: &'a ArchivedConfig,
@@ -47,11 +47,11 @@ pub struct HealthCheckView<'a> {
     pub timeout: Nanos,
     /// Consecutive failures that mark an endpoint down.
     pub failures: u32,
-    /// Consecutive passes that bring it back.
+    /// Consecutive passed checks that mark an endpoint healthy again.
     pub passes: u32,
 }
 
-/// A limit of a policy.
+/// A read-only view of a rate limit.
 #[derive(Clone, Copy)]
 pub struct LimitView<'a> {
     config: &'a ArchivedConfig,
@@ -61,13 +61,13 @@ pub struct LimitView<'a> {
 /// The timeouts of a rule. `None` means unset, and zero means no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Timeouts {
-    /// From the request head to the last byte of the response.
+    /// Timeout from the request head to the last byte of the response.
     pub request: Option<Nanos>,
     /// Timeout of one attempt.
     pub backend: Option<Nanos>,
 }
 
-/// A part of a bucket's name.
+/// A request attribute that is part of a rate limit's bucket key, or of a consistent hash key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyPart<'a> {
     /// The client's network, with these prefix lengths.
@@ -79,13 +79,13 @@ pub enum KeyPart<'a> {
     },
     /// The value of the header with this lower-case name.
     Header(&'a [u8]),
-    /// The path.
+    /// The request path.
     Path,
     /// The name of the route.
     Route,
-    /// The method.
+    /// The request method.
     Method,
-    /// The value of the query parameter of that name.
+    /// The value of the query parameter with this name.
     Query(&'a [u8]),
     /// The first name in the client's certificate.
     ClientIdentity,
@@ -110,13 +110,13 @@ impl ArchivedConfig {
         (0..self.ports.len()).map(|n| (PortId(n as u32), self.number(PortId(n as u32))))
     }
 
-    /// The socket with that number, or the default one.
+    /// Looks up a listening port by number. `None` selects the node's default HTTP port.
     #[must_use]
     pub fn port(&self, number: Option<u16>) -> Option<PortId> {
         self.ports().find(|(_, there)| *there == number).map(|(id, _)| id)
     }
 
-    /// The number of a port; the default one has none.
+    /// The port number of `port`, or `None` for the node's default HTTP port.
     #[must_use]
     pub fn number(&self, port: PortId) -> Option<u16> {
         let number = self.ports[port.0 as usize].number.to_native() as u16;
@@ -132,7 +132,7 @@ impl ArchivedConfig {
         }
     }
 
-    /// Number of rules. Their IDs are below it.
+    /// Number of rules. Rule IDs range from 0 to this number, exclusive.
     #[must_use]
     pub fn rules(&self) -> u32 {
         self.rules.len() as u32
@@ -144,7 +144,7 @@ impl ArchivedConfig {
         RuleView { config: self, row: &self.rules[rule.0 as usize] }
     }
 
-    /// Number of backends. Their IDs are below it.
+    /// Number of backends. Backend IDs range from 0 to this number, exclusive.
     #[must_use]
     pub fn backends(&self) -> u32 {
         self.backends.len() as u32
@@ -156,7 +156,7 @@ impl ArchivedConfig {
         BackendView { config: self, row: &self.backends[backend.0 as usize] }
     }
 
-    /// Number of endpoints. Their IDs are below it.
+    /// Number of endpoints. Endpoint IDs range from 0 to this number, exclusive.
     #[must_use]
     pub fn endpoints(&self) -> u32 {
         self.endpoints.len() as u32
@@ -170,19 +170,19 @@ impl ArchivedConfig {
         SocketAddr::new(address, row.port.to_native())
     }
 
-    /// Number of limits. Their IDs are below it.
+    /// Number of rate limits. Limit IDs range from 0 to this number, exclusive.
     #[must_use]
     pub fn limits(&self) -> u32 {
         self.limits.len() as u32
     }
 
-    /// The limit with this ID.
+    /// The rate limit with this ID.
     #[must_use]
     pub fn limit(&self, limit: LimitId) -> LimitView<'_> {
         LimitView { config: self, row: &self.limits[limit.0 as usize] }
     }
 
-    /// The limit of that name.
+    /// Looks up a rate limit by name.
     #[must_use]
     pub fn limit_named(&self, name: &[u8]) -> Option<LimitId> {
         let is = |row: u32| self.bytes(&self.limits[row as usize].name) == name;
@@ -232,7 +232,7 @@ impl<'a> RuleView<'a> {
         self.config.name(&self.row.route)
     }
 
-    /// Like [`Self::route`], without UTF-8 validation, for the request path.
+    /// The route's `namespace/name` as bytes, which avoids UTF-8 validation on the hot path.
     #[must_use]
     pub fn route_bytes(self) -> &'a [u8] {
         self.config.bytes(&self.row.route)
@@ -264,7 +264,7 @@ impl<'a> RuleView<'a> {
         self.row.limits.of(&self.config.rule_limits).iter().map(|row| LimitId(row.to_native()))
     }
 
-    /// The rule's filters, if any. Allocates, so it is not for the request path.
+    /// The rule's filters, if any. Allocates, so it is not for the hot path.
     #[must_use]
     pub fn filters(self) -> Option<Filters> {
         let row = self.config.filters.get(self.row.filters.to_native() as usize)?;
@@ -277,7 +277,8 @@ impl<'a> RuleView<'a> {
         backends.map(|share| Some(share.backend.to_native()).filter(|b| *b != NONE).map(BackendId))
     }
 
-    /// Like [`Self::backends`], with the weight of each.
+    /// The rule's backends with a nonzero weight, each with its weight. `None` is an unresolved
+    /// reference.
     pub fn weights(self) -> impl ExactSizeIterator<Item = (u32, Option<BackendId>)> + 'a {
         let backends = self.row.weighted_backends.of(&self.config.weighted_backends).iter();
         let mut before = 0;
@@ -305,7 +306,7 @@ impl<'a> RuleView<'a> {
 }
 
 impl<'a> BackendView<'a> {
-    /// `namespace/name:port`.
+    /// The backend's name, as `namespace/name:port`.
     #[must_use]
     pub fn name(self) -> &'a str {
         self.config.name(&self.row.name)
@@ -431,13 +432,13 @@ impl<'a> LimitView<'a> {
         self.config.name(&self.row.name)
     }
 
-    /// Like [`Self::name`], without UTF-8 validation, for the request path.
+    /// The limit's name as bytes, which avoids UTF-8 validation on the hot path.
     #[must_use]
     pub fn name_bytes(self) -> &'a [u8] {
         self.config.bytes(&self.row.name)
     }
 
-    /// Tokens each period.
+    /// Tokens added to a bucket per refill period.
     #[must_use]
     pub fn tokens(self) -> u64 {
         self.row.tokens.to_native()

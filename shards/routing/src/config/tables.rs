@@ -18,7 +18,7 @@ pub(crate) struct Range {
     pub(crate) len: u32,
 }
 
-/// The root of the archive. Public only because its archived form is.
+/// The root of the archive. Public only because its archived form must be public.
 #[derive(Archive, Serialize, Clone, Debug, Default)]
 #[expect(unreachable_pub, reason = "the archived form takes its visibility")]
 pub struct Config {
@@ -139,7 +139,7 @@ pub(crate) struct PathEntry {
     pub(crate) kind: PathKind,
     /// The next shorter prefix of the same host, an earlier row, or [`NONE`].
     pub(crate) parent: u32,
-    /// The regular expression, or [`NONE`].
+    /// Index of the path's regular expression, or [`NONE`].
     pub(crate) pattern: u32,
     /// Whether the regular expression is tried after all prefixes except `/`.
     pub(crate) is_fallback: bool,

@@ -40,7 +40,7 @@ pub enum Variable {
     QueryParameter(String),
     /// The whole query, without its question mark.
     Query,
-    /// The method.
+    /// The request method.
     Method,
     /// The normalized path, before any rewrite.
     Path,
@@ -50,7 +50,7 @@ pub enum Variable {
     Host,
     /// The port that the client has used.
     Port,
-    /// `http` or `https`.
+    /// The request scheme: `http` or `https`.
     Scheme,
     /// The value of `X-Request-Id`.
     RequestId,

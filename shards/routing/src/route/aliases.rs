@@ -17,7 +17,8 @@ pub enum Alias {
 }
 
 impl Alias {
-    /// The aliases that can differ from `path`, which is in normal form. Usually there are none.
+    /// The interpretations under which the normalized `path` may resolve to a different path.
+    /// Usually there are none.
     pub fn of(path: &[u8]) -> &'static [Self] {
         if path.contains(&b';') || path.windows(3).any(|three| three == b"%3B") {
             &[Self::Decoded, Self::WithoutParameters, Self::WithoutRawParameters]

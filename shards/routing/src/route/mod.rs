@@ -97,7 +97,7 @@ pub fn find<H: Headers + ?Sized>(
     find_with(config, &Patterns::default(), port, request, headers)
 }
 
-/// Like [`find`], with the configuration's compiled regular expressions.
+/// Finds the rule for a request at `port`, including rules that match by regular expression.
 ///
 /// # Errors
 /// If no rule matches.
@@ -131,7 +131,7 @@ impl RouteMatch {
     }
 }
 
-/// Like [`find_with`], and also reports which path of the rule matched.
+/// Finds the rule for a request at `port`, and reports which of the rule's paths matched.
 ///
 /// # Errors
 /// When no rule matches.
@@ -160,7 +160,7 @@ pub fn is_misdirected(
     listener(host).is_some_and(|row| listener(server_name) != Some(row))
 }
 
-/// The backend for a request under this rule: each has its weight's share of the random numbers.
+/// Picks one of the rule's backends by weight, using `random`.
 ///
 /// # Errors
 /// See [`NoBackend`].

@@ -15,7 +15,7 @@ use regex_automata::{Anchored, Input};
 use super::re2;
 use crate::config::ArchivedConfig;
 
-/// Size limits of a finished DFA and of the memory used to build it.
+/// Size limit of a finished DFA.
 const MAX_BYTES: usize = 256 << 10;
 const MAX_BUILD_BYTES: usize = 2 << 20;
 

@@ -14,7 +14,7 @@ use regex_automata::{Input, PatternID, nfa::thompson};
 use super::patterns::{PatternError, check_syntax};
 use super::re2;
 
-/// Groups of one expression, including the whole match.
+/// Maximum number of capture groups in an expression, including the whole match.
 const MAX_GROUPS: usize = 16;
 /// Size limit of the automaton. A search may visit all of its states for each byte.
 const MAX_BYTES: usize = 64 << 10;

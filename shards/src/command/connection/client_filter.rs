@@ -14,7 +14,7 @@ use crate::time::Now;
 use crate::command::{CommandError, ConnStats, Context, Shard};
 use crate::tracking::{Tracker, TrackingMode};
 
-/// Valkey's letters in the `flags` field, a superset of ours.
+/// The letters that Valkey allows in the `flags` field of CLIENT LIST, a superset of Corelane's.
 const FLAGS: &[u8] = b"ABEIMNOPRSTUbcdeirtux";
 /// Valid letters of the `capa` field in CLIENT LIST.
 const CAPABILITIES: &[u8] = b"r";
@@ -60,9 +60,9 @@ enum Condition<'a> {
     Flags(&'a [u8]),
     Capabilities(&'a [u8]),
     Db(u8),
-    /// Connected for at least this many seconds.
+    /// The client has been connected for at least this many seconds.
     Older(u64),
-    /// Idle for at least this many seconds.
+    /// The client has been idle for at least this many seconds.
     Idle(u64),
 }
 
