@@ -46,7 +46,7 @@ impl AcmeResponses {
 }
 
 impl HttpProxy {
-    /// Returns whether the request has got a response.
+    /// Responds to an ACME challenge, or redirects to HTTPS. Returns `false` if neither applies.
     #[inline]
     pub(super) fn respond_for_acme(&mut self, incoming: &Incoming<'_>) -> bool {
         self.served.get().acme.is_some() && self.answer_or_redirect(incoming)

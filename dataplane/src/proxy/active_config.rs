@@ -75,7 +75,7 @@ pub struct EndpointView {
     pub is_ejected: bool,
     /// Consecutive failed requests.
     pub failures: u32,
-    /// The most recent of those failures.
+    /// The endpoint's most recent request failure.
     pub failure: Option<Failure>,
     /// The last health check failure, while health checks mark the endpoint as down.
     pub failed_check: Option<Failure>,
@@ -149,7 +149,7 @@ impl ActiveConfig {
         self
     }
 
-    /// The configuration itself.
+    /// The compiled configuration that this generation was built from.
     pub fn config(&self) -> &CompiledConfig {
         &self.config
     }
@@ -205,7 +205,7 @@ impl ActiveConfig {
         &self.trusted
     }
 
-    /// Whether a listener is still there.
+    /// Whether the listener with this number is open in this generation.
     pub(super) fn is_open(&self, listener: u16) -> bool {
         self.sockets.get(usize::from(listener)).is_none_or(Option::is_some)
     }

@@ -10,7 +10,8 @@ use crate::driver::{Driver, Socket};
 use crate::http::write::Scheme;
 use crate::shard::{Context, Listener};
 
-/// Rejected clients that may wait for their response to be sent. Others are closed at once.
+/// Maximum number of rejected connections kept open to send an error response. Further ones are
+/// closed immediately.
 const MAX_REJECTED: u64 = 256;
 
 /// Counts of client connections.
@@ -18,15 +19,16 @@ const MAX_REJECTED: u64 = 256;
 pub(super) struct Admission {
     /// Number of file descriptors that the node may use for connections of all kinds.
     pub(super) descriptors: u64,
-    /// Clients that have left in this turn and are still in the node's count.
+    /// Clients that disconnected in this event loop iteration and are not yet subtracted from the
+    /// node-wide count.
     pub(super) departed: u64,
     /// Rejected clients that are still connected.
     pub(super) rejected: u64,
 }
 
 impl Admission {
-    /// The node's limit of HTTP clients while `others` use a descriptor each. Some descriptors
-    /// stay free for backends.
+    /// The node's limit of HTTP clients, given that `others` file descriptors are in use elsewhere.
+    /// Reserves some descriptors for backend connections.
     pub(super) fn max_clients(&self, others: u64) -> u64 {
         (self.descriptors - self.descriptors / 16).saturating_sub(others).min(MAX_CLIENTS)
     }
@@ -61,8 +63,9 @@ impl HttpProxy {
         true
     }
 
-    /// Sends an error and closes in stages, since closing over the unread request would discard
-    /// the response. `is_counted` says whether the node counts the client until then.
+    /// Sends an error response and does a lingering close, since closing with an unread request
+    /// would discard the response. `is_counted` says whether the client counts towards the node's
+    /// limit until the close.
     pub(super) fn reject_client<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,

@@ -1,4 +1,5 @@
-//! Decides when a shard waits a moment for more events, so that HTTP/2 frames share their sends.
+//! Decides when a shard briefly waits for more events, so that several HTTP/2 frames go out in one
+//! send.
 //!
 //! A shard that is faster than its peers wakes up for each single request, and pays one send for
 //! it. Like a network card that coalesces interrupts, a busy shard waits for several instead. The
@@ -16,7 +17,7 @@ const MAX_SAMPLE: Nanos = Nanos(2 * Nanos::MILLISECOND.0);
 /// Minimum number of responses expected during a batching delay. With fewer, it saves no send.
 const MIN_RESPONSES_PER_DELAY: u64 = 2;
 
-/// The recent responses of a shard's backends, and the delay that follows from them.
+/// Recent backend response statistics of a shard, and the batching delay derived from them.
 #[derive(Debug, Default)]
 pub(crate) struct Batching {
     period: Period,
@@ -34,7 +35,7 @@ struct Period {
 }
 
 impl Batching {
-    /// Counts a response that a backend has begun after `duration`.
+    /// Records a backend response whose head arrived after `duration`.
     #[inline]
     pub(super) fn note_response(&mut self, duration: Nanos, is_http2: bool) {
         self.period.responses += 1;

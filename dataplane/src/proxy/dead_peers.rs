@@ -36,8 +36,8 @@ pub(super) fn is_backend_dead(driver: &impl Driver, key: ConnKey, is_removed: bo
     driver.unresponsive_for(key) >= timeout
 }
 
-/// The time of a tunnel's next check after it has sent data. Further data does not postpone a check
-/// that is already `scheduled`.
+/// When to next check a tunnel for a dead peer after sending data. Further data does not postpone a
+/// check that is already `scheduled`.
 #[inline]
 pub(super) fn next_check(scheduled: Nanos, now: Nanos) -> Nanos {
     let latest = now.after(MAX_CHECK_INTERVAL);

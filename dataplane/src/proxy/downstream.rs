@@ -12,7 +12,7 @@ use super::state::Scratch;
 use crate::http::write::ResponseRewrite;
 use crate::http::{self, Method, ResponseHead, Version};
 
-/// Bytes that the receiver of a body has not taken yet.
+/// Body bytes that are buffered because the receiver has not consumed them yet.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Backlog {
     pub(super) bytes: usize,
@@ -23,18 +23,18 @@ pub(super) struct Backlog {
 /// The state of an exchange's client, as its timers need it.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ClientStatus {
-    /// The client cannot send, since we hold it back.
+    /// Whether the proxy has paused reading from the client.
     pub(super) is_paused: bool,
-    /// The client has closed its sending side and may be gone.
+    /// Whether the client has closed its sending side. It may have disconnected entirely.
     pub(super) is_half_closed: bool,
-    /// Output waits for the client to read it.
+    /// Whether output is blocked because the client is not reading.
     pub(super) is_blocked: bool,
     /// When the client was last seen to read.
     pub(super) last_read: Nanos,
 }
 
 impl HttpProxy {
-    /// Writes a backend's head, with the header lines in `scratch.text` added.
+    /// Writes the backend's response head to the client, adding the header lines in `scratch.text`.
     #[inline]
     pub(super) fn write_response_head(
         &mut self,
@@ -128,7 +128,7 @@ impl HttpProxy {
         }
     }
 
-    /// Writes a response of the proxy itself: a filter's status, or an error.
+    /// Writes a response that the proxy generates itself: a filter's status, or an error.
     pub(super) fn write_local_response(
         &mut self,
         id: ExchangeId,
@@ -137,7 +137,7 @@ impl HttpProxy {
         self.write_local_text(id, outcome, b"");
     }
 
-    /// Like [`Self::write_local_response`], with a short `body` for the status.
+    /// Writes a response that the proxy generates itself, with a short text `body`.
     pub(super) fn write_local_text(
         &mut self,
         id: ExchangeId,
@@ -189,14 +189,14 @@ impl HttpProxy {
         };
     }
 
-    /// The part of the backend's response that its receiver, a filter or the client, has not taken.
+    /// The backend's response bytes that the body filter or the client has not consumed yet.
     #[inline]
     pub(super) fn response_backlog(&self, id: ExchangeId) -> Backlog {
         let stream = self.exchanges.peek(id).and_then(|exchange| exchange.stream());
         stream.map_or_else(|| self.client_backlog(id), |stream| stream.backlog())
     }
 
-    /// The part of the response that the client has not taken.
+    /// The response bytes that are buffered for the client and not yet sent.
     #[inline]
     pub(super) fn client_backlog(&self, id: ExchangeId) -> Backlog {
         let (bytes, limit) = match self.exchanges.peek(id).map(|exchange| exchange.downstream) {
@@ -211,7 +211,7 @@ impl HttpProxy {
         Backlog { bytes, is_full: bytes > limit }
     }
 
-    /// Lets the request's body flow again, later in this turn or in the next one.
+    /// Resumes reading the request body, later in this event loop iteration or in the next.
     #[inline]
     pub(super) fn resume_downstream(&mut self, id: ExchangeId) {
         let Some(exchange) = self.exchanges.peek(id) else { return };

@@ -161,13 +161,13 @@ impl ProxyError {
         }
     }
 
-    /// Whether the start of an HTTP/1 client's next request is unknown after this error. The body
-    /// was cut short, or the client believes that it has a tunnel (RFC 9931).
+    /// Whether this error leaves an HTTP/1 connection without a known start of the next request:
+    /// the body was truncated, or the client believes that it has a tunnel (RFC 9931).
     pub(super) fn loses_framing(self) -> bool {
         matches!(self, Self::Malformed(_) | Self::SlowBody | Self::BodyTooLarge | Self::NoConnect)
     }
 
-    /// Position in a table of counters: first [`ERRORS`], then the malformed ones.
+    /// The error's index in the counter table: first [`ERRORS`], then the `Malformed` variants.
     pub(super) fn index(self) -> usize {
         match self {
             Self::Malformed(rejection) => ERRORS.len() + rejection.index(),

@@ -19,16 +19,16 @@ use crate::shard::Context;
 
 /// How often unused cache entries, descriptors and encoders are released.
 const SWEEP_INTERVAL: Nanos = Nanos::SECOND;
-/// Finished [`Filtering`]s that are kept for their buffers.
+/// Maximum number of finished [`Filtering`] values pooled to reuse their buffers.
 const MAX_SPARE: usize = 256;
 
-/// The filters' part of a shard.
+/// The per-shard state of the filters.
 #[derive(Debug)]
 pub(super) struct FilterRuntime {
     pub(super) services: Services,
     #[expect(clippy::vec_box, reason = "exchanges hold the boxes, which are reused")]
     spare: Vec<Box<Filtering>>,
-    /// `None` while the services hold nothing.
+    /// When unused filter resources are next released. `None` while none are held.
     pub(super) next_sweep: Option<Nanos>,
 }
 
@@ -169,8 +169,8 @@ impl HttpProxy {
         }
     }
 
-    /// Shows a backend's final head to the filters. Returns the head to forward, or `None` if a
-    /// filter has replaced the response.
+    /// Runs the response filters on a backend's final head. Returns the head to forward, or `None`
+    /// if a filter has replaced the response.
     pub(super) fn filter_backend_response(
         &mut self,
         id: ExchangeId,
@@ -277,7 +277,7 @@ impl HttpProxy {
         }
     }
 
-    /// Starts the jobs of this turn, and releases unused resources now and then.
+    /// Submits the queued file jobs, and periodically releases unused filter resources.
     pub(super) fn maintain_filter_services(&mut self, driver: &impl Driver) {
         let FilterRuntime { services, next_sweep, .. } = &mut self.filters;
         let now = self.now.mono;
@@ -309,8 +309,9 @@ impl Exchange {
 }
 
 impl<'a> Routed<'a> {
-    /// The request with the scheme and port that its client has used, as a trusted proxy reports
-    /// them. A Gateway knows its port. That of `--http` may be mapped, so the client's Host counts.
+    /// Builds the filters' view of the request, with the client's original scheme and port as a
+    /// trusted proxy reports them. A Gateway uses its own port. The `--http` port may be mapped, so
+    /// the port in `Host` is used there.
     fn for_filters(
         &self,
         served: &'a ActiveConfig,

@@ -35,9 +35,9 @@ impl HttpProxy {
         self.response_sent(id);
     }
 
-    /// The whole response is in the client's output. An HTTP/1 connection can only be reused after
-    /// the rest of the request has been read, so its exchange may have to wait for that. For a body
-    /// stream, this is called again at its end.
+    /// Called when the whole response has been written to the client's output buffer. An HTTP/1
+    /// connection can only be reused after the rest of the request has been read, so its exchange
+    /// may have to wait for that. For a body stream, this is called again at its end.
     pub(super) fn response_sent(&mut self, id: ExchangeId) {
         let Some(exchange) = self.exchanges.peek(id) else { return };
         let awaits_request = !exchange.request.is_complete
@@ -106,7 +106,7 @@ impl HttpProxy {
         self.finish_exchange(id);
     }
 
-    /// Ends an exchange whose client can get nothing more.
+    /// Ends an exchange without a response, because nothing more can be sent to its client.
     pub(super) fn cancel_exchange<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,

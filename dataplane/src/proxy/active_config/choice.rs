@@ -19,7 +19,7 @@ pub(in crate::proxy) struct Draw<'a> {
     /// Hash key of the request, for consistent hashing.
     pub(in crate::proxy) key: u64,
     pub(in crate::proxy) now: Nanos,
-    /// Endpoints that have failed the request. Others are chosen if there are any.
+    /// Endpoints at which this request has already failed. The balancer prefers any other endpoint.
     pub(in crate::proxy) failed: FailedEndpoints,
 }
 

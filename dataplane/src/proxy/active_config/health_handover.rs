@@ -12,7 +12,7 @@ impl ActiveConfig {
         self.checked_endpoints().filter(is_failing).map(|endpoint| endpoint.address.to_string())
     }
 
-    /// Lets all endpoints but the `failing` ones serve before their first check has ended.
+    /// Marks all endpoints except `failing` as healthy until their first health check completes.
     pub fn presume_healthy(&self, failing: &[String]) {
         for endpoint in self.checked_endpoints() {
             if !failing.contains(&endpoint.address.to_string()) {

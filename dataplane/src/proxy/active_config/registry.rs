@@ -51,7 +51,8 @@ pub struct EndpointRegistry {
     is_warm: bool,
 }
 
-/// What makes endpoints with the same address distinct. They share no connections and no health.
+/// The part of an endpoint's identity besides its address. Endpoints with different variants share
+/// neither connections nor health state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Variant {
     tls: Option<ServerIdentity>,
@@ -252,7 +253,8 @@ impl EndpointRegistry {
         self.activate_with(config, listeners, &ActiveInputs::default())
     }
 
-    /// Like [`Self::activate`], with resolved names, TLS settings and mesh endpoints from `inputs`.
+    /// Builds a generation like [`Self::activate`], with resolved names, TLS settings and mesh
+    /// endpoints from `inputs`.
     ///
     /// # Errors
     /// As [`Self::activate`].

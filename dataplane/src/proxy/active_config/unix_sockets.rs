@@ -18,7 +18,7 @@ const MAX_SOCKETS: usize = 65_536;
 pub(super) struct UnixSockets(HashMap<String, &'static SocketAddrUnix>);
 
 impl UnixSockets {
-    /// The address of `path`, or a message for the operator.
+    /// Returns the interned socket address of `path`, or an error message for the operator.
     pub(super) fn address(
         &mut self,
         path: &str,

@@ -1,4 +1,4 @@
-//! The wait between two attempts of a rule's `retry`.
+//! The backoff between two attempts under a rule's `retry` policy.
 
 use shards::time::Nanos;
 

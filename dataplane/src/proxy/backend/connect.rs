@@ -1,4 +1,4 @@
-//! Gets a request a connection to its endpoint, and another one after a failure.
+//! Connects a request to its endpoint, and handles failover and retries.
 
 use shards::time::Nanos;
 
@@ -14,10 +14,11 @@ use crate::proxy::output::Output;
 use crate::shard::{Context, Owner};
 use crate::tls::UpstreamTls;
 
-/// Attempts after which a connection that cannot be opened fails the request. A retry policy adds its own.
+/// Maximum connection attempts per request. A retry policy allows additional attempts.
 const MAX_CONNECTS: u8 = 3;
-/// How often a request is sent again that HTTP/2 backends have refused. A backend that replaces its
-/// connections after a few requests can refuse the same one many times under load.
+/// Maximum number of times that a request is resent after an HTTP/2 backend has refused its stream.
+/// A backend that replaces its connections after a few requests can refuse the same one many times
+/// under load.
 const MAX_REJECTIONS: u8 = 32;
 
 /// Why a request is sent again.
@@ -76,8 +77,9 @@ impl HttpProxy {
         }
     }
 
-    /// Handles the requests that a healthy HTTP/2 backend may answer by closing the connection:
-    /// WebSocket handshakes, which need HTTP/1.1, and large heads. Returns whether this is one.
+    /// Adapts the attempt to a request that may make a healthy HTTP/2 backend close the connection:
+    /// a WebSocket handshake, which needs HTTP/1.1, or a large head. Returns whether the request is
+    /// one of these.
     #[inline]
     fn adapt_to_http2(&mut self, id: ExchangeId, target: &mut Target) -> bool {
         let Some(exchange) = self.exchanges.get(id) else { return false };
@@ -101,7 +103,7 @@ impl HttpProxy {
         exchange.deadlines.start_attempt(self.now.mono);
     }
 
-    /// An attempt at an endpoint is over. Returns whether the endpoint is still configured.
+    /// Records the end of an attempt at `target`. Returns whether the endpoint is still configured.
     #[inline]
     pub(in crate::proxy) fn end_attempt_at(&mut self, target: &Target) -> bool {
         self.backends.pool.end(target.slot);
@@ -112,8 +114,8 @@ impl HttpProxy {
         is_served
     }
 
-    /// Begins to connect. `preface` is sent in the clear: before the TLS handshake, or as the start
-    /// of the returned output.
+    /// Starts connecting to a backend endpoint. `preface` is sent in the clear: before the TLS
+    /// handshake, or as the start of the returned output.
     pub(in crate::proxy) fn dial_backend<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -138,7 +140,7 @@ impl HttpProxy {
         Ok((key, out))
     }
 
-    /// The endpoint of the latest attempt could not be reached. Chooses another one.
+    /// Selects another endpoint after the latest attempt has failed to connect.
     fn next_endpoint(&mut self, id: ExchangeId, error: ProxyError) -> Option<Target> {
         self.attempt_failed(id, error);
         let exchange = self.exchanges.peek(id).filter(|it| !it.is_health_check())?;
@@ -154,8 +156,9 @@ impl HttpProxy {
         Some(next)
     }
 
-    /// A connection could not be opened. Nothing has been sent, so any request can go to another
-    /// endpoint. Returns its new upstream, unless the exchange is aborted or retried later.
+    /// Fails over to another endpoint after a connect error, which is safe for any request because
+    /// nothing has been sent. Returns the new upstream, unless the exchange is aborted or retried
+    /// later.
     pub(in crate::proxy) fn fail_over<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -234,8 +237,9 @@ impl HttpProxy {
         self.arm_exchange(id);
     }
 
-    /// Checks and counts a retry. Without a policy, an idempotent request gets one after a lost
-    /// connection. That one is never charged to a policy's budget.
+    /// Returns whether a retry is allowed, and counts it if so. Without a retry policy, an
+    /// idempotent request gets one retry after a lost connection, which is never charged to a retry
+    /// budget.
     fn take_retry(&mut self, id: ExchangeId, failed: &Target, reason: RetryReason) -> bool {
         let Some(exchange) = self.exchanges.get(id) else { return false };
         if !exchange.attempt.replay.is_kept() || exchange.is_health_check() {

@@ -21,9 +21,10 @@ use crate::shard::Context;
 
 const LOG_TARGET: &str = "dataplane::proxy::health_checks";
 
-/// Maximum number of health checks started per turn. Each takes about 20 us.
+/// Maximum number of health checks started per event loop iteration. Each takes about 20 us.
 const PER_TURN: usize = 8;
-/// How often a sidecar connects to a program that does not listen yet.
+/// Interval at which a sidecar probes its local application until that application starts
+/// listening.
 const PROGRAM_START_INTERVAL: Nanos = Nanos(100 * Nanos::MILLISECOND.0);
 
 /// An endpoint that this shard checks.
@@ -42,7 +43,8 @@ pub(in crate::proxy) struct HealthChecks {
     /// Timers of the next health checks, keyed by index into `list`.
     due: TimerWheel<usize>,
     fired: Vec<usize>,
-    /// Results that have not been applied yet. The first one of an exchange counts.
+    /// Health check results that have not been applied yet. Only the first result per exchange is
+    /// used.
     results: Vec<(ExchangeId, Result<(), Failure>)>,
 }
 
@@ -60,7 +62,7 @@ impl HealthChecks {
         self.due.next_deadline()
     }
 
-    /// Ends a check, once the parser of its response has returned.
+    /// Queues the result of a health check. It is applied after the response parser has returned.
     pub(in crate::proxy) fn report(&mut self, id: ExchangeId, result: Result<(), Failure>) {
         self.results.push((id, result));
     }
@@ -69,7 +71,8 @@ impl HealthChecks {
         !self.results.is_empty()
     }
 
-    /// Adopts a new configuration, and keeps the streaks of endpoints that are still checked.
+    /// Adopts a new configuration. Endpoints that are still checked keep their counts of
+    /// consecutive successes and failures.
     fn follow(&mut self, served: &ActiveConfig, (me, shards): (usize, usize), now: Nanos) {
         let before = std::mem::take(&mut self.list);
         let rules = (0..served.config.rules()).map(|rule| served.config.rule(RuleId(rule)));
@@ -123,7 +126,7 @@ impl HttpProxy {
         self.stats.endpoints_down.set(self.backends.checks.count_down());
     }
 
-    /// Begins the checks that are due.
+    /// Starts the health checks that are due.
     pub(in crate::proxy) fn begin_checks<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let (now, checks) = (self.now.mono, &mut self.backends.checks);
         if self.draining || checks.due.next_deadline().is_none_or(|next| next > now.0) {
@@ -159,7 +162,7 @@ impl HttpProxy {
         }
     }
 
-    /// Applies the results of checks, and closes their exchanges.
+    /// Applies the queued health check results, and closes their exchanges.
     #[inline]
     pub(in crate::proxy) fn conclude_checks<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         for (id, result) in std::mem::take(&mut self.backends.checks.results) {

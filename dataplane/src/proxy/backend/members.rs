@@ -52,7 +52,8 @@ pub(crate) struct BackendMembers<'a> {
     pub(crate) weighted: &'a [u32],
 }
 
-/// Slots that the endpoints of a backend share by weight. Each endpoint gets at least one.
+/// Size of the weighted selection table that a backend's endpoints share. Each endpoint gets at
+/// least one entry.
 const WEIGHTED_SLOTS: f64 = 1_024.0;
 
 /// Repeats each endpoint in proportion to its weight, evenly interleaved. Empty if all weights are equal.

@@ -30,7 +30,7 @@ pub(in crate::proxy) enum CheckKind {
 }
 
 impl HttpProxy {
-    /// Begins a check. Its result goes to [`super::health_checks::HealthChecks::report`].
+    /// Starts one health check. Its result goes to [`super::health_checks::HealthChecks::report`].
     pub(super) fn begin_probe<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -71,7 +71,8 @@ impl HttpProxy {
         Ok(())
     }
 
-    /// An HTTP/1 connection has connected and flushed its output, which passes a TCP check.
+    /// Handles a health check connection that has connected and flushed its output. A TCP check
+    /// passes at this point.
     pub(in crate::proxy) fn check_request_sent(&mut self, id: ExchangeId) {
         if self
             .exchanges
@@ -117,7 +118,7 @@ impl HttpProxy {
     }
 }
 
-/// Writes nothing for a TCP check.
+/// Writes the request head of a health check. Writes nothing for a TCP check.
 fn write_head(out: &mut Vec<u8>, check: &HealthCheckView<'_>, address: &[u8]) {
     let host = if check.host.is_empty() { address } else { check.host.as_bytes() };
     let (method, path, headers) = match check.target {

@@ -104,7 +104,7 @@ impl PendingShares {
 }
 
 impl HttpProxy {
-    /// A shard that has an idle connection to an endpoint, if this one has none.
+    /// Finds a shard with an idle connection to `target`, if the current shard has none.
     #[inline]
     pub(crate) fn shard_with_idle(&self, target: &Target) -> Option<ShardId> {
         if self.draining || self.backends.pool.has(target.slot) {
@@ -215,8 +215,8 @@ impl HttpProxy {
         self.resume_request(cx, id, Wait::SharedConnection(number), Resume::Target(target));
     }
 
-    /// Resumes an exchange whose lender has not replied in time. A connection that arrives later
-    /// joins the pool.
+    /// Resumes an exchange whose request for another shard's idle connection has timed out. A
+    /// connection that arrives later joins the pool.
     pub(crate) fn share_timed_out<D: Driver>(&mut self, cx: &mut Context<'_, D>, number: u32) {
         if let Some(&(_, id, target)) =
             self.backends.shares.requested.iter().find(|(requested, ..)| *requested == number)

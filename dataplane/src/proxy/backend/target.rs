@@ -26,7 +26,7 @@ pub(crate) struct Target {
     pub(crate) key: u64,
     /// Whether the backend balances by response time (peak EWMA).
     pub(crate) is_timed: bool,
-    /// Other endpoints that have failed this request.
+    /// Endpoints at which this request has already failed.
     pub(crate) failed: FailedEndpoints,
 }
 

@@ -176,7 +176,7 @@ mod tests {
     use super::*;
     use crate::proxy::backend::share::IdleCount;
 
-    /// Another pool of the same shard leaves the count alone.
+    /// A second pool on the same shard does not change the published idle count.
     #[test]
     fn only_one_pool_publishes_the_idle_count() {
         let idle = [IdleCount::default(), IdleCount::default()].into();

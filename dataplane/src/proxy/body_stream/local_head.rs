@@ -69,7 +69,8 @@ impl HttpProxy {
     }
 }
 
-/// Ends a head. 204 and 304 have no body and no length (RFC 9110 section 8.6).
+/// Writes the framing header and the end of a response head. 204 and 304 have no body and no length
+/// (RFC 9110 section 8.6).
 fn write_framing(out: &mut Vec<u8>, status: u16, framing: Framing) {
     match framing {
         _ if matches!(status, 204 | 304) => {}

@@ -1,7 +1,8 @@
-//! Response bodies that come from a filter, or that pass one.
+//! Response bodies that a filter generates or transforms.
 //!
-//! Such a body is sent in short steps, one per turn, and only while its client keeps up. So neither
-//! a slow reader nor an expensive encoding holds memory or time that other clients need.
+//! Such a body is sent in short steps, one per event loop iteration, and only while its client
+//! keeps up. So neither a slow reader nor an expensive encoding holds memory or time that other
+//! clients need.
 //!
 //! ```text
 //! backend, file thread --> queue --+
@@ -23,15 +24,15 @@ use super::exchange::{Exchange, ExchangeId};
 use super::files::Content;
 use super::filter::{BodyFilter, Services};
 
-/// Queued bytes of a backend at which it is paused.
+/// Number of queued response bytes at which reading from the backend is paused.
 const MAX_QUEUED_BYTES: usize = 64 << 10;
 
-/// Where the rest of a body comes from.
+/// The source of the remaining bytes of a response body.
 #[derive(Debug)]
 pub(super) enum Source {
     /// The part of a file, or of bytes in memory, that has not been read.
     Local(Content, Range<u64>),
-    /// A backend. Its trailers are known once its body has ended.
+    /// The body comes from a backend. `trailers` is set once the body has ended.
     Backend { trailers: Option<Vec<u8>> },
 }
 
@@ -45,16 +46,16 @@ pub(super) struct BodyStream {
     filter: Option<BodyFilter>,
     /// Whether the stream is in [`BodyStreams::ready`].
     is_scheduled: bool,
-    /// Whether a file thread is reading the next piece.
+    /// Whether a file thread is reading the next chunk of the body.
     is_reading: bool,
 }
 
 /// The body streams of a shard.
 #[derive(Debug, Default)]
 pub(super) struct BodyStreams {
-    /// The exchanges that can take a step, in the order in which they get one.
+    /// FIFO queue of the exchanges whose body stream can make progress.
     ready: VecDeque<ExchangeId>,
-    /// Scratch space for a piece of a file, and for the output of a filter.
+    /// Scratch buffer for a chunk of a file or for a filter's output.
     piece: Vec<u8>,
     output: Vec<u8>,
 }
@@ -69,7 +70,7 @@ impl Source {
         Self::Backend { trailers: None }
     }
 
-    /// The number of bytes that are left, if it is known.
+    /// The number of body bytes remaining, if known.
     pub(super) fn remaining(&self) -> Option<u64> {
         match self {
             Self::Local(_, range) => Some(range.end - range.start),
@@ -103,7 +104,7 @@ impl BodyStream {
         self.queue.len() - self.consumed
     }
 
-    /// The bytes of a backend that have not been sent.
+    /// The backend's response bytes that are queued and not yet sent to the client.
     pub(super) fn backlog(&self) -> Backlog {
         Backlog { bytes: self.queued(), is_full: self.queued() > MAX_QUEUED_BYTES }
     }
@@ -116,7 +117,7 @@ impl BodyStreams {
 }
 
 impl Exchange {
-    /// The response's body, while it comes from a filter or passes one.
+    /// The response body stream, if a filter generates or transforms the body.
     #[inline]
     pub(super) fn stream(&self) -> Option<&BodyStream> {
         self.routing.filters.as_ref()?.stream.as_ref()
@@ -128,7 +129,7 @@ impl Exchange {
 }
 
 impl HttpProxy {
-    /// Lets a stream take a step, at the end of this turn or in the next one.
+    /// Schedules a step of the exchange's body stream, for this event loop iteration or the next.
     pub(super) fn schedule_stream(&mut self, id: ExchangeId) {
         if let Some(stream) = self.exchanges.get(id).and_then(Exchange::stream_mut)
             && !std::mem::replace(&mut stream.is_scheduled, true)
@@ -137,7 +138,8 @@ impl HttpProxy {
         }
     }
 
-    /// Takes a piece of a backend's body. It is dropped if a filter has replaced that body.
+    /// Queues a chunk of the backend's response body, or drops it if a filter has replaced the
+    /// body.
     pub(super) fn queue_backend_data(&mut self, id: ExchangeId, data: &[u8]) {
         let Some(stream) = self.exchanges.get(id).and_then(Exchange::stream_mut) else { return };
         if let Source::Backend { .. } = stream.source {
@@ -160,7 +162,7 @@ impl HttpProxy {
         }
     }
 
-    /// Takes the piece that a file thread has read.
+    /// Queues a chunk of the response body that a file thread has read.
     pub(super) fn file_piece_read(&mut self, id: ExchangeId, bytes: Vec<u8>) {
         let Some(stream) = self.exchanges.get(id).and_then(Exchange::stream_mut) else { return };
         if let Source::Local(_, range) = &mut stream.source {

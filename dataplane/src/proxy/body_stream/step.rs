@@ -10,20 +10,20 @@ use crate::proxy::filter::Flush;
 use crate::proxy::input::BodyData;
 use crate::shard::Context;
 
-/// Input of one step with a filter. An encoder takes about 50 us for it.
+/// Input bytes that a body filter processes per step. An encoder takes about 50 us for this amount.
 const FILTER_STEP_BYTES: usize = 8 << 10;
-/// Bytes of one step without a filter.
+/// Body bytes copied per step when there is no body filter.
 const COPY_STEP_BYTES: usize = 64 << 10;
 const MAX_STEPS_PER_TURN: usize = 32;
-/// Unsent bytes of a client at which its stream stops. It continues when the client has read them.
+/// Number of unsent bytes at which a body stream pauses until the client has read them.
 const MAX_CLIENT_BACKLOG: usize = 16 << 10;
-/// A file is spliced while so much of it is left. For less, a copy is cheaper.
+/// Minimum remaining file size for using `splice`. Copying is cheaper for less.
 const MIN_SPLICE_BYTES: u64 = 32 << 10;
 
 /// The state of a stream after a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
-    /// Another step is possible.
+    /// The stream can take another step immediately.
     Ready,
     /// The stream waits for its client, its backend or a file thread.
     Blocked,
@@ -31,8 +31,8 @@ enum Step {
 }
 
 impl HttpProxy {
-    /// Sends a short body at once, which frees its encoder for the next response. Schedules any
-    /// other. The caller ends an exchange whose stream is gone afterwards.
+    /// Starts a body stream. A short body is sent immediately, which frees its encoder; a longer
+    /// one is scheduled. If the stream is gone afterwards, the caller must end the exchange.
     pub(super) fn start_stream(&mut self, id: ExchangeId) {
         let Some(stream) = self.exchanges.peek(id).and_then(Exchange::stream) else { return };
         let is_short = match &stream.source {
@@ -47,7 +47,7 @@ impl HttpProxy {
         }
     }
 
-    /// Gives each stream that can proceed one step.
+    /// Runs one step of each body stream that is ready.
     pub(in crate::proxy) fn advance_streams<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         for _ in 0..self.streams.ready.len().min(MAX_STEPS_PER_TURN) {
             if let Some(id) = self.streams.ready.pop_front() {
@@ -90,7 +90,7 @@ impl HttpProxy {
         self.arm_exchange(id);
     }
 
-    /// Runs a step, and ends the body if it was the last one.
+    /// Runs one step on the exchange's body stream, and ends the body if that step was the last.
     fn with_stream(
         &mut self,
         id: ExchangeId,
@@ -110,7 +110,7 @@ impl HttpProxy {
         result
     }
 
-    /// Moves a piece of a file to the client within the kernel. Returns `None` if it must be copied.
+    /// Splices a chunk of a file to the client. Returns `None` if the chunk must be copied instead.
     fn splice_piece(
         &mut self,
         driver: &mut impl Driver,
@@ -148,7 +148,7 @@ impl HttpProxy {
         Some(Ok(if range.is_empty() { Step::Finished } else { Step::Blocked }))
     }
 
-    /// Passes the next piece of the body through the filter to the client.
+    /// Passes the next chunk of the body through the filter to the client.
     fn copy_piece(&mut self, id: ExchangeId, stream: &mut BodyStream) -> Result<Step, ProxyError> {
         let BodyStreams { piece, output, .. } = &mut self.streams;
         let (mut piece, mut output) = (std::mem::take(piece), std::mem::take(output));

@@ -58,7 +58,7 @@ pub(super) enum Upstream {
 pub(super) struct Exchange {
     pub(super) downstream: Downstream,
     pub(super) peer: Rc<Peer>,
-    /// The peer, or the client that a trusted proxy names.
+    /// The client's IP address: the TCP peer, or the address that a trusted proxy has forwarded.
     pub(super) client_ip: IpAddr,
     pub(super) client_address: Address,
     pub(super) request: Request,
@@ -72,18 +72,18 @@ pub(super) struct Exchange {
 #[derive(Debug, Default)]
 pub(super) struct Request {
     pub(super) id: RequestId,
-    /// The client's own `X-Request-Id`, if it is acceptable.
+    /// The `X-Request-Id` that the client sent, if it is valid.
     pub(super) client_id: Vec<u8>,
     pub(super) head: HeadInfo,
     pub(super) body_bytes: u64,
     /// Body bytes that arrived after the response and were dropped.
     pub(super) discarded_bytes: u64,
-    /// Whether the whole body has been passed on.
+    /// Whether the whole request body has been forwarded.
     pub(super) is_complete: bool,
     /// The headers that `Connection` names, which must not be forwarded as trailers either.
     pub(super) hop_headers: Vec<u8>,
     pub(super) early_body: EarlyBody,
-    /// Whether an HTTP/2 client gets no more window until the backend has caught up.
+    /// Whether WINDOW_UPDATE frames to an HTTP/2 client are withheld until the backend catches up.
     pub(super) is_credit_withheld: bool,
 }
 
@@ -93,7 +93,8 @@ pub(super) struct HeadInfo {
     pub(super) method: Method,
     pub(super) version: Version,
     pub(super) is_idempotent: bool,
-    /// Whether HTTP/1.1 needs chunks for the body: it has no Content-Length, or announces trailers.
+    /// Whether the body needs chunked encoding in HTTP/1.1: it has no Content-Length, or announces
+    /// trailers.
     pub(super) is_chunked: bool,
     pub(super) is_grpc: bool,
     pub(super) wants_upgrade: bool,
@@ -113,7 +114,7 @@ pub(super) struct EarlyBody {
     pub(super) has_ended: bool,
 }
 
-/// The progress of a request through the phases.
+/// A request's progress through routing, rate limits and filters.
 #[derive(Debug, Default)]
 pub(super) struct Routing {
     /// The generation of the configuration, and the matching rule in it.
@@ -124,14 +125,14 @@ pub(super) struct Routing {
     /// How many rate limits of the rule have been checked, and in which generation.
     pub(super) limits_checked: usize,
     pub(super) limits_generation: u64,
-    /// Tokens that go back to their limits when the request ends.
+    /// Rate limit tokens that the request has reserved. They are returned when the request ends.
     pub(super) reservation: Option<Box<Reservation>>,
     /// The event that the request waits for. Its head is in `held_head` meanwhile.
     pub(super) wait: Option<Wait>,
     pub(super) held_head: Vec<u8>,
     /// Whether another shard has already been asked for an idle connection.
     pub(super) has_borrowed: bool,
-    /// The mirrored copy, while it collects the body.
+    /// The exchange of the mirrored request, while it collects the request body.
     pub(super) mirror: Option<ExchangeId>,
     /// A call to `--rls` that waits for a limit check.
     pub(super) rls_call: Option<Box<RlsCall>>,
@@ -139,19 +140,21 @@ pub(super) struct Routing {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Wait {
-    /// The decision of the shard that owns a rate limit's bucket.
+    /// Waiting for a decision from the shard that owns the rate limit bucket.
     LimitCheck,
-    /// A free permit at a Service that has reached `maxParallelRequests`.
+    /// Waiting for a permit of a Service that has reached `maxParallelRequests`.
     ServiceQueue,
-    /// An idle connection of another shard, by the number of the request for it.
+    /// Waiting for an idle connection from another shard. Holds the sequence number of that
+    /// request.
     SharedConnection(u32),
-    /// The end of a filter's delay.
+    /// Waiting for a filter's delay to end.
     Delay(Nanos),
-    /// A job or subrequest that a filter has started.
+    /// Waiting for a job or subrequest that a filter has started.
     Filter,
-    /// The time of the next attempt. Its request is in the replay buffer, not in `held_head`.
+    /// Waiting for the retry backoff to end. The request is in the replay buffer, not in
+    /// `held_head`.
     Backoff(Nanos),
-    /// The rest of the message of a call to `--rls`.
+    /// Waiting for the rest of the gRPC request message of a call to `--rls`.
     RlsRequest { is_health_check: bool },
 }
 
@@ -160,7 +163,7 @@ pub(super) enum Wait {
 pub(super) struct Attempt {
     pub(super) upstream: Option<Upstream>,
     pub(super) target: Option<Target>,
-    /// All attempts so far, including connections that could not be opened.
+    /// Number of attempts so far, including failed connection attempts.
     pub(super) count: u8,
     /// How often the request was sent again after a backend may have processed it.
     pub(super) retries: u32,
@@ -168,18 +171,20 @@ pub(super) struct Attempt {
     pub(super) rejections: u8,
     /// Whether the response is passed on even if a retry policy names its status.
     pub(super) is_final: bool,
-    /// The verdict for the circuit breaker. `None` if the backend is not to blame.
+    /// Whether the circuit breaker counts the attempt as a failure. `None` if the backend is not to
+    /// blame.
     pub(super) has_failed: Option<bool>,
     /// Whether the request itself may cause a failure, which then counts against no endpoint or breaker.
     pub(super) is_exempt: bool,
-    /// Whether the callee's sidecar has reported that its program refused the connection.
+    /// Whether the destination's sidecar has reported that its local application refused the
+    /// connection.
     pub(super) is_unreached: bool,
     pub(super) replay: Replay,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Response {
-    /// 0 until the final head has been sent to the client.
+    /// The status sent to the client, or 0 until the final response head has been sent.
     pub(super) status: u16,
     pub(super) grpc_status: Option<GrpcStatus>,
     pub(super) body_bytes: u64,
@@ -252,7 +257,7 @@ impl Exchange {
         matches!(self.downstream, Downstream::HealthCheck(_))
     }
 
-    /// Whether the request has no way to a backend yet, so that its body is not read.
+    /// Whether the request is still waiting for an upstream. Its body is not read meanwhile.
     #[inline]
     pub(super) fn is_waiting(&self) -> bool {
         self.routing.wait.is_some()
@@ -267,7 +272,7 @@ impl Exchange {
         !is_complete && !awaits_continue && !self.is_waiting()
     }
 
-    /// The backend has taken all that the client has sent, so the attempt's clock may stop.
+    /// Pauses the attempt timeout while the proxy waits for more of the request body.
     #[inline]
     pub(super) fn await_client(&mut self, now: Nanos) {
         if self.awaits_body() {

@@ -5,7 +5,7 @@ use crate::proxy::buffers::Buffers;
 /// Maximum body bytes buffered for a retry. A request that has sent more cannot be retried.
 const MAX_REPLAY_BYTES: usize = 64 << 10;
 
-/// All of a request that has been sent to the backend, until the response begins.
+/// A copy of the request bytes sent to the backend, kept for retries until the response begins.
 ///
 /// For an HTTP/1 backend these are the bytes on the wire. For an HTTP/2 backend they are the head
 /// as text, the body without framing, and the trailers, since each connection needs other frames.
@@ -40,8 +40,9 @@ impl Replay {
         self.push_queued_body(buffers, bytes, 0);
     }
 
-    /// Like [`Self::push_body`], but the last `unsent` bytes of the body do not count towards the
-    /// limit. A backend that refuses a stream grants it no window, so its upload can be of any size.
+    /// Appends body bytes like [`Self::push_body`], but the last `unsent` bytes do not count
+    /// towards the limit. A backend that refuses a stream grants it no window, so its upload can be
+    /// of any size.
     #[inline]
     pub(in crate::proxy) fn push_queued_body(
         &mut self,

@@ -93,13 +93,13 @@ impl Exchanges {
         open.map(|(index, entry)| ExchangeId { index, generation: entry.generation }).collect()
     }
 
-    /// Sets when an open exchange is checked next.
+    /// Sets the time at which an open exchange's timeouts are next checked.
     #[inline]
     pub(in crate::proxy) fn set_timer(&mut self, id: ExchangeId, at: Nanos) {
         self.entries[id.index as usize].timer.set(&mut self.wheel, id.index, at);
     }
 
-    /// When an open exchange is checked next, or was checked last.
+    /// The time of an open exchange's next timeout check, or of its last one if none is scheduled.
     #[inline]
     pub(in crate::proxy) fn timer(&self, id: ExchangeId) -> Nanos {
         self.entries[id.index as usize].timer.at()

@@ -26,24 +26,24 @@ use workers::{Done, Job, LookupRequest, Workers};
 
 /// How long a lookup is reused, and so how long a changed file can go unnoticed.
 const VALIDITY: Nanos = Nanos(200 * Nanos::MILLISECOND.0);
-/// How much longer other requests use an entry while one request refreshes it.
+/// How long an expired cache entry is still served while one request refreshes it.
 const STALE_VALIDITY: Nanos = Nanos::SECOND;
-/// Limits of the cache. Beyond them, each request for another file waits for a thread.
+/// Maximum number of file cache entries. Requests for further files always wait for a file thread.
 const MAX_ENTRIES: usize = 4_096;
 const MAX_CACHED_BYTES: usize = 32 << 20;
-/// Lookups that wait for a thread. Further requests get 503.
+/// Maximum number of lookups queued for the file threads. Further requests get 503.
 const MAX_QUEUED_JOBS: usize = 16_384;
-/// A shard keeps one large file open for this many allowed descriptors.
+/// A shard may keep one large file open per this many file descriptors of the node's limit.
 const DESCRIPTORS_PER_FILE: u64 = 16;
 
-/// What a name below a root stands for.
+/// The result of looking up a path below a StaticFiles root.
 #[derive(Clone, Debug)]
 pub(super) enum Lookup {
     File(Arc<Asset>),
     /// A directory without an index file.
     Directory,
     Missing,
-    /// Something that is never served, and that no fallback replaces.
+    /// A path that is never served, and for which no fallback file is used.
     Hidden,
     Failed(ProxyError),
 }
@@ -52,7 +52,7 @@ pub(super) enum Lookup {
 #[derive(Debug)]
 pub(super) struct Asset {
     pub(super) media_type: &'static str,
-    /// Whether the name was that of a directory, and this is its index file.
+    /// Whether the request named a directory, and this asset is its index file.
     pub(super) is_index: bool,
     pub(super) identity: Representation,
     pub(super) encoded: Vec<Representation>,
@@ -70,14 +70,14 @@ pub(super) struct Representation {
     pub(super) content: Content,
 }
 
-/// Where the bytes of a local body are.
+/// The storage of a locally generated body: memory or an open file.
 #[derive(Clone, Debug)]
 pub(super) enum Content {
     Memory(Arc<[u8]>),
     File(Arc<OpenFile>),
 }
 
-/// The result that an exchange has waited for.
+/// The result of a file thread's job, delivered to the waiting exchange.
 pub(super) enum Completion {
     Lookup(Lookup),
     Read(Result<Vec<u8>, ProxyError>),
@@ -88,7 +88,8 @@ pub(super) enum Completion {
 pub(super) struct Files {
     cache: HashMap<Box<[u8]>, Entry>,
     cached_bytes: usize,
-    /// All open files. Responses share them, and this reference leaves the closing to a thread.
+    /// All open files, shared with responses. Holding this reference ensures that a file thread
+    /// closes them, not the shard.
     open: HashMap<Version, Arc<OpenFile>>,
     max_open: usize,
     workers: Workers,
@@ -105,14 +106,15 @@ struct Entry {
 }
 
 impl Files {
-    /// `descriptors` is the node's limit of file descriptors.
+    /// Creates an empty file cache. `descriptors` is the node's file descriptor limit.
     pub(super) fn new(descriptors: u64) -> Self {
         let (cache, open, workers, key) = Default::default();
         let max_open = (descriptors / DESCRIPTORS_PER_FILE).clamp(64, 4_096) as usize;
         Self { cache, cached_bytes: 0, open, max_open, workers, key }
     }
 
-    /// Returns the cached result for a name, or starts a lookup that completes for `exchange`.
+    /// Returns the cached lookup of a file name, or starts a lookup whose result is delivered to
+    /// `exchange`.
     pub(super) fn look_up(
         &mut self,
         root: &Arc<Root>,
@@ -145,7 +147,7 @@ impl Files {
         None
     }
 
-    /// Starts a read that completes for `exchange`.
+    /// Starts reading a file on a file thread. The result is delivered to `exchange`.
     pub(super) fn read(
         &mut self,
         exchange: ExchangeId,
@@ -156,7 +158,7 @@ impl Files {
         self.workers.queue.push_back(Job::Read { exchange, file, offset, len });
     }
 
-    /// Passes the new jobs to the threads.
+    /// Submits the queued jobs to the file threads.
     #[inline]
     pub(super) fn submit(&mut self, driver: &impl Driver) {
         if !self.workers.queue.is_empty() {

@@ -25,16 +25,18 @@ use crate::proxy::error::ProxyError;
 const MAX_MEMORY_BYTES: u64 = 64 << 10;
 /// Maximum size of an error page.
 const MAX_PAGE_BYTES: u64 = 1 << 20;
-/// `NONBLOCK`, since opening a FIFO would wait for a writer.
+/// Flags for opening a file to serve. Includes `NONBLOCK`, since opening a FIFO would wait for a
+/// writer.
 const READ_FLAGS: OFlags =
     OFlags::RDONLY.union(OFlags::CLOEXEC).union(OFlags::NONBLOCK).union(OFlags::NOCTTY);
-/// Attempts to resolve a name while other processes rename directories.
+/// Maximum attempts to resolve a path, which can fail while other processes rename directories.
 const MAX_RESOLVE_ATTEMPTS: usize = 8;
 
 /// The directory of a StaticFiles filter.
 #[derive(Debug)]
 pub(in crate::proxy) struct Root {
-    /// Unique in the process, so that no cache entry outlives the settings that it depends on.
+    /// Process-wide unique ID of this root. It is part of cache keys, so that no entry outlives the
+    /// settings that it depends on.
     pub(super) id: u64,
     path: PathBuf,
     index: Vec<String>,

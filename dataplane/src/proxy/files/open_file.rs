@@ -10,7 +10,7 @@ use rustix::io::{ReadWriteFlags, preadv2};
 
 use crate::proxy::error::ProxyError;
 
-/// The descriptor of a file, which keeps its content even if its name is replaced.
+/// An open static file. Its content stays readable even if its path is replaced.
 #[derive(Debug)]
 pub(in crate::proxy) struct OpenFile {
     file: File,
@@ -42,7 +42,8 @@ impl OpenFile {
         self.file.as_fd()
     }
 
-    /// Reads without waiting for a disk. Returns `None` if a file thread has to try instead.
+    /// Reads from the page cache without blocking. Returns `None` if a file thread must do the
+    /// read.
     pub(in crate::proxy) fn read_cached(&self, offset: u64, buffer: &mut [u8]) -> Option<usize> {
         let flags =
             if self.is_in_memory { ReadWriteFlags::empty() } else { ReadWriteFlags::NOWAIT };
@@ -56,7 +57,7 @@ impl OpenFile {
         self.is_in_memory || has(offset) && has(offset + len as u64 - 1)
     }
 
-    /// Whether the file has been written to since it was opened. Asks no disk or file server.
+    /// Whether the file has been written to since it was opened. Does no disk or network I/O.
     pub(in crate::proxy) fn is_modified(&self) -> bool {
         let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
         statx(&self.file, c"", flags, StatxFlags::SIZE | StatxFlags::MTIME).is_ok_and(|now| {

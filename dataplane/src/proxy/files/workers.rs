@@ -17,9 +17,10 @@ use crate::driver::{Driver, EventFd, Waker};
 use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::ExchangeId;
 
-/// Several threads, so that one slow file does not hold up all others.
+/// Maximum file threads per shard. With several, one slow file does not block all others.
 const MAX_THREADS: usize = 4;
-/// Jobs of one thread whose completions the shard has not taken, and so the size of both rings.
+/// Maximum jobs per file thread whose completions the shard has not collected. Also the size of
+/// both rings.
 const MAX_OUTSTANDING: usize = 16;
 
 /// Blocking work for a file thread.
@@ -32,7 +33,8 @@ pub(super) enum Job {
         offset: u64,
         len: usize,
     },
-    /// Closing the last descriptor of a deleted file frees its blocks, which can take long.
+    /// Closes files. Closing the last descriptor of a deleted file frees its blocks, which can be
+    /// slow.
     Close(Vec<Arc<OpenFile>>),
 }
 
@@ -52,7 +54,7 @@ pub(super) enum Done {
     Close,
 }
 
-/// The threads, and the jobs that wait for them.
+/// A shard's file threads and their job queue.
 #[derive(Default)]
 pub(super) struct Workers {
     pub(super) queue: VecDeque<Job>,

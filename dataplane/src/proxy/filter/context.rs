@@ -1,4 +1,4 @@
-//! What filters see of a request, of a response and of their shard.
+//! The views of the request, the response and the shard's resources that filter hooks receive.
 
 use routing::config::BackendId;
 use routing::route::rewrite::SearchCache;
@@ -41,20 +41,20 @@ pub(in crate::proxy) struct RequestContext<'a> {
     pub(in crate::proxy) extra_headers: &'a mut Vec<u8>,
     pub(in crate::proxy) services: &'a mut Services,
     pub(in crate::proxy) random: &'a mut Random,
-    /// Names the request in the jobs that it waits for.
+    /// The request's exchange, to which the results of its jobs are delivered.
     pub(in crate::proxy) exchange: ExchangeId,
     pub(in crate::proxy) now: Now,
     /// Whether the request has just waited for a [`super::Verdict::Delay`].
     pub(in crate::proxy) is_delayed: bool,
 }
 
-/// Who has produced a response.
+/// The producer of a response.
 #[derive(Clone, Copy)]
 pub(in crate::proxy) enum Origin<'a> {
-    /// A backend, with its headers and the bytes of its head.
+    /// The response comes from a backend. Holds its parsed headers and the bytes of its head.
     Backend(&'a Fields, &'a [u8]),
     Filter,
-    /// The proxy, for an error.
+    /// The proxy has generated an error response.
     Proxy,
 }
 
@@ -87,7 +87,7 @@ pub(in crate::proxy) struct Services {
     pub(in crate::proxy) files: Files,
     pub(in crate::proxy) encoders: EncoderPool,
     pub(super) search: SearchCache,
-    /// Short-lived texts. Each user clears them first.
+    /// Scratch buffers for filters. Clear them before use.
     pub(super) scratch: [Vec<u8>; 2],
 }
 
@@ -134,7 +134,7 @@ impl FilterState {
 }
 
 impl Services {
-    /// `descriptors` is the node's limit of file descriptors.
+    /// Creates a shard's filter resources. `descriptors` is the node's file descriptor limit.
     pub(in crate::proxy) fn new(descriptors: u64) -> Self {
         let (encoders, search, scratch) = Default::default();
         Self { files: Files::new(descriptors), encoders, search, scratch }

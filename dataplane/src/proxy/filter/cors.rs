@@ -5,7 +5,7 @@ use routing::config::filters as config;
 use super::{Request, RequestContext, Verdict, matches_wildcard, push_line};
 use crate::http::Method;
 
-/// The headers of a backend that would duplicate those of the filter.
+/// CORS response headers that the filter sets itself, and therefore removes from backend responses.
 const OWN_HEADERS: [&str; 6] = [
     "access-control-allow-origin",
     "access-control-allow-credentials",
@@ -49,7 +49,8 @@ impl From<config::Cors> for Cors {
 }
 
 impl Cors {
-    /// A disallowed origin gets no CORS headers, so the browser blocks the response.
+    /// Records the CORS response headers for the request's origin. A disallowed origin gets none,
+    /// so the browser blocks the response.
     pub(super) fn prepare(&self, cx: &mut RequestContext<'_>) {
         OWN_HEADERS.iter().for_each(|name| cx.state.response.remove_original(name));
         let (request, out) = (&cx.request, &mut *cx.extra_headers);

@@ -1,4 +1,4 @@
-//! DirectResponse.
+//! The DirectResponse filter, which returns a fixed response without contacting a backend.
 
 use std::sync::Arc;
 

@@ -104,13 +104,13 @@ impl HeaderEdits {
         self.removed_names().for_each(|name| _ = fields.omit(bytes, name));
     }
 
-    /// Removes the removed headers from the header lines in `out[start..]`.
+    /// Deletes the header lines in `out[start..]` that a filter has removed.
     pub(in crate::proxy) fn remove_lines(&self, out: &mut Vec<u8>, start: usize) {
         remove_lines(out, start, 0, |name| self.removes(name));
     }
 
-    /// Removes the removed headers that the proxy has generated from the request head in
-    /// `out[start..]`. `extra` are its last header lines, which include those of the filters.
+    /// Deletes proxy-generated headers that a filter has removed from the request head in
+    /// `out[start..]`. `extra` holds the head's last lines, which include those added by filters.
     pub(in crate::proxy) fn remove_generated(&self, out: &mut Vec<u8>, start: usize, extra: &[u8]) {
         let is_generated =
             |name: &[u8]| GENERATED.iter().any(|it| it.as_bytes().eq_ignore_ascii_case(name));

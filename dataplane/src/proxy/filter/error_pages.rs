@@ -1,4 +1,5 @@
-//! ErrorPages. Files are read when the configuration is activated, so that an error needs no I/O.
+//! The ErrorPages filter, which replaces the bodies of error responses. Files are read when the
+//! configuration is activated, so that an error needs no I/O.
 
 use std::sync::Arc;
 
@@ -27,7 +28,8 @@ struct Page {
 }
 
 impl ErrorPages {
-    /// A page whose file cannot be read is left out, so that clients get the usual error.
+    /// Loads the configured error pages. An unreadable file is skipped, so that clients get the
+    /// default error body.
     pub(super) fn new(
         config: config::ErrorPages,
         inputs: &mut PlanInputs<'_>,

@@ -1,4 +1,4 @@
-//! RequestHeaderModifier, ResponseHeaderModifier and HeaderTemplate.
+//! The header filters: RequestHeaderModifier, ResponseHeaderModifier and HeaderTemplate.
 
 use routing::config::extension_filters as config;
 use routing::config::filters::HeaderChange;

@@ -1,11 +1,12 @@
-//! RequestMirror. The filter selects the requests, and `mirrored_requests` sends their copies.
+//! The RequestMirror filter. It selects the requests to mirror, and `mirrored_requests` sends the
+//! copies.
 
 use routing::config::BackendId;
 use routing::config::filters::Share;
 
 use super::{RequestContext, Verdict};
 
-/// Asks for a copy of a share of the requests.
+/// Selects a configured fraction of requests for mirroring.
 #[derive(Debug)]
 pub(in crate::proxy) struct Mirror {
     pub(super) backend: u32,

@@ -48,7 +48,7 @@ use super::error::ProxyError;
 /// A filter of a rule or of one of its backends.
 #[derive(Debug)]
 pub(super) enum Filter {
-    /// Stands for a filter that cannot be built, and fails all requests.
+    /// Placeholder for a filter that could not be built. Fails every request with this error.
     Invalid(ProxyError),
     Compression(compression::Compression),
     Cors(cors::Cors),
@@ -83,25 +83,27 @@ pub(super) enum Verdict {
     Wait,
 }
 
-/// Transforms a response body piece by piece. It rules out splicing.
+/// A streaming transformation of a response body. A filtered body cannot be spliced.
 #[derive(Debug)]
 pub(super) enum BodyFilter {
     Compress(compression::Encoder),
 }
 
-/// What follows a piece of a body.
+/// The flush mode of a body filter after a chunk of input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Flush {
-    /// More data is at hand.
+    /// Do not flush: more input is already available.
     No,
-    /// The next piece may take long, so the client must be able to decode all output so far.
+    /// Flush so that the client can decode all output so far, since the next chunk may be slow to
+    /// arrive.
     Sync,
-    /// The body ends.
+    /// Finish the output: this is the last chunk of the body.
     Finish,
 }
 
 impl Filter {
-    /// Builds a filter. Returns `None` for settings that the phases read themselves.
+    /// Builds a filter from its configuration. Returns `None` for settings that the request phases
+    /// apply directly.
     fn new(filter: config::Filter, inputs: &mut PlanInputs<'_>) -> Option<Self> {
         use config::Filter as Config;
         let built = match filter {
@@ -129,8 +131,8 @@ impl Filter {
         Some(built.unwrap_or_else(Self::Invalid))
     }
 
-    /// Records what any response needs from the request. Also runs for requests that a policy or
-    /// an earlier filter rejects.
+    /// Saves the request details that the response hooks need. Also runs for requests that a policy
+    /// or an earlier filter rejects.
     pub(super) fn prepare(&self, cx: &mut RequestContext<'_>) {
         match self {
             Self::Compression(it) => it.prepare(cx),

@@ -1,5 +1,5 @@
-//! The filters and policies of one rule, precomputed off the shards, and a request's way through
-//! them.
+//! The filters and policies of one rule, precomputed off the shards, and a request's progress
+//! through them.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -33,7 +33,7 @@ pub(crate) struct FilterPlan {
 
 #[derive(Debug)]
 struct BackendPlan {
-    /// `None` for an unresolved reference.
+    /// The backend's ID, or `None` for an unresolved reference.
     id: Option<BackendId>,
     filters: Vec<Filter>,
 }
@@ -57,7 +57,7 @@ pub(in crate::proxy) struct Filtering {
     /// How many filters the request has passed.
     pub(in crate::proxy) passed: usize,
     pub(in crate::proxy) state: FilterState,
-    /// The body of the response, while it comes from a filter or passes one.
+    /// The response body stream, if a filter generates or transforms the body.
     pub(in crate::proxy) stream: Option<BodyStream>,
 }
 
@@ -145,7 +145,7 @@ impl FilterPlan {
         self.chain(backend).find_map(|filter| filter.replace_response(cx))
     }
 
-    /// Shows a response head to the filters, until one of them claims the body.
+    /// Runs the filters' response hooks, stopping at the first one that returns a body filter.
     pub(in crate::proxy) fn on_response(
         &self,
         backend: Option<usize>,

@@ -1,4 +1,4 @@
-//! RequestRedirect.
+//! The RequestRedirect filter, which responds with a redirect instead of forwarding the request.
 
 use routing::config::filters as config;
 
@@ -11,8 +11,8 @@ use crate::http::write::{Scheme, decimal};
 pub(in crate::proxy) struct Redirect(pub(super) config::Redirect);
 
 impl Redirect {
-    /// As in the Gateway API, the port stays unless the redirect names a scheme. The default port
-    /// of the scheme is not written.
+    /// Responds with the redirect. As in the Gateway API, the port is kept unless the redirect sets
+    /// a scheme. The scheme's default port is omitted.
     pub(super) fn on_request(&self, cx: &mut RequestContext<'_>) -> Verdict {
         let (redirect, request, out) = (&self.0, &cx.request, &mut *cx.extra_headers);
         let is_https = redirect.https.unwrap_or(request.scheme == Scheme::Https);

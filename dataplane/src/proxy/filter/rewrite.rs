@@ -1,4 +1,4 @@
-//! URLRewrite and RegexRewrite. A rewritten request keeps its rule.
+//! The URLRewrite and RegexRewrite filters. A rewritten request keeps its rule.
 
 use routing::config::{extension_filters, filters};
 use routing::route::rewrite::CapturePattern;

@@ -38,7 +38,7 @@ pub(in crate::proxy) struct BackendConn {
     /// Whether the connection was idle before its current request.
     pub(super) is_reused: bool,
     pub(in crate::proxy) is_paused: bool,
-    /// Whether a long body is being received in large pieces, with a pause after each.
+    /// Whether a large response body is being received in large reads, with a pause after each.
     pub(in crate::proxy) is_bulk: bool,
     pub(super) path: ReceivePath,
     /// Whether a send to the backend has failed, so that it accepts no more bytes.
@@ -54,7 +54,7 @@ pub(in crate::proxy) struct BackendConn {
 /// The progress of the current response.
 #[derive(Debug, Default)]
 pub(super) struct ResponseState {
-    /// Whether the connection has left the pool and has not sent any byte of the request yet.
+    /// Whether the connection has been taken from the pool, but no request byte has been sent yet.
     pub(super) is_unrequested: bool,
     /// Bytes of the response that have arrived, including its head.
     pub(super) received_bytes: usize,
@@ -172,7 +172,8 @@ impl HttpProxy {
         Some(backend.key)
     }
 
-    /// Opens a connection for an exchange. `preface` precedes everything else, also TLS.
+    /// Opens an HTTP/1 backend connection for an exchange. `preface` is sent first, even before the
+    /// TLS handshake.
     pub(in crate::proxy) fn open_h1_backend<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,

@@ -9,7 +9,8 @@ use crate::proxy::filter::context::list_members;
 pub(in crate::proxy::filter) struct AcceptEncoding([u16; Encoding::ALL.len()]);
 
 impl AcceptEncoding {
-    /// Without the header, no encoding is accepted: such clients rarely decode any.
+    /// Parses the values of `Accept-Encoding`. Without the header, no encoding is accepted, since
+    /// clients that omit it rarely decode any.
     pub(in crate::proxy::filter) fn parse<'a>(values: impl Iterator<Item = &'a [u8]>) -> Self {
         let (mut named, mut others, mut identity) = ([None; Encoding::ALL.len()], 0, 0);
         for member in list_members(values) {

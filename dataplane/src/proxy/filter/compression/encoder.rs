@@ -12,11 +12,12 @@ use zstd::zstd_safe::{CCtx, CParameter, InBuffer, OutBuffer, ResetDirective};
 use crate::proxy::error::ProxyError;
 use crate::proxy::filter::Flush;
 
-/// Memory of a shard's encoders. While it is in use, further responses are not compressed.
+/// Memory limit for a shard's encoders. While it is reached, further responses are not compressed.
 const MAX_POOL_BYTES: usize = 64 << 20;
-/// Level 1 of zlib-rs has only fixed Huffman codes. Level 2 corresponds to level 1 of zlib.
+/// The gzip compression level. Level 1 of zlib-rs has only fixed Huffman codes; its level 2
+/// corresponds to level 1 of zlib.
 const GZIP_LEVEL: i32 = 2;
-/// The window of 32 KiB, plus 16 for the gzip format.
+/// zlib's `windowBits`: 15 for a 32 KiB window, plus 16 to select the gzip format.
 const GZIP_WINDOW_BITS: i32 = 15 + 16;
 const ZSTD_PARAMETERS: [CParameter; 4] = [
     CParameter::CompressionLevel(3),
@@ -26,16 +27,16 @@ const ZSTD_PARAMETERS: [CParameter; 4] = [
 ];
 const BROTLI_QUALITY: i32 = 3;
 const BROTLI_WINDOW_BITS: i32 = 17;
-/// Input after which a block is ended. zstd and Brotli would collect much more, and then compress
-/// it in one long step.
+/// Input bytes after which the encoder ends a block. zstd and Brotli would collect much more, and
+/// then compress it in one long step.
 const MAX_BLOCK_BYTES: usize = 32 << 10;
-/// Space for the output of one call into a library.
+/// Output buffer size for one call into a compression library.
 const OUTPUT_BYTES: usize = 16 << 10;
 
 /// Compresses one body.
 pub(in crate::proxy) struct Encoder {
     codec: Codec,
-    /// Input since the last flush.
+    /// Input bytes since the last flush.
     unflushed_bytes: usize,
 }
 
@@ -45,7 +46,7 @@ enum Codec {
     Gzip(Box<Deflate>),
 }
 
-/// The result of one call into a library.
+/// The result of one call into a compression library.
 struct Progress {
     consumed: usize,
     produced: usize,
@@ -61,7 +62,7 @@ pub(in crate::proxy) struct EncoderPool {
     bytes: usize,
     /// The number of idle encoders that no response has needed since the last trim.
     unused: usize,
-    /// Responses that were compressed, and those that were not for lack of memory.
+    /// Number of responses that got an encoder from the pool.
     pub(in crate::proxy) taken: u64,
     pub(in crate::proxy) denied: u64,
 }
@@ -256,7 +257,7 @@ mod tests {
     use super::*;
     use crate::proxy::observe::request_id::Random;
 
-    /// As much as can be decoded of a stream that may be incomplete.
+    /// Decodes as much as possible of a compressed stream that may be incomplete.
     fn decode(encoding: Encoding, encoded: &[u8]) -> Vec<u8> {
         let mut out = Vec::new();
         match encoding {

@@ -41,12 +41,12 @@ const OUTDATED_HEADERS: [&str; 5] =
 #[derive(Debug)]
 pub(in crate::proxy) struct Compression(config::Compression);
 
-/// What the filter keeps of a request until its response.
+/// The request details that the compression filter needs when the response arrives.
 #[derive(Debug, Default)]
 pub(super) struct State {
-    /// `None` if the response must stay as it is.
+    /// The encoding to apply, or `None` if the response must not be compressed.
     encoding: Option<Encoding>,
-    /// Whether the request validates a response that was compressed.
+    /// Whether the request carries a weak ETag, as when it revalidates a compressed response.
     has_weak_validator: bool,
 }
 
@@ -98,7 +98,7 @@ impl Compression {
         Some(encoder)
     }
 
-    /// Whether some client would get the response compressed.
+    /// Whether the response is eligible for compression, regardless of `Accept-Encoding`.
     fn is_compressible(&self, cx: &ResponseContext<'_>) -> bool {
         let content_type = cx.headers(b"content-type").next().unwrap_or_default();
         let media_type = content_type.split(|byte| *byte == b';').next().unwrap_or_default();
@@ -114,7 +114,7 @@ impl Compression {
     }
 }
 
-/// RFC 9111 sections 5.2.1.6 and 5.2.2.6.
+/// Whether `Cache-Control` contains `no-transform` (RFC 9111 sections 5.2.1.6 and 5.2.2.6).
 fn forbids_transform<'a>(cache_control: impl Iterator<Item = &'a [u8]>) -> bool {
     list_members(cache_control).any(|directive| directive.eq_ignore_ascii_case(b"no-transform"))
 }
@@ -126,7 +126,8 @@ fn add_vary(cx: &mut ResponseContext<'_>) {
     }
 }
 
-/// A strong ETag promises the same bytes (RFC 9110 section 8.8.1).
+/// Makes the response's ETag weak, since a strong ETag promises identical bytes (RFC 9110 section
+/// 8.8.1).
 fn weaken_etag(cx: &mut ResponseContext<'_>) {
     let mut weak = std::mem::take(&mut cx.services.scratch[0]);
     weak.clear();

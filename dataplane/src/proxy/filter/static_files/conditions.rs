@@ -48,7 +48,8 @@ pub(super) fn select(request: &Request<'_>, file: &Representation) -> Selection 
     }
 }
 
-/// Returns `None` for a header that is ignored: an invalid one, or one with several ranges.
+/// Parses a `Range` header. Returns `None` if it is invalid or has several ranges, and is therefore
+/// ignored.
 fn parse_range(header: &[u8], len: u64) -> Option<Selection> {
     let (unit, range) = std::str::from_utf8(header).ok()?.split_once('=')?;
     let (first, last) =

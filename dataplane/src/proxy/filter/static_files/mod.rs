@@ -82,7 +82,8 @@ impl StaticFiles {
         }
     }
 
-    /// Returns `None` if the request has to wait for the result.
+    /// Looks up the requested file or the fallback. Returns `None` if the request must wait for a
+    /// file thread.
     fn look_up(&self, cx: &mut RequestContext<'_>, is_fallback: bool) -> Option<Lookup> {
         let name = &mut cx.services.scratch[0];
         name.clear();
@@ -135,8 +136,8 @@ impl StaticFiles {
     }
 }
 
-/// Writes the name below the root that a normalized path stands for, or returns why no file can
-/// have that path. A trailing slash stays.
+/// Converts a normalized request path to a file name below the root, keeping a trailing slash.
+/// Fails if no file can have that path.
 fn file_name(path: &[u8], prefix: &[u8], name: &mut Vec<u8>) -> Result<(), Lookup> {
     let below = path.strip_prefix(prefix).filter(|rest| matches!(rest, [] | [b'/', ..]));
     let mut rest = below.ok_or(Lookup::Missing)?;
@@ -175,7 +176,7 @@ fn redirect_to_directory(cx: &mut RequestContext<'_>) -> Verdict {
     Verdict::Respond(301, None)
 }
 
-/// RFC 9110 section 14.4.
+/// Appends a `Content-Range` value (RFC 9110 section 14.4).
 fn push_content_range(out: &mut Vec<u8>, range: Option<&std::ops::Range<u64>>, len: u64) {
     out.extend_from_slice(b"Content-Range: bytes ");
     if let Some(range) = range {
