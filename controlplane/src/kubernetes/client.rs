@@ -27,7 +27,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 pub(super) const NOT_FOUND: u16 = 404;
 pub(super) const CONFLICT: u16 = 409;
 
-/// Why a request has failed.
+/// An error from a request to the Kubernetes API server.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ApiError {
     #[error("{message} ({code})")]
@@ -72,8 +72,8 @@ pub(super) struct ApiClient {
 }
 
 impl ApiClient {
-    /// Creates the client. It never falls back to `~/.kube/config`, whose current context may be
-    /// any cluster.
+    /// Creates the API server client. It never falls back to `~/.kube/config`, whose current
+    /// context may be any cluster.
     pub(super) async fn new(file: Option<&Path>, stats: Arc<Stats>) -> Result<Self, StartError> {
         let config = match file {
             Some(path) => read_kubeconfig(path).await.map_err(|error| StartError::Kubeconfig {

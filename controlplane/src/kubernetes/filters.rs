@@ -32,7 +32,7 @@ pub(super) fn find<'s>(store: &'s Store, route: &Object, name: &str) -> Option<&
     }
 }
 
-/// The existing HTTPFilters that a route names.
+/// Returns the existing HTTPFilters that a route's ExtensionRefs refer to.
 pub(super) fn named_by<'s>(
     store: &'s Store,
     route: &'s Object,

@@ -6,7 +6,7 @@ use crate::resources::model::Id;
 pub(super) const GATEWAY_GROUP: &str = "gateway.networking.k8s.io";
 const OWN_GROUP: &str = "corelane.dev";
 
-/// A kind of object. Status is written in this order.
+/// A kind of Kubernetes object. Statuses are written in the order of the variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Kind {
     GatewayClass,
@@ -82,7 +82,7 @@ impl Kind {
         self.resource().name
     }
 
-    /// Whether a controller writes the status of its objects.
+    /// Whether a controller writes the status of objects of this kind.
     pub(super) fn has_status(self) -> bool {
         self <= Self::TlsRoute
     }

@@ -17,7 +17,7 @@ const DURATION: Duration = Duration::from_secs(15);
 const RENEW_DEADLINE: Duration = Duration::from_secs(10);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// One replica's part in the election.
+/// One replica's state in the leader election, which uses a Kubernetes Lease.
 pub(super) struct Lease {
     client: ApiClient,
     id: Id,

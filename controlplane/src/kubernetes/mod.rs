@@ -42,7 +42,7 @@ use lease::Lease;
 use status::{StatusBook, StatusOwner};
 use store::{Changes, Event, Store};
 
-/// Pause before a step that has failed is repeated.
+/// Delay before a failed step is retried.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of watch events that may wait for the store. At the limit, the watches stop
 /// reading.
@@ -54,7 +54,7 @@ pub struct Options {
     pub kubeconfig: Option<PathBuf>,
     /// The Service in front of the replicas. The Lease has the same name and namespace.
     pub service: Option<Id>,
-    /// Gateway or mesh.
+    /// Whether the controller runs a gateway or the mesh control plane.
     pub role: Role,
 }
 
@@ -62,7 +62,7 @@ pub struct Options {
 pub enum Role {
     /// Serves Gateways with the node's proxy.
     Gateway(GatewayOptions),
-    /// Injects sidecars and serves them.
+    /// Injects sidecars and acts as their control plane.
     Mesh(MeshOptions),
 }
 
@@ -72,7 +72,7 @@ pub enum StartError {
     /// The kubeconfig file is missing or malformed.
     #[error("--kubeconfig {}: {reason}", path.display())]
     Kubeconfig {
-        /// The file.
+        /// The path of the kubeconfig file.
         path: PathBuf,
         /// The reason for the failure.
         reason: String,
@@ -83,7 +83,7 @@ pub enum StartError {
     /// The credentials or CA certificates cannot be used.
     #[error("--kubernetes: cannot use the credentials: {0}")]
     Credentials(String),
-    /// Sidecars could not find the control plane.
+    /// The mesh has no published Service, so sidecars could not find the control plane.
     #[error("--mesh needs --publish-service, by which sidecars reach this node")]
     NoService,
     /// A thread or socket cannot be set up.
@@ -110,7 +110,7 @@ impl Stats {
     }
 }
 
-/// Serves the content of the store.
+/// Applies the objects in the store to the proxy or the mesh.
 trait Reconciler: Send {
     /// Called after each batch of events once all kinds are listed, and at least every
     /// [`RETRY_INTERVAL`]. Returns whether this replica can serve clients.
@@ -124,7 +124,7 @@ pub struct Controller {
 }
 
 impl Controller {
-    /// Starts to watch. The API server need not be reachable yet.
+    /// Starts the controller and its watches. The API server need not be reachable yet.
     ///
     /// # Errors
     /// See [`StartError`].

@@ -11,12 +11,12 @@ use super::status::{Problem, Report};
 use super::store::Resolver;
 use crate::resources::model::Id;
 
-/// A policy at one of its targets.
+/// A policy attached to one of its targets.
 #[derive(Clone, Copy)]
 pub(super) struct Attachment<'s> {
     pub(super) object: &'s Object,
     pub(super) policy: &'s Policy,
-    /// One rule of a route, or one port of a Service.
+    /// The targeted route rule or Service port (`sectionName`), if any.
     pub(super) section: Option<&'s str>,
     /// The position of a RateLimitPolicy's first limit in [`Policies::limits`].
     first_limit: usize,
@@ -94,7 +94,8 @@ impl<'s> Policies<'s> {
         outcome
     }
 
-    /// Names of limits are unique on a node, so one that another namespace has gets a prefix.
+    /// Adds a policy's rate limits. Limit names are unique per node, so a name that another
+    /// namespace already uses gets a prefix.
     fn add_limits(&mut self, policy: &'s Id, limits: &[Limit]) -> Result<(), Problem> {
         let mut limits = limits.to_vec();
         for Limit { name, keys, .. } in &mut limits {

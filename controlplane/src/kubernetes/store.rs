@@ -12,7 +12,7 @@ use crate::resources::model::Id;
 
 /// An event of a watch.
 pub(super) enum Event {
-    /// All objects of a kind. Others are deleted.
+    /// A complete list of the objects of one kind. Stored objects missing from it are deleted.
     Listed(Kind, Vec<Object>),
     Applied(Box<Object>),
     Deleted(Kind, Id),
@@ -46,7 +46,8 @@ impl Store {
         Self { objects: HashMap::new(), slices: HashMap::new(), unlisted, book }
     }
 
-    /// Whether each kind has been listed. Before, a route could be served without its AccessPolicy.
+    /// Whether every kind has been listed. Until then, a route could be served without its
+    /// AccessPolicy.
     pub(super) fn is_complete(&self) -> bool {
         self.unlisted.is_empty()
     }

@@ -14,8 +14,8 @@ use super::objects::{Object, id_of, items};
 use super::store::Event;
 use crate::runtime::random;
 
-/// Rounds without the CRD after which its objects count as deleted. An API server that is starting
-/// can deny a CRD that exists, and that must not remove routes.
+/// Number of discovery rounds without a CRD after which its objects count as deleted. A starting
+/// API server can report an existing CRD as missing, which must not remove routes.
 const MISSING_ROUNDS: u32 = 30;
 
 /// Changes the fields of an object before it is read.
@@ -79,7 +79,8 @@ impl Watch {
         }
     }
 
-    /// Returns when the API server does not have this version of the kind.
+    /// Watches one API version of the kind. Returns once the API server does not serve that
+    /// version.
     async fn follow_version(&mut self, version: &'static str) {
         let (kind, resource) = (self.kind, self.kind.resource());
         let resource = ApiResource {

@@ -13,7 +13,7 @@ use super::probes::{self, LocalAddress, ProbeTable};
 pub trait SidecarStatus: Send + Sync + 'static {
     /// Why the sidecar is not ready, or `None` if it is.
     fn unready(&self) -> Option<&'static str>;
-    /// The metrics in Prometheus' text format.
+    /// Renders the sidecar's metrics in Prometheus' text format.
     fn metrics(&self) -> String;
     /// The counters of outbound requests.
     fn traffic(&self) -> super::TrafficByCallee;

@@ -20,7 +20,7 @@ use super::{
 use crate::light::{Backoff, Enrolment, LightClient, LightError, LightJoin, RoleToken, calls};
 use crate::runtime::start_runtime;
 
-/// The file in `--data-dir`.
+/// Name of the file in `--data-dir` that holds the agent's saved state.
 const FILE: &str = "sidecar";
 /// Timeout of a call, beyond the time for which the node may hold it.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -32,14 +32,14 @@ pub enum AgentEvent {
     Changed(Arc<Snapshot>),
     /// The cluster lists the instance under this address, as ready or not.
     Registered(SocketAddr, bool),
-    /// The token is not accepted. The agent has stopped.
+    /// The control plane rejected the join token, and the agent has stopped.
     Rejected(String),
 }
 
 /// The state that is saved in `--data-dir` across restarts.
 #[derive(Serialize, Deserialize)]
 struct Saved {
-    /// The token in `--join`. With another one the file is ignored.
+    /// The `--join` token that the state was saved with. The file is ignored if the token differs.
     token: RoleToken,
     enrolment: Enrolment,
     snapshot: Arc<Snapshot>,
@@ -71,7 +71,7 @@ struct Poller {
 }
 
 impl Agent {
-    /// Starts to poll. `report` runs on the agent's thread.
+    /// Starts the agent, which polls the control plane. `report` runs on the agent's thread.
     ///
     /// # Errors
     /// If the data directory or the thread cannot be created.
@@ -114,8 +114,8 @@ impl Agent {
         self.instance.send_if_modified(|old| std::mem::replace(old, instance.clone()) != instance);
     }
 
-    /// Removes the instance, and waits briefly until the cluster has stored that. Returns whether
-    /// there was one.
+    /// Deregisters the instance, and waits briefly for the cluster to commit the removal. Returns
+    /// whether an instance was registered.
     pub fn deregister(&mut self) -> bool {
         if self.instance.send_replace(None).is_none() {
             return false;
@@ -133,7 +133,7 @@ impl Agent {
         true
     }
 
-    /// A further connection to the nodes, for rate limits.
+    /// Creates a separate connection to the cluster nodes for rate limit calls.
     pub fn limit_link(&self) -> super::LimitLink {
         super::LimitLink { runtime: self.runtime.clone(), client: self.client.another() }
     }

@@ -1,4 +1,4 @@
-//! The certificate of a service, and when it is replaced.
+//! A service's mesh certificate and its renewal schedule.
 
 use std::sync::Arc;
 
@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Common, View};
 
-/// A view, and the identity with which its holder calls and serves.
+/// A view of the mesh, together with the sidecar's mutual TLS credentials.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Snapshot {
     /// The current view of the mesh.
@@ -23,7 +23,7 @@ pub struct Credentials {
     pub certificate: String,
     /// The private key, as PKCS #8 in PEM.
     pub key: String,
-    /// The certificate of the CA that has signed it, in PEM.
+    /// The certificate of the issuing CA, in PEM.
     signer: String,
     /// Unix time in milliseconds at which half of the certificate's lifetime is over.
     renew_at_ms: u64,

@@ -16,9 +16,10 @@ use crate::light::MemberName;
 
 const TTL_SECONDS: u32 = 30;
 const MAX_MESSAGE_BYTES: usize = 4_096;
-/// Maximum number of queries that wait for another server. Further ones get SERVFAIL.
+/// Maximum number of DNS queries in flight to upstream servers. Further queries get SERVFAIL.
 const MAX_FORWARDED: usize = 256;
-/// Timeout for one server. It is shorter than that of clients, so that they go on with their search list.
+/// Timeout for one upstream DNS server. Shorter than the clients' timeout, so that they continue
+/// with their search list.
 const FORWARD_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// The servers in `/etc/resolv.conf`.
@@ -105,7 +106,8 @@ async fn reply(socket: &UdpSocket, client: SocketAddr, response: &Message) {
     }
 }
 
-/// Passes a query on unchanged. A client repeats it over TCP itself if the response is truncated.
+/// Forwards a DNS query upstream unchanged. The client retries it over TCP itself if the response
+/// is truncated.
 async fn forward(query: &[u8]) -> Option<Vec<u8>> {
     let ask = async |server: SocketAddr| {
         let any: IpAddr = if server.is_ipv4() {

@@ -25,12 +25,12 @@ const OTHER_KINDS: [&str; 9] = [
     "RateLimitPolicy",
 ];
 
-/// The documents of one Service.
+/// The configuration documents that concern one Service.
 #[derive(Debug, Default)]
 pub(crate) struct ServiceDocuments {
     /// The documents that the Service's callers receive.
     pub(crate) for_callers: Arc<Vec<ViewDocument>>,
-    /// The Services that its routes send requests to.
+    /// The Services that this Service's routes send requests to.
     pub(crate) backends: BTreeSet<MemberName>,
     pub(crate) failover: Vec<String>,
     pub(crate) is_exported: bool,
@@ -43,7 +43,8 @@ pub(crate) struct ServiceDocuments {
 }
 
 impl ServiceDocuments {
-    /// Whether callers have other endpoints than instances: EndpointSlices, or another cluster.
+    /// Whether the Service has endpoints besides registered instances: EndpointSlices or a remote
+    /// cluster.
     pub(crate) fn has_fallback(&self) -> bool {
         self.has_backend_tls
             || !self.failover.is_empty()
@@ -200,7 +201,7 @@ fn reference(namespace: &str, reference: &Value) -> Option<MemberName> {
     MemberName::new(namespace, reference["name"].as_str()?).ok()
 }
 
-/// The Service that the first instance creates.
+/// Builds the Service document that is created when a service's first instance registers.
 pub(crate) fn service_document(
     name: &MemberName,
     ports: &BTreeMap<u16, AppProtocol>,

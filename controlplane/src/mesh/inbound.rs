@@ -1,4 +1,5 @@
-//! The inbound half of a sidecar's plan: its program's ports, with their checks and policies.
+//! The inbound half of a sidecar's proxy configuration: application ports, health checks and
+//! policies.
 
 use std::net::Ipv4Addr;
 

@@ -1,4 +1,4 @@
-//! The connection on which a sidecar has a node decide its limits with `scope: cluster`.
+//! The connection over which a sidecar asks a node to decide rate limits with `scope: cluster`.
 
 use std::time::Duration;
 
@@ -9,10 +9,10 @@ use crate::light::{LightClient, LightError, calls};
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// One operation on a bucket.
+/// One operation on a rate limit bucket.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct LimitCall {
-    /// The limit's name, and the values of its key after colons.
+    /// The bucket key: the limit's name and its key values, separated by colons.
     pub bucket: Vec<u8>,
     /// The operation, as a frame of the data plane's protocol for limits.
     pub frame: Vec<u8>,

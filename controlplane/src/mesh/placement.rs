@@ -14,9 +14,9 @@ use super::PodView;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Placement {
-    /// `sessionAffinity: ClientIP`
+    /// Whether the Service sets `sessionAffinity: ClientIP`.
     pub is_sticky: bool,
-    /// `internalTrafficPolicy: Local`
+    /// Whether the Service sets `internalTrafficPolicy: Local`.
     pub is_node_local: bool,
     /// The locations of the endpoints. Empty if they do not matter.
     pub sites: BTreeMap<IpAddr, Site>,
@@ -35,7 +35,7 @@ pub struct Site {
 }
 
 impl Placement {
-    /// The endpoints that the traffic policy or the topology hints leave to a caller.
+    /// Filters endpoints for a calling pod by the traffic policy or the topology hints.
     fn nearby(&self, caller: &PodView, all: BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
         let having = |test: &dyn Fn(&Site) -> bool| -> BTreeSet<_> {
             all.iter().copied().filter(|ip| self.sites.get(ip).is_some_and(test)).collect()
@@ -55,7 +55,7 @@ impl Placement {
     }
 }
 
-/// The endpoints to which a sidecar sticks, by the name of the backend.
+/// The endpoint that session affinity pins a sidecar to, by backend name.
 #[derive(Debug, Default)]
 pub struct Affinities(HashMap<String, IpAddr>);
 

@@ -20,34 +20,36 @@ use crate::resources::{Documents, ReadOnce};
 /// The purpose of a listener in a sidecar's configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum PortKey {
-    /// Callers of this port of the sidecar's own Service.
+    /// Inbound connections to this port of the sidecar's own Service.
     Inbound(u16),
-    /// In Kubernetes: callers of all Services that lead to this port of the program.
+    /// In Kubernetes: inbound connections through any Service that targets this application port.
     Pod(u16),
-    /// Intercepted inbound connections to this port of the program. They are plain.
+    /// Intercepted plaintext inbound connections to this application port.
     Redirected(u16),
     /// In Kubernetes: mutual TLS to this port at the address of the pod.
     Tunnel(u16),
-    /// In Kubernetes: intercepted inbound connections to all other ports. They are plain.
+    /// In Kubernetes: intercepted plaintext inbound connections to ports without their own
+    /// listener.
     OtherRedirected,
-    /// In Kubernetes: mutual TLS to all other ports at the address of the pod.
+    /// In Kubernetes: mutual TLS to the pod's IP, on ports without their own listener.
     OtherPodPorts,
-    /// The `--upstream` flag at this position.
+    /// Outbound connections for the `--upstream` flag with this index.
     Upstream(usize),
     /// Intercepted connections to this virtual IP and port.
     Virtual(SocketAddr),
-    /// Intercepted connections to any other address.
+    /// Intercepted connections to an address that is not a Service's virtual IP and port.
     OtherDestinations,
     /// In a mesh gateway: connections with this server name.
     Export(String),
 }
 
-/// A configuration, and the port that each purpose has in it.
+/// The proxy configuration of a sidecar or mesh gateway, with the virtual port of each listener.
 #[derive(Debug, Default)]
 pub struct Plan {
     /// The configuration to compile.
     pub input: ConfigInput,
-    /// The virtual port in `input` for each purpose. No socket is bound to these ports.
+    /// The virtual port in `input` of each listener, by its [`PortKey`]. No socket is bound to
+    /// these ports.
     pub ports: Vec<(PortKey, u16)>,
     /// `maxHeadSize` of the ProxySettings, if there are any.
     pub max_head_bytes: Option<u32>,
@@ -93,11 +95,10 @@ impl Plan {
         self.input.listeners.iter().any(|it| it.port == port && it.protocol == Protocol::Http)
     }
 
-    /// The plan of a sidecar.
+    /// Builds the proxy configuration of a sidecar.
     ///
-    /// # Errors
-    /// The first error in a document, which is newer than this program then. Leaving it out could
-    /// drop an AccessPolicy.
+    /// # Errors A document is invalid, which means that a newer release wrote it. Skipping the
+    /// document could drop an AccessPolicy.
     pub fn of_sidecar(spec: &SidecarSpec, view: &View) -> Result<Self, String> {
         let documents = view.services.values().flat_map(|service| service.documents.iter());
         let Documents { model, errors, .. } = read_model(documents.chain(view.policies.iter()));
@@ -139,7 +140,7 @@ impl Plan {
         Ok(plan)
     }
 
-    /// The plan of a mesh gateway: one listener for each exported port.
+    /// Builds the proxy configuration of a mesh gateway: one listener for each exported port.
     pub fn of_gateway(view: &View) -> Self {
         let mut plan = Self::default();
         for (name, service) in view.services.iter().filter(|(_, service)| service.is_exported) {
@@ -151,7 +152,7 @@ impl Plan {
         plan
     }
 
-    /// Returns the listener's position.
+    /// Adds a listener and returns its index.
     pub(super) fn add_listener(&mut self, key: PortKey, protocol: Protocol) -> usize {
         let position = self.input.listeners.len();
         let port = u16::try_from(position + 1).unwrap_or(u16::MAX); // too many fail to compile
@@ -165,7 +166,7 @@ impl Plan {
         position
     }
 
-    /// Returns the backend's position.
+    /// Adds a backend and returns its index.
     pub(super) fn add_backend(&mut self, backend: Backend) -> usize {
         self.input.backends.push(backend);
         self.input.backends.len() - 1
@@ -244,7 +245,7 @@ fn add_static_endpoints(backend: &mut Backend, service: &Id, port_name: &str, mo
     }
 }
 
-/// Lays out the routes that a caller applies.
+/// Builds the outbound routes of a calling sidecar.
 struct Outbound<'a> {
     /// The caller's namespace.
     namespace: &'a str,
@@ -253,7 +254,8 @@ struct Outbound<'a> {
 }
 
 impl Outbound<'_> {
-    /// Adds the listener for one port of a Service. Without routes, all goes to the Service itself.
+    /// Adds the listener for one port of a Service. Without routes, all traffic goes to the Service
+    /// itself.
     fn add(&self, plan: &mut Plan, key: PortKey, service: &Id, port: &CalledPort) {
         let is_attached = |parents: &[ServiceRef]| {
             parents.iter().any(|it| it.selects(port.number, &port.name) && it.id() == *service)

@@ -1,4 +1,4 @@
-//! The inbound half of the plan of a sidecar in Kubernetes.
+//! The inbound half of the proxy configuration of a sidecar in Kubernetes.
 //!
 //! A pod can be behind several Services, and its identity is its service account. The control plane
 //! therefore lists its ports. A port has the policies of all Services that lead to it, so that none
@@ -21,7 +21,8 @@ use crate::resources::model::{Id, Model, ServicePort, ServiceRef};
 /// The ports of a sidecar's own pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PodView {
-    /// Where the sidecar calls the program, which need not listen on loopback. `None` until the pod has one.
+    /// The pod's IP address, at which the sidecar calls the application, since that need not listen
+    /// on loopback. `None` until an address is assigned.
     pub ip: Option<IpAddr>,
     /// The pod's ports, by the number on which the program listens.
     pub ports: BTreeMap<u16, PodPort>,
@@ -74,9 +75,10 @@ impl PodView {
 /// One port of a pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PodPort {
-    /// The Services that lead to it, each with its own port.
+    /// The Services that target this pod port, each with its Service port.
     pub services: Vec<(MemberName, u16)>,
-    /// The kubelet has no identity, so these requests pass without policies.
+    /// The kubelet's probes on this port. They bypass policies, because the kubelet has no
+    /// identity.
     pub probes: BTreeSet<Probe>,
 }
 

@@ -19,7 +19,7 @@ pub const SIDECAR_PORTS: [u16; 3] = [OUTBOUND_PORT, INBOUND_PORT, ADMIN_PORT];
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PortRanges(Vec<(u16, u16)>);
 
-/// The text is no [`PortRanges`].
+/// The error for text that cannot be parsed as [`PortRanges`].
 #[derive(Debug, thiserror::Error)]
 #[error("expected ports and ranges from 1 to 65535, as in 25,8000-8100")]
 pub struct InvalidPorts;

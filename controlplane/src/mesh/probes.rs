@@ -23,7 +23,7 @@ use crate::http_client::{Connection, HttpError, tls_builder};
 
 /// The environment variable with the [`ProbeTable`] of a sidecar, in JSON.
 pub const PROBES_VARIABLE: &str = "CORELANE_PROBES";
-/// The kubelet follows as many redirects.
+/// Maximum number of redirects that a probe follows, the same as in the kubelet.
 const MAX_REDIRECTS: usize = 10;
 
 /// The probes of a pod by their IDs.
@@ -83,7 +83,8 @@ pub(super) async fn respond(
 }
 
 impl ProbeTarget {
-    /// `headers` are the kubelet's, including the `httpHeaders` of the probe.
+    /// Runs the probe. `headers` come from the kubelet's request and include the probe's
+    /// `httpHeaders`.
     async fn run(mut self, local: SocketAddr, mut headers: HeaderMap) -> Result<(), ProbeError> {
         let (ip, admin) = (local.ip().to_canonical(), local.to_string());
         let host = ip.to_string();
@@ -134,7 +135,8 @@ impl ProbeTarget {
     }
 }
 
-/// Like the kubelet, probes accept any certificate. They never leave the pod.
+/// TLS configuration for probes. Like the kubelet, it accepts any certificate; probes never leave
+/// the pod.
 static UNVERIFIED_TLS: LazyLock<Arc<ClientConfig>> = LazyLock::new(|| {
     let mut config = tls_builder(Arc::new(RootCertStore::empty())).with_no_client_auth();
     config.dangerous().set_certificate_verifier(Arc::new(AnyCertificate));

@@ -9,7 +9,7 @@ use crate::light::MemberName;
 /// A port of the sidecar's program: `--port [SERVICE_PORT:]PORT[/http|/grpc]`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LocalPort {
-    /// The port that callers name.
+    /// The Service port that callers connect to.
     pub service_port: u16,
     /// The program's port on 127.0.0.1.
     pub port: u16,

@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 pub const MAX_CALLEES: usize = 64;
 /// Upper bounds of the latency buckets in milliseconds. The last bucket has no bound.
 pub const LATENCY_BOUNDS_MS: [u64; 8] = [1, 5, 10, 25, 100, 250, 1_000, 5_000];
-/// The time that rates are averaged over.
+/// The time that traffic rates are averaged over.
 const WINDOW: Duration = Duration::from_secs(15);
-/// Minimum time between stored samples. It bounds their number.
+/// Minimum time between stored samples. Bounds the number of samples in the window.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Counts of requests, or their rates per second.

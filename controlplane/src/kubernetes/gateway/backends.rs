@@ -23,7 +23,8 @@ use crate::resources::model::{BackendRef, Id, ServicePort};
 struct BackendPort {
     backend: String,
     port_name: String,
-    /// Whether the backend has neither TLS nor a PROXY header of its own, so that mutual TLS can carry it.
+    /// Whether the backend has neither TLS nor a PROXY header of its own, so that mutual TLS can be
+    /// used for its connections.
     is_plain: bool,
     is_unverified_tls: bool,
 }
@@ -118,15 +119,16 @@ pub(in crate::kubernetes) fn resolve_service<'s>(
     Ok((service, port.ok_or_else(missing)?))
 }
 
-/// The position of a backend and its injected faults, or `None` if its BackendTLSPolicy is invalid.
+/// The index of a proxy backend and its injected faults, or `None` if its BackendTLSPolicy is
+/// invalid.
 type Position = Option<(usize, Option<Fault>)>;
 
-/// The backends of the proxy.
+/// Builds the proxy's backends from the Service ports that routes refer to.
 pub(super) struct Backends<'a, 's> {
     resolver: &'a Resolver<'s>,
     policies: &'a Policies<'s>,
     proxy: &'a dyn Proxy,
-    /// By Service, port, and whether TLS is unverified.
+    /// Backend indices, keyed by Service, port, and whether TLS verification is off.
     positions: HashMap<(&'s Id, u16, bool), Position>,
     /// The Gateways whose routes use the Service of a BackendTLSPolicy, by the policy's name.
     ancestors: HashMap<&'s Id, BTreeSet<&'s Id>>,
@@ -145,7 +147,8 @@ impl<'a, 's> Backends<'a, 's> {
         Self { resolver, policies, proxy, positions, ancestors, inputs, tls, ports }
     }
 
-    /// Adds the backend of a route that is attached to `gateways`. `None` makes its requests fail.
+    /// Adds the proxy backend for a `backendRef` of a route attached to `gateways` `None` makes its
+    /// requests fail.
     pub(super) fn add(
         &mut self,
         route: &Object,
@@ -227,7 +230,7 @@ impl<'a, 's> Backends<'a, 's> {
         Some((self.inputs.len() - 1, traffic.and_then(|policy| policy.fault)))
     }
 
-    /// The CA certificates of a BackendTLSPolicy; `None` for those of the system.
+    /// Returns the CA certificates of a BackendTLSPolicy, or `None` to use the system roots.
     fn authorities(
         &self,
         object: &Object,

@@ -21,7 +21,8 @@ use crate::resources::model::Id;
 const HTTP_PORT: u16 = 80;
 const HTTPS_PORT: u16 = 443;
 
-/// An Ingress of one of our classes, with the problems that it has among the other objects.
+/// An Ingress of a served IngressClass, with the problems found when resolving it against other
+/// objects.
 pub(super) struct IngressState<'s> {
     pub(super) object: &'s Object,
     pub(super) spec: &'s Ingress,
@@ -36,18 +37,20 @@ impl IngressState<'_> {
     }
 }
 
-/// The hostnames of Gateway API objects.
+/// The hostnames claimed by Gateway API routes and listeners, which Ingresses must not take over.
 pub(super) struct Claims<'s> {
     /// The routes that name a host, including wildcards.
     routes: HashMap<&'s str, Vec<&'s Object>>,
-    /// The routes without hostnames on a listener that Ingresses share, unless all namespaces may use it.
+    /// Routes without hostnames on a listener shared with Ingresses. Excludes listeners that are
+    /// open to all namespaces.
     catch_all_routes: Vec<&'s Object>,
     /// The port, hostname and name of each listener with a hostname on one of our ports.
     listeners: Vec<(u16, String, String)>,
 }
 
 impl<'s> Claims<'s> {
-    /// `inputs` are the laid-out routes of the `served` objects.
+    /// Collects the claimed hostnames. `inputs` are the proxy routes built from the `served`
+    /// objects.
     pub(super) fn new(
         served: &[&'s Object],
         inputs: &[input::Route],
@@ -119,12 +122,13 @@ impl<'s> Claims<'s> {
     }
 }
 
-/// The positions of the shared listeners, and the hosts that use TLS. `None` stands for all hosts.
+/// The indices of the listeners that all Ingresses share, and the hosts that use TLS. `None` stands
+/// for all hosts.
 #[derive(Default)]
 pub(super) struct SharedListeners<'s> {
     pub(super) http: Option<usize>,
     https: Option<usize>,
-    /// Whether a Gateway has the HTTPS listener, and its default certificate.
+    /// Whether the HTTPS listener and its default certificate belong to a Gateway.
     is_https_of_gateway: bool,
     /// The hosts in `spec.tls` by namespace, even if their certificate is missing.
     declared: HashMap<&'s str, HashSet<Option<&'s str>>>,
@@ -190,8 +194,9 @@ impl<'s> SharedListeners<'s> {
         self.declared.get(namespace).is_some_and(|hosts| covers(hosts, host))
     }
 
-    /// The HTTPS listener for a host, if an Ingress has a certificate for it. Rules without a host
-    /// serve all that have one, but never under the certificate of a Gateway.
+    /// Returns the index of the HTTPS listener if an Ingress has a certificate for `host`. Rules
+    /// without a host apply to every host with a certificate, but never use a Gateway's
+    /// certificate.
     pub(super) fn https(&self, host: Option<&str>) -> Option<usize> {
         let has_certificate = host.is_none() && !self.is_https_of_gateway
             || covers(&self.certified, host)
@@ -200,7 +205,7 @@ impl<'s> SharedListeners<'s> {
     }
 }
 
-/// Whether a set has a host, or the wildcard for its first label.
+/// Whether `hosts` contains `host` or a wildcard that matches it.
 fn covers(hosts: &HashSet<Option<&str>>, host: Option<&str>) -> bool {
     let wildcard = host.and_then(|host| Some(format!("*.{}", host.split_once('.')?.1)));
     hosts.contains(&host) || wildcard.is_some_and(|it| hosts.contains(&Some(&*it)))

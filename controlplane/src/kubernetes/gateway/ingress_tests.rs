@@ -1,4 +1,4 @@
-//! Ingresses, from their objects to the rules that requests find.
+//! Tests that requests match the expected rules of Ingress objects.
 
 use routing::config::access::Caller;
 use routing::config::filters::Filter;
@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::tests::Fixture;
 use crate::kubernetes::kind::Kind;
 
-/// Has the Services `a`, `b` and `c`, the Secret `tls`, and no route.
+/// Creates a fixture with the Services `a`, `b` and `c`, the Secret `tls`, and no route.
 fn fixture() -> Fixture {
     let mut fixture = Fixture::new();
     fixture.apply(Kind::HttpRoute, "shop", json!({"spec": {}}));
@@ -49,7 +49,8 @@ impl Fixture {
         self.accepted(Kind::Ingress, name.rsplit('/').next().unwrap())
     }
 
-    /// The backends of a request from 10.0.0.1, or else its status.
+    /// Routes a request from 10.0.0.1, and returns its backends or the status of the direct
+    /// response.
     fn request(&self, url: &str, headers: &[(&[u8], &[u8])]) -> String {
         let (scheme, rest) = url.split_once("://").unwrap();
         let (host, path) = rest.split_at(rest.find('/').unwrap());

@@ -1,4 +1,4 @@
-//! Lays out the paths of Ingresses as routes, and reports their status.
+//! Converts Ingress paths into proxy routes, and reports their status.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -65,14 +65,14 @@ pub(super) fn add_ingresses<'s>(
 struct IngressLayout<'r, 'a, 's> {
     routes: &'r mut Routes<'a, 's>,
     listeners: SharedListeners<'s>,
-    /// The hosts with a regular expression, except for those that share their requests with routes.
+    /// Hosts that have a regex path, excluding hosts that Gateway API routes also serve.
     hosts_with_patterns: HashSet<Option<&'s str>>,
     main_paths: HashSet<PathKey<'s>>,
     /// The oldest canary of each path.
     canaries: HashMap<PathKey<'s>, (&'s Ingress, &'s IngressPath)>,
 }
 
-/// The rules of one host on the two listeners.
+/// The routing rules of one Ingress host, for the HTTP and the HTTPS listener.
 #[derive(Default)]
 struct HostRules {
     http: Vec<Rule>,
@@ -198,7 +198,8 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
         all.http.push(redirect(matched, to_https()));
     }
 
-    /// The rule of a path, after one for each header and cookie that decides about its canary.
+    /// Builds the rules of an Ingress path: one for each canary header or cookie selector, then the
+    /// main rule.
     fn forwarding_rules(
         &mut self,
         ingress: &mut IngressState<'s>,
@@ -233,7 +234,7 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
         selected.chain([Rule { backends, ..rule.clone() }]).collect()
     }
 
-    /// The position of a path's backend.
+    /// Returns the index of the proxy backend for an Ingress path.
     fn backend(
         &mut self,
         object: &Object,

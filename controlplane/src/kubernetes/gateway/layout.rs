@@ -1,4 +1,4 @@
-//! One pass over the store: the proxy's configuration, and the status of every object in it.
+//! Computes the proxy configuration and the status of every object in one pass over the store.
 
 use std::sync::Arc;
 
@@ -21,7 +21,8 @@ use crate::mesh::ViewDocument;
 use crate::resources::model::Id;
 use crate::service::DocumentSource;
 
-/// The result of resolving all references. Invalid objects are left out.
+/// The proxy configuration and object statuses that result from resolving all references Invalid
+/// objects are left out.
 pub(super) struct Layout<'s> {
     input: ConfigInput,
     pub(super) listeners: Listeners<'s>,
@@ -72,7 +73,7 @@ impl<'s> Layout<'s> {
         }
     }
 
-    /// Compiles the configuration. The proxy gives it its generation.
+    /// Compiles the configuration. The proxy assigns the generation number.
     pub(super) fn compile(&mut self) -> Result<(Loaded, DocumentSource), ProxyError> {
         let input = std::mem::take(&mut self.input);
         let config = input.compile().map_err(|error| ProxyError(error.to_string()))?;

@@ -51,7 +51,7 @@ pub(super) struct ServerTls<'s> {
     pub(super) secret: Id,
     pub(super) certificate: &'s [u8],
     pub(super) key: &'s [u8],
-    /// The CAs of clients in PEM, if clients need a certificate.
+    /// CA certificates (PEM) for verifying clients, if client certificates are required.
     pub(super) clients: Option<String>,
 }
 
@@ -66,7 +66,7 @@ pub(super) struct ListenerState<'s> {
     pub(super) unresolved: Option<Problem>,
     pub(super) conflict: Option<Problem>,
     pub(super) attached_routes: u32,
-    /// The position among the proxy's listeners, if it is served.
+    /// The listener's index in the proxy configuration, if it is served.
     pub(super) position: Option<usize>,
 }
 
@@ -176,7 +176,7 @@ fn check_fields(listener: &Listener, transport: Option<Transport>) -> Result<(),
     Ok(())
 }
 
-/// Follows the certificate references of one Gateway.
+/// Resolves the certificate references of one Gateway.
 struct Certificates<'a, 's> {
     gateway: &'s Object,
     resolver: &'a Resolver<'s>,

@@ -19,7 +19,7 @@ use crate::resources::model::Id;
 /// Maximum number of distinct Gateway ports since the start. The node itself fails at 1,024.
 const MAX_PORTS: usize = 1_000;
 
-/// One of our Gateways.
+/// A Gateway served by this controller, with the state of its listeners.
 pub(super) struct GatewayState<'s> {
     pub(super) object: &'s Object,
     spec: &'s Gateway,
@@ -35,7 +35,7 @@ struct PortUse {
     owner: String,
 }
 
-/// The listeners of the proxy.
+/// The proxy's listeners, merged from all served Gateways.
 #[derive(Default)]
 pub(super) struct Listeners<'s> {
     pub(super) gateways: HashMap<&'s Id, GatewayState<'s>>,
@@ -48,7 +48,7 @@ pub(super) struct Listeners<'s> {
     positions: HashMap<(u16, Option<&'s str>), usize>,
     /// The Service in front of the node.
     service: Option<&'s Service>,
-    /// The name in `--publish-service`, while that Service is missing or has no address.
+    /// The Service named by `--publish-service`, while that Service is missing or has no address.
     pending_service: Option<Id>,
 }
 
@@ -94,7 +94,8 @@ impl<'s> Listeners<'s> {
         all
     }
 
-    /// Gives a listener its position, unless its port is used in another way.
+    /// Assigns a proxy listener to a Gateway listener, unless its port is already used with
+    /// conflicting settings.
     fn serve(
         &mut self,
         gateway: &Id,
@@ -168,7 +169,8 @@ impl<'s> Listeners<'s> {
         }
     }
 
-    /// The position of the listener without a hostname on a port of Ingresses. A Gateway may have it, too.
+    /// Returns the index of the hostname-less listener on an Ingress port. A Gateway may share that
+    /// listener.
     pub(super) fn share(
         &mut self,
         port: u16,
@@ -312,7 +314,8 @@ impl<'s> Listeners<'s> {
     }
 }
 
-/// Within one Gateway no listener is older than another, so a conflict has no winner.
+/// Marks all conflicting listeners of one Gateway. None is older than another, so a conflict has no
+/// winner.
 fn mark_conflicts(listeners: &mut [ListenerState<'_>]) {
     let keys: Vec<_> =
         listeners.iter().map(|it| (it.spec.port, it.transport, it.hostname())).collect();

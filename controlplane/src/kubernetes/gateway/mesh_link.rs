@@ -21,15 +21,15 @@ use crate::mesh::{Agent, AgentEvent, SidecarSpec, SidecarStatus, TrafficByCallee
 /// How a gateway reaches the control plane of the mesh.
 #[derive(Clone, Debug)]
 pub struct MeshAccess {
-    /// The control plane's Service, which has the name of its webhook configuration.
+    /// The control plane's Service. Its webhook configuration has the same name.
     pub service: MemberName,
-    /// The `HOST:PORT` of that Service.
+    /// The `HOST:PORT` of the control plane's Service.
     pub address: String,
     /// The file with a token of the pod's service account.
     pub token_file: PathBuf,
 }
 
-/// A gateway has its own probes and metrics.
+/// A placeholder for the sidecar status. A gateway serves its own probes and metrics.
 struct NoStatus;
 
 impl SidecarStatus for NoStatus {
@@ -46,7 +46,7 @@ impl SidecarStatus for NoStatus {
     }
 }
 
-/// Sends each snapshot of the mesh to the store.
+/// Connects to the mesh control plane and forwards each snapshot to the store.
 pub(in crate::kubernetes) async fn join_mesh(
     client: ApiClient,
     MeshAccess { service, address, token_file }: MeshAccess,

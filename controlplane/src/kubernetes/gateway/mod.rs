@@ -67,18 +67,18 @@ pub(super) const KINDS: [Kind; 18] = [
 /// One endpoint of a backend.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoint {
-    /// The address of the program.
+    /// The endpoint's IP address and port.
     pub address: SocketAddr,
-    /// The protection of connections to it.
+    /// The TLS mode of connections to the endpoint.
     pub security: EndpointSecurity,
 }
 
-/// The protection of connections to an endpoint.
+/// The TLS mode of connections to a backend endpoint.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum EndpointSecurity {
     /// The TLS settings of the backend, if it has any.
     OfBackend,
-    /// TLS with any certificate, as the annotation `backend-protocol` of an Ingress means it.
+    /// TLS without certificate verification, as the Ingress annotation `backend-protocol` implies.
     UnverifiedTls,
     /// Mutual TLS with the sidecar of a pod that has this service account.
     Mesh(MemberName),
@@ -90,7 +90,7 @@ pub type Endpoints = HashMap<String, Vec<Endpoint>>;
 /// The ports that the node cannot listen on, each with the reason.
 pub type UnavailablePorts = HashMap<u16, String>;
 
-/// Why the proxy rejects a certificate or a configuration.
+/// The error returned when the proxy rejects a certificate or a configuration.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct ProxyError(pub String);
@@ -126,8 +126,8 @@ pub trait Proxy: Send {
     /// The proxy rejects the endpoints and keeps the previous ones.
     fn serve_endpoints(&self, endpoints: Endpoints) -> Result<(), ProxyError>;
 
-    /// Sets the certificate and the CAs for endpoints with an identity. Returns whether they have
-    /// changed, so that all endpoints must be served again.
+    /// Sets the client certificate and CAs for mutual TLS to mesh endpoints. Returns `true` if they
+    /// changed, in which case the caller must pass all endpoints to the proxy again.
     ///
     /// # Errors
     /// The certificate cannot be used.
@@ -147,14 +147,14 @@ pub struct GatewayOptions {
     pub ingress_classes: Vec<String>,
     /// The ports of `--http` and `--https`, each with whether it has TLS.
     pub fixed_ports: Vec<(u16, bool)>,
-    /// The mesh whose pods are called with mutual TLS.
+    /// Access to the mesh control plane, for calling meshed pods over mutual TLS.
     pub mesh: Option<MeshAccess>,
 }
 
-/// Everything that a layout depends on besides the store.
+/// The inputs of the proxy configuration other than the object store.
 struct Settings {
     options: GatewayOptions,
-    /// The Service whose addresses the Gateways get.
+    /// The Service whose addresses are published in the Gateways' status.
     service: Option<Id>,
     /// The namespace of the ProxySettings.
     namespace: String,
@@ -170,7 +170,7 @@ struct Served {
     has_unavailable_ports: bool,
 }
 
-/// Keeps the proxy and the status in line with the store.
+/// Reconciles the proxy configuration and object statuses with the store.
 pub(super) struct Gateways {
     settings: Settings,
     book: Arc<StatusBook>,

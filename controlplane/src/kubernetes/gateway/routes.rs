@@ -1,4 +1,4 @@
-//! Attaches routes to listeners, lays out their rules, and reports their status.
+//! Attaches routes to listeners, converts their rules for the proxy, and reports their status.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
@@ -16,7 +16,7 @@ use crate::kubernetes::status::{Condition, Problem, Report, Status};
 use crate::kubernetes::store::Resolver;
 use crate::resources::model::{BackendRef, Id};
 
-/// One namespace's share of the routing table, so that it cannot displace the routes of others.
+/// Maximum routing table rows per namespace, so that one namespace cannot crowd out the others.
 const MAX_NAMESPACE_CANDIDATES: usize = MAX_CANDIDATES / 10;
 
 /// The routes of the proxy, oldest first.
@@ -25,13 +25,13 @@ pub(super) struct Routes<'a, 's> {
     pub(super) policies: &'a Policies<'s>,
     pub(super) backends: Backends<'a, 's>,
     pub(super) inputs: Vec<input::Route>,
-    /// The objects behind `inputs`.
+    /// The Kubernetes route objects that `inputs` were built from.
     pub(super) served: Vec<&'s Object>,
-    /// The positions of the backends of TCPRoutes and TLSRoutes.
+    /// The indices of the backends of TCPRoutes and TLSRoutes.
     pub(super) tcp_backends: HashSet<usize>,
     /// The kind of the oldest route of each TCP or TLS listener.
     claimed: HashMap<usize, Kind>,
-    /// The rows of the routing table so far.
+    /// Number of routing table rows used so far.
     candidates: usize,
     /// Rows of the routing table by namespace.
     namespace_candidates: HashMap<&'s str, usize>,
@@ -57,7 +57,7 @@ impl<'a, 's> Routes<'a, 's> {
         }
     }
 
-    /// Adds a route to all its Gateways that are ours.
+    /// Attaches a route to each parent Gateway that this controller serves.
     pub(super) fn add(
         &mut self,
         object: &'s Object,
@@ -96,7 +96,7 @@ impl<'a, 's> Routes<'a, 's> {
         Some(Report::new(object, Status::Parents(parents.into_iter().map(status).collect())))
     }
 
-    /// The positions, within the Gateway, of the listeners that one `parentRef` attaches to.
+    /// Returns the indices of the Gateway's listeners that one `parentRef` attaches to.
     fn select_listeners(
         &self,
         (object, route): (&Object, &Route),

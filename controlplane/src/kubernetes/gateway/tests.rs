@@ -1,4 +1,4 @@
-//! The controller with a recording proxy, and without an API server.
+//! Tests of the Gateway controller with a recording proxy and no API server.
 
 use std::sync::Mutex;
 
@@ -114,8 +114,8 @@ impl Fixture {
         self.apply(Kind::EndpointSlice, "shop-1", slice);
     }
 
-    /// The reasons of the condition `Accepted`, for a Gateway those of its listeners, and for an
-    /// Ingress those of its Events.
+    /// Returns the reasons of an object's `Accepted` conditions: one per listener for a Gateway,
+    /// and the Event reasons for an Ingress.
     pub(super) fn accepted(&self, kind: Kind, name: &str) -> Vec<&'static str> {
         let resolver = Resolver::new(&self.store);
         let reports = Layout::new(&resolver, &self.gateways.settings)

@@ -34,7 +34,7 @@ impl<'a> Annotations<'a> {
         Ok(all)
     }
 
-    /// The error describes the expected value.
+    /// Parses and stores one annotation. The error describes the expected value.
     fn set(&mut self, name: &str, value: &'a str) -> Result<(), &'static str> {
         let ports = || value.parse().map_err(|_| "ports and ranges, as in 25,8000-8100");
         let flag = || value.parse().map(Some).map_err(|_| "true or false");

@@ -20,9 +20,9 @@ use crate::kubernetes::objects::text;
 
 /// Age at which our certificates are replaced. They are valid for 72 hours.
 const RENEWAL_AGE: Duration = Duration::from_secs(3_600);
-/// The entry of the Secret that has the first CA's certificate and key.
+/// The key in the CA Secret that holds the trust anchor's certificate and private key.
 const ANCHOR_KEY: &str = "authority.json";
-/// The entry of the Secret that has the CAs of pods, from the first rotation on.
+/// The key in the CA Secret that holds the CAs for pod certificates, after the first rotation.
 const SIGNERS_KEY: &str = "signers.json";
 /// The annotation of the Secret that starts a rotation.
 const ROTATE_ANNOTATION: &str = "corelane.dev/rotate";
@@ -43,7 +43,7 @@ fn failed(error: impl ToString) -> AuthorityError {
     AuthorityError::Certificate(error.to_string())
 }
 
-/// The content of the Secret.
+/// The CA certificates and private keys stored in the mesh's Secret.
 #[derive(Clone)]
 pub(super) struct Keys {
     /// The CA of the control plane's own certificates. Pods have its fingerprint.
@@ -52,7 +52,8 @@ pub(super) struct Keys {
 }
 
 impl Keys {
-    /// Until the first rotation, the anchor signs for pods, too.
+    /// Creates the key set. Without `signers` (before the first rotation), the trust anchor also
+    /// signs pod certificates.
     fn new(anchor: Authority, signers: Option<Signers>) -> Self {
         Self { signers: signers.unwrap_or_else(|| Signers::only(anchor.clone())), anchor }
     }
@@ -65,7 +66,7 @@ impl PartialEq for Keys {
     }
 }
 
-/// The CAs, and the TLS settings of both ports.
+/// The mesh CAs, and the TLS configurations of the sidecar and webhook ports.
 pub(super) struct Certificates {
     pub(super) keys: Keys,
     /// The certificates of the signers in PEM.
@@ -141,7 +142,7 @@ pub(super) async fn maintain(server: Arc<MeshServer>) {
     }
 }
 
-/// An entry of the Secret.
+/// Deserializes one data entry of the CA Secret.
 fn entry<T: DeserializeOwned>(
     secret: &Value,
     name: &'static str,
@@ -150,8 +151,8 @@ fn entry<T: DeserializeOwned>(
     secret["data"].get(name).map(|it| decode(it).ok_or(AuthorityError::Damaged(name))).transpose()
 }
 
-/// The keys in the Secret, after the next step of a rotation if one is due. If the Secret has none,
-/// stores `known`, which running sidecars trust, or new ones.
+/// Loads the CA keys from the Secret, and advances a rotation if a step is due. If the Secret has
+/// no keys, stores `known` (which running sidecars trust) or newly generated keys.
 async fn load_or_store(
     server: &MeshServer,
     known: Option<Keys>,

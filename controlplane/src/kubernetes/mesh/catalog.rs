@@ -24,11 +24,11 @@ use crate::resources::model::Id;
 
 /// Maximum number of ports of Services that sidecars serve.
 const MAX_PORTS: usize = 30_000;
-/// Maximum number of matches of routes, each counted for every port of its Service.
+/// Maximum total number of route matches. Each counts once per port of its Service.
 const MAX_MATCHES: usize = 500_000;
 
-/// A share of each sidecar's tables, which cannot be compiled if they overflow. One namespace gets at
-/// most a tenth.
+/// A quota on the size of sidecar routing tables, which fail to compile if they overflow. One
+/// namespace gets at most a tenth.
 struct Budget {
     limit: usize,
     total: usize,
@@ -96,7 +96,7 @@ pub(super) struct PodEntry {
     pub(super) policies: Part<Vec<ViewDocument>>,
 }
 
-/// Everything that sidecars and the webhook need of the store.
+/// The data derived from the store for sidecars and the injection webhook.
 #[derive(Default)]
 pub(super) struct Catalog {
     pub(super) services: Parts<MemberName, ServiceView>,
@@ -109,12 +109,12 @@ pub(super) struct Catalog {
     namespaces: HashMap<String, Vec<Arc<Object>>>,
 }
 
-/// A port of a pod, and the port of a Service that leads there.
+/// A pod port, with the Service and Service port that target it.
 pub(super) type Exposure = (u16, MemberName, u16);
 
 impl Catalog {
     /// Builds the catalog. Also returns the status of policies, and of routes with respect to their
-    /// Services. `namespace` has the ProxySettings.
+    /// Services. ProxySettings are read from `namespace`.
     pub(super) fn build(store: &Store, namespace: &str) -> (Self, Vec<Report>) {
         let resolver = Resolver::new(store);
         let mut policies = Policies::resolve(&resolver);

@@ -25,7 +25,7 @@ struct Target<'s> {
 /// Builds the views of Services, and collects what their EndpointSlices say about pods and nodes.
 pub(super) struct EndpointIndex<'s> {
     store: &'s Store,
-    /// The pods with a sidecar. Of two with the same address, the newer one has it.
+    /// Pods with a sidecar, by IP address. If two share an address, the newer one wins.
     pub(super) pods_by_ip: HashMap<IpAddr, &'s Object>,
     /// The exposed ports of each pod.
     pub(super) exposures: HashMap<&'s Id, BTreeSet<Exposure>>,

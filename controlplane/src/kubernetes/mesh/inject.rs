@@ -17,7 +17,8 @@ const SIDECAR_USER: u32 = 1_337;
 const TOKEN_VOLUME: &str = "corelane-token";
 const TOKEN_DIRECTORY: &str = "/var/run/secrets/corelane.dev";
 const TOKEN_SECONDS: u32 = 12 * 3_600;
-/// Keeps the last view and the private key across restarts of the container, in memory.
+/// Name of the in-memory volume that keeps the last mesh view and the private key across container
+/// restarts.
 const STATE_VOLUME: &str = "corelane-state";
 const STATE_DIRECTORY: &str = "/var/run/corelane.dev";
 
@@ -36,7 +37,7 @@ pub struct SidecarTemplate {
     pub rewrites_http_probes: bool,
 }
 
-/// Why a pod is rejected.
+/// The reason that the injection webhook rejects a pod.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum InjectError {
     #[error(
@@ -72,13 +73,13 @@ pub(super) fn add_label(pod: &Value) -> Value {
     json!({"op": "add", "path": "/metadata/labels", "value": labels})
 }
 
-/// The sidecar of one pod.
+/// The parameters for injecting a sidecar into one pod.
 pub(super) struct Injection<'a> {
     pub(super) template: &'a SidecarTemplate,
     pub(super) annotations: &'a Annotations<'a>,
     /// The value of `CORELANE_JOIN`.
     pub(super) join: String,
-    /// The ports that the pod declares, or that Services lead to.
+    /// The ports that the pod declares, or that Services target.
     pub(super) ports: BTreeSet<u16>,
 }
 

@@ -41,7 +41,7 @@ pub(super) const SIDECAR_CONTAINER: &str = "corelane-sidecar";
 pub(super) const INTERCEPT_CONTAINER: &str = "corelane-intercept";
 /// The audience of the sidecars' tokens. The API server itself does not accept such a token.
 const TOKEN_AUDIENCE: &str = "corelane.dev/mesh";
-/// Time between two catalogs. Each one wakes all polls.
+/// Minimum interval between catalog rebuilds. Each rebuild wakes all long polls.
 const CATALOG_PAUSE: Duration = Duration::from_millis(50);
 
 /// The kinds that the mesh watches.
@@ -91,7 +91,7 @@ struct MeshServer {
     catalog: watch::Sender<Option<Arc<Catalog>>>,
 }
 
-/// Keeps the sidecars' catalog in line with the store.
+/// Rebuilds the sidecars' catalog when the store changes.
 pub(super) struct Mesh {
     server: Arc<MeshServer>,
     book: Arc<StatusBook>,
@@ -136,7 +136,7 @@ impl Mesh {
 }
 
 impl MeshServer {
-    /// The CA and the catalog, once there are both.
+    /// Returns the certificates and the catalog, or `None` until both are available.
     fn state(&self) -> Option<(Arc<Certificates>, Arc<Catalog>)> {
         self.certificates.borrow().clone().zip(self.catalog.borrow().clone())
     }

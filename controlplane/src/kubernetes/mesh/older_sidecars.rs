@@ -1,4 +1,4 @@
-//! Services as the sidecars from before tunnels can read them.
+//! Downgrades Service views for older sidecars, which predate pod-to-pod tunnels.
 //!
 //! A sidecar rejects a whole view if one document has a field that it does not know. These sidecars
 //! therefore get routes as the control plane of their own release would have sent them.
@@ -11,7 +11,7 @@ use crate::cluster::features::exceeds_level;
 use crate::kubernetes::objects::{items, text};
 use crate::mesh::{ServiceView, ViewDocument};
 
-/// The feature level of those sidecars.
+/// The feature level of sidecars that predate pod-to-pod tunnels.
 const LEVEL: u32 = 2;
 
 pub(super) fn service_view(view: &ServiceView) -> ServiceView {
@@ -19,7 +19,8 @@ pub(super) fn service_view(view: &ServiceView) -> ServiceView {
     ServiceView { documents, ..view.clone() }
 }
 
-/// A rule with an HTTPFilter responds with 500. A document with any other new field is left out.
+/// Converts a document for older sidecars. Rules with an HTTPFilter respond with 500 instead.
+/// Returns `None` if the document has any other newer field.
 fn downgrade(document: &ViewDocument) -> Option<ViewDocument> {
     let mut parsed: Value = serde_json::from_str(&document.text).ok()?;
     if !exceeds_level(&document.key.kind, &parsed, LEVEL) {

@@ -1,4 +1,4 @@
-//! Points the probes and lifecycle hooks that cannot pass a sidecar at its admin port.
+//! Redirects probes and lifecycle hooks that cannot pass through a sidecar to its admin port.
 
 use std::fmt::Write;
 

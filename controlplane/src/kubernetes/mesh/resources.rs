@@ -4,11 +4,11 @@ use serde_json::{Value, json};
 
 use crate::kubernetes::objects::items;
 
-/// Each resource, with its amount in a Guaranteed pod unless the template has a limit.
+/// Resource names, with the default amounts for a Guaranteed pod if the template sets no limit.
 const RESOURCES: [(&str, &str); 2] = [("cpu", "250m"), ("memory", "128Mi")];
 const BOUNDS: [&str; 2] = ["requests", "limits"];
 
-/// The amounts in a pod's annotations.
+/// The sidecar's resource requests and limits, as overridden by pod annotations.
 #[derive(Debug, Default)]
 pub(super) struct Overrides<'a> {
     pub(super) cpu: Bounds<'a>,

@@ -13,11 +13,11 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Signers {
-    /// The CA that signs.
+    /// The CA that currently signs pod certificates.
     pub(super) current: Authority,
-    /// The CA that will sign after the next step.
+    /// The CA that will sign after the next rotation step.
     next: Option<Authority>,
-    /// The CA that has signed until the last step.
+    /// The CA that signed pod certificates before the last rotation step.
     previous: Option<Authority>,
 }
 
@@ -36,7 +36,7 @@ impl Signers {
         self.next.is_some() || self.previous.is_some()
     }
 
-    /// The next step of a rotation, or else the first step of a new one.
+    /// Advances the CA rotation by one step, or starts a new rotation if none is in progress.
     pub(super) fn step(&self) -> Result<Self, String> {
         let current = self.current.clone();
         Ok(match (&self.next, &self.previous) {
@@ -46,7 +46,7 @@ impl Signers {
         })
     }
 
-    /// The state as the log describes it.
+    /// The name of the rotation phase, for logs.
     pub(super) fn phase(&self) -> &'static str {
         match (&self.next, &self.previous) {
             (Some(_), _) => "sidecars learn of the new CA",

@@ -102,8 +102,8 @@ pub(super) struct Sent {
 }
 
 impl Sent {
-    /// The update for a client whose view has the checksum `known`. `pod` is `None` for a gateway,
-    /// which has its own Services.
+    /// Computes the update for a client whose view has the checksum `known`. `pod` is `None` for a
+    /// gateway, which watches Services itself.
     pub(super) fn update(
         &mut self,
         known: u64,
@@ -240,7 +240,7 @@ impl<'a> Session<'a> {
         })
     }
 
-    /// Returns once the view has changed, or after [`POLL_TIME`].
+    /// Handles a long poll: returns once the mesh view has changed, or after [`POLL_TIME`].
     async fn poll(&mut self, poll: &Poll) -> Result<Update, LightError> {
         let (deadline, mut catalogs) =
             (Instant::now() + POLL_TIME, self.server.catalog.subscribe());

@@ -1,4 +1,4 @@
-//! The webhook, the catalog and the plans of sidecars, without an API server.
+//! Tests of the webhook, the catalog and the plans of sidecars, without an API server.
 
 use routing::config::access::Caller;
 use serde_json::{Value, json};
@@ -17,7 +17,7 @@ fn id(name: &str) -> Id {
     Id { namespace: "shop".into(), name: name.into() }
 }
 
-/// The objects of the namespace `shop`, which also has the control plane.
+/// A test cluster with the namespace `shop`, which also hosts the control plane.
 struct Cluster {
     store: Store,
     template: SidecarTemplate,
@@ -46,7 +46,7 @@ impl Cluster {
             .mutate("shop", pod)
     }
 
-    /// The pod after its admission.
+    /// Runs a pod through the injection webhook and returns the result.
     fn admit(&self, mut pod: Value) -> Value {
         for operation in self.mutate(&pod).unwrap().iter().flat_map(|it| items(&it.patch)) {
             let (section, field) = text(&operation["path"])[1..].split_once('/').unwrap();

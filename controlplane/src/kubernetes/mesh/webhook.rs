@@ -70,18 +70,18 @@ pub(super) struct Mutation {
     pub(super) warnings: Vec<String>,
 }
 
-/// Everything besides a pod that its sidecar depends on.
+/// The inputs of sidecar injection other than the pod itself.
 pub(super) struct Injector<'a> {
     pub(super) template: &'a SidecarTemplate,
     pub(super) catalog: &'a Catalog,
-    /// The certificate by which sidecars know the control plane.
+    /// The trust anchor with which sidecars verify the control plane.
     pub(super) anchor: &'a [u8],
     /// The Service and the port of the control plane.
     pub(super) control_plane: (&'a Id, u16),
 }
 
 impl Injector<'_> {
-    /// `None` if the pod gets no sidecar.
+    /// Computes the patch that injects a sidecar. Returns `None` if the pod gets no sidecar.
     pub(super) fn mutate(
         &self,
         namespace: &str,
@@ -110,7 +110,8 @@ impl Injector<'_> {
         Ok(Some(Mutation { patch: injection.patch(object)?, warnings: annotations.warnings }))
     }
 
-    /// The name of the control plane. A pod without the cluster's DNS tries its cluster IP first.
+    /// Returns the control plane addresses for a pod. A pod without cluster DNS tries the cluster
+    /// IP first.
     fn addresses(&self, spec: &Value) -> String {
         let (Id { namespace, name }, port) = self.control_plane;
         let own = MemberName::new(namespace, name).ok();

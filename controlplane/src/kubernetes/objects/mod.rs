@@ -82,7 +82,7 @@ pub(super) enum Content {
     Invalid(String),
 }
 
-/// A reference to another object, with the defaults left to its user.
+/// A reference to another Kubernetes object. The caller applies the defaults of omitted fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(super) struct Reference {
@@ -109,7 +109,7 @@ impl Reference {
             && self.kind.as_deref().is_none_or(|name| name == resource.name)
     }
 
-    /// The target of a reference in this namespace.
+    /// Returns the ID of the referenced object, using `namespace` if the reference names none.
     pub(super) fn id(&self, namespace: &str) -> Id {
         let namespace = self.namespace.as_deref().unwrap_or(namespace).into();
         Id { namespace, name: self.name.clone() }
@@ -238,7 +238,8 @@ impl DocumentReader<'_> {
     }
 }
 
-/// Configuration files have only the ProxySettings `default/default`. Here the controller selects them.
+/// Reads a ProxySettings object of any name. The controller selects which one applies, whereas
+/// configuration files allow only `default/default`.
 fn read_settings(spec: &Value) -> Content {
     let id = Id { namespace: "default".into(), name: "default".into() };
     let mut reader =

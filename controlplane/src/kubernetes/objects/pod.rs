@@ -1,4 +1,4 @@
-//! Pods, as far as their sidecars depend on them.
+//! The parts of a Pod that its sidecar depends on.
 
 use std::net::IpAddr;
 
@@ -20,7 +20,7 @@ pub(in crate::kubernetes) struct Pod {
     pub(in crate::kubernetes) skipped_ports: Option<PortRanges>,
     /// The names and numbers of the containers' TCP ports.
     pub(in crate::kubernetes) ports: Vec<(String, u16)>,
-    /// The kubelet's requests, each with its port.
+    /// The kubelet's probe requests, each with its target port.
     pub(in crate::kubernetes) probes: Vec<(u16, Probe)>,
 }
 
@@ -87,7 +87,8 @@ pub(in crate::kubernetes) fn has_sidecar(spec: &Value) -> bool {
         && items(&spec["initContainers"]).any(|it| it["name"] == SIDECAR_CONTAINER)
 }
 
-/// Reads the flags of `corelane intercept`, since annotations can change after the injection.
+/// Reads the skipped inbound ports from the flags of `corelane intercept`, since annotations can
+/// change after injection.
 fn skipped_ports(spec: &Value) -> Option<PortRanges> {
     let container = items(&spec["initContainers"]).find(|it| it["name"] == INTERCEPT_CONTAINER)?;
     let args = || items(&container["args"]).map(text);

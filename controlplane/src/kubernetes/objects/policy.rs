@@ -1,4 +1,5 @@
-//! Policies. Their targets are read even if the rest is invalid, since some must then fail closed.
+//! Reads policy objects. Targets are read even from an invalid policy, since some policies must
+//! then fail closed.
 
 use std::sync::Arc;
 
@@ -24,19 +25,20 @@ pub(in crate::kubernetes) struct Policy {
 /// Where an AccessPolicy without `targets` applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::kubernetes) enum Scope {
-    /// The routes and the sidecars of the namespace.
+    /// The policy applies to the namespace's routes and sidecars.
     All,
-    /// The sidecars of the namespace.
+    /// The policy applies only to the namespace's sidecars.
     Sidecars,
-    /// The ports of the namespace's pods that have no AccessPolicy of their own.
+    /// The policy applies to the ports of the namespace's pods that have no AccessPolicy of their
+    /// own.
     Fallback,
 }
 
-/// An object in the policy's namespace.
+/// The object that a policy targets, in the policy's namespace.
 pub(in crate::kubernetes) struct Target {
     pub(in crate::kubernetes) kind: Kind,
     pub(in crate::kubernetes) name: String,
-    /// One rule of a route, or one port of a Service.
+    /// The targeted route rule or Service port (`sectionName`), if any.
     pub(in crate::kubernetes) section: Option<String>,
 }
 

@@ -1,4 +1,4 @@
-//! Routes of all kinds.
+//! Reads HTTPRoute, GRPCRoute, TCPRoute and TLSRoute objects.
 
 use std::sync::Arc;
 
@@ -10,8 +10,8 @@ use crate::kubernetes::kind::{GATEWAY_GROUP, Kind};
 use crate::resources::Spanned;
 use crate::resources::model::{BackendRef, HttpRoute, TcpRoute};
 
-/// Replaces a backend of an unknown kind, so that the route stays valid and the backend keeps its
-/// share of the requests. No Service has this name, since it contains a dot.
+/// Placeholder name for a backend of an unknown kind, so that the route stays valid and the backend
+/// keeps its share of the requests. No Service has this name, since it contains a dot.
 const UNKNOWN_BACKEND: &str = "unknown.kind";
 
 pub(in crate::kubernetes) struct Route {
@@ -103,7 +103,7 @@ fn reject_custom_filters(rule: &mut Value) {
     }
 }
 
-/// Handles the mirrors among the filters of a rule or backend.
+/// Replaces mirror backends of unknown kinds in the filters of a rule or backend.
 fn replace_unknown_mirrors(owner: &mut Value) {
     items_mut(owner, "filters")
         .filter_map(|filter| filter.pointer_mut("/requestMirror/backendRef"))

@@ -1,4 +1,4 @@
-//! Services and EndpointSlices.
+//! Reads Service and EndpointSlice objects.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -101,7 +101,7 @@ pub(in crate::kubernetes) fn infer_protocols(service: &mut Value) {
     }
 }
 
-/// Kubernetes allows any `appProtocol`. Unknown ones count as none.
+/// Maps a Service's `appProtocol` to a supported protocol, or `None` if it is unknown.
 fn app_protocol(name: &str) -> Option<&'static str> {
     match name.to_ascii_lowercase().as_str() {
         "http" | "kubernetes.io/ws" => Some("http"),

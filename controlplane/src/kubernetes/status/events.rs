@@ -14,9 +14,9 @@ use crate::kubernetes::client::{ApiClient, CONFLICT};
 use crate::kubernetes::lease::Lease;
 use crate::resources::model::Id;
 
-/// Time after which an Event is created again, since the API server deletes it after an hour.
+/// Time after which a Kubernetes Event is recreated, since the API server deletes it after an hour.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(600);
-/// Maximum number of Events of one Ingress. Its access restrictions come first.
+/// Maximum number of Events per Ingress. Warnings about access restrictions take priority.
 const MAX_EVENTS: usize = 20;
 
 /// Creates Events while this replica holds the Lease.

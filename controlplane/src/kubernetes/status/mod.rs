@@ -15,7 +15,7 @@ use crate::resources::model::Id;
 /// The `controllerName` of our GatewayClasses.
 pub(super) const GATEWAY_CONTROLLER: &str = "corelane.dev/gateway";
 
-/// Why a condition is false.
+/// The reason and message of a failed status condition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Problem {
     /// A reason that the Gateway API defines.
@@ -70,7 +70,7 @@ pub(super) enum Status {
     Parents(Vec<ParentStatus>),
     /// Status of a BackendTLSPolicy.
     Ancestors(Vec<ParentStatus>),
-    /// An Ingress has no conditions, so its warnings become Events.
+    /// The status of an Ingress. It has no conditions, so warnings become Events.
     Ingress {
         uid: String,
         addresses: Vec<String>,

@@ -108,8 +108,8 @@ impl Renderer<'_> {
         })
     }
 
-    /// Merges the status entries of parents. Entries keep their positions: otherwise two
-    /// controllers would reorder them without end.
+    /// Merges our per-parent status entries into the current ones. Entries keep their positions:
+    /// otherwise two controllers would reorder them without end.
     fn parents(&self, parents: &[ParentStatus], field: &str, current: &Value) -> Vec<Value> {
         let render = |(reference, conditions): &ParentStatus, old: &Value| {
             let conditions = self.conditions(conditions, old);

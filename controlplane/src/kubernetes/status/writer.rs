@@ -17,14 +17,14 @@ use crate::kubernetes::lease::Lease;
 use crate::resources::model::Id;
 
 const MAX_CONCURRENT_WRITES: usize = 8;
-/// Maximum number of attempts to write the same status, after which each one waits. Two controllers
-/// that disagree about an object would otherwise overwrite each other at full speed.
+/// Maximum number of immediate attempts to write the same status. Later attempts are delayed, since
+/// two controllers that disagree would otherwise overwrite each other at full speed.
 const MAX_IMMEDIATE_ATTEMPTS: u32 = 3;
-/// Maximum number of objects that are compared before the watches get their turn again.
+/// Maximum number of statuses compared before the writer yields to the watches.
 const MAX_COMPARISONS: usize = 64;
 /// How often a standby replica checks whether it has acquired the Lease.
 const STANDBY_INTERVAL: Duration = Duration::from_millis(200);
-/// The status with which the API server rejects a status that its CRD does not allow.
+/// The HTTP status code with which the API server rejects a status that its CRD does not allow.
 const UNPROCESSABLE: u16 = 422;
 
 type ObjectKey = (Kind, Id);
@@ -50,7 +50,7 @@ struct Entry {
 #[derive(Default)]
 struct Entries {
     all: HashMap<ObjectKey, Entry>,
-    /// The objects whose two statuses may differ.
+    /// The objects whose desired and observed statuses may differ.
     dirty: BTreeSet<ObjectKey>,
     /// The objects that become dirty after a pause, so that they cannot hold up the others.
     deferred: Vec<ObjectKey>,
@@ -177,7 +177,7 @@ pub(in crate::kubernetes) async fn write_changes(
     }
 }
 
-/// Returns the object if the write must be repeated.
+/// Sends one status patch. Returns the object's key if the write must be retried.
 async fn write(client: ApiClient, Write { key, path, patch }: Write) -> Option<ObjectKey> {
     let error = client.patch(&path, &patch).await.err()?;
     // The watch reports the newer version.

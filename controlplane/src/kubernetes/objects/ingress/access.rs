@@ -43,7 +43,8 @@ const SNIPPET_RESTRICTIONS: [&str; 10] = [
     "reject",
 ];
 
-/// The access policy of a path. An ACME challenge is exempt from restrictions that are not supported.
+/// Builds the access policy of an Ingress path. An ACME challenge is exempt from restrictions that
+/// are not supported.
 pub(super) fn of_path(id: &Id, all: &Annotations<'_>, is_challenge: bool) -> Option<Access> {
     let closed = Access { policy: id.to_string(), ..Access::default() };
     let is_canary = all.flag("canary") == Some(true);

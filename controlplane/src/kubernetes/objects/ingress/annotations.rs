@@ -1,4 +1,4 @@
-//! Reads the annotations of an Ingress, and notes the ones that nothing has asked for.
+//! Reads the annotations of an Ingress, and tracks which ones were never read.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -20,17 +20,17 @@ const CONTROLLERS: [&str; 7] =
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::kubernetes) enum HttpsRedirect {
     Never,
-    /// If an Ingress lists the host in `spec.tls`.
+    /// Redirect only if an Ingress lists the host in `spec.tls`.
     WithTls,
     Always,
 }
 
-/// How the backends of an Ingress are called.
+/// The protocol and TLS settings for connecting to the backends of an Ingress.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(in crate::kubernetes) struct BackendTransport {
     pub(in crate::kubernetes) is_grpc: bool,
     pub(in crate::kubernetes) uses_tls: bool,
-    /// Whether the backend's certificate must be verified, which takes a BackendTLSPolicy.
+    /// Whether the backend's certificate must be verified, which requires a BackendTLSPolicy.
     pub(in crate::kubernetes) verifies: bool,
 }
 
@@ -75,7 +75,7 @@ impl<'a> Annotations<'a> {
         self.parse(name, "a whole number", |value| value.parse().ok())
     }
 
-    /// Like ingress-nginx, ignores a malformed value.
+    /// Parses an annotation's value. Like ingress-nginx, ignores a malformed value.
     pub(super) fn parse<T>(
         &self,
         name: &str,

@@ -22,7 +22,7 @@ use crate::resources::model::{Id, RouteRule};
 use annotations::Annotations;
 pub(in crate::kubernetes) use annotations::{BackendTransport, Canary, HttpsRedirect};
 
-/// Challenges of ACME's HTTP-01 are neither redirected, rewritten nor authenticated.
+/// Path prefix of ACME HTTP-01 challenges, which are never redirected, rewritten or authenticated.
 const ACME_PATH: &str = "/.well-known/acme-challenge/";
 const REGEX_SYMBOLS: &str = r"\.+*?()|[]{}^$";
 
@@ -42,7 +42,7 @@ pub(in crate::kubernetes) struct Ingress {
 
 /// One entry of `spec.tls`.
 pub(in crate::kubernetes) struct IngressTls {
-    /// `None` stands for all host names.
+    /// The hosts that the certificate is for. `None` stands for all hosts.
     pub(in crate::kubernetes) hosts: Vec<Option<String>>,
     pub(in crate::kubernetes) secret: Option<String>,
 }
@@ -63,9 +63,9 @@ pub(in crate::kubernetes) struct IngressPath {
 }
 
 impl IngressPath {
-    /// The match of the path. As in ingress-nginx, all prefixes of a host with regular expressions
-    /// become expressions, too, so that the longest one wins. On a host that routes have as well, an
-    /// expression comes after their prefixes instead.
+    /// Builds the route match for this path. As in ingress-nginx, if the host has regex paths, its
+    /// prefixes become regexes too, so that the longest wins. On a host shared with Gateway API
+    /// routes, regexes rank after those routes' prefixes instead.
     pub(in crate::kubernetes) fn to_match(&self, host_has_patterns: bool) -> Match {
         let path = match &self.path {
             Path::Prefix(prefix) if host_has_patterns => {
@@ -84,7 +84,7 @@ impl IngressPath {
     }
 }
 
-/// The expression for all paths that begin with a match of `start`, in any case.
+/// Builds a case-insensitive regex for all paths that begin with a match of `start`.
 fn pattern(start: &str) -> String {
     format!("(?is)(?:{start}).*")
 }

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::annotations::{Annotations, NGINX};
 use crate::kubernetes::objects::Invalid;
 
-/// The defaults of ingress-nginx.
+/// The default CORS methods of ingress-nginx.
 const CORS_METHODS: [&str; 6] = ["GET", "PUT", "POST", "DELETE", "PATCH", "OPTIONS"];
 const CORS_HEADERS: [&str; 9] = [
     "DNT",
@@ -22,8 +22,8 @@ const CORS_HEADERS: [&str; 9] = [
 const CORS_MAX_AGE_SECONDS: u32 = 1_728_000;
 const SESSION_COOKIE: &str = "INGRESSCOOKIE";
 
-/// The rule for a path that begins with a match of the expression `start`. The default backend has
-/// none, and is not rewritten.
+/// Builds the HTTPRoute rule for an Ingress path that begins with a match of the regex `start`.
+/// `start` is `None` for the default backend, which is not rewritten.
 pub(super) fn of_path(all: &Annotations<'_>, start: Option<&str>) -> Result<Value, Invalid> {
     let mut filters = Vec::from_iter(cors(all));
     if let Some(redirect) = redirect(all)? {
@@ -130,7 +130,7 @@ fn seconds(all: &Annotations<'_>, name: &str) -> Option<u32> {
     all.parse(name, "a number of seconds", parse)
 }
 
-/// A duration of the Gateway API, whose parts have at most five digits.
+/// Formats seconds as a Gateway API duration, whose components have at most five digits.
 fn duration(seconds: u32) -> String {
     format!("{}h{}s", (seconds / 3_600).min(99_999), seconds % 3_600)
 }
