@@ -35,7 +35,7 @@ pub enum CommandError {
     System,
     /// Any other error. The text starts with the error code.
     Other(String),
-    /// Like [`Self::Other`], with a static text.
+    /// Any other error, with a static text that starts with the error code.
     Text(&'static str),
 }
 

@@ -66,7 +66,7 @@ fn names_own_events(spec: &CommandSpec) -> bool {
     ) || matches!(spec.name, "restore" | "sort")
 }
 
-/// Whether a missing key makes this command publish `keymiss`. Pure writes do not.
+/// Whether the command publishes `keymiss` for a missing key. Write-only commands do not.
 pub(super) fn notifies_missing(spec: &CommandSpec) -> bool {
     let reads_too = spec.group == Group::String || spec.name == "hgetex";
     reads_too || !spec.flags.has(Flags::WRITE) || spec.name.ends_with("store")

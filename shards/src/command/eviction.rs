@@ -11,7 +11,7 @@ use crate::time::Now;
 
 /// Maximum keys evicted per write, which bounds its latency. Later writes evict the rest.
 const EVICTIONS_PER_WRITE: usize = 64;
-/// Writers are slowed down once the node exceeds `maxmemory` by this fraction of it.
+/// Writers are slowed down once the node exceeds `maxmemory` by `maxmemory` divided by this value.
 const OVERSHOOT_DIVISOR: u64 = 16;
 
 /// The outcome of one attempt to evict a key.

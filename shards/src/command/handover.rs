@@ -1,7 +1,7 @@
-//! What a shard gives up and receives when the number of key shards changes.
+//! The state that shards exchange when the number of key-owning shards changes.
 //!
-//! Keys, watches and leases go from their old home to the new one. Subscriptions are announced again
-//! by the subscriber's shard, so that a later unsubscribe cannot overtake them.
+//! Keys, watches and leases go from their old owner to the new one. Subscriptions are announced
+//! again by the subscriber's shard, so that a later unsubscribe cannot overtake them.
 
 #![forbid(unsafe_code)]
 
@@ -15,7 +15,7 @@ use crate::session::{ServerMode, Session};
 use crate::slot::slot_of;
 use crate::store::MovedSlots;
 
-/// The state that one shard sends to another during a change of the key shards.
+/// The state that one shard sends to another when the number of key-owning shards changes.
 #[derive(Debug, Default)]
 pub struct Handover {
     slots: Option<MovedSlots>,
@@ -23,8 +23,9 @@ pub struct Handover {
 }
 
 impl Shard {
-    /// Routes by a new number of key shards, which must divide the number of shards. Returns the state
-    /// for other shards. No command may run until all shards have done this and taken over their part.
+    /// Switches to a new number of key-owning shards, which must divide the number of shards.
+    /// Returns the state to send to each other shard. No command may run until all shards have
+    /// switched and installed the state sent to them.
     pub fn change_key_shards(&mut self, key_shards: u16) -> BTreeMap<ShardId, Handover> {
         let (old, new) = (self.partition, self.partition.with_key_shards(key_shards));
         assert!(new.shards().is_multiple_of(new.key_shards()), "homes own whole partitions");
@@ -59,7 +60,7 @@ impl Shard {
         });
     }
 
-    /// Takes the state that another shard has given up.
+    /// Installs the slots and subscriptions that another shard has handed over.
     pub fn take_over(&mut self, Handover { slots, subscriptions }: Handover) {
         slots.into_iter().for_each(|slots| self.store.take_over(slots));
         for (topic, name, subscriber) in subscriptions {

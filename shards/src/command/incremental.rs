@@ -62,7 +62,7 @@ pub(super) struct ScanOptions<'a> {
     pub(super) count: u64,
     /// The TYPE filter, if any.
     pub(super) kind: Option<Kind>,
-    /// Whether the scan is complete after the last slot of this range.
+    /// Whether SCAN ends, returning cursor 0, after the last slot of the scanned range.
     pub(super) ends_here: bool,
 }
 
@@ -77,7 +77,7 @@ struct Walk {
     pattern: Option<Box<[u8]>>,
     /// Whether the pattern has so many stars that nothing matches.
     hopeless: bool,
-    /// Entries that SCAN has yet to visit; `None` for other commands.
+    /// Number of entries that SCAN has yet to visit; `None` for other commands.
     wanted: Option<u64>,
     /// Maximum number of keys to return.
     max: usize,

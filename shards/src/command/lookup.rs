@@ -6,7 +6,7 @@ use super::spec::CommandSpec;
 use super::table::COMMANDS;
 use crate::swar::lower;
 
-/// Entries of the table, a power of two well above the number of commands.
+/// Size of the command lookup table, a power of two well above the number of commands.
 const SIZE: usize = 2048;
 /// Marks an empty table entry.
 const EMPTY: u16 = u16::MAX;
@@ -108,7 +108,7 @@ pub(crate) fn find(name: &[u8]) -> Option<&'static CommandSpec> {
     None
 }
 
-/// The subcommand of a container.
+/// Finds the subcommand `name` of the container command `parent`.
 pub(super) fn subcommand(parent: &CommandSpec, name: &[u8]) -> Option<&'static CommandSpec> {
     let mut full = [0; MAX_LEN];
     let len = parent.name.len() + 1 + name.len();

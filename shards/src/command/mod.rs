@@ -96,9 +96,9 @@ use crate::time::{Nanos, Now};
 /// Connection state that CLIENT LIST reports in addition to the session.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ConnStats {
-    /// Bytes received and not executed.
+    /// Bytes of requests that have been received but not yet executed.
     pub unread: usize,
-    /// Bytes encoded and not sent.
+    /// Bytes of replies that have been encoded but not yet sent.
     pub unsent: usize,
     /// Total bytes received.
     pub received: u64,
@@ -114,7 +114,7 @@ pub struct ConnStats {
 
 /// Node-level services that commands use.
 pub trait NodeApi {
-    /// The node as INFO and HELLO show it.
+    /// The static node information that INFO and HELLO report.
     fn info(&self) -> &NodeInfo;
     /// Visits all clients but the one whose command is being executed.
     fn each_client(&self, visit: &mut dyn FnMut(&Session, ConnStats));
@@ -238,8 +238,8 @@ pub struct Context<'a> {
     in_exec: bool,
     /// Whether the command is resumed after blocking on a key.
     resumed: bool,
-    /// Whether the call is already in the statistics. Multi-shard operations are counted when they
-    /// reply.
+    /// Whether the call has already been counted in the command statistics. Multi-shard operations
+    /// are counted when they reply.
     counted: bool,
 }
 
@@ -248,7 +248,7 @@ impl<'a> Context<'a> {
         self.args.key(number, &self.shard.hasher)
     }
 
-    /// Databases that this client may use.
+    /// Number of databases that this client may use.
     fn databases(&self) -> u8 {
         databases(self.shard, self.session)
     }
@@ -300,7 +300,7 @@ impl<'a> Context<'a> {
     }
 }
 
-/// Databases that a client may use: a cluster has one, as in Redis.
+/// Number of databases that a client may use. A cluster has only one, as in Redis.
 pub fn databases(shard: &Shard, session: &Session) -> u8 {
     if shard.is_cluster_for(session) { 1 } else { shard.store.databases() }
 }
@@ -642,7 +642,7 @@ fn refuse_unknown(
     args: &Args<'_>,
     reply: &mut Reply,
 ) -> Flow {
-    /// Bytes of the arguments that the message repeats, as in Valkey.
+    /// Maximum bytes of a command's arguments that an error message quotes, as in Valkey.
     const MAX_DISPLAYED: usize = 128;
     if let Some(transaction) = &mut session.transaction {
         transaction.refused = true;

@@ -43,7 +43,7 @@ impl Observers {
 }
 
 impl Shard {
-    /// Whether any client of the node has tracking on.
+    /// Whether any client of the node has enabled CLIENT TRACKING.
     pub(super) fn has_trackers(&self) -> bool {
         self.tracking.clients() > 0 || !self.observers.tracking_shards.is_empty()
     }
@@ -63,7 +63,8 @@ impl Shard {
         self.update_hooks();
     }
 
-    /// Reports changed keys. `writer` is the session whose command has changed them.
+    /// Sends invalidation messages for changed keys to tracking clients. `writer` is the session
+    /// whose command changed the keys.
     pub(super) fn invalidate(&mut self, changes: &[KeyChange], writer: Option<&Session>) {
         let writer = writer.and_then(|session| match session.is_remote {
             true => session.stands_for.map(|(shard, connection)| Subscriber { shard, connection }),
@@ -87,7 +88,8 @@ impl Shard {
         }
     }
 
-    /// Reports FLUSHDB or FLUSHALL. From a cluster port they only run on this shard.
+    /// Invalidates all tracked keys after FLUSHDB or FLUSHALL. On a cluster port, these commands
+    /// flush only this shard.
     pub(super) fn invalidate_all(&mut self, session: &Session) {
         self.tracking.flushed(&mut self.effects.notices);
         // Shards without keys never run the command.
@@ -152,7 +154,7 @@ pub(crate) fn quote_command(spec: &CommandSpec, args: &Args<'_>) -> Option<Vec<u
     Some(line)
 }
 
-/// Shows a client's command to the monitors.
+/// Sends a client's command to the MONITOR clients.
 pub(super) fn show(
     shard: &mut Shard,
     session: &Session,

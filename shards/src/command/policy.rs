@@ -20,23 +20,23 @@ use crate::session::{ServerMode, Session};
 /// How a command's work is spread when it concerns more than one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestPolicy {
-    /// No keys: runs on the client's shard.
+    /// The command has no keys and runs on the client's shard.
     Connection,
-    /// One key: runs on the shard that owns it.
+    /// The command has one key and runs on the shard that owns the key.
     Home,
     /// SCAN: starts on the shard that owns the cursor's slot, and continues on the next ones.
     Cursor,
-    /// Split by key; the integer replies are summed.
+    /// The command is split by key, and the integer replies are summed.
     Sum,
-    /// Split by key; replies once all parts are done.
+    /// The command is split by key, and replies once all parts are done.
     All,
-    /// Split by key; the values are returned in key order.
+    /// The command is split by key, and the values are returned in key order.
     Values,
     /// MSETNX: all keys are checked before any is set.
     SetAllIfNone,
     /// RENAME: moves the value from the source's shard to the destination's.
     Rename,
-    /// RENAMENX: like `Rename`, if the destination does not exist.
+    /// RENAMENX: moves the value to the destination's shard, unless the destination key exists.
     RenameIfFree,
     /// COPY: copies the value to the destination's shard.
     Copy,
@@ -48,16 +48,17 @@ pub enum RequestPolicy {
     Exec,
     /// EVAL and FCALL: routed by the keys that the script may access.
     Script,
-    /// Runs on the first shard, which has the node's logs.
+    /// The command runs on the first shard, which stores the node's logs.
     FirstShard,
-    /// Runs on the shard that owns the channel in the first argument.
+    /// The command runs on the shard that owns the channel in its first argument.
     Channel,
     /// Notifies the shards that own the channels, then runs on the client's shard. A subscriber's
     /// RESET does the same.
     Subscribe,
-    /// Split by channel, from the second argument on; the array replies are concatenated.
+    /// The command is split by channel, from the second argument on, and the array replies are
+    /// concatenated.
     EachChannel,
-    /// Runs on all shards.
+    /// The command runs on all shards, and their replies are merged by this policy.
     AllShards(ResponsePolicy),
 }
 
@@ -66,9 +67,9 @@ pub enum RequestPolicy {
 pub enum ResponsePolicy {
     /// Sums the integer replies, with all shards locked for a consistent count.
     Count,
-    /// Applies atomically on all shards.
+    /// Applies the command atomically on all shards.
     Done,
-    /// Applies on all shards, without locking.
+    /// Applies the command on each shard independently, without locking.
     DoneIndependently,
     /// Concatenates the array replies, without locking.
     Arrays,
@@ -87,7 +88,7 @@ pub enum ResponsePolicy {
     Memory,
     /// Changes users or libraries atomically on all shards, whichever port the client uses.
     Catalog,
-    /// The longest reply, which is that of a shard with a running function.
+    /// Keeps the longest reply, which comes from a shard that is running a function.
     Longest,
 }
 
@@ -125,11 +126,11 @@ impl ResponsePolicy {
 /// Where a command runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CommandTarget {
-    /// On the client's shard. The command uses no keys, so it ignores locks.
+    /// The command runs on the client's shard. It uses no keys, so it ignores locks.
     Local,
-    /// On one shard, which may be this one.
+    /// The command runs on one shard, which may be the client's own.
     Shard(ShardId),
-    /// On several shards, as a multi-shard operation.
+    /// The command runs on several shards, as a multi-shard operation.
     MultiShard,
 }
 
@@ -232,7 +233,8 @@ pub fn command_target(
     }
 }
 
-/// A script runs on the shard that owns all its keys, unless it may access undeclared ones.
+/// Decides where a script runs: on the shard that owns all its keys, unless it may access
+/// undeclared keys.
 fn target_of_script(shard: &Shard, spec: &'static CommandSpec, args: &Args<'_>) -> CommandTarget {
     let Some(script) = script_of(&shard.scripts, spec, args) else { return CommandTarget::Local };
     if shard.partition.shards() == 1 {
@@ -303,7 +305,8 @@ impl CommandSpec {
     }
 }
 
-/// Whether a command is for the slots of its cluster port, but other shards may own them.
+/// Whether a command received on a cluster port must be forwarded, because other shards may own the
+/// port's slots.
 fn is_forwarded_from_port(
     shard: &Shard,
     session: &Session,
@@ -396,8 +399,8 @@ pub(crate) fn home_of_keys(
     homes.all(|home| home == first).then_some(first)
 }
 
-/// EXEC runs on this shard if the shard owns all queued and watched keys. A failed transaction
-/// accesses no keys.
+/// Decides where EXEC runs: on this shard if it owns all queued and watched keys. A failed
+/// transaction accesses no keys.
 fn target_of_exec(shard: &Shard, session: &Session) -> CommandTarget {
     let Some(transaction) = session.transaction.as_ref().filter(|t| !t.refused) else {
         return CommandTarget::Local;

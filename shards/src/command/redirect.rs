@@ -29,7 +29,7 @@ pub struct ClusterNode {
     pub tls_port: Option<u16>,
 }
 
-/// Why a command is not served here.
+/// Why a command gets a cluster redirect or error instead of running on this shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Redirect {
     /// Another shard owns the slot.

@@ -27,9 +27,10 @@ use super::{
 type Done = Result<(), CommandError>;
 
 const NO_SCRIPT: CommandError = CommandError::Text("NOSCRIPT No matching script.");
-/// Number of pauses after which a script yields the shard: about 200 us of work.
+/// Number of interpreter pauses after which a script yields to other work on the shard: about 200
+/// us.
 const TURN: u32 = 4;
-/// Number of commands that count as one pause.
+/// Number of commands called by a script that count as one interpreter pause.
 const COMMANDS: u32 = 64;
 /// Time limit of a script that cannot yield.
 const ATOMIC_SCRIPT_TIMEOUT: Nanos = Nanos(5 * Nanos::SECOND.0);
@@ -50,10 +51,11 @@ pub fn is_function_call(spec: &CommandSpec) -> bool {
     spec.name.starts_with("fcall")
 }
 
-/// The script of a call that [`script_of`] has not found.
+/// Creates the script for a call that [`script_of`] did not find in the cache.
 ///
 /// # Errors
-/// If the call only names the script, or its first line is invalid.
+///
+/// If the call has only the script's hash or name, or the script's first line is invalid.
 pub(crate) fn unknown_script(
     spec: &CommandSpec,
     args: &Args<'_>,

@@ -74,7 +74,7 @@ pub struct Shard {
     pub tracking: Tracking,
     /// The node's monitors and tracking clients.
     pub observers: Observers,
-    /// Denied requests of the node, on its first shard.
+    /// The node's ACL LOG entries; used only on the first shard.
     pub(super) acl_log: AclLog,
     /// Recent changes of users and libraries that came through a cluster port.
     pub(super) catalog_changes: CatalogChanges,
@@ -86,11 +86,12 @@ pub struct Shard {
     pub(super) spikes: Spikes,
     /// Number of upcoming calls that are timed regardless of sampling.
     pub(super) timed_calls: u32,
-    /// Sizes from which requests and replies enter the COMMANDLOG.
+    /// Minimum sizes of the requests and replies that COMMANDLOG records.
     pub(super) large: [usize; 2],
     /// Peak memory and throughput samples.
     pub(super) measured: Measured,
-    /// Whether `maxmemory` admitted the running transaction. Its scripts use this decision.
+    /// Whether the running transaction passed the `maxmemory` check. Scripts in the transaction
+    /// reuse this result.
     pub(crate) transaction_has_room: bool,
     /// Counter values at the last CONFIG RESETSTAT, which INFO subtracts.
     pub(super) baseline: Baseline,

@@ -73,7 +73,8 @@ fn served<'a>(routing: &'a SlotRouting, session: &Session) -> &'a StripeSet {
     if session.is_remote { &routing.executed } else { &routing.admitted }
 }
 
-/// The common case: one key, whose slot is known and served.
+/// Fast path of admission: whether the command has one key, whose slot is known and served by this
+/// node.
 #[inline]
 pub(super) fn is_plainly_served(
     routing: &SlotRouting,
@@ -108,7 +109,8 @@ fn is_export(spec: &CommandSpec) -> bool {
     matches!(spec.name, "sync" | "cl.export")
 }
 
-/// Commands that see or change all keys wait, too: the held keys are visible on no node.
+/// Whether a command must wait for slots that are moving between nodes. Commands that access all
+/// keys wait too, because the moving keys are visible on no node.
 fn must_wait(
     shard: &Shard,
     routing: &SlotRouting,
@@ -163,12 +165,13 @@ pub(super) fn redirect_for(
 }
 
 impl Shard {
-    /// Whether the cache has several primaries, so that every port is one of a Redis Cluster.
+    /// Whether the cache has several primaries, so that every port speaks the Redis Cluster
+    /// protocol.
     pub fn is_sharded(&self) -> bool {
         self.routing.as_ref().is_some_and(|routing| routing.topology.map.is_sharded())
     }
 
-    /// Whether a client sees a node of a Redis Cluster.
+    /// Whether this node appears to the client as a Redis Cluster node.
     pub(crate) fn is_cluster_for(&self, session: &Session) -> bool {
         session.mode == ServerMode::Cluster || self.is_sharded()
     }

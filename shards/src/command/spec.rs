@@ -16,54 +16,54 @@ pub struct Flags(u32);
 impl Flags {
     /// No flags.
     pub const NONE: Self = Self(0);
-    /// May change keys.
+    /// The command may change keys.
     pub const WRITE: Self = Self(1);
-    /// Only reads keys.
+    /// The command only reads keys.
     pub const READONLY: Self = Self(1 << 1);
-    /// May allocate memory, so it is rejected when `maxmemory` is reached.
+    /// The command may allocate memory, so it is rejected when `maxmemory` is reached.
     pub const DENYOOM: Self = Self(1 << 2);
     /// An administrative command.
     pub const ADMIN: Self = Self(1 << 3);
-    /// Takes constant time.
+    /// The command takes constant time.
     pub const FAST: Self = Self(1 << 4);
-    /// Allowed before authentication.
+    /// The command is allowed before authentication.
     pub const NO_AUTH: Self = Self(1 << 5);
-    /// Allowed while the node is loading its keys.
+    /// The command is allowed while the node is loading its keys.
     pub const LOADING: Self = Self(1 << 6);
-    /// Allowed on a stale replica.
+    /// The command is allowed on a stale replica.
     pub const STALE: Self = Self(1 << 7);
-    /// Not allowed in a transaction.
+    /// The command is not allowed in a transaction.
     pub const NO_MULTI: Self = Self(1 << 8);
-    /// Not allowed in scripts.
+    /// The command is not allowed in scripts.
     pub const NOSCRIPT: Self = Self(1 << 9);
-    /// Executed, not queued, between MULTI and EXEC.
+    /// The command is executed at once, not queued, between MULTI and EXEC.
     pub const IMMEDIATE: Self = Self(1 << 10);
-    /// Has subcommands only.
+    /// The command is only a container of subcommands, like CLIENT.
     pub const CONTAINER: Self = Self(1 << 11);
-    /// May span several event loop iterations. The client's later commands wait for it.
+    /// The command may span several event loop iterations. The client's later commands wait for it.
     pub const INCREMENTAL: Self = Self(1 << 12);
-    /// In the ACL category `@dangerous`.
+    /// The command is in the ACL category `@dangerous`.
     pub const DANGEROUS: Self = Self(1 << 13);
-    /// Excluded from SLOWLOG and COMMANDLOG.
+    /// The command is excluded from SLOWLOG and COMMANDLOG.
     pub const SKIP_SLOWLOG: Self = Self(1 << 14);
-    /// Allowed while a long script is running.
+    /// The command is allowed while a long script is running.
     pub const ALLOW_BUSY: Self = Self(1 << 15);
-    /// Not shown to monitors.
+    /// The command is not shown to MONITOR clients.
     pub const SKIP_MONITOR: Self = Self(1 << 16);
-    /// Available in Sentinel mode.
+    /// The command is available in Sentinel mode.
     pub const SENTINEL: Self = Self(1 << 17);
-    /// In the ACL category `@keyspace`.
+    /// The command is in the ACL category `@keyspace`.
     pub const KEYSPACE: Self = Self(1 << 18);
     /// The key positions depend on the arguments.
     pub const MOVABLEKEYS: Self = Self(1 << 19);
-    /// May block until a key is ready.
+    /// The command may block until a key is ready.
     pub const BLOCKING: Self = Self(1 << 20);
     /// A pub/sub command.
     pub const PUBSUB: Self = Self(1 << 21);
-    /// May be called without keys, like EVAL.
+    /// The command may be called without keys, like EVAL.
     pub const NO_MANDATORY_KEYS: Self = Self(1 << 22);
 
-    /// Each call is timed, since it may take long.
+    /// Every call of the command is timed, since it may take long.
     pub const TIMED: Self = Self(1 << 23);
 
     /// The union of both flag sets.
@@ -71,7 +71,7 @@ impl Flags {
         Self(self.0 | other.0)
     }
 
-    /// Whether all of `other` are set.
+    /// Whether all flags of `other` are set.
     pub const fn has(self, other: Self) -> bool {
         self.0 & other.0 == other.0
     }

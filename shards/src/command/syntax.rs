@@ -9,7 +9,7 @@
 
 #![forbid(unsafe_code)]
 
-/// A part of a syntax line.
+/// One element of a command's syntax line, such as an argument or an option.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ArgSyntax {
     pub(super) kind: ArgKind,
@@ -94,7 +94,7 @@ fn leaf(word: &'static str, words: &mut Words) -> ArgKind {
     }
 }
 
-/// The type that COMMAND DOCS gives a value of that name.
+/// The argument type that COMMAND DOCS reports for an argument called `name`.
 pub(super) fn kind_of(name: &str) -> &'static str {
     match name {
         "key" | "newkey" | "source" | "destination" => "key",

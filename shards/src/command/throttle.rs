@@ -67,7 +67,8 @@ pub(super) fn throttle(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// Replies from a lease, or blocks until the limit service has decided.
+/// Runs CL.THROTTLE for a limit that a policy manages: replies from locally leased tokens, or
+/// blocks until the limit service has decided.
 #[inline(never)]
 fn throttle_managed(c: &mut Context<'_>, name: &[u8]) -> Done {
     if c.in_exec || !c.counted {
@@ -95,7 +96,7 @@ fn throttle_managed(c: &mut Context<'_>, name: &[u8]) -> Done {
     Ok(())
 }
 
-/// The quantity of a CL.THROTTLE whose arguments have been checked.
+/// The `quantity` argument of a CL.THROTTLE whose arguments have been validated.
 pub fn throttle_cost(args: &Args<'_>) -> u32 {
     if args.len() < MAX_ARGS {
         return 1;

@@ -17,7 +17,7 @@ pub(crate) const NO_REDIRECT_TARGET: CommandError =
     CommandError::Text("ERR The client ID you want redirect to does not exist");
 /// Maximum prefixes per client. Each changed key is compared with all of them.
 const MAX_PREFIXES: usize = 1_024;
-/// Total length of one client's prefixes, which do not count for `maxmemory`.
+/// Maximum total length of one client's tracking prefixes, which do not count towards `maxmemory`.
 const MAX_PREFIX_BYTES: usize = 64 << 10;
 
 #[derive(Default)]
@@ -53,7 +53,8 @@ fn parse<'a>(c: &Context<'a>) -> Result<Options<'a>, CommandError> {
     Ok(options)
 }
 
-/// Registers a client of this shard as the target of a redirect; `false` if it is not here.
+/// Registers a client of this shard as the target of a tracking redirect. Returns `false` if the
+/// shard has no such client.
 fn find_target(c: &mut Context<'_>, target: ClientId) -> bool {
     let mut found =
         (!c.session.is_remote && c.session.id == target).then_some(c.session.connection);

@@ -41,7 +41,7 @@ fn me(groups: &[Group]) -> Result<(&Group, &Instance), CommandError> {
         .ok_or(CommandError::Text("ERR internal error: this shard is no node"))
 }
 
-/// The group of the node with this id.
+/// Finds the primary and replicas that include the node with this ID.
 fn group_of<'a>(groups: &'a [Group], id: &[u8]) -> Result<&'a Group, CommandError> {
     let group = groups.iter().find(|group| group.instances().any(|it| it.id.as_bytes() == id));
     group.ok_or_else(|| {

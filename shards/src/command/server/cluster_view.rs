@@ -11,7 +11,7 @@ use crate::link::MemberId;
 use crate::replica_map::epoch_number;
 use crate::replication::{ClusterTopology, port_index};
 
-/// One address of the cluster.
+/// One node of the cluster, as a Redis Cluster client sees it.
 pub(super) struct Instance {
     /// The node ID: forty hexadecimal digits.
     pub(super) id: String,
@@ -36,7 +36,7 @@ impl Group {
     }
 }
 
-/// Each shard of this node as a primary.
+/// Lists each shard of this node as a cluster primary.
 pub(super) fn of_shards(c: &Context<'_>) -> Vec<Group> {
     let (partition, all) = (c.shard.port_partition(), &c.node.info().cluster);
     let groups = all.iter().zip((0..partition.shards()).map(ShardId)).map(|(node, shard)| {
@@ -55,7 +55,8 @@ pub(super) fn of_shards(c: &Context<'_>) -> Vec<Group> {
     groups.collect()
 }
 
-/// The replica sets. On cluster ports, each shard of a primary is a group of its own.
+/// Lists the replica sets of a sharded cache. On cluster ports, each shard of a primary is a group
+/// of its own.
 ///
 /// A node that would be missing, such as a spare, lists itself as a primary without slots.
 pub(super) fn of_sets(c: &Context<'_>, topology: &ClusterTopology) -> Vec<Group> {

@@ -24,7 +24,7 @@ const OWN: [(&str, bool); 7] = [
     ("allocator.resident", false),
 ];
 
-/// Fields of Valkey that are always 0 in Corelane.
+/// The MEMORY STATS fields of Valkey that are always 0 in Corelane.
 const NONE: [&str; 5] =
     ["replication.backlog", "clients.slaves", "cluster.links", "aof.buffer", "functions.caches"];
 

@@ -17,7 +17,7 @@ use crate::time::{Nanos, Now};
 
 type Done = Result<(), CommandError>;
 
-/// The name under which Sentinel clients find the cache: that of the Keyspace.
+/// The service name under which Sentinel clients find the cache. Equals the Keyspace's name.
 const SERVICE_NAME: &str = "default";
 
 fn topology(shard: &Shard) -> Option<&Topology> {
@@ -237,7 +237,8 @@ fn describe_replica(reply: &mut Reply, topology: &Topology, replica: &ReplicaInf
     describe(reply, None, &replica.endpoint, flags, &details);
 }
 
-/// One instance as Sentinel describes it. Without a name, its address is its name.
+/// Encodes one instance in the format of SENTINEL replies. Without `name`, the address serves as
+/// the name.
 fn describe(
     reply: &mut Reply,
     name: Option<&str>,

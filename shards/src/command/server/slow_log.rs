@@ -14,7 +14,7 @@ type Done = Result<(), CommandError>;
 /// Default number of entries that SLOWLOG GET returns.
 const DEFAULT_COUNT: i64 = 10;
 
-/// The log that an argument names.
+/// Parses the log type argument of COMMANDLOG.
 fn named(name: &[u8]) -> Result<CommandLog, CommandError> {
     let is_named = |(log, _): &&(&str, CommandLog)| name.eq_ignore_ascii_case(log.as_bytes());
     let found = CommandLog::NAMES.iter().find(is_named);

@@ -62,7 +62,8 @@ impl Field {
         (value - self.min()).rem_euclid(1 << self.width) + self.min()
     }
 
-    /// The value to store instead of `value`; `None` if the write fails.
+    /// Applies the overflow policy to `value`. Returns the value to store, or `None` if the write
+    /// fails.
     fn fit(self, value: i128, overflow: Overflow) -> Option<i128> {
         match overflow {
             Overflow::Wrap => Some(self.wrap(value)),

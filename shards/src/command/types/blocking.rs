@@ -58,7 +58,7 @@ pub fn waits_until(spec: &'static CommandSpec, args: &Args<'_>, now: Now) -> Opt
     until(args.at(timeout_at(spec, args)), now).ok()
 }
 
-/// The kind of value that a blocking command takes from.
+/// The value type that a blocking command waits for.
 pub fn awaited_kind(spec: &CommandSpec) -> Kind {
     match spec.group {
         Group::SortedSet => Kind::SortedSet,

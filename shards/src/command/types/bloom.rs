@@ -160,7 +160,7 @@ pub(crate) fn insert(c: &mut Context<'_>) -> Done {
 /// A filter and its size in bytes.
 type SizedFilter<'a> = (Filter<'a>, usize);
 
-/// The filter of the key, if there is one.
+/// The Bloom filter stored at the command's key, if any, together with the reply buffer.
 fn read<'a>(
     c: &'a mut Context<'_>,
 ) -> Result<(Option<SizedFilter<'a>>, &'a mut Reply), CommandError> {
@@ -221,7 +221,7 @@ pub(crate) fn info(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// BF.SCANDUMP. Its iterator is the byte offset at which a chunk ends.
+/// BF.SCANDUMP. The cursor (`iterator`) is the byte offset at which a chunk ends.
 pub(crate) fn scandump(c: &mut Context<'_>) -> Done {
     let from = usize::try_from(c.integer(2)?).map_err(|_| CommandError::NotInteger)?;
     let (found, reply) = c.read::<Bloom>(c.key(1))?;

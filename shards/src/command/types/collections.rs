@@ -27,7 +27,8 @@ impl Context<'_> {
         self.read_again(key)
     }
 
-    /// Like [`Self::read`], without publishing `keymiss`.
+    /// The key's collection, if it exists, together with the reply buffer. Unlike [`Self::read`],
+    /// does not publish `keymiss`.
     pub(crate) fn read_again<T: Collection>(
         &mut self,
         key: Key<'_>,
@@ -48,7 +49,7 @@ impl Context<'_> {
         self.change_and_reply(key, |value, _| work(value))
     }
 
-    /// Like [`Self::change`], for a closure that also writes the reply.
+    /// Changes the key's collection, creating it if needed. `work` also gets the reply buffer.
     pub(crate) fn change_and_reply<T: Collection, R>(
         &mut self,
         key: Key<'_>,
@@ -60,7 +61,7 @@ impl Context<'_> {
         Ok(shard.store.change(self.session.db, key, packing, self.now, work)?)
     }
 
-    /// Checks that each of these keys is missing or holds a `T`.
+    /// Checks that each key at the argument indexes `keys` is missing or holds a `T`.
     pub(crate) fn expect<T: Collection>(&mut self, keys: Range<usize>) -> Result<(), CommandError> {
         for n in keys {
             self.read::<T>(self.key(n))?;
@@ -191,14 +192,15 @@ pub(crate) fn reply_scan(reply: &mut Reply, cursor: u64, found: &[&[u8]]) {
 /// How many members to pick at random, and whether they may repeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Pick {
-    /// This many distinct members.
+    /// Picks this many distinct members.
     Different(usize),
-    /// This many members, with repeats allowed.
+    /// Picks this many members, with repeats allowed.
     Repeated(usize),
 }
 
 impl Pick {
-    /// Interprets a signed count. `with` is WITHVALUES or WITHSCORES.
+    /// Interprets the signed count of a random-member command. `with` is whether WITHVALUES or
+    /// WITHSCORES was given.
     pub(crate) fn of(count: i64, with: bool) -> Result<Self, CommandError> {
         const RANGE: CommandError = CommandError::Text("ERR value is out of range");
         match usize::try_from(count) {

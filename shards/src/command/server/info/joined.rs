@@ -13,7 +13,7 @@ enum Join {
     First,
     Sum,
     Max,
-    /// `a=1,b=2`: each number is summed separately.
+    /// The value is a list such as `a=1,b=2`, and each number is summed separately.
     Fields,
     /// The human-readable form of the named field's sum.
     Human(&'static str),
@@ -160,8 +160,8 @@ fn lines<'a>(text: &'a str, section: &str) -> Vec<(&'a str, &'a str)> {
     found
 }
 
-/// Field names in order of appearance. Databases, commands and errors are sorted, because each
-/// shard lists only its own.
+/// Lists the INFO field names in order of appearance. Databases, commands and errors are sorted,
+/// because each shard lists only its own.
 fn names<'a>(parts: &[Vec<(&'a str, &'a str)>]) -> Vec<&'a str> {
     let mut names: Vec<&str> = Vec::new();
     for (name, _) in parts.iter().flatten() {
