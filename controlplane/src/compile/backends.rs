@@ -53,14 +53,14 @@ pub(crate) fn backend(name: String, policy: Option<&TrafficPolicy>) -> Backend {
     }
 }
 
-/// Ports of Services in the order of the files.
+/// The backends built from Service ports, in file order.
 pub(super) struct Backends<'m> {
     pub(super) inputs: Vec<Backend>,
     /// Injected faults, parallel to `inputs`.
     pub(super) faults: Vec<Option<Fault>>,
-    /// Each Service, and the position of its first port.
+    /// Each Service, and the index of its first port's backend.
     services: HashMap<&'m Id, (&'m Service, usize)>,
-    /// The position of each URL, after those of the Services.
+    /// The backend index of each URL. URL backends follow the Service backends.
     pub(super) urls: HashMap<String, usize>,
     grants: Vec<&'m ReferenceGrant>,
     /// Whether all ReferenceGrants parsed. Otherwise a missing grant is not reported.

@@ -35,21 +35,21 @@ pub struct ListenerCertificate {
     pub clients: Option<(String, SourceLocation)>,
 }
 
-/// Where the certificate and key of a listener come from.
+/// The source of a listener's certificate and key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CertificateSource {
     /// The Secret with this name.
     Secret(Id),
-    /// Files. The certificate and key are empty until the node has read them.
+    /// Files on the node. The certificate and key are empty until the node has read them.
     Files {
-        /// The paths in the Gateway.
+        /// The certificate and key paths given in the Gateway.
         paths: CertificateFiles,
         /// Why the node could not read the files.
         error: Option<String>,
     },
 }
 
-/// The name of the Secret, or the path of the certificate.
+/// Displays the name of the Secret, or the path of the certificate.
 impl fmt::Display for CertificateSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -8,8 +8,8 @@ use routing::config::input::Rule;
 use crate::resources::model::{HttpRoute, Id, Model, RouteRule};
 use crate::resources::{Diagnostic, Known};
 
-/// Replaces each ExtensionRef for whose name `find` returns a filter. Any other fails the rule's
-/// requests.
+/// Replaces each ExtensionRef for whose name `find` returns a filter. An unresolved reference makes
+/// the rule's requests fail.
 pub(crate) fn resolve_extensions<'m>(
     rule: &mut Rule,
     mut find: impl FnMut(&str) -> Option<&'m Filter>,

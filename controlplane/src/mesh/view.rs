@@ -39,12 +39,12 @@ pub struct Instance {
     pub ready: bool,
 }
 
-/// A document of the configuration.
+/// A configuration document, as sent to sidecars in a mesh view.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ViewDocument {
     /// The revision that created the document. Older routes take precedence.
     pub created: u64,
-    /// Kind, namespace and name.
+    /// The document's kind, namespace and name.
     pub key: Key,
     /// The document as canonical JSON.
     pub text: Arc<str>,
@@ -64,7 +64,8 @@ pub struct ServiceView {
     pub failover: Vec<String>,
     /// Whether the Service has a ServiceExport.
     pub is_exported: bool,
-    /// In Kubernetes: the service accounts of its pods. Without any, instances have the Service's name.
+    /// In Kubernetes: the service accounts of the Service's pods. If empty, instances use the
+    /// Service's name as their identity.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub identities: BTreeSet<MemberName>,
     /// In Kubernetes: session affinity, traffic policy and topology hints, if the Service has any.
@@ -72,11 +73,11 @@ pub struct ServiceView {
     pub placement: Option<Placement>,
 }
 
-/// Another cluster.
+/// A remote cluster of the mesh, as sidecars see it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct RemoteView {
-    /// The only trust domain for which `authorities` count.
+    /// The only trust domain for which `authorities` are trusted.
     pub trust_domain: String,
     /// The other cluster's CA certificates in PEM.
     pub authorities: String,
@@ -92,7 +93,7 @@ pub struct RemoteView {
 pub struct Common {
     /// The cluster's SPIFFE trust domain.
     pub trust_domain: String,
-    /// The cluster's CA certificates in PEM, with the one that signs first.
+    /// The cluster's CA certificates in PEM, with the signing CA first.
     pub authorities: String,
     /// The peer ports of all nodes.
     pub nodes: Vec<String>,
@@ -100,7 +101,8 @@ pub struct Common {
     pub remotes: BTreeMap<String, RemoteView>,
 }
 
-/// How far a node has followed the Raft log. Both numbers only grow.
+/// The version of a mesh view: how far a node has applied the Raft log. Both counters are
+/// monotonic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Version {
     /// The revision of the configuration.
@@ -114,13 +116,13 @@ pub struct Version {
 pub struct View {
     /// The newest state that this view is known to reflect.
     pub version: Version,
-    /// The checksum of all parts, as the node has computed it.
+    /// The checksum of the whole view, as computed by the node.
     pub checksum: u64,
     /// Trust domain, CAs, nodes and remote clusters.
     pub common: Arc<Common>,
     /// The AccessPolicies and RateLimitPolicies of the sidecar's own Service, and the ProxySettings.
     pub policies: Arc<Vec<ViewDocument>>,
-    /// The sidecar's own Service, those that it calls, and the backends of their routes.
+    /// The sidecar's own Service, the Services that it calls, and the backends of their routes.
     pub services: BTreeMap<MemberName, Arc<ServiceView>>,
     /// In Kubernetes: the ports of the sidecar's pod.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -148,7 +150,7 @@ pub struct Poll {
     pub instance: Option<Instance>,
     /// The Services that the view must contain.
     pub wanted: Requested,
-    /// The version of the sidecar's view. A node that is behind it does not answer.
+    /// The version of the sidecar's view. A node that is behind this version does not respond.
     pub version: Version,
     /// The checksum of the sidecar's view.
     pub checksum: u64,
@@ -161,9 +163,9 @@ pub struct Poll {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Update {
-    /// The new version.
+    /// The version of the view after this update.
     pub version: Version,
-    /// The new checksum.
+    /// The checksum of the view after this update.
     pub checksum: u64,
     /// The instance's address, once the cluster has stored the registration of this poll.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -183,7 +185,8 @@ pub struct Update {
     /// Changed Services, and `None` for removed ones.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub services: BTreeMap<MemberName, Option<Arc<ServiceView>>>,
-    /// The peers of namespaces in which they have changed, and `None` for namespaces without any.
+    /// The new peer lists of namespaces whose peers changed; `None` for a namespace that has no
+    /// peers left.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub peers: BTreeMap<String, Option<Arc<Peers>>>,
 }

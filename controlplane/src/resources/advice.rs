@@ -6,7 +6,8 @@ use super::schema::{FieldType, Format};
 use super::syntax::glued;
 use super::tree::{Node, Value, shortened};
 
-/// A suggestion as a `; ...` suffix for an error message, or an empty string.
+/// Returns a suggestion for an invalid value as a `; ...` suffix for an error message, or an empty
+/// string.
 pub(super) fn advice(node: &Node, field_type: &FieldType) -> String {
     match (&node.value, field_type) {
         (Value::Text(text), _) if text.starts_with('$') => {
@@ -54,8 +55,8 @@ pub(super) fn advice(node: &Node, field_type: &FieldType) -> String {
     }
 }
 
-/// Like `glued`, but only if the text starts with one of these field names, so that `shop:80` does
-/// not count.
+/// Detects a missing space after a colon, as in `port:80`. Only the given field names count, so
+/// that `shop:80` is not reported.
 pub(super) fn missing_space_after_field<'a>(
     text: &str,
     mut fields: impl Iterator<Item = &'a str>,
@@ -108,7 +109,7 @@ fn is_quote(c: char) -> bool {
     c.is_whitespace() || "'\"“”„‘’".contains(c)
 }
 
-/// Cleans up a pasted value step by step, until the format accepts it.
+/// Suggests a valid value by cleaning up a pasted one step by step until `format` accepts it.
 fn nearby(text: &str, format: &'static Format) -> Option<String> {
     let mut word = text.trim_matches(is_quote).to_owned();
     let accepts = |word: &str| !word.is_empty() && (format.accepts)(word);

@@ -9,13 +9,13 @@ use crate::dns::is_service;
 pub const GRAMMAR: &str = "a backend as in http://127.0.0.1:9000, \
     example.com/api=http://service.internal:8080 or :5432=tcp://127.0.0.1:5433";
 
-/// The scheme of a Unix socket.
+/// The URL scheme of a Unix socket backend.
 pub(crate) const UNIX: &str = "unix:";
 
-/// The scheme of a directory with static files.
+/// The URL scheme of a directory with static files.
 pub(crate) const FILE: &str = "file://";
 
-/// The size of `sun_path`, without its NUL.
+/// Maximum length of a Unix socket path: the size of `sun_path` without the terminating NUL.
 const MAX_SOCKET_PATH: usize = 107;
 
 /// Address, DNS name or socket of a backend.
@@ -26,7 +26,7 @@ pub(crate) enum Upstream {
     Name(String, Option<u16>),
     /// The path of a Unix socket.
     Socket(String),
-    /// The root of static files.
+    /// The root directory from which static files are served.
     Directory(String),
 }
 

@@ -42,7 +42,7 @@ const NO_CONTAINERS: &str =
 /// Accumulates parsed documents and their diagnostics.
 #[derive(Debug, Default)]
 pub(crate) struct Documents {
-    /// Documents without an error of their own.
+    /// Documents that passed their own validation.
     pub(crate) model: Model,
     /// Invalid documents, as far as they could be read, for checking references from and to them.
     pub(crate) partial: Model,
@@ -54,7 +54,7 @@ pub(crate) struct Documents {
     pub(crate) known: Known,
     /// Every document as it was written.
     pub(crate) listed: Vec<ListedDocument>,
-    /// Files in the order in which they were read.
+    /// Names of the files read so far, in order.
     pub(crate) files: Vec<Arc<str>>,
     /// Number of documents read.
     pub(crate) count: usize,
@@ -72,7 +72,7 @@ pub(super) struct KeptDocument {
     pub(super) document: model::Document,
 }
 
-/// Locations by name. Rebuilt for each configuration, so it uses a fast hasher.
+/// Document locations by name. Rebuilt for each configuration, so it uses a fast hasher.
 type PlacesOfKind = HashMap<Arc<Id>, SourceLocation, rapidhash::fast::RandomState>;
 
 /// Index of all documents, valid or not.
@@ -82,11 +82,12 @@ pub(crate) struct Known {
     places: HashMap<&'static str, PlacesOfKind>,
     /// Stored jobs, not all of which are in `places`.
     jobs: JobDocuments,
-    /// Number of suggestions so far.
+    /// Number of name suggestions made so far, limited by [`MAX_HINTS`].
     hints: AtomicUsize,
 }
 
-/// Maximum number of suggestions. Each scans all names, which is too slow for 10,000 errors.
+/// Maximum number of "did you mean" suggestions. Each scans all names, which is too slow for 10,000
+/// errors.
 const MAX_HINTS: usize = 10;
 /// Maximum number of stored job names that one suggestion scans.
 const MAX_COMPARED: usize = 100_000;
@@ -162,16 +163,16 @@ impl Documents {
         }
     }
 
-    /// Like [`Self::read`], and returns the stored form of each document that has a kind and a
-    /// name.
+    /// Reads all documents of a file, and returns the stored form of each document that has a kind
+    /// and a name.
     pub(crate) fn read_to_store(&mut self, file: &str, text: &str) -> Vec<Document> {
         let mut stored = Vec::new();
         self.read_and(file, text, &mut |document| stored.extend(to_store(document)));
         stored
     }
 
-    /// Like [`Self::read`], and calls `see` for each document. Returns the documents' keys with the
-    /// line and column of their names.
+    /// Reads all documents of a file, and calls `see` for each. Returns the documents' keys with
+    /// the line and column of their names.
     pub(super) fn read_with_visitor(
         mut self,
         file: &str,
@@ -227,7 +228,7 @@ impl Documents {
         self.model.add(document);
     }
 
-    /// Replaces an added document with a new version, or removes it if `new` is `None`.
+    /// Replaces a previously added document with a new version, or removes it if `new` is `None`.
     pub(super) fn replace(&mut self, old: &KeptDocument, new: Option<&KeptDocument>) {
         self.model.replace(&old.document, new.map(|new| new.document.clone()));
         if new.is_none() {

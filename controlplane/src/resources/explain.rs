@@ -54,7 +54,7 @@ pub fn explain(what: &str) -> Result<String, String> {
     Ok(page)
 }
 
-/// `required`, `optional` or its default.
+/// Describes a field's presence: `required`, `optional` or its default value.
 pub(super) fn needed(field: &Field) -> String {
     match (&field.field_type, field.presence) {
         (FieldType::Unsupported { .. }, _) => "an error today".into(),

@@ -26,44 +26,45 @@ fn is_subdomain(text: &str) -> bool {
     text.len() <= MAX_NAME && text.split('.').all(is_label)
 }
 
-/// Kubernetes limits the length of an object's name, but not that of its parts.
+/// Whether `text` is a valid object name. Kubernetes limits the total length, but not that of each
+/// dot-separated part.
 fn is_object_name(text: &str) -> bool {
     text.len() <= MAX_NAME && text.split('.').all(has_label_syntax)
 }
 
-/// A token (RFC 9110 section 5.6.2).
+/// Whether `text` is an HTTP token (RFC 9110 section 5.6.2).
 fn is_token(text: &str) -> bool {
     let special = |c: char| "!#$%&'*+-.^_`|~".contains(c);
     (1..=256).contains(&text.len()) && text.chars().all(|c| c.is_ascii_alphanumeric() || special(c))
 }
 
-/// The name of an object.
+/// The format of an object name.
 pub(crate) static NAME: Format = Format {
     expect: "a name of lowercase letters, digits, dashes and dots (RFC 1123), as in shop",
     accepts: is_object_name,
 };
 
-/// The name of a part of an object.
+/// The format of a section name, such as that of a listener or rule.
 pub(crate) static SECTION: Format = Format {
     expect: "a name of lowercase letters, digits, dashes and dots (RFC 1123), as in web",
     accepts: is_object_name,
 };
 
-/// The name of a port.
+/// The format of a port name (a DNS label).
 pub(crate) static LABEL: Format = Format {
     expect: "at most 63 lowercase letters, digits and dashes, as in http",
     accepts: is_label,
 };
 
-/// The name of a port, or empty for an unnamed port.
+/// The format of a port name that may be empty, for an unnamed port.
 pub(crate) static PORT_NAME: Format =
     Format { expect: LABEL.expect, accepts: |text| text.is_empty() || is_label(text) };
 
-/// A namespace, or empty for the default one.
+/// The format of a namespace name. Empty means the default namespace.
 pub(crate) static NAMESPACE: Format =
     Format { expect: NAME.expect, accepts: |text| text.is_empty() || is_subdomain(text) };
 
-/// A hostname of a listener or a route.
+/// The format of a listener's or route's hostname.
 pub(crate) static HOSTNAME: Format = Format {
     expect: "a DNS name in lowercase letters without a port, as in example.com or *.example.com",
     accepts: |text| {
@@ -72,23 +73,24 @@ pub(crate) static HOSTNAME: Format = Format {
     },
 };
 
-/// The name or the address of a server.
+/// The format of a server's DNS name or IP address.
 pub(crate) static HOST: Format = Format {
     expect: "a DNS name in lowercase letters or an IP address, as in shop.internal",
     accepts: |text| is_subdomain(text) || text.parse::<IpAddr>().is_ok(),
 };
 
-/// Any text that is not empty.
+/// The format that accepts any non-empty string.
 pub(crate) static ANY: Format =
     Format { expect: "a text of at most 4096 bytes", accepts: |t| (1..=4096).contains(&t.len()) };
 
-/// An argument of a program.
+/// The format of a command-line argument.
 pub(crate) static ARGUMENT: Format = Format {
     expect: "a text of at most 131072 bytes without NUL",
     accepts: |text| text.len() <= 131_072 && !text.contains('\0'),
 };
 
-/// An item of `withItems`. It must be valid as a header value and as an environment variable.
+/// The format of a `withItems` item, which must be valid as a header value and as an environment
+/// variable.
 pub(crate) static ITEM: Format = Format {
     expect: "a text of 1 to 1024 visible characters of ASCII, blanks within",
     accepts: |text| {
@@ -98,17 +100,17 @@ pub(crate) static ITEM: Format = Format {
     },
 };
 
-/// The body of an HTTP job's request.
+/// The format of an HTTP job's request body.
 pub(crate) static BODY: Format =
     Format { expect: "a text of at most 1 MiB", accepts: |text| text.len() <= 1 << 20 };
 
-/// The working directory of a command.
+/// The format of a command's working directory.
 pub(crate) static DIRECTORY: Format = Format {
     expect: "a path that begins with /, as in /srv/shop",
     accepts: |text| text.starts_with('/') && text.len() < 4_096 && !text.contains('\0'),
 };
 
-/// The path of a file on the node.
+/// The format of a file path on the node.
 pub(crate) static FILE: Format = Format {
     expect: "the path of a file, as in /etc/ssl/shop.pem",
     accepts: |text| (1..4_096).contains(&text.len()) && !text.contains(char::is_control),
@@ -131,7 +133,7 @@ pub fn processors(text: &str) -> Option<u32> {
     thousandths.filter(|thousandths| (10..=4_096_000).contains(thousandths))
 }
 
-/// A user of the system.
+/// The format of an operating system user.
 pub(crate) static USER: Format = Format {
     expect: "the name of a user, or its number in quotes",
     accepts: |text| {
@@ -140,7 +142,8 @@ pub(crate) static USER: Format = Format {
     },
 };
 
-/// A header value without surrounding whitespace, as after parsing (RFC 9110 section 5.5).
+/// The format of a header value without surrounding whitespace, as after parsing (RFC 9110 section
+/// 5.5).
 pub(crate) static HEADER_VALUE: Format = Format {
     expect: "a text of at most 4096 bytes without blanks at its ends and control characters, \
              which no header's value has once it is received",
@@ -151,28 +154,29 @@ pub(crate) static HEADER_VALUE: Format = Format {
     },
 };
 
-/// The name of a header.
+/// The format of an HTTP header name.
 pub(crate) static HEADER: Format =
     Format { expect: "the name of a header, as in X-Version", accepts: is_token };
 
-/// The name of a query parameter.
+/// The format of a query parameter name.
 pub(crate) static PARAMETER: Format =
     Format { expect: "the name of a query parameter, as in version", accepts: is_token };
 
-/// The path of a match, as the Gateway API allows it. The model makes further checks.
+/// The format of a route match's path, as the Gateway API allows it. The model makes further
+/// checks.
 pub(crate) static PATH: Format = Format {
     expect: "a path that begins with /, of at most 1024 bytes and 31 segments, none of them empty, \
              . or .., without %2F and #",
     accepts: |text| !matches!(route_path(text), Err(RoutePathError::Syntax)),
 };
 
-/// The replacement of a whole path.
+/// The format of a path that replaces the whole request path.
 pub(crate) static REPLACED_PATH: Format = Format {
     expect: "a path that begins with /, as in /shop, without ? and #",
     accepts: |text| text.starts_with('/') && is_path_part(text),
 };
 
-/// The replacement of a path prefix.
+/// The format of a path that replaces the matched prefix.
 pub(crate) static REPLACED_PREFIX: Format = Format {
     expect: "a path that begins with /, as in /shop, without ? and #; or nothing",
     accepts: |text| (text.is_empty() || text.starts_with('/')) && is_path_part(text),
@@ -183,7 +187,7 @@ fn is_path_part(text: &str) -> bool {
     text.len() <= 1024 && text.bytes().all(is_good)
 }
 
-/// A CORS origin (Fetch standard), optionally with a `*` in its host.
+/// The format of a CORS origin (Fetch standard), optionally with a `*` in its host.
 pub(crate) static ORIGIN: Format = Format {
     expect: "an origin as in https://example.com, https://*.example.com or http://localhost:3000; or *",
     accepts: |text| {
@@ -194,13 +198,13 @@ pub(crate) static ORIGIN: Format = Format {
     },
 };
 
-/// The path of a match, or a regular expression for it. The model makes further checks.
+/// The format of a route match's path or path regex. The model makes further checks.
 pub(crate) static PATTERN: Format = Format {
     expect: "a path or a regular expression of at most 1024 bytes",
     accepts: |text| text.len() <= 1024,
 };
 
-/// Path and query of a health check, as they are sent.
+/// The format of a health check's path and query, as sent on the wire.
 pub(crate) static CHECKED_PATH: Format = Format {
     expect: "a path that begins with /, of at most 1024 visible ASCII characters without #",
     accepts: |text| {
@@ -209,19 +213,19 @@ pub(crate) static CHECKED_PATH: Format = Format {
     },
 };
 
-/// A path prefix to match requests against.
+/// The format of a path prefix to match requests against.
 pub(crate) static ROUTED_PATH: Format = Format {
     expect: "a path that begins with /, as in /admin, without ?, # and empty or dot segments",
     accepts: |text| route_path(text).is_ok(),
 };
 
-/// A client IP address or CIDR network.
+/// The format of a client IP address or CIDR network.
 pub(crate) static NETWORK: Format = Format {
     expect: "an address, or a network from its beginning, as in 10.0.0.0/8",
     accepts: |text| text.parse::<Network>().is_ok(),
 };
 
-/// A name in a client's certificate.
+/// The format of an identity in a client certificate.
 pub(crate) static IDENTITY: Format = Format {
     expect: "a name of a certificate, as in client.example.com or spiffe://example.com/ops",
     accepts: |text| {
@@ -229,13 +233,13 @@ pub(crate) static IDENTITY: Format = Format {
     },
 };
 
-/// A calling service in an AccessPolicy.
+/// The format of a calling workload in an AccessPolicy.
 pub(crate) static WORKLOAD: Format = Format {
     expect: "a service as in web, team/shop or team/*",
     accepts: |text| text.splitn(2, '/').all(|part| part == "*" || is_label(part)),
 };
 
-/// A URI in a server's certificate.
+/// The format of a URI in a server certificate.
 pub(crate) static CERTIFICATE_URI: Format = Format {
     expect: "a URI, as in spiffe://example.com/shop",
     accepts: |text| {
@@ -244,13 +248,13 @@ pub(crate) static CERTIFICATE_URI: Format = Format {
     },
 };
 
-/// The service that a gRPC health check asks about.
+/// The format of the service name in a gRPC health check.
 pub(crate) static GRPC_SERVICE: Format = Format {
     expect: "the name of a gRPC service, as in shop.v1.Cart",
     accepts: |text| text.len() <= 1024,
 };
 
-/// The Host of a health check.
+/// The format of a health check's `Host` header.
 pub(crate) static CHECKED_HOST: Format = Format {
     expect: "a DNS name or an address, with a port or without, as in example.com:8080",
     accepts: |text| {
@@ -259,26 +263,27 @@ pub(crate) static CHECKED_HOST: Format = Format {
     },
 };
 
-/// A duration of Gateway API.
+/// The format of a Gateway API duration.
 pub(crate) static DURATION: Format = Format {
     expect: "a duration as in 500ms, 10s or 1h30m (up to four parts of at most five digits)",
     accepts: |text| duration(text).is_some(),
 };
 
-/// A duration that may also be a number of days.
+/// The format of a retention period: a duration or a number of days.
 pub(crate) static RETENTION: Format = Format {
     expect: "a duration as in 90m, 12h or 30d",
     accepts: |text| retention(text).is_some(),
 };
 
-/// Reads a text of the format [`RETENTION`].
+/// Parses a retention period in the format [`RETENTION`].
 pub(crate) fn retention(text: &str) -> Option<Nanos> {
     let Some(days) = text.strip_suffix('d') else { return duration(text) };
     let days = days.parse::<u16>().ok().filter(|_| !days.starts_with('+'))?;
     Some(Nanos(u64::from(days) * 86_400_000_000_000))
 }
 
-/// A container image. A leading dash would be an option of the container engine.
+/// The format of a container image name. A leading dash is rejected, since the container engine
+/// would read it as an option.
 pub(crate) static IMAGE: Format = Format {
     expect: "a container image, as in alpine:3.20",
     accepts: |text| {
@@ -289,7 +294,7 @@ pub(crate) static IMAGE: Format = Format {
     },
 };
 
-/// The name of a limit, which appears in RESP keys and in headers.
+/// The format of a rate limit's name, which appears in RESP keys and in headers.
 pub(crate) static LIMIT: Format = Format {
     expect: "at most 63 letters, digits, dashes, dots and underscores, as in per-client",
     accepts: |text| {
@@ -298,7 +303,7 @@ pub(crate) static LIMIT: Format = Format {
     },
 };
 
-/// A part of the name of a bucket.
+/// The format of one component of a rate limit bucket's name.
 pub(crate) static KEY: Format = Format {
     expect: "client.address, header:NAME, path or route",
     accepts: |text| match text.strip_prefix("header:") {
@@ -307,7 +312,7 @@ pub(crate) static KEY: Format = Format {
     },
 };
 
-/// A part of the key of a rate limit.
+/// The format of one component of a rate limit's key.
 pub(crate) static LIMIT_KEY: Format = Format {
     expect: "client.address, client.identity, header:NAME, query:NAME, method, path or route",
     accepts: |text| match text.strip_prefix("query:") {
@@ -316,14 +321,14 @@ pub(crate) static LIMIT_KEY: Format = Format {
     },
 };
 
-/// The period of a rate limit.
+/// The format of a rate limit's period.
 pub(crate) static LIMIT_PERIOD: Format = Format {
     expect: "a duration as in 500ms, 10s or 1h30m (up to four parts of at most five digits), \
              day or month",
     accepts: |text| matches!(text, "day" | "month") || duration(text).is_some(),
 };
 
-/// The address or the name of an endpoint.
+/// The format of an endpoint's IP address or DNS name.
 pub(crate) static ADDRESS: Format = Format {
     expect: "an IP address that can be connected to, as in 10.0.0.7 or fd00::7, not multicast, \
              broadcast or link-local in IPv6; or a DNS name in lowercase letters",
@@ -376,7 +381,7 @@ pub fn bytes(text: &str) -> Option<u64> {
     (sum > 0 || whole == 0 && fraction == 0).then_some(sum)
 }
 
-/// A duration of Gateway API (GEP-2257): one to four of `[0-9]{1,5}(h|m|s|ms)`.
+/// Parses a Gateway API duration (GEP-2257): one to four of `[0-9]{1,5}(h|m|s|ms)`.
 pub(crate) fn duration(text: &str) -> Option<Nanos> {
     const PARTS: usize = 4;
     let (mut rest, mut total) = (text, 0u64);

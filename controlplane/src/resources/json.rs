@@ -31,7 +31,7 @@ pub(super) fn values(text: &str) -> Vec<(&str, Mark)> {
     parts
 }
 
-/// The position after a text that starts at 1:1.
+/// Returns the line and column just past the end of `text`, counting from 1:1.
 fn end(text: &str) -> Mark {
     let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX - 1) + 1;
     let last = text.rsplit('\n').next().unwrap_or_default();

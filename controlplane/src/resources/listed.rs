@@ -195,7 +195,8 @@ pub(crate) struct PlainDocuments {
     pub(crate) whole: Vec<Json>,
     /// Syntax errors, each with its line.
     pub(crate) errors: Vec<String>,
-    /// Whether any document has a `kind`. Text in other formats can partly parse as YAML.
+    /// Whether any document has a `kind`. Needed because text in other formats can partly parse as
+    /// YAML.
     pub(crate) have_kinds: bool,
 }
 

@@ -10,7 +10,8 @@ use super::schema::{Field, FieldType};
 const HEAD: &str = include_str!("reference/head.md");
 const TAIL: &str = include_str!("reference/tail.md");
 
-/// Its fields are those of a rule's filters, and are not listed again.
+/// Path of a backend's filters. The reference does not list their fields again, since they equal a
+/// rule's filters.
 const BACKEND_FILTERS: &str = "backendRefs[].filters";
 
 /// Renders the configuration reference as Markdown.
@@ -112,7 +113,7 @@ fn capital(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    /// `CORELANE_UPDATE=1 cargo test` regenerates the page.
+    /// Checks that the reference page is current. `CORELANE_UPDATE=1 cargo test` regenerates it.
     #[test]
     fn the_page_is_up_to_date() {
         let path = "../docs/reference/configuration.md";

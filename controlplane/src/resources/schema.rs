@@ -20,7 +20,7 @@ pub struct Kind {
 /// A field of an object.
 #[derive(Debug)]
 pub struct Field {
-    /// Key in the document.
+    /// The field's key in the document.
     pub name: &'static str,
     /// Whether the field is required or has a default.
     pub presence: Presence,
@@ -83,13 +83,14 @@ pub enum FieldType {
     Open(&'static [Field]),
     /// A map of strings to strings.
     Texts,
-    /// Any value, without validation.
+    /// Any value; it is not validated.
     Anything,
     /// A field that the API defines but this version does not support.
     Unsupported {
-        /// Values without an effect, which are accepted like an empty value.
+        /// Values of the unsupported field that have no effect, and are accepted like an empty
+        /// value.
         neutral: &'static [&'static str],
-        /// Advice for the error about any other value.
+        /// The advice shown in the error for a value that is not `neutral`.
         instead: &'static str,
     },
 }
@@ -263,5 +264,5 @@ pub(crate) const fn one_of(supported: &'static [&'static str]) -> FieldType {
     FieldType::OneOf { supported, unsupported: &[] }
 }
 
-/// The number of a port.
+/// The field type of a port number.
 pub(crate) const PORT: FieldType = FieldType::Whole { least: 1, max: 65_535 };

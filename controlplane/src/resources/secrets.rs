@@ -18,7 +18,7 @@ const SECRET_PARTS: [&str; 13] = [
     "secret",
     "token",
 ];
-/// Last words that mark a secret in jobs only. Routes often match on harmless names such as
+/// Name suffixes that mark a secret, but only in jobs. Routes often match on harmless names such as
 /// `X-Shard-Key`.
 const JOB_SECRET_SUFFIXES: [&str; 7] = ["auth", "dsn", "key", "pass", "pw", "sig", "signature"];
 

@@ -7,7 +7,7 @@ use super::documents::Documents;
 use super::tree::Node;
 use crate::resources::{Key, SourceText};
 
-/// Source locations by the phrase that names a document or listener in a node's errors.
+/// Maps the phrases that name a document or listener in a node's errors to source locations.
 #[derive(Debug, Default)]
 pub struct Places(Vec<(String, SourceLocation)>);
 

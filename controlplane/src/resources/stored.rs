@@ -60,8 +60,8 @@ impl PartialEq for ReadOnce {
 impl Eq for ReadOnce {}
 
 impl ReadOnce {
-    /// Adopts the parse result of an equal text. Returns whether both share one now; another thread
-    /// may have parsed this one first.
+    /// Adopts the cached parse result of a document with equal text. Returns whether the two now
+    /// share it, which fails if another thread has already parsed this document.
     pub(super) fn share(&self, equal: &Self) -> bool {
         let Some(Some(read)) = equal.0.get() else { return false };
         let own = self.0.get_or_init(|| Some(read.clone()));
@@ -143,13 +143,13 @@ struct FilePart {
 /// unchanged.
 #[derive(Debug, Default)]
 pub(crate) struct FileParts {
-    /// Segments of the previous round, by file and first line.
+    /// File segments parsed in the previous round of reading, by file and first line.
     last: HashMap<(Arc<str>, u32), FilePart>,
     now: HashMap<(Arc<str>, u32), FilePart>,
 }
 
 impl FileParts {
-    /// Reads a file.
+    /// Reads a file into `documents`, reusing the cached parse results of unchanged documents.
     pub(crate) fn read(&mut self, file: &str, text: &str, documents: &mut Documents) {
         let name: Arc<str> = file.into();
         let Some(lines) = self.read_parts(&name, text, documents) else {

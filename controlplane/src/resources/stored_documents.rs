@@ -12,10 +12,10 @@ const MAX_CHANGES: usize = 200;
 /// An incrementally updated model of valid stored documents.
 #[derive(Debug)]
 pub(crate) struct StoredDocuments {
-    /// The source documents, without jobs, which this would otherwise keep alive.
+    /// The source documents. Jobs are left out so that this cache does not keep them alive.
     set: DocumentSet,
     read: Documents,
-    /// Creating revision of the newest document. New documents are appended after it.
+    /// The revision that created the newest document. New documents are appended after it.
     newest: u64,
 }
 

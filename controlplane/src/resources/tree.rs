@@ -1,6 +1,6 @@
 //! A parsed document as a tree with source positions.
 
-/// Line and column, from 1.
+/// A source position: line and column, counted from 1.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Mark {
     pub(crate) line: u32,

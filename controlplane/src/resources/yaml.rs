@@ -21,7 +21,7 @@ pub(super) const MAX_VALUES: usize = 2_000_000;
 /// Maximum nesting depth. The deepest valid document has twelve levels.
 const MAX_DEPTH: usize = 64;
 
-/// Fields that each document has once.
+/// Top-level fields that occur exactly once in each document.
 const HEAD: [&str; 3] = ["apiVersion", "kind", "metadata"];
 
 /// Hint for a duplicate of one of the [`HEAD`] fields.
@@ -117,7 +117,7 @@ struct Open {
     /// For a map: the key that awaits its value.
     key: Option<(String, Mark)>,
     keys: HashMap<String, Mark>,
-    /// Value count when this collection was opened.
+    /// The number of values read so far when this collection was opened.
     before: usize,
 }
 

@@ -90,7 +90,7 @@ impl<K: Ord, T: Serialize> Parts<K, T> {
 /// The part of the view that is specific to one pod.
 pub(super) struct PodEntry {
     pub(super) service_account: String,
-    /// Whether the sidecar opens tunnels to other pods. Those of earlier releases do not.
+    /// Whether the sidecar opens tunnels to other pods. Sidecars of earlier releases do not.
     pub(super) has_tunnels: bool,
     pub(super) ports: Part<PodView>,
     pub(super) policies: Part<Vec<ViewDocument>>,

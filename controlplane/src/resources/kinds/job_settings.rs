@@ -1,4 +1,4 @@
-//! JobPool and JobDefaults, and the fields that they share with ScheduledJob.
+//! The schemas of JobPool and JobDefaults, and of the fields that they share with ScheduledJob.
 
 use crate::resources::formats::{ANY, NAME, RETENTION};
 use crate::resources::schema::{Field, FieldType, Kind, one_of, optional, required};

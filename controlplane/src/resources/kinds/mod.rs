@@ -24,7 +24,7 @@ use super::formats::{NAME, NAMESPACE};
 use super::schema::{Field, FieldType, Kind, optional, required, with_default};
 use crate::suggest::nearest;
 
-/// All kinds, in the order in which they are explained.
+/// All document kinds, in the order in which `corelane explain` lists them.
 pub static KINDS: [&Kind; 22] = [
     &gateway::KIND,
     &http_route::KIND,

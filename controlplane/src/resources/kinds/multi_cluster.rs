@@ -1,4 +1,4 @@
-//! ServiceExport and RemoteCluster: the services that clusters share.
+//! The schemas of ServiceExport and RemoteCluster, which share services between clusters.
 
 use crate::light::RoleToken;
 use crate::resources::formats::NAME;

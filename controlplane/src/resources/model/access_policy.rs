@@ -10,7 +10,7 @@ use crate::resources::tree::{Node, Value};
 /// An AccessPolicy: allow and deny rules for requests.
 #[derive(Clone, Debug)]
 pub struct AccessPolicy {
-    /// Namespace and name.
+    /// The AccessPolicy's namespace and name.
     pub id: Id,
     /// Target routes; `None` for all routes of the namespace.
     pub targets: Option<Vec<TargetRef>>,

@@ -6,7 +6,7 @@ use crate::resources::tree::Node;
 /// A BackendTLSPolicy: TLS settings for connections to Services.
 #[derive(Clone, Debug)]
 pub struct BackendTlsPolicy {
-    /// Namespace and name.
+    /// The BackendTLSPolicy's namespace and name.
     pub id: Id,
     /// Target Services, each with a port name or `None` for all ports.
     pub targets: Vec<(Spanned<String>, Option<Spanned<String>>)>,
@@ -22,9 +22,9 @@ pub struct BackendTlsPolicy {
 /// A ConfigMap, of which only `ca.crt` is used.
 #[derive(Clone, Debug)]
 pub struct ConfigMap {
-    /// Namespace and name.
+    /// The ConfigMap's namespace and name.
     pub id: Id,
-    /// Source location of the name.
+    /// Source location of the ConfigMap's name.
     pub location: SourceLocation,
     /// CA certificates from `ca.crt`.
     pub authorities: Option<String>,

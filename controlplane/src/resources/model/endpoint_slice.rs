@@ -12,7 +12,7 @@ const SERVICE_NAME: &str = "kubernetes.io/service-name";
 /// An EndpointSlice: endpoints of a Service.
 #[derive(Clone, Debug)]
 pub struct EndpointSlice {
-    /// Namespace and name.
+    /// The EndpointSlice's namespace and name.
     pub id: Id,
     /// The Service's name.
     pub service: Spanned<String>,
@@ -24,7 +24,7 @@ pub struct EndpointSlice {
     pub ports: Vec<SlicePort>,
 }
 
-/// A port of a slice.
+/// A port of an EndpointSlice.
 #[derive(Clone, Debug)]
 pub struct SlicePort {
     /// Field path for errors, such as `ports[0]`.
@@ -109,7 +109,7 @@ fn endpoints(document: &Node, reader: &mut Reader<'_>) -> (Vec<IpAddr>, Vec<Stri
     (addresses, names)
 }
 
-/// Reads the ports. `has_ports` means that SRV records supply missing numbers.
+/// Reads an EndpointSlice's ports. `has_ports` means that SRV records supply missing numbers.
 fn ports(items: &[Node], has_ports: bool, reader: &mut Reader<'_>) -> Vec<SlicePort> {
     let name = |node| reader.text(node, "name").map_or_else(String::new, |name| name.value);
     let named = items.iter().enumerate().map(|(n, node)| (n, node, name(node)));

@@ -17,9 +17,9 @@ use crate::resources::tree::{Node, shortened};
 /// A filter that routes name in an ExtensionRef.
 #[derive(Clone, Debug)]
 pub struct HttpFilter {
-    /// Namespace and name.
+    /// The HTTPFilter's namespace and name.
     pub id: Id,
-    /// The filter in its `spec`.
+    /// The filter defined in the HTTPFilter's `spec`.
     pub filter: Filter,
 }
 
@@ -189,7 +189,7 @@ fn static_files(path: &str, node: &Node, reader: &mut Reader<'_>) -> Option<Stat
     })
 }
 
-/// A path prefix in the form of [`StaticFiles::strip_prefix`].
+/// Normalizes a path prefix to the form of [`StaticFiles::strip_prefix`].
 pub(super) fn normal_prefix(prefix: &str) -> Option<String> {
     Some(route_path(prefix).ok()?.trim_end_matches('/').to_owned())
 }

@@ -27,11 +27,11 @@ const FIELDS: [(&str, &str); 14] = [
     ("StaticFiles", "staticFiles"),
 ];
 
-/// The types that a list can have more than once.
+/// The filter types that may appear more than once in a list.
 const REPEATABLE: [&str; 2] = ["ExtensionRef", "RegexRewrite"];
-/// The types whose settings all have defaults, and may be left out.
+/// The filter types whose settings all have defaults, and may be left out.
 const WITH_DEFAULTS: [&str; 2] = ["Compression", "DirectResponse"];
-/// The types of a GRPCRoute.
+/// The filter types that a GRPCRoute supports.
 const FOR_GRPC: [&str; 4] =
     ["RequestHeaderModifier", "ResponseHeaderModifier", "RequestMirror", "ExtensionRef"];
 
@@ -53,7 +53,7 @@ pub(super) const OWN_HEADERS: [&str; 11] = [
 /// The filters of one `backendRef`.
 #[derive(Clone, Debug)]
 pub struct BackendFilters {
-    /// All filters but the mirror.
+    /// The backend's filters, excluding the request mirror.
     pub list: Vec<Filter>,
     /// The mirror backend, and the share of requests that is copied to it.
     pub mirror: Option<(BackendRef, Share)>,
@@ -70,7 +70,7 @@ pub struct ExtensionRef {
     pub is_of_backend: bool,
 }
 
-/// Reads the filters of a rule or backend, except for its mirror. `matches` are those of the rule.
+/// Reads the filters of a rule or backend, except for its mirror. `matches` are the rule's matches.
 pub(super) fn read(
     path: &str,
     list: &[Node],
@@ -99,7 +99,8 @@ pub(super) fn read(
     filters
 }
 
-/// Reads a `type` with its settings. Returns `None` for a mirror, and for an invalid filter.
+/// Reads one filter: its `type` and settings. Returns `None` for a mirror, and for an invalid
+/// filter.
 pub(super) fn filter(
     path: &str,
     node: &Node,
@@ -311,7 +312,8 @@ fn redirect(path: &str, node: &Node, matches: &[Match], reader: &mut Reader<'_>)
     }
 }
 
-/// Reads a path change. A replaced prefix is that of the rule's single match.
+/// Reads the path modifier of a redirect or rewrite. A prefix replacement applies to the rule's
+/// single match.
 fn a_path(
     path: &str,
     node: &Node,

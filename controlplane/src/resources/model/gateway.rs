@@ -1,4 +1,4 @@
-//! Gateway.
+//! The parsed form of a Gateway document.
 
 use std::path::PathBuf;
 
@@ -10,7 +10,7 @@ use crate::resources::tree::Node;
 /// A Gateway: a set of listeners.
 #[derive(Clone, Debug)]
 pub struct Gateway {
-    /// Namespace and name.
+    /// The Gateway's namespace and name.
     pub id: Id,
     /// The listeners, in document order.
     pub listeners: Vec<GatewayListener>,
@@ -21,7 +21,7 @@ pub struct Gateway {
 /// One listener of a Gateway.
 #[derive(Clone, Debug)]
 pub struct GatewayListener {
-    /// Name, unique within the Gateway.
+    /// The listener's name, unique within the Gateway.
     pub name: String,
     /// Port to listen on.
     pub port: Spanned<u16>,
@@ -39,7 +39,7 @@ pub struct GatewayListener {
     pub all_namespaces: bool,
 }
 
-/// A listener's reference to a TLS Secret, or to files in its place.
+/// A listener's reference to a TLS Secret, or to certificate files.
 #[derive(Clone, Debug)]
 pub struct CertificateRef {
     /// Field path for errors.
@@ -48,7 +48,7 @@ pub struct CertificateRef {
     pub namespace: Option<String>,
     /// Name of the Secret, or `certFile`.
     pub name: Spanned<String>,
-    /// The files, if the reference has a `certFile`.
+    /// The certificate and key files, if the reference has a `certFile`.
     pub files: Option<CertificateFiles>,
 }
 

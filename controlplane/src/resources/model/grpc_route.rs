@@ -1,4 +1,5 @@
-//! The method matches of a GRPCRoute, as paths. The rest is read like an HTTPRoute.
+//! Converts the method matches of a GRPCRoute to path matches. Other fields are read as in an
+//! HTTPRoute.
 
 use routing::config::input::Path;
 use routing::config::route_path;
@@ -7,10 +8,10 @@ use routing::route::check_pattern;
 use super::Reader;
 use crate::resources::tree::{Node, shortened};
 
-/// Matches any service or method.
+/// The regex that matches any gRPC service or method name.
 const ANY_NAME: &str = "[^/]+";
 
-/// The paths of the calls that `node` matches. A call's path is `/SERVICE/METHOD`.
+/// Converts a gRPC method match to a path match. A call's path is `/SERVICE/METHOD`.
 pub(super) fn method_path(path: &str, node: &Node, reader: &mut Reader<'_>) -> Path {
     let is_pattern = node.get("type").and_then(Node::text) == Some("RegularExpression");
     let errors_before = reader.errors.len();

@@ -1,4 +1,4 @@
-//! HTTPRoute, and GRPCRoute, which differs only in its matches.
+//! The parsed form of HTTPRoute and GRPCRoute documents, which differ only in their matches.
 
 use std::collections::HashMap;
 
@@ -20,9 +20,9 @@ use crate::resources::tree::{Node, Value, shortened};
 /// The kinds of documents that become an [`HttpRoute`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum RouteKind {
-    /// HTTPRoute.
+    /// An HTTPRoute document.
     Http,
-    /// GRPCRoute.
+    /// A GRPCRoute document.
     Grpc,
 }
 
@@ -44,11 +44,12 @@ impl RouteKind {
 /// An HTTPRoute or GRPCRoute.
 #[derive(Clone, Debug)]
 pub struct HttpRoute {
-    /// The kind of its document. Routes of different kinds can have the same name.
+    /// Whether this is an HTTPRoute or a GRPCRoute. Routes of different kinds can have the same
+    /// name.
     pub kind: RouteKind,
-    /// Namespace and name.
+    /// The route's namespace and name.
     pub id: Id,
-    /// Source location of the name.
+    /// Source location of the route's name.
     pub location: SourceLocation,
     /// `creationTimestamp` in microseconds since 1970. Of two equal matches, the older route wins.
     pub created_us: Option<i64>,
@@ -118,7 +119,7 @@ impl RouteRule {
     }
 }
 
-/// A weighted reference to a Service port, or a URL in its place.
+/// A weighted reference to a Service port, or to a backend URL.
 #[derive(Clone, Debug)]
 pub struct BackendRef {
     /// Field path for errors, such as `spec.rules[0].backendRefs[0]`.
@@ -310,8 +311,8 @@ fn a_match(path: &str, node: &Node, reader: &mut Reader<'_>) -> Match {
     }
 }
 
-/// The header matches that count. Of names that differ only in case, the Gateway API says to
-/// ignore all but the first.
+/// Deduplicates header matches: of names that differ only in case, the Gateway API keeps only the
+/// first.
 fn distinct_headers<'n>(path: &str, items: &'n [Node], reader: &mut Reader<'_>) -> Vec<&'n Node> {
     reader.ensure_unique(path, "name", named(items, "name"));
     let (mut first_of, mut distinct) = (HashMap::new(), Vec::new());
@@ -342,7 +343,7 @@ fn pattern(path: &str, node: &Node, reader: &mut Reader<'_>) {
     }
 }
 
-/// Reads the path of a match, which must be one that a request can have.
+/// Reads the path of a route match, and checks that a request could have this path.
 fn a_path(path: &str, node: &Node, reader: &mut Reader<'_>) -> Path {
     let value = reader.text(node, "value");
     if is_pattern(node) {

@@ -10,10 +10,10 @@ use crate::schedule::{JobEvent, Url, Webhook, WebhookUrl};
 
 const MAX_WEBHOOKS: usize = 16;
 
-/// A limit on the runs of several jobs at the same time.
+/// A parsed JobPool: a concurrency limit shared by several jobs.
 #[derive(Clone, Debug)]
 pub struct JobPool {
-    /// Namespace and name.
+    /// The JobPool's namespace and name.
     pub id: Id,
     /// Maximum number of running attempts.
     pub slots: usize,

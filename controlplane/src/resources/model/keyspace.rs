@@ -16,7 +16,8 @@ pub struct Keyspace {
     pub eviction: Option<String>,
     /// Durability mode, applied only at startup.
     pub durability: Option<Durability>,
-    /// How the cache is replicated. The replica map applies it, not the settings.
+    /// The cache's replication settings. They are applied through the replica map, not with the
+    /// other settings.
     pub cluster: Option<ClusterSpec>,
 }
 

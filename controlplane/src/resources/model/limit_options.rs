@@ -1,4 +1,4 @@
-//! The algorithm, scope, calendar and overrides of a limit, and which combinations are valid.
+//! Reads and validates the algorithm, scope, calendar and overrides of a rate limit.
 
 use std::collections::HashSet;
 use std::net::IpAddr;
@@ -148,7 +148,8 @@ fn overrides(path: &str, node: &Node, limit: &Limit, reader: &mut Reader<'_>) ->
     overrides
 }
 
-/// The values with each address reduced to its network, so that equal buckets compare equal.
+/// Normalizes rate limit key values by reducing each address to its network, so that equal buckets
+/// compare equal.
 fn identity(values: &[String], keys: &[Key]) -> Result<Vec<String>, String> {
     if !keys.is_empty() && keys.len() != values.len() {
         return Err(format!("expected {}, one for each part of the limit's key", keys.len()));

@@ -16,9 +16,9 @@ pub struct ServiceRef {
     pub namespace: String,
     /// The Service's name.
     pub name: Spanned<String>,
-    /// The name of one port.
+    /// Restricts the reference to the Service port with this name.
     pub section: Option<Spanned<String>>,
-    /// The number of one port.
+    /// Restricts the reference to the Service port with this number.
     pub port: Option<Spanned<u16>>,
 }
 
@@ -39,7 +39,7 @@ impl ServiceRef {
 /// document.
 #[derive(Clone, Debug)]
 pub struct RemoteCluster {
-    /// The name that `failover` refers to.
+    /// The RemoteCluster's name, which a TrafficPolicy's `failover` refers to.
     pub id: Id,
     /// The only trust domain for which the remote cluster's CAs are trusted.
     pub trust_domain: Spanned<String>,

@@ -76,43 +76,43 @@ impl fmt::Display for Id {
 /// All documents of a configuration, in file order. Clones share them.
 #[derive(Clone, Debug, Default)]
 pub struct Model {
-    /// Gateways.
+    /// All Gateway documents.
     pub gateways: Vec<Arc<Gateway>>,
-    /// HTTPRoutes and GRPCRoutes.
+    /// All HTTPRoute and GRPCRoute documents.
     pub routes: Vec<Arc<HttpRoute>>,
-    /// HTTPFilters.
+    /// All HTTPFilter documents.
     pub filters: Vec<Arc<HttpFilter>>,
-    /// TCPRoutes and TLSRoutes.
+    /// All TCPRoute and TLSRoute documents.
     pub tcp_routes: Vec<Arc<TcpRoute>>,
-    /// Services.
+    /// All Service documents.
     pub services: Vec<Arc<Service>>,
-    /// EndpointSlices.
+    /// All EndpointSlice documents.
     pub slices: Vec<Arc<EndpointSlice>>,
-    /// BackendTLSPolicies.
+    /// All BackendTLSPolicy documents.
     pub backend_tls_policies: Vec<Arc<BackendTlsPolicy>>,
     /// ConfigMaps with CA certificates.
     pub config_maps: Vec<Arc<ConfigMap>>,
     /// Secrets, for listeners and jobs.
     pub secrets: Vec<Arc<Secret>>,
-    /// ReferenceGrants.
+    /// All ReferenceGrant documents.
     pub grants: Vec<Arc<ReferenceGrant>>,
-    /// RateLimitPolicies.
+    /// All RateLimitPolicy documents.
     pub policies: Vec<Arc<RateLimitPolicy>>,
-    /// AccessPolicies.
+    /// All AccessPolicy documents.
     pub access: Vec<Arc<AccessPolicy>>,
-    /// TrafficPolicies.
+    /// All TrafficPolicy documents.
     pub traffic: Vec<Arc<TrafficPolicy>>,
     /// The Services that other clusters may call.
     pub exports: Vec<Arc<Id>>,
-    /// Other clusters.
+    /// All RemoteCluster documents.
     pub remote_clusters: Vec<Arc<RemoteCluster>>,
     /// The only ProxySettings, if present.
     pub proxy_settings: Option<ProxySettings>,
     /// The only Keyspace, if present.
     pub keyspace: Option<Keyspace>,
-    /// ScheduledJobs.
+    /// All ScheduledJob documents.
     pub jobs: Vec<Arc<ScheduledJob>>,
-    /// Limits that jobs share.
+    /// All JobPool documents: concurrency limits that jobs share.
     pub job_pools: Vec<Arc<JobPool>>,
     /// Defaults for the jobs of namespaces.
     pub job_defaults: Vec<Arc<JobDefaults>>,
@@ -367,7 +367,7 @@ fn is_misspelt(node: &Node, field: &str) -> bool {
     node.get(field).is_none() && node.entries().iter().any(|entry| is_close(&entry.key))
 }
 
-/// Each list item with its index and the text of `field`.
+/// Iterates over each list item with its index and the text of `field`.
 fn named<'n>(
     items: &'n [Node],
     field: &'static str,

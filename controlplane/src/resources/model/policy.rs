@@ -16,9 +16,9 @@ const DAY: Nanos = Nanos(86_400 * Nanos::SECOND.0);
 /// A RateLimitPolicy: limits and their targets.
 #[derive(Clone, Debug)]
 pub struct RateLimitPolicy {
-    /// Namespace and name.
+    /// The RateLimitPolicy's namespace and name.
     pub id: Id,
-    /// The routes whose requests take tokens.
+    /// The routes whose requests are rate limited.
     pub targets: Vec<TargetRef>,
     /// The Services whose sidecars enforce the policy.
     pub services: Vec<ServiceRef>,

@@ -9,7 +9,7 @@ use crate::resources::tree::{Node, Value};
 
 /// Minimum timeout that a shard can honor.
 const SHORTEST: Nanos = Nanos(10 * Nanos::MILLISECOND.0);
-/// Allowed `maxHeadSize`. A larger head could not be parsed in one step of a shard.
+/// Allowed range of `maxHeadSize`. A larger HTTP head could not be parsed in one step of a shard.
 const HEAD_BYTES: std::ops::RangeInclusive<u64> = 4 << 10..=1 << 20;
 
 pub(super) fn read(

@@ -6,9 +6,9 @@ use crate::resources::tree::Node;
 /// A ReferenceGrant: allows references from other namespaces into its own.
 #[derive(Clone, Debug)]
 pub struct ReferenceGrant {
-    /// Namespace and name.
+    /// The ReferenceGrant's namespace and name.
     pub id: Id,
-    /// Kind and namespace of the documents that may refer.
+    /// Kind and namespace of the documents that may make references.
     pub from: Vec<(String, String)>,
     /// Kind of the allowed targets, with one name or `None` for all.
     pub to: Vec<(String, Option<String>)>,

@@ -1,4 +1,4 @@
-//! A rule's `retry` and `sessionPersistence`.
+//! Reads a route rule's `retry` and `sessionPersistence` fields.
 
 use routing::config::filters::{RuleRetry, SessionPersistence};
 

@@ -21,9 +21,9 @@ use crate::schedule::{
 /// A parsed ScheduledJob.
 #[derive(Clone, Debug)]
 pub struct ScheduledJob {
-    /// Namespace and name.
+    /// The ScheduledJob's namespace and name.
     pub id: Id,
-    /// Source location of the name.
+    /// Source location of the job's name.
     pub location: SourceLocation,
     /// Index and name of each entry of `dependsOn`.
     pub depends_on: Vec<(usize, Spanned<String>)>,

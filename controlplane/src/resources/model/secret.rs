@@ -11,12 +11,12 @@ use crate::resources::tree::Node;
 /// The type of Secrets that have a certificate.
 const TLS: &str = "kubernetes.io/tls";
 
-/// Values for jobs, or a certificate and its key.
+/// A parsed Secret: values for jobs, or a TLS certificate and its key.
 #[derive(Clone)]
 pub struct Secret {
-    /// Namespace and name.
+    /// The Secret's namespace and name.
     pub id: Id,
-    /// Source location of the name.
+    /// Source location of the Secret's name.
     pub location: SourceLocation,
     /// `tls.crt` and `tls.key`; none for a Secret of another type.
     pub pair: Option<(Vec<u8>, Vec<u8>)>,

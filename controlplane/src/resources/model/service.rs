@@ -20,9 +20,9 @@ const BALANCES: [(&str, Balance); 4] = [
 /// A Service: a named group of backend ports.
 #[derive(Clone, Debug)]
 pub struct Service {
-    /// Namespace and name.
+    /// The Service's namespace and name.
     pub id: Id,
-    /// Source location of the name.
+    /// Source location of the Service's name.
     pub location: SourceLocation,
     /// Load balancing algorithm.
     pub balance: Balance,

@@ -1,4 +1,4 @@
-//! TCPRoute, and TLSRoute, which adds server names.
+//! The parsed form of TCPRoute and TLSRoute documents. A TLSRoute adds server names.
 
 use super::http_route::{backend_of, check_weights, parent};
 use super::{BackendRef, Id, ParentRef, Reader, ServiceRef, SourceLocation, Spanned, mesh};
@@ -7,9 +7,9 @@ use crate::resources::tree::Node;
 /// A TCPRoute or TLSRoute.
 #[derive(Clone, Debug)]
 pub struct TcpRoute {
-    /// Namespace and name.
+    /// The route's namespace and name.
     pub id: Id,
-    /// Source location of the name.
+    /// Source location of the route's name.
     pub location: SourceLocation,
     /// The Gateways that the route attaches to.
     pub parents: Vec<ParentRef>,

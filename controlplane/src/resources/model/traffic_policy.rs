@@ -11,7 +11,7 @@ use crate::resources::tree::Node;
 /// A TrafficPolicy: health checks, retries and circuit breaking for Services.
 #[derive(Clone, Debug)]
 pub struct TrafficPolicy {
-    /// Namespace and name.
+    /// The TrafficPolicy's namespace and name.
     pub id: Id,
     /// Target Services, each with its field path for errors.
     pub targets: Vec<(String, Spanned<String>)>,
@@ -31,7 +31,7 @@ pub struct TrafficPolicy {
     pub slow_start: Option<Nanos>,
     /// Key for consistent hashing.
     pub hash_key: Option<Key>,
-    /// RemoteClusters, in the order in which they are tried.
+    /// The RemoteClusters to fail over to, in the order in which they are tried.
     pub failover: Vec<Spanned<String>>,
     /// Injected delays and aborts.
     pub fault: Option<Fault>,

@@ -68,7 +68,7 @@ pub struct Stored {
 /// A parsed document, ready to store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Document {
-    /// Kind, namespace and name.
+    /// The document's kind, namespace and name.
     pub key: Key,
     /// `metadata.resourceVersion`: the revision that the writer has seen.
     pub seen: Option<String>,

@@ -113,7 +113,8 @@ impl DocumentSet {
         before.map(copy).chain(jobs).chain(after.map(copy))
     }
 
-    /// The documents that sort before the jobs, and after them.
+    /// Returns the non-job documents in two groups: those that sort before the jobs, and those
+    /// after.
     fn around_jobs(&self) -> [impl Iterator<Item = (&Arc<Key>, &Stored)>; 2] {
         let of = |is_before: bool| {
             self.others.iter().filter(move |(key, _)| (*key.kind < *JOB) == is_before)
@@ -151,7 +152,8 @@ impl<'de> Deserialize<'de> for DocumentSet {
     }
 }
 
-/// Deserializes the pairs one by one, to avoid holding all uncompressed jobs in memory.
+/// A visitor that deserializes (key, document) pairs one by one, to avoid holding all uncompressed
+/// jobs in memory.
 struct Pairs;
 
 impl<'de> Visitor<'de> for Pairs {

@@ -29,7 +29,7 @@ pub struct JobDocuments {
 /// How a job differs from an earlier configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum JobDifference {
-    /// The job is new, or its text has changed.
+    /// The job is new, or its document has changed.
     Changed,
     /// The job was deleted.
     Removed,

@@ -1,5 +1,5 @@
-//! Documents in files and snapshots. They borrow from the input until they are compressed, since
-//! there may be a million jobs.
+//! The serialized form of documents in files and snapshots. Documents borrow from the input until
+//! they are compressed, since there may be a million jobs.
 
 use std::borrow::Cow;
 

@@ -43,7 +43,8 @@ impl<K: Ord, V> SharedMap<K, V> {
         self.len
     }
 
-    /// The part for `key`, and the key's index or insertion point within it.
+    /// Returns the index of the part that holds `key`, and the key's index or insertion point
+    /// within it.
     fn find<Q: Ord + ?Sized>(&self, key: &Q) -> (usize, Result<usize, usize>)
     where
         K: Borrow<Q>,
