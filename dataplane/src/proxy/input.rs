@@ -1,17 +1,17 @@
-//! Received bytes, wherever they are stored.
+//! Received bytes, either in a driver buffer or copied.
 
 use std::ops::Range;
 
 use crate::driver::{Driver, RecvBuffer, RetainedBuffer};
 
 /// Minimum length of body data that is sent straight from its receive buffer. For less, a copy into
-/// the turn's single send measured cheaper.
+/// the event loop iteration's single send measured cheaper.
 pub(super) const SPLICE_FROM_BYTES: usize = 8 << 10;
 
 /// The bytes that a parser works on.
 #[derive(Debug)]
 pub(super) enum Input {
-    /// The bytes are in the driver's buffer, until the end of the turn.
+    /// The bytes are in the driver's buffer, until the end of the event loop iteration.
     Borrowed(RecvBuffer),
     /// The bytes are in a driver buffer that is retained for as long as they are referenced.
     Retained(RetainedBuffer),
@@ -31,12 +31,14 @@ pub(super) enum Located<'a> {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct BodyData<'a> {
     pub(super) bytes: &'a [u8],
-    /// The buffer that holds the bytes, and their offset in it, if it can outlive the turn.
+    /// The retained receive buffer and the data's offset in it, if the data can outlive this event
+    /// loop iteration.
     pub(super) retained: Option<(&'a RetainedBuffer, usize)>,
 }
 
 impl Input {
-    /// Retains the buffer if it is long and `is_body`, since it can then be sent on in place.
+    /// Wraps a receive buffer. A long buffer with `is_body` is retained, so that it can be
+    /// forwarded without copying.
     #[inline]
     pub(super) fn new(driver: &mut impl Driver, recv_buffer: RecvBuffer, is_body: bool) -> Self {
         if is_body && recv_buffer.len() >= SPLICE_FROM_BYTES {

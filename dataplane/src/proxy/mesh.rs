@@ -21,21 +21,23 @@ use super::tunnels::{TunnelListener, Tunnels};
 use crate::http::Fields;
 use crate::tls::UpstreamTls;
 
-/// Tells the caller's sidecar that another instance may get the request (RFC 9209).
+/// Response header that tells the calling sidecar that it may retry on another instance (RFC 9209).
 const UNREACHED: (&[u8], &[u8]) = (b"Proxy-Status", b"corelane-sidecar; error=connection_refused");
-/// Attempts of a request whose instances' programs refuse the connection.
+/// Maximum attempts of a request when the applications behind the destination sidecars refuse the
+/// connection.
 const MAX_UNREACHED_ATTEMPTS: u8 = 3;
 
-/// Which way a sidecar's listener forwards.
+/// The traffic direction of a sidecar's listener.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Direction {
-    /// From the program to another service.
+    /// From the local application to another service.
     Outbound,
-    /// From a caller to the program.
+    /// From a remote caller to the local application.
     Inbound,
 }
 
-/// How a listener differs from one of a Gateway that terminates its connections.
+/// The special role of a listener, compared with an ordinary Gateway listener that terminates its
+/// connections.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ListenerRole {
     /// One port of a service in a sidecar.
@@ -44,24 +46,26 @@ pub enum ListenerRole {
     TlsPassthrough,
     /// Connects each client to the address that it has dialled.
     OriginalDestination,
-    /// Like `OriginalDestination`, with mutual TLS to the pods that have a sidecar.
+    /// Connects each client to its original destination, using mutual TLS if that pod has a
+    /// sidecar.
     Tunnel(Arc<Tunnels>),
     /// Passes each connection on to another listener.
     Dispatcher(Arc<DispatchTable>),
 }
 
-/// The numbers of the listeners that a dispatcher chooses from, in the order of their precedence.
+/// Maps the connections of a dispatching listener to other listeners. The fields are in order of
+/// precedence.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DispatchTable {
-    /// For redirected connections, by their original destination.
+    /// Listeners for redirected connections, by original destination address.
     pub by_destination: HashMap<SocketAddr, u16>,
-    /// For redirected connections, by the port of their original destination.
+    /// Listeners for redirected connections, by original destination port.
     pub by_port: HashMap<u16, u16>,
-    /// For all other redirected connections.
+    /// The listener for redirected connections that match no address or port.
     pub other_destinations: Option<u16>,
-    /// For the rest, by the server name in their ClientHello.
+    /// Listeners by TLS server name (SNI), for connections that no destination entry matches.
     pub by_server_name: HashMap<String, u16>,
-    /// For all other server names that name a port of the pod.
+    /// The listener for unlisted server names that refer to a port of the pod.
     pub other_ports: Option<TunnelListener>,
 }
 
@@ -70,18 +74,18 @@ pub struct DispatchTable {
 pub struct EndpointGroup {
     /// Inbound ports of sidecars, or mesh gateways of another cluster.
     pub addresses: Vec<SocketAddr>,
-    /// `None` for the backend's own TLS settings, if it has any.
+    /// The group's TLS settings. `None` uses the backend's own settings, if it has any.
     pub tls: Option<UpstreamTls>,
     /// Whether the group gets requests only while no other endpoint works.
     pub is_reserve: bool,
 }
 
-/// The mesh's part of [`super::ActiveInputs`].
+/// The mesh settings of a configuration generation: listener roles and endpoint groups.
 #[derive(Clone, Debug, Default)]
 pub struct MeshInputs {
     /// The roles of listeners, by their port in the configuration.
     pub roles: HashMap<u16, ListenerRole>,
-    /// By the name of the backend. A group that is no reserve replaces its other endpoints.
+    /// Endpoint groups by backend name. A non-reserve group replaces the backend's other endpoints.
     pub endpoints: HashMap<String, Vec<EndpointGroup>>,
 }
 
@@ -111,8 +115,9 @@ impl ActiveConfig {
         })
     }
 
-    /// Whether a sidecar forwards a request's path as it was sent. It does not if a decision depends
-    /// on the normalized path, since the program might read the original one differently.
+    /// Whether a sidecar forwards a request's path as it was sent. It does not if a decision
+    /// depends on the normalized path, since the application might read the original one
+    /// differently.
     #[cold]
     pub(super) fn forwards_path_unchanged(&self, peer: &Peer, found: RouteMatch) -> bool {
         let Some(direction) = peer.direction else { return false };
@@ -128,7 +133,8 @@ impl ActiveConfig {
         !has_path_filter && !is_exemption && !keys.any(|key| key == KeyPart::Path)
     }
 
-    /// The callee of a request that a sidecar has answered itself, so that its errors are counted.
+    /// The backend that a request would have reached had the sidecar not responded itself. Used to
+    /// attribute the error in metrics.
     pub(super) fn intended_backend(&self, peer: &Peer, rule: RuleId) -> Option<BackendId> {
         peer.direction?;
         self.config.rule(rule).weights().max_by_key(|(weight, _)| *weight)?.1
@@ -150,8 +156,9 @@ pub(super) fn set_client_cert(peer: &Peer, fields: &mut Fields, bytes: &[u8], ou
 }
 
 impl Exchange {
-    /// Whether a response says that the callee's program could not take the request, so that another
-    /// instance can get it. Removes that header, which a program might pass on to its own caller.
+    /// Whether a response's `Proxy-Status` says that the destination application was unreachable,
+    /// so that another instance may be tried. Removes that header, which an application might pass
+    /// on to its own caller.
     #[inline]
     pub(super) fn take_unreached(&mut self, fields: &mut Fields, bytes: &[u8]) -> bool {
         let may_call_sidecar = match self.peer.direction {
@@ -169,8 +176,8 @@ impl Exchange {
 }
 
 impl HttpProxy {
-    /// Marks the error response of a sidecar whose program has refused the connection, or has closed it
-    /// without a response to an idempotent request.
+    /// Adds the `Proxy-Status` retry hint to a sidecar's error response, if the local application
+    /// refused the connection or closed it without responding to an idempotent request.
     pub(super) fn mark_unreached(&mut self, id: ExchangeId, error: ProxyError) {
         let is_lost = matches!(error, ProxyError::UpstreamClosed | ProxyError::UpstreamReset);
         if let Some(exchange) = self.exchanges.get(id)

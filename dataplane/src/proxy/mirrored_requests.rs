@@ -19,24 +19,24 @@ use crate::proxy::peer::Peer;
 use crate::proxy::policy::circuit_breaker::Ticket;
 use crate::shard::Context;
 
-/// Maximum number of in-flight mirrored requests per shard. A Service gets at most as many as stay
-/// free, so that a stalled one leaves room for the others.
+/// Maximum number of in-flight mirrored requests per shard. One Service may use at most as many
+/// slots as remain free, so that a stalled Service leaves room for the others.
 const MAX_OPEN_COPIES: usize = 512;
-/// Timeout of a copy, from sending it to the end of its response.
+/// Timeout of a mirrored request, from sending it to the end of its response.
 const TIMEOUT: Nanos = Nanos(10 * Nanos::SECOND.0);
 
 /// The mirrored requests of a shard.
 #[derive(Debug, Default)]
 pub(in crate::proxy) struct Mirrors {
-    /// The head that was written last for a rule with a mirror.
+    /// The most recently written request head of a rule with a mirror.
     pub(in crate::proxy) head: Vec<u8>,
-    /// Whether that head announces chunks.
+    /// Whether `head` announces a chunked body.
     pub(in crate::proxy) is_chunked: bool,
-    /// Copies that are sent at the end of the turn.
+    /// Complete mirrored requests, which are sent at the end of the event loop iteration.
     complete: Vec<ExchangeId>,
-    /// All in-flight copies, each with its Service.
+    /// All in-flight mirrored requests, each with its Service.
     open: Vec<(ExchangeId, BackendId)>,
-    /// The placeholder peer shared by all copies.
+    /// The placeholder peer shared by all mirrored requests.
     peer: Option<std::rc::Rc<Peer>>,
 }
 
@@ -48,7 +48,7 @@ impl Mirrors {
 }
 
 impl HttpProxy {
-    /// Starts the copy of a request whose head has just been written, if its rule asks for one.
+    /// Starts mirroring a request whose head has just been written, if its rule has a mirror.
     #[inline]
     pub(in crate::proxy) fn begin_mirror(&mut self, id: ExchangeId, original: &Target) {
         if !self.mirrors.head.is_empty() {
@@ -79,7 +79,8 @@ impl HttpProxy {
         }
     }
 
-    /// Selects the endpoint of a copy, and takes its permit. Returns `None` if it must be dropped.
+    /// Selects the endpoint of a mirrored request, and takes its permit. Returns `None` if the
+    /// request must be dropped.
     fn admit_copy(
         &mut self,
         to: (RuleId, BackendId),
@@ -94,7 +95,7 @@ impl HttpProxy {
         Some((self.balancer().choose(to, key)?, ticket))
     }
 
-    /// Adds a piece of the original's body to its copy.
+    /// Appends body data of the original request to its mirrored request.
     pub(in crate::proxy) fn mirror_data(&mut self, copy: ExchangeId, data: &[u8]) {
         let Some(copy) = self.exchanges.get(copy).filter(|_| !data.is_empty()) else { return };
         let (replay, buffers) = (&mut copy.attempt.replay, &mut self.io.buffers);
@@ -107,7 +108,7 @@ impl HttpProxy {
         [&size[..], data, b"\r\n"].into_iter().for_each(|part| replay.push_body(buffers, part));
     }
 
-    /// The original's body has ended. The copy gets no trailers.
+    /// Completes the mirrored request once the original body has ended. Trailers are not mirrored.
     pub(in crate::proxy) fn mirror_end(&mut self, id: ExchangeId) {
         let Some(copy) = self.exchanges.get(id) else { return };
         if copy.request.head.is_chunked && copy.attempt.target.is_some_and(|it| !it.is_http2) {
@@ -136,7 +137,7 @@ impl HttpProxy {
         }
     }
 
-    /// Gives up a copy that has not been sent.
+    /// Discards a mirrored request that has not been sent.
     pub(in crate::proxy) fn drop_mirror(&mut self, id: ExchangeId) {
         self.stats.mirrors_dropped.add(1);
         self.close_mirror(id);

@@ -90,18 +90,19 @@ use policy::limits::PendingLimitChecks;
 use policy::pending_requests::PendingRequests;
 use state::{Backends, Io, Observers, Scratch};
 
-/// Bytes that one side of an exchange may be ahead of the other. Beyond them the sender is paused,
-/// until half of them are left.
+/// Maximum bytes buffered between the two sides of an exchange. Above it, the sender is paused
+/// until half of them have been sent.
 const SEND_CREDIT_BYTES: usize = 256 << 10;
-/// The credit while the shard has more than [`MAX_IN_FLIGHT_BYTES`] unsent.
+/// The reduced per-exchange buffer limit, used while the shard has more than
+/// [`MAX_IN_FLIGHT_BYTES`] unsent.
 const SMALL_SEND_CREDIT_BYTES: usize = 32 << 10;
 const MAX_IN_FLIGHT_BYTES: usize = 64 << 20;
-/// Clients of all proxies of a node.
+/// Maximum number of clients across all proxies of a node.
 const MAX_CLIENTS: u64 = 100_000;
 
 /// The inputs for creating an [`HttpProxy`].
 pub struct Setup {
-    /// The configuration.
+    /// The publisher of the active configuration.
     pub served: Publisher<ActiveConfig>,
     /// The shard's metrics.
     pub stats: Arc<ProxyStats>,
@@ -111,7 +112,7 @@ pub struct Setup {
     pub log: Option<LogSender>,
     /// The channel to the trace exporter, if tracing is on.
     pub traces: Option<TraceSetup>,
-    /// Descriptors of the node for connections of all kinds.
+    /// Number of file descriptors that the node may use for connections of all kinds.
     pub descriptors: u64,
     /// Seed of request IDs and of the balancer.
     pub seed: u64,
@@ -135,7 +136,7 @@ pub struct HttpProxy {
     served: Subscriber<ActiveConfig>,
     settings: ProxySettings,
     limits: HeadLimits,
-    /// Whether `served` has changed since the last turn.
+    /// Whether `served` has changed since the last event loop iteration.
     is_config_new: bool,
     stats: Arc<ProxyStats>,
     observers: Observers,
@@ -143,11 +144,11 @@ pub struct HttpProxy {
     date: Date,
     now: Now,
     draining: bool,
-    /// This shard's ID, set in the first turn.
+    /// This shard's ID, set in the first event loop iteration.
     shard: ShardId,
 }
 
-/// The send credit while all connections together have `pending` unsent bytes.
+/// The per-exchange buffer limit, given `pending` unsent bytes across all connections.
 #[inline]
 fn credit_of(pending: usize) -> usize {
     if pending > MAX_IN_FLIGHT_BYTES { SMALL_SEND_CREDIT_BYTES } else { SEND_CREDIT_BYTES }
@@ -186,7 +187,7 @@ impl HttpProxy {
         }
     }
 
-    /// Begins a turn. Returns whether the configuration has changed.
+    /// Begins an event loop iteration. Returns whether the configuration has changed.
     pub fn begin_turn(&mut self, limiter: &mut Limiter, now: Now) -> bool {
         self.now = now;
         if self.served.refresh() || self.is_config_new {
@@ -225,7 +226,7 @@ impl HttpProxy {
         }
     }
 
-    /// Does the work that follows the events of a turn.
+    /// Runs the deferred work of one event loop iteration, after its I/O events have been handled.
     fn turn<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         if std::mem::take(&mut self.is_config_new) {
             let served = self.served.get();
@@ -283,7 +284,7 @@ impl HttpProxy {
         credit_of(self.io.pending)
     }
 
-    /// Whether there is work that waits for no event.
+    /// Whether the proxy has work that can proceed without an I/O event.
     fn is_busy(&self) -> bool {
         !self.io.dirty.is_empty()
             || !self.h1.resumed.is_empty()
@@ -294,7 +295,7 @@ impl HttpProxy {
             || self.backends.checks.has_results()
     }
 
-    /// Updates the metrics that other threads count.
+    /// Copies counts maintained by other threads into the proxy's metrics.
     pub fn report(&self) {
         self.stats.failed_lines.set(self.observers.log.failed());
         self.stats.failed_spans.set(self.observers.traces.spans.failed());
@@ -305,7 +306,7 @@ impl HttpProxy {
         &self.observers.latency
     }
 
-    /// When the next turn is needed at the latest.
+    /// The time by which the event loop must run the proxy again.
     fn next_deadline(&self) -> Option<Nanos> {
         [
             self.io.wheel.next_deadline(),

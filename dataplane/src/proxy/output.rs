@@ -12,7 +12,7 @@ use crate::conn::{SendList, SendState};
 use crate::driver::{ConnKey, Driver, Payload, RetainedBuffer};
 use crate::http;
 
-/// An upper bound of the bytes around a chunk.
+/// Upper bound of the framing bytes around one HTTP/1.1 chunk.
 const CHUNK_FRAMING_BYTES: usize = 24;
 
 /// The queued bytes of an [`Output`], and the retained buffers between them.
@@ -22,7 +22,7 @@ pub(crate) type UnsentOutput = (Vec<u8>, Vec<(usize, RetainedBuffer)>);
 #[derive(Debug, Default)]
 pub(crate) struct Output {
     pub(crate) bytes: Vec<u8>,
-    /// Received bytes to be spliced in, by the offset in `bytes` before which they belong.
+    /// Retained receive buffers to send without copying, each with its insertion offset in `bytes`.
     pub(crate) kept: Vec<(usize, RetainedBuffer)>,
     kept_bytes: usize,
     pub(crate) send: SendState,
@@ -39,7 +39,7 @@ impl Output {
         self.bytes.len() + self.kept_bytes
     }
 
-    /// Returns the output buffer, which is flushed at the end of the turn.
+    /// Returns the output buffer, which is flushed at the end of the event loop iteration.
     #[inline]
     pub(super) fn prepare(&mut self, key: ConnKey, io: &mut Io) -> &mut Vec<u8> {
         io.buffers.fill(&mut self.bytes);
@@ -83,7 +83,7 @@ impl Output {
         }
     }
 
-    /// Drops the unsent bytes, and takes the connection out of the sum of pending bytes.
+    /// Drops the unsent bytes, and subtracts them from the shard's total of pending bytes.
     pub(super) fn release(&mut self, io: &mut Io) {
         io.buffers.put(&mut self.take().0);
         self.send.account(0, &mut io.pending);

@@ -39,7 +39,7 @@ struct Handshake {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct KnownBucket {
-    /// The generation of the configuration that has the limit.
+    /// The configuration generation for which the cached bucket is valid.
     pub(super) generation: u64,
     pub(super) limit: LimitId,
     pub(super) handle: BucketHandle,
@@ -66,7 +66,7 @@ impl Peer {
         })
     }
 
-    /// The peer of a request that the proxy makes itself.
+    /// A placeholder peer for requests that the proxy makes itself.
     pub(super) fn none() -> Rc<Self> {
         Self::new(u16::MAX, Ipv4Addr::UNSPECIFIED.into(), Scheme::Http, false, None)
     }

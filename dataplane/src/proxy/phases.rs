@@ -1,4 +1,4 @@
-//! The phases between a request's head and its endpoint, in the order that all requests take.
+//! The request phases, from the parsed head to endpoint selection, in execution order.
 //!
 //! ```text
 //! admit --> match --> access --> limits --> filters --> balance --> endpoint
@@ -21,10 +21,11 @@ use super::policy::limits::{self, Buckets, KeySource, LimitReply};
 use super::policy::rule_plan::Shortcut;
 use crate::http::{self, Fields, Framing, KnownHeader, Method, RequestHead};
 
-/// How often a request may have passed a Corelane proxy (RFC 9110 section 7.6).
+/// Maximum number of Corelane proxies that a request may have passed, for loop detection (RFC 9110
+/// section 7.6).
 const MAX_HOPS: usize = 10;
 
-/// A request whose head is at hand. `scratch.fields` points into `bytes`.
+/// A request with a parsed head. `scratch.fields` points into `bytes`.
 #[derive(Clone, Copy)]
 pub(super) struct Incoming<'a> {
     pub(super) id: ExchangeId,
@@ -53,7 +54,7 @@ pub(super) struct Destination {
     pub(super) is_path_normalized: bool,
 }
 
-/// The result of the phases.
+/// The next action for a request after the request phases have run.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Next {
     Forward(Destination),
@@ -66,9 +67,9 @@ pub(super) enum Next {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Resume {
     Start,
-    /// The reply to the latest limit check, or the error in its place.
+    /// The reply to the latest rate limit check, or the error that prevented a reply.
     LimitChecked(Result<LimitReply, ProxyError>),
-    /// All phases are passed, and this endpoint is chosen.
+    /// The request has passed all phases, and this endpoint was selected.
     Target(Target),
     /// A filter's delay is over.
     Delayed,
@@ -81,7 +82,8 @@ struct Forwarded<'a> {
 }
 
 impl Headers for Forwarded<'_> {
-    /// A repeated header matches nothing, since the backend might use either line.
+    /// Returns a header's value for route matching. A repeated header matches nothing, since the
+    /// backend might use either line.
     fn get(&self, name: &[u8]) -> Option<&[u8]> {
         let mut lines = self.fields.forwarded(self.bytes, name);
         let only = lines.next().filter(|_| lines.next().is_none());
@@ -90,7 +92,8 @@ impl Headers for Forwarded<'_> {
 }
 
 impl HttpProxy {
-    /// `path` receives the normalized path, if that differs from the received one.
+    /// Runs the request phases. `path` receives the normalized path, if it differs from the
+    /// received one.
     #[inline]
     pub(super) fn run_phases(
         &mut self,
@@ -105,7 +108,8 @@ impl HttpProxy {
         self.apply_rule(shard, &routed, resume).inspect_err(|_| self.begin_filters(&routed))
     }
 
-    /// Rejects the requests that no route can take, and drops headers that the peer may not send.
+    /// The `admit` phase: rejects requests that cannot be routed, and drops headers that the peer
+    /// may not send.
     fn admit(
         &mut self,
         &Incoming { peer, bytes, head, .. }: &Incoming<'_>,
@@ -212,7 +216,7 @@ impl HttpProxy {
         }
     }
 
-    /// The phases from `access` on.
+    /// Runs the phases of the matched rule: access, limits, filters and balancing.
     #[inline]
     fn apply_rule(
         &mut self,

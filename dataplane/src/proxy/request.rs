@@ -129,7 +129,7 @@ impl HttpProxy {
         self.arm_exchange(id);
     }
 
-    /// Keeps a request's head while it waits.
+    /// Stores a request's head while the request waits for `wait`.
     pub(super) fn hold_head(&mut self, id: ExchangeId, head: &[u8], wait: Wait) {
         let Some(exchange) = self.exchanges.get(id) else { return };
         self.io.buffers.fill(&mut exchange.routing.held_head);
@@ -269,7 +269,7 @@ impl HttpProxy {
         text.clear();
     }
 
-    /// Passes on a piece of the request's body. `is_last` lets HTTP/2 end the stream with it;
+    /// Forwards request body data. `is_last` lets HTTP/2 set END_STREAM on it;
     /// [`Self::forward_request_end`] must follow in any case.
     pub(super) fn forward_request_data(
         &mut self,
@@ -320,7 +320,7 @@ impl HttpProxy {
     }
 }
 
-/// RFC 9110 section 9.2.2.
+/// Whether a method is idempotent (RFC 9110 section 9.2.2).
 fn is_idempotent(method: Method) -> bool {
     matches!(
         method,
@@ -328,10 +328,12 @@ fn is_idempotent(method: Method) -> bool {
     ) || fault::is_active("repeats_post") && method == Method::Post
 }
 
-/// By default, nginx closes an HTTP/2 connection on which one header exceeds 8 KiB.
+/// Size above which a request head counts as large. By default, nginx closes an HTTP/2 connection
+/// on which one header exceeds 8 KiB.
 const LARGE_HEAD_BYTES: usize = 8_000;
 
-/// An upgrade to h2c is not passed on, since its requests would bypass all routes.
+/// Whether an `Upgrade` offer may be forwarded. h2c may not, since its requests would bypass all
+/// routes.
 fn may_upgrade(offered: &[u8]) -> bool {
     let mut names = offered.split(|byte| *byte == b',').map(<[u8]>::trim_ascii);
     !names.any(|name| name.eq_ignore_ascii_case(b"h2c"))

@@ -14,10 +14,10 @@ use crate::shard::Context;
 
 const LOG_TARGET: &str = "dataplane::proxy::upstream";
 
-/// Interim responses (1xx) to one request that are passed on. More cause a 502.
+/// Maximum interim (1xx) responses forwarded per request. More cause a 502.
 const MAX_INTERIM_RESPONSES: u16 = 100;
 
-/// Why a response is not passed on.
+/// Why a backend's response is not forwarded.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Rejection {
     /// A retry policy names this status.
@@ -103,7 +103,7 @@ impl HttpProxy {
         is_retried
     }
 
-    /// Passes on an interim or final head. `is_last` says that nothing follows it, not even trailers.
+    /// Forwards an interim or final response head. `is_last` says that no body or trailers follow.
     pub(super) fn forward_response_head(
         &mut self,
         id: ExchangeId,
@@ -182,7 +182,7 @@ impl HttpProxy {
         self.scratch.text.clear();
     }
 
-    /// Passes on a piece of the body. `is_last` lets HTTP/2 end the stream with it.
+    /// Forwards response body data. `is_last` lets HTTP/2 set END_STREAM on it.
     #[inline]
     pub(super) fn forward_response_data(
         &mut self,
@@ -199,7 +199,7 @@ impl HttpProxy {
         self.write_response_data(id, data, is_last);
     }
 
-    /// Ends the body. `trailers` is a valid trailer section, or empty.
+    /// Ends the response body. `trailers` is a valid trailer section, or empty.
     #[inline]
     pub(super) fn forward_response_end(&mut self, id: ExchangeId, trailers: &[u8]) {
         let Some(exchange) = self.exchanges.get(id) else { return };
@@ -213,7 +213,8 @@ impl HttpProxy {
         self.write_response_end(id, trailers);
     }
 
-    /// The backend's response is complete, and its connection or stream has been released.
+    /// Finishes an attempt whose response is complete, after its connection or stream has been
+    /// released.
     pub(super) fn attempt_completed(&mut self, id: ExchangeId) {
         let Some(exchange) = self.exchanges.get(id) else { return };
         exchange.attempt.upstream = None;

@@ -18,7 +18,7 @@ use crate::http::h2::HeadText;
 use crate::http::{Fields, HeadLimits};
 use crate::telemetry::{Latency, ProxyStats};
 
-/// After a burst of this many buffered bytes, memory is given back to the system.
+/// Number of buffered bytes that counts as a burst, after which memory is returned to the system.
 const BURST_BYTES: usize = 16 << 20;
 /// Buffers are freed each time a burst has shrunk by this factor, down to [`BURST_LOW_BYTES`].
 /// Some are still in use each time and return later.
@@ -32,7 +32,7 @@ const _: () = assert!(
 /// The buffers, send list and timers that all connections share.
 pub(super) struct Io {
     pub(super) buffers: Buffers,
-    /// Bytes and EOFs of clients. They wait until all events of backends have been handled.
+    /// Data and EOFs received from clients, deferred until all backend events have been handled.
     pub(super) arrivals: Vec<(ConnKey, Option<RecvBuffer>)>,
     /// Connections with something to send.
     pub(super) dirty: SendList,
@@ -40,7 +40,7 @@ pub(super) struct Io {
     pub(super) due: Vec<ConnKey>,
     /// Unsent bytes of all connections.
     pub(super) pending: usize,
-    /// The value of `pending` below which buffers are freed next. 0 without a burst.
+    /// The value of `pending` below which buffers are next freed. 0 outside a burst.
     next_burst_mark: usize,
 }
 
@@ -93,17 +93,17 @@ impl Backends {
     }
 }
 
-/// Memory that is reused for each message.
+/// Scratch buffers that are reused for each HTTP message.
 pub(super) struct Scratch {
     /// The headers of the head that was parsed last.
     pub(super) fields: Fields,
     /// The normalized path, if it differs from the received one.
     pub(super) path: Vec<u8>,
-    /// Short-lived text. Empty between uses.
+    /// Scratch buffer for short-lived text. Empty between uses.
     pub(super) text: Vec<u8>,
-    /// A head or trailers on their way to an HTTP/2 connection.
+    /// Scratch buffer for a head or trailers to be sent on an HTTP/2 connection.
     pub(super) outgoing: Vec<u8>,
-    /// A head or trailers from an HTTP/2 connection.
+    /// Scratch buffer for a head or trailers received on an HTTP/2 connection.
     pub(super) incoming: HeadText,
 }
 

@@ -1,4 +1,4 @@
-//! How the use of an HTTP/1 backend connection ends: in the pool, by its EOF, or by an error.
+//! Releases HTTP/1 backend connections: returns them to the pool, or closes them on EOF or error.
 
 use std::io;
 
@@ -14,7 +14,8 @@ use crate::proxy::exchange::{ExchangeId, Upstream};
 use crate::proxy::output::UnsentOutput;
 use crate::shard::Context;
 
-/// Maximum number of idle connections to removed endpoints closed per turn. Each takes about 10 us.
+/// Maximum number of idle connections to removed endpoints closed per event loop iteration. Each
+/// takes about 10 us.
 const CLOSED_PER_TURN: usize = 16;
 /// Number of idle connections to close when file descriptors run out.
 const CLOSED_FOR_ROOM: usize = 8;
@@ -46,8 +47,8 @@ impl HttpProxy {
         }
     }
 
-    /// Handles a failed connect. Nothing of the request has been sent, so its output can move to
-    /// another connection.
+    /// Handles a failed connection attempt. No request byte has been sent, so the output can move
+    /// to another connection.
     fn h1_connect_failed<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,

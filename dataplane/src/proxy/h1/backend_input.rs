@@ -12,11 +12,11 @@ use crate::proxy::input::{BodyData, Input};
 use crate::proxy::response::Rejection;
 use crate::shard::Context;
 
-/// Minimum length of a body that is received in bulk mode: in large buffers, one at a time.
+/// Minimum body length for bulk mode, which receives into one large buffer at a time.
 const BULK_FROM_BYTES: u64 = 128 << 10;
-/// Minimum response length at which the socket is checked for surplus bytes. Such a response may
-/// end exactly where a receive buffer or a splice ends, which hides them. Half a buffer leaves room
-/// for the overhead of TLS.
+/// Minimum response length at which the socket is checked for extra bytes after the response. A
+/// response this long may end exactly at the end of a receive buffer or a splice, which hides the
+/// extra bytes. Half a buffer leaves room for TLS overhead.
 const SURPLUS_CHECK_FROM_BYTES: usize = RECEIVE_BUFFER_BYTES / 2;
 
 /// The result of parsing the available bytes of a response.
@@ -115,7 +115,7 @@ impl HttpProxy {
         }
     }
 
-    /// Passes on heads and body pieces from `*at` on, and advances `*at`.
+    /// Parses and forwards response heads and body data starting at `*at`, and advances `*at`.
     fn read_response(
         &mut self,
         key: ConnKey,
@@ -152,7 +152,8 @@ impl HttpProxy {
         Progress::Incomplete
     }
 
-    /// Passes on the head at the start of `bytes`, if it is complete, and returns its status.
+    /// Forwards the response head at the start of `bytes`, if it is complete, and returns its
+    /// status.
     #[inline]
     fn read_response_head(
         &mut self,
@@ -186,8 +187,9 @@ impl HttpProxy {
         Ok(Some(head.status))
     }
 
-    /// Finishes a complete response. A connection with surplus bytes is closed, or the next request
-    /// would get them as its response. `has_surplus` covers those that have already been received.
+    /// Finishes a complete response. If extra bytes follow it, the connection is closed, since the
+    /// next request would read them as its response. `has_surplus` says whether extra bytes were
+    /// already received.
     pub(super) fn response_complete<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -249,8 +251,9 @@ impl HttpProxy {
     }
 }
 
-/// How long a connection may be idle after `Keep-Alive: timeout=N`. The backend's clock is already
-/// running, so this is one second less, or three quarters if that is more.
+/// The idle timeout of a pooled connection after `Keep-Alive: timeout=N`: one second less than N,
+/// or three quarters of N if that is more. The margin is needed because the backend's timer is
+/// already running.
 fn keep_alive_timeout(value: &[u8]) -> Option<Nanos> {
     let seconds: u64 = value.split(|byte| *byte == b',').find_map(|parameter| {
         let (name, value) = parameter.trim_ascii().split_at_checked(b"timeout=".len())?;

@@ -1,4 +1,4 @@
-//! The state of an HTTP/1 client's connection, and the operations that need nothing else.
+//! The state of an HTTP/1 client connection, and the operations that need no other proxy state.
 //!
 //! ```text
 //! Head --complete head--> Exchange --response sent--> Head ...
@@ -34,7 +34,7 @@ pub(super) enum Stage {
     Closing,
 }
 
-/// A client that is not served, and only gets an error.
+/// A rejected client connection, which only receives an error response.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::proxy) struct Rejected {
     /// Whether the rejected client is in the node's client count, so that shutdown waits for it.
@@ -56,7 +56,7 @@ pub(in crate::proxy) struct ClientConn {
     pub(in crate::proxy) timer: Deadline,
     /// When the connection became idle or began to linger.
     pub(super) since: Nanos,
-    /// Whether receiving is stopped.
+    /// Whether reading from the client is paused.
     pub(in crate::proxy) is_paused: bool,
     pub(super) path: ReceivePath,
     pub(super) close: CloseState,
@@ -74,7 +74,7 @@ pub(super) struct ClientInput {
     pub(super) has_ended: bool,
     /// Whether, during parsing, more bytes follow the current head.
     pub(super) has_more: bool,
-    /// Whether a head has begun, and `headTimeout` runs.
+    /// Whether a request head is partly received, so that `headTimeout` applies.
     pub(super) is_within_head: bool,
     /// Whether the connection is scheduled to have its buffered input parsed again.
     pub(super) is_scheduled: bool,
@@ -85,7 +85,8 @@ pub(super) struct ClientInput {
 /// The shutdown state of an HTTP/1 client connection.
 #[derive(Debug, Default)]
 pub(super) struct CloseState {
-    /// The last response is truncated, which only a reset can tell the client.
+    /// Whether to close with a TCP reset, the only way to signal that the last response is
+    /// truncated.
     pub(super) needs_reset: bool,
     pub(super) was_tunnel: bool,
     /// Whether to forward a tunnel's EOF once the output has been sent.
@@ -169,7 +170,7 @@ impl ClientConn {
         self.response.keep_alive &= !(must_close || stays_unread || self.is_last());
     }
 
-    /// Returns the output buffer, which is flushed at the end of the turn.
+    /// Returns the output buffer, which is flushed at the end of the event loop iteration.
     #[inline]
     pub(in crate::proxy) fn output(&mut self, io: &mut Io) -> &mut Vec<u8> {
         self.out.prepare(self.key, io)
@@ -188,8 +189,8 @@ impl ClientConn {
         }
     }
 
-    /// Marks the response as incomplete, which the client must learn from the way the connection
-    /// ends.
+    /// Marks the response as truncated, which is signaled to the client by how the connection
+    /// closes.
     pub(in crate::proxy) fn truncate_response(&mut self) {
         self.response.keep_alive = false;
         self.close.needs_reset = self.response.body == Framing::UntilClose;
@@ -200,7 +201,7 @@ impl ClientConn {
         self.timer.set(&mut io.wheel, self.key, at);
     }
 
-    /// Waits for the next request.
+    /// Makes the connection idle until the next request, and starts the idle timeout.
     #[inline]
     pub(in crate::proxy) fn become_idle(&mut self, io: &mut Io, now: Nanos, idle_timeout: Nanos) {
         (self.stage, self.since, self.input.is_within_head) = (Stage::Head, now, false);

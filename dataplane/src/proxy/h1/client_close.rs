@@ -11,8 +11,8 @@ use crate::proxy::error::ProxyError;
 use crate::proxy::timers::{DRAIN_POLL_INTERVAL, HALF_CLOSED_SEND_TIMEOUT, MAX_CHECK_INTERVAL};
 use crate::shard::Context;
 
-/// How long a client may go on sending after its last response. Many read it only when they have
-/// sent everything. nginx has the same limit (`lingering_time`).
+/// Maximum duration of a lingering close. Many clients read the response only after sending their
+/// whole request. nginx has the same limit (`lingering_time`).
 const MAX_LINGER: Nanos = Nanos(30 * Nanos::SECOND.0);
 /// How long a client may take for its next request while the node shuts down.
 const DRAIN_IDLE_TIMEOUT: Nanos = Nanos(100 * Nanos::MILLISECOND.0);
@@ -112,7 +112,8 @@ impl HttpProxy {
         client.set_timer(&mut self.io, self.now.mono.after(DRAIN_POLL_INTERVAL));
     }
 
-    /// Closes a connection now. An exchange on it ends with `error`.
+    /// Closes an HTTP/1 client connection immediately. Its open exchange, if any, ends with
+    /// `error`.
     pub(in crate::proxy) fn close_h1_client<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -143,8 +144,8 @@ impl HttpProxy {
         }
     }
 
-    /// Closes idle clients while the node shuts down. One that has just had a response gets a moment
-    /// for another request, whose response then tells it of the close.
+    /// Closes idle HTTP/1 clients during shutdown. A client that has just had a response gets a
+    /// short grace period for another request, whose response carries `Connection: close`.
     pub(in crate::proxy) fn close_idle_h1_clients<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let idle = self.h1.clients.iter().filter(|client| {
             client.stage == Stage::Head

@@ -1,4 +1,4 @@
-//! Parses the requests of HTTP/1 clients, and pauses clients that are too far ahead.
+//! Parses the requests of HTTP/1 clients, and applies backpressure to clients that send too fast.
 
 use super::client::Stage;
 use crate::driver::{ConnKey, Driver, Event, RecvBuffer};
@@ -13,7 +13,8 @@ use crate::shard::Context;
 
 /// Maximum number of one client's pipelined requests started before other clients get their turn.
 const MAX_PIPELINED_PER_TURN: usize = 32;
-/// Bytes that may wait behind the current request, beyond a head of the maximum size.
+/// Bytes of pipelined input that may be buffered behind the current request, in addition to one
+/// head of the maximum size.
 const MAX_UNREAD_BYTES: usize = 8 << 10;
 /// The part of the HTTP/2 preface that looks like a request line.
 const PREFACE_LINE: &[u8] = b"PRI * HTTP/2.0\r\n";
@@ -68,8 +69,9 @@ impl HttpProxy {
         }
     }
 
-    /// Continues with the clients that have usable input. Each gets one request per turn, or a few
-    /// that the proxy answers itself, so that a long pipeline cannot starve other clients.
+    /// Resumes parsing for clients with buffered input. Per event loop iteration, each client gets
+    /// one proxied request or a few local responses, so that a long pipeline cannot starve other
+    /// clients.
     pub(in crate::proxy) fn resume_h1_clients<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let count = self.h1.resumed.len();
         for index in 0..count {
@@ -166,7 +168,7 @@ impl HttpProxy {
         self.route_request(cx, id, source, head, Resume::Start);
     }
 
-    /// Passes on body bytes while the backend takes them. Returns how many were consumed.
+    /// Forwards request body bytes while the backend accepts them. Returns the number consumed.
     fn read_request_body(
         &mut self,
         key: ConnKey,
@@ -267,7 +269,7 @@ impl HttpProxy {
         }
     }
 
-    /// Responds to bytes that are no valid request, and closes afterwards.
+    /// Sends an error response for input that is not a valid request, then closes the connection.
     pub(super) fn reject_h1_client(&mut self, key: ConnKey, error: ProxyError) {
         let Some(peer) = self.h1.clients.peek(key).map(|client| client.peer.clone()) else {
             return;

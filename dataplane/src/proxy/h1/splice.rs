@@ -1,7 +1,7 @@
 //! Splices long bodies and the bulk data of tunnels between two HTTP/1 connections without TLS.
 //!
-//! A piece is only taken from the sender when the receiver has no output left. Otherwise the sender
-//! is paused, so each direction holds at most one pipe.
+//! Data is only read from the sender when the receiver has no output left. Otherwise the sender is
+//! paused, so each direction holds at most one pipe.
 
 use super::backend::State;
 use super::client::Stage;
@@ -12,7 +12,7 @@ use crate::proxy::HttpProxy;
 use crate::proxy::exchange::{Downstream, ExchangeId, Upstream};
 use crate::shard::Context;
 
-/// Splicing begins when so much of a body or a chunk is left. For less, a copy is cheaper.
+/// Minimum remaining length of a body or chunk for using `splice`. Copying is cheaper for less.
 const MIN_SPLICE_BYTES: u64 = 48 << 10;
 
 /// Whether the next bytes of `body` are worth splicing.
@@ -34,8 +34,8 @@ impl HttpProxy {
             .then_some((client, backend))
     }
 
-    /// The backend to which the rest of an upload can be spliced. A copy for a retry or a mirror
-    /// rules that out.
+    /// The backend connection to which the rest of the request body can be spliced. `None` if the
+    /// body must be copied for a retry or a mirror.
     fn upload_target(&self, driver: &impl Driver, id: ExchangeId) -> Option<ConnKey> {
         let (_, key) = self.splice_ends(driver, id)?;
         let (exchange, backend) = (self.exchanges.peek(id)?, self.h1.backends.peek(key)?);
@@ -79,7 +79,8 @@ impl HttpProxy {
         }
     }
 
-    /// A backend has bytes that are still in the kernel.
+    /// Handles a readable backend connection, whose bytes are still in the kernel and may be
+    /// spliced.
     pub(super) fn h1_backend_readable<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
         let state = self.h1.backends.peek(key).map(|backend| backend.state);
         let Some(State::Busy(id) | State::Tunnel(id)) = state else { return };
@@ -120,7 +121,8 @@ impl HttpProxy {
         }
     }
 
-    /// A client has bytes that are still in the kernel.
+    /// Handles a readable client connection, whose bytes are still in the kernel and may be
+    /// spliced.
     pub(super) fn h1_client_readable<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
         let Some((id, backend_key, max)) = self.client_splice(cx.driver, key) else {
             return self.choose_request_path(cx, key);

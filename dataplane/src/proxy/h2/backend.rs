@@ -14,7 +14,7 @@ use crate::proxy::response::Rejection;
 use crate::shard::Context;
 
 impl HttpProxy {
-    /// Handles a codec event of a backend connection. `text` is its head or trailers.
+    /// Handles a codec event of a backend connection. `text` holds the event's head or trailers.
     #[inline]
     pub(super) fn h2_backend_event<D: Driver>(
         &mut self,
@@ -101,7 +101,7 @@ impl HttpProxy {
         self.attempt_completed(id);
     }
 
-    /// Refills the stream's window, unless its client is too far behind.
+    /// Replenishes a backend stream's flow-control window, unless the client reads too slowly.
     fn throttle_stream(&mut self, id: ExchangeId) {
         let is_full = self.response_backlog(id).is_full;
         let Some(exchange) = self.exchanges.get(id) else { return };

@@ -17,7 +17,7 @@ use crate::proxy::peer::Peer;
 use crate::proxy::phases::Resume;
 use crate::shard::Context;
 
-/// How long a client may take to answer the PING of a graceful shutdown.
+/// How long a client may take to acknowledge the PING of a graceful shutdown.
 const SHUTDOWN_PING_TIMEOUT: Nanos = Nanos::SECOND;
 
 /// Open streams of a client above which HTTP/1 backends are read one buffer at a time.
@@ -40,7 +40,7 @@ impl HttpProxy {
         self.read_frames(cx, key, input);
     }
 
-    /// Handles a codec event of a client connection. `text` is its head or trailers.
+    /// Handles a codec event of a client connection. `text` holds the event's head or trailers.
     #[inline]
     pub(super) fn h2_client_event<D: Driver>(
         &mut self,
@@ -123,8 +123,8 @@ impl HttpProxy {
         }
     }
 
-    /// Passes on a piece of a body, or keeps it while the exchange waits. `trailers` is given, and
-    /// may be empty, if the request ends here.
+    /// Forwards request body data, or buffers it while the exchange waits. `trailers` is `Some`,
+    /// possibly empty, if the request ends here.
     fn request_body_received(
         &mut self,
         id: ExchangeId,
@@ -175,7 +175,8 @@ impl HttpProxy {
         Ok(())
     }
 
-    /// Passes on the bodies that arrived early, and refills the windows that were withheld.
+    /// Forwards the request bodies that were buffered while their exchanges waited, and sends the
+    /// withheld WINDOW_UPDATE frames.
     pub(in crate::proxy) fn resume_h2_requests<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         while let Some(id) = self.h2.resumed.pop() {
             let Some(exchange) = self.exchanges.get(id) else { continue };
@@ -212,7 +213,7 @@ impl HttpProxy {
         }
     }
 
-    /// Asks a client to send its next requests over another connection.
+    /// Starts the graceful shutdown (GOAWAY) of an HTTP/2 client connection.
     pub(in crate::proxy) fn shut_down_h2_client(&mut self, key: ConnKey) {
         let Some(conn) = self.h2.table.get(key) else { return };
         if let Side::Client { goaway_deadline: deadline @ None, .. } = &mut conn.side {

@@ -10,8 +10,8 @@ use crate::proxy::exchange::ExchangeId;
 use crate::proxy::input::Located;
 use crate::shard::Context;
 
-/// Unsent bytes at which a peer that sends but does not read is cut off. Data never adds up to
-/// this, since the codec queues it; headers and acknowledgements can.
+/// Number of unsent bytes at which a peer that does not read is disconnected. Only headers and
+/// acknowledgements can reach this limit, since the codec queues DATA separately.
 const MAX_UNSENT_BYTES: usize = 4 << 20;
 
 impl HttpProxy {
@@ -157,7 +157,7 @@ impl HttpProxy {
         self.h2.drained = drained;
     }
 
-    /// Closes a connection that has nothing left to do, and sets the timer of any other.
+    /// Closes the connection after a send if it has no work left, and otherwise arms its timer.
     fn after_sending<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
         let now = self.now.mono;
         let Some(conn) = self.h2.table.get(key) else { return };

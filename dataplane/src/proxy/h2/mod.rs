@@ -23,7 +23,7 @@ use crate::http::h2::{self, StreamId};
 
 const LOG_TARGET: &str = "dataplane::proxy::http2";
 
-/// Bytes by which the sender of one stream may be ahead of the receiver before it is held back.
+/// Buffered bytes per stream above which the sender's flow-control window is not replenished.
 pub(super) const MAX_STREAM_BACKLOG: usize = 32 << 10;
 /// An upper bound of the frame headers around the bytes of one write.
 const FRAMING_BYTES: usize = 128;
@@ -35,7 +35,7 @@ type Codec = h2::Connection<ExchangeId>;
 pub(super) struct Connections {
     table: Table<Conn>,
     pool: pool::Pool,
-    /// Exchanges of HTTP/2 clients whose request bodies may flow again.
+    /// Exchanges of HTTP/2 clients whose request bodies are ready to be forwarded again.
     pub(super) resumed: Vec<ExchangeId>,
     /// Scratch space for the exchanges whose queues have been emptied.
     drained: Vec<ExchangeId>,
@@ -65,7 +65,8 @@ enum Side {
     Backend(Box<pool::BackendSide>),
 }
 
-/// GOAWAY has been written and no stream is left. Input is dropped until the peer closes.
+/// The state of an HTTP/2 connection that has written GOAWAY and has no streams left. Input is
+/// discarded until the peer closes.
 #[derive(Clone, Copy, Debug)]
 struct Closing {
     since: Nanos,
@@ -93,7 +94,8 @@ impl Conn {
         })
     }
 
-    /// The codec and its output, with room for `len` bytes. The output is sent at the end of the turn.
+    /// The codec and its output, with room for `len` bytes. The output is sent at the end of the
+    /// event loop iteration.
     #[inline]
     fn writer(&mut self, io: &mut Io, len: usize) -> (&mut Codec, &mut Vec<u8>) {
         let out = self.out.prepare(self.key, io);
@@ -119,7 +121,7 @@ impl Connections {
         Some(self.table.get(key)?.writer(io, len))
     }
 
-    /// Bytes that wait for a stream's window.
+    /// Bytes queued on a stream that wait for flow-control window.
     #[inline]
     pub(super) fn backlog(&self, key: ConnKey, stream: StreamId) -> usize {
         self.table.peek(key).map_or(0, |conn| conn.codec.backlog(stream))
@@ -132,7 +134,8 @@ impl Connections {
         }
     }
 
-    /// Sends a response in HTTP/1.1 text, whose last `body_len` bytes are its body.
+    /// Sends a complete response on an HTTP/2 stream. The response is given as HTTP/1.1 text, whose
+    /// last `body_len` bytes are the body.
     pub(super) fn send_whole_response(
         &mut self,
         io: &mut Io,

@@ -1,8 +1,8 @@
 //! Chooses the HTTP/2 connection for a request, and opens its stream.
 //!
-//! A shard uses as few connections to an endpoint as the backend's limit of streams allows, so
-//! that the requests of one turn leave in one send. A request is only sent once the backend's
-//! SETTINGS are known.
+//! A shard uses as few connections to an endpoint as the backend's limit of streams allows, so that
+//! the requests of one event loop iteration leave in one send. A request is only sent once the
+//! backend's SETTINGS are known.
 
 use std::sync::Arc;
 
@@ -34,14 +34,14 @@ const RESET_WINDOW: Nanos = Nanos(10 * Nanos::SECOND.0);
 /// The backend may have vanished, which TCP would take minutes to notice.
 const MAX_SILENCE: Nanos = Nanos::SECOND;
 
-/// The connections that take new requests, by the slot of their endpoint.
+/// The HTTP/2 backend connections that accept new requests, indexed by endpoint slot.
 #[derive(Debug, Default)]
 pub(super) struct Pool(Vec<EndpointConns>);
 
 #[derive(Debug, Default)]
 struct EndpointConns {
     keys: Vec<ConnKey>,
-    /// The limit of streams that the endpoint has announced last.
+    /// The endpoint's most recent SETTINGS_MAX_CONCURRENT_STREAMS.
     max_streams: Option<usize>,
 }
 
@@ -115,7 +115,8 @@ impl HttpProxy {
         self.open_h2_backend(cx, target, Vec::new(), is_shared)
     }
 
-    /// Opens a connection. Unless it `is_shared`, it closes after its first request.
+    /// Opens an HTTP/2 backend connection. Unless `is_shared` is set, it closes after its first
+    /// request.
     pub(in crate::proxy) fn open_h2_backend<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,

@@ -1,4 +1,4 @@
-//! The timeouts of HTTP/2 connections. Those of requests belong to their exchanges.
+//! The timeouts of HTTP/2 connections. Request timeouts belong to the exchanges.
 
 use routing::config::ProxySettings;
 use shards::time::Nanos;
@@ -14,7 +14,7 @@ use crate::proxy::state::Io;
 use crate::proxy::timers::OUTPUT_CHECK_INTERVAL;
 use crate::shard::Context;
 
-/// After this long without streams, a connection frees the memory that it needed for them.
+/// Time without streams after which a connection frees its stream memory.
 const SHRINK_AFTER: Nanos = Nanos::SECOND;
 
 impl Conn {

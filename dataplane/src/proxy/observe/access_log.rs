@@ -87,13 +87,14 @@ impl AccessLog {
         }
     }
 
-    /// Adds a line that [`Self::begin`] has begun; the second part is written straight into the batch.
+    /// Completes a log line started by [`Self::begin`] with the response fields, and adds it to the
+    /// batch.
     pub(crate) fn finish(&mut self, line: &[u8], outcome: &ResponseFields<'_>, now: Nanos) {
         self.add(line, now);
         finish(&mut self.lines.bytes, outcome);
     }
 
-    /// Adds a whole line.
+    /// Adds a complete log line to the batch.
     pub(crate) fn add(&mut self, line: &[u8], now: Nanos) {
         if self.lines.count == 0 {
             self.since = now;

@@ -30,7 +30,7 @@ const MAX_QUEUED_BATCHES: usize = 16;
 #[derive(Debug, Default)]
 pub(crate) struct LineBatch {
     pub(crate) bytes: Vec<u8>,
-    /// Number of lines.
+    /// Number of log lines in the batch.
     pub(crate) count: u64,
 }
 
@@ -50,7 +50,7 @@ struct Shared {
 }
 
 impl LogSender {
-    /// Lines that could not be written.
+    /// Number of log lines that the writer failed to write.
     pub(crate) fn failed(&self) -> u64 {
         self.failed.load(Ordering::Relaxed)
     }

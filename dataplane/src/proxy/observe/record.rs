@@ -22,12 +22,13 @@ use crate::telemetry::ProxyStats;
 /// An AccessPolicy, as an index into the list of a rule's plan.
 pub(in crate::proxy) type PolicyRef = (Arc<FilterPlan>, usize);
 
-/// The log line and the span of a request. Their first parts are written while the head is at hand.
+/// The log line and the span of a request. Their first parts are written while the request head is
+/// still available.
 #[derive(Debug, Default)]
 pub(in crate::proxy) struct Record {
-    /// Empty without an access log.
+    /// The unfinished access log line. Empty without an access log.
     line: Vec<u8>,
-    /// Empty unless the request is sampled.
+    /// The unfinished trace span. Empty unless the request is sampled.
     span: Vec<u8>,
     span_id: u64,
     has_route: bool,
@@ -224,8 +225,8 @@ impl HttpProxy {
         self.stats.logged.add(1);
     }
 
-    /// Writes the response to bytes that are no valid request into `scratch.outgoing`, and records
-    /// it. Returns the length of its body.
+    /// Writes the error response for unparsable input into `scratch.outgoing`, and records it.
+    /// Returns the length of the response body.
     pub(in crate::proxy) fn reject_unparsed(
         &mut self,
         peer: &Peer,

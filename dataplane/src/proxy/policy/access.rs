@@ -20,7 +20,8 @@ const LOG_TARGET: &str = "dataplane::proxy::access";
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Scope {
     All,
-    /// Only the policies that name the path. The others are written for the paths of clients.
+    /// Only the policies that list the path explicitly. Other policies are meant for the paths that
+    /// clients request.
     NamingPath,
 }
 
@@ -49,8 +50,9 @@ impl HttpProxy {
         Ok(())
     }
 
-    /// Rejects a request whose backend gets `path` instead of the routed one, if the client could not
-    /// have requested that path from the same backend itself.
+    /// Checks the AccessPolicies for `path`, which the backend receives instead of the routed path.
+    /// Rejects the request if the client could not have requested `path` from that backend
+    /// directly.
     pub(in crate::proxy) fn check_other_path(
         &mut self,
         routed: &Routed<'_>,
@@ -131,7 +133,8 @@ impl HttpProxy {
     }
 }
 
-/// The path as a backend sees it that decodes escapes, but keeps dot segments.
+/// Decodes the percent-escapes of unreserved characters and keeps dot segments, as some backends
+/// do.
 fn decode_unreserved(mut path: &[u8]) -> Vec<u8> {
     let is_unreserved = |byte: &u8| byte.is_ascii_alphanumeric() || b"-._~".contains(byte);
     let mut decoded = Vec::with_capacity(path.len());
@@ -144,8 +147,8 @@ fn decode_unreserved(mut path: &[u8]) -> Vec<u8> {
 }
 
 impl ActiveConfig {
-    /// Whether two rules may serve the same resources: they have a backend or the first endpoint of
-    /// one in common, or both serve files.
+    /// Whether two rules may serve the same resources: they share a backend or a backend's first
+    /// endpoint, or both serve files.
     fn share_backend(&self, one: RuleId, other: RuleId) -> bool {
         let backends = |rule| self.config.rule(rule).backends().flatten();
         let addresses = |id| self.members(id).map(|place| self.endpoints[place as usize].address);

@@ -55,16 +55,16 @@ pub(in crate::proxy) struct RemoteLimitCheck {
     pub(in crate::proxy) home: ShardId,
     /// The hash of the bucket's name.
     pub(in crate::proxy) at: KeyHash,
-    /// The bucket and the limit's numbers, as CL.THROTTLE takes them.
+    /// The CL.THROTTLE arguments: the bucket name and the limit's parameters.
     pub(in crate::proxy) args: [Vec<u8>; 5],
 }
 
-/// The decision that a request has waited for.
+/// The rate limit decision that a request has waited for.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::proxy) enum LimitReply {
-    /// From the shard of a plain token bucket.
+    /// The decision of the shard that owns a plain token bucket.
     Shard(ThrottleReply),
-    /// From the limit service.
+    /// The decision of the limit service on a managed limit.
     Managed(Outcome),
 }
 
@@ -72,7 +72,7 @@ pub(in crate::proxy) enum LimitReply {
 #[derive(Debug, Default)]
 pub(crate) struct PendingLimitChecks {
     pub(in crate::proxy) unsent: VecDeque<RemoteLimitCheck>,
-    /// The memory of checks that have been sent.
+    /// Argument buffers of sent limit checks, kept for reuse.
     pub(in crate::proxy) spare: Vec<[Vec<u8>; 5]>,
     pub(super) replies: Vec<(ExchangeId, Result<LimitReply, ProxyError>)>,
     pub(in crate::proxy) releases: Releases,
@@ -95,9 +95,9 @@ impl<'a> Buckets<'a> {
 }
 
 impl HttpProxy {
-    /// The `limits` phase: takes from the rule's buckets, beginning with the first unchecked one.
-    /// `reply` answers the latest check at another shard. Returns `false` if the request has to wait
-    /// for such a reply.
+    /// The `limits` phase: takes tokens from the rule's buckets, starting with the first unchecked
+    /// one. `reply` is another shard's reply to the latest check. Returns `false` if the request
+    /// must wait for a reply.
     pub(in crate::proxy) fn check_limits(
         &mut self,
         buckets: Buckets<'_>,
@@ -171,7 +171,7 @@ impl HttpProxy {
         Ok(true)
     }
 
-    /// Continues with the requests whose limit checks have been answered.
+    /// Resumes the requests whose rate limit checks have received a reply.
     pub(crate) fn resume_limited_requests<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let mut replies = std::mem::take(&mut self.limit_checks.replies);
         for (id, reply) in replies.drain(..) {
@@ -181,7 +181,8 @@ impl HttpProxy {
     }
 }
 
-/// Adds the headers for a reply about limit `id`, and rejects the request if the reply does.
+/// Adds the rate-limit headers for a reply about limit `id`, and rejects the request if it is over
+/// the limit.
 fn note_reply(
     headers: &mut Vec<u8>,
     served: &ActiveConfig,
@@ -211,7 +212,8 @@ fn has_one_bucket(limit: LimitView<'_>) -> bool {
     limit.keys().all(|key| matches!(key, KeyPart::ClientAddress { .. }))
 }
 
-/// Adds the headers for a bucket's decision, and rejects the request if the decision does.
+/// Adds the rate-limit headers for a bucket's decision, and rejects the request if it is over the
+/// limit.
 fn note_decision(
     out: &mut Vec<u8>,
     constant: &[u8],
@@ -230,7 +232,7 @@ fn note_decision(
 }
 
 impl PendingLimitChecks {
-    /// Keeps CL.THROTTLE's reply until the events of the turn have been handled.
+    /// Keeps CL.THROTTLE's reply until the events of the event loop iteration have been handled.
     pub(in crate::proxy) fn add_reply(&mut self, id: ExchangeId, reply: &[u8]) {
         self.replies.push((
             id,
@@ -262,14 +264,14 @@ impl PendingLimitChecks {
 /// The request attributes from which key values are taken.
 pub(crate) struct KeySource<'a> {
     pub(crate) ip: IpAddr,
-    /// `ip` as text.
+    /// The client's IP address as text.
     pub(crate) ip_text: &'a [u8],
     pub(crate) path: &'a [u8],
     pub(crate) route: &'a [u8],
     pub(crate) bytes: &'a [u8],
     pub(crate) method: &'a [u8],
     pub(crate) query: &'a [u8],
-    /// For the names in the client's certificate.
+    /// The client connection, which provides the names in the client's certificate.
     pub(in crate::proxy) peer: Option<&'a Peer>,
 }
 
@@ -373,8 +375,8 @@ pub(in crate::proxy) fn bucket_name<'a>(
     name
 }
 
-/// Stands for a long text in a bucket's name. It is unseeded, since names must be equal on all
-/// nodes and after a restart.
+/// Hashes a long value for use in a bucket name. The hash is unseeded, since names must be equal on
+/// all nodes and after a restart.
 fn digest(text: &[u8]) -> u64 {
     Hasher::new(0).hash(text).short()
 }

@@ -1,4 +1,5 @@
-//! Requests under managed limits: their outcomes, and the tokens that they have to return.
+//! Handles the limit service's decisions on requests, and returns the tokens that requests have
+//! reserved.
 
 #![forbid(unsafe_code)]
 
@@ -50,7 +51,7 @@ impl Reservation {
         self.earlier.iter_mut().for_each(|earlier| earlier.commit());
     }
 
-    /// Returns no token, and lets concurrency slots expire.
+    /// Gives up the reservation without returning tokens. Concurrency slots are left to expire.
     pub(in crate::proxy) fn forfeit(&mut self) {
         self.release = None;
         self.earlier.iter_mut().for_each(|earlier| earlier.forfeit());

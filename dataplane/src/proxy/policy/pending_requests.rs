@@ -28,7 +28,7 @@ use crate::shard::Context;
 
 /// How often a shard polls for permits that other shards have released.
 const POLL_INTERVAL: Nanos = Nanos::MILLISECOND;
-/// Maximum number of queued requests admitted or timed out per turn.
+/// Maximum number of queued requests admitted or timed out per event loop iteration.
 const PER_TURN: usize = 32;
 
 /// A queued request.
@@ -140,7 +140,7 @@ impl PendingRequests {
 }
 
 impl ServiceQueue {
-    /// Whether the first request need not wait any longer.
+    /// Whether the request at the front of the queue can stop waiting.
     fn has_turn(&self) -> bool {
         let first = self.requests.front();
         first.is_some_and(|first| self.breaker.has_turn(first.number, self.max))

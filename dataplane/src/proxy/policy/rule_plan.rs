@@ -28,9 +28,11 @@ pub(crate) enum Shortcut {
 /// The precomputed data of one rule.
 #[derive(Debug)]
 pub(crate) struct RulePlan {
-    /// `None` if limits, filters or policies must be evaluated.
+    /// The fast path to the rule's destination. `None` if limits, filters or policies must be
+    /// evaluated.
     pub(crate) shortcut: Option<Shortcut>,
-    /// The rule's only endpoint, used after limits, filters and policies have passed.
+    /// The rule's endpoint if it has exactly one, used after limits, filters and policies have
+    /// passed.
     pub(crate) only: Option<Target>,
     pub(in crate::proxy) timeouts: RuleTimeouts,
     /// The rule's filters and access policies, if any.

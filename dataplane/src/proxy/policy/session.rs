@@ -117,7 +117,8 @@ impl SessionPlan {
         (Session { resumed, is_https: request.scheme == Scheme::Https }, position)
     }
 
-    /// Appends the header with a new token, unless the client's own is still right for `target`.
+    /// Appends the header with a new session token, unless the client's token is still valid for
+    /// `target`.
     pub(in crate::proxy) fn write_header(
         &self,
         session: &Session,

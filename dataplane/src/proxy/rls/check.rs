@@ -1,4 +1,4 @@
-//! Takes the tokens for the descriptors of a call, one after the other, from the buckets of routes.
+//! Checks the descriptors of an `--rls` call in order, against the same buckets that routes use.
 //!
 //! A descriptor's first value names the limit, and the others are its key.
 
@@ -30,7 +30,7 @@ enum Check {
     Decided(LimitReply),
     /// Another shard or the limit service will reply.
     Pending,
-    /// The descriptor names no limit, or its values are no key of that limit.
+    /// The descriptor names no limit, or its values do not match that limit's key.
     Unknown,
 }
 
@@ -71,7 +71,7 @@ impl RlsCall {
 
 impl HttpProxy {
     /// Checks the remaining descriptors and responds, unless the call has to wait. `reply` is the
-    /// decision that it has waited for last.
+    /// limit decision that the call last waited for.
     pub(in crate::proxy) fn check_descriptors(
         &mut self,
         shard: &mut Shard,
@@ -115,8 +115,8 @@ impl HttpProxy {
         self.respond_to_rls_call(id, &call.response);
     }
 
-    /// Counts a descriptor that has taken no tokens, if its limit has an overdraft. Several hits
-    /// are the charge for a response that Envoy has delivered already.
+    /// Charges a rejected descriptor's hits anyway, if its limit allows an overdraft. Envoy sends
+    /// several hits to charge for a response that it has already delivered.
     fn charge_overdraft(&self, limiter: &mut Limiter, descriptor: &Descriptor, hits: u64) {
         let served = self.served.get();
         if hits > 1
@@ -195,8 +195,8 @@ impl HttpProxy {
         (descriptor_status, status.retry_after)
     }
 
-    /// Rejects a descriptor that has found no bucket. After an error, Envoy would by default admit
-    /// the request, whatever the other limits of the call say.
+    /// Rejects a descriptor whose bucket could not be checked. An error status would make Envoy
+    /// admit the request by default, regardless of the call's other limits.
     #[cold]
     fn undecided_descriptor(&self, error: ProxyError) -> (DescriptorStatus, Option<u64>) {
         self.observers.errors.add(error);

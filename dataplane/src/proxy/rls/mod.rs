@@ -1,4 +1,4 @@
-//! Envoy's rate-limit service (`--rls`): gRPC calls that the proxy answers itself.
+//! Envoy's rate-limit service (`--rls`): gRPC calls that the proxy handles itself.
 //!
 //! A call is an exchange without a backend. This module receives and answers it, and `check` takes
 //! the tokens for its descriptors.
@@ -19,7 +19,7 @@ use crate::driver::Driver;
 use crate::http::{Method, RequestHead};
 use crate::shard::Context;
 
-/// The number of the `--rls` listener, which is beyond those of any configuration.
+/// The listener number of `--rls`, chosen above the range that configurations use.
 pub(super) const RLS_LISTENER: u16 = 60_000;
 
 const SHOULD_RATE_LIMIT: &[u8] = b"/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";

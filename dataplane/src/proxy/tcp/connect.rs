@@ -91,7 +91,7 @@ impl TcpProxy {
         }
     }
 
-    /// Begins the line of the access log, if there is one.
+    /// Starts the connection's access log line, if the access log is enabled.
     pub(super) fn begin_record(
         &mut self,
         relay: &mut Relay,
@@ -176,7 +176,7 @@ impl TcpProxy {
         }
     }
 
-    /// Begins to connect to an endpoint, or to another one while that fails at once.
+    /// Starts connecting to an endpoint, and fails over to others while attempts fail immediately.
     fn connect<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -285,7 +285,7 @@ impl TcpProxy {
         }
     }
 
-    /// Counts the departure of a client.
+    /// Records that a client has disconnected.
     pub(super) fn count_departure(&mut self) {
         self.stats.departed.add(1);
         self.gone += 1;

@@ -1,7 +1,7 @@
 //! Copies bytes between the two sides of a TCP relay.
 //!
-//! A side is paused when it is more than the send credit ahead of the other. Long pieces are sent
-//! straight from their receive buffers.
+//! A side is paused when it is ahead of the other by more than the buffer limit. Large reads are
+//! sent straight from their receive buffers.
 
 #![forbid(unsafe_code)]
 

@@ -39,8 +39,8 @@ use crate::shard::{Context, Listener, Owner, Protocol, RemoteReply, Service};
 use crate::telemetry::TcpStats;
 use relay::{Link, Relay};
 
-/// Maximum number of timers fired per turn. Each may close two connections, which takes about 20
-/// us.
+/// Maximum number of timers fired per event loop iteration. Each may close two connections, which
+/// takes about 20 us.
 const PER_TURN: usize = 16;
 
 /// The inputs for creating a [`TcpProxy`].
@@ -79,9 +79,9 @@ pub(crate) struct TcpProxy {
     logs: bool,
     lines: LineBatch,
     descriptors: u64,
-    /// Departed clients that are still in the node's count.
+    /// Disconnected clients that are not yet subtracted from the node-wide count.
     gone: u64,
-    /// Start time of the latest turn.
+    /// Start time of the latest event loop iteration.
     now: Now,
 }
 
@@ -159,7 +159,7 @@ impl TcpProxy {
 }
 
 impl<D: Driver> Protocol<D> for TcpProxy {
-    /// The TCP proxies of different shards exchange no messages.
+    /// No message type: the TCP proxies of different shards do not communicate.
     type Message = std::convert::Infallible;
 
     fn admit(
@@ -215,7 +215,7 @@ impl<D: Driver> Protocol<D> for TcpProxy {
         match message {}
     }
 
-    /// The TCP proxy sends no commands to other shards.
+    /// Does nothing, since the TCP proxy sends no commands to other shards.
     fn reply(&mut self, _: &mut Context<'_, D>, _: ReplyTo, _: RemoteReply<'_>) {}
 
     fn work(&mut self, cx: &mut Context<'_, D>) -> io::Result<()> {
@@ -234,6 +234,7 @@ impl<D: Driver> Protocol<D> for TcpProxy {
         }
     }
 
-    /// A byte stream has no safe point to close at, so relays run until the drain timeout.
+    /// Does nothing: a byte stream has no safe point to close at, so relays run until the drain
+    /// timeout.
     fn drain(&mut self, _: &mut Context<'_, D>) {}
 }

@@ -48,12 +48,12 @@ pub(super) struct Relay {
     pub(super) ticket: Option<Ticket>,
     /// The PROXY protocol header that precedes the TLS handshake with the endpoint.
     pub(super) preface: Vec<u8>,
-    /// Set until the client's TLS handshake completes and an endpoint is selected.
+    /// The client's details, kept until its TLS handshake completes and an endpoint is selected.
     pub(super) accepted: Option<Box<AcceptedClient>>,
     /// The side whose reset is passed on once the other side's send queue has drained.
     pub(super) pending_reset: Option<Side>,
     pub(super) tries: u8,
-    /// Whether the target is the client's original destination, which has no substitute.
+    /// Whether the target is the client's original destination, which rules out failover.
     pub(super) is_pinned: bool,
     pub(super) started: Nanos,
     pub(super) alarm: Deadline,
@@ -63,7 +63,7 @@ pub(super) struct Relay {
     pub(super) record: Vec<u8>,
 }
 
-/// A client whose server is not chosen yet.
+/// An accepted TCP client whose endpoint has not been selected yet.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct AcceptedClient {
     /// The listener's number.
@@ -93,7 +93,7 @@ impl Keyed for Link {
     }
 }
 
-/// Why a relay has ended; each has its counter.
+/// Why a TCP relay has ended. Each reason has its own counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CloseReason {
     /// Both sides have closed normally.

@@ -176,7 +176,7 @@ fn redirect_to_directory(cx: &mut RequestContext<'_>) -> Verdict {
     Verdict::Respond(301, None)
 }
 
-/// Appends a `Content-Range` value (RFC 9110 section 14.4).
+/// Appends a `Content-Range` header (RFC 9110 section 14.4).
 fn push_content_range(out: &mut Vec<u8>, range: Option<&std::ops::Range<u64>>, len: u64) {
     out.extend_from_slice(b"Content-Range: bytes ");
     if let Some(range) = range {

@@ -1,4 +1,4 @@
-//! Batches of lines, and files that take only part of them.
+//! Tests of access log batching and of partial writes.
 
 #![forbid(unsafe_code)]
 
@@ -70,8 +70,8 @@ fn a_full_sink_keeps_only_whole_lines() {
     assert_eq!(*pipe.0.0.lock().unwrap(), b"a\nb\nc\nd\n");
 }
 
-/// Tears a line in `pipe`, reopens the log as `next`, writes another line, and returns the contents
-/// of `next`.
+/// Writes a partial line to `pipe`, reopens the log as `next`, writes another line, and returns the
+/// contents of `next`.
 #[track_caller]
 fn after_a_torn_line(pipe: Pipe, next: Pipe) -> Vec<u8> {
     let text = next.0.0.clone();
