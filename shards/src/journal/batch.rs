@@ -20,7 +20,7 @@ use super::{Position, Record};
 /// Minimum size of a value that is borrowed instead of copied. Copying this much takes 25 us.
 pub(crate) const LEND_FROM_BYTES: usize = 256 << 10;
 
-/// Bytes of a record with a short key and a short value.
+/// Typical size of a record with a short key and a short value, for preallocation.
 const SHORT_RECORD_BYTES: usize = 64;
 
 /// The header of a batch: the length of its records.
@@ -30,7 +30,8 @@ pub struct BatchHead(pub u64);
 impl BatchHead {
     /// Size of the encoded header.
     pub const BYTES: usize = 8;
-    /// Maximum length. The upper 16 bits are reserved, and a reader must stop if any is set.
+    /// Maximum length of a batch's records. The upper 16 bits are reserved, and a reader must stop
+    /// if any is set.
     const MAX: u64 = (1 << 48) - 1;
 
     /// Encodes the header.
@@ -225,7 +226,7 @@ pub struct Mark {
 pub struct Batches {
     records: Records,
     marks: Vec<Mark>,
-    /// Total bytes of the batches that have ended.
+    /// Total bytes of the completed batches.
     ended_bytes: usize,
     /// Borrowed values that are no longer read, to be released by their shard.
     pub returned: Vec<ExportId>,
@@ -244,7 +245,7 @@ impl Batches {
         self.records.len() > self.ended_bytes
     }
 
-    /// Whether no batch has ended yet.
+    /// Whether the buffer holds no completed batch.
     pub fn is_empty(&self) -> bool {
         self.marks.is_empty()
     }
@@ -261,7 +262,7 @@ impl Batches {
         self.marks.push(Mark { position, end: self.records.bytes.len(), len });
     }
 
-    /// The marks of the ended batches, in order.
+    /// The positions and extents of the completed batches, in order.
     pub fn marks(&self) -> &[Mark] {
         &self.marks
     }

@@ -23,7 +23,7 @@ pub(crate) enum Progress {
     Scan(u64),
     /// This many leading list elements are written.
     Elements(usize),
-    /// The groups of a stream, and its entries and pending entries up to this ID.
+    /// A stream's groups are written, and so are its entries and pending entries up to this ID.
     Stream(StreamId),
     /// The whole collection is written.
     Done,
@@ -142,7 +142,8 @@ pub(crate) fn encode_change(
     }
 }
 
-/// [`encode_change`] for a list whose first `known` elements are written. Returns the new count.
+/// Appends the effect of a change on a list whose first `known` elements are already written.
+/// Returns the new count.
 fn change_elements(
     record: &Record<'_>,
     (part, items): (Part, &[u8]),

@@ -30,7 +30,8 @@ impl FollowedKeys {
         Self { slot, keys, changes: Vec::new(), is_invalidated: false }
     }
 
-    /// Takes the buffered changes. Returns `None` if the steps so far have been invalidated.
+    /// Takes the changes buffered since the last snapshot step. Returns `None` if the snapshot must
+    /// write the collections again from the start.
     pub(super) fn take(&mut self) -> Option<Vec<u8>> {
         (!self.is_invalidated).then(|| std::mem::take(&mut self.changes))
     }
@@ -39,7 +40,8 @@ impl FollowedKeys {
         slot == self.slot && self.keys.iter().any(|(its, name)| *its == db && **name == *key)
     }
 
-    /// Invalidates the steps so far if the replaced key is followed.
+    /// Handles the replacement of a key's value. If the snapshot is writing that key in steps, it
+    /// must start over.
     pub(super) fn replaced(&mut self, slot: SlotId, db: DbId, key: &[u8]) {
         self.is_invalidated |= self.has(slot, db, key);
     }
@@ -60,7 +62,8 @@ impl FollowedKeys {
         }
     }
 
-    /// Buffers the incremental change records of one collection, if it is followed.
+    /// Buffers the incremental change records of one collection, if the snapshot is writing it in
+    /// steps.
     pub(super) fn parts_changed(&mut self, slot: SlotId, records: &[u8]) {
         if slot != self.slot || self.is_invalidated {
             return;
@@ -76,8 +79,8 @@ impl FollowedKeys {
         }
     }
 
-    /// Invalidates the steps if a multi-shard operation locks the slot: it may change the keys on
-    /// another shard.
+    /// Makes the snapshot write the collections again if a multi-shard operation locks their slot,
+    /// because the operation may change them on another shard.
     pub(super) fn held(&mut self, slots: &LockRequest) {
         self.is_invalidated |= match slots {
             LockRequest::All => true,

@@ -100,7 +100,7 @@ impl HeldSlots {
         }
     }
 
-    /// Appends `records` to those of an operation.
+    /// Appends `records` to the records that operation `op` has accumulated.
     pub(super) fn append(&mut self, op: OpId, records: &mut Records) {
         let number = self.numbers.get(&op);
         if let Some(held) = number.and_then(|n| self.operations[usize::from(*n)].as_mut()) {

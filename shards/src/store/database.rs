@@ -14,7 +14,7 @@ use super::db::Db;
 use super::index::Index;
 use super::memory::Memory;
 
-/// The numbers of keys of a database.
+/// The key counters of one logical database.
 #[derive(Debug, Default)]
 pub(super) struct KeyCounts {
     keys: Cell<usize>,
@@ -33,9 +33,11 @@ impl KeyCounts {
 pub(super) struct Database {
     /// Maps slots to the indexes of `partitions`.
     layout: Partition,
-    /// `None` for the partitions of other shards. Empty if the store's slots never move.
+    /// The keys of each partition; `None` for the partitions of other shards. Empty if the store's
+    /// slots never move.
     partitions: Vec<Option<Box<Db>>>,
-    /// Without partitions, all keys. Otherwise only those that one command has borrowed from other shards.
+    /// All keys if the database has no partitions. Otherwise only the keys that a command has
+    /// borrowed from other shards.
     other: Db,
     totals: Rc<KeyCounts>,
 }
@@ -48,7 +50,8 @@ impl Database {
         Self { layout: Partition::SINGLE, partitions: Vec::new(), other, totals }
     }
 
-    /// Creates a database with one partition for each shard of `layout`. It has those that `owns` accepts.
+    /// Creates a database with one partition for each shard of `layout`. Only the partitions that
+    /// `owns` accepts are allocated.
     pub(super) fn partitioned(
         memory: &Rc<Memory>,
         layout: Partition,
@@ -75,7 +78,7 @@ impl Database {
         }
     }
 
-    /// The part that has the keys of `slot`.
+    /// The partition that holds the keys of `slot`.
     #[inline]
     pub(super) fn part(&self, slot: SlotId) -> &Db {
         match self.partitions.get(usize::from(self.layout.home(slot).0)) {
@@ -84,7 +87,7 @@ impl Database {
         }
     }
 
-    /// See [`Database::part`].
+    /// Mutable access to the partition that holds the keys of `slot`.
     #[inline]
     pub(super) fn part_mut(&mut self, slot: SlotId) -> &mut Db {
         match self.partitions.get_mut(usize::from(self.layout.home(slot).0)) {
@@ -105,7 +108,7 @@ impl Database {
         self.partitions.into_iter().flatten().map(|it| *it).chain([self.other])
     }
 
-    /// Whether there is such a key, expired or not.
+    /// Whether `key` is stored, even if it has expired.
     pub(super) fn contains(&self, key: Key<'_>) -> bool {
         self.part(key.at.slot).contains(key)
     }
@@ -148,7 +151,7 @@ impl Database {
         taken
     }
 
-    /// Adds a partition that another store has given up.
+    /// Adds a partition that another store has handed over.
     pub(super) fn insert(&mut self, mut partition: Box<Db>) {
         let first = SlotId::new(partition.index.slots().start).expect("a partition has slots");
         partition.rebind(&self.other.memory, &self.totals);

@@ -39,7 +39,8 @@ pub(super) struct Db {
     pub(super) memory: Rc<Memory>,
     len: usize,
     expires: usize,
-    /// The counts of the whole database, which include `len` and `expires`.
+    /// The key counters of the whole logical database, to which this partition's `len` and
+    /// `expires` contribute.
     totals: Rc<KeyCounts>,
     /// Whether any hash field has ever had an expiry.
     pub(super) parts_expire: bool,
@@ -75,8 +76,8 @@ impl Db {
         }
     }
 
-    /// Moves the memory and the key counts to other counters. No reference to the previous ones
-    /// remains, which makes it safe to send the value to another thread together with the new ones.
+    /// Moves the memory and key accounting to other counters. No reference to the previous counters
+    /// remains, so the database can be sent to another thread together with the new ones.
     pub(super) fn rebind(&mut self, new_memory: &Rc<Memory>, new_totals: &Rc<KeyCounts>) {
         let Self {
             generation,
@@ -171,12 +172,12 @@ impl Db {
         })
     }
 
-    /// Whether there is such a key, expired or not.
+    /// Whether `key` is stored, even if it has expired.
     pub(super) fn contains(&self, key: Key<'_>) -> bool {
         self.find(key).is_some()
     }
 
-    /// See [`Index::expect`].
+    /// Reserves index space for `keys` more keys in a slot.
     pub(super) fn expect_keys(&mut self, slot: SlotId, keys: usize) {
         self.index.expect(&mut self.slab, slot, keys);
     }
@@ -229,7 +230,8 @@ impl Db {
         })
     }
 
-    /// Stores a string that [`Db::overwrite`] could not. Returns the expiry if it was newly set.
+    /// Slow path of SET, for strings that [`Db::overwrite`] cannot store in place. Returns the
+    /// expiry if it was newly set.
     pub(super) fn set(
         &mut self,
         key: Key<'_>,
@@ -526,8 +528,8 @@ impl Db {
         Due::Parts(parts)
     }
 
-    /// Like `remove_if_due` for the entry at `ptr`, if it still exists. Also returns the next field
-    /// expiry.
+    /// Removes the entry at `ptr` if it still exists and has expired, or else its expired hash
+    /// fields. Also returns the next field expiry.
     pub(super) fn expire_at(
         &mut self,
         at: KeyHash,
@@ -558,7 +560,7 @@ impl Db {
         }
     }
 
-    /// Visits the entries of one home line of a slot; see [`Index::walk`].
+    /// Visits the entries of one cache line of a slot's index; see [`Index::walk`].
     pub(super) fn walk(
         &self,
         slot: SlotId,

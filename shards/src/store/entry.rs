@@ -33,9 +33,10 @@ const WIDE: u64 = 1 << 41;
 const USE_SHIFT: u32 = 42;
 const USE_BITS: u32 = 22;
 const USE_MASK: u64 = (1 << USE_BITS) - 1;
-/// Maximum key length that fits the header, without a wide word.
+/// Maximum key length that fits in the entry header. Longer keys need an extra length word.
 const NARROW_KEY: usize = 255;
-/// Longer keys are stored in a blob, so that a key and a value index always fit in an entry.
+/// Maximum length of a key that is stored in its entry. Longer keys are stored in a blob, so that a
+/// key and a value index always fit in an entry.
 pub(super) const INLINE_KEY: usize = 4 << 10;
 
 const _: () = assert!(USE_SHIFT + USE_BITS == 64, "the header is full");
@@ -281,7 +282,7 @@ impl<'a> Entry<'a> {
         if self.header.long() { Err(number(value) as u32) } else { Ok(value) }
     }
 
-    /// See [`NewEntry::shared_names`].
+    /// The ID of the shared field name list, if the value is a small hash that uses one.
     pub(super) fn shared_names(&self) -> Option<u16> {
         list_of(self.header.kind(), self.header.modified(), self.value().ok()?)
     }

@@ -19,7 +19,7 @@ use super::db::Db;
 use super::expiry::evict::EvictionPool;
 use super::{Object, ScanCursor, Store};
 
-/// The partitions of each database, between two stores.
+/// The partitions of each database, in transit between two stores.
 #[expect(clippy::vec_box, reason = "a partition travels as the box that it is kept in")]
 struct Partitions(Vec<Vec<Box<Db>>>);
 
@@ -49,7 +49,8 @@ impl fmt::Debug for MovedSlots {
 }
 
 impl Store {
-    /// Divides an empty store into one partition for each shard of `layout`. It owns that of `shard`.
+    /// Divides an empty store into one partition for each shard of `layout`. The store keeps only
+    /// the partition of `shard`.
     pub fn divide(&mut self, layout: Partition, shard: ShardId) {
         assert!(self.dbs.iter().all(|db| db.len() == 0), "the store is empty");
         let empty = || Database::partitioned(&self.memory, layout, |number| number == shard.0);
@@ -62,12 +63,13 @@ impl Store {
         self.own_slots.clone()
     }
 
-    /// See [`Store::own_slots`].
+    /// Sets the slots that this shard owns, whose changes the store records.
     pub(crate) fn set_own_slots(&mut self, slots: SlotRange) {
         self.own_slots = slots;
     }
 
-    /// Gives up `slots`, which consist of whole partitions. No command or dump may be using them.
+    /// Detaches the keys of `slots` for another store. The range must consist of whole partitions.
+    /// No command or dump may be using them.
     pub fn hand_over(&mut self, slots: &SlotRange) -> MovedSlots {
         debug_assert!(self.dumps.is_empty() && self.pins.is_empty(), "the slots are unused");
         let numbers = slots.start().get()..slots.end().get() + 1;
@@ -85,7 +87,7 @@ impl Store {
         }
     }
 
-    /// Takes the slots that another store has given up.
+    /// Installs the slots that another store has handed over.
     pub fn take_over(&mut self, moved: MovedSlots) {
         let MovedSlots { partitions, expiries, watches, leases } = moved;
         for (db, partitions) in self.dbs.iter_mut().zip(partitions.0) {

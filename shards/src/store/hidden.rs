@@ -1,4 +1,4 @@
-//! Hidden slots: those that a node of a sharded cache does not serve.
+//! Hides the slots that a node of a sharded cache does not serve.
 //!
 //! The node may hold keys in them, as a replica or while the slots move. These keys are not listed,
 //! counted or exported, and they neither expire nor get evicted.
@@ -12,7 +12,8 @@ use crate::slot::slot_of;
 use crate::stripes::StripeSet;
 
 impl Store {
-    /// Replaces the hidden slots. Watches of keys in them break, because changes happen elsewhere.
+    /// Sets the slots that this node does not serve, and whose keys are therefore hidden. Watches
+    /// of those keys are invalidated, because the keys change on another node.
     pub fn hide(&mut self, hidden: StripeSet) {
         let added = hidden - std::mem::replace(&mut self.hidden, hidden);
         for db in (0..self.databases()).map(DbId).filter(|_| !added.is_empty()) {
@@ -20,7 +21,7 @@ impl Store {
         }
     }
 
-    /// Whether all slots are hidden.
+    /// Whether this node serves no slot, so that all keys are hidden.
     pub(crate) fn is_all_hidden(&self) -> bool {
         self.hidden == StripeSet::ALL
     }
@@ -29,7 +30,7 @@ impl Store {
         (StripeSet::ALL - self.hidden).slots(&self.own_slots)
     }
 
-    /// [`Store::len`] without the hidden keys.
+    /// Number of keys in a database, excluding the slots that this node does not serve.
     pub fn visible_len(&self, db: DbId) -> usize {
         match self.hidden.is_empty() {
             true => self.len(db),
@@ -37,12 +38,13 @@ impl Store {
         }
     }
 
-    /// [`Store::keys_in_slot`], or 0 for a hidden slot.
+    /// Number of keys in a slot of one database, or 0 if this node does not serve the slot.
     pub(crate) fn visible_keys_in_slot(&self, db: DbId, slot: SlotId) -> usize {
         if self.hidden.contains(slot) { 0 } else { self.keys_in_slot(db, slot) }
     }
 
-    /// A random index line of a slot that is not hidden. Slots are weighted by their keys.
+    /// Picks a random index line among the slots that this node serves. Slots are weighted by their
+    /// number of keys.
     pub(super) fn random_visible_line(&mut self, db: DbId) -> Option<(SlotId, TagBound)> {
         let line = self.random_line(db)?;
         if !self.hidden.contains(line.0) {

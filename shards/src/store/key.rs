@@ -29,7 +29,7 @@ impl KeyHash {
         Self { slot, tag }
     }
 
-    /// Bits of [`KeyHash::short`].
+    /// Number of bits that [`KeyHash::short`] uses.
     pub const SHORT_BITS: u32 = TAG_BITS + 14;
 
     /// Packs the slot and tag into one word, for hash tables outside the store.
@@ -86,7 +86,7 @@ pub struct Key<'a> {
 #[derive(Clone, Copy, Debug)]
 pub struct Hasher {
     secrets: rapidhash::v3::RapidSecrets,
-    /// Lets tests make hashes collide.
+    /// Mask applied to every hash, so that tests can force collisions.
     #[cfg(test)]
     pub(super) hash_mask: u64,
 }

@@ -140,11 +140,11 @@ impl ScanCursor {
 /// The time at which [`Store::tick`] should be called again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NextTick {
-    /// Soon, because work remains.
+    /// The next tick is due soon, because work remains.
     Soon,
-    /// At this time, when a key may expire.
+    /// The next tick is due at this time, when a key may expire.
     At(UnixMs),
-    /// Not until the store changes.
+    /// No tick is needed until the store changes.
     Idle,
 }
 
@@ -153,7 +153,7 @@ pub enum NextTick {
 pub struct StoreConfig {
     /// Number of logical databases.
     pub databases: u8,
-    /// Seeds hashing and sampling.
+    /// Seed for key hashing and random sampling.
     pub seed: u64,
     /// Counters of hits, expirations, evictions and so on.
     pub stats: Arc<ShardStats>,
@@ -188,7 +188,7 @@ pub struct Store {
     parts: Vec<u8>,
     /// The slots that this shard owns.
     own_slots: SlotRange,
-    /// See [`Store::hide`].
+    /// The slots that this node does not serve, whose keys are not listed, expired or evicted.
     hidden: StripeSet,
 }
 

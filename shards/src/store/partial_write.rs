@@ -12,7 +12,8 @@ use super::memory::large_values::HeldValue;
 use super::{Expiry, Key, MAX_VALUE_BYTES, NewValue, OutOfMemory, Refused, Value};
 
 impl Db {
-    /// See [`super::Store::write_at`].
+    /// Writes `bytes` at `offset` of a string, zero-filling any gap and creating a missing key.
+    /// Returns the new length.
     pub(super) fn write_at(
         &mut self,
         key: Key<'_>,
@@ -82,7 +83,7 @@ impl Db {
         Some(self.large_values.exchange(number, nothing))
     }
 
-    /// Puts back what [`Db::take_held`] has taken.
+    /// Restores the external value that [`Db::take_held`] removed from a key.
     pub(super) fn put_back_held(&mut self, key: Key<'_>, value: HeldValue) {
         if let Some(number) = self.number_of(key) {
             self.large_values.exchange(number, value);

@@ -84,7 +84,7 @@ struct World {
     store: Store,
     model: Model,
     now: u64,
-    /// Values that replies hold.
+    /// Blobs held as if by replies that are still being sent.
     exported: Vec<Blob>,
 }
 

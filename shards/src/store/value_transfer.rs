@@ -16,7 +16,8 @@ use super::types::object::Object;
 use super::{BlobSource, Expiry, Key, Kind, OutOfMemory, Store};
 use crate::store::{Blob, BlobBuilder};
 
-/// Values from this size on are not journaled again when they are renamed within their slot.
+/// Minimum size of a value that is journaled as a rename record, instead of in full, when it is
+/// renamed within its slot.
 const RENAME_RECORD_BYTES: usize = if cfg!(test) { 2 << 10 } else { 1 << 20 };
 
 /// A value with its metadata, in transit to another key.

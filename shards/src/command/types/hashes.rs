@@ -108,7 +108,7 @@ pub(crate) fn hgetall(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// HKEYS and HVALS.
+/// Implements HKEYS and HVALS. `half` selects the field or the value of each pair.
 fn halves(c: &mut Context<'_>, half: for<'a> fn(&'a [u8], &'a [u8]) -> &'a [u8]) -> Done {
     let (hash, reply) = c.read::<Hash>(c.key(1))?;
     reply.array(hash.map_or(0, View::<Hash>::len));

@@ -229,7 +229,8 @@ pub(crate) fn dbsize(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// Validates SYNC or ASYNC. Both remove the keys at once and free the memory in the background.
+/// Validates the SYNC or ASYNC option of FLUSHDB and FLUSHALL. Both remove the keys at once and
+/// free the memory in the background.
 fn flush_mode(c: &Context<'_>) -> Done {
     let fine = match c.args.get(1) {
         None => true,
@@ -278,7 +279,7 @@ pub(crate) fn swapdb(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// The name of a value's encoding, as Valkey would have it.
+/// OBJECT ENCODING: replies with the encoding name that Valkey would report for the value.
 pub(crate) fn object_encoding(c: &mut Context<'_>) -> Done {
     let (key, db, now) = (c.key(2), c.session.db, c.now);
     let Some(info) = c.shard.store.entry(db, key, now) else {
@@ -305,8 +306,8 @@ pub(crate) fn object_encoding(c: &mut Context<'_>) -> Done {
 }
 
 fn string_encoding(c: &mut Context<'_>, key: Key<'_>, info: EntryInfo) -> Option<&'static str> {
-    /// Valkey 9 embeds a key and value of up to this total size in one allocation: 128 bytes minus
-    /// overhead (object.c, shouldEmbedStringObject).
+    /// Maximum total size of a key and value that Valkey 9 embeds in one allocation: 128 bytes
+    /// minus overhead (object.c, shouldEmbedStringObject).
     const EMBEDDED: usize = 113;
     let value =
         c.shard.store.get(c.session.db, key, c.now, false).ok()?.map_or(&b""[..], Value::bytes);

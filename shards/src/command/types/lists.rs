@@ -94,13 +94,13 @@ pub(crate) fn llen(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// The rank for an index. Negative indexes count from the end.
+/// Resolves a list index to a zero-based position. Negative indexes count from the end.
 fn rank(len: usize, index: i64) -> Option<usize> {
     let index = if index < 0 { index.checked_add(len as i64)? } else { index };
     usize::try_from(index).ok().filter(|rank| *rank < len)
 }
 
-/// The ranks from one index to another, both included.
+/// Resolves the inclusive list indexes `from` and `to` to a range of zero-based positions.
 pub(crate) fn ranks(len: usize, from: i64, to: i64) -> Range<usize> {
     let clip = |index: i64| {
         let index = if index < 0 { index.saturating_add(len as i64) } else { index };
@@ -353,7 +353,7 @@ pub(crate) fn pop_first(
     Ok(false)
 }
 
-/// `COUNT count` at the end of LMPOP and ZMPOP.
+/// Parses the `COUNT count` option at the end of LMPOP and ZMPOP.
 pub(crate) fn count_at(c: &Context<'_>, at: usize) -> Result<usize, CommandError> {
     match (c.args.get(at), c.args.get(at + 1)) {
         (None, _) => Ok(1),

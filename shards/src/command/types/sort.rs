@@ -20,7 +20,8 @@ use super::options::{is, require};
 /// large value for each element.
 const MAX_FETCHED_BYTES: usize = 2 * MAX_VALUE_BYTES;
 
-/// One step of a SORT across shards. It replaces the command's name, so no client can request it.
+/// One step of a SORT across shards. The step is sent in place of the command name, so no client
+/// can request it.
 #[derive(Clone, Copy)]
 pub(crate) enum Phase {
     /// Takes the client's arguments. Returns all elements if BY has weights, or else the sorted
@@ -183,7 +184,8 @@ fn check_pattern(c: &Context<'_>, option: &str, pattern: &[u8]) -> Result<(), Co
     )))
 }
 
-/// Copies the key's elements in their own order. `range` selects them, given their number.
+/// Copies the elements of the sorted key in their stored order. `range` maps the number of elements
+/// to the range to copy.
 fn elements(
     c: &mut Context<'_>,
     needs_order: bool,

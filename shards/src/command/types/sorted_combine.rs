@@ -163,7 +163,8 @@ fn sources<'a, 'k>(
 /// Pairs of score and member, without duplicate members.
 type Scored<'a> = Vec<(f64, &'a [u8])>;
 
-/// Visits the members that are in all sources, with their score in each. The smallest source leads.
+/// Visits the members that are in all sources, with their score in each. Iterates over the smallest
+/// source.
 fn intersect<'a>(sources: &[Source<'a>], mut visit: impl FnMut(&'a [u8], &[f64]) -> bool) {
     let Some(smallest) = (0..sources.len()).min_by_key(|n| sources[*n].len()) else { return };
     let mut scores = Vec::with_capacity(sources.len());

@@ -18,7 +18,8 @@ use crate::store::{KeyHash, Store};
 /// Maximum entries that one eviction searches for keys with an expiry: about 30 us. If such keys
 /// are rarer, writes continue above the memory limit until one is found.
 const MAX_VOLATILE_SEARCH: usize = 1_024;
-/// Index lines that are sampled for keys with an expiry time, before slots with timers are searched.
+/// Number of random index lines sampled for keys with an expiry, before eviction falls back to the
+/// slots that have an expiry timer.
 const VOLATILE_DRAWS: usize = 8;
 /// Size of the candidate pool.
 const KEPT: usize = 16;
@@ -91,7 +92,7 @@ struct EvictionCandidate {
     score: u64,
 }
 
-/// The best candidates so far, best last.
+/// The best eviction candidates sampled so far, with the best one last.
 #[derive(Debug, Default)]
 pub(in crate::store) struct EvictionPool {
     kept: Vec<EvictionCandidate>,
@@ -302,7 +303,7 @@ impl Store {
         })
     }
 
-    /// A random home line. Slots are weighted by their number of keys.
+    /// Picks a random cache line of a database's index. Slots are weighted by their number of keys.
     pub(in crate::store) fn random_line(&mut self, number: DbId) -> Option<(SlotId, TagBound)> {
         let rank = (self.random() as usize).checked_rem(self.len(number))?;
         let slot = self.database(number).slot_at_rank(rank)?;

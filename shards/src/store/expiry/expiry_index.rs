@@ -22,7 +22,7 @@ use crate::store::index::TagBound;
 /// Expiry state of one slot.
 #[derive(Clone, Copy, Debug, Default)]
 struct SlotExpiry {
-    /// The earliest expiry known, 0 for none.
+    /// The earliest known expiry time of a key in the slot, or 0 for none.
     earliest: u64,
     /// Earliest time of the next scan.
     not_before: u64,
@@ -45,7 +45,8 @@ pub(in crate::store) struct SlotWalk {
 pub(in crate::store) struct ExpiryIndex {
     wheel: TimerWheel<SlotId>,
     slots: Box<[SlotExpiry]>,
-    /// Slots in which keys may expire: armed or being walked.
+    /// The slots that may have keys with an expiry: their timer is armed, or they are being
+    /// scanned.
     expecting: Vec<SlotId>,
     walks: VecDeque<SlotWalk>,
 }
@@ -142,7 +143,8 @@ impl ExpiryIndex {
         }
     }
 
-    /// Cancels the timers and scans of `slots`, and visits each with the time of its next scan.
+    /// Cancels the timers and scans of `slots`, and visits each slot with the time of its next
+    /// scan.
     pub(in crate::store) fn take(
         &mut self,
         slots: &SlotRange,

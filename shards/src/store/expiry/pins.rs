@@ -16,7 +16,8 @@ use crate::time::UnixMs;
 pub struct PinnedSlots(HashMap<OpId, (LockRequest, UnixMs), rapidhash::fast::RandomState>);
 
 impl PinnedSlots {
-    /// Pins `slots` until [`PinnedSlots::unpin`]. The clock of `op` shows `time` or later.
+    /// Pins `slots` until [`PinnedSlots::unpin`]. `time` is a lower bound of the time that `op`
+    /// sees.
     pub fn pin(&mut self, op: OpId, slots: LockRequest, time: UnixMs) {
         self.0.insert(op, (slots, time));
     }
@@ -41,7 +42,7 @@ impl PinnedSlots {
         self.0.values().any(|(slots, _)| *slots == LockRequest::All)
     }
 
-    /// The time at which the clock of `slot` has stopped, if it is pinned.
+    /// The frozen time that active expiry uses for `slot`, if the slot is pinned.
     pub(in crate::store) fn time_of(&self, slot: SlotId) -> Option<UnixMs> {
         self.0.values().find(|(slots, _)| slots.contains(slot)).map(|(_, time)| *time)
     }

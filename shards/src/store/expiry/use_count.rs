@@ -23,14 +23,14 @@ const MINUTE: u64 = 60;
 pub struct UseCounting {
     /// How slowly the LFU counter grows (`lfu-log-factor`).
     pub log_factor: u32,
-    /// `lfu-decay-time`, in minutes; 0 for never.
+    /// Idle minutes after which an LFU counter decays by one (`lfu-decay-time`); 0 disables decay.
     pub decay_minutes: u32,
 }
 
 /// Updates the LFU counters of all databases of a store.
 #[derive(Debug)]
 pub(in crate::store) struct UseCounter {
-    /// Whether uses are counted.
+    /// Whether the LFU counters are updated.
     on: Cell<bool>,
     how: Cell<UseCounting>,
     random: Cell<Rng>,

@@ -11,7 +11,7 @@ use crate::store::{
 use crate::time::{Nanos, Now, UnixMs};
 
 const DB: DbId = DbId(1);
-/// With two partitions, the first has the key `b` and the second the key `a`.
+/// A layout of two partitions. The key `b` falls into the first, and the key `a` into the second.
 const LAYOUT: Partition = Partition::new(2).unwrap();
 const LONG: usize = 2 << 20;
 

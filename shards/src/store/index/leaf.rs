@@ -22,7 +22,7 @@ pub(in crate::store) const LINE_WORDS: usize = 8;
 pub(in crate::store) const FULL_WORDS: usize = 6;
 /// Maximum lines per leaf: 16 KiB, rebuilt in about 5 us. A larger slot splits into several leaves.
 pub(in crate::store) const MAX_LINES: usize = 256;
-/// Bits of a tag.
+/// Number of key hash bits that an index word stores as its tag.
 pub(in crate::store) const TAG_BITS: u32 = 25;
 
 const SPILLED: u64 = 1 << 63;
@@ -46,7 +46,7 @@ impl Tag {
     }
 }
 
-/// An index word: never 0.
+/// One 64-bit word of the key index, with a key's hash tag and the pointer to its entry. Never 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::store) struct IndexEntry(u64);
 
@@ -65,14 +65,15 @@ impl IndexEntry {
     }
 }
 
-/// Line and position of a word.
+/// The position of an index word in a leaf: its cache line, and its place in that line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::store) struct EntryPos {
     pub(in crate::store) line: usize,
     pub(in crate::store) word: usize,
 }
 
-/// The home line of a tag, in a leaf of `lines` lines that uses the low `bits` tag bits.
+/// The cache line in which the lookup of `tag` starts (its home line), in a leaf of `lines` lines
+/// that uses the low `bits` tag bits.
 #[inline]
 pub(in crate::store) fn home(tag: Tag, bits: u32, lines: usize) -> usize {
     let low = u64::from(tag.0) & ((1 << bits) - 1);
@@ -157,7 +158,8 @@ pub(in crate::store) fn insert(lines: &mut [[u64; LINE_WORDS]], bits: u32, new: 
     unreachable!("a leaf grows before it is full");
 }
 
-/// Removes a word. The spill mark stays, because later words may depend on it.
+/// Removes an index word. The line's overflow mark stays, because lookups of later words may depend
+/// on it.
 pub(in crate::store) fn remove(lines: &mut [[u64; LINE_WORDS]], at: EntryPos) {
     lines[at.line][at.word] &= SPILLED;
 }
@@ -168,12 +170,12 @@ pub(in crate::store) fn replace(lines: &mut [[u64; LINE_WORDS]], at: EntryPos, p
     *word = *word & !SLAB_PTR_MASK | place;
 }
 
-/// All words of a line.
+/// Iterates over the index words of a cache line.
 pub(in crate::store) fn words(line: &[u64; LINE_WORDS]) -> impl Iterator<Item = IndexEntry> {
     line.iter().map(|bits| IndexEntry(bits & !SPILLED)).filter(|word| word.0 != 0)
 }
 
-/// The words whose home is `line`, wherever they spilled to.
+/// The index words that hash to `line`, including those that overflowed into later lines.
 pub(in crate::store) fn homed_at(
     lines: &[[u64; LINE_WORDS]],
     bits: u32,
@@ -225,7 +227,7 @@ mod tests {
     }
 
     proptest! {
-        /// A leaf holds what a plain list holds, under removals and crowded lines.
+        /// A leaf matches a `Vec` model under removals and overflowing lines.
         #[test]
         fn behaves_like_a_list(
             lines in 1..6usize,

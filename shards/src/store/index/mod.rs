@@ -81,7 +81,8 @@ impl Table {
 pub(super) struct Index {
     /// The slots that the index covers.
     slots: Range<u16>,
-    /// 0 if all slots share one head, and otherwise all bits.
+    /// Mask applied to a slot number to select its head: 0 if all slots share one head, otherwise
+    /// all ones.
     slot_mask: u16,
     /// One head for each of `slots`, or none before the first key.
     heads: Box<[LeafHead]>,
@@ -196,7 +197,7 @@ impl Index {
         }
     }
 
-    /// Prefetches a key's home line.
+    /// Prefetches the cache line of the index in which a key's lookup starts.
     #[inline]
     pub(super) fn prefetch_line(&self, slab: &Slab, at: KeyHash) {
         let (head, bits) = self.head(at.slot, at.tag());
@@ -245,7 +246,7 @@ impl Index {
         Some(Found { ptr: ptr?, at })
     }
 
-    /// Points a found word at a relocated entry.
+    /// Updates the index word that a lookup has found, so that it points to the relocated entry.
     pub(super) fn replace(&mut self, slab: &mut Slab, at: KeyHash, found: Found, ptr: SlabPtr) {
         let (head, _) = self.head(at.slot, at.tag());
         let lines = slab.lines_mut(SlabPtr::from_bits(head.leaf), head.lines.into());
@@ -279,7 +280,7 @@ impl Index {
         }
     }
 
-    /// Removes a found word.
+    /// Removes the index word that a lookup has found.
     pub(super) fn remove(&mut self, slab: &mut Slab, at: KeyHash, found: Found) {
         let (head, bits) = self.head_mut(at.slot, at.tag());
         let lines = slab.lines_mut(SlabPtr::from_bits(head.leaf), head.lines.into());

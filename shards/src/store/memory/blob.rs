@@ -167,13 +167,15 @@ impl Body {
     }
 }
 
-/// A value that is not borrowed. It moves to another thread with its key.
+/// A blob's value that this shard owns rather than borrows. It moves to another thread with its
+/// key.
 struct Own {
     storage: Storage,
     /// Number of database entries that hold the value. Each is charged its full size.
     entry_refs: AtomicU32,
     creator: Arc<BlobAccount>,
-    /// Replaces `creator` if another store has removed the value's last key.
+    /// The account that is charged in place of `creator` once another store has removed the value's
+    /// last key.
     last_store: OnceLock<Arc<BlobAccount>>,
 }
 
@@ -251,7 +253,7 @@ impl Blob {
         BlobBuilder::on(Storage::Heap(Vec::new()), memory).freeze()
     }
 
-    /// The reference count. A shared blob cannot be detached.
+    /// The blob's reference count. A shared blob cannot be detached.
     pub(in crate::store) fn holders(&self) -> usize {
         match &self.body {
             Body::Own(own) => Arc::strong_count(own),
@@ -389,7 +391,7 @@ impl BlobBuilder {
         Ok(Self::on(Storage::new(capacity)?, memory))
     }
 
-    /// Like `new`, but always uses a dedicated mapping.
+    /// Reserves `capacity` bytes in a dedicated mapping, however small the value is.
     pub(in crate::store) fn mapped(
         capacity: usize,
         memory: Rc<Memory>,
@@ -410,12 +412,12 @@ impl BlobBuilder {
         Self(Own::new(storage, &memory))
     }
 
-    /// Bytes that can be appended.
+    /// Remaining capacity in bytes.
     pub(crate) fn room(&self) -> usize {
         self.0.storage.room() - self.0.storage.len()
     }
 
-    /// Appends bytes. Panics if they exceed the capacity.
+    /// Appends bytes to the blob. Panics if they exceed its capacity.
     pub fn extend(&mut self, bytes: &[u8]) {
         match &mut self.0.storage {
             Storage::Heap(vec) => {
@@ -467,7 +469,7 @@ impl BlobBuilder {
         self.0.account().grow(n);
     }
 
-    /// The finished value.
+    /// Finishes writing and returns the blob.
     pub fn freeze(self) -> Blob {
         let len = self.0.storage.len() as u32;
         Blob { body: Body::Own(Arc::new(self.0)), start: 0, len }

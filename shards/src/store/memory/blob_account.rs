@@ -9,7 +9,7 @@ use std::sync::{Arc, mpsc};
 
 use super::mmap::Mapping;
 
-/// The counters that one store shares with its blobs.
+/// Memory counters shared by a store and its blobs, for blobs that no key holds.
 #[derive(Debug)]
 pub(in crate::store) struct BlobAccount {
     living: AtomicUsize,
@@ -29,7 +29,7 @@ impl BlobAccount {
         debug_assert!(before >= bytes, "cannot free more than is in use");
     }
 
-    /// Like `grow`, for bytes that are new to the store.
+    /// Adds `bytes` to the used memory, and counts them as newly obtained from the system.
     pub(super) fn fill(&self, bytes: usize) {
         self.grow(bytes);
         self.taken.fetch_add(bytes, Ordering::Relaxed);

@@ -58,7 +58,7 @@ impl Store {
 }
 
 impl Db {
-    /// Starts or continues a pass. Returns `false` if there is nothing to do.
+    /// Starts or continues a compaction pass. Returns `false` if there is nothing to do.
     fn compact_step(&mut self, budget: usize) -> bool {
         let slots = self.index.slots();
         let first = ScanCursor(u64::from(slots.start) << TAG_BITS);

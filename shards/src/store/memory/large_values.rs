@@ -175,7 +175,8 @@ impl LargeValues {
         }
     }
 
-    /// See [`Blob::write_in_place`].
+    /// Writes at `offset` of the blob at index `number`, unless the blob is shared. See
+    /// [`Blob::write_in_place`].
     pub(in crate::store) fn write_in_place(
         &mut self,
         number: u32,

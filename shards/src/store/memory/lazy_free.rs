@@ -16,7 +16,7 @@ use crate::store::index::Index;
 /// Maximum large values dropped per step.
 const VALUES: usize = 64;
 
-/// The remains of a flushed database.
+/// A flushed database whose memory is being freed in steps.
 pub(in crate::store) struct FreeingDb {
     large_values: LargeValues,
     slab: Slab,

@@ -49,7 +49,7 @@ impl Mapping {
         Ok(Self { start, bytes })
     }
 
-    /// The first byte, page-aligned.
+    /// Pointer to the first byte of the mapping, which is page-aligned.
     pub(in crate::store) fn start(&self) -> NonNull<u8> {
         self.start
     }

@@ -49,12 +49,13 @@ pub(super) struct Memory {
     last_generation: Cell<u32>,
     /// Number of upcoming allocations to fail, for fault injection.
     rejections: Cell<u32>,
-    /// See [`super::Store::set_filling`].
+    /// Whether bulk-load mode is on, in which slab pages are prefaulted whole.
     filling: Cell<bool>,
 }
 
 impl Memory {
-    /// Call before allocating from the system. Fails while allocation faults are injected.
+    /// Fault injection point: returns an error while allocation failures are injected. Call it
+    /// before allocating from the system.
     pub(super) fn ask(&self) -> Result<(), OutOfMemory> {
         match self.rejections.get().checked_sub(1) {
             None => Ok(()),

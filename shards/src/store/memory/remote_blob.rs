@@ -84,7 +84,8 @@ impl ExportedBlob {
         unsafe { std::slice::from_raw_parts(self.start.as_ptr(), self.len) }
     }
 
-    /// Ends the loan, and returns the ID that the exporter needs to release the value.
+    /// Drops the borrowed value without importing it, and returns the ID that the exporter needs to
+    /// release the value.
     pub fn discard(self) -> ExportId {
         self.id
     }
@@ -175,7 +176,7 @@ impl ReleaseQueue {
 pub(in crate::store) struct ImportedBlob {
     start: NonNull<u8>,
     len: usize,
-    /// `None` only during drop.
+    /// The ID to return to the exporting shard. `None` only during drop.
     id: Option<ExportId>,
     releases: Rc<ReleaseQueue>,
 }

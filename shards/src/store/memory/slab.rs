@@ -1,4 +1,4 @@
-//! The slab allocator of one database: size-classed pieces in the pages of 1 MiB segments.
+//! The slab allocator of one database: size-classed allocations in the pages of 1 MiB segments.
 //!
 //! An empty page can be reused for any class, and an empty segment returns to the system.
 //! Allocations never move.
@@ -6,7 +6,7 @@
 //! ```text
 //! segment 1 MiB = 16 pages of 64 KiB; a page serves one class
 //! SlabPtr, 38 bits  = segment (21, from 1) | offset in units of 8 bytes (17)
-//! free pieces of a page are chained by u16: 1 + the next one's offset in the page
+//! free blocks of a page are chained by u16: 1 + the next one's offset in the page
 //! ```
 //!
 //! Unsafe because segments are raw mappings. Every access is bounds-checked, the memory starts
@@ -31,7 +31,7 @@ const PAGES: usize = SEGMENT_BYTES / PAGE_BYTES;
 const GRANULE: usize = 8;
 const PLACE_BITS: u32 = (SEGMENT_BYTES / GRANULE).ilog2();
 const PAGE_PLACES: usize = PAGE_BYTES / GRANULE;
-/// Bits of a [`SlabPtr`].
+/// Number of significant bits in a [`SlabPtr`].
 pub(in crate::store) const SLAB_PTR_BITS: u32 = 38;
 const MAX_SEGMENTS: usize = 1 << (SLAB_PTR_BITS - PLACE_BITS);
 const ALL_PAGES: u16 = u16::MAX;
@@ -67,11 +67,12 @@ impl SlabPtr {
 struct Page {
     class: SizeClass,
     used: u16,
-    /// 1 + offset of the first free piece, or 0. Offsets are in granules.
+    /// 1 + offset of the page's first free allocation, or 0 if there is none. Offsets are in
+    /// granules.
     free: u16,
-    /// Offset of the first piece that has never been allocated.
+    /// Offset of the first part of the page that has never been allocated.
     fresh: u16,
-    /// Links in the list of the class's non-full pages.
+    /// The next page in the size class's list of non-full pages.
     next: u32,
     previous: u32,
 }
@@ -97,13 +98,13 @@ pub(in crate::store) struct Slab {
     empty: BTreeSet<u32>,
     /// The segment that is being unmapped.
     going: Option<Mapping>,
-    /// Bytes of segments and of what is left of `going`.
+    /// Mapped bytes: all segments, plus the remainder of the segment that is being unmapped.
     mapped: usize,
     /// Head of each class's list of non-full pages.
     partial: [u32; CLASSES],
     /// Total size of the live allocations.
     allocated: usize,
-    /// See [`Slab::free_all_later`].
+    /// Whether the whole slab is pending release, after [`Slab::free_all_later`].
     is_freeing: bool,
     memory: Rc<Memory>,
 }
@@ -172,42 +173,42 @@ impl Slab {
         unsafe { base.add(ptr.offset()) }
     }
 
-    /// The first `len` bytes of a piece.
+    /// The first `len` bytes of the allocation at `ptr`.
     #[inline]
     pub(in crate::store) fn bytes(&self, ptr: SlabPtr, len: usize) -> &[u8] {
         // SAFETY: the range is mapped and zero-initialized, and `&self` excludes writers.
         unsafe { std::slice::from_raw_parts(self.address(ptr, len).as_ptr(), len) }
     }
 
-    /// The first `len` bytes of a piece, to write.
+    /// Mutable access to the first `len` bytes of the allocation at `ptr`.
     #[inline]
     pub(in crate::store) fn bytes_mut(&mut self, ptr: SlabPtr, len: usize) -> &mut [u8] {
         // SAFETY: as for `bytes`, and `&mut self` gives exclusive access.
         unsafe { std::slice::from_raw_parts_mut(self.address(ptr, len).as_ptr(), len) }
     }
 
-    /// The first word of a piece.
+    /// The first 64-bit word of the allocation at `ptr`.
     #[inline]
     pub(in crate::store) fn word(&self, ptr: SlabPtr) -> u64 {
         // SAFETY: as for `bytes`, and pieces are 8-byte aligned.
         unsafe { self.address(ptr, 8).cast::<u64>().read() }
     }
 
-    /// A piece as lines of eight words.
+    /// Views the allocation at `ptr` as `n` cache lines of eight words.
     #[inline]
     pub(in crate::store) fn lines(&self, ptr: SlabPtr, n: usize) -> &[[u64; 8]] {
         // SAFETY: as for `bytes`; pieces are 8-byte aligned and any bits are words.
         unsafe { std::slice::from_raw_parts(self.address(ptr, n * 64).cast().as_ptr(), n) }
     }
 
-    /// A piece as lines of eight words, to write.
+    /// Mutably views the allocation at `ptr` as `n` cache lines of eight words.
     #[inline]
     pub(in crate::store) fn lines_mut(&mut self, ptr: SlabPtr, n: usize) -> &mut [[u64; 8]] {
         // SAFETY: as for `lines`, and `&mut self` gives exclusive access.
         unsafe { std::slice::from_raw_parts_mut(self.address(ptr, n * 64).cast().as_ptr(), n) }
     }
 
-    /// Prefetches the cache line at `offset` of a piece. The pointer need not be valid.
+    /// Prefetches the cache line at `offset` of an allocation. The pointer need not be valid.
     #[inline]
     pub(in crate::store) fn prefetch(&self, ptr: SlabPtr, offset: usize) {
         if let Some(Some(base)) = self.bases.get(ptr.segment()) {
@@ -215,7 +216,7 @@ impl Slab {
         }
     }
 
-    /// Allocates a piece with arbitrary contents.
+    /// Allocates a block of the given size class. Its contents are arbitrary.
     pub(in crate::store) fn allocate(&mut self, class: SizeClass) -> Result<SlabPtr, OutOfMemory> {
         let mut number = self.partial[class.index()];
         if number == NO_PAGE {
@@ -244,7 +245,7 @@ impl Slab {
         Ok(ptr)
     }
 
-    /// Frees a piece that was allocated with `class`.
+    /// Frees a block that was allocated with `class`.
     pub(in crate::store) fn free(&mut self, ptr: SlabPtr, class: SizeClass) {
         let number = (ptr.segment() * PAGES + ptr.offset() / PAGE_BYTES) as u32;
         let place = (ptr.offset() % PAGE_BYTES / GRANULE) as u16;

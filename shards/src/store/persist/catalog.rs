@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::journal::Record;
 
-/// The kind of a definition. The numbers are stored in files.
+/// The kind of a catalog definition: ACL user or function library. The numbers are stored in files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Section {
     /// An ACL user.
@@ -28,7 +28,7 @@ impl Section {
 /// The section and name of a definition.
 type DefinitionId = (Section, Box<[u8]>);
 
-/// One shard's copy of the node's definitions.
+/// One shard's copy of the node's ACL users and function libraries.
 #[derive(Debug, Default)]
 pub struct Catalog {
     definitions: BTreeMap<DefinitionId, Box<[u8]>>,

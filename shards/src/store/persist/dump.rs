@@ -17,13 +17,13 @@ use crate::store::{Key, ScanCursor, Section, Store, StoredEntry};
 
 const MAX_DUMPS: usize = 4;
 const STEP_BYTES: usize = 64 << 10;
-/// Keys and empty slots visited in one step.
+/// Maximum keys and empty slots that a dump visits in one step.
 const STEP_VISITS: usize = 512;
-/// Keys of a large slot that are encoded together.
+/// Number of keys of a large slot that a dump encodes together.
 const PART_KEYS: usize = 64;
 /// Memory that a dump may use, in addition to twice the store's memory at its start.
 const BASE_BYTES: usize = 64 << 20;
-/// Memory for a skipped key, besides its name.
+/// Estimated memory of one entry in a dump's set of skipped keys, excluding the key's name.
 const SKIP_ENTRY_BYTES: usize = 48;
 
 /// Error from starting or reading a dump.
@@ -40,7 +40,7 @@ pub enum DumpError {
 /// One chunk of a dump.
 #[derive(Debug)]
 pub struct DumpChunk {
-    /// Whole RDB entries. The first one selects its database. Can be empty.
+    /// Complete RDB entries, the first of which selects its database. May be empty.
     pub bytes: Vec<u8>,
     /// Whether the dump is complete.
     pub is_last: bool,
@@ -50,9 +50,9 @@ pub struct DumpChunk {
 pub(in crate::store) struct Dump {
     client: ClientId,
     started: UnixMs,
-    /// Slots that were hidden at the start.
+    /// The slots that this node did not serve when the dump started.
     hidden: StripeSet,
-    /// Keys before this cursor have been encoded.
+    /// The dump's scan position. Keys before it have been encoded.
     cursor: ScanCursor,
     /// The number that each database had at the start; `None` once it has been flushed.
     origins: Vec<Option<DbId>>,
@@ -135,7 +135,8 @@ impl Store {
         Ok(dbs.map(|db| self.with_expiring_fields(db)).sum())
     }
 
-    /// Makes the dump of `client` include the hidden slots. Call this directly after its start.
+    /// Makes the dump of `client` include the slots that this node does not serve. Call this
+    /// directly after the dump starts.
     pub fn dump_hidden_slots(&mut self, client: ClientId) {
         let dumps = self.dumps.iter_mut().filter(|dump| dump.client == client);
         dumps.for_each(|dump| dump.hidden = StripeSet::EMPTY);

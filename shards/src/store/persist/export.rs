@@ -35,7 +35,7 @@ pub struct StoredEntry<'a> {
     pub value: Value<'a>,
     /// The key's expiry time, if any.
     pub expires: Option<UnixMs>,
-    /// Whether APPEND or SETRANGE wrote last.
+    /// Whether the string was last written by APPEND or SETRANGE.
     pub modified: bool,
     /// The value, if it is a collection.
     pub(crate) collection: Option<StoredCollection<'a>>,

@@ -20,7 +20,7 @@ impl Encoder {
         self.out.len()
     }
 
-    /// Takes the encoded entries. Those of other shards may follow, so the next entry selects its
+    /// Takes the encoded entries. Entries of other shards may follow, so the next entry selects its
     /// database again.
     pub(in crate::store) fn take(&mut self) -> Vec<u8> {
         std::mem::take(self).out

@@ -83,7 +83,8 @@ impl Store {
         }
     }
 
-    /// A key or fields of its hash have expired. Replicas expire nothing, so both are recorded.
+    /// Records the expiry of a key or of its hash fields. Replicas expire nothing themselves, so
+    /// they need both.
     pub(in crate::store) fn note_expired_key(&mut self, db: DbId, key: Key<'_>) {
         if self.recorder.is_none() {
             return;
@@ -122,7 +123,8 @@ impl Store {
         name
     }
 
-    /// The last two changes moved something from one key to another: INFO counts them as one.
+    /// Marks the last two changes as a move from one key to another, so that INFO counts them as
+    /// one change.
     pub(crate) fn note_moved(&mut self, from: SlotId, to: SlotId) {
         if self.recorder_of(from).is_some()
             && let Some(recorder) = self.recorder_of(to)

@@ -39,7 +39,7 @@ pub(crate) struct Change<'a, T> {
     pub(in crate::store) hasher: &'a Hasher,
     pub(in crate::store) packing: &'a Packing,
     pub(in crate::store) now: UnixMs,
-    /// Whether anything has changed.
+    /// Whether the collection has been modified.
     pub(in crate::store) changed: bool,
     /// Encoder of the change records, if the store has a recorder.
     pub(in crate::store) log: Option<PartLog<'a>>,

@@ -57,9 +57,9 @@ pub(crate) struct FieldNames {
     lists: Vec<List>,
     /// IDs of removed lists, for reuse.
     free: Vec<u16>,
-    /// Clock hand of the search for unused lists.
+    /// Position of the clock hand that searches for unused name lists to evict.
     hand: usize,
-    /// Allocated on first use.
+    /// The lookup tables for name lists, allocated on first use.
     tables: Option<Box<Tables>>,
     bytes: usize,
     /// Scratch buffer for the names of the hash being stored.

@@ -45,7 +45,7 @@ impl<const VALUES: bool> Items for ByHash<VALUES> {
 }
 
 impl<const VALUES: bool> ByHash<VALUES> {
-    /// Field and value of an item.
+    /// Splits an encoded item into its field and value.
     #[inline]
     fn pair(item: &[u8]) -> (&[u8], &[u8]) {
         let (field, value) = string(item, HASH_BYTES);
@@ -127,7 +127,7 @@ impl<const VALUES: bool> Fields<VALUES> {
         was_there
     }
 
-    /// The field of that rank, and its value.
+    /// The field and value at position `rank` in hash order.
     pub(in crate::store) fn nth(&self, rank: usize) -> Option<(&[u8], &[u8])> {
         let fields = self.0.by_ref();
         fields.item(fields.at(rank)).map(ByHash::<VALUES>::pair)

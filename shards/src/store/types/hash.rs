@@ -36,7 +36,7 @@ impl Items for Pairs {
     }
 }
 
-/// Field and value of an item.
+/// Splits an encoded item into its field and value.
 #[inline]
 fn pair(item: &[u8]) -> (&[u8], &[u8]) {
     let (field, value) = string(item, 0);

@@ -120,7 +120,7 @@ impl<'a> View<'a, List> {
         elements.item(elements.at(rank)).map(|item| framed(item, 0))
     }
 
-    /// The element at an end.
+    /// The first or last element of the list.
     pub(crate) fn end(self, end: End) -> Option<&'a [u8]> {
         let elements = self.value.elements;
         let place = match end {
@@ -237,8 +237,8 @@ impl Change<'_, List> {
         }
     }
 
-    /// Updates the storage form and the reported encoding. The latter is checked as if the list had
-    /// `more` further elements and `more_bytes` further bytes.
+    /// Updates the list's storage form and its reported encoding. The encoding is chosen as if the
+    /// list had `more` further elements and `more_bytes` further bytes.
     fn weigh(&mut self, more: usize, more_bytes: usize) {
         if self.value.elements.packed_bytes() > Some(PACKED_BYTES) {
             self.value.elements.spread();

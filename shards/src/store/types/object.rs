@@ -185,7 +185,7 @@ pub(crate) trait Collection: Sized + 'static {
     /// Memory used, in bytes.
     fn bytes(&self) -> usize;
 
-    /// See [`Object::free_step`].
+    /// Frees part of the collection, leaving it unusable. Returns `false` when nothing is left.
     fn free_step(&mut self) -> bool;
 
     fn into_object(self) -> Object;
@@ -239,9 +239,9 @@ pub struct Packing {
     /// Size limit of a compact list (`list-max-listpack-size`): a number of elements or, if
     /// negative, -1 for 4 KiB to -5 for 64 KiB.
     pub list_size: i32,
-    /// `stream-node-max-entries`; 0 for no limit.
+    /// Maximum entries in one block of a stream (`stream-node-max-entries`); 0 for no limit.
     pub stream_node_entries: u64,
-    /// `stream-node-max-bytes`; 0 for no limit.
+    /// Maximum bytes in one block of a stream (`stream-node-max-bytes`); 0 for no limit.
     pub stream_node_bytes: u64,
     /// Maximum size of a sparse HyperLogLog (`hll-sparse-max-bytes`).
     pub hll_sparse_bytes: u64,

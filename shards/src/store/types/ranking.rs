@@ -101,13 +101,14 @@ pub(crate) fn sort(members: &mut [(f64, &[u8])]) {
 /// A range bound in a sorted set: a position between two members.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Edge<'a> {
-    /// Before the first member.
+    /// The position before the first member.
     First,
-    /// After the last member.
+    /// The position after the last member.
     Last,
-    /// Before the first member with this score, or after the last if `behind`.
+    /// The position before the first member with this score, or after the last if `behind`.
     Score { score: f64, behind: bool },
-    /// Before this member, or after it if `behind`. All members must have the same score.
+    /// The position before this member, or after it if `behind`. All members must have the same
+    /// score.
     Member { name: &'a [u8], behind: bool },
 }
 

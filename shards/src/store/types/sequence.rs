@@ -53,7 +53,7 @@ pub(in crate::store) trait Items {
         start
     }
 
-    /// Whether two neighbours must share a leaf.
+    /// Whether two adjacent items with these sort keys must stay in the same leaf.
     fn inseparable(_: Self::Low, _: Self::Low) -> bool {
         false
     }

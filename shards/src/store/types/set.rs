@@ -35,11 +35,11 @@ impl Items for Strings {
 /// back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Packed {
-    /// `intset`: all members so far were integers.
+    /// The `intset` encoding: all members so far were integers.
     Integers,
-    /// `listpack`.
+    /// The `listpack` encoding: the set is small, and has had a non-integer member.
     Strings,
-    /// `hashtable`: the set has exceeded the limits.
+    /// The `hashtable` encoding: the set has exceeded the `set-max-*` limits.
     Beyond,
 }
 
@@ -219,7 +219,7 @@ fn find(members: SequenceRef<'_, Strings>, member: &[u8]) -> Option<Place> {
 
 /// Write operations on a set.
 impl Change<'_, Set> {
-    /// Adds a member; `false` when it is there already.
+    /// Adds a member. Returns `false` if it already exists.
     pub(crate) fn add(&mut self, member: &[u8]) -> bool {
         let is_new = match &mut self.value.form {
             Form::Small(members) => {

@@ -110,7 +110,7 @@ enum FormRef<'a> {
 }
 
 impl Large {
-    /// Builds all parts at once from distinct members in their order.
+    /// Builds the member arena and both indexes from distinct, sorted members.
     fn of(hasher: &Hasher, members: &[(f64, &[u8])], beyond: bool) -> Self {
         let mut order = Vec::with_capacity(members.len() * InOrder::SIZE);
         let mut hashed = Vec::with_capacity(members.len());
@@ -507,7 +507,7 @@ impl SortedSet {
 mod tests {
     use super::*;
 
-    /// The largest size needs three levels of nodes.
+    /// The largest tested size needs three levels of tree nodes.
     #[test]
     fn a_filled_set_can_be_searched_and_changed() {
         let (hasher, packing) = (Hasher::new(1), Packing::default());

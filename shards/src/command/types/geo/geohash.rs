@@ -38,7 +38,7 @@ impl Cell {
         }
     }
 
-    /// The bits of column and row, interleaved.
+    /// The cell's geohash: the bits of its column and row, interleaved.
     fn hash(self) -> u64 {
         let spread =
             |index: u32| (0..32).fold(0, |all, bit| all | u64::from(index >> bit & 1) << (2 * bit));

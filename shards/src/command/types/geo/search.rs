@@ -38,7 +38,7 @@ struct Query<'a> {
     columns: Columns,
     is_descending: Option<bool>,
     count: Option<usize>,
-    /// ANY: the search ends with the first `count` matches.
+    /// Whether ANY was given, so that the search ends after the first `count` matches.
     takes_any: bool,
     /// Index of the destination key.
     destination: Option<usize>,

@@ -60,7 +60,8 @@ impl<'a> Hll<'a> {
         (raised > word).then_some((at, raised.to_le_bytes()))
     }
 
-    /// Raises `registers` to those of this value.
+    /// Raises each of `registers` to the corresponding register of this HyperLogLog, if that is
+    /// higher.
     pub(super) fn merge_into(self, registers: &mut Registers) -> Result<(), HllError> {
         if !self.is_dense() {
             return self.walk_sparse(|index, value| registers[index] = registers[index].max(value));
@@ -162,7 +163,7 @@ pub(super) fn encode_dense(registers: &Registers) -> Vec<u8> {
     out
 }
 
-/// The register that an element belongs to, and the value that it proposes.
+/// Hashes an element to its register index and its candidate value for that register.
 pub(super) fn register_of(element: &[u8]) -> (usize, u8) {
     let hash = murmur64a(element, 0xadc8_3b19);
     let pattern = hash >> INDEX_BITS | 1 << (64 - INDEX_BITS);

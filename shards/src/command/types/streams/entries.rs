@@ -17,7 +17,8 @@ enum Threshold {
 #[derive(Clone, Copy)]
 struct Trim {
     threshold: Threshold,
-    /// With `~`: only whole blocks are removed, with at most this many entries.
+    /// Maximum entries to remove when trimming is approximate (`~`), which removes only whole
+    /// blocks.
     approximate_limit: Option<usize>,
 }
 

@@ -31,7 +31,8 @@ fn parse_options(c: &Context<'_>, is_create: bool) -> Result<(bool, Option<u64>)
     Ok((creates_stream, entries_read))
 }
 
-/// The stream of a subcommand whose group must exist.
+/// Looks up the stream of an XGROUP subcommand, and fails if the named consumer group does not
+/// exist.
 fn stream_with_group<'a>(c: &'a mut Context<'_>) -> Result<&'a Stream, CommandError> {
     let (key, group) = (c.key(2), c.args.at(3));
     let stream = c.stream(key)?.0.ok_or(NO_STREAM)?;

@@ -47,7 +47,7 @@ fn parse_end(text: &[u8]) -> Result<StreamId, CommandError> {
     id.previous().ok_or(CommandError::Text("ERR invalid end ID for the interval"))
 }
 
-/// Rejects the name of a group or consumer that may be created, if it is too long.
+/// Checks the length of a group or consumer name that the command may create.
 fn check_name(name: &[u8]) -> Result<(), CommandError> {
     let error = "ERR The names of groups and consumers are limited to 1024 bytes";
     super::options::require(name.len() <= crate::store::types::stream::MAX_NAME_BYTES, error)

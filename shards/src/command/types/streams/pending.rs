@@ -11,7 +11,7 @@ use super::{
     reply_id,
 };
 
-/// XAUTOCLAIM examines at most this many pending entries for each one that it may claim.
+/// Maximum pending entries that XAUTOCLAIM examines per entry that it may claim.
 const ATTEMPTS_PER_CLAIM: usize = 10;
 
 pub(crate) fn xack(c: &mut Context<'_>) -> Done {

@@ -23,11 +23,11 @@ const FIRST_ATTEMPT: &[u8] = b"xread (first attempt)";
 
 struct Request<'a> {
     count: usize,
-    /// With BLOCK: the deadline, if there is one.
+    /// Set if BLOCK was given. Holds the deadline, or `None` to wait forever.
     block: Option<Option<Nanos>>,
     caller: Option<Caller<'a>>,
     no_ack: bool,
-    /// Indexes of the keys. As many IDs follow.
+    /// Argument indexes of the stream keys. The same number of IDs follows them.
     keys: Range<usize>,
 }
 

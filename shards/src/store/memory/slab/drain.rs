@@ -25,7 +25,8 @@ impl Slab {
         self.segments[ptr.segment()].is_draining
     }
 
-    /// Marks the sparsest segments as draining, if enough memory is wasted. Returns whether it has.
+    /// Marks the sparsest segments as draining, if enough memory is wasted. Returns whether any
+    /// segment was marked.
     pub(in crate::store) fn begin_draining(&mut self) -> bool {
         let waste = (self.mapped - self.waiting()).saturating_sub(self.allocated);
         if waste < MIN_WASTE_BYTES + self.allocated / 2 {

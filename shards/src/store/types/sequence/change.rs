@@ -19,7 +19,7 @@ const _: () = assert!(FANOUT * 2 <= u8::MAX as usize, "a step fits, before its n
 struct Splice<'a> {
     /// The byte range to remove.
     gone: Range<usize>,
-    /// Number of items in that range.
+    /// Number of items in the removed byte range.
     removed: usize,
     /// The parts of the item to insert. Empty to insert nothing.
     item: &'a [&'a [u8]],
@@ -269,8 +269,8 @@ fn overflow<I: Items>(
     more
 }
 
-/// Keeps about the first `keep` bytes in `leaf`, and returns the remaining items as new leaves. The
-/// flag preallocates those to the full leaf size.
+/// Keeps about the first `keep` bytes in `leaf`, and returns the remaining items as new leaves.
+/// `overallocate` preallocates the new leaves to the full leaf size.
 fn divide<I: Items>(leaf: &mut Vec<u8>, keep: usize, overallocate: bool) -> Vec<Branch<I::Low>> {
     let (mut starts, mut wanted) = (vec![0], keep.max(1));
     let (mut at, mut last) = (0, None);

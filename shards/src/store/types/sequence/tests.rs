@@ -27,7 +27,7 @@ impl Items for Tiny {
     }
 }
 
-/// Numbers for which equal values share a leaf.
+/// A test layout of numbers in which equal values must share a leaf.
 #[derive(Clone, Debug)]
 struct Gather;
 

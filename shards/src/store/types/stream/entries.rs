@@ -14,7 +14,8 @@ use crate::store::Packing;
 
 use super::StreamId;
 
-/// Blocks end at this size even if the settings allow more, because changes copy a block.
+/// Maximum size of a stream block, even if the settings allow more, because a change copies the
+/// whole block.
 const MAX_BLOCK_BYTES: u64 = 1 << 20;
 
 /// One entry of a stream.
@@ -47,7 +48,8 @@ struct Block {
     /// ID of the last entry that the block still has.
     last: StreamId,
     len: usize,
-    /// Number of entries ever appended to the block. Deletions make no room, as in Valkey.
+    /// Number of entries ever appended to the block. Deleted entries still count towards the
+    /// block's limit, as in Valkey.
     appended: u64,
     names_end: usize,
     data: Vec<u8>,

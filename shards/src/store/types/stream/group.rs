@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::StreamId;
 
-/// Estimated memory of a group or consumer besides its name, and of a pending entry.
+/// Estimated memory of a group or consumer, excluding its name.
 const NAMED_BYTES: usize = 256;
 const PENDING_BYTES: usize = 112;
 

@@ -10,7 +10,7 @@ pub(crate) struct StreamId {
 }
 
 impl StreamId {
-    /// `0-0`, which no entry can have.
+    /// The smallest stream ID, `0-0`, which no entry can have.
     pub(crate) const MIN: Self = Self { ms: 0, seq: 0 };
     pub(crate) const MAX: Self = Self { ms: u64::MAX, seq: u64::MAX };
 

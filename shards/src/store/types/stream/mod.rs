@@ -41,7 +41,8 @@ pub struct Stream {
     pub(crate) counters: Counters,
     pub(crate) groups: BTreeMap<Box<[u8]>, ConsumerGroup>,
     group_bytes: usize,
-    /// False until the first change, so that a failed command creates no key.
+    /// Whether the stream has been changed at least once. A failed command therefore creates no
+    /// key.
     exists: bool,
 }
 
@@ -181,7 +182,7 @@ impl Stream {
         self.entries.len() > 0 && deleted != StreamId::MIN && id <= deleted
     }
 
-    /// How many entries were ever added up to `id`, where the counters can tell.
+    /// Number of entries ever added to the stream up to `id`, if the counters determine it.
     fn added_up_to(&self, id: StreamId) -> Option<u64> {
         let Counters { last_id, max_deleted, entries_added } = self.counters;
         let len = self.entries.len() as u64;

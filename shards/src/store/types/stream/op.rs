@@ -6,7 +6,7 @@ use crate::journal::{Bytes, put_string, string_bytes, take_string};
 
 use super::{Activity, Counters, Delivery, GroupPosition, StreamEntry, StreamId};
 
-/// Encodes a number that is unknown or not set.
+/// The encoded value of a number that is unknown or unset.
 const NONE: u64 = u64::MAX;
 
 /// One change of a stream. It states a result and is idempotent, so a snapshot may repeat it.
