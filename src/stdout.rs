@@ -1,4 +1,5 @@
-//! Standard output, without the lock that `println!` takes: its reader may have stopped.
+//! Writes to standard output without the lock that `println!` takes, since the output's reader may
+//! have stalled.
 
 use std::fs::File;
 use std::io::{self, Write};

@@ -25,7 +25,7 @@ pub(crate) enum Spread {
 /// A request rate and its duration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Step {
-    /// Requests a second.
+    /// Requests per second.
     pub(crate) rate: u32,
     pub(crate) duration: Nanos,
 }

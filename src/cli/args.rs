@@ -1,4 +1,4 @@
-//! The command line.
+//! Defines and parses the command line.
 
 use std::path::PathBuf;
 

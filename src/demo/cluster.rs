@@ -35,7 +35,7 @@ const JOBS: &str = include_str!("jobs.yaml");
 const KEYSPACE: &str = include_str!("keyspace.yaml");
 
 pub(super) struct Node {
-    /// The node's number in the cluster. A retried join skips a number.
+    /// The node's ID in the cluster. A retried join skips an ID.
     pub(super) number: u64,
     pub(super) process: Process,
     pub(super) resp: SocketAddr,
@@ -45,7 +45,7 @@ pub(super) struct Node {
 
 pub(super) struct Cluster {
     pub(super) nodes: Vec<Node>,
-    /// The number of the cache's first primary.
+    /// The node ID of the cache's initial primary.
     pub(super) primary: u64,
     sidecars: Vec<Process>,
 }
@@ -59,7 +59,7 @@ fn words(line: &str) -> Vec<String> {
 }
 
 impl Node {
-    /// Starts the node with this index, on its default ports where they are free.
+    /// Starts the node with the given index, on its default ports where they are free.
     fn start(
         launcher: &Launcher,
         index: u16,
@@ -168,7 +168,8 @@ impl Api<'_> {
         Err(DemoError::Interrupted)
     }
 
-    /// Waits until the cache has its copies, so that it survives a kill. Returns the primary's number.
+    /// Waits until the cache has `copies` copies, so that it survives the loss of a node. Returns
+    /// the primary's node ID.
     fn wait_for_replicas(&self, copies: usize) -> Result<u64, DemoError> {
         let deadline = Instant::now() + RETRY_TIMEOUT;
         while !self.launcher.is_interrupted() {

@@ -67,7 +67,7 @@ impl HttpClient {
     }
 }
 
-/// A random pause between two requests of a client with this mean rate.
+/// Returns a random delay between two requests, for a mean request rate of `rate`.
 pub(super) fn next_pause(rate: f64, started: Instant) -> Duration {
     let phase = started.elapsed().div_duration_f64(WAVE_PERIOD) * std::f64::consts::TAU;
     Duration::from_secs_f64((0.5 + fastrand::f64()) / (rate * (1.0 + 0.3 * phase.sin())))

@@ -127,7 +127,7 @@ pub(super) struct Process {
     ended: Option<Instant>,
 }
 
-/// The output of a process up to its line `ready`.
+/// The output of a process up to its `ready` line.
 pub(super) struct StartLog {
     name: String,
     text: String,

@@ -303,7 +303,7 @@ impl ServeOptions {
         self.unless_off(self.cluster)
     }
 
-    /// Defaults another Redis port to `off` if `--resp` is off.
+    /// Returns a secondary Redis listener flag, defaulting it to `off` if `--resp` is off.
     fn unless_off(&self, flag: Option<Listen>) -> Option<Listen> {
         flag.or((self.resp == Listen::Off).then_some(Listen::Off))
     }
@@ -340,7 +340,7 @@ pub(crate) enum DriverFlag {
 pub(crate) enum Listen {
     /// No listener.
     Off,
-    /// Listen on this address; port 0 takes a free one.
+    /// Listen on the given address; port 0 selects a free port.
     At(SocketAddr),
 }
 

@@ -65,7 +65,7 @@ const LOG_TARGET: &str = "corelane::serve";
 /// Runs a node until it is shut down.
 ///
 /// # Errors
-/// One line that says what is wrong and what to do.
+/// Returns a one-line message that says what is wrong and what to do.
 pub(crate) fn run(options: &ServeOptions, log: &Log, early: &EarlyHangup) -> Result<(), String> {
     let mut inherited = Inheritance::receive()
         .map_err(|error| format!("cannot take over from the previous process: {error}"))?;
@@ -235,10 +235,10 @@ struct Prepared {
     shards: ShardSetup,
     control: ControlSetup,
     routes: CompiledConfig,
-    /// Open files that are left for connections.
+    /// Number of file descriptors left for connections.
     max_connections: u64,
     addresses: Addresses,
-    /// Duplicates for the next upgrade.
+    /// Duplicates of the listening sockets, to pass to the new process in an upgrade.
     sockets: Vec<SharedSocket>,
     mesh_gateway: Option<TcpListener>,
 }
@@ -419,7 +419,7 @@ struct Control {
 }
 
 impl ControlSetup {
-    /// Opens the admin port, and follows signals and changes of the configuration from here on.
+    /// Opens the admin port, and starts handling signals and configuration changes.
     fn start(
         self,
         node: &Node<'_>,

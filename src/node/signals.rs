@@ -34,7 +34,8 @@ const TRIMS: [usize; 4] = [0, 15, 27, 40];
 enum Order {
     /// SIGHUP: reload the configuration.
     Reload,
-    /// An upgrade needs the proxy's listeners. With `is_last`, the thread ends afterwards.
+    /// Requests the proxy's listeners for an upgrade. With `is_last`, the control thread exits
+    /// afterwards.
     ShareListeners { response: mpsc::SyncSender<Vec<SharedSocket>>, is_last: bool },
     /// Publish a configuration from the admin API, and send back the result.
     Serve(Arc<ConfigState>, mpsc::SyncSender<Result<(), String>>),
@@ -75,12 +76,14 @@ impl Orders {
         }
     }
 
-    /// The open listeners of the proxy, once all earlier orders are carried out.
+    /// Returns the proxy's open listeners, after the control thread has processed all earlier
+    /// requests.
     pub(crate) fn listeners(&self) -> Vec<SharedSocket> {
         self.share_listeners(false)
     }
 
-    /// Like [`Self::listeners`], but also freezes the configuration of this process.
+    /// Freezes this process's configuration and returns the proxy's open listeners, as
+    /// [`Self::listeners`] does.
     pub(crate) fn stop_reloading(&self) -> Vec<SharedSocket> {
         self.share_listeners(true)
     }

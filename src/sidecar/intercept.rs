@@ -12,7 +12,7 @@ use crate::stdout::print_text;
 
 const TABLE: &str = "inet corelane";
 const VIRTUAL_NETWORK: Ipv4Addr = Ipv4Addr::new(240, 240, 0, 0);
-/// Root's tools are often not in the `PATH` of `sudo` or of a service.
+/// Paths to try for `nft`. `/usr/sbin` is often missing from the `PATH` of `sudo` or of a service.
 const NFT_PROGRAMS: [&str; 3] = ["nft", "/usr/sbin/nft", "/sbin/nft"];
 
 /// Flags of `corelane intercept`.
@@ -60,7 +60,7 @@ enum NftError {
     Refused(String),
 }
 
-/// `corelane intercept`
+/// Runs `corelane intercept`.
 pub(crate) fn run(options: &InterceptOptions) -> Result<(), String> {
     let servers = if options.no_dns { Vec::new() } else { controlplane::mesh::name_servers() };
     let servers: Vec<_> = servers.iter().map(|it| it.ip()).collect();
@@ -123,7 +123,8 @@ fn script(options: &InterceptOptions, name_servers: &[IpAddr]) -> String {
     format!("{removal}table {TABLE} {{\n{}{prerouting}}}\n", chain("output", output))
 }
 
-/// One rule for each range, since nft rejects a set whose ranges overlap.
+/// Builds the nft rules that exempt `ports` from interception: one per range, since nft rejects a
+/// set with overlapping ranges.
 fn skip(ports: &Option<PortRanges>) -> impl Iterator<Item = String> {
     let ranges = ports.iter().flat_map(PortRanges::ranges);
     ranges.map(|range| match range.into_inner() {

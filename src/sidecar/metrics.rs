@@ -28,7 +28,7 @@ struct Gauges {
     certificate_expiry: u64,
 }
 
-/// The requests of one caller to one port of a callee.
+/// Request metrics from one calling service to one port of a called service.
 struct Pair<'a> {
     labels: [(&'static str, &'a str); 4],
     metrics: RequestMetrics,

@@ -73,7 +73,7 @@ pub(crate) struct SidecarOptions {
     pub(crate) log: LogOptions,
 }
 
-/// The flags do not fit together.
+/// An invalid combination of sidecar flags.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum OptionsError {
     #[error(
@@ -124,7 +124,8 @@ impl SidecarOptions {
     }
 }
 
-/// The probes that the webhook has pointed at the sidecar.
+/// Reads from the environment the Kubernetes probes that the injection webhook has redirected to
+/// the sidecar.
 pub(super) fn probes_from_environment() -> Result<ProbeTable, OptionsError> {
     let Ok(json) = std::env::var(PROBES_VARIABLE) else { return Ok(ProbeTable::new()) };
     Ok(serde_json::from_str(&json)?)

@@ -1,4 +1,5 @@
-//! One shard that only proxies, for a sidecar or a mesh gateway, and the listeners that it has had.
+//! A proxy-only shard for a sidecar or a mesh gateway, and the table of its current and former
+//! listeners.
 
 use std::collections::HashMap;
 use std::net::TcpListener;
@@ -30,16 +31,16 @@ use crate::node::startup::{node_settings, shard_threads};
 const PUBLISH_PAUSE: Duration = Duration::from_millis(5);
 const PUBLISH_ATTEMPTS: usize = 1_000;
 
-/// A listener of the proxy.
+/// Identifies a listener of the mesh proxy.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum ListenerKey {
-    /// A listener of the plan, with or without a socket.
+    /// A listener in the mesh routing plan, with or without its own socket.
     Planned(PortKey),
-    /// A socket whose connections go to other listeners. The number tells such sockets apart.
+    /// A socket that dispatches its connections to other listeners, identified by its number.
     Dispatcher(u16),
 }
 
-/// Numbers of listeners. Open connections refer to them, so a number never changes its meaning.
+/// Assigns numbers to listeners. Open connections refer to these numbers, so they are never reused.
 #[derive(Default)]
 pub(crate) struct ListenerTable {
     numbers: HashMap<ListenerKey, u16>,
@@ -64,7 +65,8 @@ impl ListenerTable {
         }
     }
 
-    /// The port in the configuration under which a dispatcher's role is listed. Plans count from 1.
+    /// Returns the pseudo port under which the configuration lists a dispatcher's role. A plan's
+    /// own ports start at 1.
     pub(crate) const fn dispatcher_port(dispatcher: u16) -> u16 {
         u16::MAX - dispatcher
     }
@@ -93,7 +95,8 @@ pub(crate) struct ProxyOptions {
     pub(crate) traces: Option<TraceSetup>,
 }
 
-/// The running shard. It accepts no connection before the first [`MeshProxy::serve`].
+/// The running proxy shard of a sidecar or mesh gateway. It accepts no connections before the first
+/// [`MeshProxy::serve`].
 pub(crate) struct MeshProxy {
     pub(crate) handle: Arc<ShardHandle>,
     pub(crate) served: Publisher<ActiveConfig>,
@@ -170,8 +173,8 @@ impl MeshProxy {
         })
     }
 
-    /// Compiles a plan. The generation stays if only instances have changed, so that open requests
-    /// keep their retries and are counted.
+    /// Compiles a routing plan. The generation is kept if only instances have changed, so that
+    /// in-flight requests keep their retries and are counted.
     pub(crate) fn compile(&mut self, plan: &mut Plan) -> Result<&CompiledConfig, String> {
         plan.input.generation = self.config.generation();
         let config = plan.input.compile().map_err(|error| error.to_string())?;

@@ -1,4 +1,4 @@
-//! Gives a sidecar's proxy the listeners, endpoints and certificates of each view.
+//! Configures a sidecar's proxy with the listeners, endpoints and certificates of each mesh view.
 
 use std::sync::Arc;
 
@@ -26,8 +26,8 @@ const INTERCEPTED: [u16; 2] = [1, 2];
 const DAY: Nanos = Nanos(86_400 * Nanos::SECOND.0);
 const YEAR: Nanos = Nanos(365 * DAY.0);
 
-/// Proxy settings for the mesh. Timeouts are practically off, since programs had none without a
-/// sidecar; routes can set their own.
+/// Returns the mesh's proxy settings. Timeouts are effectively disabled, since applications had
+/// none without a sidecar; routes can set their own.
 pub(crate) fn settings() -> ProxySettings {
     ProxySettings {
         body_timeout: YEAR,
@@ -93,8 +93,11 @@ impl Routing {
         Self { spec, proxy, tls: None, names, affinities: Affinities::default() }
     }
 
+    /// Applies a mesh snapshot to the proxy.
+    ///
     /// # Errors
-    /// The view cannot be served. The previous configuration stays active.
+    ///
+    /// Fails if the snapshot's view cannot be served. The previous configuration stays active.
     pub(super) fn serve(&mut self, snapshot: &Snapshot) -> Result<(), String> {
         let mut plan = Plan::of_sidecar(&self.spec, &snapshot.view)?;
         let (tls, _) =

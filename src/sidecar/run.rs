@@ -1,4 +1,4 @@
-//! The main thread of a sidecar: it follows views, the program's health and signals.
+//! The main thread of a sidecar: handles mesh view updates, the application's health and signals.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, mpsc};
@@ -21,14 +21,15 @@ use crate::node::observe::access_log::{self, LogThread};
 use crate::node::observe::logging::Log;
 use crate::node::observe::traces;
 
-/// How long a sidecar still accepts connections after it has deregistered, until all callers know.
+/// How long a sidecar keeps accepting connections after deregistering, so that all callers learn of
+/// it.
 const GRACE: Duration = Duration::from_secs(2);
 /// Polling interval for the program's health and the proxy's exit.
 const TICK: Duration = Duration::from_millis(100);
 
 enum Event {
     Agent(AgentEvent),
-    /// A host name in an EndpointSlice has other addresses.
+    /// The addresses of a host name in an EndpointSlice have changed.
     Names,
     Signal(i32),
 }
@@ -36,7 +37,7 @@ enum Event {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Serving,
-    /// Deregistered, and serving until this time.
+    /// The sidecar has deregistered, and keeps serving until the given time.
     Leaving(Instant),
     Draining,
 }
@@ -50,7 +51,7 @@ struct Sidecar {
     advertised: Option<SocketAddr>,
     snapshot: Option<Arc<Snapshot>>,
     is_configured: bool,
-    /// The readiness that the cluster has stored.
+    /// The instance readiness last stored by the cluster.
     registered: Option<bool>,
     phase: Phase,
     /// Why the control plane has rejected the token.
@@ -154,13 +155,14 @@ impl Sidecar {
         self.rejection.map_or(Ok(()), Err)
     }
 
-    /// Whether the sidecar serves, and callers know of it. A restored one does not wait for the cluster.
+    /// Whether the sidecar is serving and known to its callers. A sidecar restored from saved state
+    /// does not wait for the cluster.
     fn has_started(&self) -> bool {
         self.is_configured
             && (self.advertised.is_none() || self.registered.is_some() || self.agent.is_restored)
     }
 
-    /// Returns whether the proxy needs a new configuration.
+    /// Handles an event, and returns whether the proxy needs a new configuration.
     fn handle(&mut self, event: Event) -> bool {
         match event {
             Event::Agent(AgentEvent::Changed(snapshot)) => {
@@ -200,7 +202,7 @@ impl Sidecar {
         self.status.set_view(&snapshot.view, self.routing.tls.as_ref().map(|tls| tls.expiry()));
     }
 
-    /// Registers the instance with the verdict of its health check, once there is one.
+    /// Registers the instance with the result of its health check, once a result is available.
     fn follow_health(&mut self) {
         if !self.is_configured {
             return;

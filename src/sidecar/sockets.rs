@@ -13,13 +13,13 @@ pub(super) const DNS_PORT: u16 = 15_053;
 
 /// The listening sockets of the proxy.
 pub(super) struct ProxySockets {
-    /// `None` without `--port`.
+    /// The listener for inbound connections; `None` without `--port`.
     pub(super) inbound: Option<TcpListener>,
-    /// In a pod: for intercepted inbound IPv6.
+    /// The listener for intercepted inbound IPv6 connections in a pod.
     pub(super) inbound_v6: Option<TcpListener>,
-    /// One for each `--upstream`.
+    /// One listener for each `--upstream`.
     pub(super) upstreams: Vec<TcpListener>,
-    /// For intercepted outbound connections.
+    /// The listeners for intercepted outbound connections.
     pub(super) intercepted: Vec<TcpListener>,
 }
 
@@ -35,8 +35,11 @@ pub(super) struct Sockets {
 }
 
 impl Sockets {
+    /// Binds all sockets of the sidecar.
+    ///
     /// # Errors
-    /// A port cannot be bound, or conflicts with a port of the program.
+    ///
+    /// Fails if a port cannot be bound, or conflicts with a port of the application.
     pub(super) fn open(options: &SidecarOptions, spec: &SidecarSpec) -> Result<Self, String> {
         let loopback = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         let listen =
@@ -94,7 +97,7 @@ impl Sockets {
     }
 }
 
-/// Whether a program listens on this port on all interfaces, where callers can bypass the sidecar.
+/// Whether a program listens on `port` on all interfaces, where callers can bypass the sidecar.
 pub(super) fn is_exposed(port: u16) -> bool {
     const LISTEN: &str = "0A";
     let listens = |(file, any): (&str, IpAddr)| {

@@ -1,4 +1,5 @@
-//! The TLS settings for one certificate and one set of CAs. They are kept, so sessions can be resumed.
+//! Builds and caches a sidecar's mutual TLS settings for one certificate and one set of CAs, so
+//! that sessions can be resumed.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -11,7 +12,7 @@ use dataplane::tls::{
     mesh_server_config,
 };
 
-/// Why a snapshot gives no TLS settings.
+/// Error building TLS settings from a mesh snapshot.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TlsError {
     #[error("cannot use the service's certificate: {0}")]
@@ -24,13 +25,13 @@ pub(crate) enum TlsError {
 pub(crate) struct MeshTls {
     credentials: Arc<Credentials>,
     identity: Identity,
-    /// The local trust domain, and then those of other clusters.
+    /// The trust bundle of the local trust domain, followed by the bundles of other clusters.
     bundles: Vec<TrustBundle>,
-    /// By server name and expected SPIFFE IDs.
+    /// TLS client settings, keyed by server name and expected SPIFFE IDs.
     clients: HashMap<(String, Vec<String>), UpstreamTls>,
-    /// For calls to the address of a pod, by its identity and port.
+    /// TLS client settings for direct connections to pods, keyed by pod identity and port.
     pod_clients: HashMap<(MemberName, u16), UpstreamTls>,
-    /// By whether the port speaks HTTP, and whether it is exported.
+    /// TLS server configurations, keyed by whether the port speaks HTTP and whether it is exported.
     servers: HashMap<(bool, bool), Arc<ServerConfigs>>,
 }
 
@@ -67,7 +68,8 @@ impl MeshTls {
         self.identity.validity().not_after
     }
 
-    /// The settings of an inbound port. Only an exported Service accepts callers of other clusters.
+    /// Returns the TLS server configuration of an inbound port. Only an exported Service accepts
+    /// callers from other clusters.
     pub(crate) fn server(
         &mut self,
         is_http: bool,
@@ -83,7 +85,8 @@ impl MeshTls {
         Ok(config)
     }
 
-    /// The settings to call a port of a pod that must prove `identity`.
+    /// Returns the TLS client settings for connecting to a port of a pod that must prove
+    /// `identity`.
     pub(crate) fn pod_client(
         &mut self,
         identity: &MemberName,
@@ -99,7 +102,7 @@ impl MeshTls {
         Ok(tls)
     }
 
-    /// The endpoints of these backends, each with the identity that it must prove.
+    /// Returns the endpoints of the given backends, each with the identity that it must prove.
     pub(crate) fn endpoints(
         &mut self,
         backends: &[MeshBackend],

@@ -9,7 +9,7 @@ use base::slot::slot_of;
 
 use crate::{Client, Value, resp};
 
-/// More redirections than this for one command count as a loop.
+/// Maximum redirections for one command before they count as a loop.
 const MAX_REDIRECTIONS: usize = 16;
 
 /// Why a command has no reply.
@@ -113,7 +113,7 @@ impl ClusterClient {
         self.call_with_key(words[1], &words)
     }
 
-    /// Like [`Self::call`], but routes the command by `key`.
+    /// Sends an idempotent command with retries, as [`Self::call`] does, but routes it by `key`.
     #[track_caller]
     pub fn call_with_key(&mut self, key: &str, words: &[&str]) -> Value {
         let mut reply = None;

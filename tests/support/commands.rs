@@ -59,14 +59,15 @@ pub fn apply(admin: SocketAddr, text: &str) -> String {
     output.out
 }
 
-/// Like [`must`], but retries, so the command must be idempotent. On a busy machine, a leader
-/// election can make any command fail or warn.
+/// Runs a CLI command with retries until it succeeds, and returns its stdout. The command must be
+/// idempotent. On a busy machine, a leader election can make any command fail or warn.
 #[track_caller]
 pub fn must_soon(admin: SocketAddr, args: &[&str]) -> String {
     repeat_until(admin, args, "", |output| output.good && output.err.is_empty())
 }
 
-/// Like [`apply`], but retries during elections. Reapplying a change creates no second revision.
+/// Runs `corelane apply` on `text`, retrying during elections. Reapplying a change creates no
+/// second revision.
 #[track_caller]
 pub fn apply_soon(admin: SocketAddr, text: &str) {
     repeat_until(admin, &["apply", "-f", "-"], text, |output| output.good);

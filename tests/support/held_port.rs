@@ -11,7 +11,7 @@ const BACKLOG: i32 = 128;
 /// A reserved loopback port.
 pub struct HeldPort {
     pub addr: SocketAddr,
-    /// Holds the reservation: bound, but never listening.
+    /// The socket that holds the reservation: bound, but never listening.
     _socket: OwnedFd,
 }
 

@@ -1,10 +1,10 @@
-//! One HTTP GET, for the admin port.
+//! A minimal HTTP GET client for the admin port.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-/// Status, head and body of `GET path`.
+/// Sends `GET path` and returns the response's status, head and body.
 #[track_caller]
 pub fn get(addr: SocketAddr, path: &str) -> (u16, String, String) {
     let limit = Duration::from_secs(30);

@@ -191,9 +191,9 @@ pub fn haproxy(behind: SocketAddr, keep_alive: Duration) -> Process {
     })
 }
 
-/// Envoy in front of `backend`, for HTTP/1.1 and HTTP/2 clients. It replaces a client's connection
-/// after 50 requests. With `rls`, it asks that rate-limit service about the limit `per-user` and the
-/// header `x-user`.
+/// Starts Envoy in front of `backend`, for HTTP/1.1 and HTTP/2 clients. It replaces a client's
+/// connection after 50 requests. With `rls`, it checks the limit `per-user`, keyed by the header
+/// `x-user`, against the rate limit service at that address.
 pub fn envoy(backend: SocketAddr, rls: Option<SocketAddr>) -> Process {
     start_peer("envoy", |addr, dir| {
         let config = include_str!("envoy.yaml")

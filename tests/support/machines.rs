@@ -11,7 +11,7 @@ use super::{eventually, tools};
 
 /// A set of bridged network namespaces that are removed on drop.
 pub struct Machines {
-    /// Holds the namespace that contains the bridge.
+    /// The process that holds the bridge's network namespace.
     hub: Child,
     machines: Vec<Child>,
 }

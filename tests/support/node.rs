@@ -94,7 +94,8 @@ pub fn binary() -> PathBuf {
     binary.expect("CORELANE_BINARY is not set: run these tests with `./test quick FILTER`")
 }
 
-/// Sets the binary that is used without `CORELANE_BINARY`. For benchmarks, which cargo gives one.
+/// Sets the binary to use if `CORELANE_BINARY` is unset. Benchmarks call this with the path that
+/// cargo provides.
 pub fn set_default_binary(path: &str) {
     BINARY.get_or_init(|| path.into());
 }
@@ -139,7 +140,8 @@ impl Node {
         node
     }
 
-    /// `INFO server`; `None` while the cache has no primary, or if a failover closes the connection.
+    /// Fetches `INFO server`. Returns `None` while the cache has no primary, or if a failover
+    /// closes the connection.
     fn server_info(&self) -> Option<String> {
         let mut client = Client::connect(self.resp);
         let mut call = |words: &[&str]| {
@@ -289,7 +291,7 @@ impl Node {
         samples.iter().sum()
     }
 
-    /// One field of INFO.
+    /// Returns the value of one field of the node's INFO reply.
     #[track_caller]
     pub fn info(&self, field: &str) -> String {
         let text = self.client().call("INFO everything").text();
@@ -358,8 +360,8 @@ pub fn public_copy(dir: &Path) -> io::Result<PathBuf> {
     Ok(copy)
 }
 
-/// Tests that ask for several shards mean several owners of keys, unless `CORELANE_KEY_SHARDS` is `auto`,
-/// a number, or `cycle` for a number that keeps changing.
+/// Returns the node's `--key-shards` value. In tests with several shards, all of them own keys,
+/// unless `CORELANE_KEY_SHARDS` is `auto`, a number, or `cycle` for a number that keeps changing.
 fn key_shards_flag(options: &Options) -> Option<String> {
     let count = options.args.iter().skip_while(|arg| *arg != "--shards").nth(1).cloned();
     match std::env::var("CORELANE_KEY_SHARDS").as_deref() {

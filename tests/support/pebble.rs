@@ -15,11 +15,11 @@ const LIMIT: Duration = Duration::from_secs(20);
 
 /// An ACME CA on loopback. It forgets its accounts and gets a new root at each start.
 pub struct Pebble {
-    /// Where the CA validates HTTP-01.
+    /// The address at which the CA validates HTTP-01 challenges.
     pub http: SocketAddr,
-    /// Where the CA validates TLS-ALPN-01.
+    /// The address at which the CA validates TLS-ALPN-01 challenges.
     pub https: SocketAddr,
-    /// Has signed the certificate of the CA's own ports.
+    /// The authority that signed the TLS certificate of Pebble's own ports.
     pub authority: Authority,
     directory: SocketAddr,
     management: SocketAddr,

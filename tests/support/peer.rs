@@ -103,8 +103,8 @@ pub fn free_address() -> SocketAddr {
     addresses.find(can_bind).expect("there are more")
 }
 
-/// Refuses connections from now on. Dropping is not enough while a child that another thread is
-/// starting holds a copy of the listener.
+/// Makes `listener` refuse further connections. Dropping it is not enough while a child process
+/// that another thread is spawning holds a copy of it.
 pub fn stop_listening(listener: &TcpListener) {
     let _ = net::shutdown(listener, net::Shutdown::Read);
 }

@@ -56,7 +56,8 @@ impl Sidecar {
         Self::spawn_by(Command::new(binary()), token, flags)
     }
 
-    /// Like [`Self::spawn`], but uses `command`, whose last word must be the binary.
+    /// Starts a sidecar through `command`, whose last word must be the binary, without waiting for
+    /// it to be ready.
     pub fn spawn_by(mut command: Command, token: &str, flags: &str) -> Self {
         let dir = Folder::new();
         let output = fs::File::create(dir.path("output")).expect("a file");

@@ -45,7 +45,7 @@ pub enum From {
     /// The message comes from the node, whose requests must have the forwarding headers and no
     /// hop-by-hop headers.
     Node,
-    /// A third-party proxy.
+    /// The message comes from a third-party proxy.
     Other,
 }
 
@@ -55,7 +55,7 @@ pub fn read(bytes: &[u8], request: bool, to_head: bool) -> Found {
     read_from(From::Node, bytes, request, to_head)
 }
 
-/// Like [`read`], for a message from any sender.
+/// Parses a request or response as [`read`] does, with the checks for the sender `from`.
 pub fn read_from(from: From, bytes: &[u8], request: bool, to_head: bool) -> Found {
     match try_read(from, bytes, request, to_head) {
         Ok(message) => Found::Message(message),

@@ -63,7 +63,8 @@ struct Bucket {
 }
 
 impl Common {
-    /// Posts with the node's token. Unlike documents, buckets can be changed under `--config`.
+    /// Sends a POST request with the node's admin token. Unlike documents, rate limit buckets can
+    /// be changed under `--config`.
     fn post_with_token<T: DeserializeOwned>(
         &self,
         path: &str,

@@ -373,7 +373,8 @@ fn error_message(error: CallError) -> String {
     }
 }
 
-/// Like [`report`], and prints the warnings about the effect on replication.
+/// Prints the result of a write with [`report`], along with warnings about its effect on
+/// replication.
 fn report_with_warnings(written: &Written, dry_run: bool) -> Result<(), String> {
     for warning in written.warnings.iter().filter(|it| it.file.starts_with("Keyspace")) {
         eprintln!("warning: {}: {}", warning.file, warning.text);

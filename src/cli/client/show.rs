@@ -149,7 +149,7 @@ pub(super) fn status(status: &Status) -> String {
         + &status.placement.map(placement).unwrap_or_default()
 }
 
-/// The last lines of `status`, for a node with several shards.
+/// Formats the shard placement lines of `corelane status`, for a node with several shards.
 fn placement(placement: ShardPlacement) -> String {
     let ShardPlacement { shards, key_shards, connection_shards, all_slots_locked_ms, busy_ms } =
         placement;
@@ -163,7 +163,7 @@ fn placement(placement: ShardPlacement) -> String {
     text
 }
 
-/// The second table of `status`, if the cache is replicated.
+/// Formats the cache replication table of `corelane status`, if the cache is replicated.
 fn cache(nodes: &[NodeStatus]) -> String {
     if nodes.iter().all(|node| node.cache.is_none()) {
         return String::new();

@@ -1,7 +1,7 @@
 //! Turns conditional directives into ordered rules.
 //!
-//! Each branch yields rules for all requests of its matcher. So the rules of the narrower branch
-//! only have to come first, and no matcher needs a negation.
+//! Each branch yields rules for all requests of its matcher. Therefore the rules of the narrower
+//! branch only have to come first, and no matcher needs a negation.
 
 use super::model::{Action, Handler, Matcher, PathChange, Rule};
 use super::path_set::PathSet;
@@ -11,12 +11,12 @@ use super::report::{Directive, Report, Unsupported, unsupported};
 pub(super) const METHODS: [&str; 8] =
     ["GET", "HEAD", "POST", "PUT", "DELETE", "OPTIONS", "TRACE", "PATCH"];
 
-/// A condition of the source.
+/// A request condition in the nginx or Caddy configuration.
 #[derive(Clone, Debug)]
 pub(super) enum Condition {
     Constant(bool),
     Request(Matcher),
-    /// The client is in one of these networks.
+    /// The client address is in one of the listed networks.
     Client(Vec<String>),
     /// The request's file exists.
     FileExists,
@@ -40,7 +40,7 @@ impl Matcher {
         self.methods.is_empty() && self.headers.is_empty() && self.query.is_empty()
     }
 
-    /// Whether a request can match both. Headers are assumed to overlap.
+    /// Whether a request can match both matchers. Header conditions are assumed to overlap.
     pub(super) fn overlaps(&self, other: &Self) -> bool {
         let has_all = self.methods.is_empty() || other.methods.is_empty();
         (has_all || self.methods.iter().any(|it| other.methods.contains(it)))
@@ -56,7 +56,7 @@ impl Matcher {
             && self.path.is_subset(&other.path)
     }
 
-    /// The requests that match both; `None` if there are none.
+    /// Intersects two matchers. Returns `None` if no request matches both.
     pub(super) fn and(&self, other: &Self) -> Result<Option<Self>, Unsupported> {
         if !self.overlaps(other) {
             return Ok(None);
@@ -81,12 +81,12 @@ impl Matcher {
         Ok(Some(both))
     }
 
-    /// The only rule for these requests.
+    /// Returns a single rule that applies `action` to the matched requests.
     pub(super) fn rule(&self, action: Action) -> Vec<Rule> {
         vec![Rule { matcher: self.clone(), action }]
     }
 
-    /// A rule that responds to these requests with `status`.
+    /// Returns a single rule that rejects the matched requests with `status`.
     pub(super) fn reject(&self, status: u16) -> Vec<Rule> {
         self.rule(Action { handler: Handler::status(status), ..Action::default() })
     }
@@ -97,7 +97,7 @@ impl Condition {
         Self::Request(Matcher::path(path))
     }
 
-    /// The path, after `change`, matches `regex`.
+    /// Builds a condition that holds if the path matches `regex` after `change` is applied.
     pub(super) fn path_after(change: &PathChange, regex: &str) -> Result<Self, Unsupported> {
         let (paths, after) = (PathSet::pattern(regex.into())?, change.results()?);
         match change {
@@ -108,7 +108,8 @@ impl Condition {
         }
     }
 
-    /// Whether no matcher can express the condition, so that it merges the rules of both branches.
+    /// Whether this condition cannot be expressed as a matcher, and is converted by merging the
+    /// rules of both branches.
     pub(super) fn compares_branches(&self) -> bool {
         match self {
             Self::Constant(_) | Self::Request(_) => false,
@@ -118,7 +119,7 @@ impl Condition {
         }
     }
 
-    /// The request has one of the methods for which `is_matched` holds.
+    /// Builds a condition that holds for the request methods accepted by `is_matched`.
     pub(super) fn method(is_matched: impl Fn(&str) -> bool) -> Self {
         // Routes cannot name other methods, such as PROPFIND, so those get the result of a made-up one.
         let is_negated = is_matched("OTHER");
@@ -131,7 +132,8 @@ impl Condition {
         listed.negated_if(is_negated)
     }
 
-    /// The header's whole value matches `regex`. A missing header counts as empty.
+    /// Builds a condition that holds if the header's whole value matches `regex`. A missing header
+    /// counts as empty.
     pub(super) fn header(name: &str, regex: String) -> Result<Self, Unsupported> {
         let matches_empty = PathSet::pattern(regex.clone())?.contains("");
         let has = |regex| {
@@ -189,8 +191,9 @@ impl Condition {
     }
 }
 
-/// The rules for a directive with a condition. If that cannot be converted, the directive is left out,
-/// unless it rejects or redirects requests: it may guard something, so that all requests are denied.
+/// Builds the rules for a conditional directive. If the condition is unsupported, the directive is
+/// omitted, unless it rejects or redirects requests: then it may be an access rule, so all requests
+/// are denied.
 pub(super) fn branch(
     (report, directive): (&Report, &Directive),
     condition: Result<Condition, Unsupported>,

@@ -15,12 +15,12 @@ const RESPONSE_TIMEOUTS: (u64, u64) = (60, 99_999);
 /// Sites that have the same rules, on each of `ports` for each of `hosts`.
 struct Route<'a> {
     ports: BTreeSet<u16>,
-    /// Empty for the default sites.
+    /// Hostnames of the route; empty for default sites.
     hosts: Vec<&'a str>,
     rules: &'a [Rule],
 }
 
-/// The rules that have each policy, as `targetRefs`.
+/// The `targetRefs` of each policy: the rules that the policy applies to.
 #[derive(Default)]
 struct Policies<'a> {
     access: Vec<(AccessList, Vec<String>)>,
@@ -92,7 +92,8 @@ fn flags(conversion: &Conversion) -> Vec<String> {
     flags
 }
 
-/// A listener for each port, and one for each host whose certificate is not its port's default.
+/// Writes the Gateway, with a listener for each port and for each host whose certificate is not the
+/// port's default.
 fn write_gateway(out: &mut String, sites: &[Site]) {
     *out += "apiVersion: gateway.networking.k8s.io/v1\nkind: Gateway\nmetadata: {name: default}\nspec:\n  listeners:\n";
     for port in sites.iter().map(|it| it.port).collect::<BTreeSet<_>>() {

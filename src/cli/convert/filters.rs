@@ -4,7 +4,7 @@ use super::model::{Action, Files, Handler, HeaderChange, Page, PathChange, Piece
 use super::path_set::escape;
 use super::report::{Unsupported, unsupported};
 
-/// A YAML string. Words and paths need no quotes.
+/// Formats `text` as a YAML string. Plain words and paths stay unquoted.
 pub(super) fn quoted(text: &str) -> String {
     let is_plain = text.starts_with(|c: char| c == '/' || c.is_ascii_alphabetic())
         && text.bytes().all(|it| it.is_ascii_alphanumeric() || b"/-_.".contains(&it))
@@ -34,7 +34,7 @@ fn filter(kind: &str, settings: String) -> Option<String> {
     })
 }
 
-/// A text in the syntax of templates. `literal` prepares its literal parts.
+/// Formats `pieces` in template syntax, passing the literal parts through `literal`.
 fn template(pieces: &[Piece], literal: impl Fn(&str) -> String) -> String {
     let piece = |piece: &Piece| match piece {
         Piece::Literal(text) => literal(text).replace('$', "$$"),
@@ -57,7 +57,7 @@ fn url_text(text: &str) -> String {
     text.bytes().map(byte).collect()
 }
 
-/// A header value on one line.
+/// Formats a header value as a single line.
 fn header_text(text: &str) -> String {
     text.split(char::is_control)
         .map(|part| if text.contains('\n') { part.trim() } else { part })
@@ -66,7 +66,7 @@ fn header_text(text: &str) -> String {
 }
 
 impl Handler {
-    /// The handler, if it is no redirect that a filter cannot express.
+    /// Returns the handler unchanged, or an error if it is a redirect that no filter can express.
     pub(super) fn checked(self) -> Result<Self, Unsupported> {
         let Self::Redirect { status, target, pattern } = &self else { return Ok(self) };
         let text = template(&target.0, url_text);
@@ -106,7 +106,7 @@ fn rewrite(pattern: &str, replacement: &str, redirect: Option<u16>) -> Option<St
     )
 }
 
-/// A pattern for the whole path.
+/// Anchors `pattern` so that it matches the whole path.
 fn whole(pattern: &str) -> String {
     format!("^{pattern}$")
 }
@@ -135,7 +135,8 @@ fn redirect(status: u16, target: &Text, pattern: Option<&str>) -> Option<String>
     rewrite(&whole(pattern.unwrap_or(".*")), &replacement, Some(status))
 }
 
-/// The modifier with the constant changes, and the templates of the others.
+/// Formats header changes as a modifier for the constant values, and templates for the variable
+/// values.
 fn header_changes(changes: &[HeaderChange]) -> (String, String) {
     let (mut set, mut add, mut remove, mut templates) =
         (Vec::new(), Vec::new(), Vec::new(), Vec::new());

@@ -1,4 +1,4 @@
-//! Adds changes of headers to an action, without those that Corelane makes anyway.
+//! Adds header changes to an action, omitting changes that Corelane makes by default.
 
 use super::model::{Action, HeaderChange, Piece, Text};
 use super::report::{Unsupported, unsupported};

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use super::path_set::PathSet;
 
-/// Limits the nesting of blocks and includes, and so ends a file that includes itself.
+/// Maximum nesting depth of blocks and includes. Stops a file that includes itself.
 pub(super) const MAX_DEPTH: usize = 40;
 /// Limits the directives of a configuration with all its includes.
 pub(super) const MAX_DIRECTIVES: usize = 200_000;

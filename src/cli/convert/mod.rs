@@ -45,7 +45,8 @@ enum Server {
     Caddy,
 }
 
-/// Prints the documents to standard output, and all that they lack to standard error.
+/// Prints the documents to standard output, and everything that was not converted to standard
+/// error.
 ///
 /// # Errors
 /// If the file is invalid, or a directive that changes behaviour is not converted.
@@ -82,7 +83,7 @@ fn absolute(dir: &Path, path: &str) -> String {
     std::path::absolute(&path).unwrap_or(path).display().to_string()
 }
 
-/// Whether a route can have this name in `hostnames`.
+/// Whether `name` is valid in a route's `hostnames`.
 fn is_hostname(name: &str) -> bool {
     let is_label = |label: &str| {
         let is_allowed =
@@ -96,7 +97,7 @@ fn is_hostname(name: &str) -> bool {
         && name.strip_prefix("*.").unwrap_or(name).split('.').all(is_label)
 }
 
-/// An address, or a network without the host bits that both servers ignore.
+/// Normalizes an IP address or CIDR network, clearing the host bits that nginx and Caddy ignore.
 fn network(text: &str) -> Result<String, Unsupported> {
     let parse = || {
         let Some((address, bits)) = text.split_once('/') else {
@@ -118,7 +119,7 @@ fn network(text: &str) -> Result<String, Unsupported> {
     parse().ok_or_else(|| Unsupported(format!("{text} is no address or network")))
 }
 
-/// The one address on which Corelane can listen for all of these.
+/// Returns a single bind address that covers every address in `all`.
 fn common_address(all: &[IpAddr]) -> Option<IpAddr> {
     let first = *all.first()?;
     Some(match all {
@@ -129,7 +130,8 @@ fn common_address(all: &[IpAddr]) -> Option<IpAddr> {
     })
 }
 
-/// Keeps a site that listens on its `own` addresses from the other clients that reach `bind`.
+/// Restricts a site that listens only on its `own` addresses, so that other clients that reach
+/// `bind` cannot access it.
 fn restrict_to_address(
     rules: &mut Vec<Rule>,
     own: &[IpAddr],

@@ -1,4 +1,5 @@
-//! The form that both converters produce: for each port and host, rules of which the first match decides.
+//! The intermediate model that the nginx and Caddy converters produce: an ordered list of rules for
+//! each port and host, in which the first match wins.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -16,21 +17,21 @@ pub(super) struct Conversion {
     pub(super) acme: Option<(String, u16, u16)>,
     /// Further flags of `corelane serve`, each with its value.
     pub(super) flags: BTreeSet<(&'static str, String)>,
-    /// The longest time that a backend may be silent, in seconds.
+    /// Timeout for a backend's response, in seconds.
     pub(super) response_timeout: u64,
 }
 
-/// The requests for one host on one port.
+/// The routing rules for one host on one port.
 #[derive(Clone, Debug)]
 pub(super) struct Site {
     pub(super) port: u16,
     /// The paths of the certificate and the key, if the port has TLS.
     pub(super) certificate: Option<(String, String)>,
-    /// `None` for all hosts that no other site of the port has.
+    /// The site's hostname, or `None` for the port's default site.
     pub(super) host: Option<String>,
     /// Whether the site gets its certificate from `--acme`, which needs its name in a route.
     pub(super) is_automatic: bool,
-    /// The last rule matches all requests.
+    /// The site's rules in match order. The last rule matches all requests.
     pub(super) rules: Vec<Rule>,
 }
 
@@ -44,15 +45,15 @@ pub(super) struct Rule {
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Matcher {
     pub(super) path: PathSet,
-    /// Empty for all methods.
+    /// HTTP methods to match; empty matches all methods.
     pub(super) methods: Vec<String>,
-    /// Lowercase names, each with a regular expression for the whole value.
+    /// Headers to match: lowercase names, each with a regex for the whole value.
     pub(super) headers: Vec<(String, String)>,
-    /// Names and exact values.
+    /// Query parameters to match, as names and exact values.
     pub(super) query: Vec<(String, String)>,
 }
 
-/// What happens to a request.
+/// The handler, filters and policies that a rule applies to a request.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Action {
     pub(super) handler: Handler,
@@ -64,12 +65,13 @@ pub(super) struct Action {
     pub(super) error_pages: Vec<ErrorPage>,
     /// Whether the error pages also replace the responses of backends.
     pub(super) intercepts_errors: bool,
-    /// Lists that must all allow the client.
+    /// IP access lists, all of which must allow the client.
     pub(super) access: Vec<AccessList>,
     pub(super) limits: Vec<Limit>,
 }
 
-/// Whether to allow a network, or all clients for `None`. The first match decides; the default allows.
+/// Ordered (allow, network) entries, where `None` stands for all clients. The first match wins; the
+/// default is to allow.
 pub(super) type AccessList = Vec<(bool, Option<String>)>;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -81,7 +83,7 @@ pub(super) enum Handler {
         body: String,
         content_type: Option<String>,
     },
-    /// Captures in `target` refer to `pattern`.
+    /// Redirects to `target`, whose captures refer to the groups of `pattern`.
     Redirect {
         status: u16,
         target: Text,
@@ -109,12 +111,12 @@ pub(super) struct Files {
     pub(super) next: Option<Backend>,
 }
 
-/// The path that a backend or the file server gets.
+/// A rewrite of the request path before it reaches the backend or the file server.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) enum PathChange {
     #[default]
     Unchanged,
-    /// Replaces the beginning `from` by `to`.
+    /// Replaces the path prefix `from` with `to`.
     Prefix {
         from: String,
         to: String,
@@ -135,7 +137,7 @@ pub(super) enum HeaderChange {
 pub(super) struct Compression {
     pub(super) encodings: Vec<&'static str>,
     pub(super) min_bytes: u64,
-    /// Empty for the default types.
+    /// Media types to compress; empty for the default types.
     pub(super) types: Vec<String>,
 }
 
@@ -151,7 +153,7 @@ pub(super) enum Page {
     Body(String),
 }
 
-/// A token bucket.
+/// A token bucket rate limit.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Limit {
     pub(super) name: String,
@@ -191,7 +193,7 @@ impl Text {
         }
     }
 
-    /// The text as the key of a rate limit or of consistent hashing.
+    /// Converts the text into a rate limit or consistent hashing key.
     pub(super) fn as_key(&self) -> Result<String, Unsupported> {
         match &self.0[..] {
             [Piece::Variable(name)] if name == "client.address" || name.starts_with("header:") => {
@@ -202,7 +204,7 @@ impl Text {
         }
     }
 
-    /// Whether the text is this one variable.
+    /// Whether the text consists only of `variable`.
     pub(super) fn is(&self, variable: &str) -> bool {
         matches!(&self.0[..], [Piece::Variable(name)] if name == variable)
     }
@@ -249,7 +251,7 @@ impl Backend {
 }
 
 impl PathChange {
-    /// The change that makes `target` of the paths that `pattern` matches.
+    /// Builds the change that rewrites paths matching `pattern` to `target`.
     pub(super) fn to(pattern: Option<&str>, target: &Text) -> Result<Self, Unsupported> {
         let pieces = target.0.strip_suffix(&[Piece::Query]).unwrap_or(&target.0);
         let is_plain = |piece: &Piece| matches!(piece, Piece::Literal(_) | Piece::Capture(_));
@@ -280,7 +282,7 @@ impl PathChange {
         }
     }
 
-    /// A set that has all paths after the change.
+    /// Returns a set that contains every path that this rewrite can produce.
     pub(super) fn results(&self) -> Result<PathSet, Unsupported> {
         let part = |piece: &Piece| {
             if let Piece::Literal(text) = piece { escape(text) } else { ".*".into() }
@@ -293,7 +295,7 @@ impl PathChange {
         }
     }
 
-    /// This change followed by `next`.
+    /// Composes this path change with `next`, which applies afterwards.
     pub(super) fn then(&self, next: Self) -> Result<Self, Unsupported> {
         Ok(match (self, next) {
             (own, Self::Unchanged) => own.clone(),

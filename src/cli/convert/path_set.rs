@@ -30,7 +30,7 @@ pub(super) struct PathSet {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Shape {
     Exact(String),
-    /// All paths that begin with these bytes, even in the middle of a segment.
+    /// All paths with the given byte prefix, even one that ends in the middle of a segment.
     Prefix(String),
     Other,
 }
@@ -82,7 +82,7 @@ impl PathSet {
         !has_path([(self, true), (other, false)])
     }
 
-    /// The common paths; `None` if there are none.
+    /// Intersects two path sets. Returns `None` if they are disjoint.
     pub(super) fn intersection(&self, other: &Self) -> Result<Option<Self>, Unsupported> {
         if !self.overlaps(other) {
             return Ok(None);
@@ -128,7 +128,7 @@ impl PathSet {
     }
 }
 
-/// Whether some path is in each set that has `true`, and in none of the others: a search of the
+/// Whether some path is in every set marked `true` and in no set marked `false`. Searches the
 /// product automaton.
 fn has_path<const N: usize>(sets: [(&PathSet, bool); N]) -> bool {
     let dfas = sets.map(|(set, _)| &*set.dfa);
@@ -170,7 +170,8 @@ fn compile(regex: &str) -> Result<Dfa, Unsupported> {
     built.or_else(|_| unsupported(format!("the syntax of {regex} is not supported")))
 }
 
-/// A path as requests have it. Both servers match the decoded path, and routes the encoded one.
+/// Percent-encodes a path. nginx and Caddy match the decoded path, whereas routes match the encoded
+/// one.
 pub(super) fn encode(path: &str) -> String {
     let mut encoded = String::new();
     for byte in path.bytes() {

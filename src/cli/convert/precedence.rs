@@ -10,7 +10,7 @@ use super::model::{Handler, Rule};
 use super::path_set::{PathSet, Shape, escape};
 use super::regex::with_slash_aliases;
 
-/// Matches the empty text.
+/// A regex that matches the empty string, used to lengthen a pattern and so raise its precedence.
 pub(super) const PADDING: &str = "(?:)";
 
 /// The path of a match in an HTTPRoute.
@@ -42,8 +42,8 @@ pub(super) fn simplified(all: Vec<Rule>) -> Vec<Rule> {
     rules
 }
 
-/// Makes a rejection also match `//admin` and `/a%2Fadmin`, as the source's server does. For the
-/// status 403, an AccessPolicy sees to that.
+/// Extends a rejecting rule to path aliases such as `//admin` and `/a%2Fadmin`, as nginx and Caddy
+/// do. For status 403, an AccessPolicy already covers the aliases.
 fn with_aliases(mut rule: Rule) -> Rule {
     let (handler, path) = (&mut rule.action.handler, &mut rule.matcher.path);
     if handler.is_rejection() && *handler != Handler::status(403) && *path != PathSet::all() {
@@ -97,8 +97,8 @@ pub(super) fn path_matches(rules: &[Rule]) -> Vec<PathMatch> {
     matches.into_iter().flatten().collect()
 }
 
-/// The value of a `PathPrefix` with the same effect as the rule at `at`. It also matches the path
-/// without its last slash, so an earlier rule must take that.
+/// Returns a `PathPrefix` value equivalent to the rule at index `at`. A `PathPrefix` also matches
+/// the path without its trailing slash, so an earlier rule must handle that path.
 fn segment_prefix(rules: &[Rule], at: usize) -> Option<String> {
     let Shape::Prefix(prefix) = &rules[at].matcher.path.shape else { return None };
     let bare = prefix.strip_suffix('/').filter(|_| route_path(prefix).is_ok())?;

@@ -3,7 +3,8 @@
 
 use super::path_set::{encode, escape};
 
-/// An expression that matches each text in which `regex` finds something. The groups keep their numbers.
+/// Converts the unanchored `regex` into an equivalent that matches the whole text. Capture groups
+/// keep their numbers.
 pub(super) fn anchored(regex: &str, ignore_case: bool) -> String {
     let (regex, ignore_case) =
         regex.strip_prefix("(?i)").map_or((regex, ignore_case), |rest| (rest, true));
@@ -64,7 +65,7 @@ pub(super) fn alternatives(regex: &str) -> Vec<String> {
     parts
 }
 
-/// Removes escapes that only PCRE allows, and encodes characters that paths have only in that form.
+/// Removes PCRE-only escapes, and percent-encodes characters that appear only encoded in paths.
 fn simplified(regex: &str) -> String {
     let (mut out, mut chars) = (String::new(), regex.chars());
     while let Some(c) = chars.next() {
@@ -95,8 +96,8 @@ fn without_final_lookahead(regex: &str) -> String {
     expanded().unwrap_or_else(|| regex.into())
 }
 
-/// The two ways in which a text can begin with none of `words`, which are ASCII and not empty: an
-/// expression for the beginnings that diverge from all words, and one for the texts that end earlier.
+/// Returns two regexes for texts that start with none of `words` (non-empty ASCII): one for
+/// prefixes that diverge from every word, and one for texts that end before a word is complete.
 fn not_beginning_with(words: &[&str]) -> (String, String) {
     let mut firsts: Vec<&str> = words.iter().map(|word| &word[..1]).collect();
     firsts.sort_unstable();

@@ -24,17 +24,17 @@ impl fmt::Display for Line {
 #[error("{0}")]
 pub(super) struct Unsupported(pub(super) String);
 
-/// Shorthand for a failed conversion.
+/// Returns an [`Unsupported`] error with `reason`.
 pub(super) fn unsupported<T>(reason: impl Into<String>) -> Result<T, Unsupported> {
     Err(Unsupported(reason.into()))
 }
 
-/// A source file that its own server would not load.
+/// A syntax error for which nginx or Caddy would also reject the file.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}: {1}")]
 pub(super) struct SyntaxError(pub(super) Line, pub(super) String);
 
-/// A directive with its arguments and its block, in either syntax.
+/// An nginx or Caddy directive with its arguments and its block.
 #[derive(Clone, Debug)]
 pub(super) struct Directive {
     pub(super) line: Line,
@@ -53,7 +53,7 @@ impl Directive {
         self.args.first().map_or("", String::as_str)
     }
 
-    /// The directives of the block that have this name.
+    /// Returns the directives called `name` in this directive's block.
     pub(super) fn children<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a Self> {
         self.block.iter().filter(move |child| child.name == name)
     }
@@ -64,7 +64,7 @@ impl Directive {
 pub(super) struct Report {
     /// Directives that change behaviour and are not converted.
     pub(super) errors: RefCell<BTreeSet<(Line, String)>>,
-    /// Tuning directives, and small differences.
+    /// Notes about ignored tuning directives and minor differences in behaviour.
     pub(super) notes: RefCell<BTreeSet<(Line, String)>>,
 }
 

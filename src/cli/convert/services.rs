@@ -29,7 +29,7 @@ impl Backend {
             .all(|(url, weight)| endpoint(url).is_some() && *weight == self.servers[0].1)
     }
 
-    /// Reports what several servers lose if they cannot form a Service.
+    /// Reports the features that are lost if the backend's servers cannot form one Service.
     pub(super) fn report_losses(&self, report: &Report, directive: &Directive) {
         match self.hash_key.as_ref().or(self.health_path.as_ref()) {
             _ if self.servers.len() < 2 || self.is_uniform() => {}
@@ -46,7 +46,8 @@ impl Backend {
 }
 
 impl Services {
-    /// The `backendRefs` for a backend. Only the endpoints of a Service replace one that fails.
+    /// Formats the `backendRefs` of a backend. Failover works only among the endpoints of a
+    /// Service.
     pub(super) fn references(&mut self, backend: &Backend) -> String {
         if backend.servers.len() == 1 || !backend.is_uniform() {
             let reference = |(url, weight): &(String, u32)| {

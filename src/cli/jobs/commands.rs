@@ -177,7 +177,7 @@ pub(super) fn runs_of(job: Option<&str>, client: &Client) -> Result<Vec<RunStatu
     Ok(list.runs)
 }
 
-/// Warns once that the node has answered from its own copy.
+/// Warns once that the node responded from its local copy of the job state, which may be stale.
 fn warn_if_stale(stale: Option<String>) {
     static WARNING: std::sync::Once = std::sync::Once::new();
     if let Some(reason) = stale {

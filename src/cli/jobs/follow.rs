@@ -24,15 +24,16 @@ const AWAY: Duration = Duration::from_secs(120);
 
 /// Which output of a run to show.
 struct FollowOptions<'a> {
-    /// The job, if its latest run was requested by name.
+    /// The job name, if the user asked for the job's latest run.
     job: Option<&'a str>,
-    /// The first attempt; by default the latest.
+    /// The first attempt to show; by default the latest.
     attempt: Option<u32>,
     /// Whether only one selected attempt is shown.
     is_alone: bool,
-    /// Keep waiting for new output.
+    /// Whether to keep waiting for new output.
     follow: bool,
-    /// The caller waits for the result and reports it, even if standard output is closed.
+    /// Whether the caller waits for the run's result and reports it, even if standard output is
+    /// closed.
     awaits_end: bool,
 }
 

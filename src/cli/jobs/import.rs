@@ -14,7 +14,8 @@ fn has_users(file: &Path) -> bool {
     file.ends_with("etc/crontab") || file.parent().is_some_and(|dir| dir.ends_with("cron.d"))
 }
 
-/// The crontabs in a `cron.d`, by the names that cron accepts; any other path as it is.
+/// Lists the crontabs in a `cron.d` directory whose names cron accepts. Any other path is returned
+/// unchanged.
 fn crontabs(path: &Path) -> Vec<PathBuf> {
     let is_crontab = |path: &PathBuf| {
         let name = path.file_name().unwrap_or_default().as_encoded_bytes();

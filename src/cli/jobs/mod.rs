@@ -23,8 +23,8 @@ struct Failure {
 }
 
 impl Failure {
-    /// The result of a run is unknown. Exits with 125, as `docker run` and `timeout` do for their
-    /// own failures.
+    /// Creates the failure for a run whose result is unknown. Exits with 125, as `docker run` and
+    /// `timeout` do for their own failures.
     fn without_result(message: String) -> Self {
         Self { message, status: 125 }
     }

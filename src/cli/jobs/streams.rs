@@ -11,7 +11,7 @@ use rustix::fs::fstat;
 /// Whether the last output ended in the middle of a line.
 static IS_MID_LINE: AtomicBool = AtomicBool::new(false);
 
-/// Writes output as it is.
+/// Writes a run's output to standard output unchanged.
 ///
 /// # Errors
 /// If the reader has closed the pipe.
@@ -30,7 +30,7 @@ pub(super) fn report(text: &str) {
     let _ = writeln!(io::stderr(), "corelane: {text}");
 }
 
-/// Ends a line of output before a message, on a terminal for example.
+/// Terminates an unfinished output line, so that the next message starts on a new line.
 fn end_line() {
     if IS_MID_LINE.swap(false, Ordering::Relaxed) && is_one_place() {
         let _ = writeln!(io::stderr());

@@ -1,4 +1,4 @@
-//! `corelane job cordon`, `drain` and their opposites.
+//! `corelane job cordon` and `drain`, and the commands that undo them.
 
 use clap::Args;
 use controlplane::api::jobs as client;

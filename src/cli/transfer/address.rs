@@ -68,7 +68,7 @@ impl Certificates {
 pub(super) struct Address {
     info: ConnectionInfo,
     certificates: Certificates,
-    /// The database that the URL names, if it does.
+    /// The database number in the URL, if any.
     pub(super) db: Option<u32>,
 }
 
@@ -95,7 +95,8 @@ impl Address {
         Ok(Self { info: info.set_redis_settings(settings), certificates, db })
     }
 
-    /// Another node of the same cluster. An empty `host` is the host of this address.
+    /// Returns the address of another node in the same cluster. An empty `host` means this
+    /// address's host.
     pub(super) fn of_peer(&self, host: &str, port: u16) -> Self {
         let mut addr = self.info.addr().clone();
         match &mut addr {

@@ -10,7 +10,7 @@ use super::address::Address;
 use super::server::{Server, SlotRange};
 use super::words::Words;
 
-/// How long commands are repeated that a cluster has rejected, for example during a failover.
+/// How long to retry commands that a cluster has rejected, for example during a failover.
 const REDIRECTION_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
@@ -40,7 +40,7 @@ impl Unit {
 
 pub(super) struct Destination {
     address: Address,
-    /// The server at `address`.
+    /// The connection to the seed server, whose address the user gave.
     seed: Server,
     /// The owners of the slots; empty unless the server is part of a cluster.
     ranges: Vec<SlotRange>,
@@ -202,7 +202,7 @@ fn last_reply(server: &Server, unit: &Unit, replies: Vec<Value>) -> Result<Value
     })
 }
 
-/// Whether a command has not run, and may run elsewhere or later.
+/// Whether `reply` means that the command did not run, and can be retried on another node or later.
 fn is_redirection(reply: &Value) -> bool {
     matches!(reply, Value::ServerError(error) if matches!(error.code(), "MOVED" | "CLUSTERDOWN"))
 }

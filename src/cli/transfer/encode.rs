@@ -7,7 +7,7 @@ use super::words::{Words, text, words};
 
 /// Maximum items of a collection in one command.
 const COMMAND_ITEMS: usize = 1_000;
-/// Size after which a command gets no further item.
+/// Size in bytes after which no more items are added to a command.
 const COMMAND_BYTES: usize = 1 << 20;
 
 /// The commands that create a key with its expiry. With `replace`, they first remove an old value.

@@ -2,8 +2,8 @@
 //!
 //! The target lags behind the source, so a key could expire there before the write that renews it
 //! arrives. Like a replica, it must wait for the source's DEL instead. Every expiry time is
-//! therefore written with a large offset, which is removed when the import ends. Held times are
-//! recognized by their key and their range.
+//! therefore written with a large offset, which is removed when the import ends. Such "held" expiry
+//! times are recognized by their key and their range.
 
 use std::collections::HashSet;
 use std::hash::BuildHasher;
@@ -16,14 +16,15 @@ use super::destination::{Destination, Unit};
 use super::server::{Server, strings};
 use super::words::{Words, is_any, number, text, words};
 
-/// Added to held expiry times: about 1,600 years, within the range that Redis allows for fields.
+/// Offset added to expiry times to postpone them during an import: about 1,600 years, within the
+/// range that Redis allows for hash fields.
 const OFFSET_MS: u64 = 50_000_000_000_000;
-/// Maximum time or TTL that is held. Larger ones are after the year 2096.
+/// Maximum expiry time or TTL that is postponed. Larger values are after the year 2096.
 const MAX_HELD_MS: u64 = 4_000_000_000_000;
 /// Maximum fields in one HPEXPIRETIME.
 const COMMAND_FIELDS: usize = 1_000;
 
-/// The real expiry time for a reply of PEXPIRETIME, if that time is held.
+/// Returns the real expiry time if a PEXPIRETIME reply includes the import's offset.
 fn real_time(reply: &Value) -> Option<u64> {
     let Value::Int(at) = reply else { return None };
     // A relative TTL has had the current time added.
@@ -52,13 +53,13 @@ fn expiry_argument(command: &Words) -> Option<(usize, u64)> {
     }
 }
 
-/// Records which expiry times an import has held.
+/// Tracks the expiry times that an import has postponed by adding an offset.
 #[derive(Default)]
 pub(super) struct ExpiryHold {
     has_keys: bool,
     has_fields: bool,
-    /// Hashes of the names of keys that have had a held time. Other keys on the target may be held
-    /// by another import, or may really expire that late.
+    /// Hashes of the keys whose expiry this import has postponed. Other keys on the target may be
+    /// postponed by another import, or may really expire that late.
     keys: HashSet<u64>,
 }
 
@@ -95,8 +96,8 @@ impl ExpiryHold {
         self.keys.contains(&self.keys.hasher().hash_one(key))
     }
 
-    /// Gives all held keys and fields on the server or cluster at `address` their real expiry times.
-    /// Uses new connections, since a broken one may have ended the import.
+    /// Restores the real expiry times of all postponed keys and fields on the server or cluster at
+    /// `address`. Uses new connections, since a broken one may have ended the import.
     pub(super) fn release(&self, address: &Address) -> Result<(), String> {
         if !self.has_keys && !self.has_fields {
             return Ok(());

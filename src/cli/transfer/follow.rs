@@ -1,4 +1,4 @@
-//! `corelane import --follow`: copies a server's keys as its replica, and then repeats its writes.
+//! `corelane import --follow`: copies a server's keys as its replica, and then replays its writes.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -63,7 +63,7 @@ fn link_error(address: &Address, error: PsyncError) -> String {
     format!("{}: {error}", address.name())
 }
 
-/// The server that is followed.
+/// The server that the import replicates from.
 struct Source<'a> {
     address: &'a Address,
     /// The connection for INFO, which the replication link cannot carry.
@@ -160,7 +160,7 @@ impl Source<'_> {
 }
 
 /// Prints progress. Unlike `println!` it survives a closed terminal or pipe, after which the expiry
-/// times still have to be released.
+/// times still have to be restored.
 fn report(line: &str) {
     let _ = writeln!(io::stdout(), "{line}");
 }
@@ -173,7 +173,8 @@ fn ignores_hangup() -> bool {
     mask.is_some_and(|mask| mask & (1 << (SIGHUP - 1)) != 0)
 }
 
-/// Set by the first signal, or when the terminal closes. A second SIGINT or SIGTERM ends the process.
+/// Returns a flag that is set by the first signal, or when the terminal closes. A second SIGINT or
+/// SIGTERM ends the process.
 fn stop_flag() -> io::Result<Arc<AtomicBool>> {
     let flag = Arc::new(AtomicBool::new(false));
     for signal in [SIGINT, SIGTERM] {
@@ -186,7 +187,7 @@ fn stop_flag() -> io::Result<Arc<AtomicBool>> {
     Ok(flag)
 }
 
-/// One command, or the commands of a transaction.
+/// Reads one command, or all commands of one transaction, from the replication link.
 fn read_unit(link: &mut Link) -> Result<Vec<Words>, PsyncError> {
     let first = link.command()?;
     if !is(&first, "MULTI") {

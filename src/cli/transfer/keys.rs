@@ -32,7 +32,7 @@ pub(super) struct Keys {
 }
 
 impl Keys {
-    /// The keys of the database `only`, or of all databases.
+    /// Starts a scan of the database `only`, or of all databases.
     pub(super) fn new(mut server: Server, only: Option<u32>) -> Result<Self, String> {
         if let Some(db) = only {
             server.select(db)?; // reports a database that does not exist
@@ -46,7 +46,8 @@ impl Keys {
         Ok(Self { server, databases, cursor, total, seen, hashers, fields_expire })
     }
 
-    /// The code of the server's libraries; none if it has no FUNCTION DUMP or does not allow it.
+    /// Fetches the source of the server's function libraries. Returns none if FUNCTION DUMP is
+    /// unsupported or denied.
     pub(super) fn libraries(&mut self) -> Result<Vec<Vec<u8>>, String> {
         let replies = self.server.ask(Pipeline::new().cmd("FUNCTION").arg("DUMP"))?;
         let Some(Value::BulkString(payload)) = replies.first() else { return Ok(Vec::new()) };

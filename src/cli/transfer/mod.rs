@@ -95,12 +95,13 @@ pub(crate) struct ExportOptions {
     access: Access,
 }
 
-/// The parts of a source that do not reach the sink of keys.
+/// Data from the source that is not passed to the key sink: unsupported keys and function
+/// libraries.
 #[derive(Default)]
 struct LeftOut {
     /// Counts of unsupported keys, by type.
     keys: BTreeMap<&'static str, u64>,
-    /// The code of libraries, which are written after the keys.
+    /// Source code of function libraries, which are written after the keys.
     libraries: Vec<Vec<u8>>,
 }
 

@@ -47,7 +47,7 @@ impl From<io::Error> for PsyncError {
 struct SnapshotReader<'a> {
     input: &'a mut BufReader<TcpStream>,
     last_newline: Instant,
-    /// Calls of `read`, most of which are too small to be worth reading the clock.
+    /// Number of `read` calls. Most are too small to justify reading the clock.
     reads: u32,
 }
 
@@ -100,7 +100,8 @@ impl Link {
         Ok((link, len))
     }
 
-    /// The RDB file. The caller must read all of it, and then call [`Link::end_file`].
+    /// Returns a reader of the RDB file. The caller must read all of it, and then call
+    /// [`Link::end_file`].
     pub(super) fn file(&mut self) -> impl Read {
         SnapshotReader { input: &mut self.input, last_newline: Instant::now(), reads: 0 }
     }
@@ -128,7 +129,8 @@ impl Link {
         self.reply(name)
     }
 
-    /// The next line that is not empty. The source sends empty ones while it writes its file.
+    /// Reads the next non-empty line. The source sends empty lines as keepalives while it writes
+    /// its RDB file.
     fn reply(&mut self, name: &'static str) -> Result<String, PsyncError> {
         loop {
             match self.line()?.0 {
@@ -157,7 +159,7 @@ impl Link {
         line.strip_prefix(prefix).and_then(|number| number.parse().ok()).ok_or(PsyncError::Protocol)
     }
 
-    /// Whether a command has begun to arrive, or does so within this time.
+    /// Waits up to `timeout` for a command to start arriving, and returns whether one did.
     pub(super) fn has_command(&mut self, timeout: Duration) -> Result<bool, PsyncError> {
         if !self.input.buffer().is_empty() || timeout.is_zero() {
             return Ok(!self.input.buffer().is_empty());
@@ -180,7 +182,7 @@ impl Link {
         }
     }
 
-    /// Reads one command. It has at least its name.
+    /// Reads one command from the replication stream. The result is never empty.
     pub(super) fn command(&mut self) -> Result<Words, PsyncError> {
         let mut words = Vec::new();
         for _ in 0..self.number('*')? {

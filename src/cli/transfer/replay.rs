@@ -29,7 +29,7 @@ pub(super) struct Replay<'a> {
     units: Vec<Unit>,
     /// The indexes of units that change an expiry time. Their keys exist on the source.
     expiry_changes: Vec<usize>,
-    /// Expiry changes whose key was missing on the destination.
+    /// Number of expiry changes whose key was missing on the destination.
     pub(super) missing_keys: u64,
 }
 

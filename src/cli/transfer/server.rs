@@ -49,7 +49,7 @@ impl Server {
         Ok(self.info("cluster")?.number("corelane_sharded") != 0)
     }
 
-    /// The reply to CLUSTER SLOTS. It is not empty.
+    /// Fetches the slot ranges with CLUSTER SLOTS. The result is never empty.
     pub(super) fn slot_ranges(&mut self) -> Result<Vec<SlotRange>, String> {
         let mut slots = redis::cmd("CLUSTER");
         slots.arg("SLOTS");
@@ -117,7 +117,7 @@ impl Server {
         replies.map_err(|error| format!("{}: {error}", self.name))
     }
 
-    /// The reply to one command.
+    /// Sends one command and returns its reply.
     pub(super) fn query_one(&mut self, command: redis::Cmd) -> Result<Value, String> {
         let mut commands = Pipeline::new();
         commands.add_command(command);

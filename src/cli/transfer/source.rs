@@ -19,10 +19,10 @@ use super::{LeftOut, STDIO_PATH};
 const BATCH_KEYS: usize = 512;
 /// Approximate size at which a batch ends.
 const BATCH_BYTES: usize = 1 << 20;
-/// Length of the mark that `redis-cli --rdb -` leaves behind a file.
+/// Length of the EOF mark that `redis-cli --rdb -` appends to the RDB data.
 const EOF_MARK_BYTES: usize = 40;
 
-/// How long an export of a sharded cache tries to begin while slots move.
+/// How long to retry starting the export of a sharded cache while slots are migrating.
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
@@ -89,7 +89,8 @@ pub(super) fn read_node(
         .try_for_each(|chunks| read_rdb(chunks, ("export", 0), left_out, &mut filter).map(drop))
 }
 
-/// Begins exports that together have each slot once. Running exports suspend further moves.
+/// Starts an export on each primary so that every slot is covered exactly once. Running exports
+/// suspend further slot migrations.
 fn begin_on_all_primaries(
     address: &Address,
     seed: &mut Server,
@@ -181,7 +182,8 @@ pub(super) fn read_file(path: &Path, left_out: &mut LeftOut, sink: Sink<'_>) -> 
     ))
 }
 
-/// A file with later commands, if `path` is the base of a multi-part append-only file (Redis 7).
+/// Returns an incremental AOF file, if `path` is the base of a multi-part append-only file (Redis
+/// 7).
 fn incremental_file(path: &Path) -> Option<String> {
     let (prefix, _sequence) =
         path.file_name()?.to_str()?.strip_suffix(".base.rdb")?.rsplit_once('.')?;
@@ -193,7 +195,7 @@ fn incremental_file(path: &Path) -> Option<String> {
     })
 }
 
-/// Reads RDB data with this name and length (0 if unknown), and returns the finished reader.
+/// Reads RDB data, given its name and length (0 if unknown), and returns the finished reader.
 pub(super) fn read_rdb<R: Read>(
     input: R,
     (name, len): (&str, u64),

@@ -25,7 +25,7 @@ const MAX_TRANSACTION_BYTES: usize = 512 << 20;
 /// Size of each pipeline of a key that is written without MULTI.
 const PIPELINE_BYTES: usize = 1 << 20;
 
-/// Why an import stops if its source has several databases and its target URL names one.
+/// Error message for a source with several databases when the target URL selects a single database.
 pub(super) const SEVERAL_DATABASES: &str = "the source has keys in several databases, and --to names one: remove the \
      number from --to, or select one database of the source";
 
@@ -142,7 +142,8 @@ impl Target {
         Ok(loaded)
     }
 
-    /// Writes some keys. With `hold`, their expiry times are held and expired keys are written too.
+    /// Writes a batch of keys. With `hold`, their expiry times are postponed and expired keys are
+    /// written too.
     pub(super) fn write(
         &mut self,
         entries: &[Entry],
@@ -202,7 +203,8 @@ impl Target {
         ))
     }
 
-    /// The commands that write a key. Fails if the server would close the connection at one of them.
+    /// Encodes the commands that write a key. Fails if one of them would make the server close the
+    /// connection.
     fn commands_of(&self, entry: &Entry) -> Result<Vec<Words>, String> {
         let limit = self.max_argument_bytes;
         let commands = key_commands(entry, self.on_existing == OnExisting::Replace, limit);

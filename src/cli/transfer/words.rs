@@ -13,7 +13,7 @@ pub(super) fn is_any(word: &[u8], keywords: &[&str]) -> bool {
     keywords.iter().any(|keyword| word.eq_ignore_ascii_case(keyword.as_bytes()))
 }
 
-/// Whether `command` has this name.
+/// Whether `command` is called `name`.
 pub(super) fn is(command: &Words, name: &str) -> bool {
     is_any(&command[0], &[name])
 }

@@ -13,7 +13,8 @@ use crate::node::config::load;
 use crate::node::options::{CONTROL, ServeOptions};
 use crate::node::startup::node_settings;
 
-/// Anyone who reaches the peer port can test guesses offline.
+/// Minimum length of the bootstrap secret. Anyone who reaches the peer port can test guesses
+/// offline.
 const MIN_SECRET_BYTES: usize = 16;
 
 /// Flags of `corelane serve`.

@@ -1,4 +1,5 @@
-//! The node's part in the service mesh: its routes reach instances, and it can be a mesh gateway.
+//! Connects the node to the service mesh: routes can reach mesh instances, and the node can act as
+//! a mesh gateway.
 
 use std::collections::HashSet;
 use std::net::{SocketAddr, TcpListener};
@@ -28,7 +29,8 @@ const GATEWAY_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Default)]
 pub(crate) struct MeshInbox {
     snapshot: Mutex<Option<Arc<Snapshot>>>,
-    /// The mesh gateway. It has its own thread, since it serves other routes than the node.
+    /// The mesh gateway's address and proxy. It runs on its own thread, since its routes differ
+    /// from the node's.
     gateway: Option<(SocketAddr, Mutex<MeshProxy>)>,
 }
 
@@ -72,7 +74,7 @@ impl MeshInbox {
         self.snapshot.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Moves the mesh gateway to a phase of an upgrade.
+    /// Sets the mesh gateway's upgrade phase.
     pub(crate) fn set_upgrade_phase(&self, phase: UpgradePhase) {
         let Some((_, proxy)) = &self.gateway else { return };
         let proxy = proxy.lock().unwrap_or_else(PoisonError::into_inner);
@@ -119,17 +121,18 @@ impl MeshInbox {
     }
 }
 
-/// The instances that the node's routes reach.
+/// The mesh instances that the node's routes can reach.
 pub(crate) struct NodeMesh {
     inbox: Arc<MeshInbox>,
     tls: Option<MeshTls>,
     /// The snapshot that the mesh gateway and the routes serve.
     served: Option<Arc<Snapshot>>,
-    /// The backends in the last inputs; `None` if their TLS settings are outdated.
+    /// The mesh backends of the last generation's inputs; `None` if their TLS settings are
+    /// outdated.
     backends: Option<Vec<MeshBackend>>,
 }
 
-/// The inputs for a configuration with these passthrough listeners, before there are instances.
+/// Builds the mesh inputs for passthrough listeners on `ports`, before any instance is known.
 pub(crate) fn passthrough_inputs(ports: &[u16]) -> MeshInputs {
     let roles = ports.iter().map(|port| (*port, ListenerRole::TlsPassthrough)).collect();
     MeshInputs { roles, ..MeshInputs::default() }
@@ -140,7 +143,7 @@ impl NodeMesh {
         Self { inbox, tls: None, served: None, backends: Some(Vec::new()) }
     }
 
-    /// The inputs for a new configuration.
+    /// Builds the mesh inputs for a new configuration.
     pub(crate) fn inputs(
         &mut self,
         config: &CompiledConfig,
@@ -156,7 +159,7 @@ impl NodeMesh {
         inputs
     }
 
-    /// The backends that routes use. Changes of other services need no new generation.
+    /// Returns the mesh backends that routes use. Changes to other services need no new generation.
     fn routed_backends(&self, config: &CompiledConfig) -> Vec<MeshBackend> {
         let mut backends = self.served.as_ref().map(|it| it.view.backends()).unwrap_or_default();
         if backends.is_empty() {

@@ -21,7 +21,7 @@ use crate::node::signals::Orders;
 /// Number of attempts to get the key count of a busy shard. Each waits for half a second.
 const ASK_ATTEMPTS: usize = 6;
 
-/// The data plane, as the cluster sees it.
+/// The cluster layer's interface to the data plane.
 #[derive(Debug)]
 pub(crate) struct ClusterBridge {
     pub(crate) links: PeerLinks,
@@ -30,7 +30,8 @@ pub(crate) struct ClusterBridge {
     pub(crate) mesh: (Arc<MeshInbox>, Orders),
     pub(crate) replication: Arc<Replication>,
     pub(crate) stats: Arc<crate::node::observe::stats::NodeStatsSource>,
-    /// The first revision that is current. Older ones are history that Raft replays after a start.
+    /// The first configuration revision to apply. Older revisions are history that Raft replays at
+    /// startup.
     pub(crate) first_revision: u64,
     /// Set until a node with `--initial-peers` has reached `first_revision`.
     pub(crate) is_forming: Arc<AtomicBool>,

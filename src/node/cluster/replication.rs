@@ -38,7 +38,8 @@ pub(crate) fn parse_endpoint(text: &str) -> Result<Endpoint, &'static str> {
     endpoint.ok_or("expected HOST:PORT, such as cache-1.example.com:6379")
 }
 
-/// Adds the TLS port to the endpoint of `--resp-announce`, unless that stands for the TLS port itself.
+/// Adds the TLS port to the `--resp-announce` endpoint, unless that endpoint already refers to the
+/// TLS port.
 fn with_tls_port(
     endpoint: Endpoint,
     plain: Option<SocketAddr>,
@@ -79,8 +80,8 @@ pub(crate) fn follows_cluster(options: &ServeOptions) -> bool {
     options.config.is_empty() && options.proxy.is_empty() && !options.kubernetes.is_enabled
 }
 
-/// Removes the checkpoint of a node that starts outside its cluster. Its keys will change on their
-/// own, so the checkpoint would misname them.
+/// Removes the replication checkpoint of a node that starts outside its cluster. The keys will
+/// diverge, so the checkpoint would no longer describe them.
 ///
 /// # Errors
 /// If the node is still a member of a replicated cache, or the file cannot be removed.
@@ -142,7 +143,7 @@ pub(crate) fn set_up(
     })))
 }
 
-/// Files configure one node, so they cannot replicate the cache.
+/// Rejects cache replication in configuration files, which configure only a single node.
 pub(crate) fn refuse_in_files(
     options: &ServeOptions,
     keyspace: &Keyspace,
@@ -201,7 +202,7 @@ pub(crate) fn cache_status(status: ReplicationStatus) -> CacheStatus {
     }
 }
 
-/// All values are 0 while the cache is not replicated.
+/// Writes the replication metrics. All values are 0 while the cache is not replicated.
 pub(crate) fn show_metrics(page: &mut Page, status: Option<&ReplicationStatus>) {
     type Read = fn(&ReplicationStatus) -> u64;
     const METRICS: [(&str, &str, Read); 16] = [

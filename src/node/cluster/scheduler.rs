@@ -30,7 +30,7 @@ fn machine_memory() -> u64 {
     (machine.totalram as u64).saturating_mul(u64::from(machine.mem_unit))
 }
 
-/// The memory limit of the node's control group, if that is below the memory of the machine.
+/// The memory limit of the node's cgroup, if that is below the memory of the machine.
 fn container_memory() -> Option<u64> {
     jobs::memory_limit().filter(|limit| *limit < machine_memory())
 }
@@ -130,7 +130,7 @@ impl Jobs {
         Ok(Self { service: Arc::new(service), token, node: node.clone(), timeout, ending })
     }
 
-    /// Starts no further job run, and gives running ones as long to finish as a shutdown would.
+    /// Stops starting job runs, and gives running jobs the same time to finish as at shutdown.
     pub(crate) fn close_for_upgrade(&self) {
         let since = *self.ending.get_or_init(Instant::now);
         let is_forced = || self.node.iter().any(|shard| shard.run_state() == RunState::Stop);

@@ -1,4 +1,4 @@
-//! The `--acme` flags, and the start of the thread that gets certificates.
+//! The `--acme` flags, and startup of the thread that obtains certificates.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -50,13 +50,14 @@ fn directory(text: &str) -> Result<String, &'static str> {
         .ok_or("expected a URL, as in https://ca.example.com/directory")
 }
 
-/// The default of `--https` with `--acme`: the host of `--http`, and port 443 beside port 80.
+/// Returns the default `--https` address under `--acme`: the host of `--http`, with port 443 if
+/// HTTP uses port 80.
 pub(crate) fn https_default(http: Option<Listen>) -> SocketAddr {
     let http = default_of(http);
     SocketAddr::new(http.ip(), if http.port() == 80 { 443 } else { 8443 })
 }
 
-/// The settings of the flags; `None` without `--acme`.
+/// Builds the ACME settings from the flags; `None` without `--acme`.
 pub(crate) fn settings(options: &ServeOptions) -> Option<AcmeSettings> {
     let flags = &options.acme;
     Some(AcmeSettings {
@@ -71,7 +72,7 @@ pub(crate) fn settings(options: &ServeOptions) -> Option<AcmeSettings> {
 /// Starts getting certificates, if the node has `--acme`. `directory` is the open data directory.
 ///
 /// # Errors
-/// One line for the operator.
+/// Returns a one-line error message for the operator.
 pub(crate) fn start(
     options: &ServeOptions,
     plane: &Arc<ControlPlane>,

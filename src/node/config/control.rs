@@ -70,7 +70,7 @@ fn warn_hidden_documents(options: &ServeOptions, state: &ConfigState) {
     );
 }
 
-/// The flags that name a configuration.
+/// Returns the given flags that specify a configuration source.
 pub(in crate::node) fn flags_of(options: &ServeOptions) -> Vec<&'static str> {
     let flags = [
         ("--config", !options.config.is_empty()),

@@ -1,4 +1,4 @@
-//! Reads and watches the files that flags name.
+//! Reads and watches files whose paths are given by command-line flags.
 
 use std::io::{self, ErrorKind};
 use std::path::Path;
@@ -22,7 +22,7 @@ pub(crate) struct WatchedFiles<C> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outcome {
     InUse,
-    /// The file has failed once, which is not yet reported.
+    /// Loading the file failed once, and the error has not been reported yet.
     Doubtful,
     Refused {
         polls: u64,

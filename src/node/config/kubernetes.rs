@@ -122,7 +122,7 @@ fn object_id(text: &str) -> Result<Id, &'static str> {
 /// Starts the controller, if the node has `--kubernetes`.
 ///
 /// # Errors
-/// One line for the operator.
+/// Returns a one-line error message for the operator.
 pub(crate) fn start(
     options: &ServeOptions,
     listeners: &Listeners,

@@ -29,7 +29,7 @@ const DEFAULT_IN_USE: &str = "--http off: the routes have no port; remove this f
 pub(crate) enum OnFault {
     /// Reject the whole configuration.
     Refuse,
-    /// Serve the rest of the configuration.
+    /// Skip the faulty parts and serve the rest of the configuration.
     LeaveOut,
 }
 
@@ -48,10 +48,11 @@ struct Listener {
 enum State {
     /// The listener is yet to be bound.
     Requested,
-    /// Binding failed with this error.
+    /// Binding the listener failed with the given error.
     Refused(String),
     Open(Arc<OwnedFd>),
-    /// Closed. The listener number stays reserved because its connections may still be open.
+    /// The listener is closed. The listener number stays reserved because its connections may still
+    /// be open.
     Closed,
 }
 
@@ -93,7 +94,7 @@ impl Listeners {
     /// `--http` names it. Otherwise the reason is returned as the second value.
     ///
     /// # Errors
-    /// One line for the operator.
+    /// Returns a one-line error message for the operator.
     pub(crate) fn open(
         http: Option<Listen>,
         https: Option<SocketAddr>,
@@ -130,7 +131,7 @@ impl Listeners {
     /// `https` is the address of the default TLS listener.
     ///
     /// # Errors
-    /// One line for the operator.
+    /// Returns a one-line error message for the operator.
     pub(crate) fn follow(
         &self,
         http: Option<Listen>,
@@ -299,7 +300,7 @@ impl Listeners {
         self.each("listening on")
     }
 
-    /// Log lines for the open listeners that `others` lacks, with `what` as their verb.
+    /// Returns a log line for each open listener that is not in `others`, with `what` as the verb.
     pub(crate) fn beyond(&self, others: &Self, what: &str) -> Vec<String> {
         let theirs = others.each(what);
         self.each(what).into_iter().filter(|own| !theirs.contains(own)).collect()
@@ -352,7 +353,7 @@ impl Listeners {
         })
     }
 
-    /// The number of the `--http` listener.
+    /// Returns the listener number of `--http`.
     pub(crate) fn default_number(&self) -> Option<u16> {
         self.0.iter().position(|one| one.is_default && !one.is_tls).map(|number| number as u16)
     }

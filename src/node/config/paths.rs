@@ -11,7 +11,7 @@ use crate::node::config::certificates::may_hold_key;
 use crate::node::options::ServeOptions;
 use crate::node::startup::data_dir;
 
-/// Where Kubernetes mounts the token of a pod's service account.
+/// The directory where Kubernetes mounts a pod's service account token.
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io";
 
 /// The paths that `loaded` may name, and the files that must never be served.

@@ -1,5 +1,5 @@
-//! Holds the state that carries over between generations. Errors are logged with their source
-//! location, and the previous configuration stays active.
+//! Reloads the configuration and holds the state that carries over between generations. Errors are
+//! logged with their source location, and the previous configuration stays active.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -109,7 +109,7 @@ pub(crate) struct Reload {
     pub(crate) endpoints: EndpointRegistry,
     pub(crate) served: Publisher<ActiveConfig>,
     pub(crate) settings: Publisher<Settings>,
-    /// The settings without the values of CONFIG SET.
+    /// The settings from flags and files, without the values of CONFIG SET.
     pub(crate) configured: Arc<Mutex<Settings>>,
     pub(crate) listeners: Listeners,
     pub(crate) names: Names,
@@ -168,8 +168,8 @@ impl Reload {
         }
     }
 
-    /// Serves a configuration from Kubernetes. `complete` gets this node and the next listeners, and
-    /// adds the endpoints.
+    /// Serves a configuration from Kubernetes. `complete` receives this reloader and the new
+    /// listeners, and adds the endpoints.
     pub(crate) fn serve_loaded(
         &mut self,
         mut loaded: Loaded,
@@ -353,7 +353,7 @@ impl Reload {
         }
     }
 
-    /// Serves a new state of `--acme`, or the current one again. Returns whether that has worked.
+    /// Serves a new ACME state, or the current one again. Returns whether it succeeded.
     pub(crate) fn serve_acme(&mut self, state: Option<Arc<AcmeState>>) -> bool {
         let served = self.certificates.follow_acme(state).and_then(|()| self.follow_acme_names());
         self.stats.set_faults(&self.listeners, &self.certificates, &self.served);

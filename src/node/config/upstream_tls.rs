@@ -1,5 +1,5 @@
-//! The `--upstream-*` files are reloaded when they change. Invalid files leave the previous
-//! settings in use.
+//! Reloads the `--upstream-*` TLS files when they change. Invalid files leave the previous settings
+//! in use.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -35,7 +35,7 @@ struct Files {
 #[derive(Clone, PartialEq, Eq)]
 struct FileContents {
     authorities: Option<Vec<u8>>,
-    /// A certificate and its key.
+    /// The contents of the client certificate file and its key file.
     own: Option<(Vec<u8>, Vec<u8>)>,
 }
 
@@ -86,7 +86,7 @@ impl UpstreamCertificates {
     /// Builds the TLS settings of `backends` from the current files and system CAs.
     ///
     /// # Errors
-    /// One line for the operator.
+    /// Returns a one-line error message for the operator.
     pub(crate) fn of(&mut self, backends: &[BackendTls]) -> Result<UpstreamsByName, String> {
         if backends.is_empty() {
             return Ok(HashMap::new());
@@ -162,7 +162,8 @@ pub(crate) fn trusted(file: Option<PathBuf>) -> Trusted {
     trusted_for("--upstream-ca", file)
 }
 
-/// Like [`trusted`], for the file of another flag.
+/// Returns trust roots that are reloaded for each connection, as [`trusted`] does, from the CA file
+/// given by `flag`.
 pub(crate) fn trusted_for(flag: &'static str, file: Option<PathBuf>) -> Trusted {
     let known = Mutex::new(None);
     Arc::new(move || {

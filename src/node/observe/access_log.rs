@@ -17,7 +17,7 @@ use crate::stdout::Stdout;
 /// A thread that writes the shards' access log lines or spans. Flushes on drop.
 pub(crate) struct LogThread {
     handle: LogHandle,
-    /// Disconnects when the thread exits.
+    /// A channel that disconnects when the log thread exits.
     ended: Receiver<()>,
 }
 
@@ -30,7 +30,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Starts the access log thread if `path` is given, and returns it with a sender for each shard.
 ///
 /// # Errors
-/// One line for the operator.
+/// Returns a one-line error message for the operator.
 pub(crate) fn start(
     path: Option<&Path>,
     shards: usize,

@@ -26,9 +26,9 @@ const FLUSH_TIME: Duration = Duration::from_secs(1);
 /// A message for the log thread.
 pub(crate) enum Message {
     Line(Vec<u8>),
-    /// The number of lines that shards have dropped.
+    /// Reports the number of log lines that shards have dropped.
     Dropped(u64),
-    /// Acknowledged once all earlier lines are written.
+    /// A flush request, acknowledged once all earlier lines are written.
     Flush(Sender<()>),
 }
 

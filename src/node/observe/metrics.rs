@@ -31,7 +31,7 @@ use crate::node::startup::storage::JournalView;
 
 /// How long a shard may take to copy its histograms.
 const TIMEOUT: Duration = Duration::from_millis(500);
-/// Quantiles shown of each stage.
+/// The latency quantiles reported for each stage.
 const QUANTILES: [(f64, &str); 5] =
     [(0.5, "0.5"), (0.9, "0.9"), (0.99, "0.99"), (0.999, "0.999"), (1.0, "1")];
 
@@ -53,7 +53,7 @@ const MESH_METRICS: [MeshMetric; 5] = [
     ("mesh_waits", "Requests that waited for a free message batch.", |mesh| mesh.waits.get()),
 ];
 
-/// The node as the admin port sees it.
+/// The node state that the admin port exposes.
 pub(crate) struct NodeView {
     pub(crate) node: Arc<[Arc<ShardHandle>]>,
     pub(crate) wakers: Vec<Waker>,

@@ -21,7 +21,8 @@ pub(crate) fn of(served: &ActiveConfig) -> RouteList {
     }
 }
 
-/// A page of the rows whose host, path, route or backend contains the text. Unhealthy ones come first.
+/// Returns a page of the routes whose host, path, name or backend contains the search text.
+/// Unhealthy routes come first.
 pub(crate) fn search(served: &ActiveConfig, search: &Search) -> RoutePage {
     let config = served.config();
     let has_text = |name: &str| name.to_lowercase().contains(&search.text);
@@ -50,7 +51,8 @@ pub(crate) fn search(served: &ActiveConfig, search: &Search) -> RoutePage {
     RoutePage { total, unhealthy: unhealthy_count, routes, circuit_breakers }
 }
 
-/// The backends of routes that have an open circuit breaker, no endpoints, or failing ones, by id.
+/// Returns, by ID, the routed backends that have an open circuit breaker, no endpoints, or failing
+/// endpoints.
 pub(crate) fn unhealthy_backends(served: &ActiveConfig) -> BTreeMap<u32, BackendHealth> {
     let config = served.config();
     let open: HashSet<_> =

@@ -1,6 +1,7 @@
 //! Starts the thread that passes the shards' spans to the OTLP exporter.
 //!
-//! No shard waits for the collector. Spans that it does not take are dropped and counted.
+//! No shard waits for the collector. Spans that the collector does not accept are dropped and
+//! counted.
 
 use std::io::{self, Write};
 use std::path::PathBuf;
@@ -12,7 +13,7 @@ use crate::node::config::upstream_tls;
 use crate::node::observe::access_log::LogThread;
 use crate::node::options::ServeOptions;
 
-/// Makes each write of the log thread one export.
+/// A log sink that turns each write of the log thread into one OTLP export.
 struct SpanSink(Exporter);
 
 impl Write for SpanSink {
@@ -38,10 +39,10 @@ impl LogSink for SpanSink {
     }
 }
 
-/// Starts the thread if `--otlp` is given, and returns it with a sender for each shard.
+/// Starts the span export thread if `--otlp` is given, and returns it with a sender for each shard.
 ///
 /// # Errors
-/// One line for the operator.
+/// Returns a one-line error message for the operator.
 pub(crate) fn start(
     options: &ServeOptions,
     shards: usize,
@@ -49,7 +50,8 @@ pub(crate) fn start(
     start_for(options.otlp.clone(), "corelane".into(), options.upstream_ca.clone(), shards)
 }
 
-/// Like [`start`], with the `service.name` of the spans and a file with further CAs for the collector.
+/// Starts the span export thread like [`start`], with a given `service.name` and a file of extra
+/// CAs for the collector.
 pub(crate) fn start_for(
     collector: Option<Collector>,
     service: String,

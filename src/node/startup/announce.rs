@@ -23,7 +23,7 @@ pub(crate) struct Announcement<'a> {
     /// The path of `--requirepass-file`, if given.
     pub(crate) password: Option<&'a Path>,
     pub(crate) format: LogFormat,
-    /// Print to standard error, because the access log uses standard output.
+    /// Whether to print the banner to standard error, because the access log uses standard output.
     pub(crate) to_stderr: bool,
 }
 

@@ -20,16 +20,17 @@ const FEW_CORES: usize = 2;
 /// The CPU placement of a shard's thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Placement {
-    /// Pinned to this core.
+    /// The thread is pinned to the given core.
     Pinned(CoreId),
-    /// Scheduled by the kernel. On shared cores this beats pinning, which waits for other programs.
+    /// The thread is unpinned. On shared cores this is faster, since a pinned thread must wait for
+    /// other programs.
     Floating,
 }
 
 /// Places each shard: pinned to `--cpus` or to isolated cores, otherwise unpinned.
 ///
 /// # Errors
-/// One line that says what is wrong and what to do.
+/// Returns a one-line message that says what is wrong and what to do.
 pub(crate) fn choose(options: &ServeOptions) -> Result<Vec<Placement>, String> {
     let allowed = core_affinity::get_core_ids().unwrap_or_default();
     if allowed.is_empty() && options.cpus.is_none() {

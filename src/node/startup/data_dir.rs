@@ -20,7 +20,7 @@ const CLUSTER: &str = "cluster";
 const SUBDIRS: [&str; 7] =
     ["journal", "snapshots", CLUSTER, "raft", "raft/config", "raft/jobs", "jobs"];
 
-/// The data directory of a node with these flags.
+/// Returns the data directory that `options` select.
 pub(crate) fn path(options: &ServeOptions) -> Option<PathBuf> {
     if options.data_dir.is_some() {
         return options.data_dir.clone();

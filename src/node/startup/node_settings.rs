@@ -52,7 +52,7 @@ pub(crate) fn apply_keyspace(
 /// The initial settings. Flags take precedence over the Keyspace.
 ///
 /// # Errors
-/// One line for the operator.
+/// Returns a one-line error message for the operator.
 pub(crate) fn settings(options: &ServeOptions, keyspace: &Keyspace) -> Result<Settings, String> {
     let mut settings = Settings { limit_buckets: options.limit_buckets, ..Settings::default() };
     settings.durability = Durability::Everysec;
@@ -98,8 +98,8 @@ pub(crate) fn limit_clients(settings: &mut Settings, shards: usize) -> Result<u6
     Ok(left)
 }
 
-/// The password in a file: its first line, without the byte order mark that some editors put before
-/// it.
+/// Extracts the password from a file's text: the first line, without the byte order mark that some
+/// editors add.
 pub(crate) fn first_line(text: &str) -> &str {
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     text.split(['\r', '\n']).next().unwrap_or("")

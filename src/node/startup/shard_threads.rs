@@ -99,7 +99,7 @@ impl ShardSetup {
     /// denies it.
     ///
     /// # Errors
-    /// One line for the operator.
+    /// Returns a one-line error message for the operator.
     pub(crate) fn start(
         self,
         proxies: ProxySetups,

@@ -32,7 +32,7 @@ pub(crate) struct BoundSockets {
 }
 
 impl BoundSockets {
-    /// Duplicates of all sockets but those of the proxy, for an upgrade.
+    /// Duplicates all listening sockets except the proxy's, for an upgrade.
     pub(crate) fn share(&self) -> std::io::Result<Vec<SharedSocket>> {
         let tcp = [
             ("--resp", self.resp.as_slice()),
@@ -64,7 +64,7 @@ pub(crate) struct Addresses {
     pub(crate) cluster_tls: Vec<SocketAddr>,
     /// Why the default cluster ports are not open, unless the user turned them off.
     pub(crate) no_cluster: Option<String>,
-    /// A line for each listener of the proxies.
+    /// A banner line for each proxy listener.
     pub(crate) http: Vec<String>,
     /// Banner lines that summarize the configuration and how to change it.
     pub(crate) configured: Vec<String>,
@@ -87,7 +87,7 @@ impl Addresses {
 /// Binds all listeners, reusing those `inherited` from the previous process.
 ///
 /// # Errors
-/// One line that says what is wrong and what to do.
+/// Returns a one-line message that says what is wrong and what to do.
 pub(crate) fn open(
     options: &ServeOptions,
     loaded: &Loaded,
@@ -194,7 +194,7 @@ impl PortRegistry {
     /// Binds a listener on behalf of `what`, a flag or a Gateway listener.
     ///
     /// # Errors
-    /// One line for the operator; it says so when the port is taken by this node itself.
+    /// Returns a one-line error message, which says so if this node itself holds the port.
     pub(crate) fn listen(&mut self, what: &str, at: SocketAddr) -> Result<TcpListener, String> {
         let listener = self.inherit(what, at).map_or_else(|| net::listen_on(at), Ok);
         let listener = listener.map_err(|reason| match self.holder(at) {
@@ -215,7 +215,7 @@ impl PortRegistry {
         at.map(|at| self.listen(flag, at).map_err(|reason| format!("{flag}: {reason}"))).transpose()
     }
 
-    /// Takes the inherited socket with this address, or with this label if any port will do.
+    /// Takes the inherited socket bound to `at`, or the one labelled `label` if any port will do.
     fn inherit(&mut self, label: &str, at: SocketAddr) -> Option<TcpListener> {
         let index = self.inherited.iter().position(|socket| {
             let address = rustix::net::getsockname(&socket.fd).ok();

@@ -1,5 +1,5 @@
-//! Determines the startup order. The ports are open while keys load: the proxy serves, and Redis
-//! clients get `LOADING`.
+//! Opens the data directory and loads the stored keys. The ports are open while keys load: the
+//! proxy serves, and Redis clients get `LOADING`.
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -56,12 +56,13 @@ pub(crate) struct NodeStorage {
     pub(crate) keys: Option<StoredKeys>,
     /// Each shard's storage ports. Empty if keys are not persisted.
     pub(crate) shards: Vec<ShardStorage>,
-    /// For each shard, where the keys of the previous process come from; empty without any.
+    /// Each shard's port for receiving the previous process's keys in an upgrade; empty if no keys
+    /// are inherited.
     pub(crate) imports: Vec<LoadPort>,
     key_shards: u16,
     /// Reports whether the journal accepts writes.
     pub(crate) journal: Arc<JournalView>,
-    /// Keeps the lock of a directory without keys.
+    /// Holds the lock on a data directory that stores no keys.
     pub(crate) without_keys: Option<DataDirectory>,
 }
 
@@ -88,7 +89,7 @@ pub(crate) struct Journal {
 pub(crate) struct JournalView {
     /// Whether keys are persisted.
     stored: bool,
-    /// Set once the keys have been loaded.
+    /// The journal handle, set once the keys have been loaded.
     journal: OnceLock<JournalHandle<RealDisk>>,
 }
 
@@ -193,7 +194,7 @@ impl NodeStorage {
         Ok(storage)
     }
 
-    /// Connects the shards to the returned sender of keys, for an upgrade without a journal.
+    /// Returns a router that sends inherited keys to the shards, for an upgrade without a journal.
     pub(crate) fn prepare_import(&mut self, shards: usize) -> Option<LoadRouter> {
         // Shards poll while they import, so they need no wake-ups.
         let wakes = (0..shards).map(|_| Box::new(|| ()) as Wake).collect();
@@ -397,7 +398,7 @@ fn wakes(wakers: &Wakers) -> Vec<Wake> {
     (0..wakers.len()).map(wake).collect()
 }
 
-/// The wall clock.
+/// Returns the current wall-clock time.
 pub(crate) fn now() -> UnixMs {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     UnixMs(since.as_millis() as u64)

@@ -1,11 +1,11 @@
-//! The Unix socket of `--resp-socket`.
+//! The Unix socket for Redis clients (`--resp-socket`).
 
 use std::os::unix::fs::FileTypeExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::{fs, io};
 
-/// Listens at `path`. A socket that an ended process has left there is replaced.
+/// Listens on a Unix socket at `path`, replacing a stale socket left by an exited process.
 ///
 /// # Errors
 /// If another process listens there, or the path is another kind of file.

@@ -1,5 +1,5 @@
-//! The messages between the old and the new process. Different releases exchange them, so they may
-//! only gain optional fields and further variants.
+//! The messages between the old and the new process of an upgrade. Different releases exchange
+//! them, so they may only gain optional fields and new variants.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -18,10 +18,10 @@ use serde::{Deserialize, Serialize};
 pub(super) const PARENT_VARIABLE: &str = "CORELANE_UPGRADE_FROM";
 const MAX_MESSAGE_BYTES: usize = 128 << 10;
 
-/// A listening socket that the next process gets.
+/// A listening socket that is passed to the new process in an upgrade.
 #[derive(Clone, Debug)]
 pub(crate) struct SharedSocket {
-    /// The flag that has opened it. It identifies the socket if the flag has port 0.
+    /// The flag that opened the socket. Identifies the socket if the flag has port 0.
     pub(crate) label: String,
     pub(crate) fd: Arc<OwnedFd>,
 }
@@ -54,13 +54,13 @@ pub(super) struct Offer {
     pub(super) seed: u64,
     /// Whether routes may lead to instances of the mesh.
     pub(super) has_mesh: bool,
-    /// The values of CONFIG SET.
+    /// The settings changed with CONFIG SET.
     #[serde(default)]
     pub(super) settings: super::settings::Values,
     /// The values from flags and files that `settings` have replaced.
     #[serde(default)]
     pub(super) replaced_settings: super::settings::Values,
-    /// The endpoints that do not pass their health checks; `None` if they are too many for a message.
+    /// The endpoints that fail their health checks; `None` if there are too many for one message.
     #[serde(default)]
     pub(super) failing_endpoints: Option<Vec<String>>,
 }
@@ -74,9 +74,9 @@ pub(super) enum Message {
     },
     /// Carries a memory file with the keys of one shard.
     Keys,
-    /// Carries a memory file with the usage of quotas during the upgrade.
+    /// Carries a memory file with the quota usage recorded during the upgrade.
     Quotas,
-    /// The last message of the old process.
+    /// The old process's final message, which carries its state and starts the new process.
     Start(Offer),
     /// The new process has accepted flags and configuration.
     Checked,

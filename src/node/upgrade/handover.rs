@@ -32,7 +32,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Maximum number of endpoint addresses in the message to the new process.
 const MAX_FAILING_ENDPOINTS: usize = 256;
 
-/// The parts of a node that is ready.
+/// The components of a node that has finished starting.
 pub(crate) struct RunningNode {
     pub(crate) shards: ShardThreads,
     pub(crate) storage: NodeStorage,
@@ -45,7 +45,7 @@ pub(crate) struct RunningNode {
     pub(crate) admin: AdminHandle,
     pub(crate) orders: Orders,
     pub(crate) kubernetes: Option<Controller>,
-    /// The listeners that flags have opened. The control thread has those of the proxy.
+    /// The listeners opened by flags. The proxy's listeners belong to the control thread.
     pub(crate) sockets: Vec<SharedSocket>,
     /// The settings from flags and files, without the values of CONFIG SET.
     pub(crate) configured: Arc<Mutex<Settings>>,
@@ -54,7 +54,7 @@ pub(crate) struct RunningNode {
     pub(crate) program: PathBuf,
 }
 
-/// Moves all shards to a phase of an upgrade.
+/// Sets the upgrade phase of all shards.
 pub(super) fn set_phase(shards: &ShardThreads, phase: UpgradePhase) {
     for (shard, waker) in shards.handles.iter().zip(&shards.wakers) {
         shard.upgrade.set_phase(phase);
@@ -66,7 +66,7 @@ impl RunningNode {
     /// Serves until the shards have ended, after a signal or an upgrade.
     ///
     /// # Errors
-    /// One line for the operator.
+    /// Returns a one-line error message for the operator.
     pub(crate) fn run(mut self, requests: &Requests) -> Result<(), String> {
         let events = requests.requester.events.clone();
         self.shards.on_end(move |outcome| drop(events.send(Event::ShardsEnded(outcome))))?;
@@ -102,7 +102,7 @@ impl RunningNode {
         self.shards.handles.iter().any(|shard| shard.run_state() != RunState::Run)
     }
 
-    /// Returns the ID of the new process.
+    /// Performs an upgrade and returns the PID of the new process.
     fn upgrade(&mut self) -> Result<u32, UpgradeError> {
         self.check_preconditions()?;
         let program = self.program.clone();
@@ -175,7 +175,8 @@ impl RunningNode {
         Launch { offer, sockets, files, is_interrupted: &|| self.is_stopping() }.run()
     }
 
-    /// One memory file for each shard, unless the journal or other nodes have the keys.
+    /// Creates one memory file per shard for exporting keys, unless the journal or other nodes have
+    /// the keys.
     fn create_key_files(&self) -> std::io::Result<Vec<Arc<File>>> {
         if !self.exports_keys() {
             return Ok(Vec::new());
@@ -188,7 +189,8 @@ impl RunningNode {
         Ok(files)
     }
 
-    /// Closes the Redis clients and ends replication. Returns why keys were not exported, if so.
+    /// Closes the Redis connections and stops replication. Returns the reason if the keys could not
+    /// be exported.
     fn release_cache(&self) -> Result<Option<String>, UpgradeError> {
         set_phase(&self.shards, UpgradePhase::ReleaseCache);
         let outcomes = || self.shards.handles.iter().map(|shard| shard.upgrade.released());
@@ -218,7 +220,7 @@ impl RunningNode {
         sockets
     }
 
-    /// Leaves the listeners and the role of the service's main process to `successor`.
+    /// Hands the listeners and the role of the service's main process over to `successor`.
     fn retire(&self, successor: u32) {
         set_phase(&self.shards, UpgradePhase::Retire);
         self.mesh.set_upgrade_phase(UpgradePhase::Retire);

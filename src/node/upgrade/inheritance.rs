@@ -1,4 +1,5 @@
-//! The new process's side of an upgrade: what it gets from the old one, and what it reports.
+//! The new process's side of an upgrade: receives sockets and state from the old process, and
+//! reports readiness.
 
 use std::fs::File;
 use std::io;
@@ -37,7 +38,7 @@ const MAX_REASON_CHARS: usize = 8_000;
 pub(crate) struct Inheritance {
     predecessor: Option<(Channel, Offer)>,
     pub(crate) sockets: Vec<SharedSocket>,
-    /// The keys of a node without a journal.
+    /// Memory files with the inherited keys, on a node without a journal.
     keys: Vec<File>,
     quotas: Option<Arc<File>>,
 }
@@ -105,8 +106,8 @@ impl Inheritance {
         Some(Arc::new(socket.fd.try_clone().ok()?.into()))
     }
 
-    /// Keeps the shards from accepting, so that a failed start harms no client. Returns the argument
-    /// of [`Self::load_keys`] if keys were passed in memory.
+    /// Keeps the shards from accepting connections, so that a failed start affects no client.
+    /// Returns the argument for [`Self::load_keys`] if keys were passed in memory.
     pub(crate) fn stand_by(
         &self,
         shards: &[Arc<ShardHandle>],
@@ -126,7 +127,7 @@ impl Inheritance {
             .map_err(|error| format!("cannot load the keys of the previous process: {error}"))
     }
 
-    /// Lets the shards accept, once routes to the mesh have their instances.
+    /// Lets the shards accept connections, once the instances of mesh routes are known.
     pub(crate) fn take_over(
         &self,
         shards: &ShardThreads,
@@ -182,8 +183,8 @@ impl Inheritance {
     }
 }
 
-/// Standard input, if it leads to the process that the variable names. Commands of jobs inherit the
-/// variable, but not the channel.
+/// Returns standard input as the upgrade channel, if its peer is the process in
+/// `CORELANE_UPGRADE_FROM`. Job commands inherit the variable, but not the channel.
 fn channel_to_parent() -> Option<Channel> {
     let parent: i32 = std::env::var(PARENT_VARIABLE).ok()?.parse().ok()?;
     let fd = io::stdin().as_fd().try_clone_to_owned().ok()?;

@@ -1,4 +1,4 @@
-//! Checks that an upgrade can succeed, before the old process gives anything up.
+//! Checks that an upgrade can succeed, before the old process releases any resource.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};

@@ -3,7 +3,7 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// The running binary, even if its file has been replaced.
+/// A path to the running binary that works even if its file has been replaced.
 pub(super) const RUNNING: &str = "/proc/self/exe";
 
 /// The path by which this process was started. Symbolic links stay unresolved, since an

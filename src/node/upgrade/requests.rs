@@ -28,12 +28,12 @@ pub(crate) enum Response {
 
 /// An event for the main thread of a running node.
 pub(super) enum Event {
-    /// An upgrade is requested, by this client or by a signal.
+    /// An upgrade request from the given client, or from a signal if `None`.
     Upgrade(Option<UnixStream>),
     ShardsEnded(Result<(), String>),
 }
 
-/// Passes one request at a time to the main thread.
+/// Passes one upgrade request at a time to the main thread.
 #[derive(Clone)]
 pub(crate) struct Requester {
     pub(super) events: mpsc::Sender<Event>,
@@ -51,7 +51,7 @@ pub(crate) fn socket_address(pid: u32) -> io::Result<SocketAddr> {
 }
 
 impl Requests {
-    /// Opens the socket. Without it, SIGUSR2 still works.
+    /// Opens the upgrade request socket. If that fails, SIGUSR2 still works.
     pub(crate) fn listen() -> Self {
         let (sender, events) = mpsc::channel();
         let requester = Requester { events: sender, is_busy: Arc::default() };

@@ -7,7 +7,8 @@ use shards::settings::{PARAMETERS, Settings, parameter};
 /// Values of CONFIG parameters by name.
 pub(super) type Values = BTreeMap<String, Vec<u8>>;
 
-/// The new process gets only the sockets that flags name.
+/// The CONFIG parameter that is not carried over: the new process inherits only the sockets that
+/// flags specify.
 const NOT_CARRIED: &str = "bind";
 
 /// The values in `new` that differ from those in `old`.
@@ -17,8 +18,9 @@ pub(super) fn changes(old: &Settings, new: &Settings) -> Values {
     changed.map(|it| (it.name.to_owned(), (it.get)(new))).collect()
 }
 
-/// Applies the `changes` of CONFIG SET to the settings from flags and files. `replaced` has the values
-/// that they replaced in the old process: a file that differs from those is newer, and wins.
+/// Applies the `changes` of CONFIG SET to the settings from flags and files. `replaced` has the
+/// values that they replaced in the old process: a configured value that differs from `replaced` is
+/// newer, and wins.
 pub(super) fn apply(changes: &Values, replaced: &Values, settings: &mut Settings) {
     let configured = settings.clone();
     for (name, value) in changes {

@@ -1,4 +1,4 @@
-//! A new process, as the old one starts and watches it.
+//! Starts and monitors the new process of an upgrade.
 
 use std::fs::File;
 use std::io;
@@ -39,7 +39,7 @@ pub(super) struct Launch<'a> {
 struct Successor {
     child: Child,
     channel: Channel,
-    /// Standard error of a check.
+    /// The captured standard error of a process that only checks the configuration.
     output: Option<File>,
     is_ready: bool,
 }
@@ -57,8 +57,8 @@ pub(super) fn memory_file(name: &str) -> io::Result<File> {
 }
 
 impl Launch<'_> {
-    /// Starts the process with the flags of this one, and waits until it has fulfilled its purpose.
-    /// Returns its ID.
+    /// Starts the new process with this process's flags, and waits until it has passed the check or
+    /// become ready. Returns its PID.
     pub(super) fn run(&self) -> Result<u32, StartError> {
         let mut successor = Successor::spawn(&self.offer)?;
         // If the process has ended, its exit status says more than the failed send.

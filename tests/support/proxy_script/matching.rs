@@ -7,7 +7,7 @@ use super::text::Piece;
 /// Result of matching bytes against a pattern.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Found {
-    /// The pattern matches this many bytes.
+    /// The pattern matches, with the given length in bytes.
     All(usize),
     /// The bytes match so far, but more are needed.
     More,

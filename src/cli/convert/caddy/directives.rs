@@ -9,7 +9,7 @@ use crate::cli::convert::model::{Action, Handler, Matcher, PathChange, Rule};
 use crate::cli::convert::path_set::encode;
 use crate::cli::convert::report::Directive;
 
-/// Caddy's order of directives. Those of plugins are taken to come first.
+/// Caddy's directive order. Plugin directives are assumed to come first.
 const ORDER: [&str; 33] = [
     "tracing",
     "map",
@@ -46,24 +46,24 @@ const ORDER: [&str; 33] = [
     "file_server",
 ];
 
-/// Directives of a site that take no part in a request.
+/// Site directives that do not take part in request handling.
 const SETTINGS: [&str; 3] = ["tls", "bind", "handle_errors"];
 
-/// Limits the work for one site.
+/// Maximum number of evaluation steps for one site.
 const MAX_STEPS: usize = 50_000;
 
-/// A set of requests on their way through the directives.
+/// Evaluation state of a set of requests as it passes through a site's directives.
 #[derive(Clone)]
 pub(super) struct State<'a> {
     pub(super) address: &'a Address<'a>,
     /// The named matchers in scope.
     pub(super) definitions: Vec<&'a Directive>,
-    /// What the directives so far have added.
+    /// The action accumulated from the directives evaluated so far.
     pub(super) action: Action,
     pub(super) root: String,
     /// The last candidate of `try_files`.
     pub(super) fallback: Option<String>,
-    /// The regular expression for the path whose groups placeholders refer to.
+    /// The path regex whose capture groups are available to placeholders.
     pub(super) captures: Option<String>,
 }
 
@@ -89,7 +89,8 @@ pub(super) fn split_matcher(directive: &Directive) -> (&str, Vec<&str>) {
     }
 }
 
-/// Of the directives with the same group in one block, only the first that matches applies.
+/// Returns the directive's mutual exclusion group. Within a block, only the first matching
+/// directive of a group applies.
 fn group(directive: &Directive) -> Option<&str> {
     match &*directive.name {
         "handle" | "handle_path" => Some("handle"),
@@ -129,8 +130,8 @@ impl Converter<'_> {
         rules
     }
 
-    /// The directives of a block. Of equal ones, that with the longer path comes first, and one without
-    /// a matcher last.
+    /// Sorts a block's directives in Caddy's order. Among directives of equal rank, longer paths
+    /// come first and those without a matcher last.
     fn ordered<'a>(&self, block: &'a Directive, state: &State<'a>) -> Vec<Step<'a>> {
         let mut order = ORDER.to_vec();
         for (name, is_after, other) in &self.options.order {

@@ -1,4 +1,4 @@
-//! Converts the single directives of a Caddyfile.
+//! Converts individual Caddyfile directives.
 
 use super::Converter;
 use super::directives::State;
@@ -18,11 +18,12 @@ const TUNING: &str = "log log_skip skip_log log_append log_name tracing push pre
     dial_timeout write_timeout read_timeout response_header_timeout read_buffer write_buffer compression \
     max_conns_per_host max_response_header defer close";
 
-/// Directives that Corelane lacks, and that cannot be an access rule. Any other unknown one might be.
+/// Unsupported directives that are known not to restrict access. Any other unknown directive might
+/// be an access rule.
 const HARMLESS: [&str; 7] = ["templates", "map", "vars", "method", "intercept", "fs", "cache"];
 
 impl State<'_> {
-    /// The action so far, ended by a fixed response or a redirect.
+    /// Completes the accumulated action with `handler`, a fixed response or a redirect.
     pub(super) fn responding(&self, handler: Handler) -> Action {
         Action {
             handler,
@@ -36,7 +37,8 @@ impl State<'_> {
         Ok(())
     }
 
-    /// The change of one line of `header`, `request_header`, `header_up` or `header_down`.
+    /// Parses one line of `header`, `request_header`, `header_up` or `header_down` into a header
+    /// change.
     fn header(&self, words: &[&str]) -> Result<HeaderChange, Unsupported> {
         match *words {
             [name] if name.starts_with('-') && !name.contains('*') => {
@@ -107,7 +109,8 @@ impl Converter<'_> {
         self.report.check(directive, handled).or_else(|| failed(501))
     }
 
-    /// Applies a directive that passes the request on. `None` for an unknown one.
+    /// Applies a directive that modifies the request without responding. Returns `None` for an
+    /// unknown directive.
     fn modify(
         &self,
         directive: &Directive,
@@ -348,7 +351,8 @@ fn unknown<T>() -> Result<T, Unsupported> {
     unsupported("Corelane has no counterpart")
 }
 
-/// Caddy reads `MB` as a million bytes, which Redis writes as `M`.
+/// Rewrites a Caddy size in Redis units: Caddy's `MB` is a million bytes, which Redis writes as
+/// `M`.
 fn decimal_units(size: &str) -> String {
     let lower = size.to_ascii_lowercase();
     lower.strip_suffix('b').filter(|rest| !rest.ends_with('i')).unwrap_or(&lower).into()

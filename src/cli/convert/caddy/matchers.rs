@@ -49,7 +49,8 @@ fn path_regex(path: &str) -> String {
 }
 
 impl State<'_> {
-    /// The condition of a matcher token: `*`, a path or `@name`. It notes the groups of a regular expression.
+    /// Converts a matcher token (`*`, a path or `@name`) into a condition, and records the capture
+    /// groups of its regex.
     pub(super) fn condition(&mut self, token: &str) -> Result<Condition, Unsupported> {
         if !token.starts_with('@') {
             return self.paths(&[token]);
@@ -60,7 +61,8 @@ impl State<'_> {
         self.matcher_set(definition, &definition.args())
     }
 
-    /// The matchers in the block of `parent`, or the one in `words`.
+    /// Converts the matchers in the block of `parent`, or the single matcher in `words`, into a
+    /// condition.
     fn matcher_set(
         &mut self,
         parent: &Directive,
@@ -150,7 +152,7 @@ impl State<'_> {
         }
     }
 
-    /// Caddy compares paths in any case.
+    /// Builds a condition that matches any of `paths`, case-insensitively as Caddy does.
     fn paths(&self, paths: &[&str]) -> Result<Condition, Unsupported> {
         if let Some(path) = paths.iter().find(|it| it.contains('{')) {
             return unsupported(format!("{path} has a placeholder"));
@@ -165,7 +167,7 @@ impl State<'_> {
         }
     }
 
-    /// Whether the current path matches `regex`.
+    /// Builds a condition that tests the current request path against `regex`.
     fn on_path(&self, regex: &str) -> Result<Condition, Unsupported> {
         match &self.action.path {
             PathChange::Prefix { from, to } if to.is_empty() => {
@@ -198,7 +200,7 @@ impl State<'_> {
         Ok(pieces.into_iter().collect())
     }
 
-    /// An argument that must not depend on the request.
+    /// Expands an argument to a constant string. Fails if the argument depends on the request.
     pub(super) fn constant(&self, argument: &str) -> Result<String, Unsupported> {
         let text = self.text(argument)?;
         text.constant()

@@ -46,7 +46,7 @@ const TUNING: [&str; 22] = [
 struct Converter<'a> {
     report: &'a Report,
     output: RefCell<Conversion>,
-    /// The steps that the current site has taken, which matchers multiply.
+    /// Number of evaluation steps spent on the current site. Each matcher multiplies the steps.
     steps: Cell<usize>,
     options: Options,
 }
@@ -59,7 +59,8 @@ struct Options {
     has_automatic_certificates: bool,
     has_redirects: bool,
     bind: Vec<IpAddr>,
-    /// The directives that `order` moves: whether after or before another one, or else to the end or the start.
+    /// Directives moved by the global `order` option, as (name, is after, reference directive).
+    /// Without a reference, the directive moves to the end or the start.
     order: Vec<(String, bool, String)>,
 }
 
@@ -235,7 +236,7 @@ impl Converter<'_> {
         redirected.for_each(|it| self.add_redirect(it));
     }
 
-    /// The files of a site's certificate. `None` for plain HTTP, and for one from ACME.
+    /// Returns a site's certificate and key paths, or `None` for plain HTTP and ACME certificates.
     fn certificate<'a>(
         &self,
         address: &Address<'a>,
@@ -308,7 +309,8 @@ impl Converter<'_> {
         }
     }
 
-    /// Without a listener of its own, `--https` serves the routes of `--http`, and `--acme` redirects to it.
+    /// Adds the sites for automatic HTTPS. Without a listener of its own, `--https` serves the
+    /// routes of `--http`, and `--acme` redirects to HTTPS.
     fn add_automatic_sites(&self, port: u16, all: &[Address<'_>]) {
         let http_port = self.options.http_port;
         let shared = self
@@ -378,7 +380,8 @@ impl Converter<'_> {
         self.output.borrow_mut().acme = Some((email, http_port, port));
     }
 
-    /// Caddy redirects HTTP for each name with TLS, unless a site has that address.
+    /// Adds the HTTP-to-HTTPS redirect that Caddy creates for each TLS host, unless a site already
+    /// has that HTTP address.
     fn add_redirect(&self, address: &Address<'_>) {
         let (sites, port) = (&mut self.output.borrow_mut().sites, self.options.http_port);
         let has = |port| sites.iter().any(|it| it.port == port && it.host == address.host);
@@ -412,7 +415,8 @@ impl Converter<'_> {
     }
 }
 
-/// The address, and one for each host that a matcher singles out from its wildcard.
+/// Returns `address`, plus one address for each host under its wildcard that a `host` matcher
+/// names.
 fn with_matched_hosts<'a>(address: &Address<'a>) -> Vec<Address<'a>> {
     let covered = match address.host.as_deref().map(|host| host.strip_prefix('*')) {
         Some(None) => return vec![address.clone()],

@@ -80,7 +80,7 @@ pub(super) fn uri_change(args: &[&str]) -> Result<PathChange, Unsupported> {
     }
 }
 
-/// Notes the file for requests without their own.
+/// Converts `try_files` by recording the fallback file for requests whose file does not exist.
 pub(super) fn try_files(args: &[&str], state: &mut State<'_>) -> Result<(), Unsupported> {
     let is_own = |it: &&str| {
         matches!(*it, "{path}" | "{path}/" | "{path}/index.html" | "{uri}" | "{uri}/" | "=404")

@@ -23,7 +23,7 @@ const TUNING: &str = "user pid daemon env load_module worker_* events master_pro
     real_ip_recursive uninitialized_variable_warn server_name_in_redirect recursive_error_pages satisfy \
     fastcgi_* uwsgi_* scgi_* auth_basic_user_file auth_request_set autoindex_*";
 
-/// Directives that are only converted in the blocks with these names.
+/// Directives that are converted only inside specific blocks, each with the names of those blocks.
 const PLACED: [(&str, &str); 5] = [
     ("http", "server upstream map geo split_clients limit_req_zone"),
     ("upstream", "server ip_hash hash"),
@@ -43,8 +43,8 @@ fn is_in(list: &str, name: &str) -> bool {
     })
 }
 
-/// Whether a directive restricts access in a way that cannot be converted. Those that `precede_return`
-/// also apply to requests that `return` answers.
+/// Whether a directive restricts access in a way that cannot be converted. `precedes_return`
+/// selects the directives that also apply to requests that `return` responds to.
 pub(super) fn is_guard(directive: &Directive, precedes_return: bool) -> bool {
     match (directive.name.as_str(), directive.first()) {
         (_, "off") => false,

@@ -1,4 +1,4 @@
-//! Converts what a location does with a request in the end: a backend, files, or `try_files`.
+//! Converts a location's content handler: a backend, static files, or `try_files`.
 
 use super::locations::{Kind, kind_of};
 use super::scope::Scope;
@@ -10,7 +10,7 @@ use crate::cli::convert::path_set::encode;
 use crate::cli::convert::report::{Directive, Unsupported, unsupported};
 
 impl Converter<'_> {
-    /// The rules for the requests that no `return` or redirect has answered.
+    /// Builds the rules for requests that no `return` or redirect has handled.
     pub(super) fn handle(
         &self,
         scope: &Scope<'_>,
@@ -195,7 +195,7 @@ impl Converter<'_> {
         Ok(self.files_before(tries, &files, missing))
     }
 
-    /// The rules of the named location or the path `target`.
+    /// Builds the rules for a fallback to `target`, a named location or a path.
     fn fallback(
         &self,
         scope: &Scope<'_>,
@@ -252,7 +252,7 @@ impl Converter<'_> {
         missing
     }
 
-    /// Applies an `error_page 404` that replaces the status, as sites with one page have it.
+    /// Applies an `error_page 404` that overrides the status, as single-page applications use.
     fn with_missing_page(
         &self,
         scope: &Scope<'_>,
@@ -274,7 +274,8 @@ impl Converter<'_> {
     }
 }
 
-/// Whether a check that cannot be converted applies. `auth_basic off` in an inner block ends it.
+/// Whether an unsupported access check applies in `scope`. `auth_basic off` in an inner block
+/// disables the check.
 fn is_guarded(scope: &Scope<'_>) -> bool {
     let applies = |it: &Directive| {
         it.name == "include"

@@ -13,7 +13,7 @@ use crate::cli::convert::report::{Directive, Unsupported, unsupported};
 pub(super) enum Kind {
     Exact,
     Prefix,
-    /// `^~`
+    /// A `^~` prefix location, which takes precedence over regex locations.
     PrefixBeforeRegex,
     Regex {
         ignores_case: bool,
@@ -21,12 +21,13 @@ pub(super) enum Kind {
     Named,
 }
 
-/// A location, or the server itself for the requests without one.
+/// An nginx location, or the server block itself for requests that match no location.
 #[derive(Clone)]
 pub(super) struct Location<'a> {
     pub(super) scope: Scope<'a>,
     pub(super) paths: PathSet,
-    /// Whether `paths` has more paths than the location, which must then deny them all.
+    /// Whether `paths` is a superset of the location's real paths. All of `paths` must then be
+    /// denied.
     pub(super) is_approximate: bool,
 }
 
@@ -82,7 +83,8 @@ impl Converter<'_> {
         rules
     }
 
-    /// nginx redirects `/a` to `/a/` if that is a location with a backend, and `/a` is none.
+    /// Builds nginx's implicit redirect from `/a` to `/a/`, which applies if `/a/` is a proxied
+    /// location and `/a` is not a location.
     fn slash_redirect(
         &self,
         location: &Location<'_>,
@@ -109,14 +111,15 @@ impl Converter<'_> {
         redirect().unwrap_or_default()
     }
 
-    /// All locations of a server but the named ones. The first that has a path gets it.
+    /// Lists a server's locations, except named ones, in selection order: the first match wins.
     pub(super) fn locations<'a>(&self, scope: &Scope<'a>) -> Vec<Location<'a>> {
         let mut all = self.nested(scope, &PathSet::all());
         all.push(Location { scope: scope.clone(), paths: PathSet::all(), is_approximate: false });
         all
     }
 
-    /// The locations inside the innermost block of `outer`, which has the paths `within`.
+    /// Lists the locations nested in the innermost block of `outer`, which matches the paths
+    /// `within`.
     fn nested<'a>(&self, outer: &Scope<'a>, within: &PathSet) -> Vec<Location<'a>> {
         let children: Vec<&Directive> =
             outer.levels[outer.levels.len() - 1].children("location").collect();
@@ -195,8 +198,8 @@ impl Converter<'_> {
         }
     }
 
-    /// Whether nginx would not serve an index file with this name as it is: its internal redirect
-    /// leads to another location than the directory's, which has a backend or restricts access.
+    /// Whether nginx's internal redirect to the index file `name` leads to a location other than
+    /// the directory's, which proxies or restricts access.
     pub(super) fn is_index_diverted(&self, scope: &Scope<'_>, name: &str) -> bool {
         let files = PathSet::pattern(format!(".*/{}", escape(&encode(name))));
         let (Ok(files), Ok(directories)) = (files, PathSet::pattern(".*/".into())) else {
@@ -230,7 +233,7 @@ impl Converter<'_> {
         }
     }
 
-    /// The location `@name`.
+    /// Finds the named location `@name`.
     pub(super) fn named_location<'a>(
         scope: &Scope<'a>,
         name: &str,

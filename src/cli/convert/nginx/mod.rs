@@ -25,7 +25,7 @@ struct Converter<'a> {
     /// The directory that relative paths refer to.
     dir: &'a Path,
     output: RefCell<Conversion>,
-    /// The steps that the current site has taken, which conditions multiply.
+    /// Number of evaluation steps spent on the current site. Each condition multiplies the steps.
     steps: Cell<usize>,
 }
 
@@ -61,7 +61,7 @@ pub(super) fn convert(path: &Path, text: &str, report: &Report) -> Result<Conver
     Ok(converter.output.into_inner())
 }
 
-/// The `http` block of a whole configuration, or one around the servers or locations of a fragment.
+/// Returns the configuration's `http` block, or wraps a fragment's servers or locations in one.
 fn http_block(line: Line, all: Vec<Directive>) -> Directive {
     let wrap = |name: &str, block| Directive {
         line: line.clone(),
@@ -212,7 +212,8 @@ impl Converter<'_> {
         }
     }
 
-    /// The names of a server that a route can have. The default server gets the others anyway.
+    /// Returns the server names that are valid route hostnames. The default server receives the
+    /// other names anyway.
     fn names(&self, server: &Directive, is_default: bool) -> Vec<String> {
         let mut names = Vec::new();
         for directive in server.children("server_name") {

@@ -1,4 +1,4 @@
-//! The directives that apply at a place of an nginx configuration, and its variables.
+//! Resolves the directives and variables in scope at a point of an nginx configuration.
 
 use std::collections::HashMap;
 
@@ -6,20 +6,20 @@ use crate::cli::convert::model::{Piece, Text};
 use crate::cli::convert::regex::group_number;
 use crate::cli::convert::report::{Directive, Unsupported, unsupported};
 
-/// A place in the configuration, as the requests for one host on one port reach it.
+/// A point in the nginx configuration, as reached by requests for one host and port.
 #[derive(Clone)]
 pub(super) struct Scope<'a> {
     /// The enclosing blocks, from `http` inwards.
     pub(super) levels: Vec<&'a Directive>,
     pub(super) port: u16,
     pub(super) is_tls: bool,
-    /// `None` in the default server, for the hosts that no server names.
+    /// The request's hostname; `None` in the default server, for hosts that no server names.
     pub(super) host: Option<&'a str>,
-    /// The values of `set`. `Err` for one that cannot be converted.
+    /// Variables assigned by `set`, with `Err` for a value that cannot be converted.
     pub(super) variables: HashMap<String, Result<Text, Unsupported>>,
-    /// The regular expression for the path whose groups `$1` refers to.
+    /// The path regex whose capture groups `$1` and so on refer to.
     pub(super) captures: Option<String>,
-    /// The internal redirects that have led here.
+    /// Number of internal redirects taken to reach this scope.
     pub(super) redirects: usize,
 }
 
@@ -34,7 +34,8 @@ impl<'a> Scope<'a> {
         self.levels[1]
     }
 
-    /// The directives with one of these names in the innermost block that has any, as nginx inherits lists.
+    /// Returns the directives called one of `names` from the innermost block that has any, which is
+    /// how nginx inherits lists.
     pub(super) fn inherited(&self, names: &[&str]) -> Vec<&'a Directive> {
         let of = |level: &&'a Directive| {
             level.block.iter().filter(|it| names.contains(&&*it.name)).collect::<Vec<_>>()
@@ -50,7 +51,7 @@ impl<'a> Scope<'a> {
         self.setting(name).is_some_and(|it| it.first() == "on")
     }
 
-    /// A directive that is not inherited, of the innermost location or of the `if` in it.
+    /// Finds a non-inherited directive in the innermost location or in its `if` block.
     pub(super) fn own(&self, is_wanted: impl Fn(&str) -> bool) -> Option<&'a Directive> {
         let outer = self.levels.iter().rposition(|level| level.name != "if").unwrap_or(0);
         self.levels[outer..]
@@ -88,7 +89,7 @@ impl<'a> Scope<'a> {
         Ok(pieces.into_iter().collect())
     }
 
-    /// An argument that must not depend on the request.
+    /// Expands an argument to a constant string. Fails if the argument depends on the request.
     pub(super) fn constant(&self, argument: &str) -> Result<String, Unsupported> {
         let text = self.text(argument)?;
         text.constant()
@@ -138,7 +139,8 @@ impl<'a> Scope<'a> {
         Ok(vec![piece])
     }
 
-    /// Whether a `set` that the request has not passed names the variable, which is then empty.
+    /// Whether the variable `name` is assigned only by a `set` that the request has not executed.
+    /// Its value is then empty.
     fn is_set_elsewhere(&self, block: &Directive, name: &str) -> bool {
         let sets = |it: &Directive| it.name == "set" && it.first().strip_prefix('$') == Some(name);
         block.block.iter().any(|it| sets(it) || self.is_set_elsewhere(it, name))

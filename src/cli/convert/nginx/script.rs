@@ -9,12 +9,13 @@ use crate::cli::convert::path_set::{PathSet, escape};
 use crate::cli::convert::regex::anchored;
 use crate::cli::convert::report::{Directive, Unsupported, unsupported};
 
-/// Limits the work for one site, and ends loops of rewrites.
+/// Maximum number of evaluation steps for one site. Also stops rewrite loops.
 pub(super) const MAX_STEPS: usize = 20_000;
 /// nginx ends a request after this many internal redirects.
 const MAX_REDIRECTS: usize = 10;
 
-/// A set of requests on their way through the directives of a server or a location.
+/// Evaluation state of a set of requests as it passes through the directives of a server or
+/// location.
 #[derive(Clone)]
 struct Run<'a> {
     scope: Scope<'a>,
@@ -63,7 +64,7 @@ impl Converter<'_> {
         })
     }
 
-    /// An internal redirect to a changed path.
+    /// Performs an internal redirect: repeats the location search with a rewritten path.
     pub(super) fn search_again(
         &self,
         cause: &Directive,
@@ -214,7 +215,8 @@ impl Converter<'_> {
         }
     }
 
-    /// A redirect. nginx adds the scheme, host and port to a path.
+    /// Builds a redirect handler. Like nginx, prepends the scheme, host and port if `target` is a
+    /// path.
     pub(super) fn redirect(&self, scope: &Scope<'_>, status: u16, mut target: Text) -> Handler {
         let is_off = |name| scope.setting(name).is_some_and(|it| it.first() == "off");
         let is_path =
@@ -230,7 +232,7 @@ impl Converter<'_> {
     }
 }
 
-/// The condition of an `if`. A regular expression for the path gives its groups to `inner`.
+/// Converts the condition of an `if`. The capture groups of a path regex are stored in `inner`.
 fn condition(
     args: &[&str],
     run: &Run<'_>,

@@ -11,7 +11,7 @@ use crate::cli::convert::network;
 use crate::cli::convert::report::{Directive, Unsupported, unsupported};
 
 impl Converter<'_> {
-    /// The action of a handler with the settings of its scope.
+    /// Builds the action for `handler`, with the settings that apply in `scope`.
     pub(super) fn responding(&self, scope: &Scope<'_>, handler: Handler) -> Action {
         let mut action = Action { handler, ..Action::default() };
         let pages = scope.inherited(&["error_page"]).into_iter();
@@ -138,7 +138,8 @@ impl Converter<'_> {
         Ok(Limit { name: name.into(), rate, period, burst, key })
     }
 
-    /// `None` for a page that is converted elsewhere, or not needed.
+    /// Converts an `error_page` directive. Returns `None` if the page is converted elsewhere or not
+    /// needed.
     fn error_page(
         &self,
         scope: &Scope<'_>,

@@ -1,4 +1,4 @@
-//! States the bounds of docs/proxy/rate-limits.md with the numbers of one limit.
+//! Formats the admission bounds of docs/proxy/rate-limits.md for a specific rate limit.
 
 use std::time::Duration;
 

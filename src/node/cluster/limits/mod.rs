@@ -22,7 +22,7 @@ use shards::partition::Partition;
 use shards::slot::slot_of;
 use shards::time::Nanos;
 
-/// Timeout of a call. It is longer than the limit service waits for another node.
+/// Timeout of an admin API call. Longer than the limit service's own timeout for another node.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) struct NodeLimits {

@@ -1,4 +1,4 @@
-//! Decides the operations that sidecars send for their limits with `scope: cluster`.
+//! Serves sidecars' rate limit requests for limits with `scope: cluster`.
 
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use shards::slot::slot_of;
 
 use super::NodeLimits;
 
-/// Timeout of a batch. It is shorter than the sidecar's own.
+/// Timeout for deciding a batch of sidecar requests. Shorter than the sidecar's own timeout.
 const TIMEOUT: Duration = Duration::from_millis(1_500);
 
 impl NodeLimits {

@@ -37,8 +37,8 @@ type Authorities = (Vec<u8>, Arc<tls::RootCertStore>);
 /// The certificates and client CAs from the `--tls-*` flags.
 #[derive(Clone)]
 pub(super) struct NodeCertificate {
-    /// The certificates in the order of the flags; the first is the default. `None` for one that
-    /// has not been valid since the start.
+    /// The certificates in the order of the flags; the first is the default. An entry is `None` if
+    /// its certificate has not been valid since startup.
     identities: Vec<Option<Identity>>,
     /// The client CAs, if clients must present a certificate.
     clients: Option<Authorities>,
@@ -51,7 +51,7 @@ pub(super) struct NodeCertificate {
 /// Reads the files of the `--tls-*` flags, if any.
 ///
 /// # Errors
-/// One line that says which file is wrong, and why.
+/// Returns a one-line message that says which file is wrong, and why.
 pub(super) fn open(
     options: &ServeOptions,
 ) -> Result<(Vec<WatchedCertificate>, Option<NodeCertificate>), String> {
@@ -171,7 +171,8 @@ impl Files {
 }
 
 impl NodeCertificate {
-    /// When the certificate of the flag at `place` expires; 0 if it is not in use.
+    /// Returns the expiry time of the `--tls-cert` certificate at index `place`; 0 if it is not in
+    /// use.
     pub(super) fn expiry(&self, place: usize) -> u64 {
         self.identities[place].as_ref().map_or(0, |identity| identity.validity().not_after)
     }
@@ -184,7 +185,7 @@ impl NodeCertificate {
         Certificates::by_own_names(self.identities.iter().flatten())
     }
 
-    /// The TLS configuration for HTTP clients, who are offered `certificates`.
+    /// Builds the TLS configuration that offers `certificates` to HTTP clients.
     pub(super) fn http(
         &self,
         certificates: Certificates,

@@ -16,14 +16,15 @@ const MAX_FILE_BYTES: u64 = 1 << 20;
 /// A certificate chain and its key, in PEM.
 pub(super) type Contents = (Vec<u8>, Vec<u8>);
 
-/// The files of one or more listeners, and their contents at the last poll.
+/// A certificate and key file pair used by one or more listeners, with its contents at the last
+/// poll.
 pub(super) struct WatchedPair {
     pub(super) paths: CertificateFiles,
     pub(super) watched: WatchedFiles<Contents>,
 }
 
 impl WatchedPair {
-    /// Watchers for all files of `certificates`, which have been read.
+    /// Creates watchers for the already loaded files of `certificates`.
     pub(super) fn of(certificates: &[ListenerCertificate]) -> Vec<Self> {
         let mut all: Vec<Self> = Vec::new();
         for one in certificates {
@@ -70,7 +71,7 @@ pub(super) fn keep_valid(new: &mut [ListenerCertificate], in_use: &[ListenerCert
     }
 }
 
-/// Gives `contents` to all listeners that name the files `paths`.
+/// Sets `contents` as the certificate and key of every listener that uses the files `paths`.
 pub(super) fn replace(
     certificates: &mut [ListenerCertificate],
     paths: &CertificateFiles,

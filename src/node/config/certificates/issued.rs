@@ -21,7 +21,7 @@ pub(super) struct IssuedCertificates {
     state: Arc<AcmeState>,
     identities: BTreeMap<String, (Arc<Certificate>, Identity)>,
     challenges: AlpnChallenges,
-    /// Whether a certificate is not valid yet, because the CA's clock is ahead of ours.
+    /// Whether an issued certificate is not valid yet, because the CA's clock is ahead of ours.
     is_waiting: bool,
     names: AcmeNames,
     https_port: Option<u16>,
@@ -55,7 +55,8 @@ impl IssuedCertificates {
         Ok(Some(issued))
     }
 
-    /// Parses a new state, or the current one again. An unusable certificate leaves the old one in use.
+    /// Parses a new ACME state, or reparses the current one. An unusable certificate leaves the old
+    /// one in use.
     fn follow(&mut self, state: Option<Arc<AcmeState>>) {
         let state = state.unwrap_or_else(|| self.state.clone());
         self.is_waiting = false;
@@ -87,7 +88,8 @@ impl IssuedCertificates {
         self.state = state;
     }
 
-    /// Adds the challenges to a listener's own certificates, and the names that those do not cover.
+    /// Adds the ACME challenge certificates to a listener's `own` certificates, along with issued
+    /// certificates for names that `own` does not cover.
     pub(super) fn complete(&self, own: &mut Certificates) {
         let missing: Vec<_> =
             self.identities.iter().filter(|(name, _)| !own.covers(name)).collect();
@@ -95,13 +97,13 @@ impl IssuedCertificates {
         own.challenges = self.challenges.clone();
     }
 
-    /// The expiry of each name in Unix seconds; 0 without a certificate.
+    /// Returns the certificate expiry of each hostname in Unix seconds; 0 without a certificate.
     pub(super) fn expiries(&self) -> Vec<(String, u64)> {
         let expiry = |name| self.identities.get(name).map_or(0, |(_, it)| it.validity().not_after);
         self.names.get().iter().map(|name| (format!("acme:{name}"), expiry(name))).collect()
     }
 
-    /// A message for each name of the routes whose last order has failed.
+    /// Returns an error message for each route hostname whose last ACME order failed.
     pub(super) fn errors(&self) -> Vec<String> {
         let names = self.names.get();
         self.state
@@ -123,10 +125,11 @@ impl CertificateStore {
         self.issued.as_ref().is_some_and(|issued| issued.is_waiting)
     }
 
-    /// Publishes the certificates and TLS challenges of a new state, or of the current one again.
+    /// Publishes the certificates and TLS challenges of a new ACME state, or republishes the
+    /// current ones.
     ///
     /// # Errors
-    /// One line for the operator.
+    /// Returns a one-line error message for the operator.
     pub(crate) fn follow_acme(&mut self, state: Option<Arc<AcmeState>>) -> Result<(), String> {
         let Some(issued) = &mut self.issued else { return Ok(()) };
         issued.follow(state);

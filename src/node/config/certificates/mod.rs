@@ -1,5 +1,5 @@
-//! Certificate files are reloaded when they change. A broken or half-written file leaves the
-//! current certificate in use.
+//! Reloads certificate files when they change. A broken or half-written file leaves the current
+//! certificate in use.
 
 mod flags;
 mod gateway_files;
@@ -36,7 +36,7 @@ pub(crate) struct CertificateStore {
     /// The files of the `--tls-cert` flags, in flag order.
     files: Vec<WatchedCertificate>,
     node: Option<NodeCertificate>,
-    /// `None` without `--acme`.
+    /// The certificates issued through ACME; `None` without `--acme`.
     issued: Option<IssuedCertificates>,
     /// The Gateways' certificates as the documents define them.
     documents: Vec<ListenerCertificate>,
@@ -47,13 +47,14 @@ pub(crate) struct CertificateStore {
     /// Session ticket keys by client CA bundle. The key is `None` for ports without client
     /// verification.
     gateway_tickets: HashMap<Option<String>, Tickets>,
-    /// The port of each listener that has TLS, by number.
+    /// The port of each TLS listener, indexed by listener number.
     uses_tls: Vec<Option<u16>>,
     /// When the next certificate of `documents` becomes valid, in Unix seconds.
     next_valid: Option<u64>,
-    /// See [`Self::faults`].
+    /// Error messages for the certificates that are not offered. See [`Self::faults`].
     faults: Vec<String>,
-    /// For the admin port, whose thread may wait for a lock.
+    /// The admin port's TLS configuration. A mutex is acceptable because the admin thread may
+    /// block.
     admin: Arc<Mutex<Option<Arc<tls::ServerConfig>>>>,
 }
 
@@ -78,7 +79,7 @@ impl CertificateStore {
     /// Reads the files of the `--tls-*` flags, if any.
     ///
     /// # Errors
-    /// One line that says which file is wrong, and why.
+    /// Returns a one-line message that says which file is wrong, and why.
     pub(crate) fn open(options: &ServeOptions) -> Result<Self, String> {
         let (files, node) = flags::open(options)?;
         Ok(Self {
@@ -114,7 +115,7 @@ impl CertificateStore {
     /// [`Self::faults`]. With `are_from_files`, the source files of `documents` are watched.
     ///
     /// # Errors
-    /// One line for the operator.
+    /// Returns a one-line error message for the operator.
     pub(crate) fn follow(
         &mut self,
         uses_tls: Vec<Option<u16>>,
@@ -166,8 +167,9 @@ impl CertificateStore {
         self.publish()
     }
 
-    /// The faults for which a reload of files is refused: a new certificate is malformed, or an expired
-    /// one would replace a valid one. Other faults leave only their listener out, as at the start.
+    /// Returns the certificate errors that reject a file reload: a new certificate is malformed, or
+    /// an expired one would replace a valid one. Other errors disable only their listener, as at
+    /// startup.
     pub(crate) fn reload_faults(&self, new: &[ListenerCertificate]) -> Vec<Diagnostic> {
         let is_unchanged = |one: &ListenerCertificate| {
             self.documents.iter().any(|old| {
@@ -199,7 +201,7 @@ impl CertificateStore {
         expiries
     }
 
-    /// Which certificates are not offered, and why.
+    /// Returns an error message for each certificate that is not offered.
     pub(crate) fn faults(&self) -> Vec<String> {
         self.faults
             .iter()
@@ -208,7 +210,8 @@ impl CertificateStore {
             .collect()
     }
 
-    /// The certificates of the Gateway listeners on `port`, or else those of `--tls-cert`.
+    /// The certificates of the Gateway listeners on `port`, or else the certificates of
+    /// `--tls-cert`.
     fn own_certificates(&self, port: Option<u16>) -> Certificates {
         let Some(gateway) = port.and_then(|port| self.gateways.get(&port)) else {
             return self.node.as_ref().map(NodeCertificate::certificates).unwrap_or_default();
@@ -365,7 +368,7 @@ impl CertificateStore {
     }
 }
 
-/// The certificate that the listener of `one` offers in `gateways`.
+/// Looks up in `gateways` the certificate currently offered by the listener that `one` belongs to.
 fn offered<'a>(
     gateways: &'a BTreeMap<u16, GatewayPort>,
     one: &ListenerCertificate,

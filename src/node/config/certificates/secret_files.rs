@@ -1,4 +1,4 @@
-//! Only Secrets are reloaded from these files. All other documents need SIGHUP.
+//! Reloads Secrets when their configuration files change. All other documents need SIGHUP.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,8 @@ use crate::node::config::flag_file::WatchedFiles;
 /// Maximum errors logged per file.
 const MAX_DISPLAYED: usize = 3;
 
-/// Identity, size and times of a file, which may be large: it is read again only if these change.
+/// Identity, size and timestamps of a file. The file may be large, so it is reread only if they
+/// change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct FileStamp {
     place: (u64, u64),
@@ -22,7 +23,7 @@ pub(super) struct FileStamp {
     changed: (i64, i64),
 }
 
-/// A file with Secrets.
+/// A watched configuration file that contains Secrets.
 pub(super) struct SecretFile {
     pub(super) path: PathBuf,
     pub(super) watched: WatchedFiles<FileStamp>,
@@ -46,7 +47,7 @@ impl SecretFile {
     }
 }
 
-/// The stamp of a file.
+/// Reads a file's [`FileStamp`] from its metadata.
 pub(super) fn stamp(path: &Path) -> Result<FileStamp, String> {
     let about = std::fs::metadata(path).map_err(|error| format!("{}: {error}", path.display()))?;
     Ok(FileStamp {
@@ -91,7 +92,8 @@ pub(super) fn renewed(path: &Path, in_use: &[ListenerCertificate]) -> Result<Ren
     Ok(Renewed { documents, changed, faults })
 }
 
-/// Updates `one` from its Secret. Returns whether the certificate or key changed.
+/// Updates the listener certificate `one` from its Secret. Returns whether the certificate or key
+/// changed.
 fn renew(
     one: &mut ListenerCertificate,
     path: &Path,

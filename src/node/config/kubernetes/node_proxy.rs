@@ -17,10 +17,11 @@ use crate::node::config::reload::Reload;
 use crate::node::signals::Orders;
 use crate::sidecar::tls::MeshTls;
 
-/// The endpoints of each backend. The first group has those without a sidecar.
+/// The endpoint groups of each backend. The first group contains the endpoints without a sidecar.
 type Groups = HashMap<String, Vec<EndpointGroup>>;
 
-/// Passes the controller's changes to the control thread, and waits for them.
+/// Passes the Kubernetes controller's changes to the control thread, and waits until they are
+/// applied.
 pub(super) struct NodeProxy {
     orders: Orders,
     mesh_tls: RefCell<Option<MeshTls>>,
@@ -123,7 +124,7 @@ impl Proxy for NodeProxy {
 }
 
 /// Adds endpoints to `inputs`, except for the node's own listeners, where requests would loop. That
-/// check takes system calls, so it is skipped for endpoints that are the same in `checked`.
+/// check takes system calls, so it is skipped for endpoints that are unchanged from `checked`.
 fn add_endpoints(
     inputs: &mut ActiveInputs,
     all: Groups,
