@@ -8,7 +8,8 @@ use crate::resources::model::{HttpRoute, Id, Model, RateLimitPolicy, RouteKind, 
 use crate::resources::{Diagnostic, Known, SourceLocation};
 use crate::suggest::hint;
 
-/// The name of one rule or `None` for all, and the index of a limit that applies there.
+/// A rate limit's target within a route: the rule name (`None` for all rules) and the limit's
+/// index.
 type RuleLimit = (Option<String>, usize);
 
 /// The limits of all RateLimitPolicies, in file order.

@@ -214,7 +214,7 @@ impl Listeners {
         }
     }
 
-    /// The most specific listener for a hostname, which receives all its requests.
+    /// Returns the most specific listener for a hostname, which receives all requests for it.
     fn deciding(&self, port: u16, hostname: &str) -> Option<usize> {
         let at = |name: Option<String>| self.places.get(&(port, name)).copied();
         let mut rest = hostname.trim_start_matches("*.");

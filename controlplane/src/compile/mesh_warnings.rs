@@ -8,7 +8,7 @@ use crate::resources::{Diagnostic, Known};
 /// A route or policy that has no effect on another document.
 #[derive(Clone, Debug)]
 pub(crate) struct Ineffective {
-    /// The kinds and names of both documents.
+    /// The kinds and names of the ineffective document and of the document that it fails to affect.
     documents: [(&'static str, Id); 2],
     text: String,
 }
@@ -28,7 +28,7 @@ pub(super) fn ineffective(model: &Model) -> Vec<Ineffective> {
     found
 }
 
-/// Routes, rate limits and faults for a Service that declares no HTTP port.
+/// Finds routes, rate limits and faults that target a Service that declares no HTTP port.
 fn on_tcp_ports(model: &Model) -> Vec<Ineffective> {
     let routes = model.routes.iter().map(|it| (it.kind.name(), &it.id, &it.services));
     let limits = model.policies.iter().map(|it| ("RateLimitPolicy", &it.id, &it.services));
@@ -76,7 +76,8 @@ fn is_gateway_backend(model: &Model, service: &Id) -> bool {
     })
 }
 
-/// Policies for a whole namespace that deny `workloads`, each with one Gateway route there.
+/// Finds namespace-wide policies that deny `workloads`, each paired with a Gateway route in that
+/// namespace.
 fn denied_workloads(model: &Model) -> impl Iterator<Item = Ineffective> {
     model.access.iter().filter(|policy| policy.targets.is_none()).filter_map(move |policy| {
         let denying = policy.access.rules.iter().filter(|rule| !rule.allows);

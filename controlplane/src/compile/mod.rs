@@ -119,7 +119,8 @@ pub(crate) fn compile(
     Ok((config, example))
 }
 
-/// Only backends of TCP routes get a PROXY header, so the health checks of others must send none.
+/// Disables the PROXY protocol on backends that no TCP route uses, so that their health checks send
+/// no PROXY header.
 fn keep_proxy_protocol_for(tcp_routes: &[Route], backends: &mut [Backend]) {
     let rules = tcp_routes.iter().flat_map(|route| &route.rules);
     let used: HashSet<usize> =

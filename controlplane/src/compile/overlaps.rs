@@ -13,7 +13,7 @@ use crate::resources::{Diagnostic, Known, PROXY_FLAG, SourceLocation};
 pub(crate) struct Overlap {
     /// The route of the shadowed rule.
     route: Id,
-    /// The route that gets the requests.
+    /// The route whose rule takes precedence and receives the requests.
     first: Id,
     /// The kinds of `route` and `first`.
     kinds: [&'static str; 2],

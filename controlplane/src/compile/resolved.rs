@@ -38,7 +38,7 @@ pub(super) struct Resolved {
 #[derive(Debug, Default)]
 pub(crate) struct ResolvedRoutes {
     references: Option<References>,
-    /// In the order of their documents.
+    /// The resolved routes, in document order.
     routes: Vec<Resolved>,
     /// The backend index of each URL.
     urls: HashMap<String, usize>,

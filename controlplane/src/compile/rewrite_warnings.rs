@@ -63,7 +63,7 @@ pub(super) fn bypasses(config: &CompiledConfig) -> Vec<Bypass> {
     rewrites.into_iter().filter_map(bypass).collect()
 }
 
-/// Whether a request that is not below `protected` can be below it after the change.
+/// Whether the path rewrite can move a request from outside the prefix `protected` to inside it.
 fn reaches(change: &PathChange, protected: &str) -> bool {
     let is_below = |path: &str, prefix: &str| {
         let rest = path.strip_prefix(prefix.trim_end_matches('/'));
@@ -78,7 +78,8 @@ fn reaches(change: &PathChange, protected: &str) -> bool {
 }
 
 impl Bypass {
-    /// The warning, if the route or the policy is among the `known` documents.
+    /// Returns the warning about this policy bypass, if the route or the policy is among the
+    /// `known` documents.
     pub(super) fn warning(&self, known: &Known) -> Option<Diagnostic> {
         let Self { route, rule, policy, path } = self;
         let place = |kind, name: &str| {

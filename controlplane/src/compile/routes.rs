@@ -129,8 +129,8 @@ fn resolve_backends(
     backends
 }
 
-/// Resolves a TCPRoute or TLSRoute. A TCPRoute needs its listeners for itself; TLSRoutes can share
-/// them.
+/// Resolves a TCPRoute or TLSRoute. A TCPRoute needs exclusive use of its listeners; TLSRoutes can
+/// share them.
 pub(super) fn resolve_tcp<'r>(
     route: &'r TcpRoute,
     context: &Context<'_>,

@@ -42,7 +42,8 @@ pub(crate) fn conflicts(model: &Model, config: &CompiledConfig) -> Vec<Conflict>
 }
 
 impl Conflict {
-    /// The warning, if one of the two documents is among the `known` ones.
+    /// Returns the warning about this conflict, if one of the two documents is among the `known`
+    /// ones.
     pub(crate) fn warning(&self, known: &Known) -> Option<Diagnostic> {
         match self {
             Self::Overlap(overlap) => overlap.warning(known),

@@ -10,7 +10,8 @@ use super::state::Change;
 use crate::schedule::JobName;
 
 impl JobService {
-    /// The paused jobs as this node knows them. It needs neither a quorum nor a working scheduler.
+    /// Returns the paused jobs from this node's local state. Needs neither a quorum nor a working
+    /// scheduler.
     pub(crate) fn paused(&self) -> Result<BTreeSet<JobName>, JobError> {
         block_on(self.shared.wait_until_started())?;
         Ok(match self.shared.member.get() {

@@ -1,4 +1,5 @@
-//! Search for jobs, and the graph of a job. The size of a response does not grow with the number of jobs.
+//! Job search and dependency graph queries. The size of a response does not grow with the number of
+//! jobs.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex};
@@ -47,7 +48,7 @@ struct Step {
     runs: Vec<RunStatus>,
 }
 
-/// The jobs that each job depends on, and those that depend on it.
+/// The adjacency list of the job graphs: each job's dependencies and dependents.
 type Neighbours = HashMap<String, Vec<String>>;
 
 /// The admin port's handle for browsing jobs.
@@ -59,7 +60,8 @@ pub(crate) struct JobBrowser {
 }
 
 impl JobService {
-    /// Up to `count` jobs with failed runs, if this node schedules. The oldest success comes first.
+    /// Up to `count` jobs with failed runs, if this node is the scheduler, ordered by oldest last
+    /// success.
     pub fn jobs_with_failures(&self, count: usize) -> Vec<String> {
         let mut failed: Vec<_> =
             self.results().into_iter().filter(|it| it.1.failures > 0).collect();
@@ -117,7 +119,8 @@ impl JobBrowser {
         Ok(JobPage { stale: self.queries.staleness(), total: jobs.len(), jobs })
     }
 
-    /// The graph of a job, with the runs that belong to `run`, or else to the job's latest run.
+    /// Returns a job's dependency graph with the step runs of `run`, or of the job's latest run by
+    /// default.
     pub(crate) async fn graph(
         self: &Arc<Self>,
         job: &str,
@@ -185,7 +188,7 @@ fn neighbours(jobs: &Jobs) -> Neighbours {
     neighbours
 }
 
-/// The jobs connected to `job`, the nearest first. It stops one job after [`MAX_STEPS`].
+/// Returns the jobs connected to `job`, nearest first. Stops after [`MAX_STEPS`] + 1 jobs.
 fn connected(neighbours: &Neighbours, job: String) -> Vec<String> {
     let (mut seen, mut found) = (HashSet::from([job.clone()]), vec![job]);
     let mut next = 0;

@@ -15,13 +15,13 @@ use super::state::{RunId, WorkerId};
 pub(super) enum SchedulerCall {
     /// Lists all jobs, for releases that lack [`SchedulerCall::JobsAfter`].
     Jobs,
-    /// A page of jobs: the name after which it begins, and its size.
+    /// Lists a page of jobs, given the name to start after and the page size.
     JobsAfter(Option<String>, usize),
     Runs(Option<String>),
     RunPage(RunFilter),
     Workers,
     Pools,
-    /// The attempts of a run and their workers.
+    /// Lists the attempts of a run and their workers.
     #[serde(rename = "tries")]
     Attempts(RunId),
     Act(JobRequest),
@@ -54,9 +54,9 @@ impl SchedulerCall {
 pub(super) struct AttemptList {
     pub(super) count: u32,
     pub(super) is_over: bool,
-    /// The worker of each attempt, by its number.
+    /// The worker of each attempt, by attempt number.
     pub(super) workers: BTreeMap<u32, WorkerId>,
-    /// The stored end of the last attempt's output, and the number of bytes before it.
+    /// The stored tail of the last attempt's output, and its byte offset.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) output_tail: Option<(String, Option<u64>)>,
 }

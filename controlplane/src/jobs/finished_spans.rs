@@ -19,10 +19,10 @@ pub struct FinishedSpans(pub(super) Vec<Span>);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Span {
-    /// Exclusive start.
+    /// The start of the span (exclusive).
     #[serde(with = "instant")]
     pub(super) after: Timestamp,
-    /// Inclusive end.
+    /// The end of the span (inclusive).
     #[serde(with = "instant")]
     pub(super) until: Timestamp,
 }

@@ -27,7 +27,7 @@ pub struct JobRecord {
     pub paused: bool,
     /// The latest run that never started, and why.
     pub dropped: Option<DroppedRun>,
-    /// Instants whose run is in the history or has succeeded.
+    /// The scheduled instants whose run is in the history or has succeeded.
     #[serde(default, skip_serializing_if = "FinishedSpans::is_empty")]
     pub done: FinishedSpans,
     /// The instants that have run under earlier schedules. Earlier releases ignore this field.
@@ -74,16 +74,16 @@ impl JobRuns {
 
 /// Flag in the first byte of a packed record: the job is paused.
 const PAUSED: u8 = 1;
-/// Flag: `decided` differs from `since` and is stored.
+/// Packed record flag: `decided` differs from `since` and is stored.
 const DECIDED: u8 = 2;
 const DROPPED: u8 = 4;
-/// Flag: instants are stored with nanosecond precision.
+/// Packed record flag: instants are stored with nanosecond precision.
 const EXACT: u8 = 8;
-/// Flag: the rest of the record holds [`FinishedSpans`].
+/// Packed record flag: the rest of the record holds [`FinishedSpans`].
 const DONE: u8 = 16;
-/// Flag: the record holds the text of the current schedule.
+/// Packed record flag: the record holds the text of the current schedule.
 const SOURCE: u8 = 32;
-/// Flag: the record holds earlier schedules, as JSON.
+/// Packed record flag: the record holds earlier schedules, as JSON.
 const EARLIER: u8 = 64;
 
 const REASONS: [Dropped; 3] = [Dropped::TooLate, Dropped::Superseded, Dropped::StillActive];

@@ -36,7 +36,8 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) const LONG: Duration = Duration::from_secs(20);
 /// Delay between attempts to find the scheduler.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// Heartbeats in the scheduler's queue: two of its batches. Workers keep sending while it is stalled.
+/// Maximum number of heartbeats in the scheduler's queue (two batches). Workers keep sending while
+/// the scheduler is stalled.
 const MAX_QUEUED_HEARTBEATS: usize = 20_000;
 
 /// Scheduler statistics for the metrics endpoint.
@@ -63,7 +64,7 @@ pub(super) struct Documents {
 pub(super) struct JobState {
     pub(super) options: ServiceOptions,
     documents: Mutex<Option<Documents>>,
-    /// The queue of the scheduler thread, while this node schedules.
+    /// The queue of the scheduler thread, while this node is the scheduler.
     scheduler: Mutex<Option<Sender<Input>>>,
     /// Bounds the queued heartbeats to [`MAX_QUEUED_HEARTBEATS`].
     pub(super) heartbeat_permits: Arc<Semaphore>,
@@ -78,7 +79,7 @@ pub(super) struct JobState {
     pub(super) results: Mutex<JobResults>,
     /// Why the scheduler on this node cannot commit changes.
     pub(super) failure: Mutex<Option<String>>,
-    /// Set once this node is a cluster member.
+    /// This node's membership in the Raft group `jobs`, set once it is part of a cluster.
     pub(super) member: OnceLock<Arc<Member>>,
 }
 
@@ -147,7 +148,7 @@ impl JobState {
         lock(&self.documents).get_or_insert(first);
     }
 
-    /// Marks the documents as loaded. A standalone node is scheduling by now.
+    /// Marks the job documents as loaded. On a standalone node, the scheduler is already running.
     pub(super) fn set_started(&self) {
         self.has_started.store(true, Ordering::Release);
     }
@@ -204,7 +205,7 @@ impl JobState {
         self.member.get().map_or(1, |member| member.group.status().members.len().max(1))
     }
 
-    /// Whether this node schedules.
+    /// Whether this node runs the scheduler.
     pub(super) fn is_scheduler(&self) -> bool {
         lock(&self.scheduler).is_some()
     }
@@ -238,8 +239,9 @@ impl JobState {
         })
     }
 
-    /// Returns the cause if this node cannot store the state of jobs or has no quorum, which stalls its scheduler. The first check
-    /// comes after a delay, since the other voters may commit without this node.
+    /// Resolves with the cause once the scheduler is stalled because this node cannot store job
+    /// state or has no quorum. The first check is delayed, since the other voters may commit
+    /// without this node.
     async fn stall(&self) -> String {
         loop {
             sleep(TIMEOUT).await;
@@ -316,8 +318,8 @@ impl JobState {
         ))
     }
 
-    /// Sends a request to the scheduler on another node. A request that is safe to repeat stops waiting when the
-    /// local copy can answer it, or with `None` when another node has taken over.
+    /// Sends a request to the scheduler on another node. An idempotent request returns early if the
+    /// local copy can serve it, or with `None` if another node has taken over.
     async fn ask_there(&self, lead: &Lead, request: &SchedulerCall) -> io::Result<Option<Reply>> {
         let mut peer = self.peer(lead).ok_or(io::ErrorKind::NotConnected)?;
         // A frozen node keeps its connections open, so only the timeout would end the call.

@@ -1,4 +1,4 @@
-//! Answers calls about jobs from a member's own copy of the state while its cluster has no quorum.
+//! Serves job queries from a member's own copy of the state while its cluster has no quorum.
 
 use std::time::Duration;
 
@@ -28,7 +28,8 @@ impl JobState {
         ))
     }
 
-    /// Answers from the local copy, if there is no quorum and the call only reads replicated state.
+    /// Serves a call from the local copy of the state, if there is no quorum and the call only
+    /// reads replicated state.
     pub(super) fn read_local_copy(&self, call: &SchedulerCall) -> Option<Reply> {
         let is_read = matches!(
             call,

@@ -17,9 +17,9 @@ pub(super) const POLL_WAIT: Duration = Duration::from_secs(5);
 /// How long a light worker's poll waits. Thousands of them are idle at a time.
 pub(super) const LIGHT_POLL_WAIT: Duration = Duration::from_secs(20);
 const MAX_ORDERS_PER_POLL: usize = 1_000;
-/// Size budget of a poll's response, which ends with the order that exceeds it.
+/// Soft size limit of a poll's response. The order that exceeds it is the last one included.
 const MAX_BYTES_PER_POLL: usize = 4 << 20;
-/// Maximum number of unacknowledged orders. A light worker with more loses its channel.
+/// Maximum number of unacknowledged orders. A light worker that exceeds it has its channel closed.
 const MAX_LIGHT_BACKLOG: usize = 250_000;
 const MAX_PENDING_READS: usize = 64;
 
@@ -29,7 +29,7 @@ struct Outbox {
     /// The number of orders that were acknowledged and removed.
     acknowledged: u64,
     orders: VecDeque<Order>,
-    /// The waiting poll, which wakes when this is dropped. A newer poll replaces an abandoned one.
+    /// Wakes the pending long poll when dropped. A newer poll replaces an abandoned one.
     waiter: Option<oneshot::Sender<()>>,
     /// Clients that wait for output, by the ID of their [`Order::ReadOutput`].
     reads: HashMap<u64, oneshot::Sender<OutputChunk>>,
@@ -40,7 +40,7 @@ struct Outbox {
 pub(super) struct Outboxes(Mutex<FastMap<WorkerId, Outbox>>);
 
 impl Outboxes {
-    /// Creates an empty outbox, in place of that of an earlier session.
+    /// Creates an empty outbox for a worker, replacing the outbox of any earlier session.
     pub(super) fn open(&self, worker: WorkerId, session: u64, channel: Channel) {
         let (orders, reads) = Default::default();
         let outbox = Outbox { session, channel, acknowledged: 0, orders, waiter: None, reads };

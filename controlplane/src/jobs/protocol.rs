@@ -37,11 +37,11 @@ pub(super) const LIGHT_OUTPUT: u8 = 18;
 
 /// How long a scheduler responds to workers without confirmation by a majority.
 pub(super) const MAX_UNCONFIRMED: Duration = Duration::from_secs(2);
-/// Size of [`AttemptResult::output_tail`], before invalid UTF-8 is replaced.
+/// Maximum size of [`AttemptResult::output_tail`], before invalid UTF-8 is replaced.
 pub(super) const MAX_TAIL_BYTES: usize = 2 << 10;
-/// Size of all keys and values in [`AttemptResult::outputs`].
+/// Maximum total size of all keys and values in [`AttemptResult::outputs`].
 pub(super) const MAX_OUTPUTS_BYTES: usize = 4 << 10;
-/// The numbers of light workers. They have twelve digits, which no node number reaches.
+/// The ID range of light workers. These IDs have twelve digits, which node IDs never reach.
 pub(super) const LIGHT_WORKERS: Range<u64> = 100_000_000_000..1_000_000_000_000;
 
 impl WorkerId {
@@ -70,7 +70,7 @@ pub(super) enum ProtocolError {
     ChannelClosed,
     #[error("the scheduler has epoch {0}")]
     WrongEpoch(u64),
-    /// The scheduler's node is of an older release.
+    /// The scheduler's node runs an older release that does not know this request.
     #[error("the request does not decode: {0}")]
     UnknownRequest(String),
     #[error("another process uses this node number")]
@@ -129,7 +129,8 @@ pub(super) struct Heartbeat {
     /// This is the last heartbeat of a light worker, with its last results.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_leaving: bool,
-    /// When opening a channel: all attempts that run, or whose results are not acknowledged.
+    /// When opening a channel: all attempts that are running, or whose results are not
+    /// acknowledged.
     #[serde(rename = "tries")]
     pub(super) attempts: Vec<FencingToken>,
     /// When opening a channel: all runs whose output the worker stores.
@@ -140,7 +141,8 @@ pub(super) struct Heartbeat {
     /// Responses to [`Order::ReadOutput`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) output: Vec<OutputChunk>,
-    /// Silence after which the scheduler considers the worker lost; `None` from older releases.
+    /// Time without a heartbeat after which the scheduler considers the worker lost; `None` from
+    /// older releases.
     #[serde(default)]
     pub(super) timeout: Option<Duration>,
 }
@@ -152,7 +154,7 @@ pub(super) struct Heartbeat {
 pub struct AttemptResult {
     /// Identifies the attempt.
     pub token: FencingToken,
-    /// Success, or the kind of failure.
+    /// How the attempt ended: success, or the kind of failure.
     pub ending: Ending,
     /// The cause of a failure, or the status of an HTTP response.
     pub detail: String,
@@ -162,7 +164,7 @@ pub struct AttemptResult {
     /// The keys of the `outputs` that masking has changed.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub masked_outputs: BTreeSet<String>,
-    /// The end of the attempt's output.
+    /// The tail of the attempt's output.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub output_tail: String,
     /// The number of bytes of output before `output_tail`, if there are any.
@@ -196,7 +198,7 @@ pub(super) struct Poll {
     pub(super) received: u64,
 }
 
-/// An instruction for a worker.
+/// An instruction from the scheduler to a worker.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) enum Order {
@@ -212,7 +214,7 @@ pub(super) enum Order {
 }
 
 impl Order {
-    /// The size of the order's texts, for the limits of responses.
+    /// The size of the order's strings in bytes, for limiting the size of poll responses.
     pub(super) fn size(&self) -> usize {
         let Self::Start(assignment) = self else { return 0 };
         let action = match &assignment.action {
@@ -230,7 +232,7 @@ pub(super) fn size_of_pairs(pairs: &[(String, String)]) -> usize {
     pairs.iter().map(|(name, value)| name.len() + value.len()).sum()
 }
 
-/// All that a worker needs to run one attempt.
+/// Everything that a worker needs to run one attempt.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Assignment {

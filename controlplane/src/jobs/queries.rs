@@ -1,4 +1,4 @@
-//! Queries and requests about jobs, forwarded to the node that schedules.
+//! Queries and requests about jobs, forwarded to the scheduler's node.
 
 use std::sync::Arc;
 
@@ -44,7 +44,7 @@ impl JobQueries {
         Ok(RunList { stale: self.staleness(), ..page })
     }
 
-    /// Up to `limit` jobs by name, after the job `after`.
+    /// Returns up to `limit` jobs in name order, starting after the job `after`.
     pub(crate) async fn job_page(
         &self,
         after: Option<String>,
@@ -201,8 +201,8 @@ impl JobQueries {
     }
 }
 
-/// The length of output without an incomplete UTF-8 character at its end, which the next part reads again.
-/// Invalid bytes before the end count as complete.
+/// Returns the length of `bytes` without a trailing incomplete UTF-8 character, which the next
+/// chunk reads again. Invalid bytes before the end count as complete.
 fn complete_length(bytes: &[u8]) -> usize {
     let rest = bytes.utf8_chunks().last().map_or(&[][..], |chunk| chunk.invalid());
     let is_incomplete = std::str::from_utf8(rest).is_err_and(|error| error.error_len().is_none());

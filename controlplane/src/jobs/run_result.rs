@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::state::RunId;
 use crate::schedule::Variables;
 
-/// Bytes of output that the state keeps for all runs together.
+/// Maximum total size of run output in the replicated state.
 const MAX_OUTPUT_BYTES: usize = 64 << 20;
 /// Memory overhead of one stored output, in addition to its text.
 const ENTRY_BYTES: usize = 128;
@@ -15,10 +15,10 @@ const ENTRY_BYTES: usize = 128;
 /// The output and the values of a run's last attempt.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunResult {
-    /// Values for the jobs that depend on the run.
+    /// The output values that the run passes to dependent jobs.
     #[serde(default, skip_serializing_if = "Variables::is_empty")]
     pub values: Variables,
-    /// The end of the output, with Secrets masked.
+    /// The tail of the run's output, with Secrets masked.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub output: String,
     /// The number of bytes that the run wrote before `output`, if there are any.
@@ -26,7 +26,7 @@ pub struct RunResult {
     pub omitted: Option<u64>,
 }
 
-/// The size of the stored output of each run.
+/// Tracks the size of each run's stored output against [`MAX_OUTPUT_BYTES`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct OutputBudget {
     sizes: BTreeMap<RunId, usize>,

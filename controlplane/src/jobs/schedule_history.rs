@@ -34,7 +34,7 @@ pub(super) struct EarlierSchedule {
     pub(super) done: FinishedSpans,
 }
 
-/// A time zone and a schedule as one text. Stored checksums depend on this form.
+/// Formats a time zone and a schedule as one string. Stored checksums depend on this form.
 pub(super) fn source_of(zone: &TimeZone, schedule: Option<&str>) -> String {
     format!("{} {}", zone.iana_name().unwrap_or_default(), schedule.unwrap_or_default())
 }

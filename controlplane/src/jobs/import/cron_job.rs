@@ -115,8 +115,9 @@ fn schedule(of: &Value) -> Result<Value, String> {
     Ok(spec)
 }
 
-/// Rewrites the two day fields so that they keep their meaning. If both are restricted, either may match. For cron a
-/// field that begins with `*` is unrestricted, and for Kubernetes one that has `*` without a step anywhere.
+/// Rewrites the day-of-month and day-of-week fields to preserve their Kubernetes meaning. If both
+/// are restricted, either may match. For cron a field that begins with `*` is unrestricted, and for
+/// Kubernetes one that has `*` without a step anywhere.
 fn with_kubernetes_days(schedule: &str) -> String {
     let fields: Vec<&str> = schedule.split_whitespace().collect();
     let [minute, hour, day, month, weekday] = fields[..] else { return schedule.into() };

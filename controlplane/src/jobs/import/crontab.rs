@@ -123,8 +123,8 @@ fn possible_user(command: &str) -> Option<&str> {
     (first == "root" || is_name && !is_program(first) && precedes_program).then_some(first)
 }
 
-/// A line without the `&` at the end of its command, and whether it had one. The command ends at the first `%`
-/// that is not escaped.
+/// Strips a trailing `&` from a crontab line's command, and returns whether there was one. The
+/// command ends at the first `%` that is not escaped.
 fn attached(line: &str) -> (String, bool) {
     let input = line.match_indices('%').find(|(at, _)| !line[..*at].ends_with('\\'));
     let (command, input) = line.split_at(input.map_or(line.len(), |(at, _)| at));

@@ -2,10 +2,10 @@
 
 use super::crontab::is_digit;
 
-/// Programs that start the program among their arguments.
+/// Wrapper programs, which start another program named in their arguments.
 pub(super) const STARTERS: [&str; 8] =
     ["chronic", "flock", "ionice", "nice", "nohup", "setsid", "time", "timeout"];
-/// Programs that run the script among their arguments.
+/// Interpreters, which run a script named in their arguments.
 pub(super) const INTERPRETERS: [&str; 8] =
     ["bash", "node", "perl", "php", "python", "python3", "ruby", "sh"];
 /// Shell keywords that precede a command.
@@ -41,8 +41,9 @@ fn program(command: &str) -> &str {
     words.find(|word| !BEFORE.contains(word)).unwrap_or(any)
 }
 
-/// The program's name and a checksum of user and command, so that jobs of different crontabs do not replace each other.
-/// The schedule is left out, so that a job keeps its name when it is imported again with another one.
+/// Builds a job name from the program's name and a checksum of user and command, so that jobs of
+/// different crontabs do not replace each other. The schedule is left out, so that a job keeps its
+/// name when it is imported again with another schedule.
 pub(super) fn name(user: Option<&str>, command: &str) -> String {
     let name = program_name(command);
     if name == command && user.is_none_or(|user| user == "root") {

@@ -1,4 +1,5 @@
-//! The directory of a light worker: its identity, and the output of its runs.
+//! The data directory of a light worker (`corelane worker`): its identity and the output of its
+//! runs.
 
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{self, Write};
@@ -22,7 +23,7 @@ struct SavedState {
     /// A random number that marks the worker's processes. Unlike the key it is visible to other
     /// users.
     mark: u64,
-    /// The token in `--join`, and the enrolment that a node gave for it.
+    /// The `--join` token, and the enrolment that a node issued for it.
     enrolment: Option<(RoleToken, Enrolment)>,
 }
 
@@ -35,7 +36,7 @@ pub(super) struct DataDir {
 }
 
 impl DataDir {
-    /// Opens or creates `path`. Without one, creates a temporary directory.
+    /// Opens or creates the data directory `path`. If it is `None`, creates a temporary directory.
     pub(super) fn open(path: Option<&Path>) -> Result<Self, LightWorkerError> {
         let is_temporary = path.is_none();
         let temporary = || std::env::temp_dir().join(format!("corelane-worker-{:x}", random()));
@@ -80,7 +81,7 @@ impl DataDir {
         format!("{:016x}", self.state.mark)
     }
 
-    /// The enrolment of an earlier process that had the same token.
+    /// Returns the enrolment that an earlier process saved for the same token.
     pub(super) fn enrolment(&self, token: &RoleToken) -> Option<Enrolment> {
         let saved = self.state.enrolment.as_ref().filter(|(saved, _)| saved == token);
         saved.map(|(_, enrolment)| enrolment.clone())
@@ -114,7 +115,7 @@ impl Drop for DataDir {
     }
 }
 
-/// A number that cannot be guessed.
+/// Generates an unpredictable random number.
 fn random() -> u64 {
     let mut bytes = [0; 8];
     aws_lc_rs::rand::fill(&mut bytes)

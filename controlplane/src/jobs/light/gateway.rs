@@ -1,4 +1,5 @@
-//! A node's side of the calls of light workers: it identifies them and bounds what they send.
+//! The node-side endpoint for calls from light workers: identifies the workers and limits what they
+//! send.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -21,7 +22,8 @@ use crate::light::{LightError, MemberName, WorkerScope};
 /// worker's timeout, so that a slow scheduler does not make thousands of workers reconnect.
 pub(super) const BUSY_AFTER: Duration = Duration::from_millis(3_500);
 const MAX_DETAIL_BYTES: usize = 1 << 10;
-/// Maximum number of attempts or runs that a worker may list. Each can cost the scheduler an order.
+/// Maximum number of attempts or runs that a worker may list in a heartbeat. Each can make the
+/// scheduler send an order.
 const MAX_LISTED: usize = 100_000;
 const MAX_OFFER_BYTES: usize = 8 << 10;
 
@@ -113,7 +115,8 @@ fn encode<T: Serialize>(response: Result<T, ProtocolError>) -> Result<Vec<u8>, L
     }
 }
 
-/// Applies the token's scope, and the size limits of what ends up in the scheduler's state.
+/// Restricts a heartbeat to the token's scope, and enforces size limits on data that enters the
+/// scheduler's state.
 fn restrict(heartbeat: &mut Heartbeat, scope: &WorkerScope) -> Result<(), LightError> {
     let offer = &mut heartbeat.offer;
     let labels: usize = offer.labels.iter().map(|(name, value)| name.len() + value.len() + 1).sum();

@@ -29,7 +29,7 @@ pub use simulation::simulate_workers;
 /// The body of each call of a light worker.
 #[derive(Serialize, Deserialize)]
 struct Envelope<T> {
-    /// A random number that only this worker knows. It outlives a restart with a data directory.
+    /// The worker's secret random key. It survives restarts if the worker has a data directory.
     key: u64,
     /// The [`checksum`] of the nodes that the worker knows.
     nodes_checksum: u32,

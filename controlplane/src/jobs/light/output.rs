@@ -1,4 +1,4 @@
-//! Reads the output of a light worker. The scheduler asks for it with an order.
+//! Reads the output of a light worker. The scheduler requests it with [`Order::ReadOutput`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,7 +32,7 @@ pub(in crate::jobs) enum OutputError {
 }
 
 impl JobState {
-    /// Reads output through whichever node schedules.
+    /// Reads a light worker's output through the node that runs the scheduler.
     pub(in crate::jobs) async fn light_output(
         self: &Arc<Self>,
         worker: WorkerId,
@@ -67,7 +67,8 @@ impl JobState {
         response.unwrap_or(Err(OutputError::NotConnected))
     }
 
-    /// Orders a worker of the scheduler on this node to send output. Returns it in base64.
+    /// Orders a worker connected to the local scheduler to send output, and returns the output in
+    /// base64.
     pub(in crate::jobs) async fn request_output(
         &self,
         (worker, request): (WorkerId, OutputRequest),

@@ -1,4 +1,4 @@
-//! The life of a `corelane worker` process: enrolment, work and shutdown.
+//! The lifecycle of a `corelane worker` process: enrolment, work and shutdown.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -23,11 +23,11 @@ const DRAIN_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The settings of a light worker.
 pub struct LightWorkerOptions {
-    /// The token, and the first node to dial.
+    /// The join token, and the first node to connect to.
     pub join: LightJoin,
-    /// The directory that keeps the worker's number and output across restarts.
+    /// The directory that keeps the worker's ID and output across restarts.
     pub data_dir: Option<PathBuf>,
-    /// Capacity, labels and name.
+    /// The capacity, labels and name that the worker advertises.
     pub offer: Offer,
     /// The CAs for HTTPS requests.
     pub trusted: Trusted,
@@ -40,10 +40,10 @@ pub struct LightWorkerOptions {
 /// Why a light worker cannot start or continue.
 #[derive(Debug, thiserror::Error)]
 pub enum LightWorkerError {
-    /// The token has another role.
+    /// The join token was issued for a role other than worker.
     #[error("this token is for a {0}; `corelane cluster token --worker` makes one for a worker")]
     WrongRole(Role),
-    /// The token fixes the labels, and the worker asks for another one.
+    /// The worker asks for a label outside the set that its token fixes.
     #[error("the token fixes the labels of this worker, and {0}={1} is not among them")]
     ForbiddenLabel(String, String),
     /// The token is invalid, expired or revoked.
@@ -88,7 +88,7 @@ impl StopHandle {
     }
 }
 
-/// A worker that is a light member of a cluster.
+/// A `corelane worker` process, which runs jobs for a cluster but holds no replicated state.
 pub struct LightWorker {
     options: LightWorkerOptions,
     directory: DataDir,
@@ -104,7 +104,8 @@ impl LightWorker {
         Ok(Self { directory: DataDir::open(options.data_dir.as_deref())?, options })
     }
 
-    /// Works on this thread until it is stopped. Calls `on_ready` once the scheduler has accepted it.
+    /// Runs the worker on this thread until it is stopped. Calls `on_ready` once the scheduler has
+    /// accepted it.
     ///
     /// # Errors
     /// If the token is rejected. The running attempts are killed then.

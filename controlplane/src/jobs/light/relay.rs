@@ -26,7 +26,7 @@ const ELECTION_WAIT: Duration = Duration::from_secs(3);
 /// How long a collect call waits for the first response.
 const COLLECT_WAIT: Duration = Duration::from_secs(1);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time without a collect call after which the scheduler's node forgets a link.
+/// Time without a collect call after which the scheduler's node forgets a relay link.
 const LINK_EXPIRY: Duration = Duration::from_secs(30);
 const MAX_BATCH: usize = 1_000;
 const MAX_BATCH_BYTES: usize = 4 << 20;
@@ -70,7 +70,7 @@ struct Queued {
     reply: oneshot::Sender<Outcome>,
 }
 
-/// The scheduler's end of a link.
+/// The scheduler's end of a relay link.
 struct InboundLink {
     completions: mpsc::UnboundedSender<Completion>,
     /// The receiver of completed requests; `None` during a collect call.
@@ -79,7 +79,7 @@ struct InboundLink {
     used: Instant,
 }
 
-/// Both ends of a node's links.
+/// This node's relay links for light worker requests, both outbound and inbound.
 #[derive(Default)]
 pub(in crate::jobs) struct Relay {
     /// The queue of the task that runs the outbound link. The first request starts that task.
@@ -97,7 +97,7 @@ impl Relay {
 }
 
 impl JobState {
-    /// Passes a light worker's request to the scheduler, on whichever node that is.
+    /// Passes a light worker's request to the scheduler, which may run on another node.
     pub(super) async fn forward(self: &Arc<Self>, worker: WorkerId, request: Request) -> Outcome {
         if self.is_scheduler() {
             return self.serve_request(worker, request).await;
@@ -179,7 +179,7 @@ impl JobState {
     }
 }
 
-/// Keeps a link to the current scheduler.
+/// Maintains a relay link to the current scheduler.
 async fn run_links(state: Arc<JobState>, mut queue: mpsc::UnboundedReceiver<Queued>) {
     let mut last_contact = Instant::now();
     loop {

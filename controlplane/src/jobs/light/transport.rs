@@ -39,7 +39,7 @@ pub(super) struct LightTransport {
     timeout: Cell<Duration>,
     duplicate_since: Cell<Option<Instant>>,
     pub(super) is_draining: Cell<bool>,
-    /// The worker's number, once the scheduler has accepted a heartbeat.
+    /// The worker's ID, once the scheduler has accepted a heartbeat.
     pub(super) id: watch::Sender<Option<WorkerId>>,
 }
 

@@ -1,6 +1,7 @@
-//! Posts committed notifications from the node that schedules, and retries them.
+//! Posts committed notifications from the scheduler's node, and retries them.
 //!
-//! Each webhook has its own queue. It gets its notifications in order, and a slow one delays no other.
+//! Each webhook has its own queue. Notifications arrive in order, and a slow webhook delays no
+//! other.
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
@@ -30,8 +31,8 @@ const FIRST_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 /// The age after which a notification is abandoned at its next failure.
 const MAX_AGE: Duration = Duration::from_secs(24 * 3_600);
-/// Maximum number of rejections of the request itself after which a notification is abandoned,
-/// since it blocks its queue.
+/// Number of times a webhook may reject a notification before it is abandoned, since it blocks the
+/// webhook's queue.
 const MAX_REJECTIONS: u32 = 5;
 const MAX_CONNECTIONS: usize = 64;
 
@@ -58,7 +59,7 @@ impl DeliveryError {
     }
 }
 
-/// The deliveries of one scheduler. Dropping it aborts them.
+/// Delivers one scheduler's webhook notifications. Dropping the notifier aborts the deliveries.
 pub(in crate::jobs) struct Notifier {
     sender: Arc<Sender>,
     /// Queues by namespace and URL. The limit on pending notifications bounds them.

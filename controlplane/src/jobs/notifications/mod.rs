@@ -32,7 +32,7 @@ pub struct Incident {
     pub job: JobName,
     /// The affected run; `None` if the job is overdue before its run was created.
     pub run: Option<RunId>,
-    /// The item of the run.
+    /// The run's `withItems` item, if any.
     pub item: Option<String>,
     /// The scheduled time of the run.
     #[serde(with = "instant")]
@@ -65,12 +65,12 @@ impl Notification {
     }
 }
 
-/// The alert state of a job: the events since its last success.
+/// The alert state of a job: what has gone wrong since its last success.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Alert {
-    /// Whether a run has failed.
+    /// Whether a run has failed since the job's last success.
     pub failed: bool,
-    /// Whether a run was overdue.
+    /// Whether a run was overdue since the job's last success.
     pub overdue: bool,
 }
 
@@ -86,7 +86,7 @@ pub enum NotificationChange {
     Alert(JobName, Alert),
 }
 
-/// The part of the replicated state about notifications.
+/// The replicated state of notifications: pending deliveries and job alerts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Notifications {
     pending: BTreeMap<u64, Arc<Notification>>,

@@ -1,7 +1,7 @@
 //! Compares this node's clock with those of the other voters, so that a wrong clock starts no job.
 //!
-//! A reading of another clock is extrapolated with the monotonic clock. It therefore stays valid when the
-//! own clock is set, and when its voter fails.
+//! A reading of another clock is extrapolated with the monotonic clock. It therefore stays valid
+//! when the local clock is stepped, and when the remote voter fails.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -17,7 +17,8 @@ use super::member::Member;
 use crate::jobs::job_state::lock;
 use crate::peer_services::JOB_CALLS;
 
-/// The call that returns a node's time in milliseconds since 1970. Earlier releases refuse it.
+/// The code of the peer call that returns a node's time in milliseconds since 1970. Earlier
+/// releases reject it.
 pub(super) const CLOCK: u8 = 20;
 
 /// Maximum difference at which two clocks still count as agreeing.
@@ -25,14 +26,14 @@ const MAX_SKEW: SignedDuration = SignedDuration::from_secs(5);
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often each voter reads the other clocks.
 const READ_INTERVAL: Duration = Duration::from_secs(30);
-/// How long the scheduler relies on a comparison while its clock runs evenly.
+/// How long the scheduler trusts a clock comparison, as long as the local clock does not jump.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long to wait for the successor's election after a leadership transfer.
 const TRANSFER_WAIT: Duration = Duration::from_millis(500);
-/// Size of a step of the local clock from which the scheduler compares the clocks at once.
+/// Size of a local clock jump at which the scheduler compares the clocks immediately.
 const MAX_JUMP: SignedDuration = SignedDuration::from_secs(1);
 
-/// The time of a clock at a monotonic instant.
+/// A wall clock reading, paired with the monotonic instant at which it was taken.
 #[derive(Clone, Copy, Debug)]
 struct Reading(Timestamp, Instant);
 
@@ -51,7 +52,7 @@ pub(crate) struct VoterClocks {
     checked: Mutex<Option<Reading>>,
 }
 
-/// This node's clock differs from those of a majority of the voters.
+/// The error when this node's clock differs from those of a majority of the voters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the clock of this node is {} s {} those of most voters; correct it",
@@ -71,8 +72,8 @@ enum Comparison {
     Undecided,
 }
 
-/// Judges the local clock by its offsets from other voters. After a `jump`, the local clock's
-/// earlier time votes against it, which decides the case in which a voter cannot be read.
+/// Checks the local clock against its offsets from the other voters' clocks. After a `jump`, the
+/// time before the jump counts as an extra vote, which breaks the tie if a voter is unreachable.
 fn compare(mut offsets: Vec<SignedDuration>, jump: SignedDuration, voters: usize) -> Comparison {
     let majority = voters / 2 + 1;
     if 1 + offsets.iter().filter(|offset| offset.abs() <= MAX_SKEW).count() >= majority {

@@ -20,8 +20,8 @@ use crate::jobs::state::{Change, State, WorkerId};
 const LOOK: Duration = Duration::from_millis(100);
 /// Timeout of a leadership transfer.
 const HAND_OVER: Duration = Duration::from_secs(2);
-/// How often the Raft group and the scheduler share the memory of their job tables. Afterwards, the
-/// first change of each part copies that part twice.
+/// How often the Raft group and the scheduler re-share their copy-on-write job tables. Afterwards,
+/// the first change to each part copies that part twice.
 const SHARE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Maximum number of new jobs in one log entry.
@@ -33,7 +33,7 @@ const MAX_NEW_JOBS: usize = 10_000;
 enum Command {
     /// Makes this node the scheduler, and starts a new epoch.
     Lead(NodeId),
-    /// Changes to jobs and runs.
+    /// Applies changes to jobs and runs.
     Change {
         /// The proposer's epoch, from [`Response::Epoch`].
         epoch: u64,
@@ -44,7 +44,7 @@ enum Command {
     Adopt(Vec<Change>),
 }
 
-/// [`Command::Change`] with borrowed changes, to be written without a copy of them.
+/// A borrowing form of [`Command::Change`], for serializing changes without copying them.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 enum CommandRef<'a> {
@@ -65,7 +65,7 @@ enum Response {
     Unknown,
 }
 
-/// The committed state.
+/// The committed state of the Raft group `jobs`.
 #[derive(Clone, Debug, Default)]
 struct Agreed {
     epoch: u64,
@@ -137,7 +137,8 @@ impl JobsMachine {
         self.agreed().state.clone()
     }
 
-    /// The state, for a brief read. While a result of [`Self::state`] exists, the next change copies all runs.
+    /// Locks the committed state for a brief read. While a result of [`Self::state`] exists, the
+    /// next change copies all runs.
     pub(crate) fn lock_state(&self) -> impl Deref<Target = State> {
         LockedState(self.agreed())
     }
@@ -212,8 +213,7 @@ pub(crate) struct GroupLog {
 impl GroupLog {
     /// Starts a new epoch, and returns the log with the state to continue from.
     ///
-    /// # Errors
-    /// When another node leads.
+    /// # Errors If another node is the leader.
     pub(crate) fn lead(member: &Member, ending: Arc<Ending>) -> Result<(Self, State), LogError> {
         member
             .check_clock(jiff::Timestamp::now())
@@ -339,8 +339,7 @@ async fn decide(
 /// Imports the jobs of a formerly standalone node into the group. Returns false if the group
 /// already has state.
 ///
-/// # Errors
-/// When this node does not lead.
+/// # Errors If this node is not the leader.
 pub(crate) fn adopt(
     group: &Group,
     runtime: &Handle,

@@ -22,7 +22,7 @@ pub trait Log: Send {
     /// the committed `changes`.
     fn share(&mut self, _state: &State, _changes: &[Change]) {}
 
-    /// Whether another scheduler has taken over. An idle one would not notice otherwise.
+    /// Whether another scheduler has taken over. An idle scheduler would not notice otherwise.
     fn is_superseded(&self) -> bool {
         false
     }

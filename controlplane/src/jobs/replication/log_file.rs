@@ -59,7 +59,7 @@ pub struct LogFile {
     directory: PathBuf,
     file: File,
     length: u64,
-    /// The length after the last compaction.
+    /// The file's length in bytes after the last compaction.
     base: u64,
     identity: String,
     is_broken: bool,
@@ -240,7 +240,7 @@ mod tests {
         ]
     }
 
-    /// The states after zero, one, two and three batches.
+    /// The expected states after zero, one, two and three batches of changes.
     fn states() -> Vec<State> {
         let mut states = vec![State::default()];
         for batch in batches() {

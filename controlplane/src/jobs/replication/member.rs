@@ -1,6 +1,6 @@
 //! A node's membership in the Raft group `jobs`, and the handler for calls from other nodes.
 //!
-//! The group's leader keeps its members and voters equal to those of the configuration group.
+//! The group's leader keeps its members and voters in sync with the configuration group.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ use crate::peer_services::JOB_CALLS;
 
 const LOG_TARGET: &str = "controlplane::jobs::member";
 
-/// How often the two groups' members are compared.
+/// How often the members of the `jobs` group are compared with those of the configuration group.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum lag of a new voter, in entries. A slower one would delay commits.
 const BEHIND: u64 = 100;

@@ -15,7 +15,8 @@ impl Scheduler {
         self.record(Change::Notification(NotificationChange::Done(id)));
     }
 
-    /// The webhooks of a job: its own, else those of the first job of the run's graph, else the namespace's.
+    /// Returns the webhooks to notify for a job: its own, else those of the root job of the run's
+    /// graph, else the namespace defaults.
     pub(super) fn webhooks(&self, job: &str, run: Option<RunId>) -> Vec<Webhook> {
         let own = |job: &str| self.known(job)?.spec.alerts.notify.clone();
         let of_graph = || match self.state.run(run?)?.cause {
@@ -98,7 +99,7 @@ impl Scheduler {
             })
     }
 
-    /// Sets the alert of the incident's job, and adds a notification for each subscriber.
+    /// Sets the alert state of the incident's job, and adds a notification for each subscriber.
     fn raise(&mut self, incident: Incident, alert: Alert, now: Timestamp) {
         let job = &incident.job;
         let webhooks = self.webhooks(job, incident.run);

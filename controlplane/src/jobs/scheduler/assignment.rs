@@ -28,13 +28,13 @@ pub struct WorkerHello {
     pub offer: Offer,
     /// The worker is shutting down, and wants no further attempts.
     pub is_draining: bool,
-    /// The attempts that run, or whose results are not acknowledged.
+    /// The attempts that are running, or whose results are not acknowledged.
     pub attempts: HashSet<FencingToken>,
     /// The runs whose output the worker stores.
     pub stored_runs: Vec<RunId>,
 }
 
-/// A request names a worker that the scheduler does not know.
+/// The error for a request that names a worker that the scheduler does not know.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0} is no worker; `corelane job workers` lists them")]
 pub struct UnknownWorker(WorkerId);
@@ -107,7 +107,8 @@ impl Scheduler {
         self.workers.can(0) && self.workers.can(1)
     }
 
-    /// Takes the result of an attempt from `worker`. Ignores those of attempts that it does not run.
+    /// Records an attempt's result from `worker`. Ignores the result if the attempt is not running
+    /// on that worker.
     pub fn report_result(&mut self, worker: WorkerId, mut result: AttemptResult, now: Timestamp) {
         let attempt = self.attempts.get(result.token).filter(|attempt| attempt.worker == worker);
         let Some(run) = attempt.map(|attempt| attempt.run) else { return };
@@ -130,7 +131,8 @@ impl Scheduler {
         self.reported = None;
     }
 
-    /// Removes a worker that has reported all its attempts and exits. The others never reached it.
+    /// Removes an exiting worker that has reported all its attempts. Any attempt still assigned to
+    /// it never reached it.
     pub fn leave(&mut self, worker: WorkerId, now: Timestamp) {
         let mut runs = self.attempts.remove_on(worker);
         runs.sort_unstable();
@@ -253,7 +255,8 @@ impl Scheduler {
         }
     }
 
-    /// Whether the queue entry at `at` is the run's current one.
+    /// Whether the queue entry with timestamp `at` is the run's current entry, rather than a stale
+    /// one.
     fn has_place(&self, id: RunId, at: Timestamp) -> bool {
         self.turns.get(&id).is_some_and(|turn| turn.place == at)
     }

@@ -6,7 +6,7 @@ use super::workers::Demand;
 use crate::jobs::FastMap;
 use crate::jobs::state::{FencingToken, RunId, WorkerId};
 
-/// A running attempt, and the capacity that it takes of its worker.
+/// A running attempt, and the capacity that it uses on its worker.
 pub(super) struct Attempt {
     pub(super) run: RunId,
     pub(super) worker: WorkerId,
@@ -16,8 +16,8 @@ pub(super) struct Attempt {
 #[derive(Default)]
 pub(super) struct Attempts {
     by_token: FastMap<FencingToken, Attempt>,
-    /// Attempts by worker. Thousands of workers can expire at once, so none of them may cost a scan
-    /// of all attempts.
+    /// Attempts by worker. Thousands of workers can expire at once, so expiring one must not scan
+    /// all attempts.
     by_worker: BTreeSet<(WorkerId, FencingToken)>,
 }
 

@@ -1,4 +1,4 @@
-//! `maxActiveRuns` and pools.
+//! Enforces the concurrency limits of jobs: `maxActiveRuns` and JobPools.
 //!
 //! A run takes its slots when it starts, not while it waits for a worker. A run that finds a limit reached is
 //! parked at that limit, and is queued again when a slot is free. The counts are derived from the state.
@@ -25,7 +25,8 @@ enum Limit {
 
 #[derive(Debug, Default)]
 pub(super) struct Slots {
-    /// The runs that hold a slot of each limit. A run of a graph is listed by its first run.
+    /// The runs that hold a slot of each concurrency limit. A graph run is identified by its root
+    /// job's run.
     holders: HashMap<Limit, BTreeSet<RunId>>,
     /// The runs that wait for each limit, the highest priority first.
     parked: BTreeMap<Limit, BTreeSet<(Reverse<i32>, RunId)>>,
@@ -91,14 +92,14 @@ impl Scheduler {
         self.jobs.context().pools.iter().map(status).collect()
     }
 
-    /// The limits of which each running attempt of a job holds a slot.
+    /// Returns the concurrency limits in which each running attempt of a job holds a slot.
     fn attempt_limits(&self, job: &JobName) -> impl Iterator<Item = Limit> + use<> {
         let limits = self.known(job).map(|known| known.spec.active.clone()).unwrap_or_default();
         let own = limits.max_runs.map(|_| Limit::Job(job.clone()));
         own.into_iter().chain(limits.pool.map(Limit::Pool))
     }
 
-    /// The limit of the unfinished graph run that begins with `first`.
+    /// The concurrency limit of the unfinished graph run that begins with `first`.
     fn graph_limit(&self, first: RunId) -> Option<Limit> {
         let job = &self.state.run(first).filter(|run| run.open)?.job;
         self.known(job)?.spec.active.max_runs.map(|_| Limit::Graph(job.clone()))
@@ -171,7 +172,7 @@ impl Scheduler {
         }
     }
 
-    /// The first limit that has no slot for a run.
+    /// The first concurrency limit that has no free slot for a run.
     fn reached_limit(&self, id: RunId, run: &Run) -> Option<Limit> {
         // Later steps and repeated runs never wait for their graph's limit, which could deadlock with `Forbid`.
         let is_new = run.tries.is_none() && !matches!(run.cause, Cause::After(_));
@@ -191,7 +192,7 @@ impl Scheduler {
         true
     }
 
-    /// Starts the runs that have a worker and their slots.
+    /// Starts the runs for which both a worker and concurrency slots are available.
     pub(super) fn launch_within_limits(&mut self, now: Timestamp) {
         self.unpark(1);
         self.launch_ready(now);

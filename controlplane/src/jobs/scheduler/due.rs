@@ -87,7 +87,7 @@ impl Scheduler {
         self.timetables[kind].insert(self.clock, name);
     }
 
-    /// Rechecks a held job after the number of its active runs has changed.
+    /// Rechecks a job that is waiting on its active runs, after their number has changed.
     pub(super) fn has_changed(&mut self, job: &JobName) {
         if self.held.remove(job) {
             self.recheck(job);
@@ -100,7 +100,8 @@ impl Scheduler {
         open.filter_map(|(_, timetable)| timetable.first()).min()
     }
 
-    /// Decides on the due jobs, within [`BUDGET`]. Also returns whether all of them were handled.
+    /// Decides whether to start or drop the runs of due jobs, within [`BUDGET`]. Also returns
+    /// whether all of them were handled.
     pub(super) fn due(&mut self, now: Timestamp) -> (Vec<(JobName, Decision)>, bool) {
         let (mut decisions, mut left) = (Vec::new(), BUDGET);
         // A job may be in a timetable more than once, and its runs are created after all decisions.
@@ -202,7 +203,8 @@ impl Scheduler {
     }
 }
 
-/// The record `new` of an edited job, with the finished periods of `old`. `None` if there are none.
+/// Returns an edited job's `new` record with the finished periods of `old` added, or `None` if
+/// `old` has none.
 fn with_earlier_schedules(
     new: JobRecord,
     old: JobRecord,

@@ -1,6 +1,6 @@
 //! `everyNode`: splits a run into one part for each suitable worker.
 //!
-//! The parts are a batch, like the runs for `withItems`. The item of a part is its worker's number.
+//! The parts are a batch, like the runs for `withItems`. The item of a part is its worker's ID.
 
 use jiff::Timestamp;
 
@@ -31,7 +31,8 @@ impl Scheduler {
         if spec.placement.every_node { workers() } else { spec.items.len() }.max(1)
     }
 
-    /// Splits a new run with `everyNode`, and returns whether it did. Without an open worker the run waits.
+    /// Splits a new `everyNode` run into one run per worker, and returns whether it did. If no
+    /// worker accepts attempts, the run waits.
     pub(super) fn split_for_workers(&mut self, first: RunId) -> bool {
         let Some(run) = self.state.run(first) else { return false };
         let known = self.known(&run.job).filter(|known| known.spec.placement.every_node);
@@ -57,7 +58,8 @@ impl Scheduler {
         !workers.is_empty()
     }
 
-    /// Ends a waiting part whose worker cannot be expected to take it, and returns whether it did.
+    /// Ends a waiting `everyNode` run whose worker is not expected to take it, and returns whether
+    /// it did.
     pub(super) fn end_if_stranded(
         &mut self,
         id: RunId,

@@ -1,4 +1,4 @@
-//! All connected workers, and the choice of one for an attempt.
+//! All connected workers, and the placement of attempts on them.
 
 use std::cell::RefCell;
 use std::cmp::Reverse;
@@ -10,9 +10,9 @@ use crate::jobs::FastMap;
 use crate::jobs::state::{RunId, WorkerId};
 use crate::schedule::Strategy;
 
-/// Up to this number of workers with a label, comparing them is cheaper than a ranking.
+/// If at most this many workers have a label, scanning them is cheaper than maintaining a ranking.
 const FEW_WORKERS: usize = 16;
-/// Maximum number of workers that an explanation names.
+/// Maximum number of workers named in the explanation of why a run is waiting.
 const MAX_NAMED: usize = 5;
 
 #[derive(Debug, Default)]
@@ -44,7 +44,7 @@ impl Fleet {
         self.workers.keys().copied()
     }
 
-    /// Adds a worker without an offer.
+    /// Adds a worker that has not advertised its capacity and labels yet.
     pub(super) fn add(&mut self, id: WorkerId, session: u64) {
         self.remove(id);
         self.workers.insert(id, Worker { session, is_light: id.is_light(), ..Worker::default() });
@@ -160,7 +160,8 @@ impl Fleet {
         preferred.map(|(_, id)| *id).or_else(|| best_of(&mut need.avoided.iter().copied()))
     }
 
-    /// The workers with the least common label of a demand; `None` if it has no labels.
+    /// The workers that have the rarest of the labels that `demand` requires; `None` if it requires
+    /// none.
     fn with_rarest_label(&self, demand: &Demand) -> Option<&BTreeSet<WorkerId>> {
         static NONE: BTreeSet<WorkerId> = BTreeSet::new();
         let sets = demand.labels.iter().map(|label| self.by_label.get(label).unwrap_or(&NONE));
@@ -204,7 +205,8 @@ impl Fleet {
         self.reservations.get(&id).filter(|reservation| reservation.blocks(demand, priority))
     }
 
-    /// Reserves the emptiest worker that is large enough for a run that has found no room.
+    /// Reserves the least loaded worker that is large enough, for a run that currently fits
+    /// nowhere.
     pub(super) fn reserve(&mut self, need: &Need, priority: i32, run: RunId) {
         let demand = self.effective(need);
         if !demand.has_limits() || need.target == Target::Every {
@@ -332,7 +334,7 @@ mod tests {
         }
     }
 
-    /// The reference choice, found by scanning all workers.
+    /// A reference implementation of worker placement that scans all workers.
     fn scan(fleet: &Fleet, need: &Need) -> Option<WorkerId> {
         let suitable = || fleet.workers.iter().filter(|(_, worker)| worker.suits(&need.demand));
         let largest = suitable().map(|(_, worker)| worker.offer.cpu).max()?;

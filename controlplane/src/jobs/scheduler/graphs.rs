@@ -23,12 +23,13 @@ pub(super) struct Graph {
     dag: Dag,
 }
 
-/// The scheduler's notes about open graph runs, each identified by its first run.
+/// The progress of unfinished graph runs, each identified by its root job's run.
 #[derive(Debug, Default)]
 pub(super) struct GraphProgress {
     /// The steps that have ended, and whose dependents have not been considered yet.
     pub(super) ended: BTreeMap<RunId, BTreeSet<JobName>>,
-    /// The graph runs in which all trigger rules were evaluated. From then on only direct dependents need it.
+    /// The graph runs in which all trigger rules were evaluated. Afterwards, only the direct
+    /// dependents of an ended step need evaluation.
     pub(super) followed: HashSet<RunId>,
 }
 
@@ -39,8 +40,7 @@ pub(super) struct Again {
     pub(super) later: Vec<RunId>,
 }
 
-/// Builds the graphs of these jobs, keyed by their first job. A job without dependents has no
-/// graph.
+/// Builds the graphs of these jobs, keyed by their root job. A job without dependents has no graph.
 pub(super) fn link(specs: &[Arc<JobSpec>]) -> HashMap<JobName, Arc<Graph>> {
     let mut followers: HashMap<&JobName, Vec<&Arc<JobSpec>>> = HashMap::new();
     for spec in specs {
@@ -98,8 +98,8 @@ impl Scheduler {
         trimmed_later
     }
 
-    /// The usual case of [`Self::follow`], which reads only the direct dependents of the ended steps.
-    /// Returns `false` without a change if a step is left out or the graph's run is complete.
+    /// The fast path of [`Self::follow`], which reads only the direct dependents of the ended
+    /// steps. Returns `false` without a change if a step is skipped or the graph's run is complete.
     fn start_dependents(
         &mut self,
         graph: &Graph,

@@ -1,7 +1,7 @@
 //! Drops ended runs beyond the history limits of their jobs.
 //!
-//! A run of a graph with a failed step is kept or dropped as a whole: `job run --again` needs all its steps,
-//! and `backfill` must repeat it once it is gone.
+//! A graph run with a failed step is kept or dropped as a whole: `job run --again` needs all its
+//! steps, and `backfill` must repeat it once it is gone.
 
 use std::collections::HashMap;
 
@@ -14,7 +14,8 @@ use crate::jobs::finished_spans::Span;
 use crate::jobs::state::{Change, Ending, Run, RunId};
 use crate::schedule::{JobName, Outcome};
 
-/// The failed runs of one graph by their first run, and whether a failed step is within its job's limit.
+/// Maps each failed graph run, by its root run, to whether a failed step is within its job's
+/// history limit.
 type FailedGraphRuns = HashMap<RunId, bool>;
 
 impl Scheduler {
@@ -52,8 +53,9 @@ impl Scheduler {
         }
     }
 
-    /// The ended runs of a job, newest first, and whether each is within the job's limits or its retention.
-    /// Also returns when the first run expires that only the retention keeps.
+    /// The ended runs of a job, newest first, and whether each is within the job's limits or its
+    /// retention. Also returns the earliest expiry of a run that is kept only by the retention
+    /// period.
     fn history(&self, job: &JobName) -> (Vec<(RunId, bool)>, Option<Timestamp>) {
         let Some(known) = self.known(job) else { return (Vec::new(), None) };
         let (retention, mut next_expiry) = (self.retention(&known.spec), None);

@@ -32,8 +32,8 @@ impl Scheduler {
         max - waiting.take(max).count()
     }
 
-    /// The run to start now that `id` has a worker: `id` itself, a later run that supersedes it, or
-    /// none.
+    /// Returns the run to start now that run `id` has a worker: `id` itself, a later run that
+    /// supersedes it, or none.
     pub(super) fn in_time(&mut self, id: RunId, now: Timestamp) -> Option<RunId> {
         let run = self.state.run(id)?;
         let Some(known) = self.known(&run.job) else { return Some(id) };
@@ -137,7 +137,8 @@ impl Scheduler {
         active.take_while(is_same).collect()
     }
 
-    /// Whether no run of the batch has started. The first run starts first.
+    /// Whether no run of the batch has started. The batch's first run always starts before the
+    /// others.
     fn is_new_batch(&self, id: RunId, run: &Run) -> bool {
         let is_new = |id: RunId| self.state.run(id).is_some_and(is_new);
         is_new(run.batch(id)) && self.batch(id).into_iter().all(is_new)

@@ -147,8 +147,8 @@ impl<'a, 's> Backends<'a, 's> {
         Self { resolver, policies, proxy, positions, ancestors, inputs, tls, ports }
     }
 
-    /// Adds the proxy backend for a `backendRef` of a route attached to `gateways` `None` makes its
-    /// requests fail.
+    /// Adds the backend of a route that is attached to `gateways`. Returns `None` if the backend
+    /// is unusable, in which case its requests fail.
     pub(super) fn add(
         &mut self,
         route: &Object,
