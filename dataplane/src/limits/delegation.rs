@@ -12,7 +12,7 @@ use crate::driver::Waker;
 /// Maximum number of operations that wait for the node. Further ones are decided locally.
 const MAX_WAITING: usize = 4_096;
 
-/// An operation on a bucket, on its way to a node.
+/// A rate limit operation that a sidecar delegates to a node.
 #[derive(Debug)]
 pub struct Delegated {
     /// The bucket's name.
@@ -31,7 +31,8 @@ pub(super) struct Delegation {
     returned: Mutex<Vec<Delegated>>,
 }
 
-/// Takes the operations of cluster limits from a limit service, and returns them.
+/// The handle through which a sidecar takes cluster-scoped operations from its limit service, and
+/// returns their outcomes.
 pub struct Delegate {
     waiting: mpsc::Receiver<Delegated>,
     delegation: Arc<Delegation>,

@@ -20,7 +20,7 @@ const MAGIC: &[u8] = b"CLQUOTA1";
 const CHECKSUM: crc::Crc<u32> = crc::Crc::<u32>::new(&crc::CRC_32_ISCSI);
 /// The file is compacted when it exceeds twice its last compacted size by this much.
 const COMPACTION_SLACK: usize = 1 << 20;
-/// Maximum number of saves, about one a second, that may wait for the disk.
+/// Maximum number of saves queued for the disk. There is about one save per second.
 const MAX_WAITING_SAVES: usize = 64;
 
 /// Maximum bytes that are buffered for the next attempt while the disk fails.
@@ -51,7 +51,8 @@ impl<'a> Record<'a> {
         out.extend_from_slice(&body);
     }
 
-    /// The first record and the bytes after it; `None` if it is incomplete or damaged.
+    /// Decodes the first record and returns it with the remaining bytes; `None` if it is incomplete
+    /// or corrupt.
     pub(super) fn decode(bytes: &'a [u8]) -> Option<(Self, &'a [u8])> {
         let (len, rest) = bytes.split_first_chunk()?;
         let (checksum, rest) = rest.split_first_chunk()?;
@@ -110,7 +111,7 @@ pub(super) struct QuotaFile {
 }
 
 impl QuotaFile {
-    /// Passes the name, state and age of each saved bucket to `restore`.
+    /// Opens the quota file, and passes the name, state and age of each saved bucket to `restore`.
     pub(super) fn open(
         data_dir: &Path,
         now_us: u64,
@@ -141,7 +142,7 @@ impl QuotaFile {
         }
     }
 
-    /// Waits until everything is on the disk.
+    /// Closes the quota file, and waits until all saves are on disk.
     pub(super) fn close(self) {
         if let Some((sender, thread)) = self.writer {
             drop(sender);

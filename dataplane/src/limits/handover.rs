@@ -15,13 +15,15 @@ use shards::time::Nanos;
 
 use super::file::{MAX_UNWRITTEN_BYTES, Record, encode_all, visit_latest};
 
-/// Begins the name in a charge, so that the record does not replace that of its bucket.
+/// Name prefix of a charge record (the tokens that one request took). It keeps the record from
+/// replacing its bucket's record.
 const CHARGE_PREFIX: &[u8] = b"\0";
 
-/// The old process's end of the file.
+/// The writing end of the quota handover file, held by the old process of an upgrade.
 pub(super) struct Handover {
     file: Arc<File>,
-    /// Charges that are written with the next buckets, which include them.
+    /// Encoded token charges, written together with the next bucket records, which already include
+    /// them.
     charges: Vec<u8>,
 }
 
@@ -46,7 +48,7 @@ impl Handover {
     }
 }
 
-/// The new process's end of the file.
+/// The reading end of the quota handover file, held by the new process of an upgrade.
 pub(super) struct Predecessor {
     file: Arc<File>,
     /// The end of the records that have been read.

@@ -1,4 +1,4 @@
-//! The data links of the limit service.
+//! The connections between the limit services of different nodes (data links).
 //!
 //! A link carries messages in one direction: each node dials the nodes that it sends to, and only
 //! reads the links that it accepts. Two nodes therefore never have to agree on a link.
@@ -19,17 +19,17 @@ use crate::peer::{IncomingLink, PeerDirectory};
 
 const PREFACE: Preface = Preface { kind: LinkKind::LIMITS, version: 1 };
 const GUEST_PREFACE: Preface = Preface { kind: LinkKind::LIMITS, version: 2 };
-/// Links to and from a node that has sent nothing for this long are closed.
+/// Idle timeout of the links to and from a node that has sent nothing.
 const IDLE_TIMEOUT: Nanos = Nanos(3 * Nanos::SECOND.0);
 const REDIAL_INTERVAL: Nanos = Nanos(100 * Nanos::MILLISECOND.0);
-/// Messages for a node are dropped while this much is waiting to be sent to it.
+/// Unsent bytes per node above which further messages to that node are dropped.
 const MAX_UNSENT_BYTES: usize = 16 << 20;
 /// Maximum number of incoming links beyond one for each member.
 const MAX_EXTRA_LINKS: usize = 64;
 
 pub(super) enum LinkEvent {
     Message(MemberId, Message),
-    /// A message whose response goes to [`Links::reply`].
+    /// A message from the old process of an upgrading node. Respond with [`Links::reply`].
     FromGuest(ConnKey, Message),
     Failed(MemberId),
 }
@@ -81,7 +81,7 @@ struct Outgoing {
     conn: Option<ConnKey>,
     stream: Stream,
     next_dial: Nanos,
-    /// When the link was dialled, or its node last sent something.
+    /// When the link was dialed, or when its node last sent data.
     alive: Nanos,
 }
 
@@ -135,7 +135,8 @@ impl Links {
         }
     }
 
-    /// Closes all links. Further ones are dialled as a guest.
+    /// Closes all links. Later links are dialed as a guest: the old process of an upgrade, which no
+    /// longer has the peer port.
     pub(super) fn become_guest(&mut self) {
         self.preface = GUEST_PREFACE;
         let outgoing = std::mem::take(&mut self.outgoing).into_values().filter_map(|it| it.conn);
@@ -160,7 +161,7 @@ impl Links {
         has_events.then_some(now).or(has_links.then_some(now.after(REDIAL_INTERVAL)))
     }
 
-    /// Closes dead links, dials missing ones, and sends.
+    /// Closes dead links, dials missing ones, and sends the queued messages.
     pub(super) fn flush(&mut self, directory: &PeerDirectory, now: Nanos) {
         let Self { driver, outgoing, incoming, events, preface } = self;
         incoming.retain(|key, link| {

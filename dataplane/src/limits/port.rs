@@ -9,10 +9,10 @@ use crate::channel::ring::{Receiver, Sender};
 use crate::driver::{Driver, Waker};
 use crate::shard::Context;
 
-/// Maximum number of batches that a shard takes from the service in one turn.
+/// Maximum number of batches that a shard takes from the service in one event loop iteration.
 const BATCHES_PER_TURN: usize = 8;
 
-/// The batch that a shard sends to the service at the end of a turn.
+/// The batch that a shard sends to the service at the end of an event loop iteration.
 pub(super) struct Requests {
     pub(super) batch: Batch<Caller>,
     /// Whether the service must reload the configuration before this batch.
@@ -25,7 +25,8 @@ pub(super) type Responses = Batch<(Caller, Outcome)>;
 /// A request of the admin API to a shard.
 #[derive(Debug)]
 pub enum Command {
-    /// An operation on the named bucket. It gets no outcome if the bucket belongs to no limit.
+    /// Applies an operation to the named bucket. No outcome is sent if the bucket belongs to no
+    /// limit.
     Apply(Vec<u8>, Operation, SyncSender<Outcome>),
     /// Lists up to this many of the shard's most rejected buckets.
     Top(usize, SyncSender<Vec<(Vec<u8>, u64)>>),
@@ -54,7 +55,7 @@ impl LimitPort {
         self.state.is_config_new = true;
     }
 
-    /// Executes commands, and passes the outcomes for the shard's protocols to `deliver`.
+    /// Executes admin API commands, and passes the limit service's outcomes to `deliver`.
     #[inline]
     pub(crate) fn receive<D: Driver>(
         &mut self,
@@ -107,7 +108,7 @@ impl LimitPort {
         }
     }
 
-    /// Sends the operations of this turn to the service.
+    /// Sends the operations of this event loop iteration to the service.
     #[inline]
     pub(crate) fn flush<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         if let Some(bucket) = cx.shard.limiter.take_dry_run_sample() {

@@ -187,7 +187,7 @@ impl HttpProxy {
         }
     }
 
-    /// Begins an event loop iteration. Returns whether the configuration has changed.
+    /// Starts an event loop iteration. Returns whether the configuration has changed.
     pub fn begin_turn(&mut self, limiter: &mut Limiter, now: Now) -> bool {
         self.now = now;
         if self.served.refresh() || self.is_config_new {

@@ -1,7 +1,7 @@
 //! Fires timers, and enforces the timeouts of exchanges.
 //!
-//! A timer is left alone while its deadline only moves back, so a steady stream of requests sets
-//! none. It then fires early and is set again.
+//! A timer is not re-armed when its deadline is postponed, so a steady stream of requests sets no
+//! timers. The timer then fires early and is set again.
 
 use shards::time::Nanos;
 
@@ -14,8 +14,8 @@ use super::phases::Resume;
 use crate::driver::Driver;
 use crate::shard::Context;
 
-/// How long a half-closed client is served while nothing is sent to it. It may be gone, which only
-/// a write would show. (nginx and Envoy give up at once.)
+/// How long a half-closed client is kept while nothing is sent to it. The client may be gone, which
+/// only a write would reveal. (nginx and Envoy close immediately.)
 const HALF_CLOSED_TIMEOUT: Nanos = Nanos::SECOND;
 /// How long a half-closed client may read nothing.
 pub(super) const HALF_CLOSED_SEND_TIMEOUT: Nanos = Nanos(5 * Nanos::SECOND.0);
@@ -29,20 +29,22 @@ pub(super) const MAX_CHECK_INTERVAL: Nanos = Nanos(10 * Nanos::SECOND.0);
 pub(super) const DRAIN_POLL_INTERVAL: Nanos = Nanos(20 * Nanos::MILLISECOND.0);
 /// A connection attempt that its client abandons after this long counts as a failure of the endpoint.
 pub(super) const SLOW_CONNECT: Nanos = Nanos(400 * Nanos::MILLISECOND.0);
-/// The minimum of body bytes within `bodyTimeout`.
+/// Minimum number of body bytes that a client must send per `bodyTimeout`.
 const MIN_BODY_BYTES: u64 = 5_000;
-/// A backend that gives up on a client after this much silence is not to blame.
+/// Pause in a client's upload after which a backend that closes the connection is not counted as
+/// failed.
 const LATE_CLIENT: Nanos = Nanos::SECOND;
-/// Timers of each kind that fire in one turn. Each may close a connection, which takes about 10 us.
+/// Timers of each kind that fire in one event loop iteration. Each may close a connection, which
+/// takes about 10 us.
 const PER_TURN: usize = 16;
 
 impl Exchange {
-    /// Whether this is a gRPC call to an HTTP/2 backend, which may be quiet for any time.
+    /// Whether this is a gRPC call to an HTTP/2 backend, which may stay idle indefinitely.
     fn may_be_quiet(&self) -> bool {
         self.request.head.is_grpc && self.attempt.target.is_none_or(|target| target.is_http2)
     }
 
-    /// Whether the client has to send body bytes.
+    /// Whether the proxy is waiting for the client to send more of the request body.
     fn owes_body(&self, client: ClientStatus) -> bool {
         !client.is_paused && !self.may_be_quiet() && self.awaits_body()
     }
@@ -173,7 +175,8 @@ impl HttpProxy {
         }
     }
 
-    /// A long send causes no event until it is complete, so the driver is asked how far it is.
+    /// Polls the driver for the progress of a long send, which produces no event until it
+    /// completes.
     fn poll_send_progress<D: Driver>(&mut self, cx: &Context<'_, D>, id: ExchangeId) {
         let Some(exchange) = self.exchanges.get(id) else { return };
         if let Downstream::Http1(key) = exchange.downstream

@@ -1,7 +1,8 @@
-//! Mutual TLS for connections that a program opens to the address of a pod with a sidecar.
+//! Mutual TLS for connections that the local application opens to the address of a pod with a
+//! sidecar.
 //!
-//! The caller connects to the inbound port of that sidecar, and names the program's port in the TLS
-//! server name: `PORT.pod.DOMAIN`.
+//! The caller connects to the inbound port of that sidecar, and names the destination application's
+//! port in the TLS server name: `PORT.pod.DOMAIN`.
 
 #![forbid(unsafe_code)]
 
@@ -22,7 +23,7 @@ pub fn pod_server_name(port: u16, trust_domain: &str) -> String {
 pub struct TunnelPeer {
     /// TLS settings that verify the pod's identity.
     pub tls: UpstreamTls,
-    /// Ports that the pod's sidecar does not intercept. They are called directly.
+    /// Ports that the pod's sidecar does not intercept, and that are dialed directly.
     pub direct_ports: Vec<RangeInclusive<u16>>,
 }
 
@@ -37,7 +38,7 @@ pub struct Tunnels {
     pub peers: HashMap<IpAddr, TunnelPeer>,
 }
 
-/// TLS settings cannot be compared, so a table equals only itself.
+/// Compares by identity, since TLS settings cannot be compared.
 impl PartialEq for Tunnels {
     fn eq(&self, other: &Self) -> bool {
         std::ptr::eq(self, other)
@@ -62,7 +63,7 @@ impl Tunnels {
     }
 }
 
-/// The callee's side: tunnels to ports that have no listener of their own.
+/// The destination sidecar's settings for tunnels to ports that have no listener of their own.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TunnelListener {
     /// The number of a listener with the role `OriginalDestination`.
@@ -74,7 +75,7 @@ pub struct TunnelListener {
 }
 
 impl TunnelListener {
-    /// The program's port that a server name stands for.
+    /// The application port that a tunnel's TLS server name refers to.
     pub(crate) fn port(&self, server_name: &str) -> Option<u16> {
         let (port, domain) = server_name.split_once(".pod.")?;
         let port = port.parse().ok().filter(|_| domain == self.trust_domain)?;

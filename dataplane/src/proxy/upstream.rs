@@ -65,7 +65,7 @@ impl HttpProxy {
         }
     }
 
-    /// Sends the kept copy of the request over the exchange's new upstream.
+    /// Resends the request from the replay buffer over the exchange's new upstream.
     pub(super) fn replay_request(&mut self, id: ExchangeId) {
         let Some(exchange) = self.exchanges.peek(id) else { return };
         match exchange.attempt.upstream {
@@ -80,7 +80,7 @@ impl HttpProxy {
         }
     }
 
-    /// The part of the request that the backend has not taken.
+    /// The request bytes that are buffered for the backend and not yet sent.
     #[inline]
     pub(super) fn request_backlog(&self, id: ExchangeId) -> Backlog {
         let Some(exchange) = self.exchanges.peek(id) else { return Backlog::default() };
@@ -100,7 +100,7 @@ impl HttpProxy {
         }
     }
 
-    /// The client has caught up, except for `backlog` bytes. Lets a paused response continue.
+    /// Resumes a paused response after the client has read all but `backlog` bytes.
     pub(super) fn resume_upstream<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -113,7 +113,8 @@ impl HttpProxy {
         }
     }
 
-    /// Lets a paused backend continue, whose receiver has `backlog` bytes left.
+    /// Resumes reading from a paused backend. `backlog` is the number of response bytes still
+    /// buffered.
     pub(super) fn resume_backend<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,

@@ -21,7 +21,7 @@ use super::output::export::Export;
 use crate::conn::{Keyed, SendState};
 use crate::driver::ConnKey;
 
-/// Whether a connection may parse further requests, or else what it waits for.
+/// Whether a connection may parse further requests, or else what it is waiting for.
 #[derive(Debug)]
 pub(super) enum Gate {
     /// Parsing may continue.
@@ -57,13 +57,13 @@ impl Gate {
 /// Where a client's blocking command waits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Place {
-    /// At the home shard of its keys. `Seq` identifies the pending reply.
+    /// The command waits at the shard that owns its keys. `Seq` identifies the pending reply.
     Home(ShardId, Seq),
-    /// At several home shards.
+    /// The command waits at several shards, because its keys have different owners.
     Across,
 }
 
-/// The reason a connection is closed. Each has a counter.
+/// The reason a Redis connection is closed. Each reason has its own counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Reason {
     Peer,
@@ -117,7 +117,8 @@ pub(super) struct Conn {
     pub(super) ended: bool,
     /// Whether receiving is paused in the driver.
     pub(super) paused: bool,
-    /// Once set, no more commands execute, and the connection closes after its output is sent.
+    /// The reason for closing. Once set, no more commands execute, and the connection closes after
+    /// its output is sent.
     pub(super) closing: Option<Reason>,
     pub(super) timer: Option<TimerId>,
     pub(super) received: u64,

@@ -1,11 +1,12 @@
-//! Measures how long all slots of a shard are locked, which is time that no second core can use.
+//! Measures how long all slots of a shard are locked, during which no other core can use its keys.
 
 #![forbid(unsafe_code)]
 
 use shards::stats::Counter;
 use shards::time::Nanos;
 
-/// Samples the lock once per turn, so it ignores locks that end in the turn in which they began.
+/// Accumulates the time for which all slots are locked. Samples once per event loop iteration, so
+/// it misses locks that begin and end within one iteration.
 #[derive(Debug, Default)]
 pub(super) struct LockTimer {
     /// The time of the last sample, if all slots were locked then.

@@ -26,9 +26,11 @@ use super::relayed::is_dead_relay;
 use crate::driver::{ConnKey, Driver, MovedTls, RecvBuffer, Socket};
 use crate::shard::{Context, Owner, SharedPlacement, TransitGuard, shard_of_client};
 
-/// Maximum number of connections that may begin to move in one turn. Each costs a few system calls.
+/// Maximum number of connections that may begin to move in one event loop iteration. Each costs a
+/// few system calls.
 const MOVES_PER_TURN: usize = 8;
-/// Subscriptions on a shard from which new subscribers are spread, so that a large fan-out uses all cores.
+/// Number of subscriptions on a shard above which new subscribers are spread over all shards, so
+/// that a large fan-out uses all cores.
 const MANY_SUBSCRIPTIONS: usize = 256;
 
 /// The shards to which a connection may move.
@@ -80,7 +82,7 @@ impl MovedClient {
 /// An operation that searches the clients of all shards.
 struct ClientSearch {
     operation: u64,
-    /// The operation's first step, until no connection is in transit.
+    /// The operation's first step, held back until no connection is in transit between shards.
     held_step: Option<Step>,
     _guard: TransitGuard,
 }
@@ -88,7 +90,7 @@ struct ClientSearch {
 /// The connections that are leaving this shard, and the operations that wait for moves to end.
 #[derive(Default)]
 pub(super) struct Migrations {
-    /// Connections with [`Gate::Moving`].
+    /// Connections that are marked to move to another shard ([`Gate::Moving`]).
     marked: Vec<ConnKey>,
     searches: Vec<ClientSearch>,
 }
@@ -170,7 +172,8 @@ fn is_self_contained(shard: &Shard, conn: &Conn) -> bool {
 }
 
 impl RespServer {
-    /// Marks a connection that is about to receive bytes, if it belongs to another shard.
+    /// Marks a connection for migration when input arrives, if it should be served by another
+    /// shard.
     #[inline]
     pub(super) fn check_placement<D: Driver>(
         &mut self,
@@ -213,7 +216,7 @@ impl RespServer {
         }
     }
 
-    /// Detaches the marked connections at the end of a turn.
+    /// Detaches the connections marked for migration, at the end of an event loop iteration.
     #[inline]
     pub(super) fn move_connections<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let Some(cross) = &self.cross else { return };

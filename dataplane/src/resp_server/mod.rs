@@ -115,7 +115,7 @@ pub(crate) struct RespServer {
     waiting: Vec<ConnKey>,
     /// Connections that have written while the journal or eviction was behind.
     awaiting_journal: Vec<ConnKey>,
-    /// Connections with a long operation.
+    /// Connections with a running incremental operation.
     long: VecDeque<ConnKey>,
     /// Connections whose export needs its next chunk.
     exports: Vec<ConnKey>,
@@ -127,13 +127,14 @@ pub(crate) struct RespServer {
     eviction: EvictionProgress,
     /// Clients of the node that wait for keys of this shard.
     blocked: BlockedClients,
-    /// Scripts that take more than a turn.
+    /// Suspended scripts that need more than one event loop iteration.
     scripts: VecDeque<RunningScript>,
     /// The last CLIENT PAUSE that this shard has observed.
     pause: Option<Pause>,
     /// The slot reassignment in progress, in a sharded cache.
     slots: execute::slots::SlotChange,
-    /// The version of the node's observers that this shard has read.
+    /// The last version of the node's MONITOR and client-tracking registrations that this shard has
+    /// read.
     observers_version: u64,
     /// Cross-shard state. A single-shard node has it only while needed, as for a long script.
     cross: Option<CrossShard>,
@@ -143,9 +144,9 @@ pub(crate) struct RespServer {
     descriptors: u64,
     rng: u64,
     stages: StageTimes,
-    /// When parsing and executing ended in this turn.
+    /// When parsing and executing ended in this event loop iteration.
     stage_ends: [Nanos; 2],
-    /// Requests executed in this turn.
+    /// Requests executed in this event loop iteration.
     requests: u64,
     /// The part of `requests` whose replies have been flushed.
     requests_sent: u64,
@@ -162,7 +163,7 @@ pub enum Message {
     ForgetClient(ClientId),
     /// Asks for the next chunk of a client's dump.
     ReadDump(ConnKey, ClientId),
-    /// The answer to [`Message::ReadDump`].
+    /// The reply to [`Message::ReadDump`]: the next chunk of the dump, or an error.
     DumpChunk(ConnKey, Result<DumpChunk, DumpError>),
     /// A client has abandoned its dump.
     EndDump(ClientId),
@@ -174,7 +175,7 @@ pub enum Message {
     AwaitKeys(ConnKey, AwaitedKeys),
     /// One of the keys that the client awaits may have data.
     OfferKeys(ConnKey),
-    /// The client found no data after an offer, and stays blocked.
+    /// The client found no data after [`Message::OfferKeys`], and stays blocked.
     DeclineKeys(ConnKey),
     /// Removes the client from the receiver's wait queues.
     CancelAwait(ConnKey),
@@ -192,7 +193,7 @@ pub enum Message {
     Notice(Notice),
     /// A connection that the receiver serves from now on.
     Client(Socket, Box<MovedClient>),
-    /// State that the receiver takes over in a change of the key shards.
+    /// State that the receiver takes over when keys are rebalanced between shards.
     Moved(Box<Moved>),
 }
 

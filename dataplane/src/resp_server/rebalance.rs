@@ -1,4 +1,5 @@
-//! A shard's part in a change of the key shards. `shard::rebalance` has the state of the node.
+//! One shard's part in rebalancing, which changes the number of shards that own keys.
+//! `shard::rebalance` has the state of the node.
 //!
 //! ```text
 //! Open -> Draining: hold new commands, finish earlier ones -> Switched: send and receive keys -> Open
@@ -25,27 +26,28 @@ use super::{Message, RespServer};
 use crate::driver::{ConnKey, Driver, Wait};
 use crate::shard::{Context, Phase, PortFallback, Progress, RequestParts, message};
 
-/// State that changes its shard together with the keys.
+/// State that moves to another shard together with its keys during a rebalance.
 #[derive(Debug)]
 pub enum Moved {
-    /// Keys and subscriptions, for their new home.
+    /// Keys and subscriptions, sent to their new shard.
     Keys(Handover),
-    /// A blocked command, from its old home to the shard of its client.
+    /// A blocked command, sent from its keys' old shard to the shard of its client.
     Recalled(MovedWaiter),
-    /// A blocked command, from the shard of its client to its new home.
+    /// A blocked command, sent from the shard of its client to its keys' new shard.
     Waiter(MovedWaiter),
     /// The connection, keys and queue number of a command that is blocked on several shards.
     Await(ConnKey, AwaitedKeys, u64),
 }
 
-/// A shard's state in one attempt to change the key shards.
+/// A shard's state in one attempt to rebalance keys between shards.
 #[derive(Clone, Copy, Debug)]
 struct Attempt {
     number: u32,
     since: Nanos,
-    /// When the attempt is aborted; `None` once the shard has switched.
+    /// The deadline at which the rebalance is aborted; `None` once the shard has switched to the
+    /// new key layout.
     deadline: Option<Nanos>,
-    /// Whether the shard has reported in the current phase.
+    /// Whether the shard has reported its pending work in the current rebalance phase.
     has_joined: bool,
     /// The pending work that the shard has reported so far.
     reported: u32,
@@ -53,14 +55,14 @@ struct Attempt {
     has_ended_phase: bool,
 }
 
-/// The connections that wait for a change of the key shards, and the shard's progress in it.
+/// The connections that wait for a key rebalance, and this shard's progress in it.
 #[derive(Default)]
 pub(super) struct Rebalance {
     attempt: Option<Attempt>,
     held: Vec<ConnKey>,
     /// Clients with watches that disconnected during the attempt. Their watches may have been in transit.
     departed_watchers: Vec<ClientId>,
-    /// The last value that the shard has read.
+    /// The node's [`PortFallback`] state, as this shard last read it.
     port_fallback: PortFallback,
 }
 
@@ -70,7 +72,8 @@ impl Rebalance {
         self.attempt.is_some()
     }
 
-    /// Holds or rejects a request that depends on a change. `None` lets it run.
+    /// Holds or rejects a request that is affected by a key rebalance. Returns `None` if it may
+    /// run.
     #[inline]
     pub(super) fn intercept<D: Driver>(
         &mut self,
@@ -132,7 +135,8 @@ impl Rebalance {
         }
     }
 
-    /// Must be called before a client's session ends.
+    /// Records a disconnecting client whose watches may be in transit. Must be called before its
+    /// session ends.
     pub(super) fn client_left(&mut self, conn: &Conn) {
         if self.is_active() && !conn.session.watched.is_empty() {
             self.departed_watchers.push(conn.session.id);
@@ -140,7 +144,7 @@ impl Rebalance {
     }
 }
 
-/// Replies TRYAGAIN, or lets EXEC fail its transaction.
+/// Rejects a request with TRYAGAIN, or makes EXEC fail its transaction.
 fn reject(conn: &mut Conn) -> Option<Routed> {
     if let Some(transaction) = &mut conn.session.transaction {
         transaction.refused = true;
@@ -155,13 +159,13 @@ fn reject(conn: &mut Conn) -> Option<Routed> {
 }
 
 impl RespServer {
-    /// Whether the shard takes part in a change of the key shards.
+    /// Whether this shard is taking part in a key rebalance.
     #[inline]
     pub(crate) fn is_rebalancing(&self) -> bool {
         self.rebalance.is_active()
     }
 
-    /// Catches up with the node's phase.
+    /// Advances this shard to the node's current rebalance phase.
     #[inline]
     pub(crate) fn follow_rebalance<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let shared = cx.rebalance();
@@ -222,7 +226,8 @@ impl RespServer {
         }
     }
 
-    /// Adopts the new number of key shards, and sends what belongs to other shards now.
+    /// Adopts the new number of key shards, and sends away the keys and state that now belong to
+    /// other shards.
     fn switch<D: Driver>(&mut self, cx: &mut Context<'_, D>, key_shards: u16) {
         // No message leaves before the journal batch has ended, so the next owner's changes follow ours.
         for (home, handover) in cx.shard.change_key_shards(key_shards) {
@@ -246,7 +251,8 @@ impl RespServer {
         }
     }
 
-    /// Takes state from the shard `from`. This shard must have switched.
+    /// Takes over keys or blocked commands from the shard `from`. This shard must already use the
+    /// new key layout.
     pub(super) fn take_moved<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -263,7 +269,7 @@ impl RespServer {
         }
     }
 
-    /// Reports the shard's pending work, or aborts the attempt.
+    /// Reports this shard's pending work to the rebalance, or aborts the rebalance.
     #[inline]
     pub(crate) fn report_rebalance<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         if let Some(attempt) = self.rebalance.attempt {

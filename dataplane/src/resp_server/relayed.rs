@@ -21,7 +21,8 @@ pub(super) fn is_dead_relay<D: Driver>(cx: &Context<'_, D>, conn: &Conn) -> bool
 }
 
 impl RespServer {
-    /// Serves a relay link as a client. The link's first byte passes the gate like any reply.
+    /// Serves a relay link from another node as a client. The link's first byte is held by the
+    /// durability gate like any reply.
     pub(crate) fn adopt_relayed<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -47,7 +48,8 @@ impl RespServer {
         keys.into_iter().for_each(|key| self.close(cx, key, Reason::Failover));
     }
 
-    /// This node no longer serves keys. Clients get no error, since their last command may have taken effect.
+    /// Closes all clients because this node no longer serves keys. They get no error, since their
+    /// last command may have taken effect.
     pub(crate) fn close_all<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let keys: Vec<ConnKey> = self.conns.iter().map(|conn| conn.key).collect();
         keys.into_iter().for_each(|key| self.close(cx, key, Reason::Failover));

@@ -12,7 +12,7 @@ use super::output::STALL_TIME;
 use crate::driver::{ConnKey, Driver};
 use crate::shard::Context;
 
-/// Maximum number of timers fired in one turn.
+/// Maximum number of timers fired in one event loop iteration.
 const PER_TURN: usize = 256;
 /// Interval of the scan for idle clients, while `timeout` is set.
 const SWEEP: Nanos = Nanos(1_000_000_000);

@@ -1,4 +1,4 @@
-//! The order of the Redis server's work within a turn.
+//! The order of the Redis server's work within an event loop iteration.
 
 #![forbid(unsafe_code)]
 
@@ -160,7 +160,8 @@ impl RespServer {
             .is_some_and(|conn| matches!(&conn.gate, Gate::Long(op) if op.only_waits()))
     }
 
-    /// The current time if this turn has commands, or else `start`, which saves a clock read.
+    /// The current time if this event loop iteration has commands, or else `start`, which saves a
+    /// clock read.
     fn stage_end<D: Driver>(&self, cx: &Context<'_, D>, start: Nanos) -> Nanos {
         let any = self.requests > 0 || !self.batch.entries.is_empty();
         if any { cx.driver.monotonic() } else { start }
@@ -206,7 +207,7 @@ impl RespServer {
         }
     }
 
-    /// Requests executed in this turn.
+    /// Requests executed in this event loop iteration.
     pub(crate) fn requests(&self) -> u64 {
         self.requests
     }

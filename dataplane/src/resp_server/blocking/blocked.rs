@@ -1,9 +1,10 @@
 //! Clients blocked on keys, by BLPOP and similar commands.
 //!
-//! A blocked command waits at the home shard of its keys, whichever shard serves its client. Only
-//! the home decides between serving it and timing it out, so no element is popped for a client that
-//! has timed out. Commands whose keys have several homes are in `blocked_across`. They only hold a
-//! queue position here, and get an offer when their turn comes.
+//! A blocked command waits at the shard that owns its keys (their home shard), whichever shard
+//! serves its client. Only the home decides between serving it and timing it out, so no element is
+//! popped for a client that has timed out. Commands whose keys have several homes are in
+//! `blocked_across`. They only hold a queue position here, and are notified (an "offer") when they
+//! reach the front.
 
 #![forbid(unsafe_code)]
 
@@ -61,12 +62,13 @@ impl WaitEnd {
 pub(super) enum Waiter {
     /// A command that executes on this shard.
     Command { reply_to: ReplyTo, command: Box<BlockedCommand>, timer: Option<TimerId> },
-    /// A multi-shard command. Its client's shard gets an offer when a key may have data.
+    /// A multi-shard command that another shard runs. That shard is notified when a key may have
+    /// data.
     Elsewhere {
         awaited: AwaitedKeys,
         offered: bool,
-        /// Whether the client's first operation has locked its keys here. Before that, it could itself
-        /// wait for a reservation, so none is made for it.
+        /// Whether the client's first attempt has locked its keys on this shard. Until then no slot
+        /// is reserved for the client, since that attempt could itself wait for the reservation.
         has_locked: bool,
         reservation: Option<ReservationId>,
     },
@@ -89,9 +91,9 @@ impl Waiter {
 pub(in crate::resp_server) struct BlockedClients {
     pub(super) queue: WaitQueue<(RemoteConn, Waiter)>,
     numbers: HashMap<RemoteConn, u64>,
-    /// Proxy session in which blocked commands are retried.
+    /// Stand-in session in which blocked commands are retried.
     pub(in crate::resp_server) session: Session,
-    /// Requests to end a wait. They are applied after all earlier commands have run.
+    /// Queued requests to unblock a client. They are applied after all earlier commands have run.
     ends: Vec<(RemoteConn, Seq, WaitEnd)>,
 }
 
@@ -109,12 +111,12 @@ impl BlockedClients {
         self.queue.len() + self.ends.len()
     }
 
-    /// Whether there are unapplied requests to end a wait.
+    /// Whether any request to unblock a client is still queued.
     pub(in crate::resp_server) fn has_ended(&self) -> bool {
         !self.ends.is_empty()
     }
 
-    /// An operation of `client` has been granted its lock on this shard.
+    /// Records that an operation of `client` has been granted its lock on this shard.
     pub(in crate::resp_server) fn note_lock(&mut self, client: RemoteConn) {
         let waiter = self.numbers.get(&client).and_then(|number| self.queue.get_mut(*number));
         if let Some((_, Waiter::Elsewhere { has_locked, .. })) = waiter {
@@ -122,7 +124,7 @@ impl BlockedClients {
         }
     }
 
-    /// Queues a request to end the wait of `client`.
+    /// Queues a request to unblock `client`.
     pub(in crate::resp_server) fn ended(&mut self, client: RemoteConn, seq: Seq, end: WaitEnd) {
         self.ends.push((client, seq, end));
     }
@@ -180,8 +182,8 @@ impl RespServer {
         self.enqueue(cx, (client, number), db, keys, Waiter::Command { reply_to, command, timer });
     }
 
-    /// Queues a multi-shard blocking command for those of its keys that belong to this shard. It has a
-    /// `number` if it was already waiting before the key shards changed.
+    /// Queues a multi-shard blocking command on its keys that this shard owns. The command has a
+    /// queue `number` if it was already waiting before keys were rebalanced between shards.
     pub(in crate::resp_server) fn await_keys<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -383,7 +385,8 @@ impl RespServer {
         }
     }
 
-    /// Offers data to a multi-shard waiter, and reserves its slots until it has retried.
+    /// Notifies a multi-shard waiter that a key has data, and reserves its slots until it has
+    /// retried.
     fn offer<D: Driver>(&mut self, cx: &mut Context<'_, D>, client: RemoteConn, number: u64) {
         if let Some((_, Waiter::Elsewhere { awaited, offered, has_locked, reservation })) =
             self.blocked.queue.get_mut(number)
@@ -413,7 +416,7 @@ impl RespServer {
         }
     }
 
-    /// Handles a declined offer: the next waiters get their turn.
+    /// Serves the next waiters after a notified multi-shard waiter has found no data.
     pub(in crate::resp_server) fn offer_declined<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,

@@ -1,9 +1,9 @@
 //! Blocking commands whose keys belong to several shards.
 //!
 //! The client's shard runs such a command as a non-blocking operation on all its keys. It first
-//! joins the wait queue of each home shard, so that no later write is missed. A home that has data
-//! sends an offer, and the operation is retried. Only the client's shard handles the timeout, since
-//! no home pops an element by itself.
+//! joins the wait queue of each shard that owns one of the keys (a home shard), so that no later
+//! write is missed. A home that has data sends an offer, and the operation is retried. Only the
+//! client's shard handles the timeout, since no home pops an element by itself.
 //!
 //! ```text
 //! join each wait queue -> operation -> data: reply, leave the queues
@@ -40,17 +40,20 @@ pub(in crate::resp_server) struct WaitAcross {
     spec: &'static CommandSpec,
     args: OwnedArgs,
     db: DbId,
-    /// The place that the command takes in the wait queues after a change of the key shards.
+    /// The command's position in the wait queues, preserved when keys are rebalanced between
+    /// shards.
     number: u64,
     silent: bool,
     until: Option<Nanos>,
     timer: Option<TimerId>,
     homes: Vec<ShardId>,
-    /// Whether an attempt is in progress.
+    /// Whether an attempt to execute the command is in progress.
     running: bool,
-    /// Whether an offer has arrived during the current attempt.
+    /// Whether a shard has signaled new data during the current attempt, so that another attempt is
+    /// needed.
     again: bool,
-    /// Whether a home shard holds back other waiters until this one accepts or declines.
+    /// Whether a shard that has signaled data holds back its other waiters until this command takes
+    /// or declines the data.
     offered: bool,
     /// Set if the wait ended during an attempt. Applies unless the attempt finds data.
     end: Option<WaitEnd>,
@@ -87,7 +90,7 @@ impl WaitAcross {
         Self { number, running: false, ..Self::new(spec, args, db, until, silent) }
     }
 
-    /// Groups the awaited keys by their homes, and remembers these.
+    /// Groups the awaited keys by owning shard, and records those shards.
     fn find_homes(&mut self, partition: Partition) -> Vec<(ShardId, AwaitedKeys)> {
         let args = self.args.as_args();
         let mut places: Vec<(ShardId, AwaitedKeys)> = Vec::new();
@@ -114,7 +117,8 @@ fn is_null(reply: &Reply) -> bool {
 }
 
 impl RespServer {
-    /// Joins the wait queue of each home shard. Must precede the first attempt.
+    /// Adds a blocking command to the wait queue of each shard that owns one of its keys. Must
+    /// precede the first attempt.
     pub(in crate::resp_server) fn join_wait_queues<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -138,7 +142,7 @@ impl RespServer {
         }
     }
 
-    /// Joins the wait queues of the new homes, after a change of the key shards.
+    /// Adds a blocked command to the wait queues of its keys' new shards after a rebalance.
     pub(super) fn rejoin_wait_queues<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
         let Some(wait) = self.cross.as_mut().and_then(|cross| cross.waits.get_mut(&key)) else {
             return;

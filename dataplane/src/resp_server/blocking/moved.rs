@@ -1,4 +1,5 @@
-//! Moves blocked commands when the key shards change. They keep their order and their deadlines.
+//! Moves blocked commands when keys are rebalanced between shards. They keep their order and their
+//! deadlines.
 //!
 //! A waiter travels through the shard of its client, which alone knows whether the client is still there.
 //!
@@ -31,13 +32,13 @@ use crate::resp_server::rebalance::Moved;
 use crate::shard::Context;
 use crate::shard::message::ReplyTo;
 
-/// A [`BlockedCommand`] between two shards.
+/// A [`BlockedCommand`] in transit between two shards.
 #[derive(Debug)]
 pub struct MovedWaiter {
     /// The command's place in the wait queues.
     number: u64,
     reply_to: ReplyTo,
-    /// The new home of all its keys; `None` if they have several.
+    /// The shard that now owns all of the command's keys; `None` if they belong to several shards.
     home: Option<ShardId>,
     spec: &'static CommandSpec,
     args: SendArgs,
@@ -74,7 +75,8 @@ fn only_home(partition: Partition, spec: &CommandSpec, args: &Args<'_>) -> Optio
 }
 
 impl RespServer {
-    /// Gives up the waiters that belong to other shards now. Those with several homes queue anew.
+    /// Hands off the blocked commands whose keys now belong to other shards. Multi-shard commands
+    /// rejoin their wait queues.
     pub(in crate::resp_server) fn move_waiters<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let (me, partition) = (cx.shard.id, cx.shard.partition);
         let home_of =
@@ -119,7 +121,7 @@ impl RespServer {
         }
     }
 
-    /// Lets the recalled command of a local client wait at the new homes of its keys.
+    /// Requeues a local client's blocked command on the shards that own its keys after a rebalance.
     pub(in crate::resp_server) fn place_waiter<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,

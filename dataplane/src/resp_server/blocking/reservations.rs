@@ -1,7 +1,7 @@
 //! Lets blocked clients get a new element before later commands can take it.
 //!
-//! Three things could overtake them: the next holder of a lock, commands that arrive while a client of
-//! several homes fetches its element, and later requests of the same pipeline.
+//! Three things could overtake them: the next holder of a lock, commands that arrive while a client
+//! blocked on several shards fetches its element, and later requests of the same pipeline.
 
 #![forbid(unsafe_code)]
 
@@ -17,7 +17,7 @@ use crate::driver::Driver;
 use crate::resp_server::RespServer;
 use crate::shard::{Context, ShardHandle};
 
-/// The numbers of clients that are blocked on keys of one shard. Only that shard writes them.
+/// Counts of the clients blocked on one shard's keys. Written only by that shard.
 #[derive(Debug, Default)]
 pub(crate) struct WaiterCounts {
     lists: Counter,
@@ -65,7 +65,8 @@ impl RespServer {
         }
     }
 
-    /// Ends a reservation, after letting the next blocked client make its own.
+    /// Releases the slots reserved for a blocked client, after letting the next blocked client
+    /// reserve them.
     pub(in crate::resp_server) fn end_reservation<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,

@@ -37,15 +37,15 @@ pub(in crate::resp_server) struct CrossShard {
     pub(in crate::resp_server) home: Participant,
     /// Single commands that wait for locks.
     pub(in crate::resp_server) lock_queue: LockQueue,
-    /// Operations that this shard coordinates. Boxed, since the map moves its values.
+    /// Operations that this shard coordinates. They are boxed, since the map moves its values.
     pub(in crate::resp_server) operations: BTreeMap<u64, Box<StartedOperation>>,
     /// Empty pipelines, kept for reuse.
     pub(in crate::resp_server) spare_pipelines: Vec<Pipeline>,
     /// Blocked commands of local clients whose keys belong to several shards.
     pub(in crate::resp_server) waits: HashMap<ConnKey, WaitAcross>,
-    /// Clients in `waits` that have received an offer and need a retry.
+    /// Clients in `waits` that were notified of new data, and whose commands must be retried.
     pub(in crate::resp_server) offers: VecDeque<ConnKey>,
-    /// Reservations whose clients have been served or have gone.
+    /// Slot reservations whose blocked clients have been served or have disconnected.
     pub(in crate::resp_server) ended_reservations: Vec<ReservationId>,
     pub(in crate::resp_server) next_operation: u64,
     /// Unprocessed steps of the operations, by operation number.
@@ -60,13 +60,14 @@ pub(in crate::resp_server) struct CrossShard {
     pub(in crate::resp_server) running: VecDeque<RunningTask>,
     /// Command batches from other shards that still lack replies.
     pub(in crate::resp_server) remote_batches: Vec<RemoteBatch>,
-    /// Requests of local clients in batches that have not returned.
+    /// Number of local clients' requests that were forwarded to other shards and have not returned.
     pub(in crate::resp_server) forwarded: usize,
-    /// Proxy session for the clients of other shards.
+    /// Stand-in session for executing the commands of other shards' clients.
     pub(in crate::resp_server) remote_session: Session,
     /// Local operations that may run scripts and are not yet busy, by ascending start time.
     pub(in crate::resp_server) scripts: Vec<(u64, Nanos)>,
-    /// Scripts whose slots reply BUSY instead of queueing commands.
+    /// Scripts that have exceeded `busy-reply-threshold`. Commands for their slots get a BUSY error
+    /// instead of waiting.
     pub(in crate::resp_server) busy: Vec<BusyScript>,
     /// The lock request of a snapshot that waits for a slot.
     pub(in crate::resp_server) snapshot: Option<OpId>,
@@ -82,7 +83,7 @@ pub(in crate::resp_server) struct CrossShard {
 /// check is delayed too, since another long script may follow soon.
 pub(in crate::resp_server) const CHECK_UNUSED_EVERY: Nanos = Nanos::SECOND;
 
-/// Maximum pooled pipelines: about as many as run concurrently.
+/// Maximum number of pooled pipelines, roughly the number that run concurrently.
 const SPARE_PIPELINES: usize = 32;
 
 impl CrossShard {
@@ -251,8 +252,8 @@ const MAX_DEFERRED: i32 = 64;
 pub(in crate::resp_server) struct InFlight {
     count: u32,
     writes: u32,
-    /// Requests known to wait for a lock. Negative while a reply has overtaken the batch that
-    /// reports the wait.
+    /// Number of requests known to wait for a lock. Temporarily negative if a reply arrives before
+    /// the batch that reports the wait.
     late: i32,
     at: u16,
     mixed: bool,

@@ -107,7 +107,7 @@ impl LockQueue {
         }
     }
 
-    /// Requests the slots of the client's first queued command as `op`.
+    /// Requests the slot locks of the client's first queued command, under the ID `op`.
     pub(in crate::resp_server) fn ask(
         &mut self,
         home: &mut Participant,

@@ -25,9 +25,10 @@ use crate::resp_server::output::pubsub::{key_of, number_of};
 use crate::shard::Context;
 use crate::shard::message::Message;
 
-/// Maximum number of steps of incremental tasks per turn.
+/// Maximum number of steps of incremental tasks per event loop iteration.
 const LONG_STEPS: usize = 8;
-/// Number of parts from which an operation leaves megabytes of free memory in the allocator.
+/// Number of parts from which an operation counts as large: it leaves megabytes of free memory in
+/// the allocator.
 const MANY_PARTS: usize = 4_096;
 
 impl RespServer {

@@ -27,7 +27,7 @@ use crate::shard::{Context, ShardHandle};
 
 /// How to execute the first requests in a connection's queue.
 pub(in crate::resp_server) enum Lookahead {
-    /// As one pipeline operation. Holds the home shard of each request.
+    /// Execute the requests as one pipeline operation. Holds the owning shard of each request.
     Pipeline(Vec<ShardId>),
     /// Execute at least this many requests individually.
     Single(usize),

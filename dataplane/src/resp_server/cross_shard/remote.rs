@@ -2,7 +2,7 @@
 //!
 //! Remote commands join the same batches as local ones, so that both are prefetched together. Their
 //! replies are encoded into the `CommandBatch` that they arrived in, which returns to its sender at
-//! the end of the turn.
+//! the end of the event loop iteration.
 
 #![forbid(unsafe_code)]
 
@@ -151,7 +151,8 @@ impl RespServer {
         }
     }
 
-    /// Resumes the connections that waited for a free batch, after one has returned.
+    /// Resumes the connections that waited for a free command batch, after another shard has
+    /// returned one.
     pub(crate) fn batch_returned(&mut self) {
         let Some(cross) = &mut self.cross else { return };
         if fault::is_active("waiting_for_batch_forgotten") {
@@ -165,7 +166,7 @@ impl RespServer {
         }
     }
 
-    /// Delivers a pending reply to its connection, unless that has closed.
+    /// Delivers a pending reply to its connection, unless the connection has closed.
     pub(in crate::resp_server) fn fill(&mut self, reply_to: ReplyTo, part: EncodedReply<'_>) {
         let Some(conn) = self.conns.get(reply_to.conn) else { return };
         conn.in_flight.completed(reply_to.write);

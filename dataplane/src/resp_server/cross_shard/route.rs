@@ -39,13 +39,13 @@ use crate::shard::{Context, RequestParts, ShardHandle};
 
 /// The outcome of routing a request.
 pub(in crate::resp_server) enum Routed {
-    /// Executed on this shard.
+    /// The request was executed on this shard.
     Done(Flow),
-    /// Forwarded or deferred. Later requests may proceed.
+    /// The request was forwarded or deferred. Later requests may proceed.
     Remote,
-    /// Started as a multi-shard operation, which the connection waits for.
+    /// The request started a multi-shard operation, which the connection waits for.
     Operation,
-    /// Must wait for earlier requests.
+    /// The request must wait for earlier requests of its connection.
     Queued,
 }
 
@@ -141,7 +141,8 @@ impl RespServer {
             .execute_request(request)
     }
 
-    /// Updates a connection's gate after a request was routed.
+    /// Updates whether a connection may parse further requests (its [`Gate`]) after a request was
+    /// routed.
     #[inline]
     pub(in crate::resp_server) fn after_route<D: Driver>(
         &mut self,
@@ -239,7 +240,7 @@ impl RespServer {
         self.apply_effects(cx);
     }
 
-    /// Reopens a connection after the command that held it has completed.
+    /// Lets a connection parse requests again after the command that suspended it has completed.
     pub(in crate::resp_server) fn reopen(&mut self, conn: &mut Conn) {
         if let Some(held) = conn.held_pushes.take() {
             conn.order.buffer(&mut conn.reply).bytes.extend_from_slice(&held.bytes);
@@ -390,7 +391,7 @@ impl<D: Driver> RequestContext<'_, D> {
         Routed::Done(Flow::Done)
     }
 
-    /// Sends a request to its key's home.
+    /// Forwards a request to the shard that owns its key.
     fn send(&mut self, home: ShardId, spec: &'static CommandSpec, request: &Request<'_>) -> Routed {
         let Some(open) = self.mesh.as_mut().and_then(|mesh| mesh.open(home)) else {
             if fault::is_active("drops_when_full") {
@@ -419,7 +420,7 @@ impl<D: Driver> RequestContext<'_, D> {
         Routed::Remote
     }
 
-    /// Closes the gate behind a blocking command until its reply arrives.
+    /// Suspends the connection's parsing after a blocking command, until the reply arrives.
     fn gate_if_blocking(&mut self, home: ShardId, spec: &'static CommandSpec, seq: Seq) {
         if spec.flags.has(Flags::BLOCKING) {
             self.conn.gate = Gate::Blocked(Place::Home(home, seq));

@@ -1,7 +1,7 @@
 //! Requests that are parsed in one turn and executed as a batch.
 //!
-//! Batching allows prefetching: first the index lines of a chunk of requests, then their entries,
-//! and then the commands run. At 4 million keys this halves the cost of a GET.
+//! Batching allows prefetching: first the hash index cache lines of a chunk of requests, then their
+//! entries, and then the commands run. At 4 million keys this halves the cost of a GET.
 
 #![forbid(unsafe_code)]
 
@@ -17,7 +17,8 @@ use crate::resp_server::conn::{Conn, Gate, Reason};
 
 /// Maximum requests in a batch, small enough to stay in the L1 cache.
 pub(in crate::resp_server) const BATCH_MAX: usize = 128;
-/// Replies are flushed after this many requests, even in the middle of a turn.
+/// Number of requests after which replies are flushed, even in the middle of an event loop
+/// iteration.
 pub(in crate::resp_server) const REQUESTS_PER_FLUSH: u64 = 1_024;
 /// Requests prefetched at a time. Measured cost of a GET at 4 million keys, in us, by chunk size:
 /// 0: 0.52, 4: 0.30, 8: 0.25, 16: 0.235, 32: 0.228, 64: 0.230.
@@ -150,7 +151,7 @@ impl LastCommand {
 pub(in crate::resp_server) struct SpareSpans(Vec<Vec<Span>>);
 
 impl SpareSpans {
-    /// Initial capacity of a list.
+    /// Initial capacity of an argument list.
     const ARGS: usize = 16;
     /// Maximum capacity of a pooled argument list.
     const MAX_ARGS: usize = 4_096;
@@ -191,7 +192,7 @@ impl Batch {
         self.entries.len() >= BATCH_MAX
     }
 
-    /// Adds a [`RequestOrigin`] and returns its index.
+    /// Adds a [`RequestOrigin`] to the batch and returns its index.
     pub(in crate::resp_server) fn origin(&mut self, conn: ConnKey, source: Source) -> u32 {
         self.origins.push(RequestOrigin { conn, source });
         self.origins.len() as u32 - 1
@@ -249,7 +250,7 @@ impl Batch {
         });
     }
 
-    /// Like [`Self::put_fault`], for errors detected outside the parser.
+    /// Queues a fatal input error that was detected outside the parser. See [`Self::put_fault`].
     pub(in crate::resp_server) fn refuse(&mut self, conn: &mut Conn, fault: Fault) {
         let origin = self.origin(conn.key, Source::Unread);
         self.put_fault(conn, fault, origin);

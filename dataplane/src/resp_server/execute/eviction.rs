@@ -6,21 +6,22 @@ use crate::driver::Driver;
 use crate::resp_server::RespServer;
 use crate::shard::Context;
 
-/// Maximum number of keys evicted in one turn while the node is above `maxmemory`: about 100 us.
+/// Maximum number of keys evicted in one event loop iteration while the node is above `maxmemory`:
+/// about 100 us.
 const EVICTIONS_PER_TURN: usize = 128;
 
-/// The progress of eviction, as of the last turn.
+/// The progress of eviction, as of the last event loop iteration.
 #[derive(Debug, Default)]
 pub(in crate::resp_server) struct EvictionProgress {
     /// Whether this shard has more keys to evict.
     pub(in crate::resp_server) has_work: bool,
-    /// Set while eviction is behind. Waiting writers continue when the node uses less than this, so
-    /// they make progress while a lowered limit is approached, and memory does not grow.
+    /// Node memory usage below which paused writers resume; set only while eviction is behind. This
+    /// lets writers make progress while a lowered limit is approached, without memory growing.
     resume_below: Option<u64>,
 }
 
 impl EvictionProgress {
-    /// Whether a connection has to wait after each write.
+    /// Whether eviction lags behind writes, so that a connection must pause after each write.
     pub(in crate::resp_server) fn is_behind(&self) -> bool {
         self.resume_below.is_some()
     }

@@ -33,7 +33,7 @@ fn is_here(shard: &Shard, entry: &BatchEntry) -> bool {
     entry.home(shard.partition) == shard.id
 }
 
-/// Maximum number of steps of incremental operations per turn: about 200 us.
+/// Maximum number of steps of incremental operations per event loop iteration: about 200 us.
 const LONG_STEPS: usize = 8;
 
 impl RespServer {
@@ -70,7 +70,7 @@ impl RespServer {
     }
 
     /// Executes a batch as a three-stage pipeline: while one chunk runs, the entries of the next
-    /// and the index lines of the one after that are prefetched.
+    /// and the hash index cache lines of the one after that are prefetched.
     fn execute_chunks<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,

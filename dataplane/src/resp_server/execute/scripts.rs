@@ -1,9 +1,9 @@
-//! Scripts that run for longer than one turn.
+//! Scripts that run for longer than one event loop iteration.
 //!
-//! Such a script on this shard's keys is resumed each turn, whichever shard serves its client.
-//! Meanwhile it locks its slots, or all slots if it may touch any key, and commands for other keys
-//! continue. Its changes form one journal batch when it ends. After `busy-reply-threshold`,
-//! commands for its slots get BUSY instead of waiting.
+//! A long script on this shard's keys is resumed in each iteration, whichever shard serves its
+//! client. Meanwhile it locks its slots, or all slots if it may touch any key, and commands for
+//! other keys continue. Its changes form one journal batch when it ends. After
+//! `busy-reply-threshold`, commands for its slots get BUSY instead of waiting.
 //!
 //! ```text
 //! yields -> takes its locks -> resumes each turn -> replies, releases its locks
@@ -32,7 +32,7 @@ use crate::resp_server::{Message, RespServer};
 use crate::shard::Context;
 use crate::shard::message::{self, ReplyTo};
 
-/// A script between two of its turns.
+/// A long-running script that is suspended between two event loop iterations.
 pub(in crate::resp_server) struct RunningScript {
     client: RemoteConn,
     reply_to: ReplyTo,
@@ -41,13 +41,13 @@ pub(in crate::resp_server) struct RunningScript {
     /// The ID under which the script holds its locks.
     op: OpId,
     slots: Option<LockRequest>,
-    /// When the script began. Its commands see this wall clock in every turn.
+    /// When the script began. Its commands see this wall clock time for the whole run.
     since: Now,
     busy: bool,
 }
 
 impl RespServer {
-    /// Suspends a script that has used up its turn, and locks its slots.
+    /// Suspends a script that has used up its time slice, and locks its slots.
     pub(in crate::resp_server) fn keep_script<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -83,7 +83,7 @@ impl RespServer {
         self.scripts.push_back(script);
     }
 
-    /// Whether any script continues in a later turn.
+    /// Whether any script is suspended and waiting to be resumed.
     pub(crate) fn runs_script(&self) -> bool {
         !self.scripts.is_empty()
             || self.cross.as_ref().is_some_and(|it| !it.scripts.is_empty() || !it.busy.is_empty())
@@ -94,7 +94,7 @@ impl RespServer {
         self.scripts.iter().any(|script| script.op == op)
     }
 
-    /// Resumes each suspended script for one turn.
+    /// Resumes each suspended script for one time slice.
     pub(in crate::resp_server) fn step_scripts<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         for _ in 0..self.scripts.len() {
             let Some(mut script) = self.scripts.pop_front() else { return };

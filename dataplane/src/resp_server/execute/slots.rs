@@ -1,7 +1,8 @@
-//! Clients while slots change their owner: commands are held, drained, and then redirected.
+//! Handles clients while slots change owner: commands are held, drained, and then redirected.
 //!
-//! A shard reaches a plan in two steps. It waits for the operations that its clients began earlier.
-//! Then it locks the slots for a moment, so that no script or transaction is halfway through them.
+//! A shard applies a new slot plan in two steps. It waits for the operations that its clients began
+//! earlier. Then it locks the slots for a moment, so that no script or transaction is halfway
+//! through them.
 
 #![forbid(unsafe_code)]
 
@@ -26,7 +27,8 @@ pub(in crate::resp_server) struct SlotChange {
     kept: StripeSet,
     generation: u64,
     plan: SlotPlan,
-    /// Operations with lower numbers began before the plan.
+    /// Number of the first operation started under the current slot plan. Operations with lower
+    /// numbers began earlier.
     first_new_operation: u64,
     /// The pending lock request for the current slot plan.
     lock: Option<OpId>,
@@ -63,7 +65,7 @@ impl RespServer {
         }
     }
 
-    /// Takes the next step towards a plan; `true` when this shard has reached it.
+    /// Takes the next step in applying a slot plan. Returns `true` once this shard has applied it.
     pub(crate) fn follow_slot_plan<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,

@@ -38,7 +38,7 @@ pub(in crate::resp_server) struct Large {
     len: usize,
     /// Bytes of the bulk string not yet received.
     missing: usize,
-    /// Bytes of the trailing CRLF still to come.
+    /// Bytes of the trailing CRLF not yet received.
     line_end: usize,
     /// Whether the terminator received so far matches CRLF.
     has_crlf: bool,

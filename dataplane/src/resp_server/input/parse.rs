@@ -13,7 +13,8 @@ use crate::resp::{ParserLimits, Step};
 use crate::resp_server::conn::{Conn, Gate, Reason};
 use crate::resp_server::execute::batch::{Batch, BatchEntry, Fault, Source};
 
-/// Arguments from this length on are collected in the memory that will hold the value.
+/// Minimum length at which an argument is received directly into the memory that will hold the
+/// value.
 const LARGE_BULK: u32 = 32 << 10;
 /// Maximum number of arguments of a request, as in Redis. `client-query-buffer-limit` bounds their
 /// memory.
@@ -131,8 +132,8 @@ impl RequestParser<'_> {
         Parsed::All
     }
 
-    /// Queues the request whose spans are those in the batch from `first_span` on; the next one
-    /// begins at `end`.
+    /// Adds a parsed request to the batch. Its arguments are the batch's spans from `first_span`
+    /// on, and the next request begins at `end`.
     #[inline]
     fn queue(&mut self, conn: &mut Conn, bytes: &[u8], origin: u32, first_span: usize, end: usize) {
         let len = end - std::mem::replace(&mut conn.consumed, end);

@@ -82,7 +82,8 @@ impl RespServer {
         self.flush_if_due(cx)
     }
 
-    /// Flushes replies and messages in the middle of a turn, once enough requests have run.
+    /// Flushes replies and messages in the middle of an event loop iteration, once enough requests
+    /// have run.
     pub(crate) fn flush_if_due<D: Driver>(&mut self, cx: &mut Context<'_, D>) -> io::Result<()> {
         // During a change of the key shards, messages must be reported before they leave.
         if self.requests - self.requests_sent >= batch::REQUESTS_PER_FLUSH && !self.is_rebalancing()
@@ -139,7 +140,8 @@ impl RespServer {
         Ok(())
     }
 
-    /// Moves one chunk of the backlog to the parser, which gets it in the next turn.
+    /// Moves one chunk of the backlog to the parser, which gets it in the next event loop
+    /// iteration.
     fn refill<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
         // Set first, so that the connection does not end while the batch runs.
         if let Some(conn) = self.conns.get(key) {

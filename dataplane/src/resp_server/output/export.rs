@@ -24,9 +24,9 @@ use shards::rdb::Envelope;
 /// The log target of this module, which log filters and JSON logs depend on.
 const LOG_TARGET: &str = "dataplane::resp_server::export";
 
-/// Bytes that are collected before they are sent.
+/// Bytes of RDB data that an export collects before sending them.
 const REPLY_BYTES: usize = 128 << 10;
-/// No chunk is read while the client has more unread output than this.
+/// Pending client output above which an export stops reading chunks.
 const MAX_PENDING_BYTES: usize = 1 << 20;
 
 /// The export of one connection.

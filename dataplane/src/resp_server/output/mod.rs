@@ -24,7 +24,7 @@ const SOFT_LIMIT_UNDER_PRESSURE: usize = 256 << 10;
 /// A client above its output limit counts as stalled after reading nothing for this long.
 pub(super) const STALL_TIME: Nanos = Nanos(200 * Nanos::MILLISECOND.0);
 
-/// The state of a client that is above its output limit.
+/// Stall detection for a client that is above its output limit.
 #[derive(Debug, Default)]
 pub(super) struct OutputStall {
     /// Whether the client reads nothing, perhaps because it is still sending its pipeline.

@@ -89,7 +89,7 @@ impl RespServer {
         caused.into_iter().for_each(|notice| self.handle_notice(cx, notice));
     }
 
-    /// Sends the invalidations of `CLIENT TRACKING BCAST`, once per turn.
+    /// Sends the invalidations of `CLIENT TRACKING BCAST`, once per event loop iteration.
     pub(in crate::resp_server) fn send_broadcasts<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         if cx.shard.has_hooks {
             cx.shard.tracking.end_turn(&mut cx.shard.effects.notices);
