@@ -25,11 +25,13 @@ pub(super) struct Handover {
     /// Encoded token charges, written together with the next bucket records, which already include
     /// them.
     charges: Vec<u8>,
+    /// The size limit of the file. The first write, which may have all buckets, comes on top.
+    max_len: u64,
 }
 
 impl Handover {
     pub(super) fn new(file: Arc<File>) -> Self {
-        Self { file, charges: Vec::new() }
+        Self { file, charges: Vec::new(), max_len: MAX_UNWRITTEN_BYTES as u64 }
     }
 
     pub(super) fn charge(&mut self, bucket: &[u8], tokens: u32) {
@@ -39,11 +41,14 @@ impl Handover {
 
     pub(super) fn save(&mut self, buckets: &[SavedBucket], saved_us: u64) -> io::Result<()> {
         let len = self.file.metadata()?.len();
-        if len > MAX_UNWRITTEN_BYTES as u64 {
+        if len > self.max_len {
             return Err(io::ErrorKind::FileTooLarge.into());
         }
         let mut records = encode_all(buckets, saved_us);
         records.append(&mut self.charges);
+        if len == 0 {
+            self.max_len += records.len() as u64;
+        }
         self.file.write_all_at(&records, len)
     }
 }

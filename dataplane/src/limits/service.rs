@@ -263,8 +263,14 @@ impl Worker {
         match step {
             UpgradeStep::Detach(handover) => {
                 self.quiesce();
+                let has_file = self.file.is_some();
                 self.close_file();
                 self.handover = Some(handover);
+                if !has_file {
+                    let now = self.links.now();
+                    self.coordinator.save_all(now);
+                    self.handle_output(now);
+                }
                 self.links.become_guest();
                 self.coordinator.become_guest(self.links.now());
             }

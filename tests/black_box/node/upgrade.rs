@@ -257,12 +257,23 @@ fn a_busy_script_delays_the_upgrade_and_settings_survive_it() {
 
 #[test]
 fn requests_that_the_old_process_serves_while_it_drains_use_the_quota() {
+    let dir = Folder::new();
+    check_quota_across_upgrade(
+        Options::default().arg("--data-dir").arg(dir.path("data").display().to_string()),
+    );
+}
+
+#[test]
+fn a_node_without_a_data_directory_keeps_its_quotas_across_an_upgrade() {
+    check_quota_across_upgrade(Options::default());
+}
+
+fn check_quota_across_upgrade(options: Options) {
     let (installation, dir, backend) = (Installation::new(), Folder::new(), Upstream::start());
     let policy = "apiVersion: corelane.dev/v1\nkind: RateLimitPolicy\nmetadata: {name: quota}\nspec:\n  \
         targetRefs: [{kind: HTTPRoute, name: test}]\n  \
         limits: [{name: quota, algorithm: slidingLog, rate: 100, period: 1h, key: [method]}]\n";
     let file = dir.write("config.yaml", &manifests(&[backend.addr], "", policy));
-    let options = Options::default().arg("--data-dir").arg(dir.path("data").display().to_string());
     let node = Node::start_with(installation.options(configured(options, &file)));
     let mut clients: Vec<_> = (0..10).map(|_| HttpClient::connect(node.http[0])).collect();
     clients.iter_mut().for_each(|client| assert_eq!(client.get("/bytes/1").status, 200));

@@ -175,6 +175,11 @@ impl Store {
         saved
     }
 
+    /// Makes the next [`Store::take_unsaved`] return every bucket that `is_durable` accepts.
+    pub(super) fn mark_unsaved(&mut self, is_durable: impl Fn(&[u8]) -> bool) {
+        self.unsaved.extend(self.buckets.keys().filter(|name| is_durable(name)).cloned());
+    }
+
     pub(super) fn take_unsaved(&mut self, now: Nanos) -> Vec<SavedBucket> {
         std::mem::take(&mut self.unsaved).iter().map(|name| self.encode(name, now)).collect()
     }

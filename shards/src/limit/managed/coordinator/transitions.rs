@@ -109,4 +109,11 @@ impl<T> Coordinator<T> {
         self.peers.become_guest(now.mono);
         self.reroute(now);
     }
+
+    /// Saves all durable buckets, for a new process that has no file to load them from.
+    pub fn save_all(&mut self, now: Now) {
+        let policies = &self.policies;
+        self.store.mark_unsaved(|name| policies.managed(name).is_some_and(LimitRule::is_durable));
+        self.save(now);
+    }
 }
