@@ -16,7 +16,7 @@ use super::member_reports::INTERVAL;
 use super::replication::proposer;
 use crate::placement::{CacheReport, CacheStatus};
 
-/// Silence after which the known Raft leader counts as unreachable.
+/// Time without contact after which the known Raft leader counts as unreachable.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The data plane's side of a cluster. The binary implements it without blocking.
@@ -33,7 +33,7 @@ pub trait DataPlane: LinkHandler {
     fn update_mesh(&self, snapshot: Arc<crate::mesh::Snapshot>);
     /// Decides a sidecar's operations on rate limits. This method may block.
     fn decide_limits(&self, calls: Vec<crate::mesh::LimitCall>) -> Vec<Vec<u8>>;
-    /// The node's statistics.
+    /// The source of this node's statistics.
     fn stats(&self) -> Arc<dyn super::StatsSource>;
     /// The address of `--mesh-gateway`.
     fn mesh_gateway(&self) -> Option<SocketAddr>;
@@ -59,12 +59,13 @@ pub struct ClusterState {
     pub tls: LinkTls,
     /// Whether this node is in contact with a Raft leader.
     pub has_leader: bool,
-    /// The revision of the configuration that `replica_map` belongs to. After a start it rises from
-    /// the last snapshot on. `None` until a new member has caught up with its own admission.
+    /// The revision of the configuration that `replica_map` belongs to. After a restart it starts
+    /// at the last snapshot and rises during replay. `None` until a new member has caught up with
+    /// its own admission.
     pub revision: Option<u64>,
     /// The replica map, if the cache is replicated.
     pub replica_map: Option<ReplicaMap>,
-    /// Proposes a change of the map, without waiting.
+    /// Proposes a change to the replica map, without waiting.
     pub propose: Arc<dyn Fn(Proposal) + Send + Sync>,
 }
 
@@ -85,7 +86,8 @@ fn addresses(member: &Member) -> impl Iterator<Item = (NodeId, String)> {
     current.map(|(node, address)| (node, member.endpoint.address_of(node).unwrap_or(address)))
 }
 
-/// Resolves host names apart from [`publish`], which a slow name server must not delay.
+/// Resolves host names in a task separate from [`publish`], which a slow name server must not
+/// delay.
 async fn resolve(member: Arc<Member>, resolved: watch::Sender<Resolved>) {
     loop {
         let names = addresses(&member).filter(|(_, name)| name.parse::<SocketAddr>().is_err());

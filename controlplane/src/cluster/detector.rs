@@ -19,7 +19,7 @@ pub(super) struct Detector {
 }
 
 impl Detector {
-    /// Starts at a node's first report. `expected` is its nominal reporting interval.
+    /// Creates a detector at a node's first report. `expected` is its nominal reporting interval.
     pub(super) fn new(now: Duration, expected: Duration) -> Self {
         Self { last: now, intervals: VecDeque::from([expected.as_secs_f64()]) }
     }

@@ -2,7 +2,7 @@
 //!
 //! A node joins any peer that is a member. It bootstraps a cluster only if all other peers report
 //! empty state, so a node that has lost its data directory never starts a second cluster. Such a
-//! node joins under a new number, and the leader removes its former one, whose votes are forgotten.
+//! node joins under a new node ID, and the leader removes its former ID, whose votes were lost.
 
 use std::io;
 use std::net::TcpListener;
@@ -39,10 +39,10 @@ impl std::fmt::Debug for Discovery {
     }
 }
 
-/// How discovery has ended.
+/// The outcome of cluster discovery.
 pub(crate) enum Discovered {
     Joined(Saved),
-    /// This node is to bootstrap the cluster.
+    /// This node must bootstrap the cluster.
     Bootstrap,
     Cancelled,
 }

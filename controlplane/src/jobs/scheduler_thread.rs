@@ -157,7 +157,7 @@ impl<L: Log> Conductor<L> {
         }
     }
 
-    /// Starts the runs that are due, and returns whether that was all of them.
+    /// Starts the runs that are due, and returns `false` if more remain.
     fn advance(&mut self, is_ending: bool, now: Timestamp) -> bool {
         if is_ending {
             if self.scheduler.reachable() <= 1 {
@@ -292,8 +292,8 @@ impl<L: Log> Conductor<L> {
     }
 }
 
-/// The time from one commit to the next. Each costs a disk sync on all voters, so a busy scheduler lets changes
-/// accumulate, while one with few changes commits them at once.
+/// The time from one commit to the next. Each commit costs a disk sync on all voters, so a busy
+/// scheduler lets changes accumulate, while one with few changes commits them at once.
 fn batch_interval(changes: usize) -> Duration {
     INTERVAL_PER_CHANGE
         .saturating_mul(changes.try_into().unwrap_or(u32::MAX))

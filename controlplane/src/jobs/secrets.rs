@@ -12,7 +12,8 @@ use crate::schedule::{Action, EnvSource, JobSpec, SecretKeyRef, SecretValue};
 const MAX_BYTES: usize = 1 << 20;
 const SCHEMES: [&str; 4] = ["Bearer", "Basic", "Token", "ApiKey"];
 
-/// The values that an attempt gets from Secrets. They are in no log, and workers keep them in memory.
+/// The values that an attempt gets from Secrets. They are never logged, and workers keep them only
+/// in memory.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecretValues {
     /// Environment variables. Later ones override earlier ones.
@@ -20,7 +21,7 @@ pub struct SecretValues {
     pub(super) headers: Vec<(String, String)>,
 }
 
-/// Why an attempt cannot get its values. The messages contain no value.
+/// An error resolving the Secrets of an attempt. The messages never contain a secret value.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ResolveError {
     #[error(transparent)]
@@ -66,7 +67,8 @@ impl SecretValues {
         self.env.is_empty() && self.headers.is_empty()
     }
 
-    /// The texts to mask. They include credentials without their scheme, such as `Bearer`.
+    /// The strings to mask in output. Credentials are also included without their scheme prefix,
+    /// such as `Bearer`.
     pub(super) fn masked(&self) -> impl Iterator<Item = &str> {
         let values = self.env.iter().chain(&self.headers).map(|(_, value)| value.as_str());
         let credentials = values.clone().filter_map(|value| {

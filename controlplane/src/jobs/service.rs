@@ -1,4 +1,4 @@
-//! The job service of a node: its worker, and the scheduler thread if this node schedules.
+//! The job service of a node: its worker, and the scheduler thread if this node is the scheduler.
 //!
 //! ```text
 //! standalone  documents --> scheduler --> log file --> own worker
@@ -50,14 +50,14 @@ pub struct ServiceOptions {
     pub directory: Option<PathBuf>,
     /// The capacity and labels of this node's worker.
     pub offer: Offer,
-    /// Silence after which the scheduler considers this node's attempts lost.
+    /// Time without a heartbeat after which the scheduler considers this node's attempts lost.
     pub worker_timeout: Duration,
     /// The CAs for HTTPS requests.
     pub trusted: Trusted,
     /// Dry run: attempts succeed without starting anything. For trying schedules and for
     /// benchmarks.
     pub starts_nothing: bool,
-    /// Bytes stored from the start of each attempt's output.
+    /// Maximum number of bytes stored from the start of each attempt's output.
     pub output_limit: u64,
     /// The ID for the job log, if a new one is created.
     pub random: u64,
@@ -125,7 +125,7 @@ impl JobService {
         Self { shared, threads: Mutex::default(), ending: Arc::default() }
     }
 
-    /// Starts with the jobs loaded at startup, unless newer ones were set since.
+    /// Starts the service with the jobs loaded at startup, unless newer ones were set since.
     ///
     /// # Errors
     /// As for [`Self::set_jobs`].
@@ -162,7 +162,7 @@ impl JobService {
         Ok(())
     }
 
-    /// Sets the listeners to which requests for host names go.
+    /// Sets the node's own proxy listeners, which receive HTTP jobs' requests for host names.
     pub fn set_listeners(&self, listeners: OwnListeners) {
         *lock(&self.shared.own_listeners) = listeners;
     }
@@ -173,7 +173,7 @@ impl JobService {
         self.shared.metrics()
     }
 
-    /// The results of each job, on the node that schedules.
+    /// The run results of each job. Only the scheduler's node has them.
     pub(crate) fn results(&self) -> BTreeMap<JobName, JobResult> {
         lock(&self.shared.results).0.clone()
     }
@@ -305,7 +305,7 @@ fn thread(run: impl FnOnce() + Send + 'static) -> Result<JoinHandle<()>, String>
     started.map_err(|error| format!("jobs: {error}"))
 }
 
-/// Schedules whenever this node leads the group.
+/// Runs the scheduler whenever this node leads the Raft group `jobs`.
 fn schedule(shared: &Arc<JobState>, member: &Member, directory: &Path, ending: &Arc<Ending>) {
     let (mut reported, mut ready, mut looked) = (String::new(), Standby::default(), Instant::now());
     while !ending.is_soon() {
@@ -335,7 +335,7 @@ fn schedule(shared: &Arc<JobState>, member: &Member, directory: &Path, ending: &
     }
 }
 
-/// Schedules until another node leads or this one shuts down.
+/// Runs the scheduler until another node becomes the leader or this node shuts down.
 fn take_over(
     shared: &Arc<JobState>,
     member: &Member,

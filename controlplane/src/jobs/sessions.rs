@@ -18,12 +18,13 @@ const LOG_TARGET: &str = "controlplane::jobs::conductor";
 /// count against the workers.
 const MAX_TICK: Duration = Duration::from_millis(1_100);
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
-/// A new scheduler waits for workers for `--worker-timeout`, but at most this long: requests wait too.
+/// Upper bound on how long a new scheduler waits for workers to reconnect (normally
+/// `--worker-timeout`), since user requests wait too.
 const MAX_RECONNECT_TIME: Duration = Duration::from_secs(15);
-/// Absence after which the cordon of a light worker is forgotten.
+/// How long a light worker may be absent before its cordon is removed.
 const CORDON_EXPIRY: Duration = Duration::from_secs(7 * 86_400);
 const CORDON_CHECK_INTERVAL: Duration = Duration::from_secs(3_600);
-/// Maximum number of expired workers that are logged one by one at a time.
+/// Maximum number of workers expiring together that are logged individually.
 const MAX_LOGGED: usize = 10;
 
 /// The sessions of all workers with one scheduler.
@@ -132,7 +133,7 @@ impl Sessions {
         self.shared.outboxes.close(worker);
     }
 
-    /// Rejects a second process with the number of a worker that may still be alive.
+    /// Rejects a second process with the ID of a worker that may still be alive.
     fn check_instance(
         &mut self,
         scheduler: &mut Scheduler,
@@ -156,7 +157,7 @@ impl Sessions {
         Err(ProtocolError::DuplicateWorker)
     }
 
-    /// Gives up the workers whose leases have ended.
+    /// Declares workers lost whose leases have expired.
     pub(super) fn expire(&mut self, scheduler: &mut Scheduler, now: Timestamp) {
         if self.uptime < self.next_expiry {
             return;

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::state::{RunId, instant};
 
-/// How long a key is remembered.
+/// How long an idempotency key is remembered.
 const RETENTION: SignedDuration = SignedDuration::from_hours(24);
 /// Maximum number of run IDs that are remembered over all idempotency keys. A request without runs
 /// counts as one.

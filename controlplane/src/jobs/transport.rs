@@ -41,8 +41,8 @@ impl JobState {
         response.await.map_err(|_| ProtocolError::SchedulerChanged)?
     }
 
-    /// Returns once a node other than `lead` schedules. An election alone does not count, since the
-    /// old leader may win it.
+    /// Returns once a node other than `lead` is the scheduler. An election alone does not count,
+    /// since the old leader may win it.
     pub(super) async fn lead_changed(&self, lead: &Lead) {
         while self.lead().is_none_or(|current| current == *lead) {
             sleep(2 * RETRY_DELAY).await;
@@ -55,7 +55,7 @@ pub(super) struct NodeTransport {
     shared: Arc<JobState>,
     /// The scheduler of the current session.
     lead: RefCell<Lead>,
-    /// The connection to the scheduler for heartbeats; `None` while this node schedules.
+    /// The connection to the scheduler for heartbeats; `None` while this node is the scheduler.
     heartbeats: Mutex<Option<Peer>>,
     polls: Mutex<Option<Peer>>,
 }

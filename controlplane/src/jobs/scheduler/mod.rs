@@ -120,16 +120,16 @@ pub struct EndedRun {
     pub job: JobName,
     /// The run's number.
     pub run: RunId,
-    /// The result.
+    /// How the run ended.
     pub ending: Ending,
-    /// The cause of a failure.
+    /// The cause of the run's failure, if it failed.
     pub detail: String,
 }
 
 /// Event counters since this scheduler started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Runs that were due by a schedule.
+    /// Number of runs that came due by a schedule.
     pub due: u64,
     /// Due runs that were dropped without starting.
     pub dropped: u64,
@@ -175,12 +175,12 @@ pub struct Scheduler {
     state: State,
     jobs: Jobs,
     known: SharedKnownJobs,
-    /// Dependency graphs, keyed by their first job.
+    /// Dependency graphs, keyed by their root job.
     graphs: HashMap<JobName, Arc<Graph>>,
     /// Next check times of command jobs and of HTTP jobs. They are separate because one kind may
     /// have no worker.
     timetables: [Timetable; 2],
-    /// Jobs that are due and wait for the end of a run.
+    /// Jobs that are due but must wait until an active run ends.
     held: HashSet<JobName>,
     workers: Fleet,
     /// Whether this scheduler only serves reads from a follower's state, and so knows no workers.
@@ -197,13 +197,13 @@ pub struct Scheduler {
     unconfirmed: HashMap<WorkerId, Vec<RunId>>,
     /// The number of running attempts, by job and by the first run of the batch.
     running: FastMap<JobName, BTreeMap<RunId, usize>>,
-    /// Jobs with ended runs that still need follow-up. It is done once per job, since thousands of
-    /// runs may end together.
+    /// Jobs whose ended runs still need post-processing, which is done once per job, since
+    /// thousands of runs may end together.
     ended_jobs: BTreeSet<JobName>,
     graph_progress: GraphProgress,
     slots: Slots,
     stopping: Vec<StoppingAttempt>,
-    /// Runs that were reported as failed when their worker was given up, and are active again.
+    /// Runs that were reported as failed when their worker was declared lost, and are active again.
     readopted: HashSet<RunId>,
     deadlines: Deadlines,
     expiries: Expiries,
@@ -218,7 +218,8 @@ pub struct Scheduler {
     changes: Vec<Change>,
     effects: Vec<Effect>,
     counts: Counts,
-    /// Runs that have ended since the last [`Self::take`], and those of the changes that it returned.
+    /// The runs that ended since the last [`Self::take`], and the runs ended by the changes that it
+    /// returned.
     ended_runs: (Vec<EndedRun>, Vec<EndedRun>),
 }
 
@@ -241,7 +242,7 @@ impl Scheduler {
         scheduler
     }
 
-    /// Like [`Self::new`], but reuses a standby's timetables instead of reading every job.
+    /// Creates a scheduler from a standby's precomputed timetables, instead of reading every job.
     pub(super) fn take_over(state: State, ready: Standby, now: Timestamp) -> Self {
         let Standby { jobs, revision, timetables, .. } = ready;
         if revision == 0 || revision != state.documents() {
@@ -255,7 +256,7 @@ impl Scheduler {
         scheduler
     }
 
-    /// A scheduler that only answers calls about a copy of the state.
+    /// Creates a read-only scheduler that serves queries from a copy of the state.
     pub(super) fn for_reading(state: State, jobs: Jobs, now: Timestamp) -> Self {
         Self { jobs, is_copy: true, ..Self::without_jobs(state, now) }
     }
@@ -388,7 +389,7 @@ impl Scheduler {
         (std::mem::take(&mut self.changes), std::mem::take(&mut self.effects))
     }
 
-    /// The runs that the changes of the last [`Self::take`] end.
+    /// The runs ended by the changes that the last [`Self::take`] returned.
     #[must_use]
     pub fn ended_runs(&self) -> &[EndedRun] {
         &self.ended_runs.1
@@ -687,7 +688,8 @@ impl Scheduler {
         }
     }
 
-    /// Whether the concurrency policy lets the run start. Runs of the same batch do not block it.
+    /// Whether the concurrency policy lets the run start. Runs of the same batch do not block each
+    /// other.
     fn has_turn(&self, id: RunId, run: &Run) -> bool {
         let Some(known) = self.known(&run.job) else { return false };
         if known.spec.policy.concurrency == ConcurrencyPolicy::Allow {

@@ -28,7 +28,7 @@ enum Subject {
 #[derive(Debug, Default)]
 pub(super) struct Deadlines {
     timers: BTreeSet<(Timestamp, Subject)>,
-    /// The number of timers after the last removal of those whose runs have ended.
+    /// The number of timers left after the timers of ended runs were last purged.
     live: usize,
     /// How far each timetable was scanned while no worker could run its jobs.
     scanned: [Cursor; 2],
@@ -40,7 +40,7 @@ pub(super) struct Deadlines {
 struct LateJobs {
     /// Jobs that have recovered with a late run, and have had no punctual success since.
     recovered: HashSet<JobName>,
-    /// Jobs that have left out a run since their last success.
+    /// Jobs that have skipped a run since their last success.
     left_out: HashSet<JobName>,
 }
 
@@ -55,14 +55,14 @@ impl Scheduler {
         self.webhooks(job, run).iter().any(|webhook| webhook.events.contains(&JobEvent::Overdue))
     }
 
-    /// Sets the deadline of a run.
+    /// Starts the timer after which a run is reported as overdue.
     pub(super) fn watch_deadline(&mut self, id: RunId) {
         if let Some(at) = self.run_deadline(id) {
             self.deadlines.timers.insert((at, Subject::Run(id)));
         }
     }
 
-    /// The deadline of a run that can still miss it.
+    /// The `Overdue` deadline of a run, or `None` if the run can no longer become overdue.
     fn run_deadline(&self, id: RunId) -> Option<Timestamp> {
         let run = self.state.run(id)?;
         let spec = &self.known(&run.job)?.spec;
@@ -101,8 +101,9 @@ impl Scheduler {
 
     /// Records a successful run, and returns whether its job is still overdue.
     ///
-    /// A late run ends the alert only once between two punctual runs. Otherwise a job that is always slow
-    /// would alternate between `Overdue` and `Recovered`. The first success after a left-out run counts as late.
+    /// A late run ends the alert only once between two punctual runs. Otherwise a job that is
+    /// always slow would alternate between `Overdue` and `Recovered`. The first success after a
+    /// skipped run counts as late.
     pub(super) fn is_overdue_after_success(&mut self, id: RunId, now: Timestamp) -> bool {
         let Some(run) = self.state.run(id) else { return false };
         let has_left_out_run = self.deadlines.late.left_out.remove(&run.job);
@@ -131,7 +132,7 @@ impl Scheduler {
         Some((scheduled, deadline(&known.spec, scheduled)))
     }
 
-    /// Reports runs that were left out because it was too late for them.
+    /// Reports runs that were dropped because their start deadline had passed.
     pub(super) fn alert_dropped(&mut self, job: &JobName, dropped: DroppedRun) {
         if dropped.reason == Dropped::TooLate && self.wants_overdue(job, None) {
             self.deadlines.late.left_out.insert(job.clone());

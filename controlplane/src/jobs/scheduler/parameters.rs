@@ -16,7 +16,7 @@ use crate::suggest::hint;
 /// Maximum total size of the parameter names and values in one request.
 const MAX_REQUEST_BYTES: usize = 16 << 10;
 
-/// Why the parameters of a request are refused.
+/// An error in the parameters of a run request.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum ParameterError {
@@ -31,8 +31,7 @@ pub enum ParameterError {
 impl Scheduler {
     /// Starts a run now, with values for parameters of the job or of later steps. Returns the first run.
     ///
-    /// # Errors
-    /// Why no run starts.
+    /// # Errors The parameters are invalid, or the run cannot start.
     pub fn run_with(
         &mut self,
         job: &str,
@@ -96,8 +95,8 @@ impl Scheduler {
             && self.state.runs_of(&run.job).all().any(is_of_batch)
     }
 
-    /// The parameters of a run. Later sources override earlier ones: the job's defaults, the defaults of
-    /// the graph's first job, the request, and the values of the jobs in `dependsOn`.
+    /// The parameters of a run. Later sources override earlier ones: the job's defaults, the
+    /// defaults of the graph's root job, the request, and the values of the jobs in `dependsOn`.
     fn parameters_of(&self, id: RunId, run: &Run, spec: &JobSpec) -> Variables {
         let mut parameters = spec.parameters.clone();
         let mut requested = self.requested_parameters(id, run);

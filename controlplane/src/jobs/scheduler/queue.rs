@@ -31,7 +31,7 @@ impl Queue {
         self.0.entry(need).or_default().insert((Reverse(priority), since, run));
     }
 
-    /// The first queued run of each [`Need`], in a heap that yields the next run to start.
+    /// Returns the first queued run of each [`Need`] in a heap that yields the next run to start.
     pub(super) fn heads(&self) -> BinaryHeap<Reverse<(Place, Need)>> {
         self.0
             .iter()
@@ -44,7 +44,7 @@ impl Queue {
         self.0.values().filter_map(|runs| Some(runs.last()?.0.0)).min()
     }
 
-    /// Removes the first run with this need, and returns the place of the next one.
+    /// Removes the first run queued for `need`, and returns the queue position of the next one.
     pub(super) fn pop(&mut self, need: &Need) -> Option<Place> {
         let runs = self.0.get_mut(need)?;
         runs.pop_first();

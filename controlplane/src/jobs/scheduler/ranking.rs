@@ -9,12 +9,13 @@ use super::workers::{Demand, Load, Worker};
 use crate::jobs::FastMap;
 use crate::jobs::state::WorkerId;
 
-/// Changes that are remembered beyond the number of workers. An older ranking is rebuilt.
+/// Number of worker changes that the log keeps beyond the number of workers. A ranking older than
+/// the log is rebuilt.
 const MIN_LOG_LENGTH: usize = 64;
 /// Maximum number of entries in all rankings. Beyond it they are dropped, and rebuilt on use.
 const MAX_ENTRIES: usize = 2_000_000;
 
-/// The workers that have room for one demand, the emptiest first.
+/// The workers with capacity for one [`Demand`], least loaded first.
 #[derive(Debug, Default)]
 pub(super) struct Ranking {
     pub(super) open: BTreeSet<(Load, WorkerId)>,
@@ -36,11 +37,11 @@ impl Ranking {
     }
 }
 
-/// All rankings, and the log that keeps them current.
+/// The worker rankings of all demands, and the change log that keeps them current.
 #[derive(Debug, Default)]
 pub(super) struct Rankings {
     by_demand: FastMap<Demand, Ranking>,
-    /// The workers of the latest changes, the newest last.
+    /// The IDs of recently changed workers, newest last.
     log: VecDeque<WorkerId>,
     /// The total number of worker changes so far.
     version: u64,

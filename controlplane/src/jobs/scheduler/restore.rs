@@ -10,7 +10,8 @@ use super::Scheduler;
 use crate::jobs::state::{Change, FencingToken};
 use crate::schedule::JobName;
 
-/// How long a pause waits for its job. The documents follow the request within seconds.
+/// How long a restored pause waits for its job to appear. The documents are restored within seconds
+/// of the request.
 const PENDING: SignedDuration = SignedDuration::from_mins(5);
 
 /// The part of a backup that concerns the scheduler.
@@ -24,15 +25,16 @@ pub(in crate::jobs) struct Restore {
     pub(in crate::jobs) is_applied: bool,
 }
 
-/// Jobs that are paused as soon as they appear.
+/// Jobs from a backup that must be paused as soon as their documents are restored.
 #[derive(Debug, Default)]
 pub(super) struct PendingPauses {
     jobs: BTreeSet<JobName>,
     since: Timestamp,
 }
 
-/// A token above all that a lost cluster has issued until `at_ms`: the time in microseconds. Tokens count up from 1
-/// or from an earlier floor, and never by a million a second.
+/// Returns a fencing token above any that a lost cluster issued before `at_ms`: that time in
+/// microseconds. Tokens count up from 1 or from an earlier floor, always by less than a million per
+/// second.
 pub(in crate::jobs) fn token_floor(at_ms: u64) -> FencingToken {
     FencingToken(at_ms.saturating_mul(1_000).min(i64::MAX as u64))
 }

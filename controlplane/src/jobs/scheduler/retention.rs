@@ -1,4 +1,4 @@
-//! `keepRunsFor`, and the results that the state keeps of ended runs.
+//! Retention of ended runs (`keepRunsFor`), and the run results that the state stores.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::schedule::{JobName, JobSpec};
 
 /// Maximum number of runs per job that `keepRunsFor` retains.
 pub(super) const MAX_RETAINED_RUNS: usize = 10_000;
-/// Number of runs that one step of the sweep visits. `SWEEP_PAUSE` separates two steps.
+/// Number of runs visited per step of the retention sweep. Steps are `SWEEP_PAUSE` apart.
 const SWEEP_RUNS: usize = 500;
 const SWEEP_PAUSE: SignedDuration = SignedDuration::from_millis(100);
 
@@ -28,7 +28,7 @@ pub(super) struct Expiries {
 }
 
 impl Expiries {
-    /// Sets the timer of a job, unless it has an earlier one. Trimming then sets the next.
+    /// Sets a job's history trim timer, unless it has an earlier one. Trimming sets the next timer.
     pub(super) fn insert(&mut self, at: Timestamp, job: &JobName) {
         if self.by_job.get(job).is_some_and(|earlier| *earlier <= at) {
             return;
@@ -65,8 +65,8 @@ impl Scheduler {
         reported.map(|(_, result)| result).unwrap_or_default()
     }
 
-    /// The part of a result that is stored. Values are of use only in a graph, and a node without a cluster
-    /// has the output in a file.
+    /// Returns the part of a run's result to replicate. Values are only needed in a graph, and a
+    /// standalone node keeps the output in a file.
     pub(super) fn stored_result(&self, id: RunId, result: &RunResult) -> Option<Box<RunResult>> {
         let run = self.state.run(id)?;
         let mut stored = if run.worker().0 == 0 { RunResult::default() } else { result.clone() };
@@ -80,7 +80,7 @@ impl Scheduler {
         spec.keep_runs_for.or_else(|| self.jobs.context().defaults(&spec.name)?.keep_runs_for)
     }
 
-    /// Drops the runs whose time has passed.
+    /// Drops the runs whose retention period has expired.
     pub(super) fn expire_history(&mut self, now: Timestamp) {
         self.sweep_history(now);
         let jobs: Vec<JobName> = std::iter::from_fn(|| self.expiries.pop_due(now)).collect();

@@ -10,7 +10,8 @@ use super::{Effect, Scheduler};
 use crate::jobs::state::{Change, Ending, FencingToken, Phase, Run, RunId, State, WorkerId};
 use crate::schedule::ConcurrencyPolicy;
 
-/// The detail of a run whose worker was given up. It is stored, and marks the attempts that may still count.
+/// The detail of a run whose worker was declared lost. It is stored, and marks the attempts that
+/// may still count.
 const SILENT: &str = "its node was silent for too long";
 /// Number of lost attempts of a run that are retried without backoff.
 const IMMEDIATE_REPEATS: u32 = 2;
@@ -20,7 +21,7 @@ const MAX_BACKOFF_EXPONENT: u32 = 5;
 /// Size at which [`GivenUp`] drops its outdated entries, by reading the state again.
 const MAX_INDEXED: usize = 1_000_000;
 
-/// An index of the runs whose attempts may have been given up. It is built on first use.
+/// An index of the runs whose attempts may have been declared lost. It is built on first use.
 #[derive(Debug, Default)]
 pub(super) struct GivenUp(Option<HashMap<FencingToken, RunId>>);
 
@@ -44,7 +45,7 @@ pub(super) fn is_given_up(run: &Run) -> bool {
         && run.detail == SILENT
 }
 
-/// The wait before a lost attempt is repeated. A run may itself be what brings its nodes down.
+/// The backoff before a lost attempt is retried, in case the run itself is crashing its nodes.
 pub(super) fn backoff(run: &Run) -> Duration {
     let lost = run.tries.map_or(0, |tries| tries.count).saturating_sub(run.failures);
     let exponent = lost.checked_sub(IMMEDIATE_REPEATS + 1);
@@ -60,7 +61,8 @@ impl Scheduler {
         self.lose(worker, SILENT, now);
     }
 
-    /// Takes back the given-up attempts among `tokens`, which `worker` still runs or has results of.
+    /// Reinstates the attempts among `tokens` that were declared lost, but that `worker` still runs
+    /// or has results for.
     pub(super) fn readopt(
         &mut self,
         worker: WorkerId,
@@ -94,7 +96,7 @@ impl Scheduler {
         }
     }
 
-    /// Whether another run has started that this one must not run beside.
+    /// Whether another run has started that must not overlap with this run.
     fn would_overlap(&self, id: RunId, run: &Run) -> bool {
         let is_exclusive = self
             .known(&run.job)
@@ -106,7 +108,8 @@ impl Scheduler {
                 .is_some_and(|batches| batches.keys().any(|batch| *batch != run.batch(id)))
     }
 
-    /// Withdraws the decisions to leave out steps of a graph, so that they are made again when `step` ends.
+    /// Withdraws the decisions to skip steps of a graph, so that they are made again when `step`
+    /// ends.
     fn reopen_graph(&mut self, first: RunId, step: RunId) {
         let later = self.again(first).later;
         let is_left_out = |id: &RunId| {

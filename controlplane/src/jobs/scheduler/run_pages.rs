@@ -17,7 +17,7 @@ pub(crate) struct RunFilter {
     pub(crate) job: Option<String>,
     /// Selects only the run with this number.
     pub(crate) run: Option<u64>,
-    /// The number of a run whose graph run is listed with all steps.
+    /// Selects all steps of the graph run that contains the run with this number.
     pub(crate) graph: Option<u64>,
     pub(crate) state: Option<String>,
     /// Selects only runs with a lower number.

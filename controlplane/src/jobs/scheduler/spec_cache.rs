@@ -10,7 +10,8 @@ use super::Scheduler;
 use crate::jobs::FastMap;
 use crate::schedule::{Expression, Job, JobName, JobSpec, Schedule};
 
-/// Interval between generation swaps. An entry that is unused for two of them is evicted.
+/// Interval between swaps of the cache's two generations. An entry unused for two intervals is
+/// evicted.
 const KEPT: SignedDuration = SignedDuration::from_secs(30);
 /// Size of the recent generation that forces an early swap: about 100,000 typical jobs.
 const MAX_BYTES: usize = if cfg!(test) { 1 << 20 } else { 128 << 20 };
@@ -34,7 +35,7 @@ impl KnownJob {
         self.is_infrequent.store(wait > KEPT, Ordering::Relaxed);
     }
 
-    /// The approximate memory use.
+    /// The approximate memory use of the parsed job, in bytes.
     fn bytes(&self) -> usize {
         size_of::<Self>() + size_of::<(JobName, Arc<Self>)>() + self.spec.bytes()
     }
@@ -85,7 +86,8 @@ impl KnownJobs {
         self.older.remove(name);
     }
 
-    /// Drops a job without active runs, unless it is due again soon. A small cache stays in the CPU's caches.
+    /// Evicts a job without active runs unless it is due again soon, to keep the cache small enough
+    /// for the CPU caches.
     pub(super) fn release(&mut self, name: &str) {
         if self.recent.get(name).is_some_and(|job| job.is_infrequent.load(Ordering::Relaxed)) {
             self.forget(name);

@@ -18,7 +18,8 @@ use crate::schedule::JobName;
 const DECIDED: SignedDuration = SignedDuration::from_secs(2);
 /// Number of jobs that are read while the log's state is locked.
 const STEP: usize = 250;
-/// Reads of each round beyond one for each new run. Paused jobs stay due, so unlimited rounds would read them all.
+/// Number of jobs that each round may read in addition to one per new run. Paused jobs stay due, so
+/// an unlimited round would read them all.
 const EXTRA_READS: usize = 2_000;
 const MAX_READS: usize = 200_000;
 
@@ -28,7 +29,8 @@ pub(crate) struct Standby {
     pub(crate) jobs: Jobs,
     /// The revision of the configuration that has these jobs.
     pub(crate) revision: u64,
-    /// The same due times as in [`crate::jobs::Scheduler`]. An entry may be too early, but never too late.
+    /// The jobs' due times, as [`crate::jobs::Scheduler`] keeps them. An entry may be too early,
+    /// but never too late.
     pub(crate) timetables: [Timetable; 2],
     /// The number of the next run, as of the last round.
     next_run: u64,

@@ -137,7 +137,7 @@ impl Scheduler {
         names.filter_map(|name| self.job_status(name, now)).take(max).collect()
     }
 
-    /// Runs of a job, or of all, the newest first.
+    /// The runs of one job, or of all jobs if `job` is `None`, newest first.
     #[must_use]
     pub fn run_list(&self, job: Option<&str>) -> Vec<RunStatus> {
         let Some(job) = job.map(|job| job.strip_prefix("default/").unwrap_or(job)) else {
@@ -149,7 +149,7 @@ impl Scheduler {
         runs.map(|(id, run)| self.run_status(id, run)).collect()
     }
 
-    /// All workers.
+    /// The status of all workers.
     #[must_use]
     pub fn worker_list(&self) -> Vec<WorkerStatus> {
         let drained = self.state.drained();

@@ -14,8 +14,8 @@ use crate::schedule::JobName;
 /// How long a run stays watched after the last poll.
 const KEPT: SignedDuration = SignedDuration::from_secs(10);
 
-/// The job and the time of the last poll, by the first run of a batch. A client polls the runs of a
-/// batch one after the other.
+/// The runs that clients are waiting for: the job and last poll time, keyed by the first run of the
+/// batch, since a client polls a batch's runs one after the other.
 #[derive(Debug, Default)]
 pub(super) struct Watched(HashMap<RunId, (JobName, Timestamp)>);
 

@@ -53,23 +53,25 @@ pub(super) struct Demand {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Target {
     Any,
-    /// All workers: a run with `everyNode` that has not been split yet.
+    /// Every suitable worker: an `everyNode` run that has not been split yet.
     Every,
-    /// One part of a run with `everyNode`.
+    /// Only this worker: one part of a split `everyNode` run.
     Only(WorkerId),
 }
 
-/// A demand, and how its worker is chosen. Runs with equal needs wait in one queue.
+/// A run's resource demand and placement constraints. Runs with equal needs share a queue.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct Need {
     pub(super) demand: Demand,
     pub(super) target: Target,
     pub(super) strategy: Strategy,
-    /// Workers of earlier attempts, the latest last. Others are preferred, since the fault may be the node's.
+    /// Workers of earlier attempts, the latest last. Other workers are preferred, since the fault
+    /// may be the node's.
     pub(super) avoided: Vec<WorkerId>,
 }
 
-/// A worker's CPU and memory, kept from runs of lower priority until a waiting run fits.
+/// A reservation of a worker's CPU and memory for a waiting run, which keeps lower-priority runs
+/// off the worker until that run fits.
 #[derive(Clone, Debug)]
 pub(super) struct Reservation {
     pub(super) demand: Demand,
@@ -77,10 +79,11 @@ pub(super) struct Reservation {
     pub(super) run: RunId,
 }
 
-/// Thousandths of a worker's scarcest resource that are in use, and its number of attempts.
+/// A worker's load: the utilization of its scarcest resource in thousandths, and its number of
+/// attempts.
 pub(super) type Load = (u64, u32);
 
-/// A connected worker, and how much of its offer is in use.
+/// A connected worker, and how much of its capacity is in use.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Worker {
     pub(super) session: u64,
@@ -134,7 +137,7 @@ impl Need {
 }
 
 impl Reservation {
-    /// Whether this reservation keeps an attempt with that demand and priority from the worker.
+    /// Whether this reservation keeps an attempt with `demand` and `priority` off the worker.
     pub(super) fn blocks(&self, demand: &Demand, priority: i32) -> bool {
         let kept = &self.demand;
         self.priority > priority

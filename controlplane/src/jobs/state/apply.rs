@@ -202,7 +202,8 @@ impl State {
         self.jobs.share(&equal.jobs);
     }
 
-    /// Shares the runs that `changes` end with an equal state. An active run would be copied by its next change.
+    /// Shares the memory of the runs ended by `changes` with an equal state. Active runs are not
+    /// shared, since their next change would copy them.
     pub(in crate::jobs) fn share_ended_runs(&mut self, equal: &Self, changes: &[Change]) {
         for change in changes {
             if let Change::End { run, .. } = change {

@@ -91,7 +91,7 @@ pub enum Change {
         at: Timestamp,
         /// A message for users about the end; see [`Run::detail`].
         detail: String,
-        /// The run's values and the end of its output ([`Run::result`]). Earlier releases ignore
+        /// The run's values and the tail of its output ([`Run::result`]). Earlier releases ignore
         /// it.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         result: Option<Box<RunResult>>,
@@ -110,8 +110,8 @@ pub enum Change {
     Documents(u64),
     /// Stops assigning new attempts to a worker (true), or resumes it (false).
     Drain(WorkerId, bool),
-    /// Stops assigning new attempts to a worker like `Drain`, but lets its running attempts finish.
-    /// Needs feature level 1.
+    /// Stops assigning new attempts to a worker and, unlike `Drain`, lets its running attempts
+    /// finish. Needs feature level 1.
     Cordon(WorkerId),
     /// Sets the highest run ID and token so far. A snapshot begins with this change.
     Counters(RunId, FencingToken),

@@ -128,7 +128,7 @@ pub struct Run {
     pub failures: u32,
     /// Whether the run must stop without a retry.
     pub cancelled: bool,
-    /// Whether this is the first run of a graph run that has steps left.
+    /// Whether this is the root run of a graph run that has steps left.
     pub open: bool,
     /// A message for users about the latest attempt, such as its exit status.
     pub detail: String,
@@ -145,10 +145,10 @@ pub struct Run {
     /// None for a run that is not an instant of the schedule.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "instant::optional")]
     pub after: Option<Timestamp>,
-    /// The parameters that the request has set. Only the first run of a batch has them.
+    /// The parameters that the request has set. Only the first run of a batch stores them.
     #[serde(default, skip_serializing_if = "Variables::is_empty")]
     pub parameters: Variables,
-    /// The values and the end of the output, once the run has ended.
+    /// The run's output values and the tail of its output, once the run has ended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub result: Option<Box<RunResult>>,
 }
@@ -203,7 +203,7 @@ impl Run {
         }
     }
 
-    /// The first run of this run's graph run. `own` is this run's ID.
+    /// The root run of the graph run that this run belongs to. `own` is this run's ID.
     #[must_use]
     pub fn graph(&self, own: RunId) -> RunId {
         if let Cause::After(first) = self.cause { first } else { self.batch(own) }

@@ -1,4 +1,4 @@
-//! One attempt, from its assignment to its result.
+//! Runs one job attempt, from its assignment to its result.
 
 use std::sync::Arc;
 

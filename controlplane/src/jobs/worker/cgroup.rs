@@ -99,7 +99,7 @@ fn remove(dir: &Path, rounds: u32) {
     }
 }
 
-/// Removes the cgroups with this mark that a killed node has left behind.
+/// Removes the cgroups with the worker marker `mark` that a killed node has left behind.
 pub(super) fn remove_left_over(mark: &str) {
     let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
@@ -177,7 +177,7 @@ fn settings(limits: &Limits) -> Vec<Setting> {
 }
 
 /// Creates a v2 cgroup under the nearest ancestor that allows it. On failure, returns the nearest
-/// one's error.
+/// ancestor's error.
 fn unified(
     name: &str,
     settings: &[Setting],

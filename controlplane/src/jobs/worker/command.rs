@@ -1,4 +1,5 @@
-//! An attempt that is a command: its environment, its start, and the end of its whole process tree.
+//! Runs a command attempt: sets up its environment, starts it, and terminates its whole process
+//! tree.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -201,7 +202,8 @@ impl CommandAttempt<'_> {
     }
 }
 
-/// Kills and reaps the process group of a command whose task is aborted. Its processes may have dropped their mark.
+/// Kills and reaps the process group of a command whose task is aborted. Its processes may have
+/// cleared the environment variable that marks them.
 struct KillOnAbort(Option<Pid>);
 
 impl Drop for KillOnAbort {

@@ -82,12 +82,12 @@ impl<'a> Container<'a> {
         Ok(command)
     }
 
-    /// Notes that the engine has seen the container exit, and has removed it.
+    /// Records that the engine has seen the container exit, and has removed it.
     pub(super) fn exited(mut self) {
         self.has_exited = true;
     }
 
-    /// Kills and removes the container, and waits for that.
+    /// Kills and removes the container, and waits until it is gone.
     pub(super) async fn remove(mut self) {
         self.has_exited = true;
         if let Some(mut child) = start_removal(self.engine, &self.tree) {
@@ -108,7 +108,7 @@ impl Drop for Container<'_> {
     }
 }
 
-/// Starts to kill and remove the container of the attempt with this mark.
+/// Starts to kill and remove the container of the attempt with the process tree marker `tree`.
 pub(super) fn start_removal(engine: &Path, tree: &str) -> Option<Child> {
     let mut command = engine_command(engine);
     command.args(["rm", "--force", &container_name(tree)]).process_group(0);

@@ -1,4 +1,5 @@
-//! Ends attempts that must never overlap with another run, before the scheduler can give them up.
+//! Kills attempts that must never overlap with another run, before the scheduler can declare them
+//! lost.
 //!
 //! The scheduler gives up a worker `--worker-timeout` after its last message. The lease counts from the sending of
 //! the last acknowledged message, and is shorter by the time that a deposed scheduler may still acknowledge.

@@ -13,7 +13,7 @@ const MIN_BYTES: usize = 4;
 pub(super) struct Masker {
     /// The byte patterns to mask, sorted so that patterns with the same first byte are adjacent.
     patterns: Arc<[Vec<u8>]>,
-    /// The end of the input so far, which may be the beginning of a value.
+    /// The buffered tail of the input, which may be the start of a secret value.
     pending: Vec<u8>,
     /// Bytes at the start of `pending` that belong to a value that is masked already.
     covered: usize,
@@ -26,7 +26,7 @@ impl std::fmt::Debug for Masker {
 }
 
 impl Masker {
-    /// Masks each value, and each of its lines, without surrounding whitespace.
+    /// Creates a masker for each value, and each of its lines, without surrounding whitespace.
     pub(super) fn new<'a>(values: impl Iterator<Item = &'a str>) -> Self {
         let texts = values.flat_map(|value| value.lines().chain([value])).map(str::trim);
         let mut patterns: Vec<Vec<u8>> =

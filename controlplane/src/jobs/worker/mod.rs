@@ -55,7 +55,7 @@ pub(super) struct Context {
     pub(super) output_limit: u64,
     /// Distinguishes this worker's processes from those of others on the machine.
     pub(super) identity: String,
-    /// The destination of HTTP requests for host names.
+    /// The node's own proxy listeners, which receive HTTP jobs' requests for host names.
     pub(super) own_listeners: Arc<Mutex<OwnListeners>>,
     pub(super) reaper: Reaper,
     /// The path of the Podman or Docker executable.
@@ -100,14 +100,14 @@ pub(super) struct Worker<T> {
     running: Arc<AtomicUsize>,
     /// Results that the scheduler has not acknowledged.
     results: RefCell<Vec<AttemptResult>>,
-    /// Requested output for the next heartbeat.
+    /// Output chunks that the scheduler requested, to be sent with the next heartbeat.
     chunks: RefCell<Vec<OutputChunk>>,
     /// Signals that there is something new to send with a heartbeat.
     pub(super) changed: Notify,
     finished: mpsc::UnboundedSender<AttemptResult>,
     /// Run and attempt of each output file.
     stored: RefCell<BTreeSet<(RunId, u32)>>,
-    /// The next poll of the latest channel.
+    /// The poll to send next: the current channel and the number of orders received on it.
     position: Cell<Poll>,
     /// When the last acknowledged heartbeat was sent.
     acknowledged: Cell<Instant>,
@@ -148,7 +148,7 @@ impl<T: Transport> Worker<T> {
         self.running.load(Ordering::Relaxed)
     }
 
-    /// Works until `stop` completes. Then kills the remaining attempts, and reports them.
+    /// Runs the worker until `stop` completes. Then kills the remaining attempts, and reports them.
     pub(super) async fn serve(
         &self,
         Finished(mut finished): Finished,

@@ -52,7 +52,7 @@ impl Output {
         self.append(&masked);
     }
 
-    /// Completes the file, and returns the end of the output and the number of bytes before it.
+    /// Completes the file, and returns the tail of the output and the number of bytes before it.
     pub(super) fn finish(mut self) -> (String, Option<u64>) {
         let rest = self.masker.finish();
         self.append(&rest);

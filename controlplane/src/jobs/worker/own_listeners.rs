@@ -1,4 +1,4 @@
-//! The listeners of this node, to which a job's request for a host name goes.
+//! This node's proxy listeners, which receive the requests that HTTP jobs address to a host name.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 

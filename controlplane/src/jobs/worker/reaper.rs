@@ -1,5 +1,6 @@
-//! Ends the commands of a node that dies. A helper process reads the running commands from a pipe, and kills
-//! them when the pipe closes. Without it they would outlive their timeout, and run beside their next attempt.
+//! Kills a node's running commands if the node dies. A helper process reads the running commands
+//! from a pipe, and kills them when the pipe closes. Without it they would outlive their timeout,
+//! and run beside their next attempt.
 //!
 //! ```text
 //! TREE GROUP [ENGINE]   a command starts: its mark, its process group (0 until known), and its container engine
@@ -29,7 +30,8 @@ pub(in crate::jobs) struct Reaper(Mutex<Registry>);
 
 #[derive(Default)]
 struct Registry {
-    /// The line that announces each running command.
+    /// The pipe message that registers each running command with the helper, by process tree
+    /// marker.
     running: HashMap<String, String>,
     helper: Option<Helper>,
 }
@@ -40,7 +42,7 @@ struct Helper(Child);
 pub(super) struct Registration<'a> {
     reaper: &'a Reaper,
     tree: String,
-    /// The end of the command's line: empty, or a space and the container engine.
+    /// The suffix of the command's pipe message: empty, or a space and the container engine.
     engine: String,
 }
 
@@ -57,7 +59,8 @@ impl Reaper {
 }
 
 impl Registration<'_> {
-    /// Tells the helper the command's process group. Without one, the helper finds it by its mark.
+    /// Tells the reaper process the command's process group. If `group` is `None`, the reaper finds
+    /// the command by its process tree marker.
     pub(super) fn announce(&self, group: Option<Pid>) {
         let line = format!("{} {}{}\n", self.tree, Pid::as_raw(group), self.engine);
         let mut registry = lock(&self.reaper.0);
@@ -75,7 +78,8 @@ impl Drop for Registration<'_> {
 }
 
 impl Registry {
-    /// Sends a line. A missing or stuck helper is replaced by one that gets all running commands.
+    /// Sends a line to the reaper process. A missing or stuck reaper is replaced by a new one,
+    /// which is sent all running commands.
     fn send(&mut self, line: &str) {
         if self.helper.as_mut().is_some_and(|helper| helper.write(line).is_ok()) {
             return;

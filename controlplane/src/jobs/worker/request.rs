@@ -1,4 +1,4 @@
-//! An attempt that is an HTTP request.
+//! Runs the attempt of an HTTP job.
 
 use std::fmt::Display;
 use std::net::SocketAddr;

@@ -27,7 +27,7 @@ pub(in crate::jobs) trait Transport {
     const IS_LIGHT: bool;
 
     fn offer(&self) -> Offer;
-    /// Silence after which the scheduler considers this worker lost.
+    /// Time without a heartbeat after which the scheduler considers this worker lost.
     fn timeout(&self) -> Duration;
     fn is_draining(&self) -> bool;
     /// Whether another worker could repeat this worker's attempts.
@@ -38,7 +38,7 @@ pub(in crate::jobs) trait Transport {
     async fn scheduler_changed(&self);
     async fn heartbeat(&self, heartbeat: Heartbeat) -> Result<Channel, ProtocolError>;
     async fn poll(&self, poll: Poll) -> Result<Vec<Order>, ProtocolError>;
-    /// Waits before the next session.
+    /// Backs off after a session has failed with `error`.
     async fn pause_after(&self, error: &ProtocolError);
 }
 

@@ -47,7 +47,8 @@ pub(super) struct OutputsFile {
 }
 
 impl OutputsFile {
-    /// Creates the file for the attempt with this mark. Uses `fallback` without shared memory.
+    /// Creates the file for the attempt with the marker `mark`. Uses the directory `fallback` if
+    /// shared memory is unavailable.
     pub(super) fn create(fallback: &Path, mark: &str) -> Result<Self, OutputsError> {
         let name = format!("{PREFIX}{mark}-{:x}", crate::runtime::random());
         let create_in = |parent: &Path| {
