@@ -29,7 +29,7 @@ pub use crate::watch::AwaitedKey;
 /// A blocked command, with the session state needed to retry it.
 #[derive(Debug)]
 pub struct BlockedCommand {
-    /// The command.
+    /// The blocked command's entry in the command table.
     pub spec: &'static CommandSpec,
     /// The command's arguments.
     pub args: OwnedArgs,
@@ -55,7 +55,7 @@ pub struct BlockedCommand {
 /// The keys on one shard that a multi-shard blocking command waits for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AwaitedKeys {
-    /// The database.
+    /// The database of the awaited keys.
     pub db: DbId,
     /// The awaited keys that belong to the shard.
     pub keys: Vec<Box<[u8]>>,
@@ -97,7 +97,7 @@ impl Shard {
 pub struct WaitQueue<W> {
     waiters: BTreeMap<u64, (W, Vec<AwaitedKey>)>,
     keys: BTreeMap<AwaitedKey, BTreeSet<u64>>,
-    /// The time in the last ticket that was issued or seen, in microseconds.
+    /// The timestamp of the latest waiter number that was issued or seen, in microseconds.
     last_us: u64,
 }
 

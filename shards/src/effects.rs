@@ -101,12 +101,12 @@ impl Effects {
         waiting | self.publish.len() | self.notices.len() != 0
     }
 
-    /// Whether undelivered effects require another turn without sleeping.
+    /// Whether undelivered effects require another event loop iteration without sleeping.
     pub fn cannot_wait(&self) -> bool {
         !self.publish.is_empty() || !self.slow.is_empty() || !self.notices.is_empty()
     }
 
-    /// Asks another shard to evict, unless it has been asked since the last turn's end.
+    /// Asks another shard to evict, unless it has been asked in this event loop iteration.
     pub(crate) fn ask_to_evict(&mut self, shard: ShardId) {
         if !self.evict.contains(&shard) {
             self.evict.push(shard);

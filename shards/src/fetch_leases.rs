@@ -12,7 +12,7 @@ use crate::ids::DbId;
 use crate::store::Key;
 use crate::time::Nanos;
 
-/// Maximum number of open leases. A further one ends the oldest.
+/// Maximum number of open leases. Granting another one ends the oldest.
 const MAX_LEASES: usize = 65_536;
 
 /// A key's database and short hash, so that writes can look their key up without allocating.
@@ -84,7 +84,7 @@ impl Refreshes {
         moved
     }
 
-    /// Adds a lease that another shard has given up.
+    /// Adds a lease that another shard has handed over.
     pub(crate) fn take_over(&mut self, MovedLease(id, lease): MovedLease) {
         self.remove(id);
         self.insert(id, lease.key, lease.deadline);

@@ -91,8 +91,8 @@ impl Histogram {
     /// Cumulative call counts at power-of-two bounds in microseconds, for LATENCY HISTOGRAM. Bounds
     /// that add no calls are omitted.
     pub(crate) fn doubling(&self) -> Vec<(u64, u64)> {
-        /// The first bound is 2^10 ns. Valkey's bounds exceed the powers of two by its bucket
-        /// width.
+        /// Exponent of the first histogram bound, 2^10 ns. Valkey's bounds exceed the powers of two
+        /// by its bucket width.
         const FIRST: u32 = 10;
         const VALKEY_PART_BITS: u32 = 7;
         let (mut found, mut before, mut sum, mut from) = (Vec::new(), 0, 0, 0);
@@ -115,9 +115,9 @@ impl Histogram {
 pub struct Spike {
     /// The event name that LATENCY shows.
     pub event: &'static str,
-    /// Unix time in seconds.
+    /// Time of the spike, in seconds since the Unix epoch.
     pub at: u64,
-    /// Duration in milliseconds.
+    /// Duration of the spike in milliseconds.
     pub ms: u64,
 }
 

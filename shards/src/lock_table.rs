@@ -44,9 +44,9 @@ pub struct OpId {
 /// The slots that an operation locks on one shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LockRequest {
-    /// All slots of the shard, as for FLUSHALL.
+    /// Locks all slots of the shard, as FLUSHALL does.
     All,
-    /// Only the listed slots.
+    /// Locks only the listed slots.
     Slots(SlotSet),
 }
 
@@ -94,7 +94,8 @@ pub struct LockTable {
     granted: usize,
     /// Slots of granted requests.
     locked: Bitmap,
-    /// A slab of granted and queued requests. Those behind a barrier are not in it.
+    /// A slab of granted and queued requests. Requests that wait behind a request for all slots are
+    /// not in it.
     requests: Vec<Option<Request>>,
     free: Vec<u32>,
     numbers: HashMap<OpId, u32>,
@@ -106,7 +107,7 @@ pub struct LockTable {
     behind: HashMap<SlotId, VecDeque<u32>>,
     /// At most one request for all slots; it is granted once `requests` is empty.
     barrier: Option<Barrier>,
-    /// Requests that arrived after the barrier, in order.
+    /// Requests that arrived after the pending request for all slots, in order.
     after_barrier: VecDeque<(OpId, LockRequest)>,
 }
 
@@ -115,7 +116,7 @@ struct Request {
     op: OpId,
     arrival: u64,
     slots: SlotSet,
-    /// Number of this request's queues with a different head. 0 means granted.
+    /// Number of slot queues in which this request is not yet at the head. 0 means granted.
     blocked_queues: usize,
 }
 
@@ -369,7 +370,7 @@ impl LockTable {
         }
     }
 
-    /// Grants the barrier once no earlier request is left.
+    /// Grants the pending request for all slots once no earlier request is left.
     fn grant_barrier(&mut self, granted: &mut Vec<OpId>) {
         if let Some(barrier) = &mut self.barrier
             && self.numbers.is_empty()
@@ -381,7 +382,8 @@ impl LockTable {
         }
     }
 
-    /// Admits the requests behind a released barrier, up to the next barrier.
+    /// Enqueues the requests that waited behind a released request for all slots, up to the next
+    /// such request.
     fn admit_after_barrier(&mut self, granted: &mut Vec<OpId>) {
         while self.barrier.is_none()
             && let Some((op, set)) = self.after_barrier.pop_front()

@@ -46,9 +46,9 @@ impl Usage {
 pub struct ShardUsage {
     /// Bytes that count against `maxmemory`.
     pub bytes: u64,
-    /// Keys of all databases.
+    /// Number of keys in all of the shard's databases.
     pub keys: u64,
-    /// Keys with an expiry time.
+    /// Number of keys with an expiry time.
     pub expiring_keys: u64,
 }
 

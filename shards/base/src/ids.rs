@@ -14,9 +14,9 @@ pub struct ShardId(pub u16);
 pub struct SlotId(u16);
 
 impl SlotId {
-    /// Slot 0.
+    /// The lowest slot, 0.
     pub const FIRST: Self = Self(0);
-    /// Slot 16383.
+    /// The highest slot, 16383.
     pub const LAST: Self = Self(SLOTS - 1);
 
     /// Returns the slot with this number, or `None` if it is out of range.

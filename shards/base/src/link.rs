@@ -12,9 +12,9 @@ pub struct LinkKind(pub u8);
 impl LinkKind {
     /// The replication protocol of the cache.
     pub const REPLICATION: Self = Self(1);
-    /// One Redis client, relayed to the primary.
+    /// A link that relays one Redis client's connection to the primary.
     pub const RELAY: Self = Self(2);
-    /// Rate limits with `scope: cluster`.
+    /// The protocol of rate limits with `scope: cluster`.
     pub const LIMITS: Self = Self(3);
 }
 
@@ -30,10 +30,11 @@ pub struct Preface {
 impl Preface {
     /// Length of the encoded preface.
     pub const BYTES: usize = 4;
-    /// The first two bytes. A control plane connection begins with a TLS record instead (0x16).
+    /// The first two bytes of a preface. A control plane connection begins with a TLS record
+    /// instead (0x16).
     pub const MAGIC: [u8; 2] = *b"CL";
 
-    /// The bytes that the dialling node sends.
+    /// Encodes the preface, which the connecting node sends.
     pub const fn encode(self) -> [u8; Self::BYTES] {
         [Self::MAGIC[0], Self::MAGIC[1], self.kind.0, self.version]
     }

@@ -36,7 +36,7 @@ impl Partition {
         }
     }
 
-    /// Gives all slots to at most `count` shards. 0 means all shards.
+    /// Returns a partition in which at most `count` shards own all slots. 0 means all shards.
     pub const fn with_key_shards(self, count: u16) -> Self {
         let key_shards = if count == 0 || count > self.shards { self.shards } else { count };
         Self { key_shards, ..self }
@@ -81,7 +81,7 @@ impl Partition {
         ShardId(((slot.get() as u32 * self.key_shards as u32) >> SLOT_BITS) as u16)
     }
 
-    /// The slots of `shard`; an empty range unless it is a key shard.
+    /// The slots of `shard`; an empty range if the shard owns no keys.
     ///
     /// # Panics
     /// If the node has no such shard.

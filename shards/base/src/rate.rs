@@ -43,7 +43,7 @@ impl RateError {
 /// The exact time that a bucket needs to refill: nanoseconds and a fraction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Debt {
-    /// Whole nanoseconds.
+    /// The whole nanoseconds of the debt.
     pub ns: u64,
     /// Fraction of a nanosecond, in units of `1 / Rate::parts()`.
     pub parts: u64,
@@ -53,7 +53,7 @@ impl Debt {
     /// The debt of a full bucket.
     pub const ZERO: Self = Self { ns: 0, parts: 0 };
 
-    /// The debt in nanoseconds, rounded up.
+    /// The refill time in nanoseconds, rounded up.
     pub const fn rounded_up(self) -> u64 {
         self.ns + (self.parts > 0) as u64
     }
@@ -66,9 +66,9 @@ pub struct Rate {
     tokens: u64,
     period: u64,
     burst: Tokens,
-    /// The debt that one token adds.
+    /// The time that refilling one token takes.
     one: Debt,
-    /// The debt of an empty bucket.
+    /// The time that refilling the empty bucket takes.
     capacity: Debt,
 }
 
@@ -99,7 +99,7 @@ impl Rate {
         self.burst
     }
 
-    /// The maximum debt: that of an empty bucket.
+    /// The time that refilling the empty bucket takes, which is the maximum debt.
     pub const fn capacity(&self) -> Debt {
         self.capacity
     }
@@ -109,7 +109,7 @@ impl Rate {
         self.tokens
     }
 
-    /// The debt that `cost` tokens add. `cost` must not exceed the burst.
+    /// The time that refilling `cost` tokens takes. `cost` must not exceed the burst.
     #[inline]
     pub const fn price(&self, cost: Tokens) -> Debt {
         debug_assert!(cost.0 <= self.burst.0, "cost exceeds the burst");
@@ -161,7 +161,7 @@ impl Rate {
     }
 }
 
-/// The debt that `cost` tokens add. The caller ensures that it fits in 63 bits.
+/// The time that refilling `cost` tokens takes. The caller ensures that it fits in 63 bits.
 const fn price(tokens: u64, period: u64, cost: u32) -> Debt {
     let units = period as u128 * cost as u128;
     Debt { ns: (units / tokens as u128) as u64, parts: (units % tokens as u128) as u64 }

@@ -48,7 +48,7 @@ pub enum Acknowledge {
     Replicas,
 }
 
-/// `spec.cluster` of the Keyspace.
+/// The replication settings of the cache: `spec.cluster` of the Keyspace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ClusterSpec {
@@ -67,7 +67,7 @@ impl Default for ClusterSpec {
 }
 
 impl ClusterSpec {
-    /// The size below which the in-sync set must not shrink.
+    /// Minimum number of in-sync copies that a replica set must keep.
     pub fn min_in_sync(&self) -> usize {
         match self.acknowledge {
             Acknowledge::Primary => 1,
@@ -118,7 +118,7 @@ impl ReplicaSet {
         self.members.iter().chain(self.in_sync.keys()).copied()
     }
 
-    /// Whether a node is among [`ReplicaSet::nodes`].
+    /// Whether `node` is a member of the set, or a former member that is still listed as in sync.
     pub fn has(&self, node: MemberId) -> bool {
         self.members.contains(&node) || self.in_sync.contains_key(&node)
     }
@@ -139,7 +139,8 @@ pub struct ReplicaMap {
     pub spec: ClusterSpec,
     /// One set for each primary. Sets are added and removed at the end.
     pub sets: Vec<ReplicaSet>,
-    /// The owners of the slots. `None` until the cache is first sharded: the only set owns all.
+    /// The replica set that owns each slot. `None` until the cache is first sharded, because the
+    /// only set owns all slots.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub slots: Option<SlotMap>,
     /// Nodes that are giving up their roles, because they are being removed from the cluster or
@@ -148,7 +149,8 @@ pub struct ReplicaMap {
     pub draining: BTreeSet<MemberId>,
 }
 
-/// A change of the map. Each has a condition, because it can commit long after it was proposed.
+/// A change of the replica map. Each change has a condition, because it can commit long after it
+/// was proposed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum MapChange {
@@ -196,7 +198,7 @@ impl ReplicaMap {
         self.sets.iter().position(|set| set.has(node))
     }
 
-    /// The stripes of the set with this index.
+    /// The slots that the replica set at index `set` owns.
     pub fn owned_by(&self, set: usize) -> StripeSet {
         self.slots.as_ref().map_or(StripeSet::ALL, |slots| slots.owned_by(set))
     }
@@ -206,7 +208,8 @@ impl ReplicaMap {
         self.slots.as_ref()?.moving
     }
 
-    /// The transfers that are still needed for `spec.primaries`.
+    /// The slot transfers that are still needed to balance the slots over `spec.primaries` replica
+    /// sets.
     pub fn plan(&self) -> Vec<Transfer> {
         self.slots.as_ref().map(|slots| slots.plan(self.spec.primaries)).unwrap_or_default()
     }

@@ -37,7 +37,7 @@ fn find(bytes: &[u8], wanted: u8) -> Option<usize> {
     Some(words.len() * 8 + tail)
 }
 
-/// CRC-16/XMODEM.
+/// Computes the CRC-16/XMODEM checksum of `bytes`, as Redis Cluster does.
 pub fn crc16(bytes: &[u8]) -> u16 {
     let mut crc = 0u16;
     let (blocks, rest) = bytes.as_chunks::<8>();

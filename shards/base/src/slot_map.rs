@@ -8,14 +8,15 @@ use crate::ids::SlotId;
 use crate::replica_map::Epoch;
 use crate::stripes::{STRIPES, StripeSet, stripe_of};
 
-/// A transfer of stripes between two replica sets, which are identified by their index in the map.
+/// A transfer of stripes (groups of 64 slots) between two replica sets, which are identified by
+/// their index in the map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Transfer {
-    /// The set that owns the stripes.
+    /// Index of the replica set that currently owns the slots.
     pub from: usize,
-    /// The set that receives the stripes.
+    /// Index of the replica set that receives the slots.
     pub to: usize,
-    /// The stripes to transfer.
+    /// The slots to transfer.
     pub stripes: StripeSet,
 }
 
@@ -24,7 +25,7 @@ pub struct Transfer {
 pub struct Move {
     /// The move's ID, which increases with each attempt in the map.
     pub id: u64,
-    /// The stripes to move, with their source and target.
+    /// The slots to move, with their source and target replica sets.
     pub transfer: Transfer,
     /// The epochs of the source and the target.
     pub epochs: [Epoch; 2],
@@ -38,11 +39,11 @@ pub struct SlotMap {
     owners: Vec<u8>,
     /// Version of the slot assignment, incremented on each change of ownership.
     pub version: u64,
-    /// The id of the latest move.
+    /// The ID of the most recently started slot move.
     pub last_move: u64,
     /// The slot move in progress. There is at most one.
     pub moving: Option<Move>,
-    /// The id of the latest replica set.
+    /// The ID of the most recently created replica set.
     pub last_set: u32,
 }
 
@@ -59,14 +60,14 @@ impl SlotMap {
         self.owners[usize::from(stripe_of(slot))].into()
     }
 
-    /// The stripes of the set with this index.
+    /// The slots that the replica set at index `set` owns.
     pub fn owned_by(&self, set: usize) -> StripeSet {
         (0..=u8::MAX)
             .filter(|stripe| usize::from(self.owners[usize::from(*stripe)]) == set)
             .collect()
     }
 
-    /// Gives stripes to their new owner.
+    /// Assigns the slots of `transfer` to its target replica set.
     pub fn reassign(&mut self, transfer: Transfer) {
         for stripe in transfer.stripes.stripes() {
             self.owners[usize::from(stripe)] = transfer.to as u8;

@@ -11,18 +11,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{SLOTS, SlotId};
 
-/// The number of stripes.
+/// Number of stripes, the groups of slots that move between primaries as a unit.
 pub const STRIPES: usize = 256;
 /// The number of slots in a stripe.
 pub const SLOTS_PER_STRIPE: usize = SLOTS as usize / STRIPES;
 
-/// The stripe that a slot belongs to.
+/// The stripe that a slot belongs to: the slot number modulo 256.
 #[inline]
 pub const fn stripe_of(slot: SlotId) -> u8 {
     slot.get() as u8
 }
 
-/// A set of stripes, and so of slots.
+/// A set of slots, stored as a bitmap of stripes. A stripe is the 64 slots with the same remainder
+/// modulo 256.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StripeSet([u64; 4]);
 

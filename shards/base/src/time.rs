@@ -11,8 +11,8 @@ pub struct Nanos(pub u64);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct UnixMs(pub u64);
 
-/// The start of an event loop turn on the monotonic and wall clocks. All commands of a turn see the
-/// same time.
+/// The monotonic and wall clock times at the start of an event loop iteration. All commands of the
+/// iteration see the same time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Now {
     /// Monotonic clock, for rate limits, timers and durations.

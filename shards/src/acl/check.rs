@@ -21,7 +21,8 @@ pub struct Request<'a> {
     pub databases: u8,
 }
 
-/// Why a request is denied. Of several selectors, the one with the greatest reason is reported.
+/// Why a request is denied. If several selectors deny it, the reason that is declared last is
+/// reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reason {
     /// The database is not allowed.

@@ -6,7 +6,7 @@ use super::Reason;
 use crate::reply::Reply;
 use crate::time::UnixMs;
 
-/// Equal denials within this time share one entry.
+/// Time window in which equal denials share one ACL LOG entry.
 const GROUPING_MS: u64 = 60_000;
 /// Number of recent entries that are searched for an equal one.
 const GROUPING_ENTRIES: usize = 10;
@@ -27,7 +27,7 @@ pub struct LogEntry {
 }
 
 impl LogEntry {
-    /// An entry without its client and time.
+    /// Creates an ACL LOG entry whose client and time are not set yet.
     pub(crate) fn new(reason: Reason, context: &'static str, object: &[u8], user: &[u8]) -> Self {
         let [object, username] =
             [object, user].map(|name| name[..name.len().min(MAX_NAME_BYTES)].into());

@@ -51,7 +51,7 @@ fn is_unsupported(name: &[u8], is_allowed: bool) -> bool {
         })
 }
 
-/// One bit for each category, by the number of the command.
+/// The ACL categories of each command as a bitmask, indexed by the command's position in the table.
 static CATEGORY_BITS: LazyLock<Vec<u32>> = LazyLock::new(|| {
     let bit = |name: &&str| category_bit(&name.as_bytes()[1..]).unwrap_or(0);
     COMMANDS.iter().map(|spec| spec.categories().iter().map(bit).sum()).collect()
@@ -88,7 +88,8 @@ pub(crate) struct Selector {
     pub(super) first_args: Vec<(usize, Box<[u8]>)>,
     /// Whether `command_rules` start from `+@all`.
     starts_from_all: bool,
-    /// The later command rules, in the order in which they apply.
+    /// The command rules that follow the initial `+@all` or `-@all`, in the order in which they
+    /// apply.
     command_rules: Vec<Vec<u8>>,
     /// Key patterns with their permissions; `None` is all keys.
     pub(super) keys: Option<Vec<(Box<[u8]>, u8)>>,
@@ -103,7 +104,8 @@ fn has_spaces(pattern: &[u8]) -> bool {
 }
 
 impl Selector {
-    /// A selector without commands and keys. `all_channels` is `acl-pubsub-default`.
+    /// Creates a selector that allows no commands and no keys. `all_channels` is
+    /// `acl-pubsub-default`.
     pub(super) fn new(all_channels: bool) -> Self {
         Self {
             commands: vec![false; COMMANDS.len()],

@@ -197,7 +197,7 @@ impl User {
         [&b"user "[..], &self.name, b" ", &self.rules(Selector::rules).join(&b' ')].concat()
     }
 
-    /// The stored form; see docs/internals/storage-format.md.
+    /// Encodes the user for storage, as described in docs/internals/storage-format.md.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut body = Vec::new();
         put_string(&mut body, self.replaced_requirepass.as_ref().map_or(&[][..], |hash| hash));
@@ -205,7 +205,7 @@ impl User {
         body
     }
 
-    /// Reads the stored form.
+    /// Decodes a user that [`Self::encode`] has encoded.
     pub(crate) fn decode(name: &[u8], body: &[u8]) -> Result<Self, RuleError> {
         let (mut user, mut body) = (Self::new(name, false), Bytes(body));
         user.replaced_requirepass = take_string(&mut body).and_then(|hash| hash.try_into().ok());

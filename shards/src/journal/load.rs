@@ -77,7 +77,7 @@ pub struct Loader {
 }
 
 impl Loader {
-    /// The loader of a shard that owns these slots.
+    /// Creates a loader for the shard that owns `slots`.
     pub fn new(slots: SlotRange) -> Self {
         Self { slots, known: Arc::default(), fit: Fit::Exact }
     }
@@ -218,8 +218,8 @@ impl Loader {
         }
     }
 
-    /// Intersects `slots` with this shard's. Also returns whether the change applies to all of its
-    /// keys.
+    /// Intersects `slots` with this shard's slots. Also returns whether the change applies to all
+    /// of the shard's keys.
     fn concerned(&self, slots: &SlotRange, at: Option<Position>) -> (SlotRange, bool) {
         let first = *slots.start().max(self.slots.start());
         let here = first..=*slots.end().min(self.slots.end());

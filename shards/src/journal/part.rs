@@ -23,39 +23,41 @@ use super::{Bytes, Record};
 /// Record size at which a whole collection continues in a new record.
 const PIECE_BYTES: usize = 1 << 20;
 
-/// The kind of an incremental change to a collection. Each variant lists the encoding of its items.
+/// The kind of an incremental change to a collection. Each variant describes the encoding of its
+/// items.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Part {
-    /// Hash fields were set, without expiry: string field, string value.
+    /// Hash fields were set, without expiry. Each item is a field and a value, both strings.
     FieldsSet = 32,
-    /// Hash fields were removed: string.
+    /// Hash fields were removed. Each item is a field name.
     FieldsRemoved = 33,
-    /// Field expiries changed: u64 Unix time in milliseconds or 0 for none, string field.
+    /// Hash field expiries changed. Each item is a u64 Unix time in milliseconds (0 for none) and a
+    /// field name.
     FieldsExpire = 34,
-    /// List elements were prepended, one by one: string.
+    /// List elements were prepended, one by one. Each item is an element.
     PushedLeft = 48,
-    /// List elements were appended: string.
+    /// List elements were appended. Each item is an element.
     PushedRight = 49,
-    /// A list element was inserted at an index: u64 index, string.
+    /// A list element was inserted. The item is a u64 index and the element.
     Inserted = 50,
-    /// A list element was replaced: u64 index, string.
+    /// A list element was replaced. The item is a u64 index and the new element.
     Replaced = 51,
-    /// A range of list elements was removed: u64 first index, u64 count.
+    /// A range of list elements was removed. The item is the u64 first index and a u64 count.
     TakenOut = 52,
-    /// Set members were added: string.
+    /// Set members were added. Each item is a member.
     MembersAdded = 64,
-    /// Set members were removed: string.
+    /// Set members were removed. Each item is a member.
     MembersRemoved = 65,
-    /// Sorted set members were added or updated: f64 score, string.
+    /// Sorted set members were added or updated. Each item is an f64 score and a member.
     ScoresSet = 80,
-    /// Sorted set members were removed: string.
+    /// Sorted set members were removed. Each item is a member.
     ScoresRemoved = 81,
     /// A stream has changed: tagged items, one for each change.
     StreamChanged = 96,
-    /// Bytes of a Bloom filter were written: u32 offset, string.
+    /// Bytes of a Bloom filter were written. Each item is a u32 offset and the bytes.
     BloomWritten = 97,
-    /// Bytes of a Count-Min sketch were written: u32 offset, string.
+    /// Bytes of a Count-Min sketch were written. Each item is a u32 offset and the bytes.
     CountMinWritten = 98,
 }
 

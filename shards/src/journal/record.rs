@@ -37,9 +37,9 @@ pub enum Record<'a> {
     },
     /// Two databases were swapped within a slot range.
     Swapped {
-        /// The first database.
+        /// One of the two swapped databases.
         db: DbId,
-        /// The second database.
+        /// The database that `db` was swapped with.
         with: DbId,
         /// The affected slots.
         slots: SlotRange,
@@ -51,7 +51,7 @@ pub enum Record<'a> {
         section: Section,
         /// The name of the user or library.
         name: &'a [u8],
-        /// The stored form; empty if the definition was removed.
+        /// The encoded user or library; empty if the definition was removed.
         body: &'a [u8],
     },
     /// All users and libraries were removed, at the start of a full resync.
@@ -68,7 +68,7 @@ pub enum Record<'a> {
         value: &'a [u8],
         /// The key's expiry time, if any.
         expires: Option<UnixMs>,
-        /// Whether APPEND or SETRANGE wrote last, which OBJECT ENCODING shows.
+        /// Whether the string was last written by APPEND or SETRANGE, which OBJECT ENCODING shows.
         modified: bool,
     },
     /// A key was set to a collection, replacing any previous value and expiry. More items may
@@ -117,7 +117,7 @@ pub enum Record<'a> {
         slot: SlotId,
         /// The key's new name.
         key: &'a [u8],
-        /// The old name.
+        /// The key's old name.
         from: &'a [u8],
     },
     /// A key's expiry was set or removed.
@@ -139,7 +139,7 @@ pub enum Record<'a> {
         slot: SlotId,
         /// The key of the changed string.
         key: &'a [u8],
-        /// Offset in the value.
+        /// Byte offset of the write within the string.
         offset: u32,
         /// The written bytes.
         bytes: &'a [u8],
@@ -198,9 +198,9 @@ mod kind {
     pub(super) const RENAMED: u8 = 20;
 }
 
-/// The kind of [`Record::Written`].
+/// The kind byte that identifies a [`Record::Written`].
 pub(super) const WRITTEN: u8 = kind::WRITTEN;
-/// The kind of [`Record::Renamed`].
+/// The kind byte that identifies a [`Record::Renamed`].
 pub(super) const RENAMED: u8 = kind::RENAMED;
 
 const TYPE_STRING: u8 = 0;
@@ -424,8 +424,8 @@ impl<'a> Record<'a> {
     }
 }
 
-/// Splits at a record boundary, so that the first part is within the size limit or is a single
-/// record. Undecodable bytes are not split.
+/// Splits encoded records at a record boundary, so that the first part is within the size limit or
+/// is a single record. Undecodable bytes are not split.
 pub fn split_records(records: &[u8], max: usize) -> (&[u8], &[u8]) {
     let (mut end, mut rest) = (0, records);
     while records.len() > max

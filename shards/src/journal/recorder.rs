@@ -41,7 +41,7 @@ pub struct Recorder {
 
 /// While this guard exists, RENAME journals the whole value instead of a [`Record::Renamed`].
 ///
-/// That record can only be loaded if the snapshot captured both keys before the rename, or both
+/// A rename record can only be loaded if the snapshot captured both keys before the rename, or both
 /// after it. A guard is therefore needed whenever a snapshot of any node that loads these records
 /// may be partway through a slot.
 #[derive(Clone, Debug, Default)]
@@ -62,7 +62,7 @@ impl Recorder {
         }
     }
 
-    /// The recorder of a shard that has no journal, for replication alone.
+    /// Creates the recorder of a shard that has no journal and records only for replication.
     pub fn without_lending(shard: ShardId) -> Self {
         Self { lends: false, ..Self::new(shard) }
     }
@@ -151,8 +151,9 @@ impl Recorder {
         self.followed = Some(Box::new(FollowedKeys::new(slot, keys)));
     }
 
-    /// Takes the captured changes to the followed collections. Returns `None` if none are followed,
-    /// or if they changed in a way that is not incremental.
+    /// Takes the changes captured for the collections that a snapshot is writing in steps. Returns
+    /// `None` if there are no such collections, or if they changed in a way that is not
+    /// incremental.
     pub(crate) fn followed_changes(&mut self) -> Option<Vec<u8>> {
         self.followed.as_mut()?.take()
     }
@@ -174,7 +175,7 @@ impl Recorder {
         }
     }
 
-    /// Drops the records of the batch that has not ended, because the journal has them already.
+    /// Drops the records of the open batch, because the journal has them already.
     pub fn discard_open(&mut self, since: RecordsMark) {
         let mut lent = Vec::new();
         self.batches.records().split_off(since).clear(&mut lent);
@@ -196,7 +197,7 @@ impl Recorder {
         Arc::strong_count(&self.whole_values.0) == 1
     }
 
-    /// Returns the current end of this turn's records.
+    /// Returns the current end of the open batch's records.
     pub fn mark(&mut self) -> RecordsMark {
         self.batches.records().mark()
     }
@@ -250,8 +251,8 @@ impl Recorder {
         self.held.is_held(slot)
     }
 
-    /// Adds an operation's records from all shards to this turn's batch. Must precede the release
-    /// of its slots on any shard.
+    /// Adds an operation's records from all shards to the open batch. Must precede the release of
+    /// its slots on any shard.
     pub fn join(&mut self, records: &mut Records) {
         self.batches.records().append(records);
     }
@@ -262,7 +263,7 @@ impl Recorder {
         self.batches.is_open()
     }
 
-    /// Ends this turn's batch and assigns its position.
+    /// Ends the batch of this event loop iteration, and assigns its journal position.
     pub fn end_batch(&mut self, position: Position) {
         self.batches.end(position);
     }

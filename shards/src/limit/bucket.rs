@@ -29,21 +29,21 @@ pub struct Bucket {
     parts: u64,
     /// The denominator of `parts`. 0 in a bucket that was never hit.
     parts_each: u64,
-    /// The maximum debt in nanoseconds, rounded up.
+    /// The time that the empty bucket needs to refill, in nanoseconds, rounded up.
     capacity: u64,
 }
 
 const _: () = assert!(size_of::<Bucket>() == 32, "half a cache line");
 
-/// A bucket's decision on one hit.
+/// A token bucket's decision on one request for tokens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// The tokens were taken.
     Admit,
-    /// No tokens were taken. The same hit is admitted exactly `retry_after` later, unless others
-    /// take tokens meanwhile.
+    /// No tokens were taken. The same request is admitted exactly `retry_after` later, unless
+    /// others take tokens meanwhile.
     Refuse {
-        /// Time until the hit would be admitted.
+        /// Time until the request would be admitted.
         retry_after: Nanos,
     },
     /// The cost exceeds the burst, so waiting cannot help.
@@ -55,7 +55,7 @@ pub enum Verdict {
 /// A verdict, and the bucket's state after it.
 #[derive(Clone, Copy, Debug)]
 pub struct Decision<'r> {
-    /// Whether the hit is admitted, or why not.
+    /// Whether the request is admitted, or why not.
     pub verdict: Verdict,
     /// The bucket's handle. `None` if it is full and therefore not stored.
     pub place: Option<BucketHandle>,
@@ -64,7 +64,7 @@ pub struct Decision<'r> {
 }
 
 impl Decision<'_> {
-    /// The burst: the most tokens that one hit may take.
+    /// The bucket's burst: the maximum number of tokens that one request may take.
     pub fn limit(&self) -> Tokens {
         self.rate.burst()
     }
@@ -113,7 +113,7 @@ impl Bucket {
         decide(Verdict::Admit, after)
     }
 
-    /// The debt in terms of `rate`, without changing the bucket.
+    /// Returns the time until the bucket is full under `rate`, without changing the bucket.
     pub(super) fn look(mut self, rate: &Rate, now: Nanos) -> Debt {
         if !self.counts_as(rate) {
             self.convert(rate, now);
@@ -121,7 +121,7 @@ impl Bucket {
         self.owed(now)
     }
 
-    /// Whether the bucket has no debt, which makes it equivalent to a missing one.
+    /// Whether the bucket has refilled completely, which makes it equivalent to a missing one.
     #[inline]
     pub fn is_full(&self, now: Nanos) -> bool {
         self.owed(now) == Debt::ZERO

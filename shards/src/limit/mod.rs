@@ -80,13 +80,13 @@ impl Limiter {
         self.policies.rate_of(name.bytes()).copied()
     }
 
-    /// The cached rate for these parameters, if they were the last ones used.
+    /// The cached rate for these CL.THROTTLE parameters, if they were the last ones used.
     #[inline]
     pub fn recent_rate(&self, numbers: [u64; 3]) -> Option<Rate> {
         self.recent.filter(|(noted, _)| *noted == numbers).map(|(_, rate)| rate)
     }
 
-    /// Caches the rate for these parameters, and returns it.
+    /// Caches the rate for these CL.THROTTLE parameters, and returns it.
     pub fn cache_rate(&mut self, numbers: [u64; 3], rate: Rate) -> Rate {
         self.recent = Some((numbers, rate));
         rate
@@ -98,7 +98,7 @@ impl Limiter {
         self.table.prefetch_entry(at);
     }
 
-    /// Prefetches the bucket itself. Call this a little after [`Self::prefetch_entry`].
+    /// Prefetches a bucket's state. Call this a little after [`Self::prefetch_entry`].
     #[inline]
     pub fn prefetch_bucket(&self, at: KeyHash) {
         self.table.prefetch_place(at);
@@ -157,7 +157,8 @@ impl Limiter {
         Some(decision)
     }
 
-    /// Applies an operation of the admin API to a plain token bucket; `None` if no limit has it.
+    /// Applies an operation of the admin API to a plain token bucket; `None` if the bucket belongs
+    /// to no configured limit.
     pub fn apply(
         &mut self,
         name: &[u8],
@@ -230,7 +231,7 @@ impl Limiter {
         self.table.capacity()
     }
 
-    /// Updates the gauges.
+    /// Publishes the limiter's gauges to the shard's statistics.
     pub fn report(&self) {
         self.stats.limit_buckets.set(self.table.len() as u64);
         self.stats.limit_memory_bytes.set(self.table.memory() as u64);

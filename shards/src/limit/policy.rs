@@ -70,7 +70,7 @@ impl Policies {
         self.rules.iter().find(|rule| rule.name.as_bytes() == limit)
     }
 
-    /// The rule of a bucket, if it belongs to a managed limit.
+    /// The rule of a bucket, if the node's limit service keeps the bucket rather than a shard.
     #[inline]
     pub fn managed(&self, bucket: &[u8]) -> Option<&LimitRule> {
         if self.managed.is_empty() {
@@ -79,13 +79,13 @@ impl Policies {
         self.rules.get(*self.managed.get(limit_name(bucket))?)
     }
 
-    /// The rule at a position of the configuration, if it is managed.
+    /// The rule at `index` in the configuration, if the node's limit service keeps its buckets.
     #[inline]
     pub fn managed_at(&self, index: usize) -> Option<&LimitRule> {
         self.rules.get(index).filter(|rule| !self.managed.is_empty() && rule.is_managed())
     }
 
-    /// The rules of all managed limits.
+    /// The rules of all limits whose buckets the node's limit service keeps.
     pub(super) fn managed_rules(&self) -> impl Iterator<Item = &LimitRule> {
         self.managed.values().map(|index| &self.rules[*index])
     }

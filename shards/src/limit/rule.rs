@@ -13,7 +13,7 @@ const DURABLE_PERIOD: Nanos = Nanos(60 * Nanos::SECOND.0);
 /// The algorithm of a rate limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Algorithm {
-    /// A token bucket: `burst` at once, refilled continuously.
+    /// A token bucket, which admits `burst` tokens at once and refills continuously.
     #[default]
     TokenBucket,
     /// A sliding window: the current window's count plus a shrinking share of the previous one's.
@@ -97,7 +97,8 @@ pub struct LimitRule {
     pub is_dry_run: bool,
     /// Whether tokens are returned if a later limit rejects the request.
     pub is_all_or_nothing: bool,
-    /// Whether one token left admits a request of any cost. The excess becomes debt.
+    /// Whether a request of any cost is admitted as long as the bucket has at least one token. The
+    /// excess becomes debt.
     pub has_overdraft: bool,
     /// Quotas by bucket name. `None` exempts the bucket.
     pub overrides: BTreeMap<Box<[u8]>, Option<Quota>>,

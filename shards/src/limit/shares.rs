@@ -50,7 +50,7 @@ impl Shares {
         is_of_limit
     }
 
-    /// Reverts [`Self::add`], which returned `is_of_limit`.
+    /// Uncounts a removed bucket. `is_of_limit` is the result that [`Self::add`] returned for it.
     pub(super) fn remove(&mut self, bucket: &[u8], is_of_limit: bool) {
         let limit = self.limits.get_mut(limit_name(bucket)).filter(|_| is_of_limit);
         *limit.unwrap_or(&mut self.unnamed) -= 1;

@@ -12,7 +12,7 @@ const EXACT_PER_SECOND: u32 = 1_000;
 /// Beyond `EXACT_PER_SECOND`, one in this many rejections is recorded. A prime, so that periodic
 /// traffic is sampled evenly.
 const SAMPLE_STRIDE: u32 = 61;
-/// A bucket without rejections for this long is forgotten.
+/// Time without rejections after which a bucket is dropped from the sketch.
 const MAX_IDLE: Nanos = Nanos(300 * Nanos::SECOND.0);
 
 #[derive(Clone, Copy, Debug, Default)]

@@ -71,7 +71,7 @@ struct BucketEntry {
     generation: u32,
     /// The length of the name and [`OF_LIMIT`], or [`FREE`].
     len: u16,
-    /// A short name, or else a [`Self::link`].
+    /// The bucket's name if it is short, or else the index that [`Self::link`] reads.
     inline: [u8; INLINE],
 }
 
@@ -160,7 +160,7 @@ pub(super) struct Table {
     hand: usize,
     long_names: LongNames,
     pub(super) shares: Shares,
-    /// Buckets removed so far.
+    /// Total number of buckets that have been removed from the table.
     pub(super) reclaimed: u64,
 }
 

@@ -1,6 +1,6 @@
 //! Atomic, isolated commands across shards.
 //!
-//! The coordinator is a state machine without I/O: it emits tasks and consumes their answers. The
+//! The coordinator is a state machine without I/O: it emits tasks and consumes their replies. The
 //! transport must deliver each once and in order. It uses two-phase locking (Bernstein, Hadzilacos,
 //! Goodman 1987, chapter 3), and locks shards in ascending order to prevent deadlock.
 //!
@@ -57,7 +57,7 @@ use crate::time::{Nanos, Now};
 use isolation::Isolation;
 use split::{OpCommand, Parts, Splitter};
 
-/// One shard's step in an operation: lock, run commands in order, release. It is answered once,
+/// One shard's step in an operation: lock, run commands in order, release. It gets one reply,
 /// unless it only releases.
 #[derive(Debug)]
 pub struct ShardTask {
@@ -73,9 +73,10 @@ pub struct ShardTask {
     pub release: bool,
     /// Whether incremental commands run to completion, because other shards are locked meanwhile.
     pub uninterrupted: bool,
-    /// Whether the coordinator expects an answer.
+    /// Whether the coordinator expects a reply to the task.
     pub wants_reply: bool,
-    /// Whether journal records return with the answer, to form one batch.
+    /// Whether the task's journal records are returned with its reply, to form one batch with those
+    /// of the other shards.
     pub grouped: bool,
     /// Whether the lock waits for reservations of blocked clients. Only an operation's first lock may.
     pub yields_to_waiters: bool,
@@ -84,7 +85,7 @@ pub struct ShardTask {
     isolation: Isolation,
 }
 
-/// A shard's answer to a [`ShardTask`].
+/// A shard's reply to a [`ShardTask`].
 #[derive(Debug)]
 pub struct TaskReply<R = SubReply> {
     /// One reply for each command of the task.
@@ -104,7 +105,7 @@ impl<R> TaskReply<R> {
 }
 
 impl TaskReply {
-    /// The answer to a task whose lock a busy script holds.
+    /// The reply to a task whose lock is held by a long-running script.
     pub fn busy() -> Self {
         Self { replies: vec![SubReply::Busy], changes: Records::default(), wall_us: 0 }
     }
@@ -116,7 +117,7 @@ pub type Tasks = Vec<(ShardId, ShardTask)>;
 /// The next action of a [`MultiShardOp`].
 #[derive(Debug)]
 pub enum Step {
-    /// Send these tasks and wait for answers.
+    /// Send these tasks and wait for their replies.
     Go(Tasks),
     /// The operation is complete. Add the records to this shard's journal batch, then send the
     /// tasks, and call [`MultiShardOp::finish`].
@@ -142,7 +143,7 @@ enum Kind {
     Exec,
 }
 
-/// An outstanding answer, with the command that each of its parts belongs to.
+/// A task reply that is still outstanding, with the command that each of its parts belongs to.
 #[derive(Debug)]
 struct PendingAnswer {
     shard: ShardId,
@@ -176,10 +177,10 @@ pub struct MultiShardOp {
     protocols: Vec<Protocol>,
     /// Number of commands started so far.
     started: usize,
-    /// The answers of each running command, in the order of its parts.
+    /// The sub-command replies of each running command, in the order of its sub-commands.
     replies: Vec<Vec<Option<SubReply>>>,
     pending: Vec<PendingAnswer>,
-    /// Parts of the stage that goes out once the last lock is granted.
+    /// The sub-commands to send once the last lock is granted.
     last_stage: Stage,
     random: u64,
     /// Number of sub-commands sent.
@@ -413,7 +414,7 @@ impl MultiShardOp {
         self.parts
     }
 
-    /// Shards whose answers are awaited.
+    /// The shards whose task replies are outstanding.
     pub fn awaits(&self) -> impl Iterator<Item = ShardId> {
         self.pending.iter().map(|owed| owed.shard)
     }
@@ -423,7 +424,7 @@ impl MultiShardOp {
         self.isolation.clock(now)
     }
 
-    /// Processes a shard's answer to its task.
+    /// Processes a shard's reply to its task.
     pub fn task_reply(&mut self, shard: ShardId, sub_reply: TaskReply) -> Step {
         let TaskReply { replies, mut changes, wall_us } = sub_reply;
         self.isolation.wall_us = self.isolation.wall_us.max(wall_us);
@@ -461,7 +462,7 @@ impl MultiShardOp {
         self.next()
     }
 
-    /// Decides the next step, once all outstanding answers have arrived.
+    /// Decides the next step, once all outstanding replies have arrived.
     fn next(&mut self) -> Step {
         if self.granted < self.locks.len() {
             return Step::Go(self.lock_next());
@@ -493,7 +494,8 @@ impl MultiShardOp {
         }
     }
 
-    /// Takes the next lock. When there is only one stage, its parts go with the last one.
+    /// Requests the next lock. If the operation has only one stage, its sub-commands are sent with
+    /// the last lock request.
     fn lock_next(&mut self) -> Tasks {
         let (shard, set) = self.locks[self.granted].clone();
         let last = self.granted + 1 == self.locks.len();
@@ -558,7 +560,8 @@ impl MultiShardOp {
         }
     }
 
-    /// Passes the answers to their commands, and returns the sub-commands of the next stage.
+    /// Passes the shards' replies to their commands, and returns the sub-commands of the next
+    /// stage.
     fn collect(&mut self) -> Stage {
         let mut stage = Vec::new();
         for n in 0..self.started {
@@ -731,7 +734,8 @@ fn lock_every_shard(start: OpStart<'_>) -> Vec<(ShardId, LockRequest)> {
     (0..start.partition.shards()).map(|n| (ShardId(n), LockRequest::All)).collect()
 }
 
-/// Like [`locks`], but locks each slot both at the home of its keys and at that of its token buckets.
+/// Groups `slots` into lock requests, locking each slot both on the shard that owns its keys and on
+/// the shard that owns its token buckets.
 fn locks_with_buckets(
     start: OpStart<'_>,
     every: bool,

@@ -107,7 +107,8 @@ impl Participant {
         self.request(op, LockRequest::Slots(slots), true)
     }
 
-    /// Like [`Participant::lock`], for a script that may use any key of the shard.
+    /// Requests all slots, in order with operations, for a script that may use any key of the
+    /// shard. Returns `true` if granted immediately.
     pub fn lock_all(&mut self, op: OpId) -> bool {
         self.request(op, LockRequest::All, true)
     }
@@ -173,12 +174,12 @@ pub struct RunningTask {
     incremental: Option<Incremental>,
 }
 
-/// A sub-command that continues in the next turn.
+/// A sub-command that continues in the next event loop iteration.
 #[derive(Debug)]
 enum Incremental {
     Command(Option<&'static CommandSpec>, IncrementalOp, Reply),
     Copy(Box<EntryCopy>),
-    /// Only yields for one turn.
+    /// The task yields for one event loop iteration, and does no work.
     Pause,
 }
 

@@ -1,6 +1,6 @@
 //! Runs a connection's pipelined requests for several shards as one operation.
 //!
-//! Without it, writes would go to one shard after the other, since no client may see a later write
+//! Otherwise, writes would go to one shard after the other, since no client may see a later write
 //! without an earlier one. Under locks none is visible until all are done, so each shard runs its
 //! share at once. Each request is still admitted, counted and answered individually.
 
@@ -22,7 +22,8 @@ use super::sub_command::{SubCommand, SubReply, Work, missing_reply};
 /// Number of requests whose keys are prefetched together.
 const CHUNK: usize = 32;
 
-/// One connection's requests, grouped by home shard, and the order of their replies.
+/// One connection's requests, grouped by the shard that owns their keys, and the order of their
+/// replies.
 #[derive(Debug, Default)]
 pub struct Pipeline {
     homes: Vec<(ShardId, RequestList)>,

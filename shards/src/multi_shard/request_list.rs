@@ -31,7 +31,8 @@ pub struct RequestList<B = Blob> {
     pub(super) ends: Vec<usize>,
 }
 
-/// One request. Its arguments start where those of the previous one end.
+/// The header of one request in a [`RequestList`]. Its arguments start where those of the previous
+/// request end.
 #[derive(Clone, Copy, Debug)]
 struct Head {
     spec: &'static CommandSpec,

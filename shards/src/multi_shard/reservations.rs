@@ -17,7 +17,8 @@ pub struct ReservationId(u64);
 struct Deferred {
     op: OpId,
     slots: LockRequest,
-    /// The request waits only for reservations up to this one, so that it cannot starve.
+    /// The latest reservation that the request waits for. Later ones are ignored, so that the
+    /// request cannot starve.
     behind: ReservationId,
 }
 

@@ -37,8 +37,8 @@ impl ScriptOp {
         Self { run: Some(run), splitter, served, call: None, done: false }
     }
 
-    /// An empty local sub-command, which resumes the script in the next turn if `turn` is set, or
-    /// else immediately.
+    /// An empty local sub-command, which resumes the script in the next event loop iteration if
+    /// `turn` is set, or else immediately.
     fn pause(&self, turn: bool) -> Parts {
         let here = self.splitter.subscriber.shard;
         vec![(here, SubCommand::new(self.splitter.db, Work::Pause(turn)))]

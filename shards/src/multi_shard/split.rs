@@ -33,17 +33,17 @@ pub(super) type Parts = Vec<(ShardId, SubCommand)>;
 /// The execution plan and progress of one command of an operation.
 #[derive(Debug)]
 pub(super) enum OpCommand {
-    /// Runs on the client's shard.
+    /// The command runs on the client's shard.
     Local(&'static CommandSpec, OwnedArgs),
-    /// Runs on the client's shard after these sub-commands have completed.
+    /// The command runs on the client's shard after these sub-commands have completed.
     Announced(&'static CommandSpec, OwnedArgs, Parts),
     /// All sub-commands are sent at once, and their replies are merged.
     Split(&'static CommandSpec, Parts, Merge),
     /// A pipeline, with its first command and the database of all its requests.
     Pipeline(&'static CommandSpec, DbId, Box<Pipeline>),
-    /// Runs in stages that depend on earlier answers.
+    /// The command runs in stages that depend on earlier replies.
     Staged(&'static CommandSpec, Box<StagedCommand>),
-    /// Completed, with its reply.
+    /// The command has completed with this reply.
     Done(&'static CommandSpec, Reply),
 }
 
@@ -52,9 +52,9 @@ pub(super) enum OpCommand {
 pub(super) enum Merge {
     /// There is only one reply.
     One,
-    /// Numbers are added up.
+    /// The integer replies are summed.
     Sum,
-    /// The first error, or else the first reply.
+    /// The result is the first error, or else the first reply.
     All,
     /// The arrays are concatenated.
     Values,
@@ -71,7 +71,7 @@ pub(super) struct Splitter<'a> {
     pub(super) partition: Partition,
     pub(super) db: DbId,
     pub(super) databases: u8,
-    /// The value of [`super::OpStart::only_shard`].
+    /// Restricts the commands to one shard, for a cluster client that sees the shard as a node.
     pub(super) only_shard: Option<ShardId>,
     /// The client's identity as a Pub/Sub subscriber.
     pub(super) subscriber: Subscriber,
@@ -216,14 +216,15 @@ impl<'a> Splitter<'a> {
         self.parts_of(spec, args, &self.homes(spec, args))
     }
 
-    /// The home of each key.
+    /// The shard that owns each key of the command.
     fn homes(&self, spec: &CommandSpec, args: &Args<'_>) -> Vec<ShardId> {
         let mut homes = Vec::with_capacity(args.len());
         homes.extend(spec.keys.of(args).map(|n| self.home(args.at(n))));
         homes
     }
 
-    /// [`Self::by_home`] for known `homes`. The parts are in ascending order of shards.
+    /// Splits a command into one sub-command per shard, given the shard of each key in `homes`. The
+    /// result is in ascending shard order.
     fn parts_of(&self, spec: &'static CommandSpec, args: &Args<'_>, homes: &[ShardId]) -> Parts {
         let (mut parts, mut picked) = (Parts::new(), Vec::with_capacity(args.len()));
         let mut next = homes.iter().min();
@@ -433,7 +434,7 @@ impl OpCommand {
         }
     }
 
-    /// Takes the answers to the last sub-commands, in order, and returns the next ones, if any.
+    /// Takes the replies to the last sub-commands, in order, and returns the next ones, if any.
     pub(super) fn resume(
         &mut self,
         replies: Vec<SubReply>,

@@ -116,7 +116,7 @@ impl StagedCommand {
         Scan::new(partition, db, spec, args).map(Self::Scan)
     }
 
-    /// See [`super::split::OpCommand::may_change`].
+    /// Whether the command may write, or temporarily move a value to another shard.
     pub(super) fn may_change(&self) -> bool {
         match self {
             Self::Sort(sort) => sort.may_change(),

@@ -72,7 +72,7 @@ pub enum Value {
     Foreign(&'static str),
 }
 
-/// RDB opcodes, which precede or separate the keys.
+/// RDB opcodes, which precede or separate the keys in a file.
 pub(crate) mod mark {
     pub(crate) const SLOT_INFO: u8 = 0xF4;
     pub(crate) const FUNCTION: u8 = 0xF5;
@@ -120,7 +120,7 @@ pub(crate) mod kind {
     pub(crate) const ARRAY: u8 = 28;
 }
 
-/// The checksum at the end of a file.
+/// The CRC-64 algorithm of the checksum at the end of an RDB file.
 static SUM: crc::Crc<u64, crc::Table<16>> =
     crc::Crc::<u64, crc::Table<16>>::new(&crc::CRC_64_REDIS);
 /// A running checksum.

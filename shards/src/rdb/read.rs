@@ -12,7 +12,7 @@ use crate::time::UnixMs;
 use super::lzf::decompress;
 use super::{Digest, Entry, Field, SUM, Value, kind, mark, packed};
 
-/// Memory of a decoded item besides its bytes.
+/// Estimated memory overhead of a decoded item, in addition to its bytes.
 const ITEM_BYTES: usize = 32;
 /// The newest supported RDB version of Redis.
 pub(super) const REDIS: u32 = 14;
@@ -30,9 +30,9 @@ pub enum RdbError {
     Version(String),
     /// The file contains an unknown value type.
     Unknown {
-        /// The type code.
+        /// The unknown RDB type code.
         kind: u8,
-        /// The byte offset at which it was found.
+        /// The byte offset of the unknown type code in the file.
         at: u64,
     },
     /// The file is corrupt.
@@ -93,7 +93,7 @@ pub struct Reader<R> {
     db: u32,
     stream_db: u32,
     libraries: Vec<Vec<u8>>,
-    /// Memory that the decoded strings may still take.
+    /// Remaining bytes of memory that decoded strings may use.
     pub(super) budget: usize,
     /// Maximum decompressed length. A string that claims to be longer counts as corrupt.
     pub(super) max_decompressed_bytes: usize,
@@ -167,7 +167,7 @@ impl<R: Read> Reader<R> {
         Ok(bytes)
     }
 
-    /// The input, to read what follows the end of the file.
+    /// Returns the underlying reader, positioned after the end of the RDB data.
     pub fn into_rest(self) -> R {
         self.input
     }

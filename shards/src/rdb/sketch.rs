@@ -35,7 +35,7 @@ pub fn sketch_payload(sketch: Kind, buffer: &[u8]) -> Vec<u8> {
 }
 
 impl<R: Read> Reader<R> {
-    /// Reads the value of a module. Those of other servers are skipped.
+    /// Reads a module value. Values of modules other than Corelane's are skipped.
     pub(super) fn module_value(&mut self) -> Outcome<Value> {
         let id = self.length()?;
         let Some(sketch) =

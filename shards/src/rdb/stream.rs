@@ -20,7 +20,7 @@ use super::read::{Outcome, Reader};
 use super::{kind, put_length, put_string};
 
 const DELETED: i64 = 1;
-/// The entry has the master fields, and stores only values.
+/// Entry flag: the entry has the same fields as the node's master entry, and stores only values.
 const SAME_FIELDS: i64 = 2;
 /// A node's entries may be at most this many times as large as the node before decompression.
 /// Entries repeat the master fields, so a small crafted node could otherwise fill the memory.

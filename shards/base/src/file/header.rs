@@ -53,7 +53,7 @@ pub struct FileHeader {
     pub kind: FileKind,
     /// The data directory that the file belongs to.
     pub node: NodeId,
-    /// Random seed of this file's checksums. In the identity file: the seed of the key hash.
+    /// Random seed of this file's checksums. In the identity file, it is the seed of the key hash.
     pub salt: u64,
     /// For a segment: the sequence number of its first frame. Frames from this number on in earlier
     /// segments are invalid.

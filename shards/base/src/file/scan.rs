@@ -37,7 +37,7 @@ pub enum ScanEnd {
 pub enum Scanned<'a> {
     /// A valid frame's header and payload.
     Frame(FrameHead, &'a [u8]),
-    /// No more frames.
+    /// The segment has no more frames, for the given reason.
     End(ScanEnd),
 }
 

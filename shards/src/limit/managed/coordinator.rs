@@ -1,4 +1,5 @@
-//! The protocol of one node: decides operations, or forwards them to the home of their bucket.
+//! One node's side of the rate limit protocol: decides operations, or forwards them to their
+//! bucket's home, the cluster member that owns the bucket.
 //!
 //! Every submitted operation gets an outcome. If a home fails, its operations go to the next
 //! member in the bucket's order, and finally to this node.
@@ -22,7 +23,7 @@ use crate::time::{Nanos, Now};
 pub const REPORT_INTERVAL: Nanos = Nanos(50 * Nanos::MILLISECOND.0);
 /// How often changed durable buckets are saved and copied.
 const SAVE_INTERVAL: Nanos = Nanos::SECOND;
-/// A forwarded operation whose response was lost is decided locally after this time.
+/// Time after which a forwarded operation without a response is decided locally.
 const RESPONSE_TIMEOUT: Nanos = CONNECT_TIMEOUT.after(Nanos::SECOND);
 /// Number of buckets that are copied in each interval after the reachable members have changed.
 const RESYNC_STEP: usize = 4_096;
@@ -32,13 +33,14 @@ const RESYNC_STEP_BYTES: usize = 1 << 20;
 /// An effect that the caller of a [`Coordinator`] has to perform.
 #[derive(Debug)]
 pub enum Output<T> {
-    /// Send a message. It may be lost.
+    /// Sends a message to another cluster member. The message may be lost.
     Send(MemberId, Message),
     /// A submitted operation on the named bucket is complete.
     Done(T, Box<[u8]>, Outcome),
-    /// A guest has taken these tokens from its own copy of a bucket. Its successor has to count them.
+    /// This process, which is draining after an upgrade, has taken these tokens from its own copy
+    /// of a bucket. The new process has to count them.
     Admitted(Box<[u8]>, u32),
-    /// Write buckets to the disk.
+    /// Writes these buckets to disk.
     Save(Vec<SavedBucket>),
     /// A member has become reachable (`true`) or unreachable.
     Reachable(MemberId, bool),
@@ -67,7 +69,8 @@ pub struct Coordinator<T> {
     store: Store,
     peers: Peers,
     forwarded: BTreeMap<u64, Forwarded<T>>,
-    /// Bucket and cost of reservations that were rerouted, by the ID that the silent home has.
+    /// Bucket and cost of each rerouted reservation, by the request ID that was sent to the
+    /// unresponsive member.
     abandoned: BTreeMap<u64, (Box<[u8]>, u32)>,
     last_id: u64,
     /// Tokens of eventual limits that were admitted here since the last report.
@@ -78,15 +81,16 @@ pub struct Coordinator<T> {
     resync: Option<Box<[u8]>>,
     releases: PendingReleases,
     transitions: Transitions,
-    /// Operations on quotas that wait until this node has the copies of the other members.
+    /// Quota operations that wait until this node has received the other members' bucket copies.
     held: Vec<(T, Box<[u8]>, Operation)>,
     timers: Timers,
-    /// The caller drains this after its calls.
+    /// Pending effects, which the caller drains and performs after calling the coordinator.
     pub output: Vec<Output<T>>,
 }
 
 impl<T> Coordinator<T> {
-    /// `first_id` must differ between runs, so that a late response matches no new request.
+    /// Creates a coordinator. `first_id` must differ between runs, so that a late response matches
+    /// no new request.
     pub fn new(max_buckets: u32, first_id: u64) -> Self {
         Self {
             policies: Arc::default(),
@@ -124,7 +128,7 @@ impl<T> Coordinator<T> {
         self.execute(name, Operation::Charge(tokens), now);
     }
 
-    /// Whether no operation is on its way to a reachable member.
+    /// Whether no operation is in flight to a reachable member.
     pub fn is_quiet(&self) -> bool {
         self.forwarded.is_empty() && !self.releases.awaits(|it| self.peers.is_reachable(it))
     }
@@ -250,7 +254,8 @@ impl<T> Coordinator<T> {
         }
     }
 
-    /// Handles a message that does not depend on its sender, such as that of a guest.
+    /// Handles a message that does not depend on its sender, such as a request from a draining
+    /// process.
     pub fn respond(&mut self, message: Message, now: Now) -> Option<Message> {
         match message {
             Message::Ping(sent) => (self.peers.count() > 1).then_some(Message::Pong(sent)),
@@ -266,7 +271,7 @@ impl<T> Coordinator<T> {
         }
     }
 
-    /// The link to a member has broken, or could not be opened.
+    /// Handles a link to a member that has broken, or could not be opened.
     pub fn link_failed(&mut self, member: MemberId, now: Now) {
         if self.peers.mark_down(member, now.mono) {
             self.output.push(Output::Reachable(member, false));
@@ -274,7 +279,8 @@ impl<T> Coordinator<T> {
         }
     }
 
-    /// Resubmits operations whose home is down, and restarts the copying of durable buckets.
+    /// Resubmits operations whose owning member is down, and restarts the copying of durable
+    /// buckets.
     fn reroute(&mut self, now: Now) {
         self.resync = Some(Box::default());
         for (id, waiting) in std::mem::take(&mut self.forwarded) {
@@ -349,7 +355,8 @@ impl<T> Coordinator<T> {
         }
     }
 
-    /// Copies the next buckets, and returns the last one unless the resync is complete.
+    /// Copies the next durable buckets after `last` to other members. Returns the last one copied,
+    /// or `None` when the resync is complete.
     fn resync_after(&mut self, last: &[u8], now: Nanos) -> Option<Box<[u8]>> {
         let mut bytes = 0;
         for (index, name) in self.store.names_after(last, RESYNC_STEP).into_iter().enumerate() {

@@ -9,7 +9,7 @@ use crate::time::Nanos;
 
 /// How long leased tokens stay valid after they arrive, and how long a rejection is remembered.
 pub const LEASE_TIME: Nanos = Nanos(100 * Nanos::MILLISECOND.0);
-/// A bucket is hot with this many requests in [`LEASE_TIME`].
+/// Number of requests within [`LEASE_TIME`] at which a bucket counts as hot.
 const HOT_REQUESTS: u32 = 10;
 /// The longest pause before a shard asks an exhausted bucket for another lease.
 const MAX_PAUSE: Nanos = Nanos(LEASE_TIME.0 / 2);
@@ -72,7 +72,7 @@ struct Slot {
     demand: Demand,
     /// The current lease and the prefetched one.
     leases: [Lease; 2],
-    /// The next lease is fetched when this many tokens are left.
+    /// Number of remaining leased tokens at which the next lease is prefetched.
     low_water: u32,
     is_lease_pending: bool,
     rejection: Option<Rejection>,
@@ -98,7 +98,7 @@ impl Slot {
 /// The result of [`LeaseCache::decide`].
 #[derive(Debug, Default)]
 pub(super) struct LocalDecision {
-    /// The local decision; `None` if the request has to be submitted.
+    /// The local decision; `None` if the request has to be submitted to the limit service.
     pub(super) outcome: Option<Outcome>,
     /// Tokens to lease in the background.
     pub(super) prefetch: u32,

@@ -7,7 +7,7 @@ use crate::link::MemberId;
 use crate::time::Nanos;
 
 pub(super) const PING_INTERVAL: Nanos = Nanos(100 * Nanos::MILLISECOND.0);
-/// A member is down after this long without a response, plus two round trips.
+/// Time without a response, in addition to two round trips, after which a member counts as down.
 const SILENCE_TIMEOUT: Nanos = Nanos(250 * Nanos::MILLISECOND.0);
 /// How long requests wait for the first link to a member, which may be far away.
 pub(super) const CONNECT_TIMEOUT: Nanos = Nanos(2 * Nanos::SECOND.0);
@@ -42,7 +42,7 @@ pub(super) struct Peers {
     others: BTreeMap<MemberId, Peer>,
     /// When [`Self::silent`] last ran, to detect pauses of this node.
     checked: Nanos,
-    /// When the homes of buckets last moved.
+    /// When the assignment of buckets to members last changed.
     changed: Option<Nanos>,
 }
 
@@ -54,7 +54,7 @@ impl Peer {
 
 impl Peers {
     /// Sets the members, and returns whether they have changed. With `are_joining`, new members
-    /// lack the usage so far, and get copies before they become the home of a bucket.
+    /// lack the usage so far, and get copies before they own a bucket.
     pub(super) fn set_members(
         &mut self,
         me: MemberId,
@@ -78,7 +78,8 @@ impl Peers {
         true
     }
 
-    /// Gives up this node's buckets. Its successor is one more member, which is down at first.
+    /// Gives up this node's buckets to the new process of an upgrade. That process counts as
+    /// another member, which is initially down.
     pub(super) fn become_guest(&mut self, now: Nanos) {
         if !self.others.is_empty() {
             for peer in self.others.values_mut().filter(|peer| peer.health != Health::Down) {
@@ -93,12 +94,13 @@ impl Peers {
         self.me == GUEST
     }
 
-    /// Whether a bucket may have had another home at some time after `since`.
+    /// Whether a bucket may have been owned by another member at some time after `since`.
     pub(super) fn have_homes_moved(&self, since: Nanos) -> bool {
         self.changed.is_some_and(|changed| changed >= since)
     }
 
-    /// This node's member ID as a candidate home for buckets; `None` while it is a draining guest.
+    /// This node's member ID as a candidate owner of buckets; `None` while this process is draining
+    /// after an upgrade.
     fn own_candidacy(&self) -> Option<MemberId> {
         (!self.is_guest()).then_some(self.me)
     }

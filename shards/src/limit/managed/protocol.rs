@@ -16,7 +16,7 @@ pub enum Operation {
     Take {
         /// The tokens for the current request.
         cost: u32,
-        /// Further tokens wanted as a lease.
+        /// Number of additional tokens to lease for later requests.
         lease: u32,
     },
     /// Counts tokens that another node has admitted, even beyond the quota.
@@ -39,7 +39,7 @@ pub struct Outcome {
     pub verdict: Verdict,
     /// The bucket's rate and burst.
     pub quota: Quota,
-    /// Tokens left.
+    /// Tokens left in the bucket after the operation.
     pub remaining: u32,
     /// Tokens granted as a lease.
     pub leased: u32,
@@ -47,7 +47,7 @@ pub struct Outcome {
     pub is_exhausted: bool,
     /// Whether the outcome is enforced; false for an exempt bucket and in a dry run.
     pub is_enforced: bool,
-    /// Time until there is one more token.
+    /// Time until the bucket gains its next token.
     pub more_after: Nanos,
     /// Time until the bucket is full.
     pub reset_after: Nanos,

@@ -8,13 +8,13 @@ use crate::time::Nanos;
 /// The waiter for an operation's outcome. The caller chooses the IDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Waiter {
-    /// No waiter: a prefetched lease, or a release.
+    /// No caller waits for the outcome: the operation is a lease prefetch or a release.
     Nobody,
-    /// A proxied request.
+    /// The proxied request with this ID waits for the outcome.
     Http(u64),
-    /// A CL.THROTTLE command.
+    /// The CL.THROTTLE command with this ID waits for the outcome.
     Resp(u64),
-    /// A call of the admin API.
+    /// The admin API call with this ID waits for the outcome.
     Api(u64),
 }
 
@@ -48,7 +48,7 @@ impl<T: Copy> Batch<T> {
         self.items.push((name.len(), item));
     }
 
-    /// Whether there is no item.
+    /// Whether the batch has no items.
     pub fn is_empty(&self) -> bool {
         self.items.is_empty()
     }
@@ -72,7 +72,8 @@ pub(in crate::limit) struct ManagedLimits {
 }
 
 impl Limiter {
-    /// Whether the named bucket belongs to a managed limit.
+    /// Whether the named bucket belongs to a limit that the node's limit service keeps, rather than
+    /// a shard.
     #[inline]
     pub fn is_managed(&self, name: &[u8]) -> bool {
         self.policies.managed(name).is_some()

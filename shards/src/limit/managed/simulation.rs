@@ -20,7 +20,7 @@ struct Node {
     coordinator: Coordinator<Caller>,
     /// The node's clocks at the start of the simulation.
     epoch: Now,
-    /// Nodes reach each other if they are on the same side.
+    /// The node's side of a network partition. Nodes reach each other only on the same side.
     side: usize,
     is_running: bool,
     waiting: u64,
@@ -35,7 +35,7 @@ struct World {
     policies: Arc<Policies>,
     bucket: Vec<u8>,
     nodes: Vec<Node>,
-    /// Arrival, sender, receiver and frame.
+    /// Messages in flight: arrival time, sender, receiver and frame.
     network: VecDeque<(u64, usize, usize, Vec<u8>)>,
     delay_ms: u64,
     time_ms: u64,
@@ -194,7 +194,7 @@ impl World {
         assert!(self.nodes.iter().all(|node| !node.is_running || node.waiting == 0));
     }
 
-    /// The bucket's home, to which all other nodes send their requests.
+    /// The node that owns the bucket, to which all other nodes send their requests.
     fn home(&self) -> usize {
         let mut peers = super::peers::Peers::default();
         peers.set_members(0, &Vec::from_iter(0..self.nodes.len() as u64), false, Nanos(0));

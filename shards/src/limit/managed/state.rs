@@ -52,7 +52,8 @@ impl State {
         }
     }
 
-    /// Brings the state up to the present. The other methods assume that this has been called.
+    /// Advances the bucket state to the current time. The other methods assume that this has been
+    /// called.
     pub(super) fn advance(&mut self, terms: Terms<'_>) {
         let fresh = Self::new(terms.rule.algorithm);
         if std::mem::discriminant(self) != std::mem::discriminant(&fresh) {

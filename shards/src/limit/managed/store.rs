@@ -14,7 +14,7 @@ use crate::time::{Nanos, Now};
 
 /// Memory of a bucket without its name and log, including its share of the tree.
 const BUCKET_BYTES: usize = 160;
-/// Memory that a limit may use for each bucket that the node is configured for.
+/// Bytes that each limit may use, per bucket of the node's configured capacity.
 const BUDGET_PER_BUCKET: usize = 256;
 /// Buckets that one step of the sweep visits.
 const SWEEP_STEP: usize = 256;
@@ -46,7 +46,7 @@ impl Entry {
     }
 }
 
-/// Bytes in use by limit.
+/// Bytes of memory that each limit's buckets use, by limit name.
 #[derive(Debug, Default)]
 struct MemoryUse(BTreeMap<Box<[u8]>, usize>);
 
@@ -138,7 +138,8 @@ impl Store {
         self.count_insert(now);
     }
 
-    /// Keeps the sweep ahead of the demand for new buckets.
+    /// Counts a new bucket, and sweeps often enough that full buckets are removed faster than new
+    /// ones are added.
     fn count_insert(&mut self, now: Nanos) {
         self.inserts += 1;
         if self.inserts >= INSERTS_PER_SWEEP {
@@ -146,7 +147,7 @@ impl Store {
         }
     }
 
-    /// Drops the full buckets among the next few.
+    /// Visits the next [`SWEEP_STEP`] buckets, and removes those that have refilled completely.
     pub(super) fn sweep(&mut self, now: Nanos) {
         let names = self.names_after(&self.swept_to, SWEEP_STEP);
         for name in &names {

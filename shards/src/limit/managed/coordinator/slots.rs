@@ -39,7 +39,7 @@ impl PendingReleases {
         self.by_id.remove(&(id, member));
     }
 
-    /// Whether one of the selected members has yet to respond.
+    /// Whether a member that `is_selected` accepts has yet to acknowledge a release.
     pub(super) fn awaits(&self, is_selected: impl Fn(MemberId) -> bool) -> bool {
         self.by_id.keys().any(|(_, member)| is_selected(*member))
     }
@@ -51,7 +51,8 @@ impl<T> Coordinator<T> {
         rule.filter(|it| it.scope == Scope::Strict && it.algorithm == Algorithm::Concurrency)
     }
 
-    /// Releases a slot on all members, if homes have moved within its lifetime.
+    /// Releases a concurrency slot on all members, if bucket ownership has changed within the
+    /// slot's lifetime.
     pub(super) fn release_at_former_homes(&mut self, name: &[u8], operation: Operation, now: Now) {
         let Some(period) = self.strict_concurrency(name).map(|rule| rule.period) else { return };
         if !self.peers.have_homes_moved(now.mono.since(period)) {

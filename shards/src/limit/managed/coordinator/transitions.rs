@@ -1,7 +1,7 @@
 //! Carries usage across restarts, joins, upgrades and edits of a limit's scope.
 //!
-//! After each of them a node may be responsible for buckets of which it has no copy. It holds their
-//! operations briefly, while the other members send their copies.
+//! After each of these events a node may be responsible for buckets of which it has no copy. It
+//! holds their operations briefly, while the other members send their copies.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::time::{Nanos, Now};
 
 /// How long a restarted member waits to learn the other members before it decides on quotas alone.
 const STARTUP_TIMEOUT: Nanos = Nanos(4 * Nanos::SECOND.0);
-/// How long a member waits for copies of the usage that it lacks.
+/// How long a member waits for the other members to send their bucket copies.
 const CATCH_UP_TIME: Nanos = Nanos(500 * Nanos::MILLISECOND.0);
 /// The minimum time for which members exchange the copies of a limit with a new scope.
 const RESCOPE_TIME: Nanos = Nanos(5 * Nanos::SECOND.0);
@@ -27,11 +27,13 @@ pub(super) struct Transitions {
     is_starting: bool,
     /// The time until which all cluster-wide quotas wait after this node has met the other members.
     join_until: Nanos,
-    /// Whether this node shares limits as a member, so that further members are new to the cluster.
+    /// Whether this node already shares limits as a cluster member, so that any member that appears
+    /// later is new to the cluster.
     is_member: bool,
     /// The durable limits whose scope has changed recently.
     rescoped: BTreeSet<String>,
-    /// When a scope last changed. `None` until the next call that has the time.
+    /// When a limit's scope last changed. `None` until the next call that is given the current
+    /// time.
     rescoped_at: Option<Nanos>,
 }
 
@@ -101,10 +103,10 @@ impl<T> Coordinator<T> {
         self.transitions.is_starting = true;
     }
 
-    /// Leaves this node's place in the cluster to a new process.
+    /// Hands this node's cluster membership over to a new process.
     ///
-    /// From now on this coordinator is a *guest*: it is the home of no bucket, and sends operations
-    /// on cluster limits to the members, which pass them to [`Self::respond`].
+    /// From now on this coordinator is a *guest*: it owns no bucket, and sends operations on
+    /// cluster limits to the members, which pass them to [`Self::respond`].
     pub fn become_guest(&mut self, now: Now) {
         self.peers.become_guest(now.mono);
         self.reroute(now);
