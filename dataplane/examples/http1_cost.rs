@@ -164,7 +164,7 @@ fn main() {
 
 #[cfg(test)]
 mod tests {
-    /// Keeps the example working.
+    /// Runs the example briefly, to check that it still works.
     #[test]
     fn smoke_test() {
         super::run(1, 1);

@@ -28,7 +28,8 @@ impl AtomicFile {
         Self::create_at(target.with_added_extension("new"), target, mode)
     }
 
-    /// Like [`create`](Self::create), with another temporary path in the target's directory.
+    /// Creates the temporary file at `temporary`, which must be in the target's directory, with the
+    /// permissions `mode`.
     pub fn create_at(temporary: PathBuf, target: &Path, mode: u32) -> io::Result<Self> {
         // A leftover could have other permissions, or be a link.
         let _ = fs::remove_file(&temporary);

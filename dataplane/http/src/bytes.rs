@@ -87,7 +87,8 @@ pub(crate) fn run(bytes: &[u8], at: usize, wanted: u8) -> (usize, u8) {
     (end, seen)
 }
 
-/// [`run`] for tokens, with a fast path that tests eight letters or dashes at a time.
+/// Scans a run of token bytes like [`run`], with a fast path that tests eight letters or dashes at
+/// a time.
 #[inline(always)]
 pub(crate) fn token_run(bytes: &[u8], mut at: usize) -> (usize, u8) {
     while let Some(eight) = bytes.get(at..).and_then(|rest| rest.first_chunk::<8>()) {
@@ -156,7 +157,8 @@ pub(crate) fn value_end(bytes: &[u8], mut at: usize) -> usize {
     }
 }
 
-/// [`run`] for [`PATH`], with a fast path for letters, digits, slashes and dashes.
+/// Scans a run of [`PATH`] bytes like [`run`], with a fast path for letters, digits, slashes and
+/// dashes.
 #[inline(always)]
 pub(crate) fn path_run(bytes: &[u8], mut at: usize) -> (usize, u8) {
     while let Some(eight) = bytes.get(at..).and_then(|rest| rest.first_chunk::<8>()) {
@@ -176,7 +178,8 @@ pub(crate) fn path_run(bytes: &[u8], mut at: usize) -> (usize, u8) {
     run(bytes, at, PATH)
 }
 
-/// [`run`] for [`HOST`], with a fast path for letters, digits, dots and dashes.
+/// Scans a run of [`HOST`] bytes like [`run`], with a fast path for letters, digits, dots and
+/// dashes.
 #[inline(always)]
 pub(crate) fn host_run(bytes: &[u8], mut at: usize) -> usize {
     while let Some(eight) = bytes.get(at..).and_then(|rest| rest.first_chunk::<8>()) {

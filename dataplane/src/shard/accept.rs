@@ -31,7 +31,7 @@ use crate::tls::TlsProfile;
 /// The plaintext, standalone Redis listener.
 const RESP: Listener = Listener { service: Service::Resp(ServerMode::Standalone), tls: None };
 
-/// Maximum number of connections admitted per turn: about 150 us.
+/// Maximum number of connections admitted per event loop iteration: about 150 us.
 const ACCEPTS_PER_TURN: usize = 64;
 
 /// The properties shared by all connections of a listener. Sent with each connection to the shard
@@ -66,14 +66,14 @@ pub(super) struct Rejects {
     pub(super) proxied: bool,
 }
 
-/// A shard's listeners, and the accepted connections that no protocol has yet.
+/// A shard's listeners, and the accepted connections that have not been handed to a protocol yet.
 pub(super) struct Acceptor {
     /// The listeners, indexed by [`ListenerId`]; `None` for a closed one.
     listeners: Vec<Option<Listener>>,
     arrivals: VecDeque<(Socket, Listener)>,
-    /// Redis clients that wait for the keys of a node that has just started.
+    /// Redis clients that connected during startup, and are held until the keys have loaded.
     early: Vec<(Socket, Listener)>,
-    /// The plaintext Redis listeners. `bind` is the setting that they reflect.
+    /// The plaintext Redis listeners, one per address of the `bind` setting.
     resp: Vec<(IpAddr, ListenerId)>,
     bind: String,
     /// Connections from trusted proxies that await their PROXY protocol header.
@@ -226,7 +226,7 @@ impl Acceptor {
         self.arrivals.len()
     }
 
-    /// Whether Redis clients wait for keys.
+    /// Whether any Redis client is being held until the keys have loaded.
     pub(super) fn has_early(&self) -> bool {
         !self.early.is_empty()
     }
@@ -358,7 +358,7 @@ impl Acceptor {
         }
     }
 
-    /// Accepting failed; the driver tries again after a pause.
+    /// Handles a failed accept. The driver retries after a pause.
     pub(super) fn failed<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,

@@ -1,10 +1,10 @@
 //! The shard's side of the journal: loading at startup, and holding replies until they are durable.
 //!
-//! A batch of changes is numbered before any reply that reflects it leaves the shard, to clients or
-//! to other shards. With durability `always`, replies to clients wait until all batches numbered so
-//! far are on disk, so that no client sees a change that a crash could undo. If the disk stops
-//! accepting writes, the held replies are dropped and their clients disconnected. Later clients are
-//! served.
+//! A batch of changes gets its sequence number before any reply that reflects it leaves the shard,
+//! to clients or to other shards. With durability `always`, replies to clients wait until all
+//! batches numbered so far are on disk, so that no client sees a change that a crash could undo. If
+//! the disk stops accepting writes, the held replies are dropped and their clients disconnected.
+//! Later clients are served.
 //!
 //! ```text
 //! Loading: chunks of records -> all shards have loaded and have a journal port -> Open
@@ -35,7 +35,7 @@ use crate::storage::loading::{LoadPort, LoadStep};
 use crate::storage::port::{JournalPort, JournalState};
 use crate::storage::snapshots::{SnapshotPort, SnapshotStep};
 
-/// Maximum number of chunks of records loaded per turn: about 0.6 ms.
+/// Maximum number of chunks of records loaded per event loop iteration: about 0.6 ms.
 const PORTIONS_PER_TURN: usize = 2;
 /// Polling interval while the shard waits for other shards, the disk or a snapshot.
 const POLL_INTERVAL_NS: u64 = 1_000_000;
@@ -65,7 +65,7 @@ pub struct ShardStorage {
 #[derive(Default)]
 pub(super) struct Commit {
     loading: Option<ShardStorage>,
-    /// The time until which new Redis clients wait for the keys instead of being refused.
+    /// The deadline until which new Redis clients wait for keys to load instead of being refused.
     loads_until: Nanos,
     /// Whether more records may be ready to load immediately.
     has_more_to_load: bool,
@@ -81,7 +81,7 @@ pub(super) struct Commit {
     refused_since: Option<Nanos>,
     /// Whether replies have stopped waiting for the failed disk.
     has_given_up: bool,
-    /// When the journal port must be called next.
+    /// When the journal port must next be polled.
     again: Option<Nanos>,
     /// Replies that wait until a batch is on the disk.
     held: VecDeque<(Position, ConnKey, Payload)>,
@@ -97,12 +97,13 @@ fn replies_wait(held: &VecDeque<(Position, ConnKey, Payload)>, settings: &Settin
 }
 
 impl Commit {
-    /// The time until which new Redis clients wait for the keys.
+    /// The deadline until which new Redis clients wait for keys to load.
     pub(super) fn loads_until(&self) -> Nanos {
         self.loads_until
     }
 
-    /// Numbers this turn's changes, if any. Must precede every reply that reflects them.
+    /// Ends the current batch of changes, if any, and assigns its journal position. Must precede
+    /// every reply that reflects the changes.
     #[inline]
     fn end_batch(&mut self, shard: &mut Shard, now: Now) {
         if self.is_replicated() {
@@ -134,7 +135,7 @@ impl Commit {
         self.member.as_ref().is_some_and(|member| member.mode != Mode::Standalone)
     }
 
-    /// The node's last batch.
+    /// The journal position of the node's latest batch.
     fn end(&self) -> Position {
         match (&self.port, &self.member) {
             (Some(port), _) => port.end(),
@@ -143,7 +144,8 @@ impl Commit {
         }
     }
 
-    /// Numbers this turn's changes and copies them for the replicas.
+    /// Ends the current batch of changes, assigns its journal position, and copies it for the
+    /// replicas.
     fn end_replicated_batch(&mut self, shard: &mut Shard, now: Now) {
         let Some(member) = &mut self.member else { return };
         if let Some(recorder) = shard.store.recorder.as_deref_mut().filter(|it| it.is_open()) {
@@ -173,7 +175,7 @@ impl Commit {
             && self.port.as_ref().is_some_and(is_unwritten)
     }
 
-    /// How long the shard may sleep.
+    /// Shortens the shard's sleep `wait` as far as loading, the journal or a snapshot require.
     pub(super) fn wait(&self, wait: Wait, now: Now) -> Wait {
         let wait = match self.again {
             Some(at) => wait.at_most(at.since(now.mono).0),
@@ -193,7 +195,7 @@ impl Commit {
         }
     }
 
-    /// Advances a running snapshot by one step. This turn's changes must have been numbered.
+    /// Advances a running snapshot by one step. The current batch of changes must have been ended.
     #[inline]
     fn take_snapshot(&mut self, shard: &mut Shard) {
         if let (Some(port), Some(snapshots)) = (&self.port, &mut self.snapshots) {
@@ -206,7 +208,8 @@ impl Commit {
         }
     }
 
-    /// `Some` if a snapshot needs work in this turn, with `true` for its first turn.
+    /// `Some` if a snapshot needs work in this event loop iteration; `Some(true)` for its first
+    /// step.
     #[inline]
     pub(super) fn snapshot_turn(&self) -> Option<bool> {
         let snapshots = self.snapshots.as_ref().filter(|snapshots| snapshots.is_busy())?;
@@ -234,7 +237,8 @@ impl Commit {
 }
 
 impl<D: Driver> Context<'_, D> {
-    /// Numbers this turn's changes. Must be called before any reply or message leaves the shard.
+    /// Ends the current batch of changes and assigns its journal position. Must be called before
+    /// any reply or message leaves the shard.
     #[inline]
     pub(crate) fn end_batch(&mut self) {
         self.commit.end_batch(self.shard, self.now);
@@ -248,7 +252,7 @@ impl<D: Driver> Context<'_, D> {
     }
 
     /// Advances a running snapshot or resync by one step, after this shard's changes. Returns the
-    /// slot that it waits for, if that is locked.
+    /// locked slot that it waits for, if any.
     #[inline]
     pub(crate) fn step_snapshot(&mut self) -> Option<SlotId> {
         let is_replicated = self.commit.is_replicated();
@@ -286,7 +290,7 @@ impl<D: Driver> Context<'_, D> {
         self.driver.send(key, payload)
     }
 
-    /// The next reply that has waited for the replicas or the disk, and may leave now.
+    /// The next held reply that may now be sent, because its changes are durable and replicated.
     pub(crate) fn next_durable_reply(&mut self) -> Option<(ConnKey, Payload)> {
         while let Some(reply) = self.commit.member.as_mut().and_then(|it| it.next_released()) {
             if !self.commit.awaits_disk(reply.0, &self.shard.settings) {
@@ -316,7 +320,7 @@ impl<D: Driver> EventLoop<D> {
         self.commit.loads_until = self.now.mono.after(LOADING_GRACE);
     }
 
-    /// Polls the journal's state at the start of a turn.
+    /// Polls the journal's state at the start of an event loop iteration.
     pub(super) fn begin_commit(&mut self) {
         if self.commit.loading.is_some() {
             return self.load_keys();

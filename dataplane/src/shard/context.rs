@@ -20,21 +20,21 @@ use crate::publish::Subscriber;
 use crate::telemetry::LoopStats;
 use crate::tls::TlsConfigs;
 
-/// Entries that expiry visits in one turn: about 10 us.
+/// Maximum entries that key expiry visits per event loop iteration: about 10 us.
 const TICK_BUDGET: usize = 256;
 
-/// A protocol's access to its shard during a turn.
+/// A protocol's access to its shard during an event loop iteration.
 pub struct Context<'a, D> {
     /// The I/O driver.
     pub driver: &'a mut D,
-    /// Keys, rate limits, settings and counts.
+    /// The shard's data: keys, rate limits, settings and counters.
     pub shard: &'a mut Shard,
     /// The links to the other shards, if there are any.
     pub mesh: Option<&'a mut Mesh>,
     /// The handles of all shards, by ID. The first also holds node-wide state, such as client
     /// counts.
     pub node: &'a [Arc<ShardHandle>],
-    /// When this turn began.
+    /// When this event loop iteration began.
     pub now: Now,
     pub(super) owners: &'a mut Owners,
     pub(super) departures: &'a mut Departures,
@@ -120,7 +120,7 @@ impl<D: Driver> Context<'_, D> {
         next
     }
 
-    /// Gives memory back without letting any key expire.
+    /// Releases unused memory without expiring any key.
     pub(super) fn release_memory(&mut self) -> NextTick {
         match self.shard.store.tick(Now { wall_us: 0, ..self.now }, TICK_BUDGET) {
             NextTick::Soon => NextTick::Soon,
@@ -147,8 +147,8 @@ impl<D: Driver> Context<'_, D> {
     }
 }
 
-/// What executing a request needs. The driver can only be read meanwhile, since the arguments may lie
-/// in its buffers.
+/// The parts of the shard context needed to execute a request. The driver is read-only, since the
+/// arguments may be in its buffers.
 pub(crate) struct RequestParts<'a, D> {
     pub(crate) driver: &'a D,
     pub(crate) shard: &'a mut Shard,

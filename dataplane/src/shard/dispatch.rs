@@ -17,12 +17,12 @@ use crate::net::client_hello::peek_server_name;
 use crate::net::proxy_protocol::ForwardedAddresses;
 use crate::proxy::{DispatchTable, ListenerRole};
 
-/// Timeout of a ClientHello.
+/// How long a connection may take to send its TLS ClientHello.
 const TIMEOUT: Nanos = Nanos(5 * Nanos::SECOND.0);
-/// The polling interval of a connection doubles from this value up to `MAX_INTERVAL`.
+/// Initial interval of polling for a ClientHello. It doubles up to `MAX_INTERVAL`.
 const FIRST_INTERVAL: Nanos = Nanos(100_000);
 const MAX_INTERVAL: Nanos = Nanos(32 * Nanos::MILLISECOND.0);
-/// Connections that wait for their ClientHello. A further one replaces the oldest.
+/// Maximum connections that wait for their ClientHello. A further connection evicts the oldest.
 const MAX_AWAITED: usize = 1_024;
 
 /// An accepted connection, with the addresses that override the socket's own.
@@ -50,7 +50,8 @@ impl Dispatcher {
         self.listeners = listeners;
     }
 
-    /// Returns the connection if its listener is known already.
+    /// Adds an accepted connection. Returns it immediately if its listener can be chosen without a
+    /// ClientHello.
     #[inline]
     pub(super) fn add(&mut self, arrival: Arrival, now: Nanos) -> Option<Arrival> {
         let redirected = match self.role(arrival.1) {

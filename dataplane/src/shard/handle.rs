@@ -67,21 +67,22 @@ pub struct ShardHandle {
     pub(super) closed: AtomicBool,
     /// The shortened drain time; see [`ShardHandle::limit_drain`].
     drain_limit: OnceLock<Nanos>,
-    /// On the first shard: the node's clients, by protocol.
+    /// The node's clients, by protocol. Used only on the first shard's handle.
     clients: [ClientCounter; Owner::COUNT],
-    /// On the first shard: the node's CLIENT PAUSE state.
+    /// The node's CLIENT PAUSE state. Used only on the first shard's handle.
     pub(super) pause: Arc<SharedPause>,
-    /// On the first shard: the node's placement of Redis connections.
+    /// The node's placement of Redis connections on shards. Used only on the first shard's handle.
     pub(crate) placement: Arc<SharedPlacement>,
-    /// On the first shard: the state of changes of the key shards.
+    /// The node's state of rebalancing keys between shards. Used only on the first shard's handle.
     pub(crate) rebalance: Arc<SharedRebalance>,
-    /// On the first shard: incremented when any shard's number of monitors or tracking clients changes.
+    /// Counter that is incremented when any shard's number of monitors or tracking clients changes.
+    /// Used only on the first shard's handle.
     pub(crate) observers_version: AtomicU64,
-    /// On the first shard: listeners opened by `CONFIG SET bind`.
+    /// Listeners opened by `CONFIG SET bind`. Used only on the first shard's handle.
     pub(super) new_addresses: Arc<NewAddresses>,
     /// Clients that are blocked on keys of this shard.
     pub(crate) waiters: crate::resp_server::WaiterCounts,
-    /// Whether databases other than 0 had keys when `stages` was last answered.
+    /// Whether databases other than 0 had keys when the shard last replied to the `stages` mailbox.
     pub has_other_databases: AtomicBool,
     /// Counters of the event loop.
     pub loop_stats: Arc<LoopStats>,
@@ -93,9 +94,9 @@ pub struct ShardHandle {
     pub shard_stats: Arc<ShardStats>,
     /// Mailbox for requesting the shard's histograms.
     pub stages: Mailbox<Stages>,
-    /// On the first shard: mailbox for requesting the latest SLOWLOG entries.
+    /// Mailbox for requesting the latest SLOWLOG entries. Used only on the first shard's handle.
     pub slow_commands: Mailbox<Vec<shards::slow_log::SlowCommand>>,
-    /// The shard's part in an upgrade.
+    /// The shard's state in a live upgrade, shared with the control plane.
     pub upgrade: UpgradeHandle,
 }
 

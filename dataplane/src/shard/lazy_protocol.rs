@@ -1,5 +1,5 @@
 //! Skips an idle protocol until it gets an event or its timer is due, so that it costs one
-//! comparison per turn.
+//! comparison per event loop iteration.
 
 #![forbid(unsafe_code)]
 
@@ -29,7 +29,7 @@ impl<P> LazyProtocol<P> {
         &mut self.protocol
     }
 
-    /// Accesses the protocol and makes it due, in this turn or the next.
+    /// Accesses the protocol and makes it due, in this event loop iteration or the next.
     #[inline]
     pub(super) fn wake(&mut self) -> &mut P {
         self.until = Nanos(0);
@@ -47,7 +47,7 @@ impl<P> LazyProtocol<P> {
         self.until <= now.mono
     }
 
-    /// Asks the protocol when it is due next. Called after it has worked.
+    /// Updates the time at which the protocol is next due. Called after it has run.
     pub(super) fn rest<D: Driver>(&mut self, now: Now)
     where
         P: Protocol<D>,

@@ -3,8 +3,8 @@
 //!
 //! Each link has a fixed number of batches. A request needs one, which returns with the reply. Both
 //! rings have room for all batches of both sides, so sending never fails and cannot deadlock.
-//! Messages ride on the next batch in either direction. This module also keeps large values alive
-//! while other shards read them.
+//! Messages are piggybacked on the next batch in either direction. This module also keeps large
+//! values alive while other shards read them.
 //!
 //! ```text
 //! spare --first request--> open --end of turn--> in flight --replies--> spare
@@ -30,7 +30,7 @@ use crate::driver::Waker;
 /// Maximum batches that one shard has in flight to another.
 pub const BATCHES_PER_LINK: usize = 32;
 
-/// How another shard is woken.
+/// The handle for waking another shard.
 #[derive(Clone)]
 struct Wakeup {
     notifier: Notifier,
@@ -51,12 +51,13 @@ struct Link {
     #[expect(clippy::vec_box, reason = "a batch travels as the box that it is kept in")]
     spare: Vec<Box<CommandBatch>>,
     open: Option<OpenBatch>,
-    /// Batches to send at the next flush: filled local ones, and answered remote ones.
+    /// Batches to send at the next flush: local ones with requests, and remote ones with their
+    /// replies.
     leaving: Vec<OpenBatch>,
     outbox: Vec<Message>,
 }
 
-/// A batch that is being filled.
+/// A command batch that is being filled with requests for another shard.
 pub struct OpenBatch {
     batch: Box<CommandBatch>,
     /// Large arguments, with their request and argument index. They are detached from the store at
@@ -69,12 +70,13 @@ impl OpenBatch {
         Self { batch, long: Vec::new() }
     }
 
-    /// Adds a request with `words` as its arguments after the name. None may be a large value.
+    /// Adds a request with `words` as its arguments after the command name. No argument may be a
+    /// large value.
     pub fn push_words(&mut self, head: CommandInfo, words: &[Vec<u8>], reply_to: ReplyTo) {
         self.batch.push_words(head, words.iter().map(Vec::as_slice), reply_to);
     }
 
-    /// Adds a request.
+    /// Adds a request to the batch.
     pub fn push(&mut self, head: CommandInfo, args: &Args<'_>, reply_to: ReplyTo) {
         let request = self.batch.push(head, args, reply_to);
         for (n, blob) in args.blobs() {
@@ -88,13 +90,13 @@ impl OpenBatch {
 pub struct MeshStats {
     /// Requests sent to other shards.
     pub requests: Counter,
-    /// Messages other than requests.
+    /// Messages sent to other shards, excluding requests.
     pub messages: Counter,
     /// Batches sent, including returned ones.
     pub batches: Counter,
     /// Wake-ups of sleeping shards.
     pub doorbells: Counter,
-    /// Requests that had to wait for a batch to come back.
+    /// Requests that had to wait because all batches to their shard were in flight.
     pub waits: Counter,
 }
 
@@ -113,11 +115,12 @@ pub struct Mesh {
     blobs: BlobSource,
     /// Local values that other shards are reading.
     exports: BlobExports,
-    /// Borrowed values that are no longer read. `released` is the scratch buffer for returning
-    /// them.
+    /// Queue of large values borrowed from other shards that are no longer read, and can be
+    /// returned to their owners.
     releases: Rc<ReleaseQueue>,
     released: Vec<ExportId>,
-    /// Messages of Redis servers that this shard has posted, less those that it has received. Wraps.
+    /// Redis server messages that this shard has posted, minus those that it has received. Wraps on
+    /// overflow.
     redis_balance: u32,
     /// Traffic counters.
     pub stats: Arc<MeshStats>,
@@ -266,7 +269,8 @@ impl Mesh {
         None
     }
 
-    /// Summed over all shards with wrapping, the number of Redis messages in flight.
+    /// Redis server messages posted minus received on this shard. The wrapping sum over all shards
+    /// is the number in flight.
     pub(crate) fn redis_balance(&self) -> u32 {
         self.redis_balance
     }
@@ -278,7 +282,7 @@ impl Mesh {
         self.link(shard).spare.push(batch);
     }
 
-    /// Queues an answered remote batch for its return to `shard`.
+    /// Queues a remote batch with its replies for return to `shard`.
     pub fn give_back(&mut self, shard: ShardId, batch: Box<CommandBatch>) {
         debug_assert_eq!(batch.owner, shard, "a batch returns to its owner");
         self.link(shard).leaving.push(OpenBatch::new(batch));
@@ -363,8 +367,8 @@ impl Mesh {
         self.links.iter().flatten().all(|link| link.from.is_empty())
     }
 
-    /// Announces that this shard is about to sleep. Returns `false` if a batch has arrived, so that
-    /// it must not. [`Mesh::unpark`] must follow in either case.
+    /// Announces that this shard is about to sleep. Returns `false` if a batch has arrived, in
+    /// which case the shard must not sleep. [`Mesh::unpark`] must follow in either case.
     pub fn park(&mut self) -> bool {
         self.parker.prepare_to_park();
         fault::is_active("sleeps_without_recheck") || self.is_quiet()

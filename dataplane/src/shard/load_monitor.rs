@@ -18,17 +18,17 @@ use super::scaler::{Bounds, Level, Load, Scaler};
 use super::{Context, PortFallback, ShardHandle};
 use crate::driver::{Driver, Wait};
 
-/// The period over which the load is averaged.
+/// The period over which shard load is averaged.
 const WINDOW: Nanos = Nanos(250 * Nanos::MILLISECOND.0);
-/// The shortest window, for a trial that does harm.
+/// The shortest measurement window, used to end a scaling trial early when it reduces throughput.
 const MIN_WINDOW: Nanos = Nanos(50 * Nanos::MILLISECOND.0);
 /// How often a busy shard publishes its CPU time, which takes a system call.
 const SAMPLE_INTERVAL: Nanos = Nanos(5 * Nanos::MILLISECOND.0);
 /// How long all shards keep their keys after a client of a cluster port has last used keys.
 const PORT_LINGER: Nanos = Nanos(60 * Nanos::SECOND.0);
-/// The interval of changes with `Settings::cycles_key_shards`.
+/// Interval between forced rebalances when `Settings::cycles_key_shards` is set.
 const CYCLE: Nanos = Nanos(30 * Nanos::MILLISECOND.0);
-/// The least time for which a script locks all slots of several key shards.
+/// Minimum time charged for a script that locks all slots of several key shards.
 const ALL_SLOTS_SCRIPT_NS: u64 = 100_000;
 
 /// Publishes a shard's CPU time. On the first shard, it also decides the placement.
@@ -55,7 +55,8 @@ impl LoadMonitor {
         shard.moves_connections().then(|| Box::new(monitor))
     }
 
-    /// Applies the settings and the scaler's decision, before the turn's commands run.
+    /// Applies the settings and the scaler's decision, before the event loop iteration's commands
+    /// run.
     #[inline]
     pub(super) fn begin_turn<D: Driver>(&mut self, cx: &Context<'_, D>) {
         if cx.shard.id != ShardId(0) || cx.is_loading() {
@@ -154,7 +155,7 @@ impl LoadMonitor {
     }
 }
 
-/// The levels that the settings and the clients of cluster ports allow.
+/// The range of shard counts that the settings and the clients of cluster ports allow.
 #[inline]
 fn bounds(shard: &Shard, has_port_clients: bool, now: Nanos) -> Bounds {
     let (settings, shards) = (&shard.settings, shard.partition.shards());

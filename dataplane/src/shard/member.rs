@@ -1,4 +1,5 @@
-//! A shard's part in a replicated cache: it streams or applies batches, and gates its replies.
+//! A shard's part in a replicated cache: it streams or applies batches, and holds replies until
+//! they are replicated.
 
 #![forbid(unsafe_code)]
 
@@ -21,8 +22,8 @@ use crate::replication::{ReplicationPort, lease_clock};
 /// Retry interval while a ring is full, a slot is locked or local work is unfinished.
 const RETRY_NS: u64 = Nanos::MILLISECOND.0;
 
-/// Chunks below this size use no credit, so that a walk through nearly empty slots waits for no
-/// other thread.
+/// Resync chunks below this size use no flow-control credit, so that scanning nearly empty slots
+/// never waits for another thread.
 const FREE_CHUNK_BYTES: usize = 512;
 
 /// The client ID of the backup's dump. Real clients are numbered from 1.
@@ -34,11 +35,12 @@ pub(super) type HeldReply = (Position, ConnKey, Payload);
 struct OutgoingWalk {
     id: u64,
     walk: Walk,
-    /// The ranges of slots after that of `walk`, the last one first.
+    /// The slot ranges that remain to be sent after the one in `walk`, in reverse order.
     rest: Vec<SlotRange>,
-    /// Whether the last step had to wait, for an operation or for a snapshot.
+    /// Whether the last step of the key scan had to wait for an operation or a snapshot.
     is_held: bool,
-    /// Whether the walk is inside a large collection, whose changes the recorder tracks for it.
+    /// Whether the key scan is inside a large collection, whose changes the recorder tracks
+    /// meanwhile.
     is_following: bool,
 }
 
@@ -46,16 +48,16 @@ pub(super) struct ShardMember {
     pub(super) port: ReplicationPort,
     pub(super) mode: Mode,
     pub(super) route: Route,
-    /// A directive whose mode has not been reached yet, and when it came.
+    /// The replication directive whose mode the shard has not reached yet, and its arrival time.
     pub(super) unsettled: Option<(u64, Nanos)>,
-    /// On a replica: the last batch that the store reflects.
+    /// The last batch applied to the store, on a replica.
     pub(super) applied: Option<Position>,
     /// Batches that have not gone to the replication thread yet.
     buffer: Option<Box<StreamBuffer>>,
     walk: Option<OutgoingWalk>,
     is_dumping: bool,
-    /// Keeps records that copy one key from another out of the stream. The receiver's snapshot or
-    /// full resync may have taken the two keys at different times.
+    /// A guard that keeps records which copy one key to another out of the replication stream. The
+    /// receiver's snapshot or full resync may have taken the two keys at different times.
     whole_values: Option<WholeValues>,
     pub(super) gated: VecDeque<HeldReply>,
     pub(super) slots: ShardSlots,
@@ -83,7 +85,8 @@ impl ShardMember {
         }
     }
 
-    /// Takes the state of a directive. Returns whether clients may stay if the route has changed.
+    /// Applies a directive of the replication thread. If the route has changed, returns whether
+    /// clients may stay connected.
     pub(super) fn direct(
         &mut self,
         directive: Directive,
@@ -127,7 +130,7 @@ impl ShardMember {
         keeps_clients
     }
 
-    /// Tells the replication thread that the mode of the last directive is reached.
+    /// Tells the replication thread that the shard has reached the mode of the last directive.
     pub(super) fn settle(&mut self, shard: &Shard) {
         let Some((generation, _)) = self.unsettled.take_if(|_| self.buffer.is_none()) else {
             return;
@@ -171,7 +174,8 @@ impl ShardMember {
         buffer.marks.push((position, buffer.bytes.len()));
     }
 
-    /// Adds the shard's messages of PUBLISH to the next buffer, unless that has some already.
+    /// Adds the shard's PUBLISH messages to the next stream buffer, unless the buffer already has
+    /// some.
     pub(super) fn take_published(&mut self, shard: &mut Shard) {
         if let Some(routing) =
             shard.routing.as_mut().filter(|routing| !routing.published.is_empty())
@@ -184,7 +188,7 @@ impl ShardMember {
         }
     }
 
-    /// Passes the copied batches on, unless the ring is full.
+    /// Sends the copied batches to the replication thread, unless its ring is full.
     pub(super) fn flush(&mut self) {
         if let Some(buffer) = self.buffer.take() {
             self.buffer = self.port.buffers.push(buffer).err();
@@ -263,7 +267,7 @@ impl ShardMember {
             || !self.slots.is_idle()
     }
 
-    /// Whether the walk uses the recorder, so that a snapshot must wait.
+    /// Whether the outgoing key scan is using the recorder, so that a snapshot must wait.
     pub(super) fn is_following(&self) -> bool {
         self.walk.as_ref().is_some_and(|walk| walk.is_following)
     }
@@ -273,7 +277,8 @@ impl ShardMember {
             && self.port.flags().chunk_credit.load(Ordering::Acquire) > 0
     }
 
-    /// Sends the next chunk of the walk or dump. Returns its slot if an operation over several shards holds it.
+    /// Sends the next chunk of the outgoing key scan or dump. Returns the chunk's slot if a
+    /// multi-shard operation has locked it.
     pub(super) fn step_walk(&mut self, shard: &mut Shard, end: Position) -> Option<SlotId> {
         if !self.may_walk() || self.buffer.is_some() || self.port.buffers.is_full() {
             return None;

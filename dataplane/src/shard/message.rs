@@ -25,9 +25,9 @@ use crate::net::proxy_protocol::ForwardedAddresses;
 
 /// Maximum requests in a batch.
 const MAX_REQUESTS: usize = 256;
-/// A batch is full at this many argument bytes. The last request may exceed it.
+/// Argument bytes at which a command batch is full. The last request may exceed the limit.
 const MAX_BYTES: usize = 64 << 10;
-/// Once a batch has this many reply bytes, further replies are sent as separate messages.
+/// Reply bytes in a batch above which further replies are sent as separate messages.
 pub const REPLY_BYTES_MAX: usize = 1 << 20;
 /// Buffers with a larger capacity are freed instead of reused when a batch returns.
 const KEPT_BYTES: usize = 256 << 10;
@@ -50,7 +50,7 @@ pub struct ReplyTo {
 /// The header of one request in a [`CommandBatch`].
 #[derive(Clone, Copy, Debug)]
 pub struct CommandHeader {
-    /// The command.
+    /// The specification of the requested command.
     pub spec: &'static CommandSpec,
     /// Hash of the first key, if there is one.
     pub at: Option<KeyHash>,
@@ -58,7 +58,7 @@ pub struct CommandHeader {
     spans: u32,
     /// The selected database.
     pub db: DbId,
-    /// How the reply is encoded.
+    /// The RESP version in which the reply is encoded.
     pub protocol: Protocol,
     /// Whether the client has set CLIENT NO-TOUCH.
     pub no_touch: bool,
@@ -82,7 +82,7 @@ pub struct CommandBatch {
     pub owner: ShardId,
     bytes: Vec<u8>,
     spans: Vec<Span>,
-    /// The requests.
+    /// The header of each request in the batch.
     pub headers: Vec<CommandHeader>,
     /// The return address of each request.
     pub reply_to: Vec<ReplyTo>,
@@ -158,7 +158,8 @@ impl CommandBatch {
         self.headers.len() as u32 - 1
     }
 
-    /// Adds a request with `words` as its arguments after the name. None may be a large value.
+    /// Adds a request with `words` as its arguments after the command name. No argument may be a
+    /// large value.
     pub fn push_words<'a>(
         &mut self,
         head: CommandInfo,
@@ -209,7 +210,7 @@ impl CommandBatch {
 /// The fields of a [`CommandHeader`] that the sender provides.
 #[derive(Clone, Copy, Debug)]
 pub struct CommandInfo {
-    /// The command.
+    /// The specification of the requested command.
     pub spec: &'static CommandSpec,
     /// Hash of the first key, if there is one.
     pub at: Option<KeyHash>,

@@ -116,11 +116,11 @@ pub struct EventLoop<D> {
     node: Arc<[Arc<ShardHandle>]>,
     protocols: Protocols,
     acceptor: Acceptor,
-    /// `None` if keys and connections never move.
+    /// The load monitor; `None` if keys and connections never move between shards.
     load_monitor: Option<Box<LoadMonitor>>,
     commit: Commit,
     peers: Option<peers::Peers>,
-    /// Certificates for clients, where the node has some.
+    /// The TLS configurations for client connections, if the node has certificates.
     tls: Option<Subscriber<TlsConfigs>>,
     handle: Arc<ShardHandle>,
     stats: Arc<LoopStats>,
@@ -131,7 +131,7 @@ pub struct EventLoop<D> {
     spin: Spin,
     /// How long the pending work allows the shard to sleep.
     wait: Wait,
-    /// The wait for the driver's next turn. `None` if spinning has already collected events.
+    /// The timeout for the driver's next poll. `None` if spinning has already collected events.
     pending_wait: Option<Wait>,
     idle_since: Nanos,
     now: Now,

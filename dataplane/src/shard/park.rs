@@ -1,4 +1,4 @@
-//! Sleeping and waking between turns.
+//! Sleeping and waking between event loop iterations.
 //!
 //! The order of the steps prevents lost wake-ups (see `doorbell`): announce the sleep, check for
 //! work again, sleep, announce the wake-up.
@@ -34,7 +34,7 @@ impl<D: Driver> EventLoop<D> {
     }
 
     /// Prepares to sleep, and returns the timeout, or `None` if spinning has already found work.
-    /// Other shards then consider this one asleep, so [`poll`](Self::poll) must follow.
+    /// Other shards then consider this shard asleep, so [`poll`](Self::poll) must follow.
     ///
     /// # Errors
     /// When the driver fails as a whole.
@@ -54,8 +54,8 @@ impl<D: Driver> EventLoop<D> {
         Ok(self.pending_wait)
     }
 
-    /// The remaining timeout. It counts from the start of the last turn, so that a long turn does
-    /// not delay timers twice.
+    /// The remaining sleep timeout. It counts from the start of the last event loop iteration, so
+    /// that a long iteration does not delay timers twice.
     fn rest_of_wait(&self) -> Wait {
         match self.wait {
             Wait::AtMost(ns) => {
@@ -66,8 +66,8 @@ impl<D: Driver> EventLoop<D> {
         }
     }
 
-    /// Sleeps as [`prepare_wait`](Self::prepare_wait) decided, and runs one turn. Returns `true`
-    /// when the shard has stopped.
+    /// Sleeps as [`prepare_wait`](Self::prepare_wait) decided, and runs one event loop iteration.
+    /// Returns `true` when the shard has stopped.
     ///
     /// # Errors
     /// When the driver fails as a whole.

@@ -12,7 +12,7 @@ use crate::driver::{ConnKey, Driver};
 use crate::peer::{IncomingLink, PeerDirectory, ShardPeers};
 use crate::publish::Subscriber;
 
-/// Maximum number of incoming links that a shard takes in one turn.
+/// Maximum number of incoming links that a shard takes in one event loop iteration.
 const LINKS_PER_TURN: usize = 16;
 
 pub(super) struct Peers {

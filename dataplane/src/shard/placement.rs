@@ -10,9 +10,10 @@ use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 
 use shards::ids::{ClientId, ShardId};
 
-/// One connection in transit, in the low half of [`SharedPlacement::transit`].
+/// The increment for one connection in transit, in the low half of [`SharedPlacement::transit`].
 const MOVE: u64 = 1;
-/// One operation that prevents moves, in the high half of `SharedPlacement::transit`.
+/// The increment for one operation that prevents connection moves, in the high half of
+/// `SharedPlacement::transit`.
 const SEARCH: u64 = 1 << 32;
 
 /// The shard that serves `client` while connections are spread over the first `shards`. Doubling
@@ -22,12 +23,13 @@ pub(crate) fn shard_of_client(client: ClientId, shards: u16) -> ShardId {
     ShardId((client.0 % u64::from(shards.max(1))) as u16)
 }
 
-/// The state of the placement that all shards share.
+/// The node-wide state of the placement of Redis connections on shards.
 #[derive(Debug, Default)]
 #[repr(align(128))] // read for each request, so no frequently written counter may share its cache line
 pub(crate) struct SharedPlacement {
     pub(super) connection_shards: AtomicU16,
-    /// Counts both [`MOVE`] and [`SEARCH`], so that of two that begin at once, one sees the other.
+    /// Packed counts of connections in transit ([`MOVE`]) and of operations that prevent moves
+    /// ([`SEARCH`]). They share one atomic, so that of two concurrent starts, one sees the other.
     transit: AtomicU64,
 }
 
@@ -45,7 +47,7 @@ impl SharedPlacement {
         Some(TransitGuard { placement: self.clone(), amount: MOVE })
     }
 
-    /// Prevents new moves while the guard lives. Earlier ones continue.
+    /// Prevents new connection moves while the guard lives. Moves in progress continue.
     pub(crate) fn prevent_moves(self: &Arc<Self>) -> TransitGuard {
         self.transit.fetch_add(SEARCH, Ordering::AcqRel);
         TransitGuard { placement: self.clone(), amount: SEARCH }
@@ -57,7 +59,7 @@ impl SharedPlacement {
     }
 }
 
-/// Ends a move, or the prevention of moves, when it is dropped.
+/// A guard for a connection move, or for a ban on moves, that ends when it is dropped.
 #[derive(Debug)]
 pub(crate) struct TransitGuard {
     placement: Arc<SharedPlacement>,

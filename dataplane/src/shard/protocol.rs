@@ -42,8 +42,8 @@ pub(crate) trait Protocol<D: Driver> {
     /// Handles the reply to a command that this protocol sent to another shard.
     fn reply(&mut self, cx: &mut Context<'_, D>, to: ReplyTo, reply: RemoteReply<'_>);
 
-    /// Does the turn's work after all events have been delivered: executes requests, fires timers,
-    /// and sends once per connection.
+    /// Does the event loop iteration's work after all events have been delivered: executes
+    /// requests, fires timers, and sends once per connection.
     ///
     /// # Errors
     /// When the driver fails as a whole.

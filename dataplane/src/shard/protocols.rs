@@ -1,8 +1,8 @@
 //! The protocols of a shard, and the dispatch of events and messages to them.
 //!
 //! A new protocol needs a field here, a variant of [`Owner`], [`Service`] and [`Message`], and an
-//! arm in each `match`. The proxies work first in a turn, so that their traffic does not wait for
-//! Redis commands.
+//! arm in each `match`. The proxies work first in an event loop iteration, so that their traffic
+//! does not wait for Redis commands.
 
 #![forbid(unsafe_code)]
 
@@ -34,8 +34,8 @@ use crate::relay::{self, Relay};
 use crate::resp_server::{self, RespServer};
 use crate::telemetry::{ProxyStats, Stages, TcpStats};
 
-/// Maximum remote commands taken per turn: about a millisecond. On a node with many shards, more
-/// can be pending.
+/// Maximum remote commands taken per event loop iteration: about a millisecond. On a node with many
+/// shards, more can be pending.
 const REMOTE_COMMANDS_PER_TURN: u64 = 4_096;
 
 /// The protocol that handles a connection.
@@ -43,7 +43,7 @@ const REMOTE_COMMANDS_PER_TURN: u64 = 4_096;
 pub enum Owner {
     /// The Redis server.
     Resp,
-    /// The HTTP proxy: its clients, and its connections to servers.
+    /// The HTTP proxy: its client and backend connections.
     Http,
     /// The TCP proxy: its clients, and its connections to backends.
     Tcp,
@@ -107,7 +107,7 @@ impl Service {
 pub enum Message {
     /// A connection to serve.
     Connection(AcceptedConn),
-    /// A reply that was not ready when its batch went back.
+    /// A reply that was not ready when its command batch returned to the sender.
     DeferredReply(ReplyTo, SendReply),
     /// The sender has finished reading a value that it had borrowed.
     ReleaseBlob(ExportId),
@@ -212,7 +212,8 @@ impl Protocols {
         }
     }
 
-    /// Starts a turn. Returns the proxy listeners if the configuration has changed.
+    /// Starts an event loop iteration. Returns the proxy listeners if the configuration has
+    /// changed.
     #[inline]
     pub(super) fn begin_turn<D: Driver>(
         &mut self,
@@ -302,7 +303,8 @@ impl Protocols {
         }
     }
 
-    /// Another node has opened a data link. A kind or version that no protocol takes is closed.
+    /// Passes a data link from another node to its protocol. Closes a link of an unsupported kind
+    /// or version.
     pub(super) fn incoming_link<D: Driver>(&mut self, cx: &mut Context<'_, D>, link: IncomingLink) {
         match link.preface {
             relay::PREFACE => self.relay(cx.now).accept(cx, link),
@@ -310,7 +312,7 @@ impl Protocols {
         }
     }
 
-    /// The cluster's members may have changed.
+    /// Notifies the protocols that the cluster's members may have changed.
     pub(super) fn members_changed<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         self.resp.close_dead_relays(cx);
     }
@@ -319,7 +321,8 @@ impl Protocols {
         self.relay.get_or_insert_with(|| Box::new(Relay::new(now)))
     }
 
-    /// Redis clients are served elsewhere from now on. Unless they follow redirections, they must reconnect.
+    /// Handles a change of the node that serves Redis clients. Clients must reconnect unless they
+    /// follow redirections.
     pub(super) fn reroute<D: Driver>(&mut self, cx: &mut Context<'_, D>, keeps_clients: bool) {
         if !keeps_clients {
             self.resp.close_all(cx);
@@ -327,12 +330,12 @@ impl Protocols {
         self.relay(cx.now).reroute(cx);
     }
 
-    /// The slots that the shard admits or holds may have changed.
+    /// Notifies the Redis server that the slots which this shard serves or holds may have changed.
     pub(super) fn routing_changed<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         self.resp.routing_changed(cx);
     }
 
-    /// Takes the next step towards a plan for the slots; `true` when the shard has reached it.
+    /// Takes the next step in applying a slot plan. Returns `true` once the shard has applied it.
     pub(super) fn follow_slot_plan<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -358,8 +361,8 @@ impl Protocols {
         came.saturating_sub(gone)
     }
 
-    /// Receives batches from other shards, up to a limit per turn. Without it, senders whose
-    /// batches return mid-turn could extend the turn forever.
+    /// Receives batches from other shards, up to a limit per event loop iteration. Without the
+    /// limit, senders could extend one iteration forever.
     pub(super) fn receive<D: Driver>(&mut self, cx: &mut Context<'_, D>) -> io::Result<()> {
         let (requests, mut queued) = (self.resp.requests(), 0);
         while queued + (self.resp.requests() - requests) < REMOTE_COMMANDS_PER_TURN
@@ -528,7 +531,8 @@ impl Protocols {
         http.get_mut().log(tcp.get_mut().lines());
     }
 
-    /// How long the next turn may wait for more events. Redis commands are never delayed.
+    /// How long the next event loop iteration may wait for more events. Redis commands are never
+    /// delayed.
     #[inline]
     pub(super) fn batching_delay(&mut self, now: Nanos) -> Option<Nanos> {
         self.http.as_mut()?.get_mut().batching.delay(now, self.resp.requests())
@@ -539,19 +543,20 @@ impl Protocols {
         with(&mut self.http, (), |http| http.make_room(cx));
     }
 
-    /// Follows a change of the key shards, at the start of a turn.
+    /// Advances the shard to the node's current key rebalance phase, at the start of an event loop
+    /// iteration.
     #[inline]
     pub(super) fn follow_rebalance<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         self.resp.follow_rebalance(cx);
     }
 
-    /// Whether the shard takes part in a change of the key shards, so that its keys must not change.
+    /// Whether the shard is taking part in a key rebalance, during which its keys must not change.
     #[inline]
     pub(super) fn is_rebalancing(&self) -> bool {
         self.resp.is_rebalancing()
     }
 
-    /// Reports the shard's progress in a change of the key shards. Must precede the flush of messages.
+    /// Reports the shard's progress in a key rebalance. Must precede the flush of messages.
     #[inline]
     pub(super) fn report_rebalance<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         self.resp.report_rebalance(cx);
@@ -562,7 +567,7 @@ impl Protocols {
         self.resp.wait_for_slot(slot);
     }
 
-    /// Updates the gauges at the end of a turn.
+    /// Updates the gauges at the end of an event loop iteration.
     pub(super) fn end_turn(&mut self, started: Nanos, ended: Nanos) {
         self.resp.end_turn(started, ended);
     }

@@ -16,7 +16,7 @@ use crate::net::proxy_protocol::{self, ForwardedAddresses};
 
 /// Timeout of the PROXY protocol header.
 const TIMEOUT: Nanos = Nanos(5 * Nanos::SECOND.0);
-/// The polling interval doubles from this value up to `MAX_INTERVAL`.
+/// Initial interval of polling for a PROXY protocol header. It doubles up to `MAX_INTERVAL`.
 const FIRST_INTERVAL: Nanos = Nanos(Nanos::MILLISECOND.0);
 const MAX_INTERVAL: Nanos = Nanos(64 * Nanos::MILLISECOND.0);
 /// Maximum connections that wait for their header.
@@ -54,7 +54,7 @@ impl AwaitedHeaders {
         has_room
     }
 
-    /// When a connection is polled next.
+    /// When to next poll a waiting connection for its PROXY protocol header.
     pub(super) fn next_poll(&self) -> Option<Nanos> {
         self.0.iter().map(|awaited| awaited.next_poll).min()
     }

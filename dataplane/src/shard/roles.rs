@@ -1,4 +1,4 @@
-//! Follows the replication thread's commands in a shard's turn.
+//! Applies the replication thread's commands in a shard's event loop.
 
 #![forbid(unsafe_code)]
 
@@ -12,7 +12,8 @@ use crate::driver::Driver;
 use crate::replication::ReplicationPort;
 use crate::replication::port::{Command, Mode, PinnedCommand, Route};
 
-/// Maximum number of commands of the replication thread in one turn: about 0.6 ms of applying.
+/// Maximum number of commands of the replication thread in one event loop iteration: about 0.6 ms
+/// of applying.
 const COMMANDS_PER_TURN: usize = 2;
 /// How long fencing waits for batches between shards. Rate-limit batches of the proxy never stop, so
 /// it cannot wait for zero.
@@ -24,7 +25,8 @@ impl<D: Driver> EventLoop<D> {
         self.commit.member = Some(Box::new(ShardMember::new(port)));
     }
 
-    /// Handles replication commands at the start of a turn, after the journal is polled.
+    /// Handles replication commands at the start of an event loop iteration, after the journal is
+    /// polled.
     #[inline]
     pub(super) fn begin_replication(&mut self) {
         let is_concerned = |it: &ShardMember| {
@@ -90,7 +92,8 @@ impl<D: Driver> EventLoop<D> {
         self.follow_slots();
     }
 
-    /// Whether the mode is reached. Fencing is reached when nothing that clients began can change keys.
+    /// Whether the shard has reached the requested replication mode. It is fenced once no client
+    /// work in progress can change keys.
     fn may_settle(&self) -> bool {
         let fencing = self.commit.member.as_ref().filter(|member| member.mode == Mode::Fencing);
         let Some((_, since)) = fencing.and_then(|member| member.unsettled) else { return true };
@@ -112,7 +115,7 @@ impl<D: Driver> EventLoop<D> {
 }
 
 impl<D: Driver> Context<'_, D> {
-    /// Where Redis clients are served.
+    /// Where this node's Redis clients are currently served.
     #[inline]
     pub(crate) fn route(&self) -> Route {
         self.commit.member.as_ref().map_or(Route::Local, |member| member.route)

@@ -9,21 +9,23 @@ use shards::time::Nanos;
 
 /// The share of a core from which a shard counts as saturated.
 const SATURATED: f64 = 0.85;
-/// The share of a core that a shard carries with ease.
+/// The fraction of a core up to which a shard counts as lightly loaded.
 const LIGHT: f64 = 0.6;
 /// Commands per second below which a saturated shard is busy with something else, such as the proxy.
 const MIN_RATE: f64 = 10.0;
 /// The factor by which more shards must raise the throughput.
 const MIN_GAIN: f64 = 1.1;
-/// The share of the previous throughput below which a trial is not worth a whole window.
+/// The fraction of the previous throughput below which a scaling trial is ended early.
 const HARMFUL: f64 = 0.8;
-/// Number of windows in a row without that gain after which a successful trial is undone.
+/// Number of consecutive windows below `MIN_GAIN` after which a successful scaling trial is undone.
 const MAX_MISSES: u8 = 4;
-/// A change of the CPU time per command by this factor means another workload, which needs a new trial.
+/// The factor by which CPU time per command must change to count as a new workload, which needs a
+/// new scaling trial.
 const WORKLOAD_CHANGE: f64 = 2.0;
-/// The share of the time under locks of all slots above which one key shard is faster.
+/// The fraction of time with all slots locked above which a single key shard is faster.
 const MAX_SERIAL: f64 = 0.1;
-/// The delay after all kinds of trials have failed. It doubles with each further round.
+/// Initial delay before scaling is retried after every kind of trial has failed. It doubles with
+/// each further round.
 const MIN_RETRY_DELAY: Nanos = Nanos(4 * Nanos::SECOND.0);
 const MAX_RETRY_DELAY: Nanos = Nanos(64 * Nanos::SECOND.0);
 
@@ -47,11 +49,11 @@ impl Load {
     }
 }
 
-/// The numbers of shards that work for Redis clients.
+/// A scaling level: how many shards own keys, and how many serve Redis connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Level {
     pub(super) key_shards: u16,
-    /// At least `key_shards`.
+    /// Number of shards that serve Redis connections. At least `key_shards`.
     pub(super) connection_shards: u16,
 }
 
@@ -59,7 +61,7 @@ pub(super) struct Level {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Bounds {
     pub(super) min: Level,
-    /// Its key shards are a multiple of those of every other level.
+    /// The highest level. Its number of key shards is a multiple of that of every other level.
     pub(super) max: Level,
 }
 
@@ -68,13 +70,14 @@ pub(super) struct Bounds {
 enum Trial {
     MoreKeys,
     MoreConnections,
-    /// For workloads that gain too little from a small step to pay for the hops between shards.
+    /// Spreads to the highest level at once, for workloads where a small step gains less than the
+    /// cross-shard hops cost.
     FullSpread,
 }
 
 const TRIALS: [Trial; 3] = [Trial::MoreKeys, Trial::MoreConnections, Trial::FullSpread];
 
-/// One step to a higher level.
+/// One scale-up step to more shards.
 #[derive(Debug)]
 struct Expansion {
     previous: Level,
@@ -91,11 +94,11 @@ pub(super) struct Scaler {
     bounds: Bounds,
     level: Level,
     expansions: Vec<Expansion>,
-    /// The rate of the last window, if a shard was saturated in it.
+    /// Commands per second in the last window, if a shard was saturated in it.
     saturated_rate: Option<f64>,
     /// The index of the next trial in [`TRIALS`]. A kind that has succeeded is tried again first.
     trial: usize,
-    /// Kinds of trials that have failed in a row.
+    /// Number of kinds of scaling trials that have failed consecutively.
     failures: usize,
     next_trial: Nanos,
     retry_delay: Nanos,
@@ -130,7 +133,7 @@ impl Scaler {
         Some(trial.previous_rate * HARMFUL)
     }
 
-    /// Takes the load of the window that ended at `now` into account.
+    /// Updates the scaling decision with the load of the window that ended at `now`.
     pub(super) fn observe(&mut self, load: Load, now: Nanos) {
         let previous_rate = self.saturated_rate.take();
         if !self.keeps_last_expansion(load, now) {
@@ -151,7 +154,8 @@ impl Scaler {
         }
     }
 
-    /// Undoes the last expansion if it does not pay.
+    /// Returns whether the last scale-up is kept, and undoes it if it has not raised throughput
+    /// enough.
     fn keeps_last_expansion(&mut self, load: Load, now: Nanos) -> bool {
         let Some(last) = self.expansions.last_mut() else { return true };
         let (has_gain, cost) = (load.rate > last.previous_rate * MIN_GAIN, load.total / load.rate);

@@ -1,4 +1,4 @@
-//! A shard's part in a sharded cache: it follows the plan for the slots, imports keys and discards them.
+//! A shard's part in a sharded cache: it applies the slot plan, and imports and discards keys.
 
 #![forbid(unsafe_code)]
 
@@ -15,7 +15,7 @@ use super::member::ShardMember;
 use crate::driver::{Driver, Wait};
 use crate::replication::port::{Mode, Route, SlotDirective};
 
-/// Maximum number of keys removed, or empty slots visited, per turn: about 50 us.
+/// Maximum number of keys removed, or empty slots visited, per event loop iteration: about 50 us.
 const DISCARD_BUDGET: usize = 256;
 /// Polling interval while the shard waits for a lock, an export or the disk.
 const RETRY_NS: u64 = 1_000_000;
@@ -23,7 +23,7 @@ const RETRY_NS: u64 = 1_000_000;
 #[derive(Default)]
 pub(super) struct ShardSlots {
     directive: Option<SlotDirective>,
-    /// The generation of the last directive that the shard has reached.
+    /// The generation of the last slot directive that the shard has fully applied.
     settled: u64,
     /// Discarded slots that may still have keys, from `cursor` on.
     dirty: StripeSet,
@@ -33,7 +33,8 @@ pub(super) struct ShardSlots {
 }
 
 impl ShardSlots {
-    /// Takes a directive. Commands that have been admitted keep their slots until it is settled.
+    /// Starts applying a slot directive. Commands already admitted keep their slots until it is
+    /// fully applied.
     pub(super) fn direct(
         &mut self,
         directive: Option<SlotDirective>,
@@ -68,7 +69,7 @@ impl ShardSlots {
         self.directive = directive;
     }
 
-    /// Whether the node redirects clients that are connected while it is no primary.
+    /// Whether the node redirects its connected clients while it is not a primary.
     pub(super) fn is_routing(&self) -> bool {
         self.directive.is_some()
     }
@@ -78,7 +79,7 @@ impl ShardSlots {
         self.directive.as_ref().is_some_and(|directive| directive.plan.needs_sync)
     }
 
-    /// Whether the shard has reached the plan, and removed the keys that it discards.
+    /// Whether the shard has applied the slot plan, and removed the keys of discarded slots.
     pub(super) fn is_idle(&self) -> bool {
         self.is_settled() && self.dirty.is_empty()
     }
@@ -87,7 +88,7 @@ impl ShardSlots {
         self.directive.as_ref().is_none_or(|directive| directive.generation == self.settled)
     }
 
-    /// Removes some keys of discarded slots. An export may still need them.
+    /// Removes a batch of keys from discarded slots, unless an export may still need them.
     fn discard(&mut self, shard: &mut Shard, is_behind: bool) {
         self.is_paused = is_behind || shard.store.has_dumps();
         let own = shard.partition.slots(shard.id);
@@ -130,7 +131,7 @@ impl ShardMember {
 }
 
 impl<D: Driver> EventLoop<D> {
-    /// Works towards the plan for the slots, and tells the replication thread how far the shard is.
+    /// Makes progress on the slot plan, and reports it to the replication thread.
     pub(super) fn follow_slots(&mut self) {
         let Some(member) = &self.commit.member else { return };
         let flags = member.port.flags();

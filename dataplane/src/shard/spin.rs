@@ -13,7 +13,7 @@ const SHIFT: u32 = 3;
 
 pub(super) struct Spin {
     span: Nanos,
-    /// Average of recent gaps without work.
+    /// Moving average of the length of recent idle gaps.
     gap: u64,
 }
 

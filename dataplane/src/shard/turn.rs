@@ -138,7 +138,7 @@ impl<D: Driver> EventLoop<D> {
         Ok(self.next_wait(tick))
     }
 
-    /// Begins and follows changes of the key shards.
+    /// Starts key rebalances and advances the one in progress.
     #[inline]
     fn begin_placement(&mut self) {
         let Some(mut monitor) = self.load_monitor.take() else { return };
@@ -184,7 +184,7 @@ impl<D: Driver> EventLoop<D> {
         self.commit.wait(wait, self.now)
     }
 
-    /// Answers pending requests for histograms and slow commands, and updates the gauges.
+    /// Replies to pending requests for histograms and slow commands, and updates the gauges.
     fn report(&mut self) {
         let stats = &self.stats;
         stats.starved_receives.set(self.driver.recv_starved());

@@ -34,7 +34,8 @@ const MESH_GRACE: Nanos = millis(50);
 /// Grace period for idle HTTP/1 connections. Closing an idle HTTP/1 connection races with its next
 /// request. Most clients send one within this time, and get `Connection: close`.
 const KEEP_ALIVE_GRACE: Nanos = millis(2_000);
-/// Maximum interval at which the new process renews its accepts. The interval doubles up to it.
+/// Maximum interval at which the new process re-arms its accept operations. The interval doubles up
+/// to this value.
 const MAX_RENEWAL_INTERVAL: Nanos = millis(60_000);
 const POLL_INTERVAL: Nanos = Nanos::MILLISECOND;
 
@@ -79,12 +80,12 @@ pub struct UpgradeHandle {
 }
 
 impl UpgradeHandle {
-    /// Sets the phase. The caller wakes the shard.
+    /// Sets the upgrade phase. The caller wakes the shard.
     pub fn set_phase(&self, phase: UpgradePhase) {
         self.phase.store(phase as u8, Ordering::Release);
     }
 
-    /// The current phase.
+    /// The current upgrade phase.
     #[inline]
     pub fn phase(&self) -> UpgradePhase {
         match self.phase.load(Ordering::Acquire) {
@@ -111,7 +112,7 @@ impl UpgradeHandle {
 #[derive(Default)]
 pub(super) struct Upgrade {
     phase: UpgradePhase,
-    /// When the phase began.
+    /// When the current upgrade phase began.
     since: Nanos,
     stage: Stage,
     /// Time from `since` until the next [`EventLoop::renew_accepts`].
@@ -147,7 +148,7 @@ impl<D: Driver> EventLoop<D> {
         self.upgrade.import = Some(port);
     }
 
-    /// Follows the phase of an upgrade, after each turn.
+    /// Follows the phase of an upgrade, after each event loop iteration.
     #[inline]
     pub(super) fn follow_upgrade(&mut self) -> io::Result<()> {
         match (self.handle.upgrade.phase(), self.upgrade.phase) {

@@ -9,12 +9,12 @@ const FLOOD: f64 = 1e9;
 /// Commands per second that a node carries with these numbers of key and connection shards.
 type Capacity = fn(f64, f64) -> f64;
 
-/// Commands with one key in deep pipelines: only key shards help.
+/// A workload of single-key commands in deep pipelines, which only more key shards speed up.
 const PIPELINES: Capacity = |keys, _| 100.0 * keys;
-/// Commands with many keys: sockets take most of the time, and several key shards add round trips.
+/// A workload of multi-key commands: socket I/O dominates, and more key shards add round trips.
 const MULTI_KEY: Capacity =
     |keys, connections| if keys > 1.0 { 60.0 } else { 100.0 * connections.min(4.0) };
-/// The clients are the bottleneck.
+/// A workload in which the clients are the bottleneck, so that more shards do not help.
 const NO_GAIN: Capacity = |_, connections| 101.0 - connections;
 
 struct Node {
