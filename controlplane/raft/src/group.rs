@@ -25,18 +25,20 @@ use crate::storage_health::StorageHealth;
 /// How long openraft waits for the response to a heartbeat, which limits the round trip between voters.
 /// It must be below the election timeout.
 const HEARTBEAT_MS: u64 = 290;
-/// Timeout for handling a call other than a snapshot, so that a stalled disk does not collect connections.
+/// Timeout for handling a call other than a snapshot, so that a stalled disk does not make
+/// connections pile up.
 const HANDLER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The range of the randomized election timeout.
 pub(super) const ELECTION_MS: (u64, u64) = (300, 600);
 /// Timeout and poll interval of a membership change that waits for an earlier one.
 const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(5);
 const MEMBERSHIP_RETRY_DELAY: Duration = Duration::from_millis(20);
-/// How long a leader waits for its successor.
+/// How long a leader that steps down waits for its successor.
 const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout of a snapshot transfer, which may be hundreds of megabytes.
 const SNAPSHOT_MS: u64 = 60_000;
-/// Entries between snapshots, and entries retained for followers that lag slightly.
+/// Number of log entries between snapshots, and of entries retained for followers that lag
+/// slightly.
 const SNAPSHOT_ENTRIES: u64 = 5_000;
 const KEPT_ENTRIES: u64 = 500;
 
@@ -178,8 +180,8 @@ impl Group {
         self.log_health.error().or_else(|| self.snapshot_health.error())
     }
 
-    /// How long ago this node last knew of a working leader: on the leader since a majority responded,
-    /// elsewhere since the leader's last message.
+    /// Time since this node last knew of a working leader. On the leader, this is the time since a
+    /// majority responded; on other nodes, since the leader's last message.
     pub fn leaderless_for(&self) -> Duration {
         use openraft::async_runtime::WatchReceiver;
         let metrics = self.raft.metrics();
@@ -215,8 +217,8 @@ impl Group {
         written.map(|written| written.data.0).map_err(refused)
     }
 
-    /// Like [`Self::propose`], but confirms the majority first, so that a command rejected for lack
-    /// of a quorum cannot commit later.
+    /// Commits a command after confirming that a majority is reachable, so that a command rejected
+    /// for lack of a quorum cannot commit later.
     ///
     /// # Errors
     /// See [`ProposeError`].
@@ -256,7 +258,7 @@ impl Group {
         self.change_members(ChangeMembers::ReplaceAllVoters(voters), true).await
     }
 
-    /// Removes a member without a vote.
+    /// Removes a non-voting member.
     ///
     /// # Errors
     /// See [`ProposeError`].
@@ -294,7 +296,8 @@ impl Group {
         self.raft.trigger().transfer_leader(to).await.map_err(|error| error.to_string())
     }
 
-    /// If this node leads, asks the most current other voter to lead, and waits briefly until it does.
+    /// If this node leads, asks the most up-to-date other voter to lead, and waits briefly until it
+    /// does.
     pub async fn step_down(&self) {
         use openraft::async_runtime::WatchReceiver;
         let (own, status) = (self.raft.metrics().borrow_watched().id, self.status());

@@ -1,7 +1,8 @@
 //! Sends the leader's heartbeats and watches for them, so that openraft's tick can stay off.
 //!
-//! openraft's own clock ticks 25 times a second in each group, which is most of what an idle node would cost. It
-//! runs only while nobody leads or the leader is silent: elections are openraft's matter.
+//! openraft's own clock ticks 25 times a second in each group, which is most of what an idle node
+//! would cost. It runs only while nobody leads or the leader is silent: elections are left to
+//! openraft.
 //!
 //! ```text
 //! follower  heard of the leader <--silent for as long as an election waits at least--> openraft's clock runs

@@ -11,10 +11,11 @@ use openraft::async_runtime::WatchReceiver;
 
 use super::network::Raft;
 
-/// Time that the caller of a change gets for its second step.
+/// Time that the caller of a membership change has to complete its second step before this task
+/// takes over.
 const GRACE: Duration = Duration::from_secs(1);
 
-/// Runs until the group stops.
+/// Completes interrupted voter changes until the Raft group stops.
 pub(super) async fn complete_changes(raft: Raft) {
     let mut server = raft.server_metrics();
     // The log position of the joint configuration, if this node leads in one.

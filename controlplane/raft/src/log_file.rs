@@ -1,6 +1,6 @@
-//! The Raft log on disk. A dedicated thread writes it, with one sync for all that arrived during
-//! the last one. Segments and frames are those of `base::file`; docs/internals/storage-format.md draws
-//! them.
+//! The Raft log on disk. A dedicated thread writes it, with one sync for all records that arrived
+//! during the previous sync. Segments and frames are those of `base::file`;
+//! docs/internals/storage-format.md shows their layout.
 //!
 //! ```text
 //! batch  u64 length | kind u8 | index u64 | body
@@ -243,7 +243,8 @@ impl Segments {
         Ok(())
     }
 
-    /// Begins a segment with room for `bytes`. An empty segment is replaced, so that retries do not pile up.
+    /// Starts a new log segment with room for `bytes`. An empty segment is replaced, so that
+    /// retries do not pile up.
     fn rotate(&mut self, bytes: usize) -> io::Result<()> {
         let is_empty = self.at == BLOCK_BYTES;
         let number = self.number + u64::from(!is_empty);
@@ -303,7 +304,7 @@ impl Segments {
         frames
     }
 
-    /// Removes old segments whose entries are all in a snapshot, from the front on.
+    /// Removes old segments whose entries are all in a snapshot, oldest first.
     fn remove_purged(&mut self) {
         // `None` orders before `Some(0)`: the first entry has index 0, and stays until it is purged.
         let purged = self.latest.get(&Kind::Purge).map(|record| record.index);
@@ -427,8 +428,8 @@ fn path(place: &Place, number: u64) -> PathBuf {
     place.dir.join(format!("{number:010}"))
 }
 
-/// Frees the unused end of a closed segment. Each start begins a segment, and an idle node would keep
-/// them all until its next snapshot.
+/// Frees the unused end of a closed segment. Each restart opens a new segment, and an idle node
+/// would keep them all until its next snapshot.
 fn trim(place: &Place, segment: &Closed) -> io::Result<()> {
     let file = OpenOptions::new().write(true).open(path(place, segment.number))?;
     let metadata = file.metadata()?;

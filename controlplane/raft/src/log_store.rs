@@ -141,12 +141,13 @@ impl LogStore {
         found.map(|(index, _)| *index)
     }
 
-    /// Ignores poisoning: values are replaced whole, so a panic leaves them consistent.
+    /// Locks the in-memory log. Ignores poisoning: values are replaced whole, so a panic leaves
+    /// them consistent.
     fn memory(&self) -> MutexGuard<'_, Memory> {
         self.memory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// All entries that are in no snapshot, in order.
+    /// All log entries not yet covered by a snapshot, in order.
     pub(super) fn entries(&self) -> Vec<Entry> {
         self.memory().entries.values().cloned().collect()
     }

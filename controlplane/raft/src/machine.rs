@@ -117,12 +117,12 @@ impl Machine {
         self.is_snapshot_allowed.store(true, Ordering::Release);
     }
 
-    /// Whether openraft has not used [`Self::allow_snapshot`] yet.
+    /// Whether a snapshot permitted by [`Self::allow_snapshot`] is still pending.
     pub(super) fn is_snapshot_allowed(&self) -> bool {
         self.is_snapshot_allowed.load(Ordering::Acquire)
     }
 
-    /// Waits for a snapshot that is being written, and writes no further one.
+    /// Waits for a snapshot that is being written, and prevents further snapshot writes.
     pub(super) fn close(&self) {
         self.is_closed.store(true, Ordering::Release);
         drop(self.writing.lock());

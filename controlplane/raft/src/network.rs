@@ -92,7 +92,8 @@ impl RaftNetworkV2<TypeConfig> for Member {
         self.ask(VOTE, &request).await
     }
 
-    /// Pre-vote keeps a node that was partitioned from deposing a healthy leader when it returns.
+    /// Sends a pre-vote request. Pre-vote keeps a node that was partitioned from deposing a healthy
+    /// leader when it returns.
     async fn pre_vote(
         &mut self,
         request: VoteRequest<TypeConfig>,

@@ -15,8 +15,8 @@ const MAX_EDGES: usize = 2_000;
 const MAX_STORED: usize = 65_536;
 /// Maximum length of `namespace/name`.
 const MAX_NAME_BYTES: usize = 127;
-/// Maximum age of a report. A sidecar reports with each poll, so an older report is from a
-/// disconnected one.
+/// Maximum age of a traffic report. Sidecars report with each poll, so an older report is from a
+/// disconnected sidecar.
 const MAX_AGE: Duration = POLL_TIME.saturating_mul(2);
 
 /// The requests from one service to another one, as rates per second.
@@ -32,7 +32,7 @@ pub(crate) struct Edge {
 }
 
 impl Edge {
-    /// The edges of one caller.
+    /// Builds the service graph edges from one caller's traffic rates.
     pub(crate) fn all_from(caller: &MemberName, rates: &TrafficByCallee) -> Vec<Self> {
         let source = format!("{}/{}", caller.namespace(), caller.name());
         let edge = |(callee, traffic): (&String, &Traffic)| Self {

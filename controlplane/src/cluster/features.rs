@@ -20,11 +20,11 @@ use super::{Cluster, ClusterError};
 use crate::configuration::{ConfigState, DocumentChange};
 use crate::resources::JOB;
 
-/// The level of this release. Each release with new features raises it by one. Releases from before
-/// feature levels have 0.
+/// The feature level of this release. Each release with new features raises it by one. Releases
+/// from before feature levels have 0.
 pub(crate) const LEVEL: u32 = 4;
 
-/// How often members are asked whose level is unknown or lower than this node's.
+/// How often to poll members whose feature level is unknown or lower than this node's.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
 
 /// A feature that nodes below its level do not understand.
@@ -36,7 +36,8 @@ pub(crate) struct Feature {
     pub(crate) level: u32,
 }
 
-/// The fields of ScheduledJob that [`needs_level_1`] finds, and the requests and records that go with them.
+/// The level 1 feature that covers the ScheduledJob fields detected by [`needs_level_1`], and the
+/// related requests and log records.
 pub(crate) const JOB_OPTIONS: Feature = Feature { name: "this option of jobs", level: 1 };
 
 const ROUTE_SYNTAX: Feature = Feature {
@@ -57,7 +58,8 @@ struct DocumentFeature {
     is_used: fn(&Value) -> bool,
 }
 
-/// Every new kind, field and value needs a line here.
+/// The document features that are gated by a feature level. Every new kind, field and value needs
+/// an entry here.
 const DOCUMENT_FEATURES: &[DocumentFeature] = &[
     DocumentFeature {
         feature: Feature { name: "spec.cluster of a Keyspace", level: 1 },
@@ -273,12 +275,13 @@ pub(crate) enum FeatureError {
     Cluster(ClusterError),
 }
 
-/// The last level heard from each member, so that a node that is down blocks no feature.
+/// The last feature level reported by each member, so that a node that is down does not block a
+/// feature.
 #[derive(Debug, Default)]
 pub(super) struct KnownLevels(Mutex<BTreeMap<NodeId, u32>>);
 
 impl Member {
-    /// Asks a member for its level, and falls back on its last answer.
+    /// Queries a member's feature level, falling back to the last known level.
     async fn level_of(&self, node: NodeId, address: &str) -> Option<u32> {
         if node == self.id() {
             return Some(LEVEL);
@@ -294,7 +297,7 @@ impl Member {
         known.get(&node).copied()
     }
 
-    /// Learns the levels of the other members while they are reachable.
+    /// Polls the feature levels of the other members while they are reachable.
     pub(super) async fn poll_levels(&self) {
         loop {
             for (node, address) in self.group.status().members {
@@ -306,7 +309,7 @@ impl Member {
         }
     }
 
-    /// Whether all members support a feature. Changes nothing.
+    /// Checks that all members support a feature, without raising the cluster's level.
     pub(super) async fn check_feature(&self, feature: Feature) -> Result<(), FeatureError> {
         if self.replicated.borrow().feature_level >= feature.level {
             return Ok(());
@@ -331,8 +334,8 @@ impl Member {
         }
     }
 
-    /// Raises the cluster's level for a feature. Call this before the feature's first Raft command.
-    /// It is free once the cluster has the level.
+    /// Raises the cluster's feature level for a feature. Call this before the feature's first Raft
+    /// command. Does nothing once the cluster has that level.
     pub(super) async fn require_feature(&self, feature: Feature) -> Result<(), FeatureError> {
         if self.replicated.borrow().feature_level >= feature.level {
             return Ok(());
@@ -344,7 +347,8 @@ impl Member {
 }
 
 impl Cluster {
-    /// See [`Member::require_feature`]. A dry run only checks.
+    /// Raises the cluster's feature level for a feature; see [`Member::require_feature`]. A dry run
+    /// only checks that all members support it.
     pub(crate) fn require_feature(
         &self,
         feature: Feature,

@@ -34,7 +34,7 @@ struct Action {
     headers_from: Field,
 }
 
-/// Whether nodes of level 0 would refuse a job, given as canonical JSON.
+/// Whether nodes of level 0 would reject a job, given as canonical JSON.
 pub(super) fn needs_level_1(text: &str) -> bool {
     let Ok(Document { spec }) = serde_json::from_str(text) else { return false };
     let Action { env_from, image, headers_from } = spec.command;

@@ -1,4 +1,4 @@
-//! Joining a cluster: a node presents a token or proves the shared secret, and gets a number and a
+//! Joining a cluster: a node presents a token or proves the shared secret, and gets a node ID and a
 //! certificate.
 
 use std::fmt;
@@ -80,19 +80,19 @@ pub(super) struct JoinRequest {
     /// The address to advertise; `None` for the source address of the connection.
     ip: Option<IpAddr>,
     port: u16,
-    /// The name that others are to use instead of an IP address.
+    /// The host name that other nodes should use instead of an IP address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     host: Option<String>,
     /// The joining node's feature level. Absent, and so 0, for releases from before feature levels.
     #[serde(default)]
     feature_level: u32,
-    /// Replaces the token: a MAC of this request under the cluster's shared secret.
+    /// A MAC of this request under the cluster's shared secret, sent instead of a token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     proof: Option<Vec<u8>>,
 }
 
 impl JoinRequest {
-    /// The address that the proof covers.
+    /// The address covered by the MAC in `proof`.
     fn signed_address(&self) -> String {
         advertised(self.host.as_deref(), self.ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into()), self.port)
     }
@@ -110,7 +110,7 @@ pub(super) enum Credential<'a> {
 pub(super) enum Admission {
     /// The node is now a member.
     Admitted {
-        /// The new node's number.
+        /// The new node's ID.
         node: u64,
         authorities: Vec<Vec<u8>>,
         certificate: Vec<u8>,

@@ -12,7 +12,8 @@ use super::{CONFIG_DIR, JOBS_DIR, random};
 use crate::configuration::ConfigState;
 use crate::jobs::export_standalone_jobs;
 
-/// The newest configuration in the log of a member: the last change may not have been acknowledged.
+/// Reads the newest configuration from a member's Raft log. Its last change may not have been
+/// acknowledged.
 ///
 /// # Errors
 /// If the log is damaged.

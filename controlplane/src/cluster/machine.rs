@@ -18,21 +18,21 @@ use crate::placement;
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) enum Command {
-    /// A change of the configuration.
+    /// Changes the configuration.
     Write(Change),
-    /// The configuration of the first node, from before there was a cluster.
+    /// Imports the configuration that the first node had before the cluster existed.
     Adopt(ConfigState),
-    /// Allocates a number for a new node.
+    /// Allocates an ID for a new node.
     NewNode,
     /// Marks a node as removed, so that its calls are rejected.
     Removed(NodeId),
     /// Adds an audit entry for an operation that changes no document.
     Record(AuditEntry),
-    /// Sets the trusted CAs. Rejected unless its number is the next one.
+    /// Sets the trusted CAs. Rejected unless its rotation step number is the next in sequence.
     Trust(Trust),
     /// Raises the minimum feature level of members.
     RaiseFeatureLevel(u32),
-    /// A change that adds `spec.cluster`, with the set that the replica map begins with.
+    /// A change that adds `spec.cluster`, with the initial replica set of the replica map.
     Replicate(Change, ReplicaSet),
     /// A compare-and-swap of the replica map.
     Place(Proposal),
@@ -50,7 +50,7 @@ pub(super) enum Response {
     Revision(u64),
     /// The change conflicts with one that was committed first.
     Stale,
-    /// The new node's number.
+    /// The new node's ID.
     Node(NodeId),
     /// The command succeeded and has no result.
     Done,
@@ -63,7 +63,7 @@ pub(super) enum Response {
 #[serde(rename_all = "camelCase")]
 pub(super) struct Replicated {
     pub(super) configuration: Arc<ConfigState>,
-    /// The highest number that a node was given after the first.
+    /// The highest node ID allocated after the first node's.
     numbers: NodeId,
     pub(super) removed: BTreeSet<NodeId>,
     #[serde(default)]
@@ -93,7 +93,7 @@ impl Replicated {
         }
     }
 
-    /// Whether this state includes the command that gave a node its number.
+    /// Whether this state includes the command that allocated a node's ID.
     pub(super) fn knows_node(&self, node: NodeId) -> bool {
         node <= self.numbers.max(super::FIRST_NODE)
     }
@@ -131,8 +131,8 @@ impl ConfigMachine {
         (Self { state: Replicated::default(), watched, served }, watch)
     }
 
-    /// Decodes a snapshot that has the already loaded documents, sharing their memory. Otherwise
-    /// `None`.
+    /// Decodes a snapshot whose documents equal the already loaded ones, sharing their memory.
+    /// Returns `None` for any other snapshot.
     fn read_served(&mut self, snapshot: &[u8]) -> Option<Replicated> {
         let served = self.served.take()?;
         let rest = served.without_content(BEGIN, snapshot)?;

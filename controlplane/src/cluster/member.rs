@@ -27,7 +27,7 @@ use super::renewing_programs::RenewingPrograms;
 use super::{NODES, NodeStatus, stats};
 use crate::cluster::{CertificateRequest, IssuedCertificate};
 
-/// RPC numbers, which are part of the protocol between nodes.
+/// The RPC number of a join request. RPC numbers are part of the protocol between nodes.
 pub(super) const JOIN: u8 = 1;
 const DECIDE: u8 = 2;
 pub(super) const REPORT: u8 = 3;
@@ -51,10 +51,10 @@ const TIMEOUT: Duration = Duration::from_secs(4);
 pub(super) const SHORT: Duration = Duration::from_secs(1);
 /// Delay between attempts to reach a leader.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// A leader without an acknowledgement from a majority for this long may have been deposed.
+/// Time without acknowledgement from a majority after which a leader may have been deposed.
 const UNCONFIRMED: Duration = Duration::from_secs(1);
 
-/// The message on a node that was removed from its cluster.
+/// The error message shown on a node that was removed from its cluster.
 const REMOVED: &str = "this node was removed from its cluster: it goes on with the configuration that it \
     has, and gets no changes. To let it join again, stop it, and run `corelane cluster leave` with its data \
     directory";
@@ -198,8 +198,8 @@ impl Member {
         }
     }
 
-    /// Like [`Self::decide`], but retries through an election. Without a quorum, the error names
-    /// the unreachable voters.
+    /// Commits a command through Raft, retrying during an election. Without a quorum, the error
+    /// names the unreachable voters.
     pub(super) async fn commit_with_retry(
         &self,
         command: &Command,
@@ -252,8 +252,8 @@ impl Member {
         ))
     }
 
-    /// The status of all nodes from the leader. Without a leader, this node's own view and the
-    /// reason why it may be stale.
+    /// Fetches the status of all nodes from the leader. Without a leader, returns this node's own
+    /// view and the reason why it may be stale.
     pub(super) async fn nodes(&self) -> (Vec<NodeStatus>, Option<String>) {
         let status = self.group.status();
         if self.leads(&status) {
@@ -445,7 +445,7 @@ impl Member {
         Ok(self.answer_member(node, call, body).await?)
     }
 
-    /// Fails for a second process with the number of a live member.
+    /// Rejects a second process that uses the node ID of a live member.
     pub(super) fn reject_duplicate(
         &self,
         node: NodeId,
@@ -513,7 +513,7 @@ impl Member {
 }
 
 impl Member {
-    /// Signs the certificate of a workload, here or by the leader, which has the authority's key.
+    /// Signs a workload certificate, either locally or through the leader, which holds the CA key.
     pub(super) async fn issue_via_signer(
         &self,
         request: &CertificateRequest,

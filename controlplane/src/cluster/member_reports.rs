@@ -40,10 +40,10 @@ pub(crate) struct Report {
     /// Background tasks that do not work, and why.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) failures: Vec<String>,
-    /// `HOST:PORT`, if other nodes are to use a host name.
+    /// The node's `HOST:PORT`, if other nodes should reach it by host name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) host_address: Option<String>,
-    /// A random number of the process; 0 from releases that have none.
+    /// A random ID of the node's process; 0 from older releases.
     #[serde(default)]
     pub(crate) instance: u64,
     /// The node's feature level; see [`super::features::LEVEL`].
@@ -74,11 +74,11 @@ pub(super) struct MemberReports {
     instances: HashMap<NodeId, Instances>,
 }
 
-/// The processes that use one node number.
+/// The processes that use one node ID.
 #[derive(Debug)]
 struct Instances {
     guard: InstanceGuard,
-    /// The address of a second process.
+    /// The address of a second process with the same node ID.
     duplicate: Option<IpAddr>,
 }
 
@@ -105,7 +105,7 @@ impl MemberReports {
         }
     }
 
-    /// Whether a report comes from a second process with the number of a live member.
+    /// Whether a report comes from a second process with the node ID of a live member.
     pub(super) fn is_duplicate(&mut self, node: NodeId, instance: u64, from: IpAddr) -> bool {
         let now = Instant::now();
         let first = || Instances { guard: InstanceGuard::new(instance, now), duplicate: None };
@@ -182,7 +182,7 @@ pub(super) fn plain(node: NodeId, address: &str, group: &GroupStatus) -> NodeSta
     }
 }
 
-/// The new set of voters, if live members can be promoted to reach three. Otherwise `None`.
+/// Returns a new voter set if live members can be promoted to reach three voters.
 pub(super) fn voters_wanted(
     group: &GroupStatus,
     is_here: impl Fn(NodeId) -> bool,

@@ -79,14 +79,14 @@ pub use workload::{AuthorityList, CertificateRequest, IssuedCertificate, Workloa
 /// Number of nodes that become voters automatically. Three tolerate one failure; more need
 /// `cluster promote`.
 pub(crate) const AUTOMATIC_VOTERS: usize = 3;
-/// The node number of the member that bootstraps the cluster.
+/// The node ID of the member that bootstraps the cluster.
 const FIRST_NODE: NodeId = 1;
-/// The Raft groups' subdirectories in the data directory.
+/// The subdirectory of the Raft group `jobs` in the data directory.
 const JOBS_DIR: &str = "raft/jobs";
 const CONFIG_DIR: &str = "raft/config";
 /// Pause after background work, as a multiple of the work's duration.
 const LONG_BACKOFF_FACTOR: u32 = 4;
-/// Maximum delay of a value that keeps changing, in debounce intervals.
+/// Maximum time that debouncing delays a constantly changing value, in debounce intervals.
 const MAX_BACKOFF_FACTOR: u32 = 10;
 /// Delay before binding the peer port again, and timeout of waiting for a revision.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -95,7 +95,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 pub(crate) struct Start<'a> {
     /// The node's data directory.
     pub(crate) directory: &'a Path,
-    /// The port for other nodes, if it is open already.
+    /// The listener of the peer port, if it is open already.
     pub(crate) listener: Option<TcpListener>,
     /// The served configuration, if it was read from a file.
     pub(crate) served: Option<LoadedConfiguration>,
@@ -108,7 +108,8 @@ pub(crate) struct Start<'a> {
 pub(crate) struct Cluster {
     runtime: Handle,
     member: Arc<Member>,
-    /// A duplicate of the peer port, for an upgrade.
+    /// A duplicate of the peer port's listener, for handing over to a new process during an
+    /// upgrade.
     listener: Arc<Mutex<Option<TcpListener>>>,
 }
 
@@ -253,9 +254,9 @@ impl Cluster {
         });
     }
 
-    /// Like [`Self::act_on`], but debounced by `rest` and on a low-priority thread that pauses
-    /// after slow calls. A value that keeps changing is delayed by at most [`MAX_BACKOFF_FACTOR`] times
-    /// `rest`.
+    /// Calls `act` with each new value, debounced by `rest`, on a low-priority thread that pauses
+    /// after slow calls. A value that keeps changing is delayed by at most [`MAX_BACKOFF_FACTOR`]
+    /// times `rest`.
     ///
     /// # Errors
     /// If the thread cannot be started.
@@ -381,7 +382,7 @@ impl Cluster {
         workload::authorities(&self.member.trusted())
     }
 
-    /// This node's number, and its Raft group of the configuration.
+    /// This node's ID and its configuration Raft group.
     pub(crate) fn config_group(&self) -> (NodeId, &Group) {
         (self.member.id(), &self.member.group)
     }

@@ -43,7 +43,8 @@ pub struct NodeStatus {
 }
 
 impl NodeStatus {
-    /// Why the replicated cache is not fully in sync as this node sees it, if it is not.
+    /// Why the replicated cache is not fully in sync from this node's view, or `None` if it is in
+    /// sync.
     pub fn sync_fault(&self) -> Option<&str> {
         let Some(cache) = &self.cache else {
             return self.cache_pending.then_some("it has not joined the replicated cache");

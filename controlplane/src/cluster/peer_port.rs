@@ -5,7 +5,8 @@ use std::str::FromStr;
 
 use crate::resources::is_server_name;
 
-/// Debian maps a machine's own name to this address, while other machines resolve it to a real one.
+/// The loopback address to which Debian maps a machine's own host name. Other machines resolve that
+/// name to a real address.
 const OWN_NAME_ALIAS: Ipv4Addr = Ipv4Addr::new(127, 0, 1, 1);
 
 /// The address of a node's peer port.

@@ -1,4 +1,4 @@
-//! Members whose address changes, as after a restart with another one.
+//! Finds members whose address has changed, for example after a restart.
 //!
 //! ```text
 //! member that hears no leader --LOCATE--> voters: the old address is silent, the new one answers
@@ -21,8 +21,8 @@ use serde::{Deserialize, Serialize};
 use super::member::{LOCATE, Member, PING, SHORT, lock};
 use super::{NODES, advertised, own_address};
 
-/// Time without a leader's message after which a member searches for the others. Well over an
-/// election.
+/// Time without a leader's message after which a member searches for the others. Much longer than
+/// an election.
 const SILENCE: Duration = Duration::from_secs(3);
 /// Interval of the search for silent members.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -193,8 +193,8 @@ impl Member {
         }
     }
 
-    /// The address for a join token. A cluster's only node may have moved without another node to
-    /// notice.
+    /// Returns this node's address for a join token. The address of a single-node cluster may have
+    /// changed unnoticed.
     pub(super) async fn address_for_others(&self) -> Result<String, String> {
         let status = self.group.status();
         let (own, listen, saved, has_name) = {

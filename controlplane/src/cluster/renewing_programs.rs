@@ -1,14 +1,15 @@
-//! Programs that renew their certificates. They follow each rotation step by polling a node for the
-//! CAs, and the cluster cannot tell when all have. A polled node therefore delays reporting a step
-//! as applied. Otherwise early programs would get certificates that the others do not trust yet.
+//! Tracks external programs that renew their certificates. They follow each CA rotation step by
+//! polling a node for the CAs, and the cluster cannot tell when all have done so. A polled node
+//! therefore delays reporting a step as applied. Otherwise early programs would get certificates
+//! that the others do not trust yet.
 
 use std::time::{Duration, Instant};
 
 /// How often `corelane certificate issue --renew` polls for the trusted CAs.
 pub const POLL_INTERVAL: Duration = Duration::from_secs(10);
-/// Time that programs need for a rotation step: to poll, and to reload the changed files.
+/// Time that programs need for a CA rotation step: to poll, and to reload the changed files.
 const STEP: Duration = Duration::from_secs(2 * POLL_INTERVAL.as_secs());
-/// Time without a poll after which no program is assumed to exist.
+/// Time without a poll after which no certificate-renewing program is assumed to exist.
 const GONE: Duration = Duration::from_secs(6 * POLL_INTERVAL.as_secs());
 
 /// Delays this node's report of CA rotation steps while programs poll it.
@@ -16,7 +17,7 @@ const GONE: Duration = Duration::from_secs(6 * POLL_INTERVAL.as_secs());
 pub(super) struct RenewingPrograms {
     /// The time of the last request from a program.
     last_request: Option<Instant>,
-    /// The last step that the node itself has followed, and when it was seen first.
+    /// The last CA rotation step that the node itself has applied, and when it first saw that step.
     step: Option<(u64, Instant)>,
 }
 

@@ -1,4 +1,4 @@
-//! A member's part in turning replication on, and in changing the replica map.
+//! Enables cache replication and changes the replica map, on behalf of a member.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,7 +37,8 @@ pub(crate) struct ReplicationPlan {
     pub(crate) moves_keys: bool,
 }
 
-/// Sends proposals to Raft in the background. Their outcome shows in the next map.
+/// Returns a function that proposes replica map changes to Raft in the background. The outcome
+/// shows in the next map.
 pub(super) fn proposer(member: &Arc<Member>) -> Arc<dyn Fn(Proposal) + Send + Sync> {
     let (runtime, member) = (Handle::current(), member.clone());
     Arc::new(move |proposal| {
@@ -213,7 +214,7 @@ impl Cluster {
         self.member.replica_map().is_some_and(|map| map.is_sharded())
     }
 
-    /// Waits a while until every node serves the shared keys and all replicas are in sync.
+    /// Waits, with a timeout, until every node serves the shared keys and all replicas are in sync.
     ///
     /// With `moves_keys` it waits only until all nodes follow the spec.
     pub(crate) fn wait_for_replicas(&self, spec: ClusterSpec, moves_keys: bool) -> bool {

@@ -66,7 +66,8 @@ impl Member {
         self.agree(Trust { number: trust.number + 1, signer: 0, authorities }).await
     }
 
-    /// Makes `voters` the voters. New ones get the CA keys first, since each may lead at once.
+    /// Replaces the voter set. New voters get the CA keys first, since any of them may become the
+    /// leader immediately.
     pub(super) async fn promote(
         &self,
         voters: BTreeSet<NodeId>,

@@ -21,7 +21,7 @@ pub(super) const EDGES: u8 = 52;
 
 /// Reads the statistics of this node. The binary implements it, and its methods may block.
 pub trait StatsSource: Send + Sync {
-    /// The node's counters.
+    /// Returns the node's data plane counters.
     fn stats(&self) -> NodeStats;
     /// The placement of keys and Redis connections; `None` on a node with one shard. Never blocks.
     fn shard_placement(&self) -> Option<ShardPlacement>;

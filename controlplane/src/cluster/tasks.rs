@@ -14,7 +14,7 @@ use super::member::{AUTHORITIES, Member, REPORT, SHORT, lock};
 use super::member_reports::{INTERVAL, voters_wanted};
 use super::relocation::locate_silent_members;
 
-/// Spawns the background tasks.
+/// Spawns a member's background tasks.
 pub(super) fn start(runtime: &Handle, member: &Arc<Member>, seed: Option<String>) {
     let endpoint = &member.endpoint;
     runtime.spawn(endpoint.until_closed(report(member.clone())));

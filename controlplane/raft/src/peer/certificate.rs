@@ -11,11 +11,11 @@ use time::{Duration, OffsetDateTime};
 
 use crate::NodeId;
 
-/// A DNS name in every node's certificate, for joining nodes that do not know the server's number.
+/// A DNS name in every node's certificate, for joining nodes that do not know the server's node ID.
 pub const ANY_NODE: &str = "corelane.internal";
 /// The SPIFFE ID of the CA (X509-SVID, section 3.2).
 const TRUST_DOMAIN: &str = "spiffe://corelane";
-/// The prefix of a node's SPIFFE ID, before its number.
+/// The prefix of a node's SPIFFE ID, before its node ID.
 pub const SPIFFE: &str = "spiffe://corelane/node/";
 
 /// Lifetime of a node's certificate. It is renewed at half of that, so a day without the control

@@ -109,7 +109,7 @@ impl fmt::Display for Removed {
 
 impl std::error::Error for Removed {}
 
-/// Whether a call was refused since this node was removed from the cluster.
+/// Whether a call was rejected because this node was removed from the cluster.
 pub fn is_removed(error: &io::Error) -> bool {
     error.get_ref().is_some_and(|reason| reason.is::<Removed>())
 }

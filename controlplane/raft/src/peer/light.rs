@@ -1,4 +1,5 @@
-//! Connections of light members: a preface, TLS 1.3 without a client certificate, and messages.
+//! Connections of light members (workers and sidecars): a preface, TLS 1.3 without a client
+//! certificate, and messages.
 //!
 //! The node's certificate is signed by the token anchor, which a rotation of the cluster's CA does
 //! not replace. The member proves its role with a token in its first message.
@@ -59,10 +60,9 @@ impl LightAcceptor {
         Ok(Self(Arc::new(config)))
     }
 
-    /// Like [`Self::accept`], for a port that serves only light members.
+    /// Reads the preface and completes the handshake, on a port that serves only light members.
     ///
-    /// # Errors
-    /// When the client is no light member, or the handshake fails.
+    /// # Errors When the client is not a light member, or the handshake fails.
     pub async fn accept_with_preface(&self, mut stream: TcpStream) -> io::Result<LightStream> {
         stream.set_nodelay(true)?;
         if read_preface(&mut stream).await? != Some(PREFACE) {

@@ -31,7 +31,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The origin of an RPC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Caller {
-    /// The caller's node number; `None` without a node certificate of this cluster.
+    /// The caller's node ID; `None` without a node certificate of this cluster.
     pub node: Option<NodeId>,
     /// The caller's IP address.
     pub from: IpAddr,

@@ -12,7 +12,7 @@ use super::*;
 
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// Responds with the caller's node number and the request body.
+/// A test service that responds with the caller's node ID and the request body.
 struct Echo;
 
 impl Service for Echo {
@@ -102,7 +102,7 @@ fn tokens_are_valid_for_one_day_and_one_cluster() {
     assert!("abc".parse::<JoinToken>().is_err() && "é".repeat(52).parse::<JoinToken>().is_err());
 }
 
-/// Responds after a delay, like a distant node.
+/// A test service that responds after a delay, like a distant node.
 struct Slow(tokio::sync::mpsc::UnboundedSender<Vec<u8>>);
 
 impl Service for Slow {

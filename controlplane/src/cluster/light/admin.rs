@@ -1,4 +1,5 @@
-//! Admin operations on light members: creating and revoking tokens, and listing instances.
+//! Admin operations on light members (workers and sidecars): creating and revoking tokens, and
+//! listing instances.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -112,7 +113,8 @@ impl Member {
         self.commit_with_retry(&Command::Mesh(command)).await.map_err(RoleError::Cluster)
     }
 
-    /// The token anchor. The first call creates it, and sets the trust domain.
+    /// Returns the token anchor, the CA that signs role tokens. The first call creates it and sets
+    /// the trust domain.
     async fn anchor(&self, domain: Option<&str>) -> Result<Authority, RoleError> {
         let is_valid =
             |it: &str| is_server_name(it) && it.len() <= MAX_DOMAIN_BYTES && !it.ends_with('.');
@@ -168,7 +170,7 @@ impl Cluster {
         Ok(format!("{token}@{address}"))
     }
 
-    /// Revokes all existing tokens of a name.
+    /// Revokes all existing role tokens issued for a name.
     pub(crate) fn revoke(&self, name: &MemberName) -> Result<(), RoleError> {
         let revoke = self.member.change_mesh(MeshCommand::Revoke(name.clone()));
         match self.runtime.block_on(revoke)? {

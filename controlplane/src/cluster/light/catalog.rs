@@ -34,7 +34,7 @@ impl<T: Serialize> Part<T> {
 pub(super) struct Catalog {
     pub(super) version: Version,
     pub(super) mesh: Arc<MeshState>,
-    /// Whether this node has no contact to a leader.
+    /// Whether this node has no contact with a leader.
     pub(super) is_isolated: bool,
     documents: Arc<DocumentIndex>,
     common: Part<Common>,
@@ -55,7 +55,7 @@ pub(super) struct Sent {
 }
 
 impl Catalog {
-    /// The catalog of a newer state. It shares the unchanged parts with this one.
+    /// Builds the catalog for a newer state, sharing unchanged parts with this catalog.
     pub(super) fn next(
         &self,
         configuration: &ConfigState,
@@ -132,7 +132,8 @@ impl Catalog {
         }
     }
 
-    /// The Services in a view. Routes apply once, so the backends' own routes add nothing.
+    /// Selects the Services of a sidecar's view. Routes apply only once per request, so the routes
+    /// of their backends add no further Services.
     fn select<'a>(
         &'a self,
         own: &'a MemberName,

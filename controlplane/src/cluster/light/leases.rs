@@ -1,6 +1,7 @@
-//! The leader's tasks for the mesh: it ends the leases of silent instances, and gives out virtual IPs.
+//! The leader's tasks for the mesh: expiring the leases of silent instances and allocating virtual
+//! IPs.
 //!
-//! Leases live only in the leader's memory. A new leader grants every instance a full one.
+//! Leases live only in the leader's memory. A new leader grants every instance a full lease.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Mutex;
@@ -16,12 +17,13 @@ use crate::light::MemberName;
 /// How long an instance stays registered after its last poll.
 const LEASE: Duration = Duration::from_secs(10);
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Maximum pause between two checks. After a longer one, renewals may be waiting unread.
+/// Maximum gap between two lease checks. After a longer gap, renewals may still be waiting to be
+/// read.
 const MAX_PAUSE: Duration = Duration::from_secs(3);
-/// If all members are silent for this long, the leader suspects its own network. It is longer
-/// than a poll, and the two together are shorter than a lease.
+/// How long all light members may be silent before the leader suspects its own network. Longer than
+/// a poll; this plus a poll is shorter than a lease.
 const MAX_SILENCE: Duration = Duration::from_secs(5);
-/// Time after which leases end although all members are still silent.
+/// Time after which leases expire even if all light members are still silent.
 const MAX_OUTAGE: Duration = Duration::from_secs(600);
 /// How long an instance with an expired lease remains a fallback endpoint. After that its
 /// certificate is invalid.

@@ -1,4 +1,5 @@
-//! The nodes' side of light members: tokens, sessions, leases and views.
+//! The node-side support for light members (workers and sidecars): tokens, sessions, leases and
+//! views.
 //!
 //! ```text
 //! member --poll--> session --renewals, in batches--> leader --departures--> Raft

@@ -1,4 +1,4 @@
-//! Passes the registrations and lease renewals of a node's members to the leader, in batches.
+//! Passes the registrations and lease renewals of a node's light members to the leader, in batches.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Mutex;
@@ -19,8 +19,8 @@ use crate::runtime::random;
 /// Time between two batches of registrations. It bounds the Raft commands of this node.
 const BATCH_PAUSE: Duration = Duration::from_millis(50);
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
-/// Time without contact to a leader after which members should try another node. An election is
-/// shorter.
+/// Time without leader contact after which light members should try another node. Longer than an
+/// election.
 const MAX_ISOLATION: Duration = Duration::from_secs(3);
 /// Maximum number of attempts to create Services, which can conflict with other configuration
 /// changes.

@@ -1,4 +1,5 @@
-//! Several clusters: each leader polls the others, as a light member, for their CAs and exports.
+//! Multi-cluster mesh: each cluster's leader polls the other clusters, as a light member, for their
+//! CAs and exports.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,7 +20,8 @@ use crate::mesh::{RemoteSpec, RemoteView};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Size of another cluster's view in JSON. Each change of it enters this cluster's Raft log.
+/// Maximum size of a remote cluster's view in JSON. Each change to the view enters this cluster's
+/// Raft log.
 const MAX_VIEW_BYTES: usize = 1 << 20;
 
 /// The connection to one other cluster.

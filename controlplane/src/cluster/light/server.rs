@@ -20,8 +20,8 @@ use crate::jobs::WorkerGateway;
 use crate::mesh::Common;
 use crate::runtime::start_runtime;
 
-/// Maximum number of connections of light members to one node. They get at most half of its
-/// descriptors.
+/// Maximum number of connections of light members to one node. They may use at most half of its
+/// file descriptors.
 const MAX_CONNECTIONS: u64 = 16_384;
 /// Nice value of the thread for light members, below the priority of Raft and of the shards.
 const NICE: i32 = 5;
@@ -116,7 +116,8 @@ impl LightServer {
         self.runtime.get_or_init(start).as_ref()
     }
 
-    /// The TLS acceptor for light members. Without an anchor, its certificate matches no token.
+    /// The TLS acceptor for light members. Before the token anchor exists, its certificate matches
+    /// no token.
     pub(super) fn acceptor(&self) -> io::Result<LightAcceptor> {
         let mesh = self.member.replicated.borrow().mesh.clone();
         let has_anchor = !mesh.is_unused();

@@ -17,7 +17,8 @@ const MAX_PORTS: usize = 64;
 const DEREGISTER_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Session<'_> {
-    /// Renews the lease, and returns once the view or the registration has changed.
+    /// Handles a sidecar's long poll: renews its lease, and returns once the view or the
+    /// registration has changed.
     pub(super) async fn poll(&mut self, mut poll: Poll) -> Result<Update, LightError> {
         let deadline = Instant::now() + POLL_TIME;
         // A rotation of the CA then leaves time for each step to reach the sidecars.
@@ -80,7 +81,7 @@ impl Session<'_> {
         Ok(is_new)
     }
 
-    /// Removes the instance. Returns whether the cluster has stored that in time.
+    /// Deregisters the instance. Returns whether the cluster committed the removal in time.
     pub(super) async fn deregister(&self) -> bool {
         let (service, id) = (&self.claims.name, self.instance);
         let mut replicated = self.server.member.replicated.clone();
@@ -93,7 +94,8 @@ impl Session<'_> {
         timeout(DEREGISTER_TIMEOUT, removed).await.is_ok()
     }
 
-    /// Decides operations on buckets, if all of them belong to limits of the token's Service.
+    /// Decides a batch of rate limit operations, if all of them belong to limits of the token's
+    /// Service.
     pub(super) async fn decide_limits(
         &self,
         calls: Vec<LimitCall>,
@@ -134,8 +136,8 @@ impl Member {
     }
 }
 
-/// Whether an instance may advertise this address. Mesh gateways dial it, so it must not lead into
-/// a node's own machine.
+/// Whether an instance may advertise this address. Mesh gateways dial it, so it must not point at a
+/// node's own machine.
 fn may_advertise(from: IpAddr, advertised: IpAddr) -> bool {
     let (from, advertised) = (from.to_canonical(), advertised.to_canonical());
     let is_link_local = match advertised {

@@ -35,7 +35,7 @@ pub(in crate::cluster) enum MeshCommand {
     Remote(String, Option<RemoteView>),
 }
 
-/// The new state of one instance.
+/// A registration, update or removal of one service instance.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(in crate::cluster) struct Registration {
     pub(super) service: MemberName,
@@ -73,7 +73,8 @@ impl ServiceState {
         instances
     }
 
-    /// The expired instances, each with only those ports that no ready instance serves.
+    /// The fallback endpoints: the expired instances, each with only those ports that no ready
+    /// instance serves.
     pub(super) fn last_resort(&self) -> impl Iterator<Item = Instance> {
         let ready = self.instances.values().filter(|instance| instance.ready);
         let served: HashSet<_> = ready.flat_map(|instance| instance.ports.keys()).collect();
