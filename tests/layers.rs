@@ -1,4 +1,4 @@
-//! The layers run one way: which of our crates may import which.
+//! Checks the dependency layering: which workspace crates may import which.
 
 #![forbid(unsafe_code)]
 
@@ -8,7 +8,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
-/// Crate, and which of ours it may import.
+/// Each workspace crate, with the workspace crates that it may import.
 const ALLOWED: [(&str, &[&str]); 14] = [
     ("base", &[]),
     ("routing", &["base"]),
@@ -40,7 +40,8 @@ const SHARDS: &[&str] = &[
     "acl blocking command effects multi_shard replication script session settings slow_log tracking",
 ];
 
-/// `shard` appears twice: the protocols use its `Context`, and it assembles them.
+/// The layers of the data plane's modules, lowest first. `shard` appears twice: the protocols use
+/// its `Context`, and it assembles the protocols.
 const DATA_PLANE: &[&str] = &[
     "channel http path_policy publish resp thread_scheduling trim",
     "conn driver net telemetry tls",
@@ -95,7 +96,7 @@ const SANS_IO: [(&str, &str); 4] = [
     ("http-codec", "dataplane/http/src"),
 ];
 
-/// What a sans-IO crate must not import, whoever wrote it.
+/// External crates that a sans-IO crate must not import.
 const IO_CRATES: [&str; 6] = ["tokio", "io-uring", "mio", "socket2", "rand", "core_affinity"];
 
 fn packages() -> Vec<Value> {
@@ -109,7 +110,7 @@ fn packages() -> Vec<Value> {
     all["packages"].as_array().expect("packages").clone()
 }
 
-/// Names of a package's dependencies, development ones left out.
+/// Returns the names of a package's dependencies, excluding dev-dependencies.
 fn imports(package: &Value) -> BTreeSet<String> {
     let dependencies = package["dependencies"].as_array().expect("dependencies").iter();
     dependencies
@@ -118,7 +119,7 @@ fn imports(package: &Value) -> BTreeSet<String> {
         .collect()
 }
 
-/// Edges that `allowed` does not have, as `from -> to`.
+/// Returns the dependency edges that `allowed` does not permit, as `from -> to`.
 fn forbidden(
     found: &BTreeMap<String, BTreeSet<String>>,
     allowed: &[(&str, &[&str])],

@@ -23,7 +23,7 @@ use support::{BUSY, Client, Node, Options, Value, eventually};
 const TIMEOUT: Duration = Duration::from_secs(10);
 const MIB: usize = 1 << 20;
 
-/// Starts a node that forwards a free port to these backends. Returns the node and that address.
+/// Starts a node that forwards a free port to `servers`. Returns the node and that address.
 fn relay(driver: &str, servers: &[SocketAddr]) -> (Node, SocketAddr) {
     let at = free_address();
     let options = Options::driver(driver).arg("--shards").arg("2");

@@ -50,13 +50,13 @@ pub(crate) struct DisturbOptions {
 /// Data that the disturbing client creates before each command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Prepare {
-    /// Creates this many keys with these value sizes, by default those of the load.
+    /// Creates the given number of keys with the given value sizes, by default the load's sizes.
     Keys(u64, Option<Sizes>),
-    /// Creates one key with a value of this many bytes.
+    /// Creates one key with the given name and value size in bytes.
     Value(String, u64),
 }
 
-/// A validated disturbance.
+/// Validated settings of the client that sends expensive commands during the load.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Disturb {
     command: Vec<String>,

@@ -48,7 +48,7 @@ pub(crate) struct Plan {
     pub(crate) dialect: Dialect,
 }
 
-/// What decides when a request is sent.
+/// The load model, open or closed loop, which determines when requests are sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Pace {
     /// Open loop: requests follow the arrival schedule.
@@ -221,8 +221,8 @@ fn cores(typed: Option<&str>, threads: usize, may_share: bool) -> Result<Vec<Cor
     Ok(cores)
 }
 
-/// Whether there are more threads than cores, or a command line of wrk2 leaves no core to a server
-/// on this machine. Spinning threads would then delay each other or the server.
+/// Whether load threads must share cores: there are more threads than cores, or a wrk2 command line
+/// leaves no core for a local server. Spinning threads would then delay each other or the server.
 fn shares_cores(options: &LoadOptions, target: &Target, cores: &[CoreId]) -> bool {
     let allowed = core_affinity::get_core_ids().map_or(0, |allowed| allowed.len());
     let takes_all = options.cpu.is_none() && allowed > 1 && cores.len() == allowed;

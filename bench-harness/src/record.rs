@@ -18,8 +18,8 @@ const MAX_SLICES: u64 = 200;
 const SLICES_MS: [u64; 13] = [
     100, 200, 500, 1_000, 2_000, 5_000, 10_000, 20_000, 60_000, 120_000, 300_000, 600_000, 900_000,
 ];
-/// A reply this long after the end of the measurement means that the server could not sustain the
-/// rate.
+/// Delay after the end of the measurement beyond which a reply shows that the server could not
+/// sustain the rate.
 const BEHIND: Nanos = Nanos(1_000_000_000);
 /// Maximum number of distinct error kinds. Error replies may contain arbitrary text.
 const MAX_KINDS: usize = 30;
@@ -234,8 +234,8 @@ impl Record {
         }
     }
 
-    /// Replies a second of single threads, sampled in each slice of the first `span` of the
-    /// measured time. A partial slice counts only if it is the only one.
+    /// Returns a histogram of per-thread replies per second, sampled in each slice of the first
+    /// `span` of the measurement. A partial slice counts only if it is the only one.
     pub(crate) fn thread_rates(&self, span: Nanos) -> Histogram<u64> {
         let (whole_slices, length) = (span.0 / self.slice.0, span.min(self.slice).0.max(1));
         let mut rates = histogram();

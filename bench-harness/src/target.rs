@@ -31,7 +31,7 @@ pub(crate) struct Target {
     pub(crate) scheme: Scheme,
     /// Whether to use TLS.
     pub(crate) is_tls: bool,
-    /// The address that gets the load.
+    /// The resolved address to which the load is sent.
     pub(crate) address: SocketAddr,
     /// All addresses of the host, in the resolver's order.
     pub(crate) addresses: Vec<SocketAddr>,

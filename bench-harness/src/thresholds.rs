@@ -135,7 +135,8 @@ pub(crate) struct Thresholds {
 }
 
 impl Thresholds {
-    /// Reads the baseline before the run, so that a wrong file costs no time.
+    /// Creates the thresholds. Reads the baseline file before the run, so that an invalid file
+    /// fails early.
     pub(crate) fn new(options: ThresholdOptions, plan: &Plan) -> Result<Self, BaselineError> {
         let max_error_rate = options.max_error_rate.unwrap_or(0.0);
         let baseline =
@@ -143,7 +144,7 @@ impl Thresholds {
         Ok(Self { baseline: baseline.transpose()?, options })
     }
 
-    /// Whether a threshold judges failed requests, instead of the run's verdict.
+    /// Whether failed requests are checked against a threshold, instead of invalidating the run.
     pub(crate) fn judges_errors(&self) -> bool {
         self.options.max_error_rate.is_some()
     }

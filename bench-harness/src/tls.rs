@@ -22,7 +22,7 @@ use crate::target::{Scheme, Target};
 pub(crate) enum Trust {
     /// Certificates that chain to the system's roots or to those in an optional PEM file.
     Known(Option<PathBuf>),
-    /// Any certificate.
+    /// Accepts any server certificate.
     All,
 }
 

@@ -13,7 +13,8 @@ use crate::units::show_ns;
 const LATE_P99: Nanos = Nanos(200_000);
 /// A client that was busy for more than this fraction of the time may have been the bottleneck.
 const BUSY: f64 = 0.97;
-/// One request or time unit in this many may go wrong without affecting results up to p99.
+/// Tolerated failure ratio: one request or time unit in `ONE_IN` may go wrong without affecting
+/// results up to p99.
 const ONE_IN: u64 = 100;
 /// Lateness up to this fraction of the latency at the same percentile is negligible.
 const NEGLIGIBLE_FRACTION: f64 = 0.05;
@@ -75,8 +76,8 @@ pub(crate) fn warnings(pace: &Pace, outcome: &Outcome) -> Vec<Warning> {
     judge(pace, outcome, failed_requests(outcome))
 }
 
-/// Returns the warnings of a run, except those about failed requests, which a threshold judges
-/// instead.
+/// Returns the warnings of a run, except those about failed requests, which are checked against a
+/// threshold instead.
 pub(crate) fn warnings_except_errors(pace: &Pace, outcome: &Outcome) -> Vec<Warning> {
     judge(pace, outcome, Vec::new())
 }
@@ -207,7 +208,7 @@ fn core_was_shared(outcome: &Outcome) -> bool {
     outcome.lost.waited.0 > outcome.wall.0 / ONE_IN
 }
 
-/// Whether lateness exceeds the fixed limit and is more than negligible beside the latency.
+/// Whether the send delay exceeds the fixed limit and is significant compared with the latency.
 fn lateness_matters(outcome: &Outcome) -> bool {
     let latency = outcome.latency();
     [0.5, 0.9, 0.99].into_iter().any(|quantile| {

@@ -1,4 +1,4 @@
-//! Idle RESP connections.
+//! Memory cost of idle RESP connections.
 
 use std::time::Duration;
 

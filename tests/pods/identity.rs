@@ -1,4 +1,5 @@
-//! Every way to a pod leads through its sidecar, and callers with an identity show it on each.
+//! Tests that every network path to a pod goes through its sidecar, and that callers present their
+//! identity on each path.
 
 use serde_json::json;
 
@@ -7,7 +8,7 @@ use crate::namespace::{
     service,
 };
 
-/// The first line of the server on port 7000.
+/// Connects from the pod `from` to port 7000 of `ip`, and returns the first line received.
 fn greeting(namespace: &Namespace, from: &str, ip: &str) -> String {
     namespace.exec(from, &["bash", "-c", &format!("timeout 20 head -1 </dev/tcp/{ip}/7000")])
 }

@@ -17,7 +17,7 @@ pub(crate) const SYSTEM: &str = "corelane-system";
 /// The host name of the gateway's Service.
 pub(crate) const GATEWAY: &str = "corelane.corelane-system";
 
-/// Held for writing by the test that stops the control plane.
+/// Lock on the shared control plane. The test that stops the control plane holds it for writing.
 static CONTROL_PLANE: RwLock<()> = RwLock::new(());
 
 /// The directory of the cluster, which has a copy of the chart.
@@ -25,7 +25,7 @@ pub(crate) fn directory() -> PathBuf {
     std::env::var_os("CORELANE_CLUSTER").expect("run `./test pods`").into()
 }
 
-/// A program on the node.
+/// Builds a command that runs a program on the Kubernetes node.
 pub(crate) fn on_node(words: &str) -> Command {
     let mut command = Command::new(directory().join("cluster"));
     command.arg("in").arg(directory()).args(words.split_whitespace());
@@ -51,17 +51,17 @@ pub(crate) fn await_result(what: &str, expected: &str, mut attempt: impl FnMut()
     assert!(is_reached, "{what}: expected {expected:?}, got {last:?}");
 }
 
-/// A namespace with injection. Its pods are deleted on drop.
+/// A Kubernetes namespace with sidecar injection enabled. Its pods are deleted on drop.
 pub(crate) struct Namespace(&'static str);
 
 impl Namespace {
-    /// Runs a test beside others.
+    /// Runs a test concurrently with other tests that share the control plane.
     pub(crate) fn shared(name: &'static str, test: impl FnOnce(&Self)) {
         let _guard = CONTROL_PLANE.read().unwrap_or_else(PoisonError::into_inner);
         test(&Self::create(name));
     }
 
-    /// Runs a test while no other one needs the control plane.
+    /// Runs a test with exclusive use of the control plane.
     pub(crate) fn exclusive(name: &'static str, test: impl FnOnce(&Self)) {
         let _guard = CONTROL_PLANE.write().unwrap_or_else(PoisonError::into_inner);
         test(&Self::create(name));
@@ -114,8 +114,8 @@ impl Namespace {
         String::from_utf8_lossy(&output.stdout).trim().into()
     }
 
-    /// The distinct outcomes of the GET requests for a URL with curl's globbing, each on a new
-    /// connection. An outcome is `POD CALLER`, or else the status, which is 000 without a response.
+    /// Sends GET requests for a URL with curl's globbing, each on a new connection, and returns the
+    /// distinct outcomes. An outcome is `POD CALLER`, or else the status (000 without a response).
     pub(crate) fn get(&self, pod: &str, url: &str) -> String {
         let curl = "curl --silent --fail --max-time 20 --header Connection:close --write-out";
         let words: Vec<_> =

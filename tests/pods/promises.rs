@@ -1,4 +1,5 @@
-//! What Kubernetes promises a pod still holds after its injection.
+//! Tests that Kubernetes' guarantees for a pod (endpoint selection, probes and QoS class) still
+//! hold after sidecar injection.
 
 use serde_json::json;
 

@@ -14,7 +14,7 @@ use super::teardown;
 use super::trace::Trace;
 use super::world::World;
 
-/// Queues requests on the client with this index, without waiting for the replies.
+/// Queues requests on the client with the index `client`, without waiting for the replies.
 pub fn ask(world: &mut World<'_>, client: usize, requests: &[&str]) -> Rc<RefCell<Vec<Value>>> {
     let mut requested = Vec::new();
     for (words, silent) in requests.iter().zip(silent(requests)) {

@@ -93,7 +93,7 @@ struct Awaited {
     /// Expected reply if the request is an ECHO.
     echo: u64,
     last: bool,
-    /// Whether this is a blocking command, which gets no reply if the client half-closes.
+    /// Whether the request is a blocking command, which gets no reply if the client half-closes.
     waits: bool,
 }
 
@@ -387,7 +387,7 @@ fn is_refusal(value: &Value) -> bool {
     matches!(value, Value::Error(text) if text == b"ERR max number of clients reached")
 }
 
-/// Returns whether the server closes the connection after this error.
+/// Returns whether the server closes the connection after the error `text`.
 fn is_last_word(text: &[u8]) -> bool {
     text.starts_with(b"OOM the system has no memory left")
 }

@@ -34,7 +34,7 @@ pub const HTTPS: ListenerId = ListenerId(3);
 enum State {
     /// The shard has finished a turn, and parks at its next step.
     Working,
-    /// The shard is parked until this deadline at the latest.
+    /// The shard is parked until the given deadline at the latest.
     Dozing(Until),
     /// The shard's event loop has exited.
     Ended,
@@ -157,7 +157,7 @@ impl Node {
         self.shards.iter().map(|shard| shard.control.shard_stats.key_shards.get()).sum()
     }
 
-    /// Completed changes of the number of key shards.
+    /// The number of completed changes to the key shard count.
     pub fn key_shard_changes(&self) -> u64 {
         self.shards[0].control.shard_stats.key_shard_changes.get()
     }
@@ -167,7 +167,7 @@ impl Node {
         self.shards.iter().map(|shard| shard.control.shard_stats.connection_shards.get()).sum()
     }
 
-    /// Connections that have moved between shards.
+    /// The number of connections that have moved between shards.
     pub fn moved_connections(&self) -> u64 {
         self.shards.iter().map(|shard| shard.control.shard_stats.moved_connections.get()).sum()
     }

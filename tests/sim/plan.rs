@@ -163,7 +163,7 @@ impl Plan {
         }
     }
 
-    /// Whether a planned fault needs this client to send large pipelines.
+    /// Whether a planned fault needs the given client to send large pipelines.
     pub fn asks_much(&self, client: usize) -> bool {
         client == 0 && self.has(Fault::LateRead) || self.has(Fault::FullRings)
     }

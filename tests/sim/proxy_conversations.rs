@@ -26,7 +26,7 @@ use super::world::World;
 const TIMEOUT: Nanos = Nanos(5 * Nanos::SECOND.0);
 /// Timeout of each wait in simulator-only cases, which advance time explicitly.
 const NONE: Nanos = Nanos(10 * Nanos::MILLISECOND.0);
-/// A byte count that exceeds a connection's credit plus the network's windows.
+/// A byte count that exceeds a connection's flow control credit plus the network's windows.
 const LONG: usize = 2_000_000;
 /// Maximum total size of a case that is split at every offset.
 const CUT: usize = 2_000;

@@ -38,8 +38,8 @@ fn run(seed: u64, trace: &mut Trace) -> Result<runs::Run, String> {
     runs::play(World::with(plan, rng, None, trace))
 }
 
-/// Runs `scene` on nodes of four shards, all of which serve connections. The keys `a`, `b` and `c` have
-/// three different homes when all shards own keys.
+/// Runs `scene` on nodes of four shards, all of which serve connections. The keys `a`, `b` and `c`
+/// belong to three different shards when all shards own keys.
 fn on_four_shards(scene: fn(&mut World<'_>)) {
     for seed in 0..8 {
         let (mut trace, mut rng) = (Trace::new(false), Rng::new(seed));
@@ -85,7 +85,8 @@ fn a_node_starts_with_one_key_shard() {
     assert_eq!(world.node.doorbells(), before);
 }
 
-/// The CPU time of a simulated shard is the elapsed time, so it always appears to be saturated.
+/// Extra key shards are kept only while they raise throughput. A simulated shard's CPU time equals
+/// the elapsed time, so it always appears saturated.
 #[test]
 fn key_shards_stay_only_while_they_bring_a_gain() {
     let (mut trace, mut rng) = (Trace::new(false), Rng::new(1));
@@ -103,7 +104,8 @@ fn key_shards_stay_only_while_they_bring_a_gain() {
     assert_eq!(key_shards, [1, 2, 2, 2, 2, 2, 2, 2, 1]);
 }
 
-/// Both nodes execute these requests without routing them.
+/// A waiting CL.FETCH is not overtaken by later commands of its pipeline, on nodes of one and two
+/// shards that execute the requests without routing them.
 #[test]
 fn a_waiting_fetch_is_not_overtaken_by_its_pipeline() {
     for shards in [1, 2] {
@@ -187,7 +189,8 @@ fn watches_see_exactly_the_real_changes() {
     });
 }
 
-/// Lets clients disconnect at every stage of a change.
+/// Disconnects clients at every stage of a change to the key shard count, and checks that nothing
+/// leaks.
 #[test]
 fn clients_that_leave_during_a_change_leave_nothing_behind() {
     on_four_shards(|world| {

@@ -67,7 +67,8 @@ impl<'a> World<'a> {
         Self::with(plan, rng, None, trace)
     }
 
-    /// Like [`Self::quiet`], with a proxy that serves `served`.
+    /// Creates a world without faults or automatic clients, as [`Self::quiet`] does, with a proxy
+    /// that serves `served`.
     pub fn proxied(
         shards: u16,
         seed: u64,

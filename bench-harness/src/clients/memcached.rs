@@ -17,7 +17,7 @@ const MALFORMED: ProtocolError = ProtocolError("not a memcached reply");
 /// A memcached command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Operation {
-    /// Reads this number of random keys.
+    /// A `get` of the given number of random keys.
     Get(usize),
     Set,
 }
@@ -106,7 +106,7 @@ impl Memcached {
         out.extend_from_slice(b"\r\n");
     }
 
-    /// Judges a reply by its last line.
+    /// Checks a memcached reply by its last line.
     fn check(&self, operation: Operation, line: &str, hits: usize) -> Verdict {
         match (operation, line) {
             (Operation::Set, "STORED") => Verdict::Right,

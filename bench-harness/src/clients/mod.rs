@@ -18,7 +18,7 @@ pub(crate) trait Client {
     /// The state of one connection, such as how far it has read a reply.
     type Reader: Default;
 
-    /// Whether replies can overtake each other, so that each request is independent.
+    /// Whether replies can arrive out of order, so that each request is independent.
     const IS_MULTIPLEXED: bool = false;
 
     /// Appends the handshake of a new connection. Its replies precede all others, and any error in
@@ -49,8 +49,8 @@ pub(crate) trait Client {
         None
     }
 
-    /// Whether the latest reply can belong to this request. The engine matches it to the oldest
-    /// request for which this holds.
+    /// Whether the latest reply can belong to the given request. The engine matches a reply to the
+    /// oldest request for which this returns `true`.
     fn is_answered(_reader: &Self::Reader, _asked: Self::InFlight) -> bool {
         true
     }
@@ -63,12 +63,13 @@ pub(crate) trait Client {
     /// Appends output that the protocol has held back, before each write to the socket.
     fn write_pending(_reader: &mut Self::Reader, _out: &mut Vec<u8>) {}
 
-    /// Whether the server takes no new requests on a connection, but finishes the open ones.
+    /// Whether the server is draining the connection: it accepts no new requests, but finishes
+    /// those in flight.
     fn is_draining(_reader: &Self::Reader) -> bool {
         false
     }
 
-    /// Whether a draining server has said that it will not process this request.
+    /// Whether a draining server has signalled that it will not process the given request.
     fn is_unprocessed(_reader: &Self::Reader, _asked: Self::InFlight) -> bool {
         false
     }
@@ -107,7 +108,8 @@ pub(crate) trait Router<A, R> {
     /// The node that a request goes to.
     fn destination(&self, request: A) -> SocketAddr;
 
-    /// Appends a request. Returns the command that was written before it, if it needs one.
+    /// Appends an encoded request to `out`. Returns the command written before it, such as ASKING,
+    /// if one is needed.
     fn encode(&mut self, request: A, out: &mut Vec<u8>) -> Option<A>;
 
     /// The request to send again, if the error that `reader` has just read is a redirection.
@@ -144,7 +146,7 @@ impl From<Verdict> for Completed {
 pub(crate) struct ProtocolError(pub(crate) &'static str);
 
 impl ProtocolError {
-    /// Bytes have arrived while no request was in flight.
+    /// The error for bytes that arrive while no request is in flight.
     const UNSOLICITED: Self = Self("the server sent what nobody asked for");
 }
 

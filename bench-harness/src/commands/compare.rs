@@ -9,7 +9,7 @@ use crate::interrupt::Interrupt;
 use crate::options::{LoadOptions, Scenario};
 use crate::verdict::Verdict;
 
-/// Default maximum number of repeated runs.
+/// Default maximum number of runs that are repeated after a disturbance.
 pub(super) const REPEATS: u32 = 20;
 
 /// Default number of runs per server.

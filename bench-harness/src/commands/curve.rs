@@ -17,7 +17,7 @@ use crate::verdict::{self, Fault, Verdict, Warning};
 
 /// Number of attempts per rate while the machine is disturbed.
 const ATTEMPTS: u32 = 3;
-/// Upper bound of the search.
+/// Highest request rate that the search tries, per second.
 const MAX_RATE: u32 = 10_000_000;
 
 /// Flags of `corelane-bench curve`.
@@ -171,7 +171,7 @@ impl CurveOptions {
     }
 }
 
-/// Classifies one attempt by its warnings and whether it met the limit.
+/// Classifies one attempt at a rate by its warnings and whether it met the latency limit.
 fn judge(warnings: &[Warning], within: bool) -> Tried {
     let by = |fault| warnings.iter().find(|reason| reason.fault == fault).map(Warning::to_string);
     if let Some(reason) = by(Fault::Interrupted).or_else(|| by(Fault::Machine)) {

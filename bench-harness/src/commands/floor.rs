@@ -1,4 +1,5 @@
-//! `corelane-bench floor`: null servers, which show the kernel's share of a request's cost.
+//! `corelane-bench floor`: null servers that do only socket I/O, and so show the kernel's share of
+//! a request's cost.
 
 use std::convert::Infallible;
 use std::net::{SocketAddr, TcpListener};

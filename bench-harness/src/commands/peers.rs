@@ -1,4 +1,5 @@
-//! `corelane-bench peers`: the tables of `docs/bench/benchmarks.md`.
+//! `corelane-bench peers`: benchmarks Corelane against other servers, and writes the tables of
+//! `docs/bench/benchmarks.md`.
 
 use std::path::PathBuf;
 
@@ -13,7 +14,8 @@ use crate::peers::{
 };
 use crate::verdict::Verdict;
 
-/// The comparison of all command families with Valkey, or else Redis.
+/// Name of the benchmark that compares all command families with Valkey, or with Redis if Valkey is
+/// not installed.
 const COMMANDS: &str = "commands";
 
 /// Flags of `corelane-bench peers`.
@@ -63,7 +65,7 @@ pub(super) fn program(text: &str) -> Result<(String, PathBuf), String> {
 }
 
 impl PeersOptions {
-    /// Compares Corelane with everything that is installed.
+    /// Compares Corelane with every installed peer server.
     ///
     /// # Errors
     /// Returns a one-line message if Corelane is not found or the page cannot be written.
@@ -127,7 +129,8 @@ impl PeersOptions {
         self.write((COMMANDS, COMMANDS_TITLE), &table.map_err(|error| error.to_string())?, &[])
     }
 
-    /// Writes a table to the page at once, so that a later failure cannot lose it.
+    /// Writes a result table to the documentation page immediately, so that a later failure cannot
+    /// lose it.
     fn write(
         &self,
         (name, title): (&str, &str),

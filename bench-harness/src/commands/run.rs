@@ -1,4 +1,4 @@
-//! `corelane-bench run`: one load, one report.
+//! `corelane-bench run`: runs one load and prints its report.
 
 use clap::Args;
 
@@ -34,7 +34,7 @@ impl RunOptions {
         self.run_load(&load)
     }
 
-    /// Runs and reports `load`, in place of the scenario of these options.
+    /// Runs `load` instead of the scenario in these options, and prints its report.
     pub(super) fn run_load(self, load: &LoadOptions) -> Result<Verdict, String> {
         let mut plan = Plan::new(load)?;
         self.outputs.check(false)?;

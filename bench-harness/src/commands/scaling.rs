@@ -14,7 +14,7 @@ use crate::plan::Plan;
 use crate::scaling::{Experiment, ScalingError, Server, WORKLOADS, chart, table};
 use crate::verdict::Verdict;
 
-/// The default shard counts reach at least this number, even on a smaller machine.
+/// Minimum for the highest default shard count, even on a machine with fewer cores.
 const MIN_SHARDS: usize = 4;
 const CONNECTIONS_PER_THREAD: usize = 50;
 
@@ -131,15 +131,15 @@ impl ScalingOptions {
     }
 }
 
-/// Divides the cores between the servers and the load, which gets the last ones. If that would
-/// leave the servers only one core, they may use all.
+/// Divides the cores between the servers and the load generator, which gets the last cores. If that
+/// would leave the servers only one core, they may use all cores.
 fn split_cores(cores: &[usize], load_threads: Option<usize>) -> (Vec<usize>, Vec<usize>) {
     let load_threads = load_threads.unwrap_or(cores.len() / 2).max(1);
     let (own, load) = cores.split_at(cores.len().saturating_sub(load_threads));
     (if own.len() < 2 { cores } else { own }.to_vec(), load.to_vec())
 }
 
-/// The powers of two below `max`, and `max`.
+/// Returns the powers of two below `max`, followed by `max`.
 fn doubling(max: usize) -> Vec<usize> {
     (0..).map(|power| 1 << power).take_while(|count| *count < max).chain([max]).collect()
 }

@@ -21,7 +21,8 @@ pub(crate) struct WrkOptions {
 }
 
 impl WrkOptions {
-    /// Runs and reports. An invalid run counts as a success, as it does for wrk2.
+    /// Runs the load and prints a wrk2-style report. An invalid run counts as a success, as it does
+    /// for wrk2.
     pub(crate) fn run(self) -> Result<Verdict, String> {
         let mut load = self.run.scenario.load()?;
         if self.version {

@@ -17,7 +17,7 @@ const MAX_TIME: Duration = Duration::from_millis(500);
 /// Value that tells the responding thread to stop.
 const END: u32 = u32::MAX;
 
-/// The median round trip between the cores.
+/// Measures the median round-trip time of a cache line between two cores.
 pub(crate) fn round_trip(cores: [CoreId; 2]) -> Nanos {
     let (there, back) = (AtomicU32::new(0), AtomicU32::new(0));
     std::thread::scope(|scope| {

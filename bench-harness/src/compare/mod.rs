@@ -46,7 +46,7 @@ pub(crate) struct Comparison {
     pub(crate) rounds: u32,
     pub(crate) server_cores: Vec<usize>,
     pub(crate) helper_cores: Vec<usize>,
-    /// Whether to count system calls, in a run of their own.
+    /// Whether to count system calls, in a separate run.
     pub(crate) calls: bool,
     /// Maximum number of runs repeated after disturbances.
     pub(crate) repeats: u32,
@@ -82,7 +82,7 @@ pub(crate) struct Results {
     pub(crate) found: Vec<ServerResults>,
     /// Round trips of a cache line between server and load.
     pub(crate) core_distances: Vec<Nanos>,
-    /// The disturbances of samples that were kept anyway.
+    /// Descriptions of the machine interference in samples that were kept anyway.
     pub(crate) disturbed: Vec<String>,
     pub(crate) interrupted: bool,
 }

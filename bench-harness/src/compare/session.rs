@@ -16,7 +16,7 @@ use crate::verdict::{self, Fault};
 
 /// Maximum share of the server's cores that other processes may use during a run.
 const MAX_FOREIGN_SHARE: f64 = 0.05;
-/// Maximum factor by which the core distance may change within a round.
+/// Maximum factor by which the core-to-core latency may change within a round.
 const MOVED: f64 = 1.5;
 
 /// A comparison in progress.
@@ -50,7 +50,7 @@ impl<'a> Session<'a> {
         left.is_some()
     }
 
-    /// Runs every server once, and repeats the round if the core distance has changed.
+    /// Runs every server once, and repeats the round if the core-to-core latency has changed.
     pub(super) fn round(&mut self, order: &[usize]) -> Result<(Vec<Sample>, Vec<Nanos>), String> {
         loop {
             let (mut samples, mut trips) = (Vec::new(), Vec::new());

@@ -38,8 +38,8 @@ impl Ratio {
     }
 }
 
-/// How many of `count` sorted samples can be dropped at each end, so that the rest still enclose the
-/// median with this confidence. `None` if not even all of them do.
+/// Returns how many of `count` sorted samples can be dropped at each end so that the rest still
+/// enclose the median at `confidence`. `None` if even the full set does not.
 fn sign_test_rank(count: usize, confidence: f64) -> Option<usize> {
     let (mut probability, mut tail) = (0.5f64.powi(count as i32), 0.0);
     let is_confident = |rank: &usize| {

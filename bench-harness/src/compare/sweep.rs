@@ -21,7 +21,7 @@ const FAMILIES: &str = include_str!("sweep.yaml");
 /// Duration of one server's turn.
 const RUN: Duration = Duration::from_millis(60);
 
-/// A pipeline has this many repetitions of a workload, or fewer if they exceed [`PIPELINE_BYTES`].
+/// Number of workload repetitions per pipeline; fewer if they would exceed [`PIPELINE_BYTES`].
 const PIPELINE: usize = 32;
 const PIPELINE_BYTES: usize = 256 << 10;
 
@@ -37,7 +37,7 @@ pub(crate) enum SweepError {
     Interrupted,
 }
 
-/// Workloads on the same data; sweep.yaml explains the fields.
+/// A command family: workloads that share the same data. sweep.yaml explains the fields.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Family {
@@ -49,7 +49,7 @@ struct Family {
     workloads: Vec<String>,
 }
 
-/// A workload at one size, encoded.
+/// The encoded requests of one workload at one data size.
 struct Pipeline {
     name: String,
     setup: String,

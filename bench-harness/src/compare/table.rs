@@ -126,7 +126,7 @@ impl Results {
         rows
     }
 
-    /// Both tables as aligned text.
+    /// Formats the tables of medians and ratios as aligned text.
     pub(crate) fn text(&self) -> String {
         if self.is_empty() {
             return String::new();
@@ -144,7 +144,7 @@ impl Results {
         out
     }
 
-    /// Both tables as Markdown.
+    /// Formats the tables of medians and ratios as Markdown.
     pub(crate) fn markdown(&self) -> String {
         markdown(&self.rows()) + "\n" + &markdown(&self.ratio_rows())
     }

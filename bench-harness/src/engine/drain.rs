@@ -1,4 +1,4 @@
-//! Connections that the server shuts down gracefully, as with HTTP/2's GOAWAY.
+//! Handles connections that the server shuts down gracefully, as with HTTP/2's GOAWAY.
 //!
 //! The requests that the server has not processed are sent again, and keep their due time.
 
@@ -9,7 +9,8 @@ use super::Engine;
 use crate::clients::Client;
 
 impl<D: Driver, C: Client> Engine<'_, D, C> {
-    /// Takes the unprocessed requests off a draining link, and replaces the link once it is idle.
+    /// Removes the unprocessed requests from a draining connection, and replaces the connection
+    /// once it is idle.
     pub(super) fn drain(&mut self, index: usize, now: Nanos) {
         let link = &mut self.links[index];
         for waiting in std::mem::take(&mut link.waiting) {
@@ -24,7 +25,7 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
         }
     }
 
-    /// Sends unprocessed requests again, as far as connections can take them.
+    /// Resends unprocessed requests while connections have capacity.
     pub(super) fn send_retries(&mut self, now: Nanos) -> Result<(), String> {
         while let Some(due) = self.retries.front().map(|waiting| waiting.due)
             && let Some(index) = self.next_ready()

@@ -198,7 +198,7 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
     }
 }
 
-/// Takes the request that has just got its reply off a link.
+/// Removes the request that has just received its reply from the connection's in-flight queue.
 fn complete<C: Client>(
     link: &mut Link<C>,
     verdict: Verdict,

@@ -17,16 +17,16 @@ use shards::time::Nanos;
 use crate::clients::Client;
 use crate::record::Record;
 
-/// The connection state of a link.
+/// The state of a load connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LinkState {
     Connecting,
     Open,
-    /// The server refused the connection or closed it unused. Retry at this time.
+    /// The server refused the connection or closed it unused. Holds the time of the next attempt.
     Backoff(Nanos),
 }
 
-/// A request without a reply.
+/// An in-flight request that is waiting for its reply.
 pub(super) struct Waiting<A> {
     pub(super) in_flight: A,
     pub(super) due: Nanos,
@@ -38,10 +38,10 @@ pub(super) struct Waiting<A> {
 /// How the reply to a request is recorded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Role {
-    /// The request sets up the connection, and is not part of the plan.
+    /// A connection handshake request, which is not part of the measured load.
     Handshake,
-    /// The request precedes a planned one, as ASKING does. If it fails, the planned request shows
-    /// the error.
+    /// An auxiliary request, such as ASKING, that precedes a scheduled request. If it fails, the
+    /// scheduled request reports the error.
     Preamble,
     /// The reply is counted, and its latency is recorded.
     Timed,
@@ -77,7 +77,7 @@ pub(super) struct Link<C: Client> {
     pub(super) key: ConnKey,
     pub(super) address: SocketAddr,
     pub(super) state: LinkState,
-    /// Whether the link is in the ready queue.
+    /// Whether the connection is in the ready queue.
     pub(super) is_queued: bool,
     /// Encoded bytes not yet passed to the kernel.
     pub(super) queued: Vec<u8>,
@@ -109,7 +109,7 @@ impl<C: Client> Link<C> {
         }
     }
 
-    /// Whether the link can take another request.
+    /// Whether the connection can accept another request.
     pub(super) fn takes(&self, depth: Option<usize>) -> bool {
         let limit = C::capacity(&self.reader).min(depth.unwrap_or(usize::MAX));
         self.state == LinkState::Open && self.waiting.len() < limit

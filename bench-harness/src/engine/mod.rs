@@ -75,12 +75,13 @@ pub(crate) struct Engine<'a, D, C: Client> {
     links: Vec<Link<C>>,
     /// Maps the driver's connection index to an index into `links`.
     by_key: Vec<u32>,
-    /// Round-robin queue of links that can take a request. Entries may be stale.
+    /// Round-robin queue of connections that can accept a request. Entries may be stale.
     ready: VecDeque<u32>,
     /// The time since which `ready` has been non-empty.
     ready_since: Nanos,
     unrouted: Unrouted<C::InFlight>,
-    /// Requests that a draining connection has handed back. They count as outstanding.
+    /// Unprocessed requests from a draining connection, waiting to be resent. They count as
+    /// outstanding.
     retries: VecDeque<Waiting<C::InFlight>>,
     /// Reused buffer for the requests of one `Client::ask`.
     batch: Vec<C::InFlight>,
@@ -196,7 +197,7 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
         (self.links[index].key == key).then_some(index)
     }
 
-    /// Takes a link that can take a request off the ready queue.
+    /// Pops a connection that can accept a request from the ready queue.
     fn next_ready(&mut self) -> Option<usize> {
         while let Some(index) = self.ready.pop_front() {
             let link = &mut self.links[index as usize];
@@ -208,7 +209,7 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
         None
     }
 
-    /// Puts a link into the ready queue if it can take another request.
+    /// Adds a connection to the ready queue if it can accept another request.
     fn mark_ready(&mut self, index: usize, now: Nanos) {
         let link = &mut self.links[index];
         if !link.is_queued && link.takes(self.share.depth) {
@@ -244,7 +245,7 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
         Ok(count)
     }
 
-    /// Passes a link's queued bytes to the kernel.
+    /// Passes a connection's queued bytes to the kernel.
     fn flush(&mut self, index: usize) {
         let link = &mut self.links[index];
         while !link.sending && link.state == LinkState::Open {

@@ -69,7 +69,7 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
         Ok(self.finish())
     }
 
-    /// Sends the due requests, as far as connections can take them.
+    /// Sends the requests that are due, while connections have capacity.
     fn send_due(
         &mut self,
         times: &mut std::iter::Peekable<impl Iterator<Item = Nanos>>,

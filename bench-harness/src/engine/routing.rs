@@ -1,7 +1,7 @@
-//! Requests that must go to a particular node of a cluster.
+//! Routes requests to the right node of a cluster.
 //!
-//! The request chooses its connection here, and not the other way round, so that each node gets
-//! the share of the load that its keys have. A redirected request keeps its due time.
+//! Here the request selects its connection, rather than a free connection taking the next request,
+//! so that each node's share of the load matches its keys. A redirected request keeps its due time.
 
 use std::net::SocketAddr;
 
@@ -18,9 +18,9 @@ pub(super) struct Unrouted<A> {
     pub(super) pending: Vec<Waiting<A>>,
     /// Requests whose node has no open connection.
     pub(super) parked: Vec<Waiting<A>>,
-    /// The link at which the search for a node's connection starts.
+    /// Index in `links` at which the search for a node's connection starts.
     cursor: usize,
-    /// Links that have been written to and not flushed.
+    /// Indexes of connections with unflushed writes.
     written: Vec<usize>,
 }
 
@@ -92,7 +92,7 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
         }
     }
 
-    /// Gives up the parked requests that were due before `deadline`.
+    /// Abandons the requests that are waiting for a connection and were due before `deadline`.
     pub(super) fn expire_parked(&mut self, deadline: Nanos, now: Nanos) {
         for waiting in self.unrouted.parked.extract_if(.., |waiting| waiting.due < deadline) {
             self.outstanding -= 1;

@@ -47,7 +47,7 @@ impl Counter {
         (self.reply_len, self.replies) = (reply.len(), reply.repeat(max));
     }
 
-    /// The replies to the requests that end within these bytes.
+    /// Returns the replies to the requests that end within `bytes`.
     pub(super) fn replies(&mut self, bytes: &[u8]) -> Result<&[u8], &'static str> {
         let count = match &mut self.how {
             How::First { seen, value_bytes } => {

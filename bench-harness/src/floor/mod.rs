@@ -38,7 +38,7 @@ struct Conn {
 }
 
 enum Role {
-    /// A client of a server.
+    /// A client connection of a null server.
     Client(Counter),
     /// One side of a relay, with the descriptor of the other side.
     Side(usize),

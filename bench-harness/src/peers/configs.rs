@@ -1,6 +1,7 @@
-//! The files that the compared servers and their backend read.
+//! The configuration files of the compared servers and their backend.
 //!
-//! The configurations for bulk data and HTTP/2 differ from the plain ones only in the lines here.
+//! The configurations for bulk data and HTTP/2 differ from the plain ones only in the lines defined
+//! in this module.
 
 const NGINX: &str = include_str!("nginx.conf");
 const HAPROXY: &str = include_str!("haproxy.cfg");
@@ -16,7 +17,7 @@ const ENVOY_HTTP2: &str = r#"    typed_extension_protocol_options:
         explicit_http_config: {http2_protocol_options: {}}
 "#;
 
-/// The names and contents of all files.
+/// Returns the name and contents of each configuration file.
 pub(super) fn files() -> [(&'static str, String); 14] {
     let haproxy_bulk =
         HAPROXY.replace("defaults\n", "    tune.bufsize 65536\ndefaults\n    option splice-auto\n");

@@ -79,7 +79,7 @@ fn reject_script_args(options: &LoadOptions) -> Result<(), String> {
     }
 }
 
-/// Builds a request from `one`, falling back to `options` for unset fields.
+/// Builds a request from the scenario entry `one`, falling back to `options` for unset fields.
 fn request(
     options: &LoadOptions,
     target: &Target,
@@ -159,7 +159,7 @@ fn data(options: &LoadOptions) -> Result<(redis::Keys, redis::Sizes, u64), Strin
     Ok((redis::Keys::new(keys, popularity), sizes, if options.fill { keys } else { 0 }))
 }
 
-/// The commands of `--mix` and `--command`.
+/// Parses the weighted commands of `--mix` and `--command`.
 fn commands<T>(
     options: &LoadOptions,
     parse: fn(&str) -> Result<T, String>,

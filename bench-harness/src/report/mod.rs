@@ -31,7 +31,8 @@ pub(crate) const QUANTILES: [(&str, f64); 6] =
 enum Detail {
     Summary,
     Distribution,
-    /// Prints the latency distribution, and also that of the uncorrected latencies.
+    /// Prints the latency distribution, and also the distribution without coordinated omission
+    /// correction.
     Uncorrected,
 }
 
@@ -86,7 +87,7 @@ impl Outputs {
         self.json.as_ref().is_some_and(|path| path.as_os_str() == "-")
     }
 
-    /// Keeps a script's output away from standard output, if the document goes there.
+    /// Redirects a script's output away from standard output if the JSON result is written there.
     pub(crate) fn reserve_stdout(&self, plan: &mut Plan) {
         if let Work::Script(script) = &mut plan.work {
             script.prints_to_stderr = self.json_to_stdout();

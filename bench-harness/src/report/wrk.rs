@@ -14,7 +14,7 @@ const RULE: &str = "----------------------------------------------------------\n
 pub(super) const UNCORRECTED: &str =
     "Uncorrected Latency (measured without taking delayed starts into account)";
 
-/// The whole report, followed by the verdict.
+/// Formats the full wrk2-style report, followed by the run's validity verdict.
 pub(super) fn text(plan: &Plan, outcome: &Outcome, warnings: &[Warning], detail: Detail) -> String {
     let (latency, counts) = (outcome.latency(), &outcome.record.counts);
     // Writing to a string cannot fail.

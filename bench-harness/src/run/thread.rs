@@ -1,4 +1,4 @@
-//! A load thread.
+//! A load generator thread, which runs its share of the connections.
 
 use std::io;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! Draws the curves as one SVG image: a row for each workload, with throughput and CPU time.
+//! Draws the scaling results as one SVG image: a row for each workload, with throughput and CPU
+//! time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +18,7 @@ const TOP: f64 = 30.0;
 const BOTTOM: f64 = 160.0;
 const GRID_LINES: u32 = 4;
 
-/// Returns the image. `machine` describes where the results were measured.
+/// Renders the scaling chart as SVG. `machine` describes where the results were measured.
 pub(crate) fn chart(all: &[Curves], machine: &str) -> String {
     let (width, height) = (2 * PANEL_WIDTH, HEADER_HEIGHT + all.len() * PANEL_HEIGHT);
     let mut svg = format!(

@@ -1,4 +1,4 @@
-//! Clients that the load engine does not have: subscribers and BullMQ.
+//! Benchmark clients outside the load engine: Pub/Sub subscribers and BullMQ.
 
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, TcpStream};

@@ -32,7 +32,7 @@ pub(crate) use workloads::{WORKLOADS, Workload};
 
 /// The servers, thread counts and load of a measurement.
 pub(crate) struct Experiment {
-    /// The first is the baseline, at its first thread count.
+    /// The servers to measure. The first server, at its first thread count, is the baseline.
     pub(crate) servers: Vec<Server>,
     pub(crate) threads: Vec<usize>,
     pub(crate) rounds: u32,
@@ -57,7 +57,7 @@ pub(crate) enum ScalingError {
 /// The results of one workload.
 pub(crate) struct Curves {
     pub(crate) title: &'static str,
-    /// Ordered by server, then by thread count.
+    /// The measured points, ordered by server and then by thread count.
     points: Vec<Point>,
 }
 
@@ -84,17 +84,17 @@ struct Sample {
 /// The use of shards during a run of Corelane.
 #[derive(Clone, Copy, Debug)]
 struct Placement {
-    /// Shards that own keys at the end.
+    /// Number of shards that own keys at the end of the run.
     key_shards: f64,
     /// Messages between shards per request.
     messages: f64,
-    /// Share of the time under locks of all slots.
+    /// Fraction of the time during which all slots were locked.
     locked: f64,
 }
 
-/// The work that a load has done.
+/// The amount of work completed by one run of a load.
 struct Completed {
-    /// Including those of the warm-up, as the CPU time does.
+    /// Number of completed requests. Includes the warm-up, as the measured CPU time does.
     requests: f64,
     rate: f64,
     load_busy: f64,
@@ -231,7 +231,7 @@ fn run_load(plan: &Plan, kind: Kind, interrupt: &Interrupt) -> Result<Completed,
 
 #[cfg(test)]
 impl Curves {
-    /// Corelane at one and four threads, and a peer at one.
+    /// Example results: Corelane at one and four threads, and a peer server at one.
     fn example() -> Self {
         let point = |server: &str, series, threads, cpu_us, busiest_us| {
             let placement = Placement { key_shards: threads as f64, messages: 0.5, locked: 0.25 };

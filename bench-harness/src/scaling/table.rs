@@ -3,7 +3,8 @@
 use super::{Curves, Placement, Point};
 use crate::compare::{CONFIDENCE, Ratio, markdown, median, show};
 
-/// Above this share of busy time, the load rather than the server may limit the rate.
+/// Busy fraction of the load threads above which the load generator, not the server, may limit the
+/// rate.
 const LOAD_SATURATED: f64 = 0.9;
 
 const COLUMNS: [&str; 10] = [

@@ -1,4 +1,4 @@
-//! Reads what a server has used so far: CPU time by thread, and Corelane's counters.
+//! Reads a server's resource usage: CPU time by thread, and Corelane's counters.
 
 use std::collections::HashMap;
 use std::io::{self, Read, Write};
@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use shards::time::Nanos;
 
-/// Another loopback address, so that the admin port needs no port number of its own.
+/// Loopback address of Corelane's admin port. A separate address lets it reuse the server's port
+/// number.
 pub(super) const ADMIN_IP: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -34,9 +35,9 @@ impl ThreadTimes {
 /// Counters of a Corelane node, over all shards.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) struct Counters {
-    /// Requests and other messages between shards.
+    /// Number of requests and other messages between shards.
     pub(super) messages: f64,
-    /// Time under locks of all slots, on the shard that has the most.
+    /// Nanoseconds during which all slots were locked, on the shard with the highest value.
     pub(super) locked_ns: f64,
     pub(super) key_shards: f64,
 }

@@ -12,7 +12,8 @@ pub(crate) struct Workload {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// A command that memcached has too, at this pipeline depth. `{others}` stands for 19 keys.
+    /// A command that memcached also supports, and its pipeline depth. `{others}` stands for 19
+    /// keys.
     KeyValue(&'static str, u32),
     Redis(&'static str),
     /// Two writes of different keys between MULTI and EXEC.

@@ -66,7 +66,7 @@ impl Interpreter {
         &self.wrk
     }
 
-    /// Calls the script's `init`, and fixes the default request.
+    /// Calls the script's `init`, and then finalizes the default request.
     pub(super) fn init(&self, args: &[String]) -> Result<(), ScriptError> {
         let args = self.lua.create_table_from(args.iter().map(String::as_str).enumerate())?;
         self.wrk.call_function::<()>("set_default_host", ())?;
@@ -126,7 +126,7 @@ impl Interpreter {
         }
     }
 
-    /// The function that makes the requests, for error messages.
+    /// Describes the Lua function that generates the requests, for error messages.
     pub(crate) fn request_origin(&self) -> String {
         self.callback(&self.request_name)
             .map_or_else(|| "wrk.format()".into(), |function| describe("request", &function))
@@ -159,7 +159,8 @@ fn describe(name: &str, function: &Function) -> String {
     }
 }
 
-/// The fields of `wrk` that come from the command line, and its functions that need the system.
+/// Builds the Lua `wrk` table: the fields that come from the command line, and the natively
+/// implemented functions.
 fn wrk_table(lua: &Lua, script: &Script, target: &Target) -> mlua::Result<Table> {
     let (wrk, headers, request) = (lua.create_table()?, lua.create_table()?, &script.request);
     for (name, value) in request.headers.iter().filter_map(|header| header.split_once(':')) {

@@ -35,7 +35,8 @@ pub(crate) struct Script {
     pub(crate) request: Request,
     /// The expected status, or `None` for any from 200 to 399.
     pub(crate) status: Option<u16>,
-    /// Whether the script's output goes to standard error, because a document is printed.
+    /// Whether the script's output goes to standard error, because standard output carries the JSON
+    /// result.
     pub(crate) prints_to_stderr: bool,
 }
 

@@ -45,7 +45,8 @@ impl UserData for Statistics {
     }
 }
 
-/// The summary, the latencies, and the request rates of the threads.
+/// Builds the arguments of the script's `done`: the summary, the latencies, and the threads'
+/// request rates.
 pub(super) fn arguments(
     lua: &Lua,
     outcome: &Outcome,

@@ -1,4 +1,4 @@
-//! Scripts without a network: the API, the LuaJIT extensions and error messages.
+//! Offline tests of Lua scripts: the API, the LuaJIT extensions and error messages.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 

@@ -44,7 +44,7 @@ pub(crate) struct ScriptThread {
 }
 
 impl ScriptThread {
-    /// Takes the interpreter. The load thread holds it for the whole run.
+    /// Locks the Lua interpreter. The load thread holds the lock for the whole run.
     pub(crate) fn lock(&self) -> MutexGuard<'_, Interpreter> {
         lock(&self.interpreter)
     }
@@ -64,7 +64,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A `thread` object.
+/// The Lua `thread` object of wrk's scripting API.
 pub(super) struct ThreadHandle {
     control: Arc<Control>,
     /// The thread's interpreter, unless the handle lives in that interpreter itself.

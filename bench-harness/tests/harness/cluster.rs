@@ -1,4 +1,4 @@
-//! `--cluster` against nodes that redirect.
+//! Tests of `--cluster` against mock nodes that redirect.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::SocketAddr;

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::support::bench;
 
-/// A result with latencies around `us`.
+/// Builds a result document with latencies around `us` microseconds.
 fn result(url: &str, rate: f64, us: f64) -> Value {
     let latency = json!({
         "requests": 1_000, "p50_us": us, "p90_us": us, "p99_us": 2.0 * us, "p99.9_us": 3.0 * us,

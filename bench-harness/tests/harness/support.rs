@@ -88,10 +88,11 @@ pub(crate) fn run(args: &[&str]) -> (Output, Value) {
     (output, document)
 }
 
-/// Runs a check that counts the requests of an open loop of one second.
+/// Runs a check that counts the requests of a one-second open-loop run, and retries it after a
+/// suspected machine stall.
 ///
-/// The harness sends nothing later than a second after the end of its plan. So a check that has
-/// failed and taken that long may have been paused by the machine, and is run again.
+/// The harness sends nothing later than a second after the end of its schedule, so a failed check
+/// that took that long may have been paused by the machine.
 pub(crate) fn unless_paused(check: impl Fn()) {
     for attempt in 1.. {
         let began = Instant::now();

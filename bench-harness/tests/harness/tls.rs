@@ -48,7 +48,8 @@ fn serve_with(
     })
 }
 
-/// Like a certificate from `openssl req -x509`, this one is both the CA and the server certificate.
+/// Tests a certificate that is both the CA and the server certificate, as `openssl req -x509`
+/// creates.
 #[test]
 fn self_signed_certificate() {
     let mut params = CertificateParams::new(vec!["localhost".to_owned()]).unwrap();

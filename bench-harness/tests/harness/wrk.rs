@@ -1,4 +1,5 @@
-//! wrk2's command lines and Lua scripts, and the example scripts under Debian's `wrk` as well.
+//! Tests of wrk2's command lines and Lua scripts. The example scripts also run under Debian's
+//! `wrk`.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};

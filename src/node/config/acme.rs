@@ -51,7 +51,7 @@ fn directory(text: &str) -> Result<String, &'static str> {
 }
 
 /// Returns the default `--https` address under `--acme`: the host of `--http`, with port 443 if
-/// HTTP uses port 80.
+/// HTTP uses port 80, and 8443 otherwise.
 pub(crate) fn https_default(http: Option<Listen>) -> SocketAddr {
     let http = default_of(http);
     SocketAddr::new(http.ip(), if http.port() == 80 { 443 } else { 8443 })

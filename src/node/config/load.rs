@@ -89,7 +89,7 @@ pub(crate) fn with_certificates(mut loaded: Loaded) -> Result<Loaded, Rejected> 
 /// forwarding loops.
 ///
 /// # Errors
-/// One line for each such endpoint.
+/// Returns a message with one line for each looping endpoint.
 pub(crate) fn refuse_own(loaded: &Loaded, listeners: &Listeners) -> Result<(), String> {
     let mut faults = Vec::new();
     for endpoint in (0..loaded.config.endpoints()).map(EndpointId) {

@@ -21,7 +21,7 @@ const STANDALONE: &str = "tests/conversations";
 /// Conversations with a cluster node that owns all slots.
 const CLUSTER: &str = "tests/conversations_cluster";
 
-/// Conversations with commands that the reference servers lack.
+/// Conversations with commands that Redis and Valkey lack.
 const OWN: &str = "tests/conversations_extensions";
 
 fn files(dir: &str) -> Vec<PathBuf> {
@@ -110,7 +110,7 @@ fn every_file_names_its_source_and_round_trips() {
 }
 
 /// Persistence commands. Conversations run without persistence, so `durability` and `transfer` test
-/// these.
+/// these commands.
 const ABOUT_FILES: [&str; 7] =
     ["bgrewriteaof", "bgsave", "cl.export", "lastsave", "replconf", "save", "sync"];
 

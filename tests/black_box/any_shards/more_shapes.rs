@@ -2,7 +2,7 @@
 //!
 //! `support::scripts::Writer::words` fills them in.
 
-/// Streams, bitmaps, HyperLogLog, geo, SORT, ACL, tracking and functions.
+/// Command templates for streams, bitmaps, HyperLogLog, geo, SORT, ACL, tracking and functions.
 #[rustfmt::skip]
 pub(super) const SHAPES: &[&str] = &[
     "DEL k", "DEL k k k", "TYPE k", "RENAME k k", "COPY k k", "RPUSH k c c i", "SADD k c c",

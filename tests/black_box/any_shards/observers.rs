@@ -16,7 +16,7 @@ fn tracking(node: &Node, options: &str) -> Client {
     client
 }
 
-/// Expects that the next message invalidates exactly this key.
+/// Asserts that the next message invalidates exactly `key`.
 #[track_caller]
 fn expect_invalidation(client: &mut Client, key: &str) {
     let message = resp::render(&client.reply());

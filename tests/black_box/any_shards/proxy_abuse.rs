@@ -76,9 +76,9 @@ fn oversized_requests_are_rejected(driver: &str) {
     clear_stage(upstream, &node, files);
 }
 
-/// A trickled head gets 408 ten seconds after its first byte, regardless of earlier idle time. So
-/// does a body below 500 bytes per second, while a slow but steady body succeeds. All cases run
-/// concurrently.
+/// A slowly sent request head gets 408 ten seconds after its first byte, regardless of earlier idle
+/// time. So does a body below 500 bytes per second, while a slow but steady body succeeds. All
+/// cases run concurrently.
 fn slow_clients_get_408(driver: &str) {
     let (upstream, node, files) = stage(driver);
     let mut head = HttpClient::connect(node.http[0]);

@@ -183,15 +183,15 @@ fn early_responses(driver: &str) {
     }
 }
 
-/// A shard without an idle backend connection borrows one from another shard. It dials only if the
-/// loan is late, which is counted.
+/// A shard without an idle backend connection borrows one from another shard. It opens a new
+/// connection only if borrowing takes too long, which a metric counts.
 fn idle_connections_are_borrowed(driver: &str) {
     // After one late loan each shard has a connection, and borrows no more. So each attempt needs a
     // new node.
     eventually("loans arrive in time", Duration::from_secs(10), || borrows_in_time(driver));
 }
 
-/// Whether a new node borrows more connections than it counts late loans.
+/// Whether, on a fresh node, more backend connections are borrowed in time than too late.
 fn borrows_in_time(driver: &str) -> bool {
     let behind = Upstream::start();
     let node = proxy_on(driver, 2, &[behind.addr]);

@@ -90,7 +90,7 @@ fn lists_the_same_nodes(client: &mut Client, ranges: &[(i64, i64, String, u16, S
 }
 
 /// A key of another shard gets MOVED with that shard's port. The standalone port sees writes made
-/// there.
+/// on that port.
 fn moved_leads_to_the_key(driver: &str) {
     for shards in [1, 2, 3] {
         let node = start(driver, shards);

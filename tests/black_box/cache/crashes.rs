@@ -29,7 +29,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Hash tags that map to the first and the last shard for any shard count. Each client moves values
-/// between them.
+/// between the two tags.
 const HOMES: [&str; 2] = ["{hello}", "{foo}"];
 
 fn key(home: i64, client: usize, what: &str) -> String {

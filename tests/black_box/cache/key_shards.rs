@@ -10,7 +10,7 @@ use support::{Client, Node, Options, Value, eventually, on_each_driver, resp};
 
 const SOON: Duration = Duration::from_secs(20);
 const LIBRARY: &str = "#!lua name=lib\nredis.register_function('one', function() return 1 end)";
-/// A script that builds the name of its key.
+/// A script that computes its key name at run time instead of declaring it.
 const INCREMENT: &str = "EVAL return(redis.call('INCR','co'..'unt')) 0";
 
 on_each_driver!(connections_move_with_their_state);

@@ -1,4 +1,4 @@
-//! The cache: cluster ports, durability, memory limits, import and export.
+//! Tests of the cache: cluster ports, durability, memory limits, import and export.
 
 pub(crate) mod backlog;
 pub(crate) mod cluster;

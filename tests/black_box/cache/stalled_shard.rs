@@ -13,7 +13,7 @@ use support::stall::Stall;
 use support::{Client, Node, Options, eventually};
 
 const SHARDS: u16 = 2;
-/// A duration that exceeds any request to a running shard.
+/// A duration longer than any request to a running shard takes.
 const A_WHILE: Duration = Duration::from_millis(500);
 
 /// Returns the `n`-th key that belongs to `shard`.

@@ -64,7 +64,8 @@ fn metric(node: &Node, name: &str) -> u64 {
     node.metric(name) as u64
 }
 
-/// Waits for the bucket gauge, which keeps its old value while a shard is slow to report.
+/// Waits until the bucket gauge equals `count`. The gauge keeps its old value while a shard is slow
+/// to report.
 #[track_caller]
 fn expect_buckets(node: &Node, count: u64) {
     eventually(&format!("{count} buckets"), Duration::from_secs(5), || {

@@ -51,7 +51,7 @@ fn expect(output: &Output, good: bool, text: &str) {
     );
 }
 
-/// Waits for a line of the log, which another thread writes after the response.
+/// Waits for a log line containing `text`. Another thread writes the line after the response.
 #[track_caller]
 fn expect_logged(node: &Node, text: &str) {
     eventually(text, Duration::from_secs(10), || node.output().contains(text));

@@ -54,8 +54,8 @@ pub(crate) fn settled(node: &Node, members: usize) {
     });
 }
 
-/// Joins three nodes, of which the last one has no vote. It starts after the votes are assigned,
-/// since they go to the first two nodes that catch up.
+/// Forms a three-node cluster whose last node is not a voter. That node starts after the voters are
+/// chosen, since the first two nodes that catch up become voters.
 pub(crate) fn join_three(dir: &Folder, first: &Node, token: &str) -> [Node; 3] {
     let join = |name| start(dir, name, &["--join", token]);
     let [second, third] = ["b", "c"].map(join);
@@ -65,7 +65,8 @@ pub(crate) fn join_three(dir: &Folder, first: &Node, token: &str) -> [Node; 3] {
     [second, third, fourth]
 }
 
-/// Makes the node with this number the leader. On a busy machine any voter can have won an election.
+/// Makes the node with the ID `number` the leader. On a busy machine any voter may have won an
+/// election.
 #[track_caller]
 pub(crate) fn make_leader(via_node: &Node, number: &str) {
     eventually(&format!("node {number} leads"), SOON, || {
@@ -74,7 +75,8 @@ pub(crate) fn make_leader(via_node: &Node, number: &str) {
     });
 }
 
-/// Waits until a node knows three voters in the Raft group of jobs, which gets them last.
+/// Waits until a node knows three voters in the jobs Raft group, which is the last group to get its
+/// voters.
 #[track_caller]
 pub(crate) fn wait_for_job_voters(node: &Node) {
     eventually("three vote on jobs", SOON, || {

@@ -1,4 +1,5 @@
-//! Failures of a cluster that must be visible and must heal: a full disk, a lost majority, a copied node.
+//! Cluster failures that must be reported and recovered from: a full disk, a lost majority, and a
+//! cloned node.
 
 use std::process::Command;
 use std::time::Duration;

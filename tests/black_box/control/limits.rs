@@ -1,4 +1,5 @@
-//! Managed rate limits on real nodes: across a cluster, by every interface, and through restarts.
+//! Managed rate limits on real nodes: across a cluster, through every interface, and across
+//! restarts.
 
 use std::time::Duration;
 
@@ -52,8 +53,8 @@ fn post(node: &Node, action: &str, body: &Value) -> (u16, Value) {
     (response.status, serde_json::from_str(&response.text()).expect("JSON"))
 }
 
-/// Repeats a check with fresh keys. A busy machine can delay heartbeats enough to change a bucket's
-/// home node.
+/// Retries a check with fresh keys. A busy machine can delay heartbeats enough to change the node
+/// that owns a bucket.
 fn with_fresh_keys(what: &str, check: impl Fn(&str) -> bool) {
     let mut round = 0;
     eventually(what, SOON, || {
@@ -75,7 +76,7 @@ fn three_nodes(dir: &Folder, adjust: impl Fn(Options) -> Options) -> Vec<Node> {
     nodes
 }
 
-/// Empties 20 buckets of the limit `strict`, and waits for their copies.
+/// Empties 20 buckets of the limit `strict`, and waits until their state is replicated.
 fn use_up(node: &Node, dir: &Folder, burst: u32) -> Vec<String> {
     let buckets: Vec<String> = (10..30).map(|n| format!("strict:spent-{n}")).collect();
     for bucket in &buckets {

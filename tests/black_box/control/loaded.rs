@@ -54,7 +54,7 @@ fn json(node: &Node, path: &str) -> Value {
     serde_json::from_str(&body).unwrap_or_else(|reason| panic!("{reason}: {body}"))
 }
 
-/// Both pages show the active configuration in both formats, and follow a reload.
+/// `/config` and `/routes` show the active configuration as text and as JSON, and reflect a reload.
 #[test]
 fn pages_show_the_active_configuration() {
     let dir = Folder::new();

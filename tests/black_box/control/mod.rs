@@ -1,4 +1,4 @@
-//! The control plane: documents, the admin API and clusters of nodes.
+//! Tests of the control plane: documents, the admin API and clusters of nodes.
 
 pub(crate) mod admin_access;
 pub(crate) mod apply;

@@ -1,4 +1,4 @@
-//! `command.image`, with a script in place of the container engine.
+//! Tests of container jobs (`command.image`), with a script in place of the container engine.
 
 use std::fs;
 use std::os::unix::fs::symlink;

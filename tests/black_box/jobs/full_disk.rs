@@ -1,4 +1,4 @@
-//! Requests to a scheduler that cannot write its log.
+//! Tests of requests to a job scheduler whose disk is full, so that it cannot write its log.
 
 use support::commands::{apply, run_with};
 use support::http_node::Folder;

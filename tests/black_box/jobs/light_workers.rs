@@ -1,4 +1,4 @@
-//! `corelane worker`: its token, its Secrets, and the loss of its node or of itself.
+//! Tests of `corelane worker`: its token, its Secrets, and the loss of the worker or of its node.
 
 use std::fs;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! The job scheduler.
+//! Tests of the job scheduler.
 
 pub(crate) mod cluster;
 mod containers;

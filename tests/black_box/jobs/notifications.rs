@@ -12,7 +12,7 @@ use support::tcp_server::Server;
 
 use super::cluster::{SOON, cluster, command, kill, scheduler, start};
 
-/// A webhook that responds with 503 until it is up.
+/// A webhook receiver that responds with 503 until the test marks it as up.
 #[derive(Default)]
 struct Webhook {
     is_up: AtomicBool,

@@ -37,7 +37,8 @@ fn words(command: &str) -> Vec<&str> {
     words
 }
 
-/// Regenerates the page: the output below each command, and the run times in each table row.
+/// Regenerates docs/jobs/schedules.md: the output below each command, and the run times in each
+/// table row.
 fn written_anew(page: &str) -> String {
     let (mut anew, mut in_console) = (String::new(), false);
     for line in page.lines() {

@@ -1,5 +1,5 @@
-//! Our own cases for the Core tests of the Gateway API's conformance suite. `conformance.txt` has all
-//! but one, and describes its format.
+//! Our own cases for the Core tests of the Gateway API conformance suite. `conformance.txt` defines
+//! all but one of the cases, and describes their format.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -67,7 +67,8 @@ fn the_core_behaviours_of_the_gateway_api_hold() {
     });
 }
 
-/// HTTPRouteMultipleGateways: two Gateways with the same port need an address each, and so a release each.
+/// HTTPRouteMultipleGateways: two Gateways with the same port each need their own address, and
+/// therefore their own Helm release.
 fn multiple_gateways(api: &ApiServer, machines: &Machines, shared: Process) {
     shared.terminate();
     api.apply("Namespace", "multi", "");
@@ -110,7 +111,7 @@ impl GrpcPeer {
         Self(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("start Python"))
     }
 
-    /// The name of the backend that has responded, or the status code.
+    /// Makes a gRPC call, and returns the name of the responding backend or the status code.
     fn call(&mut self, port: u16, url: &str, metadata: &[&str]) -> String {
         let (request, mut response) =
             (format!("{} {url} {}\n", on_machine(0, port), metadata.join(" ")), String::new());
@@ -129,7 +130,7 @@ impl Drop for GrpcPeer {
     }
 }
 
-/// Runs one case after the other, each in its own namespaces and on its own ports.
+/// Runs the conformance cases in sequence, each in its own namespaces and on its own ports.
 struct Runner<'a> {
     api: &'a ApiServer,
     grpc: GrpcPeer,

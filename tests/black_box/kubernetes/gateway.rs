@@ -1,5 +1,5 @@
-//! The life of the chart's gateway: installation, invalid objects, an outage of the API server, and a
-//! second replica.
+//! Lifecycle tests of the Helm chart's gateway: installation, invalid objects, an outage of the API
+//! server, and a second replica.
 
 use std::net::{SocketAddr, TcpListener};
 

@@ -14,7 +14,8 @@ use super::{
     start_backends,
 };
 
-/// The machines of the two pods. The control plane and a client without a sidecar are on the first one.
+/// Index of the server pod's machine. The control plane and a client without a sidecar run on
+/// machine 0.
 const SERVER: usize = 1;
 const CLIENT: usize = 2;
 const SIDECAR_ADMIN_PORT: u16 = 15_020;
@@ -29,7 +30,7 @@ impl<'a> Program<'a> {
     }
 }
 
-/// A backend stops by connecting to itself, which works only on its own machine.
+/// Stops the backend on its own machine, because it stops by connecting to itself.
 impl Drop for Program<'_> {
     fn drop(&mut self) {
         let backend = self.1.take();
@@ -173,8 +174,8 @@ fn add_mixed_service(api: &ApiServer) -> SocketAddr {
     cluster_address(api, "shop/mixed", 80)
 }
 
-/// The sidecar of a pod, with what the kubelet and the cluster's DNS would provide: a file with a token
-/// that is bound to the pod, a volume, and the address of the control plane.
+/// Returns a pod's sidecar container, with what the kubelet and cluster DNS would provide: a
+/// pod-bound token file, a volume, and the control plane's address.
 fn sidecar(api: &ApiServer, pod: &Value, audience: &Value) -> Container {
     let name = pod["metadata"]["name"].as_str().expect("a name");
     let account =

@@ -82,7 +82,7 @@ fn await_result(what: &str, expected: &str, mut attempt: impl FnMut() -> String)
     assert!(is_reached, "{what}: expected {expected}, got {last}");
 }
 
-/// Waits until a GET has this [`outcome`].
+/// Waits until the [`outcome`] of a GET equals `expected`.
 #[track_caller]
 fn await_outcome(address: SocketAddr, url: &str, expected: &str) {
     await_result(&format!("{url} at {address}"), expected, || outcome(&get(address, url, &[])));

@@ -60,7 +60,8 @@ impl Release {
         self.on(pod, port, |at| TcpStream::connect(at).is_ok() && http::get(at, path).0 == 200)
     }
 
-    /// Waits until all pods are ready, vote and have the keys. Returns their node numbers.
+    /// Waits until all pods are ready, are voters and have replicated the keys. Returns their node
+    /// IDs.
     #[track_caller]
     fn wait_until_formed(&self) -> BTreeSet<String> {
         let mut nodes = Vec::new();

@@ -21,8 +21,8 @@ fn access(rule: &str) -> String {
     )
 }
 
-/// Returns whether east's `api` accepts a client certificate that `issuer` has signed for the
-/// SPIFFE ID `id`.
+/// Returns whether the `api` service of the cluster `east` accepts a client certificate that
+/// `issuer` has signed for the SPIFFE ID `id`.
 fn accepts(api: &Sidecar, dir: &Folder, issuer: &Node, id: &str) -> bool {
     let files = dir.path("issued");
     must(

@@ -1,4 +1,4 @@
-//! The service mesh: real sidecars between unchanged programs.
+//! Tests of the service mesh: real sidecars between unmodified programs.
 
 mod clusters;
 mod lifecycle;
@@ -47,7 +47,7 @@ fn try_get(address: SocketAddr, path: &str) -> Option<Response> {
     HttpClient::try_connect(address).ok()?.try_get(path).ok()
 }
 
-/// Repeats a request until it gets this status.
+/// Repeats a request until the response has the given status.
 #[track_caller]
 fn await_status(address: SocketAddr, path: &str, status: u16) -> Response {
     let mut response = None;

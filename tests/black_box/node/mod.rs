@@ -1,4 +1,4 @@
-//! The process as a whole: startup, logs, metrics, stored data and the manual.
+//! Tests of the process as a whole: startup, logs, metrics, stored data and the manual.
 
 pub(crate) mod data_directory;
 pub(crate) mod demo;

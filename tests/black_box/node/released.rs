@@ -1,5 +1,5 @@
-//! Data stored by released versions opens in this one: keys, documents, job runs and cluster
-//! membership.
+//! Data stored by released versions opens in the current version: keys, documents, job runs and
+//! cluster membership.
 //!
 //! `tests/released/COMMIT` has data directories as the binary of that commit left them when it was
 //! killed or stopped. Its clock was set back by 400 days, so the certificates of the nodes have

@@ -13,7 +13,7 @@ use support::{Client, Value, eventually, tools};
 
 use super::released::{end, folder_of, start, unpack};
 
-/// The first commit that writes these records.
+/// The first commit that writes the archived record types.
 const RELEASE: &str = "4139c94b";
 const ARCHIVE: &str = "additions.tar.gz";
 const LARGE_BYTES: usize = 1 << 20;

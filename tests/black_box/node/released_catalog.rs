@@ -11,7 +11,7 @@ use support::{Client, Value, resp, tools};
 
 use super::released::{end, folder_of, start, unpack};
 
-/// The first commit that writes these records.
+/// The first commit that writes the archived record types.
 const RELEASE: &str = "3e083b7d";
 const ARCHIVE: &str = "catalog.tar.gz";
 

@@ -19,7 +19,7 @@ use support::upgrade::Installation;
 use support::{Client, Node, Options, eventually, node, on_each_driver, resp, tools};
 
 const SOON: Duration = Duration::from_secs(20);
-/// The old process may close a connection that has been idle for this long.
+/// Idle time after which the old process may close a keep-alive connection during an upgrade.
 const KEEP_ALIVE_GRACE: Duration = Duration::from_secs(2);
 
 on_each_driver!(clients_and_journal_survive, keys_survive_without_a_journal);
@@ -224,7 +224,8 @@ fn a_binary_that_fails_does_no_harm() {
     expect_keys(&node, writer.finish());
 }
 
-/// The command exits with status 3, on which the Debian package restarts the service instead.
+/// For a process that does not support upgrades, `corelane upgrade` exits with status 3, which
+/// makes the Debian package restart the service instead.
 #[test]
 fn a_process_without_upgrades_is_left_alone() {
     let mut command = Command::new(node::binary());
@@ -288,7 +289,8 @@ fn check_quota_across_upgrade(options: Options) {
 #[test]
 fn a_failing_endpoint_gets_no_request_before_the_new_process_has_checked_it() {
     static HOLDS_CHECKS: AtomicBool = AtomicBool::new(false);
-    /// Passes its checks, until they are held. Then they have no result for the rest of the test.
+    /// A backend handler that passes health checks until `HOLDS_CHECKS` is set, and then never
+    /// responds to them.
     fn healthy(line: &mut Line, request: &ScriptRequest) -> std::io::Result<bool> {
         let is_held = request.target == "/healthz" && HOLDS_CHECKS.load(Ordering::Relaxed);
         if is_held { line.until_closed() } else { line.whole(b"healthy") }

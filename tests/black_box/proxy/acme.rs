@@ -28,7 +28,7 @@ fn route(names: &[&str], upstream: &Upstream) -> String {
     )
 }
 
-/// Options for a node on the ports at which `ca` validates.
+/// Returns options for a node that listens on the ports where `ca` validates challenges.
 fn reachable(ca: &Pebble, options: Options) -> Options {
     ca.options(options, ca.http, ca.https)
 }

@@ -1,5 +1,5 @@
-//! `corelane convert`: the real nginx or Caddy and a node with the converted configuration get the
-//! same requests. The configurations in `tests/convert` list those in comments.
+//! Tests `corelane convert` by sending the same requests to the real nginx or Caddy and to a node
+//! with the converted configuration. The files in `tests/convert` list the requests in comments.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -46,7 +46,8 @@ fn echo(line: &mut Line, request: &ScriptRequest) -> io::Result<bool> {
     line.write(body).map(|()| true)
 }
 
-/// The parts of a response that must be the same. Each server has its own default error pages.
+/// Sends a request, and returns the parts of the response that must match between servers. Each
+/// server has its own default error pages.
 fn observe(server: SocketAddr, request: &str) -> String {
     let words: Vec<_> = request.splitn(4, ' ').collect();
     let (host, method, target, header) =

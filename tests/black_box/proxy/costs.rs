@@ -73,8 +73,8 @@ fn all_but(node: &Node, stay: u64, limit: Duration) {
 /// fragmentation. Up to 13.7 MB has been observed.
 const DRIVERS: u64 = 16 << 20;
 
-/// Data that a backend does not read is buffered only up to each client's credit, and freed when
-/// the client leaves. Three rounds would reveal a leak of 20 KB per client.
+/// Data that a backend does not read is buffered only up to each client's flow control credit, and
+/// freed when the client leaves. Three rounds would reveal a leak of 20 KB per client.
 fn a_backend_that_does_not_read_costs_bounded_memory(driver: &str) {
     let upstream = Upstream::with_small_buffers();
     let node = proxy(driver, &[upstream.addr]);

@@ -12,7 +12,7 @@ use support::{Node, Options, eventually, tools};
 
 pub(super) const LIMIT: Duration = Duration::from_secs(60);
 
-/// An HTTPRoute with these rules, each in flow style.
+/// Returns an HTTPRoute with the given rules, each in YAML flow style.
 pub(super) fn route(rules: &[String]) -> String {
     let rules: String = rules.iter().map(|rule| format!("  - {{{rule}}}\n")).collect();
     format!(

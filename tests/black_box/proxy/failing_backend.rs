@@ -1,4 +1,4 @@
-//! How a failing backend appears in the log, in `/routes` and in the metrics.
+//! Tests how a failing backend appears in the log, in `/routes` and in the metrics.
 
 use std::time::Duration;
 

@@ -70,7 +70,7 @@ fn node_js_on_both_sides(driver: &str) {
     run("node", &[&path(&root().join("tests/clients/http2.js")), &ports[0], &ports[1]]);
 }
 
-/// Envoy sends GOAWAY after each 50 requests, which must fail none.
+/// Envoy as a backend sends GOAWAY after every 50 requests, and no request may fail.
 fn envoy_as_backend(driver: &str) {
     let server = Upstream::start();
     let envoy = http_peers::envoy(server.addr, None);

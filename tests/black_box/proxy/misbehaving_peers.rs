@@ -1,4 +1,5 @@
-//! Wrong lengths, stalls and aborts, at sizes that are copied and at sizes that are spliced.
+//! Tests peers that send wrong lengths, stall or abort, with bodies small enough to be copied and
+//! large enough to be spliced.
 
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::TcpStream;
@@ -22,7 +23,7 @@ fn read_head(reader: &mut impl BufRead) -> String {
     lines.collect::<Vec<_>>().into_iter().next().unwrap_or_default()
 }
 
-/// A backend that calls `respond` for each request, with the number that is its path.
+/// A backend that calls `respond` for each request, with the number in the request path.
 fn backend(
     respond: impl Fn(&mut BufReader<TcpStream>, usize) -> io::Result<()> + Send + Sync + 'static,
 ) -> Server {

@@ -1,4 +1,4 @@
-//! The HTTP and TCP proxies, their policies and TLS.
+//! Tests of the HTTP and TCP proxies, their policies and TLS.
 
 pub(crate) mod access;
 pub(crate) mod access_log;

@@ -100,8 +100,8 @@ fn unix_sockets_carry_http_and_tcp(driver: &str) {
 
 on_each_driver!(urls_follow_a_reload, unix_sockets_carry_http_and_tcp);
 
-/// A node without a configuration that allows the directory `allowed` of `dir`, which also holds
-/// its data.
+/// Starts a node without a configuration, whose `--allow-path` is the subdirectory `allowed` of
+/// `dir`. `dir` also holds its data.
 fn node_for_apply(dir: &Folder) -> Node {
     fs::create_dir(dir.path("allowed")).expect("a directory");
     let flag = |flag: &str, name: &str| format!("{flag}={}", dir.path(name).display());

@@ -1,4 +1,4 @@
-//! StaticFiles and `--proxy file://`.
+//! Tests of static file serving: StaticFiles and `--proxy file://`.
 
 use std::fs::{self, File};
 use std::os::unix::fs::symlink;
@@ -29,7 +29,7 @@ fn serve(options: Options, dir: &Folder) -> Node {
     Node::start_with(options.arg("--proxy").arg(format!("file://{}", dir.0.display())))
 }
 
-/// The status and, for 200, the body, or else the `Location`.
+/// Requests `path`, and returns the status with the body (for 200) or the `Location` header.
 fn summary(node: &Node, path: &str) -> String {
     let response = request(node, "GET", path, "");
     match response.status {

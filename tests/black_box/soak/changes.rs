@@ -8,16 +8,17 @@ use super::cluster::{Cluster, MAX_NODES, MIN_NODES};
 use super::model::Model;
 use super::traffic::Traffic;
 
-/// Quota usage is saved and copied once a second, and a crash may forget what is newer.
+/// Time to wait for quota usage to become durable. Usage is saved and replicated once a second, so
+/// a crash may lose newer usage.
 const QUOTA_SAVED: Duration = Duration::from_millis(2_500);
-/// Longer than the silence after which the other nodes take over.
+/// Duration of a node outage. Longer than the timeout after which the other nodes take over.
 const OUTAGE: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Change {
     Join,
     Remove,
-    /// Kills a node for good, and removes it.
+    /// Kills a node permanently, and removes it from the cluster.
     Lose,
     Crash,
     Restart,

@@ -1,4 +1,5 @@
-//! Three to five nodes, each on its own machine and with its own installed binary.
+//! The soak test's cluster: three to five nodes, each on its own machine and with its own installed
+//! binary.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -34,7 +35,7 @@ struct Member {
     installation: Installation,
 }
 
-/// The field order drops the nodes before their directories and networks.
+/// The soak test's cluster. The field order drops the nodes before their directories and networks.
 pub(super) struct Cluster {
     members: [Option<Member>; MAX_NODES],
     joins: usize,
@@ -141,7 +142,8 @@ impl Cluster {
         })
     }
 
-    /// Signals the process that serves, which after an upgrade is not the one that was started.
+    /// Sends a signal to the node's current process, which after an upgrade is not the one that the
+    /// test started.
     pub(super) fn signal(&self, machine: usize, signal: Signal) {
         let group = rustix::process::Pid::from_raw(self.member(machine).node.pid() as i32);
         rustix::process::kill_process_group(group.expect("an ID"), signal).expect("a signal");

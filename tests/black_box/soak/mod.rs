@@ -1,4 +1,5 @@
-//! Real nodes under checked load, with random faults and changes of members and configuration.
+//! Soak test: real nodes under verified load, with random faults, membership changes and
+//! configuration changes.
 //!
 //! After each change, every node must have the keys, users, quota, job history and routes of a
 //! model. Run it with `./test soak`; CONTRIBUTING.md has its variables.
@@ -18,9 +19,10 @@ use self::cluster::Cluster;
 use self::model::Model;
 use self::traffic::Traffic;
 
-/// Timeout of each wait. Some include an election, a failover and a resync.
+/// Timeout of each wait. Some waits include an election, a failover and a resync.
 const TIMEOUT: Duration = Duration::from_secs(90);
-/// A node that joins or returns takes its buckets over within this time, and may count alone before.
+/// Maximum time for a joining or returning node to take over its quota buckets. Until then, it may
+/// count usage independently.
 const QUOTA_HANDOVER: Duration = Duration::from_millis(1_500);
 
 fn variable(name: &str, default: u64) -> u64 {

@@ -11,7 +11,7 @@ use super::TIMEOUT;
 use super::cluster::{Cluster, HTTP, RESP};
 use crate::cache::replication::try_call;
 
-/// The keys and users of this many steps exist. Older ones have been deleted.
+/// Number of recent steps whose keys and users still exist. Older keys and users have been deleted.
 const LIVE_STEPS: usize = 2;
 const SPLICED_PATH: &str = "/bytes/600000";
 
@@ -108,7 +108,7 @@ impl Model {
         }
     }
 
-    /// Takes one token, and checks that the node counts all that were taken before.
+    /// Takes one quota token, and checks that the node has counted all earlier tokens.
     fn use_quota(&mut self, cluster: &Cluster, machine: usize) {
         let api = cluster.api(machine);
         let check = |_: &Node| api.post("/api/v1/limits/check", &json!({"limit": "quota"}));
@@ -123,7 +123,7 @@ impl Model {
     }
 }
 
-/// Whether the user of `step` can log in, or `None` if the node does not say.
+/// Whether the user created in `step` can log in, or `None` if the node gives no definite reply.
 fn login(step: usize) -> Option<bool> {
     let mut client = Client::try_connect(RESP).ok()?;
     client.send(format!("AUTH user{step} secret\r\n").as_bytes());

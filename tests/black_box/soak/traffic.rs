@@ -14,7 +14,7 @@ use support::notify;
 use super::cluster::{BACKEND, Cluster, HTTP, MAX_NODES, RESP};
 use crate::cache::replication::history::History;
 
-/// Body sizes, of which the last is spliced.
+/// Response body sizes. The last one is large enough to be spliced.
 const SIZES: [usize; 3] = [10, 20_000, 600_000];
 const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -42,7 +42,7 @@ impl Traffic {
         self.history.wait_for_progress();
     }
 
-    /// Stops the clients, and checks what they have seen.
+    /// Stops the clients, and verifies the responses that they received.
     pub(super) fn check(self, cluster: &Cluster) {
         self.is_stopped.store(true, Ordering::Relaxed);
         let counts = self.http_clients.into_iter().map(|it| it.join().expect("correct bodies"));
@@ -54,8 +54,8 @@ impl Traffic {
     }
 }
 
-/// Starts the backend, and moves this thread to its machine for good: dropping the backend connects
-/// to it, and that must not happen outside the test's network.
+/// Starts the backend, and moves this thread to its machine permanently: dropping the backend
+/// connects to it, and that must not happen outside the test's network.
 pub(super) fn backend(cluster: &Cluster) -> Upstream {
     cluster.machines.enter(BACKEND);
     Upstream::on(TcpListener::bind((address(BACKEND), 80)).expect("a port"), site)

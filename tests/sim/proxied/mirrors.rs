@@ -3,7 +3,8 @@
 use super::scene::Scene;
 use super::silence::service;
 
-/// The routes `/a` and `/b` mirror to the Services `a` and `b`, which never respond.
+/// Creates a node whose routes `/a` and `/b` mirror to the Services `a` and `b`, which never
+/// respond.
 fn scene(policy_of_a: &str) -> Scene {
     let rule = |name: &str| {
         format!(
@@ -22,7 +23,7 @@ fn scene(policy_of_a: &str) -> Scene {
     Scene::configured(&documents.concat(), 1 << 20, 1)
 }
 
-/// Sends a request of each user. Returns the addresses that got copies.
+/// Sends one request per user, and returns the addresses that received mirrored requests.
 fn copies(scene: &mut Scene, path: &str, users: usize) -> Vec<String> {
     for user in 0..users {
         let client = scene.connect();

@@ -19,7 +19,7 @@ const FIRST_PORT: u16 = 9_000;
 enum Endpoint {
     Healthy,
     RefusesConnections,
-    /// Reads a request and closes the connection without a response.
+    /// The endpoint reads a request and closes the connection without a response.
     Closes,
 }
 
@@ -34,8 +34,8 @@ struct Scenario {
 }
 
 impl Scenario {
-    /// Draws only faults that the proxy hides without a policy: it tries three connections and
-    /// resends a request once.
+    /// Generates a scenario with only faults that the proxy masks without a policy, by trying three
+    /// connections and resending a request once.
     fn draw(seed: u64) -> Self {
         let mut rng = Rng::new(seed);
         let mut endpoints = vec![Endpoint::Healthy; rng.between(1, 3)];

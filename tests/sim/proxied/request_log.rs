@@ -60,10 +60,10 @@ pub struct RequestInfo {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
     Open,
-    /// Closed cleanly by the backend.
+    /// The backend closed the connection cleanly.
     Closed,
     Reset,
-    /// Closed by the proxy.
+    /// The proxy closed the connection.
     Left,
 }
 

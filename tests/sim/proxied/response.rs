@@ -71,15 +71,16 @@ pub fn chunked(content: &[u8], rng: &mut Rng) -> Vec<u8> {
     out
 }
 
-/// The surplus after a long response. It is valid, so only the proxy can keep it from a client.
+/// A forged response, sent as surplus bytes after a long response. It is valid HTTP, so only the
+/// proxy can keep it from reaching a client.
 const FORGED: &[u8] = b"HTTP/1.1 200 OK\r\nX-Answer: forged\r\nContent-Length: 0\r\n\r\n";
 /// Minimum response size for appending a forged response. The simulated kernel splits even short
 /// reads, which makes their surplus look like a late arrival.
 const FORGED_FROM_BYTES: usize = 8 << 10;
 
 impl Response {
-    /// Whether a forged response follows this one. Its start must arrive together with the end of
-    /// this one.
+    /// Whether a forged response follows this response. The start of the forgery must arrive
+    /// together with the end of the real response.
     pub fn has_forgery(&self) -> bool {
         self.excess && self.len >= FORGED_FROM_BYTES
     }

@@ -1,4 +1,5 @@
-//! Peers that vanish, connections that are never accepted, and waits that are nobody's fault.
+//! Tests peers that vanish, connections that are never accepted, and waits that must not be blamed
+//! on either peer.
 
 use dataplane::driver::sim::Read;
 

@@ -16,7 +16,7 @@ const ELEMENTS: i64 = 20;
 enum Expected {
     Anything,
     Number(i64),
-    /// An array whose last element is this number.
+    /// An array whose last element is the given number.
     EndsWith(i64),
     /// An array whose last two elements are equal.
     Twins,

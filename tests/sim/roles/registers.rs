@@ -16,9 +16,9 @@ const KEYS: usize = 6;
 enum Pending {
     /// A single operation with its own reply.
     One(Noted),
-    /// MSET: one reply for all.
+    /// MSET: one reply for all operations.
     Gather(Vec<Noted>),
-    /// MGET or EXEC: a reply for each.
+    /// MGET or EXEC: one reply element for each operation.
     Each(Vec<Noted>),
     /// MULTI or a queued command.
     Step(&'static [u8]),

@@ -11,9 +11,9 @@ use crate::linearizability::Seen;
 #[derive(Clone, Copy)]
 enum Pending {
     Write,
-    /// A read of the ready key of this pair.
+    /// A read of the ready key of the given pair.
     Ready(usize),
-    /// A read of a data key, which must have at least this value.
+    /// A read of a data key, which must have at least the given value.
     Data(i64),
     /// An atomic read of the ready key and all data keys.
     All,

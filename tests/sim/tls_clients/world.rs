@@ -103,7 +103,7 @@ fn configs(is_old: bool) -> (TlsConfigs, Arc<ClientConfig>) {
 }
 
 impl<'a> World<'a> {
-    /// With `moves`, the connections keep moving between three shards.
+    /// Creates a TLS simulation. With `moves`, connections keep moving between three shards.
     pub fn new(seed: u64, moves: bool, trace: &'a mut Trace) -> Self {
         let mut rng = Rng::new(seed ^ 0x746c_7300);
         let shards = if moves { 3 } else { *rng.pick(&[1, 2, 3]) };

@@ -1,4 +1,4 @@
-//! An HTTP/2 client, which also makes unary gRPC calls. The codec is the data plane's.
+//! An HTTP/2 client, which also makes unary gRPC calls. It uses the data plane's HTTP/2 codec.
 
 use dataplane::http::h2::{Connection, ErrorCode, Event, HeadText, Role, StreamId};
 use dataplane::http::write::Scheme;
@@ -23,15 +23,16 @@ pub(crate) struct Workload {
 /// The condition for a correct response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Expected {
-    /// Expects this HTTP status, or any from 200 to 399.
+    /// Expects the given HTTP status, or any from 200 to 399 if `None`.
     Status(Option<u16>),
-    /// Expects HTTP status 200 and this `grpc-status`.
+    /// Expects HTTP status 200 and the given `grpc-status`.
     Grpc(u16),
 }
 
 #[derive(Clone, Debug)]
 struct Message {
-    /// HTTP/1.1 text with Host as its first header, as the codec takes it.
+    /// The request head as HTTP/1.1 text with Host as its first header, which is the HTTP/2 codec's
+    /// input format.
     head: Vec<u8>,
     body: Vec<u8>,
 }
@@ -86,7 +87,7 @@ fn make_grpc_call(request: &mut Request) -> Result<(), String> {
     Ok(())
 }
 
-/// The client of one load thread.
+/// The HTTP/2 client of one load thread.
 pub(crate) struct Http2 {
     work: Workload,
     rng: fastrand::Rng,
@@ -105,7 +106,7 @@ pub(crate) struct Streams {
     free_slots: Vec<Slot>,
     /// The request whose response has ended most recently.
     completed: Slot,
-    /// Requests that the server's GOAWAY has excluded.
+    /// Requests that the server will not process, according to its GOAWAY frame.
     unprocessed: Vec<Slot>,
 }
 

@@ -30,7 +30,7 @@ pub(crate) struct Workload {
     requests: Weighted<Encoded>,
     /// The expected status, or `None` for any from 200 to 399.
     status: Option<u16>,
-    /// Whether each body must be that of the first response to the same request.
+    /// Whether each response body must equal the body of the first response to the same request.
     verify: bool,
 }
 
@@ -197,7 +197,7 @@ impl Client for Http {
     }
 }
 
-/// Judges a status. Without an `expected` one, all from 200 to 399 are correct.
+/// Checks a response status. Without an `expected` status, any from 200 to 399 is correct.
 fn status_verdict(expected: Option<u16>, status: u16) -> Verdict {
     if expected.map_or(matches!(status, 200..=399), |expected| expected == status) {
         Verdict::Right

@@ -12,7 +12,7 @@ use crate::script::{Interpreter, ScriptError, ScriptThread};
 /// Maximum size of a body that is buffered for `response()`.
 const MAX_BODY_BYTES: usize = 256 << 20;
 
-/// The client of one load thread.
+/// The Lua-scripted HTTP/1.1 client of one load thread.
 pub(crate) struct Scripted<'a> {
     thread: &'a ScriptThread,
     interpreter: MutexGuard<'a, Interpreter>,
@@ -157,7 +157,7 @@ fn split_requests(mut rest: &[u8], requests: &mut Vec<SentRequest>) -> Result<()
     }
 }
 
-/// The bytes after the first request.
+/// Skips the first request in `rest` and returns the remaining bytes.
 fn skip_request(mut rest: &[u8]) -> Result<&[u8], &'static str> {
     let (mut length, mut is_chunked) = (0, false);
     loop {

@@ -7,7 +7,7 @@ fn client(method: &str, status: Option<u16>, verify: bool) -> Http {
     Http::new(Workload::new("here", &[(1, request)], status, verify).unwrap(), 1)
 }
 
-/// Verdicts on the responses in `bytes`; see [`check`].
+/// Parses the responses in `bytes` and returns their verdicts, in the notation of [`check`].
 fn read(client: &mut Http, bytes: &[u8], piece: usize) -> Result<String, ProtocolError> {
     let in_flight = client.next_request(&mut Vec::new());
     let (mut reading, mut found) = (Reading::default(), String::new());

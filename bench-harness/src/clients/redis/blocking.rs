@@ -31,7 +31,7 @@ fn open(address: SocketAddr) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// An error reply, by its first word.
+/// A Redis error reply, identified by its first word.
 #[derive(Debug, thiserror::Error)]
 #[error("the server answered {0}")]
 struct ErrorReply(String);

@@ -12,7 +12,7 @@ use crate::script::ScriptError;
 /// Maximum number of redirections of one command, after which the reply counts as an error.
 const MAX_REDIRECTS: u8 = 5;
 
-/// The client of one load thread.
+/// The Redis Cluster client of one load thread.
 pub(crate) struct Cluster {
     redis: Redis,
     topology: Topology,
@@ -35,7 +35,7 @@ impl Cluster {
         Self { redis, topology }
     }
 
-    /// Wraps a command that prepares a connection and is never redirected.
+    /// Wraps a connection setup command, which is never redirected.
     fn preamble(&self, in_flight: InFlight) -> Routed {
         let node = self.topology.nodes()[0];
         Routed { in_flight, command: 0, node, redirects: MAX_REDIRECTS, needs_asking: false }

@@ -6,7 +6,7 @@ use shards::slot::slot_of;
 use super::Sizes;
 use super::resp;
 
-/// Digits of a key's number, which follow a four-byte prefix.
+/// Number of digits in a key's number, which follows a four-byte prefix.
 pub(super) const DIGITS: usize = 12;
 
 /// A pre-encoded command with placeholders.
@@ -20,9 +20,9 @@ pub(crate) struct Command {
 /// The key that decides which node of a cluster gets a command.
 #[derive(Clone, Copy, Debug)]
 enum FirstKey {
-    /// A key made of this prefix and the request's key number.
+    /// A key made of the given prefix and the request's key number.
     Numbered(&'static [u8; 4]),
-    /// A literal key in this slot.
+    /// A literal key in the given slot.
     Literal(SlotId),
 }
 
@@ -38,12 +38,12 @@ pub(super) enum Piece {
 /// The replies that count as correct.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Expects {
-    /// A bulk string or null.
+    /// Expects a bulk string or null.
     Value,
-    /// Expects exactly this simple string.
+    /// Expects exactly the given simple string.
     Simple(&'static str),
     Integer,
-    /// Any reply except an error.
+    /// Expects any reply except an error.
     Any,
 }
 

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 
 use shards::ids::SlotId;
 
-/// The owner of a slot that no parsed line has listed yet.
+/// Placeholder owner for a slot that no parsed `CLUSTER NODES` line has listed yet.
 const UNASSIGNED: usize = usize::MAX;
 const SLOT_COUNT: usize = SlotId::LAST.get() as usize + 1;
 
@@ -56,8 +56,8 @@ impl Topology {
         Some(())
     }
 
-    /// The index of the node at `HOST:PORT`, which is added if it is new. A node that does not know
-    /// its own host leaves it empty, and means `seed`.
+    /// Returns the index of the node at `HOST:PORT`, adding the node if it is new. An empty host,
+    /// from a node that does not know its own, means `seed`.
     pub(super) fn node_at(&mut self, endpoint: &str, seed: IpAddr) -> Option<usize> {
         let (host, port) = endpoint.rsplit_once(':')?;
         let address = match (host.trim_matches(['[', ']']), port.parse::<u16>().ok()?) {

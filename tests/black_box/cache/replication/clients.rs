@@ -1,4 +1,5 @@
-//! Unchanged applications through a failover: Sentinel clients of redis-py and ioredis, and Celery.
+//! Unmodified applications keep working through a failover: Sentinel clients of redis-py and
+//! ioredis, and Celery.
 
 use std::process::Command;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! The primary is killed, paused, cut off, stopped, or loses its disk, while clients write.
+//! Failover tests: the primary is killed, paused, partitioned, stopped, or loses its disk while
+//! clients write.
 
 use rustix::process::Signal;
 use support::http_node::Folder;

@@ -43,8 +43,8 @@ fn apply_until(node: &Node, cluster: &str, is_expected: impl Fn(&Message) -> boo
     });
 }
 
-/// Runs a test in its own network. Nodes keep dialling the ports of stopped nodes, and no other
-/// test may get these ports meanwhile.
+/// Runs a test in its own network namespace. Nodes keep connecting to the ports of stopped nodes,
+/// so no other test may get those ports meanwhile.
 fn isolated(test: impl FnOnce() + Send) {
     Machines::new(1).on(0, test);
 }
@@ -56,7 +56,7 @@ pub(crate) fn try_call(address: SocketAddr, words: &str) -> Option<Value> {
     client.try_reply().ok()?.filter(|reply| !reply.is_error())
 }
 
-/// Sends a command that may be repeated, until it has a reply.
+/// Sends an idempotent command, retrying until it gets a reply.
 #[track_caller]
 fn call(node: &Node, words: &str) -> Value {
     let mut reply = None;
@@ -120,7 +120,8 @@ impl Cluster {
         self.wait_until_in_sync();
     }
 
-    /// Waits until all running nodes are in sync under one primary, and returns that one.
+    /// Waits until all running nodes are in sync under one primary, and returns the primary's
+    /// index.
     #[track_caller]
     fn wait_until_in_sync(&self) -> usize {
         let mut primary = None;

@@ -75,7 +75,8 @@ fn dump(node: &Node) -> BTreeMap<String, (i64, Vec<String>)> {
     all
 }
 
-/// Covers full and partial resync, different shard counts, and a node without a journal.
+/// All replicas converge to the same keys. Covers full and partial resync, different shard counts,
+/// and a node without a journal.
 #[test]
 fn all_members_end_up_with_the_same_keys() {
     isolated(|| {

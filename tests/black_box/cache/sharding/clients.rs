@@ -1,4 +1,4 @@
-//! Unchanged cluster clients through a rebalancing and a failover.
+//! Unmodified cluster clients keep working through a rebalancing and a failover.
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, ChildStdout, Command, Stdio};

@@ -144,7 +144,8 @@ impl Load {
         });
     }
 
-    /// Stops, and checks that each acknowledged write took effect once and in order, and no rejected one.
+    /// Stops the clients, and checks that each acknowledged write took effect once and in order,
+    /// and that no rejected write took effect.
     #[track_caller]
     pub(super) fn check(mut self, client: &mut ClusterClient) {
         self.stop();

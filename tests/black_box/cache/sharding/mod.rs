@@ -25,7 +25,8 @@ const SOON: Duration = Duration::from_secs(20);
 /// Interval of waits that poll every node.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Runs a test in its own network, because nodes keep dialling the ports of stopped nodes.
+/// Runs a test in its own network namespace, because nodes keep connecting to the ports of stopped
+/// nodes.
 fn isolated(test: impl FnOnce() + Send) {
     Machines::new(1).on(0, test);
 }
@@ -38,14 +39,14 @@ fn has_role(node: &Node, role: &str) -> bool {
     counter(node, "corelane_replication_role", &[role]) == 1
 }
 
-/// A Keyspace with these fields in its spec.
+/// Returns a Keyspace document with `spec` as its spec.
 fn keyspace(spec: &str) -> String {
     format!(
         "apiVersion: corelane.dev/v1\nkind: Keyspace\nmetadata: {{name: default}}\nspec: {{{spec}}}\n"
     )
 }
 
-/// `spec.cluster` without replicas, which never fails over.
+/// Returns a `spec.cluster` without replicas, which never fails over.
 fn unreplicated(primaries: usize) -> String {
     format!("cluster: {{primaries: {primaries}, replicas: 0, acknowledge: primary}}")
 }

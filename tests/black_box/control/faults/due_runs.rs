@@ -1,5 +1,5 @@
-//! A job that is due every five seconds during the faults. No run may be skipped, and none may
-//! repeat unless its worker was lost.
+//! Checks a job that is due every five seconds while faults are injected. No run may be skipped,
+//! and none may repeat unless its worker was lost.
 
 use std::collections::BTreeMap;
 use std::fs;

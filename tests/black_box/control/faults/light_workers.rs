@@ -18,7 +18,7 @@ impl Cluster {
         self.schedule(AT_MOST_ONCE, &format!("{selector}\n  delivery: atMostOnce"));
     }
 
-    /// Starts a worker that first dials the node `n`.
+    /// Starts a light worker that first connects to node `n`.
     fn start_light_worker(&mut self, n: usize) {
         let token = self.on(n, |node| worker_token(node, &["--label", "light=yes"]));
         let worker = self.machines.on(LIGHT, || LightWorker::start(&token, &[]));
@@ -33,7 +33,7 @@ impl Cluster {
         light.map(|worker| worker["node"].as_u64()).collect()
     }
 
-    /// Kills one worker, and cuts the other one off until both have expired.
+    /// Kills one light worker and partitions the other, until both have expired.
     pub(super) fn lose_light_workers(&mut self, history: &History) {
         let killed = self.light_workers.remove(0);
         killed.signal(Signal::KILL);

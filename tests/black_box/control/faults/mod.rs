@@ -32,7 +32,7 @@ const NODES: usize = 5;
 const LATER: usize = NODES;
 /// The machine of the light workers.
 const LIGHT: usize = NODES + 1;
-/// The node with a small disk.
+/// Index of the node with a small disk.
 const SMALL: usize = NODES - 1;
 /// Path of libfaketime, which skews a program's wall clock. Tests leave the monotonic clock
 /// unchanged.
@@ -246,7 +246,7 @@ impl Cluster {
         });
     }
 
-    /// Waits until the other nodes report node `n` as silent.
+    /// Waits until the other nodes report node `n` as unresponsive.
     fn is_silent(&self, n: usize) {
         eventually("it is missed", SOON, || {
             self.described(n).is_some_and(|node| node["silent"].is_string())

@@ -1,4 +1,4 @@
-//! HTTP/2 backends, and gRPC.
+//! Simulator tests of HTTP/2 backends and gRPC.
 
 use dataplane::http::h2::frame::{GOAWAY, setting};
 

@@ -1,4 +1,4 @@
-//! HTTP/2 clients in front of HTTP/1.1 backends.
+//! Simulator tests of HTTP/2 clients with HTTP/1.1 backends.
 
 use dataplane::driver::sim::Read;
 use dataplane::http::h2::frame::{HEADERS, setting};

@@ -96,7 +96,7 @@ fn violations() -> Vec<(&'static str, Vec<Vec<u8>>, &'static str)> {
     ]
 }
 
-/// The last frame without its stream number.
+/// Returns the description of the last frame, without its stream ID.
 fn verdict(frames: Vec<String>) -> String {
     let last = frames.into_iter().rfind(|it| it != "EOF").unwrap_or_default();
     let words: Vec<_> = last.split(' ').collect();

@@ -12,14 +12,14 @@ mod windows;
 
 use super::scene::Scene;
 
-/// A node that routes everything to one Service with this `appProtocol`.
+/// Creates a node that routes all requests to one Service whose `appProtocol` is `protocol`.
 fn scene(protocol: &str, window: usize, seed: u64) -> Scene {
     let route = "apiVersion: gateway.networking.k8s.io/v1\nkind: HTTPRoute\nmetadata: {name: r}\n\
                  spec: {rules: [{backendRefs: [{name: s, port: 80}]}]}\n";
     scene_with(route, protocol, window, seed)
 }
 
-/// A node with these documents, and the Service `s` with this `appProtocol`.
+/// Creates a node with `documents` and the Service `s`, whose `appProtocol` is `protocol`.
 fn scene_with(documents: &str, protocol: &str, window: usize, seed: u64) -> Scene {
     let yaml = format!(
         "{documents}---\napiVersion: v1\nkind: Service\nmetadata: {{name: s}}\n\

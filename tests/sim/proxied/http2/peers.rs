@@ -1,4 +1,4 @@
-//! Clients and echo backends for the simulated network. Those for HTTP/2 use the `h2` crate.
+//! Clients and echo backends for the simulated network. The HTTP/2 peers use the `h2` crate.
 //!
 //! They are futures that the test polls in rounds, so nothing here needs a waker or a runtime.
 
@@ -20,7 +20,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 
 type Task = Pin<Box<dyn Future<Output = ()>>>;
 
-/// Futures that run until they end or the test does.
+/// A set of futures that are polled until they complete or the test ends.
 #[derive(Clone, Default)]
 pub(super) struct Tasks(Rc<RefCell<Vec<Task>>>);
 

@@ -1,4 +1,4 @@
-//! Headers and trailers on their way from HTTP/2 to HTTP/1.1.
+//! Tests the translation of headers and trailers from HTTP/2 to HTTP/1.1.
 
 use super::raw::{POST, RawPeer, WINDOW, data, headers};
 use super::{accept, scene};

@@ -1,4 +1,4 @@
-//! Flow control between the streams of one connection.
+//! Tests HTTP/2 flow control between the streams of one connection.
 
 use dataplane::http::h2::frame::{self, FrameHeader, HEADER_LEN, MAX_PAYLOAD, setting};
 
