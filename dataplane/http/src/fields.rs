@@ -16,7 +16,7 @@ pub struct Span {
 }
 
 impl Span {
-    /// The range `start..end`.
+    /// Creates the span of the byte range `start..end`.
     #[inline(always)]
     pub(crate) fn new(start: usize, end: usize) -> Self {
         Self { start: start as u32, len: (end - start) as u32 }
@@ -28,7 +28,7 @@ impl Span {
         &bytes[self.start as usize..][..self.len as usize]
     }
 
-    /// Whether the length is 0.
+    /// Whether the span has length 0.
     pub fn is_empty(self) -> bool {
         self.len == 0
     }
@@ -97,7 +97,8 @@ impl Fields {
         self.list.iter().filter(same).map(|field| field.value)
     }
 
-    /// Like [`Fields::named`], without the lines that are not forwarded.
+    /// The values of all headers called `name`, ignoring case, except for lines that are not
+    /// forwarded.
     pub fn forwarded(&self, bytes: &[u8], name: &[u8]) -> impl Iterator<Item = Span> {
         let same = move |field: &&Field| field.name.of(bytes).eq_ignore_ascii_case(name);
         self.list.iter().filter(same).filter(|one| !one.hop).map(|field| field.value)
@@ -130,8 +131,8 @@ impl Fields {
         self.list.iter_mut().for_each(|field| field.hop |= is_omitted(field.name.of(bytes)));
     }
 
-    /// Omits `Forwarded`, `X-Real-IP` and all `X-Forwarded-*` headers. Backends believe them, so
-    /// only a trusted proxy may send them.
+    /// Omits `Forwarded`, `X-Real-IP` and all `X-Forwarded-*` headers. Backends trust them, so only
+    /// a trusted proxy may send them.
     #[inline]
     pub fn omit_forwarding_headers(&mut self, bytes: &[u8]) {
         for field in &mut self.list {

@@ -2,10 +2,10 @@
 //!
 //! Classifies them as hop-by-hop, end-to-end or forbidden in trailers.
 
-/// Hop-by-hop: never forwarded as received (RFC 9110 section 7.6.1).
+/// Flag of hop-by-hop headers, which are never forwarded as received (RFC 9110 section 7.6.1).
 const HOP: u8 = 1;
-/// End-to-end: forwarded even if `Connection` lists it, which RFC 9110 section 7.6.1 forbids. These
-/// headers frame, route, authenticate or date the message.
+/// Flag of end-to-end headers, which are forwarded even if `Connection` lists them (a listing that
+/// RFC 9110 section 7.6.1 forbids). These headers frame, route, authenticate or date the message.
 const END_TO_END: u8 = 2;
 /// Flag of headers that are not accepted in a trailer (RFC 9110 section 6.5.1): framing, routing,
 /// request modifiers, authentication, response control, content format.

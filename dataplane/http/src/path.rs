@@ -5,7 +5,7 @@ use routing::route::path::{PathError, normalize};
 
 use super::{ParseError, bytes, target};
 
-/// Makes the checks of a path that the parser skips with [`super::HeadLimits::is_lenient`].
+/// Performs the path checks that the parser skips with [`super::HeadLimits::is_lenient`].
 ///
 /// # Errors
 /// If the path has a byte outside visible ASCII, a backslash or an invalid percent-encoding.

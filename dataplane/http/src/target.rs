@@ -27,13 +27,13 @@ pub struct Target {
     pub path: Span,
     /// The query, without its question mark.
     pub query: Option<Span>,
-    /// The path has no percent sign and no dot, so it needs no normalization.
+    /// Whether the path has no percent sign and no dot, so that it needs no normalization.
     pub plain: bool,
 }
 
 impl Target {
-    /// The path, never empty: `/` where an absolute target has none (RFC 9112 section 3.2.1),
-    /// `*` in asterisk form; empty only in authority form.
+    /// The target's path: `/` for an absolute target without one (RFC 9112 section 3.2.1), `*` in
+    /// asterisk form, and empty only in authority form.
     pub fn path<'a>(&self, bytes: &'a [u8]) -> &'a [u8] {
         if self.path.is_empty() && self.form == Form::Absolute { b"/" } else { self.path.of(bytes) }
     }

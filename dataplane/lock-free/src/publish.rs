@@ -29,8 +29,8 @@ use crate::channel::sync::Arc;
 use current::{Current, Guard};
 
 /// Maximum live generations: the current one, and old ones that shards still hold. Shards refresh
-/// every turn, so more than two indicate a stuck shard. Eight leave time to notice that before
-/// updates fail.
+/// every event loop iteration, so more than two indicate a stuck shard. Eight leave time to notice
+/// that before updates fail.
 pub const GENERATIONS: usize = 8;
 
 /// The sequence number of a published value, starting at 1.

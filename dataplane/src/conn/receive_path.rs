@@ -2,22 +2,22 @@
 
 use crate::driver::{ConnKey, Driver, RECEIVE_BUFFER_BYTES, ReceiveMode};
 
-/// Buffers without bulk data after which a connection returns to the cheapest receive. They hold
-/// more than the part of an upload that is kept for a retry.
+/// Number of buffers without bulk data after which a connection returns to the default receive
+/// mode. Together they exceed the part of an upload that is kept for a retry.
 const MAX_STEPWISE_BUFFERS: u8 = 6;
 /// Consecutive full buffers that switch a stream to direct mode, or short ones that switch it back.
 const STREAM_STREAK: u8 = 4;
 
-/// The receive mode of one connection, as its protocol keeps it.
+/// The protocol's state for choosing one connection's receive mode.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ReceivePath {
     mode: ReceiveMode,
-    /// Consecutive buffers that suggest another mode.
+    /// Number of consecutive buffers that suggest switching the receive mode.
     streak: u8,
 }
 
 impl ReceivePath {
-    /// Whether the protocol takes the bytes from the socket itself.
+    /// Whether the protocol reads from the socket itself, bypassing the driver's buffers.
     #[inline]
     pub(crate) fn is_direct(self) -> bool {
         self.mode == ReceiveMode::Notify

@@ -1,4 +1,4 @@
-//! The connections that have output to flush at the end of a turn.
+//! The connections that have output to flush at the end of an event loop iteration.
 
 #![forbid(unsafe_code)]
 

@@ -23,7 +23,8 @@ pub enum ReceiveMode {
     /// Received bytes are delivered in as many buffers as they fill.
     #[default]
     Buffers,
-    /// One buffer is delivered per turn, so that a long body stays in the kernel after its header.
+    /// One buffer is delivered per event loop iteration, so that a long body stays in the kernel
+    /// after its header.
     Stepwise,
     /// Bytes stay in the kernel, and [`super::RecvBuffer::is_notification`] announces them.
     Notify,
@@ -48,11 +49,11 @@ pub struct PathCounts {
     pub sent_zero_copy_fallback: u64,
 }
 
-/// The receive mode of one connection, as its driver keeps it.
+/// The driver's state of one connection's receive mode.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct DirectState {
     pub(super) mode: ReceiveMode,
-    /// Whether the protocol has taken nothing after the last notification.
+    /// Whether the protocol read nothing after the last readiness notification.
     pub(super) is_declined: bool,
     is_nonblocking: bool,
 }
@@ -64,7 +65,8 @@ impl DirectState {
         self.mode == ReceiveMode::Notify && !self.is_declined
     }
 
-    /// Prepares a socket for splice, whose flags do not keep it from blocking there.
+    /// Makes a socket non-blocking before `splice`, whose flags alone do not prevent blocking on
+    /// the socket.
     pub(super) fn set_nonblocking(&mut self, socket: BorrowedFd<'_>) -> bool {
         self.is_nonblocking =
             self.is_nonblocking || rustix::io::ioctl_fionbio(socket, true).is_ok();
@@ -117,7 +119,8 @@ impl DirectIo {
         Ok(bytes)
     }
 
-    /// Sends a payload up to the end of its last pipe. Returns `false` if the socket is full before.
+    /// Sends a payload up to the end of its last pipe. Returns `false` if the socket fills up
+    /// first.
     pub(super) fn send_piped(
         &mut self,
         socket: BorrowedFd<'_>,

@@ -28,16 +28,16 @@ use super::{
 };
 use crate::net;
 
-/// Maximum events per turn. Each may allocate a receive buffer that is then kept, so this bounds
-/// them to 1 MiB per shard. A limit of 256 saved no CPU.
+/// Maximum events per event loop iteration. Each may allocate a receive buffer that is then kept,
+/// so this bounds them to 1 MiB per shard. A limit of 256 saved no CPU.
 const EVENTS_PER_TURN: usize = 64;
 /// Connections accepted per listener and turn.
 const ACCEPTS_PER_TURN: usize = 64;
 /// How long accepting pauses after running out of descriptors or memory.
 const ACCEPT_PAUSE: Nanos = Nanos(50_000_000);
 
-/// Marks in the upper half of an event's user data; connections carry their generation there,
-/// which is below [`super::conn_slots::GENERATIONS`].
+/// Marks a listener in the upper half of an event's user data. Connections carry their generation
+/// there, which is below [`super::conn_slots::GENERATIONS`].
 const LISTENER: u64 = u32::MAX as u64;
 const WAKER: u64 = LISTENER - 1;
 
@@ -69,13 +69,13 @@ pub struct Epoll {
     accept_paused_until: Option<Nanos>,
     buffers: HeapBuffers,
     direct: DirectIo,
-    /// Events made outside `turn`, delivered by the next one.
+    /// Events produced outside [`Driver::turn`], delivered by its next call.
     pending: Vec<Event>,
     waker: EventFd,
 }
 
 impl Epoll {
-    /// An empty poll set.
+    /// Creates a driver with an empty epoll set.
     ///
     /// # Errors
     /// When the process is out of descriptors.
@@ -123,7 +123,8 @@ impl Epoll {
         }
     }
 
-    /// Sends until the payload has left, the socket is full, or a turn's share is spent.
+    /// Sends until the payload is complete, the socket is full, or the connection's budget for this
+    /// event loop iteration is spent.
     fn send_more(&mut self, key: ConnKey) -> Option<Payload> {
         let conn = self.conns.get_mut(key)?;
         let payload = conn.sending.as_mut()?;
@@ -227,7 +228,7 @@ impl Epoll {
         self.watch(key);
     }
 
-    /// Takes a descriptor into the table and the poll set.
+    /// Adds a descriptor to the connection table and the epoll set.
     fn admit(&mut self, fd: OwnedFd, connecting: bool) -> io::Result<ConnKey> {
         let key = self.conns.next_key();
         let watched = if connecting { EventFlags::OUT } else { EventFlags::IN };
@@ -253,7 +254,7 @@ impl Epoll {
         }
     }
 
-    /// A direct transfer has found the connection broken.
+    /// Handles a connection error that a direct receive has hit.
     fn receive_failed<T: Default>(&mut self, key: ConnKey, errno: Errno) -> T {
         self.set_closed(key);
         self.pending.push(Event::Reset(key, errno.into()));

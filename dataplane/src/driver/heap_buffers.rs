@@ -1,7 +1,7 @@
 //! Heap-allocated receive buffers, for drivers without kernel-provided ones.
 //!
-//! Each turn reuses the buffers from the first one on. A buffer that is retained beyond its turn is
-//! replaced, and reused once it is released.
+//! Each event loop iteration reuses the buffers from the first one on. A buffer that is retained
+//! beyond its iteration is replaced, and reused once it is released.
 
 #![forbid(unsafe_code)]
 
@@ -17,14 +17,14 @@ const MAX_RETAINED: usize = RECEIVE_BUFFERS as usize;
 #[derive(Debug, Default)]
 pub(super) struct HeapBuffers {
     buffers: Vec<Rc<Box<[u8]>>>,
-    /// Number of buffers filled in this turn.
+    /// Number of buffers filled in this event loop iteration.
     in_use: usize,
-    /// Buffers that are retained beyond their turn, the oldest first.
+    /// Buffers that are retained beyond their event loop iteration, oldest first.
     retained: VecDeque<Rc<Box<[u8]>>>,
 }
 
 impl HeapBuffers {
-    /// Makes all buffers available again, at the start of a turn.
+    /// Makes all buffers available again, at the start of an event loop iteration.
     pub(super) fn reclaim(&mut self) {
         self.in_use = 0;
     }

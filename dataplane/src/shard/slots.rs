@@ -88,7 +88,8 @@ impl ShardSlots {
         self.directive.as_ref().is_none_or(|directive| directive.generation == self.settled)
     }
 
-    /// Removes a batch of keys from discarded slots, unless an export may still need them.
+    /// Removes a batch of keys from discarded slots. Pauses while `is_behind`, or while an export
+    /// may still need the keys.
     fn discard(&mut self, shard: &mut Shard, is_behind: bool) {
         self.is_paused = is_behind || shard.store.has_dumps();
         let own = shard.partition.slots(shard.id);

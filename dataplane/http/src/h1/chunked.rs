@@ -32,7 +32,7 @@ enum State {
 /// `*( BWS ";" BWS name [ BWS "=" BWS ( token / quoted-string ) ] )`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Extension {
-    /// White space after the size or a value that cannot end the line.
+    /// Whitespace after the chunk size or an extension value, which a semicolon must follow.
     BeforeSemicolon,
     BeforeName,
     Name,

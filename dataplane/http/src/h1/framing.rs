@@ -21,15 +21,16 @@ pub(super) struct HeadSummary {
     keep_alive: bool,
     asks_upgrade: bool,
     options: u32,
-    /// `Connection` lists header names besides the standard options.
+    /// Whether `Connection` lists header names besides the standard options.
     names_fields: bool,
     upgrade: Option<Span>,
     upgrades: u32,
     pub(super) expects_continue: bool,
     pub(super) accepts_trailers: bool,
-    /// A malformed `Max-Forwards` is an error only for the methods that use it.
+    /// The parsed `Max-Forwards` header. A malformed value is an error only for the methods that
+    /// use it.
     pub(super) max_forwards: Option<Result<u32, ParseError>>,
-    /// The first violation found.
+    /// The first protocol violation found in the headers.
     error: Option<ParseError>,
     /// The first framing violation of a response. Ignored for responses that cannot have a body.
     framing_error: Option<ParseError>,
@@ -269,8 +270,9 @@ impl HeadSummary {
     }
 }
 
-/// RFC 9110 section 7.6.1: headers listed in `Connection` MUST be removed. End-to-end headers are
-/// kept even if listed, so that a client cannot strip headers that other hops add or rely on.
+/// Marks the headers listed in `Connection` as hop-by-hop, since they MUST be removed (RFC 9110
+/// section 7.6.1). End-to-end headers are kept even if listed, so that a client cannot strip
+/// headers that other hops add or rely on.
 #[cold]
 fn drop_connection_fields(window: &[u8], fields: &mut Fields) {
     let mut named = [Span::default(); MAX_OPTIONS as usize];

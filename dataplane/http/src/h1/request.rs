@@ -8,7 +8,7 @@ use crate::fields::{Fields, Span};
 use crate::target::{self, Target};
 use crate::{Framing, HeadLimits, ParseError, Sender, Version};
 
-/// Longest method. The longest registered one has 16 bytes.
+/// Maximum length of a method name. The longest registered one has 16 bytes.
 const MAX_METHOD: usize = 32;
 const _: () = assert!(2 + MAX_METHOD < scan::PREFIX, "a method is judged within the prefix");
 
@@ -26,7 +26,7 @@ pub enum Method {
     Options,
     Trace,
     Patch,
-    /// Any other method.
+    /// Any method that has no variant of its own.
     Other,
 }
 
@@ -50,7 +50,7 @@ impl Method {
 /// A validated request head.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestHead {
-    /// Length in bytes, including a leading empty line. The body starts at this offset.
+    /// Length of the head in bytes, including a leading empty line. The body starts at this offset.
     pub len: usize,
     /// The method name as received.
     pub name: Span,
@@ -65,21 +65,21 @@ pub struct RequestHead {
     pub port: Option<u16>,
     /// Host and port for the forwarded `Host` header.
     pub authority: Span,
-    /// The version of the message.
+    /// The HTTP version of the request.
     pub version: Version,
     /// Framing of the body. Never `UntilClose`.
     pub body: Framing,
     /// Whether the client keeps its connection open after the response.
     pub keep_alive: bool,
-    /// The client waits for status 100 before it sends the body.
+    /// Whether the client waits for `100 Continue` before it sends the body.
     pub expects_continue: bool,
     /// Whether the client accepts trailers (`TE: trailers`).
     pub accepts_trailers: bool,
     /// The protocols offered in `Upgrade`.
     pub upgrade: Option<Span>,
-    /// `Connection` lists header names, which must be dropped from trailers too.
+    /// Whether `Connection` lists header names, which must be dropped from trailers too.
     pub names_fields: bool,
-    /// How often a TRACE or OPTIONS may still be forwarded. At 0 it MUST be answered here
+    /// The `Max-Forwards` value of a TRACE or OPTIONS request. At 0 the proxy MUST respond itself
     /// (RFC 9110 section 7.6.2).
     pub max_forwards: Option<u32>,
 }

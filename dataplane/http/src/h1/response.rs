@@ -12,20 +12,20 @@ use crate::{Framing, HeadLimits, ParseError, Sender, Version};
 pub struct RequestInfo {
     /// The request method. A response to HEAD has no body.
     pub method: Method,
-    /// The request was forwarded with `Upgrade`, so status 101 is allowed.
+    /// Whether the request was forwarded with `Upgrade`, so that status 101 is allowed.
     pub upgrade: bool,
 }
 
 /// A validated response head.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ResponseHead {
-    /// Length in bytes. The body starts at this offset.
+    /// Length of the head in bytes. The body starts at this offset.
     pub len: usize,
     /// The status code, from 100 to 999.
     pub status: u16,
     /// The reason phrase, which may be empty.
     pub reason: Span,
-    /// The version of the message.
+    /// The HTTP version of the response.
     pub version: Version,
     /// Framing of the body.
     pub body: Framing,
@@ -33,7 +33,7 @@ pub struct ResponseHead {
     pub length: Option<u64>,
     /// Whether the connection can carry another request when the body has ended.
     pub keep_alive: bool,
-    /// `Connection` lists header names, which must be dropped from trailers too.
+    /// Whether `Connection` lists header names, which must be dropped from trailers too.
     pub names_fields: bool,
     /// The protocol switched to by status 101.
     pub upgrade: Option<Span>,

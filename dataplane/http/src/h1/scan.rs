@@ -50,7 +50,7 @@ impl From<ParseError> for Stop {
     }
 }
 
-/// Errors in this many leading bytes of a start line are detected before its LF arrives.
+/// Number of leading bytes of a start line in which errors are detected before its LF arrives.
 pub(super) const PREFIX: usize = 64;
 
 /// Scans a head. `start_line` parses the first line and returns it with the offset after its LF.

@@ -9,7 +9,7 @@ const BURST: u32 = 1_000;
 /// Interval at which a bucket regains one token.
 const REFILL_INTERVAL: Nanos = Nanos(10 * Nanos::MILLISECOND.0);
 
-/// A token bucket that time and useful work refill.
+/// A token bucket that is refilled by elapsed time and by useful work.
 #[derive(Debug, Default)]
 struct Bucket {
     spent: u32,
@@ -42,12 +42,13 @@ pub(super) struct FloodBudget {
 }
 
 impl FloodBudget {
-    /// Charges a stream that the peer has cancelled, or has made us reset.
+    /// Charges the flood budget for a stream that the peer has cancelled, or has made us reset.
     pub(super) fn charge_reset(&mut self, now: Nanos) -> Result<(), ConnectionError> {
         self.resets.spend(1, now).then_some(()).ok_or(ConnectionError::Limit("stream resets"))
     }
 
-    /// Charges PING, SETTINGS, PRIORITY, empty DATA and other frames without a request's content.
+    /// Charges the flood budget for PING, SETTINGS, PRIORITY, empty DATA and other frames that
+    /// carry no request data.
     pub(super) fn charge_control(
         &mut self,
         tokens: u32,
@@ -67,14 +68,16 @@ impl FloodBudget {
         Ok(())
     }
 
-    /// Credits a response that was sent. Clients add PRIORITY, WINDOW_UPDATE and PING to requests.
+    /// Refills the flood budget for a sent response, since clients send PRIORITY, WINDOW_UPDATE and
+    /// PING along with requests.
     #[inline]
     pub(super) fn credit_response(&mut self) {
         self.resets.refund(1);
         self.control.refund(4);
     }
 
-    /// Credits data that was sent. gRPC answers data with a PING to estimate the bandwidth.
+    /// Refills the flood budget for sent data, since gRPC responds to data with a PING to estimate
+    /// the bandwidth.
     #[inline]
     pub(super) fn credit_data(&mut self, bytes: usize) {
         self.control.refund(2);

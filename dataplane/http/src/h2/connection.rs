@@ -22,9 +22,9 @@ pub(super) const SHUTDOWN_PING: [u8; 8] = *b"shutdown";
 /// Which end of the connection we are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// We receive requests.
+    /// The server end, which receives requests.
     Server,
-    /// We send requests.
+    /// The client end, which sends requests.
     Client,
 }
 
@@ -82,7 +82,8 @@ pub(super) enum Shutdown {
 #[derive(Debug)]
 pub(super) struct Windows {
     pub(super) send: i64,
-    /// Bytes received and not yet granted again. Negative after a grant in advance.
+    /// Bytes received and not yet returned with WINDOW_UPDATE. Negative after window was granted in
+    /// advance.
     pub(super) received: i64,
     /// Total growth of the receive windows of open streams, in bytes.
     pub(super) growth: u32,
@@ -231,7 +232,8 @@ impl<T: Copy> Connection<T> {
         frame::write_goaway(out, last, code, debug);
     }
 
-    /// A stream whose queue has not moved for `timeout`, as seen by regular calls of this method.
+    /// Finds a stream whose send queue has made no progress for `timeout`. Must be called
+    /// regularly, since the calls measure the progress.
     pub fn stalled_stream(&mut self, now: Nanos, timeout: Nanos) -> Option<(StreamId, Option<T>)> {
         let mut blocked = self.streams.iter_mut().filter(|stream| !stream.send.queue.is_empty());
         blocked.find_map(|stream| {

@@ -5,7 +5,7 @@
 use super::{ErrorCode, StreamId};
 
 pub const HEADER_LEN: usize = 9;
-/// The default of SETTINGS_MAX_FRAME_SIZE. We neither send nor accept longer payloads.
+/// Maximum frame payload that is sent or accepted: the default of SETTINGS_MAX_FRAME_SIZE.
 pub const MAX_PAYLOAD: usize = 16_384;
 
 pub const DATA: u8 = 0;

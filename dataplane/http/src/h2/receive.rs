@@ -1,4 +1,4 @@
-//! Cuts received bytes into frames, and handles DATA, which is never buffered.
+//! Splits received bytes into frames, and handles DATA frames, which are never buffered.
 
 use base::time::Nanos;
 
@@ -14,7 +14,7 @@ pub(super) type Outcome<T> = Result<Option<Event<T>>, ConnectionError>;
 #[derive(Debug)]
 pub(super) struct Reader {
     state: State,
-    /// The beginning of a frame header or of a payload that one input did not hold completely.
+    /// Buffer for a frame header or payload that is split across several reads.
     partial: Vec<u8>,
     pub(super) headers: HeaderReader,
 }

@@ -1,4 +1,4 @@
-//! Handles the frames that carry no part of a message, and stream errors.
+//! Handles HTTP/2 control frames and stream errors.
 
 use base::time::Nanos;
 
@@ -168,7 +168,7 @@ impl<T: Copy> Connection<T> {
         Ok(())
     }
 
-    /// Resets a stream because of the peer's mistake.
+    /// Resets a stream because of a stream error by the peer.
     #[cold]
     pub(super) fn stream_error(
         &mut self,

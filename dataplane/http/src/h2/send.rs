@@ -1,7 +1,7 @@
 //! Sends messages within the peer's flow-control windows.
 //!
 //! Data goes straight to the output if it can. Otherwise it waits in its stream's queue, and
-//! [`Connection::pump`] serves the queues in turn. A stream without a window blocks no other.
+//! [`Connection::pump`] serves the queues round-robin. A stream without a window blocks no other.
 
 use super::connection::TableSize;
 use super::frame::{self, MAX_PAYLOAD, flag};
@@ -9,7 +9,7 @@ use super::stream::{RecvState, SendState, Stream};
 use super::{Connection, ErrorCode, StreamId, from_text, hpack};
 use crate::write::Scheme;
 
-/// DATA is queued per stream once the output reaches this length, to bound head-of-line blocking.
+/// Output length from which DATA is queued per stream instead, to bound head-of-line blocking.
 const MAX_OUTPUT_BYTES: usize = 256 << 10;
 
 impl<T: Copy> Connection<T> {
@@ -123,7 +123,7 @@ impl<T: Copy> Connection<T> {
         self.queued
     }
 
-    /// Sends queued data, one frame per stream in turn. Calls `drained` for each emptied queue.
+    /// Sends queued data, one frame per stream round-robin. Calls `drained` for each emptied queue.
     pub fn pump(&mut self, out: &mut Vec<u8>, mut drained: impl FnMut(T)) {
         let mut index = self.streams.partition_point(|stream| stream.id <= self.last_pumped);
         let mut skipped = 0;

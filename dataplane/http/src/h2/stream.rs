@@ -32,7 +32,7 @@ pub(super) struct Stream<T> {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RecvState {
-    /// Awaits the final response to a request.
+    /// The stream is waiting for the final response head.
     Head {
         is_head_request: bool,
     },
@@ -60,7 +60,7 @@ pub(super) struct RecvHalf {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SendState {
     Open,
-    /// END_STREAM follows the queued data.
+    /// The message is complete, and END_STREAM will follow the queued data.
     Ending,
     Closed,
 }
@@ -110,7 +110,7 @@ impl<T> Stream<T> {
 #[derive(Debug, Default)]
 pub(super) struct RecentResets {
     streams: VecDeque<StreamId>,
-    /// Any stream up to this ID may have been reset.
+    /// The highest stream ID evicted from the list. Any stream up to this ID may have been reset.
     forgotten: StreamId,
 }
 

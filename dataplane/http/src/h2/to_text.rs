@@ -130,7 +130,8 @@ impl Translator<'_> {
         require(!self.has_start_line && slot.replace(start..self.values.len()).is_none())
     }
 
-    /// Writes the start line, unless that is done. All pseudo-headers precede the other fields.
+    /// Writes the start line from the pseudo-headers, unless it is already written. All
+    /// pseudo-headers precede the other fields.
     #[inline]
     fn start_line(&mut self) -> Option<()> {
         if std::mem::replace(&mut self.has_start_line, true) {

@@ -13,11 +13,11 @@ use super::{Connection, Role, StreamId, frame};
 const MAX_STREAM_WINDOW: u32 = 1 << 20;
 /// Maximum total growth of the receive windows of one connection's busy streams.
 const MAX_WINDOW_GROWTH: u32 = 8 << 20;
-/// A stream that has not needed a refill for this long, and has no buffered data, is quiet.
+/// Time without a window refill after which a stream with no buffered data counts as quiet.
 const QUIET_AFTER: Nanos = Nanos(500 * Nanos::MILLISECOND.0);
 
 impl<T: Copy> Connection<T> {
-    /// Lets the peer send more on a stream whose data has been consumed.
+    /// Replenishes a stream's receive window after its data has been consumed.
     #[inline]
     pub fn grant_credit(&mut self, out: &mut Vec<u8>, id: StreamId) {
         let Some(index) = self.position(id) else { return };
@@ -45,7 +45,8 @@ impl<T: Copy> Connection<T> {
         stream.recv.window = stream.recv.target;
     }
 
-    /// Returns the growth of quiet streams to the budget. Their next refill starts small again.
+    /// Returns the window growth of quiet streams to the connection's budget. Their next refill
+    /// starts small again.
     #[cold]
     fn reclaim_growth(&mut self) {
         let now = self.windows.last_data_at;

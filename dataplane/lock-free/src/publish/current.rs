@@ -52,7 +52,7 @@ impl<T: Send + Sync + 'static> Current<T> {
         self.live.load(Ordering::Relaxed)
     }
 
-    /// Whether nothing newer has been published. One load.
+    /// Whether `held` is still the current generation. Costs one atomic load.
     pub(super) fn is_current(&self, held: &Guard<T>) -> bool {
         // SAFETY: the pointer is compared and not followed.
         let current = self.node.load(Ordering::Relaxed, unsafe { epoch::unprotected() });
@@ -81,7 +81,7 @@ impl<T: Send + Sync + 'static> Current<T> {
         Some(Reservation(&self.live))
     }
 
-    /// Makes `value` current if `old` still is.
+    /// Publishes `value` if `old` is still the current generation. Returns whether it did.
     pub(super) fn replace(&self, old: &Guard<T>, value: T, generation: Generation) -> bool {
         let new = Owned::from(Node::new(value, generation));
         let participant = self.collector.register();

@@ -66,7 +66,7 @@ fn read(subscriber: &Subscriber<Value>) {
     subscriber.get().content.with(|_| ());
 }
 
-/// Like `update`, without collecting first.
+/// Publishes a new value like `update`, but without collecting first.
 fn publish(current: &Current<Value>) {
     loop {
         let old = current.acquire();

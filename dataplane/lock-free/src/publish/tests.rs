@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 
 thread_local! {
-    /// Whether this thread plays a shard.
+    /// Whether this test thread acts as a shard.
     static IS_SHARD: Cell<bool> = const { Cell::new(false) };
 }
 

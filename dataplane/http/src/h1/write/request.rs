@@ -9,9 +9,9 @@ use crate::target::Form;
 /// The URI scheme of a client's connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scheme {
-    /// Plaintext.
+    /// The client connected in plaintext (`http`).
     Http,
-    /// Over TLS.
+    /// The client connected over TLS (`https`).
     Https,
 }
 
@@ -43,7 +43,7 @@ pub struct RequestRewrite<'a> {
     /// The original client according to a trusted proxy. If that proxy sent only one of
     /// X-Forwarded-For and Forwarded, the other header starts with this address.
     pub origin: Option<&'a Address>,
-    /// X-Request-Id, unless a trusted client has one.
+    /// The `X-Request-Id` to send, unless a trusted client has supplied one.
     pub request_id: &'a [u8],
     /// Whether to forward `Upgrade`. Must be false for h2c, whose later requests would bypass
     /// routing.
@@ -93,8 +93,8 @@ pub fn request(
     write::<true>(out, bytes, head, fields, rewrite);
 }
 
-/// Like [`request`], for a sidecar: forwarding headers and Via pass unchanged, and only a missing
-/// X-Request-Id is added.
+/// Appends a request head for a sidecar. Unlike in [`request`], forwarding headers and Via pass
+/// unchanged, and only a missing X-Request-Id is added.
 pub fn sidecar_request(
     out: &mut Vec<u8>,
     bytes: &[u8],
@@ -234,7 +234,7 @@ fn node(out: &mut Vec<u8>, address: &Address) {
     out.extend_from_slice(if is_v6 { b"]\"" } else { b"" });
 }
 
-/// One element of Forwarded (RFC 7239 section 4). A host with a port has to be quoted, too.
+/// Appends one element of the Forwarded header (RFC 7239 section 4). A host with a port is quoted.
 fn element(out: &mut Vec<u8>, authority: &[u8], rewrite: &RequestRewrite<'_>) {
     node(out, &rewrite.client);
     out.extend_from_slice(b";proto=");

@@ -13,7 +13,8 @@ pub struct Decoder {
 
 #[derive(Debug)]
 struct DynamicTable {
-    /// Names and values, oldest first. Evicted ones stay until their room is needed.
+    /// The names and values of the table's entries, oldest first. Evicted entries stay until their
+    /// space is needed.
     bytes: Vec<u8>,
     /// The entries of the dynamic table, newest first.
     entries: VecDeque<Entry>,

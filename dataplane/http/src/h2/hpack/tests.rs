@@ -1,4 +1,4 @@
-//! Examples of RFC 7541, invalid blocks, and round trips.
+//! HPACK tests: the examples of RFC 7541, invalid blocks, and round trips.
 
 use proptest::prelude::*;
 
