@@ -17,21 +17,21 @@ pub enum EventClass {
     Hash,
     /// Events of sorted set commands.
     SortedSet,
-    /// Key expiry.
+    /// Events of keys that have expired.
     Expired,
-    /// Eviction under `maxmemory`.
+    /// Events of keys that were evicted under `maxmemory`.
     Evicted,
     /// Events of stream commands.
     Stream,
     /// Events of Bloom filter and Count-Min sketch commands, which are module commands in Redis.
     Module,
-    /// Publish on `__keyspace@<db>__:<key>`.
+    /// Publishes events on the channel `__keyspace@<db>__:<key>`.
     KeySpace,
-    /// Publish on `__keyevent@<db>__:<event>`.
+    /// Publishes events on the channel `__keyevent@<db>__:<event>`.
     KeyEvent,
-    /// Creation of a key.
+    /// Events of newly created keys.
     New,
-    /// Reads of missing keys.
+    /// Events of reads that found no key.
     KeyMiss,
 }
 

@@ -15,9 +15,9 @@ pub use base::durability::Durability;
 const IDLE: u64 = 0;
 const REQUESTED: u64 = 1;
 const RUNNING: u64 = 2;
-/// The snapshot was requested in order to truncate the journal.
+/// State flag: the snapshot was requested in order to truncate the journal.
 const TRUNCATES: u64 = 4;
-/// A snapshot that truncates the journal follows the current one.
+/// State flag: a snapshot that truncates the journal follows the current one.
 const SCHEDULED: u64 = 8;
 /// Number of flag bits in the state. The other bits count the snapshots that have ended.
 const FLAG_BITS: u32 = 4;
@@ -164,7 +164,7 @@ impl Persistence {
         self.has_failed.load(Ordering::Relaxed)
     }
 
-    /// Snapshots stored since the start.
+    /// Number of successful snapshots since the node started.
     pub fn saves(&self) -> u64 {
         self.saves.load(Ordering::Relaxed)
     }

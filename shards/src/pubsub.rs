@@ -1,9 +1,9 @@
 //! A shard's Pub/Sub subscriptions.
 //!
-//! A shard knows the subscriptions of its own clients, all subscriptions to channels that it is the
-//! home of, and all patterns. A channel's home is that of a key with the same name. The home counts
-//! the receivers and orders the messages, and each subscriber's shard delivers them. Keyspace
-//! events are published by the key's home, which keeps them in order.
+//! A shard knows the subscriptions of its own clients, all subscriptions to channels that it owns,
+//! and all patterns. A channel belongs to the shard that would own a key of the same name. That
+//! shard counts the receivers and orders the messages, and each subscriber's shard delivers them.
+//! Keyspace events are published by the shard that owns the key, which keeps them in order.
 
 #![forbid(unsafe_code)]
 
@@ -18,11 +18,11 @@ use crate::store::{Blob, Value};
 /// The kind of a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Topic {
-    /// A channel (SUBSCRIBE).
+    /// A subscription to one channel (SUBSCRIBE).
     Channel,
-    /// All channels whose names match (PSUBSCRIBE).
+    /// A subscription to all channels that match a pattern (PSUBSCRIBE).
     Pattern,
-    /// A channel that belongs to its slot in a cluster (SSUBSCRIBE).
+    /// A subscription to a sharded channel, which belongs to a cluster slot (SSUBSCRIBE).
     Sharded,
 }
 
@@ -46,20 +46,21 @@ impl Topic {
 pub struct Subscriber {
     /// The shard that serves the client.
     pub shard: ShardId,
-    /// The subscriber's [`crate::session::Session::connection`].
+    /// The subscriber's connection number on its shard.
     pub connection: u64,
 }
 
 /// A published message.
 #[derive(Clone, Debug)]
 pub struct Publication {
-    /// `Channel` or `Sharded`.
+    /// The kind of channel that the message was published on: `Channel` or `Sharded`.
     pub topic: Topic,
     /// The channel's name.
     pub channel: Arc<[u8]>,
-    /// The message.
+    /// The message payload.
     pub payload: Arc<[u8]>,
-    /// For a key event: the shard that owns the key. No other shard's cluster port delivers it.
+    /// The shard that owns the key, if the message is a keyspace event. No other shard's cluster
+    /// port delivers the event.
     pub key_owner: Option<ShardId>,
 }
 

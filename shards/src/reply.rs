@@ -12,8 +12,8 @@ use std::ops::Range;
 
 use crate::store::{Blob, Value};
 
-/// Longer slices of a value are referenced instead of copied. Copying this much takes 10 us, while
-/// a reference keeps the whole value alive.
+/// Length above which a slice of a value is referenced instead of copied. Copying this much takes
+/// 10 us, while a reference keeps the whole value alive.
 const SPLICED_FROM: usize = 64 << 10;
 
 /// The RESP version of a client.
@@ -45,7 +45,7 @@ pub struct Mark {
 }
 
 impl Reply {
-    /// An empty reply for a client of that protocol.
+    /// Creates an empty reply buffer that encodes in `protocol`.
     pub fn new(protocol: Protocol) -> Self {
         Self { protocol, ..Self::default() }
     }
@@ -255,13 +255,13 @@ impl Reply {
         if self.resp3() { self.number(b'%', len as i64) } else { self.array(len * 2) }
     }
 
-    /// The header of `len` members, each paired with a value if `with` is set. RESP3 nests each
-    /// pair in an array.
+    /// Appends the header of an array of `len` members, each paired with a value if `with` is set.
+    /// RESP3 nests each pair in an array.
     pub fn pairs(&mut self, len: usize, with: bool) {
         self.array(if with && !self.resp3() { len * 2 } else { len });
     }
 
-    /// The header of one element of [`Reply::pairs`].
+    /// Appends the header of one member in an array that [`Reply::pairs`] has started.
     pub fn pair(&mut self, with: bool) {
         if with && self.resp3() {
             self.array(2);
@@ -273,12 +273,12 @@ impl Reply {
         self.number(if self.resp3() { b'~' } else { b'*' }, len as i64);
     }
 
-    /// The header of a push message, which is an array in RESP2.
+    /// Appends the header of a push message, which is an array in RESP2.
     pub fn push(&mut self, len: usize) {
         self.number(if self.resp3() { b'>' } else { b'*' }, len as i64);
     }
 
-    /// A verbatim plain-text string, which is a bulk string in RESP2.
+    /// Appends a verbatim plain-text string, which is a bulk string in RESP2.
     pub fn verbatim(&mut self, text: &[u8]) {
         if !self.resp3() {
             return self.bulk(text);

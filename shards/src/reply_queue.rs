@@ -22,7 +22,8 @@ use std::collections::VecDeque;
 use crate::reply::{Protocol, Reply};
 use crate::store::Blob;
 
-/// A buffer is compacted once this many of its bytes, and at least half of them, are dead.
+/// Minimum consumed bytes at which a buffer is compacted. They must also be at least half of the
+/// buffer.
 const COMPACT_FROM: usize = 4096;
 
 /// Buffer capacity that an empty queue keeps for reuse: enough for a thousand requests.
@@ -155,7 +156,7 @@ struct Waiting {
 struct PendingReply {
     /// The local replies between the previous pending reply and this one.
     before: Extent,
-    /// The reply, if it completed before its turn.
+    /// The reply, if it completed before earlier pending replies.
     early: Option<EarlyReply>,
 }
 
@@ -165,7 +166,7 @@ struct Extent {
     blobs: usize,
 }
 
-/// A reply that completed before its turn and is kept aside.
+/// A reply that completed before earlier pending replies, and waits for them.
 #[derive(Debug)]
 struct EarlyReply {
     at: usize,
@@ -268,7 +269,7 @@ struct EarlyReplies {
     bytes: Vec<u8>,
     /// Bytes of `bytes` that still belong to a pending reply.
     live: usize,
-    /// Like `live`, including large values.
+    /// Total size of the buffered out-of-order replies, including large values.
     pending: usize,
 }
 
@@ -291,7 +292,7 @@ impl EarlyReplies {
         splice(ready, part.bytes, part.blobs);
     }
 
-    /// Compacts the buffer once most of it is dead.
+    /// Compacts the buffer once most of its bytes have been consumed.
     fn compact(&mut self, pending: &mut VecDeque<PendingReply>) {
         let (len, dead) = (self.bytes.len(), self.bytes.len() - self.live);
         if self.live == 0 {

@@ -33,10 +33,11 @@ pub enum ReplyMode {
 /// Whether the node acts as a standalone server or a cluster node. The client's port decides.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ServerMode {
-    /// One server with all keys.
+    /// The node acts as a single server with all keys.
     #[default]
     Standalone,
-    /// A node of a cluster: this shard's slots, database 0, redirections for the rest.
+    /// The node acts as a Redis Cluster node: it serves this shard's slots in database 0, and
+    /// redirects other keys.
     Cluster,
 }
 
@@ -94,7 +95,7 @@ pub struct Session {
     pub user: Option<Arc<[u8]>>,
     /// Whether the client has sent MONITOR.
     pub is_monitor: bool,
-    /// Open transaction.
+    /// The transaction that the client has opened with MULTI, if any.
     pub transaction: Option<Box<Transaction>>,
     /// Watched keys with their databases.
     pub watched: Vec<(DbId, Box<[u8]>)>,
@@ -122,13 +123,14 @@ pub struct Session {
     pub commands: u64,
     /// Whether the client is connected through the relay of another node.
     pub is_relayed: bool,
-    /// Whether this is a proxy session for clients of other shards.
+    /// Whether this session runs commands on behalf of clients of other shards.
     pub is_remote: bool,
     /// The client's subscriptions, if it has any.
     pub topics: Option<Box<Topics>>,
     /// The server's number for the client's connection.
     pub connection: u64,
-    /// In a proxy session: the real client's shard and connection number.
+    /// The real client's shard and connection number, if this session acts for a client of another
+    /// shard.
     pub stands_for: Option<(ShardId, u64)>,
     /// The slow-log entry of a running incremental command.
     pub underway: Option<Box<SlowCommand>>,
@@ -157,12 +159,12 @@ impl Session {
         self.labels.as_deref().unwrap_or(&NONE)
     }
 
-    /// The client's labels, which this allocates.
+    /// Mutable access to the client's labels, which are allocated on first use.
     pub fn labels_mut(&mut self) -> &mut Labels {
         self.labels.get_or_insert_default()
     }
 
-    /// A client that has just connected.
+    /// Creates the session of a client that has just connected.
     pub fn new(id: ClientId, authenticated: bool, now: Now) -> Self {
         Self {
             id,
@@ -233,8 +235,8 @@ impl Session {
     }
 }
 
-/// The state of a client without a transaction, watches or subscriptions. Unlike a [`Session`], it can
-/// be sent to another shard.
+/// The state of a client without a transaction, watches or subscriptions. Unlike a [`Session`], it
+/// can be sent to another shard.
 #[derive(Debug)]
 pub struct PortableSession {
     id: ClientId,

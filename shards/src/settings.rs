@@ -31,7 +31,7 @@ pub struct OutputLimit {
     pub soft_seconds: u32,
 }
 
-/// Which requests or replies COMMANDLOG shows.
+/// The size threshold and capacity of COMMANDLOG's log of large requests or large replies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogLimit {
     /// Size threshold in bytes. Negative disables the log.
@@ -45,7 +45,7 @@ pub struct LogLimit {
 pub struct AclSettings {
     /// Whether new users may use all channels (`acl-pubsub-default`).
     pub all_channels: bool,
-    /// Entries that ACL LOG keeps.
+    /// Maximum number of entries in ACL LOG.
     pub log_max_len: u64,
     /// How often CONFIG SET has changed `requirepass`.
     pub password_changes: u64,
@@ -54,14 +54,15 @@ pub struct AclSettings {
 /// One address of the `bind` setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BindAddress {
-    /// The address.
+    /// The IP address to listen on.
     pub ip: IpAddr,
     /// Whether the address is skipped if it cannot be bound.
     pub is_optional: bool,
 }
 
 impl BindAddress {
-    /// `*` is all IPv4 addresses and `::*` all of IPv6; a `-` in front makes one optional.
+    /// Parses one address of `bind`. `*` is all IPv4 addresses and `::*` all IPv6 addresses. A
+    /// leading `-` makes the address optional.
     fn parse(word: &str) -> Option<Self> {
         let required = word.strip_prefix('-');
         let ip = match required.unwrap_or(word) {
@@ -86,7 +87,7 @@ pub struct Settings {
     pub requirepass: Vec<u8>,
     /// Settings of ACL users.
     pub acl: AclSettings,
-    /// Keys that each shard tracks for its clients. 0 is no limit.
+    /// Maximum keys that each shard tracks for CLIENT TRACKING. 0 is no limit.
     pub tracking_table_max_keys: u64,
     /// Path of the Unix socket, or empty; fixed while the node runs.
     pub unixsocket: String,
@@ -102,7 +103,7 @@ pub struct Settings {
     pub client_query_buffer_limit: u64,
     /// Size limits of the packed collection encodings.
     pub packing: Packing,
-    /// `list-compress-depth`, which changes nothing.
+    /// The value of `list-compress-depth`, which is accepted for compatibility and has no effect.
     pub list_compress_depth: u32,
     /// The output limit of normal clients.
     pub output_limit: OutputLimit,
@@ -116,11 +117,11 @@ pub struct Settings {
     pub script_memory_limit: u64,
     /// Threshold of the slow log, in microseconds. Negative disables it.
     pub slowlog_slower_than: i64,
-    /// Commands that the slow log keeps.
+    /// Maximum number of entries in the slow log.
     pub slowlog_max_len: u64,
-    /// Long requests that are logged.
+    /// The threshold and capacity of COMMANDLOG's log of large requests.
     pub large_request: LogLimit,
-    /// Long replies that are logged.
+    /// The threshold and capacity of COMMANDLOG's log of large replies.
     pub large_reply: LogLimit,
     /// Threshold of the LATENCY monitor, in milliseconds. 0 disables it.
     pub latency_threshold: u64,
@@ -134,21 +135,23 @@ pub struct Settings {
     pub lfu_decay_time: u32,
     /// The values of the [`UNUSED`] parameters.
     pub unused: [u32; UNUSED.len()],
-    /// Logical databases; fixed while the node runs.
+    /// Number of logical databases; fixed while the node runs.
     pub databases: u8,
-    /// Buckets of rate limits of the node; fixed while the node runs.
+    /// Maximum number of rate limit buckets on the node; fixed while the node runs.
     pub limit_buckets: u32,
-    /// Maximum number of shards that own keys. 0 follows the load with `has_dynamic_key_shards`, and otherwise means all.
+    /// Maximum number of shards that own keys. 0 means that the number follows the load if
+    /// `has_dynamic_key_shards` is set, and all shards otherwise.
     pub key_shards: u16,
-    /// Whether the number of key shards can change; fixed while the node runs.
+    /// Whether the number of key-owning shards can change; fixed while the node runs.
     pub has_dynamic_key_shards: bool,
-    /// Whether the number of key shards changes all the time, for tests; fixed while the node runs.
+    /// Whether the number of key-owning shards changes all the time, for tests; fixed while the
+    /// node runs.
     pub cycles_key_shards: bool,
     /// Number of shards that serve Redis connections if some own no keys; 0 follows the load.
     pub connection_shards: u16,
     /// When changes are synced to disk; fixed while the node runs.
     pub durability: Durability,
-    /// `save`, which changes nothing.
+    /// The value of `save`, which is accepted for compatibility and has no effect.
     pub save: String,
     /// The node's availability zone, for clients that prefer a nearby node.
     pub availability_zone: Vec<u8>,
@@ -209,7 +212,8 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// The argument of `Partition::with_key_shards` at startup. If keys move, all shards load them.
+    /// The number of shards that own keys at startup; 0 for all. If that number can change at
+    /// runtime, all shards load keys.
     pub fn initial_key_shards(&self) -> u16 {
         if self.has_dynamic_key_shards { 0 } else { self.key_shards }
     }

@@ -1,6 +1,6 @@
 //! Runs loops with wider vectors than the baseline of the build, where the processor has them.
 //!
-//! Unsafe because calling a function with more target features is.
+//! Unsafe because it calls functions that are compiled with additional target features.
 #![allow(unsafe_code)]
 
 /// Calls `work`, compiled for AVX2 if the processor has it. Only code that is inlined into the
@@ -19,7 +19,7 @@ pub(crate) fn vectorized<R>(work: impl FnOnce() -> R) -> R {
     work()
 }
 
-/// The number of set bits.
+/// Counts the set bits in `bytes`.
 pub(crate) fn count_ones(bytes: &[u8]) -> usize {
     vectorized(
         #[inline(always)]

@@ -14,7 +14,7 @@ use crate::ids::ShardId;
 use crate::session::Session;
 use crate::time::Nanos;
 
-/// Maximum number of arguments that are shown, and bytes of each, as in Valkey.
+/// Maximum number of arguments that a log entry shows, as in Valkey.
 const MAX_ARGS: usize = 32;
 const MAX_ARG_BYTES: usize = 128;
 

@@ -24,7 +24,7 @@ pub struct Baseline {
     pub refused: u64,
 }
 
-/// One count of a shard, as metrics and INFO show it.
+/// The definition of one counter or gauge of a shard, for metrics and INFO.
 #[derive(Clone, Copy)]
 pub struct Metric {
     /// The metric name in snake case, without prefix and `_total`.
@@ -37,7 +37,8 @@ pub struct Metric {
     pub read: fn(&ShardStats) -> u64,
 }
 
-/// Declares the counts once: the fields, and the table that shows them.
+/// Declares a shard's counters and gauges once, and generates both the struct fields and the
+/// metrics table.
 macro_rules! shard_stats {
     ($($kind:ident $name:ident: $help:literal;)*) => {
         /// The counters and gauges of one shard.
@@ -50,7 +51,8 @@ macro_rules! shard_stats {
             pub failed_calls: CommandCounts,
             /// Calls of each command that were rejected before execution.
             pub rejected_calls: CommandCounts,
-            /// Nanoseconds that each command has taken: see [`is_timed`].
+            /// Estimated total execution time of each command in nanoseconds, from sampled calls;
+            /// see [`is_timed`].
             pub command_ns: CommandCounts,
             /// Calls that the sampled durations represent.
             covered_calls: CommandCounts,
@@ -75,7 +77,8 @@ macro_rules! shard_stats {
             }
         }
 
-        /// All single counts of a shard.
+        /// The definitions of a shard's counters and gauges, except those kept per command or error
+        /// code.
         pub const METRICS: &[Metric] = &[$(Metric {
             name: stringify!($name),
             help: $help,
@@ -136,7 +139,7 @@ shard_stats! {
 }
 
 impl ShardStats {
-    /// A key was looked up for reading.
+    /// Counts a read of a key as a keyspace hit or miss.
     #[inline]
     pub(crate) fn count_lookup(&self, hit: bool) {
         let counter = if hit { &self.keyspace_hits } else { &self.keyspace_misses };
@@ -185,7 +188,8 @@ impl ShardStats {
     }
 }
 
-/// The first this many calls of a command are all timed, and then one in this many.
+/// Sampling interval of command timing. This many initial calls of a command are all timed, and
+/// then one call per interval.
 const TIMED_CALLS: u64 = 64;
 
 /// Whether a command's call number `calls` is timed. Timing every call would add a tenth to the
@@ -216,9 +220,10 @@ pub const ERROR_CODES: [&str; 17] = [
     "WRONGTYPE",
 ];
 
-/// Maximum distinct codes of scripts' own errors. With ours, the total is that of Valkey.
+/// Maximum distinct error codes from scripts. Together with the built-in codes, this equals
+/// Valkey's limit.
 const OTHER_CODES: usize = 128 - ERROR_CODES.len();
-/// The code under which all further codes are counted.
+/// The error code under which errors are counted once the limit of distinct codes is reached.
 const OVERFLOW: &str = "ERRORSTATS_OVERFLOW";
 /// Maximum length of an error code.
 const CODE_BYTES: usize = 32;
@@ -233,7 +238,7 @@ fn code_of(text: &[u8]) -> &[u8] {
 #[derive(Debug)]
 pub struct ErrorCounts {
     known: [Counter; ERROR_CODES.len()],
-    /// Other codes, in order of first occurrence.
+    /// Counters of the error codes that are not built in, in order of first occurrence.
     others: Box<[(OnceLock<Box<str>>, Counter)]>,
     overflow: Counter,
 }
@@ -292,7 +297,7 @@ impl CommandCounts {
         &self.0[command.into().0]
     }
 
-    /// All, by number.
+    /// The counters of all commands, indexed by position in the command table.
     pub fn all(&self) -> &[Counter] {
         &self.0
     }

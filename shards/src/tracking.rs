@@ -1,7 +1,8 @@
 //! CLIENT TRACKING: which keys the clients of this shard may have cached.
 //!
-//! The table is on the client's shard, not at the key's home, so a read carries nothing extra between
-//! shards. Instead every shard reports its changed keys to the shards that have tracking clients.
+//! The table is on the client's shard, not on the shard that owns the key, so a read carries
+//! nothing extra between shards. Instead every shard reports its changed keys to the shards that
+//! have tracking clients.
 
 #![forbid(unsafe_code)]
 
@@ -11,7 +12,8 @@ use crate::effects::Notice;
 use crate::ids::ClientId;
 use crate::reply::{Protocol, Reply};
 
-/// Bytes of key names in one shard's table. Beyond that, keys are invalidated to make room.
+/// Maximum bytes of key names in one shard's tracking table. Beyond that, keys are invalidated to
+/// make room.
 const MAX_TABLE_BYTES: usize = 256 << 20;
 
 /// Which reads of a client are tracked.
@@ -24,7 +26,7 @@ pub enum TrackingMode {
     OptIn,
     /// All reads are tracked, except those after `CLIENT CACHING NO`.
     OptOut,
-    /// No reads: the client is notified of all keys with its prefixes.
+    /// No reads are tracked. The client is notified of all keys that match its prefixes (BCAST).
     Broadcast,
 }
 
@@ -62,7 +64,8 @@ impl Tracker {
 pub struct Invalidation(pub Option<Vec<Box<[u8]>>>);
 
 impl Invalidation {
-    /// The push message, or in RESP2 the message on the channel `__redis__:invalidate`.
+    /// Encodes the invalidation as a push message, or in RESP2 as a message on the channel
+    /// `__redis__:invalidate`.
     pub fn encode(&self, protocol: Protocol) -> Reply {
         let mut reply = Reply::new(protocol);
         let head: &[&str] = match protocol {
@@ -86,7 +89,8 @@ impl Invalidation {
 #[derive(Debug, Default)]
 struct Broadcast {
     connections: BTreeSet<u64>,
-    /// Keys changed in this turn, each with its only writer if that is a client of this shard.
+    /// Keys changed in this event loop iteration, each with its only writer if that is a client of
+    /// this shard.
     changed: BTreeMap<Box<[u8]>, Option<u64>>,
 }
 
@@ -179,7 +183,7 @@ impl Tracking {
         self.invalidate_readers(key, writer, notices);
     }
 
-    /// Like [`Self::key_changed`] for a key of another shard. The writer may have read the key again
+    /// Invalidates a key that has changed on another shard. The writer may have read the key again
     /// before this notice arrived, so it stays a reader if NOLOOP suppresses its invalidation.
     pub fn remote_key_changed(
         &mut self,
@@ -217,7 +221,8 @@ impl Tracking {
         notices.extend(all.map(|connection| Notice::Invalidate(*connection, Invalidation(None))));
     }
 
-    /// Produces one invalidation for each prefix and subscriber, with all keys of this turn.
+    /// Produces one invalidation for each prefix and subscriber, with all keys that changed in this
+    /// event loop iteration.
     pub fn end_turn(&mut self, notices: &mut Vec<Notice>) {
         for broadcast in self.broadcasts.values_mut().filter(|it| !it.changed.is_empty()) {
             let changed = std::mem::take(&mut broadcast.changed);

@@ -17,7 +17,7 @@ use crate::store::{Key, KeyHash};
 /// harmless retry.
 pub type AwaitedKey = (DbId, u64);
 
-/// Database, slot and tag, and the key itself.
+/// A watched key: its database, its packed slot and hash tag, and its name.
 type WatchedKey = (DbId, u64, Box<[u8]>);
 
 /// The watched and awaited keys of one shard.
@@ -30,7 +30,7 @@ pub struct WatchTable {
     awaited: BTreeSet<AwaitedKey>,
     /// The number of XREADGROUP clients on each awaited key. Deleting the key unblocks them.
     group_readers: BTreeMap<AwaitedKey, usize>,
-    /// Awaited keys that have changed since.
+    /// Keys that blocked commands wait for, and that have changed since the last collection.
     ready: ReadyKeys,
 }
 
@@ -128,7 +128,7 @@ impl WatchTable {
         moved
     }
 
-    /// Adds a watch that another shard has given up.
+    /// Adds a watch that another shard has handed over.
     pub(crate) fn insert(&mut self, MovedWatch { client, key, is_broken }: MovedWatch) {
         self.watchers.entry((key.0, key.1)).or_default().insert(client);
         self.watched.entry(client).or_default().insert(key);
@@ -166,7 +166,7 @@ impl WatchTable {
         *self.group_readers.entry(key).or_default() += 1;
     }
 
-    /// Undoes [`Self::add_group_reader`].
+    /// Uncounts a client that was blocked on a key with XREADGROUP.
     pub fn remove_group_reader(&mut self, key: AwaitedKey) {
         if let Entry::Occupied(mut readers) = self.group_readers.entry(key) {
             *readers.get_mut() -= 1;

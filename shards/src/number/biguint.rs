@@ -218,7 +218,7 @@ fn by_chunk(high: u64, low: u64) -> (u64, u64) {
 pub(super) struct Digits {
     radix: u64,
     big: BigUint,
-    /// Digits not yet in `big`, and the power of the radix that they need.
+    /// The value of the digits that have not been added to `big` yet.
     chunk: u64,
     power: u64,
 }

@@ -61,7 +61,7 @@ pub fn write_general(out: &mut Vec<u8>, value: f64, digits: u32) {
     }
 }
 
-/// Formats like [`write_general`], for any magnitude.
+/// Formats a finite number like `%.*g` with the standard library, which handles any magnitude.
 fn general_by_std(value: f64, digits: u32) -> String {
     let scientific = format!("{value:.*e}", digits as usize - 1);
     let (mantissa, exponent) = scientific.split_once('e').unwrap_or((&scientific, "0"));
@@ -113,7 +113,8 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(20_000))]
 
-        /// Few mantissa bits make ties, and subtracting a little makes runs of nines.
+        /// Compares the integer fast path with the standard library. Inputs with few mantissa bits
+        /// produce ties, and subtracting a little produces runs of nines.
         #[test]
         fn the_fast_path_agrees_with_std(
             mantissa: i64, dropped in 0..64_u32, exponent in -90..30_i32, power in -6..16_i32,

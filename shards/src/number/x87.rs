@@ -113,7 +113,7 @@ impl X87Float {
         (self.mantissa != 0).then_some(self)
     }
 
-    /// The sum, or `None` where it would be infinite.
+    /// Adds two numbers. Returns `None` if the sum would be infinite.
     pub fn plus(self, other: Self) -> Option<Self> {
         let base = self.exponent.min(other.exponent);
         let mut a = BigUint::of(self.mantissa.into()).shifted_left(self.exponent - base);

@@ -9,8 +9,8 @@ const MAGIC: &[u8; 8] = b"CLREPL01";
 
 const _: () = assert!(MAGIC.len() + 4 * 8 + MAX_EPOCHS * 16 + 4 <= CHECKPOINT_BYTES);
 
-/// Ties a journal position to its replication offset. The journal holds a complete copy from here
-/// on.
+/// Maps a journal position to its replication offset. From that position on, the journal holds a
+/// complete copy of the keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Anchor {
     /// The position in the node's journal.
@@ -50,7 +50,8 @@ impl Checkpoint {
         });
     }
 
-    /// The anchor of a complete copy.
+    /// The mapping between journal positions and replication offsets, if the node has a complete
+    /// copy of the keys.
     pub fn anchor(&self) -> Option<Anchor> {
         self.copy.as_ref().map(|(anchor, _)| *anchor)
     }

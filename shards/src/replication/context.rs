@@ -1,4 +1,5 @@
-//! The state that a node keeps across its roles, and the types it exchanges with its host.
+//! The state that a node keeps across its roles, and the types it exchanges with the I/O layer that
+//! hosts it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use crate::replica_map::{
 use crate::stripes::StripeSet;
 use crate::time::Nanos;
 
-/// Time after which a proposal is made again. The earlier one may still commit.
+/// Time after which a Raft proposal is retried. The earlier attempt may still commit.
 pub(super) const PROPOSAL_RETRY: Nanos = millis(100);
 
 /// The identity of a node's copy of the keys at process start.
@@ -73,22 +74,23 @@ impl ClusterView {
 /// The source of changes to a node's stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StoreMode {
-    /// Clients, expiry and eviction change the stores. The host passes each batch to the
+    /// Clients, expiry and eviction change the stores. The caller passes each batch to the
     /// replicator.
     Primary,
     /// Only the replicator's actions change the stores.
     Replica,
 }
 
-/// The node's state, which the host passes to each tick.
+/// The node's local state, which the caller passes to each [`super::Replicator::tick`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LocalState {
     /// The mode that all shards have reached; `None` while they change it.
     pub mode: Option<StoreMode>,
     /// The last batch that the node confirms: on disk with `durability: always`, otherwise in
-    /// memory. The host holds this offset back to apply backpressure to the primary.
+    /// memory. The caller holds this offset back to apply backpressure to the primary.
     pub confirmed: Option<Offset>,
-    /// The last batch that a restart would find. A node without a journal reports its end.
+    /// The last batch that would survive a restart. A node without a journal reports the end of its
+    /// log.
     pub durable: Option<Offset>,
     /// Whether the journal or the shards are too far behind for more of a full resync.
     pub is_congested: bool,
@@ -96,16 +98,17 @@ pub struct LocalState {
     pub health: Health,
     /// The node's zone and host.
     pub domain: FailureDomain,
-    /// The node's memory.
+    /// The node's memory use and limit.
     pub capacity: Capacity,
-    /// The slot plan that all shards have reached; `None` while they are switching to a new one.
+    /// The slot plan that all shards have switched to; `None` while they are switching to a new
+    /// one.
     pub slots: Option<SlotPlan>,
     /// Whether the stores have no key in the slots that the current slot plan discards.
     pub is_clean: bool,
 }
 
-/// An action for the host. The host publishes the [`super::Gate`] first, then runs the actions in
-/// order.
+/// An effect that the caller of the [`super::Replicator`] must perform. The caller publishes the
+/// [`super::Gate`] first, then runs the actions in order.
 #[derive(Debug)]
 pub enum Action {
     /// Send a message, or drop it if there is no link.
@@ -140,15 +143,17 @@ pub(super) struct Context {
     pub(super) seed: u64,
     pub(super) databases: u8,
     pub(super) view: ClusterView,
-    /// The highest epoch seen. Messages can be ahead of the view.
+    /// The highest epoch that this node has seen. Messages can carry a newer epoch than the replica
+    /// map.
     pub(super) epoch: Epoch,
     pub(super) log: Log,
     pub(super) local: LocalState,
     pub(super) peers: Peers,
     pub(super) now: Nanos,
-    /// When this node last granted a lease. A process assumes one just before its start.
+    /// When this node last granted a lease to a primary. A new process assumes that it granted one
+    /// just before it started.
     pub(super) last_grant: Nanos,
-    /// The version that the last proposal was to replace.
+    /// The replica set version that this node's last Raft proposal was meant to replace.
     pub(super) proposed_version: u64,
     pub(super) proposed_at: Nanos,
     pub(super) counters: Counters,

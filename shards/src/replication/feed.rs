@@ -20,9 +20,11 @@ const QUEUED_CHUNK_BYTES: u64 = WINDOW_BYTES / 8;
 const SILENCE_TIMEOUT: Nanos = millis(900);
 /// Time without progress after which a replica is stuck.
 const PROGRESS_TIMEOUT: Nanos = millis(3_000);
-/// Extra time for each outstanding byte, since a long value is confirmed only whole: 16 MB/s.
+/// Extra progress timeout per outstanding byte, which assumes 16 MB/s. Needed because a large value
+/// is confirmed only as a whole.
 const NANOS_PER_BYTE: u64 = 60;
-/// Time without progress after which a full resync is stuck. Its walk may wait for a long script.
+/// Time without progress after which a full resync is stuck. Its key scan may wait for a long
+/// script.
 const RESYNC_TIMEOUT: Nanos = millis(30_000);
 
 #[derive(Debug)]
@@ -39,7 +41,7 @@ struct OutgoingResync {
 pub(super) struct Feed {
     pub(super) ack: Ack,
     last_contact: Nanos,
-    /// Whether `ack` came over the current link.
+    /// Whether the follower's last acknowledgement arrived over the current link.
     is_fresh: bool,
     /// The last batch of the primary's log that the follower has confirmed.
     pub(super) confirmed: Option<Offset>,
@@ -92,12 +94,14 @@ impl Feed {
         Mutant::ResumesDivergedLog.replace(prefix, position)
     }
 
-    /// Stops sending. The follower's next position decides how it continues.
+    /// Stops streaming to the follower. The next position that it reports decides how streaming
+    /// resumes.
     pub(super) fn stop(&mut self) {
         (self.sent, self.resync, self.is_fresh) = (None, None, false);
     }
 
-    /// Does not count a pause of the primary against the follower. The lease is not extended.
+    /// Excludes a pause of the primary's process from the follower's timeouts. The lease is not
+    /// extended.
     pub(super) fn discount_pause(&mut self, pause: Nanos, now: Nanos) {
         self.last_contact = self.last_contact.after(pause).min(now);
         self.progress_at = self.progress_at.after(pause).min(now);
@@ -140,7 +144,8 @@ impl Feed {
         self.resync.as_ref().map(|resync| resync.id)
     }
 
-    /// Resumes from the backlog if possible. Returns `true` if only a full resync can help.
+    /// Starts streaming to the follower from the backlog, if possible. Returns `true` if it needs a
+    /// full resync instead.
     pub(super) fn start(&mut self, cx: &mut Context) -> bool {
         if self.sent.is_some() || !self.is_fresh || self.is_silent(cx.now) {
             return false;
@@ -178,7 +183,7 @@ impl Feed {
         }
     }
 
-    /// Sends as much as the window allows.
+    /// Sends the follower as much pending data as the flow control window allows.
     pub(super) fn send(&mut self, cx: &mut Context, to: MemberId) {
         if self.resync.is_none() && self.confirmed == Some(cx.log.end()) {
             self.progress_at = cx.now;

@@ -1,4 +1,5 @@
-//! A node that is not the primary: it grants leases, applies batches, and takes over.
+//! The follower role of a node that is not the primary: it grants leases, applies batches, and
+//! takes over when the primary fails.
 
 use super::context::{Action, Context, StoreMode};
 use super::log::{Block, Log, LogPosition, Offset};
@@ -85,12 +86,12 @@ impl Follower {
         }
     }
 
-    /// Does not count a pause of this node as the primary's silence.
+    /// Excludes a pause of this process from the time for which the primary has been silent.
     pub(super) fn discount_pause(&mut self, pause: Nanos, now: Nanos) {
         self.silent_since = self.silent_since.after(pause).min(now);
     }
 
-    /// Gives up a full resync, because some of its messages may be lost.
+    /// Aborts a full resync, because some of its messages may be lost.
     pub(super) fn abort_resync(&mut self) {
         self.resync = None;
     }

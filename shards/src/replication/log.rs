@@ -19,9 +19,9 @@ pub type Offset = u64;
 /// The last batch of a log. Two logs with the same position have the same content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LogPosition {
-    /// The epoch in which the batch was written.
+    /// The epoch in which the log's last batch was written.
     pub epoch: Epoch,
-    /// The batch's number.
+    /// The offset of the log's last batch in the replication stream.
     pub offset: Offset,
 }
 
@@ -94,7 +94,8 @@ pub(super) struct Log {
     history: History,
     /// Whether the stores hold everything up to the end. False during a full resync.
     pub(super) is_complete: bool,
-    /// Blocks, each with the value of `appended_bytes` before it.
+    /// The most recent blocks, kept for partial resyncs, each with the value of `appended_bytes`
+    /// before it.
     backlog: VecDeque<(u64, Block)>,
     appended_bytes: u64,
 }

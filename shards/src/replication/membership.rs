@@ -17,7 +17,7 @@ const DISCOVERY: Nanos = millis(1_000);
 #[derive(Debug)]
 pub(super) struct Membership {
     since: Nanos,
-    /// When each node was last able to hold a copy.
+    /// When each node was last healthy enough to be a replica.
     last_fit: BTreeMap<MemberId, Nanos>,
 }
 

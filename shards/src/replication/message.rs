@@ -7,7 +7,7 @@ use crate::replica_map::{Epoch, Incarnation};
 use crate::store::ScanCursor;
 use crate::time::{Nanos, UnixMs};
 
-/// A node's ability to hold a copy, ordered from best to worst.
+/// A node's fitness to be a replica or primary, ordered from best to worst.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Health {
     /// The node has no known problem.
@@ -55,7 +55,7 @@ pub struct Capacity {
 }
 
 impl Capacity {
-    /// Bytes that a move may use. A reserve is left for the writes of clients.
+    /// Bytes of memory that an incoming slot move may use. A reserve is left for client writes.
     pub fn free(&self) -> u64 {
         if self.limit == 0 {
             u64::MAX
@@ -98,14 +98,14 @@ pub enum Body {
     Publish(Arc<Vec<u8>>),
 }
 
-/// The stages of a move, in their order.
+/// The stages of a slot move, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum MoveStage {
     /// Keys and their changes are being sent.
     Copying,
     /// All keys have been sent. Changes still follow.
     Copied,
-    /// The stream is complete.
+    /// The slot move's record stream is complete.
     Sealed,
 }
 
@@ -113,9 +113,9 @@ pub(super) enum MoveStage {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MoveData {
     pub(super) id: u64,
-    /// Bytes of the stream before this piece, which reveals a gap.
+    /// Offset of this message in the move's record stream, which lets the target detect a gap.
     pub(super) offset: u64,
-    /// The source's stage after this piece.
+    /// The stage of the move after this message.
     pub(super) stage: MoveStage,
     pub(super) records: Vec<u8>,
 }
@@ -125,7 +125,7 @@ pub struct MoveData {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MoveAck {
     pub(super) id: u64,
-    /// Bytes of the stream that the target has taken, for flow control.
+    /// Bytes of the record stream that the target has received, for flow control.
     pub(super) received: u64,
     /// The stage up to which the target and its in-sync replicas have everything.
     pub(super) stage: MoveStage,
@@ -164,10 +164,11 @@ pub struct Heartbeat {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ack {
     pub(super) incarnation: Incarnation,
-    /// [`Heartbeat::sent_at`] of the last answered heartbeat.
+    /// The send time of the last heartbeat that the follower has acknowledged, on the primary's
+    /// clock.
     pub(super) heartbeat: Nanos,
     pub(super) position: Option<LogPosition>,
-    /// The confirmed offset; see [`super::LocalState::confirmed`].
+    /// The last batch that the follower has confirmed; see [`super::LocalState::confirmed`].
     pub(super) confirmed: Option<Offset>,
     pub(super) resync: ResyncProgress,
     pub(super) health: Health,

@@ -52,7 +52,8 @@ pub const fn millis(count: u64) -> Nanos {
 }
 
 const HEARTBEAT_INTERVAL: Nanos = millis(100);
-/// How long an acknowledged heartbeat lets the primary reply, counted from its send time.
+/// Duration of the lease that an acknowledged heartbeat grants the primary, counted from the
+/// heartbeat's send time.
 const LEASE: Nanos = millis(800);
 /// How long the primary may be silent before a replica takes over. The margin over [`LEASE`] covers
 /// clock drift.

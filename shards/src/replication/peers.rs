@@ -8,7 +8,7 @@ use crate::link::MemberId;
 use crate::time::{Nanos, UnixMs};
 
 pub(super) const STATUS_INTERVAL: Nanos = millis(250);
-/// A node without a status for this long counts as unreachable.
+/// Time without a status message after which a node counts as unreachable.
 const STATUS_TIMEOUT: Nanos = millis(1_000);
 /// Maximum distance of a wall clock from the median of all nodes. Beyond it, the clock is skewed.
 const MAX_CLOCK_SKEW_MS: i64 = 2_000;
@@ -27,7 +27,8 @@ struct Peer {
 #[derive(Debug, Default)]
 pub(super) struct Peers {
     peers: BTreeMap<MemberId, Peer>,
-    /// How far this node's wall clock is ahead of the majority's, if that is too far.
+    /// How far this node's wall clock is ahead of the majority's; `None` while the skew is within
+    /// the limit.
     pub(super) clock_skew_ms: Option<i64>,
 }
 

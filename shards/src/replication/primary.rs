@@ -22,12 +22,14 @@ const HANDOVER_TIMEOUT: Nanos = millis(3_000);
 /// How often the members are reconsidered. The in-sync set is checked more often.
 const MEMBERSHIP_INTERVAL: Nanos = millis(20);
 
-/// The conditions under which a reply may leave the node.
+/// The conditions under which the primary may send a reply to a client.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Gate {
-    /// A reply may leave only before this time, read after its command was executed.
+    /// End of the primary's lease. A reply may be sent only if the clock, read after the command
+    /// has executed, is before this time.
     pub lease_until: Nanos,
-    /// A reply may leave only if its command saw no batch after this offset. `None` for no limit.
+    /// The last batch that the replicas have confirmed. A reply may be sent only if its command saw
+    /// no later batch. `None` means no limit.
     pub confirmed: Option<Offset>,
     /// Whether in-sync replicas are so far behind that clients which write must wait.
     pub is_behind: bool,
@@ -35,7 +37,8 @@ pub struct Gate {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
-    /// Waits for older leases to expire, and fetches batches that only other replicas have.
+    /// The primary waits for older leases to expire, and fetches batches that only other replicas
+    /// have.
     Recovering { leases_expire: Nanos, fetch_until: Nanos },
     /// The primary is serving. Holds the offset at which its epoch begins.
     Active(Offset),
@@ -210,9 +213,11 @@ impl Primary {
         }
     }
 
-    /// Begins the epoch once no older primary can reply and no replica has more to give.
+    /// Begins the epoch once no older primary can reply and no replica has further batches to
+    /// fetch.
     ///
-    /// This log has all acknowledged batches. Fetching the others spares their holders a full resync.
+    /// This log already has all acknowledged batches. Fetching unacknowledged ones saves the
+    /// replicas that hold them a full resync.
     fn recover(&mut self, cx: &mut Context, leases_expire: Nanos, fetch_until: Nanos) {
         if self.has_stale_copy && cx.local.mode == Some(StoreMode::Replica) {
             self.has_stale_copy = false;
@@ -239,7 +244,8 @@ impl Primary {
         }
     }
 
-    /// Streams to the members. Full resyncs run one at a time, and only in an active epoch.
+    /// Streams batches to the replicas. Full resyncs run one at a time, and only in an active
+    /// epoch.
     fn feed_followers(&mut self, cx: &mut Context, epoch_start: Option<Offset>) {
         let mut walk = self.feeds.values().find_map(Feed::resync_id);
         // A full resync destroys a copy, so this node's disk must hold what that copy may have held.
@@ -266,15 +272,15 @@ impl Primary {
         }
     }
 
-    /// The feed of a replica that the map lists, if the node still acknowledges under this
-    /// incarnation.
+    /// The replication stream to a replica that the map lists, if the node still acknowledges under
+    /// this incarnation.
     fn feed_of(&self, node: MemberId, incarnation: Incarnation) -> Option<&Feed> {
         let feed = self.feeds.get(&node);
         let listed = feed.filter(|feed| feed.ack.incarnation == incarnation);
         Mutant::TrustsRestartedNode.replace(listed, feed)
     }
 
-    /// The replicas that the map lists as in sync, each with its feed.
+    /// The replicas that the map lists as in sync, each with the state of its replication stream.
     pub(super) fn in_sync<'a>(
         &'a self,
         cx: &'a Context,
@@ -283,8 +289,8 @@ impl Primary {
         replicas.map(|(node, incarnation)| (*node, self.feed_of(*node, *incarnation)))
     }
 
-    /// The feeds of all replicas that are in sync or may become so. Yields `None` for a copy that
-    /// no longer exists.
+    /// The replication streams to all replicas that are in sync or may become so. Yields `None` for
+    /// a copy that no longer exists.
     fn awaited<'a>(&'a self, cx: &'a Context) -> impl Iterator<Item = Option<&'a Feed>> {
         let listed = self.in_sync(cx).map(|(_, feed)| feed);
         let is_responsive = |feed: &Option<&Feed>| feed.is_none_or(|feed| !feed.is_silent(cx.now));

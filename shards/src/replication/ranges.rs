@@ -11,7 +11,7 @@ use crate::journal::{Record, SlotRange};
 /// A flush (`None`) or a swap with another database, of some slots of a database.
 type RangeChange = (DbId, Option<DbId>, SlotRange);
 
-/// The same batch, with adjacent slot ranges of consecutive flushes or swaps joined.
+/// Returns `batch` with the adjacent slot ranges of consecutive flushes or swaps merged.
 pub fn join_ranges(batch: &[u8]) -> Cow<'_, [u8]> {
     let (mut joined, mut copied) = (Vec::new(), 0);
     let (mut run, mut rest) = (Vec::<RangeChange>::new(), batch);

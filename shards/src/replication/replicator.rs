@@ -22,22 +22,22 @@ const PAUSE: Nanos = super::millis(200);
 /// A node's role in its replica set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// Executes all commands.
+    /// The node is the primary, and executes all commands.
     Primary,
-    /// Holds a copy, or is getting one.
+    /// The node holds a copy of the keys, or is receiving one.
     Replica,
-    /// Holds no current copy, and can replace a member.
+    /// The node holds no current copy of the keys, and can replace a member of a replica set.
     Spare,
 }
 
 /// Counters of replication events since the node began to replicate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// Times that this node became the primary.
+    /// Number of times that this node has become the primary.
     pub promotions: u64,
     /// Full resyncs that this node has started to send.
     pub full_resyncs: u64,
-    /// Streams that this node has resumed from its backlog.
+    /// Number of replica streams that this node has resumed from its backlog.
     pub partial_resyncs: u64,
     /// Slot moves that this node has finished as their source.
     pub moves: u64,
@@ -75,7 +75,8 @@ pub struct Progress {
     pub resync_percent: Option<u8>,
     /// Memory of the backlog.
     pub backlog_bytes: u64,
-    /// How far the wall clock is ahead of the majority's, if that is too far.
+    /// How far this node's wall clock is ahead of the majority's; `None` while the skew is within
+    /// the limit.
     pub clock_skew_ms: Option<i64>,
     /// Event counters since replication started.
     pub counters: Counters,
@@ -91,7 +92,7 @@ enum State {
 
 /// The replication protocol of one node.
 ///
-/// The host calls [`Replicator::tick`] after other calls, and at least every 20 ms. `now.mono`
+/// The caller calls [`Replicator::tick`] after other calls, and at least every 20 ms. `now.mono`
 /// must keep running while the machine is suspended.
 #[derive(Debug)]
 pub struct Replicator {
@@ -144,8 +145,8 @@ impl Replicator {
         replicator
     }
 
-    /// Applies a new view from the control plane. Call [`Replicator::tick`] before using the gate
-    /// again.
+    /// Applies a new view from the control plane. Call [`Replicator::tick`] before using
+    /// [`Replicator::gate`] again.
     pub fn set_view(&mut self, view: ClusterView, now: Nanos) {
         let has_changed_set = view.set.id() != self.cx.view.set.id();
         if has_changed_set || view.set.version >= self.cx.view.set.version {
@@ -321,13 +322,13 @@ impl Replicator {
         }
     }
 
-    /// Takes the pending actions. The host must run them before it computes the next
+    /// Takes the pending actions. The caller must run them before it computes the next
     /// [`LocalState`].
     pub fn take_actions(&mut self) -> Vec<Action> {
         std::mem::take(&mut self.cx.actions)
     }
 
-    /// The mode that the host must bring the shards into.
+    /// The mode that the caller must switch the shards to.
     pub fn wanted_mode(&self) -> StoreMode {
         match &self.state {
             State::Follower(_) => StoreMode::Replica,
@@ -335,7 +336,7 @@ impl Replicator {
         }
     }
 
-    /// The conditions under which replies may leave this node.
+    /// The conditions under which this node may send replies to clients.
     pub fn gate(&self) -> Gate {
         match &self.state {
             State::Follower(_) => Gate::default(),
@@ -369,13 +370,14 @@ impl Replicator {
         }
     }
 
-    /// The phase of the move that this node is the source of.
+    /// The phase of the slot move that this node is sending, if any.
     #[cfg(test)]
     pub(super) fn move_step(&self) -> Option<String> {
         self.mover.step()
     }
 
-    /// The current incarnation of this node's copy.
+    /// The random ID of this process's copy of the keys, which changes with a restart or a full
+    /// resync.
     pub fn incarnation(&self) -> Incarnation {
         self.cx.incarnation
     }

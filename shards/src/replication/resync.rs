@@ -79,7 +79,7 @@ impl IncomingResync {
         ranges.any(|(from, to)| (from..to).contains(&at))
     }
 
-    /// The share of [`ScanCursor::END`] that the chunks so far cover.
+    /// The width of the cursor ranges that the received chunks cover, out of [`ScanCursor::END`].
     pub(super) fn loaded_width(&self) -> u64 {
         self.loaded_width
     }

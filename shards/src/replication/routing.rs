@@ -23,7 +23,7 @@ pub struct KnownNode {
 /// The replica map with the addresses of its nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterTopology {
-    /// The sets and the owners of the slots.
+    /// The replica sets and the slots that each owns.
     pub map: Arc<ReplicaMap>,
     /// The ID of this node.
     pub me: MemberId,
@@ -118,11 +118,11 @@ impl ClusterTopology {
 pub struct SlotRouting {
     /// The owners of the slots and their addresses.
     pub topology: Arc<ClusterTopology>,
-    /// Slots whose new commands run.
+    /// The slots for which this shard accepts new commands from its clients.
     pub admitted: StripeSet,
-    /// Slots whose new commands wait.
+    /// The slots whose new commands wait for the outcome of a slot move.
     pub held: StripeSet,
-    /// Slots whose admitted commands run on this shard.
+    /// The slots for which this shard executes commands that were already accepted.
     pub executed: StripeSet,
     /// Whether this node serves clients as a primary.
     pub is_primary: bool,

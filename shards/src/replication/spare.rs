@@ -23,7 +23,7 @@ pub(super) struct Spare {
     takeover: Option<Epoch>,
     /// The obsolete copy that is about to be dropped, and since when it is obsolete.
     obsolete: Option<(CopyId, Nanos)>,
-    /// The stores just after the last drop.
+    /// The identity of the stores' contents just after the last obsolete copy was dropped.
     emptied: Option<CopyId>,
 }
 

@@ -44,9 +44,9 @@ pub struct Topology {
     pub acknowledge: Acknowledge,
     /// The other members of the set.
     pub replicas: Vec<ReplicaInfo>,
-    /// All other nodes that are reachable. Each of them answers as a Sentinel.
+    /// All other nodes that are reachable. Each of them acts as a Sentinel.
     pub sentinels: Vec<Endpoint>,
-    /// Nodes that have stopped sending. The clients that they have relayed are closed.
+    /// Nodes that have stopped sending messages. Client connections that they relay are closed.
     pub silent_nodes: Vec<MemberId>,
 }
 

@@ -79,7 +79,7 @@ impl Message {
         }
     }
 
-    /// The variable part of the message.
+    /// The variable-length part of the message, which follows its header on the wire.
     pub fn records(&self) -> &[u8] {
         match &self.body {
             Body::Batches(_, block) => &block.bytes,

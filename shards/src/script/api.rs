@@ -19,7 +19,7 @@ use crate::command::lookup;
 use crate::number;
 use crate::reply::Protocol;
 
-/// Number of lua instructions between two pauses of a script: about 50 us.
+/// Number of Lua instructions between two pauses of a script: about 50 us.
 const INSTRUCTIONS: c_int = 10_000;
 
 /// Pushes `bytes` as a Lua string.
@@ -78,7 +78,8 @@ unsafe fn raise(lua: *mut lua_State, text: &str) -> c_int {
     }
 }
 
-/// Copies the arguments of a call into the exchange; `false` when one is neither string nor number.
+/// Copies the arguments of a call into the state shared with the host; `false` when one is neither
+/// string nor number.
 unsafe fn take_arguments(lua: *mut lua_State) -> bool {
     // SAFETY: copying into the exchange cannot raise an error.
     unsafe {
@@ -542,7 +543,7 @@ unsafe fn push_list(lua: *mut lua_State, from: usize, to: usize) {
     }
 }
 
-/// Runs its argument as a script and leaves the reply in the exchange.
+/// Runs its argument as a script and leaves the reply in the state shared with the host.
 pub(super) unsafe extern "C-unwind" fn run(lua: *mut lua_State) -> c_int {
     // SAFETY: as above.
     unsafe {

@@ -39,8 +39,8 @@ pub(super) const MAX_RESULT_BYTES: usize = 128 << 20;
 /// encoding a table recurses once per level.
 const STACK_BYTES: usize = 16 << 20;
 
-/// Maximum number of pauses after which the code of a library must have ended: about half a second.
-/// Counting them gives the same result on every shard.
+/// Maximum number of interpreter pauses within which a library's top-level code must finish: about
+/// half a second. Counting pauses instead of time gives the same result on every shard.
 const MAX_LOAD_PAUSES: u32 = 10_000;
 
 /// The reason why a script has yielded to its host.
@@ -98,7 +98,7 @@ pub(super) struct Exchange {
     /// The 48-bit state of `math.random`.
     pub(super) random: u64,
     pub(super) registered: Registered,
-    /// The answer to [`Event::Check`].
+    /// Whether the script's user may run the command, as the host's response to [`Event::Check`].
     pub(super) is_allowed: bool,
     /// The functions of the library that was just loaded.
     registrations: Vec<Registration>,

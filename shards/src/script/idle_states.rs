@@ -12,7 +12,7 @@ use crate::time::Nanos;
 
 /// Number of states that are kept however long they have been idle.
 const MIN_KEPT: usize = 4;
-/// Time after which further idle states are freed.
+/// Idle time after which Lua states beyond [`MIN_KEPT`] are freed.
 const IDLE_TIMEOUT: Nanos = Nanos(10 * Nanos::SECOND.0);
 
 /// A stack of idle Lua states. The most recently used one is reused first, so a surplus ages.
@@ -38,8 +38,8 @@ impl IdleStates {
         self.states.clear();
     }
 
-    /// Frees at most one state that has timed out, to keep the turn short. Returns the time of the
-    /// next call, unless an earlier result is still in the future.
+    /// Frees at most one state that has timed out, to keep the event loop iteration short. Returns
+    /// the time of the next call, unless an earlier result is still in the future.
     #[inline]
     pub(super) fn expire(&mut self, now: Nanos) -> Option<Nanos> {
         self.now = now;

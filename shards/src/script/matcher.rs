@@ -315,7 +315,7 @@ impl<'a> Matcher<'a> {
         Ok(None)
     }
 
-    /// `%f[set]`: between a byte that is not in the set and one that is.
+    /// `%f[set]`: matches between a byte that is not in the set and one that is.
     fn frontier(&self, at: usize, set: usize) -> Result<Option<usize>, Failure> {
         if self.byte(set) != Some(b'[') {
             return Err("missing '[' after '%f' in pattern");
@@ -369,7 +369,7 @@ mod tests {
         assert_eq!(found, expect, "{text} {pattern}");
     }
 
-    /// The expected results are those of Lua 5.1.5.
+    /// Checks pattern matches against the results of Lua 5.1.5.
     #[test]
     fn patterns() {
         check("hello world", "o w", Some((4, 7)));

@@ -62,7 +62,7 @@ pub const EVALUATED_MAX: usize = 500;
 #[derive(Debug)]
 struct Known {
     script: Arc<Script>,
-    /// Set by SCRIPT LOAD, which exempts the script from eviction.
+    /// Whether SCRIPT LOAD added the script, which exempts it from eviction.
     stays: bool,
     /// Value of `Scripts::uses` at the last use, for LRU eviction.
     used: u64,
@@ -234,8 +234,8 @@ impl Scripts {
         self.pool.idle.borrow_mut().clear();
     }
 
-    /// Frees a Lua state that has been idle for long, if there is one. Called once per turn. Returns
-    /// a time for which the caller must set a timer, to call this again.
+    /// Frees a Lua state that has been idle for long, if there is one. Called once per event loop
+    /// iteration. Returns a time for which the caller must set a timer, to call this again.
     #[inline]
     pub fn expire_idle_states(&self, now: Nanos) -> Option<Nanos> {
         self.pool.idle.borrow_mut().expire(now)

@@ -23,7 +23,7 @@ const LEVEL_SLOTS: c_int = 3;
 #[derive(Clone, Copy)]
 pub(super) enum Item<'a> {
     Nil,
-    /// `cjson.null`.
+    /// The `cjson.null` sentinel, which represents JSON null.
     Null,
     Boolean(bool),
     Number(f64),
@@ -173,7 +173,7 @@ pub(super) fn build(
 pub(super) struct Builder {
     state: *mut lua_State,
     len: c_int,
-    /// Slots that are known to exist. Lua gives each call twenty.
+    /// Number of Lua stack slots that are known to exist. Lua gives each call twenty.
     capacity: c_int,
 }
 

@@ -36,7 +36,7 @@ pub(super) struct Registered {
 /// A sandboxed Lua state and its cache of compiled scripts.
 pub(super) struct State {
     lua: Lua,
-    /// Runs its argument as a script.
+    /// The Lua function that runs its argument as a script.
     runner: Function,
     /// The global environment that scripts see.
     environment: Table,
@@ -44,7 +44,8 @@ pub(super) struct State {
     json: Rc<Cell<json::Options>>,
     /// Evaluates a library, and returns its callbacks and registrations (`prelude.lua`).
     library_loader: Function,
-    /// Calls a function so that it pauses like a script, and returns what `pcall` does.
+    /// The Lua function that calls its argument so that it can pause like a script, and returns the
+    /// results of `pcall`.
     interruptible: Function,
     /// The callbacks of each evaluated library, by name.
     libraries: HashMap<Sha, Table, BuildHasherDefault<FirstBytes>>,
@@ -153,7 +154,8 @@ impl State {
         Ok(function)
     }
 
-    /// Runs a script, which finds its arguments in the exchange and leaves its reply there.
+    /// Runs a script, which reads its arguments from the state shared with the host and leaves its
+    /// reply there.
     pub(super) fn run(&mut self, script: &Script, max_memory: usize) -> Result<(), String> {
         let function = self.function(script)?;
         self.json.set(json::Options::default());

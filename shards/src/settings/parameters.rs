@@ -76,7 +76,7 @@ const fn settable(name: &'static str, get: Get, set: Set, summary: &'static str)
     Parameter { name, get, set: Some(set), summary }
 }
 
-/// A parameter that limits the packed encoding of a collection type.
+/// Defines a parameter that limits the packed encoding of a collection type.
 macro_rules! packing {
     ($name:literal, $field:ident, $read:ident, $summary:literal) => {
         settable(
@@ -91,7 +91,7 @@ macro_rules! packing {
     };
 }
 
-/// A name of the time after which a running script causes BUSY errors.
+/// Defines one name of the parameter for the time after which a running script causes BUSY errors.
 macro_rules! busy {
     ($name:literal, $summary:literal) => {
         settable(
@@ -106,7 +106,7 @@ macro_rules! busy {
     };
 }
 
-/// A COMMANDLOG size threshold for requests or replies.
+/// Defines the parameter of a COMMANDLOG size threshold for requests or replies.
 macro_rules! larger_than {
     ($name:literal, $field:ident, $summary:literal) => {
         settable(
@@ -121,7 +121,7 @@ macro_rules! larger_than {
     };
 }
 
-/// The capacity of a COMMANDLOG of large requests or replies.
+/// Defines the parameter for the capacity of a COMMANDLOG of large requests or replies.
 macro_rules! large_len {
     ($name:literal, $field:ident, $summary:literal) => {
         settable(
@@ -138,7 +138,7 @@ macro_rules! large_len {
 
 const LOG_RANGE: Rejection = "argument must be between -1 and 9223372036854775807 inclusive";
 
-/// A name of the SLOWLOG threshold.
+/// Defines one name of the parameter for the SLOWLOG threshold.
 macro_rules! slower_than {
     ($name:literal, $summary:literal) => {
         settable(
@@ -153,7 +153,7 @@ macro_rules! slower_than {
     };
 }
 
-/// A name of the SLOWLOG capacity.
+/// Defines one name of the parameter for the SLOWLOG capacity.
 macro_rules! slowlog_len {
     ($name:literal, $summary:literal) => {
         settable(
@@ -168,7 +168,7 @@ macro_rules! slowlog_len {
     };
 }
 
-/// A parameter of [`UNUSED`].
+/// Defines a parameter that is accepted but has no effect; see [`UNUSED`].
 macro_rules! unused {
     ($name:literal) => {
         settable(
@@ -698,7 +698,7 @@ fn appendfsync(settings: &Settings) -> &'static str {
 
 /// Sets `bind`. [`Settings::check`] requires a password for addresses beyond loopback.
 fn set_bind(settings: &mut Settings, value: &[u8]) -> Result<(), Rejection> {
-    /// Maximum number of addresses, as in Valkey.
+    /// Maximum number of addresses in `bind`, as in Valkey.
     const MAX_ADDRESSES: usize = 16;
     let words: Vec<&str> = str::from_utf8(value).unwrap_or("?").split_whitespace().collect();
     let bind = words.join(" ");
@@ -717,7 +717,8 @@ fn set_bind(settings: &mut Settings, value: &[u8]) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Accepts only 0, because there is no limit on the buffers of all clients together.
+/// Sets `maxmemory-clients`. Accepts only 0, because there is no limit on the buffers of all
+/// clients together.
 fn set_maxmemory_clients(_: &mut Settings, value: &[u8]) -> Result<(), Rejection> {
     if let Some(percent) = value.strip_suffix(b"%") {
         let percent: u64 = whole(percent, 0, "argument must be a memory or percent value")?;
@@ -765,7 +766,7 @@ fn set_save(settings: &mut Settings, value: &[u8]) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Accepts only the current value. Any other needs a restart.
+/// Validates a parameter that cannot change at runtime: only its current value is accepted.
 fn held(value: &[u8], holds: &str) -> Result<(), Rejection> {
     if value.eq_ignore_ascii_case(holds.as_bytes()) {
         return Ok(());
@@ -801,7 +802,7 @@ fn set_output_limit(settings: &mut Settings, value: &[u8]) -> Result<(), Rejecti
     Ok(())
 }
 
-/// The parameter of that name, in any case.
+/// Looks up a CONFIG parameter by name, ignoring case.
 pub fn parameter(name: &str) -> Option<&'static Parameter> {
     PARAMETERS.iter().find(|p| p.name.eq_ignore_ascii_case(name))
 }

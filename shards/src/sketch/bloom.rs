@@ -114,7 +114,7 @@ impl<'a> Layer<'a> {
     }
 }
 
-/// A validated filter.
+/// A validated view of a Bloom filter's buffer.
 #[derive(Clone, Copy, Debug)]
 pub struct Filter<'a> {
     buffer: &'a [u8],

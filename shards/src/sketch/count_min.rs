@@ -10,7 +10,7 @@ pub const COUNT_OFFSET: usize = 8;
 /// Maximum number of rows of a sketch. Each update visits all of them.
 pub const MAX_DEPTH: u32 = 1_100;
 
-/// The shape of a sketch.
+/// The width and depth of a Count-Min sketch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Dimensions {
     /// Counters in each row.
@@ -37,7 +37,7 @@ impl Dimensions {
     }
 }
 
-/// A validated sketch.
+/// A validated view of a Count-Min sketch's buffer.
 #[derive(Clone, Copy, Debug)]
 pub struct Counters<'a> {
     /// The sketch's width and depth.
@@ -71,7 +71,7 @@ impl<'a> Counters<'a> {
         })
     }
 
-    /// An item's count, which is never too low.
+    /// Estimates an item's count. The estimate is never below the true count.
     pub fn estimate(&self, item: Probes) -> u32 {
         self.of(item).map(|(_, value)| value).min().unwrap_or(0)
     }

@@ -13,7 +13,7 @@ pub mod count_min;
 pub struct Probes(u64);
 
 impl Probes {
-    /// The positions of `item`.
+    /// Starts the sequence of bit or counter positions for `item`.
     pub fn of(item: &[u8]) -> Self {
         Self(rapidhash::v3::rapidhash_v3(item))
     }

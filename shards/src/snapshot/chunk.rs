@@ -11,7 +11,7 @@ pub const CHUNK_HEAD_BYTES: usize = 48;
 /// The type of a snapshot chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChunkKind {
-    /// Records of keys.
+    /// A chunk that holds the records of keys.
     Entries,
     /// The last chunk: only a header, with the totals of the snapshot.
     End,

@@ -38,7 +38,8 @@ pub struct Walk {
     weights: Vec<(ScanCursor, usize, bool)>,
     /// Large collections that are being written in several steps.
     large: Option<LargeCollectionWriter>,
-    /// A guard that is held while only a part of a slot has been taken.
+    /// A guard that makes RENAME journal whole values while the snapshot has covered only part of a
+    /// slot.
     within_slot: Option<WholeValues>,
     has_catalog: bool,
 }
@@ -64,13 +65,13 @@ impl Walk {
         Self { has_catalog: true, ..self }
     }
 
-    /// Whether all slots have been taken.
+    /// Whether the snapshot has covered all slots.
     pub fn is_done(&self) -> bool {
         self.next >= ScanCursor::within(self.last, 1, 1)
     }
 
     /// Fills `chunk` with the next keys. `now_at` is the journal's end position, which must cover
-    /// all changes of this shard: end the turn's batch first.
+    /// all changes of this shard: end the open batch first.
     ///
     /// # Errors
     /// Returns the next slot if a multi-shard operation holds it. Its changes are not journaled

@@ -50,7 +50,7 @@ pub(super) enum Role {
     Transfers,
     /// Debits an account in a transaction that is rejected.
     Spoils,
-    /// Sets two keys to the same number, the next each time.
+    /// Sets two keys to the same number, which increases with each round.
     Pairs,
     /// Checks the invariants with atomic multi-key reads.
     Looks,
@@ -58,7 +58,7 @@ pub(super) enum Role {
     Follows,
     /// Renames a key back and forth.
     Renames,
-    /// Adds one to a counter, and to its copy on another shard (`true`).
+    /// Increments a counter and, if the flag is `true`, its copy on another shard.
     Counts(bool),
     /// Takes two locks at once, or none.
     Locks,
@@ -185,7 +185,7 @@ pub(super) struct Actor {
     pub(super) waits: bool,
     /// The check to apply once all replies have arrived.
     check: Option<Check>,
-    /// Updates that succeeded.
+    /// Number of the actor's successful counter updates.
     pub(super) updates: i64,
     pub(super) wrongs: Vec<(Wrong, String)>,
 }

@@ -129,5 +129,5 @@ fn without_locks_each_check_fails() {
     }
 }
 
-/// Far more seeds than are needed to hit each kind of violation.
+/// Number of seeds to try without locks: far more than are needed to hit each kind of violation.
 const SEEDS_WITHOUT_HOLDS: u64 = 64;

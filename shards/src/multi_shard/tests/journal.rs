@@ -24,7 +24,7 @@ use super::seat::{NOW, Seat, shard};
 pub(super) struct Journal {
     /// The records of each batch.
     batches: Vec<Vec<u8>>,
-    /// The snapshot starts once there are this many batches.
+    /// Number of journal batches after which the snapshot starts.
     begins: usize,
     walks: Vec<Walk>,
     chunks: Vec<(ChunkHead, Vec<u8>)>,

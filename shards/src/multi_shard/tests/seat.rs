@@ -150,7 +150,7 @@ impl Seat {
         FromThread { blobs: &self.blobs, releases: &self.returns }
     }
 
-    /// Whether a command has to wait since one of its slots is held.
+    /// Whether a command has to wait because one of its slots is locked.
     pub(super) fn blocks(&self, client: &Client, single: &Single<OwnedArgs>) -> bool {
         if self.home.is_idle() {
             return false;

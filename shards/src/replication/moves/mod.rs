@@ -28,7 +28,7 @@ use target::Target;
 /// Maximum number of stripes in one move. A failure repeats one move, and both sides hold its keys
 /// for a while.
 const MAX_STRIPES: usize = 32;
-/// The pause after a cancelled move.
+/// Delay before the next slot move after one was cancelled.
 const RETRY_DELAY: Nanos = millis(500);
 
 /// The slots that a primary's shards execute, hold and discard.
@@ -39,17 +39,18 @@ const RETRY_DELAY: Nanos = millis(500);
 pub struct SlotPlan {
     /// Slots whose keys commands, expiry and eviction may use. All other keys are hidden.
     pub executed: StripeSet,
-    /// Slots whose new commands wait.
+    /// Slots whose new commands wait for the outcome of a move.
     pub held: StripeSet,
     /// Slots whose keys are removed.
     pub discarded: StripeSet,
-    /// Whether the plan counts as reached only once the batches written before it are on disk.
+    /// Whether the shards report the plan as applied only once the batches written before it are on
+    /// disk.
     pub needs_sync: bool,
     /// The move that the plan belongs to, so that the plans of two attempts differ.
     pub move_id: u64,
 }
 
-/// Why a move cannot begin.
+/// Why a slot move cannot begin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MoveObstacle {
     /// The target has `free` bytes of memory, and the keys need about `needed`.
@@ -61,7 +62,7 @@ pub enum MoveObstacle {
     NotReady,
 }
 
-/// The move that a primary is sending, or wants to send.
+/// The progress of the slot move that a primary is sending, or wants to send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MoveProgress {
     /// The primary that gets the slots.
@@ -86,7 +87,7 @@ pub(super) struct Mover {
     source: Option<Source>,
     target: Option<Target>,
     next_proposal: Nanos,
-    /// When the map is next searched for a move to begin.
+    /// When the replica map is next checked for a slot move to begin.
     next_search: Nanos,
     blocked: Option<MoveProgress>,
     overflow: Option<Overflow>,
@@ -128,7 +129,8 @@ impl Mover {
         }
     }
 
-    /// Ends this node's part in a move that is over, and takes its part in a new one.
+    /// Ends this node's role in a slot move that has left the replica map, and assumes its role in
+    /// a new one.
     fn follow_map(&mut self, cx: &mut Context, primary: &Primary) {
         let moving = cx.view.map.moving();
         if let Some(mut source) = self.source.take_if(|source| Some(source.moving) != moving) {
@@ -277,7 +279,8 @@ impl Mover {
     }
 }
 
-/// Whether a record is part of a FLUSHDB or SWAPDB. Discarded slots are emptied one by one.
+/// Whether a record is part of a FLUSHDB or SWAPDB. Records that empty a single discarded slot do
+/// not count.
 fn changes_database(record: &Record<'_>) -> bool {
     let changes = match record {
         Record::Emptied { slots, .. } => slots.start() != slots.end(),

@@ -18,7 +18,8 @@ use crate::slot_map::Move;
 use crate::store::ScanCursor;
 use crate::time::Nanos;
 
-/// Bytes in one message, unless a single record is longer. A shard applies a message in one step.
+/// Maximum bytes in one message of a slot move, unless a single record is longer. A shard applies a
+/// message in one step.
 const PIECE_BYTES: usize = WINDOW_BYTES as usize / 128;
 /// Maximum bytes in flight to the target of a move.
 const MOVE_WINDOW_BYTES: u64 = WINDOW_BYTES / 4;
@@ -28,23 +29,23 @@ const MAX_QUEUED_BYTES: u64 = WINDOW_BYTES;
 const PROGRESS_TIMEOUT: Nanos = millis(30_000);
 /// Time after which writers are slowed down, if the target has all keys but not the latest changes.
 const CATCH_UP_TIME: Nanos = millis(1_000);
-/// Maximum time that commands are held, unless the outcome depends on Raft.
+/// Maximum time that a slot move delays commands, unless its outcome depends on Raft.
 const HOLD_TIMEOUT: Nanos = millis(2_000);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
-    /// Waits until the target has emptied the slots.
+    /// The source waits until the target has emptied the slots.
     Starting,
     Copying,
     /// All keys have been scanned, and the target is storing the copy.
     CatchingUp,
     /// New commands on the moving slots wait, while earlier ones finish.
     Holding,
-    /// The shards stop using the keys.
+    /// The source's shards are ceasing to use the moving keys.
     Sealing,
-    /// The whole stream is queued.
+    /// All records of the move are queued for the target.
     Sealed,
-    /// `FinishMove` has been proposed. Only the map can end this phase.
+    /// `FinishMove` has been proposed. Only a change of the replica map can end this phase.
     Finishing {
         wants_cancel: bool,
     },
@@ -55,7 +56,7 @@ enum Phase {
 #[derive(Debug)]
 pub(super) struct Source {
     pub(super) moving: Move,
-    /// The target's primary.
+    /// The primary of the target replica set.
     pub(super) peer: MemberId,
     /// How much memory the keys need, if the target has run out of it.
     pub(super) needed_bytes: Option<u64>,
@@ -64,17 +65,17 @@ pub(super) struct Source {
     /// one.
     since: Nanos,
     is_walking: bool,
-    /// Tracks which keys the walk has passed.
+    /// Tracks which keys the move's scan has passed.
     walked: IncomingResync,
     stream: Stream,
     ack: Option<MoveAck>,
     progress_at: Nanos,
-    /// The target's free memory at the start.
+    /// The target's free memory when the move started.
     free_bytes: u64,
     is_throttling: bool,
 }
 
-/// The records for the target.
+/// The stream of records that a slot move sends to its target.
 #[derive(Debug, Default)]
 struct Stream {
     queue: VecDeque<Vec<u8>>,
@@ -124,7 +125,7 @@ impl Source {
         }
     }
 
-    /// The ID of the move's walk, which differs from the IDs of full resyncs.
+    /// The ID of the move's key scan, which differs from the IDs of full resyncs.
     pub(super) fn walk_id(&self) -> u64 {
         !self.moving.id
     }
@@ -145,14 +146,15 @@ impl Source {
         self.stream = Stream::default();
     }
 
-    /// Stops the move's walk, unless a full resync has already replaced it.
+    /// Stops the move's key scan, unless a full resync has already replaced it.
     pub(super) fn stop_walk(&mut self, cx: &mut Context, primary: &Primary) {
         if std::mem::take(&mut self.is_walking) && !primary.is_resyncing() {
             cx.actions.push(Action::Walk(None));
         }
     }
 
-    /// Queues the changes of keys that the walk has passed. Later chunks contain the others.
+    /// Queues the changes to keys that the move's scan has passed. Changes to other keys are
+    /// included in later chunks.
     pub(super) fn observe(&mut self, block: &Block) {
         if !matches!(self.phase, Phase::Starting | Phase::Aborted) {
             block.batches().for_each(|records| self.queue(records));

@@ -18,7 +18,7 @@ const ACK_INTERVAL: Nanos = millis(10);
 #[derive(Debug)]
 pub(super) struct Target {
     pub(super) moving: Move,
-    /// The source's primary.
+    /// The primary of the source replica set.
     peer: MemberId,
     /// The source's stage; `None` until the slots are empty.
     stage: Option<MoveStage>,
@@ -45,8 +45,8 @@ impl Target {
         }
     }
 
-    /// Adds the move to `plan`. Imported keys stay until the map shows the outcome, even after an
-    /// abort.
+    /// Adds the incoming slots to `plan`. Imported keys stay until the map shows the outcome, even
+    /// after an abort.
     pub(super) fn adjust(&self, plan: &mut SlotPlan) {
         plan.move_id = self.moving.id;
         let Some(stage) = self.stage else { return };

@@ -14,7 +14,7 @@ use checker::Violation;
 use world::World;
 
 thread_local! {
-    /// The rule that is broken on this thread.
+    /// The safety rule that the simulation on this thread breaks on purpose.
     pub(super) static MUTANT: Cell<Option<Mutant>> = const { Cell::new(None) };
 }
 
@@ -44,7 +44,8 @@ fn no_acknowledged_write_is_lost_and_the_set_recovers() {
     assert!(replies > 0 && promotions > 1 && full > 0 && partial > 0, "the runs did something");
 }
 
-/// Each seed is the first that is known to find its mutant. If it no longer does, the test searches on.
+/// Breaks each safety rule in turn, and expects a violation. Starts with the first seed known to
+/// reveal it, and tries further seeds if that one no longer does.
 #[test]
 fn breaking_any_safety_rule_is_noticed() {
     let mutants = [

@@ -221,7 +221,7 @@ impl Process {
         Ok(())
     }
 
-    /// One turn of the host. Returns the actions that concern other nodes.
+    /// Runs one event loop iteration of the node. Returns the actions that concern other nodes.
     pub(super) fn turn(
         &mut self,
         disk: &mut Disk,

@@ -10,7 +10,8 @@ use std::ops::Range;
 use super::tokens::{Token, tokens};
 use super::{Meaning, Reach, Reader, UNANALYZABLE_GLOBALS};
 
-/// Libraries whose functions times tokens exceed this are not analyzed, to bound FUNCTION LOAD.
+/// Maximum product of a library's function count and token count. Larger libraries are not
+/// analyzed, which bounds the time of FUNCTION LOAD.
 const MAX_WORK: usize = 4 << 20;
 
 /// A function that is passed to `register_function` and used nowhere else.

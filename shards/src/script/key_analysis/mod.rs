@@ -20,11 +20,11 @@ use tokens::{Token, tokens};
 /// The keys and channels that a script can access.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reach {
-    /// Only the declared keys.
+    /// The script accesses only its declared keys.
     Keys,
-    /// The declared keys, and pub/sub channels on any shard.
+    /// The script accesses its declared keys, and pub/sub channels on any shard.
     KeysAndChannels,
-    /// Any key.
+    /// The script may access any key.
     Anything,
 }
 
@@ -39,9 +39,9 @@ impl Reach {
 /// The kind of value that a variable holds throughout the script.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Meaning {
-    /// A declared key.
+    /// The variable always holds a declared key.
     Key,
-    /// `redis.call` or `redis.pcall`.
+    /// The variable always holds `redis.call` or `redis.pcall`.
     Call,
     Other,
 }

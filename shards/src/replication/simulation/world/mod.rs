@@ -320,7 +320,7 @@ impl World {
         }
     }
 
-    /// Whether all copies are alive that are in sync or may become so. Without `durability: always`
+    /// Whether every copy that is in sync, or may become so, is alive. Without `durability: always`
     /// the cache promises to survive only one crash at a time.
     fn survives_crash(&self) -> bool {
         let is_alive = |(node, incarnation): (&MemberId, &u64)| {
@@ -374,7 +374,7 @@ impl World {
         })
     }
 
-    /// Whether a set is whole, serves, and has no primary with a wrong clock.
+    /// Whether a replica set is complete and serving, and its primary's clock is correct.
     fn is_healthy(&self, set: &ReplicaSet) -> bool {
         let process = |node: MemberId| self.machines[node as usize].process.as_ref();
         let Some(primary) = process(set.primary).map(|process| &process.replicator) else {

@@ -1,4 +1,4 @@
-//! Fixed sequences of faults that random ones do not produce, because they never end.
+//! Fixed fault scenarios with permanent faults, which the random simulation does not produce.
 
 use super::*;
 
