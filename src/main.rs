@@ -1,4 +1,4 @@
-//! The binary: command line and wiring.
+//! Entry point of the `corelane` binary: parses the command line and dispatches subcommands.
 
 #![forbid(unsafe_code)]
 

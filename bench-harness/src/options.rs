@@ -206,7 +206,7 @@ pub(crate) struct RequestOptions {
     pub(crate) method: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) path: Option<String>,
-    /// Headers in addition to those of all requests.
+    /// Extra headers for this request, in addition to the headers common to all requests.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) header: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -14,7 +14,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 #[error("no address accepts connections: {}", .0.join("; "))]
 pub(crate) struct Unreachable(Vec<String>);
 
-/// Supported protocols.
+/// The protocols that a target URL can select.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Scheme {
     /// HTTP/1.1.

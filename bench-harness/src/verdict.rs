@@ -38,7 +38,7 @@ pub(crate) enum Verdict {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Warning {
     pub(crate) fault: Fault,
-    /// Human-readable explanation.
+    /// Human-readable explanation of the warning.
     pub(crate) text: String,
 }
 

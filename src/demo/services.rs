@@ -134,7 +134,7 @@ async fn run_step(Path(name): Path<String>) -> Body {
 }
 
 /// The handler of the sample job that syncs rates. Its first call fails, so that the console has a
-/// run to retry.
+/// failed run to retry.
 async fn sync_rates(State(calls): State<Arc<AtomicU32>>) -> (StatusCode, &'static str) {
     match calls.fetch_add(1, Ordering::Relaxed) {
         0 => {

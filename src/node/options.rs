@@ -338,7 +338,7 @@ pub(crate) enum DriverFlag {
 /// Value of a flag for a listening address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Listen {
-    /// No listener.
+    /// The listener is disabled.
     Off,
     /// Listen on the given address; port 0 selects a free port.
     At(SocketAddr),

@@ -1,5 +1,5 @@
-//! The outbound inputs that only a sidecar in Kubernetes has: endpoints with and without a sidecar
-//! in one backend, and mutual TLS to the addresses of pods.
+//! Builds the outbound proxy inputs of a Kubernetes sidecar: backends that mix endpoints with and
+//! without a sidecar, and mutual TLS to pod addresses.
 
 use std::collections::HashMap;
 
@@ -34,7 +34,8 @@ pub(super) fn complete_endpoints(
     }
 }
 
-/// The pods that are called with mutual TLS when the program dials their address.
+/// Returns the pods that are reached over mutual TLS when the application connects directly to
+/// their address.
 pub(super) fn tunnels(view: &View, tls: &mut MeshTls) -> Result<Tunnels, TlsError> {
     let mut peers = HashMap::new();
     for (ip, peer) in view.peers.values().flat_map(|peers| peers.iter()) {

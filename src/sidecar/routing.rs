@@ -51,7 +51,7 @@ fn server_names(spec: &SidecarSpec, view: &View, key: &PortKey) -> Vec<String> {
     }
 }
 
-/// The listener for tunnels to the ports of the pod that have no listener of their own.
+/// Builds the listener for mutual TLS tunnels to pod ports that have no listener of their own.
 fn tunnel_listener(number: u16, plan: &Plan, view: &View) -> TunnelListener {
     let served = plan.ports.iter().filter_map(|(key, _)| match key {
         PortKey::Tunnel(port) => Some(*port),

@@ -47,7 +47,7 @@ struct Sidecar {
     agent: Agent,
     status: Arc<Status>,
     access_log: Option<LogThread>,
-    /// The address to register; `None` if the program serves nothing.
+    /// The address to register with the mesh; `None` if the application serves no port.
     advertised: Option<SocketAddr>,
     snapshot: Option<Arc<Snapshot>>,
     is_configured: bool,

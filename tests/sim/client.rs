@@ -116,7 +116,7 @@ pub struct Client {
     told_why: bool,
     /// Whether QUIT has been answered, so that no more replies may follow.
     ended_by_quit: bool,
-    /// Pipeline depth.
+    /// Maximum number of requests that the client pipelines.
     pub depth: usize,
     /// Probability, in percent, of reading when data is available.
     appetite: usize,

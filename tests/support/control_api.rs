@@ -22,7 +22,7 @@ pub struct ControlApi {
 pub enum ApiError {
     /// The node is unreachable, or the connection broke.
     Gone,
-    /// The node rejected the request with this status and body.
+    /// The node rejected the request with the given status and body.
     Refused(u16, String),
 }
 

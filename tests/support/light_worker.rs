@@ -33,7 +33,7 @@ impl LightWorker {
         Self::spawn(token, flags, &[]).ready()
     }
 
-    /// Starts a worker with these environment variables, without waiting.
+    /// Starts a worker with the environment variables `env`, without waiting for it to be accepted.
     pub fn spawn(token: &str, flags: &[&str], env: &[(&str, &str)]) -> Self {
         let dir = Folder::new();
         let log = fs::File::create(dir.path("log")).expect("a file");

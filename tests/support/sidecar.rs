@@ -111,7 +111,7 @@ impl Sidecar {
         self.address("admin listening on http://")
     }
 
-    /// The sum of the samples of a metric that have all these labels.
+    /// Sums the samples of the metric `name` that have all of `labels`.
     pub fn metric(&self, name: &str, labels: &[&str]) -> f64 {
         let page = http::get(self.admin(), "/metrics").2;
         let lines = page.lines().filter(|line| line.split(['{', ' ']).next() == Some(name));

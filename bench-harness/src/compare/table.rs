@@ -58,7 +58,7 @@ impl Results {
         self.found.iter().any(|found| found.samples.is_empty())
     }
 
-    /// Reasons to distrust the results for these metrics. Empty if they are valid.
+    /// Reasons to distrust the results for `metrics`. Empty if they are valid.
     pub(crate) fn warnings(&self, metrics: &[Metric]) -> Vec<String> {
         let mut warnings = Vec::new();
         if self.is_empty() {

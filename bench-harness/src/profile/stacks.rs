@@ -16,7 +16,7 @@ pub(crate) struct Stacks {
     pub(crate) off: Folded,
 }
 
-/// Parser state.
+/// State of the `perf script` output parser.
 #[derive(Default)]
 struct Reader {
     stacks: Stacks,

@@ -18,7 +18,7 @@ pub(super) enum Condition {
     Request(Matcher),
     /// The client address is in one of the listed networks.
     Client(Vec<String>),
-    /// The request's file exists.
+    /// The requested file exists.
     FileExists,
     Not(Box<Condition>),
     All(Vec<Condition>),
@@ -237,7 +237,7 @@ fn by_client(networks: &[String], inside: Vec<Rule>, outside: Vec<Rule>) -> Rule
     Ok(rules)
 }
 
-/// Combines each rule for existing files with each rule for missing ones that it overlaps.
+/// Combines each rule for existing files with each rule for missing files that it overlaps.
 fn by_file(existing: &[Rule], missing: &[Rule]) -> Rules {
     let mut rules: Vec<Rule> = Vec::new();
     for other in missing {

@@ -12,7 +12,7 @@ use super::services::Services;
 /// The default of `responseTimeout`, and the longest duration in seconds that a document can have.
 const RESPONSE_TIMEOUTS: (u64, u64) = (60, 99_999);
 
-/// Sites that have the same rules, on each of `ports` for each of `hosts`.
+/// An HTTPRoute to write: sites that share the same rules, on each of `ports` for each of `hosts`.
 struct Route<'a> {
     ports: BTreeSet<u16>,
     /// Hostnames of the route; empty for default sites.

@@ -41,7 +41,7 @@ pub(super) struct Rule {
     pub(super) action: Action,
 }
 
-/// Conditions that a request must all meet.
+/// A set of conditions, all of which a request must meet.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Matcher {
     pub(super) path: PathSet,
@@ -163,7 +163,7 @@ pub(super) struct Limit {
     pub(super) key: Option<String>,
 }
 
-/// A text with variables. Neighbouring literals are joined.
+/// A string template of literals and variables. Adjacent literals are merged.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Text(pub(super) Vec<Piece>);
 

@@ -26,7 +26,8 @@ pub(super) struct PathSet {
     dfa: Rc<Dfa>,
 }
 
-/// The simple forms of a [`PathSet`], which routes can express without a regular expression.
+/// Classifies a [`PathSet`] as an exact path or a prefix, which routes can express without a
+/// regular expression, or as neither.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Shape {
     Exact(String),

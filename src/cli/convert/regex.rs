@@ -1,5 +1,5 @@
 //! Translates the regular expressions of nginx (PCRE) and Caddy (RE2), which may match anywhere in
-//! a text, into those of routes, which match all of it.
+//! a text, into route regexes, which must match the whole text.
 
 use super::path_set::{encode, escape};
 
@@ -125,7 +125,7 @@ pub(super) fn with_slash_aliases(regex: &str) -> String {
     widened
 }
 
-/// The expression without its lookarounds, which then matches more.
+/// Removes the lookarounds from a regex, which yields a regex that matches a superset.
 pub(super) fn without_lookarounds(regex: &str) -> String {
     let is_lookaround =
         |at: usize| ["(?!", "(?=", "(?<!", "(?<="].iter().any(|it| regex[at..].starts_with(it));

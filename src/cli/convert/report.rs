@@ -1,4 +1,4 @@
-//! Collects what a conversion could not carry over, each with its file and line.
+//! Collects the directives that could not be converted, each with its file and line.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -82,7 +82,7 @@ impl Report {
         self.note(at, "left out, since it only tunes the server");
     }
 
-    /// Reports the error of a result.
+    /// Reports the error in `result`, if any, at the directive `at`. Returns the value otherwise.
     pub(super) fn check<T>(&self, at: &Directive, result: Result<T, Unsupported>) -> Option<T> {
         result.map_err(|reason| self.error(at, reason)).ok()
     }

@@ -7,7 +7,7 @@ use super::filters::{list, map, quoted};
 use super::model::Backend;
 use super::report::{Directive, Report};
 
-/// The backends that have a Service, which is named by its position.
+/// The backends that get a Service. Each Service is named after its index in this list.
 #[derive(Default)]
 pub(super) struct Services(Vec<Backend>);
 

@@ -15,7 +15,7 @@ use crate::cli::client::Server;
 
 /// Polling interval for new output.
 const PAUSE: Duration = Duration::from_millis(200);
-/// The status of a run without new output is fetched once in this many polls.
+/// Number of polls without new output between two fetches of the run's status.
 const POLLS_BEFORE_REASON: u32 = 10;
 
 /// How long to wait for an unreachable node. Running jobs may delay its shutdown, and loading keys

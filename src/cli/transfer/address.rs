@@ -1,4 +1,4 @@
-//! Where a server is and how to log in: URLs, the database that they select, passwords and TLS files.
+//! Parses server addresses and credentials: URLs, database numbers, passwords and TLS files.
 
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};

@@ -81,7 +81,8 @@ struct State {
     transport: Box<dyn Transport>,
     parser: Parser,
     last_used: Instant,
-    /// The first failure. Later replies would be out of step, so every later request fails too.
+    /// The connection's first error. Later replies would not match their requests, so every later
+    /// request fails too.
     failure: Option<Arc<ConnectionError>>,
 }
 

@@ -47,7 +47,8 @@ pub(super) struct Destination {
     /// The index into `ranges` for each slot.
     range_of: Vec<usize>,
     primaries: BTreeMap<Node, Server>,
-    /// Whether units may depend on earlier ones of the same slot.
+    /// Whether a command or transaction may depend on earlier ones for the same slot, so that their
+    /// order must be kept.
     pub(super) needs_order: bool,
 }
 
@@ -119,7 +120,7 @@ impl Destination {
         self.seed.select(db)
     }
 
-    /// Runs units and returns the last reply of each.
+    /// Runs a batch of single commands and transactions, and returns the last reply of each.
     pub(super) fn run(&mut self, units: &[Unit]) -> Result<Vec<Value>, String> {
         let mut replies = Vec::with_capacity(units.len());
         for run in units.chunk_by(|a, b| a.slot.is_some() && b.slot.is_some()) {
@@ -176,7 +177,7 @@ impl Destination {
     }
 }
 
-/// Sends units in one pipeline, and returns the replies of each.
+/// Sends single commands and transactions in one pipeline, and returns the replies of each.
 fn exchange<'a>(
     server: &mut Server,
     units: impl Iterator<Item = &'a Unit> + Clone,

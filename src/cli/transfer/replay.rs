@@ -27,7 +27,8 @@ pub(super) struct Replay<'a> {
     /// The database that the replication stream has selected.
     db: u32,
     units: Vec<Unit>,
-    /// The indexes of units that change an expiry time. Their keys exist on the source.
+    /// Indexes of the queued commands or transactions that change an expiry time. Their keys exist
+    /// on the source.
     expiry_changes: Vec<usize>,
     /// Number of expiry changes whose key was missing on the destination.
     pub(super) missing_keys: u64,

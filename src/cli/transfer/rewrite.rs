@@ -72,11 +72,11 @@ fn stream_option(option: &[u8], next: Option<&[u8]>) -> Step {
     }
 }
 
-/// The treatment of an option, with the number of words that it spans.
+/// How to handle a command option, with the number of arguments that it spans.
 enum Step {
     Keep(usize),
     Drop(usize),
-    /// The word is not an option, and neither are the following ones.
+    /// The argument is not an option, and neither are the following arguments.
     End,
 }
 

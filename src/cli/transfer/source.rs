@@ -1,4 +1,5 @@
-//! Where keys come from: an RDB file, a point-in-time export of a node, or a scan of any server.
+//! Key sources for import and export: an RDB file, a point-in-time export of a node, or a SCAN of
+//! any server.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};

@@ -33,7 +33,7 @@ pub(crate) struct ClusterBridge {
     /// The first configuration revision to apply. Older revisions are history that Raft replays at
     /// startup.
     pub(crate) first_revision: u64,
-    /// Set until a node with `--initial-peers` has reached `first_revision`.
+    /// A flag that stays set until a node with `--initial-peers` has reached `first_revision`.
     pub(crate) is_forming: Arc<AtomicBool>,
     pub(crate) shards: (Arc<[Arc<ShardHandle>]>, Vec<Waker>),
 }

@@ -50,7 +50,7 @@ pub(crate) fn own_listeners(listeners: &Listeners) -> OwnListeners {
     OwnListeners { default: listeners.for_names(), all: listeners.bound().collect() }
 }
 
-/// The whole capacity of this machine.
+/// Returns the full capacity of this machine for jobs: concurrency, CPU and memory.
 pub(crate) fn machine_offer() -> Offer {
     let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u32);
     Offer {

@@ -51,8 +51,7 @@ enum State {
     /// Binding the listener failed with the given error.
     Refused(String),
     Open(Arc<OwnedFd>),
-    /// The listener is closed. The listener number stays reserved because its connections may still
-    /// be open.
+    /// The listener is closed. Its number stays reserved because its connections may still be open.
     Closed,
 }
 

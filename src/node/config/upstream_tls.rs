@@ -41,7 +41,7 @@ struct FileContents {
 
 /// The parsed trust roots and client certificate.
 struct Trust {
-    /// The system's CAs plus those of `--upstream-ca`.
+    /// The trust roots: the system's CAs plus the CAs in `--upstream-ca`.
     roots: Arc<RootCertStore>,
     authorities: Option<Vec<u8>>,
     /// The client certificate for backends that request one.
@@ -186,7 +186,7 @@ pub(crate) fn trusted_for(flag: &'static str, file: Option<PathBuf>) -> Trusted 
     })
 }
 
-/// The system's CAs plus those in `file`.
+/// Builds a root store from the system's CAs plus the CAs in `file`.
 fn with_system(flag: &str, file: Option<(&Path, &[u8])>) -> Result<Arc<RootCertStore>, String> {
     let mut roots = RootCertStore::empty();
     // Unreadable system certificates are skipped. A handshake that needs one reports the error.

@@ -13,8 +13,8 @@ const LOG_TARGET: &str = "corelane::cores";
 /// message batches for each pair of shards.
 const MAX_SHARDS_PER_CORE: usize = 8;
 
-/// With this many cores or fewer, one shard is the default, leaving a core to local clients.
-/// Measured on two cores, one shard serves 1.5 times the GETs of two.
+/// Core count up to which one shard is the default, leaving a core to local clients. Measured on
+/// two cores, one shard serves 1.5 times the GETs of two.
 const FEW_CORES: usize = 2;
 
 /// The CPU placement of a shard's thread.
@@ -107,8 +107,8 @@ struct Machine {
 }
 
 impl Machine {
-    /// The number of shards, with messages to log. `requested` is `--shards`, and `listed` is the
-    /// number of cores in `--cpus`.
+    /// Chooses the number of shards, and returns it with messages to log. `requested` is
+    /// `--shards`, and `listed` is the number of cores in `--cpus`.
     fn shards(
         self,
         requested: Option<usize>,

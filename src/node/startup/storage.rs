@@ -38,7 +38,7 @@ const LOG_TARGET: &str = "corelane::storage";
 /// Interval of progress messages while keys load.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Error context for a cluster member, which needs its directory even if it stores no keys.
+/// Error context for a cluster member, which needs its data directory even if it stores no keys.
 const OF_CLUSTER: &str = "a node of a cluster needs its data directory";
 
 /// The wakers of the shards, once they run.

@@ -57,7 +57,7 @@ pub(super) struct Offer {
     /// The settings changed with CONFIG SET.
     #[serde(default)]
     pub(super) settings: super::settings::Values,
-    /// The values from flags and files that `settings` have replaced.
+    /// The original values from flags and files that `settings` have overridden.
     #[serde(default)]
     pub(super) replaced_settings: super::settings::Values,
     /// The endpoints that fail their health checks; `None` if there are too many for one message.

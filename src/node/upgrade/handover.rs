@@ -1,4 +1,5 @@
-//! The main thread of a running node: it carries out upgrades, and closes the node's parts in order.
+//! The main thread of a running node: performs upgrades, and shuts down the node's components in
+//! order.
 
 use std::fs::File;
 use std::path::PathBuf;

@@ -33,7 +33,8 @@ const MESH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of characters of an error that fit into one message.
 const MAX_REASON_CHARS: usize = 8_000;
 
-/// Sockets and keys inherited from the previous process. Empty unless an upgrade started this one.
+/// Sockets and keys inherited from the previous process. Empty unless an upgrade started this
+/// process.
 #[derive(Debug, Default)]
 pub(crate) struct Inheritance {
     predecessor: Option<(Channel, Offer)>,

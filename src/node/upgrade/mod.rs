@@ -65,7 +65,7 @@ pub(crate) enum UpgradeError {
     Io(#[from] io::Error),
 }
 
-/// Why a new process has not become ready.
+/// Why the new process of an upgrade did not become ready.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StartError {
     #[error(transparent)]

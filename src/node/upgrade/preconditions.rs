@@ -38,7 +38,8 @@ impl RunningNode {
         }
     }
 
-    /// Whether the keys pass through memory, since neither the journal nor other nodes have them.
+    /// Whether an upgrade must pass the keys through memory, because neither the journal nor other
+    /// nodes have them.
     pub(super) fn exports_keys(&self) -> bool {
         self.journal.is_none() && self.replication.status().is_none()
     }

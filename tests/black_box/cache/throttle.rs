@@ -23,7 +23,7 @@ fn start(driver: &str, shards: u16) -> Node {
     Node::start_with(Options::driver(driver).arg("--shards").arg(shards.to_string()))
 }
 
-/// The numbers of requests that one client sent and had admitted.
+/// Counts of the requests that one client sent, and of the requests that were admitted.
 #[derive(Default)]
 struct Told {
     hits: u64,

@@ -82,7 +82,8 @@ fn surplus_bytes_never_become_a_response(driver: &str) {
     }
 }
 
-/// The fields of the row in `/proc/net/tcp` for the socket with these local and remote ports.
+/// Returns the fields of the `/proc/net/tcp` row for the socket with the ports `local` and
+/// `remote`.
 fn socket_row(local: u16, remote: u16) -> Option<Vec<String>> {
     let table = std::fs::read_to_string("/proc/net/tcp").expect("the socket table");
     let ends = [local, remote].map(|port| format!(":{port:04X}"));

@@ -137,7 +137,7 @@ impl Client {
         self.link.is_some() && !self.reads_not && !self.waiting.is_empty()
     }
 
-    /// Stops stalling.
+    /// Ends the client's deliberate stall.
     pub fn go_on(&mut self) {
         (self.reads_not, self.writes_not, self.hold) = (false, false, None);
     }

@@ -17,7 +17,7 @@ use super::seeds::{self, wanted};
 use super::trace::Trace;
 use world::World;
 
-/// Default seeds.
+/// The seeds to run unless `SIM_SEEDS` is set.
 const SEEDS: Range<u64> = 0..80;
 
 /// Statistics of a successful run.

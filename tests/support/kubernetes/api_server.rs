@@ -109,7 +109,7 @@ impl ApiServer {
         self.publish(&format!("{name}.kubeconfig"), &config.to_string())
     }
 
-    /// `kubectl` or `helm` as the administrator of this API server.
+    /// Builds a `kubectl` or `helm` command that runs as the administrator of this API server.
     pub fn client(&self, program: &str) -> Command {
         let mut command = Command::new(tools::kubernetes(program));
         command.env_clear().env("HOME", &self.dir.0);

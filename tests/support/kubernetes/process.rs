@@ -112,7 +112,7 @@ fn pairs(list: &Value) -> Vec<(String, String)> {
 }
 
 impl Container {
-    /// The container with this name in the `spec` of a pod.
+    /// Reads the container called `name` from a pod's `spec`.
     #[track_caller]
     pub fn of(pod: &Value, name: &str) -> Self {
         let mut all = items(&pod["containers"]).chain(items(&pod["initContainers"]));

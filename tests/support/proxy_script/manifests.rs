@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use super::format::{Case, File};
 
-/// The manifests of a case whose servers listen at these addresses.
+/// Builds the manifests of a case whose backends listen at `addresses`.
 pub fn manifests(file: &File, case: &Case, addresses: &[(char, SocketAddr)]) -> String {
     let mut all = match &case.yaml {
         Some(name) => {

@@ -40,7 +40,7 @@ pub(super) fn error_pages(
     Ok(pages)
 }
 
-/// The search for the page of one status in a `handle_errors`.
+/// State of the search for one status's error page in a `handle_errors` block.
 struct PageSearch<'a> {
     status: u16,
     site: &'a State<'a>,

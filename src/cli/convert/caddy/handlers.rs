@@ -9,7 +9,7 @@ use crate::cli::convert::model::{
 };
 use crate::cli::convert::report::{Directive, Unsupported, unsupported};
 
-/// Directives and options that only tune Caddy.
+/// Directives and options that only tune Caddy itself, and need no conversion.
 const TUNING: &str = "log log_skip skip_log log_append log_name tracing push precompressed flush_interval \
     lb_try_duration lb_try_interval lb_retries fail_duration max_fails unhealthy_status unhealthy_latency \
     unhealthy_request_count health_interval health_timeout health_status health_passes health_fails \

@@ -16,7 +16,7 @@ use super::path_set::{PathSet, escape};
 use super::report::{Directive, Report, SyntaxError, Unsupported, unsupported};
 use super::{common_address, is_hostname, restrict_to_address};
 
-/// Global options that only tune Caddy.
+/// Global options that only tune Caddy itself, and need no conversion.
 const TUNING: [&str; 22] = [
     "admin",
     "debug",
@@ -42,7 +42,7 @@ const TUNING: [&str; 22] = [
     "strict_sni_host",
 ];
 
-/// The state of one conversion.
+/// State of one Caddyfile conversion.
 struct Converter<'a> {
     report: &'a Report,
     output: RefCell<Conversion>,

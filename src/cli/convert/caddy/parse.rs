@@ -7,7 +7,7 @@ use std::rc::Rc;
 use crate::cli::convert::includes::{self, MAX_DEPTH, MAX_DIRECTIVES};
 use crate::cli::convert::report::{Directive, Line, SyntaxError};
 
-/// Parses a Caddyfile. A block without a name has an empty one. An `import` that cannot be resolved
+/// Parses a Caddyfile. An unnamed block gets an empty name. An `import` that cannot be resolved
 /// stays in the result.
 pub(super) fn parse(path: &Path, text: &str) -> Result<Vec<Directive>, SyntaxError> {
     Importer::default().expand(directives(path, text)?, 0)
@@ -175,7 +175,7 @@ impl Importer {
         Ok(expanded)
     }
 
-    /// The directives that an `import` stands for.
+    /// Returns the directives that an `import` expands to.
     fn imported(&self, directive: &Directive) -> Result<Option<Vec<Directive>>, SyntaxError> {
         let Some(name) = directive.args.first().filter(|_| directive.name == "import") else {
             return Ok(None);

@@ -1,4 +1,5 @@
-//! Reports each directive that the converter does not look at, so that none is dropped silently.
+//! Reports each nginx directive that the converter does not handle, so that none is dropped
+//! silently.
 
 use crate::cli::convert::report::{Directive, Report};
 

@@ -91,7 +91,8 @@ impl Converter<'_> {
         self.report.check(cause, rules).unwrap_or_else(|| within.reject(501))
     }
 
-    /// The directory of `root` or `alias`, and the path below it. `None` without these directives.
+    /// Returns the directory of `root` or `alias`, and the path below it. `None` if neither
+    /// directive applies.
     fn root(
         &self,
         scope: &Scope<'_>,

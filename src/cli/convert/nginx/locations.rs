@@ -47,7 +47,7 @@ pub(super) fn kind_of(location: &Directive) -> (Kind, &str) {
     (kind, location.args.get(1).map_or(glued, String::as_str))
 }
 
-/// Whether a block has a directive that keeps requests from something.
+/// Whether a block contains a directive that restricts access.
 fn restricts_access(block: &Directive) -> bool {
     block.block.iter().any(|it| {
         matches!(&*it.name, "deny" | "internal" | "limit_except")
@@ -217,7 +217,7 @@ impl Converter<'_> {
         })
     }
 
-    /// The location that all requests reach after `change`.
+    /// Finds the single location that all requests reach after the path rewrite `change`.
     pub(super) fn location_after<'a>(
         &self,
         scope: &Scope<'a>,

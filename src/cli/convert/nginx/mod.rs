@@ -19,7 +19,7 @@ use super::report::{Directive, Line, Report, SyntaxError, Unsupported, unsupport
 use super::{absolute, includes, is_hostname, restrict_to_address};
 use scope::Scope;
 
-/// The state of one conversion.
+/// State of one nginx configuration conversion.
 struct Converter<'a> {
     report: &'a Report,
     /// The directory that relative paths refer to.

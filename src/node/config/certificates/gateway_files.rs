@@ -96,7 +96,7 @@ pub(super) fn read(paths: &CertificateFiles, policy: &PathPolicy) -> Result<Cont
     Ok((read("certFile", &paths.certificate)?, read("keyFile", &paths.key)?))
 }
 
-/// Whether a `keyFile` holds a key, or may yet get one.
+/// Whether a `keyFile` contains a private key, or may contain one later.
 pub(crate) fn may_hold_key(path: &Path) -> bool {
     match read_file(path) {
         Ok(bytes) => bytes.is_empty() || String::from_utf8_lossy(&bytes).contains("PRIVATE KEY"),
