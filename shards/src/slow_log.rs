@@ -16,6 +16,7 @@ use crate::time::Nanos;
 
 /// Maximum number of arguments that a log entry shows, as in Valkey.
 const MAX_ARGS: usize = 32;
+/// Maximum bytes of each argument that a log entry shows, as in Valkey.
 const MAX_ARG_BYTES: usize = 128;
 
 /// One of the logs that COMMANDLOG shows. SLOWLOG shows the log of slow commands too.

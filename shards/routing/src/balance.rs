@@ -56,6 +56,7 @@ pub struct Health {
     ejections: AtomicU32,
     /// Start of the ejection on the monotonic clock. 0 if the endpoint was never ejected.
     ejected_at: AtomicU64,
+    /// End of the ejection on the monotonic clock. 0 if the endpoint was never ejected.
     ejected_until: AtomicU64,
     /// Whether health checks mark the endpoint as down. Written only by the shard that checks it.
     is_down: AtomicBool,

@@ -52,15 +52,17 @@ pub struct QueueNumber(u64);
 /// breaker.
 #[derive(Debug, Default)]
 pub struct Breaker {
-    /// Total requests admitted or queued. `left` counts those that have finished.
+    /// Total requests admitted or queued.
     entered: AtomicU64,
+    /// Total admitted or queued requests that have finished.
     left: AtomicU64,
     /// Queued requests that have not been cancelled.
     pending: AtomicU32,
     /// The Service's node-wide retry budget.
     pub retry_budget: RetryBudget,
-    /// Start of the current window. `outcomes` counts its requests and failures.
+    /// Start of the window in which the error rate is currently measured.
     counted_since: AtomicU64,
+    /// The failures and requests of the current error rate window, packed into one word.
     outcomes: AtomicU64,
     /// When the open circuit allows a probe. 0 while it is closed.
     open_until: AtomicU64,

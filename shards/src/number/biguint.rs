@@ -220,6 +220,7 @@ pub(super) struct Digits {
     big: BigUint,
     /// The value of the digits that have not been added to `big` yet.
     chunk: u64,
+    /// The radix raised to the number of digits in `chunk`.
     power: u64,
 }
 

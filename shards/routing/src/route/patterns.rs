@@ -17,6 +17,7 @@ use crate::config::ArchivedConfig;
 
 /// Size limit of a finished DFA.
 const MAX_BYTES: usize = 256 << 10;
+/// Limit of the memory used to build a DFA.
 const MAX_BUILD_BYTES: usize = 2 << 20;
 
 type Dfa = dense::DFA<Vec<u32>>;

@@ -7,6 +7,7 @@ use super::StreamId;
 
 /// Estimated memory of a group or consumer, excluding its name.
 const NAMED_BYTES: usize = 256;
+/// Estimated memory of a pending entry.
 const PENDING_BYTES: usize = 112;
 
 /// The read position of a consumer group.
