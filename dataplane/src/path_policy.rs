@@ -9,7 +9,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
-/// Symbolic links that one path may pass, as in Linux.
+/// Maximum number of symbolic links followed in one path, as in Linux.
 const MAX_LINKS: usize = 40;
 
 /// The paths that the documents of one configuration may use. The default allows none.
@@ -99,7 +99,8 @@ impl PathPolicy {
     }
 }
 
-/// The roots are resolved for each check, since links to keys and releases change at run time.
+/// Whether `resolved` is below any of `roots`. The roots are resolved for each check, since links
+/// to keys and releases change at run time.
 fn is_below_any(resolved: &Path, roots: &[PathBuf]) -> bool {
     roots.iter().filter_map(|root| resolve(root)).any(|root| resolved.starts_with(root))
 }

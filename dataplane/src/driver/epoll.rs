@@ -31,7 +31,7 @@ use crate::net;
 /// Maximum events per event loop iteration. Each may allocate a receive buffer that is then kept,
 /// so this bounds them to 1 MiB per shard. A limit of 256 saved no CPU.
 const EVENTS_PER_TURN: usize = 64;
-/// Connections accepted per listener and turn.
+/// Maximum connections accepted per listener in one event loop iteration.
 const ACCEPTS_PER_TURN: usize = 64;
 /// How long accepting pauses after running out of descriptors or memory.
 const ACCEPT_PAUSE: Nanos = Nanos(50_000_000);

@@ -1,4 +1,5 @@
-//! The I/O drivers of the event loop, with one kernel entry per turn.
+//! The I/O drivers of the event loop, with one kernel entry per iteration (one call of
+//! [`Driver::turn`]).
 //!
 //! `uring`, `epoll` and `sim` (for tests) implement [`Driver`]. A driver owns descriptors, receive
 //! buffers and payloads in flight. It knows no protocol, and blocks only in [`Driver::turn`].
@@ -43,20 +44,20 @@ pub use tls::{MovedTls, Security, Tls};
 pub(crate) use waker::EventFd;
 pub use waker::Waker;
 
-/// Bytes of one receive buffer. Measured: 4 to 64 KiB halves the CPU of long bodies, and
-/// 16 KiB costs small requests nothing.
+/// Size of one receive buffer. Measured: going from 4 to 64 KiB halves the CPU cost of long bodies,
+/// and 16 KiB costs small requests nothing.
 pub const RECEIVE_BUFFER_BYTES: usize = 16 << 10;
 
 /// Receive buffers per shard, shared by all its connections. When they run out, receiving pauses
-/// until the next turn.
+/// until the next event loop iteration.
 pub const RECEIVE_BUFFERS: u16 = 256;
 
 /// Size of a receive buffer for long bodies. Tuned with bodies of 1 MB over 16 connections.
 pub const BULK_BUFFER_BYTES: usize = 64 << 10;
 const BULK_BUFFERS: u16 = 32;
 
-/// Maximum bytes per send call, so that one large reply cannot hold up a turn. Copying 256 KiB
-/// takes about 40 us.
+/// Maximum bytes per send call, so that one large reply cannot hold up an event loop iteration.
+/// Copying 256 KiB takes about 40 us.
 pub const SEND_CHUNK_BYTES: usize = 256 << 10;
 
 /// Identifies a connection on one shard. The index is dense and reused, and the generation
@@ -86,7 +87,7 @@ impl ListenerId {
     }
 }
 
-/// A received buffer, valid until the next turn.
+/// A handle to received bytes, valid until the next [`Driver::turn`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecvBuffer {
     id: u16,
@@ -121,9 +122,9 @@ pub enum Event {
     Connected(ConnKey),
     /// Bytes arrived: see [`Driver::bytes`].
     Received(ConnKey, RecvBuffer),
-    /// The peer will send no more.
+    /// The peer has sent EOF.
     PeerClosed(ConnKey),
-    /// The connection was reset, or could not be made.
+    /// The connection was reset, or the connect failed.
     Reset(ConnKey, io::Error),
     /// A send has failed, and the payload is lost. Data from the peer and its EOF still arrive.
     SendFailed(ConnKey, io::Error),
@@ -152,7 +153,7 @@ impl Event {
     }
 }
 
-/// How long a turn may sleep when nothing has happened.
+/// How long [`Driver::turn`] may sleep while no event is ready.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wait {
     /// Do not sleep.
@@ -164,7 +165,7 @@ pub enum Wait {
 }
 
 impl Wait {
-    /// The shorter of this and `ns`.
+    /// Caps this wait at `ns` nanoseconds.
     pub fn at_most(self, ns: u64) -> Self {
         match self {
             Self::Poll => Self::Poll,
@@ -179,11 +180,11 @@ impl Wait {
 /// A connection has at most one payload in flight. Calls with a closed connection's key are
 /// ignored.
 pub trait Driver {
-    /// Which driver this is.
+    /// The kind of this driver: io_uring, epoll or simulated.
     fn kind(&self) -> DriverKind;
 
     /// Starts accepting on a listening socket. The ID of a closed listener may be reused in a later
-    /// turn.
+    /// event loop iteration.
     ///
     /// # Errors
     /// When the kernel refuses to watch the descriptor.
@@ -202,13 +203,13 @@ pub trait Driver {
 
     /// Registers a connected socket and starts receiving.
     ///
-    /// # Errors
-    /// When the kernel refuses, or the socket is another kind of driver's; it is closed then.
+    /// # Errors If the kernel rejects the socket, or it belongs to another kind of driver. The
+    /// socket is then closed.
     fn open(&mut self, socket: Socket) -> io::Result<ConnKey>;
 
-    /// Enables TLS on a connection, before the first turn after `open` or `connect`. Events and
-    /// payloads then carry plaintext. `Connected` follows the handshake, on accepted connections
-    /// only if that is requested.
+    /// Enables TLS on a connection, before the first [`Driver::turn`] after `open` or `connect`.
+    /// Events and payloads then carry plaintext. `Connected` follows the handshake, on accepted
+    /// connections only if that is requested.
     ///
     /// # Errors
     /// If this driver has no TLS support, or the TLS configuration is invalid.
@@ -234,12 +235,10 @@ pub trait Driver {
     /// Starts connecting to `to`. `Connected` or `Reset` follows, and nothing can be sent before.
     /// There is no timeout: close the connection to give up.
     ///
-    /// # Errors
-    /// When the process has no descriptor left for it, or the kernel knows at once that it
-    /// cannot.
+    /// # Errors If the process has no descriptor left, or the connect fails immediately.
     fn connect(&mut self, to: SocketAddr) -> io::Result<ConnKey>;
 
-    /// Like [`Self::connect`], to a Unix socket.
+    /// Starts connecting to a Unix socket. Events follow as for [`Self::connect`].
     ///
     /// # Errors
     /// As for [`Self::connect`], and if the driver has no Unix sockets.
@@ -251,7 +250,7 @@ pub trait Driver {
     /// not. A reset is also reported after EOF.
     fn pause(&mut self, conn: ConnKey);
 
-    /// Starts receiving again.
+    /// Resumes receiving on a paused connection.
     fn resume(&mut self, conn: ConnKey);
 
     /// Switches bulk receiving on or off. In that mode the driver delivers one large buffer and
@@ -272,18 +271,19 @@ pub trait Driver {
         false
     }
 
-    /// Chooses how a connection's next bytes are delivered. Only a plain socket obeys, and some
-    /// buffers may still arrive before the first notification.
+    /// Sets how a connection's next bytes are delivered. Has no effect with TLS. Some buffers may
+    /// still arrive before the first notification.
     fn set_receive_mode(&mut self, _conn: ConnKey, _mode: ReceiveMode) {}
 
-    /// After a notification, moves up to `max` bytes into a pipe, to be sent to `to`. With `None`,
-    /// they come in a buffer next, unless the connection is paused first.
+    /// After a readiness notification, moves up to `max` bytes into a pipe, to be sent to `to`. If
+    /// this returns `None`, the bytes arrive in a buffer next, unless the connection is paused
+    /// first.
     fn splice(&mut self, _from: ConnKey, _to: ConnKey, _max: usize) -> Option<RetainedBuffer> {
         None
     }
 
-    /// Moves up to `max` bytes of a file into a pipe, to be sent to `to`. This blocks unless they are
-    /// in the page cache. With `None`, the caller must copy them.
+    /// Moves up to `max` bytes of a file into a pipe, to be sent to `to`. This blocks unless they
+    /// are in the page cache. If this returns `None`, the caller must copy them.
     fn splice_file(
         &mut self,
         _file: BorrowedFd<'_>,
@@ -305,19 +305,19 @@ pub trait Driver {
         PathCounts::default()
     }
 
-    /// Hints how many connections will send before the next turn. With few, a driver may send
-    /// synchronously and save a turn for the completions.
+    /// Hints how many connections will send before the next [`Driver::turn`]. With few, a driver
+    /// may send synchronously and save the iteration that would reap the completions.
     fn hint_sends(&mut self, _connections: usize) {}
 
-    /// Lets the next turn, if it may sleep, collect events for `delay` instead of returning with
-    /// the first one. Only io_uring does so.
+    /// Lets the next [`Driver::turn`], if it may sleep, collect events for `delay` instead of
+    /// returning with the first one. Only io_uring supports this.
     fn gather_events(&mut self, _delay: Nanos) {}
 
-    /// Sends a payload. Returns it when it left at once; otherwise a `Sent` follows, or a
-    /// `SendFailed`. Nothing else may be in flight for this connection.
+    /// Sends a payload. Returns it if the send completed immediately; otherwise `Sent` or
+    /// `SendFailed` follows. No other payload may be in flight on this connection.
     fn send(&mut self, conn: ConnKey, payload: Payload) -> Option<Payload>;
 
-    /// Bytes of the payload in flight that have not left yet.
+    /// Bytes of the payload in flight that have not been sent yet.
     fn send_pending(&self, conn: ConnKey) -> usize;
 
     /// Bytes in the kernel's send queue, which [`Driver::reset`] would discard.
@@ -345,8 +345,9 @@ pub trait Driver {
         None
     }
 
-    /// Continues a session of [`Driver::take_tls`], before the first turn after `open`. Appends the
-    /// plaintext of its pending records to `text`. A driver without TLS support resets the connection.
+    /// Resumes a TLS session from [`Driver::take_tls`], before the first [`Driver::turn`] after
+    /// `open`. Appends the plaintext of its pending records to `text`. A driver without TLS support
+    /// resets the connection.
     fn resume_tls(&mut self, conn: ConnKey, _session: MovedTls, _text: &mut Vec<u8>) {
         self.reset(conn);
     }
@@ -364,14 +365,15 @@ pub trait Driver {
     /// new event refers to it.
     fn close(&mut self, conn: ConnKey);
 
-    /// The bytes of a buffer of this turn.
+    /// The bytes of a receive buffer that the latest [`Driver::turn`] has delivered.
     fn bytes(&self, buffer: RecvBuffer) -> &[u8];
 
-    /// Retains a buffer beyond this turn, to forward its bytes without a copy. Returns `None` if
-    /// too many are retained, so that the caller must copy.
+    /// Retains a buffer beyond this event loop iteration, to forward its bytes without a copy.
+    /// Returns `None` if too many are retained, so that the caller must copy.
     fn retain(&mut self, buffer: RecvBuffer) -> Option<RetainedBuffer>;
 
-    /// Submits queued requests without waiting, so that replies leave during a long turn.
+    /// Submits queued requests without waiting, so that replies leave during a long event loop
+    /// iteration.
     ///
     /// # Errors
     /// When the ring or the poll set itself fails; the shard cannot go on then.
@@ -383,14 +385,14 @@ pub trait Driver {
     /// As for [`Driver::submit`].
     fn turn(&mut self, wait: Wait, events: &mut Vec<Event>) -> io::Result<()>;
 
-    /// How often receiving was put off because all receive buffers were filled.
+    /// How often receiving was deferred because all receive buffers were in use.
     fn recv_starved(&self) -> u64;
 
     /// A handle by which other threads end this driver's sleep.
     fn waker(&self) -> Waker;
 
-    /// Wakes another driver, at the latest with the next [`Driver::turn`] or
-    /// [`Driver::submit`]; cheaper than the waker itself where both are rings.
+    /// Wakes another driver, at the latest with the next [`Driver::turn`] or [`Driver::submit`].
+    /// Between two io_uring drivers, this is cheaper than calling the waker.
     fn wake(&mut self, waker: &Waker) {
         waker.wake();
     }

@@ -26,9 +26,9 @@ pub struct Payload {
 /// The spliced-in parts, each with its ascending offset in the bytes.
 #[derive(Debug)]
 enum Spliced {
-    /// Stored values.
+    /// Values from the store, sent without copying.
     Blobs(Vec<(usize, Blob)>),
-    /// Received bytes.
+    /// Retained receive buffers, forwarded without copying.
     Received(Vec<(usize, RetainedBuffer)>),
 }
 
@@ -135,13 +135,13 @@ impl Payload {
         push(&self.bytes[at..]);
     }
 
-    /// The byte buffer, emptied, for the next reply.
+    /// Returns the payload's byte buffer, emptied for reuse.
     pub fn into_buffer(mut self) -> Vec<u8> {
         self.bytes.clear();
         self.bytes
     }
 
-    /// Like [`Self::into_buffer`], and also returns the emptied list of spliced buffers.
+    /// Returns the payload's byte buffer and its list of spliced buffers, both emptied for reuse.
     pub fn into_buffers(mut self) -> (Vec<u8>, Vec<(usize, RetainedBuffer)>) {
         self.bytes.clear();
         let mut kept = match self.spliced {

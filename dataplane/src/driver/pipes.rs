@@ -32,7 +32,8 @@ pub(super) struct Pipe {
 }
 
 impl Pipe {
-    /// Fails if the pipe cannot have its size, as when the user has reached `fs.pipe-user-pages-soft`.
+    /// Opens a pipe. Returns `None` if it cannot get the required size, as when the user has
+    /// reached `fs.pipe-user-pages-soft`.
     fn open() -> Option<Self> {
         let (reader, writer) = std::io::pipe().ok()?;
         // SAFETY: the descriptor is open, and this command takes an integer.
@@ -68,7 +69,7 @@ impl Pipe {
         Ok(len)
     }
 
-    /// Moves as many bytes to a non-blocking socket as it takes.
+    /// Moves as many bytes from the pipe to a non-blocking socket as the socket accepts.
     pub(super) fn drain(&self, socket: BorrowedFd<'_>) -> Result<usize, Errno> {
         let len = splice(self.reader.as_fd(), None, socket, self.len())?;
         self.len.set(self.len() - len);

@@ -1,4 +1,5 @@
-//! Receive buffers that are retained beyond their turn, for forwarding without a copy.
+//! Receive buffers that are retained beyond their event loop iteration, for forwarding without a
+//! copy.
 //!
 //! A buffer is reused once its last reference drops. At most half of a ring's buffers are retained:
 //! see [`super::Driver::retain`].

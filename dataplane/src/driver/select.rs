@@ -11,9 +11,9 @@ use super::uring::Uring;
 /// The available I/O drivers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DriverKind {
-    /// `io_uring`, kernel 6.1 and newer.
+    /// The `io_uring` driver, for Linux 6.1 and newer.
     Uring,
-    /// `epoll`, anywhere.
+    /// The `epoll` driver, which works on any kernel.
     Epoll,
     /// A simulated network. It exists only in tests, not on the command line.
     Sim,
@@ -36,7 +36,7 @@ impl fmt::Display for DriverKind {
     }
 }
 
-/// A chosen driver and the reason, in words for the operator.
+/// The selected I/O driver, and the reason as a message for the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DriverChoice {
     /// The selected driver.
@@ -50,7 +50,7 @@ pub struct DriverChoice {
 pub enum DriverPreference {
     /// io_uring if it is available, otherwise epoll.
     Auto,
-    /// This driver, with no fallback.
+    /// Use exactly this driver, with no fallback.
     Only(DriverKind),
 }
 

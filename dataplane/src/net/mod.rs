@@ -49,7 +49,7 @@ pub fn listen_on(address: SocketAddr) -> Result<TcpListener, String> {
     Err(explain(address, &error))
 }
 
-/// Like [`listen_on`] without retries, for a thread that must not sleep. An IPv6 socket is
+/// Binds and listens without retries, for a thread that must not sleep. An IPv6 socket is
 /// IPv6-only, so that an IPv4 one can share the port.
 ///
 /// # Errors

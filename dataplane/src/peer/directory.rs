@@ -40,7 +40,7 @@ impl PartialEq for LinkSecurity {
     }
 }
 
-/// The current members. It is empty on a node that is in no cluster.
+/// The current members of the cluster. Empty on a node that is in no cluster.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct PeerDirectory {
     /// The ID of this node.
@@ -52,7 +52,7 @@ pub struct PeerDirectory {
 }
 
 impl PeerDirectory {
-    /// Begins a link to a member. `Connected` follows after the handshake, or `Reset`.
+    /// Starts dialing a data link to a member. `Connected` follows after the handshake, or `Reset`.
     ///
     /// # Errors
     /// When the member or its address is unknown, or as for [`Driver::connect`].
@@ -88,8 +88,8 @@ impl PeerDirectory {
         )
     }
 
-    /// The member at the other end of a link. `None` means that the link must be closed: the peer
-    /// has no certificate, has that of a program, or was removed from the cluster.
+    /// Identifies the member at the other end of a link. On `None`, close the link: the peer has no
+    /// certificate, has a workload certificate, or was removed from the cluster.
     pub fn authenticate(&self, driver: &impl Driver, link: ConnKey) -> Option<MemberId> {
         let node = (self.security.as_ref()?.node_of)(driver.certificate(link)?)?;
         self.members.contains_key(&node).then_some(node)

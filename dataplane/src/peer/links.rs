@@ -67,7 +67,7 @@ impl PeerLinks {
         self.routes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sets the wakers of the shards, once they run.
+    /// Sets the shards' wakers, once the shards are running.
     pub fn wake_by(&self, wakers: Vec<Waker>) {
         self.routes().wakers = wakers;
     }
@@ -91,7 +91,7 @@ impl PeerLinks {
         }
     }
 
-    /// Passes a link to the thread that has claimed its kind, or to the shards in turn.
+    /// Passes a link to the thread that has claimed its kind, or to the shards round-robin.
     pub fn route(&self, link: IncomingLink) {
         let mut routes = self.routes();
         if let Some((_, consumer)) =

@@ -48,7 +48,7 @@ const MAX_CLIENTS: &[u8] = b"-ERR max number of clients reached\r\n";
 const NOT_PRIMARY: &[u8] =
     b"-CLUSTERDOWN Only the primary of a replicated cache serves cluster ports; use the Redis port\r\n";
 
-/// A client that has not been read from yet.
+/// A Redis client that waits for a link to the primary, and has not been read from yet.
 struct Waiting {
     conn: AcceptedConn,
     deadline: Nanos,
@@ -57,13 +57,14 @@ struct Waiting {
 enum State {
     /// A link that the primary has not accepted yet.
     Dialling(Box<Waiting>),
-    /// A client or its link, passing bytes to the other one.
+    /// A client or its link, forwarding bytes to its counterpart.
     Piping(Pipe),
     /// A client that gets this error for its first request.
     Rejecting(&'static [u8]),
     /// A client whose output is flushed, and whose close is awaited.
     Lingering,
-    /// On the primary: a link whose header has not arrived yet. `None` during the handshake.
+    /// An incoming link on the primary, with the bytes of its incomplete header. `None` during the
+    /// TLS handshake.
     Incoming(Option<Vec<u8>>),
 }
 
@@ -115,7 +116,7 @@ impl Relay {
         self.next_dial = Nanos(0);
     }
 
-    /// The next waiting client, if this node serves clients itself by now.
+    /// Takes the next waiting client, if this node now serves Redis clients itself.
     pub(crate) fn next_local<D: Driver>(&mut self, cx: &Context<'_, D>) -> Option<AcceptedConn> {
         cx.route().is_here().then(|| self.waiting.pop_front())?.map(|waiting| waiting.conn)
     }

@@ -4,7 +4,7 @@ use super::{LINGER, Relay, State};
 use crate::driver::{ConnKey, Driver, Event, Payload};
 use crate::shard::Context;
 
-/// Bytes that may wait for one connection before its counterpart is no longer read.
+/// Unsent bytes on one connection above which reading from its counterpart is paused.
 const HIGH_WATER_BYTES: usize = 64 << 10;
 
 /// One of the two connections of a relayed client.

@@ -1,4 +1,4 @@
-//! A member's own storage of the stream: its journal, and the checkpoint beside it.
+//! A member's local storage of the replication stream: its journal and its checkpoint.
 //!
 //! A helper thread writes both in order, so that a slow disk never delays heartbeats.
 
@@ -20,7 +20,7 @@ use crate::storage::port::{JournalCursor, JournalPort, JournalState};
 /// The checkpoint's name in the data directory. A node that has this file waits for its cluster
 /// before it serves keys.
 pub const CHECKPOINT_FILE: &str = "replication";
-/// Maximum number of jobs that may wait before the replica slows its primary down.
+/// Maximum number of queued disk jobs before the replica applies backpressure to its primary.
 const MAX_JOBS: usize = 64;
 const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
@@ -91,7 +91,7 @@ impl Disk {
         self.journal.as_ref().map_or_else(|| self.end(), JournalCursor::written)
     }
 
-    /// Asks to be woken at the next sync; `false` if `written` is outdated already.
+    /// Requests a wake-up at the next sync. Returns `false` if `written` is already outdated.
     pub(super) fn may_sleep_after(&self, written: Position) -> bool {
         self.journal.as_ref().is_none_or(|journal| journal.may_sleep_until(written.next()))
     }
@@ -134,7 +134,7 @@ impl Disk {
         let _ = self.jobs.send(Job::Checkpoint(checkpoint));
     }
 
-    /// Waits until the journal has been given everything.
+    /// Stops the helper thread after it has passed all batches to the journal.
     pub(super) fn close(mut self) {
         self.flush();
         drop(self.jobs);

@@ -16,13 +16,14 @@ const BULK_PIECE: u8 = 2;
 const BULK_END: u8 = 3;
 
 const HEAD_BYTES: usize = 5;
-/// Bulk bytes in one send.
+/// Maximum bytes of bulk messages per send.
 const PIECE_BYTES: usize = 256 << 10;
 const MAX_FRAME_BYTES: usize = 1 << 20;
 /// Size of the bulk queue above which PUBLISH messages are dropped.
 const MAX_BULK_BYTES: usize = 32 << 20;
 
-/// The greeting that a node sends when a link opens, and again whenever it changes.
+/// The handshake message that a node sends when a replication link opens, and again whenever its
+/// content changes.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(super) struct Hello {
     pub(super) map_id: u64,
@@ -33,8 +34,9 @@ pub(super) struct Hello {
 }
 
 impl Hello {
-    /// Whether two nodes may share their keys. `CONFIG SET requirepass` on the primary separates
-    /// the two passwords of a node, so either may match.
+    /// Whether two nodes have a Redis password in common, and so may replicate. `CONFIG SET
+    /// requirepass` on the primary makes a node's current and initial passwords differ, so either
+    /// may match.
     pub(super) fn has_same_password(&self, other: &Self) -> bool {
         self.password == other.password || self.first_password == other.first_password
     }
@@ -122,7 +124,7 @@ impl Outbox {
         self.control.len() > MAX_FRAME_BYTES
     }
 
-    /// Appends the next frames.
+    /// Appends the next queued frames to `out`.
     pub(super) fn fill(&mut self, out: &mut Vec<u8>) {
         out.append(&mut self.control);
         while out.len() < PIECE_BYTES

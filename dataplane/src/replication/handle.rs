@@ -60,7 +60,7 @@ pub struct ClusterUpdate {
 /// The replication status of this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicationStatus {
-    /// The protocol's state.
+    /// The state of the replication protocol.
     pub progress: Progress,
     /// The node that serves this node's clients.
     pub primary: Option<MemberId>,
@@ -70,7 +70,7 @@ pub struct ReplicationStatus {
     pub missing_copies: usize,
     /// The replica set's share of a cache that is sharded, or has been.
     pub share: Option<ShareStatus>,
-    /// The node's memory.
+    /// The node's memory capacity and usage.
     pub capacity: Capacity,
     /// Problems for the operator, one sentence each.
     pub problems: Vec<String>,
@@ -78,7 +78,7 @@ pub struct ReplicationStatus {
     pub saved_keys: Option<PathBuf>,
 }
 
-/// A node's place in a sharded cache.
+/// A node's replica set and slot share in a sharded cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ShareStatus {
     /// The index of the node's replica set; `None` for a spare.
@@ -95,7 +95,7 @@ pub struct ShareStatus {
     pub takes_clients: bool,
 }
 
-/// The thread's mailbox. Shards never take its lock.
+/// The replication thread's mailbox. Shards never take its lock.
 #[derive(Default)]
 pub(super) struct Mailbox {
     pub(super) update: Option<ClusterUpdate>,
@@ -179,7 +179,8 @@ impl Replication {
         }
     }
 
-    /// Takes a replication link. It is closed unless the cache is replicated.
+    /// Hands an incoming replication link to the thread. The link is closed unless the cache is
+    /// replicated.
     pub fn accept(&self, link: IncomingLink) {
         let mut mailbox = lock(&self.mailbox);
         if mailbox.status.is_some() && mailbox.links.len() < WAITING_LINKS {

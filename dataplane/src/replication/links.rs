@@ -15,10 +15,11 @@ use crate::driver::{ConnKey, Driver, Event, Payload, Tls, Wait, Waker};
 use crate::peer::{IncomingLink, PeerDirectory};
 
 const PREFACE: Preface = Preface { kind: LinkKind::REPLICATION, version: 1 };
-/// A link that receives nothing for this long is closed. Nodes send a status four times a second.
+/// Idle timeout of a replication link. Nodes send a status four times a second.
 const SILENCE_TIMEOUT: Nanos = Nanos(2 * Nanos::SECOND.0);
 const REDIAL_INTERVAL: Nanos = millis(100);
-/// How long a node with another password is not dialled. It is reported for three times as long.
+/// Delay before redialing a node with a different Redis password. The mismatch is reported for
+/// three times as long.
 const REJECTION_INTERVAL: Nanos = Nanos::SECOND;
 /// Maximum number of links that may be in their handshake at once, beyond one for each member.
 const MAX_PENDING_LINKS: usize = 64;
@@ -32,7 +33,7 @@ pub(super) enum LinkEvent {
 
 #[derive(Default)]
 struct Link {
-    /// The node that was dialled, or that has shown its certificate.
+    /// The node at the other end: the one dialed, or the one named by the peer's certificate.
     peer: Option<MemberId>,
     is_tls: bool,
     /// The peer's hello, once it has been accepted.
@@ -78,7 +79,7 @@ impl Links {
         self.driver.waker()
     }
 
-    /// Sets this node's greeting. A different map ID closes all links.
+    /// Sets this node's handshake message. A different map ID closes all links.
     pub(super) fn set_hello(&mut self, hello: Option<Hello>) {
         if hello == self.hello {
             return;

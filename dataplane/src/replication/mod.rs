@@ -28,7 +28,8 @@ pub use port::{ReplicationPort, ThreadPorts};
 use rustix::time::{ClockId, clock_gettime};
 use shards::time::Nanos;
 
-/// The clock of leases. Unlike the monotonic clock it runs while the machine is suspended.
+/// The clock for leases. Unlike the monotonic clock, it keeps running while the machine is
+/// suspended.
 pub(crate) fn lease_clock() -> Nanos {
     let time = clock_gettime(ClockId::Boottime);
     Nanos(time.tv_sec as u64 * Nanos::SECOND.0 + time.tv_nsec as u64)

@@ -1,7 +1,7 @@
 //! The [`Driver`] implementation over the simulated network.
 //!
-//! It shows any behaviour that io_uring or epoll may show, as the fault rates select, and none that
-//! [`Driver`] rules out.
+//! Depending on the fault rates, it reproduces any behavior of io_uring or epoll, but never
+//! violates the [`Driver`] contract.
 
 #![forbid(unsafe_code)]
 
@@ -29,7 +29,7 @@ pub struct SimDriver {
     net: Rc<RefCell<Net>>,
     me: usize,
     buffers: Vec<Vec<u8>>,
-    /// Number of buffers filled in this turn.
+    /// Number of buffers filled in this event loop iteration.
     buffers_in_use: usize,
 }
 
@@ -39,7 +39,7 @@ impl SimDriver {
         Self { net, me, buffers: Vec::new(), buffers_in_use: 0 }
     }
 
-    /// Produces one connection's receive events for this turn.
+    /// Produces one connection's receive events for this event loop iteration.
     fn receive(&mut self, key: ConnKey, events: &mut Vec<Event>) {
         let mut net = self.net.borrow_mut();
         let net = &mut *net;
@@ -167,7 +167,8 @@ impl Driver for SimDriver {
         DriverKind::Sim
     }
 
-    /// The simulated network has no descriptors; its first driver listens from the start.
+    /// Opens no listener: the simulated network has no descriptors, and its first driver listens
+    /// from the start.
     fn listen(&mut self, _: Arc<OwnedFd>) -> io::Result<ListenerId> {
         Err(io::ErrorKind::Unsupported.into())
     }

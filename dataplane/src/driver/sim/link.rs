@@ -58,7 +58,7 @@ pub(super) struct ByteQueue {
 pub(super) enum Server {
     /// No driver: the socket awaits accept, or is moving between shards.
     Travelling,
-    /// A driver's connection.
+    /// The server's end is open in the driver with this index, under this key.
     Open(usize, ConnKey),
     /// The server has closed its end.
     Closed,
@@ -197,8 +197,8 @@ impl Link {
     }
 }
 
-/// Moves the first `n` bytes. Extending by a drain would copy them one by one, which takes a quarter of the
-/// simulator's time.
+/// Moves the first `n` bytes of one queue to the end of another. Extending by a drain would copy
+/// them one by one, which takes a quarter of the simulator's time.
 pub(super) fn move_front(
     from: &mut VecDeque<u8>,
     n: usize,

@@ -34,7 +34,8 @@ pub struct FaultRates {
     pub cut_sends: usize,
     /// Percent chance that bytes are still delivered after a pause.
     pub late_reads: usize,
-    /// Whether sends happen immediately, as with epoll, or in the next turn, as with io_uring.
+    /// Whether sends happen immediately, as with epoll, or in the next event loop iteration, as
+    /// with io_uring.
     pub sends_at_once: bool,
 }
 
@@ -49,7 +50,7 @@ pub struct Counts {
     pub late_reads: u64,
     /// Receives that were deferred for lack of buffers.
     pub starved: u64,
-    /// Pieces that were spliced.
+    /// Number of splice operations.
     pub splices: u64,
 }
 
@@ -78,7 +79,7 @@ pub(super) struct SimHost {
     pub(super) conns: ConnSlots<Conn>,
     pub(super) backlog: VecDeque<(ListenerId, SimSocket)>,
     pub(super) unreachable: bool,
-    /// Events that were produced outside a turn.
+    /// Events that were produced outside an event loop iteration.
     pub(super) pending: Vec<Event>,
     pub(super) woken: Arc<AtomicBool>,
     pub(super) starved: u64,
@@ -88,7 +89,7 @@ pub(super) struct SimHost {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Receive {
     On,
-    /// Paused, but the next turn may still deliver data.
+    /// Receiving is paused, but the next [`crate::driver::Driver::turn`] may still deliver data.
     Stopping,
     Off,
     /// A reset has been reported, or the connect is pending.
@@ -142,7 +143,7 @@ impl Net {
         self.connect_to(ListenerId(0))
     }
 
-    /// Like [`Self::connect`], for any listener ID.
+    /// Connects a client to the given listener of the first driver. See [`Self::connect`].
     pub fn connect_to(&mut self, listener: ListenerId) -> Option<usize> {
         if self.hosts[0].unreachable {
             return None;
@@ -259,7 +260,7 @@ impl Net {
         self.links.iter_mut().for_each(Link::apply_outcome);
     }
 
-    /// Whether a driver that sleeps would wake now.
+    /// Whether a sleeping driver would be woken now.
     pub fn is_ready(&self, driver: usize) -> bool {
         let host = &self.hosts[driver];
         host.woken.load(Ordering::Acquire)

@@ -19,8 +19,8 @@ pub(super) enum HandshakeFailure {
     Closed,
     /// The peer's data is not TLS.
     NotTls,
-    /// There is no version, cipher or protocol that both sides speak, or no certificate for the name that
-    /// the client asks for.
+    /// The peers share no TLS version, cipher or ALPN protocol, or there is no certificate for the
+    /// requested server name.
     Incompatible,
     /// The peer's certificate is not accepted, or it has none.
     Certificate,

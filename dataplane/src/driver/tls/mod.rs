@@ -44,16 +44,16 @@ use session::Session;
 
 /// Timeout of an accepted connection's handshake.
 const HANDSHAKE_TIMEOUT: Nanos = Nanos(10 * Nanos::SECOND.0);
-/// Handshake steps per turn: about 100 us each.
+/// Handshake steps per event loop iteration: about 100 us each.
 const HANDSHAKES_PER_TURN: usize = 4;
-/// Longer buffers of sealed records are given back to the allocator.
+/// Maximum capacity of a buffer of encrypted records that is kept for reuse.
 const MAX_RETAINED_BUFFER_BYTES: usize = session::SEAL_BYTES + (4 << 10);
 /// The bit in a buffer ID that marks decrypted data, as opposed to a buffer of the inner driver.
 const DECRYPTED: u16 = 1 << 15;
 
 /// The TLS role and parameters of a connection.
 pub enum Security {
-    /// We are the server of this client.
+    /// Act as the TLS server on this connection.
     Server {
         /// Certificates, protocol versions and client authentication.
         config: Arc<ServerConfigs>,
@@ -64,7 +64,7 @@ pub enum Security {
         /// Whether [`Event::Connected`] is reported when the handshake completes.
         is_awaited: bool,
     },
-    /// We are a client of this server.
+    /// Act as the TLS client on this connection.
     Client {
         /// The client configuration, including trusted roots.
         config: Arc<ClientConfig>,
@@ -87,13 +87,13 @@ pub struct Tls<D> {
     handshaking: VecDeque<ConnKey>,
     /// Handshake deadlines of accepted connections, earliest first.
     deadlines: VecDeque<(Nanos, ConnKey)>,
-    /// Connections that have more to send than one step seals.
+    /// Connections with more plaintext to send than one step encrypts.
     unsent: Vec<ConnKey>,
     texts: HeapBuffers,
     pool: Pool,
     /// Scratch buffer for the inner driver's events.
     below: Vec<Event>,
-    /// Events produced outside `turn`, delivered by the next one.
+    /// Events produced outside [`Driver::turn`], delivered by its next call.
     pending: Vec<Event>,
     stats: Arc<TlsStats>,
     /// When a failed handshake was last logged, and how many have failed since.
@@ -137,7 +137,7 @@ impl<D: Driver> Tls<D> {
         }
     }
 
-    /// Runs a turn while TLS connections exist.
+    /// Implements [`Driver::turn`] for the case that TLS connections exist.
     fn turn_tls(&mut self, wait: Wait, events: &mut Vec<Event>) -> io::Result<()> {
         self.texts.reclaim();
         let wait = self.wait(wait);
@@ -264,7 +264,7 @@ impl<D: Driver> Tls<D> {
         self.stats.connections.set(self.count as u64);
     }
 
-    /// Takes a connection's TLS state out.
+    /// Removes and returns a connection's TLS session.
     fn forget(&mut self, key: ConnKey) -> Option<Box<Session>> {
         let session = self.sessions.take(key)?;
         self.count -= 1;

@@ -16,7 +16,7 @@ use crate::driver::{ConnKey, Driver, Event};
 pub struct MovedTls {
     pub(super) tls: Connection,
     pub(super) peer: Option<SocketAddr>,
-    /// Records that the previous driver has received after giving up the session.
+    /// TLS records that the previous driver received after handing over the session.
     pub(crate) records: Vec<u8>,
 }
 

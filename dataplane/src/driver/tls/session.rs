@@ -25,8 +25,8 @@ pub(super) const SEAL_BYTES: usize = 64 << 10;
 /// The rustls connection and send state of one TLS connection.
 pub(super) struct Session {
     key: ConnKey,
-    /// Set until the ClientHello is complete, which selects the configuration. `tls` is a
-    /// placeholder until then.
+    /// The pending ClientHello and the configurations that it selects from. `None` once it is
+    /// complete; `tls` is a placeholder until then.
     hello: Option<(Acceptor, Arc<ServerConfigs>)>,
     tls: Connection,
     pub(super) peer: Option<SocketAddr>,
@@ -44,7 +44,7 @@ pub(super) struct Session {
     pub(super) has_ended: bool,
     /// Whether the handshake is over.
     is_open: bool,
-    /// Whether nothing is to be sent or received any more.
+    /// Whether the connection is broken, so that nothing more is sent or received.
     pub(super) is_broken: bool,
     /// Whether a send has failed, so that nothing more can be sent.
     has_send_failed: bool,
@@ -75,7 +75,7 @@ enum Closing {
 
 /// Receives a session's decrypted output.
 pub(super) trait Output {
-    /// The handshake is over.
+    /// Called when the TLS handshake has completed.
     fn opened(&mut self);
     /// Delivers decrypted bytes.
     fn text(&mut self, bytes: &[u8]);
@@ -142,7 +142,7 @@ impl Session {
         }
     }
 
-    /// Gives up an open session that has nothing in flight.
+    /// Converts an open session with nothing in flight for transfer to another shard.
     pub(super) fn into_moved(self) -> MovedTls {
         MovedTls { tls: self.tls, peer: self.peer, records: Vec::new() }
     }
@@ -195,7 +195,8 @@ impl Session {
         }
     }
 
-    /// Starts the handshake once the ClientHello is complete. Returns whether it is.
+    /// Starts the handshake once the ClientHello is complete. Returns `false` while it is
+    /// incomplete.
     fn greet(&mut self) -> Result<bool, Error> {
         let Some((acceptor, configs)) = &mut self.hello else { return Ok(true) };
         let started = match acceptor.accept() {

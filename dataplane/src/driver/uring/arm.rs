@@ -44,7 +44,7 @@ impl Uring {
     }
 
     /// Tops a listener up to `ACCEPTS_PER_TURN` single-shot accepts. A multishot accept would take
-    /// the whole backlog in one turn, at 5 us each, and stall this shard's clients.
+    /// the whole backlog in one event loop iteration, at 5 us each, and stall this shard's clients.
     fn arm_accept(&mut self, index: usize) {
         let Some(Some(listener)) = self.listeners.get_mut(index) else { return };
         let fd = types::Fd(listener.fd.as_raw_fd());

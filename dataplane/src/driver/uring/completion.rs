@@ -203,8 +203,8 @@ mod tests {
         events
     }
 
-    /// The events of a connection whose receive runs out of buffers in the same turn as its reset
-    /// poll fires, and which is then paused.
+    /// Returns the events of a connection whose receive runs out of buffers in the same iteration
+    /// as its reset poll fires, and which is then paused.
     fn told_of_a_reset(and_resumed: bool) -> Vec<&'static str> {
         let mut driver = Uring::new().unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();

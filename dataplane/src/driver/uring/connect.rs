@@ -1,7 +1,7 @@
-//! Connecting to servers through the ring.
+//! Opens outgoing connections with io_uring.
 //!
-//! The address of a connection under way lies boxed in the connection until the completion is
-//! reaped, as payloads do.
+//! Like a payload, the destination address stays boxed in the connection until the completion is
+//! reaped.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -13,7 +13,7 @@ use rustix::net::addr::SocketAddrArg;
 use super::completion::{Op, error_of};
 use super::{ConnKey, Event, Uring};
 
-/// An address as the kernel reads it.
+/// A socket address in the kernel's format.
 pub(super) type Address = SocketAddrAny;
 
 impl Uring {

@@ -1,4 +1,5 @@
-//! The io_uring driver: multishot receive into provided buffers, one entry a turn.
+//! The io_uring driver: multishot receives into provided buffers, with one kernel entry per event
+//! loop iteration.
 //!
 //! Owns the ring, the receive buffers, the descriptors and the payloads in flight.
 //! A connection's descriptor is closed only when the kernel holds no request of it:
@@ -55,10 +56,11 @@ use zero_copy::ZeroCopySend;
 const GROUP: u16 = 0;
 /// The buffer group of bulk receives.
 const BULK_GROUP: u16 = 1;
-/// Up to this many sends per turn bypass the ring, since their completions would cost an extra
-/// turn. A single proxy client then takes two turns per exchange instead of four, and 6 % less CPU.
+/// Maximum sends per event loop iteration that bypass the ring, since their completions would cost
+/// an extra iteration. A single proxy client then takes two iterations per exchange instead of
+/// four, and 6 % less CPU.
 const FEW_SENDS: usize = 1;
-/// Connections accepted per listener and turn.
+/// Maximum connections accepted per listener in one event loop iteration.
 const ACCEPTS_PER_TURN: usize = 64;
 /// How long accepting pauses after running out of descriptors or memory.
 const ACCEPT_PAUSE: Nanos = Nanos(50_000_000);
@@ -86,16 +88,16 @@ pub struct Uring {
     /// Until when accepting pauses after a failure.
     accept_paused_until: Option<Nanos>,
     buffers_in_use: Vec<u16>,
-    /// Connections that have been detached and not been reported.
+    /// Detached connections whose `Detached` event has not been reported yet.
     detached: Vec<(ConnKey, OwnedFd)>,
     /// Connections to poll for a reset from the next turn on, after EOF or an error.
     watches: Vec<ConnKey>,
-    /// Connections whose receive is re-armed in the next turn, because it found no buffer or the
-    /// protocol must see its result first.
+    /// Connections whose receive is re-armed in the next event loop iteration, because it found no
+    /// buffer or the protocol must see its result first.
     to_rearm: Vec<ConnKey>,
     starved_count: u64,
     completions: Vec<cqueue::Entry>,
-    /// Events produced outside `turn`, delivered by the next one.
+    /// Events produced outside [`Driver::turn`], delivered by its next call.
     pending: Vec<Event>,
     /// Whether sends are so few that they are made outside the ring.
     sends_now: bool,
@@ -106,7 +108,7 @@ pub struct Uring {
 }
 
 impl Uring {
-    /// A ring with its buffers, on the thread that will use it.
+    /// Creates the ring and its buffers. Must be called on the thread that will use the driver.
     ///
     /// # Errors
     /// If io_uring is forbidden, the kernel is too old, or locked memory is short.
@@ -150,7 +152,8 @@ impl Uring {
         if id < RECEIVE_BUFFERS { &mut self.buffers } else { &mut self.bulk_buffers }
     }
 
-    /// Queues a request whose memory, if any, its connection holds until the completion.
+    /// Queues an io_uring request. The connection must hold any memory that it references until the
+    /// completion.
     fn push(&mut self, entry: squeue::Entry, op: Op, key: ConnKey) {
         let entry = entry.user_data(op.token(key));
         // SAFETY: descriptors are closed and payloads and headers freed only after the

@@ -1,5 +1,5 @@
-//! Wakes other shards with `MSG_RING`, which rides on the next kernel entry and needs no extra
-//! system call.
+//! Wakes other shards with `MSG_RING`, which is submitted with the next kernel entry and needs no
+//! extra system call.
 //!
 //! If the kernel rejects it, the eventfd is used from then on.
 

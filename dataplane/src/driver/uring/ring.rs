@@ -17,7 +17,7 @@ use super::super::Wait;
 const SUBMISSIONS: u32 = 1024;
 /// Size of the completion queue. The kernel keeps any overflow in its own list.
 const COMPLETIONS: u32 = 8192;
-/// Completions that end a delay early, since a larger batch saves nothing more.
+/// Number of completions that ends a batching delay early, since a larger batch saves nothing more.
 const FULL_BATCH: usize = 128;
 
 const EINTR: i32 = rustix::io::Errno::INTR.raw_os_error();
@@ -27,7 +27,7 @@ const EAGAIN: i32 = rustix::io::Errno::AGAIN.raw_os_error();
 
 pub(super) struct Ring {
     ring: IoUring,
-    /// How long the next turn collects completions before it returns with any.
+    /// How long the next event loop iteration collects completions before it returns with any.
     pub(super) gather_for: Option<Nanos>,
 }
 
@@ -131,7 +131,8 @@ impl Ring {
     }
 }
 
-/// Ignores interruptions, timeouts and a full completion queue. The next turn continues.
+/// Treats interruptions, timeouts and a full completion queue as success, since the next event loop
+/// iteration continues the work.
 fn tolerate(result: io::Result<usize>) -> io::Result<()> {
     match result {
         Ok(_) => Ok(()),

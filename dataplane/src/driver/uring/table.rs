@@ -17,7 +17,7 @@ use crate::driver::{ConnKey, Event, Payload};
 pub(super) enum Receive {
     Quiet,
     Armed,
-    /// Cancelled, with its last completion still to come.
+    /// The receive is cancelled, and its last completion is still pending.
     Cancelling,
 }
 
@@ -48,7 +48,7 @@ pub(super) struct Conn {
     /// Whether the reset poll fired while receiving. It fires only once, and the receive may run
     /// out of buffers without reporting the reset.
     pub(super) broken: bool,
-    /// Whether the caller wants its descriptor back.
+    /// Whether the caller has requested to detach the connection and take its descriptor.
     pub(super) detaching: bool,
     pub(super) closing: bool,
 }

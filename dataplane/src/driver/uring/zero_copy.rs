@@ -1,4 +1,4 @@
-//! Sends large stored values with `SEND_ZC`, so that the network card reads them where they are.
+//! Sends large stored values with `SEND_ZC`, so that the network card reads them in place.
 //!
 //! The kernel reads a payload's memory until it posts a notification for each send, which can be
 //! after the connection has closed. The payload is held until then, and its references keep its
