@@ -40,7 +40,8 @@ pub(crate) enum HttpError {
     Http(#[from] hyper::Error),
 }
 
-/// TLS settings that trust `roots`. The caller adds a client certificate, or none.
+/// Returns a TLS client config builder that trusts `roots`. The caller chooses the client
+/// authentication.
 pub(crate) fn tls_builder(
     roots: Arc<RootCertStore>,
 ) -> ConfigBuilder<ClientConfig, rustls::client::WantsClientCert> {

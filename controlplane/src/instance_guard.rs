@@ -1,10 +1,11 @@
-//! Distinguishes a restarted node from a second process with the same node number, as after copying
-//! a data directory. Each process draws a random instance number, and after a restart the old one
+//! Distinguishes a restarted node from a second process with the same node ID, as after copying a
+//! data directory. Each process draws a random instance ID, and after a restart the old instance
 //! stays silent.
 
 use std::time::{Duration, Instant};
 
-/// Silence after which another instance takes over. Nodes send a message every second.
+/// Time without a message after which another process may take over a node ID. Nodes send a message
+/// every second.
 const TAKEOVER: Duration = Duration::from_millis(2_500);
 /// Number of messages from the current instance that prove it alive. One may have been in flight
 /// during a restart.
@@ -19,7 +20,7 @@ pub(crate) enum Verdict {
     Duplicate,
 }
 
-/// The instance that currently holds one node number.
+/// Tracks which process instance currently holds a node ID.
 #[derive(Debug)]
 pub(crate) struct InstanceGuard {
     holder: u64,
@@ -30,7 +31,7 @@ pub(crate) struct InstanceGuard {
 #[derive(Debug)]
 struct Rival {
     last_contact: Instant,
-    /// Messages of the holder since the rival appeared.
+    /// Number of messages from the current holder of the node ID since the rival process appeared.
     holder_messages: u32,
 }
 

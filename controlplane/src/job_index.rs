@@ -101,7 +101,7 @@ impl Outline<'_> {
         })
     }
 
-    /// Parses the schedule. `since` is the time from which the job has had it.
+    /// Parses the schedule. `since` is the time from which the job has had this schedule.
     pub(crate) fn read(&self, name: &str, since: Timestamp) -> Option<Schedule> {
         let job = Job { name, zone: &self.zone, since };
         Expression::parse(self.schedule.as_ref()?, job).ok().map(|read| read.schedule)

@@ -100,12 +100,14 @@ pub struct Exporter {
     resource: String,
     trusted: Trusted,
     runtime: tokio::runtime::Runtime,
-    /// Set while batches fail. They are not retried then, so that a dead collector cannot delay a shutdown.
+    /// Whether exports are currently failing. Batches are then not retried, so that a dead
+    /// collector cannot delay a shutdown.
     is_failing: bool,
 }
 
 impl Exporter {
-    /// Reads the `OTEL_*` variables for headers and resource attributes. `service` is the default of `service.name`.
+    /// Creates an exporter, reading the `OTEL_*` variables for headers and resource attributes.
+    /// `service` is the default of `service.name`.
     ///
     /// # Errors
     /// When the variable for headers is malformed.

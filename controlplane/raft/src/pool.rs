@@ -1,4 +1,4 @@
-//! Connections of one Raft group to another node.
+//! The connection pool of one Raft group to another node.
 //!
 //! openraft abandons a call after about 300 ms, and makes a new client for each election. A new
 //! connection takes three round trips, so calls share connections and outlive their callers.
@@ -52,7 +52,7 @@ impl Pool {
         response
     }
 
-    /// Checks that the node accepts a new connection, before the work of a large call.
+    /// Checks that the node accepts a new connection, before an expensive call is prepared.
     pub(crate) async fn check_reachable(&self) -> io::Result<()> {
         let peer = Peer::new(self.endpoint.clone(), self.node, &self.address);
         tokio::time::timeout(CALL_TIMEOUT, peer.connect()).await?.map(drop)

@@ -1,4 +1,4 @@
-//! Snapshots as openraft passes them around, and their file.
+//! Raft snapshots: the handle that openraft holds, and the snapshot file.
 //!
 //! A snapshot can have hundreds of megabytes, and openraft asks for it on each attempt to reach a member that is
 //! behind. It therefore gets only the path, and the file is read once the member is connected.
@@ -22,13 +22,14 @@ pub(crate) type SnapshotHandle = SnapshotOf<TypeConfig, SnapshotData>;
 
 #[derive(Clone)]
 pub(crate) enum SnapshotData {
-    /// The state that the leader has sent.
+    /// The snapshot data received from the leader.
     Received(Vec<u8>),
     /// The path of this node's snapshot file.
     Stored(PathBuf),
 }
 
-/// Returns the content of a snapshot, and blocks meanwhile. A newer snapshot may have replaced a stored one.
+/// Loads a snapshot's data, blocking the thread. A stored snapshot may have been replaced by a
+/// newer one.
 pub(crate) fn load(SnapshotHandle { meta, snapshot }: SnapshotHandle) -> io::Result<Snapshot> {
     match snapshot {
         SnapshotData::Received(snapshot) => Ok(Snapshot { meta, snapshot }),

@@ -17,7 +17,7 @@ use serde::de::DeserializeOwned;
 
 /// The first word of the header line.
 const MAGIC: &str = "corelane";
-/// The only version so far.
+/// The file format version. There has been only one so far.
 const VERSION: &str = "1";
 /// Size of the write buffer.
 const BUFFER: usize = 64 << 10;
@@ -63,7 +63,8 @@ pub fn prepare(path: &Path, kind: &str, value: &impl Serialize) -> io::Result<Pr
     prepare_with(path, kind, |body| serde_json::to_writer(body, value).map_err(Into::into))
 }
 
-/// Like [`prepare`], but streams the content from `write`, since it may have hundreds of megabytes.
+/// Streams content from `write` to a temporary file beside `path`, since it may be hundreds of
+/// megabytes.
 ///
 /// # Errors
 /// If the file cannot be written.

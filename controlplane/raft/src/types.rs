@@ -4,7 +4,7 @@ use std::fmt;
 
 use openraft::type_config::alias;
 
-/// The number of a node in its cluster, from 1. Numbers are never reused.
+/// The ID of a node in its cluster, from 1. IDs are never reused.
 pub type NodeId = u64;
 
 /// An encoded command for the state machine.

@@ -1,4 +1,4 @@
-//! Sends the requests of ACME with the control plane's HTTP client.
+//! Sends ACME requests with the control plane's HTTP client.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
 type BoxError = Box<dyn Error + Send + Sync>;
 
-/// The HTTP client of one order. Clones share the last `Retry-After`.
+/// The HTTP client of one ACME order. Clones share the last `Retry-After`.
 #[derive(Clone)]
 pub(super) struct CaClient {
     trusted: Trusted,

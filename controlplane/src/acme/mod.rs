@@ -21,7 +21,7 @@ pub use state::{AcmeState, Certificate, Challenge, ChallengeKind};
 
 use crate::http_client::Trusted;
 
-/// The directory of Let's Encrypt.
+/// The ACME directory URL of Let's Encrypt.
 pub const DEFAULT_DIRECTORY: &str = instant_acme::LetsEncrypt::Production.url();
 
 /// The values of the `--acme` flags.
@@ -31,7 +31,7 @@ pub struct AcmeSettings {
     pub email: String,
     /// The URL of the CA's directory.
     pub directory: String,
-    /// The CAs that the directory's own certificate may come from.
+    /// The root CAs for verifying the ACME server's TLS certificate.
     pub trusted: Trusted,
     /// The shell command that sets and removes TXT records.
     pub dns_hook: Option<String>,
@@ -50,7 +50,8 @@ impl AcmeSettings {
             && name.parse::<IpAddr>().is_err()
     }
 
-    /// The challenge for the next order of `name`. Each failed validation moves on to another kind.
+    /// The challenge for the next order of `name`. After each failed validation, the next challenge
+    /// type is tried.
     pub(crate) fn challenge_kind(&self, name: &str, failed_validations: u32) -> ChallengeKind {
         let is_exact = !name.starts_with("*.");
         let kinds = [

@@ -1,4 +1,4 @@
-//! One order of a certificate for one name (RFC 8555 section 7.4). It blocks its thread.
+//! Runs one ACME certificate order for one host name (RFC 8555 section 7.4), blocking the thread.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -20,7 +20,7 @@ use super::{
 const POLLING: RetryPolicy = RetryPolicy::new().backoff(1.3).timeout(Duration::from_secs(120));
 /// The delay after a rate limit without `Retry-After`, in seconds.
 const RATE_LIMIT_DELAY: u64 = 3_600;
-/// The CA's error texts are stored and replicated.
+/// Maximum length of an error message from the CA, since these are stored and replicated.
 const MAX_REASON_CHARS: usize = 500;
 
 /// Why an order has failed.
@@ -29,7 +29,7 @@ pub(crate) enum OrderError {
     /// The CA has rejected the name, or could not validate it.
     #[error("{0}")]
     Rejected(String),
-    /// The CA, the cluster or the DNS hook does not work just now. `retry_after` is in seconds.
+    /// The CA, the cluster or the DNS hook is temporarily unavailable. `retry_after` is in seconds.
     #[error("{reason}")]
     Unavailable { reason: String, retry_after: Option<u64> },
 }
@@ -40,7 +40,7 @@ impl OrderError {
     }
 }
 
-/// The shared state, as an order uses it.
+/// The shared ACME state, as a certificate order reads and changes it.
 pub(crate) trait AcmeStore {
     /// The newest state that this node knows.
     fn state(&self) -> Arc<AcmeState>;
@@ -48,7 +48,7 @@ pub(crate) trait AcmeStore {
     /// Stores a change, and waits until the nodes serve it.
     fn commit(&self, change: AcmeChange) -> Result<(), OrderError>;
 
-    /// Whether this node is still the one that orders.
+    /// Whether this node is still responsible for ordering certificates.
     fn is_leader(&self) -> bool;
 }
 
@@ -143,7 +143,8 @@ impl Attempt<'_> {
         }
     }
 
-    /// The stored account with its credentials, or a new one if there is none or it is `unknown` to the CA.
+    /// Returns the stored ACME account and its credentials. Registers a new account if there is
+    /// none, or if the CA has reported the stored one as `unknown`.
     fn account(&self, unknown: Option<&str>) -> Result<(Account, String), OrderError> {
         let AcmeSettings { directory, email, .. } = &self.issuer.settings;
         let builder = Account::builder_with_http(Box::new(self.client.clone()));

@@ -1,19 +1,22 @@
-//! Decides when a name is ordered: renewals, and the back-off after failures. Times are Unix seconds.
+//! Decides when to order a host name's certificate: renewals, and the back-off after failures.
+//! Times are Unix seconds.
 
 use super::{AcmeState, Certificate, Failure, OrderError};
 
 const MINUTE: u64 = 60;
 const HOUR: u64 = 60 * MINUTE;
 
-/// Let's Encrypt allows five failed validations of a name in an hour, and then one in twelve minutes.
+/// Number of failed validations of a name that Let's Encrypt allows per hour. After that it allows
+/// one every twelve minutes.
 const VALIDATION_BURST: u32 = 5;
 const VALIDATION_INTERVAL: u64 = 12 * MINUTE;
 /// The delay after each rejected order; the last one repeats.
 const REJECTION_DELAYS: [u64; 8] =
     [1, 15, 2 * MINUTE, 15 * MINUTE, HOUR, 2 * HOUR, 4 * HOUR, 6 * HOUR];
-/// The limit of the doubling delay after other errors.
+/// Maximum exponential backoff after errors other than rejections, in seconds.
 const MAX_ERROR_DELAY: u64 = 15 * MINUTE;
-/// The limit of a delay that the CA asks for, as long as its longest rate limit.
+/// Maximum `Retry-After` accepted from the CA, in seconds. It equals the CA's longest rate limit
+/// window.
 const MAX_RETRY_AFTER: u64 = 7 * 24 * HOUR;
 
 /// When a certificate is renewed: at the time that the CA has `suggested`, if that leaves time for
@@ -36,12 +39,12 @@ pub(crate) fn failure<'s>(
 }
 
 impl Failure {
-    /// The time of the next order for a process that has `started` at the given time.
+    /// The time of the next order attempt, for a process that started at `started`.
     pub(crate) fn next_attempt(&self, started: u64) -> u64 {
         if self.failed_at < started { self.retry_after_restart } else { self.retry_at }
     }
 
-    /// The record after one more failed order.
+    /// Returns the failure record after one more failed order.
     pub(crate) fn record(mut self, error: &OrderError, now: u64) -> Self {
         let (delay, delay_after_restart) = match error {
             OrderError::Rejected(_) => {
@@ -73,7 +76,8 @@ mod tests {
         assert_eq!(times, [700, 5, 910]);
     }
 
-    /// The attempts of the first day, of a node that runs on and of one that restarts every second.
+    /// Checks the order attempts of the first day, both for a node that keeps running and for one
+    /// that restarts every second.
     #[test]
     fn rejected_orders_stay_within_the_limits() {
         for started in [0, u64::MAX] {

@@ -1,4 +1,4 @@
-//! The accounts, certificates, open challenges and failures that all nodes of a cluster share.
+//! The ACME accounts, certificates, open challenges and failures that all nodes of a cluster share.
 //!
 //! They are kept apart from the documents, so that a rollback does not touch them.
 
@@ -18,7 +18,7 @@ const FILE: &str = "acme";
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct AcmeState {
-    /// The number of changes so far.
+    /// The number of changes applied to this state so far.
     pub(crate) version: u64,
     /// The credentials of the account at each directory URL, in JSON.
     pub(crate) accounts: BTreeMap<String, String>,
@@ -44,21 +44,21 @@ pub struct Certificate {
     pub(crate) not_after: u64,
 }
 
-/// A way to prove control of a name.
+/// An ACME challenge type: a way to prove control of a host name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ChallengeKind {
-    /// RFC 8555 section 8.3.
+    /// HTTP-01 (RFC 8555 section 8.3).
     #[serde(rename = "http-01")]
     Http,
-    /// RFC 8737.
+    /// TLS-ALPN-01 (RFC 8737).
     #[serde(rename = "tls-alpn-01")]
     TlsAlpn,
-    /// RFC 8555 section 8.4.
+    /// DNS-01 (RFC 8555 section 8.4).
     #[serde(rename = "dns-01")]
     Dns,
 }
 
-/// A challenge that each node answers.
+/// A pending ACME challenge, which every node must be able to answer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Challenge {
@@ -79,7 +79,7 @@ pub(crate) struct Failure {
     /// Consecutive orders that have failed for other reasons, such as an outage.
     pub(crate) errors: u32,
     pub(crate) retry_at: u64,
-    /// The earliest retry after a restart, with which operators ask for one.
+    /// The earliest retry time after a restart. Operators restart a node to force a retry.
     pub(crate) retry_after_restart: u64,
     pub(crate) failed_at: u64,
     pub(crate) reason: String,
@@ -97,7 +97,8 @@ pub(crate) enum AcmeChange {
     Challenge(String, Option<Challenge>),
     Issued(String, Arc<Certificate>),
     Failed(String, Failure),
-    /// Forgets the failures of a name that no route has, and its certificate if that has expired by `now`.
+    /// Forgets the failures of a host name that no route uses, and its certificate if that has
+    /// expired by `now`.
     Unused {
         name: String,
         now: u64,
@@ -159,8 +160,9 @@ impl AcmeState {
         }
     }
 
-    /// The accounts and valid certificates that `cluster` lacks: from before the node was in a
-    /// cluster, or from the part of the Raft log that a restarted node has not replayed yet.
+    /// Returns changes for the accounts and valid certificates that `cluster` lacks. They date from
+    /// before the node was in a cluster, or from the part of the Raft log that a restarted node has
+    /// not replayed yet.
     pub(crate) fn missing_in(&self, cluster: &Self, now: u64) -> Vec<AcmeChange> {
         let accounts = self.accounts.iter().filter(|(url, _)| !cluster.accounts.contains_key(*url));
         let accounts = accounts.map(|(directory, credentials)| AcmeChange::Account {
@@ -176,7 +178,7 @@ impl AcmeState {
         accounts.chain(certificates).collect()
     }
 
-    /// The state of the cluster, with the accounts and certificates that only this state has.
+    /// Returns the `cluster` state, plus the accounts and certificates that exist only in `self`.
     pub(crate) fn merged_into(&self, cluster: &Self, now: u64) -> Self {
         let mut merged = cluster.clone();
         self.missing_in(cluster, now).into_iter().for_each(|change| merged.apply(change));

@@ -25,11 +25,11 @@ const OWN: &str = "admin token";
 /// A user's permissions. Each role includes the lower ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
-    /// Read configuration, jobs and metrics, without secrets.
+    /// May read configuration, jobs and metrics, without secrets.
     Read,
-    /// Change documents and run jobs.
+    /// May change documents and run jobs.
     Write,
-    /// Change cluster membership; take and restore backups, which contain secrets.
+    /// May change cluster membership, and take and restore backups, which contain secrets.
     Admin,
 }
 

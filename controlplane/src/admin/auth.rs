@@ -114,8 +114,8 @@ fn reject_anonymous(request: &Request, is_remote: bool) -> Option<(StatusCode, &
     (!hosts.all(|host| is_safe_host(host.as_bytes()))).then_some((StatusCode::FORBIDDEN, message))
 }
 
-/// Rejects a write that a page of another origin has caused. A browser would add its client
-/// certificate to it. Programs other than browsers send neither of the two headers.
+/// Rejects a cross-origin write from a web page (CSRF), to which a browser would add its client
+/// certificate. Other clients send neither `Origin` nor `Sec-Fetch-Site`.
 fn reject_cross_site(request: &Request) -> Option<(StatusCode, &'static str)> {
     let value = |name: &str| request.headers().get(name).map(HeaderValue::as_bytes);
     let is_same_origin = match (value("sec-fetch-site"), value("origin")) {

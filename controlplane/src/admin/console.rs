@@ -10,7 +10,7 @@ const ROOT: &str = "/ui/";
 const ASSET_PREFIX: &str = "/ui/assets/";
 const PAGE: &str = include_str!("../../console/dist/index.html");
 
-/// File name, content type and body.
+/// The console's files, each with its name, content type and body.
 const ASSETS: [(&str, &str, &str); 4] = [
     ("console.js", "text/javascript; charset=utf-8", include_str!("../../console/dist/console.js")),
     ("console.css", "text/css; charset=utf-8", include_str!("../../console/dist/console.css")),

@@ -5,7 +5,7 @@
 
 use std::fmt::{Display, Write};
 
-/// The format's media type.
+/// The media type of the Prometheus text format.
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// Builder of a metrics page, written family by family.

@@ -120,7 +120,7 @@ pub enum LimitError {
     /// No policy has this limit.
     #[error("there is no limit '{0}'; `corelane get ratelimitpolicies -o yaml` shows all")]
     Unknown(String),
-    /// The request does not fit the limit.
+    /// The request is not valid for this rate limit.
     #[error("{0}")]
     Invalid(String),
     /// The bucket does not exist and cannot be created.
@@ -158,7 +158,7 @@ pub trait Limits: Send + Sync + 'static {
     /// # Errors
     /// See [`LimitError`].
     fn top(&self, count: usize) -> Result<RejectedBuckets, LimitError>;
-    /// The guarantee of a limit.
+    /// Describes the guarantee that a rate limit gives.
     ///
     /// # Errors
     /// See [`LimitError`].

@@ -71,7 +71,7 @@ pub struct Field {
 }
 
 impl Field {
-    /// Creates the pair, masking the value if the name denotes a secret.
+    /// Creates a name-value pair, masking the value if the name denotes a secret.
     #[must_use]
     pub fn new(name: &str, value: &str) -> Self {
         Self { name: name.into(), value: masked(name, value).into() }

@@ -88,13 +88,13 @@ const CLOSE_DELAY: Duration = Duration::from_secs(2);
 pub struct AdminHandle(watch::Sender<bool>);
 
 impl AdminHandle {
-    /// Leaves new connections to another process that has the same sockets.
+    /// Stops accepting connections, leaving them to another process that shares the sockets.
     pub fn stop_accepting(&self) {
         self.0.send_replace(true);
     }
 }
 
-/// Serves on a thread of its own until the process ends.
+/// Serves the admin port on a thread of its own until the process ends.
 ///
 /// # Errors
 /// When a listener or the thread cannot be set up.

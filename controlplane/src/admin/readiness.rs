@@ -27,7 +27,7 @@ pub(super) fn router(source: &Arc<dyn Source>, control: &Arc<ControlPlane>) -> R
     })
 }
 
-/// Fails unless the node accepts clients and has its routes.
+/// The node's readiness probe: returns a reason unless the node accepts clients and has its routes.
 fn node_fault(source: &dyn Source, control: &ControlPlane) -> Option<&'static str> {
     if source.is_waiting() {
         Some("waiting for the Kubernetes API server")
@@ -38,12 +38,13 @@ fn node_fault(source: &dyn Source, control: &ControlPlane) -> Option<&'static st
     }
 }
 
-/// Fails unless keys can be written.
+/// The cache's readiness probe: returns a reason unless keys can be written.
 fn cache_fault(source: &dyn Source, _: &ControlPlane) -> Option<&'static str> {
     if source.ready() { source.cache_fault() } else { Some("draining") }
 }
 
-/// Fails unless the node serves everything, and it is safe to restart the next node.
+/// The sync readiness probe: returns a reason unless the node serves everything and it is safe to
+/// restart the next node.
 fn sync_fault(source: &dyn Source, control: &ControlPlane) -> Option<&'static str> {
     cache_fault(source, control)
         .or_else(|| node_fault(source, control))

@@ -100,7 +100,8 @@ impl Routes {
         self.post(path, Role::Read, role, write)
     }
 
-    /// Adds a POST route. `least` is checked before the body is parsed, and `needed` afterwards.
+    /// Adds a POST route. The role `least` is checked before the body is parsed, and the role from
+    /// `needed` afterwards.
     fn post<R, A>(
         mut self,
         path: &str,

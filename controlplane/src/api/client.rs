@@ -128,7 +128,7 @@ impl Client {
         self.post_with(status.token_file, path, body)
     }
 
-    /// Like [`Self::post`], for callers that already know the node's token file.
+    /// Sends a POST request, for callers that already know the node's token file.
     ///
     /// # Errors
     /// See [`CallError`].

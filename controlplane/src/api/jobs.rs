@@ -15,8 +15,7 @@ pub fn read<T: DeserializeOwned>(client: &Client, path: &str) -> Result<T, Strin
 
 /// Sends a job request, authenticated with the token in the node's data directory.
 ///
-/// # Errors
-/// As for [`read`].
+/// # Errors The node is unreachable or rejected the request.
 pub fn request(client: &Client, request: &JobRequest) -> Result<JobResponse, String> {
     let JobList { token_file, .. } = read(client, "/api/v1/jobs?limit=0")?;
     if token_file.is_none() {

@@ -31,7 +31,8 @@ pub struct SimulatedMembers {
 }
 
 impl SimulatedMembers {
-    /// Starts all members at once. They take the tokens in turn, and all call `watched`.
+    /// Starts all members at once. Tokens are assigned round-robin, and all members call the
+    /// Service `watched`.
     ///
     /// # Errors
     /// If the thread cannot start.

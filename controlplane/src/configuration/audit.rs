@@ -7,7 +7,7 @@ use std::sync::Arc;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// Number of retained entries.
+/// Number of retained audit entries.
 const KEPT: usize = 1_000;
 /// Maximum number of documents that an entry names.
 const NAMED: usize = 10;
@@ -45,7 +45,7 @@ pub struct AuditEntry {
 }
 
 impl AuditEntry {
-    /// Creates an entry without a revision.
+    /// Creates an audit entry without a revision.
     pub fn new(writer: &Writer, at_ms: u64, what: impl Into<String>) -> Self {
         let Writer { name, from } = writer.clone();
         Self { at_ms, by: name, from, what: what.into(), ..Self::default() }

@@ -42,7 +42,7 @@ pub const STDIN: &str = "-";
 pub struct Sources {
     /// Files, and directories whose files are read.
     pub paths: Vec<PathBuf>,
-    /// `--proxy`.
+    /// The values of the `--proxy` flags.
     pub proxy: Vec<ProxyFlag>,
 }
 
@@ -51,7 +51,7 @@ pub struct Sources {
 pub struct Loaded {
     /// The routing tables for the shards.
     pub config: CompiledConfig,
-    /// A request that reaches one of its routes.
+    /// An example request that matches one of the routes, for the startup banner.
     pub example: Option<Example>,
     /// Timeouts and limits of the proxy.
     pub proxy_settings: ProxySettings,
@@ -122,7 +122,7 @@ impl EndpointLocations {
             .chain(self.of_url(Upstream::Address(endpoint)))
     }
 
-    /// Like [`Self::of`], for an endpoint given by DNS name.
+    /// The fields that define an endpoint given by DNS name, with their source locations.
     pub fn of_name(&self, name: &str, port: u16) -> impl Iterator<Item = (&str, &SourceLocation)> {
         let has_it = move |slice: &&Arc<EndpointSlice>| slice.names.iter().any(|one| one == name);
         let ports = self.slices.iter().filter(has_it).flat_map(|slice| &slice.ports);
@@ -139,21 +139,21 @@ impl EndpointLocations {
 /// Counts of the parts of a configuration.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Summary {
-    /// Files that were read.
+    /// Number of files read.
     pub files: usize,
-    /// Documents in files, and those generated from flags.
+    /// Number of documents, from files and generated from flags.
     pub documents: usize,
-    /// HTTPRoutes and TCPRoutes.
+    /// Number of HTTPRoutes and TCPRoutes.
     pub routes: usize,
-    /// Rules of routes.
+    /// Number of route rules.
     pub rules: usize,
-    /// Ports of services.
+    /// Number of backends (Service ports).
     pub backends: usize,
-    /// Endpoint addresses and DNS names.
+    /// Number of endpoint addresses and DNS names.
     pub endpoints: usize,
-    /// Rate limits.
+    /// Number of rate limits.
     pub limits: usize,
-    /// Scheduled jobs.
+    /// Number of scheduled jobs.
     pub jobs: usize,
 }
 
@@ -162,7 +162,7 @@ pub struct Summary {
 pub struct Rejected {
     /// All errors, sorted by file, line and column.
     pub errors: Vec<Diagnostic>,
-    /// As in [`Loaded::warnings`].
+    /// Probable mistakes that would not prevent loading by themselves.
     pub warnings: Vec<Diagnostic>,
 }
 
@@ -319,7 +319,7 @@ pub(crate) fn finish(
     }
 }
 
-/// The file itself, or the files of a directory by name.
+/// Returns `path` if it is a file, or the directory's files sorted by name.
 fn files_of(path: &Path, documents: &mut Documents) -> Vec<PathBuf> {
     let Documents { errors, warnings, .. } = documents;
     if path == Path::new(STDIN) {

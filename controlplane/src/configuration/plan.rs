@@ -20,7 +20,7 @@ use crate::resources::{
 pub struct Plan {
     /// Documents that would change; empty if the request has no effect.
     pub changes: Vec<DocumentChange>,
-    /// Given documents that equal the stored ones.
+    /// The submitted documents that equal the stored ones.
     pub unchanged: Vec<Key>,
     /// Probable mistakes that do not prevent the change.
     pub warnings: Vec<Diagnostic>,

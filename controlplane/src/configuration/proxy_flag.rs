@@ -15,13 +15,13 @@ pub struct ProxyFlag {
     security: Security,
 }
 
-/// The requests or connections that a flag matches.
+/// The requests or connections that a `--proxy` flag matches.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Place {
     Http {
-        /// Empty for any host.
+        /// The host to match; empty for any host.
         host: String,
-        /// Begins with a slash.
+        /// The path to match, beginning with a slash.
         path: String,
     },
     /// All connections to a port.
@@ -66,7 +66,7 @@ impl std::str::FromStr for ProxyFlag {
 
 impl ProxyFlag {
     /// Returns an error if flags with the same match use different transports. Their backends form
-    /// one Service, which has only one.
+    /// one Service, which has a single transport.
     #[must_use]
     pub fn conflict(flags: &[Self]) -> Option<String> {
         let is_directory = |flag: &Self| matches!(flag.upstream, Upstream::Directory(_));
@@ -200,7 +200,8 @@ spec:
     );
 }
 
-/// Ends a route with its backends: each Unix socket or directory, and the Service `name` with its `servers`.
+/// Writes a route's `backendRefs`: each Unix socket or directory, and the Service `name` with its
+/// `servers`.
 fn backend_refs(text: &mut String, name: &str, sockets: &[&Upstream], servers: usize) {
     for socket in sockets {
         let url = match socket {
@@ -217,7 +218,7 @@ fn backend_refs(text: &mut String, name: &str, sockets: &[&Upstream], servers: u
     };
 }
 
-/// A Service, and a slice for each family and port of its endpoints.
+/// Writes a Service, and an EndpointSlice for each address family and port of its endpoints.
 fn service(text: &mut String, name: &str, security: &Security, upstreams: &[&Upstream]) {
     let protocol = match security {
         Security::Plain => "",

@@ -50,7 +50,7 @@ struct SerializedRecord<'a> {
     present: bool,
 }
 
-/// Flag in the first byte of a packed record.
+/// Flag in the first byte of a packed record: the document exists after the revision.
 const PRESENT: u8 = 1;
 const HAS_BEFORE: u8 = 2;
 const IS_JOB: u8 = 4;

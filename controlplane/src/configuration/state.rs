@@ -144,7 +144,7 @@ impl ConfigState {
         Ok(number)
     }
 
-    /// Shares the documents and history of `other`.
+    /// Shares the memory of the documents and history of `other`.
     pub(crate) fn share_content(&mut self, other: &Self) {
         self.revision = other.revision;
         self.documents = other.documents.clone();

@@ -1,4 +1,5 @@
-//! Resolves one backend name to addresses: hosts file, search list, SRV targets, address families.
+//! Resolves one backend's DNS name to addresses: hosts file, search list, SRV targets, address
+//! families.
 
 #![forbid(unsafe_code)]
 
@@ -42,7 +43,8 @@ pub struct Answer {
     pub reserve: Vec<NamedAddress>,
 }
 
-/// The repeated lookup of one name. It remembers enough to ride out partial failures of DNS.
+/// The repeated lookup of one name. Keeps earlier results in order to tolerate partial DNS
+/// failures.
 #[derive(Debug, Default)]
 pub(super) struct Lookup {
     /// Servers to query instead of those in `resolv.conf`.
@@ -53,7 +55,7 @@ pub(super) struct Lookup {
     targets: HashMap<Name, Vec<IpAddr>>,
 }
 
-/// Whether a name is that of SRV records (RFC 2782): `_http._tcp.shop.internal`.
+/// Whether a name is an SRV name (RFC 2782), such as `_http._tcp.shop.internal`.
 #[must_use]
 pub fn is_service(name: &str) -> bool {
     let mut labels = name.split('.');

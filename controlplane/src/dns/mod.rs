@@ -95,8 +95,8 @@ impl Names {
         self.shared.stats.clone()
     }
 
-    /// Starts resolving these names too, and waits until each has been looked up once or the
-    /// timeout expires.
+    /// Starts resolving the `wanted` names in addition to the current ones, and waits until each
+    /// has been looked up once or the timeout expires.
     ///
     /// # Errors
     /// The resolver thread cannot be started.

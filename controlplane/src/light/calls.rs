@@ -1,4 +1,5 @@
-//! Numbers of the calls that light members make, and of their outcomes. Both are part of the protocol.
+//! The codes of the calls that light members make, and their status codes. Both are part of the
+//! protocol.
 //!
 //! `cluster::light::session` says which role may make which call.
 
@@ -8,19 +9,20 @@ use super::RoleToken;
 
 /// The first call of each connection: `Hello`, answered by [`super::Enrolment`].
 pub(crate) const HELLO: u8 = 0;
-/// Sidecars: renews the lease and waits for a changed view.
+/// The sidecar call that renews the lease and waits for a changed mesh view.
 pub const POLL: u8 = 1;
-/// Sidecars: signs a public key for the service's identity.
+/// The sidecar call that signs a public key for the service's identity.
 pub const CERTIFY: u8 = 2;
-/// Sidecars: removes the instance.
+/// The sidecar call that deregisters the instance.
 pub const DEREGISTER: u8 = 3;
-/// Sidecars: decides operations on the buckets of the service's own rate limits.
+/// The sidecar call that decides operations on the buckets of the service's own rate limits.
 pub const LIMITS: u8 = 4;
-/// Other clusters: returns the CAs, the mesh gateways and the exported services.
+/// The call with which another cluster fetches the CAs, the mesh gateways and the exported
+/// services.
 pub const EXPORTS: u8 = 32;
-/// Workers: renews the lease, and delivers results.
+/// The worker call that renews the lease and delivers results.
 pub const WORKER_HEARTBEAT: u8 = 64;
-/// Workers: waits for orders.
+/// The worker call that long-polls for the scheduler's orders.
 pub const WORKER_POLL: u8 = 65;
 
 /// Status code of a successful call. The body is the response.

@@ -21,7 +21,7 @@ const MAX_RESPONSE_BYTES: u32 = 64 << 20;
 /// the token anchor yet.
 const ANCHOR_ATTEMPTS: u32 = 5;
 
-/// Why a call has no response.
+/// An error from a light member's call to a node.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LightError {
     /// The token is wrong, expired or revoked. Retries cannot help.
@@ -30,7 +30,7 @@ pub enum LightError {
     /// The node cannot be reached or cannot serve now. The next call goes to another node.
     #[error("{0}")]
     Unavailable(String),
-    /// The node has refused this call, or could not carry it out.
+    /// The node has rejected this call, or could not carry it out.
     #[error("{0}")]
     Failed(String),
 }
@@ -38,7 +38,8 @@ pub enum LightError {
 /// The token and node list that a light member receives when it connects.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Enrolment {
-    /// A token without an expiry, so that a running member outlives the one that it joined with.
+    /// A token without an expiry, so that a running member keeps working after its join token has
+    /// expired.
     pub token: RoleToken,
     /// The peer ports of all nodes.
     pub nodes: Vec<String>,
@@ -99,7 +100,7 @@ impl LightClient {
         Self { state: self.state.clone(), instance: self.instance, connection: None }
     }
 
-    /// The random number by which nodes know this process.
+    /// The random instance ID by which nodes identify this process.
     pub fn instance(&self) -> u64 {
         self.instance
     }
@@ -109,7 +110,7 @@ impl LightClient {
         self.state().enrolment.clone()
     }
 
-    /// Replaces the known peer ports. Each new connection does that, too.
+    /// Replaces the known node addresses. Each new connection also updates them.
     pub fn set_nodes(&self, nodes: Vec<String>) {
         self.state().enrolment.nodes = nodes;
     }
@@ -132,7 +133,8 @@ impl LightClient {
         }
     }
 
-    /// Makes one attempt of a call. After [`LightError::Unavailable`] it may have had an effect.
+    /// Makes a call without retries. A call that fails with [`LightError::Unavailable`] may still
+    /// have taken effect.
     ///
     /// # Errors
     /// See [`LightError`].
@@ -159,7 +161,7 @@ impl LightClient {
         }
     }
 
-    /// [`Self::call`] with bodies in JSON.
+    /// Makes a call like [`Self::call`], with JSON request and response bodies.
     ///
     /// # Errors
     /// See [`LightError`].
@@ -268,7 +270,7 @@ async fn exchange(
     })
 }
 
-/// Pauses between failed calls. They are random, so that members do not all return at once.
+/// Randomized backoff between failed calls, so that members do not all retry at once.
 #[derive(Debug, Default)]
 pub struct Backoff {
     failures: u32,

@@ -30,8 +30,7 @@ pub struct InvalidName;
 impl MemberName {
     /// Creates a member name after validating the namespace and the name.
     ///
-    /// # Errors
-    /// If one of them is no DNS label.
+    /// # Errors If one of them is not a DNS label.
     pub fn new(namespace: &str, name: &str) -> Result<Self, InvalidName> {
         let is_label = |text: &str| {
             (1..=MAX_LABEL_BYTES).contains(&text.len())
@@ -47,8 +46,7 @@ impl MemberName {
 
     /// Parses a name whose namespace defaults to `namespace`.
     ///
-    /// # Errors
-    /// As [`Self::new`].
+    /// # Errors If the namespace or the name is not a DNS label.
     pub fn parse_in(namespace: &str, text: &str) -> Result<Self, InvalidName> {
         let (namespace, name) = text.split_once('/').unwrap_or((namespace, text));
         Self::new(namespace, name)

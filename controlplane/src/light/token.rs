@@ -64,7 +64,8 @@ pub(crate) struct Claims {
     /// The expiry in Unix seconds; `None` in the token that a member gets at its enrolment.
     #[serde(rename = "exp")]
     pub(crate) expires: Option<u64>,
-    /// Peer ports of other nodes than the issuer, so that a member can join while that is down.
+    /// Addresses of nodes other than the issuer, so that a member can join while the issuer is
+    /// down.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) nodes: Vec<String>,
 }
@@ -77,13 +78,13 @@ pub enum TokenError {
         "the token is invalid: it is not of this cluster, or was changed; `corelane cluster token` makes a new one"
     )]
     Invalid,
-    /// The time of `--valid` is over.
+    /// The token's validity period (`--valid`) has ended.
     #[error("the token has expired; `corelane cluster token` makes a new one")]
     Expired,
-    /// `cluster revoke` has ended the token.
+    /// The token was revoked with `cluster revoke`.
     #[error("the token of {0} was revoked; `corelane cluster token` makes a new one")]
     Revoked(MemberName),
-    /// `cluster revoke` has ended the token in a RemoteCluster.
+    /// The token of a RemoteCluster was revoked with `cluster revoke`.
     #[error(
         "the token of {0} was revoked; run `corelane cluster export` in that cluster, and apply its output here"
     )]
@@ -194,12 +195,12 @@ impl From<RoleToken> for String {
     }
 }
 
-/// `TOKEN@HOST:PORT` with a role token.
+/// The `--join` value of a light member: `TOKEN@HOST:PORT` with a role token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LightJoin {
-    /// The token.
+    /// The role token before the `@`.
     pub token: RoleToken,
-    /// The peer ports after `@`, which commas separate. There is at least one.
+    /// The comma-separated node addresses after the `@`. There is at least one.
     pub(crate) addresses: Vec<String>,
 }
 

@@ -1,4 +1,4 @@
-//! URLs, environment variables and retries of the exporter.
+//! Tests of the URLs, environment variables and retries of the exporter.
 
 use std::io::{Read, Write};
 use std::net::TcpListener;

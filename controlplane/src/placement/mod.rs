@@ -27,7 +27,7 @@ fn parse_spec(document: &str) -> Option<ClusterSpec> {
     serde_json::from_value(document.get_mut("spec")?.get_mut("cluster")?.take()).ok()
 }
 
-/// `spec.cluster` of a configuration.
+/// Returns the Keyspace's `spec.cluster` in a configuration, if set.
 pub fn spec_of(state: &ConfigState) -> Option<ClusterSpec> {
     parse_spec(&state.documents().get(&key())?.text)
 }
@@ -70,12 +70,12 @@ pub(crate) fn follow_spec(
     }
 }
 
-/// Printed when [`without_replication`] has changed something.
+/// The message printed when [`without_replication`] has changed something.
 pub const REPLICATION_DROPPED: &str = "spec.cluster was removed from the Keyspace: each node keeps its own \
     keys. Apply it again to replicate them";
 
-/// Adds a revision without `spec.cluster`, for a configuration that moves to other nodes than those
-/// of its map. `None` if there is no such field.
+/// Adds a revision without `spec.cluster`, for a configuration that moves to nodes outside its
+/// replica map. Returns `None` if `spec.cluster` is not set.
 pub(crate) fn without_replication(state: &ConfigState, at_ms: u64) -> Option<ConfigState> {
     spec_of(state)?;
     let mut document: Value = serde_json::from_str(&state.documents().get(&key())?.text).ok()?;

@@ -7,7 +7,8 @@ use raft::NodeId;
 
 use super::{CacheStatus, TopologyError};
 
-/// Rejects a map whose moves would not fit into a primary's memory, by the primaries' average per slot.
+/// Rejects a replica map whose slot moves would exceed a primary's memory, estimated from the
+/// primaries' average memory per slot.
 pub(crate) fn check_rebalancing(
     map: &ReplicaMap,
     nodes: &BTreeMap<NodeId, Option<CacheStatus>>,
@@ -34,7 +35,7 @@ pub(crate) fn check_rebalancing(
     Ok(())
 }
 
-/// The steps that take a map to its spec, one line each.
+/// Describes the rebalancing steps that bring a replica map in line with its spec, one line each.
 pub(crate) fn describe_plan(map: &ReplicaMap) -> Vec<String> {
     let name = |set: usize| match map.sets.get(set) {
         Some(it) => format!("replica set {} (node {})", set + 1, it.primary),
@@ -55,7 +56,8 @@ pub(crate) fn describe_plan(map: &ReplicaMap) -> Vec<String> {
     added.chain(moves).chain(removed).collect()
 }
 
-/// A node cannot be removed because no other node can take over its copy.
+/// The error when a node cannot be removed because no other node can take over its copy of the
+/// cache.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "node {0} has {1} and no spare can replace it; add a node or lower `spec.cluster.primaries` \
@@ -63,7 +65,7 @@ pub(crate) fn describe_plan(map: &ReplicaMap) -> Vec<String> {
 )]
 pub(crate) struct Irreplaceable(NodeId, &'static str);
 
-/// Whether the replica set of a running node can go on without it.
+/// Whether the replica set of a running node can continue without that node.
 pub(crate) fn check_removal(
     map: &ReplicaMap,
     node: NodeId,

@@ -89,7 +89,7 @@ pub struct CacheShare {
 }
 
 impl CacheShare {
-    /// Whether no slot has to move, and no set has to be added or removed.
+    /// Whether no slot has to move, and no replica set has to be added or removed.
     pub fn is_balanced(&self) -> bool {
         self.unbalanced_slots == 0 && self.sets == self.primaries
     }

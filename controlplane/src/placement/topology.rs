@@ -1,4 +1,4 @@
-//! Whether the nodes of a cluster can run a `spec.cluster`, and which of them begins as the primary.
+//! Checks that a cluster's nodes can satisfy a `spec.cluster`, and chooses the initial primary.
 
 use std::collections::BTreeMap;
 

@@ -18,7 +18,7 @@ pub struct Alerts {
 /// An entry of `notify`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Webhook {
-    /// The events that are posted.
+    /// The job events that are posted to this webhook.
     pub events: Vec<JobEvent>,
     /// The URL of the receiving webhook.
     pub url: WebhookUrl,
@@ -46,6 +46,6 @@ pub enum JobEvent {
 }
 
 impl JobEvent {
-    /// All events.
+    /// All kinds of job events.
     pub const ALL: [Self; 3] = [Self::Failed, Self::Overdue, Self::Recovered];
 }

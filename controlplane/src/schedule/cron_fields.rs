@@ -13,7 +13,7 @@ pub(crate) struct Field {
     pub(crate) each: &'static str,
     /// Names of the values, starting at `least`.
     pub(crate) names: &'static [&'static str],
-    /// The highest value that `H` may choose. For days it is one that every month has.
+    /// The highest value that `H` may choose. For days, it is a day that exists in every month.
     pub(crate) max_hashed: u8,
 }
 

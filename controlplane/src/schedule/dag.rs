@@ -73,7 +73,7 @@ impl fmt::Display for DagError {
 impl std::error::Error for DagError {}
 
 impl Dag {
-    /// The graph of these jobs. A dependency that is named twice counts once.
+    /// Builds the dependency graph of the given jobs. A dependency that is named twice counts once.
     ///
     /// # Errors
     /// For the first duplicate or unknown name, or for a cycle.
@@ -203,12 +203,13 @@ pub enum Step {
     Running,
     /// The job has ended.
     Ended(Outcome),
-    /// The job has several runs, with these outcomes so far. Each counts for its dependents.
+    /// The job has several runs, with these outcomes so far. Each run counts as a separate
+    /// dependency for the job's dependents.
     Several(Upstream),
 }
 
 impl<'a> DagRun<'a> {
-    /// A new run, and the jobs that start at once.
+    /// Starts a graph run, and returns it with the jobs that start immediately.
     #[must_use]
     pub fn new(dag: &'a Dag) -> (Self, Vec<NodeId>) {
         Self::resume(dag, vec![Step::Waiting; dag.rules.len()])

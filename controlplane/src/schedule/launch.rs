@@ -33,14 +33,14 @@ pub enum ConcurrencyPolicy {
 pub enum MissedRuns {
     /// No missed run starts: a run starts within a minute, or never.
     Skip,
-    /// Only the latest missed run.
+    /// Only the latest missed run starts.
     #[default]
     Latest,
-    /// All missed runs, oldest first.
+    /// All missed runs start, oldest first.
     All,
 }
 
-/// The delay up to which a run does not count as missed. It exceeds a leader change.
+/// The delay up to which a run does not count as missed. It is longer than a leader change takes.
 pub(crate) const ON_TIME: SignedDuration = SignedDuration::from_secs(60);
 
 /// A job's rules for starting its scheduled runs.
@@ -71,7 +71,7 @@ pub enum Decision {
     Start {
         /// The scheduled time of the run.
         scheduled: Timestamp,
-        /// End the active runs first.
+        /// Whether the active runs must be cancelled first.
         replace: bool,
     },
     /// Drop all undecided runs up to an instant.
@@ -117,7 +117,8 @@ impl Launches {
         Self { decided: since, active: 0 }
     }
 
-    /// The state of a job whose runs up to `decided` are decided, with `active` active runs.
+    /// Restores the state of a job with `active` active runs, whose runs up to `decided` have been
+    /// started or dropped.
     #[must_use]
     pub fn resume(decided: Timestamp, active: u32) -> Self {
         Self { decided, active }
@@ -135,7 +136,7 @@ impl Launches {
         self.active
     }
 
-    /// The next action. Call this repeatedly until it returns a wait or `Finished`.
+    /// Decides the job's next action. Call this repeatedly until it returns a wait or `Finished`.
     pub fn decide(
         &mut self,
         schedule: &Schedule,

@@ -56,8 +56,8 @@ impl Schedule {
         }
     }
 
-    /// The schedule with the origin of an interval moved before `at`, so that it extends into the
-    /// past.
+    /// Returns this schedule with the origin of an `@every` interval moved before `at`, so that it
+    /// extends into the past.
     #[must_use]
     pub fn since_before(self, at: Timestamp) -> Self {
         match self {

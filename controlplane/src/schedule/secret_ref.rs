@@ -1,4 +1,4 @@
-//! References from jobs to Secrets of their namespace. They never contain a value.
+//! References from jobs to Secrets of their namespace. They never contain a secret value.
 
 use serde::{Deserialize, Serialize};
 
@@ -16,7 +16,7 @@ pub struct SecretKeyRef {
 pub struct SecretValue {
     /// The name of the variable or header.
     pub name: String,
-    /// The location of the value.
+    /// The Secret and key that hold the value.
     pub source: SecretKeyRef,
 }
 

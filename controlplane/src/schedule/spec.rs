@@ -52,7 +52,7 @@ pub struct JobSpec {
     pub placement: Placement,
     /// The parameters of a run, with their defaults.
     pub parameters: Variables,
-    /// Limits on runs at the same time.
+    /// The limits on the job's concurrent runs.
     pub active: ActiveLimits,
     /// Notification settings.
     pub alerts: Alerts,
@@ -60,12 +60,13 @@ pub struct JobSpec {
     pub keep_runs_for: Option<Duration>,
 }
 
-/// Limits on the runs of a job at the same time.
+/// Limits on the concurrent runs of a job.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ActiveLimits {
-    /// `maxActiveRuns`. On the first job of a graph it also limits the runs of the graph.
+    /// Maximum number of concurrent runs (`maxActiveRuns`). On a graph's root job it also limits
+    /// the graph's runs.
     pub max_runs: Option<usize>,
-    /// The JobPool of which each run takes a slot, named like a job: `db` or `ops/db`.
+    /// The JobPool in which each run takes a slot, named like a job: `db` or `ops/db`.
     pub pool: Option<Arc<str>>,
 }
 
@@ -131,11 +132,11 @@ pub struct CommandSpec {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Limits {
-    /// CPU in thousandths of a processor.
+    /// CPU limit in millicores.
     pub cpu: Option<u32>,
-    /// Memory in bytes.
+    /// Memory limit in bytes.
     pub memory: Option<u64>,
-    /// Processes and threads at a time.
+    /// Maximum number of concurrent processes and threads.
     pub processes: Option<u32>,
 }
 
@@ -179,7 +180,7 @@ pub enum Target {
     Address(SocketAddr),
     /// A host name for the system resolver, and a port.
     Name(String, u16),
-    /// This node's own HTTP port, or one of its Gateways'.
+    /// This node's own proxy: its default HTTP port, or the given Gateway port.
     OwnPort(Option<u16>),
 }
 
@@ -214,7 +215,7 @@ pub struct HistoryLimits {
 }
 
 impl JobSpec {
-    /// The approximate memory use.
+    /// The approximate memory use of the job spec, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         /// Overhead of a `String` and its allocation.
         const TEXT: usize = size_of::<String>() + 16;

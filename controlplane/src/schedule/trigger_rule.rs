@@ -30,7 +30,7 @@ pub enum TriggerRule {
     OneDone,
     /// All dependencies have succeeded or were skipped.
     NoneFailed,
-    /// Like `NoneFailed`, and one dependency has succeeded.
+    /// All dependencies have succeeded or were skipped, and at least one has succeeded.
     NoneFailedMinOneSuccess,
     /// All dependencies have ended, and none was skipped.
     NoneSkipped,
@@ -123,7 +123,7 @@ impl TriggerRule {
         ("always", Self::Always),
     ];
 
-    /// All rules.
+    /// Iterates over all trigger rules.
     pub fn all() -> impl Iterator<Item = Self> {
         Self::NAMES.into_iter().map(|(_, rule)| rule)
     }

@@ -1,8 +1,8 @@
-//! Parameters of runs and values between steps: the rules for their names and values.
+//! Validates the names and values of run parameters, and of values passed between steps.
 
 use std::collections::BTreeMap;
 
-/// Values by name.
+/// Run parameters or step output values, by name.
 pub type Variables = BTreeMap<String, String>;
 
 const MAX_NAME_BYTES: usize = 128;
@@ -20,10 +20,10 @@ pub enum InvalidVariable {
     /// The name has the reserved prefix `CORELANE_`.
     #[error("{0}: names with CORELANE_ are the node's own")]
     Reserved(String),
-    /// The value is too long, or cannot be in an environment.
+    /// The value is too long, or cannot be stored in an environment variable.
     #[error("{0}: expected a value of at most {MAX_VALUE_BYTES} bytes without NUL")]
     Value(String),
-    /// An HTTP job cannot send the value.
+    /// An HTTP job cannot send the value as a header.
     #[error("{0}: an HTTP job sends it as a header, which cannot have control characters")]
     Header(String),
 }

@@ -31,7 +31,7 @@ fn database() -> &'static TimeZoneDatabase {
     DATABASE.get_or_init(TimeZoneDatabase::bundled)
 }
 
-/// A time zone by its IANA name, whatever its case.
+/// Looks up a time zone by its IANA name, ignoring case.
 ///
 /// # Errors
 /// A message with a suggestion, if the name is unknown.

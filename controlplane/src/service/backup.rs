@@ -78,7 +78,8 @@ impl ControlPlane {
         })
     }
 
-    /// Restores the documents and the pauses of a backup. Fencing tokens continue above all earlier ones.
+    /// Restores the documents and the paused jobs of a backup. Fencing tokens continue above all
+    /// earlier ones.
     pub(crate) fn restore(&self, writer: &Writer, backup: &Backup) -> Result<Written, WriteError> {
         if backup.state.documents().jobs().is_empty() {
             return self.restore_unreplicated(writer, backup);
@@ -100,7 +101,8 @@ impl ControlPlane {
         restored.and_then(|written| notified.map(|()| written).map_err(unavailable))
     }
 
-    /// Drops `spec.cluster`, because the replica map is not in a backup and its nodes may be gone.
+    /// Restores a backup without its `spec.cluster`, because the replica map is not in a backup and
+    /// its nodes may be gone.
     fn restore_unreplicated(
         &self,
         writer: &Writer,

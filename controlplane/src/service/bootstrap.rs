@@ -1,4 +1,4 @@
-//! A cluster that forms by itself: discovery at the start, and its first configuration.
+//! Automatic cluster formation: peer discovery at startup, and the initial configuration.
 
 use std::net::TcpListener;
 use std::path::Path;

@@ -161,7 +161,8 @@ impl ControlPlane {
         RevisionList { revisions: all.collect() }
     }
 
-    /// A revision with its documents before and after it; none if the history does not have it.
+    /// Returns a revision with the old and new version of each changed document, or `None` if it is
+    /// outside the history.
     pub(crate) fn revision_diff(&self, number: u64) -> Option<RevisionSummary> {
         let state = self.known();
         let revision = state.history().find(|revision| revision.number == number)?;

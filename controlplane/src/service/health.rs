@@ -92,7 +92,7 @@ impl ControlPlane {
         self.served.borrow().serves
     }
 
-    /// The jobs of this node.
+    /// This node's job service.
     pub(crate) fn jobs(&self) -> &JobService {
         &self.jobs
     }

@@ -73,7 +73,7 @@ pub trait DataPath: Send + Sync + 'static {
     fn documents(&self) -> LoadedDocuments;
 }
 
-/// Why nothing was written.
+/// The reason that a configuration change was not written.
 #[derive(Debug)]
 pub(crate) enum WriteError {
     /// The request is invalid or conflicts with the configuration.
@@ -426,7 +426,8 @@ fn not_served(text: String) -> Fault {
     Fault { file: "this node".into(), line: 0, column: 0, text }
 }
 
-/// Ignores poisoning: guarded values are replaced whole, so a panic leaves them consistent.
+/// Locks a mutex and ignores poisoning: guarded values are replaced whole, so a panic leaves them
+/// consistent.
 fn lock<T: ?Sized>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -19,8 +19,8 @@ use crate::cluster::{
 use crate::configuration::{AuditEntry, ConfigState, LoadedConfiguration, Writer};
 use crate::resources::SourceText;
 
-/// The peer address without `--peer`. All traffic on it is authenticated, so it may be open to the
-/// network.
+/// The default peer address, used without `--peer`. All traffic on it is authenticated, so it may
+/// be open to the network.
 const DEFAULT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 7900);
 
 /// Delay before a served configuration is written to its file, so that the write slows neither
@@ -40,7 +40,7 @@ pub struct PeerOptions {
     pub initial_config: Vec<SourceText>,
     /// The mesh's trust domain (`--trust-domain`).
     pub trust_domain: Option<String>,
-    /// The peer port of the process that this one replaces.
+    /// The peer port listener inherited from the process that this one replaces.
     pub inherited: Option<Arc<TcpListener>>,
     /// The data plane, which gets the member list and the data links.
     pub data_plane: Option<Arc<dyn cluster::DataPlane>>,

@@ -13,7 +13,7 @@ pub(super) fn warning(text: &str) -> Fault {
     Fault { file: "Keyspace default".into(), line: 0, column: 0, text: text.into() }
 }
 
-/// A warning for a spec that cannot survive the failure of one node.
+/// A warning for a `spec.cluster` that cannot survive the failure of one node.
 pub(super) fn advice(spec: ClusterSpec) -> Option<Fault> {
     (spec.replicas == 1 && spec.acknowledge == Acknowledge::Replicas).then(|| {
         warning(
@@ -76,7 +76,8 @@ impl ControlPlane {
             .map_err(|error| WriteError::Refused(format!("Keyspace default: spec.cluster {error}")))
     }
 
-    /// Waits until a written spec is in effect, so that writes after `apply` are protected.
+    /// Waits until a newly written `spec.cluster` is in effect, so that writes after `apply` are
+    /// protected.
     pub(super) fn await_replication(&self, spec: ClusterSpec, moves_keys: bool) -> Option<Fault> {
         (!self.cluster.get()?.wait_for_replicas(spec, moves_keys)).then(|| {
             warning("not all replicas are in sync yet; `corelane status` shows their progress")

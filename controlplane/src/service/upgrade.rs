@@ -6,7 +6,8 @@ use std::sync::atomic::Ordering;
 use super::{ControlPlane, WriteError, lock};
 
 impl ControlPlane {
-    /// Lets other nodes lead, so that the cluster needs no election during the upgrade.
+    /// Transfers the Raft leadership to other nodes, so that the cluster needs no election during
+    /// the upgrade.
     pub fn step_down(&self) {
         if let Some(cluster) = self.cluster.get() {
             cluster.step_down(self.jobs.group());

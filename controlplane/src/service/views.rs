@@ -42,7 +42,8 @@ impl ControlPlane {
         DocumentList { revision: state.revision(), stale, items }
     }
 
-    /// Like [`Self::documents`] for a configuration from files or flags, which has no revisions.
+    /// The documents whose key matches `wanted`, in a configuration from files or flags, which has
+    /// no revisions.
     fn documents_of_files(&self, wanted: impl Fn(&Key) -> bool) -> DocumentList {
         let loaded = self.data_path.documents();
         let item = |document: Value| {

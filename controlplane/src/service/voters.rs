@@ -14,7 +14,7 @@ use crate::cluster::{AUTOMATIC_VOTERS, NodeStatus};
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Status {
-    /// Why the cluster would not keep its quorums as designed if a node stopped now.
+    /// Why stopping a node now would endanger the quorum of a Raft group, or `None` if it is safe.
     pub fn voter_fault(&self) -> Option<&'static str> {
         let job_voters = self.scheduler.as_ref().map(|scheduler| &scheduler.voters[..]);
         voter_fault(&self.nodes, job_voters)
@@ -46,7 +46,7 @@ impl ControlPlane {
         self.awaits_voters.load(Ordering::Relaxed)
     }
 
-    /// Starts a thread that ends [`Self::awaits_voters`].
+    /// Starts a thread that clears [`Self::awaits_voters`] once the voters are complete.
     pub(super) fn watch_voters(self: &Arc<Self>) -> std::io::Result<()> {
         let plane = Arc::downgrade(self);
         let watch = move || {

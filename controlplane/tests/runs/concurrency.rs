@@ -1,4 +1,4 @@
-//! `maxActiveRuns`, pools, and the cancellation of backfills.
+//! Tests of `maxActiveRuns`, pools, and the cancellation of backfills.
 
 use controlplane::jobs::Ending::{Cancelled, Failed, Succeeded};
 

@@ -1,4 +1,4 @@
-//! A scheduler whose node is shutting down, and keeps scheduling for the other workers.
+//! Tests that a scheduler whose node is shutting down keeps scheduling for the other workers.
 
 use controlplane::jobs::{WorkerHello, WorkerId};
 

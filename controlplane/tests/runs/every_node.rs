@@ -1,4 +1,4 @@
-//! `everyNode`: limits, parameters, and parts whose worker is lost.
+//! Tests of `everyNode`: limits, parameters, and parts whose worker is lost.
 
 use controlplane::jobs::{Ending, Run, RunId, WorkerHello, WorkerId};
 use controlplane::schedule::Action;

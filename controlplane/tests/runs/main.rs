@@ -1,4 +1,4 @@
-//! Which runs start: trigger rules, graphs of jobs, overlap, outages and clocks that jump.
+//! Tests of which runs start: trigger rules, graphs of jobs, overlap, outages and clocks that jump.
 
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,4 @@
-//! Parameters of runs, and values between steps.
+//! Tests of run parameters, and of values passed between steps.
 
 use controlplane::jobs::AttemptResult;
 use controlplane::jobs::Ending::Succeeded;

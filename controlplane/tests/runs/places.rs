@@ -1,4 +1,5 @@
-//! Placement of runs, lost and drained workers, and jobs with several runs per instant.
+//! Tests of the placement of runs, lost and drained workers, and jobs with several runs per
+//! instant.
 
 use controlplane::jobs::{
     AttemptResult, Effect, Ending, FencingToken, Offer, RunId, Scheduler, State, WorkerHello,

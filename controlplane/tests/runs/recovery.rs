@@ -1,4 +1,5 @@
-//! After failures: workers that return, retries on other nodes, and graphs that are repeated late.
+//! Tests of recovery after failures: workers that return, retries on other nodes, and graphs that
+//! are repeated late.
 
 use controlplane::jobs::{Ending, FencingToken, RunId, WorkerHello, WorkerId};
 use controlplane::schedule::{ConcurrencyPolicy, Delivery, HistoryLimits, JobSpec};

@@ -1,4 +1,4 @@
-//! Every combination of a rule and upstream outcomes.
+//! Tests every combination of a trigger rule and upstream outcomes.
 
 use controlplane::schedule::{Outcome, TriggerRule, Upstream, Verdict};
 

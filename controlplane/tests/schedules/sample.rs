@@ -12,7 +12,7 @@ pub(crate) enum Item {
     From(i8, i8),
     Range(i8, i8),
     RangeStep(i8, i8, i8),
-    /// Days before the last of the month.
+    /// The day that lies this many days before the last day of the month.
     BeforeLast(i8),
     /// The workday nearest to a day.
     Workday(i8),

@@ -18,13 +18,13 @@ use tokio::sync::watch;
 use super::{LightHandler, LinkHandler, LinkTls, ProbeResponder, SharedSecret};
 use crate::NodeId;
 
-/// The SHA-256 of an authority's certificate.
+/// The SHA-256 of a CA certificate.
 pub type Fingerprint = [u8; 32];
 
 /// A node's certificate, private key and trusted CAs.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
-    /// The node's number.
+    /// The node's ID in its cluster.
     pub node: NodeId,
     /// The trusted CA certificates, in DER.
     pub authorities: Vec<Vec<u8>>,
@@ -114,7 +114,7 @@ impl Endpoint {
         let _ = self.light_handler.set(handler);
     }
 
-    /// Sets the responder to probes. Only the first call has an effect.
+    /// Sets the responder for discovery probes. Only the first call has an effect.
     pub fn set_probe_responder(&self, responder: ProbeResponder) {
         let _ = self.probe_responder.set(responder);
     }

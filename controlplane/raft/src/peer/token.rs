@@ -1,4 +1,4 @@
-//! Tokens are not stored: any holder of the CA key can verify them.
+//! Join tokens for new nodes. They are not stored: any holder of the CA key can verify them.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,7 +8,7 @@ use aws_lc_rs::hmac;
 use super::certificate::Authority;
 use super::tls::{Fingerprint, fingerprint};
 
-/// Lifetime of a token.
+/// Lifetime of a join token.
 const VALID_HOURS: u32 = 24;
 /// Length of a token's signature, in bytes.
 const SIGNATURE: usize = 16;
@@ -25,7 +25,7 @@ pub struct JoinToken {
     pub authority: Fingerprint,
 }
 
-/// Why a token is refused.
+/// The reason that a join token is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TokenError {
     /// The token has expired.

@@ -1,4 +1,4 @@
-//! Groups on loopback: snapshots for new members, and restarts.
+//! Tests of Raft groups on loopback: snapshots for new members, and restarts.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -1,4 +1,4 @@
-//! Lookups against a DNS server on loopback.
+//! Tests of lookups against a DNS server on loopback.
 
 use std::sync::{Arc, Mutex};
 

@@ -1,4 +1,5 @@
-//! Keeps a certificate for each host name of the routes. A single node or the leader orders.
+//! Keeps a certificate for each host name of the routes. The standalone node or the cluster's
+//! leader places the ACME orders.
 //!
 //! Each order has its own thread, so that a slow or failing name does not delay the others.
 
@@ -18,19 +19,18 @@ use crate::runtime::start_runtime;
 use store::Store;
 
 const TICK: Duration = Duration::from_millis(200);
-/// How often a follower checks that the leader can order.
+/// How often a follower checks that the leader can order certificates.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const MAX_PARALLEL_ORDERS: usize = 16;
-/// Seconds between two requests for a certificate's renewal window: the default, and the limits for
-/// the CA's `Retry-After`.
+/// Default interval between requests for a certificate's renewal window (ARI), in seconds.
 const RENEWAL_INFO_INTERVAL: u64 = 6 * 3_600;
 const MIN_RENEWAL_INFO_INTERVAL: u64 = 60;
 const MAX_RENEWAL_INFO_INTERVAL: u64 = 24 * 3_600;
-/// Seconds before the renewal window of a replacement is requested, so that a CA which always
-/// suggests the past causes no loop.
+/// Seconds before the renewal window of a just-renewed certificate is requested, so that a CA which
+/// always suggests the past causes no loop.
 const REPLACEMENT_GRACE: u64 = 3_600;
 
-/// Gives a state to the data path. Returns whether it is served.
+/// A callback that passes the ACME state to the data path, and returns whether it is now served.
 pub type ServeState = Box<dyn Fn(Arc<AcmeState>) -> bool + Send + Sync>;
 
 /// The host names that need a certificate. Clones share them.
@@ -38,12 +38,12 @@ pub type ServeState = Box<dyn Fn(Arc<AcmeState>) -> bool + Send + Sync>;
 pub struct AcmeNames(Arc<Mutex<Arc<BTreeSet<String>>>>);
 
 impl AcmeNames {
-    /// Replaces the names.
+    /// Replaces the host names that need a certificate.
     pub fn set(&self, names: BTreeSet<String>) {
         *lock(&self.0) = Arc::new(names);
     }
 
-    /// The current names.
+    /// The host names that currently need a certificate.
     #[must_use]
     pub fn get(&self) -> Arc<BTreeSet<String>> {
         lock(&self.0).clone()
@@ -87,12 +87,13 @@ struct Manager {
     store: Store,
     issuer: Issuer,
     names: AcmeNames,
-    /// Unix seconds.
+    /// The time at which the manager started, in Unix seconds.
     started: u64,
     advice: Mutex<HashMap<String, RenewalInfo>>,
 }
 
-/// The CA's advice for the certificate that was `received` at a given time. Times are Unix seconds.
+/// The CA's renewal suggestion for the certificate that was `received` at a given time. Times are
+/// Unix seconds.
 #[derive(Clone, Copy)]
 struct RenewalInfo {
     received: u64,

@@ -9,7 +9,8 @@ use crate::service::{ControlPlane, lock};
 
 pub(super) struct Store {
     plane: Arc<ControlPlane>,
-    /// The data directory. A member of a cluster has the file too, to start without a quorum.
+    /// The data directory. Cluster members also keep the ACME state file, so that they can start
+    /// without a quorum.
     directory: Option<PathBuf>,
     serve: ServeState,
     copy: Mutex<LocalCopy>,
@@ -19,9 +20,9 @@ struct LocalCopy {
     state: Arc<AcmeState>,
     /// The cluster's state as it was last merged.
     merged: Option<Arc<AcmeState>>,
-    /// The state that the data path has.
+    /// The ACME state that the data path currently serves.
     served: Option<Arc<AcmeState>>,
-    /// The state in the file.
+    /// The ACME state last written to the file.
     written: Arc<AcmeState>,
     has_write_failed: bool,
 }
