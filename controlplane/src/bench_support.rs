@@ -97,8 +97,8 @@ impl LogMember {
         Ok(Self { node, group, runtime })
     }
 
-    /// Bootstraps the group with this member as leader. `addresses` is ordered by node number,
-    /// starting with this member.
+    /// Bootstraps the group with this member as leader. `addresses` is ordered by node ID, starting
+    /// with this member.
     ///
     /// # Errors
     /// A member cannot be added in time.

@@ -1,8 +1,8 @@
 //! Feature levels, which keep a rolling upgrade safe.
 //!
-//! An old node skips Raft commands that it does not know, and refuses documents with new fields.
-//! So a feature may be used only once all members support it. From then on the cluster admits no
-//! older node.
+//! An old node skips Raft commands that it does not know, and rejects documents with new fields. So
+//! a feature may be used only once all members support it. From then on the cluster admits no older
+//! node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;

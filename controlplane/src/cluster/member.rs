@@ -124,7 +124,7 @@ impl Member {
         lock(&self.saved).identity.node
     }
 
-    /// Whether this node leads and a majority has confirmed it lately.
+    /// Whether this node is the leader and a majority has recently confirmed that.
     pub(super) fn leads(&self, status: &GroupStatus) -> bool {
         let is_confirmed = status.unconfirmed.is_some_and(|since| since < UNCONFIRMED);
         status.leader == Some(self.id()) && (is_confirmed || status.voters.len() == 1)

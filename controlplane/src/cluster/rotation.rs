@@ -4,8 +4,9 @@
 //! rotate --> all voters have the new key --> all trust both --> all have certificates of the new one
 //!        --> all trust the new one alone
 //! ```
-//! The leader takes each step once all members have followed the last one, and the programs that renew
-//! their certificates there (see `renewing_programs`). A member that is off holds it up, and comes back in.
+//! The leader takes each step once the previous step has been applied by all members and by the
+//! programs that renew their certificates there (see `renewing_programs`). The rotation waits for
+//! a member that is down, so that this member can still rejoin.
 
 use std::collections::BTreeSet;
 

@@ -196,7 +196,7 @@ impl<L: Log> Conductor<L> {
         }
     }
 
-    /// Answers the queued calls. A new scheduler first gives its workers time to report.
+    /// Responds to the queued calls. A new scheduler first gives its workers time to report.
     fn answer_early(&mut self, now: Timestamp) {
         // These clients have gone, or got an error because the scheduler is stalled.
         self.early.retain(|(_, reply)| !reply.is_closed());

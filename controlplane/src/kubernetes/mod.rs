@@ -176,7 +176,7 @@ impl Controller {
         Ok(Self { runtime: runtime.clone(), lease })
     }
 
-    /// Gives up the Lease, so that another replica writes status at once.
+    /// Releases the Kubernetes Lease, so that another replica writes status at once.
     pub fn close(&self) {
         self.runtime.block_on(self.lease.release());
     }

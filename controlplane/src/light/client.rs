@@ -283,7 +283,7 @@ impl Backoff {
     const MAX_DOUBLINGS: u32 = 4;
 
     /// Waits before the next attempt. Logs the second failure in a row: after the first one,
-    /// another node usually answers.
+    /// another node usually responds.
     pub async fn wait_after(&mut self, error: &LightError) {
         if self.failures == 1 {
             tracing::warn!("cannot reach the control plane, and keeps trying: {error}");

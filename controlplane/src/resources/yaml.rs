@@ -49,7 +49,7 @@ pub(crate) fn documents(text: &str) -> Documents {
     documents_at(text, Mark { line: 1, column: 1 })
 }
 
-/// Like [`documents`], for a file segment that begins at `start`.
+/// Parses all documents of a file segment that begins at `start`.
 pub(crate) fn documents_at(text: &str, start: Mark) -> Documents {
     let mut reader = Reader::default();
     for (part, own_start) in json::values(text) {

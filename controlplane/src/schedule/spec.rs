@@ -123,7 +123,7 @@ pub struct CommandSpec {
     /// The container image in which the program runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<String>,
-    /// With an image: arguments after `argv`, or for the image's entrypoint.
+    /// Arguments for a container command: appended to `argv`, or passed to the image's entrypoint.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub args: Vec<String>,
 }

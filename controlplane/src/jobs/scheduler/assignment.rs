@@ -131,8 +131,7 @@ impl Scheduler {
         self.reported = None;
     }
 
-    /// Removes an exiting worker that has reported all its attempts. Any attempt still assigned to
-    /// it never reached it.
+    /// -x
     pub fn leave(&mut self, worker: WorkerId, now: Timestamp) {
         let mut runs = self.attempts.remove_on(worker);
         runs.sort_unstable();

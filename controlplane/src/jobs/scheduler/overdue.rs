@@ -11,7 +11,7 @@ use super::timetable::Cursor;
 use crate::jobs::state::{Cause, DroppedRun, Phase, Run, RunId};
 use crate::schedule::{Dropped, JobEvent, JobName, JobSpec};
 
-/// Without `overdueAfter`, a run is overdue if it has not started after this time.
+/// The start delay after which a run is overdue, if its job sets no `overdueAfter`.
 const MAX_START_DELAY: SignedDuration = SignedDuration::from_mins(1);
 /// The time that workers get to report to a new scheduler before their absence makes a job overdue.
 const WORKER_GRACE: SignedDuration = SignedDuration::from_secs(5);

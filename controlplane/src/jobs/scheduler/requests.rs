@@ -178,8 +178,7 @@ impl Scheduler {
 
     /// Parses a time. A time without an offset is in the job's time zone.
     ///
-    /// # Errors
-    /// When the job does not exist, or the text is no time.
+    /// # Errors When the job does not exist, or the text is not a valid time.
     pub fn instant(&self, job: &str, text: &str) -> Result<Timestamp, RequestError> {
         let name = self.name(job)?;
         let known = self.known(&name);
@@ -190,8 +189,7 @@ impl Scheduler {
 
     /// Parses the end of a range. A date without a time means the end of that day, but not later than `now`.
     ///
-    /// # Errors
-    /// When the job does not exist, or the text is no time.
+    /// # Errors When the job does not exist, or the text is not a valid time.
     pub fn last_instant(
         &self,
         job: &str,

@@ -23,7 +23,8 @@ pub struct RunId(pub u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct FencingToken(pub u64);
 
-/// Identifies a worker: a node's number in the cluster, a light worker's number, or 0 for a standalone node.
+/// Identifies a worker: a node's ID in the cluster, a light worker's ID, or 0 for a standalone
+/// node.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -58,7 +59,7 @@ pub struct Part {
     pub first: RunId,
     /// The index in the batch, from 0.
     pub index: u32,
-    /// The item, or the worker's number for `everyNode`.
+    /// The run's `withItems` item, or the worker's ID for `everyNode`.
     pub item: String,
 }
 

@@ -1,8 +1,9 @@
 //! Kills attempts that must never overlap with another run, before the scheduler can declare them
 //! lost.
 //!
-//! The scheduler gives up a worker `--worker-timeout` after its last message. The lease counts from the sending of
-//! the last acknowledged message, and is shorter by the time that a deposed scheduler may still acknowledge.
+//! The scheduler declares a worker lost `--worker-timeout` after its last message. The lease counts
+//! from the sending of the last acknowledged message, and is shorter by the time that a deposed
+//! scheduler may still acknowledge.
 
 use std::convert::Infallible;
 use std::time::Duration;
