@@ -3,7 +3,7 @@
 //! ```text
 //! process --two connections--> gateway of any node --relay, in batches--> scheduler
 //! ```
-//! They speak the same protocol as the workers of nodes. The gateway derives a worker's number from
+//! They speak the same protocol as the workers of nodes. The gateway derives a worker's ID from
 //! its token, and enforces the token's scope.
 
 mod data_dir;

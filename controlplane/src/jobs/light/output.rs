@@ -1,4 +1,4 @@
-//! Reads the output of a light worker. The scheduler requests it with [`Order::ReadOutput`].
+//! Reads the output of a light worker. The scheduler requests it with `Order::ReadOutput`.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -131,7 +131,8 @@ impl Scheduler {
         self.reported = None;
     }
 
-    /// -x
+    /// Removes an exiting worker that has reported all its attempts. Attempts that are still
+    /// assigned to the worker never reached it, and are requeued.
     pub fn leave(&mut self, worker: WorkerId, now: Timestamp) {
         let mut runs = self.attempts.remove_on(worker);
         runs.sort_unstable();
