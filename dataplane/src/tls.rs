@@ -115,8 +115,8 @@ pub enum InnerProtocol {
     Http,
     /// RESP, which has no ALPN name. Offers are ignored.
     Redis,
-    /// The protocol of the backend, which is not known here. If a client offers exactly one (ALPN), it is
-    /// confirmed.
+    /// A protocol that is relayed to the backend and unknown here. If a client offers exactly one
+    /// ALPN protocol, it is confirmed.
     Relayed,
 }
 
@@ -254,8 +254,8 @@ impl UpstreamTls {
         self.security(if is_http2 { &self.0.http2 } else { &self.0.http }, peer, preface)
     }
 
-    /// Whether TLS is also added to connections of TCP clients. Only a policy asks for that, which
-    /// always has a name. Without one, the clients speak TLS to the server themselves.
+    /// Whether TCP routes also connect to the backend with TLS. Only a policy requests this, and a
+    /// policy always sets a server name. Otherwise clients speak TLS to the backend themselves.
     pub(crate) fn secures_tcp(&self) -> bool {
         self.0.name.is_some()
     }

@@ -14,19 +14,20 @@ use crate::channel::ring::{Receiver, Sender, ring};
 use crate::driver::Waker;
 use crate::shard::KeyShardPin;
 
-/// Maximum number of commands that may wait for one shard, and buffers that may wait for the
-/// thread.
+/// Capacity of the rings between a shard and the replication thread: commands in one direction,
+/// stream buffers in the other.
 const RING_SLOTS: usize = 64;
 
-/// The source of changes to a shard's store.
+/// A shard's replication mode, which determines who may change its store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mode {
     /// The cache is not replicated.
     Standalone,
-    /// Clients change the store. Batches go to the replication thread, and replies wait at the
-    /// gate.
+    /// Clients change the store. Batches go to the replication thread, and replies are held until
+    /// replication allows them.
     Primary,
-    /// Like `Primary`, but clients are disconnected and the shard finishes their commands.
+    /// The shard is stepping down as primary: clients are disconnected, and their commands in
+    /// progress are finished and replicated.
     Fencing,
     /// Only the replication thread changes the store.
     Replica,
@@ -55,23 +56,26 @@ impl Route {
 /// The slot plan and routing for the shards of a sharded cache.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SlotDirective {
-    /// A counter that rises with each change of the plan or the route.
+    /// A counter that is incremented with each change of the slot plan or the route.
     pub(crate) generation: u64,
     pub(crate) plan: SlotPlan,
-    /// Slots whose new commands run.
+    /// Slots for which new commands are executed.
     pub(crate) admitted: StripeSet,
-    /// Slots whose new commands wait: those of the plan, and those that some shard may not execute yet.
+    /// Slots for which new commands wait: the plan's held slots, and slots that not all shards
+    /// execute yet.
     pub(crate) held: StripeSet,
     pub(crate) topology: Arc<ClusterTopology>,
 }
 
-/// The state that a shard must take. The thread repeats it, to see that the shard is alive.
+/// The replication state that a shard must adopt. The replication thread resends it periodically as
+/// a liveness check.
 #[derive(Clone, Debug)]
 pub(crate) struct Directive {
     pub(crate) generation: u64,
     pub(crate) mode: Mode,
     pub(crate) route: Route,
-    /// The node's last batch. Earlier commands hold all of it that concerns a replica's shard.
+    /// The position of the node's last batch. On a replica, earlier commands have delivered the
+    /// shard's part of all batches up to it.
     pub(crate) end: Position,
     pub(crate) topology: Option<Arc<Topology>>,
     pub(crate) slots: Option<SlotDirective>,
@@ -81,37 +85,38 @@ pub(crate) struct Directive {
 #[derive(Debug)]
 pub(crate) enum Command {
     Direct(Directive),
-    /// The shard's part of some batches of the primary.
+    /// Apply the shard's part of some of the primary's batches.
     Apply(Batches),
-    /// The shard's part of the records of slots that move to this node.
+    /// Import the shard's part of the records of slots that move to this node.
     Import(Vec<u8>),
-    /// Messages that were published on another node.
+    /// Deliver Pub/Sub messages that were published on another node.
     Publish(Arc<Vec<u8>>),
-    /// Begin a walk with this id through these slots, or stop it.
+    /// Start a key scan with this ID over these slots, to send their keys to another node. `None`
+    /// stops it.
     Walk(Option<(u64, StripeSet)>),
-    /// Begin a dump of the store for a backup, or stop it.
+    /// Start (`true`) or stop (`false`) a dump of the store for a backup.
     Dump(bool),
 }
 
-/// A command on its way to a shard.
+/// A replication command in transit to a shard, which blocks key rebalances meanwhile.
 #[derive(Debug)]
 pub(crate) struct PinnedCommand {
     pub(crate) command: Command,
-    /// Keeps the key shards as they were when the command was sent, until all shards have executed it.
+    /// Blocks key rebalances from when the command is sent until all shards have executed it.
     pub(crate) _pin: Option<Arc<KeyShardPin>>,
 }
 
-/// A shard's output for the replication thread: batches, or one chunk of a walk or dump.
+/// A shard's output for the replication thread: batches, or one chunk of a key scan or dump.
 #[derive(Debug, Default)]
 pub(crate) struct StreamBuffer {
     /// The batches, each as its length and records.
     pub(crate) bytes: Vec<u8>,
     /// The position of each batch, and where it ends in `bytes`.
     pub(crate) marks: Vec<(Position, usize)>,
-    /// A chunk, with the node's last batch when it was taken.
+    /// A chunk of a key scan or dump, with the position of the node's last batch when it was taken.
     pub(crate) chunk: Option<(Position, ResyncChunk)>,
     pub(crate) dump: Option<Result<DumpChunk, DumpError>>,
-    /// Messages of PUBLISH for the other nodes.
+    /// PUBLISH messages for the other nodes.
     pub(crate) published: Vec<u8>,
 }
 
@@ -119,24 +124,24 @@ pub(crate) struct StreamBuffer {
 #[derive(Debug, Default)]
 #[repr(align(128))]
 pub(crate) struct ShardFlags {
-    /// The last directive that the shard has read.
+    /// The generation of the last directive that the shard has read.
     pub(crate) seen: AtomicU64,
-    /// The last directive whose mode the shard has reached.
+    /// The generation of the last directive whose mode the shard has reached.
     pub(crate) settled: AtomicU64,
-    /// The shard's key count when it settled.
+    /// The shard's key count when it reached the requested mode.
     pub(crate) keys: AtomicU64,
-    /// Whether any of those keys is a hash with expiring fields.
+    /// Whether the shard had a hash with expiring fields when it reached the requested mode.
     pub(crate) fields_expire: AtomicBool,
-    /// Chunks that the shard may still send.
+    /// Flow-control credit: the number of chunks that the shard may still send.
     pub(crate) chunk_credit: AtomicU32,
-    /// Whether the shard sleeps while replies wait at the gate.
+    /// Whether the shard is sleeping while it holds replies that wait for replication.
     pub(crate) awaits_gate: AtomicBool,
     /// Whether the shard failed to apply a batch.
     pub(crate) has_failed: AtomicBool,
     pub(crate) has_ended: AtomicBool,
-    /// The last [`SlotDirective`] whose plan the shard follows.
+    /// The generation of the last [`SlotDirective`] whose plan the shard has applied.
     pub(crate) slots_settled: AtomicU64,
-    /// Whether the slots that this plan discards are empty.
+    /// Whether the slots that the current slot plan discards are empty.
     pub(crate) is_clean: AtomicBool,
     /// Whether imported keys did not fit into `maxmemory`.
     pub(crate) import_is_full: AtomicBool,
@@ -149,14 +154,15 @@ pub(crate) struct ShardFlags {
 /// State shared by all shards and the replication thread.
 #[derive(Debug)]
 pub(crate) struct Shared {
-    /// Replies may leave before this time on the lease clock.
+    /// End of the primary's lease, on the lease clock. Replies may be sent only before it.
     pub(crate) lease_until: AtomicU64,
     /// The position of the first batch that replies must wait for.
     pub(crate) first_unconfirmed: AtomicU64,
     /// Whether clients that write must wait for the replicas.
     pub(crate) is_behind: AtomicBool,
     pub(crate) confirmed_by_replicas: Arc<ConfirmedPositions>,
-    /// Numbers the batches of a node without a journal.
+    /// The position of the latest batch on a node without a journal, from which new batches are
+    /// numbered.
     pub(crate) last_batch: AtomicU64,
     pub(crate) shards: Box<[ShardFlags]>,
     /// Whether the shards' route is [`Route::Wait`].
@@ -166,7 +172,7 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    /// Wakes the thread if it sleeps. Call this after writing to its ring or flag.
+    /// Wakes the replication thread if it is sleeping. Call this after writing to its ring or flag.
     pub(crate) fn notify_thread(&self) {
         // Either the thread sees the write before it sleeps, or this sees that it sleeps.
         fence(Ordering::SeqCst);
@@ -206,14 +212,14 @@ impl Drop for ReplicationPort {
     }
 }
 
-/// The thread's end towards one shard.
+/// The replication thread's end of the rings to one shard.
 pub(super) struct ShardRings {
     pub(super) commands: Sender<PinnedCommand>,
     pub(super) buffers: Receiver<StreamBuffer>,
     pub(super) empty_buffers: Sender<StreamBuffer>,
 }
 
-/// The thread's end towards all shards.
+/// The replication thread's end of the rings to all shards.
 pub struct ThreadPorts {
     pub(super) shared: Arc<Shared>,
     pub(super) rings: Vec<ShardRings>,
@@ -221,8 +227,9 @@ pub struct ThreadPorts {
 }
 
 impl ThreadPorts {
-    /// Creates both ends. With `starts_as_replica` the node may belong to a replica set, so Redis
-    /// clients wait for the control plane's first update.
+    /// Creates the replication thread's end and one port per shard. With `starts_as_replica` the
+    /// node may belong to a replica set, so Redis clients wait for the control plane's first
+    /// update.
     pub fn new(shards: usize, starts_as_replica: bool) -> (Self, Vec<ReplicationPort>) {
         let shared = Arc::new(Shared {
             lease_until: AtomicU64::new(0),

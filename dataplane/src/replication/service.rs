@@ -30,7 +30,8 @@ use crate::shard::{Owner, RunState, ShardHandle};
 use crate::storage::port::JournalPort;
 use crate::thread_scheduling;
 
-/// The longest sleep while the cache is replicated, and the interval of the housekeeping.
+/// Maximum sleep of the replication thread while the cache is replicated, and its housekeeping
+/// interval.
 const TICK: Nanos = millis(20);
 /// How long a primary that shuts down lets its clients finish before it hands over.
 const DRAIN_TIME: Nanos = millis(100);
@@ -149,7 +150,7 @@ impl Service {
         is_late || is_forced || self.session.as_ref().is_none_or(|it| it.replicator.can_leave())
     }
 
-    /// Returns whether the node is closing.
+    /// Processes the replication thread's mailbox. Returns whether the node is shutting down.
     fn read_mailbox(&mut self) -> bool {
         self.directory.refresh();
         self.settings.refresh();
@@ -353,7 +354,7 @@ impl Service {
             if self.announced_host.is_empty() { host } else { &self.announced_host }.to_owned();
     }
 
-    /// Follows settings and members, and reports the status.
+    /// Applies changed settings and cluster members, and reports the replication status.
     fn do_housekeeping(&mut self, now: Nanos) {
         self.update_host();
         let (directory, memory_limit) = (self.directory.get(), self.memory_limit());

@@ -18,14 +18,14 @@ use super::port::Mode;
 use super::slots::SlotControl;
 use super::stores::{Output, Stores};
 
-/// Batches are gathered up to this size before the shards and the journal get them.
+/// Bytes of batches that are buffered before they are passed to the shards and the journal.
 const GATHER_BYTES: usize = 128 << 10;
-/// Maximum time that batches are gathered, unless the primary waits for this node's disk.
+/// Maximum time that batches are buffered, unless the primary waits for this node's disk.
 pub(super) const GATHER_TIME: Nanos = millis(5);
 /// How long a node reports itself as faulted after it fails to apply a batch or to save its keys.
 const FAULT_TIME: Nanos = Nanos(10 * Nanos::SECOND.0);
 
-/// Values of the first unconfirmed batch that hold every reply (closed) or none (open).
+/// The value of the first unconfirmed batch position that holds back every reply.
 const GATE_CLOSED: Position = Position(0);
 const GATE_OPEN: Position = Position(u64::MAX);
 
@@ -44,10 +44,11 @@ pub(super) struct Session {
     pub(super) checkpoint: Checkpoint,
     /// Slots of the whole cache that are still to move.
     pub(super) unbalanced_slots: usize,
-    /// Whether the stores may hold keys from before this map, which a full resync would destroy.
+    /// Whether the stores may hold keys from before this replica map, which a full resync would
+    /// destroy.
     has_own_keys: bool,
     backup: Option<Backup>,
-    /// The RDB file with the keys from before this map.
+    /// The RDB backup of the keys that the node had before it joined this replica map.
     pub(super) saved_keys: Option<PathBuf>,
     pub(super) fault: Option<Fault>,
     /// Bytes that wait for the next flush.
@@ -159,7 +160,7 @@ impl Session {
         }
     }
 
-    /// The mode that the replicator may rely on.
+    /// The store mode that the shards have actually reached, which the replicator may rely on.
     fn reached_mode(&mut self, node: &mut Resources, now: Nanos) -> Option<StoreMode> {
         match node.stores.mode() {
             _ if !node.stores.is_settled() => None,
@@ -244,7 +245,8 @@ impl Session {
         }
     }
 
-    /// Publishes the gate and carries out the actions. A node with a hung shard stays silent.
+    /// Publishes which replies may be sent, and executes the replicator's actions. With
+    /// `is_silent`, as when a shard is hung, nothing is sent to other nodes.
     pub(super) fn act(&mut self, node: &mut Resources, is_silent: bool, now: Now) {
         self.publish_gate(node);
         let actions = self.replicator.take_actions();

@@ -21,13 +21,13 @@ pub(super) struct SlotControl {
     generation: u64,
     /// Slots that all shards are known to execute.
     open: StripeSet,
-    /// The node's last batch when all shards had settled.
+    /// The position of the node's last batch when all shards had applied the slot plan.
     barrier: Option<Position>,
     topology: Option<Arc<ClusterTopology>>,
 }
 
 impl SlotControl {
-    /// The plan that has been reached, and whether its discarded slots are empty.
+    /// The slot plan that all shards have applied, and whether its discarded slots are empty.
     pub(super) fn reached(
         &mut self,
         stores: &Stores,

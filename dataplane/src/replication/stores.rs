@@ -1,4 +1,4 @@
-//! The replication thread's control of the shards: their mode, their batches, and their walks.
+//! The replication thread's control of the shards: their mode, their batches, and their key scans.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use super::port::{
 use crate::driver::Waker;
 use crate::shard::{KeyShardPin, SharedRebalance};
 
-/// How often the directive is repeated.
+/// Interval at which the current directive is resent to the shards, as a liveness check.
 const DIRECTIVE_INTERVAL: Nanos = millis(200);
 /// Time without reading a directive after which a shard counts as hung. A script in a transaction
 /// may take 5 s.
@@ -28,7 +28,7 @@ const CHUNK_CREDIT: u32 = 4;
 /// Maximum capacity of a buffer that is reused. A larger one is freed.
 const KEPT_BUFFER_BYTES: usize = 256 << 10;
 
-/// Maximum number of commands that may wait for a shard before messages of PUBLISH are dropped.
+/// Number of commands queued for a shard above which PUBLISH messages are dropped.
 const MAX_WAITING_PUBLISHES: usize = 4_096;
 
 /// Output of the shards, in stream order.
@@ -37,7 +37,7 @@ pub(super) enum Output {
     Batches(Vec<u8>, u64),
     Chunk(ResyncChunk),
     Dump(Result<DumpChunk, DumpError>),
-    /// Messages of PUBLISH, which are outside the stream.
+    /// PUBLISH messages, which are not part of the replication stream.
     Published(Vec<u8>),
 }
 
@@ -46,7 +46,7 @@ struct ShardChannel {
     waker: Waker,
     /// Commands for which the ring had no room.
     overflow: VecDeque<Box<PinnedCommand>>,
-    /// Buffers, each with the index of its next batch.
+    /// Stream buffers received from the shard, each with the index of its next batch.
     received: VecDeque<(Box<StreamBuffer>, usize)>,
     to_apply: Batches,
     /// The last directive that the shard has read, and when that was noticed.
@@ -125,13 +125,14 @@ pub(super) struct Stores {
     channels: Vec<ShardChannel>,
     partition: Partition,
     rebalance: Arc<SharedRebalance>,
-    /// Held while batches are gathered for the shards.
+    /// Blocks key rebalances while batches are buffered for the shards.
     apply_pin: Option<Arc<KeyShardPin>>,
     directive: Directive,
     directed_at: Nanos,
     /// The generation of the directive that set the current mode.
     mode_generation: u64,
-    /// The next batch of the shards that belongs into the stream; `None` while none does.
+    /// The position of the next batch to add to the replication stream; `None` while batches are
+    /// not streamed.
     pub(super) next_batch: Option<Position>,
 }
 
@@ -174,7 +175,7 @@ impl Stores {
         }
     }
 
-    /// Freezes the key shards, and routes by their current number.
+    /// Blocks key rebalances, and routes by the current number of key shards.
     fn pin(&mut self) -> Arc<KeyShardPin> {
         let pin = self.rebalance.pin();
         if pin.key_shards > 0 {
@@ -219,7 +220,8 @@ impl Stores {
         failed.count() > 0
     }
 
-    /// Whether an import has failed since the last call, and whether that was for lack of memory.
+    /// Takes the import failure since the last call, if any. `Some(true)` means that memory ran
+    /// out.
     pub(super) fn take_import_failure(&self) -> Option<bool> {
         let any = |flag: fn(&ShardFlags) -> &AtomicBool| {
             let is_set = |flags: &&ShardFlags| {
@@ -231,7 +233,8 @@ impl Stores {
         (is_full || has_failed).then_some(is_full)
     }
 
-    /// `None` unless all shards follow this [`SlotDirective`]; then whether its discarded slots are empty.
+    /// `None` until all shards have applied the [`SlotDirective`] with this generation; then
+    /// whether its discarded slots are empty.
     pub(super) fn slots_settled(&self, generation: u64) -> Option<bool> {
         let mut shards = self.shared.shards.iter();
         let is_settled =
@@ -373,7 +376,7 @@ impl Stores {
         self.broadcast(|| Command::Dump(is_on));
     }
 
-    /// Lets the shards continue their walks or dumps.
+    /// Grants the shards credit to send more chunks of their key scans or dumps.
     pub(super) fn grant_chunks(&self) {
         for (channel, flags) in self.channels.iter().zip(&self.shared.shards) {
             if flags.chunk_credit.swap(CHUNK_CREDIT, Ordering::AcqRel) == 0 {
@@ -422,7 +425,8 @@ impl Stores {
         }
     }
 
-    /// Merges the shards' output. The flag is set if batches outside the stream were dropped.
+    /// Merges the shards' output in stream order. Also returns whether batches outside the stream
+    /// were dropped.
     pub(super) fn collect(&mut self) -> (Vec<Output>, bool) {
         let mut published = Vec::new();
         self.receive(&mut published);
@@ -453,7 +457,8 @@ impl Stores {
         (out, has_discarded)
     }
 
-    /// Publishes when replies may leave, and wakes the shards that hold some.
+    /// Publishes the lease and the first unconfirmed batch, which decide when replies may be sent,
+    /// and wakes the shards that hold replies.
     pub(super) fn set_gate(&self, lease_until: Nanos, unconfirmed: Position, is_behind: bool) {
         let shared = &*self.shared;
         shared.is_behind.store(is_behind, Ordering::Relaxed);

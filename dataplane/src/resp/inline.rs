@@ -31,7 +31,7 @@ pub(super) fn split(
     Ok(None)
 }
 
-/// C's isspace, and the NUL byte that ends a line for Redis.
+/// Whether a byte separates arguments: C's `isspace`, or the NUL byte that ends a line for Redis.
 fn is_space(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t' | b'\n' | b'\r' | 0x0b | 0x0c | 0)
 }

@@ -114,7 +114,7 @@ impl ProtocolError {
 }
 
 impl fmt::Display for ProtocolError {
-    /// Uses Valkey's error messages (networking.c), since clients match on them.
+    /// Formats the error with Valkey's message (networking.c), since clients match on the text.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Protocol error: ")?;
         match self {
@@ -229,7 +229,8 @@ impl Parser {
         Some(end)
     }
 
-    /// Like [`Parser::advance`], without the fast path.
+    /// Continues parsing `input` with the general parser. Same as [`Parser::advance`], but without
+    /// the fast path.
     ///
     /// # Errors
     /// If the input is malformed or exceeds `limits`.

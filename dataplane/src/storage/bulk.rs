@@ -30,12 +30,12 @@ pub struct Bulk<D: Disk> {
 }
 
 impl<D: Disk> Bulk<D> {
-    /// Does all I/O on the calling thread.
+    /// Creates an instance that does all I/O on the calling thread.
     pub fn plain(disk: D) -> Self {
         Self { disk, ring: None }
     }
 
-    /// Does I/O on the executor `ring` for as long as it responds.
+    /// Creates an instance that does I/O on the executor `ring` for as long as that responds.
     pub fn through(disk: D, ring: Arc<Ring>) -> Self {
         Self { disk, ring: Some(ring) }
     }

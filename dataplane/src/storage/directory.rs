@@ -46,35 +46,35 @@ pub struct Identity {
 pub enum DirectoryError {
     /// Another process holds the directory's lock.
     InUse {
-        /// The directory.
+        /// The data directory that is locked.
         path: PathBuf,
         /// The ID and address of the process that holds the lock, from the lock file.
         by: String,
     },
     /// The directory holds unrelated files.
     Foreign {
-        /// The directory.
+        /// The directory that holds unrelated files.
         path: PathBuf,
         /// The name of one unrelated file.
         file: String,
     },
     /// The identity file is unreadable.
     Identity {
-        /// The directory.
+        /// The data directory whose identity file is unreadable.
         path: PathBuf,
         /// The defect of the file's header.
         error: HeaderError,
     },
     /// The directory holds data but no identity file.
     NoIdentity {
-        /// The directory.
+        /// The data directory that lacks an identity file.
         path: PathBuf,
     },
     /// An I/O operation failed.
     Io {
         /// The file or directory being accessed.
         path: PathBuf,
-        /// The underlying error.
+        /// The underlying I/O error.
         error: io::Error,
     },
 }
@@ -210,7 +210,7 @@ impl DataDirectory {
     }
 }
 
-/// Whether a directory seems to hold keys. It may be in use.
+/// Whether a data directory seems to hold keys. Works even while another process uses it.
 pub fn has_keys(path: &Path) -> bool {
     headers::has_keys(&RealDisk, path)
 }

@@ -27,7 +27,8 @@ pub(super) struct GroupCommit {
 }
 
 impl GroupCommit {
-    /// Returns the bytes still missing beyond `there` and the time left, or `None` to sync now.
+    /// Returns how many bytes to wait for beyond the `there` already pending, and the time left, or
+    /// `None` to sync now.
     pub(super) fn missing(&self, there: u64, now: Instant) -> Option<(u64, Duration)> {
         let missing = self.wanted.checked_sub(there).filter(|missing| *missing > 0)?;
         let left = self.until?.checked_duration_since(now).filter(|left| !left.is_zero())?;

@@ -61,7 +61,7 @@ impl<D: Disk> Journal<D> {
         self.durable
     }
 
-    /// Whether anything waits for [`Journal::sync`].
+    /// Whether any appended batch still needs a [`Journal::sync`].
     pub fn is_behind(&self) -> bool {
         self.durable < self.next.previous()
     }

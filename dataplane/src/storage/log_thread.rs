@@ -90,7 +90,7 @@ impl<D: Disk> JournalHandle<D> {
         self.shared.end()
     }
 
-    /// Bytes written since the start.
+    /// Bytes written to the journal since the process started.
     pub fn written_bytes(&self) -> u64 {
         self.shared.bytes.load(Ordering::Relaxed)
     }
@@ -143,7 +143,7 @@ struct LogThread<D: Disk> {
     commands: flume::Receiver<Command<D::File>>,
     to_self: flume::Sender<Command<D::File>>,
     preparing: bool,
-    /// Whether the last turn stopped early because the next segment was not ready.
+    /// Whether the last event loop iteration stopped early because the next segment was not ready.
     lacks_segment: bool,
     retry_at: Option<Instant>,
     unsynced_since: Option<Instant>,
@@ -318,7 +318,7 @@ impl<D: Disk> LogThread<D> {
         }
     }
 
-    /// Updates the journal state from a turn's outcome, and completes sync requests.
+    /// Updates the journal state from the outcome of one write cycle, and completes sync requests.
     fn settle(&mut self, outcome: Result<(), LogError>) {
         self.lacks_segment = self.preparing && matches!(outcome, Err(LogError::Full));
         match outcome {

@@ -1,8 +1,8 @@
 //! A shard's port to the journal, and the state that all ports share.
 //!
-//! Each batch takes its position from one node-wide counter before the replies of its turn are
-//! sent, so that a crash never keeps a later write and loses an earlier one. Shards use only
-//! lock-free rings and atomics. Written buffers return empty, for reuse.
+//! Each batch takes its position from one node-wide counter before the replies of its event loop
+//! iteration are sent, so that a crash never keeps a later write and loses an earlier one. Shards
+//! use only lock-free rings and atomics. Written buffers return empty, for reuse.
 //!
 //! ```text
 //! Recorder -> end_turn -> position from the node's counter -> ring -> log thread -> disk
@@ -57,7 +57,7 @@ pub(super) struct Shared {
     /// The position up to which all batches are durable.
     written: AtomicU64,
     state: AtomicU8,
-    /// Bytes that the journal has written since the start.
+    /// Bytes written to the journal since the process started.
     pub(super) bytes: AtomicU64,
     /// Bytes that the shards have recorded and the log thread has not written yet.
     pub(super) waiting_bytes: AtomicU64,
@@ -78,7 +78,7 @@ struct SleepingShard {
     wake: Wake,
 }
 
-/// Wakes a shard.
+/// A callback that wakes a shard.
 pub type Wake = Box<dyn Fn() + Send + Sync>;
 
 impl Shared {
@@ -249,9 +249,9 @@ impl JournalPort {
         }
     }
 
-    /// Ends the turn's batch; call before sending the turn's replies. Sends batches at once if
-    /// `urgent`, and otherwise accumulates several turns. Returns the deadline by which it must be
-    /// called again, even without new changes.
+    /// Ends the current batch; call this before sending the replies of an event loop iteration.
+    /// Sends batches immediately if `urgent`, and otherwise accumulates several iterations. Returns
+    /// the deadline by which it must be called again, even without new changes.
     pub fn end_turn(&mut self, recorder: &mut Recorder, now: Nanos, urgent: bool) -> Option<Nanos> {
         if recorder.is_open() {
             self.end_batch(recorder, now);
@@ -275,7 +275,7 @@ impl JournalPort {
         None
     }
 
-    /// Numbers the recorder's open batch.
+    /// Ends the recorder's open batch, and assigns its journal position.
     #[inline]
     pub fn end_batch(&mut self, recorder: &mut Recorder, now: Nanos) -> Position {
         let position = self.shared.take_position();
@@ -299,7 +299,8 @@ impl JournalPort {
         Ok(())
     }
 
-    /// Creates a handle with which another thread numbers and watches this port's batches.
+    /// Creates a handle with which another thread assigns positions to this port's batches, and
+    /// tracks their durability.
     pub fn cursor(&self) -> JournalCursor {
         JournalCursor { lane: self.shard, shared: self.shared.clone() }
     }
@@ -335,8 +336,8 @@ impl JournalPort {
         self.shared.state()
     }
 
-    /// Stops all shards from holding replies for a full or failed journal. It applies to all,
-    /// because their clients may have learned of this shard's replies.
+    /// Stops all shards from holding replies for a full or failed journal. It applies node-wide,
+    /// because other shards' clients may have learned of this shard's replies.
     pub fn give_up(&self) {
         let state = self.state() as u8;
         if state != JournalState::Open as u8 {
@@ -394,7 +395,8 @@ impl JournalCursor {
         self.shared.state()
     }
 
-    /// Whether the disk is much slower than the primary.
+    /// Whether the journal's backlog is too large, because the local disk cannot keep up with the
+    /// primary.
     pub fn is_behind(&self) -> bool {
         self.shared.waiting_bytes.load(Ordering::Relaxed) > MAX_BACKLOG_BYTES
     }

@@ -45,7 +45,7 @@ pub enum RecoverError {
     Io {
         /// The file that could not be accessed.
         path: PathBuf,
-        /// The underlying error.
+        /// The underlying I/O error.
         error: io::Error,
     },
     /// A file has a header that this release cannot read.
@@ -112,9 +112,9 @@ impl From<Stopped> for RecoverError {
 /// Progress of recovery.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
-    /// Bytes read.
+    /// Bytes that recovery has read so far.
     pub read: u64,
-    /// Total bytes to read.
+    /// Total bytes that recovery has to read.
     pub total: u64,
 }
 
@@ -131,7 +131,7 @@ pub struct Recovered {
     pub snapshot_entries: u64,
     /// Number of journal batches read.
     pub batches: u64,
-    /// Bytes read.
+    /// Total bytes that recovery has read.
     pub bytes: u64,
     /// Whether the journal had a torn tail of writes that were never reported as durable.
     pub torn: bool,

@@ -90,7 +90,7 @@ impl Drop for RingFile {
 pub struct Ring {
     requests: flume::Sender<Request>,
     silent: AtomicBool,
-    /// Files opened so far.
+    /// Number of files opened so far.
     files: AtomicU64,
 }
 

@@ -314,7 +314,7 @@ impl<D: Disk> Segments<D> {
         before - self.closed.len()
     }
 
-    /// Bytes written since the start.
+    /// Bytes written to the log since the process started.
     pub fn written_bytes(&self) -> u64 {
         self.written_bytes
     }

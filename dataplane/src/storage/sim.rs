@@ -93,7 +93,7 @@ fn apply(names: &mut BTreeMap<PathBuf, usize>, change: &NameChange) {
     }
 }
 
-/// Counts down to a fault.
+/// Decrements a fault countdown, and returns whether the fault occurs now.
 fn strikes(countdown: &mut Option<u32>) -> bool {
     let Some(left) = countdown else { return false };
     if *left > 0 {

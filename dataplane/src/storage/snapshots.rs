@@ -69,16 +69,16 @@ pub struct SnapshotPort {
     back: Receiver<Part>,
 }
 
-/// The next action that a snapshot needs from a shard.
+/// When a shard must next step its snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SnapshotStep {
-    /// No work remains.
+    /// The shard has no snapshot work left.
     Idle,
-    /// Step again in the next turn.
+    /// Step again in the next event loop iteration.
     More,
     /// Step again when the queued chunks have been written.
     Waiting,
-    /// An operation holds this slot: step again after its release.
+    /// An operation has locked this slot. Step again after the lock is released.
     Held(SlotId),
 }
 

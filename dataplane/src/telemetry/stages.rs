@@ -7,8 +7,8 @@ use shards::time::Nanos;
 
 use super::time_counts::{TimeCounts, histogram};
 
-/// Names of the stages, in order: parsing what a turn received, executing it, handing the
-/// replies to the kernel, and the whole from the turn's wake-up until its last reply.
+/// Names of the event loop stages, in order: parsing the received input, executing it, handing the
+/// replies to the kernel, and the whole iteration from wake-up to the last reply.
 pub const STAGES: [&str; 4] = ["parse", "execute", "send", "turn"];
 
 /// Durations of proxied requests, from the request head to the end of the response, with two
@@ -24,13 +24,13 @@ impl Latency {
     }
 }
 
-/// Time per stage of a shard's turns. Each request is weighted with its whole turn's time, since it
-/// waited that long.
+/// Time per stage of a shard's event loop iterations. Each request is charged the time of its whole
+/// iteration, since it waited that long.
 #[derive(Debug, Default)]
 pub struct StageTimes([TimeCounts; STAGES.len()]);
 
 impl StageTimes {
-    /// Records the time that a turn with `requests` requests spent in each stage.
+    /// Records the time that an event loop iteration with `requests` requests spent in each stage.
     #[inline]
     pub fn record(&mut self, spent: [Nanos; STAGES.len()], requests: u64) {
         for (counts, time) in self.0.iter_mut().zip(spent) {

@@ -1,14 +1,15 @@
 //! Cheap duration counters that convert to an HDR histogram on demand.
 //!
 //! They use the histogram's buckets, so the conversion is lossless. Recording is five times faster
-//! than in the histogram, which matters because it happens for every turn and proxied request.
+//! than in the histogram, which matters because it happens for every event loop iteration and
+//! proxied request.
 
 #![forbid(unsafe_code)]
 
 use hdrhistogram::Histogram;
 use shards::time::Nanos;
 
-/// Durations are capped at one minute.
+/// Maximum recorded duration: one minute. Longer ones are capped.
 const MAX_NS: u64 = 60_000_000_000;
 /// Significant bits of a duration, enough for two decimal digits.
 const BITS: u32 = 8;

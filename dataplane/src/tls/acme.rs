@@ -1,4 +1,4 @@
-//! Answers TLS-ALPN-01 challenges (RFC 8737).
+//! Responds to ACME TLS-ALPN-01 challenges (RFC 8737).
 
 #![forbid(unsafe_code)]
 

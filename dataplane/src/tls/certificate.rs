@@ -12,9 +12,9 @@ use x509_parser::time::ASN1Time;
 /// The validity period of a certificate, in Unix seconds. Both ends are included.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Validity {
-    /// The first valid second.
+    /// Start of the certificate's validity, in Unix seconds (inclusive).
     pub not_before: u64,
-    /// The last valid second.
+    /// End of the certificate's validity, in Unix seconds (inclusive).
     pub not_after: u64,
 }
 

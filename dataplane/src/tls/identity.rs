@@ -140,8 +140,8 @@ pub struct Certificates {
 }
 
 impl Certificates {
-    /// Selects by the DNS names in the certificates. The first certificate, and those with the same
-    /// names, also serve all other names.
+    /// Creates a set that selects certificates by their own DNS names. The first certificate, and
+    /// any with the same names, is also the default.
     #[must_use]
     pub fn by_own_names<'a>(identities: impl IntoIterator<Item = &'a Identity>) -> Self {
         let mut all = Self::default();

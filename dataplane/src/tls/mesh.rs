@@ -1,4 +1,4 @@
-//! Mutual TLS between sidecars. Each CA counts only for the SPIFFE IDs of its own trust domain.
+//! Mutual TLS between sidecars. Each CA is trusted only for the SPIFFE IDs of its own trust domain.
 
 #![forbid(unsafe_code)]
 
@@ -28,9 +28,9 @@ use crate::driver::Security;
 /// A trust domain and its CA certificates in PEM.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct TrustBundle {
-    /// The host part of SPIFFE IDs.
+    /// The trust domain's name, which is the host part of its SPIFFE IDs.
     pub domain: String,
-    /// The CAs that may sign them.
+    /// The CA certificates that may sign the trust domain's SPIFFE IDs, in PEM.
     pub authorities: String,
 }
 
@@ -44,7 +44,8 @@ fn failed(error: impl std::fmt::Display) -> MeshTlsError {
 }
 
 impl TrustBundle {
-    /// Settings to call a service with one of these SPIFFE IDs under this server name.
+    /// Builds the TLS client settings for calling a service that has one of the given SPIFFE IDs,
+    /// under the given server name.
     ///
     /// # Errors
     /// If the CA certificates or the name are malformed.

@@ -34,7 +34,8 @@ pub fn server_verifier(
 pub(super) struct KnownServers {
     roots: Arc<RootCertStore>,
     own: Vec<CertificateDer<'static>>,
-    /// If not empty, the certificate must match one of these names instead of the server name.
+    /// Accepted subject alternative names. If not empty, the certificate must match one of them
+    /// instead of the server name.
     alternatives: Vec<Alternative>,
     provider: Arc<CryptoProvider>,
     /// The session cache, which is told the expiry of each accepted certificate.
@@ -62,8 +63,8 @@ impl fmt::Display for OtherNames {
 impl std::error::Error for OtherNames {}
 
 impl KnownServers {
-    /// Like [`server_verifier`], but the server's certificate may be required to match one of
-    /// several names.
+    /// Creates a verifier like [`server_verifier`], which can also require the certificate to match
+    /// one of several names.
     pub(super) fn new(
         roots: Arc<RootCertStore>,
         own: Option<&[u8]>,

@@ -110,7 +110,8 @@ fn request_again(bytes: &[u8], trusted: bool) -> bool {
     true
 }
 
-/// Like [`request_again`], for a response to a client of the given HTTP version.
+/// Parses a response, forwards it to a client of the given HTTP version, and checks the result by
+/// parsing it again.
 fn response_again(bytes: &[u8], to: RequestInfo, version: Version) -> bool {
     let limits = HeadLimits::default();
     let mut fields = Fields::new(&limits);

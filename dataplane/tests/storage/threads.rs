@@ -153,7 +153,7 @@ fn simulated(disk: &SimDisk) -> (JournalPort, JournalHandle<SimDisk>, std::threa
     simulated_with(disk, Box::new(|| ()))
 }
 
-/// Like [`simulated`], with a custom waker for the shard.
+/// Starts a one-shard journal on a simulated disk, with a custom waker for the shard.
 fn simulated_with(
     disk: &SimDisk,
     wake: Wake,

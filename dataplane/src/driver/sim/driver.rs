@@ -167,8 +167,8 @@ impl Driver for SimDriver {
         DriverKind::Sim
     }
 
-    /// Opens no listener: the simulated network has no descriptors, and its first driver listens
-    /// from the start.
+    /// Always fails: the simulated network has no descriptors, and its first driver listens from
+    /// the start.
     fn listen(&mut self, _: Arc<OwnedFd>) -> io::Result<ListenerId> {
         Err(io::ErrorKind::Unsupported.into())
     }

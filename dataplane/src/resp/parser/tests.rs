@@ -153,7 +153,7 @@ proptest! {
         prop_assert_eq!(parse(&encode(&args), &cuts, LIMITS), [expect.join("|")]);
     }
 
-    /// Arbitrary bytes never panic, and cutting them changes nothing.
+    /// Arbitrary input never causes a panic, and parses the same however it is split.
     #[test]
     fn random_input_parses_the_same_when_split(
         input in prop::collection::vec(prop_oneof![any::<u8>(), prop::sample::select(b"*$-0123456789\r\n\"' ".to_vec())], 0..80),
