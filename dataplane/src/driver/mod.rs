@@ -203,8 +203,9 @@ pub trait Driver {
 
     /// Registers a connected socket and starts receiving.
     ///
-    /// # Errors If the kernel rejects the socket, or it belongs to another kind of driver. The
-    /// socket is then closed.
+    /// # Errors
+    /// If the kernel rejects the socket, or it belongs to another kind of driver. The socket is
+    /// then closed.
     fn open(&mut self, socket: Socket) -> io::Result<ConnKey>;
 
     /// Enables TLS on a connection, before the first [`Driver::turn`] after `open` or `connect`.
@@ -235,7 +236,8 @@ pub trait Driver {
     /// Starts connecting to `to`. `Connected` or `Reset` follows, and nothing can be sent before.
     /// There is no timeout: close the connection to give up.
     ///
-    /// # Errors If the process has no descriptor left, or the connect fails immediately.
+    /// # Errors
+    /// If the process has no descriptor left, or the connect fails immediately.
     fn connect(&mut self, to: SocketAddr) -> io::Result<ConnKey>;
 
     /// Starts connecting to a Unix socket. Events follow as for [`Self::connect`].
