@@ -39,7 +39,7 @@ const WAIT_TIMEOUT: Nanos = Nanos(5 * Nanos::SECOND.0);
 const REDIAL_INTERVAL: Nanos = millis(50);
 /// How long a client may take to read its last bytes and close.
 const LINGER: Nanos = Nanos::SECOND;
-/// Maximum links dialled per event-loop turn.
+/// Maximum relay links dialed per event loop iteration.
 const DIALS_PER_TURN: usize = 16;
 const TIMERS_PER_TURN: usize = 256;
 

@@ -29,7 +29,7 @@ pub(crate) enum Mode {
     /// The shard is stepping down as primary: clients are disconnected, and their commands in
     /// progress are finished and replicated.
     Fencing,
-    /// Only the replication thread changes the store.
+    /// The shard is a replica: only the replication thread changes the store.
     Replica,
 }
 

@@ -233,8 +233,8 @@ impl Stores {
         (is_full || has_failed).then_some(is_full)
     }
 
-    /// `None` until all shards have applied the [`SlotDirective`] with this generation; then
-    /// whether its discarded slots are empty.
+    /// Whether the discarded slots of the [`SlotDirective`] with this generation are empty. `None`
+    /// until all shards have applied it.
     pub(super) fn slots_settled(&self, generation: u64) -> Option<bool> {
         let mut shards = self.shared.shards.iter();
         let is_settled =

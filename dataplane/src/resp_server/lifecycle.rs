@@ -74,7 +74,8 @@ impl RespServer {
         self.clients += 1;
     }
 
-    /// Handles EOF from a client. Its pending requests are answered before the connection closes.
+    /// Handles EOF from a client. Its pending requests get their replies before the connection
+    /// closes.
     pub(super) fn peer_ended<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
         let Some(mut conn) = self.conns.take(key) else { return };
         if conn.gate.is_busy() && !std::mem::replace(&mut conn.ended, true) {

@@ -169,7 +169,7 @@ pub enum Message {
     EndDump(ClientId),
     /// The node is above `maxmemory`, and the receiver has the best keys to evict.
     Evict,
-    /// Ends the wait of a blocked command, unless it has already been answered.
+    /// Unblocks a blocked command, unless it already has a reply.
     EndWait(ConnKey, Seq, WaitEnd),
     /// Adds a multi-shard blocking command to the wait queues of these keys.
     AwaitKeys(ConnKey, AwaitedKeys),

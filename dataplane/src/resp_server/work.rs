@@ -212,7 +212,7 @@ impl RespServer {
         self.requests
     }
 
-    /// Records the stage durations of a finished turn, and updates the gauges.
+    /// Records the stage durations of a finished event loop iteration, and updates the gauges.
     pub(crate) fn end_turn(&mut self, started: Nanos, ended: Nanos) {
         if self.requests > 0 {
             let [parsed, executed] = self.stage_ends;
@@ -240,7 +240,7 @@ impl RespServer {
         stats.parked_commands.set(waiting as u64);
     }
 
-    /// Histograms of the durations of turn stages.
+    /// Histograms of the durations of the event loop's stages.
     pub(crate) fn stages(&self) -> &StageTimes {
         &self.stages
     }

@@ -73,7 +73,7 @@ pub(super) struct Commit {
     snapshots: Option<SnapshotPort>,
     /// The result of the last step of a running snapshot.
     snapshot: Option<SnapshotStep>,
-    /// Set at shutdown, when changes are flushed without batching delay.
+    /// Whether the shard is shutting down, so that changes are flushed without batching delay.
     closing: bool,
     /// Whether clients that write have to wait until the disk has caught up.
     pub(super) behind: bool,

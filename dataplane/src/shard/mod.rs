@@ -1,6 +1,7 @@
 //! The event loop of one shard, on which all protocols run.
 //!
-//! One thread owns the driver, the shard's data and the links to the other shards. A turn:
+//! One thread owns the driver, the shard's data and the links to the other shards. One iteration (a
+//! "turn"):
 //!
 //! ```text
 //! wait -> dispatch events to protocols -> receive from other shards -> admit new clients

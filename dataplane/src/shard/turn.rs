@@ -1,4 +1,4 @@
-//! The steps of one event-loop turn, and the timeout of the following sleep.
+//! The steps of one event loop iteration, and the timeout of the following sleep.
 
 #![forbid(unsafe_code)]
 
@@ -149,8 +149,8 @@ impl<D: Driver> EventLoop<D> {
         self.load_monitor = Some(monitor);
     }
 
-    /// Records the longest snapshot step and the longest turn with one. Uses thread CPU time, so
-    /// that preemption is not counted.
+    /// Records the longest snapshot step and the longest event loop iteration that had one. Uses
+    /// thread CPU time, so that preemption is not counted.
     fn note_snapshot_turn(&self, is_first: bool, step: Nanos, turn: Nanos) {
         for (longest, took) in
             [(&self.stats.snapshot_step_ns, step), (&self.stats.snapshot_turn_ns, turn)]

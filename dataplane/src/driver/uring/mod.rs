@@ -90,7 +90,8 @@ pub struct Uring {
     buffers_in_use: Vec<u16>,
     /// Detached connections whose `Detached` event has not been reported yet.
     detached: Vec<(ConnKey, OwnedFd)>,
-    /// Connections to poll for a reset from the next turn on, after EOF or an error.
+    /// Connections to poll for a reset from the next event loop iteration on, after EOF or an
+    /// error.
     watches: Vec<ConnKey>,
     /// Connections whose receive is re-armed in the next event loop iteration, because it found no
     /// buffer or the protocol must see its result first.

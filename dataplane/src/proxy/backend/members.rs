@@ -89,7 +89,8 @@ impl Members {
         }));
     }
 
-    /// Like [`Self::push`], with the gateways of other clusters as the last resort.
+    /// Adds the next backend like [`Self::push`], with the gateways of other clusters as
+    /// last-resort endpoints.
     pub(crate) fn push_with_failover(
         &mut self,
         first: &[(u32, f64)],

@@ -47,7 +47,7 @@ impl HeaderEdits {
         &self.added
     }
 
-    /// Appends a header, and keeps those with the same name.
+    /// Appends a header, and keeps existing headers with the same name.
     pub(super) fn add(&mut self, name: &str, value: &[u8]) {
         push_line(&mut self.added, name, value);
     }

@@ -59,7 +59,7 @@ struct Conn {
 enum Side {
     Client {
         peer: Rc<Peer>,
-        /// When the final GOAWAY is sent if the client does not answer our PING.
+        /// When the final GOAWAY is sent if the client does not acknowledge our PING.
         goaway_deadline: Option<Nanos>,
     },
     Backend(Box<pool::BackendSide>),

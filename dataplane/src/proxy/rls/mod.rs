@@ -1,7 +1,7 @@
 //! Envoy's rate-limit service (`--rls`): gRPC calls that the proxy handles itself.
 //!
-//! A call is an exchange without a backend. This module receives and answers it, and `check` takes
-//! the tokens for its descriptors.
+//! A call is an exchange without a backend. This module receives the call and responds, and `check`
+//! takes the tokens for its descriptors.
 
 mod check;
 mod messages;

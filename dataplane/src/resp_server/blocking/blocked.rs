@@ -225,7 +225,8 @@ impl RespServer {
         debug_assert!(before.is_none(), "a client waits for one command at a time");
     }
 
-    /// Removes a client from the wait queue. An outstanding offer passes to the next waiter.
+    /// Removes a client from the wait queue. If it was notified of data, the next waiter is
+    /// notified instead.
     pub(super) fn dequeue<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,

@@ -264,7 +264,8 @@ impl InFlight {
         self.count == 0
     }
 
-    /// Whether a command for `home` may be sent now.
+    /// Whether a command may be sent to the shard `home` now, without breaking the connection's
+    /// command order.
     pub(in crate::resp_server) fn may_send(self, home: ShardId, write: bool) -> bool {
         let all_there = !self.mixed && self.at == home.0;
         let few = self.late < MAX_DEFERRED;
@@ -272,7 +273,7 @@ impl InFlight {
         free || fault::is_active("order_ignored")
     }
 
-    /// Records a request sent to `home`.
+    /// Records a request sent to the shard `home`.
     pub(in crate::resp_server) fn sent(&mut self, home: ShardId, write: bool) {
         if self.count == 0 {
             (self.at, self.mixed) = (home.0, false);

@@ -73,7 +73,7 @@ impl RespServer {
         }
     }
 
-    /// Executes a full batch, and flushes replies periodically during a long turn.
+    /// Executes a full batch, and flushes replies periodically during a long event loop iteration.
     pub(in crate::resp_server) fn run_full_batch<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
