@@ -419,4 +419,9 @@ pub trait Driver {
     fn cpu_time(&self) -> Nanos {
         clock::thread_cpu_time()
     }
+
+    /// The total idle time of the machine's cores, if known. It reads `/proc`, so call it rarely.
+    fn machine_idle_time(&self) -> Option<Nanos> {
+        clock::machine_idle_time()
+    }
 }

@@ -38,6 +38,14 @@ pub(super) struct LoadMonitor {
     scaler: Scaler,
     change: Option<PendingChange>,
     spread_until: Nanos,
+    idle_sample: Option<IdleSample>,
+}
+
+/// A reading of the machine's total idle time.
+#[derive(Clone, Copy)]
+struct IdleSample {
+    at: Nanos,
+    idle: Nanos,
 }
 
 impl LoadMonitor {
@@ -48,7 +56,14 @@ impl LoadMonitor {
         let is_first = shard.id == ShardId(0);
         let change = is_first.then(|| PendingChange::at_startup(scaler.level().key_shards, now));
         let window = Window { start: now, counts: Counts::default(), cpu_ns: vec![0; node.len()] };
-        let monitor = Self { next_sample: now, window, scaler, change, spread_until: Nanos(0) };
+        let monitor = Self {
+            next_sample: now,
+            window,
+            scaler,
+            change,
+            spread_until: Nanos(0),
+            idle_sample: None,
+        };
         if is_first {
             monitor.place_connections(node);
         }
@@ -98,7 +113,8 @@ impl LoadMonitor {
             self.next_sample = now.after(SAMPLE_INTERVAL);
             node[usize::from(shard.id.0)].loop_stats.cpu_ns.set(driver.cpu_time().0);
             if shard.id == ShardId(0) && self.is_window_over(node, now) {
-                let load = self.window.finish(node, now);
+                let mut load = self.window.finish(node, now);
+                load.idle = self.measure_idle_cores(load, driver, now);
                 // A trial cannot be judged before its keys have moved.
                 if self.change.is_none() || self.scaler.harmful_rate().is_none() {
                     self.scaler.observe(load, now);
@@ -110,6 +126,17 @@ impl LoadMonitor {
                 self.place_connections(node);
             }
         }
+    }
+
+    /// The machine's idle cores since the previous window, if a shard was saturated in both.
+    fn measure_idle_cores(&mut self, load: Load, driver: &impl Driver, now: Nanos) -> Option<f64> {
+        let previous = self.idle_sample.take();
+        let can_grow = self.scaler.level() != self.scaler.bounds().max;
+        if can_grow && load.is_saturated() {
+            self.idle_sample = driver.machine_idle_time().map(|idle| IdleSample { at: now, idle });
+        }
+        let (before, after) = previous.zip(self.idle_sample)?;
+        Some(after.idle.since(before.idle).0 as f64 / now.since(before.at).0.max(1) as f64)
     }
 
     fn is_window_over(&self, node: &[Arc<ShardHandle>], now: Nanos) -> bool {

@@ -28,6 +28,10 @@ const MAX_SERIAL: f64 = 0.1;
 /// each further round.
 const MIN_RETRY_DELAY: Nanos = Nanos(4 * Nanos::SECOND.0);
 const MAX_RETRY_DELAY: Nanos = Nanos(64 * Nanos::SECOND.0);
+/// The idle cores that a trial needs. With less, more shards only take time from the clients.
+const MIN_IDLE: f64 = 0.5;
+/// How long a trial waits for an idle core. More threads can still win time from other programs.
+const MAX_IDLE_WAIT: Nanos = Nanos(30 * Nanos::SECOND.0);
 
 /// The load of the node during one window.
 #[derive(Clone, Copy, Debug, Default)]
@@ -40,9 +44,16 @@ pub(super) struct Load {
     pub(super) total: f64,
     /// The share of the time for which all slots were locked, or would be with several key shards.
     pub(super) serial: f64,
+    /// Idle capacity of the machine, in cores. Measured only while a shard is saturated.
+    pub(super) idle: Option<f64>,
 }
 
 impl Load {
+    /// Whether Redis commands keep the busiest shard at its limit.
+    pub(super) fn is_saturated(&self) -> bool {
+        self.busiest >= SATURATED && self.rate >= MIN_RATE
+    }
+
     /// Whether one shard would probably be slower.
     pub(super) fn needs_several_cores(&self) -> bool {
         self.total > 2.0 * SATURATED && self.serial <= MAX_SERIAL && self.rate >= MIN_RATE
@@ -102,6 +113,8 @@ pub(super) struct Scaler {
     failures: usize,
     next_trial: Nanos,
     retry_delay: Nanos,
+    /// Since when a due trial has been waiting for an idle core.
+    waiting_since: Option<Nanos>,
 }
 
 impl Scaler {
@@ -115,6 +128,7 @@ impl Scaler {
             failures: 0,
             next_trial: Nanos(0),
             retry_delay: MIN_RETRY_DELAY,
+            waiting_since: None,
         }
     }
 
@@ -141,13 +155,13 @@ impl Scaler {
         }
         if load.busiest < LIGHT {
             (self.next_trial, self.retry_delay) = (now, MIN_RETRY_DELAY);
-            (self.trial, self.failures) = (0, 0);
+            (self.trial, self.failures, self.waiting_since) = (0, 0, None);
             self.undo_while(|it| {
                 load.rate < it.previous_rate
                     && load.total < LIGHT * f64::from(it.previous.connection_shards)
             });
-        } else if load.busiest >= SATURATED && load.rate >= MIN_RATE && now >= self.next_trial {
-            match previous_rate {
+        } else if load.is_saturated() && now >= self.next_trial {
+            match previous_rate.filter(|_| self.may_take_a_core(load, now)) {
                 Some(rate) => self.expand(load.rate.max(rate), load.serial <= MAX_SERIAL, now),
                 None => self.saturated_rate = Some(load.rate),
             }
@@ -181,6 +195,11 @@ impl Scaler {
             self.undo();
         }
         false
+    }
+
+    fn may_take_a_core(&mut self, load: Load, now: Nanos) -> bool {
+        load.idle.is_none_or(|cores| cores >= MIN_IDLE)
+            || now.since(*self.waiting_since.get_or_insert(now)) >= MAX_IDLE_WAIT
     }
 
     fn undo(&mut self) {

@@ -387,4 +387,8 @@ impl Driver for SimDriver {
     fn cpu_time(&self) -> Nanos {
         self.monotonic()
     }
+
+    fn machine_idle_time(&self) -> Option<Nanos> {
+        None
+    }
 }

@@ -506,4 +506,8 @@ impl<D: Driver> Driver for Tls<D> {
     fn cpu_time(&self) -> Nanos {
         self.inner.cpu_time()
     }
+
+    fn machine_idle_time(&self) -> Option<Nanos> {
+        self.inner.machine_idle_time()
+    }
 }

@@ -21,6 +21,7 @@ struct Node {
     scaler: Scaler,
     now: Nanos,
     serial: f64,
+    idle: Option<f64>,
 }
 
 impl Node {
@@ -28,7 +29,7 @@ impl Node {
     fn new(max_key_shards: u16, shards: u16) -> Self {
         let min = Level { key_shards: 1, connection_shards: 1 };
         let max = Level { key_shards: max_key_shards, connection_shards: shards };
-        Self { scaler: Scaler::new(Bounds { min, max }), now: Nanos(0), serial: 0.0 }
+        Self { scaler: Scaler::new(Bounds { min, max }), now: Nanos(0), serial: 0.0, idle: None }
     }
 
     /// Offers `demand`, and returns the key and connection shards after each window.
@@ -40,7 +41,10 @@ impl Node {
             let busiest = rate / capacity;
             let total = busiest * f64::from(connection_shards);
             self.now = self.now.after(WINDOW);
-            self.scaler.observe(Load { rate, busiest, total, serial: self.serial }, self.now);
+            self.scaler.observe(
+                Load { rate, busiest, total, serial: self.serial, idle: self.idle },
+                self.now,
+            );
             (self.scaler.level().key_shards, self.scaler.level().connection_shards)
         };
         (0..windows).map(window).collect()
@@ -112,7 +116,7 @@ fn idle_connection_shards_do_not_undo_key_shards_that_are_needed() {
     let (mut scaler, mut now) = (Scaler::new(Bounds { min, max }), Nanos(0));
     let mut observe = |rate, busiest| {
         now = now.after(WINDOW);
-        scaler.observe(Load { rate, busiest, total: 3.0, serial: 0.0 }, now);
+        scaler.observe(Load { rate, busiest, total: 3.0, ..Load::default() }, now);
         scaler.level().key_shards
     };
     assert_eq!([100.0, 100.0, 200.0, 200.0, 200.0].map(|rate| observe(rate, 1.0)), [1, 2, 2, 4, 2]);
@@ -165,4 +169,16 @@ fn alternating_loads_cause_a_bounded_number_of_changes() {
     }
     let changes = steps(levels).len();
     assert!(changes <= 300, "{changes} changes in ten minutes");
+}
+
+#[test]
+fn a_trial_waits_for_an_idle_core_but_not_for_ever() {
+    let mut node = Node::new(2, 2);
+    node.idle = Some(0.2);
+    assert_eq!(steps(node.run(MINUTE / 4, FLOOD, PIPELINES)), [(1, 1)]);
+    assert_eq!(steps(node.run(MINUTE / 2, FLOOD, PIPELINES)), [(1, 1), (2, 2)]);
+    node.run(1, 10.0, PIPELINES);
+    assert_eq!(steps(node.run(MINUTE / 4, FLOOD, PIPELINES)), [(1, 1)], "a new wait begins");
+    node.idle = Some(0.9);
+    assert_eq!(node.run(1, FLOOD, PIPELINES), [(2, 2)]);
 }
