@@ -12,7 +12,7 @@
 use std::sync::atomic::Ordering;
 
 use shards::blocking::AwaitedKeys;
-use shards::command::{Flow, Handover, may_use_keys, needs_port_slots};
+use shards::command::{Handover, covers_port, may_use_keys};
 use shards::fault;
 use shards::ids::{ClientId, ShardId};
 use shards::session::ServerMode;
@@ -21,7 +21,7 @@ use shards::time::{Nanos, Now};
 use super::blocking::moved::MovedWaiter;
 use super::conn::Conn;
 use super::cross_shard::lock_queue::RemoteConn;
-use super::cross_shard::route::{Request, Routed, takes_no_reply};
+use super::cross_shard::route::{Request, Routed};
 use super::{Message, RespServer};
 use crate::driver::{ConnKey, Driver, Wait};
 use crate::shard::{Context, Phase, PortFallback, Progress, RequestParts, message};
@@ -72,7 +72,7 @@ impl Rebalance {
         self.attempt.is_some()
     }
 
-    /// Holds or rejects a request that is affected by a key rebalance. Returns `None` if it may
+    /// Holds a request that is affected by a key rebalance. Returns `None` if it may
     /// run.
     #[inline]
     pub(super) fn intercept<D: Driver>(
@@ -105,8 +105,7 @@ impl Rebalance {
         request: &Request<'_>,
     ) -> Option<Routed> {
         let spec = request.spec.filter(|_| conn.session.authenticated)?;
-        let needs_slots = || needs_port_slots(cx.shard, &conn.session, spec, &request.args);
-        if !may_use_keys(spec) && !needs_slots() {
+        if !may_use_keys(spec) && !covers_port(cx.shard, &conn.session, spec, &request.args) {
             return None;
         }
         let in_use = &cx.node[0].rebalance.are_ports_in_use;
@@ -119,11 +118,7 @@ impl Rebalance {
             cx.mesh.iter().for_each(|mesh| mesh.wake_all());
             cx.driver.waker().wake(); // this may be the first shard
         }
-        match (self.port_fallback, needs_slots()) {
-            (PortFallback::Wait, _) | (PortFallback::Forward, true) => Some(self.hold(conn)),
-            (PortFallback::Forward | PortFallback::Reject, false) => None,
-            (PortFallback::Reject, true) => reject(conn),
-        }
+        (self.port_fallback == PortFallback::Wait).then(|| self.hold(conn))
     }
 
     #[inline]
@@ -142,20 +137,6 @@ impl Rebalance {
             self.departed_watchers.push(conn.session.id);
         }
     }
-}
-
-/// Rejects a request with TRYAGAIN, or makes EXEC fail its transaction.
-fn reject(conn: &mut Conn) -> Option<Routed> {
-    if let Some(transaction) = &mut conn.session.transaction {
-        transaction.refused = true;
-        return None;
-    }
-    if !takes_no_reply(&mut conn.session) {
-        let error =
-            b"TRYAGAIN This shard gets its keys after the running snapshot, export or resync";
-        conn.order.buffer(&mut conn.reply).error(error);
-    }
-    Some(Routed::Done(Flow::Done))
 }
 
 impl RespServer {

@@ -20,9 +20,8 @@ const RETRY_FACTOR: u64 = 8;
 const FORWARD_AFTER: Nanos = Nanos::SECOND;
 /// The same while the key shards are frozen. It outlasts the pin of one replication command.
 const FORWARD_AFTER_IF_FROZEN: Nanos = Nanos(20 * Nanos::MILLISECOND.0);
-/// How long commands for all keys of a cluster port wait for the change.
-const REJECT_AFTER: Nanos = Nanos(3 * Nanos::SECOND.0);
-/// Polling interval while the key shards are frozen, until `REJECT_AFTER`.
+/// How long a frozen change is retried at `FAST_POLL`, and from then on at `SLOW_POLL`.
+const FAST_POLL_PERIOD: Nanos = Nanos(3 * Nanos::SECOND.0);
 const FAST_POLL: Nanos = Nanos(5 * Nanos::MILLISECOND.0);
 const SLOW_POLL: Nanos = Nanos(250 * Nanos::MILLISECOND.0);
 
@@ -52,20 +51,14 @@ impl PendingChange {
         }
         let (age, is_frozen) = (now.since(self.since), cx.are_key_shards_frozen());
         let forward_after = if is_frozen { FORWARD_AFTER_IF_FROZEN } else { FORWARD_AFTER };
-        cx.set_port_fallback(if self.target < cx.shard.partition.shards() {
-            PortFallback::Wait
-        } else if age >= REJECT_AFTER {
-            PortFallback::Reject
-        } else if age >= forward_after {
-            PortFallback::Forward
-        } else {
-            PortFallback::Wait
-        });
+        let is_overdue = self.target == cx.shard.partition.shards() && age >= forward_after;
+        cx.set_port_fallback(if is_overdue { PortFallback::Forward } else { PortFallback::Wait });
         if is_frozen {
             self.drain_timeout = MIN_DRAIN_TIMEOUT;
         }
         if is_frozen || shared.state().phase != Phase::Stable {
-            self.next_attempt = now.after(if age < REJECT_AFTER { FAST_POLL } else { SLOW_POLL });
+            self.next_attempt =
+                now.after(if age < FAST_POLL_PERIOD { FAST_POLL } else { SLOW_POLL });
             return;
         }
         shared.begin(self.target, self.drain_timeout);

@@ -110,10 +110,8 @@ pub(crate) enum PortFallback {
     /// Commands that use keys wait for the change.
     #[default]
     Wait,
-    /// Commands with named keys are forwarded. Those for all keys of a port wait.
+    /// Commands run at the shard that has the slots of their port.
     Forward,
-    /// Like `Forward`, but commands for all keys of a port get TRYAGAIN.
-    Reject,
 }
 
 impl SharedRebalance {
@@ -126,8 +124,7 @@ impl SharedRebalance {
     pub(crate) fn port_fallback(&self) -> PortFallback {
         match self.port_fallback.load(SeqCst) {
             0 => PortFallback::Wait,
-            1 => PortFallback::Forward,
-            _ => PortFallback::Reject,
+            _ => PortFallback::Forward,
         }
     }
 

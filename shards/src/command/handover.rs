@@ -7,11 +7,10 @@
 
 use std::collections::BTreeMap;
 
-use super::{Args, CommandSpec, Group, RequestPolicy, Shard, resolve, script_of};
+use super::Shard;
 use crate::ids::ShardId;
 use crate::partition::Partition;
 use crate::pubsub::{Subscriber, Topic};
-use crate::session::{ServerMode, Session};
 use crate::slot::slot_of;
 use crate::store::MovedSlots;
 
@@ -74,59 +73,4 @@ impl Shard {
     pub fn moves_connections(&self) -> bool {
         self.settings.has_dynamic_key_shards || !self.partition.is_spread()
     }
-
-    /// The assignment of slots to cluster ports. It never changes, since clients cache it.
-    #[inline]
-    pub fn port_partition(&self) -> Partition {
-        if self.settings.has_dynamic_key_shards { self.partition.spread() } else { self.partition }
-    }
-
-    /// Whether a client uses a cluster port while the shards do not own the slots of their ports. Its
-    /// commands with keys are then forwarded like those of the standalone port.
-    #[inline]
-    pub fn lacks_port_slots(&self, session: &Session) -> bool {
-        session.mode == ServerMode::Cluster && self.partition != self.port_partition()
-    }
-}
-
-/// Whether a command names keys, or runs other commands.
-pub fn may_use_keys(spec: &CommandSpec) -> bool {
-    !spec.keys.is_none()
-        || matches!(spec.request_policy, RequestPolicy::Script | RequestPolicy::Exec)
-}
-
-/// Whether a command on a cluster port concerns all keys of the port, so that it cannot be forwarded.
-pub fn needs_port_slots(
-    shard: &Shard,
-    session: &Session,
-    spec: &'static CommandSpec,
-    args: &Args<'_>,
-) -> bool {
-    let covers_port = |spec: &CommandSpec, args: &Args<'_>| match spec.request_policy {
-        RequestPolicy::Cursor => true,
-        // A forwarded script would flush the keys of other ports, too.
-        RequestPolicy::Script => match script_of(&shard.scripts, spec, args) {
-            Some(script) => names_flush(&script.library.as_ref().unwrap_or(script).text),
-            None => args.get(1).is_some_and(names_flush),
-        },
-        RequestPolicy::AllShards(response) => {
-            response.is_for_key_shards() && spec.group != Group::PubSub
-        }
-        _ => matches!(
-            spec.name,
-            "sync" | "cl.export" | "cluster|countkeysinslot" | "cluster|getkeysinslot"
-        ),
-    };
-    match &session.transaction {
-        None => covers_port(resolve(spec, args), args),
-        Some(transaction) => {
-            spec.request_policy == RequestPolicy::Exec
-                && transaction.queue.iter().any(|(spec, args)| covers_port(spec, &args.as_args()))
-        }
-    }
-}
-
-fn names_flush(code: &[u8]) -> bool {
-    let names: [&[u8]; 2] = [b"flushall", b"flushdb"];
-    names.iter().any(|name| code.windows(name.len()).any(|word| word.eq_ignore_ascii_case(name)))
 }

@@ -197,6 +197,12 @@ pub fn command_target(
     if spec.name == "reset" && session.is_subscriber() && shard.partition.shards() > 1 {
         return CommandTarget::MultiShard;
     }
+    if shard.lacks_port_slots(session)
+        && super::covers_port(shard, session, spec, args)
+        && redirect_for(shard, session, spec, args).is_none()
+    {
+        return CommandTarget::MultiShard;
+    }
     if session.mode == ServerMode::Cluster && !is_forwarded_from_port(shard, session, spec, args) {
         return target_in_cluster(shard, session, spec, args);
     }

@@ -20,8 +20,8 @@ use crate::time::{Nanos, Now};
 
 use super::policy::RequestPolicy;
 use super::{
-    Args, Availability, CommandError, CommandSpec, Context, Flags, Flow, NodeApi, Shard, caller_of,
-    execute,
+    Args, Availability, CommandError, CommandSpec, Context, Flags, Flow, Group, NodeApi, Shard,
+    caller_of, execute,
 };
 
 type Done = Result<(), CommandError>;
@@ -308,7 +308,11 @@ fn reply(
             false => "ERR Script attempted to access a key of another shard",
         };
         shard.stats.count_error(reason);
-        return reply.error(reason.as_bytes());
+        reply.error(reason.as_bytes());
+        if spec.group == Group::Limits {
+            run.script().require_other_shards();
+        }
+        return;
     }
     execute(shard, session, node, spec, &args, now, reply, true);
     reply.flatten();

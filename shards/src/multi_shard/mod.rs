@@ -41,8 +41,8 @@ pub use sub_command::{ClientInfo, Started, SubCommand, SubReply, Visitor, Work};
 pub use transfer::{FromThread, SendEntry, SendReply, SendTask, SendTaskReply, ToThread};
 
 use crate::command::{
-    Args, BUSY, CommandError, CommandSpec, OwnedArgs, RequestPolicy, hello_of, is_subscribe,
-    note_watches, resolve, select_of, topic_of,
+    Args, BUSY, ClusterPort, CommandError, CommandSpec, OwnedArgs, RequestPolicy, hello_of,
+    is_subscribe, note_watches, resolve, select_of, topic_of,
 };
 use crate::ids::{DbId, ShardId, SlotId};
 use crate::journal::Records;
@@ -221,8 +221,8 @@ pub struct OpStart<'a> {
     pub databases: u8,
     /// A random number, for RANDOMKEY.
     pub random: u64,
-    /// Restricts the operation to one shard, for a cluster client that sees it as a node.
-    pub only_shard: Option<ShardId>,
+    /// The cluster port to whose slots the operation is restricted.
+    pub port: Option<ClusterPort>,
     /// Whether changes are journaled.
     pub journaled: bool,
     /// The context for scripts; `None` if the operation cannot contain one.
@@ -345,8 +345,9 @@ impl MultiShardOp {
         spec: &'static CommandSpec,
     ) -> (Self, Step) {
         let locks = locks(start, true, Vec::new());
-        let parts =
-            locks.iter().map(|(shard, _)| (*shard, SubCommand::new(DbId(0), Work::BeginDump)));
+        let parts = locks
+            .iter()
+            .map(|(shard, _)| (*shard, SubCommand::new(DbId(0), Work::BeginDump(start.port))));
         let item = OpCommand::Split(spec, parts.collect(), split::Merge::Sum);
         let mut operation = Self::new(start, session, Kind::Single, locks, vec![item]);
         let step = operation.next();
@@ -705,7 +706,7 @@ fn splitter<'a>(start: OpStart<'a>, session: &Session, topics: Option<&'a Topics
         partition: start.partition,
         db,
         databases: start.databases,
-        only_shard: start.only_shard,
+        port: start.port,
         subscriber: Subscriber { shard: start.id.shard, connection },
         topics,
         scripts,
@@ -714,9 +715,9 @@ fn splitter<'a>(start: OpStart<'a>, session: &Session, topics: Option<&'a Topics
 
 /// Groups `slots`, or all slots if `every` is set, into lock requests in ascending shard order.
 fn locks(start: OpStart<'_>, every: bool, mut slots: Vec<SlotId>) -> Vec<(ShardId, LockRequest)> {
-    let OpStart { partition, only_shard, .. } = start;
-    if let (true, Some(shard)) = (every, only_shard) {
-        return vec![(shard, LockRequest::All)];
+    let OpStart { partition, port, .. } = start;
+    if let (true, Some(port)) = (every, port) {
+        return vec![(port.home, LockRequest::All)];
     }
     if every {
         return (0..partition.key_shards()).map(|n| (ShardId(n), LockRequest::All)).collect();

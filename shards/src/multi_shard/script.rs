@@ -122,11 +122,8 @@ impl ScriptOp {
             self.run.as_mut()?.reply().ok();
             return None;
         }
-        let partition = self.splitter.partition;
-        let (served, only_shard) = (self.served, self.splitter.only_shard);
-        let is_local = |slot| {
-            served.contains(slot) && only_shard.is_none_or(|only| partition.home(slot) == only)
-        };
+        let (served, port) = (self.served, self.splitter.port);
+        let is_local = |slot| served.contains(slot) && port.is_none_or(|port| port.contains(slot));
         if !spec.keys.of(&args).all(|n| is_local(slot_of(args.at(n)))) {
             let reason = "ERR Script attempted to access a non local key in a cluster node";
             self.run.as_mut()?.reply().error(CommandError::Text(reason).text().as_bytes());

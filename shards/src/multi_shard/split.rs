@@ -6,9 +6,9 @@
 #![forbid(unsafe_code)]
 
 use crate::command::{
-    Args, COMMANDS, CommandSpec, Flags, Group, NO_REDIRECT_TARGET, OwnedArgs, RequestPolicy,
-    ResponsePolicy, home_of_keys, is_subscribe, reach_of, refused_script, resolve, script_of, sort,
-    topic_of, unknown_script,
+    Args, COMMANDS, ClusterPort, CommandSpec, Flags, Group, NO_REDIRECT_TARGET, OwnedArgs,
+    RequestPolicy, ResponsePolicy, covers_unnamed_keys, home_of_keys, is_subscribe, reach_of,
+    refused_script, resolve, script_of, sort, topic_of, unknown_script,
 };
 use crate::ids::{DbId, ShardId, SlotId};
 use crate::partition::Partition;
@@ -71,8 +71,8 @@ pub(super) struct Splitter<'a> {
     pub(super) partition: Partition,
     pub(super) db: DbId,
     pub(super) databases: u8,
-    /// Restricts the commands to one shard, for a cluster client that sees the shard as a node.
-    pub(super) only_shard: Option<ShardId>,
+    /// The cluster port to whose slots the operation is restricted.
+    pub(super) port: Option<ClusterPort>,
     /// The client's identity as a Pub/Sub subscriber.
     pub(super) subscriber: Subscriber,
     /// The topics that the client may be subscribed to when the command runs.
@@ -84,8 +84,8 @@ pub(super) struct Splitter<'a> {
 impl<'a> Splitter<'a> {
     /// The splitter for the commands that a script calls.
     fn of_script(&self, db: DbId) -> Splitter<'static> {
-        let Self { partition, databases, only_shard, subscriber, .. } = *self;
-        Splitter { partition, db, databases, only_shard, subscriber, topics: None, scripts: None }
+        let Self { partition, databases, port, subscriber, .. } = *self;
+        Splitter { partition, db, databases, port, subscriber, topics: None, scripts: None }
     }
 
     /// Plans a script that may touch several shards. Returns `None` if it can run whole on one
@@ -147,7 +147,7 @@ impl<'a> Splitter<'a> {
         {
             return script;
         }
-        if self.only_shard.is_none()
+        if self.port.is_none()
             && self.partition.key_shards() > 1
             && sort::reads_any_slot(spec, args)
         {
@@ -157,10 +157,12 @@ impl<'a> Splitter<'a> {
         if let Some(home) = home_of_keys(self.partition, spec, args) {
             return self.whole(home, spec, args);
         }
-        if let Some(only_shard) =
-            self.only_shard.filter(|_| spec.request_policy.is_per_shard_in_cluster())
-        {
-            return self.whole(only_shard, spec, args);
+        match self.port {
+            Some(port) if covers_unnamed_keys(spec) => return self.whole(port.home, spec, args),
+            Some(_) if spec.request_policy.is_per_shard_in_cluster() => {
+                return self.whole(self.subscriber.shard, spec, args);
+            }
+            _ => {}
         }
         match spec.request_policy {
             RequestPolicy::Connection

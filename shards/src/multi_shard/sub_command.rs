@@ -4,8 +4,10 @@
 
 use super::pipeline;
 use super::request_list::RequestList;
-use crate::command::{self, CommandError, CommandSpec, IncrementalOp, NodeApi, OwnedArgs, Shard};
-use crate::ids::{ClientId, DbId};
+use crate::command::{
+    self, ClusterPort, CommandError, CommandSpec, IncrementalOp, NodeApi, OwnedArgs, Shard,
+};
+use crate::ids::{ClientId, DbId, SlotId};
 use crate::pubsub::{Subscriber, Topic};
 use crate::reply::{Protocol, Reply};
 use crate::session::{ServerMode, Session};
@@ -101,7 +103,7 @@ pub enum Work {
     /// Checks that none of the client's watched keys here has changed, and removes its watches.
     WatchesUnbroken,
     /// Begins a dump for the client, and counts the hashes with fields that expire.
-    BeginDump,
+    BeginDump(Option<ClusterPort>),
     /// Does nothing. The operation continues in the next turn (`true`) or immediately.
     Pause(bool),
     /// Adds or removes subscriptions.
@@ -234,13 +236,14 @@ impl SubCommand {
                 shard.subscriptions.change(listens, topic, &names, subscriber);
                 SubReply::Flag(true)
             }
-            Work::BeginDump => {
+            Work::BeginDump(port) => {
                 let mut reply = Reply::new(session.protocol);
                 match shard.store.begin_dump(session.id, now) {
                     Ok(hashes) => reply.count(hashes),
                     Err(error) => reply.error(format!("ERR {error}").as_bytes()),
                 }
-                if shard.id.0 == 0 {
+                port.iter().for_each(|port| shard.store.restrict_dump(session.id, &port.slots()));
+                if port.map_or(shard.id.0 == 0, |port| port.contains(SlotId::FIRST)) {
                     shard.store.add_libraries_to_dump(session.id);
                 }
                 SubReply::Reply(reply)

@@ -7,7 +7,7 @@
 
 use std::rc::Rc;
 
-use crate::command::{CommandSpec, OwnedArgs, SendArgs};
+use crate::command::{ClusterPort, CommandSpec, OwnedArgs, SendArgs};
 use crate::ids::DbId;
 use crate::lock_table::{LockRequest, OpId};
 use crate::pubsub::{Subscriber, Topic};
@@ -49,7 +49,7 @@ enum SendWork {
     Put(Box<[u8]>, Box<SendEntry>, Option<&'static str>),
     Return(Box<[u8]>, Box<SendEntry>),
     WatchesUnbroken,
-    BeginDump,
+    BeginDump(Option<ClusterPort>),
     Pause(bool),
     Subscribe(bool, Topic, Vec<Box<[u8]>>, Subscriber),
 }
@@ -149,7 +149,7 @@ impl ToThread<'_> {
                 Work::Put { key, entry, event } => SendWork::Put(key, self.entry(*entry), event),
                 Work::Return { key, entry } => SendWork::Return(key, self.entry(*entry)),
                 Work::WatchesUnbroken => SendWork::WatchesUnbroken,
-                Work::BeginDump => SendWork::BeginDump,
+                Work::BeginDump(port) => SendWork::BeginDump(port),
                 Work::Pause(turn) => SendWork::Pause(turn),
                 Work::Subscribe { listens, topic, names, subscriber } => {
                     SendWork::Subscribe(listens, topic, names, subscriber)
@@ -243,7 +243,7 @@ impl FromThread<'_> {
                 }
                 SendWork::Return(key, entry) => Work::Return { key, entry: self.entry(*entry) },
                 SendWork::WatchesUnbroken => Work::WatchesUnbroken,
-                SendWork::BeginDump => Work::BeginDump,
+                SendWork::BeginDump(port) => Work::BeginDump(port),
                 SendWork::Pause(turn) => Work::Pause(turn),
                 SendWork::Subscribe(listens, topic, names, subscriber) => {
                     Work::Subscribe { listens, topic, names, subscriber }

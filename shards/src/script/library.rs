@@ -147,7 +147,7 @@ fn function_of(
         },
         reach,
         library: Some(source.clone()),
-        names_node_command: false,
+        needs_other_shards: false.into(),
     };
     let flags = FLAGS.into_iter().filter(|flag| is_given(flag)).collect();
     Ok(Function { script: Arc::new(script), description, flags })
@@ -168,7 +168,7 @@ impl Scripts {
             flags,
             reach,
             library: None,
-            names_node_command: super::text::names_node_command(code),
+            needs_other_shards: super::text::names_node_command(code).into(),
         });
         let mut engine = self.pool.take()?;
         let registrations = engine.load_library(&source);

@@ -75,7 +75,6 @@ impl PartialEq for ScriptRequest {
 /// A call of a script that has not started.
 #[derive(Debug)]
 struct Call {
-    script: Arc<Script>,
     /// The script's `KEYS`, followed by its `ARGV`.
     args: OwnedArgs,
     keys: usize,
@@ -94,7 +93,7 @@ pub struct ScriptRun {
     control: Rc<RunControl>,
     flags: ScriptFlags,
     limits: Limits,
-    sha: Sha,
+    script: Arc<Script>,
     /// The database that the script has selected.
     pub db: DbId,
     /// Whether the script has called a command and has not been resumed since.
@@ -169,21 +168,21 @@ impl ScriptRun {
             check_key_count(args)?
         };
         check(script.flags, &limits)?;
-        let (flags, sha) = (script.flags, script.sha);
+        let flags = script.flags;
         let mut copy = pool.spare_args.take().unwrap_or_else(|| OwnedArgs::of(&[]));
         args.from(3).for_each(|arg| copy.push(arg));
         let control = Rc::new(RunControl { function, ..RunControl::default() });
         let (pool, db) = (pool.clone(), limits.db);
         let (engine, has_called, counts_errors) = (None, false, false);
         Ok(Self {
-            unstarted: Some(Call { script, args: copy, keys }),
+            unstarted: Some(Call { args: copy, keys }),
             start_error: None,
             engine,
             pool,
             control,
             flags,
             limits,
-            sha,
+            script,
             db,
             has_called,
             counts_errors,
@@ -191,9 +190,9 @@ impl ScriptRun {
         })
     }
 
-    fn start(&mut self, Call { script, mut args, keys }: Call) -> Result<(), CommandError> {
+    fn start(&mut self, Call { mut args, keys }: Call) -> Result<(), CommandError> {
         let engine = self.engine.insert(self.pool.take()?);
-        engine.begin(script, (&mut args, keys), self.limits.protocol);
+        engine.begin(self.script.clone(), (&mut args, keys), self.limits.protocol);
         engine.exchange().max_memory = self.limits.max_memory;
         args.clear();
         self.pool.spare_args.replace(Some(args));
@@ -203,7 +202,12 @@ impl ScriptRun {
 
     /// The script's SHA-1.
     pub fn sha(&self) -> &Sha {
-        &self.sha
+        &self.script.sha
+    }
+
+    /// The script or function that runs.
+    pub(crate) fn script(&self) -> &Script {
+        &self.script
     }
 
     fn is_read_only(&self) -> bool {

@@ -5,6 +5,7 @@
 #![forbid(unsafe_code)]
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::key_analysis::Reach;
 use super::sha1::{Sha, digest};
@@ -40,13 +41,17 @@ pub struct Script {
     pub reach: Reach,
     /// For a function: the code of its library. `text` is then the function's name.
     pub library: Option<Arc<Script>>,
-    /// Whether `text` names a command that needs shards without keys.
-    pub(super) names_node_command: bool,
+    /// Whether the code names a command that needs shards without keys, or has called one.
+    pub(super) needs_other_shards: AtomicBool,
 }
 
-const THROTTLE: &[u8] = b"cl.throttle";
-/// Longer arguments are not searched for a command name, since each call would pay for that.
-const MAX_SEARCHED_BYTES: usize = 256;
+/// Whether `text` contains the name of CL.THROTTLE, in any case.
+fn names_throttle(text: &[u8]) -> bool {
+    memchr::memchr_iter(b'.', text).any(|dot| {
+        let word = dot.checked_sub(2).and_then(|start| text.get(start..dot + 9));
+        word.is_some_and(|word| word.eq_ignore_ascii_case(b"cl.throttle"))
+    })
+}
 
 fn contains(text: &[u8], name: &[u8]) -> bool {
     text.windows(name.len()).any(|word| word.eq_ignore_ascii_case(name))
@@ -56,7 +61,7 @@ fn contains(text: &[u8], name: &[u8]) -> bool {
 pub(super) fn names_node_command(code: &[u8]) -> bool {
     let compact: Vec<u8> =
         code.iter().copied().filter(|byte| !byte.is_ascii_whitespace()).collect();
-    contains(code, THROTTLE) || contains(&compact, b"('info'") || contains(&compact, b"(\"info\"")
+    names_throttle(code) || contains(&compact, b"('info'") || contains(&compact, b"(\"info\"")
 }
 
 impl Script {
@@ -73,14 +78,20 @@ impl Script {
             reach: Reach::of(&text[shebang..]),
             text: text.into(),
             library: None,
-            names_node_command: names_node_command(text),
+            needs_other_shards: names_node_command(text).into(),
         })
     }
 
-    /// Whether the code names CL.THROTTLE or INFO, or a short argument contains the name of CL.THROTTLE.
+    /// Whether a call may use CL.THROTTLE or INFO. Unless the analysis has found only literal command
+    /// names, the name may also come from an argument.
     pub(crate) fn may_use_other_shards(&self, args: &Args<'_>) -> bool {
-        self.library.as_deref().unwrap_or(self).names_node_command
-            || args.from(3).any(|arg| arg.len() <= MAX_SEARCHED_BYTES && contains(arg, THROTTLE))
+        self.library.as_deref().unwrap_or(self).needs_other_shards.load(Ordering::Relaxed)
+            || self.reach == Reach::Anything && args.from(3).any(names_throttle)
+    }
+
+    /// Records that the script has built the name of CL.THROTTLE, so that later calls are routed for it.
+    pub(crate) fn require_other_shards(&self) {
+        self.library.as_deref().unwrap_or(self).needs_other_shards.store(true, Ordering::Relaxed);
     }
 
     /// The Lua code after the shebang. The newline is kept, so that line numbers stay correct.

@@ -34,7 +34,7 @@ impl Store {
     pub fn visible_len(&self, db: DbId) -> usize {
         match self.hidden.is_empty() {
             true => self.len(db),
-            false => self.visible_slots().map(|slot| self.keys_in_slot(db, slot)).sum(),
+            false => self.visible_len_in(db, &self.own_slots),
         }
     }
 

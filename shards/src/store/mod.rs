@@ -17,6 +17,7 @@ mod key_changes;
 pub(crate) mod memory;
 mod partial_write;
 mod persist;
+mod slot_range;
 #[cfg(test)]
 mod tests;
 pub(crate) mod types;

@@ -186,7 +186,6 @@ fn a_client_of_a_cluster_port_spreads_the_keys() {
     let mut client = node.cluster_client(1);
     assert_eq!(report(&mut client, "PING"), "+PONG");
     assert_eq!(node.info("corelane_key_shards"), "1", "a health check uses no keys");
-    eventually("the port has its keys", SOON, || !client.call("DBSIZE").is_error());
     assert_eq!(report(&mut client, "KEYS *"), r#"["a"]"#);
     assert_eq!(report(&mut client, "GET b"), format!("-MOVED 3300 {}", node.cluster[0]));
     assert_eq!(node.info("corelane_key_shards"), "2");
@@ -210,13 +209,44 @@ fn cluster_ports_serve_while_an_export_freezes_the_key_shards() {
     let replies = ["WATCH a", "MULTI", "INCR a", "EXEC"].map(|words| report(&mut client, words));
     assert_eq!(replies[3], "[:2]");
     assert!(report(&mut client, "MGET a d").starts_with("-CROSSSLOT"));
-    for flush in ["FLUSHALL", "EVAL return(redis.call('flushall')) 0"] {
-        assert!(report(&mut client, flush).starts_with("-TRYAGAIN"), "{flush}");
-    }
-    let replies = ["MULTI", "FLUSHALL", "EXEC"].map(|words| report(&mut client, words));
-    assert!(replies[2].starts_with("-EXECABORT"), "{replies:?}");
+    check_commands_for_all_keys_of_a_port(&node);
     assert_eq!(node.info("corelane_key_shards"), "1");
     exporter.close();
     await_key_shards(&node, 2);
     assert_eq!(client.call("DBSIZE").int(), 2, "only the keys of this port");
+}
+
+/// The first port has 8 keys with the tag `b`, and the second one `a` and `{a}x`.
+fn check_commands_for_all_keys_of_a_port(node: &Node) {
+    let [mut first, mut second] = [0, 1].map(|port| node.cluster_client(port));
+    assert_eq!([first.call("DBSIZE").int(), second.call("DBSIZE").int()], [8, 2]);
+    assert_eq!(report(&mut second, "KEYS *x"), r#"["{a}x"]"#);
+    assert_eq!(report(&mut second, "SCAN 0 MATCH a COUNT 100"), r#"["0" ["a"]]"#);
+    assert_eq!(report(&mut first, "SCAN 0 MATCH a COUNT 100"), r#"["0" []]"#);
+    assert!(second.call("RANDOMKEY").text().contains('a'));
+    assert_eq!(second.call("CLUSTER COUNTKEYSINSLOT 15495").int(), 2);
+    assert_eq!(second.call("CLUSTER GETKEYSINSLOT 15495 9").items().len(), 2);
+    assert_eq!(first.call("CLUSTER COUNTKEYSINSLOT 15495").int(), 0);
+    assert!(report(&mut first, "EVAL return(redis.call('GET','a')) 0").contains("non local key"));
+    let flushes: [&[&str]; 3] =
+        [&["FLUSHALL"], &["EVAL return(redis.call('flushdb')) 0"], &["MULTI", "FLUSHDB", "EXEC"]];
+    for requests in flushes {
+        requests.iter().for_each(|words| assert!(!second.call(words).is_error(), "{words}"));
+        assert_eq!(node.client().call("DBSIZE").int(), 8, "{requests:?}");
+        second.call("MSET a 1 {a}x 1");
+    }
+}
+
+#[test]
+fn scripts_can_take_the_name_of_the_throttle_command_from_data() {
+    let node = Node::start_with(automatic(Options::default(), 2));
+    await_key_shards(&node, 1);
+    let mut client = node.client();
+    // The bucket `a` belongs to the second shard.
+    let call = format!(r#"["CL.THROTTLE","a",9,1,3600{}]"#, " ".repeat(1_000));
+    let decoded = ["EVAL", "return redis.call(unpack(cjson.decode(ARGV[1])))", "0", &call];
+    assert_eq!(client.command(&decoded).items()[2].int(), 9);
+    let assembled = "EVAL return(redis.call('cl.'..'throttle','a',9,1,3600)) 0";
+    assert!(client.call(assembled).is_error());
+    assert_eq!(client.call(assembled).items()[2].int(), 8);
 }

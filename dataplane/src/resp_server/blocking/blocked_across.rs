@@ -180,7 +180,7 @@ impl RespServer {
             partition: cx.shard.partition,
             databases: command::databases(cx.shard, &conn.session),
             random,
-            only_shard: None,
+            port: None,
             journaled: cx.shard.store.recorder.is_some(),
             scripts: None,
         };

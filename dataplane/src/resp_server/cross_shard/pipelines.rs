@@ -196,7 +196,7 @@ impl RespServer {
             partition: cx.shard.partition,
             databases: cx.shard.store.databases(),
             random,
-            only_shard: None,
+            port: None,
             journaled: cx.shard.store.recorder.is_some(),
             scripts: None,
         };

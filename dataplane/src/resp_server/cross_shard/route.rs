@@ -18,7 +18,7 @@ use shards::ids::{DbId, ShardId};
 use shards::lock_table::LockRequest;
 use shards::multi_shard::{MultiShardOp, OpStart, ScriptContext};
 use shards::reply_queue::Seq;
-use shards::session::{ReplyMode, ServerMode, Session};
+use shards::session::{ReplyMode, Session};
 use shards::store::KeyHash;
 use shards::time::Now;
 
@@ -456,9 +456,7 @@ impl<D: Driver> RequestContext<'_, D> {
             partition: self.shard.partition,
             databases: command::databases(self.shard, &self.conn.session),
             random: self.random,
-            only_shard: (self.conn.session.mode == ServerMode::Cluster
-                && !self.shard.lacks_port_slots(&self.conn.session))
-            .then_some(self.shard.id),
+            port: self.shard.cluster_port(&self.conn.session),
             journaled: self.shard.store.recorder.is_some(),
             scripts: if runs_scripts {
                 Some(ScriptContext {

@@ -11,7 +11,6 @@ use shards::command::{CommandSpec, ExportFraming};
 use shards::ids::{ClientId, ShardId};
 use shards::multi_shard::{MultiShardOp, OpStart};
 use shards::reply::Reply;
-use shards::session::ServerMode;
 use shards::store::{DumpChunk, DumpError};
 
 use crate::driver::{ConnKey, Driver};
@@ -95,11 +94,10 @@ impl RespServer {
     ) {
         let (me, partition, now) = (cx.shard.id, cx.shard.partition, cx.now);
         // Cluster tools send SYNC to each node and expect its own keys.
-        let is_cluster_sync =
-            conn.session.mode == ServerMode::Cluster && framing == ExportFraming::Stream;
-        let only_shard = is_cluster_sync.then_some(me);
+        let port =
+            cx.shard.cluster_port(&conn.session).filter(|_| framing == ExportFraming::Stream);
         let shards = (0..partition.key_shards()).map(ShardId);
-        let shards = shards.filter(|shard| only_shard.is_none_or(|only| only == *shard)).collect();
+        let shards = shards.filter(|shard| port.is_none_or(|port| port.home == *shard)).collect();
         let eof_mark = (0..5).map(|_| format!("{:08x}", self.random() as u32)).collect();
         conn.export = Some(Box::new(Export {
             framing,
@@ -112,15 +110,8 @@ impl RespServer {
 
         let cross = self.cross.get_or_insert_with(|| CrossShard::new(me, now));
         let (id, databases) = (cross.next_op(), cx.shard.store.databases());
-        let start = OpStart {
-            id,
-            partition,
-            databases,
-            random: 0,
-            only_shard,
-            journaled: false,
-            scripts: None,
-        };
+        let start =
+            OpStart { id, partition, databases, random: 0, port, journaled: false, scripts: None };
         let (operation, step) = MultiShardOp::from_dump(start, &conn.session, spec);
         let started = StartedOperation {
             operation,

@@ -211,7 +211,8 @@ fn slot_at(c: &Context<'_>, n: usize, none: &'static str) -> Result<SlotId, Comm
 pub(crate) fn countkeysinslot(c: &mut Context<'_>) -> Done {
     only_in_cluster(c)?;
     let slot = slot_at(c, 2, "ERR Invalid slot")?;
-    c.reply.count(c.shard.store.visible_keys_in_slot(DbId(0), slot));
+    let is_listed = c.shard.listed_slots(c.session).contains(&slot);
+    c.reply.count(if is_listed { c.shard.store.visible_keys_in_slot(DbId(0), slot) } else { 0 });
     Ok(())
 }
 
@@ -226,6 +227,7 @@ pub(crate) fn getkeysinslot(c: &mut Context<'_>) -> Done {
         (slot, count) => (slot?, count?),
     };
     let max = usize::try_from(count).map_err(|_| CommandError::Text(WRONG))?;
+    let max = if c.shard.listed_slots(c.session).contains(&slot) { max } else { 0 };
     let op = IncrementalOp::slot(slot, max, c.reply.protocol);
     c.go_on(op);
     Ok(())

@@ -177,7 +177,7 @@ pub(crate) fn move_key(c: &mut Context<'_>) -> Done {
 }
 
 pub(crate) fn keys(c: &mut Context<'_>) -> Done {
-    let slots = c.shard.partition.slots(c.shard.id);
+    let slots = c.shard.listed_slots(c.session);
     let op = IncrementalOp::keys(slots, c.session.db, c.pattern(1)?, c.reply.protocol);
     c.go_on(op);
     Ok(())
@@ -210,14 +210,18 @@ pub(crate) fn scan(c: &mut Context<'_>) -> Done {
     // it.
     let ends_here = c.session.mode == ServerMode::Cluster;
     let options = ScanOptions { cursor, pattern, count: count as u64, kind, ends_here };
-    let slots = c.shard.partition.slots(c.shard.id);
+    let slots = c.shard.listed_slots(c.session);
     let op = IncrementalOp::scan(slots, c.session.db, options, c.reply.protocol);
     c.go_on(op);
     Ok(())
 }
 
 pub(crate) fn randomkey(c: &mut Context<'_>) -> Done {
-    match c.shard.store.random_key(c.session.db, c.now) {
+    let key = match c.shard.shared_port_slots(c.session) {
+        Some(slots) => c.shard.store.random_key_in(c.session.db, &slots, c.now),
+        None => c.shard.store.random_key(c.session.db, c.now),
+    };
+    match key {
         Some(key) => c.reply.value(key.as_value()),
         None => c.reply.null(),
     }
@@ -225,7 +229,10 @@ pub(crate) fn randomkey(c: &mut Context<'_>) -> Done {
 }
 
 pub(crate) fn dbsize(c: &mut Context<'_>) -> Done {
-    c.reply.count(c.shard.store.visible_len(c.session.db));
+    c.reply.count(match c.shard.shared_port_slots(c.session) {
+        Some(slots) => c.shard.store.visible_len_in(c.session.db, &slots),
+        None => c.shard.store.visible_len(c.session.db),
+    });
     Ok(())
 }
 
@@ -242,9 +249,17 @@ fn flush_mode(c: &Context<'_>) -> Done {
     if fine { Ok(()) } else { Err(CommandError::Syntax) }
 }
 
+/// Empties a database, or the part of it that belongs to the client's cluster port.
+fn flush_for_client(c: &mut Context<'_>, db: DbId) {
+    match c.shard.shared_port_slots(c.session) {
+        Some(slots) => c.shard.store.flush_slots(db, &slots, c.now),
+        None => c.shard.store.flush(db),
+    }
+}
+
 pub(crate) fn flushdb(c: &mut Context<'_>) -> Done {
     flush_mode(c)?;
-    c.shard.store.flush(c.session.db);
+    flush_for_client(c, c.session.db);
     c.shard.invalidate_all(c.session);
     c.reply.ok();
     Ok(())
@@ -254,7 +269,7 @@ pub(crate) fn flushall(c: &mut Context<'_>) -> Done {
     flush_mode(c)?;
     // Cluster clients see only database 0.
     if c.session.mode == ServerMode::Cluster {
-        c.shard.store.flush(DbId(0));
+        flush_for_client(c, DbId(0));
     } else {
         c.shard.store.flush_all();
     }

@@ -349,7 +349,7 @@ impl Node {
             partition: self.partition,
             databases: DATABASES,
             random,
-            only_shard: None,
+            port: None,
             journaled: self.journal.is_some(),
             scripts: Some(script_context(&mut seat.shard, NOW)),
         };

@@ -44,7 +44,7 @@ impl Node {
             partition: self.partition,
             databases: DATABASES,
             random: 0,
-            only_shard: None,
+            port: None,
             journaled: false,
             scripts: None,
         };
@@ -122,7 +122,7 @@ fn each_request_of_a_refused_run_is_answered() {
         partition,
         databases: DATABASES,
         random: 0,
-        only_shard: None,
+        port: None,
         journaled: false,
         scripts: None,
     };

@@ -7,7 +7,8 @@
 
 use std::collections::HashSet;
 
-use crate::ids::{ClientId, DbId};
+use crate::ids::{ClientId, DbId, SlotId};
+use crate::journal::SlotRange;
 use crate::stripes::StripeSet;
 use crate::time::{Now, UnixMs};
 
@@ -52,6 +53,8 @@ pub(in crate::store) struct Dump {
     started: UnixMs,
     /// The slots that this node did not serve when the dump started.
     hidden: StripeSet,
+    /// The slots to export.
+    slots: SlotRange,
     /// The dump's scan position. Keys before it have been encoded.
     cursor: ScanCursor,
     /// The number that each database had at the start; `None` once it has been flushed.
@@ -67,6 +70,7 @@ impl Dump {
     fn add(&mut self, entry: &StoredEntry<'_>) {
         if let Some(origin) = self.origins[usize::from(entry.db.0)]
             && !self.hidden.contains(entry.slot)
+            && self.slots.contains(&entry.slot)
             && entry.expires.is_none_or(|at| at > self.started)
             && !self.skipped[usize::from(origin.0)].contains(entry.key.bytes())
         {
@@ -125,6 +129,7 @@ impl Store {
             client,
             started: now.unix_ms(),
             hidden: self.hidden,
+            slots: SlotId::FIRST..=SlotId::LAST,
             cursor: ScanCursor::default(),
             origins: dbs.clone().map(Some).collect(),
             skipped: dbs.clone().map(|_| HashSet::default()).collect(),
@@ -140,6 +145,12 @@ impl Store {
     pub fn dump_hidden_slots(&mut self, client: ClientId) {
         let dumps = self.dumps.iter_mut().filter(|dump| dump.client == client);
         dumps.for_each(|dump| dump.hidden = StripeSet::EMPTY);
+    }
+
+    /// Makes the dump of `client` leave out all keys beyond `slots`. Call this directly after its start.
+    pub(crate) fn restrict_dump(&mut self, client: ClientId, slots: &SlotRange) {
+        let dumps = self.dumps.iter_mut().filter(|dump| dump.client == client);
+        dumps.for_each(|dump| dump.slots = slots.clone());
     }
 
     /// Whether a dump is running.

@@ -1,0 +1,108 @@
+//! The slots of cluster ports. Clients cache them, so they stay the same while the key shards change.
+//!
+//! While the keys are not spread over all shards, a port's commands run at the one shard that has its
+//! slots, and cover only these.
+
+#![forbid(unsafe_code)]
+
+use super::{Args, CommandSpec, Group, RequestPolicy, Shard, reach_of, resolve};
+use crate::ids::{ShardId, SlotId};
+use crate::journal::SlotRange;
+use crate::partition::Partition;
+use crate::script::Reach;
+use crate::session::{ServerMode, Session};
+
+/// The slots of a cluster port, and the shard that owns them now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ClusterPort {
+    /// The shard that has the port's keys.
+    pub home: ShardId,
+    first: SlotId,
+    last: SlotId,
+}
+
+impl ClusterPort {
+    /// Whether the port serves `slot`.
+    pub fn contains(self, slot: SlotId) -> bool {
+        self.slots().contains(&slot)
+    }
+
+    pub(crate) fn slots(self) -> SlotRange {
+        self.first..=self.last
+    }
+}
+
+impl Shard {
+    /// The assignment of slots to cluster ports.
+    #[inline]
+    pub fn port_partition(&self) -> Partition {
+        if self.settings.has_dynamic_key_shards { self.partition.spread() } else { self.partition }
+    }
+
+    /// Whether a client uses a cluster port while the shards do not own the slots of their ports.
+    #[inline]
+    pub fn lacks_port_slots(&self, session: &Session) -> bool {
+        session.mode == ServerMode::Cluster && self.partition != self.port_partition()
+    }
+
+    /// The cluster port of a client, or `None` for a client of the standalone port.
+    pub fn cluster_port(&self, session: &Session) -> Option<ClusterPort> {
+        if session.mode != ServerMode::Cluster {
+            return None;
+        }
+        let origin = session.stands_for.filter(|_| session.is_remote);
+        let shard = origin.map_or(self.id, |(shard, _)| shard);
+        let (first, last) = self.port_partition().slots(shard).into_inner();
+        Some(ClusterPort { home: self.partition.home(first), first, last })
+    }
+
+    /// The slots of a client's cluster port, if this shard also owns those of other ports.
+    pub(crate) fn shared_port_slots(&self, session: &Session) -> Option<SlotRange> {
+        self.cluster_port(session)
+            .filter(|_| self.lacks_port_slots(session))
+            .map(ClusterPort::slots)
+    }
+
+    /// The slots of this shard that a client's KEYS or SCAN covers.
+    pub(crate) fn listed_slots(&self, session: &Session) -> SlotRange {
+        self.shared_port_slots(session).unwrap_or_else(|| self.partition.slots(self.id))
+    }
+}
+
+/// Whether a command names keys, or runs other commands.
+pub fn may_use_keys(spec: &CommandSpec) -> bool {
+    !spec.keys.is_none()
+        || matches!(spec.request_policy, RequestPolicy::Script | RequestPolicy::Exec)
+}
+
+/// Whether a command reads or removes keys that it does not name, such as SCAN and FLUSHALL.
+pub(crate) fn covers_unnamed_keys(spec: &CommandSpec) -> bool {
+    match spec.request_policy {
+        RequestPolicy::Cursor => true,
+        RequestPolicy::AllShards(response) => {
+            response.is_for_key_shards() && spec.group != Group::PubSub
+        }
+        _ => matches!(spec.name, "cluster|countkeysinslot" | "cluster|getkeysinslot"),
+    }
+}
+
+/// Whether a request may use any key of its cluster port, also from a script or a transaction.
+pub fn covers_port(
+    shard: &Shard,
+    session: &Session,
+    spec: &'static CommandSpec,
+    args: &Args<'_>,
+) -> bool {
+    let covers = |spec: &'static CommandSpec, args: &Args<'_>| match spec.request_policy {
+        RequestPolicy::Script => reach_of(&shard.scripts, spec, args) != Reach::Keys,
+        _ => covers_unnamed_keys(resolve(spec, args)),
+    };
+    match &session.transaction {
+        None => covers(spec, args),
+        Some(transaction) => {
+            spec.request_policy == RequestPolicy::Exec
+                && !transaction.refused
+                && transaction.queue.iter().any(|(spec, args)| covers(spec, &args.as_args()))
+        }
+    }
+}
