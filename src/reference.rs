@@ -173,6 +173,13 @@ const REMEDIES: &[(&str, &str)] = &[
         "body_too_large",
         "raise `maxBodySize` of the [ProxySettings](configuration.md#proxysettings)",
     ),
+    (
+        "no_credentials",
+        "send a token, key or password that the [AuthPolicy](../proxy/authentication.md) accepts",
+    ),
+    ("bad_credentials", "`corelane explain request` shows why the credentials are rejected"),
+    ("auth_busy", "try again; if it lasts, find the client that sends wrong passwords or tokens"),
+    ("auth_unavailable", "start the service in `forward.url`; the log has the cause"),
     ("denied", "check the [AccessPolicies](../proxy/proxy.md#access-control) of the route"),
     ("limited", "wait as `Retry-After` says, or raise the [limit](../proxy/rate-limits.md)"),
     ("no_bucket", "raise `--limit-buckets`"),

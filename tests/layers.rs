@@ -9,18 +9,25 @@ use std::process::Command;
 use serde_json::Value;
 
 /// Each workspace crate, with the workspace crates that it may import.
-const ALLOWED: [(&str, &[&str]); 14] = [
+const ALLOWED: [(&str, &[&str]); 15] = [
     ("base", &[]),
     ("routing", &["base"]),
     ("shards", &["base"]),
     ("lock-free", &[]),
     ("atomic-file", &[]),
     ("http-codec", &["base", "routing"]),
-    ("dataplane", &["base", "routing", "shards", "lock-free", "atomic-file", "http-codec"]),
+    ("credentials", &["routing"]),
+    (
+        "dataplane",
+        &["base", "routing", "shards", "lock-free", "atomic-file", "http-codec", "credentials"],
+    ),
     ("raft", &["base", "atomic-file"]),
-    ("controlplane", &["base", "routing", "raft", "atomic-file"]),
+    ("controlplane", &["base", "routing", "raft", "atomic-file", "credentials"]),
     ("bench-harness", &["base", "shards", "dataplane"]),
-    ("corelane", &["base", "routing", "shards", "dataplane", "controlplane", "atomic-file"]),
+    (
+        "corelane",
+        &["base", "routing", "shards", "dataplane", "controlplane", "atomic-file", "credentials"],
+    ),
     ("corelane-fuzz", &["base", "routing", "shards", "dataplane", "controlplane", "raft"]),
     ("corelane-tests", &["base"]),
     ("corelane-sim", &["base", "routing", "shards", "dataplane", "controlplane", "corelane-tests"]),
@@ -66,6 +73,7 @@ const CONTROL_PLANE: &[&str] = &[
     "instance_guard",
     "http_client",
     "acme",
+    "jwks",
     "otlp",
     "dns",
     "schedule",

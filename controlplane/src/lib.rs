@@ -23,6 +23,7 @@ mod job_compression;
 mod job_context;
 mod job_index;
 pub mod jobs;
+pub mod jwks;
 pub mod kubernetes;
 pub mod light;
 pub mod mesh;
@@ -38,7 +39,7 @@ pub mod suggest;
 pub mod table;
 
 pub use cluster::{ClusterState, DataPlane, Discovery, Join, PeerAddress, PeerPort, stats};
-pub use compile::{BackendTls, CertificateSource, ListenerCertificate};
+pub use compile::{AuthSources, BackendTls, CertificateSource, ListenerCertificate};
 pub use configuration::compiler::Compiler;
 pub use configuration::load::{
     EndpointLocations, Loaded, Rejected, STDIN, Sources, Summary, is_manifest, load, load_text,

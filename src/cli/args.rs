@@ -88,8 +88,11 @@ pub(crate) enum Command {
     },
     /// Print the documents that replace a configuration of nginx or Caddy. Needs no node.
     Convert(super::convert::ConvertOptions),
-    /// Describe a kind of document, or one of its fields.
+    /// Describe a kind of document, one of its fields, or the way of a request.
+    #[command(args_conflicts_with_subcommands = true, disable_help_subcommand = true)]
     Explain {
+        #[command(subcommand)]
+        command: Option<client::ExplainCommand>,
         /// A kind or field, such as HTTPRoute or HTTPRoute.spec.rules. Without it, all kinds are listed.
         #[arg(value_name = "KIND[.FIELD...]")]
         what: Option<String>,

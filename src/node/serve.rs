@@ -36,6 +36,7 @@ use crate::node::cluster::ports;
 use crate::node::cluster::replication;
 use crate::node::cluster::scheduler::Jobs;
 use crate::node::config::acme;
+use crate::node::config::auth;
 use crate::node::config::certificates::{CertificateStore, read_files};
 use crate::node::config::control;
 use crate::node::config::dns;
@@ -313,6 +314,7 @@ impl Prepared {
             paths,
             acme: certificates.plan_acme(&loaded.config, &sockets.http),
             compresses: options.compress,
+            auth: auth::inputs(&loaded.auth, &Default::default(), options.upstream_ca.as_deref()),
         };
         let cluster = ports::nodes(&addresses.cluster, &addresses.cluster_tls)?.into();
         // As in Valkey, port 0 means that the listener is off.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use controlplane::dns::Names;
 use controlplane::mesh::{Affinities, Plan, PortKey, SIDECAR_PORTS, SidecarSpec, Snapshot, View};
+use credentials::AuthInputs;
 use dataplane::proxy::{
     ActiveInputs, Direction, DispatchTable, ListenerRole, MeshInputs, TunnelListener,
     pod_server_name,
@@ -16,8 +17,9 @@ use super::pod;
 use super::proxy::{ListenerKey, ListenerTable, MeshProxy};
 use super::sockets::ProxySockets;
 use super::tls::MeshTls;
-use crate::node::config::dns;
 use crate::node::config::listeners::Listeners;
+use crate::node::config::upstream_tls::UpstreamCertificates;
+use crate::node::config::{auth, dns};
 
 /// Numbers of the dispatching sockets for inbound and for outbound connections, over IPv4 and IPv6.
 const INBOUND: [u16; 2] = [0, 3];
@@ -69,6 +71,7 @@ pub(super) struct Routing {
     /// Resolves the host names in EndpointSlices.
     names: Names,
     affinities: Affinities,
+    auth: AuthInputs,
 }
 
 impl Routing {
@@ -90,7 +93,14 @@ impl Routing {
         for (number, socket) in INTERCEPTED.into_iter().zip(sockets.intercepted) {
             table.listen(ListenerKey::Dispatcher(number), socket);
         }
-        Self { spec, proxy, tls: None, names, affinities: Affinities::default() }
+        Self {
+            spec,
+            proxy,
+            tls: None,
+            names,
+            affinities: Affinities::default(),
+            auth: AuthInputs::default(),
+        }
     }
 
     /// Applies a mesh snapshot to the proxy.
@@ -170,7 +180,11 @@ impl Routing {
         let resolved = dns::resolved(config, &self.names.answers(), &Listeners::default());
         let mut settings = settings();
         settings.max_head_bytes = plan.max_head_bytes.unwrap_or(settings.max_head_bytes);
-        let inputs = ActiveInputs { mesh, resolved, settings, ..ActiveInputs::default() };
+        self.auth = auth::inputs(&plan.auth, &self.auth, None);
+        let (auth, tls) =
+            (self.auth.clone(), UpstreamCertificates::default().of(&plan.auth.backend_tls)?);
+        let inputs =
+            ActiveInputs { mesh, resolved, settings, auth, tls, ..ActiveInputs::default() };
         self.proxy.serve(&plan, &inputs, certificates)
     }
 }

@@ -9,6 +9,7 @@
 extern crate support;
 
 mod any_shards;
+mod auth;
 mod cache;
 mod control;
 mod jobs;

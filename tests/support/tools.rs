@@ -38,6 +38,11 @@ pub fn node_modules() -> PathBuf {
     installed(cache().join("clients/node_modules"))
 }
 
+/// Returns the path of oauth2-proxy.
+pub fn oauth2_proxy() -> PathBuf {
+    installed(cache().join("oauth2-proxy/bin/oauth2-proxy"))
+}
+
 fn installed(path: PathBuf) -> PathBuf {
     assert!(path.exists(), "{} is missing: run ./test once, it installs it", path.display());
     path

@@ -118,6 +118,7 @@ pub(crate) fn router(control: Arc<ControlPlane>) -> Router {
     routes.describe::<(), Changes>(CHANGES, "get", summary, &after, Role::Read);
     super::jobs::describe(&mut routes);
     super::limits::describe(&mut routes);
+    super::explain::describe(&mut routes);
     let routes = super::browse::add_routes(routes);
     let routes = routes.finish("/api/v1/openapi.json").route(CHANGES, get(changes));
     // JSON escaping inflates files, and a request may carry several.

@@ -46,6 +46,9 @@ pub struct BucketRequest {
     pub key: Vec<String>,
     /// Tokens to take; by default the limit's cost. With 0 the bucket is only read.
     pub cost: Option<u32>,
+    /// For a check: takes the cost even if the bucket lacks it, for work that is done already.
+    #[serde(default, rename = "chargeAfter", skip_serializing_if = "std::ops::Not::not")]
+    pub is_late_charge: bool,
     /// For a release: the ticket of the check.
     pub ticket: Option<String>,
 }
@@ -199,7 +202,7 @@ pub(super) fn describe(routes: &mut Routes) {
 
 /// Parses a JSON body. The content type is required because a web page cannot send it to another
 /// origin.
-fn parse<T: DeserializeOwned>(headers: &HeaderMap, body: &[u8]) -> Result<T, Refused> {
+pub(super) fn parse<T: DeserializeOwned>(headers: &HeaderMap, body: &[u8]) -> Result<T, Refused> {
     let content_type = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
     if !content_type.is_some_and(|text| text.to_ascii_lowercase().starts_with("application/json")) {
         let text = "expected the header `Content-Type: application/json`";
@@ -241,7 +244,7 @@ async fn top(
     .await
 }
 
-fn require(visitor: &Visitor, needed: Role) -> Result<(), Refused> {
+pub(super) fn require(visitor: &Visitor, needed: Role) -> Result<(), Refused> {
     let text = "this needs the header `Authorization: Bearer TOKEN` with the token in the file \
         admin.token of the node's data directory, or a token from --admin-access";
     match visitor.role {

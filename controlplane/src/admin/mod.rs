@@ -9,6 +9,7 @@ mod auth;
 pub mod browse;
 mod console;
 mod control_metrics;
+pub mod explain;
 pub mod exposition;
 mod health;
 mod jobs;

@@ -18,7 +18,7 @@ use super::member::{FEATURE_LEVEL, Member, PING, SHORT, lock};
 use super::member_reports::named;
 use super::{Cluster, ClusterError};
 use crate::configuration::{ConfigState, DocumentChange};
-use crate::resources::JOB;
+use crate::resources::{JOB, has_identity_fields};
 
 /// The feature level of this release. Each release with new features raises it by one. Releases
 /// from before feature levels have 0.
@@ -129,6 +129,12 @@ const DOCUMENT_FEATURES: &[DocumentFeature] = &[
         items(&grant["spec"]["from"])
             .any(|it| it["kind"] == "TLSRoute" || it["kind"] == "GRPCRoute")
     }),
+    identity_feature("AuthPolicy"),
+    identity_feature("AccessPolicy"),
+    identity_feature("RateLimitPolicy"),
+    identity_feature("HTTPRoute"),
+    identity_feature("GRPCRoute"),
+    identity_feature("HTTPFilter"),
     mesh_feature("TLSRoute", |_| true),
     mesh_feature("ServiceExport", |_| true),
     mesh_feature("RemoteCluster", |_| true),
@@ -139,6 +145,11 @@ pub(crate) fn exceeds_level(kind: &str, document: &Value, level: u32) -> bool {
     DOCUMENT_FEATURES
         .iter()
         .any(|it| it.kind == kind && it.feature.level > level && (it.is_used)(document))
+}
+
+const fn identity_feature(kind: &'static str) -> DocumentFeature {
+    let name = "authentication, a plan of a limit, or a policy for a Gateway";
+    DocumentFeature { feature: Feature { name, level: 4 }, kind, is_used: has_identity_fields }
 }
 
 const fn mesh_feature(kind: &'static str, is_used: fn(&Value) -> bool) -> DocumentFeature {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use routing::config::input::{Listener, Protocol};
 
-use crate::resources::model::{Gateway, HttpRoute, Id, Model, ParentRef, TcpRoute};
+use crate::resources::model::{Gateway, GatewayRef, HttpRoute, Id, Model, ParentRef, TcpRoute};
 use crate::resources::{Diagnostic, Known, SourceLocation, Spanned};
 use crate::suggest::hint;
 
@@ -179,6 +179,42 @@ impl Listeners {
             self.check_reached(route, &attached, faults);
         }
         attached
+    }
+
+    /// Indexes of the HTTP listeners that a policy targets.
+    pub(super) fn for_policy(
+        &self,
+        policy: &Id,
+        target: &GatewayRef,
+        known: &Known,
+        faults: &mut Vec<Diagnostic>,
+    ) -> Vec<usize> {
+        let GatewayRef { path, name, section } = target;
+        let id = Id { namespace: policy.namespace.clone(), name: name.value.clone() };
+        let is_selected = |it: &ListenerInfo| {
+            it.gateway == id
+                && it.protocol == Protocol::Http
+                && section.as_ref().is_none_or(|section| section.value == it.name)
+        };
+        let selected: Vec<_> =
+            (0..self.infos.len()).filter(|n| is_selected(&self.infos[*n])).collect();
+        let (location, text) = match (self.gateways.contains(&id), section) {
+            _ if !selected.is_empty() => return selected,
+            (false, _) if known.has("Gateway", &id) => return selected,
+            (false, _) => (
+                &name.location,
+                format!("{path}.name: there is no Gateway {id}{}", known.hint("Gateway", &id)),
+            ),
+            (true, Some(it)) => (
+                &it.location,
+                format!("{path}.sectionName: Gateway {id} has no HTTP listener {}", it.value),
+            ),
+            (true, None) => {
+                (&name.location, format!("{path}.name: Gateway {id} has no HTTP listener"))
+            }
+        };
+        faults.push(Diagnostic::new(location, text));
+        selected
     }
 
     /// Reports hostnames whose requests all go to a more specific listener that the route is not

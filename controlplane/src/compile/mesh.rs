@@ -10,6 +10,7 @@ pub(super) fn check(model: &Model, known: &Known, faults: &mut Vec<Diagnostic>) 
     let references = (model.routes.iter().flat_map(|it| &it.services))
         .chain(model.tcp_routes.iter().flat_map(|it| &it.services))
         .chain(model.access.iter().flat_map(|it| &it.services))
+        .chain(model.auth.iter().flat_map(|it| &it.services))
         .chain(model.policies.iter().flat_map(|it| &it.services));
     let mut services = None;
     for reference in references {

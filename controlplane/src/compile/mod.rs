@@ -6,10 +6,12 @@
 //! The output is deterministic: the same documents in the same order give the same bytes.
 
 mod access;
+mod auth;
 mod backend_tls;
 mod backends;
 mod certificates;
 mod extensions;
+mod gateway_policies;
 pub(crate) mod jobs;
 mod limits;
 mod listeners;
@@ -23,14 +25,18 @@ mod traffic;
 mod url_backends;
 mod warnings;
 
+use std::borrow::Cow;
 use std::collections::{HashMap, HashSet};
 
+pub use auth::AuthSources;
+pub(crate) use auth::{credentials_in, entry_errors};
 pub use backend_tls::BackendTls;
 pub(crate) use backend_tls::backend_tls;
 pub(crate) use backends::backend;
 pub(crate) use certificates::certificates;
 pub use certificates::{CertificateSource, ListenerCertificate};
 pub(crate) use extensions::{Extensions, resolve_extensions};
+pub(crate) use gateway_policies::{GatewayPolicies, ListenerPolicies};
 pub(crate) use listeners::common as common_hostname;
 pub(crate) use resolved::ResolvedRoutes;
 pub(crate) use routes::lay_out_rule;
@@ -57,19 +63,22 @@ pub(crate) fn compile(
     known: &Known,
     generation: u64,
     resolved: Option<&mut ResolvedRoutes>,
-) -> Result<(CompiledConfig, Option<Example>), Vec<Diagnostic>> {
+) -> Result<(CompiledConfig, Option<Example>, AuthSources), Vec<Diagnostic>> {
     let mut faults = Vec::new();
     let listeners = listeners::Listeners::of(model, partial, known, &mut faults);
     let policies = traffic::by_service(model, partial, known, &mut faults);
     let backends = backends::Backends::of(model, partial, known, &policies, &mut faults);
     let limits = limits::Limits::of(model, partial, known, &mut faults);
     let access = access::AccessRules::of(model, partial, known, &mut faults);
+    let auth = auth::AuthRules::of(model, partial, known, &mut faults);
+    let of_gateways = GatewayPolicies::of(model, &listeners, known, &mut faults);
     let extensions = Extensions::of(model);
     let context = routes::Context {
         known,
         listeners: &listeners,
         backends: &backends,
         access: &access,
+        auth: &auth,
         extensions: &extensions,
     };
     let mut own = ResolvedRoutes::default();
@@ -88,6 +97,9 @@ pub(crate) fn compile(
     // Routes of Services are checked here, and applied by sidecars.
     let mut documents = model.routes.iter();
     routes.retain(|_| documents.next().is_some_and(|route| !route.is_mesh_only()));
+    let mut split = Vec::with_capacity(routes.len());
+    routes.into_iter().for_each(|route| of_gateways.split(Cow::Borrowed(route), &mut split));
+    let mut routes: Vec<&Route> = split.iter().map(|route| &**route).collect();
     let mut taken = HashMap::new();
     let tcp_routes = model.tcp_routes.iter();
     let tcp_routes: Vec<Route> = tcp_routes
@@ -104,6 +116,8 @@ pub(crate) fn compile(
     }
     let mut backends = backends.inputs;
     keep_proxy_protocol_for(&tcp_routes, &mut backends);
+    let sources =
+        AuthSources::collect(routes.iter().copied(), &mut backends, |id| credentials_in(model, id));
     let input = ConfigInput {
         generation,
         listeners: listeners.inputs,
@@ -116,7 +130,7 @@ pub(crate) fn compile(
         vec![Diagnostic::new(&SourceLocation::file("configuration"), text)]
     })?;
     let example = Example::of(&input, &routes, &config);
-    Ok((config, example))
+    Ok((config, example, sources))
 }
 
 /// Disables the PROXY protocol on backends that no TCP route uses, so that their health checks send

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use routing::config::input::Route;
 
 use crate::resources::model::{
-    AccessPolicy, Gateway, HttpFilter, HttpRoute, Model, RateLimitPolicy, ReferenceGrant, Service,
-    TrafficPolicy,
+    AccessPolicy, AuthPolicy, Gateway, HttpFilter, HttpRoute, Model, RateLimitPolicy,
+    ReferenceGrant, Service, TrafficPolicy,
 };
 
 /// All documents that route resolution depends on, other than the route itself.
@@ -23,6 +23,7 @@ struct References {
     grants: Vec<Arc<ReferenceGrant>>,
     limits: Vec<Arc<RateLimitPolicy>>,
     access: Vec<Arc<AccessPolicy>>,
+    auth: Vec<Arc<AuthPolicy>>,
     traffic: Vec<Arc<TrafficPolicy>>,
     filters: Vec<Arc<HttpFilter>>,
 }
@@ -53,6 +54,7 @@ impl References {
             && are_same(grants, &model.grants)
             && are_same(limits, &model.policies)
             && are_same(access, &model.access)
+            && are_same(&self.auth, &model.auth)
             && are_same(&self.traffic, &model.traffic)
             && are_same(&self.filters, &model.filters)
     }
@@ -88,6 +90,7 @@ impl ResolvedRoutes {
                 grants: model.grants.clone(),
                 limits: model.policies.clone(),
                 access: model.access.clone(),
+                auth: model.auth.clone(),
                 traffic: model.traffic.clone(),
                 filters: model.filters.clone(),
             });

@@ -6,6 +6,7 @@ use routing::config::filters::{Fault, Filter, Share};
 use routing::config::input::{Route, Rule};
 
 use super::access::AccessRules;
+use super::auth::AuthRules;
 use super::backends::Backends;
 use super::extensions::{Extensions, resolve_extensions};
 use super::listeners::Listeners;
@@ -18,6 +19,7 @@ pub(super) struct Context<'a> {
     pub(super) listeners: &'a Listeners,
     pub(super) backends: &'a Backends<'a>,
     pub(super) access: &'a AccessRules<'a>,
+    pub(super) auth: &'a AuthRules<'a>,
     pub(super) extensions: &'a Extensions<'a>,
 }
 
@@ -68,6 +70,10 @@ fn resolve_rule(
     let access = context.access.for_rule(route, rule);
     if !access.is_empty() {
         filters.get_or_insert_default().access = access;
+    }
+    let auth = context.auth.for_rule(route, rule);
+    if !auth.is_empty() {
+        filters.get_or_insert_default().auth = auth;
     }
     Rule { limits: taken, filters, ..laid_out }
 }

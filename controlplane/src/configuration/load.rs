@@ -18,8 +18,8 @@ use rustix::fs::OFlags;
 use rustix::io::Errno;
 
 use crate::compile::{
-    BackendTls, Conflict, ListenerCertificate, ResolvedRoutes, backend_tls, certificates, compile,
-    conflicts, jobs, urls,
+    AuthSources, BackendTls, Conflict, ListenerCertificate, ResolvedRoutes, backend_tls,
+    certificates, compile, conflicts, jobs, urls,
 };
 use crate::configuration::proxy_flag::{ProxyFlag, manifests};
 use crate::encoding::decode;
@@ -73,6 +73,8 @@ pub struct Loaded {
     pub certificates: Vec<ListenerCertificate>,
     /// TLS settings of the backends that use TLS.
     pub backend_tls: Vec<BackendTls>,
+    /// The Secrets and issuers of the AuthPolicies.
+    pub auth: AuthSources,
     /// The ports of listeners with `tls.mode: Passthrough`.
     pub passthrough_ports: Vec<u16>,
     /// All documents from files, for `/config` and `corelane get`.
@@ -95,6 +97,7 @@ impl Loaded {
             proxy: String::new(),
             certificates: Vec::new(),
             backend_tls: Vec::new(),
+            auth: AuthSources::default(),
             passthrough_ports: Vec::new(),
             listed: Vec::new(),
         }
@@ -262,10 +265,11 @@ pub(crate) fn finish(
     // An invalid document can affect how other routes resolve, so bypass the cache.
     let resolved = resolved.filter(|_| errors.is_empty());
     let certificates = certificates(model, known, &mut errors);
-    let backend_tls = backend_tls(model, known, &mut errors);
+    let mut backend_tls = backend_tls(model, known, &mut errors);
     let jobs = jobs::resolve(model, partial, known, &mut errors);
     match compile((model, partial), known, generation, resolved) {
-        Ok((config, example)) if errors.is_empty() => {
+        Ok((config, example, mut auth)) if errors.is_empty() => {
+            backend_tls.append(&mut auth.backend_tls);
             let backends = (0..config.backends()).map(|n| config.backend(BackendId(n)));
             let names =
                 backends.map(|it| it.names().len() + it.socket().iter().len()).sum::<usize>();
@@ -303,6 +307,7 @@ pub(crate) fn finish(
                 proxy,
                 certificates,
                 backend_tls,
+                auth,
                 listed,
             })
         }

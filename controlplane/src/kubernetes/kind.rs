@@ -13,6 +13,7 @@ pub(super) enum Kind {
     Gateway,
     Ingress,
     AccessPolicy,
+    AuthPolicy,
     RateLimitPolicy,
     TrafficPolicy,
     BackendTlsPolicy,
@@ -26,7 +27,10 @@ pub(super) enum Kind {
     Namespace,
     Service,
     EndpointSlice,
+    /// A Secret with a certificate.
     Secret,
+    /// A Secret that may have API keys or users.
+    OpaqueSecret,
     ConfigMap,
     Pod,
 }
@@ -63,6 +67,7 @@ impl Kind {
                 ("BackendTLSPolicy", "backendtlspolicies", GATEWAY_GROUP, &["v1", "v1alpha3"])
             }
             Self::AccessPolicy => ("AccessPolicy", "accesspolicies", OWN_GROUP, V1),
+            Self::AuthPolicy => ("AuthPolicy", "authpolicies", OWN_GROUP, V1),
             Self::RateLimitPolicy => ("RateLimitPolicy", "ratelimitpolicies", OWN_GROUP, V1),
             Self::TrafficPolicy => ("TrafficPolicy", "trafficpolicies", OWN_GROUP, V1),
             Self::ProxySettings => ("ProxySettings", "proxysettings", OWN_GROUP, V1),
@@ -70,7 +75,7 @@ impl Kind {
             Self::EndpointSlice => ("EndpointSlice", "endpointslices", "discovery.k8s.io", V1),
             Self::Namespace => ("Namespace", "namespaces", "", V1),
             Self::Service => ("Service", "services", "", V1),
-            Self::Secret => ("Secret", "secrets", "", V1),
+            Self::Secret | Self::OpaqueSecret => ("Secret", "secrets", "", V1),
             Self::ConfigMap => ("ConfigMap", "configmaps", "", V1),
             Self::Pod => ("Pod", "pods", "", V1),
         };

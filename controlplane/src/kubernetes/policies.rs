@@ -9,6 +9,7 @@ use super::kind::Kind;
 use super::objects::{Content, Object, Policy, PolicyRules, RouteRules, Scope, Target};
 use super::status::{Problem, Report};
 use super::store::Resolver;
+use crate::compile::{ListenerPolicies, entry_errors};
 use crate::resources::model::Id;
 
 /// A policy attached to one of its targets.
@@ -16,7 +17,7 @@ use crate::resources::model::Id;
 pub(super) struct Attachment<'s> {
     pub(super) object: &'s Object,
     pub(super) policy: &'s Policy,
-    /// The targeted route rule or Service port (`sectionName`), if any.
+    /// One rule of a route, one listener of a Gateway, or one port of a Service.
     pub(super) section: Option<&'s str>,
     /// The position of a RateLimitPolicy's first limit in [`Policies::limits`].
     first_limit: usize,
@@ -40,6 +41,7 @@ impl<'s> Policies<'s> {
         let mut policies = Self::default();
         let kinds = [
             Kind::AccessPolicy,
+            Kind::AuthPolicy,
             Kind::RateLimitPolicy,
             Kind::TrafficPolicy,
             Kind::BackendTlsPolicy,
@@ -47,14 +49,17 @@ impl<'s> Policies<'s> {
         for object in resolver.store.oldest_first(&kinds) {
             let Content::Policy(policy) = &object.content else { continue };
             let conflict = policies.add(object, policy).err();
-            if object.kind != Kind::BackendTlsPolicy {
+            // The mesh knows no Gateways, and leaves the status of their policies to a gateway.
+            let is_known = resolver.store.watches(Kind::Gateway)
+                || policy.targets.iter().all(|target| target.kind != Kind::Gateway);
+            if object.kind != Kind::BackendTlsPolicy && is_known {
                 let invalid = policy.error.as_ref().map(|error| Problem::new("Invalid", error));
                 let missing = || {
                     policy.targets.iter().find_map(|it| check_target(resolver, object, it).err())
                 };
-                policies
-                    .reports
-                    .push(Report::accepted(object, invalid.or(conflict).or_else(missing)));
+                let unusable = check_secrets(resolver, policy).err();
+                let problem = invalid.or(conflict).or(unusable).or_else(missing);
+                policies.reports.push(Report::accepted(object, problem));
             }
         }
         policies
@@ -125,28 +130,56 @@ impl<'s> Policies<'s> {
         self.by_namespace.get(namespace).map_or(&[], Vec::as_slice)
     }
 
-    /// Adds the AccessPolicies and limits of a route to one of its rules.
+    /// Adds the policies of a route to one of its rules.
     pub(super) fn apply(&self, route: &Object, rule: &mut Rule) {
         let shared = self.of_namespace(&route.id.namespace).iter();
         let all =
             shared.filter(|it| it.policy.scope == Scope::All).chain(self.of(route.kind, &route.id));
-        for attachment in all {
-            if attachment.section.is_some() && attachment.section != rule.name.as_deref() {
-                continue;
-            }
-            match &attachment.policy.rules {
-                Some(PolicyRules::Access(access)) => {
-                    rule.filters.get_or_insert_default().access.push(access.clone());
-                }
-                Some(PolicyRules::Limits(limits)) => {
-                    rule.limits.extend((attachment.first_limit..).take(limits.len()));
-                }
-                _ => {}
-            }
-        }
-        rule.limits.sort_unstable();
-        rule.limits.dedup();
+        let mut policies = ListenerPolicies::default();
+        all.for_each(|it| it.add_to(&mut policies, rule.name.as_deref()));
+        policies.apply(rule);
     }
+
+    /// Adds the policies of one listener of a Gateway to `policies`.
+    pub(super) fn add_of_listener(
+        &self,
+        gateway: &Id,
+        name: &str,
+        policies: &mut ListenerPolicies<'s>,
+    ) {
+        self.of(Kind::Gateway, gateway).iter().for_each(|it| it.add_to(policies, Some(name)));
+    }
+}
+
+impl<'s> Attachment<'s> {
+    /// Adds the policy, if it applies to the rule or listener with this name.
+    fn add_to(&self, policies: &mut ListenerPolicies<'s>, name: Option<&str>) {
+        match &self.policy.rules {
+            _ if self.section.is_some() && self.section != name => {}
+            Some(PolicyRules::Access(access)) => policies.access.push(access),
+            Some(PolicyRules::Auth(policy)) => policies.auth.push(&policy.auth),
+            Some(PolicyRules::Limits(limits)) => {
+                policies.limits.extend((self.first_limit..).take(limits.len()));
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Reports the first Secret of an AuthPolicy that is missing or has an unusable entry.
+fn check_secrets(resolver: &Resolver<'_>, policy: &Policy) -> Result<(), Problem> {
+    let Some(PolicyRules::Auth(policy)) = &policy.rules else { return Ok(()) };
+    policy.secrets.iter().try_for_each(|reference| {
+        let id = Id { namespace: policy.id.namespace.clone(), name: reference.name.value.clone() };
+        let message = match resolver.credentials(&id) {
+            Some(credentials) => match entry_errors(&credentials, reference.is_for_users) {
+                [] => return Ok(()),
+                [first, ..] => format!("Secret {id}: {first}; its other entries are accepted"),
+            },
+            None => format!("there is no Secret {id} of type Opaque; its credentials are rejected"),
+        };
+        Err(Problem::new("InvalidSecret", message))
+    })
 }
 
 fn check_target(resolver: &Resolver<'_>, policy: &Object, target: &Target) -> Result<(), Problem> {
@@ -161,6 +194,7 @@ fn check_target(resolver: &Resolver<'_>, policy: &Object, target: &Target) -> Re
     let Some(section) = &target.section else { return Ok(()) };
     let has_section = match &object.content {
         Content::Service(service) => service.model.ports.iter().any(|port| port.name == *section),
+        Content::Gateway(gateway) => gateway.listeners.iter().any(|it| it.name == *section),
         Content::Route(route) => matches!(&route.rules, RouteRules::Http(route)
             if route.rules.iter().any(|rule| rule.name.as_ref() == Some(section))),
         _ => false,

@@ -4,6 +4,8 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
+use credentials::Credentials;
+
 use super::kind::Kind;
 use super::objects::{Content, EndpointSlice, Object, Service};
 use super::status::{Problem, StatusBook};
@@ -36,6 +38,7 @@ pub(super) struct Store {
     objects: HashMap<Kind, BTreeMap<Id, Arc<Object>>>,
     /// The names of each Service's EndpointSlices.
     slices: HashMap<Id, BTreeSet<Id>>,
+    kinds: Vec<Kind>,
     unlisted: HashSet<Kind>,
     book: Arc<StatusBook>,
 }
@@ -43,13 +46,24 @@ pub(super) struct Store {
 impl Store {
     pub(super) fn new(kinds: &[Kind], book: Arc<StatusBook>) -> Self {
         let unlisted = kinds.iter().copied().collect();
-        Self { objects: HashMap::new(), slices: HashMap::new(), unlisted, book }
+        Self {
+            objects: HashMap::new(),
+            slices: HashMap::new(),
+            kinds: kinds.into(),
+            unlisted,
+            book,
+        }
     }
 
     /// Whether every kind has been listed. Until then, a route could be served without its
     /// AccessPolicy.
     pub(super) fn is_complete(&self) -> bool {
         self.unlisted.is_empty()
+    }
+
+    /// Whether the controller watches this kind.
+    pub(super) fn watches(&self, kind: Kind) -> bool {
+        self.kinds.contains(&kind)
     }
 
     pub(super) fn apply(&mut self, event: Event, changes: &mut Changes) {
@@ -174,6 +188,14 @@ impl<'s> Resolver<'s> {
                 Err(Problem::new("BackendNotFound", format!("Service {id}: {reason}")))
             }
             _ => Err(Problem::new("BackendNotFound", format!("there is no Service {id}"))),
+        }
+    }
+
+    /// The API keys and users in a Secret.
+    pub(super) fn credentials(&self, id: &Id) -> Option<Arc<Credentials>> {
+        match &self.get(Kind::OpaqueSecret, id)?.content {
+            Content::Credentials(credentials) => Some(credentials.clone()),
+            _ => None,
         }
     }
 

@@ -128,6 +128,22 @@ impl Watch {
                             }
                             tokio::time::sleep(RETRY_INTERVAL).await;
                         }
+                        // Without the CRD there is no policy to miss, whatever the roles of an earlier chart say.
+                        Some(FORBIDDEN)
+                            if kind == Kind::AuthPolicy && !self.is_served(version).await =>
+                        {
+                            return;
+                        }
+                        // Policies that name a Secret then accept no credentials.
+                        Some(FORBIDDEN) if kind == Kind::OpaqueSecret => {
+                            if !self.is_listed {
+                                tracing::warn!(
+                                    "AuthPolicies cannot use Secrets; upgrade the chart: {error}"
+                                );
+                                self.send_list(Vec::new()).await;
+                            }
+                            tokio::time::sleep(RETRY_INTERVAL).await;
+                        }
                         _ => self.client.report(&format!("watch {}", resource.plural), &error),
                     }
                     // Random, so that the replicas do not all return at once.
@@ -156,6 +172,7 @@ fn selection(kind: Kind) -> watcher::Config {
     let all = watcher::Config::default().timeout(WATCH_SECONDS);
     match kind {
         Kind::Secret => all.fields("type=kubernetes.io/tls"),
+        Kind::OpaqueSecret => all.fields("type=Opaque").page_size(50),
         // Each can have 1 MiB, and a page is in memory as a whole.
         Kind::ConfigMap => all.page_size(50),
         Kind::Pod => all.labels(&format!("{INJECTED_LABEL}=true")),

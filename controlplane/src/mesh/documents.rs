@@ -7,13 +7,15 @@ use std::sync::Arc;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{AppProtocol, ViewDocument};
+use super::{AppProtocol, ViewDocument, for_sidecars};
+use crate::compile::credentials_in;
 use crate::configuration::DocumentChange;
 use crate::light::{MemberName, RoleToken};
-use crate::resources::{DocumentSet, Key};
+use crate::resources::model::Id;
+use crate::resources::{DocumentSet, Documents, Key};
 
 const ROUTE_KINDS: [&str; 3] = ["HTTPRoute", "GRPCRoute", "TCPRoute"];
-const OTHER_KINDS: [&str; 9] = [
+const OTHER_KINDS: [&str; 10] = [
     "ProxySettings",
     "ServiceExport",
     "RemoteCluster",
@@ -22,6 +24,7 @@ const OTHER_KINDS: [&str; 9] = [
     "EndpointSlice",
     "TrafficPolicy",
     "AccessPolicy",
+    "AuthPolicy",
     "RateLimitPolicy",
 ];
 
@@ -104,6 +107,20 @@ impl DocumentIndex {
                 index.add(&ViewDocument { created, key, text }, &json);
             }
         }
+        let find_secret = |id: &Id| {
+            let key = Key {
+                kind: "Secret".into(),
+                namespace: id.namespace.clone(),
+                name: id.name.clone(),
+            };
+            let (stored, mut read) = (documents.get(&key)?, Documents::default());
+            read.read_stored(&key, &stored.text, &stored.read);
+            credentials_in(&read.model, id)
+        };
+        let own = index.services.values_mut().map(|service| &mut service.policies);
+        for policies in own.chain([&mut index.namespace_policies]) {
+            *policies = for_sidecars(std::mem::take(policies), find_secret);
+        }
         // A sidecar does not originate TLS to plain endpoints, and must not call them in the clear.
         for service in index.services.values_mut().filter(|service| service.has_backend_tls) {
             Arc::make_mut(&mut service.for_callers).retain(|it| it.key.kind != "EndpointSlice");
@@ -156,7 +173,7 @@ impl DocumentIndex {
             "AccessPolicy" if spec["targetRefs"].is_null() => {
                 return self.namespace_policies.push(document.clone());
             }
-            "AccessPolicy" | "RateLimitPolicy" => {
+            "AccessPolicy" | "AuthPolicy" | "RateLimitPolicy" => {
                 for target in services(&spec["targetRefs"], "HTTPRoute") {
                     let service = self.service(target);
                     service.policies.push(document.clone());

@@ -73,6 +73,9 @@ impl Plan {
                 let access = in_domain(&policy.access, &view.common.trust_domain);
                 rule.filters.get_or_insert_default().access.push(access);
             }
+            for policy in model.auth.iter().filter(|it| applies(&it.services)) {
+                rule.filters.get_or_insert_default().auth.push(policy.auth.clone());
+            }
             if spec.is_transparent
                 && self.ports.iter().all(|(key, _)| *key != PortKey::Redirected(port))
             {

@@ -8,6 +8,7 @@
 
 mod admin;
 mod agent;
+mod auth_documents;
 mod backends;
 mod credentials;
 mod dns;
@@ -26,6 +27,7 @@ mod view;
 
 pub use admin::SidecarStatus;
 pub use agent::{Agent, AgentEvent};
+pub(crate) use auth_documents::{for_sidecars, stand_in_name};
 pub use backends::MeshBackend;
 pub(crate) use credentials::Signed;
 pub use credentials::{Credentials, Snapshot};

@@ -10,9 +10,12 @@ use std::net::{Ipv4Addr, SocketAddr};
 use routing::config::filters::Fault;
 use routing::config::input::{Backend, ConfigInput, Listener, Protocol, Route, Rule};
 
+use super::auth_documents::unwrap;
 use super::protocol::{declared_protocols, protocol_of};
 use super::{AppProtocol, SidecarSpec, View, ViewDocument};
-use crate::compile::{Extensions, backend, lay_out_rule, resolve_extensions};
+use crate::compile::{
+    AuthSources, Extensions, backend, credentials_in, lay_out_rule, resolve_extensions,
+};
 use crate::light::MemberName;
 use crate::resources::model::{BackendRef, Id, Model, Service, ServiceRef, TrafficPolicy};
 use crate::resources::{Documents, ReadOnce};
@@ -53,6 +56,8 @@ pub struct Plan {
     pub ports: Vec<(PortKey, u16)>,
     /// `maxHeadSize` of the ProxySettings, if there are any.
     pub max_head_bytes: Option<u32>,
+    /// The Secrets, issuers and services of the AuthPolicies.
+    pub auth: AuthSources,
 }
 
 /// One port of a Service, as a caller sees it.
@@ -72,11 +77,11 @@ pub(super) fn id_of(name: &MemberName) -> Id {
 }
 
 pub(super) fn read_model<'a>(documents: impl Iterator<Item = &'a ViewDocument>) -> Documents {
-    let mut sorted: Vec<_> = documents.collect();
+    let mut sorted: Vec<_> = documents.map(|it| unwrap(it).unwrap_or_else(|| it.clone())).collect();
     sorted.sort();
     sorted.dedup();
     let mut read = Documents::default();
-    for ViewDocument { key, text, .. } in sorted {
+    for ViewDocument { key, text, .. } in &sorted {
         read.read_stored(key, text, &ReadOnce::default());
     }
     read
@@ -111,6 +116,8 @@ impl Plan {
             Some(pod) => plan.add_pod_ports(pod, &view.common.trust_domain, &model),
             None => plan.add_inbound(spec, view, &model),
         }
+        let ConfigInput { routes, backends, .. } = &mut plan.input;
+        plan.auth = AuthSources::collect(&*routes, backends, |id| credentials_in(&model, id));
         let services: HashMap<_, _> = model.services.iter().map(|it| (&it.id, &**it)).collect();
         let mut called = CalledPorts::new();
         for name in view.services.keys() {

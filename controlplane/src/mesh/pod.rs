@@ -52,7 +52,7 @@ pub struct Peer {
 }
 
 impl PodView {
-    /// A rule with the AccessPolicies of a port. `applies` tells whether the targets of a policy
+    /// A rule with the AccessPolicies and AuthPolicies of a port. `applies` tells whether the targets of a policy
     /// include the port.
     fn guarded_rule(
         &self,
@@ -67,6 +67,9 @@ impl PodView {
                 let access = in_domain(&policy.access, trust_domain);
                 rule.filters.get_or_insert_default().access.push(access);
             }
+        }
+        for policy in model.auth.iter().filter(|it| applies(&it.services)) {
+            rule.filters.get_or_insert_default().auth.push(policy.auth.clone());
         }
         rule
     }

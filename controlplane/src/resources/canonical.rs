@@ -78,6 +78,8 @@ fn rewrite(node: &mut Node, field_type: &FieldType, has_empty: bool) {
                 node.value = Value::Text(text);
             }
         }
+        (FieldType::Either(_, map), Value::Map(_)) => rewrite(node, map, has_empty),
+        (FieldType::Either(one, _), _) => rewrite(node, one, has_empty),
         (FieldType::List { of, .. }, Value::List(items)) => {
             items.iter_mut().for_each(|item| rewrite(item, of, has_empty));
         }

@@ -95,6 +95,8 @@ fn value(node: &Node, field_type: &FieldType, path: &Path<'_>, errors: &mut Vec<
             let open = matches!(field_type, FieldType::Open(_));
             object(node, &fields.iter().collect::<Vec<_>>(), open, path, errors);
         }
+        (FieldType::Either(_, map), Value::Map(_)) => value(node, map, path, errors),
+        (FieldType::Either(one, _), _) => value(node, one, path, errors),
         (FieldType::Texts, Value::Map(entries)) => {
             for entry in entries.iter().filter(|entry| entry.value.text().is_none()) {
                 let path = Path::Field(path, &entry.key);

@@ -314,10 +314,13 @@ pub(crate) static KEY: Format = Format {
 
 /// The format of one component of a rate limit's key.
 pub(crate) static LIMIT_KEY: Format = Format {
-    expect: "client.address, client.identity, header:NAME, query:NAME, method, path or route",
-    accepts: |text| match text.strip_prefix("query:") {
+    expect: "client.address, client.identity, client.consumer, claim:NAME, header:NAME, query:NAME, \
+             method, path or route",
+    accepts: |text| match text.strip_prefix("query:").or(text.strip_prefix("claim:")) {
         Some(name) => (1..=128).contains(&name.len()),
-        None => (KEY.accepts)(text) || matches!(text, "method" | "client.identity"),
+        None => {
+            (KEY.accepts)(text) || matches!(text, "method" | "client.identity" | "client.consumer")
+        }
     },
 };
 

@@ -72,7 +72,7 @@ fn property(field: &Field) -> Value {
     schema["description"] = described.into();
     if let Presence::Default(value) = field.presence {
         schema["default"] = match field.field_type {
-            FieldType::Whole { .. } | FieldType::Bool => {
+            FieldType::Whole { .. } | FieldType::Bool | FieldType::Either(..) => {
                 value.parse().unwrap_or_else(|_| value.into())
             }
             _ => value.into(),
@@ -109,6 +109,9 @@ fn field_type_schema(of: &FieldType) -> Value {
         }
         FieldType::Object(fields) => object(&fields.iter().collect::<Vec<_>>(), false),
         FieldType::Open(fields) => object(&fields.iter().collect::<Vec<_>>(), true),
+        FieldType::Either(one, map) => {
+            json!({ "anyOf": [field_type_schema(one), field_type_schema(map)] })
+        }
         FieldType::Texts => {
             json!({ "type": "object", "additionalProperties": { "type": "string" } })
         }

@@ -81,6 +81,8 @@ pub enum FieldType {
     Object(&'static [Field]),
     /// A map with these fields and any others.
     Open(&'static [Field]),
+    /// A single value of the first type, or a map of the second.
+    Either(&'static FieldType, &'static FieldType),
     /// A map of strings to strings.
     Texts,
     /// Any value; it is not validated.
@@ -128,6 +130,7 @@ impl FieldType {
             Self::Bool => "boolean".into(),
             Self::List { of, .. } => format!("[]{}", of.type_name()),
             Self::Object(_) | Self::Open(_) => "object".into(),
+            Self::Either(one, map) => format!("{} or {}", one.type_name(), map.type_name()),
             Self::Texts => "map of strings".into(),
             Self::Anything => "any".into(),
             Self::Unsupported { .. } => "not supported yet".into(),
@@ -149,6 +152,7 @@ impl FieldType {
             Self::List { of, least: 0 } => format!("a list of {}", of.plural()),
             Self::List { of, .. } => format!("a list of {}, at least one", of.plural()),
             Self::Object(fields) | Self::Open(fields) => format!("a map with {}", names(fields)),
+            Self::Either(one, map) => format!("{}, or {}", one.expected(), map.expected()),
             Self::Texts => "a map of names to texts".into(),
             Self::Anything => "anything".into(),
             Self::Unsupported { .. } => "nothing".into(),
@@ -167,7 +171,7 @@ impl FieldType {
     pub fn fields(&self) -> &'static [Field] {
         match self {
             Self::Object(fields) | Self::Open(fields) => fields,
-            Self::List { of, .. } => of.fields(),
+            Self::List { of, .. } | Self::Either(_, of) => of.fields(),
             _ => &[],
         }
     }

@@ -29,6 +29,7 @@ use super::backend::members::Members;
 use super::backend::share::IdleCount;
 use super::backend::target::{AddressText, Target};
 use super::observe::request_counts::RequestCounts;
+use super::policy::limit_plan::LimitPlan;
 use super::policy::rule_plan::RulePlan;
 use crate::driver::clock;
 use crate::net;
@@ -106,13 +107,15 @@ pub struct ActiveConfig {
     /// Index into `endpoints` for each slot.
     places: Box<[u32]>,
     pub(super) rule_plans: Vec<RulePlan>,
-    /// Whether any rule has an AccessPolicy.
+    /// Whether any rule has an AccessPolicy or an AuthPolicy.
     pub(super) has_access_policies: bool,
     pub(super) patterns: Patterns,
     /// The rate of each limit.
     pub(super) rates: Vec<Rate>,
     /// The constant response headers of each limit.
     pub(super) constant_fields: Vec<Box<[u8]>>,
+    /// The conditions and costs of each limit that has any.
+    pub(super) limit_plans: Vec<Option<LimitPlan>>,
     /// The limits by name, for clients that address a bucket directly.
     pub(super) policies: Arc<Policies>,
     path_errors: Vec<String>,
@@ -156,9 +159,14 @@ impl ActiveConfig {
 
     /// The addresses of open listeners, each with its port in the configuration.
     pub fn addresses(&self) -> impl Iterator<Item = (PortId, SocketAddr)> + '_ {
-        self.ports.iter().zip(&self.sockets).filter_map(|(port, socket)| {
+        self.listener_details().map(|(port, address, _)| (port, address))
+    }
+
+    /// The configured port and the address of each open listener, and whether it uses TLS.
+    pub(super) fn listener_details(&self) -> impl Iterator<Item = (PortId, SocketAddr, bool)> + '_ {
+        self.ports.iter().zip(&self.sockets).enumerate().filter_map(|(n, (port, socket))| {
             let (_, own) = net::addresses(socket.as_ref()?.as_fd());
-            Some(((*port)?, own?))
+            Some(((*port)?, own?, self.uses_tls.get(n) == Some(&true)))
         })
     }
 

@@ -75,10 +75,13 @@ impl HttpProxy {
                     codec.send_response(out, stream, outgoing, is_last);
                 }
             }
+            Downstream::Subrequest(parent) if !head.is_interim() => {
+                self.forward_auth_head(parent, head.status, bytes)
+            }
             Downstream::HealthCheck(kind) if !head.is_interim() => {
                 self.check_head_received(id, kind, head.status)
             }
-            Downstream::HealthCheck(_) | Downstream::Mirror => {}
+            Downstream::HealthCheck(_) | Downstream::Mirror | Downstream::Subrequest(_) => {}
         }
     }
 
@@ -101,6 +104,7 @@ impl HttpProxy {
                 }
             }
             Some(Downstream::HealthCheck(_)) => self.check_data_received(id, data.bytes),
+            Some(Downstream::Subrequest(parent)) => self.forward_auth_data(parent, data.bytes),
             Some(Downstream::Mirror) | None => {}
         }
     }
@@ -124,7 +128,7 @@ impl HttpProxy {
                     codec.send_end(out, stream, lines);
                 }
             }
-            Downstream::HealthCheck(_) | Downstream::Mirror => {}
+            Downstream::HealthCheck(_) | Downstream::Mirror | Downstream::Subrequest(_) => {}
         }
     }
 
@@ -185,7 +189,7 @@ impl HttpProxy {
                 self.h2.send_whole_response(&mut self.io, (key, stream), outgoing, body_bytes);
                 body_bytes
             }
-            Downstream::HealthCheck(_) | Downstream::Mirror => 0,
+            Downstream::HealthCheck(_) | Downstream::Mirror | Downstream::Subrequest(_) => 0,
         };
     }
 
@@ -242,7 +246,9 @@ impl HttpProxy {
                 is_blocked: self.h2.backlog(key, stream) > 0,
                 last_read: self.now.mono,
             },
-            Downstream::HealthCheck(_) | Downstream::Mirror => ClientStatus::default(),
+            Downstream::HealthCheck(_) | Downstream::Mirror | Downstream::Subrequest(_) => {
+                ClientStatus::default()
+            }
         }
     }
 }

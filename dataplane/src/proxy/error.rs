@@ -67,6 +67,10 @@ causes! {
     MaxForwards 501 "max_forwards": "Max-Forwards is 0, and the proxy does not answer OPTIONS and TRACE itself.";
     BodyTooLarge 413 "body_too_large": "The request body exceeds the maximum size.";
     BackendHeaderLimit 431 "backend_header_limit": "The request headers exceed the size that the HTTP/2 backend accepts.";
+    NoCredentials 401 "no_credentials": "The request has no credentials. WWW-Authenticate names the accepted kinds.";
+    BadCredentials 401 "bad_credentials": "The credentials of the request are not valid.";
+    AuthBusy 401 "auth_busy": "Too many credentials wait for their verification. Try again later.";
+    AuthUnavailable 403 "auth_unavailable": "The authentication service did not respond.";
     Denied 403 "denied": "An AccessPolicy does not allow this request.";
     Limited 429 "limited": "The request exceeds a rate limit. Retry-After has the number of seconds to wait.";
     NoBucket 503 "no_bucket": "The rate limiter has no free bucket.";

@@ -65,6 +65,9 @@ impl HttpProxy {
             }
             None => Box::new(fresh(FilterState::default())),
         };
+        for (name, value) in exchange.identity().headers.iter() {
+            filtering.state.request.headers.add_trusted(name, value);
+        }
         if let Some(session) = &plan.session {
             let request = routed.for_filters(served, &self.scratch.fields, exchange);
             (filtering.state.session, filtering.backend) =
@@ -312,7 +315,7 @@ impl<'a> Routed<'a> {
     /// Builds the filters' view of the request, with the client's original scheme and port as a
     /// trusted proxy reports them. A Gateway uses its own port. The `--http` port may be mapped, so
     /// the port in `Host` is used there.
-    fn for_filters(
+    pub(super) fn for_filters(
         &self,
         served: &'a ActiveConfig,
         fields: &'a Fields,
@@ -340,6 +343,7 @@ impl<'a> Routed<'a> {
             port: port.or(head.port),
             client_address: exchange.client_address.text(),
             identities: peer.identities(),
+            identity: exchange.identity(),
             route: served.config.rule(self.rule).route_bytes(),
             id: exchange.request.id_text(),
         }

@@ -53,7 +53,9 @@ impl HttpProxy {
     /// Counts and remembers the first error of an exchange.
     pub(super) fn note_error(&mut self, id: ExchangeId, error: ProxyError) {
         let Some(exchange) = self.exchanges.get(id) else { return };
-        if exchange.response.error.is_none() && exchange.downstream != Downstream::Mirror {
+        if let Downstream::Subrequest(_) = exchange.downstream {
+            exchange.response.error.get_or_insert(error);
+        } else if exchange.response.error.is_none() && exchange.downstream != Downstream::Mirror {
             exchange.response.error = Some(error);
             self.observers.errors.add(error);
             if exchange.request.head.is_grpc {
@@ -130,7 +132,7 @@ impl HttpProxy {
                 }
             }
             Downstream::HealthCheck(_) => return self.check_response_complete(id),
-            Downstream::Mirror => {}
+            Downstream::Mirror | Downstream::Subrequest(_) => {}
         }
         self.close_exchange(id);
     }
@@ -154,10 +156,14 @@ impl HttpProxy {
         if exchange.downstream == Downstream::Mirror {
             return self.close_mirror(id);
         }
+        if let Downstream::Subrequest(parent) = exchange.downstream {
+            return self.close_subrequest(id, parent);
+        }
         if let Some(copy) = exchange.routing.mirror {
             self.drop_mirror(copy);
         }
         self.finish_record(id);
+        self.end_authentication(id);
         self.end_filters(id);
         self.exchanges.close(id, &mut self.io.buffers);
     }

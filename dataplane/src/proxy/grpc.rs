@@ -52,6 +52,7 @@ impl GrpcStatus {
             (ProxyError::ClientGone | ProxyError::SlowReader, _) => Self::CANCELLED,
             (ProxyError::ConnectTimeout, _) => Self::UNAVAILABLE,
             (ProxyError::Stalled, _) | (_, 408 | 504) => Self::DEADLINE_EXCEEDED,
+            (_, 401) => Self::UNAUTHENTICATED,
             (_, 403) => Self::PERMISSION_DENIED,
             (_, 404 | 501) => Self::UNIMPLEMENTED,
             (_, 413 | 414 | 429 | 431) => Self::RESOURCE_EXHAUSTED,

@@ -127,10 +127,18 @@ impl ActiveConfig {
             filters.uses_path() || rules.any(|rule| !rule.paths.is_empty())
         });
         let limits = self.config.rule(found.rule).limits();
+        let mut plans = self
+            .config
+            .rule(found.rule)
+            .limits()
+            .filter_map(|it| self.limit_plans[it.0 as usize].as_ref());
         let mut keys = limits.flat_map(|limit| self.config.limit(limit).keys());
         // An inbound rule for a specific path may be exempt from the port's policies.
         let is_exemption = direction == Direction::Inbound && found.path(&self.config) != b"/";
-        !has_path_filter && !is_exemption && !keys.any(|key| key == KeyPart::Path)
+        !has_path_filter
+            && !is_exemption
+            && !keys.any(|key| key == KeyPart::Path)
+            && !plans.any(|plan| plan.uses_path())
     }
 
     /// The backend that a request would have reached had the sidecar not responded itself. Used to

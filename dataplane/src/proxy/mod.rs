@@ -16,6 +16,7 @@
 mod acme;
 mod active_config;
 mod admission;
+mod auth;
 mod backend;
 mod batching;
 mod body_stream;
@@ -26,6 +27,7 @@ mod downstream;
 mod error;
 mod error_response;
 mod exchange;
+mod explain;
 mod files;
 mod filter;
 mod filtering;
@@ -46,6 +48,7 @@ mod request;
 mod response;
 mod rls;
 mod state;
+mod subrequest;
 mod tcp;
 mod timers;
 mod tunnels;
@@ -65,6 +68,7 @@ pub use backend::members::{ActiveInputs, ResolvedName};
 pub use backend::share::ShareMessage;
 pub use error::{ErrorCounts, ProxyError};
 pub(crate) use error_response::PLAINTEXT_REJECTION;
+pub use explain::{ExplainError, ExplainedRequest, Explanation};
 pub use grpc::GRPC_CODES;
 pub use mesh::{Direction, DispatchTable, EndpointGroup, ListenerRole, MeshInputs};
 pub use observe::access_writer::{LogHandle, LogSender, LogSink, Writer, access_log};
@@ -132,6 +136,8 @@ pub struct HttpProxy {
     filters: filtering::FilterRuntime,
     streams: body_stream::BodyStreams,
     mirrors: mirrored_requests::Mirrors,
+    auth: auth::AuthRuntime,
+    subrequests: subrequest::Subrequests,
     scratch: Scratch,
     served: Subscriber<ActiveConfig>,
     settings: ProxySettings,
@@ -172,6 +178,8 @@ impl HttpProxy {
             filters: filtering::FilterRuntime::new(setup.descriptors),
             streams: body_stream::BodyStreams::default(),
             mirrors: mirrored_requests::Mirrors::default(),
+            auth: auth::AuthRuntime::new(setup.seed),
+            subrequests: subrequest::Subrequests::default(),
             scratch: Scratch::new(&limits),
             served: setup.served.subscribe(),
             settings: ProxySettings::default(),
@@ -240,6 +248,8 @@ impl HttpProxy {
         self.conclude_checks(cx);
         self.resume_limited_requests(cx);
         self.complete_file_jobs(cx);
+        self.complete_verifications(cx);
+        self.resume_parents(cx);
         let mut arrivals = std::mem::take(&mut self.io.arrivals);
         for (key, recv_buffer) in arrivals.drain(..) {
             match recv_buffer {
@@ -256,6 +266,8 @@ impl HttpProxy {
         self.resume_h2_requests(cx);
         self.advance_streams(cx);
         self.send_mirrors(cx);
+        self.send_subrequests(cx);
+        self.submit_verifications(cx.driver);
         self.begin_checks(cx);
         self.flush(cx);
         self.maintain_filter_services(cx.driver);
@@ -291,6 +303,8 @@ impl HttpProxy {
             || !self.h2.resumed.is_empty()
             || self.streams.has_ready()
             || self.has_file_completions()
+            || self.has_verified_credentials()
+            || self.subrequests.has_work()
             || !self.backends.removed.is_empty()
             || self.backends.checks.has_results()
     }

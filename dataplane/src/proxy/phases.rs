@@ -1,13 +1,13 @@
 //! The request phases, from the parsed head to endpoint selection, in execution order.
 //!
 //! ```text
-//! admit --> match --> access --> limits --> filters --> balance --> endpoint
-//!   ^                              |           |           \--the Service is full--> waits
-//!   |                              |           \--a filter responds, or waits
-//!   \----------- waits <--another shard decides
+//! admit --> match --> authenticate --> access --> limits --> filters --> balance --> endpoint
+//!   ^                      |                        |           |           \--the Service is full--> waits
+//!   |                      |                        |           \--a filter responds, or waits
+//!   \-------- waits <--a thread or service, or another shard, decides
 //! ```
 
-use routing::config::{BackendId, PortId, RuleId};
+use routing::config::{BackendId, CompiledConfig, PortId, RuleId};
 use routing::route::{self, Headers, NoRoute, RouteMatch};
 use shards::command::Shard;
 
@@ -76,9 +76,9 @@ pub(super) enum Resume {
 }
 
 /// A request's headers as routes see them.
-struct Forwarded<'a> {
-    bytes: &'a [u8],
-    fields: &'a Fields,
+pub(super) struct Forwarded<'a> {
+    pub(super) bytes: &'a [u8],
+    pub(super) fields: &'a Fields,
 }
 
 impl Headers for Forwarded<'_> {
@@ -88,6 +88,18 @@ impl Headers for Forwarded<'_> {
         let mut lines = self.fields.forwarded(self.bytes, name);
         let only = lines.next().filter(|_| lines.next().is_none());
         only.map(|span| span.of(self.bytes))
+    }
+}
+
+impl ProxyError {
+    /// The error for a request that matches no route of `config`.
+    pub(super) fn of_no_route(reason: NoRoute, config: &CompiledConfig) -> Self {
+        match reason {
+            _ if config.rules() == 0 => Self::NotConfigured,
+            NoRoute::Host => Self::NoHost,
+            NoRoute::Path => Self::NoPath,
+            NoRoute::Match => Self::NoMatch,
+        }
     }
 }
 
@@ -160,12 +172,9 @@ impl HttpProxy {
         }) {
             return Err(ProxyError::Misdirected);
         }
-        let found = self.find_rule(port, &query, bytes).map_err(|reason| match reason {
-            _ if served.config.rules() == 0 => ProxyError::NotConfigured,
-            NoRoute::Host => ProxyError::NoHost,
-            NoRoute::Path => ProxyError::NoPath,
-            NoRoute::Match => ProxyError::NoMatch,
-        })?;
+        let found = self
+            .find_rule(port, &query, bytes)
+            .map_err(|it| ProxyError::of_no_route(it, &served.config))?;
         let is_irregular = normalized.is_err() || path.as_ptr() != received.as_ptr();
         let is_preserved =
             || normalized.is_ok() && served.options(found.rule).is_some_and(|it| it.preserves_path);
@@ -226,6 +235,9 @@ impl HttpProxy {
     ) -> Result<Next, ProxyError> {
         let (head, rule) = (routed.incoming.head, routed.rule);
         if self.served.get().has_access_policies {
+            if let Some(next) = self.authenticate(routed)? {
+                return Ok(next);
+            }
             self.check_access(routed)?;
         }
         let served = self.served.get();

@@ -164,6 +164,8 @@ impl HttpProxy {
         if exchange.routing.matched.is_some_and(|(own, _)| own != generation) {
             // The request begins again with the rule of the new configuration.
             exchange.response.extra_headers.clear();
+            exchange.routing.late_charges = None;
+            self.end_authentication(id);
             self.end_filters(id);
         }
         match http::request(&held, &mut Scan::default(), &self.limits, &mut self.scratch.fields) {
@@ -210,6 +212,9 @@ impl HttpProxy {
                 rewritten = RequestHead { target, ..*head };
                 (path, head) = (&edits.target, &rewritten);
             }
+        }
+        if exchange.reads_response_body() {
+            fields.omit(bytes, b"accept-encoding");
         }
         if exchange.peer.direction == Some(Direction::Inbound) {
             mesh::set_client_cert(&exchange.peer, fields, bytes, text);

@@ -146,6 +146,9 @@ impl HttpProxy {
             let status = fields.named(bytes, b"grpc-status").next();
             response.grpc_status = status.map(|value| GrpcStatus::parse(value.of(bytes)));
         }
+        if let Some(charges) = &mut exchange.routing.late_charges {
+            charges.read_head(fields, bytes);
+        }
         if head.names_fields && head.body == Framing::Chunked {
             fields.connection_options(bytes, &mut response.hop_headers);
         }
@@ -192,6 +195,9 @@ impl HttpProxy {
     ) {
         let Some(exchange) = self.exchanges.get(id) else { return };
         exchange.deadlines.last_progress = self.now.mono;
+        if let Some(charges) = &mut exchange.routing.late_charges {
+            charges.read_body(data.bytes);
+        }
         if exchange.stream().is_some() {
             return self.queue_backend_data(id, data.bytes);
         }
@@ -203,6 +209,9 @@ impl HttpProxy {
     #[inline]
     pub(super) fn forward_response_end(&mut self, id: ExchangeId, trailers: &[u8]) {
         let Some(exchange) = self.exchanges.get(id) else { return };
+        if let Some(charges) = exchange.routing.late_charges.take() {
+            charges.finish(trailers);
+        }
         if exchange.stream().is_some() {
             return self.queue_backend_end(id, trailers);
         }

@@ -458,7 +458,9 @@ impl Protocols {
             tcp.rest::<D>(cx.now);
         }
         if let Some(http) = &mut self.http
-            && (http.is_due(cx.now) || http.get().has_file_completions())
+            && (http.is_due(cx.now)
+                || http.get().has_file_completions()
+                || http.get().has_verified_credentials())
         {
             http.get_mut().work(cx)?;
             http.rest::<D>(cx.now);

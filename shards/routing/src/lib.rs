@@ -6,5 +6,6 @@
 pub mod balance;
 pub mod breaker;
 pub mod config;
+pub mod identity;
 pub mod retry_budget;
 pub mod route;

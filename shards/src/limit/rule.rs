@@ -100,6 +100,8 @@ pub struct LimitRule {
     /// Whether a request of any cost is admitted as long as the bucket has at least one token. The
     /// excess becomes debt.
     pub has_overdraft: bool,
+    /// Whether responses report the cost (`chargeAfter`). A request without a cost then needs a token left.
+    pub has_late_charge: bool,
     /// Quotas by bucket name. `None` exempts the bucket.
     pub overrides: BTreeMap<Box<[u8]>, Option<Quota>>,
 }
@@ -112,6 +114,7 @@ impl LimitRule {
             || self.is_dry_run
             || self.is_all_or_nothing
             || self.has_overdraft
+            || self.quota.rate == 0
             || !self.overrides.is_empty()
     }
 

@@ -42,8 +42,9 @@ enum LimitCommand {
     Reset(Bucket),
 }
 
+/// The flags that select the node and the output format.
 #[derive(Debug, Args)]
-struct Common {
+pub(crate) struct Common {
     /// Output format.
     #[arg(short = 'o', long = "output", value_name = "FORMAT", value_enum, default_value_t = Format::Table)]
     output: Format,
@@ -65,7 +66,7 @@ struct Bucket {
 impl Common {
     /// Sends a POST request with the node's admin token. Unlike documents, rate limit buckets can
     /// be changed under `--config`.
-    fn post_with_token<T: DeserializeOwned>(
+    pub(super) fn post_with_token<T: DeserializeOwned>(
         &self,
         path: &str,
         body: &impl Serialize,
@@ -78,7 +79,11 @@ impl Common {
         client.post_with(token_file, path, body).map_err(error_message)
     }
 
-    fn print<T: Serialize>(&self, value: &T, table: fn(&T) -> String) -> Result<(), String> {
+    pub(super) fn print<T: Serialize>(
+        &self,
+        value: &T,
+        table: fn(&T) -> String,
+    ) -> Result<(), String> {
         print_text(&match self.output {
             Format::Table => table(value),
             Format::Yaml => show::yaml_of(value)?,
@@ -93,7 +98,7 @@ impl Bucket {
             limit: self.name.clone(),
             key: self.key.clone(),
             cost: Some(0),
-            ticket: None,
+            ..BucketRequest::default()
         }
     }
 }

@@ -3,6 +3,7 @@
 mod audit;
 mod certificate;
 mod cluster;
+mod explain;
 mod instances;
 mod limit;
 mod server;
@@ -26,6 +27,7 @@ use crate::stdout::print_text;
 pub(crate) use audit::{AuditOptions, audit};
 pub(crate) use certificate::{CertificateOptions, certificate};
 pub(crate) use cluster::{ClusterOptions, cluster};
+pub(crate) use explain::{ExplainCommand, explain};
 pub(crate) use limit::{LimitOptions, limit};
 pub(crate) use server::Server;
 pub(crate) use upgrade::{UpgradeOptions, upgrade};

@@ -1,6 +1,7 @@
 //! Applies configuration to a running node: reloads, listeners, certificates and DNS names.
 
 pub(crate) mod acme;
+pub(crate) mod auth;
 pub(crate) mod certificates;
 pub(crate) mod control;
 pub(crate) mod dns;

@@ -22,6 +22,7 @@ use routing::config::CompiledConfig;
 use shards::settings::Settings;
 
 use crate::node::cluster::replication;
+use crate::node::config::auth;
 use crate::node::config::certificates::{self, CertificateStore};
 use crate::node::config::dns;
 use crate::node::config::listeners::{Listeners, OnFault};
@@ -275,6 +276,11 @@ impl Reload {
             paths,
             acme: self.inputs.acme.clone(),
             compresses: self.options.compress,
+            auth: auth::inputs(
+                &loaded.auth,
+                &self.inputs.auth,
+                self.options.upstream_ca.as_deref(),
+            ),
         };
         complete(self, &listeners, &mut inputs);
         let served = listeners.serve(loaded.config, &mut self.endpoints, &inputs)?;

@@ -18,6 +18,7 @@ const LOG_TARGET: &str = "corelane::upstream_tls";
 pub(crate) type UpstreamsByName = HashMap<String, UpstreamTls>;
 
 /// Loads and watches the CAs and the client certificate for TLS backends.
+#[derive(Default)]
 pub(crate) struct UpstreamCertificates {
     files: Files,
     /// The loaded TLS files; `None` until a backend has TLS.
@@ -26,7 +27,7 @@ pub(crate) struct UpstreamCertificates {
     backends: Vec<BackendTls>,
 }
 
-#[derive(Clone)]
+#[derive(Clone, Default)]
 struct Files {
     authorities: Option<PathBuf>,
     own: Option<(PathBuf, PathBuf)>,

@@ -79,6 +79,7 @@ impl Source for NodeView {
     fn api(&self) -> Router {
         controlplane::admin::jobs_router(&self.jobs, self.token.clone())
             .merge(controlplane::admin::limits::router(self.limits.clone()))
+            .merge(controlplane::admin::explain::router(self.limits.clone()))
     }
 
     fn ready(&self) -> bool {

@@ -42,7 +42,7 @@ fn throttle(node: &Node, bucket: &str, quantity: u32) -> (bool, i64) {
     (reply.items()[0].int() == 0, reply.items()[2].int())
 }
 
-fn post(node: &Node, action: &str, body: &Value) -> (u16, Value) {
+pub(crate) fn post(node: &Node, action: &str, body: &Value) -> (u16, Value) {
     let (mut client, body) = (HttpClient::connect(node.admin), body.to_string());
     client.send(format!(
         "POST /api/v1/limits/{action} HTTP/1.1\r\nHost: localhost\r\n\
@@ -63,7 +63,7 @@ fn with_fresh_keys(what: &str, check: impl Fn(&str) -> bool) {
     });
 }
 
-fn three_nodes(dir: &Folder, adjust: impl Fn(Options) -> Options) -> Vec<Node> {
+pub(crate) fn three_nodes(dir: &Folder, adjust: impl Fn(Options) -> Options) -> Vec<Node> {
     let mut nodes = Vec::<Node>::new();
     for n in 0..3 {
         let mut options = options(dir, &n.to_string(), n + 1).arg("--peer").arg("127.0.0.1:0");

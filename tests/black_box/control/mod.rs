@@ -7,7 +7,7 @@ pub(crate) mod control_plane;
 pub(crate) mod faults;
 pub(crate) mod health;
 mod light_members;
-mod limits;
+pub(crate) mod limits;
 mod loaded;
 pub(crate) mod recovery;
 pub(crate) mod workload_certificates;

@@ -39,6 +39,7 @@ fn the_chart_serves_gateways_through_faults() {
         isolates_invalid_objects(&api);
         applies_filters(&api);
         applies_policies(&api);
+        authenticates(&api);
         opens_a_port_once_it_is_free(&api);
 
         first.signal(Signal::HUP);
@@ -174,4 +175,24 @@ fn opens_a_port_once_it_is_free(api: &ApiServer) {
     drop(other_program);
     api.wait_for("Gateway", "shop/raw", "tcp.Programmed=True");
     await_outcome(on_machine(0, 5_432), "any/", "b");
+}
+
+fn authenticates(api: &ApiServer) {
+    let with_key =
+        |key: &str| outcome(&get(proxy(), "cart.test/", &[&format!("X-Api-Key: {key}")]));
+    let policy =
+        |method: &str| format!("spec: {{targetRefs: [{{kind: Gateway, name: web}}], {method}}}");
+    api.apply("AuthPolicy", "shop/keys", &policy("apiKey: {secretRef: {name: keys}}"));
+    api.wait_for("AuthPolicy", "shop/keys", "Accepted=False:InvalidSecret");
+    assert_eq!(with_key("one"), "401");
+    api.apply("Secret", "shop/keys", "stringData: {alice: one}");
+    api.wait_for("AuthPolicy", "shop/keys", "Accepted=True");
+    assert_eq!([with_key("one"), with_key("two")], ["b", "401"]);
+    api.apply("Secret", "shop/keys", "stringData: {alice: two}");
+    support::eventually("the key is replaced", LIMIT, || with_key("one") == "401");
+    api.apply("AuthPolicy", "shop/keys", &policy("apiKey: {secretRef: {nmae: keys}}"));
+    api.wait_for("AuthPolicy", "shop/keys", "Accepted=False:Invalid");
+    await_outcome(proxy(), "cart.test/", "403");
+    api.delete("AuthPolicy", "shop/keys");
+    await_outcome(proxy(), "cart.test/", "b");
 }

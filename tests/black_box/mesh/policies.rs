@@ -242,3 +242,36 @@ fn one_trace_spans_both_sidecars() {
     assert_eq!(server["parentSpanId"], client["spanId"]);
     assert_eq!(server["spanId"], parent[36..52]);
 }
+
+#[test]
+fn the_callee_authenticates_its_callers() {
+    let dir = Folder::new();
+    let node = cluster(&dir, "home", &[]);
+    let (_api, (service, _)) = (instance(&node, "api", ""), recorder());
+    let upstream_of_web = Sidecar::start(&node, "web", "--upstream 0=api");
+    let upstream = upstream_of_web.upstream("api");
+    let status = |key: &str| {
+        crate::auth::send(upstream, "GET /head", &[&format!("X-Api-Key: {key}")]).status
+    };
+    let keys = |entries: Value| crate::auth::secret("keys", &entries);
+    let limit = "limits: [{name: a, rate: 1, period: 1000h, scope: cluster, key: [client.consumer], when: {consumer: bob}}]";
+    let documents = [
+        policy("AuthPolicy", "apiKey: {secretRef: {name: keys}}"),
+        policy("AccessPolicy", "rules: [{workloads: [web], consumers: [alice, bob]}]"),
+        policy("RateLimitPolicy", limit),
+    ];
+    apply(
+        node.admin,
+        &(documents.join("---\n")
+            + &keys(serde_json::json!({"alice": "a", "bob": "b", "eve": "e"}))),
+    );
+    await_status(upstream, "/head", 401);
+    assert_eq!(["a", "a", "e", "x"].map(status), [200, 200, 403, 401]);
+    eventually("the consumer's limit applies", LIMIT, || status("b") == 429);
+    apply(node.admin, &keys(serde_json::json!({"bob": "b"})));
+    eventually("the key is gone", LIMIT, || status("a") == 401);
+
+    apply(node.admin, &policy("AuthPolicy", &format!("forward: {{url: 'http://{}'}}", service.at)));
+    apply(node.admin, &policy("AccessPolicy", "rules: [{consumers: ['*']}]"));
+    await_status(upstream, "/head", 200);
+}

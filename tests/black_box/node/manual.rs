@@ -103,6 +103,18 @@ fn documented_commands_work() {
         ("docs/cache/import-export.md", &["OK\n", "hello\n"]),
         ("docs/jobs/jobs.md", &["\nrun ", "due at 20", "Succeeded"]),
         ("docs/cache/pubsub.md", &["subscribe\nnews\n1\n"]),
+        (
+            "docs/proxy/authentication.md",
+            &["HTTP/1.1 401", "hello from the backend", "apiKey accepts the consumer 'alice'"],
+        ),
+        (
+            "docs/proxy/plans.md",
+            &[
+                "ann: 200 200 429\nacme: 200 200 200\npaid:acme: 997 of",
+                "[DONE]",
+                "budget: 200 429",
+            ],
+        ),
         ("docs/proxy/proxy.md", &["hello from the backend"]),
         ("docs/proxy/rate-limits.md", &["RateLimit: \"per-client\";r=4", "0\n5\n4\n-1\n"]),
         ("docs/cluster/replication.md", &["hello\n", "primary  0-16383"]),
@@ -195,7 +207,7 @@ fn two_sites_with_a_limit_for_each_client() {
 #[test]
 fn documents_are_valid() {
     for pages in [
-        &["docs/proxy/proxy.md", "docs/proxy/rate-limits.md"][..],
+        &["docs/proxy/proxy.md", "docs/proxy/rate-limits.md", "docs/proxy/authentication.md"][..],
         &["docs/proxy/site.md"],
         &["docs/proxy/tcp-proxy.md"],
         &["docs/proxy/mesh.md"],

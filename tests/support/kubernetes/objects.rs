@@ -28,7 +28,7 @@ fn api_version(kind: &str) -> &'static str {
         "CustomResourceDefinition" => "apiextensions.k8s.io/v1",
         "MutatingWebhookConfiguration" => "admissionregistration.k8s.io/v1",
         "AccessPolicy" | "RateLimitPolicy" | "TrafficPolicy" | "ProxySettings" => "corelane.dev/v1",
-        "HTTPFilter" => "corelane.dev/v1",
+        "AuthPolicy" | "HTTPFilter" => "corelane.dev/v1",
         _ => "gateway.networking.k8s.io/v1",
     }
 }

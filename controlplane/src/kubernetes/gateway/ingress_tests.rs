@@ -66,7 +66,14 @@ impl Fixture {
         };
         let filters = config.rule(rule).filters().unwrap_or_default();
         let ip = [10, 0, 0, 1].into();
-        let caller = Caller { ip, identities: &[], method: b"GET", path, original_path: path };
+        let caller = Caller {
+            ip,
+            identity: &routing::identity::ANONYMOUS,
+            identities: &[],
+            method: b"GET",
+            path,
+            original_path: path,
+        };
         if filters.access.iter().any(|access| !access.allows(&caller)) {
             return "403".into();
         }

@@ -10,7 +10,7 @@ use super::ingresses::add_ingresses;
 use super::listeners::Listeners;
 use super::routes::Routes;
 use super::{ProxyError, Settings, UnavailablePorts};
-use crate::compile::BackendTls;
+use crate::compile::{AuthSources, BackendTls};
 use crate::configuration::load::{Loaded, Summary};
 use crate::kubernetes::kind::Kind;
 use crate::kubernetes::objects::Content;
@@ -27,6 +27,7 @@ pub(super) struct Layout<'s> {
     input: ConfigInput,
     pub(super) listeners: Listeners<'s>,
     backend_tls: Vec<BackendTls>,
+    auth: AuthSources,
     pub(super) backend_ports: BackendPorts,
     proxy_settings: ProxySettings,
     /// The served routes and all valid policies and filters.
@@ -53,8 +54,16 @@ impl<'s> Layout<'s> {
         for (position, backend) in backends.inputs.iter_mut().enumerate() {
             backend.announces.take_if(|_| !tcp_backends.contains(&position));
         }
-        let kinds =
-            [Kind::AccessPolicy, Kind::RateLimitPolicy, Kind::TrafficPolicy, Kind::HttpFilter];
+        let mut auth =
+            AuthSources::collect(&inputs, &mut backends.inputs, |id| resolver.credentials(id));
+        backends.tls.append(&mut auth.backend_tls);
+        let kinds = [
+            Kind::AccessPolicy,
+            Kind::AuthPolicy,
+            Kind::RateLimitPolicy,
+            Kind::TrafficPolicy,
+            Kind::HttpFilter,
+        ];
         let listed = served.into_iter().chain(store.oldest_first(&kinds));
         Self {
             input: ConfigInput {
@@ -66,6 +75,7 @@ impl<'s> Layout<'s> {
             },
             listeners,
             backend_tls: backends.tls,
+            auth,
             backend_ports: backends.ports,
             proxy_settings: proxy_settings(store, &settings.namespace, &mut reports),
             documents: listed.filter_map(|object| object.document.clone()).collect(),
@@ -90,6 +100,7 @@ impl<'s> Layout<'s> {
             proxy_settings: self.proxy_settings,
             certificates: self.listeners.certificates.clone(),
             backend_tls: std::mem::take(&mut self.backend_tls),
+            auth: std::mem::take(&mut self.auth),
             passthrough_ports: std::mem::take(&mut self.listeners.passthrough_ports),
             ..Loaded::of(config)
         };

@@ -43,7 +43,7 @@ pub(super) use mesh_link::join_mesh;
 const MESH_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The kinds that a gateway watches.
-pub(super) const KINDS: [Kind; 18] = [
+pub(super) const KINDS: [Kind; 20] = [
     Kind::GatewayClass,
     Kind::Gateway,
     Kind::HttpRoute,
@@ -54,6 +54,7 @@ pub(super) const KINDS: [Kind; 18] = [
     Kind::HttpFilter,
     Kind::BackendTlsPolicy,
     Kind::AccessPolicy,
+    Kind::AuthPolicy,
     Kind::RateLimitPolicy,
     Kind::TrafficPolicy,
     Kind::ProxySettings,
@@ -61,6 +62,7 @@ pub(super) const KINDS: [Kind; 18] = [
     Kind::Service,
     Kind::EndpointSlice,
     Kind::Secret,
+    Kind::OpaqueSecret,
     Kind::ConfigMap,
 ];
 
@@ -204,8 +206,14 @@ impl Gateways {
 
     fn needs_layout(&mut self, changes: &Changes) -> bool {
         let is_relevant = |key: &(Kind, Id)| {
-            !matches!(key.0, Kind::Service | Kind::Secret | Kind::ConfigMap | Kind::Namespace)
-                || self.served.as_ref().is_none_or(|served| served.targets.contains(key))
+            !matches!(
+                key.0,
+                Kind::Service
+                    | Kind::Secret
+                    | Kind::OpaqueSecret
+                    | Kind::ConfigMap
+                    | Kind::Namespace
+            ) || self.served.as_ref().is_none_or(|served| served.targets.contains(key))
         };
         if changes.objects.iter().any(is_relevant) {
             return true;

@@ -1,5 +1,6 @@
 //! Attaches routes to listeners, converts their rules for the proxy, and reports their status.
 
+use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap, HashSet};
 
 use routing::config::MAX_CANDIDATES;
@@ -7,7 +8,7 @@ use routing::config::input::{self, Rule};
 
 use super::backends::{Backends, resolve_service};
 use super::listeners::{GatewayState, Listeners};
-use crate::compile::{common_hostname, lay_out_rule, resolve_extensions};
+use crate::compile::{GatewayPolicies, common_hostname, lay_out_rule, resolve_extensions};
 use crate::kubernetes::filters;
 use crate::kubernetes::kind::Kind;
 use crate::kubernetes::objects::{Content, Object, Reference, Route, RouteRules};
@@ -78,9 +79,13 @@ impl<'a, 's> Routes<'a, 's> {
             attached.iter().filter_map(|(id, n)| listeners.gateways[id].listeners[*n].position);
         let mut gateways: Vec<_> = attached.iter().map(|(id, _)| *id).collect();
         gateways.dedup();
+        let first = self.inputs.len();
         if let Err(problem) = self.lay_out((object, route), positions.collect(), &gateways) {
             parents.iter_mut().for_each(|(_, it)| _ = it.get_or_insert_with(|| problem.clone()));
             attached.clear();
+        }
+        if matches!(route.rules, RouteRules::Http(_)) {
+            self.apply_gateway_policies(first, &attached, listeners);
         }
         for (id, n) in attached {
             listeners.gateways.get_mut(id)?.listeners[n].attached_routes += 1;
@@ -94,6 +99,33 @@ impl<'a, 's> Routes<'a, 's> {
             (parent, vec![Condition::new("Accepted", rejected), resolved])
         };
         Some(Report::new(object, Status::Parents(parents.into_iter().map(status).collect())))
+    }
+
+    /// Adds the policies of its Gateways to the route at `position` in `inputs`, if it has been laid out.
+    fn apply_gateway_policies(
+        &mut self,
+        position: usize,
+        attached: &BTreeSet<(&'s Id, usize)>,
+        listeners: &Listeners<'s>,
+    ) {
+        let mut policies = GatewayPolicies::default();
+        for (id, n) in
+            attached.iter().filter(|(id, _)| !self.policies.of(Kind::Gateway, id).is_empty())
+        {
+            let listener = &listeners.gateways[id].listeners[*n];
+            if let Some(at) = listener.position {
+                self.policies.add_of_listener(
+                    id,
+                    &listener.spec.name,
+                    policies.0.entry(at).or_default(),
+                );
+            }
+        }
+        let mut split = Vec::new();
+        self.inputs
+            .drain(position..)
+            .for_each(|route| policies.split(Cow::Owned(route), &mut split));
+        self.inputs.extend(split.into_iter().map(Cow::into_owned));
     }
 
     /// Returns the indices of the Gateway's listeners that one `parentRef` attaches to.

@@ -19,7 +19,7 @@ use crate::kubernetes::policies::{Attachment, Policies};
 use crate::kubernetes::status::{Condition, Problem, Report, Status};
 use crate::kubernetes::store::{Resolver, Store};
 use crate::light::MemberName;
-use crate::mesh::{Peer, Peers, PodPort, PodView, ServiceView, ViewDocument};
+use crate::mesh::{Peer, Peers, PodPort, PodView, ServiceView, ViewDocument, for_sidecars};
 use crate::resources::model::Id;
 
 /// Maximum number of ports of Services that sidecars serve.
@@ -143,15 +143,18 @@ impl Catalog {
             catalog.services.insert(name, view);
         }
         catalog.peers = peers(&endpoints.pods_by_ip);
-        let head_limit = head_limit(store, namespace);
+        let mut inbound = InboundPolicies {
+            resolver: &resolver,
+            head_limit: head_limit(store, namespace),
+            prepared: HashMap::new(),
+        };
         for object in store.all(Kind::Pod) {
             let Some(pod) = as_pod(object) else { continue };
             let mut exposures = endpoints.exposures.remove(&object.id).unwrap_or_default();
             // Selectors know the Services before the pod runs, so its policies apply from the start.
             exposures.extend(catalog.exposures(&object.id.namespace, pod));
             let zone = endpoints.zones.get(&*pod.node).copied().unwrap_or_default();
-            let entry =
-                PodEntry::new((&object.id, pod), zone, &exposures, &policies, head_limit.clone());
+            let entry = PodEntry::new((&object.id, pod), zone, &exposures, &policies, &mut inbound);
             catalog.pods.insert(object.id.clone(), entry);
         }
         if catalog.pods.values().any(|pod| !pod.has_tunnels) {
@@ -180,13 +183,32 @@ impl Catalog {
     }
 }
 
+/// Prepares the policies of pods for their sidecars, once for all pods with the same ones.
+struct InboundPolicies<'a> {
+    resolver: &'a Resolver<'a>,
+    head_limit: Option<ViewDocument>,
+    prepared: HashMap<Vec<ViewDocument>, Part<Vec<ViewDocument>>>,
+}
+
+impl InboundPolicies<'_> {
+    fn prepare(&mut self, policies: Vec<ViewDocument>) -> Part<Vec<ViewDocument>> {
+        let part = self.prepared.entry(policies).or_insert_with_key(|policies| {
+            let mut all =
+                for_sidecars(policies.iter().cloned(), |id| self.resolver.credentials(id));
+            all.extend(self.head_limit.clone());
+            Part::new(all)
+        });
+        Part { content: part.content.clone(), checksum: part.checksum }
+    }
+}
+
 impl PodEntry {
     fn new(
         (id, pod): (&Id, &Pod),
         zone: &str,
         exposures: &BTreeSet<Exposure>,
         policies: &Policies<'_>,
-        head_limit: Option<ViewDocument>,
+        inbound: &mut InboundPolicies<'_>,
     ) -> Self {
         let mut ports: BTreeMap<_, _> =
             pod.ports.iter().map(|(_, port)| (*port, PodPort::default())).collect();
@@ -215,13 +237,13 @@ impl PodEntry {
             zone: zone.into(),
             fallbacks: fallbacks.map(|it| it.object.id.name.clone()).collect(),
         };
-        let inbound =
+        let objects =
             attached.into_iter().map(|it| it.object).filter(|it| it.kind != Kind::TrafficPolicy);
         Self {
             service_account: pod.service_account.clone(),
             has_tunnels: pod.skipped_ports.is_some(),
             ports: Part::new(view),
-            policies: Part::new(documents(inbound).into_iter().chain(head_limit).collect()),
+            policies: inbound.prepare(documents(objects)),
         }
     }
 }

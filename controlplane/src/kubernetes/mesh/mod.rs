@@ -45,12 +45,14 @@ const TOKEN_AUDIENCE: &str = "corelane.dev/mesh";
 const CATALOG_PAUSE: Duration = Duration::from_millis(50);
 
 /// The kinds that the mesh watches.
-pub(super) const KINDS: [Kind; 11] = [
+pub(super) const KINDS: [Kind; 13] = [
     Kind::HttpRoute,
     Kind::GrpcRoute,
     Kind::TcpRoute,
     Kind::HttpFilter,
     Kind::AccessPolicy,
+    Kind::AuthPolicy,
+    Kind::OpaqueSecret,
     Kind::RateLimitPolicy,
     Kind::TrafficPolicy,
     Kind::ProxySettings,
@@ -145,7 +147,9 @@ impl MeshServer {
 impl Reconciler for Mesh {
     fn reconcile(&mut self, store: &Store, changes: &Changes) -> bool {
         let is_first = self.server.catalog.borrow().is_none();
-        if is_first || !changes.objects.is_empty() || !changes.endpoints.is_empty() {
+        let has_policies = store.all(Kind::AuthPolicy).next().is_some();
+        let is_relevant = |(kind, _): &(Kind, Id)| *kind != Kind::OpaqueSecret || has_policies;
+        if is_first || changes.objects.iter().any(is_relevant) || !changes.endpoints.is_empty() {
             let (catalog, reports) = Catalog::build(store, &self.server.service.namespace);
             self.server.catalog.send_replace(Some(Arc::new(catalog)));
             self.book.set_desired(reports);

@@ -138,7 +138,14 @@ fn admits(plan: &Plan, key: &PortKey, account: Option<&str>) -> bool {
     let route = plan.input.routes.iter().find(|it| it.listeners == [listener]).unwrap();
     let id = account.map(|it| format!("spiffe://cluster.local/ns/shop/sa/{it}").into());
     let (ip, identities) = ([10, 0, 0, 9].into(), id.as_slice());
-    let caller = Caller { ip, identities, method: b"", path: b"", original_path: b"" };
+    let caller = Caller {
+        ip,
+        identity: &routing::identity::ANONYMOUS,
+        identities,
+        method: b"",
+        path: b"",
+        original_path: b"",
+    };
     let mut policies = route.rules[0].filters.iter().flat_map(|it| &it.access);
     policies.all(|it| it.is_dry_run || it.allows(&caller))
 }

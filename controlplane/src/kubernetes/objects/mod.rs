@@ -16,6 +16,7 @@ use std::sync::Arc;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use credentials::Credentials;
 use kube::api::DynamicObject;
 use routing::config::ProxySettings;
 use routing::config::filters::Filter;
@@ -75,6 +76,8 @@ pub(super) enum Content {
         certificate: Vec<u8>,
         key: Vec<u8>,
     },
+    /// The hashes of the values of an opaque Secret.
+    Credentials(Arc<Credentials>),
     /// `ca.crt` of a ConfigMap.
     Authorities(String),
     Pod(Box<Pod>),
@@ -152,6 +155,7 @@ impl Object {
                 Content::Route(Route::read(data["spec"].take(), &mut reader))
             }
             Kind::AccessPolicy
+            | Kind::AuthPolicy
             | Kind::RateLimitPolicy
             | Kind::TrafficPolicy
             | Kind::BackendTlsPolicy => {
@@ -174,6 +178,7 @@ impl Object {
                     |name: &str| STANDARD.decode(text(&data["data"][name])).unwrap_or_default();
                 Content::KeyPair { certificate: field("tls.crt"), key: field("tls.key") }
             }
+            Kind::OpaqueSecret => read_credentials(&data["data"]),
             Kind::ConfigMap => match data["data"]["ca.crt"].as_str() {
                 Some(pem) => Content::Authorities(pem.into()),
                 None => Content::Invalid(String::new()),
@@ -248,6 +253,13 @@ fn read_settings(spec: &Value) -> Content {
         Ok(model) => Content::ProxySettings(Box::new(model.proxy_settings.unwrap_or_default())),
         Err(Invalid(reason)) => Content::Invalid(reason),
     }
+}
+
+fn read_credentials(data: &Value) -> Content {
+    let decode =
+        |(name, value): (&String, &Value)| Some((name.clone(), STANDARD.decode(text(value)).ok()?));
+    let entries = data.as_object().into_iter().flatten().filter_map(decode).collect();
+    Content::Credentials(Credentials::read(&entries).into())
 }
 
 fn read_filter(spec: &Value, reader: &mut DocumentReader<'_>) -> Content {

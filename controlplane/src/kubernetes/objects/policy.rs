@@ -9,14 +9,15 @@ use serde_json::{Value, json};
 
 use super::{DocumentReader, Invalid, items};
 use crate::kubernetes::kind::Kind;
+use crate::mesh::stand_in_name;
 use crate::resources::formats::{NAME, SECTION};
-use crate::resources::model::{BackendTlsPolicy, Model, TrafficPolicy};
+use crate::resources::model::{AuthPolicy, BackendTlsPolicy, Id, Model, TrafficPolicy};
 
 pub(in crate::kubernetes) struct Policy {
     /// The policy's targets; empty for an AccessPolicy of a whole namespace.
     pub(in crate::kubernetes) targets: Vec<Target>,
-    /// The policy's rules; `None` if it is invalid. An invalid AccessPolicy has rules that deny
-    /// everything.
+    /// The policy's rules; `None` if it is invalid. An invalid AccessPolicy or AuthPolicy has access
+    /// rules that deny everything.
     pub(in crate::kubernetes) rules: Option<PolicyRules>,
     pub(in crate::kubernetes) error: Option<String>,
     pub(in crate::kubernetes) scope: Scope,
@@ -38,12 +39,13 @@ pub(in crate::kubernetes) enum Scope {
 pub(in crate::kubernetes) struct Target {
     pub(in crate::kubernetes) kind: Kind,
     pub(in crate::kubernetes) name: String,
-    /// The targeted route rule or Service port (`sectionName`), if any.
+    /// One rule of a route, one listener of a Gateway, or one port of a Service.
     pub(in crate::kubernetes) section: Option<String>,
 }
 
 pub(in crate::kubernetes) enum PolicyRules {
     Access(Access),
+    Auth(Arc<AuthPolicy>),
     Limits(Vec<Limit>),
     Traffic(Arc<TrafficPolicy>),
     BackendTls(Arc<BackendTlsPolicy>),
@@ -70,7 +72,7 @@ impl Policy {
 
     fn read_document(spec: &Value, reader: &mut DocumentReader<'_>, scope: Scope) -> Self {
         let default_kind = match reader.kind {
-            Kind::AccessPolicy | Kind::RateLimitPolicy => Kind::HttpRoute,
+            Kind::AccessPolicy | Kind::AuthPolicy | Kind::RateLimitPolicy => Kind::HttpRoute,
             _ => Kind::Service,
         };
         let references = || items(&spec["targetRefs"]);
@@ -82,22 +84,42 @@ impl Policy {
             }
             Err(Invalid(reason)) => reason,
         };
-        if reader.kind != Kind::AccessPolicy {
+        if !matches!(reader.kind, Kind::AccessPolicy | Kind::AuthPolicy) {
             return Self { targets, rules: None, error: Some(error), scope };
         }
         // If one target is unreadable, anything in the namespace may have been meant.
         if targets.len() < references().count() {
             targets.clear();
         }
-        let is_dry_run = spec["dryRun"] == true;
+        let is_dry_run = spec["dryRun"] == true && reader.kind == Kind::AccessPolicy;
         let mut deny = json!({"defaultAction": "Deny", "dryRun": is_dry_run});
         if !targets.is_empty() {
             deny["targetRefs"] = targets.iter().map(Target::to_json).collect();
         }
-        let rules = reader.read(&deny).ok().and_then(PolicyRules::of);
+        let rules = reader.read_access_policy(&deny);
         let effect =
             if is_dry_run { "counts all requests as denied" } else { "denies all requests" };
         Self { targets, rules, error: Some(format!("{error}; the policy {effect}")), scope }
+    }
+}
+
+impl DocumentReader<'_> {
+    /// Reads the AccessPolicy that replaces the invalid policy of this reader.
+    fn read_access_policy(&mut self, spec: &Value) -> Option<PolicyRules> {
+        let name = match self.kind {
+            Kind::AccessPolicy => self.id.name.clone(),
+            other => stand_in_name(other.name(), &self.id.name),
+        };
+        let id = Id { name, ..self.id.clone() };
+        let mut reader = DocumentReader {
+            kind: Kind::AccessPolicy,
+            id: &id,
+            created_us: self.created_us,
+            document: None,
+        };
+        let rules = reader.read(spec).ok().and_then(PolicyRules::of);
+        self.document = reader.document;
+        rules
     }
 }
 
@@ -105,7 +127,7 @@ impl Target {
     fn read(reference: &Value, default_kind: Kind) -> Option<Self> {
         let kind = match &reference["kind"] {
             Value::Null => default_kind,
-            name => [Kind::HttpRoute, Kind::GrpcRoute, Kind::Service]
+            name => [Kind::HttpRoute, Kind::GrpcRoute, Kind::Gateway, Kind::Service]
                 .into_iter()
                 .find(|kind| name == kind.name())?,
         };
@@ -124,6 +146,7 @@ impl PolicyRules {
     fn of(mut model: Model) -> Option<Self> {
         (model.access.pop().map(|policy| Self::Access(policy.access.clone())))
             .or_else(|| model.policies.pop().map(|policy| Self::Limits(policy.limits.clone())))
+            .or_else(|| model.auth.pop().map(Self::Auth))
             .or_else(|| model.traffic.pop().map(Self::Traffic))
             .or_else(|| model.backend_tls_policies.pop().map(Self::BackendTls))
     }

@@ -1,32 +1,8 @@
 //! The schema of AccessPolicy.
 
-use crate::resources::formats::{IDENTITY, NAME, NETWORK, ROUTED_PATH, SECTION, WORKLOAD};
+use super::policy_target::TARGET;
+use crate::resources::formats::{ANY, IDENTITY, NETWORK, ROUTED_PATH, WORKLOAD};
 use crate::resources::schema::{FieldType, Kind, one_of, optional, required, with_default};
-
-static TARGET: FieldType = FieldType::Object(&[
-    with_default(
-        "group",
-        "gateway.networking.k8s.io",
-        one_of(&["gateway.networking.k8s.io", "", "core"]),
-        "API group of the object.",
-    ),
-    with_default(
-        "kind",
-        "HTTPRoute",
-        one_of(&["HTTPRoute", "GRPCRoute", "Service"]),
-        "Kind of the object. The sidecars of a Service enforce its policies.",
-    ),
-    required(
-        "name",
-        FieldType::Text(&NAME),
-        "Name of a route or Service in the policy's namespace.",
-    ),
-    optional(
-        "sectionName",
-        FieldType::Text(&SECTION),
-        "Name of one rule of the route, or of one port of the Service; by default all.",
-    ),
-]);
 
 static METHOD: FieldType =
     one_of(&["GET", "HEAD", "POST", "PUT", "DELETE", "OPTIONS", "TRACE", "PATCH"]);
@@ -52,6 +28,18 @@ static RULE: FieldType = FieldType::Object(&[
         "Calling services of this cluster, as NAME in the policy's namespace or as NAMESPACE/NAME. Each part \
          can be *. They add to identities, and match only in sidecars.",
     ),
+    optional(
+        "consumers",
+        FieldType::List { of: &FieldType::Text(&ANY), least: 1 },
+        "Consumers that an AuthPolicy has authenticated: subjects, names of API keys, or users. * stands for \
+         any authenticated request.",
+    ),
+    optional(
+        "claims",
+        FieldType::Anything,
+        "Map of claims to a value or a list of values. The request's token must have one of the values for each \
+         claim.",
+    ),
     optional("methods", FieldType::List { of: &METHOD, least: 1 }, "Methods such as GET."),
     optional(
         "paths",
@@ -73,7 +61,7 @@ pub(super) static KIND: Kind = Kind {
             optional(
                 "targetRefs",
                 FieldType::List { of: &TARGET, least: 1 },
-                "Routes and Services that use the policy; by default all HTTPRoutes, GRPCRoutes and sidecars of \
+                "Routes, Gateways and Services that use the policy; by default all HTTPRoutes, GRPCRoutes and sidecars of \
                  its namespace.",
             ),
             optional(

@@ -1,6 +1,7 @@
 //! The schemas of all document kinds.
 
 mod access_policy;
+mod auth_policy;
 mod backend_tls_policy;
 mod extension_filters;
 mod filters;
@@ -10,6 +11,7 @@ mod http_route;
 mod job_settings;
 mod keyspace;
 mod multi_cluster;
+mod policy_target;
 mod proxy_settings;
 mod rate_limit_policy;
 mod reference_grant;
@@ -25,7 +27,7 @@ use super::schema::{Field, FieldType, Kind, optional, required, with_default};
 use crate::suggest::nearest;
 
 /// All document kinds, in the order in which `corelane explain` lists them.
-pub static KINDS: [&Kind; 22] = [
+pub static KINDS: [&Kind; 23] = [
     &gateway::KIND,
     &http_route::KIND,
     &extension_filters::KIND,
@@ -41,6 +43,7 @@ pub static KINDS: [&Kind; 22] = [
     &rate_limit_policy::KIND,
     &traffic_policy::KIND,
     &access_policy::KIND,
+    &auth_policy::KIND,
     &multi_cluster::EXPORT,
     &multi_cluster::REMOTE,
     &proxy_settings::KIND,

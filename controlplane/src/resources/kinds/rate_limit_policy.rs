@@ -2,35 +2,63 @@
 
 use base::rate::MAX_TOKENS;
 
-use crate::resources::formats::{ANY, LIMIT, LIMIT_KEY, LIMIT_PERIOD, NAME, SECTION};
-use crate::resources::schema::{FieldType, Format, Kind, one_of, optional, required, with_default};
+use super::policy_target::TARGET;
+use crate::resources::formats::{ANY, HEADER, LIMIT, LIMIT_KEY, LIMIT_PERIOD};
+use crate::resources::schema::{
+    Field, FieldType, Format, Kind, one_of, optional, required, required_without, with_default,
+};
 
-static TARGET: FieldType = FieldType::Object(&[
-    with_default(
-        "group",
-        "gateway.networking.k8s.io",
-        one_of(&["gateway.networking.k8s.io", "", "core"]),
-        "API group of the object.",
-    ),
-    with_default(
-        "kind",
-        "HTTPRoute",
-        one_of(&["HTTPRoute", "GRPCRoute", "Service"]),
-        "Kind of the object. The sidecars of a Service enforce its policies.",
-    ),
+const TOKENS: FieldType = FieldType::Whole { least: 1, max: MAX_TOKENS.0 as u64 };
+
+const TOKENS_OR_ZERO: FieldType = FieldType::Whole { least: 0, max: MAX_TOKENS.0 as u64 };
+
+const fn method_cost(method: &'static str) -> Field {
+    optional(method, TOKENS_OR_ZERO, "Cost of this method.")
+}
+
+static COSTS: FieldType = FieldType::Object(&[
     required(
-        "name",
-        FieldType::Text(&NAME),
-        "Name of a route or Service in the policy's namespace.",
+        "byMethod",
+        FieldType::Object(&[
+            method_cost("GET"),
+            method_cost("HEAD"),
+            method_cost("POST"),
+            method_cost("PUT"),
+            method_cost("PATCH"),
+            method_cost("DELETE"),
+            method_cost("OPTIONS"),
+            method_cost("TRACE"),
+        ]),
+        "Costs of single methods.",
     ),
     optional(
-        "sectionName",
-        FieldType::Text(&SECTION),
-        "Name of one rule of the route, or of one port of the Service; by default all.",
+        "default",
+        TOKENS_OR_ZERO,
+        "Cost of all other methods; by default 1, or 0 with chargeAfter.",
     ),
 ]);
 
-const TOKENS: FieldType = FieldType::Whole { least: 1, max: MAX_TOKENS.0 as u64 };
+static JSON_FIELD: Format = Format {
+    expect: "at most 8 names with dots between them, as in usage.total_tokens",
+    accepts: |text| {
+        text.len() <= 256 && text.split('.').count() <= 8 && !text.split('.').any(str::is_empty)
+    },
+};
+
+static LATE_CHARGE: FieldType = FieldType::Object(&[
+    required_without(
+        "jsonField",
+        "header",
+        FieldType::Text(&HEADER),
+        "Header or trailer with the number of tokens.",
+    ),
+    optional(
+        "jsonField",
+        FieldType::Text(&JSON_FIELD),
+        "Field of the JSON body with the number of tokens. Of server-sent events, the last one with this \
+         field counts.",
+    ),
+]);
 
 /// The format of one value of a rate limit key. A missing header or query parameter has the empty
 /// value.
@@ -43,7 +71,7 @@ static OVERRIDE: FieldType = FieldType::Object(&[
         FieldType::List { of: &FieldType::Text(&KEY_VALUE), least: 1 },
         "Selects the bucket: one value for each part of the limit's key.",
     ),
-    optional("rate", TOKENS, "Replaces the limit's rate."),
+    optional("rate", TOKENS_OR_ZERO, "Replaces the limit's rate. 0 rejects all requests."),
     optional("burst", TOKENS, "Size of the token bucket; by default this rate."),
     optional("exempt", FieldType::Bool, "Admits all requests without counting them."),
 ]);
@@ -63,8 +91,8 @@ static LIMIT_FIELDS: FieldType = FieldType::Object(&[
     ),
     required(
         "rate",
-        TOKENS,
-        "Tokens that each period adds. With concurrency: tokens in use at a time.",
+        TOKENS_OR_ZERO,
+        "Tokens that each period adds. With concurrency: tokens in use at a time. 0 rejects all requests.",
     ),
     with_default(
         "period",
@@ -100,7 +128,7 @@ static LIMIT_FIELDS: FieldType = FieldType::Object(&[
         "key",
         FieldType::List { of: &FieldType::Text(&LIMIT_KEY), least: 0 },
         "Properties of a request that select its bucket: client.address, client.identity, \
-         header:NAME, query:NAME, method, path, route, or several of them. By default all requests use one bucket.",
+         client.consumer, claim:NAME, header:NAME, query:NAME, method, path, route, or several of them. By default all requests use one bucket.",
     ),
     with_default(
         "ipv4Prefix",
@@ -114,7 +142,25 @@ static LIMIT_FIELDS: FieldType = FieldType::Object(&[
         FieldType::Whole { least: 1, max: 128 },
         "Prefix length that groups IPv6 addresses in client.address.",
     ),
-    with_default("cost", "1", TOKENS, "Tokens that a request takes, at most the burst."),
+    optional(
+        "when",
+        FieldType::Anything,
+        "Map of the names that key accepts to a value or a list of values, as in {claim:plan: free}. The limit \
+         applies only to requests that match all entries. client.address takes networks, path takes prefixes, and \
+         consumer is short for client.consumer.",
+    ),
+    with_default(
+        "cost",
+        "1",
+        FieldType::Either(&TOKENS_OR_ZERO, &COSTS),
+        "Tokens that a request takes, at most the burst. With chargeAfter the default is 0.",
+    ),
+    optional(
+        "chargeAfter",
+        LATE_CHARGE,
+        "Takes the tokens that the response reports, in addition to cost. This charge is never refused, and \
+         becomes debt. It implies overdraft.",
+    ),
     with_default(
         "overdraft",
         "false",
@@ -136,7 +182,7 @@ pub(super) static KIND: Kind = Kind {
             optional(
                 "targetRefs",
                 FieldType::List { of: &TARGET, least: 0 },
-                "Routes whose requests take tokens. Without any, only CL.THROTTLE uses the \
+                "Routes, Gateways and Services whose requests take tokens. Without any, only CL.THROTTLE uses the \
                  limits.",
             ),
             required(

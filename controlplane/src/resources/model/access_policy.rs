@@ -3,8 +3,9 @@
 use routing::config::access::{Access, AccessRule};
 use routing::config::route_path;
 
-use super::policy::targets;
-use super::{Id, Reader, ServiceRef, TargetRef, mesh};
+use super::limit_plan::value_map;
+use super::policy::{gateways, targets};
+use super::{GatewayRef, Id, Reader, ServiceRef, TargetRef, mesh};
 use crate::resources::tree::{Node, Value};
 
 /// An AccessPolicy: allow and deny rules for requests.
@@ -14,6 +15,8 @@ pub struct AccessPolicy {
     pub id: Id,
     /// Target routes; `None` for all routes of the namespace.
     pub targets: Option<Vec<TargetRef>>,
+    /// The Gateways that use the policy.
+    pub gateways: Vec<GatewayRef>,
     /// The Services whose sidecars enforce the policy.
     pub services: Vec<ServiceRef>,
     /// The rules and the default action.
@@ -23,7 +26,8 @@ pub struct AccessPolicy {
 pub(super) fn read(id: Id, document: &Node, reader: &mut Reader<'_>) -> AccessPolicy {
     let spec = document.get("spec");
     let part = |name: &str| spec.and_then(|spec| spec.get(name));
-    let rules = part("rules").map_or(&[][..], Node::items).iter().map(|it| rule(&id, it)).collect();
+    let rules = part("rules").map_or(&[][..], Node::items).iter().enumerate();
+    let rules = rules.map(|(n, node)| rule(&id, (n, node), reader)).collect();
     let access = Access {
         policy: id.to_string(),
         rules,
@@ -31,11 +35,12 @@ pub(super) fn read(id: Id, document: &Node, reader: &mut Reader<'_>) -> AccessPo
         is_dry_run: matches!(part("dryRun").map(|node| &node.value), Some(Value::Bool(true))),
     };
     let targets = part("targetRefs").map(|node| targets(node.items(), reader));
-    if targets.as_ref().is_some_and(|routes| !routes.is_empty()) {
+    let gateways = gateways(part("targetRefs").map_or(&[][..], Node::items), reader);
+    if !gateways.is_empty() || targets.as_ref().is_some_and(|routes| !routes.is_empty()) {
         reject_denied_workloads(part("rules").map_or(&[][..], Node::items), reader);
     }
     let services = mesh::service_refs(&id, document, "targetRefs", reader);
-    AccessPolicy { id, targets, services, access }
+    AccessPolicy { id, targets, gateways, services, access }
 }
 
 /// Rejects a rule that denies `workloads` on a Gateway's routes. A Gateway does not know the
@@ -53,7 +58,8 @@ fn reject_denied_workloads(rules: &[Node], reader: &mut Reader<'_>) {
     }
 }
 
-fn rule(policy: &Id, node: &Node) -> AccessRule {
+fn rule(policy: &Id, (n, node): (usize, &Node), reader: &mut Reader<'_>) -> AccessRule {
+    let claims = value_map(&format!("spec.rules[{n}].claims"), node.get("claims"), reader);
     let texts = |field: &str| {
         let items = node.get(field).map_or(&[][..], Node::items).iter();
         items.filter_map(Node::text)
@@ -68,5 +74,7 @@ fn rule(policy: &Id, node: &Node) -> AccessRule {
             .collect(),
         methods: texts("methods").map(str::to_owned).collect(),
         paths: texts("paths").map(normal).collect(),
+        consumers: texts("consumers").map(str::to_owned).collect(),
+        claims: claims.into_iter().map(|(entry, values)| (entry.key.clone(), values)).collect(),
     }
 }

@@ -3,9 +3,10 @@
 use std::collections::HashSet;
 use std::net::IpAddr;
 
-use base::rate::{Rate, Tokens};
 use routing::config::input::{Key, Limit};
-use routing::config::limits::{Algorithm, Calendar, LimitOptions, Override, Scope};
+use routing::config::limits::{
+    Algorithm, Calendar, LimitOptions, Override, Plan, Scope, refill_rate,
+};
 
 use super::Reader;
 use crate::resources::tree::{Node, Value};
@@ -60,9 +61,11 @@ pub(super) fn read(
         let problem = "concurrency limits and allOrNothing return tokens, which needs strict";
         reject(reader, path, node, "consistency", problem);
     }
-    let has_overdraft = is_true(node, "overdraft");
+    let charges_after = node.get("chargeAfter").is_some();
+    let has_overdraft = is_true(node, "overdraft") || charges_after;
     if has_overdraft && matches!(algorithm, Algorithm::SlidingLog | Algorithm::Concurrency) {
-        reject(reader, path, node, "overdraft", "needs tokenBucket, slidingWindow or fixedWindow");
+        let field = if charges_after { "chargeAfter" } else { "overdraft" };
+        reject(reader, path, node, field, "needs tokenBucket, slidingWindow or fixedWindow");
     }
     check_numbers(path, node, algorithm, reader);
     LimitOptions {
@@ -73,6 +76,7 @@ pub(super) fn read(
         is_dry_run: is_true(spec, "dryRun"),
         is_all_or_nothing,
         has_overdraft,
+        plan: Plan::default(),
     }
 }
 
@@ -134,11 +138,11 @@ fn overrides(path: &str, node: &Node, limit: &Limit, reader: &mut Reader<'_>) ->
             (None, false) => {
                 reject(reader, &path, item, "rate", "expected a rate, or exempt: true")
             }
-            (Some((_, burst)), false) if burst < limit.cost => {
+            (Some((rate, burst)), false) if rate > 0 && burst < limit.cost => {
                 reject(reader, &path, item, "rate", "the bucket is smaller than the limit's cost");
             }
             (Some((rate, burst)), false) => {
-                if let Err(error) = Rate::new(rate.into(), limit.period, Tokens(burst)) {
+                if let Err(error) = refill_rate(rate.into(), limit.period, burst) {
                     reject(reader, &path, item, "rate", error.text());
                 }
             }

@@ -4,6 +4,7 @@
 //! Schema errors are already reported by `check`, and are skipped here.
 
 mod access_policy;
+mod auth_policy;
 mod backend_tls_policy;
 mod endpoint_slice;
 mod extension_filters;
@@ -15,6 +16,7 @@ mod job_secrets;
 mod job_settings;
 mod keyspace;
 mod limit_options;
+mod limit_plan;
 mod mesh;
 mod policy;
 mod proxy_settings;
@@ -31,6 +33,7 @@ use std::fmt;
 use std::sync::Arc;
 
 pub use access_policy::AccessPolicy;
+pub use auth_policy::{AuthPolicy, SecretRef, forward};
 pub use backend_tls_policy::{BackendTlsPolicy, ConfigMap};
 pub use endpoint_slice::{EndpointSlice, SlicePort};
 pub use extension_filters::HttpFilter;
@@ -41,7 +44,7 @@ pub use job_settings::{JobDefaults, JobPool};
 pub use keyspace::Keyspace;
 pub(crate) use mesh::LOCAL_WORKLOAD;
 pub use mesh::{RemoteCluster, ServiceRef};
-pub use policy::{RateLimitPolicy, TargetRef};
+pub use policy::{GatewayRef, RateLimitPolicy, TargetRef};
 pub use reference_grant::ReferenceGrant;
 pub use scheduled_job::ScheduledJob;
 pub use secret::Secret;
@@ -100,6 +103,8 @@ pub struct Model {
     pub policies: Vec<Arc<RateLimitPolicy>>,
     /// All AccessPolicy documents.
     pub access: Vec<Arc<AccessPolicy>>,
+    /// All AuthPolicy documents.
+    pub auth: Vec<Arc<AuthPolicy>>,
     /// All TrafficPolicy documents.
     pub traffic: Vec<Arc<TrafficPolicy>>,
     /// The Services that other clusters may call.
@@ -133,6 +138,7 @@ pub(super) enum Document {
     Grant(Arc<ReferenceGrant>),
     Policy(Arc<RateLimitPolicy>),
     Access(Arc<AccessPolicy>),
+    Auth(Arc<AuthPolicy>),
     Traffic(Arc<TrafficPolicy>),
     Export(Arc<Id>),
     Remote(Arc<RemoteCluster>),
@@ -188,7 +194,7 @@ macro_rules! lists {
 lists! {
     Gateway gateways, Route routes, TcpRoute tcp_routes, Service services, Slice slices,
     BackendTlsPolicy backend_tls_policies, ConfigMap config_maps, Secret secrets, Grant grants,
-    Policy policies, Access access, Traffic traffic, Export exports, Filter filters,
+    Policy policies, Access access, Auth auth, Traffic traffic, Export exports, Filter filters,
     Remote remote_clusters, Job jobs, JobPool job_pools, JobDefaults job_defaults;
     ProxySettings proxy_settings, Keyspace keyspace
 }
@@ -234,6 +240,7 @@ pub(super) fn read(
         "ReferenceGrant" => Document::Grant(reference_grant::read(id, document, reader).into()),
         "RateLimitPolicy" => Document::Policy(policy::read(id, document, reader).into()),
         "AccessPolicy" => Document::Access(access_policy::read(id, document, reader).into()),
+        "AuthPolicy" => Document::Auth(auth_policy::read(id, document, reader).into()),
         "TrafficPolicy" => Document::Traffic(traffic_policy::read(id, document, reader).into()),
         "ServiceExport" => Document::Export(id.into()),
         "RemoteCluster" => Document::Remote(mesh::read_remote(id, document, reader)?.into()),

@@ -1,13 +1,13 @@
 //! The parsed form of a RateLimitPolicy document.
 
-use base::rate::{MAX_BUCKET_NAME_BYTES, MAX_TOKENS, Rate, RateError, Tokens};
+use base::rate::{MAX_BUCKET_NAME_BYTES, MAX_TOKENS, RateError};
 use base::time::Nanos;
 use routing::config::input::{Key, Limit};
 
-use routing::config::limits::{Algorithm, LimitOptions};
+use routing::config::limits::{Algorithm, LimitOptions, refill_rate};
 
-use super::limit_options;
 use super::{Id, Reader, RouteKind, ServiceRef, Spanned, mesh, named};
+use super::{limit_options, limit_plan};
 use crate::resources::formats::duration;
 use crate::resources::tree::Node;
 
@@ -20,6 +20,8 @@ pub struct RateLimitPolicy {
     pub id: Id,
     /// The routes whose requests are rate limited.
     pub targets: Vec<TargetRef>,
+    /// The Gateways whose requests take tokens.
+    pub gateways: Vec<GatewayRef>,
     /// The Services whose sidecars enforce the policy.
     pub services: Vec<ServiceRef>,
     /// The limits, all of which a request must pass.
@@ -41,6 +43,17 @@ pub struct TargetRef {
     pub section: Option<Spanned<String>>,
 }
 
+/// A policy's reference to a Gateway or to one of its listeners.
+#[derive(Clone, Debug)]
+pub struct GatewayRef {
+    /// Field path for errors, such as `spec.targetRefs[0]`.
+    pub path: String,
+    /// The Gateway's name.
+    pub name: Spanned<String>,
+    /// Restricts the reference to the listener with this name.
+    pub section: Option<Spanned<String>>,
+}
+
 pub(super) fn read(id: Id, document: &Node, reader: &mut Reader<'_>) -> RateLimitPolicy {
     let spec = document.get("spec");
     let list = |field: &str| spec.and_then(|spec| spec.get(field)).map_or(&[][..], Node::items);
@@ -51,13 +64,15 @@ pub(super) fn read(id: Id, document: &Node, reader: &mut Reader<'_>) -> RateLimi
         let path = format!("spec.limits[{n}]");
         if let Some((limit, spec)) = limit(&path, node, reader).zip(spec) {
             let options = limit_options::read(&path, (spec, node), &limit, reader);
-            limits.push(Limit { options, ..limit });
+            let plan = limit_plan::read(&path, node, &id.namespace, reader);
+            limits.push(Limit { options: LimitOptions { plan, ..options }, ..limit });
         }
     }
     let name = |(n, node)| Some((n, reader.is_valid(reader.text(node, "name"))?));
     let names = list("limits").iter().enumerate().filter_map(name).collect();
     let services = mesh::service_refs(&id, document, "targetRefs", reader);
-    RateLimitPolicy { id, targets, services, limits, names }
+    let gateways = gateways(list("targetRefs"), reader);
+    RateLimitPolicy { id, targets, gateways, services, limits, names }
 }
 
 /// Reads the routes in `spec.targetRefs`.
@@ -66,24 +81,45 @@ pub(super) fn targets(items: &[Node], reader: &Reader<'_>) -> Vec<TargetRef> {
         let path = format!("spec.targetRefs[{n}]");
         let name = reader.text(node, "name")?;
         let section = reader.is_valid(reader.text(node, "sectionName"));
-        let is_valid =
-            !mesh::is_service(node) && reader.are_valid(node, &["group", "kind", "name"]);
+        let is_valid = !mesh::is_service(node)
+            && !is_gateway(node)
+            && reader.are_valid(node, &["group", "kind", "name"]);
         let kind = RouteKind::named(node.get("kind").and_then(Node::text).unwrap_or_default());
         is_valid.then_some(TargetRef { path, kind, name, section })
     });
     targets.collect()
 }
 
+/// Reads the Gateways in `spec.targetRefs`.
+pub(super) fn gateways(items: &[Node], reader: &Reader<'_>) -> Vec<GatewayRef> {
+    let read = |(n, node): (usize, &Node)| {
+        let is_valid = is_gateway(node) && reader.are_valid(node, &["group", "name"]);
+        Some(GatewayRef {
+            path: format!("spec.targetRefs[{n}]"),
+            name: reader.text(node, "name").filter(|_| is_valid)?,
+            section: reader.is_valid(reader.text(node, "sectionName")),
+        })
+    };
+    items.iter().enumerate().filter_map(read).collect()
+}
+
+fn is_gateway(reference: &Node) -> bool {
+    reference.get("kind").and_then(Node::text) == Some("Gateway")
+}
+
 fn limit(path: &str, node: &Node, reader: &mut Reader<'_>) -> Option<Limit> {
     let number = |field: &str| reader.number(node, field).map(|number| number.value);
     let (name, tokens) = (reader.text(node, "name")?, number("rate")?);
     let fits = |n| (1..=MAX_TOKENS.0).contains(&n);
-    let wrong = |field: &&str| node.get(field).is_some() && !number(field).is_some_and(fits);
-    if ["rate", "burst", "cost"].iter().any(wrong) {
+    let cost = limit_plan::default_cost(node);
+    let max_cost = limit_plan::method_costs(node).map(|(_, cost)| cost).fold(cost, u32::max);
+    if tokens.max(max_cost) > MAX_TOKENS.0
+        || node.get("burst").is_some() && !number("burst").is_some_and(fits)
+    {
         return None; // already reported; the remaining checks depend on these numbers
     }
     let burst = number("burst").unwrap_or(tokens);
-    let cost = number("cost").unwrap_or(1);
+
     let bits = |field: &str, default: u8| {
         number(field).and_then(|bits| u8::try_from(bits).ok()).unwrap_or(default)
     };
@@ -98,13 +134,19 @@ fn limit(path: &str, node: &Node, reader: &mut Reader<'_>) -> Option<Limit> {
         None => Nanos::SECOND,
     };
     let at = |field: &str| node.get(field).unwrap_or(node).at;
-    if cost > burst {
+    if max_cost > burst && tokens > 0 {
         let text =
             format!("{path}.cost: expected at most the burst, {burst}; no request would ever pass");
         reader.error(at("cost"), text);
     }
-    match Rate::new(u64::from(tokens), period, Tokens(burst)) {
+    match refill_rate(tokens.into(), period, burst) {
         Ok(_) => {}
+        Err(RateError::Zero) if tokens == 0 && burst > 0 => {
+            reader.error(
+                at("burst"),
+                format!("{path}.burst: the rate 0 rejects all requests, and has no burst"),
+            );
+        }
         Err(RateError::Zero) => {
             reader.error(at("period"), format!("{path}.period: expected more than 0"));
         }
@@ -141,7 +183,11 @@ fn keys(path: &str, node: &Node, name: &str, address: &Key, reader: &mut Reader<
         reader.error(list.at, text);
     }
     let normal = |text: &str| {
-        if text.starts_with("query:") { text.to_owned() } else { text.to_ascii_lowercase() }
+        if text.starts_with("query:") || text.starts_with("claim:") {
+            text.to_owned()
+        } else {
+            text.to_ascii_lowercase()
+        }
     };
     let words = keys.iter().enumerate().filter_map(|(n, key)| Some((n, key, normal(key.text()?))));
     let words: Vec<_> = words.collect();
@@ -150,13 +196,20 @@ fn keys(path: &str, node: &Node, name: &str, address: &Key, reader: &mut Reader<
             reader.error(key.at, format!("{path}.key[{n}]: '{word}' is there twice"));
         }
     }
-    let key = |(_, _, word): &(usize, &Node, String)| match word.strip_prefix("header:") {
-        Some(name) => Key::Header(name.to_owned()),
-        None if word == "path" => Key::Path,
-        None if word == "route" => Key::Route,
-        None if word == "method" => Key::Method,
-        None if word == "client.identity" => Key::ClientIdentity,
-        None => word.strip_prefix("query:").map_or(address.clone(), |name| Key::Query(name.into())),
-    };
-    words.iter().map(key).collect()
+    words.iter().map(|(_, _, word)| key_named(word).unwrap_or_else(|| address.clone())).collect()
+}
+
+/// The request attribute with this name. `None` for the client's address, which has further settings.
+pub(super) fn key_named(name: &str) -> Option<Key> {
+    Some(match (name, name.split_once(':')) {
+        (_, Some(("header", name))) => Key::Header(name.into()),
+        (_, Some(("query", name))) => Key::Query(name.into()),
+        (_, Some(("claim", name))) => Key::Claim(name.into()),
+        ("path", _) => Key::Path,
+        ("route", _) => Key::Route,
+        ("method", _) => Key::Method,
+        ("client.identity", _) => Key::ClientIdentity,
+        ("client.consumer", _) => Key::Consumer,
+        _ => return None,
+    })
 }

@@ -1,9 +1,11 @@
 //! The parsed form of a Secret document.
 
 use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use credentials::Credentials;
 
 use super::{Id, Reader, SourceLocation};
 use crate::resources::tree::Node;
@@ -11,7 +13,7 @@ use crate::resources::tree::Node;
 /// The type of Secrets that have a certificate.
 const TLS: &str = "kubernetes.io/tls";
 
-/// A parsed Secret: values for jobs, or a TLS certificate and its key.
+/// Values for jobs, credentials for AuthPolicies, or a certificate and its key.
 #[derive(Clone)]
 pub struct Secret {
     /// The Secret's namespace and name.
@@ -22,6 +24,14 @@ pub struct Secret {
     pub pair: Option<(Vec<u8>, Vec<u8>)>,
     /// All values by key. Entries of `data` that are not base64 are left out.
     pub values: BTreeMap<String, Vec<u8>>,
+    credentials: OnceLock<Arc<Credentials>>,
+}
+
+impl Secret {
+    /// The Secret's API keys and users. They are hashed once for all configurations with this document.
+    pub(crate) fn credentials(&self) -> &Arc<Credentials> {
+        self.credentials.get_or_init(|| Credentials::read(&self.values).into())
+    }
 }
 
 impl std::fmt::Debug for Secret {
@@ -37,7 +47,13 @@ pub(super) fn read(
     reader: &mut Reader<'_>,
 ) -> Option<Secret> {
     if document.get("type").and_then(Node::text) != Some(TLS) {
-        return Some(Secret { id, location, pair: None, values: values(document) });
+        return Some(Secret {
+            id,
+            location,
+            pair: None,
+            values: values(document),
+            credentials: OnceLock::new(),
+        });
     }
     let mut part = |name: &str| {
         let text = |field: &str| document.get(field)?.get(name);
@@ -57,7 +73,13 @@ pub(super) fn read(
         bytes.ok()
     };
     let (certificate, key) = (part("tls.crt"), part("tls.key"));
-    Some(Secret { id, location, pair: Some((certificate?, key?)), values: values(document) })
+    Some(Secret {
+        id,
+        location,
+        pair: Some((certificate?, key?)),
+        values: values(document),
+        credentials: OnceLock::new(),
+    })
 }
 
 fn values(document: &Node) -> BTreeMap<String, Vec<u8>> {

@@ -71,6 +71,7 @@ pub(super) fn rule_of(limit: LimitView<'_>) -> LimitRule {
         is_dry_run: options.is_dry_run,
         is_all_or_nothing: options.is_all_or_nothing,
         has_overdraft: options.has_overdraft,
+        has_late_charge: options.plan.late_charge.is_some(),
         overrides: options.overrides.iter().map(entry).collect(),
     }
 }

@@ -11,14 +11,16 @@ use std::sync::atomic::AtomicBool;
 
 use routing::balance::{self, Health, Maglev};
 use routing::breaker::Breaker;
+use routing::config::limits::{Plan, refill_rate};
 use routing::config::{BackendId, BackendView, Balance, CompiledConfig, LimitId, RuleId};
 use routing::route::Patterns;
-use shards::limit::{Policies, Rate, Tokens};
+use shards::limit::{Policies, Rate};
 
 use super::unix_sockets::UnixSockets;
 use super::{ActiveConfig, Endpoint, EndpointState, NOT_LISTED};
 use crate::driver::clock;
 use crate::net::endpoint::EndpointAddress;
+use crate::proxy::auth::RuleAuth;
 use crate::proxy::backend::endpoint_failure::LastFailure;
 use crate::proxy::backend::members::{ActiveInputs, Members};
 use crate::proxy::backend::share::IdleCount;
@@ -26,6 +28,7 @@ use crate::proxy::backend::target::AddressText;
 use crate::proxy::filter::{FilterPlan, PlanInputs};
 use crate::proxy::observe::request_counts::CountRegistry;
 use crate::proxy::policy::limit_headers::{self, QuotaWindow};
+use crate::proxy::policy::limit_plan::LimitPlan;
 use crate::proxy::policy::rule_plan::RulePlan;
 use crate::tls::{ServerIdentity, UpstreamTls};
 
@@ -266,6 +269,9 @@ impl EndpointRegistry {
     ) -> Result<ActiveConfig, String> {
         let (rates, policies) = limits(&config)?;
         let limits = (0..config.limits()).map(|n| config.limit(LimitId(n)));
+        let plans =
+            limits.clone().map(|it| Some(it.plan()).filter(|plan| *plan != Plan::default()));
+        let limit_plans = plans.map(|plan| plan.map(LimitPlan::from)).collect();
         let constant_fields =
             limits.map(|it| limit_headers::constant_fields(it.name(), it.window())).collect();
         let ports = listeners.iter().map(|number| config.port(*number)).collect();
@@ -290,12 +296,16 @@ impl EndpointRegistry {
             let (members, endpoints, paths) = (&members, &endpoints[..], &inputs.paths);
             let mut plan_inputs =
                 PlanInputs { rule, members, endpoints, paths, path_errors: &mut path_errors };
-            let filters = filters.map(|it| Arc::new(FilterPlan::new(it, &mut plan_inputs)));
+            let filters = filters.map(|filters| {
+                let auth = RuleAuth::new(&filters, (&config, rule), &inputs.auth);
+                Arc::new(FilterPlan::new(filters, auth, &mut plan_inputs))
+            });
             RulePlan::new(rule.timeouts(), inputs.settings.response_timeout, filters)
         });
         let rule_plans: Vec<RulePlan> = rule_plans.collect();
         let mut filters = rule_plans.iter().filter_map(|plan| plan.filters.as_ref());
-        let has_access_policies = filters.any(|filters| !filters.access.is_empty());
+        let has_access_policies =
+            filters.any(|it| !it.access.is_empty() || !it.auth.policies.is_empty());
         let breakers = self.breakers(&config);
         let counts = self.counts.follow(&config, self.shards);
         let sockets = Vec::new();
@@ -321,6 +331,7 @@ impl EndpointRegistry {
             patterns,
             rates,
             constant_fields,
+            limit_plans,
             policies: Arc::new(policies),
             path_errors,
             has_reported: AtomicBool::new(false),
@@ -333,7 +344,7 @@ impl EndpointRegistry {
 fn limits(config: &CompiledConfig) -> Result<(Vec<Rate>, Policies), String> {
     let (mut rates, mut named) = (Vec::new(), Vec::new());
     for limit in (0..config.limits()).map(|n| config.limit(LimitId(n))) {
-        let rate = Rate::new(limit.tokens(), limit.period(), Tokens(limit.burst()))
+        let rate = refill_rate(limit.tokens(), limit.period(), limit.burst())
             .map_err(|reason| format!("limit {}: {}", limit.name(), reason.text()))?;
         rates.push(rate);
         named.push((limit.name().as_bytes().into(), rate));

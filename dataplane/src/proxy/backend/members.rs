@@ -41,6 +41,8 @@ pub struct ActiveInputs {
     pub paths: Arc<crate::path_policy::PathPolicy>,
     /// Whether rules without a Compression filter get the default one.
     pub compresses: bool,
+    /// The credentials and the issuers' keys of AuthPolicies.
+    pub auth: credentials::AuthInputs,
 }
 
 /// The endpoints of one backend, as indices into the generation's endpoint list.

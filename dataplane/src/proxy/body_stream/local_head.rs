@@ -59,7 +59,7 @@ impl HttpProxy {
                     codec.send_response(out, stream, text, body.is_none());
                 }
             }
-            Downstream::HealthCheck(_) | Downstream::Mirror => {}
+            Downstream::HealthCheck(_) | Downstream::Mirror | Downstream::Subrequest(_) => {}
         }
         *stream = body.map(|body| BodyStream::new(body).with_filter(filter));
         match exchange.attempt.upstream {

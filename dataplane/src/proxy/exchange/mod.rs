@@ -18,6 +18,7 @@ pub(super) use deadlines::{Deadlines, FOREVER, RuleTimeouts};
 pub(super) use replay::Replay;
 pub(super) use slab::{ExchangeId, Exchanges};
 
+use super::auth::Authentication;
 use super::backend::probe::CheckKind;
 use super::backend::target::Target;
 use super::buffers::Buffers;
@@ -28,6 +29,7 @@ use super::observe::record::Record;
 use super::observe::request_id::RequestId;
 use super::peer::Peer;
 use super::policy::circuit_breaker::Ticket;
+use super::policy::late_charge::LateCharges;
 use super::policy::managed_limits::Reservation;
 use super::rls::RlsCall;
 use crate::driver::ConnKey;
@@ -43,6 +45,8 @@ pub(super) enum Downstream {
     HealthCheck(CheckKind),
     /// The copy of a mirrored request. Its response is dropped.
     Mirror,
+    /// A request of the proxy on behalf of this exchange, which waits for its end.
+    Subrequest(ExchangeId),
 }
 
 /// The connection that carries the current attempt.
@@ -119,6 +123,7 @@ pub(super) struct EarlyBody {
 pub(super) struct Routing {
     /// The generation of the configuration, and the matching rule in it.
     pub(super) matched: Option<(u64, RuleId)>,
+    pub(super) auth: Option<Box<Authentication>>,
     pub(super) filters: Option<Box<Filtering>>,
     /// The request's permit under its Service's `maxParallelRequests`.
     pub(super) ticket: Option<Ticket>,
@@ -127,6 +132,8 @@ pub(super) struct Routing {
     pub(super) limits_generation: u64,
     /// Rate limit tokens that the request has reserved. They are returned when the request ends.
     pub(super) reservation: Option<Box<Reservation>>,
+    /// The limits that take the cost which the response reports.
+    pub(super) late_charges: Option<Box<LateCharges>>,
     /// The event that the request waits for. Its head is in `held_head` meanwhile.
     pub(super) wait: Option<Wait>,
     pub(super) held_head: Vec<u8>,
@@ -239,6 +246,7 @@ impl Exchange {
         buffers.put(&mut self.request.early_body.data);
         buffers.put(&mut self.request.early_body.trailers);
         (self.routing.ticket, self.routing.filters, self.routing.reservation) = (None, None, None);
+        self.routing.late_charges = None;
     }
 
     /// The retry policy of the request's rule.

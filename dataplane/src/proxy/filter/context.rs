@@ -1,6 +1,7 @@
 //! The views of the request, the response and the shard's resources that filter hooks receive.
 
 use routing::config::BackendId;
+use routing::identity::Identity;
 use routing::route::rewrite::SearchCache;
 use shards::time::Now;
 
@@ -27,6 +28,8 @@ pub(in crate::proxy) struct Request<'a> {
     pub(in crate::proxy) client_address: &'a [u8],
     /// The names in the client's certificate.
     pub(in crate::proxy) identities: &'a [Box<str>],
+    /// The result of the AuthPolicies.
+    pub(in crate::proxy) identity: &'a Identity,
     /// The route's `namespace/name`.
     pub(in crate::proxy) route: &'a [u8],
     /// The value of `X-Request-Id`.

@@ -53,10 +53,17 @@ impl HeaderEdits {
     }
 
     /// Adds a header of a local response, unless a filter has set or removed that header.
-    pub(super) fn add_default(&mut self, name: &str, value: &[u8]) {
+    pub(in crate::proxy) fn add_default(&mut self, name: &str, value: &[u8]) {
         if !self.removes(name.as_bytes()) {
             self.add(name, value);
         }
+    }
+
+    /// Appends a header of a forward authentication service, in place of one that the proxy generates.
+    pub(in crate::proxy) fn add_trusted(&mut self, name: &[u8], value: &[u8]) {
+        let name = str::from_utf8(name).unwrap_or_default();
+        self.remove_original(name);
+        self.add(name, value);
     }
 
     pub(super) fn set(&mut self, name: &str, value: &[u8]) {

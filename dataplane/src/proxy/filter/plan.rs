@@ -12,6 +12,7 @@ use routing::config::{BackendId, RuleView};
 use super::{BodyFilter, Filter, FilterState, ResponseContext, faults};
 use crate::path_policy::PathPolicy;
 use crate::proxy::active_config::Endpoint;
+use crate::proxy::auth::RuleAuth;
 use crate::proxy::backend::members::Members;
 use crate::proxy::body_stream::BodyStream;
 use crate::proxy::error::ProxyError;
@@ -21,6 +22,7 @@ use crate::proxy::policy::session::SessionPlan;
 #[derive(Debug)]
 pub(crate) struct FilterPlan {
     pub(crate) access: Vec<Access>,
+    pub(in crate::proxy) auth: RuleAuth,
     /// Whether the plan has anything besides access policies.
     pub(in crate::proxy) has_filters: bool,
     pub(in crate::proxy) options: RequestOptions,
@@ -76,8 +78,12 @@ impl PlanInputs<'_> {
 }
 
 impl FilterPlan {
-    pub(in crate::proxy) fn new(filters: Filters, inputs: &mut PlanInputs<'_>) -> Self {
-        let Filters { list, backends: mut own_lists, access, faults, retry, session } = filters;
+    pub(in crate::proxy) fn new(
+        filters: Filters,
+        auth: RuleAuth,
+        inputs: &mut PlanInputs<'_>,
+    ) -> Self {
+        let Filters { list, backends: mut own_lists, access, faults, retry, session, .. } = filters;
         let options = list.iter().find_map(|filter| match filter {
             config::Filter::RequestOptions(options) => Some(options.clone()),
             _ => None,
@@ -94,7 +100,11 @@ impl FilterPlan {
         }
         let mut plan = Self {
             access,
-            has_filters: !list.is_empty() || !backends.is_empty() || retry.is_some(),
+            has_filters: !list.is_empty()
+                || !backends.is_empty()
+                || retry.is_some()
+                || auth.has_forward(),
+            auth,
             options: options.unwrap_or_default(),
             retry,
             session: session.map(|session| SessionPlan::new(session, inputs)),
@@ -125,7 +135,7 @@ impl FilterPlan {
 
     /// Whether the result of any filter depends on the normalized path.
     pub(in crate::proxy) fn uses_path(&self) -> bool {
-        self.all_filters().any(Filter::uses_path)
+        self.auth.has_forward() || self.all_filters().any(Filter::uses_path)
     }
 
     pub(in crate::proxy) fn serves_files(&self) -> bool {

@@ -63,9 +63,19 @@ impl Writer<'_> {
             Variable::ClientIdentity => {
                 self.write(request.identities.first().map_or(b"", |name| name.as_bytes()));
             }
+            Variable::Consumer => self.write(request.identity.consumer()),
+            Variable::Claim(name) => {
+                for (n, value) in request.identity.claim(name.as_bytes()).enumerate() {
+                    self.write(if n > 0 { b"," } else { b"" });
+                    self.write(value);
+                }
+            }
             Variable::Header(name) => {
                 let is_cookie = name.eq_ignore_ascii_case("cookie");
-                for (n, value) in request.headers(name.as_bytes()).enumerate() {
+                let values = request
+                    .headers(name.as_bytes())
+                    .chain(request.identity.header(name.as_bytes()));
+                for (n, value) in values.enumerate() {
                     if n > 0 {
                         self.write(if is_cookie { b"; " } else { b", " });
                     }

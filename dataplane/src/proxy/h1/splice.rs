@@ -54,7 +54,9 @@ impl HttpProxy {
         let Some(backend) = self.h1.backends.peek(key) else { return };
         let is_direct = backend.response.body.as_ref().is_some_and(|it| is_long(it, backend.path))
             && self.splice_ends(cx.driver, id).is_some()
-            && self.exchanges.peek(id).is_some_and(|exchange| exchange.stream().is_none())
+            && self.exchanges.peek(id).is_some_and(|exchange| {
+                exchange.stream().is_none() && !exchange.reads_response_body()
+            })
             && cx.driver.has_free_pipe();
         if let Some(backend) = self.h1.backends.get(key) {
             backend.path.set_direct(cx.driver, key, is_direct);

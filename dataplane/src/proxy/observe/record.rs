@@ -194,6 +194,9 @@ impl HttpProxy {
         if record.line.is_empty() {
             return;
         }
+        if let Some(auth) = &exchange.routing.auth {
+            record.line.extend_from_slice(auth.log_fields());
+        }
         if let Some((plan, index)) = &record.denied_by {
             access_log::text_field(
                 &mut record.line,

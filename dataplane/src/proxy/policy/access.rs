@@ -7,8 +7,10 @@
 
 use routing::config::RuleId;
 use routing::config::access::Caller;
+use routing::identity::ANONYMOUS;
 use routing::route::{self, aliases::Alias, aliases::escaped};
 
+use crate::proxy::auth::Authentication;
 use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::ExchangeId;
 use crate::proxy::phases::Routed;
@@ -98,19 +100,32 @@ impl HttpProxy {
         &route::Request { method, path, .. }: &route::Request<'_>,
         original_path: &[u8],
     ) -> Result<(), ProxyError> {
-        let plan = &self.served.get().rule_plans[rule.0 as usize];
+        let served = self.served.get();
+        let plan = &served.rule_plans[rule.0 as usize];
         let (Some(plan), Some(exchange)) = (&plan.filters, self.exchanges.get(id)) else {
             return Ok(());
         };
+        // A path that belongs to another rule must not be a way around that rule's authentication.
+        let own = exchange.routing.matched.map(|(_, own)| own).filter(|own| *own != rule);
+        if own.is_some_and(|own| plan.auth.first_missing_in(served.auth(own)).is_some()) {
+            return Err(ProxyError::Denied);
+        }
+        let is_preflight = exchange.is_exempt_preflight();
+        let identity =
+            exchange.routing.auth.as_deref().map_or(&ANONYMOUS, Authentication::identity);
         let caller = Caller {
             ip: exchange.client_ip,
+            identity,
             identities: exchange.peer.identities(),
             method,
             path,
             original_path,
         };
         for (index, access) in plan.access.iter().enumerate() {
-            if scope == Scope::NamingPath && !access.names_path(path) || access.allows(&caller) {
+            if scope == Scope::NamingPath && !access.names_path(path)
+                || is_preflight && access.uses_identity()
+                || access.allows(&caller)
+            {
                 continue;
             }
             if !access.is_dry_run {

@@ -17,6 +17,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use routing::balance;
 use routing::config::{KeyPart, LimitId, LimitView};
+use routing::identity::Identity;
 use routing::route::path::normalize;
 use routing::route::query;
 use shards::command::Shard;
@@ -28,6 +29,7 @@ use shards::partition::Partition;
 use shards::store::{Hasher, KeyHash};
 use shards::time::Nanos;
 
+use super::late_charge::LateCharges;
 use super::limit_headers::{
     LimitStatus, ThrottleReply, ceil_seconds, parse_throttle_reply, write_fields,
 };
@@ -121,7 +123,22 @@ impl HttpProxy {
         for id in rule.limits().skip(exchange.routing.limits_checked) {
             exchange.routing.limits_checked += 1;
             let (limit, rate) = (served.config.limit(id), &served.rates[id.0 as usize]);
-            let (cost, constant) = (Tokens(limit.cost()), &served.constant_fields[id.0 as usize]);
+            let (mut cost, constant) =
+                (Tokens(limit.cost()), &served.constant_fields[id.0 as usize]);
+            let mut late_charge = None;
+            if let Some(plan) = &served.limit_plans[id.0 as usize] {
+                let source = KeySource::new(exchange, routed, rule.route_bytes());
+                if plan.unmet_condition(&source, &self.scratch.fields).is_some() {
+                    continue;
+                }
+                (cost, late_charge) = (
+                    plan.method_cost(source.method).map_or(cost, Tokens),
+                    plan.late_charge.as_ref(),
+                );
+            }
+            if cost == Tokens(0) && late_charge.is_none() {
+                continue;
+            }
             let known =
                 peer.bucket.get().filter(|it| (it.generation, it.limit) == (generation, id));
             if let Some(decision) =
@@ -132,10 +149,15 @@ impl HttpProxy {
             }
             let (name, managed) =
                 (&mut self.scratch.text, served.policies.managed_at(id.0 as usize));
-            name.extend_from_slice(limit.name_bytes());
+
             let source = KeySource::new(exchange, routed, rule.route_bytes());
-            limit.keys().for_each(|part| value(name, part, &source, &self.scratch.fields));
-            shorten(name);
+            write_bucket_name(name, limit, &source, &self.scratch.fields);
+            if let Some(source) = late_charge {
+                let charges = &mut exchange.routing.late_charges;
+                charges
+                    .get_or_insert_with(|| LateCharges::new(&self.limit_checks.releases))
+                    .add(name, source);
+            }
             if let Some(managed) = managed {
                 let outcome = buckets.limiter.decide_locally(name, cost.0, now);
                 if outcome.is_none() {
@@ -231,6 +253,19 @@ fn note_decision(
     if limited { Err(ProxyError::Limited) } else { Ok(()) }
 }
 
+/// Appends the name of the bucket that a request uses.
+#[inline]
+pub(in crate::proxy) fn write_bucket_name(
+    out: &mut Vec<u8>,
+    limit: LimitView<'_>,
+    request: &KeySource<'_>,
+    fields: &Fields,
+) {
+    out.extend_from_slice(limit.name_bytes());
+    limit.keys().for_each(|part| value(out, part, request, fields));
+    shorten(out);
+}
+
 impl PendingLimitChecks {
     /// Keeps CL.THROTTLE's reply until the events of the event loop iteration have been handled.
     pub(in crate::proxy) fn add_reply(&mut self, id: ExchangeId, reply: &[u8]) {
@@ -273,6 +308,8 @@ pub(crate) struct KeySource<'a> {
     pub(crate) query: &'a [u8],
     /// The client connection, which provides the names in the client's certificate.
     pub(in crate::proxy) peer: Option<&'a Peer>,
+    /// The result of the AuthPolicies.
+    pub(crate) identity: &'a Identity,
 }
 
 impl<'a> KeySource<'a> {
@@ -293,7 +330,18 @@ impl<'a> KeySource<'a> {
             method,
             query,
             peer,
+            identity: exchange.identity(),
         }
+    }
+
+    /// The values of a header as the backend gets it from the client or an authentication service.
+    pub(super) fn header<'s>(
+        &'s self,
+        fields: &'s Fields,
+        name: &'s [u8],
+    ) -> impl Iterator<Item = &'s [u8]> {
+        let own = fields.forwarded(self.bytes, name).map(|line| line.of(self.bytes));
+        own.chain(self.identity.header(name))
     }
 }
 
@@ -323,10 +371,15 @@ fn value(out: &mut Vec<u8>, part: KeyPart<'_>, about: &KeySource<'_>, fields: &F
             // All requests without the header share one bucket, and so do all that repeat it. The
             // backend might use any of the lines, so separate buckets would allow bypassing the
             // limit.
-            let mut lines = fields.forwarded(about.bytes, name);
-            let first = lines.next().map_or(&b""[..], |line| line.of(about.bytes));
+            let mut lines = about.header(fields, name);
+            let first = lines.next().unwrap_or_default();
             escaped(out, if lines.next().is_some() { SEVERAL } else { first });
         }
+        KeyPart::Consumer => escaped(out, about.identity.consumer()),
+        KeyPart::Claim(name) => match about.identity.claim(name).nth(1) {
+            None => escaped(out, about.identity.claim(name).next().unwrap_or_default()),
+            Some(_) => escaped(out, &about.identity.claim(name).collect::<Vec<_>>().join(&b',')),
+        },
         KeyPart::Path => path(out, about.path),
         KeyPart::Route => escaped(out, about.route),
         KeyPart::Method => escaped(out, about.method),
@@ -456,6 +509,7 @@ mod tests {
         let ip = ip.parse().unwrap();
         let text = crate::http::write::Address::of(ip);
         let about = KeySource {
+            identity: &routing::identity::ANONYMOUS,
             ip,
             ip_text: text.text(),
             path: b"",

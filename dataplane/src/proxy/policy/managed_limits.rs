@@ -23,6 +23,11 @@ type Release = (Vec<u8>, Operation);
 pub(in crate::proxy) struct Releases(Rc<RefCell<Vec<Release>>>);
 
 impl Releases {
+    /// Queues an operation that nobody waits for.
+    pub(super) fn push(&self, bucket: Vec<u8>, operation: Operation) {
+        self.0.borrow_mut().push((bucket, operation));
+    }
+
     #[inline]
     pub(in crate::proxy) fn submit(&self, limiter: &mut Limiter) {
         for (bucket, release) in self.0.borrow_mut().drain(..) {
@@ -61,7 +66,7 @@ impl Reservation {
 impl Drop for Reservation {
     fn drop(&mut self) {
         if let Some(release) = self.release {
-            self.releases.0.borrow_mut().push((std::mem::take(&mut self.bucket), release));
+            self.releases.push(std::mem::take(&mut self.bucket), release);
         }
     }
 }

@@ -12,6 +12,7 @@ use routing::config::{BackendId, RuleId, Timeouts};
 use shards::time::Nanos;
 
 use crate::proxy::active_config::ActiveConfig;
+use crate::proxy::auth::RuleAuth;
 use crate::proxy::backend::target::Target;
 use crate::proxy::exchange::RuleTimeouts;
 use crate::proxy::filter::FilterPlan;
@@ -56,6 +57,13 @@ impl RulePlan {
 }
 
 impl ActiveConfig {
+    /// The AuthPolicies of a rule, if it has any.
+    #[inline]
+    pub(in crate::proxy) fn auth(&self, rule: RuleId) -> Option<&RuleAuth> {
+        let plan = self.rule_plans[rule.0 as usize].filters.as_ref()?;
+        Some(&plan.auth).filter(|auth| !auth.policies.is_empty())
+    }
+
     /// The RequestOptions of a rule that has filters.
     #[inline]
     pub(in crate::proxy) fn options(&self, rule: RuleId) -> Option<&RequestOptions> {

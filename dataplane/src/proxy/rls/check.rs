@@ -236,7 +236,7 @@ fn bucket_of(
 }
 
 fn cost_of(limit: LimitView<'_>, hits: u64) -> u32 {
-    u32::try_from(hits.saturating_mul(limit.cost().into())).unwrap_or(u32::MAX)
+    u32::try_from(hits.saturating_mul(limit.cost().max(1).into())).unwrap_or(u32::MAX)
 }
 
 fn status_of(outcome: &Outcome) -> Result<LimitStatus, ProxyError> {

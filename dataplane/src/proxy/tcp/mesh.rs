@@ -4,6 +4,7 @@
 
 use routing::config::RuleId;
 use routing::config::access::Caller;
+use routing::identity::ANONYMOUS;
 
 use super::TcpProxy;
 use super::relay::{AcceptedClient, CloseReason, Relay};
@@ -74,8 +75,21 @@ impl TcpProxy {
             log(b",\"identity\":\"", identity);
         }
         let ip = accepted.client.ip().to_canonical();
-        let caller =
-            Caller { ip, identities: &identities, method: b"", path: b"", original_path: b"" };
+        // A connection has no credentials.
+        if let Some(policy) =
+            filters.iter().flat_map(|it| &it.auth.policies).find(|it| !it.config.is_optional)
+        {
+            log(b",\"denied_by\":\"", &policy.config.policy);
+            return Err(CloseReason::Denied);
+        }
+        let caller = Caller {
+            ip,
+            identity: &ANONYMOUS,
+            identities: &identities,
+            method: b"",
+            path: b"",
+            original_path: b"",
+        };
         let denying =
             || filters.iter().flat_map(|it| &it.access).filter(|access| !access.allows(&caller));
         if let Some(access) = denying().find(|access| access.is_dry_run) {

@@ -24,10 +24,10 @@ rules:
     tlsroutes/status, backendtlspolicies/status]
   verbs: [patch]
 - apiGroups: [corelane.dev]
-  resources: [accesspolicies, ratelimitpolicies, trafficpolicies, proxysettings, httpfilters]
+  resources: [accesspolicies, authpolicies, ratelimitpolicies, trafficpolicies, proxysettings, httpfilters]
   verbs: [list, watch]
 - apiGroups: [corelane.dev]
-  resources: [accesspolicies/status, ratelimitpolicies/status, trafficpolicies/status, proxysettings/status]
+  resources: [accesspolicies/status, authpolicies/status, ratelimitpolicies/status, trafficpolicies/status, proxysettings/status]
   verbs: [patch]
 {{- if include "corelane.servesIngresses" . }}
 - apiGroups: [networking.k8s.io]

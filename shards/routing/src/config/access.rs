@@ -7,6 +7,7 @@ use std::str::FromStr;
 
 use rkyv::{Archive, Deserialize, Serialize};
 
+use crate::identity::Identity;
 use crate::route::aliases::{Alias, escaped};
 
 /// A network: `10.0.0.0/8`, or one address.
@@ -43,6 +44,10 @@ pub struct AccessRule {
     pub methods: Vec<String>,
     /// The normalized path prefixes that the rule matches.
     pub paths: Vec<String>,
+    /// Names of authenticated consumers. `*` stands for any authenticated request.
+    pub consumers: Vec<String>,
+    /// Claims that the token must all have, each with its accepted values.
+    pub claims: Vec<(String, Vec<String>)>,
 }
 
 /// A request, as an [`AccessRule`] sees it.
@@ -51,6 +56,8 @@ pub struct Caller<'a> {
     pub ip: IpAddr,
     /// The DNS names, URIs and mail addresses in the client's certificate.
     pub identities: &'a [Box<str>],
+    /// The result of the AuthPolicies.
+    pub identity: &'a Identity,
     /// The request method.
     pub method: &'a [u8],
     /// The normalized request path, or an alternative interpretation of it that a backend may use.
@@ -103,8 +110,18 @@ impl FromStr for Network {
 impl Access {
     /// Whether a request may pass.
     pub fn allows(&self, caller: &Caller<'_>) -> bool {
-        let rule = self.rules.iter().find(|rule| rule.fits(caller));
-        rule.map_or(self.allows_others, |rule| rule.allows)
+        self.matching_rule(caller)
+            .map_or(self.allows_others, |position| self.rules[position].allows)
+    }
+
+    /// The position of the rule that decides about a request, unless the default action does.
+    pub fn matching_rule(&self, caller: &Caller<'_>) -> Option<usize> {
+        self.rules.iter().position(|rule| rule.fits(caller))
+    }
+
+    /// Whether a rule of the policy depends on the result of authentication.
+    pub fn uses_identity(&self) -> bool {
+        self.rules.iter().any(|rule| !rule.consumers.is_empty() || !rule.claims.is_empty())
     }
 
     /// Whether `path` is below one of the paths that the policy's rules name.
@@ -126,16 +143,25 @@ impl AccessRule {
         };
         let has_identity =
             |pattern: &String| caller.identities.iter().any(|name| identity_matches(pattern, name));
+        let identity = caller.identity;
+        let is_consumer = |name: &String| {
+            identity.is_authenticated() && (name == "*" || name.as_bytes() == identity.consumer())
+        };
+        let has_claim = |(name, values): &(String, Vec<String>)| {
+            values.iter().any(|value| identity.has_claim(name.as_bytes(), value.as_bytes()))
+        };
         let has = |list: usize, any: bool| list == 0 || any;
         has(self.addresses.len(), self.addresses.iter().any(|one| one.has(caller.ip)))
             && has(self.methods.len(), self.methods.iter().any(|it| it.as_bytes() == caller.method))
             && has(self.paths.len(), self.paths.iter().any(is_below))
             && has(self.identities.len(), self.identities.iter().any(has_identity))
+            && has(self.consumers.len(), self.consumers.iter().any(is_consumer))
+            && self.claims.iter().all(has_claim)
     }
 }
 
 /// Whether `path` is `prefix` or below it. A byte equals its percent escape, except for the slash.
-fn is_below(mut path: &[u8], prefix: &[u8]) -> bool {
+pub fn is_below(mut path: &[u8], prefix: &[u8]) -> bool {
     fn next(text: &[u8]) -> Option<(u8, &[u8])> {
         match escaped(text).filter(|byte| *byte != b'/') {
             Some(byte) => Some((byte, &text[3..])),
@@ -248,6 +274,7 @@ mod tests {
             ("192.0.2.1", "", "PUT", "/", false),
         ] {
             let caller = Caller {
+                identity: &crate::identity::ANONYMOUS,
                 ip: ip.parse().unwrap(),
                 identities: &[name.into()],
                 method: method.as_bytes(),
@@ -265,7 +292,14 @@ mod tests {
         let access = Access { rules: vec![rule], ..Access::default() };
         for (original_path, expected) in [(b"/m;v=1", true), (b"/m;v=2", false)] {
             let ip = [10, 0, 0, 1].into();
-            let caller = Caller { ip, identities: &[], method: b"GET", path: b"/m", original_path };
+            let caller = Caller {
+                identity: &crate::identity::ANONYMOUS,
+                ip,
+                identities: &[],
+                method: b"GET",
+                path: b"/m",
+                original_path,
+            };
             assert_eq!(access.allows(&caller), expected);
         }
     }

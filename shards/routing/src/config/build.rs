@@ -22,7 +22,7 @@ use super::tables::{
     Backend, Config, Endpoint, EndpointName, FieldMatch, FieldPattern, HealthCheck, HostKind, Key,
     Limit, Listener, NONE, Port, Range, Rule, WeightedBackend,
 };
-use base::rate::{Rate, RateError, Tokens};
+use base::rate::RateError;
 use base::time::Nanos;
 use match_order::OrderedMatches;
 use texts::Texts;
@@ -210,6 +210,8 @@ impl Builder {
             input::Key::Method => Key::Method,
             input::Key::Query(name) => Key::Query(self.text(name)),
             input::Key::ClientIdentity => Key::ClientIdentity,
+            input::Key::Consumer => Key::Consumer,
+            input::Key::Claim(name) => Key::Claim(self.text(name)),
         }
     }
 
@@ -218,7 +220,7 @@ impl Builder {
         if !self.limits.insert(name) {
             return Err(BuildError::Twice("limit", limit.name.clone()));
         }
-        Rate::new(limit.tokens, limit.period, Tokens(limit.burst))
+        super::limits::refill_rate(limit.tokens, limit.period, limit.burst)
             .map_err(|reason| BuildError::Rate(limit.name.clone(), reason))?;
         let start = self.config.keys.len();
         for key in &limit.keys {

@@ -116,7 +116,8 @@ impl ArchivedConfig {
         }
         for key in self.keys.iter() {
             if let super::tables::ArchivedKey::Header(name)
-            | super::tables::ArchivedKey::Query(name) = key
+            | super::tables::ArchivedKey::Query(name)
+            | super::tables::ArchivedKey::Claim(name) = key
             {
                 self.text_at(name)?;
             }

@@ -7,6 +7,7 @@
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::access::Access;
+use super::auth::Auth;
 use super::extension_filters::{
     Compression, DirectResponse, ErrorPages, HeaderTemplate, RegexRewrite, RequestOptions,
     StaticFiles,
@@ -21,6 +22,8 @@ pub struct Filters {
     pub backends: Vec<Vec<Filter>>,
     /// AccessPolicies, all of which must allow the request.
     pub access: Vec<Access>,
+    /// AuthPolicies, all of which must accept the request. A Gateway's come first.
+    pub auth: Vec<Auth>,
     /// Injected faults, by backend index.
     pub faults: Vec<(u32, Fault)>,
     /// The rule's `retry`, which takes precedence over that of a TrafficPolicy.

@@ -7,6 +7,7 @@
 use std::net::SocketAddr;
 
 pub use super::filters::Filters;
+pub use super::key::Key;
 pub use super::tables::{Announcement, Balance, Protocol};
 pub use crate::breaker::Trip;
 use base::time::Nanos;
@@ -192,7 +193,7 @@ pub struct HealthCheck {
 pub struct Limit {
     /// The limit's name, unique on the node.
     pub name: String,
-    /// Tokens added per period.
+    /// Tokens added per period. 0 rejects all requests.
     pub tokens: u64,
     /// The refill period.
     pub period: Nanos,
@@ -204,28 +205,4 @@ pub struct Limit {
     pub keys: Vec<Key>,
     /// Algorithm, scope and overrides.
     pub options: super::limits::LimitOptions,
-}
-
-/// A request attribute that is part of a rate limit's bucket key, or of a consistent hash key.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Key {
-    /// The client's IP address, truncated to these prefix lengths.
-    ClientAddress {
-        /// IPv4 prefix length, 1 to 32.
-        v4: u8,
-        /// IPv6 prefix length, 1 to 128.
-        v6: u8,
-    },
-    /// The value of a header.
-    Header(String),
-    /// The request path.
-    Path,
-    /// The route's name.
-    Route,
-    /// The request method.
-    Method,
-    /// The value of a query parameter.
-    Query(String),
-    /// The first name in the client's certificate.
-    ClientIdentity,
 }

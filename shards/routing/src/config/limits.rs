@@ -2,7 +2,12 @@
 
 #![forbid(unsafe_code)]
 
+use base::rate::{Rate, RateError, Tokens};
+use base::time::Nanos;
 use rkyv::{Archive, Deserialize, Serialize};
+
+use super::access::Network;
+use super::input::Key;
 
 /// The algorithm of a rate limit (`algorithm` in the manifest).
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -68,4 +73,46 @@ pub struct LimitOptions {
     pub is_all_or_nothing: bool,
     /// Whether a request of any cost is admitted as long as the bucket has at least one token.
     pub has_overdraft: bool,
+    /// Which requests the limit counts, and what they cost.
+    pub plan: Plan,
+}
+
+/// The parts of a limit that depend on the request or its response.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+pub struct Plan {
+    /// Conditions that a request must all meet for the limit to apply (`when`).
+    pub conditions: Vec<Condition>,
+    /// Methods whose cost differs from the limit's (`cost.byMethod`).
+    pub method_costs: Vec<(String, u32)>,
+    /// Where a response reports a further cost (`chargeAfter`).
+    pub late_charge: Option<LateCharge>,
+}
+
+/// One entry of a limit's `when`.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub enum Condition {
+    /// The client's address is in one of these networks.
+    Address(Vec<Network>),
+    /// An attribute of the request has one of these values.
+    OneOf(Key, Vec<String>),
+}
+
+/// The part of a response that holds its cost.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub enum LateCharge {
+    /// A header or trailer with this name.
+    Header(String),
+    /// A number in the JSON body, by the names that lead to it.
+    JsonField(Vec<String>),
+}
+
+/// The rate of a limit's token bucket. A limit with the rate 0 has no bucket, and gets a placeholder.
+///
+/// # Errors
+/// See [`RateError`].
+pub fn refill_rate(tokens: u64, period: Nanos, burst: u32) -> Result<Rate, RateError> {
+    match (tokens, burst) {
+        (0, 0) => Rate::new(1, period, Tokens(1)),
+        _ => Rate::new(tokens, period, Tokens(burst)),
+    }
 }

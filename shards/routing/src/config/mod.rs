@@ -13,6 +13,7 @@
 //! stored as text.
 
 pub mod access;
+pub mod auth;
 mod build;
 mod check;
 mod compiled;
@@ -20,6 +21,7 @@ pub mod extension_filters;
 pub mod filters;
 pub(crate) mod hash_table;
 pub mod input;
+mod key;
 pub mod limits;
 mod path;
 mod proxy_settings;

@@ -89,6 +89,10 @@ pub enum KeyPart<'a> {
     Query(&'a [u8]),
     /// The first name in the client's certificate.
     ClientIdentity,
+    /// The name of the authenticated consumer.
+    Consumer,
+    /// The value of the claim with this name.
+    Claim(&'a [u8]),
 }
 
 impl ArchivedRange {
@@ -213,6 +217,8 @@ impl ArchivedConfig {
             ArchivedKey::Method => KeyPart::Method,
             ArchivedKey::Query(name) => KeyPart::Query(self.bytes(name)),
             ArchivedKey::ClientIdentity => KeyPart::ClientIdentity,
+            ArchivedKey::Consumer => KeyPart::Consumer,
+            ArchivedKey::Claim(name) => KeyPart::Claim(self.bytes(name)),
         }
     }
 
@@ -466,6 +472,12 @@ impl<'a> LimitView<'a> {
     #[must_use]
     pub fn options(self) -> super::limits::LimitOptions {
         rkyv::deserialize::<_, rkyv::rancor::Error>(&self.row.options).unwrap_or_default()
+    }
+
+    /// The limit's conditions and costs. This allocates.
+    #[must_use]
+    pub fn plan(self) -> super::limits::Plan {
+        rkyv::deserialize::<_, rkyv::rancor::Error>(&self.row.options.plan).unwrap_or_default()
     }
 
     /// The request attributes that select a bucket. Empty for a single bucket.

@@ -303,4 +303,6 @@ pub(crate) enum Key {
     Method,
     Query(Range),
     ClientIdentity,
+    Consumer,
+    Claim(Range),
 }

@@ -9,7 +9,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use crate::route::rewrite::CapturePattern;
 
 /// The names of all variables, for errors and the reference.
-pub const VARIABLES: &str = "client.address, client.identity, header:NAME, query:NAME, query, \
+pub const VARIABLES: &str = "client.address, client.identity, client.consumer, claim:NAME, header:NAME, query:NAME, query, \
     method, path, route, host, port, scheme or request.id";
 
 /// A text whose variables are replaced for each request.
@@ -34,6 +34,10 @@ pub enum Variable {
     ClientAddress,
     /// The first name in the client's certificate.
     ClientIdentity,
+    /// The name of the authenticated consumer.
+    Consumer,
+    /// A claim of the request's token. The elements of a list are joined by commas.
+    Claim(String),
     /// The values of a request header.
     Header(String),
     /// The first value of a query parameter, decoded.
@@ -120,6 +124,8 @@ fn reference(name: &str, pattern: Option<&CapturePattern>) -> Result<Part, Templ
     Ok(Part::Variable(match (name, name.split_once(':')) {
         (_, Some(("header", name))) if is_name(name) => Variable::Header(name.into()),
         (_, Some(("query", name))) if !name.is_empty() => Variable::QueryParameter(name.into()),
+        (_, Some(("claim", name))) if !name.is_empty() => Variable::Claim(name.into()),
+        ("client.consumer", _) => Variable::Consumer,
         ("client.address", _) => Variable::ClientAddress,
         ("client.identity", _) => Variable::ClientIdentity,
         ("query", _) => Variable::Query,

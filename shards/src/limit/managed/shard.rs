@@ -83,8 +83,16 @@ impl Limiter {
     pub fn decide_locally(&mut self, name: &[u8], cost: u32, now: Nanos) -> Option<Outcome> {
         let rule = self.policies.managed(name)?;
         let Some(quota) = rule.quota_of(name) else { return Some(Outcome::unlimited(rule.quota)) };
-        let decision = self.managed.leases.decide((rule, quota), name, cost, now);
         let is_dry_run = rule.is_dry_run;
+        if quota.rate == 0 {
+            let blocked = Outcome {
+                verdict: Verdict::ExceedsBurst,
+                is_enforced: true,
+                ..Outcome::unlimited(quota)
+            };
+            return Some(self.conclude(name, cost.max(1), blocked, is_dry_run, now));
+        }
+        let decision = self.managed.leases.decide((rule, quota), name, cost, now);
         if decision.prefetch > 0 {
             let operation = Operation::Take { cost: 0, lease: decision.prefetch };
             self.enqueue(name, Caller { waiter: Waiter::Nobody, operation });
@@ -128,8 +136,17 @@ impl Limiter {
         let rule = self.policies.managed(name);
         let is_dry_run = rule.is_some_and(|rule| rule.is_dry_run);
         self.managed.leases.complete(rule, name, (cost, lease), outcome, now);
+        let needs_token =
+            cost == 0 && outcome.is_enforced && rule.is_some_and(|it| it.has_late_charge);
         match caller.waiter {
             Waiter::Nobody => outcome,
+            _ if needs_token => {
+                let verdict = match outcome.remaining {
+                    0 => Verdict::Refuse { retry_after: outcome.more_after },
+                    _ => outcome.verdict,
+                };
+                self.conclude(name, 1, Outcome { verdict, ..outcome }, is_dry_run, now)
+            }
             _ => self.conclude(name, cost, outcome, is_dry_run, now),
         }
     }

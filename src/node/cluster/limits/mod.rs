@@ -1,5 +1,6 @@
 //! Serves the admin API's calls on rate limits from the shards and the limit service.
 
+mod explain;
 mod guarantee;
 mod sidecars;
 
@@ -93,6 +94,11 @@ impl Limits for NodeLimits {
         let (name, cost) = (self.bucket_of(limit, request)?, request.cost.unwrap_or(rule.cost));
         let has_slots = rule.algorithm == Algorithm::Concurrency;
         let operation = match action {
+            BucketAction::Check if request.is_late_charge && !rule.has_overdraft => {
+                let text = format!("{limit} cannot go into debt; give it chargeAfter or overdraft");
+                return Err(LimitError::Invalid(text));
+            }
+            BucketAction::Check if request.is_late_charge => Operation::Charge(cost),
             BucketAction::Check => Operation::Take { cost, lease: 0 },
             BucketAction::Reset => Operation::Reset,
             BucketAction::Release => {

@@ -24,7 +24,11 @@ impl NodeLimits {
                 Message::Request(_, _, Operation::Take { cost, .. }) => {
                     Operation::Take { cost, lease: 0 }
                 }
-                Message::Request(_, _, release @ Operation::Release { .. }) => release,
+                Message::Request(
+                    _,
+                    _,
+                    other @ (Operation::Release { .. } | Operation::Charge(_)),
+                ) => other,
                 _ => return None,
             };
             let (shard, (sender, reply)) =

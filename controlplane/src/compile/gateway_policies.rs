@@ -1,0 +1,104 @@
+//! Applies the policies that target a Gateway to the rules of its routes.
+//!
+//! The listeners of a route share its rules. A route whose listeners have different policies is
+//! therefore split into one route for each set of policies.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use routing::config::access::Access;
+use routing::config::auth::Auth;
+use routing::config::input::{Route, Rule};
+
+use super::listeners::Listeners;
+use crate::resources::model::{GatewayRef, Id, Model};
+use crate::resources::{Diagnostic, Known};
+
+/// The policies of one listener.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct ListenerPolicies<'p> {
+    pub(crate) auth: Vec<&'p Auth>,
+    pub(crate) access: Vec<&'p Access>,
+    /// Positions in the configuration's list of limits.
+    pub(crate) limits: Vec<usize>,
+}
+
+/// The policies of the listeners that have any, by the listener's position.
+#[derive(Debug, Default)]
+pub(crate) struct GatewayPolicies<'p>(pub(crate) BTreeMap<usize, ListenerPolicies<'p>>);
+
+impl ListenerPolicies<'_> {
+    /// Adds the policies that the rule does not have yet.
+    pub(crate) fn apply(&self, rule: &mut Rule) {
+        rule.limits.extend(&self.limits);
+        rule.limits.sort_unstable();
+        rule.limits.dedup();
+        if !self.auth.is_empty() || !self.access.is_empty() {
+            let filters = rule.filters.get_or_insert_default();
+            prepend_missing(&mut filters.auth, &self.auth);
+            prepend_missing(&mut filters.access, &self.access);
+        }
+    }
+}
+
+fn prepend_missing<T: Clone + PartialEq>(own: &mut Vec<T>, shared: &[&T]) {
+    for policy in shared.iter().rev() {
+        if !own.contains(policy) {
+            own.insert(0, (*policy).clone());
+        }
+    }
+}
+
+impl<'p> GatewayPolicies<'p> {
+    /// Resolves the Gateways among the targets of all policies.
+    pub(super) fn of(
+        model: &'p Model,
+        listeners: &Listeners,
+        known: &Known,
+        faults: &mut Vec<Diagnostic>,
+    ) -> Self {
+        let mut all = Self::default();
+        let mut attach =
+            |id: &Id, targets: &[GatewayRef], add: &dyn Fn(&mut ListenerPolicies<'p>)| {
+                for target in targets {
+                    let positions = listeners.for_policy(id, target, known, faults);
+                    positions.into_iter().for_each(|at| add(all.0.entry(at).or_default()));
+                }
+            };
+        for policy in &model.auth {
+            attach(&policy.id, &policy.gateways, &|it| it.auth.push(&policy.auth));
+        }
+        for policy in &model.access {
+            attach(&policy.id, &policy.gateways, &|it| it.access.push(&policy.access));
+        }
+        let mut first_limit = 0;
+        for policy in &model.policies {
+            let limits = first_limit..first_limit + policy.limits.len();
+            attach(&policy.id, &policy.gateways, &|it| it.limits.extend(limits.clone()));
+            first_limit = limits.end;
+        }
+        all
+    }
+
+    /// Appends a route to `out`, once for each distinct set of policies among its listeners.
+    pub(crate) fn split<'r>(&self, route: Cow<'r, Route>, out: &mut Vec<Cow<'r, Route>>) {
+        if route.listeners.iter().all(|listener| !self.0.contains_key(listener)) {
+            return out.push(route);
+        }
+        let mut groups: Vec<(Option<&ListenerPolicies<'_>>, Vec<usize>)> = Vec::new();
+        for listener in &route.listeners {
+            let policies = self.0.get(listener);
+            match groups.iter_mut().find(|(own, _)| *own == policies) {
+                Some((_, listeners)) => listeners.push(*listener),
+                None => groups.push((policies, vec![*listener])),
+            }
+        }
+        for (policies, listeners) in groups {
+            let mut copy = Route { listeners, ..Route::clone(&route) };
+            if let Some(policies) = policies {
+                copy.rules.iter_mut().for_each(|rule| policies.apply(rule));
+            }
+            out.push(Cow::Owned(copy));
+        }
+    }
+}

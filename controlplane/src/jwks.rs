@@ -1,0 +1,181 @@
+//! Fetches the public keys of token issuers, and keeps them current. All fetches share one thread.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::{Arc, LazyLock, Weak};
+use std::time::Duration;
+
+use credentials::{KeySet, KeySetError, KeyStore};
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::body::Bytes;
+use hyper::{Request, StatusCode, Uri, header};
+use routing::config::auth::Issuer;
+use serde_json::Value;
+use tokio::runtime::Handle;
+use tokio::sync::Notify;
+use tokio::time::timeout;
+
+use crate::http_client::{Connection, HttpError, Trusted, tls_builder};
+use crate::runtime::start_runtime;
+
+/// Timeout of one fetch, including discovery.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
+/// Bounds of the time between two fetches. Within them, the key set's `max-age` decides.
+const MIN_REFRESH: Duration = Duration::from_secs(5);
+const MAX_REFRESH: Duration = Duration::from_secs(300);
+/// Bounds of the delay after a failed fetch, which doubles each time.
+const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
+const MAX_BODY_BYTES: usize = 1 << 20;
+
+static RUNTIME: LazyLock<std::io::Result<Handle>> = LazyLock::new(|| start_runtime("jwks"));
+
+/// The key store of each issuer.
+pub type KeyStores = HashMap<Issuer, Arc<KeyStore>>;
+
+#[derive(Debug, thiserror::Error)]
+enum FetchError {
+    #[error("no response within {FETCH_TIMEOUT:?}")]
+    Timeout,
+    #[error("'{0}' is no valid URL")]
+    Url(String),
+    #[error("{0}: {1}")]
+    Http(Uri, HttpError),
+    #[error("{0} responded with {1}")]
+    Status(Uri, StatusCode),
+    #[error("{0}: the body is incomplete, or larger than {MAX_BODY_BYTES} bytes")]
+    Body(Uri),
+    #[error("{0}")]
+    Authorities(String),
+    #[error("the discovery document {0}")]
+    Discovery(&'static str),
+    #[error(transparent)]
+    KeySet(#[from] KeySetError),
+}
+
+/// Returns a store for each issuer, reusing those in `previous`. The keys of a new store are fetched
+/// in the background for as long as it is in use.
+pub fn follow(issuers: &HashSet<Issuer>, previous: &KeyStores, trusted: &Trusted) -> KeyStores {
+    let store =
+        |issuer: &Issuer| previous.get(issuer).cloned().unwrap_or_else(|| start(issuer, trusted));
+    issuers.iter().map(|issuer| (issuer.clone(), store(issuer))).collect()
+}
+
+fn start(issuer: &Issuer, trusted: &Trusted) -> Arc<KeyStore> {
+    let requested = Arc::new(Notify::new());
+    let notify = requested.clone();
+    let store = Arc::new(KeyStore::new(move || notify.notify_one()));
+    match &*RUNTIME {
+        Ok(runtime) => {
+            runtime.spawn(refresh(
+                issuer.clone(),
+                Arc::downgrade(&store),
+                requested,
+                trusted.clone(),
+            ));
+        }
+        Err(error) => {
+            tracing::error!(
+                issuer = issuer.name,
+                "cannot start the thread that fetches keys: {error}"
+            );
+            store.complete_fetch(None);
+        }
+    }
+    store
+}
+
+async fn refresh(issuer: Issuer, store: Weak<KeyStore>, requested: Arc<Notify>, trusted: Trusted) {
+    let mut retry_delay: Option<Duration> = None;
+    while store.strong_count() > 0 {
+        let fetched = timeout(FETCH_TIMEOUT, fetch(&issuer, &trusted)).await;
+        let (keys, delay) = match fetched.unwrap_or(Err(FetchError::Timeout)) {
+            Ok((keys, max_age)) => {
+                if keys.is_empty() {
+                    tracing::warn!(
+                        issuer = issuer.name,
+                        "the issuer has no key for RS, PS, ES or EdDSA"
+                    );
+                } else if retry_delay.is_some() {
+                    tracing::info!(issuer = issuer.name, "fetched the keys of the issuer");
+                }
+                retry_delay = None;
+                (Some(keys), max_age.unwrap_or(MAX_REFRESH).clamp(MIN_REFRESH, MAX_REFRESH))
+            }
+            Err(error) => {
+                if retry_delay.is_none() {
+                    tracing::warn!(
+                        issuer = issuer.name,
+                        "cannot fetch the keys of the issuer; earlier ones stay in use: {error}"
+                    );
+                }
+                let delay =
+                    retry_delay.map_or(MIN_RETRY_DELAY, |last| MAX_RETRY_DELAY.min(2 * last));
+                (None, *retry_delay.insert(delay))
+            }
+        };
+        if let Some(store) = store.upgrade() {
+            store.complete_fetch(keys);
+        }
+        let _ = timeout(delay, requested.notified()).await;
+    }
+}
+
+/// Returns the issuer's keys, and how long they may be cached.
+async fn fetch(
+    issuer: &Issuer,
+    trusted: &Trusted,
+) -> Result<(KeySet, Option<Duration>), FetchError> {
+    let url = match &issuer.jwks_uri {
+        Some(url) => url.clone(),
+        None => discover(&issuer.name, trusted).await?,
+    };
+    let (body, max_age) = get(&url, trusted).await?;
+    Ok((KeySet::parse(&body)?, max_age))
+}
+
+/// Finds the URL of an issuer's key set (OpenID Connect Discovery 1.0, section 4).
+async fn discover(issuer: &str, trusted: &Trusted) -> Result<String, FetchError> {
+    let url = format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/'));
+    let document: Value = serde_json::from_slice(&get(&url, trusted).await?.0)
+        .map_err(|_| FetchError::Discovery("is not JSON"))?;
+    if document["issuer"] != issuer {
+        return Err(FetchError::Discovery("names another issuer"));
+    }
+    match document["jwks_uri"].as_str() {
+        Some(url) if url.starts_with("https://") || issuer.starts_with("http://") => Ok(url.into()),
+        Some(_) => Err(FetchError::Discovery("has a jwks_uri without https://")),
+        None => Err(FetchError::Discovery("has no jwks_uri")),
+    }
+}
+
+/// Returns the body of a URL with its `max-age`. Redirects are not followed.
+async fn get(url: &str, trusted: &Trusted) -> Result<(Bytes, Option<Duration>), FetchError> {
+    let invalid = || FetchError::Url(url.escape_debug().to_string());
+    let uri: Uri = url.parse().map_err(|_| invalid())?;
+    let (authority, uses_tls) =
+        (uri.authority().ok_or_else(invalid)?, uri.scheme_str() != Some("http"));
+    let host = authority.host().trim_matches(['[', ']']);
+    let port = authority.port_u16().unwrap_or(if uses_tls { 443 } else { 80 });
+    let request = Request::get(uri.path_and_query().map_or("/", |target| target.as_str()))
+        .header(header::HOST, authority.as_str())
+        .header(header::ACCEPT, "application/json, application/jwk-set+json")
+        .header(header::USER_AGENT, "corelane")
+        .body(Full::default())
+        .map_err(|_| invalid())?;
+    let roots = uses_tls.then(&**trusted).transpose().map_err(FetchError::Authorities)?;
+    let tls = roots.map(|roots| (tls_builder(roots).with_no_client_auth().into(), host));
+    let send =
+        async { Connection::open((host, port)).await?.with_title_case().send(tls, request).await };
+    let response = send.await.map_err(|error| FetchError::Http(uri.clone(), error))?;
+    if response.status() != StatusCode::OK {
+        return Err(FetchError::Status(uri.clone(), response.status()));
+    }
+    let directives = response.headers().get(header::CACHE_CONTROL).and_then(|it| it.to_str().ok());
+    let mut directives = directives.unwrap_or_default().split(',');
+    let max_age = directives.find_map(|it| it.trim().strip_prefix("max-age=")?.parse().ok());
+    let body = Limited::new(response.into_body(), MAX_BODY_BYTES).collect().await;
+    Ok((
+        body.map_err(|_| FetchError::Body(uri.clone()))?.to_bytes(),
+        max_age.map(Duration::from_secs),
+    ))
+}

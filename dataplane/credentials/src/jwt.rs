@@ -1,0 +1,230 @@
+//! Verifies JSON Web Tokens (RFC 7519) in the compact form of RFC 7515, by the advice of RFC 8725.
+//!
+//! A token selects its key only by `kid`. Keys or URLs in its header are never used.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use routing::config::auth::Jwt;
+use routing::identity::Pairs;
+use serde_json::{Map, Value};
+use sha2::{Digest, Sha256};
+
+use crate::KeyStore;
+use crate::jwk::Algorithm;
+
+/// Maximum length of a token.
+pub const MAX_TOKEN_BYTES: usize = 8 << 10;
+/// Maximum size of a token's claims, with the full name of each nested value.
+const MAX_CLAIMS_BYTES: usize = 32 << 10;
+/// Maximum number of keys that are tried for one token.
+const MAX_CANDIDATES: usize = 8;
+
+/// Why a token is rejected. The messages go to the client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TokenError {
+    /// The token exceeds [`MAX_TOKEN_BYTES`], or has too many claims.
+    #[error("the token is too large")]
+    TooLarge,
+    /// The token is no signed JWT, or a registered claim has the wrong type.
+    #[error("the token is malformed")]
+    Malformed,
+    /// `alg` is `none`, an HMAC, unknown, or not one of the key.
+    #[error("the algorithm of the token is not allowed")]
+    Algorithm,
+    /// `iss` is not the policy's issuer.
+    #[error("the token has another issuer")]
+    Issuer,
+    /// `aud` has none of the policy's audiences.
+    #[error("the token has another audience")]
+    Audience,
+    /// The issuer's key set lacks the token's key.
+    #[error("the key of the token is unknown")]
+    UnknownKey,
+    /// The issuer's key set lacks the token's key, and is being fetched again.
+    #[error("the keys of the issuer are not available yet")]
+    KeysPending,
+    /// The signature is wrong.
+    #[error("the signature of the token is invalid")]
+    Signature,
+    /// `exp` has passed.
+    #[error("the token has expired")]
+    Expired,
+    /// `nbf` has not come.
+    #[error("the token is not valid yet")]
+    NotYetValid,
+}
+
+/// Verifies tokens for one AuthPolicy.
+#[derive(Debug)]
+pub struct TokenVerifier {
+    settings: Jwt,
+    keys: Arc<KeyStore>,
+    id: u64,
+}
+
+/// The content of a token whose signature, issuer and audience are right.
+#[derive(Clone, Debug)]
+pub struct VerifiedToken {
+    /// The `sub` claim; empty if there is none.
+    pub subject: Box<[u8]>,
+    /// All claims. Nested ones have names such as `realm_access.roles`.
+    pub claims: Pairs,
+    /// The [`KeyStore::epoch`] in which the token was verified.
+    pub epoch: u64,
+    /// When the token is valid, in microseconds of Unix time.
+    validity: Range<u64>,
+}
+
+impl VerifiedToken {
+    /// Checks `exp` and `nbf`.
+    ///
+    /// # Errors
+    /// The token is not valid at this Unix time.
+    pub fn check_time(&self, unix_us: u64) -> Result<(), TokenError> {
+        if unix_us >= self.validity.end {
+            return Err(TokenError::Expired);
+        }
+        if unix_us < self.validity.start { Err(TokenError::NotYetValid) } else { Ok(()) }
+    }
+}
+
+impl TokenVerifier {
+    /// Creates a verifier. `keys` are those of the issuer in `settings`.
+    #[must_use]
+    pub fn new(settings: Jwt, keys: Arc<KeyStore>) -> Self {
+        let Jwt { issuer, audiences, clock_skew_us, .. } = &settings;
+        let digest = Sha256::digest(format!("{issuer:?} {audiences:?} {clock_skew_us}"));
+        let id = digest[..8].iter().fold(0, |id, byte| id << 8 | u64::from(*byte));
+        Self { settings, keys, id }
+    }
+
+    /// A number that is equal for verifiers that accept the same tokens.
+    #[must_use]
+    pub fn id(&self) -> u64 {
+        self.id
+    }
+
+    /// The keys of the issuer.
+    #[must_use]
+    pub fn keys(&self) -> &KeyStore {
+        &self.keys
+    }
+
+    /// Verifies everything except the time, which is left to [`VerifiedToken::check_time`]. Takes up to a
+    /// millisecond and a lock, so shards must not call it. `may_refetch` lets an unknown key cause a fetch.
+    ///
+    /// # Errors
+    /// See [`TokenError`].
+    pub fn verify(&self, token: &[u8], may_refetch: bool) -> Result<VerifiedToken, TokenError> {
+        if token.len() > MAX_TOKEN_BYTES {
+            return Err(TokenError::TooLarge);
+        }
+        let parts: Vec<_> = token.splitn(4, |byte| *byte == b'.').collect();
+        let [header, payload, signature] = parts[..] else { return Err(TokenError::Malformed) };
+        let signed = &token[..header.len() + 1 + payload.len()];
+        let (header, claims) = (json_object(header)?, json_object(payload)?);
+        let algorithm = header.get("alg").and_then(Value::as_str).and_then(Algorithm::named);
+        let algorithm = algorithm.ok_or(TokenError::Algorithm)?;
+        // RFC 7515 section 4.1.11: we know no extension.
+        if header.contains_key("crit") {
+            return Err(TokenError::Malformed);
+        }
+        let key_id = header.get("kid").map(|id| id.as_str().ok_or(TokenError::Malformed));
+        // Before the signature, so that the tokens of other issuers cause no fetch.
+        self.check_parties(&claims)?;
+        let epoch = self.check_signature(
+            (key_id.transpose()?, algorithm),
+            signed,
+            &decode(signature)?,
+            may_refetch,
+        )?;
+        self.content(&claims, epoch)
+    }
+
+    fn check_parties(&self, claims: &Map<String, Value>) -> Result<(), TokenError> {
+        let Jwt { issuer, audiences, .. } = &self.settings;
+        if claims.get("iss").and_then(Value::as_str) != Some(&issuer.name) {
+            return Err(TokenError::Issuer);
+        }
+        let named = match claims.get("aud") {
+            Some(Value::Array(list)) => list,
+            other => other.map_or(&[][..], std::slice::from_ref),
+        };
+        let is_ours = |name: &Value| audiences.iter().any(|own| name == own);
+        let is_accepted = audiences.is_empty() || named.iter().any(is_ours);
+        is_accepted.then_some(()).ok_or(TokenError::Audience)
+    }
+
+    /// Returns the epoch of the keys that have verified the signature.
+    fn check_signature(
+        &self,
+        (key_id, algorithm): (Option<&str>, Algorithm),
+        signed: &[u8],
+        signature: &[u8],
+        may_refetch: bool,
+    ) -> Result<u64, TokenError> {
+        let (keys, epoch) = self.keys.keys();
+        let mut candidates = keys.candidates(key_id, algorithm).take(MAX_CANDIDATES).peekable();
+        let has_candidate = candidates.peek().is_some();
+        if candidates.any(|key| key.verifies(algorithm, signed, signature)) {
+            return Ok(epoch);
+        }
+        let is_known = key_id.is_some_and(|id| keys.has(id));
+        Err(match (is_known, has_candidate) {
+            (false, _) if may_refetch && self.keys.refetch(&keys) => TokenError::KeysPending,
+            (_, true) => TokenError::Signature,
+            (true, false) => TokenError::Algorithm,
+            (false, false) => TokenError::UnknownKey,
+        })
+    }
+
+    fn content(
+        &self,
+        claims: &Map<String, Value>,
+        epoch: u64,
+    ) -> Result<VerifiedToken, TokenError> {
+        let time = |name: &str, default: u64| match claims.get(name) {
+            Some(value) => value.as_f64().map(|it| (it * 1e6) as u64).ok_or(TokenError::Malformed),
+            None => Ok(default),
+        };
+        let skew = self.settings.clock_skew_us;
+        let validity =
+            time("nbf", 0)?.saturating_sub(skew)..time("exp", u64::MAX)?.saturating_add(skew);
+        let subject = match claims.get("sub") {
+            Some(Value::String(text)) => text.clone(),
+            Some(Value::Number(number)) => number.to_string(),
+            None => String::new(),
+            Some(_) => return Err(TokenError::Malformed),
+        };
+        let mut pairs = Pairs::default();
+        claims.iter().try_for_each(|(name, value)| flatten(name, value, &mut pairs))?;
+        Ok(VerifiedToken { subject: subject.into_bytes().into(), claims: pairs, epoch, validity })
+    }
+}
+
+fn decode(part: &[u8]) -> Result<Vec<u8>, TokenError> {
+    URL_SAFE_NO_PAD.decode(part).map_err(|_| TokenError::Malformed)
+}
+
+fn json_object(part: &[u8]) -> Result<Map<String, Value>, TokenError> {
+    serde_json::from_slice(&decode(part)?).map_err(|_| TokenError::Malformed)
+}
+
+/// Adds a claim as text. The parser has bounded the depth of `value`.
+fn flatten(name: &str, value: &Value, out: &mut Pairs) -> Result<(), TokenError> {
+    match value {
+        Value::Null => {}
+        Value::String(text) => out.push(name.as_bytes(), text.as_bytes()),
+        Value::Bool(_) | Value::Number(_) => {
+            out.push(name.as_bytes(), value.to_string().as_bytes())
+        }
+        Value::Array(items) => items.iter().try_for_each(|item| flatten(name, item, out))?,
+        Value::Object(members) => {
+            members.iter().try_for_each(|(key, it)| flatten(&format!("{name}.{key}"), it, out))?;
+        }
+    }
+    if out.bytes() > MAX_CLAIMS_BYTES { Err(TokenError::TooLarge) } else { Ok(()) }
+}

@@ -1,0 +1,98 @@
+//! The current keys of one issuer, shared by the task that fetches them and the threads that verify
+//! tokens. Shards only read its atomics.
+
+use std::fmt;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use crate::KeySet;
+
+/// Tokens with unknown keys cause one fetch in this time, after a burst of [`REFETCH_BURST`].
+const REFETCH_INTERVAL: Duration = Duration::from_secs(5);
+const REFETCH_BURST: u32 = 2;
+
+/// The source of epochs, so that no two stores have the same one.
+static NEXT_EPOCH: AtomicU64 = AtomicU64::new(0);
+
+/// The last key set that was fetched from an issuer.
+pub struct KeyStore {
+    state: Mutex<State>,
+    epoch: AtomicU64,
+    is_fetching: AtomicBool,
+    wake_fetcher: Box<dyn Fn() + Send + Sync>,
+}
+
+struct State {
+    keys: Arc<KeySet>,
+    /// When a whole burst of refetches is allowed again.
+    refetches_restored: Instant,
+}
+
+impl KeyStore {
+    /// A store without keys whose first fetch has begun. `wake_fetcher` asks for another fetch.
+    pub fn new(wake_fetcher: impl Fn() + Send + Sync + 'static) -> Self {
+        Self {
+            state: Mutex::new(State { keys: Arc::default(), refetches_restored: Instant::now() }),
+            epoch: NEXT_EPOCH.fetch_add(1, Ordering::Relaxed).into(),
+            is_fetching: true.into(),
+            wake_fetcher: Box::new(wake_fetcher),
+        }
+    }
+
+    /// A number that changes whenever a key is withdrawn. Tokens of earlier epochs must be verified again.
+    #[must_use]
+    pub fn epoch(&self) -> u64 {
+        self.epoch.load(Ordering::Acquire)
+    }
+
+    /// Whether a fetch is in progress that tokens with unknown keys should wait for.
+    #[must_use]
+    pub fn is_fetching(&self) -> bool {
+        self.is_fetching.load(Ordering::Acquire)
+    }
+
+    /// Ends a fetch. After a failure (`None`) the previous keys stay in use.
+    pub fn complete_fetch(&self, fetched: Option<KeySet>) {
+        let mut state = self.state();
+        if let Some(keys) = fetched {
+            if !keys.includes(&state.keys) {
+                self.epoch.store(NEXT_EPOCH.fetch_add(1, Ordering::Relaxed), Ordering::Release);
+            }
+            state.keys = Arc::new(keys);
+        }
+        self.is_fetching.store(false, Ordering::Release);
+    }
+
+    /// The keys with their epoch.
+    pub(crate) fn keys(&self) -> (Arc<KeySet>, u64) {
+        let state = self.state();
+        (state.keys.clone(), self.epoch())
+    }
+
+    /// Asks for newer keys than `outdated`, at a bounded rate. Returns whether there are or will be any.
+    pub(crate) fn refetch(&self, outdated: &Arc<KeySet>) -> bool {
+        let (mut state, now) = (self.state(), Instant::now());
+        if self.is_fetching() || !Arc::ptr_eq(&state.keys, outdated) {
+            return true;
+        }
+        let restored = state.refetches_restored.max(now) + REFETCH_INTERVAL;
+        if restored > now + REFETCH_INTERVAL * REFETCH_BURST {
+            return false;
+        }
+        state.refetches_restored = restored;
+        self.is_fetching.store(true, Ordering::Release);
+        (self.wake_fetcher)();
+        true
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl fmt::Debug for KeyStore {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "KeyStore(epoch {})", self.epoch())
+    }
+}

@@ -1,0 +1,47 @@
+//! Verifies credentials: JSON Web Tokens, API keys and the passwords of htpasswd files.
+//!
+//! The control plane builds the tables and fetches the keys, and the proxy looks requests up in them.
+//! Nothing here does I/O, and no table holds a key or password in the clear.
+
+#![forbid(unsafe_code)]
+
+mod api_keys;
+mod htpasswd;
+mod jwk;
+mod jwt;
+mod key_store;
+mod secret;
+#[cfg(test)]
+mod tests;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use routing::config::auth::Issuer;
+
+pub use api_keys::{ApiKeys, KeyDigest};
+pub use htpasswd::{BasicCredentials, User, Users};
+pub use jwk::{KeySet, KeySetError};
+pub use jwt::{MAX_TOKEN_BYTES, TokenError, TokenVerifier, VerifiedToken};
+pub use key_store::KeyStore;
+pub use secret::{Credentials, EntryError, HTPASSWD};
+
+/// The credentials of Secrets, by `namespace/name`.
+pub type SecretsByName = HashMap<String, Arc<Credentials>>;
+
+/// The parts of a configuration's AuthPolicies that are kept outside its archive.
+#[derive(Clone, Debug, Default)]
+pub struct AuthInputs {
+    /// The Secrets that policies name. A missing one accepts no credentials.
+    pub secrets: SecretsByName,
+    /// The public keys of each issuer of tokens.
+    pub key_stores: HashMap<Issuer, Arc<KeyStore>>,
+}
+
+/// The rest of an `Authorization` value with this scheme (RFC 9110 section 11.4).
+#[must_use]
+pub fn strip_scheme<'a>(value: &'a [u8], scheme: &str) -> Option<&'a [u8]> {
+    let (own, rest) = value.split_at_checked(scheme.len())?;
+    let is_match = own.eq_ignore_ascii_case(scheme.as_bytes()) && matches!(rest, [] | [b' ', ..]);
+    is_match.then(|| rest.trim_ascii())
+}

@@ -1,0 +1,258 @@
+//! Forward authentication: an external service sees the head of each request, and decides.
+//!
+//! The subrequest has the headers that nginx's `auth_request` and Traefik's `forwardAuth` are usually
+//! configured to send, so services that are written for either of them work.
+
+use routing::config::auth::Forward;
+use routing::identity::Pairs;
+use shards::time::Nanos;
+
+use super::{Authentication, Outcome, Rejection, RuleAuth};
+use crate::http::{Fields, KnownHeader};
+use crate::proxy::HttpProxy;
+use crate::proxy::body_stream::{BodyStream, Source};
+use crate::proxy::error::ProxyError;
+use crate::proxy::exchange::ExchangeId;
+use crate::proxy::filter::{Request, push_line};
+use crate::proxy::phases::{Next, Routed};
+
+/// Maximum size of the body of a response that goes to the client. A larger one is a failure.
+const MAX_BODY_BYTES: usize = 1 << 20;
+
+/// Headers of the client that the service does not get: the subrequest has its own, or they are about
+/// the client's body or the requested resource. A name that ends with a dash is a prefix.
+const WITHHELD: [&str; 10] = [
+    "host",
+    "expect",
+    "range",
+    "if-",
+    "content-",
+    "forwarded",
+    "x-forwarded-",
+    "x-original-",
+    "x-real-ip",
+    "x-request-id",
+];
+
+/// The response of a forward authentication service.
+#[derive(Debug, Default)]
+pub(super) struct ForwardResponse {
+    status: u16,
+    /// The headers and the body of a rejection, which go to the client.
+    headers: Pairs,
+    body: Vec<u8>,
+    is_too_large: bool,
+}
+
+impl ForwardResponse {
+    fn is_success(&self) -> bool {
+        (200..300).contains(&self.status)
+    }
+
+    /// Whether the response says that the request has no credentials.
+    pub(super) fn asks_for_login(&self) -> bool {
+        matches!(self.status, 300..=399 | 401)
+    }
+}
+
+/// Whether two header names are equal for a CGI-style server, which reads `_` as `-`.
+fn is_same_name(one: &[u8], other: &[u8]) -> bool {
+    let normal = |byte: &u8| if *byte == b'_' { b'-' } else { byte.to_ascii_lowercase() };
+    one.len() == other.len() && one.iter().map(normal).eq(other.iter().map(normal))
+}
+
+fn is_withheld(name: &[u8]) -> bool {
+    WITHHELD.iter().any(|own| {
+        let len = if own.ends_with('-') { own.len().min(name.len()) } else { name.len() };
+        is_same_name(&name[..len], own.as_bytes())
+    })
+}
+
+impl RuleAuth {
+    /// Drops the client's copies of the headers that only an authentication service may set.
+    #[inline]
+    pub(in crate::proxy) fn omit_forged_headers(&self, fields: &mut Fields, bytes: &[u8]) {
+        for forward in self.policies.iter().filter_map(|policy| policy.config.forward.as_ref()) {
+            let names = forward.response_headers.iter().chain(&forward.consumer_header);
+            fields.omit_where(bytes, |name| {
+                names.clone().any(|own| is_same_name(name, own.as_bytes()))
+            });
+        }
+    }
+}
+
+fn write_subrequest(out: &mut Vec<u8>, forward: &Forward, request: &Request<'_>) {
+    let Request { bytes, head, fields, .. } = *request;
+    for part in ["GET ", &forward.target, " HTTP/1.1\r\nHost: ", &forward.host, "\r\n"] {
+        out.extend_from_slice(part.as_bytes());
+    }
+    for field in fields.iter() {
+        let name = field.name.of(bytes);
+        // The service needs the client's credentials, even if it replaces them for the backend.
+        let is_credential =
+            field.known == KnownHeader::Authorization || is_same_name(name, b"cookie");
+        if is_credential || !field.hop && !is_withheld(name) {
+            [name, b": ", field.value.of(bytes), b"\r\n"]
+                .iter()
+                .for_each(|it| out.extend_from_slice(it));
+        }
+    }
+    let (method, authority) = (head.name.of(bytes), head.authority.of(bytes));
+    for (name, value) in [
+        ("X-Forwarded-Method", method),
+        ("X-Original-Method", method),
+        ("X-Forwarded-Proto", request.scheme.name()),
+        ("X-Forwarded-Host", authority),
+        ("X-Forwarded-For", request.client_address),
+        ("X-Real-IP", request.client_address),
+        ("X-Request-Id", request.id),
+        // A service behind this proxy must not be asked in an endless loop.
+        ("Via", b"1.1 corelane"),
+    ] {
+        push_line(out, name, value);
+    }
+    let write_target = |out: &mut Vec<u8>| {
+        out.extend_from_slice(request.path);
+        if let Some(query) = head.target.query {
+            out.push(b'?');
+            out.extend_from_slice(query.of(bytes));
+        }
+        out.extend_from_slice(b"\r\n");
+    };
+    for name in ["X-Forwarded-Uri: ", "X-Original-URI: "] {
+        out.extend_from_slice(name.as_bytes());
+        write_target(out);
+    }
+    for part in [b"X-Original-URL: ", request.scheme.name(), b"://", authority] {
+        out.extend_from_slice(part);
+    }
+    write_target(out);
+    out.extend_from_slice(b"\r\n");
+}
+
+impl HttpProxy {
+    /// Begins the subrequest for the current policy of a request.
+    pub(super) fn ask_forward_service(&mut self, routed: &Routed<'_>) -> Result<(), ProxyError> {
+        let (id, served, failed) =
+            (routed.incoming.id, self.served.get(), ProxyError::AuthUnavailable);
+        let exchange = self.exchanges.peek(id).ok_or(failed)?;
+        let policy = served.auth(routed.rule).zip(exchange.routing.auth.as_ref());
+        let policy =
+            policy.and_then(|(rule, auth)| rule.policies.get(auth.passed)).ok_or(failed)?;
+        let (forward, backend) =
+            policy.config.forward.as_ref().zip(policy.forward_backend).ok_or(failed)?;
+        let request = routed.for_filters(served, &self.scratch.fields, exchange);
+        write_subrequest(self.subrequests.begin_head(), forward, &request);
+        let subrequest = self.open_subrequest(id, backend, Nanos(forward.timeout_ns));
+        let auth = self.authentication(id).ok_or(failed)?;
+        (auth.subrequest, auth.response) = (Some(subrequest), ForwardResponse::default());
+        Ok(())
+    }
+
+    fn authentication(&mut self, id: ExchangeId) -> Option<&mut Authentication> {
+        self.exchanges.get(id)?.routing.auth.as_deref_mut()
+    }
+
+    /// Takes the final head of the service's response. Its headers are in `scratch.fields`.
+    pub(in crate::proxy) fn forward_auth_head(
+        &mut self,
+        parent: ExchangeId,
+        status: u16,
+        bytes: &[u8],
+    ) {
+        let Some(routing) = self.exchanges.get(parent).map(|it| &mut it.routing) else { return };
+        let (Some(auth), served) = (routing.auth.as_deref_mut(), self.served.get()) else { return };
+        auth.response.status = status;
+        // After a change of the configuration, the request begins again anyway.
+        let rule =
+            routing.matched.filter(|(generation, _)| *generation == served.config.generation());
+        let policy = rule.and_then(|(_, rule)| served.auth(rule)?.policies.get(auth.passed));
+        let Some(forward) = policy.and_then(|it| it.config.forward.as_ref()) else { return };
+        for field in self.scratch.fields.iter().filter(|field| !field.hop && !field.folded) {
+            let (name, value) = (field.name.of(bytes), field.value.of(bytes));
+            let is_named = |own: &String| own.as_bytes().eq_ignore_ascii_case(name);
+            if !auth.response.is_success() {
+                let is_own = matches!(
+                    field.known,
+                    KnownHeader::ContentLength | KnownHeader::Date | KnownHeader::XRequestId
+                );
+                if !is_own {
+                    auth.response.headers.push(name, value);
+                }
+                continue;
+            }
+            if forward.response_headers.iter().any(is_named) {
+                auth.identity.headers.push(name, value);
+            }
+            if forward.consumer_header.iter().any(is_named) {
+                auth.identity.authenticate(value);
+            }
+        }
+    }
+
+    /// Takes a piece of the body of the service's response.
+    pub(in crate::proxy) fn forward_auth_data(&mut self, parent: ExchangeId, data: &[u8]) {
+        let response = self.authentication(parent).map(|auth| &mut auth.response);
+        if let Some(response) = response.filter(|it| !it.is_success()) {
+            response.is_too_large |= response.body.len() + data.len() > MAX_BODY_BYTES;
+            response.body.extend_from_slice(if response.is_too_large { &[] } else { data });
+        }
+    }
+
+    /// Records the end of the subrequest. `error` is the reason for an incomplete response.
+    pub(in crate::proxy) fn forward_auth_ended(
+        &mut self,
+        parent: ExchangeId,
+        error: Option<ProxyError>,
+    ) {
+        let Some(auth) = self.authentication(parent) else { return };
+        let outcome = match error {
+            None if auth.response.is_success() => Outcome::Accepted,
+            None if auth.response.status != 0 && !auth.response.is_too_large => {
+                Outcome::Rejected(Rejection::Forward)
+            }
+            _ => Outcome::Rejected(Rejection::ForwardFailed),
+        };
+        match outcome {
+            Outcome::Accepted => auth.identity.authenticate(b""),
+            Outcome::Rejected(Rejection::ForwardFailed) => auth.identity.clear(),
+            _ => {}
+        }
+        (auth.subrequest, auth.progress.outcome) = (None, Some(outcome));
+        if outcome == Outcome::Rejected(Rejection::ForwardFailed)
+            && self.observers.may_warn(self.now.mono)
+        {
+            let cause = error.unwrap_or(ProxyError::BodyTooLarge).label();
+            tracing::warn!(cause, "a forward authentication service has failed; requests get 403");
+        }
+    }
+
+    /// Responds with the service's rejection. A gRPC client gets the matching status instead.
+    pub(super) fn relay_forward_response(
+        &mut self,
+        routed: &Routed<'_>,
+    ) -> Result<Next, ProxyError> {
+        self.begin_filters(routed);
+        let exchange = self.exchanges.get(routed.incoming.id).ok_or(ProxyError::AuthUnavailable)?;
+        let routing = &mut exchange.routing;
+        let (auth, filtering) = routing
+            .auth
+            .as_mut()
+            .zip(routing.filters.as_mut())
+            .ok_or(ProxyError::AuthUnavailable)?;
+        let response = std::mem::take(&mut auth.response);
+        if exchange.request.head.is_grpc {
+            return Err(match response.status {
+                _ if response.asks_for_login() => ProxyError::BadCredentials,
+                429 => ProxyError::Limited,
+                500.. => ProxyError::AuthUnavailable,
+                _ => ProxyError::Denied,
+            });
+        }
+        for (name, value) in response.headers.iter() {
+            filtering.state.response.add_default(str::from_utf8(name).unwrap_or_default(), value);
+        }
+        filtering.stream = Some(BodyStream::new(Source::whole(response.body.into())));
+        Ok(Next::Respond(response.status))
+    }
+}

@@ -1,0 +1,156 @@
+//! The `authenticate` phase: enforces the AuthPolicies of a request's rule.
+//!
+//! A shard decides API keys, known tokens and known passwords at once. For the rest the request waits:
+//!
+//! ```text
+//! new token, new password --> workers ----+
+//! forward                 --> subrequest -+--> outcome --> the request is routed again
+//! ```
+
+#![forbid(unsafe_code)]
+
+mod forward;
+mod log_fields;
+mod methods;
+mod phase;
+mod plan;
+mod token_cache;
+mod workers;
+
+use credentials::TokenError;
+use routing::identity::{ANONYMOUS, Identity};
+use shards::time::Nanos;
+
+pub(super) use methods::{Attempt, Method};
+pub(super) use plan::{AuthPlan, RuleAuth};
+
+use super::error::ProxyError;
+use super::exchange::{Exchange, ExchangeId};
+use forward::ForwardResponse;
+use token_cache::TokenCache;
+use workers::{Job, Workers};
+
+/// Finished [`Authentication`]s that are kept for their buffers.
+const MAX_SPARE: usize = 1_024;
+
+/// A shard's resources for authentication.
+#[derive(Debug)]
+pub(super) struct AuthRuntime {
+    tokens: TokenCache,
+    workers: Workers,
+    #[expect(clippy::vec_box, reason = "exchanges hold the boxes, which are reused")]
+    spare: Vec<Box<Authentication>>,
+}
+
+/// The progress of one request through its AuthPolicies, and their result.
+#[derive(Debug, Default)]
+pub(super) struct Authentication {
+    identity: Identity,
+    /// How many policies have accepted the request.
+    passed: usize,
+    progress: Progress,
+    /// Whether the request is a CORS preflight that a filter will answer. Browsers send no
+    /// credentials with it.
+    is_preflight: bool,
+    /// The verification that waits for a worker thread.
+    job: Option<Job>,
+    /// The request to a forward authentication service, while it is open.
+    subrequest: Option<ExchangeId>,
+    response: ForwardResponse,
+    /// The fields for the request's line in the access log.
+    log_fields: Vec<u8>,
+}
+
+/// The progress of a request through the methods of one policy.
+#[derive(Debug, Default)]
+struct Progress {
+    /// How many methods have not accepted the request.
+    tried: usize,
+    /// The outcome of the method that the request has waited for.
+    outcome: Option<Outcome>,
+    /// The first reason for which a method has rejected the request's credentials.
+    rejection: Option<Rejection>,
+    /// When the request stops waiting for the keys of its token's issuer.
+    keys_deadline: Option<Nanos>,
+}
+
+/// The decision of one method.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Outcome {
+    Accepted,
+    /// The request has no credentials for the method.
+    Absent,
+    Rejected(Rejection),
+}
+
+/// Why a request's credentials are not accepted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Rejection {
+    #[error(transparent)]
+    Token(TokenError),
+    #[error("the API key is unknown")]
+    ApiKey,
+    #[error("the user name or the password is wrong")]
+    Password,
+    #[error("a header with credentials is repeated")]
+    Repeated,
+    #[error("too many credentials wait for their verification")]
+    Busy,
+    /// The response for the client is in [`Authentication::response`].
+    #[error("the authentication service has rejected the request")]
+    Forward,
+    #[error("the authentication service has not responded")]
+    ForwardFailed,
+}
+
+impl Rejection {
+    fn error(self) -> ProxyError {
+        match self {
+            Self::Busy => ProxyError::AuthBusy,
+            Self::ForwardFailed => ProxyError::AuthUnavailable,
+            _ => ProxyError::BadCredentials,
+        }
+    }
+}
+
+impl AuthRuntime {
+    pub(super) fn new(seed: u64) -> Self {
+        Self { tokens: TokenCache::new(seed), workers: Workers::new(), spare: Vec::new() }
+    }
+
+    /// Keeps the buffers of a finished request for another one.
+    fn recycle(&mut self, mut auth: Box<Authentication>) {
+        if self.spare.len() < MAX_SPARE {
+            let Authentication { mut identity, mut log_fields, .. } = std::mem::take(&mut *auth);
+            identity.clear();
+            log_fields.clear();
+            (auth.identity, auth.log_fields) = (identity, log_fields);
+            self.spare.push(auth);
+        }
+    }
+}
+
+impl Exchange {
+    /// The caller that the AuthPolicies have found; anonymous if the rule has none.
+    #[inline]
+    pub(super) fn identity(&self) -> &Identity {
+        self.routing.auth.as_ref().map_or(&ANONYMOUS, |auth| &auth.identity)
+    }
+
+    /// Whether the request is a CORS preflight that has passed its AuthPolicies without credentials.
+    pub(super) fn is_exempt_preflight(&self) -> bool {
+        self.routing.auth.as_ref().is_some_and(|auth| auth.is_preflight)
+    }
+}
+
+impl Authentication {
+    /// The caller that the policies have found so far.
+    pub(super) fn identity(&self) -> &Identity {
+        &self.identity
+    }
+
+    /// The request's `consumer`, `claims` and `denied_by`, as JSON members that each begin with a comma.
+    pub(super) fn log_fields(&self) -> &[u8] {
+        &self.log_fields
+    }
+}

@@ -1,0 +1,145 @@
+//! The AuthPolicies of one rule with their keys and credentials, prepared off the shards.
+
+use std::sync::Arc;
+
+use credentials::{AuthInputs, Credentials, TokenVerifier};
+use routing::config::auth::Auth;
+use routing::config::filters::{Filter, Filters};
+use routing::config::input::Key;
+use routing::config::limits::Condition;
+use routing::config::template::{Part, Variable};
+use routing::config::{BackendId, CompiledConfig, KeyPart, RuleView};
+
+use super::Rejection;
+use crate::proxy::filter::push_line;
+
+/// The realm of methods that have no setting for it.
+const REALM: &str = "realm=\"corelane\"";
+
+/// The AuthPolicies of one rule.
+#[derive(Debug, Default)]
+pub(in crate::proxy) struct RuleAuth {
+    /// The policies, all of which must accept a request.
+    pub(in crate::proxy) policies: Vec<AuthPlan>,
+    pub(in crate::proxy) logged_claims: Vec<String>,
+    /// Whether a CORS filter answers all preflight requests, so that none reaches a backend.
+    pub(in crate::proxy) answers_preflights: bool,
+}
+
+/// One AuthPolicy. A method whose Secret, keys or service is missing accepts nothing.
+#[derive(Debug)]
+pub(in crate::proxy) struct AuthPlan {
+    pub(in crate::proxy) config: Auth,
+    pub(super) verifier: Option<Arc<TokenVerifier>>,
+    pub(super) api_keys: Vec<Arc<Credentials>>,
+    pub(super) users: Option<Arc<Credentials>>,
+    pub(super) forward_backend: Option<BackendId>,
+}
+
+impl RuleAuth {
+    pub(in crate::proxy) fn new(
+        filters: &Filters,
+        (config, rule): (&CompiledConfig, RuleView<'_>),
+        inputs: &AuthInputs,
+    ) -> Self {
+        if filters.auth.is_empty() {
+            return Self::default();
+        }
+        let issuers = filters.auth.iter().filter_map(|auth| auth.jwt.as_ref());
+        let claims = issuers.flat_map(|jwt| {
+            jwt.logged_claims.clone().unwrap_or_else(|| used_claims(filters, config, rule))
+        });
+        let mut logged_claims: Vec<_> = claims.collect();
+        logged_claims.sort();
+        logged_claims.dedup();
+        Self {
+            policies: filters.auth.iter().map(|auth| AuthPlan::new(auth, config, inputs)).collect(),
+            logged_claims,
+            answers_preflights: filters.list.iter().any(|it| matches!(it, Filter::Cors(_))),
+        }
+    }
+
+    /// Whether a policy asks an external service, which may decide by the path and add headers.
+    pub(in crate::proxy) fn has_forward(&self) -> bool {
+        self.policies.iter().any(|policy| policy.config.forward.is_some())
+    }
+
+    /// The first of these policies that a request could evade by passing only those of `passed`.
+    pub(in crate::proxy) fn first_missing_in(&self, passed: Option<&Self>) -> Option<&AuthPlan> {
+        self.policies.iter().find(|AuthPlan { config, .. }| {
+            let mut passed = passed.iter().flat_map(|it| &it.policies);
+            (!config.is_optional || config.forward.is_some())
+                && passed.all(|other| other.config.policy != config.policy)
+        })
+    }
+}
+
+impl AuthPlan {
+    fn new(auth: &Auth, config: &CompiledConfig, inputs: &AuthInputs) -> Self {
+        let secret = |name: &String| inputs.secrets.get(name).cloned();
+        let verifier = auth.jwt.as_ref().and_then(|jwt| {
+            let keys = inputs.key_stores.get(&jwt.issuer)?.clone();
+            Some(Arc::new(TokenVerifier::new(jwt.clone(), keys)))
+        });
+        // The backends of services come last.
+        let mut backends = (0..config.backends()).rev().map(BackendId);
+        Self {
+            verifier,
+            api_keys: auth.api_key.iter().flat_map(|it| &it.secrets).filter_map(secret).collect(),
+            users: auth.basic.as_ref().and_then(|basic| secret(&basic.secret)),
+            forward_backend: (auth.forward.as_ref()).and_then(|forward| {
+                backends.find(|id| config.backend(*id).name() == forward.origin)
+            }),
+            config: auth.clone(),
+        }
+    }
+
+    /// Appends a `WWW-Authenticate` line for each method (RFC 9110 section 11.6.1).
+    pub(super) fn write_challenges(&self, rejection: Option<Rejection>, out: &mut Vec<u8>) {
+        let Auth { jwt, api_key, basic, .. } = &self.config;
+        let mut write = |value: String| push_line(out, "WWW-Authenticate", value.as_bytes());
+        // RFC 6750 section 3.
+        if jwt.is_some() || api_key.is_none() && basic.is_none() {
+            write(match rejection {
+                Some(Rejection::Token(error)) => {
+                    format!(
+                        "Bearer {REALM}, error=\"invalid_token\", error_description=\"{error}\""
+                    )
+                }
+                Some(Rejection::Repeated) => format!("Bearer {REALM}, error=\"invalid_request\""),
+                _ => format!("Bearer {REALM}"),
+            });
+        }
+        if let Some(basic) = basic {
+            write(format!("Basic realm=\"{}\", charset=\"UTF-8\"", basic.realm));
+        }
+        if let Some(api_key) = api_key {
+            write(format!("ApiKey {REALM}, header=\"{}\"", api_key.header));
+        }
+    }
+}
+
+/// The claims that a rule's AccessPolicies, limits and header templates name.
+fn used_claims(filters: &Filters, config: &CompiledConfig, rule: RuleView<'_>) -> Vec<String> {
+    let rules = filters.access.iter().flat_map(|access| &access.rules);
+    let mut names: Vec<_> = rules.flat_map(|it| &it.claims).map(|(name, _)| name.clone()).collect();
+    for limit in rule.limits().map(|id| config.limit(id)) {
+        names.extend(limit.keys().filter_map(|part| match part {
+            KeyPart::Claim(name) => Some(String::from_utf8_lossy(name).into()),
+            _ => None,
+        }));
+        names.extend(limit.plan().conditions.into_iter().filter_map(|condition| match condition {
+            Condition::OneOf(Key::Claim(name), _) => Some(name),
+            _ => None,
+        }));
+    }
+    for filter in filters.all() {
+        let Filter::HeaderTemplate(headers) = filter else { continue };
+        let parts = headers.request.iter().chain(&headers.response).flat_map(|(_, it)| &it.0);
+        names.extend(parts.filter_map(|part| match part {
+            Part::Variable(Variable::Claim(name)) => Some(name.clone()),
+            _ => None,
+        }));
+    }
+    names
+}

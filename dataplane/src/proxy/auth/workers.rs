@@ -1,0 +1,302 @@
+//! The two threads that verify a shard's new tokens and passwords. They start on demand, and end with
+//! the shard.
+//!
+//! Requests wait in one queue for each client address and user, and the queues take turns. A flood of
+//! wrong credentials therefore mostly delays itself.
+
+use std::collections::VecDeque;
+use std::hash::{BuildHasher, RandomState};
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use credentials::{BasicCredentials, TokenError, TokenVerifier, User, VerifiedToken};
+use routing::identity::Identity;
+use shards::time::Nanos;
+
+use super::methods::accept_token;
+use super::{Outcome, Rejection};
+use crate::channel::ring::{Receiver, Sender, ring};
+use crate::driver::{Driver, EventFd, Waker};
+use crate::proxy::exchange::ExchangeId;
+
+/// Queues of one thread. Clients whose hashes collide share one.
+const QUEUES: usize = 256;
+/// A request that has waited this long is rejected.
+const MAX_WAIT: Nanos = Nanos(10 * Nanos::SECOND.0);
+
+const TOKENS: LaneSettings = LaneSettings {
+    name: "tokens",
+    max_queued: 16_384,
+    max_outstanding: 64,
+    is_lifo: false,
+    nice: 0,
+};
+/// The newest password comes first, so that a user can log in while older guesses fill the queue.
+const PASSWORDS: LaneSettings = LaneSettings {
+    name: "passwords",
+    max_queued: 1_024,
+    max_outstanding: 1,
+    is_lifo: true,
+    nice: 10,
+};
+
+/// Credentials whose verification takes too long for a shard.
+pub(in crate::proxy) enum Job {
+    Token { verifier: Arc<TokenVerifier>, token: Box<[u8]>, may_refetch: bool },
+    Password { user: Arc<User>, credentials: Box<BasicCredentials> },
+}
+
+/// The result of a [`Job`].
+pub(in crate::proxy) enum Done {
+    Token {
+        verifier: u64,
+        token: Box<[u8]>,
+        content: Result<VerifiedToken, TokenError>,
+    },
+    /// The credentials, if the password is right.
+    Password(Option<Box<BasicCredentials>>),
+    /// The job has waited too long, or its thread cannot be started.
+    Abandoned,
+}
+
+/// The threads of one shard, and the requests that wait for them.
+pub(super) struct Workers {
+    /// For tokens and for passwords; empty until the first job.
+    lanes: Vec<Lane>,
+    hasher: RandomState,
+}
+
+struct LaneSettings {
+    name: &'static str,
+    /// Maximum length of each queue.
+    max_queued: usize,
+    /// Maximum number of jobs at the thread.
+    max_outstanding: usize,
+    is_lifo: bool,
+    /// How much lower the thread's priority is than that of the shard.
+    nice: i32,
+}
+
+struct Lane {
+    settings: &'static LaneSettings,
+    /// The waiting requests, each with the time of its arrival. Their jobs stay in their exchanges.
+    queues: Vec<VecDeque<(ExchangeId, Nanos)>>,
+    /// The queues that are not empty, in the order of their turns.
+    turns: VecDeque<usize>,
+    thread: Option<Thread>,
+    abandoned: Vec<ExchangeId>,
+}
+
+struct Thread {
+    jobs: Sender<(ExchangeId, Job)>,
+    done: Receiver<(ExchangeId, Done)>,
+    outstanding: usize,
+    signal: Arc<(EventFd, AtomicBool)>,
+}
+
+impl Job {
+    /// Keeps an unknown key from causing a fetch.
+    pub(in crate::proxy) fn without_refetch(mut self) -> Self {
+        if let Self::Token { may_refetch, .. } = &mut self {
+            *may_refetch = false;
+        }
+        self
+    }
+
+    /// Verifies the credentials. Blocks for up to seconds.
+    pub(in crate::proxy) fn run(self) -> Done {
+        match self {
+            Self::Token { verifier, token, may_refetch } => Done::Token {
+                verifier: verifier.id(),
+                content: verifier.verify(&token, may_refetch),
+                token,
+            },
+            Self::Password { user, credentials } => {
+                Done::Password(user.verify(credentials.password()).then_some(credentials))
+            }
+        }
+    }
+}
+
+impl Done {
+    /// The decision of the job's method. Fills `identity` if it accepts the request.
+    pub(in crate::proxy) fn outcome(&self, unix_us: u64, identity: &mut Identity) -> Outcome {
+        match self {
+            Self::Token { content: Ok(token), .. } => accept_token(token, unix_us, identity),
+            Self::Token { content: Err(error), .. } => Outcome::Rejected(Rejection::Token(*error)),
+            Self::Password(Some(credentials)) => {
+                identity.authenticate(credentials.user());
+                Outcome::Accepted
+            }
+            Self::Password(None) => Outcome::Rejected(Rejection::Password),
+            Self::Abandoned => Outcome::Rejected(Rejection::Busy),
+        }
+    }
+}
+
+impl Workers {
+    pub(super) fn new() -> Self {
+        Self { lanes: Vec::new(), hasher: RandomState::new() }
+    }
+
+    /// Lets a request wait for the thread of its job. Returns `false` if its queue is full.
+    pub(super) fn enqueue(
+        &mut self,
+        id: ExchangeId,
+        job: &Job,
+        client: IpAddr,
+        now: Nanos,
+    ) -> bool {
+        if self.lanes.is_empty() {
+            self.lanes = [&TOKENS, &PASSWORDS].map(Lane::new).into();
+        }
+        let (lane, user) = match job {
+            Job::Token { .. } => (&mut self.lanes[0], &[][..]),
+            Job::Password { credentials, .. } => (&mut self.lanes[1], credentials.user()),
+        };
+        // One host may have all addresses of a /64.
+        let network = match client.to_canonical() {
+            IpAddr::V4(ip) => ip.to_bits().into(),
+            IpAddr::V6(ip) => ip.to_bits() >> 64,
+        };
+        let index = self.hasher.hash_one((network, user)) as usize % QUEUES;
+        let queue = &mut lane.queues[index];
+        if queue.len() == lane.settings.max_queued {
+            if !lane.settings.is_lifo {
+                return false;
+            }
+            lane.abandoned.extend(queue.pop_front().map(|(oldest, _)| oldest));
+        } else if queue.is_empty() {
+            lane.turns.push_back(index);
+        }
+        queue.push_back((id, now));
+        true
+    }
+
+    /// Hands jobs to the threads, as far as they have room. `take_job` returns `None` for a request
+    /// that has ended.
+    #[inline]
+    pub(super) fn submit(
+        &mut self,
+        driver: &impl Driver,
+        now: Nanos,
+        mut take_job: impl FnMut(ExchangeId) -> Option<Job>,
+    ) {
+        for lane in self.lanes.iter_mut().filter(|lane| !lane.turns.is_empty()) {
+            if lane.thread.is_none() {
+                lane.thread = Thread::start(lane.settings, driver.waker()).ok();
+            }
+            while lane.has_room()
+                && let Some(id) = lane.next(now)
+            {
+                match (&mut lane.thread, take_job(id)) {
+                    (Some(thread), Some(job)) => thread.send(id, job),
+                    (None, Some(_)) => lane.abandoned.push(id),
+                    (_, None) => {}
+                }
+            }
+        }
+    }
+
+    #[inline]
+    pub(super) fn has_done(&self) -> bool {
+        self.lanes.iter().any(|lane| {
+            !lane.abandoned.is_empty() || lane.thread.as_ref().is_some_and(|it| !it.done.is_empty())
+        })
+    }
+
+    pub(super) fn pop_done(&mut self) -> Option<(ExchangeId, Done)> {
+        self.lanes.iter_mut().find_map(|lane| {
+            let from_thread = lane.thread.as_mut().and_then(|thread| {
+                let done = thread.done.pop()?;
+                thread.outstanding -= 1;
+                Some(*done)
+            });
+            from_thread.or_else(|| Some((lane.abandoned.pop()?, Done::Abandoned)))
+        })
+    }
+}
+
+impl Lane {
+    fn new(settings: &'static LaneSettings) -> Self {
+        let (queues, turns) = (vec![VecDeque::new(); QUEUES], VecDeque::new());
+        Self { settings, queues, turns, thread: None, abandoned: Vec::new() }
+    }
+
+    fn has_room(&self) -> bool {
+        self.thread.as_ref().is_none_or(|it| it.outstanding < self.settings.max_outstanding)
+    }
+
+    /// Takes a request from the queue whose turn it is, and abandons that queue's overdue ones.
+    fn next(&mut self, now: Nanos) -> Option<ExchangeId> {
+        let index = self.turns.pop_front()?;
+        let queue = &mut self.queues[index];
+        let next = if self.settings.is_lifo { queue.pop_back() } else { queue.pop_front() };
+        let overdue = queue.partition_point(|(_, since)| now.since(*since) > MAX_WAIT);
+        self.abandoned.extend(queue.drain(..overdue).map(|(id, _)| id));
+        if !queue.is_empty() {
+            self.turns.push_back(index);
+        }
+        next.map(|(id, _)| id)
+    }
+}
+
+impl Thread {
+    fn start(settings: &'static LaneSettings, waker: Waker) -> io::Result<Self> {
+        let capacity = settings.max_outstanding.max(2);
+        let ((jobs, mut inbox), (mut outbox, done)) = (ring::<(_, Job)>(capacity), ring(capacity));
+        let signal = Arc::new((EventFd::new()?, AtomicBool::new(false)));
+        let own = signal.clone();
+        std::thread::Builder::new().name(settings.name.into()).spawn(move || {
+            yield_to_shards(settings.nice);
+            let (eventfd, is_closed) = &*own;
+            while !is_closed.load(Ordering::Acquire) {
+                while let Some((id, job)) = inbox.pop().map(|boxed| *boxed) {
+                    let is_pushed = outbox.push(Box::new((id, job.run()))).is_ok();
+                    debug_assert!(is_pushed, "the ring has room for all outstanding jobs");
+                    waker.wake();
+                }
+                eventfd.wait();
+                eventfd.clear();
+            }
+        })?;
+        Ok(Self { jobs, done, outstanding: 0, signal })
+    }
+
+    fn send(&mut self, id: ExchangeId, job: Job) {
+        self.outstanding += 1;
+        let is_pushed = self.jobs.push(Box::new((id, job))).is_ok();
+        debug_assert!(is_pushed, "the ring has room for all outstanding jobs");
+        self.signal.0.ring();
+    }
+}
+
+/// Frees this thread from the core and the time slice that it has inherited from its shard. A failure
+/// only costs latency.
+fn yield_to_shards(nice: i32) {
+    crate::thread_scheduling::give_up();
+    let cores = rustix::thread::sched_getaffinity(Some(rustix::process::getpid()));
+    let _ = cores.and_then(|cores| rustix::thread::sched_setaffinity(None, &cores));
+    let _ = rustix::process::nice(nice);
+}
+
+impl Drop for Thread {
+    fn drop(&mut self) {
+        self.signal.1.store(true, Ordering::Release);
+        self.signal.0.ring();
+    }
+}
+
+impl std::fmt::Debug for Job {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Job(***)")
+    }
+}
+
+impl std::fmt::Debug for Workers {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Workers({} lanes)", self.lanes.len())
+    }
+}

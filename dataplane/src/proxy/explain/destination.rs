@@ -1,0 +1,137 @@
+//! Explains a rule's filters and backends.
+
+use routing::config::filters::{Filter, HeaderChange};
+use routing::config::{BackendId, RuleId};
+use routing::route::rewrite::{CapturePattern, SearchCache};
+
+use super::Walk;
+use crate::http::Method;
+use crate::proxy::ProxyError;
+
+impl Walk<'_> {
+    /// Returns whether the request passes the filters on its way to a backend.
+    pub(super) fn list_filters(&mut self, rule: RuleId) -> Result<bool, ProxyError> {
+        let mut filters = self.served.config.rule(rule).filters().unwrap_or_default().list;
+        if filters.is_empty() {
+            self.step("filters", "none");
+        }
+        // The order in which the proxy runs them.
+        filters.sort_by_key(|it| {
+            (!matches!(it, Filter::Extension(_)), !matches!(it, Filter::Cors(_)))
+        });
+        let has = |name: &[u8]| self.fields.forwarded(self.request.head, name).next().is_some();
+        let is_preflight = self.head.method == Method::Options
+            && has(b"origin")
+            && has(b"access-control-request-method");
+        for filter in &filters {
+            self.step("filters", self.describe(filter));
+            match filter {
+                Filter::Extension(_) => return Err(ProxyError::NoFilter),
+                Filter::Cors(_) if is_preflight => self.respond(200, "from the CORS filter"),
+                Filter::Redirect(it) => self.respond(it.status, "from the RequestRedirect filter"),
+                Filter::DirectResponse(it) => {
+                    self.respond(it.status, "from the DirectResponse filter")
+                }
+                Filter::RegexRewrite(it) if matches_path(&it.pattern, self.query.path) => {
+                    let Some(status) = it.redirect else { continue };
+                    self.respond(status, "from the RegexRewrite filter");
+                }
+                Filter::StaticFiles(it) if !it.continues => {
+                    self.explanation.result =
+                        format!("the request is answered with a file of {}", it.root);
+                }
+                _ => continue,
+            }
+            return Ok(false);
+        }
+        Ok(true)
+    }
+
+    /// A filter's type, and its effect without any header values, which may be secrets.
+    fn describe(&self, filter: &Filter) -> String {
+        let changed = |changes: &[HeaderChange]| {
+            let change = |change: &HeaderChange| match change {
+                HeaderChange::Set(name, _) => format!("sets {name}"),
+                HeaderChange::Add(name, _) => format!("adds {name}"),
+                HeaderChange::Remove(name) => format!("removes {name}"),
+            };
+            changes.iter().map(change).collect::<Vec<_>>().join(", ")
+        };
+        match filter {
+            Filter::RequestHeaders(it) => format!("RequestHeaderModifier: {}", changed(it)),
+            Filter::ResponseHeaders(it) => format!("ResponseHeaderModifier: {}", changed(it)),
+            Filter::HeaderTemplate(it) => {
+                let names: Vec<_> =
+                    it.request.iter().chain(&it.response).map(|(name, _)| &**name).collect();
+                format!("HeaderTemplate: sets {}", names.join(", "))
+            }
+            Filter::Rewrite(it) => {
+                let host = it.hostname.as_deref().map_or(self.query.host, str::as_bytes);
+                let mut target = host.to_vec();
+                match &it.path {
+                    Some(change) => change.apply(self.query.path, &mut target),
+                    None => target.extend_from_slice(self.query.path),
+                }
+                format!("URLRewrite: to {}", target.escape_ascii())
+            }
+            Filter::RegexRewrite(it) => {
+                let verb = if matches_path(&it.pattern, self.query.path) {
+                    "matches"
+                } else {
+                    "does not match"
+                };
+                format!("RegexRewrite: {} {verb}", it.pattern)
+            }
+            Filter::Mirror(id, _) => {
+                format!("RequestMirror: to {}", self.served.config.backend(BackendId(*id)).name())
+            }
+            Filter::Extension(name) => format!("ExtensionRef: there is no valid HTTPFilter {name}"),
+            Filter::Redirect(_) => "RequestRedirect".into(),
+            Filter::Cors(_) => "CORS".into(),
+            // The other variants have the names of their types.
+            other => format!("{other:?}").chars().take_while(char::is_ascii_alphabetic).collect(),
+        }
+    }
+
+    pub(super) fn list_backends(&mut self, rule: RuleId) -> Result<(), ProxyError> {
+        let (served, view) = (self.served, self.served.config.rule(rule));
+        let own_filters = view.filters().unwrap_or_default().backends;
+        let (mut reachable, mut error) = (Vec::new(), ProxyError::NoBackend);
+        for (position, (weight, id)) in view.weights().enumerate() {
+            let share = if view.weights().len() > 1 {
+                format!(" with weight {weight}")
+            } else {
+                String::new()
+            };
+            let Some(id) = id else {
+                self.step("backend", format!("an unresolved reference{share}"));
+                continue;
+            };
+            let name = served.config.backend(id).name();
+            let endpoints: Vec<_> = served.endpoints_of(id).collect();
+            let ready = endpoints.iter().filter(|it| !it.is_ejected && it.failed_check.is_none());
+            let ready: Vec<_> = ready.map(|it| it.address.to_string()).collect();
+            let listed = if (1..=3).contains(&ready.len()) {
+                format!(" ({})", ready.join(", "))
+            } else {
+                String::new()
+            };
+            let (ready, all) = (ready.len(), endpoints.len());
+            self.step(
+                "backend",
+                format!("{name}{share}: {ready} of {all} endpoints ready{listed}"),
+            );
+            for filter in own_filters.get(position).into_iter().flatten() {
+                self.step("backend", format!("its filter {}", self.describe(filter)));
+            }
+            if all == 0 { error = served.missing_endpoint(id) } else { reachable.push(name) }
+        }
+        self.explanation.result = format!("the request goes to {}", reachable.join(" or "));
+        if reachable.is_empty() { Err(error) } else { Ok(()) }
+    }
+}
+
+fn matches_path(pattern: &str, path: &[u8]) -> bool {
+    CapturePattern::new(pattern)
+        .is_ok_and(|it| it.find(path, &mut SearchCache::default()).is_some())
+}

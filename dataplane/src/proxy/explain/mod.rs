@@ -1,0 +1,159 @@
+//! Follows a request through the phases without sending anything, for `corelane explain request`.
+//!
+//! It uses the proxy's own parser, matcher and policies. It blocks, so it must not run on a shard.
+
+#![forbid(unsafe_code)]
+
+mod destination;
+mod policies;
+
+use std::net::IpAddr;
+
+use routing::config::{PortId, Protocol, RuleId};
+use routing::identity::Identity;
+use routing::route::{self, NoRoute, RouteMatch};
+use shards::limit::managed::Outcome;
+
+use super::phases::Forwarded;
+use super::{ActiveConfig, ProxyError};
+use crate::http::{self, Fields, HeadLimits, ParseError, RequestHead, Scan, reason_phrase};
+
+/// A request to explain.
+pub struct ExplainedRequest<'a> {
+    /// The request's head in HTTP/1.1.
+    pub head: &'a [u8],
+    /// The port of the request's URL.
+    pub port: u16,
+    /// Whether the URL has `https://`.
+    pub uses_tls: bool,
+    /// The client's address.
+    pub client: IpAddr,
+    /// The current Unix time, for the validity of tokens.
+    pub unix_us: u64,
+    /// Reads a bucket without taking a token.
+    pub read_bucket: &'a dyn Fn(&[u8]) -> Option<Outcome>,
+}
+
+/// The decisions about a request.
+#[derive(Debug, Default)]
+pub struct Explanation {
+    /// The name of each phase that the request reaches, with a decision and its reason.
+    pub steps: Vec<(&'static str, String)>,
+    /// The status of the response, if the proxy would respond itself.
+    pub status: Option<u16>,
+    /// The end of the request, in one sentence.
+    pub result: String,
+}
+
+/// Why a request cannot be explained.
+#[derive(Debug, thiserror::Error)]
+pub enum ExplainError {
+    /// The proxy would reject the request's syntax.
+    #[error("the request is not valid HTTP: {0}")]
+    Malformed(#[from] ParseError),
+    /// The head does not end with an empty line.
+    #[error("the request is incomplete")]
+    Incomplete,
+}
+
+/// A request on its way through the phases. Each phase fails with the proxy's response.
+struct Walk<'a> {
+    served: &'a ActiveConfig,
+    request: &'a ExplainedRequest<'a>,
+    head: RequestHead,
+    fields: Fields,
+    query: route::Request<'a>,
+    identity: Identity,
+    explanation: Explanation,
+}
+
+impl ActiveConfig {
+    /// Explains what this configuration does with a request.
+    ///
+    /// # Errors
+    /// The request is malformed.
+    pub fn explain(&self, request: &ExplainedRequest<'_>) -> Result<Explanation, ExplainError> {
+        let (bytes, limits) = (request.head, HeadLimits::of(self.settings.max_head_bytes as usize));
+        let (mut fields, mut normalized) = (Fields::new(&limits), Vec::new());
+        let head = http::request(bytes, &mut Scan::default(), &limits, &mut fields)?;
+        let head = head.ok_or(ExplainError::Incomplete)?;
+        fields.omit_forwarding_headers(bytes);
+        let query = route::Request {
+            host: head.host.of(bytes),
+            path: http::path::routable(head.target.path(bytes), &mut normalized)?,
+            query: head.target.query.map_or(b"", |query| query.of(bytes)),
+            method: head.name.of(bytes),
+        };
+        let (identity, explanation) = Default::default();
+        let mut walk = Walk { served: self, request, head, fields, query, identity, explanation };
+        if let Err(error) = walk.run() {
+            walk.respond(error.status(), &format!("({}): {}", error.label(), error.detail()));
+        }
+        Ok(walk.explanation)
+    }
+}
+
+impl Walk<'_> {
+    fn run(&mut self) -> Result<(), ProxyError> {
+        let port = self.choose_listener()?;
+        let rule = self.match_rule(port)?;
+        let is_preflight = self.authenticate(rule)?;
+        self.check_access(port, rule, is_preflight)?;
+        self.check_limits(rule)?;
+        if self.list_filters(rule)? { self.list_backends(rule) } else { Ok(()) }
+    }
+
+    fn step(&mut self, phase: &'static str, text: impl Into<String>) {
+        self.explanation.steps.push((phase, text.into()));
+    }
+
+    fn respond(&mut self, status: u16, reason: &str) {
+        let phrase = String::from_utf8_lossy(reason_phrase(status));
+        self.explanation.status = Some(status);
+        self.explanation.result = format!("{status} {phrase} {reason}");
+    }
+
+    fn find_rule(&self, port: PortId, query: &route::Request<'_>) -> Result<RouteMatch, NoRoute> {
+        let headers = Forwarded { bytes: self.request.head, fields: &self.fields };
+        route::find_match(&self.served.config, &self.served.patterns, port, query, &headers)
+    }
+
+    /// The listener on the URL's port. A load balancer may map ports, so any other is the second choice.
+    fn choose_listener(&mut self) -> Result<PortId, ProxyError> {
+        let (served, request) = (self.served, self.request);
+        let all = served
+            .listener_details()
+            .filter(|(port, ..)| served.config.protocol(*port) == Protocol::Http);
+        let best = all.min_by_key(|(port, address, uses_tls)| {
+            let has_route = self.find_rule(*port, &self.query).is_ok();
+            (address.port() != request.port, *uses_tls != request.uses_tls, !has_route)
+        });
+        let (port, address, _) = best.ok_or(ProxyError::NotConfigured)?;
+        let remark = if address.port() == request.port {
+            String::new()
+        } else {
+            format!(", since none has the port {}", request.port)
+        };
+        self.step("listener", format!("{address}{remark}"));
+        Ok(port)
+    }
+
+    fn match_rule(&mut self, port: PortId) -> Result<RuleId, ProxyError> {
+        let config = &self.served.config;
+        let found = self
+            .find_rule(port, &self.query)
+            .map_err(|reason| ProxyError::of_no_route(reason, config));
+        let found = found.inspect_err(|_| self.step("route", "none"))?;
+        let rule = config.rule(found.rule);
+        let kind = if rule.is_grpc() { "GRPCRoute" } else { "HTTPRoute" };
+        let (host, path) = (self.query.host.escape_ascii(), self.query.path.escape_ascii());
+        let text = format!(
+            "{kind} {}, rule {}: its path {} is the most specific match for {host}{path}",
+            rule.route(),
+            rule.name(),
+            found.path(config).escape_ascii(),
+        );
+        self.step("route", text);
+        Ok(found.rule)
+    }
+}

@@ -1,0 +1,111 @@
+//! Charges limits with the cost that a response reports (`chargeAfter`).
+//!
+//! A charge is submitted as soon as its number is final, or when the exchange ends in any way.
+
+#![forbid(unsafe_code)]
+
+use std::sync::Arc;
+
+use routing::config::limits::LateCharge;
+use shards::limit::managed::Operation;
+
+use super::json_field::{JsonField, parse_tokens};
+use super::managed_limits::Releases;
+use crate::http::{Fields, KnownHeader};
+use crate::proxy::exchange::Exchange;
+
+/// The limits of one request that wait for its response.
+#[derive(Debug)]
+pub(in crate::proxy) struct LateCharges {
+    pending: Vec<Pending>,
+    releases: Releases,
+}
+
+#[derive(Debug)]
+struct Pending {
+    bucket: Vec<u8>,
+    source: Arc<LateCharge>,
+    body: JsonField,
+}
+
+impl Exchange {
+    /// Whether a limit needs to see the response's body, which rules out splicing and compression by
+    /// the backend.
+    #[inline]
+    pub(in crate::proxy) fn reads_response_body(&self) -> bool {
+        let mut pending = self.routing.late_charges.iter().flat_map(|charges| &charges.pending);
+        pending.any(|it| matches!(*it.source, LateCharge::JsonField(_)))
+    }
+}
+
+impl LateCharges {
+    pub(super) fn new(releases: &Releases) -> Box<Self> {
+        Box::new(Self { pending: Vec::new(), releases: releases.clone() })
+    }
+
+    pub(super) fn add(&mut self, bucket: &[u8], source: &Arc<LateCharge>) {
+        self.pending.push(Pending {
+            bucket: bucket.into(),
+            source: source.clone(),
+            body: JsonField::default(),
+        });
+    }
+
+    /// Reads the final head of the backend's response.
+    pub(in crate::proxy) fn read_head(&mut self, fields: &Fields, bytes: &[u8]) {
+        const EVENT_STREAM: &[u8] = b"text/event-stream";
+        let is_event_stream = fields.all(KnownHeader::ContentType).any(|value| {
+            value
+                .of(bytes)
+                .get(..EVENT_STREAM.len())
+                .is_some_and(|it| it.eq_ignore_ascii_case(EVENT_STREAM))
+        });
+        self.pending.iter_mut().for_each(|it| it.body = JsonField::new(is_event_stream));
+        self.charge_headers(|name| {
+            fields.named(bytes, name).filter_map(|it| parse_tokens(it.of(bytes))).max()
+        });
+    }
+
+    /// Reads a piece of the response's body.
+    pub(in crate::proxy) fn read_body(&mut self, data: &[u8]) {
+        for Pending { source, body, .. } in &mut self.pending {
+            if let LateCharge::JsonField(path) = &**source {
+                body.read(path, data);
+            }
+        }
+    }
+
+    /// Reads the response's trailer section, and submits all charges.
+    pub(in crate::proxy) fn finish(mut self: Box<Self>, trailers: &[u8]) {
+        self.charge_headers(|name| {
+            trailers.split(|byte| *byte == b'\n').find_map(|line| {
+                let (own, rest) = line.split_at_checked(name.len())?;
+                parse_tokens(rest.strip_prefix(b":").filter(|_| own.eq_ignore_ascii_case(name))?)
+            })
+        });
+    }
+
+    /// Submits the charges of the limits for whose header `tokens_in` has a number.
+    fn charge_headers(&mut self, tokens_in: impl Fn(&[u8]) -> Option<u32>) {
+        self.pending.retain_mut(|Pending { bucket, source, .. }| {
+            let LateCharge::Header(name) = &**source else { return true };
+            let tokens = tokens_in(name.as_bytes());
+            charge(&self.releases, bucket, tokens);
+            tokens.is_none()
+        });
+    }
+}
+
+impl Drop for LateCharges {
+    fn drop(&mut self) {
+        for Pending { bucket, body, .. } in &mut self.pending {
+            charge(&self.releases, bucket, body.value());
+        }
+    }
+}
+
+fn charge(releases: &Releases, bucket: &mut Vec<u8>, tokens: Option<u32>) {
+    if let Some(tokens @ 1..) = tokens {
+        releases.push(std::mem::take(bucket), Operation::Charge(tokens));
+    }
+}

@@ -1,0 +1,94 @@
+//! Decides whether a limit applies to a request (`when`), and what the request costs.
+
+#![forbid(unsafe_code)]
+
+use std::sync::Arc;
+
+use routing::config::access::is_below;
+use routing::config::input::Key;
+use routing::config::limits::{Condition, LateCharge, Plan};
+use routing::route::aliases::Alias;
+use routing::route::query;
+
+use super::limits::KeySource;
+use crate::http::Fields;
+
+/// The conditions and costs of one limit.
+#[derive(Debug)]
+pub(crate) struct LimitPlan {
+    conditions: Vec<Condition>,
+    method_costs: Vec<(String, u32)>,
+    /// Shared with the requests that wait for their responses.
+    pub(in crate::proxy) late_charge: Option<Arc<LateCharge>>,
+}
+
+impl From<Plan> for LimitPlan {
+    fn from(Plan { conditions, method_costs, late_charge }: Plan) -> Self {
+        Self { conditions, method_costs, late_charge: late_charge.map(Arc::new) }
+    }
+}
+
+impl LimitPlan {
+    /// The first condition that a request does not meet. `None` if the limit applies.
+    pub(in crate::proxy) fn unmet_condition(
+        &self,
+        request: &KeySource<'_>,
+        fields: &Fields,
+    ) -> Option<&Condition> {
+        self.conditions.iter().find(|condition| !match condition {
+            Condition::Address(networks) => networks.iter().any(|network| network.has(request.ip)),
+            Condition::OneOf(key, values) => {
+                values.iter().any(|it| has_value(key, it.as_bytes(), request, fields))
+            }
+        })
+    }
+
+    /// The cost of a method, if it has one of its own.
+    pub(in crate::proxy) fn method_cost(&self, method: &[u8]) -> Option<u32> {
+        // Some backends accept methods in any case.
+        let own =
+            self.method_costs.iter().find(|(own, _)| own.as_bytes().eq_ignore_ascii_case(method));
+        own.map(|(_, cost)| *cost)
+    }
+
+    /// Whether a condition depends on the normalized path.
+    pub(in crate::proxy) fn uses_path(&self) -> bool {
+        self.conditions.iter().any(|condition| matches!(condition, Condition::OneOf(Key::Path, _)))
+    }
+}
+
+/// Whether an attribute of a request has the `expected` value. Any of several values counts, so that
+/// a client cannot escape a limit by repeating a header. A missing attribute has the empty value.
+fn has_value(key: &Key, expected: &[u8], request: &KeySource<'_>, fields: &Fields) -> bool {
+    fn any_or_empty<'a>(
+        mut values: impl Iterator<Item = &'a [u8]>,
+        is_match: impl Fn(&[u8]) -> bool,
+    ) -> bool {
+        is_match(values.next().unwrap_or_default()) || values.any(is_match)
+    }
+    match key {
+        Key::Consumer => request.identity.consumer() == expected,
+        Key::Claim(name) => request.identity.has_claim(name.as_bytes(), expected),
+        Key::Header(name) => {
+            any_or_empty(request.header(fields, name.as_bytes()), |it| it == expected)
+        }
+        Key::Query(name) => any_or_empty(query::values(request.query, name.as_bytes()), |value| {
+            query::decoded(value).eq(expected.iter().copied())
+        }),
+        Key::ClientIdentity => {
+            let names = request.peer.iter().flat_map(|peer| peer.identities());
+            any_or_empty(names.map(|name| name.as_bytes()), |name| name == expected)
+        }
+        Key::Method => request.method.eq_ignore_ascii_case(expected),
+        Key::Route => request.route == expected,
+        Key::Path => {
+            is_below(request.path, expected)
+                || Alias::of(request.path).iter().any(|alias| {
+                    let mut path = Vec::new();
+                    alias.write(request.path, &mut path);
+                    is_below(&path, expected)
+                })
+        }
+        Key::ClientAddress { .. } => request.ip_text == expected,
+    }
+}

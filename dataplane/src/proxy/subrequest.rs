@@ -1,0 +1,121 @@
+//! Requests that the proxy makes on behalf of a client's request, which waits for their end.
+//!
+//! A subrequest is an exchange without a client, so it uses the same pools, retries and timeouts as any
+//! other. Its response goes to `auth::forward`.
+
+#![forbid(unsafe_code)]
+
+use std::rc::Rc;
+
+use routing::config::{BackendId, RuleId};
+use shards::time::Nanos;
+
+use super::HttpProxy;
+use super::error::ProxyError;
+use super::exchange::{Deadlines, Downstream, ExchangeId, FOREVER, Wait};
+use super::peer::Peer;
+use super::phases::Resume;
+use crate::driver::Driver;
+use crate::http::Method;
+use crate::shard::Context;
+
+/// The rule of subrequests, which none has, so that no setting of the parent's rule applies to them.
+const NO_RULE: RuleId = RuleId(u32::MAX);
+
+/// The subrequests of a shard that need its attention.
+#[derive(Debug, Default)]
+pub(super) struct Subrequests {
+    /// The head of the subrequest that is opened next.
+    head: Vec<u8>,
+    /// Subrequests that are sent at the end of the turn, each with its backend and that one's generation.
+    unsent: Vec<(ExchangeId, BackendId, u64)>,
+    /// Subrequests whose parents have ended.
+    abandoned: Vec<ExchangeId>,
+    /// Parents whose subrequests have ended.
+    resumable: Vec<ExchangeId>,
+    /// The placeholder peer shared by all subrequests.
+    peer: Option<Rc<Peer>>,
+}
+
+impl Subrequests {
+    /// The empty buffer for the head of the next subrequest.
+    pub(super) fn begin_head(&mut self) -> &mut Vec<u8> {
+        self.head.clear();
+        &mut self.head
+    }
+
+    /// Cancels a subrequest, if there is one.
+    #[inline]
+    pub(super) fn abandon(&mut self, subrequest: Option<ExchangeId>) {
+        self.abandoned.extend(subrequest);
+    }
+
+    #[inline]
+    pub(super) fn has_work(&self) -> bool {
+        !(self.unsent.is_empty() && self.abandoned.is_empty() && self.resumable.is_empty())
+    }
+}
+
+impl HttpProxy {
+    /// Opens a GET whose head is in [`Subrequests::begin_head`]. `parent` must then wait for
+    /// [`Wait::Filter`].
+    pub(super) fn open_subrequest(
+        &mut self,
+        parent: ExchangeId,
+        backend: BackendId,
+        timeout: Nanos,
+    ) -> ExchangeId {
+        let Subrequests { head, unsent, peer, .. } = &mut self.subrequests;
+        let peer = peer.get_or_insert_with(Peer::none).clone();
+        let (id, exchange) = self.exchanges.open(Downstream::Subrequest(parent), peer);
+        let request = &mut exchange.request;
+        (request.head.method, request.head.is_idempotent, request.is_complete) =
+            (Method::Get, true, true);
+        exchange.deadlines = Deadlines::new(self.now.mono, timeout, FOREVER);
+        exchange.attempt.replay.start(&mut self.io.buffers, |out| out.extend_from_slice(head));
+        unsent.push((id, backend, self.served.get().config.generation()));
+        id
+    }
+
+    /// Sends new subrequests, and cancels abandoned ones.
+    #[inline]
+    pub(super) fn send_subrequests<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        while let Some(id) = self.subrequests.abandoned.pop() {
+            self.cancel_exchange(cx, id, ProxyError::ClientGone);
+        }
+        while let Some((id, backend, generation)) = self.subrequests.unsent.pop() {
+            if self.exchanges.peek(id).is_none()
+                || generation != self.served.get().config.generation()
+            {
+                self.close_exchange(id); // its parent has ended, or is routed again
+                continue;
+            }
+            match self
+                .choose_endpoint(NO_RULE, backend, 0)
+                .and_then(|it| self.connect(cx, id, it, true))
+            {
+                Ok(_) => {
+                    self.replay_request(id);
+                    self.arm_exchange(id);
+                }
+                Err(error) => self.cancel_exchange(cx, id, error),
+            }
+        }
+    }
+
+    /// Closes a subrequest, and lets its parent continue.
+    pub(super) fn close_subrequest(&mut self, id: ExchangeId, parent: ExchangeId) {
+        let error = self.exchanges.peek(id).and_then(|it| it.response.error);
+        self.exchanges.close(id, &mut self.io.buffers);
+        self.forward_auth_ended(parent, error);
+        self.subrequests.resumable.push(parent);
+    }
+
+    /// Continues the requests whose subrequests have ended.
+    #[inline]
+    pub(super) fn resume_parents<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        while let Some(parent) = self.subrequests.resumable.pop() {
+            self.resume_request(cx, parent, Wait::Filter, Resume::Start);
+        }
+    }
+}

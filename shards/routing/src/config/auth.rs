@@ -1,0 +1,95 @@
+//! The settings of an AuthPolicy. The types are stored unchanged in the archive.
+//!
+//! They only name Secrets, so a changed key needs no new routes.
+
+#![forbid(unsafe_code)]
+
+use rkyv::{Archive, Deserialize, Serialize};
+
+/// One compiled AuthPolicy. Without any method it denies all requests.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+pub struct Auth {
+    /// `namespace/name` of the policy.
+    pub policy: String,
+    /// Whether requests without credentials pass anonymously.
+    pub is_optional: bool,
+    /// Bearer tokens.
+    pub jwt: Option<Jwt>,
+    /// API keys.
+    pub api_key: Option<ApiKey>,
+    /// User names and passwords.
+    pub basic: Option<Basic>,
+    /// An external service that decides.
+    pub forward: Option<Forward>,
+}
+
+/// Authentication by JSON Web Tokens (RFC 7519).
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+pub struct Jwt {
+    /// The token's required `iss`, and the location of its keys.
+    pub issuer: Issuer,
+    /// The token's `aud` must have one of these. Empty for any audience.
+    pub audiences: Vec<String>,
+    /// Tolerance for `exp` and `nbf`, in microseconds.
+    pub clock_skew_us: u64,
+    /// The claims in the access log. `None` for the claims that the rule's policies and filters use.
+    pub logged_claims: Option<Vec<String>>,
+}
+
+/// An issuer of tokens.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Issuer {
+    /// The value of `iss`.
+    pub name: String,
+    /// The URL of the issuer's key set. `None` for OpenID Connect discovery.
+    pub jwks_uri: Option<String>,
+}
+
+/// Authentication by API keys.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+pub struct ApiKey {
+    /// `namespace/name` of each Secret with keys.
+    pub secrets: Vec<String>,
+    /// The request header with the key.
+    pub header: String,
+}
+
+/// Basic authentication (RFC 7617).
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+pub struct Basic {
+    /// `namespace/name` of the Secret with the htpasswd file.
+    pub secret: String,
+    /// The realm in `WWW-Authenticate`.
+    pub realm: String,
+}
+
+/// Authentication by a subrequest to an external service.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+pub struct Forward {
+    /// The service's URL without a path, which is also the name of its backend.
+    pub origin: String,
+    /// The subrequest's `Host`.
+    pub host: String,
+    /// The subrequest's path and query.
+    pub target: String,
+    /// Headers that are copied from the service's response to the request.
+    pub response_headers: Vec<String>,
+    /// The header of the service's response that names the consumer.
+    pub consumer_header: Option<String>,
+    /// Timeout of the subrequest in nanoseconds.
+    pub timeout_ns: u64,
+}
+
+impl Auth {
+    /// A policy that denies all requests.
+    #[must_use]
+    pub fn denying(policy: String) -> Self {
+        Self { policy, ..Self::default() }
+    }
+
+    /// `namespace/name` of each Secret that the policy uses.
+    pub fn secrets(&self) -> impl Iterator<Item = &String> {
+        let of_keys = self.api_key.iter().flat_map(|it| &it.secrets);
+        of_keys.chain(self.basic.as_ref().map(|it| &it.secret))
+    }
+}

@@ -1,0 +1,20 @@
+//! Gives the AuthPolicies of a configuration their credentials, and the keys of their issuers.
+
+use std::path::Path;
+
+use controlplane::{AuthSources, jwks};
+use credentials::AuthInputs;
+
+use crate::node::config::upstream_tls::trusted;
+
+/// The inputs for `sources`. Issuers of the `previous` configuration keep their keys. `upstream_ca` has
+/// further CAs for the issuers' servers.
+pub(crate) fn inputs(
+    sources: &AuthSources,
+    previous: &AuthInputs,
+    upstream_ca: Option<&Path>,
+) -> AuthInputs {
+    let trusted = trusted(upstream_ca.map(Path::to_owned));
+    let key_stores = jwks::follow(&sources.issuers, &previous.key_stores, &trusted);
+    AuthInputs { secrets: sources.secrets.clone(), key_stores }
+}
