@@ -7,9 +7,9 @@ use rustix::process::Signal;
 use support::commands::{apply, must};
 use support::http_node::Folder;
 use support::light_worker::{LightWorker, worker_token};
-use support::{eventually, root};
+use support::{Node, eventually, root};
 
-use super::cluster::{SOON, lines, start, states};
+use super::cluster::{SOON, command, lines, start, states};
 use super::light_workers::{SECRET, logs, run};
 
 fn job(name: &str, command: &str) -> String {
@@ -56,4 +56,52 @@ fn the_engine_gets_no_secret_as_an_argument_and_removes_interrupted_containers()
     eventually("the container writes", SOON, || logs(&node, "long").contains("CORELANE_RUN=3"));
     worker.signal(Signal::KILL);
     eventually("the reaper removes the container", SOON, || count("rm --force corelane-") == 2);
+}
+
+/// Starts a node and a worker whose engine runs the command as process 1 of its own namespaces.
+fn start_with_namespaces(dir: &Folder) -> (Node, LightWorker) {
+    let node = start(dir, "a", &[]);
+    let engine = root().join("tests/black_box/jobs/namespace_engine.sh").display().to_string();
+    let env = [("CORELANE_CONTAINER_ENGINE", engine.as_str())];
+    let worker = LightWorker::spawn(&worker_token(&node, &[]), &[], &env).ready();
+    (node, worker)
+}
+
+fn script_job(name: &str, script: &str) -> String {
+    job(name, &format!("image: shell, argv: [sh, -c, '{script}']"))
+}
+
+#[test]
+fn the_children_of_a_shell_in_a_container_get_sigterm() {
+    let dir = Folder::new();
+    let (node, _worker) = start_with_namespaces(&dir);
+    let child =
+        "trap 'sleep 0.2; echo cleaned up; exit' TERM; echo began; while :; do sleep 0.1; done";
+    let child = dir.write("child", child).display().to_string();
+    for (name, trap) in [("plain", ""), ("trapping", "trap \"echo trapped; exit\" TERM;")] {
+        apply(node.admin, &script_job(name, &format!("{trap} sh {child}; echo went on")));
+        run(&node, name);
+        eventually("the child runs", SOON, || logs(&node, name).contains("began"));
+        must(node.admin, &["job", "cancel", name]);
+        eventually("the run is cancelled", SOON, || states(&node, name) == ["Cancelled"]);
+        let output = logs(&node, name);
+        assert!(output.contains("cleaned up") && !output.contains("went on"), "{output}");
+        assert_eq!(output.contains("trapped"), !trap.is_empty(), "{output}");
+    }
+}
+
+#[test]
+fn a_container_can_replace_its_output_file() {
+    let dir = Folder::new();
+    let (node, _worker) = start_with_namespaces(&dir);
+    let new = dir.path("new").display().to_string();
+    let script = format!("echo ROWS=7 > {new}; mv {new} $CORELANE_OUTPUT");
+    let report = command("report", "dependsOn: [load]\n  parameters: {ROWS: none}", "echo $ROWS");
+    apply(node.admin, &(script_job("load", &script) + &report));
+    run(&node, "load");
+    eventually("the graph ends", SOON, || {
+        assert_ne!(states(&node, "load"), ["Failed"], "{}", logs(&node, "load"));
+        states(&node, "report") == ["Succeeded"]
+    });
+    assert_eq!(logs(&node, "report"), "7\n");
 }

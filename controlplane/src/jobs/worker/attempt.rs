@@ -52,7 +52,7 @@ async fn run_command(
     masker: &Masker,
 ) -> AttemptResult {
     let token = assignment.token;
-    let file = match OutputsFile::create(&context.directory, &context.tree(token)) {
+    let file = match OutputsFile::create(&context.directory, &context.tree(token), spec) {
         Ok(file) => file,
         Err(error) => return AttemptResult::new(token, Ending::Failed, error.to_string()),
     };

@@ -19,13 +19,14 @@ use tokio::time::{sleep, timeout};
 use super::account::Account;
 use super::cgroup::{self, ControlGroup};
 use super::container::Container;
+use super::container_shell::ContainerShell;
 use super::launcher::LAUNCH;
 use super::output::Output;
 use super::step_outputs::{self, OutputsError, OutputsFile};
 use super::{Context, process_tree};
 use crate::jobs::protocol::Assignment;
 use crate::jobs::state::Ending;
-use crate::schedule::{CommandSpec, Limits};
+use crate::schedule::{Action, CommandSpec, Limits};
 
 /// Time between SIGTERM and SIGKILL.
 const GRACE: Duration = Duration::from_secs(10);
@@ -109,7 +110,7 @@ impl CommandAttempt<'_> {
     ) -> Result<(Ending, String), StartError> {
         let engine = self.context.engine.as_deref().ok_or(StartError::NoEngine)?;
         let container = Container::new(engine, self.tree());
-        let command = container.command(self.spec, self.variables(), &self.outputs_file.path())?;
+        let command = container.command(self.spec, self.variables(), self.outputs_file.parent())?;
         let result = self.supervise(command, Some(engine), stopped, output).await?;
         match result.0 {
             Ending::Succeeded => container.exited(),
@@ -245,7 +246,7 @@ async fn attend(
             () = &mut deadline => match early {
                 None => {
                     early = Some((Ending::TimedOut, format!("longer than {limit:?}")));
-                    process_tree::terminate_group(group);
+                    terminate(assignment, &tree, group);
                     deadline.set(sleep(GRACE));
                 }
                 Some(_) => {
@@ -255,7 +256,7 @@ async fn attend(
             },
             _ = &mut stopped, if early.is_none() => {
                 early = Some((Ending::Cancelled, String::new()));
-                process_tree::terminate_group(group);
+                terminate(assignment, &tree, group);
                 deadline.set(sleep(GRACE));
             }
         }
@@ -288,6 +289,16 @@ async fn attend(
         Ok(status) => (Ending::Failed, described(status)),
         Err(error) => (Ending::Failed, format!("its exit status is unknown: {error}")),
     })
+}
+
+/// Sends SIGTERM to a command. For a container, `group` is that of the engine, which passes the
+/// signal to process 1.
+fn terminate(assignment: &Assignment, tree: &str, group: Pid) {
+    let is_container = matches!(&assignment.action, Action::Command(spec) if spec.image.is_some());
+    let shell = is_container.then(|| ContainerShell::find(tree)).flatten();
+    if shell.is_none_or(|shell| shell.terminate().is_err()) {
+        process_tree::terminate_group(group);
+    }
 }
 
 async fn read_rest(pipe: &mut Receiver, output: &mut Output) {

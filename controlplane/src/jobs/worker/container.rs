@@ -18,7 +18,7 @@ use crate::schedule::CommandSpec;
 /// The environment variable that selects the container engine. Without it, Podman is preferred to
 /// Docker.
 const ENGINE_VARIABLE: &str = "CORELANE_CONTAINER_ENGINE";
-/// The path of the file in `CORELANE_OUTPUT` inside the container.
+/// The container's directory with the file in `CORELANE_OUTPUT`. A mounted file could not be replaced.
 const OUTPUTS_PATH: &str = "/corelane-output";
 /// Maximum length of a line in an environment file. Container engines reject longer ones.
 const MAX_LINE_BYTES: usize = 60_000;
@@ -76,7 +76,7 @@ impl<'a> Container<'a> {
                 )));
             }
         }
-        writeln!(file, "{}={OUTPUTS_PATH}", step_outputs::VARIABLE)?;
+        writeln!(file, "{}={OUTPUTS_PATH}/{}", step_outputs::VARIABLE, step_outputs::FILE_NAME)?;
         file.rewind()?;
         command.args(run_arguments(spec, &self.tree, outputs)).stdin(file);
         Ok(command)

@@ -8,6 +8,7 @@ mod attempt;
 mod cgroup;
 mod command;
 mod container;
+mod container_shell;
 mod launcher;
 mod lease;
 mod mask;

@@ -56,30 +56,30 @@ pub(super) fn kill_marked(is_target: impl Fn(&str) -> bool) {
     }
 }
 
+/// The processes whose [`VARIABLE`] satisfies `is_target`.
+pub(super) fn marked(is_target: impl Fn(&str) -> bool) -> impl Iterator<Item = Pid> {
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let pids = entries.filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?));
+    pids.filter(move |pid| is_marked(*pid, &is_target))
+}
+
+fn is_marked(pid: Pid, is_target: &impl Fn(&str) -> bool) -> bool {
+    let environment = fs::read(format!("/proc/{}/environ", pid.as_raw_pid())).unwrap_or_default();
+    environment.split(|byte| *byte == 0).any(|variable| {
+        let variable = std::str::from_utf8(variable).unwrap_or_default();
+        let value = variable.strip_prefix(VARIABLE).and_then(|rest| rest.strip_prefix('='));
+        value.is_some_and(is_target)
+    })
+}
+
 /// Scans /proc once, and returns whether any process matched.
 fn kill_found(is_target: &impl Fn(&str) -> bool) -> bool {
-    let Ok(processes) = fs::read_dir("/proc") else { return false };
     let mut found = false;
-    for process in processes.flatten() {
-        let name = process.file_name();
-        let number = name.to_str().and_then(|name| name.parse().ok());
-        let Some(pid) = number.and_then(Pid::from_raw) else { continue };
-        let is_one = || {
-            let environment = fs::read(process.path().join("environ")).unwrap_or_default();
-            let mut variables = environment.split(|byte| *byte == 0);
-            variables.any(|variable| {
-                let variable = std::str::from_utf8(variable).unwrap_or_default();
-                let value = variable.strip_prefix(VARIABLE).and_then(|rest| rest.strip_prefix('='));
-                value.is_some_and(is_target)
-            })
-        };
-        if !is_one() {
-            continue;
-        }
+    for pid in marked(is_target) {
         found = true;
         // A pidfd keeps the signal from hitting a process that reuses the PID.
         let killed = match pidfd_open(pid, PidfdFlags::empty()) {
-            Ok(process) if is_one() => pidfd_send_signal(process, Signal::KILL),
+            Ok(process) if is_marked(pid, is_target) => pidfd_send_signal(process, Signal::KILL),
             Err(Errno::NOSYS) => kill_process(pid, Signal::KILL),
             _ => Ok(()),
         };

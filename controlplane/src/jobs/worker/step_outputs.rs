@@ -12,9 +12,12 @@ use rustix::fs::{Mode, OFlags};
 
 use super::mask::Masker;
 use crate::jobs::protocol::MAX_OUTPUTS_BYTES;
+use crate::schedule::CommandSpec;
 
 /// The environment variable with the path of the file.
 pub(super) const VARIABLE: &str = "CORELANE_OUTPUT";
+/// The name of the file in its directory.
+pub(super) const FILE_NAME: &str = "output";
 const SHARED_MEMORY: &str = "/dev/shm";
 const PREFIX: &str = "corelane-step-";
 
@@ -24,6 +27,8 @@ pub(super) enum OutputsError {
     Io(#[from] io::Error),
     #[error("the file in {VARIABLE} has more than {MAX_OUTPUTS_BYTES} bytes")]
     TooLarge,
+    #[error("the file in {VARIABLE} is not a regular file")]
+    NotRegular,
     #[error("the file in {VARIABLE} is not text in UTF-8")]
     NotText,
     #[error(
@@ -44,18 +49,29 @@ pub(super) struct StepOutputs {
 /// An empty file in a private directory. Dropping it removes both.
 pub(super) struct OutputsFile {
     directory: PathBuf,
+    /// The directory that contains the file: `directory`, or a subdirectory that a container mounts.
+    parent: PathBuf,
 }
 
 impl OutputsFile {
     /// Creates the file for the attempt with the marker `mark`. Uses the directory `fallback` if
     /// shared memory is unavailable.
-    pub(super) fn create(fallback: &Path, mark: &str) -> Result<Self, OutputsError> {
+    pub(super) fn create(
+        fallback: &Path,
+        mark: &str,
+        spec: &CommandSpec,
+    ) -> Result<Self, OutputsError> {
         let name = format!("{PREFIX}{mark}-{:x}", crate::runtime::random());
         let create_in = |parent: &Path| {
             let directory = std::path::absolute(parent.join(&name))?;
             DirBuilder::new().mode(0o700).create(&directory)?;
-            let file = Self { directory };
-            // A container sees only the file, and may run as any user.
+            let mut file = Self { parent: directory.clone(), directory };
+            // A container may run as any user, and may replace the file.
+            if spec.image.is_some() {
+                file.parent.push("mount");
+                fs::create_dir(&file.parent)?;
+                fs::set_permissions(&file.parent, Permissions::from_mode(0o777))?;
+            }
             File::create_new(file.path())?.set_permissions(Permissions::from_mode(0o666))?;
             io::Result::Ok(file)
         };
@@ -63,7 +79,12 @@ impl OutputsFile {
     }
 
     pub(super) fn path(&self) -> PathBuf {
-        self.directory.join("output")
+        self.parent.join(FILE_NAME)
+    }
+
+    /// The directory that contains the file.
+    pub(super) fn parent(&self) -> &Path {
+        &self.parent
     }
 
     /// Lets a command that runs as another user write the file.
@@ -71,8 +92,12 @@ impl OutputsFile {
         Ok(chown(&self.directory, Some(user), None)?)
     }
 
-    /// Parses the file. A command may have replaced it, so links are not followed.
+    /// Parses the file. A command may have replaced it, so links are not followed and devices are
+    /// not opened.
     pub(super) fn read(&self, masker: &Masker) -> Result<StepOutputs, OutputsError> {
+        if fs::symlink_metadata(self.path()).is_ok_and(|it| !it.is_file()) {
+            return Err(OutputsError::NotRegular);
+        }
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let file = match rustix::fs::open(self.path(), flags, Mode::empty()) {
             Err(rustix::io::Errno::NOENT) => return Ok(StepOutputs::default()),
@@ -140,6 +165,19 @@ fn parse(bytes: &[u8], masker: &Masker) -> Result<StepOutputs, OutputsError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_regular_file_can_replace_the_file() {
+        let spec = CommandSpec { image: Some("report:1".into()), ..CommandSpec::default() };
+        let file = OutputsFile::create(&std::env::temp_dir(), "test", &spec).unwrap();
+        let (other, masker) = (file.parent().join("other"), Masker::new(std::iter::empty()));
+        fs::write(&other, "ROWS=7").unwrap();
+        fs::remove_file(file.path()).unwrap();
+        std::os::unix::fs::symlink(&other, file.path()).unwrap();
+        assert!(matches!(file.read(&masker), Err(OutputsError::NotRegular)));
+        fs::rename(other, file.path()).unwrap();
+        assert_eq!(file.read(&masker).unwrap().values["ROWS"], "7");
+    }
 
     #[test]
     fn lines_become_masked_values() {
