@@ -178,9 +178,7 @@ fn slow_readers_hold_their_backends_back(driver: &str) {
         std::mem::replace(&mut last, received()) == last
     });
     let grown = node.anonymous_bytes().saturating_sub(before);
-    // The traffic also touches the receive buffers of each shard.
-    let shards: u64 = support::node::shards().parse().expect("a number");
-    assert!(grown < (24 + 24 * shards) << 20, "{grown} bytes");
+    assert!(grown < 24 << 20, "{grown} bytes");
     drop(clients);
     eventually("the backends are closed", LIMIT, || server.open() == 0);
 }

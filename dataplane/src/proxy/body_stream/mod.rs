@@ -147,7 +147,9 @@ impl HttpProxy {
                 stream.queue.drain(..std::mem::take(&mut stream.consumed));
             }
             self.io.buffers.fill(&mut stream.queue);
-            self.io.buffers.make_room(&mut stream.queue, data.len(), 2 * MAX_QUEUED_BYTES);
+            // A burst can exceed the limit. Doubling keeps the copying linear.
+            let capacity = 2 * stream.queue.len().max(MAX_QUEUED_BYTES);
+            self.io.buffers.make_room(&mut stream.queue, data.len(), capacity);
             stream.queue.extend_from_slice(data);
             self.schedule_stream(id);
         }

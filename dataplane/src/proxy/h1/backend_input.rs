@@ -231,10 +231,14 @@ impl HttpProxy {
         id: ExchangeId,
     ) {
         let backlog = self.response_backlog(id);
+        // A body filter consumes a few KiB per iteration, and each resumed multishot receive could
+        // queue megabytes for it before a pause takes effect.
+        let outruns_filter =
+            backlog.is_full && self.exchanges.peek(id).is_some_and(|it| it.stream().is_some());
         let Some(backend) = self.h1.backends.get(key) else { return };
         let is_long =
             matches!(backend.response.body, Some(Body::Length(left)) if left >= BULK_FROM_BYTES);
-        if backend.is_bulk || is_long && cx.driver.set_bulk_receive(key, true) {
+        if backend.is_bulk || (is_long || outruns_filter) && cx.driver.set_bulk_receive(key, true) {
             // The driver pauses after each piece. The next one is received when this one has left.
             (backend.is_bulk, backend.is_paused) = (true, backlog.bytes > 0);
             if !backend.is_paused {
