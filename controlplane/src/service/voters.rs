@@ -28,8 +28,14 @@ fn voter_fault(nodes: &[NodeStatus], job_voters: Option<&[u64]>) -> Option<&'sta
         let votes = |voter: &&NodeStatus| voter.name.parse().is_ok_and(|id| jobs.contains(&id));
         jobs.len() == voters.len() && voters.iter().all(votes)
     };
+    // A wiped node can rejoin before its former self is found to be silent.
+    let is_replaced = |voter: &&NodeStatus| {
+        voter.address.is_some() && nodes.iter().filter(|it| it.address == voter.address).count() > 1
+    };
     if voters.iter().any(|voter| voter.silent.is_some()) {
         Some("a voter does not respond")
+    } else if voters.iter().any(is_replaced) {
+        Some("a voter has the same address as another node; remove the older one")
     } else if nodes.len() >= AUTOMATIC_VOTERS && voters.len() < AUTOMATIC_VOTERS {
         Some("a new node has no vote yet")
     } else if job_voters.is_some_and(|jobs| !votes_on_jobs(jobs)) {
@@ -93,5 +99,22 @@ mod tests {
             assert_eq!(fault.is_some(), expected.is_some(), "{roles:?}: {fault:?}");
             assert!(fault.zip(expected).is_none_or(|(fault, start)| fault.starts_with(start)));
         }
+    }
+
+    #[test]
+    fn a_voter_whose_address_a_new_node_has_taken_is_missing() {
+        let fault = |new_address| {
+            let rows = [("leader", "a"), ("voter", "b"), ("voter", "c"), ("member", new_address)];
+            let node = |((role, address), number): ((&str, &str), u64)| NodeStatus {
+                name: number.to_string(),
+                role: role.into(),
+                address: Some(address.into()),
+                ..NodeStatus::default()
+            };
+            let nodes: Vec<_> = rows.into_iter().zip(1..).map(node).collect();
+            voter_fault(&nodes, Some(&[1, 2, 3]))
+        };
+        assert_eq!(fault("d"), None);
+        assert!(fault("c").is_some_and(|fault| fault.contains("same address")));
     }
 }

@@ -10,4 +10,5 @@ mod light_members;
 pub(crate) mod limits;
 mod loaded;
 pub(crate) mod recovery;
+mod voters;
 pub(crate) mod workload_certificates;
