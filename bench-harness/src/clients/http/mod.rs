@@ -65,7 +65,8 @@ fn encode(authority: &str, request: &Request) -> Result<Vec<u8>, String> {
     if !token(&request.method) {
         return Err(format!("'{}': expected a method, such as GET", request.method));
     }
-    if !request.path.starts_with('/') || !request.path.bytes().all(|b| b.is_ascii_graphic()) {
+    let path = encode_non_ascii(&request.path);
+    if !path.starts_with('/') || !path.bytes().all(|b| b.is_ascii_graphic()) {
         return Err(format!(
             "'{}': expected a path that begins with / and has no blanks (write them as %20)",
             request.path
@@ -91,8 +92,14 @@ fn encode(authority: &str, request: &Request) -> Result<Vec<u8>, String> {
     if !request.body.is_empty() || matches!(request.method.as_str(), "POST" | "PUT" | "PATCH") {
         own("Content-Length", &request.body.len().to_string());
     }
-    let head = format!("{} {} HTTP/1.1\r\n{lines}\r\n", request.method, request.path);
+    let head = format!("{} {path} HTTP/1.1\r\n{lines}\r\n", request.method);
     Ok([head.as_bytes(), &request.body].concat())
+}
+
+/// Percent-encodes the bytes outside ASCII, as a browser does (RFC 3987 section 3.1).
+fn encode_non_ascii(path: &str) -> String {
+    let encode = |b: u8| if b.is_ascii() { char::from(b).into() } else { format!("%{b:02X}") };
+    path.bytes().map(encode).collect()
 }
 
 /// Whether `byte` is a token character (RFC 9110 section 5.6.2).

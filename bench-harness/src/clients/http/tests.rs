@@ -116,3 +116,10 @@ fn requests_get_default_headers_and_are_validated() {
         assert!(encode("h", &bad).is_err(), "{bad:?}");
     }
 }
+
+#[test]
+fn a_path_outside_ascii_is_percent_encoded() {
+    let request =
+        Request { method: "GET".into(), path: "/café?a=%20".into(), ..Request::default() };
+    assert!(encode("here", &request).unwrap().starts_with(b"GET /caf%C3%A9?a=%20 HTTP/1.1\r\n"));
+}
