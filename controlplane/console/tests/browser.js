@@ -18,7 +18,7 @@ const demo = parseDemo(process.argv[3]);
 // The backend of the test's jobs, and a page of another origin.
 let flakyStatus = 500;
 const server = createServer((request, response) => {
-  if (request.url === "/endless") response.write(`${MARKUP}\n`);
+  if (request.url === "/endless") response.write(`10%\r\u001B[K100%\r\n${MARKUP}\n`);
   else if (request.url === "/flaky") response.writeHead(flakyStatus).end();
   else response.setHeader("Content-Type", "text/html").end(`<form method=post action="${demo.origin}/api/v1/jobs"><button>Send</button></form>`);
 }).listen(0, "127.0.0.1");
@@ -160,6 +160,7 @@ async function controlsJobs() {
   await clickFor(button("Run now"), button("Cancel"));
   await card("Runs").getByRole("row").filter({ hasText: "Running" }).getByRole("link").first().click();
   await see(page.getByRole("log"), MARKUP);
+  assert.match(await page.getByRole("log").innerText(), /^100%$/m, "a progress line shows its last state");
   await clickFor(button("Cancel"), card("Runs").getByText("Cancelled"));
   await open("jobs/team/flaky");
   await clickFor(button("Run now"), button("Retry"));

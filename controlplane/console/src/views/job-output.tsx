@@ -12,8 +12,14 @@ import { withQuery } from "../router";
 const FOLLOW_INTERVAL_MS = 500;
 /** Characters on the page. Earlier ones are dropped. */
 const MAX_LENGTH = 200_000;
-/** The control sequences that colour text in a terminal. */
-const COLOUR_CODES = new RegExp(`${String.fromCodePoint(0x1b)}\\[[0-9;]*m`, "g");
+/** A terminal's control sequences, such as colours and cursor movements (ECMA-48 section 5.4). */
+const CONTROL_SEQUENCES = new RegExp(`${String.fromCodePoint(0x1b)}\\[[0-?]*[ -/]*[@-~]`, "g");
+
+/** Output without control sequences. Of a line that is redrawn after `\r`, only the last version stays. */
+function plainText(output: string): string {
+  const lines = output.replaceAll(CONTROL_SEQUENCES, "").split("\n");
+  return lines.map((line) => line.split("\r").filter(Boolean).pop() ?? "").join("\n");
+}
 
 interface Log {
   text: string;
@@ -69,7 +75,7 @@ function AttemptOutput({ run, attempt }: { run: number; attempt: number }) {
       {log.isCut && <Notice tone="neutral">{log.isBehind ? "Loading more output…" : `Only the end is shown. corelane job logs ${run} prints more.`}</Notice>}
       {log.leftOut !== undefined && <Notice tone="warn">The node has not stored {bytes(log.leftOut)} of the output.</Notice>}
       <pre class="code log" ref={element} role="log" tabIndex={0} onScroll={onScroll}>
-        {log.text.replaceAll(COLOUR_CODES, "") || <span class="muted">{log.isWhole ? "No output." : "Waiting for output…"}</span>}
+        {plainText(log.text) || <span class="muted">{log.isWhole ? "No output." : "Waiting for output…"}</span>}
       </pre>
     </>
   );
