@@ -102,3 +102,21 @@ async fn exchange(
     tokio::spawn(connection);
     Ok(sender.send_request(request).await?)
 }
+
+#[cfg(test)]
+mod tests {
+    use rustix::net::sockopt;
+
+    use super::*;
+
+    #[test]
+    fn a_vanished_server_is_detected_by_tcp_keepalive() {
+        let server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let stream =
+            runtime.block_on(Connection::open(server.local_addr().unwrap())).unwrap().stream;
+        assert!(sockopt::socket_keepalive(&stream).unwrap());
+        // The kernel's default is two hours.
+        assert_eq!(sockopt::tcp_keepidle(&stream).unwrap(), Duration::from_secs(60));
+    }
+}

@@ -1,5 +1,7 @@
 //! The cache status that a node reports.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use base::replica_map::Incarnation;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -68,6 +70,18 @@ impl CacheStatus {
             _ => (!self.in_sync).then_some("the node's copy is not in sync"),
         }
     }
+
+    /// The reason why the node's `/readyz/sync` fails, if any. `was_in_sync` records whether
+    /// [`Self::sync_fault`] has been `None` since the node started.
+    ///
+    /// A spare waits only for the resync that its own restart has caused. Otherwise one failed
+    /// replica would take all spares out of their load balancer.
+    pub fn probe_fault(&self, was_in_sync: &AtomicBool) -> Option<&'static str> {
+        let fault = self.sync_fault();
+        let was_in_sync = was_in_sync.fetch_or(fault.is_none(), Ordering::Relaxed);
+        let is_idle_spare = self.role == CacheRole::Spare && self.primary.is_some();
+        fault.filter(|_| !(is_idle_spare && was_in_sync))
+    }
 }
 
 /// A node's place in a sharded cache.
@@ -128,6 +142,31 @@ mod tests {
 
     use super::*;
 
+    fn status(role: &str, primary: Option<u64>, in_sync: bool, missing: usize) -> CacheStatus {
+        let status = json!({
+            "role": role, "epoch": 1, "primary": primary, "inSync": in_sync, "copies": 2,
+            "missingCopies": missing, "lag": 0, "usedBytes": 0, "limitBytes": 0,
+        });
+        serde_json::from_value(status).unwrap()
+    }
+
+    #[test]
+    fn a_spare_that_was_ready_stays_ready_when_a_replica_fails() {
+        let was_in_sync = AtomicBool::new(false);
+        for (step, role, primary, missing, is_ready) in [
+            ("it has restarted", "spare", Some(1), 1, false),
+            ("the resync goes on", "spare", Some(1), 1, false),
+            ("the resync has ended", "spare", Some(1), 0, true),
+            ("a replica fails", "spare", Some(1), 1, true),
+            ("the primary fails", "spare", None, 1, false),
+            ("another node takes over", "spare", Some(2), 1, true),
+            ("it replaces the replica", "replica", Some(2), 1, false),
+        ] {
+            let fault = status(role, primary, false, missing).probe_fault(&was_in_sync);
+            assert_eq!(fault.is_none(), is_ready, "{step}");
+        }
+    }
+
     #[test]
     fn a_node_is_synced_once_its_copy_or_its_replacement_is() {
         for (role, primary, in_sync, missing, is_synced) in [
@@ -138,11 +177,7 @@ mod tests {
             ("spare", Some(1), false, 1, false),
             ("spare", Some(1), false, 0, true),
         ] {
-            let status = json!({
-                "role": role, "epoch": 1, "primary": primary, "inSync": in_sync, "copies": 2,
-                "missingCopies": missing, "lag": 0, "usedBytes": 0, "limitBytes": 0,
-            });
-            let status: CacheStatus = serde_json::from_value(status).unwrap();
+            let status = status(role, primary, in_sync, missing);
             assert_eq!(status.sync_fault().is_none(), is_synced, "{status:?}");
         }
     }

@@ -35,14 +35,50 @@ struct TcpInfo {
     last_ack_recv_ms: u32,
 }
 
-/// Implements [`super::Driver::unresponsive_for`].
-pub(super) fn unresponsive_for(fd: BorrowedFd<'_>) -> Nanos {
+fn tcp_info(fd: BorrowedFd<'_>) -> TcpInfo {
     let (mut info, mut len) = (TcpInfo::default(), size_of::<TcpInfo>() as libc::socklen_t);
     let (fd, pointer) = (fd.as_raw_fd(), (&raw mut info).cast());
     // SAFETY: `fd` is open while it is borrowed. The kernel writes at most `len` bytes to `info`,
     // which is valid with any content. After an error it is still zero.
     unsafe { libc::getsockopt(fd, libc::IPPROTO_TCP, libc::TCP_INFO, pointer, &raw mut len) };
+    info
+}
+
+/// Implements [`super::Driver::unresponsive_for`].
+pub(super) fn unresponsive_for(fd: BorrowedFd<'_>) -> Nanos {
+    let info = tcp_info(fd);
     // A connection attempt has had no acknowledgement yet, and ends by its connect timeout.
     let is_ignored = info.state != SYN_SENT && info.retransmits.max(info.probes) >= 2;
     Nanos(if is_ignored { u64::from(info.last_ack_recv_ms) * Nanos::MILLISECOND.0 } else { 0 })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{TcpListener, TcpStream};
+    use std::os::fd::AsFd;
+    use std::time::{Duration, Instant};
+
+    use rustix::io::Errno;
+    use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
+
+    use super::*;
+
+    #[test]
+    fn a_pending_connect_is_not_an_unresponsive_peer() {
+        // A listener with a full backlog drops each SYN.
+        let full = TcpListener::bind("127.0.0.1:0").unwrap();
+        net::listen(&full, 0).unwrap();
+        let address = full.local_addr().unwrap();
+        let _queued = TcpStream::connect(address).unwrap();
+        let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
+        let socket =
+            net::socket_with(AddressFamily::INET, SocketType::STREAM, flags, None).unwrap();
+        assert_eq!(net::connect(&socket, &address), Err(Errno::INPROGRESS));
+        let deadline = Instant::now() + Duration::from_secs(60);
+        while tcp_info(socket.as_fd()).retransmits < 2 {
+            assert!(Instant::now() < deadline, "the SYN is not retransmitted");
+            std::thread::sleep(Duration::from_millis(50));
+        }
+        assert_eq!(unresponsive_for(socket.as_fd()), Nanos(0));
+    }
 }

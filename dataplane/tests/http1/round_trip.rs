@@ -34,13 +34,26 @@ fn kept(bytes: &[u8], fields: &Fields) -> Vec<(Vec<u8>, Vec<u8>)> {
     fields
         .iter()
         .filter(|field| !field.hop && !MADE.contains(&field.known))
-        .filter(|field| !matches!(field.known, KnownHeader::Expect | KnownHeader::XRealIp))
+        .filter(|field| !matches!(field.known, KnownHeader::Expect))
         .map(|field| {
             let value = field.value.of(bytes);
             let value = if field.folded { unfolded(value) } else { value.to_vec() };
             (field.name.of(bytes).to_vec(), value)
         })
         .collect()
+}
+
+/// The headers of a forwarded request that [`kept`] should find. Only a trusted client can set
+/// `X-Real-IP` and `X-Forwarded-*`; otherwise `X-Real-IP` has the client's address.
+fn expected_headers(bytes: &[u8], fields: &Fields, trusted: bool) -> Vec<(Vec<u8>, Vec<u8>)> {
+    let mut headers = kept(bytes, fields);
+    let is_real_ip = |name: &[u8]| name.eq_ignore_ascii_case(b"x-real-ip");
+    let is_forwarded = |name: &[u8]| name.to_ascii_lowercase().starts_with(b"x-forwarded-");
+    headers.retain(|(name, _)| trusted || !is_real_ip(name) && !is_forwarded(name));
+    if !headers.iter().any(|(name, _)| is_real_ip(name)) {
+        headers.push((b"X-Real-IP".into(), b"127.0.0.1".into()));
+    }
+    headers
 }
 
 /// Replaces each line fold and its surrounding whitespace with one space.
@@ -100,10 +113,7 @@ fn request_again(bytes: &[u8], trusted: bool) -> bool {
         "{displayed}"
     );
     assert_eq!(again.expects_continue, head.expects_continue, "{displayed}");
-    let trust = [KnownHeader::XForwardedPort, KnownHeader::XRealIp];
-    if trusted || !trust.iter().any(|known| fields.has(*known)) {
-        assert_eq!(kept(&out, &second), kept(bytes, &fields), "{displayed}");
-    }
+    assert_eq!(kept(&out, &second), expected_headers(bytes, &fields, trusted), "{displayed}");
     if second.len() <= 100 {
         assert!(agree(Kind::Request, &out) || out.len() > 8000, "{displayed}");
     }

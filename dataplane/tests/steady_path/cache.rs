@@ -281,3 +281,23 @@ fn neither_driver_allocates_or_waits_for_a_lock() {
         nor_is_it_across(DriverKind::Epoll, shards);
     }
 }
+
+#[test]
+fn sort_without_sorting_copies_only_its_page() {
+    let _turn = alone();
+    let server = Server::start(DriverKind::Epoll, ServerMode::Standalone, 1);
+    let (mut client, mut reply) = (connect(&server, 1).remove(0), Vec::new());
+    let members = |prefix: &str| (0..5_000).map(|n| format!(" {prefix}{n:04}")).collect::<String>();
+    for fill in [format!("ZADD k{}", members("0 ")), format!("RPUSH k{}", members(""))] {
+        let [mut write, mut sort, mut delete] = Default::default();
+        request(&mut write, &fill);
+        request(&mut sort, "SORT k BY nosort LIMIT 2500 1");
+        request(&mut delete, "DEL k");
+        exchange(&mut client, &write, ":5000\r\n".len(), &mut reply);
+        let page = b"*1\r\n$4\r\n2500\r\n";
+        let (allocations, _) = during(|| exchange(&mut client, &sort, page.len(), &mut reply));
+        assert_eq!(reply, page);
+        assert!(allocations < 500, "{allocations} allocations");
+        exchange(&mut client, &delete, ":1\r\n".len(), &mut reply);
+    }
+}

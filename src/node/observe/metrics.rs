@@ -12,7 +12,6 @@ use controlplane::admin::{Router, Source};
 use controlplane::api::AdminToken;
 use controlplane::dns::NameStats;
 use controlplane::jobs::{Ending, JobMetrics, JobService, Lateness};
-use controlplane::placement::CacheRole;
 use dataplane::driver::{DriverKind, Waker};
 use dataplane::proxy::{ActiveConfig, BOUNDS_MS, CLASSES, RequestMetrics};
 use dataplane::publish::Publisher;
@@ -106,13 +105,7 @@ impl Source for NodeView {
     }
 
     fn sync_fault(&self) -> Option<&'static str> {
-        let status = replication::cache_status(self.replication.status()?);
-        let fault = status.sync_fault();
-        let was_in_sync = self.was_in_sync.fetch_or(fault.is_none(), Ordering::Relaxed);
-        // A spare waits only for the resync that its own restart has caused. Otherwise one failed
-        // replica would take all spares out of their load balancer.
-        let is_idle_spare = status.role == CacheRole::Spare && status.primary.is_some();
-        fault.filter(|_| !(is_idle_spare && was_in_sync))
+        replication::cache_status(self.replication.status()?).probe_fault(&self.was_in_sync)
     }
 
     fn documents(&self) -> LoadedDocuments {

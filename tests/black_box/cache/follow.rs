@@ -1,8 +1,8 @@
 //! `corelane import --follow` from real servers.
 
-use std::io::{BufRead, BufReader};
+use std::io::{self, BufRead, BufReader};
 use std::net::SocketAddr;
-use std::process::{Child, ChildStdout, Command, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
@@ -18,17 +18,23 @@ const NO_DELAY: [&str; 2] = ["--repl-diskless-sync-delay", "0"];
 /// A running `import --follow`.
 pub(super) struct Follower {
     child: Child,
-    output: BufReader<ChildStdout>,
+    output: Box<dyn BufRead + Send>,
 }
 
 impl Follower {
     /// Starts `import --follow`, and returns once the keys have been copied.
     pub(super) fn start(from: SocketAddr, to: SocketAddr) -> Self {
-        let mut command = Command::new(binary());
+        Self::start_with_hangup("--default-signal=HUP", from, to)
+    }
+
+    /// Starts the import through `env`, whose `option` sets the disposition of SIGHUP.
+    fn start_with_hangup(option: &str, from: SocketAddr, to: SocketAddr) -> Self {
+        let mut command = Command::new("env");
+        command.arg(option).arg(binary());
         command.args(["import", "--follow", &format!("redis://{from}"), "--to", &to.to_string()]);
         let mut child = command.stdout(Stdio::piped()).spawn().expect("the import starts");
-        let mut follower =
-            Self { output: BufReader::new(child.stdout.take().expect("a pipe")), child };
+        let output = Box::new(BufReader::new(child.stdout.take().expect("a pipe")));
+        let mut follower = Self { child, output };
         follower.wait_for("lag: ");
         follower
     }
@@ -177,6 +183,48 @@ fn a_failed_import_leaves_the_real_expiry_times() {
     client.call("CLIENT KILL TYPE replica");
     assert_eq!(follower.child.wait().expect("a status").code(), Some(1));
     assert_same_replies(&mut client, &node, &["GET k", "PEXPIRETIME k"]);
+}
+
+#[test]
+fn an_import_restores_only_the_expiry_times_that_it_has_changed() {
+    let node = Node::start_with(Options::default());
+    let sources = [(); 2].map(|()| Peer::start_with(Kind::Valkey, &NO_DELAY));
+    let [mut one, mut two] = sources.each_ref().map(|source| Client::connect(source.addr));
+    run_all(&mut one, &["SET near v EX 9000", "SET far v EX 50000000000"]);
+    run_all(&mut two, &["SET other v EX 9000"]);
+    let [first, second] = sources.each_ref().map(|source| Follower::start(source.addr, node.resp));
+    first.finish();
+    assert_same_replies(&mut one, &node, &["PEXPIRETIME near", "PEXPIRETIME far"]);
+    assert!(node.client().call("TTL other").int() > 9_000, "the second import still holds its key");
+    second.finish();
+    assert_same_replies(&mut two, &node, &["PEXPIRETIME other"]);
+}
+
+#[test]
+fn a_closed_terminal_ends_the_import_with_the_real_expiry_times() {
+    let (source, node) =
+        (Peer::start_with(Kind::Valkey, &NO_DELAY), Node::start_with(Options::default()));
+    let mut client = Client::connect(source.addr);
+    client.call("SET copied v EX 9000");
+    let mut follower = Follower::start(source.addr, node.resp);
+    follower.output = Box::new(io::empty()); // closes the pipe
+    client.call("SET streamed v EX 9000");
+    kill_process(Pid::from_child(&follower.child), Signal::HUP).expect("the import runs");
+    let status = follower.child.wait().expect("a status");
+    assert!(status.success(), "{status}");
+    assert_same_replies(&mut client, &node, &["PEXPIRETIME copied", "PEXPIRETIME streamed"]);
+}
+
+#[test]
+fn an_import_under_nohup_keeps_ignoring_sighup() {
+    let (source, node) =
+        (Peer::start_with(Kind::Valkey, &NO_DELAY), Node::start_with(Options::default()));
+    let follower = Follower::start_with_hangup("--ignore-signal=HUP", source.addr, node.resp);
+    let status = std::fs::read_to_string(format!("/proc/{}/status", follower.child.id()));
+    let status = status.expect("the import runs");
+    let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:\t")).expect("a mask");
+    assert_eq!(u64::from_str_radix(ignored, 16).expect("a number") & 1, 1, "SIGHUP is bit 0");
+    follower.finish();
 }
 
 #[test]

@@ -1,13 +1,13 @@
-//! Jobs after a restore, and on a worker that loses its scheduler.
+//! Jobs after a restore, without a quorum, and on a worker that loses its scheduler.
 
 use std::path::Path;
 
 use rustix::process::Signal;
-use support::commands::{apply, must, run_with};
+use support::commands::{apply, must, refused, run_with};
 use support::eventually;
 use support::http_node::Folder;
 
-use super::cluster::{SOON, command, lines, start, states, workers};
+use super::cluster::{SOON, cluster, command, lines, scheduler, start, states, workers};
 
 const NEVER: &str = "schedule: '@at 2099-01-01T00:00:00Z'";
 
@@ -59,4 +59,21 @@ fn a_worker_without_a_scheduler_ends_only_runs_that_must_not_overlap() {
     assert!(is_alive("other"));
     first.signal(Signal::CONT);
     eventually("the scheduler hears of it", SOON, || states(&first, "solo") == ["Unknown"]);
+}
+
+#[test]
+fn a_scheduler_without_a_quorum_says_so() {
+    let dir = Folder::new();
+    let first = start(&dir, "a", &["--worker"]);
+    apply(first.admin, &command("rare", NEVER, "true"));
+    let nodes = cluster(&dir, first);
+    let left = &nodes[scheduler(&nodes)];
+    nodes.iter().filter(|node| node.pid() != left.pid()).for_each(|node| node.signal(Signal::STOP));
+    // The first request stalls the scheduler, and the second one waits behind it.
+    for args in [&["job", "run", "rare"][..], &["job", "workers"]] {
+        let error = refused(left.admin, args);
+        // On a busy machine, the node may have lost its role just before.
+        let causes = ["of the jobs has no quorum", "a majority of the voters"];
+        assert!(causes.iter().any(|cause| error.contains(cause)), "{args:?}: {error}");
+    }
 }

@@ -102,6 +102,7 @@ impl Release {
         let pod = self.start(0);
         eventually("it waits", SOON, || pod.output().contains("waiting for the cluster"));
         assert!(self.passes(0, "livenessProbe") && !self.passes(0, "readinessProbe"));
+        assert_eq!(self.set.probe("readinessProbe").1, "/readyz/sync", "a rollout awaits resyncs");
         pod
     }
 }

@@ -265,6 +265,26 @@ fn a_release_is_repeated_until_the_home_has_it() {
 }
 
 #[test]
+fn the_old_process_of_an_upgrade_releases_its_slots_at_the_members() {
+    let slots = LimitRule { period: Nanos(HOUR), ..rule(Concurrency, 1, 1) };
+    let mut node = Coordinator::<()>::new(16, 1);
+    node.set_policies(crate::limit::Policies::default().with_rules(vec![slots]).into());
+    node.set_members(1, &[1, 2], at(0));
+    node.become_guest(at(0));
+    node.receive(2, Message::Pong(Nanos(0)), at(0));
+    // About half of these buckets had their home on the node itself.
+    for ticket in 0..10 {
+        let bucket = format!("l:{ticket}");
+        node.submit((), bucket.as_bytes().into(), Operation::Release { cost: 1, ticket }, at(0));
+    }
+    let released = node.output.drain(..).filter_map(|output| match output {
+        Output::Send(2, Message::Request(_, _, Operation::Release { ticket, .. })) => Some(ticket),
+        _ => None,
+    });
+    assert_eq!(released.collect::<Vec<_>>(), Vec::from_iter(0..10));
+}
+
+#[test]
 fn a_slow_start_does_not_use_up_the_wait_for_the_members() {
     let quota = LimitRule { period: Nanos(HOUR), ..rule(FixedWindow, 5, 5) };
     let mut node = Coordinator::<()>::new(16, 1);

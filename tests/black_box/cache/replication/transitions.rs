@@ -89,6 +89,21 @@ fn replication_does_not_end_by_accident() {
     });
 }
 
+#[test]
+fn a_restarted_member_is_not_ready_before_it_has_reached_its_cluster() {
+    isolated(|| {
+        let mut cluster = Cluster::start(|_, options| options);
+        cluster.replicate("");
+        (0..3).for_each(|n| cluster.stop(n, Signal::KILL));
+        cluster.restart(2);
+        let admin = cluster.node(2).admin;
+        let probes = || ["/readyz/cache", "/readyz/sync"].map(|path| http::get(admin, path).0);
+        assert_eq!(probes(), [503, 503]);
+        (0..2).for_each(|n| cluster.restart(n));
+        eventually("the member is ready", SOON, || probes() == [200, 200]);
+    });
+}
+
 /// A node that never prints `ready`. It is killed on drop.
 struct JoiningNode(Child);
 
