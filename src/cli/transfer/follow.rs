@@ -161,7 +161,7 @@ impl Source<'_> {
 
 /// Prints progress. Unlike `println!` it survives a closed terminal or pipe, after which the expiry
 /// times still have to be restored.
-fn report(line: &str) {
+pub(super) fn report(line: &str) {
     let _ = writeln!(io::stdout(), "{line}");
 }
 

@@ -36,6 +36,7 @@ use crate::counts::keys as counted;
 use crate::stdout::Stdout;
 use address::{Address, TlsFiles};
 use destination::Destination;
+use follow::report;
 use source::Scan;
 use target::{OnExisting, SEVERAL_DATABASES, Target};
 
@@ -154,19 +155,19 @@ pub(crate) fn import(options: &ImportOptions) -> Result<(), String> {
         let were = if written == 1 { "was" } else { "were" };
         format!("{reason}\n{} {were} imported before this error", counted(written))
     })?;
-    println!("{} imported", counted(written));
+    report(&format!("{} imported", counted(written)));
     match skipped {
         0 => {}
-        1 => println!("1 existing key was kept"),
-        more => println!("{more} existing keys were kept"),
+        1 => report("1 existing key was kept"),
+        more => report(&format!("{more} existing keys were kept")),
     }
     if expired > 0 {
-        println!("{} had expired", counted(expired));
+        report(&format!("{} had expired", counted(expired)));
     }
     match target.load_libraries(&left_out.libraries)? {
         0 => {}
-        1 => println!("1 library of functions imported"),
-        more => println!("{more} libraries of functions imported"),
+        1 => report("1 library of functions imported"),
+        more => report(&format!("{more} libraries of functions imported")),
     }
     match (left_out.result(), target.check_evictions()) {
         (Err(left_out), Err(evicted)) => Err(format!("{left_out}\n{evicted}")),
