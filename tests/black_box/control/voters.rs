@@ -8,7 +8,7 @@ use support::{Node, eventually, http};
 use super::control_plane::{SOON, settled, start, status, token, wait_for_job_voters};
 
 const JOB: &str = "apiVersion: corelane.dev/v1\nkind: ScheduledJob\nmetadata: {name: report}\n\
-                   spec: {command: {argv: ['true']}}\n";
+                   spec: {schedule: '@yearly', command: {argv: ['true']}}\n";
 
 fn succeeds(node: &Node, args: &[&str]) -> bool {
     run_with(node.admin, args, "").good
@@ -18,6 +18,7 @@ fn succeeds(node: &Node, args: &[&str]) -> bool {
 fn a_new_node_is_in_sync_only_once_both_groups_survive_the_next_stop() {
     let dir = Folder::new();
     let first = start(&dir, "a", &[]);
+    apply_soon(first.admin, JOB);
     let join = token(&first);
     let [second, lost] = ["b", "c"].map(|name| start(&dir, name, &["--join", &join]));
     settled(&first, 3);
@@ -31,7 +32,6 @@ fn a_new_node_is_in_sync_only_once_both_groups_survive_the_next_stop() {
 
     let new = start(&dir, "d", &["--join", &join]);
     eventually("the new node serves", SOON, || http::get(new.admin, "/readyz").0 == 200);
-    apply_soon(new.admin, JOB);
     eventually("it reaches the scheduler", SOON, || succeeds(&new, &["job", "runs", "report"]));
     let (code, _, reason) = http::get(new.admin, "/readyz/sync");
     assert_eq!((code, reason.as_str()), (503, "waiting until all voters are present\n"));
@@ -44,5 +44,5 @@ fn a_new_node_is_in_sync_only_once_both_groups_survive_the_next_stop() {
     eventually("the new node is in sync", SOON, || http::get(new.admin, "/readyz/sync").0 == 200);
     second.signal(Signal::STOP);
     apply_soon(new.admin, &JOB.replace("report", "later"));
-    eventually("the jobs have a quorum", SOON, || succeeds(&new, &["job", "pause", "later"]));
+    eventually("the jobs have a quorum", SOON, || succeeds(&new, &["job", "run", "later"]));
 }

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use rustix::process::Signal;
-use support::commands::{apply, must, refused, run_with};
+use support::commands::{apply, must, run_with};
 use support::eventually;
 use support::http_node::Folder;
 
@@ -69,11 +69,13 @@ fn a_scheduler_without_a_quorum_says_so() {
     let nodes = cluster(&dir, first);
     let left = &nodes[scheduler(&nodes)];
     nodes.iter().filter(|node| node.pid() != left.pid()).for_each(|node| node.signal(Signal::STOP));
-    // The first request stalls the scheduler, and the second one waits behind it.
+    // The first request stalls the scheduler. On a busy machine, the node may have lost that role.
+    let fails_for_quorum = |args: &[&str]| {
+        let error = run_with(left.admin, args, "").err;
+        assert!(!error.contains("is a node running there"), "{args:?}: {error}");
+        error.contains("of the jobs has no quorum") || error.contains("a majority of the voters")
+    };
     for args in [&["job", "run", "rare"][..], &["job", "workers"]] {
-        let error = refused(left.admin, args);
-        // On a busy machine, the node may have lost its role just before.
-        let causes = ["of the jobs has no quorum", "a majority of the voters"];
-        assert!(causes.iter().any(|cause| error.contains(cause)), "{args:?}: {error}");
+        eventually("the error names the quorum", SOON, || fails_for_quorum(args));
     }
 }

@@ -178,7 +178,12 @@ fn slow_readers_hold_their_backends_back(driver: &str) {
         std::mem::replace(&mut last, received()) == last
     });
     let grown = node.anonymous_bytes().saturating_sub(before);
-    assert!(grown < 24 << 20, "{grown} bytes");
+    // With io_uring, a backend's first burst can fill all 4 MiB of receive buffers before a pause
+    // takes effect. Each client holds a copy, as much again that its growing queue has freed, and an
+    // encoder. Each shard with a client touches 6 MiB of receive buffers.
+    let shards: u64 = support::node::shards().parse().expect("a number");
+    let limit_mib = if driver == "uring" { 4 * 10 + 6 * shards.min(4) } else { 16 };
+    assert!(grown < limit_mib << 20, "{grown} bytes");
     drop(clients);
     eventually("the backends are closed", LIMIT, || server.open() == 0);
 }
