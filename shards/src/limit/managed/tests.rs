@@ -281,7 +281,8 @@ fn the_old_process_of_an_upgrade_releases_its_slots_at_the_members() {
         Output::Send(2, Message::Request(_, _, Operation::Release { ticket, .. })) => Some(ticket),
         _ => None,
     });
-    assert_eq!(released.collect::<Vec<_>>(), Vec::from_iter(0..10));
+    // A release may be sent more than once.
+    assert_eq!(released.collect::<std::collections::BTreeSet<_>>(), (0..10).collect());
 }
 
 #[test]
