@@ -7,7 +7,7 @@ use axum::http::{StatusCode, header};
 use axum::routing::get;
 use tokio::net::TcpListener;
 
-use super::probes::{self, LocalAddress, ProbeTable};
+use super::probes::{self, LocalAddress, Prober};
 
 /// The sidecar state that the admin port exposes.
 pub trait SidecarStatus: Send + Sync + 'static {
@@ -19,11 +19,7 @@ pub trait SidecarStatus: Send + Sync + 'static {
     fn traffic(&self) -> super::TrafficByCallee;
 }
 
-pub(super) async fn serve(
-    listener: TcpListener,
-    status: Arc<dyn SidecarStatus>,
-    table: ProbeTable,
-) {
+pub(super) async fn serve(listener: TcpListener, status: Arc<dyn SidecarStatus>, prober: Prober) {
     let metrics = status.clone();
     let readiness = async move || match status.unready() {
         None => (StatusCode::OK, "ready\n".into()),
@@ -34,7 +30,7 @@ pub(super) async fn serve(
         .route("/healthz", get(async || "ok\n"))
         .route("/readyz", get(readiness))
         .route("/metrics", get(async move || (kind, metrics.metrics())))
-        .route("/probes/{id}", get(probes::respond).with_state(Arc::new(table)))
+        .route("/probes/{id}", get(probes::respond).with_state(Arc::new(prober)))
         .fallback(async || {
             (StatusCode::NOT_FOUND, "not found; here are /healthz, /readyz and /metrics\n")
         });

@@ -146,14 +146,14 @@ impl Agent {
         &self,
         listener: TcpListener,
         status: Arc<dyn SidecarStatus>,
-        probes: super::ProbeTable,
+        prober: super::Prober,
     ) -> io::Result<()> {
         listener.set_nonblocking(true)?;
         let _context = self.runtime.enter();
         self.runtime.spawn(admin::serve(
             tokio::net::TcpListener::from_std(listener)?,
             status,
-            probes,
+            prober,
         ));
         Ok(())
     }

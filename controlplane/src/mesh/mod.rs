@@ -35,11 +35,11 @@ pub use dns::name_servers;
 pub(crate) use documents::{DocumentIndex, RemoteSpec, head_limit_document, service_document};
 pub use inbound::INBOUND;
 pub use limit_link::{LimitCall, LimitLink};
-pub use placement::{Affinities, Placement, Site};
+pub use placement::{Affinities, Locality, Placement};
 pub use plan::{Plan, PortKey};
 pub use pod::{Peer, Peers, PodPort, PodView, Probe};
 pub use ports::{ADMIN_PORT, INBOUND_PORT, InvalidPorts, OUTBOUND_PORT, PortRanges, SIDECAR_PORTS};
-pub use probes::{PROBES_VARIABLE, ProbeTable, ProbeTarget};
+pub use probes::{PROBES_VARIABLE, ProbeTable, ProbeTarget, Prober};
 pub use spec::{FlagError, LocalPort, SidecarSpec, Upstream};
 pub use traffic::{LATENCY_BOUNDS_MS, MAX_CALLEES, Traffic, TrafficByCallee, TrafficWindow};
 pub use view::{

@@ -19,13 +19,13 @@ pub struct Placement {
     /// Whether the Service sets `internalTrafficPolicy: Local`.
     pub is_node_local: bool,
     /// The locations of the endpoints. Empty if they do not matter.
-    pub sites: BTreeMap<IpAddr, Site>,
+    pub sites: BTreeMap<IpAddr, Locality>,
 }
 
 /// The node of an endpoint, and its topology hints.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Site {
+pub struct Locality {
     /// The node that runs the endpoint.
     pub node: String,
     /// The nodes whose pods should prefer the endpoint.
@@ -37,14 +37,14 @@ pub struct Site {
 impl Placement {
     /// Filters endpoints for a calling pod by the traffic policy or the topology hints.
     fn nearby(&self, caller: &PodView, all: BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
-        let having = |test: &dyn Fn(&Site) -> bool| -> BTreeSet<_> {
+        let having = |test: &dyn Fn(&Locality) -> bool| -> BTreeSet<_> {
             all.iter().copied().filter(|ip| self.sites.get(ip).is_some_and(test)).collect()
         };
         if self.is_node_local {
             return having(&|site| site.node == caller.node);
         }
         // Hints count only if every endpoint has one, and one of them names the caller's location.
-        let hinted = |hints: fn(&Site) -> &Vec<String>, own: &String| {
+        let hinted = |hints: fn(&Locality) -> &Vec<String>, own: &String| {
             let is_complete = having(&|site| !hints(site).is_empty()).len() == all.len();
             Some(having(&|site| hints(site).contains(own)))
                 .filter(|chosen| is_complete && !chosen.is_empty())
@@ -115,7 +115,7 @@ mod tests {
 
     #[test]
     fn a_local_policy_has_no_fallback_but_hints_do() {
-        let site = |node: &str, zone: &str| Site {
+        let site = |node: &str, zone: &str| Locality {
             node: node.into(),
             for_nodes: Vec::new(),
             for_zones: vec![zone.into()],

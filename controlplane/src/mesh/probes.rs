@@ -6,20 +6,18 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 use axum::extract::connect_info::Connected;
 use axum::extract::{ConnectInfo, Path, State};
 use axum::serve::IncomingStream;
 use hyper::header::{HOST, LOCATION};
 use hyper::{HeaderMap, Request, StatusCode, Uri};
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
+use rustls::ClientConfig;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 
-use crate::http_client::{Connection, HttpError, tls_builder};
+use crate::http_client::{Connection, HttpError};
 
 /// The environment variable with the [`ProbeTable`] of a sidecar, in JSON.
 pub const PROBES_VARIABLE: &str = "CORELANE_PROBES";
@@ -28,6 +26,15 @@ const MAX_REDIRECTS: usize = 10;
 
 /// The probes of a pod by their IDs.
 pub type ProbeTable = BTreeMap<String, ProbeTarget>;
+
+/// The probes of a pod, and the means to run them.
+#[derive(Debug)]
+pub struct Prober {
+    /// The probes by their IDs.
+    pub table: ProbeTable,
+    /// The TLS settings of HTTPS probes. Like the kubelet's, they must accept any certificate.
+    pub tls: Arc<ClientConfig>,
+}
 
 /// The original target of a probe or hook.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,15 +74,15 @@ impl Connected<IncomingStream<'_, TcpListener>> for LocalAddress {
 
 /// Handles `GET /probes/ID`. The kubelet's timeout closes the connection, which cancels the probe.
 pub(super) async fn respond(
-    State(table): State<Arc<ProbeTable>>,
+    State(prober): State<Arc<Prober>>,
     ConnectInfo(LocalAddress(local)): ConnectInfo<LocalAddress>,
     Path(id): Path<String>,
     headers: HeaderMap,
 ) -> (StatusCode, String) {
-    let Some((target, local)) = table.get(&id).zip(local) else {
+    let Some((target, local)) = prober.table.get(&id).zip(local) else {
         return (StatusCode::NOT_FOUND, "no such probe\n".into());
     };
-    match target.clone().run(local, headers).await {
+    match target.clone().run(local, headers, &prober.tls).await {
         Ok(()) => (StatusCode::OK, "ok\n".into()),
         Err(ProbeError::Status(status)) => (status, format!("port {}: {status}\n", target.port)),
         Err(error) => (StatusCode::SERVICE_UNAVAILABLE, format!("port {}: {error}\n", target.port)),
@@ -85,7 +92,12 @@ pub(super) async fn respond(
 impl ProbeTarget {
     /// Runs the probe. `headers` come from the kubelet's request and include the probe's
     /// `httpHeaders`.
-    async fn run(mut self, local: SocketAddr, mut headers: HeaderMap) -> Result<(), ProbeError> {
+    async fn run(
+        mut self,
+        local: SocketAddr,
+        mut headers: HeaderMap,
+        tls: &Arc<ClientConfig>,
+    ) -> Result<(), ProbeError> {
         let (ip, admin) = (local.ip().to_canonical(), local.to_string());
         let host = ip.to_string();
         let custom_host = headers.remove(HOST).filter(|host| host != &admin);
@@ -99,7 +111,7 @@ impl ProbeTarget {
             };
             let mut request = request.body(Default::default())?;
             request.headers_mut().extend(headers.clone());
-            let tls = self.is_https.then(|| (UNVERIFIED_TLS.clone(), &*host));
+            let tls = self.is_https.then(|| (tls.clone(), &*host));
             let response = connection.send(tls, request).await?;
             let status = response.status();
             if status.as_u16() >= 400 {
@@ -135,60 +147,15 @@ impl ProbeTarget {
     }
 }
 
-/// TLS configuration for probes. Like the kubelet, it accepts any certificate; probes never leave
-/// the pod.
-static UNVERIFIED_TLS: LazyLock<Arc<ClientConfig>> = LazyLock::new(|| {
-    let mut config = tls_builder(Arc::new(RootCertStore::empty())).with_no_client_auth();
-    config.dangerous().set_certificate_verifier(Arc::new(AnyCertificate));
-    Arc::new(config)
-});
-
-#[derive(Debug)]
-struct AnyCertificate;
-
-impl ServerCertVerifier for AnyCertificate {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Ok(HandshakeSignatureValid::assertion())
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Ok(HandshakeSignatureValid::assertion())
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        let provider = rustls::crypto::aws_lc_rs::default_provider();
-        provider.signature_verification_algorithms.supported_schemes()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use axum::Router;
     use axum::response::Redirect;
     use axum::routing::get;
+    use rustls::RootCertStore;
 
     use super::*;
+    use crate::http_client::tls_builder;
 
     #[test]
     fn a_probe_has_the_outcome_that_the_kubelet_would_get() {
@@ -211,6 +178,7 @@ mod tests {
             let closed = tokio::net::TcpSocket::new_v4().unwrap();
             closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
             let admin = SocketAddr::from(([127, 0, 0, 1], 15_020));
+            let tls = Arc::new(tls_builder(Arc::new(RootCertStore::empty())).with_no_client_auth());
             let mut headers = HeaderMap::new();
             headers.insert(HOST, admin.to_string().parse().unwrap());
             headers.insert("x-key", "1".parse().unwrap());
@@ -225,7 +193,7 @@ mod tests {
                 (address.port(), Some("/loop"), false),
             ] {
                 let target = ProbeTarget { port, path: path.map(String::from), is_https: false };
-                let outcome = target.run(admin, headers.clone()).await;
+                let outcome = target.run(admin, headers.clone(), &tls).await;
                 assert_eq!(outcome.is_ok(), passes, "{path:?}: {outcome:?}");
             }
         });

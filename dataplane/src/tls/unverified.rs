@@ -32,6 +32,11 @@ impl UpstreamTls {
         });
         Ok(Self(Arc::new(UpstreamSettings { identity, name: None, http, http2, tcp })))
     }
+
+    /// The rustls settings that offer no ALPN protocol, for clients outside the shards.
+    pub fn without_alpn(&self) -> Arc<ClientConfig> {
+        self.0.tcp.clone()
+    }
 }
 
 #[derive(Debug)]

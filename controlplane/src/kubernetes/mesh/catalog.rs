@@ -222,7 +222,7 @@ impl PodEntry {
             ports.entry(*port).or_default().probes.insert(probe.clone());
         }
         // The sidecar of an earlier release would apply a fallback policy to all its ports.
-        let omits_fallbacks = pod.skipped_ports.is_none()
+        let omits_fallbacks = !pod.has_tunnels()
             && attached.iter().any(
                 |it| matches!(&it.policy.rules, Some(PolicyRules::Access(it)) if !it.is_dry_run),
             );
@@ -241,7 +241,7 @@ impl PodEntry {
             attached.into_iter().map(|it| it.object).filter(|it| it.kind != Kind::TrafficPolicy);
         Self {
             service_account: pod.service_account.clone(),
-            has_tunnels: pod.skipped_ports.is_some(),
+            has_tunnels: pod.has_tunnels(),
             ports: Part::new(view),
             policies: inbound.prepare(documents(objects)),
         }

@@ -7,6 +7,7 @@
 use std::net::SocketAddr;
 
 use crate::driver::{ConnKey, Driver, Security};
+use crate::net::endpoint::EndpointAddress;
 use crate::proxy::active_config::ActiveConfig;
 use crate::proxy::backend::target::Target;
 use crate::proxy::error::ProxyError;
@@ -32,6 +33,16 @@ pub(crate) fn dial<D: Driver>(
         None if target.uses_tls => return Err(ProxyError::ConnectFailed),
         None => None,
     };
+    connect(cx, address, owner, security)
+}
+
+/// Starts connecting to an address, and starts TLS if there is a `security`.
+pub(crate) fn connect<D: Driver>(
+    cx: &mut Context<'_, D>,
+    address: EndpointAddress,
+    owner: Owner,
+    security: Option<Security>,
+) -> Result<ConnKey, ProxyError> {
     let key = cx.connect(address, owner).map_err(|error| {
         tracing::debug!(target: LOG_TARGET, %error, %address, "cannot connect to a backend");
         match error.raw_os_error() {

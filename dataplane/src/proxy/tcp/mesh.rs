@@ -9,6 +9,7 @@ use routing::identity::ANONYMOUS;
 use super::TcpProxy;
 use super::relay::{AcceptedClient, CloseReason, Relay};
 use crate::driver::{ConnKey, Driver};
+use crate::proxy::backend::dial::connect;
 use crate::proxy::backend::target::Target;
 use crate::proxy::observe::access_log;
 use crate::proxy::{Direction, ListenerRole, ProxyError};
@@ -127,17 +128,6 @@ impl TcpProxy {
     ) -> Option<Result<ConnKey, ProxyError>> {
         let ListenerRole::Tunnel(tunnels) = self.served.get().role(listener)? else { return None };
         let (address, security) = tunnels.route(target.address.ip_or_loopback())?;
-        let opened =
-            cx.connect(address.into(), Owner::Tcp).map_err(|error| match error.raw_os_error() {
-                Some(libc::EMFILE | libc::ENFILE) => ProxyError::NoDescriptor,
-                _ => ProxyError::ConnectFailed,
-            });
-        Some(opened.and_then(|key| match cx.driver.secure(key, security) {
-            Ok(()) => Ok(key),
-            Err(_) => {
-                cx.driver.close(key);
-                Err(ProxyError::ConnectFailed)
-            }
-        }))
+        Some(connect(cx, address.into(), Owner::Tcp, Some(security)))
     }
 }
