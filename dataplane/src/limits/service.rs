@@ -332,6 +332,7 @@ impl Worker {
         }
         let me = self.directory.get().me;
         self.coordinator.set_members(me, &self.members, now);
+        self.coordinator.set_leaving(&self.directory.get().leaving, now);
         while let Ok(link) = self.incoming.try_recv() {
             self.links.accept(self.directory.get(), link, now.mono);
         }

@@ -47,6 +47,8 @@ pub struct PeerDirectory {
     pub me: MemberId,
     /// All members, including this node.
     pub members: BTreeMap<MemberId, Member>,
+    /// The members that are about to exit, and hand their rate-limit buckets over.
+    pub leaving: Vec<MemberId>,
     /// The TLS settings of links; `None` outside a cluster.
     pub security: Option<LinkSecurity>,
 }

@@ -208,7 +208,7 @@ impl<T> Coordinator<T> {
                 let unreported = self.unreported.entry(name.into()).or_default();
                 *unreported = unreported.saturating_add(taken);
             }
-            Scope::Strict if rule.is_durable() => insert_name(&mut self.uncopied, name),
+            Scope::Strict if self.is_copied(rule) => insert_name(&mut self.uncopied, name),
             _ => {}
         }
         Some(outcome)
@@ -337,7 +337,7 @@ impl<T> Coordinator<T> {
         if let Some(last) = self.resync.take().filter(|_| !self.peers.is_guest()) {
             self.resync = self.resync_after(&last, now.mono);
         }
-        if now.mono >= self.timers.save {
+        if now.mono >= self.timers.save || self.peers.is_leaving() {
             self.save(now);
         }
         self.store.sweep(now.mono);
@@ -370,7 +370,7 @@ impl<T> Coordinator<T> {
 
     /// Sends a durable bucket to the members that keep a copy, and returns its size.
     fn copy(&mut self, name: &[u8], now: Nanos) -> usize {
-        let Some(rule) = self.policies.managed(name).filter(|rule| rule.is_durable()) else {
+        let Some(rule) = self.policies.managed(name).filter(|rule| self.is_copied(rule)) else {
             return 0;
         };
         let replicas = match rule.scope {

@@ -1,6 +1,7 @@
 //! Tracks which members are reachable, and picks each bucket's home: the member that decides for
 //! it.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use crate::link::MemberId;
@@ -13,6 +14,8 @@ const SILENCE_TIMEOUT: Nanos = Nanos(250 * Nanos::MILLISECOND.0);
 pub(super) const CONNECT_TIMEOUT: Nanos = Nanos(2 * Nanos::SECOND.0);
 /// How long a recovered member receives bucket copies before it receives requests.
 const RETURN_DELAY: Nanos = Nanos(300 * Nanos::MILLISECOND.0);
+/// How long a leaving member stays the home of its buckets, while it copies them to their next homes.
+const HANDOVER_TIME: Nanos = Nanos(2 * Nanos::SECOND.0);
 /// Maximum plausible round trip. Longer ones are the result of an outage, not of distance.
 const MAX_ROUND_TRIP: Nanos = Nanos::SECOND;
 
@@ -25,6 +28,15 @@ enum Health {
     Up,
     Down,
     Returning { until: Nanos },
+}
+
+/// The progress of a member that is about to exit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Departure {
+    /// The member copies its buckets, and remains their home until this time.
+    HandingOver { until: Nanos },
+    /// The member is a home only while no staying member is usable.
+    Retired,
 }
 
 #[derive(Debug)]
@@ -40,6 +52,8 @@ struct Peer {
 pub(super) struct Peers {
     pub(super) me: MemberId,
     others: BTreeMap<MemberId, Peer>,
+    /// The members that are about to exit. This node may be one of them.
+    leaving: BTreeMap<MemberId, Departure>,
     /// When [`Self::silent`] last ran, to detect pauses of this node.
     checked: Nanos,
     /// When the assignment of buckets to members last changed.
@@ -76,6 +90,29 @@ impl Peers {
             self.others.entry(member).or_insert(Peer::new(health, now));
         }
         true
+    }
+
+    /// Sets the members that are about to exit, and advances their handovers. Returns whether the
+    /// homes or replicas of buckets have changed.
+    pub(super) fn set_leaving(&mut self, members: &[MemberId], now: Nanos) -> bool {
+        let advance = |member: &MemberId| match self.leaving.get(member) {
+            None => (*member, Departure::HandingOver { until: now.after(HANDOVER_TIME) }),
+            Some(Departure::HandingOver { until }) if now >= *until => {
+                (*member, Departure::Retired)
+            }
+            Some(departure) => (*member, *departure),
+        };
+        let leaving = members.iter().map(advance).collect();
+        let has_changed = self.leaving != leaving;
+        if has_changed {
+            (self.leaving, self.changed) = (leaving, Some(now));
+        }
+        has_changed
+    }
+
+    /// Whether this node is about to exit.
+    pub(super) fn is_leaving(&self) -> bool {
+        self.leaving.contains_key(&self.me)
     }
 
     /// Gives up this node's buckets to the new process of an upgrade. That process counts as
@@ -131,18 +168,19 @@ impl Peers {
         let hash = rapidhash::v3::rapidhash_v3(bucket);
         let is_usable = |peer: &Peer| matches!(peer.health, Health::Connecting | Health::Up);
         let usable = self.others.iter().filter(|(_, peer)| is_usable(peer)).map(|(id, _)| *id);
+        let is_retired = |member| self.leaving.get(&member) == Some(&Departure::Retired);
         usable
             .chain(self.own_candidacy())
-            .max_by_key(|member| rank(hash, *member))
+            .max_by_key(|member| (!is_retired(*member), rank(hash, *member)))
             .unwrap_or(self.me)
     }
 
     /// The members that get copies of `bucket`: the first two reachable ones in its rendezvous hash
-    /// order, except this node.
+    /// order, except this node. Leaving members come last.
     pub(super) fn replicas(&self, bucket: &[u8]) -> Vec<MemberId> {
         let hash = rapidhash::v3::rapidhash_v3(bucket);
         let mut members: Vec<_> = self.reachable().chain(self.own_candidacy()).collect();
-        members.sort_by_key(|member| std::cmp::Reverse(rank(hash, *member)));
+        members.sort_by_key(|it| (self.leaving.contains_key(it), Reverse(rank(hash, *it))));
         members.into_iter().take(2).filter(|member| *member != self.me).collect()
     }
 

@@ -37,6 +37,8 @@ struct World {
     nodes: Vec<Node>,
     /// Messages in flight: arrival time, sender, receiver and frame.
     network: VecDeque<(u64, usize, usize, Vec<u8>)>,
+    /// The members that are about to exit.
+    leaving: Vec<u64>,
     delay_ms: u64,
     time_ms: u64,
     /// Admitted requests in each millisecond.
@@ -58,6 +60,7 @@ impl World {
             bucket: BUCKET.into(),
             nodes: Vec::new(),
             network: VecDeque::new(),
+            leaving: Vec::new(),
             delay_ms,
             time_ms: 0,
             admitted: Vec::new(),
@@ -124,6 +127,7 @@ impl World {
         let (now, members) = (self.now(index), Vec::from_iter(members.map(|(id, _)| id)));
         let (node, mut verdicts) = (&mut self.nodes[index], Vec::new());
         node.coordinator.set_members(index as u64, &members, now);
+        node.coordinator.set_leaving(&self.leaving, now);
         for _ in 0..requests {
             if let Some(outcome) = node.limiter.decide_locally(&self.bucket, 1, now.mono) {
                 verdicts.push(outcome.verdict);

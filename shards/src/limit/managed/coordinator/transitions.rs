@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::Coordinator;
-use crate::limit::{LimitRule, Policies, Scope};
+use crate::limit::{Algorithm, LimitRule, Policies, Scope};
 use crate::link::MemberId;
 use crate::time::{Nanos, Now};
 
@@ -94,6 +94,20 @@ impl<T> Coordinator<T> {
         if self.peers.set_members(me, members, was_member, now.mono) {
             self.reroute(now);
         }
+    }
+
+    /// Sets the members that are about to exit. They copy their buckets to the staying members, and
+    /// then forward all operations to those. Call this before each [`Self::tick`].
+    pub fn set_leaving(&mut self, members: &[MemberId], now: Now) {
+        if self.peers.set_leaving(members, now.mono) {
+            self.reroute(now);
+        }
+    }
+
+    /// Whether other members get copies of a limit's buckets. A leaving member also hands over
+    /// short-lived buckets, but not slots, which only their granting member can release.
+    pub(super) fn is_copied(&self, rule: &LimitRule) -> bool {
+        rule.is_durable() || self.peers.is_leaving() && rule.algorithm != Algorithm::Concurrency
     }
 
     /// Holds operations on cluster-wide quotas until the members are known and have sent their

@@ -108,3 +108,22 @@ fn no_transition_refills_a_quota() {
         world.assert_all_answered();
     }
 }
+
+#[test]
+fn members_that_leave_together_hand_all_buckets_over() {
+    for seed in 0..24 {
+        let scope = [Scope::Strict, Scope::Eventual][seed as usize % 2];
+        // A period of 50 s is too short to be copied between members that stay.
+        let period = Nanos([50_000, 86_400_000][seed as usize / 2 % 2] * MS);
+        let rule = LimitRule { period, ..quota(Algorithm::SlidingLog, scope) };
+        let mut world = World::new(seed, 4, 1, rule);
+        world.bucket = format!("api:{seed}").into();
+        world.run(2_000, &[200]);
+        world.leaving = vec![0, 1, 2];
+        world.run(2_500, &LOAD);
+        world.nodes[..3].iter_mut().for_each(|node| node.is_running = false);
+        world.run(1_000, &LOAD);
+        assert_eq!(world.total(), QUOTA.into(), "seed {seed}");
+        world.assert_all_answered();
+    }
+}
