@@ -32,6 +32,10 @@ fn main() -> ExitCode {
         }
         args::Command::Worker(options) => return run_worker(&options),
         args::Command::Intercept(options) => sidecar::intercept::run(&options),
+        args::Command::Cni(options) => {
+            let _log = logging::start(&options.log);
+            sidecar::cni::run(&options).map_err(|error| error.to_string())
+        }
         args::Command::Validate { files, flagged } => config::validate([flagged, files].concat()),
         args::Command::Convert(options) => cli::convert::run(&options),
         args::Command::Explain { command: Some(command), .. } => client::explain(command),

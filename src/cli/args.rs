@@ -77,6 +77,8 @@ pub(crate) enum Command {
     Worker(crate::worker::WorkerOptions),
     /// Redirect the connections of this network namespace to a sidecar with --transparent. Needs root.
     Intercept(crate::sidecar::intercept::InterceptOptions),
+    /// Redirect the connections of unprivileged pods on this Kubernetes node to their sidecars. Needs root.
+    Cni(crate::sidecar::cni::CniOptions),
     /// Check a configuration and print all its errors. Needs no node.
     Validate {
         /// Files, or directories with *.yaml, *.yml and *.json files; - for standard input.

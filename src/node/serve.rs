@@ -452,12 +452,6 @@ impl ControlSetup {
         stats.set_faults(&self.listeners, &self.certificates, served);
         stats.set_certificate_expiries(&self.certificates, &self.upstream_certificates);
         let (orders, queue) = self.orders;
-        let kubernetes = crate::node::config::kubernetes::start(
-            options,
-            &self.listeners,
-            &orders,
-            &stats.kubernetes,
-        )?;
         let join = options.join.clone().or_else(|| Some(options.join_file.clone()?.0));
         self.links.wake_by(shards.wakers.clone());
         let claimant = replication.clone();
@@ -479,6 +473,13 @@ impl ControlSetup {
             first_revision: awaited_revision.max(served_revision).unwrap_or(0),
             shards: (shards.handles.clone(), shards.wakers.clone()),
         });
+        let kubernetes = crate::node::config::kubernetes::start(
+            options,
+            &self.listeners,
+            &orders,
+            &stats.kubernetes,
+            &bridge,
+        )?;
         let peer = PeerOptions {
             address: options.peer.clone(),
             join,
@@ -501,6 +502,7 @@ impl ControlSetup {
         );
         let journal = storage.journal.clone();
         let plane = Arc::new(plane.with_journal(Arc::new(move || journal.failure())));
+        kubernetes.iter().for_each(|controller| controller.share_service_graph(&plane));
         let ports = AdminListeners {
             plain: self.admin,
             secure: self.admin_tls.map(|listener| (listener, self.certificates.for_admin())),

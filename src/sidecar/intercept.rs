@@ -6,6 +6,7 @@ use std::process::{Command, Stdio};
 
 use clap::Args;
 use controlplane::mesh::{ADMIN_PORT, INBOUND_PORT, OUTBOUND_PORT, PortRanges};
+use serde::{Deserialize, Serialize};
 
 use super::sockets::DNS_PORT;
 use crate::stdout::print_text;
@@ -18,6 +19,23 @@ const NFT_PROGRAMS: [&str; 3] = ["nft", "/usr/sbin/nft", "/sbin/nft"];
 /// Flags of `corelane intercept`.
 #[derive(Debug, Args)]
 pub(crate) struct InterceptOptions {
+    #[command(flatten)]
+    rules: Rules,
+    /// Ask `corelane cni` on the Kubernetes node to install the rules, and wait for it. Needs no privileges.
+    #[arg(long, requires = "no_dns", conflicts_with_all = ["print", "remove"])]
+    cni: bool,
+    /// Print the rules instead of installing them.
+    #[arg(long)]
+    print: bool,
+    /// Remove the rules.
+    #[arg(long)]
+    remove: bool,
+}
+
+/// The connections to redirect. A pod sends this to the node's agent, which may be of another release.
+#[derive(Debug, Args, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub(super) struct Rules {
     /// Numeric ID of the user that runs the sidecar. Its connections are not redirected, so the program
     /// must run as another user.
     #[arg(long, value_name = "UID", required_unless_present = "remove")]
@@ -40,16 +58,10 @@ pub(crate) struct InterceptOptions {
     /// Leave DNS queries alone, as in Kubernetes, where Services have addresses already.
     #[arg(long)]
     no_dns: bool,
-    /// Print the rules instead of installing them.
-    #[arg(long)]
-    print: bool,
-    /// Remove the rules.
-    #[arg(long)]
-    remove: bool,
 }
 
 #[derive(Debug, thiserror::Error)]
-enum NftError {
+pub(super) enum NftError {
     #[error("cannot find the program nft; install the package nftables")]
     Missing,
     #[error("cannot run nft: {0}")]
@@ -62,9 +74,16 @@ enum NftError {
 
 /// Runs `corelane intercept`.
 pub(crate) fn run(options: &InterceptOptions) -> Result<(), String> {
-    let servers = if options.no_dns { Vec::new() } else { controlplane::mesh::name_servers() };
+    if options.cni {
+        super::cni::request_rules(&options.rules).map_err(|error| error.to_string())?;
+        return print_text("the rules are installed\n");
+    }
+    let servers =
+        if options.rules.no_dns { Vec::new() } else { controlplane::mesh::name_servers() };
     let servers: Vec<_> = servers.iter().map(|it| it.ip()).collect();
-    let script = script(options, &servers);
+    // Declaring the table first lets the deletion succeed if there was none.
+    let mut script = format!("table {TABLE}\ndelete table {TABLE}\n");
+    script.extend(table(&options.rules, &servers).filter(|_| !options.remove));
     if options.print {
         return print_text(&script);
     }
@@ -82,17 +101,23 @@ pub(crate) fn run(options: &InterceptOptions) -> Result<(), String> {
     print_text("the rules are installed; `corelane intercept --remove` removes them\n")
 }
 
+/// Installs the rules in the current thread's network namespace, unless it has rules already.
+pub(super) fn install_once(rules: &Rules) -> Result<(), NftError> {
+    let script = format!("create table {TABLE}\n{}", table(rules, &[]).unwrap_or_default());
+    match run_nft(&script) {
+        Err(NftError::Refused(message)) if message.contains("File exists") => Ok(()),
+        outcome => outcome,
+    }
+}
+
 fn has_route(address: IpAddr) -> bool {
     // Connecting a UDP socket sends nothing.
     UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).and_then(|it| it.connect((address, 9))).is_ok()
 }
 
-/// The input of `nft -f`, which applies it as one transaction.
-fn script(options: &InterceptOptions, name_servers: &[IpAddr]) -> String {
-    // Declaring the table first lets the deletion succeed if there was none.
-    let removal = format!("table {TABLE}\ndelete table {TABLE}\n");
-    let Some(user) = options.user.filter(|_| !options.remove) else { return removal };
-    let mut output = vec![format!("meta skuid {user} return")];
+/// The table in the syntax of `nft -f`; `None` without a user.
+fn table(options: &Rules, name_servers: &[IpAddr]) -> Option<String> {
+    let mut output = vec![format!("meta skuid {} return", options.user?)];
     for server in name_servers {
         let family = if server.is_ipv4() { "ip" } else { "ip6" };
         output.push(format!("{family} daddr {server} udp dport 53 redirect to :{DNS_PORT}"));
@@ -120,7 +145,7 @@ fn script(options: &InterceptOptions, name_servers: &[IpAddr]) -> String {
         input.push(format!("fib daddr type local meta l4proto tcp redirect to :{INBOUND_PORT}"));
     }
     let prerouting = chain("prerouting", input);
-    format!("{removal}table {TABLE} {{\n{}{prerouting}}}\n", chain("output", output))
+    Some(format!("table {TABLE} {{\n{}{prerouting}}}\n", chain("output", output)))
 }
 
 /// Builds the nft rules that exempt `ports` from interception: one per range, since nft rejects a
@@ -133,6 +158,7 @@ fn skip(ports: &Option<PortRanges>) -> impl Iterator<Item = String> {
     })
 }
 
+/// Applies a script as one transaction.
 fn run_nft(script: &str) -> Result<(), NftError> {
     let spawn = |program: &&str| {
         let mut command = Command::new(program);

@@ -1,8 +1,9 @@
-//! `corelane sidecar` and `corelane intercept`.
+//! `corelane sidecar`, `corelane intercept` and `corelane cni`.
 //!
 //! A sidecar runs the proxy of a node on one shard, without cache, storage and Raft. Its
 //! configuration comes from the view that its agent polls. A node's mesh gateway runs the same way.
 
+pub(crate) mod cni;
 pub(crate) mod intercept;
 mod limits;
 mod metrics;

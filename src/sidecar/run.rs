@@ -5,9 +5,10 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use controlplane::dns::Names;
-use controlplane::mesh::{Agent, AgentEvent, Instance, Snapshot};
+use controlplane::mesh::{Agent, AgentEvent, Instance, Prober, Snapshot};
 use dataplane::proxy::TraceSetup;
 use dataplane::shard::RunState;
+use dataplane::tls::UpstreamTls;
 use sd_notify::NotifyState;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
@@ -64,7 +65,8 @@ struct Sidecar {
 /// Startup fails, the proxy fails, or the token is rejected.
 pub(crate) fn run(options: &SidecarOptions, log: &Log) -> Result<(), String> {
     let (join, spec) = options.check().map_err(|error| error.to_string())?;
-    let probes = probes_from_environment().map_err(|error| error.to_string())?;
+    let table = probes_from_environment().map_err(|error| error.to_string())?;
+    let prober = Prober { table, tls: UpstreamTls::unverified()?.without_alpn() };
     let (sender, events) = mpsc::channel();
     forward_signals(sender.clone()).map_err(|error| format!("cannot catch signals: {error}"))?;
     let sockets = Sockets::open(options, &spec)?;
@@ -85,7 +87,7 @@ pub(crate) fn run(options: &SidecarOptions, log: &Log) -> Result<(), String> {
     let start_agent = || {
         let agent =
             Agent::start(&join, &spec, options.data_dir.as_deref(), status.clone(), report)?;
-        sockets.admin.map_or(Ok(()), |socket| agent.serve_admin(socket, status.clone(), probes))?;
+        sockets.admin.map_or(Ok(()), |socket| agent.serve_admin(socket, status.clone(), prober))?;
         sockets.dns.into_iter().try_for_each(|it| agent.serve_dns(it, spec.name.namespace()))?;
         let (delegate, link) = (proxy.limits.delegate(), agent.limit_link());
         let forward = move || super::limits::forward(&delegate, link);

@@ -5,8 +5,10 @@
 
 #![forbid(unsafe_code)]
 
+mod cni;
 mod identity;
 mod namespace;
 mod promises;
+mod replicas;
 mod rollouts;
 mod stateful_set;

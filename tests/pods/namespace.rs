@@ -17,7 +17,7 @@ pub(crate) const SYSTEM: &str = "corelane-system";
 /// The host name of the gateway's Service.
 pub(crate) const GATEWAY: &str = "corelane.corelane-system";
 
-/// Lock on the shared control plane. The test that stops the control plane holds it for writing.
+/// Held for writing by the tests that stop or scale a component of the release.
 static CONTROL_PLANE: RwLock<()> = RwLock::new(());
 
 /// The directory of the cluster, which has a copy of the chart.
@@ -35,6 +35,19 @@ pub(crate) fn on_node(words: &str) -> Command {
 #[track_caller]
 pub(crate) fn must(command: &mut Command) -> String {
     tools::must(command, LIMIT)
+}
+
+/// Runs kubectl in the namespace of the release.
+#[track_caller]
+pub(crate) fn in_system(words: &str) -> String {
+    must(&mut on_node(&format!("kubectl --namespace {SYSTEM} {words}")))
+}
+
+/// The names or addresses of the pods of a component of the release, including terminating ones.
+pub(crate) fn system_pods(component: &str, path: &str) -> Vec<String> {
+    let selector = format!("--selector=app.kubernetes.io/component={component}");
+    let values = in_system(&format!("get pods {selector} --output=jsonpath={{.items[*]{path}}}"));
+    values.split_whitespace().map(String::from).collect()
 }
 
 /// Repeats `attempt` until it gives `expected`.
@@ -149,7 +162,7 @@ pub(crate) fn object(api_version: &str, kind: &str, name: &str, spec: Value) -> 
 }
 
 /// A pod of the service account `app` that runs app.py with the node's Python. Its label `app` is its
-/// name up to the first dash. It declares no port.
+/// name up to the first dash. It declares no port, and installs its redirect rules itself.
 pub(crate) fn pod(name: &str) -> Value {
     let container = json!({
         "name": "app",
@@ -162,6 +175,7 @@ pub(crate) fn pod(name: &str) -> Value {
     let spec = json!({"serviceAccountName": "app", "containers": [container], "volumes": [volume]});
     let mut pod = object("v1", "Pod", name, spec);
     pod["metadata"]["labels"] = json!({"app": name.split('-').next()});
+    pod["metadata"]["annotations"] = json!({"corelane.dev/cni": "false"});
     pod
 }
 

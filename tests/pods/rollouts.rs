@@ -5,16 +5,12 @@ use std::collections::BTreeMap;
 use serde_json::json;
 
 use crate::namespace::{
-    Namespace, SYSTEM, access_policy, await_result, client, ingress, must, object, on_node, pod,
+    Namespace, access_policy, await_result, client, in_system, ingress, must, object, on_node, pod,
     service,
 };
 
 /// The host under which the gateway serves the application. It resolves to the gateway's Service.
 const HOST: &str = "corelane.corelane-system.svc";
-
-fn in_system(words: &str) -> String {
-    must(&mut on_node(&format!("kubectl --namespace {SYSTEM} {words}")))
-}
 
 #[test]
 fn a_new_ca_and_rolling_updates_fail_no_request() {
@@ -55,14 +51,18 @@ fn a_new_ca_and_rolling_updates_fail_no_request() {
         assert!(namespace.kubectl("logs web --container corelane-sidecar").contains("is renewed"));
 
         namespace.kubectl("rollout restart deployment/shop");
-        in_system("rollout restart deployment/corelane deployment/corelane-mesh");
+        in_system(
+            "rollout restart deployment/corelane deployment/corelane-mesh daemonset/corelane-cni",
+        );
         namespace.kubectl("rollout status deployment/shop");
-        await_result("the old pods have ended", "2 2", || {
+        await_result("the old pods have ended", "2 3", || {
             let (own, system) =
                 (namespace.kubectl("get pods -l app=shop -o name"), in_system("get pods -o name"));
             format!("{} {}", own.lines().count(), system.lines().count())
         });
-        in_system("rollout status deployment/corelane deployment/corelane-mesh");
+        in_system(
+            "rollout status deployment/corelane deployment/corelane-mesh daemonset/corelane-cni",
+        );
         let outcomes = namespace.exec("web", &["curl", "--silent", "localhost:8080/load"]);
         let outcomes: BTreeMap<String, u64> = serde_json::from_str(&outcomes).expect("JSON");
         eprintln!("{outcomes:#?}");

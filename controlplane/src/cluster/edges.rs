@@ -59,7 +59,7 @@ impl Edge {
 
 /// The latest report of each sidecar.
 #[derive(Debug, Default)]
-pub(super) struct TrafficReports {
+pub(crate) struct TrafficReports {
     reports: HashMap<(MemberName, u64), (Instant, TrafficByCallee)>,
     /// Total number of callees in `reports`.
     stored: usize,
@@ -68,7 +68,7 @@ pub(super) struct TrafficReports {
 
 impl TrafficReports {
     /// Replaces the report of an instance. A report that is invalid or does not fit is dropped.
-    pub(super) fn record(
+    pub(crate) fn record(
         &mut self,
         instance: (MemberName, u64),
         rates: TrafficByCallee,
@@ -89,7 +89,7 @@ impl TrafficReports {
         }
     }
 
-    pub(super) fn edges(&self, now: Instant) -> Vec<Edge> {
+    pub(crate) fn edges(&self, now: Instant) -> Vec<Edge> {
         let fresh = self.reports.iter().filter(|(_, (at, _))| now.duration_since(*at) <= MAX_AGE);
         Edge::merge(fresh.flat_map(|((caller, _), (_, rates))| Edge::all_from(caller, rates)))
     }

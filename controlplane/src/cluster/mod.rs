@@ -55,7 +55,7 @@ pub(crate) use address::own_address;
 pub use data_plane::{ClusterState, DataPlane, PeerAddress};
 pub(crate) use discovery::Discovered;
 pub use discovery::Discovery;
-pub(crate) use edges::Edge;
+pub(crate) use edges::{Edge, TrafficReports};
 pub(crate) use files::{Files, Saved};
 pub use join::Join;
 pub(crate) use join::{check_join, join};

@@ -16,6 +16,7 @@ mod lease;
 mod mesh;
 mod objects;
 mod policies;
+mod replicas;
 mod status;
 mod store;
 mod watch;
@@ -33,12 +34,15 @@ pub use gateway::{
     UnavailablePorts,
 };
 pub use mesh::{MeshOptions, SidecarTemplate};
+pub use replicas::{Membership, Replica, ReplicaLinks, ReplicaOptions};
 
 use crate::resources::model::Id;
 use crate::runtime::start_runtime;
+use crate::service::ControlPlane;
 use client::ApiClient;
 use kind::Kind;
 use lease::Lease;
+use replicas::Replicas;
 use status::{StatusBook, StatusOwner};
 use store::{Changes, Event, Store};
 
@@ -54,6 +58,8 @@ pub struct Options {
     pub kubeconfig: Option<PathBuf>,
     /// The Service in front of the replicas. The Lease has the same name and namespace.
     pub service: Option<Id>,
+    /// The connections to the other pods of `service`. Without them, each replica works alone.
+    pub replicas: Option<ReplicaOptions>,
     /// Whether the controller runs a gateway or the mesh control plane.
     pub role: Role,
 }
@@ -121,6 +127,8 @@ trait Reconciler: Send {
 pub struct Controller {
     runtime: Handle,
     lease: Arc<Lease>,
+    /// The service graph, on a control plane of the mesh.
+    graph: Option<mesh::Graph>,
 }
 
 impl Controller {
@@ -140,6 +148,7 @@ impl Controller {
         });
         let (sender, events) = flume::bounded(MAX_QUEUED_EVENTS);
         let infers_protocols = matches!(&options.role, Role::Mesh(it) if it.infers_protocols);
+        let mut mesh_server = None;
         let (kinds, book, reconciler): (Vec<Kind>, _, Box<dyn Reconciler>) = match options.role {
             Role::Gateway(gateway) => {
                 let book = StatusBook::new(StatusOwner::gateways(gateway.only.clone()));
@@ -156,9 +165,15 @@ impl Controller {
                 let service = options.service.ok_or(StartError::NoService)?;
                 let book = StatusBook::new(StatusOwner::mesh());
                 let reconciler = mesh::Mesh::start(mesh, service, &client, book.clone())?;
+                mesh_server = Some(reconciler.server());
                 (mesh::KINDS.into(), book, Box::new(reconciler))
             }
         };
+        let services = mesh_server.iter().map(mesh::graph_service).collect();
+        let replicas =
+            options.replicas.map(|it| Replicas::start(it, own.clone(), &client, services));
+        let replicas = replicas.transpose()?;
+        let graph = mesh_server.map(|it| mesh::Graph::new(it, replicas.clone(), runtime.clone()));
         for kind in &kinds {
             let prepare = (infers_protocols && *kind == Kind::Service)
                 .then_some(objects::infer_protocols as watch::Prepare);
@@ -171,9 +186,14 @@ impl Controller {
         }
         runtime.spawn(status::write_changes(client, book.clone(), lease.clone()));
         let store = Store::new(&kinds, book);
-        let run = move || follow_events(&events, store, reconciler, &stats);
+        let run = move || follow_events(&events, store, reconciler, replicas.as_deref(), &stats);
         std::thread::Builder::new().name("kubernetes".into()).spawn(run)?;
-        Ok(Self { runtime: runtime.clone(), lease })
+        Ok(Self { runtime: runtime.clone(), lease, graph })
+    }
+
+    /// Lets the admin API of `plane` serve the graph of the injected sidecars, if there is one.
+    pub fn share_service_graph(&self, plane: &ControlPlane) {
+        self.graph.iter().for_each(|graph| plane.set_service_graph(Box::new(graph.clone())));
     }
 
     /// Releases the Kubernetes Lease, so that another replica writes status at once.
@@ -187,6 +207,7 @@ fn follow_events(
     events: &flume::Receiver<Event>,
     mut store: Store,
     mut reconciler: Box<dyn Reconciler>,
+    replicas: Option<&Replicas>,
     stats: &Stats,
 ) {
     // A snapshot of the mesh is not in the store, so it is kept until the store is complete.
@@ -199,9 +220,14 @@ fn follow_events(
         for event in first.into_iter().chain(events.drain()) {
             store.apply(event, &mut changes);
         }
+        if let Some(replicas) = replicas.filter(|it| changes.endpoints.contains(&it.service)) {
+            replicas.follow(&store);
+        }
         if !store.is_complete() {
             changes = Changes { mesh: changes.mesh, ..Changes::default() };
-        } else if reconciler.reconcile(&store, &std::mem::take(&mut changes)) {
+        } else if reconciler.reconcile(&store, &std::mem::take(&mut changes))
+            && replicas.is_none_or(Replicas::has_joined)
+        {
             stats.is_waiting.store(false, Ordering::Release);
         }
     }

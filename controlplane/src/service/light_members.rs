@@ -56,6 +56,7 @@ impl ControlPlane {
     }
 
     pub(crate) fn instances(&self) -> InstanceList {
-        self.cluster.get().map(Cluster::instances).unwrap_or_default()
+        let injected = self.service_graph.get().map(|graph| graph.instances());
+        injected.or_else(|| self.cluster.get().map(Cluster::instances)).unwrap_or_default()
     }
 }

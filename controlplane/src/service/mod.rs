@@ -52,6 +52,7 @@ pub use config_store::{Home, LeaveOutcome, last_served, leave_cluster};
 pub(crate) use health::GroupHealth;
 pub use loaded::{DocumentSource, LoadedDocuments};
 pub use nodes::PeerOptions;
+pub(crate) use stats::ServiceGraph;
 pub(crate) use stats::SlowCommands;
 
 /// Maximum attempts of a change that conflicts with concurrent changes.
@@ -123,6 +124,8 @@ pub struct ControlPlane {
     /// A lock that is held while a committed configuration is published to the data path.
     following: Mutex<()>,
     cluster: OnceLock<Cluster>,
+    /// Replaces the cluster's service graph on a control plane of the mesh in Kubernetes.
+    service_graph: OnceLock<Box<dyn ServiceGraph>>,
     /// Whether this node belongs to a cluster whose Raft group it has not started yet.
     is_starting: AtomicBool,
     /// Whether this node joins for the first time, and lacks the cluster's configuration.
@@ -173,6 +176,7 @@ impl ControlPlane {
             writing: Mutex::default(),
             following: Mutex::default(),
             cluster: OnceLock::new(),
+            service_graph: OnceLock::new(),
             is_starting: is_starting.into(),
             is_joining: is_joining.into(),
             awaits_voters: is_joining.into(),

@@ -4,7 +4,9 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::ControlPlane;
-use crate::cluster::{ByNode, Cluster, Edge, NodeStats, SlowCommand, StatsSource, gateway_edges};
+use crate::cluster::{
+    ByNode, Cluster, Edge, InstanceList, NodeStats, SlowCommand, StatsSource, gateway_edges,
+};
 use crate::mesh::LATENCY_BOUNDS_MS;
 
 /// The name of a node without a cluster, as in its status.
@@ -38,7 +40,20 @@ pub(crate) struct EdgeList {
     missing_nodes: Vec<String>,
 }
 
+/// The services of a mesh whose sidecars do not belong to a cluster of nodes. The methods may block.
+pub(crate) trait ServiceGraph: Send + Sync {
+    /// The edges that each replica of the control plane knows.
+    fn edges(&self) -> ByNode<Vec<Edge>>;
+    /// The instances with a sidecar that get requests.
+    fn instances(&self) -> InstanceList;
+}
+
 impl ControlPlane {
+    /// Sets the source of edges and instances. Only the first call has an effect.
+    pub(crate) fn set_service_graph(&self, graph: Box<dyn ServiceGraph>) {
+        let _ = self.service_graph.set(graph);
+    }
+
     fn by_node<T>(
         &self,
         all: fn(&Cluster) -> ByNode<T>,
@@ -67,7 +82,10 @@ impl ControlPlane {
     }
 
     pub(crate) fn edges(&self) -> EdgeList {
-        let nodes = self.by_node(Cluster::edges, gateway_edges);
+        let nodes = match self.service_graph.get() {
+            Some(graph) => graph.edges(),
+            None => self.by_node(Cluster::edges, gateway_edges),
+        };
         let missing = nodes.iter().filter(|(_, edges)| edges.is_none());
         EdgeList {
             latency_bounds_ms: LATENCY_BOUNDS_MS.into(),

@@ -78,6 +78,14 @@ mesh:
   protocolFromPortNames: false
   # Sidecars run plain HTTP probes, too. Otherwise any pod may request the path of such a probe.
   rewriteHTTPProbes: false
+  # The CNI mode: a DaemonSet redirects the connections of pods, which then need no privileges and fit the
+  # Pod Security level baseline. The release's own namespace needs the level privileged.
+  cni:
+    enabled: false
+    # The directory of the node in which the container runtime mounts the network namespaces of pods.
+    namespacesDir: /var/run/netns
+    resources:
+      requests: {cpu: 10m, memory: 32Mi}
   # Resources of the injected containers. A namespace with a ResourceQuota may need limits, too. In a Guaranteed
   # pod the containers request their limits, which default to 250m and 128Mi.
   sidecarResources:

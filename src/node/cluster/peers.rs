@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use base::link::Preface;
+use controlplane::kubernetes::{Membership, ReplicaLinks};
 use controlplane::placement::{CacheReport, CacheStatus};
 use controlplane::{ClusterState, DataPlane, LinkHandler, LinkTls};
 use dataplane::driver::Waker;
@@ -41,6 +42,22 @@ pub(crate) struct ClusterBridge {
 impl LinkHandler for ClusterBridge {
     fn accept_link(&self, preface: Preface, socket: TcpStream) {
         self.links.route(IncomingLink { preface, socket: OwnedFd::from(socket).into() });
+    }
+}
+
+impl ReplicaLinks for ClusterBridge {
+    fn set_membership(&self, Membership { me, replicas, tls }: &Membership) {
+        let members = replicas.iter().map(|(&id, replica)| {
+            let (host, server_name) = (replica.address.ip().to_string(), LinkTls::server_name(id));
+            (id, Member { host, address: Some(replica.address), server_name })
+        });
+        let leaving = replicas.iter().filter(|(_, replica)| replica.is_terminating);
+        self.links.publish(&PeerDirectory {
+            me: *me,
+            members: members.collect(),
+            leaving: leaving.map(|(id, _)| *id).collect(),
+            security: Some(security(tls)),
+        });
     }
 }
 
@@ -102,7 +119,11 @@ fn directory(cluster: &ClusterState) -> PeerDirectory {
         let server_name = LinkTls::server_name(node);
         (node, Member { host: peer.host.clone(), address: peer.socket, server_name })
     });
-    let LinkTls { client, server } = cluster.tls.clone();
-    let security = Some(LinkSecurity { client, server, node_of: LinkTls::node_of });
-    PeerDirectory { me: cluster.me, members: members.collect(), security }
+    let security = Some(security(&cluster.tls));
+    PeerDirectory { me: cluster.me, members: members.collect(), leaving: Vec::new(), security }
+}
+
+fn security(tls: &LinkTls) -> LinkSecurity {
+    let LinkTls { client, server } = tls.clone();
+    LinkSecurity { client, server, node_of: LinkTls::node_of }
 }

@@ -2,20 +2,23 @@
 
 mod node_proxy;
 
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
 use controlplane::kubernetes::{
-    Controller, GatewayOptions, MeshAccess, MeshOptions, Options, Role, SidecarTemplate, Stats,
+    Controller, GatewayOptions, MeshAccess, MeshOptions, Options, ReplicaOptions, Role,
+    SidecarTemplate, Stats,
 };
 use controlplane::light::MemberName;
 use controlplane::otlp::Collector;
 use controlplane::resources::model::Id;
 
+use crate::node::cluster::peers::ClusterBridge;
 use crate::node::config::listeners::Listeners;
+use crate::node::observe::stats::outbound_traffic;
 use crate::node::options::{ServeOptions, address_as_in};
 use crate::node::signals::Orders;
 use node_proxy::NodeProxy;
@@ -39,6 +42,11 @@ pub(crate) struct KubernetesOptions {
     /// Lease with its name. Default: none.
     #[arg(long, help_heading = HEADING, value_name = "NAMESPACE/NAME", requires = "kubernetes", value_parser = object_id)]
     publish_service: Option<Id>,
+    /// Address for the other pods of the published Service, which must use the same port. Gateways then
+    /// share the limits with scope: cluster, and --mesh shows the whole service graph. Their CA is in the
+    /// Secret NAME-replicas. Default: none.
+    #[arg(long, help_heading = HEADING, value_name = "ADDRESS", requires = "publish_service", value_parser = address_as_in("0.0.0.0:15013"))]
+    replica_listen: Option<SocketAddr>,
     /// Serve only this Gateway, so that it can have an address of its own. Can be repeated. Default: all
     /// Gateways whose class has the controller corelane.dev/gateway.
     #[arg(long, help_heading = HEADING, value_name = "NAMESPACE/NAME", requires = "kubernetes", conflicts_with = "mesh", value_parser = object_id)]
@@ -83,6 +91,9 @@ pub(crate) struct KubernetesOptions {
     /// Let injected sidecars run plain HTTP probes, too, so that no path bypasses the AccessPolicies.
     #[arg(long, help_heading = HEADING, requires = "mesh")]
     rewrite_http_probes: bool,
+    /// Let `corelane cni` on each node redirect the connections of new pods, which then need no privileges.
+    #[arg(long, help_heading = HEADING, requires = "mesh")]
+    cni: bool,
     /// Take the protocol of a Service's port without appProtocol from its name, such as http-web or grpc.
     #[arg(long, help_heading = HEADING, requires = "mesh")]
     protocol_from_port_names: bool,
@@ -119,6 +130,10 @@ fn object_id(text: &str) -> Result<Id, &'static str> {
     Ok(Id { namespace: namespace.into(), name: name.into() })
 }
 
+fn listen(flag: &str, address: SocketAddr) -> Result<TcpListener, String> {
+    dataplane::net::listen_on(address).map_err(|reason| format!("{flag}: {reason}"))
+}
+
 /// Starts the controller, if the node has `--kubernetes`.
 ///
 /// # Errors
@@ -128,15 +143,13 @@ pub(crate) fn start(
     listeners: &Listeners,
     orders: &Orders,
     stats: &Arc<Stats>,
+    bridge: &Arc<ClusterBridge>,
 ) -> Result<Option<Controller>, String> {
     let flags = &options.kubernetes;
     if !flags.is_enabled {
         return Ok(None);
     }
     let role = if flags.mesh {
-        let listen = |flag: &str, address| {
-            dataplane::net::listen_on(address).map_err(|reason| format!("{flag}: {reason}"))
-        };
         Role::Mesh(MeshOptions {
             sidecar_listener: listen("--mesh-listen", flags.mesh_listen)?,
             webhook_listener: listen("--webhook-listen", flags.webhook_listen)?,
@@ -147,6 +160,7 @@ pub(crate) fn start(
                     .map(|collector| (collector.to_string(), flags.sidecar_trace_percent)),
                 has_access_log: flags.sidecar_access_log,
                 rewrites_http_probes: flags.rewrite_http_probes,
+                uses_cni: flags.cni,
             },
             rotation_step: Duration::from_secs(flags.rotation_step.into()),
             infers_protocols: flags.protocol_from_port_names,
@@ -155,18 +169,27 @@ pub(crate) fn start(
     } else {
         let bound = listeners.bound().map(|address| (address.port(), listeners.is_tls(address)));
         let default = options.http.is_none().then_some((DEFAULT_HTTP_PORT, false));
+        let served = bridge.limits.config.clone();
+        let traffic = Arc::new(move || outbound_traffic(served.subscribe().get()));
         Role::Gateway(GatewayOptions {
             proxy: Box::new(NodeProxy::new(orders.clone())?),
             only: flags.gateway.clone(),
             ingress_classes: flags.ingress_class.clone(),
             fixed_ports: bound.chain(default).collect(),
             mesh: (flags.join_mesh.clone().zip(flags.mesh_token.clone())).map(
-                |((service, address), token_file)| MeshAccess { service, address, token_file },
+                |((service, address), token_file)| MeshAccess {
+                    service,
+                    address,
+                    token_file,
+                    traffic,
+                },
             ),
         })
     };
     let from_environment = std::env::var_os("KUBECONFIG").filter(|path| !path.is_empty());
     let kubeconfig = flags.kubeconfig.clone().or(from_environment.map(PathBuf::from));
-    let options = Options { kubeconfig, service: flags.publish_service.clone(), role };
+    let listener = flags.replica_listen.map(|it| listen("--replica-listen", it)).transpose()?;
+    let replicas = listener.map(|listener| ReplicaOptions { listener, links: bridge.clone() });
+    let options = Options { kubeconfig, service: flags.publish_service.clone(), replicas, role };
     Controller::start(options, stats.clone()).map(Some).map_err(|error| error.to_string())
 }

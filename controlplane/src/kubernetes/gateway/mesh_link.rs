@@ -19,7 +19,7 @@ use crate::light::{LightJoin, MemberName, RoleToken};
 use crate::mesh::{Agent, AgentEvent, SidecarSpec, SidecarStatus, TrafficByCallee};
 
 /// How a gateway reaches the control plane of the mesh.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct MeshAccess {
     /// The control plane's Service. Its webhook configuration has the same name.
     pub service: MemberName,
@@ -27,12 +27,12 @@ pub struct MeshAccess {
     pub address: String,
     /// The file with a token of the pod's service account.
     pub token_file: PathBuf,
+    /// Reads the counters of the gateway's requests to each Service, for the service graph.
+    pub traffic: Arc<dyn Fn() -> TrafficByCallee + Send + Sync>,
 }
 
-/// A placeholder for the sidecar status. A gateway serves its own probes and metrics.
-struct NoStatus;
-
-impl SidecarStatus for NoStatus {
+/// A gateway has its own probes and metrics, so it reports only its traffic.
+impl SidecarStatus for MeshAccess {
     fn unready(&self) -> Option<&'static str> {
         None
     }
@@ -42,16 +42,17 @@ impl SidecarStatus for NoStatus {
     }
 
     fn traffic(&self) -> TrafficByCallee {
-        TrafficByCallee::new()
+        (self.traffic)()
     }
 }
 
 /// Connects to the mesh control plane and forwards each snapshot to the store.
 pub(in crate::kubernetes) async fn join_mesh(
     client: ApiClient,
-    MeshAccess { service, address, token_file }: MeshAccess,
+    access: MeshAccess,
     events: flume::Sender<Event>,
 ) {
+    let MeshAccess { service, address, token_file, .. } = access.clone();
     let anchor = loop {
         match client.get(&webhook_path(service.name())).await {
             Ok(configuration) => match configuration.as_ref().and_then(anchor) {
@@ -79,7 +80,7 @@ pub(in crate::kubernetes) async fn join_mesh(
         AgentEvent::Rejected(reason) => tracing::error!("cannot join the mesh: {reason}"),
         AgentEvent::Registered(..) => {}
     };
-    match Agent::start(&join, &spec, None, Arc::new(NoStatus), Box::new(report)) {
+    match Agent::start(&join, &spec, None, Arc::new(access), Box::new(report)) {
         Ok(_agent) => std::future::pending().await,
         Err(error) => tracing::error!("cannot join the mesh: {error}"),
     }

@@ -19,6 +19,7 @@ pub(super) struct Annotations<'a> {
     pub(super) log_level: Option<&'a str>,
     pub(super) access_log: Option<bool>,
     pub(super) rewrite_http_probes: Option<bool>,
+    pub(super) cni: Option<bool>,
     /// A message for each annotation with our prefix that has no meaning.
     pub(super) warnings: Vec<String>,
 }
@@ -51,6 +52,7 @@ impl<'a> Annotations<'a> {
             "log-level" => return Err("a level, as in debug or info,dataplane=debug"),
             "access-log" => self.access_log = flag()?,
             "rewrite-http-probes" => self.rewrite_http_probes = flag()?,
+            "cni" => self.cni = flag()?,
             "inject" => self.warnings.push(format!("{PREFIX}inject counts only as a label")),
             _ => self.warnings.push(format!("the annotation {PREFIX}{name} is unknown")),
         }

@@ -35,6 +35,8 @@ pub struct SidecarTemplate {
     pub has_access_log: bool,
     /// Whether plain HTTP probes go through the admin port, so that no path bypasses the policies.
     pub rewrites_http_probes: bool,
+    /// Whether the node's agent installs the redirect rules, so that the pod needs no privileges.
+    pub uses_cni: bool,
 }
 
 /// The reason that the injection webhook rejects a pod.
@@ -131,6 +133,10 @@ impl Injection<'_> {
             [("inbound", skip_inbound_ports), ("outbound", skip_outbound_ports)]
         {
             args.extend((!ports.is_empty()).then(|| format!("--skip-{direction}-ports={ports}")));
+        }
+        if self.annotations.cni.unwrap_or(self.template.uses_cni) {
+            args.push("--cni".into());
+            return self.container(INTERCEPT_CONTAINER, &args, SIDECAR_USER, &[]);
         }
         self.container(INTERCEPT_CONTAINER, &args, 0, &["NET_ADMIN"])
     }

@@ -7,6 +7,7 @@ mod annotations;
 mod authority;
 mod catalog;
 mod endpoints;
+mod graph;
 mod inject;
 mod older_sidecars;
 mod probes;
@@ -19,7 +20,7 @@ mod webhook;
 
 use std::io;
 use std::net::TcpListener;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -29,10 +30,12 @@ use super::client::ApiClient;
 use super::kind::Kind;
 use super::status::StatusBook;
 use super::store::{Changes, Store};
+use crate::cluster::TrafficReports;
 use crate::resources::model::Id;
 use authority::Certificates;
 pub(super) use authority::webhook_path;
 use catalog::Catalog;
+pub(super) use graph::{Graph, graph_service};
 pub use inject::SidecarTemplate;
 
 /// The label of pods that have a sidecar. Only those are watched.
@@ -78,7 +81,7 @@ pub struct MeshOptions {
 }
 
 /// State shared by the mesh's tasks.
-struct MeshServer {
+pub(super) struct MeshServer {
     client: ApiClient,
     /// The published Service. The CA's Secret and the webhook configuration have the same name.
     service: Id,
@@ -91,6 +94,8 @@ struct MeshServer {
     certificates: watch::Sender<Option<Arc<Certificates>>>,
     /// The current catalog; `None` until all kinds are listed.
     catalog: watch::Sender<Option<Arc<Catalog>>>,
+    /// The request rates of the sidecars and gateways that poll this replica.
+    traffic: Mutex<TrafficReports>,
 }
 
 /// Rebuilds the sidecars' catalog when the store changes.
@@ -125,6 +130,7 @@ impl Mesh {
             rotation_step,
             certificates: watch::Sender::default(),
             catalog: watch::Sender::default(),
+            traffic: Mutex::default(),
         });
         let register = |listener: TcpListener| {
             listener.set_nonblocking(true)?;
@@ -134,6 +140,10 @@ impl Mesh {
         tokio::spawn(session::accept(server.clone(), register(sidecar_listener)?));
         tokio::spawn(webhook::serve(server.clone(), register(webhook_listener)?));
         Ok(Self { server, book })
+    }
+
+    pub(super) fn server(&self) -> Arc<MeshServer> {
+        self.server.clone()
     }
 }
 

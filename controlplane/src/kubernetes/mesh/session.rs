@@ -242,6 +242,7 @@ impl<'a> Session<'a> {
 
     /// Handles a long poll: returns once the mesh view has changed, or after [`POLL_TIME`].
     async fn poll(&mut self, poll: &Poll) -> Result<Update, LightError> {
+        self.record_traffic(poll)?;
         let (deadline, mut catalogs) =
             (Instant::now() + POLL_TIME, self.server.catalog.subscribe());
         loop {
@@ -254,10 +255,36 @@ impl<'a> Session<'a> {
         }
     }
 
+    /// The catalog entry of the polling pod; `None` for a gateway.
+    fn polling_pod<'c>(
+        &self,
+        poll: &Poll,
+        catalog: &'c Catalog,
+    ) -> Result<Option<&'c PodEntry>, LightError> {
+        let is_gateway = self.may_be_gateway() && poll.wanted != Requested::All;
+        (!is_gateway).then(|| self.own_pod(catalog)).transpose()
+    }
+
+    /// Stores the request rates of a poll. The graph names a pod after one of its Services, preferably
+    /// one with a cluster IP, or else after its service account.
+    fn record_traffic(&self, poll: &Poll) -> Result<(), LightError> {
+        let (_, catalog) = self.server.state().ok_or_else(not_ready)?;
+        let caller = self.polling_pod(poll, &catalog)?.map_or_else(MemberName::gateway, |pod| {
+            let is_headless = |name: &MemberName| {
+                catalog.services.all.get(name).is_none_or(|it| it.content.virtual_ip.is_none())
+            };
+            let services = pod.ports.content.ports.values().flat_map(|port| &port.services);
+            let service = services.map(|(name, _)| name).min_by_key(|name| is_headless(name));
+            service.unwrap_or(&self.identity).clone()
+        });
+        let instance = (caller, rapidhash::v3::rapidhash_v3(self.pod.name.as_bytes()));
+        self.server.traffic_reports().record(instance, poll.traffic.clone(), Instant::now().into());
+        Ok(())
+    }
+
     fn update(&mut self, poll: &Poll) -> Result<Update, LightError> {
         let (certificates, catalog) = self.server.state().ok_or_else(not_ready)?;
-        let is_gateway = self.may_be_gateway() && poll.wanted != Requested::All;
-        let pod = if is_gateway { None } else { Some(self.own_pod(&catalog)?) };
+        let pod = self.polling_pod(poll, &catalog)?;
         let common = Part::new(Common {
             trust_domain: self.server.trust_domain.clone(),
             authorities: certificates.bundle.clone(),

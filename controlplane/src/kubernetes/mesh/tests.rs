@@ -166,6 +166,21 @@ fn the_sidecar_starts_first_and_a_copy_only_gets_the_label_back() {
 }
 
 #[test]
+fn in_the_cni_mode_no_container_has_privileges() {
+    let mut cluster = Cluster::new();
+    cluster.template.uses_cni = true;
+    let pod = cluster.add_pod(1, json!({"corelane.dev/skip-inbound-ports": "25"}));
+    assert!(args(&pod, 0).ends_with("--skip-inbound-ports=25 --cni"));
+    for context in items(&pod["spec"]["initContainers"]).map(|it| &it["securityContext"]) {
+        assert_eq!(context["capabilities"]["add"], json!([]));
+        assert_eq!(context["runAsNonRoot"], true);
+    }
+    assert!(cluster.catalog().pods[&id("pod-1")].has_tunnels);
+    let privileged = cluster.add_pod(2, json!({"corelane.dev/cni": "false"}));
+    assert!(!args(&privileged, 0).contains("--cni"));
+}
+
+#[test]
 fn some_pods_get_no_sidecar_and_some_are_rejected() {
     let cluster = Cluster::new();
     let mutate = |spec: Value| cluster.mutate(&json!({"spec": spec})).map(|it| it.is_some());

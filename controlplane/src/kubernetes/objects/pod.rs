@@ -63,6 +63,11 @@ impl Pod {
         Some((port, Probe::Http(format!("/{}", path.trim_start_matches('/')))))
     }
 
+    /// Whether the sidecar opens and accepts tunnels between pods. Those of earlier releases do not.
+    pub(in crate::kubernetes) fn has_tunnels(&self) -> bool {
+        self.skipped_ports.is_some()
+    }
+
     /// Whether inbound connections to this port bypass the sidecar.
     pub(in crate::kubernetes) fn skips(&self, port: u16) -> bool {
         self.skipped_ports.as_ref().is_some_and(|ports| ports.contains(port))

@@ -7,7 +7,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{Content, DocumentReader, Invalid, Labels, is_tcp, items, port_number, text};
-use crate::mesh::{Placement, Site};
+use crate::mesh::{Locality, Placement};
 use crate::resources::model::{self, Id};
 
 pub(super) const BALANCE: &str = "corelane.dev/balance";
@@ -134,10 +134,11 @@ pub(in crate::kubernetes) struct EndpointSlice {
 pub(in crate::kubernetes) struct Endpoint {
     pub(in crate::kubernetes) ip: IpAddr,
     pub(in crate::kubernetes) is_ready: bool,
+    pub(in crate::kubernetes) is_terminating: bool,
     /// Whether the endpoint is terminating, but still passes its readiness probe.
     pub(in crate::kubernetes) is_draining: bool,
     pub(in crate::kubernetes) pod: Option<Box<str>>,
-    pub(in crate::kubernetes) site: Site,
+    pub(in crate::kubernetes) site: Locality,
     pub(in crate::kubernetes) zone: Box<str>,
 }
 
@@ -152,11 +153,12 @@ impl EndpointSlice {
             };
             let node = text(&endpoint["nodeName"]).into();
             Some(Endpoint {
-                site: Site { node, for_nodes: hints("forNodes"), for_zones: hints("forZones") },
+                site: Locality { node, for_nodes: hints("forNodes"), for_zones: hints("forZones") },
                 zone: text(&endpoint["zone"]).into(),
                 // Further addresses have no defined meaning.
                 ip: text(&endpoint["addresses"][0]).parse().ok()?,
                 is_ready: conditions["ready"] != false,
+                is_terminating: conditions["terminating"] == true,
                 is_draining: conditions["terminating"] == true && conditions["serving"] == true,
                 pod: target["name"].as_str().filter(|_| target["kind"] == "Pod").map(Box::from),
             })

@@ -63,8 +63,8 @@ volumeMounts:
 {{- end }}
 
 {{/*
-A controller's ServiceAccount, the bindings of its Role and ClusterRole, and its disruption budget.
-The argument is (list $ NAME "gateway").
+A controller's ServiceAccount, the bindings of its Role and ClusterRole, its disruption budget, and the
+Secret of its replicas. The argument is (list $ NAME "gateway").
 */}}
 {{- define "corelane.controllerObjects" -}}
 {{- $root := first . -}}
@@ -90,6 +90,14 @@ roleRef: {apiGroup: rbac.authorization.k8s.io, kind: {{ . }}, name: {{ $name }}}
 subjects:
 - {kind: ServiceAccount, name: {{ $name }}, namespace: {{ $root.Release.Namespace }}}
 {{- end }}
+---
+# The first replica stores the CA of all replicas here.
+apiVersion: v1
+kind: Secret
+metadata:
+  name: {{ $name }}-replicas
+  namespace: {{ $root.Release.Namespace }}
+  labels: {{- $labels | nindent 4 }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -122,6 +130,11 @@ The flags for traces and access logs. The argument is (list $ PREFIX ACCESS_LOG_
 {{/* "true" if the gateway calls the pods of the mesh with mutual TLS. */}}
 {{- define "corelane.gatewayJoinsMesh" -}}
 {{- if and .Values.mesh.enabled (dig "joinMesh" true .Values.gateway) }}true{{ end }}
+{{- end }}
+
+{{/* "true" if a DaemonSet redirects the connections of the mesh's pods. */}}
+{{- define "corelane.usesCni" -}}
+{{- if and .Values.mesh.enabled (dig "cni" "enabled" false .Values.mesh) }}true{{ end }}
 {{- end }}
 
 {{/* "true" if the gateway serves Ingresses. */}}

@@ -55,6 +55,10 @@ metadata:
   namespace: {{ .Release.Namespace }}
   labels: {{- $labels | nindent 4 }}
 rules:
+- apiGroups: [""]
+  resources: [secrets]
+  resourceNames: [{{ $name }}-replicas]
+  verbs: [get, patch]
 # Kubernetes cannot restrict `create` to a name.
 - apiGroups: [coordination.k8s.io]
   resources: [leases]

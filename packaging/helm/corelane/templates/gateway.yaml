@@ -39,6 +39,7 @@ spec:
         - --publish-service={{ .Release.Namespace }}/{{ $name }}
         - --http={{ $gateway.listen }}
         - --health={{ regexReplaceAll ":[0-9]+$" $gateway.listen "" }}:9903
+        - --replica-listen={{ regexReplaceAll ":[0-9]+$" $gateway.listen "" }}:15013
         - --resp=off
         - --shards={{ $gateway.shards }}
         {{- include "corelane.telemetryFlags" (list $ "" "--access-log=-") | nindent 8 }}
@@ -59,6 +60,7 @@ spec:
         {{- end }}
         ports:
         - {name: health, containerPort: 9903}
+        - {name: replicas, containerPort: 15013}
         {{- range $gateway.service.ports }}
         - {containerPort: {{ .port }}}
         {{- end }}

@@ -48,7 +48,7 @@ metadata:
 rules:
 - apiGroups: [""]
   resources: [secrets]
-  resourceNames: [{{ $name }}]
+  resourceNames: [{{ $name }}, {{ $name }}-replicas]
   verbs: [get, patch]
 - apiGroups: [coordination.k8s.io]
   resources: [leases]

@@ -35,6 +35,7 @@ spec:
         - {{ printf "--sidecar-resources=%s" (toJson $mesh.sidecarResources) | quote }}
         - --trust-domain={{ $mesh.trustDomain }}
         - --health=0.0.0.0:9903
+        - --replica-listen=0.0.0.0:15013
         - --http=off
         - --resp=off
         - --shards=1
@@ -45,6 +46,9 @@ spec:
         {{- if $mesh.rewriteHTTPProbes }}
         - --rewrite-http-probes
         {{- end }}
+        {{- if include "corelane.usesCni" . }}
+        - --cni
+        {{- end }}
         {{- range $mesh.extraArgs }}
         - {{ quote . }}
         {{- end }}
@@ -52,6 +56,7 @@ spec:
         - {name: health, containerPort: 9903}
         - {name: webhook, containerPort: 9443}
         - {name: sidecars, containerPort: 15012}
+        - {name: replicas, containerPort: 15013}
       volumes:
       - {name: data, emptyDir: {}}
 ---

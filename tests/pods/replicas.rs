@@ -1,0 +1,134 @@
+//! What the replicas of one Deployment share: the gateway's quotas, and the mesh's service graph.
+
+use std::collections::BTreeSet;
+
+use serde_json::{Value, json};
+
+use crate::namespace::{
+    GATEWAY, Namespace, await_result, client, in_system, ingress, must, object, on_node, pod,
+    pod_without_sidecar, service, system_pods,
+};
+
+const GATEWAY_API: &str = "gateway.networking.k8s.io";
+
+/// Scales a Deployment of the release, and waits until the pods that it no longer needs have ended.
+fn scale(deployment: &str, component: &str, replicas: usize) {
+    in_system(&format!("scale deployment/{deployment} --replicas={replicas}"));
+    in_system(&format!("rollout status deployment/{deployment}"));
+    let count = || system_pods(component, ".metadata.name").len().to_string();
+    await_result(deployment, &replicas.to_string(), count);
+}
+
+/// A CRD of the Gateway API that accepts any content.
+fn definition(kind: &str, plural: &str, scope: &str) -> Value {
+    let schema = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
+    let version = json!({
+        "name": "v1",
+        "served": true,
+        "storage": true,
+        "subresources": {"status": {}},
+        "schema": {"openAPIV3Schema": schema},
+    });
+    let names = json!({"kind": kind, "plural": plural});
+    let spec = json!({"group": GATEWAY_API, "scope": scope, "names": names, "versions": [version]});
+    let name = format!("{plural}.{GATEWAY_API}");
+    let mut definition = object("apiextensions.k8s.io/v1", "CustomResourceDefinition", &name, spec);
+    definition["metadata"]["annotations"] = json!({"api-approved.kubernetes.io": "unapproved"});
+    definition
+}
+
+/// Serves the Service `shop` on port 8081 of the gateway, with one request a day for each path.
+fn add_route_with_quota(namespace: &Namespace) {
+    namespace.apply(&[
+        definition("GatewayClass", "gatewayclasses", "Cluster"),
+        definition("Gateway", "gateways", "Namespaced"),
+        definition("HTTPRoute", "httproutes", "Namespaced"),
+    ]);
+    await_result("discovery has the kinds", "3", || {
+        let kinds =
+            on_node(&format!("kubectl api-resources -o name --api-group={GATEWAY_API}")).output();
+        String::from_utf8_lossy(&kinds.expect("kubectl").stdout).lines().count().to_string()
+    });
+    let version = &format!("{GATEWAY_API}/v1");
+    let listeners = json!([{"name": "http", "port": 8081, "protocol": "HTTP"}]);
+    let rules = json!([{"backendRefs": [{"name": "shop", "port": 80}]}]);
+    let limit = json!({"name": "daily", "rate": 1, "period": "24h", "burst": 1, "key": ["path"], "scope": "cluster"});
+    let policy = json!({"targetRefs": [{"kind": "HTTPRoute", "name": "shop"}], "limits": [limit]});
+    namespace.apply(&[
+        object("corelane.dev/v1", "RateLimitPolicy", "daily", policy),
+        object(version, "GatewayClass", "own", json!({"controllerName": "corelane.dev/gateway"})),
+        object(
+            version,
+            "Gateway",
+            "web",
+            json!({"gatewayClassName": "own", "listeners": listeners}),
+        ),
+        object(
+            version,
+            "HTTPRoute",
+            "shop",
+            json!({"parentRefs": [{"name": "web"}], "rules": rules}),
+        ),
+    ]);
+}
+
+#[test]
+fn a_quota_holds_across_replicas_and_outlives_them() {
+    Namespace::exclusive("quota", |namespace| {
+        in_system("scale deployment/corelane --replicas=3");
+        add_route_with_quota(namespace);
+        namespace.start(&[service("shop", "shop"), pod_without_sidecar("shop")]);
+        scale("corelane", "gateway", 3);
+        let call = |ip: &String, round| namespace.get("shop", &format!("{ip}:8081/{round}-[1-30]"));
+        let (replicas, mut round) = (system_pods("gateway", ".status.podIP"), 0);
+        await_result("the same paths on each replica", "shop anonymous; 429; 429", || {
+            round += 1;
+            replicas.iter().map(|ip| call(ip, round)).collect::<Vec<_>>().join("; ")
+        });
+
+        // All three end at about the same time, so copies on two of them would not suffice.
+        let change = r#"{"spec":{"replicas":1,"template":{"metadata":{"labels":{"round":"2"}}}}}"#;
+        in_system(&format!("patch deployment/corelane --patch={change}"));
+        scale("corelane", "gateway", 1);
+        let successor = &system_pods("gateway", ".status.podIP")[0];
+        assert!(!replicas.contains(successor));
+        assert_eq!(call(successor, round), "429");
+        assert_eq!(call(successor, round + 1), "shop anonymous");
+        namespace.kubectl("delete gateway/web ratelimitpolicy/daily");
+    });
+}
+
+/// A response of the admin port of a pod, which listens on the pod's loopback address.
+fn admin_api(pod: &str, path: &str) -> Value {
+    let request = format!(r"GET /api/v1/{path} HTTP/1.0\r\nHost: localhost\r\n\r\n");
+    let script = format!("exec 3<>/dev/tcp/127.0.0.1/9901 && printf '{request}' >&3 && cat <&3");
+    let exec = format!("kubectl --namespace corelane-system exec {pod} -- bash -c");
+    let response = must(on_node(&exec).arg(script));
+    serde_json::from_str(response.split_once("\r\n\r\n").expect("a head").1).expect("JSON")
+}
+
+#[test]
+fn each_replica_of_the_control_plane_shows_the_whole_service_graph() {
+    Namespace::exclusive("graph", |namespace| {
+        namespace.start(&[service("cart", "cart"), ingress(GATEWAY, "cart"), pod("cart")]);
+        let mut load = client();
+        load["spec"]["containers"][0]["args"] =
+            json!(["http://cart/", format!("http://{GATEWAY}/")]);
+        namespace.start(&[service("front", "web"), load]);
+        // All sidecars and the gateway poll the first replica, so the second one has no reports.
+        scale("corelane-mesh", "mesh", 2);
+        for replica in system_pods("mesh", ".metadata.name") {
+            await_result("the callers of cart", "corelane/gateway graph/front", || {
+                let graph = admin_api(&replica, "edges");
+                let edges = graph["edges"].as_array().expect("edges").iter();
+                let busy =
+                    edges.filter(|it| it["destination"] == "graph/cart" && it["requests"] != 0.0);
+                let callers: BTreeSet<_> = busy.filter_map(|it| it["source"].as_str()).collect();
+                Vec::from_iter(callers).join(" ")
+            });
+            let instances = admin_api(&replica, "instances").to_string();
+            assert!(instances.contains("spiffe://cluster.local/ns/graph/sa/app"), "{instances}");
+        }
+        scale("corelane-mesh", "mesh", 1);
+    });
+}
