@@ -17,7 +17,7 @@ fn succeeds(node: &Node, args: &[&str]) -> bool {
 #[test]
 fn a_new_node_is_in_sync_only_once_both_groups_survive_the_next_stop() {
     let dir = Folder::new();
-    let first = start(&dir, "a", &[]);
+    let first = start(&dir, "a", &["--worker"]);
     apply_soon(first.admin, JOB);
     let join = token(&first);
     let [second, lost] = ["b", "c"].map(|name| start(&dir, name, &["--join", &join]));
