@@ -8,10 +8,12 @@ mod demo;
 mod node;
 #[cfg(test)]
 mod reference;
+mod restore;
 mod sidecar;
 mod stdout;
 mod worker;
 
+use std::ops::ControlFlow;
 use std::process::ExitCode;
 
 use controlplane::jobs::{Preparation, become_command};
@@ -25,6 +27,11 @@ fn main() -> ExitCode {
     let ended = match args::read() {
         args::Command::Serve(options) if options.print => config::print(&options),
         args::Command::Serve(options) => return serve(options),
+        args::Command::RedisServer { arguments } => match cli::redis_server::prepare(&arguments) {
+            Ok(ControlFlow::Continue(options)) => return serve(options),
+            Ok(ControlFlow::Break(status)) => return status,
+            Err(message) => Err(message),
+        },
         args::Command::Sidecar(options) => return run_sidecar(&options),
         args::Command::Demo(options) => demo::run(&options),
         args::Command::DemoChild(options) => {

@@ -139,8 +139,8 @@ fn meaning(arg: &Arg) -> String {
 fn settings() -> String {
     let mut page = String::from(
         "# Settings\n\nRedis clients read these parameters with `CONFIG GET` and change them with `CONFIG \
-         SET`. A change lasts until the node\nstops. [Flags](flags.md) and a \
-         [Keyspace](configuration.md#keyspace) set permanent values.\n\n| parameter | default | CONFIG SET | meaning |\n| --- | --- | --- | --- |\n",
+         SET`. A change lasts until the node\nstops, unless `CONFIG REWRITE` stores it. [Flags](flags.md) and a \
+         [Keyspace](configuration.md#keyspace) also set\n[lasting values](../cache/switching.md#lasting-settings).\n\n| parameter | default | CONFIG SET | meaning |\n| --- | --- | --- | --- |\n",
     );
     let defaults = Settings { durability: Durability::Everysec, ..Settings::default() };
     for parameter in PARAMETERS {

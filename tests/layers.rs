@@ -38,7 +38,7 @@ const ALLOWED: [(&str, &[&str]); 15] = [
 
 const SHARDS: &[&str] = &[
     "ids link partition replica_map rng slot slot_map stripes swar time timer_wheel",
-    "counter fault glob lock_table notify number pause persistence simd",
+    "config_text counter fault glob lock_table notify number pause persistence simd",
     "latency",
     "stats",
     "fetch_leases journal rdb sketch snapshot store watch",
@@ -94,7 +94,8 @@ const CONTROL_PLANE: &[&str] = &[
     "bench_support",
 ];
 
-const PROGRAM: &[&str] = &["counts stdout", "node sidecar", "demo worker", "cli", "reference"];
+const PROGRAM: &[&str] =
+    &["counts restore stdout", "node sidecar", "demo worker", "cli", "reference"];
 
 /// Crates that do no I/O, and their folders.
 const SANS_IO: [(&str, &str); 4] = [

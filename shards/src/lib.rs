@@ -6,6 +6,7 @@
 pub mod acl;
 pub mod blocking;
 pub mod command;
+pub mod config_text;
 mod counter;
 pub mod effects;
 pub mod fault;

@@ -4,7 +4,9 @@
 
 #![forbid(unsafe_code)]
 
+pub mod lasting;
 mod parameters;
+mod redis_server;
 #[cfg(test)]
 mod tests;
 mod unused;
@@ -18,6 +20,7 @@ use crate::store::{EvictionPolicy, Packing};
 use parameters::POLICIES;
 pub(crate) use parameters::percentiles;
 pub use parameters::{PARAMETERS, Parameter, Rejection, parameter};
+pub use redis_server::{DumpFile, RedisServer};
 pub use unused::{UNUSED, Unused};
 
 /// Limits on a client's pending output (`client-output-buffer-limit`). 0 disables a limit.
@@ -137,6 +140,13 @@ pub struct Settings {
     pub unused: [u32; UNUSED.len()],
     /// Number of logical databases; fixed while the node runs.
     pub databases: u8,
+    /// Databases that each store must have. A raise sets this before `databases`, so that no client
+    /// selects a database that a shard lacks.
+    pub allocated_databases: u8,
+    /// The flags, document and stored values from which the lasting settings come.
+    pub sources: lasting::Sources,
+    /// The directives of `corelane redis-server`; `None` for `corelane serve`.
+    pub redis_server: Option<RedisServer>,
     /// Maximum number of rate limit buckets on the node; fixed while the node runs.
     pub limit_buckets: u32,
     /// Maximum number of shards that own keys. 0 means that the number follows the load if
@@ -196,6 +206,9 @@ impl Default for Settings {
             lfu_decay_time: 1,
             unused: std::array::from_fn(|n| UNUSED[n].default),
             databases: 16,
+            allocated_databases: 0,
+            sources: lasting::Sources::default(),
+            redis_server: None,
             limit_buckets: limit::DEFAULT_BUCKETS,
             key_shards: 0,
             has_dynamic_key_shards: false,
@@ -236,7 +249,7 @@ impl Settings {
 
     /// Whether other machines can connect, so that the default user must have a password.
     pub(crate) fn needs_password(&self) -> bool {
-        self.is_reachable || !self.is_on_loopback()
+        self.redis_server.is_none() && (self.is_reachable || !self.is_on_loopback())
     }
 
     /// Validates the combination of settings. `changed` lists the parameters that were set.

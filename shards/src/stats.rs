@@ -126,6 +126,7 @@ shard_stats! {
     gauge limit_buckets: "Rate limit buckets in memory.";
     gauge limit_memory_bytes: "Memory of the rate limit buckets and their index.";
     gauge keys: "Keys in memory.";
+    gauge databases: "Logical databases of the shard.";
     gauge key_shards: "1 if the shard owns keys, otherwise 0.";
     gauge connection_shards: "1 if the shard gets Redis connections, otherwise 0.";
     counter moved_connections: "Redis connections that the shard has passed to another shard.";

@@ -36,6 +36,9 @@ Examples:
 
 /// Parses the command line. Exits with a usage error if it is invalid.
 pub(crate) fn read() -> Command {
+    if let Some(arguments) = super::redis_server::arguments() {
+        return Command::RedisServer { arguments };
+    }
     let cli = Cli::parse();
     // `corelane` alone is `corelane serve`.
     let mut command = cli.command.unwrap_or(Command::Serve(cli.serve));
@@ -66,6 +69,13 @@ pub(crate) fn read() -> Command {
 pub(crate) enum Command {
     /// Run a node (the default).
     Serve(ServeOptions),
+    /// Run only the cache, from the configuration and the data files of Redis or Valkey.
+    #[command(disable_help_flag = true)]
+    RedisServer {
+        /// A redis.conf, and then directives such as --port 6380.
+        #[arg(value_name = "[FILE] [--DIRECTIVE VALUE...]", allow_hyphen_values = true)]
+        arguments: Vec<std::ffi::OsString>,
+    },
     /// Start a temporary cluster with sample services, jobs and traffic, to explore in the web console.
     Demo(crate::demo::DemoOptions),
     /// Run a command that dies with the demo; the demo starts its processes with it.

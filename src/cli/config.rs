@@ -12,7 +12,9 @@ use crate::stdout::print_text;
 /// Prints warnings to standard error, and formats errors, for commands without a log.
 fn checked(read: Result<Loaded, Rejected>) -> Result<Loaded, String> {
     warn(&read, |warning| eprintln!("warning: {warning}"));
-    read.map_err(|rejected| described(&rejected.errors))
+    let loaded = read.map_err(|rejected| described(&rejected.errors))?;
+    crate::node::config::keyspace::values(&loaded.keyspace)?;
+    Ok(loaded)
 }
 
 /// Runs `corelane validate`.

@@ -5,5 +5,6 @@ pub(crate) mod client;
 pub(crate) mod config;
 pub(crate) mod convert;
 pub(crate) mod jobs;
+pub(crate) mod redis_server;
 pub(crate) mod salvage;
 pub(crate) mod transfer;

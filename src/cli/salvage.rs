@@ -62,7 +62,7 @@ pub(crate) fn run(options: &SalvageOptions) -> Result<(), String> {
         bar.set_position(read);
     };
     let time = Now { mono: Nanos(1), wall_us: now().0 * 1_000 };
-    let databases = Settings::default().databases;
+    let databases = Settings::default().databases; // the store adds those that the records name
     let saved = salvage((&from, has_seed), &new, databases, time, &mut progress);
     bar.finish_and_clear();
     let saved = saved.map_err(|error| error.to_string())?;

@@ -228,6 +228,9 @@ pub(crate) struct ServeOptions {
     pub(crate) kubernetes: crate::node::config::kubernetes::KubernetesOptions,
     #[command(flatten)]
     pub(crate) log: LogOptions,
+    /// The directives of `corelane redis-server` that no flag expresses.
+    #[arg(skip)]
+    pub(crate) redis_server: Option<Arc<crate::node::redis_server::RedisServerSetup>>,
 }
 
 /// Headings of `corelane serve --help`.

@@ -40,6 +40,7 @@ use crate::node::config::auth;
 use crate::node::config::certificates::{CertificateStore, read_files};
 use crate::node::config::control;
 use crate::node::config::dns;
+use crate::node::config::keyspace;
 use crate::node::config::listeners::{Listeners, OnFault};
 use crate::node::config::load;
 use crate::node::config::paths;
@@ -50,6 +51,7 @@ use crate::node::observe::logging::Log;
 use crate::node::observe::metrics::NodeView;
 use crate::node::observe::traces;
 use crate::node::options::ServeOptions;
+use crate::node::redis_server::first_start;
 use crate::node::signals::{self, EarlyHangup, OrderQueue, Orders};
 use crate::node::startup::announce::Announcement;
 use crate::node::startup::cores;
@@ -108,6 +110,11 @@ fn serve(
     };
     let mut storage = NodeStorage::open(options, wanted, addresses.resp, cores.len())?;
     let import = inherited.stand_by(&shards.handles, &mut storage);
+    let server = options.redis_server.as_deref();
+    let loads_files = server.filter(|_| !inherited.has_predecessor());
+    let redis_keys =
+        loads_files.map(|it| first_start::prepare(it, &mut storage, cores.len())).transpose()?;
+    let snapshots = storage.shards.first().map(|shard| shard.snapshots.persistence());
     if addresses.resp.is_some() {
         crate::node::cluster::scheduler::check_memory_limit(shards.settings.maxmemory);
     }
@@ -167,6 +174,9 @@ fn serve(
         None => None,
     };
     import.map_or(Ok(()), |homes| inherited.load_keys(homes))?;
+    redis_keys.flatten().map_or(Ok(()), first_start::PendingKeys::load)?;
+    keyspace::show_loaded_databases(&shards.settings, (&shards.handles, &shards.wakers))?;
+    let pid_file = server.map(|server| server.start(&shards, snapshots)).transpose()?;
     // Before the jobs start, because in a cluster the leader decides where they run.
     control.plane.start()?;
     jobs.service.begin(control.jobs, control.revision)?;
@@ -202,6 +212,7 @@ fn serve(
         program,
     };
     let outcome = node.run(&requests);
+    drop(pid_file);
     drop((access_log, traces)); // writes the last lines and spans
     outcome
 }
@@ -320,6 +331,9 @@ impl Prepared {
         // As in Valkey, port 0 means that the listener is off.
         settings.port = addresses.resp.map_or(0, |resp| resp.port());
         settings.bind = addresses.resp.map_or_else(String::new, |resp| resp.ip().to_string());
+        if let Some(server) = options.redis_server.as_ref().filter(|_| settings.port != 0) {
+            settings.bind.clone_from(&server.bind);
+        }
         settings.is_reachable = addresses.for_keys().any(|address| !address.ip().is_loopback());
         let (links, peers) = PeerLinks::new(cores.len());
         let shards = ShardSetup {
@@ -333,6 +347,7 @@ impl Prepared {
             resp: sockets.resp,
             resp_tls: sockets.resp_tls,
             resp_socket: sockets.resp_socket,
+            further: sockets.further,
             rls: sockets.rls,
             cluster: sockets.cluster,
             cluster_tls: sockets.cluster_tls,
@@ -531,6 +546,7 @@ impl ControlSetup {
             access_log: access_log.map(LogThread::handle),
             stats,
             wakers: shards.wakers.clone(),
+            shards: shards.handles.clone(),
             applied: self.applied,
             jobs: jobs.service.clone(),
         };

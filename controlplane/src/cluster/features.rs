@@ -62,6 +62,11 @@ struct DocumentFeature {
 /// an entry here.
 const DOCUMENT_FEATURES: &[DocumentFeature] = &[
     DocumentFeature {
+        feature: Feature { name: "spec.settings of a Keyspace", level: 4 },
+        kind: "Keyspace",
+        is_used: |document| document["spec"].get("settings").is_some(),
+    },
+    DocumentFeature {
         feature: Feature { name: "spec.cluster of a Keyspace", level: 1 },
         kind: "Keyspace",
         is_used: |document| document["spec"].get("cluster").is_some(),

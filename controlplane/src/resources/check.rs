@@ -97,6 +97,15 @@ fn value(node: &Node, field_type: &FieldType, path: &Path<'_>, errors: &mut Vec<
         }
         (FieldType::Either(_, map), Value::Map(_)) => value(node, map, path, errors),
         (FieldType::Either(one, _), _) => value(node, one, path, errors),
+        (FieldType::Scalars, Value::Map(entries)) => {
+            for entry in
+                entries.iter().filter(|it| matches!(it.value.value, Value::List(_) | Value::Map(_)))
+            {
+                let (path, found) = (Path::Field(path, &entry.key), entry.value.described());
+                let text = format!("{path}: expected text or a number, not {found}");
+                errors.push(FieldError { at: entry.value.at, text });
+            }
+        }
         (FieldType::Texts, Value::Map(entries)) => {
             for entry in entries.iter().filter(|entry| entry.value.text().is_none()) {
                 let path = Path::Field(path, &entry.key);

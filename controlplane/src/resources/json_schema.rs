@@ -115,6 +115,10 @@ fn field_type_schema(of: &FieldType) -> Value {
         FieldType::Texts => {
             json!({ "type": "object", "additionalProperties": { "type": "string" } })
         }
+        FieldType::Scalars => json!({
+            "type": "object",
+            "additionalProperties": { "type": ["string", "number", "boolean"] }
+        }),
         FieldType::Anything => json!({}),
         FieldType::Unsupported { neutral, .. } => json!({ "enum": neutral }),
     }

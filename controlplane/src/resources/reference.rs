@@ -54,6 +54,7 @@ fn rows(page: &mut String, parent: &str, fields: &[Field]) {
             FieldType::Object(_)
             | FieldType::Open(_)
             | FieldType::Texts
+            | FieldType::Scalars
             | FieldType::Bool
             | FieldType::Anything => String::new(),
             FieldType::List { of: FieldType::Object(_), least } if least > 0 => {

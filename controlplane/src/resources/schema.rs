@@ -85,6 +85,8 @@ pub enum FieldType {
     Either(&'static FieldType, &'static FieldType),
     /// A map of strings to strings.
     Texts,
+    /// A map of strings to strings, numbers or booleans.
+    Scalars,
     /// Any value; it is not validated.
     Anything,
     /// A field that the API defines but this version does not support.
@@ -132,6 +134,7 @@ impl FieldType {
             Self::Object(_) | Self::Open(_) => "object".into(),
             Self::Either(one, map) => format!("{} or {}", one.type_name(), map.type_name()),
             Self::Texts => "map of strings".into(),
+            Self::Scalars => "map".into(),
             Self::Anything => "any".into(),
             Self::Unsupported { .. } => "not supported yet".into(),
         }
@@ -154,6 +157,7 @@ impl FieldType {
             Self::Object(fields) | Self::Open(fields) => format!("a map with {}", names(fields)),
             Self::Either(one, map) => format!("{}, or {}", one.expected(), map.expected()),
             Self::Texts => "a map of names to texts".into(),
+            Self::Scalars => "a map of names to values".into(),
             Self::Anything => "anything".into(),
             Self::Unsupported { .. } => "nothing".into(),
         }

@@ -154,6 +154,10 @@ impl Service {
     fn read_mailbox(&mut self) -> bool {
         self.directory.refresh();
         self.settings.refresh();
+        let databases = self.shards.iter().map(|shard| shard.shard_stats.databases.get()).max();
+        if let Some((session, databases)) = self.session.as_mut().zip(databases) {
+            session.replicator.set_databases(databases as u8);
+        }
         let (update, links, is_closing) = {
             let mut mailbox = lock(&self.mailbox);
             (mailbox.update.take(), std::mem::take(&mut mailbox.links), mailbox.is_closing)

@@ -33,6 +33,11 @@ impl RespServer {
         let first = &cx.node[0];
         let room = self.descriptors.saturating_sub(first.other_clients(Owner::Resp));
         let max = u64::from(cx.shard.settings.maxclients).min(room);
+        if is_protected_from(cx.shard, &socket) {
+            self.stats.refused_clients.add(1);
+            listener.refuse(socket, PROTECTED_MODE);
+            return None;
+        }
         let Some(client) = first.clients(Owner::Resp).admit(max) else {
             self.stats.refused_clients.add(1);
             listener.refuse(socket, b"-ERR max number of clients reached\r\n");
@@ -207,4 +212,16 @@ fn log_exceeded_limit(conn: &Conn, reason: Reason) {
         peer,
         "closed a Redis client that exceeded {setting}"
     );
+}
+
+const PROTECTED_MODE: &[u8] = b"-DENIED Redis is running in protected mode because protected mode \
+    is enabled and no password is set for the default user. Only clients on the loopback interface \
+    may connect. Set a password with requirepass, or turn the protection off with \
+    `--protected-mode no` or `CONFIG SET protected-mode no`.\r\n";
+
+/// Whether `protected-mode` of `corelane redis-server` rejects the client on `socket`.
+fn is_protected_from(shard: &shards::command::Shard, socket: &Socket) -> bool {
+    shard.settings.redis_server.as_ref().is_some_and(|server| server.protected_mode)
+        && shard.users.default_user().has_no_password()
+        && socket.addresses().0.is_some_and(|peer| !peer.ip().to_canonical().is_loopback())
 }

@@ -13,6 +13,7 @@
 
 #![forbid(unsafe_code)]
 
+mod backup;
 mod blocking;
 mod conn;
 mod cross_shard;
@@ -52,6 +53,7 @@ use crate::driver::{ConnKey, Socket};
 use crate::publish::Publisher;
 use crate::shard::NewAddresses;
 use crate::telemetry::{LoopStats, StageTimes};
+pub(crate) use backup::BackupSockets;
 use blocking::blocked::BlockedClients;
 pub(crate) use blocking::blocked::WaitEnd;
 pub(crate) use blocking::reservations::WaiterCounts;

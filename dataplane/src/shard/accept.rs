@@ -114,8 +114,8 @@ impl Acceptor {
     /// Records the addresses of the Redis listeners at startup.
     pub(super) fn note_addresses(&mut self, settings: &Settings, addresses: &NewAddresses) {
         self.bind.clone_from(&settings.bind);
-        let is_resp = |listener: &Option<Listener>| *listener == Some(RESP);
-        let resp = self.listeners.iter().position(is_resp).map(|id| ListenerId(id as u16));
+        let resp = (0..).map(ListenerId).zip(&self.listeners).filter(|(_, it)| **it == Some(RESP));
+        let resp = resp.map(|(id, _)| id);
         self.resp = settings.addresses().map(|address| address.ip).zip(resp).collect();
         addresses.set_open(self.open_addresses());
     }

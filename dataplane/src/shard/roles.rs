@@ -131,4 +131,12 @@ impl<D: Driver> Context<'_, D> {
     pub(crate) fn is_primary(&self) -> bool {
         self.commit.member.as_ref().is_some_and(|member| member.mode == Mode::Primary)
     }
+
+    /// Whether this node may journal changes of its own, instead of following a primary.
+    pub(crate) fn takes_writes(&self) -> bool {
+        self.commit
+            .member
+            .as_ref()
+            .is_none_or(|it| matches!(it.mode, Mode::Standalone | Mode::Primary))
+    }
 }

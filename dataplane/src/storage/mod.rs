@@ -28,4 +28,5 @@ pub mod segments;
 pub mod sim;
 pub mod snapshot_file;
 pub mod snapshots;
+pub mod text_file;
 pub mod transfer;

@@ -158,7 +158,10 @@ pub fn salvage(
 }
 
 /// Writes a quiescent store as the first snapshot of a new directory.
-fn write_snapshot(
+///
+/// # Errors
+/// If the snapshot cannot be written.
+pub fn write_snapshot(
     bulk: &Bulk<RealDisk>,
     to: &DataDirectory,
     store: &Store,

@@ -115,3 +115,13 @@ pub fn import(files: Vec<File>, mut homes: LoadRouter) -> Result<(), TransferErr
     }
     Ok(homes.end()?)
 }
+
+/// Writes the keys of a shard that runs no event loop, for [`import`].
+///
+/// # Errors
+/// If the file cannot be written.
+pub fn export(shard: &Shard, file: &File) -> io::Result<()> {
+    let mut export = KeyExport::new(shard, Arc::new(file.try_clone()?));
+    while !export.step(shard)? {}
+    Ok(())
+}

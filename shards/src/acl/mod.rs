@@ -6,6 +6,7 @@
 #![forbid(unsafe_code)]
 
 mod check;
+pub mod file;
 mod log;
 mod selector;
 #[cfg(test)]
@@ -26,6 +27,9 @@ use crate::settings::Settings;
 
 /// The user of connections that have not authenticated as another one.
 pub const DEFAULT_USER: &[u8] = b"default";
+/// The unrestricted user of the node's own connection that writes `dbfilename`. No client can
+/// define it or authenticate as it.
+pub const BACKUP_USER: &[u8] = b"backup\0";
 /// Maximum number of users on a node, including the default user.
 pub const MAX_USERS: usize = 10_000;
 /// Maximum size of one user's stored rules.
@@ -70,18 +74,29 @@ pub struct Users {
     stored_default: Option<User>,
     /// The default user in force, which also depends on `requirepass`.
     default: Arc<User>,
+    /// The user called [`BACKUP_USER`].
+    backup: Arc<User>,
 }
 
 impl Users {
     /// Creates a user list that contains only the default user.
     pub fn new(settings: &Settings) -> Self {
-        let default = Arc::new(User::initial_default().with_requirepass(settings));
-        Self { named: BTreeMap::new(), stored_default: None, default }
+        // A configured default user must already protect the node while its keys are loaded.
+        let stored_default = settings.redis_server.as_ref().and_then(|it| it.users.default_user());
+        let default = stored_default.clone().unwrap_or_else(User::initial_default);
+        let default = Arc::new(default.with_requirepass(settings));
+        // It has no password, so AUTH always fails.
+        let backup = Arc::new(User::initial_default());
+        Self { named: BTreeMap::new(), stored_default, default, backup }
     }
 
     /// The user with this name.
     pub fn get(&self, name: &[u8]) -> Option<&Arc<User>> {
-        if name == DEFAULT_USER { Some(&self.default) } else { self.named.get(name) }
+        match name {
+            DEFAULT_USER => Some(&self.default),
+            BACKUP_USER => Some(&self.backup),
+            _ => self.named.get(name),
+        }
     }
 
     /// The default user.

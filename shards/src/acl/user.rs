@@ -161,6 +161,11 @@ impl User {
         self.is_enabled && self.credentials.nopass
     }
 
+    /// Whether the user has the `nopass` rule.
+    pub fn has_no_password(&self) -> bool {
+        self.credentials.nopass
+    }
+
     /// Whether both users accept the same passwords.
     pub(crate) fn has_same_login(&self, other: &Self) -> bool {
         (self.is_enabled, &self.credentials) == (other.is_enabled, &other.credentials)

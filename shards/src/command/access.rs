@@ -37,11 +37,17 @@ impl Shard {
     /// must reconnect, because they were admitted before the default user's passwords were known.
     #[inline]
     pub fn follow_catalog(&mut self) -> bool {
-        if !self.store.catalog.has_changes() || self.availability == Availability::Loading {
+        let has_changes = self.store.catalog.has_changes() || self.has_unapplied_users;
+        if !has_changes || self.availability == Availability::Loading {
             return false;
         }
         let before = self.users.default_user().clone();
         self.parse_catalog();
+        if std::mem::take(&mut self.has_unapplied_users)
+            && let Some(server) = self.settings.redis_server.clone()
+        {
+            self.apply_configured_users(&server.users, server.acl_file.is_some());
+        }
         !before.has_same_login(self.users.default_user())
     }
 
@@ -67,7 +73,7 @@ impl Shard {
                     let added = library.map(|library| self.scripts.libraries.insert(library));
                     added.err().map(|error| error.text())
                 }
-                (Section::Library, None) => None,
+                (Section::Library, None) | (Section::Setting, _) => None,
             };
             let name = String::from_utf8_lossy(&name);
             let warning = error.map(|error| format!("cannot load {section:?} {name}: {error}"));

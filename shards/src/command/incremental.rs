@@ -246,8 +246,8 @@ impl IncrementalOp {
 
 /// Replies to SAVE if its snapshot has ended.
 fn save_on(shard: &Shard, number: u64, reply: &mut Reply) -> bool {
-    let ended = shard.persistence.has_ended(number);
-    if ended && shard.persistence.has_failed() {
+    let ended = shard.saves().has_ended(number);
+    if ended && shard.saves().has_failed() {
         reply.error(b"ERR the snapshot could not be stored: the node's log says why");
     } else if ended {
         reply.ok();

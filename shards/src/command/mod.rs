@@ -38,6 +38,8 @@ mod throttle;
 mod timing;
 mod types;
 
+use std::io;
+use std::path::Path;
 use std::sync::Arc;
 
 pub use access::{caller_of, recheck_transaction};
@@ -45,6 +47,7 @@ pub use args::{Args, OwnedArgs, SendArgs, Span};
 pub use availability::Availability;
 pub(crate) use cluster_port::covers_unnamed_keys;
 pub use cluster_port::{ClusterPort, covers_port, may_use_keys};
+pub use connection::handshake::REDIS_VERSION;
 pub(crate) use connection::handshake::{hello_of, select_of};
 pub use connection::pause::is_postponed;
 pub use connection::pubsub::is_confirmed;
@@ -154,6 +157,22 @@ pub trait NodeApi {
     }
     /// Shuts the node down, like SIGTERM.
     fn shut_down(&mut self) {}
+
+    /// Reads a small file, for ACL LOAD.
+    ///
+    /// # Errors
+    /// If the file is unreadable or too large.
+    fn read_file(&self, _path: &Path) -> io::Result<Vec<u8>> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    /// Replaces a file atomically, for ACL SAVE.
+    ///
+    /// # Errors
+    /// If the file cannot be written.
+    fn replace_file(&self, _path: &Path, _content: &[u8]) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
     /// Memory of the machine in bytes.
     fn system_memory(&self) -> u64 {
         0
@@ -305,7 +324,7 @@ impl<'a> Context<'a> {
 
 /// Number of databases that a client may use. A cluster has only one, as in Redis.
 pub fn databases(shard: &Shard, session: &Session) -> u8 {
-    if shard.is_cluster_for(session) { 1 } else { shard.store.databases() }
+    if shard.is_cluster_for(session) { 1 } else { shard.settings.databases }
 }
 
 /// Executes one command and encodes its reply.

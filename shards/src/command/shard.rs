@@ -80,6 +80,10 @@ pub struct Shard {
     pub(super) catalog_changes: CatalogChanges,
     /// Whether the running command has expired hash fields, for its keyspace events.
     pub(super) has_expired_fields: bool,
+    /// Whether the configured users of `corelane redis-server` wait for the stored ones to be loaded.
+    pub(super) has_unapplied_users: bool,
+    /// Whether a change of the document has replaced a value that CONFIG REWRITE stored.
+    pub(super) has_outdated_settings: bool,
     /// The node's COMMANDLOG; used only on the first shard.
     pub(super) command_logs: [SlowLog; CommandLog::NAMES.len()],
     /// The node's latency spikes; used only on the first shard.
@@ -108,6 +112,8 @@ impl Shard {
         let limiter = Limiter::new(settings.limit_buckets, hasher, stats.clone());
         let mut new = Self {
             users: Users::new(&settings),
+            has_unapplied_users: settings.redis_server.is_some(),
+            has_outdated_settings: false,
             store,
             limiter,
             settings,
@@ -170,6 +176,8 @@ impl Shard {
 
     fn apply_settings(&mut self) {
         let Settings { policy, lfu_log_factor, lfu_decay_time, .. } = self.settings;
+        self.store.add_databases(self.settings.allocated_databases.max(self.settings.databases));
+        self.has_outdated_settings = self.settings.sources.outdated().next().is_some();
         self.users.apply_settings(&self.settings);
         self.update_hooks();
         self.tracking.shrink(self.settings.tracking_table_max_keys, &mut self.effects.notices);
@@ -233,5 +241,10 @@ impl Shard {
     /// The hasher of this shard's keys.
     pub fn hasher(&self) -> &Hasher {
         &self.hasher
+    }
+
+    /// The state of the file that SAVE writes: `dbfilename` if there is one, or else the snapshot.
+    pub(super) fn saves(&self) -> &Persistence {
+        self.settings.redis_server.as_ref().map_or(&self.persistence, |it| &it.dump_file.saves)
     }
 }

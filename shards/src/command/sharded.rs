@@ -153,7 +153,8 @@ pub(super) fn redirect_for(
             }
             missing = missing.or((!served(routing, session).contains(slot)).then_some(slot));
         }
-        let changes_users = matches!(spec.name, "acl|setuser" | "acl|deluser" | "acl|load");
+        let changes_users =
+            matches!(spec.name, "acl|setuser" | "acl|deluser" | "acl|load" | "config|rewrite");
         let needs_primary =
             changes_users || is_export(spec) || first.is_none() && spec.flags.has(Flags::WRITE);
         match needs_primary && !routing.is_primary && !session.is_remote {

@@ -100,7 +100,8 @@ impl Loader {
         // The keys of a slot are contiguous, so its index can be sized in advance.
         for (db, slot, keys) in SlotRuns(records) {
             if self.slots.contains(&slot) {
-                store.expect_keys(known_database(store, db)?, slot, keys);
+                let db = known_database(store, db)?;
+                store.expect_keys(db, slot, keys);
             }
         }
         self.load(store, records, None, now)
@@ -148,7 +149,11 @@ impl Loader {
     }
 
     /// Hashes the record's key, if it has one that this shard owns.
-    fn key_of<'a>(&self, store: &Store, record: &Record<'a>) -> Result<Option<Key<'a>>, LoadError> {
+    fn key_of<'a>(
+        &self,
+        store: &mut Store,
+        record: &Record<'a>,
+    ) -> Result<Option<Key<'a>>, LoadError> {
         let Some((db, slot, key)) = record.key() else { return Ok(None) };
         let db = known_database(store, db)?;
         if !self.slots.contains(&slot) {
@@ -191,7 +196,9 @@ impl Loader {
     ) -> Result<(), LoadError> {
         match record {
             Record::Emptied { db, slots } => {
-                self.empty(store, known_database(store, *db)?, slots, at, now);
+                if db.0 < store.databases() {
+                    self.empty(store, *db, slots, at, now);
+                }
                 return Ok(());
             }
             Record::Swapped { db, with, slots } => {
@@ -299,8 +306,11 @@ impl Loader {
     }
 }
 
-/// Checks that this node has the database.
-fn known_database(store: &Store, db: DbId) -> Result<DbId, LoadError> {
+/// Adds the database to the store if it is missing, as after `databases` was lowered.
+fn known_database(store: &mut Store, db: DbId) -> Result<DbId, LoadError> {
+    if db.0 >= store.databases() {
+        store.add_databases(db.0.saturating_add(1));
+    }
     let databases = store.databases();
     if db.0 < databases { Ok(db) } else { Err(LoadError::Database { db, databases }) }
 }

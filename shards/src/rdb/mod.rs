@@ -10,6 +10,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod aof;
 mod lzf;
 mod packed;
 mod payload;

@@ -148,6 +148,8 @@ pub struct Status {
     pub(super) capacity: Capacity,
     /// Whether the node is in contact with a Raft leader. Older releases do not send this.
     pub(super) has_leader: bool,
+    /// The node's [`RECORD_LEVEL`]. Older releases do not send this, and have level 0.
+    pub(super) record_level: u64,
 }
 
 /// The primary's periodic request for a lease.
@@ -229,3 +231,7 @@ impl Message {
         matches!(self.body, Body::Publish(_))
     }
 }
+
+/// The kinds of journal records that this release reads. Level 1 has stored settings, JSON and the
+/// metadata of memcached items.
+pub(super) const RECORD_LEVEL: u64 = 1;

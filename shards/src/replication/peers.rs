@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use super::message::RECORD_LEVEL;
 use super::message::Status;
 use super::millis;
 use crate::link::MemberId;
@@ -51,6 +52,11 @@ impl Peers {
         Some(&peer.status)
     }
 
+    /// Whether the last status of a node came from a release that cannot read all of our records.
+    pub(super) fn is_old(&self, node: MemberId) -> bool {
+        self.peers.get(&node).is_some_and(|peer| peer.status.record_level < RECORD_LEVEL)
+    }
+
     fn compare_clocks(&mut self, now: Nanos) {
         let reachable =
             self.peers.values().filter(|peer| now.since(peer.last_contact) < STATUS_TIMEOUT);
@@ -91,6 +97,7 @@ mod tests {
                     set: 0,
                     capacity: Default::default(),
                     has_leader: true,
+                    record_level: RECORD_LEVEL,
                 };
                 peers.receive(*node, status, now, UnixMs(own_clock));
             }

@@ -6,6 +6,7 @@ use super::context::{Action, ClusterView, Context, LocalState, NodeIdentity, Sto
 use super::feed::Feed;
 use super::follower::Follower;
 use super::log::{Block, History, Log, Offset};
+use super::message::RECORD_LEVEL;
 use super::message::{Body, Health, Message, ResyncChunk, Status};
 use super::moves::{MoveProgress, Mover, SlotPlan};
 use super::peers::{Peers, STATUS_INTERVAL};
@@ -318,6 +319,7 @@ impl Replicator {
                 set: cx.view.set.id(),
                 capacity: local.capacity,
                 has_leader: cx.view.has_leader,
+                record_level: RECORD_LEVEL,
             }));
         }
     }
@@ -380,6 +382,16 @@ impl Replicator {
     /// resync.
     pub fn incarnation(&self) -> Incarnation {
         self.cx.incarnation
+    }
+
+    /// Whether a node of the cluster runs a release that cannot read all records of this one.
+    pub fn has_old_nodes(&self) -> bool {
+        self.cx.view.nodes.iter().any(|node| self.cx.peers.is_old(*node))
+    }
+
+    /// Sets the number of databases that a full resync empties.
+    pub fn set_databases(&mut self, databases: u8) {
+        self.cx.databases = databases;
     }
 
     /// The other members of the set, if this node is the primary.

@@ -48,6 +48,8 @@ pub struct Topology {
     pub sentinels: Vec<Endpoint>,
     /// Nodes that have stopped sending messages. Client connections that they relay are closed.
     pub silent_nodes: Vec<MemberId>,
+    /// Whether a node of the cluster runs a release that cannot read all records of this one.
+    pub has_old_nodes: bool,
 }
 
 impl Topology {

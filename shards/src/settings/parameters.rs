@@ -238,7 +238,11 @@ pub const PARAMETERS: &[Parameter] = &[
         },
         "Channels of new users: `resetchannels` or `allchannels`.",
     ),
-    fixed("aclfile", |_| Vec::new(), "Always empty. Users are stored in the journal."),
+    fixed(
+        "aclfile",
+        |_| Vec::new(),
+        "Empty, except with `corelane redis-server`. Users are stored in the journal.",
+    ),
     settable(
         "acllog-max-len",
         |s| s.acl.log_max_len.to_string().into(),
@@ -261,7 +265,7 @@ pub const PARAMETERS: &[Parameter] = &[
     settable(
         "appendonly",
         |s| appendonly(s).into(),
-        |s, value| held(value, appendonly(s)),
+        set_appendonly,
         "Whether changes are written to a journal. Set by --durability.",
     ),
     unused!("auto-aof-rewrite-min-size"),
@@ -349,8 +353,12 @@ pub const PARAMETERS: &[Parameter] = &[
         },
         "Number of shards that serve Redis connections, at least the key shards. 0 or `auto` follows the load.",
     ),
-    fixed("daemonize", |_| "no".into(), "Always `no`."),
-    fixed("databases", |s| s.databases.to_string().into(), "Number of databases."),
+    fixed("daemonize", |_| "no".into(), "`no`, except with `corelane redis-server`."),
+    fixed(
+        "databases",
+        |s| s.databases.to_string().into(),
+        "Number of databases. The `settings` of the Keyspace can raise it to 255.",
+    ),
     unused!("dynamic-hz"),
     packing!(
         "hash-max-listpack-entries",
@@ -543,6 +551,12 @@ pub const PARAMETERS: &[Parameter] = &[
     ),
     fixed("port", |s| s.port.to_string().into(), "Port of --resp."),
     unused!("prefetch-batch-max-size"),
+    settable(
+        "protected-mode",
+        |s| yes_or_no(s.redis_server.as_ref().is_none_or(|it| it.protected_mode)).into(),
+        set_protected_mode,
+        "Whether clients of other machines need a password. Only `corelane redis-server` accepts `no`.",
+    ),
     Parameter {
         name: "proto-max-bulk-len",
         get: |s| s.proto_max_bulk_len.to_string().into(),
@@ -578,7 +592,7 @@ pub const PARAMETERS: &[Parameter] = &[
         "save",
         |s| s.save.clone().into(),
         set_save,
-        "Accepted without an effect. The journal contains each change within a second, and the node writes a snapshot when the journal has grown. With durability `none`, only an empty value is accepted.",
+        "Save points, at which `corelane redis-server` writes `dbfilename`. Otherwise without an effect: the journal contains each change within a second, and the node writes a snapshot when the journal has grown. With durability `none`, only an empty value is accepted.",
     ),
     settable(
         "script-memory-limit",
@@ -685,7 +699,30 @@ pub const PARAMETERS: &[Parameter] = &[
 ];
 
 fn appendonly(settings: &Settings) -> &'static str {
-    if settings.durability == Durability::None { "no" } else { "yes" }
+    let has_journal = settings.durability != Durability::None;
+    yes_or_no(settings.redis_server.as_ref().map_or(has_journal, |it| it.appendonly))
+}
+
+fn set_appendonly(settings: &mut Settings, value: &[u8]) -> Result<(), Rejection> {
+    match &mut settings.redis_server {
+        Some(server) if settings.durability != Durability::None => {
+            server.appendonly = is_yes(value)?
+        }
+        Some(_) if is_yes(value)? => {
+            return Err("this node has no journal: start it with appendonly yes");
+        }
+        _ => held(value, appendonly(settings))?,
+    }
+    Ok(())
+}
+
+fn set_protected_mode(settings: &mut Settings, value: &[u8]) -> Result<(), Rejection> {
+    match (&mut settings.redis_server, is_yes(value)?) {
+        (Some(server), is_on) => server.protected_mode = is_on,
+        (None, true) => {}
+        (None, false) => return Err("a node that listens beyond loopback needs a password"),
+    }
+    Ok(())
 }
 
 fn appendfsync(settings: &Settings) -> &'static str {

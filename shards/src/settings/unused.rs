@@ -13,6 +13,11 @@ pub struct Unused {
 }
 
 impl Unused {
+    /// The parameter's name.
+    pub fn name(&self) -> &'static str {
+        self.name
+    }
+
     /// Formats a value for CONFIG GET.
     pub(super) fn show(&self, value: u32) -> Vec<u8> {
         match self.max {

@@ -96,6 +96,16 @@ impl Database {
         }
     }
 
+    /// Adds an empty partition for each one that only `other` has.
+    pub(super) fn add_partitions_of(&mut self, other: &Self) {
+        for (number, partition) in other.emptied().partitions.into_iter().enumerate() {
+            partition
+                .filter(|_| self.partitions[number].is_none())
+                .into_iter()
+                .for_each(|it| self.insert(it));
+        }
+    }
+
     pub(super) fn parts(&self) -> impl Iterator<Item = &Db> {
         self.partitions.iter().flatten().map(|it| &**it).chain([&self.other])
     }

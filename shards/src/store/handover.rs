@@ -90,8 +90,14 @@ impl Store {
     /// Installs the slots that another store has handed over.
     pub fn take_over(&mut self, moved: MovedSlots) {
         let MovedSlots { partitions, expiries, watches, leases } = moved;
+        // The number of databases may have been raised on only one of the two shards so far.
+        let known = partitions.0.len();
+        self.add_databases(known as u8);
         for (db, partitions) in self.dbs.iter_mut().zip(partitions.0) {
             partitions.into_iter().for_each(|partition| db.insert(partition));
+        }
+        if let Some(([first, ..], added)) = self.dbs.split_at_mut_checked(known) {
+            added.iter_mut().for_each(|db| db.add_partitions_of(first));
         }
         self.memory.note_move();
         expiries.into_iter().for_each(|(db, slot, at)| self.active_expiry.expect(db, slot, at));

@@ -204,6 +204,7 @@ impl Store {
     pub fn new(config: StoreConfig) -> Self {
         let memory = Rc::new(Memory::default());
         let databases = usize::from(config.databases);
+        config.stats.databases.set(config.databases.into());
         Self {
             dbs: (0..databases).map(|_| Database::new(&memory)).collect(),
             hasher: Hasher::new(config.seed),
@@ -235,6 +236,16 @@ impl Store {
     /// Number of logical databases.
     pub fn databases(&self) -> u8 {
         self.dbs.len() as u8
+    }
+
+    /// Adds empty databases until the store has `count`.
+    pub(crate) fn add_databases(&mut self, count: u8) {
+        while self.databases() < count {
+            self.dbs.push(self.dbs[0].emptied());
+            self.active_expiry.add_database();
+            self.dumps.iter_mut().for_each(persist::dump::Dump::add_database);
+        }
+        self.stats.databases.set(self.databases().into());
     }
 
     fn database(&self, db: DbId) -> &Database {

@@ -8,7 +8,7 @@ use redis::{Cmd, Pipeline, Value};
 
 use super::address::Address;
 use super::server::{Server, SlotRange};
-use super::words::Words;
+use crate::restore::words::Words;
 
 /// How long to retry commands that a cluster has rejected, for example during a failover.
 const REDIRECTION_TIMEOUT: Duration = Duration::from_secs(30);

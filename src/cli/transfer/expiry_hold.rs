@@ -14,7 +14,7 @@ use redis::Value;
 use super::address::Address;
 use super::destination::{Destination, Unit};
 use super::server::{Server, strings};
-use super::words::{Words, is_any, number, text, words};
+use crate::restore::words::{Words, is_any, number, text, words};
 
 /// Offset added to expiry times to postpone them during an import: about 1,600 years, within the
 /// range that Redis allows for hash fields.
@@ -187,8 +187,8 @@ fn release_fields(destination: &mut Destination, keys: &[Vec<u8>]) -> Result<(),
 
 #[cfg(test)]
 mod tests {
-    use super::super::words::changed_line;
     use super::*;
+    use crate::restore::words::changed_line;
 
     #[test]
     fn only_expiry_arguments_get_the_offset() {

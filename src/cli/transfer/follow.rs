@@ -15,8 +15,8 @@ use super::replay::Replay;
 use super::server::{Info, Server};
 use super::source::read_rdb;
 use super::target::Target;
-use super::words::{Words, is};
 use super::{LeftOut, counted};
+use crate::restore::words::{Words, is};
 
 /// Maximum number of commands or transactions in one pipeline.
 const BATCH_COMMANDS: usize = 1_024;

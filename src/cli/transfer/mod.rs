@@ -10,17 +10,14 @@
 mod address;
 mod connection;
 mod destination;
-mod encode;
 mod expiry_hold;
 mod follow;
 mod keys;
 mod psync;
 mod replay;
-mod rewrite;
 mod server;
 mod source;
 mod target;
-mod words;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::address::Address;
 use super::connection::{SILENCE_TIMEOUT, connect_tcp};
-use super::words::Words;
+use crate::restore::words::Words;
 
 /// Length of the mark that ends a diskless transfer.
 const EOF_MARK_BYTES: usize = 40;

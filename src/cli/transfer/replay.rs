@@ -8,8 +8,8 @@ use shards::command::{OwnedArgs, lookup, resolve};
 use super::destination::{Destination, Unit};
 use super::expiry_hold::ExpiryHold;
 use super::psync::PsyncError;
-use super::rewrite::client_commands;
-use super::words::{Words, is, is_any, number};
+use crate::restore::rewrite::client_commands;
+use crate::restore::words::{Words, is, is_any, number};
 
 /// The slots of a command's keys.
 fn slots(command: &Words) -> Vec<SlotId> {

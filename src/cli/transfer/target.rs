@@ -10,12 +10,12 @@ use redis::Value;
 use shards::rdb::Entry;
 
 use super::destination::{Destination, Unit};
-use super::encode::key_commands;
 use super::expiry_hold::ExpiryHold;
 use super::server::Server;
-use super::words::{Words, words};
 use crate::counts::keys as counted;
 use crate::node::startup::storage::now;
+use crate::restore::encode::key_commands;
+use crate::restore::words::{Words, words};
 
 /// The default `proto-max-bulk-len`.
 const DEFAULT_MAX_ARGUMENT_BYTES: usize = 512 << 20;

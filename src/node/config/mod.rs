@@ -6,6 +6,7 @@ pub(crate) mod certificates;
 pub(crate) mod control;
 pub(crate) mod dns;
 pub(crate) mod flag_file;
+pub(crate) mod keyspace;
 pub(crate) mod kubernetes;
 pub(crate) mod listeners;
 pub(crate) mod load;

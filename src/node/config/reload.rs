@@ -18,6 +18,7 @@ use controlplane::{
 use dataplane::driver::Waker;
 use dataplane::proxy::{ActiveConfig, ActiveInputs, EndpointRegistry, LogHandle};
 use dataplane::publish::{Publisher, UpdateError};
+use dataplane::shard::ShardHandle;
 use routing::config::CompiledConfig;
 use shards::settings::Settings;
 
@@ -25,12 +26,12 @@ use crate::node::cluster::replication;
 use crate::node::config::auth;
 use crate::node::config::certificates::{self, CertificateStore};
 use crate::node::config::dns;
+use crate::node::config::keyspace;
 use crate::node::config::listeners::{Listeners, OnFault};
 use crate::node::config::load;
 use crate::node::config::paths;
 use crate::node::config::upstream_tls::UpstreamCertificates;
 use crate::node::options::ServeOptions;
-use crate::node::startup::node_settings::apply_keyspace;
 use crate::node::startup::sockets::PortRegistry;
 
 const LOG_TARGET: &str = "corelane::reload";
@@ -127,6 +128,7 @@ pub(crate) struct Reload {
     pub(crate) access_log: Option<LogHandle>,
     pub(crate) stats: Arc<ConfigStats>,
     pub(crate) wakers: Vec<Waker>,
+    pub(crate) shards: Arc<[Arc<ShardHandle>]>,
     /// The state applied through the admin API. `None` if the configuration comes from files.
     pub(crate) applied: Option<Arc<ConfigState>>,
     pub(crate) jobs: Arc<JobService>,
@@ -253,9 +255,7 @@ impl Reload {
         let mut listeners = self.listeners.follow(self.options.http, https, &loaded)?;
         load::refuse_own(&loaded, &listeners)?;
         replication::refuse_in_files(&self.options, &loaded.keyspace)?;
-        let mut copy = self.settings.subscribe().get().clone();
-        apply_keyspace(&loaded.keyspace, &mut copy)
-            .map_err(|reason| format!("Keyspace default: {reason}"))?;
+        keyspace::values(&loaded.keyspace)?;
         // Bind last: closing a port after a failed check would reset clients that had connected.
         let mut taken = self.taken.clone();
         listeners.bind(&mut taken, on_fault)?;
@@ -463,37 +463,22 @@ impl Reload {
 
     /// Applies the Keyspace fields that changed since the last configuration.
     fn apply_keyspace(&mut self, keyspace: Keyspace) -> Result<(), String> {
-        let flagged = self.options.maxmemory.is_some();
-        let mut changes = changes(&self.keyspace, &keyspace);
-        if flagged && changes.maxmemory.take().is_some() {
-            tracing::warn!(target: LOG_TARGET, "Keyspace default: spec.maxmemory is left as --maxmemory says");
-        }
-        if changes.durability.take().is_some() && self.options.durability.is_none() {
+        if keyspace.durability != self.keyspace.durability && self.options.durability.is_none() {
             tracing::warn!(target: LOG_TARGET, "Keyspace default: spec.durability takes effect at the next start");
         }
-        if changes != Keyspace::default() {
-            self.set(&changes)?;
+        if self.options.maxmemory.is_some() && keyspace.maxmemory != self.keyspace.maxmemory {
+            tracing::warn!(target: LOG_TARGET, "Keyspace default: spec.maxmemory is left as --maxmemory says");
         }
-        self.keyspace = keyspace;
+        if keyspace != self.keyspace {
+            let shards = (&*self.shards, &*self.wakers);
+            let document = keyspace::apply(&keyspace, &self.settings, shards)?;
+            self.configured
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .change_document(document);
+            self.keyspace = keyspace;
+        }
         Ok(())
-    }
-
-    fn set(&self, changes: &Keyspace) -> Result<(), String> {
-        let changed = self.settings.update(|old| {
-            let mut new = old.clone();
-            apply_keyspace(changes, &mut new)?;
-            Ok::<_, &'static str>(new)
-        });
-        match changed {
-            Ok(_) => {}
-            Err(UpdateError::Change(reason)) => return Err(format!("Keyspace default: {reason}")),
-            Err(UpdateError::TooManyLive) => {
-                return Err("earlier settings have not reached all shards yet; try again".into());
-            }
-        }
-        self.wakers.iter().for_each(Waker::wake);
-        let mut configured = self.configured.lock().unwrap_or_else(PoisonError::into_inner);
-        apply_keyspace(changes, &mut configured).map_err(str::to_owned)
     }
 }
 
@@ -505,17 +490,5 @@ pub(crate) fn source(
     match applied {
         Some(state) => DocumentSource::Applied(state.clone()),
         None => DocumentSource::Files(listed.into()),
-    }
-}
-
-/// A Keyspace with only the fields that differ from `before`. A removed field has its default.
-fn changes(before: &Keyspace, now: &Keyspace) -> Keyspace {
-    let Keyspace { maxmemory, eviction, durability, .. } = now.clone();
-    Keyspace {
-        cluster: None,
-        maxmemory: (now.maxmemory != before.maxmemory).then(|| maxmemory.unwrap_or(0)),
-        eviction: (now.eviction != before.eviction)
-            .then(|| eviction.unwrap_or_else(|| "noeviction".into())),
-        durability: durability.filter(|_| now.durability != before.durability),
     }
 }

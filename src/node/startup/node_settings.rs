@@ -8,9 +8,9 @@ use controlplane::resources::model::Keyspace;
 use dataplane::net;
 use shards::command::{ClusterNode, NodeInfo};
 use shards::persistence::Durability;
-use shards::settings::{Settings, parameter};
+use shards::settings::Settings;
 
-use crate::node::config::flag_file;
+use crate::node::config::{flag_file, keyspace};
 use crate::node::options::ServeOptions;
 use crate::node::serve::random_hex;
 
@@ -25,30 +25,6 @@ const fn own_descriptors(shards: usize) -> u64 {
     60 + 4 * shards as u64
 }
 
-/// Copies the fields that a Keyspace sets into `settings`.
-///
-/// # Errors
-/// When CONFIG SET would reject a value.
-pub(crate) fn apply_keyspace(
-    keyspace: &Keyspace,
-    settings: &mut Settings,
-) -> Result<(), &'static str> {
-    let mut set = |name: &str, value: String| match parameter(name).and_then(|p| p.set) {
-        Some(set) => set(settings, value.as_bytes()),
-        None => Err("no such parameter"),
-    };
-    if let Some(bytes) = keyspace.maxmemory {
-        set("maxmemory", bytes.to_string())?;
-    }
-    if let Some(policy) = &keyspace.eviction {
-        set("maxmemory-policy", policy.clone())?;
-    }
-    if let Some(durability) = keyspace.durability {
-        settings.durability = durability;
-    }
-    Ok(())
-}
-
 /// The initial settings. Flags take precedence over the Keyspace.
 ///
 /// # Errors
@@ -60,13 +36,23 @@ pub(crate) fn settings(options: &ServeOptions, keyspace: &Keyspace) -> Result<Se
 
     settings.cycles_key_shards = options.debug_cycle_key_shards;
     settings.connection_shards = options.connection_shards.unwrap_or(0);
-    apply_keyspace(keyspace, &mut settings)
-        .map_err(|reason| format!("Keyspace default: {reason}"))?;
-    if let Some(flag) = options.maxmemory {
-        settings.maxmemory = flag;
-    }
-    if let Some(flag) = options.durability {
-        settings.durability = flag.into();
+    settings.durability =
+        options.durability.map(Into::into).or(keyspace.durability).unwrap_or(Durability::Everysec);
+    let appendfsync = match settings.durability {
+        Durability::None => ("appendfsync", "no".into()),
+        durability => ("appendfsync", durability.name().into()),
+    };
+    if let Some(server) = &options.redis_server {
+        settings.sources.defaults.extend([appendfsync]);
+        server.configure(&mut settings);
+    } else {
+        let sources = &mut settings.sources;
+        sources
+            .flags
+            .extend(options.maxmemory.map(|bytes| ("maxmemory", bytes.to_string().into())));
+        if options.durability.is_some() { &mut sources.flags } else { &mut sources.defaults }
+            .extend([appendfsync]);
+        settings.apply_sources(keyspace::values(keyspace)?);
     }
     if let Some(path) = &options.resp_socket {
         settings.unixsocket = path.display().to_string();
@@ -95,6 +81,7 @@ pub(crate) fn limit_clients(settings: &mut Settings, shards: usize) -> Result<u6
     if left < u64::from(settings.maxclients) {
         settings.maxclients = left as u32;
     }
+    settings.sources.client_limit = left.try_into().ok();
     Ok(left)
 }
 

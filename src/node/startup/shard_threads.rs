@@ -48,6 +48,8 @@ pub(crate) struct ShardSetup {
     pub(crate) resp_tls: Option<TcpListener>,
     /// The Unix socket for Redis clients.
     pub(crate) resp_socket: Option<UnixListener>,
+    /// Further listeners of the first shard.
+    pub(crate) further: Vec<(TcpListener, Listener)>,
     /// The listener for Envoy's rate limit service protocol.
     pub(crate) rls: Option<TcpListener>,
     /// The Redis Cluster listeners: one per shard, or none.
@@ -153,6 +155,8 @@ impl ShardSetup {
         let (seed, budget) = (storage.seed, Arc::new(MemoryBudget::new(self.info.shards)));
         let (mut resp, mut resp_tls, mut rls) = (self.resp, self.resp_tls, self.rls);
         let mut unix = self.resp_socket;
+        let (mut further_tls, mut further): (Vec<_>, Vec<_>) =
+            self.further.into_iter().partition(|(_, listener)| listener.tls.is_some());
         let (mut cluster, mut links) = (self.cluster.into_iter(), links.into_iter());
         let mut cluster_tls = self.cluster_tls.into_iter();
         let (mut peers, mut replication) = (self.peers.into_iter(), self.replication.into_iter());
@@ -167,7 +171,8 @@ impl ShardSetup {
             let sockets = standalone.into_iter().chain(cluster);
             let sockets = sockets.map(|(it, mode)| (it.into(), Service::Resp(mode)));
             let local = unix.take().map(|it| (it.into(), Service::Resp(ServerMode::Standalone)));
-            let sockets = sockets.chain(local);
+            let further = further.drain(..).map(|(socket, it)| (socket.into(), it.service));
+            let sockets = sockets.chain(further).chain(local);
             let standalone_tls = resp_tls.take().map(|socket| (socket, ServerMode::Standalone));
             let cluster_tls = cluster_tls.next().map(|socket| (socket, ServerMode::Cluster));
             let sockets_tls = standalone_tls.into_iter().chain(cluster_tls);
@@ -189,6 +194,7 @@ impl ShardSetup {
                 certificates: self.certificates.clone(),
                 tls_listeners: sockets_tls
                     .map(|(socket, mode)| (socket.into(), tls_listener(mode)))
+                    .chain(further_tls.drain(..).map(|(socket, it)| (socket.into(), it)))
                     .collect(),
                 storage: storage.next(),
                 import: imports.next(),

@@ -7,6 +7,9 @@ use std::sync::Arc;
 
 use controlplane::{Loaded, Summary};
 use dataplane::net;
+use dataplane::shard::{Listener, Service};
+use dataplane::tls::TlsProfile;
+use shards::session::ServerMode;
 use shards::settings::Settings;
 
 use crate::node::cluster::ports::{self, Cluster};
@@ -19,6 +22,8 @@ pub(crate) struct BoundSockets {
     pub(crate) resp: Option<TcpListener>,
     pub(crate) resp_tls: Option<TcpListener>,
     pub(crate) resp_socket: Option<UnixListener>,
+    /// Listeners for the further addresses of `bind`.
+    pub(crate) further: Vec<(TcpListener, Listener)>,
     /// One listener per shard, or empty if the cluster ports are off.
     pub(crate) cluster: Vec<TcpListener>,
     pub(crate) cluster_tls: Vec<TcpListener>,
@@ -48,7 +53,9 @@ impl BoundSockets {
         let tcp =
             tcp.into_iter().flat_map(|(flag, all)| all.iter().map(move |it| (flag, it.as_fd())));
         let unix = self.resp_socket.iter().map(|socket| (SharedSocket::UNIX, socket.as_fd()));
-        tcp.chain(unix)
+        let further = self.further.iter().map(|(socket, _)| ("bind", socket.as_fd()));
+        tcp.chain(further)
+            .chain(unix)
             .map(|(flag, fd)| {
                 Ok(SharedSocket { label: flag.into(), fd: Arc::new(fd.try_clone_to_owned()?) })
             })
@@ -95,9 +102,24 @@ pub(crate) fn open(
     on_fault: OnFault,
     inherited: &[SharedSocket],
 ) -> Result<(BoundSockets, Addresses), String> {
-    let mut taken = PortRegistry { inherited: inherited.to_vec(), ..PortRegistry::default() };
+    let (inherited_sockets, server) = (inherited.to_vec(), options.redis_server.as_deref());
+    let mut taken = PortRegistry {
+        bound: Vec::new(),
+        inherited: inherited_sockets,
+        is_v6_only: server.is_some(),
+    };
     let resp = taken.listen_for_flag("--resp", options.resp.address())?;
     let resp_tls = taken.listen_for_flag("--resp-tls", options.resp_tls_address())?;
+    let mut further = Vec::new();
+    for (first, tls) in
+        [(options.resp.address(), None), (options.resp_tls_address(), Some(TlsProfile::Resp))]
+    {
+        let Some(first) = first else { continue };
+        for ip in server.iter().flat_map(|server| server.addresses.iter().skip(1)) {
+            let listener = Listener { service: Service::Resp(ServerMode::Standalone), tls };
+            further.push((taken.listen("bind", (*ip, first.port()).into())?, listener));
+        }
+    }
     let rls = taken.listen_for_flag("--rls", options.rls)?;
     let (http, no_http) =
         Listeners::open(options.http, options.https_address(), loaded, &mut taken, on_fault)?;
@@ -113,7 +135,7 @@ pub(crate) fn open(
         let socket = inherited.iter().find(|socket| socket.label == SharedSocket::UNIX);
         socket
             .map_or_else(
-                || super::unix_socket::listen(path),
+                || super::unix_socket::listen(path, server.and_then(|it| it.socket_mode)),
                 |it| it.fd.try_clone().map(Into::into),
             )
             .map_err(|error| format!("--resp-socket {}: {error}", path.display()))
@@ -144,6 +166,7 @@ pub(crate) fn open(
         resp,
         resp_tls,
         resp_socket,
+        further,
         cluster,
         cluster_tls,
         http,
@@ -188,6 +211,8 @@ pub(crate) struct PortRegistry {
     bound: Vec<(String, SocketAddr)>,
     /// Sockets of the previous process that are not in use yet.
     inherited: Vec<SharedSocket>,
+    /// Whether `::` excludes IPv4, as in Redis.
+    is_v6_only: bool,
 }
 
 impl PortRegistry {
@@ -196,7 +221,8 @@ impl PortRegistry {
     /// # Errors
     /// Returns a one-line error message, which says so if this node itself holds the port.
     pub(crate) fn listen(&mut self, what: &str, at: SocketAddr) -> Result<TcpListener, String> {
-        let listener = self.inherit(what, at).map_or_else(|| net::listen_on(at), Ok);
+        let bind = if self.is_v6_only && at.is_ipv6() { net::listen_once } else { net::listen_on };
+        let listener = self.inherit(what, at).map_or_else(|| bind(at), Ok);
         let listener = listener.map_err(|reason| match self.holder(at) {
             Some((holder, address)) => {
                 format!("cannot listen on {at}: {holder} listens on {address}; choose another")
@@ -242,6 +268,9 @@ impl PortRegistry {
 
 /// Rejects non-loopback Redis listeners without a password, like Redis' protected mode.
 pub(crate) fn require_password(options: &ServeOptions, settings: &Settings) -> Result<(), String> {
+    if options.redis_server.is_some() {
+        return Ok(()); // `protected-mode` applies instead
+    }
     if let Listen::At(resp) = options.resp
         && !resp.ip().is_loopback()
         && settings.requirepass.is_empty()

@@ -249,6 +249,11 @@ pub(crate) fn open_directory(path: &Path, user: &str) -> Result<DataDirectory, D
 }
 
 impl StoredKeys {
+    /// The locked data directory.
+    pub(crate) fn directory(&self) -> &DataDirectory {
+        &self.directory
+    }
+
     /// Creates the loader and each shard's storage ports.
     fn new(
         directory: DataDirectory,

@@ -1,6 +1,7 @@
 //! The Unix socket for Redis clients (`--resp-socket`).
 
 use std::os::unix::fs::FileTypeExt;
+use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::{fs, io};
@@ -9,7 +10,7 @@ use std::{fs, io};
 ///
 /// # Errors
 /// If another process listens there, or the path is another kind of file.
-pub(crate) fn listen(path: &Path) -> io::Result<UnixListener> {
+pub(crate) fn listen(path: &Path, mode: Option<u32>) -> io::Result<UnixListener> {
     if let Ok(metadata) = fs::symlink_metadata(path) {
         if !metadata.file_type().is_socket() {
             return Err(io::Error::other("the file exists and is not a socket"));
@@ -22,5 +23,7 @@ pub(crate) fn listen(path: &Path) -> io::Result<UnixListener> {
             Ok(_) => return Err(io::Error::other("another process listens there")),
         }
     }
-    UnixListener::bind(path)
+    let listener = UnixListener::bind(path)?;
+    mode.map_or(Ok(()), |mode| fs::set_permissions(path, fs::Permissions::from_mode(mode)))?;
+    Ok(listener)
 }

@@ -85,6 +85,11 @@ impl Inheritance {
         self.offer().map_or_else(program::installed, |offer| offer.program.clone())
     }
 
+    /// Whether an upgrade has started this process.
+    pub(crate) fn has_predecessor(&self) -> bool {
+        self.predecessor.is_some()
+    }
+
     /// Applies the values that CONFIG SET has changed in the old process.
     pub(crate) fn carry_settings(&self, settings: &mut Settings) {
         if let Some(offer) = self.offer() {

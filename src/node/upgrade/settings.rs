@@ -14,7 +14,9 @@ const NOT_CARRIED: &str = "bind";
 /// The values in `new` that differ from those in `old`.
 pub(super) fn changes(old: &Settings, new: &Settings) -> Values {
     let settable = PARAMETERS.iter().filter(|it| it.set.is_some() && it.name != NOT_CARRIED);
-    let changed = settable.filter(|it| (it.get)(old) != (it.get)(new));
+    // The new process would otherwise give a parameter its stored value again.
+    let is_stored = |name| [old, new].iter().any(|it| it.sources.stored().contains_key(name));
+    let changed = settable.filter(|it| (it.get)(old) != (it.get)(new) || is_stored(it.name));
     changed.map(|it| (it.name.to_owned(), (it.get)(new))).collect()
 }
 
@@ -29,6 +31,7 @@ pub(super) fn apply(changes: &Values, replaced: &Values, settings: &mut Settings
         {
             continue;
         }
+        settings.sources.carried.extend(parameter.map(|parameter| parameter.name));
         let set = parameter.and_then(|parameter| parameter.set);
         if let Err(reason) = set.map_or(Err("unknown parameter"), |set| set(settings, value)) {
             tracing::warn!("the value of CONFIG SET {name} is dropped: {reason}");

@@ -65,6 +65,13 @@ pub(super) static KIND: Kind = Kind {
                  ones. Changes apply at the next start. --durability overrides it.",
             ),
             optional(
+                "settings",
+                FieldType::Scalars,
+                "Parameters of CONFIG SET for all nodes, such as `notify-keyspace-events: Ex`, and \
+                 `databases`. Flags override them, and so does a later CONFIG REWRITE. `requirepass` \
+                 and the parameters of one node, such as `bind`, are not allowed.",
+            ),
+            optional(
                 "cluster",
                 CLUSTER,
                 "Shares one replicated cache among all nodes of the cluster. Without it each node \

@@ -5,6 +5,7 @@ use base::replica_map::{Acknowledge, ClusterSpec};
 
 use super::{Diagnostic, Id, Reader, SourceLocation};
 use crate::resources::formats::bytes;
+use crate::resources::tree::Entry;
 use crate::resources::tree::{Node, Value};
 
 /// The cache settings of a Keyspace. Absent fields leave the current value unchanged.
@@ -19,6 +20,19 @@ pub struct Keyspace {
     /// The cache's replication settings. They are applied through the replica map, not with the
     /// other settings.
     pub cluster: Option<ClusterSpec>,
+    /// Parameters of CONFIG SET. The node validates them, because it defines the parameters.
+    pub settings: Vec<KeyspaceSetting>,
+}
+
+/// One entry of `spec.settings` of a Keyspace.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeyspaceSetting {
+    /// The parameter's name in CONFIG SET.
+    pub name: String,
+    /// The parameter's value in CONFIG SET.
+    pub value: String,
+    /// The entry's position in its file.
+    pub location: SourceLocation,
 }
 
 pub(super) fn read(
@@ -43,7 +57,21 @@ pub(super) fn read(
     let cluster = cluster
         .map_err(|text| reader.errors.push(Diagnostic::new(location, text.to_owned())))
         .ok()?;
-    Some(Keyspace { maxmemory, eviction, durability, cluster })
+    let setting = |entry: &Entry| {
+        let value = match &entry.value.value {
+            Value::Text(text) | Value::Number(text) => text.clone(),
+            Value::Bool(is_on) => if *is_on { "yes" } else { "no" }.to_owned(),
+            _ => return None,
+        };
+        Some(KeyspaceSetting {
+            name: entry.key.clone(),
+            value,
+            location: reader.location(entry.at),
+        })
+    };
+    let settings =
+        spec.get("settings").into_iter().flat_map(Node::entries).filter_map(setting).collect();
+    Some(Keyspace { maxmemory, eviction, durability, cluster, settings })
 }
 
 fn read_cluster(cluster: &Node) -> Result<ClusterSpec, &'static str> {

@@ -41,7 +41,7 @@ pub use filters::{BackendFilters, ExtensionRef};
 pub use gateway::{CertificateFiles, CertificateRef, Gateway, GatewayListener};
 pub use http_route::{BackendRef, HttpRoute, ParentRef, RouteKind, RouteRule};
 pub use job_settings::{JobDefaults, JobPool};
-pub use keyspace::Keyspace;
+pub use keyspace::{Keyspace, KeyspaceSetting};
 pub(crate) use mesh::LOCAL_WORKLOAD;
 pub use mesh::{RemoteCluster, ServiceRef};
 pub use policy::{GatewayRef, RateLimitPolicy, TargetRef};

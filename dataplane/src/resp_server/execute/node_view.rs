@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 
 use std::io::Read;
+use std::path::Path;
 use std::sync::Arc;
 
 use shards::command::{CommandError, ConnStats, NodeApi, NodeInfo, Traffic};
@@ -150,6 +151,14 @@ impl<D: Driver> NodeApi for NodeView<'_, D> {
         if let Err(error) = rustix::process::kill_process(own, rustix::process::Signal::TERM) {
             tracing::error!(target: LOG_TARGET, %error, "SHUTDOWN cannot end the node");
         }
+    }
+
+    fn read_file(&self, path: &Path) -> std::io::Result<Vec<u8>> {
+        crate::storage::text_file::read(path)
+    }
+
+    fn replace_file(&self, path: &Path, content: &[u8]) -> std::io::Result<()> {
+        crate::storage::text_file::replace(path, content)
     }
 
     fn system_memory(&self) -> u64 {

@@ -4,6 +4,7 @@
 
 use std::sync::atomic::Ordering;
 
+use shards::command::{Availability, ConnStats};
 use shards::effects::Notice;
 use shards::ids::{ClientId, ShardId};
 use shards::reply::{Protocol, Reply};
@@ -24,6 +25,15 @@ impl RespServer {
         let version = cx.node[0].observers_version.load(Ordering::Acquire);
         if std::mem::replace(&mut self.observers_version, version) != version {
             read_observers(cx);
+            self.adopt_backup_sockets(cx);
+        }
+        // A replica applies the primary's settings, although it serves no keys.
+        if cx.shard.has_settings_to_follow()
+            && (cx.shard.availability != Availability::Loading || !cx.takes_writes())
+        {
+            let may_write = cx.takes_writes();
+            let mut node = self.node.view(&self.conns, &*cx.driver, ConnStats::default());
+            cx.shard.follow_stored_settings(&mut node, may_write);
         }
         if cx.shard.follow_catalog() {
             let keys: Vec<_> = self.conns.iter().map(|conn| conn.key).collect();

@@ -155,7 +155,7 @@ fn describe(reply: &mut Reply, session: &Session, protocol: Protocol, shard: &Sh
 }
 
 /// The Redis version that is reported to clients, which use it to detect features.
-pub(crate) const REDIS_VERSION: &str = "7.2.4";
+pub const REDIS_VERSION: &str = "7.2.4";
 
 pub(crate) fn reset(c: &mut Context<'_>) -> Done {
     if c.session.is_remote {

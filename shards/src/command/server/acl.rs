@@ -4,6 +4,7 @@
 
 #![forbid(unsafe_code)]
 
+use crate::acl::file::join_selectors;
 use crate::acl::{
     DEFAULT_USER, MAX_RULE_BYTES, MAX_USERS, Request, Selector, User, categories, hex,
     is_in_category,
@@ -21,27 +22,8 @@ fn lossy_text(bytes: &[u8]) -> std::borrow::Cow<'_, str> {
     String::from_utf8_lossy(&bytes[..bytes.len().min(1_024)])
 }
 
-/// Joins the arguments from an opening to a closing parenthesis into one rule.
-fn join_selectors<'a>(args: impl Iterator<Item = &'a [u8]>) -> Result<Vec<Vec<u8>>, CommandError> {
-    let (mut rules, mut open) = (Vec::<Vec<u8>>::new(), None);
-    for arg in args {
-        match rules.last_mut().filter(|_| open.is_some()) {
-            Some(selector) => selector.extend([b" ", arg].concat()),
-            None => {
-                rules.push(arg.to_vec());
-                open = arg.starts_with(b"(").then_some(arg);
-            }
-        }
-        open = open.filter(|_| !arg.ends_with(b")"));
-    }
-    open.map_or(Ok(rules), |start| {
-        let text = "ERR Unmatched parenthesis in acl selector starting at";
-        Err(CommandError::Other(format!("{text} '{}'.", lossy_text(start))))
-    })
-}
-
 /// Closes the matching clients of this shard. The calling client gets its reply first.
-fn close_clients(c: &mut Context<'_>, matches: impl Fn(&Session) -> bool) {
+pub(super) fn close_clients(c: &mut Context<'_>, matches: impl Fn(&Session) -> bool) {
     let mut clients =
         Vec::from_iter((!c.session.is_remote && matches(c.session)).then_some(c.session.id));
     c.each_client(&mut |session, _| clients.extend(matches(session).then_some(session.id)));
@@ -61,6 +43,13 @@ fn has_denied_subscription(user: &User, session: &Session) -> bool {
             .iter()
             .any(|name| !user.may_subscribe(name, topic == Topic::Pattern))
     })
+}
+
+/// Closes the clients of a user that have subscriptions which the user's rules no longer allow.
+pub(super) fn close_denied_subscribers(c: &mut Context<'_>, name: &[u8]) {
+    if let Some(user) = c.shard.users.get(name).cloned() {
+        close_clients(c, |it| it.username() == name && has_denied_subscription(&user, it));
+    }
 }
 
 pub(crate) fn setuser(c: &mut Context<'_>) -> Done {
@@ -85,7 +74,11 @@ fn change_user(c: &mut Context<'_>) -> Done {
         }
     };
     let old_credentials = user.credentials.clone();
-    for rule in join_selectors(c.args.from(3))? {
+    let rules = join_selectors(c.args.from(3)).map_err(|start| {
+        let text = "ERR Unmatched parenthesis in acl selector starting at";
+        CommandError::Other(format!("{text} '{}'.", lossy_text(start)))
+    })?;
+    for rule in rules {
         user.apply(&rule, settings.acl.all_channels).map_err(|error| {
             let rule = lossy_text(&rule);
             CommandError::Other(format!("ERR Error in ACL SETUSER modifier '{rule}': {error}"))
@@ -104,9 +97,7 @@ fn change_user(c: &mut Context<'_>) -> Done {
         return Err(TOO_LONG);
     }
     c.shard.define(Section::User, name, &body);
-    close_clients(c, |session| {
-        session.username() == name && has_denied_subscription(&user, session)
-    });
+    close_denied_subscribers(c, name);
     c.reply.ok();
     Ok(())
 }
@@ -249,13 +240,4 @@ pub(crate) fn dryrun(c: &mut Context<'_>) -> Done {
         Err(denial) => c.reply.bulk(denial.message(&user.name, &request, true).as_bytes()),
     }
     Ok(())
-}
-
-/// ACL LOAD and ACL SAVE. Users are in the journal, so there is no ACL file.
-pub(crate) fn no_file(_: &mut Context<'_>) -> Done {
-    Err(CommandError::Text(
-        "ERR This instance is not configured to use an ACL file. You may want to specify users via \
-         the ACL SETUSER command and then issue a CONFIG REWRITE (assuming you have a configuration \
-         file set) in order to store users in the configuration.",
-    ))
 }

@@ -2,8 +2,10 @@
 
 #![forbid(unsafe_code)]
 
+use std::collections::BTreeMap;
+
 use crate::glob;
-use crate::settings::{PARAMETERS, Parameter, Rejection, Settings, parameter};
+use crate::settings::{PARAMETERS, Rejection, Settings, parameter};
 use crate::stats::Baseline;
 
 use crate::command::connection::handshake::REDIS_VERSION;
@@ -13,12 +15,18 @@ type Done = Result<(), CommandError>;
 
 pub(crate) fn config_get(c: &mut Context<'_>) -> Done {
     let patterns = (2..c.args.len()).map(|n| c.pattern(n)).collect::<Result<Vec<_>, _>>()?;
-    let fits = |p: &&Parameter| patterns.iter().any(|g| glob::matches(g, p.name.as_bytes(), true));
-    let matching: Vec<&Parameter> = PARAMETERS.iter().filter(fits).collect();
+    let fits = |name: &str| patterns.iter().any(|g| glob::matches(g, name.as_bytes(), true));
+    let settings = &c.shard.settings;
+    let parameters = PARAMETERS.iter().filter(|it| fits(it.name));
+    let mut matching: BTreeMap<_, _> = parameters.map(|it| (it.name, (it.get)(settings))).collect();
+    let reported = settings.redis_server.iter().flat_map(|it| it.reported.iter());
+    matching.extend(
+        reported.filter(|it| fits(it.0)).map(|(name, value)| (&**name, value.clone().into())),
+    );
     c.reply.map(matching.len());
-    for parameter in matching {
-        c.reply.bulk(parameter.name.as_bytes());
-        c.reply.bulk(&(parameter.get)(&c.shard.settings));
+    for (name, value) in matching {
+        c.reply.bulk(name.as_bytes());
+        c.reply.bulk(&value);
     }
     Ok(())
 }
@@ -44,6 +52,13 @@ fn changed(args: &Args<'_>, old: &Settings) -> Result<Settings, CommandError> {
     for n in (2..args.len()).step_by(2) {
         let name = String::from_utf8_lossy(args.at(n)).into_owned();
         let Some(parameter) = parameter(&name) else {
+            if old
+                .redis_server
+                .as_ref()
+                .is_some_and(|it| it.reported.contains_key(&name.to_lowercase()))
+            {
+                return Err(not_set(&name, "can't set protected config"));
+            }
             let text =
                 format!("ERR Unknown option or number of arguments for CONFIG SET - '{name}'");
             return Err(CommandError::Other(text));
@@ -89,11 +104,6 @@ pub(crate) fn config_resetstat(c: &mut Context<'_>) -> Done {
     }
     c.reply.ok();
     Ok(())
-}
-
-/// CONFIG REWRITE always fails: there is no Redis configuration file.
-pub(crate) fn config_rewrite(_: &mut Context<'_>) -> Done {
-    Err(CommandError::Text("ERR The server is running without a config file"))
 }
 
 /// REPLICAOF. Roles come from `spec.cluster` of the Keyspace, never from this command.

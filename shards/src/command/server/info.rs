@@ -125,7 +125,11 @@ fn server(c: &Context<'_>, out: &mut String) {
     line(out, "uptime_in_seconds", uptime);
     line(out, "uptime_in_days", uptime / 86_400);
     line(out, "executable", &info.executable);
-    line(out, "config_file", "");
+    line(
+        out,
+        "config_file",
+        c.shard.settings.redis_server.as_ref().map_or("", |it| &it.config_file),
+    );
 }
 
 fn clients(c: &Context<'_>, out: &mut String) {
@@ -244,12 +248,13 @@ fn persistence(c: &Context<'_>, out: &mut String) {
     let unsaved = c.shard.store.recorder.as_ref().map_or(0, |recorder| recorder.unsaved(node));
     line(out, "loading", u8::from(availability == Availability::Loading));
     line(out, "rdb_changes_since_last_save", unsaved);
-    line(out, "rdb_bgsave_in_progress", busy);
+    let saves = c.shard.saves();
+    line(out, "rdb_bgsave_in_progress", u8::from(saves.is_busy()));
     line(out, "rdb_last_save_time", last_save(c));
-    line(out, "rdb_last_bgsave_status", status(node.has_failed()));
-    line(out, "rdb_last_bgsave_time_sec", seconds(node.last_duration()));
-    line(out, "rdb_current_bgsave_time_sec", seconds(node.running_for(c.now.unix_ms())));
-    line(out, "rdb_saves", node.saves());
+    line(out, "rdb_last_bgsave_status", status(saves.has_failed()));
+    line(out, "rdb_last_bgsave_time_sec", seconds(saves.last_duration()));
+    line(out, "rdb_current_bgsave_time_sec", seconds(saves.running_for(c.now.unix_ms())));
+    line(out, "rdb_saves", saves.saves());
     line(out, "rdb_last_cow_size", 0);
     line(out, "aof_enabled", u8::from(c.shard.settings.durability != Durability::None));
     line(out, "aof_rewrite_in_progress", busy);

@@ -1,6 +1,7 @@
 //! Commands that inspect or administer the node.
 
 pub(super) mod acl;
+pub(super) mod acl_file;
 pub(super) mod cluster;
 mod cluster_view;
 pub(super) mod config;
@@ -13,3 +14,4 @@ pub(super) mod memory;
 pub(super) mod replication;
 pub(super) mod saving;
 pub(super) mod slow_log;
+pub(super) mod stored_settings;

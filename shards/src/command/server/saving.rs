@@ -4,6 +4,8 @@
 
 #![forbid(unsafe_code)]
 
+use std::sync::atomic::Ordering;
+
 use crate::persistence::Truncation;
 use crate::settings::Settings;
 
@@ -27,8 +29,10 @@ fn check_stored(c: &Context<'_>) -> Done {
 
 /// Starts a snapshot and returns its number; `None` if one is already running.
 fn start(c: &Context<'_>) -> Result<Option<u64>, CommandError> {
-    check_stored(c)?;
-    Ok(c.shard.persistence.ask())
+    if c.shard.settings.redis_server.is_none() {
+        check_stored(c)?;
+    }
+    Ok(c.shard.saves().ask())
 }
 
 pub(crate) fn bgsave(c: &mut Context<'_>) -> Done {
@@ -86,6 +90,12 @@ pub(crate) fn shutdown(c: &mut Context<'_>) -> Done {
     if abort {
         return Err(CommandError::Text("ERR No shutdown in progress."));
     }
+    if let Some(server) = c.shard.settings.redis_server.as_ref().filter(|_| save == Some(true)) {
+        server.dump_file.shuts_down.store(true, Ordering::Release);
+        server.dump_file.saves.request_truncation(); // follows a running save
+        c.flow = Flow::Close;
+        return Ok(());
+    }
     if save == Some(true) && !force {
         check_stored(c)?;
     }
@@ -101,5 +111,5 @@ pub(crate) fn lastsave(c: &mut Context<'_>) -> Done {
 
 /// Unix time in seconds of the last snapshot or, as in Valkey, of the node's start.
 pub(crate) fn last_save(c: &Context<'_>) -> u64 {
-    c.shard.persistence.last_save().unwrap_or(c.node.info().started)
+    c.shard.saves().last_save().unwrap_or(c.node.info().started)
 }

@@ -4,6 +4,7 @@
 
 use super::command;
 use crate::command::policy::{RequestPolicy, ResponsePolicy};
+use crate::command::server::acl_file;
 use crate::command::server::{acl, introspect};
 use crate::command::spec::{CommandSpec, Flags, Group, Keys};
 
@@ -40,17 +41,19 @@ pub(super) const ALL: &[CommandSpec] = &[
     command("acl|list", 2, "", acl::list)
         .is(Group::Server, ADMIN, Keys::NONE)
         .doc("6.0.0", "O(N) in the number of users", "Lists all users with their rules."),
-    command("acl|load", 2, "", acl::no_file)
+    command("acl|load", 2, "", acl_file::load)
         .is(Group::Server, ADMIN, Keys::NONE)
-        .doc("6.0.0", "O(1)", "Returns an error, because there is no ACL file."),
+        .request_policy(RequestPolicy::AllShards(ResponsePolicy::Catalog))
+        .doc("6.0.0", "O(N) in the number of users", "Replaces all users with those in the `aclfile` of \
+            `corelane redis-server`."),
     command("acl|log", -2, "[ <count> | RESET ]", acl::log)
         .is(Group::Server, ADMIN, Keys::NONE)
         .request_policy(RequestPolicy::FirstShard)
         .doc("6.0.0", "O(N) in the number of entries", "Lists recently denied requests."),
-    command("acl|save", 2, "", acl::no_file)
+    command("acl|save", 2, "", acl_file::save)
         .is(Group::Server, ADMIN, Keys::NONE)
         .tips(ALL_NODES)
-        .doc("6.0.0", "O(1)", "Returns an error, because users are stored in the journal."),
+        .doc("6.0.0", "O(N) in the number of users", "Writes all users to the `aclfile` of `corelane redis-server`."),
     command("acl|setuser", -3, "<username> [ <rule> ... ]", acl::setuser)
         .is(Group::Server, ADMIN, Keys::NONE)
         .request_policy(RequestPolicy::AllShards(ResponsePolicy::Catalog))

@@ -4,6 +4,7 @@
 
 use super::{SECOND_KEY, command};
 use crate::command::policy::{RequestPolicy, ResponsePolicy};
+use crate::command::server::stored_settings;
 use crate::command::server::{
     config, export, info, introspect, latency, memory, replication, saving, slow_log,
 };
@@ -94,11 +95,12 @@ pub(super) const ALL: &[CommandSpec] = &[
         .request_policy(RequestPolicy::AllShards(ResponsePolicy::DoneIndependently))
         .tips(&["request_policy:all_nodes", "response_policy:all_succeeded"])
         .doc("2.0.0", "O(1)", "Resets the statistics."),
-    command("config|rewrite", 2, "", config::config_rewrite)
+    command("config|rewrite", 2, "", stored_settings::rewrite)
         .is(Group::Server, &[Flags::ADMIN, Flags::NOSCRIPT, Flags::LOADING, Flags::STALE], Keys::NONE)
+        .request_policy(RequestPolicy::FirstShard)
         .tips(&["request_policy:all_nodes", "response_policy:all_succeeded"])
-        .doc("2.8.0", "O(1)", "Returns an error, because settings of CONFIG SET are not stored. \
-            Use flags or a Keyspace."),
+        .doc("2.8.0", "O(1)", "Stores the changes of CONFIG SET with the keys, so that they survive a \
+            restart and a failover."),
     command("config|set", -4, "( <parameter> <value> ) ...", config::config_set)
         .is(Group::Server, &[Flags::ADMIN, Flags::NOSCRIPT, Flags::LOADING, Flags::STALE], Keys::NONE)
         .tips(&["request_policy:all_nodes", "response_policy:all_succeeded"])

@@ -36,6 +36,10 @@ pub(in crate::store) struct ActiveExpiry {
 }
 
 impl ActiveExpiry {
+    pub(in crate::store) fn add_database(&mut self) {
+        self.indexes.push(None);
+    }
+
     pub(in crate::store) fn new(databases: usize) -> Self {
         Self {
             indexes: (0..databases).map(|_| None).collect(),

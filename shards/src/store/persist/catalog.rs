@@ -16,12 +16,14 @@ pub enum Section {
     User = 0,
     /// A library of functions.
     Library = 1,
+    /// A setting that CONFIG REWRITE has stored, or a user as a configuration file defines it.
+    Setting = 2,
 }
 
 impl Section {
     /// The section with this number in files.
     pub(crate) fn numbered(number: u8) -> Option<Self> {
-        [Self::User, Self::Library].get(usize::from(number)).copied()
+        [Self::User, Self::Library, Self::Setting].get(usize::from(number)).copied()
     }
 }
 
@@ -33,6 +35,9 @@ type DefinitionId = (Section, Box<[u8]>);
 pub struct Catalog {
     definitions: BTreeMap<DefinitionId, Box<[u8]>>,
     changed: BTreeSet<DefinitionId>,
+    /// Names in [`Section::Setting`] whose changes the node's settings lack. Unlike users, settings
+    /// also take effect on replicas.
+    pub(crate) changed_settings: BTreeSet<Box<[u8]>>,
 }
 
 impl Catalog {
@@ -55,12 +60,17 @@ impl Catalog {
         } else {
             self.definitions.insert(id.clone(), body.into());
         }
+        if section == Section::Setting {
+            self.changed_settings.insert(name.into());
+        }
         self.changed.insert(id);
     }
 
     /// Removes all definitions.
     pub(crate) fn clear(&mut self) {
-        self.changed.extend(std::mem::take(&mut self.definitions).into_keys());
+        for (section, name) in std::mem::take(&mut self.definitions).into_keys() {
+            self.set(section, &name, &[]);
+        }
     }
 
     /// Whether a definition has changed since [`Catalog::take_changed`].

@@ -67,6 +67,11 @@ pub(in crate::store) struct Dump {
 }
 
 impl Dump {
+    /// Ignores a database that the store has got after the start of the dump.
+    pub(in crate::store) fn add_database(&mut self) {
+        self.origins.push(None);
+    }
+
     fn add(&mut self, entry: &StoredEntry<'_>) {
         if let Some(origin) = self.origins[usize::from(entry.db.0)]
             && !self.hidden.contains(entry.slot)

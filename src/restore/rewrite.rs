@@ -9,7 +9,7 @@ use super::encode::key_commands;
 use super::words::{Words, is, is_any, number};
 
 /// The commands that have the effect of the replicated `command`; none if it changes no data.
-pub(super) fn client_commands(mut command: Words) -> Vec<Words> {
+pub(crate) fn client_commands(mut command: Words) -> Vec<Words> {
     if is_housekeeping(&command) {
         return Vec::new();
     }
@@ -92,7 +92,7 @@ fn filter_options(command: &mut Words, mut at: usize, step: fn(&[u8], Option<&[u
 }
 
 /// Turns the RESTORE of a hash with field TTLs into plain commands, so that the TTLs are arguments
-/// that [`super::expiry_hold`] can rewrite.
+/// that an import can rewrite.
 fn expand_restore(command: &Words) -> Option<Vec<Words>> {
     let [_, key, ttl, payload, options @ ..] = &command[..] else { return None };
     if !is(command, "RESTORE") {

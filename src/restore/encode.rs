@@ -12,7 +12,7 @@ const COMMAND_BYTES: usize = 1 << 20;
 
 /// The commands that create a key with its expiry. With `replace`, they first remove an old value.
 /// A stream is sent entry by entry if its payload would exceed `max_argument_bytes`.
-pub(super) fn key_commands(entry: &Entry, replace: bool, max_argument_bytes: usize) -> Vec<Words> {
+pub(crate) fn key_commands(entry: &Entry, replace: bool, max_argument_bytes: usize) -> Vec<Words> {
     let key = &entry.key[..];
     let expiry = entry.expires.map(|UnixMs(at)| text(at));
     let restore = |payload| vec![b"RESTORE".to_vec(), key.to_vec(), text(0), payload];

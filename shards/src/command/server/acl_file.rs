@@ -1,0 +1,84 @@
+//! ACL LOAD and ACL SAVE, and the users that `corelane redis-server` has in its files.
+//!
+//! The catalog remembers each configured definition. A start therefore keeps changes of ACL SETUSER
+//! unless the `user` directive has changed since, and removes users whose directive is gone. An ACL
+//! file replaces all users, as in Redis.
+#![forbid(unsafe_code)]
+
+use std::path::PathBuf;
+
+use crate::acl::DEFAULT_USER;
+use crate::acl::file::ConfiguredUsers;
+use crate::command::{CommandError, Context, Shard};
+use crate::store::Section;
+
+/// Prefix of the names in [`Section::Setting`] that hold configured users.
+const CONFIGURED: &[u8] = b"user ";
+
+fn acl_file(c: &Context<'_>) -> Result<PathBuf, CommandError> {
+    c.shard.settings.redis_server.as_ref().and_then(|it| it.acl_file.clone()).ok_or(CommandError::Text(
+        "ERR This instance is not configured to use an ACL file. You may want to specify users via \
+         the ACL SETUSER command and then issue a CONFIG REWRITE (assuming you have a configuration \
+         file set) in order to store users in the configuration.",
+    ))
+}
+
+pub(crate) fn load(c: &mut Context<'_>) -> Result<(), CommandError> {
+    let path = acl_file(c)?;
+    let name = path.display();
+    let text = c.node.read_file(&path).map_err(|error| {
+        CommandError::Other(format!("ERR Error loading ACLs, opening file '{name}': {error}"))
+    })?;
+    let users = ConfiguredUsers::parse(&text, &c.shard.settings).map_err(|(line, error)| {
+        CommandError::Other(format!(
+            "ERR {name}:{line}: {error}. WARNING: ACL errors detected, no change to the previously \
+             active ACL rules was performed"
+        ))
+    })?;
+    let removed = c.shard.apply_configured_users(&users, true);
+    removed.iter().for_each(|name| super::acl::close_clients(c, |it| it.username() == name));
+    for name in users.0.keys() {
+        super::acl::close_denied_subscribers(c, name);
+    }
+    c.reply.ok();
+    Ok(())
+}
+
+pub(crate) fn save(c: &mut Context<'_>) -> Result<(), CommandError> {
+    let path = acl_file(c)?;
+    let lines = c.shard.users.all().into_iter().map(|user| [user.describe(), vec![b'\n']].concat());
+    c.node.replace_file(&path, &lines.collect::<Vec<_>>().concat()).map_err(|error| {
+        CommandError::Other(format!("ERR There was an error trying to save the ACLs: {error}"))
+    })?;
+    c.reply.ok();
+    Ok(())
+}
+
+impl Shard {
+    /// Stores configured users, and returns the names of the users that were removed. With
+    /// `replaces_all`, no earlier change of ACL SETUSER remains.
+    pub(in crate::command) fn apply_configured_users(
+        &mut self,
+        users: &ConfiguredUsers,
+        replaces_all: bool,
+    ) -> Vec<Vec<u8>> {
+        let catalog = &self.store.catalog;
+        let configured =
+            catalog.iter(Section::Setting).filter_map(|it| it.0.strip_prefix(CONFIGURED));
+        let stored = catalog.iter(Section::User).map(|(name, _)| name).filter(|_| replaces_all);
+        let gone = configured.chain(stored).filter(|name| !users.0.contains_key(*name));
+        let mut removed: Vec<Vec<u8>> = gone.map(Vec::from).collect();
+        let definitions = users.0.iter().map(|(name, body)| (name, body.as_slice()));
+        for (name, body) in definitions.chain(removed.iter().map(|name| (name, &[][..]))) {
+            let marker = [CONFIGURED, name].concat();
+            let has =
+                |section, name| self.store.catalog.get(section, name).unwrap_or_default() == body;
+            if !has(Section::Setting, &marker) || replaces_all && !has(Section::User, name) {
+                self.define(Section::User, name, body);
+                self.define(Section::Setting, &marker, body);
+            }
+        }
+        removed.retain(|name| name != DEFAULT_USER);
+        removed
+    }
+}

@@ -1,0 +1,46 @@
+//! The settings that only a node of `corelane redis-server` has.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use crate::acl::file::ConfiguredUsers;
+use crate::persistence::Persistence;
+
+/// The directives of `corelane redis-server` that the shards need.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RedisServer {
+    /// Whether clients of other machines are rejected while the default user has no password.
+    pub protected_mode: bool,
+    /// The `appendonly` directive. The node also has a journal if it only has save points.
+    pub appendonly: bool,
+    /// The path of the configuration file, or empty.
+    pub config_file: String,
+    /// The file of ACL LOAD and ACL SAVE.
+    pub acl_file: Option<PathBuf>,
+    /// The users of the `user` directives or of `acl_file`, at the start.
+    pub users: Arc<ConfiguredUsers>,
+    /// Directives such as `dir` that CONFIG GET reports and CONFIG SET cannot change.
+    pub reported: Arc<BTreeMap<String, String>>,
+    /// The state of `dbfilename`, shared with the thread that writes it.
+    pub dump_file: Arc<DumpFile>,
+}
+
+/// The state of the RDB file that SAVE and BGSAVE write.
+#[derive(Debug, Default)]
+pub struct DumpFile {
+    /// Requests for the file, and the outcome of the last one.
+    pub saves: Persistence,
+    /// Whether the node shuts down after the next save (SHUTDOWN SAVE).
+    pub shuts_down: AtomicBool,
+}
+
+/// Compares identities, because the state changes independently of the settings.
+impl PartialEq for DumpFile {
+    fn eq(&self, other: &Self) -> bool {
+        std::ptr::eq(self, other)
+    }
+}
+
+impl Eq for DumpFile {}

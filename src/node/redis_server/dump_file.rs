@@ -1,0 +1,139 @@
+//! The thread that writes `dbfilename` for SAVE, BGSAVE, SHUTDOWN SAVE and the save points.
+//!
+//! It reads a point-in-time RDB file from its own node with SYNC, so clients are served meanwhile.
+
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use atomic_file::AtomicFile;
+use dataplane::driver::Waker;
+use dataplane::publish::Publisher;
+use dataplane::shard::ShardHandle;
+use rustix::process::{Signal, getpid, kill_process};
+use shards::command::{COMMANDS, Flags, RequestPolicy};
+use shards::persistence::Persistence;
+use shards::settings::{DumpFile, Settings};
+
+use crate::node::startup::shard_threads::ShardThreads;
+use crate::node::startup::storage::now;
+
+/// Interval at which the save points are checked.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Time after a failed save in which no save point applies, as in Redis.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// Length of the mark that surrounds the file in the reply to SYNC.
+const MARK_BYTES: usize = 40;
+
+struct DumpWriter {
+    path: PathBuf,
+    state: Arc<DumpFile>,
+    /// The node's own snapshots, which a save also takes.
+    snapshots: Option<Arc<Persistence>>,
+    shards: Arc<[Arc<ShardHandle>]>,
+    first_waker: Waker,
+    settings: Publisher<Settings>,
+}
+
+pub(super) fn start(
+    path: PathBuf,
+    state: Arc<DumpFile>,
+    snapshots: Option<Arc<Persistence>>,
+    shards: &ShardThreads,
+) -> io::Result<()> {
+    let (first_waker, settings) = (shards.wakers[0].clone(), shards.settings.clone());
+    let writer = DumpWriter {
+        path,
+        state,
+        snapshots,
+        shards: shards.handles.clone(),
+        first_waker,
+        settings,
+    };
+    std::thread::Builder::new().name("storage-dump".into()).spawn(move || writer.run()).map(drop)
+}
+
+impl DumpWriter {
+    fn run(&self) {
+        let (saves, thread) = (&self.state.saves, std::thread::current());
+        saves.wake_by(Box::new(move || thread.unpark()));
+        let (mut saved_at, mut saved_writes) = (Instant::now(), 0);
+        loop {
+            let writes = self.write_commands();
+            if self.is_at_save_point(saved_at.elapsed(), writes - saved_writes) {
+                saves.ask();
+            }
+            if !saves.is_requested() {
+                std::thread::park_timeout(CHECK_INTERVAL);
+                continue;
+            }
+            saves.begin(now());
+            let shuts_down = self.state.shuts_down.swap(false, Ordering::AcqRel);
+            let saved = self.save();
+            saves.end(saved.is_ok().then_some(0), now());
+            saved_at = Instant::now();
+            match saved {
+                Ok(()) if shuts_down => drop(kill_process(getpid(), Signal::TERM)),
+                Ok(()) => saved_writes = writes,
+                Err(error) => tracing::error!("cannot write {}: {error}", self.path.display()),
+            }
+        }
+    }
+
+    /// The number of commands so far that may have changed keys.
+    fn write_commands(&self) -> u64 {
+        let writes = COMMANDS.iter().filter(|spec| {
+            spec.flags.has(Flags::WRITE) || spec.request_policy == RequestPolicy::Script
+        });
+        writes
+            .flat_map(|spec| self.shards.iter().map(move |it| it.shard_stats.calls.of(spec).get()))
+            .sum()
+    }
+
+    fn is_at_save_point(&self, elapsed: Duration, writes: u64) -> bool {
+        let settings = self.settings.subscribe();
+        let numbers: Vec<u64> =
+            settings.get().save.split(' ').filter_map(|it| it.parse().ok()).collect();
+        let is_reached = |[seconds, changes]: &[u64; 2]| {
+            elapsed.as_secs() >= *seconds && writes >= (*changes).max(1)
+        };
+        numbers.as_chunks().0.iter().any(is_reached)
+            && (elapsed >= RETRY_DELAY || !self.state.saves.has_failed())
+    }
+
+    fn save(&self) -> io::Result<()> {
+        let snapshot = self.snapshots.as_ref().and_then(|it| Some((it, it.ask()?)));
+        let written = self.write_file();
+        while snapshot.is_some_and(|(snapshots, number)| !snapshots.has_ended(number)) {
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        written
+    }
+
+    fn write_file(&self) -> io::Result<()> {
+        let temporary = self.path.with_file_name(format!("temp-{}.rdb", std::process::id()));
+        let new = AtomicFile::create_at(temporary, &self.path, 0o666)?;
+        let mut socket = self.shards[0].connect_for_backup(&self.first_waker)?;
+        socket.write_all(b"*1\r\n$4\r\nSYNC\r\n")?;
+        let (mut reply, mut head) = (BufReader::with_capacity(1 << 20, socket), String::new());
+        reply.read_line(&mut head)?;
+        let mark = head
+            .trim_end()
+            .strip_prefix("$EOF:")
+            .ok_or_else(|| io::Error::other(head.trim_end()))?;
+        // The last bytes are held back, because they are the mark if the connection ends.
+        let mut pending = Vec::new();
+        while reply.by_ref().take(1 << 20).read_to_end(&mut pending)? > 0 {
+            let complete = pending.len().saturating_sub(MARK_BYTES);
+            new.file().write_all(&pending[..complete])?;
+            pending.drain(..complete);
+        }
+        if pending != mark.as_bytes() {
+            return Err(io::Error::other("the node has aborted the export"));
+        }
+        new.commit().map(drop)
+    }
+}
