@@ -24,6 +24,18 @@ pub enum Protocol {
     Resp2,
     /// RESP3, selected by `HELLO 3`.
     Resp3,
+    /// The text protocol of memcached, with its meta commands.
+    Memcached,
+    /// The binary protocol of memcached.
+    MemcachedBinary,
+}
+
+impl Protocol {
+    /// Whether the client has connected to the memcached port.
+    #[inline]
+    pub fn is_memcached(self) -> bool {
+        matches!(self, Self::Memcached | Self::MemcachedBinary)
+    }
 }
 
 /// A buffer of encoded replies for one client.
@@ -45,6 +57,15 @@ pub struct Mark {
 }
 
 impl Reply {
+    /// Appends a stored value without any framing. A large one is referenced, not copied.
+    #[inline]
+    pub(crate) fn raw_value(&mut self, value: Value<'_>) {
+        match value {
+            Value::Inline(bytes) => self.bytes.extend_from_slice(bytes),
+            Value::Blob(blob) => self.blobs.push((self.bytes.len(), blob.clone())),
+        }
+    }
+
     /// Creates an empty reply buffer that encodes in `protocol`.
     pub fn new(protocol: Protocol) -> Self {
         Self { protocol, ..Self::default() }
@@ -157,7 +178,16 @@ impl Reply {
         let start = text.iter().position(|byte| !line_end(byte)).unwrap_or(text.len());
         let end = text.iter().rposition(|byte| !line_end(byte)).map_or(start, |at| at + 1);
         let text = &text[start..end];
-        self.bytes.push(b'-');
+        match self.protocol {
+            Protocol::Resp2 | Protocol::Resp3 => self.bytes.push(b'-'),
+            Protocol::Memcached => self.bytes.extend_from_slice(b"SERVER_ERROR "),
+            Protocol::MemcachedBinary => {
+                // The header of an "internal error". The request's opcode is not known here.
+                self.bytes.extend_from_slice(&[0x81, 0, 0, 0, 0, 0, 0, 0x84]);
+                self.bytes.extend_from_slice(&(text.len() as u32 + 2).to_be_bytes());
+                self.bytes.extend_from_slice(&[0; 12]);
+            }
+        }
         let clean = text.iter().map(|b| if matches!(b, b'\r' | b'\n') { b' ' } else { *b });
         self.bytes.extend(clean);
         self.bytes.extend_from_slice(b"\r\n");

@@ -147,6 +147,8 @@ pub struct Settings {
     pub sources: lasting::Sources,
     /// The directives of `corelane redis-server`; `None` for `corelane serve`.
     pub redis_server: Option<RedisServer>,
+    /// The flags of the memcached port.
+    pub memcached: MemcachedSettings,
     /// Maximum number of rate limit buckets on the node; fixed while the node runs.
     pub limit_buckets: u32,
     /// Maximum number of shards that own keys. 0 means that the number follows the load if
@@ -171,6 +173,23 @@ pub struct Settings {
     pub bind: String,
     /// Whether a Redis port is, or may have been, reachable from other machines.
     pub is_reachable: bool,
+}
+
+/// The settings of the memcached port; fixed while the node runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MemcachedSettings {
+    /// Maximum size of a value.
+    pub max_item_bytes: u32,
+    /// Whether `flush_all` may empty database 0.
+    pub allows_flush_all: bool,
+    /// Whether clients act as the default user without its password.
+    pub skips_auth: bool,
+}
+
+impl Default for MemcachedSettings {
+    fn default() -> Self {
+        Self { max_item_bytes: 1 << 20, allows_flush_all: false, skips_auth: false }
+    }
 }
 
 impl Default for Settings {
@@ -209,6 +228,7 @@ impl Default for Settings {
             allocated_databases: 0,
             sources: lasting::Sources::default(),
             redis_server: None,
+            memcached: MemcachedSettings::default(),
             limit_buckets: limit::DEFAULT_BUCKETS,
             key_shards: 0,
             has_dynamic_key_shards: false,

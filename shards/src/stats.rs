@@ -60,6 +60,8 @@ macro_rules! shard_stats {
             pub latencies: Latencies,
             /// Error replies by their code.
             pub error_codes: ErrorCounts,
+            /// The counters of memcached's `stats`.
+            pub memcached: MemcachedStats,
         }
 
         impl ShardStats {
@@ -301,5 +303,45 @@ impl CommandCounts {
     /// The counters of all commands, indexed by position in the command table.
     pub fn all(&self) -> &[Counter] {
         &self.0
+    }
+}
+
+/// A counter or gauge of memcached's `stats`.
+#[derive(Clone, Copy, Debug)]
+#[expect(missing_docs, reason = "the names are those of memcached")]
+pub enum MemcachedStat {
+    Connections,
+    GetHits,
+    GetMisses,
+    Sets,
+    Items,
+    Flushes,
+    TouchHits,
+    TouchMisses,
+    DeleteHits,
+    DeleteMisses,
+    IncrHits,
+    IncrMisses,
+    DecrHits,
+    DecrMisses,
+    CasHits,
+    CasMisses,
+    CasConflicts,
+    Clients,
+    Keys,
+    Bytes,
+    BytesRead,
+    BytesWritten,
+}
+
+/// One shard's values of [`MemcachedStat`].
+#[derive(Debug, Default)]
+pub struct MemcachedStats([Counter; MemcachedStat::BytesWritten as usize + 1]);
+
+impl MemcachedStats {
+    /// The counter of one statistic.
+    #[inline]
+    pub fn of(&self, stat: MemcachedStat) -> &Counter {
+        &self.0[stat as usize]
     }
 }

@@ -70,7 +70,7 @@ impl Invalidation {
         let mut reply = Reply::new(protocol);
         let head: &[&str] = match protocol {
             Protocol::Resp3 => &["invalidate"],
-            Protocol::Resp2 => &["message", "__redis__:invalidate"],
+            _ => &["message", "__redis__:invalidate"],
         };
         reply.push(head.len() + 1);
         head.iter().for_each(|word| reply.bulk(word.as_bytes()));

@@ -195,6 +195,8 @@ pub(crate) struct ServeOptions {
     /// File with the password that Redis clients need.
     #[arg(long, help_heading = CACHE, value_name = "FILE")]
     pub(crate) requirepass_file: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) memcached: crate::node::startup::memcached::MemcachedOptions,
     /// Allow ScheduledJobs to run commands on this node, as the node's user. HTTP jobs do not need it.
     #[arg(long, help_heading = CONTROL)]
     pub(crate) worker: bool,
@@ -238,7 +240,7 @@ const PROXY: &str = "Proxy";
 
 pub(crate) const TLS: &str = "TLS";
 
-const CACHE: &str = "Cache";
+pub(crate) const CACHE: &str = "Cache";
 
 pub(crate) const CONTROL: &str = "Control plane and jobs";
 

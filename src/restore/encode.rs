@@ -18,10 +18,12 @@ pub(crate) fn key_commands(entry: &Entry, replace: bool, max_argument_bytes: usi
     let restore = |payload| vec![b"RESTORE".to_vec(), key.to_vec(), text(0), payload];
     let mut commands = Vec::from_iter(replace.then(|| words(&[b"DEL", key])));
     match &entry.value {
-        Value::String(value) => {
+        Value::String(value) | Value::Item(value, _) => {
             let mut set = words(&[b"SET", key, value]);
             set.extend(expiry.into_iter().flat_map(|at| [b"PXAT".to_vec(), at]));
-            return vec![set];
+            let Value::Item(_, meta) = entry.value else { return vec![set] };
+            let numbers = [meta.flags.into(), meta.cas, meta.state.into()].map(text);
+            return vec![set, [&words(&[b"CL.SETMETA", key])[..], &numbers].concat()];
         }
         Value::List(items) => {
             add_items(&mut commands, &[b"RPUSH", key], items.iter().map(|item| [item.clone()]));

@@ -21,6 +21,31 @@ pub(crate) struct RelayedClient {
     pub(crate) id: ClientId,
     /// The client's address, and the one that it has connected to.
     pub(crate) addresses: Addresses,
+    pub(crate) kind: ClientKind,
+}
+
+/// The port that a relayed client has connected to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ClientKind {
+    Redis,
+    /// `skips_auth` is `--memcached-no-auth` of the relaying node.
+    Memcached {
+        skips_auth: bool,
+    },
+}
+
+impl ClientKind {
+    const ALL: [Self; 3] =
+        [Self::Memcached { skips_auth: false }, Self::Memcached { skips_auth: true }, Self::Redis];
+
+    /// The end of the relay header, after the addresses.
+    pub(super) fn suffix(self) -> &'static str {
+        match self {
+            Self::Redis => "\n",
+            Self::Memcached { skips_auth: false } => " memcached\n",
+            Self::Memcached { skips_auth: true } => " memcached-no-auth\n",
+        }
+    }
 }
 
 fn takes_clients<D: Driver>(cx: &Context<'_, D>) -> bool {
@@ -54,13 +79,15 @@ impl Relay {
             }
             (State::Incoming(Some(header)), Event::Received(_, buffer)) if takes_clients(cx) => {
                 header.extend_from_slice(cx.driver.bytes(buffer));
-                if let Some(text) = header.strip_suffix(b"\n") {
+                let split =
+                    |kind: ClientKind| Some((header.strip_suffix(kind.suffix().as_bytes())?, kind));
+                if let Some((text, kind)) = ClientKind::ALL.into_iter().find_map(split) {
                     let (client, local) = std::str::from_utf8(text)
                         .ok()
                         .and_then(|text| text.split_once(' '))
                         .unwrap_or_default();
                     let addresses = (client.parse().ok(), local.parse().ok());
-                    return self.admit(cx, key, addresses);
+                    return self.admit(cx, key, addresses, kind);
                 } else if header.len() < MAX_HEADER_BYTES {
                     return None;
                 }
@@ -76,6 +103,7 @@ impl Relay {
         cx: &mut Context<'_, D>,
         key: ConnKey,
         addresses: Addresses,
+        kind: ClientKind,
     ) -> Option<RelayedClient> {
         self.conns.take(key);
         cx.loop_stats().accepted_connections.add(1);
@@ -88,6 +116,6 @@ impl Relay {
         };
         cx.loop_stats().relay_links.add(1);
         cx.set_owner(key, Owner::Resp);
-        Some(RelayedClient { key, id, addresses })
+        Some(RelayedClient { key, id, addresses, kind })
     }
 }

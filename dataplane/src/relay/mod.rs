@@ -4,7 +4,7 @@
 //! accepted the link, so dialling can be repeated and no command is ever sent twice.
 //!
 //! ```text
-//! relay --> primary   "CLIENT-ADDRESS LOCAL-ADDRESS\n"
+//! relay --> primary   "CLIENT-ADDRESS LOCAL-ADDRESS[ memcached[-no-auth]]\n"
 //! relay <-- primary   '+' (accepted) or '-' (too many clients), then Redis replies
 //! ```
 
@@ -26,10 +26,13 @@ use crate::driver::{ConnKey, Driver, Event, Payload, Wait};
 use crate::replication::port::Route;
 use crate::shard::message::AcceptedConn;
 use crate::shard::{Context, Owner, Service};
-pub(crate) use incoming::RelayedClient;
+pub(crate) use incoming::{ClientKind, RelayedClient};
 use pipe::Pipe;
 
 pub(crate) const PREFACE: Preface = Preface { kind: LinkKind::RELAY, version: 1 };
+/// The preface for memcached clients. An older primary rejects it, instead of parsing them as Redis
+/// clients.
+pub(crate) const MEMCACHED_PREFACE: Preface = Preface { kind: LinkKind::RELAY, version: 2 };
 /// The primary's first byte on a link that it serves.
 pub(crate) const ACCEPTED: u8 = b'+';
 const TOO_MANY_CLIENTS: u8 = b'-';
@@ -44,6 +47,8 @@ const DIALS_PER_TURN: usize = 16;
 const TIMERS_PER_TURN: usize = 256;
 
 const NO_PRIMARY: &[u8] = b"-CLUSTERDOWN The cache has no primary; `corelane status` shows why\r\n";
+const MEMCACHED_REJECTION: &[u8] =
+    b"SERVER_ERROR no primary of the cache takes this client; `corelane status` shows why\r\n";
 const MAX_CLIENTS: &[u8] = b"-ERR max number of clients reached\r\n";
 const NOT_PRIMARY: &[u8] =
     b"-CLUSTERDOWN Only the primary of a replicated cache serves cluster ports; use the Redis port\r\n";
@@ -152,7 +157,13 @@ impl Relay {
                 let text = |address: Option<std::net::SocketAddr>| {
                     address.map(|it| it.to_string()).unwrap_or_default()
                 };
-                let header = format!("{} {}\n", text(client), text(local));
+                let kind = match waiting.conn.listener.service {
+                    Service::Memcached => {
+                        ClientKind::Memcached { skips_auth: cx.shard.settings.memcached.skips_auth }
+                    }
+                    _ => ClientKind::Redis,
+                };
+                let header = format!("{} {}{}", text(client), text(local), kind.suffix());
                 cx.driver.send(key, Payload::new(header.into_bytes(), Vec::new()));
             }
             (State::Dialling(_), Event::Received(_, buffer)) => {
@@ -194,6 +205,8 @@ impl Relay {
         text: &'static [u8],
     ) {
         cx.loop_stats().refused_no_primary.add(u64::from(text != MAX_CLIENTS));
+        let text =
+            if conn.listener.service == Service::Memcached { MEMCACHED_REJECTION } else { text };
         if let Some(key) = open_client(cx, conn) {
             self.add(key, State::Rejecting(text), true, Some(cx.now.mono.after(LINGER)));
         }
@@ -249,9 +262,11 @@ impl Relay {
         for _ in 0..DIALS_PER_TURN {
             let is_due = self.next_dial <= cx.now.mono;
             let Some(waiting) = is_due.then(|| self.waiting.pop_front()).flatten() else { return };
+            let is_memcached = waiting.conn.listener.service == Service::Memcached;
+            let preface = if is_memcached { MEMCACHED_PREFACE } else { PREFACE };
             if waiting.conn.listener.service == Service::Resp(ServerMode::Cluster) {
                 self.reject(cx, waiting.conn, NOT_PRIMARY);
-            } else if let Ok(link) = cx.dial_link(primary, PREFACE, Owner::Relay) {
+            } else if let Ok(link) = cx.dial_link(primary, preface, Owner::Relay) {
                 let deadline = Some(waiting.deadline);
                 self.add(link, State::Dialling(Box::new(waiting)), false, deadline);
             } else {

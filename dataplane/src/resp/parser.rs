@@ -170,6 +170,11 @@ impl Parser {
         self.at
     }
 
+    /// Moves the position past bytes that another parser has read.
+    pub fn skip_to(&mut self, at: usize) {
+        self.at = at;
+    }
+
     /// Whether all input is parsed and no request is incomplete.
     #[inline]
     pub fn is_at_end(&self, input: &[u8]) -> bool {

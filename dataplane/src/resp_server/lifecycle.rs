@@ -2,8 +2,11 @@
 
 #![forbid(unsafe_code)]
 
+use shards::command::Shard;
 use shards::ids::ClientId;
+use shards::reply::Protocol;
 use shards::session::{ServerMode, Session};
+use shards::stats::MemcachedStat;
 
 use super::RespServer;
 use super::blocking::blocked::WaitEnd;
@@ -33,14 +36,20 @@ impl RespServer {
         let first = &cx.node[0];
         let room = self.descriptors.saturating_sub(first.other_clients(Owner::Resp));
         let max = u64::from(cx.shard.settings.maxclients).min(room);
-        if is_protected_from(cx.shard, &socket) {
+        if let Some(text) = protection(cx.shard, &socket, listener.service) {
             self.stats.refused_clients.add(1);
-            listener.refuse(socket, PROTECTED_MODE);
+            listener.refuse(socket, text);
             return None;
         }
         let Some(client) = first.clients(Owner::Resp).admit(max) else {
             self.stats.refused_clients.add(1);
-            listener.refuse(socket, b"-ERR max number of clients reached\r\n");
+            listener.refuse(
+                socket,
+                match listener.service {
+                    Service::Memcached => b"ERROR Too many open connections\r\n",
+                    _ => b"-ERR max number of clients reached\r\n",
+                },
+            );
             return None;
         };
         Some((socket, client))
@@ -49,7 +58,8 @@ impl RespServer {
     /// Registers an accepted connection with this shard.
     pub(super) fn open<D: Driver>(&mut self, cx: &mut Context<'_, D>, conn: AcceptedConn) {
         let AcceptedConn { socket, client, listener, .. } = conn;
-        let Service::Resp(mode) = listener.service else { return };
+        let mode =
+            if let Service::Resp(mode) = listener.service { mode } else { ServerMode::Standalone };
         if mode == ServerMode::Cluster {
             self.stats.cluster_connections.add(1);
         }
@@ -75,6 +85,9 @@ impl RespServer {
 
         let mobility =
             if mode == ServerMode::Standalone { Mobility::Free } else { Mobility::Fixed };
+        if listener.service == Service::Memcached {
+            speak_memcached(cx.shard, &mut session, cx.shard.settings.memcached.skips_auth);
+        }
         self.conns.put(Box::new(Conn { mobility, ..Conn::new(key, session) }));
         self.clients += 1;
     }
@@ -219,9 +232,25 @@ const PROTECTED_MODE: &[u8] = b"-DENIED Redis is running in protected mode becau
     may connect. Set a password with requirepass, or turn the protection off with \
     `--protected-mode no` or `CONFIG SET protected-mode no`.\r\n";
 
-/// Whether `protected-mode` of `corelane redis-server` rejects the client on `socket`.
-fn is_protected_from(shard: &shards::command::Shard, socket: &Socket) -> bool {
-    shard.settings.redis_server.as_ref().is_some_and(|server| server.protected_mode)
-        && shard.users.default_user().has_no_password()
-        && socket.addresses().0.is_some_and(|peer| !peer.ip().to_canonical().is_loopback())
+/// The rejection of a client of another machine, if its port needs a password and there is none.
+fn protection(shard: &Shard, socket: &Socket, service: Service) -> Option<&'static [u8]> {
+    let settings = &shard.settings;
+    let rejection: &[u8] = match service {
+        Service::Memcached if !settings.memcached.skips_auth => {
+            b"SERVER_ERROR this port needs a password\r\n"
+        }
+        Service::Resp(_) if settings.redis_server.as_ref().is_some_and(|it| it.protected_mode) => {
+            PROTECTED_MODE
+        }
+        _ => return None,
+    };
+    let is_remote = || socket.addresses().0.is_some_and(|it| !it.ip().to_canonical().is_loopback());
+    (shard.users.default_user().has_no_password() && is_remote()).then_some(rejection)
+}
+
+/// Turns a new session into that of a memcached client.
+pub(super) fn speak_memcached(shard: &Shard, session: &mut Session, skips_auth: bool) {
+    session.protocol = Protocol::Memcached;
+    session.authenticated |= skips_auth;
+    shard.stats.memcached.of(MemcachedStat::Connections).add(1);
 }

@@ -7,9 +7,11 @@ use shards::session::Session;
 
 use super::RespServer;
 use super::conn::{Conn, Reason};
+use super::lifecycle::speak_memcached;
 use super::migration::Mobility;
 use super::output::pubsub::number_of;
 use crate::driver::{ConnKey, Driver};
+use crate::relay::ClientKind;
 use crate::relay::{ACCEPTED, RelayedClient};
 use crate::shard::Context;
 
@@ -28,11 +30,14 @@ impl RespServer {
         cx: &mut Context<'_, D>,
         client: RelayedClient,
     ) {
-        let RelayedClient { key, id, addresses } = client;
+        let RelayedClient { key, id, addresses, kind } = client;
         self.refresh_hooks(cx);
         let mut session = Session::new(id, cx.shard.users.default_user().is_open(), cx.now);
         (session.peer, session.local) = addresses;
         (session.is_relayed, session.connection) = (true, number_of(key));
+        if let ClientKind::Memcached { skips_auth } = kind {
+            speak_memcached(cx.shard, &mut session, skips_auth);
+        }
         let mut conn = Box::new(Conn { mobility: Mobility::Free, ..Conn::new(key, session) });
         conn.reply.bytes.push(ACCEPTED);
         conn.send.enlist(key, &mut self.dirty);

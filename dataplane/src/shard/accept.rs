@@ -234,7 +234,7 @@ impl Acceptor {
     /// Holds back new Redis clients while `hold` is set, because keys are about to be loaded.
     pub(super) fn hold_early(&mut self, hold: bool) {
         if hold {
-            let is_resp = |listener: Listener| matches!(listener.service, Service::Resp(_));
+            let is_resp = |listener: Listener| listener.service.owner() == Owner::Resp;
             let (early, others) =
                 self.arrivals.drain(..).partition::<Vec<_>, _>(|(_, listener)| is_resp(*listener));
             self.early.extend(early);
@@ -317,7 +317,7 @@ impl Acceptor {
         rejects: Rejects,
         (socket, listener, origin): Arrival,
     ) {
-        let is_redis = matches!(listener.service, Service::Resp(_));
+        let is_redis = listener.service.owner() == Owner::Resp;
         let draining = if is_redis { rejects.redis } else { rejects.proxied };
         let admitted = protocols.admit(cx, listener, socket, draining);
         let Some((socket, client)) = admitted else { return };

@@ -61,6 +61,8 @@ impl Owner {
 pub enum Service {
     /// The Redis server: all keys of the node, or this shard as a node of a cluster.
     Resp(ServerMode),
+    /// The memcached protocols, which the Redis server also serves.
+    Memcached,
     /// The HTTP proxy, with the listener's index in the proxy configuration.
     Http(u16),
     /// The TCP proxy, with the listener's index in the proxy configuration.
@@ -73,7 +75,7 @@ impl Service {
     /// The protocol that handles this service's connections.
     pub(super) fn owner(self) -> Owner {
         match self {
-            Self::Resp(_) => Owner::Resp,
+            Self::Resp(_) | Self::Memcached => Owner::Resp,
             Self::Http(_) | Self::Rls => Owner::Http,
             Self::Tcp(_) => Owner::Tcp,
         }
@@ -84,14 +86,14 @@ impl Service {
         match self {
             Self::Resp(_) => Some(resp_server::PLAINTEXT_REJECTION),
             Self::Http(_) => Some(proxy::PLAINTEXT_REJECTION),
-            Self::Tcp(_) | Self::Rls => None,
+            Self::Tcp(_) | Self::Rls | Self::Memcached => None,
         }
     }
 
     /// The listener's number in the proxies' configuration.
     pub(super) fn configured(self) -> Option<usize> {
         match self {
-            Self::Resp(_) | Self::Rls => None,
+            Self::Resp(_) | Self::Memcached | Self::Rls => None,
             Self::Http(number) | Self::Tcp(number) => Some(number.into()),
         }
     }
@@ -307,7 +309,7 @@ impl Protocols {
     /// or version.
     pub(super) fn incoming_link<D: Driver>(&mut self, cx: &mut Context<'_, D>, link: IncomingLink) {
         match link.preface {
-            relay::PREFACE => self.relay(cx.now).accept(cx, link),
+            relay::PREFACE | relay::MEMCACHED_PREFACE => self.relay(cx.now).accept(cx, link),
             preface => tracing::debug!(?preface, "closed a data link of an unknown kind"),
         }
     }

@@ -22,6 +22,7 @@ impl Availability {
     pub(super) fn rejection(self, spec: &CommandSpec) -> Option<&'static str> {
         match self {
             _ if spec.group == Group::Limits => None,
+            _ if spec.group == Group::Memcached => None, // they encode their own errors
             Self::Loading if !spec.flags.has(Flags::LOADING) || spec.changes_catalog() => {
                 Some("LOADING Corelane is loading the dataset in memory")
             }

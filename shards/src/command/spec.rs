@@ -146,6 +146,8 @@ pub enum Group {
     Cluster,
     /// Rate limit commands.
     Limits,
+    /// The commands that execute requests of the memcached port.
+    Memcached,
 }
 
 impl Group {
@@ -171,6 +173,7 @@ impl Group {
             Self::Transactions => "transactions",
             Self::Cluster => "cluster",
             Self::Limits => "limits",
+            Self::Memcached => "memcached",
         }
     }
 }
@@ -376,7 +379,10 @@ impl CommandSpec {
         add(self.group == Group::SortedSet || sorts, "@sortedset");
         add(self.group == Group::List || sorts, "@list");
         add(self.group == Group::Hash, "@hash");
-        add(self.group == Group::String, "@string");
+        add(
+            self.group == Group::String || self.group == Group::Memcached && !self.keys.is_none(),
+            "@string",
+        );
         add(self.group == Group::Bitmap, "@bitmap");
         add(self.group == Group::HyperLogLog, "@hyperloglog");
         add(self.group == Group::Geo, "@geo");

@@ -15,6 +15,7 @@ mod hyperloglog;
 mod keys;
 mod limits;
 mod lists;
+pub(super) mod memcached;
 mod pubsub;
 mod scripting;
 mod server;
@@ -110,7 +111,7 @@ impl CommandSpec {
 
 const SECOND_KEY: Keys = Keys::range(2, 2, 1);
 
-const GROUPS: [&[CommandSpec]; 21] = [
+const GROUPS: [&[CommandSpec]; 22] = [
     strings::ALL,
     hashes::ALL,
     lists::ALL,
@@ -132,6 +133,7 @@ const GROUPS: [&[CommandSpec]; 21] = [
     acl::ALL,
     cluster::ALL,
     limits::ALL,
+    memcached::ALL,
 ];
 
 const COUNT: usize = {

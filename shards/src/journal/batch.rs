@@ -130,6 +130,9 @@ impl Records {
             }
             (value, _) => self.bytes.extend_from_slice(value.bytes()),
         }
+        if !entry.meta.is_empty() {
+            self.push(&Record::Meta { db, slot, key: key.bytes(), meta: entry.meta });
+        }
     }
 
     /// The byte buffer, for encoding records directly into it.

@@ -355,6 +355,7 @@ fn change_key(
         Record::Expiry { expires, .. } => {
             store.set_expiry(db, key, *expires, now)?;
         }
+        Record::Meta { meta, .. } => store.set_meta(db, key, *meta, now)?,
         Record::Written { offset, bytes, .. } => {
             if *offset as usize + bytes.len() > MAX_VALUE_BYTES {
                 return Err(RecordError::TooLong.into());

@@ -14,6 +14,7 @@ use std::fmt;
 use std::ops::RangeInclusive;
 
 use crate::ids::{DbId, SlotId};
+use crate::store::ItemMeta;
 use crate::time::UnixMs;
 
 use super::{Bytes, Part};
@@ -144,6 +145,17 @@ pub enum Record<'a> {
         /// The written bytes.
         bytes: &'a [u8],
     },
+    /// A string has new memcached metadata.
+    Meta {
+        /// The key's database.
+        db: DbId,
+        /// The key's slot.
+        slot: SlotId,
+        /// The key of the string.
+        key: &'a [u8],
+        /// The flags, CAS token and state.
+        meta: ItemMeta,
+    },
 }
 
 /// Error from decoding or applying a record whose checksum is valid.
@@ -196,6 +208,7 @@ mod kind {
     pub(super) const EXPIRY: u8 = 18;
     pub(super) const WRITTEN: u8 = 19;
     pub(super) const RENAMED: u8 = 20;
+    pub(super) const META: u8 = 21;
 }
 
 /// The kind byte that identifies a [`Record::Written`].
@@ -341,6 +354,13 @@ impl<'a> Record<'a> {
                 out.extend_from_slice(items);
                 finish(out, start);
             }
+            Self::Meta { db, slot, key, meta } => {
+                head(out, kind::META, *db, *slot, 13 + key.len());
+                out.extend_from_slice(&meta.flags.to_le_bytes());
+                out.extend_from_slice(&meta.cas.to_le_bytes());
+                out.push(meta.state);
+                out.extend_from_slice(key);
+            }
             Self::Removed { db, slot, key } => {
                 head(out, kind::REMOVED, *db, *slot, key.len());
                 out.extend_from_slice(key);
@@ -404,6 +424,7 @@ impl<'a> Record<'a> {
             | Self::Removed { db, slot, key }
             | Self::Renamed { db, slot, key, .. }
             | Self::Expiry { db, slot, key, .. }
+            | Self::Meta { db, slot, key, .. }
             | Self::Written { db, slot, key, .. } => Some((*db, *slot, key)),
         }
     }
@@ -419,6 +440,7 @@ impl<'a> Record<'a> {
             | Self::Removed { slot, .. }
             | Self::Renamed { slot, .. }
             | Self::Expiry { slot, .. }
+            | Self::Meta { slot, .. }
             | Self::Written { slot, .. } => *slot..=*slot,
         }
     }
@@ -488,6 +510,10 @@ fn decode(kind: u8, db: DbId, slot: SlotId, body: &[u8]) -> Result<Record<'_>, R
             let expires = (at != 0).then_some(UnixMs(at));
             Record::Expiry { db, slot, key: std::mem::take(&mut body.0), expires }
         }),
+        kind::META => (|| {
+            let meta = ItemMeta { flags: body.u32()?, cas: body.u64()?, state: body.u8()? };
+            Some(Record::Meta { db, slot, key: std::mem::take(&mut body.0), meta })
+        })(),
         kind::WRITTEN => (|| {
             let (key_len, offset) = (body.u32()?, body.u32()?);
             let key = body.take(key_len as usize)?;

@@ -61,6 +61,7 @@ pub struct SendEntry {
     expiry: Option<UnixMs>,
     kind: Kind,
     marked: bool,
+    item: crate::store::MovedItem,
 }
 
 /// A moved key and its entry, in transit.
@@ -177,8 +178,8 @@ impl ToThread<'_> {
             MovedValue::Blob(blob) => SendValue::Long(self.detach(blob)),
             MovedValue::Object(object) => SendValue::Object(object),
         };
-        let MovedEntry { expiry, kind, marked, .. } = entry;
-        Box::new(SendEntry { value, expiry, kind, marked })
+        let MovedEntry { expiry, kind, marked, item, .. } = entry;
+        Box::new(SendEntry { value, expiry, kind, marked, item })
     }
 
     fn visitor(&self, Visitor { key, entry }: Visitor) -> PackedVisitor {
@@ -272,8 +273,8 @@ impl FromThread<'_> {
             SendValue::Long(detached) => MovedValue::Blob(self.blobs.adopt(detached)),
             SendValue::Object(object) => MovedValue::Object(object),
         };
-        let SendEntry { expiry, kind, marked, .. } = entry;
-        Box::new(MovedEntry { value, expiry, kind, marked })
+        let SendEntry { expiry, kind, marked, item, .. } = entry;
+        Box::new(MovedEntry { value, expiry, kind, marked, item })
     }
 
     fn visitor(self, (key, entry): PackedVisitor) -> Visitor {

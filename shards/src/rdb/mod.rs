@@ -11,6 +11,7 @@
 #![forbid(unsafe_code)]
 
 pub mod aof;
+mod item;
 mod lzf;
 mod packed;
 mod payload;
@@ -21,6 +22,7 @@ mod stream;
 mod tests;
 mod write;
 
+pub(crate) use item::put_meta;
 pub(crate) use payload::libraries_payload;
 pub use payload::{
     PayloadError, parse_libraries, parse_payload, parse_payload_within, seal_payload,
@@ -33,6 +35,7 @@ pub(crate) use stream::put_stream;
 pub use write::{Envelope, Writer};
 pub(crate) use write::{put_length, put_string};
 
+use crate::store::ItemMeta;
 use crate::store::{Kind, Stream};
 use crate::time::UnixMs;
 
@@ -57,6 +60,8 @@ pub type Field = (Vec<u8>, Vec<u8>, Option<UnixMs>);
 pub enum Value {
     /// A string.
     String(Vec<u8>),
+    /// A string with memcached flags or a CAS token.
+    Item(Vec<u8>, ItemMeta),
     /// List elements, in order.
     List(Vec<Vec<u8>>),
     /// Set members.

@@ -9,6 +9,7 @@ use std::io::{self, Read};
 
 use crate::time::UnixMs;
 
+use super::item;
 use super::lzf::decompress;
 use super::{Digest, Entry, Field, SUM, Value, kind, mark, packed};
 
@@ -177,7 +178,7 @@ impl<R: Read> Reader<R> {
     /// # Errors
     /// If the file is corrupt or cannot be read.
     pub fn next_entry(&mut self) -> Outcome<Option<Entry>> {
-        let mut expires = None;
+        let (mut expires, mut meta) = (None, None);
         loop {
             match self.byte()? {
                 mark::END => return self.end().map(|()| None),
@@ -194,7 +195,9 @@ impl<R: Read> Reader<R> {
                 }
                 mark::NOTE => {
                     let (name, value) = (self.string()?, self.string()?);
-                    if name == b"repl-stream-db" {
+                    if name == item::FIELD {
+                        meta = Some(item::parse_meta(&value).ok_or_else(|| self.damaged())?);
+                    } else if name == b"repl-stream-db" {
                         let db = crate::number::integer(&value).and_then(|db| db.try_into().ok());
                         self.stream_db = db.unwrap_or(0);
                     }
@@ -210,7 +213,12 @@ impl<R: Read> Reader<R> {
                 mark::EXPIRES_MS => expires = Some(UnixMs(u64::from_le_bytes(self.array()?))),
                 kind => {
                     let (db, key) = (self.db, self.string()?);
-                    let value = self.value(kind)?;
+                    let value = match (self.value(kind)?, meta) {
+                        (Value::String(bytes), Some(meta)) if !meta.is_empty() => {
+                            Value::Item(bytes, meta)
+                        }
+                        (value, _) => value,
+                    };
                     return Ok(Some(Entry { db, key, expires, value }));
                 }
             }

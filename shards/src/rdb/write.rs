@@ -70,7 +70,7 @@ impl<W: Write + Seek> Writer<W> {
     pub fn add(&mut self, entry: &Entry) -> io::Result<()> {
         let Entry { db, key, expires, value } = entry;
         let kind = match value {
-            Value::String(_) => kind::STRING,
+            Value::String(_) | Value::Item(..) => kind::STRING,
             Value::List(_) => kind::LIST,
             Value::Set(_) => kind::SET,
             Value::SortedSet(_) => kind::SORTED_SET,
@@ -85,6 +85,11 @@ impl<W: Write + Seek> Writer<W> {
             self.length(*db as usize)?;
             self.db = Some(*db);
         }
+        if let Value::Item(_, meta) = value {
+            let mut encoded = Vec::new();
+            super::put_meta(&mut encoded, *meta);
+            self.put(&encoded)?;
+        }
         if let Some(UnixMs(at)) = expires {
             self.put(&[mark::EXPIRES_MS])?;
             self.put(&at.to_le_bytes())?;
@@ -92,7 +97,7 @@ impl<W: Write + Seek> Writer<W> {
         self.put(&[kind])?;
         self.string(key)?;
         match value {
-            Value::String(bytes) => self.string(bytes),
+            Value::String(bytes) | Value::Item(bytes, _) => self.string(bytes),
             Value::List(items) | Value::Set(items) => {
                 self.length(items.len())?;
                 items.iter().try_for_each(|item| self.string(item))

@@ -231,8 +231,8 @@ unsafe fn write_table(lua: *mut lua_State) {
         } else if has_field(lua, c"big_number", ffi::LUA_TSTRING) {
             let text = bytes_at(lua, -1).unwrap_or_default();
             match reply.protocol {
-                Protocol::Resp2 => reply.bulk(text),
                 Protocol::Resp3 => put_line(reply, b'(', text),
+                _ => reply.bulk(text),
             }
         } else if has_field(lua, c"verbatim_string", ffi::LUA_TTABLE)
             && has_field(lua, c"format", ffi::LUA_TSTRING)

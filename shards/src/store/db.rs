@@ -10,6 +10,7 @@ use std::rc::Rc;
 use crate::ids::SlotId;
 use crate::time::{Now, UnixMs};
 
+use super::ItemMeta;
 use super::database::KeyCounts;
 use super::entry::{
     Entry, Header, INLINE_KEY, LastUse, NewEntry, NewEntryValue, has_key, inline_room, plain_value,
@@ -244,7 +245,7 @@ impl Db {
                 key,
                 (Kind::String, false),
                 NewEntryValue::Inline(bytes),
-                expiry,
+                (expiry, ItemMeta::default()),
                 now,
             ),
             NewValue::Blob(blob) => {
@@ -285,7 +286,7 @@ impl Db {
         {
             return Ok(None);
         }
-        self.put_replacing(key, (kind, marked), value, expiry, now)
+        self.put_replacing(key, (kind, marked), value, (expiry, ItemMeta::default()), now)
     }
 
     /// Stores a small collection inline. A hash omits its field names if they are shared.
@@ -323,12 +324,12 @@ impl Db {
     }
 
     /// Slow path of `put`, for entries that cannot be overwritten in place.
-    fn put_replacing(
+    pub(super) fn put_replacing(
         &mut self,
         key: Key<'_>,
         (kind, marked): (Kind, bool),
         value: NewEntryValue<'_>,
-        expiry: Expiry,
+        (expiry, meta): (Expiry, ItemMeta),
         now: Now,
     ) -> Result<Option<UnixMs>, OutOfMemory> {
         let found = self.find(key);
@@ -355,6 +356,7 @@ impl Db {
             marked,
             value,
             expiry: at,
+            meta,
             last_use: LastUse::at(now),
             uses,
         };

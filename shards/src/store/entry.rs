@@ -1,12 +1,13 @@
 //! The memory layout of one entry: header, expiry, key and value.
 //!
 //! ```text
-//! header, 64 bits: value length 14 | LFU counter 8 | free 4 | kind 4 | key length 8 | expires 1
+//! header, 64 bits: value length 14 | LFU counter 8 | item 3 | free 1 | kind 4 | key length 8 | expires 1
 //!                  | marked 1 | value external 1 | wide 1
 //!                  | last use 22 (seconds of the shard's clock)
 //! [wide:    u32 key length, u32 1 + index of the blob that holds the key, or 0]
 //! [expires: u64 Unix time in milliseconds]
 //! key (unless in a blob), value (or its u64 index in `LargeValues`)
+//! [u32 memcached flags] [u64 CAS token, u8 state]
 //! ```
 //!
 //! Only keys longer than 255 bytes need the wide word. Numbers are little-endian.
@@ -15,6 +16,7 @@
 
 use crate::time::{Now, UnixMs};
 
+use super::ItemMeta;
 use super::expiry::use_count::NEW_KEY;
 use super::memory::size_classes::{MAX_BYTES, SizeClass};
 use super::memory::slab::{Slab, SlabPtr};
@@ -23,6 +25,12 @@ use super::types::object::Kind;
 
 const VALUE_BITS: u32 = 14;
 const USES_SHIFT: u32 = 14;
+const HAS_FLAGS: u64 = 1 << 22;
+const HAS_CAS: u64 = 1 << 23;
+/// A memcached client has read the value.
+const FETCHED: u64 = 1 << 24;
+const FLAGS_BYTES: usize = 4;
+const CAS_BYTES: usize = 9;
 const KIND_SHIFT: u32 = 26;
 const KIND_MASK: u64 = 0xf << KIND_SHIFT;
 const KEY_SHIFT: u32 = 30;
@@ -74,13 +82,15 @@ impl Header {
 
     /// Whether the entry has type `kind`, no expiry, a short key and an inline value.
     pub(super) fn plain(self, kind: Kind) -> bool {
-        self.0 & (EXPIRES | LONG | WIDE | KIND_MASK) == kind.bits() << KIND_SHIFT
+        self.0 & (EXPIRES | LONG | WIDE | HAS_FLAGS | HAS_CAS | KIND_MASK)
+            == kind.bits() << KIND_SHIFT
     }
 
     /// Encodes the header of a plain entry whose value is replaced by one of the same type.
     pub(super) fn rewritten(self, value_len: usize, marked: bool, used: LastUse) -> [u8; 8] {
         let mark = if marked { MODIFIED } else { 0 };
-        let header = self.0 & !(MODIFIED | ((1 << VALUE_BITS) - 1)) | mark | value_len as u64;
+        let header =
+            self.0 & !(MODIFIED | FETCHED | ((1 << VALUE_BITS) - 1)) | mark | value_len as u64;
         Self(header).used_at(used).0.to_le_bytes()
     }
 
@@ -131,6 +141,20 @@ impl Header {
         Self(self.0 & !(0xff << USES_SHIFT) | uses)
     }
 
+    /// Size of the memcached metadata after the value.
+    pub(super) fn meta_bytes(self) -> usize {
+        usize::from(self.0 & HAS_FLAGS != 0) * FLAGS_BYTES
+            + usize::from(self.0 & HAS_CAS != 0) * CAS_BYTES
+    }
+
+    pub(super) fn is_fetched(self) -> bool {
+        self.0 & FETCHED != 0
+    }
+
+    pub(super) fn fetched(self) -> Self {
+        Self(self.0 | FETCHED)
+    }
+
     pub(super) fn mark_modified(self) -> Self {
         Self(self.0 | MODIFIED)
     }
@@ -147,6 +171,7 @@ pub(super) struct NewEntry<'a> {
     pub(super) marked: bool,
     pub(super) value: NewEntryValue<'a>,
     pub(super) expiry: Option<UnixMs>,
+    pub(super) meta: ItemMeta,
     pub(super) last_use: LastUse,
     /// The LFU counter.
     pub(super) uses: u8,
@@ -169,7 +194,9 @@ impl NewEntry<'_> {
         };
         let wide = if self.key.len() > NARROW_KEY { 8 } else { 0 };
         let expiry = if self.expiry.is_some() { 8 } else { 0 };
-        8 + wide + expiry + key + value
+        let meta = usize::from(self.meta.flags != 0) * FLAGS_BYTES
+            + usize::from(self.meta.cas != 0) * CAS_BYTES;
+        8 + wide + expiry + key + value + meta
     }
 
     /// The ID of the shared field name list, if the value is a small hash that uses one.
@@ -194,6 +221,8 @@ impl NewEntry<'_> {
             | key_len << KEY_SHIFT
             | flag(self.expiry.is_some(), EXPIRES)
             | flag(self.marked, MODIFIED)
+            | flag(self.meta.flags != 0, HAS_FLAGS)
+            | flag(self.meta.cas != 0, HAS_CAS)
             | flag(long, LONG)
             | flag(wide, WIDE);
         let header = Header(header).used_at(self.last_use).with_uses(self.uses);
@@ -218,6 +247,13 @@ impl NewEntry<'_> {
         match self.value {
             NewEntryValue::Inline(bytes) => put(bytes),
             NewEntryValue::External(number) => put(&u64::from(number).to_le_bytes()),
+        }
+        if self.meta.flags != 0 {
+            put(&self.meta.flags.to_le_bytes());
+        }
+        if self.meta.cas != 0 {
+            put(&self.meta.cas.to_le_bytes());
+            put(&[self.meta.state]);
         }
     }
 }
@@ -249,7 +285,7 @@ impl<'a> Entry<'a> {
         }
         let inline_key = if key_blob.is_some() { 0 } else { key_len };
         let value = if header.long() { 8 } else { header.value_len() };
-        let bytes = slab.bytes(ptr, key_at + inline_key + value);
+        let bytes = slab.bytes(ptr, key_at + inline_key + value + header.meta_bytes());
         Self { header, key_at, key_len, key_blob, bytes }
     }
 
@@ -278,8 +314,23 @@ impl<'a> Entry<'a> {
     /// The inline value, or the index of the external one.
     pub(super) fn value(&self) -> Result<&'a [u8], u32> {
         let inline_key = if self.key_blob.is_some() { 0 } else { self.key_len };
-        let value = &self.bytes[self.key_at + inline_key..];
+        let value =
+            &self.bytes[self.key_at + inline_key..self.bytes.len() - self.header.meta_bytes()];
         if self.header.long() { Err(number(value) as u32) } else { Ok(value) }
+    }
+
+    /// The memcached metadata of a string.
+    #[inline]
+    pub(super) fn meta(&self) -> ItemMeta {
+        let (mut meta, mut rest) =
+            (ItemMeta::default(), &self.bytes[self.bytes.len() - self.header.meta_bytes()..]);
+        if self.header.0 & HAS_FLAGS != 0 {
+            (meta.flags, rest) = (number(&rest[..FLAGS_BYTES]) as u32, &rest[FLAGS_BYTES..]);
+        }
+        if let [cas @ .., state] = rest {
+            (meta.cas, meta.state) = (number(cas), *state);
+        }
+        meta
     }
 
     /// The ID of the shared field name list, if the value is a small hash that uses one.
@@ -328,7 +379,7 @@ pub(super) fn plain_value(slab: &Slab, ptr: SlabPtr, header: Header) -> Option<&
 /// Maximum inline value length for a key of length `key_len`.
 pub(super) fn inline_room(key_len: usize) -> usize {
     let key = if key_len > INLINE_KEY { 0 } else { key_len };
-    MAX_BYTES - key - 24
+    MAX_BYTES - key - 24 - FLAGS_BYTES - CAS_BYTES
 }
 
 fn number(bytes: &[u8]) -> u64 {

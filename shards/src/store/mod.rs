@@ -12,6 +12,7 @@ mod expiry;
 mod handover;
 mod hidden;
 mod index;
+mod item;
 mod key;
 mod key_changes;
 pub(crate) mod memory;
@@ -32,6 +33,8 @@ pub use expiry::evict::{Eviction, EvictionPolicy};
 pub use expiry::pins::PinnedSlots;
 pub use expiry::use_count::UseCounting;
 pub use handover::MovedSlots;
+pub(crate) use item::Item;
+pub use item::ItemMeta;
 pub use key::{EntryHint, Hasher, Key, KeyHash};
 pub(crate) use key_changes::{ChangeKind, KeyChange};
 pub use memory::blob::{Blob, BlobBuilder, SendBlob};
@@ -54,7 +57,7 @@ pub(crate) use types::sorted_set::{Edge, sort_members};
 pub use types::stream::Stream;
 pub use value::{EntryInfo, Expiry, NewValue, OwnedValue, Value};
 pub(crate) use value_transfer::{Copied, Lift};
-pub use value_transfer::{EntryCopy, MovedEntry, MovedValue};
+pub use value_transfer::{EntryCopy, MovedEntry, MovedItem, MovedValue};
 
 use crate::fetch_leases::Refreshes;
 use crate::ids::{DbId, SlotId};
@@ -191,6 +194,8 @@ pub struct Store {
     own_slots: SlotRange,
     /// The slots that this node does not serve, whose keys are not listed, expired or evicted.
     hidden: StripeSet,
+    /// The last CAS token that this store has issued.
+    last_cas: u64,
 }
 
 impl fmt::Debug for Store {
@@ -225,6 +230,7 @@ impl Store {
             parts: Vec::new(),
             own_slots: SlotId::FIRST..=SlotId::LAST,
             hidden: StripeSet::EMPTY,
+            last_cas: 0,
         }
     }
 

@@ -5,7 +5,7 @@
 use crate::time::{Now, UnixMs};
 
 use super::db::Db;
-use super::entry::{Entry, Header, NewEntryValue, inline_room};
+use super::entry::{Entry, Header, inline_room};
 use super::index::Found;
 use super::memory::blob::{Blob, BlobBuilder};
 use super::memory::large_values::HeldValue;
@@ -56,6 +56,7 @@ impl Db {
     ) -> Result<usize, OutOfMemory> {
         if let Some(found) = found
             && let Err(number) = Entry::read(&self.slab, found.ptr).value()
+            && Header::read(&self.slab, found.ptr).meta_bytes() == 0
             && let Some(len) = self.large_values.write_in_place(number, offset, bytes)?
         {
             let header = Header::read(&self.slab, found.ptr);
@@ -114,21 +115,12 @@ impl Db {
         if old == expiry {
             return Ok(Some(old));
         }
-        let of_kind = (entry.header.kind(), entry.header.modified());
-        let expiry = expiry.map_or(Expiry::Never, Expiry::At);
-        match entry.value() {
-            Ok(bytes) => {
-                let mut scratch = std::mem::take(&mut self.scratch);
-                scratch.clear();
-                scratch.extend_from_slice(bytes);
-                let outcome = self.put(key, of_kind, NewEntryValue::Inline(&scratch), expiry, now);
-                self.scratch = scratch;
-                outcome?;
-            }
-            Err(number) => {
-                self.put(key, of_kind, NewEntryValue::External(number), expiry, now)?;
-            }
-        }
+        self.rewrite(
+            key,
+            expiry.map_or(Expiry::Never, Expiry::At),
+            entry.meta().without_cas(),
+            now,
+        )?;
         Ok(Some(old))
     }
 }

@@ -9,6 +9,7 @@ use crate::ids::DbId;
 use crate::journal::Record;
 use crate::time::{Now, UnixMs};
 
+use super::ItemMeta;
 use super::entry::Entry;
 use super::key_changes::ChangeKind;
 use super::memory::large_values::HeldValue;
@@ -31,6 +32,16 @@ pub struct MovedEntry {
     pub kind: Kind,
     /// The entry's mark bit, which affects OBJECT ENCODING.
     pub marked: bool,
+    /// The memcached metadata of a string.
+    pub item: MovedItem,
+}
+
+/// Memcached metadata in transit. The CAS token survives only the return of a borrowed key.
+#[derive(Clone, Copy, Debug)]
+pub struct MovedItem {
+    meta: ItemMeta,
+    /// The database and the hash of the key that had the value.
+    origin: (DbId, u64),
 }
 
 /// The value of a [`MovedEntry`].
@@ -108,6 +119,7 @@ impl Store {
         let entry = Entry::read(&content.slab, ptr);
         let (kind, expiry) = (entry.header.kind(), entry.expiry());
         let mut marked = entry.header.modified();
+        let item = MovedItem { meta: entry.meta(), origin: (db, key.at.short()) };
         let value = match entry.value() {
             Ok(bytes) => {
                 let mut copy = Vec::with_capacity(bytes.len());
@@ -126,7 +138,7 @@ impl Store {
                 },
             },
         };
-        Ok(Some(MovedEntry { value, expiry, kind, marked }))
+        Ok(Some(MovedEntry { value, expiry, kind, marked, item }))
     }
 
     /// Moves or copies a value out, for another store. The result shares nothing with this one.
@@ -216,7 +228,7 @@ impl Store {
         now: Now,
     ) -> Result<(), Box<MovedEntry>> {
         self.save_for_dumps(db, key);
-        let MovedEntry { value, expiry, kind, marked } = lifted;
+        let MovedEntry { value, expiry, kind, marked, item } = lifted;
         let at = expiry.map_or(Expiry::Never, Expiry::At);
         let content = self.dbs[usize::from(db.0)].part_mut(key.at.slot);
         let (outcome, parts) = match value {
@@ -238,7 +250,19 @@ impl Store {
             }
         };
         if let Err(value) = outcome {
-            return Err(Box::new(MovedEntry { value, expiry, kind, marked }));
+            return Err(Box::new(MovedEntry { value, expiry, kind, marked, item }));
+        }
+        if !item.meta.is_empty() {
+            let meta = if item.origin == (db, key.at.short()) {
+                item.meta
+            } else {
+                item.meta.without_cas()
+            };
+            // Without memory the value must go, because clients would decode it with other flags.
+            if content.rewrite(key, Expiry::Keep, meta, now).is_err() {
+                self.remove(db, key, now);
+                return Ok(());
+            }
         }
         for at in expiry.into_iter().chain(parts) {
             self.active_expiry.expect(db, key.at.slot, at);

@@ -7,6 +7,7 @@ use std::hash::{BuildHasher, RandomState};
 
 use redis::{Pipeline, Value};
 use shards::rdb::{Entry, Value as Held, parse_payload};
+use shards::store::ItemMeta;
 use shards::time::UnixMs;
 
 use super::server::{Server, string, strings};
@@ -29,6 +30,8 @@ pub(super) struct Keys {
     hashers: [RandomState; 2],
     /// Whether the server supports hash field TTLs.
     fields_expire: bool,
+    /// Whether the server's strings can have memcached metadata.
+    has_items: bool,
 }
 
 impl Keys {
@@ -43,7 +46,8 @@ impl Keys {
         let databases = found.into_iter().rev().map(|(db, _)| db).collect();
         let fields_expire = server.has_command("HPTTL")?;
         let (cursor, seen, hashers) = (b"0".to_vec(), HashSet::new(), Default::default());
-        Ok(Self { server, databases, cursor, total, seen, hashers, fields_expire })
+        let has_items = server.has_command("CL.GETMETA")?;
+        Ok(Self { server, databases, cursor, total, seen, hashers, fields_expire, has_items })
     }
 
     /// Fetches the source of the server's function libraries. Returns none if FUNCTION DUMP is
@@ -109,6 +113,7 @@ impl Keys {
             let name = &key[..];
             match &kind[..] {
                 b"none" => continue,
+                b"string" if self.has_items => commands.cmd("CL.GETMETA").arg(name),
                 b"string" => commands.cmd("GET").arg(name),
                 b"list" => commands.cmd("LRANGE").arg(name).arg(0).arg(-1),
                 b"set" => commands.cmd("SMEMBERS").arg(name),
@@ -189,6 +194,15 @@ fn held(kind: &[u8], reply: Value) -> Option<Option<Held>> {
     };
     let value = match (kind, reply) {
         (b"string" | b"stream" | b"MBbloom--" | b"CMSk-TYPE", Value::Nil) => return Some(None),
+        (b"string", Value::Array(parts)) => {
+            let [value, flags, cas, state] = <[Value; 4]>::try_from(parts).ok()?.map(string);
+            let number = |text: Option<Vec<u8>>| shards::number::unsigned(&text?);
+            let (flags, state) = (number(flags)?.try_into().ok()?, number(state)?.try_into().ok()?);
+            match (ItemMeta { flags, cas: number(cas)?, state }) {
+                meta if meta.is_empty() => Held::String(value?),
+                meta => Held::Item(value?, meta),
+            }
+        }
         (b"string", reply) => Held::String(string(reply)?),
         (b"list", reply) => Held::List(strings(reply)?),
         (b"set", reply) => Held::Set(strings(reply)?),
@@ -213,7 +227,11 @@ fn held(kind: &[u8], reply: Value) -> Option<Option<Held>> {
         Held::List(items) | Held::Set(items) => items.is_empty(),
         Held::SortedSet(members) => members.is_empty(),
         Held::Hash(fields) => fields.is_empty(),
-        Held::String(_) | Held::Stream(_) | Held::Sketch(..) | Held::Foreign(_) => false,
+        Held::String(_)
+        | Held::Item(..)
+        | Held::Stream(_)
+        | Held::Sketch(..)
+        | Held::Foreign(_) => false,
     };
     Some((!is_empty).then_some(value))
 }

@@ -248,7 +248,7 @@ fn progress(total: u64, unit: &str) -> ProgressBar {
 /// Approximate size of a key and its value, in bytes.
 fn size(entry: &Entry) -> usize {
     let value = match &entry.value {
-        Value::String(bytes) => bytes.len(),
+        Value::String(bytes) | Value::Item(bytes, _) => bytes.len(),
         Value::List(items) | Value::Set(items) => items.iter().map(Vec::len).sum(),
         Value::SortedSet(members) => members.iter().map(|(_, member)| 8 + member.len()).sum(),
         Value::Hash(fields) => fields.iter().map(|(f, value, _)| f.len() + value.len()).sum(),

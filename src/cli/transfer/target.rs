@@ -46,6 +46,8 @@ pub(super) struct Target {
     on_existing: OnExisting,
     /// The lowest `proto-max-bulk-len` of the target's servers.
     max_argument_bytes: usize,
+    /// Whether the target can store the memcached metadata of strings.
+    has_items: bool,
     /// The database that gets all keys, if the URL names one.
     db: Option<u32>,
     /// The source database of the first key.
@@ -71,9 +73,14 @@ impl Target {
             destination.servers().into_iter().map(evicted_keys).collect::<Result<_, _>>()?;
         let limits = destination.servers().into_iter().map(Server::max_argument_bytes);
         let limit = limits.collect::<Result<Vec<_>, _>>()?.into_iter().flatten().min();
+        let mut has_items = true;
+        for server in destination.servers() {
+            has_items &= server.has_command("CL.SETMETA").unwrap_or(false);
+        }
         Ok(Self {
             destination,
             on_existing,
+            has_items,
             max_argument_bytes: limit.unwrap_or(DEFAULT_MAX_ARGUMENT_BYTES),
             db,
             source_db: None,
@@ -207,7 +214,8 @@ impl Target {
     /// connection.
     fn commands_of(&self, entry: &Entry) -> Result<Vec<Words>, String> {
         let limit = self.max_argument_bytes;
-        let commands = key_commands(entry, self.on_existing == OnExisting::Replace, limit);
+        let mut commands = key_commands(entry, self.on_existing == OnExisting::Replace, limit);
+        commands.retain(|command| self.has_items || command[0] != b"CL.SETMETA");
         match commands.iter().flatten().map(Vec::len).find(|len| *len > limit) {
             None => Ok(commands),
             Some(len) => Err(format!(

@@ -18,7 +18,10 @@ use super::{DataFiles, RedisServerSetup, known};
 use crate::node::startup::{data_dir, storage};
 
 /// Flags of `corelane serve` that are also directives.
-const OWN_FLAGS: &str = "shards key-shards connection-shards driver cpus drain-timeout";
+const OWN_FLAGS: &str = "shards key-shards connection-shards driver cpus drain-timeout \
+    memcached memcached-max-item-size";
+/// Flags of `corelane serve` without a value, which as directives take `yes` or `no`.
+const OWN_SWITCHES: [&str; 2] = ["memcached-no-auth", "memcached-flush-all"];
 /// Directives that this module reads by name.
 const READ_BY_NAME: &str = "aclfile aof-load-truncated appenddirname appendfilename appendonly \
     availability-zone bind daemonize dbfilename logfile loglevel pidfile port protected-mode \
@@ -123,6 +126,9 @@ impl Directives {
         for directive in OWN_FLAGS.split(' ').filter_map(|name| self.last(name)) {
             flag(&directive.name, directive.path()?.into());
         }
+        for name in OWN_SWITCHES {
+            flags.extend(self.is_yes(name, false)?.then(|| format!("--{name}").into()));
+        }
         let Parameters { mut document, flags: mut values, ignored } = parameters;
         if !appendonly {
             [&mut document, &mut values].into_iter().for_each(|it| drop(it.remove("appendfsync")));
@@ -177,7 +183,12 @@ impl Directives {
             if let Some(reason) = known::rejection(last[&*directive.name], has_tls) {
                 return Err(last[&*directive.name].error(reason));
             }
-            if !READ_BY_NAME.split(' ').chain(OWN_FLAGS.split(' ')).any(|it| it == directive.name) {
+            if !READ_BY_NAME
+                .split(' ')
+                .chain(OWN_FLAGS.split(' '))
+                .chain(OWN_SWITCHES)
+                .any(|it| it == directive.name)
+            {
                 parameters.add(directive)?;
             }
         }

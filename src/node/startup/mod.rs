@@ -3,6 +3,7 @@
 pub(crate) mod announce;
 pub(crate) mod cores;
 pub(crate) mod data_dir;
+pub(crate) mod memcached;
 pub(crate) mod node_settings;
 pub(crate) mod proxy_setup;
 pub(crate) mod shard_threads;

@@ -60,6 +60,7 @@ pub(crate) fn settings(options: &ServeOptions, keyspace: &Keyspace) -> Result<Se
     if let Some(path) = &options.requirepass_file {
         settings.requirepass = password(path)?;
     }
+    options.memcached.configure(&mut settings)?;
     Ok(settings)
 }
 

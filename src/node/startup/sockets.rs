@@ -22,7 +22,7 @@ pub(crate) struct BoundSockets {
     pub(crate) resp: Option<TcpListener>,
     pub(crate) resp_tls: Option<TcpListener>,
     pub(crate) resp_socket: Option<UnixListener>,
-    /// Listeners for the further addresses of `bind`.
+    /// The listeners for the further addresses of `bind`, and the memcached listener.
     pub(crate) further: Vec<(TcpListener, Listener)>,
     /// One listener per shard, or empty if the cluster ports are off.
     pub(crate) cluster: Vec<TcpListener>,
@@ -53,7 +53,12 @@ impl BoundSockets {
         let tcp =
             tcp.into_iter().flat_map(|(flag, all)| all.iter().map(move |it| (flag, it.as_fd())));
         let unix = self.resp_socket.iter().map(|socket| (SharedSocket::UNIX, socket.as_fd()));
-        let further = self.further.iter().map(|(socket, _)| ("bind", socket.as_fd()));
+        let further = self.further.iter().map(|(socket, listener)| {
+            (
+                if listener.service == Service::Memcached { "--memcached" } else { "bind" },
+                socket.as_fd(),
+            )
+        });
         tcp.chain(further)
             .chain(unix)
             .map(|(flag, fd)| {
@@ -67,6 +72,7 @@ impl BoundSockets {
 pub(crate) struct Addresses {
     pub(crate) resp: Option<SocketAddr>,
     pub(crate) resp_tls: Option<SocketAddr>,
+    pub(crate) memcached: Option<SocketAddr>,
     pub(crate) cluster: Vec<SocketAddr>,
     pub(crate) cluster_tls: Vec<SocketAddr>,
     /// Why the default cluster ports are not open, unless the user turned them off.
@@ -120,6 +126,9 @@ pub(crate) fn open(
             further.push((taken.listen("bind", (*ip, first.port()).into())?, listener));
         }
     }
+    let memcached = taken.listen_for_flag("--memcached", options.memcached.address)?;
+    let memcached_address = memcached.as_ref().map(address_of).transpose()?;
+    further.extend(memcached.map(|socket| (socket, Listener::plain(Service::Memcached))));
     let rls = taken.listen_for_flag("--rls", options.rls)?;
     let (http, no_http) =
         Listeners::open(options.http, options.https_address(), loaded, &mut taken, on_fault)?;
@@ -149,6 +158,7 @@ pub(crate) fn open(
     let addresses = Addresses {
         resp: resp.as_ref().map(address_of).transpose()?,
         resp_tls: resp_tls.as_ref().map(address_of).transpose()?,
+        memcached: memcached_address,
         cluster: cluster.addresses,
         cluster_tls: cluster_tls.addresses,
         no_cluster: cluster.missing,

@@ -178,7 +178,8 @@ impl RespServer {
             topology.and_then(|topology| topology.readdress(part.bytes, &conn.session));
         let part =
             readdressed.as_ref().map_or(part, |bytes| EncodedReply { bytes, blobs: Vec::new() });
-        let is_none = part.bytes.is_empty() && !reply_to.silent;
+        let is_none =
+            part.bytes.is_empty() && !reply_to.silent && !conn.session.protocol.is_memcached();
         let part = if reply_to.silent { EncodedReply::default() } else { part };
         conn.order.complete(reply_to.seq, part, &mut conn.reply);
         conn.send.enlist(reply_to.conn, &mut self.dirty);

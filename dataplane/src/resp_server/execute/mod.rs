@@ -310,7 +310,7 @@ impl RespServer {
             }
             Flow::Done => {}
             Flow::Close => {
-                let quits = spec.is_some_and(|spec| spec.name == "quit");
+                let quits = spec.is_some_and(|spec| spec.name.ends_with("quit"));
                 conn.closing = Some(if quits { Reason::Quit } else { Reason::Killed });
                 // The socket may linger, but other clients must see this one as gone.
                 shards::command::leave(cx.shard, &mut conn.session);

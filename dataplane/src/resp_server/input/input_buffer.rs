@@ -7,6 +7,7 @@
 
 use std::mem::MaybeUninit;
 
+use shards::command::Framer;
 use shards::command::Span;
 use shards::store::{Blob, BlobBuilder, BlobSource};
 
@@ -19,6 +20,8 @@ use crate::resp::Parser;
 #[derive(Default)]
 pub(in crate::resp_server) struct Input {
     pub(in crate::resp_server) parser: Parser,
+    /// The parser state of a memcached client, which uses only the position of `parser`.
+    pub(in crate::resp_server) memcached: Framer,
     /// Arguments of the incomplete request, as spans into `unread`.
     pub(in crate::resp_server) spans: Vec<Span>,
     /// Buffered input, starting at the first unexecuted byte.
@@ -112,7 +115,10 @@ impl Large {
 impl Input {
     /// Whether no input is buffered, so that the next byte starts a request.
     pub(in crate::resp_server) fn is_empty(&self) -> bool {
-        self.unread.is_empty() && self.large.is_none() && self.backlog.is_empty()
+        self.unread.is_empty()
+            && self.large.is_none()
+            && self.backlog.is_empty()
+            && !self.memcached.is_skipping()
     }
 
     /// Bytes that wait to be parsed or executed, excluding large bulk strings.

@@ -3,5 +3,6 @@
 pub(super) mod backlog;
 pub(super) mod input_buffer;
 pub(super) mod large_value;
+mod memcached;
 pub(super) mod parse;
 pub(super) mod receive;

@@ -88,6 +88,9 @@ impl RequestParser<'_> {
     }
 
     fn parse(&mut self, conn: &mut Conn, bytes: &[u8], source: Source) -> Parsed {
+        if conn.session.protocol.is_memcached() {
+            return self.parse_memcached(conn, bytes, source);
+        }
         let limits = limits(conn, &self.shard.settings);
         let origin = self.batch.origin(conn.key, source);
         while conn.is_open() {

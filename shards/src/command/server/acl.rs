@@ -9,6 +9,7 @@ use crate::acl::{
     DEFAULT_USER, MAX_RULE_BYTES, MAX_USERS, Request, Selector, User, categories, hex,
     is_in_category,
 };
+use crate::command::Group;
 use crate::command::catalog_changes::apply_once;
 use crate::command::{COMMANDS, CommandError, Context, Flags, Flow, lookup, resolve};
 use crate::pubsub::Topic;
@@ -181,7 +182,11 @@ pub(crate) fn cat(c: &mut Context<'_>) -> Done {
             let unknown =
                 || CommandError::Other(format!("ERR Unknown category '{}'", lossy_text(name)));
             let is_member = is_in_category(name).ok_or_else(unknown)?;
-            COMMANDS.iter().filter(|spec| is_member(spec)).map(|spec| spec.name).collect()
+            COMMANDS
+                .iter()
+                .filter(|spec| is_member(spec) && spec.group != Group::Memcached)
+                .map(|spec| spec.name)
+                .collect()
         }
     };
     c.reply.array(names.len());

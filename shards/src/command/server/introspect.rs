@@ -2,6 +2,7 @@
 
 #![forbid(unsafe_code)]
 
+use crate::command::Group;
 use crate::command::{KeySearch, Keys};
 use crate::glob;
 use crate::reply::Reply;
@@ -253,7 +254,11 @@ fn argument(reply: &mut Reply, item: &ArgSyntax) {
 }
 
 pub(crate) fn list(c: &mut Context<'_>) -> Done {
-    let mut names: Vec<&str> = COMMANDS.iter().map(|spec| spec.name).collect();
+    let mut names: Vec<&str> = COMMANDS
+        .iter()
+        .filter(|spec| spec.group != Group::Memcached)
+        .map(|spec| spec.name)
+        .collect();
     match c.args.len() {
         2 => {}
         5 if c.args.at(2).eq_ignore_ascii_case(b"filterby") => {

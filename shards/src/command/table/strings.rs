@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 
 use super::command;
+use crate::command::memcached::items;
 use crate::command::policy::RequestPolicy;
 use crate::command::spec::{CommandSpec, Flags, Group, Keys};
 use crate::command::types::{counters, fetch, strings, subsequence};
@@ -18,6 +19,14 @@ pub(super) const ALL: &[CommandSpec] = &[
         .is(Group::String, &[Flags::READONLY, Flags::BLOCKING], Keys::ONE)
         .key_access(&["RO access"])
         .doc("0.1.0", "O(1)", "Returns a value and whether this client is to refresh it; waits for one that another client is about to bring."),
+    command("cl.getmeta", 2, "<key>", items::getmeta)
+        .is(Group::String, &[Flags::READONLY, Flags::FAST], Keys::ONE)
+        .key_access(&["RO access"])
+        .doc("0.1.0", "O(1)", "Returns a string with its memcached flags, CAS token and state, for `corelane import`."),
+    command("cl.setmeta", 5, "<key> <flags> <cas> <state>", items::setmeta)
+        .is(Group::String, &[Flags::WRITE, Flags::DENYOOM, Flags::FAST], Keys::ONE)
+        .key_access(&["RW update"])
+        .doc("0.1.0", "O(1)", "Sets the memcached flags, CAS token and state of a string, for `corelane import`."),
     command("decr", 2, "<key>", counters::decr)
         .is(Group::String, &[Flags::WRITE, Flags::DENYOOM, Flags::FAST], Keys::ONE)
         .key_access(&["RW access update"])

@@ -39,8 +39,8 @@ pub(super) fn parse_float(text: &[u8]) -> Option<f64> {
 
 fn boolean(reply: &mut Reply, value: bool) {
     match reply.protocol {
-        Protocol::Resp2 => reply.integer(value.into()),
         Protocol::Resp3 => reply.bytes.extend_from_slice(if value { b"#t\r\n" } else { b"#f\r\n" }),
+        _ => reply.integer(value.into()),
     }
 }
 

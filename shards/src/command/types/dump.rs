@@ -117,7 +117,7 @@ fn store_value(c: &mut Context<'_>, key: Key<'_>, value: Value) -> Done {
         }
         Value::Stream(stream) if stream.has_long_names() => Err(PayloadError::Format.into()),
         Value::Stream(stream) => Ok(c.shard.store.replace(db, key, *stream, now)?),
-        Value::Foreign(_) => Err(PayloadError::Format.into()),
+        Value::Item(..) | Value::Foreign(_) => Err(PayloadError::Format.into()),
     }
 }
 

@@ -6,6 +6,7 @@ use std::fmt;
 
 use crate::ids::{DbId, SlotId};
 use crate::journal::LEND_FROM_BYTES;
+use crate::store::ItemMeta;
 use crate::time::UnixMs;
 
 use crate::store::database::Database;
@@ -37,6 +38,8 @@ pub struct StoredEntry<'a> {
     pub expires: Option<UnixMs>,
     /// Whether the string was last written by APPEND or SETRANGE.
     pub modified: bool,
+    /// The memcached metadata of a string.
+    pub meta: ItemMeta,
     /// The value, if it is a collection.
     pub(crate) collection: Option<StoredCollection<'a>>,
 }
@@ -140,6 +143,7 @@ impl Store {
             collection: self.stored_collection(db, seen.entry),
             expires: seen.entry.expiry(),
             modified: is_modified(seen.entry),
+            meta: seen.entry.meta(),
         }
     }
 
@@ -184,6 +188,7 @@ impl Store {
             collection: self.stored_collection(content, entry),
             expires: entry.expiry(),
             modified: is_modified(entry),
+            meta: entry.meta(),
         })
     }
 }

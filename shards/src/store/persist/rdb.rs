@@ -5,6 +5,7 @@
 #![forbid(unsafe_code)]
 
 use crate::ids::DbId;
+use crate::rdb::put_meta;
 use crate::rdb::{kind, mark, put_length, put_sketch, put_stream, put_string, seal_payload};
 
 use crate::store::{End, StoredCollection, StoredEntry};
@@ -38,6 +39,7 @@ impl Encoder {
             self.out.push(mark::DATABASE);
             put_length(&mut self.out, db.0.into());
         }
+        put_meta(&mut self.out, entry.meta);
         if let Some(at) = entry.expires {
             self.out.push(mark::EXPIRES_MS);
             self.out.extend_from_slice(&at.0.to_le_bytes());

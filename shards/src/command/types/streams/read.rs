@@ -244,8 +244,8 @@ pub(crate) fn xread(c: &mut Context<'_>) -> Done {
     }
     if found > 0 {
         c.reply.insert_at(mark, |reply| match reply.protocol {
-            Protocol::Resp2 => reply.array(found),
             Protocol::Resp3 => reply.map(found),
+            _ => reply.array(found),
         });
         return Ok(());
     }

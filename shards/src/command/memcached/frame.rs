@@ -1,0 +1,337 @@
+//! Finds the requests in the bytes of a memcached client, and the commands that execute them.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+
+use super::text::StorageLine;
+use super::{BAD_FORMAT, MAX_KEY_BYTES, VERSION, frame_binary, has_noreply, parse, tokens};
+use crate::command::table::memcached::Call;
+use crate::command::{CommandSpec, Span};
+use crate::reply::Protocol;
+use crate::session::Session;
+use crate::settings::MemcachedSettings;
+
+/// Maximum length of a request line.
+const MAX_LINE_BYTES: usize = 8 << 10;
+/// Maximum length of the line of a `get`, `gets`, `gat` or `gats`.
+const MAX_RETRIEVAL_BYTES: usize = 1 << 20;
+/// Maximum size of the credentials of a client.
+pub(super) const MAX_CREDENTIALS_BYTES: usize = 4 << 10;
+
+/// The next step in a client's input.
+#[derive(Debug)]
+pub enum Frame {
+    /// The input ends within a request.
+    Incomplete,
+    /// A command whose arguments are the first spans, of the input.
+    Borrowed(&'static CommandSpec, [Span; 3], usize),
+    /// A command whose arguments are spans of a new buffer.
+    Owned(&'static CommandSpec, Vec<u8>, Vec<Span>),
+}
+
+impl Frame {
+    pub(super) fn owned(call: Call, args: &[&[u8]]) -> Self {
+        let mut end = 0;
+        let span = |arg: &&[u8]| {
+            end += arg.len();
+            span(end - arg.len(), arg.len())
+        };
+        Self::Owned(call.spec(), args.concat(), args.iter().map(span).collect())
+    }
+
+    /// A call whose arguments are slices of `input`, in their order.
+    #[inline]
+    pub(super) fn borrowed(call: Call, input: &[u8], args: [&[u8]; 3], len: usize) -> Self {
+        let spans = args.map(|arg| span(arg.as_ptr().addr() - input.as_ptr().addr(), arg.len()));
+        Self::Borrowed(call.spec(), spans, len)
+    }
+
+    fn line(text: &str) -> Self {
+        Self::owned(Call::Respond, &[&[text.as_bytes(), b"\r\n"].concat()])
+    }
+
+    fn line_unless_quiet(request: &[u8], text: &str) -> Self {
+        if has_noreply(request) { Self::owned(Call::Respond, &[b""]) } else { Self::line(text) }
+    }
+}
+
+fn span(start: usize, len: usize) -> Span {
+    Span { start: start as u32, len: len as u32 }
+}
+
+/// A request that takes several commands.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Sequel {
+    #[default]
+    None,
+    /// More keys of a retrieval command follow, and the whole line has arrived.
+    Keys { has_cas: bool, exptime: Option<i32> },
+    /// The shards have updated their gauges for the `stats` request that comes next.
+    Stats,
+}
+
+/// The framing state of one memcached connection.
+#[derive(Debug, Default)]
+pub struct Framer {
+    /// Bytes of a rejected value that are still to be discarded.
+    pub(super) skip: u32,
+    pub(super) sequel: Sequel,
+    has_begun: bool,
+}
+
+impl Framer {
+    /// Whether the next bytes belong to a value that is too large.
+    #[inline]
+    pub fn is_skipping(&self) -> bool {
+        self.skip > 0
+    }
+
+    /// Frames the next command of `input[*at..]`, and advances `at` past the bytes that it has used.
+    /// The first request selects the session's protocol.
+    pub fn next(
+        &mut self,
+        input: &[u8],
+        at: &mut usize,
+        session: &mut Session,
+        settings: &MemcachedSettings,
+    ) -> Frame {
+        self.discard(input, at);
+        let Some(first) = input.get(*at) else { return Frame::Incomplete };
+        if !std::mem::replace(&mut self.has_begun, true) && session.commands == 0 && *first == 0x80
+        {
+            session.protocol = Protocol::MemcachedBinary;
+        }
+        let frame = match self.sequel {
+            Sequel::Keys { has_cas, exptime } => self.next_key(input, at, has_cas, exptime),
+            _ if session.protocol == Protocol::Memcached => {
+                self.text(input, at, session.authenticated, settings)
+            }
+            _ => frame_binary::next(self, input, at, session.authenticated, settings),
+        };
+        self.discard(input, at);
+        frame
+    }
+
+    fn discard(&mut self, input: &[u8], at: &mut usize) {
+        let len = (self.skip as usize).min(input.len() - *at);
+        (*at, self.skip) = (*at + len, self.skip - len as u32);
+    }
+
+    /// Returns the first of the two commands of `stats` and then the second, which ends the request.
+    pub(super) fn stats(&mut self, args: &[&[u8]], at: &mut usize, start: usize) -> Frame {
+        if std::mem::take(&mut self.sequel) == Sequel::Stats {
+            return Frame::owned(Call::Stats, args);
+        }
+        (self.sequel, *at) = (Sequel::Stats, start);
+        Frame::owned(Call::Gauges, &[b""])
+    }
+
+    fn text(
+        &mut self,
+        input: &[u8],
+        at: &mut usize,
+        is_authenticated: bool,
+        settings: &MemcachedSettings,
+    ) -> Frame {
+        let (start, rest) = (*at, &input[*at..]);
+        let is_retrieval = is_authenticated && matches!(rest, [b'g', b'e' | b'a', b't', ..]);
+        let max = if is_retrieval { MAX_RETRIEVAL_BYTES } else { MAX_LINE_BYTES };
+        let Some(len) = rest.iter().take(max).position(|byte| *byte == b'\n') else {
+            if rest.len() < max {
+                return Frame::Incomplete;
+            }
+            *at = input.len();
+            return Frame::owned(Call::Quit, &[b"CLIENT_ERROR line too long\r\n"]);
+        };
+        let line = rest[..len].strip_suffix(b"\r").unwrap_or(&rest[..len]);
+        *at += len + 1;
+        let mut words = tokens(line);
+        let (name, second) = (words.next().unwrap_or_default(), words.next());
+        let end = &line[line.len()..];
+        match (name, second) {
+            (b"set", _) if !is_authenticated => self.credentials(input, at, start, line),
+            // A web page could otherwise make a browser send commands in a request body.
+            _ if matches!(line.split_last_chunk::<9>(), Some((_, b" HTTP/1.0" | b" HTTP/1.1"))) => {
+                Frame::owned(Call::Quit, &[b""])
+            }
+            _ if !is_authenticated => Frame::line("CLIENT_ERROR unauthenticated"),
+            (b"get" | b"gets" | b"gat" | b"gats", Some(_)) => self.retrieval(input, at, line),
+            (b"set" | b"add" | b"replace" | b"append" | b"prepend" | b"cas", _) => {
+                match StorageLine::parse(line) {
+                    Ok(storage) => self.with_value(
+                        input,
+                        (at, start),
+                        Call::Store,
+                        [line, storage.key],
+                        storage.len,
+                        settings,
+                    ),
+                    Err(BAD_FORMAT) => Frame::line_unless_quiet(line, BAD_FORMAT),
+                    Err(error) => Frame::line(error),
+                }
+            }
+            (
+                b"delete" | b"incr" | b"decr" | b"touch" | b"mg" | b"ms" | b"md" | b"ma" | b"me",
+                Some(key),
+            ) if key.len() > MAX_KEY_BYTES => Frame::line(BAD_FORMAT),
+            (b"delete" | b"incr" | b"decr" | b"touch", Some(key)) => {
+                Frame::borrowed(Call::Change, input, [line, key, end], 3)
+            }
+            (b"ms", Some(key)) => match words.next().map(parse::<i32>) {
+                Some(Some(len @ 0..)) => self.with_value(
+                    input,
+                    (at, start),
+                    Call::MetaWrite,
+                    [line, key],
+                    len as usize,
+                    settings,
+                ),
+                _ => Frame::line(BAD_FORMAT),
+            },
+            (b"mg" | b"md" | b"ma" | b"me", Some(key)) => {
+                let is_read =
+                    matches!(name, b"mg" | b"me") && !words.any(|flag| b"NT".contains(&flag[0]));
+                keyed(
+                    if is_read { Call::MetaRead } else { Call::MetaWrite },
+                    input,
+                    [line, key, end],
+                )
+            }
+            (b"mg" | b"ms" | b"md" | b"ma" | b"me", None) => Frame::line(BAD_FORMAT),
+            (b"stats", _) => self.stats(&[line, second.unwrap_or_default()], at, start),
+            _ => keyless(line, settings),
+        }
+    }
+
+    fn retrieval(&mut self, input: &[u8], at: &mut usize, line: &[u8]) -> Frame {
+        let mut words = tokens(line);
+        let name = words.next().unwrap_or_default();
+        let exptime = match name.starts_with(b"gat").then(|| parse(words.next()?)) {
+            Some(None) => return Frame::line("CLIENT_ERROR invalid exptime argument"),
+            exptime => exptime.flatten(),
+        };
+        if line.len() > MAX_KEY_BYTES && words.clone().any(|key| key.len() > MAX_KEY_BYTES) {
+            return Frame::line(BAD_FORMAT);
+        }
+        let Some(first) = words.next() else { return Frame::line("END") };
+        *at = first.as_ptr().addr() - input.as_ptr().addr();
+        self.next_key(input, at, name.len() == 4, exptime)
+    }
+
+    /// Frames the key at `at`. A third argument marks the last key of the line.
+    #[inline]
+    fn next_key(
+        &mut self,
+        input: &[u8],
+        at: &mut usize,
+        has_cas: bool,
+        exptime: Option<i32>,
+    ) -> Frame {
+        let rest = &input[*at..];
+        let mut len =
+            rest.iter().position(|byte| matches!(byte, b' ' | b'\n')).unwrap_or(rest.len());
+        len -= usize::from(len > 0 && rest[len - 1..].starts_with(b"\r\n"));
+        let gap = rest[len..].iter().take_while(|byte| **byte == b' ').count();
+        let line_end = match rest[len + gap..] {
+            [b'\r', b'\n', ..] => 2,
+            [b'\n', ..] => 1,
+            _ => 0,
+        };
+        *at += len + gap + line_end;
+        self.sequel = if line_end == 0 { Sequel::Keys { has_cas, exptime } } else { Sequel::None };
+        let (count, args) =
+            (2 + usize::from(line_end > 0), [&rest[..0], &rest[..len], &rest[len..len]]);
+        match exptime {
+            None => {
+                Frame::borrowed(if has_cas { Call::Gets } else { Call::Get }, input, args, count)
+            }
+            Some(exptime) => {
+                let head = format!("gat{} {exptime}", if has_cas { "s" } else { "" });
+                Frame::owned(Call::Gat, &[head.as_bytes(), args[1], b""][..count])
+            }
+        }
+    }
+
+    /// Frames a request with a value of `len` bytes at `at`. One that is too large reaches its command
+    /// without the value.
+    fn with_value(
+        &mut self,
+        input: &[u8],
+        (at, start): (&mut usize, usize),
+        call: Call,
+        [line, key]: [&[u8]; 2],
+        len: usize,
+        settings: &MemcachedSettings,
+    ) -> Frame {
+        if len > settings.max_item_bytes as usize {
+            self.skip = len as u32 + 2;
+            return keyed(call, input, [line, key, &line[line.len()..]]);
+        }
+        match data_block(input, at, start, len) {
+            None => Frame::Incomplete,
+            Some((value, b"\r\n")) => keyed(call, input, [line, key, value]),
+            Some(_) => Frame::line_unless_quiet(line, "CLIENT_ERROR bad data chunk"),
+        }
+    }
+
+    /// Frames the `set` whose value is a user name and a password.
+    fn credentials(&mut self, input: &[u8], at: &mut usize, start: usize, line: &[u8]) -> Frame {
+        let Some(len) =
+            tokens(line).nth(4).and_then(parse).filter(|len| *len <= MAX_CREDENTIALS_BYTES)
+        else {
+            return Frame::owned(Call::Quit, &[b"CLIENT_ERROR unauthenticated\r\n"]);
+        };
+        data_block(input, at, start, len)
+            .map_or(Frame::Incomplete, |(value, _)| Frame::owned(Call::Auth, &[b"", value]))
+    }
+}
+
+/// Takes a value and the two bytes after it. If they have not arrived, `at` returns to `start`.
+fn data_block<'a>(
+    input: &'a [u8],
+    at: &mut usize,
+    start: usize,
+    len: usize,
+) -> Option<(&'a [u8], &'a [u8])> {
+    let block = input[*at..].get(..len + 2);
+    *at = block.map_or(start, |block| *at + block.len());
+    block.map(|block| block.split_at(len))
+}
+
+/// Frames a command with a key, which the `b` flag of a meta command has in base64.
+fn keyed(call: Call, input: &[u8], [line, key, value]: [&[u8]; 3]) -> Frame {
+    if call == Call::Store || !tokens(line).skip(2).any(|flag| flag[0] == b'b') {
+        return Frame::borrowed(call, input, [line, key, value], 3);
+    }
+    match STANDARD.decode(key) {
+        Ok(key) => Frame::owned(call, &[line, &key, value]),
+        Err(_) => Frame::line("CLIENT_ERROR error decoding key"),
+    }
+}
+
+fn keyless(line: &[u8], settings: &MemcachedSettings) -> Frame {
+    let words: Vec<&[u8]> = tokens(line).take(4).collect();
+    let quiet = |text| Frame::line_unless_quiet(line, text);
+    match words[..] {
+        [b"mn", ..] => Frame::line("MN"),
+        [b"version", ..] => Frame::line(&format!("VERSION {VERSION}")),
+        [b"quit", ..] => Frame::owned(Call::Quit, &[b""]),
+        [b"verbosity", level] | [b"verbosity", level, _] => {
+            quiet(parse::<u32>(level).map_or(BAD_FORMAT, |_| "OK"))
+        }
+        [b"flush_all", ref options @ ..] if options.len() < 3 => {
+            match options
+                .first()
+                .filter(|it| **it != b"noreply")
+                .map_or(Some(0), |it| parse::<i32>(it))
+            {
+                _ if !settings.allows_flush_all => quiet("CLIENT_ERROR flush_all not allowed"),
+                None => quiet("CLIENT_ERROR invalid exptime argument"),
+                Some(1..) => quiet("CLIENT_ERROR flush_all with a delay is not supported"),
+                Some(_) => Frame::owned(Call::Flush, &[line]),
+            }
+        }
+        [b"shutdown", ..] => Frame::line("ERROR: shutdown not enabled"),
+        _ => Frame::line("ERROR"),
+    }
+}

@@ -1,0 +1,121 @@
+//! Parses the flags of meta commands, and encodes the flags that a response returns.
+
+use super::{parse, tokens};
+use crate::reply::Reply;
+use crate::store::Item;
+use crate::time::{Now, UnixMs};
+
+const MAX_OPAQUE_BYTES: usize = 32;
+const BAD_TOKEN: &str = "CLIENT_ERROR bad token in command line format";
+
+/// The validated flags of one request.
+#[derive(Clone, Copy)]
+pub(super) struct MetaFlags<'a> {
+    line: &'a [u8],
+    /// Words of the line before the flags.
+    skipped: usize,
+    /// One bit for each ASCII letter that is present.
+    present: u128,
+}
+
+/// The values that a response can return about an item.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct ItemInfo {
+    pub(super) cas: u64,
+    pub(super) flags: u32,
+    pub(super) len: usize,
+    pub(super) expires: Option<UnixMs>,
+    pub(super) was_fetched: bool,
+    pub(super) idle_seconds: u64,
+}
+
+impl From<Item<'_>> for ItemInfo {
+    fn from(Item { value, meta, expires, was_fetched, idle_seconds }: Item<'_>) -> Self {
+        Self {
+            cas: meta.cas,
+            flags: meta.flags,
+            len: value.bytes().len(),
+            expires,
+            was_fetched,
+            idle_seconds,
+        }
+    }
+}
+
+impl ItemInfo {
+    /// The remaining seconds of the item; `None` if it never expires.
+    pub(super) fn ttl(&self, now: Now) -> Option<u64> {
+        self.expires.map(|at| at.0.saturating_sub(now.unix_ms().0).div_ceil(1_000))
+    }
+}
+
+impl<'a> MetaFlags<'a> {
+    /// Parses the words after the first `skipped` ones. The error is the response.
+    pub(super) fn parse(line: &'a [u8], skipped: usize) -> Result<Self, &'static str> {
+        let mut present = 0;
+        for flag in tokens(line).skip(skipped) {
+            let (letter, token) = (flag[0], &flag[1..]);
+            let is_valid = match letter {
+                b'N' | b'R' | b'T' => parse::<i32>(token).is_some(),
+                b'C' | b'D' | b'E' | b'J' => parse::<u64>(token).is_some(),
+                b'F' => parse::<u32>(token).is_some(),
+                b'M' if token.len() != 1 => {
+                    return Err("CLIENT_ERROR incorrect length for M token");
+                }
+                b'O' if flag.len() > MAX_OPAQUE_BYTES => {
+                    return Err("CLIENT_ERROR opaque token too long");
+                }
+                _ if b"bcfhklqstuvxILMOP".contains(&letter) => true,
+                _ => return Err("CLIENT_ERROR invalid flag"),
+            };
+            if present >> letter & 1 == 1 {
+                return Err("CLIENT_ERROR duplicate flag");
+            }
+            present |= is_valid.then_some(1_u128 << letter).ok_or(BAD_TOKEN)?;
+        }
+        Ok(Self { line, skipped, present })
+    }
+
+    pub(super) fn has(self, letter: u8) -> bool {
+        self.present >> letter & 1 == 1
+    }
+
+    fn token(self, letter: u8) -> Option<&'a [u8]> {
+        let mut flags = self.has(letter).then(|| tokens(self.line).skip(self.skipped))?;
+        flags.find(|flag| flag[0] == letter).map(|flag| &flag[1..])
+    }
+
+    pub(super) fn number<T: std::str::FromStr>(self, letter: u8) -> Option<T> {
+        self.token(letter).and_then(parse)
+    }
+
+    /// The letter after the `M` flag.
+    pub(super) fn mode(self) -> Option<u8> {
+        self.token(b'M').map(|mode| mode[0])
+    }
+
+    /// Appends the requested flags in their order. `O` and `k` are always returned, and the others
+    /// if they are in `returned`.
+    pub(super) fn encode(self, returned: &[u8], item: &ItemInfo, now: Now, reply: &mut Reply) {
+        let is_returned = |flag: &&[u8]| b"Ok".contains(&flag[0]) || returned.contains(&flag[0]);
+        for flag in tokens(self.line).skip(self.skipped).filter(is_returned) {
+            reply.raw(&[b' ', flag[0]]);
+            match flag[0] {
+                b'c' => reply.decimal(item.cas),
+                b'f' => reply.decimal(item.flags.into()),
+                b'h' => reply.decimal(item.was_fetched.into()),
+                b'l' => reply.decimal(item.idle_seconds),
+                b's' => reply.decimal(item.len as u64),
+                b't' => match item.ttl(now) {
+                    Some(seconds) => reply.decimal(seconds),
+                    None => reply.raw(b"-1"),
+                },
+                b'k' => {
+                    reply.raw(tokens(self.line).nth(1).unwrap_or_default());
+                    reply.raw(if self.has(b'b') { b" b" } else { b"" });
+                }
+                _ => reply.raw(&flag[1..]),
+            }
+        }
+    }
+}

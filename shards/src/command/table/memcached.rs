@@ -1,0 +1,79 @@
+//! Table entries of the commands that execute memcached requests. They have no container, so Redis
+//! clients cannot name them.
+#![forbid(unsafe_code)]
+
+use super::command;
+use crate::command::memcached::{binary, meta, server, text};
+use crate::command::spec::Handler;
+use crate::command::{COMMANDS, CommandSpec, Flags, Group, Keys, RequestPolicy, ResponsePolicy};
+
+/// The commands of [`ALL`], in its order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::command) enum Call {
+    Get,
+    Gets,
+    Gat,
+    Store,
+    Change,
+    MetaRead,
+    MetaWrite,
+    BinaryRead,
+    BinaryWrite,
+    Respond,
+    Quit,
+    Auth,
+    Flush,
+    Gauges,
+    Stats,
+}
+
+impl Call {
+    #[inline]
+    pub(in crate::command) fn spec(self) -> &'static CommandSpec {
+        &COMMANDS[COMMANDS.len() - ALL.len() + self as usize] // the last group of the table
+    }
+}
+
+const fn entry(name: &'static str, handler: Handler, flags: &[Flags], keys: Keys) -> CommandSpec {
+    command(name, -1, "", handler).is(Group::Memcached, flags, keys).doc(
+        "0.1.0",
+        "O(1)",
+        "Executes a memcached request.",
+    )
+}
+
+const fn read(name: &'static str, handler: Handler) -> CommandSpec {
+    entry(name, handler, &[Flags::READONLY, Flags::FAST], Keys::ONE).key_access(&["RO access"])
+}
+
+const fn write(name: &'static str, handler: Handler) -> CommandSpec {
+    entry(name, handler, &[Flags::WRITE, Flags::FAST], Keys::ONE).key_access(&["RW access update"])
+}
+
+/// The flags of commands that every client may run, and that no log shows.
+const SILENT: &[Flags] = &[Flags::NO_AUTH, Flags::FAST, Flags::SKIP_MONITOR, Flags::SKIP_SLOWLOG];
+
+pub(super) const ALL: &[CommandSpec] = &[
+    read("memcached|get", text::get),
+    read("memcached|gets", text::gets),
+    write("memcached|gat", text::gat),
+    write("memcached|store", text::store),
+    write("memcached|change", text::change),
+    read("memcached|meta-read", meta::execute),
+    write("memcached|meta-write", meta::execute),
+    read("memcached|binary-read", binary::execute),
+    write("memcached|binary-write", binary::execute),
+    entry("memcached|respond", server::respond, SILENT, Keys::NONE),
+    entry("memcached|quit", server::quit, SILENT, Keys::NONE),
+    entry("memcached|auth", server::auth, SILENT, Keys::NONE),
+    entry(
+        "memcached|flush",
+        server::flush,
+        &[Flags::WRITE, Flags::KEYSPACE, Flags::DANGEROUS],
+        Keys::NONE,
+    )
+    .request_policy(RequestPolicy::AllShards(ResponsePolicy::Done)),
+    entry("memcached|gauges", server::gauges, SILENT, Keys::NONE)
+        .request_policy(RequestPolicy::AllShards(ResponsePolicy::DoneIndependently)),
+    entry("memcached|stats", server::stats, &[], Keys::NONE),
+];

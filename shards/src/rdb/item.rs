@@ -1,0 +1,22 @@
+//! The memcached metadata of strings in RDB files: an auxiliary field before the key, which other
+//! servers skip.
+
+use super::{mark, put_string};
+use crate::store::ItemMeta;
+
+pub(super) const FIELD: &[u8] = b"corelane-item";
+
+/// Appends the auxiliary field for the next key, unless that is an ordinary string.
+pub(crate) fn put_meta(out: &mut Vec<u8>, meta: ItemMeta) {
+    if !meta.is_empty() {
+        out.push(mark::NOTE);
+        put_string(out, FIELD);
+        put_string(out, format!("{} {} {}", meta.flags, meta.cas, meta.state).as_bytes());
+    }
+}
+
+pub(super) fn parse_meta(value: &[u8]) -> Option<ItemMeta> {
+    let mut words = str::from_utf8(value).ok()?.split(' ');
+    let (flags, cas) = (words.next()?.parse().ok()?, words.next()?.parse().ok()?);
+    Some(ItemMeta { flags, cas, state: words.next()?.parse().ok()? })
+}
