@@ -198,8 +198,10 @@ impl Scaler {
     }
 
     fn may_take_a_core(&mut self, load: Load, now: Nanos) -> bool {
-        load.idle.is_none_or(|cores| cores >= MIN_IDLE)
-            || now.since(*self.waiting_since.get_or_insert(now)) >= MAX_IDLE_WAIT
+        let is_due = load.idle.is_none_or(|cores| cores >= MIN_IDLE)
+            || now.since(*self.waiting_since.get_or_insert(now)) >= MAX_IDLE_WAIT;
+        self.waiting_since.take_if(|_| is_due);
+        is_due
     }
 
     fn undo(&mut self) {

@@ -53,6 +53,7 @@ impl Shard {
         let origin = session.stands_for.filter(|_| session.is_remote);
         let shard = origin.map_or(self.id, |(shard, _)| shard);
         let (first, last) = self.port_partition().slots(shard).into_inner();
+        // The number of key shards divides that of the ports, so one shard has the whole range.
         Some(ClusterPort { home: self.partition.home(first), first, last })
     }
 

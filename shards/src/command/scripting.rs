@@ -309,7 +309,7 @@ fn reply(
         };
         shard.stats.count_error(reason);
         reply.error(reason.as_bytes());
-        if spec.group == Group::Limits {
+        if spec.group == Group::Limits && !shard.is_cluster_for(session) {
             run.script().require_other_shards();
         }
         return;

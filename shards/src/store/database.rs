@@ -150,6 +150,17 @@ impl Database {
         None
     }
 
+    /// Replaces the partitions that lie within `slots` with empty ones, and returns the old ones.
+    pub(super) fn replace_with_empty(&mut self, slots: &Range<u16>) -> Vec<Db> {
+        let memory = self.other.memory.clone();
+        let taken = self.take(slots, &memory);
+        for partition in &taken {
+            let index = Index::new(partition.index.slots(), memory.clone());
+            self.insert(Box::new(Db::new(index, memory.clone(), self.totals.clone())));
+        }
+        taken.into_iter().map(|partition| *partition).collect()
+    }
+
     /// Removes the partitions that lie within `slots`, and charges them to `memory`.
     #[expect(clippy::vec_box, reason = "a partition travels as the box that it is kept in")]
     pub(super) fn take(&mut self, slots: &Range<u16>, memory: &Rc<Memory>) -> Vec<Box<Db>> {

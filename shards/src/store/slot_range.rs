@@ -4,7 +4,7 @@
 
 use super::{OwnedValue, ScanCursor, ScanRange, Store};
 use crate::ids::DbId;
-use crate::journal::SlotRange;
+use crate::journal::{Record, SlotRange};
 use crate::stripes::StripeSet;
 use crate::time::Now;
 
@@ -27,31 +27,50 @@ impl Store {
             rank = rest.unwrap_or(rank);
             rest.is_none()
         })?;
-        // The keys from that slot on may all have expired.
-        let mut keys = self.keys_in(db, &(slot..=slot), false, now);
-        if keys.is_empty() {
-            keys = self.keys_in(db, slots, false, now);
-        }
-        let index = rank.checked_rem(keys.len())?;
-        Some(keys.swap_remove(index))
+        // The keys from that rank on may all have expired.
+        self.live_key(db, &(slot..=*slots.end()), rank, now)
+            .or_else(|| self.live_key(db, slots, 0, now))
     }
 
-    /// Removes all keys of `slots`. As with [`Store::flush`], they cause no keyspace events.
-    pub(crate) fn flush_slots(&mut self, db: DbId, slots: &SlotRange, now: Now) {
-        let hasher = self.hasher();
-        for slot in StripeSet::ALL.slots(slots) {
-            for key in self.keys_in(db, &(slot..=slot), true, now) {
-                self.remove(db, hasher.key(key.as_value().bytes()), now);
+    /// The live key of `slots` that follows `skip` others.
+    fn live_key(&self, db: DbId, slots: &SlotRange, skip: usize, now: Now) -> Option<OwnedValue> {
+        let mut range = ScanRange {
+            from: ScanCursor::of_slot(*slots.start()),
+            last: *slots.end(),
+            expired: false,
+        };
+        let (mut seen, mut found) = (0, None);
+        loop {
+            (range.from, _) = self.scan(db, range, 1, usize::MAX, now, &mut |key, _| {
+                if seen == skip {
+                    found = Some(key.to_owned());
+                }
+                seen += 1;
+            });
+            let is_at_end = range.from == ScanCursor(0)
+                || range.from.slot().is_none_or(|slot| slot > range.last);
+            if found.is_some() || is_at_end {
+                return found;
             }
         }
-        self.take_changes();
     }
 
-    fn keys_in(&self, db: DbId, slots: &SlotRange, expired: bool, now: Now) -> Vec<OwnedValue> {
-        let range =
-            ScanRange { from: ScanCursor::of_slot(*slots.start()), last: *slots.end(), expired };
-        let mut keys = Vec::new();
-        self.scan(db, range, usize::MAX, usize::MAX, now, &mut |key, _| keys.push(key.to_owned()));
-        keys
+    /// [`Store::flush`] for `slots`, which consist of whole partitions.
+    pub(crate) fn flush_slots(&mut self, db: DbId, slots: &SlotRange) {
+        self.save_slots_for_dumps(db, slots);
+        let (database, hasher) = (&mut self.dbs[usize::from(db.0)], &self.hasher);
+        self.watches.touch_db(db, |key| {
+            let key = hasher.key(key);
+            slots.contains(&key.at.slot) && database.contains(key)
+        });
+        let keys_before = database.len();
+        let removed = database.replace_with_empty(&(slots.start().get()..slots.end().get() + 1));
+        let keys = keys_before - database.len();
+        self.memory.note_move();
+        self.freeing.extend(removed.into_iter().map(|partition| partition.into_freeing(None)));
+        if let Some(recorder) = &mut self.recorder {
+            recorder.record_emptied(&Record::Emptied { db, slots: slots.clone() }, keys);
+        }
+        self.release(0);
     }
 }

@@ -250,3 +250,34 @@ fn scripts_can_take_the_name_of_the_throttle_command_from_data() {
     assert!(client.call(assembled).is_error());
     assert_eq!(client.call(assembled).items()[2].int(), 8);
 }
+
+#[test]
+fn a_flush_of_one_port_reaches_the_journal_and_spares_a_running_export() {
+    let dir = Folder::new();
+    let data = dir.path("data").display().to_string();
+    let options = || automatic(Options::default(), 2).arg("--data-dir").arg(&data);
+    let node = Node::start_with(options().arg("--durability").arg("always"));
+    let mut exporter = node.client();
+    eventually("the keys are loaded", SOON, || !exporter.call("DBSIZE").is_error());
+    await_key_shards(&node, 1);
+    // The export reaches the key `a` after several chunks.
+    for n in 0..8 {
+        exporter.command(&["SET", &format!("{{b}}{n}"), &"x".repeat(200_000)]);
+    }
+    exporter.call("SET a flushed EX 1000");
+    let mut chunks = vec![exporter.call("CL.EXPORT")];
+    let mut client = node.cluster_client(1);
+    assert_eq!(["FLUSHALL", "SET {a}new 1"].map(|words| report(&mut client, words)), ["+OK"; 2]);
+    assert_eq!(node.info("corelane_key_shards"), "1");
+    while chunks.last() != Some(&resp::Value::NullBulk) {
+        chunks.push(exporter.call("CL.EXPORT"));
+    }
+    let exported: String = chunks.iter().map(resp::render).collect();
+    assert_eq!((exported.matches("flushed").count(), exported.contains("{a}new")), (1, false));
+    node.signal(Signal::KILL);
+    drop(node);
+    let node = Node::start_with(options());
+    let mut client = node.client();
+    eventually("the keys are loaded", SOON, || !client.call("DBSIZE").is_error());
+    assert_eq!([client.call("DBSIZE").int(), client.call("EXISTS a").int()], [9, 0]);
+}

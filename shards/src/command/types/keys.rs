@@ -252,7 +252,7 @@ fn flush_mode(c: &Context<'_>) -> Done {
 /// Empties a database, or the part of it that belongs to the client's cluster port.
 fn flush_for_client(c: &mut Context<'_>, db: DbId) {
     match c.shard.shared_port_slots(c.session) {
-        Some(slots) => c.shard.store.flush_slots(db, &slots, c.now),
+        Some(slots) => c.shard.store.flush_slots(db, &slots),
         None => c.shard.store.flush(db),
     }
 }

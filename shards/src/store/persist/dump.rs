@@ -213,6 +213,19 @@ impl Store {
         });
     }
 
+    /// Encodes the remaining keys of `slots` for running dumps at once, before they are flushed.
+    pub(in crate::store) fn save_slots_for_dumps(&mut self, db: DbId, slots: &SlotRange) {
+        let (start, end) =
+            (ScanCursor::of_slot(*slots.start()), ScanCursor::within(*slots.end(), 1, 1));
+        self.update_dumps(|dump, store| {
+            store.export(dump.cursor.clamp(start, end), end, &mut |entry| {
+                if entry.db == db {
+                    dump.add(&entry);
+                }
+            });
+        });
+    }
+
     pub(in crate::store) fn swap_in_dumps(&mut self, a: DbId, b: DbId) {
         self.dumps.iter_mut().for_each(|dump| dump.origins.swap(a.0.into(), b.0.into()));
     }
