@@ -5,6 +5,7 @@
 
 #![forbid(unsafe_code)]
 
+mod authentication;
 mod cni;
 mod identity;
 mod namespace;

@@ -68,6 +68,9 @@ impl HttpProxy {
         for (name, value) in exchange.identity().headers.iter() {
             filtering.state.request.headers.add_trusted(name, value);
         }
+        exchange
+            .auth_cookies()
+            .for_each(|it| filtering.state.response.add_default("Set-Cookie", it));
         if let Some(session) = &plan.session {
             let request = routed.for_filters(served, &self.scratch.fields, exchange);
             (filtering.state.session, filtering.backend) =

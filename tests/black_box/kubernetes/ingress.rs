@@ -1,6 +1,7 @@
 //! Ingresses with the chart's gateway, in a cluster without the Gateway API.
 
 use std::fs;
+use std::io::{BufRead, BufReader, Write};
 use std::process::Command;
 
 use serde_json::{Value, json};
@@ -8,6 +9,7 @@ use support::certificates::Authority;
 use support::http_client::HttpClient;
 use support::kubernetes::{ApiServer, LIMIT, Process, SYSTEM, endpoint_slice};
 use support::machines::{self, Machines};
+use support::tcp_server::Server;
 use support::{http, tools};
 
 use super::{add_service, await_outcome, await_result, get, on_machine, start_backends};
@@ -54,6 +56,7 @@ fn ingresses_are_served_with_their_annotations() {
         add_service(&api, "shop", "a", "a");
         rewrites_and_limits_requests(&api);
         denies_and_reports_authentication(&api);
+        authenticates(&api);
         uses_tls_on_both_sides(&api);
     });
 }
@@ -89,7 +92,7 @@ fn rewrites_and_limits_requests(api: &ApiServer) {
 }
 
 fn denies_and_reports_authentication(api: &ApiServer) {
-    add_ingress(api, "admin", ("/", "a"), &["auth-url=http://auth", "proxy-buffering=off"]);
+    add_ingress(api, "admin", ("/", "a"), &["auth-tls-secret=shop/ca", "proxy-buffering=off"]);
     await_outcome(on_machine(0, 80), "admin.test/", "403");
     await_result("the Events", "admin AccessDenied, admin UnsupportedAnnotation", || {
         let (_, list) = api.send("GET", "/api/v1/namespaces/shop/events", "");
@@ -109,6 +112,49 @@ fn denies_and_reports_authentication(api: &ApiServer) {
         &[&format!("whitelist-source-range={}/24", machines::address(0))],
     );
     await_outcome(on_machine(0, 80), "admin.test/", "a");
+}
+
+fn authenticates(api: &ApiServer) {
+    let hash = tools::must(Command::new("openssl").args(["passwd", "-apr1", "secret"]), LIMIT);
+    api.apply("Secret", "shop/users", &format!("stringData: {{auth: 'ada:{}'}}", hash.trim()));
+    add_ingress(
+        api,
+        "basic",
+        ("/", "a"),
+        &["auth-type=basic", "auth-secret=users", "auth-realm=Staff"],
+    );
+    let status = |url, headers: &[&str]| {
+        get(on_machine(0, 80), url, headers).unwrap_or_default().status.to_string()
+    };
+    await_result("a valid password", "200", || {
+        status("basic.test/", &["Authorization:Basic YWRhOnNlY3JldA=="])
+    });
+    assert_eq!(status("basic.test/", &["Authorization:Basic YWRhOndyb25n"]), "401");
+    assert!(response_header("basic.test/", &[], "www-authenticate").contains("\"Staff\""));
+
+    let service = Server::start(|mut stream| {
+        let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+        let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+        let is_known = head.iter().any(|line| line.ends_with("session=old"));
+        let status = if is_known && head[0].starts_with("POST /check ") { 202 } else { 401 };
+        let headers = "Set-Cookie: session=new\r\nContent-Length: 0\r\nConnection: close";
+        let _ = write!(stream, "HTTP/1.1 {status} X\r\n{headers}\r\n\r\n");
+    });
+    let url = format!("auth-url=http://{}/check", service.at);
+    add_ingress(
+        api,
+        "sso",
+        ("/", "a"),
+        &[&url, "auth-method=POST", "auth-signin=https://$host/start"],
+    );
+    await_result(
+        "the sign-in page",
+        "https://sso.test/start?rd=http://sso.test%2Fx%3Fa%3D1",
+        || response_header("sso.test/x?a=1", &[], "location"),
+    );
+    let accepted =
+        get(on_machine(0, 80), "sso.test/", &["Cookie:session=old"]).expect("a response");
+    assert_eq!((accepted.status, accepted.field("set-cookie")), (200, Some("session=new")));
 }
 
 fn uses_tls_on_both_sides(api: &ApiServer) {

@@ -77,6 +77,10 @@ impl Fixture {
         if filters.access.iter().any(|access| !access.allows(&caller)) {
             return "403".into();
         }
+        if let Some(auth) = filters.auth.last() {
+            let service = auth.forward.as_ref().map(|it| format!("{}{}", it.host, it.target));
+            return format!("ask {}", service.or(auth.secrets().next().cloned()).unwrap());
+        }
         let weighted = config.rule(rule).weights().filter(|(weight, _)| *weight > 0);
         let names: Vec<_> = weighted.filter_map(|it| Some(config.backend(it.1?).name())).collect();
         match filters.list.first() {
@@ -169,6 +173,42 @@ fn the_longest_path_of_a_host_with_expressions_wins() {
 }
 
 #[test]
+fn authentication_covers_all_paths_but_acme_challenges() {
+    let mut fixture = fixture();
+    let (basic, url) = (("auth-type", "basic"), ("auth-url", "https://$host/oauth2/auth"));
+    let snippet = ("auth-snippet", "proxy_set_header X-Forwarded-Host $http_host;\n");
+    for (annotations, expected, event) in [
+        ([basic, ("auth-secret", "ns/users")], "ask ns/users", Some("InvalidSecret")),
+        ([basic, ("auth-secret", "other/users")], "403", Some("AccessDenied")),
+        (
+            [url, ("auth-signin", "https://$host/in?rd=$request_uri")],
+            "ask shop.test/oauth2/auth",
+            None,
+        ),
+        ([url, snippet], "ask shop.test/oauth2/auth", None),
+        (
+            [url, ("auth-cache-key", "$remote_user")],
+            "ask shop.test/oauth2/auth",
+            Some("UnsupportedAnnotation"),
+        ),
+        ([url, ("auth-snippet", "proxy_set_header Role admin;")], "403", Some("AccessDenied")),
+        ([url, ("auth-signin", "https://a/\r\nb: c")], "403", Some("AccessDenied")),
+    ] {
+        let paths = spec("shop.test", &["/ a", "/.well-known/acme-challenge/x b"]);
+        assert_eq!(
+            fixture.ingress("shop", &annotations, paths),
+            event.as_slice(),
+            "{annotations:?}"
+        );
+        fixture.expect(&[
+            ("http://shop.test/", expected),
+            ("http://shop.test/.well-known/acme-challenge/x", "b"),
+        ]);
+    }
+    assert_eq!(fixture.ingress("shop", &[url], spec("*.shop.test", &["/ a"])), ["AccessDenied"]);
+}
+
+#[test]
 fn an_unsupported_access_restriction_denies() {
     let mut fixture = fixture();
     for (annotation, expected, event) in [
@@ -177,7 +217,9 @@ fn an_unsupported_access_restriction_denies() {
         (("denylist-source-range", "10.0.0.1"), "403", None),
         (("denylist-source-range", "192.0.2.1"), "a", None),
         (("denylist-source-range", "office"), "403", Some("AccessDenied")),
-        (("auth-url", "http://auth"), "403", Some("AccessDenied")),
+        (("auth-url", "http://auth/$cookie_a"), "403", Some("AccessDenied")),
+        (("auth-signin", "http://login"), "403", Some("AccessDenied")),
+        (("auth-type", "digest"), "403", Some("AccessDenied")),
         (("auth-type", "basic"), "403", Some("AccessDenied")),
         (("auth-tls-secret", "ns/ca"), "403", Some("AccessDenied")),
         (("server-snippet", "location /x {deny all;}"), "403", Some("AccessDenied")),

@@ -213,6 +213,12 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
         if let Some(access) = &path.access {
             rule.filters.get_or_insert_default().access.push(access.clone());
         }
+        for auth in &path.auth {
+            rule.filters.get_or_insert_default().auth.push(auth.clone());
+            auth.secrets()
+                .filter_map(|it| self.check_users(it).err())
+                .for_each(|it| ingress.warn(it));
+        }
         self.routes.policies.apply(object, &mut rule);
         if path.rule.is_none() {
             return vec![rule];
@@ -232,6 +238,19 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
         });
         let backends = vec![(canary.weights.0, main), (canary.weights.1, Some(second))];
         selected.chain([Rule { backends, ..rule.clone() }]).collect()
+    }
+
+    /// Checks that the Secret `namespace/name` exists, and that all its users can log in.
+    fn check_users(&self, secret: &str) -> Result<(), Problem> {
+        let (namespace, name) = secret.split_once('/').unwrap_or_default();
+        let id = Id { namespace: namespace.into(), name: name.into() };
+        let problem = match self.routes.resolver.credentials(&id) {
+            Some(credentials) => {
+                credentials.user_errors.first().map(|it| format!("Secret {id}: {it}"))
+            }
+            None => Some(format!("there is no Opaque Secret {id}; all requests get 401")),
+        };
+        problem.map_or(Ok(()), |message| Err(Problem::new("InvalidSecret", message)))
     }
 
     /// Returns the index of the proxy backend for an Ingress path.

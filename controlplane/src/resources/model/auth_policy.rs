@@ -110,7 +110,15 @@ pub fn forward(url: &str, response_headers: Vec<String>) -> Result<Forward, Stri
         |name: &&String| CONSUMER_HEADERS.iter().any(|it| name.to_ascii_lowercase().ends_with(it));
     let consumer_header = response_headers.iter().find(names_consumer).cloned();
     let timeout_ns = DEFAULT_TIMEOUT.0;
-    Ok(Forward { origin, host, target, response_headers, consumer_header, timeout_ns })
+    Ok(Forward {
+        origin,
+        host,
+        target,
+        response_headers,
+        consumer_header,
+        timeout_ns,
+        ..Forward::default()
+    })
 }
 
 /// Parses a URL with one of these schemes, and also returns its scheme and authority.

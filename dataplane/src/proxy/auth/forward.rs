@@ -7,6 +7,7 @@ use routing::config::auth::Forward;
 use routing::identity::Pairs;
 use shards::time::Nanos;
 
+use super::sign_in::sign_in_url;
 use super::{Authentication, Outcome, Rejection, RuleAuth};
 use crate::http::{Fields, KnownHeader};
 use crate::proxy::HttpProxy;
@@ -42,11 +43,24 @@ pub(super) struct ForwardResponse {
     headers: Pairs,
     body: Vec<u8>,
     is_too_large: bool,
+    /// The URL for a client whose request the service rejects with 401.
+    sign_in_url: Option<Vec<u8>>,
 }
 
 impl ForwardResponse {
     fn is_success(&self) -> bool {
         (200..300).contains(&self.status)
+    }
+
+    /// Turns a 401 into a redirect to the sign-in page, if there is one. Only its cookies stay.
+    fn redirect_to_sign_in(&mut self) {
+        let Some(url) = self.sign_in_url.take().filter(|_| self.status == 401) else { return };
+        let mut headers = Pairs::default();
+        headers.push(b"Location", &url);
+        let cookies =
+            self.headers.iter().filter(|(name, _)| name.eq_ignore_ascii_case(b"set-cookie"));
+        cookies.for_each(|(name, value)| headers.push(name, value));
+        *self = Self { status: 302, headers, ..Self::default() };
     }
 
     /// Whether the response says that the request has no credentials.
@@ -83,7 +97,9 @@ impl RuleAuth {
 
 fn write_subrequest(out: &mut Vec<u8>, forward: &Forward, request: &Request<'_>) {
     let Request { bytes, head, fields, .. } = *request;
-    for part in ["GET ", &forward.target, " HTTP/1.1\r\nHost: ", &forward.host, "\r\n"] {
+    let (verb, length) =
+        if forward.is_post { ("POST ", "Content-Length: 0\r\n") } else { ("GET ", "") };
+    for part in [verb, &forward.target, " HTTP/1.1\r\nHost: ", &forward.host, "\r\n", length] {
         out.extend_from_slice(part.as_bytes());
     }
     for field in fields.iter() {
@@ -143,9 +159,11 @@ impl HttpProxy {
             policy.config.forward.as_ref().zip(policy.forward_backend).ok_or(failed)?;
         let request = routed.for_filters(served, &self.scratch.fields, exchange);
         write_subrequest(self.subrequests.begin_head(), forward, &request);
+        let sign_in_url = forward.sign_in.as_ref().map(|parts| sign_in_url(parts, &request));
         let subrequest = self.open_subrequest(id, backend, Nanos(forward.timeout_ns));
         let auth = self.authentication(id).ok_or(failed)?;
-        (auth.subrequest, auth.response) = (Some(subrequest), ForwardResponse::default());
+        (auth.subrequest, auth.response) =
+            (Some(subrequest), ForwardResponse { sign_in_url, ..ForwardResponse::default() });
         Ok(())
     }
 
@@ -180,6 +198,9 @@ impl HttpProxy {
                     auth.response.headers.push(name, value);
                 }
                 continue;
+            }
+            if forward.passes_cookies && name.eq_ignore_ascii_case(b"set-cookie") {
+                auth.cookies.push(name, value);
             }
             if forward.response_headers.iter().any(is_named) {
                 auth.identity.headers.push(name, value);
@@ -240,7 +261,7 @@ impl HttpProxy {
             .as_mut()
             .zip(routing.filters.as_mut())
             .ok_or(ProxyError::AuthUnavailable)?;
-        let response = std::mem::take(&mut auth.response);
+        let mut response = std::mem::take(&mut auth.response);
         if exchange.request.head.is_grpc {
             return Err(match response.status {
                 _ if response.asks_for_login() => ProxyError::BadCredentials,
@@ -249,6 +270,7 @@ impl HttpProxy {
                 _ => ProxyError::Denied,
             });
         }
+        response.redirect_to_sign_in();
         for (name, value) in response.headers.iter() {
             filtering.state.response.add_default(str::from_utf8(name).unwrap_or_default(), value);
         }

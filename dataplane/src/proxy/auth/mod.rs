@@ -14,11 +14,12 @@ mod log_fields;
 mod methods;
 mod phase;
 mod plan;
+mod sign_in;
 mod token_cache;
 mod workers;
 
 use credentials::TokenError;
-use routing::identity::{ANONYMOUS, Identity};
+use routing::identity::{ANONYMOUS, Identity, Pairs};
 use shards::time::Nanos;
 
 pub(super) use methods::{Attempt, Method};
@@ -57,6 +58,8 @@ pub(super) struct Authentication {
     /// The request to a forward authentication service, while it is open.
     subrequest: Option<ExchangeId>,
     response: ForwardResponse,
+    /// The `Set-Cookie` headers for the client from services that have accepted the request.
+    cookies: Pairs,
     /// The fields for the request's line in the access log.
     log_fields: Vec<u8>,
 }
@@ -135,6 +138,11 @@ impl Exchange {
     #[inline]
     pub(super) fn identity(&self) -> &Identity {
         self.routing.auth.as_ref().map_or(&ANONYMOUS, |auth| &auth.identity)
+    }
+
+    /// The cookies that forward authentication sets with the response.
+    pub(super) fn auth_cookies(&self) -> impl Iterator<Item = &[u8]> {
+        self.routing.auth.iter().flat_map(|auth| auth.cookies.iter()).map(|(_, value)| value)
     }
 
     /// Whether the request is a CORS preflight that has passed its AuthPolicies without credentials.

@@ -78,6 +78,27 @@ pub struct Forward {
     pub consumer_header: Option<String>,
     /// Timeout of the subrequest in nanoseconds.
     pub timeout_ns: u64,
+    /// Whether the subrequest is an empty POST instead of a GET.
+    pub is_post: bool,
+    /// The URL to which a client is redirected if the service responds with 401.
+    pub sign_in: Option<Vec<UrlPart>>,
+    /// Whether the client gets the cookies that the service sets when it accepts a request.
+    pub passes_cookies: bool,
+}
+
+/// A piece of a URL that depends on the request.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub enum UrlPart {
+    /// Fixed text.
+    Text(String),
+    /// `http` or `https`.
+    Scheme,
+    /// The request's authority.
+    Host,
+    /// The request's path and query.
+    Target,
+    /// The request's path and query, percent-encoded as the value of a query parameter.
+    EscapedTarget,
 }
 
 impl Auth {

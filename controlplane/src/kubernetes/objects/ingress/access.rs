@@ -1,11 +1,12 @@
-//! The source ranges of an Ingress. Any other access restriction denies all requests, since ignoring
-//! it would publish what its owner has protected.
+//! The source ranges of an Ingress. An unsupported access restriction denies all requests, since
+//! ignoring it would publish what its owner has protected.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use routing::config::access::{Access, AccessRule, Network};
 
 use super::annotations::{Annotations, NGINX};
+use super::auth;
 use crate::resources::model::Id;
 
 const ALLOW_LISTS: [&str; 2] = ["allowlist-source-range", "whitelist-source-range"];
@@ -44,26 +45,33 @@ const SNIPPET_RESTRICTIONS: [&str; 10] = [
 ];
 
 /// Builds the access policy of an Ingress path. An ACME challenge is exempt from restrictions that
-/// are not supported.
-pub(super) fn of_path(id: &Id, all: &Annotations<'_>, is_challenge: bool) -> Option<Access> {
+/// are not supported. `auth_error` describes an invalid annotation for authentication.
+pub(super) fn policy(
+    id: &Id,
+    annotations: &Annotations<'_>,
+    auth_error: Option<String>,
+    is_challenge: bool,
+) -> Option<Access> {
     let closed = Access { policy: id.to_string(), ..Access::default() };
-    let is_canary = all.flag("canary") == Some(true);
+    let is_canary = annotations.flag("canary") == Some(true);
     let deny_all = |reason: String| {
         if !is_canary {
-            all.warn("AccessDenied", format!("{reason}; all requests get 403"));
+            annotations.warn("AccessDenied", format!("{reason}; all requests get 403"));
         }
         Some(closed.clone())
     };
-    let mut denied = None;
-    for (key, _) in all.of_controllers().filter(|(key, value)| is_unsupported(key, value)) {
-        all.mark_used(key);
+    let mut denied = auth_error.and_then(deny_all);
+    for (key, _) in
+        annotations.of_controllers().filter(|(key, value)| is_unsupported(annotations, key, value))
+    {
+        annotations.mark_used(key);
         if !is_challenge {
             denied = deny_all(format!("{key} restricts access, and is not supported"));
         }
     }
-    let allow_list = ALLOW_LISTS.map(|name| all.list(name)).into_iter().flatten().next();
+    let allow_list = ALLOW_LISTS.map(|name| annotations.list(name)).into_iter().flatten().next();
     let mut access = Access { allows_others: allow_list.is_none(), ..closed.clone() };
-    for (list, allows) in [(all.list(DENY_LIST), false), (allow_list, true)] {
+    for (list, allows) in [(annotations.list(DENY_LIST), false), (allow_list, true)] {
         let Some(list) = list.filter(|list| !list.is_empty()) else { continue };
         let Some(addresses) = list.iter().map(|it| network(it)).collect() else {
             return deny_all(format!("the source ranges {} are malformed", list.join(",")));
@@ -72,16 +80,20 @@ pub(super) fn of_path(id: &Id, all: &Annotations<'_>, is_challenge: bool) -> Opt
     }
     let has_effect = !access.rules.is_empty() || !access.allows_others;
     let access = denied.or(has_effect.then_some(access));
-    if is_canary && access.is_some() {
+    let has_auth = || annotations.get("auth-type").or(annotations.get("auth-url")).is_some();
+    if is_canary && (access.is_some() || has_auth()) {
         let message = "a canary has only the access restrictions of its main Ingress";
-        all.warn("UnsupportedAnnotation", message.into());
+        annotations.warn("UnsupportedAnnotation", message.into());
     }
     access
 }
 
-fn is_unsupported(key: &str, value: &str) -> bool {
+fn is_unsupported(annotations: &Annotations<'_>, key: &str, value: &str) -> bool {
     let name = key.rsplit('/').next().unwrap_or_default();
-    let is_supported = key.starts_with(NGINX) && (ALLOW_LISTS.contains(&name) || name == DENY_LIST);
+    let is_supported = key.starts_with(NGINX)
+        && (ALLOW_LISTS.contains(&name)
+            || name == DENY_LIST
+            || auth::is_supported(annotations, name));
     if is_supported || matches!(value.trim(), "" | "false" | "off" | "none") {
         return false;
     }

@@ -5,9 +5,11 @@
 
 mod access;
 mod annotations;
+mod auth;
 mod rule;
 
 use routing::config::access::Access;
+use routing::config::auth::Auth;
 use routing::config::input::{Match, Path};
 use routing::config::route_path;
 use routing::route::check_pattern;
@@ -59,6 +61,7 @@ pub(in crate::kubernetes) struct IngressPath {
     /// Filters and timeouts; `None` if an annotation is invalid.
     pub(in crate::kubernetes) rule: Option<RouteRule>,
     pub(in crate::kubernetes) access: Option<Access>,
+    pub(in crate::kubernetes) auth: Vec<Auth>,
     pub(in crate::kubernetes) https_redirect: HttpsRedirect,
 }
 
@@ -133,11 +136,17 @@ impl Ingress {
     }
 }
 
-fn read_path(id: &Id, host: Option<&str>, entry: &Value, all: &Annotations<'_>) -> IngressPath {
+fn read_path(
+    id: &Id,
+    host: Option<&str>,
+    entry: &Value,
+    annotations: &Annotations<'_>,
+) -> IngressPath {
     let given = Some(text(&entry["path"])).filter(|path| !path.is_empty()).unwrap_or("/");
     let (is_challenge, is_exact) = (given.starts_with(ACME_PATH), entry["pathType"] == "Exact");
     // The default backend has no path, and is never an expression.
-    let is_regex = all.uses_regex() && !is_exact && !is_challenge && entry["pathType"].is_string();
+    let is_regex =
+        annotations.uses_regex() && !is_exact && !is_challenge && entry["pathType"].is_string();
     let path = match (is_regex, route_path(given)) {
         (true, _) => (check_pattern(given).and_then(|()| check_pattern(&pattern(given))))
             .map(|()| Path::Pattern(pattern(given)))
@@ -148,10 +157,11 @@ fn read_path(id: &Id, host: Option<&str>, entry: &Value, all: &Annotations<'_>) 
             Err("no valid path; an expression needs the annotation use-regex".into())
         }
     };
-    let path = path.inspect_err(|error| all.warn("InvalidPath", format!("{given}: {error}")));
+    let path =
+        path.inspect_err(|error| annotations.warn("InvalidPath", format!("{given}: {error}")));
     let start = if is_regex { given.into() } else { escape(given) };
-    let rule =
-        rule::of_path(all, entry["pathType"].is_string().then_some(&*start)).and_then(|rule| {
+    let rule = rule::route_rule(annotations, entry["pathType"].is_string().then_some(&*start))
+        .and_then(|rule| {
             let rule = if is_challenge { json!({}) } else { rule };
             let mut reader =
                 DocumentReader { kind: Kind::HttpRoute, id, created_us: 0, document: None };
@@ -159,7 +169,7 @@ fn read_path(id: &Id, host: Option<&str>, entry: &Value, all: &Annotations<'_>) 
             Ok(model.routes.pop().and_then(|route| route.rules.first().cloned()))
         });
     let rule = rule.unwrap_or_else(|Invalid(reason)| {
-        all.warn("InvalidAnnotation", format!("{reason}; requests get 500"));
+        annotations.warn("InvalidAnnotation", format!("{reason}; requests get 500"));
         None
     });
     let service = &entry["backend"]["service"];
@@ -167,14 +177,17 @@ fn read_path(id: &Id, host: Option<&str>, entry: &Value, all: &Annotations<'_>) 
         || TargetPort::Name(text(&service["port"]["name"]).into()),
         TargetPort::Number,
     );
-    let https_redirect = all.https_redirect();
+    let https_redirect = annotations.https_redirect();
+    let auth = auth::policies(id, host, annotations);
+    let auth = if is_challenge { Ok(Vec::new()) } else { auth };
     IngressPath {
         host: host.map(String::from),
         text: text(&entry["path"]).into(),
         rule: rule.filter(|_| path.is_ok()),
         path: path.unwrap_or_else(|_| literal_start(given)),
         service: service["name"].as_str().map(|name| (name.into(), port)),
-        access: access::of_path(id, all, is_challenge),
+        access: access::policy(id, annotations, auth.as_ref().err().cloned(), is_challenge),
+        auth: auth.unwrap_or_default(),
         https_redirect: if is_challenge { HttpsRedirect::Never } else { https_redirect },
     }
 }

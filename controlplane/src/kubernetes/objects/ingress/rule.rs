@@ -24,13 +24,16 @@ const SESSION_COOKIE: &str = "INGRESSCOOKIE";
 
 /// Builds the HTTPRoute rule for an Ingress path that begins with a match of the regex `start`.
 /// `start` is `None` for the default backend, which is not rewritten.
-pub(super) fn of_path(all: &Annotations<'_>, start: Option<&str>) -> Result<Value, Invalid> {
-    let mut filters = Vec::from_iter(cors(all));
-    if let Some(redirect) = redirect(all)? {
+pub(super) fn route_rule(
+    annotations: &Annotations<'_>,
+    start: Option<&str>,
+) -> Result<Value, Invalid> {
+    let mut filters = Vec::from_iter(cors(annotations));
+    if let Some(redirect) = redirect(annotations)? {
         filters.push(filter("RequestRedirect", "requestRedirect", redirect));
         return Ok(json!({"filters": filters}));
     }
-    if let Some((target, start)) = all.get("rewrite-target").zip(start) {
+    if let Some((target, start)) = annotations.get("rewrite-target").zip(start) {
         // One target serves all paths of an Ingress. In nginx, a group that a path lacks is empty.
         let groups = start.matches('(').count();
         let target =
@@ -41,25 +44,26 @@ pub(super) fn of_path(all: &Annotations<'_>, start: Option<&str>) -> Result<Valu
         }
         filters.push(filter("RegexRewrite", "regexRewrite", rewrite));
     }
-    if let Some(host) = all.get("upstream-vhost") {
+    if let Some(host) = annotations.get("upstream-vhost") {
         let set = json!({"request": [{"name": "Host", "value": literal("upstream-vhost", host)?}]});
         filters.push(filter("HeaderTemplate", "headerTemplate", set));
     }
-    if let Some(prefix) = all.get("x-forwarded-prefix") {
+    if let Some(prefix) = annotations.get("x-forwarded-prefix") {
         let value = literal("x-forwarded-prefix", prefix)?;
         let set = json!({"set": [{"name": "X-Forwarded-Prefix", "value": value}]});
         filters.push(filter("RequestHeaderModifier", "requestHeaderModifier", set));
     }
-    if let Some(bytes) = all.parse("proxy-body-size", "a size, as in 8m", size) {
+    if let Some(bytes) = annotations.parse("proxy-body-size", "a size, as in 8m", size) {
         filters.push(filter("RequestOptions", "requestOptions", json!({"maxBodySize": bytes})));
     }
     let mut rule = json!({"filters": filters});
-    let timeouts = ["proxy-read-timeout", "proxy-send-timeout"].map(|name| seconds(all, name));
+    let timeouts =
+        ["proxy-read-timeout", "proxy-send-timeout"].map(|name| seconds(annotations, name));
     if let [Some(timeout), _] | [None, Some(timeout)] = timeouts {
         rule["timeouts"] = json!({"backendRequest": duration(timeout)});
     }
-    if all.parse("affinity", "cookie", |kind| (kind == "cookie").then_some(())).is_some() {
-        rule["sessionPersistence"] = session(all);
+    if annotations.parse("affinity", "cookie", |kind| (kind == "cookie").then_some(())).is_some() {
+        rule["sessionPersistence"] = session(annotations);
     }
     Ok(rule)
 }
@@ -74,25 +78,30 @@ fn literal<'a>(name: &str, value: &'a str) -> Result<&'a str, Invalid> {
     Some(value).filter(|value| !value.contains('$')).ok_or_else(error)
 }
 
-fn cors(all: &Annotations<'_>) -> Option<Value> {
-    all.flag("enable-cors").filter(|is_enabled| *is_enabled)?;
-    let origins = all.list("cors-allow-origin").unwrap_or_else(|| vec!["*"]);
+fn cors(annotations: &Annotations<'_>) -> Option<Value> {
+    annotations.flag("enable-cors").filter(|is_enabled| *is_enabled)?;
+    let origins = annotations.list("cors-allow-origin").unwrap_or_else(|| vec!["*"]);
     // With `*`, nginx sends a response that browsers never use for a request with credentials.
-    let credentials = all.flag("cors-allow-credentials") != Some(false) && !origins.contains(&"*");
+    let credentials =
+        annotations.flag("cors-allow-credentials") != Some(false) && !origins.contains(&"*");
     let settings = json!({
         "allowOrigins": origins,
         "allowCredentials": credentials,
-        "allowMethods": all.list("cors-allow-methods").unwrap_or_else(|| CORS_METHODS.into()),
-        "allowHeaders": all.list("cors-allow-headers").unwrap_or_else(|| CORS_HEADERS.into()),
-        "exposeHeaders": all.list("cors-expose-headers").unwrap_or_default(),
-        "maxAge": all.number("cors-max-age").unwrap_or(CORS_MAX_AGE_SECONDS).max(1),
+        "allowMethods": annotations.list("cors-allow-methods").unwrap_or_else(|| CORS_METHODS.into()),
+        "allowHeaders": annotations.list("cors-allow-headers").unwrap_or_else(|| CORS_HEADERS.into()),
+        "exposeHeaders": annotations.list("cors-expose-headers").unwrap_or_default(),
+        "maxAge": annotations.number("cors-max-age").unwrap_or(CORS_MAX_AGE_SECONDS).max(1),
     });
     Some(filter("CORS", "cors", settings))
 }
 
-fn redirect(all: &Annotations<'_>) -> Result<Option<Value>, Invalid> {
+fn redirect(annotations: &Annotations<'_>) -> Result<Option<Value>, Invalid> {
     let given = |(name, status): (&'static str, u32)| {
-        Some((name, all.get(name)?, all.number(&format!("{name}-code")).unwrap_or(status)))
+        Some((
+            name,
+            annotations.get(name)?,
+            annotations.number(&format!("{name}-code")).unwrap_or(status),
+        ))
     };
     let kinds = [("temporal-redirect", 302), ("permanent-redirect", 301)];
     let Some((name, url, status)) = kinds.into_iter().find_map(given) else { return Ok(None) };
@@ -112,9 +121,10 @@ fn redirect(all: &Annotations<'_>) -> Result<Option<Value>, Invalid> {
     })))
 }
 
-fn session(all: &Annotations<'_>) -> Value {
-    let name = all.get("session-cookie-name").unwrap_or(SESSION_COOKIE);
-    let lifetimes = ["session-cookie-max-age", "session-cookie-expires"].map(|it| seconds(all, it));
+fn session(annotations: &Annotations<'_>) -> Value {
+    let name = annotations.get("session-cookie-name").unwrap_or(SESSION_COOKIE);
+    let lifetimes =
+        ["session-cookie-max-age", "session-cookie-expires"].map(|it| seconds(annotations, it));
     match lifetimes.into_iter().flatten().next() {
         Some(lifetime) => json!({
             "sessionName": name,
@@ -125,9 +135,9 @@ fn session(all: &Annotations<'_>) -> Value {
     }
 }
 
-fn seconds(all: &Annotations<'_>, name: &str) -> Option<u32> {
+fn seconds(annotations: &Annotations<'_>, name: &str) -> Option<u32> {
     let parse = |text: &str| text.trim_end_matches('s').parse().ok().filter(|it| *it > 0);
-    all.parse(name, "a number of seconds", parse)
+    annotations.parse(name, "a number of seconds", parse)
 }
 
 /// Formats seconds as a Gateway API duration, whose components have at most five digits.

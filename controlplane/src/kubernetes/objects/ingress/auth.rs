@@ -1,0 +1,134 @@
+//! Converts the annotations for basic and forward authentication to the policies of a rule.
+
+use routing::config::auth::{Auth, Basic, Forward, UrlPart};
+
+use super::annotations::Annotations;
+use crate::resources::formats::{HEADER, HEADER_VALUE};
+use crate::resources::model::{self, Id};
+
+const BASIC: [&str; 4] = ["auth-type", "auth-secret", "auth-secret-type", "auth-realm"];
+const FORWARD: [&str; 7] = [
+    "auth-url",
+    "auth-method",
+    "auth-response-headers",
+    "auth-signin",
+    "auth-signin-redirect-param",
+    "auth-always-set-cookie",
+    "auth-snippet",
+];
+/// Name prefixes of annotations that only tune forward authentication, and are safe to ignore.
+const TUNING: [&str; 3] = ["auth-cache-", "auth-keepalive", "auth-request-redirect"];
+/// The directives of `auth-snippet` that describe headers which the subrequest has anyway.
+const DEFAULT_DIRECTIVES: [&str; 3] = [
+    "proxy_set_header X-Forwarded-Method $request_method",
+    "proxy_set_header X-Forwarded-Host $http_host",
+    "proxy_set_header X-Forwarded-Host $host",
+];
+
+/// Whether the annotation with this name belongs to a method that the Ingress enables.
+pub(super) fn is_supported(annotations: &Annotations<'_>, name: &str) -> bool {
+    let is_forward = FORWARD.contains(&name) || TUNING.iter().any(|it| name.starts_with(it));
+    BASIC.contains(&name) && annotations.get("auth-type").is_some()
+        || is_forward && annotations.get("auth-url").is_some()
+}
+
+/// The policies for the paths of `host`, all of which must accept a request.
+/// An error describes an annotation that cannot be served as written.
+pub(super) fn policies(
+    id: &Id,
+    host: Option<&str>,
+    annotations: &Annotations<'_>,
+) -> Result<Vec<Auth>, String> {
+    let policy = || Auth::denying(id.to_string());
+    let basic = annotations.get("auth-type").map(|kind| basic(id, kind, annotations)).transpose();
+    let forward =
+        annotations.get("auth-url").map(|url| forward(url, host, annotations)).transpose();
+    let basic = basic?.map(|basic| Auth { basic: Some(basic), ..policy() });
+    let forward = forward?.map(|forward| Auth { forward: Some(forward), ..policy() });
+    Ok(basic.into_iter().chain(forward).collect())
+}
+
+fn basic(id: &Id, kind: &str, annotations: &Annotations<'_>) -> Result<Basic, String> {
+    let [_, secret, _, realm] = BASIC.map(|name| annotations.get(name));
+    if kind != "basic" {
+        return Err(format!("auth-type: expected basic, not {kind}"));
+    }
+    let secret = secret.ok_or("auth-type needs auth-secret")?;
+    let (namespace, name) = secret.split_once('/').unwrap_or((&id.namespace, secret));
+    if namespace != id.namespace {
+        return Err("auth-secret: expected a Secret in the namespace of the Ingress".into());
+    }
+    // The realm goes into a quoted string of a header.
+    let realm = realm.unwrap_or("Authentication Required").replace(['"', '\\'], "");
+    if !(HEADER_VALUE.accepts)(&realm) {
+        return Err(format!("auth-realm: expected {}", HEADER_VALUE.expect));
+    }
+    Ok(Basic { secret: format!("{namespace}/{name}"), realm })
+}
+
+fn forward(
+    url: &str,
+    host: Option<&str>,
+    annotations: &Annotations<'_>,
+) -> Result<Forward, String> {
+    let [_, method, _, sign_in, parameter, _, snippet] = FORWARD.map(|name| annotations.get(name));
+    let mut directives = snippet.unwrap_or_default().split(';').map(str::trim);
+    if directives.any(|it| !it.is_empty() && !DEFAULT_DIRECTIVES.contains(&it)) {
+        return Err("auth-snippet is not supported".into());
+    }
+    let is_post = match method {
+        None | Some("GET" | "HEAD") => false,
+        Some("POST") => true,
+        Some(other) => return Err(format!("auth-method: expected GET or POST, not {other}")),
+    };
+    let headers = annotations.list("auth-response-headers").unwrap_or_default();
+    if !headers.iter().all(|name| (HEADER.accepts)(name)) {
+        return Err(format!("auth-response-headers: expected {}", HEADER.expect));
+    }
+    // The client must not choose the server that authenticates it.
+    let fixed = |part| match part {
+        UrlPart::Text(text) => Some(text),
+        UrlPart::Host => host.filter(|host| !host.starts_with('*')).map(String::from),
+        _ => None,
+    };
+    let url =
+        url_parts(url).and_then(|parts| parts.into_iter().map(fixed).collect::<Option<String>>());
+    let url = url.ok_or("auth-url: the only variable is $host, in a rule with an exact host")?;
+    let sign_in = sign_in.map(|url| sign_in_url(url, parameter.unwrap_or("rd"))).transpose()?;
+    let forward = model::forward(&url, headers.into_iter().map(String::from).collect());
+    let forward = forward.map_err(|error| format!("auth-url: {error}"))?;
+    Ok(Forward { is_post, sign_in, passes_cookies: true, ..forward })
+}
+
+/// Parses `auth-signin`. Unless its query has `parameter`, that is added with the request's URL.
+fn sign_in_url(url: &str, parameter: &str) -> Result<Vec<UrlPart>, String> {
+    let query = url.split_once('?').map(|(_, query)| query);
+    let is_set = |pair: &str| pair.split('=').next() == Some(parameter);
+    let url = match query {
+        Some(query) if query.split('&').any(is_set) => url.into(),
+        Some(_) => format!("{url}&{parameter}=$scheme://$host$escaped_request_uri"),
+        None => format!("{url}?{parameter}=$scheme://$host$escaped_request_uri"),
+    };
+    url_parts(&url).ok_or_else(|| {
+        "auth-signin: expected a URL, with at most $scheme, $host, $request_uri and $escaped_request_uri".into()
+    })
+}
+
+/// Splits a URL at the variables of nginx. `None` if one is unknown, or a character cannot be in a URL.
+fn url_parts(url: &str) -> Option<Vec<UrlPart>> {
+    let mut pieces = url.bytes().all(|byte| byte.is_ascii_graphic()).then(|| url.split('$'))?;
+    let mut parts = vec![UrlPart::Text(pieces.next()?.into())];
+    for piece in pieces {
+        let end = piece.find(|it: char| !it.is_ascii_alphanumeric() && it != '_');
+        let (variable, text) = piece.split_at(end.unwrap_or(piece.len()));
+        let value = match variable {
+            "scheme" | "pass_access_scheme" => UrlPart::Scheme,
+            "host" | "http_host" | "best_http_host" => UrlPart::Host,
+            "request_uri" => UrlPart::Target,
+            "escaped_request_uri" => UrlPart::EscapedTarget,
+            _ => return None,
+        };
+        parts.extend([value, UrlPart::Text(text.into())]);
+    }
+    Some(parts)
+}
