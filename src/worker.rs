@@ -11,7 +11,7 @@ use sd_notify::NotifyState;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
-use crate::node::cluster::scheduler::machine_offer;
+use crate::node::cluster::scheduler::{machine_offer, volume_path};
 use crate::node::config::upstream_tls;
 use crate::node::observe::log_options::LogOptions;
 use crate::node::options::join_from_environment;
@@ -36,6 +36,10 @@ pub(crate) struct WorkerOptions {
     /// Label for the nodeSelector of jobs, such as disk=ssd. Can be repeated.
     #[arg(long, visible_alias = "worker-label", value_name = "NAME=VALUE", value_parser = label)]
     label: Vec<(String, String)>,
+    /// Path that the containers of jobs may mount with command.volumes, with everything below it. Can be
+    /// repeated. Default: none.
+    #[arg(long, visible_alias = "worker-volume", value_name = "PATH", value_parser = volume_path)]
+    volume: Vec<String>,
     /// CPUs that the limits of commands can reserve, such as 2 or 500m. Default: all.
     #[arg(long, visible_alias = "worker-cpu", value_name = "N", value_parser = processors)]
     cpu: Option<u32>,
@@ -79,6 +83,7 @@ pub(crate) fn run(options: &WorkerOptions) -> Result<(), WorkerError> {
             memory: options.memory.unwrap_or(machine.memory),
             labels: options.label.iter().cloned().collect(),
             name: Some(name.clone()),
+            volumes: options.volume.clone(),
             ..machine
         },
         trusted: upstream_tls::trusted(options.upstream_ca.clone()),

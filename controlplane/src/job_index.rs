@@ -65,6 +65,8 @@ pub(crate) struct Outline<'a> {
     pub(crate) delay: SignedDuration,
     /// The kind of worker capacity that the job uses; see [`kind`].
     pub(crate) kind: usize,
+    /// Whether the job has `noSuccessWithin`.
+    pub(crate) expects_success: bool,
 }
 
 /// The fields of a stored, already validated document that an outline needs.
@@ -85,6 +87,7 @@ struct StoredSpec<'a> {
     #[serde(borrow)]
     jitter: Option<Cow<'a, str>>,
     http: Option<IgnoredAny>,
+    no_success_within: Option<IgnoredAny>,
 }
 
 impl Outline<'_> {
@@ -98,6 +101,7 @@ impl Outline<'_> {
             is_suspended: spec.suspend == Some(true),
             delay: jitter(name, window),
             kind: usize::from(spec.http.is_some()),
+            expects_success: spec.no_success_within.is_some(),
         })
     }
 
@@ -186,6 +190,7 @@ impl Jobs {
                     is_suspended: job.suspended,
                     delay: job.policy.delay,
                     kind: kind(job),
+                    expects_success: job.alerts.no_success_within.is_some(),
                 })
             }
             Source::Stored(documents) => Outline::of_text(name, &documents.text(name)?),

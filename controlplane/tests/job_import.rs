@@ -2,7 +2,7 @@
 
 use controlplane::jobs::{ImportOptions, ImportSource, Imported, import, import_all};
 use controlplane::load_text;
-use controlplane::schedule::{Action, JobSpec};
+use controlplane::schedule::{Action, JobSpec, VolumeSource};
 use std::sync::Arc;
 
 /// Loads the imported YAML as a node would, and returns its jobs.
@@ -357,4 +357,33 @@ fn a_cron_job_keeps_its_limits_and_labels() {
         assert_eq!((command.limits.cpu, command.limits.memory), (cpu, memory), "{limits}");
         assert_eq!(imported.notes.len(), notes, "{:?}", imported.notes);
     }
+}
+
+#[test]
+fn a_cron_job_keeps_its_volumes_and_init_containers() {
+    let text = "apiVersion: batch/v1
+kind: CronJob
+metadata: {name: backup}
+spec:
+  schedule: '@daily'
+  jobTemplate: {spec: {template: {spec: {
+    volumes: [{name: work, emptyDir: {}}, {name: data, hostPath: {path: /srv/shop}},
+      {name: keys, secret: {secretName: vault}}, {name: disk, persistentVolumeClaim: {claimName: a}}],
+    initContainers: [{name: dump, image: a, volumeMounts: [{name: work, mountPath: /work},
+      {name: data, mountPath: /data, subPath: db, readOnly: true}]}],
+    containers: [{name: upload, image: b, volumeMounts: [{name: work, mountPath: /work},
+      {name: keys, mountPath: /keys}, {name: disk, mountPath: /disk}]}]}}}}
+";
+    let imported = import(text, &ImportOptions::default());
+    let [dump, upload] = &read(&imported)[..] else { panic!("{}", imported.yaml()) };
+    assert!(dump.pipeline.has_workspace && upload.depends_on == [dump.name.clone()]);
+    let sources = |job: &JobSpec| {
+        let Action::Command(command) = &job.action else { panic!("a command") };
+        command.volumes.iter().map(|volume| volume.source.clone()).collect::<Vec<_>>()
+    };
+    let work = VolumeSource::Workspace("work".into());
+    assert_eq!(sources(dump), [work.clone(), VolumeSource::HostPath("/srv/shop/db".into())]);
+    assert_eq!(sources(upload), [work, VolumeSource::Secret("vault".into())]);
+    let notes = imported.notes.join("\n");
+    assert!(notes.contains("the persistentVolumeClaim volume at /disk"), "{notes}");
 }

@@ -197,6 +197,9 @@ pub(crate) enum JobCommand {
         /// Set a parameter of the job, or of a job that depends on it. Can be repeated.
         #[arg(long, value_name = "NAME=VALUE", value_parser = crate::cli::jobs::commands::parameter, conflicts_with = "again")]
         param: Vec<(String, String)>,
+        /// If no worker is connected, let the run wait for one instead of failing.
+        #[arg(long)]
+        queue: bool,
         /// Print the output of the run until it ends. The exit status is 0 if the run succeeds, 1 if it fails,
         /// and 125 if its result is not known, for example because the node cannot be reached.
         #[arg(long)]
@@ -278,8 +281,11 @@ pub(crate) enum JobCommand {
         /// End of the period, included: a day without a time is included as a whole.
         #[arg(long, value_name = "INSTANT", required_unless_present = "cancel")]
         to: Option<String>,
+        /// Also repeat the failed runs of the period, or all its runs.
+        #[arg(long, value_name = "failed|all", value_parser = crate::cli::jobs::commands::rerun)]
+        rerun: Option<controlplane::jobs::Rerun>,
         /// End the waiting and running runs of the job's backfills instead.
-        #[arg(long, conflicts_with_all = ["from", "to"])]
+        #[arg(long, conflicts_with_all = ["from", "to", "rerun"])]
         cancel: bool,
         #[command(flatten)]
         server: Server,

@@ -219,6 +219,10 @@ pub(crate) struct ServeOptions {
     /// Label for the nodeSelector of jobs, such as disk=ssd. Can be given several times.
     #[arg(long, help_heading = CONTROL, value_name = "NAME=VALUE", value_parser = label)]
     pub(crate) worker_label: Vec<(String, String)>,
+    /// Path that the containers of jobs may mount with command.volumes, with everything below it. Can be
+    /// repeated. Default: none.
+    #[arg(long, help_heading = CONTROL, value_name = "PATH", requires = "worker", value_parser = crate::node::cluster::scheduler::volume_path)]
+    pub(crate) worker_volume: Vec<String>,
     /// Seconds that open requests and running commands have to finish after SIGTERM. Keep it below the time
     /// after which a service manager kills the node: `docker stop` waits for 10 s.
     #[arg(long, help_heading = CPU, value_name = "SECONDS", default_value_t = 30, overrides_with = "drain_timeout", value_parser = clap::value_parser!(u16).range(0..=3_600))]

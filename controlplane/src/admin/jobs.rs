@@ -209,9 +209,10 @@ async fn write(
     let (jobs, requested) = (api.jobs.clone(), request.clone());
     // On a task of its own: the request is recorded even if its client disconnects meanwhile.
     let task = tokio::spawn(async move {
-        if key.is_some() || request.needs_level_1() {
+        let level = request.feature_level().max(key.is_some().into());
+        if level > 0 {
             let control = control.clone();
-            let gate = tokio::task::spawn_blocking(move || control.require_job_options()).await;
+            let gate = tokio::task::spawn_blocking(move || control.require_job_level(level)).await;
             gate.map_err(|error| JobError::unavailable(error.to_string()))??;
         }
         let runs = api.jobs.act(request, key).await?;

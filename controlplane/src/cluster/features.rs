@@ -12,7 +12,7 @@ use futures_util::future::join_all;
 use raft::NodeId;
 use serde_json::Value;
 
-use super::job_features::needs_level_1;
+use super::job_features::{feature_of, has_webhook_options};
 use super::machine::Command;
 use super::member::{FEATURE_LEVEL, Member, PING, SHORT, lock};
 use super::member_reports::named;
@@ -36,9 +36,12 @@ pub(crate) struct Feature {
     pub(crate) level: u32,
 }
 
-/// The level 1 feature that covers the ScheduledJob fields detected by [`needs_level_1`], and the
+/// The level 1 feature that covers the ScheduledJob fields detected by [`feature_of`], and the
 /// related requests and log records.
 pub(crate) const JOB_OPTIONS: Feature = Feature { name: "this option of jobs", level: 1 };
+
+/// Lists of items, sensors, volumes, workspaces, the options of webhooks, reruns and queued runs.
+pub(crate) const JOB_PIPELINES: Feature = Feature { name: "this option of jobs", level: 4 };
 
 const ROUTE_SYNTAX: Feature = Feature {
     name: "a filter for a forwarding header, a repeated header match, or RE2-only syntax",
@@ -109,6 +112,11 @@ const DOCUMENT_FEATURES: &[DocumentFeature] = &[
     DocumentFeature { feature: RULE_EXTENSIONS, kind: "HTTPFilter", is_used: |_| true },
     DocumentFeature { feature: JOB_OPTIONS, kind: "JobPool", is_used: |_| true },
     DocumentFeature { feature: JOB_OPTIONS, kind: "JobDefaults", is_used: |_| true },
+    DocumentFeature {
+        feature: JOB_PIPELINES,
+        kind: "JobDefaults",
+        is_used: |defaults| has_webhook_options(&defaults["spec"]["notify"]),
+    },
     mesh_feature("HTTPRoute", |route| {
         has_service(&route["spec"]["parentRefs"]) || has_mirror(route)
     }),
@@ -264,15 +272,15 @@ pub(crate) fn used_by(changes: &[DocumentChange]) -> Option<Feature> {
     };
     let used = DOCUMENT_FEATURES.iter().filter(is_used).map(|entry| entry.feature);
     let jobs = changes.iter().filter(|change| change.key.kind == JOB);
-    let has_options = jobs.filter_map(|change| change.text.as_deref()).any(needs_level_1);
-    used.chain(has_options.then_some(JOB_OPTIONS)).max_by_key(|feature| feature.level)
+    used.chain(jobs.filter_map(|change| feature_of(change.text.as_deref()?)))
+        .max_by_key(|feature| feature.level)
 }
 
 /// The documents of a whole configuration that could use a feature, for [`used_by`].
 pub(crate) fn documents_of(state: &ConfigState) -> Vec<DocumentChange> {
     let is_listed = |kind: &str| DOCUMENT_FEATURES.iter().any(|entry| entry.kind == kind);
     let documents = state.documents().iter().filter(|(key, stored)| {
-        is_listed(&key.kind) || key.kind == JOB && needs_level_1(&stored.text)
+        is_listed(&key.kind) || key.kind == JOB && feature_of(&stored.text).is_some()
     });
     documents.map(|(key, stored)| DocumentChange::to((*key).clone(), stored.text)).collect()
 }

@@ -1,7 +1,10 @@
-//! Recognises ScheduledJobs that need feature level 1, fast enough for a million of them.
+//! Finds the feature level that a ScheduledJob needs, fast enough for a million of them.
 
 use serde::Deserialize;
 use serde::de::IgnoredAny;
+use serde_json::Value;
+
+use super::features::{Feature, JOB_OPTIONS, JOB_PIPELINES};
 
 type Field = Option<IgnoredAny>;
 
@@ -16,12 +19,16 @@ struct Spec {
     schedule: Field,
     depends_on: Option<Vec<IgnoredAny>>,
     parameters: Field,
-    notify: Field,
+    notify: Option<Value>,
     overdue_after: Field,
     max_active_runs: Field,
     pool: Field,
     every_node: Field,
     keep_runs_for: Field,
+    with_items_from: Field,
+    wait_for: Field,
+    workspace: Field,
+    no_success_within: Field,
     #[serde(alias = "http")]
     command: Action,
 }
@@ -32,15 +39,23 @@ struct Action {
     env_from: Field,
     image: Field,
     headers_from: Field,
+    volumes: Field,
 }
 
-/// Whether nodes of level 0 would reject a job, given as canonical JSON.
-pub(super) fn needs_level_1(text: &str) -> bool {
-    let Ok(Document { spec }) = serde_json::from_str(text) else { return false };
-    let Action { env_from, image, headers_from } = spec.command;
+/// The newest feature that a job uses, given as canonical JSON. `None` if nodes of level 0 accept the job.
+pub(super) fn feature_of(text: &str) -> Option<Feature> {
+    let Document { spec } = serde_json::from_str(text).ok()?;
+    let Action { env_from, image, headers_from, volumes } = spec.command;
+    let pipeline_fields =
+        [spec.with_items_from, spec.wait_for, spec.workspace, spec.no_success_within, volumes];
+    if pipeline_fields.iter().any(Option::is_some)
+        || spec.notify.as_ref().is_some_and(has_webhook_options)
+    {
+        return Some(JOB_PIPELINES);
+    }
     let new_fields = [
         spec.parameters,
-        spec.notify,
+        spec.notify.map(|_| IgnoredAny),
         spec.overdue_after,
         spec.max_active_runs,
         spec.pool,
@@ -51,7 +66,16 @@ pub(super) fn needs_level_1(text: &str) -> bool {
         headers_from,
     ];
     let is_on_request = spec.schedule.is_none() && spec.depends_on.is_none_or(|on| on.is_empty());
-    is_on_request || new_fields.iter().any(Option::is_some)
+    (is_on_request || new_fields.iter().any(Option::is_some)).then_some(JOB_OPTIONS)
+}
+
+/// Whether a list of webhooks has headers, a format, or an event that nodes below level 4 lack.
+pub(super) fn has_webhook_options(notify: &Value) -> bool {
+    notify.as_array().into_iter().flatten().any(|webhook| {
+        let mut events = webhook["events"].as_array().into_iter().flatten();
+        events.any(|event| event == "Succeeded" || event == "NoSuccess")
+            || webhook.get("headersFrom").or(webhook.get("format")).is_some()
+    })
 }
 
 #[cfg(test)]
@@ -59,7 +83,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_new_fields_need_the_level() {
+    fn pipelines_need_level_4() {
+        for spec in [
+            r#""withItemsFrom":{},"http":{}"#,
+            r#""waitFor":{},"http":{}"#,
+            r#""workspace":false,"http":{}"#,
+            r#""noSuccessWithin":"1h","http":{}"#,
+            r#""notify":[{"events":["Succeeded"]}],"http":{}"#,
+            r#""notify":[{"format":"json"}],"http":{}"#,
+            r#""command":{"volumes":[]}"#,
+        ] {
+            assert_eq!(feature_of(&format!(r#"{{"spec":{{{spec}}}}}"#)), Some(JOB_PIPELINES));
+        }
+    }
+
+    #[test]
+    fn only_new_fields_need_level_1() {
         for (spec, expected) in [
             (r#""schedule":"@daily","command":{"env":{"pool":"x"}}"#, false),
             (r#""dependsOn":["a"],"http":{}"#, false),
@@ -69,7 +108,8 @@ mod tests {
             (r#""schedule":"@daily","http":{"headersFrom":[]}"#, true),
             (r#""schedule":"@daily","command":{"image":"a"}"#, true),
         ] {
-            assert_eq!(needs_level_1(&format!(r#"{{"spec":{{{spec}}}}}"#)), expected, "{spec}");
+            let feature = feature_of(&format!(r#"{{"spec":{{{spec}}}}}"#));
+            assert_eq!(feature, expected.then_some(JOB_OPTIONS), "{spec}");
         }
     }
 }

@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use crate::resources::model::{Id, Model, ScheduledJob};
+use crate::resources::model::{Id, JobReference, Model, ScheduledJob};
 use crate::resources::{Diagnostic, Known, job_name};
 use crate::schedule::{Dag, DagError, JobSpec, Node};
 
@@ -17,17 +17,17 @@ pub(crate) fn resolve(
 ) -> Vec<Arc<JobSpec>> {
     let before = faults.len();
     for job in model.jobs.iter().chain(&partial.jobs) {
-        for (n, on) in &job.depends_on {
+        for JobReference { field, name: on } in job.references() {
             let id = Id { namespace: job.id.namespace.clone(), name: on.value.clone() };
             if !known.has("ScheduledJob", &id) {
                 let hint = known.hint("ScheduledJob", &id);
-                let text = format!("spec.dependsOn[{n}]: there is no ScheduledJob {id}{hint}");
+                let text = format!("{field}: there is no ScheduledJob {id}{hint}");
                 faults.push(Diagnostic::new(&on.location, text));
             }
         }
     }
     let specs: Vec<_> = model.jobs.iter().filter_map(|job| job.spec.clone()).collect();
-    let has_order = specs.iter().any(|spec| !spec.depends_on.is_empty());
+    let has_order = model.jobs.iter().any(|job| job.references().next().is_some());
     // The graph can be checked only if it is complete.
     if has_order && faults.len() == before && partial.jobs.is_empty() {
         check_order(model, &specs, faults);
@@ -35,22 +35,27 @@ pub(crate) fn resolve(
     specs
 }
 
+/// The jobs that must end before a job starts, in its own graph or in others.
+fn earlier_jobs(spec: &JobSpec) -> impl Iterator<Item = &str> {
+    let awaited = spec.pipeline.wait_for.iter().flat_map(|wait_for| &wait_for.jobs);
+    spec.depends_on.iter().chain(awaited).map(|name| &**name)
+}
+
 fn check_order(model: &Model, specs: &[Arc<JobSpec>], faults: &mut Vec<Diagnostic>) {
-    let names: Vec<Vec<&str>> =
-        specs.iter().map(|spec| spec.depends_on.iter().map(|on| &**on).collect()).collect();
+    let names: Vec<Vec<&str>> = specs.iter().map(|spec| earlier_jobs(spec).collect()).collect();
     let nodes = specs.iter().zip(&names);
     let nodes: Vec<_> = nodes
         .map(|(spec, depends_on)| Node { name: &spec.name, depends_on, rule: spec.rule })
         .collect();
     let place = |name: &str| {
         let is_it = |job: &&Arc<ScheduledJob>| *job_name(&job.id.namespace, &job.id.name) == *name;
-        model.jobs.iter().find(is_it).and_then(|job| job.depends_on.first())
+        model.jobs.iter().find(is_it).and_then(|job| job.references().next())
     };
     if let Err(error) = Dag::new(&nodes) {
         if let DagError::Cycle(path) = &error
-            && let Some((n, on)) = path.first().and_then(|first| place(first))
+            && let Some(on) = path.first().and_then(|first| place(first))
         {
-            faults.push(Diagnostic::new(&on.location, format!("spec.dependsOn[{n}]: {error}")));
+            faults.push(Diagnostic::new(&on.name.location, format!("{}: {error}", on.field)));
         }
         return;
     }
@@ -70,7 +75,7 @@ fn check_order(model: &Model, specs: &[Arc<JobSpec>], faults: &mut Vec<Diagnosti
             }
             Some(other) if other == first => {}
             Some(other) => {
-                let Some((_, on)) = place(job) else { continue };
+                let Some(JobReference { name: on, .. }) = place(job) else { continue };
                 let text = format!(
                     "spec.dependsOn: {job} follows {first} and {other}, each with a schedule of its \
                      own; expected one first job, which the others depend on"

@@ -5,7 +5,9 @@ use std::fmt;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::scheduler::{JobStatus, PoolStatus, RequestError, RunStatus, Scheduler, WorkerStatus};
+use super::scheduler::{
+    JobStatus, PoolStatus, RequestError, Rerun, RunStatus, Scheduler, WorkerStatus,
+};
 use super::state::{RunId, WorkerId};
 use super::{JobError, Submission};
 use crate::schedule::Variables;
@@ -120,15 +122,37 @@ pub enum JobRequest {
     Undrain(u64),
     /// Starts nothing more on a worker, and lets its runs finish. `undrain` takes that back.
     Cordon(u64),
+    /// Like `start`, but the run waits for a worker if none is connected.
+    Queue {
+        /// The name of the job.
+        job: String,
+        /// Values for parameters of the job, or of the jobs that depend on it.
+        #[serde(default)]
+        parameters: Variables,
+    },
+    /// Like `backfill`, but also repeats instants that have run.
+    Rerun {
+        /// The name of the job.
+        job: String,
+        /// The first instant; without an offset, the time of the job's zone.
+        from: String,
+        /// The last instant; a date without a time includes the whole day.
+        to: String,
+        /// The runs to repeat.
+        runs: Rerun,
+    },
 }
 
 impl JobRequest {
-    /// Whether the request or its log records are unknown to nodes of feature level 0.
-    pub(crate) fn needs_level_1(&self) -> bool {
-        matches!(
-            self,
-            Self::Cordon(_) | Self::Start { .. } | Self::CancelAll(_) | Self::CancelBackfill(_)
-        )
+    /// The feature level from which nodes know the request and its log records.
+    pub(crate) fn feature_level(&self) -> u32 {
+        match self {
+            Self::Queue { .. } | Self::Rerun { .. } => 4,
+            Self::Cordon(_) | Self::Start { .. } | Self::CancelAll(_) | Self::CancelBackfill(_) => {
+                1
+            }
+            _ => 0,
+        }
     }
 }
 
@@ -139,8 +163,9 @@ impl fmt::Display for JobRequest {
         match self {
             Self::Run(job) => write!(f, "run {job}"),
             // Without the values, which may be secret.
-            Self::Start { job, parameters } => {
-                write!(f, "run {job}")?;
+            Self::Start { job, parameters } | Self::Queue { job, parameters } => {
+                let queue = if matches!(self, Self::Queue { .. }) { " --queue" } else { "" };
+                write!(f, "run {job}{queue}")?;
                 parameters.keys().try_for_each(|name| write!(f, " --param {name}"))
             }
             Self::CancelAll(job) => write!(f, "cancel --all {job}"),
@@ -150,6 +175,10 @@ impl fmt::Display for JobRequest {
             Self::Pause(job) => write!(f, "pause {job}"),
             Self::Resume(job) => write!(f, "resume {job}"),
             Self::Backfill { job, from, to } => write!(f, "backfill {job} {from} {to}"),
+            Self::Rerun { job, from, to, runs } => {
+                let runs = if *runs == Rerun::All { "all" } else { "failed" };
+                write!(f, "backfill {job} {from} {to} --rerun {runs}")
+            }
             Self::Drain(node) => write!(f, "drain {node}"),
             Self::Cordon(node) => write!(f, "cordon {node}"),
             Self::Undrain(node) => write!(f, "undrain {node}"),
@@ -218,6 +247,11 @@ pub(super) fn act(
             scheduler.watch(first, now);
             Ok(scheduler.runs_since(first))
         }
+        JobRequest::Queue { job, parameters } => {
+            let first = scheduler.queue_run(&job, &parameters, now)?;
+            scheduler.watch(first, now);
+            Ok(scheduler.runs_since(first))
+        }
         JobRequest::CancelAll(job) => Ok(scheduler.cancel_all(&job, false, now)?),
         JobRequest::CancelBackfill(job) => Ok(scheduler.cancel_all(&job, true, now)?),
         JobRequest::Again(run) => {
@@ -231,6 +265,10 @@ pub(super) fn act(
         JobRequest::Backfill { job, from, to } => {
             let range = (scheduler.instant(&job, &from)?, scheduler.last_instant(&job, &to, now)?);
             scheduler.backfill(&job, range, now)
+        }
+        JobRequest::Rerun { job, from, to, runs } => {
+            let range = (scheduler.instant(&job, &from)?, scheduler.last_instant(&job, &to, now)?);
+            scheduler.rerun(&job, range, Some(runs), now)
         }
         JobRequest::Drain(node) => without_runs(scheduler.drain(WorkerId(node), true)),
         JobRequest::Cordon(node) => without_runs(scheduler.cordon(WorkerId(node))),

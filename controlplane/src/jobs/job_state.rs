@@ -47,6 +47,8 @@ pub struct JobMetrics {
     pub jobs: usize,
     /// The number of running attempts.
     pub running: usize,
+    /// The number of runs that wait for a worker.
+    pub waiting: usize,
     /// The number of live workers.
     pub workers: usize,
     /// Cumulative event counters.

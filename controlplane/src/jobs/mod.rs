@@ -46,7 +46,9 @@ pub use import::{ImportOptions, ImportSource, Imported, import, import_all};
 pub use job_state::JobMetrics;
 pub use light::{LightWorker, LightWorkerError, LightWorkerOptions, StopHandle, simulate_workers};
 pub(crate) use light::{WorkerGateway, WorkerToken};
-pub use notifications::{Alert, Incident, Notification, NotificationChange, Notifications};
+pub use notifications::{
+    Alert, Incident, Notification, NotificationChange, Notifications, SuccessWatch,
+};
 pub use protocol::AttemptResult;
 pub(crate) use queries::JobQueries;
 pub use replication::leave::DIR;
@@ -58,14 +60,15 @@ pub use schedule_history::ScheduleHistory;
 pub(crate) use scheduler::RunFilter;
 pub use scheduler::{
     Counts, Effect, EndedRun, JobStatus, Lateness, Launch, Offer, ParameterError, PoolStatus,
-    RequestError, RunStatus, Scheduler, UnknownJob, UnknownWorker, WorkerHello, WorkerStatus,
+    RequestError, Rerun, RunStatus, Scheduler, StepContext, UnknownJob, UnknownWorker, WorkerHello,
+    WorkerStatus, WorkspaceUse,
 };
 pub use secrets::SecretValues;
 pub(crate) use service::Membership;
 pub use service::{JobService, ServiceOptions};
 pub use state::{
     AttemptHistory, Cause, Change, Destination, DroppedRun, Ending, FencingToken, JobRecord,
-    JobRuns, Part, Phase, Run, RunId, State, WorkerId,
+    JobRuns, Part, Phase, Run, RunId, State, Wait, WorkerId,
 };
 pub use submissions::Submission;
 pub(crate) use worker::refused_user;

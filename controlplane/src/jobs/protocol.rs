@@ -20,7 +20,7 @@ use jiff::Timestamp;
 use raft::peer::{is_removed, rejection_message};
 use serde::{Deserialize, Serialize};
 
-use super::scheduler::{Launch, Offer};
+use super::scheduler::{Launch, Offer, StepContext};
 use super::secrets::SecretValues;
 use super::state::{Ending, FencingToken, Part, RunId, WorkerId, instant};
 use crate::schedule::{Action, ConcurrencyPolicy, Delivery, JobName};
@@ -41,6 +41,10 @@ pub(super) const MAX_UNCONFIRMED: Duration = Duration::from_secs(2);
 pub(super) const MAX_TAIL_BYTES: usize = 2 << 10;
 /// Maximum total size of all keys and values in [`AttemptResult::outputs`].
 pub(super) const MAX_OUTPUTS_BYTES: usize = 4 << 10;
+/// Maximum size of the values in [`StepContext::lists`], which count separately.
+pub(super) const MAX_LISTS_BYTES: usize = 2 << 20;
+/// Timeout of an HTTP job's whole exchange, if the job sets none.
+pub(super) const HTTP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The ID range of light workers. These IDs have twelve digits, which node IDs never reach.
 pub(super) const LIGHT_WORKERS: Range<u64> = 100_000_000_000..1_000_000_000_000;
 
@@ -136,6 +140,9 @@ pub(super) struct Heartbeat {
     /// When opening a channel: all runs whose output the worker stores.
     #[serde(rename = "kept")]
     pub(super) stored_runs: Vec<RunId>,
+    /// When opening a channel: all graph runs whose workspace the worker has.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) workspaces: Vec<RunId>,
     #[serde(rename = "reports")]
     pub(super) results: Vec<AttemptResult>,
     /// Responses to [`Order::ReadOutput`].
@@ -211,6 +218,8 @@ pub(super) enum Order {
     /// Requests an [`OutputChunk`] with this ID. Only for light workers, which accept no
     /// connections.
     ReadOutput(u64, OutputRequest),
+    /// Deletes the workspace of a graph run. Only for workers that offer pipelines.
+    RemoveWorkspace(RunId),
 }
 
 impl Order {
@@ -224,7 +233,7 @@ impl Order {
             }
             Action::Http(http) => http.body.len() + size_of_pairs(&http.headers),
         };
-        action + assignment.secrets.size()
+        action + assignment.secrets.size() + assignment.step.inputs.as_deref().map_or(0, str::len)
     }
 }
 
@@ -252,11 +261,13 @@ pub(super) struct Assignment {
     pub(super) needs_lease: bool,
     #[serde(default, skip_serializing_if = "SecretValues::is_empty")]
     pub(super) secrets: SecretValues,
+    #[serde(default, skip_serializing_if = "StepContext::is_empty")]
+    pub(super) step: StepContext,
 }
 
 impl From<Launch> for Assignment {
     fn from(launch: Launch) -> Self {
-        let Launch { run, attempt, token, scheduled, part, spec, secrets } = launch;
+        let Launch { run, attempt, token, scheduled, part, spec, secrets, step } = launch;
         let needs_lease = spec.delivery == Delivery::AtMostOnce
             && spec.policy.concurrency != ConcurrencyPolicy::Allow;
         Self {
@@ -270,6 +281,7 @@ impl From<Launch> for Assignment {
             timeout: spec.timeout,
             needs_lease,
             secrets,
+            step,
         }
     }
 }

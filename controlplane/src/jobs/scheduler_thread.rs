@@ -37,6 +37,8 @@ const MAX_BATCH_INTERVAL: Duration = Duration::from_millis(10);
 const DRAIN_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a new scheduler waits for heartbeats before it treats workers as absent.
 const SETTLED: Duration = Duration::from_secs(3);
+/// Minimum interval between two counts of the waiting runs, each of which reads the whole queue.
+const WAITING_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A message to the scheduler thread.
 pub(super) enum Input {
@@ -81,6 +83,8 @@ pub(super) struct Conductor<L> {
     /// Calls that wait for the first heartbeats of the workers.
     early: Vec<(SchedulerCall, oneshot::Sender<Reply>)>,
     listings: Vec<Listing>,
+    /// The number of runs that wait for a worker, and when they were counted.
+    waiting: (usize, Instant),
 }
 
 impl<L: Log> Conductor<L> {
@@ -102,6 +106,7 @@ impl<L: Log> Conductor<L> {
             replies: Vec::new(),
             early: Vec::new(),
             listings: Vec::new(),
+            waiting: (0, Instant::now()),
         }
     }
 
@@ -276,12 +281,17 @@ impl<L: Log> Conductor<L> {
         let running = self.scheduler.running();
         let jobs = self.scheduler.state().job_count();
         let workers = self.scheduler.reachable();
-        self.shared.show(JobMetrics { jobs, running, workers, counts: *self.scheduler.counts() });
+        if self.waiting.1.elapsed() >= WAITING_INTERVAL {
+            self.waiting = (self.scheduler.waiting_for_workers(), Instant::now());
+        }
+        let (waiting, counts) = (self.waiting.0, *self.scheduler.counts());
+        self.shared.show(JobMetrics { jobs, running, waiting, workers, counts });
         for effect in effects {
             let (worker, order) = match effect {
                 Effect::Launch(worker, launch) => (worker, Order::Start(Arc::new(launch.into()))),
                 Effect::Stop(worker, token) => (worker, Order::Stop(token)),
                 Effect::Discard(worker, run) => (worker, Order::Discard(run)),
+                Effect::RemoveWorkspace(worker, run) => (worker, Order::RemoveWorkspace(run)),
             };
             self.shared.outboxes.push(worker, order);
         }

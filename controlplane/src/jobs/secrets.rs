@@ -7,7 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use super::protocol::size_of_pairs;
 use crate::job_context::{JobContext, SecretError};
-use crate::schedule::{Action, EnvSource, JobSpec, SecretKeyRef, SecretValue};
+use crate::schedule::{
+    Action, EnvSource, JobSpec, SecretKeyRef, SecretValue, Volume, VolumeSource,
+};
 
 const MAX_BYTES: usize = 1 << 20;
 const SCHEMES: [&str; 4] = ["Bearer", "Basic", "Token", "ApiKey"];
@@ -19,6 +21,19 @@ pub struct SecretValues {
     /// Environment variables. Later ones override earlier ones.
     pub(super) env: Vec<(String, String)>,
     pub(super) headers: Vec<(String, String)>,
+    /// The files of the command's volumes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) files: Vec<SecretFile>,
+}
+
+/// One value of a Secret that a container gets as a file.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct SecretFile {
+    /// The index of the file's volume in `command.volumes`.
+    pub(super) volume: usize,
+    /// The key in the Secret, which is a valid file name.
+    pub(super) name: String,
+    pub(super) data: Vec<u8>,
 }
 
 /// An error resolving the Secrets of an attempt. The messages never contain a secret value.
@@ -30,6 +45,8 @@ pub(super) enum ResolveError {
     NotVariable(SecretKeyRef),
     #[error("key '{}' of Secret {} cannot be sent as a header", .0.key.escape_debug(), .0.name)]
     NotHeader(SecretKeyRef),
+    #[error("key '{}' of Secret {} cannot be a file name", .0.key.escape_debug(), .0.name)]
+    NotFileName(SecretKeyRef),
     #[error("the values from Secrets have more than {MAX_BYTES} bytes")]
     TooLarge,
 }
@@ -44,15 +61,13 @@ impl SecretValues {
                         values.env.push(resolve_variable(&spec.name, variable, context)?);
                     }
                 }
+                for (index, volume) in command.volumes.iter().enumerate() {
+                    values.files.extend(resolve_files(&spec.name, (index, volume), context)?);
+                }
             }
             Action::Http(http) => {
-                for SecretValue { name, source } in &http.headers_from {
-                    // A value from a file usually ends with a line break.
-                    let text = std::str::from_utf8(context.secret_value(&spec.name, source)?);
-                    let text =
-                        text.ok().map(str::trim).filter(|it| HeaderValue::try_from(*it).is_ok());
-                    let text = text.ok_or_else(|| ResolveError::NotHeader(source.clone()))?;
-                    values.headers.push((name.clone(), text.into()));
+                for header in &http.headers_from {
+                    values.headers.push(resolve_header(&spec.name, header, context)?);
                 }
             }
         }
@@ -60,17 +75,20 @@ impl SecretValues {
     }
 
     pub(super) fn size(&self) -> usize {
-        size_of_pairs(&self.env) + size_of_pairs(&self.headers)
+        let files: usize = self.files.iter().map(|file| file.name.len() + file.data.len()).sum();
+        size_of_pairs(&self.env) + size_of_pairs(&self.headers) + files
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.env.is_empty() && self.headers.is_empty()
+        self.env.is_empty() && self.headers.is_empty() && self.files.is_empty()
     }
 
     /// The strings to mask in output. Credentials are also included without their scheme prefix,
     /// such as `Bearer`.
     pub(super) fn masked(&self) -> impl Iterator<Item = &str> {
         let values = self.env.iter().chain(&self.headers).map(|(_, value)| value.as_str());
+        let values =
+            values.chain(self.files.iter().filter_map(|it| std::str::from_utf8(&it.data).ok()));
         let credentials = values.clone().filter_map(|value| {
             let (scheme, rest) = value.split_once(' ')?;
             SCHEMES.iter().any(|known| scheme.eq_ignore_ascii_case(known)).then_some(rest)
@@ -81,8 +99,44 @@ impl SecretValues {
 
 impl fmt::Debug for SecretValues {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} secret values", self.env.len() + self.headers.len())
+        write!(f, "{} secret values", self.env.len() + self.headers.len() + self.files.len())
     }
+}
+
+/// The name and the value of a header from a Secret.
+pub(super) fn resolve_header(
+    job: &str,
+    SecretValue { name, source }: &SecretValue,
+    context: &JobContext,
+) -> Result<(String, String), ResolveError> {
+    // A value from a file usually ends with a line break.
+    let text = std::str::from_utf8(context.secret_value(job, source)?);
+    let text = text.ok().map(str::trim).filter(|it| HeaderValue::try_from(*it).is_ok());
+    let text = text.ok_or_else(|| ResolveError::NotHeader(source.clone()))?;
+    Ok((name.clone(), text.into()))
+}
+
+fn resolve_files(
+    job: &str,
+    (index, volume): (usize, &Volume),
+    context: &JobContext,
+) -> Result<Vec<SecretFile>, ResolveError> {
+    let sources = match &volume.source {
+        VolumeSource::SecretKey(source) => vec![source.clone()],
+        VolumeSource::Secret(name) => {
+            let source = |key: &String| SecretKeyRef { name: name.clone(), key: key.clone() };
+            context.secret(job, name)?.keys().map(source).collect()
+        }
+        VolumeSource::HostPath(_) | VolumeSource::Workspace(_) => Vec::new(),
+    };
+    let file = |source: SecretKeyRef| {
+        if matches!(&*source.key, "" | "." | "..") || source.key.contains(['/', '\0', ':']) {
+            return Err(ResolveError::NotFileName(source));
+        }
+        let data = context.secret_value(job, &source)?.into();
+        Ok(SecretFile { volume: index, name: source.key, data })
+    };
+    sources.into_iter().map(file).collect()
 }
 
 fn variables(
@@ -154,7 +208,7 @@ mod tests {
     #[test]
     fn credentials_in_variables_are_masked_without_their_scheme() {
         let env = [("A", "bearer abcd"), ("B", "two words")].map(|(a, b)| (a.into(), b.into()));
-        let values = SecretValues { env: env.into(), headers: Vec::new() };
+        let values = SecretValues { env: env.into(), ..SecretValues::default() };
         assert_eq!(values.masked().collect::<Vec<_>>(), ["bearer abcd", "two words", "abcd"]);
     }
 

@@ -29,7 +29,9 @@ use super::scheduler::{Offer, Scheduler};
 use super::scheduler_thread::{Conductor, Input};
 use super::state::State;
 use super::transport::NodeTransport;
-use super::worker::{Context, DryRun, OwnListeners, Trusted, WorkerThread, find_container_engine};
+use super::worker::{
+    Context, DryRun, OwnListeners, Trusted, WorkerThread, Workspaces, find_container_engine,
+};
 use crate::job_index::Jobs;
 use crate::peer_services::{JOB_CALLS, JOBS};
 use crate::runtime::start_runtime;
@@ -251,6 +253,8 @@ impl JobService {
                 own_listeners: self.shared.own_listeners.clone(),
                 reaper: Default::default(),
                 engine: find_container_engine(),
+                allowed_volumes: options.offer.volumes.clone(),
+                workspaces: Workspaces::new(&self.shared.output_dir(), identity),
                 trusted: options.trusted.clone(),
                 dry_run: options.starts_nothing.then(|| -> DryRun { Box::new(|_| {}) }),
                 output_limit: options.output_limit,

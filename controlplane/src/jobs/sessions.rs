@@ -122,6 +122,7 @@ impl Sessions {
             is_draining: heartbeat.is_draining,
             attempts: heartbeat.attempts.iter().copied().chain(finished).collect(),
             stored_runs: heartbeat.stored_runs.clone(),
+            workspaces: heartbeat.workspaces.clone(),
         };
         scheduler.join(worker, &hello, now);
         channel

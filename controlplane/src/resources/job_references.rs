@@ -4,7 +4,7 @@
 
 use super::model::Id;
 use super::{Diagnostic, Document, JOB, Key, Known, job_name, read_spec, split_name};
-use crate::schedule::{Action, EnvSource, JobSpec, WebhookUrl};
+use crate::schedule::{Action, EnvSource, JobSpec, VolumeSource, WebhookUrl};
 
 /// The kinds and names of the documents that a job needs in its namespace.
 fn references(spec: &JobSpec) -> Vec<(&'static str, &str)> {
@@ -16,13 +16,20 @@ fn references(spec: &JobSpec) -> Vec<(&'static str, &str)> {
                 EnvSource::Secret { name, .. } => &**name,
                 EnvSource::Key(variable) => &*variable.source.name,
             });
-            names.collect()
+            let mounted = command.volumes.iter().filter_map(|volume| match &volume.source {
+                VolumeSource::Secret(name) => Some(&**name),
+                VolumeSource::SecretKey(source) => Some(&*source.name),
+                VolumeSource::HostPath(_) | VolumeSource::Workspace(_) => None,
+            });
+            names.chain(mounted).collect()
         }
     };
     secrets.extend(spec.alerts.notify.iter().flatten().filter_map(|webhook| match &webhook.url {
         WebhookUrl::Secret(source) => Some(&*source.name),
         WebhookUrl::Plain(_) => None,
     }));
+    let headers = spec.alerts.notify.iter().flatten().flat_map(|it| &it.options.headers_from);
+    secrets.extend(headers.map(|header| &*header.source.name));
     secrets.sort_unstable();
     secrets.dedup();
     let pool = spec.active.pool.iter().map(|pool| ("JobPool", split_name(pool).1));

@@ -74,7 +74,7 @@ impl Documents {
 /// The jobs that a job depends on.
 fn names_before(job: &ScheduledJob) -> impl Iterator<Item = JobName> {
     let namespace = &job.id.namespace;
-    job.depends_on.iter().map(move |(_, on)| job_name(namespace, &on.value).into())
+    job.references().map(move |on| job_name(namespace, &on.name.value).into())
 }
 
 /// Parses the spec of a stored job; `None` if this version cannot read it.

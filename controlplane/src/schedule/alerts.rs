@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::secret_ref::SecretKeyRef;
+use super::secret_ref::{SecretKeyRef, SecretValue};
 
 /// The notification settings of a job.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -13,6 +13,8 @@ pub struct Alerts {
     pub notify: Option<Vec<Webhook>>,
     /// Time after its due time by which a run must have ended.
     pub overdue_after: Option<Duration>,
+    /// Time without a successful run after which [`JobEvent::NoSuccess`] is posted.
+    pub no_success_within: Option<Duration>,
 }
 
 /// An entry of `notify`.
@@ -22,6 +24,39 @@ pub struct Webhook {
     pub events: Vec<JobEvent>,
     /// The URL of the receiving webhook.
     pub url: WebhookUrl,
+    /// The headers and the body format of the requests.
+    pub options: WebhookOptions,
+}
+
+/// The settings of a webhook's requests.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct WebhookOptions {
+    /// Headers from Secrets of the job's namespace.
+    pub headers_from: Vec<SecretValue>,
+    /// The form of the body.
+    pub format: MessageFormat,
+}
+
+impl WebhookOptions {
+    pub(crate) fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+/// The form of a notification's body.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum MessageFormat {
+    /// The fields of the event, and a message for Slack and Discord.
+    #[default]
+    Json,
+    /// Only the message for Slack.
+    Slack,
+    /// Only the message for Discord.
+    Discord,
+    /// An Adaptive Card for Microsoft Teams.
+    Teams,
 }
 
 /// The URL of a webhook.
@@ -43,9 +78,20 @@ pub enum JobEvent {
     Overdue,
     /// A run has succeeded after `Failed` or `Overdue`.
     Recovered,
+    /// A run has succeeded, with all its items and dependent steps.
+    Succeeded,
+    /// No run has succeeded for the time in `noSuccessWithin`.
+    NoSuccess,
 }
 
 impl JobEvent {
-    /// All kinds of job events.
-    pub const ALL: [Self; 3] = [Self::Failed, Self::Overdue, Self::Recovered];
+    /// All events.
+    pub const ALL: [Self; 5] =
+        [Self::Failed, Self::Overdue, Self::Recovered, Self::Succeeded, Self::NoSuccess];
+
+    /// Whether a webhook without `events` gets this event.
+    #[must_use]
+    pub fn is_default(self) -> bool {
+        matches!(self, Self::Failed | Self::Overdue | Self::Recovered)
+    }
 }

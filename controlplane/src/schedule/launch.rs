@@ -181,13 +181,18 @@ impl Launches {
     }
 }
 
-fn just_before(at: Timestamp) -> Timestamp {
+pub(crate) fn just_before(at: Timestamp) -> Timestamp {
     at.saturating_sub(SignedDuration::from_nanos(1)).unwrap_or(Timestamp::MIN)
 }
 
 /// The last instant of the schedule in `first..=due`. Bisects, since a schedule can only be
 /// searched forward: thirty steps cover an outage of years.
-fn latest(schedule: &Schedule, zone: &TimeZone, first: Timestamp, due: Timestamp) -> Timestamp {
+pub(super) fn latest(
+    schedule: &Schedule,
+    zone: &TimeZone,
+    first: Timestamp,
+    due: Timestamp,
+) -> Timestamp {
     const RESOLUTION: SignedDuration = SignedDuration::from_secs(2);
     let next = |after| schedule.next(zone, after).filter(|run| *run <= due);
     let Some(mut latest) = next(first) else { return first }; // nearly always

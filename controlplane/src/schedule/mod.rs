@@ -3,12 +3,14 @@
 //! Plain values and computation. `resources` reads documents into these types, and `jobs` runs them.
 
 pub(crate) mod alerts;
+pub(crate) mod awaited;
 pub(crate) mod cron;
 pub(crate) mod cron_fields;
 pub(crate) mod cron_parser;
 pub(crate) mod dag;
 pub(crate) mod expression;
 pub(crate) mod launch;
+pub(crate) mod pipeline;
 pub(crate) mod recurrence;
 pub(crate) mod secret_ref;
 pub(crate) mod spec;
@@ -19,11 +21,12 @@ pub(crate) mod variables;
 pub(crate) mod warnings;
 pub(crate) mod zone;
 
-pub use alerts::{Alerts, JobEvent, Webhook, WebhookUrl};
+pub use alerts::{Alerts, JobEvent, MessageFormat, Webhook, WebhookOptions, WebhookUrl};
 pub use cron::Cron;
 pub use dag::{Dag, DagError, DagRun, Node, NodeId, Step};
 pub use expression::{Expression, Job, instant};
 pub use launch::{ConcurrencyPolicy, Decision, Dropped, LaunchPolicy, Launches, MissedRuns};
+pub use pipeline::{ItemSource, Pipeline, Volume, VolumeSource, WaitFor};
 pub use recurrence::{Interval, Schedule};
 pub use secret_ref::{EnvSource, SecretKeyRef, SecretValue};
 pub use spec::{

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::alerts::Alerts;
 use super::launch::LaunchPolicy;
+use super::pipeline::{Pipeline, Volume};
 use super::secret_ref::{EnvSource, SecretValue};
 use super::spread::spread;
 use super::trigger_rule::TriggerRule;
@@ -58,6 +59,8 @@ pub struct JobSpec {
     pub alerts: Alerts,
     /// How long ended runs stay in the history beyond its limits.
     pub keep_runs_for: Option<Duration>,
+    /// The job's list of items, its waiting conditions and its workspace.
+    pub pipeline: Pipeline,
 }
 
 /// Limits on the concurrent runs of a job.
@@ -126,6 +129,9 @@ pub struct CommandSpec {
     /// Arguments for a container command: appended to `argv`, or passed to the image's entrypoint.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub args: Vec<String>,
+    /// With an image: the files that are mounted in the container.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub volumes: Vec<Volume>,
 }
 
 /// Resource limits of a command.
@@ -215,6 +221,11 @@ pub struct HistoryLimits {
 }
 
 impl JobSpec {
+    /// The pause between two checks, if the job is a sensor.
+    pub(crate) fn check_interval(&self) -> Option<Duration> {
+        self.pipeline.wait_for.as_ref()?.interval
+    }
+
     /// The approximate memory use of the job spec, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         /// Overhead of a `String` and its allocation.

@@ -238,3 +238,23 @@ fn a_run_whose_worker_returns_is_reported_as_failed_once() {
         assert_eq!(sent.iter().filter_map(|it| it.split(' ').nth(1)).collect::<Vec<_>>(), events);
     }
 }
+
+#[test]
+fn successes_and_their_absence_go_only_where_they_are_listed() {
+    let notify = "[{url: 'http://all/'}, {url: 'http://new/', events: [Succeeded, NoSuccess]}]";
+    let first = job("a", &format!("noSuccessWithin: 2h, notify: {notify}"));
+    let mut harness = Harness::new(&[first, job("step", "dependsOn: [a]")]);
+    harness.after(3_600);
+    harness.run("a");
+    harness.end("a", Succeeded);
+    assert!(deliver(&mut harness).is_empty(), "a step is left");
+    harness.end("step", Succeeded);
+    assert_eq!(deliver(&mut harness), ["http://new/ Succeeded a: all steps have ended|"]);
+    harness.after(7_199);
+    assert!(deliver(&mut harness).is_empty());
+    harness.after(1);
+    let expected = "http://new/ NoSuccess a: no run has succeeded since 2027-01-01T01:00:00Z (noSuccessWithin)|";
+    assert_eq!(deliver(&mut harness), [expected]);
+    harness.after(100_000);
+    assert!(deliver(&mut harness).is_empty(), "it is reported once");
+}

@@ -7,11 +7,11 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use controlplane::jobs::{
-    Cause, Change, Effect, Ending, FencingToken, Launch, RunId, Scheduler, State, WorkerHello,
-    WorkerId,
+    AttemptResult, Cause, Change, Effect, Ending, FencingToken, Launch, RunId, Scheduler, State,
+    WorkerHello, WorkerId,
 };
 use controlplane::schedule::{
-    ConcurrencyPolicy, Delivery, HistoryLimits, JobName, JobSpec, MissedRuns,
+    ConcurrencyPolicy, Delivery, HistoryLimits, JobName, JobSpec, MissedRuns, Variables,
 };
 use fastrand::Rng;
 use jiff::{SignedDuration, Timestamp};
@@ -39,13 +39,17 @@ struct Worker {
     is_away: bool,
 }
 
-struct World {
+pub(super) struct World {
     rng: Rng,
     now: Timestamp,
     /// Highest value that the clock has had.
     latest: Timestamp,
     jobs: Vec<Arc<JobSpec>>,
-    disk: Vec<Change>,
+    pub(super) disk: Vec<Change>,
+    /// All effects that have reached a worker, each with the length that `disk` had then.
+    pub(super) effects: Vec<(usize, Effect)>,
+    /// Returns the values that an attempt writes to `CORELANE_OUTPUT`.
+    pub(super) outputs: fn(FencingToken) -> Variables,
     /// The state that results from applying all of `disk`.
     stored: State,
     scheduler: Scheduler,
@@ -58,7 +62,7 @@ struct World {
 }
 
 impl World {
-    fn new(seed: u64) -> Self {
+    pub(super) fn new(seed: u64, jobs: fn(&mut Rng) -> Vec<Arc<JobSpec>>) -> Self {
         let (mut rng, now) = (Rng::with_seed(seed), at(START));
         let jobs = jobs(&mut rng);
         let cuts = rng.bool();
@@ -72,6 +76,8 @@ impl World {
             latest: now,
             jobs,
             disk,
+            effects: Vec::new(),
+            outputs: |_| Variables::new(),
             stored: State::default(),
             scheduler,
             workers,
@@ -96,9 +102,11 @@ impl World {
         self.latest = self.latest.max(self.now);
         self.end_processes();
         self.trouble_workers();
-        for worker in self.workers.values().filter(|worker| !worker.is_away) {
+        for (id, worker) in self.workers.iter().filter(|(_, worker)| !worker.is_away) {
             for (token, ending) in &worker.ended {
-                self.scheduler.report(*token, *ending, String::new(), self.now);
+                let outputs = (self.outputs)(*token);
+                let result = AttemptResult { outputs, ..AttemptResult::new(*token, *ending, "") };
+                self.scheduler.report_result(*id, result, self.now);
             }
         }
         while !self.scheduler.advance(self.now) {}
@@ -154,6 +162,7 @@ impl World {
             if self.dies() {
                 return self.restart(); // after the commit, but before or between launches
             }
+            self.effects.push((self.disk.len(), effect.clone()));
             match effect {
                 Effect::Launch(worker, launch) => self.begin(worker, launch),
                 Effect::Stop(worker, token) => {
@@ -162,7 +171,7 @@ impl World {
                         (process.ends, process.ending) = (self.now, Ending::Cancelled);
                     }
                 }
-                Effect::Discard(..) => {}
+                Effect::Discard(..) | Effect::RemoveWorkspace(..) => {}
             }
         }
     }
@@ -219,8 +228,11 @@ impl World {
         self.scheduler.join(id, &hello, self.now);
     }
 
-    /// Stops injecting faults and runs until the remaining work is done.
-    fn settle(&mut self) {
+    /// Runs with faults, and then without them until the remaining work is done.
+    pub(super) fn run(&mut self) {
+        for _ in 0..200 {
+            self.turn();
+        }
         self.calm = true;
         self.now = self.latest;
         for _ in 0..400 {
@@ -230,6 +242,7 @@ impl World {
         assert!(ends <= now, "the clock shows what it has shown");
     }
 }
+
 fn jobs(rng: &mut Rng) -> Vec<Arc<JobSpec>> {
     use ConcurrencyPolicy::{Allow, Forbid, Replace};
     let mut jobs = Vec::new();
@@ -254,26 +267,40 @@ fn jobs(rng: &mut Rng) -> Vec<Arc<JobSpec>> {
 }
 
 /// A run as recorded in the committed log.
-struct Seen {
-    job: JobName,
-    scheduled: Timestamp,
-    cause: Cause,
-    ending: Option<Ending>,
+pub(super) struct Seen {
+    pub(super) job: JobName,
+    pub(super) scheduled: Timestamp,
+    pub(super) cause: Cause,
+    pub(super) item: Option<String>,
+    pub(super) ending: Option<Ending>,
+    /// The position of the run's end in the log.
+    pub(super) ended_at: usize,
+    pub(super) detail: String,
 }
 
-/// Checks the delivery guarantees, and compares the created runs with the schedule.
-fn check(world: &World) {
+/// Checks the delivery guarantees, and compares the created runs with the schedule. Returns all runs.
+pub(super) fn check(world: &World) -> BTreeMap<RunId, Seen> {
     let mut runs: BTreeMap<RunId, Seen> = BTreeMap::new();
     let mut known_since = HashMap::new();
-    for change in &world.disk {
+    for (position, change) in world.disk.iter().enumerate() {
         match change.clone() {
-            Change::Create { run, job, scheduled, cause, .. } => {
-                let seen = Seen { job, scheduled, cause, ending: None };
+            Change::Create { run, job, scheduled, cause, part, .. } => {
+                let (item, detail) = (part.map(|part| part.item.to_string()), String::new());
+                let seen = Seen {
+                    job,
+                    scheduled,
+                    cause,
+                    item,
+                    ending: None,
+                    ended_at: usize::MAX,
+                    detail,
+                };
                 assert!(runs.insert(run, seen).is_none(), "a number is used once");
             }
-            Change::End { run, ending, .. } => {
-                let before = runs.get_mut(&run).expect("created").ending.replace(ending);
-                assert_eq!(before, None, "each ends once");
+            Change::End { run, ending, detail, .. } => {
+                let seen = runs.get_mut(&run).expect("created");
+                assert_eq!(seen.ending.replace(ending), None, "each ends once");
+                (seen.ended_at, seen.detail) = (position, detail);
             }
             Change::Schedule { job, since, .. } => _ = known_since.insert(job, since),
             _ => {}
@@ -289,7 +316,9 @@ fn check(world: &World) {
             } else {
                 assert_ne!(run.ending, Some(Ending::Unknown), "at least once: {what}");
             }
-            if matches!(run.ending, Some(Ending::Succeeded | Ending::Failed)) {
+            let has_lost_workspace = run.detail.contains("workspace is lost");
+            if matches!(run.ending, Some(Ending::Succeeded | Ending::Failed)) && !has_lost_workspace
+            {
                 assert!(is_whole, "nothing is said to have ended that has not: {what}");
             }
         }
@@ -311,21 +340,25 @@ fn check(world: &World) {
         }
         assert!(started.len() > 5, "{}: it is about something: {}", spec.name, started.len());
     }
-    let followed = |run: &&Seen| *run.job == *"job-2" && run.ending.is_some();
-    let steps = runs.values().filter(|run| matches!(run.cause, Cause::After(_))).count();
-    assert_eq!(steps, runs.values().filter(followed).count(), "each is followed once");
+    runs
+}
+
+/// The seeds to simulate: `CORELANE_SEED`, or else the first `count`.
+pub(super) fn seeds(count: u64) -> impl Iterator<Item = u64> {
+    let one = std::env::var("CORELANE_SEED").ok().and_then(|seed| seed.parse().ok());
+    // The line is shown when the test fails.
+    one.map_or(0..count, |seed: u64| seed..seed + 1)
+        .inspect(|seed| println!("CORELANE_SEED={seed}"))
 }
 
 #[test]
 fn delivery_guarantees_hold_through_crashes() {
-    let one = std::env::var("CORELANE_SEED").ok().and_then(|seed| seed.parse().ok());
-    for seed in one.map_or(0..60, |seed: u64| seed..seed + 1) {
-        println!("CORELANE_SEED={seed}"); // shown when it fails
-        let mut world = World::new(seed);
-        for _ in 0..200 {
-            world.turn();
-        }
-        world.settle();
-        check(&world);
+    for seed in seeds(60) {
+        let mut world = World::new(seed, jobs);
+        world.run();
+        let runs = check(&world);
+        let followed = |run: &&Seen| *run.job == *"job-2" && run.ending.is_some();
+        let steps = runs.values().filter(|run| matches!(run.cause, Cause::After(_))).count();
+        assert_eq!(steps, runs.values().filter(followed).count(), "each is followed once");
     }
 }

@@ -53,7 +53,7 @@ impl Script {
                     Some(format!("{}#{}:{}", it.spec.name, it.run.0, it.token.0))
                 }
                 Effect::Stop(_, token) => Some(format!("stop:{}", token.0)),
-                Effect::Discard(..) => None,
+                Effect::Discard(..) | Effect::RemoveWorkspace(..) => None,
             })
             .collect();
         assert_eq!(words.join(" "), expect, "at {}", self.now);

@@ -2,8 +2,8 @@
 //! goes through the stored encoding.
 
 use controlplane::jobs::{
-    AttemptResult, Change, Effect, Ending, Jobs, Launch, Offer, Scheduler, State, WorkerHello,
-    WorkerId,
+    AttemptResult, Change, Effect, Ending, Jobs, Launch, Offer, RunId, Scheduler, State,
+    WorkerHello, WorkerId,
 };
 use controlplane::load_text;
 use jiff::{SignedDuration, Timestamp};
@@ -17,6 +17,8 @@ pub(super) struct Harness {
     pub(super) now: Timestamp,
     pub(super) running: Vec<Launch>,
     pub(super) offer: Offer,
+    /// The first runs of the graph runs whose workspaces were removed.
+    pub(super) removed_workspaces: Vec<RunId>,
     jobs: Jobs,
     stored: State,
 }
@@ -37,7 +39,8 @@ impl Harness {
         let (now, jobs) = (at("2027-01-01T00:00:00Z"), Jobs::default());
         let scheduler = Scheduler::new(State::default(), jobs.clone(), 0, now);
         let (running, stored) = (Vec::new(), State::default());
-        let mut harness = Self { scheduler, now, running, offer: offer(100), jobs, stored };
+        let (offer, removed_workspaces) = (offer(100), Vec::new());
+        let mut harness = Self { scheduler, now, running, offer, removed_workspaces, jobs, stored };
         harness.apply(documents);
         harness.fail_over();
         harness
@@ -72,8 +75,10 @@ impl Harness {
         changes.iter().for_each(|change| self.stored.apply(through_json(change)));
         assert_eq!(&self.stored, self.scheduler.state());
         for effect in effects {
-            if let Effect::Launch(_, launch) = effect {
-                self.running.push(launch);
+            match effect {
+                Effect::Launch(_, launch) => self.running.push(launch),
+                Effect::RemoveWorkspace(_, first) => self.removed_workspaces.push(first),
+                Effect::Stop(..) | Effect::Discard(..) => {}
             }
         }
     }
@@ -84,6 +89,13 @@ impl Harness {
         self.scheduler.advance(self.now);
         self.commit();
         self.running.iter().map(|launch| &*launch.spec.name).collect::<Vec<_>>().join(" ")
+    }
+
+    /// The ending and the detail of a job's newest run. An active run has the reason for which it waits.
+    pub(super) fn newest(&self, job: &str) -> (Option<Ending>, String) {
+        let status = self.scheduler.run_list(Some(job)).remove(0);
+        let run = self.scheduler.state().run(RunId(status.run)).expect("a run");
+        (run.ending(), status.detail)
     }
 
     pub(super) fn run(&mut self, job: &str) -> String {

@@ -8,15 +8,20 @@ mod crashes;
 mod decisions;
 mod draining;
 mod every_node;
+mod fan_out;
 mod graphs;
 mod harness;
 mod launches;
 mod missed;
 mod parameters;
+mod pipeline_crashes;
 mod places;
 mod recovery;
+mod reruns;
 mod retention;
+mod sensors;
 mod trigger_rules;
+mod workspaces;
 
 use controlplane::jobs::Offer;
 use controlplane::schedule::{
@@ -61,6 +66,7 @@ fn job(name: &str, schedule: &str) -> JobSpec {
         active: Default::default(),
         alerts: Default::default(),
         keep_runs_for: None,
+        pipeline: Default::default(),
     }
 }
 
@@ -68,5 +74,5 @@ fn job(name: &str, schedule: &str) -> JobSpec {
 /// slots.
 fn offer(places: u32) -> Offer {
     let (cpu, memory) = (2_000, 4 << 30);
-    Offer { commands: places, requests: 4, cpu, memory, ..Offer::default() }
+    Offer { commands: places, requests: 4, cpu, memory, pipelines: true, ..Offer::default() }
 }

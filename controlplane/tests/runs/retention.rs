@@ -49,7 +49,7 @@ fn removing_the_retention_frees_runs_at_once() {
     }
 }
 
-/// `records.jsonl` must never change, because later releases have to read these records.
+/// The lines of `records.jsonl` must never change, because later releases have to read these records.
 #[test]
 fn stored_records_keep_their_form() {
     let mut state = State::default();

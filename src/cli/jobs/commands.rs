@@ -3,7 +3,8 @@
 use clap::Args;
 use controlplane::api::{Client, jobs as client};
 use controlplane::jobs::{
-    JobList, JobRequest, JobResponse, JobStatus, PoolList, RunList, RunStatus, WorkerId, WorkerList,
+    JobList, JobRequest, JobResponse, JobStatus, PoolList, Rerun, RunList, RunStatus, WorkerId,
+    WorkerList,
 };
 use controlplane::table::table;
 use jiff::{SignedDuration, Timestamp};
@@ -90,7 +91,9 @@ pub(crate) fn runs(job: Option<&str>, show: Show) -> Result<(), String> {
             detail.clone(),
         ];
         let node = run.node.map_or_else(|| "-".into(), |node| node.to_string());
-        row.splice(3..3, more(node, run.item.clone().unwrap_or_else(|| "-".into())));
+        // An item of `withItemsFrom` can have any character.
+        let item = run.item.as_deref().unwrap_or("-").replace(char::is_control, " ");
+        row.splice(3..3, more(node, item));
         row
     }));
     print_text(&table(&rows))
@@ -145,6 +148,15 @@ pub(crate) fn pools(show: Show) -> Result<(), String> {
 pub(crate) fn parameter(text: &str) -> Result<(String, String), &'static str> {
     let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE, as in DAY=2027-01-31")?;
     Ok((name.into(), value.into()))
+}
+
+/// Parses the value of `--rerun`.
+pub(crate) fn rerun(text: &str) -> Result<Rerun, &'static str> {
+    match text {
+        "failed" => Ok(Rerun::Failed),
+        "all" => Ok(Rerun::All),
+        _ => Err("expected failed or all"),
+    }
 }
 
 /// Runs `corelane job run`, `pause`, `resume`, `cancel` or `backfill`.

@@ -62,8 +62,12 @@ fn dispatch(command: JobCommand) -> Result<(), Failure> {
         JobCommand::Next(options) => next::next(&options),
         JobCommand::Ls { job, show } => commands::list(job.as_deref(), show),
         JobCommand::Runs { job, show } => commands::runs(job.as_deref(), show),
-        JobCommand::Run { job, again, param, wait, server } => {
-            return start(job, again, param.into_iter().collect(), wait, &server);
+        JobCommand::Run { job, again, param, queue, wait, server } => {
+            let request = run_request(job, again, param.into_iter().collect(), queue, &server);
+            return match wait {
+                true => follow::run_to_end(&request.map_err(Failure::without_result)?, &server),
+                false => Ok(commands::request(&request?, &server)?),
+            };
         }
         JobCommand::Logs { what, follow, attempt, server } => {
             follow::logs(&what, attempt, follow, &server)
@@ -85,10 +89,11 @@ fn dispatch(command: JobCommand) -> Result<(), Failure> {
             let run = commands::active_run(&run, &server)?;
             commands::request(&JobRequest::Cancel(run), &server)
         }
-        JobCommand::Backfill { job, from, to, cancel, server } => {
-            let request = match from.zip(to).filter(|_| !cancel) {
-                Some((from, to)) => JobRequest::Backfill { job, from, to },
-                None => JobRequest::CancelBackfill(job),
+        JobCommand::Backfill { job, from, to, rerun, cancel, server } => {
+            let request = match (from.zip(to).filter(|_| !cancel), rerun) {
+                (Some((from, to)), Some(runs)) => JobRequest::Rerun { job, from, to, runs },
+                (Some((from, to)), None) => JobRequest::Backfill { job, from, to },
+                (None, _) => JobRequest::CancelBackfill(job),
             };
             commands::request(&request, &server)
         }
@@ -96,23 +101,22 @@ fn dispatch(command: JobCommand) -> Result<(), Failure> {
     .map_err(Failure::from)
 }
 
-/// Runs `corelane job run`.
-fn start(
+/// The request for `corelane job run`.
+fn run_request(
     job: Option<String>,
     again: Option<String>,
     parameters: Variables,
-    wait: bool,
+    queue: bool,
     server: &Server,
-) -> Result<(), Failure> {
-    let no_job = || "expected a job".to_owned();
-    let request = match again {
-        Some(run) => commands::failed_run(&run, server).map(JobRequest::Again),
-        // Earlier releases know only `Run`.
-        None if parameters.is_empty() => job.map(JobRequest::Run).ok_or_else(no_job),
-        None => job.map(|job| JobRequest::Start { job, parameters }).ok_or_else(no_job),
-    };
-    match wait {
-        true => follow::run_to_end(&request.map_err(Failure::without_result)?, server),
-        false => Ok(commands::request(&request?, server)?),
+) -> Result<JobRequest, String> {
+    if let Some(run) = again {
+        return commands::failed_run(&run, server).map(JobRequest::Again);
     }
+    let job = job.ok_or("expected a job")?;
+    Ok(match (queue, parameters.is_empty()) {
+        (true, _) => JobRequest::Queue { job, parameters },
+        // Earlier releases know only `Run`.
+        (false, true) => JobRequest::Run(job),
+        (false, false) => JobRequest::Start { job, parameters },
+    })
 }

@@ -59,6 +59,7 @@ pub(crate) fn machine_offer() -> Offer {
         cpu: cores * 1_000,
         memory: container_memory().unwrap_or_else(machine_memory),
         containers: jobs::find_container_engine().is_some(),
+        pipelines: true,
         ..Offer::default()
     }
 }
@@ -75,6 +76,7 @@ fn offer(options: &ServeOptions) -> Offer {
         cpu: options.worker_cpu.unwrap_or(machine.cpu),
         memory: options.worker_memory.unwrap_or(machine.memory),
         labels: options.worker_label.iter().cloned().collect(),
+        volumes: options.worker_volume.clone(),
         ..machine
     }
 }
@@ -143,4 +145,10 @@ impl Jobs {
         let is_requested = || self.node.iter().all(|shard| shard.run_state() == RunState::Drain);
         self.service.close(|| is_requested() && since.elapsed() < self.timeout);
     }
+}
+
+/// Parses a path of `--worker-volume`.
+pub(crate) fn volume_path(text: &str) -> Result<String, &'static str> {
+    let is_valid = text.starts_with('/') && text.split('/').all(|part| part != "..");
+    is_valid.then(|| text.into()).ok_or("expected an absolute path without .., as in /srv/shop")
 }

@@ -270,10 +270,15 @@ fn show_names(page: &mut Page, stats: &NameStats) {
 }
 
 /// Writes the job metrics. They are 0 except on the node that runs the scheduler.
-fn show_jobs(page: &mut Page, JobMetrics { jobs, running, workers, counts }: &JobMetrics) {
+fn show_jobs(page: &mut Page, JobMetrics { jobs, running, waiting, workers, counts }: &JobMetrics) {
     let gauges = [
         ("jobs", "Scheduled jobs.", *jobs),
         ("job_running", "Attempts that are running.", *running),
+        (
+            "job_waiting",
+            "Runs that wait for a worker, and due jobs that no worker can run.",
+            *waiting,
+        ),
         ("job_workers", "Nodes that run jobs.", *workers),
     ];
     for (name, help, value) in gauges {

@@ -6,6 +6,7 @@ mod full_disk;
 mod light_workers;
 mod notifications;
 mod parameters;
+mod pipelines;
 pub(crate) mod recovery;
 mod schedules;
 pub(crate) mod single_node;

@@ -3,6 +3,7 @@
 use std::io::{BufRead, BufReader, Read, Write};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Instant;
 
 use serde_json::Value;
 use support::commands::{apply_soon, run_with};
@@ -11,13 +12,16 @@ use support::http_node::Folder;
 use support::tcp_server::Server;
 
 use super::cluster::{SOON, cluster, command, kill, scheduler, start};
+use super::light_workers::{SECRET, run};
 
-/// A webhook receiver that responds with 503 until the test marks it as up.
+/// A webhook receiver that responds with 503 and `Retry-After: 2` until the test marks it as up.
 #[derive(Default)]
 struct Webhook {
     is_up: AtomicBool,
     refused: AtomicUsize,
     accepted: Mutex<Vec<Value>>,
+    /// The arrival time and the head of each request.
+    heads: Mutex<Vec<(Instant, Vec<String>)>>,
 }
 
 impl Webhook {
@@ -28,6 +32,7 @@ impl Webhook {
         let length = head.iter().find_map(|line| line.strip_prefix("Content-Length: "))?;
         let mut body = vec![0; length.parse().ok()?];
         reader.read_exact(&mut body).ok()?;
+        self.heads.lock().ok()?.push((Instant::now(), head));
         let status = if self.is_up.load(Ordering::SeqCst) {
             self.accepted.lock().ok()?.push(serde_json::from_slice(&body).ok()?);
             200
@@ -35,7 +40,11 @@ impl Webhook {
             self.refused.fetch_add(1, Ordering::SeqCst);
             503
         };
-        write!(reader.get_mut(), "HTTP/1.1 {status} X\r\nContent-Length: 0\r\n\r\n").ok()
+        write!(
+            reader.get_mut(),
+            "HTTP/1.1 {status} X\r\nRetry-After: 2\r\nContent-Length: 0\r\n\r\n"
+        )
+        .ok()
     }
 
     fn event(&self, name: &str) -> Option<Value> {
@@ -86,6 +95,27 @@ fn a_notification_and_the_end_of_the_output_outlive_their_nodes() {
         run_with(other, &["job", "run", "dump", "--param", "STATUS=0"], "");
         webhook.event("Recovered").is_some()
     });
+}
+
+#[test]
+fn a_success_is_posted_with_secret_headers_and_obeys_retry_after() {
+    let (dir, webhook) = (Folder::new(), Arc::new(Webhook::default()));
+    let handler = webhook.clone();
+    let server = Server::start(move |stream| _ = handler.serve(stream));
+    let node = start(&dir, "a", &["--worker"]);
+    let headers = "[{name: X-Token, secretKeyRef: {name: db, key: PASSWORD}}]";
+    let notify = format!(
+        "notify: [{{events: [Succeeded], url: 'http://{}/', headersFrom: {headers}}}]",
+        server.at
+    );
+    apply_soon(node.admin, &(command("dump", &notify, "true") + SECRET));
+    run(&node, "dump");
+    eventually("a delivery fails", SOON, || webhook.refused.load(Ordering::SeqCst) > 0);
+    webhook.is_up.store(true, Ordering::SeqCst);
+    eventually("it is repeated", SOON, || webhook.event("Succeeded").is_some());
+    let heads = webhook.heads.lock().expect("no panic");
+    assert!((heads[1].0 - heads[0].0).as_secs() >= 2);
+    assert!(heads[1].1.contains(&"X-Token: hunter2-x".into()), "{heads:?}");
 }
 
 /// Returns the index of the scheduler, after adding a job so that its metrics identify it.

@@ -14,12 +14,12 @@ use support::node::binary;
 use support::{root, tools};
 
 #[track_caller]
-fn page(name: &str) -> String {
+pub(crate) fn page(name: &str) -> String {
     fs::read_to_string(root().join(name)).unwrap_or_else(|error| panic!("{name}: {error}"))
 }
 
 /// Returns the fenced code blocks of a page that are in `language`.
-fn blocks(page: &str, language: &str) -> Vec<String> {
+pub(crate) fn blocks(page: &str, language: &str) -> Vec<String> {
     let fence = format!("```{language}\n");
     let blocks = page.split(&fence).skip(1);
     blocks.map(|rest| rest.split("```").next().unwrap_or_default().to_owned()).collect()
@@ -215,7 +215,7 @@ fn documents_are_valid() {
         let documents = pages.iter().flat_map(|name| blocks(&page(name), "yaml")).map(whole);
         validate(&documents.collect::<Vec<_>>().join("---\n"));
     }
-    for name in ["docs/jobs/jobs.md", "docs/jobs/job-notifications.md"] {
+    for name in ["docs/jobs/jobs.md", "docs/jobs/job-notifications.md", "docs/jobs/pipelines.md"] {
         validate(&blocks(&page(name), "yaml").join("---\n"));
     }
     validate(&page("packaging/corelane.yaml"));

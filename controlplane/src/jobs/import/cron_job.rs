@@ -17,11 +17,8 @@ const COPIED_FIELDS: [&str; 7] = [
 ];
 
 /// Unsupported fields that affect behaviour: of the container, the pod and the job, in this order.
-const LEFT_OUT: [&[&str]; 3] = [
-    &["volumeMounts", "lifecycle"],
-    &["initContainers", "affinity"],
-    &["completions", "parallelism", "podFailurePolicy"],
-];
+const LEFT_OUT: [&[&str]; 3] =
+    [&["lifecycle"], &["affinity"], &["completions", "parallelism", "podFailurePolicy"]];
 
 /// The default `backoffLimit` of Kubernetes.
 const BACKOFF_LIMIT: u64 = 6;
@@ -35,25 +32,77 @@ pub(super) fn import(documents: &PlainDocuments) -> Imported {
             imported.notes.push(format!("{kind} {name}: left out; only CronJobs are read"));
             continue;
         }
-        match job(name, document, &mut imported.notes) {
-            Ok(job) => imported.jobs.push(job),
+        match jobs(name, document, &mut imported.notes) {
+            Ok(jobs) => imported.jobs.extend(jobs),
             Err(reason) => imported.errors.push(format!("{name}: {reason}")),
         }
     }
     imported
 }
 
-fn job(name: &str, cron_job: &Value, notes: &mut Vec<String>) -> Result<Value, String> {
-    let mut spec = schedule(&cron_job["spec"])?;
+/// Converts a CronJob to one job, or with init containers to a chain of jobs. The first one has the
+/// name and the schedule.
+fn jobs(name: &str, cron_job: &Value, notes: &mut Vec<String>) -> Result<Vec<Value>, String> {
+    let mut first_fields = Some(schedule(&cron_job["spec"])?);
     let job = &cron_job["spec"]["jobTemplate"]["spec"];
     let pod = &job["template"]["spec"];
-    let containers = pod["containers"].as_array().map_or(&[][..], Vec::as_slice);
-    let [container, others @ ..] = containers else {
+    let [main, others @ ..] = items(&pod["containers"]) else {
         return Err("there is no container".into());
     };
+    let (sidecars, init): (Vec<_>, Vec<_>) =
+        items(&pod["initContainers"]).iter().partition(|it| it["restartPolicy"] == "Always");
     if !others.is_empty() {
         notes.push(format!("{name}: only its first container is read"));
     }
+    if !sidecars.is_empty() {
+        notes.push(format!("{name}: left out: initContainers with restartPolicy: Always"));
+    }
+    let mut steps: Vec<Value> = Vec::new();
+    for (index, container) in init.into_iter().chain([main]).enumerate() {
+        let previous = steps.last().map(|step| &step["metadata"]["name"]);
+        let spec = first_fields.take().unwrap_or_else(|| json!({"dependsOn": [previous]}));
+        let suffix = container["name"].as_str().map_or_else(|| index.to_string(), String::from);
+        let step_name = if index == 0 { name.into() } else { format!("{name}-{suffix}") };
+        let mut step = document(&step_name, step_spec(&step_name, spec, job, container, notes)?);
+        if let Some(namespace) = cron_job["metadata"]["namespace"].as_str() {
+            step["metadata"]["namespace"] = namespace.into();
+        }
+        steps.push(step);
+    }
+    join_steps(name, &mut steps, notes);
+    Ok(steps)
+}
+
+/// Gives the first step the fields that make all steps act as one pod.
+fn join_steps(name: &str, steps: &mut [Value], notes: &mut Vec<String>) {
+    let mut volumes = steps.iter().flat_map(|step| items(&step["spec"]["command"]["volumes"]));
+    let is_chain = steps.len() > 1;
+    // The workspace also keeps all steps on one worker, whose host paths they may share.
+    let needs_workspace = volumes.any(|it| is_chain || it.get("workspacePath").is_some());
+    let Some(first) = steps.first_mut().map(|step| &mut step["spec"]) else { return };
+    if needs_workspace {
+        first["workspace"] = true.into();
+    }
+    if is_chain {
+        notes.push(format!(
+            "{name}: its initContainers and its container become a chain of jobs that begins with \
+             {name}; retries, the timeout and Replace apply to each job separately"
+        ));
+    }
+    if is_chain && first["concurrencyPolicy"] == "Forbid" {
+        first["maxActiveRuns"] = 1.into();
+    }
+}
+
+/// Adds the fields for one container of a Job to `spec`.
+fn step_spec(
+    name: &str,
+    mut spec: Value,
+    job: &Value,
+    container: &Value,
+    notes: &mut Vec<String>,
+) -> Result<Value, String> {
+    let pod = &job["template"]["spec"];
     let fields = [container, pod, job].into_iter().zip(LEFT_OUT);
     let fields = fields.flat_map(|(of, names)| names.iter().filter(|name| is_set(&of[**name])));
     let fields: Vec<&str> = fields.copied().collect();
@@ -61,6 +110,10 @@ fn job(name: &str, cron_job: &Value, notes: &mut Vec<String>) -> Result<Value, S
         notes.push(format!("{name}: left out: {}", fields.join(", ")));
     }
     spec["command"] = command(name, container, notes)?;
+    let volumes = super::volumes::convert(name, pod, container, notes);
+    if !volumes.is_empty() {
+        spec["command"]["volumes"] = volumes.into();
+    }
     if let Some(limits) = limits(name, &container["resources"]["limits"], notes) {
         spec["command"]["limits"] = limits;
     }
@@ -83,11 +136,7 @@ fn job(name: &str, cron_job: &Value, notes: &mut Vec<String>) -> Result<Value, S
         notes.push(format!("{name}: left out: imagePullPolicy; only a missing image is pulled"));
     }
     attempts(name, job, &mut spec, notes);
-    let mut document = document(name, spec);
-    if let Some(namespace) = cron_job["metadata"]["namespace"].as_str() {
-        document["metadata"]["namespace"] = namespace.into();
-    }
-    Ok(document)
+    Ok(spec)
 }
 
 /// Converts the schedule and the fields that are copied unchanged.
@@ -252,7 +301,7 @@ fn environment(name: &str, container: &Value, notes: &mut Vec<String>) -> Value 
     command
 }
 
-fn items(list: &Value) -> &[Value] {
+pub(super) fn items(list: &Value) -> &[Value] {
     list.as_array().map_or(&[], Vec::as_slice)
 }
 

@@ -5,6 +5,7 @@
 mod cron_job;
 mod crontab;
 mod naming;
+mod volumes;
 
 use std::collections::HashSet;
 
@@ -96,7 +97,12 @@ fn read(text: &str, options: &ImportOptions) -> Imported {
 fn finish(mut imported: Imported) -> Imported {
     imported.notes.extend(imported.hints.iter().map(|hint| (*hint).to_owned()));
     let mut names = HashSet::new();
+    let mut previous = Value::Null;
     for job in &mut imported.jobs {
+        // A step depends on the job before it, which may just have been renamed.
+        if let Some(depends_on) = job["spec"].get_mut("dependsOn") {
+            *depends_on = json!([previous]);
+        }
         let id = |job: &Value| (job["metadata"]["namespace"].to_string(), name_of(job));
         let name = name_of(job);
         let mut number = 2;
@@ -104,6 +110,7 @@ fn finish(mut imported: Imported) -> Imported {
             job["metadata"]["name"] = format!("{name}-{number}").into();
             number += 1;
         }
+        previous = job["metadata"]["name"].clone();
     }
     if imported.jobs.is_empty() && imported.errors.is_empty() {
         imported.notes.push("there are no jobs in it".into());

@@ -120,8 +120,10 @@ fn encode<T: Serialize>(response: Result<T, ProtocolError>) -> Result<Vec<u8>, L
 fn restrict(heartbeat: &mut Heartbeat, scope: &WorkerScope) -> Result<(), LightError> {
     let offer = &mut heartbeat.offer;
     let labels: usize = offer.labels.iter().map(|(name, value)| name.len() + value.len() + 1).sum();
-    if labels + offer.name.as_ref().map_or(0, String::len) > MAX_OFFER_BYTES {
-        let reason = format!("a worker's name and labels may have {MAX_OFFER_BYTES} bytes");
+    let volumes: usize = offer.volumes.iter().map(|path| path.len() + 1).sum();
+    if labels + volumes + offer.name.as_ref().map_or(0, String::len) > MAX_OFFER_BYTES {
+        let reason =
+            format!("a worker's name, labels and volumes may have {MAX_OFFER_BYTES} bytes");
         return Err(LightError::Rejected(reason));
     }
     offer.namespaces.clone_from(&scope.namespaces);
@@ -132,6 +134,7 @@ fn restrict(heartbeat: &mut Heartbeat, scope: &WorkerScope) -> Result<(), LightE
         return Err(LightError::Failed(format!("a heartbeat may list {MAX_LISTED} attempts")));
     }
     heartbeat.stored_runs.truncate(MAX_LISTED);
+    heartbeat.workspaces.truncate(MAX_LISTED);
     heartbeat.epoch.get_or_insert(0);
     for result in &mut heartbeat.results {
         truncate(&mut result.detail, MAX_DETAIL_BYTES);

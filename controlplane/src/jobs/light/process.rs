@@ -14,7 +14,7 @@ use super::data_dir::DataDir;
 use super::transport::LightTransport;
 use crate::jobs::scheduler::Offer;
 use crate::jobs::state::WorkerId;
-use crate::jobs::worker::{Context, Trusted, Worker, find_container_engine};
+use crate::jobs::worker::{Context, Trusted, Worker, Workspaces, find_container_engine};
 use crate::light::{LightClient, LightJoin, Role};
 
 /// How often the known nodes are compared with those in the data directory.
@@ -116,23 +116,26 @@ impl LightWorker {
     ) -> Result<(), LightWorkerError> {
         let Self { options, mut directory } = self;
         let LightWorkerOptions { join, offer, trusted, output_limit, drain_timeout, .. } = options;
-        let context = Context {
+        let is_temporary = options.data_dir.is_none();
+        let context = Arc::new(Context {
             directory: directory.output(),
             output_limit,
             identity: directory.mark(),
             own_listeners: Arc::default(),
             reaper: Default::default(),
             engine: find_container_engine(),
+            allowed_volumes: offer.volumes.clone(),
+            workspaces: Workspaces::new(&directory.output(), &directory.mark()),
             trusted,
             dry_run: None,
-        };
+        });
         context.clean_up();
         let client = LightClient::new(&join);
         directory.enrolment(&join.token).into_iter().for_each(|saved| client.resume(saved));
         let observer = client.another();
         let transport = LightTransport::new(client, directory.key(), offer);
         let mut id = transport.id.subscribe();
-        let (worker, finished) = Worker::new(Arc::new(context), transport);
+        let (worker, finished) = Worker::new(context.clone(), transport);
         let keep_enrolment = async {
             let id = id.wait_for(Option::is_some).await.ok().and_then(|id| *id);
             directory.set_enrolment(&join.token, observer.enrolment());
@@ -150,6 +153,9 @@ impl LightWorker {
         };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let outcome = runtime.map_err(LightWorkerError::Runtime)?.block_on(work);
+        if is_temporary {
+            context.workspaces.remove_all();
+        }
         outcome.map_err(|error| LightWorkerError::Rejected(error.to_string()))
     }
 }

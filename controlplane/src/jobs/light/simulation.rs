@@ -36,6 +36,8 @@ pub fn simulate_workers(
         own_listeners: Arc::default(),
         reaper: Default::default(),
         engine: None,
+        allowed_volumes: Vec::new(),
+        workspaces: Default::default(),
         trusted: Arc::new(|| Err("a simulated worker sends no requests".into())),
         dry_run: Some(Box::new(move |it: &Assignment| on_start(&it.job, it.scheduled))),
     });

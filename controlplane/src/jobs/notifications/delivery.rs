@@ -9,8 +9,10 @@ use std::time::Duration;
 
 use http_body_util::Full;
 use hyper::body::Bytes;
-use hyper::{Request, StatusCode};
+use hyper::header::{HeaderName, HeaderValue, RETRY_AFTER};
+use hyper::{HeaderMap, Request, StatusCode};
 use jiff::Timestamp;
+use jiff::fmt::rfc2822::DateTimeParser;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
@@ -23,6 +25,7 @@ use crate::http_client::{Connection, HttpError, tls_builder};
 use crate::job_context::SecretError;
 use crate::jobs::job_state::JobState;
 use crate::jobs::scheduler_thread::Input;
+use crate::jobs::secrets::{ResolveError, resolve_header};
 use crate::runtime::start_runtime;
 use crate::schedule::{Target, Url, WebhookUrl};
 
@@ -49,13 +52,16 @@ enum DeliveryError {
     Http(#[from] HttpError),
     #[error("no response within {REQUEST_TIMEOUT:?}")]
     Timeout,
+    /// An unsuccessful status, with the delay that the webhook has asked for.
     #[error("the response was {0}")]
-    Status(StatusCode),
+    Status(StatusCode, Option<Duration>),
+    #[error(transparent)]
+    Header(#[from] ResolveError),
 }
 
 impl DeliveryError {
     fn is_rejection(&self) -> bool {
-        matches!(self, Self::Status(status) if !status.is_server_error() && !matches!(status.as_u16(), 408 | 429))
+        matches!(self, Self::Status(status, _) if !status.is_server_error() && !matches!(status.as_u16(), 408 | 429))
     }
 }
 
@@ -136,7 +142,8 @@ impl Sender {
             if backoff == FIRST_BACKOFF {
                 tracing::warn!("a webhook of job {job} gets the event {event:?} later: {error}");
             }
-            sleep(backoff).await;
+            let requested = if let DeliveryError::Status(_, delay) = error { delay } else { None };
+            sleep(backoff.max(requested.unwrap_or_default().min(MAX_AGE))).await;
             backoff = (backoff * 2).min(MAX_BACKOFF);
         }
     }
@@ -145,8 +152,7 @@ impl Sender {
         let url = self.url(notification)?;
         let _permit = self.connections.acquire().await;
         let posted = timeout(REQUEST_TIMEOUT, self.post(&url, notification)).await;
-        let status = posted.map_err(|_| DeliveryError::Timeout)??;
-        if status.is_success() { Ok(()) } else { Err(DeliveryError::Status(status)) }
+        posted.map_err(|_| DeliveryError::Timeout)?
     }
 
     /// Resolves the webhook's URL. Each attempt reads the Secret again, so that a corrected URL
@@ -163,18 +169,22 @@ impl Sender {
         Url::parse(&text, true).map_err(|_| DeliveryError::InvalidUrl)
     }
 
-    async fn post(
-        &self,
-        url: &Url,
-        notification: &Notification,
-    ) -> Result<StatusCode, DeliveryError> {
-        let request = Request::post(&url.path)
+    async fn post(&self, url: &Url, notification: &Notification) -> Result<(), DeliveryError> {
+        let mut request = Request::post(&url.path)
             .header("host", &url.authority)
             .header("user-agent", concat!("corelane/", env!("CARGO_PKG_VERSION")))
             .header("content-type", "application/json")
             .header("idempotency-key", notification.id)
             .body(Full::new(Bytes::from(payload(notification).to_string())))
             .map_err(|_| DeliveryError::InvalidUrl)?;
+        let jobs = self.jobs.documents().jobs;
+        for header in &notification.options.headers_from {
+            let (name, value) = resolve_header(&notification.incident.job, header, jobs.context())?;
+            let parsed = HeaderName::try_from(name).ok().zip(HeaderValue::try_from(value).ok());
+            let (name, value) =
+                parsed.ok_or_else(|| ResolveError::NotHeader(header.source.clone()))?;
+            request.headers_mut().insert(name, value);
+        }
         let roots = url.is_tls.then(&*self.jobs.options.trusted).transpose();
         let roots = roots.map_err(DeliveryError::Certificates)?;
         let tls = roots.map(|roots| (tls_builder(roots).with_no_client_auth().into(), url.host()));
@@ -183,6 +193,40 @@ impl Sender {
             Target::Name(name, port) => Connection::open((name.as_str(), *port)).await?,
             Target::OwnPort(_) => return Err(DeliveryError::InvalidUrl),
         };
-        Ok(connection.with_title_case().send(tls, request).await?.status())
+        let response = connection.with_title_case().send(tls, request).await?;
+        match response.status() {
+            status if status.is_success() => Ok(()),
+            status => Err(DeliveryError::Status(
+                status,
+                retry_after(response.headers(), Timestamp::now()),
+            )),
+        }
+    }
+}
+
+/// The delay in `Retry-After`, which has seconds or a date (RFC 9110 section 10.2.3).
+fn retry_after(headers: &HeaderMap, now: Timestamp) -> Option<Duration> {
+    let text = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
+    match text.parse() {
+        Ok(seconds) => Duration::try_from_secs_f64(seconds).ok(),
+        Err(_) => {
+            DateTimeParser::new().parse_timestamp(text).ok()?.duration_since(now).try_into().ok()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retry_after_has_seconds_or_a_date() {
+        let millis = |text: &str| {
+            let headers = HeaderMap::from_iter([(RETRY_AFTER, text.parse().unwrap())]);
+            retry_after(&headers, Timestamp::UNIX_EPOCH).map(|delay| delay.as_millis())
+        };
+        let valid = ["120", "0.5", "Thu, 01 Jan 1970 00:01:00 GMT"].map(millis);
+        assert_eq!(valid, [120_000, 500, 60_000].map(Some));
+        assert_eq!(["-1", "soon", "NaN", "Wed, 31 Dec 1969 00:00:00 GMT"].map(millis), [None; 4]);
     }
 }

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 pub(super) use self::delivery::Notifier;
 use super::state::{Ending, RunId, instant};
 use crate::resources::split_name;
-use crate::schedule::{JobEvent, JobName, WebhookUrl};
+use crate::schedule::{JobEvent, JobName, WebhookOptions, WebhookUrl};
 
 /// Maximum number of undelivered notifications over all webhooks.
 const MAX_PENDING: usize = 10_000;
@@ -54,6 +54,9 @@ pub struct Notification {
     pub url: WebhookUrl,
     /// The event to deliver.
     pub incident: Incident,
+    /// The headers and the body format. Needs feature level 4.
+    #[serde(default, skip_serializing_if = "WebhookOptions::is_default")]
+    pub options: WebhookOptions,
 }
 
 /// Identifies a webhook by namespace and URL. The name of a Secret is unique only in its namespace.
@@ -74,6 +77,17 @@ pub struct Alert {
     pub overdue: bool,
 }
 
+/// The last success of a job with `noSuccessWithin`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct SuccessWatch {
+    /// The time of the last success, or else the time at which the job got the field.
+    #[serde(with = "instant")]
+    pub since: Timestamp,
+    /// Whether `NoSuccess` has been posted since then.
+    pub is_reported: bool,
+}
+
 /// A stored change of the notifications.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -84,6 +98,8 @@ pub enum NotificationChange {
     Done(u64),
     /// The alert of a job has changed.
     Alert(JobName, Alert),
+    /// Sets or removes the watch of a job with `noSuccessWithin`. Needs feature level 4.
+    Watch(JobName, Option<SuccessWatch>),
 }
 
 /// The replicated state of notifications: pending deliveries and job alerts.
@@ -93,6 +109,7 @@ pub struct Notifications {
     /// The number of pending notifications of each webhook.
     backlogs: HashMap<WebhookKey, usize>,
     alerts: BTreeMap<JobName, Alert>,
+    watches: BTreeMap<JobName, SuccessWatch>,
 }
 
 impl Notifications {
@@ -112,6 +129,10 @@ impl Notifications {
         self.alerts.get(job).copied().unwrap_or_default()
     }
 
+    pub(super) fn success_watches(&self) -> &BTreeMap<JobName, SuccessWatch> {
+        &self.watches
+    }
+
     pub(super) fn apply(&mut self, change: NotificationChange) {
         match change {
             NotificationChange::Add(new) => {
@@ -124,13 +145,18 @@ impl Notifications {
                     self.backlogs.insert(done.webhook(), backlog - 1);
                 }
             }
-            NotificationChange::Alert(job, alert) if alert == Alert::default() => self.clear(&job),
+            NotificationChange::Alert(job, alert) if alert == Alert::default() => {
+                _ = self.alerts.remove(&job)
+            }
             NotificationChange::Alert(job, alert) => _ = self.alerts.insert(job, alert),
+            NotificationChange::Watch(job, Some(watch)) => _ = self.watches.insert(job, watch),
+            NotificationChange::Watch(job, None) => _ = self.watches.remove(&job),
         }
     }
 
-    /// Drops the alert of a job.
-    pub(super) fn clear(&mut self, job: &str) {
+    /// Drops the alert and the watch of a deleted job.
+    pub(super) fn remove(&mut self, job: &str) {
+        self.watches.remove(job);
         self.alerts.remove(job);
     }
 
@@ -138,6 +164,8 @@ impl Notifications {
         let pending = self.pending.values().map(|it| Box::new(Notification::clone(it)));
         let alerts =
             self.alerts.iter().map(|(job, it)| NotificationChange::Alert(job.clone(), *it));
-        pending.map(NotificationChange::Add).chain(alerts)
+        let watches =
+            self.watches.iter().map(|(job, it)| NotificationChange::Watch(job.clone(), Some(*it)));
+        pending.map(NotificationChange::Add).chain(alerts).chain(watches)
     }
 }

@@ -3,41 +3,88 @@
 use serde_json::{Value, json};
 
 use super::{Incident, Notification};
-use crate::schedule::JobEvent;
+use crate::schedule::{JobEvent, MessageFormat};
+
+/// Maximum length of a chat message. Discord rejects more than 2,000 UTF-16 code units, and no character
+/// has more of those than bytes.
+const MAX_MESSAGE_BYTES: usize = 2_000;
+/// Maximum length of the line before the output.
+const MAX_HEADLINE_BYTES: usize = 1_000;
 
 pub(super) fn payload(notification: &Notification) -> Value {
     let incident = &notification.incident;
-    json!({
-        "id": notification.id.to_string(),
-        "event": incident.event,
-        "job": incident.job,
-        "run": incident.run,
-        "item": incident.item,
-        "scheduled": incident.scheduled.to_string(),
-        "state": incident.ending,
-        "cause": incident.cause,
-        "output": incident.output,
-        "text": chat_text(incident),
-    })
+    // Without this, an `@everyone` in the output would notify a whole Discord server.
+    let no_mentions = json!({"parse": []});
+    match notification.options.format {
+        MessageFormat::Json => json!({
+            "id": notification.id.to_string(),
+            "event": incident.event,
+            "job": incident.job,
+            "run": incident.run,
+            "item": incident.item,
+            "scheduled": incident.scheduled.to_string(),
+            "state": incident.ending,
+            "cause": incident.cause,
+            "output": incident.output,
+            "text": slack_text(incident),
+            "content": markdown(incident),
+            "allowed_mentions": no_mentions,
+        }),
+        MessageFormat::Slack => json!({"text": slack_text(incident)}),
+        MessageFormat::Discord => {
+            json!({"content": markdown(incident), "allowed_mentions": no_mentions})
+        }
+        MessageFormat::Teams => adaptive_card(incident),
+    }
 }
 
-/// The message that Slack-style receivers show.
-fn chat_text(incident: &Incident) -> String {
-    let Incident { event, job, run, item, cause, output, .. } = incident;
+fn headline(incident: &Incident) -> String {
+    let Incident { event, job, run, item, cause, .. } = incident;
     let verb = match event {
         JobEvent::Failed => "failed",
         JobEvent::Overdue => "is overdue",
         JobEvent::Recovered => "has recovered",
+        JobEvent::Succeeded => "succeeded",
+        JobEvent::NoSuccess => "has no recent success",
     };
     let item = item.as_ref().map(|item| format!(", item {item}")).unwrap_or_default();
     let run = run.map(|run| format!(" (run {}{item})", run.0)).unwrap_or_default();
-    let mut text = format!("Job {job} {verb}{run}: {cause}");
-    if *event == JobEvent::Failed && !output.trim().is_empty() {
+    let mut line = format!("Job {job} {verb}{run}: {cause}");
+    line.truncate(line.floor_char_boundary(MAX_HEADLINE_BYTES));
+    line
+}
+
+/// The last `max_bytes` of the output of a failed run, if it has any.
+fn shown_output(incident: &Incident, max_bytes: usize) -> Option<&str> {
+    let output = incident.output.trim_end();
+    let tail = &output[output.ceil_char_boundary(output.len().saturating_sub(max_bytes))..];
+    (incident.event == JobEvent::Failed && !tail.is_empty()).then_some(tail)
+}
+
+/// The headline, and as much of the output as fits into [`MAX_MESSAGE_BYTES`].
+fn markdown(incident: &Incident) -> String {
+    let (headline, fences) = (headline(incident), "\n```\n\n```".len());
+    match shown_output(incident, MAX_MESSAGE_BYTES - headline.len() - fences) {
         // Backticks in the output would end the code block.
-        text += &format!("\n```\n{}\n```", output.trim_end().replace('`', "'"));
+        Some(output) => format!("{headline}\n```\n{}\n```", output.replace('`', "'")),
+        None => headline,
     }
-    // Slack reads these characters as links and mentions.
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
+}
+
+/// The message for Slack, which reads `&`, `<` and `>` as links and mentions.
+fn slack_text(incident: &Incident) -> String {
+    markdown(incident).replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
+}
+
+/// The message for a workflow of Microsoft Teams. Text runs are not parsed as Markdown.
+fn adaptive_card(incident: &Incident) -> Value {
+    let block = |text: &str, font: &str| json!({"type": "RichTextBlock", "inlines": [{"type": "TextRun", "text": text, "fontType": font}]});
+    let mut body = vec![block(&headline(incident), "Default")];
+    body.extend(shown_output(incident, MAX_MESSAGE_BYTES).map(|output| block(output, "Monospace")));
+    let card = json!({"type": "AdaptiveCard", "version": "1.2", "body": body});
+    let attachment =
+        json!({"contentType": "application/vnd.microsoft.card.adaptive", "content": card});
+    json!({"type": "message", "attachments": [attachment]})
 }
 
 #[cfg(test)]
@@ -58,8 +105,14 @@ mod tests {
             output: "``` <!channel> & co\n".into(),
         };
         assert_eq!(
-            chat_text(&incident),
+            slack_text(&incident),
             "Job ops/backup failed (run 7): exit status 1\n```\n''' &lt;!channel&gt; &amp; co\n```"
         );
+        let long =
+            Incident { output: "ä".repeat(3_000) + "end", cause: "ö".repeat(3_000), ..incident };
+        let message = markdown(&long);
+        assert!(message.len() <= MAX_MESSAGE_BYTES && message.ends_with("äend\n```"), "{message}");
+        let card = &adaptive_card(&long)["attachments"][0]["content"];
+        assert_eq!(card["body"][0]["inlines"][0]["text"], headline(&long));
     }
 }

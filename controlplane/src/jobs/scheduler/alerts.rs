@@ -30,6 +30,9 @@ impl Scheduler {
     /// Reports a run that has just ended, if it has failed or its job has recovered.
     pub(super) fn alert_ending(&mut self, id: RunId, output: &str, now: Timestamp) {
         let is_reported = self.readopted.remove(&id);
+        if self.state.run(id).and_then(Run::ending) == Some(Ending::Succeeded) {
+            self.alert_run_success(id, output, now);
+        }
         let Some(run) = self.state.run(id) else { return };
         let alert = self.state.notifications().alert(&run.job);
         let (event, next) = match run.ending() {
@@ -59,6 +62,7 @@ impl Scheduler {
 
     /// Ends the alert of an overdue graph whose run has just ended without a failure.
     pub(super) fn alert_graph_success(&mut self, first: RunId, now: Timestamp) {
+        self.alert_graph_end(first, now);
         if self.is_overdue_after_success(first, now) {
             return;
         }
@@ -88,7 +92,7 @@ impl Scheduler {
     }
 
     /// Whether the runs for all items of an instant have succeeded. `everyNode` skips cordoned workers.
-    fn has_batch_succeeded(&self, id: RunId, run: &Run) -> bool {
+    pub(super) fn has_batch_succeeded(&self, id: RunId, run: &Run) -> bool {
         let batch = run.batch(id);
         run.part.is_none()
             || self.state.runs_of(&run.job).all().all(|other| {
@@ -107,14 +111,20 @@ impl Scheduler {
         if alert != self.state.notifications().alert(job) {
             self.record(Change::Notification(NotificationChange::Alert(job.clone(), alert)));
         }
-        for Webhook { url, .. } in
+        self.post(&incident, webhooks, now);
+    }
+
+    /// Adds a notification for each webhook that subscribes to the incident's event.
+    pub(super) fn post(&mut self, incident: &Incident, webhooks: Vec<Webhook>, now: Timestamp) {
+        let job = &incident.job;
+        for Webhook { url, options, .. } in
             webhooks.into_iter().filter(|it| it.events.contains(&incident.event))
         {
             let pending = self.state.notifications().pending();
             let newest =
                 pending.keys().next_back().copied().unwrap_or(0).max(self.last_notification);
             let id = (newest + 1).max(now.as_microsecond().unsigned_abs());
-            let notification = Notification { id, url, incident: incident.clone() };
+            let notification = Notification { id, url, incident: incident.clone(), options };
             if self.state.notifications().is_full(&notification) {
                 tracing::error!(
                     "a notification for job {job} is dropped: too many are undelivered"
@@ -126,7 +136,7 @@ impl Scheduler {
     }
 }
 
-fn incident(event: JobEvent, id: RunId, run: &Run) -> Incident {
+pub(super) fn incident(event: JobEvent, id: RunId, run: &Run) -> Incident {
     Incident {
         event,
         job: run.job.clone(),

@@ -9,6 +9,7 @@ use std::collections::HashSet;
 use jiff::{SignedDuration, Timestamp};
 
 use super::attempts::Attempt;
+use super::queue::Rank;
 use super::workers::{Demand, Need, Target};
 use super::{Effect, LATE, Launch, Offer, Scheduler};
 use crate::jobs::protocol::AttemptResult;
@@ -32,6 +33,8 @@ pub struct WorkerHello {
     pub attempts: HashSet<FencingToken>,
     /// The runs whose output the worker stores.
     pub stored_runs: Vec<RunId>,
+    /// The graph runs whose workspace the worker has.
+    pub workspaces: Vec<RunId>,
 }
 
 /// The error for a request that names a worker that the scheduler does not know.
@@ -67,6 +70,8 @@ impl Scheduler {
         self.effects.extend(stale.map(|token| Effect::Stop(id, *token)));
         let gone = hello.stored_runs.iter().filter(|run| self.state.run(**run).is_none());
         self.effects.extend(gone.map(|run| Effect::Discard(id, *run)));
+        let unused = hello.workspaces.iter().filter(|run| self.workspaces.get(run) != Some(&id));
+        self.effects.extend(unused.map(|run| Effect::RemoveWorkspace(id, *run)));
         self.update_offer(id, &hello.offer, hello.is_draining);
     }
 
@@ -120,6 +125,9 @@ impl Scheduler {
                 "{key} in CORELANE_OUTPUT contains the value of a Secret, and dependent jobs would get it masked; \
                  move that value from the Secret to env, or leave it out of {key}"
             );
+        }
+        if !self.fits_outputs(run, &result.outputs) {
+            result.outputs.clear();
         }
         let produced = RunResult {
             values: result.outputs,
@@ -223,15 +231,17 @@ impl Scheduler {
             self.later.pop_first();
             let run = self.state.run(id).filter(|_| self.has_place(id, at));
             if let Some((run, known)) = run.and_then(|run| Some((run, self.known(&run.job)?))) {
-                let need = Need::of(&known.spec, run);
-                self.queue.insert(need, known.spec.placement.priority, at, id);
+                let rank = self.rank(id, run, known.spec.placement.priority);
+                self.queue.insert(self.need(id, run, &known.spec), rank, at, id);
             }
         }
         self.workers.release_reservations();
+        self.inputs_cache = None;
         // Capacity only shrinks in this loop, so a need without a worker is not tried again.
         let (mut heads, lowest) = (self.queue.heads(), self.queue.lowest_priority());
         let mut reserved = HashSet::new();
-        while let Some(Reverse(((Reverse(priority), since, run), need))) = heads.pop() {
+        while let Some(Reverse(((rank, since, run), need))) = heads.pop() {
+            let priority = rank.priority.0;
             if !self.has_place(run, since) || self.dispatch(run, &need, priority, now) {
                 heads.extend(self.queue.pop(&need).map(|next| Reverse((next, need))));
             } else if Some(priority) > lowest && reserved.insert((need.demand.clone(), need.target))
@@ -248,16 +258,24 @@ impl Scheduler {
             self.launch(run, (worker, need), now);
             return true;
         }
+        if self.end_if_volumes_refused(run, need, now) {
+            return true;
+        }
         match need.target {
             Target::Any => false,
             Target::Every => self.split_for_workers(run),
-            Target::Only(worker) => self.end_if_stranded(run, (worker, need), now),
+            Target::Only(worker) => (self.end_if_workspace_lost(run, now))
+                .unwrap_or_else(|| self.end_if_stranded(run, (worker, need), now)),
         }
+    }
+
+    pub(super) fn rank(&self, id: RunId, run: &Run, priority: i32) -> Rank {
+        Rank { priority: Reverse(priority), is_backfill: self.is_of_backfill(id, run) }
     }
 
     /// Whether the queue entry with timestamp `at` is the run's current entry, rather than a stale
     /// one.
-    fn has_place(&self, id: RunId, at: Timestamp) -> bool {
+    pub(super) fn has_place(&self, id: RunId, at: Timestamp) -> bool {
         self.turns.get(&id).is_some_and(|turn| turn.place == at)
     }
 
@@ -276,11 +294,15 @@ impl Scheduler {
         // A later run may take the turn, but not the worker of one part.
         let is_usable = |timely: &RunId| *timely == id || need.target == Target::Any;
         let Some(id) = self.in_time(id, now).filter(is_usable) else { return };
+        if !self.claim_workspace(id, worker) {
+            // Another item or step has chosen the worker since this run was queued.
+            return self.enqueue(id);
+        }
         let Some(run) = self.state.run(id) else { return };
         let Some(spec) = self.known(&run.job).map(|known| known.spec.clone()) else { return };
         let (token, scheduled) = (self.state.next_token(), run.scheduled);
         let (attempt, part) = (run.tries.map_or(0, |tries| tries.count) + 1, run.part.clone());
-        if attempt == 1 && run.cause == Cause::Schedule {
+        if attempt == 1 && run.cause == Cause::Schedule && run.wait.is_none() {
             let delay = now.duration_since(scheduled).saturating_sub(spec.policy.delay);
             self.counts.late += u64::from(delay > LATE);
             self.counts.lateness.add(delay.max(SignedDuration::ZERO));
@@ -294,13 +316,17 @@ impl Scheduler {
         self.attempts.insert(token, Attempt { run: id, worker, demand });
         // Further instants may have come due while this run waited.
         self.has_changed(&spec.name);
-        let spec = self.with_parameters(id, spec);
-        match SecretValues::resolve(&spec, self.jobs.context()) {
-            Ok(secrets) => {
-                let launch = Launch { run: id, attempt, token, scheduled, part, spec, secrets };
+        let spec = self.limit_check(id, self.with_parameters(id, spec), now);
+        let step = self.step_context(id, &spec).map_err(|error| error.to_string());
+        let secrets =
+            SecretValues::resolve(&spec, self.jobs.context()).map_err(|it| it.to_string());
+        match secrets.and_then(|secrets| Ok((secrets, step?))) {
+            Ok((secrets, step)) => {
+                let launch =
+                    Launch { run: id, attempt, token, scheduled, part, spec, secrets, step };
                 self.effects.push(Effect::Launch(worker, launch));
             }
-            Err(error) => self.report(token, Ending::Failed, error.to_string(), now),
+            Err(error) => self.report(token, Ending::Failed, error, now),
         }
     }
 }

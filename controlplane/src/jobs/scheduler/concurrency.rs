@@ -3,7 +3,6 @@
 //! A run takes its slots when it starts, not while it waits for a worker. A run that finds a limit reached is
 //! parked at that limit, and is queued again when a slot is free. The counts are derived from the state.
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
@@ -11,6 +10,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::Scheduler;
+use super::queue::Rank;
 use crate::jobs::state::{Cause, FencingToken, Phase, Run, RunId};
 use crate::schedule::JobName;
 
@@ -29,7 +29,7 @@ pub(super) struct Slots {
     /// job's run.
     holders: HashMap<Limit, BTreeSet<RunId>>,
     /// The runs that wait for each limit, the highest priority first.
-    parked: BTreeMap<Limit, BTreeSet<(Reverse<i32>, RunId)>>,
+    parked: BTreeMap<Limit, BTreeSet<(Rank, RunId)>>,
     /// The limits that may have a free slot for a parked run.
     released: BTreeSet<Limit>,
 }
@@ -188,7 +188,8 @@ impl Scheduler {
         let Some(run) = self.state.run(id) else { return false };
         let Some(limit) = self.reached_limit(id, run) else { return false };
         let priority = self.known(&run.job).map_or(0, |known| known.spec.placement.priority);
-        self.slots.parked.entry(limit).or_default().insert((Reverse(priority), id));
+        let rank = self.rank(id, run, priority);
+        self.slots.parked.entry(limit).or_default().insert((rank, id));
         true
     }
 

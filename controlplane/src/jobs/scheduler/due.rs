@@ -4,6 +4,7 @@ use std::collections::HashSet;
 
 use jiff::Timestamp;
 
+use super::timetable::Cursor;
 use super::workers::Demand;
 use super::{BUDGET, Scheduler, kind};
 use crate::job_index::{Jobs, Outline};
@@ -11,6 +12,9 @@ use crate::jobs::schedule_history::{EarlierSchedule, source_of};
 use crate::jobs::state::{Change, JobRecord, WorkerId};
 use crate::schedule::spread::spread;
 use crate::schedule::{ConcurrencyPolicy, Decision, Dropped, JobName, JobSpec, Launches};
+
+/// Maximum number of due jobs that [`Scheduler::waiting_for_workers`] reads.
+const MAX_COUNTED_JOBS: usize = 1_000;
 
 /// The timetable index and the time of a job's next check: `now` if it has no record, `None` if it
 /// will never be due.
@@ -48,9 +52,11 @@ impl Scheduler {
             return None;
         };
         let expression = fingerprint(&source_of(&outline.zone, outline.schedule.as_deref()));
-        let old = self.state.job(name);
+        let (old, expects_success) = (self.state.job(name), outline.expects_success);
         if let Some(job) = old.as_ref().filter(|job| job.expression == expression) {
-            return next_of(&outline, name, job);
+            let next = next_of(&outline, name, job);
+            self.set_success_watch(name, expects_success, now);
+            return next;
         }
         // Sub-millisecond precision takes more memory and affects no decision.
         let since = Timestamp::from_millisecond(now.as_millisecond()).unwrap_or(now);
@@ -60,6 +66,7 @@ impl Scheduler {
             Some(record) => Change::Job(name.into(), record),
             None => Change::Schedule { job: name.into(), since, expression },
         });
+        self.set_success_watch(name, expects_success, now);
         next
     }
 
@@ -140,6 +147,22 @@ impl Scheduler {
             && self.workers.suits_draining_node(&Demand::of(spec))
     }
 
+    /// The runs that wait only for a worker. Without any worker, due jobs get no run, so up to
+    /// 1,000 of those count, too.
+    #[must_use]
+    pub fn waiting_for_workers(&self) -> usize {
+        let is_due = |name: &JobName| {
+            let job = self.state.job(name).filter(|job| !job.paused);
+            let next = job.and_then(|job| next_check(&self.jobs, name, Some(&job), self.clock));
+            next.is_some_and(|(_, at)| at <= self.clock)
+        };
+        let blocked = (0..).zip(&self.timetables).filter(|(kind, _)| !self.workers.can(*kind));
+        let due = blocked
+            .flat_map(|(_, it)| it.peek(&mut Cursor::default(), self.clock, MAX_COUNTED_JOBS));
+        let queued = self.queue.runs().filter(|(at, id)| self.has_place(*id, *at));
+        queued.count() + due.filter(is_due).collect::<HashSet<_>>().len()
+    }
+
     pub(super) fn decide(
         &mut self,
         name: JobName,
@@ -164,7 +187,7 @@ impl Scheduler {
         if kind(spec) != own {
             return self.timetables[kind(spec)].insert(now, &name);
         }
-        let active = self.state.runs_of(&name).active.len() as u32;
+        let active = self.regular_run_count(&name) as u32;
         if self.awaits_restart(spec, active) {
             return;
         }

@@ -281,12 +281,16 @@ impl Fleet {
     }
 
     fn why_unsuitable(&self, demand: &Demand, target: Target) -> String {
-        let without_engine = Demand { needs_engine: false, ..demand.clone() };
         let is_labelled = |worker: &Worker| {
             worker.slots(demand.kind) > 0
                 && demand.labels.iter().all(|(name, it)| worker.offer.labels.get(name) == Some(it))
         };
-        if !self.suitable(&without_engine, target).is_empty() {
+        let of_older_release =
+            Demand { needs_pipelines: false, host_paths: Vec::new(), ..demand.clone() };
+        let without_engine = Demand { needs_engine: false, ..of_older_release.clone() };
+        if !self.suitable(&of_older_release, target).is_empty() {
+            "no suitable worker allows its volumes, or has a release with pipelines".into()
+        } else if !self.suitable(&without_engine, target).is_empty() {
             "no suitable worker has Podman or Docker (command.image)".into()
         } else if self.workers.values().any(is_labelled) {
             let namespace = demand.namespace.as_deref().unwrap_or_default();
@@ -317,6 +321,8 @@ mod tests {
             labels: [("zone".into(), random.u8(0..2).to_string())][..random.usize(0..2)].into(),
             namespace: Some(["default", "ops"][random.usize(0..2)].into()),
             needs_engine: random.bool(),
+            needs_pipelines: false,
+            host_paths: Vec::new(),
         };
         let strategy = if random.bool() { Strategy::Fit } else { Strategy::Spread };
         let avoided = (0..random.u8(0..2)).map(|_| WorkerId(random.u64(0..60))).collect();

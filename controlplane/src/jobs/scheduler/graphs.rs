@@ -6,6 +6,8 @@ use std::sync::Arc;
 use jiff::Timestamp;
 
 use super::Scheduler;
+use super::workers::Demand;
+use super::workspaces::can_use_workspace;
 use crate::jobs::state::{Cause, Change, Ending, Run, RunId};
 use crate::schedule::{
     Dag, DagRun, JobName, JobSpec, Node, NodeId, Outcome, Step, Upstream, Verdict,
@@ -21,6 +23,12 @@ pub(super) struct Graph {
     pub(super) jobs: Vec<JobName>,
     nodes: HashMap<JobName, NodeId>,
     dag: Dag,
+    /// For each step, the keys of its values that `withItemsFrom` refers to.
+    pub(super) lists: HashMap<JobName, Vec<String>>,
+    /// The distinct demands of the steps that use the workspace; empty without a workspace.
+    pub(super) demands: BTreeSet<Demand>,
+    /// Whether the graph has a workspace or a list, which workers of earlier releases cannot provide.
+    pub(super) uses_pipelines: bool,
 }
 
 /// The progress of unfinished graph runs, each identified by its root job's run.
@@ -67,12 +75,29 @@ pub(super) fn link(specs: &[Arc<JobSpec>]) -> HashMap<JobName, Arc<Graph>> {
         let dag = Dag::new(&nodes).ok()?;
         let jobs: Vec<_> = members.iter().map(|spec| spec.name.clone()).collect();
         let nodes = jobs.iter().cloned().zip((0..).map(NodeId)).collect();
-        Some((first.name.clone(), Arc::new(Graph { jobs, nodes, dag })))
+        let mut lists: HashMap<_, Vec<_>> = HashMap::new();
+        for source in members.iter().filter_map(|spec| spec.pipeline.items_from.as_ref()) {
+            lists.entry(source.job.clone()).or_default().push(source.value.clone());
+        }
+        let has_workspace = first.pipeline.has_workspace;
+        let users = members.iter().filter(|spec| has_workspace && can_use_workspace(spec));
+        let demands = users.map(|spec| Demand::of(spec)).collect();
+        let uses_pipelines = has_workspace || !lists.is_empty();
+        Some((
+            first.name.clone(),
+            Arc::new(Graph { jobs, nodes, dag, lists, demands, uses_pipelines }),
+        ))
     };
     specs.iter().filter(is_first).filter_map(graph).collect()
 }
 
 impl Scheduler {
+    /// The graph of a run, if the run is a step of a graph run.
+    pub(super) fn graph_of(&self, id: RunId) -> Option<&Graph> {
+        let first = self.state.run(self.state.run(id)?.graph(id))?;
+        self.graphs.get(&first.job).map(|graph| &**graph)
+    }
+
     /// Re-evaluates all open graph runs, since a step that one of them waits for may have been
     /// deleted.
     pub(super) fn review_open_graphs(&mut self) {
@@ -172,6 +197,7 @@ impl Scheduler {
             if runs.iter().flatten().filter_map(ending).all(|it| it.outcome() != Outcome::Failed) {
                 self.alert_graph_success(first, now);
             }
+            self.release_workspace(first);
             self.trim(&graph.jobs);
         }
     }
@@ -225,11 +251,19 @@ impl Scheduler {
             graph.jobs.iter().map(|job| self.runs_in_graph(job, first)).collect();
         let steps = || (0..).map(NodeId).zip(&runs);
         let failed = steps().filter(|(_, runs)| runs.iter().any(has_failed));
-        let is_after = graph.dag.after(&failed.map(|(step, _)| step).collect::<Vec<_>>());
+        let failed: Vec<NodeId> = failed.map(|(step, _)| step).collect();
+        // Successful steps run again if their list was invalid, or if their files are gone.
+        let sources = runs.iter().flatten().filter_map(|id| self.source_of_invalid_list(*id));
+        let mut outdated: Vec<NodeId> =
+            sources.filter_map(|job| graph.nodes.get(&job).copied()).collect();
+        outdated
+            .extend((!failed.is_empty() && self.is_workspace_removed(first)).then_some(NodeId(0)));
+        let is_after = graph.dag.after(&[&failed[..], &outdated].concat());
         let mut again = Again::default();
         for (step, runs) in steps() {
             if !is_after[step.0 as usize] {
-                again.failed.extend(runs.iter().filter(|id| has_failed(id)));
+                let is_outdated = |id: &RunId| outdated.contains(&step) && ending(id).is_some();
+                again.failed.extend(runs.iter().filter(|id| has_failed(id) || is_outdated(id)));
             } else if runs.iter().all(|id| ending(id).is_some()) {
                 again.later.extend(runs);
             }

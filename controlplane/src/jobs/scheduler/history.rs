@@ -84,6 +84,7 @@ impl Scheduler {
     fn is_needed(&self, id: RunId, run: &Run) -> bool {
         self.state.run(run.graph(id)).is_some_and(|first| first.open)
             || self.watched.has(run.batch(id))
+            || self.workspaces.contains_key(&run.graph(id))
     }
 
     fn failed_runs(&self, graph: &Graph) -> FailedGraphRuns {

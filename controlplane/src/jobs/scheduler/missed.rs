@@ -18,7 +18,10 @@ const SHORT: SignedDuration = SignedDuration::from_secs(1);
 
 /// Whether a run is waiting for its first attempt, and is not a requested repetition.
 pub(super) fn is_new(run: &Run) -> bool {
-    matches!(run.phase, Phase::Waiting(_)) && run.tries.is_none() && run.detail.is_empty()
+    matches!(run.phase, Phase::Waiting(_))
+        && run.tries.is_none()
+        && run.detail.is_empty()
+        && run.wait.is_none()
 }
 
 impl Scheduler {
@@ -85,7 +88,8 @@ impl Scheduler {
         let decisions = decisions.into_iter();
         let runs = decisions.filter_map(|(job, decision)| self.carry_out(job, decision, now));
         let first = runs.collect::<Vec<_>>().first().copied();
-        first.filter(|id| self.may_start(*id))
+        // A run that waits for other schedules is in no queue.
+        first.filter(|id| self.may_start(*id) && self.turns.contains_key(id))
     }
 
     /// Lets a new run of a dependent job supersede its older runs that could not start.

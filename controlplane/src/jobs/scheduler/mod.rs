@@ -10,10 +10,12 @@
 mod alerts;
 mod assignment;
 mod attempts;
+mod backfills;
 mod cancellation;
 mod concurrency;
 mod due;
 mod every_node;
+mod fan_out;
 mod fleet;
 mod graphs;
 mod history;
@@ -29,12 +31,15 @@ mod restore;
 mod retention;
 mod returning;
 mod run_pages;
+mod sensors;
 mod spec_cache;
 pub(super) mod standby;
 mod status;
+mod successes;
 pub(super) mod timetable;
 mod watched;
 mod workers;
+mod workspaces;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -44,9 +49,12 @@ use jiff::{SignedDuration, Timestamp};
 
 pub use self::assignment::{UnknownWorker, WorkerHello};
 use self::attempts::Attempts;
+pub use self::backfills::Rerun;
 pub use self::concurrency::PoolStatus;
 use self::concurrency::{Slots, StoppingAttempt};
 pub(super) use self::due::next_check;
+use self::fan_out::InputsCache;
+pub use self::fan_out::StepContext;
 use self::fleet::Fleet;
 use self::graphs::{Graph, GraphProgress};
 use self::overdue::Deadlines;
@@ -58,12 +66,14 @@ pub(super) use self::restore::{Restore, token_floor};
 use self::retention::Expiries;
 use self::returning::GivenUp;
 pub(crate) use self::run_pages::RunFilter;
+use self::sensors::Waiters;
 use self::spec_cache::SharedKnownJobs;
 pub(super) use self::status::NO_SCHEDULER;
 pub use self::status::{JobStatus, RunStatus, WorkerStatus};
 use self::watched::Watched;
 pub use self::workers::Offer;
 use self::workers::kind;
+pub use self::workspaces::WorkspaceUse;
 use super::FastMap;
 use super::run_result::RunResult;
 use super::scheduler::standby::Standby;
@@ -92,6 +102,8 @@ pub enum Effect {
     Stop(WorkerId, FencingToken),
     /// Deletes the stored output of a run.
     Discard(WorkerId, RunId),
+    /// Deletes the workspace of the graph run that begins with this run.
+    RemoveWorkspace(WorkerId, RunId),
 }
 
 /// An attempt that a worker is to start.
@@ -111,6 +123,8 @@ pub struct Launch {
     pub spec: Arc<JobSpec>,
     /// The values of the job's Secrets.
     pub secrets: SecretValues,
+    /// The inputs, lists and workspace of the attempt.
+    pub step: StepContext,
 }
 
 /// A run that has ended. The history may have dropped it already.
@@ -201,6 +215,12 @@ pub struct Scheduler {
     /// thousands of runs may end together.
     ended_jobs: BTreeSet<JobName>,
     graph_progress: GraphProgress,
+    inputs_cache: InputsCache,
+    waiters: Waiters,
+    /// The worker of each existing workspace, by the first run of its graph run.
+    workspaces: BTreeMap<RunId, WorkerId>,
+    /// The active runs of backfills, including later steps, by job.
+    backfills: FastMap<JobName, BTreeSet<RunId>>,
     slots: Slots,
     stopping: Vec<StoppingAttempt>,
     /// Runs that were reported as failed when their worker was declared lost, and are active again.
@@ -269,7 +289,10 @@ impl Scheduler {
             let batches: &mut BTreeMap<_, _> = running.entry(run.job.clone()).or_default();
             *batches.entry(run.batch(id)).or_default() += 1;
         }
-        Self {
+        let workspaces = state.runs().filter_map(|(id, run)| Some((id, run.workspace?))).collect();
+        let active = state.runs().filter(|(_, run)| run.ending().is_none());
+        let active: Vec<RunId> = active.map(|(id, _)| id).collect();
+        let mut scheduler = Self {
             state,
             jobs: Jobs::default(),
             is_copy: false,
@@ -287,6 +310,10 @@ impl Scheduler {
             running,
             ended_jobs: BTreeSet::new(),
             graph_progress: GraphProgress::default(),
+            inputs_cache: None,
+            waiters: Waiters::default(),
+            workspaces,
+            backfills: FastMap::default(),
             slots: Slots::default(),
             stopping: Vec::new(),
             readopted: HashSet::new(),
@@ -301,7 +328,9 @@ impl Scheduler {
             effects: Vec::new(),
             counts: Counts::default(),
             ended_runs: Default::default(),
-        }
+        };
+        active.into_iter().for_each(|id| scheduler.index_backfill(id));
+        scheduler
     }
 
     /// Replaces the set of jobs. Runs of deleted jobs are stopped and dropped.
@@ -358,6 +387,7 @@ impl Scheduler {
         for (job, decision) in decisions {
             self.carry_out(job, decision, now);
         }
+        self.expire_waiters(now);
         self.settle(now);
         self.launch_within_limits(now);
         self.check_deadlines(now);
@@ -424,7 +454,7 @@ impl Scheduler {
         let run = change.run();
         let before = run.and_then(|run| self.running_batch(run));
         match &change {
-            Change::Remove(job) => _ = self.running.remove(job),
+            Change::Remove(job) => _ = (self.running.remove(job), self.backfills.remove(job)),
             Change::Open(first, _) | Change::Forget(first) => {
                 self.graph_progress.followed.remove(first);
                 if !matches!(change, Change::Open(_, true)) {
@@ -434,7 +464,14 @@ impl Scheduler {
             Change::Drop(job, dropped) => self.alert_dropped(job, *dropped),
             _ => {}
         }
+        if let Change::End { run, .. } | Change::Forget(run) = change {
+            self.unindex_backfill(run);
+        }
         self.state.apply(change.clone());
+        if let Change::Create { run, .. } | Change::Retry { run, .. } | Change::Run(run, _) = change
+        {
+            self.index_backfill(run);
+        }
         let after = run.and_then(|run| self.running_batch(run));
         if before != after {
             if let Some((run, (job, _))) = run.zip(after.as_ref().or(before.as_ref())) {
@@ -507,6 +544,15 @@ impl Scheduler {
         if cause == Cause::Backfill || cause == Cause::Schedule && self.state.documents() == 0 {
             spec.iter().for_each(|spec| self.store_schedule(spec));
         }
+        let mut listed = None;
+        if let (Some(spec), Cause::After(graph)) = (&spec, cause)
+            && let Some(source) = &spec.pipeline.items_from
+        {
+            match self.listed_items(spec, source, graph) {
+                Ok(items) => listed = Some(items),
+                Err(end) => return self.end_without_items(job, (scheduled, cause), end, now),
+            }
+        }
         let replaces =
             spec.as_ref().is_some_and(|spec| spec.policy.concurrency == ConcurrencyPolicy::Replace);
         let older: Vec<RunId> = match replaces {
@@ -515,8 +561,8 @@ impl Scheduler {
         };
         let is_first = !matches!(cause, Cause::After(_));
         let open = is_first && self.graphs.contains_key(job);
-        let items = spec.as_ref().map_or(&[][..], |spec| &spec.items);
-        let parts = (0..).zip(items).map(|(index, item)| Part { first, index, item: item.clone() });
+        let items = listed.or_else(|| Some(spec?.items.clone())).unwrap_or_default();
+        let parts = (0..).zip(items).map(|(index, item)| Part { first, index, item });
         let mut parts: Vec<Option<Part>> = parts.map(Some).collect();
         if parts.is_empty() {
             parts.push(None);
@@ -586,6 +632,10 @@ impl Scheduler {
                 now.saturating_add(returning::backoff(run)).unwrap_or(Timestamp::MAX),
                 run.failures,
             )),
+            Ending::Failed | Ending::TimedOut if spec.check_interval().is_some() => {
+                let wait_for = spec.pipeline.wait_for.as_ref();
+                return wait_for.map_or((), |wait_for| self.check_again(id, wait_for, detail, now));
+            }
             Ending::Failed | Ending::TimedOut if failures <= spec.retries.limit => {
                 let wait = spec.retries.wait_after(failures, &salt(&spec.name, id));
                 Some((now.saturating_add(wait).unwrap_or(Timestamp::MAX), failures))
@@ -619,6 +669,10 @@ impl Scheduler {
         self.release_stopped();
         let trimmed_later = self.follow_graphs(now);
         let jobs = std::mem::take(&mut self.ended_jobs);
+        self.release_waiters();
+        if !jobs.is_empty() {
+            self.release_workspaces();
+        }
         self.trim(jobs.difference(&trimmed_later));
         for job in &jobs {
             self.give_turn(job);
@@ -637,14 +691,15 @@ impl Scheduler {
         let (active, batch) = (&self.state.runs_of(job).active, |id: &RunId| {
             self.state.run(*id).map(|run| run.batch(*id))
         });
-        let first = active.first().and_then(batch);
-        let next = active.iter().take_while(|id| batch(id) == first).copied();
+        let Some(head) = self.next_in_turn(job) else { return };
+        let next = active.range(head..).take_while(|id| batch(id) == batch(&head)).copied();
         next.collect::<Vec<_>>().into_iter().for_each(|next| self.enqueue(next));
     }
 
     fn finish(&mut self, run: RunId, ending: Ending, detail: String, at: Timestamp) {
         self.counts.ended[ending as usize] += 1;
         let job = self.state.run(run).map(|run| run.job.clone());
+        job.iter().for_each(|job| self.waiters.wake(job));
         self.ended_runs.0.extend(job.map(|job| EndedRun {
             job,
             run,
@@ -659,7 +714,8 @@ impl Scheduler {
 
     /// Rebuilds the queues, slots and deadlines of all waiting runs.
     fn requeue_waiting(&mut self) {
-        (self.later, self.queue, self.turns) = Default::default();
+        (self.later, self.queue, self.turns, self.waiters) = Default::default();
+        self.release_workspaces();
         self.recount_slots();
         self.reset_deadlines();
         self.review_open_graphs();
@@ -682,6 +738,10 @@ impl Scheduler {
                 failures => spec.retries.wait_after(failures, &salt(&spec.name, id)),
             };
             let longest = longest.max(returning::backoff(run)).max(Duration::from_secs(1));
+            let longest = longest.max(spec.check_interval().unwrap_or_default());
+            if self.hold_for_other_schedules(id, spec) {
+                return;
+            }
             let latest = self.clock.saturating_add(longest).unwrap_or(Timestamp::MAX);
             let turn = Turn { place: at.min(latest), since: self.clock };
             self.later.insert((self.turns.entry(id).or_insert(turn).place, id));
@@ -696,8 +756,10 @@ impl Scheduler {
             return true;
         }
         let batch = run.batch(id);
-        let active = &self.state.runs_of(&run.job).active;
-        let first = active.first().and_then(|id| Some(self.state.run(*id)?.batch(*id)));
+        if self.is_of_backfill(id, run) && self.regular_run_count(&run.job) > 0 {
+            return false;
+        }
+        let first = self.next_in_turn(&run.job).and_then(|id| Some(self.state.run(id)?.batch(id)));
         let running = self.running.get(&run.job);
         first == Some(batch)
             && running.is_none_or(|running| running.keys().all(|it| *it == batch))

@@ -23,6 +23,8 @@ enum Subject {
     Run(RunId),
     /// A job that is due, but whose run cannot be created yet.
     Job(JobName),
+    /// A job with `noSuccessWithin`.
+    Success(JobName),
 }
 
 #[derive(Debug, Default)]
@@ -71,6 +73,7 @@ impl Scheduler {
             None => {
                 run.ending().is_none()
                     && run.tries.is_none()
+                    && run.wait.is_none()
                     && !matches!(run.cause, Cause::After(_))
             }
         };
@@ -78,16 +81,12 @@ impl Scheduler {
             .then(|| deadline(spec, run.scheduled))
     }
 
-    fn is_of_backfill(&self, id: RunId, run: &Run) -> bool {
-        self.state.run(run.graph(id)).is_some_and(|it| it.cause == Cause::Backfill)
-    }
-
     /// Whether a run that ends at `now` has missed its deadline.
     fn was_late(&self, id: RunId, run: &Run, now: Timestamp) -> bool {
         let Some(known) = self.known(&run.job) else { return false };
         let reached = match known.spec.alerts.overdue_after {
             Some(_) => Some(now),
-            None if matches!(run.cause, Cause::After(_)) => None,
+            None if matches!(run.cause, Cause::After(_)) || run.wait.is_some() => None,
             None => run.tries.map(|tries| tries.first),
         };
         reached.is_some_and(|at| at >= deadline(&known.spec, run.scheduled))
@@ -153,6 +152,15 @@ impl Scheduler {
         active.into_iter().for_each(|id| self.watch_deadline(id));
         let held: Vec<JobName> = self.held.iter().cloned().collect();
         held.iter().for_each(|job| self.watch_due_job(job, self.clock));
+        let watched = Vec::from_iter(self.state.notifications().success_watches().keys().cloned());
+        watched.iter().for_each(|job| self.watch_success(job));
+    }
+
+    /// Sets the timer of a job with `noSuccessWithin`.
+    pub(super) fn watch_success(&mut self, job: &JobName) {
+        if let Some(at) = self.success_deadline(job) {
+            self.deadlines.timers.insert((at, Subject::Success(job.clone())));
+        }
     }
 
     /// Reports the runs and jobs whose deadline has passed.
@@ -162,6 +170,7 @@ impl Scheduler {
             match self.deadlines.timers.pop_first() {
                 Some((_, Subject::Run(id))) => self.check_run(id, now),
                 Some((_, Subject::Job(job))) => self.check_job(job, now),
+                Some((_, Subject::Success(job))) => self.check_success(job, now),
                 None => {}
             }
         }
@@ -171,7 +180,7 @@ impl Scheduler {
                 Subject::Run(id) => {
                     self.state.run(*id).is_some_and(|run| run.ending().is_none() || run.open)
                 }
-                Subject::Job(_) => true,
+                Subject::Job(_) | Subject::Success(_) => true,
             });
             *live = timers.len();
         }

@@ -38,8 +38,29 @@ impl Scheduler {
         parameters: &Variables,
         now: Timestamp,
     ) -> Result<RunId, RequestError> {
-        self.check_parameters(&self.name(job)?, parameters)?;
-        let first = self.run(job, now)?;
+        let name = self.name(job)?;
+        self.check_parameters(&name, parameters)?;
+        self.ensure_place(&name)?;
+        self.queue_run(job, parameters, now)
+    }
+
+    /// Like [`Self::run_with`], but the run waits for a worker if none is connected.
+    ///
+    /// # Errors
+    /// Why no run is created.
+    pub fn queue_run(
+        &mut self,
+        job: &str,
+        parameters: &Variables,
+        now: Timestamp,
+    ) -> Result<RunId, RequestError> {
+        let name = self.name(job)?;
+        self.check_parameters(&name, parameters)?;
+        self.ensure_pool(&name)?;
+        if let Some(source) = self.known(&name).and_then(|it| it.spec.pipeline.items_from.clone()) {
+            return Err(RequestError::NeedsList { job: name, source_job: source.job });
+        }
+        let first = self.create(&name, now, None, Cause::Request, now);
         if !parameters.is_empty() {
             self.record(Change::Parameters(first, parameters.clone()));
         }
@@ -128,9 +149,12 @@ impl Scheduler {
         let Some(graph) = first.and_then(|first| self.graphs.get(&first.job)) else { return false };
         let is_inherited =
             self.known(&graph.jobs[0]).is_some_and(|it| it.spec.parameters.contains_key(name));
+        // Dependents get all values of listed items in `CORELANE_INPUTS`.
+        let is_input = self.known(&run.job).is_some_and(|it| it.spec.pipeline.items_from.is_some());
+        let is_list = self.list_keys(id).iter().any(|key| key == name);
         graph.jobs.iter().filter_map(|job| self.known(job)).any(|known| {
             known.spec.depends_on.contains(&run.job)
-                && (is_inherited || known.spec.parameters.contains_key(name))
+                && (is_list || is_input || is_inherited || known.spec.parameters.contains_key(name))
         })
     }
 

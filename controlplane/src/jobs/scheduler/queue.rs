@@ -11,7 +11,15 @@ use jiff::Timestamp;
 use super::workers::Need;
 use crate::jobs::state::RunId;
 
-type Place = (Reverse<i32>, Timestamp, RunId);
+/// The precedence of a waiting run. Lower ranks start first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Rank {
+    pub(super) priority: Reverse<i32>,
+    /// Runs of backfills come after all others of their priority.
+    pub(super) is_backfill: bool,
+}
+
+type Place = (Rank, Timestamp, RunId);
 
 /// A waiting run's current queue position.
 #[derive(Clone, Copy, Debug)]
@@ -27,8 +35,8 @@ pub(super) struct Turn {
 pub(super) struct Queue(HashMap<Need, BTreeSet<Place>>);
 
 impl Queue {
-    pub(super) fn insert(&mut self, need: Need, priority: i32, since: Timestamp, run: RunId) {
-        self.0.entry(need).or_default().insert((Reverse(priority), since, run));
+    pub(super) fn insert(&mut self, need: Need, rank: Rank, since: Timestamp, run: RunId) {
+        self.0.entry(need).or_default().insert((rank, since, run));
     }
 
     /// Returns the first queued run of each [`Need`] in a heap that yields the next run to start.
@@ -41,7 +49,12 @@ impl Queue {
 
     /// The lowest priority of all queued runs.
     pub(super) fn lowest_priority(&self) -> Option<i32> {
-        self.0.values().filter_map(|runs| Some(runs.last()?.0.0)).min()
+        self.0.values().filter_map(|runs| Some(runs.last()?.0.priority.0)).min()
+    }
+
+    /// The queue time and the ID of each entry, including stale ones.
+    pub(super) fn runs(&self) -> impl Iterator<Item = (Timestamp, RunId)> {
+        self.0.values().flatten().map(|(_, since, run)| (*since, *run))
     }
 
     /// Removes the first run queued for `need`, and returns the queue position of the next one.

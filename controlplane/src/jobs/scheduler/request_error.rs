@@ -32,6 +32,8 @@ pub enum RequestError {
     MissingPool { job: JobName, pool: JobName },
     #[error("{0} is a command, and {NO_WORKER}")]
     NoWorker(JobName),
+    #[error("{job} gets its items from {source_job}; start the first job of its graph instead")]
+    NeedsList { job: JobName, source_job: JobName },
 
     #[error("run {} has not ended", .0.0)]
     StillActive(RunId),

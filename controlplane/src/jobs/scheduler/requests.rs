@@ -1,7 +1,5 @@
 //! Users' requests to start, repeat, backfill, pause and cancel runs.
 
-use std::collections::HashSet;
-
 use jiff::civil::DateTime;
 use jiff::{SignedDuration, Timestamp};
 
@@ -9,15 +7,11 @@ use super::graphs::Again;
 use super::request_error::{RequestError, UnknownJob};
 use super::workers::kind;
 use super::{RunStatus, Scheduler};
-use crate::jobs::state::{Cause, Change, Ending, RunId};
+use crate::jobs::state::{Change, Ending, RunId};
 use crate::jobs::submissions::Submission;
-use crate::schedule::{ConcurrencyPolicy, JobName, JobSpec, Outcome, instant};
+use crate::schedule::{JobName, Outcome, Variables, instant};
 use crate::suggest::hint;
 
-/// Maximum number of runs that one backfill may create.
-const MAX_BACKFILL_RUNS: usize = 10_000;
-/// Maximum number of instants that one backfill looks up in earlier schedules.
-const MAX_SKIPPED_INSTANTS: usize = 200_000;
 /// Maximum number of names searched for a spelling suggestion.
 const MAX_HINT_CANDIDATES: usize = 100_000;
 
@@ -27,10 +21,7 @@ impl Scheduler {
     /// # Errors
     /// When the job or its pool does not exist, or no worker can run it.
     pub fn run(&mut self, job: &str, now: Timestamp) -> Result<RunId, RequestError> {
-        let name = self.name(job)?;
-        self.ensure_place(&name)?;
-        let run = self.create(&name, now, None, Cause::Request, now);
-        Ok(run)
+        self.run_with(job, &Variables::new(), now)
     }
 
     /// Repeats a failed run. In a graph, repeats all failed steps and then their dependents.
@@ -70,72 +61,6 @@ impl Scheduler {
             self.enqueue(id);
         }
         Ok(start)
-    }
-
-    /// Starts the missing runs between `from` and `to`, inclusive.
-    ///
-    /// # Errors
-    /// When the job cannot be backfilled, or the range is invalid or too long.
-    pub fn backfill(
-        &mut self,
-        job: &str,
-        (from, to): (Timestamp, Timestamp),
-        now: Timestamp,
-    ) -> Result<Vec<RunId>, RequestError> {
-        let name = self.name(job)?;
-        self.ensure_place(&name)?;
-        let known = self
-            .known(&name)
-            .ok_or_else(|| UnknownJob { name: name.to_string(), hint: String::new() })?;
-        let (spec, schedule) = (&known.spec, known.schedule);
-        let schedule = schedule.ok_or_else(|| match spec.depends_on.is_empty() {
-            true => RequestError::NoSchedule(name.clone()),
-            false => RequestError::DependentJob(name.clone()),
-        })?;
-        // The range may predate the job.
-        let schedule = schedule.since_before(from);
-        if spec.policy.concurrency == ConcurrencyPolicy::Replace {
-            return Err(RequestError::ReplacePolicy(name));
-        }
-        if to > now {
-            return Err(RequestError::FutureRange(to));
-        }
-        if from > to {
-            return Err(RequestError::ReversedRange { from, to });
-        }
-        self.forget_cancelled_backfills(&name, (from, to));
-        let there = self.state.runs_of(&name).all().filter_map(|run| self.state.run(run));
-        let there: HashSet<Timestamp> = there.map(|run| run.scheduled).collect();
-        let (done, schedules) =
-            self.state.job(&name).map(|job| (job.done, job.schedules)).unwrap_or_default();
-        let (has_run_earlier, mut skipped) = (schedules.has_run(&name), 0);
-        let max = MAX_BACKFILL_RUNS / self.runs_per_instant(spec);
-        let mut last = from.saturating_sub(SignedDuration::from_nanos(1)).unwrap_or(Timestamp::MIN);
-        // The next run also covers the skipped instants since this time, which keeps the spans few.
-        let (mut due, mut covered_from) = (Vec::new(), last);
-        while let Some(at) = schedule.next(&spec.zone, last).filter(|at| *at <= to) {
-            // Skip the whole span, which may hold millions of instants.
-            if let Some(span) = done.around(at) {
-                (last, covered_from) = (span.until, span.until);
-                continue;
-            }
-            if there.contains(&at) {
-                covered_from = at;
-            } else if has_run_earlier(at) {
-                skipped += 1;
-            } else {
-                due.push((std::mem::replace(&mut covered_from, at), at));
-            }
-            if due.len() > max || skipped > MAX_SKIPPED_INSTANTS {
-                return Err(RequestError::TooManyRuns(MAX_BACKFILL_RUNS));
-            }
-            last = at;
-        }
-        let first = self.state.next_run();
-        for (last, at) in due {
-            self.create(&name, at, Some(last), Cause::Backfill, now);
-        }
-        Ok(self.runs_since(first))
     }
 
     /// The IDs from `first` to the newest: the runs that the current request has created.
@@ -225,18 +150,22 @@ impl Scheduler {
         Err(UnknownJob { name: job.into(), hint: hint(job, names) })
     }
 
-    fn ensure_place(&self, job: &JobName) -> Result<(), RequestError> {
-        let has_none = |spec: &JobSpec| !self.workers.can(kind(spec));
-        let is_missing = |pool: &&JobName| !self.jobs.context().pools.contains_key(*pool);
-        let known = self.known(job);
-        if let Some(pool) =
-            known.as_ref().and_then(|it| it.spec.active.pool.as_ref()).filter(is_missing)
-        {
-            return Err(RequestError::MissingPool { job: job.clone(), pool: pool.clone() });
-        }
-        match known {
-            Some(known) if has_none(&known.spec) => Err(RequestError::NoWorker(job.clone())),
+    /// Checks that the job's pool exists, and that a worker can run the job.
+    pub(super) fn ensure_place(&self, job: &JobName) -> Result<(), RequestError> {
+        self.ensure_pool(job)?;
+        match self.known(job) {
+            Some(known) if !self.workers.can(kind(&known.spec)) => {
+                Err(RequestError::NoWorker(job.clone()))
+            }
             _ => Ok(()),
+        }
+    }
+
+    pub(super) fn ensure_pool(&self, job: &JobName) -> Result<(), RequestError> {
+        let pool = self.known(job).and_then(|known| known.spec.active.pool.clone());
+        match pool.filter(|pool| !self.jobs.context().pools.contains_key(pool)) {
+            Some(pool) => Err(RequestError::MissingPool { job: job.clone(), pool }),
+            None => Ok(()),
         }
     }
 }

@@ -47,7 +47,10 @@ pub(super) fn is_given_up(run: &Run) -> bool {
 
 /// The backoff before a lost attempt is retried, in case the run itself is crashing its nodes.
 pub(super) fn backoff(run: &Run) -> Duration {
-    let lost = run.tries.map_or(0, |tries| tries.count).saturating_sub(run.failures);
+    let lost = run
+        .tries
+        .map_or(0, |tries| tries.count)
+        .saturating_sub(run.failures + run.wait.map_or(0, |wait| wait.checks));
     let exponent = lost.checked_sub(IMMEDIATE_REPEATS + 1);
     exponent.map_or(Duration::ZERO, |exponent| {
         Duration::from_secs(1 << exponent.min(MAX_BACKOFF_EXPONENT))
@@ -74,6 +77,9 @@ impl Scheduler {
             unknown.filter_map(|token| self.given_up.find(*token, &self.state)).collect();
         let runs = ids.into_iter().filter_map(|id| {
             let run = self.state.run(id).filter(|it| is_given_up(it) && it.worker() == worker)?;
+            if self.is_workspace_removed(run.graph(id)) {
+                return None;
+            }
             Some((id, run.clone(), run.token.filter(|token| tokens.contains(token))?))
         });
         for (id, run, token) in runs.collect::<Vec<_>>() {

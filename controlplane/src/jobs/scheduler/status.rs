@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Scheduler;
 use super::missed::is_new;
-use super::workers::{Need, Offer, kind};
+use super::workers::{Offer, kind};
 use crate::jobs::state::{Cause, Ending, JobRecord, Phase, Run, RunId, WorkerId};
 use crate::resources::listed::masked_variables;
 use crate::schedule::{ConcurrencyPolicy, Dropped, JobSpec, MissedRuns, Variables};
@@ -293,8 +293,9 @@ impl Scheduler {
         };
         let spec = &known.spec;
         let batch = |id: RunId| self.state.run(id).map(|run| run.batch(id));
-        let active = &self.state.runs_of(&run.job).active;
-        let first = active.first().filter(|first| batch(**first) != batch(id));
+        let running = self.running.get(&run.job).and_then(|batches| batches.keys().next().copied());
+        let mut ahead = self.next_in_turn(&run.job).into_iter().chain(running);
+        let first = ahead.find(|other| batch(*other).or(Some(*other)) != batch(id));
         if let Some(first) = first
             && spec.policy.concurrency != ConcurrencyPolicy::Allow
         {
@@ -307,10 +308,16 @@ impl Scheduler {
         if matches!(run.cause, Cause::After(_)) && (job.paused || spec.suspended) {
             return "the job is paused or suspended".into();
         }
+        if let Some(reason) = self.missing_run_reason(run, spec) {
+            return reason;
+        }
         if !self.workers.can(kind(spec)) {
             return self.no_worker_reason().into();
         }
         match run.phase {
+            Phase::Waiting(at) if at > self.clock && spec.check_interval().is_some() => {
+                format!("the next check comes at {} (waitFor): {}", whole_seconds(at), run.detail)
+            }
             Phase::Waiting(at) if at > self.clock && run.failures == 0 && run.tries.is_some() => {
                 format!("it is repeated at {}: {}", whole_seconds(at), run.detail)
             }
@@ -319,7 +326,8 @@ impl Scheduler {
                 format!("try {} comes at {at}: {}", run.failures + 1, run.detail)
             }
             _ => {
-                let reason = self.workers.why_full(&Need::of(spec, run), spec.placement.priority);
+                let reason =
+                    self.workers.why_full(&self.need(id, run, spec), spec.placement.priority);
                 self.no_slot_reason(id, run).or(reason).unwrap_or_else(|| "it starts now".into())
             }
         }

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 pub(super) use crate::job_index::kind;
 use crate::jobs::state::{Run, RunId, WorkerId};
 use crate::resources::split_name;
+use crate::schedule::pipeline::{Volume, is_allowed_path};
 use crate::schedule::spec::{Action, JobSpec, Strategy};
 
 /// The [`kind`] of attempts that are HTTP requests.
@@ -35,6 +36,12 @@ pub struct Offer {
     /// Whether the worker has a container engine.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub containers: bool,
+    /// Whether the worker's release has volumes, workspaces, and the files for lists and inputs.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub pipelines: bool,
+    /// The paths at or below which containers may mount volumes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub volumes: Vec<String>,
 }
 
 /// The properties and the capacity that an attempt requires of its worker.
@@ -47,6 +54,10 @@ pub(super) struct Demand {
     /// The job's namespace; `None` for any namespace that no worker's token names.
     pub(super) namespace: Option<String>,
     pub(super) needs_engine: bool,
+    /// Whether the worker must offer [`Offer::pipelines`].
+    pub(super) needs_pipelines: bool,
+    /// The paths of the worker that the attempt mounts.
+    pub(super) host_paths: Vec<String>,
 }
 
 /// Which of the suitable workers may take a run.
@@ -99,8 +110,10 @@ pub(super) struct Worker {
 
 impl Demand {
     pub(super) fn of(spec: &JobSpec) -> Self {
-        let (limits, needs_engine) = match &spec.action {
-            Action::Command(command) => (command.limits, command.image.is_some()),
+        let (limits, needs_engine, volumes) = match &spec.action {
+            Action::Command(command) => {
+                (command.limits, command.image.is_some(), &command.volumes[..])
+            }
             Action::Http(_) => Default::default(),
         };
         Self {
@@ -110,7 +123,21 @@ impl Demand {
             labels: spec.placement.labels.clone(),
             namespace: Some(split_name(&spec.name).0.into()),
             needs_engine,
+            needs_pipelines: !volumes.is_empty()
+                || spec.pipeline.has_workspace && kind(spec) != REQUESTS,
+            host_paths: volumes.iter().filter_map(Volume::host_path).cloned().collect(),
         }
+    }
+
+    /// Adds the properties that another attempt requires of the same worker, but not its capacity.
+    pub(super) fn include(&mut self, other: &Self) {
+        self.needs_engine |= other.needs_engine;
+        self.labels.extend(other.labels.iter().cloned());
+        self.labels.sort_unstable();
+        self.labels.dedup();
+        self.host_paths.extend(other.host_paths.iter().cloned());
+        self.host_paths.sort_unstable();
+        self.host_paths.dedup();
     }
 
     pub(super) fn has_limits(&self) -> bool {
@@ -128,7 +155,8 @@ impl Need {
             None | Some(Err(_)) => Target::Any,
         };
         let mut avoided = Vec::new();
-        for worker in &run.workers {
+        // A failed check is no sign of a faulty worker.
+        for worker in run.workers.iter().filter(|_| spec.check_interval().is_none()) {
             avoided.retain(|other| other != worker);
             avoided.push(*worker);
         }
@@ -152,12 +180,14 @@ impl Worker {
 
     /// Whether the worker, if idle, could take an attempt with this demand.
     pub(super) fn suits(&self, demand: &Demand) -> bool {
-        let Offer { labels, namespaces, containers, .. } = &self.offer;
+        let Offer { labels, namespaces, containers, pipelines, volumes, .. } = &self.offer;
         // Loopback addresses and routes in URLs mean a node, unless the job selects workers.
         let is_for_nodes = demand.kind == REQUESTS && demand.labels.is_empty();
         self.slots(demand.kind) > 0
             && !(self.is_light && is_for_nodes)
             && (*containers || !demand.needs_engine)
+            && (*pipelines || !demand.needs_pipelines)
+            && demand.host_paths.iter().all(|path| is_allowed_path(path, volumes))
             && (namespaces.is_empty()
                 || demand.namespace.as_ref().is_some_and(|it| namespaces.contains(it)))
             && demand.labels.iter().all(|(name, value)| labels.get(name) == Some(value))

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use jiff::Timestamp;
 
 use super::run::{
-    AttemptHistory, Cause, Destination, Ending, FencingToken, Part, Phase, Run, RunId,
+    AttemptHistory, Cause, Destination, Ending, FencingToken, KEPT_CHECKS, Part, Phase, Run, RunId,
 };
 use super::{Change, JobRecord, JobRuns, State};
 use crate::jobs::finished_spans::Span;
@@ -32,6 +32,8 @@ impl State {
             Change::Retry { run, at, failures, detail } => {
                 self.with_run(run, |run| {
                     (run.failures, run.detail, run.cancelled) = (failures, detail, false);
+                    // An ended run that is repeated gets the whole timeout of `waitFor` again.
+                    run.wait = run.wait.filter(|_| run.ending().is_none());
                 });
                 self.set_result(run, None);
                 self.enter(run, Phase::Waiting(at));
@@ -48,6 +50,11 @@ impl State {
             Change::Notification(change) => self.notifications.apply(change),
             Change::Submission(submission) => self.submissions.insert(submission),
             Change::Open(run, open) => self.with_run(run, |run| run.open = open),
+            Change::Wait(run, wait) => self.with_run(run, |run| {
+                run.wait = Some(wait);
+                run.workers.drain(..run.workers.len().saturating_sub(KEPT_CHECKS as usize));
+            }),
+            Change::Workspace(run, worker) => self.with_run(run, |run| run.workspace = worker),
             Change::Forget(run) => self.forget(run),
             Change::Documents(revision) => self.documents = revision,
             Change::Drain(worker, is_drained) => {
@@ -102,7 +109,7 @@ impl State {
             self.runs.remove(&run);
             self.outputs.set(run, 0);
         }
-        self.notifications.clear(job);
+        self.notifications.remove(job);
     }
 
     fn forget(&mut self, id: RunId) {

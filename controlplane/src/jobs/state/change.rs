@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::run::{Cause, Destination, Ending, FencingToken, Part, Run, RunId, WorkerId};
+use super::run::{Cause, Destination, Ending, FencingToken, Part, Run, RunId, Wait, WorkerId};
 use super::{DroppedRun, JobRecord, instant};
 use crate::jobs::notifications::NotificationChange;
 use crate::jobs::run_result::RunResult;
@@ -119,6 +119,10 @@ pub enum Change {
     Job(JobName, JobRecord),
     /// Stores a whole run, as in a snapshot.
     Run(RunId, Run),
+    /// Sets [`Run::wait`], and forgets the workers of older checks. Needs feature level 4.
+    Wait(RunId, Wait),
+    /// Sets [`Run::workspace`]. Needs feature level 4.
+    Workspace(RunId, Option<WorkerId>),
 }
 
 impl Change {
@@ -132,6 +136,8 @@ impl Change {
             | Self::Cancel(run, _)
             | Self::Open(run, _)
             | Self::Parameters(run, _)
+            | Self::Wait(run, _)
+            | Self::Workspace(run, _)
             | Self::Forget(run)
             | Self::Run(run, _) => Some(*run),
             _ => None,

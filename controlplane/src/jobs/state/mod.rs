@@ -13,8 +13,10 @@ use std::ops::RangeBounds;
 use std::sync::Arc;
 
 pub use self::change::Change;
+pub(super) use self::run::KEPT_CHECKS;
 pub use self::run::{
-    AttemptHistory, Cause, Destination, Ending, FencingToken, Part, Phase, Run, RunId, WorkerId,
+    AttemptHistory, Cause, Destination, Ending, FencingToken, Part, Phase, Run, RunId, Wait,
+    WorkerId,
 };
 use super::FastMap;
 pub use super::job_record::{DroppedRun, JobRecord, JobRuns};

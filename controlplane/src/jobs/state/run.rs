@@ -152,6 +152,25 @@ pub struct Run {
     /// The run's output values and the tail of its output, once the run has ended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub result: Option<Box<RunResult>>,
+    /// The progress of `waitFor`, once the run has had to wait.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wait: Option<Wait>,
+    /// The worker that has the workspace of the graph run that begins with this run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub workspace: Option<WorkerId>,
+}
+
+/// The number of a sensor's latest checks whose workers and output are kept.
+pub(in crate::jobs) const KEPT_CHECKS: u32 = 10;
+
+/// The progress of a run with `waitFor`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Wait {
+    /// The time from which the timeout of `waitFor` counts.
+    #[serde(with = "instant")]
+    pub since: Timestamp,
+    /// The number of failed checks.
+    pub checks: u32,
 }
 
 /// The number and the start times of a run's attempts.
@@ -201,6 +220,8 @@ impl Run {
             after: None,
             parameters: Variables::new(),
             result: None,
+            wait: None,
+            workspace: None,
         }
     }
 

@@ -58,7 +58,7 @@ async fn run_command(
     };
     let command = CommandAttempt { assignment, spec, context, outputs_file: &file };
     let (ending, detail) = command.run(stopped, output).await;
-    match file.read(masker) {
+    match file.read(masker, &assignment.step.lists) {
         Ok(StepOutputs { values, masked }) => AttemptResult {
             outputs: values,
             masked_outputs: masked,

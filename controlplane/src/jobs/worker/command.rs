@@ -23,6 +23,8 @@ use super::container_shell::ContainerShell;
 use super::launcher::LAUNCH;
 use super::output::Output;
 use super::step_outputs::{self, OutputsError, OutputsFile};
+use super::volumes::{Mount, VolumeError, VolumeSources};
+use super::workspaces::{self, Workspace, WorkspaceError};
 use super::{Context, process_tree};
 use crate::jobs::protocol::Assignment;
 use crate::jobs::state::Ending;
@@ -55,6 +57,10 @@ pub(super) enum StartError {
     #[error(transparent)]
     Outputs(#[from] OutputsError),
     #[error(transparent)]
+    Volume(#[from] VolumeError),
+    #[error(transparent)]
+    Workspace(#[from] WorkspaceError),
+    #[error(transparent)]
     Io(#[from] io::Error),
 }
 
@@ -84,6 +90,32 @@ impl CommandAttempt<'_> {
         self.context.tree(self.assignment.token)
     }
 
+    fn workspace(&self) -> Result<Option<Workspace>, WorkspaceError> {
+        self.assignment.step.workspace.map(|it| self.context.workspaces.open(it)).transpose()
+    }
+
+    /// The paths of the attempt's inputs and workspace, each with its environment variable.
+    fn pipeline_paths(
+        &self,
+        workspace: Option<&Workspace>,
+    ) -> io::Result<Vec<(&'static str, PathBuf)>> {
+        let mut paths = Vec::from_iter(workspace.map(|it| (workspaces::VARIABLE, it.path())));
+        if let Some(inputs) = &self.assignment.step.inputs {
+            paths.push((step_outputs::INPUTS_VARIABLE, self.outputs_file.write_inputs(inputs)?));
+        }
+        Ok(paths)
+    }
+
+    fn volume_mounts(&self, workspace: Option<&Workspace>) -> Result<Vec<Mount>, VolumeError> {
+        let sources = VolumeSources {
+            allowed: &self.context.allowed_volumes,
+            secrets: &self.assignment.secrets.files,
+            outputs_file: self.outputs_file,
+            workspace,
+        };
+        self.spec.volumes.iter().enumerate().map(|(index, it)| sources.mount(index, it)).collect()
+    }
+
     async fn run_on_host(
         &self,
         stopped: oneshot::Receiver<()>,
@@ -109,8 +141,17 @@ impl CommandAttempt<'_> {
         output: &mut Output,
     ) -> Result<(Ending, String), StartError> {
         let engine = self.context.engine.as_deref().ok_or(StartError::NoEngine)?;
+        let (mut variables, workspace) = (self.variables(), self.workspace()?);
+        let mut mounts = self.volume_mounts(workspace.as_ref())?;
+        for (variable, source) in self.pipeline_paths(workspace.as_ref())? {
+            // CORELANE_INPUTS becomes /corelane-inputs.
+            let target = format!("/{}", variable.to_ascii_lowercase().replace('_', "-"));
+            variables.insert(variable.into(), target.clone());
+            mounts.push(Mount { source, target, is_read_only: false, is_own: true });
+        }
         let container = Container::new(engine, self.tree());
-        let command = container.command(self.spec, self.variables(), self.outputs_file.parent())?;
+        let command =
+            container.command(self.spec, variables, self.outputs_file.parent(), &mounts)?;
         let result = self.supervise(command, Some(engine), stopped, output).await?;
         match result.0 {
             Ending::Succeeded => container.exited(),
@@ -170,8 +211,11 @@ impl CommandAttempt<'_> {
         if let Some(reason) = account.rejection() {
             return Err(StartError::Account(reason));
         }
+        let workspace = self.workspace()?;
+        let paths = self.pipeline_paths(workspace.as_ref())?;
         if !account.is_own() {
             self.outputs_file.give_to(account.uid)?;
+            workspace.iter().try_for_each(|workspace| workspace.give_to(account.uid))?;
         }
         let variables = self.variables();
         let path = variables.get("PATH").cloned().or_else(|| std::env::var("PATH").ok());
@@ -196,6 +240,7 @@ impl CommandAttempt<'_> {
             .envs([("PATH", path.as_str()), ("HOME", &account.home), ("SHELL", &account.shell)])
             .envs([("USER", &account.name), ("LOGNAME", &account.name)])
             .envs(variables)
+            .envs(paths)
             .env(step_outputs::VARIABLE, self.outputs_file.path())
             .current_dir(directory)
             .stdin(Stdio::null());

@@ -12,6 +12,7 @@ use rustix::fs::{MemfdFlags, memfd_create};
 
 use super::command::find_program;
 use super::step_outputs;
+use super::volumes::Mount;
 use crate::light::JOIN_VARIABLE;
 use crate::schedule::CommandSpec;
 
@@ -57,6 +58,7 @@ impl<'a> Container<'a> {
         spec: &CommandSpec,
         env: impl IntoIterator<Item = (String, String)>,
         outputs: &Path,
+        mounts: &[Mount],
     ) -> io::Result<Command> {
         let mut command = engine_command(self.engine);
         let mut file = File::from(memfd_create("corelane-env", MemfdFlags::CLOEXEC)?);
@@ -78,7 +80,7 @@ impl<'a> Container<'a> {
         }
         writeln!(file, "{}={OUTPUTS_PATH}/{}", step_outputs::VARIABLE, step_outputs::FILE_NAME)?;
         file.rewind()?;
-        command.args(run_arguments(spec, &self.tree, outputs)).stdin(file);
+        command.args(run_arguments(spec, &self.tree, outputs, mounts)).stdin(file);
         Ok(command)
     }
 
@@ -157,7 +159,12 @@ fn container_name(tree: &str) -> String {
     format!("corelane-{tree}")
 }
 
-fn run_arguments(spec: &CommandSpec, tree: &str, outputs: &Path) -> Vec<OsString> {
+fn run_arguments(
+    spec: &CommandSpec,
+    tree: &str,
+    outputs: &Path,
+    mounts: &[Mount],
+) -> Vec<OsString> {
     let limits = spec.limits;
     // The engine's log would store the output unmasked.
     let fixed = ["run", "--rm", "--stop-timeout=0", "--log-driver=none", "--env-file=/dev/stdin"];
@@ -173,6 +180,7 @@ fn run_arguments(spec: &CommandSpec, tree: &str, outputs: &Path) -> Vec<OsString
         ("entrypoint", spec.argv.first().cloned()),
     ];
     let options = options.into_iter().filter_map(|(name, it)| Some(format!("--{name}={}", it?)));
+    let options = options.chain(mounts.iter().map(|mount| format!("--volume={}", mount.option())));
     let operands = spec.image.iter().chain(spec.argv.iter().skip(1)).chain(&spec.args);
     let words = fixed.into_iter().map(str::to_owned).chain(options).chain(operands.cloned());
     words.map(Into::into).collect()
@@ -184,7 +192,7 @@ mod tests {
     use crate::schedule::Limits;
 
     fn line(spec: &CommandSpec) -> String {
-        let words = run_arguments(spec, "a-7", Path::new("/dev/shm/out")).join(" ".as_ref());
+        let words = run_arguments(spec, "a-7", Path::new("/dev/shm/out"), &[]).join(" ".as_ref());
         let line = words.into_string().unwrap();
         line.split_once(":/corelane-output:z ").unwrap().1.to_owned()
     }
@@ -195,7 +203,7 @@ mod tests {
         container.has_exited = true;
         let accepts = |name: &str, value: &str| {
             let env = [(name.into(), value.into())];
-            container.command(&CommandSpec::default(), env, Path::new("")).is_ok()
+            container.command(&CommandSpec::default(), env, Path::new(""), &[]).is_ok()
         };
         assert!(accepts("TLS_KEY", "a\nb") && accepts("LD_PRELOAD", "a"));
         for name in ["LD_PRELOAD", "https_proxy", "DOCKER_HOST", "HOME", "A*"] {

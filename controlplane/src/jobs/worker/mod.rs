@@ -20,6 +20,8 @@ mod request;
 mod session;
 mod step_outputs;
 mod thread;
+mod volumes;
+mod workspaces;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -38,8 +40,9 @@ pub(super) use self::reaper::Reaper;
 pub(super) use self::session::Transport;
 pub(super) use self::step_outputs::are_valid as are_valid_outputs;
 pub(super) use self::thread::WorkerThread;
+pub(super) use self::workspaces::Workspaces;
 use super::protocol::{Assignment, AttemptResult, Order, OutputChunk, Poll, ProtocolError};
-use super::state::{Ending, FencingToken, RunId};
+use super::state::{Ending, FencingToken, KEPT_CHECKS, RunId};
 pub use crate::http_client::Trusted;
 pub(crate) use account::refused_user;
 pub use cgroup::memory_limit;
@@ -61,6 +64,9 @@ pub(super) struct Context {
     pub(super) reaper: Reaper,
     /// The path of the Podman or Docker executable.
     pub(super) engine: Option<PathBuf>,
+    /// The paths at or below which containers may mount volumes.
+    pub(super) allowed_volumes: Vec<String>,
+    pub(super) workspaces: Workspaces,
     /// The CAs for HTTPS requests.
     pub(super) trusted: Trusted,
     /// If set, assignments are only passed to this function, and succeed at once.
@@ -81,6 +87,7 @@ impl Context {
         let mark = format!("{}-", self.identity);
         process_tree::kill_marked(|value| value.starts_with(&mark));
         cgroup::remove_left_over(&mark);
+        self.workspaces.empty_trash();
         step_outputs::remove_left_over(Some(&self.directory), &mark);
     }
 }
@@ -182,7 +189,8 @@ impl<T: Transport> Worker<T> {
                 let mut attempts = self.attempts.borrow_mut();
                 drop(attempts.get_mut(&token).and_then(|attempt| attempt.stop.take()));
             }
-            Order::Discard(run) => self.discard(run),
+            Order::Discard(run) => self.discard(run, u32::MAX),
+            Order::RemoveWorkspace(run) => self.context.workspaces.remove(run),
             Order::ReadOutput(id, request) => {
                 let bytes = read_output(&self.context.directory, request);
                 let data = bytes.map(|it| STANDARD.encode(it)).map_err(|error| error.to_string());
@@ -202,6 +210,9 @@ impl<T: Transport> Worker<T> {
         if self.attempts.borrow().contains_key(&token) {
             return;
         }
+        if assignment.step.is_check {
+            self.discard(assignment.run, assignment.attempt.saturating_sub(KEPT_CHECKS + 1));
+        }
         self.stored.borrow_mut().insert((assignment.run, assignment.attempt));
         let (stop, stopped) = oneshot::channel();
         let task = tokio::spawn(attempt::run(assignment, self.context.clone(), stopped));
@@ -218,10 +229,10 @@ impl<T: Transport> Worker<T> {
         self.running.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Deletes the output of all attempts of a run that ran here.
-    fn discard(&self, run: RunId) {
+    /// Deletes the output that this worker has of a run's attempts, up to `last_attempt`.
+    fn discard(&self, run: RunId, last_attempt: u32) {
         let mut stored = self.stored.borrow_mut();
-        let files: Vec<_> = stored.range((run, 0)..=(run, u32::MAX)).copied().collect();
+        let files: Vec<_> = stored.range((run, 0)..=(run, last_attempt)).copied().collect();
         for file in files {
             stored.remove(&file);
             let _ = std::fs::remove_file(output_path(&self.context.directory, run, file.1));

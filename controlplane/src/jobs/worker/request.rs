@@ -2,7 +2,6 @@
 
 use std::fmt::Display;
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use http_body_util::{BodyExt, Full};
 use hyper::Request;
@@ -13,12 +12,9 @@ use tokio::time::timeout;
 use super::Context;
 use super::output::Output;
 use crate::http_client::{Connection, tls_builder};
-use crate::jobs::protocol::Assignment;
+use crate::jobs::protocol::{Assignment, HTTP_TIMEOUT};
 use crate::jobs::state::Ending;
 use crate::schedule::{HttpSpec, Target};
-
-/// Timeout of the whole exchange, if the job sets none.
-const LIMIT: Duration = Duration::from_secs(60);
 
 /// Sends the request and reads the response. Returns the outcome and its detail.
 pub(super) async fn run(
@@ -28,7 +24,7 @@ pub(super) async fn run(
     stopped: oneshot::Receiver<()>,
     output: &mut Output,
 ) -> (Ending, String) {
-    let limit = assignment.timeout.unwrap_or(LIMIT);
+    let limit = assignment.timeout.unwrap_or(HTTP_TIMEOUT);
     tokio::select! {
         answered = timeout(limit, exchange(assignment, http, context, output)) => match answered {
             Ok(Ok(response)) => response,

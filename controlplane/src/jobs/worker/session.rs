@@ -127,6 +127,7 @@ impl<T: Transport> Worker<T> {
             heartbeat.attempts.extend(self.results.borrow().iter().map(|result| result.token));
             heartbeat.stored_runs.extend(self.stored.borrow().iter().map(|(run, _)| *run));
             heartbeat.stored_runs.dedup();
+            heartbeat.workspaces = self.context.workspaces.list();
         }
         let sent = Instant::now();
         let channel = self.transport.heartbeat(heartbeat).await?;

@@ -4,18 +4,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder, File, Permissions};
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Mode, OFlags};
 
 use super::mask::Masker;
-use crate::jobs::protocol::MAX_OUTPUTS_BYTES;
+use super::workspaces::create_directory;
+use crate::jobs::protocol::{MAX_LISTS_BYTES, MAX_OUTPUTS_BYTES};
+use crate::jobs::secrets::SecretFile;
 use crate::schedule::CommandSpec;
 
 /// The environment variable with the path of the file.
 pub(super) const VARIABLE: &str = "CORELANE_OUTPUT";
+/// The environment variable with the path of the file that has the values of the dependencies' items.
+pub(super) const INPUTS_VARIABLE: &str = "CORELANE_INPUTS";
 /// The name of the file in its directory.
 pub(super) const FILE_NAME: &str = "output";
 const SHARED_MEMORY: &str = "/dev/shm";
@@ -29,6 +33,8 @@ pub(super) enum OutputsError {
     TooLarge,
     #[error("the file in {VARIABLE} is not a regular file")]
     NotRegular,
+    #[error("the lists in {VARIABLE} have more than {MAX_LISTS_BYTES} bytes (withItemsFrom)")]
+    ListsTooLarge,
     #[error("the file in {VARIABLE} is not text in UTF-8")]
     NotText,
     #[error(
@@ -92,9 +98,31 @@ impl OutputsFile {
         Ok(chown(&self.directory, Some(user), None)?)
     }
 
+    /// Writes the file for `CORELANE_INPUTS` beside the output file, and returns its path.
+    pub(super) fn write_inputs(&self, json: &str) -> io::Result<PathBuf> {
+        let path = self.directory.join("inputs.json");
+        write_readable(&path, json.as_bytes()).map(|()| path)
+    }
+
+    /// Writes the Secret files of a volume into a new directory, and returns its path.
+    pub(super) fn write_secrets<'a>(
+        &self,
+        volume: usize,
+        mut files: impl Iterator<Item = &'a SecretFile>,
+    ) -> io::Result<PathBuf> {
+        let directory = self.directory.join(format!("volume-{volume}"));
+        create_directory(&directory, 0o755)?;
+        files.try_for_each(|file| write_readable(&directory.join(&file.name), &file.data))?;
+        Ok(directory)
+    }
+
     /// Parses the file. A command may have replaced it, so links are not followed and devices are
     /// not opened.
-    pub(super) fn read(&self, masker: &Masker) -> Result<StepOutputs, OutputsError> {
+    pub(super) fn read(
+        &self,
+        masker: &Masker,
+        lists: &[String],
+    ) -> Result<StepOutputs, OutputsError> {
         if fs::symlink_metadata(self.path()).is_ok_and(|it| !it.is_file()) {
             return Err(OutputsError::NotRegular);
         }
@@ -104,8 +132,9 @@ impl OutputsFile {
             file => File::from(file.map_err(io::Error::from)?),
         };
         let mut bytes = Vec::new();
-        file.take(MAX_OUTPUTS_BYTES as u64 + 1).read_to_end(&mut bytes)?;
-        parse(&bytes, masker)
+        let max_bytes = MAX_OUTPUTS_BYTES + if lists.is_empty() { 0 } else { MAX_LISTS_BYTES };
+        file.take(max_bytes as u64 + 1).read_to_end(&mut bytes)?;
+        parse(&bytes, masker, lists)
     }
 }
 
@@ -131,7 +160,7 @@ pub(super) fn remove_left_over(fallback: Option<&Path>, mark: &str) {
 pub(in crate::jobs) fn are_valid(outputs: &BTreeMap<String, String>) -> bool {
     outputs.iter().all(|(key, value)| is_key(key) && !value.contains('\0'))
         && outputs.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>()
-            <= MAX_OUTPUTS_BYTES
+            <= MAX_OUTPUTS_BYTES + MAX_LISTS_BYTES
 }
 
 fn is_key(key: &str) -> bool {
@@ -139,8 +168,26 @@ fn is_key(key: &str) -> bool {
         && key.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
 }
 
-fn parse(bytes: &[u8], masker: &Masker) -> Result<StepOutputs, OutputsError> {
-    if bytes.len() > MAX_OUTPUTS_BYTES {
+/// Creates a file that every user of a container can read. Its directory keeps other users out.
+fn write_readable(path: &Path, data: &[u8]) -> io::Result<()> {
+    let mut file = File::create_new(path)?;
+    file.write_all(data)?;
+    file.set_permissions(Permissions::from_mode(0o444))
+}
+
+/// Parses an output file. The lines of the keys in `lists` have a size limit of their own.
+fn parse(bytes: &[u8], masker: &Masker, lists: &[String]) -> Result<StepOutputs, OutputsError> {
+    let is_list = |line: &&[u8]| {
+        lists
+            .iter()
+            .any(|key| line.strip_prefix(key.as_bytes()).is_some_and(|it| it.starts_with(b"=")))
+    };
+    let list_bytes: usize =
+        bytes.split_inclusive(|byte| *byte == b'\n').filter(is_list).map(<[u8]>::len).sum();
+    if list_bytes > MAX_LISTS_BYTES {
+        return Err(OutputsError::ListsTooLarge);
+    }
+    if bytes.len() - list_bytes > MAX_OUTPUTS_BYTES {
         return Err(OutputsError::TooLarge);
     }
     let text = std::str::from_utf8(bytes).ok().filter(|text| !text.contains('\0'));
@@ -174,15 +221,19 @@ mod tests {
         fs::write(&other, "ROWS=7").unwrap();
         fs::remove_file(file.path()).unwrap();
         std::os::unix::fs::symlink(&other, file.path()).unwrap();
-        assert!(matches!(file.read(&masker), Err(OutputsError::NotRegular)));
+        assert!(matches!(file.read(&masker, &[]), Err(OutputsError::NotRegular)));
         fs::rename(other, file.path()).unwrap();
-        assert_eq!(file.read(&masker).unwrap().values["ROWS"], "7");
+        assert_eq!(file.read(&masker, &[]).unwrap().values["ROWS"], "7");
     }
 
     #[test]
     fn lines_become_masked_values() {
         let parse = |text: &str| {
-            parse(text.as_bytes(), &Masker::new(["hunter2", "ROWS", "c2VjcmV0=="].into_iter()))
+            parse(
+                text.as_bytes(),
+                &Masker::new(["hunter2", "ROWS", "c2VjcmV0=="].into_iter()),
+                &["LIST".into()],
+            )
         };
         let outputs = parse("\u{feff}ROWS=1\r\n\nurl=a?b=hunter2\nROWS=2\nEMPTY=").unwrap();
         let expected = [("EMPTY", ""), ("ROWS", "2"), ("url", "a?b=***")];
@@ -194,5 +245,8 @@ mod tests {
         }
         assert!(matches!(parse("A=\0"), Err(OutputsError::NotText)));
         assert!(matches!(parse(&"A=1\n".repeat(2_000)), Err(OutputsError::TooLarge)));
+        let list = |bytes| parse(&format!("A=1\nLIST={}", "x".repeat(bytes)));
+        assert!(list(MAX_LISTS_BYTES - 5).is_ok_and(|outputs| are_valid(&outputs.values)));
+        assert!(matches!(list(MAX_LISTS_BYTES), Err(OutputsError::ListsTooLarge)));
     }
 }

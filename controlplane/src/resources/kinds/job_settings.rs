@@ -1,24 +1,51 @@
 //! The schemas of JobPool and JobDefaults, and of the fields that they share with ScheduledJob.
 
-use crate::resources::formats::{ANY, NAME, RETENTION};
-use crate::resources::schema::{Field, FieldType, Kind, one_of, optional, required};
+use crate::resources::formats::{ANY, HEADER, NAME, RETENTION};
+use crate::resources::schema::{Field, FieldType, Kind, one_of, optional, required, with_default};
 
 pub(super) const SECRET_KEY: FieldType = FieldType::Object(&[
     required("name", FieldType::Text(&NAME), "Name of a Secret in the same namespace."),
     required("key", FieldType::Text(&ANY), "Key in the Secret."),
 ]);
 
+pub(super) const SECRET: FieldType = FieldType::Object(&[required(
+    "name",
+    FieldType::Text(&NAME),
+    "Name of a Secret in the same namespace.",
+)]);
+
+const SECRET_HEADER: &[Field] = &[
+    required("name", FieldType::Text(&HEADER), "Name of the header."),
+    required("secretKeyRef", SECRET_KEY, "Key that has the value."),
+];
+
+pub(super) const HEADERS_FROM: Field = optional(
+    "headersFrom",
+    FieldType::List { of: &FieldType::Object(SECRET_HEADER), least: 0 },
+    "Headers with values from Secrets.",
+);
+
 static WEBHOOK: &[Field] = &[
     optional(
         "events",
-        FieldType::List { of: &one_of(&["Failed", "Overdue", "Recovered"]), least: 1 },
-        "Events that are posted; by default all three.",
+        FieldType::List {
+            of: &one_of(&["Failed", "Overdue", "Recovered", "Succeeded", "NoSuccess"]),
+            least: 1,
+        },
+        "Events that are posted; by default Failed, Overdue and Recovered.",
     ),
     optional("url", FieldType::Text(&ANY), "URL that receives the events as JSON."),
     optional(
         "urlFrom",
         FieldType::Object(&[required("secretKeyRef", SECRET_KEY, "Key that has the URL.")]),
         "Takes the URL from a Secret.",
+    ),
+    HEADERS_FROM,
+    with_default(
+        "format",
+        "json",
+        one_of(&["json", "slack", "discord", "teams"]),
+        "Form of the body. json has the fields of the event, and also suits Slack and Discord.",
     ),
 ];
 

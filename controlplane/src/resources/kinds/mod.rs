@@ -8,6 +8,7 @@ mod filters;
 mod gateway;
 mod grpc_route;
 mod http_route;
+mod job_pipeline;
 mod job_settings;
 mod keyspace;
 mod multi_cluster;

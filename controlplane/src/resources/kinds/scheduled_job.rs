@@ -1,31 +1,19 @@
 //! The schema of ScheduledJob.
 
-use super::job_settings::{KEEP_RUNS_FOR, SECRET_KEY, WEBHOOKS};
+use super::job_pipeline::{ITEM_SOURCE, VOLUME, WAIT_FOR};
+use super::job_settings::{HEADERS_FROM, KEEP_RUNS_FOR, SECRET, SECRET_KEY, WEBHOOKS};
 use crate::resources::formats::{
-    ANY, ARGUMENT, BODY, DIRECTORY, DURATION, HEADER, IMAGE, ITEM, NAME, USER,
+    ANY, ARGUMENT, BODY, DIRECTORY, DURATION, IMAGE, ITEM, NAME, RETENTION, USER,
 };
 use crate::resources::schema::{
     Field, FieldType, Kind, one_of, optional, required, unsupported, with_default,
 };
 
 static ENV_SOURCE: &[Field] = &[
-    optional(
-        "secretRef",
-        FieldType::Object(&[required(
-            "name",
-            FieldType::Text(&NAME),
-            "Name of a Secret in the same namespace.",
-        )]),
-        "Each key of this Secret becomes a variable.",
-    ),
+    optional("secretRef", SECRET, "Each key of this Secret becomes a variable."),
     optional("prefix", FieldType::Text(&ANY), "With secretRef: text in front of each key."),
     optional("secretKeyRef", SECRET_KEY, "This key becomes the variable `name`."),
     optional("name", FieldType::Text(&ANY), "With secretKeyRef: name of the variable."),
-];
-
-static SECRET_HEADER: &[Field] = &[
-    required("name", FieldType::Text(&HEADER), "Name of the header."),
-    required("secretKeyRef", SECRET_KEY, "Key that has the value."),
 ];
 
 static COMMAND: &[Field] = &[
@@ -56,6 +44,11 @@ static COMMAND: &[Field] = &[
         "envFrom",
         FieldType::List { of: &FieldType::Object(ENV_SOURCE), least: 0 },
         "Environment variables from Secrets.",
+    ),
+    optional(
+        "volumes",
+        FieldType::List { of: &FieldType::Object(VOLUME), least: 0 },
+        "With image: paths of the worker, Secrets and parts of the workspace to mount.",
     ),
     optional(
         "directory",
@@ -111,11 +104,7 @@ static HTTP: &[Field] = &[
         "Call the server of a name directly, without the routes of the node, also without TLS.",
     ),
     optional("headers", FieldType::Texts, "Additional headers."),
-    optional(
-        "headersFrom",
-        FieldType::List { of: &FieldType::Object(SECRET_HEADER), least: 0 },
-        "Headers with values from Secrets.",
-    ),
+    HEADERS_FROM,
     optional("body", FieldType::Text(&BODY), "Request body."),
 ];
 
@@ -176,6 +165,11 @@ static SPEC: &[Field] = &[
          jobs. By default it is overdue if it has not started after one minute.",
     ),
     optional(
+        "noSuccessWithin",
+        FieldType::Text(&RETENTION),
+        "Webhooks that list the event NoSuccess get it if no run has succeeded for this long.",
+    ),
+    optional(
         "maxActiveRuns",
         FieldType::Whole { least: 1, max: 1_000_000 },
         "Maximum number of runs at the same time; each item counts. On the first job of a graph \
@@ -232,6 +226,25 @@ static SPEC: &[Field] = &[
         FieldType::List { of: &FieldType::Text(&ITEM), least: 1 },
         "Starts one run for each item, all at a time. A run gets its item in CORELANE_ITEM or in the \
          header Corelane-Item. The triggerRule of dependent jobs counts every run.",
+    ),
+    optional(
+        "withItemsFrom",
+        FieldType::Object(ITEM_SOURCE),
+        "Like withItems, with the elements of a JSON array that an earlier step has produced. An \
+         empty array skips the job.",
+    ),
+    optional(
+        "waitFor",
+        FieldType::Object(WAIT_FOR),
+        "Repeats the command or request until it succeeds, or waits for the runs of other schedules. \
+         A waiting run holds no worker and no slot of a pool.",
+    ),
+    with_default(
+        "workspace",
+        "false",
+        FieldType::Bool,
+        "On the first job of a graph: the commands of each run share the directory CORELANE_WORKSPACE \
+         on one worker. It is removed when the run ends.",
     ),
     optional(
         "nodeSelector",

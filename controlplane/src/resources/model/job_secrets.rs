@@ -46,14 +46,14 @@ fn env_source(index: usize, entry: &Node, reader: &mut Reader<'_>) -> Option<Env
     }
 }
 
-/// Reads `http.headersFrom`.
-pub(super) fn headers_from(http: &Node, reader: &mut Reader<'_>) -> Vec<SecretValue> {
-    let entries = http.get("headersFrom").map_or(&[][..], Node::items).iter().enumerate();
+/// Reads `headersFrom` of `parent`, which is the field `path` of the document.
+pub(super) fn headers_from(parent: &Node, path: &str, reader: &mut Reader<'_>) -> Vec<SecretValue> {
+    let entries = parent.get("headersFrom").map_or(&[][..], Node::items).iter().enumerate();
     let header = |(index, entry): (usize, &Node)| {
         let header = secret_value(entry)?;
         if RESERVED.iter().any(|own| header.name.eq_ignore_ascii_case(own)) {
             let name = &header.name;
-            let text = format!("spec.http.headersFrom[{index}]: the node sends its own {name}");
+            let text = format!("{path}.headersFrom[{index}]: the node sends its own {name}");
             reader.error(entry.at, text);
         }
         Some(header)

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use super::job_secrets::secret_key;
+use super::job_secrets::{headers_from, secret_key};
 use super::{Diagnostic, Id, Reader, SourceLocation, is_misspelt};
 use crate::resources::formats::retention;
 use crate::resources::tree::Node;
-use crate::schedule::{JobEvent, Url, Webhook, WebhookUrl};
+use crate::schedule::{JobEvent, MessageFormat, Url, Webhook, WebhookOptions, WebhookUrl};
 
 const MAX_WEBHOOKS: usize = 16;
 
@@ -55,7 +55,12 @@ pub(super) fn read_defaults(
 }
 
 pub(super) fn keep_runs_for(spec: &Node) -> Option<Duration> {
-    retention(spec.get("keepRunsFor")?.text()?).map(|length| Duration::from_nanos(length.0))
+    long_duration(spec, "keepRunsFor")
+}
+
+/// Reads a duration that may also be a number of days.
+pub(super) fn long_duration(parent: &Node, field: &str) -> Option<Duration> {
+    retention(parent.get(field)?.text()?).map(|length| Duration::from_nanos(length.0))
 }
 
 /// Reads `spec.notify`, if it is there.
@@ -85,9 +90,17 @@ fn webhook(index: usize, entry: &Node, reader: &mut Reader<'_>) -> Option<Webhoo
     };
     let is_listed = |event: &JobEvent| {
         let name = format!("{event:?}");
-        entry
-            .get("events")
-            .is_none_or(|list| list.items().iter().any(|it| it.text() == Some(&name)))
+        entry.get("events").map_or(event.is_default(), |list| {
+            list.items().iter().any(|it| it.text() == Some(&name))
+        })
     };
-    Some(Webhook { events: JobEvent::ALL.into_iter().filter(is_listed).collect(), url })
+    let format = match entry.get("format").and_then(Node::text) {
+        Some("slack") => MessageFormat::Slack,
+        Some("discord") => MessageFormat::Discord,
+        Some("teams") => MessageFormat::Teams,
+        _ => MessageFormat::Json,
+    };
+    let headers_from = headers_from(entry, &format!("spec.notify[{index}]"), reader);
+    let events = JobEvent::ALL.into_iter().filter(is_listed).collect();
+    Some(Webhook { events, url, options: WebhookOptions { headers_from, format } })
 }

@@ -7,7 +7,7 @@ use hyper::header::{HeaderName, HeaderValue};
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 
-use super::{Id, Reader, SourceLocation, Spanned, job_secrets, job_settings};
+use super::{Id, Reader, SourceLocation, Spanned, job_pipeline, job_secrets, job_settings};
 use crate::resources::formats::{bytes, duration, processors};
 use crate::resources::job_name;
 use crate::resources::tree::{Node, Value};
@@ -25,10 +25,28 @@ pub struct ScheduledJob {
     pub id: Id,
     /// Source location of the job's name.
     pub location: SourceLocation,
-    /// Index and name of each entry of `dependsOn`.
-    pub depends_on: Vec<(usize, Spanned<String>)>,
+    /// The jobs in `dependsOn` and `withItemsFrom`.
+    pub depends_on: Vec<JobReference>,
+    /// The jobs in `waitFor`.
+    pub waits_for: Vec<JobReference>,
     /// The job's specification; `None` if it is invalid.
     pub spec: Option<Arc<JobSpec>>,
+}
+
+/// The name of another job in a ScheduledJob.
+#[derive(Clone, Debug)]
+pub struct JobReference {
+    /// The path of the field that has the name, for messages.
+    pub field: String,
+    /// The name, without its namespace.
+    pub name: Spanned<String>,
+}
+
+impl ScheduledJob {
+    /// All jobs that must end before this one starts.
+    pub(crate) fn references(&self) -> impl Iterator<Item = &JobReference> {
+        self.depends_on.iter().chain(&self.waits_for)
+    }
 }
 
 const MAX_PARAMETERS: usize = 64;
@@ -44,22 +62,31 @@ pub(super) fn read(
     reader: &mut Reader<'_>,
 ) -> Option<ScheduledJob> {
     let node = document.get("spec")?;
-    let depends_on = node.get("dependsOn").map_or(&[][..], Node::items).iter().enumerate();
-    let depends_on = depends_on.filter_map(|(n, item)| {
-        let location = reader.location(item.at);
-        reader
-            .is_valid(Some(Spanned { value: item.text()?.to_owned(), location }))
-            .map(|it| (n, it))
-    });
-    let depends_on: Vec<_> = depends_on.collect();
+    let mut depends_on = references(node.get("dependsOn"), "spec.dependsOn", reader);
+    let source = node.get("withItemsFrom").and_then(|source| source.get("job"));
+    let source = source.and_then(|job| reference(job, "spec.withItemsFrom.job".into(), reader));
+    let is_new = |new: &JobReference| depends_on.iter().all(|it| it.name.value != new.name.value);
+    depends_on.extend(source.filter(is_new));
+    let awaited = node.get("waitFor").and_then(|wait_for| wait_for.get("jobs"));
+    let waits_for = references(awaited, "spec.waitFor.jobs", reader);
     let spec = spec(&id, node, &depends_on, reader).map(Arc::new);
-    Some(ScheduledJob { id, location, depends_on, spec })
+    Some(ScheduledJob { id, location, depends_on, waits_for, spec })
+}
+
+fn references(list: Option<&Node>, field: &str, reader: &mut Reader<'_>) -> Vec<JobReference> {
+    let items = list.map_or(&[][..], Node::items).iter().enumerate();
+    items.filter_map(|(n, item)| reference(item, format!("{field}[{n}]"), reader)).collect()
+}
+
+fn reference(node: &Node, field: String, reader: &mut Reader<'_>) -> Option<JobReference> {
+    let name = Spanned { value: node.text()?.to_owned(), location: reader.location(node.at) };
+    reader.is_valid(Some(name)).map(|name| JobReference { field, name })
 }
 
 fn spec(
     id: &Id,
     node: &Node,
-    depends_on: &[(usize, Spanned<String>)],
+    depends_on: &[JobReference],
     reader: &mut Reader<'_>,
 ) -> Option<JobSpec> {
     let name: JobName = job_name(&id.namespace, &id.name).into();
@@ -91,7 +118,7 @@ fn spec(
         retries,
         depends_on: depends_on
             .iter()
-            .map(|(_, on)| job_name(&id.namespace, &on.value).into())
+            .map(|on| job_name(&id.namespace, &on.name.value).into())
             .collect(),
         rule: word("triggerRule")
             .and_then(|rule| rule.parse::<TriggerRule>().ok())
@@ -115,8 +142,10 @@ fn spec(
         alerts: Alerts {
             notify: job_settings::webhooks(node, reader),
             overdue_after: length(node, "overdueAfter"),
+            no_success_within: job_settings::long_duration(node, "noSuccessWithin"),
         },
         keep_runs_for: job_settings::keep_runs_for(node),
+        pipeline: job_pipeline::read(&id.namespace, node, !depends_on.is_empty(), reader),
         name,
     })
 }
@@ -144,7 +173,7 @@ fn launch_policy(name: &str, node: &Node) -> LaunchPolicy {
     }
 }
 
-fn is_true(node: &Node, field: &str) -> bool {
+pub(super) fn is_true(node: &Node, field: &str) -> bool {
     matches!(node.get(field).map(|it| &it.value), Some(Value::Bool(true)))
 }
 
@@ -201,7 +230,8 @@ fn schedule(
     zone: &Option<TimeZone>,
     reader: &mut Reader<'_>,
 ) -> Option<String> {
-    let follows = node.get("dependsOn").is_some_and(|on| !on.items().is_empty());
+    let follows = node.get("dependsOn").is_some_and(|on| !on.items().is_empty())
+        || node.get("withItemsFrom").is_some();
     let schedule = node.get("schedule")?;
     if follows {
         let text = "spec.schedule: a job with dependsOn has none: it is due when those have ended";
@@ -306,6 +336,7 @@ fn command_of(node: &Node, reader: &mut Reader<'_>) -> Option<CommandSpec> {
         env_from: job_secrets::env_from(node, reader),
         image: text("image"),
         args: list("args").iter().filter_map(item).collect(),
+        volumes: job_pipeline::volumes(node, reader),
     })
 }
 
@@ -353,6 +384,6 @@ fn http_of(node: &Node, reader: &mut Reader<'_>) -> Option<HttpSpec> {
         url: read?,
         headers: texts(node, "headers"),
         body: text("body").unwrap_or_default().into(),
-        headers_from: job_secrets::headers_from(node, reader),
+        headers_from: job_secrets::headers_from(node, "spec.http", reader),
     })
 }

@@ -128,7 +128,8 @@ impl JobDocuments {
         self.bytes += document.text.len();
         self.documents.insert(name, &packed);
         // A false positive only costs an unnecessary parse.
-        if document.text.contains(r#""dependsOn":["#) {
+        let references = [r#""dependsOn":["#, r#""withItemsFrom":"#, r#""jobs":["#];
+        if references.iter().any(|field| document.text.contains(field)) {
             Arc::make_mut(&mut self.dependent).insert(name.into());
         }
     }

@@ -1,0 +1,104 @@
+//! The events `Succeeded` and `NoSuccess`, which only the webhooks that list them get.
+
+use jiff::Timestamp;
+
+use super::Scheduler;
+use super::alerts::incident;
+use crate::jobs::notifications::{Alert, Incident, NotificationChange, SuccessWatch};
+use crate::jobs::state::{Cause, Change, RunId};
+use crate::schedule::{JobEvent, JobName, Webhook};
+
+impl Scheduler {
+    /// Starts or ends the watch of a new or edited job. Its time counts from now until the first success.
+    pub(super) fn set_success_watch(&mut self, job: &str, is_wanted: bool, now: Timestamp) {
+        if is_wanted != self.state.notifications().success_watches().contains_key(job) {
+            let watch = is_wanted.then_some(SuccessWatch { since: now, is_reported: false });
+            self.record(Change::Notification(NotificationChange::Watch(job.into(), watch)));
+        }
+    }
+
+    /// The time at which a job has gone too long without a success, unless that is reported already.
+    pub(super) fn success_deadline(&self, job: &JobName) -> Option<Timestamp> {
+        let watch =
+            self.state.notifications().success_watches().get(job).filter(|it| !it.is_reported)?;
+        watch.since.saturating_add(self.known(job)?.spec.alerts.no_success_within?).ok()
+    }
+
+    /// Posts `NoSuccess` if the deadline of a job has passed, and otherwise watches its current deadline.
+    pub(super) fn check_success(&mut self, job: JobName, now: Timestamp) {
+        let Some(deadline) = self.success_deadline(&job) else { return };
+        if now < deadline {
+            return self.watch_success(&job);
+        }
+        let Some(&SuccessWatch { since, .. }) =
+            self.state.notifications().success_watches().get(&job)
+        else {
+            return;
+        };
+        let watch = Some(SuccessWatch { since, is_reported: true });
+        self.record(Change::Notification(NotificationChange::Watch(job.clone(), watch)));
+        let webhooks = self.webhooks(&job, None);
+        let incident = Incident {
+            event: JobEvent::NoSuccess,
+            job,
+            run: None,
+            item: None,
+            scheduled: deadline,
+            ending: None,
+            cause: format!("no run has succeeded since {since:.0} (noSuccessWithin)"),
+            output: String::new(),
+        };
+        self.post(&incident, webhooks, now);
+    }
+
+    /// Reports a run that has succeeded, if it is the last item and no steps follow in its name.
+    pub(super) fn alert_run_success(&mut self, id: RunId, output: &str, now: Timestamp) {
+        let Some(run) = self.state.run(id) else { return };
+        let Some(known) = self.known(&run.job) else { return };
+        // A step does not inherit `Succeeded`: its graph reports that once.
+        let is_step = matches!(run.cause, Cause::After(_));
+        let webhooks = match (&known.spec.alerts.notify, is_step) {
+            (Some(own), _) => &own[..],
+            (None, true) => &[],
+            (None, false) => {
+                self.jobs.context().defaults(&run.job).map_or(&[][..], |it| &it.notify)
+            }
+        };
+        let is_wanted = known.spec.alerts.no_success_within.is_some()
+            || webhooks.iter().any(|webhook| webhook.events.contains(&JobEvent::Succeeded));
+        if is_wanted
+            && self.state.run(run.batch(id)).is_none_or(|first| !first.open)
+            && self.has_batch_succeeded(id, run)
+        {
+            let incident =
+                Incident { output: output.into(), ..incident(JobEvent::Succeeded, id, run) };
+            self.report_success(incident, webhooks.into(), now);
+        }
+    }
+
+    /// Reports a graph run that has ended without a failure.
+    pub(super) fn alert_graph_end(&mut self, first: RunId, now: Timestamp) {
+        let Some(run) = self.state.run(first) else { return };
+        let cause = "all steps have ended".into();
+        let incident = Incident { cause, item: None, ..incident(JobEvent::Succeeded, first, run) };
+        self.report_success(incident, self.webhooks(&run.job, Some(first)), now);
+    }
+
+    fn report_success(&mut self, incident: Incident, webhooks: Vec<Webhook>, now: Timestamp) {
+        self.post(&incident, webhooks, now);
+        let job = incident.job.clone();
+        let Some(&old) = self.state.notifications().success_watches().get(&job) else { return };
+        let watch = Some(SuccessWatch { since: now, is_reported: false });
+        self.record(Change::Notification(NotificationChange::Watch(job.clone(), watch)));
+        if !old.is_reported {
+            return;
+        }
+        self.watch_success(&job);
+        // After `Failed` or `Overdue`, the ordinary recovery follows.
+        if self.state.notifications().alert(&job) == Alert::default() {
+            let mut webhooks = self.webhooks(&job, None);
+            webhooks.retain(|webhook| webhook.events.contains(&JobEvent::NoSuccess));
+            self.post(&Incident { event: JobEvent::Recovered, ..incident }, webhooks, now);
+        }
+    }
+}

@@ -1,0 +1,158 @@
+//! `workspace: true`: binds the commands of a graph run to one worker, which keeps a directory for them.
+//!
+//! The first attempt chooses the worker, and the graph's first run stores it. The directory is removed
+//! when the graph run ends. A worker that has missed that order lists its directories when it joins.
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use super::workers::{Demand, Need, Target};
+use super::{Effect, Scheduler};
+use crate::jobs::state::{Change, Ending, Run, RunId, WorkerId};
+use crate::schedule::{Action, JobName, JobSpec};
+
+/// The workspace that an attempt gets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct WorkspaceUse {
+    /// The first run of the graph run, which names the directory.
+    pub run: RunId,
+    /// Whether an earlier step has succeeded in the directory, so that a missing one is lost.
+    pub must_exist: bool,
+}
+
+/// Whether a step runs in the workspace of its graph, if that has one.
+pub(super) fn can_use_workspace(spec: &JobSpec) -> bool {
+    matches!(spec.action, Action::Command(_)) && !spec.placement.every_node
+}
+
+impl Scheduler {
+    /// The requirements of a run, including those of its graph.
+    pub(super) fn need(&self, id: RunId, run: &Run, spec: &JobSpec) -> Need {
+        let (mut need, graph) = (Need::of(spec, run), self.graph_of(id));
+        need.demand.needs_pipelines |=
+            matches!(spec.action, Action::Command(_)) && graph.is_some_and(|it| it.uses_pipelines);
+        match self.workspace_owner(id).map(|first| self.workspaces.get(&first)) {
+            Some(Some(worker)) => need.target = Target::Only(*worker),
+            // The first attempt chooses a worker that suits all steps.
+            Some(None) => {
+                graph.iter().flat_map(|it| &it.demands).for_each(|it| need.demand.include(it))
+            }
+            None => {}
+        }
+        need
+    }
+
+    /// The first run of the graph run whose workspace this run uses.
+    fn workspace_owner(&self, id: RunId) -> Option<RunId> {
+        let run = self.state.run(id)?;
+        let first = run.graph(id);
+        let has_workspace =
+            self.has_workspace(first) && can_use_workspace(&self.known(&run.job)?.spec);
+        has_workspace.then_some(first)
+    }
+
+    /// Whether the job of a graph's first run has `workspace: true`.
+    fn has_workspace(&self, first: RunId) -> bool {
+        let known = self.state.run(first).and_then(|first| self.known(&first.job));
+        known.is_some_and(|known| known.spec.pipeline.has_workspace)
+    }
+
+    /// Whether a graph run with a workspace has ended, so that its files are gone.
+    pub(super) fn is_workspace_removed(&self, first: RunId) -> bool {
+        self.has_workspace(first)
+            && !self.workspaces.contains_key(&first)
+            && self.state.run(first).is_some_and(|run| !run.open && run.ending().is_some())
+    }
+
+    /// Binds the workspace of a run to a worker, unless it has one. Returns whether the run may start there.
+    pub(super) fn claim_workspace(&mut self, id: RunId, worker: WorkerId) -> bool {
+        let Some(first) = self.workspace_owner(id) else { return true };
+        if let Some(bound) = self.workspaces.get(&first) {
+            return *bound == worker;
+        }
+        self.workspaces.insert(first, worker);
+        self.record(Change::Workspace(first, Some(worker)));
+        true
+    }
+
+    pub(super) fn workspace_use(&self, id: RunId) -> Option<WorkspaceUse> {
+        let first = self.workspace_owner(id)?;
+        let has_succeeded = |job: &JobName| {
+            let mut ended = self.state.runs_of(job).ended.range(first..);
+            self.known(job).is_some_and(|known| can_use_workspace(&known.spec))
+                && ended.any(|id| {
+                    let run = self.state.run(*id).filter(|run| run.graph(*id) == first);
+                    run.and_then(Run::ending) == Some(Ending::Succeeded)
+                })
+        };
+        let must_exist =
+            self.graph_of(id).is_some_and(|graph| graph.jobs.iter().any(has_succeeded));
+        Some(WorkspaceUse { run: first, must_exist })
+    }
+
+    /// Fails a waiting run if the worker with its workspace is lost, and returns whether it did.
+    /// `None` for a run without a workspace.
+    pub(super) fn end_if_workspace_lost(&mut self, id: RunId, now: Timestamp) -> Option<bool> {
+        let worker = *self.workspaces.get(&self.workspace_owner(id)?)?;
+        // The own worker of a standalone node cannot be lost, but joins after the scheduler has started.
+        let is_expected = self.workers.is_incomplete
+            || self.unconfirmed.contains_key(&worker)
+            || worker == WorkerId(0) && self.reachable() == 0;
+        let is_lost = self.workers.get(worker).is_none() && !is_expected;
+        if is_lost {
+            let detail = format!(
+                "the workspace is lost with its worker ({worker}); `corelane job run --again {}` starts over",
+                id.0
+            );
+            self.end(id, Ending::Failed, detail, now);
+        }
+        Some(is_lost)
+    }
+
+    /// Fails a waiting run if only its volumes keep it from all workers, and returns whether it did.
+    pub(super) fn end_if_volumes_refused(
+        &mut self,
+        id: RunId,
+        need: &Need,
+        now: Timestamp,
+    ) -> bool {
+        let Need { demand, target, .. } = need;
+        if demand.host_paths.is_empty() || self.workers.is_incomplete {
+            return false;
+        }
+        let without_volumes = Demand { host_paths: Vec::new(), ..demand.clone() };
+        let is_refused = self.workers.suitable(demand, *target).is_empty()
+            && !self.workers.suitable(&without_volumes, *target).is_empty();
+        if is_refused {
+            let paths = demand.host_paths.join(", ");
+            let detail = format!("no suitable worker allows the volumes {paths} (--worker-volume)");
+            self.end(id, Ending::Failed, detail, now);
+        }
+        is_refused
+    }
+
+    /// Removes the workspaces of all graph runs that have ended.
+    pub(super) fn release_workspaces(&mut self) {
+        let is_open = |first: &RunId| self.state.run(*first).is_some_and(|run| run.open);
+        let closed: Vec<RunId> =
+            self.workspaces.keys().copied().filter(|it| !is_open(it)).collect();
+        closed.into_iter().for_each(|first| self.release_workspace(first));
+    }
+
+    /// Removes the workspace of a closed graph run, unless one of its runs is still active.
+    pub(super) fn release_workspace(&mut self, first: RunId) {
+        let Some(&worker) = self.workspaces.get(&first) else { return };
+        if let Some(run) = self.state.run(first) {
+            let steps = self.graph_of(first).map_or(std::slice::from_ref(&run.job), |it| &it.jobs);
+            let mut active =
+                steps.iter().flat_map(|job| self.state.runs_of(job).active.range(first..));
+            if active.any(|id| self.state.run(*id).is_some_and(|run| run.graph(*id) == first)) {
+                return;
+            }
+            self.record(Change::Workspace(first, None));
+        }
+        self.workspaces.remove(&first);
+        self.effects.push(Effect::RemoveWorkspace(worker, first));
+    }
+}

@@ -1,0 +1,151 @@
+//! The directories that the steps of graph runs share on this worker.
+//!
+//! ```text
+//! ROOT/RUN/files    ROOT is only traversable, RUN belongs to the user of the latest step, and
+//!                   `files` is writable for all, since a container may run as any user
+//! ```
+
+use std::fs::{self, DirBuilder, Permissions};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, chown};
+use std::path::{Path, PathBuf};
+
+use rustix::process::getuid;
+
+use crate::jobs::scheduler::WorkspaceUse;
+use crate::jobs::state::RunId;
+
+/// The environment variable with the path of the workspace.
+pub(super) const VARIABLE: &str = "CORELANE_WORKSPACE";
+/// The parent of the workspaces of a worker that runs as root. Other users cannot enter its data directory.
+const SHARED_PARENT: &str = "/var/tmp";
+/// The name prefix of a workspace that is being deleted.
+const TRASH_PREFIX: &str = "removed-";
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum WorkspaceError {
+    #[error("the workspace is lost: its directory on this worker has been removed")]
+    Lost,
+    #[error("the workspace in {}: {source}", root.display())]
+    Io { root: PathBuf, source: io::Error },
+}
+
+/// The workspaces of one worker.
+#[derive(Default)]
+pub(in crate::jobs) struct Workspaces {
+    root: PathBuf,
+}
+
+/// The directory of one graph run.
+pub(super) struct Workspace {
+    directory: PathBuf,
+}
+
+impl Workspaces {
+    /// The workspaces of the worker with this output directory and identity. Creates nothing.
+    pub(in crate::jobs) fn new(output: &Path, identity: &str) -> Self {
+        let is_shared = getuid().is_root()
+            && rustix::fs::access(SHARED_PARENT, rustix::fs::Access::WRITE_OK).is_ok();
+        let root = match is_shared {
+            true => Path::new(SHARED_PARENT).join(format!("corelane-workspaces-{identity}")),
+            false => output.with_file_name("workspaces"),
+        };
+        Self { root: std::path::absolute(&root).unwrap_or(root) }
+    }
+
+    /// Returns the directory of a graph run, and creates it for the first step.
+    pub(super) fn open(&self, wanted: WorkspaceUse) -> Result<Workspace, WorkspaceError> {
+        let workspace = Workspace { directory: self.root.join(wanted.run.0.to_string()) };
+        if wanted.must_exist && !workspace.path().is_dir() {
+            return Err(WorkspaceError::Lost);
+        }
+        let create = || {
+            create_directory(&self.root, 0o711)?;
+            self.check_owner()?;
+            create_directory(&workspace.directory, 0o700)?;
+            create_directory(&workspace.path(), 0o777)
+        };
+        create().map_err(|source| WorkspaceError::Io { root: self.root.clone(), source })?;
+        Ok(workspace)
+    }
+
+    /// Fails if another user has put a directory or link in place of the root.
+    fn check_owner(&self) -> io::Result<()> {
+        let root = fs::symlink_metadata(&self.root)?;
+        let is_own = root.is_dir() && root.uid() == getuid().as_raw();
+        is_own.then_some(()).ok_or_else(|| io::Error::other("it belongs to another user"))
+    }
+
+    fn names(&self) -> impl Iterator<Item = String> {
+        let entries = self.check_owner().and_then(|()| fs::read_dir(&self.root));
+        entries.into_iter().flatten().flatten().filter_map(|it| it.file_name().into_string().ok())
+    }
+
+    /// The graph runs that have a directory here.
+    pub(super) fn list(&self) -> Vec<RunId> {
+        self.names().filter_map(|name| name.parse().ok().map(RunId)).collect()
+    }
+
+    /// Deletes a workspace in the background. A repeated run can create a new one at once.
+    pub(super) fn remove(&self, run: RunId) {
+        let trash = self.root.join(format!("{TRASH_PREFIX}{:x}", crate::runtime::random()));
+        let renamed =
+            self.check_owner().and_then(|()| fs::rename(self.root.join(run.0.to_string()), &trash));
+        if renamed.is_ok() {
+            tokio::task::spawn_blocking(move || delete(&trash));
+        }
+    }
+
+    /// Completes the deletions that an earlier process has begun.
+    pub(super) fn empty_trash(&self) {
+        let trash = self.names().filter(|name| name.starts_with(TRASH_PREFIX));
+        trash.for_each(|name| delete(&self.root.join(name)));
+    }
+
+    /// Deletes all workspaces of a worker that will not return.
+    pub(in crate::jobs) fn remove_all(&self) {
+        if self.check_owner().is_ok() {
+            delete(&self.root);
+        }
+    }
+}
+
+impl Drop for Workspaces {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir(&self.root); // only if it is empty
+    }
+}
+
+impl Workspace {
+    /// The path for `CORELANE_WORKSPACE`.
+    pub(super) fn path(&self) -> PathBuf {
+        self.directory.join("files")
+    }
+
+    /// Lets a command that runs as another user enter the workspace.
+    pub(super) fn give_to(&self, user: u32) -> io::Result<()> {
+        chown(&self.directory, Some(user), None)
+    }
+
+    /// Creates a subdirectory for a volume. A link that an earlier step has put there is rejected.
+    pub(super) fn subdirectory(&self, name: &str) -> io::Result<PathBuf> {
+        let path = self.path().join(name);
+        create_directory(&path, 0o777)?;
+        let is_directory = fs::symlink_metadata(&path)?.is_dir();
+        is_directory.then_some(path).ok_or_else(|| io::ErrorKind::NotADirectory.into())
+    }
+}
+
+/// Creates a directory with exactly this mode, unless the path exists.
+pub(super) fn create_directory(path: &Path, mode: u32) -> io::Result<()> {
+    match DirBuilder::new().mode(mode).create(path) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+        created => created.and_then(|()| fs::set_permissions(path, Permissions::from_mode(mode))),
+    }
+}
+
+fn delete(path: &Path) {
+    if let Err(error) = fs::remove_dir_all(path) {
+        tracing::warn!("cannot delete the workspace {}: {error}", path.display());
+    }
+}

@@ -1,0 +1,75 @@
+//! Tests of `withItemsFrom`, and of the inputs of the step that collects the items.
+
+use controlplane::jobs::Ending::{Failed, Skipped, Succeeded};
+use controlplane::jobs::RunId;
+use serde_json::{Value, json};
+
+use super::harness::{Harness, document, job};
+
+/// Starts the graph `list`, `each`, `sum`, and ends `list` with this value.
+fn after_list(each_fields: &str, list: &str) -> Harness {
+    let mut harness = Harness::new(&[
+        document("JobPool", "db", "slots: 1"),
+        job("list", ""),
+        job("each", &format!("withItemsFrom: {{job: list, value: FILES}}, {each_fields}")),
+        job("sum", "dependsOn: [each]"),
+    ]);
+    harness.run("list");
+    harness.end_with("list", Succeeded, &[("FILES", list)]);
+    harness
+}
+
+fn running_items(harness: &Harness) -> Vec<&str> {
+    harness.running.iter().filter_map(|launch| Some(&*launch.part.as_ref()?.item)).collect()
+}
+
+#[test]
+fn only_failed_items_are_repeated_and_all_are_collected_in_order() {
+    let mut harness = after_list("", r#"["a", "$(b)", {"c": 1}]"#);
+    assert_eq!(running_items(&harness), ["a", "$(b)", r#"{"c":1}"#]);
+    harness.end("each", Failed);
+    harness.fail_over();
+    harness.end_with("each", Succeeded, &[("ROWS", "2")]);
+    assert_eq!(harness.end_with("each", Succeeded, &[("ROWS", "3")]), "");
+    harness.scheduler.run_again(RunId(1), harness.now).expect("a failed graph");
+    harness.after(0);
+    assert_eq!(running_items(&harness), ["a"]);
+    assert_eq!(harness.end_with("each", Succeeded, &[("ROWS", "1")]), "sum");
+    let inputs = harness.running[0].step.inputs.as_ref().expect("inputs");
+    let entry = |item, rows| json!({"job": "each", "item": item, "state": "Succeeded", "values": {"ROWS": rows}});
+    let expected = json!([entry("a", "1"), entry("$(b)", "2"), entry(r#"{"c":1}"#, "3")]);
+    assert_eq!(serde_json::from_str::<Value>(inputs).expect("JSON"), expected);
+}
+
+#[test]
+fn items_obey_max_active_runs_and_pools() {
+    for (fields, expected) in [("maxActiveRuns: 2", ["1 2", "2 3"]), ("pool: db", ["1", "2"])] {
+        let mut harness = after_list(fields, "[1, 2, 3]");
+        assert_eq!(running_items(&harness).join(" "), expected[0]);
+        harness.end("each", Succeeded);
+        assert_eq!(running_items(&harness).join(" "), expected[1]);
+    }
+}
+
+#[test]
+fn an_empty_list_skips_and_an_invalid_one_fails_the_step() {
+    let too_long = json!(vec![0; 10_001]).to_string();
+    for (list, ending, cause) in [
+        ("[]", Skipped, "is empty"),
+        ("a b", Failed, "is no JSON array"),
+        (&too_long, Failed, "has more than 10000 items"),
+    ] {
+        let harness = after_list("", list);
+        let (actual, detail) = harness.newest("each");
+        assert!(actual == Some(ending) && detail.contains(cause), "{actual:?}: {detail}");
+        assert!(harness.running.is_empty());
+    }
+}
+
+#[test]
+fn an_invalid_list_is_produced_again() {
+    let mut harness = after_list("", "oops");
+    harness.scheduler.run_again(RunId(1), harness.now).expect("a failed graph");
+    assert_eq!(harness.after(0), "list");
+    assert_eq!(harness.end_with("list", Succeeded, &[("FILES", "[1, 2]")]), "each each");
+}

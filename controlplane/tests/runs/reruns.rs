@@ -1,0 +1,75 @@
+//! Tests of backfills that repeat runs or give way to others, and of runs that wait for a worker.
+
+use controlplane::jobs::Ending::{Failed, Succeeded};
+use controlplane::jobs::Rerun;
+use controlplane::schedule::Variables;
+
+use super::at;
+use super::harness::{Harness, job};
+
+/// Backfills the last three days of 2026, and returns the days of the running attempts.
+fn backfill(harness: &mut Harness, rerun: Option<Rerun>) -> String {
+    let range = (at("2026-12-29T00:00:00Z"), at("2026-12-31T23:00:00Z"));
+    harness.scheduler.rerun("etl", range, rerun, harness.now).expect("a valid range");
+    harness.after(0);
+    running_days(harness)
+}
+
+fn running_days(harness: &Harness) -> String {
+    let days = harness.running.iter().map(|launch| launch.scheduled.strftime("%d").to_string());
+    days.collect::<Vec<_>>().join(" ")
+}
+
+#[test]
+fn a_backfill_repeats_failed_or_all_graph_runs() {
+    let mut harness =
+        Harness::new(&[job("etl", "schedule: '0 2 * * *'"), job("load", "dependsOn: [etl]")]);
+    assert_eq!(backfill(&mut harness, None), "29 30 31");
+    assert_eq!(backfill(&mut harness, Some(Rerun::All)), "29 30 31", "active runs are not doubled");
+    for (job, ending) in [
+        ("etl", Failed),
+        ("etl", Succeeded),
+        ("etl", Succeeded),
+        ("load", Succeeded),
+        ("load", Failed),
+    ] {
+        harness.end(job, ending);
+    }
+    harness.fail_over();
+    assert_eq!(backfill(&mut harness, None), "");
+    assert_eq!(backfill(&mut harness, Some(Rerun::Failed)), "29 31");
+    for job in ["etl", "etl", "load", "load"] {
+        harness.end(job, Succeeded);
+    }
+    assert_eq!(backfill(&mut harness, Some(Rerun::Failed)), "");
+    assert_eq!(backfill(&mut harness, Some(Rerun::All)), "29 30 31");
+}
+
+#[test]
+fn a_scheduled_run_overtakes_a_backfill() {
+    for (fields, commands) in [("concurrencyPolicy: Forbid", 9), ("maxActiveRuns: 1", 9), ("", 1)] {
+        let mut harness = Harness::new(&[job("etl", &format!("schedule: '0 2 * * *', {fields}"))]);
+        harness.offer.commands = commands;
+        harness.fail_over();
+        assert_eq!(backfill(&mut harness, None), "29");
+        harness.after(2 * 3_600);
+        for expected in ["01", "30", "31", ""] {
+            harness.end("etl", Succeeded);
+            assert_eq!(running_days(&harness), expected, "{fields}");
+            harness.fail_over();
+        }
+    }
+}
+
+#[test]
+fn a_queued_run_waits_for_a_worker() {
+    let mut harness = Harness::new(&[job("train", "")]);
+    harness.offer.commands = 0;
+    harness.fail_over();
+    assert!(harness.scheduler.run("train", harness.now).is_err());
+    harness.scheduler.queue_run("train", &Variables::new(), harness.now).expect("a run");
+    assert_eq!(harness.after(3_600), "");
+    harness.offer.commands = 1;
+    harness.fail_over();
+    assert_eq!(harness.after(0), "train");
+}
