@@ -228,6 +228,11 @@ pub trait Driver {
         None
     }
 
+    /// The time at which an outgoing TLS connection was established and its handshake began.
+    fn handshake_started(&self, _conn: ConnKey) -> Option<Nanos> {
+        None
+    }
+
     /// The protocol that the TLS handshake has selected (ALPN), if any.
     fn alpn_protocol(&self, _conn: ConnKey) -> Option<&[u8]> {
         None

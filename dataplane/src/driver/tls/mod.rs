@@ -175,6 +175,7 @@ impl<D: Driver> Tls<D> {
             // The protocol gets `Connected` only after the handshake.
             Event::Connected(_) => {
                 session.is_connecting = false;
+                session.connected_at = Some(self.inner.monotonic());
                 self.continue_send(key, events);
             }
             Event::Received(_, buffer) => self.received(key, buffer, events),
@@ -322,6 +323,10 @@ impl<D: Driver> Driver for Tls<D> {
 
     fn server_name(&self, conn: ConnKey) -> Option<&str> {
         self.sessions.peek(conn)?.server_name()
+    }
+
+    fn handshake_started(&self, conn: ConnKey) -> Option<Nanos> {
+        self.sessions.peek(conn)?.connected_at
     }
 
     fn alpn_protocol(&self, conn: ConnKey) -> Option<&[u8]> {

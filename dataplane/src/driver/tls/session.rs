@@ -12,6 +12,7 @@ use rustls::server::Acceptor;
 use rustls::{
     AlertDescription, ClientConnection, Connection, Error, HandshakeKind, ServerConnection,
 };
+use shards::time::Nanos;
 
 use super::{MovedTls, Security};
 use crate::conn::Keyed;
@@ -35,6 +36,8 @@ pub(super) struct Session {
     preface: Vec<u8>,
     /// Whether the inner driver is still connecting.
     pub(super) is_connecting: bool,
+    /// The time at which the inner driver completed an outgoing connection.
+    pub(super) connected_at: Option<Nanos>,
     /// Whether the inner driver is sending records.
     pub(super) in_flight: bool,
     /// Whether the session is in the handshake queue.
@@ -126,6 +129,7 @@ impl Session {
             payload: None,
             preface: Vec::new(),
             is_connecting: false,
+            connected_at: None,
             in_flight: false,
             is_waiting: false,
             is_notified: false,
