@@ -94,6 +94,11 @@ const DOCUMENT_FEATURES: &[DocumentFeature] = &[
     },
     DocumentFeature { feature: ROUTE_SYNTAX, kind: "HTTPRoute", is_used: has_new_route_syntax },
     DocumentFeature { feature: ROUTE_SYNTAX, kind: "GRPCRoute", is_used: has_new_route_syntax },
+    DocumentFeature {
+        feature: Feature { name: "serverTiming of ProxySettings", level: 4 },
+        kind: "ProxySettings",
+        is_used: |settings| settings["spec"].get("serverTiming").is_some(),
+    },
     DocumentFeature { feature: BACKEND_URL, kind: "HTTPRoute", is_used: has_backend_url },
     DocumentFeature { feature: BACKEND_URL, kind: "GRPCRoute", is_used: has_backend_url },
     DocumentFeature { feature: BACKEND_URL, kind: "TCPRoute", is_used: has_backend_url },

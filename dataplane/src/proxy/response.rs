@@ -181,6 +181,9 @@ impl HttpProxy {
             text.extend_from_slice(self.date.at(self.now.unix_seconds()));
             text.extend_from_slice(b"\r\n");
         }
+        if self.settings.server_timing {
+            exchange.deadlines.write_server_timing(self.now.mono, text);
+        }
         self.write_response_head(id, bytes, head, is_last);
         self.scratch.text.clear();
     }

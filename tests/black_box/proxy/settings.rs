@@ -49,6 +49,26 @@ fn size_limits_are_enforced() {
     assert_eq!(ask("Content-Length: 11", "0123456789a"), 200);
 }
 
+#[test]
+fn server_timing_is_sent_only_on_request() {
+    let (server, dir) = (Upstream::start(), Folder::new());
+    let write = |spec: &str| dir.write("a.yaml", &manifests(&[server.addr], "", &settings(spec)));
+    let node = Node::start_with(configured(Options::driver("epoll"), &write("maxBodySize: 10")));
+    let get = || HttpClient::connect(node.http[0]).get("/echo");
+    assert_eq!(get().field("server-timing"), None);
+
+    write("serverTiming: true");
+    assert!(reload(&node), "{}", node.output());
+    let response = get();
+    let timing = response.field("server-timing").unwrap();
+    let (proxy, backend) =
+        timing.strip_prefix("proxy;dur=").unwrap().split_once(", backend;dur=").unwrap();
+    assert!(
+        proxy.parse::<f64>().unwrap() >= 0.0 && backend.parse::<f64>().unwrap() > 0.0,
+        "{timing}"
+    );
+}
+
 /// Most clients read only after sending the whole body. The 413 must still be readable after a slow
 /// upload.
 #[test]

@@ -69,6 +69,14 @@ static SPEC: &[Field] = &[
         FieldType::Bytes,
         "Maximum size of a request body. Larger ones get 413. 0 is no limit.",
     ),
+    with_default(
+        "serverTiming",
+        "false",
+        FieldType::Bool,
+        "Whether forwarded responses get a Server-Timing header, which all clients can read. \
+         `backend` is the time of the last attempt until its response head, including a connect. \
+         `proxy` is the rest of the time since the request head.",
+    ),
 ];
 
 pub(super) static KIND: Kind = Kind {

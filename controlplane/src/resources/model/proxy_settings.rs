@@ -3,6 +3,7 @@
 use base::time::Nanos;
 use routing::config::ProxySettings;
 
+use super::filters::is_true;
 use super::{Diagnostic, Id, Reader, SourceLocation};
 use crate::resources::formats::{bytes, duration};
 use crate::resources::tree::{Node, Value};
@@ -60,5 +61,6 @@ pub(super) fn read(
     if let Some((_, bytes @ 1..)) = size("maxBodySize") {
         settings.max_body_bytes = bytes;
     }
+    settings.server_timing = is_true(spec, "serverTiming");
     Some(settings)
 }

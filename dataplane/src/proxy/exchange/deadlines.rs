@@ -86,6 +86,18 @@ impl Deadlines {
         now.since(self.attempt.since(self.attempt_timeout))
     }
 
+    /// Appends a `Server-Timing` header line for a response head that arrived at `now`.
+    #[cold]
+    pub(in crate::proxy) fn write_server_timing(&self, now: Nanos, out: &mut Vec<u8>) {
+        use std::io::Write;
+
+        let total = now.since(self.started);
+        let backend = self.attempt_duration(now).min(total);
+        let [proxy, backend] = [total.since(backend), backend].map(|time| time.0 as f64 / 1e6);
+        // Writing to a vector cannot fail.
+        let _ = write!(out, "Server-Timing: proxy;dur={proxy:.3}, backend;dur={backend:.3}\r\n");
+    }
+
     /// Records that the client has sent more of the body. Returns whether the attempt's timeout
     /// resumes.
     #[inline]

@@ -28,6 +28,8 @@ pub struct ProxySettings {
     pub max_head_bytes: u32,
     /// Maximum size of a request body (`client_max_body_size`). `u64::MAX` means no limit.
     pub max_body_bytes: u64,
+    /// Whether forwarded responses get a `Server-Timing` header.
+    pub server_timing: bool,
 }
 
 impl Default for ProxySettings {
@@ -44,6 +46,7 @@ impl Default for ProxySettings {
             tunnel_timeout: seconds(3_600),
             max_head_bytes: 32 << 10,
             max_body_bytes: u64::MAX,
+            server_timing: false,
         }
     }
 }
