@@ -9,7 +9,7 @@ use dataplane::driver::clock;
 use shards::time::Nanos;
 
 use crate::arrivals::Arrivals;
-use crate::clients::redis::{BlockingClient, Sizes};
+use crate::clients::redis::{BlockingClient, Sizes, split_words};
 use crate::interrupt::Interrupt;
 use crate::plan::{Pace, Plan, Work};
 use crate::record::Window;
@@ -59,7 +59,7 @@ enum Prepare {
 /// Validated settings of the client that sends expensive commands during the load.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Disturb {
-    command: Vec<String>,
+    command: Vec<Vec<u8>>,
     times: u32,
     prepare: Option<Prepare>,
     /// Duration of each idle window.
@@ -83,13 +83,16 @@ impl DisturbOptions {
     /// Returns a one-line message naming the invalid flag.
     pub(crate) fn validate(&self, plan: &mut Plan) -> Result<Option<Disturb>, String> {
         let Some(command) = &self.disturb else { return Ok(None) };
-        let command: Vec<String> = command.split_whitespace().map(str::to_owned).collect();
+        let command = split_words(command).map_err(|reason| format!("--disturb: {reason}"))?;
         if command.is_empty() || self.disturb_times == 0 {
             return Err("--disturb: expected a command, and --disturb-times of at least 1".into());
         }
         let prepare = self.disturb_prepare.as_deref().map(prepare).transpose()?;
         if matches!(&plan.work, Work::Redis { work, .. } if work.is_cluster) {
             return Err("--disturb: not with --cluster".into());
+        }
+        if plan.shape.is_some() || plan.count.is_some() {
+            return Err("--disturb: expected one --rate, and no --steps, --ramp or --count".into());
         }
         let (Pace::Open(Arrivals { steps, .. }), Work::Redis { .. }) = (&mut plan.pace, &plan.work)
         else {
@@ -99,7 +102,7 @@ impl DisturbOptions {
             return Err("--disturb: expected one --rate, and no --steps".into());
         };
         let window = plan.duration;
-        let max = MAX_REQUESTS * Nanos::SECOND.0 / u64::from(step.rate);
+        let max = (MAX_REQUESTS as f64 * 1e9 / step.rate) as u64;
         plan.duration = Nanos(MAX_DURATION.0.min(max));
         step.duration = plan.warmup.after(plan.duration);
         plan.timeout = plan.timeout.max(REPLY_TIMEOUT);
@@ -140,7 +143,7 @@ impl Disturb {
         let lost = |error: std::io::Error| format!("the disturbing client: {}: {error}", plan.url);
         prepare_beside_server(plan);
         let mut client = BlockingClient::connect(plan, work).map_err(lost)?;
-        let args: Vec<&[u8]> = self.command.iter().map(|arg| arg.as_bytes()).collect();
+        let args: Vec<&[u8]> = self.command.iter().map(Vec::as_slice).collect();
         let mut windows = Windows::default();
         let since_start = || clock::monotonic().since(start);
         // Returns `false` if interrupted.

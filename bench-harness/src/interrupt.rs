@@ -47,6 +47,11 @@ impl Interrupt {
         Ok(interrupt)
     }
 
+    /// Ends the run early, as a signal does.
+    pub(crate) fn set(&self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+
     pub(crate) fn is_set(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }

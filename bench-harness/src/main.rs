@@ -6,12 +6,14 @@
 //! the plan was not achieved or the machine was disturbed.
 
 mod accuracy;
+mod agents;
 mod arrivals;
 mod clients;
 mod commands;
 mod compare;
 mod disturb;
 mod engine;
+mod files;
 mod floor;
 mod interrupt;
 mod machine;
@@ -22,6 +24,7 @@ mod profile;
 mod progress;
 mod record;
 mod report;
+mod requests;
 mod run;
 mod scaling;
 mod script;
@@ -53,6 +56,8 @@ struct Cli {
 enum Command {
     /// Send requests at a fixed rate and print their latencies.
     Run(Box<commands::run::RunOptions>),
+    /// Send a share of the load of `run --agents` from this machine.
+    Agent(agents::AgentOptions),
     /// Find the highest rate that keeps the 99th percentile below a limit.
     Curve(Box<commands::curve::CurveOptions>),
     /// Start several servers and compare them in interleaved pairs of runs.
@@ -75,6 +80,7 @@ impl Command {
     fn run(self) -> Result<Verdict, String> {
         match self {
             Command::Run(options) => options.run(),
+            Command::Agent(options) => options.run().map(|never| match never {}),
             Command::Curve(options) => options.run(),
             Command::Compare(options) => options.run(),
             Command::Floor(options) => options.run().map(|never| match never {}),

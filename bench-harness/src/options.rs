@@ -9,10 +9,11 @@ use clap::builder::UnknownArgumentValueParser;
 use clap::{Arg, ArgAction, Args, ValueEnum};
 use serde::{Deserialize, Serialize};
 
-use crate::arrivals::Spread;
+use crate::arrivals::{Lane, Spread};
+use crate::files::Files;
 
 /// The load. A scenario file uses the same names: `rate: 20k`.
-#[derive(Clone, Debug, Default, PartialEq, Args, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Args, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 #[command(arg(mistaken_rate()))]
 pub(crate) struct LoadOptions {
@@ -26,8 +27,12 @@ pub(crate) struct LoadOptions {
     #[arg(long, value_name = "ADDRESS", conflicts_with = "url")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) target: Option<String>,
+    /// Connect to this Unix socket instead of the host of the URL.
+    #[arg(long, value_name = "PATH", alias = "unix")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) unix_socket: Option<PathBuf>,
 
-    /// Requests a second, over all connections [default: 2000].
+    /// Requests a second, over all connections, such as 20k, 0.5 or 6/m [default: 2000].
     #[arg(short = 'R', long, value_name = "N")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) rate: Option<String>,
@@ -35,7 +40,11 @@ pub(crate) struct LoadOptions {
     #[arg(short, long, value_name = "TIME", allow_negative_numbers = true)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) duration: Option<String>,
-    /// Time before the measurement that is not recorded [default: 1s].
+    /// End after this number of requests, or after --duration if that is given and comes first.
+    #[arg(short = 'n', long, value_name = "COUNT")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) count: Option<String>,
+    /// Time before the measurement that is not recorded [default: 1s; 0 with --count].
     #[arg(long, value_name = "TIME", allow_negative_numbers = true)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) warmup: Option<String>,
@@ -52,13 +61,17 @@ pub(crate) struct LoadOptions {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) timeout: Option<String>,
     /// Distribution of the send times [default: uniform].
-    #[arg(long, value_enum)]
+    #[arg(long, value_enum, short_alias = 'D', alias = "dist")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) arrivals: Option<Spread>,
     /// Several rates after each other, instead of --rate and --duration: 1k:10s,2k:10s.
     #[arg(long, value_name = "RATE:TIME,...", conflicts_with_all = ["rate", "duration"])]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) steps: Option<String>,
+    /// A rate that changes linearly over --duration, instead of --rate: 100..5000.
+    #[arg(long, value_name = "FROM..TO", conflicts_with_all = ["rate", "steps", "closed"])]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) ramp: Option<String>,
     /// Closed loop: send the next request when the reply arrives. Excludes --rate.
     #[arg(long, conflicts_with_all = ["rate", "steps", "arrivals"])]
     #[serde(skip_serializing_if = "is_off")]
@@ -99,6 +112,14 @@ pub(crate) struct LoadOptions {
     #[arg(short = 'k', long, help_heading = "TLS")]
     #[serde(skip_serializing_if = "is_off")]
     pub(crate) insecure: bool,
+    /// Client certificate with its chain, in PEM.
+    #[arg(long, value_name = "FILE", help_heading = "TLS")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) cert: Option<PathBuf>,
+    /// Private key of the client certificate [default: in the file of --cert].
+    #[arg(long, value_name = "FILE", help_heading = "TLS")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) key: Option<PathBuf>,
 
     /// Header, such as 'Accept: text/html'. Can be repeated.
     #[arg(short = 'H', long, value_name = "HEADER", help_heading = "HTTP")]
@@ -116,6 +137,23 @@ pub(crate) struct LoadOptions {
     #[arg(long, value_name = "[WEIGHT=]PATH", help_heading = "HTTP")]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) path: Vec<String>,
+    /// Weighted requests in vegeta's HTTP or JSON format, or a list of URLs; - for standard input.
+    /// They go to URL if that is given, otherwise to their own servers.
+    #[arg(long, value_name = "FILE", help_heading = "HTTP")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) targets: Option<PathBuf>,
+    /// Replay an access log of nginx or Corelane, or a HAR file, against URL.
+    #[arg(long, value_name = "FILE", help_heading = "HTTP")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) replay: Option<PathBuf>,
+    /// Scale the pace of --replay: 2 is twice as fast [default: 1].
+    #[arg(long, value_name = "FACTOR", alias = "replay-speed", help_heading = "HTTP")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) speed: Option<String>,
+    /// Let --replay also send unsafe methods, such as POST and DELETE.
+    #[arg(long, help_heading = "HTTP")]
+    #[serde(skip_serializing_if = "is_off")]
+    pub(crate) unsafe_methods: bool,
     /// Expected status [default: any from 200 to 399].
     #[arg(long, value_name = "CODE", help_heading = "HTTP")]
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -162,6 +200,10 @@ pub(crate) struct LoadOptions {
     #[arg(long, value_name = "N", help_heading = "Redis")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) keys: Option<String>,
+    /// Text before the 12 digits of each key [default: key:].
+    #[arg(long, value_name = "TEXT", help_heading = "Redis")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) key_prefix: Option<String>,
     /// Distribution of the keys: uniform, zipf[:EXPONENT], hot:KEYS%:REQUESTS%
     /// [default: uniform].
     #[arg(long, value_name = "HOW", help_heading = "Redis")]
@@ -183,10 +225,28 @@ pub(crate) struct LoadOptions {
     #[arg(skip)]
     #[serde(skip)]
     pub(crate) dialect: Dialect,
+    #[arg(skip)]
+    #[serde(skip)]
+    pub(crate) role: Role,
+    #[arg(skip)]
+    #[serde(skip)]
+    pub(crate) files: Files,
+}
+
+/// The part that this process plays in a run.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Role {
+    /// The process sends the whole load.
+    #[default]
+    Standalone,
+    /// The process leaves the load to agents, and need not reach the server itself.
+    Coordinator,
+    /// The process sends the given share of the load.
+    Agent(Lane),
 }
 
 /// The set of defaults and conventions that a run follows.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Dialect {
     /// The conventions of the subcommands.
     #[default]
@@ -200,6 +260,9 @@ pub(crate) enum Dialect {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct RequestOptions {
+    /// The name of the request in reports and thresholds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) name: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) weight: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -244,6 +307,11 @@ impl LoadOptions {
     pub(crate) fn uses_http2(&self) -> bool {
         self.http2 || self.grpc
     }
+
+    /// Whether an option sets the send times of an open loop.
+    pub(crate) fn has_schedule(&self) -> bool {
+        self.rate.is_some() || self.steps.is_some() || self.ramp.is_some() || self.replay.is_some()
+    }
 }
 
 impl Scenario {
@@ -269,11 +337,14 @@ fn over(file: LoadOptions, typed: &LoadOptions) -> Result<LoadOptions, String> {
     for (one, others) in [
         ("url", &["target"][..]),
         ("target", &["url"]),
-        ("rate", &["steps", "closed"]),
+        ("rate", &["steps", "ramp", "closed"]),
+        ("ramp", &["rate", "steps", "closed"]),
         ("duration", &["steps"]),
-        ("steps", &["rate", "duration", "closed"]),
-        ("closed", &["rate", "steps", "arrivals"]),
-        ("path", &["requests"]),
+        ("steps", &["rate", "ramp", "duration", "closed"]),
+        ("closed", &["rate", "ramp", "steps", "arrivals"]),
+        ("path", &["requests", "targets"]),
+        ("targets", &["requests", "path", "replay"]),
+        ("replay", &["requests", "path", "targets", "rate", "ramp", "steps", "closed"]),
         ("cacert", &["insecure"]),
         ("insecure", &["cacert"]),
     ] {

@@ -1,22 +1,30 @@
 //! Validates the load options and turns them into a [`Plan`].
 
+mod http;
+mod names;
+mod schedule;
 mod work;
 
 use core_affinity::CoreId;
 use dataplane::driver::{DriverChoice, select};
 use shards::time::Nanos;
 
-use crate::arrivals::{Arrivals, Spread, Step, steps};
-use crate::clients::{http, memcached, redis};
-use crate::options::{Dialect, Driver, LoadOptions};
+use crate::arrivals::{Arrivals, Lane};
+use crate::clients::{self, Weighted, memcached, redis};
+use crate::options::{Dialect, Driver, LoadOptions, Role};
 use crate::record::Window;
+use crate::requests::Entry;
+use crate::requests::replay::Skipped;
 use crate::script::Script;
 use crate::target::{self, Scheme, Target};
-use crate::tls::{ClientTls, Trust};
+use crate::tls::ClientTls;
 use crate::units;
+use schedule::Schedule;
 
-/// Maximum request rate, per second.
-const MAX_RATE: u64 = 20_000_000;
+pub(crate) use http::Server;
+pub(crate) use names::Names;
+pub(crate) use schedule::Shape;
+
 /// Maximum number of connections, limited by the client ports available for one address.
 const MAX_CONNECTIONS: u64 = 60_000;
 
@@ -32,11 +40,23 @@ pub(crate) struct Plan {
     pub(crate) warmup: Nanos,
     /// Length of the measurement, which follows the warmup.
     pub(crate) duration: Nanos,
+    /// The maximum number of measured requests, if `--count` or a replay limits it.
+    pub(crate) count: Option<u64>,
+    /// The changing rate of steps, a ramp or a replay.
+    pub(crate) shape: Option<Shape>,
+    /// The share of the schedule that this process sends.
+    pub(crate) lane: Lane,
     pub(crate) connections: usize,
     /// Maximum in-flight requests per connection. `None` means unlimited.
     pub(crate) depth: Option<usize>,
     pub(crate) timeout: Nanos,
     pub(crate) work: Work,
+    pub(crate) names: Names,
+    /// The servers of a targets file that names several. They replace `target`, `tls` and `work`,
+    /// and each load thread serves one of them.
+    pub(crate) servers: Option<Weighted<Server>>,
+    /// The lines that a replay leaves out.
+    pub(crate) skipped: Option<Skipped>,
     pub(crate) seed: u64,
     /// The core of each load thread. Cores repeat if there are more threads than cores.
     pub(crate) cores: Vec<CoreId>,
@@ -49,7 +69,7 @@ pub(crate) struct Plan {
 }
 
 /// The load model, open or closed loop, which determines when requests are sent.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Pace {
     /// Open loop: requests follow the arrival schedule.
     Open(Arrivals),
@@ -60,8 +80,8 @@ pub(crate) enum Pace {
 /// The requests to send.
 #[derive(Clone, Debug)]
 pub(crate) enum Work {
-    Http(http::Workload),
-    Http2(http::h2::Workload),
+    Http(clients::http::Workload),
+    Http2(clients::http::h2::Workload),
     Script(Script),
     Memcached(memcached::Workload),
     Redis {
@@ -82,32 +102,35 @@ impl Plan {
     /// # Errors
     /// Returns a one-line message that names the invalid option and what was expected.
     pub(crate) fn new(options: &LoadOptions) -> Result<Self, String> {
+        let (listed, mut replay) = http::read_files(options)?;
         let typed = options.target.as_deref().unwrap_or("127.0.0.1:6379");
-        let url = options.url.clone().unwrap_or_else(|| format!("redis://{typed}"));
-        let mut target = Target::parse(&url)?;
+        let url = options.url.clone().or_else(|| listed.first()?.origin.clone());
+        let url = url.unwrap_or_else(|| format!("redis://{typed}"));
+        let mut target = resolve(options, &url)?;
         let tls = tls(options, &target)?;
-        let warmup = time("--warmup", &options.warmup, "1s")?;
         let timeout = time("--timeout", &options.timeout, "10s")?;
         if timeout.0 == 0 {
             return Err("--timeout: expected more than 0".into());
         }
         let seed = count("--seed", &options.seed, 1, 0..=u64::MAX)?;
-        let (pace, duration) = pace(options, warmup, seed)?;
-        let work = match target.scheme {
-            Scheme::Http => work::http(options, &target, &url)?,
-            Scheme::Redis => work::redis(options, &target)?,
-            Scheme::Memcached => work::memcached(options, &target)?,
-        };
+        let schedule = Schedule::new(options, seed, replay.as_mut())?;
+        let (listed, skipped) =
+            replay.map_or((listed, None), |replay| (replay.entries, Some(replay.skipped)));
+        let (work, names, servers) = workload(options, &target, &url, listed)?;
+        let lane = if let Role::Agent(lane) = options.role { lane } else { Lane::WHOLE };
         let connections = count("--connections", &options.connections, 50, 1..=MAX_CONNECTIONS)?;
-        let threads = count("--threads", &options.threads, 1, 1..=1024)?.min(connections);
-        let depth = match (&options.pipeline, &pace, target.scheme) {
+        let connections = lane.share_of(connections).max(1);
+        let threads = count("--threads", &options.threads, 1, 1..=1024)?.min(connections) as usize;
+        let depth = match (&options.pipeline, &schedule.pace, target.scheme) {
             // A batch is sent all at once, regardless of depth.
             (_, Pace::Closed { .. }, _) | (None, _, Scheme::Redis | Scheme::Memcached) => None,
             (depth, _, _) => Some(count("--pipeline", depth, 1, 1..=100_000)? as usize),
         };
         // Scripts divide their data by the number of threads, so they need all of them.
-        let cores =
-            cores(options.cpu.as_deref(), threads as usize, matches!(work, Work::Script(_)))?;
+        let is_remote = options.role == Role::Coordinator;
+        let needs_all = matches!(work, Work::Script(_)) || servers.is_some() || is_remote;
+        let threads = threads.next_multiple_of(servers.as_ref().map_or(1, Weighted::len));
+        let cores = cores(options.cpu.as_deref().filter(|_| !is_remote), threads, needs_all)?;
         let url = target::redact(&url);
         target.select_address().map_err(|error| format!("{url}: {error}"))?;
         Ok(Self {
@@ -115,13 +138,19 @@ impl Plan {
             target,
             tls,
             url,
-            pace,
-            warmup,
-            duration,
+            pace: schedule.pace,
+            warmup: schedule.warmup,
+            duration: schedule.duration,
+            count: schedule.count,
+            shape: schedule.shape,
+            lane,
             connections: connections as usize,
             depth,
             timeout,
             work,
+            names,
+            servers,
+            skipped,
             seed,
             cores,
             batch_latency: options.batch_latency,
@@ -131,16 +160,63 @@ impl Plan {
     }
 }
 
-fn tls(options: &LoadOptions, target: &Target) -> Result<Option<ClientTls>, String> {
-    if target.is_tls {
-        let known = Trust::Known(options.cacert.clone());
-        let trust = if options.insecure { &Trust::All } else { &known };
-        return ClientTls::new(target, trust, options.uses_http2()).map(Some);
+/// Parses `url`, and resolves its host if this process connects to it by TCP.
+fn resolve(options: &LoadOptions, url: &str) -> Result<Target, String> {
+    if options.unix_socket.is_some() && options.cluster {
+        return Err("--unix-socket: not with --cluster".into());
     }
-    match (&options.cacert, options.insecure) {
-        (Some(_), _) => Err("--cacert: only for https:// and rediss:// servers".into()),
-        (_, true) => Err("--insecure: only for https:// and rediss:// servers".into()),
-        (None, false) => Ok(None),
+    if options.unix_socket.is_none() && options.role != Role::Coordinator {
+        return Target::parse(url);
+    }
+    Ok(Target { unix_socket: options.unix_socket.clone(), ..Target::parse_unresolved(url)? })
+}
+
+/// Builds the requests, their names and, for a targets file, their several servers. `listed` are
+/// the requests of a file.
+fn workload(
+    options: &LoadOptions,
+    target: &Target,
+    url: &str,
+    listed: Vec<Entry>,
+) -> Result<(Work, Names, Option<Weighted<Server>>), String> {
+    let work = match target.scheme {
+        Scheme::Redis => work::redis(options, target)?,
+        Scheme::Memcached => work::memcached(options, target)?,
+        Scheme::Http => {
+            let entries = http::entries(options, target, listed)?;
+            let names = http::names(&entries);
+            let servers = http::servers(options, &entries, &names)?;
+            let work = work::http(options, target, url, entries)?;
+            // The requests of a script have no names.
+            let names = if matches!(work, Work::Script(_)) { Names::default() } else { names };
+            return Ok((work, names, servers));
+        }
+    };
+    let commands = match &work {
+        Work::Redis { work, .. } => work.command_names(),
+        Work::Memcached(work) => work.operations.iter().map(|one| one.name().into()).collect(),
+        Work::Http(_) | Work::Http2(_) | Work::Script(_) => Vec::new(),
+    };
+    Ok((work, Names::new(commands.into_iter().map(|name| (1, name))), None))
+}
+
+fn tls(options: &LoadOptions, target: &Target) -> Result<Option<ClientTls>, String> {
+    if options.key.is_some() && options.cert.is_none() {
+        return Err("--key: expected --cert too".into());
+    }
+    if target.is_tls {
+        return ClientTls::new(target, options).map(Some);
+    }
+    // A targets file may name servers with and without TLS.
+    let is_listed = options.url.is_none() && options.targets.is_some();
+    let flags = [
+        ("--cacert", options.cacert.is_some()),
+        ("--insecure", options.insecure),
+        ("--cert", options.cert.is_some()),
+    ];
+    match flags.iter().find(|(_, is_given)| *is_given && !is_listed) {
+        Some((flag, _)) => Err(format!("{flag}: only for https:// and rediss:// servers")),
+        None => Ok(None),
     }
 }
 
@@ -160,33 +236,6 @@ fn count(
         return Err(format!("{flag} {text}: expected {} to {}", allowed.start(), allowed.end()));
     }
     Ok(number)
-}
-
-/// Returns the pace and the length of the measurement.
-fn pace(options: &LoadOptions, warmup: Nanos, seed: u64) -> Result<(Pace, Nanos), String> {
-    let spread = options.arrivals.unwrap_or(Spread::Uniform);
-    let (mut steps, duration) = match &options.steps {
-        Some(text) => {
-            let steps = steps(text)?;
-            let duration = Nanos(steps.iter().map(|step| step.duration.0).sum());
-            (steps, duration)
-        }
-        None => {
-            let duration = time("--duration", &options.duration, "10s")?;
-            let rate = count("--rate", &options.rate, 2_000, 1..=MAX_RATE)? as u32;
-            (vec![Step { rate, duration }], duration)
-        }
-    };
-    if duration.0 == 0 {
-        return Err("--duration: expected more than 0".into());
-    }
-    if options.closed {
-        let batch = count("--pipeline", &options.pipeline, 1, 1..=100_000)? as usize;
-        return Ok((Pace::Closed { batch }, duration));
-    }
-    // The warmup runs at the rate of the first step.
-    steps[0].duration = steps[0].duration.after(warmup);
-    Ok((Pace::Open(Arrivals { spread, steps, seed }), duration))
 }
 
 /// Picks a core for each thread: from `typed`, or else the last cores in the affinity mask.
@@ -277,7 +326,15 @@ mod tests {
     #[test]
     fn errors_name_the_invalid_option() {
         for (yaml, named) in [
-            ("rate: 0", "--rate 0: expected 1 to"),
+            ("rate: 0", "--rate 0: expected more than 0"),
+            ("ramp: 5", "--ramp 5"),
+            ("count: 0", "--count 0"),
+            ("{count: 1M, rate: 1/h}", "more than a year"),
+            ("key-prefix: a b", "--key-prefix"),
+            ("speed: 2", "only with --replay"),
+            ("replay: a.log", "--replay: expected the URL"),
+            ("{targets: a, path: [/]}", "--targets: not with --path"),
+            ("{url: 'https://127.0.0.1', cert: /no/such}", "--cert /no/such"),
             ("rate: x", "--rate"),
             ("duration: 0", "--duration"),
             ("duration: -1", "--duration -1"),

@@ -7,20 +7,34 @@ use std::io::{IsTerminal, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use serde::{Deserialize, Serialize};
 use shards::time::Nanos;
 
-use crate::record::Record;
+use crate::record::{Record, UNBOUNDED};
+use crate::units::show_ns;
 
 /// Refresh interval of the progress line.
 const INTERVAL: Duration = Duration::from_millis(500);
+/// Each doubling of the latency has `2^SUB_BUCKET_BITS` buckets, so they are exact to about 3 %.
+const SUB_BUCKET_BITS: u32 = 4;
+/// Number of latency buckets, which reach beyond an hour.
+const BUCKETS: usize = 42 << SUB_BUCKET_BITS;
 
 /// Counters that a load thread publishes. Aligned to a cache line to avoid false sharing.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 #[repr(align(64))]
 pub(crate) struct LiveCounts {
     sent: AtomicU64,
     outstanding: AtomicU64,
-    wrong: AtomicU64,
+    failed: AtomicU64,
+    latencies: [AtomicU64; BUCKETS],
+}
+
+impl Default for LiveCounts {
+    fn default() -> Self {
+        let (sent, outstanding, failed) = Default::default();
+        Self { sent, outstanding, failed, latencies: [const { AtomicU64::new(0) }; BUCKETS] }
+    }
 }
 
 impl LiveCounts {
@@ -29,57 +43,129 @@ impl LiveCounts {
         self.outstanding.store(outstanding, Ordering::Relaxed);
         let counts = &record.counts;
         if !counts.wrong.is_empty() || counts.unanswered > 0 {
-            self.wrong.store(counts.all_wrong() + counts.unanswered, Ordering::Relaxed);
+            self.failed.store(counts.all_wrong() + counts.unanswered, Ordering::Relaxed);
         }
+    }
+
+    /// Counts a latency. There is only one writer, so no atomic increment is needed.
+    pub(crate) fn note_latency(&self, latency: Nanos) {
+        let ns = latency.0.max(1 << SUB_BUCKET_BITS);
+        let shift = ns.ilog2() - SUB_BUCKET_BITS;
+        let index = (u64::from(shift) << SUB_BUCKET_BITS) + (ns >> shift);
+        let bucket = &self.latencies[(index as usize).min(BUCKETS - 1)];
+        bucket.store(bucket.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
+    }
+}
+
+/// The sum of several [`LiveCounts`] at one moment.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Snapshot {
+    sent: u64,
+    outstanding: u64,
+    failed: u64,
+    latencies: Vec<u64>,
+}
+
+impl Snapshot {
+    pub(crate) fn of(threads: &[LiveCounts]) -> Self {
+        let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        threads.iter().fold(Self::default(), |sum, live| {
+            sum.plus(&Self {
+                sent: load(&live.sent),
+                outstanding: load(&live.outstanding),
+                failed: load(&live.failed),
+                latencies: live.latencies.iter().map(load).collect(),
+            })
+        })
+    }
+
+    pub(crate) fn plus(mut self, other: &Self) -> Self {
+        self.sent += other.sent;
+        self.outstanding += other.outstanding;
+        self.failed += other.failed;
+        self.latencies.resize(BUCKETS, 0);
+        self.latencies.iter_mut().zip(&other.latencies).for_each(|(sum, count)| *sum += count);
+        self
+    }
+
+    /// Formats a quantile of the latencies that were counted after `earlier`.
+    fn quantile_since(&self, earlier: &Self, quantile: f64) -> String {
+        let before = earlier.latencies.iter().chain(std::iter::repeat(&0));
+        let counts = self.latencies.iter().zip(before).map(|(now, then)| now.saturating_sub(*then));
+        let mut left = (counts.clone().sum::<u64>() as f64 * quantile).ceil() as u64;
+        let Some((index, _)) =
+            counts.enumerate().filter(|(_, count)| *count > 0).find(|(_, count)| {
+                left = left.saturating_sub(*count);
+                left == 0
+            })
+        else {
+            return "-".into();
+        };
+        let shift = (index >> SUB_BUCKET_BITS).saturating_sub(1);
+        let mantissa = index - (shift << SUB_BUCKET_BITS);
+        show_ns((mantissa as f64 + 0.5) * (1u64 << shift) as f64)
     }
 }
 
 /// Prints the progress line to stderr, and clears it on drop.
 pub(crate) struct Progress {
-    whole: Duration,
+    /// The length of the run, if it is known.
+    whole: Option<Duration>,
     start: Instant,
     written: Instant,
-    sent: u64,
+    previous: Snapshot,
+    is_enabled: bool,
     is_displayed: bool,
 }
 
 impl Progress {
-    /// Creates the progress line for a run of length `span`. Returns `None` if `quiet` is set or
+    /// Creates the progress line for a run of length `span`. It prints nothing if `quiet` is set or
     /// stderr is not a terminal.
-    pub(crate) fn new(span: Nanos, quiet: bool) -> Option<Self> {
+    pub(crate) fn new(span: Nanos, quiet: bool) -> Self {
         let now = Instant::now();
-        (!quiet && std::io::stderr().is_terminal()).then_some(Self {
-            whole: Duration::from_nanos(span.0),
+        Self {
+            whole: (span < UNBOUNDED).then(|| Duration::from_nanos(span.0)),
             start: now,
             written: now,
-            sent: 0,
+            previous: Snapshot::default(),
+            is_enabled: !quiet && std::io::stderr().is_terminal(),
             is_displayed: false,
-        })
+        }
+    }
+
+    /// Marks the start of the schedule.
+    pub(crate) fn restart(&mut self) {
+        (self.start, self.written) = (Instant::now(), Instant::now());
     }
 
     /// Redraws the line if [`INTERVAL`] has elapsed.
-    pub(crate) fn show(&mut self, threads: &[LiveCounts]) {
+    pub(crate) fn show(&mut self, snapshot: impl FnOnce() -> Snapshot) {
         let since = self.written.elapsed();
-        if since < INTERVAL {
+        if !self.is_enabled || since < INTERVAL {
             return;
         }
-        self.written = Instant::now();
-        let sum = |part: fn(&LiveCounts) -> &AtomicU64| {
-            threads.iter().map(|live| part(live).load(Ordering::Relaxed)).sum::<u64>()
-        };
-        let sent = sum(|live| &live.sent);
-        let rate = (sent - self.sent) as f64 / since.as_secs_f64();
-        let line = line(
-            self.start.elapsed().min(self.whole),
-            self.whole,
-            rate,
-            sum(|live| &live.outstanding),
-            sum(|live| &live.wrong),
-        );
-        self.sent = sent;
-        self.is_displayed = true;
+        let snapshot = snapshot();
+        let line = self.line(self.start.elapsed(), since, &snapshot);
+        (self.written, self.previous, self.is_displayed) = (Instant::now(), snapshot, true);
+        // Wrapping is off meanwhile, so that a narrow terminal cuts the line instead of scrolling.
         // A failed terminal write must not abort the run.
-        let _ = write!(std::io::stderr(), "\r\x1b[K{line}");
+        let _ = write!(std::io::stderr(), "\r\x1b[K\x1b[?7l{line}\x1b[?7h");
+    }
+
+    /// Formats the line. The rate and the latencies are those of the last `interval`.
+    fn line(&self, elapsed: Duration, interval: Duration, now: &Snapshot) -> String {
+        let time = match self.whole {
+            Some(whole) => {
+                format!("{} of {:.0}", elapsed.min(whole).as_secs(), whole.as_secs_f64())
+            }
+            None => elapsed.as_secs().to_string(),
+        };
+        let rate = now.sent.saturating_sub(self.previous.sent) as f64 / interval.as_secs_f64();
+        let [p50, p99] = [0.5, 0.99].map(|quantile| now.quantile_since(&self.previous, quantile));
+        let Snapshot { outstanding, failed, .. } = now;
+        format!(
+            "{time} s, {rate:.0} requests/s, p50 {p50}, p99 {p99}, {outstanding} in flight, {failed} failed"
+        )
     }
 }
 
@@ -91,31 +177,21 @@ impl Drop for Progress {
     }
 }
 
-fn line(done: Duration, whole: Duration, rate: f64, outstanding: u64, wrong: u64) -> String {
-    const WIDTH: usize = 20;
-    let share = done.as_secs_f64() / whole.as_secs_f64().max(1e-9);
-    let full = ((share * WIDTH as f64) as usize).min(WIDTH);
-    format!(
-        "[{}{}] {:.0} of {:.0} s, {rate:.0} requests/s, {outstanding} in flight, {wrong} failed",
-        "#".repeat(full),
-        ".".repeat(WIDTH - full),
-        done.as_secs_f64(),
-        whole.as_secs_f64(),
-    )
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn the_line_fits_a_terminal() {
-        let second = Duration::from_secs;
-        let line = line(second(15), second(30), 20_000.4, 3, 0);
+    fn the_line_shows_the_latency_of_the_last_interval() {
+        let (live, second) = ([LiveCounts::default()], Duration::from_secs);
+        let mut progress = Progress::new(Nanos(30 * Nanos::SECOND.0), true);
+        (0..999).for_each(|_| live[0].note_latency(Nanos(u64::MAX)));
+        progress.previous = Snapshot::of(&live);
+        [1, 1, 20].into_iter().for_each(|ms| live[0].note_latency(Nanos(ms * 1_020_000)));
+        live[0].sent.store(20_000, Ordering::Relaxed);
         assert_eq!(
-            line,
-            "[##########..........] 15 of 30 s, 20000 requests/s, 3 in flight, 0 failed"
+            progress.line(second(15), second(1), &Snapshot::of(&live)),
+            "15 of 30 s, 20000 requests/s, p50 1.03ms, p99 20.45ms, 0 in flight, 0 failed"
         );
-        assert!(line.len() < 80);
     }
 }

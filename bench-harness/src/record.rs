@@ -1,17 +1,27 @@
 //! Records the results of a run: latency histograms over time, and counters.
 //!
-//! A request's latency is attributed to the time it was due. Recording does not allocate.
+//! A request's latency is attributed to the time it was due. Recording allocates only for the
+//! first occurrence of a status or a `Server-Timing` name, and memory does not grow with the run.
 
-use std::collections::BTreeMap;
-use std::fmt;
+mod breakdown;
+mod counts;
+mod latencies;
+mod phases;
 
 use hdrhistogram::Histogram;
+use serde::{Deserialize, Serialize};
 use shards::time::Nanos;
 
-use crate::clients::Verdict;
+use crate::clients::{ReplyDetails, Verdict};
+use crate::units::MAX_TIME;
 
-/// Highest latency that the histograms track: one hour.
-const MAX_LATENCY_NS: u64 = 3_600_000_000_000;
+pub(crate) use breakdown::{Breakdown, OTHER_STATUSES, Row};
+pub(crate) use counts::Counts;
+pub(crate) use latencies::{Latencies, NanosDef, histogram};
+pub(crate) use phases::Phases;
+
+/// The duration of a run that ends only with its request count. It exceeds any `--duration`.
+pub(crate) const UNBOUNDED: Nanos = Nanos(2 * MAX_TIME.0);
 /// Maximum number of time slices in a run.
 const MAX_SLICES: u64 = 200;
 /// Candidate slice lengths, in milliseconds.
@@ -21,8 +31,6 @@ const SLICES_MS: [u64; 13] = [
 /// Delay after the end of the measurement beyond which a reply shows that the server could not
 /// sustain the rate.
 const BEHIND: Nanos = Nanos(1_000_000_000);
-/// Maximum number of distinct error kinds. Error replies may contain arbitrary text.
-const MAX_KINDS: usize = 30;
 
 /// Timing of one request, kept when the measurement windows are only known after the run.
 #[derive(Clone, Copy, Debug)]
@@ -34,9 +42,11 @@ pub(crate) struct Sample {
 }
 
 /// A half-open time range, relative to the start of the run.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Window {
+    #[serde(with = "NanosDef")]
     pub(crate) from: Nanos,
+    #[serde(with = "NanosDef")]
     pub(crate) to: Nanos,
 }
 
@@ -46,159 +56,129 @@ impl Window {
     }
 }
 
-/// Request counters. They cover the whole run unless noted otherwise.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Counts {
-    /// Requests handed to the kernel.
-    pub(crate) sent: u64,
-    /// Replies received within the measurement window.
-    pub(crate) answered: u64,
-    /// Replies received more than [`BEHIND`] after the end of the window.
-    pub(crate) behind: u64,
-    /// Bytes received within the window.
-    pub(crate) received: u64,
-    /// Requests that had to wait for a free connection.
-    pub(crate) queued: u64,
-    /// Replies within the window that reported a missing key.
-    pub(crate) missing: u64,
-    /// Wrong replies within the window, by kind.
-    pub(crate) wrong: BTreeMap<String, u64>,
-    /// Wrong replies after the window.
-    pub(crate) wrong_later: u64,
-    /// Requests that never got a reply.
-    pub(crate) unanswered: u64,
-    /// Scheduled requests that no connection could send.
-    pub(crate) unsent: u64,
-    /// Lost connections that were reopened.
-    pub(crate) reopened: u64,
-    /// Correct replies that came after the timeout, on a connection that was kept open.
-    pub(crate) overdue: u64,
-    /// MOVED and ASK replies that were followed.
-    pub(crate) redirected: u64,
-    /// Time spent in the script's `request` and `response`.
-    pub(crate) script_ns: u64,
-    pub(crate) sockets: SocketErrors,
-}
-
-/// Socket errors, in wrk's categories.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct SocketErrors {
-    pub(crate) connect: u64,
-    pub(crate) read: u64,
-    pub(crate) write: u64,
-    pub(crate) timeout: u64,
-}
-
-impl fmt::Display for SocketErrors {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { connect, read, write, timeout } = self;
-        write!(f, "connect {connect}, read {read}, write {write}, timeout {timeout}")
-    }
-}
-
-impl Counts {
-    /// Counts a wrong reply.
-    pub(crate) fn note_wrong(&mut self, kind: String) {
-        let full = self.wrong.len() >= MAX_KINDS && !self.wrong.contains_key(&kind);
-        *self.wrong.entry(if full { "others".into() } else { kind }).or_default() += 1;
-    }
-
-    /// Returns the number of wrong replies of all kinds.
-    pub(crate) fn all_wrong(&self) -> u64 {
-        self.wrong.values().sum()
-    }
-
-    /// Returns the number of HTTP responses with an unexpected status.
-    pub(crate) fn wrong_statuses(&self) -> u64 {
-        self.wrong.iter().filter(|(kind, _)| kind.starts_with("status ")).map(|(_, n)| n).sum()
-    }
-
-    /// The fraction of the requests that got a wrong reply, an overdue one, or none.
-    pub(crate) fn error_rate(&self) -> f64 {
-        let not_in_time = self.wrong_later + self.unanswered + self.unsent;
-        let failed = self.all_wrong() + self.overdue + not_in_time;
-        failed as f64 / (self.answered + not_in_time).max(failed).max(1) as f64
-    }
-
-    fn add(&mut self, other: Self) {
-        self.sent += other.sent;
-        self.answered += other.answered;
-        self.behind += other.behind;
-        self.received += other.received;
-        self.queued += other.queued;
-        self.missing += other.missing;
-        self.wrong_later += other.wrong_later;
-        self.unanswered += other.unanswered;
-        self.unsent += other.unsent;
-        self.reopened += other.reopened;
-        self.overdue += other.overdue;
-        self.redirected += other.redirected;
-        self.script_ns += other.script_ns;
-        self.sockets.connect += other.sockets.connect;
-        self.sockets.read += other.sockets.read;
-        self.sockets.write += other.sockets.write;
-        self.sockets.timeout += other.sockets.timeout;
-        for (kind, count) in other.wrong {
-            *self.wrong.entry(kind).or_default() += count;
-        }
-    }
+/// A request that has got its reply, or will get none.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Finished<'a> {
+    /// Due time, relative to the start of the run.
+    pub(crate) due: Nanos,
+    /// Time since `due`. For a request without a reply, this is a lower bound.
+    pub(crate) latency: Nanos,
+    pub(crate) has_failed: bool,
+    /// Index of the request's row in [`Breakdown::by_name`].
+    pub(crate) name: Option<usize>,
+    pub(crate) reply: ReplyDetails<'a>,
 }
 
 /// The results of one load thread, or of several merged.
-#[derive(Debug)]
+#[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Record {
     /// The measurement window.
     pub(crate) measured: Window,
+    /// Whether replies after the window count as measured, as in a run of a fixed request count.
+    pub(crate) counts_late_replies: bool,
     /// Length of a time slice.
+    #[serde(with = "NanosDef")]
     pub(crate) slice: Nanos,
-    /// Latencies in nanoseconds, one histogram for each slice of the measured time.
-    pub(crate) slices: Vec<Histogram<u64>>,
+    /// The requests that were due in each slice of the measured time.
+    pub(crate) slices: Vec<Row>,
     /// Delay from due time to send, for requests that found a free connection.
-    pub(crate) lateness: Histogram<u64>,
+    pub(crate) lateness: Latencies,
     /// Latencies from the actual send time, as a closed-loop tool would report them.
-    pub(crate) uncorrected: Histogram<u64>,
+    pub(crate) uncorrected: Latencies,
     /// For each thread, the number of replies that arrived in each slice.
     replies: Vec<Vec<u64>>,
+    /// Arrival time of the last reply.
+    #[serde(with = "NanosDef")]
+    pub(crate) last_reply: Nanos,
     /// The time at which the script stopped the thread. For several threads, the latest one, if all
     /// were stopped.
+    #[serde(skip)]
     pub(crate) stopped_at: Option<Nanos>,
     /// Per-request samples, if requested.
+    #[serde(skip)]
     pub(crate) samples: Option<Vec<Sample>>,
+    /// End time of each row of [`Breakdown::by_step`].
+    #[serde(skip)]
+    pub(crate) step_ends: Vec<Nanos>,
+    pub(crate) breakdown: Breakdown,
+    pub(crate) phases: Phases,
     pub(crate) counts: Counts,
-}
-
-/// Creates a histogram for nanosecond values with three significant digits.
-pub(crate) fn histogram() -> Histogram<u64> {
-    Histogram::new_with_bounds(1, MAX_LATENCY_NS, 3).expect("the bounds are in order")
 }
 
 impl Record {
     /// Creates an empty record. If `keep` is set, it keeps a [`Sample`] for every request.
     pub(crate) fn new(measured: Window, keep: bool) -> Self {
         let span = measured.to.since(measured.from);
-        let fits = |ms: &&u64| span.0.div_ceil(**ms * Nanos::MILLISECOND.0) <= MAX_SLICES;
-        let ms = SLICES_MS.iter().find(fits).unwrap_or(&SLICES_MS[SLICES_MS.len() - 1]);
-        let slice = Nanos(ms * Nanos::MILLISECOND.0);
+        let mut lengths = SLICES_MS.iter().map(|ms| ms * Nanos::MILLISECOND.0);
+        let (slice, count) = if span == UNBOUNDED {
+            (SLICES_MS[0] * Nanos::MILLISECOND.0, MAX_SLICES)
+        } else {
+            let hours = span.0.div_ceil(MAX_SLICES).next_multiple_of(3_600 * Nanos::SECOND.0);
+            let slice =
+                lengths.find(|length| span.0.div_ceil(*length) <= MAX_SLICES).unwrap_or(hours);
+            (slice, span.0.div_ceil(slice))
+        };
         Self {
             measured,
-            slice,
-            slices: (0..span.0.div_ceil(slice.0)).map(|_| histogram()).collect(),
-            lateness: histogram(),
-            uncorrected: histogram(),
-            replies: vec![vec![0; span.0.div_ceil(slice.0) as usize]],
+            counts_late_replies: false,
+            slice: Nanos(slice),
+            slices: vec![Row::default(); count as usize],
+            lateness: Latencies::default(),
+            uncorrected: Latencies::default(),
+            replies: vec![vec![0; count as usize]],
+            last_reply: Nanos(0),
             stopped_at: None,
             samples: keep.then(Vec::new),
+            step_ends: Vec::new(),
+            breakdown: Breakdown::default(),
+            phases: Phases::default(),
             counts: Counts::default(),
+        }
+    }
+
+    /// Removes the per-thread counts from an empty record, so that it only collects other records.
+    pub(crate) fn without_threads(self) -> Self {
+        Self { replies: Vec::new(), ..self }
+    }
+
+    /// Whether a reply that arrives at time `at` belongs to the measurement.
+    pub(crate) fn counts_reply(&self, at: Nanos) -> bool {
+        self.measured.holds(at) || (self.counts_late_replies && at >= self.measured.to)
+    }
+
+    /// Returns the index of the slice that holds `at`, a time in the measurement window.
+    fn slice_at(&mut self, at: Nanos) -> usize {
+        loop {
+            let index = (at.since(self.measured.from).0 / self.slice.0) as usize;
+            if index < self.slices.len() {
+                return index;
+            }
+            self.double_slices();
+        }
+    }
+
+    /// Merges neighboring slices, to make room in a run of unknown length.
+    fn double_slices(&mut self) {
+        self.slice = Nanos(2 * self.slice.0);
+        for index in 1..self.slices.len() {
+            let row = std::mem::take(&mut self.slices[index]);
+            self.slices[index / 2].merge(&row);
+            for thread in &mut self.replies {
+                let replies = std::mem::take(&mut thread[index]);
+                thread[index / 2] += replies;
+            }
         }
     }
 
     /// Counts a reply that arrived at time `at`.
     pub(crate) fn note_reply(&mut self, at: Nanos, verdict: Verdict) {
+        self.last_reply = at;
         self.counts.behind += u64::from(at > self.measured.to.after(BEHIND));
-        let is_measured = self.measured.holds(at);
-        if is_measured {
-            self.counts.answered += 1;
-            self.replies[0][(at.since(self.measured.from).0 / self.slice.0) as usize] += 1;
+        let is_measured = self.counts_reply(at);
+        self.counts.answered += u64::from(is_measured);
+        if self.measured.holds(at) {
+            let slice = self.slice_at(at);
+            self.replies[0][slice] += 1;
         }
         match verdict {
             Verdict::Missing if is_measured => self.counts.missing += 1,
@@ -208,30 +188,48 @@ impl Record {
         }
     }
 
-    /// Records the latency of a request that was due at `due`. For a request without a reply,
-    /// `latency` is a lower bound.
-    pub(crate) fn note_latency(&mut self, due: Nanos, latency: Nanos) {
-        if self.measured.holds(due) {
-            let slice = (due.since(self.measured.from).0 / self.slice.0) as usize;
-            self.slices[slice].saturating_record(latency.0.max(1));
-        }
+    /// Records a request's latency and result in its time slice and its breakdown rows.
+    pub(crate) fn note_finished(&mut self, request: Finished<'_>) {
+        let Finished { due, latency, has_failed, name, reply } = request;
         if let Some(samples) = &mut self.samples {
             samples.push(Sample { due, latency });
         }
+        if !self.measured.holds(due) {
+            return;
+        }
+        let slice = self.slice_at(due);
+        self.slices[slice].record(latency, has_failed);
+        let step = self.step_ends.partition_point(|end| *end <= due);
+        if let Some(row) = self.breakdown.by_step.get_mut(step) {
+            row.record(latency, has_failed);
+        }
+        if let Some(name) = name {
+            self.breakdown.by_name[name].record(latency, has_failed);
+        }
+        if let Some(status) = reply.status {
+            self.breakdown.status_row(status).record(latency, has_failed);
+        }
+        if !reply.server_timing.is_empty() {
+            self.phases.note_server_timing(reply.server_timing);
+        }
+    }
+
+    /// Records the latency of a successful request without a name.
+    #[cfg(test)]
+    pub(crate) fn note_latency(&mut self, due: Nanos, latency: Nanos) {
+        self.note_finished(Finished { due, latency, ..Finished::default() });
     }
 
     /// Records the send delay of a request that was due at `due`.
     pub(crate) fn note_lateness(&mut self, due: Nanos, lateness: Nanos) {
         if self.measured.holds(due) {
-            self.lateness.saturating_record(lateness.0.max(1));
+            self.lateness.record(lateness);
         }
     }
 
-    /// Records the latency from the actual send time of a request that was due at `due`.
-    pub(crate) fn note_uncorrected(&mut self, due: Nanos, latency: Nanos) {
-        if self.measured.holds(due) {
-            self.uncorrected.saturating_record(latency.0.max(1));
-        }
+    /// The number of replies that arrived in the slice at `index`.
+    pub(crate) fn replies_in(&self, index: usize) -> u64 {
+        self.replies.iter().filter_map(|thread| thread.get(index)).sum()
     }
 
     /// Returns a histogram of per-thread replies per second, sampled in each slice of the first
@@ -249,9 +247,9 @@ impl Record {
 
     /// Returns the latencies of the whole measurement window.
     pub(crate) fn latency(&self) -> Histogram<u64> {
-        let mut all = histogram();
-        self.slices.iter().for_each(|slice| add(&mut all, slice));
-        all
+        let mut all = Latencies::default();
+        self.slices.iter().for_each(|slice| all.merge(&slice.latency));
+        all.into_histogram()
     }
 
     /// Returns the latencies of the requests due within any of `windows`. Empty unless samples were
@@ -267,11 +265,17 @@ impl Record {
     }
 
     /// Merges the record of another thread of the same run.
-    pub(crate) fn absorb(&mut self, other: Self) {
+    pub(crate) fn absorb(&mut self, mut other: Self) {
         assert_eq!(self.measured, other.measured, "threads of one run");
-        self.slices.iter_mut().zip(&other.slices).for_each(|(ours, theirs)| add(ours, theirs));
-        add(&mut self.lateness, &other.lateness);
-        add(&mut self.uncorrected, &other.uncorrected);
+        while self.slice != other.slice {
+            if self.slice < other.slice { self.double_slices() } else { other.double_slices() }
+        }
+        self.slices.iter_mut().zip(&other.slices).for_each(|(ours, theirs)| ours.merge(theirs));
+        self.lateness.merge(&other.lateness);
+        self.uncorrected.merge(&other.uncorrected);
+        self.breakdown.merge(&other.breakdown);
+        self.phases.merge(&other.phases);
+        self.last_reply = self.last_reply.max(other.last_reply);
         self.replies.extend(other.replies);
         self.stopped_at = self.stopped_at.zip(other.stopped_at).map(|(a, b)| a.max(b));
         if let (Some(ours), Some(theirs)) = (&mut self.samples, other.samples) {
@@ -279,10 +283,6 @@ impl Record {
         }
         self.counts.add(other.counts);
     }
-}
-
-pub(crate) fn add(sum: &mut Histogram<u64>, part: &Histogram<u64>) {
-    sum.add(part).expect("all have the same bounds");
 }
 
 #[cfg(test)]
@@ -308,15 +308,19 @@ mod tests {
 
     #[test]
     fn slices_cover_window_and_are_bounded() {
-        for (seconds, slice_ms, slices) in
-            [(1, 100, 10), (30, 200, 150), (3_600, 20_000, 180), (86_400, 600_000, 144)]
-        {
+        for (seconds, slice_ms, slices) in [
+            (1, 100, 10),
+            (30, 200, 150),
+            (3_600, 20_000, 180),
+            (86_400, 600_000, 144),
+            (2_592_000, 14_400_000, 180),
+        ] {
             let second = Nanos::SECOND.0;
             let mut record = Record::new(window(second, (seconds + 1) * second), false);
             assert_eq!(record.slice.0, slice_ms * Nanos::MILLISECOND.0, "{seconds} s");
             assert_eq!(record.slices.len(), slices, "{seconds} s");
             record.note_latency(Nanos((seconds + 1) * second - 1), Nanos(5));
-            assert_eq!(record.slices[slices - 1].len(), 1);
+            assert_eq!(record.slices[slices - 1].latency.len(), 1);
         }
     }
 
@@ -349,9 +353,27 @@ mod tests {
     }
 
     #[test]
+    fn a_run_of_unknown_length_keeps_its_number_of_slices() {
+        let [mut short, mut long] = [(); 2].map(|()| Record::new(window(0, UNBOUNDED.0), false));
+        short.note_latency(Nanos(19 * Nanos::SECOND.0), Nanos(5));
+        long.note_latency(Nanos(30 * Nanos::SECOND.0), Nanos(5));
+        short.absorb(long);
+        assert_eq!((short.slice.0, short.slices.len()), (200 * Nanos::MILLISECOND.0, 200));
+        assert_eq!([95, 150].map(|index| short.slices[index].latency.len()), [1, 1]);
+    }
+
+    #[test]
+    fn serialization_loses_nothing() {
+        let mut record = Record::new(window(0, 1_000), false);
+        (0..1_000).for_each(|n| record.note_latency(Nanos(n), Nanos(n * n * n)));
+        let copy: Record = serde_json::from_str(&serde_json::to_string(&record).unwrap()).unwrap();
+        assert!(copy.latency() == record.latency());
+    }
+
+    #[test]
     fn error_kinds_are_bounded() {
         let mut counts = Counts::default();
         (0..1_000).for_each(|n| counts.note_wrong(format!("error {n}")));
-        assert_eq!((counts.wrong.len(), counts.all_wrong()), (MAX_KINDS + 1, 1_000));
+        assert_eq!((counts.wrong.len(), counts.all_wrong()), (counts::MAX_KINDS + 1, 1_000));
     }
 }

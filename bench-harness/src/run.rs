@@ -11,12 +11,13 @@ use dataplane::net;
 use hdrhistogram::Histogram;
 use shards::time::Nanos;
 
+use crate::agents::AgentSummary;
 use crate::clients::redis::{BlockingClient, Topology};
 use crate::disturb::{Disturb, Windows};
 use crate::interrupt::Interrupt;
 use crate::machine::LostTime;
-use crate::plan::{Plan, Work};
-use crate::progress::{LiveCounts, Progress};
+use crate::plan::{Pace, Plan, Work};
+use crate::progress::{LiveCounts, Progress, Snapshot};
 use crate::record::Record;
 #[cfg(test)]
 use crate::record::Window;
@@ -49,6 +50,29 @@ pub(crate) struct Outcome {
     pub(crate) has_spare_cores: bool,
     /// The script of the run, whose `done` has not been called yet.
     pub(crate) script: Option<Session>,
+    /// The agents that sent the load. Empty if this process sent it.
+    pub(crate) agents: Vec<AgentSummary>,
+}
+
+/// Starts a run and watches its progress: the terminal, or the coordinator of an agent.
+pub(crate) trait Supervisor {
+    /// Returns the start time of the schedule on the monotonic clock. Called once all threads are
+    /// connected.
+    fn start_time(&mut self) -> Result<Nanos, String>;
+
+    /// Receives the counters of the load threads about every [`CHECK_INTERVAL`].
+    fn observe(&mut self, threads: &[LiveCounts]);
+}
+
+impl Supervisor for Progress {
+    fn start_time(&mut self) -> Result<Nanos, String> {
+        self.restart();
+        Ok(clock::monotonic().after(START_DELAY))
+    }
+
+    fn observe(&mut self, threads: &[LiveCounts]) {
+        self.show(|| Snapshot::of(threads));
+    }
 }
 
 /// The result of one load thread.
@@ -79,7 +103,7 @@ pub(crate) fn prepare(plan: &Plan) -> Result<(), String> {
     match &plan.work {
         Work::Redis { fill: 0, .. } | Work::Http(_) | Work::Http2(_) | Work::Script(_) => Ok(()),
         Work::Memcached(work) if work.fill == 0 => Ok(()),
-        Work::Memcached(work) => work.fill(plan.target.address, plan.seed),
+        Work::Memcached(work) => work.fill(&plan.target, plan.seed),
         Work::Redis { work, fill } if work.is_cluster => {
             BlockingClient::fill_cluster(plan, work, *fill)
         }
@@ -98,6 +122,21 @@ pub(crate) fn run(
     disturb: Option<&Disturb>,
     interrupt: &Interrupt,
     quiet: bool,
+) -> Result<Outcome, String> {
+    // No progress line with `--disturb`, because the run's length is not known in advance.
+    let mut progress = Progress::new(plan.measured().to, quiet || disturb.is_some());
+    run_supervised(plan, disturb, interrupt, &mut progress)
+}
+
+/// Runs the load to completion, from the start time that `supervisor` chooses.
+///
+/// # Errors
+/// Returns a one-line message if the run fails without a result.
+pub(crate) fn run_supervised(
+    plan: &Plan,
+    disturb: Option<&Disturb>,
+    interrupt: &Interrupt,
+    supervisor: &mut dyn Supervisor,
 ) -> Result<Outcome, String> {
     let files = net::raise_file_limit();
     if files < plan.connections as u64 + OWN_DESCRIPTORS {
@@ -126,7 +165,7 @@ pub(crate) fn run(
         scripts: script.as_ref().map_or_else(Vec::new, |script| script.threads().to_vec()),
         cluster,
     };
-    let outcome = run_threads(&shared, disturb, interrupt, quiet)?;
+    let outcome = run_threads(&shared, disturb, interrupt, supervisor)?;
     script.iter().try_for_each(Session::flush_output).map_err(|error| error.to_string())?;
     let cores = core_affinity::get_core_ids().map_or(0, |cores| cores.len());
     Ok(Outcome { script, has_spare_cores: plan.cores.len() < cores, ..outcome })
@@ -136,7 +175,7 @@ fn run_threads(
     shared: &Shared<'_>,
     disturb: Option<&Disturb>,
     interrupt: &Interrupt,
-    quiet: bool,
+    supervisor: &mut dyn Supervisor,
 ) -> Result<Outcome, String> {
     let plan = shared.plan;
     std::thread::scope(|scope| {
@@ -158,7 +197,7 @@ fn run_threads(
                 }
             }
         }
-        let (start, began) = (clock::monotonic().after(START_DELAY), SystemTime::now());
+        let (start, began) = (supervisor.start_time()?, SystemTime::now());
         for thread in &starts {
             // A thread that has exited has already sent its error, which `wait` receives.
             let _ = thread.send(start);
@@ -170,8 +209,7 @@ fn run_threads(
                 windows
             })
         });
-        // No progress line with `--disturb`, because the run's length is not known in advance.
-        let mut outcome = wait(shared, &finished, interrupt, start, quiet || disturb.is_some())?;
+        let mut outcome = wait(shared, &finished, interrupt, start, supervisor)?;
         outcome.began = began;
         if let Some(disturbing) = disturbing {
             if !shared.stop.load(Ordering::Relaxed) {
@@ -202,10 +240,9 @@ fn wait(
     finished: &Receiver<Message>,
     interrupt: &Interrupt,
     start: Nanos,
-    quiet: bool,
+    supervisor: &mut dyn Supervisor,
 ) -> Result<Outcome, String> {
     let measured = shared.plan.measured();
-    let mut progress = Progress::new(measured.to, quiet);
     let before = LostTime::so_far();
     let mut all: Option<Outcome> = None;
     let mut cut_at = None;
@@ -226,12 +263,17 @@ fn wait(
             cut_at = Some(clock::monotonic().since(start));
             shared.stop.store(true, Ordering::Relaxed);
         }
-        if let Some(progress) = &mut progress {
-            progress.show(&shared.live);
-        }
+        supervisor.observe(&shared.live);
     }
     let mut outcome = all.ok_or("no load thread ran")?;
     outcome.lost.stolen = LostTime::so_far().since(before).stolen;
+    if shared.plan.count.is_some() {
+        let until_last_reply = outcome.record.last_reply.since(measured.from);
+        outcome.measured = match shared.plan.pace {
+            Pace::Open(_) => outcome.measured.max(until_last_reply),
+            Pace::Closed { .. } => until_last_reply,
+        };
+    }
     if let Some(at) = outcome.record.stopped_at.filter(|at| *at < measured.to) {
         outcome.measured = at.since(measured.from);
     }
@@ -264,6 +306,7 @@ impl Outcome {
             windows: None,
             has_spare_cores: false,
             script: None,
+            agents: Vec::new(),
         }
     }
 }
@@ -275,6 +318,12 @@ impl Outcome {
             Some(windows) => self.record.within(&windows.idle),
             None => self.record.latency(),
         }
+    }
+
+    /// Returns the outcome of a run in which nothing was sent.
+    pub(crate) fn empty(plan: &Plan) -> Self {
+        let (record, zero) = (thread::new_record(plan, false).without_threads(), Nanos(0));
+        Self::of(ThreadResult { record, cpu: zero, wall: zero, waited: zero }, zero)
     }
 
     fn of(seen: ThreadResult, measured: Nanos) -> Self {
@@ -289,6 +338,7 @@ impl Outcome {
             windows: None,
             has_spare_cores: false,
             script: None,
+            agents: Vec::new(),
         }
     }
 

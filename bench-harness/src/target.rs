@@ -1,7 +1,9 @@
 //! Parses and resolves the target URL.
 
-use std::io;
+use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -35,6 +37,8 @@ pub(crate) struct Target {
     pub(crate) address: SocketAddr,
     /// All addresses of the host, in the resolver's order.
     pub(crate) addresses: Vec<SocketAddr>,
+    /// The Unix socket to which the load is sent instead of `address`.
+    pub(crate) unix_socket: Option<PathBuf>,
     /// Host and port as written in the URL, for the `Host` header.
     pub(crate) authority: String,
     /// Path and query. For Redis, the optional database number.
@@ -49,6 +53,23 @@ impl Target {
     /// # Errors
     /// Returns a one-line message that says what was expected.
     pub(crate) fn parse(url: &str) -> Result<Self, String> {
+        Self::parse_with(url, |host| Ok(host.to_socket_addrs()?.collect()))
+    }
+
+    /// Parses `url` without a DNS lookup, for a target that this process does not reach by TCP. The
+    /// address of a host name is left unspecified.
+    pub(crate) fn parse_unresolved(url: &str) -> Result<Self, String> {
+        Self::parse_with(url, |host| {
+            let port =
+                host.rsplit(':').next().unwrap_or_default().parse().map_err(io::Error::other)?;
+            Ok(vec![host.parse().unwrap_or(SocketAddr::from(([0; 4], port)))])
+        })
+    }
+
+    fn parse_with(
+        url: &str,
+        resolve: fn(&str) -> io::Result<Vec<SocketAddr>>,
+    ) -> Result<Self, String> {
         // An unescaped password may reach up to the last `@`, so errors show only what follows it.
         let wrong = |reason: &str| match url.rsplit_once('@') {
             Some((_, rest)) => {
@@ -79,10 +100,8 @@ impl Target {
         };
         let bare = authority.rsplit_once(':').is_none_or(|(_, port)| port.contains(']'));
         let full = if bare { format!("{authority}:{port}") } else { authority.to_owned() };
-        let addresses: Vec<SocketAddr> = full
-            .to_socket_addrs()
-            .map_err(|error| wrong(&format!("no such host or port: {error}")))?
-            .collect();
+        let addresses =
+            resolve(&full).map_err(|error| wrong(&format!("no such host or port: {error}")))?;
         let address = *addresses.first().ok_or_else(|| wrong("the host has no address"))?;
         let login = login.map(|login| {
             let without_colon = if scheme == Scheme::Http { (login, "") } else { ("", login) };
@@ -91,7 +110,7 @@ impl Target {
         });
         let path = if path.starts_with('/') { path.to_owned() } else { format!("/{path}") };
         let authority = authority.to_owned();
-        Ok(Self { scheme, is_tls, address, addresses, authority, path, login })
+        Ok(Self { scheme, is_tls, address, addresses, unix_socket: None, authority, path, login })
     }
 
     /// Chooses the first address that accepts a connection, if the host has several.
@@ -134,6 +153,29 @@ impl Target {
         };
         host.trim_start_matches('[').trim_end_matches(']')
     }
+}
+
+/// A blocking connection: TCP or a Unix socket, with or without TLS.
+pub(crate) trait Stream: Read + Write + Send {}
+impl<S: Read + Write + Send> Stream for S {}
+
+/// Connects to `unix_socket`, or else to `address`. `timeout` applies to each read and write.
+pub(crate) fn connect_blocking(
+    address: SocketAddr,
+    unix_socket: Option<&Path>,
+    timeout: Duration,
+) -> io::Result<Box<dyn Stream>> {
+    if let Some(path) = unix_socket {
+        let stream = UnixStream::connect(path)?;
+        stream.set_read_timeout(Some(timeout))?;
+        stream.set_write_timeout(Some(timeout))?;
+        return Ok(Box::new(stream));
+    }
+    let stream = TcpStream::connect(address)?;
+    stream.set_nodelay(true)?;
+    stream.set_read_timeout(Some(timeout))?;
+    stream.set_write_timeout(Some(timeout))?;
+    Ok(Box::new(stream))
 }
 
 /// Opens a connection and closes it again.

@@ -4,6 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use hdrhistogram::Histogram;
 use serde::Deserialize;
 use shards::time::Nanos;
 
@@ -17,19 +18,41 @@ use crate::units::{self, show_ns};
 #[derive(Clone, Debug, Default, Args)]
 #[command(next_help_heading = "Thresholds (exit status 3)")]
 pub(crate) struct ThresholdOptions {
-    /// Fail if the 99th percentile is above this time.
-    #[arg(long, value_name = "TIME", value_parser = |text: &str| units::time("time", text))]
-    max_p99: Option<Nanos>,
+    /// Fail if the 99th percentile is above this time. With NAME, that of one request or command.
+    /// Can be repeated.
+    #[arg(long, value_name = "[NAME=]TIME", value_parser = |text: &str| Limit::parse(text, |time| units::time("time", time)))]
+    max_p99: Vec<Limit<Nanos>>,
     /// Fail if more than this percentage of the requests get an error or no response. Fewer
-    /// errors then leave the run valid.
-    #[arg(long, value_name = "PERCENT", value_parser = percentage)]
-    max_error_rate: Option<f64>,
+    /// errors then leave the run valid. With NAME, of one request or command. Can be repeated.
+    #[arg(long, value_name = "[NAME=]PERCENT", value_parser = |text: &str| Limit::parse(text, percentage))]
+    max_error_rate: Vec<Limit<f64>>,
     /// Fail if p50, p99 or the throughput is worse than in this result of --json.
     #[arg(long, value_name = "FILE")]
     baseline: Option<PathBuf>,
     /// Tolerance of --baseline [default: 10%].
     #[arg(long, value_name = "PERCENT", value_parser = percentage, requires = "baseline")]
     max_regression: Option<f64>,
+}
+
+/// A threshold for the whole run, or for the requests of one name.
+#[derive(Clone, Debug)]
+struct Limit<T> {
+    name: Option<String>,
+    value: T,
+}
+
+impl<T: Copy> Limit<T> {
+    /// Parses `[NAME=]VALUE`. The name may contain `=`, as a query does.
+    fn parse<E>(text: &str, parse_value: fn(&str) -> Result<T, E>) -> Result<Self, E> {
+        let (name, value) =
+            text.rsplit_once('=').map_or((None, text), |(name, value)| (Some(name.into()), value));
+        Ok(Self { name, value: parse_value(value)? })
+    }
+
+    /// The last of the limits that are given for `name`, or for the whole run.
+    fn find(limits: &[Self], name: Option<&str>) -> Option<T> {
+        limits.iter().rfind(|limit| limit.name.as_deref() == name).map(|limit| limit.value)
+    }
 }
 
 const DEFAULT_MAX_REGRESSION: f64 = 10.0;
@@ -87,7 +110,7 @@ impl Baseline {
             return Err(BaselineError::Errors(path.into()));
         }
         let load = |model: &str, rate: Option<f64>, connections: usize| {
-            let rate = rate.map(|rate| format!(", {rate:.0} requests a second"));
+            let rate = rate.map(|rate| format!(", {} requests a second", units::show_rate(rate)));
             format!("{model}{}, {connections} connections", rate.unwrap_or_default())
         };
         let saved = load(&baseline.model, baseline.rate, baseline.connections);
@@ -132,41 +155,82 @@ impl Baseline {
 pub(crate) struct Thresholds {
     options: ThresholdOptions,
     baseline: Option<Baseline>,
+    /// The names of the rows of the run's breakdown.
+    names: Vec<String>,
 }
 
 impl Thresholds {
     /// Creates the thresholds. Reads the baseline file before the run, so that an invalid file
     /// fails early.
-    pub(crate) fn new(options: ThresholdOptions, plan: &Plan) -> Result<Self, BaselineError> {
-        let max_error_rate = options.max_error_rate.unwrap_or(0.0);
+    pub(crate) fn new(options: ThresholdOptions, plan: &Plan) -> Result<Self, String> {
+        let names = plan.names.rows.clone();
+        let named = options.max_p99.iter().map(|limit| &limit.name);
+        let mut named =
+            named.chain(options.max_error_rate.iter().map(|limit| &limit.name)).flatten();
+        if let Some(unknown) = named.find(|name| !names.contains(name)) {
+            let known = &names[..names.len().min(10)];
+            return Err(format!("a threshold names {unknown:?}, but the requests are {known:?}"));
+        }
+        let max_error_rate =
+            options.max_error_rate.iter().map(|limit| limit.value).fold(0.0, f64::max);
         let baseline =
             options.baseline.as_deref().map(|path| Baseline::read(path, plan, max_error_rate));
-        Ok(Self { baseline: baseline.transpose()?, options })
+        Ok(Self {
+            baseline: baseline.transpose().map_err(|error| error.to_string())?,
+            options,
+            names,
+        })
     }
 
     /// Whether failed requests are checked against a threshold, instead of invalidating the run.
-    pub(crate) fn judges_errors(&self) -> bool {
-        self.options.max_error_rate.is_some()
+    pub(crate) fn judges_errors(&self, outcome: &Outcome) -> bool {
+        let has_limit = |name| Limit::find(&self.options.max_error_rate, name).is_some();
+        let mut rows = self.names.iter().zip(&outcome.record.breakdown.by_name);
+        has_limit(None)
+            || (!self.options.max_error_rate.is_empty()
+                && rows.all(|(name, row)| row.errors == 0 || has_limit(Some(name))))
     }
 
-    /// One sentence for each threshold that the run has missed.
-    pub(crate) fn failures(&self, outcome: &Outcome) -> Vec<String> {
-        let ThresholdOptions { max_p99, max_error_rate, max_regression, .. } = self.options;
-        if max_p99.is_none() && max_error_rate.is_none() && self.baseline.is_none() {
-            return Vec::new();
-        }
-        let (latency, mut failures) = (outcome.latency(), Vec::new());
-        if outcome.interrupted || latency.is_empty() {
-            return vec!["the thresholds need a complete run".into()];
+    /// Checks the latencies and the error rate of the requests of one name, or of the whole run.
+    fn check_limits(
+        &self,
+        name: Option<&str>,
+        latency: &Histogram<u64>,
+        error_rate: f64,
+    ) -> Vec<String> {
+        let max_p99 = Limit::find(&self.options.max_p99, name);
+        let max_error_rate = Limit::find(&self.options.max_error_rate, name);
+        let (of, mut failures) =
+            (name.map(|name| format!(" of {name}")).unwrap_or_default(), Vec::new());
+        if latency.is_empty() && (max_p99.is_some() || max_error_rate.is_some()) {
+            failures.push(format!("no request{of} was measured"));
         }
         let p99 = latency.value_at_quantile(0.99);
         if let Some(limit) = max_p99.filter(|limit| p99 > limit.0) {
             let (p99, limit) = (show_ns(p99 as f64), show_ns(limit.0 as f64));
-            failures.push(format!("p99 is {p99}, above the limit of {limit}"));
+            failures.push(format!("p99{of} is {p99}, above the limit of {limit}"));
         }
-        let errors = outcome.record.counts.error_rate() * 100.0;
+        let errors = error_rate * 100.0;
         if let Some(limit) = max_error_rate.filter(|limit| errors > *limit) {
-            failures.push(format!("the error rate is {errors:.3} %, above the limit of {limit} %"));
+            failures
+                .push(format!("the error rate{of} is {errors:.3} %, above the limit of {limit} %"));
+        }
+        failures
+    }
+
+    /// One sentence for each threshold that the run has missed.
+    pub(crate) fn failures(&self, outcome: &Outcome) -> Vec<String> {
+        let ThresholdOptions { max_p99, max_error_rate, max_regression, .. } = &self.options;
+        if max_p99.is_empty() && max_error_rate.is_empty() && self.baseline.is_none() {
+            return Vec::new();
+        }
+        let latency = outcome.latency();
+        if outcome.interrupted || latency.is_empty() {
+            return vec!["the thresholds need a complete run".into()];
+        }
+        let mut failures = self.check_limits(None, &latency, outcome.record.counts.error_rate());
+        for (name, row) in self.names.iter().zip(&outcome.record.breakdown.by_name) {
+            failures.extend(self.check_limits(Some(name), &row.latency, row.error_rate()));
         }
         if let Some(baseline) = &self.baseline {
             let tolerance = max_regression.unwrap_or(DEFAULT_MAX_REGRESSION);
@@ -186,14 +250,14 @@ mod tests {
         let mut outcome = Outcome::without_fault();
         outcome.record.counts.answered = 100;
         outcome.record.counts.wrong.insert("status 500".into(), 2);
-        Thresholds { options, baseline }.failures(&outcome).join("; ")
+        Thresholds { options, baseline, names: Vec::new() }.failures(&outcome).join("; ")
     }
 
     #[test]
     fn limits_fail_only_when_exceeded() {
         let limits = |p99, errors| ThresholdOptions {
-            max_p99: Some(Nanos(p99)),
-            max_error_rate: Some(errors),
+            max_p99: vec![Limit { name: None, value: Nanos(p99) }],
+            max_error_rate: vec![Limit { name: None, value: errors }],
             ..ThresholdOptions::default()
         };
         assert_eq!(failures(limits(51_000, 2.0), None), "");

@@ -2,29 +2,24 @@
 
 use std::fmt::Debug;
 use std::io;
-use std::net::{SocketAddr, TcpStream};
-use std::path::PathBuf;
+use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::Arc;
 
 use dataplane::driver::Security;
-use dataplane::tls::{RootCertStore, authorities, server_verifier};
+use dataplane::tls::{RootCertStore, authorities, normalize_pem, server_verifier};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{CryptoProvider, aws_lc_rs, verify_tls12_signature, verify_tls13_signature};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::crypto::{CryptoProvider, aws_lc_rs};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{
-    ClientConfig, ClientConnection, DigitallySignedStruct, Error, SignatureScheme, StreamOwned,
+    ClientConfig, ClientConnection, DigitallySignedStruct, Error, InconsistentKeys,
+    SignatureScheme, StreamOwned,
 };
 
-use crate::target::{Scheme, Target};
-
-/// Which server certificates to accept.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Trust {
-    /// Certificates that chain to the system's roots or to those in an optional PEM file.
-    Known(Option<PathBuf>),
-    /// Accepts any server certificate.
-    All,
-}
+use crate::options::LoadOptions;
+use crate::target::{Scheme, Stream, Target};
 
 /// A rustls client configuration and the expected server name. Clones share a session cache.
 #[derive(Clone, Debug)]
@@ -37,24 +32,28 @@ impl ClientTls {
     /// Creates the TLS configuration for `target`.
     ///
     /// # Errors
-    /// Returns a one-line message if the configuration or the CA file is invalid.
-    pub(crate) fn new(target: &Target, trust: &Trust, is_http2: bool) -> Result<Self, String> {
+    /// Returns a one-line message if the configuration or one of its files is invalid.
+    pub(crate) fn new(target: &Target, options: &LoadOptions) -> Result<Self, String> {
         let wrong = |error: &dyn std::fmt::Display| format!("TLS cannot be set up: {error}");
         let provider = Arc::new(aws_lc_rs::default_provider());
         let builder = ClientConfig::builder_with_provider(provider.clone())
             .with_safe_default_protocol_versions()
             .map_err(|error| wrong(&error))?;
-        let builder = match trust {
-            Trust::Known(file) => {
-                builder.dangerous().with_custom_certificate_verifier(known(file.as_ref())?)
-            }
-            Trust::All => builder
-                .dangerous()
-                .with_custom_certificate_verifier(Arc::new(AnyCertificate(provider))),
+        let verifier = match options.insecure {
+            true => Arc::new(AnyCertificate(provider.clone())),
+            false => known(options)?,
         };
-        let mut config = builder.with_no_client_auth();
+        let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
+        let mut config = match &options.cert {
+            Some(file) => {
+                let identity = client_identity(file, options, &provider)?;
+                builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity)))
+            }
+            None => builder.with_no_client_auth(),
+        };
         if target.scheme == Scheme::Http {
-            config.alpn_protocols = vec![if is_http2 { "h2" } else { "http/1.1" }.into()];
+            config.alpn_protocols =
+                vec![if options.uses_http2() { "h2" } else { "http/1.1" }.into()];
         }
         let name = ServerName::try_from(target.host().to_owned()).map_err(|error| wrong(&error))?;
         Ok(Self { config: Arc::new(config), name })
@@ -73,8 +72,8 @@ impl ClientTls {
     /// Wraps a blocking connection in TLS.
     pub(crate) fn wrap(
         &self,
-        stream: TcpStream,
-    ) -> io::Result<StreamOwned<ClientConnection, TcpStream>> {
+        stream: Box<dyn Stream>,
+    ) -> io::Result<StreamOwned<ClientConnection, Box<dyn Stream>>> {
         let tls = ClientConnection::new(self.config.clone(), self.name.clone());
         Ok(StreamOwned::new(tls.map_err(io::Error::other)?, stream))
     }
@@ -83,6 +82,9 @@ impl ClientTls {
 /// Appends a hint about `--cacert` and `--insecure` to certificate errors.
 pub(crate) fn explain(error: io::Error) -> io::Error {
     match error.to_string() {
+        text if text.contains("CertificateRequired") => io::Error::other(format!(
+            "{text}; --cert FILE and --key FILE send a client certificate"
+        )),
         text if text.contains("certificate") => io::Error::other(format!(
             "{text}; --cacert FILE adds a trusted CA, and --insecure skips verification"
         )),
@@ -90,18 +92,49 @@ pub(crate) fn explain(error: io::Error) -> io::Error {
     }
 }
 
-fn known(file: Option<&PathBuf>) -> Result<Arc<dyn ServerCertVerifier>, String> {
+/// Reads the client's certificate chain from `file`, and its key from `--key` or the same file.
+fn client_identity(
+    file: &Path,
+    options: &LoadOptions,
+    provider: &CryptoProvider,
+) -> Result<CertifiedKey, String> {
+    let read = |flag: &str, path: &Path| match options.files.read(path) {
+        Ok(pem) => Ok(normalize_pem(&pem)),
+        Err(error) => Err(format!("{flag} {}: {error}", path.display())),
+    };
+    let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read("--cert", file)?).collect();
+    let chain = chain.ok().filter(|chain| !chain.is_empty());
+    let chain =
+        chain.ok_or_else(|| format!("--cert {}: expected a PEM certificate", file.display()))?;
+    let key_file = options.key.as_deref().unwrap_or(file);
+    let wrong = |reason: &str| format!("--key {}: {reason}", key_file.display());
+    let key = PrivateKeyDer::from_pem_slice(&read("--key", key_file)?)
+        .map_err(|_| wrong("expected a PEM private key without a passphrase"))?;
+    let key =
+        provider.key_provider.load_private_key(key).map_err(|error| wrong(&error.to_string()))?;
+    let identity = CertifiedKey::new(chain, key);
+    // Other errors, as for X.509 version 1, are left for the server to judge.
+    match identity.keys_match() {
+        Err(Error::InconsistentKeys(InconsistentKeys::KeyMismatch)) => {
+            Err(wrong("the key does not belong to the certificate"))
+        }
+        _ => Ok(identity),
+    }
+}
+
+fn known(options: &LoadOptions) -> Result<Arc<dyn ServerCertVerifier>, String> {
     let mut roots = RootCertStore::empty();
     // Skip unreadable system certificates. If one was needed, the handshake fails.
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    let Some(file) = file else { return server_verifier(Arc::new(roots), None) };
+    let Some(file) = &options.cacert else { return server_verifier(Arc::new(roots), None) };
     let wrong = |reason: String| format!("--cacert {}: {reason}", file.display());
-    let pem = std::fs::read(file).map_err(|error| wrong(error.to_string()))?;
+    let pem = options.files.read(file).map_err(|error| wrong(error.to_string()))?;
     roots.extend(authorities(&pem).map_err(wrong)?.roots.iter().cloned());
     server_verifier(Arc::new(roots), Some(&pem))
 }
 
-/// Accepts any certificate, but still verifies the handshake signature.
+/// Accepts any certificate. The handshake signature is not verified either: it proves nothing
+/// without a trusted certificate, and rustls cannot read the key of an X.509 version 1 certificate.
 #[derive(Debug)]
 struct AnyCertificate(Arc<CryptoProvider>);
 
@@ -119,22 +152,20 @@ impl ServerCertVerifier for AnyCertificate {
 
     fn verify_tls12_signature(
         &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
+        _message: &[u8],
+        _certificate: &CertificateDer<'_>,
+        _signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.0.signature_verification_algorithms;
-        verify_tls12_signature(message, certificate, signature, algorithms)
+        Ok(HandshakeSignatureValid::assertion())
     }
 
     fn verify_tls13_signature(
         &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
+        _message: &[u8],
+        _certificate: &CertificateDer<'_>,
+        _signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.0.signature_verification_algorithms;
-        verify_tls13_signature(message, certificate, signature, algorithms)
+        Ok(HandshakeSignatureValid::assertion())
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

@@ -4,29 +4,71 @@ use std::time::Duration;
 
 use shards::time::Nanos;
 
-/// Maximum duration that an option accepts.
-const MAX_SECONDS: u64 = 86_400;
+/// Maximum duration that an option accepts: a year.
+pub(crate) const MAX_TIME: Nanos = Nanos(366 * 86_400 * Nanos::SECOND.0);
+/// Maximum request rate, per second.
+const MAX_RATE: f64 = 20e6;
 
-/// Parses a duration such as `30s`, `1.5m`, `200ms`, `50us` or `1h`. The default unit is seconds.
+/// Parses a duration such as `30s`, `1.5m`, `1m30s`, `200ms` or `2d`. The default unit is seconds.
 pub(crate) fn time(flag: &str, text: &str) -> Result<Nanos, String> {
     let text = text.trim();
-    let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
-    let scale = match &text[digits.len()..] {
-        "" | "s" => Some(1.0),
-        "ms" => Some(1e-3),
-        "us" => Some(1e-6),
-        "m" => Some(60.0),
-        "h" => Some(3600.0),
-        _ => None,
-    };
-    scale
-        .zip(digits.parse::<f64>().ok())
-        .and_then(|(scale, number)| Duration::try_from_secs_f64(scale * number).ok())
-        .filter(|time| time.as_secs() <= MAX_SECONDS)
+    seconds(text)
+        .and_then(|seconds| Duration::try_from_secs_f64(seconds).ok())
+        .filter(|time| time.as_nanos() <= u128::from(MAX_TIME.0))
         .map(|time| Nanos(time.as_nanos() as u64))
         .ok_or_else(|| {
-            format!("{flag} {text}: expected a time from 0 to 24h, such as 30s, 1.5m or 200ms")
+            format!("{flag} {text}: expected a time from 0 to 366d, such as 30s, 1m30s or 200ms")
         })
+}
+
+/// Sums the terms of a duration, whose units must descend.
+fn seconds(text: &str) -> Option<f64> {
+    if let Ok(plain) = text.parse() {
+        return Some(plain);
+    }
+    let (mut rest, mut sum, mut previous_unit) = (text, None, f64::INFINITY);
+    while !rest.is_empty() {
+        let (number, tail) = rest.split_at(rest.find(char::is_alphabetic)?);
+        let (name, tail) =
+            tail.split_at(tail.find(|c: char| !c.is_alphabetic()).unwrap_or(tail.len()));
+        let unit = match name {
+            "us" | "µs" => 1e-6,
+            "ms" => 1e-3,
+            "s" => 1.0,
+            "m" => 60.0,
+            "h" => 3600.0,
+            "d" => 86_400.0,
+            _ => return None,
+        };
+        let number = number.parse::<f64>().ok().filter(|n| *n >= 0.0 && unit < previous_unit)?;
+        (rest, sum, previous_unit) = (tail, Some(sum.unwrap_or(0.0) + number * unit), unit);
+    }
+    sum
+}
+
+/// Parses a request rate such as `20k`, `0.5`, `6/m` or `1/10s` into requests per second. Zero is
+/// accepted.
+pub(crate) fn rate(text: &str) -> Result<f64, String> {
+    let (number, period) = text.trim().split_once('/').unwrap_or((text.trim(), "s"));
+    let number = count(number).map(|whole| whole as f64).ok().or_else(|| number.parse().ok());
+    let period = match period.starts_with(char::is_alphabetic) {
+        true => seconds(&format!("1{period}")),
+        false => seconds(period),
+    };
+    let rate = number.zip(period).map(|(number, period)| number / period);
+    rate.filter(|rate| *rate == 0.0 || (1e-6..=MAX_RATE).contains(rate)).ok_or_else(|| {
+        format!("'{text}': expected up to 20M requests a second, such as 20k, 0.5 or 6/m")
+    })
+}
+
+/// Formats a request rate, with decimals only where they matter.
+pub(crate) fn show_rate(rate: f64) -> String {
+    let scale = match rate {
+        100.0.. => 1.0,
+        1.0.. => 1e2,
+        _ => 1e6,
+    };
+    ((rate * scale).round() / scale).to_string()
 }
 
 /// Parses a count such as `64`, `20k` or `1.5M`.
@@ -44,11 +86,6 @@ pub(crate) fn count(text: &str) -> Result<u64, String> {
     // An `f64` cannot represent every integer above 2^53.
     let whole = (0.0..9e15).contains(&number) && number.fract() == 0.0;
     whole.then_some(number as u64).ok_or_else(wrong)
-}
-
-/// Parses a count that must fit in a `u32`.
-pub(crate) fn small_count(text: &str) -> Result<u32, String> {
-    count(text)?.try_into().map_err(|_| format!("'{text}': expected at most {}", u32::MAX))
 }
 
 /// Splits `9=GET {key}` into the weight and the rest. The default weight is 1.
@@ -95,11 +132,13 @@ mod tests {
             ("50us", 50_000),
             ("2m", 120_000_000_000),
             ("24h", 86_400_000_000_000),
+            ("1m30s", 90_000_000_000),
+            ("2d12h", 216_000_000_000_000),
             ("0", 0),
         ] {
             assert_eq!(time("-d", text), Ok(Nanos(ns)), "{text}");
         }
-        for bad in ["", "s", "-1", "nan", "inf", "25h", "3 s", "3d", "1e9"] {
+        for bad in ["", "s", "-1", "nan", "inf", "367d", "3 s", "1m30", "1s1m", "1m-5s", "1e9"] {
             assert!(time("-d", bad).is_err(), "{bad}");
         }
     }
@@ -112,7 +151,17 @@ mod tests {
         for bad in ["", "k", "-1", "1.5", "1.0005k", "x"] {
             assert!(count(bad).is_err(), "{bad}");
         }
-        assert!(small_count("5000M").is_err());
+    }
+
+    #[test]
+    fn rates() {
+        for (text, expected) in [("20k", 2e4), ("0.5", 0.5), ("6/m", 0.1), ("1/10s", 0.1)] {
+            assert_eq!(rate(text), Ok(expected), "{text}");
+        }
+        for bad in ["", "-1", "nan", "inf", "21M", "1/0s", "1/", "1e-30"] {
+            assert!(rate(bad).is_err(), "{bad}");
+        }
+        assert_eq!([0.25, 2.5, 1999.7].map(show_rate), ["0.25", "2.5", "2000"]);
     }
 
     #[test]

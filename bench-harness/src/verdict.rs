@@ -91,6 +91,11 @@ fn judge(pace: &Pace, outcome: &Outcome, errors: Vec<Warning>) -> Vec<Warning> {
             format!("interrupted: the results cover only the first {measured}"),
         );
     }
+    for agent in &outcome.agents {
+        if let Some(problem) = &agent.problem {
+            reason.push(Fault::Client, format!("agent {} {problem}", agent.address));
+        }
+    }
     reason.0.extend(errors);
     plan_not_achieved(outcome, &mut reason);
     let stolen = outcome.lost.stolen;
@@ -153,8 +158,11 @@ fn failed_requests(outcome: &Outcome) -> Vec<Warning> {
             format!("{later} replies after the measured time were errors or wrong"),
         ),
         (wrong, _) => {
-            let kinds: Vec<String> =
-                counts.wrong.iter().map(|(kind, count)| format!("{kind}: {count}")).collect();
+            let describe = |(kind, count)| match counts.error_messages.get(kind) {
+                Some(message) => format!("{kind}: {count}, such as {message:?}"),
+                None => format!("{kind}: {count}"),
+            };
+            let kinds: Vec<String> = counts.wrong.iter().map(describe).collect();
             reason.push(
                 Fault::Server,
                 format!("{wrong} replies were errors or wrong ({})", kinds.join(", ")),
@@ -279,12 +287,12 @@ fn sent_late(outcome: &Outcome, reason: &mut Warnings) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::arrivals::{Arrivals, Spread};
+    use crate::arrivals::Arrivals;
 
     const SECOND: Nanos = Nanos::SECOND;
 
     fn open() -> Pace {
-        Pace::Open(Arrivals { spread: Spread::Uniform, steps: Vec::new(), seed: 1 })
+        Pace::Open(Arrivals::default())
     }
 
     /// Applies `change` to a valid outcome and asserts that the only warning contains `message`.

@@ -13,7 +13,7 @@ use shards::time::Nanos;
 use crate::interrupt::Interrupt;
 use crate::options::LoadOptions;
 use crate::plan::Plan;
-use crate::record::{self, histogram};
+use crate::record::histogram;
 use crate::run::{self, Outcome};
 use crate::verdict::{Warning, warnings};
 use server::{Stall, serve};
@@ -68,7 +68,7 @@ pub(crate) fn check(interrupt: &Interrupt) -> Result<Report, String> {
     for _ in 0..5 {
         for (delay, sum) in [(Nanos(0), &mut floor), (Nanos(100_000), &mut late)] {
             let outcome = report.run(first, 5_000, "1s", (delay, None), interrupt)?;
-            record::add(sum, &outcome.latency());
+            sum.add(outcome.latency()).map_err(|error| error.to_string())?;
         }
     }
     for (name, quantile) in [("p50", 0.5), ("p90", 0.9), ("p99", 0.99)] {

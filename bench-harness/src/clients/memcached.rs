@@ -2,12 +2,12 @@
 //! client.
 
 use std::io::{self, BufRead, BufReader, BufWriter, Write};
-use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-use super::redis::{Keys, Sizes, Values, key_name};
+use super::redis::{KeyPrefix, Keys, Sizes, Values};
 use super::{Client, Completed, ProtocolError, Verdict, Weighted};
 use crate::script::ScriptError;
+use crate::target::{Target, connect_blocking};
 
 /// Maximum length of a reply line. A key has at most 250 bytes.
 const MAX_LINE_BYTES: usize = 1024;
@@ -39,6 +39,15 @@ impl Operation {
             }
         }
     }
+
+    /// The name of the operation in reports, which is that of its Redis counterpart.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Get(1) => "GET",
+            Self::Get(_) => "MGET",
+            Self::Set => "SET",
+        }
+    }
 }
 
 /// The validated commands and data of a memcached load.
@@ -46,6 +55,7 @@ impl Operation {
 pub(crate) struct Workload {
     pub(crate) operations: Weighted<Operation>,
     pub(crate) keys: Keys,
+    pub(crate) prefix: KeyPrefix,
     pub(crate) sizes: Sizes,
     /// Number of keys to set before the run: none or all.
     pub(crate) fill: u64,
@@ -53,12 +63,11 @@ pub(crate) struct Workload {
 
 impl Workload {
     /// Sets the first `self.fill` keys.
-    pub(crate) fn fill(&self, address: SocketAddr, seed: u64) -> io::Result<()> {
-        let stream = TcpStream::connect(address)?;
-        stream.set_read_timeout(Some(FILL_TIMEOUT))?;
-        stream.set_write_timeout(Some(FILL_TIMEOUT))?;
+    pub(crate) fn fill(&self, target: &Target, seed: u64) -> io::Result<()> {
+        let mut stream =
+            connect_blocking(target.address, target.unix_socket.as_deref(), FILL_TIMEOUT)?;
         let (mut client, mut request) = (Memcached::new(self.clone(), seed), Vec::new());
-        let mut writer = BufWriter::new(&stream);
+        let mut writer = BufWriter::new(&mut stream);
         for key in 0..self.fill {
             request.clear();
             client.write_set(key, " noreply", &mut request);
@@ -66,8 +75,9 @@ impl Workload {
         }
         writer.write_all(b"version\r\n")?;
         writer.flush()?;
+        drop(writer);
         let mut line = String::new();
-        BufReader::new(&stream).read_line(&mut line)?;
+        BufReader::new(stream).read_line(&mut line)?;
         if !line.starts_with("VERSION") {
             return Err(io::Error::other(format!("the server answered {:?}", line.trim_end())));
         }
@@ -99,7 +109,7 @@ impl Memcached {
     fn write_set(&mut self, key: u64, options: &str, out: &mut Vec<u8>) {
         let len = self.work.sizes.pick(&mut self.rng);
         out.extend_from_slice(b"set ");
-        out.extend_from_slice(&key_name(key));
+        self.work.prefix.write_name(key, out);
         // Writing to a vector cannot fail.
         let _ = write!(out, " 0 0 {len}{options}\r\n");
         out.extend_from_slice(self.values.value(key, len));
@@ -119,10 +129,11 @@ impl Memcached {
 }
 
 impl Client for Memcached {
-    type InFlight = Operation;
+    /// The index of the operation in the workload.
+    type InFlight = usize;
     type Reader = Reader;
 
-    fn write_handshake(&self, _out: &mut Vec<u8>) -> Vec<Operation> {
+    fn write_handshake(&self, _out: &mut Vec<u8>) -> Vec<usize> {
         Vec::new()
     }
 
@@ -130,32 +141,36 @@ impl Client for Memcached {
         &mut self,
         _: &mut Reader,
         out: &mut Vec<u8>,
-        in_flight: &mut Vec<Operation>,
+        in_flight: &mut Vec<usize>,
     ) -> Result<(), ScriptError> {
-        let operation = *self.work.operations.pick(&mut self.rng);
-        if let Operation::Get(keys) = operation {
+        let index = self.work.operations.pick_index(&mut self.rng);
+        if let Operation::Get(keys) = *self.work.operations.get(index) {
             out.extend_from_slice(b"get");
             for _ in 0..keys {
                 out.push(b' ');
-                out.extend_from_slice(&key_name(self.work.keys.pick(&mut self.rng)));
+                self.work.prefix.write_name(self.work.keys.pick(&mut self.rng), out);
             }
             out.extend_from_slice(b"\r\n");
         } else {
             let key = self.work.keys.pick(&mut self.rng);
             self.write_set(key, "", out);
         }
-        in_flight.push(operation);
+        in_flight.push(index);
         Ok(())
+    }
+
+    fn request_index(index: usize) -> Option<usize> {
+        Some(index)
     }
 
     fn read(
         &mut self,
         reader: &mut Reader,
-        oldest: Option<Operation>,
+        oldest: Option<usize>,
         bytes: &[u8],
         _out: &mut Vec<u8>,
     ) -> Result<(usize, Option<Completed>), ProtocolError> {
-        let operation = oldest.ok_or(ProtocolError::UNSOLICITED)?;
+        let operation = *self.work.operations.get(oldest.ok_or(ProtocolError::UNSOLICITED)?);
         let mut used = 0;
         loop {
             let skipped = reader.value_bytes.min(bytes.len() - used);
@@ -178,6 +193,8 @@ impl Client for Memcached {
                 reader.value_bytes = len.ok_or(MALFORMED)? as usize + 2;
                 reader.hits += 1;
                 reader.line.clear();
+            } else if line.starts_with("HTTP/") {
+                return Err(MALFORMED);
             } else {
                 let verdict = self.check(operation, line, std::mem::take(&mut reader.hits));
                 reader.line.clear();
@@ -195,7 +212,7 @@ mod tests {
     fn client(command: &str, fill: u64) -> Memcached {
         let operations = Weighted::only(Operation::parse(command).unwrap());
         let (keys, sizes) = (Keys::new(1, Popularity::Uniform), Sizes::of(2));
-        Memcached::new(Workload { operations, keys, sizes, fill }, 1)
+        Memcached::new(Workload { operations, keys, prefix: KeyPrefix::default(), sizes, fill }, 1)
     }
 
     #[test]
@@ -224,8 +241,9 @@ mod tests {
         ] {
             for chunk in 1..=reply.len() {
                 let (mut client, mut reader) = (client("GET {key}", fill), Reader::default());
+                client.work.operations = Weighted::only(operation);
                 let verdicts = reply.as_bytes().chunks(chunk).filter_map(|bytes| {
-                    let read = client.read(&mut reader, Some(operation), bytes, &mut Vec::new());
+                    let read = client.read(&mut reader, Some(0), bytes, &mut Vec::new());
                     let (used, completed) = read.unwrap();
                     assert_eq!(used, bytes.len());
                     completed.map(|completed| completed.verdict)

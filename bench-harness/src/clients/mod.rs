@@ -9,6 +9,8 @@ pub(crate) mod redis;
 
 use std::net::SocketAddr;
 
+use shards::time::Nanos;
+
 use crate::script::ScriptError;
 
 /// The client side of a protocol.
@@ -21,8 +23,12 @@ pub(crate) trait Client {
     /// Whether replies can arrive out of order, so that each request is independent.
     const IS_MULTIPLEXED: bool = false;
 
-    /// Appends the handshake of a new connection. Its replies precede all others, and any error in
-    /// them is fatal.
+    /// Whether the protocol is HTTP/1.1. For other protocols, an HTTP/1.1 response reveals a
+    /// mistaken URL.
+    const IS_HTTP1: bool = false;
+
+    /// Appends the handshake of a new connection. Its replies precede all others, and an error in
+    /// them is fatal unless the server has replied before.
     fn write_handshake(&self, out: &mut Vec<u8>) -> Vec<Self::InFlight>;
 
     /// Appends the next request to `out` and to `in_flight`. A script may append several, or none.
@@ -43,6 +49,22 @@ pub(crate) trait Client {
         bytes: &[u8],
         out: &mut Vec<u8>,
     ) -> Result<(usize, Option<Completed>), ProtocolError>;
+
+    /// The index of a request in the workload, by which its results are broken down.
+    fn request_index(_asked: Self::InFlight) -> Option<usize> {
+        None
+    }
+
+    /// Makes the next [`Client::ask`] repeat a request that the server has not processed.
+    fn repeat(&mut self, _asked: Self::InFlight) {}
+
+    /// Tells a multiplexing reader the arrival time of the bytes that it reads next.
+    fn set_arrival_time(_reader: &mut Self::Reader, _now: Nanos) {}
+
+    /// Details of the reply that `reader` has just completed.
+    fn details(_reader: &Self::Reader) -> ReplyDetails<'_> {
+        ReplyDetails::default()
+    }
 
     /// Completes a reply that is delimited by the peer's close, if there is one.
     fn end(&self, _reader: &mut Self::Reader) -> Option<Completed> {
@@ -124,6 +146,19 @@ pub(crate) struct Completed {
     pub(crate) closes: bool,
 }
 
+/// Protocol-specific details of a complete reply.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct ReplyDetails<'a> {
+    /// The HTTP status.
+    pub(crate) status: Option<u16>,
+    /// The values of the `Server-Timing` headers, joined by commas.
+    pub(crate) server_timing: &'a [u8],
+    /// The text of an error reply.
+    pub(crate) error: &'a [u8],
+    /// The arrival time of the reply's first byte on a multiplexed connection.
+    pub(crate) first_byte: Option<Nanos>,
+}
+
 /// The result of checking a reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
@@ -147,7 +182,7 @@ pub(crate) struct ProtocolError(pub(crate) &'static str);
 
 impl ProtocolError {
     /// The error for bytes that arrive while no request is in flight.
-    const UNSOLICITED: Self = Self("the server sent what nobody asked for");
+    pub(crate) const UNSOLICITED: Self = Self("unsolicited response");
 }
 
 /// A weighted random choice.
@@ -192,11 +227,16 @@ impl<T> Weighted<T> {
             return 0;
         }
         let pick = rng.u32(..self.choices[last].0);
-        self.choices.iter().position(|(sum, _)| pick < *sum).unwrap_or(last)
+        self.choices.partition_point(|(sum, _)| *sum <= pick)
     }
 
     pub(crate) fn get(&self, index: usize) -> &T {
         &self.choices[index].1
+    }
+
+    /// The number of choices.
+    pub(crate) fn len(&self) -> usize {
+        self.choices.len()
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {

@@ -66,8 +66,10 @@ fn check_cores(flag: &str, chosen: &[usize], allowed: &[usize]) -> Result<(), St
 
 /// Applies the defaults of a comparison: short runs, and a closed loop unless a rate is given.
 fn shorten(options: &mut LoadOptions) {
-    let open = options.rate.is_some() || options.steps.is_some();
-    options.closed |= !open;
+    options.closed |= !options.has_schedule();
+    if options.count.is_some() || options.replay.is_some() {
+        return;
+    }
     if options.steps.is_none() {
         options.duration.get_or_insert_with(|| "2s".into());
     }

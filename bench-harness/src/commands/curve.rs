@@ -7,6 +7,7 @@ use clap::Args;
 use serde_json::Value;
 use shards::time::Nanos;
 
+use crate::arrivals::Step;
 use crate::interrupt::Interrupt;
 use crate::options::Scenario;
 use crate::plan::{Pace, Plan};
@@ -89,6 +90,9 @@ impl CurveOptions {
         let Pace::Open(arrivals) = &plan.pace else {
             return Err("--closed: a curve needs an open loop".into());
         };
+        if plan.count.is_some() || arrivals.steps.iter().any(|step| step.rate != step.end_rate) {
+            return Err("--ramp, --count and --replay: a curve chooses its own rates".into());
+        }
         let [step] = arrivals.steps[..] else {
             return Err("--steps: a curve chooses its own rates; --rate sets the first".into());
         };
@@ -106,7 +110,7 @@ impl CurveOptions {
         let (mut search, mut runs) = (Search::default(), Vec::new());
         // Set if the upper bound failed for a reason other than the server.
         let mut doubt = None;
-        while let Some(rate) = search.next(step.rate, self.within) {
+        while let Some(rate) = search.next(step.rate.ceil() as u32, self.within) {
             set_rate(&mut plan, rate);
             let tried = self.attempt(&plan, limit, &interrupt, &mut runs)?;
             search.note(rate, matches!(tried, Tried::Holds));
@@ -186,7 +190,8 @@ fn judge(warnings: &[Warning], within: bool) -> Tried {
 
 fn set_rate(plan: &mut Plan, rate: u32) {
     if let Pace::Open(arrivals) = &mut plan.pace {
-        arrivals.steps[0].rate = rate;
+        arrivals.steps[0] = Step::constant(rate.into(), arrivals.steps[0].duration);
+        plan.shape = None;
     }
 }
 

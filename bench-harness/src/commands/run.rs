@@ -2,9 +2,10 @@
 
 use clap::Args;
 
+use crate::agents::{Coordinator, CoordinatorOptions};
 use crate::disturb::DisturbOptions;
 use crate::interrupt::Interrupt;
-use crate::options::{LoadOptions, Scenario};
+use crate::options::{LoadOptions, Role, Scenario};
 use crate::plan::Plan;
 use crate::report::Outputs;
 use crate::run;
@@ -19,6 +20,8 @@ pub(crate) struct RunOptions {
     #[command(flatten)]
     disturb: DisturbOptions,
     #[command(flatten)]
+    agents: CoordinatorOptions,
+    #[command(flatten)]
     outputs: Outputs,
     #[command(flatten)]
     thresholds: ThresholdOptions,
@@ -31,21 +34,29 @@ impl RunOptions {
     /// Returns a one-line message if the options are invalid or the run fails.
     pub(crate) fn run(self) -> Result<Verdict, String> {
         let load = self.scenario.load()?;
-        self.run_load(&load)
+        self.run_load(load)
     }
 
     /// Runs `load` instead of the scenario in these options, and prints its report.
-    pub(super) fn run_load(self, load: &LoadOptions) -> Result<Verdict, String> {
-        let mut plan = Plan::new(load)?;
+    pub(super) fn run_load(self, mut load: LoadOptions) -> Result<Verdict, String> {
+        let coordinator = Coordinator::new(&self.agents, &load)?;
+        if coordinator.is_some() {
+            load.role = Role::Coordinator;
+        }
+        let mut plan = Plan::new(&load)?;
         self.outputs.check(false)?;
         self.outputs.reserve_stdout(&mut plan);
-        let thresholds =
-            Thresholds::new(self.thresholds, &plan).map_err(|error| error.to_string())?;
+        let thresholds = Thresholds::new(self.thresholds, &plan)?;
         let disturb = self.disturb.validate(&mut plan)?;
         let interrupt = Interrupt::catch().map_err(|error| format!("signals: {error}"))?;
-        run::prepare(&plan)?;
-        let outcome = run::run(&plan, disturb.as_ref(), &interrupt, self.outputs.quiet)?;
-        let warnings = if thresholds.judges_errors() {
+        let outcome = match coordinator {
+            Some(coordinator) => coordinator.run(&load, &plan, &interrupt, self.outputs.quiet)?,
+            None => {
+                run::prepare(&plan)?;
+                run::run(&plan, disturb.as_ref(), &interrupt, self.outputs.quiet)?
+            }
+        };
+        let warnings = if thresholds.judges_errors(&outcome) {
             verdict::warnings_except_errors(&plan.pace, &outcome)
         } else {
             verdict::warnings(&plan.pace, &outcome)

@@ -28,14 +28,15 @@ impl WrkOptions {
         if self.version {
             println!("corelane-bench {}", env!("CARGO_PKG_VERSION"));
         }
-        let Some(url) = &load.url else {
+        if load.url.is_none() && load.targets.is_none() {
             let usage = "expected a URL, as in: corelane-bench -t2 -c100 -d30s -R2000 URL";
             return if self.version { Ok(Verdict::Valid) } else { Err(usage.into()) };
-        };
-        if load.rate.is_none() && load.steps.is_none() && !load.closed {
+        }
+        if !load.has_schedule() && !load.closed {
             return Err("expected a rate, such as -R2000, or --closed for the maximum".into());
         }
-        load.insecure |= load.cacert.is_none() && url.to_ascii_lowercase().starts_with("https:");
+        let is_https = |url: &String| url.to_ascii_lowercase().starts_with("https:");
+        load.insecure |= load.cacert.is_none() && load.url.as_ref().is_none_or(is_https);
         load.threads.get_or_insert_with(|| "2".into());
         load.connections.get_or_insert_with(|| "10".into());
         load.warmup.get_or_insert_with(|| "0".into());
@@ -44,7 +45,7 @@ impl WrkOptions {
             time.make_ascii_lowercase();
         }
         load.dialect = Dialect::Wrk;
-        Ok(match self.run.run_load(&load)? {
+        Ok(match self.run.run_load(load)? {
             Verdict::Valid | Verdict::Invalid => Verdict::Valid,
             Verdict::ThresholdMissed => Verdict::ThresholdMissed,
         })

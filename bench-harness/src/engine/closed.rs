@@ -11,49 +11,79 @@ use crate::record::Record;
 
 impl<D: Driver, C: Client> Engine<'_, D, C> {
     /// Keeps `batch` requests in flight on each connection, from `start` for the duration `span`.
+    /// With a `count`, it ends after that many requests of the measurement.
     pub(crate) fn run_closed(
         mut self,
         batch: usize,
+        count: Option<u64>,
         start: Nanos,
         span: Nanos,
     ) -> Result<Record, String> {
-        self.start = start;
-        let end = start.after(span);
-        let mut events = Vec::new();
-        let mut idle = Vec::new();
+        (self.start, self.last_sent) = (start, start);
+        let (end, measured_from) = (start.after(span), start.after(self.record.measured.from));
+        let (mut events, mut idle) = (Vec::new(), Vec::new());
+        let (mut left, mut give_up) = (count.unwrap_or(u64::MAX), None);
         loop {
             let now = clock::monotonic();
-            let over = self.stopped() || now >= end;
-            if over && (self.outstanding == 0 || now > end.after(self.share.timeout)) {
-                return Ok(self.finish());
+            let is_stalled =
+                self.outstanding == 0 && now > self.last_sent.after(self.share.timeout);
+            if count.is_some() && is_stalled && give_up.is_none() {
+                self.record.counts.unsent += std::mem::take(&mut left);
             }
-            if !over && now >= start && self.client.router().is_some() {
-                // A batch is split among the nodes, so only the total in flight is fixed.
-                while self.outstanding as usize + batch <= self.share.connections * batch {
-                    self.send_routed(batch, clock::monotonic());
+            let wake_at = if self.stopped() || now >= end || left == 0 {
+                let deadline = *give_up.get_or_insert(now.min(end).after(self.share.timeout));
+                if self.outstanding == 0 || now > deadline {
+                    return Ok(self.finish());
                 }
-            } else if !over && now >= start {
-                // Like redis-benchmark, send a batch only when the previous one is complete. HTTP/2
-                // streams are independent, so each is replaced as soon as it ends.
-                while let Some(index) = self.next_ready() {
-                    if C::IS_MULTIPLEXED || self.links[index].waiting.is_empty() {
-                        idle.push(index);
-                    }
-                }
-                self.driver.hint_sends(idle.len());
-                for index in idle.drain(..) {
-                    let now = clock::monotonic();
-                    let link = &self.links[index];
-                    for _ in link.waiting.len()..batch.min(C::capacity(&link.reader)) {
-                        if !self.client.is_stopped() {
-                            self.write(index, None, now)?;
-                        }
-                    }
-                    self.flush(index);
-                }
-            }
-            let left = if over { end.after(self.share.timeout) } else { end }.since(now);
-            self.turn(Wait::AtMost(left.0.clamp(1, super::CHECK_INTERVAL.0)), &mut events)?;
+                deadline
+            } else if now < start {
+                start
+            } else {
+                let is_measured = now >= measured_from;
+                let sent =
+                    self.refill(batch, if is_measured { left } else { u64::MAX }, &mut idle)?;
+                left = left.saturating_sub(if is_measured { sent } else { 0 });
+                self.last_sent = if sent > 0 { now } else { self.last_sent };
+                end
+            };
+            let sleep = wake_at.since(now).0.clamp(1, super::CHECK_INTERVAL.0);
+            self.turn(Wait::AtMost(sleep), &mut events)?;
         }
+    }
+
+    /// Sends up to `limit` requests on the connections that have their replies, and returns how
+    /// many. `idle` is a reused buffer.
+    fn refill(&mut self, batch: usize, limit: u64, idle: &mut Vec<usize>) -> Result<u64, String> {
+        let mut sent = 0;
+        if self.client.router().is_some() {
+            // A batch is split among the nodes, so only the total in flight is fixed.
+            while sent < limit
+                && self.outstanding as usize + batch <= self.share.connections * batch
+            {
+                let count = (limit - sent).min(batch as u64);
+                self.send_routed(count as usize, clock::monotonic());
+                sent += count;
+            }
+            return Ok(sent);
+        }
+        // Like redis-benchmark, send a batch only when the previous one is complete. HTTP/2 streams
+        // are independent, so each is replaced as soon as it ends.
+        while let Some(index) = self.next_ready() {
+            if C::IS_MULTIPLEXED || self.links[index].waiting.is_empty() {
+                idle.push(index);
+            }
+        }
+        self.driver.hint_sends(idle.len());
+        for index in idle.drain(..) {
+            let now = clock::monotonic();
+            let link = &self.links[index];
+            for _ in link.waiting.len()..batch.min(C::capacity(&link.reader)) {
+                if sent < limit && !self.client.is_stopped() {
+                    sent += self.write(index, None, now)? as u64;
+                }
+            }
+            self.flush(index);
+        }
+        Ok(sent)
     }
 }

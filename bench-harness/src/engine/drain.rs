@@ -6,6 +6,7 @@ use dataplane::driver::Driver;
 use shards::time::Nanos;
 
 use super::Engine;
+use super::link::Waiting;
 use crate::clients::Client;
 
 impl<D: Driver, C: Client> Engine<'_, D, C> {
@@ -27,13 +28,14 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
 
     /// Resends unprocessed requests while connections have capacity.
     pub(super) fn send_retries(&mut self, now: Nanos) -> Result<(), String> {
-        while let Some(due) = self.retries.front().map(|waiting| waiting.due)
+        while let Some(&Waiting { in_flight, due, .. }) = self.retries.front()
             && let Some(index) = self.next_ready()
         {
             self.retries.pop_front();
             // `write` counts the request once more.
             self.outstanding -= 1;
             self.record.counts.sent -= 1;
+            self.client.repeat(in_flight);
             self.write(index, Some(due), now)?;
             self.flush(index);
             self.mark_ready(index, now);

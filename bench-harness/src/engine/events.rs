@@ -3,15 +3,14 @@
 use dataplane::driver::{ConnKey, Driver, Event, RecvBuffer, clock};
 use shards::time::Nanos;
 
-use super::link::{Link, LinkState, Role, Waiting};
-use super::{Engine, ThreadLoad};
-use crate::clients::{Client, Verdict};
-use crate::record::Record;
+use super::Engine;
+use super::link::{LinkState, Role, Waiting};
+use crate::clients::{Client, ProtocolError, Verdict};
 
 /// Delay before reconnecting after a connection was refused or closed unused.
 const RETRY_AFTER: Nanos = Nanos(100_000_000);
-/// Duration of a script's `response()` above which it is recorded as lateness.
-const SLOW_CALLBACK: Nanos = Nanos(50_000);
+/// The protocol error for a response with status 408 on an idle connection (RFC 9110 section 15.5.9).
+const IDLE_TIMEOUT: ProtocolError = ProtocolError("status 408 on an idle connection");
 
 impl<D: Driver, C: Client> Engine<'_, D, C> {
     pub(super) fn handle(&mut self, event: Event, now: Nanos) -> Result<(), String> {
@@ -37,8 +36,14 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
                     self.ended(index, now)?;
                 }
             }
-            Event::Reset(key, _) => {
+            Event::Reset(key, error) => {
                 if let Some(index) = self.index(key) {
+                    // In TLS 1.3 this alert follows the client's side of the handshake.
+                    if error.to_string().contains("CertificateRequired") {
+                        self.record
+                            .counts
+                            .note_protocol_error("client certificate required (--cert)");
+                    }
                     let sockets = &mut self.record.counts.sockets;
                     match self.links[index].state {
                         LinkState::Connecting => sockets.connect += 1,
@@ -62,6 +67,12 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
     pub(super) fn opened(&mut self, index: usize, now: Nanos) {
         let link = &mut self.links[index];
         (link.state, link.last_reply) = (LinkState::Open, now);
+        let handshake_started = self.driver.handshake_started(link.key);
+        let phases = &mut self.record.phases;
+        phases.connect.record(handshake_started.unwrap_or(now).since(link.connecting_since));
+        if let Some(started) = handshake_started {
+            phases.tls.record(now.since(started));
+        }
         let in_flight = self.client.write_handshake(&mut link.queued);
         self.outstanding += in_flight.len() as u64;
         link.waiting
@@ -78,39 +89,45 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
         now: Nanos,
     ) -> Result<(), String> {
         let Some(index) = self.index(key) else { return Ok(()) };
-        let link = &mut self.links[index];
-        let mut bytes = self.driver.bytes(recv_buffer);
-        if self.record.measured.holds(now.since(self.start)) {
-            self.record.counts.received += bytes.len() as u64;
+        let (mut offset, length) = (0, self.driver.bytes(recv_buffer).len());
+        if self.record.counts_reply(now.since(self.start)) {
+            self.record.counts.received += length as u64;
         }
-        while !bytes.is_empty() {
+        C::set_arrival_time(&mut self.links[index].reader, now);
+        while offset < length {
+            let (link, bytes) = (&mut self.links[index], &self.driver.bytes(recv_buffer)[offset..]);
             let oldest = link.waiting.front().map(|waiting| waiting.in_flight);
-            let (used, response) = self
-                .client
-                .read(&mut link.reader, oldest, bytes, &mut link.queued)
-                .map_err(|reason| format!("{}: {}", link.address, reason.0))?;
-            bytes = &bytes[used..];
-            let Some(response) = response else { continue };
-            let closes = response.closes;
-            if matches!(response.verdict, Verdict::Wrong(_))
-                && let Some(router) = self.client.router()
-                && let Some(in_flight) =
-                    oldest.and_then(|old| router.redirect(&mut link.reader, old))
+            if C::IS_HTTP1 && oldest.is_none() && bytes.trim_ascii().is_empty() {
+                self.record.counts.note_protocol_error("blank line after a response");
+                break;
+            }
+            link.first_byte.get_or_insert(now);
+            let response = match self.client.read(&mut link.reader, oldest, bytes, &mut link.queued)
             {
-                let redirected = link.waiting.pop_front();
-                self.unrouted.pending.extend(redirected.map(|old| Waiting { in_flight, ..old }));
-                self.record.counts.redirected += 1;
+                Ok((used, response)) => {
+                    offset += used;
+                    response
+                }
+                Err(error) => {
+                    let is_http1 = bytes.starts_with(b"HTTP/1.");
+                    if is_http1 && !C::IS_HTTP1 && !self.has_replies {
+                        return Err(format!("{}: {}; it speaks HTTP/1.1", link.address, error.0));
+                    }
+                    let is_408 = is_http1 && oldest.is_none() && bytes.get(9..12) == Some(b"408");
+                    self.protocol_error(index, if is_408 { IDLE_TIMEOUT } else { error }, now);
+                    return Ok(());
+                }
+            };
+            let Some(response) = response else { continue };
+            if matches!(response.verdict, Verdict::Wrong(_)) && self.redirect(index) {
                 continue;
             }
-            complete(link, response.verdict, &self.share, &mut self.record, now, self.start)?;
-            self.outstanding -= 1;
-            deliver(&mut self.client, link, &mut self.record, self.outstanding, self.start)?;
-            if closes {
+            if !self.complete(index, response.verdict, now)? || response.closes {
                 self.reconnect(index, now);
                 return Ok(());
             }
         }
-        if C::is_draining(&link.reader) {
+        if C::is_draining(&self.links[index].reader) {
             self.drain(index, now);
         }
         if C::IS_MULTIPLEXED {
@@ -120,15 +137,47 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
         Ok(())
     }
 
+    /// Counts a protocol violation, fails the request that was being answered, and replaces the
+    /// connection.
+    fn protocol_error(&mut self, index: usize, error: ProtocolError, now: Nanos) {
+        self.record.counts.note_protocol_error(error.0);
+        let link = &mut self.links[index];
+        if let Some(waiting) = link.waiting.pop_front() {
+            if matches!(waiting.role, Role::Timed | Role::Untimed) {
+                link.served = true;
+                self.record.note_reply(now.since(self.start), Verdict::Wrong(error.0.into()));
+            }
+            self.note_failure(&waiting, now);
+        }
+        self.reconnect(index, now);
+    }
+
+    /// Moves the connections to the server that the script has chosen, each once it is idle.
+    pub(super) fn follow_script_address(&mut self, now: Nanos) {
+        let Some(address) = self.client.address() else { return };
+        if address == self.share.nodes[0] && !self.has_retired_links {
+            return;
+        }
+        (self.share.nodes[0], self.has_retired_links) = (address, false);
+        for index in 0..self.links.len() {
+            let link = &mut self.links[index];
+            link.is_retired =
+                link.address != address && !matches!(link.state, LinkState::Backoff(_));
+            if link.is_retired && link.waiting.is_empty() {
+                link.served = true;
+                self.reconnect(index, now);
+            }
+            self.has_retired_links |= self.links[index].is_retired;
+        }
+    }
+
     /// Handles the server's close, which may complete a response.
     fn ended(&mut self, index: usize, now: Nanos) -> Result<(), String> {
         let link = &mut self.links[index];
         if !link.waiting.is_empty()
             && let Some(response) = self.client.end(&mut link.reader)
         {
-            complete(link, response.verdict, &self.share, &mut self.record, now, self.start)?;
-            self.outstanding -= 1;
-            deliver(&mut self.client, link, &mut self.record, self.outstanding, self.start)?;
+            self.complete(index, response.verdict, now)?;
         }
         if !self.links[index].waiting.is_empty() {
             self.record.counts.sockets.read += 1;
@@ -139,13 +188,14 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
 
     /// Closes a connection, counts its open requests as unanswered, and connects again.
     pub(super) fn reconnect(&mut self, index: usize, now: Nanos) {
+        while let Some(waiting) = self.links[index].waiting.pop_front() {
+            self.abandon(&waiting, now);
+        }
         let link = &mut self.links[index];
         self.driver.close(link.key);
-        for waiting in link.waiting.drain(..) {
-            self.outstanding -= 1;
-            waiting.abandon(&mut self.record, now, self.start);
-        }
-        let served = std::mem::take(&mut link.served);
+        // A connection that was open for a while cannot cause a tight loop of reconnects.
+        let was_stable = link.state == LinkState::Open && now > link.last_reply.after(RETRY_AFTER);
+        let served = std::mem::take(&mut link.served) || was_stable;
         link.reset();
         link.state = LinkState::Backoff(now.after(RETRY_AFTER));
         if served && !self.stopped() {
@@ -157,11 +207,13 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
         self.record.counts.reopened += 1;
         let address = self.client.address().unwrap_or(self.links[index].address);
         self.links[index].address = address;
+        let started = clock::monotonic();
         match self.dial(address) {
             Ok(key) => {
                 self.name(key, index);
                 let link = &mut self.links[index];
-                (link.key, link.state, link.connecting_since) = (key, LinkState::Connecting, now);
+                (link.key, link.state, link.connecting_since) =
+                    (key, LinkState::Connecting, started);
             }
             Err(_) => {
                 self.record.counts.sockets.connect += 1;
@@ -196,58 +248,4 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
             }
         }
     }
-}
-
-/// Removes the request that has just received its reply from the connection's in-flight queue.
-fn complete<C: Client>(
-    link: &mut Link<C>,
-    verdict: Verdict,
-    share: &ThreadLoad,
-    record: &mut Record,
-    now: Nanos,
-    start: Nanos,
-) -> Result<(), String> {
-    let position = link.waiting.iter().position(|one| C::is_answered(&link.reader, one.in_flight));
-    let Some(waiting) = position.and_then(|at| link.waiting.remove(at)) else { return Ok(()) };
-    (link.served, link.last_reply) = (true, now);
-    if waiting.role == Role::Preamble {
-        return Ok(());
-    }
-    if waiting.role == Role::Handshake {
-        return match verdict {
-            Verdict::Wrong(reason) => {
-                Err(format!("the server refuses the login or database: {reason}"))
-            }
-            Verdict::Right | Verdict::Missing => Ok(()),
-        };
-    }
-    if share.is_overdue(&waiting, now) {
-        record.counts.sockets.timeout += 1;
-        record.counts.overdue += u64::from(!matches!(verdict, Verdict::Wrong(_)));
-    }
-    record.note_reply(now.since(start), verdict);
-    waiting.record_latency(record, now, start);
-    Ok(())
-}
-
-/// Runs the script's `response()`. The replies to the `outstanding` requests cannot be read
-/// meanwhile, so a slow call is recorded as lateness of the client.
-fn deliver<C: Client>(
-    client: &mut C,
-    link: &mut Link<C>,
-    record: &mut Record,
-    outstanding: u64,
-    start: Nanos,
-) -> Result<(), String> {
-    if !client.runs_script() {
-        return Ok(());
-    }
-    let called = clock::monotonic();
-    client.deliver(&mut link.reader).map_err(|error| error.to_string())?;
-    let took = clock::monotonic().since(called);
-    record.counts.script_ns += took.0;
-    if outstanding > 0 && took > SLOW_CALLBACK {
-        record.note_lateness(called.since(start), took);
-    }
-    Ok(())
 }

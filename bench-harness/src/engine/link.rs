@@ -15,7 +15,6 @@ use dataplane::driver::ConnKey;
 use shards::time::Nanos;
 
 use crate::clients::Client;
-use crate::record::Record;
 
 /// The state of a load connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,20 +56,6 @@ impl<A> Waiting<A> {
     pub(super) fn handshake(in_flight: A, now: Nanos) -> Self {
         Self { in_flight, due: now, sent: now, role: Role::Handshake }
     }
-
-    /// Records the time that the request has waited until `now`, in a run that began at `start`.
-    pub(super) fn record_latency(&self, record: &mut Record, now: Nanos, start: Nanos) {
-        if self.role == Role::Timed {
-            record.note_latency(self.due.since(start), now.since(self.due));
-            record.note_uncorrected(self.due.since(start), now.since(self.sent));
-        }
-    }
-
-    /// Records that the request will get no reply.
-    pub(super) fn abandon(&self, record: &mut Record, now: Nanos, start: Nanos) {
-        record.counts.unanswered += u64::from(matches!(self.role, Role::Timed | Role::Untimed));
-        self.record_latency(record, now, start);
-    }
 }
 
 pub(super) struct Link<C: Client> {
@@ -90,10 +75,14 @@ pub(super) struct Link<C: Client> {
     pub(super) last_reply: Nanos,
     /// Start time of the connection attempt.
     pub(super) connecting_since: Nanos,
+    /// Arrival time of the first byte of the reply that is being read.
+    pub(super) first_byte: Option<Nanos>,
+    /// Whether the connection takes no more requests, because the script has chosen another server.
+    pub(super) is_retired: bool,
 }
 
 impl<C: Client> Link<C> {
-    pub(super) fn new(key: ConnKey, address: SocketAddr) -> Self {
+    pub(super) fn new(key: ConnKey, address: SocketAddr, connecting_since: Nanos) -> Self {
         Self {
             key,
             address,
@@ -105,20 +94,22 @@ impl<C: Client> Link<C> {
             reader: C::Reader::default(),
             served: false,
             last_reply: Nanos(0),
-            connecting_since: Nanos(0),
+            connecting_since,
+            first_byte: None,
+            is_retired: false,
         }
     }
 
     /// Whether the connection can accept another request.
     pub(super) fn takes(&self, depth: Option<usize>) -> bool {
         let limit = C::capacity(&self.reader).min(depth.unwrap_or(usize::MAX));
-        self.state == LinkState::Open && self.waiting.len() < limit
+        self.state == LinkState::Open && !self.is_retired && self.waiting.len() < limit
     }
 
     /// Discards the state of a closed connection.
     pub(super) fn reset(&mut self) {
         self.queued.clear();
-        self.sending = false;
+        (self.sending, self.is_retired, self.first_byte) = (false, false, None);
         self.reader = C::Reader::default();
     }
 }

@@ -9,21 +9,26 @@ mod drain;
 mod events;
 mod link;
 mod open;
+mod results;
 mod routing;
 
 use std::collections::VecDeque;
 use std::io;
 use std::net::{SocketAddr, TcpStream};
 use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use dataplane::driver::{ConnKey, Driver, Event, Payload, Wait, clock};
+use rustix::net::SocketAddrUnix;
 use shards::time::Nanos;
 
 use crate::clients::Client;
 use crate::progress::LiveCounts;
-use crate::record::{Record, Window};
+use crate::record::Record;
 use crate::tls::{self, ClientTls};
 use link::{Link, LinkState, Role, Waiting};
 use routing::Unrouted;
@@ -38,6 +43,8 @@ const CHECK_INTERVAL: Nanos = Nanos(50_000_000);
 pub(crate) struct ThreadLoad {
     /// The server, or the nodes of a cluster. The connections are divided among them.
     pub(crate) nodes: Vec<SocketAddr>,
+    /// The Unix socket that replaces the address of the server.
+    pub(crate) unix_socket: Option<PathBuf>,
     /// TLS settings, if the server uses TLS.
     pub(crate) tls: Option<ClientTls>,
     pub(crate) connections: usize,
@@ -51,14 +58,27 @@ pub(crate) struct ThreadLoad {
     pub(crate) may_spin: bool,
     /// Whether only the last request of a pipelined batch is timed.
     pub(crate) batch_latency: bool,
-    pub(crate) measured: Window,
-    /// Whether each request is kept in the record.
-    pub(crate) keep: bool,
+    /// For each request of the workload, the index of its row in the breakdown by name.
+    pub(crate) name_rows: Arc<[u16]>,
 }
 
 impl ThreadLoad {
     fn node(&self, connection: usize) -> SocketAddr {
         self.nodes[connection % self.nodes.len()]
+    }
+
+    /// Opens a connection, and makes it non-blocking once it is established.
+    fn connect_blocking(&self, address: SocketAddr) -> io::Result<OwnedFd> {
+        let socket = match &self.unix_socket {
+            Some(path) => OwnedFd::from(UnixStream::connect(path)?),
+            None => {
+                let stream = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)?;
+                stream.set_nodelay(true)?;
+                stream.into()
+            }
+        };
+        rustix::io::ioctl_fionbio(&socket, true)?;
+        Ok(socket)
     }
 
     /// Whether a request has timed out on a connection that was kept open.
@@ -86,6 +106,10 @@ pub(crate) struct Engine<'a, D, C: Client> {
     /// Reused buffer for the requests of one `Client::ask`.
     batch: Vec<C::InFlight>,
     outstanding: u64,
+    /// Whether the server has replied to any request of the load.
+    has_replies: bool,
+    /// Whether any connection is waiting to move to the script's new address.
+    has_retired_links: bool,
     last_sent: Nanos,
     checked_at: Nanos,
     start: Nanos,
@@ -100,11 +124,11 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
         mut driver: D,
         client: C,
         share: ThreadLoad,
+        record: Record,
         stop: &'a AtomicBool,
         live: &'a LiveCounts,
     ) -> io::Result<Self> {
         driver.hint_sends(1);
-        let record = Record::new(share.measured, share.keep);
         let mut engine = Self {
             driver,
             client,
@@ -116,6 +140,8 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
             retries: VecDeque::new(),
             batch: Vec::new(),
             outstanding: 0,
+            has_replies: false,
+            has_retired_links: false,
             last_sent: Nanos(0),
             checked_at: Nanos(0),
             start: Nanos(0),
@@ -130,13 +156,13 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
         }
         for index in 0..engine.share.connections {
             let address = engine.share.node(index);
-            let stream = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)?;
-            stream.set_nodelay(true)?;
-            stream.set_nonblocking(true)?;
-            let key = engine.driver.open(OwnedFd::from(stream).into())?;
-            engine.links.push(Link::new(key, address));
+            let started = clock::monotonic();
+            let socket = engine.share.connect_blocking(address)?;
+            let connected = clock::monotonic();
+            let key = engine.driver.open(socket.into())?;
+            engine.links.push(Link::new(key, address, started));
             engine.name(key, index);
-            engine.opened(index, clock::monotonic());
+            engine.opened(index, connected);
         }
         Ok(engine)
     }
@@ -145,8 +171,9 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
     fn connect_tls(&mut self) -> io::Result<()> {
         for index in 0..self.share.connections {
             let address = self.share.node(index);
+            let started = clock::monotonic();
             let key = self.dial(address)?;
-            self.links.push(Link::new(key, address));
+            self.links.push(Link::new(key, address, started));
             self.name(key, index);
         }
         let (started, mut events) = (clock::monotonic(), Vec::new());
@@ -168,7 +195,10 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
 
     /// Starts a non-blocking connect.
     fn dial(&mut self, address: SocketAddr) -> io::Result<ConnKey> {
-        let key = self.driver.connect(address)?;
+        let key = match &self.share.unix_socket {
+            Some(path) => self.driver.connect_unix(&SocketAddrUnix::new(path.as_path())?)?,
+            None => self.driver.connect(address)?,
+        };
         if let Some(tls) = &self.share.tls {
             self.driver.secure(key, tls.security(address))?;
         }
@@ -268,6 +298,9 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
         for event in events.drain(..) {
             self.handle(event, now)?;
         }
+        if self.client.runs_script() {
+            self.follow_script_address(now);
+        }
         self.send_retries(now)?;
         if !self.unrouted.pending.is_empty() {
             self.route_pending(now);
@@ -284,15 +317,15 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
     fn finish(mut self) -> Record {
         let now = clock::monotonic();
         self.expire_parked(now, now);
-        self.retries.iter().for_each(|waiting| waiting.abandon(&mut self.record, now, self.start));
+        std::mem::take(&mut self.retries).iter().for_each(|waiting| self.abandon(waiting, now));
         if self.client.is_stopped() {
             self.record.stopped_at = Some(now.since(self.start));
         }
-        for link in &mut self.links {
-            for waiting in link.waiting.drain(..) {
+        for link in std::mem::take(&mut self.links) {
+            for waiting in link.waiting {
                 self.record.counts.sockets.timeout +=
                     u64::from(self.share.is_overdue(&waiting, now));
-                waiting.abandon(&mut self.record, now, self.start);
+                self.abandon(&waiting, now);
             }
             self.driver.close(link.key);
         }

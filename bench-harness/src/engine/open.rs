@@ -5,7 +5,7 @@ use shards::time::Nanos;
 
 use super::Engine;
 use crate::clients::Client;
-use crate::record::Record;
+use crate::record::{Finished, Record};
 
 /// Time before a due request at which the loop starts spinning, because a kernel sleep overshoots
 /// by 14 to 70 us.
@@ -36,7 +36,10 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
         loop {
             let now = clock::monotonic();
             let stopped = self.stopped();
-            let over = stopped || now > end.after(GRACE);
+            // A run of a fixed request count sends all of them, as long as it makes progress.
+            let is_progressing =
+                self.record.counts_late_replies && now <= self.last_sent.after(self.share.timeout);
+            let over = stopped || (now > end.after(GRACE) && !is_progressing);
             if !over {
                 self.send_due(&mut times, now)?;
             }
@@ -64,7 +67,13 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
             if self.client.is_stopped() { Nanos(0) } else { self.since_start(due_until) };
         for due in times.take_while(|due| *due < due_until) {
             self.record.counts.unsent += 1;
-            self.record.note_latency(due, now.since(due));
+            let latency = now.since(due);
+            self.record.note_finished(Finished {
+                due,
+                latency,
+                has_failed: true,
+                ..Finished::default()
+            });
         }
         Ok(self.finish())
     }

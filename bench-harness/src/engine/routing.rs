@@ -42,6 +42,23 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
         self.route_pending(now);
     }
 
+    /// Queues a connection's oldest request for another node, if its reply is a redirection.
+    /// Returns whether it was one.
+    pub(super) fn redirect(&mut self, index: usize) -> bool {
+        let link = &mut self.links[index];
+        if let Some(router) = self.client.router()
+            && let Some(oldest) = link.waiting.front()
+            && let Some(in_flight) = router.redirect(&mut link.reader, oldest.in_flight)
+        {
+            let redirected = link.waiting.pop_front();
+            self.unrouted.pending.extend(redirected.map(|old| Waiting { in_flight, ..old }));
+            self.record.counts.redirected += 1;
+            link.first_byte = None;
+            return true;
+        }
+        false
+    }
+
     /// Sends the pending requests, and parks those whose node is not connected.
     pub(super) fn route_pending(&mut self, now: Nanos) {
         let mut pending = std::mem::take(&mut self.unrouted.pending);
@@ -86,7 +103,7 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
         match self.dial(node) {
             Ok(key) => {
                 self.name(key, self.links.len());
-                self.links.push(Link { connecting_since: now, ..Link::new(key, node) });
+                self.links.push(Link::new(key, node, now));
             }
             Err(_) => self.record.counts.sockets.connect += 1,
         }
@@ -94,9 +111,8 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
 
     /// Abandons the requests that are waiting for a connection and were due before `deadline`.
     pub(super) fn expire_parked(&mut self, deadline: Nanos, now: Nanos) {
-        for waiting in self.unrouted.parked.extract_if(.., |waiting| waiting.due < deadline) {
-            self.outstanding -= 1;
-            waiting.abandon(&mut self.record, now, self.start);
-        }
+        let expired: Vec<_> =
+            self.unrouted.parked.extract_if(.., |waiting| waiting.due < deadline).collect();
+        expired.iter().for_each(|waiting| self.abandon(waiting, now));
     }
 }

@@ -3,35 +3,39 @@
 use super::{Work, count};
 use crate::clients::http::h2;
 use crate::clients::{Weighted, http, memcached, redis};
-use crate::options::{Dialect, LoadOptions, RequestOptions};
+use crate::options::{Dialect, LoadOptions};
+use crate::requests::Entry;
 use crate::script::Script;
 use crate::target::Target;
 use crate::units;
 
-pub(super) fn http(options: &LoadOptions, target: &Target, url: &str) -> Result<Work, String> {
+pub(super) fn http(
+    options: &LoadOptions,
+    target: &Target,
+    url: &str,
+    entries: Vec<Entry>,
+) -> Result<Work, String> {
     let redis = [
         ("--mix", options.mix.is_some()),
         ("--command", !options.command.is_empty()),
         ("--transaction", options.transaction.is_some()),
         ("--keys", options.keys.is_some()),
+        ("--key-prefix", options.key_prefix.is_some()),
         ("--popularity", options.popularity.is_some()),
         ("--value-bytes", options.value_bytes.is_some()),
         ("--fill", options.fill),
         ("--cluster", options.cluster),
     ];
     reject(&redis, "redis://")?;
-    let mut requests = Vec::new();
-    for typed in &options.path {
-        let (weight, path) = units::weighted(typed);
-        requests.push((weight, request(options, target, &RequestOptions::default(), path)?));
-    }
-    for one in &options.requests {
-        let path = one.path.as_deref().unwrap_or(&target.path);
-        requests.push((one.weight.unwrap_or(1), request(options, target, one, path)?));
-    }
-    if requests.is_empty() {
-        requests.push((1, request(options, target, &RequestOptions::default(), &target.path)?));
-    }
+    let authorize = |Entry { weight, mut request, .. }| {
+        let is_authorization =
+            |line: &String| line.to_ascii_lowercase().starts_with("authorization:");
+        if !request.headers.iter().any(is_authorization) {
+            request.headers.extend(target.authorization());
+        }
+        (weight, request)
+    };
+    let mut requests: Vec<_> = entries.into_iter().map(authorize).collect();
     if options.uses_http2() {
         return http2(options, target, requests);
     }
@@ -40,6 +44,8 @@ pub(super) fn http(options: &LoadOptions, target: &Target, url: &str) -> Result<
     let unscripted = [
         ("--path", !options.path.is_empty()),
         ("requests", !options.requests.is_empty()),
+        ("--targets", options.targets.is_some()),
+        ("--replay", options.replay.is_some()),
         ("--verify", verify),
     ];
     match (&options.script, unscripted.iter().find(|(_, given)| *given)) {
@@ -79,33 +85,6 @@ fn reject_script_args(options: &LoadOptions) -> Result<(), String> {
     }
 }
 
-/// Builds a request from the scenario entry `one`, falling back to `options` for unset fields.
-fn request(
-    options: &LoadOptions,
-    target: &Target,
-    one: &RequestOptions,
-    path: &str,
-) -> Result<http::Request, String> {
-    let method = one.method.as_ref().or(options.method.as_ref());
-    let body = match one.body.as_ref().or(options.body.as_ref()) {
-        Some(text) => match text.strip_prefix('@') {
-            Some(file) => std::fs::read(file).map_err(|error| format!("--body {text}: {error}"))?,
-            None => text.clone().into_bytes(),
-        },
-        None => Vec::new(),
-    };
-    let mut headers: Vec<String> = options.header.iter().chain(&one.header).cloned().collect();
-    if !headers.iter().any(|header| header.to_ascii_lowercase().starts_with("authorization:")) {
-        headers.extend(target.authorization());
-    }
-    Ok(http::Request {
-        method: method.map_or("GET", String::as_str).to_owned(),
-        path: path.to_owned(),
-        headers,
-        body,
-    })
-}
-
 pub(super) fn redis(options: &LoadOptions, target: &Target) -> Result<Work, String> {
     reject_http(options)?;
     if options.cluster && options.pipeline.is_some() && !options.closed {
@@ -122,8 +101,10 @@ pub(super) fn redis(options: &LoadOptions, target: &Target) -> Result<Work, Stri
     let database =
         database.map_err(|_| format!("redis://.../{number}: expected the number of a database"))?;
     let (keys, sizes, fill) = data(options)?;
+    let prefix = key_prefix(options)?;
     let work = redis::Workload {
-        commands: commands(options, redis::Command::parse)?,
+        commands: commands(options, |text| redis::Command::parse(text, &prefix))?,
+        prefix,
         keys,
         sizes,
         filled: options.fill,
@@ -148,7 +129,17 @@ pub(super) fn memcached(options: &LoadOptions, target: &Target) -> Result<Work, 
     reject(&redis, "redis://")?;
     let (keys, sizes, fill) = data(options)?;
     let operations = commands(options, memcached::Operation::parse)?;
-    Ok(Work::Memcached(memcached::Workload { operations, keys, sizes, fill }))
+    Ok(Work::Memcached(memcached::Workload {
+        operations,
+        keys,
+        prefix: key_prefix(options)?,
+        sizes,
+        fill,
+    }))
+}
+
+fn key_prefix(options: &LoadOptions) -> Result<redis::KeyPrefix, String> {
+    Ok(options.key_prefix.as_deref().map(redis::KeyPrefix::parse).transpose()?.unwrap_or_default())
 }
 
 /// The keys and value sizes of a cache load, and the number of keys to set before the run.
@@ -162,7 +153,7 @@ fn data(options: &LoadOptions) -> Result<(redis::Keys, redis::Sizes, u64), Strin
 /// Parses the weighted commands of `--mix` and `--command`.
 fn commands<T>(
     options: &LoadOptions,
-    parse: fn(&str) -> Result<T, String>,
+    parse: impl Fn(&str) -> Result<T, String>,
 ) -> Result<Weighted<T>, String> {
     let mut commands = Vec::new();
     if options.mix.is_some() || options.command.is_empty() {
@@ -186,6 +177,8 @@ fn reject_http(options: &LoadOptions) -> Result<(), String> {
         ("--status", options.status.is_some()),
         ("requests", !options.requests.is_empty()),
         ("--script", options.script.is_some()),
+        ("--targets", options.targets.is_some()),
+        ("--replay", options.replay.is_some()),
         ("--http2", options.http2),
         ("--grpc", options.grpc),
         ("--batch-latency", options.batch_latency),

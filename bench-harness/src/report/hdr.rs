@@ -28,7 +28,13 @@ pub(super) fn log(outcome: &Outcome) -> Result<Vec<u8>, String> {
         .begin_log_with(&mut out, &mut serializer)
         .map_err(|error| failed(error.to_string()))?;
     let length = Duration::from_nanos(record.slice.0);
-    for (n, slice) in record.slices.iter().enumerate().filter(|(_, slice)| !slice.is_empty()) {
+    for (n, slice) in record
+        .slices
+        .iter()
+        .map(|slice| &*slice.latency)
+        .enumerate()
+        .filter(|(_, slice)| !slice.is_empty())
+    {
         log.write_histogram(slice, length * n as u32, length, None)
             .map_err(|error| failed(format!("{error:?}")))?;
     }

@@ -3,6 +3,7 @@
 //! [`summary`] builds the document used by the JSON file, the HTML page and `compare`. The text
 //! report and the HdrHistogram files are written directly from the histograms.
 
+mod breakdown;
 mod hdr;
 mod page;
 mod summary;

@@ -77,14 +77,14 @@ function logMarks(low, high) {
 }
 
 // A chart of lines: `lines` are {run, points: [[x, y]], hollow}, x between 0 and 1.
-function chart(box, lines, xMarks, { log = false, dots = false, describe }) {
+function chart(box, lines, xMarks, { log = false, dots = false, show = time, describe }) {
   const width = Math.max(300, Math.min(960, box.clientWidth || 720));
   const height = Math.round(Math.max(240, width * 0.45));
   const edge = { left: 58, right: 14, top: 12, bottom: 28 };
-  const values = lines.flatMap((line) => line.points.map((point) => point[1])).filter((y) => y > 0);
+  const values = lines.flatMap((line) => line.points.map((point) => point[1])).filter((y) => y > 0 || !log);
   if (!values.length) return box.replaceChildren(element("p", { class: "note" }, "No requests."));
   const low = Math.min(...values), high = Math.max(...values);
-  const marks = log ? logMarks(low, high) : linearMarks(high);
+  const marks = log ? logMarks(low, high) : linearMarks(high || 1);
   const [from, to] = log ? [Math.log10(marks[0]), Math.log10(marks.at(-1))] : [0, Math.max(high * 1.03, marks.at(-1))];
   const x = (share) => edge.left + share * (width - edge.left - edge.right);
   const y = (value) => {
@@ -94,7 +94,7 @@ function chart(box, lines, xMarks, { log = false, dots = false, describe }) {
   const svg = shape("svg", { viewBox: `0 0 ${width} ${height}`, role: "img" });
   for (const mark of marks) {
     svg.append(shape("line", { class: "grid", x1: x(0), x2: x(1), y1: y(mark), y2: y(mark) }));
-    svg.append(shape("text", { x: edge.left - 6, y: y(mark) + 4, "text-anchor": "end" }, mark ? time(mark) : "0"));
+    svg.append(shape("text", { x: edge.left - 6, y: y(mark) + 4, "text-anchor": "end" }, mark ? show(mark) : "0"));
   }
   let free = 0;
   for (const [share, label] of xMarks) {
@@ -113,12 +113,12 @@ function chart(box, lines, xMarks, { log = false, dots = false, describe }) {
     })));
   }
   const readout = element("div", { class: "readout" });
-  point(svg, readout, lines, { x, width, edge, height, describe });
+  point(svg, readout, lines, { x, width, edge, height, show, describe });
   box.replaceChildren(svg, readout, legend([...new Set(lines.map((line) => line.run))]));
 }
 
 // Shows the values under the mouse pointer or finger.
-function point(svg, readout, lines, { x, width, edge, height, describe }) {
+function point(svg, readout, lines, { x, width, edge, height, show, describe }) {
   const cursor = shape("line", { class: "cursor", y1: edge.top, y2: height - edge.bottom, visibility: "hidden" });
   svg.append(cursor);
   svg.addEventListener("pointermove", (event) => {
@@ -131,7 +131,7 @@ function point(svg, readout, lines, { x, width, edge, height, describe }) {
     cursor.setAttribute("x2", where);
     cursor.setAttribute("visibility", "visible");
     const told = nearest.map((one, n) =>
-      `${lines.length > 1 ? `${lines[n].name ?? NAMES[lines[n].run]} ` : ""}${time(one[1])}`);
+      `${lines.length > 1 ? `${lines[n].name ?? NAMES[lines[n].run]} ` : ""}${show(one[1])}`);
     readout.textContent = `${describe(nearest[0])}: ${told.join(" · ")}`;
   });
 }
@@ -174,6 +174,59 @@ function drawTime() {
   })).filter((line) => line.points.length);
   const marks = linearMarks(whole).filter((at) => at <= whole).map((at) => [at / whole, `${Number(at.toPrecision(3))} s`]);
   chart(byId("time"), lines, marks, { log, describe: (one) => `after ${Number(one[2].toFixed(2))} s` });
+}
+
+// Charts the response rate and the error rate. Results of older releases have neither.
+function drawThroughput() {
+  const timed = runs.map((run, n) => [run, n]).filter(([run]) => run.over_time?.[0]?.errors !== undefined);
+  byId("throughput-section").hidden = !timed.length;
+  if (!timed.length) return;
+  const whole = Math.max(...timed.map(([run]) => run.seconds));
+  const marks = linearMarks(whole).filter((at) => at <= whole).map((at) => [at / whole, `${Number(at.toPrecision(3))} s`]);
+  const show = (rate) => (rate < 1e3 ? `${Number(rate.toPrecision(3))}/s` : `${Number((rate / 1e3).toPrecision(3))}k/s`);
+  for (const [id, field] of [["throughput", "requests_per_second"], ["errors", "errors_per_second"]]) {
+    const lines = timed.map(([run, n]) => ({ run: n, points: run.over_time.map((part) => [part.at_s / whole, part[field], part.at_s]) }));
+    chart(byId(id), lines, marks, { show, describe: (one) => `after ${Number(one[2].toFixed(2))} s` });
+  }
+}
+
+function breakdownTable(rows) {
+  const columns = [
+    ["Count", (row) => number(row.requests)],
+    ...("errors" in rows[0] ? [["Errors", (row) => number(row.errors)]] : []),
+    ...["p50", "p90", "p99", "p99.9", "max"].map((name) => [name, (row) => (row.requests ? time(row[`${name}_us`]) : "–")]),
+  ];
+  const head = element("tr", {}, element("th", {}, "Name"), ...columns.map(([name]) => element("th", {}, name)));
+  const body = rows.map((row) => element("tr", {},
+    element("td", {}, row.name), ...columns.map(([name, of]) => element("td", { "data-name": name }, of(row)))));
+  return element("div", { class: "scroll" },
+    element("table", { class: "breakdown" }, element("thead", {}, head), element("tbody", {}, ...body)));
+}
+
+// A bar for each row: dark up to the median, and light up to the 99th percentile.
+function bars(rows) {
+  const top = Math.max(...rows.map((row) => row.p99_us), 1e-3);
+  return element("figure", { class: "bars" }, ...rows.flatMap((row) => {
+    const bar = shape("svg", { viewBox: "0 0 100 1", preserveAspectRatio: "none", "aria-hidden": "true" });
+    bar.append(shape("rect", { width: (100 * row.p99_us) / top, height: 1, opacity: 0.35 }));
+    bar.append(shape("rect", { width: (100 * row.p50_us) / top, height: 1 }));
+    return [element("span", {}, row.name), bar, element("span", {}, `p50 ${time(row.p50_us)}, p99 ${time(row.p99_us)}`)];
+  }));
+}
+
+function drawBreakdowns() {
+  const sections = [
+    ["by_name", "By request"], ["by_command", "By command"], ["by_status", "By status"], ["by_step", "By step"],
+    ["phases", "Where the time went", bars], ["server_timing", "Server-Timing", bars],
+  ];
+  byId("breakdowns").replaceChildren(...sections.flatMap(([field, title, figure]) => {
+    const parts = runs.flatMap((run, n) => (run[field]?.length ? [
+      ...(runs.length > 1 ? [element("strong", {}, sample(n), NAMES[n])] : []),
+      ...(figure ? [figure(run[field])] : []),
+      breakdownTable(run[field]),
+    ] : []));
+    return parts.length ? [element("h2", {}, title), ...parts] : [];
+  }));
 }
 
 function drawRates() {
@@ -240,6 +293,11 @@ function drawDetails() {
       System: [machine.kernel, machine.governor && `governor ${machine.governor}`, `load ${machine.load_average}`].filter(Boolean).join(", "),
       Harness: machine.harness,
     };
+    if (run.load) facts.Load = run.load;
+    for (const [kind, count] of Object.entries(run.protocol_errors ?? {})) facts[`Protocol errors (${kind})`] = number(count);
+    for (const agent of run.agents ?? []) {
+      facts[`Agent ${agent.address}`] = agent.problem ?? `${number(agent.requests)} requests, p99 ${time(agent.p99_us)}`;
+    }
     const list = element("dl");
     for (const [name, value] of Object.entries(facts)) list.append(element("dt", {}, name), element("dd", {}, value ?? ""));
     return [...(runs.length > 1 ? [element("strong", {}, sample(n), NAMES[n])] : []), list];
@@ -249,15 +307,17 @@ function drawDetails() {
 function draw() {
   drawPercentiles();
   drawTime();
+  drawThroughput();
   drawRates();
 }
 
 byId("title").textContent = runs.length === 1 ? runs[0].name ?? runs[0].url : `${runs.length} runs`;
 byId("subtitle").textContent = runs.length === 1
-  ? `${runs[0].model}${runs[0].rate ? `, ${number(runs[0].rate)} requests a second` : ""}, ${runs[0].connections} connections`
+  ? `${runs[0].model}${runs[0].load ? `, ${runs[0].load}` : runs[0].rate ? `, ${number(runs[0].rate)} requests a second` : ""}, ${runs[0].connections} connections`
   : "corelane-bench";
 document.title = byId("title").textContent;
 drawSummary();
+drawBreakdowns();
 drawDetails();
 draw();
 let width = innerWidth;

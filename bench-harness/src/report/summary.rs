@@ -6,11 +6,12 @@ use hdrhistogram::Histogram;
 use serde_json::{Value, json};
 use shards::time::Nanos;
 
-use super::QUANTILES;
+use super::{QUANTILES, breakdown};
 use crate::arrivals::{Spread, Step};
 use crate::machine;
 use crate::plan::{Pace, Plan};
 use crate::run::Outcome;
+use crate::units::show_rate;
 use crate::verdict::Warning;
 
 /// Points on the percentile curve per halving of the distance to 100%.
@@ -23,7 +24,7 @@ pub(crate) fn summary(plan: &Plan, outcome: &Outcome, warnings: &[Warning]) -> V
     let sockets = counts.sockets;
     let mut document = json!({
         "url": plan.url,
-        "target": plan.target.address.to_string(),
+        "target": address(plan),
         "model": model(&plan.pace),
         "rate": rate(plan),
         "connections": plan.connections,
@@ -57,8 +58,20 @@ pub(crate) fn summary(plan: &Plan, outcome: &Outcome, warnings: &[Warning]) -> V
         "percentiles": curve(&latency),
         "environment": machine::describe(),
     });
+    document["load"] = json!(load(plan));
+    document["error_messages"] = json!(counts.error_messages);
+    document["protocol_errors"] = json!(counts.protocol_errors);
+    if let Some(skipped) = &plan.skipped {
+        document["replay"] = json!(skipped);
+    }
+    if !outcome.agents.is_empty() {
+        document["agents"] = json!(outcome.agents);
+    }
     match &outcome.windows {
-        None => document["over_time"] = over_time(outcome),
+        None => {
+            document["over_time"] = over_time(outcome);
+            breakdown::add_to_document(&mut document, plan, outcome);
+        }
         Some(windows) => {
             let disturbed = outcome.record.within(&windows.disturbed);
             document["disturbed"] = part(&disturbed);
@@ -70,6 +83,23 @@ pub(crate) fn summary(plan: &Plan, outcome: &Outcome, warnings: &[Warning]) -> V
     document
 }
 
+/// The address of the server, or its name if this process has not resolved it.
+fn address(plan: &Plan) -> String {
+    match &plan.target.unix_socket {
+        Some(path) => path.display().to_string(),
+        None if plan.target.address.ip().is_unspecified() => plan.target.authority.clone(),
+        None => plan.target.address.to_string(),
+    }
+}
+
+/// Describes the planned rate or load shape in words. `None` for a closed loop.
+pub(super) fn load(plan: &Plan) -> Option<String> {
+    match &plan.shape {
+        Some(shape) => Some(shape.description.clone()),
+        None => rate(plan).map(|rate| format!("{} requests a second", show_rate(rate))),
+    }
+}
+
 /// Describes the load model in words.
 pub(crate) fn model(pace: &Pace) -> String {
     match pace {
@@ -77,6 +107,7 @@ pub(crate) fn model(pace: &Pace) -> String {
         Pace::Closed { batch } => format!("closed loop, {batch} at once"),
         Pace::Open(arrivals) => {
             let spread = match arrivals.spread {
+                _ if arrivals.recorded.is_some() => "recorded",
                 Spread::Uniform => "uniform",
                 Spread::Poisson => "poisson",
             };
@@ -89,10 +120,10 @@ pub(crate) fn model(pace: &Pace) -> String {
 /// loop.
 pub(crate) fn rate(plan: &Plan) -> Option<f64> {
     let Pace::Open(arrivals) = &plan.pace else { return None };
-    let requests = |step: &Step| f64::from(step.rate) * step.duration.0 as f64;
+    let requests = |step: &Step| (step.rate + step.end_rate) / 2.0 * step.duration.0 as f64;
     let all: f64 = arrivals.steps.iter().map(requests).sum();
     // The first step includes the warmup.
-    let before = f64::from(arrivals.steps.first()?.rate) * plan.warmup.0 as f64;
+    let before = arrivals.steps.first()?.rate * plan.warmup.0 as f64;
     Some((all - before) / plan.duration.0.max(1) as f64)
 }
 
@@ -100,7 +131,8 @@ pub(super) fn p99_ratio(idle: &Histogram<u64>, disturbed: &Histogram<u64>) -> f6
     disturbed.value_at_quantile(0.99) as f64 / idle.value_at_quantile(0.99).max(1) as f64
 }
 
-fn part(histogram: &Histogram<u64>) -> Value {
+/// The request count, the mean and the quantiles of a histogram.
+pub(super) fn part(histogram: &Histogram<u64>) -> Value {
     let mut part = json!({
         "requests": histogram.len(),
         "mean_us": histogram.mean() / 1e3,
@@ -124,15 +156,20 @@ fn curve(histogram: &Histogram<u64>) -> Value {
         .collect()
 }
 
-/// Returns the start time, request count and quantiles of each time slice.
+/// Returns the start time, request count, rate, errors and quantiles of each time slice.
 fn over_time(outcome: &Outcome) -> Value {
-    let length = outcome.record.slice;
+    let (length, window) = (outcome.record.slice, outcome.record.measured);
     let begin = |n: usize| Nanos(length.0 * n as u64);
     let slices = outcome.record.slices.iter().enumerate();
     slices
         .filter(|(n, _)| begin(*n) < outcome.measured)
-        .map(|(n, slice)| {
+        .map(|(n, row)| {
+            let end = begin(n + 1).min(outcome.measured).min(window.to.since(window.from));
+            let (slice, seconds) = (&row.latency, end.since(begin(n)).0.max(1) as f64 / 1e9);
             json!({
+                "requests_per_second": outcome.record.replies_in(n) as f64 / seconds,
+                "errors": row.errors,
+                "errors_per_second": row.errors as f64 / seconds,
                 "at_s": begin(n).0 as f64 / 1e9,
                 "requests": slice.len(),
                 "p50_us": us(slice, 0.5),

@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use hdrhistogram::Histogram;
 
-use super::{Detail, QUANTILES, hdr, summary, wrk};
+use super::{Detail, QUANTILES, breakdown, hdr, summary, wrk};
 use crate::plan::Plan;
 use crate::run::Outcome;
 use crate::units::{show_bytes, show_ns};
@@ -18,8 +18,9 @@ pub(super) fn text(plan: &Plan, outcome: &Outcome, warnings: &[Warning], detail:
     // Writing to a string cannot fail.
     let mut out = String::new();
     let latency = outcome.latency();
-    let duration = if outcome.windows.is_some() { outcome.measured } else { plan.duration };
-    let rate = summary::rate(plan).map(|rate| format!(", {rate:.0} requests a second"));
+    let is_planned = outcome.windows.is_none() && plan.count.is_none();
+    let duration = if is_planned { plan.duration } else { outcome.measured };
+    let rate = summary::load(plan).map(|load| format!(", {load}"));
     let _ = writeln!(
         out,
         "Running {} test @ {}\n  {} threads and {} connections\n  {}{}, seed {}, driver {}",
@@ -44,7 +45,9 @@ pub(super) fn text(plan: &Plan, outcome: &Outcome, warnings: &[Warning], detail:
     }
     if outcome.windows.is_none() {
         totals(&mut out, outcome);
+        breakdown::write_all(&mut out, plan, outcome);
     }
+    breakdown::write_notes(&mut out, outcome);
     verdict(&mut out, warnings);
     out
 }

@@ -5,7 +5,7 @@ use std::fmt::Write;
 use hdrhistogram::Histogram;
 
 use super::text::{LISTED, lateness, verdict};
-use super::{Detail, hdr};
+use super::{Detail, breakdown, hdr};
 use crate::plan::Plan;
 use crate::run::Outcome;
 use crate::verdict::Warning;
@@ -21,7 +21,9 @@ pub(super) fn text(plan: &Plan, outcome: &Outcome, warnings: &[Warning], detail:
     let mut out = format!(
         "Running {} test @ {}\n  {} threads and {} connections\n  \
          Thread Stats   Avg      Stdev     Max   +/- Stdev\n",
-        duration(plan.duration.0 as f64 / 1e9),
+        duration(
+            if plan.count.is_some() { outcome.measured } else { plan.duration }.0 as f64 / 1e9
+        ),
         plan.url,
         plan.cores.len(),
         plan.connections,
@@ -51,6 +53,8 @@ pub(super) fn text(plan: &Plan, outcome: &Outcome, warnings: &[Warning], detail:
     let _ = writeln!(out, "Requests/sec: {:9.2}", counts.answered as f64 * 1e9 / measured);
     let _ = writeln!(out, "Transfer/sec: {:>11}", bytes(received * 1e9 / measured));
     lateness(&mut out, outcome);
+    breakdown::write_planned(&mut out, plan, outcome);
+    breakdown::write_notes(&mut out, outcome);
     verdict(&mut out, warnings);
     out
 }

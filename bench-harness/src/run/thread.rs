@@ -10,15 +10,17 @@ use dataplane::driver::{Driver, DriverKind, Tls, clock};
 use shards::time::Nanos;
 
 use super::{Message, Shared, ThreadResult};
+use crate::arrivals::Lane;
 use crate::clients::Client;
 use crate::clients::http::h2::Http2;
-use crate::clients::http::{Http, Scripted};
+use crate::clients::http::{Http, Picker, Scripted};
 use crate::clients::memcached::Memcached;
 use crate::clients::redis::{Cluster, Redis};
 use crate::engine::{Engine, ThreadLoad};
 use crate::machine::LostTime;
 use crate::options::Dialect;
-use crate::plan::{Pace, Work};
+use crate::plan::{Pace, Plan, Server, Work};
+use crate::record::{Breakdown, Record};
 
 /// Runs one share of the load on its own core, with an I/O driver, a protocol client and optionally
 /// TLS.
@@ -32,6 +34,22 @@ pub(super) struct LoadThread<'a> {
 }
 
 impl LoadThread<'_> {
+    /// The index of this thread's server, and the number of servers.
+    fn server_position(&self) -> (usize, usize) {
+        let count = self.shared.plan.servers.as_ref().map_or(1, |servers| servers.len());
+        (self.number % count, count)
+    }
+
+    /// This thread's server, if a targets file names several.
+    fn server(&self) -> Option<&Server> {
+        self.shared.plan.servers.as_ref().map(|servers| servers.get(self.server_position().0))
+    }
+
+    /// This thread's share of the whole run, among the threads of all agents.
+    fn lane(&self) -> Lane {
+        self.shared.plan.lane.divide(self.number, self.shared.plan.cores.len())
+    }
+
     /// Runs this thread's share of the plan and sends the result.
     pub(super) fn run(self) {
         let core = self.shared.plan.cores[self.number];
@@ -54,10 +72,13 @@ impl LoadThread<'_> {
         let driver =
             driver().map_err(|error| format!("the driver could not be set up: {error}"))?;
         // Each thread gets its own seed, which is the same in every run.
-        let seed = self.shared.plan.seed ^ 0x6b65_7973 ^ (self.number as u64) << 32;
-        match &self.shared.plan.work {
-            Work::Http(work) => self.with_client(driver, Http::new(work.clone(), seed)),
-            Work::Http2(work) => self.with_client(driver, Http2::new(work.clone(), seed)),
+        let plan = self.shared.plan;
+        let seed = plan.seed ^ 0x6b65_7973 ^ (self.lane().index as u64) << 32;
+        let is_replay = matches!(&plan.pace, Pace::Open(arrivals) if arrivals.recorded.is_some());
+        let picker = Picker::new(seed, is_replay.then(|| self.lane()));
+        match self.server().map_or(&plan.work, |server| &server.work) {
+            Work::Http(work) => self.with_client(driver, Http::new(work.clone(), picker)),
+            Work::Http2(work) => self.with_client(driver, Http2::new(work.clone(), picker)),
             Work::Script(script) => {
                 let thread = &self.shared.scripts[self.number];
                 self.with_client(driver, Scripted::new(thread, script.status))
@@ -78,7 +99,7 @@ impl LoadThread<'_> {
         driver: D,
         client: C,
     ) -> Result<Box<ThreadResult>, String> {
-        match self.shared.plan.tls {
+        match self.server().map_or(&self.shared.plan.tls, |server| &server.tls) {
             Some(_) => self.load(Tls::new(driver, Arc::default()), client),
             None => self.load(driver, client),
         }
@@ -92,36 +113,47 @@ impl LoadThread<'_> {
     ) -> Result<Box<ThreadResult>, String> {
         let (shared, number) = (self.shared, self.number);
         let (plan, threads) = (shared.plan, shared.plan.cores.len());
+        let (url, target, tls, name_rows) = match self.server() {
+            Some(server) => (&server.url, &server.target, &server.tls, &server.name_rows),
+            None => (&plan.url, &plan.target, &plan.tls, &plan.names.row_of_request),
+        };
         let nodes = match &shared.cluster {
             Some(topology) => topology.nodes().to_vec(),
-            None => vec![client.address().unwrap_or(plan.target.address)],
+            None => vec![client.address().unwrap_or(target.address)],
         };
         let connections =
             plan.connections / threads + usize::from(number < plan.connections % threads);
         let load = ThreadLoad {
             connections: connections.max(nodes.len()),
             nodes,
-            tls: plan.tls.clone(),
+            unix_socket: target.unix_socket.clone(),
+            tls: tls.clone(),
             closes_on_timeout: plan.dialect == Dialect::Native,
             may_spin: !plan.shares_cores,
             batch_latency: plan.batch_latency,
             depth: plan.depth,
             timeout: plan.timeout,
-            measured: plan.measured(),
-            keep: shared.keep,
+            name_rows: name_rows.clone(),
         };
-        let engine = Engine::connect(driver, client, load, &shared.stop, &shared.live[number])
-            .map_err(|error| format!("{}: {error}", plan.url))?;
+        let record = new_record(plan, shared.keep);
+        let engine =
+            Engine::connect(driver, client, load, record, &shared.stop, &shared.live[number])
+                .map_err(|error| match &target.unix_socket {
+                    Some(path) => format!("--unix-socket {}: {error}", path.display()),
+                    None => format!("{url}: {error}"),
+                })?;
         let gone = "another load thread failed";
         self.messages.send(Message::Connected).map_err(|_| gone)?;
         let start = self.start.recv().map_err(|_| gone)?;
         let (cpu, lost, from) = (clock::thread_cpu_time(), LostTime::so_far(), clock::monotonic());
         let record = match &plan.pace {
             Pace::Open(arrivals) => {
-                let times = arrivals.times().skip(number).step_by(threads);
-                engine.run_open(times, start, arrivals.span())
+                engine.run_open(self.own_times(arrivals.times()), start, arrivals.span())
             }
-            Pace::Closed { batch } => engine.run_closed(*batch, start, plan.measured().to),
+            Pace::Closed { batch } => {
+                let count = plan.count.map(|count| self.lane().share_of(count));
+                engine.run_closed(*batch, count, start, plan.measured().to)
+            }
         }?;
         Ok(Box::new(ThreadResult {
             record,
@@ -130,4 +162,28 @@ impl LoadThread<'_> {
             waited: LostTime::so_far().since(lost).waited,
         }))
     }
+
+    /// Selects this thread's send times. With several servers, all threads draw the same server for
+    /// each time, so that a slow server does not delay the requests of the others.
+    fn own_times(&self, times: impl Iterator<Item = Nanos>) -> impl Iterator<Item = Nanos> {
+        let (plan, (server, servers)) = (self.shared.plan, self.server_position());
+        let lane = plan.lane.divide(self.number / servers, plan.cores.len() / servers);
+        let mut rng = fastrand::Rng::with_seed(!plan.seed);
+        times
+            .filter(move |_| {
+                plan.servers.as_ref().is_none_or(|all| all.pick_index(&mut rng) == server)
+            })
+            .skip(lane.index)
+            .step_by(lane.count)
+    }
+}
+
+/// Creates an empty record with the rows of the plan's breakdowns.
+pub(super) fn new_record(plan: &Plan, keep: bool) -> Record {
+    let steps = plan.shape.iter().flat_map(|shape| &shape.steps);
+    let mut record = Record::new(plan.measured(), keep);
+    record.step_ends = steps.map(|(window, _)| window.to.after(plan.warmup)).collect();
+    record.breakdown = Breakdown::new(plan.names.rows.len(), record.step_ends.len());
+    record.counts_late_replies = plan.count.is_some();
+    record
 }

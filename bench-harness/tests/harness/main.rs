@@ -5,13 +5,19 @@
 #![forbid(unsafe_code)]
 #![allow(clippy::unwrap_used)]
 
+mod agents;
+mod breakdowns;
 mod cluster;
 mod compare;
 mod curve;
+mod faults;
 mod http2;
 mod page;
 mod redis;
 mod run;
+mod scenarios;
+mod shapes;
 mod support;
+mod targets;
 mod tls;
 mod wrk;

@@ -67,6 +67,26 @@ fn runs_are_labeled_by_their_differences() {
 
 #[test]
 #[ignore = "needs Chromium: ./test external"]
+fn breakdowns_are_drawn_and_names_stay_text() {
+    let mut run = result("http://127.0.0.1/", 1_000.0, 100.0);
+    let mut row = run["latency"].clone();
+    row["name"] = "<b>x</b>".into();
+    (run["by_name"], run["server_timing"]) = (json!([row]), json!([row]));
+    run["over_time"] = json!([0.0, 0.5].map(|at| json!({
+        "at_s": at, "requests": 1, "p99_us": 9, "requests_per_second": 2_000, "errors": 0,
+        "errors_per_second": 0,
+    })));
+    let page = page(&run);
+    for text in
+        ["<td>&lt;b&gt;x&lt;/b&gt;</td>", "<h2>Server-Timing</h2>", ">2k/s</text>", ">1/s</text>"]
+    {
+        assert!(page.contains(text), "{text} in {page}");
+    }
+    assert!(!page.contains("<b>"), "{page}");
+}
+
+#[test]
+#[ignore = "needs Chromium: ./test external"]
 fn a_disturbance_has_its_own_row() {
     let mut run = result("redis://127.0.0.1", 1_000.0, 100.0);
     run["disturbed"] = result("", 1_000.0, 5_000.0)["latency"].clone();

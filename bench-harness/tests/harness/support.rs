@@ -3,8 +3,9 @@
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::path::Path;
 use std::process::{Command, Output};
-use std::sync::{Arc, RwLock};
+use std::sync::{Arc, Mutex, RwLock};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
@@ -73,6 +74,68 @@ pub(crate) fn web(response: impl Fn(&str) -> String + Clone + Send + 'static) ->
             }
         }
     })
+}
+
+/// An empty response with status 200.
+pub(crate) const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n";
+/// A timeout that no pause of a busy machine reaches.
+pub(crate) const LONG_TIMEOUT: &str = "--timeout=2m";
+
+/// An HTTP server that keeps the request heads. It responds with 404 to paths that contain
+/// `missing`, and sends `Server-Timing`.
+pub(crate) struct Recorder {
+    pub(crate) url: String,
+    heads: Arc<Mutex<Vec<String>>>,
+}
+
+impl Recorder {
+    pub(crate) fn start() -> Self {
+        let heads = Arc::new(Mutex::new(Vec::new()));
+        let seen = heads.clone();
+        let address = web(move |head| {
+            seen.lock().unwrap().push(head.to_owned());
+            let status = if head.contains("missing") { 404 } else { 200 };
+            format!(
+                "HTTP/1.1 {status} X\r\nServer-Timing: db;dur=12, hit\r\nContent-Length: 0\r\n\r\n"
+            )
+        });
+        Self { url: format!("http://{address}"), heads }
+    }
+
+    /// The number of request heads that contain `text`.
+    pub(crate) fn count(&self, text: &str) -> u64 {
+        self.heads.lock().unwrap().iter().filter(|head| head.contains(text)).count() as u64
+    }
+
+    /// The requested paths, in the order of their arrival.
+    pub(crate) fn paths(&self) -> Vec<String> {
+        let path = |head: &String| head.split(' ').nth(1).unwrap().to_owned();
+        self.heads.lock().unwrap().iter().map(path).collect()
+    }
+}
+
+/// Writes a temporary file, and returns its path.
+pub(crate) fn file(name: &str, content: impl AsRef<[u8]>) -> String {
+    let name = format!("{}-{name}", std::process::id());
+    let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
+    std::fs::write(&path, content).unwrap();
+    path.to_str().unwrap().to_owned()
+}
+
+/// Returns the row with this name from a breakdown of the result document.
+#[track_caller]
+pub(crate) fn row<'a>(document: &'a Value, table: &str, name: &str) -> &'a Value {
+    let row = document[table].as_array().unwrap().iter().find(|row| row["name"] == name);
+    row.unwrap_or_else(|| panic!("no {name} in {}", document[table]))
+}
+
+/// Runs `corelane-bench run` with `args`, expects exit status 1, and returns the message.
+#[track_caller]
+pub(crate) fn error_of(args: &[&str]) -> String {
+    let output = bench().arg("run").args(args).output().unwrap();
+    let message = String::from_utf8(output.stderr).unwrap();
+    assert_eq!(output.status.code(), Some(1), "{message}");
+    message
 }
 
 pub(crate) fn bench() -> Command {

@@ -5,11 +5,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
-use rustls::ServerConfig;
 use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::server::WebPkiClientVerifier;
+use rustls::server::danger::ClientCertVerifier;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{RootCertStore, ServerConfig};
 
-use super::support::{run, serve};
+use super::support::{LONG_TIMEOUT, OK, error_of, file, row, run, serve};
 
 /// Starts a TLS server for localhost that answers each read with `reply`. Returns its address and
 /// the CA certificate.
@@ -29,12 +32,25 @@ fn serve_with(
     key: &KeyPair,
     reply: &'static [u8],
 ) -> SocketAddr {
+    serve_verifying(certificate, key, reply, WebPkiClientVerifier::no_client_auth())
+}
+
+/// A server that answers each read of a client that `clients` accepts with `reply`.
+fn serve_verifying(
+    certificate: CertificateDer<'static>,
+    key: &KeyPair,
+    reply: &'static [u8],
+    clients: Arc<dyn ClientCertVerifier>,
+) -> SocketAddr {
+    let key = PrivateKeyDer::try_from(key.serialize_der()).unwrap();
+    let identity =
+        CertifiedKey::new(vec![certificate], aws_lc_rs::sign::any_supported_type(&key).unwrap());
     let config = ServerConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
         .with_safe_default_protocol_versions()
         .unwrap()
-        .with_no_client_auth()
-        .with_single_cert(vec![certificate], PrivateKeyDer::try_from(key.serialize_der()).unwrap());
-    let config = Arc::new(config.unwrap());
+        .with_client_cert_verifier(clients)
+        .with_cert_resolver(Arc::new(SingleCertAndKey::from(identity)));
+    let config = Arc::new(config);
     serve(move |stream| {
         let tls = rustls::ServerConnection::new(config.clone()).unwrap();
         let (mut stream, mut buffer) = (rustls::StreamOwned::new(tls, stream), [0; 4096]);
@@ -81,6 +97,36 @@ fn http_over_tls() {
         }
     }
     std::fs::remove_file(&file).unwrap();
+}
+
+#[test]
+fn insecure_accepts_an_x509_version_1_certificate() {
+    let key = KeyPair::generate().unwrap();
+    let mut der = CertificateParams::default().self_signed(&key).unwrap().der().to_vec();
+    let version = der.windows(5).position(|field| field == [0xa0, 3, 2, 1, 2]).unwrap();
+    der[version + 4] = 0;
+    let url = format!("https://{}/", serve_with(der.into(), &key, OK.as_bytes()));
+    let (_, document) = run(&[&url, "-k", "-n5", "-c1", LONG_TIMEOUT]);
+    assert_eq!(row(&document, "by_status", "200")["requests"], 5);
+    assert_eq!(row(&document, "phases", "TLS")["requests"], 1);
+}
+
+#[test]
+fn a_client_certificate_is_sent() {
+    let key = KeyPair::generate().unwrap();
+    let certificate = CertificateParams::default().self_signed(&key).unwrap();
+    let mut roots = RootCertStore::empty();
+    roots.add(certificate.der().clone()).unwrap();
+    let provider = Arc::new(aws_lc_rs::default_provider());
+    let clients =
+        WebPkiClientVerifier::builder_with_provider(roots.into(), provider).build().unwrap();
+    let address = serve_verifying(certificate.der().clone(), &key, OK.as_bytes(), clients);
+    let (url, cert) = (format!("https://{address}/"), file("client.pem", certificate.pem()));
+    let load = [&url, "-k", "-n5", "-c1", LONG_TIMEOUT, "--cert", &cert, "--key"];
+    let (_, document) = run(&[&load[..], &[&file("client.key", key.serialize_pem())]].concat());
+    assert_eq!(row(&document, "by_status", "200")["requests"], 5);
+    let other = file("other.key", KeyPair::generate().unwrap().serialize_pem());
+    assert!(error_of(&[&load[..], &[&other]].concat()).contains("does not belong"));
 }
 
 #[test]

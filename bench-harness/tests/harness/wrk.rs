@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::sync::{Arc, Mutex};
 
-use super::support::{bench, run, unless_paused, web};
+use super::support::{bench, file, run, unless_paused, web};
 
 /// A web server that records request heads, and responds with 429 to the API key `key-1`.
 struct Server {
@@ -30,13 +30,6 @@ impl Server {
     fn count(&self, text: &str) -> usize {
         self.heads.lock().unwrap().iter().filter(|head| head.contains(text)).count()
     }
-}
-
-fn file(name: &str, content: &str) -> String {
-    let name = format!("{}-{name}", std::process::id());
-    let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
-    std::fs::write(&path, content).unwrap();
-    path.to_str().unwrap().to_owned()
 }
 
 /// Checks the exit status, and returns standard output and standard error.

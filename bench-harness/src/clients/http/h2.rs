@@ -1,11 +1,13 @@
 //! An HTTP/2 client, which also makes unary gRPC calls. It uses the data plane's HTTP/2 codec.
 
+use std::sync::Arc;
+
 use dataplane::http::h2::{Connection, ErrorCode, Event, HeadText, Role, StreamId};
 use dataplane::http::write::Scheme;
 use shards::time::Nanos;
 
-use super::{Request, encode, status_verdict};
-use crate::clients::{Client, Completed, ProtocolError, Verdict, Weighted};
+use super::{Picker, Request, encode, status_verdict};
+use crate::clients::{Client, Completed, ProtocolError, ReplyDetails, Verdict, Weighted};
 use crate::script::ScriptError;
 use crate::target::Target;
 
@@ -15,7 +17,7 @@ const MAX_HEAD_BYTES: usize = 64 << 10;
 /// The validated requests of an HTTP/2 load.
 #[derive(Clone, Debug)]
 pub(crate) struct Workload {
-    requests: Weighted<Message>,
+    requests: Arc<Weighted<Message>>,
     scheme: Scheme,
     expected: Expected,
 }
@@ -35,6 +37,7 @@ struct Message {
     /// input format.
     head: Vec<u8>,
     body: Vec<u8>,
+    recorded_status: Option<u16>,
 }
 
 impl Workload {
@@ -52,7 +55,7 @@ impl Workload {
             messages.push((weight, Message::new(&target.authority, request)?));
         }
         let scheme = if target.is_tls { Scheme::Https } else { Scheme::Http };
-        Ok(Self { requests: Weighted::new(messages)?, scheme, expected })
+        Ok(Self { requests: Arc::new(Weighted::new(messages)?), scheme, expected })
     }
 }
 
@@ -64,7 +67,7 @@ impl Message {
         request.headers.insert(0, host);
         let mut head = encode(authority, &request)?;
         head.truncate(head.len() - request.body.len());
-        Ok(Self { head, body: request.body })
+        Ok(Self { head, body: request.body, recorded_status: request.recorded_status })
     }
 }
 
@@ -90,12 +93,20 @@ fn make_grpc_call(request: &mut Request) -> Result<(), String> {
 /// The HTTP/2 client of one load thread.
 pub(crate) struct Http2 {
     work: Workload,
-    rng: fastrand::Rng,
+    picker: Picker,
     head: HeadText,
 }
 
 /// An index into [`Streams::slots`], which identifies a request while its stream is open.
 type Slot = usize;
+
+/// A request in flight.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct InFlight {
+    slot: Slot,
+    /// Index of the request in the workload.
+    request: usize,
+}
 
 /// One connection and its open streams.
 pub(crate) struct Streams {
@@ -108,10 +119,15 @@ pub(crate) struct Streams {
     completed: Slot,
     /// Requests that the server will not process, according to its GOAWAY frame.
     unprocessed: Vec<Slot>,
+    /// Arrival time of the bytes that are being read.
+    now: Nanos,
 }
 
-#[derive(Clone, Copy, Default)]
+#[derive(Default)]
 struct Response {
+    recorded_status: Option<u16>,
+    first_byte: Option<Nanos>,
+    server_timing: Vec<u8>,
     stream: StreamId,
     status: u16,
     grpc_status: Option<u16>,
@@ -122,13 +138,13 @@ impl Default for Streams {
         let mut preface = Vec::new();
         let connection = Connection::new(Role::Client, MAX_HEAD_BYTES, &mut preface);
         let (slots, free_slots, unprocessed) = Default::default();
-        Self { connection, preface, slots, free_slots, completed: 0, unprocessed }
+        Self { connection, preface, slots, free_slots, completed: 0, unprocessed, now: Nanos(0) }
     }
 }
 
 impl Http2 {
-    pub(crate) fn new(work: Workload, seed: u64) -> Self {
-        Self { work, rng: fastrand::Rng::with_seed(seed), head: HeadText::default() }
+    pub(crate) fn new(work: Workload, picker: Picker) -> Self {
+        Self { work, picker, head: HeadText::default() }
     }
 
     /// Handles an event. Returns the request that it completes, if any, with its verdict.
@@ -140,10 +156,16 @@ impl Http2 {
     ) -> Option<(Slot, Verdict)> {
         let (slot, has_ended) = match event {
             Event::Response { context, end } => {
+                let response = &mut streams.slots[context];
+                response.first_byte.get_or_insert(streams.now);
+                for value in self.header_values(b"server-timing: ") {
+                    response.server_timing.extend_from_slice(value.trim_ascii());
+                    response.server_timing.push(b',');
+                }
                 let digits = self.head.text.get("HTTP/1.1 ".len().."HTTP/1.1 200".len());
-                streams.slots[context].status = digits.and_then(number).unwrap_or_default();
+                response.status = digits.and_then(number).unwrap_or_default();
                 // A call that fails at once has its status in the only header block.
-                streams.slots[context].grpc_status = if end { self.grpc_status() } else { None };
+                response.grpc_status = if end { self.grpc_status() } else { None };
                 (context, end)
             }
             Event::Data { context, end, .. } => {
@@ -167,18 +189,26 @@ impl Http2 {
             }
             Event::Ready | Event::Request { .. } => return None,
         };
-        has_ended.then(|| (slot, self.verdict(streams.slots[slot])))
+        has_ended.then(|| (slot, self.verdict(&streams.slots[slot])))
     }
 
     /// The `grpc-status` in the latest header block.
     fn grpc_status(&self) -> Option<u16> {
         let Expected::Grpc(_) = self.work.expected else { return None };
-        let mut lines = self.head.text.split(|byte| *byte == b'\n');
-        lines.find_map(|line| line.strip_prefix(b"grpc-status: ")).and_then(number)
+        self.header_values(b"grpc-status: ").next().and_then(number)
     }
 
-    fn verdict(&self, response: Response) -> Verdict {
+    /// The values of the lines in the latest header block that start with `prefix`.
+    fn header_values(&self, prefix: &'static [u8]) -> impl Iterator<Item = &[u8]> {
+        let lines = self.head.text.split(|byte| *byte == b'\n');
+        lines.filter_map(move |line| line.strip_prefix(prefix))
+    }
+
+    fn verdict(&self, response: &Response) -> Verdict {
         match (self.work.expected, response.grpc_status) {
+            (Expected::Status(None), _) if response.recorded_status == Some(response.status) => {
+                Verdict::Right
+            }
             (Expected::Status(expected), _) => status_verdict(expected, response.status),
             _ if response.status != 200 => status_verdict(Some(200), response.status),
             (Expected::Grpc(expected), Some(status)) if status == expected => Verdict::Right,
@@ -193,12 +223,12 @@ fn number(digits: &[u8]) -> Option<u16> {
 }
 
 impl Client for Http2 {
-    type InFlight = Slot;
+    type InFlight = InFlight;
     type Reader = Streams;
 
     const IS_MULTIPLEXED: bool = true;
 
-    fn write_handshake(&self, _out: &mut Vec<u8>) -> Vec<Slot> {
+    fn write_handshake(&self, _out: &mut Vec<u8>) -> Vec<InFlight> {
         Vec::new()
     }
 
@@ -206,9 +236,10 @@ impl Client for Http2 {
         &mut self,
         streams: &mut Streams,
         out: &mut Vec<u8>,
-        in_flight: &mut Vec<Slot>,
+        in_flight: &mut Vec<InFlight>,
     ) -> Result<(), ScriptError> {
-        let Message { head, body } = self.work.requests.pick(&mut self.rng);
+        let request = self.picker.pick(&self.work.requests);
+        let Message { head, body, recorded_status } = self.work.requests.get(request);
         let slot = streams.free_slots.pop().unwrap_or_else(|| {
             streams.slots.push(Response::default());
             streams.slots.len() - 1
@@ -218,15 +249,19 @@ impl Client for Http2 {
         if !body.is_empty() {
             connection.send_data(out, stream, body, true);
         }
-        streams.slots[slot] = Response { stream, ..Response::default() };
-        in_flight.push(slot);
+        let mut server_timing = std::mem::take(&mut streams.slots[slot].server_timing);
+        server_timing.clear();
+        let recorded_status = *recorded_status;
+        streams.slots[slot] =
+            Response { stream, recorded_status, server_timing, ..Response::default() };
+        in_flight.push(InFlight { slot, request });
         Ok(())
     }
 
     fn read(
         &mut self,
         streams: &mut Streams,
-        _oldest: Option<Slot>,
+        _oldest: Option<InFlight>,
         bytes: &[u8],
         out: &mut Vec<u8>,
     ) -> Result<(usize, Option<Completed>), ProtocolError> {
@@ -250,8 +285,30 @@ impl Client for Http2 {
         }
     }
 
-    fn is_answered(streams: &Streams, slot: Slot) -> bool {
-        streams.completed == slot
+    fn request_index(asked: InFlight) -> Option<usize> {
+        Some(asked.request)
+    }
+
+    fn repeat(&mut self, asked: InFlight) {
+        self.picker.retry = Some(asked.request);
+    }
+
+    fn set_arrival_time(streams: &mut Streams, now: Nanos) {
+        streams.now = now;
+    }
+
+    fn details(streams: &Streams) -> ReplyDetails<'_> {
+        let response = &streams.slots[streams.completed];
+        ReplyDetails {
+            status: Some(response.status).filter(|status| *status > 0),
+            server_timing: &response.server_timing,
+            error: &[],
+            first_byte: response.first_byte,
+        }
+    }
+
+    fn is_answered(streams: &Streams, asked: InFlight) -> bool {
+        streams.completed == asked.slot
     }
 
     fn capacity(streams: &Streams) -> usize {
@@ -268,7 +325,7 @@ impl Client for Http2 {
         streams.connection.is_exhausted()
     }
 
-    fn is_unprocessed(streams: &Streams, slot: Slot) -> bool {
-        streams.unprocessed.contains(&slot)
+    fn is_unprocessed(streams: &Streams, asked: InFlight) -> bool {
+        streams.unprocessed.contains(&asked.slot)
     }
 }

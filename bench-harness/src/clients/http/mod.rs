@@ -2,15 +2,18 @@
 
 mod chunks;
 pub(crate) mod h2;
+mod picker;
 mod reply;
 mod scripted;
 
 use std::cell::Cell;
+use std::sync::Arc;
 
-use super::{Client, Completed, ProtocolError, Verdict, Weighted};
+use super::{Client, Completed, ProtocolError, ReplyDetails, Verdict, Weighted};
 use crate::script::ScriptError;
 use reply::{Head, Reader};
 
+pub(crate) use picker::Picker;
 pub(crate) use scripted::Scripted;
 
 /// One kind of request, as the user specified it.
@@ -22,12 +25,21 @@ pub(crate) struct Request {
     /// Headers, each as `Name: value`.
     pub(crate) headers: Vec<String>,
     pub(crate) body: Vec<u8>,
+    /// The status that a replayed request got originally, which counts as correct too.
+    pub(crate) recorded_status: Option<u16>,
+}
+
+impl Request {
+    /// Checks that the method, the path and the headers can be sent.
+    pub(crate) fn validate(&self) -> Result<(), String> {
+        encode("", self).map(drop)
+    }
 }
 
 /// The validated requests of an HTTP/1.1 load.
 #[derive(Clone, Debug)]
 pub(crate) struct Workload {
-    requests: Weighted<Encoded>,
+    requests: Arc<Weighted<Encoded>>,
     /// The expected status, or `None` for any from 200 to 399.
     status: Option<u16>,
     /// Whether each response body must equal the body of the first response to the same request.
@@ -36,8 +48,8 @@ pub(crate) struct Workload {
 
 #[derive(Clone, Debug)]
 struct Encoded {
-    number: usize,
     bytes: Vec<u8>,
+    recorded_status: Option<u16>,
     /// Whether responses have no body regardless of their headers (HEAD).
     bodiless: bool,
 }
@@ -50,12 +62,13 @@ impl Workload {
         status: Option<u16>,
         verify: bool,
     ) -> Result<Self, String> {
-        let encode = |(number, (weight, request)): (usize, &(u32, Request))| {
+        let encode = |(weight, request): &(u32, Request)| {
             let bytes = encode(authority, request)?;
-            Ok((*weight, Encoded { number, bytes, bodiless: request.method == "HEAD" }))
+            let recorded_status = request.recorded_status;
+            Ok((*weight, Encoded { bytes, recorded_status, bodiless: request.method == "HEAD" }))
         };
-        let requests: Result<Vec<_>, String> = requests.iter().enumerate().map(encode).collect();
-        Ok(Self { requests: Weighted::new(requests?)?, status, verify })
+        let requests: Result<Vec<_>, String> = requests.iter().map(encode).collect();
+        Ok(Self { requests: Arc::new(Weighted::new(requests?)?), status, verify })
     }
 }
 
@@ -110,7 +123,7 @@ fn is_token(byte: u8) -> bool {
 /// The HTTP/1.1 client of one load thread.
 pub(crate) struct Http {
     work: Workload,
-    rng: fastrand::Rng,
+    picker: Picker,
     /// For each request, the hash of its first response body.
     bodies: Vec<Cell<Option<u64>>>,
 }
@@ -131,20 +144,23 @@ pub(crate) struct Reading {
 }
 
 impl Http {
-    pub(crate) fn new(work: Workload, seed: u64) -> Self {
+    pub(crate) fn new(work: Workload, picker: Picker) -> Self {
         let bodies = work.requests.iter().map(|_| Cell::new(None)).collect();
-        Self { work, rng: fastrand::Rng::with_seed(seed), bodies }
+        Self { work, picker, bodies }
     }
 
     fn next_request(&mut self, out: &mut Vec<u8>) -> InFlight {
-        let request = self.work.requests.pick(&mut self.rng);
+        let number = self.picker.pick(&self.work.requests);
+        let request = self.work.requests.get(number);
         out.extend_from_slice(&request.bytes);
-        InFlight { number: request.number, bodiless: request.bodiless }
+        InFlight { number, bodiless: request.bodiless }
     }
 
     fn check(&self, reading: &mut Reading, head: Head) -> Completed {
         let fingerprint = std::mem::take(&mut reading.fingerprint);
-        let verdict = match status_verdict(self.work.status, head.status) {
+        let recorded = self.work.requests.get(reading.number).recorded_status;
+        let expected = self.work.status.or(recorded.filter(|status| *status == head.status));
+        let verdict = match status_verdict(expected, head.status) {
             Verdict::Right if self.work.verify && !self.as_before(reading.number, fingerprint) => {
                 Verdict::Wrong("a body unlike the first".into())
             }
@@ -165,6 +181,8 @@ impl Http {
 impl Client for Http {
     type InFlight = InFlight;
     type Reader = Reading;
+
+    const IS_HTTP1: bool = true;
 
     fn write_handshake(&self, _out: &mut Vec<u8>) -> Vec<InFlight> {
         Vec::new()
@@ -196,6 +214,14 @@ impl Client for Http {
             }
         })?;
         Ok((used, head.map(|head| self.check(reading, head))))
+    }
+
+    fn request_index(asked: InFlight) -> Option<usize> {
+        Some(asked.number)
+    }
+
+    fn details(reading: &Reading) -> ReplyDetails<'_> {
+        reading.reader.details()
     }
 
     fn end(&self, reading: &mut Reading) -> Option<Completed> {

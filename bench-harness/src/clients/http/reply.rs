@@ -2,7 +2,7 @@
 //!
 //! Bodies are not stored. A head identical to the previous one is not parsed again.
 
-use super::super::ProtocolError;
+use super::super::{ProtocolError, ReplyDetails};
 use super::chunks::Chunks;
 
 /// Maximum size of a response head.
@@ -45,6 +45,8 @@ pub(crate) struct Reader {
     partial: Vec<u8>,
     /// The previous head's bytes, whether its request was HEAD, and its parsed form.
     last: Option<(Vec<u8>, bool, Head)>,
+    /// The `Server-Timing` values of the previous head.
+    server_timing: Vec<u8>,
 }
 
 impl Reader {
@@ -112,6 +114,12 @@ impl Reader {
         self.last.as_ref().map_or(&[], |(bytes, ..)| bytes)
     }
 
+    /// The status and the server's timing of the most recent response.
+    pub(super) fn details(&self) -> ReplyDetails<'_> {
+        let status = self.last.as_ref().map(|(.., head)| head.status);
+        ReplyDetails { status, server_timing: &self.server_timing, ..ReplyDetails::default() }
+    }
+
     fn finish(&mut self) -> Option<Head> {
         self.state = State::Head;
         self.head.take()
@@ -130,16 +138,18 @@ impl Reader {
             {
                 return Ok(Some((last.len(), *head)));
             }
-            let Some((n, head)) = parse(bytes, bodiless)? else {
+            let Some((n, head)) = parse(bytes, bodiless, &mut self.server_timing)? else {
                 self.partial.extend_from_slice(bytes);
                 return Ok(None);
             };
-            self.last = Some((bytes[..n].to_vec(), bodiless, head));
+            let mut last = self.last.take().map(|(bytes, ..)| bytes).unwrap_or_default();
+            bytes[..n].clone_into(&mut last);
+            self.last = Some((last, bodiless, head));
             return Ok(Some((n, head)));
         }
         let before = self.partial.len();
         self.partial.extend_from_slice(bytes);
-        let parsed = parse(&self.partial, bodiless)?;
+        let parsed = parse(&self.partial, bodiless, &mut self.server_timing)?;
         if parsed.is_none() && self.partial.len() > MAX_HEAD_BYTES {
             return Err(ProtocolError("the head of an HTTP response is longer than 64 KiB"));
         }
@@ -151,18 +161,33 @@ impl Reader {
     }
 }
 
-/// Parses a head. Returns `None` while it is incomplete.
-fn parse(bytes: &[u8], bodiless: bool) -> Result<Option<(usize, Head)>, ProtocolError> {
+/// Returns a parser that accepts folded headers, as a user agent must (RFC 9112 section 5.2).
+pub(super) fn parser() -> httparse::ParserConfig {
+    let mut parser = httparse::ParserConfig::default();
+    parser
+        .allow_obsolete_multiline_headers_in_responses(true)
+        .allow_spaces_after_header_name_in_responses(true)
+        .allow_multiple_spaces_in_response_status_delimiters(true);
+    parser
+}
+
+/// Parses a head, and stores its `Server-Timing` values. Returns `None` while it is incomplete.
+fn parse(
+    bytes: &[u8],
+    bodiless: bool,
+    server_timing: &mut Vec<u8>,
+) -> Result<Option<(usize, Head)>, ProtocolError> {
     const NOT_HTTP: ProtocolError = ProtocolError("the response is not HTTP/1.1");
     let mut fields = [httparse::EMPTY_HEADER; MAX_FIELDS];
     let mut response = httparse::Response::new(&mut fields);
-    let n = match response.parse(bytes).map_err(|_| NOT_HTTP)? {
+    let n = match parser().parse_response(&mut response, bytes).map_err(|_| NOT_HTTP)? {
         httparse::Status::Complete(n) => n,
         httparse::Status::Partial => return Ok(None),
     };
     let status = response.code.ok_or(NOT_HTTP)?;
     let mut closes = response.version == Some(0);
     let (mut length, mut chunked) = (None, false);
+    server_timing.clear();
     for field in response.headers.iter() {
         let value = field.value.trim_ascii();
         if field.name.eq_ignore_ascii_case("content-length") {
@@ -173,6 +198,9 @@ fn parse(bytes: &[u8], bodiless: bool) -> Result<Option<(usize, Head)>, Protocol
             length = number;
         } else if field.name.eq_ignore_ascii_case("transfer-encoding") {
             chunked = value.to_ascii_lowercase().ends_with(b"chunked");
+        } else if field.name.eq_ignore_ascii_case("server-timing") {
+            server_timing.extend_from_slice(value);
+            server_timing.push(b',');
         } else if field.name.eq_ignore_ascii_case("connection") {
             let mut tokens = value.split(|byte| *byte == b',').map(<[u8]>::trim_ascii);
             closes = tokens.clone().any(|token| token.eq_ignore_ascii_case(b"close"))

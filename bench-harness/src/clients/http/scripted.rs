@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 use std::sync::MutexGuard;
 
 use super::chunks::Chunks;
-use super::reply::{Head, MAX_FIELDS, Reader};
+use super::reply::{Head, MAX_FIELDS, Reader, parser};
 use super::status_verdict;
-use crate::clients::{Client, Completed, ProtocolError};
+use crate::clients::{Client, Completed, ProtocolError, ReplyDetails};
 use crate::script::{Interpreter, ScriptError, ScriptThread};
 
 /// Maximum size of a body that is buffered for `response()`.
@@ -77,6 +77,8 @@ impl Client for Scripted<'_> {
     type InFlight = SentRequest;
     type Reader = Response;
 
+    const IS_HTTP1: bool = true;
+
     fn write_handshake(&self, _out: &mut Vec<u8>) -> Vec<SentRequest> {
         Vec::new()
     }
@@ -118,6 +120,10 @@ impl Client for Scripted<'_> {
         response.reader.end().map(|head| self.judge(head))
     }
 
+    fn details(response: &Response) -> ReplyDetails<'_> {
+        response.reader.details()
+    }
+
     fn runs_script(&self) -> bool {
         self.is_dynamic || self.wants_responses
     }
@@ -127,7 +133,7 @@ impl Client for Scripted<'_> {
             let mut headers = [httparse::EMPTY_HEADER; MAX_FIELDS];
             let mut head = httparse::Response::new(&mut headers);
             // The reader has already accepted this head.
-            let _ = head.parse(response.reader.last_head());
+            let _ = parser().parse_response(&mut head, response.reader.last_head());
             let status = head.code.unwrap_or_default();
             self.interpreter.response(status, head.headers, &response.body)?;
         }

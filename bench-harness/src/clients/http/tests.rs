@@ -4,7 +4,7 @@ use super::*;
 
 fn client(method: &str, status: Option<u16>, verify: bool) -> Http {
     let request = Request { method: method.into(), path: "/".into(), ..Request::default() };
-    Http::new(Workload::new("here", &[(1, request)], status, verify).unwrap(), 1)
+    Http::new(Workload::new("here", &[(1, request)], status, verify).unwrap(), Picker::new(1, None))
 }
 
 /// Parses the responses in `bytes` and returns their verdicts, in the notation of [`check`].
@@ -58,6 +58,7 @@ fn finds_the_end_of_each_framing() {
     check("GET", "HTTP/1.0 200 OK\r\nContent-Length: 1\r\n\r\na", "r!");
     check("GET", "HTTP/1.0 200 OK\r\nConnection: Keep-Alive\r\nContent-Length: 1\r\n\r\na", "r");
     check("GET", &format!("{ok}Connection: x, Close\r\nContent-Length: 1\r\n\r\na"), "r!");
+    check("GET", &format!("{ok}A: b\r\n c\r\nContent-Length: 1\r\n\r\na\r\n{ok}\r\n"), "rr!");
     check("GET", "HTTP/1.1 404 No\r\nContent-Length: 1\r\n\r\na", "w");
 }
 

@@ -1,14 +1,15 @@
 //! A blocking Redis client on its own connection, for filling keys and sending single commands.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use shards::slot::slot_of;
 
 use super::super::Client;
-use super::{Redis, Scanner, Sizes, Topology, Values, Workload, key_name, request};
+use super::{KeyPrefix, Redis, Scanner, Sizes, Topology, Values, Workload, request};
 use crate::plan::Plan;
+use crate::target::{Stream, connect_blocking};
 
 /// Number of requests that are sent before their replies are read.
 const PIPELINE: u64 = 512;
@@ -18,18 +19,6 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(120);
 const LOADING_POLL: Duration = Duration::from_millis(20);
 /// Maximum bytes per write of large values.
 const CHUNK: usize = 1 << 20;
-
-/// A connection, plain or TLS.
-trait Stream: Read + Write + Send {}
-impl<S: Read + Write + Send> Stream for S {}
-
-fn open(address: SocketAddr) -> io::Result<TcpStream> {
-    let stream = TcpStream::connect(address)?;
-    stream.set_nodelay(true)?;
-    stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
-    stream.set_write_timeout(Some(REPLY_TIMEOUT))?;
-    Ok(stream)
-}
 
 /// A Redis error reply, identified by its first word.
 #[derive(Debug, thiserror::Error)]
@@ -46,6 +35,7 @@ pub(crate) struct BlockingClient {
     stream: Box<dyn Stream>,
     scanner: Scanner,
     buffer: Vec<u8>,
+    prefix: KeyPrefix,
 }
 
 impl BlockingClient {
@@ -64,18 +54,24 @@ impl BlockingClient {
     pub(crate) fn fill_cluster(plan: &Plan, work: &Workload, keys: u64) -> io::Result<()> {
         let topology = Self::discover(plan, work)?;
         topology.nodes().iter().try_for_each(|node| {
-            let owned = (0..keys).filter(|key| topology.owner(slot_of(&key_name(*key))) == *node);
+            let owned =
+                (0..keys).filter(|key| topology.owner(slot_of(&work.prefix.name(*key))) == *node);
             Self::connect_to(*node, plan, work)?.set_keys(owned, &work.sizes, plan.seed)
         })
     }
 
     /// Connects without TLS or a password.
     pub(crate) fn plain(address: SocketAddr) -> io::Result<Self> {
-        Ok(Self::over(Box::new(open(address)?)))
+        Ok(Self::over(connect_blocking(address, None, REPLY_TIMEOUT)?))
     }
 
     fn over(stream: Box<dyn Stream>) -> Self {
-        Self { stream, scanner: Scanner::default(), buffer: vec![0; 1 << 16] }
+        Self {
+            stream,
+            scanner: Scanner::default(),
+            buffer: vec![0; 1 << 16],
+            prefix: KeyPrefix::default(),
+        }
     }
 
     /// Sends encoded requests, then reads and discards `replies` replies.
@@ -85,12 +81,12 @@ impl BlockingClient {
     }
 
     fn connect_to(address: SocketAddr, plan: &Plan, work: &Workload) -> io::Result<Self> {
-        let stream = open(address)?;
+        let stream = connect_blocking(address, plan.target.unix_socket.as_deref(), REPLY_TIMEOUT)?;
         let stream: Box<dyn Stream> = match &plan.tls {
             Some(tls) => Box::new(tls.wrap(stream)?),
-            None => Box::new(stream),
+            None => stream,
         };
-        let mut client = Self::over(stream);
+        let mut client = Self { prefix: work.prefix.clone(), ..Self::over(stream) };
         let mut out = Vec::new();
         let handshakes = Redis::new(work.clone(), 0).write_handshake(&mut out).len();
         client.pipeline(&out, handshakes as u64)?;
@@ -101,7 +97,7 @@ impl BlockingClient {
     fn await_loaded(&mut self, key: u64, value: &[u8]) -> io::Result<()> {
         let until = Instant::now() + REPLY_TIMEOUT;
         loop {
-            match self.command(&[b"SET", &key_name(key), value]) {
+            match self.command(&[b"SET", &self.prefix.name(key), value]) {
                 Err(error) if is_loading(&error) && Instant::now() < until => {
                     std::thread::sleep(LOADING_POLL);
                 }
@@ -129,7 +125,7 @@ impl BlockingClient {
         self.await_loaded(first, values.value(first, sizes.pick(&mut rng.clone())))?;
         while let Some(key) = keys.next() {
             let len = sizes.pick(&mut rng);
-            request(&mut out, &[b"SET", &key_name(key), values.value(key, len)]);
+            request(&mut out, &[b"SET", &self.prefix.name(key), values.value(key, len)]);
             unread += 1;
             if unread == PIPELINE || out.len() >= CHUNK || keys.peek().is_none() {
                 self.stream.write_all(&out)?;

@@ -4,9 +4,8 @@ use std::net::SocketAddr;
 
 use shards::ids::SlotId;
 
-use super::command::Expects;
 use super::{InFlight, Redis, Scanner, Topology, request};
-use crate::clients::{Client, Completed, ProtocolError, Router};
+use crate::clients::{Client, Completed, ProtocolError, ReplyDetails, Router};
 use crate::script::ScriptError;
 
 /// Maximum number of redirections of one command, after which the reply counts as an error.
@@ -22,8 +21,6 @@ pub(crate) struct Cluster {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Routed {
     in_flight: InFlight,
-    /// Index of the command in the workload.
-    command: usize,
     node: SocketAddr,
     redirects: u8,
     /// Whether the command follows an ASK redirection.
@@ -38,7 +35,7 @@ impl Cluster {
     /// Wraps a connection setup command, which is never redirected.
     fn preamble(&self, in_flight: InFlight) -> Routed {
         let node = self.topology.nodes()[0];
-        Routed { in_flight, command: 0, node, redirects: MAX_REDIRECTS, needs_asking: false }
+        Routed { in_flight, node, redirects: MAX_REDIRECTS, needs_asking: false }
     }
 }
 
@@ -76,6 +73,14 @@ impl Client for Cluster {
         self.redis.read(reader, oldest.map(|routed| routed.in_flight), bytes, out)
     }
 
+    fn request_index(routed: Routed) -> Option<usize> {
+        Redis::request_index(routed.in_flight)
+    }
+
+    fn details(reader: &Scanner) -> ReplyDetails<'_> {
+        Redis::details(reader)
+    }
+
     fn router(&mut self) -> Option<&mut dyn Router<Routed, Scanner>> {
         Some(self)
     }
@@ -83,9 +88,11 @@ impl Client for Cluster {
 
 impl Router<Routed, Scanner> for Cluster {
     fn draw(&mut self) -> Routed {
-        let (command, in_flight) = self.redis.draw();
-        let node = self.topology.owner(self.redis.work.commands.get(command).slot(in_flight.key));
-        Routed { in_flight, command, node, redirects: 0, needs_asking: false }
+        let in_flight = self.redis.draw();
+        let node = self
+            .topology
+            .owner(self.redis.work.commands.get(in_flight.command).slot(in_flight.key));
+        Routed { in_flight, node, redirects: 0, needs_asking: false }
     }
 
     fn destination(&self, routed: Routed) -> SocketAddr {
@@ -95,14 +102,14 @@ impl Router<Routed, Scanner> for Cluster {
     fn encode(&mut self, routed: Routed, out: &mut Vec<u8>) -> Option<Routed> {
         let asking = routed.needs_asking.then(|| {
             request(out, &[b"ASKING"]);
-            self.preamble(InFlight { expects: Expects::Simple("OK"), key: 0 })
+            self.preamble(InFlight::OK)
         });
-        self.redis.encode(routed.command, routed.in_flight.key, out);
+        self.redis.encode(routed.in_flight, out);
         asking
     }
 
     fn redirect(&mut self, reader: &mut Scanner, routed: Routed) -> Option<Routed> {
-        let error = String::from_utf8(reader.take_error()).ok()?;
+        let error = std::str::from_utf8(reader.error()).ok()?;
         let mut words = error.split(' ');
         let (kind, slot, endpoint) = (words.next()?, words.next()?, words.next()?);
         if !matches!(kind, "MOVED" | "ASK") || routed.redirects == MAX_REDIRECTS {

@@ -3,25 +3,66 @@
 use shards::ids::SlotId;
 use shards::slot::slot_of;
 
-use super::Sizes;
-use super::resp;
+use super::{Sizes, resp, split_words};
 
-/// Number of digits in a key's number, which follows a four-byte prefix.
+/// Number of digits in a key's number, which follows its prefix.
 pub(super) const DIGITS: usize = 12;
+/// Maximum length of `--key-prefix`, which keeps keys within memcached's 250 bytes.
+const MAX_PREFIX_BYTES: usize = 200;
+const COUNTER_PREFIX: &str = "num:";
+const PLACEHOLDERS: [&str; 4] = ["{key}", "{other}", "{counter}", "{value}"];
+
+/// The text before the number in the names of keys and counters.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct KeyPrefix {
+    keys: String,
+    counters: String,
+}
+
+impl Default for KeyPrefix {
+    fn default() -> Self {
+        Self { keys: "key:".into(), counters: COUNTER_PREFIX.into() }
+    }
+}
+
+impl KeyPrefix {
+    /// Parses `--key-prefix`.
+    pub(crate) fn parse(text: &str) -> Result<Self, String> {
+        if text.len() > MAX_PREFIX_BYTES || text.contains(|c: char| c == ' ' || c.is_control()) {
+            return Err(format!(
+                "--key-prefix: expected at most {MAX_PREFIX_BYTES} bytes without blanks"
+            ));
+        }
+        Ok(Self { keys: text.into(), counters: format!("{text}{COUNTER_PREFIX}") })
+    }
+
+    /// Appends the name that `{key}` expands to for `number`.
+    pub(crate) fn write_name(&self, number: u64, out: &mut Vec<u8>) {
+        out.extend_from_slice(self.keys.as_bytes());
+        out.extend_from_slice(&digits(number));
+    }
+
+    /// Returns the name that `{key}` expands to for `number`.
+    pub(super) fn name(&self, number: u64) -> Vec<u8> {
+        [self.keys.as_bytes(), &digits(number)].concat()
+    }
+}
 
 /// A pre-encoded command with placeholders.
 #[derive(Clone, Debug)]
 pub(crate) struct Command {
+    /// The command name in upper case.
+    pub(crate) name: String,
     pub(super) pieces: Vec<Piece>,
     pub(super) expects: Expects,
     first_key: FirstKey,
 }
 
 /// The key that decides which node of a cluster gets a command.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 enum FirstKey {
     /// A key made of the given prefix and the request's key number.
-    Numbered(&'static [u8; 4]),
+    Numbered(String),
     /// A literal key in the given slot.
     Literal(SlotId),
 }
@@ -48,12 +89,12 @@ pub(super) enum Expects {
 }
 
 impl Command {
-    /// Parses a template such as `SET {key} {value}`. Words are separated by whitespace, without
-    /// quoting.
-    pub(crate) fn parse(text: &str) -> Result<Self, String> {
-        let words: Vec<&str> = text.split_ascii_whitespace().collect();
+    /// Parses a template such as `SET {key} {value}`. Words are quoted as in `redis-cli`.
+    pub(crate) fn parse(text: &str, prefix: &KeyPrefix) -> Result<Self, String> {
+        let words = split_words(text)?;
         let Some(name) = words.first() else { return Err("expected a command".into()) };
-        let expects = match (name.to_ascii_uppercase().as_str(), words.len()) {
+        let name = String::from_utf8_lossy(name).to_ascii_uppercase();
+        let expects = match (name.as_str(), words.len()) {
             ("GET", 2) => Expects::Value,
             ("SET", 3) => Expects::Simple("OK"),
             ("PING", 1) => Expects::Simple("PONG"),
@@ -62,25 +103,27 @@ impl Command {
         };
         let mut pieces = Pieces::default();
         resp::head(&mut pieces.bytes, b'*', words.len());
-        words.iter().try_for_each(|word| pieces.word(word))?;
-        let is_script = ["EVAL", "FCALL"].iter().any(|s| name.to_ascii_uppercase().starts_with(s));
-        let first_key = match words.get(if is_script { 3 } else { 1 }).copied() {
+        words.iter().try_for_each(|word| pieces.word(word, prefix))?;
+        let is_script = ["EVAL", "FCALL"].iter().any(|s| name.starts_with(s));
+        let first_key = match words.get(if is_script { 3 } else { 1 }).map(Vec::as_slice) {
             // Commands without a key are spread over the nodes like the keys.
-            None | Some("{key}") => FirstKey::Numbered(b"key:"),
-            Some("{counter}") => FirstKey::Numbered(b"num:"),
-            Some(literal) => FirstKey::Literal(slot_of(literal.as_bytes())),
+            None | Some(b"{key}") => FirstKey::Numbered(prefix.keys.clone()),
+            Some(b"{counter}") => FirstKey::Numbered(prefix.counters.clone()),
+            Some(literal) => FirstKey::Literal(slot_of(literal)),
         };
-        Ok(Self { pieces: pieces.finish(), expects, first_key })
+        Ok(Self { name, pieces: pieces.finish(), expects, first_key })
     }
 
     /// The cluster slot of this command when it is sent with key number `key`.
     pub(super) fn slot(&self, key: u64) -> SlotId {
-        match self.first_key {
-            FirstKey::Literal(slot) => slot,
+        match &self.first_key {
+            FirstKey::Literal(slot) => *slot,
             FirstKey::Numbered(prefix) => {
-                let mut name = key_name(key);
-                name[..4].copy_from_slice(prefix);
-                slot_of(&name)
+                let mut buffer = [0; MAX_PREFIX_BYTES + COUNTER_PREFIX.len() + DIGITS];
+                let name = &mut buffer[..prefix.len() + DIGITS];
+                name[..prefix.len()].copy_from_slice(prefix.as_bytes());
+                name[prefix.len()..].copy_from_slice(&digits(key));
+                slot_of(name)
             }
         }
     }
@@ -94,26 +137,27 @@ struct Pieces {
 }
 
 impl Pieces {
-    fn word(&mut self, word: &str) -> Result<(), String> {
-        let prefix = match word {
-            "{key}" | "{other}" => b"key:",
-            "{counter}" => b"num:", // separate keys, so that their values stay numeric
+    fn word(&mut self, bytes: &[u8], prefix: &KeyPrefix) -> Result<(), String> {
+        let word = String::from_utf8_lossy(bytes);
+        let prefix = match &*word {
+            "{key}" | "{other}" => &prefix.keys,
+            "{counter}" => &prefix.counters, // separate keys, so that their values stay numeric
             "{value}" => {
                 self.put(Piece::Value);
                 return Ok(());
             }
-            _ if word.contains(['{', '}']) => {
+            _ if PLACEHOLDERS.iter().any(|placeholder| word.contains(placeholder)) => {
                 return Err(format!(
-                    "'{word}': expected {{key}}, {{other}}, {{counter}} or {{value}} as a word of its own"
+                    "'{word}': expected {{key}}, {{other}}, {{counter}} or {{value}} as a word of its own; --key-prefix changes the names of keys"
                 ));
             }
             _ => {
-                resp::bulk(&mut self.bytes, word.as_bytes());
+                resp::bulk(&mut self.bytes, bytes);
                 return Ok(());
             }
         };
         resp::head(&mut self.bytes, b'$', prefix.len() + DIGITS);
-        self.bytes.extend_from_slice(prefix);
+        self.bytes.extend_from_slice(prefix.as_bytes());
         self.put(if word == "{other}" { Piece::OtherKeyDigits } else { Piece::KeyDigits });
         self.bytes.extend_from_slice(b"\r\n");
         Ok(())
@@ -132,13 +176,6 @@ impl Pieces {
         }
         self.done
     }
-}
-
-/// The key name that `{key}` expands to for `number`.
-pub(crate) fn key_name(number: u64) -> [u8; 4 + DIGITS] {
-    let mut name = *b"key:000000000000";
-    name[4..].copy_from_slice(&digits(number));
-    name
 }
 
 pub(super) fn digits(mut number: u64) -> [u8; DIGITS] {

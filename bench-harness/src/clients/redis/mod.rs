@@ -8,17 +8,19 @@ mod command;
 mod keys;
 mod resp;
 mod topology;
+mod words;
 
 pub(crate) use blocking::BlockingClient;
 pub(crate) use cluster::Cluster;
-pub(crate) use command::{Command, Values, key_name};
+pub(crate) use command::{Command, KeyPrefix, Values};
 pub(crate) use keys::{Keys, Popularity, Sizes};
 pub(crate) use resp::{Scanner, request};
 pub(crate) use topology::Topology;
+pub(crate) use words::split_words;
 
 use command::{DIGITS, Expects, Piece, digits};
 
-use super::{Client, Completed, ProtocolError, Verdict, Weighted};
+use super::{Client, Completed, ProtocolError, ReplyDetails, Verdict, Weighted};
 use crate::script::ScriptError;
 
 /// The validated commands and data of a Redis load.
@@ -26,6 +28,7 @@ use crate::script::ScriptError;
 pub(crate) struct Workload {
     pub(crate) commands: Weighted<Command>,
     pub(crate) keys: Keys,
+    pub(crate) prefix: KeyPrefix,
     pub(crate) sizes: Sizes,
     /// Whether each key has been set, to a value of `sizes`.
     pub(crate) filled: bool,
@@ -37,6 +40,15 @@ pub(crate) struct Workload {
     pub(crate) database: u32,
     /// Whether the server is a node of a Redis Cluster.
     pub(crate) is_cluster: bool,
+}
+
+impl Workload {
+    /// The command names in the order of their indexes. MULTI and EXEC follow those of the user.
+    pub(crate) fn command_names(&self) -> Vec<String> {
+        let brackets: &[&str] = if self.transaction > 0 { &["MULTI", "EXEC"] } else { &[] };
+        let names = self.commands.iter().map(|command| command.name.as_str());
+        names.chain(brackets.iter().copied()).map(str::to_owned).collect()
+    }
 }
 
 /// The Redis client of one load thread.
@@ -51,6 +63,13 @@ pub(crate) struct Redis {
 pub(crate) struct InFlight {
     expects: Expects,
     key: u64,
+    /// Index of the command in [`Workload::command_names`].
+    command: usize,
+}
+
+impl InFlight {
+    /// A command without a key whose reply must be `OK`.
+    const OK: Self = Self { expects: Expects::Simple("OK"), key: 0, command: 0 };
 }
 
 impl Redis {
@@ -59,14 +78,14 @@ impl Redis {
         Self { work, values, rng: fastrand::Rng::with_seed(seed) }
     }
 
-    /// Chooses a command, by its index in the workload, and a key.
-    fn draw(&mut self) -> (usize, InFlight) {
+    /// Chooses a command and a key.
+    fn draw(&mut self) -> InFlight {
         let command = self.work.commands.pick_index(&mut self.rng);
         let key = self.work.keys.pick(&mut self.rng);
-        (command, InFlight { expects: self.work.commands.get(command).expects, key })
+        InFlight { expects: self.work.commands.get(command).expects, key, command }
     }
 
-    fn encode(&mut self, command: usize, key: u64, out: &mut Vec<u8>) {
+    fn encode(&mut self, InFlight { command, key, .. }: InFlight, out: &mut Vec<u8>) {
         for piece in &self.work.commands.get(command).pieces {
             match piece {
                 Piece::Bytes(bytes) => out.extend_from_slice(bytes),
@@ -83,8 +102,8 @@ impl Redis {
     }
 
     fn next_request(&mut self, out: &mut Vec<u8>) -> InFlight {
-        let (command, in_flight) = self.draw();
-        self.encode(command, in_flight.key, out);
+        let in_flight = self.draw();
+        self.encode(in_flight, out);
         in_flight
     }
 
@@ -129,7 +148,7 @@ impl Client for Redis {
         let mut in_flight = Vec::new();
         let mut write_command = |args: &[&[u8]]| {
             request(out, args);
-            in_flight.push(InFlight { expects: Expects::Simple("OK"), key: 0 });
+            in_flight.push(InFlight::OK);
         };
         match &self.work.login {
             Some((user, password)) if user.is_empty() => {
@@ -157,13 +176,14 @@ impl Client for Redis {
             return Ok(());
         }
         request(out, &[b"MULTI"]);
-        in_flight.push(InFlight { expects: Expects::Simple("OK"), key: 0 });
+        let multi = self.work.commands.len();
+        in_flight.push(InFlight { command: multi, ..InFlight::OK });
         for _ in 0..self.work.transaction {
             in_flight
                 .push(InFlight { expects: Expects::Simple("QUEUED"), ..self.next_request(out) });
         }
         request(out, &[b"EXEC"]);
-        in_flight.push(InFlight { expects: Expects::Any, key: 0 });
+        in_flight.push(InFlight { expects: Expects::Any, key: 0, command: multi + 1 });
         Ok(())
     }
 
@@ -178,15 +198,37 @@ impl Client for Redis {
         let (used, reply) = reader.take(bytes).map_err(|_| ProtocolError("not a RESP reply"))?;
         Ok((used, reply.map(|reply| self.check(in_flight, &reply).into())))
     }
+
+    fn request_index(asked: InFlight) -> Option<usize> {
+        Some(asked.command)
+    }
+
+    fn details(reader: &Scanner) -> ReplyDetails<'_> {
+        ReplyDetails { error: reader.error(), ..ReplyDetails::default() }
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn parse(command: &str) -> Result<Command, String> {
+        Command::parse(command, &KeyPrefix::default())
+    }
+
+    #[test]
+    fn a_hash_tag_in_the_prefix_selects_the_slot() {
+        let prefix = KeyPrefix::parse("{shop}:").unwrap();
+        for command in ["GET {key}", "INCR {counter}", "GET {shop}:x"] {
+            let slot = Command::parse(command, &prefix).unwrap().slot(7);
+            assert_eq!(slot, shards::slot::slot_of(b"shop"), "{command}");
+        }
+    }
+
     fn client(command: &str, filled: bool, verify: bool) -> Redis {
         let work = Workload {
-            commands: Weighted::new([(1, Command::parse(command).unwrap())]).unwrap(),
+            commands: Weighted::new([(1, parse(command).unwrap())]).unwrap(),
+            prefix: KeyPrefix::default(),
             keys: Keys::new(1, Popularity::Uniform),
             sizes: Sizes::parse("14").unwrap(),
             filled,
@@ -214,8 +256,8 @@ mod tests {
             client(command, false, false).next_request(&mut out);
             assert_eq!(String::from_utf8(out).unwrap(), bytes);
         }
-        assert!(Command::parse(" ").is_err());
-        assert!(Command::parse("GET x{key}").unwrap_err().contains("{key}"));
+        assert!(parse(" ").is_err());
+        assert!(parse("GET x{key}").unwrap_err().contains("{key}"));
     }
 
     #[test]

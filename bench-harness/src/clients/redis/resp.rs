@@ -88,9 +88,9 @@ pub(crate) struct Scanner {
 }
 
 impl Scanner {
-    /// Removes and returns the text of the latest error reply.
-    pub(super) fn take_error(&mut self) -> Vec<u8> {
-        std::mem::take(&mut self.error)
+    /// The text of the latest error reply.
+    pub(super) fn error(&self) -> &[u8] {
+        &self.error
     }
 
     /// Consumes bytes up to the end of one reply. Returns the number consumed, and the reply if it
@@ -155,6 +155,7 @@ impl Scanner {
         self.in_reply = true;
         if outermost {
             self.reply.kind = kind;
+            self.error.clear();
         }
         match kind {
             b'+' | b':' | b'_' | b',' | b'#' | b'(' | b'-' => {
@@ -187,7 +188,8 @@ impl Scanner {
                 match len {
                     Some(0) | None => Ok(self.element()),
                     Some(n) => {
-                        self.elements += if kind == b'%' { 2 * n } else { n };
+                        let added = if kind == b'%' { 2 * n } else { n };
+                        self.elements = self.elements.checked_add(added).ok_or(NotResp)?;
                         // The aggregate itself is counted by its last element.
                         self.elements -= u64::from(!outermost);
                         Ok(false)

@@ -1,0 +1,62 @@
+//! Splits a command line into arguments, with the quoting rules of `redis-cli`.
+
+/// Splits `text` at whitespace. Double quotes allow escapes such as `\n` and `\x00`, and single
+/// quotes only `\'`.
+///
+/// # Errors
+/// Fails if a quote is not closed, or is not followed by whitespace.
+pub(crate) fn split_words(text: &str) -> Result<Vec<Vec<u8>>, String> {
+    let (mut words, mut rest) = (Vec::new(), text.as_bytes().trim_ascii_start());
+    while !rest.is_empty() {
+        let end = rest.iter().position(|b| b.is_ascii_whitespace() || b"\"'".contains(b));
+        let (plain, tail) = rest.split_at(end.unwrap_or(rest.len()));
+        let mut word = plain.to_vec();
+        rest = match tail {
+            [quote @ (b'"' | b'\''), quoted @ ..] => unquote(*quote, quoted, &mut word)
+                .filter(|after| after.first().is_none_or(u8::is_ascii_whitespace))
+                .ok_or_else(|| format!("unbalanced quotes in {text}; put JSON in single quotes"))?,
+            _ => tail,
+        }
+        .trim_ascii_start();
+        words.push(word);
+    }
+    Ok(words)
+}
+
+/// Appends the bytes up to the closing `quote` to `word`, and returns the bytes after that quote.
+fn unquote<'a>(quote: u8, mut rest: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [u8]> {
+    let hex = |digit: &u8| char::from(*digit).to_digit(16).map(|value| value as u8);
+    loop {
+        let (byte, used) = match (quote, rest) {
+            (_, []) => return None,
+            (_, [first, after @ ..]) if *first == quote => return Some(after),
+            (b'"', [b'\\', b'x', high, low, ..]) if hex(high).and(hex(low)).is_some() => {
+                (hex(high)? << 4 | hex(low)?, 4)
+            }
+            (b'"', [b'\\', b'n', ..]) => (b'\n', 2),
+            (b'"', [b'\\', b'r', ..]) => (b'\r', 2),
+            (b'"', [b'\\', b't', ..]) => (b'\t', 2),
+            (b'"', [b'\\', b'b', ..]) => (8, 2),
+            (b'"', [b'\\', b'a', ..]) => (7, 2),
+            (b'"', [b'\\', escaped, ..]) | (_, [b'\\', escaped @ b'\'', ..]) => (*escaped, 2),
+            (_, [first, ..]) => (*first, 1),
+        };
+        word.push(byte);
+        rest = &rest[used..];
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quotes_group_words_and_allow_escapes() {
+        let words = split_words(r#" SET "a b" '{"c": \'\n}' "\x41\n\"" "" x"y z""#).unwrap();
+        let expected = ["SET", "a b", r#"{"c": '\n}"#, "A\n\"", "", "xy z"];
+        assert_eq!(words, expected.map(str::as_bytes));
+        for bad in [r#"GET "a"#, "GET 'a'b", r#"GET "a\""#] {
+            assert!(split_words(bad).is_err(), "{bad}");
+        }
+    }
+}

@@ -1,0 +1,131 @@
+//! The counters of a run.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// Maximum number of distinct error kinds. Error replies may contain arbitrary text.
+pub(super) const MAX_KINDS: usize = 30;
+/// Maximum length of a stored error message.
+const MAX_MESSAGE_BYTES: usize = 200;
+
+/// Request counters. They cover the whole run unless noted otherwise.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Counts {
+    /// Requests handed to the kernel.
+    pub(crate) sent: u64,
+    /// Replies received within the measurement window.
+    pub(crate) answered: u64,
+    /// Replies received more than a second after the end of the window.
+    pub(crate) behind: u64,
+    /// Bytes received within the window.
+    pub(crate) received: u64,
+    /// Requests that had to wait for a free connection.
+    pub(crate) queued: u64,
+    /// Replies within the window that reported a missing key.
+    pub(crate) missing: u64,
+    /// Wrong replies within the window, by kind.
+    pub(crate) wrong: BTreeMap<String, u64>,
+    /// The text of the first error reply of each kind.
+    pub(crate) error_messages: BTreeMap<String, String>,
+    /// Protocol violations of the server by kind, including bytes on idle connections.
+    pub(crate) protocol_errors: BTreeMap<String, u64>,
+    /// Wrong replies after the window.
+    pub(crate) wrong_later: u64,
+    /// Requests that never got a reply.
+    pub(crate) unanswered: u64,
+    /// Scheduled requests that no connection could send.
+    pub(crate) unsent: u64,
+    /// Lost connections that were reopened.
+    pub(crate) reopened: u64,
+    /// Correct replies that came after the timeout, on a connection that was kept open.
+    pub(crate) overdue: u64,
+    /// MOVED and ASK replies that were followed.
+    pub(crate) redirected: u64,
+    /// Time spent in the script's `request` and `response`.
+    pub(crate) script_ns: u64,
+    pub(crate) sockets: SocketErrors,
+}
+
+/// Socket errors, in wrk's categories.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SocketErrors {
+    pub(crate) connect: u64,
+    pub(crate) read: u64,
+    pub(crate) write: u64,
+    pub(crate) timeout: u64,
+}
+
+impl fmt::Display for SocketErrors {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { connect, read, write, timeout } = self;
+        write!(f, "connect {connect}, read {read}, write {write}, timeout {timeout}")
+    }
+}
+
+impl Counts {
+    /// Counts a wrong reply.
+    pub(crate) fn note_wrong(&mut self, kind: String) {
+        let full = self.wrong.len() >= MAX_KINDS && !self.wrong.contains_key(&kind);
+        *self.wrong.entry(if full { "others".into() } else { kind }).or_default() += 1;
+    }
+
+    /// Keeps the text of an error reply, if it is the first of its kind.
+    pub(crate) fn note_error_message(&mut self, kind: &str, message: &[u8]) {
+        let messages = &mut self.error_messages;
+        if !message.is_empty() && messages.len() < MAX_KINDS && !messages.contains_key(kind) {
+            let start = &message[..message.len().min(MAX_MESSAGE_BYTES)];
+            messages.insert(kind.into(), String::from_utf8_lossy(start).into_owned());
+        }
+    }
+
+    /// Counts a protocol violation.
+    pub(crate) fn note_protocol_error(&mut self, kind: &'static str) {
+        *self.protocol_errors.entry(kind.into()).or_default() += 1;
+    }
+
+    /// Returns the number of wrong replies of all kinds.
+    pub(crate) fn all_wrong(&self) -> u64 {
+        self.wrong.values().sum()
+    }
+
+    /// Returns the number of HTTP responses with an unexpected status.
+    pub(crate) fn wrong_statuses(&self) -> u64 {
+        self.wrong.iter().filter(|(kind, _)| kind.starts_with("status ")).map(|(_, n)| n).sum()
+    }
+
+    /// The fraction of the requests that got a wrong reply, an overdue one, or none.
+    pub(crate) fn error_rate(&self) -> f64 {
+        let not_in_time = self.wrong_later + self.unanswered + self.unsent;
+        let failed = self.all_wrong() + self.overdue + not_in_time;
+        failed as f64 / (self.answered + not_in_time).max(failed).max(1) as f64
+    }
+
+    pub(super) fn add(&mut self, other: Self) {
+        self.sent += other.sent;
+        self.answered += other.answered;
+        self.behind += other.behind;
+        self.received += other.received;
+        self.queued += other.queued;
+        self.missing += other.missing;
+        self.wrong_later += other.wrong_later;
+        self.unanswered += other.unanswered;
+        self.unsent += other.unsent;
+        self.reopened += other.reopened;
+        self.overdue += other.overdue;
+        self.redirected += other.redirected;
+        self.script_ns += other.script_ns;
+        self.sockets.connect += other.sockets.connect;
+        self.sockets.read += other.sockets.read;
+        self.sockets.write += other.sockets.write;
+        self.sockets.timeout += other.sockets.timeout;
+        self.error_messages.extend(other.error_messages);
+        for (kind, count) in other.protocol_errors {
+            *self.protocol_errors.entry(kind).or_default() += count;
+        }
+        for (kind, count) in other.wrong {
+            *self.wrong.entry(kind).or_default() += count;
+        }
+    }
+}

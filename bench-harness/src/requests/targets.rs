@@ -1,0 +1,225 @@
+//! The file of `--targets`: vegeta's HTTP format, its JSON format, or a list of URLs.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use serde::Deserialize;
+
+use super::{Entry, excerpt, json_reason, read_text, split_url};
+use crate::clients::http::Request;
+use crate::files::Files;
+use crate::units;
+
+/// A malformed line of a targets file.
+#[derive(Debug, thiserror::Error)]
+#[error("line {line}: {reason}")]
+struct LineError {
+    line: usize,
+    reason: String,
+}
+
+/// Reads the requests of a targets file. A bare URL gets the method and the body of `defaults`.
+///
+/// # Errors
+/// Returns a message that names the file and the malformed line.
+pub(crate) fn read(files: &Files, path: &Path, defaults: &Request) -> Result<Vec<Entry>, String> {
+    let wrong = |reason: String| format!("--targets {}: {reason}", path.display());
+    let read_body = |name: &str| {
+        let beside = path.with_file_name(name);
+        let body = files.read(Path::new(name)).or_else(|_| files.read(&beside));
+        body.map(|body| body.to_vec()).map_err(|error| format!("@{name}: {error}"))
+    };
+    let text = read_text(files, path).map_err(wrong)?;
+    let entries = parse(&text, defaults, read_body).map_err(|error| wrong(error.to_string()))?;
+    if entries.is_empty() {
+        return Err(wrong("the file has no requests".into()));
+    }
+    Ok(entries)
+}
+
+fn parse(
+    text: &str,
+    defaults: &Request,
+    read_body: impl Fn(&str) -> Result<Vec<u8>, String>,
+) -> Result<Vec<Entry>, LineError> {
+    let is_content = |line: &&str| !line.is_empty() && !line.starts_with('#');
+    if text.lines().map(str::trim).find(is_content).is_some_and(|line| line.starts_with(['{', '[']))
+    {
+        return parse_json(text);
+    }
+    let mut entries = Vec::new();
+    for (line, number) in text.lines().map(str::trim).zip(1..).filter(|(line, _)| is_content(line))
+    {
+        parse_line(line, &mut entries, defaults, &read_body)
+            .map_err(|reason| LineError { line: number, reason })?;
+    }
+    Ok(entries)
+}
+
+/// Parses a request line, a bare URL, or a header or `@FILE` of the previous request.
+fn parse_line(
+    line: &str,
+    entries: &mut Vec<Entry>,
+    defaults: &Request,
+    read_body: impl Fn(&str) -> Result<Vec<u8>, String>,
+) -> Result<(), String> {
+    if line.contains('\u{fffd}') {
+        return Err("expected text in UTF-8".into());
+    }
+    let (weight, rest) = units::weighted(line);
+    let (first, second) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
+    let is_header = first.split_once(':').is_some_and(|(_, value)| !value.starts_with("//"));
+    let entry = match (entries.last_mut(), line.strip_prefix('@')) {
+        (Some(previous), Some(file)) => {
+            previous.request.body = read_body(file.trim())?;
+            return Ok(());
+        }
+        _ if split_url(first).is_some() => {
+            let mut entry = Entry::new(&defaults.method, rest)?;
+            entry.request.body.clone_from(&defaults.body);
+            entry
+        }
+        (Some(previous), _) if is_header => {
+            if line.split_once(':').is_some_and(|(_, port)| is_port_and_path(port)) {
+                return Err(format!("expected http:// or https:// before {:?}", excerpt(line)));
+            }
+            previous.request.headers.push(line.into());
+            return previous.request.validate();
+        }
+        _ if !second.is_empty() && !is_header => {
+            let url = second.trim().trim_end_matches(" HTTP/1.1");
+            Entry::new(first, url)?
+        }
+        _ => {
+            return Err(format!(
+                "expected a URL, or METHOD URL followed by headers and @FILE, and found {:?}",
+                excerpt(line)
+            ));
+        }
+    };
+    entries.push(validate(Entry { weight, ..entry })?);
+    Ok(())
+}
+
+/// Whether the text after a colon looks like `8080/path`, the rest of a URL without a scheme.
+fn is_port_and_path(text: &str) -> bool {
+    text.split_once('/').is_some_and(|(port, _)| port.parse::<u16>().is_ok())
+}
+
+fn validate(entry: Entry) -> Result<Entry, String> {
+    if entry.weight == 0 {
+        return Err("expected a weight of at least 1".into());
+    }
+    entry.request.validate().map(|()| entry)
+}
+
+/// A request in vegeta's JSON format, with a name and a weight.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct JsonTarget {
+    method: Option<String>,
+    url: String,
+    #[serde(alias = "headers")]
+    header: Option<BTreeMap<String, HeaderValues>>,
+    /// The request body in Base64.
+    body: Option<String>,
+    name: Option<String>,
+    weight: Option<f64>,
+}
+
+#[derive(Deserialize)]
+#[serde(untagged, expecting = "expected a string or a list of strings as the value of a header")]
+enum HeaderValues {
+    One(String),
+    Several(Vec<String>),
+}
+
+impl JsonTarget {
+    fn into_entry(self) -> Result<Entry, String> {
+        let mut entry = Entry::new(self.method.as_deref().unwrap_or("GET"), &self.url)?;
+        for (name, values) in self.header.unwrap_or_default() {
+            let values = match values {
+                HeaderValues::One(value) => vec![value],
+                HeaderValues::Several(values) => values,
+            };
+            entry.request.headers.extend(values.iter().map(|value| format!("{name}: {value}")));
+        }
+        let body = BASE64_STANDARD.decode(self.body.unwrap_or_default());
+        entry.request.body = body.map_err(|_| "expected the body in Base64")?;
+        let weight = self.weight.unwrap_or(1.0);
+        if f64::from(weight as u32) != weight {
+            return Err(format!("expected a whole weight of at least 1, and found {weight}"));
+        }
+        let name = self.name.filter(|name| !name.is_empty());
+        validate(Entry { weight: weight as u32, name, ..entry })
+    }
+}
+
+/// Parses JSON objects, which may span lines or be the elements of an array.
+fn parse_json(text: &str) -> Result<Vec<Entry>, LineError> {
+    let (mut entries, mut rest) = (Vec::new(), text);
+    loop {
+        rest = rest.trim_start_matches(|c: char| c.is_whitespace() || "[,]".contains(c));
+        if rest.starts_with('#') {
+            rest = rest.split_once('\n').map_or("", |(_, after)| after);
+            continue;
+        }
+        let mut stream = serde_json::Deserializer::from_str(rest).into_iter::<JsonTarget>();
+        let Some(target) = stream.next() else { return Ok(entries) };
+        let entry = target.map_err(|error| json_reason(&error)).and_then(JsonTarget::into_entry);
+        entries.push(entry.map_err(|reason| LineError {
+            line: 1 + text[..text.len() - rest.len()].matches('\n').count(),
+            reason,
+        })?);
+        rest = &rest[stream.byte_offset()..];
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn describe(text: &str) -> Result<Vec<String>, String> {
+        let defaults = Request { method: "GET".into(), ..Request::default() };
+        let entries = parse(text, &defaults, |name| Ok(name.into())).map_err(|e| e.to_string())?;
+        let describe = |Entry { weight, request, .. }: &Entry| {
+            let (headers, body) =
+                (request.headers.join("|"), String::from_utf8_lossy(&request.body));
+            format!("{weight} {} {} {headers} {body}", request.method, request.path)
+                .trim()
+                .to_owned()
+        };
+        Ok(entries.iter().map(describe).collect())
+    }
+
+    #[test]
+    fn the_format_is_detected() {
+        let expected = ["1 POST /a?b=c Referer: http://x/ hi", "3 GET /"];
+        for text in [
+            "# comment\nPOST http://h/a?b=c\nReferer: http://x/\n@hi\n\n3=GET http://h\n",
+            "POST\t/a?b=c\n Referer: http://x/\n@hi\n3=http://h/#top",
+            r#"{"method":"POST","url":"http://h/a?b=c","header":{"Referer":["http://x/"]},"body":"aGk="}
+               {"url":"http://h","weight":3,"name":"home","body":null}"#,
+            r#"[{"method":"POST","url":"/a?b=c","header":{"Referer":"http://x/"},"body":"aGk="},
+                {"url":"/",
+                 "weight":3}]"#,
+        ] {
+            assert_eq!(describe(text).unwrap(), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_malformed_line_is_named() {
+        for bad in
+            ["GET", "GET ftp://h/", "not a url", "ftp://h/", "h:80/a", "/a b", "0=/", "http://"]
+        {
+            let error = describe(&format!("/\n\n{bad}\n/")).unwrap_err();
+            assert!(error.starts_with("line 3: "), "{bad}: {error}");
+        }
+        for bad in [r#""weight":0}"#, r#""weight":-1}"#, r#""body":"?"}"#, r#""wieght":1}"#, ""] {
+            let text = format!("{{\"url\":\"/\"}}\n{{\"url\":\"/\",{bad}\n{{\"url\":\"/\"}}");
+            assert!(describe(&text).unwrap_err().starts_with("line 2: "), "{bad}");
+        }
+    }
+}
