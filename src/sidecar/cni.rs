@@ -122,8 +122,9 @@ pub(crate) fn run(options: &CniOptions) -> Result<(), CniError> {
 
 fn pod_namespaces(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let entries = std::fs::read_dir(directory)?.flatten();
-    let of_pods = entries.filter(|entry| entry.file_name().to_str().is_some_and(is_pod_namespace));
-    Ok(of_pods.map(|entry| entry.path()).collect())
+    let pod_entries =
+        entries.filter(|entry| entry.file_name().to_str().is_some_and(is_pod_namespace));
+    Ok(pod_entries.map(|entry| entry.path()).collect())
 }
 
 /// Whether a namespace has a name of containerd (`cni-UUID`) or CRI-O (`UUID`). The processes in other

@@ -41,7 +41,8 @@ pub(crate) struct Feature {
 pub(crate) const JOB_OPTIONS: Feature = Feature { name: "this option of jobs", level: 1 };
 
 /// Lists of items, sensors, volumes, workspaces, the options of webhooks, reruns and queued runs.
-pub(crate) const JOB_PIPELINES: Feature = Feature { name: "this option of jobs", level: 4 };
+pub(crate) const JOB_PIPELINES: Feature =
+    Feature { name: "this option of job pipelines", level: 4 };
 
 const ROUTE_SYNTAX: Feature = Feature {
     name: "a filter for a forwarding header, a repeated header match, or RE2-only syntax",

@@ -65,7 +65,7 @@ pub enum VolumeSource {
     Secret(String),
     /// A file with one value of a Secret.
     SecretKey(SecretKeyRef),
-    /// The named subdirectory of the graph run's workspace.
+    /// A named directory that is kept with the graph run's workspace.
     Workspace(String),
 }
 

@@ -73,3 +73,15 @@ fn an_invalid_list_is_produced_again() {
     assert_eq!(harness.after(0), "list");
     assert_eq!(harness.end_with("list", Succeeded, &[("FILES", "[1, 2]")]), "each each");
 }
+
+#[test]
+fn the_lists_of_all_items_share_one_limit() {
+    let each = job("each", "withItemsFrom: {job: list, value: FILES}");
+    let mut harness = Harness::new(&[job("list", "withItems: [a, b]"), each]);
+    let list = json!(vec!["x".repeat(4_000); 300]).to_string();
+    harness.run("list");
+    harness.end_with("list", Succeeded, &[("FILES", &list)]);
+    harness.end_with("list", Succeeded, &[("FILES", &list)]);
+    let (ending, detail) = harness.newest("list");
+    assert!(ending == Some(Failed) && detail.contains("the lists of all items"), "{detail}");
+}

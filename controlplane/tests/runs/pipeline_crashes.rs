@@ -88,8 +88,16 @@ fn check_items(world: &World, runs: &Runs) {
 fn check_waits(world: &World, runs: &Runs) {
     assert!(runs.values().all(|run| *run.job != *"sensor" || run.ending != Some(Ending::Failed)));
     for (position, launch) in launches(world).filter(|(_, launch)| *launch.spec.name == *"report") {
-        let mut awaited =
-            runs.values().filter(|it| *it.job == *"sum" && it.scheduled == launch.scheduled);
+        let is_replaced = runs.values().any(|it| {
+            *it.job == *"sum"
+                && it.scheduled == launch.scheduled
+                && it.detail.contains("stands for it")
+        });
+        let is_awaited = |sum: &Seen| match is_replaced {
+            true => sum.scheduled > launch.scheduled,
+            false => sum.scheduled == launch.scheduled,
+        };
+        let mut awaited = runs.values().filter(|it| *it.job == *"sum" && is_awaited(it));
         let has_succeeded = |sum: &Seen| {
             sum.ended_at < position
                 && matches!(sum.ending, Some(Ending::Succeeded | Ending::Skipped))

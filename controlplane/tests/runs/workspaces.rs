@@ -41,6 +41,24 @@ fn a_step_fails_when_the_worker_of_its_workspace_is_lost() {
 }
 
 #[test]
+fn a_workspace_waits_a_minute_for_a_worker_that_has_shut_down() {
+    for (seconds, ending) in [(59, None), (61, Some(Failed))] {
+        let mut harness = graph();
+        harness.run("dump");
+        harness.end("dump", Succeeded);
+        harness.running.clear();
+        harness.scheduler.leave(WORKER, harness.now);
+        harness.after(seconds);
+        let hello =
+            WorkerHello { offer: offer(1), workspaces: vec![RunId(1)], ..WorkerHello::default() };
+        harness.scheduler.join(WORKER, &hello, harness.now);
+        assert_eq!(harness.after(0) == "upload", ending.is_none());
+        assert_eq!(harness.newest("upload").0, ending);
+        assert_eq!(harness.removed_workspaces.is_empty(), ending.is_none());
+    }
+}
+
+#[test]
 fn a_volume_needs_a_worker_that_allows_its_path() {
     let backup = |name, path: &str| {
         let volumes = format!("[{{hostPath: {path}, mountPath: /data}}]");

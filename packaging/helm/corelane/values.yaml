@@ -84,6 +84,8 @@ mesh:
     enabled: false
     # The directory of the node in which the container runtime mounts the network namespaces of pods.
     namespacesDir: /var/run/netns
+    # Some clusters allow this class outside kube-system only with a ResourceQuota for it.
+    priorityClassName: system-node-critical
     resources:
       requests: {cpu: 10m, memory: 32Mi}
   # Resources of the injected containers. A namespace with a ResourceQuota may need limits, too. In a Guaranteed

@@ -50,6 +50,7 @@ impl Scheduler {
         }
         let WorkerHello { session, attempts, .. } = hello;
         self.workers.add(id, *session);
+        self.restarting.remove(&id);
         for run in self.unconfirmed.remove(&id).unwrap_or_default() {
             let Some((token, same)) = self.running_on(run, id).map(|it| (it.0, it.1 == *session))
             else {
@@ -79,6 +80,7 @@ impl Scheduler {
     pub fn update_offer(&mut self, id: WorkerId, offer: &Offer, is_draining: bool) {
         self.workers.set_closed(id, is_draining || self.state.drained().contains(&id));
         self.workers.set_offer(id, offer);
+        self.remember_volumes(&offer.volumes);
     }
 
     /// Marks a worker that is silent or has exited as lost. Its runs may restart elsewhere.
@@ -126,8 +128,11 @@ impl Scheduler {
                  move that value from the Secret to env, or leave it out of {key}"
             );
         }
-        if !self.fits_outputs(run, &result.outputs) {
+        if let Err(error) = self.check_outputs(run, &result.outputs) {
             result.outputs.clear();
+            if result.ending == Ending::Succeeded {
+                (result.ending, result.detail) = (Ending::Failed, error.to_string());
+            }
         }
         let produced = RunResult {
             values: result.outputs,
@@ -145,6 +150,7 @@ impl Scheduler {
         let mut runs = self.attempts.remove_on(worker);
         runs.sort_unstable();
         runs.into_iter().for_each(|run| self.never_began(run, now));
+        self.await_restart(worker, now);
         self.lose(worker, "its worker has left", now);
     }
 
@@ -236,7 +242,6 @@ impl Scheduler {
             }
         }
         self.workers.release_reservations();
-        self.inputs_cache = None;
         // Capacity only shrinks in this loop, so a need without a worker is not tried again.
         let (mut heads, lowest) = (self.queue.heads(), self.queue.lowest_priority());
         let mut reserved = HashSet::new();
@@ -270,7 +275,7 @@ impl Scheduler {
     }
 
     pub(super) fn rank(&self, id: RunId, run: &Run, priority: i32) -> Rank {
-        Rank { priority: Reverse(priority), is_backfill: self.is_of_backfill(id, run) }
+        Rank { priority: Reverse(priority), is_backfill: self.belongs_to_backfill(id, run) }
     }
 
     /// Whether the queue entry with timestamp `at` is the run's current entry, rather than a stale

@@ -168,7 +168,7 @@ impl Scheduler {
     }
 
     /// Whether a run, or the first run of its graph, belongs to a backfill.
-    pub(super) fn is_of_backfill(&self, id: RunId, run: &Run) -> bool {
+    pub(super) fn belongs_to_backfill(&self, id: RunId, run: &Run) -> bool {
         match run.cause {
             Cause::After(_) => {
                 self.state.run(run.graph(id)).is_some_and(|it| it.cause == Cause::Backfill)
@@ -179,8 +179,10 @@ impl Scheduler {
 
     /// Adds an active run of a backfill to the index of such runs.
     pub(super) fn index_backfill(&mut self, id: RunId) {
-        let run =
-            self.state.run(id).filter(|run| run.ending().is_none() && self.is_of_backfill(id, run));
+        let run = self
+            .state
+            .run(id)
+            .filter(|run| run.ending().is_none() && self.belongs_to_backfill(id, run));
         if let Some(run) = run {
             self.backfills.entry(run.job.clone()).or_default().insert(id);
         }

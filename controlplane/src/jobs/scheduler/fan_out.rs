@@ -9,7 +9,7 @@ use serde_json::json;
 use super::Scheduler;
 use super::status::state_name;
 use super::workspaces::WorkspaceUse;
-use crate::jobs::protocol::MAX_OUTPUTS_BYTES;
+use crate::jobs::protocol::{MAX_LISTS_BYTES, MAX_OUTPUTS_BYTES};
 use crate::jobs::state::{Cause, Change, Ending, Run, RunId};
 use crate::schedule::pipeline::{ListError, append_items};
 use crate::schedule::{Action, ItemSource, JobName, JobSpec, Variables};
@@ -41,6 +41,15 @@ impl StepContext {
 #[derive(Debug, thiserror::Error)]
 #[error("the values for CORELANE_INPUTS have more than {MAX_INPUTS_BYTES} bytes")]
 pub(super) struct InputsTooLarge;
+
+/// The values that an attempt has reported exceed their limit.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum OutputsTooLarge {
+    #[error("the file in CORELANE_OUTPUT has more than {MAX_OUTPUTS_BYTES} bytes")]
+    Values,
+    #[error("the lists of all items have more than {MAX_LISTS_BYTES} bytes (withItemsFrom)")]
+    Lists,
+}
 
 /// The inputs that were built last, with their job and graph run. All items of a step share them.
 pub(super) type InputsCache = Option<((JobName, RunId), Arc<str>)>;
@@ -110,10 +119,37 @@ impl Scheduler {
         keys().map_or(&[], Vec::as_slice)
     }
 
-    /// Whether the reported values of a run are within their limit. Only lists may be larger.
-    pub(super) fn fits_outputs(&self, id: RunId, values: &Variables) -> bool {
-        let plain = values.iter().filter(|(key, _)| !self.list_keys(id).contains(key));
-        plain.map(|(key, value)| key.len() + value.len()).sum::<usize>() <= MAX_OUTPUTS_BYTES
+    /// Checks the size of a run's reported values. The large lists of a step's items share one limit.
+    pub(super) fn check_outputs(
+        &self,
+        id: RunId,
+        values: &Variables,
+    ) -> Result<(), OutputsTooLarge> {
+        let keys = self.list_keys(id);
+        let size = |values: &Variables, is_list: bool| {
+            let selected = values.iter().filter(|(key, _)| keys.contains(key) == is_list);
+            selected.map(|(key, value)| key.len() + value.len()).sum::<usize>()
+        };
+        if size(values, false) > MAX_OUTPUTS_BYTES {
+            return Err(OutputsTooLarge::Values);
+        }
+        let own = size(values, true);
+        let Some(run) = self.state.run(id).filter(|_| own > MAX_OUTPUTS_BYTES) else {
+            return Ok(());
+        };
+        let results =
+            self.runs_in_item_order(&run.job, run.graph(id)).filter_map(|it| it.result.as_ref());
+        let stored: usize = results.map(|result| size(&result.values, true)).sum();
+        if own + stored > MAX_LISTS_BYTES { Err(OutputsTooLarge::Lists) } else { Ok(()) }
+    }
+
+    /// Drops the cached inputs if this run, which is about to change, may be one of their sources.
+    pub(super) fn invalidate_inputs(&mut self, id: RunId) {
+        if let Some(((job, first), _)) = &self.inputs_cache
+            && self.state.run(id).is_none_or(|run| run.graph(id) == *first && run.job != *job)
+        {
+            self.inputs_cache = None;
+        }
     }
 
     /// The context for the next attempt of a run.
@@ -134,14 +170,17 @@ impl Scheduler {
         Ok(context)
     }
 
-    /// A JSON array with one entry for each item of the job's dependencies.
+    /// A JSON array with one entry for each item of the job's dependencies, except the source of
+    /// its own items.
     fn inputs(&mut self, spec: &JobSpec, first: RunId) -> Result<Arc<str>, InputsTooLarge> {
         let key = (spec.name.clone(), first);
         if let Some((_, inputs)) = self.inputs_cache.as_ref().filter(|(cached, _)| *cached == key) {
             return Ok(inputs.clone());
         }
         let (mut entries, mut bytes) = (Vec::new(), 0);
-        for run in spec.depends_on.iter().flat_map(|job| self.runs_in_item_order(job, first)) {
+        let source = spec.pipeline.items_from.as_ref().map(|source| &source.job);
+        let dependencies = spec.depends_on.iter().filter(|job| Some(*job) != source);
+        for run in dependencies.flat_map(|job| self.runs_in_item_order(job, first)) {
             let Some(part) = &run.part else { continue };
             let values = run.result.as_ref().map_or(json!({}), |result| json!(result.values));
             let entry = json!({"job": run.job, "item": part.item, "state": state_name(run), "values": values});

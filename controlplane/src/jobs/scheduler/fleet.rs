@@ -285,10 +285,10 @@ impl Fleet {
             worker.slots(demand.kind) > 0
                 && demand.labels.iter().all(|(name, it)| worker.offer.labels.get(name) == Some(it))
         };
-        let of_older_release =
+        let without_pipelines =
             Demand { needs_pipelines: false, host_paths: Vec::new(), ..demand.clone() };
-        let without_engine = Demand { needs_engine: false, ..of_older_release.clone() };
-        if !self.suitable(&of_older_release, target).is_empty() {
+        let without_engine = Demand { needs_engine: false, ..without_pipelines.clone() };
+        if !self.suitable(&without_pipelines, target).is_empty() {
             "no suitable worker allows its volumes, or has a release with pipelines".into()
         } else if !self.suitable(&without_engine, target).is_empty() {
             "no suitable worker has Podman or Docker (command.image)".into()

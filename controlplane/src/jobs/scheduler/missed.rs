@@ -24,6 +24,9 @@ pub(super) fn is_new(run: &Run) -> bool {
         && run.wait.is_none()
 }
 
+/// The end of the detail of a run that was skipped in favour of a later one.
+pub(super) const REPLACED: &str = "stands for it (missedRuns)";
+
 impl Scheduler {
     /// How many more scheduled runs may be created before a waiting one starts.
     pub(super) fn waiting_capacity(&self, job: &str, missed: MissedRuns) -> usize {
@@ -119,7 +122,7 @@ impl Scheduler {
         let turns = older.iter().filter_map(|old| self.turns.get(old).copied());
         let turn = turns.min_by_key(|turn| turn.place);
         for old in older {
-            let reason = format!("run {} stands for it (missedRuns)", id.0);
+            let reason = format!("run {} {REPLACED}", id.0);
             self.end(old, Ending::Skipped, reason, now);
         }
         // Inherit the queue position. Under overload the newest run would otherwise starve.

@@ -219,6 +219,10 @@ pub struct Scheduler {
     waiters: Waiters,
     /// The worker of each existing workspace, by the first run of its graph run.
     workspaces: BTreeMap<RunId, WorkerId>,
+    /// The workers with workspaces that have shut down, and the time until which each may return.
+    restarting: HashMap<WorkerId, Timestamp>,
+    /// The volume paths that any worker has allowed since this scheduler started.
+    offered_volumes: Vec<String>,
     /// The active runs of backfills, including later steps, by job.
     backfills: FastMap<JobName, BTreeSet<RunId>>,
     slots: Slots,
@@ -313,6 +317,8 @@ impl Scheduler {
             inputs_cache: None,
             waiters: Waiters::default(),
             workspaces,
+            restarting: HashMap::new(),
+            offered_volumes: Vec::new(),
             backfills: FastMap::default(),
             slots: Slots::default(),
             stopping: Vec::new(),
@@ -467,6 +473,7 @@ impl Scheduler {
         if let Change::End { run, .. } | Change::Forget(run) = change {
             self.unindex_backfill(run);
         }
+        run.into_iter().for_each(|run| self.invalidate_inputs(run));
         self.state.apply(change.clone());
         if let Change::Create { run, .. } | Change::Retry { run, .. } | Change::Run(run, _) = change
         {
@@ -756,7 +763,7 @@ impl Scheduler {
             return true;
         }
         let batch = run.batch(id);
-        if self.is_of_backfill(id, run) && self.regular_run_count(&run.job) > 0 {
+        if self.belongs_to_backfill(id, run) && self.regular_run_count(&run.job) > 0 {
             return false;
         }
         let first = self.next_in_turn(&run.job).and_then(|id| Some(self.state.run(id)?.batch(id)));

@@ -77,7 +77,7 @@ impl Scheduler {
                     && !matches!(run.cause, Cause::After(_))
             }
         };
-        (can_miss && !self.is_of_backfill(id, run) && self.wants_overdue(&run.job, Some(id)))
+        (can_miss && !self.belongs_to_backfill(id, run) && self.wants_overdue(&run.job, Some(id)))
             .then(|| deadline(spec, run.scheduled))
     }
 
@@ -90,7 +90,7 @@ impl Scheduler {
             None => run.tries.map(|tries| tries.first),
         };
         reached.is_some_and(|at| at >= deadline(&known.spec, run.scheduled))
-            && !self.is_of_backfill(id, run)
+            && !self.belongs_to_backfill(id, run)
     }
 
     /// Whether a job has recovered with a late run, and has had no punctual success since.

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
+use super::missed::REPLACED;
 use super::spec_cache::KnownJob;
 use super::{Effect, Scheduler};
 use crate::jobs::protocol::HTTP_TIMEOUT;
@@ -166,6 +167,15 @@ impl Scheduler {
         std::iter::successors(self.known(job), upstream).last()
     }
 
+    /// Whether the job of a run has succeeded for a later instant.
+    fn has_later_success(&self, run: &Run) -> bool {
+        let mut ended =
+            self.state.runs_of(&run.job).ended.iter().filter_map(|id| self.state.run(*id));
+        ended.any(|later| {
+            later.scheduled > run.scheduled && later.ending() == Some(Ending::Succeeded)
+        })
+    }
+
     /// Whether a run of `job` in the period has ended without a failure, with all its items.
     fn has_succeeded(&self, job: &JobName, root: &JobName, period: AwaitedPeriod) -> bool {
         let runs_of = |job: &str| {
@@ -179,8 +189,13 @@ impl Scheduler {
             // The history may have dropped a failed item, which marks the instant as missing.
             let is_whole =
                 run.part.is_none() || run.after.is_none() || done.around(run.scheduled).is_some();
-            *batches.entry(run.batch(id)).or_insert(true) &=
-                is_whole && matches!(run.ending(), Some(Ending::Succeeded | Ending::Skipped));
+            let is_success = match run.ending() {
+                Some(Ending::Skipped) if run.detail.ends_with(REPLACED) => {
+                    self.has_later_success(run)
+                }
+                ending => matches!(ending, Some(Ending::Succeeded | Ending::Skipped)),
+            };
+            *batches.entry(run.batch(id)).or_insert(true) &= is_whole && is_success;
         }
         // A finished instant that has left the history had no failure.
         let has_left_history = |at: Timestamp| {

@@ -308,7 +308,8 @@ impl Scheduler {
         if matches!(run.cause, Cause::After(_)) && (job.paused || spec.suspended) {
             return "the job is paused or suspended".into();
         }
-        if let Some(reason) = self.missing_run_reason(run, spec) {
+        if let Some(reason) = self.missing_run_reason(run, spec).or_else(|| self.restart_reason(id))
+        {
             return reason;
         }
         if !self.workers.can(kind(spec)) {

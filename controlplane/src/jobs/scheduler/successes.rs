@@ -51,7 +51,7 @@ impl Scheduler {
         self.post(&incident, webhooks, now);
     }
 
-    /// Reports a run that has succeeded, if it is the last item and no steps follow in its name.
+    /// Reports a run that has succeeded, if it is the last of its items. A graph is reported when it ends.
     pub(super) fn alert_run_success(&mut self, id: RunId, output: &str, now: Timestamp) {
         let Some(run) = self.state.run(id) else { return };
         let Some(known) = self.known(&run.job) else { return };

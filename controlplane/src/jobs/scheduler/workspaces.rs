@@ -3,13 +3,19 @@
 //! The first attempt chooses the worker, and the graph's first run stores it. The directory is removed
 //! when the graph run ends. A worker that has missed that order lists its directories when it joins.
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::workers::{Demand, Need, Target};
 use super::{Effect, Scheduler};
 use crate::jobs::state::{Change, Ending, Run, RunId, WorkerId};
+use crate::schedule::pipeline::is_allowed_path;
 use crate::schedule::{Action, JobName, JobSpec};
+
+/// Time in which a worker that has shut down must return, or its workspaces are lost.
+const RESTART_GRACE: SignedDuration = SignedDuration::from_secs(60);
+/// Maximum number of volume paths of past and present workers that the scheduler remembers.
+const MAX_OFFERED_VOLUMES: usize = 1_024;
 
 /// The workspace that an attempt gets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -91,6 +97,21 @@ impl Scheduler {
         Some(WorkspaceUse { run: first, must_exist })
     }
 
+    /// Keeps the workspaces of a worker that shuts down, since it may only be restarting.
+    pub(super) fn await_restart(&mut self, worker: WorkerId, now: Timestamp) {
+        self.restarting.retain(|_, until| *until > now);
+        if self.workspaces.values().any(|owner| *owner == worker) {
+            self.restarting.insert(worker, now.saturating_add(RESTART_GRACE).unwrap_or(now));
+        }
+    }
+
+    /// Describes the wait of a run whose workspace is on a worker that has shut down.
+    pub(super) fn restart_reason(&self, id: RunId) -> Option<String> {
+        let worker = self.workspaces.get(&self.workspace_owner(id)?)?;
+        let until = self.restarting.get(worker)?;
+        Some(format!("its workspace is lost unless its worker ({worker}) returns by {until:.0}"))
+    }
+
     /// Fails a waiting run if the worker with its workspace is lost, and returns whether it did.
     /// `None` for a run without a workspace.
     pub(super) fn end_if_workspace_lost(&mut self, id: RunId, now: Timestamp) -> Option<bool> {
@@ -98,6 +119,7 @@ impl Scheduler {
         // The own worker of a standalone node cannot be lost, but joins after the scheduler has started.
         let is_expected = self.workers.is_incomplete
             || self.unconfirmed.contains_key(&worker)
+            || self.restarting.get(&worker).is_some_and(|until| now < *until)
             || worker == WorkerId(0) && self.reachable() == 0;
         let is_lost = self.workers.get(worker).is_none() && !is_expected;
         if is_lost {
@@ -110,7 +132,18 @@ impl Scheduler {
         Some(is_lost)
     }
 
+    pub(super) fn remember_volumes(&mut self, paths: &[String]) {
+        for path in paths {
+            if self.offered_volumes.len() < MAX_OFFERED_VOLUMES
+                && !self.offered_volumes.contains(path)
+            {
+                self.offered_volumes.push(path.clone());
+            }
+        }
+    }
+
     /// Fails a waiting run if only its volumes keep it from all workers, and returns whether it did.
+    /// A run whose paths an earlier worker has allowed keeps waiting, since that worker may return.
     pub(super) fn end_if_volumes_refused(
         &mut self,
         id: RunId,
@@ -118,7 +151,8 @@ impl Scheduler {
         now: Timestamp,
     ) -> bool {
         let Need { demand, target, .. } = need;
-        if demand.host_paths.is_empty() || self.workers.is_incomplete {
+        let was_offered = |path: &String| is_allowed_path(path, &self.offered_volumes);
+        if demand.host_paths.iter().all(was_offered) || self.workers.is_incomplete {
             return false;
         }
         let without_volumes = Demand { host_paths: Vec::new(), ..demand.clone() };

@@ -3,6 +3,8 @@
 //! ```text
 //! ROOT/RUN/files    ROOT is only traversable, RUN belongs to the user of the latest step, and
 //!                   `files` is writable for all, since a container may run as any user
+//! ROOT/RUN/volume-NAME   a volume with `workspacePath`. No container mounts its parent, so none can
+//!                        replace it with a link.
 //! ```
 
 use std::fs::{self, DirBuilder, Permissions};
@@ -127,9 +129,9 @@ impl Workspace {
         chown(&self.directory, Some(user), None)
     }
 
-    /// Creates a subdirectory for a volume. A link that an earlier step has put there is rejected.
+    /// Creates the directory of a volume. A link that an earlier step has put there is rejected.
     pub(super) fn subdirectory(&self, name: &str) -> io::Result<PathBuf> {
-        let path = self.path().join(name);
+        let path = self.directory.join(format!("volume-{name}"));
         create_directory(&path, 0o777)?;
         let is_directory = fs::symlink_metadata(&path)?.is_dir();
         is_directory.then_some(path).ok_or_else(|| io::ErrorKind::NotADirectory.into())

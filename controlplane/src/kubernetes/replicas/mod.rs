@@ -20,7 +20,7 @@ use super::client::ApiClient;
 use super::store::Store;
 use crate::resources::model::Id;
 
-/// Time after which a new replica becomes ready although it has not met the others.
+/// Time after which a new replica becomes ready although it does not know the others.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 /// Interval at which the membership is published again, since the data plane may skip an update.
 const PUBLISH_INTERVAL: Duration = Duration::from_secs(1);
@@ -76,7 +76,7 @@ pub(super) struct Replicas {
 }
 
 /// The inputs of a replica's current certificate.
-struct Issued {
+struct IssuedCertificate {
     me: MemberId,
     authority: Vec<u8>,
     at: Instant,
@@ -114,7 +114,7 @@ impl Replicas {
         self.listed.send_if_modified(|old| std::mem::replace(old, listed) != *old);
     }
 
-    /// Whether this replica may get requests. Before it has met the others, it would hand out their
+    /// Whether this replica may get requests. Before it knows the others, it would hand out their
     /// used quotas again.
     pub(super) fn has_joined(&self) -> bool {
         self.membership.borrow().is_some()
@@ -169,7 +169,7 @@ impl Replicas {
         &self,
         replicas: BTreeMap<MemberId, Replica>,
         authority: &Authority,
-        issued: &mut Option<Issued>,
+        issued: &mut Option<IssuedCertificate>,
     ) -> Option<Membership> {
         let find_own = || replicas.iter().find(|(_, it)| self.is_own(it.address)).map(|it| *it.0);
         let me = issued.as_ref().map(|it| it.me).or_else(find_own)?;
@@ -179,7 +179,10 @@ impl Replicas {
             .is_none_or(|it| it.authority != certificate || it.at.elapsed() > RENEWAL_AGE)
         {
             match identity(authority, me).and_then(|it| self.endpoint.identify(&it)) {
-                Ok(()) => *issued = Some(Issued { me, authority: certificate, at: Instant::now() }),
+                Ok(()) => {
+                    *issued =
+                        Some(IssuedCertificate { me, authority: certificate, at: Instant::now() })
+                }
                 Err(error) => tracing::error!("no certificate for the other replicas: {error}"),
             }
         }

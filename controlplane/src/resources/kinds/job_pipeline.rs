@@ -64,7 +64,7 @@ pub(super) static VOLUME: &[Field] = &[
     optional(
         "workspacePath",
         FieldType::Text(&NAME),
-        "Name of a subdirectory of the graph's workspace. It is created if necessary.",
+        "Name of a directory that the steps of a graph with a workspace share. It starts empty.",
     ),
     with_default(
         "readOnly",

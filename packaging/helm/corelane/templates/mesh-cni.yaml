@@ -23,7 +23,7 @@ spec:
     spec:
       automountServiceAccountToken: false
       # No pod of the mesh starts on a node without this one.
-      priorityClassName: system-node-critical
+      priorityClassName: {{ dig "priorityClassName" "system-node-critical" .Values.mesh.cni | quote }}
       nodeSelector: {kubernetes.io/os: linux}
       tolerations: [{operator: Exists}]
       imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
