@@ -143,8 +143,12 @@ impl CommandBatch {
     pub fn push(&mut self, head: CommandInfo, args: &Args<'_>, reply_to: ReplyTo) -> u32 {
         let first_span = self.spans.len() as u32;
         let mut long = false;
-        self.spans.push(Span { start: 0, len: 0 }); // the name is in the head
-        for n in 1..args.len() {
+        // The name is in the head, but a memcached request has its line in that place.
+        let first = usize::from(!head.protocol.is_memcached());
+        if first == 1 {
+            self.spans.push(Span { start: 0, len: 0 });
+        }
+        for n in first..args.len() {
             if args.blob(n).is_some() {
                 long = true;
                 self.spans.push(Span::ELSEWHERE);
