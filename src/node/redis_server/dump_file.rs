@@ -17,6 +17,7 @@ use shards::command::{COMMANDS, Flags, RequestPolicy};
 use shards::persistence::Persistence;
 use shards::settings::{DumpFile, Settings};
 
+use super::originals;
 use crate::node::startup::shard_threads::ShardThreads;
 use crate::node::startup::storage::now;
 
@@ -134,6 +135,11 @@ impl DumpWriter {
         if pending != mark.as_bytes() {
             return Err(io::Error::other("the node has aborted the export"));
         }
-        new.commit().map(drop)
+        if let Some(copy) = originals::keep(&self.path)? {
+            tracing::info!("the previous {} stays as {}", self.path.display(), copy.display());
+        }
+        new.commit()?;
+        originals::mark_known(&self.path);
+        Ok(())
     }
 }

@@ -19,7 +19,7 @@ use shards::rdb::Reader;
 use shards::rdb::aof::{AofError, CommandReader, parse_manifest};
 
 use super::offline_shard::OfflineShard;
-use super::{DataFiles, RedisServerSetup};
+use super::{DataFiles, RedisServerSetup, originals};
 use crate::node::startup::storage::{NodeStorage, now};
 use crate::restore::words::is;
 
@@ -45,9 +45,11 @@ pub(crate) fn prepare(
 ) -> Result<Option<PendingKeys>, String> {
     let (files, directory) = (&setup.files, storage.keys.as_ref().map(|keys| keys.directory()));
     if let Some(path) = directory.map(|it| it.path()).filter(|path| is_used(path)) {
-        if files.dump.exists() {
+        if originals::is_foreign(&files.dump) {
             let (dump, path) = (files.dump.display(), path.display());
-            tracing::info!("{dump} is not read; to restore it, stop the server and remove {path}");
+            tracing::warn!(
+                "{dump} has been replaced, and is not read; to restore it, stop the server and remove {path}"
+            );
         }
         return Ok(None);
     }
@@ -63,9 +65,7 @@ pub(crate) fn prepare(
     match directory {
         _ if paths.is_empty() => Ok(None),
         Some(directory) => {
-            // SAVE will replace `dbfilename`. A file system without links keeps no second name.
-            let original = directory.path().with_added_extension("original");
-            let _ = fs::hard_link(&files.dump, original);
+            originals::keep(&files.dump).map_err(failed)?;
             rebuild::write_snapshot(&Bulk::plain(RealDisk), directory, &shard.shard.store, now())
                 .map_err(failed)?;
             Ok(None)

@@ -11,6 +11,7 @@ mod dump_file;
 pub(crate) mod first_start;
 mod known;
 mod offline_shard;
+mod originals;
 pub(crate) mod process;
 pub(crate) mod translate;
 
@@ -85,7 +86,7 @@ impl RedisServerSetup {
         dump_file::start(self.files.dump.clone(), self.shared.dump_file.clone(), snapshots, shards)
             .map_err(|error| format!("cannot start a thread: {error}"))?;
         let pid_file = self.pid_file.clone().and_then(PidFile::write);
-        // Test containers and scripts wait for this line of Redis. Nobody may be reading.
+        // Test containers and scripts wait for this line of Redis.  A closed stderr is no error.
         let _ = writeln!(std::io::stderr(), "Ready to accept connections tcp");
         Ok(pid_file)
     }

@@ -293,14 +293,25 @@ impl Directives {
         })
     }
 
-    /// The data directory, which is named after `dbfilename`. If a running server with another port
-    /// has it, this one gets its own, and finds that again at later starts.
+    /// The data directory, which is named after the data files of Redis. If a running server with
+    /// another port has the same files, this one gets its own, and finds that again at later starts.
     fn data_dir(&self, dump: &Path) -> Result<PathBuf, String> {
         let port = self.port("port", 6379)?;
-        let shared = self.dir.join(data_dir::DEFAULT).join(dump.file_name().unwrap_or_default());
+        let mut shared =
+            self.dir.join(data_dir::DEFAULT).join(dump.file_name().unwrap_or_default());
+        for (name, default) in REPORTED.into_iter().filter(|(name, _)| name.starts_with("append")) {
+            if let Some(directive) = self.last(name).filter(|it| it.text() != default) {
+                shared.add_extension(directive.path()?);
+            }
+        }
+        let has_own_port = |owner: &str| {
+            let mut numbers =
+                owner.split(':').filter_map(|it| it.split(|c: char| !c.is_ascii_digit()).next());
+            numbers.any(|number| number == port.to_string())
+        };
         let own = shared.with_added_extension(port.to_string());
         let is_taken = || match storage::open_directory(&shared, "a starting server") {
-            Err(DirectoryError::InUse { by, .. }) => port != 0 && !by.contains(&format!(":{port}")),
+            Err(DirectoryError::InUse { by, .. }) => port != 0 && !has_own_port(&by),
             _ => false,
         };
         Ok(if own.exists() || shared.exists() && is_taken() { own } else { shared })

@@ -1,0 +1,53 @@
+//! Keeps the versions of `dbfilename` that this server has not written, before a save replaces them.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use crate::node::startup::data_dir;
+
+/// The path of a file about `dump` in the directory of the data directories.
+fn companion(dump: &Path, extension: &str) -> PathBuf {
+    let name = dump.file_name().unwrap_or_default();
+    dump.with_file_name(data_dir::DEFAULT).join(name).with_added_extension(extension)
+}
+
+/// Identifies the content of an RDB file by its length and its checksum.
+fn fingerprint(dump: &Path) -> io::Result<String> {
+    let (file, mut checksum) = (File::open(dump)?, [0; 8]);
+    let len = file.metadata()?.len();
+    file.read_at(&mut checksum, len.saturating_sub(8))?;
+    Ok(format!("{len}-{:016x}", u64::from_le_bytes(checksum)))
+}
+
+/// Records that the current file needs no copy. A failure only leads to a needless copy.
+pub(super) fn mark_known(dump: &Path) {
+    let _ = fingerprint(dump).and_then(|print| fs::write(companion(dump, "known"), print));
+}
+
+/// Gives the file a second name, unless it is missing or known. Returns that name.
+pub(super) fn keep(dump: &Path) -> io::Result<Option<PathBuf>> {
+    let print = match fingerprint(dump) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        print => print?,
+    };
+    if fs::read_to_string(companion(dump, "known")).is_ok_and(|known| known == print) {
+        return Ok(None);
+    }
+    let first = companion(dump, "original");
+    let copy = if first.exists() { companion(dump, &print) } else { first };
+    fs::create_dir_all(dump.with_file_name(data_dir::DEFAULT))?;
+    if !copy.exists() && fs::hard_link(dump, &copy).is_err() {
+        let new = companion(dump, "new");
+        fs::copy(dump, &new).and_then(|_| fs::rename(&new, &copy))?;
+    }
+    mark_known(dump);
+    Ok(Some(copy))
+}
+
+/// Whether the file exists, and this server has neither loaded nor written it.
+pub(super) fn is_foreign(dump: &Path) -> bool {
+    fingerprint(dump)
+        .is_ok_and(|print| fs::read_to_string(companion(dump, "known")).ok() != Some(print))
+}
