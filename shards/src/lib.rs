@@ -3,6 +3,7 @@
 //! This crate has no sockets, threads, clocks or entropy. Bytes, the time and a seed come in, and
 //! bytes and effects go out, so whole shards can be simulated.
 
+pub mod json;
 pub mod acl;
 pub mod blocking;
 pub mod command;

@@ -4,9 +4,11 @@
 
 #![forbid(unsafe_code)]
 
+use std::cell::Cell;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use crate::journal::Position;
 use crate::time::UnixMs;
 
 pub use base::durability::Durability;
@@ -185,6 +187,30 @@ impl Persistence {
     pub fn running_for(&self, now: UnixMs) -> Option<u64> {
         let running = self.state.load(Ordering::Acquire) & RUNNING != 0;
         running.then(|| now.0.saturating_sub(self.began_ms.load(Ordering::Relaxed)) / 1_000)
+    }
+}
+
+/// A shard's samples of the journal's progress. They are taken only while a WAITAOF asks for them.
+#[derive(Debug, Default)]
+pub struct JournalProgress {
+    pub(crate) is_wanted: Cell<bool>,
+    pub(crate) samples: u64,
+    /// The position of the node's last batch.
+    pub(crate) end: Position,
+    /// The position up to which all batches are on the disk; `None` without a journal.
+    pub(crate) written: Option<Position>,
+}
+
+impl JournalProgress {
+    /// Takes the request for a sample, if there is one.
+    #[inline]
+    pub fn take_request(&mut self) -> bool {
+        self.is_wanted.take()
+    }
+
+    /// Stores a sample. The shard must have ended its current batch.
+    pub fn record(&mut self, end: Position, written: Option<Position>) {
+        (self.samples, self.end, self.written) = (self.samples + 1, end, written);
     }
 }
 

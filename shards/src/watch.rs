@@ -12,6 +12,7 @@ use std::ops::Range;
 
 use crate::ids::{ClientId, DbId};
 use crate::store::{Key, KeyHash};
+use crate::time::Nanos;
 
 /// A key's database and short hash. As in WATCH, keys can collide, which causes a
 /// harmless retry.
@@ -32,6 +33,10 @@ pub struct WatchTable {
     group_readers: BTreeMap<AwaitedKey, usize>,
     /// Keys that blocked commands wait for, and that have changed since the last collection.
     ready: ReadyKeys,
+    /// The times at which the waiters of keys are retried although the key has not changed.
+    retries: BTreeMap<AwaitedKey, Nanos>,
+    /// No later than the first time in `retries`.
+    next_retry: Option<Nanos>,
 }
 
 /// A client's watch of a key that moves to another shard.
@@ -184,6 +189,7 @@ impl WatchTable {
     /// Removes a key's mark after its last waiter has left.
     pub fn stop_expecting(&mut self, key: AwaitedKey) {
         self.awaited.remove(&key);
+        self.retries.remove(&key);
         self.ready.remove(&key);
     }
 
@@ -192,6 +198,32 @@ impl WatchTable {
     pub(crate) fn collect_ready(&mut self, effects: &mut ReadyKeys) {
         if self.ready.len() != 0 {
             effects.append(&mut self.ready);
+        }
+    }
+
+    /// Schedules a retry of the key's waiters for the time `at`, unless an earlier one is due.
+    pub(crate) fn retry_at(&mut self, key: AwaitedKey, at: Nanos) {
+        self.retries.entry(key).and_modify(|due| *due = at.min(*due)).or_insert(at);
+        self.next_retry = Some(self.next_retry.map_or(at, |next| next.min(at)));
+    }
+
+    /// The time at which [`Self::start_due_retries`] has work to do.
+    #[inline]
+    pub fn next_retry(&self) -> Option<Nanos> {
+        self.next_retry
+    }
+
+    /// Makes the keys ready whose retry is due.
+    #[inline]
+    pub fn start_due_retries(&mut self, now: Nanos) {
+        if self.next_retry.is_some_and(|at| at <= now) {
+            for (key, at) in std::mem::take(&mut self.retries) {
+                match at <= now {
+                    true => self.make_ready(key),
+                    false => _ = self.retries.insert(key, at),
+                }
+            }
+            self.next_retry = self.retries.values().copied().min();
         }
     }
 

@@ -1,5 +1,6 @@
 //! Encodes an imported key as the commands that create it, each of a bounded size.
 
+use shards::rdb::json_payload;
 use shards::rdb::{Entry, Value, sketch_payload, stream_commands, stream_payload};
 use shards::time::UnixMs;
 
@@ -50,6 +51,7 @@ pub(crate) fn key_commands(entry: &Entry, replace: bool, max_argument_bytes: usi
             }
         }
         Value::Sketch(kind, buffer) => commands.push(restore(sketch_payload(*kind, buffer))),
+        Value::Json(value) => commands.push(restore(json_payload(value))),
         Value::Foreign(_) => {}
     }
     commands.extend(expiry.map(|at| words(&[b"PEXPIREAT", key, &at])));

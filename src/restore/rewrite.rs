@@ -22,7 +22,7 @@ pub(crate) fn client_commands(mut command: Words) -> Vec<Words> {
 
 fn is_housekeeping(command: &Words) -> bool {
     let first = command.get(1).map_or(&[][..], Vec::as_slice);
-    is_any(&command[0], &["PING", "REPLCONF", "XCFGSET"])
+    is_any(&command[0], &["PING", "REPLCONF", "XCFGSET", "XIDMPRECORD"])
         || is(command, "PUBLISH") && first == b"__sentinel__:hello"
         || is(command, "CLUSTER") && is_any(first, &["SETSLOT"])
 }
@@ -64,7 +64,7 @@ fn stream_option(option: &[u8], next: Option<&[u8]>) -> Step {
     match option {
         b"MAXLEN" | b"MINID" if matches!(next, Some(b"=" | b"~")) => Step::Keep(3),
         b"MAXLEN" | b"MINID" => Step::Keep(2),
-        b"NOMKSTREAM" => Step::Keep(1),
+        b"NOMKSTREAM" | b"DELREF" | b"ACKED" => Step::Keep(1),
         b"LIMIT" | b"IDMPAUTO" => Step::Drop(2),
         b"IDMP" => Step::Drop(3),
         b"KEEPREF" => Step::Drop(1),

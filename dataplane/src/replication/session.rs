@@ -337,9 +337,10 @@ impl Session {
             None if gate.lease_until == Nanos(0) => GATE_CLOSED,
             None => GATE_OPEN,
         };
-        let in_sync = self.replicator.replicas().filter(|replica| replica.is_in_sync);
-        let confirmed = in_sync.filter_map(|replica| position(replica.confirmed?));
-        node.stores.shared.confirmed_by_replicas.set(confirmed);
+        let in_sync = || self.replicator.replicas().filter(|replica| replica.is_in_sync);
+        let confirmed = &node.stores.shared.confirmed_by_replicas;
+        confirmed.received.set(in_sync().filter_map(|replica| position(replica.confirmed?)));
+        confirmed.durable.set(in_sync().filter_map(|replica| position(replica.durable?)));
         node.stores.set_gate(gate.lease_until, unconfirmed, gate.is_behind);
     }
 }

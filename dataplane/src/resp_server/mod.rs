@@ -125,6 +125,8 @@ pub(crate) struct RespServer {
     pending_output: usize,
     paused: usize,
     wheel: TimerWheel<Timer>,
+    /// When blocked commands are next retried without a change of their keys.
+    next_retry: Option<shards::time::Nanos>,
     sweeping: bool,
     eviction: EvictionProgress,
     /// Clients of the node that wait for keys of this shard.
@@ -226,6 +228,7 @@ impl RespServer {
             pending_output: 0,
             paused: 0,
             wheel: TimerWheel::new(now.mono.0),
+            next_retry: None,
             sweeping: false,
             eviction: EvictionProgress::default(),
             blocked: BlockedClients::new(now),

@@ -93,8 +93,10 @@ impl<D: Driver> Protocol<D> for RespServer {
         // Must precede the flush: closing a connection may post messages to other shards.
         self.fire_timers(cx);
         self.end_waits(cx);
+        cx.shard.store.watches.start_due_retries(cx.now.mono);
         // A departed waiter may have held an offer, which now passes on.
         self.apply_effects(cx);
+        self.next_retry = cx.shard.store.watches.next_retry();
         self.advance(cx);
         self.check_pause(cx); // a transaction over several shards may have ended it
         self.send_broadcasts(cx);
@@ -123,6 +125,7 @@ impl<D: Driver> Protocol<D> for RespServer {
             Some(next) => Wait::AtMost(next.saturating_sub(now.mono.0)),
             None => Wait::Forever,
         };
+        let wait = self.next_retry.map_or(wait, |at| wait.at_most(at.since(now.mono).0));
         let wait = self.rebalance.wait(wait, now);
         let awaits_eviction = self.eviction.is_behind() && !self.awaiting_journal.is_empty();
         if self.long.is_empty() && !awaits_eviction { wait } else { wait.at_most(POLL_INTERVAL_NS) }

@@ -325,6 +325,11 @@ impl<D: Driver> EventLoop<D> {
         if self.commit.loading.is_some() {
             return self.load_keys();
         }
+        if self.shard.journal_progress.take_request() {
+            self.commit.end_batch(&mut self.shard, self.now);
+            let written = self.commit.port.as_ref().map(JournalPort::written);
+            self.shard.journal_progress.record(self.commit.end(), written);
+        }
         let Some(port) = &mut self.commit.port else { return };
         if let Some(recorder) = &mut self.shard.store.recorder {
             port.take_back(recorder);

@@ -16,19 +16,19 @@ const CATEGORIES: [&str; 21] = [
 ];
 
 /// Categories of Redis 8 and its modules. As on a server without modules, ACL CAT omits them. Only
-/// the first two have commands here.
+/// `bloom`, `cms` and `json` have commands here.
 #[rustfmt::skip]
 const MODULE_CATEGORIES: [&str; 9] = [
     "bloom", "cms", "cuckoo", "topk", "tdigest", "json", "search", "timeseries", "array",
 ];
 
 /// Prefixes of the commands of modules that Corelane lacks. Rules may name these commands.
-const UNSUPPORTED_MODULES: [&str; 6] = ["cf.", "topk.", "tdigest.", "json.", "ft.", "ts."];
+const UNSUPPORTED_MODULES: [&str; 5] = ["cf.", "topk.", "tdigest.", "ft.", "ts."];
 
 /// Commands of Valkey that Corelane lacks. Rules may name them, so that existing users carry over.
 #[rustfmt::skip]
 const UNSUPPORTED_COMMANDS: &[&str] = &[
-    "debug", "failover", "migrate", "pfdebug", "pfselftest", "psync", "restore-asking", "waitaof",
+    "debug", "failover", "migrate", "pfdebug", "pfselftest", "psync", "restore-asking",
     "module|load", "module|loadex", "module|unload", "cluster|addslots", "cluster|addslotsrange",
     "cluster|bumpepoch", "cluster|cancelslotmigrations", "cluster|delslots",
     "cluster|delslotsrange", "cluster|failover", "cluster|flushslot", "cluster|flushslots",

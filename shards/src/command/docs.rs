@@ -27,6 +27,7 @@ pub fn reference_markdown() -> String {
         Group::Geo,
         Group::Bloom,
         Group::CountMin,
+        Group::Json,
         Group::Generic,
         Group::PubSub,
         Group::Transactions,
@@ -38,7 +39,8 @@ pub fn reference_markdown() -> String {
     ];
     for group in groups {
         let name = group.name();
-        let title = name[..1].to_uppercase() + &name[1..].replace('-', " ");
+        let capitals = if group == Group::Json { name.len() } else { 1 };
+        let title = name[..capitals].to_uppercase() + &name[capitals..].replace('-', " ");
         // Writing to a string cannot fail.
         let _ = write!(
             page,

@@ -63,6 +63,7 @@ fn names_own_events(spec: &CommandSpec) -> bool {
             | Group::Geo
             | Group::Bloom
             | Group::CountMin
+            | Group::Json
             | Group::Memcached
     ) || matches!(spec.name, "restore" | "sort")
 }

@@ -395,11 +395,11 @@ fn dispatch_slow(
     let flow = match (rejection, redirect) {
         (Some(text), _) => {
             refuse(shard, session, spec, &text, reply);
-            Flow::Done
+            memcached::flow_after_rejection(session.protocol, args)
         }
         (None, Some(redirect)) => {
             redirect::reply_redirect(shard, session, node, spec, redirect, reply);
-            Flow::Done
+            memcached::flow_after_rejection(session.protocol, args)
         }
         _ if session.transaction.is_some() && !spec.flags.has(Flags::IMMEDIATE) => {
             transaction::queue(shard, session, spec, args, now, reply);

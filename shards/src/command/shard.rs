@@ -18,6 +18,7 @@ use crate::limit::Limiter;
 use crate::memory_budget::MemoryBudget;
 use crate::partition::Partition;
 use crate::pause::SharedPause;
+use crate::persistence::JournalProgress;
 use crate::persistence::Persistence;
 use crate::pubsub::Subscriptions;
 use crate::replication::{ShardReplication, SlotRouting};
@@ -59,6 +60,8 @@ pub struct Shard {
     pub effects: Effects,
     /// The node's snapshot state.
     pub persistence: Arc<Persistence>,
+    /// The journal's progress, for WAITAOF.
+    pub journal_progress: JournalProgress,
     /// The replica set, while this node is the primary of a replicated cache.
     pub replication: Option<ShardReplication>,
     /// Which slots this node serves, once the cache has been sharded.
@@ -126,6 +129,7 @@ impl Shard {
             subscriptions: Subscriptions::default(),
             effects: Effects::default(),
             persistence: Arc::default(),
+            journal_progress: JournalProgress::default(),
             replication: None,
             routing: None,
             availability: Availability::Open,

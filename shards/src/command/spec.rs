@@ -132,6 +132,8 @@ pub enum Group {
     Bloom,
     /// Count-Min sketch commands (CMS.*).
     CountMin,
+    /// JSON commands (JSON.*).
+    Json,
     /// Connection management.
     Connection,
     /// Server administration.
@@ -166,6 +168,7 @@ impl Group {
             Self::Geo => "geo",
             Self::Bloom => "bloom",
             Self::CountMin => "count-min",
+            Self::Json => "json",
             Self::Connection => "connection",
             Self::Server => "server",
             Self::PubSub => "pubsub",
@@ -389,6 +392,7 @@ impl CommandSpec {
         add(self.group == Group::Stream, "@stream");
         add(self.group == Group::Bloom, "@bloom");
         add(self.group == Group::CountMin, "@cms");
+        add(self.group == Group::Json, "@json");
         add(self.flags.has(Flags::ADMIN), "@admin");
         add(self.flags.has(Flags::FAST), "@fast");
         add(!self.flags.has(Flags::FAST), "@slow");
@@ -397,7 +401,10 @@ impl CommandSpec {
         let lists_commands = self.parent().unwrap_or(self.name) == "command";
         add(self.group == Group::Connection || of_clients || lists_commands, "@connection");
         add(self.flags.has(Flags::PUBSUB), "@pubsub");
-        add(self.flags.has(Flags::BLOCKING) || self.name == "wait", "@blocking");
+        add(
+            self.flags.has(Flags::BLOCKING) || matches!(self.name, "wait" | "waitaof"),
+            "@blocking",
+        );
         add(self.group == Group::Transactions, "@transaction");
         add(self.group == Group::Scripting, "@scripting");
         categories

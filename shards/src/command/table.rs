@@ -12,6 +12,7 @@ mod dump;
 mod geo;
 mod hashes;
 mod hyperloglog;
+mod json;
 mod keys;
 mod limits;
 mod lists;
@@ -111,7 +112,7 @@ impl CommandSpec {
 
 const SECOND_KEY: Keys = Keys::range(2, 2, 1);
 
-const GROUPS: [&[CommandSpec]; 22] = [
+const GROUPS: [&[CommandSpec]; 23] = [
     strings::ALL,
     hashes::ALL,
     lists::ALL,
@@ -122,6 +123,7 @@ const GROUPS: [&[CommandSpec]; 22] = [
     hyperloglog::ALL,
     geo::ALL,
     sketches::ALL,
+    json::ALL,
     keys::ALL,
     dump::ALL,
     sort::ALL,

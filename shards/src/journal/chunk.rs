@@ -91,6 +91,10 @@ pub(crate) fn encode_chunk(
                 export_sketch(buffer, progress.cursor() as usize, count, &mut |write| write(out));
             next.map_or(Progress::Done, |offset| Progress::Scan(offset as u64))
         }
+        StoredCollection::Json(document) => {
+            document.export(out);
+            Progress::Done
+        }
         StoredCollection::Stream(view) => {
             let cursor = if let Progress::Stream(id) = progress { Some(id) } else { None };
             let next = view.stream().export(cursor, count, &mut |op| op.encode(out));

@@ -10,6 +10,7 @@
 #![forbid(unsafe_code)]
 
 use crate::ids::{DbId, SlotId};
+use crate::store::Document;
 use crate::store::types::stream::StreamOp;
 use crate::store::{
     Bloom, Change, CountMin, End, Expiry, Hash, Key, Kind, List, Packing, Refused, Set, SortedSet,
@@ -59,10 +60,12 @@ pub enum Part {
     BloomWritten = 97,
     /// Bytes of a Count-Min sketch were written. Each item is a u32 offset and the bytes.
     CountMinWritten = 98,
+    /// A JSON document was edited: tagged items, one for each edit.
+    JsonEdited = 99,
 }
 
 impl Part {
-    const ALL: [Self; 15] = [
+    const ALL: [Self; 16] = [
         Self::FieldsSet,
         Self::FieldsRemoved,
         Self::FieldsExpire,
@@ -78,6 +81,7 @@ impl Part {
         Self::StreamChanged,
         Self::BloomWritten,
         Self::CountMinWritten,
+        Self::JsonEdited,
     ];
 
     /// Decodes a record kind byte.
@@ -95,6 +99,7 @@ impl Part {
             Kind::Stream => Some(Self::StreamChanged),
             Kind::Bloom => Some(Self::BloomWritten),
             Kind::CountMin => Some(Self::CountMinWritten),
+            Kind::Json => Some(Self::JsonEdited),
             Kind::String => None,
         }
     }
@@ -196,6 +201,7 @@ pub(super) fn encode_whole(
             true
         }),
         StoredCollection::Sketch(_, buffer) => _ = export_sketch(buffer, 0, usize::MAX, &mut add),
+        StoredCollection::Json(document) => add(&|out| document.export(out)),
         StoredCollection::Stream(view) => {
             view.stream().export(None, usize::MAX, &mut |op| add(&|out| op.encode(out)));
         }
@@ -266,6 +272,10 @@ pub(super) fn apply(
         Part::CountMinWritten => {
             store
                 .change(db, key, &packing, now, |it: &mut Change<'_, CountMin>| it.replay(items))?
+        }
+        Part::JsonEdited => {
+            store
+                .change(db, key, &packing, now, |it: &mut Change<'_, Document>| it.replay(items))?
         }
         Part::StreamChanged => {
             store.change(db, key, &packing, now, |stream| change_stream(stream, items))?

@@ -218,7 +218,7 @@ pub(super) const RENAMED: u8 = kind::RENAMED;
 
 const TYPE_STRING: u8 = 0;
 /// Stored type bytes of collections.
-const TYPES: [(u8, Kind); 7] = [
+const TYPES: [(u8, Kind); 8] = [
     (1, Kind::Hash),
     (2, Kind::List),
     (3, Kind::Set),
@@ -226,6 +226,7 @@ const TYPES: [(u8, Kind); 7] = [
     (5, Kind::Stream),
     (6, Kind::Bloom),
     (7, Kind::CountMin),
+    (8, Kind::Json),
 ];
 const FLAG_EXPIRES: u8 = 1;
 const FLAG_MODIFIED: u8 = 2;

@@ -66,6 +66,7 @@ fn long_commands_are_those_that_walk_over_keys_or_wait() {
         "save",
         "sync",
         "wait",
+        "waitaof",
         "cluster"
     ]));
 }

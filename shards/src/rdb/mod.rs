@@ -12,6 +12,7 @@
 
 pub mod aof;
 mod item;
+mod json;
 mod lzf;
 mod packed;
 mod payload;
@@ -23,6 +24,8 @@ mod tests;
 mod write;
 
 pub(crate) use item::put_meta;
+pub use json::json_payload;
+pub(crate) use json::put_json;
 pub(crate) use payload::libraries_payload;
 pub use payload::{
     PayloadError, parse_libraries, parse_payload, parse_payload_within, seal_payload,
@@ -35,6 +38,7 @@ pub(crate) use stream::put_stream;
 pub use write::{Envelope, Writer};
 pub(crate) use write::{put_length, put_string};
 
+use crate::json::Json;
 use crate::store::ItemMeta;
 use crate::store::{Kind, Stream};
 use crate::time::UnixMs;
@@ -74,6 +78,8 @@ pub enum Value {
     Stream(Box<Stream>),
     /// The buffer of a Bloom filter or Count-Min sketch of Corelane.
     Sketch(Kind, Vec<u8>),
+    /// A JSON document.
+    Json(Json),
     /// An unsupported value, with the name of its type.
     Foreign(&'static str),
 }

@@ -9,8 +9,8 @@ use super::{Value, kind, put_length, put_string, seal_payload};
 use crate::sketch::count_min::Counters;
 use crate::store::{Kind, MAX_SKETCH_BYTES};
 
-const OPCODE_END: u64 = 0;
-const OPCODE_STRING: u64 = 5;
+pub(super) const OPCODE_END: u64 = 0;
+pub(super) const OPCODE_STRING: u64 = 5;
 
 /// The RDB module ID of a sketch type: a name of nine 6-bit characters, and a 10-bit version.
 fn module_id(sketch: Kind) -> u64 {
@@ -38,6 +38,9 @@ impl<R: Read> Reader<R> {
     /// Reads a module value. Values of modules other than Corelane's are skipped.
     pub(super) fn module_value(&mut self) -> Outcome<Value> {
         let id = self.length()?;
+        if id >> 10 == super::json::MODULE_NAME {
+            return self.json_value(id & 0x3ff);
+        }
         let Some(sketch) =
             [Kind::Bloom, Kind::CountMin].into_iter().find(|it| module_id(*it) == id)
         else {

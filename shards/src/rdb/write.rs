@@ -77,7 +77,7 @@ impl<W: Write + Seek> Writer<W> {
             Value::Hash(fields) if expire(fields) => kind::HASH_EXPIRING,
             Value::Hash(_) => kind::HASH,
             Value::Stream(_) => kind::STREAM_2,
-            Value::Sketch(..) => kind::MODULE,
+            Value::Sketch(..) | Value::Json(_) => kind::MODULE,
             Value::Foreign(_) => return Ok(()),
         };
         if self.db != Some(*db) {
@@ -113,6 +113,11 @@ impl<W: Write + Seek> Writer<W> {
             Value::Stream(stream) => {
                 let mut encoded = Vec::new();
                 put_stream(&mut encoded, stream, kind);
+                self.put(&encoded)
+            }
+            Value::Json(value) => {
+                let mut encoded = Vec::new();
+                super::put_json(&mut encoded, value);
                 self.put(&encoded)
             }
             Value::Sketch(sketch, buffer) => {

@@ -150,6 +150,8 @@ pub struct Status {
     pub(super) has_leader: bool,
     /// The node's [`RECORD_LEVEL`]. Older releases do not send this, and have level 0.
     pub(super) record_level: u64,
+    /// The last batch of `position` that is on the node's disk. Older releases do not send this.
+    pub(super) durable: Option<Offset>,
 }
 
 /// The primary's periodic request for a lease.
@@ -232,6 +234,6 @@ impl Message {
     }
 }
 
-/// The kinds of journal records that this release reads. Level 1 has stored settings, JSON and the
-/// metadata of memcached items.
+/// The kinds of journal records that this release reads. Level 1 has stored settings, JSON, the
+/// metadata of memcached items, and the idempotent producers of streams.
 pub(super) const RECORD_LEVEL: u64 = 1;

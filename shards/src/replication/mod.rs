@@ -41,7 +41,9 @@ pub use ranges::join_ranges;
 pub use replicator::{Counters, Progress, ReplicaState, Replicator, Role};
 pub(crate) use routing::port_index;
 pub use routing::{ClusterTopology, KnownNode, SlotRouting};
-pub use topology::{ConfirmedPositions, Endpoint, ReplicaInfo, ShardReplication, Topology};
+pub use topology::{
+    ConfirmedPositions, Endpoint, ReplicaInfo, ReplicaPositions, ShardReplication, Topology,
+};
 pub use wire::WireError;
 
 use crate::time::Nanos;

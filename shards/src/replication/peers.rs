@@ -98,6 +98,7 @@ mod tests {
                     capacity: Default::default(),
                     has_leader: true,
                     record_level: RECORD_LEVEL,
+                    durable: None,
                 };
                 peers.receive(*node, status, now, UnixMs(own_clock));
             }

@@ -57,6 +57,8 @@ pub struct ReplicaState {
     pub is_connected: bool,
     /// The last batch that the replica has confirmed.
     pub confirmed: Option<Offset>,
+    /// The last confirmed batch that the replica has reported to be on its disk.
+    pub durable: Option<Offset>,
 }
 
 /// A node's state, for `status` and metrics.
@@ -320,6 +322,7 @@ impl Replicator {
                 capacity: local.capacity,
                 has_leader: cx.view.has_leader,
                 record_level: RECORD_LEVEL,
+                durable: local.durable,
             }));
         }
     }
@@ -400,7 +403,14 @@ impl Replicator {
         set.members.iter().filter(|node| **node != cx.me).filter_map(move |&node| {
             let State::Primary(primary) = &self.state else { return None };
             let feed = primary.feeds.get(&node);
+            // A status from before the replica joined this epoch may describe another log.
+            let epoch = cx.position().map(|position| position.epoch);
+            let status = cx.peers.status(node, cx.now).filter(|status| {
+                status.position.map(|position| position.epoch) == epoch
+                    && feed.is_some_and(|feed| feed.ack.incarnation == status.incarnation)
+            });
             Some(ReplicaState {
+                durable: status.and_then(|status| status.durable.min(feed?.confirmed)),
                 node,
                 is_in_sync: feed.is_some_and(|feed| set.is_in_sync(node, feed.ack.incarnation)),
                 is_connected: feed.is_some_and(|feed| !feed.is_silent(cx.now)),

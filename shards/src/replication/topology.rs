@@ -72,11 +72,20 @@ impl Topology {
     }
 }
 
-/// The journal position that each in-sync replica has confirmed, stored plus one.
+/// The progress of the in-sync replicas.
 #[derive(Debug, Default)]
-pub struct ConfirmedPositions([AtomicU64; MAX_REPLICAS]);
+pub struct ConfirmedPositions {
+    /// The batches that the replicas have confirmed, for WAIT.
+    pub received: ReplicaPositions,
+    /// The batches that the replicas have on their disks, for WAITAOF.
+    pub durable: ReplicaPositions,
+}
 
-impl ConfirmedPositions {
+/// A journal position for each in-sync replica, stored plus one.
+#[derive(Debug, Default)]
+pub struct ReplicaPositions([AtomicU64; MAX_REPLICAS]);
+
+impl ReplicaPositions {
     /// Replaces all positions.
     pub fn set(&self, positions: impl Iterator<Item = Position>) {
         let mut sorted = [0; MAX_REPLICAS];

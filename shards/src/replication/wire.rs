@@ -49,7 +49,11 @@ impl Message {
                 put(&[status.health as u64, zone, host, status.wall_clock.0]);
                 let Capacity { used, limit, is_exporting } = status.capacity;
                 put(&[status.set.into(), used, limit, is_exporting.into()]);
-                put(&[status.has_leader.into(), status.record_level]);
+                put(&[
+                    status.has_leader.into(),
+                    status.record_level,
+                    status.durable.unwrap_or(NONE),
+                ]);
             }
             Body::Heartbeat(beat) => {
                 put(&[HEARTBEAT, beat.sent_at.0, beat.end, beat.is_serving.into()]);
@@ -150,6 +154,7 @@ impl Reader<'_> {
                 },
                 has_leader: self.word().is_ok_and(|word| word != 0),
                 record_level: self.word().unwrap_or(0),
+                durable: self.offset().unwrap_or(None),
             }),
             HEARTBEAT => Body::Heartbeat(Heartbeat {
                 sent_at: Nanos(self.word()?),

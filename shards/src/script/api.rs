@@ -311,12 +311,12 @@ pub(super) fn functions(lua: &Lua) -> mlua::Result<Table> {
         ("REPL_SLAVE", 2),
         ("REPL_REPLICA", 2),
         ("REPL_ALL", 3),
-        ("REDIS_VERSION_NUM", 0x0007_0204),
+        ("REDIS_VERSION_NUM", 0x0007_0400),
     ];
     for (name, number) in numbers {
         table.raw_set(name, number)?;
     }
-    table.raw_set("REDIS_VERSION", "7.2.4")?;
+    table.raw_set("REDIS_VERSION", crate::command::REDIS_VERSION)?;
     Ok(table)
 }
 

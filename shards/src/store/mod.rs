@@ -44,6 +44,8 @@ pub use persist::dump::{DumpChunk, DumpError};
 pub(crate) use persist::export::StoredCollection;
 pub use persist::export::StoredEntry;
 pub(crate) use types::collections::{Change, View};
+pub use types::document::Document;
+pub(crate) use types::document::Edit;
 pub use types::hash::Hash;
 pub(crate) use types::list::End;
 pub use types::list::List;

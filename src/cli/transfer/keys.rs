@@ -6,6 +6,7 @@ use std::collections::HashSet;
 use std::hash::{BuildHasher, RandomState};
 
 use redis::{Pipeline, Value};
+use shards::json::Json;
 use shards::rdb::{Entry, Value as Held, parse_payload};
 use shards::store::ItemMeta;
 use shards::time::UnixMs;
@@ -119,6 +120,7 @@ impl Keys {
                 b"set" => commands.cmd("SMEMBERS").arg(name),
                 b"zset" => commands.cmd("ZRANGE").arg(name).arg(0).arg(-1).arg("WITHSCORES"),
                 b"hash" => commands.cmd("HGETALL").arg(name),
+                b"ReJSON-RL" => commands.cmd("JSON.GET").arg(name),
                 b"stream" | b"MBbloom--" | b"CMSk-TYPE" => commands.cmd("DUMP").arg(name),
                 // A placeholder that keeps the replies aligned with the keys.
                 _ => commands.cmd("EXISTS").arg(name),
@@ -193,7 +195,9 @@ fn held(kind: &[u8], reply: Value) -> Option<Option<Held>> {
         Some(pairs)
     };
     let value = match (kind, reply) {
-        (b"string" | b"stream" | b"MBbloom--" | b"CMSk-TYPE", Value::Nil) => return Some(None),
+        (b"string" | b"stream" | b"MBbloom--" | b"CMSk-TYPE" | b"ReJSON-RL", Value::Nil) => {
+            return Some(None);
+        }
         (b"string", Value::Array(parts)) => {
             let [value, flags, cas, state] = <[Value; 4]>::try_from(parts).ok()?.map(string);
             let number = |text: Option<Vec<u8>>| shards::number::unsigned(&text?);
@@ -204,6 +208,8 @@ fn held(kind: &[u8], reply: Value) -> Option<Option<Held>> {
             }
         }
         (b"string", reply) => Held::String(string(reply)?),
+        (b"ReJSON-RL", reply) => Json::parse(&string(reply)?)
+            .map_or(Held::Foreign("JSON that is nested too deeply"), Held::Json),
         (b"list", reply) => Held::List(strings(reply)?),
         (b"set", reply) => Held::Set(strings(reply)?),
         (b"hash", reply) => Held::Hash(
@@ -231,6 +237,7 @@ fn held(kind: &[u8], reply: Value) -> Option<Option<Held>> {
         | Held::Item(..)
         | Held::Stream(_)
         | Held::Sketch(..)
+        | Held::Json(_)
         | Held::Foreign(_) => false,
     };
     Some((!is_empty).then_some(value))

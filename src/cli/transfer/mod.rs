@@ -18,6 +18,7 @@ mod replay;
 mod server;
 mod source;
 mod target;
+mod users;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -179,6 +180,7 @@ fn import_server(
 ) -> Result<(), String> {
     let address = Address::parse(&options.from, None, &options.access.tls);
     let address = address.map_err(|error| error.to_string())?;
+    users::report_uncopied(&address, target.destination().address())?;
     if options.follow {
         return follow::follow(&address, target, left_out);
     }

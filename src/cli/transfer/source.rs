@@ -254,6 +254,7 @@ fn size(entry: &Entry) -> usize {
         Value::Hash(fields) => fields.iter().map(|(f, value, _)| f.len() + value.len()).sum(),
         Value::Stream(stream) => stream.memory(),
         Value::Sketch(_, buffer) => buffer.len(),
+        Value::Json(value) => value.content_bytes(),
         Value::Foreign(_) => 0,
     };
     entry.key.len() + value

@@ -154,8 +154,9 @@ fn describe(reply: &mut Reply, session: &Session, protocol: Protocol, shard: &Sh
     }
 }
 
-/// The Redis version that is reported to clients, which use it to detect features.
-pub const REDIS_VERSION: &str = "7.2.4";
+/// The Redis version that is reported to clients, which use it to detect features. redis-py
+/// needs 7.4 for client-side caching.
+pub const REDIS_VERSION: &str = "7.4.0";
 
 pub(crate) fn reset(c: &mut Context<'_>) -> Done {
     if c.session.is_remote {

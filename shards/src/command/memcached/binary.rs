@@ -242,7 +242,8 @@ fn arithmetic(
     key: Key<'_>,
     is_increment: bool,
 ) -> Result<(), Failure> {
-    let exptime = Some(request.number(HEADER_BYTES + 16, 4)).filter(|it| *it != u32::MAX.into());
+    let exptime =
+        Some(request.number(HEADER_BYTES + 16, 4)).filter(|it| *it != u64::from(u32::MAX));
     let change = Arithmetic {
         is_increment,
         delta: request.number(HEADER_BYTES, 8),

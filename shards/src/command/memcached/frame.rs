@@ -61,7 +61,7 @@ fn span(start: usize, len: usize) -> Span {
 
 /// A request that takes several commands.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Sequel {
+pub(super) enum Continuation {
     #[default]
     None,
     /// More keys of a retrieval command follow, and the whole line has arrived.
@@ -75,8 +75,8 @@ pub(super) enum Sequel {
 pub struct Framer {
     /// Bytes of a rejected value that are still to be discarded.
     pub(super) skip: u32,
-    pub(super) sequel: Sequel,
-    has_begun: bool,
+    pub(super) continuation: Continuation,
+    has_detected_protocol: bool,
 }
 
 impl Framer {
@@ -97,12 +97,14 @@ impl Framer {
     ) -> Frame {
         self.discard(input, at);
         let Some(first) = input.get(*at) else { return Frame::Incomplete };
-        if !std::mem::replace(&mut self.has_begun, true) && session.commands == 0 && *first == 0x80
+        if !std::mem::replace(&mut self.has_detected_protocol, true)
+            && session.commands == 0
+            && *first == 0x80
         {
             session.protocol = Protocol::MemcachedBinary;
         }
-        let frame = match self.sequel {
-            Sequel::Keys { has_cas, exptime } => self.next_key(input, at, has_cas, exptime),
+        let frame = match self.continuation {
+            Continuation::Keys { has_cas, exptime } => self.next_key(input, at, has_cas, exptime),
             _ if session.protocol == Protocol::Memcached => {
                 self.text(input, at, session.authenticated, settings)
             }
@@ -119,10 +121,10 @@ impl Framer {
 
     /// Returns the first of the two commands of `stats` and then the second, which ends the request.
     pub(super) fn stats(&mut self, args: &[&[u8]], at: &mut usize, start: usize) -> Frame {
-        if std::mem::take(&mut self.sequel) == Sequel::Stats {
+        if std::mem::take(&mut self.continuation) == Continuation::Stats {
             return Frame::owned(Call::Stats, args);
         }
-        (self.sequel, *at) = (Sequel::Stats, start);
+        (self.continuation, *at) = (Continuation::Stats, start);
         Frame::owned(Call::Gauges, &[b""])
     }
 
@@ -238,7 +240,11 @@ impl Framer {
             _ => 0,
         };
         *at += len + gap + line_end;
-        self.sequel = if line_end == 0 { Sequel::Keys { has_cas, exptime } } else { Sequel::None };
+        self.continuation = if line_end == 0 {
+            Continuation::Keys { has_cas, exptime }
+        } else {
+            Continuation::None
+        };
         let (count, args) =
             (2 + usize::from(line_end > 0), [&rest[..0], &rest[..len], &rest[len..len]]);
         match exptime {

@@ -22,6 +22,8 @@ pub(super) mod text;
 
 pub use frame::{Frame, Framer};
 
+use super::{Args, Flow};
+use crate::reply::Protocol;
 use crate::reply::Reply;
 
 /// The memcached version that is reported to clients, which use it to detect features.
@@ -40,6 +42,17 @@ fn parse<T: std::str::FromStr>(token: &[u8]) -> Option<T> {
 
 fn has_noreply(line: &[u8]) -> bool {
     tokens(line).next_back() == Some(b"noreply")
+}
+
+/// What follows an error that did not come from the request's handler. The connection closes if the
+/// client could mistake the error for the response to another request.
+pub(super) fn flow_after_rejection(protocol: Protocol, args: &Args<'_>) -> Flow {
+    // Only the last key of a retrieval has a third argument.
+    match protocol {
+        Protocol::MemcachedBinary => Flow::Close,
+        Protocol::Memcached if args.len() == 2 || has_noreply(args.at(0)) => Flow::Close,
+        _ => Flow::Done,
+    }
 }
 
 impl Reply {

@@ -7,6 +7,7 @@
 
 use std::fmt::Write;
 
+use super::disk_wait::DiskWait;
 use crate::command::{CommandError, Context, Flow, IncrementalOp, Shard};
 use crate::journal::Position;
 use crate::number;
@@ -103,11 +104,20 @@ pub(crate) struct ReplicaWait {
     /// position only when the next batch ends.
     batch_ends: u64,
     position: Option<Position>,
+    /// Set for WAITAOF, which counts the copies on disks.
+    disks: Option<DiskWait>,
 }
 
 impl ReplicaWait {
+    pub(super) fn for_disks(disks: DiskWait, deadline: Option<Nanos>) -> Self {
+        Self { replicas: 0, deadline, batch_ends: 0, position: None, disks: Some(disks) }
+    }
+
     /// Replies and returns `true` once enough replicas have acknowledged or the timeout has passed.
     pub(crate) fn step(&mut self, shard: &Shard, now: Now, reply: &mut Reply) -> bool {
+        if let Some(disks) = &mut self.disks {
+            return disks.step(shard, self.deadline.is_some_and(|at| now.mono >= at), reply);
+        }
         let Some(replication) = &shard.replication else {
             reply.integer(0);
             return true;
@@ -115,7 +125,8 @@ impl ReplicaWait {
         if replication.batch_ends == self.batch_ends {
             return false;
         }
-        let count = replication.confirmed.count(*self.position.get_or_insert(replication.end));
+        let count =
+            replication.confirmed.received.count(*self.position.get_or_insert(replication.end));
         let is_done =
             count as i64 >= self.replicas || self.deadline.is_some_and(|at| now.mono >= at);
         if is_done {
@@ -125,22 +136,27 @@ impl ReplicaWait {
     }
 }
 
-pub(crate) fn wait(c: &mut Context<'_>) -> Done {
-    let replicas = c.integer(1)?;
-    let timeout = match number::integer(c.args.at(2)) {
+/// Parses the timeout in milliseconds at argument `n` into a deadline; `None` waits forever.
+pub(super) fn deadline_at(c: &Context<'_>, n: usize) -> Result<Option<Nanos>, CommandError> {
+    let timeout = match number::integer(c.args.at(n)) {
         None => return Err(CommandError::Text("ERR timeout is not an integer or out of range")),
         Some(..0) => return Err(CommandError::Text("ERR timeout is negative")),
         Some(millis) => Nanos((millis as u64).saturating_mul(Nanos::MILLISECOND.0)),
     };
+    Ok((timeout.0 > 0).then(|| c.now.mono.after(timeout)))
+}
+
+pub(crate) fn wait(c: &mut Context<'_>) -> Done {
+    let (replicas, deadline) = (c.integer(1)?, deadline_at(c, 2)?);
     match &c.shard.replication {
         None => c.reply.integer(0),
         // A transaction cannot wait, so the count covers only earlier writes.
         Some(replication) if c.in_exec => {
-            c.reply.count(replication.confirmed.count(replication.end))
+            c.reply.count(replication.confirmed.received.count(replication.end))
         }
         Some(replication) => {
-            let deadline = (timeout.0 > 0).then(|| c.now.mono.after(timeout));
             let wait = ReplicaWait {
+                disks: None,
                 replicas,
                 deadline,
                 batch_ends: replication.batch_ends,

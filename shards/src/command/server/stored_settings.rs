@@ -51,8 +51,8 @@ impl Shard {
         }
     }
 
-    /// Fails while a node of the replicated cache cannot read the records of stored settings, JSON
-    /// and memcached items.
+    /// Fails while a node of the replicated cache cannot read the records of stored settings, JSON,
+    /// memcached items and idempotent producers.
     pub(in crate::command) fn check_new_formats(&self) -> Result<(), CommandError> {
         if self.replication.as_ref().is_some_and(|it| it.topology.has_old_nodes) {
             return Err(CommandError::Text(

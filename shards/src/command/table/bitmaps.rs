@@ -21,7 +21,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .is(Group::Bitmap, &[Flags::READONLY, Flags::FAST], Keys::ONE)
         .key_access(&["RO access"])
         .doc("6.0.0", "O(1) for each operation", "Reads integers at bit offsets."),
-    command("bitop", -4, "( AND | OR | XOR | NOT ) <destination> <key> ...", bitmaps::bitop)
+    command("bitop", -4, "( AND | OR | XOR | NOT | DIFF | DIFF1 | ANDOR | ONE ) <destination> <key> ...", bitmaps::bitop)
         .is(Group::Bitmap, &[Flags::WRITE, Flags::DENYOOM], Keys::range(2, -1, 1))
         .request_policy(RequestPolicy::Gather)
         .key_access(&["OW update", "RO access"])

@@ -44,13 +44,13 @@ pub(super) const ALL: &[CommandSpec] = &[
         .is(Group::Geo, &[Flags::READONLY], Keys::ONE)
         .key_access(&["RO access"])
         .doc("3.2.10", "O(N + log M) in the number of members near the area and in the set", "Returns the members around a member."),
-    command("geosearch", -7, "<key> ( FROMMEMBER <member> | FROMLONLAT <longitude> <latitude> ) ( BYRADIUS <radius> | BYBOX <width> <height> ) ( M | KM | FT | MI ) [ ASC | DESC ] [ COUNT <count> [ ANY ] ] [ WITHCOORD ] [ WITHDIST ] [ WITHHASH ]", search::geosearch)
+    command("geosearch", -7, "<key> ( ( FROMMEMBER <member> | FROMLONLAT <longitude> <latitude> ) ( BYRADIUS <radius> | BYBOX <width> <height> ) ( M | KM | FT | MI ) | BYPOLYGON <num-vertices> ( <longitude> <latitude> ) ... ) [ ASC | DESC ] [ COUNT <count> [ ANY ] ] [ WITHCOORD ] [ WITHDIST ] [ WITHHASH ]", search::geosearch)
         .is(Group::Geo, &[Flags::READONLY], Keys::ONE)
         .key_access(&["RO access"])
-        .doc("6.2.0", "O(N + log M) in the number of members near the area and in the set", "Returns the members in a circle or box."),
-    command("geosearchstore", -8, "<destination> <source> ( FROMMEMBER <member> | FROMLONLAT <longitude> <latitude> ) ( BYRADIUS <radius> | BYBOX <width> <height> ) ( M | KM | FT | MI ) [ ASC | DESC ] [ COUNT <count> [ ANY ] ] [ STOREDIST ]", search::geosearchstore)
+        .doc("6.2.0", "O(N + log M) in the number of members near the area and in the set", "Returns the members in a circle, box or polygon."),
+    command("geosearchstore", -8, "<destination> <source> ( ( FROMMEMBER <member> | FROMLONLAT <longitude> <latitude> ) ( BYRADIUS <radius> | BYBOX <width> <height> ) ( M | KM | FT | MI ) | BYPOLYGON <num-vertices> ( <longitude> <latitude> ) ... ) [ ASC | DESC ] [ COUNT <count> [ ANY ] ] [ STOREDIST ]", search::geosearchstore)
         .is(Group::Geo, &[Flags::WRITE, Flags::DENYOOM], Keys::TWO)
         .request_policy(RequestPolicy::Gather)
         .key_access(&["OW update", "RO access"])
-        .doc("6.2.0", "O(N + log M) in the number of members near the area and in the set", "Stores the members in a circle or box."),
+        .doc("6.2.0", "O(N + log M) in the number of members near the area and in the set", "Stores the members in a circle, box or polygon."),
 ];

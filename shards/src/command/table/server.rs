@@ -4,6 +4,7 @@
 
 use super::{SECOND_KEY, command};
 use crate::command::policy::{RequestPolicy, ResponsePolicy};
+use crate::command::server::disk_wait;
 use crate::command::server::stored_settings;
 use crate::command::server::{
     config, export, info, introspect, latency, memory, replication, saving, slow_log,
@@ -275,4 +276,9 @@ pub(super) const ALL: &[CommandSpec] = &[
         .tips(&["request_policy:all_shards", "response_policy:agg_min"])
         .doc("3.0.0", "O(1)", "Waits until so many in-sync replicas have all earlier writes, and returns \
             how many do. Returns 0 at once unless the cache is replicated."),
+    command("waitaof", 4, "<numlocal> <numreplicas> <timeout>", disk_wait::waitaof)
+        .is(Group::Connection, &[Flags::INCREMENTAL], Keys::NONE)
+        .tips(&["request_policy:all_shards", "response_policy:agg_min"])
+        .doc("7.2.0", "O(1)", "Waits until all earlier writes are on the disks of the node and of \
+            so many replicas, and returns both counts."),
 ];

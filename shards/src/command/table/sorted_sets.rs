@@ -56,7 +56,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .key_access(&["RW access update"])
         .doc("1.2.0", "O(log N)", "Increments the score of a member. A missing member counts as \
             0."),
-    command("zinter", -3, "<numkeys> <key> ... [ WEIGHTS <weight> ... ] [ AGGREGATE ( SUM | MIN | MAX ) ] [ WITHSCORES ]", sorted_combine::zinter)
+    command("zinter", -3, "<numkeys> <key> ... [ WEIGHTS <weight> ... ] [ AGGREGATE ( SUM | MIN | MAX | COUNT ) ] [ WITHSCORES ]", sorted_combine::zinter)
         .is(Group::SortedSet, &[Flags::READONLY, Flags::MOVABLEKEYS], Keys::COUNTED)
         .request_policy(RequestPolicy::Gather)
         .key_access(&["RO access"])
@@ -66,7 +66,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .request_policy(RequestPolicy::Gather)
         .key_access(&["RO access"])
         .doc("7.0.0", "O(N K) in the number of members of the smallest key and of keys", "Counts the members that are in all keys, up to a limit."),
-    command("zinterstore", -4, "<destination> <numkeys> <key> ... [ WEIGHTS <weight> ... ] [ AGGREGATE ( SUM | MIN | MAX ) ]", sorted_combine::zinterstore)
+    command("zinterstore", -4, "<destination> <numkeys> <key> ... [ WEIGHTS <weight> ... ] [ AGGREGATE ( SUM | MIN | MAX | COUNT ) ]", sorted_combine::zinterstore)
         .is(Group::SortedSet, &[Flags::WRITE, Flags::DENYOOM, Flags::MOVABLEKEYS], Keys::ONE_AND_COUNTED)
         .request_policy(RequestPolicy::Gather)
         .key_access(&["OW update", "RO access"])
@@ -175,12 +175,12 @@ pub(super) const ALL: &[CommandSpec] = &[
         .is(Group::SortedSet, &[Flags::READONLY, Flags::FAST], Keys::ONE)
         .key_access(&["RO access"])
         .doc("1.2.0", "O(1)", "Returns the score of a member."),
-    command("zunion", -3, "<numkeys> <key> ... [ WEIGHTS <weight> ... ] [ AGGREGATE ( SUM | MIN | MAX ) ] [ WITHSCORES ]", sorted_combine::zunion)
+    command("zunion", -3, "<numkeys> <key> ... [ WEIGHTS <weight> ... ] [ AGGREGATE ( SUM | MIN | MAX | COUNT ) ] [ WITHSCORES ]", sorted_combine::zunion)
         .is(Group::SortedSet, &[Flags::READONLY, Flags::MOVABLEKEYS], Keys::COUNTED)
         .request_policy(RequestPolicy::Gather)
         .key_access(&["RO access"])
         .doc("6.2.0", "O(N log N) in the number of members of all keys", "Returns the members that are in any key."),
-    command("zunionstore", -4, "<destination> <numkeys> <key> ... [ WEIGHTS <weight> ... ] [ AGGREGATE ( SUM | MIN | MAX ) ]", sorted_combine::zunionstore)
+    command("zunionstore", -4, "<destination> <numkeys> <key> ... [ WEIGHTS <weight> ... ] [ AGGREGATE ( SUM | MIN | MAX | COUNT ) ]", sorted_combine::zunionstore)
         .is(Group::SortedSet, &[Flags::WRITE, Flags::DENYOOM, Flags::MOVABLEKEYS], Keys::ONE_AND_COUNTED)
         .request_policy(RequestPolicy::Gather)
         .key_access(&["OW update", "RO access"])

@@ -6,7 +6,7 @@ use super::{SECOND_KEY, command};
 use crate::command::policy::RequestPolicy;
 use crate::command::server::introspect;
 use crate::command::spec::{CommandSpec, Flags, Group, Keys};
-use crate::command::types::streams::{entries, groups, info, pending, read};
+use crate::command::types::streams::{deletion, entries, groups, idempotent, info, pending, read};
 
 #[rustfmt::skip]
 pub(super) const ALL: &[CommandSpec] = &[
@@ -14,7 +14,11 @@ pub(super) const ALL: &[CommandSpec] = &[
         .is(Group::Stream, &[Flags::WRITE, Flags::FAST], Keys::ONE)
         .key_access(&["RW update"])
         .doc("5.0.0", "O(log N) for each ID", "Removes entries from the pending entries of a group."),
-    command("xadd", -5, "<key> [ NOMKSTREAM ] [ ( MAXLEN | MINID ) [ = | ~ ] <threshold> [ LIMIT <count> ] ] ( * | <id> ) ( <field> <value> ) ...", entries::xadd)
+        command("xackdel", -6, "<key> <group> [ KEEPREF | DELREF | ACKED ] IDS <numids> <id> ...", deletion::xackdel)
+        .is(Group::Stream, &[Flags::WRITE, Flags::FAST], Keys::ONE)
+        .key_access(&["RW update delete"])
+        .doc("8.2.0", "O(log N) for each ID and group", "Acknowledges pending entries of a group, and deletes them."),
+    command("xadd", -5, "<key> [ NOMKSTREAM ] [ KEEPREF | DELREF | ACKED ] [ IDMPAUTO <producer-id> | IDMP <producer-id> <idempotent-id> ] [ ( MAXLEN | MINID ) [ = | ~ ] <threshold> [ LIMIT <count> ] ] ( * | <id> ) ( <field> <value> ) ...", entries::xadd)
         .is(Group::Stream, &[Flags::WRITE, Flags::DENYOOM, Flags::FAST], Keys::ONE)
         .key_access(&["RW update"])
         .doc("5.0.0", "O(1), plus the trimmed entries", "Appends an entry and returns its ID."),
@@ -22,7 +26,11 @@ pub(super) const ALL: &[CommandSpec] = &[
         .is(Group::Stream, &[Flags::WRITE, Flags::FAST], Keys::ONE)
         .key_access(&["RW access delete"])
         .doc("6.2.0", "O(N) in the number of entries examined", "Transfers idle pending entries to a consumer, and returns a cursor."),
-    command("xclaim", -6, "<key> <group> <consumer> <min-idle-time> <id> ... [ IDLE <ms> ] [ TIME <unix-time-milliseconds> ] [ RETRYCOUNT <count> ] [ FORCE ] [ JUSTID ] [ LASTID <lastid> ]", pending::xclaim)
+        command("xcfgset", -2, "<key> [ IDMP-DURATION <seconds> ] [ IDMP-MAXSIZE <count> ]", idempotent::xcfgset)
+        .is(Group::Stream, &[Flags::WRITE, Flags::FAST], Keys::ONE)
+        .key_access(&["RW update"])
+        .doc("8.6.0", "O(1)", "Sets how long and how many messages of each idempotent producer are remembered."),
+command("xclaim", -6, "<key> <group> <consumer> <min-idle-time> <id> ... [ IDLE <ms> ] [ TIME <unix-time-milliseconds> ] [ RETRYCOUNT <count> ] [ FORCE ] [ JUSTID ] [ LASTID <lastid> ]", pending::xclaim)
         .is(Group::Stream, &[Flags::WRITE, Flags::FAST], Keys::ONE)
         .key_access(&["RW access update"])
         .doc("5.0.0", "O(log N) for each ID", "Transfers pending entries to a consumer."),
@@ -30,7 +38,11 @@ pub(super) const ALL: &[CommandSpec] = &[
         .is(Group::Stream, &[Flags::WRITE, Flags::FAST], Keys::ONE)
         .key_access(&["RW delete"])
         .doc("5.0.0", "O(log N) for each ID", "Removes entries."),
-    command("xgroup", -2, "", introspect::help)
+        command("xdelex", -5, "<key> [ KEEPREF | DELREF | ACKED ] IDS <numids> <id> ...", deletion::xdelex)
+        .is(Group::Stream, &[Flags::WRITE, Flags::FAST], Keys::ONE)
+        .key_access(&["RW delete"])
+        .doc("8.2.0", "O(log N) for each ID and group", "Deletes entries, with a rule for the groups that still need them."),
+command("xgroup", -2, "", introspect::help)
         .is(Group::Stream, &[Flags::CONTAINER], Keys::NONE)
         .doc("5.0.0", "Depends on the subcommand", "Manages consumer groups."),
     command("xgroup|create", -5, "<key> <group> ( <id> | $ ) [ MKSTREAM ] [ ENTRIESREAD <entries-read> ]", groups::create)
@@ -91,7 +103,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .request_policy(RequestPolicy::Gather)
         .key_access(&["RO access"])
         .doc("5.0.0", "O(N) in the number of entries returned", "Returns the entries after an ID of each stream, or waits for some."),
-    command("xreadgroup", -7, "GROUP <group> <consumer> [ COUNT <count> ] [ BLOCK <milliseconds> ] [ NOACK ] STREAMS <key> ... <id> ...", read::xread)
+    command("xreadgroup", -7, "GROUP <group> <consumer> [ COUNT <count> ] [ BLOCK <milliseconds> ] [ CLAIM <min-idle-time> ] [ NOACK ] STREAMS <key> ... <id> ...", read::xread)
         .is(Group::Stream, &[Flags::WRITE, Flags::BLOCKING, Flags::MOVABLEKEYS], Keys::STREAMS)
         .request_policy(RequestPolicy::Gather)
         .key_access(&["RO access"])
@@ -104,7 +116,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .is(Group::Stream, &[Flags::WRITE, Flags::DENYOOM, Flags::FAST], Keys::ONE)
         .key_access(&["RW update"])
         .doc("5.0.0", "O(1)", "Sets the last ID and the counters of a stream."),
-    command("xtrim", -4, "<key> ( MAXLEN | MINID ) [ = | ~ ] <threshold> [ LIMIT <count> ]", entries::xtrim)
+    command("xtrim", -4, "<key> ( MAXLEN | MINID ) [ = | ~ ] <threshold> [ LIMIT <count> ] [ KEEPREF | DELREF | ACKED ]", entries::xtrim)
         .is(Group::Stream, &[Flags::WRITE], Keys::ONE)
         .key_access(&["RW delete"])
         .doc("5.0.0", "O(N) in the number of entries removed", "Removes the oldest entries."),

@@ -6,7 +6,7 @@ use super::command;
 use crate::command::memcached::items;
 use crate::command::policy::RequestPolicy;
 use crate::command::spec::{CommandSpec, Flags, Group, Keys};
-use crate::command::types::{counters, fetch, strings, subsequence};
+use crate::command::types::{comparison, counters, fetch, strings, subsequence};
 
 #[rustfmt::skip]
 pub(super) const ALL: &[CommandSpec] = &[
@@ -37,10 +37,18 @@ pub(super) const ALL: &[CommandSpec] = &[
         .key_access(&["RW access update"])
         .doc("1.0.0", "O(1)", "Decrements the integer value of a key by a number. A missing key \
             counts as 0."),
-    command("delifeq", 3, "<key> <value>", strings::delifeq)
+        command("delex", -2, "<key> [ IFEQ <value> | IFNE <value> | IFDEQ <digest> | IFDNE <digest> ]", comparison::delex)
+        .is(Group::String, &[Flags::WRITE, Flags::FAST], Keys::ONE)
+        .key_access(&["RW delete"])
+        .doc("8.4.0", "O(N) in the length of the value", "Deletes a key if its value or digest meets a condition."),
+command("delifeq", 3, "<key> <value>", strings::delifeq)
         .is(Group::String, &[Flags::WRITE, Flags::FAST], Keys::ONE)
         .key_access(&["RM delete"])
         .doc("9.0.0", "O(N) in the length of the value", "Deletes a key if it has this value."),
+    command("digest", 2, "<key>", comparison::digest)
+        .is(Group::String, &[Flags::READONLY, Flags::FAST], Keys::ONE)
+        .key_access(&["RO access"])
+        .doc("8.4.0", "O(N) in the length of the value", "Returns the XXH3 hash of a value."),
     command("get", 2, "<key>", strings::get)
         .is(Group::String, &[Flags::READONLY, Flags::FAST], Keys::ONE)
         .key_access(&["RO access"])
@@ -112,7 +120,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .is(Group::String, &[Flags::WRITE, Flags::DENYOOM], Keys::ONE)
         .key_access(&["OW update"])
         .doc("2.6.0", "O(1)", "Sets the value of a key and its lifetime in milliseconds."),
-    command("set", -3, "<key> <value> [ NX | XX | IFEQ <comparison-value> ] [ GET ] [ EX <seconds> | PX <milliseconds> | EXAT <unix-time-seconds> | PXAT <unix-time-milliseconds> | KEEPTTL ]", strings::set)
+    command("set", -3, "<key> <value> [ NX | XX | IFEQ <comparison-value> | IFNE <comparison-value> | IFDEQ <digest> | IFDNE <digest> ] [ GET ] [ EX <seconds> | PX <milliseconds> | EXAT <unix-time-seconds> | PXAT <unix-time-milliseconds> | KEEPTTL ]", strings::set)
         .is(Group::String, &[Flags::WRITE, Flags::DENYOOM], Keys::ONE)
         .key_access(&["RW access update variable_flags"])
         .doc("1.0.0", "O(1)", "Sets the value of a key, optionally under a condition. The old \

@@ -30,7 +30,7 @@ fn connections() {
          AUTH x => -ERR AUTH <password> called without any password configured for the default user. Are you sure your configuration is correct?
          HELLO 4 => -NOPROTO unsupported protocol version
          HELLO x => -ERR Protocol version is not an integer or out of range
-         HELLO 3 SETNAME you => %7 $6 server $5 redis $7 version $5 7.2.4 $5 proto :3 $2 id :1 $4 mode $10 standalone $4 role $6 master $7 modules *0
+         HELLO 3 SETNAME you => %7 $6 server $5 redis $7 version $5 7.4.0 $5 proto :3 $2 id :1 $4 mode $10 standalone $4 role $6 master $7 modules *0
          GET none => _
          CLIENT GETNAME => $3 you
          RESET => +RESET

@@ -155,18 +155,36 @@ pub(crate) fn bitop(c: &mut Context<'_>) -> Done {
         shared.iter_mut().zip(source).for_each(|(byte, other)| *byte = operation(*byte, *other));
         rest.iter_mut().for_each(|byte| *byte = operation(*byte, 0));
     }
-    let operation = ["and", "or", "xor", "not"].into_iter().find(|name| is(c.args.at(1), name));
+    let operations = ["and", "or", "xor", "not", "diff", "diff1", "andor", "one"];
+    let operation = operations.into_iter().find(|name| is(c.args.at(1), name));
     let operation = operation.ok_or(CommandError::Syntax)?;
+    // These operations compare the first source with the union of the others.
+    let has_subject = matches!(operation, "diff" | "diff1" | "andor");
+    if has_subject && c.args.len() < 5 {
+        let name = operation.to_uppercase();
+        let error = format!("ERR BITOP {name} must be called with at least two source keys.");
+        return Err(CommandError::Other(error));
+    }
     let error = "ERR BITOP NOT must be called with a single source key.";
     require(operation != "not" || c.args.len() == 4, error)?;
-    let mut result = Vec::new();
-    for n in 3..c.args.len() {
+    // For ONE, `seen` is the union of the earlier sources.
+    let (mut result, mut seen) = (Vec::<u8>::new(), Vec::<u8>::new());
+    for n in (3 + usize::from(has_subject)..c.args.len()).chain(has_subject.then_some(3)) {
         let source = c.string_bytes(c.key(n))?.unwrap_or_default();
         result.resize(result.len().max(source.len()), 0);
         match operation {
             "not" => combine(&mut result, source, |_, byte| !byte),
             "and" if n > 3 => combine(&mut result, source, |a, b| a & b),
             "xor" => combine(&mut result, source, |a, b| a ^ b),
+            "diff" if n == 3 => combine(&mut result, source, |others, first| first & !others),
+            "diff1" if n == 3 => combine(&mut result, source, |others, first| others & !first),
+            "andor" if n == 3 => combine(&mut result, source, |others, first| others & first),
+            "one" => {
+                seen.resize(result.len(), 0);
+                for ((once, seen), byte) in result.iter_mut().zip(&mut seen).zip(source) {
+                    (*once, *seen) = (*once & !byte | byte & !*seen, *seen | byte);
+                }
+            }
             _ => combine(&mut result, source, |a, b| a | b),
         }
     }

@@ -5,6 +5,7 @@
 use crate::command::{CommandError, Context};
 use crate::notify::EventClass;
 use crate::rdb::{self, PayloadError, Value};
+use crate::store::Document;
 use crate::store::{
     Bloom, Change, Collection, CountMin, End, Expiry, Hash, Key, Kind, List, NewValue, Set, Sketch,
     SortedSet,
@@ -108,6 +109,13 @@ fn store_value(c: &mut Context<'_>, key: Key<'_>, value: Value) -> Done {
                 at.is_some_and(|at| at <= now.unix_ms())
                     || hash.set(field, value, at.map_or(Expiry::Never, Expiry::At))
             })
+        }
+        Value::Json(root) if root.content_bytes() > crate::json::MAX_BYTES => {
+            Err(CommandError::TooLong)
+        }
+        Value::Json(root) => {
+            c.shard.check_new_formats()?;
+            Ok(c.shard.store.replace(db, key, Document::new(root), now)?)
         }
         Value::Sketch(Kind::Bloom, buffer) => {
             Ok(c.shard.store.replace::<Bloom>(db, key, Sketch(buffer), now)?)

@@ -311,7 +311,7 @@ pub(crate) fn object_encoding(c: &mut Context<'_>) -> Done {
             store.read::<SortedSet>(db, key, now, false)?.map(View::<SortedSet>::encoding)
         }
         Kind::Stream => Some("stream"),
-        Kind::Bloom | Kind::CountMin => Some("raw"),
+        Kind::Bloom | Kind::CountMin | Kind::Json => Some("raw"),
     };
     match name {
         Some(name) => c.reply.bulk(name.as_bytes()),

@@ -28,13 +28,15 @@ enum Aggregate {
     Sum,
     Min,
     Max,
+    /// The sum of the weights; the scores are ignored.
+    Count,
 }
 
 impl Aggregate {
     fn of(self, a: f64, b: f64) -> f64 {
         match self {
             // As in Redis, inf + -inf is 0.
-            Self::Sum => {
+            Self::Sum | Self::Count => {
                 if (a + b).is_nan() {
                     0.0
                 } else {
@@ -91,7 +93,7 @@ struct Options {
 impl Options {
     /// A score of source `n` times its weight.
     fn weighted(&self, n: usize, score: f64) -> f64 {
-        let score = score * self.weights[n];
+        let score = if self.aggregate == Aggregate::Count { 1.0 } else { score } * self.weights[n];
         if score.is_nan() { 0.0 } else { score }
     }
 
@@ -120,6 +122,7 @@ impl Options {
                         b"sum" => Aggregate::Sum,
                         b"min" => Aggregate::Min,
                         b"max" => Aggregate::Max,
+                        b"count" => Aggregate::Count,
                         _ => return Err(CommandError::Syntax),
                     };
                     n += 1;

@@ -7,6 +7,7 @@ use std::ops::Range;
 use crate::number;
 use crate::store::{Expiry, Key, MAX_VALUE_BYTES, NewValue, Value, WrongKind};
 
+use super::comparison::Comparison;
 use super::expiry::{ExpiryOption, parse_expiry};
 use crate::command::{CommandError, Context};
 
@@ -61,17 +62,17 @@ enum Condition<'a> {
     Always,
     Missing,
     Present,
-    Equal(&'a [u8]),
+    Value(Comparison<'a>),
 }
 
 impl Condition<'_> {
     /// Whether the condition holds for the old value. A value of another type counts as present.
-    fn holds(&self, old: Result<Option<Value<'_>>, WrongKind>) -> Result<bool, WrongKind> {
+    fn holds(&self, old: Result<Option<Value<'_>>, WrongKind>) -> Result<bool, CommandError> {
         Ok(match self {
             Self::Always => true,
             Self::Missing => matches!(old, Ok(None)),
             Self::Present => !matches!(old, Ok(None)),
-            Self::Equal(wanted) => old?.is_some_and(|old| old.bytes() == *wanted),
+            Self::Value(comparison) => comparison.holds(old?.map(Value::bytes))?,
         })
     }
 }
@@ -95,16 +96,18 @@ fn set_options<'a>(c: &Context<'a>, mut n: usize) -> Result<SetOptions<'a>, Comm
             (Condition::Always | Condition::Present, ..) if is("xx") => {
                 set.condition = Condition::Present;
             }
-            (Condition::Always, Some(wanted), _) if is("ifeq") => {
-                set.condition = Condition::Equal(wanted);
-                n += 1;
-            }
+
             _ if is("get") => set.get = true,
             _ if is("keepttl") && ExpiryOption::Keep.may_follow(set.expiry) => {
                 set.expiry = Some(ExpiryOption::Keep);
             }
             (_, Some(_), Some(kind)) if kind(n + 1).may_follow(set.expiry) => {
                 set.expiry = Some(kind(n + 1));
+                n += 1;
+            }
+            (Condition::Always, Some(operand), _) => {
+                let comparison = Comparison::parse(word, operand).ok_or(CommandError::Syntax)?;
+                set.condition = Condition::Value(comparison);
                 n += 1;
             }
             _ => return Err(CommandError::Syntax),
@@ -158,7 +161,7 @@ pub(crate) fn msetex(c: &mut Context<'_>) -> Done {
     let end = number.checked_mul(2).and_then(|args| args.checked_add(2));
     let end = end.filter(|end| *end <= c.args.len()).ok_or(CommandError::Syntax)?;
     let SetOptions { condition, expiry, get } = set_options(c, end)?;
-    if get || matches!(condition, Condition::Equal(_)) {
+    if get || matches!(condition, Condition::Value(_)) {
         return Err(CommandError::Syntax);
     }
     let expiry = match expiry {

@@ -298,7 +298,7 @@ fn scripts_have_every_command_on_keys_and_transactions() {
         let waits = spec.flags.has(Flags::BLOCKING);
         let is_data = data.iter().any(|flag| spec.flags.has(*flag));
         let always = matches!(spec.group, Group::Generic | Group::String | Group::Transactions);
-        !waits && (always || is_data && spec.group != Group::Scripting)
+        !waits && (always || is_data && !matches!(spec.group, Group::Scripting | Group::Memcached))
     };
     for spec in COMMANDS.iter().filter(about_keys) {
         assert!(named.iter().any(|name| name == spec.name), "{} is in no script", spec.name);

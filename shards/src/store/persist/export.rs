@@ -6,6 +6,7 @@ use std::fmt;
 
 use crate::ids::{DbId, SlotId};
 use crate::journal::LEND_FROM_BYTES;
+use crate::store::Document;
 use crate::store::ItemMeta;
 use crate::time::UnixMs;
 
@@ -54,6 +55,7 @@ pub(crate) enum StoredCollection<'a> {
     Stream(View<'a, Stream>),
     /// The buffer of a Bloom filter or Count-Min sketch.
     Sketch(Kind, &'a [u8]),
+    Json(&'a Document),
 }
 
 impl StoredCollection<'_> {
@@ -65,6 +67,7 @@ impl StoredCollection<'_> {
             Self::SortedSet(_) => Kind::SortedSet,
             Self::Stream(_) => Kind::Stream,
             Self::Sketch(kind, _) => *kind,
+            Self::Json(_) => Kind::Json,
         }
     }
 }
@@ -166,6 +169,9 @@ impl Store {
                 Kind::CountMin,
                 self.view_of::<CountMin>(content, entry)?.buffer(),
             ),
+            Kind::Json => {
+                StoredCollection::Json(self.view_of::<Document>(content, entry)?.document())
+            }
             Kind::String => return None,
         })
     }
@@ -199,7 +205,8 @@ fn is_modified(entry: Entry<'_>) -> bool {
 }
 
 fn is_large(object: &Object) -> bool {
-    object.bytes() >= LARGE_BYTES
+    // A document is written in one step, because its edits depend on the positions of all its parts.
+    object.bytes() >= LARGE_BYTES && !matches!(object, Object::Json(_))
 }
 
 /// Visits a database's entries in the cursor range `from..to`.

@@ -5,6 +5,7 @@
 #![forbid(unsafe_code)]
 
 use crate::ids::DbId;
+use crate::rdb::put_json;
 use crate::rdb::put_meta;
 use crate::rdb::{kind, mark, put_length, put_sketch, put_stream, put_string, seal_payload};
 
@@ -108,6 +109,10 @@ fn put_value(out: &mut Vec<u8>, entry: &StoredEntry<'_>, stream_kind: u8) -> u8 
         }
         Some(StoredCollection::Sketch(sketch, buffer)) => {
             put_sketch(out, sketch, buffer);
+            kind::MODULE
+        }
+        Some(StoredCollection::Json(document)) => {
+            put_json(out, document.root());
             kind::MODULE
         }
         Some(StoredCollection::Stream(view)) => {

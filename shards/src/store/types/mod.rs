@@ -1,6 +1,7 @@
 //! The value types other than strings, and the data structures that they are built from.
 
 pub(super) mod collections;
+pub(super) mod document;
 pub(super) mod field_names;
 pub(super) mod fields;
 pub(super) mod hash;

@@ -12,6 +12,7 @@ use super::set::Set;
 use super::sketch::{Bloom, CountMin};
 use super::sorted_set::SortedSet;
 use super::stream::Stream;
+use crate::store::Document;
 use crate::store::Hasher;
 use crate::time::UnixMs;
 
@@ -39,11 +40,13 @@ pub enum Kind {
     Bloom,
     /// A Count-Min sketch.
     CountMin,
+    /// A JSON document.
+    Json,
 }
 
 impl Kind {
     /// All types, indexed by their number in an entry header.
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 9] = [
         Self::String,
         Self::List,
         Self::Set,
@@ -52,6 +55,7 @@ impl Kind {
         Self::Stream,
         Self::Bloom,
         Self::CountMin,
+        Self::Json,
     ];
 
     /// The name that TYPE reports.
@@ -65,6 +69,7 @@ impl Kind {
             Self::Stream => "stream",
             Self::Bloom => "MBbloom--",
             Self::CountMin => "CMSk-TYPE",
+            Self::Json => "ReJSON-RL",
         }
     }
 
@@ -103,6 +108,8 @@ pub enum Object {
     Bloom(Box<Bloom>),
     /// A Count-Min sketch of any size.
     CountMin(Box<CountMin>),
+    /// A JSON document of any size.
+    Json(Box<Document>),
 }
 
 const _: () = {
@@ -121,6 +128,7 @@ macro_rules! each {
             Object::Stream($it) => $do,
             Object::Bloom($it) => $do,
             Object::CountMin($it) => $do,
+            Object::Json($it) => $do,
         }
     };
 }

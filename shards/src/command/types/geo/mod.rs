@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 
 mod geohash;
+mod polygon;
 pub(crate) mod search;
 
 use crate::command::{CommandError, Context};

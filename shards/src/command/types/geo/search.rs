@@ -8,6 +8,7 @@ use crate::reply::Reply;
 use crate::store::{Change, Edge, SortedSet, View};
 
 use super::geohash::{Point, Shape};
+use super::polygon::Polygon;
 use super::{Done, parse_point, parse_unit, reply_distance, reply_point};
 
 #[derive(Clone, Copy)]
@@ -35,6 +36,8 @@ struct Query<'a> {
     center: Option<Center<'a>>,
     /// The search area, and the length of its unit in meters.
     shape: Option<(Shape, f64)>,
+    /// The search area of BYPOLYGON, which excludes `center` and `shape`.
+    polygon: Option<Polygon>,
     columns: Columns,
     is_descending: Option<bool>,
     count: Option<usize>,
@@ -95,6 +98,10 @@ impl<'a> Query<'a> {
                     (Some(n + 1), word != b"store", 1);
             }
             _ if !is_search => return Err(CommandError::Syntax),
+            (b"bypolygon", 2.., None, None) => {
+                values = self.polygon.insert(Polygon::parse(c, n + 1)?).arguments();
+            }
+            _ if self.polygon.is_some() => return Err(CommandError::Syntax),
             (b"frommember", 1.., None | Some(Center::Member(_)), _) => {
                 (self.center, values) = (Some(Center::Member(c.args.at(n + 1))), 1);
             }
@@ -121,9 +128,9 @@ impl<'a> Query<'a> {
             let is_search = c.spec.name == "geosearchstore";
             let subject = if is_search { "GEOSEARCHSTORE" } else { "STORE option in GEORADIUS" };
             format!("{subject} is not compatible with WITHDIST, WITHHASH and WITHCOORD options")
-        } else if self.center.is_none() {
+        } else if self.center.is_none() && self.polygon.is_none() {
             format!("exactly one of FROMMEMBER or FROMLONLAT can be specified for {name}")
-        } else if self.shape.is_none() {
+        } else if self.shape.is_none() && self.polygon.is_none() {
             format!("exactly one of BYRADIUS, BYBOX and BYPOLYGON can be specified for {name}")
         } else {
             return require(
@@ -135,9 +142,13 @@ impl<'a> Query<'a> {
     }
 
     fn find<'s>(&self, set: Option<View<'s, SortedSet>>) -> Result<Vec<Match<'s>>, CommandError> {
-        let mut found = Vec::new();
+        if let (Some(set), Some(polygon)) = (set, &self.polygon) {
+            let center = polygon.centroid();
+            let distance = |point| polygon.contains(point).then(|| center.distance(point));
+            return Ok(self.collect(set, polygon.score_ranges(), distance));
+        }
         let (Some(set), Some(center), Some((shape, unit))) = (set, self.center, self.shape) else {
-            return Ok(found);
+            return Ok(Vec::new());
         };
         let center = match center {
             Center::Point(point) => point,
@@ -148,12 +159,24 @@ impl<'a> Query<'a> {
                 ))
             })?),
         };
+        let distance = |point| Some(shape.distance_within(center, point)? / unit);
+        Ok(self.collect(set, shape.score_ranges(center), distance))
+    }
+
+    /// The members in `ranges` that have a `distance`, in the order and number of the query.
+    fn collect<'s>(
+        &self,
+        set: View<'s, SortedSet>,
+        ranges: Vec<std::ops::Range<f64>>,
+        distance: impl Fn(Point) -> Option<f64>,
+    ) -> Vec<Match<'s>> {
+        let mut found = Vec::new();
         let limit = self.count.filter(|_| self.takes_any).unwrap_or(usize::MAX);
-        for scores in shape.score_ranges(center) {
+        for scores in ranges {
             let rank = |score| set.before(Edge::Score { score, behind: false });
             set.walk(rank(scores.start)..rank(scores.end), false, |member, score| {
-                if let Some(meters) = shape.distance_within(center, Point::from_score(score)) {
-                    found.push(Match { member, score, distance: meters / unit });
+                if let Some(distance) = distance(Point::from_score(score)) {
+                    found.push(Match { member, score, distance });
                 }
                 found.len() < limit
             });
@@ -166,7 +189,7 @@ impl<'a> Query<'a> {
             None => {}
         }
         found.truncate(self.count.unwrap_or(usize::MAX));
-        Ok(found)
+        found
     }
 
     fn reply(&self, reply: &mut Reply, found: &[Match<'_>]) {

@@ -4,6 +4,8 @@ use crate::command::types::options::{is, require};
 use crate::command::{CommandError, Context};
 use crate::store::types::stream::{Counters, Entries, StreamId, StreamOp};
 
+use super::deletion::References;
+use super::idempotent::Producer;
 use super::{
     Done, INVALID_ID, StreamChange, parse_end, parse_id, parse_start, reply_entries, reply_id,
 };
@@ -20,6 +22,7 @@ struct Trim {
     /// Maximum entries to remove when trimming is approximate (`~`), which removes only whole
     /// blocks.
     approximate_limit: Option<usize>,
+    references: References,
 }
 
 impl Trim {
@@ -48,10 +51,37 @@ impl Trim {
     /// Trims a stream and returns the number of removed entries.
     fn apply(self, change: &mut StreamChange<'_>) -> usize {
         let before = change.stream().entries.len();
-        if let Some(last) = self.last_removed(&change.stream().entries) {
+        let Some(last) = self.last_removed(&change.stream().entries) else { return 0 };
+        if self.references == References::Keep || change.stream().groups.is_empty() {
             change.apply(StreamOp::Trim(last));
+        } else {
+            self.delete_one_by_one(change, last);
         }
         before - change.stream().entries.len()
+    }
+
+    /// Trims up to `last` for DELREF and ACKED. An exact MAXLEN goes on past the entries that stay.
+    fn delete_one_by_one(self, change: &mut StreamChange<'_>, last: StreamId) {
+        let stream = change.stream();
+        let (counters, len) = (stream.counters, stream.entries.len());
+        let (mut last, count) = match (self.threshold, self.approximate_limit) {
+            (Threshold::MaxLen(max), None) => (StreamId::MAX, len.saturating_sub(max)),
+            _ => (last, len),
+        };
+        let respects = self.references == References::Respect;
+        if respects {
+            last = stream.groups.values().map(|it| it.position.last_delivered).fold(last, Ord::min);
+        }
+        let ids = stream.entries.range(StreamId::MIN, last).map(|entry| entry.id);
+        let ids =
+            Vec::from_iter(ids.filter(|id| !(respects && stream.is_referenced(*id))).take(count));
+        for id in &ids {
+            self.references.delete(change, *id);
+        }
+        // Trimming leaves `max_deleted` unchanged.
+        if !ids.is_empty() {
+            change.apply(StreamOp::SetCounters(counters));
+        }
     }
 }
 
@@ -95,12 +125,20 @@ struct Options {
     /// Whether a missing stream is created; false with NOMKSTREAM.
     creates: bool,
     id: NewId,
+    producer: Option<Producer>,
     /// Index of XADD's first field.
     fields: usize,
 }
 
 fn parse_options(c: &Context<'_>, is_add: bool) -> Result<Options, CommandError> {
-    let mut options = Options { trim: None, creates: true, id: NewId::Auto, fields: c.args.len() };
+    let mut options = Options {
+        trim: None,
+        creates: true,
+        id: NewId::Auto,
+        producer: None,
+        fields: c.args.len(),
+    };
+    let mut references = None;
     let (mut threshold, mut is_approximate, mut limit, mut n) = (None, false, None, 2);
     while let Some(word) = c.args.get(n) {
         let following = c.args.len() - 1 - n;
@@ -123,10 +161,16 @@ fn parse_options(c: &Context<'_>, is_add: bool) -> Result<Options, CommandError>
             let count = c.integer(n)?;
             require(count >= 0, "ERR The LIMIT argument must be >= 0.")?;
             limit = Some(count as usize);
+        } else if let (None, Some(option)) = (references, References::parse(word)) {
+            references = Some(option);
         } else if !is_add {
             return Err(CommandError::Syntax);
         } else if is(word, "nomkstream") {
             options.creates = false;
+        } else if let Some((producer, values)) = Producer::parse(c.args, n)? {
+            let error = "ERR syntax error, IDMP/IDMPAUTO specified multiple times";
+            require(options.producer.replace(producer).is_none(), error)?;
+            n += values;
         } else {
             (options.id, options.fields) = (NewId::parse(word)?, n + 1);
             break;
@@ -139,19 +183,24 @@ fn parse_options(c: &Context<'_>, is_add: bool) -> Result<Options, CommandError>
     require(is_add || threshold.is_some(), error)?;
     let error = "ERR syntax error, LIMIT cannot be used without the special ~ option";
     require(is_approximate || limit.is_none(), error)?;
-    let limit = match (limit, c.shard.settings.packing.stream_node_entries) {
+    let approximate_limit = is_approximate.then(|| trim_limit(c, limit));
+    let references = references.unwrap_or_default();
+    options.trim = threshold.map(|threshold| Trim { threshold, approximate_limit, references });
+    Ok(options)
+}
+
+/// Maximum entries that an approximate trim removes, given the value of LIMIT.
+fn trim_limit(c: &Context<'_>, limit: Option<usize>) -> usize {
+    match (limit, c.shard.settings.packing.stream_node_entries) {
         (Some(0), _) => usize::MAX,
         (Some(limit), _) => limit,
         (None, 0) => 10_000,
         (None, block_entries) => 100 * block_entries.min(10_000) as usize,
-    };
-    let approximate_limit = is_approximate.then_some(limit);
-    options.trim = threshold.map(|threshold| Trim { threshold, approximate_limit });
-    Ok(options)
+    }
 }
 
 pub(crate) fn xadd(c: &mut Context<'_>) -> Done {
-    let Options { trim, creates, id, fields } = parse_options(c, true)?;
+    let Options { trim, creates, id, producer, fields } = parse_options(c, true)?;
     let (key, args, now) = (c.key(1), c.args, c.now.unix_ms().0);
     if fields == args.len() || !(args.len() - fields).is_multiple_of(2) {
         return Err(c.wrong_number());
@@ -162,9 +211,23 @@ pub(crate) fn xadd(c: &mut Context<'_>) -> Done {
         c.reply.null();
         return Ok(());
     }
+    let message = producer.map(|producer| producer.message_key(args, fields));
+    if let Some(message) = message {
+        let error = "ERR syntax error, IDMP/IDMPAUTO can be used only with auto-generated IDs";
+        require(matches!(id, NewId::Auto), error)?;
+        c.shard.check_new_formats()?;
+        let stream = c.stream(key)?.0;
+        if let Some(id) = stream.and_then(|it| it.idempotency.as_ref()?.find(message, now)) {
+            reply_id(c.reply, id);
+            return Ok(());
+        }
+    }
     let (id, trimmed) = c.change(key, |change: &mut StreamChange<'_>| {
         let id = id.resolve(change.stream().counters.last_id, now)?;
         change.append(id, (fields..args.len()).map(|n| args.at(n)));
+        if let Some(message) = message {
+            change.apply(StreamOp::Remember(id, message));
+        }
         Ok::<_, CommandError>((id, trim.map_or(0, |trim| trim.apply(change))))
     })??;
     reply_id(c.reply, id);

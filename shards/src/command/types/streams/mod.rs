@@ -2,8 +2,11 @@
 
 #![forbid(unsafe_code)]
 
+mod claim;
+pub(crate) mod deletion;
 pub(crate) mod entries;
 pub(crate) mod groups;
+pub(crate) mod idempotent;
 pub(crate) mod info;
 pub(crate) mod pending;
 pub(crate) mod read;

@@ -14,7 +14,8 @@ use crate::store::types::stream::{Delivery, GroupOp, StreamId};
 use crate::time::{Nanos, Now};
 
 use super::{
-    Caller, Done, StreamChange, no_key_or_group, parse_id, reply_entries, reply_entry, reply_id,
+    Caller, Done, StreamChange, claim, no_key_or_group, parse_id, reply_entries, reply_entry,
+    reply_id,
 };
 
 /// The command name in the first attempt of an XREAD that waits on several shards. If that attempt
@@ -27,6 +28,8 @@ struct Request<'a> {
     block: Option<Option<Nanos>>,
     caller: Option<Caller<'a>>,
     no_ack: bool,
+    /// The idle time of CLAIM in milliseconds, after which a pending entry is delivered again.
+    min_idle: Option<u64>,
     /// Argument indexes of the stream keys. The same number of IDs follows them.
     keys: Range<usize>,
 }
@@ -47,11 +50,24 @@ fn parse_deadline(text: &[u8], now: Now) -> Result<Option<Nanos>, CommandError> 
     Ok(wait.and_then(|ns| now.mono.0.checked_add(ns)).map(Nanos))
 }
 
+fn parse_min_idle(text: &[u8], is_group: bool) -> Result<u64, CommandError> {
+    let error = "ERR The CLAIM option is only supported by XREADGROUP. You called XREAD instead.";
+    require(is_group, error)?;
+    let ms = integer_or(text, "ERR min-idle-time is not an integer or out of range")?;
+    require(ms >= 0, "ERR min-idle-time must be a positive integer").map(|()| ms as u64)
+}
+
 impl<'a> Request<'a> {
     fn parse(spec: &CommandSpec, args: &Args<'a>, now: Now) -> Result<Self, CommandError> {
         let is_group = spec.name == "xreadgroup";
-        let mut request =
-            Self { count: usize::MAX, block: None, caller: None, no_ack: false, keys: 0..0 };
+        let mut request = Self {
+            count: usize::MAX,
+            block: None,
+            caller: None,
+            no_ack: false,
+            min_idle: None,
+            keys: 0..0,
+        };
         let mut n = 1;
         loop {
             let word = args.get(n).ok_or(CommandError::Syntax)?;
@@ -70,6 +86,9 @@ impl<'a> Request<'a> {
                 super::check_name(consumer)?;
                 request.caller = Some(Caller { group, consumer, now: now.unix_ms().0 });
                 n += 3;
+            } else if is(word, "claim") && following > 0 {
+                request.min_idle = Some(parse_min_idle(args.at(n + 1), is_group)?);
+                n += 2;
             } else if is(word, "noack") {
                 let error = "ERR The NOACK option is only supported by XREADGROUP. You called XREAD instead.";
                 require(is_group, error)?;
@@ -171,7 +190,8 @@ impl<'a> Request<'a> {
         Ok(found)
     }
 
-    /// Delivers entries that the group has not read yet; `false` if there are none.
+    /// Delivers the entries that CLAIM takes over, and then those that the group has not read yet;
+    /// `false` if there are none.
     fn deliver(
         &self,
         change: &mut StreamChange<'_>,
@@ -182,23 +202,44 @@ impl<'a> Request<'a> {
         let Some(mut position) = caller.group_of(stream).map(|it| it.position) else {
             return false;
         };
-        let Some(first) = position.last_delivered.next() else { return false };
-        let entries = stream.entries.range(first, StreamId::MAX).take(self.count);
+        let idle = self.min_idle.map(|min| claim::idle_entries(stream, caller, min, self.count));
+        let idle = idle.unwrap_or_default();
+        let first = position.last_delivered.next();
+        let count = first.map_or(0, |_| self.count - idle.len());
+        let entries =
+            stream.entries.range(first.unwrap_or(StreamId::MAX), StreamId::MAX).take(count);
         let ids: Vec<StreamId> = entries.clone().map(|entry| entry.id).collect();
-        if ids.is_empty() {
+        if ids.is_empty() && idle.is_empty() {
             return false;
         }
-        reply.array(ids.len());
+        reply.array(idle.len() + ids.len());
+        for (entry, delivery) in
+            idle.iter().filter_map(|it| Some((stream.entries.get(it.0)?, it.1)))
+        {
+            claim::reply_claimed(
+                reply,
+                entry,
+                caller.now.saturating_sub(delivery.at),
+                delivery.count,
+            );
+        }
         for entry in entries {
             position = stream.advance(position, entry.id);
-            reply_entry(reply, entry);
-        }
-        change.apply_to_group(caller.group, GroupOp::SetPosition(position));
-        if !self.no_ack {
-            let delivery = Delivery { at: caller.now, count: 1 };
-            for id in ids {
-                change.apply_to_group(caller.group, GroupOp::Assign(id, caller.consumer, delivery));
+            match self.min_idle {
+                Some(_) => claim::reply_claimed(reply, entry, 0, 0),
+                None => reply_entry(reply, entry),
             }
+        }
+        if !ids.is_empty() {
+            change.apply_to_group(caller.group, GroupOp::SetPosition(position));
+        }
+        let claimed = idle.iter().map(|(id, delivery)| (*id, delivery.count.saturating_add(1)));
+        for (id, count) in claimed.chain(ids.into_iter().filter(|_| !self.no_ack).map(|id| (id, 1)))
+        {
+            let delivery = Delivery { at: caller.now, count };
+            change.apply_to_group(caller.group, GroupOp::Assign(id, caller.consumer, delivery));
+        }
+        if !self.no_ack || !idle.is_empty() {
             caller.check_in(change, true);
         }
         true
@@ -260,6 +301,9 @@ pub(crate) fn xread(c: &mut Context<'_>) -> Done {
     if c.args.at(0) == FIRST_ATTEMPT {
         c.reply.simple(&ids.collect::<Vec<_>>().join(" "));
         return Ok(());
+    }
+    if let (Some(caller), Some(min_idle)) = (request.caller, request.min_idle) {
+        request.keys.clone().for_each(|n| claim::retry_when_idle(c, n, caller, min_idle));
     }
     c.wait_or(deadline, Reply::null_array);
     if !c.in_exec

@@ -8,6 +8,7 @@
 mod entries;
 mod group;
 mod id;
+mod idempotency;
 mod op;
 
 use std::collections::BTreeMap;
@@ -16,6 +17,7 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 pub(crate) use entries::{Entries, StreamEntry};
 pub(crate) use group::{Activity, ConsumerGroup, Delivery, GroupPosition};
 pub(crate) use id::StreamId;
+pub(crate) use idempotency::{Idempotency, MessageKey, Retention};
 pub(crate) use op::{GroupOp, StreamOp};
 
 use crate::journal::Part;
@@ -41,6 +43,8 @@ pub struct Stream {
     pub(crate) counters: Counters,
     pub(crate) groups: BTreeMap<Box<[u8]>, ConsumerGroup>,
     group_bytes: usize,
+    /// Set once a client has used IDMP, IDMPAUTO or XCFGSET.
+    pub(crate) idempotency: Option<Box<Idempotency>>,
     /// Whether the stream has been changed at least once. A failed command therefore creates no
     /// key.
     exists: bool,
@@ -57,13 +61,15 @@ impl Stream {
             counters,
             groups: BTreeMap::new(),
             group_bytes: 0,
+            idempotency: None,
             exists: false,
         }
     }
 
     /// Bytes of memory that the stream uses.
     pub fn memory(&self) -> usize {
-        size_of::<Self>() + self.entries.bytes() + self.group_bytes
+        let remembered = self.idempotency.as_deref().map_or(0, Idempotency::bytes);
+        size_of::<Self>() + self.entries.bytes() + self.group_bytes + remembered
     }
 
     /// The ID of the first entry, or `0-0`.
@@ -105,6 +111,16 @@ impl Stream {
             }
             StreamOp::SetCounters(counters) => {
                 self.counters = counters;
+                true
+            }
+            StreamOp::Remember(id, key) => {
+                self.idempotency.get_or_insert_default().remember(key, id);
+                true
+            }
+            StreamOp::SetRetention(retention) => {
+                if self.idempotency.as_ref().is_none_or(|it| it.retention != retention) {
+                    self.idempotency = Some(Box::new(Idempotency::new(retention)));
+                }
                 true
             }
             StreamOp::Group(name, op) => self.apply_to_group(name, op),
@@ -155,6 +171,9 @@ impl Stream {
                 emit(StreamOp::Group(name, GroupOp::SetConsumer(consumer, state.activity)));
             }
         }
+        if let Some(idempotency) = self.idempotency.as_ref().filter(|_| cursor.is_none()) {
+            idempotency.export(emit);
+        }
         let after = cursor.unwrap_or(StreamId::MIN);
         let entries = self.entries.range(after, StreamId::MAX).filter(|entry| entry.id > after);
         let pending_ends = self.groups.values().filter_map(|group| {
@@ -174,6 +193,14 @@ impl Stream {
             emit(StreamOp::SetCounters(self.counters));
         }
         next
+    }
+
+    /// Whether a group has not yet read or acknowledged the entry `id`.
+    pub(crate) fn is_referenced(&self, id: StreamId) -> bool {
+        let needs = |group: &ConsumerGroup| {
+            id > group.position.last_delivered || group.pending.contains_key(&id)
+        };
+        self.groups.values().any(needs)
     }
 
     /// Whether XDEL may have removed an entry at or after `id`.

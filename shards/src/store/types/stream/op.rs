@@ -4,7 +4,9 @@
 
 use crate::journal::{Bytes, put_string, string_bytes, take_string};
 
-use super::{Activity, Counters, Delivery, GroupPosition, StreamEntry, StreamId};
+use super::{
+    Activity, Counters, Delivery, GroupPosition, MessageKey, Retention, StreamEntry, StreamId,
+};
 
 /// The encoded value of a number that is unknown or unset.
 const NONE: u64 = u64::MAX;
@@ -17,6 +19,10 @@ pub(crate) enum StreamOp<'a> {
     /// Removes all entries up to and including this ID.
     Trim(StreamId),
     SetCounters(Counters),
+    /// Remembers the entry that a message of an idempotent producer has added.
+    Remember(StreamId, MessageKey),
+    /// Sets the retention of idempotent messages. A new value forgets all remembered messages.
+    SetRetention(Retention),
     /// A change of the consumer group with this name.
     Group(&'a [u8], GroupOp<'a>),
 }
@@ -65,6 +71,11 @@ impl<'a> StreamOp<'a> {
             Self::SetCounters(Counters { last_id: last, max_deleted: deleted, entries_added }) => {
                 put(out, 4, &[last.ms, last.seq, deleted.ms, deleted.seq, entries_added], &[]);
             }
+            Self::Remember(id, MessageKey { producer, message }) => {
+                put(out, 11, &[id.ms, id.seq], &[]);
+                out.extend([producer, message].into_iter().flat_map(u128::to_le_bytes));
+            }
+            Self::SetRetention(it) => put(out, 12, &[it.seconds, it.per_producer], &[]),
             Self::Group(group, op) => match op {
                 GroupOp::SetPosition(GroupPosition { last_delivered: id, entries_read }) => {
                     put(out, 5, &[id.ms, id.seq, entries_read.unwrap_or(NONE)], &[group]);
@@ -114,6 +125,18 @@ impl<'a> StreamOp<'a> {
                 GroupOp::Assign(id, take_string(items)?, delivery)
             }
             10 => GroupOp::Acknowledge(take_id(items)?),
+            11 => {
+                let id = take_id(items)?;
+                let mut hash = || Some(u128::from_le_bytes(items.take(16)?.try_into().ok()?));
+                return Some(Self::Remember(
+                    id,
+                    MessageKey { producer: hash()?, message: hash()? },
+                ));
+            }
+            12 => {
+                let retention = Retention { seconds: items.u64()?, per_producer: items.u64()? };
+                return Some(Self::SetRetention(retention));
+            }
             _ => return None,
         };
         Some(Self::Group(take_string(items)?, op))

@@ -1,0 +1,133 @@
+//! The JSON commands, with the replies of RedisJSON.
+//!
+//! A JSONPath gets an array with one result for each match, in which values of another type are
+//! null. A legacy path gets a single result, or an error.
+#![forbid(unsafe_code)]
+
+pub(crate) mod documents;
+pub(crate) mod edits;
+pub(crate) mod reads;
+
+use crate::command::{CommandError, Context};
+use crate::json::{Json, JsonError, Location, MAX_BYTES, MAX_DEPTH, Match, Path};
+use crate::notify::EventClass;
+use crate::reply::Reply;
+use crate::store::{Change, Collection, Document, Edit, Key};
+
+type Done = Result<(), CommandError>;
+
+const NO_KEY: CommandError =
+    CommandError::Text("ERR could not perform this operation on a key that doesn't exist");
+
+impl From<JsonError> for CommandError {
+    fn from(error: JsonError) -> Self {
+        Self::Other(format!("ERR {error}"))
+    }
+}
+
+fn no_path(path: &Path<'_>) -> CommandError {
+    CommandError::Other(format!("ERR Path '{}' does not exist", path.display()))
+}
+
+/// The error for a legacy path that selects no value of the type that a command needs.
+fn no_path_or(path: &Path<'_>, reason: &str) -> CommandError {
+    CommandError::Other(format!("ERR Path '{}' does not exist or {reason}", path.display()))
+}
+
+impl Document {
+    fn select(&self, path: &Path<'_>) -> Result<Vec<Match<'_>>, JsonError> {
+        path.select(self.root(), self.bytes())
+    }
+}
+
+/// The edits of one command for one document. All are checked before the first is applied.
+struct Plan<'a> {
+    edits: Vec<(Location, Edit<'a>)>,
+    /// An upper bound of the document's memory after the edits.
+    bytes: usize,
+}
+
+impl<'a> Plan<'a> {
+    fn new(document: Option<&Document>) -> Self {
+        Self { edits: Vec::new(), bytes: document.map_or(0, Document::bytes) }
+    }
+
+    fn add(&mut self, location: Location, edit: Edit<'a>) -> Result<(), JsonError> {
+        self.bytes = match &edit {
+            Edit::Set(value) if location.is_empty() => value.content_bytes(),
+            Edit::Set(value) => self.bytes + value.content_bytes(),
+            Edit::Insert(name, value) => self.bytes + name.len() + value.content_bytes(),
+            Edit::Splice(_, items) => {
+                self.bytes
+                    + items.iter().map(|it| size_of::<Json>() + it.content_bytes()).sum::<usize>()
+            }
+            Edit::Append(text) => self.bytes + text.len(),
+            Edit::Remove | Edit::RemoveChildren(_) => self.bytes.min(MAX_BYTES),
+        };
+        if self.bytes > MAX_BYTES {
+            return Err(JsonError::TooLarge);
+        }
+        if location.len() + edit.depth() > MAX_DEPTH {
+            return Err(JsonError::TooDeep);
+        }
+        self.edits.push((location, edit));
+        Ok(())
+    }
+
+    /// Replaces the removals from each array or object by one edit, which moves the rest only once.
+    fn join_removals(&mut self) {
+        let mut parents = std::collections::BTreeMap::<Location, Vec<u32>>::new();
+        self.edits.retain(|(location, edit)| match (edit, location.split_last()) {
+            (Edit::Remove, Some((position, parent))) => {
+                parents.entry(parent.to_vec()).or_default().push(*position);
+                false
+            }
+            _ => true,
+        });
+        for (parent, mut positions) in parents {
+            positions.sort_unstable();
+            self.edits.push((parent, Edit::RemoveChildren(positions)));
+        }
+    }
+}
+
+/// Removes the matches that repeat another one or lie within it.
+fn outermost(mut matches: Vec<Match<'_>>) -> Vec<Match<'_>> {
+    matches.sort_by(|a, b| a.location.cmp(&b.location));
+    matches.dedup_by(|later, earlier| later.location.starts_with(&earlier.location));
+    matches
+}
+
+impl<'a> Context<'a> {
+    /// The path at argument `number`, or else the legacy root.
+    fn json_path(&self, number: usize) -> Result<Path<'a>, JsonError> {
+        Path::parse(self.args.get(number).unwrap_or(b"."))
+    }
+
+    /// The key's document, if it exists, together with the reply buffer.
+    fn document(&mut self, key: Key<'_>) -> Result<(Option<&Document>, &mut Reply), CommandError> {
+        let (view, reply) = self.read::<Document>(key)?;
+        Ok((view.map(|view| view.document()), reply))
+    }
+
+    fn limit_json_arguments(&self, max: usize) -> Done {
+        if self.args.len() > max { Err(self.wrong_number()) } else { Ok(()) }
+    }
+
+    /// Applies a plan. Returns whether it has any edit.
+    fn edit_document(&mut self, key: Key<'_>, mut plan: Plan<'_>) -> Result<bool, CommandError> {
+        if plan.edits.is_empty() {
+            return Ok(false);
+        }
+        self.shard.check_new_formats()?;
+        plan.join_removals();
+        // From the end of the document and from the inside, so that no edit moves a later one.
+        plan.edits.sort_by(|a, b| b.0.cmp(&a.0));
+        self.change(key, |document: &mut Change<'_, Document>| {
+            plan.edits.into_iter().for_each(|(location, edit)| _ = document.edit(&location, edit));
+        })?;
+        let event = if self.spec.name == "json.forget" { "json.del" } else { self.spec.name };
+        self.notify(key, EventClass::Module, event);
+        Ok(true)
+    }
+}

@@ -1,0 +1,78 @@
+//! Rewrites the JSONPath of Redis as that of RFC 9535.
+//!
+//! Redis also accepts any name after a dot (`$.first-name`), a dot before a bracket (`$.[0]`), and
+//! `VALUE =~ PATTERN` in filters.
+
+use super::JsonError;
+
+/// Maximum nesting of brackets and parentheses. The query parser backtracks at each level.
+const MAX_NESTING: usize = 6;
+
+/// The length of the member name at the start of `text`, after a dot.
+pub(super) fn name_len(text: &str) -> usize {
+    let is_end = |byte: u8| byte <= b' ' || b".[]()*,'\"\\=!<>&|~?".contains(&byte);
+    text.bytes().position(is_end).unwrap_or(text.len())
+}
+
+/// The comparison that is being copied, at one level of nesting.
+#[derive(Clone, Copy, Default)]
+struct Operand {
+    /// Where the comparison begins in the output.
+    start: usize,
+    /// Whether the comparison has become a call of `search` that is still open.
+    is_search: bool,
+}
+
+pub(super) fn to_standard(mut path: &str) -> Result<String, JsonError> {
+    let (mut out, mut operand, mut outer) = (String::new(), Operand::default(), Vec::new());
+    while let Some(first) = path.chars().next() {
+        let mut len = first.len_utf8();
+        if matches!(first, ')' | ']' | '&' | '|') && std::mem::take(&mut operand.is_search) {
+            out.push(')');
+        }
+        match first {
+            '\'' | '"' => {
+                let mut is_escaped = false;
+                let end = path[1..].find(|it| {
+                    let is_end = it == first && !is_escaped;
+                    is_escaped = it == '\\' && !is_escaped;
+                    is_end
+                });
+                len = 2 + end.ok_or(JsonError::Path("unbalanced quotes"))?;
+                out += &path[..len];
+            }
+            // A dot after a digit is in a number, because names are in brackets by now.
+            '.' if !out.ends_with(|last: char| last.is_ascii_digit()) => {
+                len = if path.starts_with("..") { 2 } else { 1 };
+                let name = &path[len..][..name_len(&path[len..])];
+                if len == 2 || name.is_empty() && !path[1..].starts_with('[') {
+                    out += &path[..len];
+                }
+                if !name.is_empty() {
+                    out.extend(["['", name, "']"]);
+                }
+                len += name.len();
+            }
+            '=' if path.starts_with("=~") && !operand.is_search => {
+                out.insert_str(operand.start, "search(");
+                out.push(',');
+                (operand.is_search, len) = (true, 2);
+            }
+            _ => out.push(first),
+        }
+        match first {
+            '(' | '[' if outer.len() == MAX_NESTING => {
+                return Err(JsonError::Path("more than 6 levels of brackets and parentheses"));
+            }
+            '(' | '[' => outer.push(std::mem::replace(
+                &mut operand,
+                Operand { start: out.len(), is_search: false },
+            )),
+            ')' | ']' => operand = outer.pop().ok_or(JsonError::Path("unbalanced brackets"))?,
+            '?' | '&' | '|' => operand.start = out.len(),
+            _ => {}
+        }
+        path = &path[len..];
+    }
+    Ok(out)
+}

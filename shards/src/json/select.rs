@@ -1,0 +1,145 @@
+//! Evaluates a parsed JSONPath query, within a budget of work that depends on the document's size.
+
+use jsonpath_rust::parser::model::{Segment, Selector};
+use regex::Regex;
+
+use super::{Json, JsonError, Location};
+
+/// Steps that a query may take on any document. It gets one more for each byte of the document.
+const BASE_BUDGET: usize = 1 << 20;
+/// Steps that a match costs besides the length of its location, for its memory.
+const MATCH_COST: usize = 4;
+
+/// A value that a path selects.
+#[derive(Debug)]
+pub struct Match<'j> {
+    /// Where the value is in its document.
+    pub location: Location,
+    /// The selected value.
+    pub value: &'j Json,
+}
+
+/// The state of one query.
+pub(super) struct Selection<'j> {
+    pub(super) root: &'j Json,
+    budget: usize,
+    /// The regular expressions that were compiled last.
+    pub(super) patterns: Vec<Regex>,
+}
+
+/// The position of the member with a name (`Ok`), or of the element with an index (`Err`).
+pub(super) fn position_of(value: &Json, step: Result<&str, i64>) -> Option<usize> {
+    match (value, step) {
+        (Json::Object(members), Ok(name)) => members.get_index_of(name),
+        (Json::Array(items), Err(index)) => {
+            let index = if index < 0 { index.checked_add(items.len() as i64)? } else { index };
+            usize::try_from(index).ok().filter(|index| *index < items.len())
+        }
+        _ => None,
+    }
+}
+
+/// The positions of `[start:end:step]` in an array (RFC 9535, section 2.3.4.2.2).
+fn slice(len: usize, start: Option<i64>, end: Option<i64>, step: i64) -> Vec<usize> {
+    let len = len as i64;
+    let bound = |index: i64, min| if index < 0 { index + len } else { index }.clamp(min, len + min);
+    let stride = step.unsigned_abs() as usize;
+    match step {
+        0 => Vec::new(),
+        1.. => {
+            let range = start.map_or(0, |it| bound(it, 0))..end.map_or(len, |it| bound(it, 0));
+            range.step_by(stride).map(|it| it as usize).collect()
+        }
+        _ => {
+            let range =
+                end.map_or(-1, |it| bound(it, -1)) + 1..=start.map_or(len - 1, |it| bound(it, -1));
+            range.rev().step_by(stride).map(|it| it as usize).collect()
+        }
+    }
+}
+
+impl<'j> Selection<'j> {
+    pub(super) fn new(root: &'j Json, bytes: usize) -> Self {
+        Self { root, budget: BASE_BUDGET + bytes, patterns: Vec::new() }
+    }
+
+    pub(super) fn spend(&mut self, steps: usize) -> Result<(), JsonError> {
+        self.budget = self
+            .budget
+            .checked_sub(steps)
+            .ok_or(JsonError::Path("the query needs too many steps"))?;
+        Ok(())
+    }
+
+    /// The values that `segments` select, starting at `start`.
+    pub(super) fn all(
+        &mut self,
+        start: &'j Json,
+        segments: &[Segment],
+    ) -> Result<Vec<Match<'j>>, JsonError> {
+        let mut matches = vec![Match { location: Location::new(), value: start }];
+        for segment in segments {
+            for Match { mut location, value } in std::mem::take(&mut matches) {
+                self.segment(segment, value, &mut location, &mut matches)?;
+            }
+        }
+        Ok(matches)
+    }
+
+    fn segment(
+        &mut self,
+        segment: &Segment,
+        value: &'j Json,
+        location: &mut Location,
+        out: &mut Vec<Match<'j>>,
+    ) -> Result<(), JsonError> {
+        match segment {
+            Segment::Selector(selector) => self.selector(selector, value, location, out),
+            Segment::Selectors(all) => {
+                all.iter().try_for_each(|it| self.selector(it, value, location, out))
+            }
+            Segment::Descendant(inner) => {
+                self.segment(inner, value, location, out)?;
+                for (position, child) in (0..).zip(value.children()) {
+                    location.push(position);
+                    self.segment(segment, child, location, out)?;
+                    location.pop();
+                }
+                Ok(())
+            }
+        }
+    }
+
+    fn selector(
+        &mut self,
+        selector: &Selector,
+        value: &'j Json,
+        location: &[u32],
+        out: &mut Vec<Match<'j>>,
+    ) -> Result<(), JsonError> {
+        self.spend(1)?;
+        let positions = match (selector, value) {
+            (Selector::Name(name), _) => Vec::from_iter(position_of(value, Ok(name))),
+            (Selector::Index(index), _) => Vec::from_iter(position_of(value, Err(*index))),
+            (Selector::Slice(start, end, step), Json::Array(items)) => {
+                slice(items.len(), *start, *end, step.unwrap_or(1))
+            }
+            (Selector::Slice(..), _) => Vec::new(),
+            (Selector::Wildcard | Selector::Filter(_), _) => {
+                (0..value.children().count()).collect()
+            }
+        };
+        for (position, child) in
+            positions.into_iter().filter_map(|it| Some((it as u32, value.child(it)?)))
+        {
+            if let Selector::Filter(filter) = selector
+                && !self.holds(filter, child)?
+            {
+                continue;
+            }
+            self.spend(MATCH_COST + location.len() / 8)?;
+            out.push(Match { location: [location, &[position]].concat(), value: child });
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,226 @@
+//! Parses and writes JSON text.
+
+use std::fmt;
+
+use serde::de::{self, DeserializeSeed, MapAccess, SeqAccess, Visitor};
+
+use super::{Json, JsonError, MAX_BYTES, MAX_TEXT_BYTES, Members, member_bytes};
+
+/// The white space of JSON.GET's options INDENT, NEWLINE and SPACE.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Style<'a> {
+    /// Written once for each level at the start of a line.
+    pub indent: &'a [u8],
+    /// Written at the end of a line.
+    pub newline: &'a [u8],
+    /// Written after the colon of a member.
+    pub space: &'a [u8],
+}
+
+/// Builds a value from the events of `serde_json`.
+struct Builder<'a> {
+    /// The text from the end of the last float on.
+    rest: &'a [u8],
+    /// Integers that `serde_json` has reported since the last float.
+    integers: usize,
+    bytes: usize,
+}
+
+impl Builder<'_> {
+    /// Parses the next float again from the text, because `serde_json` can be off in the last digit.
+    fn exact_float(&mut self) -> Option<f64> {
+        let mut token: &[u8] = &[];
+        for _ in 0..=std::mem::take(&mut self.integers) {
+            let (mut in_string, mut is_escaped) = (false, false);
+            let start = self.rest.iter().position(|byte| {
+                in_string ^= *byte == b'"' && !is_escaped;
+                is_escaped = *byte == b'\\' && !is_escaped;
+                !in_string && matches!(byte, b'-' | b'0'..=b'9')
+            })?;
+            let len = self.rest[start..]
+                .iter()
+                .take_while(|byte| b"+-.0123456789eE".contains(byte))
+                .count();
+            (token, self.rest) = self.rest[start..].split_at(len);
+        }
+        str::from_utf8(token).ok()?.parse().ok().filter(|number: &f64| number.is_finite())
+    }
+
+    fn charge<E: de::Error>(&mut self, bytes: usize) -> Result<(), E> {
+        self.bytes += bytes;
+        if self.bytes > MAX_BYTES { Err(E::custom(JsonError::TooLarge)) } else { Ok(()) }
+    }
+}
+
+impl<'de> DeserializeSeed<'de> for &mut Builder<'_> {
+    type Value = Json;
+
+    fn deserialize<D: de::Deserializer<'de>>(self, deserializer: D) -> Result<Json, D::Error> {
+        deserializer.deserialize_any(self)
+    }
+}
+
+impl<'de> Visitor<'de> for &mut Builder<'_> {
+    type Value = Json;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a JSON value")
+    }
+
+    fn visit_unit<E>(self) -> Result<Json, E> {
+        Ok(Json::Null)
+    }
+
+    fn visit_bool<E>(self, value: bool) -> Result<Json, E> {
+        Ok(Json::Bool(value))
+    }
+
+    fn visit_i64<E>(self, number: i64) -> Result<Json, E> {
+        self.integers += 1;
+        Ok(Json::Integer(number))
+    }
+
+    fn visit_u64<E>(self, number: u64) -> Result<Json, E> {
+        self.integers += 1;
+        Ok(number.into())
+    }
+
+    fn visit_f64<E>(self, number: f64) -> Result<Json, E> {
+        Ok(Json::Float(self.exact_float().unwrap_or(number)))
+    }
+
+    fn visit_str<E: de::Error>(self, text: &str) -> Result<Json, E> {
+        self.charge(super::allocation(text.len()))?;
+        Ok(Json::String(text.into()))
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut input: A) -> Result<Json, A::Error> {
+        let mut items = Vec::new();
+        while let Some(item) = input.next_element_seed(&mut *self)? {
+            self.charge(size_of::<Json>())?;
+            items.push(item);
+        }
+        items.shrink_to_fit();
+        Ok(Json::Array(items))
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut input: A) -> Result<Json, A::Error> {
+        let mut members = Members::default();
+        self.charge(super::OBJECT_BYTES)?;
+        while let Some(name) = input.next_key::<Box<str>>()? {
+            self.charge(member_bytes(&name))?;
+            members.insert(name, input.next_value_seed(&mut *self)?);
+        }
+        members.shrink_to_fit();
+        Ok(Json::Object(Box::new(members)))
+    }
+}
+
+impl Json {
+    /// Parses a text.
+    ///
+    /// # Errors
+    /// If the text is not JSON, or exceeds a limit.
+    pub fn parse(text: &[u8]) -> Result<Self, JsonError> {
+        let mut input = serde_json::Deserializer::from_slice(text);
+        let value = (&mut Builder { rest: text, integers: 0, bytes: 0 }).deserialize(&mut input);
+        value
+            .and_then(|value| input.end().map(|()| value))
+            .map_err(|error| JsonError::Syntax(error.to_string()))
+    }
+
+    /// The text without white space.
+    pub fn to_text(&self) -> Vec<u8> {
+        let mut writer = TextWriter { max_len: usize::MAX, ..TextWriter::new(Style::default()) };
+        let written = writer.value(self);
+        debug_assert!(written.is_ok(), "the length is not limited");
+        writer.out
+    }
+}
+
+/// Writes JSON text, also of arrays and objects that only refer to their values.
+pub(crate) struct TextWriter<'a> {
+    pub(crate) out: Vec<u8>,
+    style: Style<'a>,
+    depth: usize,
+    max_len: usize,
+}
+
+impl<'a> TextWriter<'a> {
+    pub(crate) fn new(style: Style<'a>) -> Self {
+        Self { out: Vec::with_capacity(128), style, depth: 0, max_len: MAX_TEXT_BYTES }
+    }
+
+    pub(crate) fn value(&mut self, value: &Json) -> Result<(), JsonError> {
+        match value {
+            Json::Null => self.scalar(&()),
+            Json::Bool(value) => self.scalar(value),
+            Json::Integer(number) => self.scalar(number),
+            Json::Unsigned(number) => self.scalar(number),
+            Json::Float(number) => self.scalar(number),
+            Json::String(text) => self.scalar(text),
+            Json::Array(items) => self.array(items),
+            Json::Object(members) => {
+                self.object(members.iter().map(|(name, value)| (&**name, value)), Self::value)
+            }
+        }
+    }
+
+    pub(crate) fn array<'v>(
+        &mut self,
+        items: impl IntoIterator<Item = &'v Json>,
+    ) -> Result<(), JsonError> {
+        self.container(*b"[]", items, Self::value)
+    }
+
+    pub(crate) fn object<'n, T>(
+        &mut self,
+        members: impl IntoIterator<Item = (&'n str, T)>,
+        mut write: impl FnMut(&mut Self, T) -> Result<(), JsonError>,
+    ) -> Result<(), JsonError> {
+        self.container(*b"{}", members, |this, (name, value)| {
+            this.scalar(name)?;
+            this.out.push(b':');
+            this.raw(this.style.space)?;
+            write(this, value)
+        })
+    }
+
+    fn container<T>(
+        &mut self,
+        [open, close]: [u8; 2],
+        items: impl IntoIterator<Item = T>,
+        mut write: impl FnMut(&mut Self, T) -> Result<(), JsonError>,
+    ) -> Result<(), JsonError> {
+        let mut is_empty = true;
+        self.out.push(open);
+        self.depth += 1;
+        for item in items {
+            self.out.extend((!std::mem::take(&mut is_empty)).then_some(b','));
+            self.new_line()?;
+            write(self, item)?;
+        }
+        self.depth -= 1;
+        if !is_empty {
+            self.new_line()?;
+        }
+        self.raw(&[close])
+    }
+
+    fn new_line(&mut self) -> Result<(), JsonError> {
+        self.raw(self.style.newline)?;
+        let levels = if self.style.indent.is_empty() { 0 } else { self.depth };
+        (0..levels).try_for_each(|_| self.raw(self.style.indent))
+    }
+
+    fn raw(&mut self, bytes: &[u8]) -> Result<(), JsonError> {
+        self.out.extend_from_slice(bytes);
+        if self.out.len() > self.max_len { Err(JsonError::TooLarge) } else { Ok(()) }
+    }
+
+    fn scalar(&mut self, value: &(impl serde::Serialize + ?Sized)) -> Result<(), JsonError> {
+        serde_json::to_writer(&mut self.out, value)
+            .map_err(|error| JsonError::Syntax(error.to_string()))?;
+        self.raw(&[])
+    }
+}

@@ -1,0 +1,296 @@
+//! Storage of JSON documents. Commands and the journal change one only through [`Edit`], so a replay
+//! cannot differ from the original, and the journal gets only what has changed.
+#![forbid(unsafe_code)]
+
+use std::ops::Range;
+
+use super::collections::{Change, View};
+use super::field_names::FieldNames;
+use super::object::{Collection, Kind, in_object};
+use crate::journal::{Bytes, Part, put_string, take_string};
+use crate::json::{Json, MAX_DEPTH, allocation, cbor, member_bytes};
+
+/// Values that one step frees.
+const FREED_PER_STEP: usize = 256;
+
+/// The value of a key with JSON.
+#[derive(Clone, Debug)]
+pub struct Document {
+    /// `None` before the first edit, and after the removal of the root.
+    root: Option<Json>,
+    /// The heap memory of `root`.
+    content_bytes: usize,
+}
+
+static MISSING: Document = Document { root: None, content_bytes: 0 };
+
+/// A change of the value at one location.
+#[derive(Debug)]
+pub(crate) enum Edit<'a> {
+    Set(Json),
+    Remove,
+    /// Adds a member to an object, or replaces its value.
+    Insert(&'a str, Json),
+    /// Replaces a range of an array's elements.
+    Splice(Range<usize>, Vec<Json>),
+    /// Removes the elements or members at these ascending positions.
+    RemoveChildren(Vec<u32>),
+    /// Appends to a string.
+    Append(&'a str),
+}
+
+fn put_head(out: &mut Vec<u8>, tag: u8, location: &[u32]) {
+    out.extend([tag, location.len() as u8]);
+    out.extend(location.iter().flat_map(|position| position.to_le_bytes()));
+}
+
+impl<'a> Edit<'a> {
+    /// Appends the journal item; see docs/internals/storage-format.md.
+    fn encode(&self, location: &[u32], out: &mut Vec<u8>) {
+        match self {
+            Self::Set(value) => {
+                put_head(out, 1, location);
+                cbor::encode(value, out);
+            }
+            Self::Remove => put_head(out, 2, location),
+            Self::Insert(name, value) => {
+                put_head(out, 3, location);
+                put_string(out, name.as_bytes());
+                cbor::encode(value, out);
+            }
+            Self::Splice(range, items) => {
+                put_head(out, 4, location);
+                out.extend(
+                    [range.start, range.end].into_iter().flat_map(|it| (it as u32).to_le_bytes()),
+                );
+                cbor::encode_array(items, out);
+            }
+            Self::RemoveChildren(positions) => {
+                put_head(out, 6, location);
+                out.extend((positions.len() as u32).to_le_bytes());
+                out.extend(positions.iter().flat_map(|position| position.to_le_bytes()));
+            }
+            Self::Append(text) => {
+                put_head(out, 5, location);
+                put_string(out, text.as_bytes());
+            }
+        }
+    }
+
+    fn decode(tag: u8, items: &mut Bytes<'a>) -> Option<Self> {
+        let text = |items: &mut Bytes<'a>| str::from_utf8(take_string(items)?).ok();
+        Some(match tag {
+            1 => Self::Set(cbor::decode(items)?),
+            2 => Self::Remove,
+            3 => Self::Insert(text(items)?, cbor::decode(items)?),
+            4 => {
+                let range = items.u32()? as usize..items.u32()? as usize;
+                let Json::Array(new) = cbor::decode(items)? else { return None };
+                Self::Splice(range, new)
+            }
+            5 => Self::Append(text(items)?),
+            6 => {
+                Self::RemoveChildren((0..items.u32()?).map(|_| items.u32()).collect::<Option<_>>()?)
+            }
+            _ => return None,
+        })
+    }
+
+    /// The nesting that the edit puts at its location.
+    pub(crate) fn depth(&self) -> usize {
+        match self {
+            Self::Set(value) => value.depth(),
+            Self::Insert(_, value) => 1 + value.depth(),
+            Self::Splice(_, items) => 1 + items.iter().map(Json::depth).max().unwrap_or(0),
+            Self::Remove | Self::RemoveChildren(_) | Self::Append(_) => 0,
+        }
+    }
+}
+
+fn elements_bytes(items: &[Json]) -> usize {
+    size_of_val(items) + items.iter().map(Json::content_bytes).sum::<usize>()
+}
+
+/// Removes several children of an array or object in one pass, and returns the freed bytes.
+fn remove_children(parent: &mut Json, positions: &[u32]) -> Option<usize> {
+    let (mut positions, mut next, mut freed) = (positions.iter().peekable(), 0, 0);
+    let mut keeps = |own_bytes: usize, value: &Json| {
+        next += 1;
+        let is_removed = positions.next_if(|position| **position == next - 1).is_some();
+        freed += if is_removed { own_bytes + value.content_bytes() } else { 0 };
+        !is_removed
+    };
+    match parent {
+        Json::Array(items) => {
+            items.retain(|item| keeps(size_of::<Json>(), item));
+            items.shrink_to(2 * items.len());
+        }
+        Json::Object(members) => {
+            members.retain(|name, value| keeps(member_bytes(name), value));
+            members.shrink_to(2 * members.len());
+        }
+        _ => return None,
+    }
+    Some(freed)
+}
+
+/// Applies an edit within `root`, and returns the bytes that it has added and freed.
+fn apply(root: &mut Json, location: &[u32], edit: Edit<'_>) -> Option<(usize, usize)> {
+    if let (Edit::Remove, Some((position, parent))) = (&edit, location.split_last()) {
+        let position = *position as usize;
+        return match root.at_mut(parent)? {
+            Json::Object(members) => {
+                let (name, value) = members.shift_remove_index(position)?;
+                members.shrink_to(2 * members.len());
+                Some((0, member_bytes(&name) + value.content_bytes()))
+            }
+            _ => apply(root, parent, Edit::Splice(position..position + 1, Vec::new())),
+        };
+    }
+    Some(match (root.at_mut(location)?, edit) {
+        (old, Edit::Set(new)) => (new.content_bytes(), std::mem::replace(old, new).content_bytes()),
+        (Json::Object(members), Edit::Insert(name, value)) => {
+            let added = member_bytes(name) + value.content_bytes();
+            (
+                added,
+                members
+                    .insert(name.into(), value)
+                    .map_or(0, |old| member_bytes(name) + old.content_bytes()),
+            )
+        }
+        (Json::Array(items), Edit::Splice(range, new)) => {
+            let change = (elements_bytes(&new), elements_bytes(items.get(range.clone())?));
+            items.splice(range, new);
+            if items.capacity() > 4 * items.len() {
+                items.shrink_to(2 * items.len());
+            }
+            change
+        }
+        (parent, Edit::RemoveChildren(positions)) => (0, remove_children(parent, &positions)?),
+        (Json::String(text), Edit::Append(tail)) => {
+            text.push_str(tail);
+            (allocation(text.len()), allocation(text.len() - tail.len()))
+        }
+        _ => return None,
+    })
+}
+
+impl Document {
+    pub(crate) fn new(root: Json) -> Self {
+        Self { content_bytes: root.content_bytes(), root: Some(root) }
+    }
+
+    /// The document's value. Only a document that is being created has none.
+    pub(crate) fn root(&self) -> &Json {
+        self.root.as_ref().unwrap_or(&Json::Null)
+    }
+
+    /// Appends the journal item that creates the document.
+    pub(crate) fn export(&self, out: &mut Vec<u8>) {
+        put_head(out, 1, &[]);
+        cbor::encode(self.root(), out);
+    }
+
+    fn apply(&mut self, location: &[u32], edit: Edit<'_>) -> Option<()> {
+        match (location, edit) {
+            ([], Edit::Set(root)) => *self = Self::new(root),
+            ([], Edit::Remove) => *self = MISSING.clone(),
+            (_, edit) => {
+                let (added, freed) = apply(self.root.as_mut()?, location, edit)?;
+                self.content_bytes = self.content_bytes + added - freed;
+            }
+        }
+        Some(())
+    }
+}
+
+/// Drops up to `budget` of the last values within `value`. Returns whether it has no children left.
+fn free_children(value: &mut Json, budget: &mut usize) -> bool {
+    while *budget > 0 {
+        let last = match value {
+            Json::Array(items) => items.last_mut(),
+            Json::Object(members) => members.last_mut().map(|(_, value)| value),
+            _ => None,
+        };
+        match (last.map(|last| free_children(last, budget)), &mut *value) {
+            (None, _) => return true,
+            (Some(true), Json::Array(items)) => drop(items.pop()),
+            (Some(true), Json::Object(members)) => drop(members.pop()),
+            _ => {}
+        }
+        *budget = budget.saturating_sub(1);
+    }
+    false
+}
+
+impl Collection for Document {
+    const KIND: Kind = Kind::Json;
+    type Ref<'a> = &'a Document;
+
+    /// Documents are never packed into their entry.
+    fn packed_ref<'a>(_: &'a [u8], _: bool, _: &'a FieldNames) -> &'a Document {
+        &MISSING
+    }
+
+    fn by_ref(&self) -> &Document {
+        self
+    }
+
+    fn unpack(_: Vec<u8>, _: bool) -> Self {
+        MISSING.clone()
+    }
+
+    fn pack(self) -> Result<(Vec<u8>, bool), Self> {
+        if self.root.is_some() { Err(self) } else { Ok((Vec::new(), false)) }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.root.is_none()
+    }
+
+    fn bytes(&self) -> usize {
+        allocation(size_of::<Self>()) + self.content_bytes
+    }
+
+    fn free_step(&mut self) -> bool {
+        let mut budget = FREED_PER_STEP;
+        if self.root.as_mut().is_none_or(|root| free_children(root, &mut budget)) {
+            *self = MISSING.clone();
+        }
+        self.root.is_some()
+    }
+
+    in_object!(Json);
+}
+
+impl<'a> View<'a, Document> {
+    pub(crate) fn document(self) -> &'a Document {
+        self.value
+    }
+}
+
+impl Change<'_, Document> {
+    /// Applies and journals an edit; `None` if it does not fit the value at `location`.
+    pub(crate) fn edit(&mut self, location: &[u32], edit: Edit<'_>) -> Option<()> {
+        let start = self.log.as_ref().map(|log| log.out.len());
+        self.note(Part::JsonEdited, |out| edit.encode(location, out));
+        let applied = self.value.apply(location, edit);
+        if let (None, Some((log, start))) = (applied, self.log.as_mut().zip(start)) {
+            log.out.truncate(start);
+        }
+        self.changed |= applied.is_some();
+        applied
+    }
+
+    /// Applies the items of a journal record; `None` if they are malformed.
+    pub(crate) fn replay(&mut self, mut items: Bytes<'_>) -> Option<()> {
+        while !items.0.is_empty() {
+            let (tag, depth) = (items.u8()?, items.u8()?);
+            let location: Vec<u32> = (0..depth).map(|_| items.u32()).collect::<Option<_>>()?;
+            let edit = Edit::decode(tag, &mut items)
+                .filter(|it| location.len() + it.depth() <= MAX_DEPTH)?;
+            self.edit(&location, edit)?;
+        }
+        Some(())
+    }
+}

@@ -1,0 +1,93 @@
+//! The recent messages of idempotent producers, with which XADD detects a repeated message.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{StreamId, StreamOp};
+
+/// Estimated memory of one remembered message in the three indexes.
+const MESSAGE_BYTES: usize = 220;
+
+/// A message of an idempotent producer. Both parts are 128-bit XXH3 hashes of the names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct MessageKey {
+    pub(crate) producer: u128,
+    pub(crate) message: u128,
+}
+
+/// How long and how many messages a stream remembers; set by XCFGSET.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Retention {
+    pub(crate) seconds: u64,
+    pub(crate) per_producer: u64,
+}
+
+impl Default for Retention {
+    fn default() -> Self {
+        Self { seconds: 100, per_producer: 100 }
+    }
+}
+
+/// The remembered messages of one stream. Their age is the time in the ID of their entry.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Idempotency {
+    pub(crate) retention: Retention,
+    ids: BTreeMap<MessageKey, StreamId>,
+    by_age: BTreeMap<StreamId, MessageKey>,
+    by_producer: BTreeMap<u128, BTreeSet<StreamId>>,
+}
+
+impl Idempotency {
+    pub(super) fn new(retention: Retention) -> Self {
+        Self { retention, ..Self::default() }
+    }
+
+    fn has_expired(&self, id: StreamId, now_ms: u64) -> bool {
+        now_ms.saturating_sub(id.ms) / 1_000 >= self.retention.seconds
+    }
+
+    /// The entry that an earlier XADD of this message has added.
+    pub(crate) fn find(&self, key: MessageKey, now_ms: u64) -> Option<StreamId> {
+        self.ids.get(&key).copied().filter(|id| !self.has_expired(*id, now_ms))
+    }
+
+    /// Remembers the entry of a message, and forgets the messages beyond the retention.
+    pub(super) fn remember(&mut self, key: MessageKey, id: StreamId) {
+        self.forget(id);
+        if let Some(earlier) = self.ids.get(&key) {
+            self.forget(*earlier);
+        }
+        self.ids.insert(key, id);
+        self.by_age.insert(id, key);
+        let own = self.by_producer.entry(key.producer).or_default();
+        own.insert(id);
+        let is_over_limit = own.len() as u64 > self.retention.per_producer;
+        if let Some(oldest) = own.first().copied().filter(|_| is_over_limit) {
+            self.forget(oldest);
+        }
+        while let Some(oldest) = self.by_age.keys().next().copied()
+            && self.has_expired(oldest, id.ms)
+        {
+            self.forget(oldest);
+        }
+    }
+
+    fn forget(&mut self, id: StreamId) {
+        let Some(key) = self.by_age.remove(&id) else { return };
+        self.ids.remove(&key);
+        let own = self.by_producer.entry(key.producer).or_default();
+        own.remove(&id);
+        if own.is_empty() {
+            self.by_producer.remove(&key.producer);
+        }
+    }
+
+    /// Emits the changes that rebuild the remembered messages.
+    pub(super) fn export(&self, emit: &mut dyn FnMut(StreamOp<'_>)) {
+        emit(StreamOp::SetRetention(self.retention));
+        self.by_age.iter().for_each(|(id, key)| emit(StreamOp::Remember(*id, *key)));
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        size_of::<Self>() + self.ids.len() * MESSAGE_BYTES
+    }
+}
