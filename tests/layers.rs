@@ -41,7 +41,7 @@ const SHARDS: &[&str] = &[
     "config_text counter fault glob lock_table notify number pause persistence simd",
     "latency",
     "stats",
-    "fetch_leases journal rdb sketch snapshot store watch",
+    "fetch_leases journal json rdb sketch snapshot store watch",
     "limit memory_budget reply",
     "pubsub reply_queue",
     "acl blocking command effects multi_shard replication script session settings slow_log tracking",

@@ -6,9 +6,12 @@
 #![forbid(unsafe_code)]
 
 mod commands;
+mod config_files;
 mod http1;
 mod http2;
+mod json;
 mod manifests;
+mod memcached;
 mod proxy_header;
 mod raft_wire;
 mod rdb;
@@ -18,9 +21,12 @@ mod stored;
 mod values;
 
 pub use commands::commands;
+pub use config_files::{append_only, redis_conf};
 pub use http1::{http1_chunked, http1_request, http1_response};
 pub use http2::{hpack, http2_frames};
+pub use json::json;
 pub use manifests::manifests;
+pub use memcached::memcached;
 pub use proxy_header::proxy_header;
 pub use raft_wire::raft_wire;
 pub use rdb::rdb_files;

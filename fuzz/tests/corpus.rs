@@ -140,3 +140,23 @@ fn hyperloglog() {
 fn rdb_files() {
     replay("rdb_files", corelane_fuzz::rdb_files);
 }
+
+#[test]
+fn redis_conf() {
+    replay("redis_conf", corelane_fuzz::redis_conf);
+}
+
+#[test]
+fn append_only() {
+    replay("append_only", corelane_fuzz::append_only);
+}
+
+#[test]
+fn json() {
+    replay("json", corelane_fuzz::json);
+}
+
+#[test]
+fn memcached() {
+    replay("memcached", corelane_fuzz::memcached);
+}

@@ -9,6 +9,7 @@ mod failover;
 pub(crate) mod history;
 mod set_up;
 mod shared_keys;
+mod switching;
 mod transitions;
 mod upgrade;
 

@@ -1,0 +1,30 @@
+//! Fuzzes the readers of the files that `corelane redis-server` takes over from Redis.
+
+use shards::acl::ConfiguredUsers;
+use shards::config_text;
+use shards::rdb::aof::{CommandReader, parse_manifest};
+use shards::settings::Settings;
+
+/// Reads `data` as a configuration file and as an ACL file. Quoted words parse back unchanged.
+pub fn redis_conf(data: &[u8]) {
+    for (_, line) in config_text::lines(data) {
+        let Ok(words) = config_text::words(line) else { continue };
+        let quote = |word: &Vec<u8>| {
+            format!("\"{}\" ", String::from_iter(word.iter().map(|byte| format!("\\x{byte:02x}"))))
+        };
+        let quoted = String::from_iter(words.iter().map(quote));
+        assert_eq!(config_text::words(quoted.as_bytes()), Ok(words));
+    }
+    drop(ConfiguredUsers::parse(data, &Settings::default()));
+}
+
+/// Reads `data` as a manifest and as an append-only file. No command is larger than its bytes.
+pub fn append_only(data: &[u8]) {
+    assert!(parse_manifest(data).iter().flatten().all(|name| !name.contains(&b'/')));
+    let (mut reader, mut start) = (CommandReader::new(data, 0), 0);
+    while let Ok(Some(command)) = reader.next_command() {
+        let len = reader.position() - std::mem::replace(&mut start, reader.position());
+        assert!(!command.is_empty() && (command.concat().len() as u64) < len);
+    }
+    assert!(reader.position() <= data.len() as u64);
+}

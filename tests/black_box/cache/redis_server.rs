@@ -1,0 +1,128 @@
+//! `corelane redis-server`: the configuration files, command lines and data files of Redis.
+
+use std::fs;
+use std::net::SocketAddr;
+use std::process::Command;
+use std::time::Duration;
+
+use support::daemon::Daemon;
+use support::http_node::Folder;
+use support::node::{binary, shards};
+use support::peer::free_address;
+use support::{Client, Value, eventually, tools};
+
+const LIMIT: Duration = Duration::from_secs(20);
+
+/// A server that runs in a folder, and a client of it.
+struct Server {
+    client: Client,
+    _process: Daemon,
+}
+
+impl Server {
+    fn start(mut command: Command, dir: &Folder, address: SocketAddr) -> Self {
+        command.args(["--bind", "127.0.0.1", "--port", &address.port().to_string()]);
+        let _process =
+            Daemon::start(command.current_dir(dir.path("")), dir.path("log"), &[address]);
+        let mut client = Client::connect(address);
+        eventually(
+            "the keys are loaded",
+            LIMIT,
+            || !matches!(client.call("DBSIZE"), reply if reply.is_error() && reply.text().contains("LOADING")),
+        );
+        Self { client, _process }
+    }
+
+    fn corelane(dir: &Folder, args: &[&str]) -> Self {
+        let mut command = Command::new(binary());
+        command.arg("redis-server").args(args).args(["--shards", &shards()]);
+        Self::start(command, dir, free_address())
+    }
+
+    fn valkey(dir: &Folder, args: &[&str]) -> Self {
+        let mut command = Command::new(tools::valkey_server());
+        command.args(args);
+        Self::start(command, dir, free_address())
+    }
+
+    #[track_caller]
+    fn run(&mut self, lines: &[&str]) {
+        lines.iter().for_each(|line| assert!(!self.client.call(line).is_error(), "{line}"));
+    }
+}
+
+#[test]
+fn a_configuration_with_includes_and_users_works_under_the_name_of_redis() {
+    let dir = Folder::new();
+    dir.write("users.acl", "user default off\nuser app on >secret ~app:* +@all\n");
+    dir.write("more.conf", "maxmemory 100MB\ntcp-backlog 511\n");
+    let text =
+        "\u{feff}# comment\r\nINCLUDE more.conf\r\naclfile \"users.acl\"\r\ntcp-backlog 9\r\n";
+    dir.write("redis.conf", text);
+    std::os::unix::fs::symlink(binary(), dir.path("redis-server")).expect("a link");
+    let mut command = Command::new(dir.path("redis-server"));
+    command.args(["redis.conf", "--save", "", "--shards", "1"]);
+    let Server { client, .. } = &mut Server::start(command, &dir, free_address());
+    assert!(client.call("GET app:1").text().starts_with("NOAUTH"));
+    assert_eq!(client.call("AUTH app secret"), Value::ok());
+    assert!(client.call("GET other").text().starts_with("NOPERM"));
+    assert_eq!(client.call("CONFIG GET maxmemory").items()[1].text(), "104857600");
+    let log = fs::read_to_string(dir.path("log")).expect("the log");
+    assert_eq!(log.matches("tcp-backlog").count(), 1, "{log}");
+    assert!(!log.contains("http://"), "no admin or HTTP port: {log}");
+}
+
+#[test]
+fn errors_name_the_file_and_the_line() {
+    let dir = Folder::new();
+    for line in [
+        "rename-command FLUSHALL \"\"",
+        "maxmemory lots",
+        "nonsense 1",
+        "dir \"open",
+        "include redis.conf",
+    ] {
+        dir.write("redis.conf", &format!("port 0\n\n{line}\n"));
+        let mut command = Command::new(binary());
+        let output = tools::run(
+            command.args(["redis-server", "redis.conf"]).current_dir(dir.path("")),
+            LIMIT,
+        );
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && error.contains("redis.conf:3"), "{line}: {error}");
+    }
+}
+
+#[test]
+fn the_first_start_loads_a_dump_and_save_writes_one() {
+    let dir = Folder::new();
+    Server::valkey(&dir, &[]).run(&["SET old 1", "HSET hash a b", "SAVE"]);
+    let original = fs::read(dir.path("dump.rdb")).expect("a dump");
+    let mut server = Server::corelane(&dir, &[]);
+    assert_eq!(server.client.call("HGET hash a").text(), "b");
+    server.run(&["DEL old", "SET new 1", "WAITAOF 1 0 0"]);
+    drop(server);
+
+    let mut server = Server::corelane(&dir, &[]);
+    assert_eq!(fs::read(dir.path("dump.rdb")).expect("a dump"), original);
+    assert_eq!(server.client.call("EXISTS old").int(), 0, "only the first start reads the dump");
+    server.run(&["SAVE"]);
+    drop(server);
+    assert_eq!(Server::valkey(&dir, &[]).client.call("EXISTS new hash").int(), 2);
+}
+
+#[test]
+fn the_first_start_loads_append_only_files() {
+    let (dir, flags) = (Folder::new(), ["--appendonly", "yes", "--appendfsync", "always"]);
+    let mut old = Server::valkey(&dir, &flags);
+    old.run(&["RPUSH list a", "BGREWRITEAOF"]);
+    eventually("the base file is written", LIMIT, || {
+        old.client.call("INFO persistence").text().contains("aof_rewrite_in_progress:0")
+    });
+    old.run(&["MULTI", "RPUSH list b", "SELECT 3", "SET ttl 1 EX 1000", "EXEC"]);
+    drop(old);
+    let Server { client, .. } = &mut Server::corelane(&dir, &flags);
+    assert_eq!(client.call("LLEN list").int(), 2);
+    client.call("SELECT 3");
+    assert!(client.call("TTL ttl").int() > 0);
+}
