@@ -1,9 +1,12 @@
 //! Redis and Valkey servers, used as references to record from and compare with.
 
 use std::net::{SocketAddr, TcpListener};
+use std::ops::Range;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net as unix;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicU16, Ordering};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
@@ -94,13 +97,32 @@ pub fn version_of(client: &mut Client) -> String {
 }
 
 /// Returns an unused loopback address with a new port on each call. The port is below the ephemeral
-/// range, so the kernel does not assign it to another socket meanwhile.
+/// range, so the kernel does not assign it to another socket meanwhile, and no other test program
+/// gets it.
 pub fn free_address() -> SocketAddr {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    let first = 12_000 + (std::process::id() % 600) as u16 * 30;
-    let ports = std::iter::repeat_with(|| first + NEXT.fetch_add(1, Ordering::Relaxed));
-    let mut addresses = ports.map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
-    addresses.find(can_bind).expect("there are more")
+    static RESERVED: Mutex<Range<u16>> = Mutex::new(0..0);
+    let mut reserved = RESERVED.lock().unwrap_or_else(PoisonError::into_inner);
+    loop {
+        let mut addresses = reserved.by_ref().map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
+        if let Some(address) = addresses.find(can_bind) {
+            return address;
+        }
+        *reserved = reserve_ports();
+    }
+}
+
+/// Reserves a block of ports until this process ends. An abstract Unix socket is its lock.
+fn reserve_ports() -> Range<u16> {
+    const BLOCK_PORTS: u16 = 50;
+    const BLOCKS: u16 = 400;
+    let own = (std::process::id() % u32::from(BLOCKS)) as u16;
+    let reserve = |block: u16| {
+        let first = 12_000 + block * BLOCK_PORTS;
+        let name = unix::SocketAddr::from_abstract_name(format!("corelane-test-ports-{first}"));
+        std::mem::forget(unix::UnixDatagram::bind_addr(&name.ok()?).ok()?);
+        Some(first..first + BLOCK_PORTS)
+    };
+    (own..BLOCKS).chain(0..own).find_map(reserve).expect("a block of ports is free")
 }
 
 /// Makes `listener` refuse further connections. Dropping it is not enough while a child process

@@ -50,9 +50,14 @@ impl AcmeSettings {
             && name.parse::<IpAddr>().is_err()
     }
 
-    /// The challenge for the next order of `name`. After each failed validation, the next challenge
-    /// type is tried.
-    pub(crate) fn challenge_kind(&self, name: &str, failed_validations: u32) -> ChallengeKind {
+    /// The challenge for the next order of `name`. It begins with the one that was `passed` last, and
+    /// each failed validation moves on to another kind.
+    pub(crate) fn challenge_kind(
+        &self,
+        name: &str,
+        passed: Option<ChallengeKind>,
+        failed_validations: u32,
+    ) -> ChallengeKind {
         let is_exact = !name.starts_with("*.");
         let kinds = [
             (ChallengeKind::Http, is_exact && self.has_http),
@@ -60,7 +65,8 @@ impl AcmeSettings {
             (ChallengeKind::Dns, !is_exact || self.dns_hook.is_some()),
         ];
         let usable: Vec<_> = kinds.into_iter().filter(|(_, is_usable)| *is_usable).collect();
-        usable[failed_validations as usize % usable.len()].0
+        let first = usable.iter().position(|(kind, _)| Some(*kind) == passed).unwrap_or(0);
+        usable[(first + failed_validations as usize) % usable.len()].0
     }
 }
 
@@ -96,7 +102,9 @@ mod tests {
     #[test]
     fn failures_rotate_the_challenge() {
         use ChallengeKind::{Dns, Http, TlsAlpn};
-        let kinds = |it: AcmeSettings, name| [0, 1, 2].map(|n| it.challenge_kind(name, n));
+        let kinds = |it: AcmeSettings, name| [0, 1, 2].map(|n| it.challenge_kind(name, None, n));
+        let renewals = [0, 1].map(|n| settings(None).challenge_kind("a.com", Some(TlsAlpn), n));
+        assert_eq!(renewals, [TlsAlpn, Http]);
         assert_eq!(kinds(settings(None), "a.com"), [Http, TlsAlpn, Http]);
         assert_eq!(kinds(settings(Some("true")), "a.com"), [Http, TlsAlpn, Dns]);
         assert_eq!(kinds(settings(Some("true")), "*.a.com"), [Dns; 3]);

@@ -106,6 +106,7 @@ impl Issuer {
             directory: self.settings.directory.clone(),
             received,
             not_after,
+            challenge: Some(kind),
         })
     }
 }

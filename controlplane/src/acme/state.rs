@@ -42,6 +42,9 @@ pub struct Certificate {
     pub(crate) directory: String,
     pub(crate) received: u64,
     pub(crate) not_after: u64,
+    /// The challenge that was passed for this certificate, with which its renewal begins.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) challenge: Option<ChallengeKind>,
 }
 
 /// An ACME challenge type: a way to prove control of a host name.
@@ -237,7 +240,7 @@ pub(super) mod tests {
 
     pub(in crate::acme) fn certificate(received: u64, not_after: u64) -> Arc<Certificate> {
         let (chain, key, directory) = Default::default();
-        Arc::new(Certificate { chain, key, directory, received, not_after })
+        Arc::new(Certificate { chain, key, directory, received, not_after, challenge: None })
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use raft::NodeId;
@@ -71,10 +71,14 @@ impl Cluster {
     pub(crate) fn wait_for_acme(&self, version: u64) {
         let member = &self.member;
         let wait_for = async |(node, address): (NodeId, String)| {
-            while let Ok(Some(served)) =
-                member.ask::<Option<u64>>((node, &address), ACME_VERSION, &(), SHORT).await
-                && served < version
-            {
+            loop {
+                let began = Instant::now();
+                match member.ask::<Option<u64>>((node, &address), ACME_VERSION, &(), SHORT).await {
+                    Ok(Some(served)) if served < version => {}
+                    // A busy node may be the one that the CA reaches. A stopped one refuses at once.
+                    Err(_) if began.elapsed() >= SHORT => {}
+                    _ => return,
+                }
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };

@@ -76,13 +76,18 @@ fn http_challenges_come_before_policies(driver: &str) {
     let file = write(&["a.test", "blocked.test", "intranet", "app.localhost", "*.b.test"]);
     // The CA cannot reach this port, so only HTTP-01 can succeed.
     let https = free_address();
-    let node =
-        Node::start_with(ca.options(configured(Options::driver(driver), &file), ca.http, https));
+    let options = configured(Options::driver(driver), &file).arg("--access-log");
+    let log = dir.path("access.log");
+    let node = Node::start_with(ca.options(options.arg(log.display().to_string()), ca.http, https));
     wait_for(&ca, https, "a.test");
     assert!(is_served(&ca, https, "a.test", "--http1.1"));
     eventually("HTTP is redirected", LIMIT, || plain(ca.http, "a.test", "/").status == 308);
     let redirect = plain(ca.http, "a.test:80", "/a%20b?c=d");
     assert_eq!(redirect.field("location"), Some("https://a.test/a%20b?c=d"));
+    // No rule has matched, whose `redactQuery` could name the secret parameters.
+    eventually("the redirect is logged without its query", LIMIT, || {
+        fs::read_to_string(&log).is_ok_and(|text| text.contains(r#""path":"/a%20b","#))
+    });
     eventually("the failure is logged", LIMIT, || {
         node.output().contains("no new certificate for blocked.test")
     });
@@ -186,15 +191,16 @@ fn certificates_survive_rollbacks_upgrades_and_restarts() {
 }
 
 #[test]
-#[ignore = "has timed out on an overloaded machine; runs in `./test soak`"]
 fn the_leader_orders_once_and_any_node_answers() {
     let (ca, upstream, dir) = (Pebble::new(), Upstream::start(), Folder::new());
-    let member = |name| stored(&dir, name).arg("--peer").arg("127.0.0.1:0");
+    // The first node needs its peer port again, which the kernel could give away if it were ephemeral.
+    let peers = [(); 3].map(|()| free_address());
+    let member = |n: usize| stored(&dir, &n.to_string()).arg("--peer").arg(peers[n].to_string());
     let https = [free_address(), free_address(), ca.https];
-    let mut first = Node::start_with(ca.options(member("a"), free_address(), https[0]));
+    let mut first = Node::start_with(ca.options(member(0), free_address(), https[0]));
     let join = format!("--join={}", token(&first));
-    let second = Node::start_with(ca.options(member("b").arg(&join), free_address(), https[1]));
-    let _third = Node::start_with(reachable(&ca, member("c").arg(&join)));
+    let second = Node::start_with(ca.options(member(1).arg(&join), free_address(), https[1]));
+    let _third = Node::start_with(reachable(&ca, member(2).arg(&join)));
     settled(&first, 3);
     make_leader(&second, "1");
     apply_soon(second.admin, &route(&["a.test"], &upstream));
@@ -206,6 +212,6 @@ fn the_leader_orders_once_and_any_node_answers() {
     https[1..].iter().for_each(|address| wait_for(&ca, *address, "b.test"));
     // An election at the wrong moment repeats an order, but only the leader ever makes one.
     assert!(issued < 3 && ca.issued() < issued + 3, "{}", ca.log());
-    let _first = Node::start_with(ca.options(member("a"), free_address(), https[0]));
+    let _first = Node::start_with(ca.options(member(0), free_address(), https[0]));
     wait_for(&ca, https[0], "b.test");
 }

@@ -208,7 +208,8 @@ impl Manager {
         let (settings, state) = (&self.issuer.settings, self.store.state());
         let first = || Failure { directory: settings.directory.clone(), ..Failure::default() };
         let earlier = failure(&state, name, &settings.directory).cloned().unwrap_or_else(first);
-        let kind = settings.challenge_kind(name, earlier.rejections);
+        let passed = state.certificates.get(name).and_then(|it| it.challenge);
+        let kind = settings.challenge_kind(name, passed, earlier.rejections);
         let change = match caught_up.and_then(|()| self.issuer.order(name, kind, &self.store)) {
             Ok(certificate) => {
                 tracing::info!("--acme: got a certificate for {name}");
